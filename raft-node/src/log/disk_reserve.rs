@@ -1,6 +1,6 @@
-//! Disk space in reserve, in the file `reserve`. When the disk is full it is released, so that the log can still write
-//! and acknowledge what it holds. Meanwhile the replica, told by [`super::Log::disk_full`], hands leadership over and
-//! refuses new writes. Once the reserve can be taken again, the disk has space again.
+//! Reserves disk space in the file `reserve`. It is released when the disk fills, so that the log can finish its
+//! pending writes. Meanwhile [`super::Log::disk_full`] makes the replica hand over leadership and reject new writes.
+//! The disk counts as full until the reserve can be allocated again.
 
 use std::io;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ impl Reserve {
         self.held
     }
 
-    /// Takes the space at the start. Fails if there is not enough.
+    /// Allocates the reserve. Fails if there is not enough space.
     pub(super) fn take(&mut self) -> io::Result<()> {
         let taken = self.fill();
         self.held = taken.is_ok();
@@ -56,7 +56,7 @@ impl Reserve {
         match fallocate(&file, FallocateFlags::empty(), 0, self.bytes) {
             Ok(()) => Ok(()),
             Err(error) if is_full(&error.into()) => Err(error.into()),
-            // This file system can't reserve space: zeros take it as well.
+            // The file system lacks `fallocate`, so allocate by writing zeros.
             Err(_) => write_zeros(&file, 0..self.bytes),
         }
     }

@@ -1,4 +1,4 @@
-//! Disk space: writing zeros to take it, checking that there is enough, and the errors of a full disk.
+//! Helpers to allocate disk space, check free space and recognize disk-full errors.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use rustix::fs::fstatvfs;
 
 use crate::data_dir::handle::OpenDir;
 
-/// Zeros that are written, or compared with, at once.
+/// A block of zeros for writing and comparing.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// Fills the range of the file with zeros, and extends the file if it is shorter.
@@ -34,7 +34,7 @@ pub(super) fn is_ample(dir: &OpenDir, bytes: u64) -> io::Result<bool> {
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize) >= bytes.saturating_mul(2))
 }
 
-/// Whether an error says that the disk, or the user's share of it, is full.
+/// Whether the error means a full disk or an exceeded quota.
 pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

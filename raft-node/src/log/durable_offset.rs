@@ -1,6 +1,6 @@
-//! The file `durable`, which notes after each sync how far the log is durable. It is never synced itself, so it costs
-//! next to nothing, and may be behind, but never ahead. With it, recovery tells a last segment that was cut short,
-//! damaged at its end, or lost from a write that never finished. Without a readable note only this check is missing.
+//! The file `durable` records after each sync how far the log is durable. It is never synced itself, so it is cheap,
+//! and may lag but is never ahead. Recovery uses it to distinguish a truncated, corrupt or missing last segment from a
+//! torn write. If the file is unreadable, only that check is skipped.
 
 use std::fs::File;
 use std::io;
@@ -16,8 +16,8 @@ const VERSION: u32 = 20261125;
 /// Magic, version, segment u32, offset u64, crc32 of all before.
 const LEN: usize = 28;
 
-/// Everything before this offset of this segment was durable; segment 0: nothing is known. It only grows, since frames
-/// that remove entries are written behind these.
+/// The position below which the log is durable; segment 0 means unknown. It only grows, since truncations and purges
+/// are appended as frames.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DurableOffset {
     pub segment: u32,

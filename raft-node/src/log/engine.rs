@@ -75,7 +75,7 @@ impl Log {
     pub fn truncate_after(&self, after: Option<EntryId>, done: Done) -> Result<(), LogError> {
         self.shared.check_running()?;
         let _turn = self.turn();
-        if let Some(committed) = self.reader().committed_behind(after)? {
+        if let Some(committed) = self.reader().committed_after(after)? {
             let other = after.map_or(0, |after| after.index + 1);
             let error = LogError::Contradicted { committed: committed.index, other };
             self.shared.stop(&error);
@@ -117,7 +117,7 @@ impl Log {
         Ok(())
     }
 
-    /// The last index that is durable here. A cut of the image may be written only up to it.
+    /// The last locally durable index. The image must never be written beyond it.
     pub fn durable_index(&self) -> watch::Receiver<Option<u64>> {
         self.shared.durable.subscribe()
     }
@@ -134,8 +134,7 @@ impl Log {
         self.shared.emptied.subscribe()
     }
 
-    /// Makes requests fail that wait for space on a full disk, which stops the log: for a replica that must end at
-    /// once.
+    /// Fails the requests that wait for disk space, which stops the log. Used when the replica must exit at once.
     pub fn give_up_waiting(&self) {
         self.shared.give_up_waiting.store(true, Ordering::Release);
     }
@@ -182,7 +181,7 @@ impl LogReader {
         self.shared.view().vote
     }
 
-    /// Why the log has stopped for good, if it has.
+    /// The error that permanently stopped the log, if any.
     pub fn why_stopped(&self) -> Option<Arc<str>> {
         self.shared.why_stopped()
     }
@@ -191,21 +190,23 @@ impl LogReader {
         self.shared.view().committed
     }
 
-    /// The commit point, if its entry is here and lies behind `after`. After a crash the commit point may name an entry
-    /// that this log never had.
-    fn committed_behind(&self, after: Option<EntryId>) -> Result<Option<EntryId>, LogError> {
+    /// The commit point, if its entry is in this log and later than `after`. After a crash the commit point may name an
+    /// entry that this log never had.
+    fn committed_after(&self, after: Option<EntryId>) -> Result<Option<EntryId>, LogError> {
         let behind = |committed: &EntryId| after.is_none_or(|after| after.index < committed.index);
         let Some(committed) = self.committed().filter(behind) else { return Ok(None) };
         Ok(self.id_at(committed.index)?.filter(|found| *found == committed))
     }
 
-    /// Fails if `told`, an entry of another replica, differs from the one that is committed here at its index.
-    pub fn agrees_with(&self, told: EntryId) -> Result<(), LogError> {
-        let Some(committed) = self.committed_behind(None)?.filter(|committed| told.index <= committed.index) else {
+    /// Fails if `remote`, another replica's entry, differs from the entry committed here at its index.
+    pub fn agrees_with(&self, remote: EntryId) -> Result<(), LogError> {
+        let Some(committed) = self.committed_after(None)?.filter(|committed| remote.index <= committed.index) else {
             return Ok(());
         };
-        match self.id_at(told.index)? {
-            Some(mine) if mine != told => Err(LogError::Contradicted { committed: committed.index, other: told.index }),
+        match self.id_at(remote.index)? {
+            Some(mine) if mine != remote => {
+                Err(LogError::Contradicted { committed: committed.index, other: remote.index })
+            }
             _ => Ok(()),
         }
     }
@@ -224,8 +225,7 @@ impl LogReader {
         self.begin_read(range, max_bytes)?.finish()
     }
 
-    /// The part of [`LogReader::read`] that does not block. It fixes the entries as of this moment, whatever happens
-    /// before the rest.
+    /// The non-blocking part of [`LogReader::read`]. Later changes to the log do not affect the result.
     pub fn begin_read(&self, range: Range<u64>, max_bytes: usize) -> Result<PendingRead, LogError> {
         Ok(PendingRead { found: self.shared.view().lookup(range, max_bytes)?, max_bytes })
     }
@@ -247,18 +247,18 @@ impl PendingRead {
         if !self.blocks() {
             return Ok(self.found.in_ram);
         }
-        let mut room = ReadBudget(self.max_bytes);
+        let mut budget = ReadBudget(self.max_bytes);
         let mut records = Vec::with_capacity(self.found.on_disk.len() + self.found.in_ram.len());
         let mut cursor = EntryCursor::default();
         for (index, segment, offset) in &self.found.on_disk {
-            if !room.is_left() {
+            if !budget.is_left() {
                 return Ok(records);
             }
             let record = cursor.read(segment, *offset, *index)?;
-            room.take(record.data.len());
+            budget.take(record.data.len());
             records.push(record);
         }
-        records.extend(self.found.in_ram.into_iter().take_while(|record| room.take(record.data.len())));
+        records.extend(self.found.in_ram.into_iter().take_while(|record| budget.take(record.data.len())));
         Ok(records)
     }
 }
@@ -273,19 +273,19 @@ mod tests {
     fn a_failed_sync_stops_the_log_for_good() {
         let dir = tempfile::tempdir().expect("a directory");
         let log = Log::open(dir.path(), Options::default()).expect("open");
-        let (tell, told) = mpsc::channel();
+        let (sender, results) = mpsc::channel();
         let append = |index| {
-            let tell = tell.clone();
+            let sender = sender.clone();
             let id = EntryId { index, term: 1, node: 1 };
             let record = Record { id, tag: 0, data: bytes::Bytes::from_static(b"entry") };
-            log.append(vec![record], Box::new(move |result| tell.send(result).expect("the test waits")))
+            log.append(vec![record], Box::new(move |result| sender.send(result).expect("the test waits")))
         };
         append(0).expect("append");
-        told.recv().expect("an answer").expect("durable");
+        results.recv().expect("an answer").expect("durable");
 
         log.fail_next_sync();
         append(1).expect("append");
-        let error = told.recv().expect("an answer").expect_err("the sync failed").to_string();
+        let error = results.recv().expect("an answer").expect_err("the sync failed").to_string();
         assert!(error.contains("cannot sync") && error.contains("000000000001.log"), "{error}");
 
         let error = append(2).expect_err("the log stopped");

@@ -1,5 +1,5 @@
-//! The byte format of a segment: its header, its frames with their checksums, and the search for valid frames behind
-//! damage. The other modules of the log know what the frames mean.
+//! The byte format of a segment: its header, its checksummed frames, and the search for valid frames after a corrupt
+//! one.
 //!
 //! All integers are little-endian.
 //! ```text
@@ -25,7 +25,7 @@ pub(super) const PREFIX: usize = 12;
 const FIXED: usize = 34;
 /// Bytes that a frame adds to its data.
 pub(super) const OVERHEAD: usize = PREFIX + FIXED;
-/// Most data in one frame. The proposer packs at most 128 KiB into an entry; the rest is room for memberships and for
+/// Maximum payload of a frame. The proposer packs at most 128 KiB into an entry; the rest allows for memberships and
 /// large single commands.
 pub const MAX_DATA: usize = 16 << 20;
 
@@ -143,7 +143,7 @@ pub(super) fn synced_beyond(bytes: &[u8], segment: u32, from: usize, bad: u64) -
 pub(super) struct Base {
     /// Index of the first live entry.
     pub first: u64,
-    /// The last entry, or the last purged one if there is none behind it.
+    /// The last entry, or the last purged one if the log is empty.
     pub last: Option<EntryId>,
 }
 
@@ -173,7 +173,7 @@ pub(super) fn file_header() -> [u8; FILE_HEADER] {
     out
 }
 
-/// The version in a segment's header; `None` if the header is not whole.
+/// The version in a segment's header; `None` if the header is incomplete or corrupt.
 pub(super) fn file_version(bytes: &[u8]) -> Option<u32> {
     let header = bytes.get(..FILE_HEADER)?;
     (&header[..8] == FILE_MAGIC && u32_at(header, 12) == crc32fast::hash(&header[..12])).then(|| u32_at(header, 8))

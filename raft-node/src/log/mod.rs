@@ -4,16 +4,31 @@
 //!
 //! | file | what it is |
 //! |---|---|
-//! | `000000000001.log` ... | segments of 16 MiB, see frame.rs |
-//! | `spare_segment` | the next segment's file, made ahead, see spare.rs |
-//! | `vote-a`, `vote-b` | the vote, twice, see vote.rs |
-//! | `durable` | how far the log was synced, see witness.rs |
-//! | `disk_reserve` | space kept for handing over leadership on a full disk, see reserve.rs |
-//! | `IDENTITY` | whose log this is: a copy that the directory's owner keeps here, see `identity` |
+//! | `000000000001.log` ... | segments of 16 MiB, see `frame` |
+//! | `spare` | the next segment's preallocated file, see `spare_segment` |
+//! | `vote-a`, `vote-b` | two copies of the vote, see `vote` |
+//! | `durable` | how far the log was synced, see `durable_offset` |
+//! | `reserve` | space kept for handing over leadership on a full disk, see `disk_reserve` |
+//! | `IDENTITY` | a copy of the owning replica's identity, written by `data_dir::identity` |
 //!
-//! Guarantees: a change is acknowledged only after `fdatasync`. What was acknowledged is found again, or the log
-//! refuses to open, and names file and offset. Entries can be read as soon as `append` returns. A failed sync stops the
-//! log for good.
+//! # Protocol
+//!
+//! 1. [`Log`] applies an append, truncation or purge to the in-memory `view`, and queues it for the IO thread.
+//! 2. The IO thread (`writer`) encodes the queued changes as checksummed frames, appends them to the current segment,
+//!    syncs once per batch, and then runs their callbacks. Truncations and purges are appended as frames too.
+//! 3. On open, `recovery` replays the frames. Each frame records how far its segment was synced when it was written, as
+//!    do `durable` and the vote files. An invalid frame below such an offset, or in a closed segment, is corruption.
+//!    Any other is treated as a torn write, and the log is truncated there.
+//!
+//! # Invariants
+//!
+//! - Entries have consecutive indexes, and are readable as soon as `append` returns.
+//! - A change is acknowledged only after `fdatasync`. A vote is saved only after all earlier changes are durable.
+//! - An acknowledged change is recovered, or the log refuses to open and names the file and offset.
+//! - An entry that is known to be committed is never truncated: the log stops instead.
+//! - A purge is durable before any of its segments is deleted.
+//! - On a full disk, writes wait in order. A failed sync stops the log permanently, since the kernel may have dropped
+//!   the data and reports that only once.
 
 mod deleted_files;
 mod disk_reserve;
@@ -46,7 +61,7 @@ pub(crate) use power_cut::exchanged;
 #[cfg(feature = "simulated")]
 pub(crate) use writer::SimulatedWriter;
 
-/// Whether this file of a closed log only keeps space, and is made anew if it is missing.
+/// Whether this file of a closed log only reserves space, and is recreated if missing.
 pub(crate) fn holds_nothing(path: &Path) -> bool {
     path.ends_with(spare_segment::FILE) || path.ends_with(disk_reserve::FILE)
 }
@@ -84,7 +99,7 @@ pub struct Vote {
 pub struct LogState {
     /// The last entry that was purged.
     pub purged: Option<EntryId>,
-    /// The last entry, or the last purged one if there is none behind it.
+    /// The last entry, or the last purged one if the log is empty.
     pub last: Option<EntryId>,
 }
 
@@ -93,7 +108,7 @@ pub struct LogState {
 pub struct Options {
     /// Size at which a segment is closed. If there is space, its file has this size from the start, filled with zeros.
     pub segment_bytes: u64,
-    /// Limit for the copy of the log's end in RAM. Entries that are not durable yet stay in it beyond the limit.
+    /// Size limit of the in-memory tail. Entries that are not yet durable stay there even beyond the limit.
     pub tail_bytes: usize,
     /// Disk space in reserve, so that a replica on a full disk can finish the writes that it holds.
     pub reserve_bytes: u64,
@@ -183,7 +198,7 @@ impl LogError {
         move |source| LogError::Io { doing, path: path.to_owned(), source }
     }
 
-    /// Whether the disk, or the user's share of it, is full.
+    /// Whether the disk is full or the user's quota is exceeded.
     fn is_full(&self) -> bool {
         matches!(self, LogError::Io { source, .. } if disk_space::is_full(source))
     }
@@ -211,6 +226,6 @@ impl From<LogError> for io::Error {
     }
 }
 
-/// Called once, from the IO thread, when the change is durable or has failed. Changes that became durable together are
-/// answered newest first.
+/// Called once, from the IO thread, when the change is durable or has failed. Within a batch, callbacks run newest
+/// first.
 pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;

@@ -1,5 +1,5 @@
-//! What a power cut takes from the current segment on a simulated disk. Synced bytes stay; of the rest, each sector is
-//! kept or lost on its own, as the simulator draws.
+//! Simulates a power cut's effect on the current segment. Synced bytes survive; the simulator keeps or drops each other
+//! sector independently.
 //!
 //! As on Linux, data that a failed sync could not write counts as written afterwards. Later processes read it as if it
 //! were on disk, and only writing it again gets it there.
@@ -31,14 +31,14 @@ pub(super) fn written(path: &Path, bytes: Range<u64>) {
     });
 }
 
-/// Notes that the directory holds another log.
+/// Forgets the failed syncs of a log whose directory was replaced.
 pub(crate) fn exchanged(log: &Path) {
     DROPPED.with_borrow_mut(|dropped| dropped.retain(|path, _| !path.starts_with(log)));
 }
 
 /// The bytes of the current segment that no sync has made durable.
 pub(super) struct UnsyncedBytes {
-    /// All bytes from this offset on.
+    /// Offset of the first unsynced byte.
     from: u64,
 }
 
@@ -49,11 +49,11 @@ impl UnsyncedBytes {
     }
 
     /// Notes the end of a sync of the segment at `path` up to `len`.
-    pub(super) fn synced(&mut self, path: &Path, len: u64, well: bool) {
+    pub(super) fn synced(&mut self, path: &Path, len: u64, succeeded: bool) {
         if planted(Bug::AckWithoutFsync) {
             return;
         }
-        if !well {
+        if !succeeded {
             let left = self.from..len;
             DROPPED.with_borrow_mut(|dropped| dropped.entry(path.to_owned()).or_default().push(left));
         }

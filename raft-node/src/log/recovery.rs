@@ -1,9 +1,9 @@
-//! Opens a log: reads its files, and tells a write that never finished (cut off, with a warning) from damage (refused,
-//! with file and offset). Nothing on disk changes before everything was checked.
+//! Opens a log, and distinguishes a torn write (truncated with a warning) from corruption (an error with file and
+//! offset). Nothing on disk changes until all checks have passed.
 //!
-//! The rule: a bad frame in a closed segment is damage. In the last segment it is damage if a valid frame behind it
-//! shows that more was durable when that frame was written; otherwise neither the bad frame nor anything behind it was
-//! ever acknowledged. Zeros up to the end of the last segment are no frames, but room for the next ones.
+//! An invalid frame in a closed segment is corruption. In the last segment it is corruption if a later valid frame
+//! shows that it had been synced; otherwise neither it nor anything after it was acknowledged. Trailing zeros in the
+//! last segment are preallocated space.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -23,7 +23,7 @@ use super::vote::{StoredVote, VoteFiles};
 use super::{LogError, Options, Record, Vote, disk_reserve};
 use crate::data_dir::handle::OpenDir;
 
-/// Tries to get the lock, 300 ms in all.
+/// Attempts to lock the directory, over 300 ms in total.
 const MAX_LOCK_ATTEMPTS: u32 = 30;
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -97,10 +97,10 @@ struct Plan {
     view: View,
     segments: VecDeque<Segment>,
     /// The last segment if its creation never finished. It holds no entries.
-    unborn: Option<PathBuf>,
-    /// The last segment has bytes behind its last whole frame.
+    partial_segment: Option<PathBuf>,
+    /// Whether the last segment has a torn tail to truncate.
     cut: bool,
-    /// The bytes that were read of the last segment.
+    /// The contents of the last segment.
     read: Bytes,
 }
 
@@ -108,7 +108,7 @@ fn replay(dir: &Path, numbers: &[u32], vote: Option<Vote>, options: &Options) ->
     let mut plan = Plan {
         view: View::new(options.tail_bytes),
         segments: VecDeque::new(),
-        unborn: None,
+        partial_segment: None,
         cut: false,
         read: Bytes::new(),
     };
@@ -116,7 +116,7 @@ fn replay(dir: &Path, numbers: &[u32], vote: Option<Vote>, options: &Options) ->
         let file = SegmentFile::open(dir, number)?;
         let newest = at + 1 == numbers.len();
         let bytes = Bytes::from(std::fs::read(&file.path).map_err(LogError::io("read", &file.path))?);
-        if newest && is_unborn(&file, &bytes)? {
+        if newest && is_partly_created(&file, &bytes)? {
             if at == 0 && (vote.is_some() || number != 1) {
                 return Err(LogError::damaged(
                     &file.path,
@@ -124,7 +124,7 @@ fn replay(dir: &Path, numbers: &[u32], vote: Option<Vote>, options: &Options) ->
                     "the only segment has no valid header, though the log was in use",
                 ));
             }
-            plan.unborn = Some(file.path);
+            plan.partial_segment = Some(file.path);
             break;
         }
         let file = Arc::new(file);
@@ -158,7 +158,7 @@ fn check_durable(dir: &Path, plan: &Plan, known: DurableOffset) -> Result<(), Lo
 
 /// Whether the creation of the newest segment never finished: its header and base frame are synced before anything else
 /// is written.
-fn is_unborn(file: &SegmentFile, bytes: &[u8]) -> Result<bool, LogError> {
+fn is_partly_created(file: &SegmentFile, bytes: &[u8]) -> Result<bool, LogError> {
     let head = frame::FILE_HEADER;
     let version = frame::file_version(bytes);
     if let Some(found) = version.filter(|found| *found != frame::VERSION) {
@@ -269,9 +269,8 @@ fn apply_base(view: &mut View, found: &Frame<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Makes the disk agree, durably. After a kill, data that was read may be in the page cache only. After a failed sync
-/// the kernel even takes it for written, and no later sync would write it. So everything that is not proven durable is
-/// written again.
+/// Applies the plan to the disk, durably. After a crash, data that was read may exist only in the page cache, and after
+/// a failed sync the kernel even considers it clean. So everything not proven durable is rewritten.
 fn commit(
     open: OpenDir,
     options: &Options,
@@ -279,14 +278,14 @@ fn commit(
     orphans: Vec<PathBuf>,
     (vote, known): (Option<Vote>, DurableOffset),
 ) -> Result<Recovered, LogError> {
-    let Plan { mut view, mut segments, unborn, cut, read } = plan;
+    let Plan { mut view, mut segments, partial_segment, cut, read } = plan;
     let dir = &open;
-    for path in orphans.iter().chain(&unborn) {
+    for path in orphans.iter().chain(&partial_segment) {
         std::fs::remove_file(path).map_err(LogError::io("remove", path))?;
     }
     let votes =
         VoteFiles::open(dir, vote, known).or_else(|error| match error.is_full() && disk_reserve::release(dir) {
-            // Copy-on-write file systems need space to write what is there already.
+            // Copy-on-write file systems need free space even to overwrite.
             true => VoteFiles::open(dir, vote, known),
             false => Err(error),
         })?;

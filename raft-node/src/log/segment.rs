@@ -51,7 +51,7 @@ pub(super) struct Segment {
     pub file: Arc<SegmentFile>,
     /// Length of its valid frames, in bytes.
     pub len: u64,
-    /// Size of the file, in bytes. In the last segment, zeros behind the frames are room for more.
+    /// Size of the file, in bytes. In the last segment it includes preallocated zeros.
     pub size: u64,
     /// `synced` of its last frame.
     pub recorded: u64,
@@ -73,8 +73,10 @@ impl Segment {
         let len = head.len() as u64;
         let name = SegmentFile::name(number);
         let (file, size) = match spare {
-            Some(spare) => (name_when_begun(dir, spare.file, &head, spare_segment::FILE, &name)?, spare.bytes.max(len)),
-            None => (name_when_begun(dir, dir.create_new(&name)?, &head, &name, &name)?, len),
+            Some(spare) => {
+                (write_head_and_rename(dir, spare.file, &head, spare_segment::FILE, &name)?, spare.bytes.max(len))
+            }
+            None => (write_head_and_rename(dir, dir.create_new(&name)?, &head, &name, &name)?, len),
         };
         let file = Arc::new(SegmentFile { number, path: dir.path.join(name), file });
         Ok(Segment { file, len, size, recorded: 0, max_index: None })
@@ -94,7 +96,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes behind the last frame, or leaves the file as it was.
+    /// Appends after the last frame. On error, leaves the file as it was.
     pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let end = self.len + bytes.len() as u64;
         let file = &self.file.file;
@@ -121,7 +123,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Cuts off unused room, since a closed segment must end with its last frame. Mostly there is none.
+    /// Truncates any unused preallocated space, since a closed segment must end with its last frame.
     pub(super) fn close(&mut self) -> io::Result<()> {
         if self.size > self.len {
             self.file.file.set_len(self.len)?;
@@ -140,7 +142,7 @@ fn head(number: u32, purged: Option<EntryId>, base: Base) -> Vec<u8> {
 }
 
 /// Writes and syncs the head of the file named `from`, and only then renames it to `to`, which may be the same name.
-fn name_when_begun(dir: &OpenDir, file: File, head: &[u8], from: &str, to: &str) -> io::Result<File> {
+fn write_head_and_rename(dir: &OpenDir, file: File, head: &[u8], from: &str, to: &str) -> io::Result<File> {
     let written = file.write_all_at(head, 0).and_then(|()| file.sync_data());
     let named = written.and_then(|()| dir.rename(from, to)).and_then(|()| dir.sync());
     if let Err(error) = named {

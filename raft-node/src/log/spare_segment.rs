@@ -13,9 +13,9 @@ use super::disk_space::{is_ample, is_zero, write_zeros};
 use crate::data_dir::handle::OpenDir;
 
 pub(super) const FILE: &str = "spare";
-/// Bytes of zeros before each sync. A sync of the log waits for one such piece at most, not for the whole file.
+/// Bytes of zeros written per sync, so that a log sync waits for at most one chunk.
 const FILL_CHUNK_BYTES: u64 = 256 << 10;
-/// The longest time over which these pieces are spread.
+/// Maximum time over which the chunks are spread.
 const MAX_FILL_DURATION: Duration = Duration::from_millis(500);
 /// Time until the next try after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -46,8 +46,8 @@ impl Spare {
         self.ready.is_none() && self.maker.is_none() && Instant::now() >= self.next_try
     }
 
-    /// Starts to make a spare file if one is wanted. Does not block. It takes about `within`, so that syncs of the log find the disk
-    /// free between its pieces.
+    /// Starts creating a spare file in the background, if one is needed. The writes are spread over `within`, to leave
+    /// the disk free for log syncs.
     pub(super) fn prepare(&mut self, within: Duration) {
         if !self.is_wanted() {
             return;

@@ -32,17 +32,17 @@ const MEMBERSHIP: u8 = 2;
 #[derive(Clone)]
 pub struct LogStore {
     log: Arc<Log>,
-    ballot: ElectionPacer,
+    pacer: ElectionPacer,
 }
 
 impl LogStore {
     pub fn new(log: Arc<Log>) -> LogStore {
-        LogStore { log, ballot: ElectionPacer::default() }
+        LogStore { log, pacer: ElectionPacer::default() }
     }
 
-    /// Tells the ballot how long votes take.
-    pub fn with_election_pacer(self, ballot: ElectionPacer) -> LogStore {
-        LogStore { ballot, ..self }
+    /// Reports to `pacer` how long saving a vote takes.
+    pub fn with_election_pacer(self, pacer: ElectionPacer) -> LogStore {
+        LogStore { pacer, ..self }
     }
 }
 
@@ -69,7 +69,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let (began, (done, durable)) = (Instant::now(), oneshot::channel());
         self.log.save_vote(vote, Box::new(move |result| drop(done.send(result))))?;
         durable.await.map_err(|_| LogError::Stopped("its IO thread ended".into()))??;
-        self.ballot.saved(began.elapsed());
+        self.pacer.saved(began.elapsed());
         Ok(())
     }
 

@@ -1,7 +1,7 @@
-//! The log as readers see it: as it will be once everything queued is on disk. The view has the log's end in RAM, and
-//! the places of all entries in the segments.
+//! The log as readers see it, including queued changes. Holds the newest entries in RAM, and every entry's position in
+//! the segments.
 //!
-//! Each entry's place takes 8 bytes (8 MB for a million). A sparse index would save little, and need a scan for each
+//! A position takes 8 bytes (8 MB per million entries). A sparse index would save little, and need a scan for each
 //! read.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -36,7 +36,7 @@ impl ReadBudget {
         self.0 > 0
     }
 
-    /// Takes the room for a record with `data` bytes; false if none was left.
+    /// Charges a record with `data` bytes. Returns false if the budget was already spent.
     pub(super) fn take(&mut self, data: usize) -> bool {
         let fits = self.is_left();
         self.0 = self.0.saturating_sub(data + RECORD_OVERHEAD);
@@ -54,13 +54,12 @@ pub(super) struct View {
     tail: VecDeque<Record>,
     tail_bytes: usize,
     tail_limit: usize,
-    /// Places of the entries from `places_first` on. They follow the disk, so they may lag behind `live`.
-    places: VecDeque<FramePosition>,
-    places_first: u64,
+    /// Positions of the entries from `positions_first` on. The writer adds them, so they may lag behind `live`.
+    positions: VecDeque<FramePosition>,
+    positions_first: u64,
     /// End of the entries that are known to be on disk: all live ones below it are durable.
     durable_end: u64,
-    /// How often the log was truncated. What the disk settled before a truncation says nothing about entries appended
-    /// since.
+    /// Number of truncations so far. A sync from before a truncation must not mark the replacement entries as durable.
     truncations: u64,
     pub segments: BTreeMap<u32, Arc<SegmentFile>>,
     pub vote: Option<Vote>,
@@ -72,14 +71,13 @@ impl View {
         View { tail_limit, ..View::default() }
     }
 
-    /// Sets the state that a segment's base frame describes. The entries' places are not known: they lie in older
-    /// segments.
+    /// Initializes the view from a base frame. Earlier entries are in older segments, so their positions are unknown.
     pub(super) fn begin(&mut self, purged: Option<EntryId>, first: u64, last: Option<EntryId>) {
         let end = if last == purged { first } else { last.map_or(first, |id| id.index + 1) };
         self.purged = purged;
         self.last = last;
         self.live = first..end;
-        self.places_first = end;
+        self.positions_first = end;
     }
 
     pub(super) fn state(&self) -> LogState {
@@ -163,9 +161,9 @@ impl View {
         while self.tail.front().is_some_and(|record| record.id.index < start) {
             self.drop_front();
         }
-        let unneeded = start.saturating_sub(self.places_first).min(self.places.len() as u64);
-        self.places.drain(..unneeded as usize);
-        self.places_first += unneeded;
+        let unneeded = start.saturating_sub(self.positions_first).min(self.positions.len() as u64);
+        self.positions.drain(..unneeded as usize);
+        self.positions_first += unneeded;
         true
     }
 
@@ -174,19 +172,19 @@ impl View {
         if index < self.live.start {
             return;
         }
-        if self.places.is_empty() {
-            self.places_first = index;
+        if self.positions.is_empty() {
+            self.positions_first = index;
         }
-        debug_assert_eq!(index, self.places_first + self.places.len() as u64);
-        self.places.push_back(place);
+        debug_assert_eq!(index, self.positions_first + self.positions.len() as u64);
+        self.positions.push_back(place);
     }
 
     /// Notes that the writer wrote a truncation to `end`.
     pub(super) fn displace(&mut self, end: u64) {
-        self.places.truncate(end.saturating_sub(self.places_first) as usize);
+        self.positions.truncate(end.saturating_sub(self.positions_first) as usize);
     }
 
-    /// Notes that everything before `end` is durable, unless there are more `truncations` by now.
+    /// Marks the entries before `end` as durable, unless the log was truncated again since `truncations` was read.
     pub(super) fn settle(&mut self, end: u64, truncations: u64) {
         if truncations == self.truncations {
             self.durable_end = self.durable_end.max(end);
@@ -215,18 +213,18 @@ impl View {
         let range = range.start.max(self.live.start)..range.end.min(self.live.end);
         let tail_first = self.live.end - self.tail.len() as u64;
         let mut found = Lookup::default();
-        let mut room = ReadBudget(max_bytes);
+        let mut budget = ReadBudget(max_bytes);
         for index in range.start..range.end.min(tail_first) {
-            if !room.take(0) {
+            if !budget.take(0) {
                 break;
             }
-            let at = index.checked_sub(self.places_first).and_then(|at| self.places.get(at as usize));
-            let place = *at.ok_or(LogError::Hole { expected: index, got: self.places_first })?;
+            let at = index.checked_sub(self.positions_first).and_then(|at| self.positions.get(at as usize));
+            let place = *at.ok_or(LogError::Hole { expected: index, got: self.positions_first })?;
             found.on_disk.push((index, self.segments[&place.segment].clone(), u64::from(place.offset)));
         }
         for index in range.start.max(tail_first)..range.end {
             let record = &self.tail[(index - tail_first) as usize];
-            if !room.take(record.data.len()) {
+            if !budget.take(record.data.len()) {
                 break;
             }
             found.in_ram.push(record.clone());
@@ -234,12 +232,12 @@ impl View {
         Ok(found)
     }
 
-    /// The index of the first live entry without a place; `None` if all have one.
+    /// The index of the first live entry without a known position, if any.
     pub(super) fn missing_place(&self) -> Option<u64> {
-        let covered = self.places_first + self.places.len() as u64;
-        if self.live.is_empty() || (self.places_first <= self.live.start && covered >= self.live.end) {
+        let covered = self.positions_first + self.positions.len() as u64;
+        if self.live.is_empty() || (self.positions_first <= self.live.start && covered >= self.live.end) {
             return None;
         }
-        Some(if self.places_first > self.live.start { self.live.start } else { covered })
+        Some(if self.positions_first > self.live.start { self.live.start } else { covered })
     }
 }

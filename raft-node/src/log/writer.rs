@@ -6,8 +6,9 @@
 //! and is synced, then the directory is synced, and only then entries are appended. A purge's frame is synced before
 //! the first segment is removed.
 //!
-//! On a full disk the thread waits: nothing is acknowledged, and no later request overtakes. Any other error stops the
-//! log for good, above all a failed sync: the kernel may have dropped the data, and reports that only once.
+//! On a full disk the thread waits: nothing is acknowledged, and requests keep their order. Any other error stops the
+//! log permanently. That matters most for a failed sync: the kernel may have dropped the data, and reports that only
+//! once.
 
 mod repair;
 #[cfg(feature = "simulated")]
@@ -54,10 +55,10 @@ pub(super) struct Writer {
     shared: Arc<Shared>,
     queue: Receiver<Request>,
     votes: VoteFiles,
-    witness: DurableOffsetFile,
+    durable_file: DurableOffsetFile,
     reserve: Reserve,
     next_reserve_try: Instant,
-    next_look: Instant,
+    next_file_check: Instant,
     spare: Spare,
     /// Closed segments, oldest first.
     closed: VecDeque<Segment>,
@@ -68,7 +69,7 @@ pub(super) struct Writer {
     /// Encoded frames for the end of the current segment.
     buffer: Vec<u8>,
     disk: Disk,
-    /// The newest known commit point, and the one in the newest frame that has one.
+    /// The newest known commit point. `committed_written` is the newest one recorded in a frame.
     committed: Option<EntryId>,
     committed_written: Option<EntryId>,
     /// Callbacks to answer after the next sync.
@@ -76,7 +77,7 @@ pub(super) struct Writer {
     purged_since_sync: bool,
     #[cfg(feature = "simulated")]
     at_risk: super::power_cut::UnsyncedBytes,
-    /// Locked.
+    /// The log's directory, which stays locked while this handle is open.
     dir: Arc<OpenDir>,
 }
 
@@ -86,13 +87,13 @@ enum Wait {
     End,
 }
 
-/// The log's state by the frames that were encoded so far.
+/// The log's state according to the frames encoded so far.
 struct Disk {
     purged: Option<EntryId>,
     first: u64,
     end: u64,
     last: Option<EntryId>,
-    /// The view's truncations that this state knows of.
+    /// The view's truncation count as of the last request processed.
     truncations: u64,
 }
 
@@ -114,7 +115,7 @@ impl Writer {
         let reserve = Reserve::new(dir.clone(), options.reserve_bytes);
         let spare = Spare::new(dir.clone(), options.segment_bytes);
         shared.begin(view);
-        let witness = DurableOffsetFile::open(&dir);
+        let durable_file = DurableOffsetFile::open(&dir);
         let recovered_len = current.len;
         let mut writer = Writer {
             synced: recovered_len,
@@ -122,10 +123,10 @@ impl Writer {
             current,
             current_since: Instant::now(),
             votes,
-            witness,
+            durable_file,
             reserve,
             next_reserve_try: Instant::now(),
-            next_look: Instant::now() + options.look_every,
+            next_file_check: Instant::now() + options.look_every,
             spare,
             buffer: Vec::new(),
             disk,
@@ -151,10 +152,10 @@ impl Writer {
         while outcome.is_ok() {
             outcome = match self.wait() {
                 Wait::Request(first) => {
-                    let batch = self.take_what_is_there(first);
+                    let batch = self.collect_batch(first);
                     self.serve(batch)
                 }
-                Wait::Pause => self.use_pause(),
+                Wait::Pause => self.on_idle(),
                 Wait::End => return self.finish(),
             };
         }
@@ -165,23 +166,23 @@ impl Writer {
 
     fn wait(&mut self) -> Wait {
         self.learn_commit_point();
-        match self.queue.recv_timeout(self.patience()) {
+        match self.queue.recv_timeout(self.idle_timeout()) {
             Ok(request) => Wait::Request(request),
             Err(RecvTimeoutError::Timeout) => Wait::Pause,
             Err(RecvTimeoutError::Disconnected) => Wait::End,
         }
     }
 
-    /// How long to wait for a request before the pause can be used.
-    fn patience(&self) -> Duration {
-        let look = self.next_look.saturating_duration_since(Instant::now());
+    /// How long to wait for a request before doing idle work.
+    fn idle_timeout(&self) -> Duration {
+        let until_check = self.next_file_check.saturating_duration_since(Instant::now());
         if self.mark_is_due() {
-            return look.min(self.options.mark_after);
+            return until_check.min(self.options.mark_after);
         }
-        if self.reserve.held() { look } else { look.min(DISK_FULL_RETRY_DELAY) }
+        if self.reserve.held() { until_check } else { until_check.min(DISK_FULL_RETRY_DELAY) }
     }
 
-    fn take_what_is_there(&self, first: Request) -> Vec<Request> {
+    fn collect_batch(&self, first: Request) -> Vec<Request> {
         let mut bytes = first.bytes();
         let mut batch = vec![first];
         while bytes < MAX_BATCH_BYTES
@@ -193,7 +194,7 @@ impl Writer {
         batch
     }
 
-    fn use_pause(&mut self) -> Result<(), LogError> {
+    fn on_idle(&mut self) -> Result<(), LogError> {
         self.renew_reserve();
         self.learn_commit_point();
         if self.mark_is_due() {
@@ -201,10 +202,10 @@ impl Writer {
             // Not synced: if the mark is lost, only the newest batch lacks protection against damage.
             self.write()?;
         }
-        self.look_for_files()
+        self.check_files()
     }
 
-    /// Takes over the commit point, unless its entry is still in the queue.
+    /// Copies the commit point from the view, unless its entry is still queued.
     fn learn_commit_point(&mut self) {
         let known = self.shared.view().committed;
         if known.is_none_or(|id| id.index < self.disk.end) {
@@ -212,7 +213,7 @@ impl Writer {
         }
     }
 
-    /// Whether a mark would say more than the newest frame. On a full disk it is not worth the space.
+    /// Whether a mark would record a newer synced offset or commit point. Marks are skipped on a full disk.
     fn mark_is_due(&self) -> bool {
         self.reserve.held() && (self.current.recorded < self.synced || self.committed != self.committed_written)
     }
@@ -297,7 +298,7 @@ impl Writer {
 
     fn save_vote(&mut self, vote: Vote) -> Result<(), LogError> {
         if !planted(Bug::VoteNotKept) {
-            self.with_room(|it| it.votes.save(Some(vote), it.durable()))?;
+            self.retry_while_full(|it| it.votes.save(Some(vote), it.durable()))?;
         }
         self.shared.view().vote = Some(vote);
         Ok(())
@@ -333,10 +334,10 @@ impl Writer {
             }
             self.write()?;
             self.sync()?;
-            self.keep_its_name()?;
+            self.ensure_segment_linked()?;
         }
         self.shared.settle(self.disk.end, self.disk.truncations);
-        // Newest first: openraft keeps only the newest index that it was told, so older answers wake no task.
+        // Newest first: openraft keeps only the highest reported index, so the older callbacks wake no task.
         for done in self.waiting.drain(..).rev() {
             done(Ok(()));
         }
@@ -344,14 +345,14 @@ impl Writer {
             self.remove_purged_segments()?;
         }
         self.renew_reserve();
-        self.look_for_files()
+        self.check_files()
     }
 
     /// Writes the buffer; waits while the disk is full.
     fn write(&mut self) -> Result<(), LogError> {
-        self.with_room(|it| it.try_write().map_err(LogError::io("write", &it.current.file.path)))?;
+        self.retry_while_full(|it| it.try_write().map_err(LogError::io("write", &it.current.file.path)))?;
         if self.spare_is_due() && self.spare.is_wanted() {
-            // As long as the segment's first quarter took.
+            // Spread the work over the time that the segment's first quarter took to fill.
             self.spare.prepare(self.current_since.elapsed());
         }
         Ok(())
@@ -361,7 +362,7 @@ impl Writer {
     /// space, and not at its end, since making the file takes a moment.
     fn spare_is_due(&self) -> bool {
         if cfg!(feature = "simulated") {
-            // A thread makes it, and no seed controls its pace.
+            // The background thread would make the simulation nondeterministic.
             return false;
         }
         let pace_allows = self.current_since.elapsed().as_secs_f64() * MAX_GROWTH_RATE_FOR_SPARE as f64;
@@ -392,7 +393,7 @@ impl Writer {
     }
 
     fn note_durable(&self) {
-        self.witness.record(self.durable());
+        self.durable_file.record(self.durable());
     }
 
     fn durable(&self) -> DurableOffset {
@@ -421,7 +422,7 @@ impl Writer {
         let number = self.current.file.number + 1;
         let base = Base { first: self.disk.first, last: self.disk.last };
         check_place(&self.dir)?;
-        self.with_room(|it| {
+        self.retry_while_full(|it| {
             let spare = it.spare.take();
             let created = Segment::create(&it.dir, number, it.disk.purged, base, spare);
             created.map_err(LogError::io("create a segment in", &it.dir.path))
@@ -451,7 +452,7 @@ impl Writer {
     }
 
     /// Repeats a step until the disk has room for it. On copy-on-write file systems overwriting takes room, too.
-    fn with_room<T>(&mut self, mut step: impl FnMut(&mut Self) -> Result<T, LogError>) -> Result<T, LogError> {
+    fn retry_while_full<T>(&mut self, mut step: impl FnMut(&mut Self) -> Result<T, LogError>) -> Result<T, LogError> {
         loop {
             match step(self) {
                 Err(error) if error.is_full() => self.wait_for_space()?,
@@ -460,8 +461,7 @@ impl Writer {
         }
     }
 
-    /// The first time this releases the log's reserves; then it waits a while. Fails only if the log was told to stop
-    /// waiting.
+    /// Releases the reserve and the spare segment, or sleeps if both are gone. Fails only after `give_up_waiting`.
     fn wait_for_space(&mut self) -> Result<(), LogError> {
         self.shared.disk_full(true);
         if self.reserve.give_up() | self.spare.give_up() {
@@ -476,7 +476,7 @@ impl Writer {
         Ok(())
     }
 
-    /// From time to time: takes the reserve again if there is space for it. Then the disk no longer counts as full.
+    /// Periodically tries to allocate the reserve again. Success clears the disk-full state.
     fn renew_reserve(&mut self) {
         if !self.reserve.held() && Instant::now() >= self.next_reserve_try {
             self.take_reserve(Reserve::take_again);
@@ -485,7 +485,7 @@ impl Writer {
 
     fn take_reserve(&mut self, take: fn(&mut Reserve) -> io::Result<()>) {
         let taken = take(&mut self.reserve);
-        // Any other error, such as that of a limit on the size of files, says nothing of the disk.
+        // Other errors, such as a file size limit, do not mean that the disk is full.
         let is_short = taken.as_ref().is_err_and(is_full);
         self.next_reserve_try = Instant::now() + if is_short { DISK_FULL_RETRY_DELAY } else { self.options.look_every };
         if let Err(error) = &taken {
@@ -494,7 +494,7 @@ impl Writer {
         self.shared.disk_full(is_short);
     }
 
-    /// Notes at the end that everything is durable. No caller waits for this, so a failure is only logged.
+    /// Writes and syncs a final mark at shutdown. No caller waits for this, so a failure is only logged.
     fn finish(&mut self) {
         self.learn_commit_point();
         if self.mark_is_due() {
@@ -508,13 +508,13 @@ impl Writer {
 
     /// Answers all requests with the reason for which the log stopped, until the last handle is gone.
     fn refuse_all(&mut self, error: LogError) {
-        let cause = self.refuse_what_waits(&error);
+        let cause = self.fail_pending(&error);
         while let Ok(request) = self.queue.recv() {
             request.refuse(&cause);
         }
     }
 
-    fn refuse_what_waits(&mut self, error: &LogError) -> Arc<str> {
+    fn fail_pending(&mut self, error: &LogError) -> Arc<str> {
         let cause = self.shared.stop(error);
         for done in self.waiting.drain(..) {
             done(Err(LogError::Stopped(cause.clone())));

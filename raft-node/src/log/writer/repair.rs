@@ -1,5 +1,5 @@
-//! Keeps the log's files on the disk while the log is open: writes those again that another program deleted, and goes on
-//! in a new one where it emptied one. `log::deleted_files` recognises them.
+//! Repairs an open log: recreates files that another program deleted, and starts a new segment if the current one was
+//! emptied. `log::deleted_files` detects both cases.
 
 use std::io;
 use std::sync::Arc;
@@ -13,36 +13,37 @@ use crate::log::durable_offset::DurableOffsetFile;
 use crate::log::vote::VoteFiles;
 
 impl Writer {
-    /// From time to time: looks whether the log's files are still there.
-    pub(super) fn look_for_files(&mut self) -> Result<(), LogError> {
+    /// Periodically checks that the log's files still exist, and repairs them.
+    pub(super) fn check_files(&mut self) -> Result<(), LogError> {
         let now = Instant::now();
-        if cfg!(feature = "simulated") || now < self.next_look {
+        if cfg!(feature = "simulated") || now < self.next_file_check {
             return Ok(());
         }
-        self.next_look = now + self.options.look_every;
+        self.next_file_check = now + self.options.look_every;
         check_place(&self.dir)?;
-        match self.write_deleted_again() {
-            // They are deleted again meanwhile, perhaps with the whole directory: the next look tells.
+        match self.recreate_deleted() {
+            // The files were deleted again, perhaps with the whole directory. The next check handles that.
             Err(LogError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
             done => done,
         }
     }
 
-    /// Before entries are acknowledged: a file without a name is lost with the process.
-    pub(super) fn keep_its_name(&mut self) -> Result<(), LogError> {
+    /// Recreates the current segment if it was unlinked. Must precede acknowledgement, since its data would be lost at
+    /// exit.
+    pub(super) fn ensure_segment_linked(&mut self) -> Result<(), LogError> {
         if has_no_name(&self.current.file.file) {
-            self.next_look = Instant::now();
-            return self.look_for_files();
+            self.next_file_check = Instant::now();
+            return self.check_files();
         }
         Ok(())
     }
 
-    fn write_deleted_again(&mut self) -> Result<(), LogError> {
+    fn recreate_deleted(&mut self) -> Result<(), LogError> {
         let mut names = Vec::new();
         for segment in self.closed.iter_mut().chain([&mut self.current]).filter(|it| it.file.is_gone(&self.dir)) {
             let again = match segment.file.write_again(&self.dir) {
                 Ok(again) => Arc::new(again),
-                // Tried again at the next look.
+                // The next check retries.
                 Err(error) if is_full(&error) => return Ok(()),
                 Err(error) => {
                     return Err(LogError::io("recreate the deleted file", &segment.file.path)(error));
@@ -55,11 +56,11 @@ impl Writer {
         self.leave_emptied()?;
         if self.votes.is_gone(&self.dir) {
             let vote = self.shared.view().vote;
-            self.votes = self.with_room(|it| VoteFiles::open(&it.dir, vote, it.durable()))?;
+            self.votes = self.retry_while_full(|it| VoteFiles::open(&it.dir, vote, it.durable()))?;
             names.push(self.dir.path.join("vote"));
         }
-        if self.witness.is_gone(&self.dir) {
-            self.witness = DurableOffsetFile::open(&self.dir);
+        if self.durable_file.is_gone(&self.dir) {
+            self.durable_file = DurableOffsetFile::open(&self.dir);
             self.note_durable();
         }
         if !names.is_empty() {

@@ -18,13 +18,13 @@ impl SimulatedWriter {
     pub(crate) fn step(&mut self) -> Result<bool, LogError> {
         let Self(writer) = self;
         let Ok(first) = writer.queue.try_recv() else {
-            writer.use_pause()?;
+            writer.on_idle()?;
             return Ok(false);
         };
-        let batch = writer.take_what_is_there(first);
+        let batch = writer.collect_batch(first);
         let served = writer.serve(batch);
         if let Err(error) = &served {
-            let cause = writer.refuse_what_waits(error);
+            let cause = writer.fail_pending(error);
             while let Ok(request) = writer.queue.try_recv() {
                 request.refuse(&cause);
             }
@@ -45,19 +45,19 @@ impl SimulatedWriter {
 
     /// Ends as if the process were killed: waiting requests are written, but neither synced nor answered.
     pub(crate) fn kill(mut self) -> Result<(), LogError> {
-        self.write_what_waits(&mut || true)
+        self.write_queued(&mut || true)
     }
 
     /// Cuts the power. Waiting requests up to the next vote may be written, but are neither synced nor answered; then
     /// each sector at risk is lost unless `kept` returns true. Returns the number of lost bytes.
     pub(crate) fn cut_power(mut self, mut kept: impl FnMut() -> bool) -> Result<u64, LogError> {
-        self.write_what_waits(&mut kept)?;
+        self.write_queued(&mut kept)?;
         let Writer { at_risk, current, .. } = self.0;
         let SegmentFile { path, file, .. } = &*current.file;
         at_risk.cut(path, file, current.len, kept).map_err(LogError::io("cut", path))
     }
 
-    fn write_what_waits(&mut self, kept: &mut impl FnMut() -> bool) -> Result<(), LogError> {
+    fn write_queued(&mut self, kept: &mut impl FnMut() -> bool) -> Result<(), LogError> {
         let Self(writer) = self;
         while writer.shared.check_running().is_ok() && kept() {
             let request = match writer.queue.try_recv() {
