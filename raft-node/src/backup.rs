@@ -1,6 +1,6 @@
-//! Backups: copies taken from a running cluster, and the way from such a copy to a new group of one replica, which
-//! others can join. The new group is a new generation: it never repeats a token, job id or revision of the old one (the
-//! full rule is in `statemachine`'s `apply::restore`).
+//! Takes backups of a running cluster, and restores one as a single-replica group that others can join. The new group
+//! is a new generation: it never repeats a fencing token, job ID or revision of the old one (the full rule is in
+//! `statemachine`'s `apply::restore`).
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -38,7 +38,7 @@ impl Replica {
         self.shared().mark.wait_for_state(request, within).await
     }
 
-    /// A snapshot that holds the entry `at_least`, in parts for the wire, which name the cluster's CA.
+    /// Streams a snapshot that includes entry `at_least`. Each part carries the CA fingerprint.
     pub(crate) async fn snapshot_parts(
         &self,
         at_least: u64,
@@ -78,9 +78,8 @@ pub enum BackupError {
     Server(#[from] server::ServerError),
 }
 
-/// Receives a copy into `path`, which must not exist yet. The copy appears there whole, durable and for its owner
-/// alone, or not at all. `join_token` is saved in it, so that agents can join a restored cluster with the token that
-/// they have.
+/// Receives a backup into `path`, which must not exist yet. It appears atomically, durable and readable only by its
+/// owner. `join_token` is saved in it, so that agents can join a restored cluster with their existing token.
 pub async fn receive(
     client: &Client,
     path: &Path,
@@ -90,15 +89,15 @@ pub async fn receive(
     if path.exists() {
         return Err(BackupError::Exists(path.to_owned()));
     }
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(".unfinished");
-    let aside = PathBuf::from(aside);
+    let mut staging = path.as_os_str().to_owned();
+    staging.push(".unfinished");
+    let staging = PathBuf::from(staging);
     let mut ca = None;
     let parts = parts.inspect_ok(|part| ca = part.ca.parse().ok());
-    let received = transfer::receive_files(&aside, parts).await.map_err(BackupError::Broken);
+    let received = transfer::receive_files(&staging, parts).await.map_err(BackupError::Broken);
     let moved = async {
         let files = received?;
-        // The copy holds the jobs' environments.
+        // The backup contains the jobs' environment variables.
         close_to_others(files.dir())?;
         let state = Snapshot::kept_at(files.dir())?.load()?;
         uploads::backup::save(client, &state, files.dir()).await.map_err(BackupError::Broken)?;
@@ -110,8 +109,8 @@ pub async fn receive(
         Ok(Snapshot::kept_at(path)?)
     }
     .await;
-    // An error here would hide the first one.
-    let _ = std::fs::remove_dir_all(&aside);
+    // Ignore cleanup errors, which would hide the original one.
+    let _ = std::fs::remove_dir_all(&staging);
     moved
 }
 
@@ -119,7 +118,7 @@ pub(crate) fn close_to_others(dir: &Path) -> Result<(), BackupError> {
     std::fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(io_error("close to others", dir))
 }
 
-/// What a copy holds, for users.
+/// A summary of a backup, for display.
 #[derive(Debug, Serialize)]
 pub struct BackupInfo {
     /// In hex.
@@ -150,7 +149,7 @@ pub struct BackupInfo {
     pub bytes: u64,
 }
 
-/// Verifies a copy and returns its facts: every file against its checksum, the state against its digest and invariants.
+/// Summarizes a backup after verifying its file checksums, and the state's digest and invariants.
 pub fn inspect(path: &Path) -> Result<BackupInfo, BackupError> {
     let (backup, state) = verified(path)?;
     let live_jobs = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).count();
@@ -186,7 +185,7 @@ fn verified(path: &Path) -> Result<(Snapshot, State), BackupError> {
     Ok((backup, state))
 }
 
-/// How to restore a copy.
+/// The parameters of a restore.
 pub struct Restore<'a> {
     pub backup: &'a Path,
     /// The new replica's directory: new or empty.
@@ -195,7 +194,7 @@ pub struct Restore<'a> {
     pub peer: Peer,
     /// `None`: minutes since 2026-01-01, or one above the backup's if that is more.
     pub generation: Option<u32>,
-    /// Goes on as an open cluster if the copy is a secure one's.
+    /// Restores a secure cluster's backup as an open cluster.
     pub opens: bool,
 }
 
@@ -216,45 +215,46 @@ pub struct Restored {
     pub is_opened: bool,
 }
 
-/// Distance in log index between two restores that begin a millisecond apart within a minute.
+/// Log index offset per millisecond within the minute, which separates restores that get the same generation.
 const RESTORE_INDEX_GAP: u64 = 1 << 16;
 
-/// Makes the directory of a replica that forms a group by itself. The identity is written last: without it the
-/// directory belongs to no replica.
-pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
-    let (backup, old) = verified(wanted.backup)?;
-    let generation = wanted.generation.map_or_else(|| generation_after(&old, wall_ms()), Ok)?;
-    let home = DataDir::lock(wanted.dir)?;
+/// Creates the data directory of a single-replica group from a backup. The identity is written last, so that a partly
+/// restored directory cannot start.
+pub fn restore(request: &Restore) -> Result<Restored, BackupError> {
+    let (backup, old) = verified(request.backup)?;
+    let generation = request.generation.map_or_else(|| generation_after(&old, wall_ms()), Ok)?;
+    let home = DataDir::lock(request.dir)?;
     if let Some(Identity { cluster, replica, .. }) = home.identity()? {
-        return Err(BackupError::InUse { dir: wanted.dir.to_owned(), cluster, replica });
+        return Err(BackupError::InUse { dir: request.dir.to_owned(), cluster, replica });
     }
     let identity = Identity::new(ClusterId(old.meta.cluster), Stage::Member);
     let last = backup.id.0;
     let wall_ms = wall_ms();
-    // Agents follow the group whose log is further, so another restore of the same copy in this minute must not begin
-    // at the same index.
+    // Agents follow the group with the higher log index, so two restores of one backup in the same minute must start at
+    // different indexes.
     let index = last.index + 1 + u64::from(storage::within_minute(wall_ms)) * RESTORE_INDEX_GAP;
     let position = LogPosition { term: last.term + 1, leader: identity.replica, index };
-    let peer = server::advertised_addresses(&wanted.peer);
-    let renewal = RestoreOptions {
+    let peer = server::advertised_addresses(&request.peer);
+    let restore_options = RestoreOptions {
         generation,
         position,
         membership: wire::sole_member(position, &peer),
         wall_ms,
         salt: rand::random(),
-        opens: wanted.opens,
+        opens: request.opens,
     };
-    let is_opened = wanted.opens && old.is_secure();
+    let is_opened = request.opens && old.is_secure();
     drop(old);
-    let state = storage::restore_backup(wanted.dir, &backup, &renewal)?.map_err(BackupError::Refused)?;
-    uploads::backup::restore(&state, wanted.backup, wanted.dir).map_err(io_error("restore the uploads", wanted.dir))?;
-    begin_log(&wanted.dir.join(LOG_DIR), position)?;
-    server::note_addresses(wanted.dir, &wanted.peer, &peer)?;
-    let keeps_token = server::hand_down_token(wanted.backup, wanted.dir)?;
+    let state = storage::restore_backup(request.dir, &backup, &restore_options)?.map_err(BackupError::Refused)?;
+    uploads::backup::restore(&state, request.backup, request.dir)
+        .map_err(io_error("restore the uploads", request.dir))?;
+    begin_log(&request.dir.join(LOG_DIR), position)?;
+    server::note_addresses(request.dir, &request.peer, &peer)?;
+    let keeps_token = server::hand_down_token(request.backup, request.dir)?;
     if state.is_secure() {
-        ca_key::await_old(wanted.dir).map_err(io_error("create", &wanted.dir.join(ca_key::FILE)))?;
-        ca_key::note_copied(wanted.dir, ca_key::copied(wanted.backup))
-            .map_err(io_error("note the CA in", wanted.dir))?;
+        ca_key::await_old(request.dir).map_err(io_error("create", &request.dir.join(ca_key::FILE)))?;
+        ca_key::note_copied(request.dir, ca_key::copied(request.backup))
+            .map_err(io_error("note the CA in", request.dir))?;
     }
     home.close_to_others();
     home.write(&identity)?;
@@ -285,7 +285,7 @@ fn generation_after(old: &State, wall_ms: i64) -> Result<u32, BackupError> {
     Ok(minutes.max(old.generation() + 1))
 }
 
-/// Begins a log behind the snapshot, with a vote that rules out all earlier terms.
+/// Creates a log that starts after the snapshot, with a vote that rules out all earlier terms.
 fn begin_log(dir: &Path, position: LogPosition) -> Result<(), LogError> {
     let log = Log::open(dir, Options::default())?;
     let vote = Vote { term: position.term, node: position.leader, committed: false };
@@ -295,9 +295,9 @@ fn begin_log(dir: &Path, position: LogPosition) -> Result<(), LogError> {
 }
 
 /// Waits until the log's thread has made the change durable.
-fn durable(ask: impl FnOnce(Done) -> Result<(), LogError>) -> Result<(), LogError> {
+fn durable(submit: impl FnOnce(Done) -> Result<(), LogError>) -> Result<(), LogError> {
     let (done, ended) = std::sync::mpsc::channel();
-    ask(Box::new(move |result| drop(done.send(result))))?;
+    submit(Box::new(move |result| drop(done.send(result))))?;
     ended.recv().map_err(|_| LogError::Stopped("its IO thread ended".into()))?
 }
 

@@ -1,5 +1,5 @@
-//! Makes a new group from one replica of a group that lost its majority for good. The new group is a new generation,
-//! like a restored copy ([`backup::restore`]). Entries that the other replicas acknowledged without this one are lost.
+//! Creates a new group from a surviving replica after a permanent loss of quorum. Like a restored backup
+//! ([`backup::restore`]), it is a new generation. Entries that were committed without this replica are lost.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -56,8 +56,8 @@ pub struct RecoveryReport {
     pub others: Vec<(u64, Peer)>,
 }
 
-/// Makes `new` the directory of a group of one, with everything that the stopped replica in `dir` has. That replica
-/// can't run again; its files stay. `opens`: a secure cluster goes on as an open one, without its CA's key.
+/// Creates a single-replica group in `new` from the stopped replica in `dir`, which keeps its files but can never run
+/// again. With `opens`, a secure cluster becomes an open one, without its CA key.
 pub fn recover<'a>(dir: &'a Path, new: &'a Path, opens: bool) -> BoxFuture<'a, Result<RecoveryReport, SurvivorError>> {
     Box::pin(async move {
         if !dir.is_dir() {
@@ -71,22 +71,22 @@ pub fn recover<'a>(dir: &'a Path, new: &'a Path, opens: bool) -> BoxFuture<'a, R
         let peer = peer.ok_or_else(|| SurvivorError::NoAddress(dir.to_owned()))?;
         let others: Vec<(u64, Peer)> = members.into_iter().collect();
         let tls = ca_key::load_key(dir)?.map(|keys| keys.tls);
-        none_runs(identity, &others, tls).await?;
+        ensure_others_stopped(identity, &others, tls).await?;
         check_new(new)?;
 
         let options = Options::new(dir.to_owned(), &peer.peer_addr, &peer.api_addr, Mode::Resume);
         let LocalRecovery { shared, unsure, lost_log } = recovery::recover_all(&options, &home, identity).await?;
         let state = shared.state();
         let (last_index, last_wall_ms) = (state.meta.applied.index, state.meta.wall_ms);
-        // Inside the new directory: a service's user can't write beside it.
+        // Stage inside the new directory, since a service account may not be able to write to its parent.
         let copies = new.join("copy.unfinished");
-        let (its, from, to, at) = (copies.clone(), dir.to_owned(), new.to_owned(), peer.clone());
+        let (staging, from, to, at) = (copies.clone(), dir.to_owned(), new.to_owned(), peer.clone());
         let written = blocking(move || {
-            let io = |source| SurvivorError::Io { what: its.display().to_string(), source };
+            let io = |source| SurvivorError::Io { what: staging.display().to_string(), source };
             let image = shared.image().ok_or_else(|| io(std::io::Error::other("the image is closed")))?;
-            fs::create_dir_all(&its).map_err(io)?;
-            backup::close_to_others(&its)?;
-            let copy = snapshot::write(&its, state, &image).map_err(BackupError::from)?;
+            fs::create_dir_all(&staging).map_err(io)?;
+            backup::close_to_others(&staging)?;
+            let copy = snapshot::write(&staging, state, &image).map_err(BackupError::from)?;
             let uploads = std::path::absolute(from.join(store::DIR)).map_err(io)?;
             std::os::unix::fs::symlink(uploads, copy.dir().join(store::DIR)).map_err(io)?;
             let wanted = Restore { backup: copy.dir(), dir: &to, peer: at, generation: None, opens };
@@ -109,8 +109,12 @@ pub fn recover<'a>(dir: &'a Path, new: &'a Path, opens: bool) -> BoxFuture<'a, R
 }
 
 /// Refuses if another member of the old group runs: two groups of one cluster would both give work to its machines.
-async fn none_runs(identity: Identity, others: &[(u64, Peer)], tls: Option<Tls>) -> Result<(), SurvivorError> {
-    let asked =
+async fn ensure_others_stopped(
+    identity: Identity,
+    others: &[(u64, Peer)],
+    tls: Option<Tls>,
+) -> Result<(), SurvivorError> {
+    let probes =
         others.iter().map(|(replica, peer)| (replica, peer, tls.clone())).map(|(replica, peer, tls)| async move {
             let client = group_client(&peer.api_addr, &identity.cluster.to_string(), &Secret::default(), tls).ok()?;
             let client = client.with_patience(Patience { call: PROBE_TIMEOUT, attempt: PROBE_TIMEOUT });
@@ -118,7 +122,7 @@ async fn none_runs(identity: Identity, others: &[(u64, Peer)], tls: Option<Tls>)
             (status.replica_id == *replica)
                 .then(|| SurvivorError::Alive { replica: *replica, addr: peer.api_addr.clone() })
         });
-    futures::future::join_all(asked).await.into_iter().flatten().next().map_or(Ok(()), Err)
+    futures::future::join_all(probes).await.into_iter().flatten().next().map_or(Ok(()), Err)
 }
 
 /// Makes the new group's directory, and refuses one that is not empty.

@@ -11,9 +11,9 @@ use super::{IDENTITY, members_file};
 use crate::auth::ca_key;
 use crate::runtime::blocking;
 
-/// Time between two looks.
+/// Interval between checks for deleted files.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The same after one that failed: a disk that stays full must not get a line each time.
+/// Delay after a failed check. It is longer, so that a full disk does not flood the log with warnings.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 const NAMES: [&str; 8] =
     [IDENTITY, ca_key::FILE, members_file::FILE, TOKEN_FILE, ADDRESS_FILE, ENV_FILE, CA_FILE, ACCOUNTS_FILE];
@@ -28,7 +28,7 @@ pub(crate) const CA_FILE: &str = "ca.pem";
 /// The last value of `--allow-accounts`.
 pub(crate) const ACCOUNTS_FILE: &str = "allowed-accounts";
 
-/// The files as they were at the last look.
+/// The contents of the metadata files at the last check.
 struct Files {
     dir: OpenDir,
     seen: BTreeMap<&'static str, Vec<u8>>,
@@ -39,9 +39,9 @@ impl Files {
         Ok(Self { dir: OpenDir::open(dir)?, seen: BTreeMap::new() })
     }
 
-    /// Writes those again that are gone, and returns their names.
-    fn look(&mut self) -> io::Result<Vec<&'static str>> {
-        let mut again = Vec::new();
+    /// Rewrites deleted files, and returns their names.
+    fn restore_missing(&mut self) -> io::Result<Vec<&'static str>> {
+        let mut restored = Vec::new();
         for name in NAMES {
             match self.dir.read(name) {
                 Ok(bytes) => {
@@ -52,25 +52,25 @@ impl Files {
                         && self.dir.is_in_place()?
                     {
                         self.dir.write_private(Path::new(name), bytes)?;
-                        again.push(name);
+                        restored.push(name);
                     }
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(again)
+        Ok(restored)
     }
 }
 
-/// Looks after the files of a running replica.
+/// Periodically restores deleted metadata files.
 pub(crate) async fn keep(dir: PathBuf) {
     let Ok(mut files) = Files::of(&dir) else { return };
     loop {
-        let looked = blocking(move || (files.look(), files)).await;
-        let Ok((again, kept)) = looked else { return };
+        let checked = blocking(move || (files.restore_missing(), files)).await;
+        let Ok((restored, kept)) = checked else { return };
         files = kept;
-        let pause = if again.is_ok() { POLL_INTERVAL } else { RETRY_DELAY };
-        match again {
+        let pause = if restored.is_ok() { POLL_INTERVAL } else { RETRY_DELAY };
+        match restored {
             Ok(names) if names.is_empty() => {}
             Ok(names) => tracing::error!(
                 dir = %dir.display(),
@@ -102,17 +102,17 @@ mod tests {
             fs::write(path, "mine").expect("written");
         }
         let mut kept = Files::of(&dir).expect("open");
-        assert!(kept.look().expect("read").is_empty());
+        assert!(kept.restore_missing().expect("read").is_empty());
         for path in &files {
             fs::remove_file(path).expect("deleted");
         }
-        assert_eq!(kept.look().expect("written"), [IDENTITY, ca_key::FILE]);
+        assert_eq!(kept.restore_missing().expect("written"), [IDENTITY, ca_key::FILE]);
         assert!(files.iter().all(|path| fs::read(path).is_ok_and(|bytes| bytes == b"mine")));
 
-        // As under a file system that is mounted there.
+        // Simulate a file system mounted over the directory.
         fs::rename(&dir, &aside).expect("renamed");
         fs::create_dir(&dir).expect("made");
-        assert!(kept.look().expect("left alone").is_empty());
+        assert!(kept.restore_missing().expect("left alone").is_empty());
         assert!(fs::read_dir(&dir).expect("there").next().is_none());
     }
 }

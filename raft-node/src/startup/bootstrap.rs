@@ -22,7 +22,7 @@ use crate::sockets::TcpListener;
 
 /// How long a joining replica tries to reach the group.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between a member's tries to tell the group its addresses.
+/// Delay between a member's attempts to announce its addresses.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Replica {
@@ -31,10 +31,10 @@ impl Replica {
     pub fn start(options: Options) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let (mode, token) = (options.mode.clone(), options.join_token.clone());
-            let (given, listener) = prepare(options).await?;
-            let guard = RuntimeGuard::start(given.options.election_timeout)
+            let (inputs, listener) = prepare(options).await?;
+            let guard = RuntimeGuard::start(inputs.options.election_timeout)
                 .map_err(|err| internal("start Raft's runtime")(err.to_string()))?;
-            let assembled = guard.handle().spawn(assemble(given, listener, Handle::current()));
+            let assembled = guard.handle().spawn(assemble(inputs, listener, Handle::current()));
             let (mut inner, rest) = assembled.await.map_err(|err| internal("start the replica")(err.to_string()))??;
             let (image_writer, stop_server, home) = (rest.image_writer, rest.stop_server, rest.home);
             inner.parts = Mutex::new(Some(Parts { image_writer, stop_server, runtime: guard.keep(), home }));
@@ -51,23 +51,23 @@ impl Replica {
         })
     }
 
-    /// Joins the group behind `addr`. A member only tells the group its addresses.
+    /// Joins the group at `addr`. An existing member only announces its addresses.
     async fn enter(&self, addr: String, token: Secret) -> Result<(), StartError> {
         if self.inner.identity.stage == Stage::Member {
-            self.announce_by_and_by(addr, token);
+            self.announce_in_background(addr, token);
             return Ok(());
         }
         let joined = join(&self.introduction(), self.cluster(), &addr, &token, self.tls()).await;
         if joined.is_err() {
-            // The next try, through another address, needs the port and the directory.
+            // Release the port and the directory for a retry through another address.
             self.abort().await;
         }
         joined
     }
 
-    /// Tells the group this member's addresses in the background, as they may have changed. The start does not wait for
-    /// it: the group may need this replica to elect the leader that notes them.
-    fn announce_by_and_by(&self, addr: String, token: Secret) {
+    /// Announces this member's addresses, which may have changed. Startup must not wait for this: the group may need
+    /// this replica to elect the leader that records them.
+    fn announce_in_background(&self, addr: String, token: Secret) {
         let (introduction, cluster, tls) = (self.introduction(), self.cluster(), self.tls());
         let announce = async move {
             while let Err(err) = join(&introduction, cluster, &addr, &token, tls.clone()).await {
@@ -96,8 +96,8 @@ impl Replica {
 pub(crate) async fn start_here(options: Options) -> Result<(Replica, ReplicaResources), StartError> {
     crate::raft::election_guards::slow_disks::Runtime::configure_thread(options.election_timeout);
     let founds = options.mode == Mode::Bootstrap;
-    let (given, listener) = prepare(options).await?;
-    let (inner, rest) = assemble(given, listener, Handle::current()).await?;
+    let (inputs, listener) = prepare(options).await?;
+    let (inner, rest) = assemble(inputs, listener, Handle::current()).await?;
     let replica = Replica { inner: Arc::new(inner) };
     if founds {
         replica.begin_at_newest_level().await;
@@ -105,10 +105,10 @@ pub(crate) async fn start_here(options: Options) -> Result<(Replica, ReplicaReso
     Ok((replica, rest))
 }
 
-/// Finds out what the replica is built from, and binds its port.
+/// Binds the peer port, and loads the replica's identity and keys.
 async fn prepare(mut options: Options) -> Result<(ReplicaInputs, TcpListener), StartError> {
     let (listener, peer) = listen(&mut options).await?;
-    let (home, identity, keys) = whose(&options).await?;
+    let (home, identity, keys) = load_identity(&options).await?;
     Ok((ReplicaInputs { options, home: Arc::new(home), identity, keys, peer }, listener))
 }
 
@@ -157,7 +157,7 @@ async fn listen(options: &mut Options) -> Result<(TcpListener, Peer), StartError
 }
 
 /// Locks the directory and reads the replica's identity and key, or creates them.
-async fn whose(options: &Options) -> Result<(DataDir, Identity, Option<Keys>), StartError> {
+async fn load_identity(options: &Options) -> Result<(DataDir, Identity, Option<Keys>), StartError> {
     let home = DataDir::lock(&options.dir)?;
     let found = home.identity()?;
     if let Some(identity) = found.filter(|_| peer_discovery::was_removed(&home)) {
@@ -178,7 +178,7 @@ async fn whose(options: &Options) -> Result<(DataDir, Identity, Option<Keys>), S
             identity
         }
         (Mode::Join { addr }, Some(identity)) => {
-            match cluster_behind(addr, &options.join_token, tls()).await {
+            match fetch_cluster_id(addr, &options.join_token, tls()).await {
                 Ok(wanted) if wanted != identity.cluster => {
                     return Err(IdentityError::Foreign { path: path(), found: identity.cluster, wanted }.into());
                 }
@@ -192,7 +192,7 @@ async fn whose(options: &Options) -> Result<(DataDir, Identity, Option<Keys>), S
             identity
         }
         (Mode::Join { addr }, None) => {
-            let identity = Identity::new(cluster_behind(addr, &options.join_token, tls()).await?, Stage::Joining);
+            let identity = Identity::new(fetch_cluster_id(addr, &options.join_token, tls()).await?, Stage::Joining);
             home.write(&identity)?;
             identity
         }
@@ -202,8 +202,8 @@ async fn whose(options: &Options) -> Result<(DataDir, Identity, Option<Keys>), S
     Ok((home, identity, keys))
 }
 
-/// The id of the group that a joining replica was given an address of.
-async fn cluster_behind(addr: &str, token: &Secret, tls: Option<Tls>) -> Result<ClusterId, StartError> {
+/// Fetches the ID of the cluster at `addr`.
+async fn fetch_cluster_id(addr: &str, token: &Secret, tls: Option<Tls>) -> Result<ClusterId, StartError> {
     let client = group_client(addr, "", token, tls)?
         .with_patience(proto::Patience { call: JOIN_TIMEOUT, attempt: JOIN_TIMEOUT });
     let status = client.status(v1::StatusRequest {}).await;

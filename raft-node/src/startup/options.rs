@@ -11,7 +11,7 @@ use crate::log;
 use crate::raft::election_timeout::ElectionTimeout;
 use crate::raft::openraft_config;
 
-/// How to start.
+/// A replica's startup options.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The replica's own directory.
@@ -27,12 +27,12 @@ pub struct Options {
     pub join_token: Secret,
     /// Allows addresses beyond loopback in an open cluster.
     pub insecure: bool,
-    /// The cluster is secure, or will be founded so.
+    /// Whether the cluster is secure, or is to be bootstrapped as secure.
     pub secure: bool,
-    /// To join a secure cluster: its CA.
+    /// The CA fingerprint, needed to join a secure cluster.
     pub ca: Option<Ca>,
     pub allowed_accounts: AllowedAccounts,
-    /// Accepts a copied or restored directory as the replica's own, whatever it lacks.
+    /// Accepts a copied or restored directory as the replica's own, even if it lacks acknowledged writes.
     pub accept_copy: bool,
     /// Log entries between two snapshots.
     pub snapshot_entries: u64,
@@ -67,7 +67,7 @@ impl Options {
 pub enum Mode {
     /// Founds a group of one in an empty directory. Refused in any other.
     Bootstrap,
-    /// Asks the group behind `addr` (any replica's API) to take it in; the directory is empty, or this replica's own.
+    /// Joins the group through `addr`, any replica's API address. The directory must be empty or this replica's own.
     Join { addr: String },
     /// Continues from its directory.
     Resume,
@@ -146,7 +146,7 @@ pub(crate) fn removed(id: u64) -> String {
     )
 }
 
-/// A client of the group behind an address.
+/// Creates a client for the group at `addr`.
 pub(crate) fn group_client(
     addr: &str,
     cluster: &str,
