@@ -26,7 +26,7 @@ use crate::uploads::Uploads;
 const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Time between two checks of the members, and of the disk.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A learner that lacks fewer entries than this has caught up: they are a moment's load.
+/// A learner that lacks fewer entries than this counts as caught up, since they replicate in a moment.
 const MAX_LEARNER_LAG: u64 = 1_000;
 /// A disk that made nothing durable for this long is stuck; slow disks take a second.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_millis(900);
 /// A membership change is given up after this time. It may still happen later.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Purges the log and makes snapshots as the state machine's marks move, until openraft stops.
+/// Purges the log and triggers snapshots as the watermarks advance, until openraft stops.
 pub async fn keep_log_short(raft: Raft, shared: Arc<Shared>) {
     let mut marks = shared.marks();
     loop {
@@ -72,20 +72,20 @@ pub async fn outlive_emptied(raft: Raft, shared: Arc<Shared>, mut emptied: watch
             let marks = marks.borrow();
             (marks.newest_snapshot, marks.image)
         };
-        let asked = match lost {
+        let triggered = match lost {
             Some(upto) if snapshot.min(image) >= lost => raft.trigger().purge_log(upto).await,
             // openraft makes only one snapshot at a time.
             _ if snapshot < lost && shared.applied().borrow().has(lost.unwrap_or(0)) => raft.trigger().snapshot().await,
             _ => Ok(()),
         };
-        if asked.is_err() {
+        if triggered.is_err() {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Changes of the membership, one at a time. Clones share the turn.
+/// Serializes membership changes. Clones share the lock.
 #[derive(Clone)]
 pub struct MembershipChanges {
     raft: Raft,
@@ -98,7 +98,7 @@ pub struct MembershipChanges {
 #[derive(Debug)]
 pub enum ChangeError {
     Late,
-    /// So many uploads would not be on a majority of the new voters.
+    /// The number of uploads that a majority of the new voters would not hold.
     Uploads(usize),
     Raft(RaftError<TypeConfig, ClientWriteError<TypeConfig>>),
 }
@@ -108,12 +108,12 @@ impl MembershipChanges {
         Self { raft, pool, uploads, turn: Arc::default() }
     }
 
-    /// Takes the turn without a change, so that the membership stays as it is.
+    /// Blocks membership changes while the guard is held.
     pub async fn turn(&self) -> MutexGuard<'_, ()> {
         self.turn.lock().await
     }
 
-    /// Waits for its turn, then until the change is committed. `retain`: removed voters stay as learners.
+    /// Takes the lock, and waits until the change is committed. With `retain`, removed voters stay as learners.
     pub async fn make(&self, change: ChangeMembers<u64, Peer>, retain: bool) -> Result<(), ChangeError> {
         let made = async {
             let _turn = self.turn.lock().await;
@@ -133,7 +133,8 @@ impl MembershipChanges {
         tokio::time::timeout(CHANGE_TIMEOUT, made).await.unwrap_or(Err(ChangeError::Late))
     }
 
-    /// Refuses new voters of whom no majority holds each upload. Otherwise, replacing the replicas one by one could lose it.
+    /// Fails unless a majority of the new voters holds each upload. Otherwise replacing replicas one by one could lose
+    /// it.
     async fn check_uploads(&self, change: &ChangeMembers<u64, Peer>) -> Result<(), ChangeError> {
         const CATCH_UP_TIME: Duration = Duration::from_millis(1_500);
         let config = self.raft.metrics().borrow_watched().membership_config.clone();
@@ -143,7 +144,7 @@ impl MembershipChanges {
             ChangeMembers::RemoveVoters(ids) => &current - ids,
             _ => return Ok(()),
         };
-        // No upload is confirmed during the turn, so replicas that lag only a little catch up.
+        // No upload is confirmed while the lock is held, so slightly lagging replicas can catch up.
         let deadline = tokio::time::Instant::now() + CATCH_UP_TIME;
         loop {
             match self.uploads.underreplicated(&voters).await {
@@ -157,10 +158,10 @@ impl MembershipChanges {
     /// While this replica leads: completes changes that an earlier leader left half done, promotes learners that have
     /// caught up, and writes members' new addresses into the membership.
     pub async fn look_after_members(self) {
-        let mut look = tokio::time::interval(POLL_INTERVAL);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            look.tick().await;
+            ticker.tick().await;
             // A change under way looks half done, too, but its caller completes it.
             if self.turn.try_lock().is_err() {
                 continue;
@@ -260,13 +261,13 @@ pub async fn watch_disk(mut log: watch::Receiver<bool>, mut image: watch::Receiv
 /// Hands leadership over while the disk is full, since another replica may have space. If every disk is full,
 /// leadership comes back, and stays longer each time.
 pub async fn step_down_when_full(raft: Raft, full: watch::Receiver<bool>) {
-    let tell = |to| {
+    let log_transfer = |to| {
         tracing::error!(
             to,
             "the disk is full: transferring leadership. Free some space, and this replica resumes automatically"
         );
     };
-    step_down_while(raft, full, async |_| true, tell).await;
+    step_down_while(raft, full, async |_| true, log_transfer).await;
 }
 
 /// Hands leadership over while `reason` holds, to a live successor for which `fits` returns true.
@@ -274,12 +275,12 @@ pub async fn step_down_while<F: Future<Output = bool>>(
     raft: Raft,
     mut reason: watch::Receiver<bool>,
     fits: impl Fn(u64) -> F,
-    tell: impl Fn(u64),
+    log_transfer: impl Fn(u64),
 ) {
-    let mut stays = TransferBackoff::default();
+    let mut backoff = TransferBackoff::default();
     loop {
         if !*reason.borrow() {
-            stays = TransferBackoff::default();
+            backoff = TransferBackoff::default();
         }
         if reason.wait_for(|holds| *holds).await.is_err() {
             return;
@@ -291,9 +292,9 @@ pub async fn step_down_while<F: Future<Output = bool>>(
         };
         if let Some(to) = to
             && fits(to).await
-            && stays.is_over(Instant::now())
+            && backoff.is_over(Instant::now())
         {
-            tell(to);
+            log_transfer(to);
             if raft.trigger().transfer_leader(to).await.is_err() {
                 return;
             }
@@ -306,7 +307,7 @@ pub async fn step_down_while<F: Future<Output = bool>>(
 /// hangs. The followers continue without this replica, which logs the reason.
 pub async fn step_down_when_stuck(raft: Raft, mut durable: watch::Receiver<Option<u64>>, full: watch::Receiver<bool>) {
     let mut since: Option<Instant> = None;
-    let mut stays = TransferBackoff::default();
+    let mut backoff = TransferBackoff::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let (to, last, is_over) = {
@@ -324,11 +325,11 @@ pub async fn step_down_when_stuck(raft: Raft, mut durable: watch::Receiver<Optio
         }
         let moved = durable.has_changed().unwrap_or(false);
         if *durable.borrow_and_update() >= last || moved || *full.borrow() {
-            (since, stays) = (None, TransferBackoff::default());
+            (since, backoff) = (None, TransferBackoff::default());
             continue;
         }
         let stuck = since.get_or_insert_with(Instant::now).elapsed();
-        if stuck >= DISK_STALL_TIMEOUT && stays.is_over(Instant::now()) {
+        if stuck >= DISK_STALL_TIMEOUT && backoff.is_over(Instant::now()) {
             tracing::error!(
                 seconds = stuck.as_secs(),
                 to,
@@ -344,11 +345,10 @@ pub async fn step_down_when_stuck(raft: Raft, mut durable: watch::Receiver<Optio
     }
 }
 
-/// How long a leader stays although another replica might do better. If none does, leadership comes back, so each stay
-/// is longer than the last.
+/// Exponential backoff between leadership transfers, since leadership comes back if no other replica does better.
 #[derive(Default)]
 pub struct TransferBackoff {
-    /// When the present stay began, and how long it lasts.
+    /// The start and length of the current delay.
     now: Option<(Instant, Duration)>,
     next: Duration,
 }
@@ -357,10 +357,10 @@ impl TransferBackoff {
     const INITIAL_DELAY: Duration = Duration::from_secs(2);
     const MAX_DELAY: Duration = Duration::from_secs(120);
 
-    /// Asked repeatedly while the replica leads. When a stay is over, the next one begins, and lasts twice as long.
+    /// Whether the current delay has elapsed; if so, doubles the next one. Polled while the replica leads.
     pub fn is_over(&mut self, now: Instant) -> bool {
-        let (since, stay) = *self.now.get_or_insert((now, self.next));
-        let over = now.duration_since(since) >= stay;
+        let (since, delay) = *self.now.get_or_insert((now, self.next));
+        let over = now.duration_since(since) >= delay;
         if over {
             self.now = None;
             self.next = (self.next * 2).clamp(Self::INITIAL_DELAY, Self::MAX_DELAY);

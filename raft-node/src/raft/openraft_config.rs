@@ -10,7 +10,7 @@ use super::election_timeout::ElectionTimeout;
 pub const SNAPSHOT_ENTRIES: u64 = 50_000;
 /// Bytes of log after which a snapshot is made.
 pub const SNAPSHOT_BYTES: u64 = 256 << 20;
-/// Most entries in one append to a follower. The log ends one after 1 MiB and an entry, which has at most 2 MiB.
+/// Maximum entries per append. The log also ends a batch once it exceeds 1 MiB, and an entry has at most 2 MiB.
 pub const MAX_APPEND_ENTRIES: u64 = 64;
 
 /// The settings of a replica. `snapshot_entries` is [`SNAPSHOT_ENTRIES`] by default.
@@ -31,8 +31,8 @@ pub fn config(cluster: &str, snapshot_entries: u64, timeout: ElectionTimeout) ->
         // the same log ids to other commands, which log matching can't detect: acknowledged writes were lost that way.
         // So it must be elected again.
         enable_leader_restore: Some(planted(Bug::LeaderRestored)),
-        // A follower whose disk went back in time gets the lost entries again; without this it never would. Meanwhile
-        // `copy` limits its vote, and the leaders that it follows.
+        // Lets a follower whose disk was rolled back receive the lost entries again. Meanwhile `copy_guard` restricts
+        // its vote and the leaders that it follows.
         allow_log_reversion: Some(true),
         ..Config::default()
     };

@@ -28,7 +28,7 @@ pub struct ApplyReply {
     pub outcomes: Vec<Outcome>,
     /// The keyspace's revision after the entry.
     pub revision: u64,
-    /// One for each outcome, on the replica that has proposed the entry.
+    /// The job that each outcome names, if any. Set only on the replica that proposed the entry.
     #[serde(skip)]
     pub made: Vec<Option<SubmittedJob>>,
 }

@@ -27,12 +27,12 @@ use crate::raft::Raft;
 use crate::raft::types::{LogId, Peer, TypeConfig};
 use crate::runtime::blocking;
 
-/// Time between two rounds of questions to the other members.
+/// Interval between rounds of queries to the other members.
 const INQUIRY_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a copy that knows no other member waits for the call of one: the group may have grown since it was made.
+/// How long a copy that knows no other member waits to be contacted, in case the group has grown since it was made.
 const PEER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often the log names the members that are still silent, and how long these have before the first time. Most
-/// copies have caught up by then, or were refused because their original runs.
+/// Interval between log messages about unresponsive members. The first is delayed, since most copies soon catch up or
+/// are rejected because their original is running.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 const FIRST_LOG_DELAY: Duration = Duration::from_secs(5);
 
@@ -43,7 +43,7 @@ enum CopyState {
     Sure,
     /// Not every other member has answered yet.
     Asking,
-    /// The same, but it has adopted the vote of a leader that no other one has deposed.
+    /// Responses are still missing, but the replica has adopted the vote of a leader confirmed by a majority.
     Following,
     /// All have answered: this is the newest of their last entries.
     Behind(Option<LogId>),
@@ -63,14 +63,14 @@ impl CopyState {
 #[derive(Clone, Debug)]
 pub struct CopyGuard {
     standing: Arc<Mutex<CopyState>>,
-    /// Replicas that called while this one was asking: the copy may be older than their membership.
+    /// Replicas that contacted this one during the inquiry. They may have joined after the copy was made.
     callers: Arc<Mutex<Peers>>,
 }
 
 impl CopyGuard {
-    /// The caution for a directory: only the replica of a copy begins without the right to follow, vote and lead.
-    pub(crate) fn for_dir(place: DirOrigin) -> Self {
-        let standing = if place == DirOrigin::Copy { CopyState::Asking } else { CopyState::Sure };
+    /// Creates the guard. Only a copy starts without the right to follow, vote and lead.
+    pub(crate) fn for_dir(origin: DirOrigin) -> Self {
+        let standing = if origin == DirOrigin::Copy { CopyState::Asking } else { CopyState::Sure };
         Self { standing: Arc::new(Mutex::new(standing)), callers: Arc::default() }
     }
 
@@ -103,11 +103,11 @@ impl CopyGuard {
     pub async fn vote(
         &self,
         raft: &Raft,
-        ask: VoteRequest<TypeConfig>,
+        request: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
-        match self.standing().allows(ask.last_log_id.as_ref()) {
-            true => raft.vote(ask).await,
-            false => self.pre_vote(raft, ask).await,
+        match self.standing().allows(request.last_log_id.as_ref()) {
+            true => raft.vote(request).await,
+            false => self.pre_vote(raft, request).await,
         }
     }
 
@@ -115,10 +115,10 @@ impl CopyGuard {
     pub async fn pre_vote(
         &self,
         raft: &Raft,
-        ask: VoteRequest<TypeConfig>,
+        request: VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
-        let allowed = self.standing().allows(ask.last_log_id.as_ref());
-        let mut answer = raft.pre_vote(ask).await?;
+        let allowed = self.standing().allows(request.last_log_id.as_ref());
+        let mut answer = raft.pre_vote(request).await?;
         answer.vote_granted &= allowed;
         Ok(answer)
     }
@@ -129,10 +129,10 @@ const MTIME_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A backup or a change of owner leaves the same traces on the log's files as a copy laid over them. While the replica
 /// runs, it can tell these apart, and notes the result for its next start.
-pub async fn follow_touches(caution: CopyGuard, home: Arc<DataDir>) {
+pub async fn follow_touches(guard: CopyGuard, home: Arc<DataDir>) {
     let mut seen = copy_detection::ObservedMtimes::default();
     loop {
-        if caution.may_lead() {
+        if guard.may_lead() {
             let (home, mut so_far) = (home.clone(), std::mem::take(&mut seen));
             let looked = blocking(move || so_far.refresh(home.dir()).map(|_| so_far)).await;
             match looked.map_err(std::io::Error::other).flatten() {
@@ -144,20 +144,19 @@ pub async fn follow_touches(caution: CopyGuard, home: Arc<DataDir>) {
     }
 }
 
-/// Asks the other members until the replica knows what it lacks, and has it. Then it votes and campaigns like any
-/// other.
-pub async fn resolve(caution: CopyGuard, raft: Raft, mut inquiry: Inquiry, home: Arc<DataDir>) {
+/// Queries the other members until the replica knows what it lacks and has caught up, then lifts the restrictions.
+pub async fn resolve(guard: CopyGuard, raft: Raft, mut inquiry: Inquiry, home: Arc<DataDir>) {
     let dir = home.dir().display().to_string();
     let began = Instant::now();
     let mut due = began + FIRST_LOG_DELAY;
     loop {
-        let callers = locked(&caution.callers).clone();
+        let callers = locked(&guard.callers).clone();
         inquiry.ask_all(callers.clone().into_iter().chain(inquiry.others().unwrap_or_default()).collect()).await;
-        // Until then a candidate may still win by a vote that this replica gave and forgot.
-        if caution.standing() == CopyState::Asking && began.elapsed() > VOTE_TIMEOUT && inquiry.adopt_leader().await {
-            caution.now(CopyState::Following);
+        // Before `VOTE_TIMEOUT`, a candidate may still win with a vote that this replica cast and forgot.
+        if guard.standing() == CopyState::Asking && began.elapsed() > VOTE_TIMEOUT && inquiry.adopt_leader().await {
+            guard.now(CopyState::Following);
         }
-        // Without a membership openraft has only begun, or no group has added this replica yet.
+        // There is no membership while openraft starts, or before a group has added this replica.
         let others = inquiry.others().map(|others| if others.is_empty() { callers } else { others });
         let Some(others) = others.filter(|others| !others.is_empty() || began.elapsed() > PEER_CONTACT_TIMEOUT) else {
             tokio::time::sleep(INQUIRY_INTERVAL).await;
@@ -166,7 +165,7 @@ pub async fn resolve(caution: CopyGuard, raft: Raft, mut inquiry: Inquiry, home:
         inquiry.keep_to(&others);
         let silent: BTreeSet<String> = inquiry.silent(others.clone()).into_values().map(|at| at.api_addr).collect();
         if silent.is_empty() && inquiry.adopt_highest().await {
-            caution.now(CopyState::Behind(inquiry.newest()));
+            guard.now(CopyState::Behind(inquiry.newest()));
             if others.is_empty() {
                 tracing::warn!(
                     dir,
@@ -197,7 +196,7 @@ pub async fn resolve(caution: CopyGuard, raft: Raft, mut inquiry: Inquiry, home:
     if let Err(error) = settled.map_err(std::io::Error::other).flatten() {
         tracing::warn!(dir, %error, "failed to record that this copied directory has caught up; the check repeats at the next start");
     }
-    caution.now(CopyState::Sure);
+    guard.now(CopyState::Sure);
     raft.runtime_config().elect(true);
     tracing::info!(dir, "the copied directory has caught up with every other member: this replica votes again");
 }

@@ -12,18 +12,18 @@ use tokio::sync::watch;
 
 use crate::raft::types::LeaderId;
 
-/// A moment, as the number of roll calls that had begun. A clock may show the same time twice.
+/// A logical timestamp: the number of quorum checks started. A real clock could return the same time twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Round(u64);
 
-/// By which leadership a request was sent, and when.
+/// The leadership and round in which a request was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SentRequest {
     leader: LeaderId,
     round: Round,
 }
 
-/// Clones share the answers.
+/// Tracks the followers' responses. Clones share them.
 #[derive(Clone, Default)]
 pub struct QuorumCheck {
     begun: Arc<AtomicU64>,
@@ -36,17 +36,17 @@ impl QuorumCheck {
         Round(self.begun.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
-    /// Call it before the request leaves.
+    /// Stamps a request. Must be called before it is sent.
     pub(crate) fn start_request(&self, leader: LeaderId) -> SentRequest {
         SentRequest { leader, round: Round(self.begun.load(Ordering::SeqCst)) }
     }
 
-    /// Notes that the replica has answered, and knew of no later leader then.
-    pub(crate) fn record_response(&self, replica: u64, asked: SentRequest) {
+    /// Records that `replica` responded to `request` without knowing of a later leader.
+    pub(crate) fn record_response(&self, replica: u64, request: SentRequest) {
         self.answered.send_if_modified(|answered| {
-            let is_newer = answered.get(&replica) < Some(&asked);
+            let is_newer = answered.get(&replica) < Some(&request);
             if is_newer {
-                answered.insert(replica, asked);
+                answered.insert(replica, request);
             }
             is_newer
         });
@@ -56,7 +56,7 @@ impl QuorumCheck {
     /// counts without an answer.
     pub async fn majority(&self, leader: LeaderId, since: Round, voters: &[BTreeSet<u64>]) {
         let is_enough = |answered: &BTreeMap<u64, SentRequest>| {
-            let is_fresh = |asked: &SentRequest| asked.leader == leader && asked.round >= since;
+            let is_fresh = |request: &SentRequest| request.leader == leader && request.round >= since;
             let counts = |replica: &&u64| **replica == leader.node_id || answered.get(replica).is_some_and(is_fresh);
             voters.iter().all(|set| set.iter().filter(counts).count() > set.len() / 2)
         };
@@ -73,43 +73,43 @@ mod tests {
 
     const LEADER: LeaderId = LeaderId { term: 5, node_id: 1 };
 
-    fn has_majority(roll: &QuorumCheck, since: Round, voters: &[&[u64]]) -> bool {
+    fn has_majority(check: &QuorumCheck, since: Round, voters: &[&[u64]]) -> bool {
         let voters: Vec<BTreeSet<u64>> = voters.iter().map(|set| set.iter().copied().collect()).collect();
-        roll.majority(LEADER, since, &voters).now_or_never().is_some()
+        check.majority(LEADER, since, &voters).now_or_never().is_some()
     }
 
     #[test]
     fn an_answer_counts_for_the_rounds_that_began_before_its_request() {
-        let roll = QuorumCheck::default();
-        let early = roll.start_request(LEADER);
-        let round = roll.begin();
-        roll.record_response(2, early);
-        assert!(!has_majority(&roll, round, &[&[1, 2, 3]]));
-        roll.record_response(2, roll.start_request(LEADER));
+        let check = QuorumCheck::default();
+        let early = check.start_request(LEADER);
+        let round = check.begin();
+        check.record_response(2, early);
+        assert!(!has_majority(&check, round, &[&[1, 2, 3]]));
+        check.record_response(2, check.start_request(LEADER));
         // Heartbeats overtake appends.
-        roll.record_response(2, early);
-        assert!(has_majority(&roll, round, &[&[1, 2, 3]]));
-        assert!(!has_majority(&roll, roll.begin(), &[&[1, 2, 3]]));
+        check.record_response(2, early);
+        assert!(has_majority(&check, round, &[&[1, 2, 3]]));
+        assert!(!has_majority(&check, check.begin(), &[&[1, 2, 3]]));
     }
 
     #[test]
     fn answers_to_another_leadership_of_this_replica_do_not_count() {
-        let roll = QuorumCheck::default();
-        let round = roll.begin();
-        roll.record_response(2, roll.start_request(LeaderId { term: 4, ..LEADER }));
-        roll.record_response(3, roll.start_request(LeaderId { term: 7, ..LEADER }));
-        assert!(!has_majority(&roll, round, &[&[1, 2, 3]]));
+        let check = QuorumCheck::default();
+        let round = check.begin();
+        check.record_response(2, check.start_request(LeaderId { term: 4, ..LEADER }));
+        check.record_response(3, check.start_request(LeaderId { term: 7, ..LEADER }));
+        assert!(!has_majority(&check, round, &[&[1, 2, 3]]));
     }
 
     #[test]
     fn each_set_of_voters_needs_a_majority_of_its_own_members() {
-        let roll = QuorumCheck::default();
-        let round = roll.begin();
-        assert!(has_majority(&roll, round, &[&[1]]));
-        roll.record_response(2, roll.start_request(LEADER));
-        assert!(has_majority(&roll, round, &[&[1, 2, 3], &[1, 2]]));
+        let check = QuorumCheck::default();
+        let round = check.begin();
+        assert!(has_majority(&check, round, &[&[1]]));
+        check.record_response(2, check.start_request(LEADER));
+        assert!(has_majority(&check, round, &[&[1, 2, 3], &[1, 2]]));
         for voters in [&[&[1, 2, 3][..], &[1, 3, 4]][..], &[&[1, 2, 3, 4]], &[&[2, 3, 4]]] {
-            assert!(!has_majority(&roll, round, voters), "{voters:?}");
+            assert!(!has_majority(&check, round, voters), "{voters:?}");
         }
     }
 }

@@ -19,10 +19,10 @@ use crate::raft::election_timeout::ElectionTimeout;
 pub const VOTE_TIMEOUT: Duration = Duration::from_secs(8);
 /// A vote that is saved within this time causes no pause.
 const FAST_SYNC_THRESHOLD: Duration = Duration::from_millis(25);
-/// From this time on the log tells of it.
+/// Saving a vote logs a warning if it takes longer than this.
 const SLOW_SYNC_LOG_THRESHOLD: Duration = Duration::from_millis(250);
 
-/// Whether an election may still be under way in which this replica takes part. Clones share that.
+/// Tracks whether an election that this replica voted in may still be in progress. Clones share the state.
 #[derive(Clone, Default)]
 pub struct ElectionPacer(Arc<Mutex<Option<Instant>>>);
 
@@ -43,8 +43,8 @@ impl ElectionPacer {
     }
 }
 
-/// openraft's runtime for tokio, but for the limit that it puts around calls of an election. That has no setting of its own: it is
-/// the shortest election timeout, by which it is known here. `network` has a limit for each of these calls.
+/// openraft's tokio runtime, with a different timeout for election RPCs. openraft has no setting for it and uses the
+/// minimum election timeout, so it is recognized by that value. `network` sets its own timeout on these RPCs.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 

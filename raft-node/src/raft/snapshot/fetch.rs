@@ -19,7 +19,7 @@ use crate::startup::options::StartError;
 
 /// Time between two rounds of requests to the others.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the log says that the replica still waits.
+/// Interval between log messages while waiting for a snapshot.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What was lost, and which replicas may have it.
@@ -48,7 +48,7 @@ pub async fn from_others(lost: LostState<'_>, pool: &Pool) -> Result<Recovered, 
 
 async fn wait_for_files(lost: &LostState<'_>, pool: &Pool) -> SnapshotFiles {
     let snapshots = storage::snapshots_dir(lost.dir);
-    let mut said: Option<Instant> = None;
+    let mut last_logged: Option<Instant> = None;
     loop {
         for (id, peer) in &lost.others {
             match fetch(pool, *id, peer, lost.purged.index, &snapshots).await {
@@ -59,13 +59,13 @@ async fn wait_for_files(lost: &LostState<'_>, pool: &Pool) -> SnapshotFiles {
                 Err(status) => tracing::debug!(from = id, addr = peer.peer_addr, %status, "no snapshot"),
             }
         }
-        if said.is_none_or(|said| said.elapsed() >= LOG_INTERVAL) {
+        if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL) {
             let others: Vec<&str> = lost.others.values().map(|peer| peer.peer_addr.as_str()).collect();
             tracing::error!(
                 dir = %lost.dir.display(), purged = lost.purged.index, ?others,
                 "the database and snapshots are damaged or missing: waiting for a snapshot from another replica"
             );
-            said = Some(Instant::now());
+            last_logged = Some(Instant::now());
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

@@ -7,9 +7,9 @@ use std::time::Instant;
 pub(crate) enum FlushCommand {
     #[default]
     Run,
-    /// Enough has changed: cut before the interval is over.
+    /// Enough has changed to flush before the interval ends.
     CutNow,
-    /// Write a last cut, then end.
+    /// Flush once more, then exit.
     Finish,
     /// End at once, as a killed process would.
     Abort,
@@ -18,7 +18,7 @@ pub(crate) enum FlushCommand {
 #[derive(Default)]
 pub struct FlushSignal {
     order: Mutex<FlushCommand>,
-    rung: Condvar,
+    changed: Condvar,
 }
 
 impl FlushSignal {
@@ -27,7 +27,7 @@ impl FlushSignal {
         matches!(self.order(), FlushCommand::Finish | FlushCommand::Abort)
     }
 
-    /// Called by apply when enough has changed for a cut.
+    /// Requests an early flush. Called by apply once enough has changed.
     pub fn cut_now(&self) {
         self.send(FlushCommand::CutNow, |now| now == FlushCommand::Run);
     }
@@ -36,7 +36,7 @@ impl FlushSignal {
         let mut now = self.order.lock().unwrap_or_else(PoisonError::into_inner);
         if instead_of(*now) {
             *now = order;
-            self.rung.notify_all();
+            self.changed.notify_all();
         }
     }
 
@@ -44,7 +44,7 @@ impl FlushSignal {
         *self.order.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for an order, or until `deadline`. An order to [`FlushCommand::CutNow`] is used up by this.
+    /// Waits for a command or until `deadline`. Consumes a pending [`FlushCommand::CutNow`].
     pub(super) fn wait(&self, deadline: Instant) -> FlushCommand {
         let mut now = self.order.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
@@ -56,7 +56,7 @@ impl FlushSignal {
                 }
                 return taken;
             }
-            now = self.rung.wait_timeout(now, left).unwrap_or_else(PoisonError::into_inner).0;
+            now = self.changed.wait_timeout(now, left).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }

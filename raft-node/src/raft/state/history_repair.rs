@@ -34,13 +34,13 @@ pub enum RepairError {
     Internal(String),
 }
 
-/// The replica's mender, once there is one: openraft, which needs it for snapshots, starts before. Clones share it.
+/// A shared slot for the repairer. It is filled late, because openraft needs it for snapshots but starts first.
 #[derive(Clone, Default)]
 pub struct RepairerSlot(Arc<OnceLock<HistoryRepairer>>);
 
 impl RepairerSlot {
     pub fn set(&self, mender: HistoryRepairer) {
-        // A replica has only one mender.
+        // A replica sets its repairer only once.
         let _ = self.0.set(mender);
     }
 
@@ -67,7 +67,7 @@ struct Inner {
 }
 
 impl HistoryRepairer {
-    /// Must be called on Raft's runtime, from which the mender calls the other replicas.
+    /// Must be called on Raft's runtime, which the repairer uses to contact peers.
     pub fn new(shared: Arc<Shared>, pool: Pool, metrics: Metrics) -> Self {
         Self(Arc::new(Inner { shared, pool, metrics, runtime: Handle::current(), one: Mutex::new(()) }))
     }

@@ -28,14 +28,14 @@ use crate::raft::types::{
 pub const ENTRIES_PER_DIGEST: u64 = 4_096;
 /// How long a stopping replica waits for readers of the old image.
 const READER_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a running replica logs that it still waits for them.
+/// Interval between warnings while waiting for readers of the old image.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Time between tries to write to a full disk.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Tries to write a snapshot while its history is being dropped.
+/// Maximum attempts to write a snapshot whose history is being dropped concurrently.
 const MAX_SNAPSHOT_ATTEMPTS: usize = 3;
 
-/// How far the state has come.
+/// The state machine's apply progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     /// Index of the last applied entry; 0 also before the first.
@@ -83,7 +83,7 @@ impl Watermarks {
 /// The part of a replica that apply, readers and the image's thread share.
 pub struct Shared {
     live: Mutex<Live>,
-    /// `None` while a snapshot is installed, and for good if that failed.
+    /// `None` during a snapshot installation, and permanently if that failed.
     image: Mutex<Option<Arc<StateImage>>>,
     /// Locked while the image is replaced or written.
     pub(super) writing: Mutex<()>,
@@ -104,7 +104,7 @@ pub struct Shared {
 
 struct Live {
     state: State,
-    /// Set while an entry is applied, and for good if that panicked. Such a state must not be written anywhere.
+    /// Set while an entry is applied, and left set after a panic. Such a state must never be persisted.
     half_applied: bool,
     /// Bytes of entries applied since the last cut.
     uncut_bytes: usize,
@@ -113,16 +113,16 @@ struct Live {
     /// Position of the last cut.
     cut_at: LogPosition,
     /// Number of the last record of the audit log that this replica has logged.
-    logged_act: u64,
+    last_logged_audit: u64,
     /// The state whose digest the image's thread is to publish.
     to_digest: Option<State>,
 }
 
 impl Live {
     /// The records of the audit log since the last call.
-    fn new_acts(&mut self) -> Vec<String> {
+    fn new_audit_lines(&mut self) -> Vec<String> {
         let newest = self.state.last_audit_number();
-        let logged = std::mem::replace(&mut self.logged_act, newest);
+        let logged = std::mem::replace(&mut self.last_logged_audit, newest);
         if logged >= newest {
             return Vec::new();
         }
@@ -140,13 +140,14 @@ impl Shared {
                 let index = state.meta.applied.index;
                 (state, Some(index))
             }
-            // `fetch` has dealt with this before.
+            // Startup recovery has already fetched a snapshot in this case.
             Source::NeedsLeaderSnapshot => return Err(io::Error::other("there is no state to begin from")),
         };
         let applied = applied_of(&state);
-        let (cut_at, logged_act) = (state.meta.applied, state.last_audit_number());
+        let (cut_at, last_logged_audit) = (state.meta.applied, state.last_audit_number());
         let cut_due = draw_cut_due();
-        let live = Live { state, half_applied: false, uncut_bytes: 0, cut_due, cut_at, logged_act, to_digest: None };
+        let live =
+            Live { state, half_applied: false, uncut_bytes: 0, cut_due, cut_at, last_logged_audit, to_digest: None };
         let shared = Self {
             live: Mutex::new(live),
             image: Mutex::new(Some(Arc::new(image))),
@@ -172,8 +173,8 @@ impl Shared {
         storage::snapshots_dir(&self.dir)
     }
 
-    /// Reads the newest applied state in place. Apply waits meanwhile, so `at` must take microseconds. Readers that
-    /// look after each entry should use this: after a clone, the next entry must copy what it changes.
+    /// Reads the newest applied state in place. This blocks apply, so `at` must take microseconds. Prefer it for reads
+    /// after every entry: a clone forces the next entry to copy what it changes.
     pub fn with_state<T>(&self, at: impl FnOnce(&State) -> T) -> T {
         at(&self.live().state)
     }
@@ -224,7 +225,7 @@ impl Shared {
     }
 
     /// The image. Blocks while a snapshot is installed.
-    fn image_in_time(&self) -> Result<Arc<StateImage>, StorageError> {
+    fn wait_for_image(&self) -> Result<Arc<StateImage>, StorageError> {
         let _no_one_replaces_it = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         self.image().ok_or_else(|| {
             let cause = Cause::Damaged("a snapshot's installation failed".to_owned());
@@ -265,7 +266,7 @@ impl Shared {
         Some(live.state.begin_flush())
     }
 
-    /// Returns a cut that could not be written: the next one includes its changes.
+    /// Puts back a cut that could not be written, so that the next one includes its changes.
     pub(super) fn take_back(&self, cut: &FlushBatch) {
         let mut live = self.live();
         live.state.abort_flush(cut);
@@ -287,11 +288,11 @@ impl Shared {
 
     /// Does `work`, which writes to the disk, and repeats it while the disk is full and the replica runs. Blocks.
     pub(crate) fn when_there_is_room<T>(&self, work: impl Fn() -> Result<T, StorageError>) -> Result<T, StorageError> {
-        let mut is_told = false;
+        let mut is_logged = false;
         loop {
             match work() {
                 Err(full) if full.is_full() && !self.bell.is_stopping() => {
-                    if !std::mem::replace(&mut is_told, true) {
+                    if !std::mem::replace(&mut is_logged, true) {
                         tracing::error!(%full, "the disk is full: retrying until there is space");
                     }
                     std::thread::sleep(DISK_FULL_RETRY_DELAY);
@@ -301,7 +302,7 @@ impl Shared {
         }
     }
 
-    /// Publishes the digest that is due, if one is. Most hashes are known just after a cut was written.
+    /// Publishes the pending digest, if any. This is cheapest right after a flush, when most hashes are cached.
     pub(super) fn publish_digest(&self) {
         let Some(mut state) = self.live().to_digest.take() else { return };
         self.digest.send_replace(Some(Digest { index: state.meta.applied.index, value: state.digest() }));
@@ -332,7 +333,7 @@ impl Shared {
         let mut tries = 0;
         let written = loop {
             tries += 1;
-            let image = self.image_in_time()?;
+            let image = self.wait_for_image()?;
             self.count_bytes_anew();
             match snapshot::write(&self.snapshots(), self.whole_state()?, &image) {
                 Err(StorageError { cause: Cause::Superseded { .. }, .. }) if tries < MAX_SNAPSHOT_ATTEMPTS => {}
@@ -357,7 +358,7 @@ impl Shared {
             let mut live = self.live();
             live.cut_at = state.meta.applied;
             live.uncut_bytes = 0;
-            live.logged_act = state.last_audit_number();
+            live.last_logged_audit = state.last_audit_number();
             live.state = state;
         }
         self.applied.send_replace(applied);
@@ -372,7 +373,7 @@ impl Shared {
     fn close(&self, mut image: Arc<StateImage>) -> Result<(), StorageError> {
         image.wants_to_close();
         let began = Instant::now();
-        let mut said = began;
+        let mut last_logged = began;
         loop {
             match Arc::try_unwrap(image) {
                 Ok(alone) => {
@@ -385,9 +386,9 @@ impl Shared {
                 }
                 Err(shared) => image = shared,
             }
-            if said.elapsed() >= LOG_INTERVAL {
+            if last_logged.elapsed() >= LOG_INTERVAL {
                 tracing::warn!(dir = %self.dir.display(), "cannot install a snapshot while the old database has readers");
-                said = Instant::now();
+                last_logged = Instant::now();
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -420,7 +421,7 @@ impl Shared {
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A clone of the state; an error if an entry was applied by half.
+    /// Clones the state. Fails if an entry was only partly applied.
     fn whole_state(&self) -> Result<State, StorageError> {
         let live = self.live();
         if live.half_applied {
@@ -480,13 +481,13 @@ impl Shared {
     /// Publishes the state's progress after a batch, and wakes the image's thread if it has enough to write. Logs new
     /// records of the audit log, for copies outside the cluster.
     pub(super) fn publish(&self, bytes: u64) {
-        let (applied, is_cut_due, behind, acts) = {
+        let (applied, is_cut_due, behind, audit_lines) = {
             let mut live = self.live();
             let uncut = live.state.unflushed();
             let behind = uncut >= MAX_UNFLUSHED_RECORDS || live.uncut_bytes >= MAX_UNFLUSHED_BYTES;
-            (applied_of(&live.state), uncut >= live.cut_due, behind, live.new_acts())
+            (applied_of(&live.state), uncut >= live.cut_due, behind, live.new_audit_lines())
         };
-        acts.iter().for_each(|act| tracing::info!(target: "audit", "{act}"));
+        audit_lines.iter().for_each(|act| tracing::info!(target: "audit", "{act}"));
         self.applied.send_replace(applied);
         self.image_behind.send_if_modified(|now| std::mem::replace(now, behind) != behind);
         if is_cut_due {
@@ -499,7 +500,7 @@ impl Shared {
     }
 }
 
-/// By chance, or all replicas would write their images behind the same entry, and no majority had its disks free for the log.
+/// Randomizes the flush threshold. Otherwise all replicas would write their images at once, and delay every log sync.
 fn draw_cut_due() -> usize {
     rand::random_range(FLUSH_THRESHOLD_RECORDS / 2..=FLUSH_THRESHOLD_RECORDS * 3 / 2)
 }

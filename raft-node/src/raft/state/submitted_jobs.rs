@@ -29,7 +29,7 @@ impl SubmittedJob {
         Some(Self { id, job: state.jobs.get_arc(&id)?, cluster: FeasibilityInputs::from_state(state) })
     }
 
-    /// One for each outcome that names a job.
+    /// Returns, for each outcome, the job that it names, if any.
     pub(super) fn from_outcomes(state: &State, outcomes: &[Outcome]) -> Vec<Option<Self>> {
         let mut cluster = None;
         let made = |outcome: &Outcome| {
@@ -58,7 +58,7 @@ impl FeasibilityInputs {
         Arc::new(Self { nodes: state.nodes.clone(), policy: state.meta.policy })
     }
 
-    /// In O(1). `false` may also mean that a change was undone.
+    /// Whether the inputs are unchanged, in O(1). May return `false` after a change that was undone.
     pub fn is_same(&self, other: &Self) -> bool {
         self.nodes.is_same(&other.nodes) && self.policy == other.policy
     }

@@ -17,7 +17,7 @@ pub struct MarkedState {
     pub state: State,
 }
 
-/// Clones share the state that is kept.
+/// Holds the state at the latest mark. Clones share it.
 #[derive(Clone, Default)]
 pub struct Mark(watch::Sender<Option<Arc<MarkedState>>>);
 
@@ -41,7 +41,7 @@ impl Mark {
         found.clone()
     }
 
-    /// Drops marked states when their time is over. Runs until the replica stops.
+    /// Drops each marked state after `MARK_TTL`. Runs until the replica stops.
     pub async fn let_go(self) {
         let mut kept = self.0.subscribe();
         while kept.wait_for(Option::is_some).await.is_ok() {

@@ -9,21 +9,21 @@ use std::net::SocketAddr;
 
 use crate::raft::types::Peer;
 
-/// What answers at an address where a replica is asked for.
+/// The result of probing an address for a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeResult {
-    /// That replica, and its process; 0: its program is too old to tell.
+    /// The replica responded with this process number; 0 if its version does not report one.
     Replica(u64),
     /// Another replica, or none.
     Nothing,
 }
 
-/// What follows from a replica's claim to be at another address.
+/// The decision on a replica's claim to have a new address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is reached there from now on.
+    /// Use the claimed address from now on.
     Moves,
-    /// It may take part, but keeps its known address.
+    /// Accept the replica, but keep its known address.
     Stays,
     /// Another process with its id answers at the known address.
     Taken,
@@ -47,9 +47,9 @@ pub fn names_a_place(addr: &str) -> bool {
 struct PeerEntry {
     /// Its addresses in the membership.
     noted: Peer,
-    /// Where it was found since, if that differs.
+    /// The addresses at which it was discovered later, if they differ.
     moved: Option<Peer>,
-    /// The process that was last heard from it.
+    /// The replica's last known process number.
     process: Option<u64>,
 }
 
@@ -58,7 +58,7 @@ struct PeerEntry {
 pub struct AddressBook(BTreeMap<u64, PeerEntry>);
 
 impl AddressBook {
-    /// Takes over a membership. An address that has changed there is newer than one that was found before.
+    /// Applies a membership. An address that changed in it overrides a previously discovered one.
     pub fn update_membership(&mut self, members: &BTreeMap<u64, Peer>) {
         self.0.retain(|id, _| members.contains_key(id));
         for (id, peer) in members {
@@ -94,7 +94,7 @@ impl AddressBook {
         }
     }
 
-    /// Whether this process and address are already the newest known of a member.
+    /// Whether this process number and address are already recorded for the member.
     pub fn is_settled(&self, id: u64, process: u64, at: &Peer) -> bool {
         self.0.get(&id).is_some_and(|known| known.process == Some(process)) && self.peer(id) == Some(at)
     }
@@ -104,13 +104,13 @@ impl AddressBook {
         self.0.iter().filter_map(|(id, known)| Some((*id, known.moved.clone()?))).collect()
     }
 
-    /// Addresses to try for a member that does not answer at its known one: where others found it, and where any member
-    /// was, since the network may have shuffled its addresses.
-    pub fn fallback_addresses(&self, id: u64, told: impl IntoIterator<Item = Peer>) -> Vec<Peer> {
+    /// Addresses to try for an unreachable member: those that peers `reported`, and all members' addresses, since the
+    /// network may have reassigned them.
+    pub fn fallback_addresses(&self, id: u64, reported: impl IntoIterator<Item = Peer>) -> Vec<Peer> {
         let Some(known) = self.peer(id) else { return Vec::new() };
         let noted = self.0.values().map(|known| known.noted.clone());
         let mut places: Vec<Peer> = Vec::new();
-        for place in told.into_iter().chain(noted).filter(|place| place.peer_addr != known.peer_addr) {
+        for place in reported.into_iter().chain(noted).filter(|place| place.peer_addr != known.peer_addr) {
             if places.iter().all(|other| other.peer_addr != place.peer_addr) {
                 places.push(place);
             }
@@ -118,8 +118,7 @@ impl AddressBook {
         places
     }
 
-    /// Whether a caller is the member that it claims to be: it calls from the known address, or its process was met
-    /// before. Ids that are no member yet pass.
+    /// Whether a caller matches the member's known address or process number. Non-members always pass.
     pub fn knows(&self, id: u64, process: u64, at: &str) -> bool {
         let Some(known) = self.0.get(&id) else { return true };
         known.process == Some(process) || self.peer(id).is_some_and(|peer| peer.peer_addr == at)

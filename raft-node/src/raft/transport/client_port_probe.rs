@@ -29,7 +29,7 @@ struct PortStatus {
 }
 
 impl PortProbes {
-    /// The result of the last test; begins another one.
+    /// Whether the last probe found the port closed. Starts a new probe unless one is running.
     pub fn is_shut(&self, id: u64, addr: &str) -> bool {
         let mut ports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let port = ports.entry(id).or_default();
@@ -51,7 +51,7 @@ pub async fn step_down(raft: Raft, pool: Pool, shut: watch::Receiver<bool>) {
         Some(next) => opens(&next.api_addr, CONNECT_TIMEOUT).await,
         None => false,
     };
-    let tell = |to| {
+    let log_transfer = |to| {
         tracing::error!(
             addr = pool.own().api_addr,
             to,
@@ -59,5 +59,5 @@ pub async fn step_down(raft: Raft, pool: Pool, shut: watch::Receiver<bool>) {
              host's firewall and conntrack table"
         );
     };
-    step_down_while(raft, shut, is_open, tell).await;
+    step_down_while(raft, shut, is_open, log_transfer).await;
 }

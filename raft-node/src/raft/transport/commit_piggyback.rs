@@ -9,16 +9,16 @@ use openraft::raft::AppendEntriesRequest;
 use crate::raft::state::machine::payload_len;
 use crate::raft::types::TypeConfig;
 
-/// After an append with so many bytes more entries are likely to follow. The entries of a lone job are smaller, and its watchers on a
-/// follower hear of them without delay.
+/// An append of this size suggests that more entries will follow. A single job's entries are smaller, so its watchers
+/// on a follower see no delay.
 const BUSY_BYTES: usize = 2 << 10;
-/// How long the news waits for them.
+/// How long a commit announcement waits for more entries.
 const MAX_PIGGYBACK_DELAY: Duration = Duration::from_millis(3);
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
-/// The appends of one stream, without empty ones that the next replaces in time. That one begins at the same entry and knows the same
-/// commit or a later one, and openraft counts its answer for both.
+/// Drops an empty append if another follows in time. That one starts at the same entry and carries the same or a later
+/// commit index, and openraft counts its response for both.
 pub(super) fn with_next_entries(appends: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
     futures::stream::unfold((appends.fuse(), false), |(mut appends, is_busy)| async move {
         let mut append = appends.next().await?;
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
     use crate::raft::types::{Entry, EntryPayload, Payload, Vote, log_id};
 
-    /// Of one entry with so many bytes, or of none.
+    /// An append with one entry of `bytes` bytes, or with none for 0.
     fn append((commit, bytes): (u64, usize)) -> Append {
         let entry = Entry { log_id: log_id(1, 1, 9), payload: EntryPayload::Normal(Payload(vec![0; bytes].into())) };
         Append {
@@ -69,14 +69,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_newest_commit_is_told_though_no_entries_follow() {
-        let told = commits(iter([(1, BUSY_BYTES), (2, 0), (3, 0)]).chain(pending()));
-        assert_eq!(told.take(2).collect::<Vec<_>>().await, [1, 3]);
+    async fn the_newest_commit_is_sent_though_no_entries_follow() {
+        let sent = commits(iter([(1, BUSY_BYTES), (2, 0), (3, 0)]).chain(pending()));
+        assert_eq!(sent.take(2).collect::<Vec<_>>().await, [1, 3]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_commit_of_a_small_entry_does_not_wait() {
-        let mut told = pin!(commits(iter([(1, BUSY_BYTES - 1), (2, 0)]).chain(pending())));
-        assert_eq!([(); 2].map(|()| told.next().now_or_never().flatten()), [Some(1), Some(2)]);
+        let mut sent = pin!(commits(iter([(1, BUSY_BYTES - 1), (2, 0)]).chain(pending())));
+        assert_eq!([(); 2].map(|()| sent.next().now_or_never().flatten()), [Some(1), Some(2)]);
     }
 }

@@ -17,7 +17,7 @@ use crate::raft::maintenance::liveness_timeout;
 use crate::raft::types::TypeConfig;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A leader stands still if it commits nothing for this long, though entries wait and a majority answers heartbeats.
+/// A leader is stalled if it commits nothing for this long, although entries wait and a majority answers heartbeats.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time until the next try if the last one changed nothing; it doubles after each.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
@@ -32,8 +32,8 @@ struct Progress {
 }
 
 impl Progress {
-    /// Whether this replica leads and stands still.
-    fn stands_still(&mut self, raft: &Raft, metrics: &RaftMetrics<TypeConfig>, now: Instant) -> bool {
+    /// Whether this replica is a stalled leader.
+    fn is_stalled(&mut self, raft: &Raft, metrics: &RaftMetrics<TypeConfig>, now: Instant) -> bool {
         let committed = metrics.local_committed.map(|id| id.index);
         let waits = metrics.state == ServerState::Leader && metrics.last_log_index > committed;
         if !waits || committed != self.committed {
@@ -61,7 +61,7 @@ pub async fn reachable_peers(pool: &Pool, ids: impl IntoIterator<Item = u64>) ->
     tried.into_iter().filter(|(_, answered)| *answered).map(|(id, _)| id).collect()
 }
 
-/// Lets a leader that stands still make way for a better one. Runs until openraft stops.
+/// Makes a stalled leader step down for a better-connected replica. Runs until openraft stops.
 pub async fn give_way(raft: Raft, pool: Pool) {
     let mut progress = Progress { committed: None, moved: Instant::now() };
     let mut pause = INITIAL_BACKOFF;
@@ -71,7 +71,7 @@ pub async fn give_way(raft: Raft, pool: Pool) {
         if metrics.running_state.is_err() {
             return;
         }
-        if !progress.stands_still(&raft, &metrics, Instant::now()) {
+        if !progress.is_stalled(&raft, &metrics, Instant::now()) {
             if metrics.state != ServerState::Leader {
                 pause = INITIAL_BACKOFF;
             }
@@ -79,11 +79,11 @@ pub async fn give_way(raft: Raft, pool: Pool) {
         }
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
         let others = voters.iter().copied().filter(|id| *id != pool.me());
-        let asked = others.map(|id| {
+        let queries = others.map(|id| {
             let pool = &pool;
             async move { (id, pool.whom_reaches(id).await) }
         });
-        let (mine, theirs) = tokio::join!(reachable_peers(&pool, voters.clone()), futures::future::join_all(asked));
+        let (mine, theirs) = tokio::join!(reachable_peers(&pool, voters.clone()), futures::future::join_all(queries));
         let mut all: BTreeMap<u64, BTreeSet<u64>> = theirs.into_iter().collect();
         all.insert(pool.me(), mine);
         if let Some(next) = successor(&voters, pool.me(), &all) {

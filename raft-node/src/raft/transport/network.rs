@@ -29,9 +29,8 @@ use crate::raft::election_guards::slow_disks::VOTE_TIMEOUT;
 use crate::raft::snapshot::transfer::snapshot_parts;
 use crate::raft::types::{Peer, Snapshot, SnapshotFiles, TypeConfig, Vote};
 
-/// A stream of appends is given up if its oldest request is not answered within this time, plus the time that the bytes
-/// on the way take on the slowest link. This is longer than a disk's stalls, and shorter than a user's patience. The
-/// follower is then tried anew.
+/// An append stream is reopened if its oldest request gets no response within this time, plus the transfer time of the
+/// bytes in flight on the slowest link. It outlasts disk stalls without keeping users waiting for long.
 const APPEND_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The lowest assumed speed of a connection, in bytes per second: a fourth of a link of 64 KiB/s, over which replicas
 /// can still join and catch up while appends share it with a snapshot.
@@ -112,7 +111,7 @@ impl PeerLink {
 }
 
 /// Waits for a call as long as it makes progress: `sent` has the time of its last message.
-async fn while_it_moves<T>(
+async fn with_stall_timeout<T>(
     limit: Duration,
     sent: watch::Receiver<Instant>,
     call: impl Future<Output = Result<T, Status>>,
@@ -162,16 +161,16 @@ struct Outstanding {
 }
 
 impl Outstanding {
-    fn sent(&mut self, bytes: usize, now: Instant, asked: SentRequest) {
+    fn sent(&mut self, bytes: usize, now: Instant, stamp: SentRequest) {
         self.bytes += bytes;
         let on_the_way = Duration::from_secs_f64(self.bytes as f64 / f64::from(MIN_BYTES_PER_SECOND));
-        self.requests.push_back((bytes, now + APPEND_STALL_TIMEOUT + on_the_way, asked));
+        self.requests.push_back((bytes, now + APPEND_STALL_TIMEOUT + on_the_way, stamp));
     }
 
     fn answered(&mut self) -> Option<SentRequest> {
-        let (bytes, _, asked) = self.requests.pop_front()?;
+        let (bytes, _, stamp) = self.requests.pop_front()?;
         self.bytes -= bytes;
-        Some(asked)
+        Some(stamp)
     }
 
     fn due(&self) -> Option<Instant> {
@@ -252,8 +251,8 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
                     Ok(Some(bytes)) => match decoded::<AppendResponse>(bytes) {
                         Ok(AppendResponse(answer)) => {
                             let follows = !matches!(answer, Err(StreamAppendError::HigherVote(_)));
-                            if let Some(asked) = locked(&outstanding).answered().filter(|_| follows) {
-                                roll_call.record_response(to, asked);
+                            if let Some(stamp) = locked(&outstanding).answered().filter(|_| follows) {
+                                roll_call.record_response(to, stamp);
                             }
                             let goes_on = answer.is_ok();
                             Some((Ok(answer), goes_on.then_some((answers, outstanding))))
@@ -307,7 +306,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         let parts = snapshot_parts(header, snapshot.snapshot, missing).inspect(move |_| {
             moves.send_replace(Instant::now());
         });
-        let send = while_it_moves(SNAPSHOT_TIMEOUT, sent, client.snapshot(parts));
+        let send = with_stall_timeout(SNAPSHOT_TIMEOUT, sent, client.snapshot(parts));
         let cancel: Pin<Box<dyn Future<Output = ReplicationClosed> + Send>> = Box::pin(cancel);
         let answer = tokio::select! {
             answer = send => answer.map_err(|status| streaming(self.failed(RPCTypes::InstallSnapshot, SNAPSHOT_TIMEOUT, status)))?,
@@ -336,14 +335,14 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
     }
 }
 
-/// The snapshot's files that the follower lacks; `None`: all, as far as it can tell.
+/// The snapshot files that the follower lacks; `None` if unknown, so that all are sent.
 async fn missing_files(
     client: &mut Client,
     files: &SnapshotFiles,
     timeout: Duration,
 ) -> Result<Option<Vec<String>>, Status> {
     let request = MissingFilesRequest { manifest: files.manifest_bytes().into() };
-    // The first call may find the connection to a follower that has restarted since. The first release does not have this call.
+    // Retry once, since the connection may predate a follower's restart. The first release lacks this RPC.
     for _ in 0..2 {
         match with_timeout(timeout, client.missing_files(request.clone())).await {
             Ok(reply) => return Ok(Some(reply.into_inner().names)),
@@ -370,11 +369,11 @@ fn sent_is_stored(
     mut client: Client,
     input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
 ) -> BoxStream<'static, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
-    let (told, answers) = tokio::sync::mpsc::unbounded_channel();
+    let (acks, answers) = tokio::sync::mpsc::unbounded_channel();
     let requests = input.map(move |request| {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         // Fails once the leadership is over, since no task reads the answers then.
-        let _ = told.send(Ok(Ok(last)));
+        let _ = acks.send(Ok(Ok(last)));
         wire::seal(&request)
     });
     tokio::spawn(async move {
@@ -385,8 +384,7 @@ fn sent_is_stored(
     tokio_stream::wrappers::UnboundedReceiverStream::new(answers).boxed()
 }
 
-/// The next answer of a stream; an error once the oldest unanswered request is overdue. A stream without open requests
-/// may rest forever.
+/// The stream's next response. Fails once the oldest outstanding request is overdue; an idle stream never times out.
 async fn next_answer(
     answers: &mut tonic::Streaming<PeerBytes>,
     outstanding: &Mutex<Outstanding>,

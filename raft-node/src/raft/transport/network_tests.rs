@@ -14,22 +14,22 @@ async fn a_transfer_may_take_any_time_while_it_moves() {
         }
         Ok(())
     };
-    while_it_moves(limit, sent.clone(), slow).await.expect("it moved all along");
-    let stuck = while_it_moves(limit, sent, std::future::pending::<Result<(), _>>()).await;
+    with_stall_timeout(limit, sent.clone(), slow).await.expect("it moved all along");
+    let stuck = with_stall_timeout(limit, sent, std::future::pending::<Result<(), _>>()).await;
     assert_eq!(stuck.map_err(|status| status.code()), Err(Code::DeadlineExceeded));
 }
 
 #[test]
 fn an_append_has_the_time_that_the_bytes_before_it_take() {
     let (now, mut outstanding) = (Instant::now(), Outstanding::default());
-    let asked = QuorumCheck::default().start_request(LeaderId { term: 1, node_id: 1 });
+    let stamp = QuorumCheck::default().start_request(LeaderId { term: 1, node_id: 1 });
     assert_eq!(outstanding.due(), None);
-    outstanding.sent(100 * MIN_BYTES_PER_SECOND as usize, now, asked);
-    outstanding.sent(MIN_BYTES_PER_SECOND as usize, now, asked);
+    outstanding.sent(100 * MIN_BYTES_PER_SECOND as usize, now, stamp);
+    outstanding.sent(MIN_BYTES_PER_SECOND as usize, now, stamp);
     assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT + Duration::from_secs(100)));
     outstanding.answered();
     assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT + Duration::from_secs(101)));
     outstanding.answered();
-    outstanding.sent(0, now, asked);
+    outstanding.sent(0, now, stamp);
     assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT));
 }

@@ -33,14 +33,14 @@ const INTRODUCE_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Shortest time between two rounds of introductions.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(100);
-/// An address that neither answers nor refuses the connection is asked for this long before it counts as empty.
+/// How long to probe an address that neither responds nor refuses the connection, before it counts as unused.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long no other replica answers before the log says so.
+/// How long all peers must be unresponsive before a warning is logged.
 const ISOLATION_WARNING_DELAY: Duration = Duration::from_secs(5);
-/// Time until the log says so again.
+/// Interval between repeats of that warning.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a removed replica keeps running, so that the client that asked it to remove itself gets the answer.
+/// How long a removed replica keeps running, so that it can still respond to the removal request.
 const REMOVAL_EXIT_DELAY: Duration = Duration::from_secs(1);
 /// The file that says that the replica of this directory was removed, and when.
 const REMOVED: &str = "removed";
@@ -61,7 +61,7 @@ pub fn note_replaced(home: &DataDir, by: &Path) -> Result<(), IdentityError> {
 
 /// Finds out what answers for replica `id` at an address.
 pub async fn probe(pool: &Pool, id: u64, addr: &str) -> ProbeResult {
-    let patience = Instant::now() + PROBE_TIMEOUT;
+    let deadline = Instant::now() + PROBE_TIMEOUT;
     loop {
         let status = match pool.identify(id, addr).await {
             Ok(identity) => return ProbeResult::Replica(identity.process),
@@ -73,7 +73,7 @@ pub async fn probe(pool: &Pool, id: u64, addr: &str) -> ProbeResult {
                 let there = pool.is_at(id, addr).await.unwrap_or_default();
                 return if there { ProbeResult::Replica(0) } else { ProbeResult::Nothing };
             }
-            _ if is_refused(&status) || Instant::now() >= patience => return ProbeResult::Nothing,
+            _ if is_refused(&status) || Instant::now() >= deadline => return ProbeResult::Nothing,
             _ => tokio::time::sleep(PROBE_RETRY_DELAY).await,
         }
     }
@@ -215,22 +215,22 @@ impl PeerDiscovery {
         self.pool.identify(id, &peer.peer_addr).await.is_ok_and(|identity| identity.member)
     }
 
-    /// Members at other addresses than the membership says, so that others look for them there.
+    /// Members whose addresses differ from the membership, to be reported to peers.
     pub fn moved(&self) -> Vec<Introduction> {
         let news = self.pool.with_book(|book| book.changed_addresses()).into_iter();
-        let told =
+        let to_introduction =
             |(replica_id, Peer { peer_addr, api_addr })| Introduction { replica_id, process: 0, peer_addr, api_addr };
-        news.map(told).collect()
+        news.map(to_introduction).collect()
     }
 
     /// Looks for members that do not answer at their known addresses.
-    async fn seek(&self, lost: &[u64], told: &[IntroductionReply]) {
+    async fn seek(&self, lost: &[u64], replies: &[IntroductionReply]) {
         let own = self.pool.own().peer_addr;
         let mut looks = Vec::new();
         for id in lost {
-            let told = told.iter().flat_map(|reply| &reply.moved).filter(|moved| moved.replica_id == *id);
-            let told = told.map(|at| Peer { peer_addr: at.peer_addr.clone(), api_addr: at.api_addr.clone() });
-            let places = self.pool.with_book(|book| book.fallback_addresses(*id, told));
+            let reported = replies.iter().flat_map(|reply| &reply.moved).filter(|moved| moved.replica_id == *id);
+            let reported = reported.map(|at| Peer { peer_addr: at.peer_addr.clone(), api_addr: at.api_addr.clone() });
+            let places = self.pool.with_book(|book| book.fallback_addresses(*id, reported));
             looks.extend(places.into_iter().filter(|at| at.peer_addr != own).map(|at| (*id, at)));
         }
         let look = |(id, at): (u64, Peer)| async move {
@@ -270,24 +270,24 @@ impl PeerDiscovery {
                 self.clocks.record(to, reply.wall_unix_ms);
                 Ok(reply)
             }
-            // The program there is older than introductions, and has nothing to report.
+            // The peer's version predates introductions.
             Err(status) if status.code() == Code::Unimplemented => Ok(IntroductionReply::default()),
             Err(status) => Err(status),
         }
     }
 
-    /// Introduces this replica to the others again and again, and follows the membership. Returns why this must end.
+    /// Periodically introduces this replica to the current members. Returns the reason for stopping.
     pub async fn keep_up(self) -> StopReason {
         let mut changes = self.raft.server_metrics();
-        let mut lonely = IsolationWarning::default();
+        let mut isolation = IsolationWarning::default();
         loop {
             let (committed, newest) = {
                 let metrics = changes.borrow_and_update();
                 (metrics.committed_membership_config.clone(), metrics.membership_config.clone())
             };
             if newest.log_id().is_none() {
-                if lonely.is_due(true, Instant::now()) {
-                    tell_unreached(&self.pool.own().peer_addr);
+                if isolation.is_due(true, Instant::now()) {
+                    log_unreachable(&self.pool.own().peer_addr);
                 }
                 if let Ok(Err(_)) = tokio::time::timeout(ISOLATION_WARNING_DELAY, changes.changed()).await {
                     return StopReason::Stopped;
@@ -310,15 +310,15 @@ impl PeerDiscovery {
             let replies: Vec<IntroductionReply> = answers.into_iter().flatten().collect();
             let shut = !replies.is_empty() && replies.iter().all(|reply| reply.shut);
             self.shut.send_if_modified(|known| std::mem::replace(known, shut) != shut);
-            if lonely.is_due(members.len() > 1 && replies.is_empty(), Instant::now()) {
-                tell_lonely(&members, refused);
+            if isolation.is_due(members.len() > 1 && replies.is_empty(), Instant::now()) {
+                log_isolated(&members, refused);
             }
             if let Some(taken) = replies.iter().find(|reply| !reply.taken_at.is_empty()) {
                 return StopReason::Twice { there: taken.taken_at.clone() };
             }
-            let told = replies.iter().map(|reply| reply.not_member_at).max().unwrap_or_default();
+            let reported_index = replies.iter().map(|reply| reply.not_member_at).max().unwrap_or_default();
             if self.member.load(Ordering::Relaxed)
-                && let Some(at) = removed_at(&committed, &newest, self.pool.me(), told)
+                && let Some(at) = removed_at(&committed, &newest, self.pool.me(), reported_index)
             {
                 return StopReason::Removed { at };
             }
@@ -338,7 +338,7 @@ impl PeerDiscovery {
     }
 }
 
-fn tell_unreached(address: &str) {
+fn log_unreachable(address: &str) {
     tracing::warn!(
         address,
         "this replica cannot join until the group connects to it. If --join failed, repeat it. The other \
@@ -347,7 +347,7 @@ fn tell_unreached(address: &str) {
     );
 }
 
-fn tell_lonely(members: &BTreeMap<u64, Peer>, refused: bool) {
+fn log_isolated(members: &BTreeMap<u64, Peer>, refused: bool) {
     let places: Vec<String> = members.values().map(|peer| proto::names::told(&peer.peer_addr)).collect();
     if refused {
         tracing::error!(
@@ -371,9 +371,9 @@ struct IsolationWarning {
 }
 
 impl IsolationWarning {
-    fn is_due(&mut self, is_lonely: bool, now: Instant) -> bool {
-        let due = is_lonely && self.next.is_some_and(|next| now >= next);
-        if !is_lonely {
+    fn is_due(&mut self, is_isolated: bool, now: Instant) -> bool {
+        let due = is_isolated && self.next.is_some_and(|next| now >= next);
+        if !is_isolated {
             self.next = None;
         } else if due {
             self.next = Some(now + LOG_INTERVAL);
@@ -395,7 +395,7 @@ pub enum StopReason {
     Stopped,
 }
 
-/// Keeps up the introductions, and stops the replica when the others say that it must go.
+/// Runs discovery, and stops the replica if it turns out to be removed or a duplicate.
 pub async fn take_part(acquaintance: PeerDiscovery, home: Arc<DataDir>, shared: Arc<Shared>) {
     let pool = acquaintance.pool.clone();
     match acquaintance.keep_up().await {
@@ -418,10 +418,14 @@ pub async fn take_part(acquaintance: PeerDiscovery, home: Arc<DataDir>, shared: 
 }
 
 /// Index of the membership change that removed replica `me`, by its own log or by what others reported.
-fn removed_at(committed: &StoredMembership, newest: &StoredMembership, me: u64, told: u64) -> Option<u64> {
+fn removed_at(committed: &StoredMembership, newest: &StoredMembership, me: u64, reported_index: u64) -> Option<u64> {
     // openraft reports no membership before it has read its log.
     let at = newest.log_id().as_ref()?.index;
-    if names(newest, me) { Some(told).filter(|told| *told > at) } else { Some(at).filter(|_| committed == newest) }
+    if names(newest, me) {
+        Some(reported_index).filter(|reported_index| *reported_index > at)
+    } else {
+        Some(at).filter(|_| committed == newest)
+    }
 }
 
 fn names(config: &StoredMembership, id: u64) -> bool {

@@ -41,7 +41,7 @@ use crate::sockets;
 /// replica.
 pub const CLUSTER: &str = "ares-cluster";
 pub const REPLICA: &str = "ares-replica";
-/// Metadata about the caller: the replica, its process (see `book`), and its address. Older programs leave these out.
+/// Metadata about the caller: its replica ID, process number (see `address_book`) and address. Older versions omit it.
 pub const FROM: &str = "ares-from";
 pub const PROCESS: &str = "ares-process";
 pub const AT: &str = "ares-at";
@@ -66,9 +66,9 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an introduction may take. The receiver checks whether another process has the caller's id, which takes up
 /// to `peer_discovery::PROBE_TIMEOUT`.
 const INTRODUCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a replica may take to get other keys from a third one.
+/// Timeout for a key rotation order, which may fetch keys from a third replica.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
-/// Size of a test message, which no link carries in one packet, and how long its answer may take.
+/// Size of an MTU probe, which no link carries in one packet.
 const MTU_PROBE_BYTES: usize = 100 << 10;
 const MTU_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often an idle connection is probed, so that `sockets` notices a dead link.
@@ -81,7 +81,7 @@ pub(super) enum TrafficClass {
     Log,
     Control,
     Snapshot,
-    /// For test messages, which may get lost, and would hold up other traffic.
+    /// For MTU probes, which may be lost and would block other traffic.
     Trial,
 }
 
@@ -104,7 +104,7 @@ impl Interceptor for MetadataInterceptor {
     }
 }
 
-/// What another replica reports about its program.
+/// What a peer reports about its version.
 pub struct PeerVersion {
     /// The highest feature level that it knows.
     pub level: u16,
@@ -123,11 +123,11 @@ struct LocalPeer {
 pub struct Pool {
     me: u64,
     own: Arc<Mutex<LocalPeer>>,
-    /// Random number of this run of the program; see `book`.
+    /// A random number that identifies this process; see `address_book`.
     process: u64,
     channels: Arc<Mutex<BTreeMap<(String, TrafficClass), Channel>>>,
     book: Arc<Mutex<AddressBook>>,
-    strangers: Arc<Notify>,
+    discovery_needed: Arc<Notify>,
     /// While set, this replica sends neither entries nor heartbeats, so that the others elect a leader.
     pub(crate) silent: Arc<AtomicBool>,
     pub ballot: ElectionPacer,
@@ -149,7 +149,7 @@ impl Pool {
         tls: Option<Tls>,
         election_timeout: ElectionTimeout,
     ) -> Self {
-        // 0 stands for a program that does not send this number.
+        // 0 is reserved for versions that do not send a process number.
         let process = rand::random_range(1..=u64::MAX);
         let cluster = MetadataValue::try_from(cluster).expect("hex is ASCII");
         let mut sender = vec![(CLUSTER, cluster), (FROM, me.into()), (PROCESS, process.into())];
@@ -165,7 +165,7 @@ impl Pool {
             process,
             channels: Arc::default(),
             book: Arc::default(),
-            strangers: Arc::default(),
+            discovery_needed: Arc::default(),
             silent: Arc::default(),
             ballot: ElectionPacer::default(),
             roll_call: QuorumCheck::default(),
@@ -197,21 +197,21 @@ impl Pool {
             sender.extend(MetadataValue::try_from(place.peer_addr.as_str()).ok().map(|at| (AT, at)));
             *own = LocalPeer { peer: place, sender: Arc::new(sender) };
         }
-        self.strangers.notify_one();
+        self.discovery_needed.notify_one();
     }
 
     pub fn process(&self) -> u64 {
         self.process
     }
 
-    /// Reads or changes the book of the replicas' addresses.
+    /// Reads or changes the address book.
     pub fn with_book<T>(&self, work: impl FnOnce(&mut AddressBook) -> T) -> T {
         work(&mut self.book.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Notified when a peer does not know this replica, or when one was found at another address.
     pub fn discovery_needed(&self) -> &Notify {
-        &self.strangers
+        &self.discovery_needed
     }
 
     /// A client for a replica at its known address. `noted` is the address for a replica that the book does not have
@@ -246,7 +246,7 @@ impl Pool {
         Ok(reply.into_inner().index)
     }
 
-    /// Asks a peer about its program.
+    /// Fetches a peer's supported feature level.
     pub async fn program(&self, of: u64, peer: &Peer) -> Result<PeerVersion, Status> {
         let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
         match with_timeout(self.request_timeout(), client.known_level(KnownLevelRequest {})).await {
@@ -260,7 +260,7 @@ impl Pool {
         }
     }
 
-    /// Asks a peer for its newest membership; `None` if its program is too old to tell.
+    /// Fetches a peer's newest membership; `None` if its version lacks this RPC.
     pub async fn membership(&self, of: u64, peer: &Peer) -> Result<Option<StoredMembership>, Status> {
         let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
         match with_timeout(self.request_timeout(), client.membership(MembershipRequest {})).await {
@@ -270,14 +270,14 @@ impl Pool {
         }
     }
 
-    /// Asks a replica for its keys, or orders it to use others.
+    /// Queries a replica's key stage, or orders it to rotate its keys.
     pub async fn renew(&self, of: u64, peer: &Peer, order: KeysOrder) -> Result<KeysHeld, Status> {
         let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
         let limit = if order.stage() == KeyStage::Unknown { self.request_timeout() } else { RENEW_TIMEOUT };
         Ok(with_timeout(limit, client.renew(order)).await?.into_inner())
     }
 
-    /// Asks the replica at an address for its process.
+    /// Fetches the process number of the replica at `addr`.
     pub async fn identify(&self, id: u64, addr: &str) -> Result<IdentifyReplicaReply, Status> {
         let mut client = self.client_at(id, addr, TrafficClass::Control)?;
         Ok(with_timeout(self.election_timeout.extend(IDENTIFY_TIMEOUT), client.identify(IdentifyReplicaRequest {}))
@@ -289,8 +289,8 @@ impl Pool {
     /// for another replica.
     pub async fn is_at(&self, id: u64, addr: &str) -> Result<bool, Status> {
         let mut client = self.client_at(id, addr, TrafficClass::Control)?;
-        let asked = with_timeout(self.request_timeout(), client.read_index(ReadIndexRequest {})).await;
-        Ok(asked.err().is_none_or(|status| status.code() != Code::FailedPrecondition))
+        let response = with_timeout(self.request_timeout(), client.read_index(ReadIndexRequest {})).await;
+        Ok(response.err().is_none_or(|status| status.code() != Code::FailedPrecondition))
     }
 
     /// Whether a message larger than any packet reaches a replica.
@@ -300,14 +300,14 @@ impl Pool {
         with_timeout(MTU_PROBE_TIMEOUT, client.try_large(request)).await.is_ok()
     }
 
-    /// The replicas that replica `id` reaches with such a message.
+    /// The replicas that replica `id` reaches with an MTU probe.
     pub async fn whom_reaches(&self, id: u64) -> BTreeSet<u64> {
         let Ok(mut client) = self.client(id, "", TrafficClass::Control) else { return BTreeSet::new() };
-        let asked = with_timeout(MTU_PROBE_TIMEOUT * 2, client.try_large(TryLargeRequest::default())).await;
-        asked.map(|reply| reply.into_inner().reached.into_iter().collect()).unwrap_or_default()
+        let response = with_timeout(MTU_PROBE_TIMEOUT * 2, client.try_large(TryLargeRequest::default())).await;
+        response.map(|reply| reply.into_inner().reached.into_iter().collect()).unwrap_or_default()
     }
 
-    /// Makes a leader silent, or ends its silence.
+    /// Suspends or resumes this leader's appends and heartbeats.
     pub fn be_silent(&self, silent: bool) {
         self.silent.store(silent, Ordering::Relaxed);
     }
@@ -386,9 +386,9 @@ pub(super) async fn with_timeout<T>(
 mod tests {
     use super::*;
 
-    /// As when the API has asked a new member for its program, and is then overloaded.
+    /// Models an API runtime that queries a new member's version and then becomes overloaded.
     #[test]
-    fn a_connection_does_not_wait_for_the_runtime_that_asked_for_it_first() {
+    fn a_connection_does_not_wait_for_the_runtime_that_first_requested_it() {
         let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (of_raft, stands_still) = (runtime(), runtime());
         let listener = of_raft.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();

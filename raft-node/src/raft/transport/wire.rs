@@ -47,15 +47,15 @@ pub trait Wire: Sized {
     fn put(&self, out: &mut BytesMut);
     fn read(from: &mut Bytes) -> Result<Self>;
 
-    /// About the size of the encoded value: a buffer that must grow copies its content.
-    fn weight(&self) -> usize {
+    /// Estimates the encoded size, to avoid reallocating the buffer.
+    fn size_hint(&self) -> usize {
         128
     }
 }
 
-/// Encodes a value behind the format byte.
+/// Encodes the format byte followed by the value.
 pub fn encode<T: Wire>(value: &T) -> Bytes {
-    let mut out = BytesMut::with_capacity(1 + value.weight());
+    let mut out = BytesMut::with_capacity(1 + value.size_hint());
     out.put_u8(FORMAT);
     value.put(&mut out);
     out.freeze()
@@ -345,7 +345,7 @@ impl Wire for AppendEntriesRequest<TypeConfig> {
         })
     }
 
-    fn weight(&self) -> usize {
+    fn size_hint(&self) -> usize {
         const ENTRY: usize = 32;
         let payload = |entry: &Entry| match &entry.payload {
             EntryPayload::Normal(Payload(bytes)) => bytes.len(),

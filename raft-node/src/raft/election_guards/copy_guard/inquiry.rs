@@ -1,4 +1,4 @@
-//! What the replica of a copy learns from the others: their last entries, their votes, and today's membership.
+//! Collects what a copied replica must learn from its peers: their last entries, their votes and the membership.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,33 +23,33 @@ struct PeerResponse {
     vote: Vote,
 }
 
-/// The answers so far.
+/// The peers' responses so far.
 pub struct Inquiry {
     raft: Raft,
     pool: Pool,
     network: Network,
     answers: BTreeMap<u64, PeerResponse>,
-    /// The newest membership that an answer named. Members that joined since the copy was made may be the only ones that
-    /// have what this replica acknowledged.
-    told: Arc<StoredMembership>,
+    /// The newest membership that a peer reported. Members that joined after the copy was made may be the only ones
+    /// that have what this replica acknowledged.
+    reported_membership: Arc<StoredMembership>,
 }
 
 impl Inquiry {
     pub fn new(raft: Raft, pool: Pool, network: Network) -> Self {
-        Self { raft, pool, network, answers: BTreeMap::new(), told: Arc::default() }
+        Self { raft, pool, network, answers: BTreeMap::new(), reported_membership: Arc::default() }
     }
 
     /// The other members, by the newest membership that is known; `None` while none is.
     pub(super) fn others(&self) -> Option<Peers> {
         let own = self.raft.metrics().borrow_watched().membership_config.clone();
-        let newest = if self.told.log_id() > own.log_id() { &self.told } else { &own };
+        let newest = if self.reported_membership.log_id() > own.log_id() { &self.reported_membership } else { &own };
         let mut members: Peers = newest.membership().nodes().map(|(id, peer)| (*id, peer.clone())).collect();
         let knows_group = !members.is_empty();
         members.remove(&self.pool.me());
         knows_group.then_some(members)
     }
 
-    /// Those of these replicas that have not answered.
+    /// The replicas in `among` that have not responded.
     pub(super) fn silent(&self, mut among: Peers) -> Peers {
         among.retain(|id, _| !self.answers.contains_key(id));
         among
@@ -62,22 +62,22 @@ impl Inquiry {
         }
     }
 
-    /// Whether the replica answered. A pre-vote request changes nothing there.
+    /// Queries a replica with a pre-vote, which has no side effects. Returns whether it responded.
     async fn ask(&mut self, id: u64, at: Peer) -> bool {
         let vote = self.raft.metrics().borrow_watched().vote;
-        let ask = VoteRequest::new(vote, self.own_last());
+        let request = VoteRequest::new(vote, self.own_last());
         let mut link = self.network.new_client(id, &at).await;
-        let Ok(answer) = link.pre_vote(ask, RPCOption::new(RESPONSE_TIMEOUT)).await else { return false };
-        // Asked second, so that it is as new as the last entry.
+        let Ok(answer) = link.pre_vote(request, RPCOption::new(RESPONSE_TIMEOUT)).await else { return false };
+        // Fetch the membership second, so that it is at least as new as the last entry.
         let Ok(membership) = self.pool.membership(id, &at).await else { return false };
-        if let Some(newer) = membership.filter(|membership| membership.log_id() > self.told.log_id()) {
-            self.told = Arc::new(newer);
+        if let Some(newer) = membership.filter(|membership| membership.log_id() > self.reported_membership.log_id()) {
+            self.reported_membership = Arc::new(newer);
         }
         self.answers.insert(id, PeerResponse { at, last: answer.last_log_id, vote: answer.vote });
         true
     }
 
-    /// Drops the answers of replicas that are no members.
+    /// Drops the responses of non-members.
     pub(super) fn keep_to(&mut self, members: &Peers) {
         self.answers.retain(|id, _| members.contains_key(id));
     }
@@ -91,8 +91,7 @@ impl Inquiry {
         self.answers.values().filter_map(|answer| answer.last).max()
     }
 
-    /// Adopts the vote of a leader among those that answered, if a majority confirms it while this replica refuses it.
-    /// Whether there was one.
+    /// Adopts the vote of a responding leader that a majority confirms without this replica. Returns whether it did.
     pub(super) async fn adopt_leader(&mut self) -> bool {
         let answered: Peers = self.answers.iter().map(|(id, answer)| (*id, answer.at.clone())).collect();
         for (id, at) in answered {
@@ -113,13 +112,14 @@ impl Inquiry {
         }
     }
 
-    /// As if this replica had just given the vote: it never votes for a lower one, nor follows one. Whether that holds now.
+    /// Records `vote` as if this replica had cast it, so that it never supports a lower one. Returns whether it
+    /// succeeded.
     async fn adopt(&self, vote: Vote) -> bool {
         let vote = Vote { committed: false, ..vote };
         if self.raft.metrics().borrow_watched().vote >= vote {
             return true;
         }
-        let ask = VoteRequest::new(vote, self.own_last().max(self.newest()));
-        self.raft.vote(ask).await.is_ok_and(|answer| answer.vote >= vote)
+        let request = VoteRequest::new(vote, self.own_last().max(self.newest()));
+        self.raft.vote(request).await.is_ok_and(|answer| answer.vote >= vote)
     }
 }
