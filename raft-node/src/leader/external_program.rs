@@ -12,7 +12,7 @@ struct ProcessGroup(Child);
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        // A child has an id until it is reaped, so the group's id is still its own.
+        // The child has a PID only until it is reaped, so the process group ID cannot have been reused.
         if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
             let _ = kill_process_group(group, Signal::KILL);
         }
@@ -30,7 +30,7 @@ pub(super) async fn run(mut command: Command, input: &[u8], timeout: Duration) -
     let mut group = ProcessGroup(command.spawn().map_err(|error| error.to_string())?);
     let ended = async {
         if let Some(mut stdin) = group.0.stdin.take() {
-            // A program need not read it.
+            // Ignore write errors, since the program need not read its input.
             let _ = stdin.write_all(input).await;
         }
         group.0.wait().await

@@ -8,7 +8,7 @@ pub const BOUNDS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.2
 
 #[derive(Debug, Default)]
 pub struct DurationHistogram {
-    /// By the least bound that was kept; the last one counts those above all.
+    /// Non-cumulative count per bucket. The last bucket holds durations above all bounds.
     counts: [AtomicU64; BOUNDS.len() + 1],
     sum_us: AtomicU64,
 }
@@ -20,7 +20,7 @@ impl DurationHistogram {
         self.sum_us.fetch_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// How often a time was at most each bound, and how often there was one at all.
+    /// The cumulative count for each bound, followed by the total.
     pub fn counts(&self) -> [u64; BOUNDS.len() + 1] {
         let mut sum = 0;
         self.counts.each_ref().map(|count| {

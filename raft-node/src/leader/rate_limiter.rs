@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Rounds that may follow each other without a wait: a job's submission, placement, start and end.
 const MAX_BURST: u32 = 4;
 
-/// All times count from one moment of the caller's choice.
+/// A rate limiter with bursts. All times are relative to an origin that the caller chooses.
 pub(super) struct RateLimiter {
     every: Duration,
     /// When the rounds so far would have ended if each had waited.
@@ -13,7 +13,7 @@ pub(super) struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// One round in this time, in the long run.
+    /// Allows one round per `every` on average.
     pub(super) fn new(every: Duration) -> Self {
         Self { every, due: Duration::ZERO }
     }
@@ -24,13 +24,13 @@ impl RateLimiter {
         self.due.saturating_sub(now + self.every * MAX_BURST)
     }
 
-    /// Counts a rest that the loop owes.
-    pub(super) fn add_delay(&mut self, rest: Duration, now: Duration) {
-        self.due = self.due.max(now) + rest;
+    /// Adds a delay that later rounds must wait out.
+    pub(super) fn add_delay(&mut self, delay: Duration, now: Duration) {
+        self.due = self.due.max(now) + delay;
     }
 }
 
-/// For no time at all, tokio would sleep until its next millisecond.
+/// Sleeps unless `pause` is zero, which tokio would round up to its next millisecond.
 pub(super) async fn sleep(pause: Duration) {
     if !pause.is_zero() {
         tokio::time::sleep(pause).await;

@@ -12,7 +12,7 @@ use super::liveness::lease_expiry::LeaseTracker;
 
 /// How often a round begins.
 pub const ROUND_INTERVAL: Duration = Duration::from_millis(100);
-/// Rounds between two questions to the keeper: silences and limits are seconds, not milliseconds.
+/// Rounds between expiry checks. Lease TTLs and time limits are measured in seconds, so this is often enough.
 const EXPIRY_CHECK_ROUNDS: u64 = 5;
 /// Rounds between two checks for compaction and retention.
 const HOUSEKEEPING_ROUNDS: u64 = 100;
@@ -42,13 +42,13 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
 }
 
 /// The commands that are due in this round of the term, counted from 0. `now_ms`: the term's own monotonic clock.
-pub fn due(state: &State, keeper: &mut LeaseTracker, round: u64, now_ms: u64, cluster_now_ms: u64) -> Vec<Command> {
+pub fn due(state: &State, tracker: &mut LeaseTracker, round: u64, now_ms: u64, cluster_now_ms: u64) -> Vec<Command> {
     let mut commands = Vec::new();
     if state.next_due_ms().is_some_and(|due| due <= cluster_now_ms) {
         commands.push(Command::Tick);
     }
     if round.is_multiple_of(EXPIRY_CHECK_ROUNDS) {
-        commands.extend(keeper.due(state, now_ms, cluster_now_ms));
+        commands.extend(tracker.due(state, now_ms, cluster_now_ms));
     }
     if round % HOUSEKEEPING_ROUNDS == HOUSEKEEPING_ROUNDS - 1 {
         commands.extend(housekeeping(state));

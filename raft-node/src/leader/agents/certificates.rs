@@ -27,7 +27,7 @@ impl Certificates {
         }
     }
 
-    /// From now on all machines are told to get a certificate of this CA, and perhaps to use it.
+    /// Sets the CA from which all nodes must get a certificate, and whether they should start using it.
     pub fn set_target(&self, ca: &str, in_use: bool) {
         *locked(&self.wanted) = (ca.to_owned(), in_use);
     }

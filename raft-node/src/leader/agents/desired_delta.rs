@@ -16,14 +16,14 @@ pub struct DesiredDelta {
     head: Option<v1::Desired>,
     leases: BTreeMap<u64, v1::DesiredLease>,
     begun: BTreeSet<u64>,
-    /// The index of the last message; `None` = a whole set is due.
+    /// The log index of the last message sent; `None` if the full set must be sent next.
     sent: Option<u64>,
     /// Tokens of the leases that have changed since.
     unsent: BTreeSet<u64>,
 }
 
 impl DesiredDelta {
-    /// Follows the state. `ending` is as for [`desired`].
+    /// Updates the affected leases from `state`. `ending` is as for [`desired`].
     pub fn follow(&mut self, state: &State, id: NodeId, affected: &Affected, ending: impl Fn(Token) -> bool) {
         let Some(node) = state.nodes.get(&id).map(|node| &node.value) else { return };
         let is_known = self.head.as_ref().is_some_and(|head| head.epoch == node.epoch);

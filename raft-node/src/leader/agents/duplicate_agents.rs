@@ -19,7 +19,7 @@ use crate::leader::LeaderContext;
 
 /// How long the older agent has to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// After this time an agent that must wait tries again.
+/// Retry delay for an agent that must wait.
 pub const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a conflict is shown after the newer agent's last try. A service manager restarts it within seconds.
 const CONFLICT_TTL: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ enum RegistrationDecision {
     Waits,
 }
 
-/// An agent may always take its own place. `instance` identifies the newer agent's process.
+/// Decides on a registration. An agent may always replace itself; `instance` identifies the newer agent's process.
 fn judge(older: &Node, newer: &RegisterNode, instance: &[u8], found: &ProbeResult) -> RegistrationDecision {
     let same_boot = older.boot_id == newer.boot_id;
     // Two agents of one boot can't use one directory at once.
@@ -78,7 +78,7 @@ fn judge(older: &Node, newer: &RegisterNode, instance: &[u8], found: &ProbeResul
     }
 }
 
-async fn ask(address: &str, tls: Option<Tls>) -> ProbeResult {
+async fn probe(address: &str, tls: Option<Tls>) -> ProbeResult {
     match tokio::time::timeout(PROBE_TIMEOUT, names::connect(address)).await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return ProbeResult::Closed,
@@ -97,28 +97,31 @@ async fn ask(address: &str, tls: Option<Tls>) -> ProbeResult {
     }
 }
 
-/// Agents that were refused or told to wait in this term, by the contested name.
+/// Agents that were rejected or deferred in this term, by the contested name.
 #[derive(Default)]
 pub struct DuplicateAgents(Mutex<BTreeMap<String, DuplicateAgent>>);
 
 struct DuplicateAgent {
     address: String,
-    /// The newer agent is on the older one's machine, and waits for the end of that one's jobs: the directory was
-    /// moved, restored or made anew.
+    /// Whether the newer agent shares the older one's machine and waits for its jobs to end, because the agent
+    /// directory was moved, restored or recreated.
     waits_there: bool,
     tried: Instant,
-    /// When the log last reported it.
-    said: Instant,
+    /// When the conflict was last logged.
+    logged_at: Instant,
 }
 
 impl DuplicateAgents {
-    /// Notes a conflict; true if the log should report it. `waits`: the newer agent is not refused for good.
+    /// Records a conflict, and returns whether to log it. `waits`: the newer agent is deferred rather than rejected.
     fn note(&self, older: &Node, newer: &RegisterNode, waits: bool) -> bool {
         let (mut map, now) = (self.map(), Instant::now());
-        let last = map.get(&older.name).map(|rival| rival.said).filter(|said| now.duration_since(*said) < LOG_INTERVAL);
+        let last = map
+            .get(&older.name)
+            .map(|rival| rival.logged_at)
+            .filter(|logged_at| now.duration_since(*logged_at) < LOG_INTERVAL);
         let waits_there = waits && older.boot_id == newer.boot_id;
         let rival =
-            DuplicateAgent { address: newer.address.clone(), waits_there, tried: now, said: last.unwrap_or(now) };
+            DuplicateAgent { address: newer.address.clone(), waits_there, tried: now, logged_at: last.unwrap_or(now) };
         map.insert(older.name.clone(), rival);
         last.is_none()
     }
@@ -148,8 +151,7 @@ impl DuplicateAgents {
     }
 }
 
-/// Whether this registration may be proposed. Otherwise it is refused, or told to try again while the older agent may
-/// be alive.
+/// Checks that a registration may be proposed. Rejects or defers it while the older agent may be alive.
 pub async fn admit(
     context: &LeaderContext,
     state: &State,
@@ -180,8 +182,8 @@ pub async fn admit(
         return Ok(());
     }
     // The newer agent listens at the older one's address, so the older one can't.
-    let found = if older.address == newer.address { ProbeResult::Closed } else { ask(&older.address, tls).await };
-    // What answers at the address of a renamed machine has another name by now.
+    let found = if older.address == newer.address { ProbeResult::Closed } else { probe(&older.address, tls).await };
+    // The agent at a renamed node's address now has another name, so it does not conflict.
     let judged = if is_renamed(older) { RegistrationDecision::Takes } else { judge(older, newer, instance, &found) };
     let ruling = if judged == RegistrationDecision::Takes && is_anew { RegistrationDecision::Waits } else { judged };
     let (name, theirs, ours) = (&older.name, &older.address, &newer.address);
@@ -197,7 +199,7 @@ pub async fn admit(
                 );
             }
             let text = format!("name {name:?} is in use by the running agent at {theirs}; this one is at {ours}");
-            let trade = told_to_trade(state, newer).unwrap_or_default();
+            let trade = name_swap_hint(state, newer).unwrap_or_default();
             Err(error::refusal(reason::IDENTITY_CONFLICT, text + &trade))
         }
         RegistrationDecision::Waits => {
@@ -205,13 +207,13 @@ pub async fn admit(
                 let what = "an agent is waiting for its predecessor's leases to expire";
                 tracing::info!(name, older = theirs, newer = ours, ?found, left_ms, "{what}");
             }
-            Err(error::retry_later(reason::BUSY, told_to_wait(older, ours, leases, left_ms), RETRY_DELAY))
+            Err(error::retry_later(reason::BUSY, wait_message(older, ours, leases, left_ms), RETRY_DELAY))
         }
     }
 }
 
-/// How a machine gets the name of one that is to take its own, and that still has jobs under the old one.
-fn told_to_trade(state: &State, newer: &RegisterNode) -> Option<String> {
+/// Advice on swapping two machines' names, if this machine is already known under another one.
+fn name_swap_hint(state: &State, newer: &RegisterNode) -> Option<String> {
     let (_, known) = state.nodes_of_machine(newer.machine_id).find(|(_, node)| node.name != newer.name)?;
     Some(format!(
         ". This machine is known as {}: if the two are to trade names, stop the other one's agent once its jobs have ended, start this one, and \
@@ -220,8 +222,8 @@ fn told_to_trade(state: &State, newer: &RegisterNode) -> Option<String> {
     ))
 }
 
-/// What an agent hears that must wait. The time is no promise, since a new leader gives each lease its whole time again.
-fn told_to_wait(older: &Node, ours: &str, leases: usize, left_ms: u64) -> String {
+/// The message for a deferred agent. The time is an estimate, since a new leader restarts every lease's TTL.
+fn wait_message(older: &Node, ours: &str, leases: usize, left_ms: u64) -> String {
     let when = match left_ms > proto::lease::UNLIMITED_MS / 2 {
         true => format!("once that node is fenced, or after ares node confirm-dead {}", older.name),
         false => format!("when they expire, in {} s unless the leader changes", left_ms.div_ceil(1_000)),
@@ -233,8 +235,8 @@ fn told_to_wait(older: &Node, ours: &str, leases: usize, left_ms: u64) -> String
     )
 }
 
-/// Refuses a name that this machine had once, and that is not its own any more. It can take another one, and so need not wait
-/// until it may have the place of the machine with this name.
+/// Rejects a former name that this machine no longer owns. It can then pick another, instead of waiting to replace the
+/// current owner.
 pub fn check_own(state: &State, newer: &RegisterNode) -> Result<(), Status> {
     let owner = known(state, &newer.name).map(|(_, owner)| owner.machine_id);
     if owner == Some(newer.machine_id) {
@@ -244,7 +246,7 @@ pub fn check_own(state: &State, newer: &RegisterNode) -> Result<(), Status> {
     Err(error::refusal(reason::IDENTITY_CONFLICT, format!("the name {:?} is {whose} by now", newer.name)))
 }
 
-/// A GPU may have moved to this machine. As long as the agent of another one answers that has it, it has not.
+/// Rejects a GPU that is registered to another responsive node. If that node is silent, the GPU may really have moved.
 fn check_gpus(state: &State, newer: &RegisterNode, unheard: impl Fn() -> BTreeSet<NodeId>) -> Result<(), Status> {
     let owners = newer.gpus.iter().filter_map(|gpu| state.index.gpus.get(&gpu.uuid));
     let is_other = |id: &&NodeId| {
@@ -268,26 +270,26 @@ pub async fn retire_renamed_node(
     tls: Option<Tls>,
 ) -> Vec<Command> {
     let Some((id, older)) = former(state, newer) else { return Vec::new() };
-    let found = if older.address == newer.address { ProbeResult::Closed } else { ask(&older.address, tls).await };
+    let found = if older.address == newer.address { ProbeResult::Closed } else { probe(&older.address, tls).await };
     if judge(older, newer, instance, &found) != RegistrationDecision::Takes {
         return Vec::new();
     }
     leave(state, (id, older), newer)
 }
 
-/// The reason of a node whose machine has taken this name.
+/// The out-of-service reason for a node whose machine was renamed to `name`.
 pub(crate) fn renamed_to(name: &str) -> String {
     format!("{RENAMED}: it is called {name} now")
 }
 
-/// Whether the machine of this name has taken another one.
+/// Whether this node was retired because its machine was renamed.
 pub(crate) fn is_renamed(node: &Node) -> bool {
     matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason.starts_with(RENAMED))
 }
 
 /// The node of the same machine and boot under another name.
 fn former<'a>(state: &'a State, newer: &RegisterNode) -> Option<(NodeId, &'a Node)> {
-    // A name that it has already, or does not get: jobs run under it on another machine.
+    // It is not a rename if the machine already has the name, or if another machine runs jobs under it.
     let stays = |(id, node): (NodeId, &Node)| {
         let is_own = node.machine_id == newer.machine_id;
         !is_renamed(node) && (is_own || state.allocs.get(&id).is_some_and(|alloc| !alloc.leases.is_empty()))
@@ -407,8 +409,8 @@ mod tests {
         let first = machine("n1", 1, 0);
         let (id, _) = world.register(first.clone());
         let older = world.state.nodes.get(&id).unwrap().value.clone();
-        let told = told_to_wait(&older, "10.0.0.1:9", 1, 15_001);
-        assert!(told.contains("in 16 s unless the leader changes"), "{told}");
+        let message = wait_message(&older, "10.0.0.1:9", 1, 15_001);
+        assert!(message.contains("in 16 s unless the leader changes"), "{message}");
 
         let rivals = DuplicateAgents::default();
         assert_eq!(rivals.conflict_message(&older), "");
@@ -450,8 +452,8 @@ mod tests {
         let of = |name: &str, seed| RegisterNode { boot_id: [seed; 16], ..machine(name, seed, 0) };
         world.register(of("n1", 1));
         world.register(of("n2", 2));
-        let told = told_to_trade(&world.state, &of("n1", 2)).unwrap();
-        assert!(told.contains("known as n2") && told_to_trade(&world.state, &of("n1", 1)).is_none(), "{told}");
+        let message = name_swap_hint(&world.state, &of("n1", 2)).unwrap();
+        assert!(message.contains("known as n2") && name_swap_hint(&world.state, &of("n1", 1)).is_none(), "{message}");
 
         let older = former(&world.state, &of("n2", 1)).unwrap();
         let id = older.0;

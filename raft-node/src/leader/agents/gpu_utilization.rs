@@ -8,7 +8,7 @@ use statemachine::nodes::fit::MAX_GPUS;
 use statemachine::record::{Lease, PartState};
 use statemachine::{NodeId, State};
 
-/// A GPU that a job holds counts as idle after this time, unless a report names another one.
+/// Default time without activity after which an allocated GPU is reported as idle.
 pub const IDLE_THRESHOLD_MS: u64 = 600_000;
 
 type ByNode = BTreeMap<NodeId, Arc<[GpuLoad]>>;
@@ -27,10 +27,10 @@ impl GpuLoads {
         }
     }
 
-    /// What the machines that are heard have told last.
-    pub fn snapshot(&self, unheard: &BTreeSet<NodeId>) -> LoadSnapshot {
+    /// The latest utilization of all nodes except the `silent` ones.
+    pub fn snapshot(&self, silent: &BTreeSet<NodeId>) -> LoadSnapshot {
         let mut map = self.map().clone();
-        map.retain(|node, _| !unheard.contains(node));
+        map.retain(|node, _| !silent.contains(node));
         LoadSnapshot(map)
     }
 
@@ -41,15 +41,15 @@ impl GpuLoads {
 
 pub struct LoadSnapshot(ByNode);
 
-/// The GPUs of an attempt, by what they do.
+/// Counts of an attempt's GPUs by activity.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Idleness {
     pub held: u32,
     pub unmeasured: u32,
     pub idle: u32,
-    /// For how long all the idle ones have been so.
+    /// The shortest idle time among the idle GPUs.
     pub idle_ms: u64,
-    /// The machines that have them.
+    /// The nodes that have idle GPUs.
     pub nodes: Vec<NodeId>,
 }
 
@@ -100,11 +100,14 @@ mod tests {
         let loads = GpuLoads::default();
         loads.record(node, &[load(0, Some(0), Some(IDLE_THRESHOLD_MS)), load(1, Some(90), None), load(2, None, None)]);
         let lease = &world.state.leases.get(&token).expect("open").value;
-        let told = |unheard: &[NodeId], for_ms| {
-            loads.snapshot(&unheard.iter().copied().collect()).idleness(&world.state, lease, for_ms)
+        let idleness = |silent: &[NodeId], for_ms| {
+            loads.snapshot(&silent.iter().copied().collect()).idleness(&world.state, lease, for_ms)
         };
-        assert_eq!(told(&[], 60_000), Idleness { held: 3, unmeasured: 1, idle: 1, idle_ms: 60_000, nodes: vec![node] });
-        assert_eq!(told(&[], 60_001).idle, 0, "what the GPU did before the job is not the job's fault");
-        assert_eq!(told(&[node], 0), Idleness { held: 3, unmeasured: 3, ..Idleness::default() });
+        assert_eq!(
+            idleness(&[], 60_000),
+            Idleness { held: 3, unmeasured: 1, idle: 1, idle_ms: 60_000, nodes: vec![node] }
+        );
+        assert_eq!(idleness(&[], 60_001).idle, 0, "what the GPU did before the job is not the job's fault");
+        assert_eq!(idleness(&[node], 0), Idleness { held: 3, unmeasured: 3, ..Idleness::default() });
     }
 }

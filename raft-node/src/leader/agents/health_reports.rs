@@ -14,7 +14,7 @@ pub struct HealthReports(Mutex<BTreeMap<NodeId, ReportHealthRequest>>);
 impl HealthReports {
     pub fn record(&self, report: &ReportHealthRequest) {
         let node = NodeId(report.node_id);
-        // An agent of an earlier release tells only of changes, so its last word may be outdated.
+        // Older agents report only changes, so their last report may be stale.
         match report.troubles.as_ref().is_some_and(|troubles| !troubles.gpus.is_empty() || is_unfit(&report.unfit)) {
             true => self.map().insert(node, ReportHealthRequest { facts: Vec::new(), ..report.clone() }),
             false => self.map().remove(&node),

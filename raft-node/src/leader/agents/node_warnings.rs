@@ -6,20 +6,20 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use statemachine::NodeId;
 
-/// Longest remark, in characters.
+/// Longer warnings are truncated.
 const MAX_WARNING_CHARS: usize = 512;
 
 #[derive(Default)]
 pub struct NodeWarnings(Mutex<BTreeMap<NodeId, String>>);
 
 impl NodeWarnings {
-    /// An empty remark clears the last one.
-    pub fn record(&self, node: NodeId, remark: &str) {
+    /// Records a node's warning. An empty one clears it.
+    pub fn record(&self, node: NodeId, warning: &str) {
         let mut map = self.map();
-        if remark.is_empty() {
+        if warning.is_empty() {
             map.remove(&node);
-        } else if map.get(&node).is_none_or(|known| known != remark) {
-            map.insert(node, remark.chars().take(MAX_WARNING_CHARS).collect());
+        } else if map.get(&node).is_none_or(|known| known != warning) {
+            map.insert(node, warning.chars().take(MAX_WARNING_CHARS).collect());
         }
     }
 

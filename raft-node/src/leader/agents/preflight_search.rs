@@ -16,54 +16,54 @@ use trust::Tls;
 
 use crate::leader::LeaderContext;
 
-/// How long the machines have to answer. An agent waits for two seconds.
+/// Timeout for the whole search. It must stay below the two seconds that the requesting agent waits.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(1_200);
-/// Machines that are asked at a time.
+/// Maximum number of nodes queried at once.
 const MAX_CONCURRENT_QUERIES: usize = 64;
-/// How long a search that found nothing stands for jobs that need the same.
+/// How long a failed search is cached for jobs with the same requirement.
 const NEGATIVE_CACHE_TTL: Duration = Duration::from_secs(10);
 /// A machine that has been silent for longer is not waited for.
 const MAX_SILENCE_MS: u64 = 600_000;
-/// So many attempts of a job in a row are given back for a machine that does not answer: for about two minutes, by the
-/// usual waits.
+/// Maximum consecutive requeues of a job while a candidate node is unresponsive: about two minutes at the usual
+/// backoff.
 const MAX_REQUEUES: u16 = 7;
 
-/// What was sought: its name, the job's user and its shape.
+/// The missing prerequisite, the job's user and its shape.
 type SearchKey = (String, String, Shape);
 
-/// What no machine had lately.
+/// Recent searches that found no node.
 #[derive(Default)]
 pub struct NegativeCache(Mutex<BTreeMap<SearchKey, Instant>>);
 
 impl NegativeCache {
-    fn has(&self, sought: &SearchKey) -> bool {
+    fn has(&self, key: &SearchKey) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.retain(|_, at| at.elapsed() < NEGATIVE_CACHE_TTL);
-        known.contains_key(sought)
+        known.contains_key(key)
     }
 
-    fn note(&self, sought: SearchKey) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(sought, Instant::now());
+    fn note(&self, key: SearchKey) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(key, Instant::now());
     }
 }
 
 /// The machines to ask for an attempt.
 struct Search {
     shape: Shape,
-    /// As many machines must have it.
+    /// Number of nodes that must have the prerequisite.
     needed: usize,
     addresses: Vec<String>,
-    /// Another machine may have it, and has been silent for a short time.
+    /// Whether a recently silent node might have the prerequisite.
     is_unsure: bool,
     may_wait: bool,
 }
 
 impl LeaderContext {
-    /// What becomes of an attempt that this machine can't start for want of `lacks`. `body`: what agents are shown of its job.
+    /// Searches for other nodes for an attempt whose node `lacks` a prerequisite. `body` is the job as agents see it.
     pub async fn search_other_nodes(&self, at: (NodeId, Token), lacks: String, body: v1::JobBody) -> v1::SeekReply {
         let Some(search) = self.search(&self.replica.state(), at) else { return v1::SeekReply::default() };
-        let sought = (lacks, body.user.clone(), search.shape.clone());
-        if self.nowhere.has(&sought) {
+        let key = (lacks, body.user.clone(), search.shape.clone());
+        if self.nowhere.has(&key) {
             return v1::SeekReply::default();
         }
         let (has_all, is_unsure) = search.ask(&body, self.replica.tls()).await;
@@ -72,21 +72,21 @@ impl LeaderContext {
         }
         let later = is_unsure && search.may_wait;
         if !later {
-            self.nowhere.note(sought);
+            self.nowhere.note(key);
         }
         v1::SeekReply { elsewhere: false, later }
     }
 
-    /// `None`: the machine has no such attempt.
-    fn search(&self, state: &State, (asker, token): (NodeId, Token)) -> Option<Search> {
+    /// Selects the nodes to query; `None` if the requester holds no part of this attempt.
+    fn search(&self, state: &State, (requester, token): (NodeId, Token)) -> Option<Search> {
         let lease = &state.leases.get(&token)?.value;
-        if !lease.parts.iter().any(|part| part.node == asker) {
+        if !lease.parts.iter().any(|part| part.node == requester) {
             return None;
         }
         let gpus = lease.parts.iter().map(|part| part.gpu_order.len()).sum();
         let shape = state.jobs.get(&lease.task.job)?.value.spec.shape_of(lease.parts.len(), gpus)?.into_owned();
         let (unheard, now_ms) = (self.silent_nodes(state), self.now_ms());
-        let others = state.nodes.iter().filter(|(id, node)| **id != asker && could_run(&node.value, &shape));
+        let others = state.nodes.iter().filter(|(id, node)| **id != requester && could_run(&node.value, &shape));
         let (silent, heard): (Vec<_>, Vec<_>) = others.partition(|(id, _)| unheard.contains(*id));
         let keeper = self.lease_tracker();
         let may_return = |id: &NodeId| keeper.heard_ms_ago(*id, now_ms).unwrap_or(now_ms) < MAX_SILENCE_MS;
@@ -108,16 +108,16 @@ fn could_run(node: &Node, shape: &Shape) -> bool {
 }
 
 impl Search {
-    /// How many machines have all that the job needs, and whether others may have it, too. Stops once there are enough.
+    /// Counts the nodes that have all prerequisites, stopping at `needed`. Also returns whether any result is unknown.
     async fn ask(&self, body: &v1::JobBody, tls: Option<Tls>) -> (usize, bool) {
         let (mut has_all, mut is_unsure) = (0, self.is_unsure);
-        let (mut left, mut asked) = (self.addresses.clone().into_iter(), JoinSet::new());
+        let (mut left, mut queries) = (self.addresses.clone().into_iter(), JoinSet::new());
         for address in left.by_ref().take(MAX_CONCURRENT_QUERIES) {
-            asked.spawn(ask(address, body.clone(), tls.clone()));
+            queries.spawn(ask(address, body.clone(), tls.clone()));
         }
         let began = Instant::now();
         while has_all < self.needed {
-            match tokio::time::timeout(SEARCH_TIMEOUT.saturating_sub(began.elapsed()), asked.join_next()).await {
+            match tokio::time::timeout(SEARCH_TIMEOUT.saturating_sub(began.elapsed()), queries.join_next()).await {
                 Ok(Some(Ok(Some(true)))) => has_all += 1,
                 Ok(Some(Ok(Some(false)))) => {}
                 Ok(Some(_)) => is_unsure = true,
@@ -125,7 +125,7 @@ impl Search {
                 Err(_) => return (has_all, true),
             }
             if let Some(address) = left.next() {
-                asked.spawn(ask(address, body.clone(), tls.clone()));
+                queries.spawn(ask(address, body.clone(), tls.clone()));
             }
         }
         (has_all, is_unsure)

@@ -15,7 +15,7 @@ use super::desired_delta::DesiredDelta;
 use crate::leader::LeaderContext;
 use crate::leader::rate_limiter::{self, RateLimiter};
 
-/// While changes go on, those within this time make one message.
+/// Under sustained load, changes within this interval are merged into one message.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(2);
 /// Acknowledgements that may wait for a slow agent. More are dropped: the next heartbeat brings another.
 const MAX_PENDING_ACKS: usize = 16;
@@ -44,7 +44,7 @@ impl Shared {
     }
 }
 
-/// The end of a link from which the agent's stream reads.
+/// The receiving end of an [`AgentStream`], which feeds the gRPC response.
 pub struct AgentStreamReceiver {
     acks: mpsc::Receiver<v1::leader_message::What>,
     /// An acknowledgement that waits for the set before it.

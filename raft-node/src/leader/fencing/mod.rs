@@ -110,7 +110,7 @@ async fn fence(context: Arc<LeaderContext>, program: PathBuf, before: State, nod
         && let Some(silent) = commands.next()
         && commit(&context, silent).await
     {
-        // For stuck parts and orphans; the others are refused.
+        // These confirmations release stuck parts and orphans, and are rejected for the rest.
         join_all(commands.map(|command| commit(&context, command))).await;
     }
 }

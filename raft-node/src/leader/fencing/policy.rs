@@ -15,11 +15,11 @@ use crate::leader::liveness::lease_expiry::LeaseTracker;
 pub const CALL_TIMEOUT_MS: u64 = 60_000;
 /// Failures and fenced nodes are counted over this period.
 const WINDOW_MS: u64 = 600_000;
-/// One in so many nodes may fail, or be fenced, within the window; in a small cluster `MIN_LIMIT`.
+/// At most `nodes / LIMIT_DIVISOR` nodes, or `MIN_LIMIT` if that is more, may fail or be fenced within the window.
 const LIMIT_DIVISOR: usize = 10;
 const MIN_LIMIT: usize = 2;
 
-/// The memory of one term, by its monotonic clock.
+/// The fencing state of one term. Times use the term's monotonic clock.
 #[derive(Debug, Default)]
 pub struct Policy {
     /// Silence before this time proves nothing: the leader itself may have been cut off or frozen.

@@ -11,14 +11,14 @@ pub struct Quorum {
     pub leader: u64,
     /// Agents reach the leader at a loopback address.
     pub is_loopback: bool,
-    /// Each needs a majority. There are two during a membership change.
+    /// The voter sets that each need a majority. There are two during a membership change.
     pub voter_sets: Vec<BTreeSet<u64>>,
     /// The replicas that respond, including the leader, with their boot IDs. Releases up to 0.3.0 report none.
     pub alive: BTreeMap<u64, Option<[u8; 16]>>,
 }
 
 impl Quorum {
-    /// A replica whose node is unknown may be on any of them.
+    /// Whether a quorum remains without the nodes in `off`. A replica whose node is unknown may be on any of them.
     pub(super) fn survives(&self, state: &State, off: &BTreeSet<NodeId>) -> bool {
         let boots: Vec<_> = off.iter().filter_map(|id| state.nodes.get(id)).map(|node| node.value.boot_id).collect();
         let is_single_host = self.is_single_host(state);

@@ -1,7 +1,7 @@
 //! Detects dead nodes: tracks each node's last heartbeat in this term, and which nodes are silent.
 //!
-//! The planner asks for the silent ones after each entry, and a list of machines for each page. So the answer is kept, and only
-//! machines that were heard or have changed since are judged again, until the first of the others could have fallen silent.
+//! The planner needs the silent nodes after each entry, and node listings for each page, so the result is cached. Only
+//! nodes that sent a heartbeat or changed are re-evaluated, until the first of the others could have timed out.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,18 +23,18 @@ pub(super) struct FailureDetector {
 struct LastHeartbeat {
     epoch: u64,
     at_ms: u64,
-    /// A heartbeat came in this term. Otherwise `at_ms` only says from when the machine's leases count.
-    is_met: bool,
+    /// Whether a heartbeat arrived in this term. Otherwise `at_ms` only marks the start of the node's lease TTLs.
+    is_received: bool,
 }
 
 #[derive(Clone, Debug)]
 struct SilenceCache {
-    /// The machines that it is about, and the first and last time at which it holds.
+    /// The node table that the cache reflects. The cache is valid from `from_ms` through `until_ms`.
     nodes: Table<NodeId, Versioned<Node>>,
     from_ms: u64,
     until_ms: u64,
-    /// Machines to be judged again.
-    heard_since: BTreeSet<NodeId>,
+    /// Nodes to re-evaluate.
+    stale: BTreeSet<NodeId>,
     unheard: BTreeSet<NodeId>,
     unusable: BTreeSet<NodeId>,
 }
@@ -50,23 +50,23 @@ impl LastHeartbeat {
 }
 
 impl FailureDetector {
-    /// Notes a heartbeat. True if the machine was unusable before.
+    /// Records a heartbeat. Returns whether the node was unusable before.
     pub(super) fn record_heartbeat(&mut self, node: NodeId, epoch: u64, at_ms: u64) -> bool {
-        let before = self.note(node, LastHeartbeat { epoch, at_ms, is_met: true });
-        !before.is_some_and(|last| last.is_met && last.holds(epoch, at_ms))
+        let before = self.note(node, LastHeartbeat { epoch, at_ms, is_received: true });
+        !before.is_some_and(|last| last.is_received && last.holds(epoch, at_ms))
     }
 
-    /// From when the machine's leases count: its last heartbeat, or else the first time that this was asked.
+    /// The time from which the node's lease TTLs count: its last heartbeat, or else the first call of this method.
     pub(super) fn count_from(&mut self, node: NodeId, epoch: u64, now_ms: u64) -> u64 {
         self.last_ms(node).unwrap_or_else(|| {
-            self.note(node, LastHeartbeat { epoch, at_ms: now_ms, is_met: false });
+            self.note(node, LastHeartbeat { epoch, at_ms: now_ms, is_received: false });
             now_ms
         })
     }
 
     fn note(&mut self, node: NodeId, last: LastHeartbeat) -> Option<LastHeartbeat> {
         if let Some(kept) = self.kept.get_mut() {
-            kept.heard_since.insert(node);
+            kept.stale.insert(node);
         }
         self.last.insert(node, last)
     }
@@ -93,7 +93,7 @@ impl FailureDetector {
             kept.take_if(|silence| !(silence.from_ms..=silence.until_ms).contains(&now_ms));
             let silence = kept.get_or_insert_with(SilenceCache::of_no_machines);
             let before = std::mem::replace(&mut silence.nodes, state.nodes.clone());
-            let heard = std::mem::take(&mut silence.heard_since);
+            let heard = std::mem::take(&mut silence.stale);
             for node in state.nodes.changed_since(&before).chain(&heard) {
                 silence.judge(*node, self.last.get(node), now_ms);
             }
@@ -104,8 +104,8 @@ impl FailureDetector {
 
 impl SilenceCache {
     fn of_no_machines() -> Self {
-        let (heard_since, unheard, unusable) = Default::default();
-        Self { nodes: Table::default(), from_ms: 0, until_ms: u64::MAX, heard_since, unheard, unusable }
+        let (stale, unheard, unusable) = Default::default();
+        Self { nodes: Table::default(), from_ms: 0, until_ms: u64::MAX, stale, unheard, unusable }
     }
 
     fn judge(&mut self, node: NodeId, last: Option<&LastHeartbeat>, now_ms: u64) {
@@ -119,7 +119,7 @@ impl SilenceCache {
             self.from_ms = now_ms;
             self.unheard.insert(node);
         }
-        if !heard.is_some_and(|last| last.is_met) {
+        if !heard.is_some_and(|last| last.is_received) {
             self.unusable.insert(node);
         }
     }
@@ -133,22 +133,22 @@ mod tests {
     use super::*;
     use crate::leader::world::{World, machine};
 
-    fn walked(hearing: &FailureDetector, state: &State, now_ms: u64) -> [BTreeSet<NodeId>; 2] {
+    fn walked(detector: &FailureDetector, state: &State, now_ms: u64) -> [BTreeSet<NodeId>; 2] {
         let nodes = || state.nodes.iter().map(|(id, node)| (*id, node.value.epoch));
-        let is_unheard = |(id, epoch): &(NodeId, u64)| hearing.is_unheard(*id, *epoch, now_ms);
-        let is_unusable = |node: &(NodeId, u64)| is_unheard(node) || !hearing.last[&node.0].is_met;
+        let is_unheard = |(id, epoch): &(NodeId, u64)| detector.is_unheard(*id, *epoch, now_ms);
+        let is_unusable = |node: &(NodeId, u64)| is_unheard(node) || !detector.last[&node.0].is_received;
         [
             nodes().filter(is_unheard).map(|node| node.0).collect(),
             nodes().filter(is_unusable).map(|node| node.0).collect(),
         ]
     }
 
-    /// Callers ask with clones of the state, so an older one may follow a newer one.
+    /// Callers pass clones of the state, so an older state may follow a newer one.
     #[test]
     fn the_kept_answer_is_that_of_a_walk_over_all_machines() {
         for seed in 0..20 {
             let mut random = StdRng::seed_from_u64(seed);
-            let (mut world, mut hearing, mut now_ms) = (World::new(), FailureDetector::default(), 0u64);
+            let (mut world, mut detector, mut now_ms) = (World::new(), FailureDetector::default(), 0u64);
             let (mut known, mut states) = (Vec::new(), vec![world.state.clone()]);
             for _ in 0..400 {
                 match random.random_range(0..20) {
@@ -163,27 +163,27 @@ mod tests {
                     step => {
                         let (node, epoch) = known[known.len() - 1 - random.random_range(0..known.len().min(5))];
                         match step {
-                            7 => drop(hearing.count_from(node, epoch, now_ms)),
-                            _ => drop(hearing.record_heartbeat(node, epoch, now_ms)),
+                            7 => drop(detector.count_from(node, epoch, now_ms)),
+                            _ => drop(detector.record_heartbeat(node, epoch, now_ms)),
                         }
                     }
                 }
                 let state = &states[states.len() - 1 - random.random_range(0..states.len().min(3))];
-                let kept = [hearing.silent_nodes(state, now_ms), hearing.unusable(state, now_ms)];
-                assert_eq!(kept, walked(&hearing, state, now_ms), "seed {seed} at {now_ms} ms");
+                let kept = [detector.silent_nodes(state, now_ms), detector.unusable(state, now_ms)];
+                assert_eq!(kept, walked(&detector, state, now_ms), "seed {seed} at {now_ms} ms");
             }
         }
     }
 
     #[test]
     fn machines_are_not_judged_again_while_none_can_have_fallen_silent() {
-        let (mut world, mut hearing) = (World::new(), FailureDetector::default());
+        let (mut world, mut detector) = (World::new(), FailureDetector::default());
         let (node, epoch) = world.register(machine("n1", 1, 1));
-        hearing.record_heartbeat(node, epoch, 5);
-        assert_eq!(hearing.silent_nodes(&world.state, 5), BTreeSet::new());
-        // Only a new look could notice this.
-        hearing.last.clear();
-        assert_eq!(hearing.silent_nodes(&world.state, 5 + HEARTBEAT_TIMEOUT_MS), BTreeSet::new());
-        assert_eq!(hearing.silent_nodes(&world.state, 6 + HEARTBEAT_TIMEOUT_MS), BTreeSet::from([node]));
+        detector.record_heartbeat(node, epoch, 5);
+        assert_eq!(detector.silent_nodes(&world.state, 5), BTreeSet::new());
+        // Only a re-evaluation would notice this change.
+        detector.last.clear();
+        assert_eq!(detector.silent_nodes(&world.state, 5 + HEARTBEAT_TIMEOUT_MS), BTreeSet::new());
+        assert_eq!(detector.silent_nodes(&world.state, 6 + HEARTBEAT_TIMEOUT_MS), BTreeSet::from([node]));
     }
 }

@@ -71,24 +71,23 @@ pub(crate) async fn run(context: Arc<LeaderContext>) {
 }
 
 fn answer(context: &LeaderContext, beats: &[ReceivedHeartbeat]) {
-    // On an acknowledgement an agent starts the parts in its newest desired set, so parts whose end was proposed must
-    // leave the set first.
-    // The same holds for guests whose right to live has ended.
+    // An acknowledgement lets an agent start the parts in its newest desired set. So first remove the parts whose end
+    // was proposed, and the guests whose loan has lapsed.
     let ending = {
-        let mut keeper = context.lease_tracker();
-        &keeper.rights.review(&context.replica.state(), context.now_ms()) | &keeper.ending_nodes()
+        let mut tracker = context.lease_tracker();
+        &tracker.rights.review(&context.replica.state(), context.now_ms()) | &tracker.ending_nodes()
     };
     if !ending.is_empty() {
         context.offer(&ending);
     }
     let overdue = context.stalls().overdue();
     let state = context.replica.state();
-    // The keeper stays locked until the answers are sent, so that no end is proposed in between.
-    let keeper = context.lease_tracker();
-    // Their ends were proposed after `ending` was read: their next heartbeats are answered instead.
-    let late = &keeper.ending_nodes() - &ending;
+    // Keep the tracker locked until the responses are sent, so that no lease's end is proposed in between.
+    let tracker = context.lease_tracker();
+    // Skip nodes for which an end was proposed after `ending` was read. Their next heartbeat gets a response.
+    let late = &tracker.ending_nodes() - &ending;
     for beat in beats.iter().filter(|beat| !late.contains(&beat.node)) {
-        let mut answer = answer_to(&keeper, &state, beat.node, beat.epoch, beat.number);
+        let mut answer = answer_to(&tracker, &state, beat.node, beat.epoch, beat.number);
         if let v1::leader_message::What::Ack(ack) = &mut answer {
             ack.dump_stacks = ack.tokens.iter().copied().filter(|token| overdue.contains(token)).collect();
         }
@@ -96,15 +95,15 @@ fn answer(context: &LeaderContext, beats: &[ReceivedHeartbeat]) {
     }
 }
 
-/// The answer to one heartbeat, from state applied behind a quorum check that began after its receipt.
+/// The response to one heartbeat. `state` must reflect a quorum check that began after the heartbeat arrived.
 pub fn answer_to(
-    keeper: &LeaseTracker,
+    tracker: &LeaseTracker,
     state: &State,
     node: NodeId,
     epoch: u64,
     number: u64,
 ) -> v1::leader_message::What {
-    match keeper.answer(state, node, epoch) {
+    match tracker.answer(state, node, epoch) {
         HeartbeatResponse::Extend(tokens) => v1::leader_message::What::Ack(v1::HeartbeatAck {
             epoch,
             heartbeat: number,

@@ -37,51 +37,51 @@ pub enum HeartbeatResponse {
     Reregister { superseded: bool, reason: String },
 }
 
-/// The memory of one term. Times are ms of the leader's own monotonic clock unless they are called cluster time.
+/// Tracks leases and sessions for one term. Times are ms of the leader's monotonic clock, unless called cluster time.
 #[derive(Clone, Debug)]
 pub struct LeaseTracker {
     /// When this replica began to lead.
     leads_since_ms: u64,
-    hearing: FailureDetector,
+    detector: FailureDetector,
     sessions: BTreeMap<SessionId, u64>,
     /// Ends proposed and not applied yet, with the time of the last proposal.
     ending: BTreeMap<(Token, NodeId), u64>,
     /// Parts of an older epoch, which no heartbeat extends, with the time at which this term first saw them.
-    unnamed: BTreeMap<(Token, NodeId), u64>,
+    unlisted: BTreeMap<(Token, NodeId), u64>,
     ending_sessions: BTreeMap<SessionId, u64>,
-    /// Leases whose start or run time was found due, with the time of the last proposal.
+    /// Leases past their start timeout or time limit, with the time of the last proposal.
     due: BTreeMap<Token, u64>,
-    /// Of the guests that may live only while their home is heard.
+    /// Tracks the guests that may run only while their home cluster responds.
     pub rights: GuestRights,
 }
 
 impl LeaseTracker {
     /// At the beginning of a term every agent with leases, and every session, gets a full TTL.
     pub fn new(state: &State, now_ms: u64) -> Self {
-        let mut hearing = FailureDetector::default();
-        // The newest lease of a machine tells its epoch.
+        let mut detector = FailureDetector::default();
+        // Go newest first, since a node's newest lease has its current epoch.
         for (_, lease) in state.leases.iter().rev() {
             for part in &lease.value.parts {
-                hearing.count_from(part.node, part.epoch, now_ms);
+                detector.count_from(part.node, part.epoch, now_ms);
             }
         }
         Self {
             leads_since_ms: now_ms,
-            hearing,
+            detector,
             sessions: state.sessions.iter().map(|(id, _)| (*id, now_ms)).collect(),
             ending: BTreeMap::new(),
-            unnamed: BTreeMap::new(),
+            unlisted: BTreeMap::new(),
             ending_sessions: BTreeMap::new(),
             due: BTreeMap::new(),
             rights: GuestRights::default(),
         }
     }
 
-    /// Notes a received heartbeat; one of another epoch than the state's is ignored. True when the node was unheard
-    /// before, so that the planner may use it again.
+    /// Records a heartbeat, unless its epoch is not the node's current one. Returns whether the node became usable for
+    /// the planner.
     pub fn record_heartbeat(&mut self, state: &State, node: NodeId, epoch: u64, received_ms: u64) -> bool {
         state.nodes.get(&node).is_some_and(|record| record.value.epoch == epoch)
-            && self.hearing.record_heartbeat(node, epoch, received_ms)
+            && self.detector.record_heartbeat(node, epoch, received_ms)
     }
 
     /// Notes a session's keep-alive. Keep-alives may be noted out of order: the newest time stays.
@@ -95,7 +95,7 @@ impl LeaseTracker {
         state.sessions.contains(&session) && !self.ending_sessions.contains_key(&session)
     }
 
-    /// For how many more ms the session lives if nothing is heard; `None`: it has ended.
+    /// The session's remaining lifetime without another keep-alive; `None` if it has ended.
     pub fn session_left_ms(&self, state: &State, session: SessionId, now_ms: u64) -> Option<u64> {
         let known = state.sessions.get(&session).filter(|_| self.session_alive(state, session))?;
         let heard_ms = self.sessions.get(&session).copied().unwrap_or(now_ms);
@@ -130,7 +130,8 @@ impl LeaseTracker {
         self.ending.contains_key(&(token, node)) && !planted(Bug::AckAfterEnd)
     }
 
-    /// The same, or it is of a guest without the right to start. With a verdict that one is in the set, to be released.
+    /// Like [`Self::is_ending`], but also true for a guest that may not start. A guest with a verdict stays in the
+    /// desired set, so that it is released.
     pub fn withholds(&self, state: &State, token: Token, node: NodeId) -> bool {
         let undecided = state.leases.get(&token).map(|lease| &lease.value).filter(|lease| lease.verdict.is_none());
         self.is_ending(token, node) || undecided.is_some_and(|lease| self.rights.blocks(state, token, lease))
@@ -153,26 +154,25 @@ impl LeaseTracker {
         live && !by_silence && !self.rights.blocks(state, token, &lease.value) && (!ending || planted(Bug::AckAfterEnd))
     }
 
-    /// Nodes that get no new work: silent ones, and those that this term has not heard itself. A node that holds a
-    /// lease counts as heard when the term begins, but may have died long before.
+    /// Nodes that get no new work: silent ones, and those without a heartbeat in this term. A node with a lease does
+    /// not count as silent at the start of a term, but may have died long before.
     pub fn unusable(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
-        self.hearing.unusable(state, now_ms)
+        self.detector.unusable(state, now_ms)
     }
 
-    /// Nodes unheard for three heartbeats. Nodes with leases count as heard when the term began.
+    /// Nodes that missed three heartbeats. For nodes with leases, the start of the term counts as a heartbeat.
     pub fn silent_nodes(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
-        self.hearing.silent_nodes(state, now_ms)
+        self.detector.silent_nodes(state, now_ms)
     }
 
     /// Ms since the node was last heard in this term.
     pub fn heard_ms_ago(&self, node: NodeId, now_ms: u64) -> Option<u64> {
-        self.hearing.last_ms(node).map(|at| now_ms.saturating_sub(at))
+        self.detector.last_ms(node).map(|at| now_ms.saturating_sub(at))
     }
 
-    /// For how many more ms the node's agent, or a lease there, may be alive although the node is silent; 0: neither
-    /// is.
+    /// How much longer a silent node's agent or leases may still be alive; 0 once all have timed out.
     pub fn may_live_ms(&self, state: &State, node: NodeId, now_ms: u64) -> u64 {
-        let heard_ms = self.hearing.last_ms(node).unwrap_or(self.leads_since_ms);
+        let heard_ms = self.detector.last_ms(node).unwrap_or(self.leads_since_ms);
         let tokens = state.allocs.get(&node).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
         let live = tokens.iter().filter(|token| part_is_live(state, **token, node));
         let ttl_ms = live.filter_map(|token| Some(state.leases.get(token)?.value.ttl_ms)).max();
@@ -193,7 +193,7 @@ impl LeaseTracker {
 
     fn forget_applied(&mut self, state: &State) {
         self.ending.retain(|(token, node), _| part_is_live(state, *token, *node));
-        self.unnamed.retain(|(token, node), _| part_is_live(state, *token, *node));
+        self.unlisted.retain(|(token, node), _| part_is_live(state, *token, *node));
         self.ending_sessions.retain(|session, _| state.sessions.contains(session));
         self.sessions.retain(|session, _| state.sessions.contains(session));
         self.due.retain(|token, _| state.leases.get(token).is_some_and(|lease| lease.value.verdict.is_none()));
@@ -211,7 +211,7 @@ impl LeaseTracker {
                 .filter(|token| self.is_ending(*token, *node) || self.is_silent(state, *token, *node, epoch, now_ms))
                 .collect();
             let fresh: Vec<Token> =
-                silent.into_iter().filter(|token| note(&mut self.ending, (*token, *node), now_ms)).collect();
+                silent.into_iter().filter(|token| record_proposal(&mut self.ending, (*token, *node), now_ms)).collect();
             if !fresh.is_empty() {
                 commands.push(Command::NodeSilent { node: *node, epoch, tokens: fresh });
             }
@@ -227,12 +227,12 @@ impl LeaseTracker {
             return false;
         }
         let since_ms = if part.epoch == epoch {
-            // A node may have got its first lease during this term, and was never heard.
-            self.hearing.count_from(node, epoch, now_ms)
+            // A node may have received its first lease in this term without having sent a heartbeat.
+            self.detector.count_from(node, epoch, now_ms)
         } else {
             // The node's last registration did not name this part, so nothing extends it: count from when this term
             // first saw that.
-            *self.unnamed.entry((token, node)).or_insert(now_ms)
+            *self.unlisted.entry((token, node)).or_insert(now_ms)
         };
         // A node that has not reported since a restore may hold a longer lease than the backup shows.
         let is_unreported = state.meta.reconciliation.as_ref().is_some_and(|it| it.awaited.contains(&node));
@@ -251,7 +251,7 @@ impl LeaseTracker {
         for (id, session) in state.sessions.iter() {
             let heard_ms = *self.sessions.entry(*id).or_insert(now_ms);
             let end_ms = heard_ms + session.ttl_ms + session.ttl_ms * DRIFT_PERCENT / 100;
-            if now_ms > end_ms && note(&mut self.ending_sessions, *id, now_ms) {
+            if now_ms > end_ms && record_proposal(&mut self.ending_sessions, *id, now_ms) {
                 commands.push(Command::EndSession { session: *id });
             }
         }
@@ -260,7 +260,7 @@ impl LeaseTracker {
 
     fn overdue(&mut self, state: &State, now_ms: u64, cluster_now_ms: u64) -> Vec<Command> {
         let start_timeout_ms = state.meta.settings.start_timeout_ms;
-        let unheard = std::cell::LazyCell::new(|| self.hearing.unusable(state, now_ms));
+        let unheard = std::cell::LazyCell::new(|| self.detector.unusable(state, now_ms));
         let mut commands = Vec::new();
         for (token, lease) in state.leases.iter().filter(|(_, lease)| lease.value.verdict.is_none()) {
             let lease = &lease.value;
@@ -287,7 +287,7 @@ impl LeaseTracker {
                 }
                 _ => continue,
             };
-            if note(&mut self.due, *token, now_ms) {
+            if record_proposal(&mut self.due, *token, now_ms) {
                 commands.push(Command::LeaseDue { token: *token, cause });
             }
         }
@@ -316,7 +316,7 @@ fn part_is_live(state: &State, token: Token, node: NodeId) -> bool {
 }
 
 /// Notes a proposal at `now_ms`; false while the last one for this key is younger than `REPROPOSE_DELAY_MS`.
-fn note<K: Ord>(proposed: &mut BTreeMap<K, u64>, key: K, now_ms: u64) -> bool {
+fn record_proposal<K: Ord>(proposed: &mut BTreeMap<K, u64>, key: K, now_ms: u64) -> bool {
     match proposed.get(&key) {
         Some(at) if now_ms.saturating_sub(*at) < REPROPOSE_DELAY_MS => false,
         _ => {

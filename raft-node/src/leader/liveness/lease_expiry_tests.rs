@@ -1,4 +1,4 @@
-//! The lease keeper alone: which commands are due when, and the answers to heartbeats, at the edges of the inequality.
+//! Tests of `LeaseTracker` at the boundaries of the lease inequality: due commands and heartbeat responses.
 
 use statemachine::command::PartReport;
 use statemachine::record::{ExitCause, KillStrength, Session};
@@ -11,7 +11,7 @@ use crate::leader::world::{self, World, ended, job, machine, on_nodes, one_gpu};
 /// TTL of the jobs in these tests.
 const TTL_MS: u64 = 10_000;
 /// The longest silence that ends no lease.
-const PATIENCE_MS: u64 = TTL_MS + TTL_MS / 100 + KILL_MARGIN_MS;
+const MAX_SILENCE_MS: u64 = TTL_MS + TTL_MS / 100 + KILL_MARGIN_MS;
 
 /// A node with one lease, in a term that began at 0.
 struct Site {
@@ -19,7 +19,7 @@ struct Site {
     node: NodeId,
     epoch: u64,
     token: Token,
-    keeper: LeaseTracker,
+    tracker: LeaseTracker,
 }
 
 impl Site {
@@ -32,8 +32,8 @@ impl Site {
         let (node, epoch) = world.register(machine);
         let job = world.submit(one_gpu());
         let token = world.place(job, &[node]).unwrap();
-        let keeper = LeaseTracker::new(&world.state, 0);
-        Self { world, node, epoch, token, keeper }
+        let tracker = LeaseTracker::new(&world.state, 0);
+        Self { world, node, epoch, token, tracker }
     }
 
     fn start(&mut self) {
@@ -41,15 +41,15 @@ impl Site {
     }
 
     fn hear(&mut self, now_ms: u64) -> bool {
-        self.keeper.record_heartbeat(&self.world.state, self.node, self.epoch, now_ms)
+        self.tracker.record_heartbeat(&self.world.state, self.node, self.epoch, now_ms)
     }
 
     fn due(&mut self, now_ms: u64) -> Vec<Command> {
-        self.keeper.due(&self.world.state, now_ms, 0)
+        self.tracker.due(&self.world.state, now_ms, 0)
     }
 
     fn extended(&self) -> Vec<Token> {
-        match self.keeper.answer(&self.world.state, self.node, self.epoch) {
+        match self.tracker.answer(&self.world.state, self.node, self.epoch) {
             HeartbeatResponse::Extend(tokens) => tokens,
             other => panic!("{other:?}"),
         }
@@ -63,35 +63,35 @@ impl Site {
 #[test]
 fn a_lease_ends_only_after_its_ttl_the_drift_and_the_kill_margin() {
     let mut site = Site::new();
-    assert_eq!(site.due(PATIENCE_MS), vec![]);
+    assert_eq!(site.due(MAX_SILENCE_MS), vec![]);
     assert_eq!(site.extended(), vec![site.token]);
-    assert_eq!(site.due(PATIENCE_MS + 1), site.silent());
+    assert_eq!(site.due(MAX_SILENCE_MS + 1), site.silent());
 }
 
 #[test]
 fn the_end_counts_from_the_receipt_of_the_newest_heartbeat() {
     let mut site = Site::new();
     site.hear(7_000);
-    assert_eq!(site.due(7_000 + PATIENCE_MS), vec![]);
-    assert_eq!(site.due(7_000 + PATIENCE_MS + 1), site.silent());
+    assert_eq!(site.due(7_000 + MAX_SILENCE_MS), vec![]);
+    assert_eq!(site.due(7_000 + MAX_SILENCE_MS + 1), site.silent());
 }
 
 #[test]
 fn a_new_leadership_gives_every_agent_and_session_a_full_ttl() {
     let mut site = Site::new();
     site.world.run(Command::OpenSession { owner: "ada".into(), ttl_ms: 5_000 });
-    site.keeper = LeaseTracker::new(&site.world.state, 50_000);
+    site.tracker = LeaseTracker::new(&site.world.state, 50_000);
     assert_eq!(site.due(50_000 + 5_050), vec![]);
     assert_eq!(site.due(50_000 + 5_051), vec![Command::EndSession { session: SessionId(1) }]);
-    assert_eq!(site.due(50_000 + PATIENCE_MS).len(), 1, "the session's end again");
-    assert!(site.due(50_000 + PATIENCE_MS + 1).contains(&site.silent()[0]));
+    assert_eq!(site.due(50_000 + MAX_SILENCE_MS).len(), 1, "the session's end again");
+    assert!(site.due(50_000 + MAX_SILENCE_MS + 1).contains(&site.silent()[0]));
 }
 
 #[test]
 fn a_lease_whose_end_was_proposed_is_never_extended_again() {
     let mut site = Site::new();
-    site.due(PATIENCE_MS + 1);
-    assert!(site.hear(PATIENCE_MS + 2), "it was unheard");
+    site.due(MAX_SILENCE_MS + 1);
+    assert!(site.hear(MAX_SILENCE_MS + 2), "it was unheard");
     assert_eq!(site.extended(), vec![]);
     // The proposal was lost, and the agent is heard again.
     site.hear(60_000);
@@ -102,14 +102,14 @@ fn a_lease_whose_end_was_proposed_is_never_extended_again() {
 #[test]
 fn a_proposed_end_is_proposed_again_until_it_is_applied() {
     let mut site = Site::new();
-    let first = PATIENCE_MS + 1;
+    let first = MAX_SILENCE_MS + 1;
     assert_eq!(site.due(first), site.silent());
     assert_eq!(site.due(first + REPROPOSE_DELAY_MS - 1), vec![]);
     assert_eq!(site.due(first + REPROPOSE_DELAY_MS), site.silent());
     let end = site.silent().remove(0);
     site.world.run(end);
     assert_eq!(site.due(first + 10 * REPROPOSE_DELAY_MS), vec![]);
-    assert_eq!(site.keeper.ending_nodes(), BTreeSet::new());
+    assert_eq!(site.tracker.ending_nodes(), BTreeSet::new());
 }
 
 #[test]
@@ -119,17 +119,17 @@ fn the_end_of_one_part_keeps_the_whole_gang_from_being_extended() {
     let (two, epoch) = world.register(machine("n2", 2, 1));
     let gang = world.submit(job(on_nodes(2).gpus(1)));
     world.place(gang, &[one, two]).unwrap();
-    let mut keeper = LeaseTracker::new(&world.state, 0);
-    keeper.record_heartbeat(&world.state, two, epoch, 10_000);
-    assert_eq!(keeper.due(&world.state, PATIENCE_MS + 1, 0).len(), 1, "of the first node alone");
-    assert_eq!(keeper.answer(&world.state, two, epoch), HeartbeatResponse::Extend(vec![]));
+    let mut tracker = LeaseTracker::new(&world.state, 0);
+    tracker.record_heartbeat(&world.state, two, epoch, 10_000);
+    assert_eq!(tracker.due(&world.state, MAX_SILENCE_MS + 1, 0).len(), 1, "of the first node alone");
+    assert_eq!(tracker.answer(&world.state, two, epoch), HeartbeatResponse::Extend(vec![]));
 }
 
 #[test]
 fn an_acknowledgement_names_only_what_lives_on_the_node() {
     let mut site = Site::new();
     let (other, epoch) = site.world.register(machine("n2", 2, 1));
-    assert_eq!(site.keeper.answer(&site.world.state, other, epoch), HeartbeatResponse::Extend(vec![]));
+    assert_eq!(site.tracker.answer(&site.world.state, other, epoch), HeartbeatResponse::Extend(vec![]));
     assert_eq!(site.extended(), vec![site.token]);
     site.start();
     site.world.report(site.node, site.token, ended(0, 1, 0)).unwrap();
@@ -153,15 +153,15 @@ fn a_cancelled_attempt_is_extended_while_it_drains_and_a_lost_one_is_not() {
 fn a_heartbeat_of_another_epoch_is_not_heard_and_is_sent_to_register() {
     let mut site = Site::new();
     for (epoch, superseded) in [(site.epoch - 1, true), (site.epoch + 1, false)] {
-        assert!(!site.keeper.record_heartbeat(&site.world.state, site.node, epoch, 9_000));
-        let answer = site.keeper.answer(&site.world.state, site.node, epoch);
+        assert!(!site.tracker.record_heartbeat(&site.world.state, site.node, epoch, 9_000));
+        let answer = site.tracker.answer(&site.world.state, site.node, epoch);
         assert!(
             matches!(answer, HeartbeatResponse::Reregister { superseded: is, .. } if is == superseded),
             "{answer:?}"
         );
     }
-    assert!(!site.keeper.record_heartbeat(&site.world.state, NodeId(77), 1, 9_000));
-    assert_eq!(site.due(PATIENCE_MS + 1), site.silent());
+    assert!(!site.tracker.record_heartbeat(&site.world.state, NodeId(77), 1, 9_000));
+    assert_eq!(site.due(MAX_SILENCE_MS + 1), site.silent());
 }
 
 #[test]
@@ -169,12 +169,12 @@ fn a_lease_of_the_backup_waits_for_its_node_until_the_job_is_released() {
     let mut site = Site::new();
     site.start();
     site.world.run(Command::Restore { generation: 9, within_ms: 0 });
-    site.keeper = LeaseTracker::new(&site.world.state, 0);
+    site.tracker = LeaseTracker::new(&site.world.state, 0);
     assert_eq!([site.due(0), site.due(100 * TTL_MS)], [vec![], vec![]]);
     site.world.run(Command::Release { job: statemachine::JobId(1) });
     site.due(100 * TTL_MS);
     site.due(200 * TTL_MS);
-    assert!(site.keeper.is_ending(site.token, site.node));
+    assert!(site.tracker.is_ending(site.token, site.node));
 }
 
 #[test]
@@ -184,10 +184,10 @@ fn a_lease_of_the_backup_may_have_been_extended_since() {
     site.world.run(Command::ExtendLeases { tokens: Vec::new(), ttl_ms: 100 * TTL_MS });
     site.world.run(Command::Restore { generation: 9, within_ms: 0 });
     site.world.run(Command::Release { job: statemachine::JobId(1) });
-    site.keeper = LeaseTracker::new(&site.world.state, 0);
+    site.tracker = LeaseTracker::new(&site.world.state, 0);
     for (now_ms, is_ending) in [(0, false), (100 * TTL_MS, false), (102 * TTL_MS, true)] {
         site.due(now_ms);
-        assert_eq!(site.keeper.is_ending(site.token, site.node), is_ending, "at {now_ms}");
+        assert_eq!(site.tracker.is_ending(site.token, site.node), is_ending, "at {now_ms}");
     }
 }
 
@@ -195,7 +195,7 @@ fn a_lease_of_the_backup_may_have_been_extended_since() {
 fn after_a_restore_an_agent_is_sent_to_register_until_another_one_has() {
     let mut site = Site::new();
     site.world.run(Command::Restore { generation: 9, within_ms: 0 });
-    let answer = |site: &Site| site.keeper.answer(&site.world.state, site.node, site.epoch);
+    let answer = |site: &Site| site.tracker.answer(&site.world.state, site.node, site.epoch);
     // No newer agent has registered: the epoch is from before the restore.
     assert!(matches!(answer(&site), HeartbeatResponse::Reregister { superseded: false, .. }), "{:?}", answer(&site));
     let machine = world::machine("n1", 1, 4);
@@ -211,12 +211,12 @@ fn a_part_that_a_registration_did_not_name_ends_a_ttl_after_it_was_seen_so() {
     let (_, epoch) = site.world.register(machine("n1", 1, 1));
     site.epoch = epoch;
     assert_eq!(site.due(20_000), vec![]);
-    for now_ms in [20_001, 30_000, 20_000 + PATIENCE_MS] {
+    for now_ms in [20_001, 30_000, 20_000 + MAX_SILENCE_MS] {
         site.hear(now_ms);
         assert_eq!(site.extended(), vec![]);
         assert_eq!(site.due(now_ms), vec![]);
     }
-    assert_eq!(site.due(20_000 + PATIENCE_MS + 1), site.silent());
+    assert_eq!(site.due(20_000 + MAX_SILENCE_MS + 1), site.silent());
 }
 
 #[test]
@@ -225,9 +225,9 @@ fn a_stuck_part_is_neither_extended_nor_proposed_again() {
     weak.kill = KillStrength::Weak;
     let mut site = Site::on(weak);
     site.start();
-    let end = site.due(PATIENCE_MS + 1).remove(0);
+    let end = site.due(MAX_SILENCE_MS + 1).remove(0);
     site.world.run(end);
-    assert_eq!(site.due(10 * PATIENCE_MS), vec![]);
+    assert_eq!(site.due(10 * MAX_SILENCE_MS), vec![]);
     assert_eq!(site.extended(), vec![]);
 }
 
@@ -235,13 +235,13 @@ fn a_stuck_part_is_neither_extended_nor_proposed_again() {
 fn what_has_not_begun_does_not_begin_once_its_end_was_proposed() {
     let mut site = Site::new();
     let held = |site: &Site| {
-        let set = desired(&site.world.state, site.node, |token| site.keeper.is_ending(token, site.node)).unwrap();
+        let set = desired(&site.world.state, site.node, |token| site.tracker.is_ending(token, site.node)).unwrap();
         set.leases.iter().map(|lease| lease.token).collect::<Vec<_>>()
     };
     assert_eq!(held(&site), vec![site.token.0]);
-    site.due(PATIENCE_MS + 1);
+    site.due(MAX_SILENCE_MS + 1);
     assert_eq!(held(&site), Vec::<u64>::new());
-    // A running part is left to its deadline: if the agent were told to end it, the attempt would count as failed.
+    // A running part is left to its deadline: ordering the agent to end it would make the attempt count as failed.
     site.start();
     assert_eq!(held(&site), vec![site.token.0]);
 }
@@ -251,13 +251,13 @@ fn a_lease_that_does_not_start_in_time_is_due_by_the_clusters_clock() {
     let mut site = Site::new();
     let lease = &site.world.state.leases.get(&site.token).unwrap().value;
     let at = lease.granted_ms + site.world.state.meta.settings.start_timeout_ms;
-    let due = |site: &mut Site, cluster_ms| site.keeper.due(&site.world.state, 1, cluster_ms);
+    let due = |site: &mut Site, cluster_ms| site.tracker.due(&site.world.state, 1, cluster_ms);
     assert_eq!(due(&mut site, at), vec![]);
     let timeout = Command::LeaseDue { token: site.token, cause: DueCause::StartTimeout };
     assert_eq!(due(&mut site, at + 1), vec![timeout]);
     assert_eq!(due(&mut site, at + 2), vec![], "it is on its way");
     site.start();
-    assert_eq!(site.keeper.due(&site.world.state, REPROPOSE_DELAY_MS + 1, at + 9_999), vec![]);
+    assert_eq!(site.tracker.due(&site.world.state, REPROPOSE_DELAY_MS + 1, at + 9_999), vec![]);
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn a_machine_that_fetches_an_image_has_the_time_for_it() {
     let mut site = Site::new();
     site.world.report(site.node, site.token, PartReport::Fetching).unwrap();
     let granted = site.world.state.leases.get(&site.token).unwrap().value.granted_ms;
-    assert_eq!(site.keeper.due(&site.world.state, 1, granted + 3_600_000), vec![]);
+    assert_eq!(site.tracker.due(&site.world.state, 1, granted + 3_600_000), vec![]);
 }
 
 #[test]
@@ -279,14 +279,14 @@ fn a_time_limit_is_the_leaders_business_only_when_the_shim_is_late() {
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
     let started = world.state.leases.get(&token).unwrap().value.started_ms.unwrap();
-    let mut keeper = LeaseTracker::new(&world.state, 0);
+    let mut tracker = LeaseTracker::new(&world.state, 0);
     let at = started + 30_000 + grace_ms + LIMIT_SLACK_MS;
-    assert_eq!(keeper.due(&world.state, 1, at + 1), vec![], "a new leader has not heard the machine yet");
-    keeper.record_heartbeat(&world.state, node, world.epoch(node), 1);
-    assert_eq!(keeper.due(&world.state, 1, at), vec![]);
+    assert_eq!(tracker.due(&world.state, 1, at + 1), vec![], "a new leader has not heard the machine yet");
+    tracker.record_heartbeat(&world.state, node, world.epoch(node), 1);
+    assert_eq!(tracker.due(&world.state, 1, at), vec![]);
     let silent = LeaseTracker::new(&world.state, 0).due(&world.state, HEARTBEAT_TIMEOUT_MS + 1, at + 1);
     assert_eq!(silent, vec![], "the machine may have died before the limit");
-    assert_eq!(keeper.due(&world.state, 1, at + 1), vec![Command::LeaseDue { token, cause: DueCause::TimeLimit }]);
+    assert_eq!(tracker.due(&world.state, 1, at + 1), vec![Command::LeaseDue { token, cause: DueCause::TimeLimit }]);
 }
 
 #[test]
@@ -295,30 +295,30 @@ fn a_session_whose_end_was_proposed_is_not_kept_alive_and_a_late_note_takes_noth
     world.run(Command::OpenSession { owner: "ada".into(), ttl_ms: 5_000 });
     let id = SessionId(1);
     let ttl_ms = world.state.sessions.get(&id).map(|session: &Session| session.ttl_ms).unwrap();
-    let mut keeper = LeaseTracker::new(&world.state, 0);
-    keeper.hear_session(id, 4_000);
-    keeper.hear_session(id, 3_000);
+    let mut tracker = LeaseTracker::new(&world.state, 0);
+    tracker.hear_session(id, 4_000);
+    tracker.hear_session(id, 3_000);
     let last = 4_000 + ttl_ms + ttl_ms / 100;
-    assert_eq!(keeper.due(&world.state, last, 0), vec![]);
-    assert!(keeper.session_alive(&world.state, id));
-    assert_eq!(keeper.due(&world.state, last + 1, 0), vec![Command::EndSession { session: id }]);
-    assert!(!keeper.session_alive(&world.state, id));
+    assert_eq!(tracker.due(&world.state, last, 0), vec![]);
+    assert!(tracker.session_alive(&world.state, id));
+    assert_eq!(tracker.due(&world.state, last + 1, 0), vec![Command::EndSession { session: id }]);
+    assert!(!tracker.session_alive(&world.state, id));
 }
 
 #[test]
 fn a_node_is_planned_on_only_while_it_is_heard() {
     let mut site = Site::new();
     let (idle, epoch) = site.world.register(machine("n2", 2, 1));
-    let unheard = |site: &Site, now_ms| site.keeper.silent_nodes(&site.world.state, now_ms);
+    let unheard = |site: &Site, now_ms| site.tracker.silent_nodes(&site.world.state, now_ms);
     assert_eq!(unheard(&site, HEARTBEAT_TIMEOUT_MS), BTreeSet::from([idle]), "never heard in this term");
     assert_eq!(unheard(&site, HEARTBEAT_TIMEOUT_MS + 1), BTreeSet::from([site.node, idle]));
-    let unusable = site.keeper.unusable(&site.world.state, 1);
+    let unusable = site.tracker.unusable(&site.world.state, 1);
     assert_eq!(
         unusable,
         BTreeSet::from([site.node, idle]),
         "it holds a lease, and may have died under the leader before"
     );
-    assert!(site.keeper.record_heartbeat(&site.world.state, idle, epoch, HEARTBEAT_TIMEOUT_MS + 1));
-    assert!(!site.keeper.record_heartbeat(&site.world.state, idle, epoch, HEARTBEAT_TIMEOUT_MS + 2));
+    assert!(site.tracker.record_heartbeat(&site.world.state, idle, epoch, HEARTBEAT_TIMEOUT_MS + 1));
+    assert!(!site.tracker.record_heartbeat(&site.world.state, idle, epoch, HEARTBEAT_TIMEOUT_MS + 2));
     assert_eq!(unheard(&site, HEARTBEAT_TIMEOUT_MS + 2), BTreeSet::from([site.node]));
 }

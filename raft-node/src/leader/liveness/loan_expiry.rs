@@ -1,11 +1,11 @@
 //! Expires loans with a time bound (`--return-after`), on the leaders of both clusters. Pure: the caller passes the
 //! time and does the I/O.
 //!
-//! This is the lease inequality of `keeper` once more. Each statement of the partner carries a [`LoanChallenge`], and
-//! home's next ledger answers it. The partner counts from the moment at which it *asked*: it lets a machine start or
-//! extend a guest's lease only while that lease ends within the bound. Home counts from the *receipt* of the question,
-//! answers only behind a quorum check that began after it, and not at all once it has proposed to take a loan back. A
-//! new leader of the partner asks first.
+//! This applies the lease inequality of `lease_expiry` between clusters. Each statement from the partner carries a
+//! [`LoanChallenge`], which home answers in its next ledger. The partner counts from when it *sent* the challenge, and
+//! lets a node start or extend a guest's lease only if that lease ends within the bound. Home counts from *receipt*,
+//! answers only after a quorum check that began later, and stops answering once it has proposed to reclaim a loan. A
+//! new leader of the partner needs an answer to its own challenge first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,17 +17,17 @@ use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use super::{DRIFT_PERCENT, KILL_MARGIN_MS};
 
-/// A guest that has not started waits so long for home's first answer in a term, in ms.
+/// How long an unstarted guest waits for home's first response in a term.
 const FIRST_RESPONSE_TIMEOUT_MS: u64 = 10_000;
 /// Loans or guests in one command.
 const MAX_PER_COMMAND: usize = 1_024;
 
-/// Whether the loans are still open, as one leader of a partner asks it.
+/// A partner leader's request to confirm that its loans are still open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoanChallenge {
-    /// The life of its cluster, and its term.
+    /// Identifies the sender by its cluster's generation and its term.
     pub leader: (Token, u64),
-    /// By the clock of that term.
+    /// The send time, on that term's monotonic clock.
     pub at_ms: u64,
 }
 
@@ -39,7 +39,7 @@ pub fn answers_behind_quorum_check() -> bool {
 /// Home's side, for one term. Times are ms of the term's own monotonic clock.
 #[derive(Clone, Debug, Default)]
 pub struct Lender {
-    /// Each partner's newest question, and when it came.
+    /// Each partner's newest challenge, and when it arrived.
     heard: BTreeMap<[u8; 16], (LoanChallenge, u64)>,
     /// When this term first saw each loan with a bound.
     known: BTreeMap<Token, u64>,
@@ -48,16 +48,17 @@ pub struct Lender {
 }
 
 impl Lender {
-    pub fn record_challenge(&mut self, partner: [u8; 16], question: LoanChallenge, now_ms: u64) {
-        self.heard.insert(partner, (question, now_ms));
+    pub fn record_challenge(&mut self, partner: [u8; 16], challenge: LoanChallenge, now_ms: u64) {
+        self.heard.insert(partner, (challenge, now_ms));
     }
 
-    /// To be taken before the quorum check.
+    /// The partner's newest challenge. Must be read before the quorum check.
     pub fn question(&self, partner: [u8; 16]) -> Option<LoanChallenge> {
-        self.heard.get(&partner).map(|(question, _)| *question)
+        self.heard.get(&partner).map(|(challenge, _)| *challenge)
     }
 
-    /// The ledger must be of a state that is no older than the last one that [`Self::due`] saw.
+    /// Whether none of the ledger's loans is being reclaimed. It must come from a state at least as new as the last one
+    /// passed to [`Self::due`].
     pub fn may_answer(&self, ledger: &Ledger) -> bool {
         ledger.loans.iter().all(|open| !self.ending.contains(&open.loan))
     }
@@ -87,24 +88,25 @@ impl Lender {
     }
 }
 
-/// The partner's side, for one term: which guests with a bound may live.
+/// The partner's side, for one term: tracks which time-bounded guests may run.
 #[derive(Clone, Debug, Default)]
 pub struct GuestRights {
-    /// When the newest question was asked that home has answered for each guest.
-    asked: BTreeMap<JobId, u64>,
+    /// For each guest, the send time of the newest challenge that home answered.
+    confirmed_ms: BTreeMap<JobId, u64>,
     /// When this term first saw each guest.
     known: BTreeMap<JobId, u64>,
-    /// Leases that end within their bound if a heartbeat is acknowledged that came before the last review; with their nodes.
+    /// Leases, with their nodes, that stay within their bound if extended by a heartbeat received before the last
+    /// review.
     cleared: BTreeMap<Token, Vec<NodeId>>,
 }
 
 impl GuestRights {
-    /// Home has answered a question of this term with this ledger.
-    pub fn grant(&mut self, state: &State, home: [u8; 16], ledger: &Ledger, asked_ms: u64, now_ms: u64) {
-        let since_ms = if planted(Bug::RightByAnswer) { now_ms } else { asked_ms.min(now_ms) };
+    /// Records that home answered the challenge sent at `challenged_ms` in this term with `ledger`.
+    pub fn grant(&mut self, state: &State, home: [u8; 16], ledger: &Ledger, challenged_ms: u64, now_ms: u64) {
+        let since_ms = if planted(Bug::RightByAnswer) { now_ms } else { challenged_ms.min(now_ms) };
         let guests = ledger.loans.iter().filter_map(|open| Some(state.guest(home, open.loan)?.1.job));
         for job in guests.filter(|job| state.index.bound.contains(job)) {
-            let known_ms = self.asked.entry(job).or_insert(since_ms);
+            let known_ms = self.confirmed_ms.entry(job).or_insert(since_ms);
             *known_ms = since_ms.max(*known_ms);
         }
     }
@@ -112,14 +114,15 @@ impl GuestRights {
     /// Whether a lease of the guest that is extended now ends within its bound.
     fn holds(&self, state: &State, job: JobId, now_ms: u64) -> bool {
         let by_office = planted(Bug::RightByOffice).then_some(0);
-        let Some(asked_ms) = self.asked.get(&job).copied().or(by_office) else { return false };
+        let Some(challenged_ms) = self.confirmed_ms.get(&job).copied().or(by_office) else { return false };
         let Some(job) = state.jobs.get(&job).map(|job| &job.value) else { return false };
         let (bound_ms, ttl_ms) = (job.origin().map_or(0, |origin| origin.return_after_ms), job.spec.lease_ttl_ms);
         let dead_ms = now_ms + ttl_ms + ttl_ms * DRIFT_PERCENT / 100 + KILL_MARGIN_MS;
-        dead_ms <= asked_ms + bound_ms - bound_ms * DRIFT_PERCENT / 100
+        dead_ms <= challenged_ms + bound_ms - bound_ms * DRIFT_PERCENT / 100
     }
 
-    /// To be called before heartbeats are answered. Returns the nodes whose desired sets must be sent first.
+    /// Recomputes which leases may be extended. Call it before answering heartbeats; it returns the nodes whose desired
+    /// sets must be sent first.
     pub fn review(&mut self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
         let living = state.index.bound.iter().filter(|job| self.holds(state, **job, now_ms));
         let leases = living.filter_map(|job| lease_of(state, *job));
@@ -136,21 +139,19 @@ impl GuestRights {
         state.index.bound.contains(&lease.task.job) && !self.cleared.contains_key(&token)
     }
 
-    /// Ends the guests whose leases are extended no more, while they can still save their work.
+    /// Stops guests whose leases can no longer be extended, while they still have time to save their work.
     pub fn due(&mut self, state: &State, now_ms: u64) -> Option<Federate> {
-        self.asked.retain(|job, _| state.index.bound.contains(job));
+        self.confirmed_ms.retain(|job, _| state.index.bound.contains(job));
         self.known.retain(|job, _| state.index.bound.contains(job));
         let mut lapsed = Vec::new();
         for id in state.index.bound.iter().copied() {
             let known_ms = *self.known.entry(id).or_insert(now_ms);
             let running = lease_of(state, id).map(|(_, lease)| lease).filter(|lease| lease.started_ms.is_some());
-            let patience_ms = running.filter(|_| !self.asked.contains_key(&id)).map_or(0, |lease| lease.ttl_ms / 2);
+            let grace_ms = running.filter(|_| !self.confirmed_ms.contains_key(&id)).map_or(0, |lease| lease.ttl_ms / 2);
             let origin = state.jobs.get(&id).and_then(|job| job.value.origin());
             let guest = origin.and_then(|origin| state.guest(origin.home, origin.loan));
             let is_kept = guest.is_some_and(|(_, guest)| guest.wish < Wish::Requeue);
-            if is_kept
-                && now_ms > known_ms + patience_ms.max(FIRST_RESPONSE_TIMEOUT_MS)
-                && !self.holds(state, id, now_ms)
+            if is_kept && now_ms > known_ms + grace_ms.max(FIRST_RESPONSE_TIMEOUT_MS) && !self.holds(state, id, now_ms)
             {
                 lapsed.push(id);
             }

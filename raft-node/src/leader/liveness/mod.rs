@@ -7,7 +7,7 @@ pub mod loan_expiry;
 
 /// Bound on the difference of clock rates, in percent of the TTL.
 pub const DRIFT_PERCENT: u64 = 1;
-/// Time from SIGKILL until no process of a rank is left, on a machine that can't be asked; in ms.
+/// Assumed time from SIGKILL until all of a rank's processes are gone, for a node that cannot confirm it.
 pub const KILL_MARGIN_MS: u64 = 2_000;
 /// Agents send a heartbeat this often, in ms.
 pub const HEARTBEAT_INTERVAL_MS: u64 = 2_000;

@@ -11,7 +11,7 @@ pub(super) struct MailMessage {
     pub job: JobId,
     pub to: String,
     pub subject: String,
-    /// Each line begins with a word of ours: `mail` takes one that begins with `~` as a command, and `.` as the end.
+    /// No line may start with user text: `mail` treats a leading `~` as a command, and `.` as the end.
     pub body: String,
 }
 
@@ -25,7 +25,7 @@ impl MailMessage {
         })
     }
 
-    /// `wall_ms`: when it happened.
+    /// Composes the mail for an event that happened at `wall_ms`.
     pub(super) fn compose(state: &State, due: &DueMail<'_>, wall_ms: i64) -> Self {
         let DueMail { id, job, to, result } = *due;
         let kind = if job.array().is_some() { "array" } else { "job" };

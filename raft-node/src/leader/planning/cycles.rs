@@ -1,6 +1,6 @@
-//! When each planning cycle runs, and how far it looks. Pure: the planner's loop and the simulation tell the time.
+//! Decides when each planning cycle runs, and how much of the queue it scans. Pure: the caller passes the time.
 //!
-//! After a long cycle the planner rests, and meanwhile plans for the front of the queue alone
+//! A long cycle is followed by a cooldown, in which only the front of the queue is planned
 //! (docs/decisions/0059-short-planning-cycles.md).
 
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use scheduling::queue::fair_share::Position;
 
 use crate::leader::rate_limiter::RateLimiter;
 
-/// While changes go on, those within this time share one cycle.
+/// Under sustained load, changes within this interval share one cycle.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(2);
-/// While changes never stop, the planner rests this many times as long as its last cycle took. So long cycles use at
-/// most a quarter of a core, and so do the others.
+/// Under sustained load, the planner pauses for this multiple of its last cycle's duration. Long and short cycles thus
+/// each use at most a quarter of a core.
 const PAUSE_FACTOR: u32 = 3;
-/// A cycle of more steps is long: it takes some milliseconds.
+/// A cycle with more steps than this takes milliseconds, and counts as long.
 const MAX_QUICK_STEPS: u64 = 4_096;
-/// A cycle for the front of the queue ends behind so many jobs that don't start.
+/// A front-only cycle stops after this many jobs that cannot start.
 pub(super) const MAX_FRONT_JOBS: usize = 128;
 /// A new cycle begins after this time even without a change: a node may have gone silent.
 pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,13 +36,13 @@ impl Cost {
     }
 }
 
-/// All times count from one moment of the caller's choice.
+/// Paces planning cycles. All times are relative to an origin that the caller chooses.
 pub struct Cycles {
-    /// Of the next cycle outside a rest.
+    /// Limits of the next cycle outside a cooldown.
     limits: Limits,
     front: usize,
     pace: RateLimiter,
-    rests_until: Option<Duration>,
+    cooldown_until: Option<Duration>,
     is_quick: bool,
     last: LastCycle,
 }
@@ -50,9 +50,9 @@ pub struct Cycles {
 /// How the last cycle ended.
 enum LastCycle {
     Complete,
-    /// At the end of the front. It knows nothing of the jobs further behind, and leaves memory and position alone.
+    /// It scanned only the front of the queue, so it left the planner's memory and scan position unchanged.
     Front,
-    /// At a limit.
+    /// It reached a step or placement limit.
     Unfinished {
         reached: Option<Position>,
         is_out_of_steps: bool,
@@ -60,63 +60,63 @@ enum LastCycle {
 }
 
 impl Cycles {
-    /// `front`: a cycle within a rest ends behind so many jobs that don't start.
+    /// During a cooldown, a cycle stops after `front` jobs that cannot start.
     pub fn new(front: usize) -> Self {
         let (limits, pace) = (Limits::for_leader(), RateLimiter::new(COALESCE_INTERVAL));
-        Self { limits, front, pace, rests_until: None, is_quick: false, last: LastCycle::Complete }
+        Self { limits, front, pace, cooldown_until: None, is_quick: false, last: LastCycle::Complete }
     }
 
     /// The longest wait for a change.
     pub fn idle(&self, now: Duration) -> Duration {
-        self.rests_until.map_or(IDLE_INTERVAL, |end| IDLE_INTERVAL.min(end.saturating_sub(now)))
+        self.cooldown_until.map_or(IDLE_INTERVAL, |end| IDLE_INTERVAL.min(end.saturating_sub(now)))
     }
 
-    /// The pause between a change and the look at it. Call it once for each look.
+    /// The delay before handling a change. Call it once per wake-up.
     pub fn pause(&mut self, now: Duration) -> Duration {
         self.pace.pause(now)
     }
 
-    /// Call it at each look, also if no cycle follows.
+    /// Ends an expired cooldown. Call it at each wake-up, even if no cycle follows.
     pub fn wake(&mut self, now: Duration) {
-        self.rests_until.take_if(|end| *end <= now);
+        self.cooldown_until.take_if(|end| *end <= now);
     }
 
-    /// Those of the next cycle.
+    /// The limits of the next cycle.
     pub fn limits(&self) -> Limits {
-        if self.rests_until.is_some() { self.limits.for_queue_front(self.front) } else { self.limits.clone() }
+        if self.cooldown_until.is_some() { self.limits.for_queue_front(self.front) } else { self.limits.clone() }
     }
 
-    /// What the last cycle that did not end at the front has left for the next ones.
+    /// The planner's memory from the last cycle that was not front-only.
     pub fn memory(&self) -> Arc<Memory> {
         self.limits.memory.clone()
     }
 
-    /// What users had running when the last job left the queue says nothing of the next one.
+    /// Clears the planner's memory, since the usage that it records will be stale when the next job arrives.
     pub fn queue_is_empty(&mut self) {
         self.limits.memory = Arc::default();
     }
 
-    /// Whether the last cycle came through the whole queue in a moment.
+    /// Whether the last cycle scanned the whole queue quickly.
     pub fn is_quick(&self) -> bool {
         self.is_quick
     }
 
-    /// Whether a plan that was made within [`Self::limits`] is one for the front alone.
+    /// Whether a plan made within [`Self::limits`] covers only the front of the queue.
     pub fn ends_at_front(&self, plan: &Plan) -> bool {
-        self.rests_until.is_some() && plan.unfinished
+        self.cooldown_until.is_some() && plan.unfinished
     }
 
-    /// A cycle has ended at `now`. `memory` is that of its plan.
+    /// Records a cycle that ended at `now`, with its plan's `memory`.
     pub fn planned(&mut self, plan: &Plan, memory: Arc<Memory>, cost: Cost, now: Duration) {
-        // A cycle within a rest may be long, too: few jobs cost many steps on many machines.
-        if self.rests_until.is_some() || !cost.is_long {
+        // A cycle during a cooldown can be long too: on many nodes, a few jobs cost many steps.
+        if self.cooldown_until.is_some() || !cost.is_long {
             self.pace.add_delay(cost.took * PAUSE_FACTOR, now);
         }
         if self.ends_at_front(plan) {
             self.last = LastCycle::Front;
             return;
         }
-        self.rests_until = cost.is_long.then(|| now + cost.took * PAUSE_FACTOR);
+        self.cooldown_until = cost.is_long.then(|| now + cost.took * PAUSE_FACTOR);
         self.is_quick = !cost.is_long && !plan.unfinished;
         self.limits.memory = memory;
         self.last = match plan.unfinished {
@@ -128,19 +128,19 @@ impl Cycles {
         };
     }
 
-    /// The cycle has made no plan.
+    /// Records a cycle that produced no plan.
     pub fn failed(&mut self) {
         self.is_quick = false;
     }
 
-    /// Apply has accepted so many of the plan's placements and preemptions. True = nothing more can start before a change.
+    /// Records how many placements and preemptions were `accepted`. Returns whether nothing more can start until the
+    /// state changes.
     pub fn applied(&mut self, accepted: usize) -> bool {
         match std::mem::replace(&mut self.last, LastCycle::Complete) {
             LastCycle::Front => {}
             LastCycle::Complete => self.limits.after = None,
-            // A cycle that ran out of steps continues behind the last job that it looked at, whatever it placed, so that
-            // jobs behind many blocked ones get their turn. A cycle that reached its limit of placements begins again at
-            // the front.
+            // After running out of steps, resume after the last job scanned, so that jobs behind many blocked ones get
+            // their turn. After reaching the placement limit, restart at the front.
             LastCycle::Unfinished { reached, is_out_of_steps } => {
                 self.limits.after = reached.filter(|_| accepted == 0 || is_out_of_steps);
                 return false;

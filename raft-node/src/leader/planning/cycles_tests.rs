@@ -11,7 +11,7 @@ fn unfinished(steps: u64) -> Plan {
     Plan { steps, unfinished: true, reached: Some(Position::default()), ..Plan::default() }
 }
 
-/// Ends a cycle at `now`, of which apply accepts so many placements. A step takes 250 ns.
+/// Ends a cycle at `now` with `accepted` placements. A step takes 250 ns.
 fn end(cycles: &mut Cycles, plan: &Plan, accepted: usize, now: Duration) -> bool {
     cycles.planned(plan, Arc::default(), Cost::from_plan(plan, took(plan)), now);
     cycles.applied(accepted)
@@ -23,7 +23,7 @@ fn took(plan: &Plan) -> Duration {
 
 #[derive(Debug, Default)]
 struct Observed {
-    /// Part of a core.
+    /// CPU use, as a fraction of one core.
     load: f64,
     /// Cycles that came to the end of the queue.
     complete: u32,

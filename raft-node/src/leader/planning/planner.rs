@@ -22,7 +22,7 @@ use crate::leader::{LeaderContext, PlannerCache, rate_limiter};
 use crate::proposer::Preview;
 use crate::replica::Applied;
 
-/// Entries wait for their plans only after a quick cycle, and with at most so many jobs in the queue.
+/// Previews are used only after a quick cycle, and with at most this many queued jobs.
 const MAX_PREVIEW_JOBS: usize = 64;
 
 pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: Arc<DurationHistogram>) {
@@ -31,9 +31,9 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
     let mut cache = tokio::task::spawn_blocking(take).await.unwrap_or_default();
     let (mut cycles, clock) = (Cycles::new(MAX_FRONT_JOBS), Instant::now());
     let mut settled: Option<SettledPlan> = None;
-    // The first cycle goes on with what the last leader had planned.
+    // The first cycle continues from the previous leader's planned starts.
     let mut is_new = true;
-    // Nothing more can start before a change.
+    // Whether nothing more can start until the state changes.
     let mut waits = false;
     loop {
         let takes_preview =
@@ -50,9 +50,9 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
             WakeReason::Change => {
                 rate_limiter::sleep(cycles.pause(clock.elapsed())).await;
                 cycles.wake(clock.elapsed());
-                // Marked before the look, so that a later change wakes the loop again.
+                // Mark before reading the state, so that a later change wakes the loop again.
                 applied.mark_unchanged();
-                match look(&context, &mut settled) {
+                match next_action(&context, &mut settled) {
                     NextAction::Empty => {
                         cycles.queue_is_empty();
                         context.set_planned(cycles.memory());
@@ -108,14 +108,14 @@ enum NextAction {
 
 /// Reads the state in place: under a stream of submissions this runs after nearly every entry, and a clone would cost
 /// too much.
-fn look(context: &LeaderContext, settled: &mut Option<SettledPlan>) -> NextAction {
-    let (now_ms, clock_ms, keeper) = (context.now_ms(), context.leadership.clock_ms(), context.lease_tracker());
+fn next_action(context: &LeaderContext, settled: &mut Option<SettledPlan>) -> NextAction {
+    let (now_ms, clock_ms, tracker) = (context.now_ms(), context.leadership.clock_ms(), context.lease_tracker());
     context.replica.with_state(|state| {
         if state.index.queue.is_empty() {
             return NextAction::Empty;
         }
         let holds = settled.as_mut().is_some_and(|settled| {
-            settled.is_valid_at(clock_ms) && settled.still_holds(state, &keeper.unusable(state, now_ms))
+            settled.is_valid_at(clock_ms) && settled.still_holds(state, &tracker.unusable(state, now_ms))
         });
         if holds { NextAction::Settled } else { NextAction::Plan }
     })

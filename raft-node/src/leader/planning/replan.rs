@@ -11,21 +11,20 @@ use statemachine::record::{Alloc, Claim, Devices, GpuShare, Job, Node, Versioned
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::{NodeId, Revision, State, TaskKey, TenantId};
 
-/// The result of a complete cycle. While the machines stay as it left them, a waiting job can start only if the cycle
-/// did not look at its shape, or if it precedes the job whose shape was barred by a planned start. So a stream of
-/// submissions that wait costs one look at each, not at the whole queue, and a cycle that placed jobs needs no second
-/// one.
+/// The result of a complete cycle. While the nodes stay as it left them, a waiting job can start only if the cycle did
+/// not try its shape, or if it precedes the job of that shape that a planned start blocked. So each new submission
+/// costs one check instead of a queue scan, and a cycle that placed jobs needs no second one.
 pub struct SettledPlan {
     nodes: Table<NodeId, Versioned<Node>>,
     allocs: Table<NodeId, Alloc>,
-    /// Room kept for tasks that preempt others, until those have ended.
+    /// Resources held for preempting tasks until their victims end.
     claims: Table<TaskKey, Claim>,
-    /// What is left on the machines that got placements, until the state shows these.
+    /// The expected free capacity of nodes with new placements, until those are applied.
     left: BTreeMap<NodeId, FreeCapacity>,
     unheard: BTreeSet<NodeId>,
-    /// Shapes that find no room.
+    /// Shapes that fit nowhere.
     waiting: BTreeSet<Shape>,
-    /// Shapes whose only room is kept for another task: by tenant, the first job that was barred.
+    /// For shapes that fit only on resources held for another task: each tenant's first blocked job.
     barred: BTreeMap<(TenantId, Shape), FirstBlocked>,
     /// Cluster time at which this expires: later the order of waiting jobs may differ, or a running job may have run
     /// long enough to be preempted.
@@ -35,11 +34,11 @@ pub struct SettledPlan {
     policy: u64,
 }
 
-/// How long the order of waiting jobs counts as unchanged, at least and at most. A cycle of n steps is made again after n ms:
-/// it takes less than a thousandth of that.
+/// Bounds on how long the queue order is assumed stable. Within them, a cycle of n steps is repeated after n ms, which
+/// costs under 0.1% of a core.
 const ORDER_TTL_MS: (u64, u64) = (1_000, 10_000);
 
-/// The first barred job of a shape. A job behind it in the tenant's queue that asks for no less time can't start
+/// The first blocked job of a shape. A later job of the tenant that requests at least as much time cannot start
 /// earlier.
 struct FirstBlocked {
     priority: i32,
@@ -164,7 +163,7 @@ impl SettledPlan {
                 .is_some_and(|job| !self.knows(&job.value) || state.may_preempt(&job.value)),
             // The planned start may have been that of the task that left the queue.
             Change::Dequeued { .. } => !self.barred.is_empty(),
-            // Its key is not new. A new time limit may let the job start, or change when its room becomes free.
+            // An existing job was updated. A new time limit may let it start, or change when its resources become free.
             Change::JobSubmitted { .. } => !event.lives.is_empty(),
             _ => false,
         });

@@ -1,4 +1,4 @@
-//! When the planner may rest: the memory of its last cycle, with and without planned starts.
+//! Tests of when the planner may skip a cycle, with and without planned starts.
 
 use super::*;
 use scheduling::plan::{Cache, plan};

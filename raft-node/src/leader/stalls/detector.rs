@@ -77,12 +77,12 @@ impl Milestones {
 /// The time in which all running ranks of an attempt are known to have been silent.
 struct Silence {
     length_ms: u64,
-    /// The same without background writes, comparable with the rhythm of the output.
+    /// The silence's length ignoring background writes, to compare with the usual pauses in the output.
     output_ms: u64,
     until_ms: u64,
-    /// The length from which it is unusual for this attempt.
+    /// The length at which silence is unusual for this attempt.
     unusual_ms: Option<u64>,
-    /// The length from which it suggests an outage.
+    /// The length at which silence suggests an outage.
     quiet_ms: Option<u64>,
     stacks_dumped: bool,
 }

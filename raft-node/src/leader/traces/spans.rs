@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 const INTERNAL: u8 = 1;
 const UNSET: u8 = 0;
 const ERROR: u8 = 2;
-/// Machines that an attempt names.
+/// Maximum number of nodes listed in an attempt's span.
 const MAX_LISTED_NODES: usize = 16;
 
 /// The records of a job.
@@ -25,7 +25,7 @@ pub(super) struct EndedJob<'a> {
     pub task: Option<&'a Task>,
 }
 
-/// A request to a collector.
+/// Builds the body of an OTLP export request.
 pub(super) fn document(state: &State, spans: Vec<Value>) -> Value {
     let resource = [text("service.name", "ares"), text("ares.cluster.id", &cluster(state))];
     let scope = json!({ "name": "ares", "version": env!("CARGO_PKG_VERSION") });
@@ -45,14 +45,14 @@ fn number(key: &str, value: impl ToString) -> Value {
     json!({ "key": key, "value": { "intValue": value.to_string() } })
 }
 
-/// The spans of one job, whose ids each leader finds alike.
+/// The spans of one job. Their IDs are deterministic, so every leader derives the same ones.
 struct Trace {
     seed: String,
     trace_id: String,
     spans: Vec<Value>,
 }
 
-/// A span but for its ids.
+/// A span without its IDs.
 struct Span {
     name: &'static str,
     unix_ms: RangeInclusive<i64>,
@@ -102,7 +102,7 @@ pub(super) fn job_spans(state: &State, ended: &EndedJob<'_>) -> Vec<Value> {
     let whole = Span { name: "job", unix_ms: first..=last, attributes: of_job(state, id, job, outcome), error };
     let root = trace.add(parent.map_or("", |parent| parent.span_id), whole);
 
-    // Where the wall clock was set meanwhile, the spans stay in order and within their job.
+    // Clamp the times, so that spans stay ordered and within their job even if the wall clock was adjusted.
     let mut at = first;
     for row in task.into_iter().flat_map(|task| &task.attempts) {
         let granted = state.wall_of(row.granted_ms).clamp(at, last);
