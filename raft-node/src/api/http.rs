@@ -1,4 +1,4 @@
-//! What the HTTP API asks of its replica. The document in `crates/web/` tells what it offers.
+//! The replica's backend for the HTTP API, which `crates/web/` implements and documents.
 
 use proto::Client;
 use proto::client::{Identity, Transport};
@@ -44,11 +44,11 @@ impl web::Host for Api {
         self.admit_call(peer, headers, Protocol::Http)
     }
 
-    fn name_of(&self, met: Option<&PeerInfo>, headers: &HeaderMap) -> Option<String> {
+    fn name_of(&self, peer: Option<&PeerInfo>, headers: &HeaderMap) -> Option<String> {
         if !self.replica.is_secure() {
             return None;
         }
-        let shown = PresentedCredentials::from_request(met, headers);
+        let shown = PresentedCredentials::from_request(peer, headers);
         self.replica.look_now(|state, now_ms| shown.authenticate(state, now_ms)).ok().map(|person| person.name)
     }
 }

@@ -73,15 +73,15 @@ impl Api {
         T: Send + 'static,
         R: Fn(&Keyspace<'_>) -> T + Clone + Send + 'static,
     {
-        let turn = OptionFuture::from(person.map(|person| self.scans.of(&person.name).acquire_owned())).await;
-        let turn = Arc::new(turn);
+        let permit = OptionFuture::from(person.map(|person| self.scans.of(&person.name).acquire_owned())).await;
+        let permit = Arc::new(permit);
         let found = self.read_with_repair(|| {
-            let turn = turn.clone();
+            let permit = permit.clone();
             let (image, state, person, read) = (self.image(), state.clone(), person.cloned(), read.clone());
-            // On a blocking thread: thousands of keys, or history from disk, would stall the other calls of this one.
+            // Use a blocking thread: thousands of keys, or history from disk, would stall other requests.
             let found = tokio::task::spawn_blocking(move || {
-                // The read outlives a cancelled call.
-                let _turn = turn;
+                // Hold the permit here, since the read outlives a cancelled request.
+                let _permit = permit;
                 with_history(&state, &image, person.as_ref(), read)
             });
             async { found.await.map_err(|error| Status::internal(format!("the read failed: {error}")))? }
@@ -170,7 +170,7 @@ async fn watch(
     out: mpsc::Sender<Result<v1::WatchReply, Status>>,
 ) {
     let mut applied = api.replica.applied();
-    let mut told = seen;
+    let mut sent = seen;
     loop {
         applied.mark_unchanged();
         let state = api.replica.state();
@@ -190,7 +190,7 @@ async fn watch(
         seen = replies.last().filter(|_| is_partial).map_or(state.meta.rev, |last| Revision(last.revision));
         drop(state);
         for reply in replies {
-            told = Revision(reply.revision);
+            sent = Revision(reply.revision);
             if out.send(Ok(reply)).await.is_err() {
                 return;
             }
@@ -205,8 +205,8 @@ async fn watch(
                 let _ = out.send(Err(status)).await;
                 return;
             }
-            () = tokio::time::sleep(PROGRESS_INTERVAL), if told < seen => {
-                told = seen;
+            () = tokio::time::sleep(PROGRESS_INTERVAL), if sent < seen => {
+                sent = seen;
                 if out.send(Ok(v1::WatchReply { events: Vec::new(), revision: seen.0 })).await.is_err() {
                     return;
                 }

@@ -45,7 +45,7 @@ use server::quorum_monitor::QuorumMonitor;
 use server::response_headers::MemberList;
 pub use server::{ServerHandle, serve};
 
-/// About the most that a reply with many parts holds; clients take 16 MiB.
+/// Approximate size limit of a reply with many items. Clients accept 16 MiB.
 const MAX_REPLY_BYTES: usize = 4 << 20;
 
 /// Shared by all services of one replica.
@@ -122,10 +122,10 @@ impl Api {
         self.committed(self.replica.propose(Cmd { request, actor, body }).await)
     }
 
-    /// The same with a command right behind it, so that no plan comes between the two. That one is about a machine, in the name of its
-    /// agent, which repeats what it has told: so its outcome does not count.
-    async fn commit_before(&self, first: Cmd, behind: Option<(NodeId, Command)>) -> Result<Committed, Status> {
-        let Some((node, body)) = behind else { return self.committed(self.replica.propose(first).await) };
+    /// Commits `first` directly followed by a command on behalf of a node's agent, so that no plan comes between them.
+    /// The follow-up's outcome is ignored, since the agent repeats its report.
+    async fn commit_before(&self, first: Cmd, follow_up: Option<(NodeId, Command)>) -> Result<Committed, Status> {
+        let Some((node, body)) = follow_up else { return self.committed(self.replica.propose(first).await) };
         let both = vec![first, Cmd { request: None, actor: format!("node {}", node.0), body }];
         let answers = self.replica.proposer().propose_all(both).await;
         self.committed(answers.and_then(|mut answers| answers.swap_remove(0).0))

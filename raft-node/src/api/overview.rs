@@ -1,4 +1,5 @@
-//! The whole cluster at a glance. One answer serves all callers, so the number of open pages does not change what they cost.
+//! The cluster overview. One cached response serves all callers, so its cost does not depend on the number of open
+//! dashboards.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,16 +28,16 @@ use crate::auth::authenticate::{AuthMethod, Person};
 const CACHE_TTL_FACTOR: u32 = 50;
 const MIN_CACHE_TTL: Duration = Duration::from_secs(1);
 const MAX_CACHE_TTL: Duration = Duration::from_secs(10);
-/// Jobs of each of its two lists.
+/// Maximum length of each of the overview's two job lists.
 const MAX_LISTED_JOBS: usize = 100;
-/// The trend has so many points, so far apart.
+/// The trend covers one day, with one point per minute.
 const MAX_TREND_POINTS: usize = 24 * 60;
 const TREND_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The newest overview of this replica, and its trend. Clones share them.
 #[derive(Clone, Default)]
 pub(super) struct OverviewCache {
-    /// Locked while one is made: other callers wait for it.
+    /// Locked while an overview is built, so that concurrent callers share it.
     newest: Arc<Mutex<Option<CachedOverview>>>,
     trend: Arc<std::sync::Mutex<VecDeque<v1::TrendPoint>>>,
 }
@@ -55,7 +56,7 @@ impl OverviewCache {
 #[tonic::async_trait]
 impl v1::overviews_server::Overviews for Api {
     async fn get_overview(&self, request: Request<v1::GetOverviewRequest>) -> Result<Response<v1::Overview>, Status> {
-        // In a task of its own: a caller that leaves must not waste the work.
+        // Spawn a task, so that a cancelled request does not waste the work.
         let (api, known) = (self.clone(), request.into_inner().known);
         let answer = tokio::spawn(async move {
             let mut newest = api.overviews.newest.lock().await;
@@ -79,7 +80,7 @@ fn not_made(error: tokio::task::JoinError) -> Status {
 }
 
 impl Api {
-    /// Notes a point each minute, without end.
+    /// Records a trend point every minute. Never returns.
     pub(super) async fn note_trend(self) {
         let mut minutes = tokio::time::interval_at(tokio::time::Instant::now() + TREND_INTERVAL, TREND_INTERVAL);
         minutes.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -101,7 +102,7 @@ impl Api {
             true => Arc::default(),
             false => self.outlook(&state, Duration::ZERO).await?,
         };
-        // Off the threads that serve calls: there may be ten thousand machines.
+        // Use a blocking thread, since there may be 10,000 nodes.
         let overview = tokio::task::spawn_blocking(move || api.overview(&state, &outlook)).await.map_err(not_made)?;
         Ok(CachedOverview {
             overview,
@@ -271,7 +272,7 @@ fn note_holders(state: &State, machines: &mut [v1::MachineGlance]) -> Vec<v1::Us
     (0..).zip(held).map(glance).collect()
 }
 
-/// The order in which `n9` stands before `n10`.
+/// Natural sort order, in which `n9` precedes `n10`.
 fn natural(one: &str, other: &str) -> Ordering {
     fn parts(name: &str) -> impl Iterator<Item = (usize, &[u8])> {
         let parts = name.as_bytes().chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit());

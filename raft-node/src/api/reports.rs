@@ -17,26 +17,26 @@ use crate::auth::authenticate::Person;
 use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadSnapshot};
 use crate::runtime::blocking;
 
-/// Rows of a report of usage: some megabytes.
+/// Maximum rows in a usage report, which then takes a few megabytes.
 const MAX_ROWS: usize = 100_000;
-/// Jobs that a report of idle GPUs lists, and machines of each.
+/// Maximum number of jobs in an idle report.
 const MAX_IDLE_JOBS: usize = 10_000;
 const MAX_IDLE_NODES: usize = 8;
 
 #[tonic::async_trait]
 impl v1::reports_server::Reports for Api {
     async fn get_usage(&self, request: Request<v1::GetUsageRequest>) -> Result<Response<v1::UsageReport>, Status> {
-        let (person, asked) = split_caller(request);
-        let state = self.read(asked.read).await?;
-        made(move || usage(&state, person.as_ref().map(Person::reader), asked)).await
+        let (person, query) = split_caller(request);
+        let state = self.read(query.read).await?;
+        build_report(move || usage(&state, person.as_ref().map(Person::reader), query)).await
     }
 
     async fn get_idle(&self, request: Request<v1::GetIdleRequest>) -> Result<Response<v1::IdleReport>, Status> {
-        let (person, asked) = split_caller(request);
+        let (person, query) = split_caller(request);
         let context = self.context()?;
         let state = self.read(v1::ReadMode::default().into()).await?;
-        let heard = context.loads.snapshot(&context.silent_nodes(&state));
-        made(move || idle(&state, &heard, person.as_ref().map(Person::reader), &asked)).await
+        let loads = context.loads.snapshot(&context.silent_nodes(&state));
+        build_report(move || idle(&state, &loads, person.as_ref().map(Person::reader), &query)).await
     }
 
     async fn get_efficiency(
@@ -45,21 +45,21 @@ impl v1::reports_server::Reports for Api {
     ) -> Result<Response<v1::EfficiencyReport>, Status> {
         let request = request.into_inner();
         let state = self.read(request.read).await?;
-        made(move || efficiency(&state, &request)).await
+        build_report(move || efficiency(&state, &request)).await
     }
 
     async fn get_service(
         &self,
         request: Request<v1::GetServiceRequest>,
     ) -> Result<Response<v1::ServiceReport>, Status> {
-        let asked = request.into_inner();
-        let state = self.read(asked.read).await?;
-        made(move || service(&state, &asked)).await
+        let query = request.into_inner();
+        let state = self.read(query.read).await?;
+        build_report(move || service(&state, &query)).await
     }
 }
 
-/// Off the threads that serve calls: a report reads many rows.
-async fn made<T: Send + 'static>(
+/// Builds a report on a blocking thread, since it reads many rows.
+async fn build_report<T: Send + 'static>(
     report: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<Response<T>, Status> {
     blocking(report)
@@ -72,7 +72,7 @@ fn wrong(field: &str, what: String) -> Status {
     error::invalid_fields(&[(field.to_owned(), what)])
 }
 
-/// The days of a request to the accounts.
+/// The range of days that an accounting request covers.
 fn days(state: &State, since_ms: i64, until_ms: i64) -> Result<Days, Status> {
     if state.meta.level < 2 {
         let what = format!("accounting needs feature level 2, the cluster uses {}", state.meta.level);
@@ -128,17 +128,17 @@ impl AccountFilter<'_> {
     }
 }
 
-fn usage(state: &State, reader: Option<Reader<'_>>, asked: v1::GetUsageRequest) -> Result<v1::UsageReport, Status> {
-    let by = if asked.by.is_empty() { vec!["tenant".to_owned()] } else { asked.by };
-    let chosen = AccountFilter { state, reader, tenant: &asked.tenant, user: &asked.user };
+fn usage(state: &State, reader: Option<Reader<'_>>, query: v1::GetUsageRequest) -> Result<v1::UsageReport, Status> {
+    let by = if query.by.is_empty() { vec!["tenant".to_owned()] } else { query.by };
+    let chosen = AccountFilter { state, reader, tenant: &query.tenant, user: &query.user };
     let counts = |account: &Account| {
-        (asked.gpu_type.is_empty() || asked.gpu_type.eq_ignore_ascii_case(&account.gpu_type))
+        (query.gpu_type.is_empty() || query.gpu_type.eq_ignore_ascii_case(&account.gpu_type))
             && chosen.has(&account.tenant, &account.user)
     };
-    let (days, sums) = state.usage(days(state, asked.since_unix_ms, asked.until_unix_ms)?, grouping(&by)?, counts);
+    let (days, sums) = state.usage(days(state, query.since_unix_ms, query.until_unix_ms)?, grouping(&by)?, counts);
     if sums.is_empty() {
         // A tenant that was removed may still have accounts.
-        check_tenant(state, &asked.tenant)?;
+        check_tenant(state, &query.tenant)?;
     }
     if sums.len() > MAX_ROWS {
         let what =
@@ -184,13 +184,13 @@ fn shown(spent: &ResourceTime) -> v1::Usage {
 
 fn idle(
     state: &State,
-    heard: &LoadSnapshot,
+    loads: &LoadSnapshot,
     reader: Option<Reader<'_>>,
-    asked: &v1::GetIdleRequest,
+    query: &v1::GetIdleRequest,
 ) -> Result<v1::IdleReport, Status> {
-    check_tenant(state, &asked.tenant)?;
-    let chosen = AccountFilter { state, reader, tenant: &asked.tenant, user: &asked.user };
-    let for_ms = asked.for_ms.unwrap_or(IDLE_THRESHOLD_MS);
+    check_tenant(state, &query.tenant)?;
+    let chosen = AccountFilter { state, reader, tenant: &query.tenant, user: &query.user };
+    let for_ms = query.for_ms.unwrap_or(IDLE_THRESHOLD_MS);
     let mut report = v1::IdleReport { for_ms, partial: !state.shows_all_accounts(reader), ..Default::default() };
     for (_, lease) in state.leases.iter() {
         let lease = &lease.value;
@@ -200,7 +200,7 @@ fn idle(
         if !chosen.has(tenant, user) {
             continue;
         }
-        let gpus = heard.idleness(state, lease, for_ms);
+        let gpus = loads.idleness(state, lease, for_ms);
         report.held_gpus += u64::from(gpus.held);
         report.idle_gpus += u64::from(gpus.idle);
         report.unmeasured_gpus += u64::from(gpus.unmeasured);
@@ -248,18 +248,18 @@ fn efficiency(state: &State, request: &v1::GetEfficiencyRequest) -> Result<v1::E
     })
 }
 
-fn service(state: &State, asked: &v1::GetServiceRequest) -> Result<v1::ServiceReport, Status> {
-    let days = days(state, asked.since_unix_ms, asked.until_unix_ms)?;
-    check_tenant(state, &asked.tenant)?;
-    if asked.within_ms != 0 && !WAIT_BOUNDS_MS.contains(&asked.within_ms) {
+fn service(state: &State, query: &v1::GetServiceRequest) -> Result<v1::ServiceReport, Status> {
+    let days = days(state, query.since_unix_ms, query.until_unix_ms)?;
+    check_tenant(state, &query.tenant)?;
+    if query.within_ms != 0 && !WAIT_BOUNDS_MS.contains(&query.within_ms) {
         let bounds = WAIT_BOUNDS_MS.map(span).join(", ");
-        return Err(wrong("within", format!("{}; expected one of {bounds}", span(asked.within_ms))));
+        return Err(wrong("within", format!("{}; expected one of {bounds}", span(query.within_ms))));
     }
-    let is_asked = |tenant: &Tenant| asked.tenant.is_empty() || state.is_within_tenant(&tenant.name, &asked.tenant);
-    let (days, served) = state.service(days, is_asked);
+    let is_selected = |tenant: &Tenant| query.tenant.is_empty() || state.is_within_tenant(&tenant.name, &query.tenant);
+    let (days, served) = state.service(days, is_selected);
     let tenants = served.iter().filter_map(|(id, service)| Some((state.tenants.get(id)?, service)));
     let by_name: BTreeMap<&str, v1::TenantService> =
-        tenants.map(|(tenant, service)| (tenant.name.as_str(), judged(tenant, service, asked.within_ms))).collect();
+        tenants.map(|(tenant, service)| (tenant.name.as_str(), judged(tenant, service, query.within_ms))).collect();
     Ok(v1::ServiceReport {
         since_unix_ms: days.since_ms(),
         until_unix_ms: days.until_ms(),
@@ -267,7 +267,7 @@ fn service(state: &State, asked: &v1::GetServiceRequest) -> Result<v1::ServiceRe
     })
 }
 
-/// `within_ms`: 0 = as the tenant is promised.
+/// A tenant's wait statistics against the target `within_ms`; 0 selects the tenant's own target.
 fn judged(tenant: &Tenant, service: &WaitStats, within_ms: u64) -> v1::TenantService {
     let promise = tenant.policy.promise;
     let within_ms = if within_ms == 0 { promise.within_ms } else { within_ms };

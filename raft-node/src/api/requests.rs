@@ -19,7 +19,7 @@ use crate::leader::liveness::HEARTBEAT_INTERVAL_MS;
 
 /// Longest display name of a user, in bytes.
 const MAX_USER_BYTES: usize = 64;
-/// Longest name of what a machine lacks, in characters: that of a directory, with its inode.
+/// Maximum length of a missing prerequisite's name. It allows for a directory path with its inode.
 const MAX_MISSING_NAME_CHARS: usize = 4_200;
 
 /// Collects the field errors of a request.
@@ -57,12 +57,12 @@ pub fn request_id(bytes: &[u8]) -> Result<RequestId, Status> {
     })
 }
 
-/// The proven person behind a call to a secure cluster, and the call's message.
+/// Splits a request into its authenticated user, if any, and its message.
 pub(super) fn split_caller<T>(request: Request<T>) -> (Option<Person>, T) {
     (request.extensions().get::<Person>().cloned(), request.into_inner())
 }
 
-/// The name behind a call: the proven one of a secure cluster, or else the one that the client says.
+/// The caller's name: the authenticated one in a secure cluster, or else the one that the client claims.
 pub(super) fn user(person: Option<&Person>, name: &str) -> Result<String, Status> {
     if let Some(person) = person {
         return Ok(person.name.clone());
@@ -74,24 +74,25 @@ pub(super) fn user(person: Option<&Person>, name: &str) -> Result<String, Status
     Ok(if name.is_empty() { "anonymous".to_owned() } else { name.to_owned() })
 }
 
-/// The group at a request's arrival.
+/// The cluster's feature level and time when a request arrived.
 #[derive(Clone, Copy, Debug)]
 pub struct ArrivalContext {
-    /// Its feature level; fields that it does not know are left out.
+    /// The feature level. Fields of higher levels are dropped.
     pub level: u16,
     /// Real time; see [`Meta::real_ms`](statemachine::record::Meta::real_ms).
     pub real_ms: u64,
 }
 
-/// An end that is told within this time gets the time of its report.
+/// An exit that is reported within this time is dated at its report.
 const END_REPORT_TOLERANCE_MS: u64 = 1_000;
-/// The same for a start. Agents hold some back to tell them with the end, which must not shorten the run time.
+/// The tolerance for starts is tight: agents may delay a start report until the exit, which must not shorten the run
+/// time.
 const START_REPORT_TOLERANCE_MS: u64 = 1;
 
 impl ArrivalContext {
-    /// Real time of what an agent tells late; 0 = just now.
-    fn late_ms(self, ago_ms: u64, at_once_ms: u64) -> u64 {
-        let is_late = self.level >= 2 && ago_ms > at_once_ms;
+    /// The real time of an event that an agent reports late; 0 means now.
+    fn late_ms(self, ago_ms: u64, tolerance_ms: u64) -> u64 {
+        let is_late = self.level >= 2 && ago_ms > tolerance_ms;
         if is_late { self.real_ms.saturating_sub(ago_ms).max(1) } else { 0 }
     }
 }
@@ -161,7 +162,7 @@ pub fn register(request: v1::RegisterRequest, present: ArrivalContext) -> Result
         finished,
         dead: request.dead.into_iter().map(Token).collect(),
         after_epoch: request.after_epoch,
-        // Of the call, not of its message.
+        // These come from the request's credentials, so the caller fills them in.
         key: MachineKey::NONE,
         has_join_token: false,
         enforced: if present.level < 2 { BTreeMap::new() } else { machine.enforced.into_iter().collect() },
@@ -171,13 +172,13 @@ pub fn register(request: v1::RegisterRequest, present: ArrivalContext) -> Result
     })
 }
 
-/// The answer to a registration if another one of its node has overtaken it; `None`: it may be proposed.
+/// The response to a registration that a newer one has superseded; `None` if it may be proposed.
 pub fn superseded_reply(state: &State, register: &RegisterNode) -> Option<v1::RegisterReply> {
     let epoch = state.node_epoch(&register.name);
     (epoch != register.after_epoch).then(|| register_reply(state, NodeId(0), epoch))
 }
 
-/// The answer to a registration; node 0: another one has overtaken it.
+/// The response to a registration. Node 0 means that it was superseded.
 pub fn register_reply(state: &State, node: NodeId, epoch: u64) -> v1::RegisterReply {
     v1::RegisterReply {
         node_id: node.0,
@@ -261,12 +262,12 @@ fn class(links: v1::MachineLinks, gpus: usize, fields: &mut FieldErrors) -> Clas
     }
 }
 
-fn devices(told: HashMap<String, u64>, present: ArrivalContext) -> Devices {
-    told.into_iter().filter(|_| present.level >= 2).collect()
+fn devices(reported: HashMap<String, u64>, present: ArrivalContext) -> Devices {
+    reported.into_iter().filter(|_| present.level >= 2).collect()
 }
 
-fn linked(told: Vec<v1::DeviceGroup>, present: ArrivalContext) -> DeviceLinks {
-    told.into_iter().filter(|_| present.level >= 2).map(|group| (group.device_type, group.devices)).collect()
+fn linked(reported: Vec<v1::DeviceGroup>, present: ArrivalContext) -> DeviceLinks {
+    reported.into_iter().filter(|_| present.level >= 2).map(|group| (group.device_type, group.devices)).collect()
 }
 
 fn running(part: &v1::RunningPart, present: ArrivalContext, fields: &mut FieldErrors) -> RunningPart {
@@ -308,19 +309,20 @@ fn rank_exit(exit: &v1::RankExit, present: ArrivalContext, fields: &mut FieldErr
     RankExit { rank: exit.rank, exit: Exit { code: how.code, signal }, cause, ended_ms }
 }
 
-fn consumed(told: Option<v1::Consumption>, present: ArrivalContext) -> Consumption {
-    let told = told.filter(|_| present.level >= 2).unwrap_or_default();
-    let gpus = GpuUse { looks: told.gpu_looks, busy_sum: told.gpu_busy_sum, peak_mib: told.peak_gpu_mem_mib };
+fn consumed(reported: Option<v1::Consumption>, present: ArrivalContext) -> Consumption {
+    let reported = reported.filter(|_| present.level >= 2).unwrap_or_default();
+    let gpus =
+        GpuUse { looks: reported.gpu_looks, busy_sum: reported.gpu_busy_sum, peak_mib: reported.peak_gpu_mem_mib };
     Consumption {
-        peak_mib: told.peak_mem_mib,
-        cpu_ms: told.cpu_ms,
-        starved: told.starved_rank,
+        peak_mib: reported.peak_mem_mib,
+        cpu_ms: reported.cpu_ms,
+        starved: reported.starved_rank,
         stalled: false,
         gpus,
-        oom_killed: told.oom_killed_rank,
-        gpu_overrun_mib: if present.level < 3 { 0 } else { told.gpu_overrun_mib },
-        run_ms: if present.level < 3 { 0 } else { told.run_ms },
-        evidence: evidence(&told).filter(|_| present.level >= 4),
+        oom_killed: reported.oom_killed_rank,
+        gpu_overrun_mib: if present.level < 3 { 0 } else { reported.gpu_overrun_mib },
+        run_ms: if present.level < 3 { 0 } else { reported.run_ms },
+        evidence: evidence(&reported).filter(|_| present.level >= 4),
     }
 }
 
@@ -430,7 +432,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_late_gets_its_own_time() {
+    fn a_late_report_keeps_the_time_of_its_event() {
         let ended_ms = |level, ended_ago_ms| {
             let exit = v1::RankExit { cause: "OWN".into(), ended_ago_ms, ..Default::default() };
             rank_exit(&exit, ArrivalContext { level, real_ms: 100_000 }, &mut FieldErrors::default()).ended_ms

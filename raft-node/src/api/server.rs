@@ -73,12 +73,12 @@ pub struct ServerHandle {
 }
 
 impl ServerHandle {
-    /// Stops accepting, and lets calls end for at most `patience`; then streams are cut.
-    pub async fn stop(mut self, patience: Duration) {
+    /// Stops accepting connections, waits up to `drain_timeout` for open calls, and then aborts them.
+    pub async fn stop(mut self, drain_timeout: Duration) {
         if let Some(stop) = self.stop.take() {
             let _ = stop.send(());
         }
-        if tokio::time::timeout(patience, &mut self.task).await.is_err() {
+        if tokio::time::timeout(drain_timeout, &mut self.task).await.is_err() {
             self.task.abort();
         }
     }

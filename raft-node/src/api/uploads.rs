@@ -46,7 +46,7 @@ impl v1::uploads_server::Uploads for Api {
         let replicated = tokio::time::timeout(REPLICATION_WAIT, uploads.replicate(&archive(&upload))).await;
         let Ok(holders) = replicated else { return Ok(Response::new(v1::PutUploadReply { received, durable: false })) };
         let body = Command::ConfirmUpload { digest: upload.digest, serial: upload.serial };
-        // In its own task, which keeps the turn even if the client disconnects.
+        // Spawn a task, which holds the membership lock even if the client disconnects.
         let task = tokio::spawn(self.clone().confirm_upload(Cmd { request: None, actor: user, body }, holders?, term));
         let durable = task.await.map_err(|error| Status::unavailable(error.to_string()))??;
         Ok(Response::new(v1::PutUploadReply { received, durable }))

@@ -22,33 +22,34 @@ const MAX_NAME_CHARS: usize = 64;
 /// The author of a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Author {
-    /// As the client states it.
+    /// The unverified user name that the client sent.
     user: String,
     person: Option<Person>,
-    /// The client's address, if another replica passed the call on.
-    behind: String,
+    /// The client's address, if another replica forwarded the request.
+    forwarded_for: String,
     from: Option<IpAddr>,
 }
 
 impl Author {
     pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
-        let said = |key: &str| {
+        let header = |key: &str| {
             let text = request.metadata().get(key).and_then(|value| value.to_str().ok()).unwrap_or_default();
             text.chars().take(MAX_NAME_CHARS).collect::<String>()
         };
-        let met = request.extensions().get::<PeerInfo>();
-        let from = met.and_then(|met| met.from).map(|addr| addr.ip().to_canonical());
+        let peer = request.extensions().get::<PeerInfo>();
+        let from = peer.and_then(|peer| peer.from).map(|addr| addr.ip().to_canonical());
         let person = request.extensions().get::<Person>().cloned();
-        // In a secure cluster only replicas pass calls on, and only there the accounts of callers are known.
-        let is_client = met.is_some_and(|met| match met.via {
+        // In a secure cluster only replicas forward requests. A known account implies a secure cluster.
+        let is_client = peer.is_some_and(|peer| match peer.via {
             Via::Tls(role) => role != Some(Role::Replica),
-            Via::Plain | Via::Exposed => met.account.is_some(),
+            Via::Plain | Via::Exposed => peer.account.is_some(),
         });
-        let behind = if is_client { String::new() } else { said(CALLER) };
-        Self { user: said(USER), person, behind, from }
+        let forwarded_for = if is_client { String::new() } else { header(CALLER) };
+        Self { user: header(USER), person, forwarded_for, from }
     }
 
-    /// As proven, or else as stated; `None` also for what could be a machine's name in the replicated log.
+    /// The authenticated name, or else the claimed one. Claimed names with spaces are ignored, since they could pose as
+    /// a node in the replicated log.
     pub(crate) fn name(&self) -> Option<&str> {
         let stated = Some(self.user.as_str()).filter(|user| !user.is_empty() && !user.contains(char::is_whitespace));
         self.person.as_ref().map(|person| person.name.as_str()).or(stated)
@@ -64,10 +65,10 @@ impl Author {
         self.name().map_or_else(|| self.address(), str::to_owned)
     }
 
-    /// Of the client itself; empty if it is not known.
+    /// The original client's address; empty if unknown.
     pub(crate) fn address(&self) -> String {
         let from = || self.from.map(|from| from.to_string()).unwrap_or_default();
-        if self.behind.is_empty() { from() } else { self.behind.clone() }
+        if self.forwarded_for.is_empty() { from() } else { self.forwarded_for.clone() }
     }
 
     pub(crate) fn log(&self, change: &str) {
@@ -84,9 +85,9 @@ impl Display for Author {
             write!(f, " by {} (as the client says)", self.user)?;
         }
         let from = self.from.map_or_else(|| "an unknown address".to_owned(), |from| from.to_string());
-        match self.behind.as_str() {
+        match self.forwarded_for.as_str() {
             "" => write!(f, " from {from}"),
-            behind => write!(f, " from {behind} through {from}"),
+            forwarded_for => write!(f, " from {forwarded_for} through {from}"),
         }
     }
 }
@@ -102,19 +103,19 @@ impl Api {
         self.operate_before(author, id, body, None).await
     }
 
-    /// The same by [`Api::commit_before`].
+    /// Like `commit_operator_change`, with a follow-up command as in [`Api::commit_before`].
     pub(super) async fn operate_before(
         &self,
         author: &Author,
         id: RequestId,
         body: Command,
-        behind: Option<(NodeId, Command)>,
+        follow_up: Option<(NodeId, Command)>,
     ) -> Result<Committed, Status> {
-        // A repeated request changes nothing, and neither may what is behind it.
-        let behind = behind.filter(|_| !self.replica.with_state(|state| state.requests.contains(&id)));
+        // A replayed request changes nothing, so its follow-up must not run either.
+        let follow_up = follow_up.filter(|_| !self.replica.with_state(|state| state.requests.contains(&id)));
         let actor = author.actor();
         let draft = self.replica.with_state(|state| Draft::begin(state, &actor, &body));
-        let done = self.commit_before(Cmd { request: Some(id), actor, body }, behind).await?;
+        let done = self.commit_before(Cmd { request: Some(id), actor, body }, follow_up).await?;
         let draft = draft.filter(|_| !done.replayed);
         if let Some((subject, change)) = draft.and_then(|draft| self.replica.with_state(|state| draft.describe(state)))
         {
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn its_author_is_told_as_far_as_known() {
+    fn the_author_is_described_as_far_as_known() {
         let from = Some(IpAddr::from([10, 77, 0, 31]));
         let author = Author { user: "root".into(), from, ..Author::default() };
         assert_eq!(author.to_string(), ", by root (as the client says) from 10.77.0.31");

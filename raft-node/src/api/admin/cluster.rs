@@ -28,7 +28,7 @@ use crate::replica::Peer;
 impl v1::cluster_server::Cluster for Api {
     /// Answers without a quorum, since operators need it most when there is none.
     async fn status(&self, _request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
-        // So that all replicas report the same number of machines.
+        // Refresh the silent nodes, so that all replicas report the same node count.
         self.ask_for_silence().await;
         let state = self.state_now();
         let metrics = self.replica.metrics();
@@ -123,7 +123,7 @@ impl v1::cluster_server::Cluster for Api {
     async fn remove_replica(&self, request: Request<v1::ReplicaRequest>) -> Result<Response<v1::ReplicaReply>, Status> {
         let (author, id) = (Author::from_request(&request), request.into_inner().replica_id);
         if self.replica.is_leader() && self.is_member(id) {
-            // Told before: a leader that removes itself can't tell it afterwards.
+            // Audit first, since a leader that removes itself cannot write afterwards.
             self.record(author.actor(), format!("replica {id}"), "is to be removed");
         }
         let members = self.replica.remove(id).await.map_err(|error| errors::membership(self, error))?;
@@ -237,18 +237,18 @@ impl v1::cluster_server::Cluster for Api {
         let ended = self.end_silent(node, token).await?;
         let done = self.commit(Some(id), author.actor(), Command::ConfirmDead { node, token }).await;
         let of = token.map_or_else(String::new, |token| format!(" of the attempt with token {token}"));
-        let (subject, said) = (format!("node {}", request.node), format!("no process{of} is alive there"));
+        let (subject, change) = (format!("node {}", request.node), format!("no process{of} is alive there"));
         match done {
             Err(refused) if error::Failure::from(refused.clone()).reason == reason::NOT_STUCK.name => {
                 if !ended {
-                    return Err(self.heard_lately(node, &request.node).unwrap_or(refused));
+                    return Err(self.recent_heartbeat_error(node, &request.node).unwrap_or(refused));
                 }
-                // The attempts there have already ended by the silence.
-                self.record(author.actor(), subject.as_str(), said.as_str());
+                // `end_silent` has already ended the node's attempts.
+                self.record(author.actor(), subject.as_str(), change.as_str());
             }
             done => drop(done?),
         }
-        author.log(&format!("{subject}: {said}"));
+        author.log(&format!("{subject}: {change}"));
         Ok(Response::new(v1::ConfirmDeadReply {}))
     }
 
@@ -293,7 +293,7 @@ impl v1::cluster_server::Cluster for Api {
         }
         let unfit = self.hidden(node, health::behind_resume).filter(|_| out.is_none());
         self.operate_before(&author, id, Command::NodeAdmin { node, out }, unfit).await?;
-        for sound in releases.then(|| sound_again(&self.replica.state(), node)).into_iter().flatten() {
+        for sound in releases.then(|| gpu_recoveries(&self.replica.state(), node)).into_iter().flatten() {
             let slot = sound.slot;
             let trouble = self.hidden(node, |state, last| health::behind_release(state, last, slot.into()));
             let sound = Cmd { request: None, actor: author.actor(), body: Command::GpuHealth(sound) };
@@ -333,7 +333,7 @@ fn still_unfit(state: &State, id: NodeId) -> Option<String> {
 }
 
 /// The changes that return the machine's failed GPUs to service.
-fn sound_again(state: &State, id: NodeId) -> Vec<GpuHealthChange> {
+fn gpu_recoveries(state: &State, id: NodeId) -> Vec<GpuHealthChange> {
     let Some(node) = state.nodes.get(&id).map(|node| &node.value) else { return Vec::new() };
     let is_failed = |gpu: &Gpu| gpu.is_faulty() && !node.withheld.contains_key(&gpu.uuid);
     let slots = (0u8..).zip(&node.gpus).filter(|(_, gpu)| is_failed(gpu));
@@ -350,7 +350,8 @@ fn sound_again(state: &State, id: NodeId) -> Vec<GpuHealthChange> {
 }
 
 impl Api {
-    /// The command that enters a trouble which an operator's word uncovers, by the machine's last report.
+    /// The command that restores a transient condition which an operator's override was masking, from the node's last
+    /// health report.
     fn hidden(
         &self,
         node: NodeId,
@@ -360,8 +361,8 @@ impl Api {
         self.replica.with_state(|state| find(state, &last)).map(|command| (node, command))
     }
 
-    /// The refusal of an operator's word about a machine with jobs, if its agent was heard a moment ago.
-    fn heard_lately(&self, id: NodeId, name: &str) -> Option<Status> {
+    /// The error for confirming a busy node as dead although its agent sent a recent heartbeat.
+    fn recent_heartbeat_error(&self, id: NodeId, name: &str) -> Option<Status> {
         let (context, state) = (self.context().ok()?, self.replica.state());
         state.allocs.get(&id).filter(|alloc| !alloc.leases.is_empty())?;
         let (heard_s, left_s) = silent_in(&context, id);
@@ -371,8 +372,8 @@ impl Api {
         Some(crate::api::errors::with_cause(reason::NOT_STUCK, Cause::RecentHeartbeat { retry_in_s: left_s }, &what))
     }
 
-    /// Ends the attempts on a machine that is silent or was shut out at once: the operator confirms that it is dead, so the
-    /// leases need not run out. True if there were any.
+    /// Immediately ends the attempts on a silent or shut-out node. The operator has confirmed that it is dead, so the
+    /// leases need not expire. Returns whether there were any.
     async fn end_silent(&self, node: NodeId, token: Option<Token>) -> Result<bool, Status> {
         let (context, state) = (self.context()?, self.replica.state());
         let (Some(alloc), Some(known)) = (state.allocs.get(&node), state.nodes.get(&node)) else { return Ok(false) };
@@ -489,7 +490,7 @@ impl Api {
     }
 }
 
-/// How many seconds ago the machine was heard, and in how many more it counts as silent.
+/// Seconds since the node's last heartbeat, and seconds until it counts as silent.
 fn silent_in(context: &LeaderContext, id: NodeId) -> (u64, u64) {
     let heard_ms = context.lease_tracker().heard_ms_ago(id, context.now_ms()).unwrap_or(0);
     (heard_ms / 1_000, HEARTBEAT_TIMEOUT_MS.saturating_sub(heard_ms) / 1_000 + 1)
@@ -524,11 +525,11 @@ pub(crate) fn hidden_nodes(state: &State, silent: &BTreeSet<NodeId>) -> BTreeSet
     left.into_iter().filter(has_moved).chain(removed.iter().copied()).collect()
 }
 
-/// For each [hidden] node whose machine has another name by now, the node of that name.
+/// Maps each `hidden` node whose machine was renamed to the node with the new name.
 pub(crate) fn renamed_nodes(state: &State, hidden: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeId> {
     let present = |id: &NodeId| {
         let old = &state.nodes.get(id)?.value;
-        // Clones have its machine id, too.
+        // The machine ID alone is not enough, since clones share it.
         let is_it = |(id, new): &&(NodeId, &Node)| {
             let is_named = matches!(&old.admin, NodeAdmin::Out { reason, .. } if *reason == renamed_to(&new.name));
             let has_gpu = old.gpus.iter().any(|gpu| state.index.gpus.get(&gpu.uuid) == Some(id));

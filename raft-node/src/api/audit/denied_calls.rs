@@ -24,27 +24,28 @@ use crate::auth::authenticate::PresentedCredentials;
 
 /// Time between two records of the same caller and reason.
 const RECORD_INTERVAL: Duration = Duration::from_secs(60);
-/// How often it is looked for something to tell.
+/// Interval between checks for records that are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Callers and reasons that are counted apart; all others are counted together. In an open cluster names cost nothing.
+/// Maximum number of separately counted (caller, reason) pairs; the rest are merged. In an open cluster, callers can
+/// invent any number of names.
 const MAX_COUNTERS: usize = 256;
 
-/// Metadata that tells whose call it is.
-const TELLING: [&str; 4] = [BEARER, PROVEN, USER, CALLER];
+/// The headers that identify a caller.
+const IDENTITY_HEADERS: [&str; 4] = [BEARER, PROVEN, USER, CALLER];
 const BEARER: &str = "authorization";
 
-/// By caller and reason.
+/// Counts of denied calls, by caller and reason.
 #[derive(Clone, Default)]
 pub struct DeniedCalls(Arc<Mutex<BTreeMap<(String, &'static str), Count>>>);
 
-/// Since the last record.
+/// The denials since the last audit record.
 #[derive(Default)]
 struct Count {
     calls: u64,
-    /// Which ones, and where they came from.
+    /// The names of the denied RPCs.
     names: BTreeSet<&'static str>,
     from: BTreeSet<String>,
-    told: Option<Instant>,
+    recorded_at: Option<Instant>,
 }
 
 /// A record: user, subject and change.
@@ -65,12 +66,12 @@ impl DeniedCalls {
         }
     }
 
-    /// What is to be told now: the first refusal at once, later ones once a minute.
+    /// Takes the records that are due: the first denial at once, later ones once a minute.
     fn due(&self, now: Instant) -> Vec<DenialRecord> {
         let mut due = Vec::new();
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         seen.retain(|(caller, reason), count| {
-            if count.told.is_some_and(|told| now.saturating_duration_since(told) < RECORD_INTERVAL) {
+            if count.recorded_at.is_some_and(|at| now.saturating_duration_since(at) < RECORD_INTERVAL) {
                 return true;
             }
             let Count { calls, names, from, .. } = std::mem::take(count);
@@ -80,7 +81,7 @@ impl DeniedCalls {
                     format!("refused{times}: {reason}, from {}", abbreviate_names(from.iter().map(String::as_str)));
                 let kind = if names.len() == 1 { "call" } else { "calls" };
                 due.push((caller.clone(), format!("{kind} {}", abbreviate_names(names.into_iter())), change));
-                count.told = Some(now);
+                count.recorded_at = Some(now);
             }
             calls > 0
         });
@@ -88,7 +89,7 @@ impl DeniedCalls {
     }
 }
 
-/// Brings the counts into the audit log.
+/// Periodically writes the counts to the audit log.
 pub async fn write_audit_records(api: Api) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -98,43 +99,43 @@ pub async fn write_audit_records(api: Api) {
     }
 }
 
-/// What a call shows of its caller, in case it is refused.
+/// The caller's details, saved in case the request is denied.
 struct CallerInfo {
-    met: Option<PeerInfo>,
-    telling: [Option<HeaderValue>; TELLING.len()],
+    peer: Option<PeerInfo>,
+    identity_headers: [Option<HeaderValue>; IDENTITY_HEADERS.len()],
     uri: Uri,
 }
 
 impl CallerInfo {
     fn by(request: &Request<Body>) -> Self {
-        let mut telling = [const { None }; TELLING.len()];
-        // A call has few headers: to compare their names costs less than to hash these.
+        let mut identity_headers = [const { None }; IDENTITY_HEADERS.len()];
+        // A request has few headers, so a linear scan is cheaper than hash lookups.
         for (name, value) in request.headers() {
-            if let Some(at) = TELLING.iter().position(|told| *told == name.as_str()) {
-                telling[at].get_or_insert_with(|| value.clone());
+            if let Some(at) = IDENTITY_HEADERS.iter().position(|header| *header == name.as_str()) {
+                identity_headers[at].get_or_insert_with(|| value.clone());
             }
         }
-        Self { met: request.extensions().get::<PeerInfo>().cloned(), telling, uri: request.uri().clone() }
+        Self { peer: request.extensions().get::<PeerInfo>().cloned(), identity_headers, uri: request.uri().clone() }
     }
 
     fn refused(self, api: &Api, reason: &'static str) {
-        let named = TELLING.into_iter().map(HeaderName::from_static).zip(self.telling);
+        let named = IDENTITY_HEADERS.into_iter().map(HeaderName::from_static).zip(self.identity_headers);
         let mut headers: HeaderMap = named.filter_map(|(name, value)| Some((name, value?))).collect();
-        // A client without a token asks one replica after the other, until one knows its account.
+        // Not worth auditing: a client without a token tries each replica until one recognizes its account.
         if reason == reason::LOGIN_NEEDED.name && !headers.contains_key(BEARER) {
             return;
         }
         let mut person = None;
         if api.replica.is_secure() {
-            let shown = PresentedCredentials::from_request(self.met.as_ref(), &headers);
-            person = api.replica.look_now(|state, now_ms| shown.authenticate(state, now_ms)).ok();
-            // There a name counts only if it is proven.
+            let credentials = PresentedCredentials::from_request(self.peer.as_ref(), &headers);
+            person = api.replica.look_now(|state, now_ms| credentials.authenticate(state, now_ms)).ok();
+            // A secure cluster records only authenticated names.
             headers.remove(USER);
         }
         let mut request = tonic::Request::new(());
         *request.metadata_mut() = MetadataMap::from_headers(headers);
-        if let Some(met) = self.met {
-            request.extensions_mut().insert(met);
+        if let Some(peer) = self.peer {
+            request.extensions_mut().insert(peer);
         }
         if let Some(person) = person {
             request.extensions_mut().insert(person);
@@ -145,7 +146,7 @@ impl CallerInfo {
     }
 }
 
-/// The reason of an answer that denies its caller something.
+/// The error reason, if the response is an authentication or permission failure.
 fn denied(answer: &Response<Body>) -> Option<&'static str> {
     let status = Status::from_header_map(answer.headers())?;
     let is_denied = matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated);
@@ -179,10 +180,10 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (asked, api) = (CallerInfo::by(&request), self.api.clone());
+        let (caller, api) = (CallerInfo::by(&request), self.api.clone());
         let look = move |answer: &Result<Response<Body>, Infallible>| {
             if let Some(reason) = answer.as_ref().ok().and_then(denied) {
-                asked.refused(&api, reason);
+                caller.refused(&api, reason);
             }
         };
         self.inner.call(request).inspect(look).boxed()
@@ -199,12 +200,12 @@ mod tests {
         for (call, from) in [("SetPolicy", "10.0.0.9"), ("SetPerson", "10.0.0.8"), ("SetPolicy", "10.0.0.9")] {
             refusals.count("bob".into(), "ROLE_NEEDED", call, from.into());
         }
-        let told = ["bob", "calls SetPerson, SetPolicy", "refused 3 times: ROLE_NEEDED, from 10.0.0.8, 10.0.0.9"];
-        assert_eq!(refusals.due(Instant::now()), [told.map(str::to_owned).into()]);
+        let expected = ["bob", "calls SetPerson, SetPolicy", "refused 3 times: ROLE_NEEDED, from 10.0.0.8, 10.0.0.9"];
+        assert_eq!(refusals.due(Instant::now()), [expected.map(str::to_owned).into()]);
     }
 
     #[test]
-    fn the_first_refusal_is_told_at_once_and_later_ones_once_a_minute() {
+    fn the_first_refusal_is_recorded_at_once_and_later_ones_once_a_minute() {
         let (refusals, began) = (DeniedCalls::default(), Instant::now());
         let refuse = |caller: &str, reason| refusals.count(caller.into(), reason, "CancelJob", "10.0.0.9".into());
         let changes = |after_s: u64| {

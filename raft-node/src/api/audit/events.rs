@@ -18,17 +18,17 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Api {
-    /// `user` did this to `subject`. The call goes on meanwhile, and also if the record can't be written: an operator may
-    /// need the very copy of a cluster whose disk is full.
+    /// Records in the background that `user` made `change` to `subject`. A failure does not fail the request: an
+    /// operator may need a backup precisely when the disk is full.
     pub(crate) fn record(&self, user: impl Into<String>, subject: impl Into<String>, change: impl Into<String>) {
         if self.replica.level() < 2 {
             return;
         }
         let note = v1::NoteRequest { user: user.into(), subject: subject.into(), change: change.into() };
-        let (api, told) = (self.clone(), format!("{note:?}"));
+        let (api, record) = (self.clone(), format!("{note:?}"));
         drop(tokio::spawn(async move {
             if let Err(error) = api.deliver_note(note).await {
-                tracing::warn!(%error, told, "failed to write an audit record");
+                tracing::warn!(%error, told = record, "failed to write an audit record");
             }
         }));
     }
@@ -54,7 +54,7 @@ impl Api {
         self.commit(None, user, Command::Note { subject, change }).await.map(drop)
     }
 
-    /// The way to the leader for calls of this replica itself.
+    /// A connection to the leader for this replica's own requests.
     pub(crate) fn to_leader(&self) -> Result<Transport, Status> {
         let leader = self.leader_addr().ok_or_else(|| error::not_leader(None))?;
         let identity = Identity::new(&self.cluster, self.join_token.expose()).unwrap_or_default();

@@ -1,11 +1,11 @@
-//! Reads of all keys, and transactions on clients' own.
+//! etcd's KV service: reads of any key, and transactions on keys below `/user/`.
 
 use bytes::Bytes;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::kv_server;
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use proto::etcdserverpb::request_op::Request as Asked;
-use proto::etcdserverpb::response_op::Response as Answer;
+use proto::etcdserverpb::request_op::Request as OpRequest;
+use proto::etcdserverpb::response_op::Response as OpResponse;
 use proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
     ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
@@ -22,11 +22,11 @@ use super::{shown, signed, span, worded};
 use crate::api::{Api, requests};
 use crate::auth::authenticate::Person;
 
-/// Most bytes of keys and values in the answer to a read.
+/// Maximum total size of the keys and values in a range response.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// Keys behind the limit of a read that are still counted: history may have millions.
+/// Maximum number of keys counted beyond a read's limit, since history may have millions.
 const MAX_COUNTED_KEYS: usize = 10_000;
-/// Most keys that are counted without being shown.
+/// Maximum number of keys in a count-only read.
 const MAX_COUNT_ONLY_KEYS: usize = 1_000_000;
 
 #[tonic::async_trait]
@@ -42,7 +42,7 @@ impl kv_server::Kv for Api {
             return Err(worded(error::refusal(reason::FUTURE_REVISION, "it does not exist yet")));
         }
         let found = self.read_keys(&state, person.as_ref(), move |keyspace| match keyspace.as_of(rev, &span) {
-            Ok(kvs) => chosen(kvs, &request),
+            Ok(kvs) => range_response(kvs, &request),
             Err(compacted) => Err(worded(error::refusal(reason::COMPACTED, compacted.to_string()))),
         });
         let found = found.await.map_err(worded)??;
@@ -62,7 +62,7 @@ impl kv_server::Kv for Api {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let (person, request) = requests::split_caller(request);
-        let then = vec![KeyOp::Delete(own(&request.key, &request.range_end)?)];
+        let then = vec![KeyOp::Delete(user_range(&request.key, &request.range_end)?)];
         let done = self.transact(person.as_ref(), Txn { then, ..Txn::default() }).await?;
         let found = done.found.into_iter().flatten().collect();
         Ok(Response::new(was_deleted(&request, found, self.header(done.rev))))
@@ -77,8 +77,8 @@ impl kv_server::Kv for Api {
         };
         let done = self.transact(person.as_ref(), txn).await?;
         let header = self.header(done.rev);
-        let asked = if done.succeeded { &request.success } else { &request.failure };
-        let answers = asked.iter().zip(done.found).map(|(asked, found)| answer(asked, found, header));
+        let ops = if done.succeeded { &request.success } else { &request.failure };
+        let answers = ops.iter().zip(done.found).map(|(op, found)| answer(op, found, header));
         let responses = answers.collect::<Result<_, _>>()?;
         Ok(Response::new(TxnResponse { header, succeeded: done.succeeded, responses }))
     }
@@ -94,14 +94,14 @@ impl Api {
     }
 }
 
-/// What the request wants of the keys that it found, which are sorted by key.
-fn chosen(kvs: impl Iterator<Item = Kv>, request: &RangeRequest) -> Result<RangeResponse, Status> {
+/// Applies the request's filters, order and limit to `kvs`, which are sorted by key.
+fn range_response(kvs: impl Iterator<Item = Kv>, request: &RangeRequest) -> Result<RangeResponse, Status> {
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let (by, falls) = (request.sort_target(), request.sort_order() == SortOrder::Descend);
+    let (by, descending) = (request.sort_target(), request.sort_order() == SortOrder::Descend);
     let modified = (request.min_mod_revision, request.max_mod_revision);
     let created = (request.min_create_revision, request.max_create_revision);
-    // Otherwise any key may come first.
-    let is_plain = by == SortTarget::Key && !falls && modified == (0, 0) && created == (0, 0);
+    // With another order or a filter, all keys must be read before the limit applies.
+    let is_plain = by == SortTarget::Key && !descending && modified == (0, 0) && created == (0, 0);
     let most = if is_plain { limit } else { usize::MAX };
     let (mut found, mut count, mut bytes) = (Vec::new(), 0, 0);
     for mut kv in kvs {
@@ -141,7 +141,7 @@ fn chosen(kvs: impl Iterator<Item = Kv>, request: &RangeRequest) -> Result<Range
         SortTarget::Mod => found.sort_by_key(|kv| kv.mod_rev),
         SortTarget::Value => found.sort_by_cached_key(|kv| kv.value.clone()),
     }
-    if falls {
+    if descending {
         found.reverse();
     }
     let more = !request.count_only && if is_plain { count > found.len() } else { found.len() > limit };
@@ -153,8 +153,8 @@ fn chosen(kvs: impl Iterator<Item = Kv>, request: &RangeRequest) -> Result<Range
     Ok(RangeResponse { header: None, kvs, more, count: signed(count as u64) })
 }
 
-/// The keys of a change or a transaction.
-fn own(key: &Bytes, end: &Bytes) -> Result<KeyRange, Status> {
+/// The key range of a write or transaction. Fails unless it lies below `/user/`.
+fn user_range(key: &Bytes, end: &Bytes) -> Result<KeyRange, Status> {
     let span = span(key, end)?;
     if span.is_in(USER_PREFIX) {
         return Ok(span);
@@ -166,32 +166,34 @@ fn own(key: &Bytes, end: &Bytes) -> Result<KeyRange, Status> {
 }
 
 fn put(request: &PutRequest) -> Result<KeyOp, Status> {
-    own(&request.key, &Bytes::new())?;
+    user_range(&request.key, &Bytes::new())?;
     let key = std::str::from_utf8(&request.key).map_err(|_| Status::invalid_argument("a key is a text in UTF-8"))?;
     let value = (!request.ignore_value).then(|| request.value.clone());
     let session = (!request.ignore_lease).then(|| super::session(request.lease));
     Ok(KeyOp::Put { key: key.to_owned(), value, session })
 }
 
-fn operation(asked: &RequestOp) -> Result<KeyOp, Status> {
-    match &asked.request {
-        Some(Asked::RequestRange(range)) if range.revision == 0 => Ok(KeyOp::Get(own(&range.key, &range.range_end)?)),
-        Some(Asked::RequestPut(request)) => put(request),
-        Some(Asked::RequestDeleteRange(delete)) => Ok(KeyOp::Delete(own(&delete.key, &delete.range_end)?)),
-        Some(Asked::RequestRange(_)) => Err(Status::unimplemented("a transaction reads the newest revision alone")),
+fn operation(op: &RequestOp) -> Result<KeyOp, Status> {
+    match &op.request {
+        Some(OpRequest::RequestRange(range)) if range.revision == 0 => {
+            Ok(KeyOp::Get(user_range(&range.key, &range.range_end)?))
+        }
+        Some(OpRequest::RequestPut(request)) => put(request),
+        Some(OpRequest::RequestDeleteRange(delete)) => Ok(KeyOp::Delete(user_range(&delete.key, &delete.range_end)?)),
+        Some(OpRequest::RequestRange(_)) => Err(Status::unimplemented("a transaction reads the newest revision alone")),
         None => Err(Status::unimplemented("a transaction has reads, puts and deletions alone")),
     }
 }
 
 fn compare(compare: &Compare) -> Result<txn::Compare, Status> {
-    let span = own(&compare.key, &compare.range_end)?;
+    let span = user_range(&compare.key, &compare.range_end)?;
     let is = match compare.result() {
         CompareResult::Equal => Relation::Equal,
         CompareResult::Greater => Relation::Greater,
         CompareResult::Less => Relation::Less,
         CompareResult::NotEqual => Relation::NotEqual,
     };
-    // Zeros may be left out.
+    // An omitted target means zero.
     let number = match compare.target_union {
         Some(
             TargetUnion::Version(number)
@@ -212,15 +214,15 @@ fn compare(compare: &Compare) -> Result<txn::Compare, Status> {
     Ok(txn::Compare { span, is, to })
 }
 
-fn answer(asked: &RequestOp, found: Vec<Kv>, header: Option<ResponseHeader>) -> Result<ResponseOp, Status> {
-    let response = match &asked.request {
+fn answer(op: &RequestOp, found: Vec<Kv>, header: Option<ResponseHeader>) -> Result<ResponseOp, Status> {
+    let response = match &op.request {
         None => None,
-        Some(Asked::RequestRange(range)) => {
-            Some(Answer::ResponseRange(RangeResponse { header, ..chosen(found.into_iter(), range)? }))
+        Some(OpRequest::RequestRange(range)) => {
+            Some(OpResponse::ResponseRange(RangeResponse { header, ..range_response(found.into_iter(), range)? }))
         }
-        Some(Asked::RequestPut(put)) => Some(Answer::ResponsePut(was_put(put, found, header))),
-        Some(Asked::RequestDeleteRange(delete)) => {
-            Some(Answer::ResponseDeleteRange(was_deleted(delete, found, header)))
+        Some(OpRequest::RequestPut(put)) => Some(OpResponse::ResponsePut(was_put(put, found, header))),
+        Some(OpRequest::RequestDeleteRange(delete)) => {
+            Some(OpResponse::ResponseDeleteRange(was_deleted(delete, found, header)))
         }
     };
     Ok(ResponseOp { response })

@@ -52,11 +52,11 @@ impl Lease for Api {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let (person, mut asked) = requests::split_caller(request);
+        let (person, mut incoming) = requests::split_caller(request);
         let (out, stream) = mpsc::channel(BUFFER);
         let api = self.clone();
         tokio::spawn(async move {
-            while let Ok(Some(LeaseKeepAliveRequest { id })) = asked.message().await {
+            while let Ok(Some(LeaseKeepAliveRequest { id })) = incoming.message().await {
                 let answer = api.keep_lease(person.as_ref(), id).await;
                 let is_last = answer.is_err();
                 if out.send(answer).await.is_err() || is_last {

@@ -1,4 +1,4 @@
-//! The group's members and their state, and who calls.
+//! etcd's membership, status and authentication RPCs.
 
 use std::fs;
 use std::path::Path;
@@ -17,12 +17,12 @@ use super::signed;
 use crate::api::Api;
 use crate::auth::authenticate::PresentedCredentials;
 
-/// The API's version: clients go by it.
+/// The etcd version to report, from which clients infer the supported features.
 const VERSION: &str = "3.4.0";
 
 #[tonic::async_trait]
 impl Cluster for Api {
-    /// Without a quorum, too: clients need it to find one.
+    /// Works without a quorum, since clients use it to find one.
     async fn member_list(&self, _: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
         let scheme = if self.replica.is_secure() { "https" } else { "http" };
         let members = self.replica.members().into_iter().map(|member| Member {

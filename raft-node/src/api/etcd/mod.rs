@@ -1,5 +1,5 @@
-//! The calls of etcd's clients, such as `etcdctl`: they read the keyspace, and write clients' own keys below `/user/`. An
-//! error that these clients act on has etcd's words; the others have ours.
+//! The etcd API, for clients such as `etcdctl`. They can read the keyspace and write keys below `/user/`. Errors that
+//! these clients match on use etcd's messages; the others use ours.
 
 mod keys;
 mod leases;
@@ -18,10 +18,10 @@ use tonic::{Code, Status};
 
 use super::Api;
 
-/// Where etcd's clients show the token that they got from `Authenticate`.
+/// The header in which etcd clients send the token from `Authenticate`.
 const TOKEN: &str = "token";
 
-/// Our reasons, and what etcd says in their place.
+/// Maps our error reasons to etcd's codes and messages.
 const ETCD_MESSAGES: [(&[Reason], Code, &str); 6] = [
     (&[reason::NOT_LEADER, reason::NO_QUORUM, reason::STOPPING], Code::Unavailable, "etcdserver: no leader"),
     (&[reason::OUTCOME_UNKNOWN], Code::Unavailable, "etcdserver: request timed out"),
@@ -35,7 +35,7 @@ const ETCD_MESSAGES: [(&[Reason], Code, &str); 6] = [
     (&[reason::TOO_LARGE], Code::InvalidArgument, "etcdserver: request is too large"),
 ];
 
-/// The status in etcd's words, if it has any for the reason.
+/// Translates a status to its etcd equivalent, if there is one.
 fn worded(status: Status) -> Status {
     let failure = Failure::from(status.clone());
     let is_meant = |reasons: &[Reason]| reasons.iter().any(|reason| reason.name == failure.reason);
@@ -43,7 +43,7 @@ fn worded(status: Status) -> Status {
     words.map_or(status, |(_, code, text)| Status::new(*code, *text))
 }
 
-/// Puts the token of such a client where ours show it.
+/// Moves an etcd client's token to the `Authorization` header.
 pub(super) fn with_bearer(mut request: Request<Body>) -> Request<Body> {
     let headers = request.headers_mut();
     let token = headers.remove(TOKEN).filter(|token| !token.is_empty() && !headers.contains_key(AUTHORIZATION));
@@ -54,7 +54,7 @@ pub(super) fn with_bearer(mut request: Request<Body>) -> Request<Body> {
     request
 }
 
-/// The keys that a call means.
+/// The key range of a request.
 fn span(key: &Bytes, end: &Bytes) -> Result<KeyRange, Status> {
     match key.is_empty() {
         true => Err(Status::invalid_argument("etcdserver: key is not provided")),

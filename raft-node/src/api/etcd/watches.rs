@@ -1,5 +1,5 @@
-//! Watches. A stream has any number of them, and each tells the changes of a revision in one message. A stream that fails
-//! ends in our words: after etcd's, its clients would not go on at another replica.
+//! etcd's Watch service. A stream carries many watches, and each sends one message per revision. Stream errors are not
+//! translated, since etcd's messages would keep clients from resuming on another replica.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -27,7 +27,7 @@ use crate::auth::authenticate::Person;
 
 /// Messages that may wait for a slow client; the events themselves stay in the event ring.
 const BUFFER: usize = 4;
-/// Over all of a user's streams. A watch counts once for each KiB of its request.
+/// Limit over all of a user's streams. A watch counts once for each KiB of its request.
 pub(crate) const MAX_WATCHES_PER_USER: usize = 16_384;
 /// Stands for all watches of a stream.
 const ALL_WATCHES: i64 = -1;
@@ -37,11 +37,11 @@ impl Watch for Api {
     type WatchStream = ResponseStream<WatchResponse>;
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
-        let (person, asked) = requests::split_caller(request);
+        let (person, incoming) = requests::split_caller(request);
         let (out, stream) = mpsc::channel(BUFFER);
         let mut watcher = Watcher { api: self.clone(), person, out: out.clone(), watches: BTreeMap::new(), next: 0 };
         tokio::spawn(async move {
-            if let Err(status) = watcher.serve(asked).await {
+            if let Err(status) = watcher.serve(incoming).await {
                 let _ = out.send(Err(status)).await;
             }
         });
@@ -49,7 +49,7 @@ impl Watch for Api {
     }
 }
 
-/// One stream.
+/// Serves one watch stream.
 struct Watcher {
     api: Api,
     person: Option<Person>,
@@ -61,10 +61,10 @@ struct Watcher {
 
 struct WatchState {
     span: KeyRange,
-    /// All changes up to this revision have been told.
+    /// All changes up to this revision have been sent.
     seen: Revision,
     request: WatchCreateRequest,
-    /// It has told nothing since the last progress.
+    /// Whether the watch has sent nothing since the last progress tick.
     is_quiet: bool,
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -88,22 +88,22 @@ impl WatchState {
 }
 
 impl Watcher {
-    async fn serve(&mut self, mut asked: Streaming<WatchRequest>) -> Result<(), Status> {
+    async fn serve(&mut self, mut incoming: Streaming<WatchRequest>) -> Result<(), Status> {
         let mut applied = self.api.replica.applied();
         let mut progress = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
-        let mut may_ask = true;
+        let mut is_open = true;
         loop {
             applied.mark_unchanged();
-            let covered = self.tell_changes().await?;
+            let covered = self.send_changes().await?;
             tokio::select! {
-                request = asked.message(), if may_ask => match request? {
+                request = incoming.message(), if is_open => match request? {
                     Some(request) => self.answer(request, covered).await?,
-                    None => may_ask = false,
+                    None => is_open = false,
                 },
                 changed = applied.changed() => if changed.is_err() { return Ok(()) },
                 () = self.out.closed() => return Ok(()),
                 status = self.api.touch.lost() => return Err(status),
-                _ = progress.tick() => self.tell_progress(covered).await?,
+                _ = progress.tick() => self.send_progress(covered).await?,
             }
         }
     }
@@ -112,10 +112,12 @@ impl Watcher {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => self.begin(request).await,
             Some(RequestUnion::CancelRequest(request)) => match self.watches.remove(&request.watch_id) {
-                Some(_) => self.say(WatchResponse { canceled: true, ..self.response(request.watch_id, covered) }).await,
+                Some(_) => {
+                    self.send(WatchResponse { canceled: true, ..self.response(request.watch_id, covered) }).await
+                }
                 None => Ok(()),
             },
-            Some(RequestUnion::ProgressRequest(_)) => self.say(self.response(ALL_WATCHES, covered)).await,
+            Some(RequestUnion::ProgressRequest(_)) => self.send(self.response(ALL_WATCHES, covered)).await,
             None => Ok(()),
         }
     }
@@ -130,18 +132,18 @@ impl Watcher {
         let request = WatchCreateRequest { key, range_end, ..request };
         let newest = self.api.read(v1::ReadMode::Linearizable as i32).await?.meta.rev;
         let from = u64::try_from(request.start_revision).ok().and_then(|from| from.checked_sub(1));
-        // Without a key it is the first possible one.
+        // An empty key means the smallest possible key.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
         let span = KeyRange { key, end: request.range_end.clone() };
         let watched = WatchState { span, seen: from.map_or(newest, Revision), request, is_quiet: true, _permit };
         let id = self.next;
         self.next += 1;
         self.watches.insert(id, watched);
-        self.say(WatchResponse { created: true, ..self.response(id, newest) }).await
+        self.send(WatchResponse { created: true, ..self.response(id, newest) }).await
     }
 
-    /// Tells each watch what has changed since the last time, and returns the revision up to which they know all.
-    async fn tell_changes(&mut self) -> Result<Revision, Status> {
+    /// Sends each watch its new changes. Returns the revision up to which all are current.
+    async fn send_changes(&mut self) -> Result<Revision, Status> {
         let (newest, mut from) = (self.api.replica.with_state(|state| state.meta.rev), 0);
         while let Some(next) = self.send_batch(from, newest).await? {
             from = next;
@@ -157,13 +159,13 @@ impl Watcher {
         for id in late.collect::<Vec<_>>() {
             self.watches.remove(&id);
             let compact_revision = signed(floor.0 + 1);
-            self.say(WatchResponse { canceled: true, compact_revision, ..self.response(id, newest) }).await?;
+            self.send(WatchResponse { canceled: true, compact_revision, ..self.response(id, newest) }).await?;
         }
         let changes = self.api.read_with_repair(|| ready(self.changes(&state, from, newest))).await?;
         drop(state);
         let next = changes.last_key_value().filter(|_| changes.len() >= MAX_WATCH_BATCH).map(|((id, _), _)| *id);
         for ((id, rev), events) in changes {
-            self.say(WatchResponse { events, ..self.response(id, rev) }).await?;
+            self.send(WatchResponse { events, ..self.response(id, rev) }).await?;
             if let Some(watched) = self.watches.get_mut(&id) {
                 (watched.seen, watched.is_quiet) = (rev, false);
             }
@@ -200,11 +202,11 @@ impl Watcher {
         })
     }
 
-    /// To the watches that want it and have told nothing for a while.
-    async fn tell_progress(&mut self, covered: Revision) -> Result<(), Status> {
+    /// Sends a progress notification to the idle watches that requested one.
+    async fn send_progress(&mut self, covered: Revision) -> Result<(), Status> {
         for (id, watched) in &self.watches {
             if watched.request.progress_notify && watched.is_quiet && watched.seen == covered {
-                self.say(self.response(*id, covered)).await?;
+                self.send(self.response(*id, covered)).await?;
             }
         }
         self.watches.values_mut().for_each(|watched| watched.is_quiet = true);
@@ -215,7 +217,7 @@ impl Watcher {
         WatchResponse { header: self.api.header(revision), watch_id, ..WatchResponse::default() }
     }
 
-    async fn say(&self, response: WatchResponse) -> Result<(), Status> {
+    async fn send(&self, response: WatchResponse) -> Result<(), Status> {
         self.out.send(Ok(response)).await.map_err(|_| Status::cancelled("the client is gone"))
     }
 }

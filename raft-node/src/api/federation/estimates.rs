@@ -1,4 +1,4 @@
-//! When a job would start in another cluster: the question, and this cluster's answer to a partner's.
+//! Requests start estimates from partner clusters, and answers their requests.
 
 use std::cmp::Reverse;
 
@@ -14,16 +14,16 @@ use super::partner_service::{GUEST, stand_in};
 use crate::api::{Api, spec};
 use crate::raft::state::submitted_jobs::SubmittedJob;
 
-/// Partners that a person's question about one job goes to.
+/// Maximum number of partners queried for one job's estimate.
 const MAX_QUERIED_PARTNERS: usize = 5;
 
-/// The job or array that an id waits as.
+/// The job that waits in the queue for `id`: its array, for an unstarted task.
 fn waiter(state: &State, id: JobId) -> Option<(JobId, &Job)> {
     let id = state.unbegun_task(id).map_or(id, |(array, _)| array);
     Some((id, &state.jobs.get(&id)?.value))
 }
 
-/// What a job needs, if it waits for room and names nothing that only this cluster has.
+/// The estimate request for a job, if it waits for resources and depends on nothing specific to this cluster.
 pub(super) fn needs(state: &State, id: JobId) -> Option<v1::EstimateRequest> {
     let (id, job) = waiter(state, id)?;
     // A task has no record before its first attempt.
@@ -70,7 +70,7 @@ pub(super) async fn request_estimate(link: PartnerLink, needs: v1::EstimateReque
 }
 
 impl Api {
-    /// Why a job can't run on the machines that there are, here and where it may go; empty if it can, or nothing is known.
+    /// Why no existing node, here or in an eligible partner, can run the job; empty if one can, or if that is unknown.
     pub(in crate::api) fn hopeless(&self, made: &SubmittedJob) -> String {
         let (here, job) = (self.hopeless.infeasible_reason(&self.replica, made), made.job());
         let Some(abroad) = job.spec.abroad() else { return here };
@@ -134,7 +134,7 @@ impl Api {
         Ok(reply(starts))
     }
 
-    /// The start here of a partner's guest, or of a job that would become one.
+    /// Estimates the local start of a partner's guest, or of a job that would become one.
     pub(super) async fn estimate_guest_start(
         &self,
         link: &PartnerLink,
@@ -161,13 +161,13 @@ impl Api {
             Err(why) => (GUEST.to_owned(), submit, why),
         };
         let start = start_of(self.preview(state, user, submit).await?);
-        // Such a job would only wait here.
+        // Report an infeasible job as an error, since it would wait here forever.
         let trouble = if NEVER.contains(&start.code.as_str()) { start.reason.clone() } else { String::new() };
         Ok(v1::StartElsewhere { free_gpus, no_guests, trouble, ..start })
     }
 }
 
-/// The codes of a job that the machines could not run, were all of them idle.
+/// Reason codes of jobs that could not run even on an idle cluster.
 const NEVER: [&str; 4] = ["NO_SUCH_GPU_TYPE", "NEVER", "CONSTRAINT", "NO_CONTAINERS"];
 
 fn start_of(why: v1::Why) -> v1::StartElsewhere {

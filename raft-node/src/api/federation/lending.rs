@@ -22,29 +22,29 @@ use crate::leader::LeaderContext;
 use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
 use crate::leader::timer::ACTOR;
 
-/// Between two rounds of the loops, and two ledgers with open loans.
+/// Interval between lending rounds, and between ledgers while loans are open.
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(250);
-/// Between two ledgers without loans, and after one that failed.
+/// Interval between ledgers without loans.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A loop rests so many times as long as its work took.
+/// A loop pauses for this multiple of the time that its work took.
 const PAUSE_FACTOR: u32 = 4;
-/// Parties that are asked for in one round.
+/// Maximum number of job groups for which one round requests estimates.
 const MAX_PARTIES_PER_ROUND: usize = 4;
-/// The longest time for which a job stays after partners have declined it again and again.
+/// Maximum delay before a repeatedly declined job is offered again.
 const MAX_LENDING_BACKOFF: Duration = Duration::from_secs(64);
 
-/// What the loop that lends remembers.
+/// State kept between lending rounds.
 #[derive(Default)]
 struct LendingState {
     count: usize,
     cache: Cache,
-    /// Jobs that were lent lately: when, and for how long each stays here if it comes back.
+    /// Recently lent jobs: when each was lent, and its backoff if it is returned.
     lent: BTreeMap<JobId, (Instant, Duration)>,
 }
 
 impl Api {
-    /// Whenever this replica leads and has partners, without end.
+    /// Runs the lending loops whenever this replica leads and has partners. Never returns.
     pub(in crate::api) async fn run_lending(self) {
         loop {
             sleep(RETRY_DELAY).await;
@@ -58,7 +58,8 @@ impl Api {
         }
     }
 
-    /// Until there is no partner and all tasks have ended: a task notifies its partner only after removing it.
+    /// Runs one settlement task per partner. Returns only once all tasks have ended too, since a task notifies its
+    /// partner after removing it.
     async fn keep_settling(&self, context: &Arc<LeaderContext>) {
         let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::new());
         while !tasks.is_empty() || self.replica.with_state(|state| !state.partners.is_empty()) {
@@ -73,14 +74,14 @@ impl Api {
                 lender.due(&self.replica.state(), context.now_ms())
             };
             for change in overdue {
-                // It is due again in the next round.
+                // On failure, the command is due again in the next round.
                 let _ = self.commit_in(context, ACTOR.to_owned(), change).await;
             }
             sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Until this is no partner any more.
+    /// Exchanges ledgers with a partner until the partnership ends.
     async fn settle_with(self, context: Arc<LeaderContext>, name: String) {
         while let Some(link) = self.link(&name) {
             let began = Instant::now();
@@ -93,7 +94,7 @@ impl Api {
                 depart(&link.client, link.proof.clone()).await;
             }
             let pause = sent.map_or(RETRY_DELAY, |has_loans| if has_loans { ACTIVE_INTERVAL } else { IDLE_INTERVAL });
-            // New loans don't wait for the end of it.
+            // New loans cut the pause short.
             let _ = tokio::time::timeout(pause, link.has_offers.notified()).await;
         }
     }
@@ -126,7 +127,7 @@ impl Api {
         let mut pause = RETRY_DELAY;
         for party in parties.iter().take(MAX_PARTIES_PER_ROUND) {
             let Some((link, lends)) = self.lends_of(&state, party, (&links, &partners)).await else { continue };
-            // The next task of an array is another job.
+            // Arrays get no backoff, since their next task is a different job.
             let is_plain = |job: &JobId| state.jobs.get(job).is_some_and(|job| job.value.array().is_none());
             for job in lends.iter().map(|lend| lend.job).filter(is_plain) {
                 let rest = rounds.lent.get(&job).map_or(RETRY_DELAY, |(_, rest)| (*rest * 2).min(MAX_LENDING_BACKOFF));
@@ -143,7 +144,7 @@ impl Api {
     async fn parties(&self, context: &LeaderContext, state: &State, rounds: &mut LendingState) -> Vec<SpilloverGroup> {
         rounds.lent.retain(|_, (at, _)| at.elapsed() < 4 * MAX_LENDING_BACKOFF);
         let mut outlook = None;
-        // A new leader does not know yet which of its machines are there.
+        // A new leader does not know yet which nodes are alive.
         let knows_machines = context.now_ms() > HEARTBEAT_TIMEOUT_MS || context.unusable(state).is_empty();
         if knows_machines && spillover::needs_forecast(state) {
             let (state, unheard, mut cache) =
@@ -159,7 +160,7 @@ impl Api {
         })
     }
 
-    /// Asks partners for their start of the party's jobs.
+    /// Requests start estimates for a group of jobs, and chooses the partner to lend them to.
     async fn lends_of<'a>(
         &self,
         state: &State,
@@ -168,15 +169,16 @@ impl Api {
     ) -> Option<(&'a PartnerLink, Vec<Lend>)> {
         let needs = needs(state, *party.jobs.first()?)?;
         let link = |name: &str| links.iter().find(|link| link.name == name);
-        // An estimate must count the jobs that are on their way there.
+        // Skip partners with unacknowledged loans, which their estimates would not include.
         let now = self.replica.state();
         let has_answered =
             |link: &&PartnerLink| now.loans_to(link.partner.cluster).all(|(_, _, loan)| loan.seen.is_some());
-        let asked = party.partners_to_query(partners, RandomState::new().hash_one(()));
-        let asked = asked.into_iter().filter_map(|partner| Some((partner, link(&partner.name).filter(has_answered)?)));
-        let (asked, asks): (Vec<&CandidatePartner>, Vec<_>) =
-            asked.map(|(partner, link)| (partner, request_estimate(link.clone(), needs.clone()))).unzip();
-        let answers = asked.into_iter().zip(join_all(asks).await).filter(|(_, start)| start.trouble.is_empty());
+        let candidates = party.partners_to_query(partners, RandomState::new().hash_one(()));
+        let candidates =
+            candidates.into_iter().filter_map(|partner| Some((partner, link(&partner.name).filter(has_answered)?)));
+        let (candidates, queries): (Vec<&CandidatePartner>, Vec<_>) =
+            candidates.map(|(partner, link)| (partner, request_estimate(link.clone(), needs.clone()))).unzip();
+        let answers = candidates.into_iter().zip(join_all(queries).await).filter(|(_, start)| start.trouble.is_empty());
         let answers: Vec<(&CandidatePartner, Estimate)> = answers
             .map(|(partner, start)| (partner, Estimate { start_ms: start.latest_ms, free_gpus: start.free_gpus }))
             .collect();

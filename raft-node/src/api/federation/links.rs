@@ -1,4 +1,5 @@
-//! The calls to each partner, and what it last told. This is in the leader's memory alone: a new leader asks anew.
+//! Connections to partners, and their latest summaries. These are only in the leader's memory, so a new leader fetches
+//! them again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,15 +21,15 @@ use crate::api::Api;
 
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(5);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Enough for a replica that does not answer and a handshake around the globe with the next.
+/// Allows for one unresponsive replica, plus an intercontinental handshake with the next.
 const CALL_TIMEOUT: Patience = Patience { call: Duration::from_secs(4), attempt: Duration::from_secs(2) };
-/// For a call that a person waits for.
+/// Timeout for requests that a user is waiting for.
 pub(super) const INTERACTIVE_TIMEOUT: Patience =
     Patience { call: Duration::from_secs(2), attempt: Duration::from_secs(2) };
-/// For the output of a job, which the partner gets from an agent. Clients wait for 10 s.
+/// Timeout for job output, which the partner fetches from an agent. Clients wait for 10 s.
 const OUTPUT_TIMEOUT: Patience = Patience { call: Duration::from_secs(8), attempt: Duration::from_secs(8) };
 
-/// By the partner's cluster id. Clones share them.
+/// The links by the partner's cluster ID. Clones share them.
 #[derive(Clone, Default)]
 pub struct PartnerLinks(Arc<Mutex<BTreeMap<[u8; 16], PartnerLink>>>);
 
@@ -40,18 +41,18 @@ pub(super) struct PartnerLink {
     pub proof: Option<v1::PartnerProof>,
     /// Held during an estimate: each takes the partner up to a core.
     pub asking: Arc<tokio::sync::Mutex<()>>,
-    /// Notified when jobs were lent to it.
+    /// Notified when jobs are lent to this partner.
     pub has_offers: Arc<Notify>,
-    news: Arc<Mutex<LinkStatus>>,
+    status: Arc<Mutex<LinkStatus>>,
 }
 
 #[derive(Default)]
 struct LinkStatus {
     heard: Option<(v1::ClusterSummary, Instant)>,
-    /// When the last call to it ended.
+    /// When the last request to the partner ended.
     called: Option<Instant>,
     trouble: String,
-    /// When it last answered a ledger, and how long that took; or why it did not.
+    /// The time and duration of the last ledger exchange, or its error.
     settled: Option<Result<(Instant, Duration), String>>,
 }
 
@@ -60,8 +61,8 @@ impl LinkStatus {
         self.heard.as_ref().is_none_or(|(_, at)| now.duration_since(*at) >= SILENCE_TIMEOUT)
     }
 
-    /// Whether the summary was taken. One of a deposed leader, or of the life before a restore, counts only once the newer
-    /// one is silent.
+    /// Stores a summary, and returns whether it was accepted. An older one, from a deposed leader or from before a
+    /// restore, is accepted only after the newer one has timed out.
     fn take(&mut self, summary: v1::ClusterSummary, now: Instant) -> bool {
         let age = |summary: &v1::ClusterSummary| (summary.generation, summary.position);
         let is_new = self.is_silent(now) || self.heard.as_ref().is_some_and(|(known, _)| age(known) <= age(&summary));
@@ -72,7 +73,7 @@ impl LinkStatus {
     }
 }
 
-/// A client that calls no other cluster than this one, and in a secure one none that the CA does not vouch for.
+/// A client that is pinned to this cluster ID and, for a secure cluster, to its CA.
 pub(super) fn client(cluster: &[u8; 16], addresses: Vec<String>, ca: &str) -> Result<Client, Status> {
     let wrong = |what: String| error::refusal(reason::INVALID_ARGUMENT, what);
     let ca = (!ca.is_empty()).then(|| ca.parse::<Ca>()).transpose().map_err(wrong)?;
@@ -83,10 +84,10 @@ pub(super) fn client(cluster: &[u8; 16], addresses: Vec<String>, ca: &str) -> Re
 
 impl PartnerLink {
     fn new(own: &str, name: &str, partner: &Partner, former: Option<&PartnerLink>) -> Result<Self, Status> {
-        let told = partner.place.addresses.iter().filter(|address| !partner.given.contains(address));
-        let addresses = partner.given.iter().chain(told).cloned().collect();
+        let reported = partner.place.addresses.iter().filter(|address| !partner.given.contains(address));
+        let addresses = partner.given.iter().chain(reported).cloned().collect();
         let former = former.filter(|former| former.partner.key == partner.key);
-        // The record changes with each loan: connections stay.
+        // The record changes with every loan, so reuse the connections unless the endpoints changed.
         let client = match former.filter(|former| former.partner.place == partner.place) {
             Some(former) => former.client.clone(),
             None => client(&partner.cluster, addresses, &partner.place.ca)?,
@@ -98,21 +99,21 @@ impl PartnerLink {
             proof: Some(v1::PartnerProof { cluster_id: own.to_owned(), key: trust::hex(&partner.key.0) }),
             asking: former.map(|former| former.asking.clone()).unwrap_or_default(),
             has_offers: former.map(|former| former.has_offers.clone()).unwrap_or_default(),
-            news: former.map(|former| former.news.clone()).unwrap_or_default(),
+            status: former.map(|former| former.status.clone()).unwrap_or_default(),
         })
     }
 
-    fn news(&self) -> MutexGuard<'_, LinkStatus> {
-        self.news.lock().unwrap_or_else(PoisonError::into_inner)
+    fn status(&self) -> MutexGuard<'_, LinkStatus> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn is_silent(&self) -> bool {
-        self.news().is_silent(Instant::now())
+        self.status().is_silent(Instant::now())
     }
 
     /// An older partner would silently ignore a job's newer fields. Uploads came with that feature level.
     pub fn has_level_3(&self) -> bool {
-        self.news().heard.as_ref().is_some_and(|(summary, _)| summary.runs_uploads)
+        self.status().heard.as_ref().is_some_and(|(summary, _)| summary.runs_uploads)
     }
 
     pub fn output_client(&self) -> Client {
@@ -120,23 +121,24 @@ impl PartnerLink {
     }
 
     pub fn note_ledger(&self, trouble: Option<&String>, took: Duration) {
-        self.news().settled = Some(trouble.cloned().map_or(Ok((Instant::now(), took)), Err));
+        self.status().settled = Some(trouble.cloned().map_or(Ok((Instant::now(), took)), Err));
     }
 
-    /// Whether jobs may be lent to it now. Its last statement has told its life, which an offer must name.
+    /// Whether jobs may be lent to this partner now. That needs a recent statement, since an offer must name the
+    /// generation reported in it.
     pub fn takes_guests(&self) -> bool {
-        let (news, now) = (self.news(), Instant::now());
-        let is_settled = matches!(news.settled, Some(Ok((at, _))) if now.duration_since(at) < SILENCE_TIMEOUT);
-        let takes = news.heard.as_ref().is_some_and(|(summary, _)| summary.takes_guests);
-        takes && is_settled && !news.is_silent(now) && !self.partner.is_leaving
+        let (status, now) = (self.status(), Instant::now());
+        let is_settled = matches!(status.settled, Some(Ok((at, _))) if now.duration_since(at) < SILENCE_TIMEOUT);
+        let takes = status.heard.as_ref().is_some_and(|(summary, _)| summary.takes_guests);
+        takes && is_settled && !status.is_silent(now) && !self.partner.is_leaving
     }
 
-    /// What keeps a job with so many GPUs from this partner, as far as its summary tells.
+    /// Why a job with `gpus` GPUs cannot be lent to this partner, judging by its summary.
     pub fn lending_obstacle(&self, abroad: &FederationPolicy, gpus: u64, types: &[String]) -> Option<String> {
         if self.partner.is_leaving {
             return Some("the partnership is ending".to_owned());
         }
-        let stock = self.news().heard.as_ref()?.0.gpus.clone();
+        let stock = self.status().heard.as_ref()?.0.gpus.clone();
         let fitting = stock.iter().filter(|stock| types.is_empty() || types.contains(&stock.gpu_type));
         let all = fitting.fold(0u64, |sum, stock| sum.saturating_add(stock.all));
         let lacks = || (all < gpus).then(|| format!("it has {all} such GPUs, the job needs {gpus}"));
@@ -144,15 +146,15 @@ impl PartnerLink {
     }
 
     pub fn prospect(&self) -> CandidatePartner {
-        let news = self.news();
-        let told = news.heard.as_ref().map(|(summary, _)| summary.clone()).unwrap_or_default();
+        let status = self.status();
+        let reported = status.heard.as_ref().map(|(summary, _)| summary.clone()).unwrap_or_default();
         let stock = |v1::GpuStock { gpu_type, free, price, all: _ }| GpuSupply { gpu_type, free, price };
-        let took = news.settled.as_ref().and_then(|settled| settled.as_ref().ok()).map(|(_, took)| *took);
+        let took = status.settled.as_ref().and_then(|settled| settled.as_ref().ok()).map(|(_, took)| *took);
         CandidatePartner {
             name: self.name.clone(),
-            region: told.region,
-            gpus: told.gpus.into_iter().map(stock).collect(),
-            data: told.data.into_iter().collect(),
+            region: reported.region,
+            gpus: reported.gpus.into_iter().map(stock).collect(),
+            data: reported.data.into_iter().collect(),
             round_trip_ms: took.unwrap_or_default().as_millis() as u64,
         }
     }
@@ -163,16 +165,16 @@ impl PartnerLink {
     }
 
     pub fn to_proto(&self, state: &State) -> v1::KnownCluster {
-        let news = self.news();
-        let told = news.heard.as_ref().map(|(summary, _)| summary.clone()).unwrap_or_default();
+        let status = self.status();
+        let reported = status.heard.as_ref().map(|(summary, _)| summary.clone()).unwrap_or_default();
         let (cluster_id, addresses) = (trust::hex(&self.partner.cluster), self.partner.place.addresses.clone());
-        let unsettled = news.settled.as_ref().and_then(|settled| settled.as_ref().err());
+        let unsettled = status.settled.as_ref().and_then(|settled| settled.as_ref().err());
         let hosting = self.partner.hosting.as_ref();
         v1::KnownCluster {
-            summary: Some(v1::ClusterSummary { name: self.name.clone(), cluster_id, addresses, ..told }),
-            state: if news.is_silent(Instant::now()) { "SILENT" } else { "OK" }.to_owned(),
-            heard_ms: news.heard.as_ref().map(|(_, at)| at.elapsed().as_millis() as u64),
-            trouble: Some(&news.trouble).filter(|it| !it.is_empty()).or(unsettled).cloned().unwrap_or_default(),
+            summary: Some(v1::ClusterSummary { name: self.name.clone(), cluster_id, addresses, ..reported }),
+            state: if status.is_silent(Instant::now()) { "SILENT" } else { "OK" }.to_owned(),
+            heard_ms: status.heard.as_ref().map(|(_, at)| at.elapsed().as_millis() as u64),
+            trouble: Some(&status.trouble).filter(|it| !it.is_empty()).or(unsettled).cloned().unwrap_or_default(),
             lent: state.loans_to(self.partner.cluster).count() as u64,
             guests: state.guests_of(self.partner.cluster, false).count() as u64,
             account: hosting.map(|hosting| hosting.account.clone()).unwrap_or_default(),
@@ -183,7 +185,7 @@ impl PartnerLink {
 }
 
 impl Api {
-    /// One for each partner, by name.
+    /// The links to all partners, ordered by name.
     pub(super) fn links(&self) -> Vec<PartnerLink> {
         let mut links = self.links.0.lock().unwrap_or_else(PoisonError::into_inner);
         let partners = self.replica.with_state(|state| state.partners.clone());
@@ -209,19 +211,19 @@ impl Api {
         Some(link)
     }
 
-    /// All of them, once each partner has had its chance to be heard by this leader.
+    /// Returns all links, after contacting the silent partners that this leader has not tried recently.
     pub(super) async fn tried_links(&self) -> Result<Vec<PartnerLink>, Status> {
         self.context()?;
         let links = self.links();
         let is_untried = |link: &&PartnerLink| {
-            let called = link.news().called;
+            let called = link.status().called;
             link.is_silent() && called.is_none_or(|at| at.elapsed() >= SILENCE_TIMEOUT)
         };
         self.tell_all(links.iter().filter(is_untried).collect()).await;
         Ok(links)
     }
 
-    /// Trades summaries with all partners whenever this replica leads, without end.
+    /// Periodically exchanges summaries with all partners while this replica leads. Never returns.
     pub(in crate::api) async fn send_summaries(self) {
         let mut turns = tokio::time::interval(SUMMARY_INTERVAL);
         turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -247,13 +249,13 @@ impl Api {
 
     async fn tell_one(&self, link: &PartnerLink, own: &v1::ClusterSummary) {
         let trouble = self.trade(link, own).await.err().unwrap_or_default();
-        let mut news = link.news();
-        match (news.trouble.is_empty(), trouble.is_empty()) {
+        let mut status = link.status();
+        match (status.trouble.is_empty(), trouble.is_empty()) {
             (true, false) => tracing::warn!(partner = %link.name, ?trouble, "a call to a partner cluster failed"),
             (false, true) => tracing::info!(partner = %link.name, "a partner cluster is responding again"),
             _ => {}
         }
-        (news.called, news.trouble) = (Some(Instant::now()), trouble);
+        (status.called, status.trouble) = (Some(Instant::now()), trouble);
     }
 
     async fn trade(&self, link: &PartnerLink, own: &v1::ClusterSummary) -> Result<(), String> {
@@ -264,7 +266,7 @@ impl Api {
         self.record_summary(link, Some(theirs)).await.map_err(text)
     }
 
-    /// Takes a summary that is proven to be this partner's, and follows its replicas and its CA.
+    /// Records an authenticated partner's summary, and updates its stored addresses and CA.
     pub(super) async fn record_summary(
         &self,
         link: &PartnerLink,
@@ -272,7 +274,7 @@ impl Api {
     ) -> Result<(), Status> {
         let (summary, place) = summary::validate_summary(summary)?;
         check_alike(&link.partner.place.ca, &place.ca)?;
-        let (cluster, is_taken) = (link.partner.cluster, link.news().take(summary, Instant::now()));
+        let (cluster, is_taken) = (link.partner.cluster, link.status().take(summary, Instant::now()));
         if is_taken && (place != link.partner.place || self.replica.with_state(|state| state.awaits_partner(&cluster)))
         {
             self.commit(None, actor(&link.name), Federate::Heard { cluster, place }.into()).await?;
@@ -283,7 +285,7 @@ impl Api {
 
 pub(super) const BECAME_SECURE: &str = "the two became partners as open clusters, and this one is secure now; leave it, and join it again once it is secure";
 
-/// A partner in the replicated log. No person's name has a space.
+/// A partner's actor name in the replicated log. The space distinguishes it from any user name.
 pub(super) fn actor(name: &str) -> String {
     format!("cluster {name}")
 }
@@ -297,14 +299,14 @@ mod tests {
         let summary = |(generation, position)| v1::ClusterSummary { generation, position, ..Default::default() };
         let now = Instant::now();
         for order in [[(0, 9), (1, 2), (1, 3)], [(1, 3), (0, 9), (1, 2)], [(1, 2), (1, 3), (0, 9)]] {
-            let mut news = LinkStatus::default();
-            assert!(news.is_silent(now));
+            let mut status = LinkStatus::default();
+            assert!(status.is_silent(now));
             for age in order {
-                news.take(summary(age), now);
+                status.take(summary(age), now);
             }
-            assert_eq!(news.heard, Some((summary((1, 3)), now)));
-            assert!(!news.take(summary((0, 9)), now + SUMMARY_INTERVAL) && !news.is_silent(now + SUMMARY_INTERVAL));
-            assert!(news.is_silent(now + SILENCE_TIMEOUT) && news.take(summary((0, 9)), now + SILENCE_TIMEOUT));
+            assert_eq!(status.heard, Some((summary((1, 3)), now)));
+            assert!(!status.take(summary((0, 9)), now + SUMMARY_INTERVAL) && !status.is_silent(now + SUMMARY_INTERVAL));
+            assert!(status.is_silent(now + SILENCE_TIMEOUT) && status.take(summary((0, 9)), now + SILENCE_TIMEOUT));
         }
     }
 }

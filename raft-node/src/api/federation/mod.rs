@@ -1,7 +1,6 @@
-//! Other clusters: `user_service` is the service for this cluster's users, `partner_service` the one for other
-//! clusters, `links` calls them and keeps what they told, and `summary` is what this cluster tells. `lending` and
-//! `settlement` move jobs, and `output` brings what these wrote. Nothing that a job of this cluster alone needs waits
-//! for a partner.
+//! Federation with other clusters. `user_service` serves this cluster's users, and `partner_service` its partners.
+//! `links` calls partners and caches their summaries, and `summary` builds ours. `lending` and `settlement` move jobs,
+//! and `output` relays their output. A purely local job never waits for a partner.
 
 mod estimates;
 mod lending;
@@ -20,7 +19,7 @@ use statemachine::record::PairKey;
 use tonic::Status;
 use vocabulary::Cause;
 
-/// A field of 32 hex digits.
+/// Parses a field of 32 hex digits.
 fn sixteen(field: &str, text: &str) -> Result<[u8; 16], Status> {
     let wrong = || error::refusal(reason::INVALID_ARGUMENT, format!("{field}: it must have 32 hex digits"));
     proto::hex::decode_id(text).ok_or_else(wrong)
@@ -30,7 +29,8 @@ fn pair_key(text: &str) -> Result<PairKey, Status> {
     sixteen("key", text).map(PairKey)
 }
 
-/// An open cluster would send the key of the pair in the clear, and lets any caller be any user. `own`, `theirs`: CAs.
+/// Requires both clusters to be secure or both open, given their CA fingerprints. An open cluster would send the pair's
+/// key in plaintext, and lets any caller act as any user.
 fn check_alike(own: &str, theirs: &str) -> Result<(), Status> {
     if own.is_empty() == theirs.is_empty() {
         return Ok(());

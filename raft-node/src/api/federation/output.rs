@@ -34,7 +34,7 @@ pub(super) fn passed_on(link: &PartnerLink, error: proto::Error) -> Status {
 }
 
 impl Api {
-    /// From memory or history.
+    /// Loads a job and its task from memory or history.
     async fn with_task(&self, state: &State, id: JobId) -> Result<(Job, Option<Task>), Status> {
         let find = || -> Result<_, HistoryReadError> {
             if let Some(job) = state.jobs.get(&id) {
@@ -47,7 +47,7 @@ impl Api {
         self.read_with_repair(|| ready(find())).await
     }
 
-    /// Home's side: the partner that has the attempt with this token, and what it calls that attempt.
+    /// Home's side: finds the partner that ran the attempt with this token, and the attempt's identifiers there.
     async fn lent<T>(
         &self,
         request: &Request<T>,

@@ -16,13 +16,13 @@ use crate::uploads::store::Chunks;
 /// The user for which a partner's job is estimated, if its jobs have no account here.
 pub(super) const GUEST: &str = "guest";
 
-/// The job with a command that stands in for its own.
+/// Replaces the job's command with a placeholder.
 pub(super) fn stand_in(job: v1::JobSpec) -> v1::JobSpec {
     v1::JobSpec { body: Some(v1::Body { argv: vec![GUEST.to_owned()], ..Default::default() }), ..job }
 }
 
 impl Api {
-    /// The partner that calls. This replica's state is the present one afterwards.
+    /// Authenticates the calling partner. Does a linearizable read, so the local state is current afterwards.
     pub(super) async fn authenticate_partner(&self, proof: Option<v1::PartnerProof>) -> Result<PartnerLink, Status> {
         let proof = proof.unwrap_or_default();
         let cluster = sixteen("proof.cluster_id", &proof.cluster_id)?;
@@ -46,7 +46,7 @@ impl v1::partners_server::Partners for Api {
         let (cluster, key) = (sixteen("summary.cluster_id", &theirs.cluster_id)?, pair_key(&request.key)?);
         let secret = trust::hash(request.secret.as_bytes());
         self.context()?;
-        // A stranger's call leaves nothing in the log.
+        // Check the invitation before proposing, so that unauthenticated requests write nothing to the log.
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         if !state.meta.federation.invitations.iter().any(|invitation| invitation.secret == secret) {
             let what = "the invitation has expired, was already used, or is for another cluster";

@@ -1,4 +1,4 @@
-//! One round of a ledger and its statement: home's leader sends, the partner's answers.
+//! One settlement round: home's leader sends a ledger, and the partner's leader responds with a statement.
 
 use proto::{error, reason, v1};
 use scheduling::spillover;
@@ -14,7 +14,7 @@ use crate::leader::LeaderContext;
 use crate::leader::liveness::loan_expiry::{LoanChallenge, answers_behind_quorum_check};
 
 impl Api {
-    /// Commits a command that follows from this term's memory, or from what a partner has told this leader.
+    /// Commits a command only in this term, because it rests on this leader's memory or on a partner's report to it.
     pub(super) async fn commit_in(
         &self,
         context: &LeaderContext,
@@ -25,7 +25,7 @@ impl Api {
         self.committed(self.replica.propose_in(cmd, context.leadership.term).await).map(drop)
     }
 
-    /// Home's side. Returns whether the ledger was about anything.
+    /// Home's side: sends the ledger and processes the statement. Returns whether there was anything to settle.
     pub(super) async fn send_ledger(&self, context: &LeaderContext, link: &PartnerLink) -> Result<bool, String> {
         let text = |refusal: Status| refusal.message().to_owned();
         let question = context.lender().question(link.partner.cluster);
@@ -52,12 +52,12 @@ impl Api {
         Ok(has_loans)
     }
 
-    /// The partner's side.
+    /// The partner's side: processes a ledger and returns the statement.
     pub(super) async fn answer_ledger(&self, link: &PartnerLink, ledger: v1::Ledger) -> Result<v1::Statement, Status> {
         let context = self.context()?;
         let (ledger, answers) = wire::read_ledger(ledger, self.replica.level())?;
         if self.replica.state().intake(&link.name, &ledger).is_some() {
-            // Guests are taken one batch after the other, each planned behind those before.
+            // Admit one batch of guests at a time, so that each is planned on top of the earlier ones.
             let mut cache = context.admitting.lock().await;
             let state = self.state_now();
             if let Some(intake) = state.intake(&link.name, &ledger) {

@@ -1,4 +1,4 @@
-//! What this cluster tells its partners of itself, and what it accepts from them.
+//! Builds this cluster's summary for its partners, and validates theirs.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::api::overview::{gpu_states, point};
 use crate::api::server::response_headers;
 
 const MAX_GPU_TYPES: usize = 16;
-/// More than a summary with the longest names and addresses has.
+/// Size limit of a summary. It allows for the longest names and addresses.
 const MAX_SUMMARY_BYTES: usize = 12 << 10;
 
 impl Api {
@@ -69,7 +69,7 @@ impl Api {
     }
 }
 
-/// A summary from outside, and where it says that its cluster is.
+/// Validates a partner's summary, and extracts its endpoints.
 pub(super) fn validate_summary(
     summary: Option<v1::ClusterSummary>,
 ) -> Result<(v1::ClusterSummary, PartnerEndpoints), Status> {

@@ -12,7 +12,7 @@ use crate::api::uploads::no_upload;
 use crate::uploads::store::Chunks;
 
 impl Api {
-    /// The partner's side.
+    /// The partner's side: streams a guest's upload from its home cluster.
     pub(in crate::api) async fn guest_upload(&self, origin: &Origin) -> Result<Chunks, Status> {
         let link = self.link_to(origin.home).ok_or_else(|| no_upload(origin.job))?;
         let request = v1::DownloadLentUploadRequest { proof: link.proof.clone(), job_id: origin.job.0 };
@@ -20,7 +20,7 @@ impl Api {
         Ok(chunks.map_err(|error| passed_on(&link, error))?.boxed())
     }
 
-    /// Home's side.
+    /// Home's side: serves the upload of a job that is lent to the caller.
     pub(super) async fn lent_upload(&self, request: v1::DownloadLentUploadRequest) -> Result<Chunks, Status> {
         let link = self.authenticate_partner(request.proof).await?;
         let (state, id) = (self.replica.state(), JobId(request.job_id));

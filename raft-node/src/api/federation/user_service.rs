@@ -87,11 +87,11 @@ impl v1::clusters_server::Clusters for Api {
         let (name, link) = (request.name.clone(), self.link(&request.name));
         self.commit_operator_change(&author, request_id(&request.request_id)?, Federate::Leave { name }.into()).await?;
         let waits = self.link(&request.name).is_some();
-        let told = match link.filter(|_| !waits) {
+        let notified = match link.filter(|_| !waits) {
             Some(link) => depart(&link.client, link.proof).await,
             None => false,
         };
-        Ok(Response::new(v1::LeaveClusterReply { told, waits }))
+        Ok(Response::new(v1::LeaveClusterReply { told: notified, waits }))
     }
 
     async fn host_cluster(
@@ -103,7 +103,7 @@ impl v1::clusters_server::Clusters for Api {
         let hosting = (!account.is_empty()).then_some(Hosting { account, tenant });
         self.commit_operator_change(&author, request_id(&id)?, Federate::Host { name: name.clone(), hosting }.into())
             .await?;
-        // The partner need not wait for the next summary.
+        // Send a summary now, so that the partner need not wait for the next one.
         self.tell_all(self.link(&name).iter().collect()).await;
         Ok(Response::new(v1::ClusterReply { name }))
     }
@@ -165,7 +165,7 @@ impl v1::clusters_server::Clusters for Api {
 }
 
 impl Api {
-    /// Returns the partner's name. A repeated call finds what it has done.
+    /// Joins a partner and returns its name. Idempotent.
     async fn join(&self, author: &Author, request: v1::JoinClusterRequest) -> Result<String, Status> {
         let (id, key) = (request_id(&request.request_id)?, pair_key(&request.key)?);
         let cluster = sixteen("cluster_id", &request.cluster_id)?;
@@ -204,7 +204,7 @@ impl Api {
     }
 }
 
-/// What went wrong with a partner, in terms that don't make this cluster's client look for another replica.
+/// Converts a partner's error into a status that does not make our client try another replica.
 fn passed_on(error::DetailedError { error, metadata, .. }: error::DetailedError) -> Status {
     let is_unreachable =
         matches!(error, proto::Error::Unreachable(_)) || error.reason() == reason::CLUSTER_MISMATCH.name;
@@ -220,7 +220,7 @@ fn passed_on(error::DetailedError { error, metadata, .. }: error::DetailedError)
     error::refusal_with_metadata(reason, format!("the other cluster: {error}"), metadata)
 }
 
-/// Whether the partner does not know this cluster any more.
+/// Notifies a partner that this cluster leaves. Returns whether the partner no longer knows it.
 pub(super) async fn depart(client: &proto::Client, proof: Option<v1::PartnerProof>) -> bool {
     let answer = client.with_patience(INTERACTIVE_TIMEOUT).depart(v1::DepartRequest { proof }).await;
     answer.err().is_none_or(|error| error.reason() == reason::NOT_FOUND.name)

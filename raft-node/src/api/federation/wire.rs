@@ -11,7 +11,7 @@ use crate::api::jobs::view;
 use crate::api::{enum_names, spec};
 use crate::leader::liveness::loan_expiry::LoanChallenge;
 
-/// Longest name, text or path that is taken, in bytes.
+/// Longer names, texts and paths are truncated.
 const MAX_TEXT_BYTES: usize = 1_024;
 const VERDICTS: [VerdictKind; 9] = {
     use VerdictKind::*;
@@ -29,13 +29,13 @@ fn numbered<T: Copy>(all: &[T], number: i32, what: &str) -> Result<T, Status> {
     usize::try_from(number).ok().and_then(|at| all.get(at).copied()).ok_or_else(|| wrong(what))
 }
 
-/// A partner's words reach terminals and pages.
-fn plain(text: &str) -> String {
+/// Truncates a partner's text and replaces control characters, since it is shown in terminals and web pages.
+fn sanitize(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_TEXT_BYTES)].replace(char::is_control, " ")
 }
 
 fn names(names: &[String]) -> Vec<String> {
-    names.iter().take(2 * MAX_PARTNERS).map(|name| plain(name)).collect()
+    names.iter().take(2 * MAX_PARTNERS).map(|name| sanitize(name)).collect()
 }
 
 fn question(LoanChallenge { leader: (life, term), at_ms }: LoanChallenge) -> v1::Question {
@@ -120,12 +120,12 @@ fn offer(Offer { origin, to_life, within_ms, submit, checkpoint, declined: _ }: 
     }
 }
 
-/// A job that no client could submit here is declined, and stands in the way of no other.
+/// Marks an invalid job as declined, so that it does not fail the rest of the ledger.
 fn read_offer(offer: v1::Offer, level: u16) -> Result<Offer, Status> {
     let (submit, declined) = match spec::submit(offer.job.unwrap_or_default(), level) {
         Ok(submit) if !offer.item.contains('\0') => (submit, None),
         refused => {
-            let why = refused.err().map_or_else(|| "its item has a NUL byte".to_owned(), |no| plain(no.message()));
+            let why = refused.err().map_or_else(|| "its item has a NUL byte".to_owned(), |no| sanitize(no.message()));
             (spec::submit(super::partner_service::stand_in(v1::JobSpec::default()), level)?, Some(why))
         }
     };
@@ -137,7 +137,7 @@ fn read_offer(offer: v1::Offer, level: u16) -> Result<Offer, Status> {
         return_after_ms: offer.return_after_ms.min(u64::MAX / 4),
         ..Origin::default()
     };
-    let checkpoint = offer.checkpoint.map(|checkpoint| (plain(&checkpoint.path), checkpoint.step));
+    let checkpoint = offer.checkpoint.map(|checkpoint| (sanitize(&checkpoint.path), checkpoint.step));
     Ok(Offer { origin, to_life: Token(offer.to_life), within_ms: offer.within_ms, submit, checkpoint, declined })
 }
 
@@ -203,7 +203,7 @@ fn read_news(news: v1::GuestNews) -> Result<GuestStatus, Status> {
         }
         let cause = [EndCause::Deadline, EndCause::OutOfMemory].into_iter().find(|cause| cause.name() == end.cause);
         let (is_by_attempt, exit) = (end.is_by_attempt, end.exit.map(read_exit));
-        Ok(End { outcome, is_by_attempt, exit, cause, at_ms: end.at_ms, why: plain(&end.why) })
+        Ok(End { outcome, is_by_attempt, exit, cause, at_ms: end.at_ms, why: sanitize(&end.why) })
     };
     Ok(GuestStatus {
         loan: Token(news.loan),
@@ -213,7 +213,7 @@ fn read_news(news: v1::GuestNews) -> Result<GuestStatus, Status> {
         tried: news.attempts.into_iter().map(read_tried).collect(),
         retries: u16::try_from(news.retries).unwrap_or(u16::MAX),
         gpu_ms: news.gpu_ms,
-        checkpoint: news.checkpoint.map(|it| (plain(&it.path), it.step, it.attempt)),
+        checkpoint: news.checkpoint.map(|it| (sanitize(&it.path), it.step, it.attempt)),
         end: news.end.map(end).transpose()?,
     })
 }
@@ -260,7 +260,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAtt
         evidence: None,
         run_ms: 0,
     };
-    // A verdict of a later release ends the attempt all the same.
+    // An unknown verdict from a later release still ends the attempt.
     let verdict = VERDICTS.into_iter().find(|kind| kind.name() == attempt.verdict).unwrap_or(VerdictKind::Lost);
     RemoteAttempt {
         attempt: attempt.attempt,
@@ -268,7 +268,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAtt
         machines: attempt
             .nodes
             .iter()
-            .map(|name| plain(name))
+            .map(|name| sanitize(name))
             .zip(slots.chain(std::iter::repeat(Vec::new())))
             .collect(),
         granted_ms: attempt.granted_clock_ms,
@@ -276,7 +276,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAtt
         ended_ms: attempt.ended_clock_ms,
         verdict: (!attempt.verdict.is_empty()).then_some(verdict),
         exit: attempt.exit.map(read_exit),
-        text: plain(&attempt.text),
+        text: sanitize(&attempt.text),
         gpu_milli: attempt.gpu_milli,
         consumed,
     }

@@ -27,7 +27,7 @@ pub(crate) fn from_proto(attached: Option<v1::Attached>, fields: &mut FieldError
             None => fields.refuse("attached.mail_types", format!("{name:?}; BEGIN, END, FAIL or TIME_LIMIT")),
         }
     }
-    // As in Slurm, an address alone asks for nothing.
+    // As in Slurm, an address without mail types has no effect.
     if !mail.types.is_empty() {
         mail.to = mail_user;
     }
@@ -42,7 +42,7 @@ pub(crate) fn to_proto(attached: &Attachments) -> v1::Attached {
     v1::Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm, mail_types, mail_user }
 }
 
-/// What the machines of a job need of it: of an array's items the job's own.
+/// The attachments that a job's nodes need. An array task gets only its own item.
 pub(crate) fn of_job(job: &Job, body: &Body) -> Option<v1::Attached> {
     let attached = body.attached.as_ref()?;
     let from_home = job.origin().and_then(|origin| origin.task.as_ref()).map(|(_, _, item)| item.as_str());

@@ -21,16 +21,15 @@ use crate::api::{Api, errors};
 use crate::auth::authenticate::Person;
 use crate::leader::fencing;
 
-/// Steps for the estimates of one outlook, beyond those of its planning cycle. In a long queue only the front gets
-/// estimates.
+/// Step budget for a forecast's estimates, on top of its planning cycle. In a long queue only the front gets estimates.
 const MAX_ESTIMATE_STEPS: u64 = 400_000;
-/// An outlook that took at least this long to make is reused for `CACHE_TTL_FACTOR` times as long as it took.
+/// A forecast that took at least this long is cached for `CACHE_TTL_FACTOR` times its duration.
 const SLOW_PLAN_THRESHOLD: Duration = Duration::from_millis(50);
 const CACHE_TTL_FACTOR: u32 = 10;
-/// How long an outlook is reused for the same log index.
+/// How long a forecast is reused for the same log index.
 const SAME_INDEX_TTL: Duration = Duration::from_secs(1);
 
-/// The newest outlook of this replica, made on request.
+/// This replica's newest forecast, computed on demand.
 #[derive(Clone, Default)]
 pub struct EstimateCache(Arc<Mutex<CacheState>>);
 
@@ -52,12 +51,12 @@ impl Api {
     /// Why a job waits, as `reader` may see it. `state` is this replica's, with its clocks at the present time.
     pub(crate) async fn why(&self, state: State, reader: Option<Person>, job: JobId) -> Result<v1::Why, Status> {
         self.ask_for_silence().await;
-        let kept = self.outlooks.0.clone().lock_owned().await;
+        let cached = self.outlooks.0.clone().lock_owned().await;
         let (unheard, last) = (self.silent_nodes(&state), self.planner_memory(&state));
         let suspended = self.fencing_suspensions();
         let present = self.planning_state(&state, &unheard).into_owned();
-        blocking(kept, move |kept| {
-            let why = why_after(&present, &mut kept.cache, state.front_task(job), &unheard, last);
+        blocking(cached, move |cached| {
+            let why = why_after(&present, &mut cached.cache, state.front_task(job), &unheard, last);
             let mut why = answer(&state, reader.as_ref(), why, job);
             why.assumes.extend(fencing::advice::for_job(&state, job, &unheard, &suspended));
             why
@@ -68,14 +67,14 @@ impl Api {
     /// What would happen to a job if it were submitted.
     pub(crate) async fn preview(&self, state: State, user: String, submit: SubmitJob) -> Result<v1::Why, Status> {
         let (state, job) = submitted(state, user, submit)?;
-        // Nothing of the caller's own job is hidden.
+        // No redaction is needed for the caller's own job.
         Ok(v1::Why { job_id: 0, ..self.why(state, None, job).await? })
     }
 
-    /// The outlook of this state, or one that is at most `age` old; a costly one may be older.
+    /// The forecast for this state, or one that is at most `age` old; an expensive one may be older.
     pub(crate) async fn outlook(&self, state: &State, age: Duration) -> Result<Arc<Forecast>, Status> {
         self.ask_for_silence().await;
-        let kept = self.outlooks.0.clone().lock_owned().await;
+        let cached = self.outlooks.0.clone().lock_owned().await;
         let index = state.meta.applied.index;
         let rested = |made: &CachedEstimate| {
             if made.took < SLOW_PLAN_THRESHOLD { age } else { age.max(made.took * CACHE_TTL_FACTOR) }
@@ -83,17 +82,17 @@ impl Api {
         let fresh = |made: &&CachedEstimate| {
             made.at.elapsed() <= rested(made) || made.index == index && made.at.elapsed() <= SAME_INDEX_TTL
         };
-        if let Some(made) = kept.newest.as_ref().filter(fresh) {
+        if let Some(made) = cached.newest.as_ref().filter(fresh) {
             return Ok(made.outlook.clone());
         }
         let (unheard, last) = (self.silent_nodes(state), self.planner_memory(state));
         let state = self.planning_state(state, &unheard).into_owned();
-        blocking(kept, move |kept| {
-            // The first outlook also builds the tables that later ones use, so its time does not count.
-            let (first, began) = (kept.newest.is_none(), Instant::now());
-            let outlook = Arc::new(Forecast::after(&state, &mut kept.cache, &unheard, MAX_ESTIMATE_STEPS, last));
+        blocking(cached, move |cached| {
+            // The first forecast also builds the tables that later ones use, so its time does not count.
+            let (first, began) = (cached.newest.is_none(), Instant::now());
+            let outlook = Arc::new(Forecast::after(&state, &mut cached.cache, &unheard, MAX_ESTIMATE_STEPS, last));
             let took = if first { Duration::ZERO } else { began.elapsed() };
-            kept.newest = Some(CachedEstimate { outlook: outlook.clone(), index, at: Instant::now(), took });
+            cached.newest = Some(CachedEstimate { outlook: outlook.clone(), index, at: Instant::now(), took });
             outlook
         })
         .await
@@ -102,10 +101,10 @@ impl Api {
 
 /// Plans on a blocking thread, off those that serve calls. The lock makes the next plan wait.
 async fn blocking<T: Send + 'static>(
-    mut kept: OwnedMutexGuard<CacheState>,
+    mut cached: OwnedMutexGuard<CacheState>,
     work: impl FnOnce(&mut CacheState) -> T + Send + 'static,
 ) -> Result<T, Status> {
-    let done = tokio::task::spawn_blocking(move || work(&mut kept)).await;
+    let done = tokio::task::spawn_blocking(move || work(&mut cached)).await;
     done.map_err(|_| Status::internal("the planner panicked; see this replica's log"))
 }
 
@@ -167,7 +166,7 @@ fn exclusions(state: &State, reader: Option<&Person>, id: JobId, waits: bool) ->
     of_array.chain(of_retry).collect()
 }
 
-/// For the task of an array that is held by itself, and is no job yet.
+/// Explains an individually held array task that is not a job yet.
 pub(super) fn of_held_task(state: &State, id: JobId) -> v1::Why {
     let reason = Reason::held_by_user();
     v1::Why {
@@ -182,7 +181,7 @@ pub(super) fn of_held_task(state: &State, id: JobId) -> v1::Why {
     }
 }
 
-/// Of an array the answer is about the tasks that may start: this tells of the others.
+/// A note about an array's held tasks, since the explanation covers only those that may start.
 fn beside_held(state: &State, id: JobId) -> Option<String> {
     let (array, progress) = state.jobs.get(&id)?.value.array()?;
     let held = progress.left(array).saturating_sub(progress.unheld(array));
@@ -191,7 +190,7 @@ fn beside_held(state: &State, id: JobId) -> Option<String> {
     })
 }
 
-/// What the machines of a job fetch that has them and has not started.
+/// Describes what the nodes of a placed job are still downloading.
 fn pulls(state: &State, reader: Option<&Person>, id: JobId) -> Option<String> {
     let job = &state.jobs.get(&id)?.value;
     let Phase::Leased { token } = state.tasks.get(&TaskKey::only(id))?.value.phase else { return None };
@@ -209,7 +208,7 @@ fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) ->
     let launch = last.as_ref().filter(|_| tries_again);
     let launch = launch.and_then(|last| Some((failed_launch(state, last)?, advice_after(last))));
     let reclaimed = last.as_ref().filter(|last| last.text.starts_with(RECLAIMED)).and_then(|last| last.preemptor);
-    // Why the job was sent back to wait.
+    // Explain why the job was requeued.
     let sent_back = last.filter(|last| last.verdict == VerdictKind::Preempted || last.verdict.is_of_machine());
     let sent_back = sent_back.map(|last| {
         let has_guarantees = state.tenants.iter().any(|(_, tenant)| !tenant.policy.guaranteed.is_empty());
@@ -269,7 +268,7 @@ fn failed_launch(state: &State, last: &AttemptRow) -> Option<String> {
     failed.then(|| format!("attempt {} could not start on {}: {}", last.attempt, nodes.join(", "), last.text))
 }
 
-/// What to do after a launch that failed. Of a gang's machines one may have been at fault, and the next attempt avoids it.
+/// Advice after a failed launch. If one of a gang's nodes was at fault, the next attempt avoids it.
 fn advice_after(last: &AttemptRow) -> &'static str {
     if last.verdict == VerdictKind::LaunchNode && last.nodes.len() > 1 {
         "wait: the next attempt avoids one of these nodes if it can"

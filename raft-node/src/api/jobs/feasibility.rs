@@ -13,7 +13,7 @@ use statemachine::spec::Shape;
 use crate::raft::state::submitted_jobs::{FeasibilityInputs, SubmittedJob};
 use crate::replica::Replica;
 
-/// Most answers that are kept; at the limit all are dropped.
+/// The cache is cleared when it reaches this size.
 const MAX_CACHE_ENTRIES: usize = 4_096;
 
 /// What the answer depends on: the tenant, the reservation, the shape, how often its GPUs may be doubled, licenses,
@@ -23,7 +23,7 @@ type CacheKey = (TenantId, String, Shape, u8, Counts, u64);
 #[derive(Clone, Default)]
 pub struct FeasibilityCache {
     answers: Arc<RwLock<CachedResults>>,
-    /// Locked while a submission looks at the machines.
+    /// Locked while a submission is checked against the nodes.
     cache: Arc<Mutex<Cache>>,
 }
 
@@ -44,37 +44,37 @@ pub fn ask_alike(one: &Job, other: &Job) -> bool {
 }
 
 impl FeasibilityCache {
-    /// Empty if the job can run, is over, or nothing is known.
+    /// Why the job can never run; empty if it can, has ended, or could not be checked.
     pub fn infeasible_reason(&self, replica: &Replica, made: &SubmittedJob) -> String {
-        let asked = asked(made.job());
-        if let Some(told) = self.known(&asked, &made.cluster) {
-            return told;
+        let key = cache_key(made.job());
+        if let Some(reason) = self.known(&key, &made.cluster) {
+            return reason;
         }
-        // Another submission looks at the machines: a warning is not worth the wait.
+        // Skip the check if another is running: a warning is not worth the wait.
         let Ok(mut cache) = self.cache.try_lock() else { return String::new() };
         let seen =
             replica.with_state(|state| Some((state.jobs.get(&made.id)?.value.clone(), feasibility_snapshot(state))));
         let Some((job, state)) = seen else { return String::new() };
-        let told = infeasibility(&state, &mut cache, &job).map_or_else(String::new, |reason| reason.to_string());
-        self.keep(FeasibilityInputs::from_state(&state), asked, told.clone());
-        told
+        let reason = infeasibility(&state, &mut cache, &job).map_or_else(String::new, |reason| reason.to_string());
+        self.keep(FeasibilityInputs::from_state(&state), key, reason.clone());
+        reason
     }
 
-    fn known(&self, asked: &CacheKey, now: &FeasibilityInputs) -> Option<String> {
+    fn known(&self, key: &CacheKey, now: &FeasibilityInputs) -> Option<String> {
         let answers = self.answers.read().unwrap_or_else(PoisonError::into_inner);
-        answers.known.get(asked).filter(|_| answers.of.is_same(now)).cloned()
+        answers.known.get(key).filter(|_| answers.of.is_same(now)).cloned()
     }
 
-    fn keep(&self, of: Arc<FeasibilityInputs>, asked: CacheKey, told: String) {
+    fn keep(&self, of: Arc<FeasibilityInputs>, key: CacheKey, reason: String) {
         let mut answers = self.answers.write().unwrap_or_else(PoisonError::into_inner);
         if !answers.of.is_same(&of) || answers.known.len() >= MAX_CACHE_ENTRIES {
             *answers = CachedResults { of, known: BTreeMap::new() };
         }
-        answers.known.insert(asked, told);
+        answers.known.insert(key, reason);
     }
 }
 
-fn asked(job: &Job) -> CacheKey {
+fn cache_key(job: &Job) -> CacheKey {
     let spec = &job.spec;
     let licenses = spec.licenses().cloned().unwrap_or_default();
     (job.tenant, spec.reservation().to_owned(), spec.shape.clone(), spec.doublings(), licenses, spec.limit_ms)

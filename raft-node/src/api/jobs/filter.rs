@@ -10,42 +10,42 @@ use statemachine::{JobId, State};
 use crate::api::enum_names;
 use crate::auth::authenticate::Person;
 
-/// A list that a client asked for.
+/// The parameters of a job listing.
 pub(crate) struct ListQuery<'a> {
     pub state: &'a State,
     pub reader: Option<&'a Person>,
     pub filter: v1::JobFilter,
-    /// Ended jobs, too.
+    /// Whether to include ended jobs.
     pub ended: bool,
-    /// Without the jobs' commands.
+    /// Whether to omit the jobs' commands.
     pub brief: bool,
 }
 
 impl ListQuery<'_> {
-    /// Whether each job is wanted.
+    /// Whether the filter matches every job.
     pub fn takes_all(&self) -> bool {
         self.filter == v1::JobFilter::default()
     }
 
-    /// Whether only jobs are wanted that have ended.
+    /// Whether the filter matches only ended jobs.
     pub fn is_of_ended(&self) -> bool {
         let has_ended =
             |state: &String| TaskOutcome::ALL.iter().any(|outcome| enum_names::outcome(*outcome) == state.as_str());
         !self.filter.states.is_empty() && self.filter.states.iter().all(has_ended)
     }
 
-    /// When the wanted jobs ended.
+    /// The filter's range of end times.
     pub fn window(&self) -> Window {
         Window { since_ms: self.filter.since_unix_ms, until_ms: self.filter.until_unix_ms }
     }
 
-    /// Whether a job in memory is wanted.
+    /// Whether a job in memory matches.
     pub fn has(&self, id: JobId) -> bool {
         let fits = |job: &Job| self.state.job_view(id).is_some_and(|view| self.fits(job, &view));
         self.takes_all() || self.state.jobs.get(&id).is_some_and(|job| fits(&job.value))
     }
 
-    /// The same for one that has left memory.
+    /// Whether a job in history matches.
     pub fn has_row(&self, row: &HistoryRow) -> bool {
         self.takes_all() || self.fits(&row.job.value, &self.state.history_view(row))
     }
@@ -70,25 +70,25 @@ impl ListQuery<'_> {
         })
     }
 
-    /// Jobs in memory, also tasks of arrays, from the highest id below this one on.
-    pub fn all_below(&self, below: JobId, room: usize) -> Vec<JobId> {
+    /// Up to `limit` jobs in memory with IDs below `below`, descending, including array tasks.
+    pub fn all_below(&self, below: JobId, limit: usize) -> Vec<JobId> {
         let first = self.filter.ids.iter().map(|range| range.first).min().unwrap_or(0);
         let jobs = self.state.jobs.range(..below).rev().take_while(|(id, _)| id.0 >= first);
-        jobs.filter(|(_, job)| self.ended || job.value.ended.is_none()).map(|(id, _)| *id).take(room).collect()
+        jobs.filter(|(_, job)| self.ended || job.value.ended.is_none()).map(|(id, _)| *id).take(limit).collect()
     }
 
-    /// Jobs in memory that are no tasks of arrays, from the highest id below this one on.
-    pub fn whole_below(&self, below: JobId, room: usize) -> Vec<JobId> {
+    /// Like `all_below`, but without array tasks.
+    pub fn whole_below(&self, below: JobId, limit: usize) -> Vec<JobId> {
         let ids = &self.filter.ids;
         let first = ids.iter().map(|range| range.first).min().unwrap_or(0);
         let last = ids.iter().map(|range| range.last).max().unwrap_or(u64::MAX);
         let mut below = below.min(JobId(last.saturating_add(1)));
         let mut found = Vec::new();
-        while found.len() < room {
+        while found.len() < limit {
             let next = self.state.jobs.range(..below).next_back().filter(|(id, _)| id.0 >= first);
             let Some((id, job)) = next else { break };
             below = match job.value.element() {
-                // The tasks of an array stand behind it.
+                // Task IDs directly follow their array's, so skip to the array.
                 Some(element) => JobId(element.array.0.saturating_add(1)),
                 None => {
                     found.extend((self.ended || job.value.ended.is_none()).then_some(*id));

@@ -28,12 +28,12 @@ impl From<StorageError> for HistoryReadError {
 }
 
 impl Api {
-    /// The result of `read`, once no history that it needs is damaged. Each damaged hour is mended once.
+    /// Runs `read`, repairing the damaged history that it hits and retrying. Each hour is repaired at most once.
     pub async fn read_with_repair<T, F>(&self, mut read: impl FnMut() -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, HistoryReadError>>,
     {
-        let mut mended = None;
+        let mut repaired = None;
         loop {
             let error = match read().await {
                 Ok(found) => return Ok(found),
@@ -41,7 +41,7 @@ impl Api {
                 Err(HistoryReadError::Storage(error)) => error,
             };
             let bucket = match error.damaged_bucket() {
-                Some(bucket) if mended != Some(bucket) => bucket,
+                Some(bucket) if repaired != Some(bucket) => bucket,
                 _ => return Err(unreadable(&error.to_string())),
             };
             tracing::warn!(%error, "damaged history");
@@ -49,7 +49,7 @@ impl Api {
                 tracing::error!(%error, %why, "failed to repair damaged job history");
                 return Err(unreadable(&format!("{error}. It cannot be repaired now: {why}")));
             }
-            mended = Some(bucket);
+            repaired = Some(bucket);
         }
     }
 }

@@ -52,7 +52,7 @@ fn gpus(needs: &v1::NewNeeds, fields: &mut FieldErrors) -> Option<NewGpus> {
     Some(NewGpus::InAll { count: fields.narrow(FIELD, least, u16::MAX.into()), doublings: doublings.unwrap_or(0) })
 }
 
-/// The variables of a job. `sbatch` wrote what the job asks for into some of them; after an update they tell the present.
+/// A job's environment. Variables in which `sbatch` recorded the resource request are refreshed after an update.
 pub(crate) fn variables(state: &State, job: &Job, body: &Body) -> HashMap<String, String> {
     let mut env: HashMap<String, String> = body.env.clone().into_iter().collect();
     env.extend(job.origin().map(|origin| ("ARES_HOME_JOB".to_owned(), super::view::home(origin))));
@@ -82,7 +82,7 @@ pub(super) fn renew(env: &mut HashMap<String, String>, spec: &JobSpec, types: &[
     ];
     for (name, amount) in amounts {
         let Some(value) = env.get_mut(name) else { continue };
-        // GPUs may have their type in front.
+        // Keep a GPU type prefix, as in `a100:2`, if it still applies.
         let kind = value
             .rsplit_once(':')
             .map(|(kind, _)| kind)

@@ -1,5 +1,5 @@
-//! Runs a job once more, or some tasks of an array: as a new job that has the old one's description and variables, and
-//! names it. The variables may be secrets, so only the job's own user can do that.
+//! Resubmits a job, or some tasks of an array, as a new job with the same spec and environment. The environment may
+//! hold secrets, so only the job's own user may do this.
 
 mod checkpoints;
 
@@ -20,13 +20,13 @@ use crate::api::{Api, enum_names, spec};
 const MAX_RANGES: usize = 100_000;
 
 impl Api {
-    /// The submission of an old job of this user, and the checkpoints that it goes on from.
+    /// Builds the submission that repeats one of this user's jobs, with the checkpoints to resume from.
     pub(super) async fn resubmission(
         &self,
         request: &v1::ResubmitJobRequest,
         user: &str,
     ) -> Result<(SubmitJob, Checkpoints), Status> {
-        // Another replica may not know the job yet.
+        // Require the leader, since a follower may not know the job yet.
         self.context()?;
         let level = self.replica.level();
         if level < 2 {
@@ -102,7 +102,7 @@ impl Api {
     }
 }
 
-/// `wanted`: the old job as it is shown.
+/// Builds the new submission from `wanted`, the old job's spec as clients see it.
 fn submission(
     mut wanted: v1::JobSpec,
     job: &Job,
@@ -110,7 +110,7 @@ fn submission(
     request: &v1::ResubmitJobRequest,
     level: u16,
 ) -> Result<SubmitJob, Status> {
-    // The times and parents were for the first run.
+    // The hold, times and dependencies applied only to the first run.
     (wanted.hold, wanted.begin_unix_ms, wanted.deadline_unix_ms) = (false, 0, 0);
     wanted.after.clear();
     // Clients are shown only the names of variables.
@@ -169,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs 17 again.
+    /// Resubmits job 17.
     fn again(
         wanted: &v1::JobSpec,
         rare: Option<JobExtras>,

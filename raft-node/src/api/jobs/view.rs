@@ -38,7 +38,7 @@ pub fn live(
     live_with(state, reader, (id, state.body(id)), reasons, tables)
 }
 
-/// The same with its body, or without.
+/// Like [`live`], but the caller chooses whether to include the body.
 pub fn live_with(
     state: &State,
     reader: Option<&Person>,
@@ -68,8 +68,8 @@ pub fn live_with(
         shown.parts = lease.parts.iter().filter_map(|part| placed(state, part)).collect();
         shown.placement_why = why(state, lease, tables);
         shown.idle_warning = lease.idle_notice().unwrap_or_default();
-        if let Some(told) = pulling(state, lease, shown.spec.as_ref().map_or("", |spec| &spec.image)) {
-            (shown.reason, shown.reason_code) = (told, PULLING.to_owned());
+        if let Some(pull_status) = pulling(state, lease, shown.spec.as_ref().map_or("", |spec| &spec.image)) {
+            (shown.reason, shown.reason_code) = (pull_status, PULLING.to_owned());
         }
     } else if let Some((loan, live)) = job.value.loan().and_then(|loan| Some((loan, loan.live.as_ref()?))) {
         shown.token = loan.token(live.attempt).0;
@@ -135,7 +135,7 @@ pub fn unstarted_task(
     Some(task)
 }
 
-/// The same for a task of an array that is only in history: the task never started.
+/// Like [`unstarted_task`], for an array that is only in history.
 pub fn unbegun_archived(state: &State, reader: Option<&Person>, id: JobId, row: &HistoryRow) -> Option<v1::Job> {
     let (array, _) = row.job.value.array()?;
     let number = u32::try_from(id.0.checked_sub(row.id.nth_task(0).0)?).ok()?;
@@ -143,7 +143,7 @@ pub fn unbegun_archived(state: &State, reader: Option<&Person>, id: JobId, row: 
     Some(set_aside(archived(state, reader, row, &row.body), id, index, Some(result)))
 }
 
-/// How the array's task of this number ended, which never became a job; `None` while it may start.
+/// The result of an array task that never became a job; `None` while it may still start.
 fn unbegun_result(state: &State, array: &Job, number: u32) -> Option<v1::Result> {
     let (_, progress) = array.array()?;
     let (outcome, cause) = progress.end_of(number)?;

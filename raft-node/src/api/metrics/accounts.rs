@@ -10,7 +10,7 @@ use statemachine::tenants::budget::Balance;
 
 use super::text_format::{Kind, Page};
 
-/// So that the series are there while they are 0.
+/// All verdicts, so that their series are exported even at 0.
 const VERDICTS: [VerdictKind; 9] = {
     use VerdictKind::*;
     [Succeeded, Failed, TimedOut, Cancelled, Lost, LaunchJob, LaunchNode, GpuFault, Preempted]
@@ -32,8 +32,8 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, held_until_ms: u64) 
     }
 }
 
-/// Adds the top tenants that have submitted nothing, while there is room for them: the growth of a counter that first
-/// appears above 0 would lack these jobs.
+/// Adds zero totals for unused top-level tenants, up to the series limit. If a counter first appeared above 0, its rate
+/// would miss those jobs.
 fn add_unused(totals: &mut BTreeMap<String, Totals>, state: &State) {
     let top = state.tenants.iter().map(|(_, tenant)| tenant).filter(|it| it.parent.is_none() && !it.removed);
     for tenant in top {
@@ -93,7 +93,7 @@ fn gpu_times(page: &mut Page, totals: &BTreeMap<String, Totals>) {
     page.labeled(Kind::Counter, "ares_gpu_refunded_seconds_total", help, ["tenant", "type"], refunds);
 }
 
-/// Of the budgets that are closest to exhaustion, which are those that alerts need. A budget of zero is deliberate.
+/// Exports the budgets closest to exhaustion, which alerts need. A budget of zero is deliberate, so it sorts last.
 fn budgets(page: &mut Page, state: &State) {
     let live = state.balances().into_iter().filter(|(id, _)| state.tenants.get(id).is_some_and(|it| !it.removed));
     let mut balances: Vec<Balance> = live.map(|(_, balance)| balance).collect();
@@ -113,7 +113,7 @@ fn budgets(page: &mut Page, state: &State) {
     gauge("ares_budget_committed_gpu_seconds", help, |balance| balance.committed_ms);
 }
 
-/// Of the oldest tenants that have a promise.
+/// Exports the service levels of the oldest tenants that have a wait-time target.
 fn service_levels(page: &mut Page, state: &State) {
     let is_promised = |tenant: &Tenant| tenant.policy.promise.within_ms > 0;
     let (_, served) = state.service(Days::up_to(state.meta.wall_ms, DEFAULT_REPORT_DAYS), is_promised);

@@ -14,7 +14,7 @@ use super::text_format::{Kind, Page};
 use crate::api::admin::cluster::hidden_nodes;
 use crate::api::overview::gpu_states;
 
-/// Top tenants that have series of their own, the oldest first. The others share one.
+/// Number of top-level tenants, oldest first, that get their own series. The rest share one.
 const MAX_TENANT_SERIES: usize = 50;
 const OTHERS: &str = "other";
 
@@ -49,7 +49,7 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, unheard: &BTreeSet<N
     );
 }
 
-/// `outlook`: of this state, or of a slightly older one.
+/// Exports pending jobs by reason. `outlook` may be slightly older than `state`.
 pub(super) fn tell_reasons(page: &mut Page, state: &State, outlook: &Forecast) {
     let counts = reasons(state, outlook).into_iter().map(|(code, count)| ([code.to_owned()], count as f64));
     let help = "Pending jobs by reason code; an array counts once.";
@@ -58,7 +58,7 @@ pub(super) fn tell_reasons(page: &mut Page, state: &State, outlook: &Forecast) {
 
 /// Machines by state, and their GPUs by type and state.
 fn machines(state: &State, unheard: &BTreeSet<NodeId>) -> (Counts<&'static str>, Counts<(GpuTypeId, &'static str)>) {
-    // So that the usual series are there while they are 0.
+    // Export the usual series even at 0.
     let mut nodes = BTreeMap::from(["ready", "out", "silent"].map(|word| (word, 0)));
     let (mut gpus, hidden): (Counts<_>, _) = (BTreeMap::new(), hidden_nodes(state, unheard));
     for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
@@ -107,9 +107,9 @@ fn reasons(state: &State, outlook: &Forecast) -> Counts<&'static str> {
     let mut counts: Counts<&'static str> = BTreeMap::new();
     outlook.reasons().for_each(|reason| *counts.entry(reason.code()).or_default() += 1);
     *counts.entry("SOON").or_default() += outlook.placed() as u64;
-    // Behind so many others that the planner has not looked at them.
-    let (queued, told): (u64, u64) = (state.index.queue.len() as u64, counts.values().sum());
-    *counts.entry("LATER").or_default() += queued.saturating_sub(told);
+    // `LATER` counts the jobs too far back in the queue for the planner to have examined.
+    let (queued, explained): (u64, u64) = (state.index.queue.len() as u64, counts.values().sum());
+    *counts.entry("LATER").or_default() += queued.saturating_sub(explained);
     for task in state.index.waiting.iter() {
         let code = state.jobs.get(&task.job).map(|job| held(state, task.job, &job.value).code());
         *counts.entry(code.unwrap_or("HELD")).or_default() += 1;
@@ -126,7 +126,7 @@ fn oldest_s(state: &State) -> f64 {
 }
 
 fn tenants(state: &State) -> Vec<([String; 2], f64)> {
-    let mut told: BTreeMap<[String; 2], f64> = BTreeMap::new();
+    let mut series: BTreeMap<[String; 2], f64> = BTreeMap::new();
     let top =
         state.tenants.iter().map(|(_, tenant)| tenant).filter(|tenant| tenant.parent.is_none() && !tenant.removed);
     for (place, tenant) in top.enumerate() {
@@ -135,8 +135,8 @@ fn tenants(state: &State) -> Vec<([String; 2], f64)> {
         for (kind, count) in
             [("used", proto::gpu_share::fraction(tenant.used.all_milli())), ("guaranteed", guaranteed as f64)]
         {
-            *told.entry([name.to_owned(), kind.to_owned()]).or_default() += count;
+            *series.entry([name.to_owned(), kind.to_owned()]).or_default() += count;
         }
     }
-    told.into_iter().collect()
+    series.into_iter().collect()
 }

@@ -20,12 +20,12 @@ struct Sums {
     held_idle: u64,
 }
 
-pub(super) fn write_metrics(page: &mut Page, state: &State, heard: &LoadSnapshot) {
+pub(super) fn write_metrics(page: &mut Page, state: &State, loads: &LoadSnapshot) {
     let mut sums: BTreeMap<GpuTypeId, Sums> = BTreeMap::new();
     for (id, node) in state.nodes.iter() {
         for (slot, gpu) in node.value.gpus.iter().enumerate().filter(|(_, gpu)| gpu.is_present()) {
             let sums = sums.entry(gpu.gpu_type).or_default();
-            if let Some(busy_pct) = heard.get(*id, slot).and_then(|load| load.busy_pct) {
+            if let Some(busy_pct) = loads.get(*id, slot).and_then(|load| load.busy_pct) {
                 sums.measured += 1;
                 sums.busy_pct += u64::from(busy_pct.min(100));
             }
@@ -34,7 +34,7 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, heard: &LoadSnapshot
     for (_, lease) in state.leases.iter() {
         if let Some(of) = lease.value.amounts.gpu_milli.keys().next() {
             sums.entry(*of).or_default().held_idle +=
-                u64::from(heard.idleness(state, &lease.value, IDLE_THRESHOLD_MS).idle);
+                u64::from(loads.idleness(state, &lease.value, IDLE_THRESHOLD_MS).idle);
         }
     }
     let mut tell = |name: &str, help: &str, value: fn(&Sums) -> f64| {
@@ -56,7 +56,7 @@ struct GpuSample<'a> {
     load: Option<&'a GpuLoad>,
 }
 
-/// Name, help and value of a figure of each GPU.
+/// The name, help text and getter of a per-GPU metric.
 type GpuMetric = (&'static str, &'static str, fn(&GpuSample<'_>) -> Option<f64>);
 
 const GPU_METRICS: [GpuMetric; 7] = [
@@ -73,15 +73,15 @@ const GPU_METRICS: [GpuMetric; 7] = [
     ("ares_gpu_temperature_celsius", "Temperature of the GPU.", |seen| Some(seen.load?.celsius?.into())),
 ];
 
-/// A part of the figures of each GPU. `from`: the place of a figure in its upper half, the first machine in the lower one.
-pub(super) fn per_gpu_metrics(state: &State, heard: &LoadSnapshot, from: u64) -> v1::ScrapeReply {
-    each_within(state, heard, from, MAX_REPLY_BYTES)
+/// One page of per-GPU metrics. `from` has the metric's index in its upper 32 bits, and the first node ID in the lower.
+pub(super) fn per_gpu_metrics(state: &State, loads: &LoadSnapshot, from: u64) -> v1::ScrapeReply {
+    each_within(state, loads, from, MAX_REPLY_BYTES)
 }
 
-fn each_within(state: &State, heard: &LoadSnapshot, from: u64, bytes: usize) -> v1::ScrapeReply {
+fn each_within(state: &State, loads: &LoadSnapshot, from: u64, bytes: usize) -> v1::ScrapeReply {
     let (mut page, mut first) = (Page::default(), NodeId(from as u32));
     for (place, (name, help, value)) in (0u64..).zip(GPU_METRICS).skip_while(|(place, _)| *place < from >> 32) {
-        // No machine has the id 0.
+        // No node has ID 0, so it marks the start of a metric.
         if first == NodeId(0) {
             page.begin(Kind::Gauge, name, help);
         }
@@ -91,7 +91,7 @@ fn each_within(state: &State, heard: &LoadSnapshot, from: u64, bytes: usize) -> 
             }
             let free = state.allocs.get(id).map_or(u128::MAX, |alloc| alloc.free_gpus);
             for (slot, gpu) in node.value.gpus.iter().enumerate().filter(|(_, gpu)| gpu.is_present()) {
-                let seen = GpuSample { gpu, is_held: free >> slot & 1 == 0, load: heard.get(*id, slot) };
+                let seen = GpuSample { gpu, is_held: free >> slot & 1 == 0, load: loads.get(*id, slot) };
                 let Some(value) = value(&seen) else { continue };
                 let gpu_type = state.gpu_type_name(gpu.gpu_type).to_owned();
                 let its = [node.value.name.clone(), slot.to_string(), enum_names::gpu_uuid(gpu), gpu_type];
@@ -112,11 +112,11 @@ mod tests {
     fn the_pages_together_are_the_whole_text() {
         let mut world = World::new();
         (1..=5).for_each(|seed| _ = world.register(machine(&format!("n{seed}"), seed, 2)));
-        let heard = GpuLoads::default().snapshot(&Default::default());
-        let whole = per_gpu_metrics(&world.state, &heard, 0);
+        let loads = GpuLoads::default().snapshot(&Default::default());
+        let whole = per_gpu_metrics(&world.state, &loads, 0);
         assert_eq!((whole.text.matches("\nares_gpu_held{").count(), whole.next_page), (10, 0));
-        let pages = std::iter::successors(Some(each_within(&world.state, &heard, 0, 300)), |page| {
-            (page.next_page != 0).then(|| each_within(&world.state, &heard, page.next_page, 300))
+        let pages = std::iter::successors(Some(each_within(&world.state, &loads, 0, 300)), |page| {
+            (page.next_page != 0).then(|| each_within(&world.state, &loads, page.next_page, 300))
         });
         let pages: Vec<String> = pages.map(|page| page.text).collect();
         assert!(pages.len() > 5);

@@ -20,27 +20,27 @@ use crate::leader::LeaderContext;
 use crate::runtime::blocking;
 use text_format::{Kind, Page};
 
-/// The cluster's figures are reused for this time, and for `CACHE_TTL_FACTOR` times as long as they took.
+/// Cluster metrics are cached for at least this long, and for `CACHE_TTL_FACTOR` times their collection time.
 const MIN_CACHE_TTL: Duration = Duration::from_secs(1);
 const CACHE_TTL_FACTOR: u32 = 20;
-/// Open leases count up to the last entry, or up to so long ago: the next leader's clock may be behind this one's.
+/// Open leases count up to the last entry or this long ago, since the next leader's clock may be behind this one's.
 const OPEN_LEASE_LAG_MS: u64 = 10_000;
 
-/// What this process counts, and the last figures of the cluster. Clones share them.
+/// This process's counters and the cached cluster metrics. Clones share them.
 #[derive(Clone, Default)]
 pub(super) struct MetricsState(Arc<MetricsInner>);
 
 #[derive(Default)]
 struct MetricsInner {
     submissions: AtomicU64,
-    /// Locked while they are made: other readers wait for them.
+    /// Locked during collection, so that concurrent scrapes share the result.
     of_cluster: Mutex<Option<CachedMetrics>>,
     reasons: pending_reasons::ReasonCache,
 }
 
 struct CachedMetrics {
     text: String,
-    /// Another leader may have told higher counts since an earlier term.
+    /// The cache is valid only in this term, since another leader may have exported higher counts in between.
     term: u64,
     at: Instant,
     took: Duration,
@@ -56,13 +56,13 @@ impl MetricsState {
 impl v1::metrics_server::Metrics for Api {
     async fn scrape(&self, request: Request<v1::ScrapeRequest>) -> Result<Response<v1::ScrapeReply>, Status> {
         if request.get_ref().gpus {
-            return self.figures_of_gpus(request.get_ref().page).await.map(Response::new);
+            return self.gpu_metrics(request.get_ref().page).await.map(Response::new);
         }
         let mut page = Page::default();
-        self.tell_of_replica(&mut page);
+        self.write_replica_metrics(&mut page);
         let mut text = page.text();
         if let Some(context) = self.board.context() {
-            let (figures, reasons) = tokio::join!(self.figures_of_cluster(&context), self.reasons(&context));
+            let (figures, reasons) = tokio::join!(self.cluster_metrics(&context), self.reasons(&context));
             text.extend([figures?, reasons]);
         }
         Ok(Response::new(v1::ScrapeReply { text, next_page: 0 }))
@@ -70,7 +70,7 @@ impl v1::metrics_server::Metrics for Api {
 }
 
 impl Api {
-    fn tell_of_replica(&self, page: &mut Page) {
+    fn write_replica_metrics(&self, page: &mut Page) {
         use Kind::{Counter, Gauge};
         let metrics = self.replica.metrics();
         let version = [([env!("CARGO_PKG_VERSION").to_owned()], 1.0)];
@@ -118,7 +118,7 @@ impl Api {
         );
     }
 
-    async fn figures_of_cluster(&self, context: &LeaderContext) -> Result<String, Status> {
+    async fn cluster_metrics(&self, context: &LeaderContext) -> Result<String, Status> {
         let mut made = self.figures.0.of_cluster.lock().await;
         let term = context.leadership.term;
         let is_fresh = |made: &&CachedMetrics| {
@@ -131,33 +131,33 @@ impl Api {
         let state = self.state_now();
         let held_until_ms = written_ms.max(state.meta.real_ms().saturating_sub(OPEN_LEASE_LAG_MS));
         let unheard = context.silent_nodes(&state);
-        let heard = context.loads.snapshot(&unheard);
+        let loads = context.loads.snapshot(&unheard);
         let mut page = Page::default();
-        self.tell_of_others(&mut page);
+        self.write_peer_metrics(&mut page);
         let began = Instant::now();
-        // Off the threads that serve calls: there may be a hundred thousand jobs.
-        let told = tokio::task::spawn_blocking(move || {
+        // Use a blocking thread, since there may be 100,000 jobs.
+        let rendered = tokio::task::spawn_blocking(move || {
             cluster::write_metrics(&mut page, &state, &unheard);
             accounts::write_metrics(&mut page, &state, held_until_ms);
-            gpus::write_metrics(&mut page, &state, &heard);
+            gpus::write_metrics(&mut page, &state, &loads);
             page.text()
         });
-        let text = told.await.map_err(|error| Status::internal(format!("failed to collect metrics: {error}")))?;
+        let text = rendered.await.map_err(|error| Status::internal(format!("failed to collect metrics: {error}")))?;
         *made = Some(CachedMetrics { text: text.clone(), term, at: Instant::now(), took: began.elapsed() });
         Ok(text)
     }
 
-    /// Empty but for the leader.
-    async fn figures_of_gpus(&self, page: u64) -> Result<v1::ScrapeReply, Status> {
+    /// One page of per-GPU metrics; empty on followers.
+    async fn gpu_metrics(&self, page: u64) -> Result<v1::ScrapeReply, Status> {
         let Some(context) = self.board.context() else { return Ok(v1::ScrapeReply::default()) };
         let state = self.replica.state();
-        let heard = context.loads.snapshot(&context.silent_nodes(&state));
-        let told = blocking(move || gpus::per_gpu_metrics(&state, &heard, page)).await;
-        told.map_err(|error| Status::internal(format!("failed to collect metrics: {error}")))
+        let loads = context.loads.snapshot(&context.silent_nodes(&state));
+        let rendered = blocking(move || gpus::per_gpu_metrics(&state, &loads, page)).await;
+        rendered.map_err(|error| Status::internal(format!("failed to collect metrics: {error}")))
     }
 
     /// The other replicas, as the leader sees them.
-    fn tell_of_others(&self, page: &mut Page) {
+    fn write_peer_metrics(&self, page: &mut Page) {
         let (own, metrics) = (self.replica.id(), self.replica.metrics());
         let silent_ms = metrics.quorum_silent_ms.unwrap_or_default();
         let help = "Time since a majority of the replicas last answered the leader.";

@@ -9,18 +9,18 @@ use super::{MIN_CACHE_TTL, cluster};
 use crate::api::Api;
 use crate::leader::LeaderContext;
 
-/// Age up to which the outlook is reused.
+/// Maximum age of a reused forecast.
 const ESTIMATE_TTL: Duration = Duration::from_secs(10);
-/// Counts are reused for so many times as long as they took, up to that age.
+/// Counts are cached for this multiple of their computation time, up to `ESTIMATE_TTL`.
 const CACHE_TTL_FACTOR: u32 = 50;
 /// How long a scrape waits for new counts if it has earlier ones.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(20);
-/// Age from which counts are not told: twice Prometheus' default time between two scrapes.
+/// Older counts are not exported. This is twice Prometheus' default scrape interval.
 const STALE_COUNTS_TTL: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 pub(super) struct ReasonCache {
-    /// Locked while they are counted.
+    /// Locked while a count is running.
     counting: Arc<tokio::sync::Mutex<()>>,
     last: Mutex<Option<CachedCounts>>,
 }
@@ -44,7 +44,7 @@ impl ReasonCache {
 }
 
 impl Api {
-    /// Their lines of the page; none if they can't be counted.
+    /// The rendered pending-reason metrics; empty if no counts are available.
     pub(super) async fn reasons(&self, context: &LeaderContext) -> String {
         let (reasons, term) = (&self.figures.0.reasons, context.leadership.term);
         let last = reasons.of_term(term);
@@ -58,8 +58,8 @@ impl Api {
                 drop(counting);
             });
         }
-        let patience = if last.is_some() { REFRESH_TIMEOUT } else { STALE_COUNTS_TTL };
-        let _ = tokio::time::timeout(patience, reasons.counting.lock()).await;
+        let timeout = if last.is_some() { REFRESH_TIMEOUT } else { STALE_COUNTS_TTL };
+        let _ = tokio::time::timeout(timeout, reasons.counting.lock()).await;
         reasons.of_term(term).map(|last| last.text).unwrap_or_default()
     }
 

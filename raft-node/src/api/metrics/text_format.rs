@@ -7,7 +7,7 @@ use crate::leader::histogram::{BOUNDS, DurationHistogram};
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
     Gauge,
-    /// It never falls while the process runs.
+    /// A value that never decreases while the process runs.
     Counter,
 }
 
@@ -32,7 +32,7 @@ impl Page {
         values.into_iter().for_each(|(its, value)| self.series(name, labels, its, value));
     }
 
-    /// The head of a figure, whose series follow.
+    /// Writes a metric's `HELP` and `TYPE` lines.
     pub(super) fn begin(&mut self, kind: Kind, name: &str, help: &str) {
         self.head(name, help, if matches!(kind, Kind::Gauge) { "gauge" } else { "counter" });
     }
@@ -97,7 +97,7 @@ impl Page {
     }
 }
 
-/// What users typed stays text.
+/// Quotes and escapes a label value, which may be user input.
 fn quoted(value: &str) -> String {
     format!("\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
 }

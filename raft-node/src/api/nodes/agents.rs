@@ -26,7 +26,7 @@ use crate::leader::{AgentStream, AgentStreamReceiver, LeaderContext, ReceivedHea
 
 /// Messages that may wait in a stream for its transport.
 const STREAM_BUFFER: usize = 4;
-/// Most jobs whose bodies go along with a change, and most bytes of one: heartbeats are answered on the same stream.
+/// Maximum count and size of the job bodies inlined in a change. They are small because heartbeats share the stream.
 const MAX_INLINE_BODIES: (usize, usize) = (8, 8 << 10);
 
 #[tonic::async_trait]
@@ -93,8 +93,8 @@ impl v1::agents_server::Agents for Api {
         let (out, stream) = mpsc::channel(STREAM_BUFFER);
         let (link, end) = AgentStream::new();
         let machine = CallingMachine::from_request(&request);
-        tokio::spawn(listen(context.clone(), machine, request.into_inner(), link, out.clone()));
-        tokio::spawn(speak(self.clone(), context, machine, end, out));
+        tokio::spawn(read_stream(context.clone(), machine, request.into_inner(), link, out.clone()));
+        tokio::spawn(write_stream(self.clone(), context, machine, end, out));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -156,7 +156,7 @@ impl v1::agents_server::Agents for Api {
         if let Some(command) = fitness {
             self.commit(None, actor.clone(), command).await?;
         }
-        // The agent repeats no report that was refused, so a GPU that is not known must not hide the facts behind it.
+        // The agent does not retry a rejected report, so an unknown GPU must not block the facts after it.
         let mut unknown = None;
         for command in commands {
             match self.commit(None, actor.clone(), command).await {
@@ -193,7 +193,7 @@ impl v1::agents_server::Agents for Api {
         &self,
         request: Request<v1::CheckGrantsRequest>,
     ) -> Result<Response<v1::CheckGrantsReply>, Status> {
-        // A deposed leader would take a new token for a revoked one.
+        // Read linearizably: a deposed leader would mistake a new token for a revoked one.
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let now_ms = self.replica.look_now(|_, now_ms| now_ms);
         let revoked = request.get_ref().grants.iter().map(|grant| grants::is_revoked(grant, &state, now_ms)).collect();
@@ -258,7 +258,7 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
 }
 
 /// The small bodies of the first jobs that the change lets start.
-fn bodies_along(state: &State, machine: &CallingMachine, changes: &v1::DesiredChanges) -> Vec<v1::JobBody> {
+fn inline_bodies(state: &State, machine: &CallingMachine, changes: &v1::DesiredChanges) -> Vec<v1::JobBody> {
     let (most, bytes) = MAX_INLINE_BODIES;
     let is_new = |lease: &&v1::DesiredLease| lease.stop.is_empty() && !changes.begun.contains(&lease.token);
     let leases = changes.leases.iter().filter(is_new).take(most);
@@ -279,7 +279,7 @@ fn is_silent(context: &LeaderContext, state: &State, name: &str) -> bool {
 }
 
 /// Reads heartbeats until the stream or the term ends.
-async fn listen(
+async fn read_stream(
     context: Arc<LeaderContext>,
     machine: CallingMachine,
     mut beats: Streaming<v1::AgentMessage>,
@@ -307,8 +307,8 @@ async fn listen(
             let _ = out.send(Ok(v1::LeaderMessage { what })).await;
             continue;
         }
-        // The link of the newest heartbeat gets the node's sets. An old stream may have taken the place late, without a
-        // reader.
+        // Send desired sets on the stream of the newest heartbeat. A late heartbeat may have made an abandoned stream
+        // current.
         if !context.links.is_current(from, &link) {
             node = Some(from);
             link.allow_changes(message.takes_changes);
@@ -336,17 +336,17 @@ async fn listen(
 
 /// Writes acknowledgements, the group's members when they changed, and the newest desired set. At the end of the term
 /// it tells the agent which replica leads.
-async fn speak(
+async fn write_stream(
     api: Api,
     context: Arc<LeaderContext>,
     machine: CallingMachine,
     mut end: AgentStreamReceiver,
     out: mpsc::Sender<Result<v1::LeaderMessage, Status>>,
 ) {
-    let (mut told, mut removed, mut over) = (String::new(), 0, pin!(context.term_ended()));
+    let (mut sent_members, mut removed, mut over) = (String::new(), 0, pin!(context.term_ended()));
     loop {
         let mut what = tokio::select! {
-            // The end of the term goes before messages.
+            // The end of the term takes priority over messages.
             biased;
             () = &mut over => {
                 let _ = out.send(Err(error::not_leader(api.leader_addr().as_deref()))).await;
@@ -360,15 +360,15 @@ async fn speak(
         if let v1::leader_message::What::Changes(changes) = &mut what
             && !changes.leases.is_empty()
         {
-            changes.bodies = context.replica.with_state(|state| bodies_along(state, &machine, changes));
+            changes.bodies = context.replica.with_state(|state| inline_bodies(state, &machine, changes));
         }
         if let v1::leader_message::What::Ack(ack) = &mut what {
             ack.wall_unix_ms = context.replica.wall_ms(&context.leadership);
             context.certificates.fill_ack(ack);
             let members = api.roll.text();
-            if members != told {
+            if members != sent_members {
                 ack.members.clone_from(&members);
-                told = members;
+                sent_members = members;
             }
             let replicas = context.replica.with_state(|state| state.index.removed_replicas.clone());
             if replicas.len() != removed {

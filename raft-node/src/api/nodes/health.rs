@@ -1,7 +1,8 @@
 //! Converts agents' health reports into commands.
 //!
-//! The state has one health for each GPU, and three things decide it, in this order: an operator's word, a *fault* of the GPU, and a
-//! *trouble*, which passes by itself. So when an operator ends one of the first two, the trouble that it hid must be entered again.
+//! The state stores one health value per GPU. In order of precedence, it comes from an operator's override, a *fault*,
+//! or a transient condition (*trouble*). When an operator clears one of the first two, the condition that it masked
+//! must be recorded again.
 
 use proto::v1;
 use statemachine::command::{Command, GpuHealthChange, NodeOut};
@@ -40,12 +41,12 @@ fn fitness_after(admin: &NodeAdmin, report: &v1::ReportHealthRequest) -> Option<
     Some(Command::NodeAdmin { node: NodeId(report.node_id), out })
 }
 
-/// What must follow an operator's word that the machine is back in service.
+/// The command that must follow an operator's resuming a node, if its agent still reports it as unfit.
 pub(crate) fn behind_resume(state: &State, last: &v1::ReportHealthRequest) -> Option<Command> {
     machine(state, last).and_then(|_| fitness_after(&NodeAdmin::Ready, last))
 }
 
-/// The same for this GPU.
+/// The command that must follow an operator's release of a GPU, if it still has a transient condition.
 pub(crate) fn behind_release(state: &State, last: &v1::ReportHealthRequest, slot: usize) -> Option<Command> {
     let gpus = &machine(state, last)?.gpus;
     gpus.get(slot).filter(|gpu| gpu.is_present())?;
@@ -53,8 +54,8 @@ pub(crate) fn behind_release(state: &State, last: &v1::ReportHealthRequest, slot
     troubles.into_iter().find(|trouble| usize::from(trouble.slot) == slot).map(Command::GpuHealth)
 }
 
-/// One command for each GPU's change, so that each is accepted or refused on its own. No word of an agent ends a fault: one that was
-/// restarted does not know of it.
+/// One command per GPU change, so that each is accepted or rejected on its own. An agent's report never clears a fault,
+/// since a restarted agent does not know of it.
 pub fn of_gpus(state: &State, report: &v1::ReportHealthRequest) -> Result<Vec<Command>, Status> {
     let node = state.nodes.get(&NodeId(report.node_id)).map(|node| &node.value);
     let mut gpus = node.map(|node| node.gpus.clone()).unwrap_or_default();
@@ -63,11 +64,11 @@ pub fn of_gpus(state: &State, report: &v1::ReportHealthRequest) -> Result<Vec<Co
     let troubles = report.troubles.as_ref().map(|troubles| changes(&gpus, report, &troubles.gpus, &mut fields));
     fields.done(())?;
     let Some(node) = machine(state, report) else {
-        // Apply says what is wrong.
+        // Let the state machine reject these with the proper error.
         return Ok(facts.into_iter().map(Command::GpuHealth).collect());
     };
-    let hidden = beside_operators_word(node, report, &facts);
-    let mut all: Vec<_> = facts.into_iter().filter_map(|fact| enter(node, &mut gpus, fact)).collect();
+    let hidden = append_masked_faults(node, report, &facts);
+    let mut all: Vec<_> = facts.into_iter().filter_map(|fact| apply_change(node, &mut gpus, fact)).collect();
     if let Some(troubles) = troubles {
         let now = |(slot, gpu): (u8, &Gpu)| {
             let had_one = matches!(gpu.health, GpuHealth::DrainWhenIdle | GpuHealth::Dirty);
@@ -75,17 +76,18 @@ pub fn of_gpus(state: &State, report: &v1::ReportHealthRequest) -> Result<Vec<Co
             trouble.or_else(|| had_one.then(|| sound(report, slot)))
         };
         let present: Vec<_> = (0..).zip(&gpus).filter(|(_, gpu)| gpu.is_present()).filter_map(now).collect();
-        all.extend(present.into_iter().filter_map(|change| enter(node, &mut gpus, change)));
+        all.extend(present.into_iter().filter_map(|change| apply_change(node, &mut gpus, change)));
     }
     Ok(all.into_iter().map(Command::GpuHealth).chain(hidden).collect())
 }
 
-/// Adds the faults of GPUs that an operator has taken out to the operator's reason, which would hide them: a release ends both.
-fn beside_operators_word(node: &Node, report: &v1::ReportHealthRequest, facts: &[GpuHealthChange]) -> Vec<Command> {
+/// Appends faults of withheld GPUs to the operator's reason. They would otherwise be invisible, and a release clears
+/// both.
+fn append_masked_faults(node: &Node, report: &v1::ReportHealthRequest, facts: &[GpuHealthChange]) -> Vec<Command> {
     let added = |(slot, gpu): (u8, &Gpu)| {
         let before = node.withheld.get(&gpu.uuid)?;
         let is_fault = |fact: &&GpuHealthChange| {
-            fact.slot == slot && matches!(gravity(&changed(gpu, fact)), Severity::Error | Severity::Quarantine)
+            fact.slot == slot && matches!(severity(&changed(gpu, fact)), Severity::Error | Severity::Quarantine)
         };
         let add = |reason: String, fault: &GpuHealthChange| match reason.contains(&fault.reason) {
             true => reason,
@@ -104,7 +106,7 @@ fn beside_operators_word(node: &Node, report: &v1::ReportHealthRequest, facts: &
 /// UUIDs of the machine's GPUs that have no fault.
 pub(super) fn without_fault(state: &State, report: &v1::ReportHealthRequest) -> Vec<String> {
     let gpus = machine(state, report).into_iter().flat_map(|node| &node.gpus);
-    gpus.filter(|gpu| gravity(gpu) == Severity::NoFault).map(enum_names::gpu_uuid).collect()
+    gpus.filter(|gpu| severity(gpu) == Severity::NoFault).map(enum_names::gpu_uuid).collect()
 }
 
 fn sound(report: &v1::ReportHealthRequest, slot: u8) -> GpuHealthChange {
@@ -119,7 +121,7 @@ fn changes(
     fields: &mut FieldErrors,
 ) -> Vec<GpuHealthChange> {
     let change = |fact: &v1::GpuHealthFact| {
-        // The state keeps the place of a GPU that vanished. An agent started since does not count that one.
+        // Match by UUID: the state keeps a vanished GPU's slot, but an agent started later renumbers the rest.
         let uuid = enum_names::parse_gpu_uuid(&fact.gpu_uuid);
         let slot = gpus.iter().position(|gpu| Some(gpu.uuid) == uuid).map_or(fact.slot, |slot| slot as u32);
         GpuHealthChange {
@@ -135,17 +137,17 @@ fn changes(
     facts.iter().map(change).collect()
 }
 
-/// Enters a change into `gpus`, as far as it counts, and returns what is to be proposed for it.
-fn enter(node: &Node, gpus: &mut [Gpu], change: GpuHealthChange) -> Option<GpuHealthChange> {
+/// Applies a change to `gpus` unless it would lower the severity. Returns the change to propose, if any.
+fn apply_change(node: &Node, gpus: &mut [Gpu], change: GpuHealthChange) -> Option<GpuHealthChange> {
     let Some(gpu) = gpus.get_mut(usize::from(change.slot)) else { return Some(change) };
-    let told = changed(gpu, &change);
-    if gravity(&told) >= gravity(gpu) || !gpu.is_present() {
-        let is_news = told != *gpu;
-        *gpu = told;
+    let reported = changed(gpu, &change);
+    if severity(&reported) >= severity(gpu) || !gpu.is_present() {
+        let is_news = reported != *gpu;
+        *gpu = reported;
         return (is_news || change.end_lease).then_some(change);
     }
     if node.withheld.contains_key(&gpu.uuid) {
-        // Apply keeps an operator's word.
+        // The state machine preserves the operator's override.
         return change.end_lease.then_some(change);
     }
     let (health, xid, reason) = (gpu.health, gpu.xid, gpu.reason.clone());
@@ -156,7 +158,7 @@ fn changed(gpu: &Gpu, change: &GpuHealthChange) -> Gpu {
     Gpu { health: change.health, xid: change.xid, reason: change.reason.clone(), ..*gpu }
 }
 
-/// A GPU's state gives way only to one that is at least as grave.
+/// A GPU's health is replaced only by one that is at least as severe.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Severity {
     NoFault,
@@ -166,11 +168,11 @@ enum Severity {
     Gone,
 }
 
-fn gravity(gpu: &Gpu) -> Severity {
+fn severity(gpu: &Gpu) -> Severity {
     match gpu.health {
         GpuHealth::Gone => Severity::Gone,
         GpuHealth::Quarantined => Severity::Quarantine,
-        // A registration tells of an XID by its reason alone.
+        // A registration reports an XID only in the reason text.
         GpuHealth::DrainWhenIdle if gpu.is_faulty() || gpu.reason.starts_with("XID ") => Severity::Error,
         GpuHealth::DrainWhenIdle | GpuHealth::Ok | GpuHealth::Dirty | GpuHealth::Unresponsive => Severity::NoFault,
     }

@@ -23,7 +23,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Age from which the leader's last answer is ignored.
 const STALE_VIEW_TTL: Duration = Duration::from_secs(15);
-/// A leader that heard no majority for so long may have been replaced.
+/// A leader without a response from a majority for this long may have been replaced.
 const QUORUM_TIMEOUT_MS: u64 = 5_000;
 
 /// A follower's knowledge of silent machines and planned starts.
@@ -36,8 +36,8 @@ pub struct LeaderView {
 
 #[derive(Default)]
 struct CachedView {
-    asked: Option<Instant>,
-    heard: Option<Instant>,
+    requested_at: Option<Instant>,
+    received_at: Option<Instant>,
     idle: Vec<v1::IdlePart>,
     unheard: BTreeSet<NodeId>,
     fencing_suspended: BTreeMap<NodeId, String>,
@@ -45,9 +45,9 @@ struct CachedView {
 }
 
 impl CachedView {
-    /// The leader has answered recently.
+    /// Whether the leader's last response is recent enough to use.
     fn holds(&self) -> bool {
-        self.heard.is_some_and(|at| at.elapsed() < STALE_VIEW_TTL)
+        self.received_at.is_some_and(|at| at.elapsed() < STALE_VIEW_TTL)
     }
 }
 
@@ -57,13 +57,12 @@ impl LeaderView {
     }
 
     fn is_fresh(&self) -> bool {
-        self.known().asked.is_some_and(|at| at.elapsed() < REFRESH_INTERVAL)
+        self.known().requested_at.is_some_and(|at| at.elapsed() < REFRESH_INTERVAL)
     }
 }
 
 impl Api {
-    /// Updates `unheard` on a replica that does not lead. If the leader does not answer, or its version does not know
-    /// this call, the last answer stays.
+    /// Refreshes a follower's cached view. Keeps the old one if the leader does not respond or lacks this RPC.
     pub(crate) async fn ask_for_silence(&self) {
         if self.board.context().is_some() || self.silence.is_fresh() {
             return;
@@ -78,10 +77,10 @@ impl Api {
         let call = async { ClusterClient::new(transport).list_unheard(v1::ListUnheardRequest {}).await };
         let answer = tokio::time::timeout(LEADER_TIMEOUT, call).await;
         let mut known = self.silence.known();
-        known.asked = Some(Instant::now());
+        known.requested_at = Some(Instant::now());
         if let Ok(Ok(reply)) = answer {
             let v1::ListUnheardReply { node_ids, kept, fencing_suspended, idle } = reply.into_inner();
-            known.heard = known.asked;
+            known.received_at = known.requested_at;
             known.idle = idle;
             known.unheard = node_ids.into_iter().map(NodeId).collect();
             known.kept = kept;
@@ -100,8 +99,8 @@ impl Api {
         present
     }
 
-    /// Machines that the leader finds silent. Without a recent answer from it, the machines that an operator removed:
-    /// only silent ones can be.
+    /// The nodes that the leader finds silent. Without a recent view, falls back to the removed nodes, since only
+    /// silent ones can be removed.
     pub(crate) fn silent_nodes(&self, state: &State) -> BTreeSet<NodeId> {
         if let Some(context) = self.board.context() {
             return context.silent_nodes(state);

@@ -19,7 +19,7 @@ pub(super) fn unlisted(state: &State, register: &RegisterNode) -> Vec<u64> {
     tokens.filter(|token| state.is_before_restore(**token) && !is_listed(token)).map(|token| token.0).collect()
 }
 
-/// All that is known of the history of a released agent.
+/// The running parts in a registration, which are all the history that an older agent reports.
 pub(super) fn running_parts(register: &RegisterNode) -> Vec<PastPart> {
     let parts = register.running.iter();
     parts.map(|it| PastPart { token: it.token, job: it.job, is_running: it.started, ..PastPart::default() }).collect()

@@ -1,4 +1,4 @@
-//! How machines come into a secure cluster: invitations are made, and traded for a certificate or the CA's key.
+//! Creates invitations to a secure cluster, and redeems them for a certificate or the CA key.
 
 use proto::client::PROVEN;
 use proto::{error, reason, v1};
@@ -14,7 +14,7 @@ use crate::api::Api;
 use crate::api::admin::change_log::Author;
 use crate::api::requests::request_id;
 
-/// How long an invitation holds.
+/// Lifetime of an invitation.
 const INVITATION_TTL_MS: u64 = 3_600_000;
 
 fn open() -> Status {
@@ -26,20 +26,20 @@ impl Api {
         self.replica.authority().filter(|_| self.replica.is_secure()).ok_or_else(open)
     }
 
-    /// Whether the certificate that a machine shows is enough for another one: an agent gets it for the same key, if its node
-    /// is known.
-    fn has_shown(&self, met: &PeerInfo, public_key: &[u8], replica: bool) -> bool {
-        match met.via {
+    /// Whether the peer's certificate entitles it to a new one without an invitation. An agent must be registered and
+    /// keep its key.
+    fn may_renew(&self, peer: &PeerInfo, public_key: &[u8], replica: bool) -> bool {
+        match peer.via {
             Via::Tls(Some(Role::Replica)) => replica,
             Via::Tls(Some(Role::Agent)) if !replica => trust::key_of_machine(public_key).is_some_and(|key| {
-                met.key == Some(key)
+                peer.key == Some(key)
                     && self.replica.with_state(|state| state.index.node_by_key.contains_key(&MachineKey(key)))
             }),
             _ => false,
         }
     }
 
-    /// Uses an invitation for the machine with this key, unless it shows the join token.
+    /// Redeems an invitation for the machine with this key, unless `secret` is the join token.
     async fn use_invitation(&self, secret: &str, role: Option<Role>, machine: [u8; 32]) -> Result<(), Status> {
         if secret.is_empty() {
             let what = "this machine has not joined the cluster, and sent neither an invitation nor the join token";
@@ -73,16 +73,16 @@ impl v1::invitations_server::Invitations for Api {
     async fn accept(&self, request: Request<v1::AcceptRequest>) -> Result<Response<v1::AcceptReply>, Status> {
         // A cluster that becomes secure has certificates, too.
         let authority = self.replica.authority().ok_or_else(open)?;
-        let met = request.extensions().get::<PeerInfo>().filter(|met| matches!(met.via, Via::Tls(_))).cloned();
-        let met = met.ok_or_else(error::tls_needed)?;
-        let is_passed_on = request.metadata().contains_key(PROVEN);
+        let peer = request.extensions().get::<PeerInfo>().filter(|peer| matches!(peer.via, Via::Tls(_))).cloned();
+        let peer = peer.ok_or_else(error::tls_needed)?;
+        let is_forwarded = request.metadata().contains_key(PROVEN);
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let v1::AcceptRequest { secret, public_key, replica } = request;
         let role = if replica { Role::Replica } else { Role::Agent };
         let certificates = authority.certify(&public_key, role);
         let certificates =
             certificates.map_err(|error| error::refusal(reason::INVALID_ARGUMENT, format!("public_key: {error}")))?;
-        if is_passed_on || !self.has_shown(&met, &public_key, replica) {
+        if is_forwarded || !self.may_renew(&peer, &public_key, replica) {
             self.use_invitation(&secret, Some(role), trust::hash(&public_key)).await?;
         }
         author.log(if replica { "a replica got the CA's key" } else { "a machine got a certificate" });
@@ -107,7 +107,7 @@ impl v1::invitations_server::Invitations for Api {
         let v1::AcceptLoginRequest { secret, public_key, name } = request;
         let wrong = || error::refusal(reason::INVALID_ARGUMENT, "public_key: it is not a P-256 key");
         let machine = trust::key_of_machine(&public_key).ok_or_else(wrong)?;
-        // A repeated call finds what it has done.
+        // On a retry, the token already exists.
         if self.replica.with_state(|state| state.token_of(&machine).is_none()) {
             self.use_invitation(&secret, None, machine).await?;
             let (user, role, lasts_ms) = (ACCOUNTS.to_owned(), record::Role::User, users::MAX_TOKEN_TTL_MS);

@@ -16,32 +16,34 @@ use crate::api::Api;
 use crate::api::jobs::history::HistoryReadError;
 use crate::auth::authenticate::Person;
 
-/// How long a reader may go on with a job's output before the audit log tells of it again.
+/// Minimum interval between audit records for the same reader and job.
 const READ_AUDIT_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Readers of the output of others' jobs, and when the audit log was told of each.
+/// When each read of another user's job output was last audited.
 #[derive(Clone, Default)]
 pub(crate) struct AuditedReads(Arc<Mutex<BTreeMap<(String, JobId), Instant>>>);
 
 impl AuditedReads {
     fn is_new(&self, reader: &str, job: JobId) -> bool {
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        told.retain(|_, at| at.elapsed() < READ_AUDIT_INTERVAL);
+        let mut audited = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        audited.retain(|_, at| at.elapsed() < READ_AUDIT_INTERVAL);
         let key = (reader.to_owned(), job);
-        let is_new = !told.contains_key(&key);
+        let is_new = !audited.contains_key(&key);
         if is_new {
-            told.insert(key, Instant::now());
+            audited.insert(key, Instant::now());
         }
         is_new
     }
 }
 
 impl Api {
-    /// Tells the audit log that a person opens the output of another one's job.
+    /// Writes an audit record if `reader` opens the output of another user's job.
     pub(crate) async fn note_reader(&self, reader: Option<&Person>, job: JobId) -> Result<(), Status> {
         let Some(reader) = reader else { return Ok(()) };
         let state = self.replica.state();
-        let Some((user, _)) = self.read_with_repair(|| ready(self.whose(&state, job))).await? else { return Ok(()) };
+        let Some((user, _)) = self.read_with_repair(|| ready(self.ownership(&state, job))).await? else {
+            return Ok(());
+        };
         let owner = state.user_name(user);
         if owner != reader.name && self.readings.is_new(&reader.name, job) {
             self.record(reader.name.as_str(), format!("job {job} of {owner}"), "its output was opened");
@@ -49,7 +51,8 @@ impl Api {
         Ok(())
     }
 
-    /// Refuses a reader without rights over the job. `None`: no output is asked for, or the cluster is open.
+    /// Rejects a reader without rights over the job. `reader` is `None` if no output was requested or the cluster is
+    /// open.
     pub(crate) async fn check_reader(&self, reader: Option<&Person>, job: JobId) -> Result<(), Status> {
         let Some(reader) = reader else { return Ok(()) };
         let state = self.replica.state();
@@ -59,8 +62,8 @@ impl Api {
             return Ok(());
         }
         let reader = Person { role, ..reader.clone() };
-        match self.read_with_repair(|| ready(self.whose(&state, job))).await? {
-            Some(whose) => check_rights(&state, &reader, job, whose, "its output"),
+        match self.read_with_repair(|| ready(self.ownership(&state, job))).await? {
+            Some(ownership) => check_rights(&state, &reader, job, ownership, "its output"),
             None => Ok(()),
         }
     }
@@ -80,8 +83,8 @@ impl Api {
         Ok(v1::Job { permit: self.permit(&job, false, grant)?, ..job })
     }
 
-    /// A permit for steps within the job. They read and write whatever its user can, so neither an operator gets one, nor an
-    /// owner of the tenant. An admin could make a token in the user's name as well.
+    /// A permit to run steps in the job. Steps have all the access of the job's user, so operators and tenant owners
+    /// get none. Admins do, since they could create a token for that user anyway.
     pub(crate) fn permit_for_steps(
         &self,
         state: &State,
@@ -102,7 +105,7 @@ impl Api {
         self.permit(job, true, person.grant(if is_own { Role::User } else { Role::Admin }))
     }
 
-    /// `None` in an open cluster.
+    /// Signs a permit for the job's attempts; `None` in an open cluster.
     fn permit(&self, job: &v1::Job, steps: bool, mut grant: v1::Grant) -> Result<Option<v1::Permit>, Status> {
         let tokens = job.attempts.iter().map(|attempt| attempt.token).chain([job.token]).filter(|token| *token != 0);
         // A job's own steps end with its attempt, and must last through the grace period.
@@ -118,8 +121,9 @@ impl Api {
             return Ok(());
         }
         let authority = self.authority()?;
-        let left =
-            permit.ok_or("the request has no permit").and_then(|it| it.left(token, self.told_ms(), authority.ca()));
+        let left = permit
+            .ok_or("the request has no permit")
+            .and_then(|it| it.left(token, self.permit_clock_ms(), authority.ca()));
         left.map(drop).map_err(Status::permission_denied)
     }
 
@@ -157,15 +161,15 @@ impl Api {
         v1::Permit::sign(&terms, own).map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 
-    /// The wall time that leaders tell the agents. Cluster time would not do: while nothing is written, only the leader
-    /// knows it, and the next leader goes on from the last entry.
-    fn told_ms(&self) -> i64 {
+    /// The wall time that leaders send to agents. Cluster time is unsuitable: between entries only the leader knows it,
+    /// and the next leader resumes from the last entry.
+    fn permit_clock_ms(&self) -> i64 {
         let context = self.board.context();
         context.map_or_else(|| self.replica.shown_ms(), |context| self.replica.wall_ms(&context.leadership))
     }
 
     /// The user and the tenant of a job. `None` for a task of an ended array that never started: it has no output.
-    fn whose(&self, state: &State, id: JobId) -> Result<Option<(UserId, TenantId)>, HistoryReadError> {
+    fn ownership(&self, state: &State, id: JobId) -> Result<Option<(UserId, TenantId)>, HistoryReadError> {
         let of_array = state.unbegun_task(id).map_or(id, |(array, _)| array);
         if let Some(job) = state.jobs.get(&of_array) {
             return Ok(Some((job.value.user, job.value.tenant)));

@@ -21,16 +21,16 @@ const MAX_LAG_ENTRIES: u64 = 1_000;
 /// Access tokens that are revoked at a time.
 const REVOKE_BATCH_SIZE: usize = 64;
 
-/// What comes next on the way to other keys.
+/// The next step of a key rotation.
 #[derive(Debug, PartialEq)]
 pub enum Step<'a> {
-    /// This replica goes on to the stage. It gets the keys `from` one that is there already, if there is one.
+    /// Move replica `to` to `stage`. It fetches the keys `from` a replica already at that stage, if any.
     Order {
         to: &'a KeyHolder,
         stage: KeyStage,
         from: Option<&'a KeyHolder>,
     },
-    /// The rest takes `finish`.
+    /// The remaining steps require `finish`.
     Ready,
     Done,
 }
@@ -97,25 +97,25 @@ impl Api {
                  cluster level 2";
             return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
         }
-        // No replica comes or goes meanwhile, and no other call takes a step.
+        // Block membership changes and concurrent rotation steps.
         let _turn = self.replica.inner.changes.turn().await;
         let members = self.replica.members();
         let last = self.replica.metrics().last_log_index;
-        let found = join_all(members.iter().cloned().map(|member| self.look_at(member, last))).await;
+        let found = join_all(members.iter().cloned().map(|member| self.inspect_keys(member, last))).await;
         let (replicas, obstacles): (Vec<KeyHolder>, Vec<Option<String>>) = found.into_iter().unzip();
-        let (progress, told, machines) = match obstacles.into_iter().flatten().next() {
+        let (progress, message, machines) = match obstacles.into_iter().flatten().next() {
             Some(obstacle) => (RenewProgress::Waits, obstacle, Vec::new()),
             None => {
                 let step = next(&replicas, self.replica.id(), &wanted);
                 let step = step.map_err(|what| error::refusal(reason::CONFLICT, what))?;
-                self.go(step, &context, &members, &author, &wanted).await
+                self.take_rotation_step(step, &context, &members, &author, &wanted).await
             }
         };
-        Ok(Response::new(RenewReply { progress: progress.into(), told, replicas, machines }))
+        Ok(Response::new(RenewReply { progress: progress.into(), told: message, replicas, machines }))
     }
 
-    /// The keys of a replica, and why no step can be taken now because of it.
-    async fn look_at(&self, member: Member, last_log_index: u64) -> (KeyHolder, Option<String>) {
+    /// A replica's key stage, and the reason why it blocks the next step, if any.
+    async fn inspect_keys(&self, member: Member, last_log_index: u64) -> (KeyHolder, Option<String>) {
         let (id, at) = (member.id, &member.peer.api_addr);
         let lacks = if id == self.replica.id() { 0 } else { last_log_index.saturating_sub(member.matched_index) };
         let held = self.order(&member, KeysOrder::default()).await;
@@ -142,8 +142,8 @@ impl Api {
         }
     }
 
-    /// Takes the step, if that is wanted. Returns the machines that are in its way.
-    async fn go(
+    /// Takes the step if `wanted.act` is set. Returns the progress, a message, and the nodes that block the step.
+    async fn take_rotation_step(
         &self,
         step: Step<'_>,
         context: &LeaderContext,
@@ -159,16 +159,16 @@ impl Api {
                 let ca = self.replica.tls().map(|tls| tls.ca().to_string()).unwrap_or_default();
                 return match self.lacking(context, &ca, false, wanted.act) {
                     machines if machines.is_empty() => {
-                        let told = "all replicas and machines are ready: --finish makes the cluster secure";
-                        (RenewProgress::Ready, told.to_owned(), machines)
+                        let message = "all replicas and machines are ready: --finish makes the cluster secure";
+                        (RenewProgress::Ready, message.to_owned(), machines)
                     }
-                    machines => (RenewProgress::Waits, told_lacking(&machines), machines),
+                    machines => (RenewProgress::Waits, missing_certificates_message(&machines), machines),
                 };
             }
             Step::Order { to, stage, from } => (to, stage, from),
         };
-        // From here on the replica may refuse a machine that does not use its certificate. In an open cluster none uses it
-        // until all have one, since users there know no TLS.
+        // After this step the replica may reject nodes that do not use their certificate. In an open cluster no node
+        // uses its certificate until all have one, since clients there do not speak TLS.
         let uses: &[bool] = match (to.stage(), stage) {
             (_, KeyStage::Both) => &[],
             (KeyStage::Both, _) => &[false, true],
@@ -177,13 +177,13 @@ impl Api {
         for in_use in uses {
             let machines = self.lacking(context, &to.ca, *in_use, wanted.act);
             if !machines.is_empty() {
-                return (RenewProgress::Waits, told_lacking(&machines), machines);
+                return (RenewProgress::Waits, missing_certificates_message(&machines), machines);
             }
         }
         let (of_replica, of_cluster) = changes(to, stage);
-        let told = format!("replica {} at {} restarts, and {of_replica}", to.replica_id, to.api_addr);
+        let message = format!("replica {} at {} restarts, and {of_replica}", to.replica_id, to.api_addr);
         let Some(member) = members.iter().find(|member| member.id == to.replica_id).filter(|_| wanted.act) else {
-            return (RenewProgress::Moves, format!("next, {told}"), Vec::new());
+            return (RenewProgress::Moves, format!("next, {message}"), Vec::new());
         };
         let source = from.cloned().unwrap_or_default();
         let order = KeysOrder { stage: stage.into(), from: source.api_addr, ca: source.ca };
@@ -194,17 +194,17 @@ impl Api {
             self.order(member, order).await
         };
         if let Err(status) = obeys.await {
-            let told = format!("replica {} at {} is unchanged: {}", to.replica_id, to.api_addr, status.message());
-            return (RenewProgress::Waits, told, Vec::new());
+            let message = format!("replica {} at {} is unchanged: {}", to.replica_id, to.api_addr, status.message());
+            return (RenewProgress::Waits, message, Vec::new());
         }
-        author.log(&told);
+        author.log(&message);
         if from.is_none() {
             self.record(author.actor(), "cluster", of_cluster);
         }
-        (RenewProgress::Moves, told, Vec::new())
+        (RenewProgress::Moves, message, Vec::new())
     }
 
-    /// Ends all access tokens. They name the CA that goes, so their owners need others in any case.
+    /// Revokes all access tokens. They pin the outgoing CA, so their owners need new ones anyway.
     async fn revoke_tokens(&self) -> Result<(), Status> {
         let names: Vec<String> =
             self.replica.with_state(|state| state.access.iter().map(|(name, _)| name.clone()).collect());
@@ -215,9 +215,10 @@ impl Api {
         Ok(())
     }
 
-    /// Machines without a certificate of this CA, or that don't use it yet. `tells`: from now on they are told to.
-    fn lacking(&self, context: &LeaderContext, ca: &str, in_use: bool, tells: bool) -> Vec<String> {
-        if tells {
+    /// The nodes that lack a certificate of this CA, or do not use it yet. `set_target` also instructs them to catch
+    /// up.
+    fn lacking(&self, context: &LeaderContext, ca: &str, in_use: bool, set_target: bool) -> Vec<String> {
+        if set_target {
             context.certificates.set_target(ca, in_use);
         }
         let state = self.replica.state();
@@ -236,7 +237,7 @@ impl Api {
     }
 }
 
-fn told_lacking(machines: &[String]) -> String {
+fn missing_certificates_message(machines: &[String]) -> String {
     format!(
         "machines without a certificate: {}. Running agents get one automatically. Start or upgrade these \
          agents, or remove the nodes with ares node remove",
@@ -287,7 +288,7 @@ mod tests {
         assert_eq!(all[..3], [(2, Renewed, None), (1, Renewed, Some(2)), (3, Renewed, Some(1))]);
         assert!(all[3..].iter().all(|(_, stage, _)| *stage == Secure) && all.len() == 6, "{all:?}");
         assert!(holders.iter().all(|holder| holder.ca == "++"), "one change alone: {holders:?}");
-        // Typed again after it was cut off, the command does not know which CA was to go.
+        // When rerun after an interruption, the command does not know which CA was being replaced.
         (holders[0].stage, holders[0].ca) = (Renewed.into(), "+++".into());
         let resumed = RenewRequest { replaces: String::new(), ..rotate };
         assert_eq!(steps(&mut holders, &resumed).len(), 5);

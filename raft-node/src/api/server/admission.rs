@@ -25,7 +25,7 @@ use crate::api::Api;
 use crate::auth::authenticate::{self, PresentedCredentials};
 use crate::auth::grants;
 
-/// Two for each node of the largest gang.
+/// Allows two calls for each node of the largest gang.
 const MAX_CALLS_PER_USER: usize = 8_192;
 /// Twice the largest response.
 const MAX_BYTES_PER_USER: usize = 128 << 20;
@@ -46,7 +46,7 @@ fn source(peer: Option<&PeerInfo>, headers: &HeaderMap) -> String {
 }
 
 impl Api {
-    /// `None`: no limits apply.
+    /// Counts a call against its caller's limits. Returns `None` if no limits apply.
     pub(crate) fn admit_call(
         &self,
         peer: Option<&PeerInfo>,

@@ -11,12 +11,12 @@ use tonic::Status;
 use crate::linearizable_read::ReadError;
 use crate::replica::Replica;
 
-/// Time between two questions to the group.
+/// Interval between quorum probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Without an answer for this long the replica counts as out of touch: longer than any election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Clones share the result.
+/// Whether this replica is in contact with a quorum. Clones share the result.
 #[derive(Clone)]
 pub struct QuorumMonitor(watch::Sender<bool>);
 
@@ -27,7 +27,7 @@ impl Default for QuorumMonitor {
 }
 
 impl QuorumMonitor {
-    /// Asks the group for as long as this task lives. Without the task the replica always counts as in touch.
+    /// Probes the quorum until dropped. Without this task the replica always counts as connected.
     pub async fn run(self, replica: Replica) {
         let mut heard = Instant::now();
         loop {

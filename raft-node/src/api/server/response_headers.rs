@@ -13,7 +13,7 @@ use crate::replica::Replica;
 /// Age up to which the list of members is reused.
 const CACHE_TTL: Duration = Duration::from_millis(500);
 
-/// Clones share the last list.
+/// The cached member list for response headers. Clones share it.
 #[derive(Clone)]
 pub struct MemberList {
     replica: Replica,
@@ -64,7 +64,7 @@ impl MemberList {
 impl CachedList {
     fn now(replica: &Replica) -> Self {
         let text = members(replica).map_or_else(String::new, |members| members.to_string());
-        // If an address fits in no header, answers go without the list.
+        // Omit the list if an address is not a valid header value.
         let header = HeaderValue::from_str(&text).unwrap_or_else(|_| HeaderValue::from_static(""));
         Self { at: Instant::now(), text, header }
     }

@@ -11,7 +11,7 @@ use tonic::transport::server::Connected;
 /// A connection accepted from a client or an agent.
 pub(super) struct BatchingConnection<S> {
     stream: S,
-    /// Whether a turn has passed since the last flush.
+    /// Whether the connection has yielded since the last flush.
     waited: bool,
 }
 

@@ -1,5 +1,5 @@
-//! The checkpoints that an old job leaves to the one that runs it again: of each task that did not succeed the newest one
-//! that it recorded, or else the one that it was given itself.
+//! The checkpoints that a resubmitted job inherits: for each unsuccessful task, the newest one that it recorded, or
+//! else the one that it inherited.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::api::jobs::history::HistoryReadError;
 
 /// Most tasks whose records are read for one new array.
 const MAX_TASKS: usize = 50_000;
-/// Most bytes of the list of its checkpoints.
+/// Maximum size of the encoded checkpoint list.
 const MAX_LIST_BYTES: usize = 131_072;
 
 pub struct OriginalJob {
@@ -23,7 +23,7 @@ pub struct OriginalJob {
     pub job: Job,
     /// The tasks of an array that are run again.
     pub indexes: Vec<(u32, u32)>,
-    /// What it was given when it was resubmitted itself.
+    /// The checkpoints that this job inherited, if it was itself a resubmission.
     pub inherited: Checkpoints,
     /// Its managed checkpoints that still exist, which the state machine passes on.
     pub managed: Checkpoints,
@@ -35,7 +35,7 @@ impl Api {
         self.read_with_repair(|| {
             let (both, image) = (both.clone(), self.image());
             async move {
-                // An array may have millions of tasks.
+                // Use a blocking thread, since an array may have millions of tasks.
                 let found = tokio::task::spawn_blocking(move || both.1.left(&both.0, &image)).await;
                 found.unwrap_or_else(|_| Err(Status::internal("the search for checkpoints was interrupted").into()))
             }
@@ -44,7 +44,7 @@ impl Api {
     }
 }
 
-/// The value of the new job's variable.
+/// Encodes the checkpoints for the new job's environment variable.
 pub fn encode_list(checkpoints: &Checkpoints) -> Result<String, Status> {
     let list = restore::written(checkpoints);
     match list.len() > MAX_LIST_BYTES {
@@ -99,7 +99,8 @@ impl OriginalJob {
         self.indexes.iter().any(|(first, last)| (*first..=*last).contains(&index))
     }
 
-    /// The indexes and ids of what is run again and has records of its own. `own`: the index of a job that is no array.
+    /// The indexes and IDs of the resubmitted tasks that have their own records. `own` is the index for a non-array
+    /// job.
     fn started(&self, own: u32) -> Box<dyn Iterator<Item = (u32, JobId)> + '_> {
         let Some((array, progress)) = self.job.array() else { return Box::new(std::iter::once((own, self.id))) };
         let all = (0..progress.begun).zip(array.ranges.iter().flat_map(|(first, last)| *first..=*last));
