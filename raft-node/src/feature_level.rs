@@ -1,8 +1,7 @@
-//! The group's feature level: the level that each replica's program knows, and the change that raises the group's.
+//! Queries the feature level that each replica supports, and raises the group's level.
 //!
-//! A release that stores or answers anything new has a level of its own. Until an operator raises the group to it, each
-//! replica can go back to the previous program. Afterwards a program that is too old stops at the entry that raised the
-//! level.
+//! A release that stores or returns anything new has its own level. Until an operator raises the group to it, each
+//! replica can be downgraded. Afterwards an older binary stops at the entry that raised the level.
 
 use std::time::Duration;
 
@@ -13,12 +12,12 @@ use crate::proposer::ProposeError;
 use crate::raft::transport::pool::PeerVersion;
 use crate::replica::{Peer, Replica};
 
-/// The level that this program knows.
+/// The highest level that this binary supports.
 pub const SUPPORTED_LEVEL: u16 = LEVEL;
 /// How long the founder of a group waits until it leads.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The level that one replica's program knows.
+/// The highest level that one replica supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SupportedLevel {
     pub id: u64,
@@ -48,7 +47,7 @@ impl Replica {
         self.applied().borrow().level
     }
 
-    /// Asks each member which level its program knows.
+    /// Queries each member's supported level.
     pub async fn known_levels(&self) -> Vec<SupportedLevel> {
         let members = self.members().into_iter().map(|member| async move {
             let program = match member.id == self.id() {
@@ -88,7 +87,7 @@ impl Replica {
         if !self.is_leader() {
             return Err(LevelError::NotLeader);
         }
-        // No member may join between the question and the entry.
+        // No member may join between this check and the entry that raises the level.
         let _turn = self.inner.changes.turn().await;
         let known = self.known_levels().await;
         if let Some(what) = known.iter().find_map(|replica| too_old(replica, level)) {

@@ -4,8 +4,8 @@
 //!   replica applies it with the `statemachine` crate. Reads use the local state behind a quorum check
 //!   (`linearizable_read`).
 //! - The leader alone runs the loops in `leader`: planning, the agents' heartbeats, and the end of silent leases.
-//! - `api` serves clients and agents. `server` runs a replica as a process, `bootstrap` makes one by its `options`,
-//!   `assemble` and `recovery` build it from its directory, and `replica` is the handle that the other modules use.
+//! - `api` serves clients and agents, whom `auth` authenticates. `server` runs a replica as a process, `startup` builds
+//!   it from its directory, and `replica` is the handle that the other modules use.
 
 // A test of full disks enters a mount namespace.
 #![cfg_attr(not(test), forbid(unsafe_code))]

@@ -1,6 +1,6 @@
 //! Linearizable reads: a read waits until this replica has applied an index that the leader confirmed. Many readers
-//! share one quorum check, a *round*. Each is served only by a round that began after it asked. Heartbeat
-//! acknowledgements rely on that: a deposed leader must not extend a lease by the answer to an older round.
+//! share one quorum check, a *round*, but only one that began after their request. Heartbeat acknowledgements rely on
+//! that: a deposed leader must not extend a lease based on an older round.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -85,7 +85,7 @@ impl Queue {
             if served.is_empty() {
                 continue;
             }
-            // Each reader in `served` asked before this line, so the round begins after it.
+            // Every reader in `served` is already queued, so the round begins after its request.
             let answer = round().await;
             for waiter in served {
                 let _ = waiter.send(answer.clone());
@@ -95,7 +95,7 @@ impl Queue {
 }
 
 impl Reads {
-    /// Readers may ask before [`Reads::serve`] runs; it answers them.
+    /// Requests made before [`Reads::serve`] runs are queued for it.
     pub fn new(applied: watch::Receiver<Applied>) -> Self {
         Self { anywhere: Arc::default(), here: Arc::default(), applied }
     }

@@ -118,13 +118,13 @@ impl Replica {
         if id == 0 {
             return Err(MemberError::Refused("replica id 0 is invalid".to_owned()));
         }
-        // Also on a replica that does not lead: the group may need the moved replica to elect a leader.
-        let met = self.inner.acquaintance.meet_elsewhere(id, &peer).await;
+        // Followers do this too: the group may need the moved replica to elect a leader.
+        let verified = self.inner.acquaintance.meet_elsewhere(id, &peer).await;
         let known = self.leading(|metrics| peer_of(metrics, id))?;
         let change = match known {
             Some(known) if known == peer => return Ok(self.members()),
-            Some(_) if !met.taken_at.is_empty() => {
-                return Err(MemberError::Refused(options::duplicate_replica(id, &met.taken_at, &peer.peer_addr)));
+            Some(_) if !verified.taken_at.is_empty() => {
+                return Err(MemberError::Refused(options::duplicate_replica(id, &verified.taken_at, &peer.peer_addr)));
             }
             Some(_) => ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])),
             None if self.inner.acquaintance.was_member(id, &peer).await => {
@@ -159,9 +159,8 @@ impl Replica {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
     }
 
-    /// Removes a replica. Removing a replica that is no member succeeds, so that a request can be repeated if its
-    /// answer was lost. Refused if the remaining voters would have no quorum alive: nothing could ever be committed
-    /// again.
+    /// Removes a replica. Succeeds for a non-member, so that the request can be retried. Fails if the remaining voters
+    /// would have no live quorum, since nothing could be committed again.
     pub async fn remove(&self, id: u64) -> Result<Vec<Member>, MemberError> {
         let (known, voter) = self.leading(|metrics| (peer_of(metrics, id).is_some(), is_voter(metrics, id)))?;
         if !known {
@@ -170,8 +169,8 @@ impl Replica {
         if !voter {
             return self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), false).await;
         }
-        // A replica that died a moment ago still counts as alive, and the change would begin but never end. So its
-        // silence must show first.
+        // A replica that just died still counts as alive, and the change would never finish. Wait until it would time
+        // out.
         tokio::time::sleep(maintenance::liveness_timeout(&self.inner.raft)).await;
         if let Some(why) = self.leading(|metrics| loses_quorum(&self.inner.raft, metrics, id))? {
             return Err(MemberError::Refused(why));
@@ -191,7 +190,7 @@ impl Replica {
                     self.leading(|metrics| (is_voter(metrics, to), maintenance::is_alive(raft, metrics, to)))?;
                 if !voter || !alive {
                     let what = if voter { "does not answer" } else { "is no voter" };
-                    return Err(MemberError::Refused(format!("{} {what}", self.called(to))));
+                    return Err(MemberError::Refused(format!("{} {what}", self.describe_member(to))));
                 }
                 to
             }
@@ -206,7 +205,7 @@ impl Replica {
         match tokio::time::timeout(ElectionTimeout::of(raft).extend(TRANSFER_TIMEOUT), moved).await {
             Ok(Ok(metrics)) => match metrics.current_leader.filter(|leader| chosen.is_some() && *leader != to) {
                 Some(other) => {
-                    let (to, other) = (self.called(to), self.called(other));
+                    let (to, other) = (self.describe_member(to), self.describe_member(other));
                     Err(MemberError::Refused(format!("{to} did not take over and may be down; {other} leads now")))
                 }
                 None => Ok(()),
@@ -216,8 +215,8 @@ impl Replica {
         }
     }
 
-    /// A replica in a message: `ares cluster status` shows addresses, and no ids.
-    fn called(&self, id: u64) -> String {
+    /// Names a replica in a message. Includes its address, since `ares cluster status` shows no IDs.
+    fn describe_member(&self, id: u64) -> String {
         match self.members().iter().find(|member| member.id == id) {
             Some(member) => format!("replica {id} at {}", member.peer.api_addr),
             None => format!("replica {id}"),

@@ -1,4 +1,4 @@
-//! A replica as a process runs it: the replica itself, its API, the leader's loops, and their orderly end.
+//! The server process: runs a replica, its API and the leader's loops, and shuts them down gracefully.
 
 pub(crate) mod address_monitor;
 mod addresses;
@@ -24,7 +24,8 @@ use crate::replica::{self, Replica, StartError};
 use crate::startup::options::unencrypted;
 use address_monitor::Port;
 use addresses::{
-    Addresses, DEFAULT_LISTEN, DEFAULT_PEER_LISTEN, ListenAddress, last_addresses, noted_addresses, refuse_hidden,
+    Addresses, DEFAULT_LISTEN, DEFAULT_PEER_LISTEN, ListenAddress, last_addresses, noted_addresses,
+    reject_loopback_join,
 };
 use client_files::{find_token, follow_addresses, follow_members, keep_files, save_accounts, saved_accounts};
 
@@ -32,14 +33,14 @@ pub(crate) use addresses::{advertised_addresses, last_peer, note_addresses};
 pub(crate) use client_files::{hand_down_token, inherit, keep_old_token};
 pub use options::{Access, Mode, Options, ServerError};
 
-/// How long calls under way may take at a stop.
+/// How long requests in flight may take during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a replica ended in order.
+/// Why a replica shut down gracefully.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExitReason {
     Stopped,
-    /// It has other keys, with which it must start again.
+    /// The replica must restart to use new keys.
     ForKeys,
 }
 
@@ -84,8 +85,8 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let (listener, listen_api) = bound.map_err(|error| unless_in_use(&options.dir, error))?;
     let api_addr = api_place.advertised(&listen_api);
     if let Mode::Join(through) = &options.mode {
-        refuse_hidden(&api_place, &api_addr, through).await?;
-        refuse_hidden(&peer_place, &peer_place.advertised(&peer_place.listen), through).await?;
+        reject_loopback_join(&api_place, &api_addr, through).await?;
+        reject_loopback_join(&peer_place, &peer_place.advertised(&peer_place.listen), through).await?;
     }
     let token = find_token(&options)?;
     if options.mode != Mode::Resume {
@@ -123,7 +124,7 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     Ok(Running { replica, join_token: token, api_addr, served, leader, tasks })
 }
 
-/// Whether the replica of this directory has joined already. Refuses one from which no replica can join this cluster.
+/// Whether this directory's replica has already joined. Fails if the directory cannot be used to join this cluster.
 pub fn has_joined(dir: &Path, cluster: &str) -> Result<bool, ServerError> {
     let home = DataDir::lock(dir).map_err(StartError::from)?;
     let Some(Identity { cluster: found, replica, .. }) = home.identity().map_err(StartError::from)? else {
@@ -187,8 +188,8 @@ impl Running {
         )
     }
 
-    /// Serves until SIGTERM or Ctrl-C, then stops in order; a second signal stops it at once. Returns an error if the
-    /// replica can't go on.
+    /// Serves until SIGTERM or Ctrl-C, then shuts down gracefully; a second signal stops it at once. Returns an error
+    /// if the replica fails.
     pub fn until_signal(self) -> BoxFuture<'static, Result<ExitReason, ServerError>> {
         Box::pin(async move {
             let mut terminate = signal(SignalKind::terminate()).map_err(|error| signal_error(&error))?;
@@ -201,15 +202,15 @@ impl Running {
                 _ = has_keys.wait_for(|has_keys| *has_keys) => (ExitReason::ForKeys, None),
             };
             tracing::info!("stopping: transferring leadership and draining requests");
-            let is_asked = tokio::select! {
+            let is_forced = tokio::select! {
                 () = self.stop() => false,
                 _ = terminate.recv() => true,
                 _ = interrupt.recv() => true,
             };
-            if is_asked {
+            if is_forced {
                 tracing::warn!("stopping at once");
             }
-            let ended = if is_asked { ExitReason::Stopped } else { ended };
+            let ended = if is_forced { ExitReason::Stopped } else { ended };
             failure.map_or(Ok(ended), |reason| Err(ServerError::Failed(reason)))
         })
     }
@@ -228,7 +229,7 @@ impl Running {
     }
 }
 
-/// An address that leads nowhere is refused when it is bound.
+/// Returns false for an unresolvable address, which binding rejects later.
 async fn is_beyond_loopback(addr: &str) -> bool {
     names::to_listen(addr, false).await.is_ok_and(|socket| !socket.ip().is_loopback())
 }
@@ -254,7 +255,7 @@ async fn bind(addr: &str, options: &Options) -> Result<(TcpListener, String), Se
     Ok((listener, bound))
 }
 
-/// A replica that already runs in the directory also has the port: the error about the directory says more.
+/// Replaces `error` if the directory is locked: a replica already running there explains a busy port better.
 fn unless_in_use(dir: &Path, error: ServerError) -> ServerError {
     match dir.is_dir().then(|| DataDir::lock(dir)) {
         Some(Err(in_use @ IdentityError::InUse(_))) => StartError::from(in_use).into(),

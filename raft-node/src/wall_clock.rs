@@ -19,9 +19,9 @@ const MAX_SKEW_MS: i64 = 30_000;
 const EARLIEST_MS: i64 = 1_600_000_000_000;
 /// How long a replica's report of its clock counts.
 const REPORT_TTL: Duration = Duration::from_secs(10);
-/// The log warns again when this machine's clock is off by so much more or less than at the last warning, in ms.
+/// The clock warning is repeated when the skew has changed by this much.
 const LOG_THRESHOLD_MS: i64 = 60_000;
-/// A leader's wall clock keeps its distance from cluster time until it is off by more, in ms.
+/// The offset between wall time and cluster time is held constant until it drifts by more than this.
 const ADJUST_THRESHOLD_MS: i64 = 10;
 
 /// This machine's wall clock in Unix ms, for display and calendar rules only.
@@ -49,8 +49,8 @@ pub(crate) fn clock_ms(state: &State, wall_ms: i64) -> u64 {
 pub struct PeerClocks {
     heard: Arc<Mutex<BTreeMap<u64, (i64, Instant)>>>,
     /// The correction that this replica last logged, in ms.
-    said: Arc<AtomicI64>,
-    /// Wall time less cluster time, as a leader last told them, in ms.
+    logged_correction: Arc<AtomicI64>,
+    /// Wall time minus cluster time, as last used by this replica as leader, in ms.
     ahead: Arc<AtomicI64>,
 }
 
@@ -74,7 +74,7 @@ impl PeerClocks {
         let own = wall_ms();
         let clock_ms = leadership.clock_ms();
         let agreed = agreed(own, &self.others(), leadership.wall_ms());
-        self.tell(agreed - own);
+        self.log_correction(agreed - own);
         let cluster_ms = i64::try_from(clock_ms).unwrap_or(i64::MAX);
         (clock_ms, cluster_ms.saturating_add(steady(agreed.saturating_sub(cluster_ms), &self.ahead)))
     }
@@ -90,12 +90,12 @@ impl PeerClocks {
         fresh.map(|(wall, at)| wall + at.elapsed().as_millis() as i64).collect()
     }
 
-    fn tell(&self, correction: i64) {
-        let said = self.said.load(Ordering::Relaxed);
-        if (correction - said).abs() < LOG_THRESHOLD_MS {
+    fn log_correction(&self, correction: i64) {
+        let logged_correction = self.logged_correction.load(Ordering::Relaxed);
+        if (correction - logged_correction).abs() < LOG_THRESHOLD_MS {
             return;
         }
-        self.said.store(correction, Ordering::Relaxed);
+        self.logged_correction.store(correction, Ordering::Relaxed);
         if correction == 0 {
             tracing::info!("this machine's clock agrees with the group's again");
         } else {
@@ -177,8 +177,8 @@ mod tests {
     #[test]
     fn a_difference_of_clocks_does_not_tremble() {
         let last = AtomicI64::new(0);
-        let told = [NOW, NOW + 1, NOW - 1, NOW + HOUR, NOW + HOUR - 1].map(|ahead| steady(ahead, &last));
-        assert_eq!(told, [NOW, NOW, NOW, NOW + HOUR, NOW + HOUR]);
+        let offsets = [NOW, NOW + 1, NOW - 1, NOW + HOUR, NOW + HOUR - 1].map(|ahead| steady(ahead, &last));
+        assert_eq!(offsets, [NOW, NOW, NOW, NOW + HOUR, NOW + HOUR]);
     }
 
     #[test]

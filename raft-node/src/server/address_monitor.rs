@@ -13,27 +13,27 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two log lines about a lost address.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The address to advertise. One that others know already stays while the machine has it, or has no route to others.
+/// Chooses the address to advertise. Keeps the previous one while the host has it, or has no outbound route.
 fn choose(
-    told: Option<IpAddr>,
+    previous: Option<IpAddr>,
     is_gone: impl Fn(IpAddr) -> bool,
     outward: impl Fn() -> Option<IpAddr>,
 ) -> Option<IpAddr> {
-    match told {
-        Some(told) if !told.is_loopback() && !is_gone(told) => Some(told),
-        _ => outward().or(told),
+    match previous {
+        Some(previous) if !previous.is_loopback() && !is_gone(previous) => Some(previous),
+        _ => outward().or(previous),
     }
 }
 
 /// The address to advertise for a socket that listens on all interfaces, since 0.0.0.0 reaches no replica; `None` for
 /// other sockets.
-pub fn of_everywhere(bound: SocketAddr, told: Option<IpAddr>) -> Option<String> {
-    // A directory that an earlier program restored may name 0.0.0.0 itself.
-    let told = told.filter(|told| !told.is_unspecified());
+pub fn of_everywhere(bound: SocketAddr, previous: Option<IpAddr>) -> Option<String> {
+    // A directory restored by an older version may record 0.0.0.0 itself.
+    let previous = previous.filter(|previous| !previous.is_unspecified());
     let localhost: IpAddr = if bound.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
     // While the network is down, the only address left may be that of a bridge for containers.
-    let outward = || if told.is_some() { names::by_default_route(bound.ip()) } else { names::outward(bound.ip()) };
-    let found = || choose(told, is_gone, outward).unwrap_or(localhost);
+    let outward = || if previous.is_some() { names::by_default_route(bound.ip()) } else { names::outward(bound.ip()) };
+    let found = || choose(previous, is_gone, outward).unwrap_or(localhost);
     bound.ip().is_unspecified().then(|| SocketAddr::new(found(), bound.port()).to_string())
 }
 
@@ -41,15 +41,15 @@ pub fn of_everywhere(bound: SocketAddr, told: Option<IpAddr>) -> Option<String> 
 #[derive(Debug)]
 pub struct Port {
     pub listens: String,
-    /// Whether the user gave the host under which others know it. Such a host stays.
+    /// Whether the user set the advertised host, which is then never changed.
     pub is_advertised: bool,
 }
 
 impl Port {
-    fn reached(&self, told: &str) -> String {
+    fn reached(&self, previous: &str) -> String {
         let listens = self.listens.parse().ok().filter(|_| !self.is_advertised);
-        let ip = told.parse().ok().map(|told: SocketAddr| told.ip());
-        listens.and_then(|listens| of_everywhere(listens, ip)).unwrap_or_else(|| told.to_owned())
+        let ip = previous.parse().ok().map(|previous: SocketAddr| previous.ip());
+        listens.and_then(|listens| of_everywhere(listens, ip)).unwrap_or_else(|| previous.to_owned())
     }
 
     /// The address at which the port listens, if the machine has lost it.
@@ -61,14 +61,15 @@ impl Port {
 
 /// Tells the other replicas whenever this machine gets another address. `keep` notes the address for the next start.
 pub async fn follow(replica: &Replica, clients: &Port, replicas: &Port, keep: impl Fn()) {
-    let mut said: Option<Instant> = None;
+    let mut last_logged: Option<Instant> = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let told = replica.peer();
-        let now = Peer { peer_addr: replicas.reached(&told.peer_addr), api_addr: clients.reached(&told.api_addr) };
-        if now != told {
+        let previous = replica.peer();
+        let now =
+            Peer { peer_addr: replicas.reached(&previous.peer_addr), api_addr: clients.reached(&previous.api_addr) };
+        if now != previous {
             tracing::warn!(
-                from = told.api_addr,
+                from = previous.api_addr,
                 to = now.api_addr,
                 "this host's address has changed: notifying the other replicas"
             );
@@ -76,16 +77,16 @@ pub async fn follow(replica: &Replica, clients: &Port, replicas: &Port, keep: im
             keep();
         }
         let Some(address) = clients.lost().or_else(|| replicas.lost()) else {
-            said = None;
+            last_logged = None;
             continue;
         };
-        if said.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             tracing::error!(
                 %address,
                 "this replica is unreachable: it listens at an address that its machine no longer has. Restore \
                  the address, or restart the replica with a new --listen and --peer-listen"
             );
-            said = Some(Instant::now());
+            last_logged = Some(Instant::now());
         }
     }
 }
@@ -106,8 +107,9 @@ mod tests {
         // Reserved for documentation: no machine has it.
         assert!(is_gone([192, 0, 2, 1].into()) && !is_gone(localhost));
         let bound = "0.0.0.0:7401".parse().expect("an address");
-        for told in [None, Some(Ipv4Addr::UNSPECIFIED.into())] {
-            let reached: SocketAddr = of_everywhere(bound, told).and_then(|at| at.parse().ok()).expect("an address");
+        for previous in [None, Some(Ipv4Addr::UNSPECIFIED.into())] {
+            let reached: SocketAddr =
+                of_everywhere(bound, previous).and_then(|at| at.parse().ok()).expect("an address");
             assert!(!reached.ip().is_unspecified() && reached.port() == 7401, "{reached}");
         }
         let port = |listens: &str, is_advertised| Port { listens: listens.to_owned(), is_advertised };

@@ -1,5 +1,5 @@
-//! Where a replica listens, and where others reach it: as the user says, or else as at its last start, which the file
-//! `addresses.json` in its directory tells.
+//! A replica's listen and advertised addresses: from the options, or else from `addresses.json`, which records the last
+//! start.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +24,7 @@ pub(super) struct Addresses {
     /// Where others reach the replica.
     api: String,
     peer: String,
-    /// Where it listens; empty in files of programs that did not tell the two apart.
+    /// The listen address; empty in files from versions that stored only the advertised one.
     #[serde(default)]
     listen_api: String,
     #[serde(default)]
@@ -48,8 +48,8 @@ pub(super) struct PreviousAddresses<'a> {
 pub(super) struct ListenAddress {
     pub(super) listen: String,
     pub(super) host: Option<String>,
-    /// If it listens on all interfaces: the address that others were told at the last start.
-    told: Option<IpAddr>,
+    /// The IP address advertised at the last start, if the port listens on all interfaces.
+    previous_ip: Option<IpAddr>,
 }
 
 impl ListenAddress {
@@ -73,8 +73,8 @@ impl ListenAddress {
         let was_given =
             |ip: &IpAddr| last.and_then(|last| last.advertised).unwrap_or_else(|| proto::names::is_gone(*ip));
         let last_ip = last.and_then(|last| host(last.reached)?.trim_matches(['[', ']']).parse().ok());
-        let told = last_ip.filter(|ip| everywhere && !was_given(ip));
-        Self { listen, host: advertise.cloned().or(kept.filter(|_| told.is_none())), told }
+        let previous_ip = last_ip.filter(|ip| everywhere && !was_given(ip));
+        Self { listen, host: advertise.cloned().or(kept.filter(|_| previous_ip.is_none())), previous_ip }
     }
 
     /// The address at which others reach the port, given the address that the socket got.
@@ -82,7 +82,8 @@ impl ListenAddress {
         match &self.host {
             Some(host) => with_host(host, bound),
             None => {
-                let found = bound.parse().ok().and_then(|bound| address_monitor::of_everywhere(bound, self.told));
+                let found =
+                    bound.parse().ok().and_then(|bound| address_monitor::of_everywhere(bound, self.previous_ip));
                 found.unwrap_or_else(|| bound.to_owned())
             }
         }
@@ -108,9 +109,12 @@ impl Addresses {
     }
 }
 
-/// Refuses to join replicas on other machines from an address that leads them to themselves. Mostly `--listen` was
-/// forgotten.
-pub(super) async fn refuse_hidden(place: &ListenAddress, reached: &str, through: &[String]) -> Result<(), ServerError> {
+/// Refuses to join a remote cluster from a loopback address, which usually means that `--listen` was forgotten.
+pub(super) async fn reject_loopback_join(
+    place: &ListenAddress,
+    reached: &str,
+    through: &[String],
+) -> Result<(), ServerError> {
     let is_hidden = place.host.is_none() && reached.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
     if !is_hidden || !proto::names::is_elsewhere(through.first().map_or("", String::as_str)).await {
         return Ok(());
@@ -160,8 +164,7 @@ pub(super) fn finish_first_start(dir: &Path) {
     let _ = fs::remove_file(dir.join(FIRST_START_FILE));
 }
 
-/// The addresses at which the group knew the replica of this directory. On loopback, where a new replica listens, no
-/// other machine would reach it.
+/// This replica's addresses in the saved membership. Other hosts could not reach it at the loopback default.
 pub(super) fn noted_addresses(dir: &Path) -> Option<Addresses> {
     let home = dir.join(IDENTITY).exists().then(|| DataDir::lock(dir).ok())??;
     let noted = members_file::load_members(&home).remove(&home.identity().ok()??.replica)?;
@@ -239,10 +242,10 @@ mod tests {
         assert_eq!(reached("192.0.2.1:7401", Some(true)), "192.0.2.1:7401");
         assert_eq!(reached("192.0.2.1:7401", None), "192.0.2.1:7401", "the first release did not say");
         assert_eq!(reached("gpu-1:7401", Some(true)), "gpu-1:7401");
-        // A service names the same listen address at each start. Meanwhile a VPN may have become the way to others.
+        // A service passes the same listen address at each start, but a VPN may have become the default route since.
         let last = PreviousAddresses { reached: "192.0.2.1:7401", listens: "0.0.0.0:7401", advertised: Some(false) };
         let place = ListenAddress::find(Some(&"0.0.0.0:7401".to_owned()), None, Some(last), DEFAULT_LISTEN);
-        assert_eq!((place.host, place.told), (None, Some([192, 0, 2, 1].into())));
+        assert_eq!((place.host, place.previous_ip), (None, Some([192, 0, 2, 1].into())));
     }
 
     #[tokio::test]
@@ -251,7 +254,11 @@ mod tests {
         let (far, near) = (["192.0.2.1:7401".to_owned()], ["127.0.0.1:7401".to_owned()]);
         let refusal = async |advertise: Option<&str>, reached: &str, through: &[String]| {
             let place = ListenAddress::find(None, advertise.map(str::to_owned).as_ref(), None, DEFAULT_LISTEN);
-            refuse_hidden(&place, reached, through).await.err().map(|error| error.to_string()).unwrap_or_default()
+            reject_loopback_join(&place, reached, through)
+                .await
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default()
         };
         assert!(refusal(None, DEFAULT_LISTEN, &far).await.contains("--peer-listen"));
         assert_eq!(refusal(None, DEFAULT_LISTEN, &near).await, "");
@@ -280,12 +287,15 @@ mod tests {
     fn a_restored_replica_that_listens_everywhere_is_reached_where_its_machine_is() {
         let dir = tempfile::tempdir().expect("a directory");
         let listens = Peer { peer_addr: "0.0.0.0:7400".to_owned(), api_addr: "0.0.0.0:7401".to_owned() };
-        let told = advertised_addresses(&listens);
-        assert!(!told.api_addr.starts_with("0.0.0.0") && told.peer_addr.ends_with(":7400"), "{told:?}");
-        note_addresses(dir.path(), &listens, &told).expect("noted");
+        let advertised = advertised_addresses(&listens);
+        assert!(
+            !advertised.api_addr.starts_with("0.0.0.0") && advertised.peer_addr.ends_with(":7400"),
+            "{advertised:?}"
+        );
+        note_addresses(dir.path(), &listens, &advertised).expect("noted");
         let noted = last_addresses(dir.path()).expect("read").expect("there");
         let place = ListenAddress::find(None, None, Some(noted.both().0), DEFAULT_LISTEN);
-        assert_eq!((place.listen.as_str(), place.advertised("0.0.0.0:7401")), ("0.0.0.0:7401", told.api_addr));
+        assert_eq!((place.listen.as_str(), place.advertised("0.0.0.0:7401")), ("0.0.0.0:7401", advertised.api_addr));
         let fixed = Peer { peer_addr: "[::1]:7400".to_owned(), api_addr: "gpu-1:7401".to_owned() };
         assert_eq!(advertised_addresses(&fixed), fixed);
     }

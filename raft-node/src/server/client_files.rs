@@ -17,21 +17,21 @@ use crate::replica::Replica;
 
 /// How often the `env` file is compared with the group's members.
 const MEMBERS_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a try to write `env` that failed keeps the next one waiting: each leaves a line in the log.
+/// Delay after a failed write of `env`. It is long because each failure is logged.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The old group's join token, in a backup and in a directory restored from it. It stays valid unless another one is
 /// given.
 const OLD_TOKEN_FILE: &str = "old-join-token";
 const ENV_TOKEN: &str = "export ARES_JOIN_TOKEN=";
 
-/// Saves the cluster's join token in a copy of the cluster.
-pub(crate) fn keep_old_token(copy: &Path, token: &Secret) -> Result<(), ServerError> {
-    if token.is_empty() { Ok(()) } else { write_private(&copy.join(OLD_TOKEN_FILE), token.expose().as_bytes()) }
+/// Saves the cluster's join token in a backup.
+pub(crate) fn keep_old_token(backup: &Path, token: &Secret) -> Result<(), ServerError> {
+    if token.is_empty() { Ok(()) } else { write_private(&backup.join(OLD_TOKEN_FILE), token.expose().as_bytes()) }
 }
 
-/// Takes the old join token from a copy into the directory restored from it. Returns whether there was one.
-pub(crate) fn hand_down_token(copy: &Path, dir: &Path) -> Result<bool, ServerError> {
-    let token = read_token(copy, OLD_TOKEN_FILE)?.unwrap_or_default();
+/// Copies the old join token from a backup into the restored directory. Returns whether there was one.
+pub(crate) fn hand_down_token(backup: &Path, dir: &Path) -> Result<bool, ServerError> {
+    let token = read_token(backup, OLD_TOKEN_FILE)?.unwrap_or_default();
     keep_old_token(dir, &token)?;
     Ok(!token.is_empty())
 }
@@ -133,8 +133,8 @@ pub(super) fn keep_files(
     write_private(&path, env(replica, token, &[]).as_bytes())
 }
 
-/// Writes the certificate of a secure cluster's CA, for programs that don't know it by a token. A replica starts again with
-/// other keys, so the file follows them.
+/// Writes a secure cluster's CA certificate, for third-party clients. Key rotation restarts the replica, which keeps
+/// the file current.
 fn keep_ca(dir: &Path, replica: &Replica) -> Result<(), ServerError> {
     match replica.authority().filter(|_| replica.is_secure()) {
         Some(authority) => write_private(&dir.join(CA_FILE), authority.pem().as_bytes()),

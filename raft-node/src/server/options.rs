@@ -24,14 +24,14 @@ pub struct Options {
     pub advertise: Option<String>,
     /// Allows unencrypted traffic on addresses beyond loopback.
     pub insecure: bool,
-    /// Founds a cluster with a CA of its own, whose machines talk over TLS. Beyond loopback only `insecure` founds another.
+    /// Bootstraps a cluster with its own CA and TLS. This is implied beyond loopback, unless `insecure` is set.
     pub secure: bool,
-    /// To join a secure cluster: its CA.
+    /// The CA fingerprint, needed to join a secure cluster.
     pub ca: Option<Ca>,
     /// Log entries between two snapshots; `None`: the default.
     pub snapshot_entries: Option<u64>,
     pub election_timeout: ElectionTimeout,
-    /// Accepts a copied or restored directory as the replica's own, whatever it lacks.
+    /// Accepts a copied or restored directory as the replica's own, even if it lacks acknowledged writes.
     pub accept_copy: bool,
     /// Sends the mail of jobs while this replica leads.
     pub mail_program: Option<PathBuf>,
@@ -45,7 +45,7 @@ pub struct Options {
 /// Who reaches the replica, and under which names.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// `None`: as at the last start, and at first all.
+    /// The accounts that may connect. `None` keeps the last start's value, which defaults to all.
     pub accounts: Option<AllowedAccounts>,
     pub site: Site,
 }
@@ -116,7 +116,7 @@ impl ServerError {
     /// What the user can do about the error; empty if its text says it all.
     pub fn advice(&self) -> &'static str {
         match self {
-            // A refusal of the group says what to do.
+            // The reason for the group's rejection carries its own advice.
             ServerError::Start(StartError::Join { source: proto::Error::Refused { reason, .. }, .. }) => {
                 let known =
                     proto::reason::find(reason).filter(|known| known.name != proto::reason::MEMBERSHIP_REFUSED.name);

@@ -12,22 +12,22 @@ thread_local! {
 }
 
 /// Registers an opened log, whose writing the simulator does from then on.
-pub(crate) fn mount(log: &Path, by_hand: SimulatedWriter) {
-    DISKS.with_borrow_mut(|disks| disks.insert(log.to_owned(), by_hand));
+pub(crate) fn mount(log: &Path, writer: SimulatedWriter) {
+    DISKS.with_borrow_mut(|disks| disks.insert(log.to_owned(), writer));
 }
 
 fn on<T>(log: &Path, work: impl FnOnce(&mut SimulatedWriter) -> T) -> Option<T> {
     // Removed during the work, since its callbacks may use the disks again.
-    let mut by_hand = DISKS.with_borrow_mut(|disks| disks.remove(log))?;
-    let done = work(&mut by_hand);
-    mount(log, by_hand);
+    let mut writer = DISKS.with_borrow_mut(|disks| disks.remove(log))?;
+    let done = work(&mut writer);
+    mount(log, writer);
     Some(done)
 }
 
 /// Makes all waiting writes durable and answers them. After an error the log has stopped for good.
 pub fn work(log: &Path) -> Result<(), LogError> {
-    let all = |by_hand: &mut SimulatedWriter| {
-        while by_hand.step()? {}
+    let all = |writer: &mut SimulatedWriter| {
+        while writer.step()? {}
         Ok(())
     };
     on(log, all).unwrap_or(Ok(()))
@@ -35,12 +35,12 @@ pub fn work(log: &Path) -> Result<(), LogError> {
 
 /// Makes the next sync fail.
 pub fn fail_next_sync(log: &Path) {
-    on(log, |by_hand| by_hand.fail_next_sync());
+    on(log, |writer| writer.fail_next_sync());
 }
 
 /// Sets whether the log reports a full disk while the simulator lets it write nothing.
 pub fn say_full(log: &Path, full: bool) {
-    on(log, |by_hand| by_hand.say_full(full));
+    on(log, |writer| writer.say_full(full));
 }
 
 /// Ends the log as if its process were killed: what it wrote stays, durable or not. The replica must be gone.
@@ -56,6 +56,6 @@ pub fn exchanged(log: &Path) {
 /// Cuts the power: of the data that was written but not synced, only sectors for which `kept` returns true stay.
 /// Returns the number of lost bytes. The replica must be gone.
 pub fn cut_power(log: &Path, kept: impl FnMut() -> bool) -> Result<u64, LogError> {
-    let by_hand = DISKS.with_borrow_mut(|disks| disks.remove(log));
-    by_hand.map_or(Ok(0), |by_hand| by_hand.cut_power(kept))
+    let writer = DISKS.with_borrow_mut(|disks| disks.remove(log));
+    writer.map_or(Ok(0), |writer| writer.cut_power(kept))
 }

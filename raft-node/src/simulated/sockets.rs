@@ -21,7 +21,7 @@ pub use turmoil::net::TcpListener;
 /// The port on which simulated replicas talk.
 pub const PORT: u16 = 7_400;
 
-/// The simulated network sends nothing again, so only this timeout detects a connection that lost data.
+/// The simulated network never retransmits, so only this timeout detects a connection that lost data.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection that opens when it is first used. Simulated clusters are open.
@@ -30,7 +30,7 @@ pub fn connect_lazy(endpoint: Endpoint, _: Option<Tls>) -> Channel {
         |uri: Uri| async move {
             let host = uri.host().unwrap_or_default().to_owned();
             let stream = TcpStream::connect((host.clone(), uri.port_u16().unwrap_or(PORT))).await?;
-            Ok::<_, io::Error>(TokioIo::new(Link { stream, host, looks_again: None }))
+            Ok::<_, io::Error>(TokioIo::new(Link { stream, host, retransmit: None }))
         },
     ))
 }
@@ -53,8 +53,8 @@ pub fn narrow(hosts: BTreeSet<String>) {
 struct Link {
     stream: TcpStream,
     host: String,
-    /// Set while a large packet is sent again and again.
-    looks_again: Option<Pin<Box<Sleep>>>,
+    /// The retransmission timer, set while a large packet is being dropped.
+    retransmit: Option<Pin<Box<Sleep>>>,
 }
 
 /// Packets above this size count as large: heartbeats and votes are smaller.
@@ -70,9 +70,9 @@ impl AsyncRead for Link {
 impl AsyncWrite for Link {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         while buf.len() > LARGE && NARROW.with_borrow(|hosts| hosts.contains(&self.host)) {
-            let sleep = self.looks_again.get_or_insert_with(|| Box::pin(tokio::time::sleep(RETRANSMIT_DELAY)));
+            let sleep = self.retransmit.get_or_insert_with(|| Box::pin(tokio::time::sleep(RETRANSMIT_DELAY)));
             ready!(sleep.as_mut().poll(cx));
-            self.looks_again = None;
+            self.retransmit = None;
         }
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }

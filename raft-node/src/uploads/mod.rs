@@ -29,7 +29,7 @@ use crate::raft::types::Peer;
 use store::{Chunks, Store};
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// An idle replica looks for missing files once in so many intervals.
+/// An idle replica scans for missing files once per this many intervals.
 const RESCAN_INTERVALS: u64 = 10;
 
 pub(crate) fn archive(upload: &StoredUpload) -> UploadArchive {
@@ -80,7 +80,7 @@ impl Uploads {
         config.membership().get_joint_config().iter().all(|voters| is_majority(voters, |id| holders.contains(id)))
     }
 
-    /// Has the others copy an archive that is here. Returns those who hold it, as soon as they are a quorum.
+    /// Makes the peers copy a local archive. Returns the replicas that hold it, as soon as they form a quorum.
     pub(crate) async fn replicate(&self, archive: &UploadArchive) -> Result<BTreeSet<u64>, Status> {
         let store = |(id, peer)| async move { (id, self.pool.store_upload(id, &peer, archive.clone()).await) };
         let mut calls: FuturesUnordered<_> = self.peers().into_iter().map(store).collect();
@@ -139,7 +139,8 @@ impl Uploads {
         self.store.stream(archive).await
     }
 
-    /// How many confirmed archives a majority of `voters` is not known to hold. The caller has the membership's turn.
+    /// Counts the confirmed archives that a majority of `voters` is not known to hold. The caller holds the membership
+    /// lock.
     pub(crate) async fn underreplicated(&self, voters: &BTreeSet<u64>) -> usize {
         // A confirmation may be in the log and not applied yet.
         let last = self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
