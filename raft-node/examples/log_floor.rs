@@ -1,5 +1,5 @@
-//! What the disk can do, and what the log makes of it: bare write + fdatasync beside the log's appends, at 1, 32 and
-//! 1,000 entries of 300 bytes a batch, one batch in flight, in turns in one run. Prints one line of JSON.
+//! Compares the log's appends with bare write + fdatasync, for batches of 1, 32 and 1,000 entries of 300 bytes. The two
+//! alternate in one run, with one batch in flight. Prints one line of JSON.
 //!
 //! `cargo run --release -p raft-node --example log_floor -- [DIR] [SECONDS PER CELL]`; DIR must be on the disk in
 //! question.
@@ -84,15 +84,15 @@ fn own_log(dir: &Path, batch: usize, seconds: f64) -> Cell {
     let path = dir.join("log");
     let log = Log::open(&path, Options::default()).expect("open");
     let data = Bytes::from(vec![7; ENTRY_BYTES]);
-    let (tell, told) = mpsc::channel();
+    let (sender, results) = mpsc::channel();
     let mut next = 0;
     let cell = Cell::measure(seconds, || {
         let record = |index| Record { id: EntryId { index, term: 1, node: 1 }, tag: 1, data: data.clone() };
         let records = (next..next + batch as u64).map(record).collect();
         next += batch as u64;
-        let tell = tell.clone();
-        log.append(records, Box::new(move |result| drop(tell.send(result)))).expect("append");
-        told.recv().expect("an answer").expect("durable");
+        let sender = sender.clone();
+        log.append(records, Box::new(move |result| drop(sender.send(result)))).expect("append");
+        results.recv().expect("an answer").expect("durable");
     });
     drop(log);
     std::fs::remove_dir_all(path).expect("remove");

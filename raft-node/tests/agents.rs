@@ -30,14 +30,14 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::support::{SOON, free_addr, until};
 
-/// A machine without GPUs.
+/// A fake agent of a node without GPUs.
 pub struct Agent {
     client: AgentsClient<Channel>,
     token: String,
     node: RegisterReply,
 }
 
-/// One of its streams.
+/// An agent's heartbeat stream.
 pub struct Session {
     pub out: mpsc::Sender<AgentMessage>,
     from_leader: Streaming<LeaderMessage>,
@@ -82,7 +82,7 @@ impl Agent {
         request
     }
 
-    /// A stream on which nothing was said yet.
+    /// Opens a stream without sending anything.
     pub async fn connect(&mut self) -> Session {
         let (out, messages) = mpsc::channel(4);
         let request = self.joining(ReceiverStream::new(messages));
@@ -149,7 +149,7 @@ async fn options(dir: &TempDir, mode: Mode) -> Options {
 async fn cluster(dir: &TempDir) -> Running {
     let running = server::start(options(dir, Mode::Bootstrap).await).await.expect("it starts");
     until(SOON, || running.replica.is_leader().then_some(())).await.expect("it leads");
-    // It leads a moment before its loops run.
+    // The leader's loops start shortly after its election.
     tokio::time::sleep(Duration::from_millis(200)).await;
     running
 }
@@ -159,7 +159,7 @@ async fn nodes(at: &Running) -> Vec<v1::Node> {
     client.list_nodes(v1::ListNodesRequest::default()).await.expect("listed").into_inner().nodes
 }
 
-/// What an agent says of itself at its own address.
+/// A fake agent that only answers identity probes.
 struct Older;
 
 #[tonic::async_trait]
@@ -204,8 +204,8 @@ async fn a_cloned_machine_does_not_take_the_place_of_one_that_answers() {
     session.acknowledged(1).await;
     let refused = Failure::from(agent.after(clone.clone(), epoch).await.expect_err("two agents have the same name"));
     assert_eq!(refused.reason, reason::IDENTITY_CONFLICT.name, "{refused:?}");
-    let told = nodes(&running).await[0].reason.clone();
-    assert!(told.contains(&address) && told.contains("127.0.0.2:1"), "{told}");
+    let node_reason = nodes(&running).await[0].reason.clone();
+    assert!(node_reason.contains(&address) && node_reason.contains("127.0.0.2:1"), "{node_reason}");
 
     older.abort();
     let _ = older.await;
@@ -216,13 +216,13 @@ async fn a_cloned_machine_does_not_take_the_place_of_one_that_answers() {
     // The same machine after a reboot.
     let rebooted = MachineFacts { address: "127.0.0.1:2".into(), ..clone };
     assert!(agent.after(rebooted, epoch).await.expect("it takes its own place").epoch > epoch);
-    let told = nodes(&running).await[0].reason.clone();
-    assert!(!told.contains("two agents"), "{told}");
+    let node_reason = nodes(&running).await[0].reason.clone();
+    assert!(!node_reason.contains("two agents"), "{node_reason}");
     drop(session);
     running.stop().await;
 }
 
-/// A machine that has all that jobs need, or not.
+/// A fake agent with a configurable answer to preflight queries.
 struct Other(Arc<AtomicBool>);
 
 #[tonic::async_trait]
@@ -319,7 +319,7 @@ async fn a_late_old_stream_of_an_agent_does_not_keep_the_place_of_its_newer_one(
     let (mut old, mut new) = (agent.connect().await, agent.connect().await);
     new.out.send(agent.beat(1)).await.expect("sent");
     assert!(new.desired().await.leases.is_empty());
-    // What the agent said on the stream that it gave up comes after all, and the stream hangs there.
+    // A delayed heartbeat arrives on the abandoned stream, which stays open.
     old.out.send(agent.beat(1)).await.expect("sent");
     old.acknowledged(1).await;
     new.out.send(agent.beat(2)).await.expect("sent");
@@ -428,7 +428,7 @@ async fn a_machine_with_a_full_disk_gets_nothing_new_until_there_is_room() {
     running.stop().await;
 }
 
-/// An agent that starts after a GPU vanished counts the others anew.
+/// An agent that starts after a GPU vanished renumbers the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fault_is_that_of_the_gpu_that_it_names() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -441,7 +441,7 @@ async fn a_fault_is_that_of_the_gpu_that_it_names() {
         Agent::of(&running, MachineFacts { gpus: (0..3).map(gpu).collect(), links: Some(links), ..machine() }).await;
     let (node_id, epoch) = (agent.node.node_id, agent.node.epoch);
     let fact = v1::GpuHealthFact { slot: 0, gpu_uuid: uuid(1), health: "QUARANTINED".into(), ..Default::default() };
-    // A fact that is refused does not take those behind it along.
+    // A rejected fact must not discard the ones after it.
     let facts = vec![v1::GpuHealthFact { slot: 9, gpu_uuid: uuid(9), ..fact.clone() }, fact];
     let report = agent.joining(v1::ReportHealthRequest { node_id, epoch, facts, ..Default::default() });
     let refused = agent.client.report_health(report).await.expect_err("there is no such GPU");
@@ -452,7 +452,7 @@ async fn a_fault_is_that_of_the_gpu_that_it_names() {
     };
     assert_eq!(healths().await, ["OK", "QUARANTINED", "OK"]);
 
-    // An agent that was restarted knows nothing of the fault, and tells of a trouble that passes. Another error only ends a job.
+    // A restarted agent does not know of the fault, and reports a transient condition. Another error only ends a job.
     let of = |gpu, health: &str, xid, end_lease| v1::GpuHealthFact {
         gpu_uuid: uuid(gpu),
         health: health.into(),
@@ -498,7 +498,7 @@ async fn other_accounts_read_no_replicas_files() {
     assert_eq!(mode(&replica), 0o700);
     running.stop().await;
 
-    // As released versions made them.
+    // Use the open permissions of earlier releases.
     let inner = ["log", "image", "snapshots"].map(|name| replica.join(name));
     std::fs::create_dir_all(&inner[2]).expect("made");
     inner.iter().chain([&replica]).for_each(|path| open(path));

@@ -1,4 +1,4 @@
-//! Copies of a running group, and new groups that go on from them; and the judgement of all replicas at one entry.
+//! Backups of a running group, restores from them, and verification of all replicas at one entry.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ async fn submit(api: &Api) -> u64 {
     api.submit_job(Request::new(submit)).await.expect("accepted").into_inner().job_id
 }
 
-/// A copy as a client takes it, over the wire.
+/// Takes a backup over gRPC, as a client does.
 async fn save(replica: &Replica, path: &Path) -> Result<(), BackupError> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let addr = listener.local_addr().expect("bound");
@@ -77,7 +77,7 @@ async fn a_copy_becomes_a_new_generation_that_others_join() {
     for _ in 0..JOBS {
         submit(&leading).await;
     }
-    // Any replica gives one, of all that was acknowledged.
+    // A follower's backup also has every acknowledged write.
     save(group.replica((leader + 1) % 3), &copy).await.expect("saved");
     assert!(matches!(save(group.replica(leader), &copy).await, Err(BackupError::Exists(_))));
     assert_eq!(std::fs::metadata(&copy).expect("there").permissions().mode() & 0o777, 0o700, "it holds environments");
@@ -144,7 +144,7 @@ async fn what_is_damaged_or_not_above_is_refused_and_leaves_no_replica() {
     assert!(matches!(&low, Err(BackupError::Refused(_))), "a generation is above the copy's");
     let (_, first) = restore(copy.clone(), place.path().join("first"), Some(9)).await.expect("restored");
     let replica = start(&place.path().join("first"), &first).await;
-    // A copy of the new generation, restored in its turn, is above it.
+    // Restoring a backup of the new generation needs a still higher generation.
     save(&replica, &place.path().join("second copy")).await.expect("saved");
     replica.shutdown().await;
     let equal = restore(place.path().join("second copy"), place.path().join("second"), Some(9)).await;
@@ -170,7 +170,7 @@ async fn replicas_are_judged_at_one_entry() {
     let request_id = proto::request_id();
     let mark = v1::MarkStateRequest { request_id: request_id.clone() };
     retrying(|| leading.mark_state(Request::new(mark.clone()))).await.expect("marked");
-    // What comes behind the mark is not in the judgement.
+    // Entries after the mark do not affect verification.
     submit(&leading).await;
     let mut judged = Vec::new();
     for (_, replica) in group.running() {

@@ -15,8 +15,8 @@ use tower::ServiceExt;
 
 use crate::relay::{replica, submit};
 
-/// `SubmitJob` with these bytes, each in a frame of its own; `None` is a pause without an end.
-async fn send(to: &Channel, says: &[(&'static str, &str)], pieces: &[Option<&[u8]>]) -> Result<u64, Code> {
+/// Sends `SubmitJob` with each piece in its own frame. `None` stalls forever.
+async fn send(to: &Channel, headers: &[(&'static str, &str)], pieces: &[Option<&[u8]>]) -> Result<u64, Code> {
     let frame = async |piece: Option<Bytes>| match piece {
         Some(piece) => Ok::<_, Status>(Frame::data(piece)),
         None => std::future::pending().await,
@@ -25,7 +25,7 @@ async fn send(to: &Channel, says: &[(&'static str, &str)], pieces: &[Option<&[u8
     let body = Body::new(StreamBody::new(stream::iter(pieces).then(frame)));
     let mut request =
         Request::post(Rpc::JobsSubmitJob.path()).header("content-type", "application/grpc").body(body).unwrap();
-    for (name, value) in says {
+    for (name, value) in headers {
         request.headers_mut().insert(*name, value.parse().expect("plain ASCII"));
     }
     let (head, body) = to.clone().oneshot(request).await.map_err(|status| status.code())?.into_parts();

@@ -1,4 +1,4 @@
-//! A replica's directory that went back in time: a copy of it was put back while the others went on.
+//! Replicas whose directory was rolled back to an older copy while the others kept running.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -40,7 +40,7 @@ async fn go_back(group: &mut Group, n: usize, aside: &Path) {
     group.resume(n).await;
 }
 
-/// One more voter; returns its place.
+/// Adds a voter, and returns its slot.
 async fn join(group: &mut Group) -> usize {
     let new = group.add_place().await;
     let mode = group.join_mode(group.leader().await);
@@ -49,8 +49,8 @@ async fn join(group: &mut Group) -> usize {
     new
 }
 
-/// Three replicas, all down: the first of these has everything; the second acknowledged it too, but its disk is one from before; the third
-/// was away.
+/// Three stopped replicas: `whole` has every entry, `old` acknowledged them but was rolled back, and `away` missed
+/// them.
 struct WentBack {
     group: Group,
     whole: usize,
@@ -105,7 +105,7 @@ async fn a_majority_with_an_old_copy_waits_for_who_has_everything() {
     group.assert_equal().await;
     assert_eq!(sessions(&group, old), ALL as usize + 1);
 
-    // From then on it is one like the others.
+    // Once it has caught up, the copy is an ordinary replica.
     let settled = until(SOON, || std::fs::read(&place).is_ok_and(|now| now != copied).then_some(()));
     settled.await.expect("it says where it lies now");
     group.kill(old).await;
@@ -128,7 +128,7 @@ async fn a_copy_that_is_accepted_votes_at_once() {
     group.stop_all().await;
 }
 
-/// No other member knows more.
+/// A sole member has no peer that could have newer entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_in_a_group_of_one_leads() {
     let mut group = Group::of(1).await;
@@ -144,7 +144,7 @@ async fn a_copy_in_a_group_of_one_leads() {
     group.stop_all().await;
 }
 
-/// The other names stand for those in the directory of a replica that stays down.
+/// The extra hard links stand for the files of another, stopped replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_written_through_a_hard_link() {
     let mut group = Group::of(1).await;
@@ -169,7 +169,7 @@ async fn nothing_is_written_through_a_hard_link() {
     }
 }
 
-/// As a block device does that is put back as a whole.
+/// Simulates the rollback of a whole block device, which copy detection misses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_committed_is_never_removed_whatever_the_others_say() {
     let WentBack { mut group, whole, old, away } = went_back().await;
@@ -205,7 +205,7 @@ async fn a_follower_that_went_back_gets_again_what_it_lacks() {
     group.stop_all().await;
 }
 
-/// For all that these two can know, the third one was elected with a vote that the copy lacks, and has acknowledged more.
+/// The two running replicas cannot rule out that the third was elected with a vote that the copy forgot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_gives_no_majority_to_a_leader_that_may_be_deposed() {
     let mut group = Group::of(3).await;
@@ -256,7 +256,7 @@ async fn a_copy_waits_for_members_that_joined_since_it_was_made() {
     group.stop_all().await;
 }
 
-/// By its own membership it has a majority alone.
+/// According to its outdated membership, the copy is a majority by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_from_before_any_other_joined_does_not_lead_alone() {
     let mut group = Group::of(1).await;
@@ -318,7 +318,7 @@ async fn a_copy_that_is_older_than_the_membership_does_not_wait_for_a_removed_me
     group.stop_all().await;
 }
 
-/// By a person on the wrong machine: with the log of another one this replica would vote in its name.
+/// An operator copies the wrong IDENTITY file. The replica would then vote in another's name with its own log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_identity_of_another_replica_is_refused_beside_this_ones_log() {
     let mut group = Group::of(3).await;
@@ -327,11 +327,11 @@ async fn the_identity_of_another_replica_is_refused_beside_this_ones_log() {
     let (id, dir) = (group.replica(theirs).id(), group.places[mine].dir.clone());
     group.kill(mine).await;
     std::fs::copy(group.places[theirs].dir.join("IDENTITY"), dir.join("IDENTITY")).expect("copied");
-    // Also once the other one does not run.
+    // The start is refused even when the other replica is down.
     for round in 0..2 {
         let refused = group.start(mine, Mode::Resume).await.expect_err("refused");
-        let is_told = matches!(&refused, StartError::Identity(IdentityError::Mixed { found, .. }) if *found == id);
-        assert!(is_told, "{refused}");
+        let is_mismatch = matches!(&refused, StartError::Identity(IdentityError::Mixed { found, .. }) if *found == id);
+        assert!(is_mismatch, "{refused}");
         if round == 0 {
             group.kill(theirs).await;
         }

@@ -11,8 +11,8 @@ use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::range_request::SortOrder;
-use proto::etcdserverpb::request_op::Request as Asked;
-use proto::etcdserverpb::response_op::Response as Answer;
+use proto::etcdserverpb::request_op::Request as OpRequest;
+use proto::etcdserverpb::response_op::Response as OpResponse;
 use proto::etcdserverpb::watch_client::WatchClient;
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{
@@ -67,7 +67,7 @@ async fn next<T>(stream: &mut Streaming<T>) -> T {
     next.expect("told").expect("it goes on")
 }
 
-/// Waits until the leader's loops run, which hear keep-alives: it leads a moment before.
+/// Waits for the leader's loops, which handle keep-alives and start shortly after the election.
 async fn led(leases: &mut LeaseClient<Channel>) {
     let heard = async {
         while leases.lease_time_to_live(LeaseTimeToLiveRequest::default()).await.is_err() {
@@ -135,13 +135,13 @@ async fn a_transaction_writes_a_key_that_is_not_there() {
     let asks = |request| vec![RequestOp { request: Some(request) }];
     let txn = |value| TxnRequest {
         compare: vec![is_absent.clone()],
-        success: asks(Asked::RequestPut(put("/user/a", value))),
-        failure: asks(Asked::RequestRange(get("/user/a"))),
+        success: asks(OpRequest::RequestPut(put("/user/a", value))),
+        failure: asks(OpRequest::RequestRange(get("/user/a"))),
     };
     let won = kv.txn(txn("1")).await.expect("answered").into_inner();
-    assert!(won.succeeded && matches!(won.responses[0].response, Some(Answer::ResponsePut(_))), "{won:?}");
+    assert!(won.succeeded && matches!(won.responses[0].response, Some(OpResponse::ResponsePut(_))), "{won:?}");
     let lost = kv.txn(txn("2")).await.expect("answered").into_inner();
-    let Some(Answer::ResponseRange(found)) = &lost.responses[0].response else { panic!("{lost:?}") };
+    let Some(OpResponse::ResponseRange(found)) = &lost.responses[0].response else { panic!("{lost:?}") };
     assert!(!lost.succeeded && found.kvs[0].value == "1", "{lost:?}");
 
     let RangeRequest { key, range_end, .. } = below("/user/");
@@ -164,19 +164,19 @@ async fn a_watch_tells_of_jobs_and_of_clients_keys_in_one_order() {
     let running = replica(&dir, "first", None).await;
     let at = channel(&running.api_addr).await;
     let mut kv = KvClient::new(at.clone());
-    let (ask, asked) = mpsc::channel(4);
-    let mut told = WatchClient::new(at).watch(ReceiverStream::new(asked)).await.expect("opened").into_inner();
+    let (ask, requests) = mpsc::channel(4);
+    let mut responses = WatchClient::new(at).watch(ReceiverStream::new(requests)).await.expect("opened").into_inner();
     let ask = async |request| ask.send(request).await.expect("it listens");
     kv.put(put("/user/a", "1")).await.expect("written");
     ask(begin(below("/"), 1)).await;
-    let created = next(&mut told).await;
+    let created = next(&mut responses).await;
     assert!(created.created && created.watch_id == 0, "{created:?}");
 
     let job = format!("/jobs/{}", submit(&running, false).await.expect("accepted"));
     kv.put(put("/user/b", "2")).await.expect("written");
     let (mut seen, mut revisions) = (Vec::<String>::new(), Vec::new());
     while !seen.iter().any(|key| key == "/user/b") {
-        let WatchResponse { header, events, .. } = next(&mut told).await;
+        let WatchResponse { header, events, .. } = next(&mut responses).await;
         let revision = revision(header);
         for kv in events.into_iter().filter_map(|event| event.kv) {
             assert_eq!(kv.mod_revision, revision, "{kv:?}");
@@ -189,25 +189,25 @@ async fn a_watch_tells_of_jobs_and_of_clients_keys_in_one_order() {
     assert!(place("/user/a") < place(&job) && place(&job) < place("/user/b"), "{seen:?}");
 
     ask(WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) }).await;
-    let progress = next(&mut told).await;
+    let progress = next(&mut responses).await;
     assert_eq!((progress.watch_id, progress.events.len()), (-1, 0));
     assert!(revisions.last().is_some_and(|last| revision(progress.header) >= *last), "{progress:?}");
     ask(WatchRequest { request_union: Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 })) }).await;
-    assert!(next(&mut told).await.canceled);
+    assert!(next(&mut responses).await.canceled);
 
     ask(begin(get("/user/b"), 0)).await;
-    assert_eq!(next(&mut told).await.watch_id, 1);
+    assert_eq!(next(&mut responses).await.watch_id, 1);
     let before = kv.range(get("/user/b")).await.expect("read").into_inner().kvs.pop();
     let delete = DeleteRangeRequest { key: "/user/b".into(), ..DeleteRangeRequest::default() };
     let mod_revision = revision(kv.delete_range(delete).await.expect("deleted").into_inner().header);
     let gone = KeyValue { key: "/user/b".into(), mod_revision, ..KeyValue::default() };
     let deleted = Event { r#type: EventType::Delete.into(), kv: Some(gone), prev_kv: before };
-    assert_eq!(next(&mut told).await.events, [deleted]);
+    assert_eq!(next(&mut responses).await.events, [deleted]);
 
     run(&running, Command::Compact { rev: Revision(mod_revision.unsigned_abs()) }).await;
     ask(begin(below("/"), 1)).await;
-    assert!(next(&mut told).await.created);
-    let late = next(&mut told).await;
+    assert!(next(&mut responses).await.created);
+    let late = next(&mut responses).await;
     assert!(late.canceled && late.compact_revision > mod_revision, "{late:?}");
     running.stop().await;
 }
@@ -315,7 +315,7 @@ async fn printed(args: &[&str], input: &str) -> String {
     String::from_utf8(output.stdout).expect("a text")
 }
 
-/// False, loudly, on a machine without the program.
+/// Whether `etcdctl` is installed. Prints a notice if it is not.
 async fn has_etcdctl() -> bool {
     let found = etcdctl(&["version"]).output().await;
     if let Err(error) = &found {
@@ -333,7 +333,7 @@ async fn the_real_etcdctl_works() {
     let running = replica(&dir, "first", None).await;
     led(&mut LeaseClient::new(channel(&running.api_addr).await)).await;
     let begins = running.replica.with_state(|state| state.meta.rev.0) + 1;
-    let said_to = async |line: &str, input: &str| {
+    let run_etcdctl = async |line: &str, input: &str| {
         let words = ["--endpoints", &running.api_addr].into_iter().chain(line.split_whitespace());
         printed(&words.collect::<Vec<_>>(), input).await
     };
@@ -353,23 +353,23 @@ async fn the_real_etcdctl_works() {
         ("endpoint status -w json", "", "\"version\":\"3.4.0\""),
         ("member list", "", format!("started, {}, http://", running.replica.id()).as_str()),
     ] {
-        let said = said_to(line, input).await;
-        assert!(said.contains(wanted), "{line}: {said}");
+        let output = run_etcdctl(line, input).await;
+        assert!(output.contains(wanted), "{line}: {output}");
     }
 
-    let granted = said_to("lease grant 60", "").await;
+    let granted = run_etcdctl("lease grant 60", "").await;
     let id = granted.split_whitespace().nth(1).expect("an id");
-    said_to(&format!("put --lease={id} /user/a 5"), "").await;
+    run_etcdctl(&format!("put --lease={id} /user/a 5"), "").await;
     for (line, wanted) in [
         ("lease keep-alive --once", "keepalived with TTL(60)"),
         ("lease timetolive --keys", "attached keys([/user/a])"),
         ("lease revoke", "revoked"),
         ("lease timetolive", "already expired"),
     ] {
-        let said = said_to(&format!("{line} {id}"), "").await;
-        assert!(said.contains(wanted), "{line}: {said}");
+        let output = run_etcdctl(&format!("{line} {id}"), "").await;
+        assert!(output.contains(wanted), "{line}: {output}");
     }
-    assert_eq!(said_to("get /user/ --prefix", "").await, "");
+    assert_eq!(run_etcdctl("get /user/ --prefix", "").await, "");
 
     let rev = begins.to_string();
     let watch = ["--endpoints", &running.api_addr, "watch", "/user/", "--prefix", "--rev", &rev];
@@ -381,8 +381,8 @@ async fn the_real_etcdctl_works() {
     }
 
     let refused = typed(&["--endpoints", &running.api_addr, "put", "/jobs/1", "x"], "").await;
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains("only keys below /user/ can be written"), "{said}");
+    let output = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && output.contains("only keys below /user/ can be written"), "{output}");
     running.stop().await;
 }
 

@@ -65,7 +65,7 @@ async fn many_callers_share_entries_and_each_gets_its_own_outcome() {
     group.stop_all().await;
 }
 
-/// As the calls of one packet do: the runtime would let the proposer run after the first of them.
+/// Models requests from one packet, where the runtime would otherwise run the proposer after the first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn commands_that_are_ready_together_share_an_entry() {
     let group = Group::of(1).await;
@@ -145,7 +145,7 @@ async fn leadership_can_be_handed_to_a_chosen_replica() {
     group.stop_all().await;
 }
 
-/// It counts as alive for a moment. The others then elect one of themselves.
+/// The dead replica briefly counts as alive, so the transfer starts, but another replica wins the election.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_to_a_replica_that_has_just_died_is_no_success() {
     let mut group = Group::of(3).await;
@@ -193,7 +193,7 @@ async fn a_member_whose_log_holds_nothing_is_refused_even_with_its_vote() {
     std::fs::write(dir.join("000000000001.log"), head).expect("written");
     let refused = Replica::start(group.options(0, Mode::Resume)).await.err().expect("refused").to_string();
     assert!(refused.contains("000000000001.log") && refused.contains("offset"), "{refused}");
-    // Nothing says where its end was; that it was a member is enough.
+    // Erase the durable offsets: having been a member must be enough to refuse the start.
     for note in ["durable", "vote-a", "vote-b"] {
         let empty = empty.path().join(note);
         let bytes = if empty.exists() { std::fs::read(empty).expect("read") } else { Vec::new() };
@@ -288,7 +288,7 @@ async fn a_replica_behind_a_purged_log_catches_up_by_snapshot() {
     group.assert_equal().await;
     assert!(group.replica(late).metrics().snapshot_index > behind, "it took a snapshot");
     assert_eq!(group.replica(late).state().sessions.len(), 200);
-    // And a restart from what it installed.
+    // The replica also restarts from the installed snapshot.
     group.kill(late).await;
     group.resume(late).await;
     group.assert_equal().await;
@@ -313,7 +313,7 @@ async fn a_replica_joins_is_promoted_and_removed() {
     let id = group.replica(out).id();
     let members = retrying(|| group.replica(leader).remove(id)).await.expect("removed");
     assert!(members.iter().all(|member| member.id != id));
-    // Again, as an operator does who got no answer to the first.
+    // Retry, like an operator whose first request got no response.
     assert_eq!(retrying(|| group.replica(leader).remove(id)).await.expect("it is out").len(), 3);
     group.kill(out).await;
     group.wait_voters(3).await;
@@ -386,7 +386,8 @@ async fn a_foreign_or_empty_or_robbed_directory_is_refused() {
     std::fs::remove_dir_all(ours.places[0].dir.join(LOG_DIR)).expect("removed");
     let robbed = Replica::start(ours.options(0, Mode::Resume)).await.err().expect("refused");
     assert!(matches!(robbed, StartError::LogLost { .. }), "{robbed}");
-    // Without its identity it is not to be founded anew. A log of an earlier release does not tell whose it is.
+    // A directory that lost its identity must not be bootstrapped again. Logs of earlier releases do not record their
+    // owner.
     std::fs::remove_file(theirs.places[0].dir.join("IDENTITY")).expect("removed");
     for mode in [Mode::Resume, Mode::Bootstrap] {
         let lost = Replica::start(theirs.options(0, mode)).await.err().expect("refused");
@@ -487,7 +488,7 @@ async fn a_command_over_the_limit_is_refused_and_one_just_below_travels_alone() 
     };
     let refused = leader.propose(with_owner(MAX_COMMAND_BYTES + 1)).await.expect_err("too large");
     assert!(matches!(refused, ProposeError::TooLarge { .. }), "{refused:?}");
-    // What apply thinks of such a name is apply's matter.
+    // Only the proposal must succeed; the state machine may reject the name.
     leader.propose(with_owner(MAX_COMMAND_BYTES - 200)).await.expect("proposed");
     group.stop_all().await;
 }
@@ -533,7 +534,7 @@ async fn acknowledged_writes_survive_kills_under_load() {
             })
             .collect();
         tokio::time::sleep(Duration::from_millis(400)).await;
-        // The leader twice as often as the others: its death is the harder one.
+        // Kill the leader twice as often as each follower, since that is the harder case.
         let leader = group.leader().await;
         let victim = if round % 2 == 0 { leader } else { (leader + 1 + round / 2 % 2) % 3 };
         group.kill(victim).await;

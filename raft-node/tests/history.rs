@@ -1,5 +1,5 @@
-//! Finished jobs whose rows were damaged on one replica's disk: read there they come back from its own snapshots or from another replica,
-//! and while no copy is to be had the reader is told what is damaged, never that there is no such job.
+//! Damaged history rows are repaired from a local snapshot or another replica. Without an intact copy, reads report the
+//! damage, never a missing job.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -32,7 +32,7 @@ fn api(group: &Group, n: usize) -> Api {
     Api::new(group.replica(n).clone(), LeaderHandle::default(), "secret")
 }
 
-/// A group in which jobs ended and left memory, into the image and no snapshot.
+/// A group whose ended jobs are in the image, but neither in memory nor in a snapshot.
 async fn with_history(size: usize, snapshot_entries: u64) -> Group {
     let mut group = Group::with(size, snapshot_entries).await;
     let leader = group.leader().await;
@@ -77,7 +77,7 @@ async fn resume(group: &mut Group, size: usize) {
     }
 }
 
-/// Cluster time goes on in the image: jobs linger in memory for five minutes.
+/// Advances the image's cluster time, since ended jobs stay in memory for five minutes.
 fn ten_minutes_later(dir: &Path) {
     let last = LogPosition { term: u64::MAX, leader: 0, index: u64::MAX };
     let recovered = storage::open(dir, LogBounds { purged: None, last: Some(last) }).expect("a good image");
@@ -157,7 +157,7 @@ async fn a_damaged_row_is_read_right_with_the_help_of_another_replica_and_stays_
     damage(&mut group, 0).await;
     group.leader().await;
     assert_whole(&api(&group, 0)).await;
-    // It was written back: alone it has it, too.
+    // The repair was persisted, so the replica has the row without its peers.
     group.kill(1).await;
     group.kill(2).await;
     group.stop(0).await;
@@ -185,7 +185,7 @@ async fn alone_it_comes_back_from_a_kept_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_copy_the_reader_is_told_what_is_damaged() {
+async fn without_a_copy_the_error_names_the_damage() {
     let mut group = with_history(1, 50_000).await;
     damage(&mut group, 0).await;
     let found = read(&api(&group, 0), 1).await;
@@ -196,13 +196,13 @@ async fn without_a_copy_the_reader_is_told_what_is_damaged() {
         let text = status.message();
         assert!(text.contains("history of jobs 0 to 63") && text.contains("checksum"), "{text}");
     }
-    // What never was is still not there.
+    // A job that never existed is still reported as not found.
     let unknown = api(&group, 0).get_job(Request::new(v1::GetJobRequest { job_id: 99, read: STALE })).await;
     assert_eq!(unknown.expect_err("unknown").code(), Code::NotFound);
     group.stop_all().await;
 }
 
-/// Asks for a copy, which makes a replica write a snapshot of now.
+/// Requests a backup, which forces a snapshot of the current state.
 async fn makes_a_snapshot(group: &Group, n: usize) -> Result<(), Status> {
     let (api, began) = (api(group, n), Instant::now());
     loop {
@@ -238,7 +238,7 @@ async fn without_a_copy_there_is_no_snapshot_and_the_replica_goes_on() {
     for request in 0..150 {
         group.open_session(request).await;
     }
-    // It tries, and fails, and serves meanwhile.
+    // The snapshot keeps failing, but the replica keeps serving.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(group.replica(0).failed().borrow().is_none(), "{:?}", group.replica(0).failed().borrow());
     group.open_session(150).await;

@@ -28,7 +28,7 @@ impl Answer {
         serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// The reason of a refusal, which has a form of its own.
+    /// The error reason in an `application/problem+json` response.
     fn reason(&self) -> String {
         assert!(self.head.contains("application/problem+json"), "{self:?}");
         let problem = self.json();
@@ -63,7 +63,7 @@ async fn get(at: &str, path: &str) -> Answer {
     ask(at, &format!("GET {path}"), &[], "").await
 }
 
-/// As ann, with this key.
+/// Submits a job as ann, with this idempotency key.
 async fn submit(at: &str, key: &str, job: &Value) -> Answer {
     let headers = [("Content-Type", "application/json"), ("Ares-User", "ann"), ("Idempotency-Key", key)];
     ask(at, "POST /v1/jobs", &headers, &job.to_string()).await
@@ -141,7 +141,7 @@ async fn a_walk_has_each_job_once_though_jobs_change_between_its_pages() {
         loop {
             let listed = get(at, &format!("/v1/jobs?limit=2&name={change}{chosen}{page}")).await.json();
             ids.extend(listed["jobs"].as_array().expect("jobs").iter().filter_map(|job| job["id"].as_u64()));
-            // Whatever the order: one that was listed, and one that was not.
+            // In either order, one of these jobs has been listed and the other has not.
             for id in [wanted[0], wanted[5]].into_iter().filter(|_| page.is_empty()) {
                 let changed = ask(at, &format!("POST /v1/jobs/{id}/{change}"), &[("Ares-User", "ann")], "").await;
                 assert_eq!(changed.status, 204);
@@ -155,7 +155,7 @@ async fn a_walk_has_each_job_once_though_jobs_change_between_its_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_request_is_told_its_field_value_and_limit() {
+async fn a_validation_error_names_the_field_value_and_limit() {
     let dir = tempfile::tempdir().expect("a directory");
     let running = replica(&dir, "first", None).await;
     let at = running.api_addr.as_str();
@@ -176,8 +176,8 @@ async fn a_wrong_request_is_told_its_field_value_and_limit() {
         let refused = submit(at, field, &job).await;
         refused.reason();
         let problem = refused.json();
-        let told = problem["fields"].as_array().expect("fields").iter().find(|fault| fault["field"] == field);
-        let detail = told.and_then(|fault| fault["detail"].as_str()).unwrap_or_default();
+        let fault_entry = problem["fields"].as_array().expect("fields").iter().find(|fault| fault["field"] == field);
+        let detail = fault_entry.and_then(|fault| fault["detail"].as_str()).unwrap_or_default();
         assert!(refused.status == status && detail.contains(what), "{field}: {problem:#}");
     }
     let json = ("Content-Type", "application/json");
@@ -203,7 +203,7 @@ async fn a_wrong_request_is_told_its_field_value_and_limit() {
         assert_eq!(answer.status, status, "{request}: {answer:?}");
         answer.reason();
     }
-    // It is refused by its length alone: nothing of it was sent.
+    // The request is rejected for its Content-Length, before any of the body is sent.
     let mut stream = TcpStream::connect(at).await.expect("it listens");
     let large = format!(
         "POST /v1/jobs HTTP/1.1\r\nHost: {at}\r\nContent-Type: application/json\r\nContent-Length: 9999999\r\n\r\n"
@@ -277,7 +277,7 @@ async fn a_key_is_one_job_though_the_leader_is_killed() {
     third.replica.abort().await;
 }
 
-/// Reads messages with data until there are so many: the last id, and the keys.
+/// Reads `wanted` events with data. Returns the last ID and the keys.
 async fn changes(at: &str, last: Option<u64>, wanted: usize) -> (u64, Vec<String>) {
     let last = last.map(|last| last.to_string());
     let headers: Vec<(&str, &str)> = last.iter().map(|last| ("Last-Event-ID", last.as_str())).collect();
@@ -324,11 +324,11 @@ async fn events_go_on_at_another_replica_without_gap_or_repetition() {
     keys.extend(more);
     assert_eq!(keys, wanted);
 
-    // From now on; the id is told before there is a change.
+    // A stream that starts at the present sends its ID before any change.
     let stream = opened(other, "GET /v1/events", &[], "").await;
     let mut lines = BufReader::new(stream).lines();
-    let told = async { while !lines.next_line().await.expect("read").expect("it goes on").starts_with("id: ") {} };
-    tokio::time::timeout(SOON, told).await.expect("within time");
+    let first_id = async { while !lines.next_line().await.expect("read").expect("it goes on").starts_with("id: ") {} };
+    tokio::time::timeout(SOON, first_id).await.expect("within time");
 
     run(&first, Command::Compact { rev: Revision(last) }).await;
     assert_eq!(ask(one, "GET /v1/events?from=0", &[], "").await.status, 410, "0 is the beginning, not now");
@@ -363,12 +363,12 @@ async fn a_secure_cluster_knows_its_callers_over_http() {
     assert_eq!((stranger.status, stranger.reason().as_str()), (401, "LOGIN_NEEDED"));
     assert!(stranger.head.to_lowercase().contains("www-authenticate: bearer"), "{stranger:?}");
     assert_eq!(ask(at, "GET /metrics", &as_viewer, "").await.status, 200);
-    // By the account of the test itself, which founded the cluster.
+    // Without a token, the test's own account is used, which founded the cluster.
     assert_eq!(get(at, "/v1/jobs").await.status, 200);
     running.stop().await;
 }
 
-/// Adds where an answer has other keys than its schema tells.
+/// Appends to `wrong` each place where a response's keys differ from its schema.
 fn compare(document: &Value, schema: &Value, answer: &Value, at: &str, wrong: &mut Vec<String>) {
     // A nullable reference is `anyOf` the reference and null.
     let schema = schema["anyOf"].get(0).unwrap_or(schema);
@@ -399,7 +399,7 @@ async fn answers_have_the_form_that_the_document_tells() {
     let dir = tempfile::tempdir().expect("a directory");
     let running = replica(&dir, "first", None).await;
     let at = running.api_addr.as_str();
-    // The leader's loops run from now on.
+    // This succeeds only once the leader's loops run.
     assert_eq!(get(at, "/v1/nodes").await.status, 200);
     let _machine = Agent::register(&running).await;
     let id = submit(at, "one", &json!({ "command": ["true"], "items": [1, 2] })).await.json()["id"].to_string();
@@ -413,7 +413,7 @@ async fn answers_have_the_form_that_the_document_tells() {
     let mut wrong = Vec::new();
     for (path, methods) in document["paths"].as_object().expect("paths") {
         let schema = &methods["get"]["responses"]["200"]["content"]["application/json"]["schema"];
-        // These take a real agent.
+        // Skip the routes that need a real agent.
         if !schema.is_null() && !path.ends_with("/files") && !path.ends_with("{id}/usage") {
             let answer = get(at, &path.replace("{id}", &id).replace("{name}", "n1").replace("{index}", "1")).await;
             assert_eq!(answer.status, 200, "{path}: {answer:?}");
@@ -442,7 +442,7 @@ async fn metrics_tell_of_the_cluster_once() {
     for n in 0..3 {
         assert_eq!(submit(&follower.api_addr, &format!("job-{n}"), &job()).await.status, 201);
     }
-    // The leader's loops run from now on.
+    // This succeeds only once the leader's loops run.
     assert_eq!(get(&leader.api_addr, "/v1/nodes").await.status, 200);
     let _machine = Agent::register(&leader).await;
     let planned = async { while figure(&scraped(&leader).await, "ares_plan_seconds_count") == Some(0.0) {} };

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use raft_node::log::{Done, EntryId, Log, LogError, LogReader, Options, Record, Vote};
 
-/// Longer than any test: no mark is written but at the end.
+/// Longer than any test, so that a mark is written only at shutdown.
 const NEVER: Duration = Duration::from_secs(3600);
 
-/// Nothing in the background: no reserve, no marks. Segments that are quick to copy.
+/// Options with a minimal reserve, no idle marks, and segments that are quick to copy.
 fn quiet() -> Options {
     Options { segment_bytes: 1 << 20, reserve_bytes: 4096, mark_after: NEVER, ..Options::default() }
 }
@@ -24,7 +24,7 @@ fn id(index: u64, term: u64) -> EntryId {
     EntryId { index, term, node: term % 3 + 1 }
 }
 
-/// An entry whose data tells where it belongs.
+/// An entry whose data is derived from its index and term.
 fn record(index: u64, term: u64, len: usize) -> Record {
     let byte = |at: usize| (index.wrapping_mul(31) ^ term.wrapping_mul(17) ^ at as u64) as u8;
     Record { id: id(index, term), tag: (index % 7) as u8, data: (0..len).map(byte).collect::<Vec<u8>>().into() }
@@ -36,9 +36,9 @@ fn records(indices: std::ops::Range<u64>, term: u64, len: usize) -> Vec<Record> 
 
 /// Calls and waits until it is durable.
 fn durably(call: impl FnOnce(Done) -> Result<(), LogError>) -> Result<(), LogError> {
-    let (tell, told) = mpsc::channel();
-    call(Box::new(move |result| tell.send(result).expect("the test waits")))?;
-    told.recv_timeout(Duration::from_secs(60)).expect("the log answers")
+    let (sender, results) = mpsc::channel();
+    call(Box::new(move |result| sender.send(result).expect("the test waits")))?;
+    results.recv_timeout(Duration::from_secs(60)).expect("the log answers")
 }
 
 fn append(log: &Log, records: Vec<Record>) {
@@ -79,7 +79,7 @@ fn last_segment(dir: &Path) -> PathBuf {
     segments(dir).pop().expect("a segment")
 }
 
-/// Where the frames of a segment end: what comes then is room for more.
+/// The offset at which a segment's frames end and its preallocated space begins.
 fn frames_end(segment: &Path) -> u64 {
     let bytes = std::fs::read(segment).expect("read");
     let word = |at: usize| bytes.get(at..at + 4).map(|word| u32::from_le_bytes(word.try_into().expect("four bytes")));
@@ -95,7 +95,7 @@ fn ends_clean(segment: &Path) -> bool {
     std::fs::read(segment).expect("read")[frames_end(segment) as usize..].iter().all(|byte| *byte == 0)
 }
 
-/// Leaves the segment without room behind its frames, as one that was made when space was short.
+/// Removes a segment's preallocated space, as if it had been created on a nearly full disk.
 fn cut_room(segment: &Path) {
     let file = std::fs::OpenOptions::new().write(true).open(segment).expect("open");
     file.set_len(frames_end(segment)).expect("cut");

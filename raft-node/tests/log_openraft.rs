@@ -1,4 +1,4 @@
-//! The log as openraft sees it: openraft's own suite for log stores, and what the suite does not ask.
+//! Runs openraft's log store test suite, and the cases that it does not cover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -36,8 +36,8 @@ fn record(index: u64, term: u64) -> Record {
     Record { id: EntryId { index, term, node: 1 }, tag: 1, data: data.into() }
 }
 
-/// What the writing process says, one line each: `TIME entries FIRST END TERM`, `TIME vote TERM`, `TIME purged INDEX`.
-fn say(what: std::fmt::Arguments<'_>) {
+/// Prints one acknowledgement of the writer: `TIME entries FIRST END TERM`, `TIME vote TERM` or `TIME purged INDEX`.
+fn report(what: std::fmt::Arguments<'_>) {
     let line = format!("{} {what}\n", now_ns());
     std::io::stdout().lock().write_all(line.as_bytes()).ok();
 }
@@ -54,18 +54,18 @@ fn writing_process() {
     for round in 0u64.. {
         if round % 40 == 0 {
             term += 1;
-            let (tell, told) = channel();
+            let (sender, results) = channel();
             let vote = Vote { term, node: 1, committed: true };
-            log.save_vote(vote, Box::new(move |result| tell.send(result).expect("waits"))).expect("save");
-            told.recv().expect("an answer").expect("save");
-            say(format_args!("vote {term}"));
+            log.save_vote(vote, Box::new(move |result| sender.send(result).expect("waits"))).expect("save");
+            results.recv().expect("an answer").expect("save");
+            report(format_args!("vote {term}"));
         }
         if round % 25 == 24 && next > LIVE_ENTRIES {
             let upto = log.reader().read(next - LIVE_ENTRIES..next, 1).expect("read").first().map(|entry| entry.id);
             let upto = upto.expect("a live entry");
             let done = move |result: Result<(), _>| {
                 if result.is_ok() {
-                    say(format_args!("purged {}", upto.index));
+                    report(format_args!("purged {}", upto.index));
                 }
             };
             log.purge(upto, Box::new(done)).expect("purge");
@@ -79,7 +79,7 @@ fn writing_process() {
         let answer = answer.clone();
         let done = move |result: Result<(), _>| {
             if result.is_ok() {
-                say(format_args!("entries {first} {end} {term}"));
+                report(format_args!("entries {first} {end} {term}"));
             }
             answer.send(()).ok();
         };
@@ -115,7 +115,7 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Below the file system, as shared storage lies below a machine's.
+    /// The tmpfs that backs the ext4 image, like shared storage under a VM.
     fn storage(&self) -> PathBuf {
         self.base.path().join("storage")
     }
@@ -124,7 +124,7 @@ impl Disk {
         self.storage().join("image")
     }
 
-    /// The storage has no room for what is written to this file behind `offset`, until [`Disk::accept`].
+    /// Makes writes to this file after `offset` fail in the backing storage, until [`Disk::accept`].
     fn refuse(&self, file: &Path, offset: u64) {
         const BLOCK: u64 = 4096;
         let root = std::fs::File::open(self.mount_point()).expect("open");
@@ -185,15 +185,14 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Not mounted, if it never was.
+        // Ignore errors, since setup may have failed before mounting.
         for mounted in [self.mount_point(), self.storage()] {
             run(Command::new("umount").arg("-l").arg(mounted)).ok();
         }
     }
 }
 
-/// What this thread and the processes that it starts mount from now on is seen by them alone and goes with the last of
-/// them; a loop device goes with its mount.
+/// Enters a private mount namespace, so that mounts and their loop devices vanish with this thread and its children.
 fn leave_mount_namespace() -> Result<(), String> {
     // SAFETY: file descriptors stay shared.
     let left = unsafe { unshare_unsafe(UnshareFlags::NEWNS) };
@@ -241,7 +240,7 @@ struct Acked {
 }
 
 impl Acked {
-    /// Takes what was said before `cut`; what was said later is unknown.
+    /// Records the acknowledgements printed before `cut`. Later ones prove nothing.
     fn hear(&mut self, lines: &[String], cut: u64) -> usize {
         let mut heard = 0;
         for line in lines {
@@ -286,7 +285,7 @@ impl Acked {
     }
 }
 
-/// One life of the process, with this planted bug, and its end. Counts what was acknowledged.
+/// Runs the writer with this planted bug, and cuts the power. Returns the number of acknowledgements.
 fn one_cut(disk: &Disk, acked: &mut Acked, planted: &str) -> Result<usize, String> {
     let (mut child, end, lines) = start_writing(disk, planted);
     let enough = (0..3000).any(|_| {
@@ -302,33 +301,33 @@ fn one_cut(disk: &Disk, acked: &mut Acked, planted: &str) -> Result<usize, Strin
     disk.unmount().and_then(|()| disk.mount()).expect("mounted again");
     let log = Log::open(&disk.mount_point().join("log"), options()).map_err(|error| error.to_string())?;
     acked.missing_in(&log)?;
-    // What was not acknowledged may be there too; now that it was shown, it must stay.
+    // Unacknowledged entries may survive too. Once read, they must not be lost.
     let shown = log.reader().read(0..u64::MAX, usize::MAX).expect("read");
     acked.entries.extend(shown.iter().map(|entry| (entry.id.index, entry.id.term)));
     Ok(heard)
 }
 
-/// Linux keeps what a sync could not write as if it were on disk.
+/// After a failed sync, Linux keeps the unwritten data in the page cache and marks it clean.
 #[test]
 fn what_a_failed_sync_left_in_memory_is_on_disk_after_the_next_start() {
     let Some(disk) = Disk::make() else { return };
     let dir = disk.mount_point().join("log");
     let open = || Log::open(&dir, options());
     let append = |log: &Log, record: Record| {
-        let (tell, told) = channel();
-        log.append(vec![record], Box::new(move |result| tell.send(result).expect("waits"))).expect("append");
-        told.recv().expect("an answer")
+        let (sender, results) = channel();
+        log.append(vec![record], Box::new(move |result| sender.send(result).expect("waits"))).expect("append");
+        results.recv().expect("an answer")
     };
     let large = |index| Record { data: vec![index as u8; 15_000].into(), ..record(index, 1) };
 
     let log = open().expect("a new log");
-    let (tell, told) = channel();
+    let (sender, results) = channel();
     log.save_vote(
         Vote { term: 1, node: 1, committed: true },
-        Box::new(move |result| tell.send(result).expect("waits")),
+        Box::new(move |result| sender.send(result).expect("waits")),
     )
     .expect("save");
-    told.recv().expect("an answer").expect("saved");
+    results.recv().expect("an answer").expect("saved");
     for index in 0..3 {
         append(&log, record(index, 1)).expect("durable");
     }

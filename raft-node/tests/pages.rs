@@ -48,7 +48,7 @@ async fn a_hostile_page_is_refused_and_changes_nothing() {
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
         assert!(refused.message().contains("is not a valid page") && refused.message().len() < 1_000, "{refused}");
     }
-    // At the edges of the numbers a page is empty, not a fault.
+    // Extreme cursor values give an empty page, not an error.
     for page in ["leased-18446744073709551615", "ended-0", "archived-0-0", "archived-4294967295-18446744073709551615"] {
         list(&api, page).await.expect(page);
     }
@@ -56,7 +56,7 @@ async fn a_hostile_page_is_refused_and_changes_nothing() {
     group.stop_all().await;
 }
 
-/// Of a sweep whose users take their whole environment along.
+/// Models a sweep whose jobs each carry a large environment.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_of_large_jobs_hold_fewer() {
     let group = Group::of(1).await;

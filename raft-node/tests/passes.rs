@@ -1,4 +1,4 @@
-//! How a secure cluster knows calls from within a job, and from machines where people log in.
+//! Authentication by passes, from within jobs and from login nodes.
 
 use proto::v1::agents_client::AgentsClient;
 use proto::v1::report_item::What;
@@ -23,12 +23,12 @@ fn client(at: &Running, pass: Option<&AccessToken>) -> proto::Client {
 
 /// The name and the role that the cluster gives to the program that shows this pass.
 async fn you(at: &Running, pass: &AccessToken) -> (String, String) {
-    let told = client(at, Some(pass)).list_people(v1::ListPeopleRequest::default()).await.expect("known");
-    let you = told.you.expect("named");
+    let reply = client(at, Some(pass)).list_people(v1::ListPeopleRequest::default()).await.expect("known");
+    let you = reply.you.expect("named");
     (you.name, you.role)
 }
 
-/// The reason why it refuses this call.
+/// The error reason for calling `rpc` with this pass.
 async fn refusal(at: &Running, pass: &AccessToken, rpc: Rpc) -> String {
     let channel = encrypted(at, Tls::for_client(pass.ca).expect("a client"));
     let bearer = format!("Bearer {}", pass.expose());

@@ -9,7 +9,7 @@ use raft_node::replica::{Mode, Replica, StartError};
 use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, Wire, free_addr, session, until};
 
-/// Gives a place new addresses, as a machine that gets another one.
+/// Gives a replica slot new addresses.
 async fn readdress(group: &mut Group, n: usize) {
     group.places[n].peer_addr = free_addr().await;
     group.places[n].api_addr = free_addr().await;
@@ -68,7 +68,7 @@ async fn two_replicas_that_changed_places_find_each_other() {
     let mut group = Group::of(3).await;
     let first = group.leader().await;
     let (a, b) = ((first + 1) % 3, (first + 2) % 3);
-    // Its log is shorter, so that one of the two leads.
+    // Leave `first` with a shorter log, so that one of the other two leads.
     group.kill(first).await;
     group.open_session(1).await;
     group.kill(a).await;
@@ -102,12 +102,12 @@ async fn a_running_replica_that_gets_another_address_tells_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_replica_is_told_and_stays_out() {
+async fn a_removed_replica_is_notified_and_stays_out() {
     let mut group = Group::of(3).await;
     let leader = group.leader().await;
     let (running, down) = ((leader + 1) % 3, (leader + 2) % 3);
 
-    // One that runs stops by itself, and says why.
+    // A running replica stops by itself, and reports why.
     let id = group.replica(running).id();
     retrying(|| group.replica(leader).remove(id)).await.expect("removed");
     let why = why_it_stops(group.replica(running)).await;
@@ -118,7 +118,7 @@ async fn a_removed_replica_is_told_and_stays_out() {
         assert!(matches!(refused, StartError::Removed { .. }), "{refused}");
     }
 
-    // One that was down learns it when it comes back.
+    // A replica that was down learns of its removal when it restarts.
     let id = group.replica(down).id();
     retrying(|| group.replica(leader).remove(id)).await.expect("removed");
     group.kill(down).await;
@@ -174,7 +174,7 @@ async fn a_copy_beside_its_original_is_refused() {
     let there = group.places[original].peer_addr.to_string();
     assert!(matches!(&refused, StartError::Twice { there: at, .. } if *at == there), "{refused}");
 
-    // One that does not see the original is refused by the others.
+    // A copy that cannot find its original is rejected by the other replicas.
     std::fs::remove_file(group.places[beside].dir.join("members.json")).expect("there was one");
     group.start(beside, Mode::Resume).await.expect("starts");
     let why = why_it_stops(group.replica(beside)).await;
@@ -232,7 +232,7 @@ async fn a_voter_that_waits_for_a_snapshot_counts_in_quorum_checks() {
     group.stop_all().await;
 }
 
-/// Nothing is written meanwhile, so only a look at its disk can tell the replica.
+/// Nothing is written in this test, so only the periodic file check can detect the loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_replica_whose_disk_is_taken_away_stops_and_goes_on_with_it() {
     let mut group = Group::of(3).await;

@@ -41,7 +41,7 @@ async fn lease(replica: &Replica, job: JobId) -> (Token, u64) {
     until(SOON, granted).await.expect("the planner places it")
 }
 
-/// On one thread, so that the reader's command comes before the entry's time is over.
+/// Single-threaded, so that the subscriber's command arrives before the preview times out.
 #[tokio::test]
 async fn a_preview_changes_nothing_and_the_readers_command_shares_its_entry() {
     let group = Group::of(1).await;

@@ -11,7 +11,7 @@ use statemachine::storage::snapshots_dir;
 
 use crate::support::{Group, SOON, until};
 
-/// Of so many entries a snapshot is made.
+/// Log entries between snapshots.
 const ENTRIES: u64 = 60;
 
 async fn write(group: &Group, requests: std::ops::Range<u64>) {
@@ -21,7 +21,7 @@ async fn write(group: &Group, requests: std::ops::Range<u64>) {
     }
 }
 
-/// A group with so much behind it that every log is purged. No snapshot is being written, so its files can be damaged.
+/// A group that has written enough to purge every log. No snapshot is in progress, so its files can be damaged.
 async fn with_purged_logs(size: usize) -> Group {
     let group = Group::with(size, ENTRIES).await;
     write(&group, 0..250).await;
@@ -34,7 +34,7 @@ async fn with_purged_logs(size: usize) -> Group {
     group
 }
 
-/// Nothing of the image and no snapshot is usable any more.
+/// Corrupts the image and all snapshots.
 fn wreck(dir: &Path) {
     fs::write(dir.join("image/db"), vec![0xa5; 1 << 20]).expect("overwritten");
     let snapshots = fs::read_dir(snapshots_dir(dir)).expect("listed").flatten();
@@ -55,14 +55,14 @@ fn rob(dir: &Path) {
 async fn a_replica_without_image_and_snapshots_takes_the_state_of_another_and_goes_on() {
     let mut group = with_purged_logs(3).await;
     for (round, lose) in [wreck as fn(&Path), rob].into_iter().enumerate() {
-        // The leader's place once, a follower's once.
+        // Damage the leader in one round, and a follower in the other.
         let victim = if round == 0 { group.leader().await } else { (group.leader().await + 1) % 3 };
         let id = group.replica(victim).id();
         let term = group.replica(victim).metrics().term;
         group.kill(victim).await;
         let dir = group.places[victim].dir.clone();
         lose(&dir);
-        // What is committed meanwhile reaches it by the log, behind the snapshot.
+        // Entries committed in the meantime arrive through the log, after the snapshot.
         let first = 1_000 * (round as u64 + 1);
         write(&group, first..first + 20).await;
         group.resume(victim).await;

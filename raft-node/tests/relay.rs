@@ -1,5 +1,4 @@
-//! Where replicas are reached: by a client that reaches one alone, which passes its calls on to the leader; and by each other where they listen
-//! everywhere.
+//! Followers that proxy requests to the leader, and replicas that listen on all interfaces.
 
 use std::time::Duration;
 

@@ -126,7 +126,7 @@ async fn replay_from_start(archive: &str, data: &str, backup: &str) {
     }
 }
 
-/// These were killed in the middle of their lives; their logs go on behind a copy.
+/// These replicas were killed while busy, and their logs continue past a backup.
 #[tokio::test]
 #[ignore = "needs ARES_TEST_DATA"]
 async fn busy_replicas_open_and_their_logs_lead_from_a_copy_to_their_images() {

@@ -1,5 +1,4 @@
-//! A running group goes over to other keys: from open to secure, and to another CA. Each replica starts again on the way, and
-//! some die.
+//! Key rotation in a running group: from open to secure, and to a new CA. Every replica restarts, and some crash.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,9 +16,9 @@ use crate::support::{SOON, free_addr, session, until};
 
 struct ReplicaSlot {
     dir: PathBuf,
-    /// `None` only while it starts again.
+    /// `None` only during a restart.
     running: Option<Running>,
-    /// Whether it has other keys than it uses.
+    /// Whether the replica must restart to use new keys.
     is_due: watch::Receiver<bool>,
 }
 
@@ -76,8 +75,8 @@ impl ReplicaSlot {
 
     async fn ask(&self, token: &str, wanted: &RenewRequest) -> Result<RenewReply, proto::Error> {
         let identity = Identity::new("", token).expect("plain ASCII");
-        let patience = Patience { call: Duration::from_secs(3), attempt: Duration::from_secs(3) };
-        Client::new(vec![self.running().api_addr.clone()], identity).with_patience(patience).renew(wanted).await
+        let timeouts = Patience { call: Duration::from_secs(3), attempt: Duration::from_secs(3) };
+        Client::new(vec![self.running().api_addr.clone()], identity).with_patience(timeouts).renew(wanted).await
     }
 }
 
@@ -100,7 +99,7 @@ impl Group {
         group
     }
 
-    /// One more command is applied, whichever replica leads.
+    /// Commits one more command through the current leader.
     async fn decides(&mut self) {
         self.decided += 1;
         let began = Instant::now();
@@ -120,18 +119,18 @@ impl Group {
         let (began, mut steps) = (Instant::now(), 0);
         for turn in 0.. {
             let place = &self.places[turn % self.places.len()];
-            let asked = place.ask(&place.token(), wanted).await;
-            if asked.as_ref().is_ok_and(|reply| reply.progress() == end) {
+            let response = place.ask(&place.token(), wanted).await;
+            if response.as_ref().is_ok_and(|reply| reply.progress() == end) {
                 return;
             }
-            assert!(began.elapsed() < SOON * 4, "within time: {asked:?}");
+            assert!(began.elapsed() < SOON * 4, "within time: {response:?}");
             if let Some(at) = self.places.iter().position(|place| *place.is_due.borrow()) {
                 steps += 1;
                 self.places[at].start_again(steps % 2 == 0).await;
                 self.decides().await;
             }
             if steps == 1 {
-                // The one that gave the order dies, too.
+                // Also crash the leader that gave the order.
                 steps += 1;
                 if let Some(leader) = self.places.iter().position(|place| place.running().replica.is_leader()) {
                     self.places[leader].start_again(true).await;
@@ -143,13 +142,13 @@ impl Group {
     }
 }
 
-/// How this machine would call a cluster whose CA has this key.
+/// An agent's client, certified by the CA with this key.
 fn machine(key: &[u8], trusts: Option<Ca>) -> Client {
     let authority = Authority::from_key(Key::from_bytes(key).expect("a key")).expect("a CA");
     let own = authority.issue(Role::Agent).expect("certified");
     let tls = Tls::for_machine(trusts.unwrap_or(authority.ca()), &own).expect("a certificate");
-    let patience = Patience { call: Duration::from_secs(1), attempt: Duration::from_secs(1) };
-    Client::new(Vec::new(), Identity::default().trusting(Some(tls))).with_patience(patience)
+    let timeouts = Patience { call: Duration::from_secs(1), attempt: Duration::from_secs(1) };
+    Client::new(Vec::new(), Identity::default().trusting(Some(tls))).with_patience(timeouts)
 }
 
 async fn answers(client: &Client, place: &ReplicaSlot) -> bool {
@@ -205,7 +204,7 @@ async fn the_last_step_waits_until_each_machine_uses_a_certificate() {
     let ca = place.ca().expect("it has a CA").to_string();
     let mut agent = Agent::register(place.running()).await;
     let mut stream = agent.connect().await;
-    // What the leader wants is told with the next acknowledgement, and the machine's answer counts with its next heartbeat.
+    // The leader's target goes out with the next acknowledgement, and the node confirms it in its next heartbeat.
     let mut heartbeat = 0;
     for (has_it, uses_it, finish, progress) in [
         (false, false, false, RenewProgress::Waits),

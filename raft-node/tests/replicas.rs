@@ -1,4 +1,5 @@
-//! Replicas, their log and their API. One program, since each links for seconds and waits for minutes.
+//! Integration tests of replicas, their log and their API. They share one binary to save link time and overlap their
+//! waits.
 
 mod agents;
 mod authorization;

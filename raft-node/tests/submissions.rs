@@ -63,7 +63,7 @@ async fn each_submission_of_a_call_has_its_own_answer_and_takes_effect_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_job_of_a_call_is_told_whether_the_machines_could_ever_run_it() {
+async fn each_job_of_a_call_gets_its_own_feasibility_warning() {
     let group = Group::of(1).await;
     group.leader().await;
     let body = Command::RegisterNode(Box::new(machine("gpu1", 1, 2)));
@@ -77,15 +77,15 @@ async fn each_job_of_a_call_is_told_whether_the_machines_could_ever_run_it() {
     // No machine can have 999.
     let jobs = [4, 4, 999, 4, 1, 1, 4, 8].map(with_gpus).into();
     let reply = api.submit_jobs(Request::new(v1::SubmitJobsRequest { jobs })).await.expect("answered");
-    let told = |answer: v1::SubmitAnswer| match answer.what.expect("an answer") {
+    let warning_of = |answer: v1::SubmitAnswer| match answer.what.expect("an answer") {
         What::Accepted(reply) => Some(reply.hopeless),
         What::Refused(_) => None,
     };
-    let told: Vec<Option<String>> = reply.into_inner().answers.into_iter().map(told).collect();
+    let warnings: Vec<Option<String>> = reply.into_inner().answers.into_iter().map(warning_of).collect();
     let alone = async |gpus| Some(api.submit_job(Request::new(with_gpus(gpus))).await.ok()?.into_inner().hopeless);
     let (one, four, eight) = (alone(1).await, alone(4).await, alone(8).await);
     assert!(one == Some(String::new()) && four != one && eight != four, "{one:?} {four:?} {eight:?}");
-    assert_eq!(told, [&four, &four, &None, &four, &one, &one, &four, &eight].map(Clone::clone));
+    assert_eq!(warnings, [&four, &four, &None, &four, &one, &one, &four, &eight].map(Clone::clone));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -95,12 +95,12 @@ async fn a_repeated_submission_is_warned_by_the_machines_of_today() {
     let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
     let mut request = submission(&["true"]);
     request.job.as_mut().expect("a job").shape = Some(v1::Shape { nodes: 1, gpus_per_rank: 4, ..Default::default() });
-    let mut told = Vec::new();
+    let mut warnings = Vec::new();
     for (name, gpus) in [("small", 2), ("tiny", 1), ("large", 4)] {
-        let body = Command::RegisterNode(Box::new(machine(name, 1 + told.len() as u8, gpus)));
+        let body = Command::RegisterNode(Box::new(machine(name, 1 + warnings.len() as u8, gpus)));
         group.replica(0).propose(Cmd { request: None, actor: "tests".to_owned(), body }).await.expect("registered");
         let reply = api.submit_job(Request::new(request.clone())).await.expect("accepted").into_inner();
-        told.push((reply.replayed, reply.hopeless.is_empty()));
+        warnings.push((reply.replayed, reply.hopeless.is_empty()));
     }
-    assert_eq!(told, [(false, false), (true, false), (true, true)]);
+    assert_eq!(warnings, [(false, false), (true, false), (true, true)]);
 }

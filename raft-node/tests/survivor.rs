@@ -44,7 +44,7 @@ async fn the_last_replica_becomes_a_group_with_all_that_its_log_holds() {
     let refused = quorum_loss::recover(&dir, &new, false).await.err().expect("it is not empty");
     assert!(refused.to_string().contains("notes.txt"), "{refused}");
     std::fs::remove_file(new.join("notes.txt")).expect("removed");
-    // Only the new directory itself is the user's: nothing can be made beside it.
+    // Block the sibling path, since the user may be able to write only inside the new directory.
     std::fs::write(new.with_extension("new.unfinished"), "").expect("written");
 
     let survived = quorum_loss::recover(&dir, &new, false).await.expect("recovered");

@@ -38,7 +38,7 @@ pub struct Credential {
 pub struct Site {
     pub running: Running,
     pub credentials: Vec<Credential>,
-    /// Of alice.
+    /// The ID of alice's running job.
     pub job_id: u64,
     pub token: u64,
     pub node_id: u32,

@@ -1,4 +1,4 @@
-//! Damage to what was synced: refused, with file and offset, never repaired in silence.
+//! Corruption of synced data is reported with file and offset, and never repaired silently.
 
 use std::os::unix::fs::FileExt;
 
@@ -98,7 +98,7 @@ fn a_last_segment_cut_short_or_damaged_at_its_end_or_lost_is_refused() {
     let segment = last_segment(dir.path());
     let whole = std::fs::read(&segment).expect("read");
     let len = frames_end(&segment);
-    // Not where the bytes cut off were zeros anyway.
+    // Avoid cuts that would remove only zeros.
     for cut in [0, 1, 16, 30, 400, len / 2, len - 400, len - 9] {
         for zeros in [0, 1, 4096, whole.len() - cut as usize] {
             std::fs::write(&segment, [&whole[..cut as usize], &vec![0; zeros]].concat()).expect("write");
@@ -124,7 +124,7 @@ fn a_log_that_lost_all_but_its_head_is_refused_by_what_the_vote_says() {
     let voted = frames_end(&last_segment(dir.path()));
     append(&log, records(10..20, 2, 300));
     let crashed = copy(dir.path());
-    // Nothing but the vote was ever synced, as on a disk that lies; the note of what was durable is gone with the rest.
+    // Simulate a disk that ignored every sync except the vote's, and so also lost the `durable` file.
     std::fs::remove_file(crashed.path().join("durable")).expect("remove");
     let segment = last_segment(crashed.path());
     let whole = std::fs::read(&segment).expect("read");

@@ -1,4 +1,4 @@
-//! A full disk, for real: a small tmpfs. Needs root, or says loudly that it was skipped.
+//! The log on a full disk, using a small tmpfs. Needs root, and prints a notice if skipped.
 
 use std::process::Command;
 
@@ -64,18 +64,18 @@ fn a_full_disk_acknowledges_nothing_and_goes_on_when_there_is_space() {
     assert!(!*log.disk_full().borrow());
     disk.fill();
 
-    // The room that is left carries some more: by itself, for what is written together is acknowledged together. Then nothing is
-    // acknowledged, but everything can be read.
+    // One more batch fits in the remaining space. Append it alone, since batches written together are acknowledged
+    // together. Later entries are readable but not acknowledged.
     append(&log, records(10..20, 1, 1000));
-    let (tell, told) = mpsc::channel();
+    let (sender, results) = mpsc::channel();
     for batch in 2..50 {
-        let tell = tell.clone();
-        let done = Box::new(move |result: Result<(), LogError>| tell.send((batch, result)).expect("the test waits"));
+        let sender = sender.clone();
+        let done = Box::new(move |result: Result<(), LogError>| sender.send((batch, result)).expect("the test waits"));
         log.append(records(batch * 10..batch * 10 + 10, 1, 1000), done).expect("append");
     }
     wait_until(true, &log);
     std::thread::sleep(Duration::from_millis(700));
-    let acked: Vec<_> = told.try_iter().map(|(batch, result)| (batch, result.is_ok())).collect();
+    let acked: Vec<_> = results.try_iter().map(|(batch, result)| (batch, result.is_ok())).collect();
     assert!(acked.len() < 48, "{} of 48 batches acknowledged", acked.len());
     assert!(acked.iter().all(|(_, ok)| *ok));
     assert_eq!(all(&log.reader()), records(0..500, 1, 1000));
@@ -91,7 +91,7 @@ fn a_full_disk_acknowledges_nothing_and_goes_on_when_there_is_space() {
 
     disk.free();
     for _ in acked.len()..48 {
-        let (_, result) = told.recv_timeout(Duration::from_secs(10)).expect("an acknowledgement");
+        let (_, result) = results.recv_timeout(Duration::from_secs(10)).expect("an acknowledgement");
         result.expect("append");
     }
     wait_until(false, &log);
@@ -135,8 +135,7 @@ fn a_vote_is_saved_and_the_log_opens_on_a_full_disk() {
     assert_eq!(all(&log.reader()).len(), 10);
 }
 
-/// Takes the page of a small file away, so that writing to it needs room: as on btrfs and ZFS, and where a copy shares the blocks
-/// (`cp --reflink`).
+/// Punches a hole in a small file, so that overwriting it needs space, as on btrfs and ZFS or after `cp --reflink`.
 fn take_page(file: &Path) {
     let file = std::fs::File::options().write(true).open(file).expect("it is there");
     fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 4096).expect("a hole");
@@ -163,23 +162,23 @@ fn a_vote_is_saved_where_overwriting_takes_room() {
 }
 
 #[test]
-fn a_log_told_to_give_up_answers_everything() {
+fn a_log_that_gives_up_waiting_answers_every_request() {
     let Some(disk) = SmallDisk::mount("4m") else { return };
     let dir = disk.0.path().join("log");
     let options = Options { segment_bytes: 64 << 10, reserve_bytes: 4096, ..quiet() };
     let log = open(&dir, &options);
     append(&log, records(0..10, 1, 1000));
     disk.fill();
-    let (tell, told) = mpsc::channel();
+    let (sender, results) = mpsc::channel();
     for first in [10, 110] {
-        let tell = tell.clone();
-        let done = Box::new(move |result| tell.send(result).expect("the test waits"));
+        let sender = sender.clone();
+        let done = Box::new(move |result| sender.send(result).expect("the test waits"));
         log.append(records(first..first + 100, 1, 1000), done).expect("append");
     }
     wait_until(true, &log);
     log.give_up_waiting();
     for _ in 0..2 {
-        let result = told.recv_timeout(Duration::from_secs(10)).expect("an answer");
+        let result = results.recv_timeout(Duration::from_secs(10)).expect("an answer");
         let error = result.expect_err("there is no space").to_string();
         assert!(error.contains("no space left"), "{error}");
     }
@@ -190,7 +189,7 @@ fn a_log_told_to_give_up_answers_everything() {
     assert!(all(&open(&dir, &options).reader()).len() >= 10);
 }
 
-/// As under a limit on the size of files.
+/// Simulates a failure such as a file size limit.
 #[test]
 fn a_reserve_that_can_not_be_made_is_no_full_disk() {
     let dir = tempfile::tempdir().expect("a directory");

@@ -1,4 +1,4 @@
-//! What the log does in its ordinary life: rolling, purging, reading what left RAM, refusing what does not follow.
+//! Normal operation of the log: rolling segments, purging, reading from disk, and rejecting gaps.
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
@@ -93,7 +93,7 @@ fn segments_have_their_size_from_the_start_and_nothing_behind_their_frames_at_th
         spare.exists() && size(&spare) == 100_000
     });
     assert!(made, "no spare was made ahead");
-    // It is ready when its thread has ended.
+    // The spare segment is ready once its thread has exited.
     let threads: Vec<_> = std::fs::read_dir("/proc/self/task").expect("the threads").flatten().collect();
     for thread in threads {
         while std::fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"ares-log-spare\n") {
@@ -107,7 +107,7 @@ fn segments_have_their_size_from_the_start_and_nothing_behind_their_frames_at_th
     assert!(size(&paths[1]) == 100_000 && ends_clean(&paths[1]));
     drop(log);
 
-    // With smaller segments the present one is full at once, its room is given back.
+    // With smaller segments the current one is already full, and its preallocated space is released.
     let options = Options { segment_bytes: 10_000, ..options };
     let log = open(dir.path(), &options);
     append(&log, records(120..121, 1, 1000));
@@ -215,10 +215,10 @@ fn entries_in_files_that_another_program_empties_are_left_behind() {
     save_vote(&log, 3);
     let names = std::fs::read_dir(dir.path()).expect("there").flatten().map(|entry| entry.path());
     let names: Vec<PathBuf> = names.filter(|path| path.file_name().is_some_and(|name| name != "reserve")).collect();
-    // A file that is made meanwhile has another name at first.
+    // Ignore failures, since a file that is being created is renamed in the meantime.
     let emptied = names.iter().filter_map(|path| std::fs::File::options().write(true).open(path).ok()?.set_len(0).ok());
     assert!(emptied.count() > 3);
-    // A look between two of the files tells of a part only, and may leave the log in a file that is emptied next.
+    // A check that runs midway reports only part of the loss, and may roll to a file that is emptied next.
     let emptied = log.emptied();
     wait_until(|| *emptied.borrow() == Some(99) && newest_segment_has_data(dir.path()));
     append(&log, records(100..120, 1, 100));
@@ -245,7 +245,7 @@ fn wait_until(holds: impl Fn() -> bool) {
     }));
 }
 
-/// As a cron job does that clears `*.log`.
+/// Simulates a cron job that clears `*.log`.
 #[test]
 fn what_another_program_deletes_is_written_again() {
     let options = Options { segment_bytes: 4000, look_every: Duration::from_millis(20), ..quiet() };
@@ -255,7 +255,7 @@ fn what_another_program_deletes_is_written_again() {
     save_vote(&log, 3);
     let names = || std::fs::read_dir(dir.path()).expect("there").flatten().map(|entry| entry.path());
     let mut before: Vec<PathBuf> = names().collect();
-    // What the log makes ahead takes its final name by then.
+    // Wait until preallocated files have their final names.
     std::thread::sleep(Duration::from_millis(200));
     before.retain(|path| path.exists());
     assert!(before.iter().filter(|path| path.extension().is_some_and(|it| it == "log")).count() > 2);
@@ -272,14 +272,14 @@ fn what_another_program_deletes_is_written_again() {
     assert_eq!(all(&again.reader()), records(0..200, 1, 100));
     assert_eq!(again.reader().vote().map(|vote| vote.term), Some(3));
 
-    // A purge finds gone what it would remove.
+    // A purge tolerates a segment that is already deleted.
     before.retain(|path| path.extension().is_some_and(|it| it == "log"));
     std::fs::remove_file(&before[0]).expect("deleted");
     durably(|done| log.purge(id(150, 1), done)).expect("purge");
     append(&log, records(200..210, 1, 100));
 }
 
-/// As `sed -i` does, also where it changes nothing.
+/// Simulates `sed -i`, which replaces a file even if it changes nothing.
 #[test]
 fn what_another_program_replaces_by_a_copy_is_written_again_before_the_next_answer() {
     let options = Options { look_every: Duration::from_secs(3_600), ..quiet() };
@@ -304,7 +304,7 @@ fn what_another_program_replaces_by_a_copy_is_written_again_before_the_next_answ
     assert_eq!(again.reader().vote().map(|vote| vote.term), Some(4));
 }
 
-/// As an operator who mounts a file system over the directory, or takes its disk away.
+/// Simulates mounting over the directory, or unmounting its disk.
 #[test]
 fn nothing_is_written_where_another_directory_lies() {
     let options = Options { segment_bytes: 4000, look_every: Duration::from_millis(20), ..quiet() };
@@ -332,7 +332,7 @@ fn nothing_is_written_where_another_directory_lies() {
     assert!(why.contains("was deleted"), "{why}");
 }
 
-/// The log looks for its files all the time, so that most exchanges fall between its check of the directory and what it does next.
+/// The log checks its files continuously here, so most swaps fall between its directory check and its next operation.
 #[test]
 fn a_directory_that_is_exchanged_during_a_look_stays_empty() {
     let options = Options { segment_bytes: 4000, look_every: Duration::ZERO, ..quiet() };

@@ -24,7 +24,7 @@ enum Op {
     },
     Pause,
     Reopen,
-    /// As a kill would leave it, once everything is answered.
+    /// Reopens the log as a kill would leave it, after all requests have completed.
     Crash,
 }
 

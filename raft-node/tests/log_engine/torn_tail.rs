@@ -30,7 +30,7 @@ fn store_with_a_last_batch(entry_len: usize) -> (tempfile::TempDir, u64) {
     let begin = frames_end(&last_segment(dir.path()));
     let known = std::fs::read(dir.path().join("durable")).expect("read");
     append(&log, records(SYNCED_ENTRIES..ALL_ENTRIES, 3, entry_len));
-    // As it was before the sync: the log is still open, so it has no mark of its end, and the note is the older one.
+    // Recreate the state before the sync: no final mark, and the previous `durable` file.
     let crashed = copy(dir.path());
     std::fs::write(crashed.path().join("durable"), known).expect("write");
     (crashed, begin)
@@ -115,8 +115,8 @@ fn ninety_torn_tails_open_with_every_synced_entry() {
     assert!(cut_at.len() > 10, "the tails were cut at few places, so the test tries little: {cut_at:?}");
 }
 
-/// In prepared room each block of the write may have reached the disk or not, in any order; what did not is zeros. The
-/// last block kept alone is the hardest: valid frames behind a hole.
+/// In preallocated space, any block of the write may be lost and read as zeros. Keeping only the last block is the
+/// hardest case: valid frames after a hole.
 #[test]
 fn each_block_of_the_last_write_lost_or_kept_alone_opens_with_every_synced_entry() {
     let (store, begin) = store_with_a_last_batch(260);

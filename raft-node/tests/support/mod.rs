@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-/// Patience for what takes milliseconds on a quiet machine.
+/// A generous timeout for operations that take milliseconds on an idle machine.
 pub const SOON: Duration = Duration::from_secs(60);
 
 /// Long enough that unoptimised replicas keep their leader on a loaded host.
@@ -43,7 +43,7 @@ pub fn server_options(dir: PathBuf, mode: server::Mode) -> server::Options {
     server::Options { election_timeout: election_timeout(), ..server::Options::new(dir, mode) }
 }
 
-/// The cluster's API as far as joining goes.
+/// The subset of the cluster API that a joining replica needs.
 #[derive(Clone)]
 struct JoinApi(Replica);
 
@@ -118,11 +118,11 @@ impl Cluster for JoinApi {
     }
 }
 
-/// A place of the group: its directory and addresses stay, the replica in it comes and goes.
+/// A replica's directory and addresses, which persist across its restarts.
 pub struct ReplicaSlot {
     pub dir: PathBuf,
     pub peer_addr: SocketAddr,
-    /// What others reach it by; another one than `peer_addr` with a wire in between.
+    /// The advertised address, if a `Wire` is in front of `peer_addr`.
     pub advertise: Option<SocketAddr>,
     pub api_addr: SocketAddr,
     pub running: Option<Running>,
@@ -142,8 +142,8 @@ pub struct Group {
     pub election_timeout: ElectionTimeout,
 }
 
-/// A port that was free a moment ago, on an address that few others use: on 127.0.0.1, where connections come from, one of them may have
-/// the port when a replica comes back to it.
+/// A free port on a rarely used loopback address. On 127.0.0.1, an outgoing connection could take the port while a
+/// replica restarts.
 pub async fn free_addr() -> SocketAddr {
     static NEXT: AtomicU8 = AtomicU8::new(2);
     let [_, _, high, low] = std::process::id().to_be_bytes();
@@ -153,7 +153,7 @@ pub async fn free_addr() -> SocketAddr {
 }
 
 impl Group {
-    /// A founder and `others` that joined it, all of them voters.
+    /// Starts a group of `size` voters.
     pub async fn of(size: usize) -> Self {
         Self::with(size, 50_000).await
     }
@@ -218,7 +218,7 @@ impl Group {
         numbers.into_iter().map(|n| (n, self.replica(n)))
     }
 
-    /// SIGTERM.
+    /// Shuts a replica down gracefully, as on SIGTERM.
     pub async fn stop(&mut self, n: usize) {
         let Running { replica, api } = self.places[n].running.take().expect("it runs");
         replica.shutdown().await;
@@ -226,7 +226,7 @@ impl Group {
         let _ = api.await;
     }
 
-    /// SIGKILL.
+    /// Aborts a replica, as on SIGKILL.
     pub async fn kill(&mut self, n: usize) {
         let Running { replica, api } = self.places[n].running.take().expect("it runs");
         replica.abort().await;
@@ -234,7 +234,7 @@ impl Group {
         let _ = api.await;
     }
 
-    /// A firewall that lets no client in: its port is shut, and Raft goes on.
+    /// Closes a replica's client port while Raft keeps running, like a firewall.
     pub async fn shut_to_clients(&mut self, n: usize) {
         let api = &self.places[n].running.as_ref().expect("it runs").api;
         api.abort();
@@ -245,7 +245,7 @@ impl Group {
         self.start(n, Mode::Resume).await.expect("it starts again");
     }
 
-    /// The place of the replica that leads, once there is one.
+    /// Waits for a leader, and returns its slot.
     pub async fn leader(&self) -> usize {
         let found = until(SOON, || self.running().find(|(_, replica)| replica.is_leader()).map(|(n, _)| n)).await;
         found.expect("a leader within time")
@@ -265,7 +265,7 @@ impl Group {
         });
     }
 
-    /// Proposes through the leader of the time until it is answered; the same request id each time.
+    /// Proposes through the current leader, retrying with the same request ID until there is an outcome.
     pub async fn open_session(&self, request: u64) -> Outcome {
         let began = Instant::now();
         loop {
@@ -313,7 +313,7 @@ pub fn request_id(request: u64) -> RequestId {
     RequestId(id)
 }
 
-/// A command with an effect that shows: one session a request.
+/// A command with a visible effect: each request opens one session.
 pub fn session(request: u64) -> Cmd {
     Cmd {
         request: Some(request_id(request)),
@@ -335,7 +335,7 @@ pub async fn until<T>(limit: Duration, mut look: impl FnMut() -> Option<T>) -> O
     }
 }
 
-/// A wire that a test can cut: what arrives at `addr` goes on to `to`.
+/// A TCP proxy at `addr` that a test can cut.
 pub struct Wire {
     pub addr: SocketAddr,
     cut: tokio::sync::watch::Sender<bool>,
@@ -375,7 +375,7 @@ impl Wire {
         Self { addr, cut, narrow, holds_requests, holds_answers, _task: task }
     }
 
-    /// While it is narrow, a connection that has something large to carry gets no further.
+    /// While set, a connection stalls at its first large message.
     pub fn narrow(&self, narrow: bool) {
         self.narrow.store(narrow, Ordering::Relaxed);
     }
@@ -384,7 +384,7 @@ impl Wire {
         self.cut.send_replace(cut);
     }
 
-    /// What is held arrives once it is let go.
+    /// Holds requests back, or delivers the held ones.
     pub fn hold_requests(&self, hold: bool) {
         self.holds_requests.send_replace(hold);
     }
