@@ -33,18 +33,18 @@ pub enum Via {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     pub name: Arc<str>,
-    /// It is a service's, and no person's.
+    /// Whether the account belongs to a service rather than a person.
     pub is_system: bool,
 }
 
-/// What a server knows about the caller of each request, by the request's extensions.
+/// What a server knows about a connection's peer. It is stored in each request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
     pub from: Option<SocketAddr>,
     pub via: Via,
-    /// By what the cluster knows the machine whose certificate was shown: see [`crate::key_of_replica`].
+    /// Identifies the machine that presented a certificate: see [`crate::key_of_replica`].
     pub key: Option<[u8; 32]>,
-    /// The caller's account on this machine, as the kernel names it to the servers of secure clusters.
+    /// The caller's local account, as reported by the kernel. Used by secure clusters.
     pub account: Option<Account>,
 }
 
@@ -81,9 +81,11 @@ impl Tls {
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let config = self.server(handshake.client_hello().server_name())?;
         let stream = handshake.into_stream(config).await?;
-        let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let (via, key) =
-            (Via::Tls(shown.and_then(certificate_verifier::role_of)), shown.and_then(certificate_verifier::key_of));
+        let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        let (via, key) = (
+            Via::Tls(certificate.and_then(certificate_verifier::role_of)),
+            certificate.and_then(certificate_verifier::key_of),
+        );
         Ok(Accepted { stream: Stream::Tls(Box::new(stream)), via, account: None, key })
     }
 }
@@ -94,7 +96,7 @@ impl Accepted {
         Self { stream: Stream::Plain(stream), via: Via::Plain, account: None, key: None }
     }
 
-    /// The same with the account that opened it, as [`crate::socket_owner::owner_of`] found it before anything was
+    /// Attaches the account that opened the connection, as [`crate::socket_owner::owner_of`] found it before the first
     /// read.
     pub fn opened_by(self, account: Option<Account>) -> Self {
         Self { account, ..self }

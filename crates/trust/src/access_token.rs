@@ -1,5 +1,5 @@
-//! The text of an access token: a secret with which a person's programs call, and the CA to which alone they may show it. A
-//! [`Pass`](crate::Pass) has the same form, and is shown in the same way.
+//! The text format of an access token: a user's secret, and the fingerprint of the only CA whose servers may receive
+//! it. A [`Pass`](crate::Pass) uses the same format and header.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,7 +13,7 @@ pub(crate) const PASS_PREFIX: &str = "ares-p-";
 #[derive(Clone, PartialEq, Eq)]
 pub struct AccessToken {
     pub ca: Ca,
-    /// Of a pass: all that follows the CA.
+    /// For a pass, this is the whole signed body.
     secret: String,
     is_pass: bool,
 }
@@ -28,17 +28,17 @@ impl AccessToken {
         Self { ca, secret: body, is_pass: true }
     }
 
-    /// Whether a machine signed it. The cluster keeps no record of a pass.
+    /// Whether this is a machine-signed pass, of which the cluster keeps no record.
     pub fn is_pass(&self) -> bool {
         self.is_pass
     }
 
-    /// What the cluster knows by its hash, unless it is a pass.
+    /// The secret part. The cluster stores its hash, unless this is a pass.
     pub fn secret(&self) -> &str {
         &self.secret
     }
 
-    /// The whole token: for the wire, and for its owner.
+    /// The full text including the secret, to send or to show to its owner.
     pub fn expose(&self) -> String {
         let mark = if self.is_pass { PASS_PREFIX } else { TOKEN_PREFIX };
         format!("{mark}{}{}", self.ca, self.secret)

@@ -12,7 +12,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 
 use crate::{Ca, Role, TlsError, certificate_verifier, hash, name_of_replica};
 
-/// The dates of all certificates, for other programs: ours don't look at them.
+/// The validity period of all certificates. Only third-party programs check it.
 const VALIDITY_YEARS: (i32, i32) = (1975, 4096);
 /// Length of a P-256 public key, uncompressed.
 pub(crate) const PUBLIC_KEY_BYTES: usize = 65;
@@ -51,7 +51,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// By what a cluster knows the machine with this public key; `None`: it is no P-256 key.
+/// The hash that identifies the machine with this public key; `None` if it is not a P-256 key.
 pub fn key_of_machine(public: &[u8]) -> Option<[u8; 32]> {
     (public.len() == PUBLIC_KEY_BYTES).then(|| hash(&RequestedKey(public.to_vec()).subject_public_key_info()))
 }
@@ -74,10 +74,11 @@ impl PublicKeyData for RequestedKey {
 pub struct Authority {
     key: Key,
     ca: Ca,
-    /// The CA before it, while that one's certificates count as well.
+    /// The previous CA, while its certificates are still accepted.
     former: Option<Ca>,
-    /// What stands behind each certificate: the CA's own, and after a change of CAs the former one's word for it.
-    behind: Vec<Vec<u8>>,
+    /// The chain appended to each issued certificate: the CA's own certificate and, during a rotation, one cross-signed
+    /// by the previous CA, followed by that CA's chain.
+    chain: Vec<Vec<u8>>,
 }
 
 impl Authority {
@@ -87,17 +88,18 @@ impl Authority {
 
     pub fn from_key(key: Key) -> Result<Self, TlsError> {
         let own = ca_params()?.self_signed(&key.0).map_err(TlsError::other)?.der().to_vec();
-        Ok(Self { ca: certificate_verifier::ca_of(&own)?, key, former: None, behind: vec![own] })
+        Ok(Self { ca: certificate_verifier::ca_of(&own)?, key, former: None, chain: vec![own] })
     }
 
-    /// The same CA in place of another one, whose certificates still count. Programs that know only the former CA accept
-    /// the certificates of this one, too.
+    /// Makes this CA the successor of `former`, whose certificates stay valid. Cross-signing lets programs that trust
+    /// only `former` accept this CA's certificates too.
     pub fn after(mut self, former: &Authority) -> Result<Self, TlsError> {
         let theirs = ca_params()?;
         let issuer = Issuer::from_params(&theirs, &former.key.0);
-        let word = ca_params()?.signed_by(&RequestedKey(self.key.public()), &issuer).map_err(TlsError::other)?;
-        self.behind.push(word.der().to_vec());
-        self.behind.extend_from_slice(&former.behind);
+        let cross_signed =
+            ca_params()?.signed_by(&RequestedKey(self.key.public()), &issuer).map_err(TlsError::other)?;
+        self.chain.push(cross_signed.der().to_vec());
+        self.chain.extend_from_slice(&former.chain);
         self.former = Some(former.ca);
         Ok(self)
     }
@@ -116,11 +118,11 @@ impl Authority {
 
     /// The CA's certificate in PEM, for programs that don't know it by its fingerprint.
     pub fn pem(&self) -> String {
-        let lines: Vec<String> = self.behind[0].chunks(48).map(|line| STANDARD.encode(line)).collect();
+        let lines: Vec<String> = self.chain[0].chunks(48).map(|line| STANDARD.encode(line)).collect();
         format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
     }
 
-    /// A certificate for a machine's public key, and the CA's own behind it, in DER.
+    /// Issues a certificate for a machine's public key. Returns it followed by the CA's chain, in DER.
     pub fn certify(&self, public: &[u8], role: Role) -> Result<Vec<Vec<u8>>, TlsError> {
         self.certify_between(public, role, VALIDITY_YEARS)
     }
@@ -146,7 +148,7 @@ impl Authority {
         let authority = ca_params()?;
         let issuer = Issuer::from_params(&authority, &self.key.0);
         let own = own.signed_by(&RequestedKey(public.to_vec()), &issuer).map_err(TlsError::other)?;
-        Ok(std::iter::once(own.der().to_vec()).chain(self.behind.iter().cloned()).collect())
+        Ok(std::iter::once(own.der().to_vec()).chain(self.chain.iter().cloned()).collect())
     }
 
     /// A new key with its certificate.
@@ -156,19 +158,19 @@ impl Authority {
         Ok(Certificate { chain, key })
     }
 
-    /// A new key for the replica with this id, which the certificate names. It also names the hosts at which the replica
-    /// is called: our programs don't look at them, but others do.
+    /// Issues a new key and a certificate that names the replica's ID. It also lists `hosts`, which only third-party
+    /// clients check.
     pub fn issue_to_replica(&self, id: u64, hosts: &[&str]) -> Result<Certificate, TlsError> {
         let key = Key::generate()?;
         let own = [Role::Replica.name().to_owned(), name_of_replica(id)];
-        // No certificate can name the others.
+        // Certificates cannot contain non-ASCII host names.
         let hosts = hosts.iter().filter(|host| host.is_ascii()).map(|host| (*host).to_owned());
         let chain = self.sign(&key.public(), Role::Replica, own.into_iter().chain(hosts).collect(), VALIDITY_YEARS)?;
         Ok(Certificate { chain, key })
     }
 }
 
-/// What the CA's certificate says. Its key may sign it anew at any time.
+/// The parameters of the CA's certificate, which can be regenerated from the key at any time.
 fn ca_params() -> Result<CertificateParams, TlsError> {
     let mut params = dated(Vec::new(), "ares", VALIDITY_YEARS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -192,8 +194,8 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// The machine's signature of a message, for [`is_signed`](crate::is_signed). The key signs other things, too: each
-    /// kind of message begins with words of its own.
+    /// Signs a message for [`is_signed`](crate::is_signed). The key has several uses, so each kind of message needs a
+    /// distinct prefix.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, TlsError> {
         self.key.sign(message)
     }

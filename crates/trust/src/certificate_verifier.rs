@@ -1,4 +1,4 @@
-//! Checks certificates: the chain to the cluster's CA and the role count, not hosts or dates.
+//! Verifies a certificate's role and its chain to the cluster's CA. Host names and dates are ignored.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,18 +19,18 @@ use crate::{Ca, Role, TlsError, hash};
 #[derive(Debug)]
 pub(crate) struct Verifier {
     pub(crate) ca: Ca,
-    /// The CA before it, while that one's certificates count as well.
+    /// The previous CA, while its certificates are still accepted.
     pub(crate) former: Option<Ca>,
     pub(crate) provider: Arc<CryptoProvider>,
     pub(crate) removed: RevokedReplicas,
 }
 
-/// Replicas that were removed from the cluster, as far as this program was told. Clones share the list.
+/// The removed replicas that this process knows of. Clones share the set.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RevokedReplicas(Arc<Mutex<BTreeSet<[u8; 32]>>>);
 
 impl RevokedReplicas {
-    /// True: some are new.
+    /// Adds keys, and returns whether any was new.
     pub(crate) fn add(&self, keys: impl IntoIterator<Item = [u8; 32]>) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let before = known.len();
@@ -73,7 +73,7 @@ pub(crate) fn role_of(certificate: &CertificateDer<'_>) -> Option<Role> {
     Role::ALL.into_iter().find(|role| is_valid_for(&certificate, &name(*role)))
 }
 
-/// By what the cluster knows the machine of a verified certificate: see [`crate::key_of_replica`].
+/// The hash that identifies a verified certificate's machine: see [`crate::key_of_replica`].
 pub(crate) fn key_of(certificate: &CertificateDer<'_>) -> Option<[u8; 32]> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let is_own = |name: &&str| name.split_once('.').is_some_and(|(_, of)| of == Role::Replica.name());
@@ -93,7 +93,7 @@ fn is_valid_for(certificate: &EndEntityCert<'_>, name: &ServerName<'_>) -> bool 
 /// `others`.
 fn check(
     (ca, former): (Ca, Option<Ca>),
-    own: &CertificateDer<'_>,
+    leaf: &CertificateDer<'_>,
     others: &[CertificateDer<'_>],
     usage: KeyUsage,
 ) -> Result<(), Error> {
@@ -101,13 +101,13 @@ fn check(
     let authorities = others.iter().filter_map(|other| anchor_from_trusted_cert(other).ok());
     let anchors: Vec<TrustAnchor<'_>> = authorities
         .filter(|anchor| {
-            let its = Ca::from_public_key(&anchor.subject_public_key_info);
-            its == ca || former == Some(its)
+            let fingerprint = Ca::from_public_key(&anchor.subject_public_key_info);
+            fingerprint == ca || former == Some(fingerprint)
         })
         .collect();
-    let own = EndEntityCert::try_from(own).map_err(|_| Error::from(CertificateError::BadEncoding))?;
-    let at = |time| own.verify_for_usage(&[ECDSA_P256_SHA256], &anchors, others, time, usage, None, None).map(drop);
-    // A certificate is valid at its own dates, whatever the clock says.
+    let leaf = EndEntityCert::try_from(leaf).map_err(|_| Error::from(CertificateError::BadEncoding))?;
+    let at = |time| leaf.verify_for_usage(&[ECDSA_P256_SHA256], &anchors, others, time, usage, None, None).map(drop);
+    // Verify at a time within the certificate's validity period, so that the clock does not matter.
     let checked = match at(UnixTime::since_unix_epoch(std::time::Duration::ZERO)) {
         Err(webpki::Error::CertNotValidYet { not_before, .. }) => at(not_before),
         Err(webpki::Error::CertExpired { not_after, .. }) => at(not_after),
@@ -116,17 +116,17 @@ fn check(
     checked.map_err(|_| refused())
 }
 
-/// Whether a machine with this role signed the message. `chain`: its certificate and the CA's behind it, in DER.
+/// Whether a machine with this role signed the message. `chain` is its certificate followed by the CA's, in DER.
 pub fn is_signed(role: Role, ca: Ca, message: &[u8], signature: &[u8], chain: &[impl AsRef<[u8]>]) -> bool {
     let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from(der.as_ref())).collect();
-    let Some((own, others)) = chain.split_first() else { return false };
-    check((ca, None), own, others, KeyUsage::client_auth()).is_ok()
-        && EndEntityCert::try_from(own).is_ok_and(|own| {
-            is_valid_for(&own, &name(role)) && own.verify_signature(ECDSA_P256_SHA256, message, signature).is_ok()
+    let Some((leaf, others)) = chain.split_first() else { return false };
+    check((ca, None), leaf, others, KeyUsage::client_auth()).is_ok()
+        && EndEntityCert::try_from(leaf).is_ok_and(|leaf| {
+            is_valid_for(&leaf, &name(role)) && leaf.verify_signature(ECDSA_P256_SHA256, message, signature).is_ok()
         })
 }
 
-/// By what the cluster knows the machine whose certificate begins this chain: see [`crate::key_of_replica`].
+/// Identifies the machine whose certificate starts this chain: see [`crate::key_of_replica`].
 pub fn signer(chain: &[impl AsRef<[u8]>]) -> Option<[u8; 32]> {
     key_of(&CertificateDer::from(chain.first()?.as_ref()))
 }
@@ -135,15 +135,15 @@ impl ServerCertVerifier for Verifier {
     /// `name`: the role that the server must have.
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        check((self.ca, self.former), own, others, KeyUsage::server_auth())?;
-        let is_valid = EndEntityCert::try_from(own).is_ok_and(|own| is_valid_for(&own, name));
-        if is_valid && key_of(own).is_some_and(|key| self.removed.has(&key)) {
+        check((self.ca, self.former), leaf, others, KeyUsage::server_auth())?;
+        let is_valid = EndEntityCert::try_from(leaf).is_ok_and(|leaf| is_valid_for(&leaf, name));
+        if is_valid && key_of(leaf).is_some_and(|key| self.removed.has(&key)) {
             return Err(Refusal::Removed.tls());
         }
         if is_valid {
@@ -165,10 +165,10 @@ impl ServerCertVerifier for Verifier {
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, own, signature, &self.provider.signature_verification_algorithms)
+        verify_tls13_signature(message, leaf, signature, &self.provider.signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -188,30 +188,30 @@ impl ClientCertVerifier for Verifier {
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        check((self.ca, self.former), own, others, KeyUsage::client_auth())?;
+        check((self.ca, self.former), leaf, others, KeyUsage::client_auth())?;
         Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        ServerCertVerifier::verify_tls12_signature(self, message, own, signature)
+        ServerCertVerifier::verify_tls12_signature(self, message, leaf, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        ServerCertVerifier::verify_tls13_signature(self, message, own, signature)
+        ServerCertVerifier::verify_tls13_signature(self, message, leaf, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -1,4 +1,5 @@
-//! What `ares invite` prints and `ares join` takes: a secret, and the CA to which alone a machine may show it.
+//! The invitation that `ares invite` prints and `ares join` takes: a secret, and the fingerprint of the only CA whose
+//! servers may receive it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +11,7 @@ use crate::{Ca, Role, TlsError, hash, hex};
 #[derive(Clone, PartialEq, Eq)]
 pub struct Invitation {
     pub ca: Ca,
-    /// `None`: for a machine where people log in, which gets no certificate.
+    /// `None` for a login node, which gets no certificate.
     pub role: Option<Role>,
     secret: String,
 }
@@ -31,29 +32,29 @@ impl Invitation {
         Self { ca, role: role.into(), secret }
     }
 
-    /// By what the cluster knows an invitation with this role and secret. No machine can use one for another role.
+    /// The hash under which the cluster stores an invitation. An invitation cannot be used for another role.
     pub fn lookup_hash(role: Option<Role>, secret: &str) -> [u8; 32] {
         match role {
-            // The cluster itself keeps these two apart.
+            // The cluster's invitation record distinguishes these two roles.
             Some(Role::Replica | Role::Agent) => hash(secret.as_bytes()),
             None => hash(format!("login {secret}").as_bytes()),
         }
     }
 
-    /// For the cluster, over TLS.
+    /// The secret, which must be sent only to the cluster, over TLS.
     pub fn secret(&self) -> &str {
         &self.secret
     }
 
     /// The whole invitation, to be pasted.
     pub fn expose(&self) -> String {
-        format!("{}{}{}", mark(self.role), self.ca, self.secret)
+        format!("{}{}{}", prefix(self.role), self.ca, self.secret)
     }
 }
 
 const ROLES: [Option<Role>; 3] = [Some(Role::Replica), Some(Role::Agent), None];
 
-fn mark(role: Option<Role>) -> &'static str {
+fn prefix(role: Option<Role>) -> &'static str {
     match role {
         Some(Role::Replica) => "ares-r-",
         Some(Role::Agent) => "ares-m-",
@@ -72,14 +73,14 @@ impl FromStr for Invitation {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong = || "invalid invitation: copy the whole line that ares invite printed".to_owned();
-        let marked = ROLES.into_iter().find_map(|role| Some((role, text.trim().strip_prefix(mark(role))?)));
+        let marked = ROLES.into_iter().find_map(|role| Some((role, text.trim().strip_prefix(prefix(role))?)));
         let (role, both) = marked.ok_or_else(wrong)?;
         let (ca, secret) = halves(both).ok_or_else(wrong)?;
         Ok(Self { ca, role, secret: secret.to_owned() })
     }
 }
 
-/// The CA and the secret in what follows the mark.
+/// Splits the text after the prefix into the CA fingerprint and the secret.
 pub(crate) fn halves(both: &str) -> Option<(Ca, &str)> {
     let (ca, secret) = both.split_at_checked(HALF).filter(|(_, secret)| secret.len() == HALF)?;
     Some((ca.parse().ok()?, secret))

@@ -1,8 +1,9 @@
 //! Secure clusters: the cluster's own CA, the certificates of its machines, and connections over TLS 1.3.
 //!
-//! A certificate names a role, not a host: it is valid for [`Role::name`], so standard TLS libraries can check it as
-//! well. Those of replicas name their hosts too, for programs that can't be told of a role. Dates don't count, since a wrong clock must not stop a cluster. Each side shows the CA's certificate behind its
-//! own, so programs need to know only the [`Ca`]'s fingerprint.
+//! A certificate names a role, not a host: it is valid for [`Role::name`], so standard TLS libraries can check it too.
+//! Replica certificates also list their hosts, for clients that cannot override the server name. Dates are ignored,
+//! since a wrong clock must not stop a cluster. Each side sends the CA's certificate after its own, so programs need
+//! only the [`Ca`] fingerprint.
 
 #![forbid(unsafe_code)]
 
@@ -37,10 +38,10 @@ pub use signed_pass::{ACCOUNT_PASS_TTL_MS, Holder, Pass};
 pub use site_certificate::SiteCertificate;
 pub use tls::{Connection, PLAINTEXT, Tls, is_ca_mismatch, is_permanent_error};
 
-/// What a certificate admits its machine as.
+/// The role that a certificate grants its machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// It holds the CA's key.
+    /// A replica, which also holds the CA key.
     Replica,
     Agent,
 }
@@ -92,8 +93,8 @@ impl FromStr for Ca {
     }
 }
 
-/// By what a cluster knows the replica with this id. Other machines are known by the SHA-256 of their key; a replica makes
-/// a key at each start, so for it that of the name in its certificate stands.
+/// The hash that identifies a replica. Other machines are identified by the SHA-256 of their public key, but a replica
+/// generates a key at each start, so the name in its certificate is hashed instead.
 pub fn key_of_replica(id: u64) -> [u8; 32] {
     hash(name_of_replica(id).as_bytes())
 }
@@ -102,7 +103,7 @@ fn name_of_replica(id: u64) -> String {
     format!("{id}.{}", Role::Replica.name())
 }
 
-/// The SHA-256 of a secret, under which the cluster knows it.
+/// The SHA-256 of a secret, which the cluster stores in its place.
 pub fn hash(secret: &[u8]) -> [u8; 32] {
     let mut whole = [0; 32];
     whole.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, secret).as_ref());

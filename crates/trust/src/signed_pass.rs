@@ -1,5 +1,5 @@
-//! A pass lets a program call for a user of the machine on which it runs. The machine signs it with its own key, by which
-//! the cluster knows the machine, and so how far it believes it.
+//! A pass lets a program act for a user of the machine that it runs on. The machine signs it, and the signing key
+//! determines which users the cluster accepts it for.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,27 +16,27 @@ use crate::{AccessToken, Ca, Key, TlsError, from_hex, hash, hex, key_of_machine}
 pub enum Holder {
     /// The user of a job, as long as the attempt with this fencing token runs on the machine.
     Attempt(u64),
-    /// The user with this account on the machine, until then.
+    /// The user with this local account, until `ends_unix_ms`.
     Account { name: String, ends_unix_ms: i64 },
 }
 
 /// A pass that a machine has signed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pass {
-    /// By what the cluster knows the machine: see [`key_of_machine`].
+    /// Identifies the signing machine: see [`key_of_machine`].
     pub key: [u8; 32],
     pub holder: Holder,
 }
 
-/// How long an account's pass holds, in ms. A command that runs for longer gets another one.
+/// Lifetime of an account's pass. A command that runs longer gets a new one.
 pub const ACCOUNT_PASS_TTL_MS: i64 = 10 * 60_000;
 
-/// Passes whose signature was found right, by their hash: a program shows the same one with each call.
+/// Caches the hashes of verified passes, since a client sends the same pass with every request.
 static VERIFIED_PASSES: Mutex<BTreeSet<[u8; 32]>> = Mutex::new(BTreeSet::new());
 const MAX_VERIFIED_PASSES: usize = 10_000;
 
 impl Pass {
-    /// `ca`: of the cluster to which alone the pass may be shown.
+    /// Signs a pass that may be sent only to the cluster with this `ca`.
     pub fn sign(ca: Ca, key: &Key, holder: &Holder) -> Result<AccessToken, TlsError> {
         let terms = holder.to_string();
         let signature = key.sign(&message(ca, &terms))?;
@@ -46,7 +46,7 @@ impl Pass {
         Ok(AccessToken::from_pass(ca, hex(&body)))
     }
 
-    /// The pass in the text of a token, or why it is none; `None`: the token is of another kind.
+    /// Parses a pass and verifies its signature. Returns `None` if the text is not a pass.
     pub fn read(text: &str) -> Option<Result<Self, &'static str>> {
         if !text.starts_with(PASS_PREFIX) {
             return None;
@@ -77,7 +77,7 @@ fn check(token: &AccessToken) -> Result<Pass, &'static str> {
     Ok(Pass { key, holder })
 }
 
-/// What the machine signs. Its key signs other things, too.
+/// The message to sign. The prefix separates passes from the key's other uses.
 fn message(ca: Ca, terms: &str) -> Vec<u8> {
     format!("ares pass: {ca} {terms}").into_bytes()
 }
@@ -116,7 +116,7 @@ mod tests {
         for holder in [Holder::Attempt(77), Holder::Account { name: "ares-müller".into(), ends_unix_ms: 9 }] {
             let text = Pass::sign(ca, &key, &holder).unwrap().expose();
             assert!(text.bytes().all(|byte| byte.is_ascii_graphic()) && text.len() < 512, "{text}");
-            // The second time it is known.
+            // The second read hits the cache.
             for _ in 0..2 {
                 assert_eq!(Pass::read(&text), Some(Ok(Pass { key: machine, holder: holder.clone() })));
             }

@@ -12,12 +12,12 @@ const ESTABLISHED: u8 = 1;
 /// Bytes of `nlmsghdr`, and of `inet_diag_req_v2` behind it.
 const HEADER: usize = 16;
 const REQUEST: usize = 56;
-/// Where `inet_diag_msg` has these.
+/// Field offsets in `inet_diag_msg`.
 const STATE: usize = 1;
 const UID: usize = 64;
 const INODE: usize = 68;
 
-/// What the kernel says of a socket.
+/// A socket's ownership, as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Socket {
     /// Established, and held by a process of this user id.
@@ -26,23 +26,23 @@ pub enum Socket {
     Unowned,
 }
 
-/// The socket with these ends. `None` also where the kernel lacks `tcp_diag`, or a sandbox forbids the question.
+/// Looks up the socket with these endpoints. Also `None` if the kernel lacks `tcp_diag` or a sandbox forbids the query.
 pub fn socket(local: SocketAddr, remote: SocketAddr) -> Option<Socket> {
     let (family, kind) = (AddressFamily::NETLINK, SocketType::DGRAM);
     let kernel = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG)).ok()?;
-    rustix::net::send(&kernel, &question(local, remote), SendFlags::empty()).ok()?;
+    rustix::net::send(&kernel, &request(local, remote), SendFlags::empty()).ok()?;
     // The kernel has answered when `send` returns. Other accounts may not write to sockets of this kind.
-    let mut answer = [0; 1_024];
-    let (length, _) = rustix::net::recv(&kernel, &mut answer[..], RecvFlags::DONTWAIT).ok()?;
-    let (header, socket) = answer[..length].split_at_checked(HEADER)?;
+    let mut response = [0; 1_024];
+    let (length, _) = rustix::net::recv(&kernel, &mut response[..], RecvFlags::DONTWAIT).ok()?;
+    let (header, socket) = response[..length].split_at_checked(HEADER)?;
     let word = |at: usize| Some(u32::from_ne_bytes(*socket.get(at..)?.first_chunk()?));
-    // Without a connection of these ends the kernel describes a socket that listens at `local`.
+    // If no connection matches, the kernel returns the socket that listens at `local`.
     let is_held = *socket.get(STATE)? == ESTABLISHED && word(INODE)? != 0;
-    let told = if is_held { Socket::Of(word(UID)?) } else { Socket::Unowned };
-    (header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then_some(told)
+    let ownership = if is_held { Socket::Of(word(UID)?) } else { Socket::Unowned };
+    (header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then_some(ownership)
 }
 
-fn question(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+fn request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     let family = if local.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let (any_state, any_interface, any_cookie) = ([0xff; 4], [0; 4], [0xff; 8]);
     [

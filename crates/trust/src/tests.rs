@@ -14,12 +14,12 @@ fn machine(authority: &Authority, role: Role) -> Tls {
     Tls::for_machine(authority.ca(), &authority.issue(role).unwrap()).unwrap()
 }
 
-async fn meet(client: &Tls, server: &Tls, wanted: Role) -> (io::Result<Via>, io::Result<()>) {
-    let (met, connected) = talk(client, server, wanted).await;
-    (met.map(|met| met.via), connected)
+async fn handshake(client: &Tls, server: &Tls, wanted: Role) -> (io::Result<Via>, io::Result<()>) {
+    let (peer, connected) = talk(client, server, wanted).await;
+    (peer.map(|peer| peer.via), connected)
 }
 
-/// One byte from a client to a server. Returns what the server learned, and the client's error if it refused.
+/// Exchanges one byte. Returns what the server learned about its peer, and the client's result.
 async fn talk(client: &Tls, server: &Tls, wanted: Role) -> (io::Result<PeerInfo>, io::Result<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -52,13 +52,13 @@ async fn machines_know_each_other_and_a_client_knows_its_cluster() {
         (&client, &replica, Role::Replica, None),
         (&client, &agent, Role::Agent, None),
     ] {
-        let (via, connected) = meet(from, to, wanted).await;
+        let (via, connected) = handshake(from, to, wanted).await;
         connected.unwrap();
         assert_eq!(via.unwrap(), Via::Tls(proved));
     }
     let same = Authority::from_key(Key::from_bytes(&authority.key().to_bytes()).unwrap()).unwrap();
     assert_eq!(same.ca(), authority.ca(), "the key alone makes the CA");
-    meet(&machine(&same, Role::Agent), &replica, Role::Replica).await.1.unwrap();
+    handshake(&machine(&same, Role::Agent), &replica, Role::Replica).await.1.unwrap();
 }
 
 #[tokio::test]
@@ -80,14 +80,14 @@ async fn another_ca_and_another_role_are_refused() {
     let (authority, other) = (Authority::generate().unwrap(), Authority::generate().unwrap());
     let (replica, agent) = (machine(&authority, Role::Replica), machine(&authority, Role::Agent));
     let client = Tls::for_client(authority.ca()).unwrap();
-    let refused = meet(&client, &machine(&other, Role::Replica), Role::Replica).await.1.unwrap_err();
+    let refused = handshake(&client, &machine(&other, Role::Replica), Role::Replica).await.1.unwrap_err();
     assert!(refused.to_string().contains(&format!("not of cluster CA {}", authority.ca())), "{refused}");
     assert!(crate::is_ca_mismatch(&refused.to_string()), "{refused}");
-    let refused = meet(&client, &agent, Role::Replica).await.1.unwrap_err();
+    let refused = handshake(&client, &agent, Role::Replica).await.1.unwrap_err();
     assert!(refused.to_string().contains("not a replica's"), "{refused}");
     // A machine of another cluster that has this one's fingerprint.
     let stranger = Tls::for_machine(authority.ca(), &other.issue(Role::Replica).unwrap()).unwrap();
-    assert!(meet(&stranger, &replica, Role::Replica).await.0.is_err());
+    assert!(handshake(&stranger, &replica, Role::Replica).await.0.is_err());
 }
 
 #[tokio::test]
@@ -112,18 +112,21 @@ async fn a_ca_takes_the_place_of_another_one() {
         (&renewed, &between),
         (&renewed, &after),
     ] {
-        let (via, connected) = meet(from, to, Role::Replica).await;
+        let (via, connected) = handshake(from, to, Role::Replica).await;
         connected.unwrap();
         via.unwrap();
     }
     for from in [&before, &agent, &client] {
-        assert!(meet(from, &after, Role::Replica).await.1.is_err());
+        assert!(handshake(from, &after, Role::Replica).await.1.is_err());
     }
     let stolen = Tls::for_machine(new.ca(), &old.issue(Role::Replica).unwrap()).unwrap();
-    assert!(meet(&stolen, &after, Role::Replica).await.0.is_err(), "it knows the new CA, and has the old one's key");
+    assert!(
+        handshake(&stolen, &after, Role::Replica).await.0.is_err(),
+        "it knows the new CA, and has the old one's key"
+    );
 }
 
-/// The settings with which a server of HTTP/2 begins, before it has read anything.
+/// The SETTINGS frame that an HTTP/2 server sends before it reads anything.
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
 #[tokio::test]
@@ -138,16 +141,16 @@ async fn a_lenient_program_goes_on_in_plaintext_with_one_that_knows_no_tls() {
     plain.write_u8(7).await.unwrap();
     let (mut second, _) = listener.accept().await.unwrap();
     assert_eq!(second.read_u8().await.unwrap(), 7);
-    let (via, connected) = meet(&lenient, &lenient, Role::Replica).await;
+    let (via, connected) = handshake(&lenient, &lenient, Role::Replica).await;
     connected.unwrap();
     assert_eq!(via.unwrap(), Via::Tls(Some(Role::Replica)));
 }
 
 #[tokio::test]
-async fn a_server_without_tls_is_told_as_such() {
+async fn a_server_without_tls_is_reported_as_plaintext() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = Tls::for_client(Authority::generate().unwrap().ca()).unwrap();
-    // A port that takes HTTP/1, too, waits for the greeting, and does not understand it.
+    // A server that also speaks HTTP/1 reads the ClientHello first, and rejects it as a bad request.
     for answer in [&SETTINGS[..], b"HTTP/1.1 400 Bad Request\r\n\r\n"] {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut accepted, _) = listener.accept().await.unwrap();
@@ -175,9 +178,9 @@ async fn a_machine_is_known_by_its_key_and_a_replica_by_its_id() {
 
     assert_eq!([1, 2].map(|_| agent.clone().revoke_replicas([key_of_replica(7)])), [true, false]);
     assert!(agent.is_revoked(&key_of_replica(7)) && !other.is_revoked(&key_of_replica(7)));
-    let refused = meet(&agent, &replica(7), Role::Replica).await.1.unwrap_err();
+    let refused = handshake(&agent, &replica(7), Role::Replica).await.1.unwrap_err();
     assert!(refused.to_string().contains("removed from the cluster"), "{refused}");
-    meet(&agent, &replica(8), Role::Replica).await.1.unwrap();
+    handshake(&agent, &replica(8), Role::Replica).await.1.unwrap();
 }
 
 #[test]
@@ -205,14 +208,14 @@ async fn dates_do_not_count() {
         let key = Key::generate().unwrap();
         let chain = authority.certify_between(&key.public(), Role::Replica, years).unwrap();
         let dated = Tls::for_machine(authority.ca(), &Certificate { chain, key }).unwrap();
-        let (via, connected) = meet(&dated, &dated, Role::Replica).await;
+        let (via, connected) = handshake(&dated, &dated, Role::Replica).await;
         connected.unwrap();
         assert_eq!(via.unwrap(), Via::Tls(Some(Role::Replica)));
     }
 }
 
 #[tokio::test]
-async fn plaintext_is_told_from_tls() {
+async fn plaintext_is_distinguished_from_tls() {
     let authority = Authority::generate().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();

@@ -1,4 +1,4 @@
-//! What one program needs for its connections within a secure cluster, as client and as server.
+//! A process's TLS configuration for a secure cluster, as client and as server.
 
 use std::fmt;
 use std::io;
@@ -24,15 +24,15 @@ use crate::{Authority, Ca, Certificate, Role, SiteCertificate, TlsError};
 pub struct Tls {
     ca: Ca,
     client: Arc<ClientConfig>,
-    /// `None` without an own certificate.
+    /// `None` if this process has no certificate.
     server: Option<Arc<ServerConfig>>,
     site: Option<Arc<SiteCertificate>>,
     removed: RevokedReplicas,
-    /// Goes on in plaintext with a program that knows no TLS.
+    /// Whether to fall back to plaintext if the server does not speak TLS.
     is_lenient: bool,
 }
 
-/// A connection that this program opened. Only that of a lenient program may be in plaintext.
+/// An outgoing connection. It can be plaintext only in lenient mode.
 pub type Connection = Either<TlsStream<TcpStream>, TcpStream>;
 
 impl fmt::Debug for Tls {
@@ -51,7 +51,7 @@ impl Tls {
         Self::new(ca, None, Some(own))
     }
 
-    /// `is_lenient`: the cluster becomes secure, and some of its machines don't know TLS yet.
+    /// `is_lenient` allows plaintext while the cluster becomes secure and some machines do not speak TLS yet.
     pub fn for_replica(authority: &Authority, own: &Certificate, is_lenient: bool) -> Result<Self, TlsError> {
         Ok(Self { is_lenient, ..Self::new(authority.ca(), authority.former(), Some(own))? })
     }
@@ -60,7 +60,7 @@ impl Tls {
         let provider = Arc::new(provider());
         let removed = RevokedReplicas::default();
         let verifier = Arc::new(Verifier { ca, former, provider: provider.clone(), removed: removed.clone() });
-        // A server of rustls asks for the strongest exchange that its client knows, at the price of a second round trip.
+        // Offer only X25519: a rustls server would request the strongest group offered, at the cost of a round trip.
         let of_client = CryptoProvider { kx_groups: vec![X25519], ..(*provider).clone() };
         let client = ClientConfig::builder_with_provider(Arc::new(of_client))
             .with_protocol_versions(&[&TLS13])
@@ -72,7 +72,7 @@ impl Tls {
             None => client.with_no_client_auth(),
         };
         client.alpn_protocols = vec![ALPN_H2.to_vec()];
-        // Connections live long, and each one proves its machine anew.
+        // Connections are long-lived, so each can afford a full certificate check.
         client.resumption = Resumption::disabled();
         let server = own.map(|own| server(provider, verifier, chain(own), key(own))).transpose()?;
         Ok(Self { ca, client: Arc::new(client), server, site: None, removed, is_lenient: false })
@@ -87,8 +87,8 @@ impl Tls {
         self.ca
     }
 
-    /// From now on this program and the clones of these settings call none of these replicas, by their
-    /// [`crate::key_of_replica`]. True: some are new.
+    /// Makes this configuration and its clones reject these replicas, identified by [`crate::key_of_replica`]. Returns
+    /// whether any was new.
     pub fn revoke_replicas(&self, replicas: impl IntoIterator<Item = [u8; 32]>) -> bool {
         self.removed.add(replicas)
     }
@@ -120,14 +120,14 @@ impl Tls {
     }
 }
 
-/// What [`Tls::connect`] tells of a program that answers in plaintext.
+/// The error text of [`Tls::connect`] for a server that responds in plaintext.
 pub const PLAINTEXT: &str = "it talks in plaintext, as an open cluster does";
-/// How it begins to tell of a machine with another certificate than the wanted one.
+/// The start of the error text for a certificate with the wrong CA or role.
 const CERTIFICATE: &str = "its certificate is not";
 
-/// Whether [`Tls::connect`] tells the same of this machine each time: it is none of this cluster's, or of another kind.
-pub fn is_permanent_error(told: &str) -> bool {
-    told.contains(PLAINTEXT) || told.contains(CERTIFICATE)
+/// Whether this error of [`Tls::connect`] will recur: the server lacks TLS, or has another CA or role.
+pub fn is_permanent_error(message: &str) -> bool {
+    message.contains(PLAINTEXT) || message.contains(CERTIFICATE)
 }
 
 /// Whether [`Tls::connect`] failed because another CA issued the peer's certificate.
@@ -135,7 +135,7 @@ pub fn is_ca_mismatch(message: &str) -> bool {
     message.contains("not of cluster CA")
 }
 
-/// The error's text; a refusal by our own verifier without what rustls writes around it.
+/// The error's text, without the wrapping that rustls adds to our verifier's errors.
 fn error_message(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         // HTTP/2 begins with the length of a frame, and HTTP/1 with a letter: neither is the type of a TLS record.

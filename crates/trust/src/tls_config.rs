@@ -14,13 +14,13 @@ use rustls::version::TLS13;
 
 use crate::TlsError;
 
-/// HTTP/2, which all connections of ours carry.
+/// HTTP/2, which all Ares connections use.
 pub(crate) const ALPN_H2: &[u8] = b"h2";
-/// What other programs may talk to a replica.
+/// HTTP/1.1, for third-party clients of a replica.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
-/// The first key exchange and cipher are as strong as the CA's key. The library's first ones, P-384 and SHA-384, make each connection
-/// take milliseconds longer.
+/// Prefers a key exchange and cipher as strong as the CA's key. The library's defaults, P-384 and SHA-384, add
+/// milliseconds to each handshake.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, see docs/decisions/0027-built-in-ca.md")]
 pub(crate) fn provider() -> CryptoProvider {
     CryptoProvider {
