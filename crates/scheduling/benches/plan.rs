@@ -42,7 +42,7 @@ fn main() {
     verdicts.iter().for_each(|verdict| println!("{verdict}"));
 }
 
-/// What a case is measured by, at its largest size.
+/// The performance target of a case, at its largest size.
 enum Bar {
     Below(Duration),
     Placements { per_s: f64 },
@@ -107,7 +107,7 @@ fn of_case(criterion: &mut Criterion, (name, bar, set): &(&str, Bar, Set)) -> Op
     Some(format!("{name}: {measured:.1?}, bar: {bar}: {verdict}; exponents {}", exponents.join(", ")))
 }
 
-/// What a cycle's cache has.
+/// The cache's state before a cycle.
 enum Cached {
     Plans,
     Followed,
@@ -120,7 +120,7 @@ struct Case {
     site: Site,
     has: Cached,
     planned_starts: u32,
-    /// Of the last job, instead of a cycle.
+    /// Measure `why` for the last job instead of a cycle.
     asks_why: bool,
     last: JobId,
 }
@@ -161,7 +161,7 @@ impl Case {
     }
 }
 
-/// Of this thread, the only one that works here.
+/// The CPU time of this thread, which does all the work.
 fn cpu_time() -> Duration {
     let used = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(used.tv_sec.unsigned_abs(), used.tv_nsec as u32)
@@ -179,9 +179,9 @@ fn machines(count: usize) -> Site {
 
 /// The shapes of the jobs that arrive, as many as the cluster has for each.
 struct Mix {
-    /// The shapes of a cluster of so many machines.
+    /// The shapes for a cluster of the given size.
     shapes: fn(usize) -> Vec<Shape>,
-    /// Jobs that fill a machine.
+    /// Jobs that fill a node.
     on_each: usize,
 }
 
@@ -195,7 +195,7 @@ fn many_shapes(machines: usize) -> Vec<Shape> {
     (0..machines / 10).map(of).collect()
 }
 
-/// Submits so many jobs, the shapes in turn, with limits of `limits` minutes on; the last one.
+/// Submits `count` jobs, cycling through the shapes and the time limits in minutes. Returns the last one.
 fn submit(site: &mut Site, shapes: &[Shape], count: usize, limits: std::ops::Range<u64>) -> JobId {
     let each = (0..count).zip(shapes.iter().cycle()).map(|(n, shape)| {
         let minutes = limits.start + n as u64 % (limits.end - limits.start);
@@ -218,7 +218,7 @@ fn start(site: &mut Site) -> Vec<Token> {
     }
 }
 
-/// No GPU of use is free; a gang stands in front of ten jobs a machine of many shapes and of seven time limits.
+/// No usable GPU is free. A gang heads a queue of ten jobs per node, with many shapes and seven time limits.
 fn full(count: usize, runs: &Mix) -> Case {
     let mut site = machines(count);
     submit(&mut site, &(runs.shapes)(count), runs.on_each * count, 60..660);
@@ -244,7 +244,7 @@ fn empty(count: usize, arrives: &Mix) -> Case {
     Case { states: [before, site.state.clone()], site, has: Cached::Plans, planned_starts: 1, asks_why: false, last }
 }
 
-/// Each user has as many jobs as fit on two machines.
+/// Each user has as many jobs as fit on two nodes.
 fn crowd(count: usize) -> Case {
     let mut site = machines(count);
     let mut last = JobId::default();
@@ -267,7 +267,7 @@ fn quiet(count: usize) -> Case {
     Case { states: [before, site.state.clone()], site, has: Cached::Plans, planned_starts: 1, asks_why: false, last }
 }
 
-/// The GPUs of a job in a machine, for each set of free ones and each size.
+/// Benchmarks GPU selection within a node, for every free set and request size.
 fn choosing(criterion: &mut Criterion) -> Vec<String> {
     let mut verdicts = Vec::new();
     for (name, machine) in [("8 GPUs behind a switch", hgx("h100")), ("4 GPUs in pairs", mock_v100())] {

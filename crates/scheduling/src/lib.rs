@@ -29,6 +29,6 @@ pub use explain::{Explainer, reason_for};
 pub use placement::allocations::ENDLESS_MS;
 pub use plan::recover_memory::{memory_of, recall};
 pub use plan::{Cache, Limits, Plan, PlannedStart, plan};
-/// The link facts of a machine, for callers that have no state.
+/// A node's link topology, for callers that have no state.
 pub use statemachine::record::{Class, Nic, PciClass};
 pub use topology::bandwidth::BandwidthTable;

@@ -12,23 +12,22 @@ use crate::compact::CompactSort;
 use crate::explain::infeasibility;
 use crate::{Cache, Forecast, Start};
 
-/// A job leaves for a start that is sooner by so much, and by a quarter of its wait.
+/// A job moves only if it starts sooner by this much, and by a quarter of its wait.
 pub const MIN_GAIN_MS: u64 = 10 * 60_000;
-/// Starts within so long of the soonest count as equal.
+/// Starts within this time of the earliest count as equal.
 const START_TOLERANCE_MS: u64 = 5 * 60_000;
-/// To copy a MiB: about 1 Gbit/s.
+/// Assumes about 1 Gbit/s.
 const TRANSFER_MS_PER_MIB: u64 = 8;
-/// Of so many partners with the most free GPUs, two are asked: so homes don't all run to the same one.
+/// Partners are drawn from this many with the most free GPUs, so that home clusters don't all pick the same one.
 const SHORTLIST_SIZE: usize = 5;
 const PARTNERS_TO_QUERY: usize = 2;
-/// Jobs that are looked at in one round.
 const MAX_JOBS_PER_ROUND: usize = 4_096;
-/// Jobs that are offered at a time where no count of free GPUs tells how many fit.
+/// The number of jobs offered at once if the count of free GPUs does not show how many fit.
 const DEFAULT_OFFER_BATCH: usize = 8;
-/// For the estimates of one forecast.
+/// The step budget of one forecast.
 const MAX_ESTIMATE_STEPS: u64 = 400_000;
 
-/// A partner that is heard and takes guests, by its last summary.
+/// A reachable partner that accepts guests, as of its last summary.
 #[derive(Clone, Debug, Default)]
 pub struct CandidatePartner {
     pub name: String,
@@ -42,23 +41,23 @@ pub struct CandidatePartner {
 pub struct GpuSupply {
     pub gpu_type: String,
     pub free: u64,
-    /// Of a GPU hour, in hundredths.
+    /// The price of a GPU hour, in hundredths.
     pub price: u32,
 }
 
-/// What a partner says of a job that it would take.
+/// A partner's estimate for a job that it would accept.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Estimate {
-    /// From now; `None` = it can't be told.
+    /// The time until the start; `None` = unknown.
     pub start_ms: Option<u64>,
-    /// Of the types that the job accepts.
+    /// Free GPUs of the types that the job accepts.
     pub free_gpus: u64,
 }
 
-/// Waiting jobs that need the same, and would gain by leaving.
+/// Pending jobs with equal requests that would gain by moving.
 #[derive(Clone, Debug)]
 pub struct SpilloverGroup {
-    /// An array stands once for each of its tasks.
+    /// An array appears once per task.
     pub jobs: Vec<JobId>,
     pub abroad: FederationPolicy,
     gpus: u64,
@@ -84,34 +83,34 @@ pub fn outlook(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>) -> 
     Forecast::new(state, cache, unheard, MAX_ESTIMATE_STEPS)
 }
 
-/// Without a forecast of this state only jobs leave that may not run here.
+/// Groups the jobs that should move. Without a forecast, these are only the jobs that may not run here.
 pub fn spillover_groups(
     state: &State,
-    outlook: Option<&Forecast>,
+    forecast: Option<&Forecast>,
     is_resting: impl Fn(JobId) -> bool,
 ) -> Vec<SpilloverGroup> {
-    let (mut parties, mut places) = (Vec::<SpilloverGroup>::new(), BTreeMap::new());
+    let (mut groups, mut places) = (Vec::<SpilloverGroup>::new(), BTreeMap::new());
     for (id, job) in state.leavers().take(MAX_JOBS_PER_ROUND).filter(|(id, _)| !is_resting(*id)) {
-        let Some((abroad, (tasks, gains_within_ms))) = job.spec.abroad().zip(leaving(state, outlook, id, job)) else {
+        let Some((abroad, (tasks, gains_within_ms))) = job.spec.abroad().zip(leaving(state, forecast, id, job)) else {
             continue;
         };
         let spec = &job.spec;
         let alike = (&spec.shape, spec.limit_ms, spec.licenses(), abroad, job.holds.elsewhere);
-        // Once the first has left, the next one has its start: so the first one's gain counts for all.
+        // Once the first job has moved, the next inherits its start, so the first job's gain applies to all.
         let place = *places.entry(alike).or_insert_with(|| {
             let gpu_types = spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect();
             let gpus = spec.shape.gpus().into();
-            parties.push(SpilloverGroup { jobs: Vec::new(), abroad: abroad.clone(), gpus, gpu_types, gains_within_ms });
-            parties.len() - 1
+            groups.push(SpilloverGroup { jobs: Vec::new(), abroad: abroad.clone(), gpus, gpu_types, gains_within_ms });
+            groups.len() - 1
         });
-        let jobs = &mut parties[place].jobs;
+        let jobs = &mut groups[place].jobs;
         jobs.extend(std::iter::repeat_n(id, tasks.min(MAX_OFFERS - jobs.len())));
     }
-    parties
+    groups
 }
 
 /// How many tasks of the job would gain by leaving, and within which wait.
-fn leaving(state: &State, outlook: Option<&Forecast>, id: JobId, job: &Job) -> Option<(usize, Option<u64>)> {
+fn leaving(state: &State, forecast: Option<&Forecast>, id: JobId, job: &Job) -> Option<(usize, Option<u64>)> {
     let tasks = job.array().map_or(1, |(array, progress)| progress.room(array, &state.meta.settings)) as usize;
     if job.holds.elsewhere {
         return Some((tasks, None));
@@ -119,7 +118,7 @@ fn leaving(state: &State, outlook: Option<&Forecast>, id: JobId, job: &Job) -> O
     if job.lending().is_some_and(|lending| lending.moves >= MAX_MOVES) {
         return None;
     }
-    let wait_ms = match outlook?.start(state.front_task(id)) {
+    let wait_ms = match forecast?.start(state.front_task(id)) {
         Start::Now => return None,
         Start::Unknown => return Some((tasks, Some(0))),
         Start::At(at_ms) => at_ms.saturating_sub(state.meta.clock_ms),
@@ -141,18 +140,18 @@ fn copy_ms(abroad: &FederationPolicy, there: &BTreeSet<String>) -> u64 {
 }
 
 impl CandidatePartner {
-    /// Of these types; without any, of all.
-    fn stock<'a>(&'a self, gpu_types: &'a [String]) -> impl Iterator<Item = &'a GpuSupply> {
-        self.gpus.iter().filter(move |stock| gpu_types.is_empty() || gpu_types.contains(&stock.gpu_type))
+    /// The supply of these types, or of all if none is given.
+    fn supply<'a>(&'a self, gpu_types: &'a [String]) -> impl Iterator<Item = &'a GpuSupply> {
+        self.gpus.iter().filter(move |supply| gpu_types.is_empty() || gpu_types.contains(&supply.gpu_type))
     }
 
     pub fn free_gpus(&self, gpu_types: &[String]) -> u64 {
-        self.stock(gpu_types).fold(0, |sum, stock| sum.saturating_add(stock.free))
+        self.supply(gpu_types).fold(0, |sum, supply| sum.saturating_add(supply.free))
     }
 
-    /// Of the dearest GPU that a job of these types may get; `None`: the job needs no GPU.
+    /// The price of the most expensive GPU that the job may get. `gpu_types` is `None` if it needs no GPU.
     fn price(&self, gpu_types: Option<&[String]>) -> u32 {
-        gpu_types.and_then(|types| self.stock(types).map(|stock| stock.price).max()).unwrap_or(0)
+        gpu_types.and_then(|types| self.supply(types).map(|supply| supply.price).max()).unwrap_or(0)
     }
 
     /// The job's own condition that keeps it from this partner. `gpu_types` as for the price.
@@ -178,28 +177,28 @@ impl SpilloverGroup {
         partners.iter().filter(|partner| partner.unmet_condition(&self.abroad, self.types()).is_none())
     }
 
-    /// The partners that are asked for their start. `lot`: any number that differs between homes and rounds.
-    pub fn partners_to_query<'a>(&self, partners: &'a [CandidatePartner], lot: u64) -> Vec<&'a CandidatePartner> {
+    /// The partners to query for an estimate. `seed` is any number that differs between home clusters and rounds.
+    pub fn partners_to_query<'a>(&self, partners: &'a [CandidatePartner], seed: u64) -> Vec<&'a CandidatePartner> {
         let has_gain = |partner: &&CandidatePartner| {
             self.gains_within_ms.is_none_or(|within_ms| copy_ms(&self.abroad, &partner.data) <= within_ms)
         };
         let has_room = |partner: &CandidatePartner| partner.free_gpus(&self.gpu_types) >= self.gpus;
         let mut best: Vec<&CandidatePartner> = self.allowed(partners).filter(has_gain).collect();
-        // The lot also decides among equals.
-        let turn = lot.checked_rem(best.len() as u64).unwrap_or(0);
+        // The seed also breaks ties.
+        let turn = seed.checked_rem(best.len() as u64).unwrap_or(0);
         best.rotate_left(turn as usize);
         best.sort_compact(|partner| Reverse(partner.free_gpus(&self.gpu_types)));
         best.truncate(SHORTLIST_SIZE);
         let with_room = best.iter().filter(|partner| has_room(partner)).count();
-        // Where one partner has room it is always asked; the other one is by lot.
+        // If only one partner has room, it is always queried; the seed picks the other.
         let (sure, drawn) = if with_room >= PARTNERS_TO_QUERY { (0, with_room) } else { (with_room, best.len()) };
-        let turn = (lot / SHORTLIST_SIZE as u64).checked_rem((drawn - sure) as u64).unwrap_or(0);
+        let turn = (seed / SHORTLIST_SIZE as u64).checked_rem((drawn - sure) as u64).unwrap_or(0);
         best[sure..drawn].rotate_left(turn as usize);
         best.truncate(PARTNERS_TO_QUERY);
         best
     }
 
-    /// Among the soonest starts the cheapest, then the nearest. `partners`: all that take guests.
+    /// Picks the cheapest of the earliest starts, then the nearest. `partners` are all that accept guests.
     pub fn choose(
         &self,
         partners: &[CandidatePartner],
@@ -240,7 +239,7 @@ pub fn admit(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>, name:
     let after = if has_promises { outlook(&with, cache, unheard) } else { Forecast::default() };
     let is_in_the_way = has_promises && delays_guests(state, &after, || outlook(state, cache, unheard));
     for offer in &mut intake.offers {
-        // One that is declined already has no job.
+        // An offer that was already declined has no job.
         let id = with.guest(home, offer.origin.loan).map(|(_, guest)| guest.job).unwrap_or_default();
         let Some(job) = with.jobs.get(&id).map(|job| &job.value) else { continue };
         let is_late = |ms: u64| is_in_the_way || !starts_by(&after, id, clock_ms.saturating_add(ms));
@@ -251,15 +250,15 @@ pub fn admit(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>, name:
     }
 }
 
-fn starts_by(outlook: &Forecast, id: JobId, by_ms: u64) -> bool {
-    match outlook.start(TaskKey::only(id)) {
+fn starts_by(forecast: &Forecast, id: JobId, by_ms: u64) -> bool {
+    match forecast.start(TaskKey::only(id)) {
         Start::Now => true,
         Start::At(at_ms) => at_ms <= by_ms,
         Start::Unknown => false,
     }
 }
 
-/// Whether a guest that waits for its first start would be called back for the sake of new ones.
+/// Whether the new guests would cause the recall of one that still waits for its first start.
 fn delays_guests(state: &State, after: &Forecast, before: impl FnOnce() -> Forecast) -> bool {
     let guests = state.partners.iter().flat_map(|(_, home)| state.guests_of(home.cluster, false));
     let promised = guests.filter_map(|(_, guest)| {

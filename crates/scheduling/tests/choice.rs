@@ -1,4 +1,4 @@
-//! Random small machines: the prediction against a naive evaluation of the model, and the choice against all sets.
+//! Random small nodes: the prediction against a naive evaluation of the model, and the choice against all sets.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use statemachine::record::{Class, Nic, PciClass};
 
 const LINK: u32 = 20_000;
 
-/// Machines of 2 to 6 GPUs with any links, on one to three sockets.
+/// Nodes of 2 to 6 GPUs with any links, on one to three sockets.
 fn machines() -> impl Strategy<Value = Class> {
     (2u8..=6).prop_flat_map(|gpus| {
         let pairs = usize::from(gpus) * usize::from(gpus - 1) / 2;
@@ -244,7 +244,7 @@ proptest! {
             prop_assert_eq!(order, slots(choice.set).collect::<Vec<_>>());
             prop_assert_eq!(choice.mbps == NO_COMMUNICATION, gpus == 1);
 
-            // One more than the best there is can't be had; the best there is, can.
+            // The best available bandwidth can be required, but no more.
             let most = all.iter().map(|set| table.mbps(*set)).max().unwrap();
             let exactly = choose(&table, free, GpuRequest { min_mbps: most, ..want });
             prop_assert_eq!(exactly.map(|choice| choice.mbps), Ok(most));
@@ -323,7 +323,7 @@ fn sixteen_gpus_without_a_switch_are_grown_from_the_best_pair() {
     assert_eq!(pick(first(16), 4), (vec![0, 1, 2, 3], 24_000));
     assert_eq!(pick(first(16), 8), ((0..8).collect(), 24_000));
     assert_eq!(pick(first(16), 16), ((0..16).collect(), 16_000));
-    // A pair is broken already: the next single GPU is its rest.
+    // With a pair already split, the next single GPU is its other half.
     assert_eq!(pick(first(16) & !(1 << 5), 1).0, [4]);
     assert_eq!(pick(first(16) & !0b1011, 4).0, [4, 5, 6, 7]);
 }

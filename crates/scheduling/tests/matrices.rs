@@ -1,4 +1,4 @@
-//! Real machines: the predicted bandwidth and the choice of GPUs against the expected answers of the published
+//! Real nodes: the predicted bandwidth and the choice of GPUs against the expected answers of the published
 //! topology matrices.
 
 use std::collections::BTreeSet;

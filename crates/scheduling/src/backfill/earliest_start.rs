@@ -1,6 +1,5 @@
-//! Finds the earliest start of a task that has no room now: the first time at which enough machines have room for the
-//! whole gang, by the time limits of running jobs, by what is kept for other tasks, and by what `guaranteed_demand`
-//! leaves to it.
+//! Finds the earliest start of a blocked task: the first time at which enough nodes have room for the whole gang, given
+//! the time limits of running jobs, the parts reserved for other tasks, and `guaranteed_demand`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,44 +20,44 @@ use crate::placement::node_filter::AllowedNodes;
 use crate::plan::cache::Cache;
 use crate::topology::network_domains::{Candidate, domain_for, rank_order_key};
 
-/// A start to come.
+/// The time and placement of a future start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FutureStart {
     pub at_ms: u64,
-    /// One part for each machine, in the order of the ranks.
+    /// One part for each node, in the order of the ranks.
     pub parts: Vec<PlacementPart>,
 }
 
-/// The shape, how long it holds its machines, and until when those of a gang must have room; `None` = for as long as it
+/// The shape, how long it holds its nodes, and until when those of a gang must have room; `None` = for as long as it
 /// runs.
 type StartQuery<'a> = (&'a Shape, Option<u64>, Option<u64>);
 
-/// Maximum number of reservations before which a gang is tried to fit: each may cost a look at every machine.
+/// Maximum number of upcoming reservations that a gang tries to finish before. Each may scan every node.
 const MAX_HORIZONS: usize = 4;
 
-/// What is found so far.
+/// The state of a search in progress.
 #[derive(Default)]
 struct StartSearch<'a> {
-    /// By the domain, if the gang must be in one, and by the type of the GPUs.
-    comings: BTreeMap<(Path<'a>, Option<GpuTypeId>), EarliestNodes>,
+    /// The earliest nodes by required domain, if any, and GPU type.
+    earliest_nodes: BTreeMap<(Path<'a>, Option<GpuTypeId>), EarliestNodes>,
     /// The earliest start among these.
     first_ms: Option<u64>,
     /// The tenants that go first, if there are any.
     rivals: Option<&'a CompetingTenants<'a>>,
-    /// The same beside the machines that were entered for a gang, by domain.
+    /// `rivals` after subtracting the nodes already chosen for a gang, by domain.
     beside: BTreeMap<Path<'a>, CompetingTenants<'a>>,
 }
 
 impl<'a> StartSearch<'a> {
-    fn enter(&mut self, shape: &Shape, of: (Path<'a>, Option<GpuTypeId>), time: u64, seat: Candidate) {
+    fn enter(&mut self, shape: &Shape, of: (Path<'a>, Option<GpuTypeId>), time: u64, candidate: Candidate) {
         let needed = usize::from(shape.nodes);
-        let coming = self.comings.entry(of).or_default();
-        coming.enter(needed, time, seat);
+        let coming = self.earliest_nodes.entry(of).or_default();
+        coming.enter(needed, time, candidate);
         self.first_ms = self.first_ms.into_iter().chain(coming.start_ms(needed)).min();
     }
 
-    /// Whether the tenants that go first keep what they are due if the job has a part on this machine, where these
-    /// parts have ended. `now` and `then` are what is free there at present and then.
+    /// Whether competing tenants keep their guaranteed GPUs if the job takes a part on this node after `ended`. `now`
+    /// and `then` are the node's free resources at present and at that time.
     fn leaves_enough(
         &mut self,
         shape: &Shape,
@@ -83,49 +82,49 @@ impl<'a> StartSearch<'a> {
         true
     }
 
-    /// An earlier start than this time is certain. If types may be mixed all machines are needed for that choice.
+    /// Whether a start before `time` is already certain. Never with mixed types, where the choice needs every node.
     fn is_late(&self, shape: &Shape, time: u64) -> bool {
         !shape.mix_types && self.first_ms.is_some_and(|first| first < time)
     }
 }
 
-/// The machines that have room first, by time: as many as the gang needs, and all that are as early as the last of
+/// The nodes that have room first, by time: as many as the gang needs, and all that are as early as the last of
 /// these.
 #[derive(Default)]
 struct EarliestNodes {
-    seats: BTreeMap<u64, BTreeSet<Candidate>>,
+    candidates: BTreeMap<u64, BTreeSet<Candidate>>,
     count: usize,
 }
 
 impl EarliestNodes {
-    fn enter(&mut self, needed: usize, time: u64, seat: Candidate) {
-        self.count += usize::from(self.seats.entry(time).or_default().insert(seat));
-        while let Some(last) = self.seats.last_entry()
+    fn enter(&mut self, needed: usize, time: u64, candidate: Candidate) {
+        self.count += usize::from(self.candidates.entry(time).or_default().insert(candidate));
+        while let Some(last) = self.candidates.last_entry()
             && self.count - last.get().len() >= needed
         {
             self.count -= last.remove().len();
         }
     }
 
-    /// When the gang has all of its machines.
+    /// When the gang has all of its nodes.
     fn start_ms(&self, needed: usize) -> Option<u64> {
-        self.seats.last_key_value().filter(|_| self.count >= needed).map(|(time, _)| *time)
+        self.candidates.last_key_value().filter(|_| self.count >= needed).map(|(time, _)| *time)
     }
 
-    /// The machines that have room last. Earlier ones are left to jobs that run longer than until then.
+    /// The nodes that become free last. Those that are free earlier are left to jobs that run past this start.
     fn latest(&self, needed: usize) -> impl Iterator<Item = &Candidate> {
-        self.seats.values().rev().flatten().take(needed)
+        self.candidates.values().rev().flatten().take(needed)
     }
 }
 
-/// Machines, each with the type of its GPUs.
+/// Nodes, each with the type of its GPUs.
 type SelectedNodes = Vec<(NodeId, Option<GpuTypeId>)>;
 
-/// The earliest start of a gang that holds its machines for `length_ms` (`None` = without end). `None` if machines are
-/// kept for other tasks without end, or if `rivals` never leave it enough. Adds the cost to `steps`.
+/// The earliest start of a gang that runs for `length_ms` (`None` = indefinitely). Returns `None` if the nodes are
+/// reserved indefinitely, or if `rivals` never leave enough. Adds the cost to `steps`.
 pub(crate) fn earliest(
     machines: &Machines<'_>,
-    (cache, prospects): (&mut Cache, &mut GpuAvailability),
+    (cache, availability): (&mut Cache, &mut GpuAvailability),
     (shape, length_ms): (&Shape, Option<u64>),
     rivals: Option<&CompetingTenants<'_>>,
     steps: &mut u64,
@@ -133,36 +132,37 @@ pub(crate) fn earliest(
     // A gang that ends before a reservation begins need not wait for the end of that.
     let gang_ms = length_ms.filter(|_| shape.nodes > 1);
     for horizon_ms in machines.windows_ahead().take(gang_ms.map_or(0, |_| MAX_HORIZONS)) {
-        let asked = (shape, length_ms, Some(horizon_ms));
-        let start = earliest_before(machines, (cache, prospects), asked, rivals, steps);
+        let query = (shape, length_ms, Some(horizon_ms));
+        let start = earliest_before(machines, (cache, availability), query, rivals, steps);
         let ends = |start: &FutureStart| start.at_ms.saturating_add(gang_ms.unwrap_or(u64::MAX)) <= horizon_ms;
         if let Some(start) = start.filter(ends) {
             return Some(start);
         }
     }
     let is_known = |start: &FutureStart| start.at_ms < ENDLESS_MS;
-    let start = earliest_before(machines, (cache, prospects), (shape, length_ms, Some(u64::MAX)), rivals, steps);
-    if start.as_ref().is_some_and(is_known) || gang_ms.is_none() || !machines.keeps_more() {
+    let start = earliest_before(machines, (cache, availability), (shape, length_ms, Some(u64::MAX)), rivals, steps);
+    if start.as_ref().is_some_and(is_known) || gang_ms.is_none() || !machines.has_future_reservations() {
         return start;
     }
-    // A machine may be kept for a job without a time limit that starts once this gang has ended.
-    let before = earliest_before(machines, (cache, prospects), (shape, length_ms, None), rivals, steps);
+    // A node may be reserved for a job without a time limit that starts after this gang has ended.
+    let before = earliest_before(machines, (cache, availability), (shape, length_ms, None), rivals, steps);
     before.filter(is_known).or(start)
 }
 
-/// The earliest start at which a gang's machines stay free up to its horizon, and a single machine for as long as the
+/// The earliest start at which a gang's nodes stay free up to its horizon, and a single node for as long as the
 /// job may run.
 fn earliest_before(
     machines: &Machines<'_>,
-    (cache, prospects): (&mut Cache, &mut GpuAvailability),
-    asked: StartQuery<'_>,
+    (cache, availability): (&mut Cache, &mut GpuAvailability),
+    query: StartQuery<'_>,
     rivals: Option<&CompetingTenants<'_>>,
     steps: &mut u64,
 ) -> Option<FutureStart> {
-    let (shape, ..) = asked;
+    let (shape, ..) = query;
     let mut soonest = StartSearch { rivals, ..StartSearch::default() };
     let chosen = cache.fleet.chosen_by(shape);
-    for (time, id) in &*prospects.for_shape(machines, shape, chosen.as_ref().and_then(AllowedNodes::allow_list), steps)
+    for (time, id) in
+        &*availability.for_shape(machines, shape, chosen.as_ref().and_then(AllowedNodes::allow_list), steps)
     {
         if soonest.is_late(shape, *time) {
             break;
@@ -171,12 +171,12 @@ fn earliest_before(
         let Some(node) = machines.state.nodes.get(id) else { continue };
         let usable = machines.is_open(*id) && shape.allows(&node.value);
         if let Some(domain) = domain_for(&node.value, shape).filter(|_| usable) {
-            look_at(machines, cache, asked, (*id, domain), &mut soonest, steps);
+            examine_node(machines, cache, query, (*id, domain), &mut soonest, steps);
         }
     }
     let (at_ms, mut nodes) = pick(shape, &soonest)?;
     nodes.sort_by_key(|(id, _)| rank_order_key(machines.state, *id));
-    let until_ms = room_until(asked, at_ms);
+    let until_ms = room_until(query, at_ms);
     let part = |(id, gpu_type): (NodeId, Option<GpuTypeId>)| {
         let (node, _) = machines.node(id)?;
         let free = machines.free_during(id, at_ms, until_ms, u64::MAX)?;
@@ -186,7 +186,8 @@ fn earliest_before(
             rivals.stay(gpu_type, machines.holdings(id), slots, most)
         });
         if stay != 0 {
-            // What others go on to use is not kept: a job behind this one could take it from them, and delay this one.
+            // Avoid reserving GPUs that competing tenants keep using: a backfilled job could take them and delay this
+            // one.
             let beside = Alloc { free_gpus: free.free_gpus & !stay, ..free.clone() };
             let part = machines.part(&mut cache.choices, (id, node, &beside), shape, gpu_type);
             if part.is_some() {
@@ -199,30 +200,30 @@ fn earliest_before(
     parts.map(|parts| FutureStart { at_ms, parts })
 }
 
-/// Until when a machine must have room. The machines of a gang are free at different times, and it starts with the
-/// last: so each must stay free up to the horizon. Without one, and on a single machine, there must be room for as long
+/// Until when a node must have room. The nodes of a gang are free at different times, and it starts with the
+/// last: so each must stay free up to the horizon. Without one, and on a single node, there must be room for as long
 /// as the job may run; it is checked again once the start is known.
 fn room_until((shape, length_ms, horizon_ms): StartQuery<'_>, at_ms: u64) -> u64 {
     let length_ms = length_ms.filter(|_| shape.nodes == 1 || horizon_ms.is_none());
     length_ms.map_or(horizon_ms.unwrap_or(u64::MAX), |length| at_ms.saturating_add(length))
 }
 
-/// Notes when the machine first has room, for each type, unless enough others have it sooner.
-fn look_at<'a>(
+/// Records when the node first has room, for each type, unless enough others have room sooner.
+fn examine_node<'a>(
     machines: &Machines<'_>,
     cache: &mut Cache,
-    asked: StartQuery<'_>,
+    query: StartQuery<'_>,
     (id, domain): (NodeId, Path<'a>),
     soonest: &mut StartSearch<'a>,
     steps: &mut u64,
 ) {
-    let (shape, ..) = asked;
+    let (shape, ..) = query;
     let Some((node, alloc)) = machines.node(id) else { return };
     let types = types_on(node, shape);
     let limit = machines.state.meta.settings.leases_per_node as usize;
     let mut holdings = machines.holdings(id);
     holdings.sort_by_key(|(end, _)| *end);
-    let kept: Vec<&ReservedPart> = machines.kept_on(id).collect();
+    let kept: Vec<&ReservedPart> = machines.reserved_on(id).collect();
     let ends = holdings.iter().map(|(end, _)| *end).chain(kept.iter().map(|kept| kept.until_ms));
     let mut times: Vec<u64> = ends.filter(|end| *end != u64::MAX).collect();
     times.push(machines.state.meta.clock_ms);
@@ -246,24 +247,24 @@ fn look_at<'a>(
         if found.len() == types.len() || soonest.is_late(shape, time) {
             return;
         }
-        // The cost of `free_during` grows with the number of kept parts.
+        // The cost of `free_during` grows with the number of reserved parts.
         *steps += 1 + kept.len() as u64;
         let during = match kept.is_empty() {
             true => Some(Cow::Borrowed(&free)),
-            false => machines.free_during(id, time, room_until(asked, time), u64::MAX).map(Cow::Owned),
+            false => machines.free_during(id, time, room_until(query, time), u64::MAX).map(Cow::Owned),
         };
         let Some(during) = during else { return };
-        for (gpu_type, seat) in candidates_on(machines, cache, shape, (id, node, &during)) {
+        for (gpu_type, candidate) in candidates_on(machines, cache, shape, (id, node, &during)) {
             let (of, machine) = ((domain, gpu_type), (node, alloc, &*during));
             if !found.contains(&gpu_type) && soonest.leaves_enough(shape, of, machine, &holdings[..ended]) {
                 found.insert(gpu_type);
-                soonest.enter(shape, of, time, seat);
+                soonest.enter(shape, of, time, candidate);
             }
         }
     }
 }
 
-/// The accepted types of GPUs that the machine has.
+/// The accepted types of GPUs that the node has.
 fn types_on(node: &Node, shape: &Shape) -> Vec<Option<GpuTypeId>> {
     if shape.gpus_per_node() == 0 {
         return vec![None];
@@ -272,25 +273,27 @@ fn types_on(node: &Node, shape: &Shape) -> Vec<Option<GpuTypeId>> {
     fit::acceptable_types(node, shape).into_iter().filter(has).map(Some).collect()
 }
 
-/// The type and domain that have enough machines first, and these machines. Of equal types the most preferred.
+/// The start time and nodes of the first type and domain with enough nodes. Ties go to the preferred type.
 fn pick(shape: &Shape, soonest: &StartSearch<'_>) -> Option<(u64, SelectedNodes)> {
     let needed = usize::from(shape.nodes);
     let preference = |gpu_type: &Option<GpuTypeId>| {
         gpu_type.and_then(|gpu_type| shape.gpu_types.iter().position(|wanted| *wanted == gpu_type))
     };
     let of_one_type = soonest
-        .comings
+        .earliest_nodes
         .iter()
         .filter_map(|((_, gpu_type), coming)| Some((coming.start_ms(needed)?, preference(gpu_type), gpu_type, coming)));
     let mixed = |domain: Path<'_>| {
-        let inside = soonest.comings.iter().filter(|((of, _), _)| *of == domain);
-        let timed = inside.flat_map(|((_, gpu_type), coming)| coming.seats.iter().map(move |at| (at, *gpu_type)));
-        let all = timed.flat_map(|((time, seats), gpu_type)| seats.iter().map(move |seat| ((*time, *seat), gpu_type)));
+        let inside = soonest.earliest_nodes.iter().filter(|((of, _), _)| *of == domain);
+        let timed = inside.flat_map(|((_, gpu_type), coming)| coming.candidates.iter().map(move |at| (at, *gpu_type)));
+        let all = timed.flat_map(|((time, candidates), gpu_type)| {
+            candidates.iter().map(move |candidate| ((*time, *candidate), gpu_type))
+        });
         let sorted: BTreeSet<((u64, Candidate), Option<GpuTypeId>)> = all.collect();
         let mut nodes = BTreeMap::new();
-        for ((time, seat), gpu_type) in sorted {
+        for ((time, candidate), gpu_type) in sorted {
             if nodes.len() < needed {
-                nodes.entry(seat.node).or_insert((time, gpu_type));
+                nodes.entry(candidate.node).or_insert((time, gpu_type));
             }
         }
         let at_ms = nodes.values().map(|(time, _)| *time).max()?;
@@ -299,10 +302,10 @@ fn pick(shape: &Shape, soonest: &StartSearch<'_>) -> Option<(u64, SelectedNodes)
     };
     match of_one_type.min_by_key(|(at_ms, preference, ..)| (*at_ms, *preference)) {
         Some((at_ms, _, gpu_type, coming)) => {
-            Some((at_ms, coming.latest(needed).map(|seat| (seat.node, *gpu_type)).collect()))
+            Some((at_ms, coming.latest(needed).map(|candidate| (candidate.node, *gpu_type)).collect()))
         }
         None if shape.mix_types => {
-            let domains: BTreeSet<Path<'_>> = soonest.comings.keys().map(|(domain, _)| *domain).collect();
+            let domains: BTreeSet<Path<'_>> = soonest.earliest_nodes.keys().map(|(domain, _)| *domain).collect();
             domains.into_iter().filter_map(mixed).min_by_key(|(at_ms, _)| *at_ms)
         }
         None => None,

@@ -1,6 +1,5 @@
-//! The earliest time at which each machine can have so many GPUs, by what runs there. Placements can only delay that.
-//! So it is found once a plan, and a search for a start takes the machines in this order and stops behind the first
-//! certain start.
+//! Lower bounds on when each node has a given number of GPUs free. Placements can only delay that, so the bounds are
+//! computed once per plan. A search for a start visits nodes in this order and stops after the first certain start.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,11 +11,11 @@ use statemachine::{GpuTypeId, NodeId};
 
 use crate::placement::free_resources::Machines;
 
-/// By the accepted types of GPUs; none = any. Then by the number of GPUs.
+/// Indexed by the accepted GPU types (empty = any), then by the number of GPUs.
 #[derive(Default)]
 pub(crate) struct GpuAvailability(BTreeMap<Vec<GpuTypeId>, Vec<AvailableNodes>>);
 
-/// The machines in service that can have so many GPUs, with the cluster time from which they can.
+/// The nodes in service that can free a given number of GPUs, each with the cluster time at which it does.
 #[derive(Clone, Default)]
 struct AvailableNodes {
     machines: Vec<(u64, NodeId)>,
@@ -24,40 +23,40 @@ struct AvailableNodes {
 }
 
 impl GpuAvailability {
-    /// The machines that can have the shape's GPUs, the earliest first, and of equals the oldest. `few`: the job may
-    /// use no others. Adds the cost to `steps`.
+    /// The nodes that can free the shape's GPUs, by time and then by id, restricted to `allowed` if that is given. Adds
+    /// the cost to `steps`.
     pub fn for_shape(
         &mut self,
         machines: &Machines<'_>,
         shape: &Shape,
-        few: Option<&[NodeId]>,
+        allowed: Option<&[NodeId]>,
         steps: &mut u64,
     ) -> Cow<'_, [(u64, NodeId)]> {
-        if let Some(few) = few {
-            *steps += few.len() as u64;
-            return Cow::Owned(of_few(machines, shape, few));
+        if let Some(allowed) = allowed {
+            *steps += allowed.len() as u64;
+            return Cow::Owned(for_nodes(machines, shape, allowed));
         }
         let by_count = self.0.entry(shape.gpu_types.to_vec()).or_insert_with(|| {
             *steps += machines.state.nodes.len() as u64;
-            of_types(machines, &shape.gpu_types)
+            for_types(machines, &shape.gpu_types)
         });
-        let Some(prospect) = by_count.get_mut(shape.whole_gpus_per_node() as usize) else { return Cow::default() };
-        if !prospect.is_sorted {
-            prospect.machines.sort_unstable();
-            prospect.is_sorted = true;
+        let Some(available) = by_count.get_mut(shape.whole_gpus_per_node() as usize) else { return Cow::default() };
+        if !available.is_sorted {
+            available.machines.sort_unstable();
+            available.is_sorted = true;
         }
-        Cow::Borrowed(&prospect.machines)
+        Cow::Borrowed(&available.machines)
     }
 }
 
-fn of_few(machines: &Machines<'_>, shape: &Shape, few: &[NodeId]) -> Vec<(u64, NodeId)> {
+fn for_nodes(machines: &Machines<'_>, shape: &Shape, allowed: &[NodeId]) -> Vec<(u64, NodeId)> {
     let gpus = shape.whole_gpus_per_node() as usize;
     let first = |id: &NodeId| {
         let node = machines.state.nodes.get(id).filter(|node| is_in_service(machines, *id, &node.value))?;
         let times = free_at(machines, *id, &node.value, &shape.gpu_types);
         times.into_iter().find(|(_, count)| *count >= gpus).map(|(time, _)| (time, *id))
     };
-    let mut found: Vec<(u64, NodeId)> = few.iter().filter_map(first).collect();
+    let mut found: Vec<(u64, NodeId)> = allowed.iter().filter_map(first).collect();
     found.sort_unstable();
     found
 }
@@ -66,7 +65,7 @@ fn is_in_service(machines: &Machines<'_>, id: NodeId, node: &Node) -> bool {
     node.admin == NodeAdmin::Ready && !machines.unheard.contains(&id)
 }
 
-fn of_types(machines: &Machines<'_>, types: &[GpuTypeId]) -> Vec<AvailableNodes> {
+fn for_types(machines: &Machines<'_>, types: &[GpuTypeId]) -> Vec<AvailableNodes> {
     let mut by_count: Vec<AvailableNodes> = Vec::new();
     for (id, node) in machines.state.nodes.iter() {
         if !is_in_service(machines, *id, &node.value) {
@@ -77,14 +76,14 @@ fn of_types(machines: &Machines<'_>, types: &[GpuTypeId]) -> Vec<AvailableNodes>
             if by_count.len() <= gpus {
                 by_count.resize(gpus + 1, AvailableNodes::default());
             }
-            by_count[known..=gpus].iter_mut().for_each(|prospect| prospect.machines.push((time, *id)));
+            by_count[known..=gpus].iter_mut().for_each(|available| available.machines.push((time, *id)));
             known = gpus + 1;
         }
     }
     by_count
 }
 
-/// The times at which a machine has more usable GPUs than before, with their number. A shared GPU counts from
+/// The times at which a node has more usable GPUs than before, with their number. A shared GPU counts from
 /// the end of its first share, so these are lower bounds.
 fn free_at(machines: &Machines<'_>, id: NodeId, node: &Node, types: &[GpuTypeId]) -> Vec<(u64, usize)> {
     let Some((_, alloc)) = machines.node(id) else { return Vec::new() };

@@ -1,11 +1,10 @@
-//! Room within a tenant's guarantee for its first job. At its guarantee a tenant gets each GPU back that it frees, and
-//! its small jobs would take these for ever: a larger one before them would never be within the guarantee, and behind
-//! other tenants no machines are kept for it. So the jobs behind it wait until it is within; it then ends jobs that
-//! borrow.
+//! Reserves room within a tenant's guarantee for its head job. A tenant at its guarantee gets back each GPU that it
+//! frees, and its small jobs would take these forever. A larger job ahead of them would never fit the guarantee, and
+//! behind other tenants it gets no planned start. So later jobs wait until it fits, and it then preempts borrowers.
 //!
-//! A first job that is within the guarantee stays so if its start rests on that: one later GPU would take its right to
-//! end others. So does a job while others make room for it: a later one would be the older attempt, and it would count
-//! as borrowing.
+//! A head job that already fits the guarantee is protected if its start depends on that: one more GPU for a later job
+//! would remove its right to preempt. So is a job whose victims are stopping: a later job would become the older
+//! attempt, and this one would count as borrowing.
 //!
 //! GPUs are counted in thousandths.
 
@@ -22,36 +21,36 @@ use crate::plan::outcome::PlannedStart;
 use crate::queue::fair_share::waiting_tenants;
 use crate::queue::quota::used;
 
-/// How long a machine that failed under a job is expected back, in ms: the time of a slow reboot.
+/// How long to expect a failed node to return: the duration of a slow reboot.
 const REBOOT_TIMEOUT_MS: u64 = 1_800_000;
 
-/// Why room is kept for a job. A tenant has one such job for each.
+/// Why headroom is reserved for a job. A tenant has at most one job per cause.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum HeadroomCause {
     /// It is the tenant's first job that found no room.
     InOrder,
-    /// This plan ends others for it.
+    /// This plan preempts for the job.
     Clearing,
-    /// Others are ending for it.
+    /// The job's victims are stopping.
     Claimed,
-    /// It is on its way back to the queue, after the fault of a machine.
+    /// The job is being requeued after a node failure.
     Returning,
-    /// It is back there.
+    /// The job has been requeued after a node failure.
     Returned,
 }
 
 impl HeadroomCause {
-    /// The others are found before the order is known.
+    /// Whether this cause arises in queue order. The others are found before the order is known.
     pub(crate) fn is_by_order(self) -> bool {
         self <= Self::Clearing
     }
 }
 
-/// The jobs for which a cycle keeps room.
+/// The jobs for which a cycle reserves guarantee headroom.
 #[derive(Default)]
 pub(crate) struct GuaranteeHeadroom {
     kept: BTreeMap<(TenantId, HeadroomCause), HeadJob>,
-    /// Tenants of which a job has found no room.
+    /// Tenants that have had a blocked job in this cycle.
     passed: BTreeSet<TenantId>,
 }
 
@@ -61,16 +60,16 @@ impl GuaranteeHeadroom {
         self.passed.insert(tenant)
     }
 
-    /// Of two jobs with the same cause the one counts that leaves less.
-    pub(crate) fn keep(&mut self, tenant: TenantId, kept: HeadroomCause, first: HeadJob) {
-        let known = self.kept.entry((tenant, kept)).or_insert(first);
+    /// Reserves headroom. Of two jobs with the same cause, the one that leaves fewer spare GPUs wins.
+    pub(crate) fn keep(&mut self, tenant: TenantId, cause: HeadroomCause, first: HeadJob) {
+        let known = self.kept.entry((tenant, cause)).or_insert(first);
         if first.spare < known.spare {
             *known = first;
         }
     }
 
     pub(crate) fn for_tenant(&self, tenant: TenantId) -> impl Iterator<Item = (HeadroomCause, HeadJob)> {
-        self.kept.range(Self::all_of(tenant)).map(|((_, kept), first)| (*kept, *first))
+        self.kept.range(Self::all_of(tenant)).map(|((_, cause), first)| (*cause, *first))
     }
 
     /// Counts a job of the tenant that starts now, and holds its GPUs until this time.
@@ -85,7 +84,7 @@ impl GuaranteeHeadroom {
     }
 }
 
-/// The job for which a tenant's others wait.
+/// The job that its tenant's later jobs must leave room for.
 #[derive(Clone, Copy)]
 pub(crate) struct HeadJob {
     pub job: JobId,
@@ -98,13 +97,12 @@ pub(crate) struct HeadJob {
 }
 
 impl HeadJob {
-    /// For a job that is not within the guarantee before this time, and leaves so many GPUs of it then.
+    /// For a job that fits the guarantee only from `within_ms`, and then leaves `spare` GPUs of it.
     pub(crate) fn beyond(job: JobId, (within_ms, spare): (u64, u32)) -> Self {
         Self { job, within_ms, start_ms: Some(within_ms), spare }
     }
 
-    /// For a job that is within it, if others are to end for its planned start, or if a machine has just failed under
-    /// it.
+    /// For a job within the guarantee whose planned start preempts others, or whose node has just failed.
     pub(crate) fn staying(
         state: &State,
         (task, job, shape): (TaskKey, &Job, &Shape),
@@ -114,7 +112,7 @@ impl HeadJob {
         let clearing_ms = start.filter(|start| !start.victims.is_empty()).map(|start| start.start_ms);
         let within_ms = clearing_ms.into_iter().chain(back_ms(state, task)).min()?;
         let mut gone = Amounts::default();
-        fillers(state, job)
+        backfilled_leases(state, job)
             .iter()
             .filter(|(end_ms, _)| *end_ms <= within_ms)
             .for_each(|(_, lease)| gone.add(&lease.amounts));
@@ -122,7 +120,7 @@ impl HeadJob {
         Some(Self { job: task.job, within_ms, start_ms: start.and_then(PlannedStart::known_start_ms), spare })
     }
 
-    /// For a job that is back in the queue at this time, and is within the guarantee once it holds no more.
+    /// For a job that is requeued at `back_ms`, and fits the guarantee once it has released `holds`.
     pub(crate) fn returning(
         state: &State,
         (id, job, shape): (JobId, &Job, &Shape),
@@ -132,8 +130,8 @@ impl HeadJob {
         Some(Self { job: id, within_ms: back_ms, start_ms: None, spare: spare(state, (job, shape), coming, holds)? })
     }
 
-    /// For a job that is within it and ends others, now or in this plan. Placements are applied first, and must leave
-    /// it that right.
+    /// For a job within the guarantee that is preempting, already or in this plan. Placements are applied first, and
+    /// must not remove that right.
     pub(crate) fn clearing(
         state: &State,
         (id, job, shape): (JobId, &Job, &Shape),
@@ -143,9 +141,8 @@ impl HeadJob {
     }
 }
 
-/// The running jobs of its tenant that were submitted after this one and have a known end, with that, the first to end
-/// first. They fill a gap before its start.
-fn fillers<'a>(state: &'a State, job: &Job) -> Vec<(u64, &'a Lease)> {
+/// The backfilled leases: those of the job's tenant that were submitted after it and have a known end, sorted by end.
+fn backfilled_leases<'a>(state: &'a State, job: &Job) -> Vec<(u64, &'a Lease)> {
     let is_later = |other: &Job| other.tenant == job.tenant && other.seq > job.seq;
     let leases = state.leases.iter().map(|(_, lease)| &lease.value);
     let later = leases.filter(|lease| state.jobs.get(&lease.task.job).is_some_and(|other| is_later(&other.value)));
@@ -154,9 +151,9 @@ fn fillers<'a>(state: &'a State, job: &Job) -> Vec<(u64, &'a Lease)> {
     found
 }
 
-/// If only such jobs keep this one beyond its guarantee: when enough of them have ended, and the state in which its
-/// tenant uses that much less.
-pub(crate) fn without_fillers(
+/// If only backfilled jobs push this one over its guarantee, returns when enough of them have ended, and a state
+/// without their usage.
+pub(crate) fn without_backfill(
     state: &State,
     (job, shape): (&Job, &Shape),
     gpu_type: GpuTypeId,
@@ -165,7 +162,7 @@ pub(crate) fn without_fillers(
     let most = tenant.policy.guaranteed_milli(gpu_type)?.checked_sub(shape.gpu_milli())?;
     let lacking = tenant.used.milli_of(gpu_type).checked_sub(most).filter(|lacking| *lacking > 0)?;
     let mut gone = Amounts::default();
-    let (within_ms, _) = fillers(state, job).into_iter().find(|(_, lease)| {
+    let (within_ms, _) = backfilled_leases(state, job).into_iter().find(|(_, lease)| {
         gone.add(&lease.amounts);
         gone.milli_of(gpu_type) >= lacking
     })?;
@@ -176,8 +173,7 @@ pub(crate) fn without_fillers(
     Some((within_ms, then))
 }
 
-/// What the job leaves of its tenant's guarantee, with what the plan gives that and without what is gone by then;
-/// `None` if it is not within.
+/// The remainder of the tenant's guarantee with this job and `planned`, minus `gone`. `None` if the job does not fit.
 fn spare(
     state: &State,
     (job, shape): (&Job, &Shape),
@@ -191,16 +187,15 @@ fn spare(
     accepted.filter_map(|(of, most)| most.checked_sub(used(of).saturating_add(shape.gpu_milli()))).max()
 }
 
-/// Until when a machine is expected back that failed under the task's last attempt.
+/// Until when the node that failed the task's last attempt is expected to return.
 fn back_ms(state: &State, task: TaskKey) -> Option<u64> {
     let last = state.tasks.get(&task)?.value.attempts.back().filter(|last| last.verdict.is_of_machine())?;
     let left_ms = REBOOT_TIMEOUT_MS.checked_sub(state.meta.real_ms().saturating_sub(last.ended_ms))?;
     Some(state.meta.clock_ms.saturating_add(left_ms))
 }
 
-/// When the job is within its tenant's guarantee, by the time limits of the tenant's running jobs, and the GPUs that it
-/// leaves of that then. `None` if it is already, if that is unknown, if the tenant borrows, or if no other tenant
-/// waits.
+/// When the job will fit its tenant's guarantee, given the time limits of the tenant's running jobs, and the GPUs to
+/// spare then. `None` if it already fits, the time is unknown, the tenant borrows, or no other tenant waits.
 pub(crate) fn within(state: &State, job: &Job, shape: &Shape, steps: &mut u64) -> Option<(u64, u32)> {
     let (tenant, gpus) = (state.tenants.get(&job.tenant)?, shape.gpu_milli());
     let lacks = |(gpu_type, guaranteed): (GpuTypeId, u32)| {

@@ -1,11 +1,12 @@
-//! GPUs that do not come free for a job when what runs there ends: other tenants use them within their guarantees and
-//! have more jobs waiting, which go first. No machine is kept, and no start is told, that counts on them.
+//! Predicts which GPUs stay unavailable to a job after their leases end, because other tenants use them within their
+//! guarantees and have more jobs pending, which go first. Neither planned starts nor estimates rely on those GPUs.
 //!
-//! Waiting jobs that are soon over change nothing: a start that they delay by some minutes still comes. Were no machine
-//! kept for it, a job without a time limit could take one for ever.
+//! Short pending jobs are ignored, since they delay a start by only minutes. Without a planned start, a job with no
+//! time limit could take a node forever.
 //!
-//! A tenant takes again no more GPUs than its waiting jobs ask for. Once GPUs idle for a job, it counts only if these
-//! would fill all that it uses of its guarantee: a single job that borrows must not take the machines that were kept.
+//! A tenant reuses no more GPUs than its pending jobs request. Once GPUs are held idle for a job, a tenant competes
+//! only if those jobs would refill all that it uses of its guarantee: a single borrowing job must not take the reserved
+//! nodes.
 //!
 //! GPUs are counted in thousandths, also in GPU time.
 
@@ -32,8 +33,8 @@ const MAX_JOBS_SCANNED: usize = 64;
 /// More GPU time in ms than `MAX_JOBS_SCANNED` jobs can take.
 const UNBOUNDED_GPU_MS: u128 = 1 << 110;
 
-/// The GPUs are within the guarantee of the tenant or of one above it, beside what the plan gives these.
-pub(crate) fn is_owed(
+/// Whether the shape fits the guarantee of the tenant or of an ancestor, on top of the plan's placements.
+pub(crate) fn fits_guarantee(
     state: &State,
     (tenant, shape): (TenantId, &Shape),
     planned: &BTreeMap<TenantId, Amounts>,
@@ -44,18 +45,17 @@ pub(crate) fn is_owed(
 /// The tenants with a guarantee that have jobs waiting.
 #[derive(Default)]
 pub(crate) struct GuaranteedDemand<'a> {
-    /// Of each tenant that has jobs waiting, the highest one in its chain with a guarantee: that includes those of the
-    /// tenants below.
+    /// For each tenant with pending jobs, the topmost tenant in its chain with a guarantee, which covers those below.
     tenants: BTreeMap<TenantId, &'a Tenant>,
-    /// Of each tenant, the one in `tenants` that it is or belongs to.
+    /// Maps each tenant to its entry in `tenants`: itself or an ancestor.
     above: BTreeMap<TenantId, TenantId>,
     /// GPU time in ms that the waiting jobs of each of `tenants` take.
     work: BTreeMap<TenantId, u128>,
-    /// The GPUs that they ask for.
+    /// The GPUs that each tenant's pending jobs request.
     wants: BTreeMap<TenantId, u32>,
-    /// What a task of each of these jobs adds to the work and the GPUs of which tenant.
+    /// For each counted job: the tenant charged, and one task's GPU time and GPUs.
     jobs: BTreeMap<JobId, (TenantId, u128, u32)>,
-    /// How many placements, preemptions and planned starts were read of the plan.
+    /// How many of the plan's placements, preemptions and planned starts `follow` has processed.
     read: (usize, usize, usize),
 }
 
@@ -81,7 +81,7 @@ impl<'a> GuaranteedDemand<'a> {
         owed
     }
 
-    /// Adds up the waiting jobs of one tenant for the one that is guaranteed their GPUs.
+    /// Adds the pending jobs of tenant `waiting` to the demand of tenant `guaranteed`.
     fn add_work(&mut self, state: &State, budgets: &mut Budgets, waiting: TenantId, guaranteed: TenantId) {
         let all = state.index.queue.range(QueueKey::first_of(waiting)..).map(|(key, ())| key);
         let mut jobs: Vec<JobId> =
@@ -106,8 +106,7 @@ impl<'a> GuaranteedDemand<'a> {
         *sum = sum.saturating_add(wants);
     }
 
-    /// Takes out the tasks that the plan has started, made room for or kept machines for since: what these take is
-    /// known.
+    /// Subtracts the tasks that the plan has since placed, preempted for or given a start: their resources are known.
     pub fn follow(&mut self, plan: &Plan) {
         let (places, preempts, starts) = self.read;
         let placed = plan.places[places..].iter().map(|place| place.task);
@@ -124,8 +123,7 @@ impl<'a> GuaranteedDemand<'a> {
         self.read = (plan.places.len(), plan.preempts.len(), plan.planned_starts.len());
     }
 
-    /// Those that a job of this tenant does not belong to, with what they use, if their waiting jobs last. `planned`:
-    /// what the plan adds to each tenant's use.
+    /// The tenants outside this tenant's chain that have lasting demand, with their usage including `planned`.
     pub fn others(
         &self,
         state: &State,
@@ -144,8 +142,8 @@ impl<'a> GuaranteedDemand<'a> {
         self.work.get(&id).is_some_and(|work| *work > u128::from(due) * u128::from(MIN_DEMAND_DURATION_MS))
     }
 
-    /// What the others use. `None` if there are none, or if the job is within a guarantee itself. `is_promised`: GPUs
-    /// idle for it.
+    /// The tenants that compete with a job. `None` if there are none, or if the job is within a guarantee itself.
+    /// `is_promised`: GPUs are held idle for it.
     pub fn rivals(
         &self,
         state: &State,
@@ -153,7 +151,7 @@ impl<'a> GuaranteedDemand<'a> {
         planned: &BTreeMap<TenantId, Amounts>,
         is_promised: bool,
     ) -> Option<CompetingTenants<'_>> {
-        if self.tenants.is_empty() || shape.gpus() == 0 || is_owed(state, (tenant, shape), planned) {
+        if self.tenants.is_empty() || shape.gpus() == 0 || fits_guarantee(state, (tenant, shape), planned) {
             return None;
         }
         let mut uses = BTreeMap::new();
@@ -170,43 +168,43 @@ impl<'a> GuaranteedDemand<'a> {
     }
 }
 
-/// GPU time in ms that one task takes. One that is not soon over counts as endless, since it can't be divided.
+/// One task's GPU time in ms. A long task counts as endless, since it can't be spread over more GPUs.
 fn gpu_ms(job: &Job) -> u128 {
     let length_ms = job.spec.length_ms().filter(|length| *length <= MIN_DEMAND_DURATION_MS).unwrap_or(ENDLESS_MS);
     u128::from(job.spec.shape.gpu_milli()) * u128::from(length_ms)
 }
 
-/// GPUs of one type that a tenant uses, and how many of these it may have again at once when jobs of it end.
+/// A tenant's GPUs of one type: how many it uses, and how many it may reuse at once when its jobs end.
 #[derive(Clone, Copy)]
 struct GuaranteeUse {
     gpus: u32,
     due: u32,
-    /// What its waiting jobs ask for.
+    /// The GPUs that its pending jobs request.
     wants: u32,
 }
 
-/// The tenants whose jobs go before one job, with what is left to them beside it.
+/// The tenants whose guaranteed jobs go before a given job, and the GPUs that it leaves them.
 #[derive(Clone)]
 pub(crate) struct CompetingTenants<'o> {
     above: &'o BTreeMap<TenantId, TenantId>,
     uses: BTreeMap<(TenantId, GpuTypeId), GuaranteeUse>,
-    /// GPUs that are free and kept for no job, by type: tasks that have just ended are followed by others there.
+    /// Free, unreserved GPUs by type. The successors of tasks that have just ended can run there.
     pub free: BTreeMap<GpuTypeId, u32>,
 }
 
-/// What one part of the job takes from them.
+/// The GPUs that one part of the job takes from competing tenants.
 pub(crate) struct DisplacedGpus {
     gpu_type: GpuTypeId,
-    /// GPUs on which the next jobs of each tenant can't follow its last ones.
+    /// The GPUs that each tenant can no longer reuse.
     lost: BTreeMap<TenantId, u32>,
     /// `CompetingTenants::free` from then on.
     free: u32,
 }
 
 impl CompetingTenants<'_> {
-    /// What the job takes from them if it starts on a machine once these parts have ended there; `None` if that leaves
-    /// them less than they are due. `free`: how many GPUs of the type, which has these slots, are free there now and
-    /// beside the job. A search asks this for each machine and time, so it copies no `CompetingTenants`.
+    /// The GPUs that the job displaces by starting on a node after `ended`; `None` if a tenant is left with less than
+    /// it is due. `now` and `then` count the node's free GPUs of the type, at present and with the job placed. A search
+    /// calls this for every node and time, so it avoids cloning `self`.
     pub fn beside(
         &self,
         (gpu_type, slots): (GpuTypeId, u128),
@@ -229,7 +227,7 @@ impl CompetingTenants<'_> {
         (lacks <= free).then_some(DisplacedGpus { gpu_type, lost, free })
     }
 
-    /// The job has that part, and looks for another one.
+    /// Commits one part, before the search for the job's next one.
     pub fn take(&mut self, DisplacedGpus { gpu_type, lost, free }: DisplacedGpus) {
         for (tenant, gpus) in lost {
             if let Some(uses) = self.uses.get_mut(&(tenant, gpu_type)) {
@@ -239,7 +237,7 @@ impl CompetingTenants<'_> {
         self.free.insert(gpu_type, free);
     }
 
-    /// Which of these slots they can stay on if the job leaves so many to them: first those of the parts that end last.
+    /// Chooses up to `most` of these slots for competing tenants to keep, preferring the parts that end last.
     pub fn stay(&self, gpu_type: GpuTypeId, mut holdings: Vec<(u64, &Allocation)>, slots: u128, mut most: u32) -> u128 {
         holdings.sort_by_key(|(end, _)| Reverse(*end));
         let mut stay = 0;
@@ -252,7 +250,7 @@ impl CompetingTenants<'_> {
         stay
     }
 
-    /// The rival that has this part, if any.
+    /// The competing tenant that holds this allocation, if any.
     fn key_of(&self, holding: &Allocation, gpu_type: GpuTypeId) -> Option<(TenantId, GpuTypeId)> {
         let key = (*self.above.get(&holding.tenant())?, gpu_type);
         self.uses.contains_key(&key).then_some(key)

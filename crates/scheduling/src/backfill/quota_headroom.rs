@@ -11,8 +11,7 @@ use crate::explain::reason::Reason;
 use crate::placement::allocations::{ENDLESS_MS, lease_end_ms, runs_indefinitely};
 use crate::queue::quota::{PlannedUsage, reason, used};
 
-/// Maximum number of tenants a cycle that keep room for a job which their limit holds back: each costs a search for its
-/// start.
+/// Maximum number of tenants per cycle that reserve quota for a blocked job. Each costs a search for its start.
 const MAX_TENANTS_PER_CYCLE: usize = 16;
 
 #[derive(Default)]
@@ -20,33 +19,33 @@ pub(crate) struct QuotaHeadroom {
     kept: Vec<ReservedQuota>,
     /// Tenants whose limit has held back a job.
     tried: BTreeSet<TenantId>,
-    /// Found once they are needed.
+    /// Computed on first use.
     ends: Option<LeaseEnds>,
-    /// What tenants with limits get by this cycle, and until when.
+    /// This cycle's placements in tenants with limits, with their end times.
     placed: Vec<(TenantId, u64, Amounts)>,
 }
 
-/// The leases below each tenant with a limit and their ends, without those that run on.
+/// The leases and end times in the subtree of each tenant with a limit, except those that run indefinitely.
 type LeaseEnds = BTreeMap<TenantId, Vec<(u64, Token)>>;
 
 /// What a tenant with a limit uses from the start of a waiting job on.
 struct ReservedQuota {
     tenant: TenantId,
     from_ms: u64,
-    /// By that job alone.
+    /// The usage of that job alone.
     takes: Amounts,
-    /// By that job and all others.
+    /// The total usage, including that job.
     used: Amounts,
 }
 
 impl QuotaHeadroom {
-    /// No other job of this cycle was held back by the tenant's limit.
+    /// Marks the tenant's limit as blocking a job. True the first time, for up to `MAX_TENANTS_PER_CYCLE` tenants.
     pub fn is_first(&mut self, tenant: TenantId) -> bool {
         self.tried.len() < MAX_TENANTS_PER_CYCLE && self.tried.insert(tenant)
     }
 
-    /// When a job that takes so much is within the limits of its tenant and of those above, by the ends of what runs.
-    /// From `ENDLESS_MS` on the time is unknown; `None` = too much runs on.
+    /// When `takes` fits the limits of the tenant and its ancestors, given the ends of running jobs. From `ENDLESS_MS`
+    /// on the time is unknown; `None` if too much runs indefinitely.
     pub fn within_ms(
         &mut self,
         state: &State,
@@ -67,7 +66,7 @@ impl QuotaHeadroom {
         Some(within_ms)
     }
 
-    /// Keeps so much for a job of the tenant from then on.
+    /// Reserves `takes` for a job of the tenant from `from_ms` on.
     pub fn keep(
         &mut self,
         state: &State,
@@ -88,7 +87,7 @@ impl QuotaHeadroom {
         }
     }
 
-    /// What ends below a tenant, the first first.
+    /// The usage that will be released in a tenant's subtree, earliest first.
     fn ending<'s>(&'s mut self, state: &'s State, id: TenantId, steps: &mut u64) -> Vec<(u64, &'s Amounts)> {
         let leases = self.ends.get_or_insert_with(|| ends_of(state, steps)).get(&id).into_iter().flatten();
         let leases = leases.filter_map(|(end_ms, token)| Some((*end_ms, &state.leases.get(token)?.value.amounts)));
@@ -111,7 +110,7 @@ impl QuotaHeadroom {
         hit.map(|hit| reason(state, hit))
     }
 
-    /// Counts a job that starts and takes so much until then.
+    /// Records a placement that holds `takes` until `until_ms`.
     pub fn add(&mut self, state: &State, tenant: TenantId, takes: &Amounts, until_ms: u64) {
         if bounded(state, tenant).next().is_none() {
             return;
@@ -125,7 +124,7 @@ impl QuotaHeadroom {
     }
 }
 
-/// The tenant and those above it, without those that have no limit.
+/// The tenants in the chain that have a limit.
 fn bounded(state: &State, tenant: TenantId) -> impl Iterator<Item = (TenantId, &Tenant)> {
     state.tenant_chain(tenant).filter(|(_, tenant)| tenant.policy.is_bounded())
 }

@@ -1,7 +1,6 @@
-//! Room for a task whose attempt ended by the fault of a machine. It is back in the queue only once its last rank has
-//! gone and its backoff is over. Meanwhile later jobs would take the GPUs that it has left, and it could wait for hours
-//! behind them. So these are kept until it is back; then the order decides. Its room within its tenant's guarantee is
-//! kept for longer.
+//! Reserves resources for a task whose attempt ended in a node failure. It is requeued only after its last rank has
+//! exited and its backoff is over. Meanwhile later jobs would take its released GPUs, and it could wait behind them for
+//! hours. So the GPUs are reserved until it is requeued; then queue order decides. Its guarantee headroom lasts longer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +18,12 @@ use crate::plan::outcome::PlannedStart;
 use crate::preemption::victims::types_of;
 use crate::queue::fair_share::waiting_task;
 
-/// Room is kept for a task that is back within this time, in ms.
+/// Resources are reserved only for a task that is requeued within this time.
 const MAX_REQUEUE_DELAY_MS: u64 = 600_000;
-/// The same for a backoff. It is longer only if many attempts in a row have failed, and then the next one may, too.
+/// The longest backoff that keeps the reservation. A longer one means repeated failures, so the next attempt may fail
+/// too.
 const MAX_BACKOFF_MS: u64 = 10_000;
-/// Waiting jobs of a tenant among which those are looked for that are back.
+/// Maximum number of pending jobs per tenant that are scanned for requeued ones.
 const MAX_JOBS_SCANNED: usize = 16;
 /// Maximum number of timers that are looked at.
 const MAX_TIMERS_SCANNED: usize = 4_096;
@@ -32,13 +32,13 @@ const MAX_TIMERS_SCANNED: usize = 4_096;
 struct RequeuedTask<'a> {
     task: TaskKey,
     job: &'a Job,
-    /// Cluster time at which it is back at the latest.
+    /// Cluster time by which the task is requeued.
     back_ms: u64,
-    /// The machines that it has left.
+    /// The nodes that it has released.
     nodes: Vec<NodeId>,
-    /// What it still holds on others.
+    /// The parts that it still holds.
     held: Vec<PlacementPart>,
-    /// What its tenant still counts for it.
+    /// The usage that is still charged to its tenant.
     counts: Amounts,
 }
 
@@ -50,7 +50,8 @@ fn returning<'a>(state: &'a State, held: &AllocationIndex) -> Vec<RequeuedTask<'
             lease.parts.iter().partition(|part| part.state == PartState::Released);
         let back_ms =
             lease_end_ms(state, lease).filter(|end_ms| *end_ms <= now_ms.saturating_add(MAX_REQUEUE_DELAY_MS))?;
-        let (nodes, held) = (left.iter().map(|part| part.node).collect(), held.into_iter().map(again).collect());
+        let (nodes, held) =
+            (left.iter().map(|part| part.node).collect(), held.into_iter().map(to_placement_part).collect());
         Some((lease.task, back_ms, nodes, held, lease.amounts.clone()))
     });
     let soon = state.index.timers.iter().take_while(|timer| timer.due_ms <= now_ms.saturating_add(MAX_BACKOFF_MS));
@@ -66,7 +67,7 @@ fn returning<'a>(state: &'a State, held: &AllocationIndex) -> Vec<RequeuedTask<'
     draining.chain(backing_off).filter_map(of).collect()
 }
 
-fn again(part: &Part) -> PlacementPart {
+fn to_placement_part(part: &Part) -> PlacementPart {
     let (gpu_order, cores_by_numa, devices) =
         (part.gpu_order.clone(), part.cores_by_numa.clone(), part.devices.clone());
     PlacementPart {
@@ -81,15 +82,14 @@ fn again(part: &Part) -> PlacementPart {
 }
 
 impl Cycle<'_> {
-    /// Keeps room within the guarantee for such tasks that are back, whichever job of their tenant is first in the
-    /// order.
-    pub(crate) fn keep_for_returned(&mut self) {
+    /// Reserves guarantee headroom for tasks requeued after a node failure, whichever job of their tenant is first.
+    pub(crate) fn reserve_for_requeued(&mut self) {
         let state = self.machines.state;
-        if self.machines.hasty || self.starts_per_pool == 0 {
+        if self.machines.optimistic || self.starts_per_pool == 0 {
             return;
         }
         let mut tasks: BTreeSet<TaskKey> = self.memory.planned.iter().copied().map(TaskKey::only).collect_compact();
-        // A new leader remembers none. Such a job has run, so it is among the oldest.
+        // A new leader has no memory. A requeued job has already run, so it is among the oldest.
         for (tenant, _) in state.tenants.iter().filter(|(_, tenant)| !tenant.policy.guaranteed.is_empty()) {
             let keys = state.index.queue.range(QueueKey::first_of(*tenant)..).map(|(key, ())| key);
             tasks.extend(keys.take_while(|key| key.tenant == *tenant).take(MAX_JOBS_SCANNED).map(|key| key.task));
@@ -102,13 +102,13 @@ impl Cycle<'_> {
             let shape = self.shape_of(task.job, job);
             let first = HeadJob::staying(state, (task, job, shape), None, &BTreeMap::new());
             if let Some(first) = first.filter(|_| self.machines.can_be_overtaken(shape) && job.array().is_none()) {
-                self.keep_within(job.tenant, HeadroomCause::Returned, first);
+                self.reserve_headroom(job.tenant, HeadroomCause::Returned, first);
             }
         }
     }
 
-    /// Keeps a part for each such task on the machines that it has left, where these have room for one.
-    pub(crate) fn keep_for_returning(&mut self) {
+    /// For each task that is being requeued, reserves a part on the nodes that it has released, where one fits.
+    pub(crate) fn reserve_for_requeuing(&mut self) {
         for RequeuedTask { task, job, back_ms, nodes, held, counts } in returning(self.machines.state, &self.cache.held)
         {
             let (state, gpu_milli) = (self.machines.state, job.spec.shape.gpu_milli().into());
@@ -122,7 +122,7 @@ impl Cycle<'_> {
             let (of_job, coming) = ((task.job, job, shape), self.promised.by_tenant());
             let first = HeadJob::returning(self.machines.state, of_job, (back_ms, &counts), coming);
             if let Some(first) = first.filter(|_| self.machines.can_be_overtaken(shape)) {
-                self.keep_within(job.tenant, HeadroomCause::Returning, first);
+                self.reserve_headroom(job.tenant, HeadroomCause::Returning, first);
             }
             let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| back_ms.saturating_add(length));
             let (types, bar) = (types_of(&self.cache.fleet, shape), self.machines.bar(until_ms));

@@ -1,4 +1,4 @@
-//! Reserves machines, quota and licenses for a blocked job, from its planned start on.
+//! Reserves nodes, quota and licenses for a blocked job, from its planned start on.
 
 use statemachine::command::PlacementPart;
 use statemachine::nodes::selector::Selector;
@@ -10,34 +10,33 @@ use statemachine::{JobId, State, TaskKey, TenantId, Token};
 
 use crate::backfill::earliest_start::{FutureStart, earliest};
 use crate::backfill::guarantee_headroom::{self, HeadJob, HeadroomCause};
-use crate::backfill::guaranteed_demand::{GuaranteedDemand, is_owed};
+use crate::backfill::guaranteed_demand::{GuaranteedDemand, fits_guarantee};
 use crate::backfill::starvation::has_idle;
-use crate::explain::reason::is_never;
+use crate::explain::reason::is_permanent_limit;
 use crate::placement::allocations::{ENDLESS_MS, runs_indefinitely};
 use crate::plan::cycle::{Cycle, Pool, ReservationScope};
 use crate::plan::outcome::PlannedStart;
 use crate::queue::tenant_queue::has_endless_below;
 
-/// Further planned starts of a pool for jobs of a higher priority than some without a time limit that wait in their
-/// tenant. These would take the GPUs that such a job needs for ever.
+/// Extra planned starts per pool for jobs whose tenant has lower-priority pending jobs without a time limit. Those
+/// would otherwise take the needed GPUs forever.
 const MAX_STARTS_ABOVE_ENDLESS: u32 = 4;
 
-/// Machines are kept for starts within this time, in ms. For a later start they would idle too long.
+/// Nodes are reserved only for starts within this time. For a later start they would idle too long.
 pub(super) const BACKFILL_HORIZON_MS: u64 = 24 * 3_600_000;
 
 impl<'a> Cycle<'a> {
-    /// Plans the start of a task without room. If it is its tenant's first and gets none, keeps room within the
-    /// guarantee.
-    pub(crate) fn keep_start_or_room(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) {
+    /// Plans the start of a blocked task. If it is its tenant's first and gets no start, reserves guarantee headroom.
+    pub(crate) fn reserve_start_or_headroom(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) {
         let (state, before) = (self.machines.state, self.plan.planned_starts.len());
         if self.may_plan_start(job, shape) {
             self.plan_start(task, job, shape, 0);
         }
-        // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
+        // The smallest request cannot be overtaken, and an optimistic estimate ends all running jobs at once.
         if !self.machines.can_be_overtaken(shape)
-            || self.machines.hasty
+            || self.machines.optimistic
             || job.array().is_some()
-            || !self.firsts.is_first(job.tenant)
+            || !self.guarantee_headroom.is_first(job.tenant)
         {
             return;
         }
@@ -52,18 +51,18 @@ impl<'a> Cycle<'a> {
         let started: u32 = planned.get(&job.tenant).map_or(0, |takes| takes.gpu_milli.values().sum());
         let beyond = |(at_ms, spare): (u64, u32)| HeadJob::beyond(task.job, (at_ms, spare.saturating_sub(started)));
         if let Some(first) = within.map(beyond).or_else(staying) {
-            self.keep_within(job.tenant, HeadroomCause::InOrder, first);
+            self.reserve_headroom(job.tenant, HeadroomCause::InOrder, first);
         }
     }
 
-    /// Keeps room within the tenant's guarantee.
-    pub(crate) fn keep_within(&mut self, tenant: TenantId, kept: HeadroomCause, first: HeadJob) {
+    /// Reserves room within the tenant's guarantee.
+    pub(crate) fn reserve_headroom(&mut self, tenant: TenantId, kept: HeadroomCause, first: HeadJob) {
         self.plan.firsts.push(first.job);
-        self.firsts.keep(tenant, kept, first);
+        self.guarantee_headroom.keep(tenant, kept, first);
     }
 
-    /// The job of its tenant that this one would keep from being within the guarantee.
-    pub(crate) fn first_before(&self, job: &Job, shape: &Shape) -> Option<HeadJob> {
+    /// The head job of its tenant whose guarantee headroom this job would take.
+    pub(crate) fn blocking_head_job(&self, job: &Job, shape: &Shape) -> Option<HeadJob> {
         let state = self.machines.state;
         let job_of = |first: &HeadJob| state.jobs.get(&first.job).map(|first| &first.value);
         // An urgent job does not wait for the grace of another one's victims.
@@ -74,19 +73,21 @@ impl<'a> Cycle<'a> {
             let is_itself = || job_of(first).is_some_and(|first| first.seq == job.seq);
             shape.gpu_milli() > first.spare && !is_itself() && self.machines.room_until(&job.spec) > first.within_ms
         };
-        let before =
-            self.firsts.for_tenant(job.tenant).filter(|(kept, first)| kept.is_by_order() || stands_before(first));
+        let before = self
+            .guarantee_headroom
+            .for_tenant(job.tenant)
+            .filter(|(kept, first)| kept.is_by_order() || stands_before(first));
         before.map(|(_, first)| first).find(is_kept_from)
     }
 
-    /// Another start may be planned in the job's pool. What goes first by a guarantee takes no other tenant's start.
+    /// Whether the job's pool allows another planned start. One within a guarantee does not use up another tenant's.
     pub(crate) fn may_plan_start(&mut self, job: &Job, shape: &Shape) -> bool {
         let tries = self.pools.entry(pool_of(self.machines.inside(), &job.spec.shape)).or_default();
         let is_beside = tries.owed.is_some_and(|first| first != job.tenant);
         let most = self.starts_per_pool.saturating_add(u32::from(is_beside));
         let made = tries.made;
         let may_be_more = self.starts_per_pool > 0 && made < most.saturating_add(MAX_STARTS_ABOVE_ENDLESS);
-        self.is_sure || tries.may_succeed(shape) && (made < most || may_be_more && self.is_above_endless(job))
+        self.must_plan_start || tries.may_succeed(shape) && (made < most || may_be_more && self.is_above_endless(job))
     }
 
     /// Jobs of a lower priority and without a time limit wait in the job's tenant.
@@ -96,19 +97,20 @@ impl<'a> Cycle<'a> {
         *known.or_insert_with(|| has_endless_below(state, job))
     }
 
-    /// Plans the task's start from `from_ms` on and keeps the machines, if `is_kept` agrees to it or the job was
+    /// Plans the task's start from `from_ms` on and reserves the nodes, if `should_reserve` allows it or the job was
     /// overtaken. Returns whether it did.
     pub(crate) fn plan_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, from_ms: u64) -> bool {
         let (state, pool) = (self.machines.state, pool_of(self.machines.inside(), &job.spec.shape));
         let tries = self.pools.entry(pool.clone()).or_default();
-        let may_protect = self.is_sure || tries.overtaken < self.starts_per_pool && !tries.has_failed_for(shape);
+        let may_protect =
+            self.must_plan_start || tries.overtaken < self.starts_per_pool && !tries.has_failed_for(shape);
         let shared = may_protect.then(|| self.start_after_shares(task.job, job, shape)).flatten();
-        let regular = self.keep_from(task, job, (shape, from_ms), true);
+        let regular = self.reserve_from(task, job, (shape, from_ms), true);
         let is_regular = regular.is_ok();
         if let (Ok(planned), Some((turnover, start))) = (&regular, shared)
             && !has_idle(state, &planned.parts)
         {
-            self.keep_after(turnover, (task.job, job), &start);
+            self.reserve_after(turnover, (task.job, job), &start);
         }
         if is_regular && shape.gpus() == 0 {
             self.keep_position(task.job, job);
@@ -116,7 +118,7 @@ impl<'a> Cycle<'a> {
         let made = regular.or_else(|found_ms| {
             found_ms
                 .filter(|_| may_protect)
-                .and_then(|_| self.keep_for_overtaken(task, job, shape, from_ms))
+                .and_then(|_| self.reserve_for_overtaken(task, job, shape, from_ms))
                 .ok_or(found_ms)
         });
         let tries = self.pools.entry(pool).or_default();
@@ -124,13 +126,13 @@ impl<'a> Cycle<'a> {
             Ok(start) => {
                 tries.made += u32::from(is_regular);
                 tries.overtaken += u32::from(!is_regular);
-                if tries.owed.is_none() && is_owed(state, (job.tenant, shape), self.planned.by_tenant()) {
+                if tries.owed.is_none() && fits_guarantee(state, (job.tenant, shape), self.planned.by_tenant()) {
                     tries.owed = Some(job.tenant);
                 }
                 let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
                 let of_job = (job.tenant, &takes);
                 let quota_ms = if is_regular { start.start_ms } else { start.start_ms.min(horizon_ms(state)) };
-                self.allowances.keep(state, of_job, quota_ms, &self.planned, &mut self.steps);
+                self.quota_headroom.keep(state, of_job, quota_ms, &self.planned, &mut self.steps);
                 // Otherwise later jobs could spend the balance, and the nodes would have idled for nothing.
                 self.budgets.commit(state, job, takes.all_milli());
                 self.plan.planned_starts.push(start);
@@ -141,19 +143,19 @@ impl<'a> Cycle<'a> {
                 if found_ms.is_some_and(|found_ms| found_ms >= ENDLESS_MS) {
                     tries.endless.push(shape);
                 }
-                self.unkept.push((task, self.plan.promises()));
+                self.unplanned.push((task, self.plan.promises()));
                 false
             }
         }
     }
 
-    fn keep_for_overtaken(&mut self, task: TaskKey, job: &Job, shape: &Shape, from_ms: u64) -> Option<PlannedStart> {
+    fn reserve_for_overtaken(&mut self, task: TaskKey, job: &Job, shape: &Shape, from_ms: u64) -> Option<PlannedStart> {
         let turnover = self.turnover(task.job, job)?;
         let start = self.start_after(turnover, (task.job, job), shape, from_ms)?;
         if !has_idle(self.machines.state, &start.parts) || self.over_budget(job, &start.parts).is_some() {
             return None;
         }
-        self.keep_after(turnover, (task.job, job), &start);
+        self.reserve_after(turnover, (task.job, job), &start);
         let from_ms = start.at_ms.min(horizon_ms(self.machines.state));
         self.licenses.keep(&self.machines, (task.job, &job.spec), (from_ms, false));
         Some(PlannedStart { task, start_ms: start.at_ms, parts: start.parts, victims: Vec::new() })
@@ -169,18 +171,22 @@ impl<'a> Cycle<'a> {
             && self.plan_start(task, job, shape, from_ms)
     }
 
-    /// Keeps room under its tenant's limit for a job that this holds back, from the time on at which it can start.
+    /// Reserves quota for a job that its tenant's limit blocks, from the time at which it can start.
     pub(crate) fn reserve_quota(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, hit: &QuotaHit) {
-        // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
+        // The smallest request cannot be overtaken, and an optimistic estimate ends all running jobs at once.
         let least = if self.machines.has_shares() { 0 } else { hit.what.unit() };
-        if hit.asks <= least || is_never(hit) || self.machines.hasty || !self.allowances.is_first(hit.tenant) {
+        if hit.asks <= least
+            || is_permanent_limit(hit)
+            || self.machines.optimistic
+            || !self.quota_headroom.is_first(hit.tenant)
+        {
             return;
         }
         let state = self.machines.state;
         let Some(start) = self.find_start((task.job, job), (shape, 0), true) else { return };
         let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
         let of_job = (job.tenant, &takes);
-        let within_ms = self.allowances.within_ms(state, of_job, &self.planned, &mut self.steps);
+        let within_ms = self.quota_headroom.within_ms(state, of_job, &self.planned, &mut self.steps);
         let Some(within_ms) = within_ms else { return };
         if self.renew_start(task, job, shape, within_ms) {
             return;
@@ -191,16 +197,16 @@ impl<'a> Cycle<'a> {
             && turnover.frees_quota(state, job, &takes, &mut self.steps)
             && self.start_after(turnover, (task.job, job), shape, 0).is_some()
         {
-            self.allowances.keep(state, of_job, horizon_ms(state), &self.planned, &mut self.steps);
+            self.quota_headroom.keep(state, of_job, horizon_ms(state), &self.planned, &mut self.steps);
             self.plan.overtaken.push(task.job);
-        } else if is_kept(state, job, &start) {
-            self.allowances.keep(state, of_job, start.at_ms, &self.planned, &mut self.steps);
+        } else if should_reserve(state, job, &start) {
+            self.quota_headroom.keep(state, of_job, start.at_ms, &self.planned, &mut self.steps);
             self.keep_position(task.job, job);
         }
     }
 
-    /// Keeps licenses for the first job that lacks them, from the time on at which enough are free.
-    pub(crate) fn keep_licenses(&mut self, task: TaskKey, job: &Job, shape: &'a Shape) {
+    /// Reserves licenses for the first job that lacks them, from the time at which enough are free.
+    pub(crate) fn reserve_licenses(&mut self, task: TaskKey, job: &Job, shape: &'a Shape) {
         if !job.spec.licenses().is_some_and(|licenses| self.licenses.is_first(licenses)) {
             return;
         }
@@ -216,14 +222,14 @@ impl<'a> Cycle<'a> {
         {
             self.licenses.keep(&self.machines, (task.job, &job.spec), (horizon_ms(state), true));
             self.plan.overtaken.push(task.job);
-        } else if is_kept(state, job, &FutureStart { at_ms, parts: Vec::new() }) {
+        } else if should_reserve(state, job, &FutureStart { at_ms, parts: Vec::new() }) {
             self.licenses.keep(&self.machines, (task.job, &job.spec), (at_ms, true));
             self.keep_position(task.job, job);
         }
     }
 
-    /// The task's earliest start. Keeps the machines from then on: `is_planned` = only if `is_kept` agrees to it, else
-    /// in any case, for an estimate. The error is the start for which no machines are kept, if there is one.
+    /// Finds the task's earliest start and reserves the nodes from then on: if `is_planned`, only when `should_reserve`
+    /// allows it; otherwise always, for an estimate. The error holds the time of the rejected start, if one was found.
     pub(crate) fn keep(
         &mut self,
         task: TaskKey,
@@ -231,10 +237,10 @@ impl<'a> Cycle<'a> {
         shape: &Shape,
         is_planned: bool,
     ) -> Result<PlannedStart, Option<u64>> {
-        self.keep_from(task, job, (shape, 0), is_planned)
+        self.reserve_from(task, job, (shape, 0), is_planned)
     }
 
-    fn keep_from(
+    fn reserve_from(
         &mut self,
         task: TaskKey,
         job: &Job,
@@ -247,7 +253,7 @@ impl<'a> Cycle<'a> {
         let sooner = is_planned.then(|| self.start_by_deferred_preemption((task, job), shape, by_ms)).flatten();
         let sooner = sooner.filter(|(start, _)| start.at_ms >= from_ms);
         let Some((start, victims)) = sooner.or(by_limits.map(|start| (start, Vec::new()))) else { return Err(None) };
-        if is_planned && (!is_kept(state, job, &start) || self.over_budget(job, &start.parts).is_some()) {
+        if is_planned && (!should_reserve(state, job, &start) || self.over_budget(job, &start.parts).is_some()) {
             return Err(Some(start.at_ms));
         }
         let (length_ms, _) = self.machines.length_of(&job.spec);
@@ -259,7 +265,7 @@ impl<'a> Cycle<'a> {
         Ok(PlannedStart { task, start_ms: start.at_ms, parts: start.parts, victims })
     }
 
-    /// The earliest time from `from_ms` on at which machines have room for the job, and these machines.
+    /// The earliest time from `from_ms` on at which nodes have room for the job, and these nodes.
     pub(crate) fn find_start(
         &mut self,
         (id, job): (JobId, &Job),
@@ -268,31 +274,31 @@ impl<'a> Cycle<'a> {
     ) -> Option<FutureStart> {
         let (state, spec) = (self.machines.state, &job.spec);
         let from_ms = from_ms.max(self.licenses.free_from(&self.machines, spec, &mut self.steps)?);
-        let from_ms = self.first_before(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));
+        let from_ms = self.blocking_head_job(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));
         self.machines.set_job(spec);
         self.machines.set_earliest_start(from_ms);
         let room_ms = self.machines.room_ms(spec);
         let owed = self.owed.get_or_insert_with(|| GuaranteedDemand::new(state));
         owed.follow(&self.plan);
-        // The optimistic estimate lets all that runs end.
-        let is_hasty = self.machines.hasty;
+        // An optimistic estimate ends all running jobs at once, so no tenant competes.
+        let is_optimistic = self.machines.optimistic;
         let is_promised = self.memory.is_promised(id);
         let mut rivals =
-            owed.rivals(state, (job.tenant, shape), self.planned.by_tenant(), is_promised).filter(|_| !is_hasty);
+            owed.rivals(state, (job.tenant, shape), self.planned.by_tenant(), is_promised).filter(|_| !is_optimistic);
         if let Some(rivals) = rivals.as_mut().filter(|_| is_planned) {
-            // An estimate comes after the cycle, which has given them what is free.
+            // Estimates skip this: they run after the cycle, which has already given those tenants the free GPUs.
             self.cache.fleet.follow(&self.machines);
             rivals.free = self.cache.fleet.free(&self.machines);
         }
-        let known = (&mut *self.cache, &mut self.prospects);
+        let known = (&mut *self.cache, &mut self.availability);
         earliest(&self.machines, known, (shape, room_ms), rivals.as_ref(), &mut self.steps)
     }
 }
 
-/// Whether machines are kept for a start: if it is less than a day away. For an aged job also if it is later, or if it
-/// is behind jobs without a time limit that have run for less than a day: a job that has run for long will run for
-/// long.
-pub(crate) fn is_kept(state: &State, job: &Job, start: &FutureStart) -> bool {
+/// Whether to reserve nodes for a start: normally only if it is less than a day away. An aged job also gets a later
+/// start, or one behind jobs without a time limit that have run for less than a day. Older ones are unlikely to end
+/// soon.
+pub(crate) fn should_reserve(state: &State, job: &Job, start: &FutureStart) -> bool {
     let aged_after_ms = state.meta.settings.planning.aged_after_ms;
     if aged_after_ms == 0 || state.in_line_ms(job) < aged_after_ms {
         return is_near(state, start.at_ms);
@@ -300,7 +306,7 @@ pub(crate) fn is_kept(state: &State, job: &Job, start: &FutureStart) -> bool {
     let is_old = |token: &Token| state.leases.get(token).is_some_and(|lease| runs_indefinitely(state, &lease.value));
     let holds =
         |part: &PlacementPart| state.allocs.get(&part.node).is_some_and(|alloc| alloc.leases.iter().any(is_old));
-    // A job that takes turns gets no planned start if its time is unknown: the machines would idle.
+    // A time-sliced job gets no planned start at an unknown time, because the nodes would idle.
     start.at_ms < ENDLESS_MS || !state.takes_turns(job) && !start.parts.iter().any(holds)
 }
 
@@ -316,8 +322,8 @@ fn horizon_ms(state: &State) -> u64 {
 fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {
     let mut types = shape.gpu_types.to_vec();
     types.sort_unstable();
-    // An account that some machine lacks makes no pool of its own: each user of such a machine would have one.
+    // Ignore the nodes that lack the user's account, or every such user would get a separate pool.
     let machines =
-        shape.machines.as_deref().map(Selector::user_specified).filter(|asked| *asked != Selector::default());
+        shape.machines.as_deref().map(Selector::user_specified).filter(|selector| *selector != Selector::default());
     (inside, shape.gpus_per_node() == 0, types, machines)
 }

@@ -110,7 +110,7 @@ impl Cycle<'_> {
         let (now_ms, is_aged) = (state.meta.clock_ms, is_aged(state, TaskKey::only(id)));
         // Time slicing serves a larger job without idling GPUs, but not behind a sweep whose tasks are shorter than a turn.
         let awaits_turn = state.takes_turns(job) && job.spec.shape.gpus() > 1 && !is_aged;
-        if self.machines.hasty {
+        if self.machines.optimistic {
             return None;
         }
         let turnover = Turnover {
@@ -140,7 +140,7 @@ impl Cycle<'_> {
         from_ms: u64,
     ) -> Option<FutureStart> {
         // The cached lower bounds serve all searches, so they must come from the true ends.
-        self.prospects.for_shape(&self.machines, shape, None, &mut self.steps);
+        self.availability.for_shape(&self.machines, shape, None, &mut self.steps);
         self.machines.turnover = Some(turnover);
         let start = self.find_start(job, (shape, from_ms), true);
         self.machines.turnover = None;
@@ -172,7 +172,7 @@ impl Cycle<'_> {
     }
 
     /// Reserves the nodes of a start from `start_after`.
-    pub(super) fn keep_after(&mut self, turnover: Turnover, (id, job): (JobId, &Job), start: &FutureStart) {
+    pub(super) fn reserve_after(&mut self, turnover: Turnover, (id, job): (JobId, &Job), start: &FutureStart) {
         let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| start.at_ms.saturating_add(length));
         for part in &start.parts {
             // Backfill must not count on the attempts that this start does not count on.

@@ -102,15 +102,15 @@ impl BottleneckQuery<'_> {
         able: &mut FeasibleShapes,
         types: &[GpuTypeId],
     ) -> (Closeness, Reason) {
-        let asked = SurveyQuery { shape: self.shape, types };
+        let query = SurveyQuery { shape: self.shape, types };
         // Of jobs in a reservation other machines are asked for.
         let away = match able.away(self.shape, types).filter(|_| self.open.is_none()) {
             Some(away) => away,
             None => {
-                let idle = asked.survey_idle(self.state, choices, &self.idle);
-                let open = self.open.as_ref().map(|open| asked.survey_idle(self.state, choices, open));
+                let idle = query.survey_idle(self.state, choices, &self.idle);
+                let open = self.open.as_ref().map(|open| query.survey_idle(self.state, choices, open));
                 let usable = open.as_ref().unwrap_or(&idle);
-                if let Some(bound) = self.bound_if_idle(choices, asked, &idle, usable) {
+                if let Some(bound) = self.bound_if_idle(choices, query, &idle, usable) {
                     return bound;
                 }
                 able.note(self.shape, types, idle.all.away());
@@ -118,7 +118,7 @@ impl BottleneckQuery<'_> {
             }
         };
         let needed = u32::from(self.shape.nodes);
-        let now = asked.survey_now(self.state, choices, self.open.as_ref().unwrap_or(&self.idle));
+        let now = query.survey_now(self.state, choices, self.open.as_ref().unwrap_or(&self.idle));
         if let Some((step, tally)) = now.short_step(needed) {
             let progress = (true, true, step, tally.passed, tally.has());
             return (progress, self.busy(step, tally, now.unhealthy, away));
@@ -133,12 +133,12 @@ impl BottleneckQuery<'_> {
     fn bound_if_idle(
         &self,
         choices: &mut GpuSelectionCache,
-        asked: SurveyQuery<'_>,
+        query: SurveyQuery<'_>,
         idle: &Survey<'_>,
         usable: &Survey<'_>,
     ) -> Option<(Closeness, Reason)> {
         let needed = u32::from(self.shape.nodes);
-        if let Some((able, reason)) = self.kept_out(choices, asked, idle) {
+        if let Some((able, reason)) = self.kept_out(choices, query, idle) {
             return Some(((false, false, Step::Allowed, able, 0), reason));
         }
         if let Some(short) = self.short_if_idle(usable, needed) {
@@ -147,7 +147,7 @@ impl BottleneckQuery<'_> {
         let out = self.nodes_out(usable, needed)?;
         // Machines in service that lack the user's account may be in the way as well: they are sooner put right.
         let is_out = |idle: &Survey<'_>| self.nodes_out(idle, needed).is_some();
-        let reason = self.lacking(choices, asked, is_out, usable.all.away()).unwrap_or(out);
+        let reason = self.lacking(choices, query, is_out, usable.all.away()).unwrap_or(out);
         Some(((true, false, Step::Gpus, 0, 0), reason))
     }
 
@@ -166,7 +166,7 @@ impl BottleneckQuery<'_> {
     fn kept_out(
         &self,
         choices: &mut GpuSelectionCache,
-        asked: SurveyQuery<'_>,
+        query: SurveyQuery<'_>,
         idle: &Survey<'_>,
     ) -> Option<(u32, Reason)> {
         let ((allowed, machines), needed) = (self.allowed?, u32::from(self.shape.nodes));
@@ -179,10 +179,10 @@ impl BottleneckQuery<'_> {
         if let Some(reason) = self.no_device(needed) {
             return Some((idle.all.able, reason));
         }
-        if let Some(reason) = self.lacking(choices, asked, is_short, UnavailableNodes::default()) {
+        if let Some(reason) = self.lacking(choices, query, is_short, UnavailableNodes::default()) {
             return Some((idle.all.able, reason));
         }
-        let all = asked.survey_idle(self.state, choices, &self.fleet.alike(None));
+        let all = query.survey_idle(self.state, choices, &self.fleet.alike(None));
         if allowed >= needed && is_short(&all) {
             return None;
         }
@@ -234,8 +234,8 @@ impl BottleneckQuery<'_> {
             let nodes = self.state.nodes.iter().filter(|(_, node)| node.value.devices.count(of) >= count);
             u32::try_from(nodes.count()).unwrap_or(u32::MAX)
         };
-        let mut asked = self.shape.devices()?.iter().map(|(of, count)| (of, *count, able(of, *count)));
-        let (of, count, able) = asked.find(|(.., able)| *able < needed)?;
+        let mut devices = self.shape.devices()?.iter().map(|(of, count)| (of, *count, able(of, *count)));
+        let (of, count, able) = devices.find(|(.., able)| *able < needed)?;
         let lack = Shortfall::Devices { of: of.clone(), count, able };
         Some(Reason::Never { needs: Requirements { allowed: None, ..self.needs(None) }, lack })
     }
@@ -245,7 +245,7 @@ impl BottleneckQuery<'_> {
     fn lacking(
         &self,
         choices: &mut GpuSelectionCache,
-        asked: SurveyQuery<'_>,
+        query: SurveyQuery<'_>,
         is_short: impl Fn(&Survey<'_>) -> bool,
         away: UnavailableNodes,
     ) -> Option<Reason> {
@@ -253,7 +253,7 @@ impl BottleneckQuery<'_> {
         let wanted = [&selector.account].into_iter().filter(|account| !account.is_empty()).chain(&selector.things);
         let mut lacked = wanted.map(|what| (what, self.without(what)));
         let (what, mut names) = lacked.find(|(_, names)| !names.is_empty())?;
-        let idle = asked.survey_idle(self.state, choices, &self.fleet.alike(self.own));
+        let idle = query.survey_idle(self.state, choices, &self.fleet.alike(self.own));
         let has_enough = self.allowed.is_some_and(|(allowed, _)| allowed >= u32::from(self.shape.nodes));
         if is_short(&idle) && (has_enough || self.own.is_some()) {
             return None;
@@ -280,16 +280,16 @@ impl BottleneckQuery<'_> {
 
     /// Too few of the machines that could run it are in service, in all or in each domain.
     fn nodes_out(&self, idle: &Survey<'_>, needed: u32) -> Option<Reason> {
-        let told = |room: FittingNodes, domain: String| {
+        let reason_for = |room: FittingNodes, domain: String| {
             let FittingNodes { able, out, silent, sick } = room;
             Reason::NodesOut { needs: self.needs(None), able, out, silent, sick, domain }
         };
         if idle.all.in_service() < needed {
-            return Some(told(idle.all, String::new()));
+            return Some(reason_for(idle.all, String::new()));
         }
         idle.short_domain(needed, FittingNodes::in_service)?;
         let fullest = idle.rooms.iter().max_by_key(|(_, room)| (room.able >= needed, room.in_service()));
-        fullest.map(|(domain, room)| told(*room, name_of(domain)))
+        fullest.map(|(domain, room)| reason_for(*room, name_of(domain)))
     }
 
     /// Names the domains where the most machines have room.
@@ -323,7 +323,7 @@ impl BottleneckQuery<'_> {
             Step::Devices => {
                 let group =
                     tally.nearest().and_then(|id| self.fleet.group_of(id)).map(|number| self.fleet.group(number));
-                let (of, _) = group.and_then(|group| group.face.short_device(self.shape)).unwrap_or_default();
+                let (of, _) = group.and_then(|group| group.signature.short_device(self.shape)).unwrap_or_default();
                 let count = self.shape.devices().and_then(|devices| devices.get(of)).copied().unwrap_or(0);
                 Reason::DevicesBusy { needs, of: of.to_owned(), count, ready, best, away }
             }

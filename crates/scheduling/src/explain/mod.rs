@@ -26,7 +26,7 @@ use crate::placement::gang_layout::with_nearest_layouts;
 use crate::placement::reservations;
 use crate::plan::cache::Cache;
 use crate::queue::fair_share::waiting_task;
-use crate::queue::licenses::lack_now;
+use crate::queue::licenses::current_shortage;
 use crate::queue::quota::{PlannedUsage, never_with_any_type};
 use bottleneck::bottleneck;
 use queue_forecast::Forecast;
@@ -79,7 +79,7 @@ pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reas
     let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, &shape).filter(Reason::is_infeasible);
     let of_budget = Budgets::default().shortfall(state, job, shape.gpu_milli().into()).map(Reason::Budget);
     let of_tenant = of_tenant.or(of_budget.filter(Reason::is_infeasible));
-    let of_license = || lack_now(state, &job.spec).filter(Reason::is_infeasible);
+    let of_license = || current_shortage(state, &job.spec).filter(Reason::is_infeasible);
     of_tenant.or_else(|| never_with_any_type(state, job.tenant, &shape)).or_else(of_license).or_else(|| {
         let mut machines = Machines::new(state, cache.held.clone(), &unheard);
         machines.set_job(&job.spec);
@@ -144,7 +144,7 @@ impl<'a> Explainer<'a> {
             return Some(Arc::new(reason));
         }
         let spec = &waiting_task(state, key)?.0.spec;
-        if let Some(reason) = reservations::not_yet(state, spec) {
+        if let Some(reason) = reservations::pending_reason(state, spec) {
             // The forecast knows if the machines of its reservation could never run it.
             let known = self.outlook.as_ref().and_then(|outlook| outlook.reason(key));
             let never = known.filter(|known| known.is_infeasible()).cloned();
@@ -166,7 +166,7 @@ impl<'a> Explainer<'a> {
         if let Some(reason) = of_tenant.or_else(|| never_with_any_type(state, job.tenant, shape)) {
             return Some(Arc::new(reason));
         }
-        if let Some(reason) = lack_now(state, spec) {
+        if let Some(reason) = current_shortage(state, spec) {
             return Some(Arc::new(reason));
         }
         if !spec.reservation().is_empty() {

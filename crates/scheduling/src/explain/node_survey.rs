@@ -1,4 +1,4 @@
-//! Counts the machines by what keeps a shape from them, with one look at each group of like machines.
+//! Counts nodes by the first check that they fail for a shape, examining each group of equivalent nodes once.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use crate::topology::gpu_selection_cache::GpuSelectionCache;
 use crate::topology::links::Mask;
 use crate::topology::network_domains::domain_for;
 
-/// What a machine must have, in the order of the checks.
+/// The requirements on a node, in the order in which they are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Step {
     Gpus,
@@ -28,18 +28,18 @@ pub(crate) enum Step {
     Links,
     /// Room for one more lease.
     Leases,
-    /// Enough other machines in its domain for the gang.
+    /// Enough other nodes in its domain for the gang.
     Together,
-    /// A place among the machines that the job selects.
+    /// The job's selector allows the node.
     Allowed,
-    /// Nothing is short.
+    /// All checks pass.
     Fits,
 }
 
-/// The steps at which a machine can fall short.
+/// The steps at which a node can fall short.
 const STEPS: [Step; 6] = [Step::Gpus, Step::Devices, Step::Cores, Step::Memory, Step::Links, Step::Leases];
 
-/// The machines, counted at each step.
+/// The nodes, counted at each step.
 #[derive(Default)]
 pub(crate) struct Survey<'a> {
     tallies: [Tally; STEPS.len()],
@@ -50,7 +50,7 @@ pub(crate) struct Survey<'a> {
     pub unhealthy: u32,
 }
 
-/// Machines that pass every step.
+/// Nodes that pass every step.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct FittingNodes {
     pub able: u32,
@@ -89,11 +89,11 @@ pub(crate) fn name_of(domain: &Path<'_>) -> String {
     domain.iter().filter(|name| !name.is_empty()).copied().collect::<Vec<_>>().join("/")
 }
 
-/// One step: how many machines pass it and all before it, and which of those that fail it comes nearest.
+/// One step: how many nodes pass it and all before it, and which of those that fail it comes nearest.
 #[derive(Default)]
 pub(crate) struct Tally {
     pub passed: u32,
-    /// The first machine among those with the most of what is short, and how much it has.
+    /// The failing node with the most of the scarce resource, and that amount. Ties go to the lowest id.
     nearest: Option<(u64, Reverse<NodeId>)>,
 }
 
@@ -107,13 +107,13 @@ impl Tally {
         ClosestNode { node: state.nodes.get(&node).map_or_else(String::new, |node| node.value.name.clone()), has }
     }
 
-    /// How much the nearest machine has.
+    /// How much the nearest node has.
     pub fn has(&self) -> u64 {
         self.nearest.map_or(0, |(has, _)| has)
     }
 }
 
-/// A shape with the types that are examined: any of them will do on a machine. None for a shape without GPUs.
+/// A shape and the GPU types to examine, any of which suffices on a node. A shape without GPUs has no types.
 #[derive(Clone, Copy)]
 pub(crate) struct SurveyQuery<'a> {
     pub shape: &'a Shape,
@@ -121,7 +121,7 @@ pub(crate) struct SurveyQuery<'a> {
 }
 
 impl SurveyQuery<'_> {
-    /// Counts these machines as if they were in service, healthy and empty. The job's selection has left out those with
+    /// Counts these nodes as if they were in service, healthy and empty. The job's selection has left out those with
     /// too few devices.
     pub fn survey_idle<'a>(
         &self,
@@ -133,19 +133,20 @@ impl SurveyQuery<'_> {
         // Many groups differ only in what is free.
         let mut known: Option<(Mask, &NodeSignature, (Step, u64))> = None;
         for alike in machines {
-            let face = alike.face;
+            let signature = alike.signature;
             let gpus = self.most(|gpu_type| {
-                face.kind(gpu_type).filter(|kind| self.is_large_enough(kind)).map_or(0, |kind| kind.present)
+                signature.kind(gpu_type).filter(|kind| self.is_large_enough(kind)).map_or(0, |kind| kind.present)
             });
-            let same = known.filter(|(of, other, _)| (*of, other.class, other.total) == (gpus, face.class, face.total));
+            let same = known
+                .filter(|(of, other, _)| (*of, other.class, other.total) == (gpus, signature.class, signature.total));
             let lack = same.map_or_else(
-                || self.first_lack(state, choices, face, (gpus, face.total.cores, face.total.mem_mib)),
+                || self.first_lack(state, choices, signature, (gpus, signature.total.cores, signature.total.mem_mib)),
                 |(.., lack)| lack,
             );
-            known = Some((gpus, face, lack));
-            let lack = self.for_share(face, lack, |kind, _| kind.mem_mib.into());
+            known = Some((gpus, signature, lack));
+            let lack = self.for_share(signature, lack, |kind, _| kind.mem_mib.into());
             if survey.count(alike, lack) {
-                let sound = |gpu_type| face.kind(gpu_type).map_or(0, GpusOfType::healthy);
+                let sound = |gpu_type| signature.kind(gpu_type).map_or(0, GpusOfType::healthy);
                 let most = self.types.iter().map(|gpu_type| sound(*gpu_type)).max().unwrap_or(0);
                 survey.add(state, self.shape, alike, most < self.shape.gpus_per_node());
             }
@@ -153,7 +154,7 @@ impl SurveyQuery<'_> {
         survey
     }
 
-    /// Counts the machines in service as the plan has left them.
+    /// Counts the nodes in service as the plan has left them.
     pub fn survey_now<'a>(
         &self,
         state: &'a State,
@@ -161,21 +162,21 @@ impl SurveyQuery<'_> {
         machines: &[EquivalentNodes<'_>],
     ) -> Survey<'a> {
         let mut survey = self.new_survey();
-        for alike in machines.iter().filter(|alike| alike.face.service == ServiceState::In) {
-            let face = alike.face;
-            let gpus = self.most(|gpu_type| face.kind(gpu_type).map_or(0, |kind| self.with_room(face, kind)));
-            let lack = match face.short_device(self.shape) {
+        for alike in machines.iter().filter(|alike| alike.signature.service == ServiceState::In) {
+            let signature = alike.signature;
+            let gpus = self.most(|gpu_type| signature.kind(gpu_type).map_or(0, |kind| self.with_room(signature, kind)));
+            let lack = match signature.short_device(self.shape) {
                 Some((_, free)) if gpus.count_ones() >= self.shape.gpus_per_node() => (Step::Devices, free.into()),
-                _ => self.first_lack(state, choices, face, (gpus, face.cores_free, face.mem_free_mib)),
+                _ => self.first_lack(state, choices, signature, (gpus, signature.cores_free, signature.mem_free_mib)),
             };
-            let lack = self.for_share(face, lack, |kind, request| {
-                if self.is_large_enough(kind) { face.largest_free_milli(kind, request.user()).into() } else { 0 }
+            let lack = self.for_share(signature, lack, |kind, request| {
+                if self.is_large_enough(kind) { signature.largest_free_milli(kind, request.user()).into() } else { 0 }
             });
-            let is_full = lack == (Step::Fits, 0) && face.is_full;
+            let is_full = lack == (Step::Fits, 0) && signature.is_full;
             if survey.count(alike, if is_full { (Step::Leases, 0) } else { lack }) {
                 survey.add(state, self.shape, alike, false);
             }
-            let sick = face.kinds.iter().filter(|kind| self.types.contains(&kind.gpu_type)).map(|kind| kind.sick);
+            let sick = signature.kinds.iter().filter(|kind| self.types.contains(&kind.gpu_type)).map(|kind| kind.sick);
             survey.unhealthy += sick.sum::<u32>() * count_of(alike);
         }
         survey
@@ -186,22 +187,23 @@ impl SurveyQuery<'_> {
     }
 
     /// The usable GPUs. For a share it does not matter which GPU has room, so that is all or none.
-    fn with_room(&self, face: &NodeSignature, kind: &GpusOfType) -> Mask {
+    fn with_room(&self, signature: &NodeSignature, kind: &GpusOfType) -> Mask {
         let Some(request) = self.shape.share_request() else { return kind.usable };
-        let fits =
-            request.on_gpu(kind.mem_mib).is_some_and(|share| share.milli <= face.largest_free_milli(kind, share.user));
+        let fits = request
+            .on_gpu(kind.mem_mib)
+            .is_some_and(|share| share.milli <= signature.largest_free_milli(kind, share.user));
         if fits { kind.present } else { 0 }
     }
 
     /// For a share that lacks a GPU, replaces the number of GPUs by the best `measure` of one.
     fn for_share(
         &self,
-        face: &NodeSignature,
+        signature: &NodeSignature,
         lack: (Step, u64),
         measure: impl Fn(&GpusOfType, ShareRequest) -> u64,
     ) -> (Step, u64) {
         let (Some(request), Step::Gpus) = (self.shape.share_request(), lack.0) else { return lack };
-        let kinds = self.types.iter().filter_map(|gpu_type| face.kind(*gpu_type));
+        let kinds = self.types.iter().filter_map(|gpu_type| signature.kind(*gpu_type));
         (Step::Gpus, kinds.map(|kind| measure(kind, request)).max().unwrap_or(0))
     }
 
@@ -209,24 +211,23 @@ impl SurveyQuery<'_> {
         Survey { must_be_together: self.shape.required_level().is_some(), ..Survey::default() }
     }
 
-    /// The GPUs of the type that the machine has most of.
+    /// The GPUs of the type that the node has most of.
     fn most(&self, of_type: impl Fn(GpuTypeId) -> Mask) -> Mask {
         self.types.iter().map(|gpu_type| of_type(*gpu_type)).max_by_key(|gpus| gpus.count_ones()).unwrap_or(0)
     }
 
-    /// The first step that a machine with so many GPUs, cores and so much memory fails, and how much it has of what is
-    /// short.
+    /// The first step that a node with these resources fails, and how much it has of the scarce one.
     fn first_lack(
         &self,
         state: &State,
         choices: &mut GpuSelectionCache,
-        face: &NodeSignature,
+        signature: &NodeSignature,
         (gpus, cores, mem_mib): (Mask, u32, u64),
     ) -> (Step, u64) {
         if gpus.count_ones() < self.shape.gpus_per_node() {
             return (Step::Gpus, gpus.count_ones().into());
         }
-        let (needs_cores, needs_mem_mib) = face.total.request(self.shape);
+        let (needs_cores, needs_mem_mib) = signature.total.request(self.shape);
         if cores < needs_cores {
             return (Step::Cores, cores.into());
         }
@@ -234,7 +235,7 @@ impl SurveyQuery<'_> {
             return (Step::Memory, mem_mib);
         }
         let Some(want) = gpu_request(self.shape) else { return (Step::Fits, 0) };
-        match choices.choose(state, face.class, gpus, want) {
+        match choices.choose(state, signature.class, gpus, want) {
             Ok(_) => (Step::Fits, 0),
             Err(Shortage::Bandwidth { best_mbps }) => (Step::Links, (*best_mbps).into()),
             // More GPUs than the class has links for: how they are linked is unknown.
@@ -248,7 +249,7 @@ fn count_of(alike: &EquivalentNodes<'_>) -> u32 {
 }
 
 impl<'a> Survey<'a> {
-    /// Counts machines at the first step that they fail. Returns true if they fail none.
+    /// Counts nodes at the first step that they fail. Returns true if they fail none.
     fn count(&mut self, alike: &EquivalentNodes<'_>, (lacks, has): (Step, u64)) -> bool {
         let machines = count_of(alike);
         for (step, tally) in STEPS.into_iter().zip(&mut self.tallies) {
@@ -261,13 +262,13 @@ impl<'a> Survey<'a> {
         true
     }
 
-    /// The first step that too few machines pass.
+    /// The first step that too few nodes pass.
     pub fn short_step(&self, needed: u32) -> Option<(Step, &Tally)> {
         STEPS.into_iter().zip(&self.tallies).find(|(_, tally)| tally.passed < needed)
     }
 
     fn add(&mut self, state: &'a State, shape: &Shape, alike: &EquivalentNodes<'_>, is_sick: bool) {
-        let service = alike.face.service;
+        let service = alike.signature.service;
         self.all.add(FittingNodes::new(service, is_sick, count_of(alike)));
         if !self.must_be_together {
             return;
@@ -279,7 +280,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// The domain that comes nearest and how many machines it has, if the gang must be in one and none has enough.
+    /// The domain that comes nearest and how many nodes it has, if the gang must be in one and none has enough.
     pub fn short_domain(&self, needed: u32, count: impl Fn(FittingNodes) -> u32) -> Option<(String, u32)> {
         let counted = self.rooms.iter().map(|(domain, room)| (count(*room), domain));
         let most = counted.max_by_key(|(count, domain)| (*count, Reverse(*domain)));

@@ -14,22 +14,21 @@ use crate::plan::cache::Cache;
 use crate::plan::outcome::PlannedStart;
 use crate::preemption::victims::asks;
 
-/// Maximum number of cycles that are planned for one task. With more times to try than these can tell apart, a later
-/// one is told.
+/// Maximum number of trial cycles per task. If the binary search needs more, a later time is reported.
 const MAX_TRIAL_CYCLES: usize = 6;
-/// Maximum number of jobs of which the answer tells when they make room.
+/// Maximum number of protected victims that are listed.
 const MAX_LISTED_JOBS: usize = 3;
 
-/// The first time at which running jobs end for a task, if all of them run until then.
+/// The first time at which a task can preempt, assuming that all running jobs last until then.
 pub(crate) struct ProtectionExpiry {
     at_ms: u64,
     pub victims: Vec<Token>,
-    /// Once their grace is over.
+    /// The task's start, after the victims' grace period.
     pub start: PlannedStart,
 }
 
 impl ProtectionExpiry {
-    /// `None` if waiting lets no jobs end for the task, or not so that it starts before `by_ms`.
+    /// `None` unless an expiring protection lets the task start before `by_ms`.
     pub fn find(
         state: &State,
         cache: &mut Cache,
@@ -42,9 +41,9 @@ impl ProtectionExpiry {
         let mut at = |at_ms: u64| {
             let mut then = state.clone();
             then.meta.clock_ms = at_ms;
-            let look = TaskForecast::at(&then, cache, known, task, (DEFAULT_BUDGET, false));
-            let victims = look.preempts.into_iter().find(|made| made.task.job == task.job)?.victims;
-            Some(Self { at_ms, victims, start: look.start? })
+            let forecast = TaskForecast::at(&then, cache, known, task, (DEFAULT_BUDGET, false));
+            let victims = forecast.preempts.into_iter().find(|made| made.task.job == task.job)?.victims;
+            Some(Self { at_ms, victims, start: forecast.start? })
         };
         let (last, mut sooner) = times.split_last()?;
         let mut found = at(*last)?;
@@ -56,42 +55,42 @@ impl ProtectionExpiry {
                 None => sooner = &sooner[middle + 1..],
             }
         }
-        let helps = found.start.start_ms < by_ms && found.safe(state).next().is_some();
+        let helps = found.start.start_ms < by_ms && found.protected(state).next().is_some();
         helps.then_some(found)
     }
 
-    /// The victims that are safe now, each with the time until which it is.
-    fn safe<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (&'a Lease, u64)> {
+    /// The victims that are protected now, each with the end of its protection.
+    fn protected<'a>(&'a self, state: &'a State) -> impl Iterator<Item = (&'a Lease, u64)> {
         let leases = self.victims.iter().filter_map(|token| state.leases.get(token));
         leases.filter_map(|lease| Some((&lease.value, state.protected_until_ms(&lease.value)?)))
     }
 
-    /// How long it is until they end.
+    /// The time until the preemption.
     pub fn in_ms(&self, state: &State) -> u64 {
         self.at_ms.saturating_sub(state.meta.clock_ms)
     }
 
-    /// A line for each of the first jobs that are safe.
+    /// One line for each of the first protected victims.
     pub fn notes(&self, state: &State) -> Vec<String> {
-        let told = |(lease, until_ms): (&Lease, u64)| {
+        let describe = |(lease, until_ms): (&Lease, u64)| {
             let made = match state.tasks.get(&lease.task).map_or(0, |task| task.value.displaced) {
                 0 => String::new(),
                 1 => "was preempted once and ".to_owned(),
                 made => format!("was preempted {made} times and "),
             };
             let least_ms = until_ms.saturating_sub(lease.started_ms.unwrap_or(lease.granted_ms));
-            let safe = format!("it {made}is protected until its attempt has run {}", span(least_ms));
+            let protected = format!("it {made}is protected until its attempt has run {}", span(least_ms));
             format!(
-                "job {} will be preempted for it in {}: {safe}",
+                "job {} will be preempted for it in {}: {protected}",
                 id_of(state, lease.task.job),
                 span(self.in_ms(state))
             )
         };
-        self.safe(state).take(MAX_LISTED_JOBS).map(told).collect()
+        self.protected(state).take(MAX_LISTED_JOBS).map(describe).collect()
     }
 }
 
-/// The state in which no job is safe for a time only.
+/// A copy of the state without temporary protection from preemption.
 pub(crate) fn without_timed_protection(state: &State) -> State {
     let mut open = state.clone();
     open.meta.settings.planning.min_run_ms = 0;
@@ -101,7 +100,7 @@ pub(crate) fn without_timed_protection(state: &State) -> State {
     open
 }
 
-/// The times, in order, from which the task may end another lease.
+/// The sorted times at which another lease becomes preemptible by the task.
 fn times(state: &State, task: TaskKey) -> Vec<u64> {
     let Some(job) = state.jobs.get(&task.job).map(|job| &job.value).filter(|job| state.may_preempt(job)) else {
         return Vec::new();

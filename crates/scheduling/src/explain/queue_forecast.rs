@@ -14,11 +14,11 @@ use crate::placement::gang_layout::ShapeArena;
 use crate::plan::cache::Cache;
 use crate::plan::cycle::{Cycle, Limits};
 use crate::plan::outcome::Plan;
-use crate::plan::recover_memory::{is_in_doubt, recall_after};
+use crate::plan::recover_memory::{may_differ_from_leader, recall_after};
 use crate::queue::fair_share::walk;
 use crate::queue::tenant_queue::Memory;
 
-/// Maximum number of tasks of a forecast that are looked at alone.
+/// Maximum number of tasks that get an individual forecast.
 const MAX_SINGLE_FORECASTS: usize = 8;
 
 /// The reasons and starts of all tasks that one cycle looked at.
@@ -28,19 +28,19 @@ pub struct Forecast {
     waiting: Vec<(TaskKey, Arc<Reason>)>,
     starts: BTreeMap<TaskKey, u64>,
     placed: BTreeSet<TaskKey>,
-    /// What the cycle knew of the one before.
+    /// The memory that the cycle was planned with.
     memory: Arc<Memory>,
-    /// The first tasks that may end jobs, if some that run are still safe from that.
-    patient: Vec<TaskKey>,
+    /// The first tasks that may preempt, if some running jobs are still protected.
+    awaiting_expiry: Vec<TaskKey>,
 }
 
 impl Forecast {
-    /// Estimates starts for so many steps. Later starts stay unknown.
+    /// Estimates starts within a budget of `steps`. Later starts stay unknown.
     pub fn new(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>, steps: u64) -> Self {
         Self::after(state, cache, unheard, steps, None)
     }
 
-    /// The same for the leader's next cycle, which has this memory of the last one; `None` = unknown.
+    /// Like `new`, with the leader's memory of its last cycle if that is known.
     pub fn after(
         state: &State,
         cache: &mut Cache,
@@ -50,34 +50,34 @@ impl Forecast {
     ) -> Self {
         let is_known = last.is_some();
         let mut limits = Limits { memory: last.unwrap_or_default(), ..Limits::default() };
-        let shelf = ShapeArena::default();
-        let mut first = Cycle::new(state, cache, &shelf, &limits, unheard).run(&limits, None);
+        let arena = ShapeArena::default();
+        let mut first = Cycle::new(state, cache, &arena, &limits, unheard).run(&limits, None);
         let mut memory = if is_known { limits.memory.clone() } else { first.plan.memory(state) };
-        let is_unsure = !is_known && (memory.matters(state) || is_in_doubt(&first.plan, state));
-        let (mut outlook, overtaken) = if is_unsure {
+        let is_unsure = !is_known && (memory.matters(state) || may_differ_from_leader(&first.plan, state));
+        let (mut forecast, overtaken) = if is_unsure {
             let plan = std::mem::take(&mut first.plan);
             drop(first);
-            // The planner remembers for which jobs it keeps machines.
+            // The leader remembers its planned starts, so plan again with the reconstructed memory.
             memory = recall_after(&plan, state, cache, unheard);
             limits.memory = memory.clone();
-            Self::compute(Cycle::new(state, cache, &shelf, &limits, unheard).run(&limits, None), steps)
+            Self::compute(Cycle::new(state, cache, &arena, &limits, unheard).run(&limits, None), steps)
         } else {
             Self::compute(first, steps)
         };
         for task in overtaken.into_iter().take(if steps > 0 { MAX_SINGLE_FORECASTS } else { 0 }) {
             let known = ForecastContext { unheard, memory: &memory };
             match TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, false)).start {
-                Some(start) => outlook.starts.insert(task, start.start_ms),
-                None => outlook.starts.remove(&task),
+                Some(start) => forecast.starts.insert(task, start.start_ms),
+                None => forecast.starts.remove(&task),
             };
         }
-        for task in std::mem::take(&mut outlook.patient).into_iter().filter(|_| steps > 0) {
-            let by_ms = outlook.starts.get(&task).copied().unwrap_or(ENDLESS_MS);
-            let reprieve =
+        for task in std::mem::take(&mut forecast.awaiting_expiry).into_iter().filter(|_| steps > 0) {
+            let by_ms = forecast.starts.get(&task).copied().unwrap_or(ENDLESS_MS);
+            let expiry =
                 ProtectionExpiry::find(state, cache, ForecastContext { unheard, memory: &memory }, task, by_ms);
-            outlook.starts.extend(reprieve.map(|reprieve| (task, reprieve.start.start_ms)));
+            forecast.starts.extend(expiry.map(|expiry| (task, expiry.start.start_ms)));
         }
-        outlook
+        forecast
     }
 
     /// The waiting jobs of this state, or of a slightly newer one, in the order in which they would start if each had
@@ -88,27 +88,27 @@ impl Forecast {
         walk(state, memory, starts).map(|key| key.task.job)
     }
 
-    /// Also returns the tasks for which no machines are kept while others behind them start or have some kept. Their
-    /// starts are told as `why` tells them, without those behind.
+    /// Also returns the tasks that got no planned start while later ones were placed or got one. Their starts are
+    /// estimated as in `why`, ignoring later tasks.
     fn compute(mut cycle: Cycle<'_>, steps: u64) -> (Self, Vec<TaskKey>) {
         let (starts, _) = cycle.estimate(steps, None);
         let promises = cycle.plan.promises();
         let overtaken =
-            cycle.unkept.iter().filter(|(_, before)| *before < promises).map(|(task, _)| *task).collect_compact();
+            cycle.unplanned.iter().filter(|(_, before)| *before < promises).map(|(task, _)| *task).collect_compact();
         let (state, memory) = (cycle.machines.state, cycle.memory.clone());
         let Plan { places, mut reasons, preempts_from, .. } = cycle.plan;
         let may_end = |task: &TaskKey| state.jobs.get(&task.job).is_some_and(|job| state.may_preempt(&job.value));
         let waits = reasons.iter().filter(|(_, reason)| reason.ends_with_time()).map(|(task, _)| *task);
-        let patient = waits.filter(may_end).take(preempts_from.map_or(0, |_| MAX_SINGLE_FORECASTS)).collect();
+        let awaiting_expiry = waits.filter(may_end).take(preempts_from.map_or(0, |_| MAX_SINGLE_FORECASTS)).collect();
         reasons.sort_compact(|(task, _)| *task);
-        let outlook = Self {
+        let forecast = Self {
             waiting: reasons,
             starts: starts.into_iter().map(|(task, start)| (task, start.start_ms)).collect_compact(),
             placed: places.into_iter().map(|place| place.task).collect_compact(),
             memory,
-            patient,
+            awaiting_expiry,
         };
-        (outlook, overtaken)
+        (forecast, overtaken)
     }
 
     /// Why the task waits; `None` if it starts or the cycle did not reach it.
@@ -122,7 +122,7 @@ impl Forecast {
         self.placed.len()
     }
 
-    /// Why the other tasks wait that the cycle looked at.
+    /// The pending reasons of the examined tasks that don't start.
     pub fn reasons(&self) -> impl Iterator<Item = &Arc<Reason>> {
         self.waiting.iter().map(|(_, reason)| reason)
     }

@@ -43,7 +43,7 @@ pub(crate) fn removed_nodes(state: &State, selector: &Selector) -> Vec<String> {
 
 /// The selection without one of its options, for each option; then none at all. The job keeps its devices and its
 /// image.
-pub(crate) fn wider(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
+pub(crate) fn relaxed_selectors(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
     let Some(selector) = shape.machines.as_ref() else { return Vec::new() };
     let least = Selector {
         account: selector.account.clone(),

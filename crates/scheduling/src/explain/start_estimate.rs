@@ -1,6 +1,6 @@
-//! Estimates when waiting tasks start. After a whole cycle it takes the remaining tasks in order, and finds the
-//! earliest time at which each has room if all jobs before it use their time limits. For users only: the planner keeps
-//! machines just for its own planned starts.
+//! Estimates when pending tasks start. After a full cycle it takes the remaining tasks in order, and finds the earliest
+//! time at which each fits if all jobs ahead use their time limits. Estimates only inform users: the planner reserves
+//! nodes just for its own planned starts.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,10 +23,10 @@ use crate::plan::outcome::{Plan, PlannedStart};
 use crate::queue::fair_share::{is_aged, waiting_task};
 use crate::queue::tenant_queue::{Memory, standing};
 
-/// The forecast of one task goes up to its turn, then on to starts to come. Each step takes some hundred nanoseconds.
+/// The default budget for one task's forecast. Each step takes a few hundred nanoseconds.
 pub(crate) const DEFAULT_BUDGET: StepBudget = StepBudget { turn: 1_000_000, starts: 200_000 };
 
-/// Maximum number of further tasks of an array for which starts are found. Behind a longer array none is told.
+/// Maximum number of an array's remaining tasks that are simulated. Jobs behind a longer array get no estimate.
 const MAX_ARRAY_TASKS_ESTIMATED: u32 = 64;
 
 /// The latest start of a task.
@@ -51,27 +51,27 @@ pub(crate) struct TaskForecast {
     pub ahead: Vec<TaskKey>,
     /// The placements before it.
     pub before: Vec<TaskPlacement>,
-    /// The jobs that end for it, and for tasks before it.
+    /// The preemptions for this task and those ahead of it.
     pub preempts: Vec<Preempt>,
     /// What the placements and these preemptions give to each tenant.
     pub coming: BTreeMap<TenantId, Amounts>,
     /// The later starts of waiting tasks before it, as far as they were found.
     pub later: BTreeMap<TaskKey, PlannedStart>,
-    /// The jobs for which machines are kept, up to this one.
+    /// The jobs with planned starts, up to this one.
     pub kept_for: Vec<JobId>,
     /// The job of its tenant to which it must leave room within the guarantee.
     pub behind: Option<JobId>,
     /// The cost, in steps.
     pub steps: u64,
-    /// The steps did not last for the starts of all tasks before it.
+    /// The budget ran out before all tasks ahead had a start.
     pub cut_short: bool,
 }
 
-/// What all looks at one state know.
+/// The inputs that all forecasts of one state share.
 #[derive(Clone, Copy)]
 pub(crate) struct ForecastContext<'a> {
     pub unheard: &'a BTreeSet<NodeId>,
-    /// As the planner has it.
+    /// The planner's memory.
     pub memory: &'a Arc<Memory>,
 }
 
@@ -89,24 +89,24 @@ pub(crate) fn start_from_ms(start_ms: u64) -> Start {
 }
 
 impl TaskForecast {
-    /// Plans up to the task's turn and estimates its start, as far as the steps last.
+    /// Plans up to the task's turn and estimates its start, within the step budget.
     pub(crate) fn at(
         state: &State,
         cache: &mut Cache,
         ForecastContext { unheard, memory }: ForecastContext<'_>,
         task: TaskKey,
-        (steps, hasty): (StepBudget, bool),
+        (steps, optimistic): (StepBudget, bool),
     ) -> Self {
         let limits = Limits { steps: steps.turn, memory: memory.clone(), ..Limits::default() };
-        let shelf = ShapeArena::default();
-        let mut cycle = Cycle::new(state, cache, &shelf, &limits, unheard);
-        cycle.machines.hasty = hasty;
+        let arena = ShapeArena::default();
+        let mut cycle = Cycle::new(state, cache, &arena, &limits, unheard);
+        cycle.machines.optimistic = optimistic;
         let mut cycle = cycle.run(&limits, Some(task));
         let (mut starts, cut_short) = cycle.estimate(steps.starts, Some(task));
         let steps = cycle.steps;
         let coming = cycle.coming.by_tenant().clone();
-        let behind =
-            waiting_task(state, task).and_then(|(job, _)| cycle.first_before(job, &state.smallest_layout(&job.spec)));
+        let behind = waiting_task(state, task)
+            .and_then(|(job, _)| cycle.blocking_head_job(job, &state.smallest_layout(&job.spec)));
         let Plan { mut places, mut reasons, planned_starts, preempts, .. } = cycle.plan;
         let placed = places.pop_if(|place| place.task == task);
         let reason = reasons.pop_if(|(last, _)| *last == task).map(|(_, reason)| reason);
@@ -148,7 +148,7 @@ struct ArrayRemainder<'a> {
     tasks: u32,
 }
 
-/// Whether all tasks of an array start before a task that stands behind it. Elsewhere they take turns.
+/// Whether all tasks of an array start before a later task. Otherwise they alternate.
 pub(crate) fn is_wholly_before(state: &State, (array, of_array): (JobId, &Job), (task, job): (TaskKey, &Job)) -> bool {
     if state.meta.settings.planning.order == OrderBy::Fifo {
         return true;
@@ -158,26 +158,26 @@ pub(crate) fn is_wholly_before(state: &State, (array, of_array): (JobId, &Job), 
         && standing(state, array, of_array) < standing(state, task.job, job)
 }
 
-/// The jobs could run on the same machines, as far as the types of their GPUs tell.
-pub(crate) fn may_meet(one: &Shape, other: &Shape) -> bool {
+/// Whether the jobs could compete for nodes, judging by their GPU types.
+pub(crate) fn may_compete(one: &Shape, other: &Shape) -> bool {
     let is_any = |shape: &Shape| shape.gpu_types.is_empty() || shape.gpus() == 0;
     is_any(one) || is_any(other) || one.gpu_types.iter().any(|gpu_type| other.accepts(*gpu_type))
 }
 
 impl<'a> Cycle<'a> {
-    /// The start of each task that the cycle left waiting, in order, for so many more steps, and whether these did not
-    /// last. For the start of one task only those that may be in its way are looked at.
-    pub(super) fn estimate(&mut self, steps: u64, asked: Option<TaskKey>) -> (BTreeMap<TaskKey, PlannedStart>, bool) {
+    /// Estimates the starts of the tasks left pending, in order, and returns whether the budget of `steps` ran out.
+    /// With a `target`, only tasks that may compete with it are examined.
+    pub(super) fn estimate(&mut self, steps: u64, target: Option<TaskKey>) -> (BTreeMap<TaskKey, PlannedStart>, bool) {
         let state = self.machines.state;
         self.licenses.give_back();
         let reasons = std::mem::take(&mut self.plan.reasons);
         let mut starts: BTreeMap<TaskKey, PlannedStart> =
             self.plan.planned_starts.iter().map(|kept| (kept.task, kept.clone())).collect_compact();
-        let asked = asked.and_then(|task| state.jobs.get(&task.job)).map(|job| &job.value.spec.shape);
+        let target = target.and_then(|task| state.jobs.get(&task.job)).map(|job| &job.value.spec.shape);
         let waits = reasons.iter().filter(|(_, reason)| reason.ends_with_time());
         let jobs = waits.filter_map(|(task, _)| Some((*task, waiting_task(state, *task)?.0)));
         let is_whole = self.start_in_order(
-            jobs.filter(|(_, job)| asked.is_none_or(|asked| may_meet(asked, &job.spec.shape))),
+            jobs.filter(|(_, job)| target.is_none_or(|target| may_compete(target, &job.spec.shape))),
             &mut starts,
             self.steps.saturating_add(steps),
         );
@@ -208,7 +208,7 @@ impl<'a> Cycle<'a> {
         budget: u64,
     ) -> bool {
         let state = self.machines.state;
-        // A task like one that found no start finds none either: more is kept by then.
+        // If a task finds no start, an equal later one won't either: reservations only grow.
         let mut hopeless = BTreeSet::new();
         let mut rests: Vec<ArrayRemainder<'a>> = Vec::new();
         for (task, job) in jobs {
@@ -249,12 +249,11 @@ impl<'a> Cycle<'a> {
         true
     }
 
-    /// When a task has the parts for which these leases end: at the latest when their grace is over. Unknown if a
-    /// machine is silent.
+    /// When the parts are free of these victims: by the end of their grace period. Unknown if a node is silent.
     fn freed_ms(&self, parts: &[PlacementPart], victims: &[Token]) -> u64 {
         let (state, unheard) = (self.machines.state, self.machines.unheard);
         let now_ms = state.meta.clock_ms;
-        if self.machines.hasty {
+        if self.machines.optimistic {
             return now_ms;
         }
         if parts.iter().any(|part| unheard.contains(&part.node)) {

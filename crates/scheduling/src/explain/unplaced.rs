@@ -1,5 +1,5 @@
-//! Why a task that the cycle looked at finds no machines: with all numbers, or in brief for the leader, which shows its
-//! reasons to no user.
+//! Builds the reason for a task that a cycle could not place: in detail, or in brief for the leader, whose reasons no
+//! user sees.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,7 +16,7 @@ use super::bottleneck::bottleneck;
 use super::reason::Reason;
 use super::requirements::requirements_of;
 use crate::backfill::guarantee_headroom::HeadJob;
-use crate::backfill::guaranteed_demand::is_owed;
+use crate::backfill::guaranteed_demand::fits_guarantee;
 use crate::compact::CompactSort;
 use crate::placement::allocations::ENDLESS_MS;
 use crate::placement::candidates::{Candidates, has_enough};
@@ -28,52 +28,52 @@ use crate::queue::fair_share::is_within_guarantee;
 use crate::topology::network_domains::domain_for;
 
 impl<'a> Cycle<'a> {
-    /// The cache remembers between cycles that this shape has too few candidates.
-    pub(crate) fn is_remembered(&self, shape: &Shape) -> bool {
+    /// Whether a lack of candidates for this shape may be cached between cycles.
+    pub(crate) fn is_cacheable(&self, shape: &Shape) -> bool {
         self.machines.inside().is_none() && shape.required_level().is_none()
     }
 
-    /// The cost of a first look at a shape with too few candidates, the same whether that was remembered or found. A
-    /// gang without a required domain then has fewer machines listed than it needs.
-    pub(crate) fn few_looks(&self, shape: &Shape) -> u64 {
+    /// The steps charged for first examining a shape with too few candidates, equal for a cache hit and a miss. A gang
+    /// without a required domain then has fewer nodes listed than it needs.
+    pub(crate) fn unplaceable_cost(&self, shape: &Shape) -> u64 {
         self.cache.fleet.len() as u64 + u64::from(shape.nodes)
     }
 
-    /// Notes for the rest of the cycle that the shape has no room at this bar, and returns the reason. No machine is a
+    /// Notes for the rest of the cycle that the shape has no room at this bar, and returns the reason. No node is a
     /// candidate for it from `full_from` on.
     pub(crate) fn mark_unplaceable(
         &mut self,
-        asked: (&'a JobSpec, &'a Shape),
+        request: (&'a JobSpec, &'a Shape),
         bar: u64,
         full_from: Option<u64>,
     ) -> Arc<Reason> {
-        let (_, shape) = asked;
-        let looks = self.looks_to_explain(shape);
-        self.steps += looks;
-        let reason = self.no_room(asked, bar, full_from);
+        let (_, shape) = request;
+        let cost = self.explanation_cost(shape);
+        self.steps += cost;
+        let reason = self.no_room(request, bar, full_from);
         self.failed.insert(PlacementKey::new(self.machines.inside(), shape), (bar, reason.clone()));
         reason
     }
 
     fn no_room(&mut self, (spec, shape): (&JobSpec, &'a Shape), bar: u64, full_from: Option<u64>) -> Arc<Reason> {
-        let is_remembered = full_from.is_some() && self.is_remembered(shape);
+        let is_cacheable = full_from.is_some() && self.is_cacheable(shape);
         let allowed = self.cache.fleet.allowed(shape);
         let cache = &mut *self.cache;
         // For a shape that must be in one domain the full reason is needed in any case.
         let brief = self.brief.as_ref().filter(|_| shape.required_level().is_none());
-        // Idle machines would do: the job waits for busy machines, or for machines that are kept.
-        let would_do = brief.is_some() && is_remembered && cache.able.is_known(shape);
+        // The shape is known to be feasible, so the job waits for busy or reserved nodes.
+        let would_do = brief.is_some() && is_cacheable && cache.able.is_known(shape);
         let reason = match would_do {
             true if full_from == Some(0) || !has_enough(&self.machines, cache, shape) => None,
             true => Some(Reason::Soon),
             false => Some(bottleneck(&self.machines, cache, shape)),
         };
         let fits = reason == Some(Reason::Soon);
-        if !fits && is_remembered {
-            cache.seatless.note(shape, cache.fleet.moves());
+        if !fits && is_cacheable {
+            cache.unplaceable.note(shape, cache.fleet.moves());
         }
         if fits && bar > 0 {
-            return self.kept_for_another((spec, shape), bar, allowed);
+            return self.reserved_reason((spec, shape), bar, allowed);
         }
         match (brief, reason) {
             (Some(brief), None) => brief.busy.clone(),
@@ -82,14 +82,14 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// Why a job waits that stands behind its tenant's first one: for that one only if there is room.
-    pub(crate) fn behind_first(&mut self, (spec, shape): (&'a JobSpec, &'a Shape), first: HeadJob) -> Arc<Reason> {
+    /// The reason for a job behind its tenant's head job. It names the head job only if this one would otherwise fit.
+    pub(crate) fn behind_head_job(&mut self, (spec, shape): (&'a JobSpec, &'a Shape), first: HeadJob) -> Arc<Reason> {
         let state = self.machines.state;
         if self.brief.is_none() {
             let look = || Arc::new(bottleneck(&self.machines, self.cache, shape));
             let lack = self.lacks.entry(PlacementKey::new(self.machines.inside(), shape)).or_insert_with(look).clone();
             if *lack != Reason::Soon {
-                return self.cuts.reason_as_requested(state, spec, lack);
+                return self.layouts.reason_as_requested(state, spec, lack);
             }
         }
         let needs = requirements_of(state, shape, self.cache.fleet.allowed(shape));
@@ -104,7 +104,7 @@ impl<'a> Cycle<'a> {
         })
     }
 
-    /// Why the machines of the job's reservation could never run it, if that has not begun.
+    /// Why the nodes of the job's reservation could never run it, if that has not begun.
     pub(crate) fn infeasibility_in_reservation(&mut self, spec: &'a JobSpec, shape: &'a Shape) -> Option<Arc<Reason>> {
         let nodes = self.machines.window_nodes()?;
         let ask = PlacementKey::new(self.machines.inside(), shape);
@@ -117,12 +117,11 @@ impl<'a> Cycle<'a> {
                 reason
             }
         };
-        reason.is_infeasible().then(|| self.cuts.reason_as_requested(self.machines.state, spec, reason))
+        reason.is_infeasible().then(|| self.layouts.reason_as_requested(self.machines.state, spec, reason))
     }
 
-    /// Shapes are explained by groups of machines; those that must be in one domain or in a reservation, by single
-    /// machines.
-    fn looks_to_explain(&mut self, shape: &Shape) -> u64 {
+    /// The cost of an explanation: per group of nodes, or per node if the shape needs one domain or a reservation.
+    fn explanation_cost(&mut self, shape: &Shape) -> u64 {
         let by_machine = shape.required_level().is_some() || self.machines.inside().is_some();
         let fleet = &mut self.cache.fleet;
         if by_machine { fleet.machines() as u64 } else { fleet.scan_cost(shape) }
@@ -133,9 +132,9 @@ impl<'a> Cycle<'a> {
         self.plan.planned_starts.iter().filter(move |kept| kept.start_ms <= bar)
     }
 
-    /// Names the job or the reservation for which the machines are kept, and how short this one would have to be.
+    /// Names the job or the reservation that holds the nodes, and the time limit with which this job would fit.
     /// `allowed` is as in `Requirements`.
-    fn kept_for_another(
+    fn reserved_reason(
         &mut self,
         (spec, shape): (&JobSpec, &'a Shape),
         bar: u64,
@@ -178,50 +177,49 @@ impl<'a> Cycle<'a> {
         })
     }
 
-    /// By which time a job of this shape must have ended to start now, if it has no room at this bar: the last of those
-    /// from which something is kept. `None` = any known end will do, or none.
+    /// For a shape without room at this bar, the time by which it must end in order to start now. That is the start of
+    /// a reserved part. `None` if any known end will do, or none.
     fn ends_by(&mut self, shape: &'a Shape, bar: u64) -> Option<u64> {
         let times = self.machines.bars(bar.min(ENDLESS_MS - 1));
-        // Before the first of them nothing is kept, and at each one less is left than before.
+        // Nothing is reserved before the first time, and free resources shrink at each, so a binary search works.
         let later = times.get(1..)?.partition_point(|until_ms| {
-            let (mut seats, _) = Candidates::new(&self.machines, self.cache, shape, self.machines.bar(*until_ms));
-            seats.pick(&self.cache.fleet, &VecDeque::new()).is_some()
+            let (mut candidates, _) = Candidates::new(&self.machines, self.cache, shape, self.machines.bar(*until_ms));
+            candidates.pick(&self.cache.fleet, &VecDeque::new()).is_some()
         });
         times.get(later).copied()
     }
 }
 
-/// The reason as this job is told it: no time limit is proposed if the job for which machines are kept may end this
-/// one.
+/// Adapts a shared reason to this job: no time limit is suggested if the job with the planned start may preempt it.
 pub(crate) fn reason_for_job(state: &State, job: &Job, reason: Arc<Reason>) -> Arc<Reason> {
     let (first, fits) = match &*reason {
         Reason::Reserved { job, fits_ms: Some(fits), .. } => (state.jobs.get(job), *fits),
         _ => return reason,
     };
-    // For its least run time an attempt is safe.
+    // An attempt cannot be preempted during its minimum run time.
     let is_safe = fits <= state.meta.settings.planning.min_run_ms;
     if is_safe || first.is_none_or(|first| !may_end(state, &first.value, job)) {
         return reason;
     }
-    let mut told = Reason::clone(&reason);
-    if let Reason::Reserved { fits_ms, may_end, .. } = &mut told {
+    let mut adapted = Reason::clone(&reason);
+    if let Reason::Reserved { fits_ms, may_end, .. } = &mut adapted {
         (*fits_ms, *may_end) = (None, true);
     }
-    Arc::new(told)
+    Arc::new(adapted)
 }
 
-/// The first job may end the other one once that runs, by its priority or for what is guaranteed to its tenant.
+/// Whether `first` may preempt `other` once that runs, by priority or by its tenant's guarantee.
 fn may_end(state: &State, first: &Job, other: &Job) -> bool {
     let by_class = state.preempts_by_class(first) && state.is_preemptible(other);
     let is_within = |(_, above): &(TenantId, &Tenant)| is_within_guarantee(above, &above.used, &first.spec.shape);
     let guaranteed = state.tenant_chain(first.tenant).find(is_within).map(|(id, _)| id);
     let is_other = |id: TenantId| state.tenant_chain(other.tenant).all(|(above, _)| above != id);
-    let borrows = || !is_owed(state, (other.tenant, &other.spec.shape), &BTreeMap::new());
+    let borrows = || !fits_guarantee(state, (other.tenant, &other.spec.shape), &BTreeMap::new());
     state.may_preempt(first)
         && (by_class && other.spec.priority < first.spec.priority || guaranteed.is_some_and(is_other) && borrows())
 }
 
-/// The reservation that keeps the job from machines with room, if one does, and whether enough other machines have
+/// The reservation that keeps the job from nodes with room, if one does, and whether enough other nodes have
 /// room.
 fn set_aside<'a>(machines: &Machines<'a>, (spec, shape): (&JobSpec, &Shape)) -> Option<(Window<'a>, bool)> {
     let until_ms = machines.room_until(spec);

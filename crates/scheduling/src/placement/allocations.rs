@@ -9,16 +9,16 @@ use statemachine::jobs::preemption::mask_of;
 use statemachine::record::{Alloc, Devices, GpuShare, Lease, Node, Part, PartState, Versioned};
 use statemachine::{NodeId, State, TenantId, Token};
 
-/// Times from here on mean "after jobs without a time limit": the n-th such job of a machine, the oldest first, is
-/// taken to end n times this later. So a start behind few of them comes before one behind many.
+/// Times from this value on mean "after jobs without a time limit". A node's n-th oldest such job is assumed to end at
+/// n times this value, so a start behind few of them sorts before a start behind many.
 pub const ENDLESS_MS: u64 = 1 << 45;
 
-/// A job without a known end that has run for a day, in ms, will run for long.
+/// A job without a known end that has run this long is assumed to run indefinitely.
 pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 
 /// How long a part may be overdue, in ms, before it counts as one without a limit.
 const OVERDUE_TIMEOUT_MS: u64 = 600_000;
-/// The same for one that is ending: behind its grace all its processes were killed.
+/// The overdue timeout for a stopping part, whose processes were all killed after the grace period.
 const UNKILLABLE_TIMEOUT_MS: u64 = 30_000;
 
 /// When a part ends.
@@ -27,14 +27,14 @@ pub(crate) enum End {
     /// At this cluster time at the latest.
     By(u64),
     /// A lease with a time limit, or one that is ending in its grace. If it is overdue by more than `late_ms` its end
-    /// is unknown: the machine may not be able to kill its processes.
+    /// is unknown: the node may not be able to kill its processes.
     Due { since_ms: u64, end_ms: u64, late_ms: u64 },
-    /// A job without a time limit, and since when it holds its machine.
+    /// A job without a time limit, and since when it holds its node.
     Unknown { since_ms: u64 },
 }
 
 impl End {
-    /// The expected end. If that is unknown, since when the part holds its machine.
+    /// The expected end, or `Err` with the start time if the end is unknown.
     pub(crate) fn seen_at(self, now_ms: u64) -> Result<u64, u64> {
         match self {
             End::By(end_ms) => Ok(end_ms),
@@ -44,10 +44,9 @@ impl End {
     }
 }
 
-/// What one part holds on one machine.
+/// What one part holds on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Allocation {
-    /// Whose job it belongs to.
     tenant: TenantId,
     end: End,
     gpus: u128,
@@ -57,13 +56,13 @@ pub(crate) struct Allocation {
     devices: Devices,
 }
 
-/// A part that is kept for a waiting task or by a reservation.
+/// A part that is reserved for a pending task, or by an operator's reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReservedPart {
     pub from_ms: u64,
     pub until_ms: u64,
     pub part: PlacementPart,
-    /// The reservation that keeps it, by its place in `Machines::windows`.
+    /// The index in `Machines::windows` of the reservation that holds it.
     pub window: Option<usize>,
 }
 
@@ -113,7 +112,7 @@ impl Allocation {
         alloc.devices_free.take(&self.devices);
     }
 
-    /// Gives back no more than the machine has: it may have registered again with less than its parts hold.
+    /// Releases the resources, capped at the node's capacity: it may have re-registered with less than its parts hold.
     pub(crate) fn give_back(&self, node: &Node, alloc: &mut Alloc) {
         alloc.release_gpus(self.gpus, self.share);
         for ((free, cores), all) in alloc.cores_free.iter_mut().zip(&self.cores_by_numa).zip(&node.cores_by_numa) {
@@ -124,7 +123,7 @@ impl Allocation {
     }
 }
 
-/// What is free, without the leases.
+/// Copies the free resources, without the list of leases.
 pub(crate) fn free_of(alloc: &Alloc) -> Alloc {
     let Alloc { free_gpus, mem_free_mib, .. } = *alloc;
     let (cores_free, devices_free) = (alloc.cores_free.clone(), alloc.devices_free.clone());
@@ -139,7 +138,7 @@ pub(crate) fn idle_gpus(state: &State, part: &PlacementPart) -> usize {
     part.gpu_order.iter().filter(|slot| is_idle(**slot)).count()
 }
 
-/// Takes what the part holds.
+/// Subtracts the part's resources from `alloc`.
 pub(crate) fn take(alloc: &mut Alloc, part: &PlacementPart) {
     alloc.take_gpus(mask_of(part), part.share);
     for (free, cores) in alloc.cores_free.iter_mut().zip(&part.cores_by_numa) {
@@ -149,7 +148,7 @@ pub(crate) fn take(alloc: &mut Alloc, part: &PlacementPart) {
     alloc.devices_free.take(&part.devices);
 }
 
-/// Leaves what is free in both.
+/// Intersects `free` with `other`.
 pub(crate) fn lower(free: &mut Alloc, other: &Alloc) {
     free.intersect_gpus(other);
     for (free, other) in free.cores_free.iter_mut().zip(&other.cores_free) {
@@ -159,13 +158,13 @@ pub(crate) fn lower(free: &mut Alloc, other: &Alloc) {
     free.devices_free = free.devices_free.common(&other.devices_free);
 }
 
-/// What each lease of a state holds on each machine. Kept from plan to plan.
+/// What each lease of a state holds on each node. Kept from plan to plan.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AllocationIndex {
     leases: Table<Token, Versioned<Lease>>,
     /// Sorted by token.
     on: BTreeMap<NodeId, Vec<(Token, Allocation)>>,
-    /// The leases that have ended by the fault of a machine, and still drain.
+    /// The leases that have ended by the fault of a node, and still drain.
     lost: BTreeSet<Token>,
     /// The leases that hold a share of a GPU.
     shares: BTreeSet<Token>,
@@ -256,8 +255,8 @@ pub(crate) fn lease_end_ms(state: &State, lease: &Lease) -> Option<u64> {
     due(state, lease).seen_at(state.meta.clock_ms).ok()
 }
 
-/// The same where these machines are silent. There the end of a decided lease is unknown: its processes may run until
-/// their own deadline.
+/// Like `lease_end_ms`, but the end of a decided lease on a silent node is unknown: its processes may run until their
+/// own deadline.
 pub(crate) fn reported_end_ms(state: &State, unheard: &BTreeSet<NodeId>, lease: &Lease) -> Option<u64> {
     let is_silent = |part: &Part| part.state != PartState::Released && unheard.contains(&part.node);
     let may_live_on = lease.verdict.is_some() && lease.parts.iter().any(is_silent);
@@ -269,7 +268,7 @@ pub(crate) fn runs_indefinitely(state: &State, lease: &Lease) -> bool {
     lease_end_ms(state, lease).is_none() && lease.granted_ms.saturating_add(DAY_MS) <= state.meta.clock_ms
 }
 
-/// What is held on one machine, each with its end. Ends lie in the future, since these parts still run.
+/// Pairs a node's allocations with their ends. Every end is in the future, since these parts still run.
 pub(crate) fn with_ends<'a>(
     holdings: impl Iterator<Item = &'a Allocation> + Clone,
     now_ms: u64,
@@ -277,7 +276,7 @@ pub(crate) fn with_ends<'a>(
     let since = |holding: &Allocation| holding.end.seen_at(now_ms).err();
     let mut endless: Vec<u64> = holdings.clone().filter_map(since).collect();
     endless.sort_unstable();
-    // Parts of equal age count in their order.
+    // Break ties in age by iteration order.
     let mut equal: BTreeMap<u64, u64> = BTreeMap::new();
     let mut end_ms = |holding: &Allocation| match holding.end.seen_at(now_ms) {
         Ok(end_ms) => end_ms.max(now_ms.saturating_add(1)),

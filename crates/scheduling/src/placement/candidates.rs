@@ -1,9 +1,9 @@
-//! For one shape: the machines that have room for a part of it, the best fit first. Kept up to date while a plan takes
-//! resources, so that the next job of equal shape costs a look-up, not a scan. What is kept for other tasks counts as
-//! taken from the *bar* on: a time at which the task would still run.
+//! The nodes with room for a part of one shape, best fit first. Updated as a plan takes resources, so that the next job
+//! of that shape costs a lookup rather than a scan. The *bar* is a time at which the task would still run: resources
+//! reserved for other tasks from then or earlier count as taken.
 //!
-//! Machines that are alike offer the same. For a job on any one machine their groups are ranked. For other jobs the
-//! machines with room are listed, and `network_domains` chooses those of a gang.
+//! Equivalent nodes score the same, so a single-node job that may run almost anywhere ranks whole groups. Other jobs
+//! list individual nodes, and `network_domains` chooses those of a gang.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,7 +23,7 @@ use crate::plan::cache::Cache;
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 use crate::topology::network_domains::{Candidate, Domains, FitScore, NO_COMMON_DOMAIN, rank_order_key};
 
-/// By the type of the GPUs; `None` for a shape without any.
+/// Scores by GPU type; `None` for a shape without GPUs.
 type FitScores = Vec<(Option<GpuTypeId>, FitScore)>;
 
 pub(crate) struct Candidates<'a> {
@@ -38,20 +38,20 @@ enum Kind<'a> {
     Listed(RankedNodes<'a>),
 }
 
-/// Groups of machines, the best first.
+/// Groups of nodes, the best first.
 #[derive(Default)]
 struct RankedGroups {
-    /// Machines that the job may use, nearly all; `None` = all.
+    /// Nodes that the job may use, nearly all; `None` = all.
     among: Option<AllowedNodes>,
     by_type: BTreeMap<Option<GpuTypeId>, BTreeSet<(FitScore, usize)>>,
-    /// How far `Fleet::born` was read.
+    /// How far `Fleet::populated` was read.
     read: usize,
 }
 
-/// Machines one by one.
+/// Individual nodes, best first.
 #[derive(Default)]
 struct RankedNodes<'a> {
-    /// Machines that the job may use; `None` = all.
+    /// Nodes that the job may use; `None` = all.
     among: Option<AllowedNodes>,
     by_type: BTreeMap<Option<GpuTypeId>, BTreeSet<Candidate>>,
     of_node: BTreeMap<NodeId, FitScores>,
@@ -62,31 +62,33 @@ struct RankedNodes<'a> {
 }
 
 impl<'a> Candidates<'a> {
-    /// Looks at each group of machines once, and returns the number of looks. The fleet must have followed the plan.
+    /// Scores each group of nodes once, and returns the cost in steps. Call `Fleet::follow` first.
     pub(crate) fn new(machines: &Machines<'a>, cache: &mut Cache, shape: &'a Shape, bar: u64) -> (Self, u64) {
         let among = among(machines, &mut cache.fleet, shape);
         let (choices, fleet) = (&mut cache.choices, &cache.fleet);
-        let is_ranked = shape.nodes == 1 && among.as_ref().is_none_or(|among| among.are_out);
-        // A group of which the job may use no machine now may get another one.
+        let is_ranked = shape.nodes == 1 && among.as_ref().is_none_or(|among| among.is_deny_list);
+        // Rank all groups: one without an allowed node now may gain one later.
         let groups = fleet.alike(among.as_ref().filter(|_| !is_ranked));
         let kind = match is_ranked {
-            true => {
-                Kind::Ranked(RankedGroups { among: among.clone(), read: fleet.born().len(), ..RankedGroups::default() })
-            }
+            true => Kind::Ranked(RankedGroups {
+                among: among.clone(),
+                read: fleet.populated().len(),
+                ..RankedGroups::default()
+            }),
             false => Kind::Listed(RankedNodes {
                 among: among.clone(),
                 read: machines.touched.len(),
                 ..RankedNodes::default()
             }),
         };
-        let mut seats = Self { shape, bar, state: machines.state, kind };
-        let mut looks = groups.len() as u64;
+        let mut candidates = Self { shape, bar, state: machines.state, kind };
+        let mut cost = groups.len() as u64;
         for alike in &groups {
-            let offers = offers_of(machines, choices, alike.face, (shape, bar));
-            match &mut seats.kind {
+            let offers = offers_of(machines, choices, alike.signature, (shape, bar));
+            match &mut candidates.kind {
                 Kind::Ranked(ranking) => ranking.enter(alike.number, &offers),
                 Kind::Listed(listing) if !offers.is_empty() => {
-                    looks += alike.nodes.len() as u64;
+                    cost += alike.nodes.len() as u64;
                     alike
                         .nodes
                         .iter()
@@ -95,21 +97,21 @@ impl<'a> Candidates<'a> {
                 Kind::Listed(_) => {}
             }
         }
-        (seats, looks)
+        (candidates, cost)
     }
 
-    /// Looks again at what has changed, and returns the number of looks. The fleet must have followed the plan.
+    /// Rescores what has changed, and returns the cost in steps. Call `Fleet::follow` first.
     pub(crate) fn refresh(&mut self, machines: &Machines<'a>, cache: &mut Cache) -> u64 {
         let (choices, fleet) = (&mut cache.choices, &cache.fleet);
-        let asked = (self.shape, self.bar);
+        let request = (self.shape, self.bar);
         match &mut self.kind {
             Kind::Ranked(ranking) => {
-                let born = &fleet.born()[ranking.read..];
-                ranking.read += born.len();
-                for number in born {
-                    ranking.enter(*number, &offers_of(machines, choices, &fleet.group(*number).face, asked));
+                let populated = &fleet.populated()[ranking.read..];
+                ranking.read += populated.len();
+                for number in populated {
+                    ranking.enter(*number, &offers_of(machines, choices, &fleet.group(*number).signature, request));
                 }
-                born.len() as u64
+                populated.len() as u64
             }
             Kind::Listed(listing) => {
                 let touched: BTreeSet<NodeId> = machines.touched[listing.read..].iter().copied().collect();
@@ -118,8 +120,8 @@ impl<'a> Candidates<'a> {
                     let path = path_for(self.state, self.shape, *node);
                     listing.leave(path, *node);
                     if listing.among.as_ref().is_none_or(|among| among.allows(*node)) {
-                        let face = fleet.group_of(*node).map(|number| &fleet.group(number).face);
-                        let offers = face.map(|face| offers_of(machines, choices, face, asked));
+                        let signature = fleet.group_of(*node).map(|number| &fleet.group(number).signature);
+                        let offers = signature.map(|signature| offers_of(machines, choices, signature, request));
                         listing.enter(path, *node, &offers.unwrap_or_default());
                     }
                 }
@@ -128,12 +130,12 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    /// Machines for the whole gang with the types of their GPUs, in the order of the ranks. `None` if too few have
+    /// Nodes for the whole gang with the types of their GPUs, in the order of the ranks. `None` if too few have
     /// room.
     ///
     /// All get GPUs of one type if possible: the first that will do in the shape's order. A shape that accepts any type
-    /// gets the one whose machines are nearest to each other, then fit best. Types are mixed only if the shape allows
-    /// it and no single type is enough. Machines in `avoid` are taken only if the others are not enough.
+    /// gets the one whose nodes are nearest to each other, then fit best. Types are mixed only if the shape allows
+    /// it and no single type is enough. Nodes in `avoid` are taken only if the others are not enough.
     pub(crate) fn pick(&mut self, fleet: &Fleet, avoid: &VecDeque<NodeId>) -> Option<Vec<(NodeId, Option<GpuTypeId>)>> {
         if let Kind::Ranked(ranking) = &mut self.kind {
             ranking.forget_empty(fleet);
@@ -145,12 +147,14 @@ impl<'a> Candidates<'a> {
             self.types()
                 .into_iter()
                 .filter_map(|gpu_type| of(&gpu_type))
-                .min_by_key(|(_, (spread, seats))| (*spread, fit_of(seats)))
+                .min_by_key(|(_, (spread, candidates))| (*spread, fit_of(candidates)))
         } else {
             self.shape.gpu_types.iter().find_map(|gpu_type| of(&Some(*gpu_type)))
         };
         let mut nodes: Vec<(NodeId, Option<GpuTypeId>)> = match of_one_type {
-            Some((gpu_type, (_, seats))) => seats.into_iter().map(|seat| (seat.node, gpu_type)).collect(),
+            Some((gpu_type, (_, candidates))) => {
+                candidates.into_iter().map(|candidate| (candidate.node, gpu_type)).collect()
+            }
             None if self.shape.mix_types => self.pick_mixed(avoid)?,
             None => return None,
         };
@@ -175,21 +179,21 @@ impl<'a> Candidates<'a> {
     ) -> Option<(usize, Vec<Candidate>)> {
         let listing = match &self.kind {
             Kind::Ranked(ranking) => {
-                return ranking.first(fleet, gpu_type, avoid).map(|seat| (NO_COMMON_DOMAIN, vec![seat]));
+                return ranking.first(fleet, gpu_type, avoid).map(|candidate| (NO_COMMON_DOMAIN, vec![candidate]));
             }
             Kind::Listed(listing) => listing,
         };
-        let seats = listing.by_type.get(gpu_type)?;
+        let candidates = listing.by_type.get(gpu_type)?;
         if self.shape.nodes > 1 && avoid.is_empty() {
             return listing.domains.get(gpu_type)?.pick(usize::from(self.shape.nodes), self.shape.topology);
         }
-        self.nearest(seats.iter().map(|seat| (*seat, ())), avoid).map(|(spread, picked)| {
-            let seats = picked.into_iter().map(|(seat, ())| seat);
-            (spread, seats.collect())
+        self.nearest(candidates.iter().map(|candidate| (*candidate, ())), avoid).map(|(spread, picked)| {
+            let candidates = picked.into_iter().map(|(candidate, ())| candidate);
+            (spread, candidates.collect())
         })
     }
 
-    /// The best candidate of each machine, whatever its type. A single machine never mixes types.
+    /// The best candidate of each node, whatever its type. A single node never mixes types.
     fn pick_mixed(&self, avoid: &VecDeque<NodeId>) -> Option<Vec<(NodeId, Option<GpuTypeId>)>> {
         let Kind::Listed(listing) = &self.kind else { return None };
         let best = listing.of_node.iter().filter_map(|(node, offers)| {
@@ -198,68 +202,76 @@ impl<'a> Candidates<'a> {
         });
         let sorted: BTreeSet<(Candidate, Option<GpuTypeId>)> = best.collect();
         let (_, picked) = self.nearest(sorted.iter().copied(), avoid)?;
-        Some(picked.into_iter().map(|(seat, gpu_type)| (seat.node, gpu_type)).collect())
+        Some(picked.into_iter().map(|(candidate, gpu_type)| (candidate.node, gpu_type)).collect())
     }
 
-    /// Candidates of a gang as near to each other as possible, without machines in `avoid`. If it needs some of these,
-    /// and for a single machine, the best candidates.
+    /// Picks a gang's candidates as close together as possible, outside `avoid`. Falls back to the best fit if it needs
+    /// avoided nodes, and for a single node.
     fn nearest<T: Copy>(
         &self,
-        seats: impl Iterator<Item = (Candidate, T)> + Clone,
+        candidates: impl Iterator<Item = (Candidate, T)> + Clone,
         avoid: &VecDeque<NodeId>,
     ) -> Option<(usize, Vec<(Candidate, T)>)> {
         if self.shape.nodes > 1 {
-            let liked: BTreeMap<Candidate, T> = seats.clone().filter(|(seat, _)| !avoid.contains(&seat.node)).collect();
+            let liked: BTreeMap<Candidate, T> =
+                candidates.clone().filter(|(candidate, _)| !avoid.contains(&candidate.node)).collect();
             let mut domains = Domains::default();
-            for seat in liked.keys() {
-                domains.insert(rank_order_key(self.state, seat.node).0, *seat);
+            for candidate in liked.keys() {
+                domains.insert(rank_order_key(self.state, candidate.node).0, *candidate);
             }
             if let Some((spread, picked)) = domains.pick(usize::from(self.shape.nodes), self.shape.topology) {
-                return Some((spread, picked.into_iter().map(|seat| (seat, liked[&seat])).collect()));
+                return Some((spread, picked.into_iter().map(|candidate| (candidate, liked[&candidate])).collect()));
             }
         }
         let picked = match self.shape.required_level() {
-            Some(level) => self.first_inside(level, seats, avoid),
-            None => self.first(seats, avoid),
+            Some(level) => self.first_inside(level, candidates, avoid),
+            None => self.first(candidates, avoid),
         };
         picked.map(|picked| (NO_COMMON_DOMAIN, picked))
     }
 
-    /// Candidates of the domain that needs the fewest machines in `avoid`, and has the fewest machines among equals.
+    /// Candidates of the domain that needs the fewest nodes in `avoid`, and has the fewest nodes among equals.
     fn first_inside<T: Copy>(
         &self,
         level: Level,
-        seats: impl Iterator<Item = (Candidate, T)>,
+        candidates: impl Iterator<Item = (Candidate, T)>,
         avoid: &VecDeque<NodeId>,
     ) -> Option<Vec<(Candidate, T)>> {
         let mut inside: BTreeMap<Path<'_>, Vec<(Candidate, T)>> = BTreeMap::new();
-        for (seat, what) in seats {
-            if let Some(domain) = self.state.nodes.get(&seat.node).and_then(|node| node.value.domain(level)) {
-                inside.entry(domain).or_default().push((seat, what));
+        for (candidate, what) in candidates {
+            if let Some(domain) = self.state.nodes.get(&candidate.node).and_then(|node| node.value.domain(level)) {
+                inside.entry(domain).or_default().push((candidate, what));
             }
         }
-        let picked =
-            inside.into_values().filter_map(|seats| Some((seats.len(), self.first(seats.into_iter(), avoid)?)));
-        let avoided = |seats: &[(Candidate, T)]| seats.iter().filter(|(seat, _)| avoid.contains(&seat.node)).count();
-        picked.min_by_key(|(size, seats)| (avoided(seats), *size)).map(|(_, seats)| seats)
+        let picked = inside
+            .into_values()
+            .filter_map(|candidates| Some((candidates.len(), self.first(candidates.into_iter(), avoid)?)));
+        let avoided = |candidates: &[(Candidate, T)]| {
+            candidates.iter().filter(|(candidate, _)| avoid.contains(&candidate.node)).count()
+        };
+        picked.min_by_key(|(size, candidates)| (avoided(candidates), *size)).map(|(_, candidates)| candidates)
     }
 
-    /// The first candidates, as many as the gang has machines. Those in `avoid` come last, beginning with the one that
+    /// The first candidates, as many as the gang has nodes. Those in `avoid` come last, beginning with the one that
     /// has been there for longest.
     fn first<T>(
         &self,
-        seats: impl Iterator<Item = (Candidate, T)>,
+        candidates: impl Iterator<Item = (Candidate, T)>,
         avoid: &VecDeque<NodeId>,
     ) -> Option<Vec<(Candidate, T)>> {
         let needed = usize::from(self.shape.nodes);
         let (mut picked, mut avoided) = (Vec::with_capacity(needed), Vec::new());
-        for (seat, what) in seats {
+        for (candidate, what) in candidates {
             if picked.len() == needed {
                 break;
             }
-            if avoid.contains(&seat.node) { avoided.push((seat, what)) } else { picked.push((seat, what)) }
+            if avoid.contains(&candidate.node) {
+                avoided.push((candidate, what))
+            } else {
+                picked.push((candidate, what))
+            }
         }
-        avoided.sort_by_key(|(seat, _)| avoid.iter().position(|node| *node == seat.node));
+        avoided.sort_by_key(|(candidate, _)| avoid.iter().position(|node| *node == candidate.node));
         picked.extend(avoided.into_iter().take(needed - picked.len()));
         (picked.len() == needed).then_some(picked)
     }
@@ -272,7 +284,7 @@ impl RankedGroups {
         }
     }
 
-    /// Removes groups in front that have no machine left. A group that gets one again is entered again.
+    /// Removes groups in front that have no node left. A group that gets one again is entered again.
     fn forget_empty(&mut self, fleet: &Fleet) {
         for ranked in self.by_type.values_mut() {
             while ranked.first().is_some_and(|(_, number)| fleet.group(*number).nodes.is_empty()) {
@@ -281,8 +293,7 @@ impl RankedGroups {
         }
     }
 
-    /// The best candidate outside `avoid`, else the best one there. Of equal candidates the one in the rack with the
-    /// fewest idle machines.
+    /// The best candidate, outside `avoid` if possible. Ties go to the rack with the fewest idle nodes.
     fn first(&self, fleet: &Fleet, gpu_type: &Option<GpuTypeId>, avoid: &VecDeque<NodeId>) -> Option<Candidate> {
         let ranked = self.by_type.get(gpu_type)?;
         let best = |may_be: &dyn Fn(&NodeId) -> bool| {
@@ -304,10 +315,10 @@ impl RankedGroups {
 impl<'a> RankedNodes<'a> {
     fn enter(&mut self, path: Option<Path<'a>>, node: NodeId, offers: &FitScores) {
         for (gpu_type, offer) in offers {
-            let seat = Candidate { offer: *offer, node };
-            self.by_type.entry(*gpu_type).or_default().insert(seat);
+            let candidate = Candidate { offer: *offer, node };
+            self.by_type.entry(*gpu_type).or_default().insert(candidate);
             if let Some(path) = path {
-                self.domains.entry(*gpu_type).or_default().insert(path, seat);
+                self.domains.entry(*gpu_type).or_default().insert(path, candidate);
             }
         }
         if !offers.is_empty() {
@@ -317,24 +328,23 @@ impl<'a> RankedNodes<'a> {
 
     fn leave(&mut self, path: Option<Path<'a>>, node: NodeId) {
         for (gpu_type, offer) in self.of_node.remove(&node).unwrap_or_default() {
-            let seat = Candidate { offer, node };
-            self.by_type.entry(gpu_type).or_default().remove(&seat);
+            let candidate = Candidate { offer, node };
+            self.by_type.entry(gpu_type).or_default().remove(&candidate);
             if let Some(path) = path {
-                self.domains.entry(gpu_type).or_default().remove(path, &seat);
+                self.domains.entry(gpu_type).or_default().remove(path, &candidate);
             }
         }
     }
 }
 
-/// Enough machines are candidates for the shape, if nothing were kept for other tasks. The fleet must have followed the
-/// plan.
+/// Whether the shape has enough candidates, ignoring what is reserved for other tasks. Call `Fleet::follow` first.
 pub(crate) fn has_enough(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> bool {
     let among = among(machines, &mut cache.fleet, shape);
     let (choices, fleet) = (&mut cache.choices, &cache.fleet);
     let mut counts: BTreeMap<Option<GpuTypeId>, usize> = BTreeMap::new();
     fleet.alike(among.as_ref()).iter().any(|alike| {
-        let offers = offers_of(machines, choices, alike.face, (shape, 0));
-        // If types may be mixed, each machine counts once.
+        let offers = offers_of(machines, choices, alike.signature, (shape, 0));
+        // If types may be mixed, each node counts once.
         let kinds = offers.iter().map(|(gpu_type, _)| gpu_type.filter(|_| !shape.mix_types));
         let most = if shape.mix_types { 1 } else { offers.len() };
         kinds.take(most).any(|kind| {
@@ -345,28 +355,27 @@ pub(crate) fn has_enough(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
     })
 }
 
-/// The shape had too few candidates, and no machine that has changed since offers one. The fleet must have followed the
-/// plan.
+/// Whether the shape had too few candidates and no node has become one since. Call `Fleet::follow` first.
 pub(crate) fn is_still_unplaceable(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> bool {
-    let Cache { choices, fleet, seatless, .. } = cache;
-    let entered = seatless.since(shape).and_then(|moves| fleet.entered_since(moves));
-    let is_seatless = entered.is_some_and(|groups| {
-        let mut faces = groups.into_iter().map(|number| &fleet.group(number).face);
-        faces.all(|face| offers_of(machines, choices, face, (shape, 0)).is_empty())
+    let Cache { choices, fleet, unplaceable, .. } = cache;
+    let entered = unplaceable.since(shape).and_then(|moves| fleet.entered_since(moves));
+    let is_unplaceable = entered.is_some_and(|groups| {
+        let mut signatures = groups.into_iter().map(|number| &fleet.group(number).signature);
+        signatures.all(|signature| offers_of(machines, choices, signature, (shape, 0)).is_empty())
     });
-    if is_seatless {
-        seatless.note(shape, fleet.moves());
+    if is_unplaceable {
+        unplaceable.note(shape, fleet.moves());
     }
-    is_seatless
+    is_unplaceable
 }
 
-/// The machines that a job may use, if its own selection or its reservation restricts them.
+/// The nodes that a job may use, if its own selection or its reservation restricts them.
 fn among(machines: &Machines<'_>, fleet: &mut Fleet, shape: &Shape) -> Option<AllowedNodes> {
     let chosen = fleet.chosen_by(shape);
     fleet.in_window(machines, chosen.as_ref()).or(chosen)
 }
 
-/// The domains of the machine, for a gang.
+/// The domains of the node, for a gang.
 fn path_for<'a>(state: &'a State, shape: &Shape, node: NodeId) -> Option<Path<'a>> {
     if shape.nodes < 2 {
         return None;
@@ -375,40 +384,45 @@ fn path_for<'a>(state: &'a State, shape: &Shape, node: NodeId) -> Option<Path<'a
 }
 
 /// How well the candidates of a gang fit, less is better: fragmentation, free GPUs, then the lowest bandwidth.
-fn fit_of(seats: &[Candidate]) -> (Option<Loss>, u32, Reverse<u32>, Option<NodeId>) {
-    let free = seats.iter().map(|seat| seat.offer.gpus_free).sum();
-    let slowest = seats.iter().map(|seat| seat.offer.gbps.0).min().unwrap_or(0);
+fn fit_of(candidates: &[Candidate]) -> (Option<Loss>, u32, Reverse<u32>, Option<NodeId>) {
+    let free = candidates.iter().map(|candidate| candidate.offer.gpus_free).sum();
+    let slowest = candidates.iter().map(|candidate| candidate.offer.gbps.0).min().unwrap_or(0);
     // Equal losses go by node, because using up one GPU type first packs worse.
-    let (loss, node) = seats.first().and_then(|seat| Some((seat.offer.loss?, seat.node))).unzip();
+    let (loss, node) = candidates.first().and_then(|candidate| Some((candidate.offer.loss?, candidate.node))).unzip();
     (loss, free, Reverse(slowest), node)
 }
 
-/// What a machine with this signature offers to the shape at this bar.
+/// Scores a node with this signature for the shape at this bar.
 fn offers_of(
     machines: &Machines<'_>,
     choices: &mut GpuSelectionCache,
-    face: &NodeSignature,
+    signature: &NodeSignature,
     (shape, bar): (&Shape, u64),
 ) -> FitScores {
-    let Some(alone) = &face.alone else { return offers(machines, choices, face, shape) };
-    let beside = if face.has_room() { machines.signature_beside(alone.node, bar) } else { None };
+    let Some(alone) = &signature.alone else { return offers(machines, choices, signature, shape) };
+    let beside = if signature.has_room() { machines.signature_at_bar(alone.node, bar) } else { None };
     beside.map_or_else(Vec::new, |beside| offers(machines, choices, &beside, shape))
 }
 
-/// What a machine with this signature offers to the shape, if its job may use the machine.
-fn offers(machines: &Machines<'_>, choices: &mut GpuSelectionCache, face: &NodeSignature, shape: &Shape) -> FitScores {
-    let (cores, mem_mib) = face.total.request(shape);
-    if !face.has_room() || face.cores_free < cores || face.mem_free_mib < mem_mib {
+/// Scores a node with this signature for the shape, assuming that the job may use the node.
+fn offers(
+    machines: &Machines<'_>,
+    choices: &mut GpuSelectionCache,
+    signature: &NodeSignature,
+    shape: &Shape,
+) -> FitScores {
+    let (cores, mem_mib) = signature.total.request(shape);
+    if !signature.has_room() || signature.cores_free < cores || signature.mem_free_mib < mem_mib {
         return Vec::new();
     }
-    if face.short_device(shape).is_some() {
+    if signature.short_device(shape).is_some() {
         return Vec::new();
     }
-    let splits_devices = face.splits_devices(shape);
-    let devices_free: u32 = face.devices_free.values().sum();
-    let gpus_present = || face.kinds.iter().map(|kind| kind.present.count_ones()).sum::<u32>();
-    let is_risky = face.is_on_probation && (shape.nodes > 1 || shape.gpus_per_node() > gpus_present() / 2);
-    let is_reliable = !face.is_on_probation;
+    let splits_devices = signature.splits_devices(shape);
+    let devices_free: u32 = signature.devices_free.values().sum();
+    let gpus_present = || signature.kinds.iter().map(|kind| kind.present.count_ones()).sum::<u32>();
+    let is_risky = signature.is_on_probation && (shape.nodes > 1 || shape.gpus_per_node() > gpus_present() / 2);
+    let is_reliable = !signature.is_on_probation;
     let offer_of = |loss: Option<Loss>, gpus_free, gbps| FitScore {
         splits_devices,
         is_risky,
@@ -418,37 +432,37 @@ fn offers(machines: &Machines<'_>, choices: &mut GpuSelectionCache, face: &NodeS
         gbps,
         is_reliable,
         // The loss covers cores; packing them as well would strand GPUs.
-        cores_free: if loss.is_some() { 0 } else { face.cores_free },
+        cores_free: if loss.is_some() { 0 } else { signature.cores_free },
     };
     let mix = (shape.nodes == 1 && machines.has_shares()).then(|| machines.mix());
-    let loss = |kind: &node_signature::GpusOfType, gpus| mix.map(|mix| mix.loss_of_whole(face, kind, gpus, cores));
+    let loss = |kind: &node_signature::GpusOfType, gpus| mix.map(|mix| mix.loss_of_whole(signature, kind, gpus, cores));
     let Some(want) = gpu_request(shape) else {
         // Jobs without GPUs go where the fewest GPUs are free: those may need the cores.
-        let gpus_free = face.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
-        let loss = face.kinds.iter().filter_map(|kind| loss(kind, 0)).max();
+        let gpus_free = signature.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
+        let loss = signature.kinds.iter().filter_map(|kind| loss(kind, 0)).max();
         return vec![(None, offer_of(loss, gpus_free, Reverse(0)))];
     };
     let offer = |kind: &node_signature::GpusOfType| {
         let gpus_free = kind.usable.count_ones();
         if let Some(request) = shape.share_request() {
-            let (loss, _) = machines.mix().best_gpu(face, kind, request.on_gpu(kind.mem_mib)?, cores)?;
+            let (loss, _) = machines.mix().best_gpu(signature, kind, request.on_gpu(kind.mem_mib)?, cores)?;
             return Some((Some(kind.gpu_type), offer_of(Some(loss), gpus_free, Reverse(0))));
         }
         if gpus_free < want.gpus {
             return None;
         }
-        let choice = choices.choose(machines.state, face.class, kind.usable, want).as_ref().ok()?;
+        let choice = choices.choose(machines.state, signature.class, kind.usable, want).as_ref().ok()?;
         let gbps = Reverse(choice.mbps / 1_000);
         Some((Some(kind.gpu_type), offer_of(loss(kind, want.gpus), gpus_free, gbps)))
     };
     // In the order of the shape's types, else of the slots.
     match shape.gpu_types.is_empty() {
-        true => face.kinds.iter().filter(|kind| shape.accepts(kind.gpu_type)).filter_map(offer).collect(),
-        false => shape.gpu_types.iter().filter_map(|gpu_type| face.kind(*gpu_type)).filter_map(offer).collect(),
+        true => signature.kinds.iter().filter(|kind| shape.accepts(kind.gpu_type)).filter_map(offer).collect(),
+        false => shape.gpu_types.iter().filter_map(|gpu_type| signature.kind(*gpu_type)).filter_map(offer).collect(),
     }
 }
 
-/// The same for one machine with so much free.
+/// Like `offers`, for one node with the given free resources.
 fn offers_on(
     machines: &Machines<'_>,
     choices: &mut GpuSelectionCache,
@@ -461,7 +475,7 @@ fn offers_on(
     offers(machines, choices, &NodeSignature::with_free(machines.state, node, alloc), shape)
 }
 
-/// The candidates of a machine with so much free, by the type of the GPUs.
+/// The candidates on a node with the given free resources, by GPU type.
 pub(crate) fn candidates_on(
     machines: &Machines<'_>,
     cache: &mut Cache,
@@ -472,7 +486,7 @@ pub(crate) fn candidates_on(
     offers.into_iter().map(|(gpu_type, offer)| (gpu_type, Candidate { offer, node: id })).collect()
 }
 
-/// A machine with so much free is a candidate for the shape, with GPUs of this type if it needs some.
+/// Whether a node with the given free resources fits the shape, using this GPU type if it needs GPUs.
 pub(crate) fn is_candidate(
     machines: &Machines<'_>,
     cache: &mut Cache,

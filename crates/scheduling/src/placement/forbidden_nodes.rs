@@ -59,7 +59,7 @@ impl<'a> Cycle<'a> {
                 self.steps += self.machines.state.nodes.len() as u64;
                 let smallest = without_forbidden(&self.machines, self.cache, job, sizes.last()?).and_then(Result::ok);
                 let narrowed = smallest.map_or(sizes, |Shape { machines, .. }| {
-                    self.cuts
+                    self.layouts
                         .store(sizes.iter().map(|size| Shape { machines: machines.clone(), ..size.clone() }).collect())
                 });
                 *self.narrowed.entry(key).or_insert(narrowed)

@@ -1,5 +1,5 @@
-//! The machines as one plan sees them: what its placements have left free, what becomes free later, and what is kept
-//! for waiting tasks. `statemachine::nodes::fit` decides what fits.
+//! The nodes as one plan sees them: what its placements have left free, what becomes free later, and what is reserved
+//! for pending tasks. `statemachine::nodes::fit` decides what fits.
 
 use std::borrow::Cow;
 use std::cell::{OnceCell, RefCell};
@@ -21,44 +21,43 @@ use crate::backfill::starvation::Turnover;
 use crate::topology::gpu_selection::GpuRequest;
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 
-/// An optimistic estimate takes jobs to use `1 / HASTE` of their limits: on real logs four of five waiting jobs start
-/// no sooner than that.
+/// An optimistic estimate divides time limits by this. On real traces, four of five pending jobs start no sooner.
 const OPTIMISTIC_SPEEDUP: u64 = 10;
 
-/// What a shape asks of the GPUs of one machine; `None` for a shape without GPUs.
+/// What a shape asks of the GPUs of one node; `None` for a shape without GPUs.
 pub(crate) fn gpu_request(shape: &Shape) -> Option<GpuRequest> {
     let gpus = shape.gpus_per_node();
     (gpus > 0).then_some(GpuRequest { gpus, several_nodes: shape.nodes > 1, min_mbps: shape.min_bandwidth_mbps })
 }
 
-/// The state's machines, less what the plan has taken.
+/// The state's nodes, less what the plan has taken.
 pub(crate) struct Machines<'a> {
     pub(crate) state: &'a State,
     pub(crate) unheard: &'a BTreeSet<NodeId>,
-    /// Optimistic estimate: running jobs end at once, and new ones use `1 / HASTE` of their limits.
-    pub(crate) hasty: bool,
-    /// Leases that count as ending at once, since the examined job may end them.
+    /// Optimistic estimate: running jobs end at once, and new ones use `1 / OPTIMISTIC_SPEEDUP` of their limits.
+    pub(crate) optimistic: bool,
+    /// Leases that count as ending at once, since the current job may preempt them.
     pub(crate) cleared: BTreeSet<Token>,
     /// If set, only the parts that it expects to end do so.
     pub(crate) turnover: Option<Turnover>,
     left: BTreeMap<NodeId, RemainingResources>,
-    /// Machines that lost something, in order. Each view of the machines remembers how far it has read.
+    /// Log of the nodes on which resources were taken or reserved. Each consumer tracks how far it has read.
     pub(crate) touched: Vec<NodeId>,
     held: Arc<AllocationIndex>,
     kept: BTreeMap<NodeId, Vec<ReservedPart>>,
-    /// When the parts that are kept for tasks are needed.
+    /// The start times of the parts reserved for tasks.
     starts: BTreeSet<u64>,
     windows: Vec<Window<'a>>,
     /// When the reservations begin.
     window_starts: BTreeSet<u64>,
     /// The reservation that the examined job names, by its place in `windows`.
     inside: Option<usize>,
-    /// The job can't start before; 0 = at any time.
+    /// The current job's earliest start; 0 = any time.
     not_before_ms: u64,
     /// Parts that this plan frees by preemption; the state has no claims for them yet.
-    made_room: Vec<PlacementPart>,
-    /// Signatures of the machines where something is kept, until these lose more.
-    faces: RefCell<BTreeMap<NodeId, Signatures>>,
+    new_claims: Vec<PlacementPart>,
+    /// Cached signatures of the nodes with reserved parts. `touch` invalidates them.
+    signatures: RefCell<BTreeMap<NodeId, Signatures>>,
     mix: OnceCell<WorkloadMix<'a>>,
 }
 
@@ -74,12 +73,12 @@ struct RemainingResources {
 }
 
 impl<'a> Machines<'a> {
-    /// `held` must be of this state.
+    /// `held` must be up to date with `state`.
     pub(crate) fn new(state: &'a State, held: Arc<AllocationIndex>, unheard: &'a BTreeSet<NodeId>) -> Self {
         let mut machines = Self {
             state,
             unheard,
-            hasty: false,
+            optimistic: false,
             cleared: BTreeSet::new(),
             turnover: None,
             left: BTreeMap::new(),
@@ -91,8 +90,8 @@ impl<'a> Machines<'a> {
             window_starts: BTreeSet::new(),
             inside: None,
             not_before_ms: 0,
-            made_room: Vec::new(),
-            faces: RefCell::default(),
+            new_claims: Vec::new(),
+            signatures: RefCell::default(),
             mix: OnceCell::new(),
         };
         machines.set_aside();
@@ -113,7 +112,7 @@ impl<'a> Machines<'a> {
         shape.gpus() > u32::from(!self.has_shares())
     }
 
-    /// Keeps the machines of each reservation whole for its time.
+    /// Blocks all resources of each reservation's nodes for its window.
     fn set_aside(&mut self) {
         for (nth, window) in self.windows.iter().enumerate() {
             self.window_starts.insert(window.from_ms);
@@ -127,7 +126,7 @@ impl<'a> Machines<'a> {
         }
     }
 
-    /// Sets the examined job: its reservation decides which machines it may use.
+    /// Sets the examined job: its reservation decides which nodes it may use.
     pub(crate) fn set_job(&mut self, spec: &JobSpec) {
         let name = spec.reservation();
         let own = |window: &Window<'_>| window.record.name == name;
@@ -135,12 +134,12 @@ impl<'a> Machines<'a> {
         self.not_before_ms = 0;
     }
 
-    /// Starts of the examined job are sought from then on.
+    /// Restricts the search for the current job's start to `from_ms` or later.
     pub(crate) fn set_earliest_start(&mut self, from_ms: u64) {
         self.not_before_ms = from_ms;
     }
 
-    /// The machines of other reservations than the examined job's that begin by then.
+    /// The nodes of reservations that begin by `end_ms`, except the current job's own.
     pub(crate) fn reserved_by(&self, end_ms: u64) -> impl Iterator<Item = NodeId> {
         let others = self.windows.iter().enumerate().filter(|(nth, _)| Some(*nth) != self.inside);
         others
@@ -153,12 +152,12 @@ impl<'a> Machines<'a> {
         self.inside
     }
 
-    /// Its name; empty = the job names none that exists.
+    /// The name of the current job's reservation; empty if it has none that exists.
     pub(crate) fn window_name(&self) -> &'a str {
         self.inside.map_or("", |nth| self.windows[nth].record.name.as_str())
     }
 
-    /// The machines of that reservation.
+    /// The nodes of the current job's reservation.
     pub(crate) fn window_nodes(&self) -> Option<&'a BTreeSet<NodeId>> {
         self.inside.map(|nth| &self.windows[nth].record.nodes)
     }
@@ -171,24 +170,24 @@ impl<'a> Machines<'a> {
         is_bound.then_some((from_ms.max(self.not_before_ms), until_ms))
     }
 
-    /// The examined job names no reservation, or one that has this machine.
+    /// The examined job names no reservation, or one that has this node.
     pub(crate) fn is_open(&self, id: NodeId) -> bool {
         self.inside.is_none_or(|nth| self.windows[nth].record.nodes.contains(&id))
     }
 
-    /// The first reservation of others on the machine that begins before `until_ms`.
+    /// The first reservation of others on the node that begins before `until_ms`.
     pub(crate) fn window_on(&self, id: NodeId, until_ms: u64) -> Option<Window<'a>> {
-        let kept = self.kept_on(id).filter(|kept| kept.window.is_some() && kept.from_ms < until_ms);
+        let kept = self.reserved_on(id).filter(|kept| kept.window.is_some() && kept.from_ms < until_ms);
         let first = kept.min_by_key(|kept| kept.from_ms)?;
         first.window.map(|nth| self.windows[nth])
     }
 
-    /// Some reservation begins before then.
+    /// Whether any reservation begins before `until_ms`.
     pub(crate) fn has_windows_before(&self, until_ms: u64) -> bool {
         self.window_starts.range(..until_ms).next().is_some()
     }
 
-    /// When the reservations to come begin.
+    /// The start times of future reservations.
     pub(crate) fn windows_ahead(&self) -> impl Iterator<Item = u64> + '_ {
         self.window_starts.range(self.state.meta.clock_ms.saturating_add(1)..).copied()
     }
@@ -199,63 +198,61 @@ impl<'a> Machines<'a> {
         Some((node, alloc))
     }
 
-    /// The machine is not silent and may take one more lease, of a task without a claim.
+    /// The node is not silent and may take one more lease, of a task without a claim.
     pub(crate) fn takes_leases(&self, id: NodeId) -> bool {
         self.takes_lease_of(id, TaskKey::only(JobId(0)))
     }
 
-    /// The same for this task.
+    /// Whether the node is responsive and may take a lease of this task.
     pub(crate) fn takes_lease_of(&self, id: NodeId, task: TaskKey) -> bool {
         !self.unheard.contains(&id) && self.has_lease_left(id, task)
     }
 
-    /// The machine may take one more lease, silent or not.
+    /// The node may take one more lease, silent or not.
     pub(crate) fn has_lease_left(&self, id: NodeId, task: TaskKey) -> bool {
         let held = self.state.allocs.get(&id).map_or(0, |alloc| alloc.leases.len());
         self.takes_lease_beside(id, held, task)
     }
 
-    /// The same if it holds so many leases beside the planned ones.
+    /// Like `has_lease_left`, for a node with `held` leases in addition to the planned ones.
     pub(crate) fn takes_lease_beside(&self, id: NodeId, held: usize, task: TaskKey) -> bool {
         let planned = self.left.get(&id).map_or(0, |left| left.parts.len());
         self.state.takes_lease(id, held + planned, task)
     }
 
-    /// How many parts the plan has put on a machine, and how many are kept there.
+    /// The numbers of placed and of reserved parts on a node.
     pub(crate) fn changes_on(&self, id: NodeId) -> (usize, usize) {
         let parts = self.left.get(&id).map_or(0, |left| left.parts.len());
         (parts, self.kept.get(&id).map_or(0, Vec::len))
     }
 
-    /// What is free on a machine for a task that still runs at `bar`: parts that are kept from then on or earlier count
-    /// as taken.
+    /// A node's free resources for a task that still runs at `bar`. Reserved parts that begin by then count as taken.
     pub(crate) fn beside(&self, id: NodeId, bar: u64) -> Option<(&'a Node, Cow<'_, Alloc>)> {
         let (node, alloc) = self.node(id)?;
-        if bar == 0 || self.kept_on(id).all(|kept| kept.from_ms > bar) {
+        if bar == 0 || self.reserved_on(id).all(|kept| kept.from_ms > bar) {
             return Some((node, Cow::Borrowed(alloc)));
         }
         Some((node, Cow::Owned(self.free_during(id, self.state.meta.clock_ms, u64::MAX, bar)?)))
     }
 
-    /// The signature of a machine in service for a task that still runs at `bar`.
-    pub(crate) fn signature_beside(&self, id: NodeId, bar: u64) -> Option<Arc<NodeSignature>> {
-        let asked = (bar, self.inside);
-        let mut faces = self.faces.borrow_mut();
-        let known = faces.entry(id).or_default();
-        if let Some((_, face)) = known.iter().find(|(of, _)| *of == asked) {
-            return Some(face.clone());
+    /// The signature of a node in service for a task that still runs at `bar`.
+    pub(crate) fn signature_at_bar(&self, id: NodeId, bar: u64) -> Option<Arc<NodeSignature>> {
+        let key = (bar, self.inside);
+        let mut signatures = self.signatures.borrow_mut();
+        let known = signatures.entry(id).or_default();
+        if let Some((_, signature)) = known.iter().find(|(of, _)| *of == key) {
+            return Some(signature.clone());
         }
         let (node, alloc) = self.beside(id, bar)?;
-        let face = Arc::new(NodeSignature::with_free(self.state, node, &alloc));
-        known.push((asked, face.clone()));
-        Some(face)
+        let signature = Arc::new(NodeSignature::with_free(self.state, node, &alloc));
+        known.push((key, signature.clone()));
+        Some(signature)
     }
 
-    /// What is free on a machine during all of [`from_ms`, `until_ms`), less the parts that are kept from `bar` on or
-    /// earlier.
+    /// A node's resources that are free throughout [`from_ms`, `until_ms`), minus reserved parts that begin by `bar`.
     pub(crate) fn free_during(&self, id: NodeId, from_ms: u64, until_ms: u64, bar: u64) -> Option<Alloc> {
         let (node, alloc) = self.node(id)?;
-        let kept: Vec<&ReservedPart> = self.kept_on(id).filter(|kept| kept.from_ms <= bar).collect();
+        let kept: Vec<&ReservedPart> = self.reserved_on(id).filter(|kept| kept.from_ms <= bar).collect();
         let holdings = self.holdings(id);
         let at = |time: u64| {
             let mut alloc = allocations::free_of(alloc);
@@ -267,20 +264,20 @@ impl<'a> Machines<'a> {
             }
             alloc
         };
-        // Only when a kept part begins does less become free.
+        // Free resources shrink only when a reserved part begins.
         let later = kept.iter().map(|kept| kept.from_ms).filter(|start| *start > from_ms && *start < until_ms);
         let mut free = at(from_ms);
         later.for_each(|start| allocations::lower(&mut free, &at(start)));
         Some(free)
     }
 
-    /// The parts on a machine with the times of their ends, in no order.
+    /// The parts on a node with the times of their ends, in no order.
     pub(crate) fn holdings(&self, id: NodeId) -> Vec<(u64, &Allocation)> {
         let leased = self.held.on(id);
         let planned = self.left.get(&id).map(|left| left.parts.as_slice()).unwrap_or_default();
         let now_ms = self.state.meta.clock_ms;
         let mut holdings = allocations::with_ends(leased.clone().chain(planned), now_ms);
-        if self.hasty {
+        if self.optimistic {
             holdings.iter_mut().take(leased.len()).for_each(|(end, _)| *end = now_ms.saturating_add(1));
         } else if let Some(turnover) = self.turnover {
             holdings.iter_mut().filter(|(_, held)| !turnover.expects(held.end())).for_each(|(end, _)| *end = u64::MAX);
@@ -292,10 +289,11 @@ impl<'a> Machines<'a> {
         holdings
     }
 
-    /// How long a job holds its machines, and its end if it starts now.
+    /// How long a job holds its nodes, and its end if it starts now.
     pub(crate) fn length_of(&self, spec: &JobSpec) -> (Option<u64>, End) {
         let (length, now_ms) = (spec.length_ms(), self.state.meta.clock_ms);
-        let length = if self.hasty { Some(length.map_or(1, |length| length / OPTIMISTIC_SPEEDUP)) } else { length };
+        let length =
+            if self.optimistic { Some(length.map_or(1, |length| length / OPTIMISTIC_SPEEDUP)) } else { length };
         let ends = |length| End::By(now_ms.saturating_add(length));
         (length, length.map_or(End::Unknown { since_ms: now_ms }, ends))
     }
@@ -310,7 +308,7 @@ impl<'a> Machines<'a> {
         self.room_ms(spec).map_or(u64::MAX, |length| self.state.meta.clock_ms.saturating_add(length))
     }
 
-    /// Takes a part that a claim of the state keeps. This comes before all other placements.
+    /// Allocates a claimed part. Must be called before all other placements.
     pub(crate) fn take_claimed(&mut self, part: &PlacementPart, end: End, tenant: TenantId) {
         self.take(part, end, tenant);
         if let Some(left) = self.left.get_mut(&part.node) {
@@ -318,59 +316,58 @@ impl<'a> Machines<'a> {
         }
     }
 
-    /// Subtracts what the plan has put on the machine, or freed there for other tasks. Claims of the state are
+    /// Subtracts what the plan has put on the node, or freed there for other tasks. Claims of the state are
     /// subtracted already.
     pub(crate) fn take_planned(&self, id: NodeId, alloc: &mut Alloc) {
         let planned = self.left.get(&id).map(|left| &left.parts[left.claimed..]).unwrap_or_default();
         planned.iter().for_each(|holding| holding.take_from(alloc));
-        self.made_room.iter().filter(|part| part.node == id).for_each(|part| allocations::take(alloc, part));
+        self.new_claims.iter().filter(|part| part.node == id).for_each(|part| allocations::take(alloc, part));
     }
 
-    /// Keeps a part from now on, for a task that jobs make room for and that ends at `until_ms`. `is_new`: the state
-    /// has no claim for it yet.
-    pub(crate) fn keep_room(&mut self, part: &PlacementPart, until_ms: u64, is_new: bool) {
+    /// Reserves a part from now until `until_ms` for a preempting task. `is_new`: the state has no claim for it yet.
+    pub(crate) fn reserve_claim(&mut self, part: &PlacementPart, until_ms: u64, is_new: bool) {
         self.keep(self.state.meta.clock_ms, until_ms, part.clone());
         if is_new {
-            self.made_room.push(part.clone());
+            self.new_claims.push(part.clone());
         }
     }
 
-    /// What is kept on a machine for others than the examined job.
-    pub(crate) fn kept_on(&self, id: NodeId) -> impl Iterator<Item = &ReservedPart> {
+    /// The parts reserved on a node, except by the current job's own reservation.
+    pub(crate) fn reserved_on(&self, id: NodeId) -> impl Iterator<Item = &ReservedPart> {
         let kept = self.kept.get(&id).map(Vec::as_slice).unwrap_or_default();
         kept.iter().filter(|kept| kept.window.is_none() || kept.window != self.inside)
     }
 
-    /// The bar of a task that ends at `until_ms`: the last time before it from which something is kept; 0 = none.
+    /// The bar of a task that ends at `until_ms`: the last earlier time at which a reserved part begins; 0 = none.
     pub(crate) fn bar(&self, until_ms: u64) -> u64 {
         let of_windows = self.window_starts.range(..until_ms).next_back().copied().unwrap_or(0);
         self.bar_of_tasks(until_ms).max(of_windows)
     }
 
-    /// The same for parts that are kept for tasks, without reservations.
+    /// Like `bar`, but ignores operators' reservations.
     pub(crate) fn bar_of_tasks(&self, until_ms: u64) -> u64 {
         self.starts.range(..until_ms).next_back().copied().unwrap_or(0)
     }
 
-    /// The times up to this bar from which something is kept, in order.
+    /// The start times of reserved parts up to `bar`, sorted.
     pub(crate) fn bars(&self, bar: u64) -> Vec<u64> {
         let bars: BTreeSet<u64> = self.starts.range(..=bar).chain(self.window_starts.range(..=bar)).copied().collect();
         bars.into_iter().collect()
     }
 
-    /// Something is kept from a time to come.
-    pub(crate) fn keeps_more(&self) -> bool {
+    /// Whether any reserved part begins in the future.
+    pub(crate) fn has_future_reservations(&self) -> bool {
         self.bar(u64::MAX) > self.state.meta.clock_ms
     }
 
-    /// Keeps a part for a waiting task.
+    /// Reserves a part for a pending task.
     pub(crate) fn keep(&mut self, from_ms: u64, until_ms: u64, part: PlacementPart) {
         self.starts.insert(from_ms);
         self.touch(part.node);
         self.kept.entry(part.node).or_default().push(ReservedPart { from_ms, until_ms, part, window: None });
     }
 
-    /// A part of `shape` in what is free on the machine, with GPUs of `gpu_type` if it needs any.
+    /// A part of `shape` in what is free on the node, with GPUs of `gpu_type` if it needs any.
     pub(crate) fn part(
         &self,
         choices: &mut GpuSelectionCache,
@@ -413,7 +410,7 @@ impl<'a> Machines<'a> {
         Some(slots.fold(0, |mask, slot| mask | 1 << slot) & fit::healthy_gpus(node, &[gpu_type]))
     }
 
-    /// Takes a part of a job of this tenant out of what is free, until it ends.
+    /// Allocates a part to a job of this tenant until `end`.
     pub(crate) fn take(&mut self, part: &PlacementPart, end: End, tenant: TenantId) {
         let left = match self.left.entry(part.node) {
             Entry::Occupied(left) => left.into_mut(),
@@ -429,7 +426,7 @@ impl<'a> Machines<'a> {
 
     fn touch(&mut self, id: NodeId) {
         self.touched.push(id);
-        self.faces.get_mut().remove(&id);
+        self.signatures.get_mut().remove(&id);
     }
 }
 

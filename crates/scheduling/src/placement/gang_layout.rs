@@ -15,7 +15,7 @@ use crate::explain::reason::{Reason, Requirements, Shortfall};
 /// Maximum number of open shapes whose layouts are kept; at the limit all are dropped.
 const MAX_CACHED_SHAPES: usize = 16_384;
 
-/// How open shapes are split, by shape and by how often the GPUs may be doubled. This depends on the machines and on
+/// How open shapes are split, by shape and by how often the GPUs may be doubled. This depends on the nodes and on
 /// two limits. The layout of a job in a reservation depends on that too, and is not cached.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LayoutCache {
@@ -40,15 +40,15 @@ impl LayoutCache {
         if let Some(known) = self.known.get(&spec.shape).and_then(|known| known.get(&spec.doublings())) {
             return known.clone();
         }
-        let cuts: Arc<[Shape]> = compute_layouts(state, fleet, spec).into();
-        self.known.entry(spec.shape.clone()).or_default().insert(spec.doublings(), cuts.clone());
-        cuts
+        let layouts: Arc<[Shape]> = compute_layouts(state, fleet, spec).into();
+        self.known.entry(spec.shape.clone()).or_default().insert(spec.doublings(), layouts.clone());
+        layouts
     }
 }
 
-/// One machine of each group is asked, unless their domains matter.
+/// Examines one node of each group, unless reservations or domains matter.
 fn compute_layouts(state: &State, fleet: &mut Fleet, spec: &JobSpec) -> Vec<Shape> {
-    if is_cut_by_machine(spec) {
+    if needs_per_node_scan(spec) {
         return state.layouts(spec);
     }
     let chosen = fleet.chosen_by(&spec.shape);
@@ -60,7 +60,7 @@ fn compute_layouts(state: &State, fleet: &mut Fleet, spec: &JobSpec) -> Vec<Shap
     state.layouts_over_kinds(spec, kinds)
 }
 
-fn is_cut_by_machine(spec: &JobSpec) -> bool {
+fn needs_per_node_scan(spec: &JobSpec) -> bool {
     !spec.reservation().is_empty() || spec.shape.topology.is_some_and(|topology| topology.required)
 }
 
@@ -68,7 +68,7 @@ fn is_cut_by_machine(spec: &JobSpec) -> bool {
 #[derive(Default)]
 pub(crate) struct ShapeArena(OnceCell<Box<(Arc<[Shape]>, ShapeArena)>>);
 
-/// What decides the layout: the job's reservation, its open shape, and how often the GPUs may be doubled.
+/// The inputs of a layout: the job's reservation, its open shape, and how often the GPUs may be doubled.
 type LayoutKey<'a> = (&'a str, &'a Shape, u8);
 
 pub(crate) struct CycleLayouts<'a> {
@@ -76,66 +76,66 @@ pub(crate) struct CycleLayouts<'a> {
     /// Reasons of the jobs that can't be split.
     reasons: BTreeMap<LayoutKey<'a>, Arc<Reason>>,
     /// The end of the list, where the next layout goes.
-    shelf: &'a ShapeArena,
+    arena: &'a ShapeArena,
 }
 
 impl<'a> CycleLayouts<'a> {
-    pub(crate) fn on(mut shelf: &'a ShapeArena) -> Self {
+    pub(crate) fn on(mut arena: &'a ShapeArena) -> Self {
         // An earlier cycle may have used the arena.
-        while let Some(entry) = shelf.0.get() {
-            shelf = &entry.1;
+        while let Some(entry) = arena.0.get() {
+            arena = &entry.1;
         }
-        Self { known: BTreeMap::new(), reasons: BTreeMap::new(), shelf }
+        Self { known: BTreeMap::new(), reasons: BTreeMap::new(), arena }
     }
 
     /// The shapes that are tried for a job, the largest first: its own, or each layout of an open one. Adds the cost to
     /// `steps`, the same whether or not the layout was cached.
     pub(crate) fn sizes_of(
         &mut self,
-        (state, cutting, fleet): (&State, &mut LayoutCache, &mut Fleet),
+        (state, layout_cache, fleet): (&State, &mut LayoutCache, &mut Fleet),
         spec: &'a JobSpec,
         steps: &mut u64,
     ) -> &'a [Shape] {
         if !spec.shape.is_open() {
             return std::slice::from_ref(&spec.shape);
         }
-        let key = said(spec);
+        let key = layout_key(spec);
         if let Some(sizes) = self.known.get(&key).copied() {
             return sizes;
         }
-        *steps += if is_cut_by_machine(spec) { state.nodes.len() as u64 } else { fleet.scan_cost(&spec.shape) };
-        let sizes = self.store(cutting.layouts(state, fleet, spec));
+        *steps += if needs_per_node_scan(spec) { state.nodes.len() as u64 } else { fleet.scan_cost(&spec.shape) };
+        let sizes = self.store(layout_cache.layouts(state, fleet, spec));
         self.known.insert(key, sizes);
         sizes
     }
 
     /// Keeps shapes until the cycle ends.
     pub(crate) fn store(&mut self, shapes: Arc<[Shape]>) -> &'a [Shape] {
-        let (shapes, next) = &**self.shelf.0.get_or_init(|| Box::new((shapes, ShapeArena::default())));
-        self.shelf = next;
+        let (shapes, next) = &**self.arena.0.get_or_init(|| Box::new((shapes, ShapeArena::default())));
+        self.arena = next;
         shapes
     }
 
-    /// Rewrites the reason for a split shape in terms of what the job asked for.
+    /// Rewrites the reason for a split shape in terms of the job's original request.
     pub(crate) fn reason_as_requested(&mut self, state: &State, spec: &'a JobSpec, reason: Arc<Reason>) -> Arc<Reason> {
         if !has_no_layout(spec, &reason) {
             return reason;
         }
-        let known = self.reasons.entry(said(spec));
+        let known = self.reasons.entry(layout_key(spec));
         known.or_insert_with(|| Arc::new(with_nearest_layouts(state, spec, &reason))).clone()
     }
 }
 
-fn said(spec: &JobSpec) -> LayoutKey<'_> {
+fn layout_key(spec: &JobSpec) -> LayoutKey<'_> {
     (spec.reservation(), &spec.shape, spec.doublings())
 }
 
-/// The shape is open, and no machine has as many GPUs as each part would need.
+/// The shape is open, and no node has as many GPUs as each part would need.
 fn has_no_layout(spec: &JobSpec, reason: &Reason) -> bool {
     spec.shape.is_open() && matches!(reason, Reason::Never { lack: Shortfall::Gpus(_), .. })
 }
 
-/// The same reason; for a shape that can't be split it names the GPU counts that could be.
+/// For a shape that can't be split, adds the nearest GPU counts that can. Other reasons are unchanged.
 pub(crate) fn with_nearest_layouts(state: &State, spec: &JobSpec, reason: &Reason) -> Reason {
     match reason {
         Reason::Never { needs, .. } if has_no_layout(spec, reason) => Reason::Never {

@@ -15,8 +15,8 @@ impl<'a> Cycle<'a> {
     /// The shapes that are tried for a job, the largest first.
     pub(crate) fn sizes_of(&mut self, id: JobId, job: &'a Job) -> &'a [Shape] {
         let state = self.machines.state;
-        let known = (state, &mut self.cache.cutting, &mut self.cache.fleet);
-        let sizes = self.cuts.sizes_of(known, &job.spec, &mut self.steps);
+        let known = (state, &mut self.cache.layout_cache, &mut self.cache.fleet);
+        let sizes = self.layouts.sizes_of(known, &job.spec, &mut self.steps);
         let exclusions = state.exclusions(id, job);
         if exclusions.is_empty() {
             return sizes;
@@ -57,6 +57,6 @@ impl<'a> Cycle<'a> {
         let quota = || PlannedUsage::default().hit_on_all_machines(state, tenant, smallest);
         let could_run =
             (reason == Reason::Soon || reason.ends_with_time()) && quota().is_none_or(|hit| !hit.is_infeasible());
-        could_run.then(|| self.cuts.store(sizes.into()))
+        could_run.then(|| self.layouts.store(sizes.into()))
     }
 }

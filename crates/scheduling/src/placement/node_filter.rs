@@ -18,7 +18,7 @@ pub(crate) struct AllowedNodes {
     /// In the order of their ids.
     pub listed: Arc<Vec<NodeId>>,
     /// The job may use the machines that are not listed.
-    pub are_out: bool,
+    pub is_deny_list: bool,
     /// The listed machines by group. Valid until any machine moves.
     pub grouped: Arc<NodesByGroup>,
     /// How many machines the job may use.
@@ -27,12 +27,12 @@ pub(crate) struct AllowedNodes {
 
 impl AllowedNodes {
     pub fn allows(&self, id: NodeId) -> bool {
-        self.listed.binary_search(&id).is_ok() != self.are_out
+        self.listed.binary_search(&id).is_ok() != self.is_deny_list
     }
 
     /// The machines, if these are the listed ones.
     pub fn allow_list(&self) -> Option<&[NodeId]> {
-        (!self.are_out).then_some(&**self.listed)
+        (!self.is_deny_list).then_some(&**self.listed)
     }
 }
 
@@ -78,7 +78,7 @@ impl AttributeIndex {
     }
 
     /// The machines that the selector allows, or all others if these are fewer. Also tells which of both they are, as
-    /// `AllowedNodes::are_out`.
+    /// `AllowedNodes::is_deny_list`.
     pub fn choose(&self, nodes: &Table<NodeId, Versioned<Node>>, selector: &Selector) -> (Vec<NodeId>, bool) {
         let named = |names: &BTreeSet<String>| -> BTreeSet<NodeId> {
             names.iter().filter_map(|name| self.by_name.get(name).copied()).collect()
@@ -94,16 +94,16 @@ impl AttributeIndex {
         };
         let (allowed, others): (Vec<_>, Vec<_>) = self.by_marks.values().partition(|&alike| allows(alike));
         let count = |sets: &[&BTreeSet<NodeId>]| sets.iter().map(|alike| alike.len()).sum::<usize>();
-        let are_out = count(&others) < count(&allowed);
-        let fewer = if are_out { others } else { allowed };
+        let is_deny_list = count(&others) < count(&allowed);
+        let fewer = if is_deny_list { others } else { allowed };
         let mut listed: BTreeSet<NodeId> = fewer.into_iter().flatten().copied().collect();
         let without = named(&selector.without);
-        if are_out {
+        if is_deny_list {
             listed.extend(without)
         } else {
             listed.retain(|id| !without.contains(id))
         }
-        (listed.into_iter().collect(), are_out)
+        (listed.into_iter().collect(), is_deny_list)
     }
 }
 

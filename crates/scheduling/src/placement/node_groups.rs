@@ -1,9 +1,8 @@
-//! Groups the machines that look alike to every request: the planner checks a shape once a group, not once a machine.
-//! The groups are kept from plan to plan, and only machines that changed are examined again.
+//! Groups the nodes that look alike to every request: the planner checks a shape once a group, not once a node.
+//! The groups are kept from plan to plan, and only nodes that changed are examined again.
 //!
-//! Names, labels, accounts and devices that are taken don't count: `node_filter` finds the machines for jobs that
-//! select them by these. A machine where something is kept forms its own group, since that binds some tasks and not
-//! others.
+//! Grouping ignores names, labels, accounts and allocated devices; `node_filter` handles selection by those. A node
+//! with reserved parts forms its own group, since these affect some tasks and not others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,17 +21,17 @@ use super::node_filter::{AllowedNodes, AttributeIndex, NodesByGroup};
 use super::node_signature::{NodeSignature, ServiceState, UniqueTag};
 use crate::topology::racks::Racks;
 
-/// Maximum number of selectors whose machines are cached; at the limit all are dropped.
+/// Maximum number of selectors whose nodes are cached; at the limit all are dropped.
 const MAX_CACHED_SELECTORS: usize = 1_024;
 /// Maximum number of moves between groups that are remembered.
 const MAX_TRACKED_MOVES: usize = 1_024;
 
-/// Machines with one signature. While a plan is made there may be none.
+/// The nodes with one signature. A group can become empty during a plan.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
-    pub face: Arc<NodeSignature>,
+    pub signature: Arc<NodeSignature>,
     pub nodes: BTreeSet<NodeId>,
-    /// The same machines by rack.
+    /// The same nodes by rack.
     by_rack: BTreeMap<Option<usize>, BTreeSet<NodeId>>,
 }
 
@@ -53,11 +52,11 @@ impl Group {
     }
 }
 
-/// The machines of one group that a shape may use, at least one.
+/// The nodes of one group that a shape may use, at least one.
 pub(crate) struct EquivalentNodes<'f> {
     /// Number of the group.
     pub number: usize,
-    pub face: &'f NodeSignature,
+    pub signature: &'f NodeSignature,
     pub nodes: Nodes<'f>,
 }
 
@@ -99,37 +98,37 @@ pub(crate) struct Fleet {
     unheard: BTreeSet<NodeId>,
     leases_per_node: u32,
     clock_ms: u64,
-    /// The machines by the end of their probation, at which their signatures change.
+    /// The nodes by the end of their probation, at which their signatures change.
     probation_ends: BTreeSet<(u64, NodeId)>,
     groups: Vec<Group>,
-    /// Numbers of groups that had no machine when the plan began, for reuse.
+    /// Numbers of groups that had no node when the plan began, for reuse.
     spare: Vec<usize>,
     by_face: BTreeMap<Arc<NodeSignature>, usize>,
     of_node: BTreeMap<NodeId, usize>,
     racks: Racks,
-    /// Machines whose group comes from the plan instead of the state.
+    /// Nodes whose group comes from the plan instead of the state.
     planned: BTreeSet<NodeId>,
     /// How far `Machines::touched` was read.
     read: usize,
-    /// Groups that got their first machine during this plan, in order.
-    born: Vec<usize>,
+    /// Groups that got their first node during this plan, in order.
+    populated: Vec<usize>,
     capacity: Amounts,
-    /// By GPU type, the number of machines that have some, in service or not.
+    /// By GPU type, the number of nodes that have some, in service or not.
     present: BTreeMap<GpuTypeId, u32>,
-    /// Made for the first selector.
-    marked: Option<AttributeIndex>,
-    /// With `moves` at that time.
+    /// Built when the first selector is evaluated.
+    attribute_index: Option<AttributeIndex>,
+    /// Cached selector results, each with the value of `moves` when it was computed.
     chosen: BTreeMap<Selector, (u64, AllowedNodes)>,
-    /// How often machines have changed their group.
+    /// How often nodes have changed their group.
     moves: u64,
-    /// The groups of the last moves, in order; `None` = the machine left all groups.
+    /// The groups of the last moves, in order; `None` = the node left all groups.
     entered: VecDeque<Option<usize>>,
-    /// How often machines have changed, joined, left or fallen silent.
+    /// A version that increases when a node changes, joins, leaves or falls silent.
     facts: u64,
 }
 
 impl Fleet {
-    /// Reads a state, before a plan takes anything.
+    /// Brings the groups up to date with a state, before planning.
     pub fn begin(&mut self, state: &State, unheard: &BTreeSet<NodeId>) {
         let mut changed = std::mem::take(&mut self.planned);
         changed.extend(self.unheard.symmetric_difference(unheard).copied());
@@ -142,9 +141,9 @@ impl Fleet {
             let now = state.nodes.get(id).map(|row| &row.value);
             self.count(before.as_ref().map(|row| &row.value), false);
             self.count(now, true);
-            if let Some(marked) = &mut self.marked {
-                before.iter().for_each(|row| marked.leave(*id, &row.value));
-                now.iter().for_each(|node| marked.enter(*id, node));
+            if let Some(attribute_index) = &mut self.attribute_index {
+                before.iter().for_each(|row| attribute_index.leave(*id, &row.value));
+                now.iter().for_each(|node| attribute_index.enter(*id, node));
             }
             if let Some(row) = &before {
                 self.probation_ends.remove(&(row.value.probation.until_ms, *id));
@@ -157,7 +156,7 @@ impl Fleet {
         if !registered.is_empty() || self.unheard != *unheard {
             self.facts += 1;
         }
-        let is_named_anew = |id: &NodeId| match (self.nodes.get(id), state.nodes.get(id)) {
+        let attributes_changed = |id: &NodeId| match (self.nodes.get(id), state.nodes.get(id)) {
             (Some(before), Some(now)) => {
                 let (before, now) = (&before.value, &now.value);
                 (&before.name, &before.labels, &before.lacks, &before.devices, &before.version, before.gpu_sizes())
@@ -165,7 +164,7 @@ impl Fleet {
             }
             _ => true,
         };
-        if registered.iter().any(is_named_anew) {
+        if registered.iter().any(attributes_changed) {
             self.chosen.clear();
         }
         changed.extend(registered);
@@ -180,14 +179,14 @@ impl Fleet {
         (self.nodes, self.allocs) = (state.nodes.clone(), state.allocs.clone());
         (self.claimed, self.unheard) = (claimed, unheard.clone());
         for id in changed {
-            let face = state.nodes.get(&id).map(|node| signature_of(state, unheard, id, &node.value));
-            self.put(id, face);
+            let signature = state.nodes.get(&id).map(|node| signature_of(state, unheard, id, &node.value));
+            self.put(id, signature);
         }
         self.forget_empty();
-        (self.read, self.born) = (0, Vec::new());
+        (self.read, self.populated) = (0, Vec::new());
     }
 
-    /// Reads what the plan has taken and kept since.
+    /// Regroups the nodes that the plan has touched since the last call.
     pub fn follow(&mut self, machines: &Machines<'_>) {
         let touched: BTreeSet<NodeId> = machines.touched[self.read..].iter().copied().collect();
         self.read = machines.touched.len();
@@ -197,10 +196,10 @@ impl Fleet {
         }
     }
 
-    fn put(&mut self, id: NodeId, face: Option<NodeSignature>) {
-        let number = face.map(|face| match self.by_face.get(&face) {
+    fn put(&mut self, id: NodeId, signature: Option<NodeSignature>) {
+        let number = signature.map(|signature| match self.by_face.get(&signature) {
             Some(number) => *number,
-            None => self.new_group(Arc::new(face)),
+            None => self.new_group(Arc::new(signature)),
         });
         let before = self.of_node.get(&id).copied();
         if before == number {
@@ -216,7 +215,7 @@ impl Fleet {
             self.of_node.remove(&id);
             let group = &mut self.groups[before];
             group.leave(rack, id);
-            if group.face.is_idle() {
+            if group.signature.is_idle() {
                 self.racks.count(rack, false);
             }
         }
@@ -224,17 +223,17 @@ impl Fleet {
             self.of_node.insert(id, number);
             let group = &mut self.groups[number];
             if group.nodes.is_empty() {
-                self.born.push(number);
+                self.populated.push(number);
             }
             group.enter(rack, id);
-            if group.face.is_idle() {
+            if group.signature.is_idle() {
                 self.racks.count(rack, true);
             }
         }
     }
 
-    fn new_group(&mut self, face: Arc<NodeSignature>) -> usize {
-        let group = Group { face: face.clone(), nodes: BTreeSet::new(), by_rack: BTreeMap::new() };
+    fn new_group(&mut self, signature: Arc<NodeSignature>) -> usize {
+        let group = Group { signature: signature.clone(), nodes: BTreeSet::new(), by_rack: BTreeMap::new() };
         let number = match self.spare.pop() {
             Some(number) => {
                 self.groups[number] = group;
@@ -245,7 +244,7 @@ impl Fleet {
                 self.groups.len() - 1
             }
         };
-        self.by_face.insert(face, number);
+        self.by_face.insert(signature, number);
         number
     }
 
@@ -260,7 +259,7 @@ impl Fleet {
         });
     }
 
-    /// Adds or subtracts what a machine has.
+    /// Adds a node's capacity to the totals, or subtracts it.
     fn count(&mut self, node: Option<&Node>, is_new: bool) {
         let Some(node) = node else { return };
         let total = NodeCapacity::from_node(node);
@@ -282,12 +281,12 @@ impl Fleet {
         self.present.retain(|_, machines| *machines > 0);
     }
 
-    /// Changes whenever a machine does, but not with what runs there.
+    /// A version that changes with the nodes, but not with the jobs running on them.
     pub fn facts(&self) -> u64 {
         self.facts
     }
 
-    /// Resources of all machines, in service or not.
+    /// Resources of all nodes, in service or not.
     pub fn capacity(&self) -> &Amounts {
         &self.capacity
     }
@@ -296,11 +295,11 @@ impl Fleet {
     pub fn free(&self, machines: &Machines<'_>) -> BTreeMap<GpuTypeId, u32> {
         let bar = machines.bar_of_tasks(u64::MAX);
         let mut sums: BTreeMap<GpuTypeId, u32> = BTreeMap::new();
-        for (_, group) in self.groups().filter(|(_, group)| group.face.service == ServiceState::In) {
-            let beside = group.face.alone.and_then(|alone| machines.signature_beside(alone.node, bar));
-            let face = beside.as_ref().unwrap_or(&group.face);
-            for kind in &face.kinds {
-                let shared: u32 = face.remainders(kind).map(|rest| u32::from(rest.milli)).sum();
+        for (_, group) in self.groups().filter(|(_, group)| group.signature.service == ServiceState::In) {
+            let beside = group.signature.alone.and_then(|alone| machines.signature_at_bar(alone.node, bar));
+            let signature = beside.as_ref().unwrap_or(&group.signature);
+            for kind in &signature.kinds {
+                let shared: u32 = signature.remainders(kind).map(|rest| u32::from(rest.milli)).sum();
                 let milli = kind.usable.count_ones() * MILLI_PER_GPU + shared;
                 *sums.entry(kind.gpu_type).or_default() += milli * group.nodes.len() as u32;
             }
@@ -308,7 +307,7 @@ impl Fleet {
         sums
     }
 
-    /// GPU types that some machine has.
+    /// GPU types that some node has.
     pub fn present(&self) -> impl Iterator<Item = GpuTypeId> + '_ {
         self.present.keys().copied()
     }
@@ -317,12 +316,12 @@ impl Fleet {
         self.of_node.len()
     }
 
-    /// Groups with machines, in arbitrary order.
+    /// Groups with nodes, in arbitrary order.
     pub fn groups(&self) -> impl Iterator<Item = (usize, &Group)> {
         self.groups.iter().enumerate().filter(|(_, group)| !group.nodes.is_empty())
     }
 
-    /// Number of groups with machines.
+    /// Number of groups with nodes.
     pub fn len(&self) -> usize {
         self.groups().count()
     }
@@ -331,7 +330,8 @@ impl Fleet {
         &self.groups[number]
     }
 
-    /// The machine of the group that `may_be` allows in the rack with the fewest idle machines, and how many these are.
+    /// Picks a node of the group that satisfies `may_be`, in the rack with the fewest idle nodes. Also returns that
+    /// count.
     pub fn first_of(&self, number: usize, may_be: &dyn Fn(&NodeId) -> bool) -> Option<(usize, NodeId)> {
         let racks = self.groups[number].by_rack.iter();
         let first = |(rack, nodes): (&Option<usize>, &BTreeSet<NodeId>)| {
@@ -340,13 +340,13 @@ impl Fleet {
         racks.filter_map(first).min()
     }
 
-    /// How often machines have changed their group.
+    /// How often nodes have changed their group.
     pub fn moves(&self) -> u64 {
         self.moves
     }
 
-    /// The groups that machines entered after so many moves. `None` if these are forgotten, or so many that checking
-    /// all groups costs no more.
+    /// The groups that nodes have entered since the counter was `moves`. `None` if that history is gone, or so long
+    /// that checking all groups costs no more.
     pub fn entered_since(&self, moves: u64) -> Option<Vec<usize>> {
         let most = self.entered.len().min(self.groups.len());
         let new = usize::try_from(self.moves - moves).ok().filter(|new| *new <= most)?;
@@ -358,32 +358,32 @@ impl Fleet {
         Some(numbers)
     }
 
-    /// Number of the machine's group.
+    /// Number of the node's group.
     pub fn group_of(&self, id: NodeId) -> Option<usize> {
         self.of_node.get(&id).copied()
     }
 
-    pub fn born(&self) -> &[usize] {
-        &self.born
+    pub fn populated(&self) -> &[usize] {
+        &self.populated
     }
 
-    /// The machines that the selector allows.
+    /// The nodes that the selector allows.
     pub fn chosen(&mut self, selector: &Selector) -> AllowedNodes {
         let known = self.chosen.get(selector);
         if let Some((_, chosen)) = known.filter(|(at, _)| *at == self.moves) {
             return chosen.clone();
         }
-        let (listed, are_out) = match known {
-            Some((_, chosen)) => (chosen.listed.clone(), chosen.are_out),
+        let (listed, is_deny_list) = match known {
+            Some((_, chosen)) => (chosen.listed.clone(), chosen.is_deny_list),
             None => {
-                let marked = self.marked.get_or_insert_with(|| AttributeIndex::new(&self.nodes));
-                let (listed, are_out) = marked.choose(&self.nodes, selector);
-                (Arc::new(listed), are_out)
+                let attribute_index = self.attribute_index.get_or_insert_with(|| AttributeIndex::new(&self.nodes));
+                let (listed, is_deny_list) = attribute_index.choose(&self.nodes, selector);
+                (Arc::new(listed), is_deny_list)
             }
         };
-        let count = if are_out { self.machines() - listed.len() } else { listed.len() };
+        let count = if is_deny_list { self.machines() - listed.len() } else { listed.len() };
         let grouped = Arc::new(self.grouped(&listed));
-        let chosen = AllowedNodes { listed, are_out, grouped, count };
+        let chosen = AllowedNodes { listed, is_deny_list, grouped, count };
         if self.chosen.len() >= MAX_CACHED_SELECTORS {
             self.chosen.clear();
         }
@@ -391,32 +391,32 @@ impl Fleet {
         chosen
     }
 
-    /// The machines that the shape selects; `None` if it selects none.
+    /// The nodes that the shape selects; `None` if it selects none.
     pub fn chosen_by(&mut self, shape: &Shape) -> Option<AllowedNodes> {
         shape.machines.as_ref().map(|selector| self.chosen(selector))
     }
 
-    /// How many machines the shape's selection allows, and how many there are; `None` without a selection.
+    /// How many nodes the shape's selection allows, and how many there are; `None` without a selection.
     pub fn allowed(&mut self, shape: &Shape) -> Option<(u32, u32)> {
         let count = |machines: usize| u32::try_from(machines).unwrap_or(u32::MAX);
         let allowed = self.chosen_by(shape)?.count;
         Some((count(allowed), count(self.machines())))
     }
 
-    /// What it costs to look at each group of machines that the shape allows.
+    /// The cost in steps of scanning every group that the shape allows.
     pub fn scan_cost(&mut self, shape: &Shape) -> u64 {
         let Some(chosen) = self.chosen_by(shape) else { return self.len() as u64 };
-        // To ask a machine takes less than to look at a group.
-        let asked = self.marked.as_ref().map_or(0, AttributeIndex::len) / 8;
-        (self.len() + chosen.listed.len() + asked) as u64
+        // Evaluating a selector is cheaper than scoring a group.
+        let selector_cost = self.attribute_index.as_ref().map_or(0, AttributeIndex::len) / 8;
+        (self.len() + chosen.listed.len() + selector_cost) as u64
     }
 
-    /// The machines of the job's reservation that its own selection allows; `None` if it names no reservation.
+    /// The nodes of the job's reservation that its own selection allows; `None` if it names no reservation.
     pub fn in_window(&self, machines: &Machines<'_>, chosen: Option<&AllowedNodes>) -> Option<AllowedNodes> {
         let nodes = machines.window_nodes()?.iter().copied();
         let listed: Vec<NodeId> = nodes.filter(|id| chosen.is_none_or(|chosen| chosen.allows(*id))).collect();
         let (count, grouped) = (listed.len(), Arc::new(self.grouped(&listed)));
-        Some(AllowedNodes { listed: Arc::new(listed), are_out: false, grouped, count })
+        Some(AllowedNodes { listed: Arc::new(listed), is_deny_list: false, grouped, count })
     }
 
     fn grouped(&self, nodes: &[NodeId]) -> NodesByGroup {
@@ -429,13 +429,13 @@ impl Fleet {
         grouped
     }
 
-    /// The groups of all machines, or of these.
+    /// The groups of all nodes, or of those in `among`.
     pub fn alike<'f>(&'f self, among: Option<&'f AllowedNodes>) -> Vec<EquivalentNodes<'f>> {
-        let alike = |number: usize, nodes| EquivalentNodes { number, face: &self.groups[number].face, nodes };
+        let alike = |number: usize, nodes| EquivalentNodes { number, signature: &self.groups[number].signature, nodes };
         let Some(chosen) = among else {
             return self.groups().map(|(number, group)| alike(number, Nodes::AllBut(&group.nodes, &[]))).collect();
         };
-        if !chosen.are_out {
+        if !chosen.is_deny_list {
             return chosen.grouped.iter().map(|(number, nodes)| alike(*number, Nodes::Some(nodes))).collect();
         }
         let left = self.groups().filter_map(|(number, group)| {
@@ -454,7 +454,7 @@ fn service_of(node: &Node, unheard: &BTreeSet<NodeId>, id: NodeId) -> ServiceSta
     }
 }
 
-/// The signature by the state.
+/// A node's signature in the state, before any planning.
 fn signature_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &Node) -> NodeSignature {
     let nothing = Alloc::default();
     let alloc = state.allocs.get(&id).unwrap_or(&nothing);
@@ -462,7 +462,7 @@ fn signature_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &No
     NodeSignature::new(state, node, alloc, service_of(node, unheard, id), is_full, None)
 }
 
-/// The signature by what the plan has left there.
+/// A node's signature after the plan's placements and reservations.
 fn planned_signature(machines: &Machines<'_>, id: NodeId) -> Option<NodeSignature> {
     let Some((node, alloc)) = machines.node(id) else {
         // A feasibility snapshot has no allocations.

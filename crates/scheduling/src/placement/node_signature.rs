@@ -12,7 +12,7 @@ pub(crate) struct NodeSignature {
     pub total: NodeCapacity,
     pub class: ClassId,
     pub service: ServiceState,
-    /// The machine holds as many leases as it may.
+    /// The node holds as many leases as it may.
     pub is_full: bool,
     /// It has returned from a fault recently.
     pub is_on_probation: bool,
@@ -24,7 +24,7 @@ pub(crate) struct NodeSignature {
     shared: Vec<(GpuTypeId, GpuShare)>,
     /// Other devices that are free, by type.
     pub devices_free: Counts,
-    /// The most of these that are linked with each other, for the types whose links are declared.
+    /// The size of the largest linked set of free devices, for the types whose links are declared.
     pub linked_free: Counts,
     pub alone: Option<UniqueTag>,
 }
@@ -37,7 +37,7 @@ pub(crate) enum ServiceState {
     Silent,
 }
 
-/// A machine's GPUs of one type.
+/// A node's GPUs of one type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct GpusOfType {
     pub gpu_type: GpuTypeId,
@@ -53,7 +53,7 @@ pub(crate) struct GpusOfType {
     pub mem_mib: u32,
 }
 
-/// Tells a machine where something is kept from all others. The counts change with each change of the plan there.
+/// Makes the signature of a node with reserved parts unique. The counts change whenever the plan touches the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct UniqueTag {
     pub node: NodeId,
@@ -122,12 +122,12 @@ impl NodeSignature {
         }
     }
 
-    /// The signature of a machine in service with this much free.
+    /// The signature of a node in service with this much free.
     pub fn with_free(state: &State, node: &Node, alloc: &Alloc) -> Self {
         Self::new(state, node, alloc, ServiceState::In, false, None)
     }
 
-    /// In service, with no job and no sick GPU.
+    /// Whether the node is in service, with no job and no unhealthy GPU.
     pub fn is_idle(&self) -> bool {
         let has_all = |kind: &GpusOfType| kind.usable == kind.present;
         self.service == ServiceState::In && self.cores_free == self.total.cores && self.kinds.iter().all(has_all)
@@ -145,10 +145,10 @@ impl NodeSignature {
         Some((of.as_str(), free(of)))
     }
 
-    /// Whether the shape would get devices of a type that are not all linked, on a machine that has such links.
+    /// Whether the shape would get devices of a type that are not all linked, on a node that has such links.
     pub fn splits_devices(&self, shape: &Shape) -> bool {
-        let mut asked = shape.devices().into_iter().flatten();
-        asked.any(|(of, needs)| self.linked_free.get(of).is_some_and(|most| most < needs))
+        let mut requested = shape.devices().into_iter().flatten();
+        requested.any(|(of, needs)| self.linked_free.get(of).is_some_and(|most| most < needs))
     }
 
     /// What is left of each shared GPU of this type.

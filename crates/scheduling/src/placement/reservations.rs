@@ -1,5 +1,5 @@
-//! The operator's reservations as one plan sees them: windows in cluster time on whole machines. A job that names a
-//! reservation starts only there and then. For other jobs the machines are taken during the window.
+//! The operator's reservations as one plan sees them: windows in cluster time on whole nodes. A job that names a
+//! reservation starts only there and then. For other jobs the nodes are taken during the window.
 //! `statemachine::nodes::reservation` has the rules.
 
 use statemachine::command::PlacementPart;
@@ -28,7 +28,7 @@ pub(crate) fn from_state(state: &State) -> Vec<Window<'_>> {
     windows.collect()
 }
 
-/// All that a machine has.
+/// A part that covers all of a node's resources.
 pub(crate) fn whole(id: NodeId, node: &Node) -> PlacementPart {
     let slots = node.gpus.len().min(fit::MAX_GPUS);
     PlacementPart {
@@ -42,8 +42,8 @@ pub(crate) fn whole(id: NodeId, node: &Node) -> PlacementPart {
     }
 }
 
-/// Why the job's own reservation keeps it from starting, wherever there is room.
-pub(crate) fn not_yet(state: &State, spec: &JobSpec) -> Option<Reason> {
+/// The pending reason if the job's own reservation has not begun or no longer exists.
+pub(crate) fn pending_reason(state: &State, spec: &JobSpec) -> Option<Reason> {
     let name = spec.reservation();
     if name.is_empty() {
         return None;

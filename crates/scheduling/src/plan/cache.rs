@@ -1,4 +1,4 @@
-//! What the planner keeps from one plan to the next: bandwidth tables, choices of GPUs, groups of machines.
+//! What the planner keeps from one plan to the next: bandwidth tables, choices of GPUs, groups of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,17 +15,17 @@ use crate::topology::gpu_selection::{GpuRequest, GpuSelection, Shortage};
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 use crate::topology::links::Mask;
 
-/// Maximum number of shapes kept in each map below; at the limit the map is emptied.
+/// Maximum number of shapes in each map below. A full map is cleared.
 const MAX_CACHED_SHAPES: usize = 16_384;
 
-/// Everything here follows from the state: with an empty cache the plan is the same, but slower.
+/// Derived entirely from the state: an empty cache gives the same plan, only slower.
 #[derive(Clone, Debug, Default)]
 pub struct Cache {
     pub(crate) choices: GpuSelectionCache,
     pub(crate) fleet: Fleet,
     pub(crate) able: FeasibleShapes,
-    pub(crate) cutting: LayoutCache,
-    pub(crate) seatless: UnplaceableShapes,
+    pub(crate) layout_cache: LayoutCache,
+    pub(crate) unplaceable: UnplaceableShapes,
     pub(crate) held: Arc<AllocationIndex>,
 }
 
@@ -35,7 +35,7 @@ impl Cache {
         Self { choices: GpuSelectionCache::with(tables.clone()), ..Self::default() }
     }
 
-    /// The best set of a machine's usable GPUs, cached.
+    /// The best set of a node's usable GPUs, cached.
     pub fn choose(
         &mut self,
         state: &State,
@@ -46,25 +46,25 @@ impl Cache {
         self.choices.choose(state, class, usable, want)
     }
 
-    /// Reads a state without planning. The first plan of a new leader then looks only at what has changed since.
+    /// Warms the cache without planning, so that a new leader's first plan examines only what has changed since.
     pub fn follow(&mut self, state: &State) {
         self.begin(state, &BTreeSet::new());
     }
 
-    /// Brings the cache up to this state before a plan. `unheard` are the silent machines.
+    /// Brings the cache up to this state before a plan. `unheard` are the silent nodes.
     pub(crate) fn begin(&mut self, state: &State, unheard: &BTreeSet<NodeId>) {
-        if !self.choices.revalidate(state) || self.seatless.since.len() >= MAX_CACHED_SHAPES {
-            self.seatless = UnplaceableShapes::default();
+        if !self.choices.revalidate(state) || self.unplaceable.since.len() >= MAX_CACHED_SHAPES {
+            self.unplaceable = UnplaceableShapes::default();
         }
         self.fleet.begin(state, unheard);
         self.able.begin(self.fleet.facts());
-        self.cutting.begin(self.fleet.facts(), &state.meta.settings);
+        self.layout_cache.begin(self.fleet.facts(), &state.meta.settings);
         Arc::make_mut(&mut self.held).begin(state);
     }
 }
 
-/// Shapes that the machines in service could run if they were idle, by shape and GPU types: how many machines that
-/// could run them don't. This depends on what machines are, not on what runs there.
+/// Shapes that the nodes in service could run if idle. Maps a shape and its GPU types to the number of suitable nodes
+/// that are unavailable. Independent of the running jobs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FeasibleShapes {
     /// `Fleet::facts` when this was computed.
@@ -79,7 +79,7 @@ impl FeasibleShapes {
         }
     }
 
-    /// Idle machines could run the shape, with GPUs of some type.
+    /// Idle nodes could run the shape, with GPUs of some type.
     pub fn is_known(&self, shape: &Shape) -> bool {
         self.away.contains_key(shape)
     }
@@ -93,7 +93,7 @@ impl FeasibleShapes {
     }
 }
 
-/// Shapes for which too few machines had room, with `Fleet::moves` at that time.
+/// Shapes for which too few nodes had room, with `Fleet::moves` at that time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UnplaceableShapes {
     since: BTreeMap<Shape, u64>,

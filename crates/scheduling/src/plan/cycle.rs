@@ -25,21 +25,21 @@ use crate::queue::licenses::Licenses;
 use crate::queue::quota::PlannedUsage;
 use crate::queue::tenant_queue::Memory;
 
-/// What bounds a cycle, and where it begins.
+/// The limits and the starting point of a cycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Looks at a machine or a task: some hundred nanoseconds each, but deterministic, unlike time.
+    /// Work budget. A step examines one node or task: a few hundred nanoseconds, but deterministic, unlike time.
     pub steps: u64,
     pub places: usize,
-    /// Tasks that are looked at and don't start.
+    /// Maximum number of tasks that are examined and don't start.
     pub passed: usize,
-    /// Planned starts of each pool, which is the tasks that accept the same types of GPUs. `None` = by the settings.
+    /// Maximum number of planned starts per pool. `None` uses the cluster's setting.
     pub planned_starts: Option<u32>,
     /// Continue where an earlier cycle over the same state stopped. `None` = from the front.
     pub after: Option<Position>,
     /// `Plan::memory` of the last cycle.
     pub memory: Arc<Memory>,
-    /// Leave the numbers out of reasons that time removes. The plan is the same otherwise.
+    /// Omit the details from reasons that waiting resolves. The plan is otherwise the same.
     pub in_brief: bool,
 }
 
@@ -49,7 +49,7 @@ impl Limits {
         Self { in_brief: true, ..Self::default() }
     }
 
-    /// Those of a cycle that ends behind the first tasks that don't start. Until there it plans as a whole cycle does.
+    /// Limits for a cycle that stops after `passed` blocked tasks. Up to there it plans exactly like a full cycle.
     pub fn for_queue_front(&self, passed: usize) -> Self {
         Self { passed, after: None, memory: self.memory.clone(), ..*self }
     }
@@ -69,63 +69,62 @@ impl Default for Limits {
     }
 }
 
-/// Tasks of a pool for which no start can be planned, until the planner stops trying: each may cost a look at every
-/// machine.
+/// Maximum number of failed attempts to plan a start in one pool. Each may scan every node.
 const MAX_FAILED_TRIES: u32 = 3;
 
-/// The same if some of them wait for jobs without a time limit: that says nothing of a job that asks for less.
+/// Replaces `MAX_FAILED_TRIES` if jobs without a time limit caused a failure, since a smaller job may still succeed.
 const MAX_FAILED_TRIES_ENDLESS: u32 = 8;
 
-/// One cycle under way.
+/// A planning cycle in progress.
 pub(crate) struct Cycle<'a> {
     pub machines: Machines<'a>,
-    pub cuts: CycleLayouts<'a>,
+    pub layouts: CycleLayouts<'a>,
     pub narrowed: Narrowed<'a>,
     pub cache: &'a mut Cache,
-    /// By reservation, shape and bar.
-    pub seats: BTreeMap<(ReservationScope, &'a Shape, u64), Candidates<'a>>,
+    /// Candidate nodes by reservation, shape and bar (see `Machines::bar`).
+    pub candidates: BTreeMap<(ReservationScope, &'a Shape, u64), Candidates<'a>>,
     /// Shapes that had no room, with their bar. Resources only shrink within a cycle, and a higher bar leaves less: so
     /// a shape also fails at this bar and at higher ones.
     pub failed: BTreeMap<PlacementKey<'a>, (u64, Arc<Reason>)>,
-    /// What shapes lack whose tasks stand behind `firsts`. It is told, and decides nothing.
+    /// Bottlenecks of the shapes that `guarantee_headroom` holds back. Used only for explanations.
     pub lacks: BTreeMap<PlacementKey<'a>, Arc<Reason>>,
     pub planned: PlannedUsage,
-    /// `planned` and what is kept from now on, for tasks that jobs make room for.
+    /// `planned`, plus the resources held for preempting tasks.
     pub promised: PlannedUsage,
-    /// What the planned starts need of the tenants' limits.
-    pub allowances: QuotaHeadroom,
-    pub firsts: GuaranteeHeadroom,
-    /// Machines that idle for a job which this cycle has not come to yet.
+    /// The quota reserved for planned starts.
+    pub quota_headroom: QuotaHeadroom,
+    pub guarantee_headroom: GuaranteeHeadroom,
+    /// A job that this cycle has not reached yet, and the nodes held idle for it.
     pub idling: Option<(JobId, VecDeque<NodeId>)>,
-    /// Of the last cycle.
+    /// Carried over from the previous cycle.
     pub memory: Arc<Memory>,
     pub licenses: Licenses,
     /// The balances after this plan's placements, preemptions and planned starts.
     pub budgets: Budgets,
     pub pools: BTreeMap<Pool, PoolAttempts<'a>>,
-    pub prospects: GpuAvailability,
-    /// Most planned starts of a pool.
+    pub availability: GpuAvailability,
+    /// Maximum number of planned starts per pool.
     pub starts_per_pool: u32,
-    /// The examined task gets a planned start whatever others of its pool have got: it had one before, and jobs without
-    /// a time limit stand behind it for that alone. Without one they would take its machines.
-    pub is_sure: bool,
-    /// By tenant and priority, whether jobs of a lower one wait there that have no time limit.
+    /// Exempts the current task from its pool's limit on planned starts. It had one before, and only that keeps jobs
+    /// without a time limit from overtaking it and taking its nodes.
+    pub must_plan_start: bool,
+    /// Caches `has_endless_below` by tenant and priority.
     pub above_endless: BTreeMap<(TenantId, i32), bool>,
-    /// Found once a start is to be planned.
+    /// Computed when the first start is planned.
     pub owed: Option<GuaranteedDemand<'a>>,
-    /// Tasks that were to get a planned start and did not, with `Plan::promises` at that time.
-    pub unkept: Vec<(TaskKey, usize)>,
-    /// The reasons without numbers, if these are wanted.
+    /// Tasks for which planning a start failed, each with `Plan::promises` at that time.
+    pub unplanned: Vec<(TaskKey, usize)>,
+    /// Present if `Limits::in_brief` is set.
     pub brief: Option<BriefReasons>,
-    /// The running jobs that may be ended, once they are needed.
+    /// The leases that may be preempted, computed on first use.
     pub open: Option<PreemptibleLeases>,
     pub victims: BTreeSet<Token>,
-    /// `planned` and what preemptions free for tasks. The state's claims are not in it: they count by themselves until
-    /// they are granted.
+    /// `planned`, plus what this plan's preemptions free for tasks. Excludes the state's claims, which are counted
+    /// separately until they are granted.
     pub coming: PlannedUsage,
-    /// The highest priority for which no preemption made room.
+    /// The highest priority at which the search for victims has failed.
     pub hopeless: BTreeMap<PreemptionKey<'a>, i32>,
-    /// Tasks of arrays that start, or for which room is made, beside those that have begun.
+    /// For each array, the tasks that this plan starts or preempts for.
     pub arrays: BTreeMap<JobId, ArrayStarts>,
     /// Jobs and whole arrays that this cycle ignores.
     pub skipped: BTreeSet<JobId>,
@@ -136,8 +135,8 @@ pub(crate) struct Cycle<'a> {
 /// The reservation that a task names, as in `Machines::inside`.
 pub(crate) type ReservationScope = Option<usize>;
 
-/// What the tasks of one shape ask for. The numbers stand in front because shapes lie apart in memory, and most differ
-/// in them.
+/// Identifies tasks with the same request. The numbers come first because they settle most comparisons without
+/// dereferencing the shape.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PlacementKey<'a> {
     pub inside: ReservationScope,
@@ -153,11 +152,11 @@ impl<'a> PlacementKey<'a> {
     }
 }
 
-/// Tasks for which the same preemptions make room: reservation, shape, time limit (if there are reservations), tenant,
-/// whether its class preempts, and the priority if it may take a turn.
+/// Identifies tasks that would choose the same victims: reservation, shape, time limit (if there are reservations),
+/// tenant, whether its class preempts, and the priority if it may take a time slice.
 pub(crate) type PreemptionKey<'a> = (ReservationScope, &'a Shape, Option<u64>, TenantId, bool, Option<i32>);
 
-/// Tasks that wait for the same machines: reservation, whether they need no GPUs, accepted types, the machines that the
+/// Tasks that wait for the same nodes: reservation, whether they need no GPUs, accepted types, the nodes that the
 /// user selected, if any.
 pub(crate) type Pool = (ReservationScope, bool, Vec<GpuTypeId>, Option<Selector>);
 
@@ -167,21 +166,21 @@ pub(crate) struct PoolAttempts<'a> {
     /// Starts planned for overtaken jobs, which `made` does not count.
     pub overtaken: u32,
     pub failed: u32,
-    /// Those that failed because jobs without a time limit must end first.
+    /// Shapes that got no start because jobs without a time limit must end first.
     pub endless: Vec<&'a Shape>,
-    /// A job was passed over that may have a start. One behind it could be told the same machines, and miss its start.
+    /// A job that might have got a start was skipped. A later job could be promised the same nodes and miss its start.
     pub is_over: bool,
-    /// The first tenant that got one for a job within its guarantee.
+    /// The first tenant that got a planned start for a job within its guarantee.
     pub owed: Option<TenantId>,
 }
 
 impl PoolAttempts<'_> {
     /// An earlier job that needs no more got no start, because of jobs without a time limit.
     pub(crate) fn has_failed_for(&self, shape: &Shape) -> bool {
-        self.endless.iter().any(|than| asks_no_less(shape, than))
+        self.endless.iter().any(|than| needs_at_least(shape, than))
     }
 
-    /// A start may be found for the shape, and none before it was passed over.
+    /// Whether a start may exist for the shape, and no earlier job was skipped.
     pub(crate) fn may_succeed(&mut self, shape: &Shape) -> bool {
         if self.failed < MAX_FAILED_TRIES {
             return true;
@@ -194,9 +193,9 @@ impl PoolAttempts<'_> {
     }
 }
 
-/// Wherever the first shape has room, the second has it, too.
-fn asks_no_less(shape: &Shape, than: &Shape) -> bool {
-    // 0 stands for the machine's share, which grows with the GPUs.
+/// Whether `than` fits wherever `shape` does.
+fn needs_at_least(shape: &Shape, than: &Shape) -> bool {
+    // 0 stands for the node's share, which grows with the GPUs.
     let is_more = |own: u64, other: u64| if own == 0 || other == 0 { own == other } else { own >= other };
     let cores = |shape: &Shape| u64::from(shape.ranks_per_node) * u64::from(shape.cores_per_rank);
     let mem_mib = |shape: &Shape| u64::from(shape.ranks_per_node).saturating_mul(shape.mem_mib_per_rank);
@@ -213,34 +212,34 @@ impl<'a> Cycle<'a> {
     pub(crate) fn new(
         state: &'a State,
         cache: &'a mut Cache,
-        shelf: &'a ShapeArena,
+        arena: &'a ShapeArena,
         limits: &Limits,
         unheard: &'a BTreeSet<NodeId>,
     ) -> Cycle<'a> {
         cache.begin(state, unheard);
         Cycle {
             machines: Machines::new(state, cache.held.clone(), unheard),
-            cuts: CycleLayouts::on(shelf),
+            layouts: CycleLayouts::on(arena),
             narrowed: Narrowed::new(),
             cache,
-            seats: BTreeMap::new(),
+            candidates: BTreeMap::new(),
             failed: BTreeMap::new(),
             lacks: BTreeMap::new(),
             planned: PlannedUsage::default(),
             promised: PlannedUsage::default(),
-            allowances: QuotaHeadroom::default(),
-            firsts: GuaranteeHeadroom::default(),
+            quota_headroom: QuotaHeadroom::default(),
+            guarantee_headroom: GuaranteeHeadroom::default(),
             idling: limits.memory.idling.clone().filter(|(job, _)| waiting_task(state, TaskKey::only(*job)).is_some()),
             memory: limits.memory.clone(),
             licenses: Licenses::default(),
             budgets: Budgets::default(),
             pools: BTreeMap::new(),
-            prospects: GpuAvailability::default(),
+            availability: GpuAvailability::default(),
             starts_per_pool: limits.planned_starts.unwrap_or(state.meta.settings.planning.reservations),
-            is_sure: false,
+            must_plan_start: false,
             above_endless: BTreeMap::new(),
             owed: None,
-            unkept: Vec::new(),
+            unplanned: Vec::new(),
             brief: limits.in_brief.then(BriefReasons::new),
             open: None,
             victims: BTreeSet::new(),
@@ -253,13 +252,13 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// What `arrays` has of this one.
+    /// The array's entry in `arrays`.
     pub(crate) fn array_starts(&self, array: JobId) -> ArrayStarts {
         self.arrays.get(&array).copied().unwrap_or_default()
     }
 }
 
-/// Reasons without numbers.
+/// Shared placeholder reasons, without details.
 pub(crate) struct BriefReasons {
     pub busy: Arc<Reason>,
     pub kept: Arc<Reason>,
@@ -287,5 +286,5 @@ impl BriefReasons {
     }
 }
 
-/// The shapes that a cycle has narrowed, by all that they depend on.
+/// Caches the shapes from which a cycle has excluded nodes, keyed by every input of that exclusion.
 pub(crate) type Narrowed<'a> = BTreeMap<(ReservationScope, TenantId, u64, &'a [Shape], Exclusions), &'a [Shape]>;

@@ -1,24 +1,27 @@
-//! One planning cycle: which waiting tasks start now, and where. A pure function of the state, the silent machines and
+//! One planning cycle: which waiting tasks start now, and where. A pure function of the state, the silent nodes and
 //! the limits. `apply` checks each placement again, and may refuse it.
 //!
-//! `queue::fair_share` gives the order of the tasks. The first task of each pool that has no room gets a *planned
-//! start* (EASY backfill, Lifka 1995): the earliest time at which machines have room for it, by the time limits of
-//! running jobs. The machines are kept for it from then on. Tasks behind it start if they end before that time or leave
-//! what is kept alone, so none delays it. Each cycle plans these starts anew. None is planned more than a day ahead, or
-//! behind jobs without a time limit, until the job has aged (`is_kept`) or is overtaken (`starvation`). None counts on
-//! GPUs that other tenants go on to use within their guarantees (`guaranteed_demand`). A job without a time limit does
-//! not go before one of its tenant and priority that has a planned start (`tenant_queue`): that start would be unknown
-//! from then on. Under a tenant's limit the same holds: what comes free is kept for the first job that the limit holds
-//! back (`quota_headroom`), and so are licenses (`licenses`) and room within a guarantee (`guarantee_headroom`).
+//! `queue::fair_share` orders the tasks. The first blocked task of each pool gets a *planned start* (EASY backfill,
+//! Lifka 1995): the earliest time at which it fits, given the time limits of running jobs. Its nodes are reserved from
+//! then on. Later tasks start only if they end before that time or avoid the reserved resources, so none delays it.
+//! Every cycle recomputes these starts, under these rules:
 //!
-//! An operator's reservation keeps its machines for its own jobs (`reservations`). Other jobs start there only if they
+//! - No start is planned more than a day ahead, or behind jobs without a time limit, until the job has aged
+//!   (`should_reserve`) or is overtaken (`starvation`).
+//! - No start relies on GPUs that other tenants will keep using within their guarantees (`guaranteed_demand`).
+//! - A job without a time limit does not overtake a job of its tenant and priority that has a planned start
+//!   (`tenant_queue`), because that start would become unknown.
+//! - Quota (`quota_headroom`), licenses (`licenses`) and room within a guarantee (`guarantee_headroom`) are reserved
+//!   likewise for the first job that they block.
+//!
+//! An operator's reservation keeps its nodes for its own jobs (`reservations`). Other jobs start there only if they
 //! end before it begins, and a job that names it runs only there, in its time.
 //!
-//! A task without room may end running jobs (`victims`), whatever starts are planned. What they free is kept for this
-//! task, which starts as soon as all of it is free. If that is not enough yet, its planned start counts on them
+//! A blocked task may preempt running jobs (`victims`), regardless of planned starts. It claims their resources and
+//! starts once all of them are free. If preemption is not enough yet, its planned start assumes a later one
 //! (`preemption::deferred`).
 //!
-//! What a task has left whose machine failed is kept until it is back in the queue (`requeued_jobs`).
+//! After a node failure, the resources that a task releases are reserved until it is requeued (`requeued_jobs`).
 
 pub(crate) mod cache;
 pub(crate) mod cycle;
@@ -55,19 +58,19 @@ pub use cycle::Limits;
 use cycle::{Cycle, PlacementKey};
 pub use outcome::{Plan, PlannedStart};
 
-/// Maximum number of tasks for which one cycle ends running jobs. The next cycle sees the effect.
+/// Maximum number of tasks for which one cycle preempts. The next cycle sees the effect.
 const MAX_PREEMPTORS_PER_CYCLE: usize = 16;
 
-/// Plans one cycle. The machines in `unheard` have been silent for too long and get nothing new.
+/// Plans one cycle. The nodes in `unheard` have been silent for too long and get nothing new.
 ///
 /// The same arguments give the same plan, whatever the cache holds.
 pub fn plan(state: &State, cache: &mut Cache, limits: &Limits, unheard: &BTreeSet<NodeId>) -> Plan {
-    let shelf = ShapeArena::default();
-    Cycle::new(state, cache, &shelf, limits, unheard).run(limits, None).plan
+    let arena = ShapeArena::default();
+    Cycle::new(state, cache, &arena, limits, unheard).run(limits, None).plan
 }
 
 impl<'a> Cycle<'a> {
-    /// Looks at the tasks in order, up to `last` if that is met.
+    /// Examines the tasks in queue order, stopping after `last` if it is reached.
     pub(crate) fn run(mut self, limits: &Limits, last: Option<TaskKey>) -> Self {
         let state = self.machines.state;
         let from = limits.after.clone().unwrap_or_default();
@@ -83,31 +86,31 @@ impl<'a> Cycle<'a> {
         };
         let known = OrderContext { capacity, could_run: &mut could_run, memory: limits.memory.clone() };
         let mut order = Order::with_context(state, from.clone(), known);
-        self.keep_for_returned();
+        self.reserve_for_requeued();
         self.serve_claims(&mut order);
-        self.keep_for_returning();
-        // First the tasks for which an earlier cycle planned a start: those behind must not delay them.
+        self.reserve_for_requeuing();
+        // Tasks that got a planned start in an earlier cycle come first, so that later tasks cannot delay them.
         let mut again = from.planned.into_iter();
-        let mut looked = 0usize;
+        let mut examined = 0usize;
         loop {
             // At least one task, so that even the smallest budget gets through the queue.
-            let exhausted = self.steps >= limits.steps && looked > 0;
+            let exhausted = self.steps >= limits.steps && examined > 0;
             if exhausted || self.plan.places.len() >= limits.places || self.plan.reasons.len() >= limits.passed {
                 self.plan.unfinished = order.has_more();
                 break;
             }
             let front = again.next();
             let is_again = front.is_some();
-            looked += usize::from(!is_again);
+            examined += usize::from(!is_again);
             let still_waits = |key: QueueKey| (key, waiting_task(state, key.task).map(|(job, _)| job));
             let Some((mut key, job)) = front.map(still_waits).or_else(|| order.next_job()) else { break };
             if job.is_some_and(|job| job.array().is_some()) {
-                // The next one that this plan does not start yet.
+                // Use the array's next task that this plan has not started.
                 let placed = self.array_starts(key.task.job).placed;
                 key.task = state.task_to_start(key.task.job, placed).unwrap_or(key.task);
             }
             let (kept, claimed) = (self.plan.planned_starts.len(), self.array_starts(key.task.job).claimed);
-            self.is_sure = is_again || order.has_let_go(key.tenant);
+            self.must_plan_start = is_again || order.released_held_jobs(key.tenant);
             self.steps += 1;
             let takes = job.and_then(|job| self.try_start(key.task, job));
             let coming = self.array_starts(key.task.job);
@@ -126,7 +129,7 @@ impl<'a> Cycle<'a> {
         self.plan.steps = self.steps;
         let mut reached = order.position();
         reached.planned = planned;
-        self.plan.reached = (looked > 0).then_some(reached);
+        self.plan.reached = (examined > 0).then_some(reached);
         self
     }
 
@@ -153,7 +156,7 @@ impl<'a> Cycle<'a> {
             self.plan.reasons.push((task, Arc::new(Reason::Budget(shortfall))));
             return None;
         }
-        if let Some(reason) = reservations::not_yet(state, spec) {
+        if let Some(reason) = reservations::pending_reason(state, spec) {
             let reason = self.infeasibility_in_reservation(spec, shape).unwrap_or_else(|| Arc::new(reason));
             if reason.ends_with_time() && self.may_plan_start(job, shape) {
                 self.plan_start(task, job, shape, 0);
@@ -162,19 +165,19 @@ impl<'a> Cycle<'a> {
             return None;
         }
         if let Some(reason) = self.licenses.lack(&self.machines, spec) {
-            self.keep_licenses(task, job, shape);
+            self.reserve_licenses(task, job, shape);
             self.plan.reasons.push((task, Arc::new(reason)));
             return None;
         }
         let (_, end) = self.machines.length_of(spec);
         let until_ms = self.machines.room_until(spec);
-        if let Some(first) = self.first_before(job, shape) {
-            let reason = self.behind_first((spec, shape), first);
+        if let Some(first) = self.blocking_head_job(job, shape) {
+            let reason = self.behind_head_job((spec, shape), first);
             self.plan.reasons.push((task, reason));
             return None;
         }
         let bar = self.machines.bar(until_ms);
-        // What a planned start needs of the tenant's limit, not what is used now, keeps it from starting.
+        // Set if the job is blocked by quota reserved for a planned start, rather than by current usage.
         let mut leaves_too_little = false;
         let mut is_forbidden_there = false;
         let mut placed_as = |size: &'a Shape| {
@@ -192,7 +195,7 @@ impl<'a> Cycle<'a> {
                     self.over_budget(job, &place.parts).or_else(|| self.promised.hit_by(state, tenant, &place.parts));
                 is_forbidden_there |= now.as_ref().is_some_and(Reason::is_infeasible);
                 let hit = now.or_else(|| {
-                    let then = self.allowances.hit_by(state, tenant, &place.parts, until_ms);
+                    let then = self.quota_headroom.hit_by(state, tenant, &place.parts, until_ms);
                     leaves_too_little |= then.is_some();
                     then
                 });
@@ -207,9 +210,9 @@ impl<'a> Cycle<'a> {
                 self.budgets.commit(state, job, takes.all_milli());
                 self.promised.add(state, tenant, &place.parts);
                 self.coming.add(state, tenant, &place.parts);
-                self.allowances.add(state, tenant, &takes, until_ms);
+                self.quota_headroom.add(state, tenant, &takes, until_ms);
                 self.licenses.take(&self.machines, spec);
-                self.firsts.take(tenant, takes.gpu_milli.values().sum(), until_ms);
+                self.guarantee_headroom.take(tenant, takes.gpu_milli.values().sum(), until_ms);
                 for part in &place.parts {
                     self.machines.take(part, end, tenant);
                 }
@@ -223,18 +226,18 @@ impl<'a> Cycle<'a> {
                 if is_forbidden_there && let Some(permitted) = self.permitted_sizes(job, sizes) {
                     return self.try_sizes(task, claimant, job, permitted);
                 }
-                let making = reason.ends_for_room().then(|| self.try_preempt(claimant, job, shape)).flatten();
+                let making = reason.preemption_may_help().then(|| self.try_preempt(claimant, job, shape)).flatten();
                 let reason = match making {
                     Some(made) => Arc::new(made),
                     None => {
                         if reason.ends_with_time() {
-                            self.keep_start_or_room(task, job, shape);
+                            self.reserve_start_or_headroom(task, job, shape);
                         } else if let Reason::Quota { hit, .. } = &*reason
                             && !leaves_too_little
                         {
                             self.reserve_quota(task, job, shape, hit);
                         }
-                        reason_for_job(state, job, self.cuts.reason_as_requested(state, spec, reason))
+                        reason_for_job(state, job, self.layouts.reason_as_requested(state, spec, reason))
                     }
                 };
                 self.plan.reasons.push((task, reason));
@@ -251,8 +254,7 @@ impl<'a> Cycle<'a> {
         self.budgets.shortfall(state, job, takes.all_milli()).map(Reason::Budget)
     }
 
-    /// The task for which room is sought; `None` if it is being made already. For an array that is the first task for
-    /// which none is.
+    /// The task to preempt for; `None` if it already has a claim. For an array, the first task without one.
     fn claimant(&self, task: TaskKey, job: &Job) -> Option<TaskKey> {
         if job.array().is_none() || !self.machines.state.has_many_claims(task.job) {
             return (!self.machines.state.claims.contains(&task)).then_some(task);
@@ -269,27 +271,27 @@ impl<'a> Cycle<'a> {
     ) -> Result<TaskPlacement, Arc<Reason>> {
         let inside = self.machines.inside();
         self.cache.fleet.follow(&self.machines);
-        let is_remembered = self.is_remembered(shape);
-        let (seats, looks, is_new) = match self.seats.entry((inside, shape, bar)) {
+        let is_cacheable = self.is_cacheable(shape);
+        let (candidates, cost, is_new) = match self.candidates.entry((inside, shape, bar)) {
             Entry::Occupied(known) => {
-                let seats = known.into_mut();
-                let looks = seats.refresh(&self.machines, self.cache);
-                (seats, looks, false)
+                let candidates = known.into_mut();
+                let cost = candidates.refresh(&self.machines, self.cache);
+                (candidates, cost, false)
             }
-            Entry::Vacant(_) if is_remembered && is_still_unplaceable(&self.machines, self.cache, shape) => {
-                self.steps += self.few_looks(shape);
+            Entry::Vacant(_) if is_cacheable && is_still_unplaceable(&self.machines, self.cache, shape) => {
+                self.steps += self.unplaceable_cost(shape);
                 return Err(self.mark_unplaceable((spec, shape), bar, Some(0)));
             }
             Entry::Vacant(new) => {
-                let (seats, looks) = Candidates::new(&self.machines, self.cache, shape, bar);
-                (new.insert(seats), looks, true)
+                let (candidates, cost) = Candidates::new(&self.machines, self.cache, shape, bar);
+                (new.insert(candidates), cost, true)
             }
         };
         let none = VecDeque::new();
         let idling = self.idling.as_ref().filter(|_| shape.nodes == 1).map(|(_, machines)| machines);
         let avoid = record.map(|task| &task.avoid).filter(|failed_on| !failed_on.is_empty()).or(idling);
-        let picked = seats.pick(&self.cache.fleet, avoid.unwrap_or(&none));
-        self.steps += if is_remembered && is_new && picked.is_none() { self.few_looks(shape) } else { looks };
+        let picked = candidates.pick(&self.cache.fleet, avoid.unwrap_or(&none));
+        self.steps += if is_cacheable && is_new && picked.is_none() { self.unplaceable_cost(shape) } else { cost };
         let part = |(id, gpu_type): (NodeId, Option<GpuTypeId>)| {
             let (node, alloc) = self.machines.beside(id, bar)?;
             self.machines.part(&mut self.cache.choices, (id, node, &alloc), shape, gpu_type)
@@ -302,7 +304,7 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// Starts each task for which running jobs ended, once all of its parts are free. Until then these are kept.
+    /// Starts each task whose claim is entirely free, and reserves the resources of the other claims.
     fn serve_claims(&mut self, order: &mut Order<'_>) {
         let state = self.machines.state;
         for (task, claim) in state.claims.iter() {
@@ -324,7 +326,7 @@ impl<'a> Cycle<'a> {
                     parts.iter().for_each(|part| self.machines.take_claimed(part, end, tenant));
                     let mut task = *task;
                     if is_array {
-                        // Its tasks start in their order, on whichever room is free first.
+                        // Array tasks start in order, on whichever claim is free first.
                         let coming = self.arrays.entry(task.job).or_default();
                         task = state.task_to_start(task.job, coming.placed).unwrap_or(task);
                         coming.placed += 1;
@@ -336,7 +338,7 @@ impl<'a> Cycle<'a> {
                         self.arrays.entry(task.job).or_default().claimed += 1;
                     }
                     let until_ms = self.room_until_ms(job);
-                    claim.parts.iter().for_each(|part| self.machines.keep_room(part, until_ms, false));
+                    claim.parts.iter().for_each(|part| self.machines.reserve_claim(part, until_ms, false));
                     let gpus = claim.parts.iter().map(|part| part.gpu_order.len()).sum();
                     let (shape, before) = (spec.shape_of(claim.parts.len(), gpus), self.promised.by_tenant());
                     let first = shape
@@ -345,7 +347,7 @@ impl<'a> Cycle<'a> {
                     let end_ms = |token: &Token| lease_end_ms(state, &state.leases.get(token)?.value);
                     let start_ms = claim.victims.iter().filter_map(end_ms).max().or(Some(state.meta.clock_ms));
                     if let Some(first) = first {
-                        self.firsts.keep(tenant, HeadroomCause::Claimed, HeadJob { start_ms, ..first });
+                        self.guarantee_headroom.keep(tenant, HeadroomCause::Claimed, HeadJob { start_ms, ..first });
                     }
                     self.promised.add(state, tenant, &claim.parts);
                     let (start_ms, parts) = (state.meta.clock_ms, claim.parts.clone());
@@ -356,7 +358,7 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// The parts that are kept for a task, if all of them are free.
+    /// The parts of a claim, if all of them are free.
     fn free_parts(&self, task: TaskKey, claim: &Claim, spec: &JobSpec) -> Option<Vec<PlacementPart>> {
         let state = self.machines.state;
         let gpus = claim.parts.iter().map(|part| part.gpu_order.len()).sum();
@@ -375,7 +377,7 @@ impl<'a> Cycle<'a> {
         claim.parts.iter().map(part).collect()
     }
 
-    /// Ends running jobs for the task, if it may and that is enough, and returns the reason why it still waits.
+    /// Preempts for the task, if that is allowed and sufficient, and returns its new pending reason.
     fn try_preempt(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) -> Option<Reason> {
         let state = self.machines.state;
         let (tenant, spec) = (job.tenant, &job.spec);
@@ -388,45 +390,45 @@ impl<'a> Cycle<'a> {
         }
         let length_ms = if state.reservations.is_empty() { None } else { spec.length_ms() };
         let turn_at = state.may_take_turn(task, job).then_some(spec.priority);
-        let equal = (self.machines.inside(), shape, length_ms, tenant, state.preempts_by_class(job), turn_at);
-        if self.hopeless.get(&equal).is_some_and(|highest| spec.priority <= *highest) {
+        let key = (self.machines.inside(), shape, length_ms, tenant, state.preempts_by_class(job), turn_at);
+        if self.hopeless.get(&key).is_some_and(|highest| spec.priority <= *highest) {
             return None;
         }
         let open = self.open.get_or_insert_with(|| PreemptibleLeases::new(state, &mut self.steps));
         self.plan.preempts_from = open.next_ms;
         let before = EarlierDecisions { victims: &self.victims, coming: self.coming.by_tenant() };
-        let asked = (task, spec, shape);
-        let made = victims::choose_victims(&self.machines, self.cache, (open, before), asked, &mut self.steps);
-        let Some(made) = made else {
+        let request = (task, spec, shape);
+        let preempt = victims::choose_victims(&self.machines, self.cache, (open, before), request, &mut self.steps);
+        let Some(preempt) = preempt else {
             // A deadline rules out victims that other jobs can wait for.
             if spec.latest_start_wall_ms().is_none() {
-                self.hopeless.insert(equal, spec.priority);
+                self.hopeless.insert(key, spec.priority);
             }
             return None;
         };
-        if let Some(reason) = self.over_budget(job, &made.parts) {
+        if let Some(reason) = self.over_budget(job, &preempt.parts) {
             return Some(reason);
         }
         if let Some(first) = HeadJob::clearing(state, (task.job, job, shape), self.coming.by_tenant()) {
-            self.keep_within(tenant, HeadroomCause::Clearing, first);
+            self.reserve_headroom(tenant, HeadroomCause::Clearing, first);
         }
-        self.victims.extend(&made.victims);
-        self.promised.add(state, tenant, &made.parts);
-        let takes = self.coming.add(state, tenant, &made.parts);
+        self.victims.extend(&preempt.victims);
+        self.promised.add(state, tenant, &preempt.parts);
+        let takes = self.coming.add(state, tenant, &preempt.parts);
         self.budgets.commit(state, job, takes.all_milli());
         self.licenses.keep(&self.machines, (task.job, spec), (state.meta.clock_ms, false));
         let until_ms = self.room_until_ms(job);
-        made.parts.iter().for_each(|part| self.machines.keep_room(part, until_ms, true));
-        let victims = u32::try_from(made.victims.len()).unwrap_or(u32::MAX);
-        self.plan.preempts.push(made);
+        preempt.parts.iter().for_each(|part| self.machines.reserve_claim(part, until_ms, true));
+        let victims = u32::try_from(preempt.victims.len()).unwrap_or(u32::MAX);
+        self.plan.preempts.push(preempt);
         if state.has_many_claims(task.job) {
             self.arrays.entry(task.job).or_default().claimed += 1;
         }
         Some(Reason::Preempting { needs: requirements_of(state, shape, self.cache.fleet.allowed(shape)), victims })
     }
 
-    /// Until when the room that jobs make for this one is taken. Of urgent jobs no end is assumed, since others follow
-    /// them; one that has back what is guaranteed to its tenant starts and ends by its limit.
+    /// When the resources that this job preempts for are free again. Urgent jobs get no end, since others follow them.
+    /// A job that reclaims its tenant's guarantee is assumed to start and then end by its time limit.
     fn room_until_ms(&self, job: &Job) -> u64 {
         let (state, (length_ms, _)) = (self.machines.state, self.machines.length_of(&job.spec));
         let is_guaranteed = state.tenant_chain(job.tenant).any(|(_, above)| !above.policy.guaranteed.is_empty());

@@ -18,7 +18,7 @@ pub(crate) const MAX_PLACEMENTS_PER_COMMAND: usize = 4_096;
 /// Maximum bytes of one `Plan` command: an entry of the log holds 128 KiB.
 const MAX_BYTES_PER_COMMAND: usize = 120 << 10;
 
-/// Maximum number of machines of a planned start that the next cycle spares: each placement looks at all of them.
+/// Maximum number of nodes of a planned start that the next cycle avoids. Every placement scans this list.
 const MAX_SPARED_NODES: usize = 64;
 
 /// The outcome of one cycle.
@@ -31,17 +31,17 @@ pub struct Plan {
     /// Why the other tasks that the cycle looked at don't start, in the order of the queue. Equal shapes share a
     /// reason.
     pub reasons: Vec<(TaskKey, Arc<Reason>)>,
-    /// The starts to come for which machines are kept, in the order of the queue.
+    /// The future starts for which nodes are reserved, in queue order.
     pub planned_starts: Vec<PlannedStart>,
-    /// The jobs for which room is kept within their tenant's guarantee.
+    /// The jobs for which part of their tenant's guarantee is reserved.
     pub firsts: Vec<JobId>,
     /// The jobs for which resources are reserved because they were overtaken. Time alone can end that.
     pub overtaken: Vec<JobId>,
-    /// A task is on its way back to the queue, after the fault of a machine. Time alone ends what is kept for it.
+    /// A task is being requeued after a node failure. Its reservation can expire without any other state change.
     pub has_returning: bool,
-    /// Which running jobs end for which tasks.
+    /// The preemptions, each with its task and victims.
     pub preempts: Vec<command::Preempt>,
-    /// Cluster time from which the next running job may be ended for a waiting task.
+    /// Cluster time at which the next running job becomes preemptible.
     pub preempts_from: Option<u64>,
     /// The cost, in `Limits::steps`.
     pub steps: u64,
@@ -51,14 +51,14 @@ pub struct Plan {
     pub reached: Option<Position>,
 }
 
-/// A start to come of a waiting task, with the machines that are kept for it from then on.
+/// The future start of a pending task, with the nodes reserved for it from then on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedStart {
     pub task: TaskKey,
     /// Cluster time. From `ENDLESS_MS` on it is unknown: the task waits for jobs without a time limit.
     pub start_ms: u64,
     pub parts: Vec<PlacementPart>,
-    /// The leases that are ended for it at that time. It starts once their grace is over.
+    /// The leases to preempt at that time. The task starts after their grace period.
     pub victims: Vec<Token>,
 }
 
@@ -70,12 +70,12 @@ impl PlannedStart {
 }
 
 impl Plan {
-    /// The tasks that start now or for which machines are kept.
+    /// The number of placements and planned starts.
     pub(crate) fn promises(&self) -> usize {
         self.places.len() + self.planned_starts.len()
     }
 
-    /// What the next cycle has to know of this one, which planned `state`.
+    /// The memory to pass to the next cycle. `state` is the state that this plan was made for.
     pub fn memory(&self, state: &State) -> Arc<Memory> {
         if self.planned_starts.is_empty() && self.firsts.is_empty() && self.overtaken.is_empty() {
             return Arc::default();
@@ -84,8 +84,8 @@ impl Plan {
             let needed: usize = start.parts.iter().map(|part| part.gpu_order.len()).sum();
             let idle: usize = start.parts.iter().map(|part| idle_gpus(state, part)).sum();
             let has_several = start.parts.iter().any(|part| part.gpu_order.len() > 1);
-            let is_told = has_several && start.known_start_ms().is_some();
-            if is_told { idle > 0 } else { needed > 0 && idle * 5 >= needed * 4 }
+            let is_known_multi_gpu = has_several && start.known_start_ms().is_some();
+            if is_known_multi_gpu { idle > 0 } else { needed > 0 && idle * 5 >= needed * 4 }
         };
         let firm = self.planned_starts.iter().filter(is_firm).map(|start| start.task.job);
         let firm = firm.chain(self.overtaken.iter().copied()).collect_compact();
@@ -96,12 +96,12 @@ impl Plan {
         let is_array = |job: JobId| state.jobs.get(&job).is_some_and(|job| job.value.array().is_some());
         let known = self.planned_starts.iter().filter(|start| start.known_start_ms().is_some()).map(|start| start.task);
         let known = known.chain(self.firsts.iter().chain(&self.overtaken).copied().map(TaskKey::only));
-        let told = known.filter(|task| !state.claims.contains(task) && !is_array(task.job));
-        let told = told.filter_map(|task| waiter_of(state, task)).collect();
+        let known_starts = known.filter(|task| !state.claims.contains(task) && !is_array(task.job));
+        let known_starts = known_starts.filter_map(|task| waiter_of(state, task)).collect();
         let mut parts = self.planned_starts.iter().flat_map(|start| &start.parts);
         let on_several = parts.any(|part| part.gpu_order.len() > 1);
         let holders = if on_several { state.index.holders.clone() } else { Holders::default() };
-        Arc::new(Memory { planned, told, firm, idling, holders, endless_last: false })
+        Arc::new(Memory { planned, known_starts, firm, idling, holders, endless_last: false })
     }
 
     /// The placements as commands that `apply` accepts, in order.
@@ -126,7 +126,7 @@ impl Plan {
     }
 }
 
-/// The task's job among those that wait.
+/// The entry of the task's job in the index of pending jobs.
 pub(crate) fn waiter_of(state: &State, task: TaskKey) -> Option<Waiter> {
     let job = &state.jobs.get(&task.job)?.value;
     let record = state.tasks.get(&task).map(|task| &task.value);

@@ -13,23 +13,23 @@ use super::outcome::{Plan, waiter_of};
 use crate::plan::{Limits, plan};
 use crate::queue::tenant_queue::{Memory, MemorySummary};
 
-/// The memory of a leader that keeps machines for these jobs, for a state of this replica.
-pub fn memory_of(state: &State, MemorySummary { planned, told, firm }: MemorySummary) -> Arc<Memory> {
-    let told = told.into_iter().filter_map(|job| waiter_of(state, TaskKey::only(job))).collect();
+/// Rebuilds the leader's memory from its summary and this replica's state.
+pub fn memory_of(state: &State, MemorySummary { planned, known_starts, firm }: MemorySummary) -> Arc<Memory> {
+    let known_starts = known_starts.into_iter().filter_map(|job| waiter_of(state, TaskKey::only(job))).collect();
     let (planned, firm) = (planned.into_iter().collect(), firm.into_iter().collect());
-    Arc::new(Memory { planned, told, firm, ..Memory::default() })
+    Arc::new(Memory { planned, known_starts, firm, ..Memory::default() })
 }
 
-/// The memory of a leader that has planned for this state.
+/// Reconstructs the memory that a leader would have after planning this state.
 pub fn recall(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>) -> Arc<Memory> {
     let first = plan(state, cache, &Limits::for_leader(), unheard);
     recall_after(&first, state, cache, unheard)
 }
 
-/// The same from a plan that was made without any.
+/// Like `recall`, given a first plan that was made without memory.
 ///
-/// Where that plan lets a job without a time limit begin, an older one may have had a planned start before. The leader
-/// then keeps it, so it is found by a plan in which jobs without a limit come last.
+/// If that plan admits a job without a time limit, an older job may have had a planned start, which the leader would
+/// keep. A second plan, in which jobs without a limit come last, finds it.
 pub(crate) fn recall_after(first: &Plan, state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>) -> Arc<Memory> {
     let (memory, endless) = (first.memory(state), endless(first, state));
     if endless.is_empty() {
@@ -40,15 +40,15 @@ pub(crate) fn recall_after(first: &Plan, state: &State, cache: &mut Cache, unhea
     let other = plan(state, cache, &limits, unheard).memory(state);
     let place = |waiter: &Waiter| (waiter.kin.level(), waiter.kin.nice);
     let is_overtaken = |old: &Waiter| endless.iter().any(|new| place(new) == place(old) && new.seq > old.seq);
-    if other.told.difference(&memory.told).any(is_overtaken) { other } else { memory }
+    if other.known_starts.difference(&memory.known_starts).any(is_overtaken) { other } else { memory }
 }
 
 /// Whether the plan's own memory may differ from that of a leader.
-pub(crate) fn is_in_doubt(first: &Plan, state: &State) -> bool {
+pub(crate) fn may_differ_from_leader(first: &Plan, state: &State) -> bool {
     !endless(first, state).is_empty()
 }
 
-/// The jobs without a time limit that the plan starts or keeps machines for.
+/// The jobs without a time limit that the plan starts or reserves nodes for.
 fn endless(first: &Plan, state: &State) -> Vec<Waiter> {
     if state.meta.settings.planning.order == OrderBy::Fifo {
         return Vec::new();

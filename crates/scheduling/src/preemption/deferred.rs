@@ -11,13 +11,13 @@ use statemachine::{GpuTypeId, State, TaskKey, Token};
 
 use super::victims::{asks, types_of};
 use crate::backfill::earliest_start::FutureStart;
-use crate::backfill::guarantee_headroom::without_fillers;
+use crate::backfill::guarantee_headroom::without_backfill;
 use crate::compact::{CompactCollect, CompactSort};
 use crate::placement::allocations::{ENDLESS_MS, lease_end_ms};
 use crate::plan::cycle::Cycle;
 
 impl<'a> Cycle<'a> {
-    /// A start before `by_ms` for which running jobs end at that time, and these jobs.
+    /// Finds a start before `by_ms` that preempts running jobs at that time. Returns it with the victims.
     pub(crate) fn start_by_deferred_preemption(
         &mut self,
         (task, job): (TaskKey, &Job),
@@ -27,25 +27,25 @@ impl<'a> Cycle<'a> {
         let state = self.machines.state;
         // An earlier start of its tenant may use up the guarantee.
         let is_own = |task: TaskKey| state.jobs.get(&task.job).is_some_and(|other| other.value.tenant == job.tenant);
-        if self.machines.hasty
+        if self.machines.optimistic
             || !state.may_preempt(job)
             || self.plan.planned_starts.iter().any(|start| is_own(start.task))
         {
             return None;
         }
         let types = types_of(&self.cache.fleet, shape).into_iter().flatten();
-        let starts = types.filter_map(|gpu_type| self.clearing_of((task, job), shape, gpu_type));
+        let starts = types.filter_map(|gpu_type| self.deferred_start_for_type((task, job), shape, gpu_type));
         starts.filter(|(start, _)| start.at_ms < by_ms.min(ENDLESS_MS)).min_by_key(|(start, _)| start.at_ms)
     }
 
-    fn clearing_of(
+    fn deferred_start_for_type(
         &mut self,
         (task, job): (TaskKey, &Job),
         shape: &Shape,
         gpu_type: GpuTypeId,
     ) -> Option<(FutureStart, Vec<Token>)> {
         let state = self.machines.state;
-        let filled = without_fillers(state, (job, shape), gpu_type);
+        let filled = without_backfill(state, (job, shape), gpu_type);
         let (from_ms, then) = filled.as_ref().map_or((0, state), |(within_ms, then)| (*within_ms, then));
         let mut rights =
             PreemptionRights::new(then, task, &asks(state, shape, Some(gpu_type)), self.coming.by_tenant())?;
@@ -64,9 +64,9 @@ impl<'a> Cycle<'a> {
         }
 
         self.machines.cleared = cleared;
-        let prospects = std::mem::take(&mut self.prospects);
+        let availability = std::mem::take(&mut self.availability);
         let start = self.find_start((task.job, job), (shape, from_ms), true);
-        self.prospects = prospects;
+        self.availability = availability;
         let cleared = std::mem::take(&mut self.machines.cleared);
         let start = start?;
 
@@ -78,13 +78,13 @@ impl<'a> Cycle<'a> {
         let is_overdue = |lease: &Lease| lease.verdict.is_none() && has_ended(lease) && has_its_gpus(lease);
         let is_now = start.at_ms <= state.meta.clock_ms.saturating_add(1);
         if is_now && filled.is_none() && !state.leases.iter().any(|(_, lease)| is_overdue(&lease.value)) {
-            // If their end alone were enough, they would have been ended.
+            // If preemption alone were enough, it would already have happened.
             return None;
         }
         let is_in_way = |lease: &Lease| !has_ended(lease) && has_its_gpus(lease);
         let victims: Vec<Token> =
             cleared.into_iter().filter(|token| lease(state, *token).is_some_and(is_in_way)).collect();
-        // A job borrows no more once older ones of its tenant have ended.
+        // A job stops borrowing once older jobs of its tenant have ended.
         self.steps += state.leases.len() as u64;
         let ended =
             state.leases.iter().filter(|(token, lease)| has_ended(&lease.value) && !self.victims.contains(token));
@@ -98,7 +98,7 @@ fn lease(state: &State, token: Token) -> Option<&Lease> {
     state.leases.get(&token).map(|lease| &lease.value)
 }
 
-/// Counts the lease as a victim, if it may be ended. A turn is no ground to count on: it may have passed by then.
+/// Counts the lease as a victim if it may be preempted. Time slicing does not qualify: that right may lapse by then.
 fn take(rights: &mut PreemptionRights<'_>, token: Token) -> bool {
     let may_end = rights.against(token).is_ok_and(|ground| ground != Ground::Turn);
     if may_end {

@@ -1,13 +1,13 @@
-//! Chooses the running jobs that end to make room for a waiting task, so that the least work is lost.
-//! `statemachine::jobs::preemption` says which jobs may be ended.
+//! Chooses the running jobs to preempt for a pending task, minimizing lost work. `statemachine::jobs::preemption`
+//! defines which jobs are eligible.
 //!
-//! A task on one machine that only its own tenant's limit holds back ends other jobs of that tenant.
+//! A single-node task that is blocked only by its own tenant's limit preempts other jobs of that tenant.
 //!
-//! A guarantee first takes what other tenants have beyond theirs. Only if that is not enough does it end a job that
-//! borrows and leaves its tenant with less than is guaranteed.
+//! A guarantee first reclaims what other tenants use beyond theirs. Only if that is not enough does it preempt a
+//! borrowing job whose tenant then falls below its own guarantee.
 //!
-//! A task on one machine gets the set of victims that loses least on any machine: by branch and bound, for up to
-//! `MAX_VICTIM_SETS` sets a machine, then any set without a needless victim. A gang takes machines one by one, each
+//! A task on one node gets the set of victims that loses least on any node: by branch and bound, for up to
+//! `MAX_VICTIM_SETS` sets a node, then any set without a needless victim. A gang takes nodes one by one, each
 //! with the least added loss, and then spares needless victims, the costliest first. A gang that must be in one domain
 //! is tried in each, and takes the cheapest.
 
@@ -32,14 +32,14 @@ use crate::plan::cache::Cache;
 use crate::queue::quota::has_guarantees;
 use crate::topology::network_domains::{domain_for, rank_order_key};
 
-/// Maximum number of sets of victims that are tried on a machine.
+/// Maximum number of sets of victims that are tried on a node.
 const MAX_VICTIM_SETS: u32 = 2_048;
 /// Maximum number of tries with other victims, if those found would together take a tenant below its guarantee.
 const MAX_TRIES: usize = 4;
 /// Maximum number of victims of one task; `apply` accepts a few more.
 const MAX_VICTIMS: usize = 1_000;
 
-/// The work that is lost with a set of leases; less is better.
+/// The work lost by preempting a set of leases; less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
     gpu_ms: u64,
@@ -64,64 +64,64 @@ impl Cost {
     }
 }
 
-/// Leases that may be ended for some task, found once a cycle.
+/// The leases that some task may preempt, computed once per cycle.
 #[derive(Debug, Default)]
 pub(crate) struct PreemptibleLeases {
     all: Vec<Token>,
     by_node: BTreeMap<NodeId, Vec<Token>>,
-    /// The lowest priority of those in preemptible classes.
+    /// The lowest priority among the leases in preemptible classes.
     lowest: Option<i32>,
     /// Some tenant has a guarantee, so other tenants may borrow.
     guarantees: bool,
-    /// Some job has had its turn.
+    /// Some job has used its time slice.
     turns: bool,
-    /// When the first of the other leases may be ended, after its least run or its turn.
+    /// When the next lease becomes preemptible, after its minimum run time or its time slice.
     pub next_ms: Option<u64>,
-    /// What is free on machines once all that drains has gone, for a task without a claim.
+    /// Caches each node's free resources after its draining leases are released, for a task without a claim.
     drained: RefCell<BTreeMap<NodeId, Option<Alloc>>>,
-    /// The GPUs that machines had free if all of these leases ended too.
+    /// Caches the GPUs that each node would have free if all these leases ended too.
     most: RefCell<BTreeMap<NodeId, u128>>,
 }
 
 impl PreemptibleLeases {
     pub(crate) fn new(state: &State, steps: &mut u64) -> Self {
         let guarantees = has_guarantees(state);
-        let mut open = Self { guarantees, ..Self::default() };
+        let mut preemptible = Self { guarantees, ..Self::default() };
         for (token, lease) in state.leases.iter() {
             *steps += 1;
             let lease = &lease.value;
             let Some(job) = state.jobs.get(&lease.task.job) else { continue };
             let by_class = state.is_preemptible(&job.value);
             let ends_soon = lease.verdict.is_some() && state.grace_cap_for(lease).is_none();
-            if ends_soon || !(by_class || open.guarantees) {
+            if ends_soon || !(by_class || preemptible.guarantees) {
                 continue;
             }
             let (turn_ends_ms, makes_room) = (state.turn_ends_ms(lease), state.may_be_preempted(lease).is_ok());
             let turn_ended = turn_ends_ms.is_some_and(|ends_ms| ends_ms <= state.meta.clock_ms);
             let protected_until_ms = if makes_room { None } else { state.protected_until_ms(lease) };
             let opens_ms = protected_until_ms.into_iter().chain(turn_ends_ms.filter(|_| !turn_ended));
-            open.next_ms = open.next_ms.into_iter().chain(opens_ms).min();
-            open.turns |= turn_ended;
+            preemptible.next_ms = preemptible.next_ms.into_iter().chain(opens_ms).min();
+            preemptible.turns |= turn_ended;
             if !makes_room && !turn_ended {
                 continue;
             }
             if by_class && makes_room {
                 let priority = job.value.spec.priority;
-                open.lowest = Some(open.lowest.map_or(priority, |lowest| lowest.min(priority)));
+                preemptible.lowest = Some(preemptible.lowest.map_or(priority, |lowest| lowest.min(priority)));
             }
-            open.all.push(*token);
+            preemptible.all.push(*token);
             for part in lease.parts.iter().filter(|part| part.state != PartState::Released) {
-                open.by_node.entry(part.node).or_default().push(*token);
+                preemptible.by_node.entry(part.node).or_default().push(*token);
             }
         }
-        open
+        preemptible
     }
 
     pub(crate) fn leases(&self) -> &[Token] {
         &self.all
     }
 
-    /// What is free once all that drains has gone, for a task without a claim.
+    /// The node's free resources after its draining leases are released, for a task without a claim.
     fn drained(&self, state: &State, node: NodeId, task: TaskKey) -> RefMut<'_, Option<Alloc>> {
         RefMut::map(self.drained.borrow_mut(), |drained| {
             drained.entry(node).or_insert_with(|| state.free_after(node, &[], task))
@@ -135,8 +135,8 @@ impl PreemptibleLeases {
         parts.fold(free, |gpus, part| gpus | part.gpus)
     }
 
-    /// The task could end one of these leases, as far as that is known without a look at any.
-    fn is_worth_a_look(&self, by_class: bool, by_turn: bool, priority: i32) -> bool {
+    /// A cheap pre-check of whether the task could preempt any of these leases.
+    fn may_have_victims(&self, by_class: bool, by_turn: bool, priority: i32) -> bool {
         let lower = by_class && self.lowest.is_some_and(|lowest| lowest < priority);
         !self.all.is_empty() && (lower || self.guarantees || by_turn && self.turns)
     }
@@ -144,32 +144,32 @@ impl PreemptibleLeases {
 
 /// What this cycle has done for earlier tasks.
 pub(crate) struct EarlierDecisions<'a> {
-    /// The leases that end for them.
+    /// The victims of earlier tasks.
     pub victims: &'a BTreeSet<Token>,
-    /// What they get, by tenant.
+    /// The resources that earlier tasks get, by tenant.
     pub coming: &'a BTreeMap<TenantId, Amounts>,
 }
 
 /// The search for one task, with GPUs of one type.
 struct VictimSearch<'a, 'b> {
     machines: &'a Machines<'b>,
-    open: &'a PreemptibleLeases,
+    preemptible: &'a PreemptibleLeases,
     /// Victims for earlier tasks of this cycle.
-    spoken_for: &'a BTreeSet<Token>,
+    earlier_victims: &'a BTreeSet<Token>,
     task: TaskKey,
     spec: &'a JobSpec,
     shape: &'a Shape,
     gpu_type: Option<GpuTypeId>,
-    /// When the task would end if it started now. No reservation may begin on its machine before.
+    /// When the task would end if it started now. No reservation may begin on its node before.
     until_ms: u64,
     rights: PreemptionRights<'a>,
     headroom: Headroom<'a>,
-    /// Leases that are not ended, beside those that are protected.
+    /// Leases excluded from the search, in addition to the protected ones.
     spared: BTreeSet<Token>,
     cost: BTreeMap<Token, Cost>,
 }
 
-/// The cheapest set of victims on one machine.
+/// The cheapest set of victims on one node.
 struct VictimSet {
     node: NodeId,
     victims: Vec<Token>,
@@ -181,14 +181,14 @@ struct VictimSet {
 pub(crate) fn choose_victims(
     machines: &Machines<'_>,
     cache: &mut Cache,
-    (open, before): (&PreemptibleLeases, EarlierDecisions<'_>),
+    (preemptible, before): (&PreemptibleLeases, EarlierDecisions<'_>),
     (task, spec, shape): (TaskKey, &JobSpec, &Shape),
     steps: &mut u64,
 ) -> Option<Preempt> {
     let state = machines.state;
     let job = &state.jobs.get(&task.job)?.value;
     let (by_class, by_turn) = (state.preempts_by_class(job), state.may_take_turn(task, job));
-    if state.claims.contains(&task) || !open.is_worth_a_look(by_class, by_turn, spec.priority) {
+    if state.claims.contains(&task) || !preemptible.may_have_victims(by_class, by_turn, spec.priority) {
         return None;
     }
     let mut best: Option<(Cost, Preempt)> = None;
@@ -202,8 +202,8 @@ pub(crate) fn choose_victims(
         let until_ms = machines.room_until(spec);
         let mut search = VictimSearch {
             machines,
-            open,
-            spoken_for: before.victims,
+            preemptible,
+            earlier_victims: before.victims,
             task,
             spec,
             shape,
@@ -215,7 +215,7 @@ pub(crate) fn choose_victims(
             cost,
         };
         let Some((cost, preempt)) = search.run(cache, steps) else { continue };
-        // Of equal types the one that the job prefers.
+        // On a tie, keep the type that the job prefers.
         if best.as_ref().is_none_or(|(least, _)| cost < *least) {
             best = Some((cost, preempt));
         }
@@ -250,26 +250,26 @@ pub(crate) fn asks(state: &State, shape: &Shape, gpu_type: Option<GpuTypeId>) ->
 
 impl VictimSearch<'_, '_> {
     fn run(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
-        let found = self.reaching(Reach::Surplus, cache, steps);
+        let found = self.search_with_reach(Reach::Surplus, cache, steps);
         if found.is_some() || !self.rights.takes_borrowed() {
             return found;
         }
-        let found = self.reaching(Reach::Any, cache, steps);
+        let found = self.search_with_reach(Reach::Any, cache, steps);
         if found.is_some() || self.spared.is_empty() {
             return found;
         }
-        // The cheapest sets could not end together. Those that borrow always can.
-        self.reaching(Reach::Borrowed, cache, steps)
+        // The cheapest sets could not be preempted together. Borrowing leases always can.
+        self.search_with_reach(Reach::Borrowed, cache, steps)
     }
 
-    fn reaching(&mut self, reach: Reach, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
+    fn search_with_reach(&mut self, reach: Reach, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
         self.rights.set_reach(reach);
         self.spared.clear();
         if !self.may_end_any(steps) {
             return None;
         }
         for _ in 0..MAX_TRIES {
-            let found = if self.shape.nodes == 1 { self.one(cache, steps) } else { self.gang(cache, steps) }?;
+            let found = if self.shape.nodes == 1 { self.single_node(cache, steps) } else { self.gang(cache, steps) }?;
             match self.protected_among(&found) {
                 Some(victim) => self.spared.insert(victim),
                 None => return self.build_result(cache, found),
@@ -278,18 +278,18 @@ impl VictimSearch<'_, '_> {
         None
     }
 
-    /// Some lease may be ended. Otherwise no machine needs a look.
+    /// Whether any lease may be preempted. If not, the nodes need no scan.
     fn may_end_any(&self, steps: &mut u64) -> bool {
-        *steps += self.open.all.len() as u64;
-        self.open.all.iter().any(|token| self.may_end(*token))
+        *steps += self.preemptible.all.len() as u64;
+        self.preemptible.all.iter().any(|token| self.may_end(*token))
     }
 
     fn may_end(&self, token: Token) -> bool {
-        !self.spoken_for.contains(&token) && !self.spared.contains(&token) && self.rights.against(token).is_ok()
+        !self.earlier_victims.contains(&token) && !self.spared.contains(&token) && self.rights.against(token).is_ok()
     }
 
-    /// The machine where the least is lost.
-    fn one(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Vec<NodeId>, Vec<Token>)> {
+    /// Finds the node with the cheapest victims.
+    fn single_node(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Vec<NodeId>, Vec<Token>)> {
         let mut best: Option<VictimSet> = None;
         for node in self.nodes(&mut cache.fleet, steps) {
             let bound = best.as_ref().map_or(Cost::MAX, |found| found.cost);
@@ -300,7 +300,7 @@ impl VictimSearch<'_, '_> {
         best.map(|found| (vec![found.node], found.victims))
     }
 
-    /// Takes machines one by one, each with the least added loss, and then spares needless victims.
+    /// Takes nodes one by one, each with the least added loss, and then spares needless victims.
     fn gang(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Vec<NodeId>, Vec<Token>)> {
         let state = self.machines.state;
         let nodes = self.nodes(&mut cache.fleet, steps);
@@ -354,7 +354,7 @@ impl VictimSearch<'_, '_> {
         Some((nodes, kept))
     }
 
-    /// Machines in service that the task may use and that could have its GPUs.
+    /// Nodes in service that the task may use and that could have its GPUs.
     fn nodes(&self, fleet: &mut Fleet, steps: &mut u64) -> Vec<NodeId> {
         let nodes = &self.machines.state.nodes;
         let is_usable = |id: NodeId, node: &Node| {
@@ -381,70 +381,70 @@ impl VictimSearch<'_, '_> {
         if self.fits(cache, node, &[]) {
             return (Cost::default() < bound).then_some(VictimSet { node, victims: Vec::new(), cost: Cost::default() });
         }
-        let mut able = self.able_on(node, steps);
-        if able.is_empty() {
+        let mut eligible = self.eligible_on(node, steps);
+        if eligible.is_empty() {
             return None;
         }
-        able.sort_unstable_by_key(|token| (self.cost[token], *token));
-        let costs: Vec<Cost> = able.iter().map(|token| self.cost[token]).collect();
+        eligible.sort_unstable_by_key(|token| (self.cost[token], *token));
+        let costs: Vec<Cost> = eligible.iter().map(|token| self.cost[token]).collect();
         // Any set costs at least as much as the cheapest lease.
         *steps += 1;
-        if costs[0] >= bound || !self.fits(cache, node, &able) {
+        if costs[0] >= bound || !self.fits(cache, node, &eligible) {
             return None;
         }
-        let mut looks = 0;
-        let mut best = self.greedy(cache, node, &able, &mut looks);
+        let mut examined = 0;
+        let mut best = self.greedy(cache, node, &eligible, &mut examined);
         let mut cost = self.cost_of(&best);
-        let mut walk = BranchAndBound { able: &able, costs: &costs, chosen: Vec::new(), looks };
+        let mut walk = BranchAndBound { eligible: &eligible, costs: &costs, chosen: Vec::new(), examined };
         if cost > bound {
             (cost, best) = (bound, Vec::new());
         }
         self.walk(cache, node, &mut walk, 0, Cost::default(), (&mut cost, &mut best));
-        *steps += u64::from(walk.looks);
+        *steps += u64::from(walk.examined);
         (!best.is_empty() && cost < bound).then_some(VictimSet { node, victims: best, cost })
     }
 
-    /// The machine would have enough healthy GPUs of the type if every lease ended that may be ended.
+    /// Whether the node would have enough healthy GPUs of the type if every preemptible lease ended.
     fn could_have_gpus(&self, id: NodeId, node: &Node) -> bool {
         let Some(gpu_type) = self.gpu_type else { return true };
-        let mut most = self.open.most.borrow_mut();
-        let most = *most.entry(id).or_insert_with(|| self.open.most_gpus(self.machines.state, id, self.task));
+        let mut most = self.preemptible.most.borrow_mut();
+        let most = *most.entry(id).or_insert_with(|| self.preemptible.most_gpus(self.machines.state, id, self.task));
         (most & fit::healthy_gpus(node, &[gpu_type])).count_ones() >= self.shape.whole_gpus_per_node()
     }
 
-    /// The leases that may be ended on a machine. Notes their costs.
-    fn able_on(&mut self, node: NodeId, steps: &mut u64) -> Vec<Token> {
+    /// The leases on a node that this task may preempt. Records their costs.
+    fn eligible_on(&mut self, node: NodeId, steps: &mut u64) -> Vec<Token> {
         let state = self.machines.state;
-        let open = self.open.by_node.get(&node).map(Vec::as_slice).unwrap_or_default();
-        *steps += open.len() as u64;
+        let preemptible = self.preemptible.by_node.get(&node).map(Vec::as_slice).unwrap_or_default();
+        *steps += preemptible.len() as u64;
         let by_ms = latest_start_ms(state, self.spec, node);
         let leaves_in_time = |token: &Token| {
             by_ms == u64::MAX
                 || state.leases.get(token).is_some_and(|lease| state.preempted_end_ms(&lease.value) <= by_ms)
         };
-        let able: Vec<Token> =
-            open.iter().copied().filter(|token| self.may_end(*token) && leaves_in_time(token)).collect();
-        for token in &able {
+        let eligible: Vec<Token> =
+            preemptible.iter().copied().filter(|token| self.may_end(*token) && leaves_in_time(token)).collect();
+        for token in &eligible {
             if let Some(lease) = state.leases.get(token) {
                 self.cost.entry(*token).or_insert_with(|| Cost::for_lease(state, &lease.value));
             }
         }
-        able
+        eligible
     }
 
     /// Adds the cheapest leases until the task fits, then spares needless ones, the costliest first.
-    fn greedy(&self, cache: &mut Cache, node: NodeId, able: &[Token], looks: &mut u32) -> Vec<Token> {
+    fn greedy(&self, cache: &mut Cache, node: NodeId, eligible: &[Token], examined: &mut u32) -> Vec<Token> {
         let mut chosen: Vec<Token> = Vec::new();
-        for token in able {
+        for token in eligible {
             chosen.push(*token);
-            *looks += 1;
+            *examined += 1;
             if self.fits(cache, node, &chosen) {
                 break;
             }
         }
         for token in chosen.clone().into_iter().rev() {
             let others: Vec<Token> = chosen.iter().copied().filter(|other| *other != token).collect();
-            *looks += 1;
+            *examined += 1;
             if self.fits(cache, node, &others) {
                 chosen = others;
             }
@@ -462,14 +462,14 @@ impl VictimSearch<'_, '_> {
         cost: Cost,
         best: (&mut Cost, &mut Vec<Token>),
     ) {
-        for next in at..walk.able.len() {
+        for next in at..walk.eligible.len() {
             let more = cost.plus(walk.costs[next]);
-            // The others cost no less.
-            if more >= *best.0 || walk.looks >= MAX_VICTIM_SETS {
+            // Candidates are sorted by cost, so no later one can do better.
+            if more >= *best.0 || walk.examined >= MAX_VICTIM_SETS {
                 return;
             }
-            walk.looks += 1;
-            walk.chosen.push(walk.able[next]);
+            walk.examined += 1;
+            walk.chosen.push(walk.eligible[next]);
             if self.fits(cache, node, &walk.chosen) {
                 *best.0 = more;
                 *best.1 = walk.chosen.clone();
@@ -480,7 +480,7 @@ impl VictimSearch<'_, '_> {
         }
     }
 
-    /// A part of the shape fits on the machine once these victims and all earlier ones are gone. A task on one machine
+    /// A part of the shape fits on the node once these victims and all earlier ones are gone. A task on one node
     /// must also be within its tenants' limits then.
     fn fits(&self, cache: &mut Cache, node: NodeId, victims: &[Token]) -> bool {
         self.is_within_limits(node, victims)
@@ -505,14 +505,14 @@ impl VictimSearch<'_, '_> {
         is_candidate(self.machines, cache, (self.shape, self.gpu_type), (&node.value, alloc))
     }
 
-    /// What is free on the machine then, less what this cycle gave to other tasks. `None` if that has too few GPUs.
+    /// The node's free resources once the victims are gone, minus this cycle's grants. `None` if too few GPUs remain.
     fn room(&self, node: NodeId, victims: &[Token]) -> Option<Alloc> {
         let state = self.machines.state;
-        let leaving = victims.iter().chain(self.spoken_for).copied();
+        let leaving = victims.iter().chain(self.earlier_victims).copied();
         let here: Vec<Token> = leaving.filter(|token| is_on(state, *token, node)).collect();
         let enough = |alloc: &Alloc| alloc.free_gpus.count_ones() >= self.shape.whole_gpus_per_node();
         let mut alloc = if here.is_empty() {
-            self.open.drained(state, node, self.task).as_ref().filter(|alloc| enough(alloc))?.clone()
+            self.preemptible.drained(state, node, self.task).as_ref().filter(|alloc| enough(alloc))?.clone()
         } else {
             state.free_after(node, &here, self.task).filter(enough)?
         };
@@ -552,10 +552,10 @@ impl VictimSearch<'_, '_> {
 }
 
 struct BranchAndBound<'a> {
-    able: &'a [Token],
+    eligible: &'a [Token],
     costs: &'a [Cost],
     chosen: Vec<Token>,
-    looks: u32,
+    examined: u32,
 }
 
 fn is_on(state: &State, token: Token, node: NodeId) -> bool {

@@ -5,16 +5,15 @@
 //! the oldest. A tenant's own tasks count as one more child of weight 1. Inside a tenant: priority, `nice`, response
 //! ratio (`tenant_queue`). The policy `fifo` ignores tenants and ratios: priority, `nice`, place in the queue.
 //!
-//! If a tenant's first task would exceed its guarantee, the first one that would not counts, and goes before it: it
-//! would otherwise end what borrowers have just started. It does not go before a task with a planned start, or one that
-//! has aged. These then go first in the turn that the smaller task gives their tenant, which is behind all that is
-//! guaranteed to others and before all that borrow.
+//! If a tenant's first task would exceed its guarantee, its first task within the guarantee goes ahead, because it
+//! would otherwise preempt borrowers that have just started. It does not overtake an aged task or one with a planned
+//! start. Those go first instead, ranked after other tenants' guaranteed tasks and before all borrowers.
 //!
 //! An aged task goes before all younger ones of its tenant (under `fifo`: of the cluster), the oldest first, whatever
 //! the priorities.
 //!
-//! A share is the current use plus the average use over the half-life, each for the resource of which it is the largest
-//! part. It changes with every placement.
+//! A share is the dominant share of current usage plus that of the average usage over the half-life. It changes with
+//! every placement.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -30,17 +29,17 @@ use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 use super::quota::has_guarantees;
 use super::tenant_queue::{self, Memory, QueueCursor, TenantQueue};
 
-/// One whole in the units of a share.
+/// Fixed-point scale of shares.
 const SHARE_SCALE: u128 = 1_000_000_000_000;
 
 /// ln 2 in millionths: a constant use of 1 for ever leaves a decayed sum of half-life / ln 2.
 const LN_2: u128 = 693_147;
 
-/// How far the order was walked.
+/// A resumable position in the queue order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     passed: BTreeMap<TenantId, QueueCursor>,
-    /// Tasks that were passed before their place in the line: aged ones, and those within a guarantee.
+    /// Tasks that were visited out of order: aged ones, and those within a guarantee.
     early: BTreeSet<QueueKey>,
     /// Tasks with planned starts, in the order; set by `plan`.
     pub(crate) planned: Vec<QueueKey>,
@@ -50,34 +49,34 @@ pub struct Position {
 pub struct Order<'a> {
     state: &'a State,
     capacity: Amounts,
-    places: BTreeMap<TreeNode, TreeNodeState>,
+    tree: BTreeMap<TreeNode, TreeNodeState>,
     passed: Position,
     /// The tasks of each tenant by priority and ratio.
-    lines: BTreeMap<TenantId, TenantQueue<'a>>,
-    /// The aged tasks of each tenant that were not passed, the oldest first.
+    queues: BTreeMap<TenantId, TenantQueue<'a>>,
+    /// Each tenant's unvisited aged tasks, oldest first.
     aged: BTreeMap<TenantId, VecDeque<QueueKey>>,
-    /// The first tasks within a guarantee of each tenant that needed them, in order. Use only grows, so what does not
-    /// fit any more is dropped.
+    /// Each tenant's first tasks within a guarantee, in order, computed on demand. Usage only grows, so a task that no
+    /// longer fits is dropped.
     within: BTreeMap<TenantId, VecDeque<QueueKey>>,
     /// Some tenant has a guarantee, and several tenants have tasks waiting.
     has_rivals: bool,
     memory: Arc<Memory>,
 }
 
-/// What a planning cycle knows of the machines, and of the last cycle.
+/// What a planning cycle knows of the nodes, and of the last cycle.
 pub(crate) struct OrderContext<'b, 'a> {
     pub capacity: Amounts,
-    /// Whether some machine could run such a job.
+    /// Whether some node could run such a job.
     pub could_run: &'b mut dyn FnMut(&'a JobSpec) -> bool,
     pub memory: Arc<Memory>,
 }
 
-/// Tasks of one array that a planning cycle lets begin.
+/// Counts the tasks of one array that a planning cycle admits.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ArrayStarts {
-    /// The plan starts them.
+    /// Tasks that the plan starts.
     pub placed: u32,
-    /// Room is being made for them.
+    /// Tasks that wait for their preemption victims.
     pub claimed: u32,
 }
 
@@ -87,7 +86,7 @@ impl ArrayStarts {
     }
 }
 
-/// A place in the tree: the root, a tenant with all below it, or a tenant's own tasks.
+/// A node of the tenant tree: the root, a tenant with its descendants, or a tenant's own tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum TreeNode {
     Root,
@@ -95,21 +94,21 @@ enum TreeNode {
     Own(TenantId),
 }
 
-/// How the first task of a place stands to the guarantees of its tenant and of those above. Less goes first.
+/// How a tree node's first task relates to the guarantees of its tenant and its ancestors. Lower goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Guarantee {
-    /// It is within one.
+    /// The task is within a guarantee.
     Within,
-    /// It is not, but stays before a smaller one that is.
+    /// The task exceeds the guarantees, but stays ahead of a smaller one that does not.
     Before,
     Beyond,
 }
 
-/// Less goes first.
+/// Sort key among siblings. Lower goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     guarantee: Guarantee,
-    /// False if GPUs idle for the first task, whose start is known: the turn stays with it.
+    /// False if GPUs are held idle for the first task and its start is known, so that it keeps its turn.
     can_wait: bool,
     /// In `SHARE_SCALE`ths, divided by the weight.
     share: u64,
@@ -124,21 +123,21 @@ struct TreeNodeState {
     weight: u32,
     /// Share of its current and past use, in `SHARE_SCALE`ths, divided by the weight.
     share: u64,
-    /// The first task below this place with its rank; `None` if none is left.
+    /// The first task of this subtree, with its rank; `None` if none is left.
     first: Option<(Rank, QueueKey)>,
-    /// The children that have tasks left, the first in the order last.
+    /// The children that have tasks left, in reverse order.
     below: Vec<(Rank, TreeNode)>,
 }
 
 impl TreeNodeState {
-    /// Where a child stands or would stand in `below`.
+    /// Binary-searches `below` for a child.
     fn place_of(&self, ranked: &(Rank, TreeNode)) -> Result<usize, usize> {
         self.below.binary_search_by(|other| ranked.cmp(other))
     }
 }
 
 impl<'a> Order<'a> {
-    /// The order from a position of the same state on.
+    /// Resumes from a position, which must come from the same state.
     pub fn new(state: &'a State, passed: Position) -> Self {
         Self::with_context(
             state,
@@ -149,48 +148,47 @@ impl<'a> Order<'a> {
 
     pub(crate) fn with_context(state: &'a State, passed: Position, known: OrderContext<'_, 'a>) -> Self {
         let OrderContext { capacity, could_run, memory } = known;
-        let (places, lines, aged, within) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let (tree, queues, aged, within) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
         let has_rivals = is_fair && has_guarantees(state) && waiting_tenants(state).nth(1).is_some();
-        let mut order = Self { state, capacity, places, passed, lines, aged, within, has_rivals, memory };
-        order.places.insert(TreeNode::Root, TreeNodeState::default());
+        let mut order = Self { state, capacity, tree, passed, queues, aged, within, has_rivals, memory };
+        order.tree.insert(TreeNode::Root, TreeNodeState::default());
         let below = sums_below(state);
         for tenant in waiting_tenants(state) {
-            order.plant(tenant, &below);
+            order.insert_tenant(tenant, &below);
             let aged = aged_tasks(state, tenant, could_run).into_iter();
             let aged = aged.filter(|key| !order.passed.early.contains(key)).collect();
             order.aged.insert(tenant, aged);
             let passed = order.passed.passed.get(&tenant).cloned();
             order
-                .lines
+                .queues
                 .insert(tenant, TenantQueue::new(state, tenant, passed, &order.passed.early, order.memory.clone()));
             order.rank(tenant);
         }
         order
     }
 
-    /// How far the order was walked.
+    /// The position from which a later cycle can resume.
     pub fn position(self) -> Position {
-        let passed = self.lines.into_iter().map(|(tenant, line)| (tenant, line.into_passed())).collect();
+        let passed = self.queues.into_iter().map(|(tenant, line)| (tenant, line.into_passed())).collect();
         Position { passed, ..self.passed }
     }
 
-    /// Tasks are left.
     pub fn has_more(&self) -> bool {
-        self.places.get(&TreeNode::Root).is_some_and(|root| !root.below.is_empty())
+        self.tree.get(&TreeNode::Root).is_some_and(|root| !root.below.is_empty())
     }
 
-    /// Jobs without a time limit stood behind the tenant's last task for its planned start alone.
-    pub(crate) fn has_let_go(&self, tenant: TenantId) -> bool {
-        self.lines.get(&tenant).is_some_and(TenantQueue::has_let_go)
+    /// Whether the tenant's last visited task held back jobs without a time limit, only by its planned start.
+    pub(crate) fn released_held_jobs(&self, tenant: TenantId) -> bool {
+        self.queues.get(&tenant).is_some_and(TenantQueue::released_held_jobs)
     }
 
-    /// A task of this job starts, or room is made for a task of this array. If more tasks than these may begin, the
-    /// array joins the line again. `placed` must follow.
+    /// Records that a task of this job starts, or that a task of this array gets a claim. An array with more startable
+    /// tasks rejoins the queue. The caller must call `placed` next.
     pub(crate) fn started(&mut self, key: QueueKey, job: &'a Job, coming: ArrayStarts) {
         let id = key.task.job;
         let goes_on = job.array().is_some() && self.state.task_to_start(id, coming.all()).is_some();
-        if let Some(line) = self.lines.get_mut(&key.tenant) {
+        if let Some(line) = self.queues.get_mut(&key.tenant) {
             line.start((id, job), goes_on);
         }
         let was_within = self.is_within(key.tenant, Some(&job.spec.shape));
@@ -198,16 +196,16 @@ impl<'a> Order<'a> {
         if goes_on {
             within.push_back(QueueKey { task: TaskKey::only(id), ..key });
         } else if was_within && within.is_empty() {
-            // There may be more than were found at once. A task that borrows leaves no more for them than before.
+            // The scan was bounded, so repeat it. After a task that borrows, it could find nothing new.
             self.within.remove(&key.tenant);
         }
     }
 
-    /// A task of this tenant takes so much: its share grows, and those of the tenants above.
+    /// Charges a placement to the shares of the tenant and its ancestors.
     pub fn placed(&mut self, tenant: TenantId, takes: &Amounts) {
         let above = self.state.tenant_chain(tenant).map(|(id, _)| TreeNode::Tenant(id));
         for place in std::iter::once(TreeNode::Own(tenant)).chain(above) {
-            if let Some(standing) = self.places.get_mut(&place) {
+            if let Some(standing) = self.tree.get_mut(&place) {
                 standing.used.add(takes);
                 standing.share = share(standing, &self.capacity, self.state.meta.settings.usage_half_life_ms);
             }
@@ -215,8 +213,8 @@ impl<'a> Order<'a> {
         self.rank(tenant);
     }
 
-    /// Adds a tenant, those above it, and the place of its own tasks.
-    fn plant(&mut self, tenant: TenantId, below: &BTreeMap<TenantId, (Amounts, Usage)>) {
+    /// Adds tree nodes for a tenant, its ancestors and its own tasks.
+    fn insert_tenant(&mut self, tenant: TenantId, below: &BTreeMap<TenantId, (Amounts, Usage)>) {
         let (usage, half_life_ms) = (self.state.usage_now(), self.state.meta.settings.usage_half_life_ms);
         for (id, account) in self.state.tenant_chain(tenant) {
             let past = usage(account);
@@ -234,32 +232,32 @@ impl<'a> Order<'a> {
                     own.past.core_ms = own.past.core_ms.saturating_sub(past.core_ms);
                 }
                 own.share = share(&own, &self.capacity, half_life_ms);
-                self.places.insert(TreeNode::Own(id), own);
+                self.tree.insert(TreeNode::Own(id), own);
             }
             standing.share = share(&standing, &self.capacity, half_life_ms);
-            self.places.entry(TreeNode::Tenant(id)).or_insert(standing);
+            self.tree.entry(TreeNode::Tenant(id)).or_insert(standing);
         }
     }
 
-    /// Ranks a tenant's own tasks and every place above them again.
+    /// Re-ranks a tenant's own tasks and every tree node above them.
     fn rank(&mut self, tenant: TenantId) {
         let first = self.next_of(tenant);
-        self.settle(TreeNode::Own(tenant), TreeNode::Tenant(tenant), first.map(|key| (Guarantee::Beyond, key)));
+        self.set_first_task(TreeNode::Own(tenant), TreeNode::Tenant(tenant), first.map(|key| (Guarantee::Beyond, key)));
         let state = self.state;
         for (id, account) in state.tenant_chain(tenant) {
             let first = self.first_below(id, account);
-            self.settle(TreeNode::Tenant(id), account.parent.map_or(TreeNode::Root, TreeNode::Tenant), first);
+            self.set_first_task(TreeNode::Tenant(id), account.parent.map_or(TreeNode::Root, TreeNode::Tenant), first);
         }
     }
 
     /// The first task below a tenant: that of the first child, or of the first one within the tenant's guarantee.
     fn first_below(&self, id: TenantId, account: &Tenant) -> Option<(Guarantee, QueueKey)> {
-        let below = &self.places.get(&TreeNode::Tenant(id))?.below;
+        let below = &self.tree.get(&TreeNode::Tenant(id))?.below;
         let has_guarantee = !account.policy.guaranteed.is_empty();
         let is_within =
             |key: QueueKey| has_guarantee && self.is_guaranteed(id, account, shape_of(self.state, key.task));
         let of = |(rank, place): &(Rank, TreeNode)| {
-            let (_, key) = self.places.get(place)?.first?;
+            let (_, key) = self.tree.get(place)?.first?;
             let own = match self.within.get(&key.tenant).and_then(VecDeque::front) {
                 _ if is_within(key) => Guarantee::Within,
                 Some(behind) if is_within(*behind) => Guarantee::Before,
@@ -277,11 +275,11 @@ impl<'a> Order<'a> {
         Some(if stays { (Guarantee::Before, first.1) } else { within })
     }
 
-    /// Sets the first task of a place, and its rank among the children of `above`.
-    fn settle(&mut self, place: TreeNode, above: TreeNode, first: Option<(Guarantee, QueueKey)>) {
+    /// Sets a tree node's first task, and its rank among the children of `above`.
+    fn set_first_task(&mut self, place: TreeNode, above: TreeNode, first: Option<(Guarantee, QueueKey)>) {
         let order = self.state.meta.settings.planning.order;
         let aged = order == OrderBy::Fifo && first.is_some_and(|(_, key)| self.first_aged(key.tenant) == Some(key));
-        let Some(standing) = self.places.get_mut(&place) else { return };
+        let Some(standing) = self.tree.get_mut(&place) else { return };
         let ranked = first.map(|(guarantee, key)| {
             let rank = match order {
                 OrderBy::Fair => Rank {
@@ -298,7 +296,7 @@ impl<'a> Order<'a> {
             (rank, key)
         });
         let before = std::mem::replace(&mut standing.first, ranked);
-        let Some(above) = self.places.get_mut(&above) else { return };
+        let Some(above) = self.tree.get_mut(&above) else { return };
         if let Some(at) = before.and_then(|(rank, _)| above.place_of(&(rank, place)).ok()) {
             above.below.remove(at);
         }
@@ -314,7 +312,7 @@ impl<'a> Order<'a> {
 
     fn next_of(&mut self, tenant: TenantId) -> Option<QueueKey> {
         let aged = self.first_aged(tenant);
-        let first = aged.or_else(|| self.lines.get(&tenant)?.first())?;
+        let first = aged.or_else(|| self.queues.get(&tenant)?.first())?;
         let stays = aged.is_some() || self.memory.planned.contains(&first.task.job);
         let within = self.first_within(tenant, first);
         Some(within.filter(|_| !stays).unwrap_or(first))
@@ -332,7 +330,7 @@ impl<'a> Order<'a> {
             Some(found) => found,
             None => {
                 let fits = |job: &Job| self.is_within(tenant, Some(&job.spec.shape));
-                self.lines.get(&tenant)?.first_that(&fits, &self.passed.early)
+                self.queues.get(&tenant)?.first_matching(&fits, &self.passed.early)
             }
         };
         while found.front().is_some_and(|next| !self.is_within(tenant, shape_of(state, next.task))) {
@@ -343,14 +341,14 @@ impl<'a> Order<'a> {
         next
     }
 
-    /// The GPUs are within the guarantee of the tenant or of one above it.
+    /// Whether the shape fits the guarantee of the tenant or of an ancestor.
     fn is_within(&self, tenant: TenantId, shape: Option<&Shape>) -> bool {
         self.state.tenant_chain(tenant).any(|(id, account)| self.is_guaranteed(id, account, shape))
     }
 
-    /// What the tenant uses, and gets by this walk.
+    /// The tenant's usage, including this traversal's placements.
     fn used_by<'b>(&'b self, id: TenantId, account: &'b Tenant) -> &'b Amounts {
-        self.places.get(&TreeNode::Tenant(id)).map_or(&account.used, |standing| &standing.used)
+        self.tree.get(&TreeNode::Tenant(id)).map_or(&account.used, |standing| &standing.used)
     }
 
     fn has_guaranteed_left(&self, id: TenantId, account: &Tenant) -> bool {
@@ -358,7 +356,7 @@ impl<'a> Order<'a> {
         guaranteed.any(|(gpu_type, guaranteed)| self.used_by(id, account).milli_of(gpu_type) < guaranteed)
     }
 
-    /// The GPUs are within the guarantee of this tenant.
+    /// Whether the shape fits this tenant's own guarantee.
     fn is_guaranteed(&self, id: TenantId, account: &Tenant, shape: Option<&Shape>) -> bool {
         let shape = shape.filter(|_| !account.policy.guaranteed.is_empty());
         shape.is_some_and(|shape| is_within_guarantee(account, self.used_by(id, account), shape))
@@ -377,13 +375,13 @@ impl Iterator for Order<'_> {
 }
 
 impl<'a> Order<'a> {
-    /// The next task with its job. Of an array the queue names no task: it holds an array once, whichever is next.
+    /// The next task and its job. An array is queued only once, so its key identifies no particular task.
     pub(crate) fn next_job(&mut self) -> Option<(QueueKey, Option<&'a Job>)> {
-        let (_, lowest) = self.places.get(&TreeNode::Root)?.below.last()?;
-        let (_, key) = self.places.get(lowest)?.first?;
+        let (_, lowest) = self.tree.get(&TreeNode::Root)?.below.last()?;
+        let (_, key) = self.tree.get(lowest)?.first?;
         let state = self.state;
         let look_up = || state.jobs.get(&key.task.job).map(|job| &job.value);
-        let line = self.lines.get_mut(&key.tenant)?;
+        let line = self.queues.get_mut(&key.tenant)?;
         let aged = self.aged.get_mut(&key.tenant).filter(|aged| aged.front() == Some(&key));
         let is_early = aged.is_some() || line.first() != Some(key);
         if let Some(aged) = aged {
@@ -409,7 +407,7 @@ pub fn queue(state: &State) -> impl Iterator<Item = QueueKey> + '_ {
     walk(state, Arc::default(), |_| 1)
 }
 
-/// All waiting tasks, as a cycle with this memory looks at them that starts so many tasks of each job.
+/// All pending tasks in the order of a cycle with this memory that starts `starts(job)` tasks of each job.
 pub(crate) fn walk<'a>(
     state: &'a State,
     memory: Arc<Memory>,
@@ -421,7 +419,10 @@ pub(crate) fn walk<'a>(
     std::iter::from_fn(move || {
         let key = order.next()?;
         for _ in 0..starts(key.task.job) {
-            order.placed(key.tenant, &shape_of(state, key.task).map(|shape| wants(shape, most)).unwrap_or_default());
+            order.placed(
+                key.tenant,
+                &shape_of(state, key.task).map(|shape| estimated_demand(shape, most)).unwrap_or_default(),
+            );
         }
         Some(key)
     })
@@ -432,11 +433,11 @@ const MAX_CHILDREN_SCANNED: usize = 16;
 
 /// Maximum number of tasks of a tenant that count as aged at a time. Others follow when these have started.
 const MAX_AGED_TASKS: usize = 64;
-/// Most tasks of one priority that are examined for this, and most priorities, from the lowest.
+/// Bounds on the search for aged tasks: tasks per priority, and priorities, from the lowest.
 const MAX_AGED_SCANNED: usize = 4_096;
 const MAX_AGED_PRIORITIES: usize = 64;
 
-/// The tenant's aged tasks, the oldest first, without those that no machine could run.
+/// The tenant's aged tasks, the oldest first, without those that no node could run.
 fn aged_tasks<'a>(state: &'a State, tenant: TenantId, could_run: &mut dyn FnMut(&'a JobSpec) -> bool) -> Vec<QueueKey> {
     if state.meta.settings.planning.aged_after_ms == 0 {
         return Vec::new();
@@ -469,12 +470,12 @@ pub(crate) fn waiting_task(state: &State, key: TaskKey) -> Option<(&Job, Option<
     may_start.then_some((job, task))
 }
 
-/// The task could have started for so long that it goes before younger ones.
+/// Whether the task has been eligible for long enough to go before younger ones.
 pub fn is_aged(state: &State, task: TaskKey) -> bool {
     let aged_after_ms = state.meta.settings.planning.aged_after_ms;
     let begin_ms = state.jobs.get(&task.job).map_or(0, |job| job.value.spec.begin_wall_ms());
-    let is_under_way = state.jobs.get(&task.job).is_some_and(|job| tenant_queue::is_under_way(&job.value));
-    !is_under_way && is_old(state, task) && state.meta.wall_ms >= begin_ms.saturating_add_unsigned(aged_after_ms)
+    let is_running_array = state.jobs.get(&task.job).is_some_and(|job| tenant_queue::is_running_array(&job.value));
+    !is_running_array && is_old(state, task) && state.meta.wall_ms >= begin_ms.saturating_add_unsigned(aged_after_ms)
 }
 
 fn is_old(state: &State, task: TaskKey) -> bool {
@@ -483,7 +484,7 @@ fn is_old(state: &State, task: TaskKey) -> bool {
     aged_after_ms > 0 && submitted_ms.is_some_and(|at_ms| state.meta.clock_ms >= at_ms.saturating_add(aged_after_ms))
 }
 
-/// Less goes first: aged tasks, then the highest priority, then the lowest `nice`.
+/// FIFO sort key: aged tasks first, then the highest priority, then the lowest `nice`.
 fn urgency(state: &State, key: QueueKey, aged: bool) -> u64 {
     if aged {
         return 0;
@@ -493,9 +494,9 @@ fn urgency(state: &State, key: QueueKey, aged: bool) -> u64 {
     ((behind.unsigned_abs() + 1) << 16) + u64::from(nice.abs_diff(i16::MIN))
 }
 
-/// What a gang would take before its machines are known, with GPUs of its first accepted type or of the cluster's
+/// What a gang would take before its nodes are known, with GPUs of its first accepted type or of the cluster's
 /// commonest.
-fn wants(shape: &Shape, most: Option<GpuTypeId>) -> Amounts {
+fn estimated_demand(shape: &Shape, most: Option<GpuTypeId>) -> Amounts {
     let gpus = shape.gpu_milli();
     let gpu_type = shape.gpu_types.first().copied().or(most).filter(|_| gpus > 0);
     Amounts {
@@ -518,7 +519,7 @@ fn shape_of(state: &State, task: TaskKey) -> Option<&Shape> {
     state.jobs.get(&task.job).map(|job| &job.value.spec.shape)
 }
 
-/// Resources of all machines, in service or not: draining one must not change the order.
+/// Resources of all nodes, in service or not: draining one must not change the order.
 fn capacity(state: &State) -> Amounts {
     let mut sum = Amounts::default();
     for (_, node) in state.nodes.iter() {
@@ -531,7 +532,7 @@ fn capacity(state: &State) -> Amounts {
     sum
 }
 
-/// What the children of each tenant use and have used.
+/// The summed current and past usage of each tenant's children.
 fn sums_below(state: &State) -> BTreeMap<TenantId, (Amounts, Usage)> {
     let usage = state.usage_now();
     let mut sums: BTreeMap<TenantId, (Amounts, Usage)> = BTreeMap::new();
@@ -556,7 +557,7 @@ pub(crate) fn waiting_tenants(state: &State) -> impl Iterator<Item = TenantId> +
     })
 }
 
-/// By weight the first tenant uses less at present than the second.
+/// Whether the first tenant's current weighted share is lower than the second's.
 pub(crate) fn uses_less_now(state: &State, first: &Tenant, second: &Tenant) -> bool {
     let capacity = capacity(state);
     let now = |tenant: &Tenant| {

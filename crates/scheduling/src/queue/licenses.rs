@@ -1,6 +1,6 @@
-//! The cluster's licenses as one plan sees them: how many are held at each time, by jobs that run, that the plan
-//! starts, and that go first. A job that lacks one keeps it from the time on at which enough are free, so that none
-//! behind it in the order delays it. Until then no machines are kept for it, unless they already were.
+//! Tracks license usage over time within one plan: running jobs, placements and planned starts. A job that lacks a
+//! license reserves it from the time at which enough are free, so that later jobs cannot delay it. Until then no nodes
+//! are reserved for it, unless they already were.
 
 use std::collections::BTreeMap;
 
@@ -13,27 +13,27 @@ use crate::explain::reason::Reason;
 use crate::placement::allocations::{ENDLESS_MS, lease_end_ms};
 use crate::placement::free_resources::Machines;
 
-/// Those that some job of the plan needs, by name.
+/// Timelines of the licenses that this plan's jobs need, by name.
 #[derive(Default)]
 pub(crate) struct Licenses(BTreeMap<String, LicenseTimeline>);
 
 #[derive(Default)]
 struct LicenseTimeline {
     all: u32,
-    /// Not held by a job that runs or that the plan starts.
+    /// The number held neither by running jobs nor by this plan's placements.
     free: u32,
     /// By how much the number in use changes at each time.
     changes: BTreeMap<u64, i64>,
-    /// Jobs for which some are kept, and from when on.
+    /// The start time and job of each reservation.
     kept: Vec<(u64, JobId)>,
-    /// Some job of this plan lacks it.
+    /// A job in this plan is blocked on this license.
     is_lacked: bool,
-    /// What is kept for the first of these jobs: from when, until when, how many.
+    /// The reservation of the first blocked job: start, end and count.
     lacked: Option<(u64, u64, u32)>,
 }
 
-/// The reason by the state alone.
-pub(crate) fn lack_now(state: &State, spec: &JobSpec) -> Option<Reason> {
+/// The job's license shortage in the current state, ignoring any plan.
+pub(crate) fn current_shortage(state: &State, spec: &JobSpec) -> Option<Reason> {
     let LicenseShortage { name, needs, free, all } = state.license_lack(spec)?;
     Some(Reason::LicensesBusy { name, needs, free, all, kept_for: None })
 }
@@ -43,13 +43,13 @@ impl Licenses {
     pub fn lack(&mut self, machines: &Machines<'_>, spec: &JobSpec) -> Option<Reason> {
         let now_ms = machines.state.meta.clock_ms;
         for (name, needs) in spec.licenses()? {
-            let stock = self.stock(machines, name);
-            let kept_for = match *needs > stock.free {
+            let timeline = self.timeline(machines, name);
+            let kept_for = match *needs > timeline.free {
                 true => None,
-                false if stock.free_from(*needs, now_ms, machines.length_of(spec).0) == Some(now_ms) => continue,
-                false => stock.kept.iter().min().map(|(_, job)| *job),
+                false if timeline.free_from(*needs, now_ms, machines.length_of(spec).0) == Some(now_ms) => continue,
+                false => timeline.kept.iter().min().map(|(_, job)| *job),
             };
-            let (name, needs, free, all) = (name.clone(), *needs, stock.free, stock.all);
+            let (name, needs, free, all) = (name.clone(), *needs, timeline.free, timeline.all);
             return Some(Reason::LicensesBusy { name, needs, free, all, kept_for });
         }
         None
@@ -59,9 +59,9 @@ impl Licenses {
     pub fn take(&mut self, machines: &Machines<'_>, spec: &JobSpec) {
         let now_ms = machines.state.meta.clock_ms;
         for (name, count) in spec.licenses().into_iter().flatten() {
-            let stock = self.stock(machines, name);
-            stock.free = stock.free.saturating_sub(*count);
-            stock.enter(now_ms, end_of(machines, spec, now_ms), (*count).into());
+            let timeline = self.timeline(machines, name);
+            timeline.free = timeline.free.saturating_sub(*count);
+            timeline.add_usage(now_ms, end_of(machines, spec, now_ms), (*count).into());
         }
     }
 
@@ -73,9 +73,9 @@ impl Licenses {
         loop {
             let before_ms = from_ms;
             for (name, needs) in licenses {
-                let stock = self.stock(machines, name);
-                *steps += 1 + stock.changes.len() as u64 / 8;
-                from_ms = stock.free_from(*needs, from_ms, machines.length_of(spec).0)?;
+                let timeline = self.timeline(machines, name);
+                *steps += 1 + timeline.changes.len() as u64 / 8;
+                from_ms = timeline.free_from(*needs, from_ms, machines.length_of(spec).0)?;
             }
             if from_ms == before_ms {
                 return Some(from_ms);
@@ -83,7 +83,7 @@ impl Licenses {
         }
     }
 
-    /// Keeps the job's licenses for its start. `is_lacking`: it waits for them, not for machines.
+    /// Reserves the job's licenses from its start. `is_lacking` means that it waits for them rather than for nodes.
     pub fn keep(
         &mut self,
         machines: &Machines<'_>,
@@ -92,36 +92,36 @@ impl Licenses {
     ) {
         for (name, count) in spec.licenses().into_iter().flatten() {
             let until_ms = end_of(machines, spec, from_ms);
-            let stock = self.stock(machines, name);
-            stock.enter(from_ms, until_ms, (*count).into());
-            stock.kept.push((from_ms, job));
+            let timeline = self.timeline(machines, name);
+            timeline.add_usage(from_ms, until_ms, (*count).into());
+            timeline.kept.push((from_ms, job));
             if is_lacking {
-                stock.lacked = Some((from_ms, until_ms, *count));
+                timeline.lacked = Some((from_ms, until_ms, *count));
             }
         }
     }
 
-    /// No other job of this plan lacked one of these.
+    /// Marks these licenses as blocking a job. Returns true if none was marked before.
     pub fn is_first(&mut self, licenses: &Counts) -> bool {
         let mut is_first = true;
         for name in licenses.keys() {
-            if let Some(stock) = self.0.get_mut(name) {
-                is_first &= !std::mem::replace(&mut stock.is_lacked, true);
+            if let Some(timeline) = self.0.get_mut(name) {
+                is_first &= !std::mem::replace(&mut timeline.is_lacked, true);
             }
         }
         is_first
     }
 
-    /// Gives back what is kept for jobs that lack some, before their starts are estimated.
+    /// Drops the reservations of blocked jobs, before their starts are estimated.
     pub fn give_back(&mut self) {
-        for stock in self.0.values_mut() {
-            if let Some((from_ms, until_ms, count)) = stock.lacked.take() {
-                stock.enter(from_ms, until_ms, -i64::from(count));
+        for timeline in self.0.values_mut() {
+            if let Some((from_ms, until_ms, count)) = timeline.lacked.take() {
+                timeline.add_usage(from_ms, until_ms, -i64::from(count));
             }
         }
     }
 
-    fn stock(&mut self, machines: &Machines<'_>, name: &str) -> &mut LicenseTimeline {
+    fn timeline(&mut self, machines: &Machines<'_>, name: &str) -> &mut LicenseTimeline {
         self.0.entry(name.to_owned()).or_insert_with(|| LicenseTimeline::new(machines, name))
     }
 }
@@ -136,22 +136,22 @@ impl LicenseTimeline {
     fn new(machines: &Machines<'_>, name: &str) -> Self {
         let (state, all) = (machines.state, machines.state.licenses_of(name));
         let now_ms = state.meta.clock_ms;
-        let mut stock = Self { all, free: all, ..Self::default() };
+        let mut timeline = Self { all, free: all, ..Self::default() };
         for (token, count) in state.license_holders(name) {
             let end_ms = state.leases.get(&token).and_then(|lease| lease_end_ms(state, &lease.value));
-            let end_ms = if machines.hasty { 0 } else { end_ms.unwrap_or(ENDLESS_MS) };
-            stock.free = stock.free.saturating_sub(count);
-            stock.enter(now_ms, end_ms.max(now_ms.saturating_add(1)), count.into());
+            let end_ms = if machines.optimistic { 0 } else { end_ms.unwrap_or(ENDLESS_MS) };
+            timeline.free = timeline.free.saturating_sub(count);
+            timeline.add_usage(now_ms, end_ms.max(now_ms.saturating_add(1)), count.into());
         }
-        stock
+        timeline
     }
 
-    fn enter(&mut self, from_ms: u64, until_ms: u64, count: i64) {
+    fn add_usage(&mut self, from_ms: u64, until_ms: u64, count: i64) {
         *self.changes.entry(from_ms).or_default() += count;
         *self.changes.entry(until_ms).or_default() -= count;
     }
 
-    /// The first time from `from_ms` on at which so many are free for so long (`None` = for ever).
+    /// The earliest time from `from_ms` at which `needs` licenses stay free for `length_ms` (`None` = forever).
     fn free_from(&self, needs: u32, from_ms: u64, length_ms: Option<u64>) -> Option<u64> {
         let most = i64::from(self.all) - i64::from(needs);
         if most < 0 {
@@ -176,18 +176,18 @@ mod tests {
 
     #[test]
     fn a_job_finds_the_first_time_with_enough_for_its_whole_run() {
-        let mut stock = LicenseTimeline { all: 3, ..LicenseTimeline::default() };
-        stock.enter(10, 50, 2);
-        stock.enter(10, 100, 1);
+        let mut timeline = LicenseTimeline { all: 3, ..LicenseTimeline::default() };
+        timeline.add_usage(10, 50, 2);
+        timeline.add_usage(10, 100, 1);
         // Kept for a job that goes first.
-        stock.enter(80, 90, 2);
-        assert_eq!(stock.free_from(1, 10, Some(30)), Some(50));
-        assert_eq!(stock.free_from(2, 10, Some(30)), Some(50));
-        assert_eq!(stock.free_from(2, 10, Some(31)), Some(90));
-        assert_eq!(stock.free_from(2, 10, None), Some(90));
-        assert_eq!(stock.free_from(3, 10, None), Some(100));
-        assert_eq!(stock.free_from(4, 10, Some(1)), None);
-        stock.enter(10, u64::MAX, 1);
-        assert_eq!(stock.free_from(3, 10, None), None);
+        timeline.add_usage(80, 90, 2);
+        assert_eq!(timeline.free_from(1, 10, Some(30)), Some(50));
+        assert_eq!(timeline.free_from(2, 10, Some(30)), Some(50));
+        assert_eq!(timeline.free_from(2, 10, Some(31)), Some(90));
+        assert_eq!(timeline.free_from(2, 10, None), Some(90));
+        assert_eq!(timeline.free_from(3, 10, None), Some(100));
+        assert_eq!(timeline.free_from(4, 10, Some(1)), None);
+        timeline.add_usage(10, u64::MAX, 1);
+        assert_eq!(timeline.free_from(3, 10, None), None);
     }
 }

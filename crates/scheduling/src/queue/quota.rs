@@ -1,4 +1,4 @@
-//! Finds the limit of a tenant that keeps a gang from starting, before and after its machines are chosen. `apply`
+//! Finds the limit of a tenant that keeps a gang from starting, before and after its nodes are chosen. `apply`
 //! checks the limits again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,9 +10,9 @@ use statemachine::spec::Shape;
 use statemachine::tenants::quota::{Amounts, QuotaHit, Resource, Tenant};
 use statemachine::{GpuTypeId, State, TenantId};
 
-use crate::explain::reason::{Reason, is_never};
+use crate::explain::reason::{Reason, is_permanent_limit};
 
-/// What the placements of one cycle take, by tenant. The state does not have it yet.
+/// The usage that one cycle's placements add, by tenant. It is not in the state yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PlannedUsage(BTreeMap<TenantId, Amounts>);
 
@@ -39,7 +39,7 @@ impl PlannedUsage {
         state.quota_hit(tenant, &asks, &self.0).map(|hit| reason(state, hit))
     }
 
-    /// The limit that the gang would exceed on any machines; `None` while one accepted type is left.
+    /// The limit that the gang would exceed on any nodes; `None` while one accepted type is left.
     pub fn hit_by_shape(&self, state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
         if !is_bounded(state, tenant) {
             return None;
@@ -54,18 +54,18 @@ impl PlannedUsage {
         };
         let hit = match (gpus, &*shape.gpu_types) {
             (0, _) => hit(None),
-            // The gang takes any type, so that limits on single types can't be judged yet.
+            // The gang accepts any type, so per-type limits can't be checked yet.
             (_, []) => hit(Some(GpuTypeId(u16::MAX))).filter(|hit| !of_unknown_type(hit)),
             (_, types) => {
                 let hits: Option<Vec<QuotaHit>> = types.iter().map(|gpu_type| hit(Some(*gpu_type))).collect();
-                // It waits for a type that it may have at some time.
-                hits?.into_iter().min_by_key(is_never)
+                // Prefer a type whose limit blocks the job only temporarily.
+                hits?.into_iter().min_by_key(is_permanent_limit)
             }
         };
         hit.map(|hit| reason(state, hit))
     }
 
-    /// The limit that a gang which takes any type of GPUs exceeds with each type of the `capacity`.
+    /// For a gang that accepts any GPU type, the limit that it exceeds with every type in `capacity`.
     pub fn hit_by_types(&self, state: &State, tenant: TenantId, shape: &Shape, capacity: &Amounts) -> Option<Reason> {
         if shape.gpus() == 0 || !shape.gpu_types.is_empty() || shape.mix_types || !is_bounded(state, tenant) {
             return None;
@@ -74,7 +74,7 @@ impl PlannedUsage {
         self.hit_by_all(state, tenant, types.map(|gpu_type| (Some(*gpu_type), shape.gpu_milli(), 0, 0)))
     }
 
-    /// The limit that the gang exceeds on each of the machines that have its GPUs, with the cores and memory that it
+    /// The limit that the gang exceeds on each of the nodes that have its GPUs, with the cores and memory that it
     /// gets there.
     pub fn hit_on_all_machines(&self, state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
         if shape.mix_types || !is_bounded(state, tenant) {
@@ -86,7 +86,7 @@ impl PlannedUsage {
         self.hit_by_all(state, tenant, ways.filter(|way| seen.insert(*way)))
     }
 
-    /// `None` if one of these ways to run is within all limits. Of the limits one that time lifts, if there is one.
+    /// The exceeded limit, preferring a temporary one. `None` if any of these demands is within all limits.
     pub fn hit_by_all(
         &self,
         state: &State,
@@ -98,11 +98,11 @@ impl PlannedUsage {
             never_within(state, tenant, &asks).or_else(|| state.quota_hit(tenant, &asks, &self.0))
         };
         let hits: Option<Vec<QuotaHit>> = ways.map(hit).collect();
-        hits?.into_iter().min_by_key(is_never).map(|hit| reason(state, hit))
+        hits?.into_iter().min_by_key(is_permanent_limit).map(|hit| reason(state, hit))
     }
 }
 
-/// What a gang takes in all: the type and thousandths of its GPUs, cores, and MiB.
+/// A gang's total demand: GPU type, GPU thousandths, cores and MiB.
 pub(crate) type GangDemand = (Option<GpuTypeId>, u32, u32, u64);
 
 /// What the gang takes on nodes like this one, for each GPU type that it could use there.
@@ -119,7 +119,7 @@ pub(crate) fn demands_on(node: &Node, shape: &Shape) -> impl Iterator<Item = Gan
         .map(move |gpu_type| (gpu_type, gpu_type.map_or(0, |of| shape.gpu_milli_on(node, of)), cores, mem_mib))
 }
 
-/// The limit that a gang which takes any type of GPUs exceeds with each type that the machines have.
+/// For a gang that accepts any GPU type, a limit that blocks it permanently, if every type in the cluster has one.
 pub(crate) fn never_with_any_type(state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
     if shape.gpus() == 0 || !shape.gpu_types.is_empty() || shape.mix_types || !is_bounded(state, tenant) {
         return None;
@@ -133,7 +133,7 @@ pub(crate) fn never_with_any_type(state: &State, tenant: TenantId, shape: &Shape
     first.map(|hit| reason(state, hit))
 }
 
-/// What a tenant uses, with what the plan gives it.
+/// A tenant's usage, including the plan's placements.
 pub(crate) fn used(planned: &BTreeMap<TenantId, Amounts>, id: TenantId, tenant: &Tenant) -> Amounts {
     let mut used = tenant.used.clone();
     planned.get(&id).into_iter().for_each(|more| used.add(more));
@@ -151,12 +151,12 @@ pub(crate) fn is_bounded(state: &State, tenant: TenantId) -> bool {
 
 /// A limit of the tenant, or of one above it, that is lower than what the gang asks for.
 fn never_within(state: &State, tenant: TenantId, asks: &Amounts) -> Option<QuotaHit> {
-    // Also without its usage: a limit that is only reached for now would hide the others.
+    // Also check at zero usage, because a temporarily reached limit would hide a permanent one.
     let hits = state.tenant_chain(tenant).filter_map(|(id, tenant)| {
         let now = tenant.hit(id, &tenant.used, asks)?;
-        if is_never(&now) { Some(now) } else { tenant.hit(id, &Amounts::default(), asks) }
+        if is_permanent_limit(&now) { Some(now) } else { tenant.hit(id, &Amounts::default(), asks) }
     });
-    hits.filter(|hit| hit.what != Resource::GpusOf(GpuTypeId(u16::MAX))).find(is_never)
+    hits.filter(|hit| hit.what != Resource::GpusOf(GpuTypeId(u16::MAX))).find(is_permanent_limit)
 }
 
 fn of_unknown_type(hit: &QuotaHit) -> bool {
@@ -164,12 +164,13 @@ fn of_unknown_type(hit: &QuotaHit) -> bool {
 }
 
 pub(crate) fn reason(state: &State, hit: QuotaHit) -> Reason {
-    let text = if is_never(&hit) { never(state, &hit) } else { passed(state, &hit) };
+    let text =
+        if is_permanent_limit(&hit) { infeasible_message(state, &hit) } else { limit_reached_message(state, &hit) };
     Reason::Quota { text, hit }
 }
 
-/// Tells what the tenant uses now. What goes to jobs before this one may count, too.
-fn passed(state: &State, hit: &QuotaHit) -> String {
+/// The message for a temporarily reached limit. It shows current usage, though jobs ahead may count too.
+fn limit_reached_message(state: &State, hit: &QuotaHit) -> String {
     let uses = |tenant: &Tenant| match hit.what {
         Resource::Gpus => tenant.used.all_milli(),
         Resource::GpusOf(gpu_type) => tenant.used.milli_of(gpu_type).into(),
@@ -182,7 +183,7 @@ fn passed(state: &State, hit: &QuotaHit) -> String {
 }
 
 /// `tenant "a" may never use more than 4 GPUs, and this job needs 6: it can't start`.
-fn never(state: &State, hit: &QuotaHit) -> String {
+fn infeasible_message(state: &State, hit: &QuotaHit) -> String {
     let [_, asks, limit] = hit.numbers();
     let name = state.tenants.get(&hit.tenant).map_or("", |tenant| tenant.name.as_str());
     let plural = if hit.limit == hit.what.unit() { "" } else { "s" };

@@ -2,12 +2,11 @@
 //! ratio. That is the time waited over the likely run time, which is guessed from the user's last jobs. The simulator's
 //! `default` goes by this ratio and by age alone.
 //!
-//! Users share: a user with many running jobs stands behind users with few. The next task of a running array stands
-//! behind the single jobs of users with fewer than four; with other arrays and users it takes turns by how much each
-//! user has.
+//! Users with many running jobs rank behind users with few. The next task of a running array ranks behind the single
+//! jobs of users with fewer than four, and alternates with other arrays and users by each user's running count.
 //!
-//! While machines idle for a job with a planned start, no other job of its priority overtakes it: the machines would
-//! have idled in vain. A job without a time limit overtakes none that has a planned start: it may hold the machines for
+//! While nodes idle for a job with a planned start, no other job of its priority overtakes it: the nodes would
+//! have idled in vain. A job without a time limit overtakes none that has a planned start: it may hold the nodes for
 //! ever, however short its user's last jobs were.
 //!
 //! The ratio of a waiting job grows without bound, the faster the shorter the job. Aged jobs go before all others, the
@@ -27,41 +26,40 @@ use statemachine::{JobId, NodeId, State, TaskKey, TenantId, UserId};
 
 use super::quota::has_guarantees;
 
-/// Most classes, and most jobs of each, that `TenantQueue::first_that` looks at.
+/// Maximum number of classes, and of jobs per class, that `TenantQueue::first_matching` scans.
 const MAX_CLASSES_SCANNED: usize = 16;
 const MAX_JOBS_SCANNED: usize = 32;
 
 /// Resolution of the ratio.
 const RATIO_SCALE: u128 = 1 << 20;
 
-/// The shortest guess in ms, as in the bounded slowdown.
+/// Lower bound on the runtime estimate, as in bounded slowdown.
 const MIN_RUNTIME_ESTIMATE_MS: u64 = 10_000;
 
-/// What a cycle tells the next one, so that the order does not turn against a job for which machines idle.
+/// State carried from one cycle to the next, so that a job keeps its position while nodes are held idle for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// The jobs with planned starts, and those for which room is kept within a guarantee.
+    /// The jobs with a planned start, or with reserved room within a guarantee.
     pub(crate) planned: BTreeSet<JobId>,
-    /// Those of them whose start is known or whose room is kept, without arrays: no job without a time limit should
+    /// The jobs whose start is known or whose room is reserved, except arrays. No job without a time limit should
     /// overtake them.
-    pub(crate) told: BTreeSet<Waiter>,
-    /// Those for which GPUs idle: no job of the same priority should overtake them any more. Small jobs that may would
-    /// keep a few GPUs of each machine busy, and the others idle in vain. Of a job that takes one GPU of each machine,
-    /// four fifths must idle: on published logs, which have such machines, earlier protection costs more than it gains.
+    pub(crate) known_starts: BTreeSet<Waiter>,
+    /// The jobs for which GPUs are held idle. No job of the same priority should overtake them, or small jobs would
+    /// keep a few GPUs of each node busy and waste the rest. A job with one GPU per node qualifies once four fifths of
+    /// its GPUs are idle: on published traces, which have such nodes, earlier protection costs more than it gains.
     pub(crate) firm: BTreeSet<JobId>,
-    /// The first of these, and its machines. Jobs that go before it take others, if others have room.
+    /// The first firm job and its nodes. Jobs ahead of it use other nodes if they can.
     pub(crate) idling: Option<(JobId, VecDeque<NodeId>)>,
-    /// What each user had running, if a start is planned on machines with several GPUs. When many jobs of a user end at
-    /// once, the user's next ones would else count as those of a user with few, and take the machines before the job is
-    /// firm: one small job holds up a whole machine.
+    /// Each user's running count, recorded if a start is planned with several GPUs on a node. Otherwise a user whose
+    /// jobs all end at once would rank as a light user and take the nodes before the job is firm. One small job blocks
+    /// a whole node.
     pub(crate) holders: Holders,
-    /// All jobs without a time limit stand behind the others of their priority: to find out what they may have
-    /// overtaken.
+    /// Ranks jobs without a time limit last within their priority, to find the jobs that they may have overtaken.
     pub(crate) endless_last: bool,
 }
 
 impl Memory {
-    /// A cycle with it may differ from one without.
+    /// Whether this memory can change the outcome of a cycle.
     pub(crate) fn matters(&self, state: &State) -> bool {
         !self.firm.is_empty() || !self.planned.is_empty() && has_guarantees(state)
     }
@@ -73,33 +71,33 @@ impl Memory {
 
     /// The job's start is known, so that none without a time limit overtakes it.
     pub(crate) fn has_known_start(&self, job: JobId) -> bool {
-        self.told.iter().any(|first| first.job == job)
+        self.known_starts.iter().any(|first| first.job == job)
     }
 
-    /// Both hold, so that no other tenant's turn takes the job's machines either.
+    /// Whether the job is firm and has a known start. Other tenants then cannot take its nodes by fair share either.
     pub(crate) fn is_promised(&self, job: JobId) -> bool {
         self.is_firm(job) && self.has_known_start(job)
     }
 
-    /// What other replicas need of it.
+    /// The summary that the leader shares with other replicas.
     pub fn kept_for(&self) -> MemorySummary {
         MemorySummary {
             planned: self.planned.iter().copied().collect(),
-            told: self.told.iter().map(|first| first.job).collect(),
+            known_starts: self.known_starts.iter().map(|first| first.job).collect(),
             firm: self.firm.iter().copied().collect(),
         }
     }
 }
 
-/// A leader's memory as other replicas know it: the jobs in `planned`, `told` and `firm`. The rest holds for one cycle.
+/// The part of a leader's `Memory` that other replicas receive. The rest is valid for only one cycle.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemorySummary {
     pub planned: Vec<JobId>,
-    pub told: Vec<JobId>,
+    pub known_starts: Vec<JobId>,
     pub firm: Vec<JobId>,
 }
 
-/// Less goes first.
+/// A job's sort key within its tenant. Lower goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
     /// False for the next task of an array of a higher priority, whose other jobs have all been passed.
@@ -107,12 +105,12 @@ pub struct Rank {
     nice: i16,
     /// The job has no time limit, and one with a planned start is still to come.
     held: bool,
-    /// The job has had its turn, and stands behind those that have not.
+    /// The job has used its time slice, and ranks behind those that have not.
     late: bool,
-    /// How much the user has running, in steps: fewer than 4 attempts, fewer than 32, and so on. On published logs
-    /// finer steps cost more than the ratio gains.
-    has: u32,
-    /// For the next task of a running array: how much its user has running. 0 = another job.
+    /// The user's running attempts, bucketed: fewer than 4, fewer than 32, and so on. On published traces finer buckets
+    /// cost more than the ratio gains.
+    user_load: u32,
+    /// For the next task of a running array, its user's running count plus one; 0 for other jobs.
     sweep: u32,
     ratio: Reverse<u64>,
     /// Place in the order of submission.
@@ -127,29 +125,28 @@ impl Rank {
         let ratio = u64::try_from(ratio).unwrap_or(u64::MAX);
         // The highest number stands for aged jobs, the second highest for firm ones.
         let ratio = Reverse(if aged { u64::MAX } else { ratio.min(u64::MAX - 2) });
-        Self { behind: true, nice: 0, held: false, late: false, has: 0, sweep: 0, ratio, seq }
+        Self { behind: true, nice: 0, held: false, late: false, user_load: 0, sweep: 0, ratio, seq }
     }
 
-    /// Adds how much the user has running, and had at the last cycle. `under_way`: the job's array has begun.
-    pub fn beside(self, running: u32, had: u32, under_way: bool) -> Self {
-        let has = step_of(running.max(had));
+    /// Accounts for the user's running attempts, now and at the last cycle. `under_way` means a running array.
+    pub fn beside(self, running: u32, previously_running: u32, under_way: bool) -> Self {
+        let user_load = load_bucket(running.max(previously_running));
         match (self.ratio.0, under_way) {
             (u64::MAX, _) => self,
-            (_, true) => Self { has, sweep: running.saturating_add(1), ratio: Reverse(0), ..self },
-            (_, false) => Self { has, ..self },
+            (_, true) => Self { user_load, sweep: running.saturating_add(1), ratio: Reverse(0), ..self },
+            (_, false) => Self { user_load, ..self },
         }
     }
 
-    /// Beside a running array, the single jobs of a user with several running take turns with it as another array
-    /// would.
+    /// While an array runs, the single jobs of a heavy user alternate with it as another array would.
     fn beside_array(self, running: u32) -> Self {
-        match self.has > 0 {
+        match self.user_load > 0 {
             true => Self { sweep: running.saturating_add(1), ..self },
             false => self,
         }
     }
 
-    /// The rank of a job for which machines idle.
+    /// The rank of a job for which nodes idle.
     pub fn firm(self) -> Self {
         Self { late: false, ratio: self.ratio.min(Reverse(u64::MAX - 1)), ..self }
     }
@@ -160,8 +157,7 @@ impl Rank {
     }
 }
 
-/// How far a tenant's queue was walked: the level (queue and priority), and the last job that was passed of each class
-/// there.
+/// A position in a tenant's queue: the level (queue and priority), and the last visited job of each class there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct QueueCursor {
     level: SchedulingClass,
@@ -180,36 +176,36 @@ pub(crate) struct TenantQueue<'a> {
     /// Tasks that this walk has started, by user.
     started: BTreeMap<UserId, u32>,
     memory: Arc<Memory>,
-    /// The jobs of this level that have a planned start and were not passed.
-    told: BTreeSet<Waiter>,
-    /// Jobs without a time limit stood behind the last one that was passed for its planned start alone.
-    has_let_go: bool,
+    /// The unvisited jobs of this level that have a planned start.
+    known_starts: BTreeSet<Waiter>,
+    /// The last visited job held back jobs without a time limit, only by its planned start.
+    released_held_jobs: bool,
     /// A running array waits at this level.
     has_array: bool,
 }
 
 /// Jobs of one class.
 struct ClassQueue<'a> {
-    alike: ClassRank,
+    class_rank: ClassRank,
     head: Waiter,
-    /// Of the head, as it stands in `TenantQueue::heads`.
+    /// The head's key in `TenantQueue::heads`.
     rank: Rank,
     job: Option<&'a Job>,
-    /// The jobs behind the head, once they are needed.
+    /// The jobs after the head, created on first use.
     behind: Option<Box<dyn Iterator<Item = Waiter> + 'a>>,
     rows: JobCursor<'a>,
     last: Option<(SchedulingClass, (u64, JobId))>,
-    /// An array that has just started a task and has another: it stands apart from its class.
+    /// This entry is an array that has just started a task and has another. It is queued apart from its class.
     again: bool,
 }
 
-/// What the ranks of all jobs of a class have in common, for as long as a walk lasts.
+/// The ranking inputs that all jobs of a class share during one traversal.
 #[derive(Clone, Copy)]
 struct ClassRank {
     guess_ms: u64,
-    /// Attempts of the user: now, and at the last cycle.
+    /// The user's running attempts, now and at the last cycle.
     running: u32,
-    had: u32,
+    previously_running: u32,
 }
 
 /// Looks up jobs by ascending ids: a few steps from the last one cost less than a new look-up.
@@ -221,7 +217,7 @@ struct JobCursor<'a> {
 
 type Row<'a> = (&'a JobId, &'a Versioned<Job>);
 
-/// Ids this close are reached by steps.
+/// Maximum id distance that is covered by advancing the iterator.
 const MAX_STEP_DISTANCE: u64 = 16;
 
 impl<'a> JobCursor<'a> {
@@ -239,7 +235,7 @@ impl<'a> JobCursor<'a> {
 }
 
 impl<'a> TenantQueue<'a> {
-    /// Starts behind `passed`, and leaves out the tasks in `skip`.
+    /// Resumes after `passed`, omitting the tasks in `skip`.
     pub fn new(
         state: &'a State,
         tenant: TenantId,
@@ -257,11 +253,11 @@ impl<'a> TenantQueue<'a> {
             of_users: BTreeSet::new(),
             started: BTreeMap::new(),
             memory,
-            told: BTreeSet::new(),
-            has_let_go: false,
+            known_starts: BTreeSet::new(),
+            released_held_jobs: false,
             has_array: false,
         };
-        line.enter(skip);
+        line.enter_level(skip);
         line
     }
 
@@ -274,19 +270,19 @@ impl<'a> TenantQueue<'a> {
         self.heads.first().map(|(_, kin)| self.kin[*kin].head.key())
     }
 
-    /// The first waiting jobs that `fits` lets through, in order, as far as a look at some of each class finds them.
-    pub fn first_that(&self, fits: &dyn Fn(&Job) -> bool, skip: &BTreeSet<QueueKey>) -> VecDeque<QueueKey> {
+    /// The first pending jobs that satisfy `fits`, in order. The scan is bounded, so it may miss some.
+    pub fn first_matching(&self, fits: &dyn Fn(&Job) -> bool, skip: &BTreeSet<QueueKey>) -> VecDeque<QueueKey> {
         let state = self.state;
         let here = self.heads.iter().map(|(_, kin)| &self.kin[*kin]);
-        let here = here.map(|kin| (kin.head, kin.alike, kin.again));
-        let below = classes_below(state, self.passed.level).map(|first| (first, self.alike(first.kin), false));
+        let here = here.map(|kin| (kin.head, kin.class_rank, kin.again));
+        let below = classes_below(state, self.passed.level).map(|first| (first, self.class_rank(first.kin), false));
         let mut found: Vec<(SchedulingClass, Rank, QueueKey)> = Vec::new();
-        for (first, alike, again) in here.chain(below).take(MAX_CLASSES_SCANNED) {
+        for (first, class_rank, again) in here.chain(below).take(MAX_CLASSES_SCANNED) {
             let behind = state.index.kins.behind(first).take(if again { 0 } else { MAX_JOBS_SCANNED });
             for waiter in std::iter::once(first).chain(behind) {
                 let job = state.jobs.get(&waiter.job).map(|job| &job.value);
                 if job.is_some_and(fits) && (again || !skip.contains(&waiter.key())) {
-                    found.push((waiter.kin.level(), self.rank(&waiter, job, alike, again), waiter.key()));
+                    found.push((waiter.kin.level(), self.rank(&waiter, job, class_rank, again), waiter.key()));
                 }
             }
         }
@@ -294,54 +290,53 @@ impl<'a> TenantQueue<'a> {
         found.into_iter().map(|(.., key)| key).take(MAX_JOBS_SCANNED).collect()
     }
 
-    /// Passes the first job and returns it.
+    /// Advances past the first job and returns it.
     pub fn pass(&mut self, skip: &BTreeSet<QueueKey>) -> Option<&'a Job> {
         let (_, kin) = self.heads.pop_first()?;
         let ClassQueue { head, job, again, .. } = self.kin[kin];
         if !again {
             self.kin[kin].last = Some((head.kin, (head.seq, head.job)));
         }
-        self.let_go(head.key());
-        self.follow(kin, skip);
+        self.release_held(head.key());
+        self.advance_class(kin, skip);
         job
     }
 
-    /// This task leaves the queue. Those that stood behind it for its planned start alone go to their places.
-    fn let_go(&mut self, key: QueueKey) {
-        let before = self.told.len();
-        self.told.retain(|first| first.key() != key);
-        self.has_let_go = false;
-        if self.told.len() < before {
+    /// Re-ranks the jobs that were held back only by this task's planned start, as it leaves the queue.
+    fn release_held(&mut self, key: QueueKey) {
+        let before = self.known_starts.len();
+        self.known_starts.retain(|first| first.key() != key);
+        self.released_held_jobs = false;
+        if self.known_starts.len() < before {
             let held: Vec<usize> = self.heads.iter().filter(|(rank, _)| rank.held).map(|(_, kin)| *kin).collect();
-            self.has_let_go = !held.is_empty();
+            self.released_held_jobs = !held.is_empty();
             held.into_iter().for_each(|kin| self.rank_again(kin));
         }
     }
 
-    pub fn has_let_go(&self) -> bool {
-        self.has_let_go
+    pub fn released_held_jobs(&self) -> bool {
+        self.released_held_jobs
     }
 
-    /// A task of this job starts: the user's other jobs fall back. `goes_on`: it is an array with another task to
-    /// start.
+    /// Records a started task, which demotes the user's other jobs. `goes_on` means an array with more tasks to start.
     pub fn start(&mut self, job: (JobId, &'a Job), goes_on: bool) {
         let (id, job) = job;
         *self.started.entry(job.user).or_default() += 1;
         self.classes_of(job.user).into_iter().for_each(|kin| self.rank_again(kin));
         if goes_on {
             let head = Waiter { kin: SchedulingClass::new(job, None), seq: job.seq, job: id };
-            let alike = self.alike(head.kin);
-            let rank = self.rank(&head, Some(job), alike, true);
+            let class_rank = self.class_rank(head.kin);
+            let rank = self.rank(&head, Some(job), class_rank, true);
             let rows = JobCursor { state: self.state, at: JobId(0), behind: None };
             let behind = Some(Box::new(std::iter::empty()) as Box<dyn Iterator<Item = Waiter>>);
-            self.join(ClassQueue { alike, head, rank, job: Some(job), behind, rows, last: None, again: true });
+            self.join(ClassQueue { class_rank, head, rank, job: Some(job), behind, rows, last: None, again: true });
         }
     }
 
     /// Ranks the head of a class anew.
     fn rank_again(&mut self, kin: usize) {
-        let ClassQueue { head, rank: before, job, alike, again, .. } = self.kin[kin];
-        let rank = self.rank(&head, job, alike, again);
+        let ClassQueue { head, rank: before, job, class_rank, again, .. } = self.kin[kin];
+        let rank = self.rank(&head, job, class_rank, again);
         if rank != before {
             self.heads.remove(&(before, kin));
             self.heads.insert((rank, kin));
@@ -361,10 +356,10 @@ impl<'a> TenantQueue<'a> {
         self.of_users.range((user, 0)..=(user, usize::MAX)).map(|(_, kin)| *kin).collect()
     }
 
-    fn alike(&self, kin: SchedulingClass) -> ClassRank {
+    fn class_rank(&self, kin: SchedulingClass) -> ClassRank {
         let running = |holders: &Holders| holders.get(&(kin.tenant, kin.user)).copied().unwrap_or(0);
-        let (running, had) = (running(&self.state.index.holders), running(&self.memory.holders));
-        ClassRank { guess_ms: self.state.guess_ms(kin.user, kin.limit_ms), running, had }
+        let (running, previously_running) = (running(&self.state.index.holders), running(&self.memory.holders));
+        ClassRank { guess_ms: self.state.guess_ms(kin.user, kin.limit_ms), running, previously_running }
     }
 
     /// `again`: this walk has started a task of the array.
@@ -372,7 +367,7 @@ impl<'a> TenantQueue<'a> {
         &self,
         waiter: &Waiter,
         job: Option<&Job>,
-        ClassRank { guess_ms, running, had }: ClassRank,
+        ClassRank { guess_ms, running, previously_running }: ClassRank,
         again: bool,
     ) -> Rank {
         let started = self.started.get(&waiter.kin.user).copied().unwrap_or(0);
@@ -382,8 +377,8 @@ impl<'a> TenantQueue<'a> {
         match self.state.meta.settings.planning.order {
             OrderBy::Fair if !is_array && self.memory.is_firm(waiter.job) => rank.firm(),
             OrderBy::Fair => {
-                let under_way = job.is_some_and(is_under_way) || again;
-                let rank = rank.beside(running.saturating_add(started), had, under_way);
+                let under_way = job.is_some_and(is_running_array) || again;
+                let rank = rank.beside(running.saturating_add(started), previously_running, under_way);
                 let rank = if self.has_array { rank.beside_array(running.saturating_add(started)) } else { rank };
                 Rank { held: rank.ratio.0 < u64::MAX && self.is_held(waiter), ..rank }
             }
@@ -394,41 +389,43 @@ impl<'a> TenantQueue<'a> {
     /// The job has no time limit, and one of the same priority and `nice` has a planned start.
     fn is_held(&self, waiter: &Waiter) -> bool {
         let place = |waiter: &Waiter| (waiter.kin.level(), waiter.kin.nice);
-        let is_behind = || self.told.iter().any(|first| place(first) == place(waiter)) && !self.told.contains(waiter);
+        let is_behind = || {
+            self.known_starts.iter().any(|first| place(first) == place(waiter)) && !self.known_starts.contains(waiter)
+        };
         waiter.kin.limit_ms == 0 && (self.memory.endless_last || is_behind())
     }
 
     /// Removes a task that was taken out of order. `skip` must contain it.
     pub fn leave(&mut self, key: QueueKey, skip: &BTreeSet<QueueKey>) {
-        self.let_go(key);
+        self.release_held(key);
         let user = self.state.jobs.get(&key.task.job).map(|job| job.value.user);
         let kin = user.and_then(|user| self.classes_of(user).into_iter().find(|kin| self.kin[*kin].head.key() == key));
         let Some(kin) = kin else { return };
         self.heads.remove(&(self.kin[kin].rank, kin));
-        self.follow(kin, skip);
+        self.advance_class(kin, skip);
     }
 
     /// Moves on to the next job of the class, and to the next level if this one is empty.
-    fn follow(&mut self, kin: usize, skip: &BTreeSet<QueueKey>) {
+    fn advance_class(&mut self, kin: usize, skip: &BTreeSet<QueueKey>) {
         let state = self.state;
         let of_kin = &mut self.kin[kin];
         let head = of_kin.head;
         let behind = of_kin.behind.get_or_insert_with(|| Box::new(state.index.kins.behind(head)));
         if let Some(next) = behind.find(|other| skip.is_empty() || !skip.contains(&other.key())) {
             (of_kin.head, of_kin.job) = (next, of_kin.rows.get(next.job));
-            let (job, alike) = (of_kin.job, of_kin.alike);
-            let rank = self.rank(&next, job, alike, false);
+            let (job, class_rank) = (of_kin.job, of_kin.class_rank);
+            let rank = self.rank(&next, job, class_rank, false);
             self.kin[kin].rank = rank;
             self.heads.insert((rank, kin));
         } else {
             self.of_users.remove(&(head.kin.user, kin));
         }
         if self.heads.is_empty() && self.descend() {
-            self.enter(skip);
+            self.enter_level(skip);
         }
     }
 
-    /// Returns false behind the tenant's last level.
+    /// Moves to the next level. Returns false after the tenant's last one.
     fn descend(&mut self) -> bool {
         let next = self.passed.level.next_level();
         if let Some(level) = next {
@@ -439,7 +436,7 @@ impl<'a> TenantQueue<'a> {
     }
 
     /// Goes to the first level from here on that has jobs left.
-    fn enter(&mut self, skip: &BTreeSet<QueueKey>) {
+    fn enter_level(&mut self, skip: &BTreeSet<QueueKey>) {
         loop {
             let QueueCursor { level, last } = &mut self.passed;
             let first = self.state.index.kins.firsts(*level).next();
@@ -458,7 +455,7 @@ impl<'a> TenantQueue<'a> {
     /// Finds the first job of each class behind the last one passed.
     fn find_heads(&mut self, skip: &BTreeSet<QueueKey>) {
         let (state, level) = (self.state, self.passed.level);
-        self.told = self.known_starts_here(skip);
+        self.known_starts = self.known_starts_here(skip);
         self.has_array = false;
         let mut before: Option<(UserId, u64, ClassRank)> = None;
         for waiter in state.index.kins.firsts(level).take_while(|waiter| waiter.kin.level() == level) {
@@ -473,16 +470,25 @@ impl<'a> TenantQueue<'a> {
             if let Some(first) = first {
                 let (user, limit_ms) = (waiter.kin.user, waiter.kin.limit_ms);
                 let known = before.filter(|(of, limit, _)| (*of, *limit) == (user, limit_ms));
-                let alike = known.map_or_else(|| self.alike(waiter.kin), |(.., alike)| alike);
-                before = Some((user, limit_ms, alike));
+                let class_rank = known.map_or_else(|| self.class_rank(waiter.kin), |(.., class_rank)| class_rank);
+                before = Some((user, limit_ms, class_rank));
                 let mut rows = JobCursor { state, at: JobId(0), behind: None };
                 let job = rows.get(first.job);
-                let rank = self.rank(&first, job, alike, false);
-                self.join(ClassQueue { alike, head: first, rank, job, behind: None, rows, last: None, again: false });
+                let rank = self.rank(&first, job, class_rank, false);
+                self.join(ClassQueue {
+                    class_rank,
+                    head: first,
+                    rank,
+                    job,
+                    behind: None,
+                    rows,
+                    last: None,
+                    again: false,
+                });
             }
         }
         let heads = || self.heads.iter().map(|(_, kin)| *kin);
-        if heads().any(|kin| self.kin[kin].job.is_some_and(is_under_way)) {
+        if heads().any(|kin| self.kin[kin].job.is_some_and(is_running_array)) {
             let heads: Vec<usize> = heads().collect();
             self.has_array = true;
             heads.into_iter().for_each(|kin| self.rank_again(kin));
@@ -492,7 +498,8 @@ impl<'a> TenantQueue<'a> {
     /// The jobs of this level with planned starts that still wait and were not passed.
     fn known_starts_here(&self, skip: &BTreeSet<QueueKey>) -> BTreeSet<Waiter> {
         let QueueCursor { level, last } = &self.passed;
-        let here = self.memory.told.range(Waiter::first_of(*level)..).take_while(|first| first.kin.level() == *level);
+        let here =
+            self.memory.known_starts.range(Waiter::first_of(*level)..).take_while(|first| first.kin.level() == *level);
         let is_passed = |first: &Waiter| last.get(&first.kin).is_some_and(|last| (first.seq, first.job) <= *last);
         let stands = |first: &&Waiter| {
             self.state.index.kins.contains(first) && !is_passed(first) && !skip.contains(&first.key())
@@ -507,30 +514,30 @@ fn classes_below(state: &State, level: SchedulingClass) -> impl Iterator<Item = 
     firsts.take_while(move |first| first.kin.tenant == level.tenant)
 }
 
-/// Jobs without a time limit wait in the job's tenant at a lower priority, as far as a look at some classes finds them.
+/// Whether a bounded scan finds lower-priority pending jobs without a time limit in the job's tenant.
 pub(crate) fn has_endless_below(state: &State, job: &Job) -> bool {
     let mut below = classes_below(state, SchedulingClass::new(job, None).level()).take(MAX_CLASSES_SCANNED);
     below.any(|first| first.kin.limit_ms == 0)
 }
 
-/// Users whose numbers of running attempts lie in one step count as equal: fewer than 4, fewer than 32, and so on.
-fn step_of(running: u32) -> u32 {
+/// Buckets a user's running attempts: fewer than 4, fewer than 32, and so on. Users in one bucket rank equally.
+fn load_bucket(running: u32) -> u32 {
     (u32::BITS - running.leading_zeros()) / 3
 }
 
-/// The user of the first job has fewer jobs running than that of the second, by a step.
-pub(crate) fn has_fewer(state: &State, first: &Job, second: &Job) -> bool {
-    let step = |job: &Job| step_of(state.index.holders.get(&(job.tenant, job.user)).copied().unwrap_or(0));
+/// Whether the first job's user is in a lower load bucket than the second's.
+pub(crate) fn has_lower_user_load(state: &State, first: &Job, second: &Job) -> bool {
+    let step = |job: &Job| load_bucket(state.index.holders.get(&(job.tenant, job.user)).copied().unwrap_or(0));
     step(first) < step(second)
 }
 
 /// The array has running tasks. It does not age meanwhile, since its tasks start one after the other.
-pub(crate) fn is_under_way(job: &Job) -> bool {
+pub(crate) fn is_running_array(job: &Job) -> bool {
     job.array().is_some_and(|(_, progress)| progress.open > 0)
 }
 
-/// What of a job's place time does not change: less goes first. All tasks of an array go before the jobs of its tenant
-/// that stand behind it in this, not only the next one.
+/// The time-independent part of a job's rank; lower goes first. All tasks of an array, not only the next, precede the
+/// jobs of its tenant with a higher value.
 pub(crate) fn standing(state: &State, id: JobId, job: &Job) -> (Reverse<i32>, i16, bool) {
     let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
     let rank = rank(state, &Waiter { kin: SchedulingClass::new(job, task), seq: job.seq, job: id }, Some(job), 0);
@@ -545,13 +552,13 @@ fn rank(state: &State, waiter: &Waiter, job: Option<&Job>, guess_ms: u64) -> Ran
             nice: waiter.kin.nice,
             held: false,
             late: false,
-            has: 0,
+            user_load: 0,
             sweep: 0,
             ratio: Reverse(0),
             seq: waiter.seq,
         };
     };
-    let aged_after_ms = if is_under_way(job) { 0 } else { planning.aged_after_ms };
+    let aged_after_ms = if is_running_array(job) { 0 } else { planning.aged_after_ms };
     let rank = Rank::new(state.in_line_ms(job), guess_ms, aged_after_ms, waiter.seq);
     let rank = Rank { nice: waiter.kin.nice, ..rank };
     if !state.takes_turns(job) {
@@ -569,7 +576,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ratio_grows_faster_for_the_shorter_and_age_goes_before_it() {
+    fn short_jobs_gain_rank_faster_and_aged_jobs_go_first() {
         let rank = |waited_s: u64, guess_s: u64, seq| Rank::new(waited_s * 1_000, guess_s * 1_000, 604_800_000, seq);
         assert!(rank(60, 60, 2) < rank(3_000, 3_600, 1), "one run of waiting goes before less than one");
         assert!(rank(60, 60, 1) < rank(60, 60, 2), "of equals the first comes first");

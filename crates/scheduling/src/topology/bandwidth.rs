@@ -1,4 +1,4 @@
-//! Predicts the all-reduce bus bandwidth B(S) of a set of GPUs in one machine, in integer MB/s (10^6 bytes/s, one
+//! Predicts the all-reduce bus bandwidth B(S) of a set of GPUs in one node, in integer MB/s (10^6 bytes/s, one
 //! direction). B is what NVLink cycles carry together, or what the best single ring over all links carries, if that is
 //! more.
 //!
@@ -19,7 +19,7 @@ use super::links::{Links, Mask, bit, first, slots};
 /// B of a single GPU, which has no traffic to others.
 pub const NO_COMMUNICATION: u32 = u32::MAX;
 
-/// Machines up to this size have the value of every set at hand. For larger ones each value is computed when needed.
+/// Nodes with up to this many GPUs precompute every set's bandwidth. Larger ones compute it on demand.
 const MAX_CACHED_GPUS: usize = 8;
 
 /// Sets up to this size are searched cycle by cycle (2,520 for 8). A larger set has the order of the PCIe tree as its
@@ -32,11 +32,11 @@ const INTEL_OVERHEAD: f64 = 1.2;
 /// The part of a link's bandwidth that is left when the bytes are staged in host memory.
 const HOST_STAGING_FACTOR: f64 = 0.7;
 
-/// Bandwidths of every set of GPUs of one machine class.
+/// Bandwidths of every set of GPUs of one node class.
 #[derive(Clone, Debug)]
 pub struct BandwidthTable {
     links: Links,
-    /// By mask; empty on machines above `MAX_CACHED_GPUS`.
+    /// By mask; empty on nodes above `MAX_CACHED_GPUS`.
     cached: Vec<u32>,
 }
 
@@ -58,7 +58,7 @@ impl BandwidthTable {
         if self.cached.is_empty() { predict(&self.links, set) } else { self.cached[set as usize] }
     }
 
-    /// Every set's value is at hand or costs nothing to compute, so that all sets may be compared.
+    /// Whether every set's bandwidth is precomputed or trivial, so that an exhaustive search is affordable.
     pub fn is_cheap(&self, within: Mask) -> bool {
         !self.cached.is_empty() || self.links.inside_one_switch(within)
     }
@@ -285,7 +285,7 @@ fn for_each_cycle(n: usize, visit: &mut impl FnMut(&[usize])) {
 
 fn extend_cycle(n: usize, cycle: &mut Vec<usize>, rest: Mask, visit: &mut impl FnMut(&[usize])) {
     if rest == 0 {
-        // Of a cycle and its reverse only the one whose second vertex is the smaller neighbour of the first.
+        // Skip reversed duplicates: the second vertex must be the smaller neighbour of the first.
         if n <= 3 && cycle.is_sorted() || n > 3 && cycle[1] < cycle[n - 1] {
             visit(cycle);
         }

@@ -12,7 +12,7 @@ use super::links::{Mask, slots};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LinkKind {
     Switch,
-    /// So many direct NVLinks; fewer is worse.
+    /// The number of direct NVLinks; fewer is worse.
     NvLink(std::cmp::Reverse<u8>),
     Pci(PciClass),
 }
@@ -46,11 +46,11 @@ pub struct Prediction {
     /// The worst link of the ring; `None` for fewer than two GPUs.
     pub worst: Option<LinkKind>,
     pub numa_domains: u32,
-    /// One line: the GPUs, their worst link, the bandwidth, and how it compares with the machine's best.
+    /// One line: the GPUs, their worst link, the bandwidth, and how it compares with the node's best.
     pub text: String,
 }
 
-/// Describes a set of GPUs of one machine.
+/// Describes a set of GPUs of one node.
 pub fn predict(table: &BandwidthTable, set: Mask) -> Prediction {
     let links = table.links();
     let set = set & links.all();
@@ -102,7 +102,7 @@ fn worst_link(table: &BandwidthTable, set: Mask) -> Option<LinkKind> {
     kinds.max()
 }
 
-/// What a job's GPUs on this machine can send to its other machines, in MB/s: the sum over the NICs nearest to the set
+/// What a job's GPUs on this node can send to its other nodes, in MB/s: the sum over the NICs nearest to the set
 /// of what each gets over its PCIe path. 0 without NICs.
 pub fn network_mbps(table: &BandwidthTable, set: Mask) -> u32 {
     let nics = &table.links().facts().nics;

@@ -1,6 +1,6 @@
-//! Chooses the GPUs that a job gets on a machine: the set with the highest predicted bandwidth. Of equal sets it takes
+//! Chooses the GPUs that a job gets on a node: the set with the highest predicted bandwidth. Of equal sets it takes
 //! one that lies close together and leaves the best links to other jobs. `bandwidth` predicts, `placement::candidates`
-//! chooses the machine.
+//! chooses the node.
 
 use std::cmp::Reverse;
 
@@ -14,19 +14,19 @@ const RESOLUTION_MBPS: u32 = 1_000;
 /// grown greedily.
 const MAX_COMPARED_SETS: u64 = 128;
 
-/// The same where bandwidths are known without computing them. It covers all sets of 8 out of 16 GPUs.
+/// Replaces `MAX_COMPARED_SETS` where bandwidths need no computation. It covers all sets of 8 out of 16 GPUs.
 const MAX_CHEAP_SETS: u64 = 12_870;
 
 /// Maximum number of free GPUs whose remaining pairs are matched exactly. Above this, the best pair is taken
 /// repeatedly.
 const MAX_MATCHED_GPUS: u32 = 8;
 
-/// What a job asks of one machine.
+/// A job's GPU request on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GpuRequest {
     /// GPUs, at least 1.
     pub gpus: u32,
-    /// The job spans machines: nearness to NICs is the first tie-breaker.
+    /// The job spans nodes: nearness to NICs is the first tie-breaker.
     pub several_nodes: bool,
     /// Least acceptable bandwidth of the set in MB/s; 0 = any.
     pub min_mbps: u32,
@@ -41,7 +41,7 @@ pub struct GpuSelection {
     pub mbps: u32,
 }
 
-/// Why a machine can't serve a request.
+/// Why a node can't serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shortage {
     /// Fewer GPUs are free than wanted.
@@ -52,7 +52,7 @@ pub enum Shortage {
 
 /// The best set among the `free` slots. The same arguments always give the same set.
 ///
-/// Exact on machines of up to 8 GPUs, behind one switch, and wherever few sets exist. On larger machines without a
+/// Exact on nodes of up to 8 GPUs, behind one switch, and wherever few sets exist. On larger nodes without a
 /// switch the set grows from the best pair.
 pub fn choose(table: &BandwidthTable, free: Mask, want: GpuRequest) -> Result<GpuSelection, Shortage> {
     let free = free & table.links().all();
@@ -118,20 +118,20 @@ fn best_of<'a>(
     want: GpuRequest,
     sets: &'a [(Mask, u32)],
 ) -> Option<&'a (Mask, u32)> {
-    let nearness = |set: &(Mask, u32)| near(table, want, *set);
+    let nearness = |set: &(Mask, u32)| locality_score(table, want, *set);
     let nearest = sets.iter().map(nearness).min()?;
     let mut tied = sets.iter().filter(|set| nearness(set) == nearest);
     if table.links().inside_one_switch(free) {
         return tied.next();
     }
     // min_by_key keeps the first of equals, which is the first in PCI order.
-    tied.min_by_key(|(set, _)| Reverse(worth_left(table, free & !set, want.gpus)))
+    tied.min_by_key(|(set, _)| Reverse(remaining_bandwidth(table, free & !set, want.gpus)))
 }
 
-/// Less is better: bandwidth, distance to NICs for a job on several machines, NUMA domains, distances inside the set.
+/// Less is better: bandwidth, distance to NICs for a job on several nodes, NUMA domains, distances inside the set.
 type LocalityScore = (Reverse<u32>, u32, u32, u32);
 
-fn near(table: &BandwidthTable, want: GpuRequest, (set, mbps): (Mask, u32)) -> LocalityScore {
+fn locality_score(table: &BandwidthTable, want: GpuRequest, (set, mbps): (Mask, u32)) -> LocalityScore {
     let links = table.links();
     let nic = if want.several_nodes { links.nic_distance(set) } else { 0 };
     (Reverse(mbps / RESOLUTION_MBPS), nic, links.domains(set), links.distance(set))
@@ -139,7 +139,7 @@ fn near(table: &BandwidthTable, want: GpuRequest, (set, mbps): (Mask, u32)) -> L
 
 /// Bandwidth left to other jobs, in GB/s summed over disjoint sets: pairs after a job of one or two GPUs, else sets of
 /// the job's own size.
-fn worth_left(table: &BandwidthTable, rest: Mask, gpus: u32) -> u64 {
+fn remaining_bandwidth(table: &BandwidthTable, rest: Mask, gpus: u32) -> u64 {
     let of = gpus.max(2);
     if of == 2 && rest.count_ones() <= MAX_MATCHED_GPUS {
         return matching(table, rest);
@@ -173,7 +173,7 @@ fn matching(table: &BandwidthTable, rest: Mask) -> u64 {
 fn grow_greedily(table: &BandwidthTable, free: Mask, want: GpuRequest) -> Mask {
     let nearest = |sets: Vec<Mask>| {
         let sets = sets.into_iter().map(|set| (set, table.mbps(set)));
-        sets.min_by_key(|set| near(table, want, *set)).map_or(0, |(set, _)| set)
+        sets.min_by_key(|set| locality_score(table, want, *set)).map_or(0, |(set, _)| set)
     };
     let mut set = nearest(subsets(free, want.gpus.min(2)));
     while set.count_ones() < want.gpus {
@@ -203,7 +203,7 @@ fn extend(rest: Mask, missing: u32, chosen: Mask, found: &mut Vec<Mask>) {
     }
 }
 
-/// n over k, saturating.
+/// The binomial coefficient, saturating.
 fn choose_count(n: u32, k: u32) -> u64 {
     (0..k.min(n - k)).fold(1u64, |count, i| count.saturating_mul(u64::from(n - i)) / u64::from(i + 1))
 }

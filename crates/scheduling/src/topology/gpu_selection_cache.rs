@@ -14,7 +14,7 @@ use super::links::Mask;
 /// than tracking their age.
 const MAX_CACHED_SELECTIONS: usize = 65_536;
 
-/// The best GPUs of machines, for each question asked so far.
+/// Memoized results of `choose`, by node class, request and usable GPUs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GpuSelectionCache {
     shared: BandwidthCache,
@@ -28,7 +28,7 @@ impl GpuSelectionCache {
         Self { shared, ..Self::default() }
     }
 
-    /// Drops everything if a class of machines has changed since, and returns false.
+    /// Clears the cache and returns false if a node class has changed.
     pub fn revalidate(&mut self, state: &State) -> bool {
         let holds =
             |(class, table): (&ClassId, &Arc<BandwidthTable>)| state.classes.get(class) == Some(table.links().facts());

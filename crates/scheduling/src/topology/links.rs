@@ -1,9 +1,9 @@
-//! The links between the GPUs of a class of machines, decoded: NVLink islands, PCIe groups, distances. `bandwidth`
+//! The links between the GPUs of a class of nodes, decoded: NVLink islands, PCIe groups, distances. `bandwidth`
 //! tells what they carry.
 
 use statemachine::record::{Class, PciClass};
 
-/// GPUs of a machine: bit i = slot i.
+/// GPUs of a node: bit i = slot i.
 pub type Mask = u128;
 
 /// The slots of a mask in ascending order, which is PCI bus order.
@@ -64,7 +64,7 @@ impl Links {
         self.islands.len()
     }
 
-    /// All slots of the machine.
+    /// All slots of the node.
     pub fn all(&self) -> Mask {
         first(self.gpus())
     }
@@ -123,7 +123,7 @@ impl Links {
         if self.inside_one_switch(bit(a) | bit(b)) { 0 } else { steps(self.pci(a, b)) }
     }
 
-    /// Sum over the set of each GPU's distance to its nearest NIC; 0 on a machine without NICs.
+    /// Sum over the set of each GPU's distance to its nearest NIC; 0 on a node without NICs.
     pub fn nic_distance(&self, set: Mask) -> u32 {
         slots(set).filter_map(|gpu| self.nearest_nic_class(gpu)).map(steps).sum()
     }
@@ -150,7 +150,8 @@ impl Links {
         usize::from(row) * usize::from(self.facts.gpus) + usize::from(column)
     }
 
-    /// The machine says so, or more than two GPUs have equal links everywhere that add up to more than one GPU has.
+    /// Whether an island is switched. Its links must be uniform, and either the node reports an NVSwitch or they add up
+    /// to more than one GPU has.
     fn ends_in_a_switch(&self, island: Mask) -> bool {
         let size = island.count_ones() as usize;
         let links = slots(island)

@@ -2,8 +2,8 @@
 //! `statemachine::nodes::network_domain` defines domains.
 //!
 //! A gang goes to the innermost domain that has room for it, or to one of the level that it prefers. Of several it
-//! takes the one where the fewest machines have room, so that emptier domains stay whole. A gang that no domain can
-//! hold is spread over as few as possible, unless it requires one. Without labels all machines count as equally near.
+//! takes the one where the fewest nodes have room, so that emptier domains stay whole. A gang that no domain can
+//! hold is spread over as few as possible, unless it requires one. Without labels all nodes count as equally near.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,40 +15,40 @@ use statemachine::{NodeId, State};
 
 use crate::placement::fragmentation::Loss;
 
-/// A machine with room, in the order of best fit, then the oldest node.
+/// A node with room, in the order of best fit, then the oldest node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Candidate {
     pub offer: FitScore,
     pub node: NodeId,
 }
 
-/// How well a machine fits: linked devices beside the GPUs, the fewest free such devices, the fewest free GPUs, the
+/// How well a node fits: linked devices beside the GPUs, the fewest free such devices, the fewest free GPUs, the
 /// highest bandwidth in GB/s among those, the fewest free cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FitScore {
     pub splits_devices: bool,
-    /// A large job on a machine on probation.
+    /// A large job on a node on probation.
     pub is_risky: bool,
     pub devices_free: u32,
     /// Set for single-node jobs while GPUs are shared.
     pub loss: Option<Loss>,
     pub gpus_free: u32,
     pub gbps: Reverse<u32>,
-    /// Of machines that fit a small job equally well, those on probation come first.
+    /// Of nodes that fit a small job equally well, those on probation come first.
     pub is_reliable: bool,
     pub cores_free: u32,
 }
 
-/// The path of a machine without labels. It sorts before all others.
+/// The path of a node without labels. It sorts before all others.
 pub(crate) const NO_DOMAIN: Path<'static> = [""; Level::ALL.len()];
 
-/// The domain that a gang of this shape must share with the machine: `NO_DOMAIN` if it requires none, `None` if the
-/// machine has no such domain.
+/// The domain that a gang of this shape must share with the node: `NO_DOMAIN` if it requires none, `None` if the
+/// node has no such domain.
 pub(crate) fn domain_for<'a>(node: &'a Node, shape: &Shape) -> Option<Path<'a>> {
     shape.required_level().map_or(Some(NO_DOMAIN), |level| node.domain(level))
 }
 
-/// Sort key for the machines of a gang: ranks that follow each other get machines of one domain.
+/// Sort key for the nodes of a gang: ranks that follow each other get nodes of one domain.
 pub(crate) fn rank_order_key(state: &State, id: NodeId) -> (Path<'_>, NodeId) {
     (state.nodes.get(&id).map_or(NO_DOMAIN, |node| node.value.path()), id)
 }
@@ -56,24 +56,27 @@ pub(crate) fn rank_order_key(state: &State, id: NodeId) -> (Path<'_>, NodeId) {
 /// The candidates of one GPU type by domain, with the number in each domain.
 #[derive(Debug, Default)]
 pub(crate) struct Domains<'a> {
-    seats: BTreeMap<Path<'a>, BTreeSet<Candidate>>,
+    candidates: BTreeMap<Path<'a>, BTreeSet<Candidate>>,
     counts: BTreeMap<(Level, Path<'a>), usize>,
     /// By level and count: the first domain that is large enough fits best.
     sizes: BTreeSet<(Level, usize, Path<'a>)>,
 }
 
 impl<'a> Domains<'a> {
-    pub(crate) fn insert(&mut self, path: Path<'a>, seat: Candidate) {
-        if self.seats.entry(path).or_default().insert(seat) {
+    pub(crate) fn insert(&mut self, path: Path<'a>, candidate: Candidate) {
+        if self.candidates.entry(path).or_default().insert(candidate) {
             self.recount(path, |count| count + 1);
         }
     }
 
-    pub(crate) fn remove(&mut self, path: Path<'a>, seat: &Candidate) {
-        let Some(seats) = self.seats.get_mut(&path).filter(|seats| seats.contains(seat)) else { return };
-        seats.remove(seat);
-        if seats.is_empty() {
-            self.seats.remove(&path);
+    pub(crate) fn remove(&mut self, path: Path<'a>, candidate: &Candidate) {
+        let Some(candidates) = self.candidates.get_mut(&path).filter(|candidates| candidates.contains(candidate))
+        else {
+            return;
+        };
+        candidates.remove(candidate);
+        if candidates.is_empty() {
+            self.candidates.remove(&path);
         }
         self.recount(path, |count| count - 1);
     }
@@ -92,8 +95,8 @@ impl<'a> Domains<'a> {
         }
     }
 
-    /// Picks so many candidates, as near to each other as possible or as the job prefers. Also tells how near: 0 = in a
-    /// domain of the best level, `NO_COMMON_DOMAIN` = in no common domain. `None` if there are too few candidates.
+    /// Picks `needed` candidates, as close together as possible or as the job prefers. Also returns their spread, from
+    /// 0 (one domain of the best level) to `NO_COMMON_DOMAIN`. `None` if there are too few.
     pub(crate) fn pick(&self, needed: usize, wanted: Option<Topology>) -> Option<(usize, Vec<Candidate>)> {
         // A switch outside all racks is in no rack.
         let required = wanted.filter(|topology| topology.required).map(|topology| topology.level as usize);
@@ -102,19 +105,19 @@ impl<'a> Domains<'a> {
             let large = self.sizes.range((level, needed, NO_DOMAIN)..);
             let mut large = large.take_while(|(at, ..)| *at == level);
             let Some((_, _, domain)) = large.find(|(.., path)| has_required(path)) else { continue };
-            let inside = self.seats.range(*domain..).take_while(|(path, _)| down_to(**path, level) == *domain);
-            let inside: Vec<Leaf<'_>> = inside.map(|(path, seats)| (*path, seats)).collect();
+            let inside = self.candidates.range(*domain..).take_while(|(path, _)| down_to(**path, level) == *domain);
+            let inside: Vec<Leaf<'_>> = inside.map(|(path, candidates)| (*path, candidates)).collect();
             return Some((spread, fill(&inside, level as usize + 1, needed)));
         }
         if required.is_some() {
             return None;
         }
-        let all: Vec<Leaf<'_>> = self.seats.iter().map(|(path, seats)| (*path, seats)).collect();
+        let all: Vec<Leaf<'_>> = self.candidates.iter().map(|(path, candidates)| (*path, candidates)).collect();
         (room_in(&all) >= needed).then(|| (NO_COMMON_DOMAIN, fill(&all, 0, needed)))
     }
 }
 
-/// The candidates share no domain, in the answer of `Domains::pick`.
+/// The spread that `Domains::pick` returns if the candidates share no domain.
 pub(crate) const NO_COMMON_DOMAIN: usize = Level::ALL.len();
 
 /// The levels at which the job accepts a domain, the best first.
@@ -125,25 +128,25 @@ fn levels(wanted: Option<Topology>) -> impl Iterator<Item = Level> {
     preferred.into_iter().chain(others)
 }
 
-/// The candidates of the machines with one path.
+/// The candidates of the nodes with one path.
 type Leaf<'a> = (Path<'a>, &'a BTreeSet<Candidate>);
 
 fn room_in(leaves: &[Leaf<'_>]) -> usize {
-    leaves.iter().map(|(_, seats)| seats.len()).sum()
+    leaves.iter().map(|(_, candidates)| candidates.len()).sum()
 }
 
 /// Picks `needed` of the candidates from as few domains as possible, at this level and below: the largest domains
 /// whole, then the one that fits the rest best. There must be as many candidates.
 fn fill(leaves: &[Leaf<'_>], level: usize, needed: usize) -> Vec<Candidate> {
     if leaves.len() < 2 || level == Level::ALL.len() {
-        return leaves.iter().flat_map(|(_, seats)| seats.iter().copied()).take(needed).collect();
+        return leaves.iter().flat_map(|(_, candidates)| candidates.iter().copied()).take(needed).collect();
     }
     let mut groups: Vec<&[Leaf<'_>]> = leaves.chunk_by(|a, b| a.0[level] == b.0[level]).collect();
     let is_named = |group: &&[Leaf<'_>]| group.iter().all(|(path, _)| !path[level].is_empty());
     let (mut picked, mut missing) = (Vec::with_capacity(needed), needed);
     while missing > 0 && !groups.is_empty() {
         let numbered = || groups.iter().enumerate();
-        // Machines without a domain at this level are near no others: they come last.
+        // Nodes without a domain at this level are near no others: they come last.
         let best = numbered().filter(|(_, group)| is_named(group) && room_in(group) >= missing);
         let best = best.min_by_key(|(_, group)| room_in(group));
         let largest = || numbered().min_by_key(|(_, group)| (!is_named(group), Reverse(room_in(group))));

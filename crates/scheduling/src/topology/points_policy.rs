@@ -4,7 +4,7 @@
 use super::gpu_selection::subsets;
 use super::links::{Links, Mask, slots};
 
-/// Largest machine whose sets are compared (12,870 at most).
+/// Largest node whose sets are compared (12,870 at most).
 pub const MAX_SCORED_GPUS: usize = 16;
 
 /// For a pair that is joined by NVLink.
@@ -26,7 +26,7 @@ fn of_pair(links: &Links, a: u8, b: u8) -> i32 {
 }
 
 /// The set of `gpus` free slots with the most points, the first in PCI order among equals. `None` if fewer are free,
-/// and on machines of more than `MAX_SCORED_GPUS`.
+/// and on nodes of more than `MAX_SCORED_GPUS`.
 pub fn choose_by_points(links: &Links, free: Mask, gpus: u32) -> Option<(Mask, i32)> {
     if links.gpus() > MAX_SCORED_GPUS || gpus == 0 {
         return None;

@@ -1,4 +1,4 @@
-//! Counts the idle machines of each rack. Jobs on one machine go where the fewest are, so that other racks stay whole
+//! Counts the idle nodes of each rack. Jobs on one node go where the fewest are, so that other racks stay whole
 //! for gangs.
 
 use std::collections::BTreeMap;
@@ -10,22 +10,22 @@ use statemachine::nodes::network_domain::{Level, Path};
 pub(crate) struct Racks {
     by_path: BTreeMap<[String; Level::ALL.len()], usize>,
     of_node: BTreeMap<NodeId, usize>,
-    /// The number of idle machines, by rack.
+    /// The number of idle nodes, by rack.
     idle: Vec<usize>,
 }
 
 impl Racks {
-    /// The number of the machine's rack, if it is in one.
+    /// The number of the node's rack, if it is in one.
     pub fn rack_of(&self, id: NodeId) -> Option<usize> {
         self.of_node.get(&id).copied()
     }
 
-    /// The number of idle machines in the rack; 0 for none.
+    /// The number of idle nodes in the rack; 0 for none.
     pub fn idle(&self, rack: Option<usize>) -> usize {
         rack.map_or(0, |rack| self.idle[rack])
     }
 
-    /// Notes the rack of a machine, if it is in one. The machine must not count as idle.
+    /// Notes the rack of a node, if it is in one. The node must not count as idle.
     pub fn enter(&mut self, id: NodeId, path: Option<Path<'_>>) {
         self.of_node.remove(&id);
         let Some(path) = path else { return };
@@ -37,7 +37,7 @@ impl Racks {
         self.of_node.insert(id, rack);
     }
 
-    /// Counts one idle machine more, or one less.
+    /// Counts one idle node more, or one less.
     pub fn count(&mut self, rack: Option<usize>, is_idle: bool) {
         if let Some(rack) = rack {
             self.idle[rack] = if is_idle { self.idle[rack] + 1 } else { self.idle[rack] - 1 };

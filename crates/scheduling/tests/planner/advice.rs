@@ -13,7 +13,7 @@ use statemachine::command::{CreateReservation, Machines, SetTenant};
 use statemachine::record::{ShareRequest, ShareSize, StoredReply};
 use statemachine::{Command, JobId, Outcome, Reply, TaskKey};
 
-use crate::site::{Site, asked, hgx, mock_v100, on_nodes};
+use crate::site::{Site, hgx, job_request, mock_v100, on_nodes};
 
 const MINUTE: u64 = 60_000;
 const TENANTS: [&str; 2] = ["a", "b"];
@@ -178,7 +178,7 @@ impl Request {
             selector.constraint = format!("partition={partition}").parse().unwrap();
         }
         shape.machines.take_if(|selector| selector.is_empty());
-        let mut submit = asked(&self.tenant, shape, 0, self.gpu_type.as_deref().as_slice(), self.limit_ms);
+        let mut submit = job_request(&self.tenant, shape, 0, self.gpu_type.as_deref().as_slice(), self.limit_ms);
         if self.in_reservation && !site.state.reservations.is_empty() {
             submit.spec.terms.get_or_insert_default().reservation = "demo".into();
         }

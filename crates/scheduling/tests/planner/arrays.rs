@@ -16,7 +16,7 @@ fn open(site: &Site, array: JobId) -> u32 {
 }
 
 #[test]
-fn an_array_fills_what_is_free_in_one_cycle_and_stands_once_in_the_queue() {
+fn an_array_fills_free_nodes_in_one_cycle_and_is_queued_once() {
     let mut site = Site::default();
     site.join("n1", hgx("h100"));
     let (array, behind) = (site.submit_array("default", gpus(1), 1_000_000, 0), site.submit(gpus(1), 0, &[]));
@@ -34,7 +34,7 @@ fn an_array_fills_what_is_free_in_one_cycle_and_stands_once_in_the_queue() {
 }
 
 #[test]
-fn no_more_than_the_limit_of_an_array_start_and_it_says_so() {
+fn an_array_limit_is_enforced_and_reported() {
     let mut site = Site::default();
     site.join("n1", hgx("h100"));
     let (array, behind) = (site.submit_array("default", gpus(1), 20, 3), site.submit(gpus(4), 0, &[]));
@@ -59,7 +59,7 @@ fn arrays_of_two_tenants_take_turns_by_weight() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// Whatever is planned of arrays is accepted, goes in their order and within their limits, and all of it comes to its end.
+    /// Every plan for arrays is accepted and respects their task order and limits, and all tasks finish.
     #[test]
     fn arrays_among_jobs_are_granted_as_planned_and_end(
         arrays in prop::collection::vec((1u16..4, 1u32..30, 0u32..5), 1..4),
@@ -83,7 +83,7 @@ proptest! {
             for (id, (_, _, limit)) in ids.iter().zip(&arrays) {
                 prop_assert!(*limit == 0 || open(&site, *id) <= *limit);
             }
-            // Some end; the oldest at least.
+            // Finish some tasks, including the oldest.
             tokens.chunks(3).flat_map(|some| some.iter().take(2)).for_each(|token| site.finish(*token));
             let left: Vec<_> = site.state.leases.iter().map(|(token, _)| *token).take(1).collect();
             left.into_iter().for_each(|token| site.finish(token));

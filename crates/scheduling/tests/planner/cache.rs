@@ -1,5 +1,5 @@
-//! What a planner keeps from plan to plan changes no answer: through random histories of a cluster, with all that jobs may say and all that
-//! may happen to machines, each plan, reason and start is that of a planner which has seen nothing before.
+//! The planner's cache changes no result. Over random histories with every job option and node event, each plan, reason
+//! and start equals that of an empty cache.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ enum Step {
         limit_ms: u64,
     },
     Inside(Shape),
-    /// What the plan says is done, with its preemptions or without.
+    /// Applies the plan, with or without its preemptions.
     Start(bool),
     Finish(usize),
     FailLaunch(usize),
@@ -120,7 +120,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A cluster and what has come of it.
+/// A cluster and its history so far.
 struct History {
     site: Site,
     nodes: Vec<(NodeId, u8)>,
@@ -228,7 +228,7 @@ impl History {
         }
     }
 
-    /// What apply refuses stays.
+    /// Applies the plans. Rejected tasks stay pending.
     fn grant(&mut self, plans: Vec<statemachine::command::Plan>) {
         for plan in plans {
             if let Outcome::Done(statemachine::Reply::Plan(answers)) = self.site.command(Command::Plan(plan)) {
@@ -242,7 +242,7 @@ fn agrees(site: &Site, warm: &mut Cache) -> Result<(), TestCaseError> {
     let Site { state, unheard, .. } = site;
     for limits in [Limits::default(), Limits { steps: 30, ..Limits::default() }, Limits::for_leader()] {
         let mut at = limits;
-        // On to the end, piece by piece.
+        // Resume partial cycles until the end of the queue.
         for _ in 0..20 {
             let fresh = plan(state, &mut Cache::default(), &at, unheard);
             prop_assert_eq!(&plan(state, warm, &at, unheard), &fresh);
@@ -264,7 +264,7 @@ fn agrees(site: &Site, warm: &mut Cache) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// In brief a plan differs in the reasons alone, and these only in their numbers.
+/// A brief plan differs only in the details of its reasons.
 fn says_less(brief: &Plan, full: &Plan) -> Result<(), TestCaseError> {
     prop_assert_eq!(&Plan { reasons: full.reasons.clone(), ..brief.clone() }, full);
     prop_assert_eq!(brief.reasons.len(), full.reasons.len());
@@ -281,7 +281,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, max_shrink_iters: 256, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_kept_cache_answers_as_an_empty_one(
+    fn a_warm_cache_gives_the_same_results_as_an_empty_one(
         machines in prop::collection::vec((machine(), 0u8..4), 1..7),
         steps in prop::collection::vec(step(), 1..50),
     ) {

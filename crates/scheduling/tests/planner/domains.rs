@@ -13,7 +13,7 @@ use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::spec::Shape;
 use statemachine::{Command, JobId, Outcome, TaskKey};
 
-/// A machine's labels, outermost first; empty = none.
+/// A node's labels, outermost first; empty = none.
 type Path = [String; 3];
 
 fn path() -> impl Strategy<Value = Path> {
@@ -41,7 +41,7 @@ fn racks(sizes: &[usize]) -> Site {
     site
 }
 
-/// Machines of a job by their number of joining, in the order of its ranks.
+/// Nodes of a job by their number of joining, in the order of its ranks.
 fn numbers(site: &Site, plan: &scheduling::Plan, job: JobId) -> Option<Vec<usize>> {
     let parts = site.placed(plan, job)?;
     Some(parts.iter().map(|(name, _)| name[1..].parse().unwrap()).collect())
@@ -75,7 +75,7 @@ fn levels(topology: Option<Topology>) -> Vec<usize> {
     }
 }
 
-/// The first of the levels at which a domain holds so many of the free machines, and how many the smallest such has free.
+/// The first level at which a domain has enough free nodes, and the free count of the smallest such domain.
 fn smallest(
     paths: &[Path],
     free: &BTreeSet<usize>,
@@ -91,7 +91,7 @@ fn smallest(
     })
 }
 
-/// No domain is left and entered again.
+/// Whether each domain's ranks are contiguous.
 fn go_along(paths: &[Path], ranks: &[usize]) -> bool {
     (0..Level::ALL.len()).all(|level| {
         let mut seen: Vec<&[String]> = ranks.iter().map(|n| &paths[*n][..=level]).collect();
@@ -130,7 +130,7 @@ proptest! {
             let Some(ranks) = numbers(&site, &plan, job) else {
                 prop_assert!(smallest(&paths, &free, needed, wants).is_none());
                 prop_assert!(required.is_some() || free.len() < needed);
-                // What is kept for it is not there for those behind it.
+                // The job's reserved nodes are unavailable to later jobs.
                 for part in plan.planned_starts.iter().filter(|kept| kept.task.job == job).flat_map(|kept| &kept.parts) {
                     free.remove(&site.name(part.node)[1..].parse::<usize>().unwrap());
                 }
@@ -156,10 +156,10 @@ proptest! {
         site.state.check().unwrap();
     }
 
-    /// Whose end makes room for an urgent gang is in one domain where it requires one: apply takes each of the plan's
-    /// preemptions, and the gang starts if a domain is large enough at all.
+    /// An urgent gang that requires a domain preempts within one. Apply accepts each preemption, and the gang starts if
+    /// any domain is large enough.
     #[test]
-    fn room_is_made_where_the_gang_must_be(
+    fn a_gang_preempts_within_its_required_domain(
         paths in prop::collection::vec(path(), 3..12),
         waits in prop::collection::vec(1u64..200, 12),
         nodes in 2u16..5,
@@ -190,9 +190,9 @@ proptest! {
         prop_assert_eq!(site.state.leases.iter().any(|(_, lease)| lease.value.task.job == job), can);
     }
 
-    /// As few racks as any choice of machines could do with.
+    /// The gang spans the minimum number of racks.
     #[test]
-    fn a_gang_that_no_rack_holds_is_in_as_few_as_can_be(sizes in prop::collection::vec(1usize..5, 1..6), needed in 2u16..12) {
+    fn a_gang_larger_than_any_rack_spans_the_fewest_racks(sizes in prop::collection::vec(1usize..5, 1..6), needed in 2u16..12) {
         let mut site = racks(&sizes);
         let job = site.submit(on_nodes(needed).gpus(8), 0, &[]);
         let Some(ranks) = numbers(&site, &site.plan(), job) else {
@@ -227,7 +227,7 @@ fn ranks_go_rack_by_rack_however_the_machines_joined() {
     assert_eq!(numbers(&site, &site.plan(), job), Some(vec![0, 2, 4, 1, 3, 5]));
 }
 
-/// A type whose machines stand in one rack is nearer than one that fits its machines better.
+/// A type whose nodes stand in one rack is nearer than one that fits its nodes better.
 #[test]
 fn of_two_types_the_one_in_a_rack_is_taken() {
     let mut site = Site::default();
@@ -251,9 +251,9 @@ fn without_labels_the_machines_lie_side_by_side() {
     assert_eq!(numbers(&site, &site.plan(), job), Some(vec![0, 1]), "the fullest machine first");
 }
 
-/// The machine on which the launch failed is in the only rack: another one does, further away.
+/// The node on which the launch failed is in the only rack: another one does, further away.
 #[test]
-fn a_machine_to_avoid_is_avoided_before_a_domain_is_kept() {
+fn avoiding_a_node_takes_precedence_over_a_preferred_domain() {
     let mut site = racks(&[2, 1]);
     let job = site.submit(on_nodes(2).gpus(8), 0, &[]);
     let token = site.start()[0];
@@ -282,7 +282,7 @@ fn a_rack_that_is_preferred_goes_before_a_switch() {
     assert_eq!(numbers(&site, &site.plan(), prefers), Some(vec![4, 5]), "in the rack that it fits best");
 }
 
-/// Jobs of one machine take those of the rack in which the fewest are idle, and leave a whole one to the gang.
+/// Jobs of one node take those of the rack in which the fewest are idle, and leave a whole one to the gang.
 #[test]
 fn single_machines_are_taken_where_the_fewest_are_idle() {
     let mut site = racks(&[3, 3]);
@@ -293,7 +293,7 @@ fn single_machines_are_taken_where_the_fewest_are_idle() {
     let gang = site.submit(gang(3, None), 0, &[]);
     let ranks = numbers(&site, &site.plan(), gang).expect("it starts");
     assert!(ranks == [0, 1, 2] || ranks == [3, 4, 5], "{ranks:?}");
-    // Of the machines that fit a part of one best, too.
+    // This also holds among the nodes that best fit a partial-node job.
     let mut site = racks(&[3, 2]);
     let half = |site: &mut Site| site.submit(gpus(4), 0, &[]);
     let first = half(&mut site);
@@ -304,7 +304,7 @@ fn single_machines_are_taken_where_the_fewest_are_idle() {
 }
 
 #[test]
-fn who_requires_a_rack_waits_for_one_and_is_told_how_far_each_is() {
+fn a_gang_that_requires_a_rack_waits_and_reports_each_racks_free_nodes() {
     let mut site = racks(&[3, 2]);
     let single = |site: &mut Site| site.submit_limited("default", gpus(8), 0, &[], 600_000);
     for _ in 0..2 {
@@ -331,7 +331,7 @@ fn who_requires_a_rack_waits_for_one_and_is_told_how_far_each_is() {
     assert_eq!(asks[0], ("--topology rack:prefer", Start::Now));
     assert!(asks.contains(&("--nodes 2 --gpus-per-node 8", Start::Now)), "{asks:?}");
     assert!(matches!(why.latest, Start::At(at) if at > site.state.meta.clock_ms + 590_000), "{:?}", why.latest);
-    // r0 is the only rack that is large enough, and a machine of it is out.
+    // r0 is the only rack that is large enough, and a node of it is out.
     let third = *site.state.index.node_by_name.get("n2").unwrap();
     site.out(third);
     let reason = site.reason(job);
@@ -354,9 +354,9 @@ fn who_requires_a_rack_waits_for_one_and_is_told_how_far_each_is() {
     );
 }
 
-/// One machine of each rack is free sooner than two of one.
+/// One node of each rack is free sooner than two of one.
 #[test]
-fn a_start_to_come_is_when_one_rack_has_room() {
+fn a_planned_start_waits_for_room_in_one_rack() {
     let mut site = racks(&[2, 2]);
     for minutes in [1, 5, 3, 3] {
         site.submit_limited("default", gpus(8), 0, &[], minutes * 60_000);
@@ -375,9 +375,9 @@ fn a_start_to_come_is_when_one_rack_has_room() {
     assert_eq!(in_s(start), 189);
 }
 
-/// The two that lose least are in two racks.
+/// The two cheapest victims are in different racks.
 #[test]
-fn room_is_made_in_one_rack() {
+fn victims_are_chosen_in_one_rack() {
     let mut site = racks(&[2, 2]);
     site.urgent_and_low();
     let mut tokens = Vec::new();
@@ -412,9 +412,9 @@ fn room_is_made_in_one_rack() {
     site.state.check().unwrap();
 }
 
-/// A window of reserved time in the only rack with room: the gang waits for its end, though another rack has a machine.
+/// A window of reserved time in the only rack with room: the gang waits for its end, though another rack has a node.
 #[test]
-fn a_window_keeps_a_rack_from_a_gang() {
+fn a_reservation_blocks_a_gangs_only_rack() {
     let mut site = racks(&[2, 1]);
     let window = CreateReservation {
         name: "spring".into(),
@@ -432,7 +432,7 @@ fn a_window_keeps_a_rack_from_a_gang() {
     assert!(matches!(start, Start::At(at) if at >= site.state.meta.clock_ms + 899_000), "{start:?}");
 }
 
-/// Both machines of the only rack that is large enough failed the gang's launch: it starts there again.
+/// Both nodes of the only rack that is large enough failed the gang's launch: it starts there again.
 #[test]
 fn machines_to_avoid_are_taken_where_the_rack_is_required() {
     let mut site = racks(&[2, 1]);

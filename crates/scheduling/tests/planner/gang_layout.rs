@@ -82,7 +82,7 @@ fn a_job_that_waits_follows_the_machines() {
 }
 
 #[test]
-fn what_cannot_be_cut_is_told_what_could_be() {
+fn an_unsplittable_gpu_count_reports_the_nearest_valid_ones() {
     let mut site = Site::default();
     join(&mut site, &["a", "b"], hgx("h100"));
     let job = site.submit(any_nodes().gpus(13), 0, &[]);
@@ -172,7 +172,7 @@ proptest! {
 
     /// Against every number of machines: the fewest of which there are enough.
     #[test]
-    fn the_cut_is_the_one_of_brute_force(large in 0usize..4, small in 0usize..5, ranks in 1u16..=3, each in 1u16..=24) {
+    fn the_layout_matches_brute_force(large in 0usize..4, small in 0usize..5, ranks in 1u16..=3, each in 1u16..=24) {
         let mut site = Site::default();
         let names: Vec<String> = (0..large).map(|nth| format!("h{nth}")).collect();
         join(&mut site, &names.iter().map(String::as_str).collect::<Vec<_>>(), hgx("h100"));

@@ -8,7 +8,7 @@ use statemachine::record::{GpuSharing, ShareRequest, ShareSize};
 use statemachine::spec::Shape;
 use statemachine::{Command, Outcome};
 
-use crate::site::{MachineModel, Site, asked, gpus, mock_v100, pairs};
+use crate::site::{MachineModel, Site, gpus, job_request, mock_v100, pairs};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -66,7 +66,7 @@ fn the_setting_applies_to_queued_jobs() {
     set_sharing(&mut site, GpuSharing::Off);
     tokens.into_iter().for_each(|token| site.finish(token));
     assert_eq!(site.start().len(), 1);
-    let submit = Command::SubmitJob(Box::new(asked("default", share(Milli(100)), 0, &[], 0)));
+    let submit = Command::SubmitJob(Box::new(job_request("default", share(Milli(100)), 0, &[], 0)));
     assert!(matches!(site.command(submit), Outcome::Rejected(_)));
 }
 

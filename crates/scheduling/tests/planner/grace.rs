@@ -22,7 +22,7 @@ fn site(tenant: SetTenant) -> Site {
 
 /// A preemptible job on 4 GPUs.
 fn job(limit_ms: u64, grace_ms: u64) -> SubmitJob {
-    let mut job = SubmitJob { priority_class: "low".into(), ..asked("lab", gpus(4), 0, &[], limit_ms) };
+    let mut job = SubmitJob { priority_class: "low".into(), ..job_request("lab", gpus(4), 0, &[], limit_ms) };
     (job.spec.lease_ttl_ms, job.spec.kill_grace_ms) = (24 * HOUR, grace_ms);
     job
 }

@@ -93,8 +93,8 @@ impl Groups {
 
     #[track_caller]
     fn tells(&self, job: JobId, words: &str) {
-        let told = self.why(job).assumes;
-        assert_eq!(told.iter().filter(|line| line.contains(words)).count(), 1, "{words}: {told:#?}");
+        let notes = self.why(job).assumes;
+        assert_eq!(notes.iter().filter(|line| line.contains(words)).count(), 1, "{words}: {notes:#?}");
     }
 }
 
@@ -175,7 +175,7 @@ fn a_later_job_does_not_take_the_room_within_the_guarantee_that_such_a_start_nee
 
 /// The last holder ends in steps, and the notebook would be first by its wait.
 #[test]
-fn nor_does_it_while_the_last_holder_ends() {
+fn guarantee_headroom_is_kept_while_the_last_holder_ends() {
     for step in ["overdue", "ending", "preemption refused", "new leader"] {
         let (mut groups, short, _) = with_a_borrower();
         let gang = groups.submit("speech", whole(2), 600);
@@ -196,7 +196,7 @@ fn nor_does_it_while_the_last_holder_ends() {
             let plan = plan(state, &mut Cache::default(), &groups.limits, unheard);
             groups.limits.memory = plan.memory(state);
             assert_eq!(plan.places, [], "{step}");
-            assert!(groups.limits.memory.kept_for().told.contains(&gang), "{step}");
+            assert!(groups.limits.memory.kept_for().known_starts.contains(&gang), "{step}");
         }
         if groups.runs(short) {
             groups.site.finish(token);
@@ -207,7 +207,7 @@ fn nor_does_it_while_the_last_holder_ends() {
 }
 
 #[test]
-fn nor_while_room_is_made_since_the_gang_would_then_borrow() {
+fn guarantee_headroom_is_kept_while_victims_stop() {
     let (mut groups, short, borrower) = with_a_borrower();
     let gang = groups.submit("speech", whole(2), 60);
     groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
@@ -223,17 +223,17 @@ fn nor_while_room_is_made_since_the_gang_would_then_borrow() {
 }
 
 #[test]
-fn nor_behind_a_short_job_of_its_tenant_in_the_gap() {
+fn guarantee_headroom_is_kept_behind_a_backfilled_job() {
     let mut groups = Groups::new(5, [16; 3]);
     groups.submit("vision", gpus(8), 0);
     let holder = groups.submit("vision", gpus(4), 10);
     groups.submit("nlp", whole(2), 0);
     let borrower = groups.submit("nlp", gpus(8), 0);
     let gang = groups.submit("speech", whole(2), 60);
-    let told = groups.why(gang).latest;
+    let estimate = groups.why(gang).latest;
     let short = groups.submit("speech", gpus(1), 2);
-    assert!(groups.runs(short) && matches!(told, Start::At(_)));
-    assert_eq!(groups.why(gang).latest, told);
+    assert!(groups.runs(short) && matches!(estimate, Start::At(_)));
+    assert_eq!(groups.why(gang).latest, estimate);
     groups.tells(gang, &format!("job {borrower} will be preempted"));
     groups.tells(
         gang,
@@ -266,7 +266,11 @@ fn with_a_machine_away() -> (Groups, JobId, JobId) {
 #[test]
 fn a_gang_stays_within_the_guarantee_while_its_machine_reboots() {
     let (mut groups, gang, _) = with_a_machine_away();
-    assert_eq!(groups.limits.memory.kept_for().told, [gang], "so that the notebook does not come to stand before it");
+    assert_eq!(
+        groups.limits.memory.kept_for().known_starts,
+        [gang],
+        "so that the notebook does not come to stand before it"
+    );
     groups.site.wait_ms(10 * MINUTE);
     groups.settle();
     groups.site.unheard.clear();
@@ -275,7 +279,7 @@ fn a_gang_stays_within_the_guarantee_while_its_machine_reboots() {
 }
 
 #[test]
-fn and_on_its_way_back_to_the_queue() {
+fn a_gang_stays_within_the_guarantee_while_it_is_requeued() {
     let mut groups = Groups::equal();
     let [gang, ..] = ["nlp", "vision", "speech"].map(|tenant| groups.submit(tenant, whole(2), 480));
     let (token, notebook) = (groups.lease(gang).unwrap(), groups.submit("nlp", gpus(1), 0));
@@ -291,7 +295,7 @@ fn and_on_its_way_back_to_the_queue() {
 }
 
 #[test]
-fn also_if_a_short_job_of_its_tenant_stands_before_it() {
+fn a_requeued_gang_keeps_its_headroom_behind_a_short_job() {
     for has_seen_backoff in [false, true] {
         let mut groups = Groups::equal();
         let [gang, ..] = ["nlp", "vision"].map(|tenant| groups.submit(tenant, whole(2), 480));
@@ -336,7 +340,7 @@ fn a_later_job_that_moved_the_start_is_named_beside_one_that_will_make_room() {
 }
 
 #[test]
-fn if_that_takes_too_long_it_is_told_of_the_job_that_took_its_room() {
+fn after_a_long_outage_why_names_the_job_that_took_the_headroom() {
     let (mut groups, gang, notebook) = with_a_machine_away();
     groups.site.wait_ms(31 * MINUTE);
     groups.settle();
@@ -348,7 +352,7 @@ fn if_that_takes_too_long_it_is_told_of_the_job_that_took_its_room() {
 }
 
 #[test]
-fn it_does_not_count_on_a_job_that_borrows_no_more_by_then() {
+fn a_planned_start_does_not_preempt_a_job_that_stops_borrowing() {
     let mut groups = Groups::new(2, [8, 16, 0]);
     groups.submit("vision", gpus(8), 1);
     groups.submit("vision", gpus(8), 60);
@@ -358,7 +362,7 @@ fn it_does_not_count_on_a_job_that_borrows_no_more_by_then() {
 }
 
 #[test]
-fn a_job_behind_its_tenants_first_one_is_not_told_that_free_gpus_are_kept_if_none_is_free() {
+fn a_job_behind_the_head_job_reports_no_reservation_if_no_gpu_is_free() {
     let mut groups = Groups::equal();
     (0..2).for_each(|_| _ = groups.submit("vision", gpus(8), 60));
     ["nlp", "speech"].into_iter().for_each(|tenant| _ = groups.submit(tenant, whole(2), 60));
@@ -369,7 +373,7 @@ fn a_job_behind_its_tenants_first_one_is_not_told_that_free_gpus_are_kept_if_non
 }
 
 #[test]
-fn a_job_has_what_its_tenants_first_one_leaves_of_the_guarantee_and_is_told_of_the_rest() {
+fn later_jobs_get_the_spare_guarantee_and_report_the_reserved_rest() {
     let mut groups = Groups::new(1, [0, 4, 8]);
     groups.submit("vision", gpus(1), 0);
     groups.submit("nlp", gpus(7), 1_200);
@@ -398,7 +402,7 @@ fn a_job_of_one_core_that_keeps_a_gang_from_a_machine_is_named() {
 }
 
 #[test]
-fn a_job_that_made_room_is_told_of_later_ones_that_go_first() {
+fn why_names_the_later_jobs_ahead_of_a_preempted_one() {
     let mut groups = Groups::equal();
     let gang = groups.submit("nlp", whole(5), 60);
     groups.submit("vision", whole(2), 5);
@@ -410,7 +414,7 @@ fn a_job_that_made_room_is_told_of_later_ones_that_go_first() {
 }
 
 #[test]
-fn an_urgent_job_is_told_whose_guarantees_keep_the_preemptible_jobs() {
+fn why_names_the_guarantees_that_protect_preemptible_jobs() {
     let mut groups = Groups::new(3, [8; 3]);
     groups.site.urgent_and_low();
     ["nlp", "speech"].into_iter().for_each(|tenant| _ = groups.site.submit_of("low", tenant, gpus(8)));
@@ -420,7 +424,7 @@ fn an_urgent_job_is_told_whose_guarantees_keep_the_preemptible_jobs() {
 }
 
 #[test]
-fn below_level_2_it_does_not_and_that_is_told() {
+fn why_explains_the_stricter_protection_below_level_2() {
     let mut groups = Groups::equal();
     groups.site.state.meta.level = 1;
     let gang = groups.submit("vision", whole(6), 0);
@@ -496,7 +500,7 @@ fn the_queue_has_a_job_behind_the_one_that_goes_first() {
 }
 
 #[test]
-fn borrowers_that_have_made_room_too_often_are_told_with_the_time() {
+fn why_reports_how_long_often_preempted_borrowers_are_protected() {
     let mut groups = Groups::equal();
     groups.submit("nlp", whole(2), 600);
     let borrowers = [0; 2].map(|_| groups.submit("vision", whole(2), 600));
@@ -511,10 +515,10 @@ fn borrowers_that_have_made_room_too_often_are_told_with_the_time() {
         groups
             .tells(waits, "speech is within its guarantee (it uses 0 of 16 h100), but the jobs that it would preempt");
         groups.tells(waits, "it was preempted 3 times and is protected until its attempt has run 1 h");
-        let told = groups.why(waits);
-        assert!(told.holders.iter().all(|holder| borrowers.contains(&holder.job)), "{:?}", told.holders);
-        assert!(told.latest <= Start::At(groups.site.state.meta.clock_ms + 61 * MINUTE), "{:?}", told.latest);
-        assert_eq!(groups.outlook().start(TaskKey::only(waits)), told.latest);
+        let report = groups.why(waits);
+        assert!(report.holders.iter().all(|holder| borrowers.contains(&holder.job)), "{:?}", report.holders);
+        assert!(report.latest <= Start::At(groups.site.state.meta.clock_ms + 61 * MINUTE), "{:?}", report.latest);
+        assert_eq!(groups.outlook().start(TaskKey::only(waits)), report.latest);
         groups.site.cancel(waits);
     }
 }
@@ -539,9 +543,9 @@ fn a_full_cluster_hides_no_limit() {
         groups.site.tenant(SetTenant { name: "infra".into(), ..limit });
         let own = [0; 3].map(|_| groups.submit("infra", gpus(4), 0));
         groups.submit("default", gpus(8), 0);
-        let told = groups.why(own[2]);
-        assert_eq!((told.reason.code(), groups.site.reason(own[2]).code()), ("QUOTA", "QUOTA"));
-        assert_eq!(told.holders.iter().map(|holder| holder.job).collect::<Vec<_>>(), own[..2]);
+        let report = groups.why(own[2]);
+        assert_eq!((report.reason.code(), groups.site.reason(own[2]).code()), ("QUOTA", "QUOTA"));
+        assert_eq!(report.holders.iter().map(|holder| holder.job).collect::<Vec<_>>(), own[..2]);
     }
 }
 
@@ -565,7 +569,7 @@ proptest! {
     /// Every plan is accepted and the site comes to rest. Each job that waits within its guarantee is then told so, with a cause
     /// that is true; none waits for a machine that only borrowers hold.
     #[test]
-    fn a_job_within_its_guarantee_starts_or_is_told_why_not(
+    fn a_job_within_its_guarantee_starts_or_reports_why_not(
         machines in 1..=4usize,
         guarantees in proptest::array::uniform3(prop_oneof![Just(0u32), Just(4), Just(8), Just(16)]),
         (preemptions, min_run, level) in (0..4u32, 0..4u64, 0..6u8),
@@ -595,9 +599,9 @@ proptest! {
             let tenant = state.jobs.get(&job).unwrap().value.tenant;
             let uses = state.tenants.get(&tenant).unwrap().used.all_gpus();
             let is_within = guarantees.get(group).is_some_and(|most| uses + u64::from(asks) <= u64::from(*most));
-            let told = groups.why(job);
-            let lines: Vec<&String> = told.assumes.iter().filter(|line| line.contains("guarantee (it uses")).collect();
-            prop_assert_eq!(lines.len(), usize::from(is_within), "job {}: {:?}", job, told);
+            let report = groups.why(job);
+            let lines: Vec<&String> = report.assumes.iter().filter(|line| line.contains("guarantee (it uses")).collect();
+            prop_assert_eq!(lines.len(), usize::from(is_within), "job {}: {:?}", job, report);
             for line in lines {
                 prop_assert!(!line.contains("preemption is off") || preemptions == 0, "{}", line);
                 prop_assert!(!line.contains("no more preemption is needed"), "nothing is ending: {}", line);

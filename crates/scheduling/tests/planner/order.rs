@@ -131,7 +131,7 @@ fn what_is_guaranteed_to_others_goes_before_a_large_job_with_a_smaller_one_behin
 }
 
 #[test]
-fn a_guarantee_below_counts_against_strangers_too() {
+fn a_subtenants_guarantee_counts_against_unrelated_tenants() {
     let mut site = site(1);
     site.tenant(set("lab", 1));
     site.tenant(guaranteed(below("vision", "lab", 1), 6));
@@ -159,7 +159,7 @@ fn shares_are_split_level_by_level() {
 }
 
 #[test]
-fn who_used_more_goes_later_until_it_has_faded() {
+fn past_usage_lowers_a_tenants_rank_until_it_decays() {
     let mut site = site(1);
     site.tenant(set("busy", 1));
     site.tenant(set("fresh", 1));
@@ -182,7 +182,7 @@ fn order_of(site: &Site) -> Vec<JobId> {
 }
 
 #[test]
-fn fifo_knows_priority_and_submission_alone() {
+fn fifo_orders_only_by_priority_and_submission() {
     let mut site = site(1);
     site.tenant(set("rich", 1_000));
     site.tenant(guaranteed(set("poor", 1), 8));
@@ -220,7 +220,7 @@ fn of_one_priority_the_least_nice_goes_first() {
 }
 
 #[test]
-fn what_has_aged_goes_first_in_its_tenant_and_takes_no_others_turn() {
+fn an_aged_job_goes_first_only_within_its_tenant() {
     const HOUR: u64 = 3_600_000;
     let mut site = site(0);
     site.tenant(set("a", 1));
@@ -245,7 +245,7 @@ fn what_has_aged_goes_first_in_its_tenant_and_takes_no_others_turn() {
 }
 
 #[test]
-fn an_order_that_goes_on_forgets_no_aged_task_and_tells_none_twice() {
+fn a_resumed_order_visits_each_aged_task_once() {
     let mut site = site(0);
     site.tenant(set("a", 1));
     policy(&mut site, OrderBy::Fair, 60_000);
@@ -253,7 +253,7 @@ fn an_order_that_goes_on_forgets_no_aged_task_and_tells_none_twice() {
     site.wait_ms(120_000);
     let whole: Vec<JobId> = Order::new(&site.state, Position::default()).map(|key| key.task.job).collect();
     assert_eq!((whole.len(), &whole[..64]), (100, &jobs[..64]));
-    let (mut told, mut at) = (Vec::new(), Position::default());
+    let (mut visited, mut at) = (Vec::new(), Position::default());
     loop {
         let mut order = Order::new(&site.state, at);
         let some: Vec<JobId> = order.by_ref().take(7).map(|key| key.task.job).collect();
@@ -261,12 +261,12 @@ fn an_order_that_goes_on_forgets_no_aged_task_and_tells_none_twice() {
         if some.is_empty() {
             break;
         }
-        told.extend(some);
+        visited.extend(some);
     }
-    let (mut told, mut all) = (told.clone(), jobs.clone());
-    told.sort_unstable();
+    let (mut visited, mut all) = (visited.clone(), jobs.clone());
+    visited.sort_unstable();
     all.sort_unstable();
-    assert_eq!(told, all);
+    assert_eq!(visited, all);
 }
 
 #[test]
@@ -306,7 +306,7 @@ fn crowds() -> impl Strategy<Value = Crowd> {
     (ran, waits).prop_map(|(ran, waits)| Crowd { ran, waits })
 }
 
-/// No machine is left to start anything.
+/// No node is left to start anything.
 fn crowded(crowd: &Crowd) -> Site {
     let mut site = site(1);
     for (user, limit_min, ran_min) in &crowd.ran {
@@ -319,8 +319,8 @@ fn crowded(crowd: &Crowd) -> Site {
     site
 }
 
-/// By a look at each job: what has aged, then priorities, then the ratio.
-fn by_looking_at_each(site: &Site) -> Vec<JobId> {
+/// The reference order, by examining every job: aged jobs, then priority, then the ratio.
+fn reference_order(site: &Site) -> Vec<JobId> {
     let aged_after_ms = site.state.meta.settings.planning.aged_after_ms;
     let place = |job: &statemachine::record::Job| {
         let waited_ms = site.state.meta.clock_ms - job.submitted_clock_ms;
@@ -381,7 +381,7 @@ proptest! {
 
     /// Each task once. In a tenant by priority, then by age, unless a guarantee lets a smaller one go before.
     #[test]
-    fn everything_that_waits_has_one_place(cluster in clusters(), guarantees in any::<bool>()) {
+    fn every_pending_task_appears_once(cluster in clusters(), guarantees in any::<bool>()) {
         let without = cluster.tenants.iter().map(|(weight, _, parent)| (*weight, 0, *parent)).collect();
         let site = built(&if guarantees { cluster } else { Cluster { tenants: without, ..cluster } });
         let waits: BTreeSet<_> = site.state.index.queue.keys().copied().collect();
@@ -396,12 +396,12 @@ proptest! {
         }
     }
 
-    /// One look at each kin finds the order that a look at each job finds; and a walk of it may stop anywhere.
+    /// Comparing one job per scheduling class gives the reference order, and the traversal can stop anywhere.
     #[test]
-    fn kin_stand_where_each_of_them_would(crowd in crowds(), aged_min in 0u64..2_000, stop in any::<prop::sample::Index>()) {
+    fn ordering_by_class_matches_ordering_by_job(crowd in crowds(), aged_min in 0u64..2_000, stop in any::<prop::sample::Index>()) {
         let mut site = crowded(&crowd);
         policy(&mut site, OrderBy::Fair, aged_min * 60_000);
-        let should = by_looking_at_each(&site);
+        let should = reference_order(&site);
         let mut order = Order::new(&site.state, Position::default());
         let mut walked: Vec<JobId> = order.by_ref().take(stop.index(should.len() + 1)).map(|key| key.task.job).collect();
         walked.extend(Order::new(&site.state, order.position()).map(|key| key.task.job));
@@ -426,9 +426,9 @@ proptest! {
         prop_assert!(all[..old].is_sorted_by_key(|job| job.1) && all[..old].iter().all(|job| aged(job.2)));
     }
 
-    /// A walk that stops anywhere goes on as if it had not stopped.
+    /// A traversal resumes from any position as if it had not stopped.
     #[test]
-    fn a_position_goes_on_where_it_stopped(cluster in clusters(), stop in any::<prop::sample::Index>()) {
+    fn an_order_resumes_from_any_position(cluster in clusters(), stop in any::<prop::sample::Index>()) {
         let site = built(&cluster);
         let whole: Vec<_> = Order::new(&site.state, Position::default()).collect();
         let stop = stop.index(whole.len() + 1);
@@ -438,9 +438,8 @@ proptest! {
         prop_assert_eq!(parts, whole);
     }
 
-    /// With jobs of one GPU: what is guaranteed and wanted is had, and between tenants of one parent that both still
-    /// want more and borrow, none is ahead by more than a job (no envy beyond one job; an equal share for each that
-    /// wants it).
+    /// With one-GPU jobs, each tenant gets the guaranteed GPUs that it demands. Among borrowing siblings that both want
+    /// more, none is ahead by more than one job (envy-freeness up to one job).
     #[test]
     fn single_gpus_are_shared_fairly(cluster in clusters()) {
         let single: Vec<_> = cluster.jobs.iter().map(|(tenant, _, _)| (*tenant, 1, 0)).collect();

@@ -26,7 +26,7 @@ fn small() -> Shape {
     gpus(1)
 }
 
-/// Two machines of four GPUs, each with two taken for ten minutes, and a gang that needs both whole.
+/// Two nodes of four GPUs, each with two taken for ten minutes, and a gang that needs both whole.
 fn half_full() -> (Site, JobId) {
     let mut site = Site::default();
     site.join("n01", mock_v100());
@@ -38,7 +38,7 @@ fn half_full() -> (Site, JobId) {
 }
 
 #[test]
-fn who_would_delay_the_first_that_waits_does_not_start() {
+fn a_job_that_would_delay_a_planned_start_waits() {
     let (mut site, gang) = half_full();
     let endless = submit(&mut site, small(), 0, 0);
     let long = submit(&mut site, small(), 0, 11 * MINUTE);
@@ -64,7 +64,7 @@ fn who_would_delay_the_first_that_waits_does_not_start() {
 }
 
 #[test]
-fn who_fits_beside_what_is_kept_starts_however_long_it_runs() {
+fn a_job_that_avoids_reserved_resources_starts_whatever_its_length() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     submit(&mut site, gpus(4), 0, 10 * MINUTE);
@@ -78,7 +78,7 @@ fn who_fits_beside_what_is_kept_starts_however_long_it_runs() {
 }
 
 #[test]
-fn what_is_free_before_its_start_is_left_to_who_runs_longer() {
+fn nodes_that_are_free_early_are_left_to_longer_jobs() {
     let mut site = Site::default();
     let one_gpu = || MachineModel { class: pairs(1, 0, 0), cores_by_numa: vec![1, 1], ..mock_v100() };
     for name in ["n0", "n1", "n2"] {
@@ -124,14 +124,14 @@ fn jobs_without_a_limit_are_waited_for_and_the_machine_with_the_fewest_is_kept()
 }
 
 #[test]
-fn who_goes_before_it_in_the_order_takes_what_was_kept() {
+fn a_job_ahead_in_the_order_takes_reserved_nodes() {
     let (mut site, _) = half_full();
     let urgent = submit(&mut site, small(), 9, 0);
     assert_eq!(site.plan().places[0].task.job, urgent);
 }
 
 #[test]
-fn what_is_never_possible_reserves_nothing() {
+fn an_infeasible_job_reserves_nothing() {
     let mut site = Site::default();
     site.join("n01", mock_v100());
     submit(&mut site, small(), 0, 0);
@@ -165,7 +165,7 @@ fn each_pool_has_its_own_planned_start() {
 }
 
 #[test]
-fn what_is_kept_for_a_tenants_job_is_kept_of_its_limit_too() {
+fn a_planned_start_reserves_quota_too() {
     let mut site = Site::default();
     site.join("n01", mock_v100());
     site.join("n02", mock_v100());
@@ -187,7 +187,7 @@ fn what_is_kept_for_a_tenants_job_is_kept_of_its_limit_too() {
 }
 
 #[test]
-fn a_cycle_that_goes_on_keeps_what_the_first_part_kept() {
+fn a_resumed_cycle_keeps_earlier_planned_starts() {
     let (mut site, gang) = half_full();
     for n in 0..20 {
         submit(&mut site, Shape { cores_per_rank: n + 1, ..small() }, 0, 0);
@@ -270,7 +270,7 @@ fn a_gang_behind_a_stream_of_small_jobs_starts_as_planned() {
     }
 }
 
-/// A job of the lowest priority that needs a whole machine, in a stream of small urgent ones: when it starts.
+/// A job of the lowest priority that needs a whole node, in a stream of small urgent ones: when it starts.
 fn start_in_a_stream_of_urgent_jobs(aged_after_ms: u64) -> Option<u64> {
     let mut running = Running { site: Site::default(), ends: BTreeMap::new(), started: BTreeMap::new() };
     running.site.join("n01", mock_v100());
@@ -297,17 +297,17 @@ fn an_aged_job_starts_once_what_ran_at_its_age_has_ended() {
 const IN_A_RACK: Topology = Topology { level: Level::Rack, required: true };
 
 #[derive(Clone, Debug)]
-struct Ask {
+struct JobRequest {
     shape: Shape,
     limit_minutes: u64,
     /// Percent of its limit that it runs.
     runs: u64,
 }
 
-fn asks() -> impl Strategy<Value = Vec<Ask>> {
+fn asks() -> impl Strategy<Value = Vec<JobRequest>> {
     let limit = prop_oneof![1 => Just(0u64), 6 => 1u64..30];
     let ask = (1u16..=3, 1u16..=4, 0u16..=6, any::<bool>(), limit, 20u64..=100).prop_map(
-        |(nodes, gpus, cores_per_rank, together, limit_minutes, runs)| Ask {
+        |(nodes, gpus, cores_per_rank, together, limit_minutes, runs)| JobRequest {
             shape: Shape { cores_per_rank, topology: together.then_some(IN_A_RACK), ..on_nodes(nodes).gpus(gpus) },
             limit_minutes,
             runs,
@@ -316,37 +316,37 @@ fn asks() -> impl Strategy<Value = Vec<Ask>> {
     prop::collection::vec(ask, 5..60)
 }
 
-/// No machines are kept for a job that waits for one without a time limit. Once such a one ends, the job may go before those
-/// behind it that were told a start. So may a job that they have overtaken.
-fn pass_and_withdraw(running: &mut Running, ms: u64, told: &mut BTreeMap<JobId, u64>) {
+/// No nodes are reserved for a job that waits for one without a time limit. Once that ends, the job may go before later
+/// jobs that were promised a start. So may a job that they have overtaken.
+fn pass_and_withdraw(running: &mut Running, ms: u64, promised: &mut BTreeMap<JobId, u64>) {
     let endless = |running: &Running| {
         let jobs = running.site.state.jobs.iter().map(|(_, job)| &job.value);
         jobs.filter(|job| job.spec.limit_ms == 0 && job.ended.is_some()).count()
     };
     let before = endless(running);
     running.pass(ms);
-    if told.keys().all(|job| running.started.contains_key(job)) {
+    if promised.keys().all(|job| running.started.contains_key(job)) {
         return;
     }
     let plan = running.site.plan();
-    told.retain(|job, _| running.started.contains_key(job) || plan.overtaken.iter().all(|older| older >= job));
+    promised.retain(|job, _| running.started.contains_key(job) || plan.overtaken.iter().all(|older| older >= job));
     if endless(running) == before {
         return;
     }
     let waiting = plan.reasons.iter().filter(|(_, reason)| reason.ends_with_time()).map(|(task, _)| task.job);
     let first = waiting.chain(plan.places.iter().map(|place| place.task.job)).min();
-    told.retain(|job, _| running.started.contains_key(job) || first.is_none_or(|first| first >= *job));
+    promised.retain(|job, _| running.started.contains_key(job) || first.is_none_or(|first| first >= *job));
 }
 
-/// The first task that waits has a time; while only tasks behind it are added, and the order does not change, it starts by then.
-fn starts_by_what_it_was_told(machines: usize, asks: Vec<Ask>) -> TestCaseResult {
+/// The first pending task starts by its planned time, as long as only later tasks arrive and the order is unchanged.
+fn starts_as_promised(machines: usize, asks: Vec<JobRequest>) -> TestCaseResult {
     let mut running = Running { site: Site::default(), ends: BTreeMap::new(), started: BTreeMap::new() };
     running.site.policy(SetPolicy { order: Some(OrderBy::Fifo), ..SetPolicy::default() });
     for n in 0..machines {
         // Two racks, of two and of one.
         running.site.join_with(&format!("n{n}"), mock_v100(), &[("rack", ["r0", "r1", "r0"][n])]);
     }
-    let mut told: BTreeMap<JobId, u64> = BTreeMap::new();
+    let mut promised: BTreeMap<JobId, u64> = BTreeMap::new();
     for ask in asks {
         submit(&mut running.site, ask.shape, 0, ask.limit_minutes * MINUTE);
         running.cycle(ask.runs);
@@ -355,18 +355,22 @@ fn starts_by_what_it_was_told(machines: usize, asks: Vec<Ask>) -> TestCaseResult
         if let Some(first) = plan.planned_starts.first()
             && let Some(start) = first.known_start_ms()
         {
-            let first_told = *told.entry(first.task.job).or_insert(start);
+            let first_promised = *promised.entry(first.task.job).or_insert(start);
             // A few ms pass with each command.
-            prop_assert!(start <= first_told + 1_000, "job {} slips from {first_told} to {start}", first.task.job);
+            prop_assert!(
+                start <= first_promised + 1_000,
+                "job {} slips from {first_promised} to {start}",
+                first.task.job
+            );
         }
-        pass_and_withdraw(&mut running, MINUTE / 2, &mut told);
+        pass_and_withdraw(&mut running, MINUTE / 2, &mut promised);
         prop_assert_eq!(running.site.state.check(), Ok(()));
     }
     for _ in 0..100 {
         running.cycle(100);
-        pass_and_withdraw(&mut running, MINUTE, &mut told);
+        pass_and_withdraw(&mut running, MINUTE, &mut promised);
     }
-    for (job, start) in told {
+    for (job, start) in promised {
         let started = running.started.get(&job).copied();
         prop_assert!(started.is_some_and(|at| at <= start + MINUTE + 1_000), "job {job}: told {start}, {started:?}");
     }
@@ -377,20 +381,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn the_first_that_waits_is_never_later_than_it_was_told(machines in 1usize..4, asks in asks()) {
-        starts_by_what_it_was_told(machines, asks)?;
+    fn the_first_pending_job_never_starts_later_than_planned(machines in 1usize..4, asks in asks()) {
+        starts_as_promised(machines, asks)?;
     }
 }
 
 /// Nodes, GPUs and cores of each, whether in one rack, the limit in minutes, and the percent of it that the job runs.
-fn ask((nodes, gpus, cores_per_rank, together, limit_minutes, runs): (u16, u16, u16, bool, u64, u64)) -> Ask {
+fn ask((nodes, gpus, cores_per_rank, together, limit_minutes, runs): (u16, u16, u16, bool, u64, u64)) -> JobRequest {
     let topology = together.then_some(IN_A_RACK);
-    Ask { shape: Shape { cores_per_rank, topology, ..on_nodes(nodes).gpus(gpus) }, limit_minutes, runs }
+    JobRequest { shape: Shape { cores_per_rank, topology, ..on_nodes(nodes).gpus(gpus) }, limit_minutes, runs }
 }
 
-/// The tenth could start once the eighth ends, so the eleventh is not told that time.
+/// The tenth job could start once the eighth ends, so the eleventh is not promised that time.
 #[test]
-fn behind_gangs_without_a_known_start_no_job_is_told_that_of_one_before_it() {
+fn behind_gangs_without_a_known_start_no_job_is_promised_an_earlier_jobs_slot() {
     let asks = [
         (1, 3, 0, false, 3, 64),
         (3, 2, 0, false, 1, 23),
@@ -404,11 +408,11 @@ fn behind_gangs_without_a_known_start_no_job_is_told_that_of_one_before_it() {
         (1, 4, 4, false, 18, 49),
         (2, 1, 3, false, 0, 99),
     ];
-    starts_by_what_it_was_told(3, asks.map(ask).into()).unwrap();
+    starts_as_promised(3, asks.map(ask).into()).unwrap();
 }
 
 #[test]
-fn what_is_long_overdue_is_not_waited_for() {
+fn a_planned_start_does_not_rely_on_a_long_overdue_job() {
     let mut site = Site::default();
     site.join("n01", mock_v100());
     submit(&mut site, small(), 0, MINUTE);
@@ -423,7 +427,7 @@ fn what_is_long_overdue_is_not_waited_for() {
     assert_eq!(site.plan().places[0].task.job, limited, "nothing idles for it");
 }
 
-/// Two machines and the tenants `v`, to which so many GPUs are guaranteed, `o` and `b`.
+/// Nodes, and the tenants `v` (with `guaranteed` GPUs), `o` and `b`.
 pub fn with_guarantee(machines: usize, guaranteed: u32) -> Site {
     let mut site = Site::default();
     (0..machines).for_each(|n| _ = site.join(&format!("n{n}"), hgx("h100")));
@@ -435,7 +439,7 @@ pub fn with_guarantee(machines: usize, guaranteed: u32) -> Site {
     site
 }
 
-/// Starts so many jobs of one GPU for an hour, one after the other.
+/// Starts `jobs` one-GPU jobs of an hour, one after the other.
 pub fn run_small(site: &mut Site, tenant: &str, jobs: usize) -> Vec<Token> {
     let run = |_| {
         site.submit_limited(tenant, small(), 0, &[], 60 * MINUTE);
@@ -444,7 +448,7 @@ pub fn run_small(site: &mut Site, tenant: &str, jobs: usize) -> Vec<Token> {
     (0..jobs).map(run).collect()
 }
 
-/// What ends of a tenant at its guarantee is followed by its next job on the same machine.
+/// A tenant at its guarantee replaces each finished job with its next one on the same node.
 #[test]
 fn of_two_machines_the_one_without_guaranteed_jobs_is_kept() {
     for (runs, kept) in [(vec![("v", 8), ("o", 8)], Some("n1")), (vec![("o", 4), ("v", 8), ("o", 4)], None)] {
@@ -466,7 +470,7 @@ fn no_job_behind_it_takes_a_gpu_beside_those_that_a_guarantee_keeps() {
     let mut site = with_guarantee(1, 2);
     run_small(&mut site, "v", 2);
     let others = run_small(&mut site, "o", 6);
-    // More of `v` waits, on which no machine can spend its time.
+    // `v` has another pending job, which no node can run.
     site.submit_limited("v", small(), 0, &["a100"], 0);
     let six = site.submit_limited("b", gpus(6), 0, &[], 60 * MINUTE);
     let endless = site.submit_for("b", small(), -1, &[]);
@@ -497,7 +501,7 @@ fn a_short_job_within_a_guarantee_costs_no_other_job_its_planned_start() {
 }
 
 #[test]
-fn a_reason_says_what_is_kept_for_whom() {
+fn a_reason_names_the_job_that_resources_are_reserved_for() {
     let (mut site, gang) = half_full();
     let job = submit(&mut site, small(), 0, 0);
     assert!(matches!(site.reason(job), Reason::Reserved { job, .. } if job == gang));

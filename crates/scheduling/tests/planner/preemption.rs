@@ -1,5 +1,5 @@
-//! Which jobs end to make room: those that lose least, none needlessly, and no machine is looked at if none may end.
-//! Then a whole cluster under adversarial mixes: a bound on the preemptions of each job, and no cycle.
+//! Victim selection: minimal loss, no needless victim, and no node scan if nothing is preemptible. Then whole clusters
+//! under adversarial mixes: bounded preemptions per job, and no preemption cycle.
 
 use crate::site::*;
 use proptest::prelude::*;
@@ -53,7 +53,7 @@ fn turn(site: &mut Site) -> Plan {
 }
 
 #[test]
-fn who_lost_least_since_its_checkpoint_makes_room_and_the_urgent_job_starts_there() {
+fn the_job_with_the_least_work_since_its_checkpoint_is_preempted() {
     let mut site = site();
     site.join("m", hgx("h100"));
     let (old, old_token) = running(&mut site, "low", gpus(4));
@@ -62,7 +62,7 @@ fn who_lost_least_since_its_checkpoint_makes_room_and_the_urgent_job_starts_ther
     site.wait_ms(60_000);
     let urgent = site.submit_of("high", "default", gpus(2));
     assert_eq!(site.plan().preempts[0].victims, vec![young], "an hour is more than a minute");
-    // Saved a second ago, the old one has less to lose.
+    // After a checkpoint a second ago, the old job has less to lose.
     site.command(Command::Checkpoint { token: old_token, path: "/c".into(), step: 1 });
     let plan = turn(&mut site);
     assert_eq!(plan.preempts[0].victims, vec![old_token]);
@@ -80,7 +80,7 @@ fn who_lost_least_since_its_checkpoint_makes_room_and_the_urgent_job_starts_ther
 }
 
 #[test]
-fn room_is_made_for_many_tasks_of_an_array_at_once() {
+fn many_array_tasks_preempt_at_once() {
     let mut site = site();
     for name in ["a", "b"] {
         site.join(name, hgx("h100"));
@@ -104,7 +104,7 @@ fn room_is_made_for_many_tasks_of_an_array_at_once() {
 }
 
 #[test]
-fn a_set_of_small_ones_is_not_taken_where_one_loses_less_and_none_is_spare() {
+fn the_cheapest_victim_set_is_chosen_without_needless_victims() {
     let mut site = site();
     for name in ["a", "b"] {
         site.join(name, hgx("h100"));
@@ -140,7 +140,7 @@ fn a_gang_is_ended_whole_and_a_gang_takes_machines_of_the_same_victim() {
 }
 
 #[test]
-fn what_drains_anyway_is_waited_for() {
+fn draining_leases_are_awaited_instead_of_preempting() {
     let mut site = site();
     site.join("m", hgx("h100"));
     let (ends, _) = running(&mut site, "low", gpus(4));
@@ -151,7 +151,7 @@ fn what_drains_anyway_is_waited_for() {
 }
 
 #[test]
-fn no_job_is_ended_for_a_task_that_would_not_fit_even_so() {
+fn no_job_is_preempted_for_a_task_that_still_would_not_fit() {
     let mut site = site();
     site.join("m", hgx("h100"));
     running(&mut site, "low", gpus(4));
@@ -184,7 +184,7 @@ fn a_tenant_below_its_guarantee_takes_it_back_and_no_more() {
 }
 
 #[test]
-fn where_no_job_may_be_ended_nothing_is_looked_at() {
+fn no_node_is_scanned_if_nothing_is_preemptible() {
     let steps = |urgent: &str, running_as: &str| {
         let mut site = site();
         for nth in 0..50 {
@@ -205,14 +205,14 @@ fn where_no_job_may_be_ended_nothing_is_looked_at() {
     let (plain, none) = steps("", "");
     let (in_vain, ended) = steps("high", "");
     assert_eq!((none, ended), (0, 0));
-    // A class that preempts costs one look at each lease a cycle, not at each for each task.
+    // A preempting class costs one step per lease and cycle, not per lease and task.
     assert!(in_vain <= plain + 50 + 8, "{in_vain} steps, {plain} without a right to end any job");
     let (some, made) = steps("high", "low");
     assert!(made > 0 && some > in_vain);
 }
 
 #[test]
-fn a_job_at_its_tenants_limit_ends_a_lower_one_of_that_tenant() {
+fn a_job_at_its_tenants_limit_preempts_a_lower_priority_of_that_tenant() {
     let mut site = site();
     for name in ["a", "b"] {
         site.join(name, hgx("h100"));
@@ -262,7 +262,7 @@ fn a_machine_full_of_leases_loses_one_and_the_place_is_kept() {
 }
 
 #[test]
-fn a_job_whose_turn_it_is_starts_in_the_place_of_the_one_that_loses_least() {
+fn time_slicing_preempts_the_job_that_loses_least() {
     let mut site = site();
     for name in ["a", "b"] {
         site.join(name, hgx("h100"));
@@ -309,7 +309,7 @@ fn a_job_whose_turn_it_is_starts_in_the_place_of_the_one_that_loses_least() {
     assert_eq!(line(&site), [victim, third]);
 }
 
-/// The least (loss, leases) of any set of leases on any machine, by brute force.
+/// The least (loss, leases) of any set of leases on any node, by brute force.
 fn least(site: &Site, urgent: JobId, tokens: &[Token]) -> Option<(u64, u64, usize)> {
     let state = &site.state;
     let shape = &state.jobs.get(&urgent).unwrap().value.spec.shape;
@@ -360,12 +360,12 @@ proptest! {
         if !plan.places.is_empty() {
             return Ok(());
         }
-        let told = plan.preempts.first().map(|made| {
+        let chosen = plan.preempts.first().map(|made| {
             let losses = made.victims.iter().map(|token| site.state.loss(&site.state.leases.get(token).unwrap().value));
             let (gpu_ms, core_ms) = losses.fold((0, 0), |sum, loss| (sum.0 + loss.gpu_ms, sum.1 + loss.core_ms));
             (gpu_ms, core_ms, made.victims.len())
         });
-        prop_assert_eq!(told, least(&site, urgent, &tokens));
+        prop_assert_eq!(chosen, least(&site, urgent, &tokens));
         if let Some(made) = plan.preempts.first() {
             let outcome = preempt(&mut site, made);
             prop_assert!(matches!(outcome, Outcome::Done(_)), "{:?}", outcome);

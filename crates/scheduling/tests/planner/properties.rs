@@ -1,4 +1,4 @@
-//! The planner over random clusters: what holds for every plan, whatever the machines and the jobs.
+//! The planner over random clusters: what holds for every plan, whatever the nodes and the jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ enum Step {
         shape: Shape,
         priority: i32,
         types: Vec<&'static str>,
-        /// On each machine.
+        /// On each node.
         fpgas: u32,
     },
     Start,
@@ -47,7 +47,7 @@ fn machine() -> impl Strategy<Value = MachineModel> {
 fn shapes() -> impl Strategy<Value = Shape> {
     let memory = prop_oneof![Just(0u64), Just(500), Just(40_000)];
     let bandwidth = prop_oneof![3 => Just(0u32), 1 => Just(30_000), 1 => Just(300_000)];
-    // Some leave their machines open.
+    // Some leave their nodes open.
     let counts = prop_oneof![4 => (1u16..=3, 0u16..=3), 1 => (Just(0u16), 1u16..=12)];
     (counts, 1u16..=3, 0u16..=5, memory, bandwidth).prop_map(
         |((nodes, gpus), ranks, cores_per_rank, mem_mib_per_rank, min_bandwidth_mbps)| Shape {
@@ -171,7 +171,7 @@ proptest! {
         }
     }
 
-    /// So the leader may propose it between two whole cycles.
+    /// This lets the leader propose a short cycle's plan between two full cycles.
     #[test]
     fn a_cycle_for_the_first_tasks_plans_the_beginning_of_a_whole_one(site in sites(), passed in 1..4usize) {
         let cycle = |limits: &Limits| plan(&site.state, &mut Cache::default(), limits, &site.unheard);
@@ -240,7 +240,7 @@ proptest! {
     /// Nothing that would fit is left waiting, but for what is kept for a job before it; and each waiting task has a reason that says what it
     /// lacks.
     #[test]
-    fn who_waits_does_not_fit_and_has_a_reason(site in sites()) {
+    fn every_pending_task_is_blocked_and_has_a_reason(site in sites()) {
         let mut site = site;
         let plan = site.plan();
         prop_assert_eq!(plan.places.len() + plan.reasons.len(), site.state.index.queue.len());

@@ -1,4 +1,4 @@
-//! A job whose machine failed keeps its place while it is on its way back to the queue.
+//! A job whose node failed keeps its place while it is on its way back to the queue.
 
 use scheduling::explain::reason::Reason;
 use scheduling::{Cache, Start, why};
@@ -45,7 +45,7 @@ fn younger_jobs_do_not_take_a_rebooted_machine_during_the_backoff() {
     }
 }
 
-/// A gang that has lost its first machine, and a notebook that waits.
+/// A gang that has lost its first node, and a notebook that waits.
 fn draining_gang() -> (Site, (JobId, Token), JobId) {
     let mut site = site(2);
     let gang = site.submit_limited("default", on_nodes(2).gpus(8), 0, &[], HOUR);
@@ -60,8 +60,8 @@ fn draining_gang() -> (Site, (JobId, Token), JobId) {
 fn a_gang_has_its_machines_back_once_its_last_rank_has_gone() {
     let (mut site, (gang, token), notebook) = draining_gang();
     assert_eq!(starting(&site), []);
-    let told = why(&site.state, &mut Cache::default(), TaskKey::only(notebook), &site.unheard).expect("it waits");
-    assert!(told.latest > Start::At(site.state.meta.clock_ms + HOUR), "{told:#?}");
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(notebook), &site.unheard).expect("it waits");
+    assert!(report.latest > Start::At(site.state.meta.clock_ms + HOUR), "{report:#?}");
     site.drain(token);
     assert_eq!(starting(&site), []);
     site.wait_ms(1);

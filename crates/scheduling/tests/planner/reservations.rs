@@ -72,7 +72,7 @@ fn starts_in(site: &Site, job: JobId) -> Option<u64> {
 }
 
 #[test]
-fn who_would_run_into_a_maintenance_waits_and_is_told_what_would_help() {
+fn a_job_that_would_overlap_a_maintenance_waits_and_gets_a_suggestion() {
     let mut site = site_of(1);
     let spring = maintenance(&site, "spring", &["n1"], (10 * MINUTE, 5 * MINUTE));
     assert!(create(&mut site, spring));
@@ -134,7 +134,7 @@ fn a_reserved_machine_is_left_to_its_own_jobs_and_these_to_it() {
 }
 
 #[test]
-fn a_gang_that_ends_before_a_window_is_not_told_to_wait_for_its_end() {
+fn a_gang_that_fits_before_a_reservation_is_estimated_before_it() {
     let mut site = site_of(2);
     submit(&mut site, on_nodes(2).gpus(2), 5 * MINUTE);
     site.start();
@@ -150,7 +150,7 @@ fn a_gang_that_ends_before_a_window_is_not_told_to_wait_for_its_end() {
 
 /// Half of the machine is free. A job waits for all of it and starts before the reservation.
 #[test]
-fn the_time_limit_that_is_told_fits_before_the_next_job_and_the_reservation() {
+fn the_suggested_time_limit_fits_before_the_next_job_and_the_reservation() {
     for (maintains, limit_ms, code) in
         [(true, 0, "MAINTENANCE"), (false, 0, "SET_ASIDE"), (false, 5 * MINUTE, "RESERVED")]
     {
@@ -167,13 +167,13 @@ fn the_time_limit_that_is_told_fits_before_the_next_job_and_the_reservation() {
         assert!(text.ends_with("with a time limit of 119 s or less"), "{text}");
         assert!(answer.changes.iter().any(|change| change.ask == "--time-limit 1m" && change.start == Start::Now));
         // The job's start is behind the reservation, which its reason does not always tell.
-        let is_told = answer.assumes.iter().any(|line| line.starts_with("it starts after reservation show"));
-        assert_eq!(is_told, code == "RESERVED", "{:?}", answer.assumes);
+        let is_reported = answer.assumes.iter().any(|line| line.starts_with("it starts after reservation show"));
+        assert_eq!(is_reported, code == "RESERVED", "{:?}", answer.assumes);
     }
 }
 
 #[test]
-fn a_reservation_that_moves_a_start_is_told_with_the_time_limit_that_fits_before_it() {
+fn a_delaying_reservation_is_reported_with_a_time_limit_that_fits() {
     let mut site = site_of(1);
     submit(&mut site, gpus(4), 4 * MINUTE);
     site.start();
@@ -184,8 +184,8 @@ fn a_reservation_that_moves_a_start_is_told_with_the_time_limit_that_fits_before
     assert!(starts_in(&site, job).is_some_and(|at| at > 35 * MINUTE));
     let answer = ask(&site, job);
     assert_eq!(answer.reason.code(), "GPUS_BUSY");
-    let told = "it starts after reservation demo, which begins in 6 min and ends in 36 min";
-    assert!(answer.assumes.iter().any(|line| line == told), "{:?}", answer.assumes);
+    let expected = "it starts after reservation demo, which begins in 6 min and ends in 36 min";
+    assert!(answer.assumes.iter().any(|line| line == expected), "{:?}", answer.assumes);
     let shorter = answer.changes.iter().find(|change| change.ask == "--time-limit 1m").expect("it ends before");
     let by_ms = site.state.meta.clock_ms + before;
     assert!(matches!(shorter.start, Start::At(at) if at <= by_ms), "{:?}", shorter.start);
@@ -203,8 +203,8 @@ fn a_gang_starts_with_its_reservation_whatever_waits_for_the_end() {
     assert_eq!(site.plan().reasons[0].0.job, endless, "its tenant has used nothing");
     let at = starts_in(&site, gang).expect("it is known");
     assert!((5 * MINUTE - 100..=5 * MINUTE).contains(&at), "{at}");
-    let told = site.why_notes(gang);
-    assert!(told.iter().all(|line| !line.contains("first")), "{told:?}");
+    let notes = site.why_notes(gang);
+    assert!(notes.iter().all(|line| !line.contains("first")), "{notes:?}");
 }
 
 #[test]
@@ -219,16 +219,16 @@ fn a_job_in_a_reservation_is_not_blamed_for_a_wait_for_another_machine() {
     let own = site.submit_inside("demo", on_nodes(2).gpus(4), MINUTE);
     let job = site.submit_limited("other", on_first, 0, &[], MINUTE);
     assert_eq!(site.plan().reasons[0].0.job, own);
-    let told = site.why_notes(job);
-    assert!(told.iter().all(|line| !line.contains("first")), "{told:?}");
+    let notes = site.why_notes(job);
+    assert!(notes.iter().all(|line| !line.contains("first")), "{notes:?}");
     site.submit_on("n1", gpus(4), MINUTE);
-    let told = site.why_notes(job);
-    assert!(told.iter().any(|line| line.starts_with("1 job is ahead of it")), "{told:?}");
-    assert!(told.iter().any(|line| line.starts_with("tenant default goes first")), "{told:?}");
+    let notes = site.why_notes(job);
+    assert!(notes.iter().any(|line| line.starts_with("1 job is ahead of it")), "{notes:?}");
+    assert!(notes.iter().any(|line| line.starts_with("tenant default goes first")), "{notes:?}");
 }
 
 #[test]
-fn a_job_that_its_reservation_could_never_hold_is_told_before_that_begins() {
+fn a_job_too_large_for_its_reservation_is_reported_in_advance() {
     let mut site = site_of(3);
     site.join("h1", hgx("h100"));
     reserve(&mut site, "demo", &["n2"], (MINUTE, 5 * MINUTE));

@@ -52,7 +52,7 @@ fn a_start_within_a_day_is_kept() {
     }
 }
 
-/// Notebooks without a limit hold a GPU of two machines, so no start of the gangs is known. That of the smaller job is.
+/// Notebooks without a limit hold a GPU of two nodes, so no start of the gangs is known. That of the smaller job is.
 #[test]
 fn gangs_that_wait_for_notebooks_cost_no_smaller_job_its_planned_start() {
     const HOUR_MS: u64 = 3_600_000;
@@ -96,7 +96,7 @@ fn no_notebook_of_a_lower_priority_takes_what_an_urgent_job_can_have_at_a_known_
     assert!(starts(&site, short) && !starts(&site, notebook));
 }
 
-/// Some machines, and the tenant `lab` that may use so many GPUs.
+/// `count` nodes, and the tenant `lab` with a limit of `limit` GPUs.
 fn with_limit(count: usize, limit: u32) -> Site {
     let mut site = machines(count);
     let (parent, limit_gpus) = (Some(String::new()), Some(Some(limit)));
@@ -178,7 +178,7 @@ fn tasks_of_an_array_take_turns_with_other_users() {
 }
 
 #[test]
-fn what_can_never_run_takes_no_place_among_the_aged() {
+fn infeasible_jobs_do_not_count_as_aged() {
     let mut site = machines(1);
     site.submit_limited("default", gpus(8), 0, &[], 20 * DAY_MS);
     let running = site.start()[0];
@@ -193,7 +193,7 @@ fn what_can_never_run_takes_no_place_among_the_aged() {
 }
 
 #[test]
-fn a_script_with_a_mistake_teaches_nothing_of_run_times() {
+fn a_failing_script_does_not_affect_runtime_estimates() {
     let mut site = machines(1);
     let user = {
         let job = site.submit_by("ann", gpus(1), 0, DAY_MS);
@@ -210,7 +210,7 @@ fn a_script_with_a_mistake_teaches_nothing_of_run_times() {
 }
 
 #[test]
-fn who_made_room_often_makes_it_after_longer_runs() {
+fn an_often_preempted_job_is_protected_for_longer() {
     let mut site = machines(1);
     site.urgent_and_low();
     let low = site.submit_of("low", "default", gpus(8));
@@ -221,7 +221,7 @@ fn who_made_room_often_makes_it_after_longer_runs() {
         assert_eq!(site.state.leases.get(&token).expect("granted").value.task.job, low);
         let mut ran_ms = 0;
         let urgent = site.submit_of_limited("high", gpus(8), 60_000);
-        let told = site.why_notes(urgent);
+        let notes = site.why_notes(urgent);
         let made = loop {
             if let Some(made) = site.plan().preempts.pop() {
                 break made;
@@ -230,7 +230,7 @@ fn who_made_room_often_makes_it_after_longer_runs() {
             ran_ms += 600_000;
             assert!(ran_ms < DAY_MS, "it never makes room");
         };
-        assert_eq!(told.iter().any(|line| line.contains("was preempted")), ran_ms > 0, "{told:?}");
+        assert_eq!(notes.iter().any(|line| line.contains("was preempted")), ran_ms > 0, "{notes:?}");
         least_ms.push(ran_ms / 3_600_000);
         assert!(matches!(site.command(Command::Preempt(made)), Outcome::Done(_)));
         site.drain(token);
@@ -242,7 +242,7 @@ fn who_made_room_often_makes_it_after_longer_runs() {
 }
 
 /// Plays a cluster as its leader does: jobs end after `lasts_ms`, and each cycle knows for which jobs the last one kept
-/// machines.
+/// nodes.
 pub struct Afternoon {
     pub site: Site,
     pub limits: Limits,
@@ -274,7 +274,7 @@ impl Afternoon {
         plan
     }
 
-    /// The same where jobs make room for others, at once.
+    /// Like `second`, with preemptions that complete at once.
     pub fn second_with_preemptions(&mut self) {
         for made in self.second().preempts {
             let victims = made.victims.clone();
@@ -320,7 +320,7 @@ fn machines_that_idle_for_a_gang_beside_a_sweep_are_not_given_away_before_it_sta
     assert!(waited <= 25, "{waited} s");
 }
 
-/// Of a user's sixteen jobs fourteen end at once, while another user's gang waits for all machines: how many jobs start
+/// Of a user's sixteen jobs fourteen end at once, while another user's gang waits for all nodes: how many jobs start
 /// then.
 fn starts_when_many_end(mut site: Site, gang: Shape) -> usize {
     for _ in 0..40 {
@@ -337,7 +337,7 @@ fn starts_when_many_end(mut site: Site, gang: Shape) -> usize {
     plan.places.len()
 }
 
-/// Machines with one GPU each. A job there holds up no other GPU; the published job logs are played on such machines.
+/// Nodes with one GPU each. A job there holds up no other GPU; the published job logs are played on such nodes.
 fn single_gpus(count: usize) -> Site {
     let mut site = Site::default();
     for n in 0..count {
@@ -353,8 +353,8 @@ fn a_user_many_of_whose_jobs_end_at_once_takes_no_machines_from_a_gang() {
     assert_eq!(starts_when_many_end(single_gpus(16), on_nodes(16).gpus(1)), 14);
 }
 
-/// A gang of all sixteen GPUs, which waits for a job of two minutes, and what the last cycle remembers of it. The last jobs
-/// of `cem` took a moment, so the next ones are taken for as short. `of` is the shape of so many GPUs.
+/// A gang of all sixteen GPUs that waits for a two-minute job, and the last cycle's memory. The recent jobs of `cem`
+/// were very short, so the next ones are predicted to be. `of` builds a shape from a GPU count.
 fn before_a_gang(mut site: Site, of: fn(u16) -> Shape) -> (Site, JobId, Limits) {
     site.submit_by("ann", of(8), 0, 120_000);
     site.start();
@@ -365,7 +365,7 @@ fn before_a_gang(mut site: Site, of: fn(u16) -> Shape) -> (Site, JobId, Limits) 
 }
 
 #[test]
-fn a_notebook_without_a_limit_passes_no_gang_that_was_told_its_start() {
+fn an_unlimited_notebook_does_not_overtake_a_gang_with_a_known_start() {
     let (mut site, gang, limits) = before_a_gang(machines(2), |gpus| on_nodes(gpus / 8).gpus(8));
     let notebook = site.submit_by("cem", gpus(4), 0, 0);
     site.wait_ms(12_000);
@@ -374,15 +374,15 @@ fn a_notebook_without_a_limit_passes_no_gang_that_was_told_its_start() {
     let plan = plan(state, &mut Cache::default(), &limits, unheard);
     assert_eq!((plan.places, plan.planned_starts[0].task.job), (vec![], gang));
     // All replicas answer as the leader plans, without its memory.
-    let told = |job: JobId| why(state, &mut Cache::default(), TaskKey::only(job), unheard).expect("it waits");
-    assert_eq!((told(notebook).reason.code(), told(notebook).holders[0].job), ("RESERVED", gang));
+    let explain = |job: JobId| why(state, &mut Cache::default(), TaskKey::only(job), unheard).expect("it waits");
+    assert_eq!((explain(notebook).reason.code(), explain(notebook).holders[0].job), ("RESERVED", gang));
     let outlook = Forecast::new(state, &mut Cache::default(), unheard, 10_000);
-    assert_eq!(outlook.start(TaskKey::only(gang)), told(gang).latest);
-    assert!(matches!(told(gang).latest, Start::At(_)));
+    assert_eq!(outlook.start(TaskKey::only(gang)), explain(gang).latest);
+    assert!(matches!(explain(gang).latest, Start::At(_)));
 }
 
 #[test]
-fn nor_does_it_once_a_shorter_job_has_passed_the_gang() {
+fn an_unlimited_notebook_stays_behind_a_gang_that_a_shorter_job_overtook() {
     let mut site = single_gpus(16);
     site.submit_by("dan", gpus(1), 0, 600_000);
     site.start();
@@ -395,7 +395,7 @@ fn nor_does_it_once_a_shorter_job_has_passed_the_gang() {
     assert_eq!((plan.places, kept), (vec![], vec![short, gang]));
 }
 
-/// With all six machines the gang would have four beside what is guaranteed to the other group.
+/// With all six nodes the gang would have four beside what is guaranteed to the other group.
 #[test]
 fn no_machine_idles_for_a_gang_that_would_need_the_silent_one() {
     const HOUR_MS: u64 = 3_600_000;
@@ -415,15 +415,15 @@ fn no_machine_idles_for_a_gang_that_would_need_the_silent_one() {
     let gang = site.submit_limited("robotics", on_nodes(4).gpus(8), 0, &[], HOUR_MS);
     site.finish(running[0]);
     assert_eq!(site.plan().places.len(), 1);
-    let told = site.why_notes(gang);
+    let notes = site.why_notes(gang);
     assert!(
-        told.iter().any(|line| line.contains("the GPUs that it needs are guaranteed to tenants with pending jobs")),
-        "{told:?}"
+        notes.iter().any(|line| line.contains("the GPUs that it needs are guaranteed to tenants with pending jobs")),
+        "{notes:?}"
     );
-    assert!(told.iter().any(|line| line == "n5 is not responding"), "{told:?}");
+    assert!(notes.iter().any(|line| line == "n5 is not responding"), "{notes:?}");
 }
 
-/// Two groups always use what is guaranteed to them, so a gang of the third never finds four machines.
+/// Two groups always use what is guaranteed to them, so a gang of the third never finds four nodes.
 #[test]
 fn no_machine_idles_for_a_gang_that_guarantees_keep_out() {
     let mut noon = Afternoon::new(5);
@@ -446,15 +446,15 @@ fn no_machine_idles_for_a_gang_that_guarantees_keep_out() {
         assert_eq!(noon.busy_gpus(), 40, "after {second} s");
     }
     assert!(!noon.has_started(gang));
-    let told = format!("{OUTRANKED}: vision, language");
-    assert!(noon.site.why_notes(gang).contains(&told), "{:?}", noon.site.why_notes(gang));
+    let expected = format!("{OUTRANKED}: vision, language");
+    assert!(noon.site.why_notes(gang).contains(&expected), "{:?}", noon.site.why_notes(gang));
 }
 
 const OUTRANKED: &str =
     "no nodes are reserved for it, since the GPUs that it needs are guaranteed to tenants with pending jobs";
 
-/// Full machines: one tenant's notebook without a limit has so many GPUs, and a sweep the others, of which so many are
-/// guaranteed to its tenant. Then a job of a third tenant comes, which wants so many.
+/// Full nodes: one tenant's unlimited notebook holds `notebook` GPUs, and another's sweep the rest, `guaranteed` of
+/// them by guarantee. Then a third tenant submits a job for `wants` GPUs.
 fn beside_a_sweep((machines, notebook, guaranteed, wants): (usize, u16, u32, u16)) -> (Afternoon, JobId) {
     let mut noon = Afternoon::new(machines);
     let set = |name: &str| SetTenant { name: name.into(), parent: Some(String::new()), ..SetTenant::default() };
@@ -483,10 +483,10 @@ fn no_gpu_idles_for_a_job_that_needs_what_a_sweep_takes_again_at_once() {
         }
         assert!(!noon.has_started(job), "{case:?}");
         let Site { state, unheard, .. } = &noon.site;
-        let told = why(state, &mut Cache::default(), TaskKey::only(job), unheard).expect("it waits");
+        let report = why(state, &mut Cache::default(), TaskKey::only(job), unheard).expect("it waits");
         let outlook = Forecast::new(state, &mut Cache::default(), unheard, 10_000);
-        assert_eq!((told.latest, outlook.start(TaskKey::only(job))), (Start::Unknown, Start::Unknown), "{case:?}");
-        assert!(told.assumes.contains(&format!("{OUTRANKED}: v")), "{case:?}: {:?}", told.assumes);
+        assert_eq!((report.latest, outlook.start(TaskKey::only(job))), (Start::Unknown, Start::Unknown), "{case:?}");
+        assert!(report.assumes.contains(&format!("{OUTRANKED}: v")), "{case:?}: {:?}", report.assumes);
     }
 }
 

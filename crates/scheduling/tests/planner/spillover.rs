@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::site::{Site, asked, gpus, hgx};
+use crate::site::{Site, gpus, hgx, job_request};
 use scheduling::Cache;
 use scheduling::spillover::{self, CandidatePartner, Estimate, GpuSupply, SpilloverChoice, SpilloverGroup};
 use statemachine::Command;
@@ -10,7 +10,7 @@ use statemachine::record::{Array, FederationPolicy};
 
 const MIN: u64 = 60_000;
 
-/// One machine, which is taken for so long; 0 = without a limit.
+/// One node that is busy for `limit_ms`; 0 = without a limit.
 fn full_for(limit_ms: u64) -> Site {
     let mut site = Site::default();
     site.join("n1", hgx("h100"));
@@ -20,7 +20,7 @@ fn full_for(limit_ms: u64) -> Site {
 }
 
 fn submit(site: &mut Site, abroad: FederationPolicy, tasks: u32) {
-    let mut job = asked("default", gpus(8), 0, &[], 4 * MIN);
+    let mut job = job_request("default", gpus(8), 0, &[], 4 * MIN);
     let terms = job.spec.terms.get_or_insert_default();
     terms.abroad = Some(Box::new(abroad));
     terms.array = (tasks > 1).then(|| Array { ranges: vec![(0, tasks - 1)], throttle: 0 });
@@ -37,23 +37,24 @@ fn partner(name: &str, free: u64, price: u32) -> CandidatePartner {
     CandidatePartner { name: name.into(), region: "eu".into(), gpus, ..CandidatePartner::default() }
 }
 
-/// Where a job goes that waits so long here, if partners start it in so many minutes.
+/// Where a job goes if it would wait `wait_ms` here. `starts` has each partner's wait in minutes.
 fn choice(wait_ms: u64, abroad: FederationPolicy, starts: &[(CandidatePartner, u64)]) -> Option<SpilloverChoice> {
     let mut site = full_for(wait_ms);
     submit(&mut site, abroad, 1);
     let (party, partners): (_, Vec<CandidatePartner>) =
         (parties(&site).pop()?, starts.iter().map(|it| it.0.clone()).collect());
-    let estimate = |asked: &CandidatePartner| {
-        let start_ms = starts.iter().find(|(partner, _)| partner.name == asked.name).map(|(_, minutes)| minutes * MIN);
-        Estimate { start_ms, free_gpus: asked.free_gpus(&[]) }
+    let estimate = |queried: &CandidatePartner| {
+        let start_ms =
+            starts.iter().find(|(partner, _)| partner.name == queried.name).map(|(_, minutes)| minutes * MIN);
+        Estimate { start_ms, free_gpus: queried.free_gpus(&[]) }
     };
     let answers: Vec<_> =
-        party.partners_to_query(&partners, 0).into_iter().map(|asked| (asked, estimate(asked))).collect();
+        party.partners_to_query(&partners, 0).into_iter().map(|queried| (queried, estimate(queried))).collect();
     party.choose(&partners, &answers)
 }
 
 #[test]
-fn a_job_leaves_for_ten_minutes_and_a_quarter_of_its_wait() {
+fn a_job_moves_only_to_gain_ten_minutes_and_a_quarter_of_its_wait() {
     let goes = |wait: u64, there: u64| {
         choice(wait * MIN, FederationPolicy::default(), &[(partner("berlin", 8, 0), there)]).is_some()
     };
@@ -101,12 +102,12 @@ fn the_later_waves_of_an_array_leave_as_far_as_the_partner_has_room() {
 }
 
 #[test]
-fn homes_ask_two_of_the_five_best_by_lot() {
+fn homes_query_a_random_two_of_the_five_best_partners() {
     let mut site = full_for(0);
     submit(&mut site, FederationPolicy::default(), 1);
     let party = parties(&site).remove(0);
     let partners: Vec<CandidatePartner> = (1..=9).map(|nth| partner(&format!("c{nth}"), 8 * nth, 0)).collect();
-    let asked = (0..100).flat_map(|lot| party.partners_to_query(&partners, lot)).map(|partner| partner.name.as_str());
-    assert_eq!(asked.clone().count(), 200);
-    assert_eq!(asked.collect::<BTreeSet<_>>(), ["c5", "c6", "c7", "c8", "c9"].into());
+    let queried = (0..100).flat_map(|lot| party.partners_to_query(&partners, lot)).map(|partner| partner.name.as_str());
+    assert_eq!(queried.clone().count(), 200);
+    assert_eq!(queried.collect::<BTreeSet<_>>(), ["c5", "c6", "c7", "c8", "c9"].into());
 }

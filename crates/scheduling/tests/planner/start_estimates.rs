@@ -1,4 +1,4 @@
-//! A start that a job was told moves only for a reason that is told, too, and answers agree with what the leader plans next.
+//! An estimated start moves only for a reported reason, and estimates agree with the leader's next plan.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use statemachine::{JobId, TaskKey, Token};
 
 const MINUTE: u64 = 60_000;
 
-/// A machine with eight GPUs, on which `cem` runs so many jobs of one. Earlier ones took a moment, so the next ones are taken
-/// for as short, whatever their limit.
+/// An eight-GPU node on which `cem` runs `running` one-GPU jobs. Earlier ones were very short, so the next ones are
+/// predicted to be, whatever their limit.
 fn beside_short_jobs(running: usize) -> Site {
     let mut site = Site::default();
     site.join("n0", hgx("h100"));
@@ -86,9 +86,9 @@ fn a_loop_of_small_jobs_keeps_no_machine_half_idle_beside_a_job_that_needs_it_wh
     assert!(task.is_some_and(|task| task.value.attempt > 0), "it starts once those that ran have ended");
 }
 
-/// Both need the whole machine, and none of its GPUs idles: the shorter one goes first, and the other is told so.
+/// Both need the whole node and no GPU is idle, so the shorter goes first. `why` reports that for the other.
 #[test]
-fn a_job_that_was_passed_is_told_by_which_and_why() {
+fn why_names_the_overtaking_job_and_the_cause() {
     let mut site = beside_short_jobs(8);
     let long = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
     let memory = site.plan().memory(&site.state);
@@ -133,9 +133,9 @@ fn a_job_that_took_a_start_by_its_tenants_turn_is_named_once_it_runs() {
     assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);
 }
 
-/// `robots` uses all machines now and has used less before: by its present use it goes last, and first once that ends.
+/// `robots` uses all nodes now and has used less before: by its present use it goes last, and first once that ends.
 #[test]
-fn a_job_is_told_whose_turn_it_may_be_once_its_machines_are_free() {
+fn why_predicts_a_change_of_the_fair_share_order() {
     let mut site = Site::default();
     for name in ["n0", "n1"] {
         site.join(name, hgx("h100"));
@@ -153,15 +153,15 @@ fn a_job_is_told_whose_turn_it_may_be_once_its_machines_are_free() {
     let gang = site.submit_limited("speech", on_nodes(2).gpus(8), 0, &[], 2 * MINUTE);
     let single = site.submit_limited("robots", gpus(8), 0, &[], 5 * MINUTE);
     assert_eq!(kept(&site.plan()), [gang]);
-    let told = site.why_notes(gang);
+    let notes = site.why_notes(gang);
     let line = format!(
         "once job {runs} has ended, fair share may favour tenant robots: then job {single} goes first, and this one \
          starts in 6 min"
     );
-    assert!(told.iter().any(|told| told.starts_with(&line)), "{told:?}");
-    let told = site.why_notes(single);
+    assert!(notes.iter().any(|note| note.starts_with(&line)), "{notes:?}");
+    let notes = site.why_notes(single);
     let line = format!("once job {runs} has ended, fair share may move this job ahead of job {gang}");
-    assert!(told.contains(&line), "{told:?}");
+    assert!(notes.contains(&line), "{notes:?}");
     site.finish(token);
     let placed: Vec<JobId> = site.plan().places.iter().map(|place| place.task.job).collect();
     assert_eq!(placed, [single]);
@@ -191,9 +191,9 @@ fn a_short_job_that_moved_a_start_is_named_once_it_runs() {
     assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);
 }
 
-/// A later one with a higher ratio waits for the machine, too. By the state alone it would go first.
+/// A later one with a higher ratio waits for the node, too. By the state alone it would go first.
 #[test]
-fn with_the_leaders_memory_a_replica_tells_the_start_that_the_leader_plans() {
+fn with_the_leaders_memory_a_replica_reports_the_leaders_planned_start() {
     let mut site = beside_short_jobs(2);
     let first = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
     let leader = site.plan().memory(&site.state);
@@ -201,7 +201,7 @@ fn with_the_leaders_memory_a_replica_tells_the_start_that_the_leader_plans() {
     site.wait_ms(MINUTE);
     assert_eq!(kept(&site.plan()), [short]);
     let planned = next(&site, &leader).planned_starts;
-    // As another replica hears of it.
+    // Rebuild the memory as another replica would.
     let memory = memory_of(&site.state, leader.kept_for());
     let start = Start::At(planned[0].start_ms);
     assert_eq!((planned[0].task.job, why_with_memory(&site, first, &memory).latest), (first, start));

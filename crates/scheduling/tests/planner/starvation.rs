@@ -1,4 +1,4 @@
-//! Three groups whose sweeps fill six machines: a larger job starts all the same.
+//! Three groups whose sweeps fill six nodes: a larger job starts all the same.
 
 use std::collections::BTreeMap;
 

@@ -419,7 +419,7 @@ fn a_long_plan_is_cut_between_placements() {
 
 /// "Any type" does not include slices of GPUs: a job gets one only if it names it, and waits for a whole GPU otherwise.
 #[test]
-fn slices_go_to_who_names_them() {
+fn mig_slices_go_only_to_jobs_that_name_them() {
     let mut site = Site::default();
     let slices = MachineModel { gpu_type: "a100-1g.5gb", class: pairs(4, 0, 0), ..mock_v100() };
     site.join("n01", slices);

@@ -37,7 +37,7 @@ fn asks(why: &Why) -> Vec<(&str, bool)> {
 }
 
 #[test]
-fn a_job_that_fits_starts_now_and_is_told_where() {
+fn a_job_that_fits_starts_now_and_reports_its_placement() {
     let mut site = Site::default();
     site.join("n01", mock_v100());
     let job = submit(&mut site, gpus(2), 0);
@@ -58,7 +58,7 @@ fn an_array_of_which_all_tasks_run_does_not_wait() {
 }
 
 #[test]
-fn a_busy_machine_is_told_with_its_holders_and_their_ends() {
+fn a_busy_node_is_reported_with_its_holders_and_their_ends() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     let long = submit(&mut site, gpus(4), 20 * MINUTE);
@@ -117,7 +117,7 @@ fn all_tasks_of_an_array_that_goes_first_count() {
 
 /// The planner remembers that machines idle for the gang. Without that the shorter job would go before it.
 #[test]
-fn no_start_is_told_that_the_planner_does_not_make() {
+fn no_start_is_reported_that_the_planner_would_not_make() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     site.join("n02", hgx("h100"));
@@ -136,7 +136,7 @@ fn no_start_is_told_that_the_planner_does_not_make() {
 }
 
 #[test]
-fn beside_a_long_sweep_a_drained_machine_is_still_told() {
+fn beside_a_long_sweep_a_drained_machine_is_still_reported() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     let out = site.join("n02", hgx("h100"));
@@ -152,7 +152,7 @@ fn beside_a_long_sweep_a_drained_machine_is_still_told() {
 }
 
 #[test]
-fn machines_whose_gpus_are_out_are_told_with_what_brings_them_back() {
+fn unhealthy_gpus_are_reported_with_repair_advice() {
     let mut site = Site::default();
     let sick = site.join("n01", mock_v100());
     site.join("n02", mock_v100());
@@ -164,21 +164,21 @@ fn machines_whose_gpus_are_out_are_told_with_what_brings_them_back() {
     let why = ask(&site, job);
     let wanted = "needs 4 GPUs on one node; the best candidate, n01, has 2 free; 2 GPUs are unhealthy; 1 node has too few healthy GPUs";
     assert_eq!(why.reason.to_string(), wanted);
-    let told = "n01 has too few healthy GPUs: GPUs 1, 3 QUARANTINED: fell off the bus; reboot the node, or run ares \
+    let expected = "n01 has too few healthy GPUs: GPUs 1, 3 QUARANTINED: fell off the bus; reboot the node, or run ares \
          node resume n01 --gpus once the GPUs are repaired";
-    assert!(why.assumes.iter().any(|text| text == told), "{:?}", why.assumes);
+    assert!(why.assumes.iter().any(|text| text == expected), "{:?}", why.assumes);
     // The same if no other machine could run it.
     let all = submit(&mut site, on_nodes(2).gpus(4), 0);
     let why = ask(&site, all);
     assert_eq!(why.reason.code(), "NODES_OUT");
-    assert!(why.assumes.iter().any(|text| text == told), "{:?}", why.assumes);
+    assert!(why.assumes.iter().any(|text| text == expected), "{:?}", why.assumes);
     // For a job that the sound GPUs can hold, the machine is as good as others.
     let small = submit(&mut site, gpus(2), 0);
     assert!(site.why_notes(small).iter().all(|text| !text.contains("healthy")));
 }
 
 #[test]
-fn a_job_that_the_machines_could_never_run_is_told_as_such_whatever_else_it_waits_for() {
+fn infeasibility_is_reported_before_any_other_reason() {
     let mut site = Site::default();
     let hopeless = |site: &Site, job: JobId| {
         let job = &site.state.jobs.get(&job).expect("it is there").value;
@@ -213,7 +213,7 @@ fn a_job_that_the_machines_could_never_run_is_told_as_such_whatever_else_it_wait
 }
 
 #[test]
-fn a_job_for_which_others_end_starts_after_their_grace_and_a_silent_machine_is_told() {
+fn a_preempting_job_starts_after_the_grace_period_and_reports_a_silent_node() {
     let mut site = Site::default();
     site.urgent_and_low();
     let node = site.join("n01", mock_v100());
@@ -242,7 +242,7 @@ fn a_job_for_which_others_end_starts_after_their_grace_and_a_silent_machine_is_t
 }
 
 /// What a job is told that had its turn on the only machine, and made room for the next one.
-fn told_after_a_turn(next: impl FnOnce(&mut Site) -> JobId) -> (JobId, Vec<String>) {
+fn notes_after_time_slice(next: impl FnOnce(&mut Site) -> JobId) -> (JobId, Vec<String>) {
     let mut site = Site::default();
     site.urgent_and_low();
     site.policy(SetPolicy { turn_gpu_ms: Some(200 * MINUTE), ..SetPolicy::default() });
@@ -261,13 +261,13 @@ fn told_after_a_turn(next: impl FnOnce(&mut Site) -> JobId) -> (JobId, Vec<Strin
 }
 
 #[test]
-fn after_its_turn_a_job_is_told_what_goes_first() {
-    let (sweep, told) = told_after_a_turn(|site| site.submit_array_by("ann", "low", gpus(8), 50, 0));
+fn after_its_time_slice_a_job_reports_what_goes_first() {
+    let (sweep, notes) = notes_after_time_slice(|site| site.submit_array_by("ann", "low", gpus(8), 50, 0));
     let first = format!("jobs that have not used theirs go first: job {sweep} with its 49 tasks");
     let then = "it goes first after a total wait of 2 d 16 h";
-    assert!(told.contains(&format!("it has used its time slice, so {first}; {then}")), "{told:?}");
-    let (_, told) = told_after_a_turn(|site| site.submit_of("low", "default", gpus(8)));
-    assert!(told.contains(&format!("it has used its time slice, so no job is preempted for it; {then}")), "{told:?}");
+    assert!(notes.contains(&format!("it has used its time slice, so {first}; {then}")), "{notes:?}");
+    let (_, notes) = notes_after_time_slice(|site| site.submit_of("low", "default", gpus(8)));
+    assert!(notes.contains(&format!("it has used its time slice, so no job is preempted for it; {then}")), "{notes:?}");
 }
 
 const USES_LESS: &str = "its current usage is lower relative to its weight, which counts more than past usage";
@@ -295,8 +295,8 @@ fn what_a_tenant_uses_now_counts_more_than_an_hour_of_past_use() {
     let shares = site.state.shares();
     let owed = ["a", "b"].map(|name| shares[site.state.index.tenant_by_name.get(name).unwrap()].owed_gpu_ms);
     assert!(owed[0] < 0 && owed[1] > 0, "{owed:?}");
-    let told = site.why_notes(of_b);
-    assert!(told.contains(&format!("tenant a goes first: {USES_LESS}")), "{told:?}");
+    let notes = site.why_notes(of_b);
+    assert!(notes.contains(&format!("tenant a goes first: {USES_LESS}")), "{notes:?}");
 }
 
 #[test]
@@ -317,17 +317,17 @@ fn only_jobs_that_must_end_are_holders() {
 }
 
 #[test]
-fn an_urgent_job_is_told_that_no_job_may_end_for_it() {
+fn an_urgent_job_reports_that_nothing_is_preemptible() {
     let mut site = Site::default();
     site.urgent_and_low();
     site.join("n01", hgx("h100"));
     site.submit_of("", "default", gpus(8));
     site.start();
     let urgent = site.submit_of("high", "default", gpus(8));
-    let told = site.why_notes(urgent);
+    let notes = site.why_notes(urgent);
     assert!(
-        told.iter().any(|text| text == "it cannot preempt: no running job has a --preemptible priority class"),
-        "{told:?}"
+        notes.iter().any(|text| text == "it cannot preempt: no running job has a --preemptible priority class"),
+        "{notes:?}"
     );
 }
 
@@ -362,17 +362,20 @@ fn the_tenant_that_goes_first_is_named() {
     site.start();
     let job = site.submit_limited("lab", gpus(8), 0, &[], 60 * MINUTE);
     site.submit_limited("other", gpus(8), 0, &[], 60 * MINUTE);
-    let told = site.why_notes(job);
-    assert!(told.contains(&format!("tenant other goes first: {USES_LESS}")), "{told:?}");
+    let notes = site.why_notes(job);
+    assert!(notes.contains(&format!("tenant other goes first: {USES_LESS}")), "{notes:?}");
     let guaranteed = Some([("h100".into(), 8)].into());
     let set = SetTenant { name: "other".into(), guaranteed, ..SetTenant::default() };
     site.command(Command::SetTenant(Box::new(set)));
-    let told = site.why_notes(job);
-    assert!(told.iter().any(|text| text == "tenant other goes first: it uses less than it is guaranteed"), "{told:?}");
+    let notes = site.why_notes(job);
+    assert!(
+        notes.iter().any(|text| text == "tenant other goes first: it uses less than it is guaranteed"),
+        "{notes:?}"
+    );
 }
 
 #[test]
-fn behind_a_job_without_a_limit_no_latest_start_is_told() {
+fn behind_a_job_without_a_limit_no_latest_start_is_reported() {
     let mut site = Site::default();
     site.join("n01", mock_v100());
     submit(&mut site, gpus(4), 0);
@@ -386,7 +389,7 @@ fn behind_a_job_without_a_limit_no_latest_start_is_told() {
 }
 
 #[test]
-fn when_killed_processes_that_stay_end_is_not_told() {
+fn unkillable_processes_have_no_estimated_end() {
     let mut site = Site::default();
     site.join("n01", mock_v100());
     let first = submit(&mut site, gpus(4), 10 * MINUTE);
@@ -470,7 +473,7 @@ fn another_type_more_machines_and_a_resumed_machine_are_tried() {
 }
 
 #[test]
-fn what_never_fits_is_told_what_would() {
+fn an_infeasible_job_gets_a_suggestion_that_fits() {
     let mut site = Site::default();
     site.join("n01", MachineModel { cores_by_numa: vec![4, 4], ..mock_v100() });
     let job = submit(&mut site, Shape { cores_per_rank: 20, ..gpus(1) }, 0);
@@ -518,7 +521,7 @@ fn no_user_is_sent_to_a_tenant_without_jobs_of_that_user() {
 
 /// A job without GPUs took a core and a GiB of a machine, all of whose GPUs are free.
 #[test]
-fn a_job_for_all_gpus_is_told_the_cores_and_the_memory_that_are_left() {
+fn a_job_for_all_gpus_is_offered_the_remaining_cores_and_memory() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     submit(&mut site, gpus(0), 0);
@@ -529,7 +532,7 @@ fn a_job_for_all_gpus_is_told_the_cores_and_the_memory_that_are_left() {
 }
 
 #[test]
-fn a_job_without_gpus_is_told_why_jobs_with_gpus_are_in_its_way() {
+fn a_job_without_gpus_reports_why_gpu_jobs_block_it() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     let whole = submit(&mut site, gpus(8), 0);
@@ -541,7 +544,7 @@ fn a_job_without_gpus_is_told_why_jobs_with_gpus_are_in_its_way() {
 }
 
 #[test]
-fn the_end_of_a_hold_after_a_restore_is_told() {
+fn the_end_of_a_hold_after_a_restore_is_reported() {
     let mut site = Site::default();
     site.join("n01", mock_v100());
     let job = submit(&mut site, gpus(1), 0);
@@ -620,12 +623,12 @@ fn a_job_that_goes_first_and_has_no_limit_is_named() {
     assert_eq!(why.latest, Start::Unknown);
     let named = why.holders.iter().find(|holder| holder.waits).map(|holder| (holder.job, holder.gpus));
     assert_eq!(named, Some((first, 16)), "{why:?}");
-    let told = format!("behind job {first} (16 GPUs, no time limit), which goes first");
-    assert!(why.assumes.iter().any(|text| text.starts_with(&told)), "{:?}", why.assumes);
+    let expected = format!("behind job {first} (16 GPUs, no time limit), which goes first");
+    assert!(why.assumes.iter().any(|text| text.starts_with(&expected)), "{:?}", why.assumes);
 }
 
 #[test]
-fn a_machine_that_was_removed_is_told_as_gone() {
+fn a_machine_that_was_removed_is_reported_as_gone() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     let gone = site.join("n02", hgx("h100"));
@@ -662,7 +665,7 @@ fn a_job_in_its_backoff_starts_no_sooner_than_that_ends() {
 
 /// The tasks of the array started one after the other, so four GPUs are free a moment before eight.
 #[test]
-fn a_change_that_gains_a_moment_is_not_told() {
+fn a_negligible_gain_is_not_suggested() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     site.submit_array_nice(gpus(4), 2, 2 * MINUTE, 0);

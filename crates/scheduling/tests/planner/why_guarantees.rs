@@ -1,4 +1,4 @@
-//! What `ares why` tells where guarantees and the right to end other jobs decide.
+//! The output of `ares why` where guarantees and preemption rights decide.
 
 use crate::planned_starts::{run_small, with_guarantee};
 use crate::site::{Site, gpus, hgx, on_nodes};
@@ -10,22 +10,22 @@ use statemachine::{Command, TaskKey};
 const MINUTE: u64 = 60_000;
 
 #[test]
-fn a_guarantee_that_the_job_would_exceed_is_told() {
+fn a_guarantee_that_the_job_would_exceed_is_reported() {
     let mut site = with_guarantee(2, 16);
     for (tenant, count) in [("v", 1), ("o", 7), ("o", 8)] {
         site.submit_for(tenant, gpus(count), 0, &[]);
         assert_eq!(site.start().len(), 1);
     }
     let gang = site.submit_for("v", on_nodes(2).gpus(8), 0, &[]);
-    let told = site.why_notes(gang);
+    let notes = site.why_notes(gang);
     assert!(
-        told.iter().any(|line| line == "no job is preempted for it: v would use 17 of 16 guaranteed h100"),
-        "{told:?}"
+        notes.iter().any(|line| line == "no job is preempted for it: v would use 17 of 16 guaranteed h100"),
+        "{notes:?}"
     );
 }
 
 #[test]
-fn a_job_that_need_not_make_room_yet_is_told() {
+fn a_temporarily_protected_victim_is_reported() {
     let mut site = with_guarantee(1, 8);
     site.policy(SetPolicy { preemptions: Some(1), ..SetPolicy::default() });
     let notebook = site.submit_for("o", gpus(8), 0, &[]);
@@ -40,16 +40,16 @@ fn a_job_that_need_not_make_room_yet_is_told() {
     let second = site.start()[0];
     site.started(second);
     let waits = site.submit_limited("v", gpus(8), 0, &[], 5 * MINUTE);
-    let is_told = |site: &Site, least: &str| {
+    let assert_protected = |site: &Site, least: &str| {
         let (job, safe) =
             (format!("job {notebook} will be preempted for it in "), format!("until its attempt has run {least}"));
-        let told = site.why_notes(waits);
+        let notes = site.why_notes(waits);
         let safe = format!("it was preempted once and is protected {safe}");
-        assert!(told.iter().any(|line| line.starts_with(&job) && line.ends_with(&safe)), "{told:?}");
+        assert!(notes.iter().any(|line| line.starts_with(&job) && line.ends_with(&safe)), "{notes:?}");
     };
-    is_told(&site, "1 h");
+    assert_protected(&site, "1 h");
     site.policy(SetPolicy { preemptions: Some(3), min_run_ms: Some(10 * MINUTE), ..SetPolicy::default() });
-    is_told(&site, "10 min");
+    assert_protected(&site, "10 min");
 }
 
 #[test]
@@ -76,20 +76,20 @@ fn no_time_limit_is_proposed_where_the_other_job_may_end_this_one() {
 }
 
 #[test]
-fn a_job_that_went_first_by_a_guarantee_is_told_with_that() {
+fn overtaking_by_a_guarantee_is_reported() {
     let mut site = with_guarantee(1, 4);
     site.submit_limited("o", gpus(2), 0, &[], 10 * MINUTE);
     site.start();
     let whole = site.submit_limited("b", gpus(8), 0, &[], 60 * MINUTE);
     let notebook = site.submit_for("v", gpus(1), 0, &[]);
     assert_eq!(site.start().len(), 1);
-    let told = site.why_notes(whole);
+    let notes = site.why_notes(whole);
     let line =
         format!("job {notebook}, submitted later, went first, probably since it started within the guarantee of v");
-    assert!(told.contains(&line), "{told:?}");
+    assert!(notes.contains(&line), "{notes:?}");
 }
 
-/// The gang would start in an hour if `v` did not go on to use the second machine. The third has a notebook.
+/// The gang would start in an hour if `v` did not go on to use the second node. The third has a notebook.
 #[test]
 fn the_jobs_that_it_would_wait_for_without_guarantees_are_named() {
     let mut site = with_guarantee(3, 8);
@@ -100,13 +100,13 @@ fn the_jobs_that_it_would_wait_for_without_guarantees_are_named() {
     site.start();
     site.submit_limited("v", gpus(1), 0, &[], 60 * MINUTE);
     let gang = site.submit_limited("b", on_nodes(2).gpus(8), 0, &[], MINUTE);
-    let told = why(&site.state, &mut Cache::default(), TaskKey::only(gang), &site.unheard).expect("it waits");
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(gang), &site.unheard).expect("it waits");
     assert!(
-        told.assumes[0].ends_with("the GPUs that it needs are guaranteed to tenants with pending jobs: v"),
+        report.assumes[0].ends_with("the GPUs that it needs are guaranteed to tenants with pending jobs: v"),
         "{:?}",
-        told.assumes
+        report.assumes
     );
-    assert!(told.assumes.iter().all(|line| !line.contains("have no time limit")), "{:?}", told.assumes);
-    assert!(told.holders.iter().all(|holder| holder.ends_ms.is_some()), "{:?}", told.holders);
-    assert_eq!((told.holders.len(), told.holders[0].job), (9, half_an_hour));
+    assert!(report.assumes.iter().all(|line| !line.contains("have no time limit")), "{:?}", report.assumes);
+    assert!(report.holders.iter().all(|holder| holder.ends_ms.is_some()), "{:?}", report.holders);
+    assert_eq!((report.holders.len(), report.holders[0].job), (9, half_an_hour));
 }

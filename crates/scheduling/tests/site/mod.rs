@@ -210,13 +210,13 @@ impl Site {
 
     /// Of a named priority; empty = none.
     pub fn submit_of(&mut self, class: &str, tenant: &str, shape: Shape) -> JobId {
-        let submit = SubmitJob { priority_class: class.into(), ..asked(tenant, shape, 0, &[], 0) };
+        let submit = SubmitJob { priority_class: class.into(), ..job_request(tenant, shape, 0, &[], 0) };
         self.submitted(submit)
     }
 
     /// Of a named priority, with a time limit.
     pub fn submit_of_limited(&mut self, class: &str, shape: Shape, limit_ms: u64) -> JobId {
-        let submit = SubmitJob { priority_class: class.into(), ..asked("default", shape, 0, &[], limit_ms) };
+        let submit = SubmitJob { priority_class: class.into(), ..job_request("default", shape, 0, &[], limit_ms) };
         self.submitted(submit)
     }
 
@@ -229,7 +229,7 @@ impl Site {
         gpu_types: &[&str],
         limit_ms: u64,
     ) -> JobId {
-        self.submitted(asked(tenant, shape, priority, gpu_types, limit_ms))
+        self.submitted(job_request(tenant, shape, priority, gpu_types, limit_ms))
     }
 
     /// On this machine alone.
@@ -240,7 +240,7 @@ impl Site {
 
     /// Of this user, in the default tenant.
     pub fn submit_by(&mut self, user: &str, shape: Shape, priority: i32, limit_ms: u64) -> JobId {
-        let submit = asked("default", shape, priority, &[], limit_ms);
+        let submit = job_request("default", shape, priority, &[], limit_ms);
         match self.command_of(user, Command::SubmitJob(Box::new(submit))) {
             Outcome::Done(Reply::Stored(StoredReply::Job(job))) => job,
             other => panic!("{other:?}"),
@@ -258,22 +258,22 @@ impl Site {
 
     /// In a reservation.
     pub fn submit_inside(&mut self, name: &str, shape: Shape, limit_ms: u64) -> JobId {
-        self.submitted(asked_inside(name, shape, limit_ms))
+        self.submitted(reservation_request(name, shape, limit_ms))
     }
 
     /// The same, where it may be refused.
     pub fn try_submit_inside(&mut self, name: &str, shape: Shape, limit_ms: u64) -> Outcome {
-        self.command(Command::SubmitJob(Box::new(asked_inside(name, shape, limit_ms))))
+        self.command(Command::SubmitJob(Box::new(reservation_request(name, shape, limit_ms))))
     }
 
     /// An array of `tasks` tasks.
     pub fn submit_array(&mut self, tenant: &str, shape: Shape, tasks: u32, throttle: u32) -> JobId {
-        self.submitted(asked_array(tenant, shape, tasks, throttle))
+        self.submitted(array_request(tenant, shape, tasks, throttle))
     }
 
     /// An array of this user and named priority.
     pub fn submit_array_by(&mut self, user: &str, class: &str, shape: Shape, tasks: u32, limit_ms: u64) -> JobId {
-        let mut submit = SubmitJob { priority_class: class.into(), ..asked_array("default", shape, tasks, 0) };
+        let mut submit = SubmitJob { priority_class: class.into(), ..array_request("default", shape, tasks, 0) };
         submit.spec.limit_ms = limit_ms;
         match self.command_of(user, Command::SubmitJob(Box::new(submit))) {
             Outcome::Done(Reply::Stored(StoredReply::Job(job))) => job,
@@ -283,7 +283,7 @@ impl Site {
 
     /// An array of the default tenant that goes before others of its priority, or behind them.
     pub fn submit_array_nice(&mut self, shape: Shape, tasks: u32, limit_ms: u64, nice: i16) -> JobId {
-        let mut submit = asked_array("default", shape, tasks, 0);
+        let mut submit = array_request("default", shape, tasks, 0);
         submit.spec.limit_ms = limit_ms;
         submit.spec.terms.as_mut().expect("an array").nice = nice;
         self.submitted(submit)
@@ -291,14 +291,14 @@ impl Site {
 
     /// It has twice the GPUs where there is room, up to so many times over.
     pub fn submit_elastic(&mut self, tenant: &str, shape: Shape, doublings: u8, limit_ms: u64) -> JobId {
-        let mut submit = asked(tenant, shape, 0, &[], limit_ms);
+        let mut submit = job_request(tenant, shape, 0, &[], limit_ms);
         submit.spec.terms = Some(Box::new(JobOptions { doublings, ..JobOptions::default() }));
         self.submitted(submit)
     }
 
     /// Behind others of its priority, or before them.
     pub fn submit_nice(&mut self, tenant: &str, shape: Shape, nice: i16) -> JobId {
-        let mut submit = asked(tenant, shape, 0, &[], 0);
+        let mut submit = job_request(tenant, shape, 0, &[], 0);
         submit.spec.terms = Some(Box::new(JobOptions { nice, ..JobOptions::default() }));
         self.submitted(submit)
     }
@@ -466,20 +466,20 @@ pub fn with_device(shape: Shape, of: &str, count: u32) -> Shape {
     Shape { machines: Some(Box::new(Selector { devices, ..Selector::default() })), ..shape }
 }
 
-fn asked_array(tenant: &str, shape: Shape, tasks: u32, throttle: u32) -> SubmitJob {
+fn array_request(tenant: &str, shape: Shape, tasks: u32, throttle: u32) -> SubmitJob {
     let array = Some(Array { ranges: vec![(0, tasks - 1)], throttle });
-    let mut submit = asked(tenant, shape, 0, &[], 0);
+    let mut submit = job_request(tenant, shape, 0, &[], 0);
     submit.spec.terms = Some(Box::new(JobOptions { array, ..JobOptions::default() }));
     submit
 }
 
-fn asked_inside(name: &str, shape: Shape, limit_ms: u64) -> SubmitJob {
-    let mut asked = asked("default", shape, 0, &[], limit_ms);
-    asked.spec.terms = Some(Box::new(JobOptions { reservation: name.into(), ..JobOptions::default() }));
-    asked
+fn reservation_request(name: &str, shape: Shape, limit_ms: u64) -> SubmitJob {
+    let mut submit = job_request("default", shape, 0, &[], limit_ms);
+    submit.spec.terms = Some(Box::new(JobOptions { reservation: name.into(), ..JobOptions::default() }));
+    submit
 }
 
-pub fn asked(tenant: &str, shape: Shape, priority: i32, gpu_types: &[&str], limit_ms: u64) -> SubmitJob {
+pub fn job_request(tenant: &str, shape: Shape, priority: i32, gpu_types: &[&str], limit_ms: u64) -> SubmitJob {
     let spec = JobSpec {
         name: "job".into(),
         priority,

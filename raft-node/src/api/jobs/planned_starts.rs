@@ -9,13 +9,13 @@ use statemachine::{JobId, State};
 
 pub(crate) fn to_proto(memory: &Memory) -> v1::KeptStarts {
     let ids = |jobs: Vec<JobId>| jobs.into_iter().map(|job| job.0).collect();
-    let MemorySummary { planned, told, firm } = memory.kept_for();
-    v1::KeptStarts { planned: ids(planned), told: ids(told), firm: ids(firm) }
+    let MemorySummary { planned, known_starts, firm } = memory.kept_for();
+    v1::KeptStarts { planned: ids(planned), told: ids(known_starts), firm: ids(firm) }
 }
 
 /// The leader's memory on a replica with this state.
 pub(crate) fn from_proto(state: &State, kept: v1::KeptStarts) -> Arc<Memory> {
     let jobs = |ids: Vec<u64>| ids.into_iter().map(JobId).collect();
     let v1::KeptStarts { planned, told, firm } = kept;
-    scheduling::memory_of(state, MemorySummary { planned: jobs(planned), told: jobs(told), firm: jobs(firm) })
+    scheduling::memory_of(state, MemorySummary { planned: jobs(planned), known_starts: jobs(told), firm: jobs(firm) })
 }

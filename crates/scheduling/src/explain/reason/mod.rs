@@ -348,7 +348,7 @@ impl Reason {
                 return "start their agents; for a node that is dead, run ares node confirm-dead NODE";
             }
             Reason::Held { .. } => return "wait: it starts automatically once no node can still be running it",
-            Reason::Quota { hit, .. } if is_never(hit) => {
+            Reason::Quota { hit, .. } if is_permanent_limit(hit) => {
                 return "reduce the request to the limit, or ask an operator to raise the limit";
             }
             Reason::LicensesBusy { needs, all, .. } if needs > all => {
@@ -379,7 +379,7 @@ impl Reason {
     }
 
     /// The job may start once other jobs have ended.
-    pub(crate) fn ends_for_room(&self) -> bool {
+    pub(crate) fn preemption_may_help(&self) -> bool {
         self.ends_with_time() || matches!(self, Reason::Quota { .. })
     }
 
@@ -407,7 +407,7 @@ impl Reason {
             | Reason::Constraint { .. }
             | Reason::Containers { .. } => true,
             Reason::Account { away, .. } | Reason::Lacking { away, .. } => *away == UnavailableNodes::default(),
-            Reason::Quota { hit, .. } => is_never(hit),
+            Reason::Quota { hit, .. } => is_permanent_limit(hit),
             Reason::Budget(shortfall) => shortfall.is_permanent(),
             Reason::LicensesBusy { needs, all, .. } => needs > all,
             _ => false,
@@ -446,7 +446,7 @@ impl Reason {
 }
 
 /// The gang would exceed the limit even if nothing else ran.
-pub(crate) fn is_never(hit: &QuotaHit) -> bool {
+pub(crate) fn is_permanent_limit(hit: &QuotaHit) -> bool {
     hit.asks > hit.limit
 }
 

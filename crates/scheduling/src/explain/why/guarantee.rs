@@ -1,6 +1,6 @@
-//! What its tenant's guarantee does for a job that waits. A job within a guarantee always gets one line, whatever it
-//! waits for: that it is within, why no job ends for it, and what an operator can do. What may end is asked of
-//! `PreemptionRights`, as the planner and `apply` do.
+//! Explains how a tenant's guarantee affects a pending job. A job within a guarantee always gets one line: that it is
+//! within, why nothing is preempted for it, and what an operator can do. Eligibility comes from `PreemptionRights`, as
+//! in the planner and `apply`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use statemachine::spec::Shape;
 use statemachine::tenants::borrowing::Borrowed;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token, text};
 
-use crate::backfill::guaranteed_demand::is_owed;
+use crate::backfill::guaranteed_demand::fits_guarantee;
 use crate::compact::CompactSort;
 use crate::explain::protected_victims::{ProtectionExpiry, without_timed_protection};
 use crate::explain::reason::{Reason, id_of, span};
@@ -20,7 +20,7 @@ use crate::explain::start_estimate::TaskForecast;
 use crate::placement::allocations;
 use crate::preemption::victims;
 
-/// Maximum number of machines that are named.
+/// Maximum number of nodes that are named.
 const MAX_LISTED_NODES: usize = 3;
 
 /// A job that the planner has left waiting.
@@ -30,33 +30,33 @@ pub(crate) struct PendingJob<'a> {
     pub task: TaskKey,
     pub job: &'a Job,
     pub shape: &'a Shape,
-    pub look: &'a TaskForecast,
+    pub forecast: &'a TaskForecast,
 }
 
-/// What ending other jobs does on one machine.
+/// What preemption would achieve on one node.
 enum PreemptionEffect {
-    /// It has room, once the jobs have gone that are ending.
+    /// The node has room once its stopping jobs have exited.
     Free,
-    /// Jobs may end that leave room.
+    /// Preemption can free enough.
     Possible,
-    /// This lease would have to end as well.
+    /// This protected lease would have to end as well.
     Stays(Token, Protection),
-    /// It goes to a job before this one.
+    /// The node goes to a job ahead of this one.
     Taken(JobId),
     SetAside,
 }
 
 impl<'a> PendingJob<'a> {
-    /// The line; `None` if the job has no guarantee, or starts, or room is being made.
-    pub fn guarantee_note(&self, reason: &Reason, reprieve: Option<&ProtectionExpiry>) -> Option<String> {
-        if self.look.placed.is_some() || matches!(reason, Reason::Preempting { .. }) {
+    /// The note on the guarantee; `None` if the job has none, starts now, or is already preempting.
+    pub fn guarantee_note(&self, reason: &Reason, expiry: Option<&ProtectionExpiry>) -> Option<String> {
+        if self.forecast.placed.is_some() || matches!(reason, Reason::Preempting { .. }) {
             return None;
         }
         let Some((tenant, gpu_type, most)) = self.guarantees().find(|guarantee| self.is_within(*guarantee)) else {
             return self.exceeds().filter(|_| reason.ends_with_time());
         };
         let (uses, gpu_type) = (text::gpus(tenant.used.milli_of(gpu_type).into()), self.state.gpu_type_name(gpu_type));
-        let why = self.obstacle(reason, reprieve);
+        let why = self.obstacle(reason, expiry);
         Some(format!("{} is within its guarantee (it uses {uses} of {most} {gpu_type}), but {why}", tenant.name))
     }
 
@@ -93,14 +93,13 @@ impl<'a> PendingJob<'a> {
             format!("; it would be within the guarantee without {jobs}, submitted later")
         });
         let (name, gpu_type) = (&tenant.name, state.gpu_type_name(gpu_type));
-        let yet = if self.look.start.as_ref().is_some_and(|start| !start.victims.is_empty()) { " yet" } else { "" };
+        let yet = if self.forecast.start.as_ref().is_some_and(|start| !start.victims.is_empty()) { " yet" } else { "" };
         others_run.then(|| {
             format!("no job is preempted for it{yet}: {name} would use {asks} of {most} guaranteed {gpu_type}{later}")
         })
     }
 
-    /// The running jobs of its tenant that were submitted after it, the youngest first, that have so many GPU
-    /// thousandths together.
+    /// Names the tenant's running jobs, newest first, that were submitted later and together hold `gpus` thousandths.
     fn later_in_guarantee(&self, gpu_type: GpuTypeId, gpus: u32) -> Option<String> {
         let is_later = |other: &Job| other.tenant == self.job.tenant && other.seq > self.job.seq;
         let (mut found, mut lacking) = (Vec::new(), gpus);
@@ -118,17 +117,17 @@ impl<'a> PendingJob<'a> {
     }
 
     /// Why a job within its guarantee waits.
-    fn obstacle(&self, reason: &Reason, reprieve: Option<&ProtectionExpiry>) -> String {
+    fn obstacle(&self, reason: &Reason, expiry: Option<&ProtectionExpiry>) -> String {
         let state = self.state;
-        if let Some(reprieve) = reprieve {
+        if let Some(expiry) = expiry {
             return format!(
                 "the jobs that it would preempt are protected for another {}; an operator can shorten that: ares \
                  policy set --preemptions, --min-run",
-                span(reprieve.in_ms(state))
+                span(expiry.in_ms(state))
             );
         }
         let mut coming = state.kept_for_others(self.task);
-        self.look.coming.iter().for_each(|(id, more)| coming.entry(*id).or_default().add(more));
+        self.forecast.coming.iter().for_each(|(id, more)| coming.entry(*id).or_default().add(more));
         match reason {
             Reason::Quota { .. } => {
                 "a tenant limit still applies; an operator can raise it: ares tenant set".to_owned()
@@ -137,15 +136,15 @@ impl<'a> PendingJob<'a> {
             Reason::Budget(_) => "the budget also applies to guaranteed GPUs".to_owned(),
             Reason::ReservationAhead { .. } => "it waits for its reservation".to_owned(),
             Reason::SetAside { name, .. } => format!("reservation {name} takes precedence over guarantees"),
-            _ if self.look.reason.is_none() => "too many jobs are ahead of it in the queue".to_owned(),
+            _ if self.forecast.reason.is_none() => "too many jobs are ahead of it in the queue".to_owned(),
             _ if !reason.ends_with_time() => "preempting other jobs would not let it start".to_owned(),
-            _ if !is_owed(state, (self.job.tenant, self.shape), &coming) => {
+            _ if !fits_guarantee(state, (self.job.tenant, self.shape), &coming) => {
                 "its jobs ahead in the queue take the rest of the guarantee".to_owned()
             }
             Reason::Reserved { job, in_guarantee: false, .. } => {
                 format!("the free capacity is reserved for job {job}, which goes first")
             }
-            _ if let Some(first) = self.look.behind => {
+            _ if let Some(first) = self.forecast.behind => {
                 format!("those resources are reserved for job {first}, which goes first")
             }
             _ if state.meta.settings.planning.preemptions == 0 => {
@@ -155,13 +154,12 @@ impl<'a> PendingJob<'a> {
         }
     }
 
-    /// Why the machines that could run the job are not cleared for it.
+    /// Why preemption does not free the nodes that could run the job.
     fn by_machines(&self, reach: Reach) -> String {
         let machines = self.machines(reach);
         let needed = usize::from(self.shape.nodes);
-        let free = machines.iter().filter(|(_, clearing)| matches!(clearing, PreemptionEffect::Free)).count();
-        let cleared =
-            free + machines.iter().filter(|(_, clearing)| matches!(clearing, PreemptionEffect::Possible)).count();
+        let free = machines.iter().filter(|(_, effect)| matches!(effect, PreemptionEffect::Free)).count();
+        let cleared = free + machines.iter().filter(|(_, effect)| matches!(effect, PreemptionEffect::Possible)).count();
         if cleared >= needed {
             return match self.shape.required_level() {
                 Some(level) => format!("no {} has enough nodes that preemption can free", level.name()),
@@ -176,25 +174,27 @@ impl<'a> PendingJob<'a> {
             };
         }
         let borrowed = Borrowed::without(self.state, &BTreeSet::new());
-        let closed = || machines.iter().filter_map(|(node, clearing)| self.closed(node, clearing, &borrowed));
-        let mut told: Vec<String> = closed().take(MAX_LISTED_NODES).collect();
+        let node_obstacle = || machines.iter().filter_map(|(node, effect)| self.node_obstacle(node, effect, &borrowed));
+        let mut obstacles: Vec<String> = node_obstacle().take(MAX_LISTED_NODES).collect();
         match (machines.len() - cleared).saturating_sub(MAX_LISTED_NODES) {
-            _ if told.is_empty() => told.push("too few nodes in service have the guaranteed GPU type".to_owned()),
+            _ if obstacles.is_empty() => {
+                obstacles.push("too few nodes in service have the guaranteed GPU type".to_owned())
+            }
             0 => {}
-            more => told.push(format!("{more} more cannot be freed either")),
+            more => obstacles.push(format!("{more} more cannot be freed either")),
         }
-        let stays = machines.iter().any(|(_, clearing)| matches!(clearing, PreemptionEffect::Stays(..)));
-        told.extend(stays.then(|| "an operator can preempt such a job with ares requeue".to_owned()));
+        let stays = machines.iter().any(|(_, effect)| matches!(effect, PreemptionEffect::Stays(..)));
+        obstacles.extend(stays.then(|| "an operator can preempt such a job with ares requeue".to_owned()));
         match cleared {
-            0 => format!("no node can be freed for it: {}", told.join("; ")),
-            _ => format!("only {cleared} of its {needed} nodes can be freed: {}", told.join("; ")),
+            0 => format!("no node can be freed for it: {}", obstacles.join("; ")),
+            _ => format!("only {cleared} of its {needed} nodes can be freed: {}", obstacles.join("; ")),
         }
     }
 
-    /// Why this machine can't be cleared; `None` if it can.
-    fn closed(&self, node: &Node, clearing: &PreemptionEffect, borrowed: &Borrowed) -> Option<String> {
+    /// Why this node can't be cleared; `None` if it can.
+    fn node_obstacle(&self, node: &Node, effect: &PreemptionEffect, borrowed: &Borrowed) -> Option<String> {
         let (state, name) = (self.state, &node.name);
-        let (token, protection) = match clearing {
+        let (token, protection) = match effect {
             PreemptionEffect::Free | PreemptionEffect::Possible => return None,
             PreemptionEffect::Taken(job) => return Some(format!("{name} goes to job {job} first")),
             PreemptionEffect::SetAside => return Some(format!("a reservation blocks {name}")),
@@ -218,38 +218,38 @@ impl<'a> PendingJob<'a> {
         Some(format!("job {} on {name} {why}", id_of(state, id)))
     }
 
-    /// The machines in service that could run the job on what is guaranteed.
+    /// The effect of preemption on each node in service that could run the job within a guarantee.
     fn machines(&self, reach: Reach) -> Vec<(&'a Node, PreemptionEffect)> {
         let (state, open) = (self.state, without_timed_protection(self.state));
-        let victims: Vec<Token> = self.look.preempts.iter().flat_map(|made| &made.victims).copied().collect();
+        let victims: Vec<Token> = self.forecast.preempts.iter().flat_map(|made| &made.victims).copied().collect();
         let of_type = |(_, gpu_type, _): (&Tenant, GpuTypeId, u32)| {
             let asks = victims::asks(state, self.shape, Some(gpu_type));
-            let mut rights = PreemptionRights::new(&open, self.task, &asks, &self.look.coming)?;
+            let mut rights = PreemptionRights::new(&open, self.task, &asks, &self.forecast.coming)?;
             rights.set_reach(reach);
             victims.iter().for_each(|token| rights.count(*token));
             Some((gpu_type, rights))
         };
         let within = self.guarantees().filter(|guarantee| self.is_within(*guarantee));
         let rights: Vec<(GpuTypeId, PreemptionRights<'_>)> = within.filter_map(of_type).collect();
-        let clearing = |(id, node): (NodeId, &'a Node)| {
+        let effect = |(id, node): (NodeId, &'a Node)| {
             let is_usable = node.admin == NodeAdmin::Ready && !self.unheard.contains(&id) && self.shape.allows(node);
             let has = |of: GpuTypeId| fit::healthy_gpus(node, &[of]).count_ones() >= self.shape.gpus_per_node();
             let (_, rights) = rights.iter().find(|(gpu_type, _)| is_usable && has(*gpu_type))?;
-            Some((node, self.clearing((id, node), rights, &victims)?))
+            Some((node, self.effect((id, node), rights, &victims)?))
         };
-        state.nodes.iter().map(|(id, node)| (*id, &node.value)).filter_map(clearing).collect()
+        state.nodes.iter().map(|(id, node)| (*id, &node.value)).filter_map(effect).collect()
     }
 
-    /// `None` if the machine is too small. `rights` leaves out what is safe for a time; `victims` end for other tasks.
-    fn clearing(
+    /// `None` if the node is too small. `rights` ignores temporary protection; `victims` are preempted for other tasks.
+    fn effect(
         &self,
         (id, node): (NodeId, &Node),
         rights: &PreemptionRights<'_>,
         victims: &[Token],
     ) -> Option<PreemptionEffect> {
         let state = self.state;
-        let placed = self.look.before.iter().map(|place| (place.task, &place.parts));
-        let firsts = placed.chain(self.look.preempts.iter().map(|made| (made.task, &made.parts)));
+        let placed = self.forecast.before.iter().map(|place| (place.task, &place.parts));
+        let firsts = placed.chain(self.forecast.preempts.iter().map(|made| (made.task, &made.parts)));
         let firsts = firsts.filter_map(|(task, parts)| Some((task.job, parts.iter().find(|part| part.node == id)?)));
         let firsts: Vec<_> = firsts.collect();
         let fits = |leaving: &[Token]| {
@@ -275,7 +275,7 @@ impl<'a> PendingJob<'a> {
         // The youngest first: those are the ones that borrow.
         others.sort_compact(|token| Reverse(*token));
         let mut stay: Vec<(Token, Protection)> = Vec::new();
-        // Asked before the copy is made, so that the copy knows which leases borrow.
+        // Query before cloning, so that the clone inherits the cached set of borrowing leases.
         let alone: Vec<_> = others.iter().map(|token| rights.against(*token)).collect();
         let mut together: Option<PreemptionRights<'_>> = None;
         for (token, alone) in others.into_iter().zip(alone) {
@@ -291,8 +291,8 @@ impl<'a> PendingJob<'a> {
         if fits(&leaving) {
             return Some(PreemptionEffect::Possible);
         }
-        // The first that is needed even if all behind it end. One that is safe for a time is named only if no other
-        // must end.
+        // Find the first lease that must end even if all later ones do. A temporarily protected lease is named only if
+        // no other must end.
         stay.sort_compact(|(_, protection)| matches!(protection, Protection::LeastRun { .. }));
         let mut gone = here.clone();
         let needed = stay.into_iter().find(|(token, _)| {

@@ -11,7 +11,7 @@ use statemachine::tenants::quota::{QuotaHit, Resource};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use crate::compact::{CompactCollect, CompactSort};
-use crate::explain::reason::{ClosestNode, Reason, is_never};
+use crate::explain::reason::{ClosestNode, Reason, is_permanent_limit};
 use crate::explain::start_estimate::TaskForecast;
 use crate::placement::allocations::{self, reported_end_ms};
 use crate::plan::outcome::PlannedStart;
@@ -19,7 +19,7 @@ use crate::plan::outcome::PlannedStart;
 /// Maximum number of holders that are named, the largest first.
 pub(super) const MAX_LISTED_HOLDERS: usize = 16;
 
-/// A part of a job that has what the task waits for.
+/// A part of a job that holds resources for which the task waits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {
     pub job: JobId,
@@ -29,40 +29,40 @@ pub struct Holder {
     pub share_milli: u16,
     pub cores: u32,
     pub mem_mib: u64,
-    /// Other devices, and of the license that the task lacks.
+    /// Counts of other devices, or of the license that the task lacks.
     pub devices: Counts,
     /// Cluster time at which the job ends at the latest; `None` = it has no time limit, or is overdue.
     pub ends_ms: Option<u64>,
-    /// The job does not run yet: machines are kept for it, or it starts now.
+    /// The job is not running yet: it has a planned start, or starts now.
     pub waits: bool,
 }
 
-/// The parts that must end before the task's start. If that is unknown, those on the machine that comes nearest, or
+/// The parts that must end before the task's start. If that is unknown, those on the node that comes nearest, or
 /// those of the tenant whose limit binds.
 pub(super) fn holders(
     (state, unheard): (&State, &BTreeSet<NodeId>),
     (task, job): (TaskKey, &Job),
-    look: &TaskForecast,
+    forecast: &TaskForecast,
     reason: &Reason,
 ) -> Vec<Holder> {
-    if look.placed.is_some() {
+    if forecast.placed.is_some() {
         return Vec::new();
     }
     let mut holders: Vec<Holder> = match (reason, nearest(reason)) {
-        (Reason::Quota { hit, .. }, _) if is_never(hit) => Vec::new(),
+        (Reason::Quota { hit, .. }, _) if is_permanent_limit(hit) => Vec::new(),
         (Reason::Quota { hit, .. }, _) => of_tenant((state, unheard), hit),
         (Reason::LicensesBusy { name, .. }, _) => of_license((state, unheard), name),
         (_, nearest) => {
             let named = nearest.and_then(|best| state.index.node_by_name.get(&best.node)).copied();
-            let of_start: Vec<NodeId> = look.parts().iter().map(|part| part.node).collect();
+            let of_start: Vec<NodeId> = forecast.parts().iter().map(|part| part.node).collect();
             let nodes = if of_start.is_empty() { named.into_iter().collect() } else { of_start };
-            let start_ms = look.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
+            let start_ms = forecast.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
             let shape = state.smallest_layout(&job.spec);
             let running =
-                nodes.iter().flat_map(|node| on_node((state, unheard), *node, start_ms, (task, &shape, look)));
+                nodes.iter().flat_map(|node| on_node((state, unheard), *node, start_ms, (task, &shape, forecast)));
             let mut found: Vec<Holder> = running.collect();
-            found.extend(look.before.iter().flat_map(starting).filter(|holder| nodes.contains(&holder.node)));
-            found.extend(ahead(state, look, reason, &nodes));
+            found.extend(forecast.before.iter().flat_map(starting).filter(|holder| nodes.contains(&holder.node)));
+            found.extend(ahead(state, forecast, reason, &nodes));
             found
         }
     };
@@ -100,14 +100,14 @@ fn nearest(reason: &Reason) -> Option<&ClosestNode> {
     }
 }
 
-/// The parts on a machine that must end for the task, of those that end by `start_ms` or at an unknown time. Those of
-/// unknown ends are left out first, then the last to end. Where it is not GPUs, cores or memory that the task lacks,
-/// all are named.
+/// The parts on a node that must end for the task, among those that end by `start_ms` or at an unknown time. Unneeded
+/// parts are dropped, unknown and latest ends first. If the task lacks something other than GPUs, cores or memory, all
+/// are returned.
 fn on_node(
     (state, unheard): (&State, &BTreeSet<NodeId>),
     id: NodeId,
     start_ms: u64,
-    (task, shape, look): (TaskKey, &Shape, &TaskForecast),
+    (task, shape, forecast): (TaskKey, &Shape, &TaskForecast),
 ) -> Vec<Holder> {
     let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
     let lease = |token: &Token| Some((*token, &state.leases.get(token)?.value));
@@ -116,7 +116,7 @@ fn on_node(
     let mut ending: Vec<(Token, &Lease)> =
         tokens.iter().filter_map(lease).filter(|(_, lease)| by_then(lease)).collect();
     ending.sort_compact(|(token, lease)| Reverse((end_ms(lease).unwrap_or(u64::MAX), *token)));
-    let first = look.before.iter().flat_map(|place| &place.parts).filter(|part| part.node == id);
+    let first = forecast.before.iter().flat_map(|place| &place.parts).filter(|part| part.node == id);
     let fits = |leaving: &[Token]| {
         let (node, alloc) = (state.nodes.get(&id), state.free_after(id, leaving, task));
         node.zip(alloc).is_some_and(|(node, mut alloc)| {
@@ -124,7 +124,7 @@ fn on_node(
             fit::room_for(&node.value, &alloc, shape).is_ok()
         })
     };
-    // Attempts that were decided count as gone there, so these stay in any case.
+    // `free_after` treats decided attempts as gone, so they always stay in the list.
     let is_decided = |lease: &Lease| lease.verdict.is_some();
     let mut needed: Vec<Token> = ending.iter().map(|(token, _)| *token).collect();
     if fits(&needed) && (!fits(&[]) || ending.iter().any(|(_, lease)| is_decided(lease))) {
@@ -170,17 +170,17 @@ fn starting(place: &TaskPlacement) -> impl Iterator<Item = Holder> + '_ {
     })
 }
 
-/// Of the jobs that wait and go first on these machines, the one that leaves them last.
-fn ahead(state: &State, look: &TaskForecast, reason: &Reason, nodes: &[NodeId]) -> Option<Holder> {
+/// The pending job ahead of this one that vacates these nodes last.
+fn ahead(state: &State, forecast: &TaskForecast, reason: &Reason, nodes: &[NodeId]) -> Option<Holder> {
     if !reason.ends_with_time() || matches!(reason, Reason::Reserved { .. }) {
         return None;
     }
-    let start_ms = look.start.as_ref().and_then(PlannedStart::known_start_ms).unwrap_or(u64::MAX);
+    let start_ms = forecast.start.as_ref().and_then(PlannedStart::known_start_ms).unwrap_or(u64::MAX);
     let end_ms = |first: &PlannedStart| {
         length_ms(state, first.task.job).map_or(u64::MAX, |length_ms| first.start_ms.saturating_add(length_ms))
     };
     let is_here = |first: &PlannedStart| first.parts.iter().any(|part| nodes.contains(&part.node));
-    let firsts = look.later.values().filter(|first| end_ms(first) <= start_ms && is_here(first));
+    let firsts = forecast.later.values().filter(|first| end_ms(first) <= start_ms && is_here(first));
     let last = firsts.max_by_key(|first| (end_ms(first), Reverse(first.task)))?;
     Some(Holder {
         job: last.task.job,
@@ -195,15 +195,15 @@ fn ahead(state: &State, look: &TaskForecast, reason: &Reason, nodes: &[NodeId]) 
     })
 }
 
-/// Of the running jobs the one that ends last, without those that will make room.
-pub(super) fn last_to_end(state: &State, look: &TaskForecast, holders: &[Holder]) -> Option<JobId> {
-    let victims = look.start.iter().flat_map(|start| &start.victims).filter_map(|token| state.leases.get(token));
+/// The running holder that ends last, ignoring planned victims.
+pub(super) fn last_to_end(state: &State, forecast: &TaskForecast, holders: &[Holder]) -> Option<JobId> {
+    let victims = forecast.start.iter().flat_map(|start| &start.victims).filter_map(|token| state.leases.get(token));
     let victims: BTreeSet<JobId> = victims.map(|lease| lease.value.task.job).collect_compact();
     let running = holders.iter().filter(|holder| !holder.waits && !victims.contains(&holder.job));
     running.max_by_key(|holder| (holder.ends_ms.unwrap_or(u64::MAX), Reverse(holder.job))).map(|holder| holder.job)
 }
 
-/// How long a job holds its machines at most; `None` = it has no time limit.
+/// How long a job holds its nodes at most; `None` = it has no time limit.
 pub(super) fn length_ms(state: &State, job: JobId) -> Option<u64> {
     state.jobs.get(&job)?.value.spec.length_ms()
 }

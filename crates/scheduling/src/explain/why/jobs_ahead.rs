@@ -1,4 +1,4 @@
-//! The jobs that go before a waiting one, as far as they could take machines from it, and why they go first.
+//! The jobs ahead of a pending one that compete for its nodes, and why they go first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,19 +8,18 @@ use statemachine::settings::OrderBy;
 use statemachine::spec::JobSpec;
 use statemachine::{JobId, State, TaskKey, TenantId};
 
-use crate::backfill::guaranteed_demand::is_owed;
+use crate::backfill::guaranteed_demand::fits_guarantee;
 use crate::compact::CompactCollect;
 use crate::explain::reason::span;
-use crate::explain::start_estimate::{TaskForecast, is_wholly_before, may_meet};
+use crate::explain::start_estimate::{TaskForecast, is_wholly_before, may_compete};
 use crate::queue::fair_share::uses_less_now;
-use crate::queue::tenant_queue::{Memory, has_fewer, is_under_way, standing};
+use crate::queue::tenant_queue::{Memory, has_lower_user_load, is_running_array, standing};
 
-/// Tells which other jobs could use the machines that a job waits for. Those of another reservation could not: each has
-/// its machines for itself while it lasts.
+/// Decides which jobs compete for a job's nodes. Those of another reservation don't, since reservations are exclusive.
 struct CompetitorFilter<'a> {
     state: &'a State,
     spec: &'a JobSpec,
-    /// By what the other job selects: it shares a machine with this one.
+    /// Caches whether a selector shares a node with this job's.
     known: BTreeMap<&'a Selector, bool>,
 }
 
@@ -30,7 +29,7 @@ impl<'a> CompetitorFilter<'a> {
     }
 
     fn has(&mut self, other: &'a JobSpec) -> bool {
-        if other.reservation() != self.spec.reservation() || !may_meet(&other.shape, &self.spec.shape) {
+        if other.reservation() != self.spec.reservation() || !may_compete(&other.shape, &self.spec.shape) {
             return false;
         }
         let (Some(own), Some(theirs)) = (self.spec.shape.machines.as_deref(), other.shape.machines.as_deref()) else {
@@ -47,20 +46,20 @@ pub(crate) struct JobsAhead<'a> {
     /// Those that start now.
     starting: Vec<(JobId, &'a Job)>,
     waiting: Vec<(JobId, &'a Job)>,
-    /// The first job for which machines are kept, if none are for this one.
+    /// The first competing job with a planned start, if this job has none.
     kept_for: Option<JobId>,
 }
 
 impl<'a> JobsAhead<'a> {
-    pub fn new(state: &'a State, (task, job): (TaskKey, &'a Job), look: &TaskForecast) -> Self {
+    pub fn new(state: &'a State, (task, job): (TaskKey, &'a Job), forecast: &TaskForecast) -> Self {
         let mut rivals = CompetitorFilter::new(state, &job.spec);
         let mut found = |id: JobId| {
             let first = &state.jobs.get(&id)?.value;
             rivals.has(&first.spec).then_some((id, first))
         };
-        let starting = look.before.iter().filter_map(|place| found(place.task.job)).collect();
-        let waiting = look.ahead.iter().filter_map(|task| found(task.job)).collect();
-        let mut kept_for = look.kept_for.iter().filter(|_| !look.kept_for.contains(&task.job));
+        let starting = forecast.before.iter().filter_map(|place| found(place.task.job)).collect();
+        let waiting = forecast.ahead.iter().filter_map(|task| found(task.job)).collect();
+        let mut kept_for = forecast.kept_for.iter().filter(|_| !forecast.kept_for.contains(&task.job));
         let kept_for = kept_for.find_map(|id| found(*id)).map(|(id, _)| id);
         Self { starting, waiting, kept_for }
     }
@@ -69,13 +68,13 @@ impl<'a> JobsAhead<'a> {
         self.starting.iter().chain(&self.waiting).copied()
     }
 
-    /// The first job of another tenant that goes before this one here, and not by the other order.
+    /// The first job of another tenant that is ahead in this order, but not in `other`.
     pub fn only_here(&self, other: &JobsAhead<'_>, job: &Job) -> Option<(JobId, &'a Job)> {
         let there: BTreeSet<JobId> = other.all().map(|(id, _)| id).collect_compact();
         self.all().find(|(id, first)| first.tenant != job.tenant && !there.contains(id))
     }
 
-    /// How many start before the task. All tasks of an array count that stands before it.
+    /// The number of tasks that start first. An array that is wholly ahead counts with all its tasks.
     pub fn count(&self, state: &State, of: (TaskKey, &Job)) -> usize {
         let waiting: BTreeMap<JobId, &Job> = self.waiting.iter().copied().collect_compact();
         let tasks = |(id, first): (JobId, &Job)| {
@@ -86,8 +85,7 @@ impl<'a> JobsAhead<'a> {
         waiting.into_iter().map(tasks).sum::<usize>() + self.starting.len()
     }
 
-    /// What the start takes for granted that was found for the task. `is_due`: machines are kept for it once its turn
-    /// comes.
+    /// The assumptions behind the estimated start. `is_due`: the task gets a planned start once its turn comes.
     pub fn assumptions(&self, is_due: bool) -> String {
         let granted = "no node fails, and no other job moves ahead of it";
         match self.kept_for.filter(|_| is_due) {
@@ -117,8 +115,8 @@ impl<'a> JobsAhead<'a> {
         Some(format!("tenant {} goes first: {why}", tenant.name))
     }
 
-    /// Tells why a job that has had its turn still waits. Of the jobs that go before it an array is named, if there is
-    /// one, since all its tasks do.
+    /// Explains why a job that has used its time slice still waits. Prefers to name an array, since all its tasks go
+    /// first.
     pub fn after_turn(&self, state: &State, (task, job): (TaskKey, &Job)) -> Option<String> {
         let (priority, nice, is_late) = standing(state, task.job, job);
         if !is_late {
@@ -142,8 +140,7 @@ impl<'a> JobsAhead<'a> {
         Some(format!("it has used its time slice, so {others}{then}"))
     }
 
-    /// Names the first job of the tenant that goes before this one although it was submitted later, and why it does: a
-    /// start that was told moves by that.
+    /// Names the tenant's first job that was submitted later but goes first, and why. Such a job moves the estimate.
     pub fn overtaking(&self, state: &State, memory: &Memory, (task, job): (TaskKey, &Job)) -> Option<String> {
         let (id, first) = self.all().find(|(_, first)| first.tenant == job.tenant && first.seq > job.seq)?;
         let (_, _, is_late) = standing(state, task.job, job);
@@ -156,11 +153,11 @@ impl<'a> JobsAhead<'a> {
             () if job.spec.limit_ms == 0 && memory.has_known_start(id) => {
                 "its start is planned, and this job has no time limit"
             }
-            () if is_under_way(job) => {
+            () if is_running_array(job) => {
                 let why = "a running array takes turns with other jobs";
                 return Some(format!("job {id}, submitted later, goes first whenever it fits: {why}"));
             }
-            () if has_fewer(state, first, job) => "its user has fewer jobs running",
+            () if has_lower_user_load(state, first, job) => "its user has fewer jobs running",
             () => "shorter jobs move up faster",
         };
         Some(format!("job {id}, submitted later, goes first: {why}"))
@@ -169,5 +166,5 @@ impl<'a> JobsAhead<'a> {
 
 /// The job's GPUs are within a guarantee.
 pub(crate) fn is_within(state: &State, job: &Job) -> bool {
-    is_owed(state, (job.tenant, &job.spec.shape), &BTreeMap::new())
+    fits_guarantee(state, (job.tenant, &job.spec.shape), &BTreeMap::new())
 }

@@ -25,7 +25,7 @@ use super::protected_victims::ProtectionExpiry;
 use super::reason::{Reason, span};
 use super::start_estimate::{DEFAULT_BUDGET, ForecastContext, Start, TaskForecast};
 use crate::backfill::guaranteed_demand::GuaranteedDemand;
-use crate::backfill::reserve::is_kept;
+use crate::backfill::reserve::should_reserve;
 use crate::backfill::{earliest_start, guarantee_headroom};
 use crate::compact::CompactCollect;
 use crate::explain::{infeasibility, reason_with};
@@ -44,7 +44,7 @@ use reservation_delay::ReservationDelay;
 pub use suggestions::Suggestion;
 use suggestions::suggest;
 
-/// Maximum number of machines out of service that are told with their reason.
+/// Maximum number of out-of-service nodes that are listed with their reason.
 const MAX_LISTED_NODES: usize = 3;
 /// Maximum number of tenants that are named.
 const MAX_LISTED_TENANTS: usize = 4;
@@ -54,16 +54,16 @@ const DAY_MS: u64 = 24 * 3_600_000;
 #[derive(Clone, Debug)]
 pub struct Why {
     pub reason: Arc<Reason>,
-    /// The jobs that have what the task waits for.
+    /// The jobs that hold the resources for which the task waits.
     pub holders: Vec<Holder>,
     /// The start if running jobs ended now and earlier ones were quick. `Unknown` also if time does not help.
     pub soonest: Start,
     pub latest: Start,
-    /// What both times take for granted.
+    /// The assumptions behind both estimates.
     pub assumes: Vec<String>,
     /// Where it starts, if it starts now.
     pub placed: Option<TaskPlacement>,
-    /// Sooner starts, the cheapest first.
+    /// Changes that would start the task sooner.
     pub changes: Vec<Suggestion>,
 }
 
@@ -72,7 +72,7 @@ pub fn why(state: &State, cache: &mut Cache, task: TaskKey, unheard: &BTreeSet<N
     why_after(state, cache, task, unheard, None)
 }
 
-/// The same by the leader's next cycle, which has this memory of the last one; `None` = unknown.
+/// Like `why`, with the leader's memory of its last cycle if that is known.
 pub fn why_after(
     state: &State,
     cache: &mut Cache,
@@ -84,12 +84,12 @@ pub fn why_after(
         let reason = Arc::new(reason_with(state, cache, task, unheard)?);
         return Some(Why::from_reason(state, reason));
     };
-    // The planner remembers for which jobs it keeps machines.
+    // The leader remembers its planned starts, and they affect the order.
     let memory = last.unwrap_or_else(|| recall(state, cache, unheard));
     let known = ForecastContext { unheard, memory: &memory };
-    let (mut look, shape) =
+    let (mut forecast, shape) =
         (TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, false)), state.smallest_layout(&job.spec));
-    let reason = match (&look.placed, look.reason.clone()) {
+    let reason = match (&forecast.placed, forecast.reason.clone()) {
         (Some(_), _) => Arc::new(Reason::Soon),
         (None, Some(reason)) => {
             // The planner learns of some limits only once it has found room.
@@ -97,55 +97,56 @@ pub fn why_after(
             let on_all =
                 || busy.then(|| PlannedUsage::default().hit_on_all_machines(state, job.tenant, &shape)).flatten();
             let limit = (!reason.is_infeasible()).then(|| infeasibility(state, cache, job)).flatten().or_else(on_all);
-            look.start.take_if(|_| limit.is_some());
+            forecast.start.take_if(|_| limit.is_some());
             limit.map_or(reason, Arc::new)
         }
-        // Its turn did not come within the steps.
+        // The step budget ran out before the task was reached.
         (None, None) => Arc::new(reason_with(state, cache, task, unheard)?),
     };
-    let by_ms = look.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms);
-    let reprieve = reason.ends_for_room().then(|| ProtectionExpiry::find(state, cache, known, task, by_ms)).flatten();
-    if let Some(reprieve) = &reprieve {
-        look.start = Some(reprieve.start.clone());
+    let by_ms = forecast.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms);
+    let expiry =
+        reason.preemption_may_help().then(|| ProtectionExpiry::find(state, cache, known, task, by_ms)).flatten();
+    if let Some(expiry) = &expiry {
+        forecast.start = Some(expiry.start.clone());
     }
-    let latest = look.start();
+    let latest = forecast.start();
     let soonest = match latest {
         Start::Now => Start::Now,
         _ if reason.outlasts_jobs() => Start::Unknown,
         _ => TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, true)).start(),
     };
     let outranked =
-        if reprieve.is_some() { None } else { outranked(state, cache, known, (task, job), (&look, &reason)) };
-    // Then the holders are those of the start that it would have without the guarantees of others.
+        if expiry.is_some() { None } else { outranked(state, cache, known, (task, job), (&forecast, &reason)) };
+    // For an outranked job, list the holders of the start that it would have without other tenants' guarantees.
     let alone = outranked.as_ref().map(|(_, alone)| alone).filter(|alone| alone.placed.is_none());
-    let mut holders = match &reprieve {
-        Some(reprieve) => {
-            let victims = reprieve.victims.iter().filter_map(|token| state.leases.get(token));
+    let mut holders = match &expiry {
+        Some(expiry) => {
+            let victims = expiry.victims.iter().filter_map(|token| state.leases.get(token));
             victims.flat_map(|lease| of_lease((state, unheard), &lease.value)).collect()
         }
-        None => holders((state, unheard), (task, job), alone.unwrap_or(&look), &reason),
+        None => holders((state, unheard), (task, job), alone.unwrap_or(&forecast), &reason),
     };
     let kept = match state.claims.get(&task) {
-        Some(claim) => silent(state, unheard, claim),
+        Some(claim) => silent_node_note(state, unheard, claim),
         None if outranked.is_some() => None,
-        None => unkept(state, (task.job, job), &look),
+        None => no_reservation_note(state, (task.job, job), &forecast),
     };
     let ends_with_time = reason.ends_with_time();
-    let detour = if ends_with_time { ReservationDelay::find(state, cache, known, (task, job), &look) } else { None };
-    let before = (&*reason, detour.as_ref().and_then(|detour| detour.fits_ms));
+    let delay = if ends_with_time { ReservationDelay::find(state, cache, known, (task, job), &forecast) } else { None };
+    let before = (&*reason, delay.as_ref().and_then(|delay| delay.fits_ms));
     let changes = match latest {
         Start::Now => Vec::new(),
-        _ => suggest(state, cache, known, (task, job), before, (latest, look.cut_short)),
+        _ => suggest(state, cache, known, (task, job), before, (latest, forecast.cut_short)),
     };
-    let earlier = JobsAhead::new(state, (task, job), &look);
+    let earlier = JobsAhead::new(state, (task, job), &forecast);
     let is_outranked = outranked.is_some();
-    let waiting = PendingJob { state, unheard, task, job, shape: &shape, look: &look };
-    let mut assumes: Vec<String> = outranked.into_iter().map(|(told, _)| told).collect();
-    assumes.extend(waiting.guarantee_note(&reason, reprieve.as_ref()));
-    assumes.extend(reprieve.iter().flat_map(|reprieve| reprieve.notes(state)));
-    assumes.extend(assumptions(state, (task, job), (&look, &earlier), &holders));
-    assumes.extend(detour.filter(|detour| !detour.is_in(&reason)).map(|detour| detour.to_string()));
-    if look.start.is_some() && ends_with_time && !is_outranked {
+    let waiting = PendingJob { state, unheard, task, job, shape: &shape, forecast: &forecast };
+    let mut assumes: Vec<String> = outranked.into_iter().map(|(note, _)| note).collect();
+    assumes.extend(waiting.guarantee_note(&reason, expiry.as_ref()));
+    assumes.extend(expiry.iter().flat_map(|expiry| expiry.notes(state)));
+    assumes.extend(assumptions(state, (task, job), (&forecast, &earlier), &holders));
+    assumes.extend(delay.filter(|delay| !delay.is_in(&reason)).map(|delay| delay.to_string()));
+    if forecast.start.is_some() && ends_with_time && !is_outranked {
         assumes.push(earlier.assumptions(kept.is_none()));
     }
     if is_aged(state, task) && latest != Start::Now {
@@ -156,22 +157,23 @@ pub fn why_after(
         let have = if more == 1 { "job holds" } else { "jobs hold" };
         assumes.push(format!("{more} more {have} resources that it needs, besides the {MAX_LISTED_HOLDERS} listed"));
     }
-    let untold = || (ends_with_time && !is_outranked).then(|| unknown_start_note(&look)).flatten();
-    assumes.extend(behind(state, &look, &holders).or_else(untold));
+    let unknown_note = || (ends_with_time && !is_outranked).then(|| unknown_start_note(&forecast)).flatten();
+    assumes.extend(behind(state, &forecast, &holders).or_else(unknown_note));
     if ends_with_time {
         assumes.extend(earlier.other_tenant(state, &memory, job));
         assumes.extend(earlier.after_turn(state, (task, job)));
         assumes.extend(earlier.overtaking(state, &memory, (task, job)));
-        let last = last_to_end(state, &look, &holders).filter(|_| !is_outranked);
+        let last = last_to_end(state, &forecast, &holders).filter(|_| !is_outranked);
         assumes.extend(waiting.overtaken_by(last));
-        let last = last.filter(|_| reprieve.is_none());
-        let turn = last
-            .and_then(|last| order_change_note(state, cache, known, (task, job), (&look, &earlier), (last, &holders)));
+        let last = last.filter(|_| expiry.is_none());
+        let turn = last.and_then(|last| {
+            order_change_note(state, cache, known, (task, job), (&forecast, &earlier), (last, &holders))
+        });
         assumes.extend(turn);
         assumes.extend(waiting.ends_none().filter(|_| holders.iter().any(|holder| !holder.waits)));
         assumes.extend(waiting.ends_then());
         let room = "needs part of the guarantee: the tenant's later jobs start only if they leave enough for it";
-        assumes.extend(look.behind.map(|first| format!("job {first} {room}")));
+        assumes.extend(forecast.behind.map(|first| format!("job {first} {room}")));
         assumes.extend(waiting.short_of_more(&reason));
     }
     assumes.extend(out_of_service((state, unheard), job, &reason, &changes));
@@ -182,7 +184,7 @@ pub fn why_after(
     if shape.gpus() > 0 && !shows_balance {
         assumes.extend(Budgets::default().lowest(state, job.tenant).map(ToString::to_string));
     }
-    Some(Why { reason, holders, soonest, latest, assumes, placed: look.placed, changes })
+    Some(Why { reason, holders, soonest, latest, assumes, placed: forecast.placed, changes })
 }
 
 impl Why {
@@ -206,18 +208,16 @@ impl Why {
     }
 }
 
-// ----------------------------------------------------------------------------------------------------------- holders
-
 // ------------------------------------------------------------------------------------------------------- assumptions
 
 fn assumptions(
     state: &State,
     (task, job): (TaskKey, &Job),
-    (look, earlier): (&TaskForecast, &JobsAhead<'_>),
+    (forecast, earlier): (&TaskForecast, &JobsAhead<'_>),
     holders: &[Holder],
 ) -> Vec<String> {
     let mut assumes = Vec::new();
-    if look.placed.is_some() || look.start.is_none() {
+    if forecast.placed.is_some() || forecast.start.is_none() {
         return assumes;
     }
     assumes.push("earliest: all running jobs end now; latest: they use their full time limits".to_owned());
@@ -231,7 +231,7 @@ fn assumptions(
     }
     let endless = holders.iter().filter(|holder| holder.ends_ms.is_none() && !holder.waits);
     let endless = endless.map(|holder| holder.job).collect_compact::<BTreeSet<_>>().len();
-    if endless > 0 && look.start.as_ref().is_some_and(|start| start.known_start_ms().is_none()) {
+    if endless > 0 && forecast.start.as_ref().is_some_and(|start| start.known_start_ms().is_none()) {
         let have = if endless == 1 { "has" } else { "have" };
         assumes.push(format!(
             "the latest start is unknown: {endless} of the blocking jobs {have} no time limit, or should have ended"
@@ -240,10 +240,10 @@ fn assumptions(
     assumes
 }
 
-/// Names the job without a time limit that goes first, if that is why no latest start can be told.
-fn behind(state: &State, look: &TaskForecast, holders: &[Holder]) -> Option<String> {
+/// Names the job without a time limit that goes first, if that is why the latest start is unknown.
+fn behind(state: &State, forecast: &TaskForecast, holders: &[Holder]) -> Option<String> {
     let is_endless = |holder: &&Holder| holder.waits && length_ms(state, holder.job).is_none();
-    let first = holders.iter().find(is_endless).filter(|_| look.start() == Start::Unknown)?.job;
+    let first = holders.iter().find(is_endless).filter(|_| forecast.start() == Start::Unknown)?.job;
     let gpus = match holders.iter().filter(|holder| holder.job == first).map(|holder| holder.gpus).sum::<u32>() {
         0 => String::new(),
         1 => "1 GPU, ".to_owned(),
@@ -253,24 +253,24 @@ fn behind(state: &State, look: &TaskForecast, holders: &[Holder]) -> Option<Stri
 }
 
 /// Why no start was found, where no single job or tenant is the cause.
-fn unknown_start_note(look: &TaskForecast) -> Option<String> {
-    let why = match look.cut_short || look.reason.is_none() {
+fn unknown_start_note(forecast: &TaskForecast) -> Option<String> {
+    let why = match forecast.cut_short || forecast.reason.is_none() {
         true => "too many jobs are ahead of it",
         false => "other jobs or a reservation get the resources first, with no known end",
     };
-    (look.placed.is_none() && look.start.is_none()).then(|| format!("the latest start is unknown: {why}"))
+    (forecast.placed.is_none() && forecast.start.is_none()).then(|| format!("the latest start is unknown: {why}"))
 }
 
-/// Names the tenants whose jobs go before this one on what is guaranteed to them, if that is why no machines are kept
-/// for it: without these guarantees it would start sooner. The forecast is the one without them.
+/// Names the tenants whose guarantees deny this job a planned start, if it would start sooner without them. Also
+/// returns the forecast without those guarantees.
 fn outranked(
     state: &State,
     cache: &mut Cache,
     known: ForecastContext<'_>,
     (task, job): (TaskKey, &Job),
-    (look, reason): (&TaskForecast, &Reason),
+    (forecast, reason): (&TaskForecast, &Reason),
 ) -> Option<(String, TaskForecast)> {
-    if look.placed.is_some() || !reason.ends_with_time() || kept_start(state, job, look) {
+    if forecast.placed.is_some() || !reason.ends_with_time() || has_planned_start(state, job, forecast) {
         return None;
     }
     let others = GuaranteedDemand::new(state).others(state, job.tenant, &BTreeMap::new());
@@ -279,22 +279,22 @@ fn outranked(
     }
     let mut equal = state.clone();
     for (id, ..) in &others {
-        // Not removed: room that is being made for their jobs keeps its known end.
+        // Zero the guarantees instead of removing them, so that their jobs' claims keep a known end.
         equal.tenants.update(id, |tenant| tenant.policy.guaranteed.values_mut().for_each(|most| *most = 0));
     }
-    let start_ms = |look: &TaskForecast| look.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
+    let start_ms = |forecast: &TaskForecast| forecast.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
     let alone = TaskForecast::at(&equal, cache, known, task, (DEFAULT_BUDGET, false));
-    if alone.placed.is_none() && start_ms(&alone) >= start_ms(look) {
+    if alone.placed.is_none() && start_ms(&alone) >= start_ms(forecast) {
         return None;
     }
     let within = guarantee_headroom::within(state, job, &state.smallest_layout(&job.spec), &mut 0);
     if let Some((within_ms, _)) = within.filter(|_| known.memory.planned.contains(&task.job)) {
-        let told = format!(
+        let note = format!(
             "its tenant's later jobs wait until it fits within the guarantee, in {} at the latest; borrowing jobs \
              are then preempted",
             span(within_ms.saturating_sub(state.meta.clock_ms))
         );
-        return Some((told, alone));
+        return Some((note, alone));
     }
     let mut names: Vec<&str> =
         others.iter().map(|(_, tenant, _)| tenant.name.as_str()).take(MAX_LISTED_TENANTS).collect();
@@ -305,21 +305,21 @@ fn outranked(
     Some((format!("no nodes are reserved for it, since {why}: {}", names.join(", ")), alone))
 }
 
-/// Machines are kept for the start that was found.
-fn kept_start(state: &State, job: &Job, look: &TaskForecast) -> bool {
-    look.start.as_ref().is_some_and(|start| {
+/// Whether nodes are reserved for the forecast start.
+fn has_planned_start(state: &State, job: &Job, forecast: &TaskForecast) -> bool {
+    forecast.start.as_ref().is_some_and(|start| {
         let found = earliest_start::FutureStart { at_ms: start.start_ms, parts: start.parts.clone() };
-        look.kept_for.contains(&start.task.job) || is_kept(state, job, &found)
+        forecast.kept_for.contains(&start.task.job) || should_reserve(state, job, &found)
     })
 }
 
-/// Says that no machines are kept for the job, because its start is far away or unknown.
-fn unkept(state: &State, (task, job): (JobId, &Job), look: &TaskForecast) -> Option<String> {
-    let told = look.start.as_ref()?;
-    if kept_start(state, job, look) {
+/// Notes that no nodes are reserved for the job, because its start is far away or unknown.
+fn no_reservation_note(state: &State, (task, job): (JobId, &Job), forecast: &TaskForecast) -> Option<String> {
+    let start = forecast.start.as_ref()?;
+    if has_planned_start(state, job, forecast) {
         return None;
     }
-    let why = match told.known_start_ms() {
+    let why = match start.known_start_ms() {
         Some(_) => "its start is more than a day away",
         None => "jobs without a time limit must end first",
     };
@@ -330,7 +330,7 @@ fn unkept(state: &State, (task, job): (JobId, &Job), look: &TaskForecast) -> Opt
     Some(format!("no nodes are reserved for it, since {why}{then}"))
 }
 
-/// Names the machines that run containers, for a job with an image.
+/// Names the nodes that run containers, for a job with an image.
 fn with_containers(state: &State, job: &Job) -> Option<String> {
     job.spec.shape.machines.as_ref().filter(|selector| selector.containers)?;
     let able = state.nodes.iter().filter(|(_, node)| node.value.runs_containers());
@@ -338,7 +338,7 @@ fn with_containers(state: &State, job: &Job) -> Option<String> {
     (!names.is_empty()).then(|| format!("only nodes with a container runtime can run it: {names}"))
 }
 
-/// Why machines take no job: those whose return would start this one sooner, and the first others that could run it.
+/// Explains why nodes are unavailable: those whose return would start the job sooner, then other suitable ones.
 fn out_of_service(
     (state, unheard): (&State, &BTreeSet<NodeId>),
     job: &Job,
@@ -356,19 +356,19 @@ fn out_of_service(
     let returns: Vec<NodeId> = returns.filter_map(|name| state.index.node_by_name.get(name).copied()).collect();
     let others = state.nodes.iter().filter(|(id, node)| !returns.contains(id) && could_run(id, &node.value));
     let others = others.map(|(id, _)| *id);
-    let told = returns.iter().copied().chain(others).filter_map(|id| {
+    let notes = returns.iter().copied().chain(others).filter_map(|id| {
         let node = &state.nodes.get(&id)?.value;
         match &node.admin {
             NodeAdmin::Out { reason, .. } => Some(format!("{} is out of service: {reason}", node.name)),
             NodeAdmin::Ready if unheard.contains(&id) => Some(format!("{} is not responding", node.name)),
-            NodeAdmin::Ready => sick(node, &shape),
+            NodeAdmin::Ready => unhealthy_gpus_note(node, &shape),
         }
     });
-    told.take(returns.len().max(MAX_LISTED_NODES)).collect()
+    notes.take(returns.len().max(MAX_LISTED_NODES)).collect()
 }
 
-/// The faults of a machine that would run the job if all its GPUs were healthy, and what ends them.
-fn sick(node: &Node, shape: &Shape) -> Option<String> {
+/// The GPU faults that keep a node from running the job, and how to clear them.
+fn unhealthy_gpus_note(node: &Node, shape: &Shape) -> Option<String> {
     if fit::healthy_gpus(node, &shape.gpu_types).count_ones() >= shape.gpus_per_node() {
         return None;
     }
@@ -377,19 +377,19 @@ fn sick(node: &Node, shape: &Shape) -> Option<String> {
     for (slot, gpu) in present.filter(|(_, gpu)| gpu.health != GpuHealth::Ok && shape.accepts(gpu.gpu_type)) {
         faults.entry((gpu.health, gpu.reason.as_str())).or_default().push(slot.to_string());
     }
-    let told = |((health, why), slots): (&(GpuHealth, &str), &Vec<String>)| {
+    let describe = |((health, why), slots): (&(GpuHealth, &str), &Vec<String>)| {
         let gpus = if slots.len() == 1 { "GPU" } else { "GPUs" };
         format!("{gpus} {} {}: {why}", slots.join(", "), health.name())
     };
-    let faults: Vec<String> = faults.iter().map(told).collect();
+    let faults: Vec<String> = faults.iter().map(describe).collect();
     let has_failed = |gpu: &Gpu| gpu.is_faulty() && !node.withheld.contains_key(&gpu.uuid);
     let then =
         if node.gpus.iter().any(has_failed) { format!("; {}", gpu_repair_advice(&node.name)) } else { String::new() };
     Some(format!("{} has too few healthy GPUs: {}{then}", node.name, faults.join("; ")))
 }
 
-/// Names a silent machine on which room was made for the job.
-fn silent(state: &State, unheard: &BTreeSet<NodeId>, claim: &Claim) -> Option<String> {
+/// Names a silent node in the job's claim.
+fn silent_node_note(state: &State, unheard: &BTreeSet<NodeId>, claim: &Claim) -> Option<String> {
     let node = claim.parts.iter().map(|part| part.node).find(|node| unheard.contains(node))?;
     let name = &state.nodes.get(&node)?.value.name;
     Some(format!("{name} is not responding: unless it returns soon, jobs on another node will be preempted"))

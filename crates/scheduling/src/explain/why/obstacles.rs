@@ -48,7 +48,7 @@ impl PendingJob<'_> {
 
     /// Names the jobs that its planned start counts on ending.
     pub fn ends_then(&self) -> Option<String> {
-        let victims = self.jobs_of(self.look.start.as_ref()?.victims.iter().copied())?;
+        let victims = self.jobs_of(self.forecast.start.as_ref()?.victims.iter().copied())?;
         Some(format!(
             "{victims} will be preempted once the other blocking jobs have ended, unless preempting others then \
              loses less work"
@@ -68,7 +68,7 @@ impl PendingJob<'_> {
         if running.is_empty() {
             return Some("it cannot preempt: no running job has a --preemptible priority class".to_owned());
         }
-        let rights = PreemptionRights::new(state, self.task, &asks(state, self.shape, None), &self.look.coming)?;
+        let rights = PreemptionRights::new(state, self.task, &asks(state, self.shape, None), &self.forecast.coming)?;
         let mut tenants = BTreeSet::new();
         for (token, other) in running.into_iter().filter(|(_, other)| other.spec.priority < job.spec.priority) {
             if rights.against(token) != Err(Protection::Guarantee) {

@@ -22,7 +22,7 @@ pub(crate) fn order_change_note(
     cache: &mut Cache,
     known: ForecastContext<'_>,
     (task, job): (TaskKey, &Job),
-    (look, earlier): (&TaskForecast, &JobsAhead<'_>),
+    (forecast, earlier): (&TaskForecast, &JobsAhead<'_>),
     (last, holders): (JobId, &[Holder]),
 ) -> Option<String> {
     if state.meta.settings.planning.order == OrderBy::Fifo || waiting_tenants(state).nth(1).is_none() {
@@ -31,11 +31,11 @@ pub(crate) fn order_change_note(
     let (then, last) = (without(state, holders), id_of(state, last));
     let other = TaskForecast::at(&then, cache, known, task, (DEFAULT_BUDGET, false));
     let by_then = JobsAhead::new(&then, (task, job), &other);
-    if other.start() < look.start() {
+    if other.start() < forecast.start() {
         let (passed, _) = earlier.only_here(&by_then, job)?;
         return Some(format!("once job {last} has ended, fair share may move this job ahead of job {passed}"));
     }
-    if other.start() == look.start() {
+    if other.start() == forecast.start() {
         return None;
     }
     let (id, first) = by_then.only_here(earlier, job)?;
@@ -51,7 +51,7 @@ pub(crate) fn order_change_note(
     ))
 }
 
-/// The state in which the tenants of these running jobs no longer use what the jobs have. Their machines stay taken.
+/// A copy of the state in which these running jobs are no longer charged to their tenants. Their nodes stay allocated.
 fn without(state: &State, holders: &[Holder]) -> State {
     let running = holders.iter().filter(|holder| !holder.waits);
     let ending: BTreeSet<(JobId, NodeId)> = running.map(|holder| (holder.job, holder.node)).collect_compact();

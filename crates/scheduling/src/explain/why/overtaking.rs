@@ -14,7 +14,7 @@ use crate::compact::CompactSort;
 use crate::explain::reason::id_of;
 use crate::placement::allocations::{ENDLESS_MS, reported_end_ms};
 use crate::queue::fair_share::uses_less_now;
-use crate::queue::tenant_queue::has_fewer;
+use crate::queue::tenant_queue::has_lower_user_load;
 
 /// Maximum number of jobs that are named.
 const MAX_LISTED_JOBS: usize = 3;
@@ -23,7 +23,7 @@ impl PendingJob<'_> {
     /// Names these jobs, the last to end first, and why each could go first. `last`: the holder that ends last.
     pub fn overtaken_by(&self, last: Option<JobId>) -> Vec<String> {
         let (state, job) = (self.state, self.job);
-        // One that waited for a time or for others was not passed, nor one while it ran.
+        // A job is not overtaken while it runs, or while it waits for a begin time or a dependency.
         let last_attempt = state.tasks.get(&self.task).and_then(|task| task.value.attempts.back());
         let waits_since_ms = last_attempt.map_or(0, |attempt| attempt.ended_ms);
         let began_late = job.spec.begin_wall_ms() != 0 || !job.spec.after().is_empty();
@@ -32,10 +32,11 @@ impl PendingJob<'_> {
         }
         let later = |(token, lease): (Token, &Lease)| {
             let first = &state.jobs.get(&lease.task.job).filter(|first| first.value.seq > job.seq)?.value;
-            let holds = || last == Some(lease.task.job) || lease.parts.iter().any(|part| self.took(token, part.node));
-            let took = lease.taken_ms() >= waits_since_ms && holds();
+            let holds =
+                || last == Some(lease.task.job) || lease.parts.iter().any(|part| self.blocks_node(token, part.node));
+            let blocks_node = lease.taken_ms() >= waits_since_ms && holds();
             let end_ms = reported_end_ms(state, self.unheard, lease).unwrap_or(u64::MAX);
-            took.then_some((Reverse(end_ms), lease.task.job, token, first))
+            blocks_node.then_some((Reverse(end_ms), lease.task.job, token, first))
         };
         let leases = state.leases.iter().map(|(token, lease)| (*token, &lease.value));
         let mut found: Vec<_> = leases.filter_map(later).collect();
@@ -45,17 +46,21 @@ impl PendingJob<'_> {
         found.sort_compact(|(end_ms, id, ..)| (*end_ms, *id));
         let borrowed = Borrowed::without(state, &BTreeSet::new());
         let named = found.iter().take(MAX_LISTED_JOBS).map(|(_, id, token, first)| {
-            format!("job {}, submitted later, went first{}", id_of(state, *id), self.ground(*token, first, &borrowed))
+            format!(
+                "job {}, submitted later, went first{}",
+                id_of(state, *id),
+                self.overtaking_cause(*token, first, &borrowed)
+            )
         });
         let more =
             (found.len() > MAX_LISTED_JOBS).then(|| format!("{} more also went first", found.len() - MAX_LISTED_JOBS));
         named.chain(more).collect()
     }
 
-    /// The lease is still there at the job's start, and with later jobs alone keeps the machine from it until then.
-    fn took(&self, token: Token, id: NodeId) -> bool {
+    /// Whether the lease lasts until the job's start, and only later-submitted jobs block the node until then.
+    fn blocks_node(&self, token: Token, id: NodeId) -> bool {
         let state = self.state;
-        let start_ms = self.look.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms.min(ENDLESS_MS));
+        let start_ms = self.forecast.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms.min(ENDLESS_MS));
         let lease = |token: &Token| state.leases.get(token).map(|lease| &lease.value);
         let ends_sooner = |token: &Token| {
             lease(token).and_then(|lease| reported_end_ms(state, self.unheard, lease)).is_some_and(|end| end < start_ms)
@@ -74,12 +79,12 @@ impl PendingJob<'_> {
         is_usable && !ends_sooner(&token) && !fits(&ends_sooner) && fits(&|token| ends_sooner(token) || is_later(token))
     }
 
-    /// Why the job of this lease could go first, as the end of a sentence. The planner keeps no record of that: but for
-    /// what the jobs asked for, it is concluded from the present state.
-    fn ground(&self, token: Token, first: &Job, borrowed: &Borrowed) -> String {
+    /// Why this lease's job could go first, as the end of a sentence. The planner does not record that, so it is
+    /// inferred from the jobs' requests and the current state.
+    fn overtaking_cause(&self, token: Token, first: &Job, borrowed: &Borrowed) -> String {
         let (state, job) = (self.state, self.job);
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
-        if let Some(kept_for) = self.look.behind.filter(|_| first.tenant != job.tenant) {
+        if let Some(kept_for) = self.forecast.behind.filter(|_| first.tenant != job.tenant) {
             return format!(": only this tenant's jobs wait behind job {kept_for}");
         }
         let guarantor = borrowed.guarantor(state, token, job.tenant).filter(|_| is_fair);
@@ -94,7 +99,7 @@ impl PendingJob<'_> {
             None if first.spec.nice() < job.spec.nice() => return ": its --nice is lower".to_owned(),
             _ if is_smaller => "it is smaller, and used resources that were not reserved for this job",
             Some(_) => "fair share favoured its tenant then, or it fitted when this job could not start",
-            None if is_fair && has_fewer(state, first, job) => "its user has fewer jobs running",
+            None if is_fair && has_lower_user_load(state, first, job) => "its user has fewer jobs running",
             None if is_fair => "shorter jobs move up faster, or its user had fewer jobs running then",
             None => "it used resources that were not reserved for this job",
         };

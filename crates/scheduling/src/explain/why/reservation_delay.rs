@@ -11,10 +11,10 @@ use crate::placement::reservations::{self, Window};
 use crate::plan::cache::Cache;
 
 pub(crate) struct ReservationDelay<'a> {
-    /// The last reservation before the start, on the machines where the job would start without any.
+    /// The last reservation before the start, on the nodes where the job would start without any.
     window: Window<'a>,
     now_ms: u64,
-    /// With a time limit of so many ms the job would end before the first of them.
+    /// The time limit with which the job would end before the first reservation.
     pub fits_ms: Option<u64>,
 }
 
@@ -25,12 +25,13 @@ impl<'a> ReservationDelay<'a> {
         cache: &mut Cache,
         known: ForecastContext<'_>,
         (task, job): (TaskKey, &Job),
-        look: &TaskForecast,
+        forecast: &TaskForecast,
     ) -> Option<Self> {
-        let (own, start_ms) = (job.spec.reservation(), look.start.as_ref().map_or(u64::MAX, |start| start.start_ms));
+        let (own, start_ms) =
+            (job.spec.reservation(), forecast.start.as_ref().map_or(u64::MAX, |start| start.start_ms));
         let mut crossed: Vec<Window<'a>> = reservations::from_state(state);
         crossed.retain(|window| window.record.name != own && window.from_ms < start_ms);
-        if look.placed.is_some() || crossed.is_empty() {
+        if forecast.placed.is_some() || crossed.is_empty() {
             return None;
         }
         let mut open = state.clone();
@@ -43,7 +44,7 @@ impl<'a> ReservationDelay<'a> {
             Start::At(at_ms) => at_ms,
             Start::Unknown => return None,
         };
-        if alone.start() >= look.start() {
+        if alone.start() >= forecast.start() {
             return None;
         }
         let nodes: Vec<NodeId> = alone.parts().iter().map(|part| part.node).collect();
@@ -54,7 +55,7 @@ impl<'a> ReservationDelay<'a> {
         Some(Self { window, now_ms: state.meta.clock_ms, fits_ms })
     }
 
-    /// The job is told of this reservation already.
+    /// Whether the reason already names this reservation.
     pub fn is_in(&self, reason: &Reason) -> bool {
         matches!(reason, Reason::SetAside { name, .. } if *name == self.window.record.name)
     }

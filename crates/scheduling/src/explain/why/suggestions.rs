@@ -12,8 +12,8 @@ use statemachine::{GpuTypeId, State, TaskKey, TenantId};
 
 use crate::compact::{CompactCollect, CompactSort};
 use crate::explain::infeasibility;
-use crate::explain::reason::{Reason, Shortfall, is_never};
-use crate::explain::requirements::wider;
+use crate::explain::reason::{Reason, Shortfall, is_permanent_limit};
+use crate::explain::requirements::relaxed_selectors;
 use crate::explain::start_estimate::{ForecastContext, Start, StepBudget, TaskForecast};
 use crate::plan::cache::Cache;
 use crate::plan::outcome::waiter_of;
@@ -22,19 +22,17 @@ use crate::plan::outcome::waiter_of;
 /// changes are tried.
 const MAX_STEPS_PER_SUGGESTION: StepBudget = StepBudget { turn: 200_000, starts: 50_000 };
 const MAX_TOTAL_STEPS: u64 = 300_000;
-/// Maximum number of changes that are told.
 const MAX_SUGGESTIONS: usize = 3;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
-/// How long a person takes to read an answer and to type what it proposes. A change that would not help by then is not
-/// told.
+/// The time that a user needs to read a suggestion and apply it. One that no longer helps by then is omitted.
 const USER_REACTION_DELAY_MS: u64 = 30_000;
 /// Maximum number of tenants that are tried instead.
 const MAX_TENANTS_TRIED: usize = 8;
-/// Maximum number of machines out of service whose return is tried.
+/// Maximum number of nodes out of service whose return is tried.
 const MAX_RESUMES_TRIED: usize = 8;
 
-/// What an operator types before the name of a machine that is out of service.
+/// What an operator types before the name of a node that is out of service.
 pub(crate) const RESUME_COMMAND: &str = "ares node resume ";
 
 /// Another request for the job, or something that an operator can do.
@@ -45,13 +43,13 @@ pub struct Suggestion {
     pub start: Start,
 }
 
-/// What a change is about. A second change of the same kind is told only if the job starts even sooner.
+/// The category of a suggestion. A second one of the same kind is shown only if it starts the job even sooner.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SuggestionKind {
     Limit,
     Type,
     Topology,
-    /// Which machines the job may use.
+    /// Which nodes the job may use.
     Allowed,
     Request,
     Spread,
@@ -69,8 +67,8 @@ struct Alternative {
     state: State,
 }
 
-/// The changes that start the task now, or sooner than `latest`; those that cost a person least come first. With a time
-/// limit of `fits_ms` it would end before a reservation that it now steps over.
+/// The changes that start the task now or before `latest`, least disruptive first. With a time limit of `fits_ms` it
+/// would end before a reservation that now delays it.
 pub(crate) fn suggest(
     state: &State,
     cache: &mut Cache,
@@ -84,38 +82,39 @@ pub(crate) fn suggest(
     let mut steps = 0;
     let all = alternatives(state, (task, job), (reason, fits_ms));
     let count = all.len() as u64;
-    for (nth, mut instead) in (0..).zip(all) {
-        let of_kind = best.iter().filter(|(kind, _)| *kind == instead.kind).map(|(_, start)| *start);
+    for (nth, mut alternative) in (0..).zip(all) {
+        let of_kind = best.iter().filter(|(kind, _)| *kind == alternative.kind).map(|(_, start)| *start);
         let to_beat = of_kind.min().unwrap_or(latest);
         if to_beat == Start::Now {
             continue;
         }
-        // A job that starts later, and must end before its machines are needed, is one that runs for longer.
-        instead.state.jobs.update(&task.job, |job| {
+        // Model the user's reaction time as a longer run: the job must still end before its nodes are needed.
+        alternative.state.jobs.update(&task.job, |job| {
             let limit_ms = &mut job.value.spec.limit_ms;
             if *limit_ms > 0 {
                 *limit_ms = limit_ms.saturating_add(USER_REACTION_DELAY_MS);
             }
         });
-        // An equal part of what is left, so that the last ones are tried too. If too many tasks stand before this one
-        // to find their starts, only a start now can be found.
+        // Split the remaining budget evenly, so that the last alternatives are tried too. Behind too many tasks to
+        // estimate, only an immediate start can be found.
         let part = (MAX_TOTAL_STEPS - steps) / (count - nth);
         let starts = if cut_short { 0 } else { part.min(MAX_STEPS_PER_SUGGESTION.starts) };
-        let look = TaskForecast::at(
-            &instead.state,
+        let forecast = TaskForecast::at(
+            &alternative.state,
             cache,
             known,
             task,
             (StepBudget { starts, ..MAX_STEPS_PER_SUGGESTION }, false),
         );
-        let start = look.start();
-        steps += look.steps;
+        let start = forecast.start();
+        steps += forecast.steps;
         // An estimated start does not check the limits that depend on the node.
-        let job = instead.state.jobs.get(&task.job).filter(|_| start != Start::Now);
-        if is_sooner(start, to_beat) && job.is_none_or(|job| infeasibility(&instead.state, cache, &job.value).is_none())
+        let job = alternative.state.jobs.get(&task.job).filter(|_| start != Start::Now);
+        if is_sooner(start, to_beat)
+            && job.is_none_or(|job| infeasibility(&alternative.state, cache, &job.value).is_none())
         {
-            best.push((instead.kind, start));
-            found.push(Suggestion { ask: instead.ask, start });
+            best.push((alternative.kind, start));
+            found.push(Suggestion { ask: alternative.ask, start });
         }
         if steps >= MAX_TOTAL_STEPS
             || found.iter().filter(|change| change.start == Start::Now).count() >= MAX_SUGGESTIONS
@@ -129,7 +128,7 @@ pub(crate) fn suggest(
     found
 }
 
-/// A later start that gains less than it takes to ask for it is no gain.
+/// A future start counts as sooner only if it gains at least the user's reaction time.
 fn is_sooner(start: Start, than: Start) -> bool {
     match (start, than) {
         (Start::At(at_ms), Start::At(than_ms)) => at_ms.saturating_add(USER_REACTION_DELAY_MS) <= than_ms,
@@ -137,7 +136,7 @@ fn is_sooner(start: Start, than: Start) -> bool {
     }
 }
 
-/// The changes to try, the cheapest first: the job does the same in less time, elsewhere, slower, and then less.
+/// The changes to try, least disruptive first: a shorter time limit, other nodes, slower resources, then fewer.
 fn alternatives(
     state: &State,
     (task, job): (TaskKey, &Job),
@@ -154,7 +153,7 @@ fn alternatives(
         Reason::Budget(shortfall) => shortfall.cost_ms.map(|_| shortfall.affordable_limit_ms),
         _ => None,
     };
-    // The job starts later with the first one, and may run for longer.
+    // `fits_ms` allows a longer run than `now_ms`, with a later start.
     for (limit_ms, typed) in fits_ms.into_iter().chain(now_ms).filter_map(shorter_limit) {
         with(SuggestionKind::Limit, format!("--time-limit {typed}"), &move |spec| spec.limit_ms = limit_ms);
     }
@@ -171,7 +170,7 @@ fn alternatives(
         let ask = format!("--topology {preferred}");
         with(SuggestionKind::Topology, ask, &move |spec| spec.shape.topology = Some(preferred));
     }
-    for (ask, machines) in wider(shape) {
+    for (ask, machines) in relaxed_selectors(shape) {
         with(SuggestionKind::Allowed, ask, &move |spec| spec.shape.machines = machines.clone());
     }
     for (ask, smaller) in smaller_requests(state, shape, reason) {
@@ -210,8 +209,8 @@ fn with_change(state: &State, task: TaskKey, change: impl FnOnce(&mut Job)) -> S
     changed
 }
 
-/// The time limit to propose where a job fits for so long, also as a person types it: `30s`, `9m`, `1h30m`, `20h`. The
-/// margin grows with the length. `None` if too little is left.
+/// The time limit to suggest for a gap of `fits_ms`, in ms and as typed: `30s`, `9m`, `1h30m`, `20h`. The margin grows
+/// with the length. `None` if too little is left.
 fn shorter_limit(fits_ms: u64) -> Option<(u64, String)> {
     let most_ms = fits_ms.saturating_sub(USER_REACTION_DELAY_MS + fits_ms / 50);
     let grain_ms = match most_ms {
@@ -241,7 +240,7 @@ fn other_types(state: &State, shape: &Shape) -> Vec<(GpuTypeId, String)> {
     others.take(4).map(|gpu_type| (gpu_type, state.gpu_type_name(gpu_type).to_owned())).collect()
 }
 
-/// Fewer cores, less memory or slower links: as much as the nearest machine has.
+/// Fewer cores, less memory or slower links: as much as the nearest node has.
 fn smaller_requests(state: &State, shape: &Shape, reason: &Reason) -> Vec<(String, Shape)> {
     let ranks = u64::from(shape.ranks_per_node.max(1));
     let (cores, mem_mib, mbps) = match reason {
@@ -254,7 +253,7 @@ fn smaller_requests(state: &State, shape: &Shape, reason: &Reason) -> Vec<(Strin
     if cores > 0 {
         let each = u16::try_from(cores).unwrap_or(u16::MAX);
         let fewer = Shape { cores_per_rank: each, ..shape.clone() };
-        // What takes the machine's cores takes memory, too: a job for all GPUs of the machine then needs less of both.
+        // The jobs that hold the node's cores hold memory too, so a job for all its GPUs must request less of both.
         let both = memory_left(state, shape, reason).map(|mem_mib| {
             let ask = format!("--cores {each} --mem {mem_mib}MiB");
             (ask, Shape { mem_mib_per_rank: mem_mib, ..fewer.clone() })
@@ -272,17 +271,17 @@ fn smaller_requests(state: &State, shape: &Shape, reason: &Reason) -> Vec<(Strin
     smaller
 }
 
-/// The free memory for each process on the machine that comes nearest in cores, if the job asks for more than that.
+/// The free memory for each process on the node that comes nearest in cores, if the job asks for more than that.
 fn memory_left(state: &State, shape: &Shape, reason: &Reason) -> Option<u64> {
     let Reason::CoresBusy { best, .. } = reason else { return None };
     let id = state.index.node_by_name.get(&best.node)?;
     let (node, alloc) = (state.nodes.get(id)?, state.allocs.get(id)?);
-    let (_, asked_mib) = request_on(&node.value, shape);
+    let (_, requested_mib) = request_on(&node.value, shape);
     let each = alloc.mem_free_mib / u64::from(shape.ranks_per_node.max(1));
-    (asked_mib > alloc.mem_free_mib && each > 0).then_some(each)
+    (requested_mib > alloc.mem_free_mib && each > 0).then_some(each)
 }
 
-/// As many GPUs on more machines; then fewer machines; then fewer GPUs. `owed`: GPUs that the job's tenant may take
+/// As many GPUs on more nodes; then fewer nodes; then fewer GPUs. `owed`: GPUs that the job's tenant may take
 /// back.
 fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKind, Shape)> {
     let (gpus, mut shapes) = (shape.gpus_per_node(), Vec::new());
@@ -291,8 +290,9 @@ fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKin
     }
     if let Reason::Never { lack: Shortfall::Cut(nearest), .. } = reason {
         let open = Shape { nodes: 0, ..shape.clone() };
-        let cuts = nearest.fewer.into_iter().chain(nearest.more);
-        shapes.extend(cuts.filter_map(|cut| with_gpus(&open, cut.gpus())).map(|shape| (SuggestionKind::Gpus, shape)));
+        let layouts = nearest.fewer.into_iter().chain(nearest.more);
+        shapes
+            .extend(layouts.filter_map(|cut| with_gpus(&open, cut.gpus())).map(|shape| (SuggestionKind::Gpus, shape)));
     }
     shapes.extend(
         [2, 4].into_iter().filter_map(|parts| spread(shape, parts)).map(|shape| (SuggestionKind::Spread, shape)),
@@ -300,7 +300,8 @@ fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKin
     let machines = u64::from(shape.nodes);
     let (ready, room) = match reason {
         Reason::Quota { hit, .. } if matches!(hit.what, Resource::Gpus | Resource::GpusOf(_)) => {
-            let left = if is_never(hit) { hit.limit } else { hit.limit.saturating_sub(hit.used) } / hit.what.unit();
+            let left =
+                if is_permanent_limit(hit) { hit.limit } else { hit.limit.saturating_sub(hit.used) } / hit.what.unit();
             (u32::try_from(left / u64::from(gpus)).unwrap_or(u32::MAX), left / machines.max(1))
         }
         Reason::GpusBusy { ready, best, .. } => (*ready, best.has),
@@ -323,7 +324,7 @@ fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKin
     shapes
 }
 
-/// How many more GPUs that the shape accepts the tenant, or one above it, is guaranteed.
+/// The unused guarantee of the tenant or an ancestor, in GPUs of a type that the shape accepts.
 fn guaranteed(state: &State, tenant: TenantId, shape: &Shape) -> u64 {
     let left = state.tenant_chain(tenant).flat_map(|(_, tenant)| {
         let accepted = tenant.policy.guaranteed.iter().filter(|(gpu_type, _)| shape.accepts(**gpu_type));
@@ -334,7 +335,7 @@ fn guaranteed(state: &State, tenant: TenantId, shape: &Shape) -> u64 {
     left.max().unwrap_or(0).into()
 }
 
-/// The same GPUs on `parts` times as many machines, with the processes divided if possible.
+/// The same GPUs on `parts` times as many nodes, with the processes divided if possible.
 fn spread(shape: &Shape, parts: u16) -> Option<Shape> {
     let nodes = shape.nodes.checked_mul(parts)?;
     if shape.ranks_per_node.is_multiple_of(parts) {
@@ -344,7 +345,7 @@ fn spread(shape: &Shape, parts: u16) -> Option<Shape> {
     alone.then(|| Shape { nodes, gpus_per_rank: shape.gpus_per_rank / parts, ..shape.clone() })
 }
 
-/// The shape with so many GPUs on each machine: the same processes with fewer each, or fewer processes.
+/// The shape with `gpus` per node: the same ranks with fewer GPUs each, or fewer ranks.
 fn with_gpus(shape: &Shape, gpus: u32) -> Option<Shape> {
     let ranks = u32::from(shape.ranks_per_node);
     let (ranks, each) = match gpus {
@@ -359,7 +360,7 @@ fn with_gpus(shape: &Shape, gpus: u32) -> Option<Shape> {
     Some(Shape { ranks_per_node, gpus_per_rank, ..shape.clone() })
 }
 
-/// The options that ask for the machines of a shape.
+/// The options that ask for the nodes of a shape.
 fn flags(before: &Shape, shape: &Shape) -> String {
     let gpus = shape.gpus_per_node();
     let mut text = match shape.nodes {
@@ -372,7 +373,7 @@ fn flags(before: &Shape, shape: &Shape) -> String {
     text
 }
 
-/// Machines that an operator could return to service.
+/// Nodes that an operator could return to service.
 fn returns(state: &State) -> impl Iterator<Item = Alternative> + '_ {
     let out = |node: &Node| {
         let is_out = matches!(&node.admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason));
@@ -389,7 +390,7 @@ fn returns(state: &State) -> impl Iterator<Item = Alternative> + '_ {
 /// Other tenants to submit under, if the tenant's own limit binds: those in which the user has jobs.
 fn other_tenants<'a>(state: &'a State, task: TaskKey, reason: &Reason) -> impl Iterator<Item = Alternative> + 'a {
     // A job that asks for more than its tenant may ever use is not sent to another one.
-    let binds = matches!(reason, Reason::Quota { hit, .. } if !is_never(hit));
+    let binds = matches!(reason, Reason::Quota { hit, .. } if !is_permanent_limit(hit));
     let own = waiter_of(state, task);
     let is_users = move |id, user| state.index.live.get(&(id, user)).is_some_and(|jobs| *jobs > 0);
     let differs = move |id: TenantId| own.is_some_and(|own| own.kin.tenant != id && is_users(id, own.kin.user));
