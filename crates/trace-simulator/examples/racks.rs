@@ -25,17 +25,17 @@ const GPUS: usize = 8;
 const RACK: usize = 10;
 const BLOCK: usize = 50;
 const JOBS: usize = 5_400;
-/// Percent of the machine that is asked for while jobs arrive.
+/// The offered load, in percent of the cluster.
 const LOAD: u64 = 95;
 const MINUTE: u64 = 60_000;
-/// What happens within it is planned at once.
+/// Events within one tick are planned together.
 const TICK: u64 = MINUTE;
-/// Of each GPU, in MB/s: a NIC of 400 Gbit/s at what collectives reach. Racks have half of theirs upwards, blocks a quarter.
+/// Bandwidth per GPU: what collectives reach on a 400 Gbit/s NIC. Rack uplinks carry half, block uplinks a quarter.
 const NIC_MBPS: u64 = 48_000;
-/// So many times less than the best is the least bandwidth.
+/// The ratio of the best bandwidth to the worst.
 const SLOWEST: u64 = 4;
 
-/// Machines and GPUs on each, by how often of 100.
+/// Job sizes: frequency in percent, nodes, and GPUs per node.
 const SIZES: [(usize, u16, u16); 14] = [
     (14, 1, 1),
     (10, 1, 2),
@@ -54,31 +54,32 @@ const SIZES: [(usize, u16, u16); 14] = [
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum How {
+enum RackPolicy {
     BestFit,
     Domains,
     Required,
-    /// Not where it costs most: by a gang that needs a whole rack, or an urgent one of half a rack, which would end others for it.
+    /// Require a rack except where that costs most: for a gang that needs a whole rack, or an urgent one that would
+    /// preempt for half of one.
     Sparingly,
 }
 
-/// The most of a gang's run that is spent in collectives, where each rank waits for all, in percent where the bandwidth is best: each
-/// tenth up to it as often as any other.
+/// Upper bounds on the percentage of a gang's run spent in collectives, at the best bandwidth. Each job draws a
+/// multiple of ten uniformly.
 const COLLECTIVES: [u64; 3] = [0, 20, 40];
 
-struct Ask {
+struct JobRequest {
     at_ms: u64,
     nodes: u16,
     gpus: u16,
-    /// Where the bandwidth is best; so many percent of it in collectives.
+    /// The run time at the best bandwidth, and the percentage of it spent in collectives.
     runs_ms: u64,
     collectives: u64,
-    /// No run takes longer, wherever the job is.
+    /// An upper bound on the run time for any placement.
     limit_ms: u64,
     class: &'static str,
 }
 
-fn draw(seed: u64, most: u64) -> Vec<Ask> {
+fn draw(seed: u64, most: u64) -> Vec<JobRequest> {
     let (mut rng, mut more) = (Rng::new(seed), Rng::new(seed ^ u64::MAX));
     let mut asks = Vec::new();
     for _ in 0..JOBS {
@@ -95,7 +96,7 @@ fn draw(seed: u64, most: u64) -> Vec<Ask> {
         let longest_ms = runs_ms * (100 + collectives * (SLOWEST - 1)) / 100;
         let limit_ms = longest_ms * [2, 3, 4, 8][rng.below(4)] / 2;
         let class = ["low", "low", "low", "low", "low", "low", "", "", "", "urgent"][rng.below(10)];
-        asks.push(Ask { at_ms: 0, nodes, gpus, runs_ms, collectives, limit_ms, class });
+        asks.push(JobRequest { at_ms: 0, nodes, gpus, runs_ms, collectives, limit_ms, class });
     }
     let gpu_ms: u64 = asks.iter().map(|ask| u64::from(ask.nodes) * u64::from(ask.gpus) * ask.runs_ms).sum();
     let span_ms = gpu_ms * 100 / (MACHINES * GPUS) as u64 / LOAD;
@@ -122,11 +123,11 @@ struct Metrics {
     waits_ms: Vec<u64>,
 }
 
-struct Play {
+struct Simulation {
     site: Site,
     cache: Cache,
-    asks: Vec<Ask>,
-    /// By their ids, which begin with 1.
+    asks: Vec<JobRequest>,
+    /// The jobs by id, starting at 1.
     jobs: Vec<JobId>,
     ends: BinaryHeap<Reverse<(u64, Token)>>,
     started: BTreeSet<JobId>,
@@ -135,13 +136,13 @@ struct Play {
     metrics: Metrics,
 }
 
-impl Play {
-    fn new(how: How, mut asks: Vec<Ask>) -> (Self, Vec<Shape>) {
+impl Simulation {
+    fn new(how: RackPolicy, mut asks: Vec<JobRequest>) -> (Self, Vec<Shape>) {
         let mut site = Site::default();
         for n in 0..MACHINES {
             let (block, rack) = (format!("b{:02}", n / BLOCK), format!("r{:03}", n / RACK));
             let labels = [("block", block.as_str()), ("rack", rack.as_str())];
-            site.join_with(&format!("n{n:04}"), hgx("h100"), if how == How::BestFit { &[] } else { &labels });
+            site.join_with(&format!("n{n:04}"), hgx("h100"), if how == RackPolicy::BestFit { &[] } else { &labels });
         }
         for (name, value, preempts) in [("low", 0, false), ("urgent", 100, true)] {
             let (name, tenants) = (name.to_owned(), Vec::new());
@@ -150,12 +151,12 @@ impl Play {
         }
         asks.sort_by_key(|ask| ask.at_ms);
         let in_a_rack = Topology { level: Level::Rack, required: true };
-        let requires = |ask: &Ask| match how {
-            How::BestFit | How::Domains => false,
-            How::Required => true,
-            How::Sparingly => usize::from(ask.nodes) < if ask.class == "urgent" { RACK / 2 } else { RACK },
+        let requires = |ask: &JobRequest| match how {
+            RackPolicy::BestFit | RackPolicy::Domains => false,
+            RackPolicy::Required => true,
+            RackPolicy::Sparingly => usize::from(ask.nodes) < if ask.class == "urgent" { RACK / 2 } else { RACK },
         };
-        let topology = |ask: &Ask| (requires(ask) && usize::from(ask.nodes) <= RACK).then_some(in_a_rack);
+        let topology = |ask: &JobRequest| (requires(ask) && usize::from(ask.nodes) <= RACK).then_some(in_a_rack);
         let shapes =
             asks.iter().map(|ask| Shape { topology: topology(ask), ..on_nodes(ask.nodes).gpus(ask.gpus) }).collect();
         let (now_ms, last_ask_ms) = (site.state.meta.clock_ms, asks.last().map_or(0, |ask| ask.at_ms));
@@ -198,7 +199,7 @@ impl Play {
         self.metrics
     }
 
-    /// To this time, in which nothing changes.
+    /// Advances to `to_ms`, with no event in between.
     fn pass(&mut self, to_ms: u64) {
         let (state, metrics) = (&self.site.state, &mut self.metrics);
         let ms = to_ms.min(self.last_ask_ms).saturating_sub(self.now_ms);
@@ -256,7 +257,7 @@ impl Play {
 
 impl Metrics {
     /// How long its collectives take, in percent of the shortest time.
-    fn count_gang(&mut self, ask: &Ask, place: &TaskPlacement) -> u64 {
+    fn count_gang(&mut self, ask: &JobRequest, place: &TaskPlacement) -> u64 {
         let crossed = |size: usize| {
             let domains = place.parts.iter().map(|part| (part.node.0 as usize - 1) / size);
             domains.collect::<BTreeSet<_>>().len() > 1
@@ -298,21 +299,21 @@ fn main() {
     for most in COLLECTIVES {
         println!("collectives take up to {most} % of a gang's run");
         for (name, how) in [
-            ("best fit", How::BestFit),
-            ("domains", How::Domains),
-            ("rack:require", How::Required),
-            ("rack:require, sparingly", How::Sparingly),
+            ("best fit", RackPolicy::BestFit),
+            ("domains", RackPolicy::Domains),
+            ("rack:require", RackPolicy::Required),
+            ("rack:require, sparingly", RackPolicy::Sparingly),
         ] {
             run(&seeds, most, name, how);
         }
     }
 }
 
-fn run(seeds: &[u64], most: u64, name: &str, how: How) {
+fn run(seeds: &[u64], most: u64, name: &str, how: RackPolicy) {
     let began = Instant::now();
     let (mut metrics, mut all_ms) = (Metrics::default(), 0);
     for seed in seeds {
-        let (play, shapes) = Play::new(how, draw(*seed, most));
+        let (play, shapes) = Simulation::new(how, draw(*seed, most));
         all_ms += play.last_ask_ms * (MACHINES * GPUS) as u64;
         metrics.add(play.run(&shapes));
     }

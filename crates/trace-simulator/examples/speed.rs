@@ -12,7 +12,7 @@ use trace_simulator::trace::{Trace, read};
 use trace_simulator::{Options, run};
 
 const JOBS: usize = 500_000;
-/// Of the log of Slurm.
+/// The number of rows in the Slurm log.
 const ROWS: usize = 1_000_000;
 
 /// More demand than 1,250 machines of 8 GPUs have: 1 to 64 GPUs, heavy-tailed run times, limits of 1 to 10 times those.
@@ -23,7 +23,7 @@ fn overloaded() -> Trace {
     for id in 0..JOBS {
         submit_s += [0, 0, 1, 1, 2][rng.below(5)];
         let gpus = [1, 1, 1, 1, 1, 2, 4, 8, 8, 64][rng.below(10)];
-        // Each half as often as the one before it is twice as long.
+        // Each doubling of the run time is half as likely.
         let doublings = (0..9).take_while(|_| rng.below(2) == 0).count();
         let duration_s = (200 + rng.below(200)) << doublings;
         let requested_s = 60 + duration_s * [2, 3, 6, 20][rng.below(4)] / 2;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// Each name stands once in `names`; its place there is its number.
+/// A name's number is its index in `names`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interner {
     ids: BTreeMap<String, u32>,

@@ -43,7 +43,7 @@ pub struct Capacity {
     pub mem_mib: u32,
 }
 
-/// What of a machine is free.
+/// A machine's free resources.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Free {
     pub whole: u32,
@@ -107,7 +107,7 @@ impl Free {
         shared.map(|(id, _)| Slot::Shared(*id)).chain(fresh).collect()
     }
 
-    /// Takes what fits. Returns the name of a shared GPU, which `give` needs.
+    /// Allocates a request that fits. Returns the name of a shared GPU, which `give` needs.
     pub fn take(&mut self, request: &Request, slot: Slot) -> Option<u16> {
         self.cpus -= request.cpus;
         self.mem_mib -= request.mem_mib;

@@ -1,5 +1,5 @@
-//! What became of the jobs of a simulation, and the figures by which policies are compared. Means and ratios are
-//! integers, in thousandths.
+//! The outcomes of a simulation's jobs, and the metrics that compare policies. Means and ratios are integers, in
+//! thousandths.
 
 use crate::trace::Trace;
 
@@ -80,8 +80,8 @@ impl Schedule {
         Some(outcome.wait_s(of.submit_s, of.duration_s))
     }
 
-    /// The GPU time that tenants lacked, in hundredths of a percent of the time demanded. A tenant lacks what it has
-    /// less than both its share and its demand. `shares` are GPU thousandths by tenant.
+    /// The GPU time by which tenants fell short of the lesser of their share and their demand, in hundredths of a
+    /// percent of the time demanded. `shares` are GPU thousandths by tenant.
     pub fn shortfall(&self, trace: &Trace, shares: &[u64]) -> u64 {
         // By tenant: the time, and by how much demand and allocation change then.
         let mut changes: Vec<Vec<(u64, i64, i64)>> = vec![Vec::new(); trace.tenants.len()];
@@ -157,7 +157,7 @@ fn lacked(mut changes: Vec<(u64, i64, i64)>, share: i64) -> u128 {
     sum
 }
 
-/// The value that so many percent of the ascending values do not exceed; 0 without values.
+/// A percentile of sorted values; 0 if there are none.
 pub fn percentile(ascending: &[u64], percent: usize) -> u64 {
     let at = (ascending.len() * percent).div_ceil(100);
     ascending.get(at.saturating_sub(1)).copied().unwrap_or(0)

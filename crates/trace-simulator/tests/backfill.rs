@@ -113,10 +113,10 @@ fn a_small_job_passes_only_where_it_delays_no_reservation() {
     assert_eq!(waits(&log, Queue::Easy { depth: 1 }), [0, 99, 148, 0, 0].map(Some));
 }
 
-/// Starts up to a moment are the same whatever the durations of the jobs are that have not ended by then: they are dealt
-/// out anew among those, long enough for them not to have ended.
+/// The starts up to a given time don't depend on the durations of unfinished jobs. The test shuffles those durations,
+/// keeping the jobs unfinished.
 #[test]
-fn durations_that_have_not_passed_decide_nothing() {
+fn future_durations_do_not_affect_starts() {
     let mut rng = Rng::new(7);
     let mut draw = |most: usize| rng.below(most) as u64;
     let rows: Vec<(u64, u64, u32, u64)> = (0..400)
@@ -153,9 +153,9 @@ fn durations_that_have_not_passed_decide_nothing() {
     }
 }
 
-/// The same where GPUs go round, for each time that a job holds any.
+/// The same property under time slicing, for every interval in which a job holds GPUs.
 #[test]
-fn nor_where_gpus_go_round() {
+fn future_durations_do_not_affect_time_slicing() {
     let mut rng = Rng::new(11);
     let line = |at: usize, rng: &mut Rng| {
         let duration = [300, 2_000, 9_000, 40_000][rng.below(4)] + rng.below(300);
@@ -227,7 +227,7 @@ fn a_young_job_goes_before_an_old_one_that_has_run_its_least_time() {
 }
 
 #[test]
-fn who_waited_long_is_preempted_for_no_young_job() {
+fn a_job_that_waited_long_is_not_preempted_for_a_young_one() {
     // The second waits for the first, which has a time limit and is not preempted; the third would take its turn from the second.
     let starts = |long: u64| -> Vec<u64> {
         let head = "id,submit_s,duration_s,gpus,requested_s\n";
@@ -254,13 +254,13 @@ fn each_time_a_job_is_preempted_after_a_longer_run() {
 }
 
 #[test]
-fn what_is_lent_comes_back() {
+fn borrowed_gpus_are_reclaimed() {
     let nodes = "name,gpus,gpu_type\nm,5,x\nn,5,y\n";
     let jobs = "a,0,9000,10,x\nb,2000,100,5,y\nc,2000,100,5,x\n";
     // Within 100 s the second has its share; the third has its tenant's own, which the first can't use alone.
     let of = outcomes(jobs, nodes, true);
     assert_eq!(of, [Some((0, 9_160, 1)), Some((2_000, 2_100, 0)), Some((2_000, 2_100, 0))]);
-    // Apart, the first fits nowhere.
+    // Without pooling, the first job fits nowhere.
     assert_eq!(outcomes(jobs, nodes, false), [None, Some((2_000, 2_100, 0)), Some((2_000, 2_100, 0))]);
 }
 

@@ -1,7 +1,7 @@
-//! How good the estimated start is: the planner itself, as a cluster runs it, over real logs of submissions under virtual
-//! time. Each log is one pool of equal machines with one GPU each; a job asks for as many as it had processors, and its time
-//! limit is what its user asked for. The baselines `ratio` and `easy` run the same jobs, and must come near. The
-//! logs are in $ARES_TEST_DATA/traces. Minutes in release:
+//! Measures the accuracy of start estimates, by running the real planner over real traces in virtual time. Each trace
+//! is one pool of equal one-GPU nodes. A job requests one per processor that it had, with its user's time limit. The
+//! baselines `ratio` and `easy` run the same jobs and must come close. The traces are in $ARES_TEST_DATA/traces. Takes
+//! minutes:
 //! `cargo test --release -p trace-simulator --test estimates -- --ignored --nocapture`.
 #![allow(clippy::print_stdout)]
 
@@ -24,16 +24,16 @@ use trace_simulator::policy::Policy;
 use trace_simulator::trace::{Trace, TraceJob, read};
 use trace_simulator::{Options, run};
 
-/// Jobs of a log that are played, from its beginning.
+/// The number of jobs replayed from the start of a trace.
 const JOBS: usize = 10_000;
-/// Of the jobs that wait one in so many is asked when it will start.
-const ASKED: usize = 10;
-/// Jobs of a log that are played where all waiting jobs have planned starts, which each cycle plans anew.
+/// One pending job in this many gets a start estimate.
+const SAMPLE_EVERY: usize = 10;
+/// The number of jobs replayed when every pending job gets a planned start, which each cycle recomputes.
 const RESERVED_JOBS: usize = 1_000;
 /// What the planner adds to a job's limit.
 const GRACE_MS: u64 = 10_000;
 
-struct Play {
+struct Replay {
     site: Site,
     cache: Cache,
     /// When a job really ends, in ms.
@@ -43,15 +43,15 @@ struct Play {
     limits: Limits,
 }
 
-/// What a job was told: the interval, if it has an end.
-struct Told {
+/// A job's estimated start interval, which may have no upper bound.
+struct Estimate {
     job: JobId,
     at_ms: u64,
     soonest_ms: u64,
     latest_ms: Option<u64>,
 }
 
-impl Play {
+impl Replay {
     /// Equal machines with one GPU each.
     fn new(machines: usize) -> Self {
         let one = MachineModel { gpu_type: "cpu", class: pairs(1, 0, 0), cores_by_numa: vec![1, 1], mem_mib: 1_000 };
@@ -73,7 +73,7 @@ impl Play {
         }
     }
 
-    /// Ends what ends before this time, with a cycle after each end.
+    /// Completes the jobs that end before this time, with a cycle after each.
     fn until(&mut self, time_ms: u64) {
         while let Some(Reverse((end, token))) = self.ends.peek().copied().filter(|Reverse((end, _))| *end <= time_ms) {
             self.ends.pop();
@@ -117,7 +117,7 @@ impl Play {
         id
     }
 
-    fn ask(&mut self, job: JobId) -> Told {
+    fn ask(&mut self, job: JobId) -> Estimate {
         let answer = why(&self.site.state, &mut self.cache, TaskKey::only(job), &self.site.unheard).expect("it waits");
         let now = self.site.state.meta.clock_ms;
         let time = |start| match start {
@@ -125,7 +125,7 @@ impl Play {
             Start::At(at_ms) => Some(at_ms),
             Start::Unknown => None,
         };
-        Told { job, at_ms: now, soonest_ms: time(answer.soonest).unwrap_or(now), latest_ms: time(answer.latest) }
+        Estimate { job, at_ms: now, soonest_ms: time(answer.soonest).unwrap_or(now), latest_ms: time(answer.latest) }
     }
 }
 
@@ -139,23 +139,23 @@ fn measure(name: &str, order: OrderBy, most_late: usize) {
     let pool: u32 = trace.machines.iter().map(|machine| machine.gpus).sum();
     trace.jobs.retain(|job| job.request.gpus <= pool);
     trace.jobs.truncate(JOBS);
-    let mut play = Play::new(pool as usize);
+    let mut play = Replay::new(pool as usize);
     play.site.policy(SetPolicy { order: Some(order), ..SetPolicy::default() });
-    let (mut told, mut waited, mut ids) = (Vec::new(), 0usize, Vec::new());
+    let (mut estimates, mut waited, mut ids) = (Vec::new(), 0usize, Vec::new());
     for job in &trace.jobs {
         play.until(job.submit_s * 1_000);
         let id = play.submit(job);
         ids.push(id);
         if !play.starts_ms.contains_key(&id) {
             waited += 1;
-            if waited.is_multiple_of(ASKED) {
-                told.push(play.ask(id));
+            if waited.is_multiple_of(SAMPLE_EVERY) {
+                estimates.push(play.ask(id));
             }
         }
     }
     play.until(u64::MAX / 2);
     let name = format!("{name}, {}", order.name());
-    report(&name, waited, &told, &play.starts_ms, most_late);
+    report(&name, waited, &estimates, &play.starts_ms, most_late);
     let slowdowns = trace.jobs.iter().zip(&ids).map(|(job, id)| slowdown(job, play.starts_ms[id] / 1_000));
     let mean = slowdowns.clone().sum::<u64>() / trace.jobs.len() as u64;
     println!("{name}: bounded slowdown {mean} thousandths, at worst {}", slowdowns.max().unwrap_or(0));
@@ -176,22 +176,24 @@ fn slowdown(job: &TraceJob, start_s: u64) -> u64 {
     ((wait_s + job.duration_s) * 1_000 / job.duration_s.max(10)).max(1_000)
 }
 
-fn report(name: &str, waited: usize, told: &[Told], starts_ms: &BTreeMap<JobId, u64>, most_late: usize) {
+fn report(name: &str, waited: usize, estimates: &[Estimate], starts_ms: &BTreeMap<JobId, u64>, most_late: usize) {
     // Each command takes a millisecond of the test's time.
     const SLACK_MS: u64 = 1_000;
-    let start = |told: &Told| starts_ms[&told.job];
-    let bounded: Vec<(&Told, u64)> = told.iter().filter_map(|told| Some((told, told.latest_ms?))).collect();
-    let late = bounded.iter().filter(|(told, latest)| start(told) > latest + SLACK_MS).count();
-    let early = bounded.iter().filter(|(told, _)| start(told) + SLACK_MS < told.soonest_ms).count();
-    let mut spare_s: Vec<u64> = bounded.iter().map(|(told, latest)| latest.abs_diff(start(told)) / 1_000).collect();
-    let mut waits_s: Vec<u64> = told.iter().map(|told| (start(told) - told.at_ms) / 1_000).collect();
+    let start = |estimate: &Estimate| starts_ms[&estimate.job];
+    let bounded: Vec<(&Estimate, u64)> =
+        estimates.iter().filter_map(|estimate| Some((estimate, estimate.latest_ms?))).collect();
+    let late = bounded.iter().filter(|(estimate, latest)| start(estimate) > latest + SLACK_MS).count();
+    let early = bounded.iter().filter(|(estimate, _)| start(estimate) + SLACK_MS < estimate.soonest_ms).count();
+    let mut spare_s: Vec<u64> =
+        bounded.iter().map(|(estimate, latest)| latest.abs_diff(start(estimate)) / 1_000).collect();
+    let mut waits_s: Vec<u64> = estimates.iter().map(|estimate| (start(estimate) - estimate.at_ms) / 1_000).collect();
     spare_s.sort_unstable();
     waits_s.sort_unstable();
     let at = |sorted: &[u64], percent: usize| sorted.get(sorted.len() * percent / 100).copied().unwrap_or(0);
     println!(
         "{name}: {waited} jobs waited, {} asked, {} told a latest start; in the interval {:.1} %, later {:.1} %, sooner {:.1} %; \
          between start and latest: median {} s, p95 {} s; waits: median {} s, p95 {} s",
-        told.len(),
+        estimates.len(),
         bounded.len(),
         share(bounded.len() - late - early, bounded.len()),
         share(late, bounded.len()),
@@ -227,9 +229,9 @@ fn sdsc_sp2() {
     measure("sdsc-sp2", OrderBy::Fifo, 5);
 }
 
-/// If all waiting jobs have planned starts, state exactly how long they run, and nothing fails: how many start later
-/// than they were first told, and how many there are.
-fn measure_kept(name: &str, mut play: Play, shape_of: impl Fn(u16) -> Shape) -> (usize, usize) {
+/// Counts the jobs that start later than first estimated, and all estimated jobs. Every pending job has a planned start
+/// and an exact time limit, and nothing fails.
+fn measure_kept(name: &str, mut play: Replay, shape_of: impl Fn(u16) -> Shape) -> (usize, usize) {
     let mut trace = log(name);
     let pool: u32 = trace.machines.iter().map(|machine| machine.gpus).sum();
     trace.jobs.retain(|job| job.request.gpus <= pool);
@@ -238,39 +240,44 @@ fn measure_kept(name: &str, mut play: Play, shape_of: impl Fn(u16) -> Shape) -> 
     play.site.tick_ms = 0;
     play.site.state.meta.settings.planning.reservations = u32::MAX;
     play.limits = Limits { steps: u64::MAX, ..Limits::default() };
-    let mut told = Vec::new();
+    let mut estimates = Vec::new();
     for job in &trace.jobs {
         play.until(job.submit_s * 1_000);
         let limit_ms = job.duration_s.max(1) * 1_000;
         let shape = shape_of(u16::try_from(job.request.gpus).expect("it fits the pool"));
         let id = play.submit_shape("all", shape, limit_ms, limit_ms + GRACE_MS);
         if !play.starts_ms.contains_key(&id) {
-            told.push(play.ask(id));
+            estimates.push(play.ask(id));
         }
     }
     play.until(u64::MAX / 2);
-    let late_ms = |told: &Told| play.starts_ms[&told.job].saturating_sub(told.latest_ms.unwrap_or(0));
-    let late: Vec<u64> = told.iter().map(late_ms).filter(|late| *late > 0).collect();
-    let soon =
-        told.iter().filter(|told| told.latest_ms.is_some_and(|latest| play.starts_ms[&told.job] < latest)).count();
+    let late_ms = |estimate: &Estimate| play.starts_ms[&estimate.job].saturating_sub(estimate.latest_ms.unwrap_or(0));
+    let late: Vec<u64> = estimates.iter().map(late_ms).filter(|late| *late > 0).collect();
+    let soon = estimates
+        .iter()
+        .filter(|estimate| estimate.latest_ms.is_some_and(|latest| play.starts_ms[&estimate.job] < latest))
+        .count();
     println!(
         "{name}: {} waited and were told a start, {} started later, by at most {} ms, {soon} sooner",
-        told.len(),
+        estimates.len(),
         late.len(),
         late.iter().max().unwrap_or(&0)
     );
-    assert!(told.len() > 100 && told.iter().all(|told| told.latest_ms.is_some()), "{name}: all are told a start");
-    (late.len(), told.len())
+    assert!(
+        estimates.len() > 100 && estimates.iter().all(|estimate| estimate.latest_ms.is_some()),
+        "{name}: all are told a start"
+    );
+    (late.len(), estimates.len())
 }
 
-/// If all processors are in one machine, no job starts later than it was told: later submissions are planned behind it.
+/// With all processors in one node, no job starts later than estimated, since later submissions are planned behind it.
 #[test]
 #[ignore = "minutes without optimisation: .ci/run has it in the simulator's build, with ARES_TEST_DATA"]
-fn a_start_that_was_told_is_kept() {
+fn no_job_starts_later_than_estimated() {
     for (name, processors) in [("kth-sp2", 100), ("sdsc-sp2", 128)] {
         let one = MachineModel { cores_by_numa: vec![processors], ..cpu_only() };
         let shape_of = |cores_per_rank| Shape { cores_per_rank, mem_mib_per_rank: 1, ..gpus(0) };
-        let (late, all) = measure_kept(name, Play::on(vec![one]), shape_of);
+        let (late, all) = measure_kept(name, Replay::on(vec![one]), shape_of);
         assert!(late == 0, "{name}: {late} of {all}");
     }
 }
@@ -281,7 +288,7 @@ fn a_start_that_was_told_is_kept() {
 #[ignore = "minutes without optimisation: .ci/run has it in the simulator's build, with ARES_TEST_DATA"]
 fn a_start_on_machines_is_nearly_always_kept() {
     for (name, machines) in [("kth-sp2", 100), ("sdsc-sp2", 128)] {
-        let (late, all) = measure_kept(name, Play::new(machines), |nodes| on_nodes(nodes).gpus(1));
+        let (late, all) = measure_kept(name, Replay::new(machines), |nodes| on_nodes(nodes).gpus(1));
         assert!(late * 20 <= all, "{name}: {late} of {all}");
     }
 }

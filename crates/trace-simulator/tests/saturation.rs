@@ -53,7 +53,7 @@ fn the_planner_drops_shares_that_do_not_fit() {
 }
 
 #[test]
-fn what_is_taken_comes_back() {
+fn released_resources_are_free_again() {
     let machine = Capacity { gpus: 2, gpu_type: 0, cpus: 8_000, mem_mib: 1_024 };
     let share = |milli| Request { gpus: 1, milli, cpus: 1_000, mem_mib: 1, types: 0 };
     let mut free = Free::of(&machine);

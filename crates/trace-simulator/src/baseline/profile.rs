@@ -1,5 +1,4 @@
-//! How many GPUs of a pool are free at each time to come. The caller decides which jobs are entered, and in which
-//! order.
+//! The free GPUs of a pool over future time. The caller decides which jobs are added, and in which order.
 
 /// `steps[i].1` GPUs are free from `steps[i].0` until the next step. Times ascend, in any unit, and the last step holds
 /// for ever. A clone serves to try planned starts.
@@ -17,7 +16,7 @@ impl Profile {
     /// Forgets the time before `now`. All later calls must be about `now` or later.
     pub fn advance(&mut self, now: u64) {
         let passed = self.steps.partition_point(|(at, _)| *at <= now).saturating_sub(1);
-        // Not each time, because the remaining steps are moved.
+        // Amortize the cost of shifting the remaining steps.
         if passed > self.steps.len() / 2 {
             self.steps.drain(..passed);
         }
@@ -28,14 +27,14 @@ impl Profile {
         self.steps[self.step_at(time)].1
     }
 
-    /// So many GPUs are free during all of [`from`, `until`).
+    /// Whether `gpus` are free during all of [`from`, `until`).
     pub fn fits(&self, from: u64, until: u64, gpus: u64) -> bool {
         let first = self.step_at(from);
         let within = self.steps[first..].iter().enumerate().take_while(|(at, step)| *at == 0 || step.0 < until);
         from >= until || within.into_iter().all(|(_, (_, free))| *free >= gpus)
     }
 
-    /// The earliest start at `from` or later at which so many GPUs stay free for `length`; `None` if there is none.
+    /// The earliest start at `from` or later at which `gpus` stay free for `length`, if any.
     pub fn earliest(&self, from: u64, length: u64, gpus: u64) -> Option<u64> {
         let mut start = None;
         for (at, free) in &self.steps[self.step_at(from)..] {
@@ -110,7 +109,7 @@ impl Profile {
 pub struct Availability(Vec<(u64, u64)>);
 
 impl Availability {
-    /// Until when so many GPUs stay free; `None` if they are not free at all.
+    /// Until when `gpus` stay free; `None` if they are not free at all.
     pub fn until(&self, gpus: u64) -> Option<u64> {
         let enough = self.0.partition_point(|(free, _)| *free >= gpus);
         enough.checked_sub(1).map(|last| self.0[last].1)

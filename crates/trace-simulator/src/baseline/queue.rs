@@ -42,7 +42,7 @@ struct Simulation<'a> {
     learned: RatioState,
 }
 
-/// What only `Queue::ResponseRatio` needs.
+/// State that only `Queue::ResponseRatio` needs.
 #[derive(Default)]
 struct RatioState {
     /// The run times of each user, as a cluster keeps them in its state.
@@ -152,7 +152,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Returns the time if the queue needs a look.
+    /// Returns the time if a scheduling pass is needed.
     fn arrive(&mut self, now: u64, at: usize) -> Option<u64> {
         self.advance(now);
         self.waiting.insert(at);
@@ -186,7 +186,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// The first waiting job at `from` or behind that may have enough free GPUs.
+    /// The first pending job at or after `from` that may have enough free GPUs.
     fn next_small(&self, from: usize, free: u64) -> Option<usize> {
         self.waiting.next(from, |request| self.is_small(request, free).then_some(u64::MAX))
     }
@@ -283,11 +283,11 @@ impl Simulation<'_> {
     }
 }
 
-/// The planned starts of one look, and what may start beside them.
+/// The planned starts of one scheduling pass, and the room left for backfill.
 struct Reservations {
     now: u64,
     count: usize,
-    /// What they leave free; `None` before the first.
+    /// The GPUs that the planned starts leave free; `None` until there is one.
     view: Option<(Profile, Availability)>,
 }
 

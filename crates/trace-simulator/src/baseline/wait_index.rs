@@ -1,5 +1,5 @@
-//! Searches the waiting jobs in the order of arrival without a look at each. For each request there is a tree, in which
-//! every branch has the shortest limit below it.
+//! Searches pending jobs in arrival order without a full scan. Each distinct request has a segment tree of the minimum
+//! time limit.
 
 use crate::resources::Request;
 
@@ -79,7 +79,7 @@ impl RequestGroup {
         if first >= self.positions.len() || self.shortest[1] > longest_s {
             return None;
         }
-        // Up to the first branch on the right that has one, then down to its leftmost.
+        // Climb to the first subtree on the right with a match, then descend to its leftmost match.
         let mut node = width + first;
         while self.shortest[node] > longest_s {
             while node % 2 == 1 {

@@ -73,7 +73,7 @@ impl Allocator {
         true
     }
 
-    /// It is known that such a job has no room now.
+    /// Whether this request is already known not to fit.
     pub fn refuses(&self, request: &Request) -> bool {
         self.refused.contains(request)
     }

@@ -29,7 +29,7 @@ pub enum Score {
 const LARGEST_CPUS: i64 = 128_000;
 const LARGEST_MILLI: i64 = 8_000;
 
-/// The version of the machine that answered, and the cost and slot; `None` where it has no room.
+/// The machine's version when it was scored, and the cost and slot; `None` if it has no room.
 type CachedScore = (u32, Option<(i64, Slot)>);
 
 /// Chooses machines, and caches the answer for each (request, machine) until the machine changes.
@@ -51,7 +51,7 @@ impl NodeScorer {
         Self { score, kinds, shapes: BTreeMap::new(), memo: Vec::new(), version: vec![1; machines], sizes }
     }
 
-    /// A job was placed on the machine, and cached answers are void.
+    /// Records a placement on the machine, which invalidates its cached scores.
     pub fn touched(&mut self, node: usize, request: &Request) {
         self.version[node] += 1;
         *self.sizes[node].entry(size_of(request)).or_default() += 1;

@@ -1,19 +1,19 @@
-//! What a log does not tell of a job, and what the comparison makes of it.
+//! Information that a log lacks about a job, and how the comparison handles that.
 
 use std::collections::BTreeMap;
 
-/// What becomes of jobs of which the log does not tell all.
+/// How jobs with incomplete information are treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Treatment {
-    /// They are not played.
+    /// They are not replayed.
     LeftOut,
-    /// They are played, and their waits are not compared.
+    /// They are replayed, but their waits are not compared.
     NotCompared,
-    /// They are played and compared, with an assumption.
+    /// They are replayed and compared, under an assumption.
     Assumed,
 }
 
-/// One thing that a log does not tell.
+/// One kind of missing information.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Caveat {
     Unreadable,
@@ -34,7 +34,7 @@ pub enum Caveat {
 }
 
 impl Caveat {
-    /// Its name in documents, and what it says of the jobs behind their number.
+    /// The caveat's name in the documentation, and the description that follows the job count.
     const fn name_and_description(self) -> (&'static str, &'static str) {
         match self {
             Caveat::Unreadable => ("unreadable", "rows can't be read"),
@@ -99,13 +99,13 @@ impl Caveat {
     }
 }
 
-/// How many jobs there are with each doubt. A job may have several.
+/// The number of jobs with each caveat. A job may have several.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caveats {
     counts: BTreeMap<Caveat, u64>,
-    /// What kept jobs back, in Slurm's words.
+    /// Job counts by Slurm's blocking reason.
     reasons: BTreeMap<String, u64>,
-    /// Of the first row that can't be read: its line, and why.
+    /// The line and the error of the first unparsable row.
     unread: Option<(usize, String)>,
 }
 
@@ -126,12 +126,12 @@ impl Caveats {
         self.unread.get_or_insert((line, why));
     }
 
-    /// Those that some job has, each with the number of jobs.
+    /// The caveats that occur, with their job counts.
     pub fn all(&self) -> impl Iterator<Item = (Caveat, u64)> + '_ {
         self.counts.iter().map(|(caveat, jobs)| (*caveat, *jobs))
     }
 
-    /// The words of Slurm that kept most jobs back, with their number.
+    /// Slurm's most common blocking reasons, with their job counts.
     pub fn reasons(&self) -> Vec<(&str, u64)> {
         let mut reasons: Vec<(&str, u64)> =
             self.reasons.iter().map(|(reason, jobs)| (reason.as_str(), *jobs)).collect();

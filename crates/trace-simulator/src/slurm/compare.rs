@@ -1,4 +1,4 @@
-//! Plays the jobs of a log on its machines, and sets their waits beside those of the log: by user, by size, and in all.
+//! Replays a log's jobs on its machines, and compares their waits with the logged ones: by user, by size and overall.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ const DAY_S: u64 = 86_400;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ComparedJob {
     pub id: JobId,
-    /// Machines alone kept it waiting from then on.
+    /// From this time on, the job waited only for resources.
     pub since_s: u64,
     pub slurm_start_s: u64,
     pub ares_start_s: u64,
@@ -46,7 +46,6 @@ impl ComparedJob {
     }
 }
 
-/// By what jobs are put together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupBy {
     All,
@@ -61,7 +60,7 @@ pub enum GroupBy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WaitStats {
     pub median_s: u64,
-    /// Nine in ten jobs waited no longer.
+    /// The 90th percentile.
     pub p90_s: u64,
     pub mean_s: u64,
 }
@@ -87,12 +86,12 @@ pub struct Group {
     pub why: &'static str,
 }
 
-/// What became of the machines in one schedule.
+/// Cluster utilization in one schedule.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
     /// GPU hours, or CPU hours where there are no GPUs.
     pub used_hours: f64,
-    /// The same that idled while jobs waited for as many.
+    /// The GPU or CPU hours that were idle while pending jobs requested as many.
     pub idle_hours: f64,
     pub used_percent: f64,
 }
@@ -105,7 +104,7 @@ pub struct Comparison {
     pub machines: u64,
     pub gpus: u64,
     pub cpus: u64,
-    /// The machines are those of a list, not only those on which jobs ran.
+    /// The machines come from a node list, not only from the jobs in the log.
     pub is_listed: bool,
     pub jobs: Vec<ComparedJob>,
     pub caveats: Caveats,
@@ -116,7 +115,7 @@ pub struct Comparison {
     overtakes: Vec<Overtakes>,
 }
 
-/// The sizes by which jobs are put together: the most that a job of it has, and its name.
+/// Job size buckets: the upper bound and the name.
 type SizeBuckets = &'static [(u32, &'static str)];
 const GPU_BUCKETS: SizeBuckets = &[
     (0, "no GPU"),
@@ -145,7 +144,7 @@ impl Comparison {
         let mut workload = Workload { machines: inventory.capacities(), first_cycle_s: from_s, ..Workload::default() };
         let mut machine_sets = BTreeMap::new();
         for record in &records {
-            let key = (record.partition, record.asked_type, record.constraint);
+            let key = (record.partition, record.requested_type, record.constraint);
             let (machine_set, is_relaxed) = *machine_sets.entry(key).or_insert_with(|| {
                 let (machines, is_relaxed) = inventory.eligible_machines(&log, record);
                 (workload.intern_machine_set(machines), is_relaxed)
@@ -179,19 +178,19 @@ impl Comparison {
         })
     }
 
-    /// What a job has of what is scarce: GPUs, or CPUs where there are no GPUs.
+    /// A job's amount of the scarce resource: GPUs, or CPUs in a cluster without GPUs.
     pub fn weight(&self, job: &ComparedJob) -> u32 {
         if self.gpus > 0 { job.gpus } else { job.cpus }
     }
 
-    /// All that there is of it.
+    /// The cluster's total of the scarce resource.
     pub fn capacity(&self) -> u64 {
         if self.gpus > 0 { self.gpus } else { self.cpus }
     }
 
-    /// The use of the machines if each job starts when `start_s` tells.
+    /// The utilization if each job starts at `start_s`.
     pub fn usage(&self, start_s: fn(&ComparedJob) -> u64) -> Usage {
-        // By time: how much more is in use from then on, and how much more is waited for.
+        // Events: the time, the change in usage, and the change in pending demand.
         let mut changes: Vec<(u64, i64, i64)> = Vec::with_capacity(3 * self.jobs.len());
         let within = |time_s: u64| time_s.clamp(self.from_s, self.until_s);
         for job in &self.jobs {
@@ -201,19 +200,19 @@ impl Comparison {
         }
         changes.sort_unstable();
         let (capacity, mut before_s) = (self.capacity() as i64, self.from_s);
-        let (mut used, mut asked) = (0i64, 0i64);
+        let (mut used, mut demand) = (0i64, 0i64);
         let mut usage = Usage::default();
-        for (at_s, more_used, more_asked) in changes {
+        for (at_s, more_used, more_demand) in changes {
             let hours = (at_s - before_s) as f64 / 3_600.0;
             usage.used_hours += hours * used as f64;
-            usage.idle_hours += hours * asked.min(capacity - used).max(0) as f64;
-            (before_s, used, asked) = (at_s, used + more_used, asked + more_asked);
+            usage.idle_hours += hours * demand.min(capacity - used).max(0) as f64;
+            (before_s, used, demand) = (at_s, used + more_used, demand + more_demand);
         }
         let all = capacity as f64 * (self.until_s - self.from_s) as f64 / 3_600.0;
         Usage { used_percent: 100.0 * usage.used_hours / all.max(f64::MIN_POSITIVE), ..usage }
     }
 
-    /// The jobs whose waits can be compared, put together: sizes in their order, others by the time that they gain.
+    /// Groups the comparable jobs. Size groups are sorted by size, others by the time gained.
     pub fn groups(&self, by: GroupBy) -> Vec<Group> {
         let sizes = if self.gpus > 0 { GPU_BUCKETS } else { CPU_BUCKETS };
         let key = |job: &ComparedJob| match by {
@@ -248,7 +247,7 @@ impl Comparison {
         groups.into_iter().map(|(_, group)| group).collect()
     }
 
-    /// With the seconds that its jobs gain together.
+    /// Builds a group, and returns the total seconds that its jobs gain.
     fn group(&self, name: &str, jobs: &[&ComparedJob], overtakes: Option<&Overtakes>) -> (i128, Group) {
         let (slurm_s, slurm) = waits(jobs, ComparedJob::slurm_wait_s);
         let (ares_s, ares) = waits(jobs, ComparedJob::ares_wait_s);
@@ -277,7 +276,7 @@ fn window(log: &Log) -> (u64, u64) {
     (from_s, until_s.max(from_s + 1))
 }
 
-/// The time from which the job waits for machines alone.
+/// The time from which the job waits only for resources.
 fn submit_s(job: &JobRecord, from_s: u64) -> u64 {
     if job.start_s < from_s {
         from_s
@@ -332,7 +331,7 @@ fn compared(job: &JobRecord, simulated: &Job, ares_start_s: u64, from_s: u64) ->
     }
 }
 
-/// The sum of the waits, and what is typical of them.
+/// The total wait, and summary statistics.
 fn waits(jobs: &[&ComparedJob], wait_s: fn(&ComparedJob) -> u64) -> (u128, WaitStats) {
     let mut waits: Vec<u64> = jobs.iter().map(|job| wait_s(job)).collect();
     waits.sort_unstable();
@@ -341,7 +340,7 @@ fn waits(jobs: &[&ComparedJob], wait_s: fn(&ComparedJob) -> u64) -> (u128, WaitS
     (sum, WaitStats { median_s: percentile(&waits, 50), p90_s: percentile(&waits, 90), mean_s })
 }
 
-/// Less than a minute, or a twentieth, is no difference.
+/// A difference below a minute or 5% counts as equal.
 fn change(slurm_s: u64, ares_s: u64) -> Change {
     let difference = slurm_s.abs_diff(ares_s);
     match difference >= 60 && difference * 20 >= slurm_s.max(ares_s) {
@@ -390,15 +389,15 @@ mod tests {
 ";
 
     #[test]
-    fn both_courses_stand_side_by_side() {
+    fn both_schedules_are_compared() {
         let found = compare(("month.txt", LOG), None).expect("a log");
         assert_eq!((found.machines, found.gpus, found.until_s - found.from_s), (2, 5, 37_200));
         assert_eq!(found.caveats.all().collect::<Vec<_>>(), [(Caveat::Begun, 1)]);
         let users = found.groups(GroupBy::User);
-        let told = |group: &Group| (group.name.clone(), group.slurm.median_s, group.ares.median_s, group.change);
-        let told: Vec<_> = users.iter().map(told).collect();
+        let summarize = |group: &Group| (group.name.clone(), group.slurm.median_s, group.ares.median_s, group.change);
+        let rows: Vec<_> = users.iter().map(summarize).collect();
         let equal = |name: &str, wait_s| (name.to_owned(), wait_s, wait_s, Change::Equal);
-        assert_eq!(told, [("cy".to_owned(), 6_600, 6_000, Change::Gains), equal("ann", 0), equal("bob", 6_600)]);
+        assert_eq!(rows, [("cy".to_owned(), 6_600, 6_000, Change::Gains), equal("ann", 0), equal("bob", 6_600)]);
         assert_eq!(users[0].why, "all jobs before them are done sooner");
         let sizes = found.groups(GroupBy::Size);
         assert_eq!((sizes.len(), sizes[0].name.as_str(), sizes[0].jobs), (1, "2 to 4 GPUs", 3));

@@ -1,6 +1,6 @@
 //! Limits on the input, and the error for a file that cannot be compared.
 
-/// Most jobs and machines of a log.
+/// The maximum numbers of jobs and machines in a log.
 pub const MAX_JOBS: usize = 2_000_000;
 pub const MAX_MACHINES: usize = 20_000;
 
@@ -11,7 +11,7 @@ pub struct InputError {
     pub remedy: Remedy,
 }
 
-/// What makes a file that can be.
+/// The command that produces a usable file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
     /// The command that `sacct_command` gives.

@@ -15,7 +15,7 @@ struct LoggedMachine {
     cpus: u64,
     mem_mib: u64,
     partitions: BTreeSet<u32>,
-    /// With the constraints of the jobs that ran there.
+    /// Includes the constraints of the jobs that ran there.
     features: BTreeSet<u32>,
     gpu_types: BTreeSet<u32>,
     is_out: bool,
@@ -27,7 +27,7 @@ pub(super) struct Inventory {
     machines: Vec<LoggedMachine>,
 }
 
-/// What jobs have on one machine while the log is walked.
+/// The resources in use on one machine during the scan of the log.
 #[derive(Clone, Default)]
 struct Load {
     gpus: u64,
@@ -37,8 +37,8 @@ struct Load {
 }
 
 impl Inventory {
-    /// Every machine that is listed, or on which a job ran. It has at least what was in use at a time: some sites give
-    /// out more than there is, and others note all memory for each job.
+    /// Every machine that is listed or ran a job. Its capacity is at least its peak usage, since some sites
+    /// oversubscribe and others record all memory for each job.
     pub fn of(log: &mut Log, nodes: &[Node<'_>]) -> Self {
         let listed: Vec<(u32, LoggedMachine)> = nodes.iter().map(|node| listed(log, node)).collect();
         let mut machines = vec![LoggedMachine::default(); log.machines.names.len()];
@@ -62,7 +62,7 @@ impl Inventory {
         Self { machines }
     }
 
-    /// A machine that ran nothing and is out of service has nothing to give.
+    /// A machine that ran nothing and is out of service has no capacity.
     pub fn capacities(&self) -> Vec<Capacity> {
         let of = |machine: &LoggedMachine| {
             let is_there = machine.has_run || !machine.is_out;
@@ -76,10 +76,10 @@ impl Inventory {
     /// The machines that a job may use, and whether its GPU type and its constraint had to be ignored.
     pub fn eligible_machines(&self, log: &Log, job: &JobRecord) -> (Vec<u32>, bool) {
         let is_any = log.partitions.name(job.partition).is_empty();
-        let any_type = log.gpu_types.name(job.asked_type).is_empty();
+        let any_type = log.gpu_types.name(job.requested_type).is_empty();
         let serves = |machine: &LoggedMachine| is_any || machine.partitions.contains(&job.partition);
         let suits = |machine: &LoggedMachine| {
-            (any_type || machine.gpu_types.contains(&job.asked_type)) && machine.meets(log, job.constraint)
+            (any_type || machine.gpu_types.contains(&job.requested_type)) && machine.meets(log, job.constraint)
         };
         let numbers = |suits: &dyn Fn(&LoggedMachine) -> bool| -> Vec<u32> {
             let all = (0u32..).zip(&self.machines);
@@ -128,7 +128,7 @@ impl Load {
 }
 
 impl LoggedMachine {
-    /// Features joined by `&` or by `|`. Anything else is met where such a job ran.
+    /// Evaluates features joined by `&` or by `|`. Any other constraint matches the machines where such a job ran.
     fn meets(&self, log: &Log, constraint: u32) -> bool {
         let text = log.constraints.name(constraint);
         if text.is_empty() || self.features.contains(&constraint) {

@@ -1,6 +1,6 @@
-//! Compares what happened on a Slurm site with what Ares would have done: reads a log of `sacct` and, if there is one, a
-//! list of machines by `scontrol`, plays the same jobs on the same machines, and gives both schedules with their waits.
-//! `caveats` tells what a log does not.
+//! Compares a Slurm site's history with what Ares would have done. Reads an `sacct` log and an optional `scontrol` node
+//! list, replays the jobs on the same machines, and returns both schedules with their waits. `caveats` lists what a log
+//! leaves out.
 
 mod caveats;
 mod compare;

@@ -13,7 +13,6 @@ use crate::rng::Rng;
 /// Some day in November 2026.
 const BEGIN_S: u64 = 1_793_664_000;
 
-/// A job as a test thinks of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RandomJob {
     id: JobId,
@@ -80,11 +79,11 @@ fn cell(job: &RandomJob, name: &str, write: Write) -> String {
     }
 }
 
-/// A log of these jobs in a drawn order of columns and rows, with steps between, in a drawn form.
+/// Renders these jobs as a log with a random format and order of columns and rows, interleaved with steps.
 fn written(jobs: &[RandomJob], rng: &mut Rng) -> String {
     let mut columns: Vec<&str> = COLUMNS.iter().map(|(_, name, _)| *name).chain(["ExitCode"]).collect();
     rng.shuffle(&mut columns);
-    // Users' own text, in which separators stand.
+    // Free text that contains separators.
     let has_names = rng.below(2) == 0;
     let separator = ["|", "\t", "^|^"][rng.below(3)];
     let end = ["\n", "\r\n", "\r"][rng.below(3)];
@@ -137,7 +136,7 @@ fn a_log_is_read_whatever_its_form() {
     }
 }
 
-/// Whatever stands in a file, it is compared or refused.
+/// Arbitrary input is either compared or rejected.
 #[test]
 fn no_text_breaks_a_comparison() {
     const PIECES: [&str; 16] =
@@ -167,7 +166,7 @@ fn row(id: &str, state: &str, times: [&str; 4], reason: &str) -> String {
 }
 
 #[test]
-fn what_a_log_does_not_tell_is_counted() {
+fn missing_information_is_counted() {
     let unknown = "Unknown";
     let rows = [
         row("1", "COMPLETED", ["08:00", "08:00", "08:00", "08:30"], "None"),

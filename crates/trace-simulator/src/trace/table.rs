@@ -1,5 +1,5 @@
 //! Reads tables as programs, people and spreadsheets save them: with commas, semicolons, tabs or bars, quotes, titles
-//! above the header, sums below the last, and numbers as a country writes them. Refuses what may mean two things.
+//! above the header, a row of totals, and localized numbers. Rejects ambiguous input.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +69,7 @@ impl<'a> Table<'a> {
         known: &'static [&'static str],
         needed: usize,
     ) -> Result<Self, TraceError> {
-        // The line that comes nearest tells what is missing.
+        // The closest match to a header determines which column is reported missing.
         let mut nearest = (0, 0, known[0]);
         for separator in SEPARATORS {
             for (at, head) in records(text, separator).take(MAX_TITLE_LINES).flatten().enumerate() {
@@ -277,8 +277,8 @@ fn thousandths(text: &str, separator: u8) -> Result<u64, String> {
     Ok(whole.parse::<u64>().unwrap_or(0) * 1_000 + fraction)
 }
 
-/// The digits before and behind the decimal sign, without separators of thousands. The error tells the two things that
-/// the text may mean; `None` if it means nothing.
+/// The digits before and after the decimal sign, without thousands separators. The error describes both readings of an
+/// ambiguous text, and is `None` for an invalid one.
 fn parts(text: &str, separator: u8) -> Result<(String, String), Option<String>> {
     const SPACES: [char; 6] = [' ', '\u{a0}', '\u{202f}', '\u{2009}', '\'', '\u{2019}'];
     let is_sign = |c: char| matches!(c, '.' | ',');
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_means_two_things_or_none_is_refused() {
+    fn ambiguous_and_invalid_numbers_are_rejected() {
         for (text, separator) in [("1,204", b','), ("1,204", b';'), ("1.204", b';'), ("12.204", b'\t')] {
             let refused = thousandths(text, separator).expect_err(text);
             assert!(refused.contains(" can be ") && refused.contains("; write "), "{refused}");

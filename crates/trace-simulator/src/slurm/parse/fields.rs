@@ -1,5 +1,5 @@
-//! The values that Slurm's commands print: times, limits, resources, ids of jobs, and lists of machines. `None` stands
-//! for a text that is no such value.
+//! Parses the values that Slurm's commands print: times, limits, resources, job ids and node lists. Invalid text gives
+//! `None`.
 
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
@@ -10,7 +10,7 @@ pub(crate) use vocabulary::hostlist::digits;
 pub(crate) enum Time {
     /// It has not come, or never will.
     Never,
-    /// Seconds since 1970 on a clock, and by how much that is ahead of UTC, if the text tells it.
+    /// Local seconds since 1970, and the UTC offset if the text has one.
     At(i64, Option<i64>),
 }
 
@@ -47,14 +47,14 @@ fn ahead_s(zone: &str) -> Option<i64> {
     Some(sign * (digits(hours)? * 3_600 + minutes * 60) as i64)
 }
 
-/// No limit is longer.
+/// An upper bound on time limits.
 const CENTURY_S: u64 = 100 * 366 * 86_400;
 
 /// How long a job may run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit {
     Seconds(u64),
-    /// There is none, or it is that of the partition, which the text does not tell.
+    /// Unlimited, or the partition's limit, which the text does not give.
     Open,
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct Tres<'a> {
     pub gpus: u64,
     /// Empty if the text names no type.
     pub gpu_type: &'a str,
-    /// Shares of GPUs, which are no whole ones.
+    /// The resources include fractions of GPUs.
     pub has_shares: bool,
 }
 

@@ -16,8 +16,8 @@ pub(crate) enum Column {
     Start,
     End,
     Limit,
-    Asked,
-    Got,
+    Requested,
+    Allocated,
     Machines,
     Constraints,
     Reason,
@@ -37,8 +37,8 @@ pub(crate) const COLUMNS: [(Column, &str, bool); 17] = [
     (Column::Start, "Start", true),
     (Column::End, "End", true),
     (Column::Limit, "Timelimit", true),
-    (Column::Asked, "ReqTRES", false),
-    (Column::Got, "AllocTRES", true),
+    (Column::Requested, "ReqTRES", false),
+    (Column::Allocated, "AllocTRES", true),
     (Column::Machines, "NodeList", false),
     (Column::Constraints, "Constraints", false),
     (Column::Reason, "Reason", false),
@@ -51,7 +51,7 @@ impl Column {
     }
 }
 
-/// Columns with users' own text. Slurm does not mark a separator in it, so a row may seem to have more fields.
+/// Free-text columns. Slurm does not escape separators in them, so a row may appear to have extra fields.
 const FREE_TEXT_COLUMNS: [&str; 10] = [
     "JobName",
     "Comment",
@@ -75,14 +75,14 @@ pub(crate) struct Header {
     texts: Option<(usize, usize)>,
 }
 
-/// One row, in which the separators in users' text are found.
+/// One row, allowing for separators in free text.
 pub(crate) struct Row<'h, 'a> {
     head: &'h Header,
     cells: &'h [&'a str],
 }
 
 impl Header {
-    /// `None` if the line names no job's id, and so is no header. Names are separated by what stands behind the first.
+    /// Parses a header; `None` if the line has no job id column. The separator is whatever follows the first name.
     pub fn find(line: &str) -> Option<Self> {
         let line = line.trim_start();
         let begin = line.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(line.len());
@@ -125,7 +125,7 @@ impl Header {
         cells.extend(line.split(self.separator.as_str()));
     }
 
-    /// The row with these cells; the error says why they are none.
+    /// Builds a row from these cells, or says why they don't form one.
     pub fn row<'h, 'a>(&'h self, cells: &'h [&'a str]) -> Result<Row<'h, 'a>, String> {
         let wrong = || Err(format!("{} fields, the header has {}", cells.len(), self.width));
         if cells.len() < self.width {

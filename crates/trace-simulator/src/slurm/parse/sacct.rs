@@ -1,4 +1,4 @@
-//! What a log of `sacct -P` tells of the jobs that ran, and what it does not.
+//! Parses an `sacct -P` log into job records and caveats.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use crate::resources::{MILLI_PER_GPU, Request, UNBOUNDED};
 use crate::slurm::caveats::{Caveat, Caveats};
 use crate::slurm::error::{InputError, MAX_JOBS, MAX_MACHINES};
 
-/// Most lines in which the header is looked for: a shell or a person may have written above it.
+/// Maximum number of lines searched for the header, since other text may precede it.
 const MAX_PREAMBLE_LINES: usize = 50;
 
-/// How the reasons begin that keep a job from free machines, in Slurm's words.
+/// Prefixes of the Slurm reasons that block a job even though machines are free.
 const BLOCKING_REASONS: [&str; 8] =
     ["Assoc", "QOS", "JobArrayTaskLimit", "Partition", "Licenses", "Reservation", "ReqNodeNotAvail", "BurstBuffer"];
 
@@ -35,15 +35,15 @@ pub(crate) struct JobRecord {
     /// What it had on each of its machines.
     pub part: Request,
     pub nodes: u32,
-    /// The type of GPUs that it asked for, and the one that it got.
-    pub asked_type: u32,
+    /// The requested and the allocated GPU type.
+    pub requested_type: u32,
     pub got_type: u32,
     pub constraint: u32,
     /// The place of its machines in `Log::lists`.
     pub list: u32,
-    /// What kept it waiting beside busy machines, by its number in `Log::reasons`.
+    /// What blocked the job other than busy machines, as an index into `Log::reasons`.
     pub kept_back: Option<u32>,
-    /// Its run time tells something of its user's next jobs.
+    /// Its run time is a useful predictor for its user's next jobs.
     pub predicts_runtime: bool,
     came_later: bool,
     was_interrupted: bool,
@@ -52,7 +52,7 @@ pub(crate) struct JobRecord {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Log {
-    /// In the order in which they came.
+    /// In arrival order.
     pub jobs: Vec<JobRecord>,
     pub users: Interner,
     pub accounts: Interner,
@@ -61,15 +61,15 @@ pub(crate) struct Log {
     pub gpu_types: Interner,
     pub constraints: Interner,
     pub machines: Interner,
-    /// The machines of jobs. Equal lists stand here once.
+    /// The jobs' machine lists, deduplicated.
     pub lists: Vec<Vec<u32>>,
     pub caveats: Caveats,
-    /// The last submission, and the last moment that the log tells of.
+    /// The last submission, and the latest time in the log.
     pub last_submit_s: u64,
     pub last_s: u64,
     reasons: Interner,
     list_of: BTreeMap<String, u32>,
-    /// What did not start, each with the number of jobs and the submission.
+    /// The records that never started, each with its job count and submission time.
     unstarted: BTreeMap<JobId, (Caveat, u64, u64)>,
     /// By how much the log's clock is ahead of UTC, if the log has zones.
     ahead_s: Option<i64>,
@@ -105,7 +105,7 @@ pub(crate) fn read(file: &str, text: &str) -> Result<Log, InputError> {
         head.split(line.trim_end_matches('\r'), &mut cells);
         let Err(why) = head.row(&cells).and_then(|row| log.enter(&row)) else { continue };
         if let Some(next) = Header::find(line) {
-            // Several logs were put together.
+            // Another header: several logs were concatenated.
             next.check(file)?;
             head = next;
         } else if lines.peek().is_none() && !text.ends_with(['\n', '\r']) {
@@ -131,7 +131,7 @@ impl Log {
         }
     }
 
-    /// Enters a row; the error says why it can't be read.
+    /// Adds a row, or says why it can't be parsed.
     fn enter(&mut self, row: &Row<'_, '_>) -> Result<(), String> {
         let id = read_cell(row, Column::Job, fields::row_id)?;
         if id == RowId::Step {
@@ -140,7 +140,7 @@ impl Log {
         let times = self.times(row)?;
         self.last_submit_s = self.last_submit_s.max(times.submit_s.unwrap_or(0));
         // Early versions give a job that was cancelled in the queue a start, and nothing else.
-        let has_run = !row.get(Column::Got).is_empty() || times.start_s != times.end_s;
+        let has_run = !row.get(Column::Allocated).is_empty() || times.start_s != times.end_s;
         match (id, times.start_s.filter(|_| has_run)) {
             (RowId::Job(id), Some(start_s)) => self.enter_job(row, id, &times, start_s)?,
             (RowId::Job(id), None) => self.enter_unstarted(row, id, 1, &times),
@@ -159,14 +159,14 @@ impl Log {
     }
 
     fn enter_job(&mut self, row: &Row<'_, '_>, id: JobId, times: &Times, start_s: u64) -> Result<(), String> {
-        let asked = read_cell(row, Column::Asked, fields::tres)?;
-        let got = read_cell(row, Column::Got, fields::tres)?;
+        let requested = read_cell(row, Column::Requested, fields::tres)?;
+        let got = read_cell(row, Column::Allocated, fields::tres)?;
         let limit_s = match read_cell(row, Column::Limit, fields::limit)? {
             Limit::Seconds(seconds) => Some(seconds),
             Limit::Open => None,
         };
         let list = self.list(row.get(Column::Machines))?;
-        let has = if got.cpus + got.gpus > 0 { got } else { asked };
+        let has = if got.cpus + got.gpus > 0 { got } else { requested };
         let nodes = has.nodes.max(self.lists[list as usize].len() as u64).clamp(1, MAX_MACHINES as u64);
         // While it ran, clocks were set back by an hour.
         let end_s = times.end_s.map(|end_s| if end_s < start_s { (end_s + 3_600).max(start_s) } else { end_s });
@@ -186,7 +186,7 @@ impl Log {
             gpus: has.gpus.min(u64::from(UNBOUNDED)) as u32,
             part: part_of(&has, nodes),
             nodes: nodes as u32,
-            asked_type: self.gpu_types.intern(asked.gpu_type),
+            requested_type: self.gpu_types.intern(requested.gpu_type),
             got_type: self.gpu_types.intern(got.gpu_type),
             constraint: self.constraints.intern(row.get(Column::Constraints)),
             list,
@@ -229,7 +229,7 @@ impl Log {
         Ok(place)
     }
 
-    /// Drops rows that tell of the same attempt, counts what is in doubt, and puts the jobs into their order.
+    /// Drops duplicate rows of an attempt, counts caveats, and sorts the jobs.
     fn settle(&mut self) {
         self.jobs.sort_by_key(|job| (job.id, job.start_s, job.end_s.is_none()));
         self.jobs.dedup_by_key(|job| (job.id, job.start_s));
@@ -241,7 +241,7 @@ impl Log {
                 self.caveats.add_kept_back(self.reasons.name(reason));
             }
         }
-        // Of several logs that were put together, an early one may show a job waiting that ran later.
+        // In concatenated logs, an early one may show a job as pending that ran later.
         for (id, (caveat, jobs, submit_s)) in std::mem::take(&mut self.unstarted) {
             let behind = self.jobs.partition_point(|job| (job.id, job.start_s) < (id, submit_s));
             if self.jobs.get(behind).is_none_or(|job| job.id != id) {
@@ -266,7 +266,7 @@ impl JobRecord {
     }
 }
 
-/// The value of a cell; the error names the column and what stands there.
+/// Parses a cell. The error names the column and its content.
 fn read_cell<'a, T>(row: &Row<'_, 'a>, column: Column, read: fn(&'a str) -> Option<T>) -> Result<T, String> {
     let text = row.get(column);
     read(text).ok_or_else(|| format!("{} is {text:?}", column.name()))

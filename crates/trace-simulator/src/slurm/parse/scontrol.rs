@@ -20,7 +20,7 @@ pub(crate) struct Node<'a> {
 /// `file` names the list in errors.
 pub(crate) fn read<'a>(file: &str, text: &'a str) -> Result<Vec<Node<'a>>, InputError> {
     let blocks = text.split("NodeName=").skip(1);
-    // What is cut at the end has no resources.
+    // A truncated last entry has no resources, and is skipped.
     let nodes: Vec<Node<'a>> = blocks.filter_map(node).collect();
     match nodes.len() {
         0 => Err(InputError::in_nodes(format!("{file} is not a node list from scontrol"))),
@@ -31,7 +31,7 @@ pub(crate) fn read<'a>(file: &str, text: &'a str) -> Result<Vec<Node<'a>>, Input
     }
 }
 
-/// `None` for one without resources, or one that is yet to come.
+/// `None` for a node without resources, or a future one.
 fn node(block: &str) -> Option<Node<'_>> {
     let name = block.split_whitespace().next()?;
     let value = |key: &str| {
