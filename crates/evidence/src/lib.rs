@@ -24,7 +24,7 @@ pub enum Judgement {
     Broken(Counterexample),
 }
 
-/// What the history held.
+/// Statistics of a checked history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
     /// Revisions of the first and the last event; 0 in an empty history.
@@ -61,7 +61,7 @@ pub struct Counterexample {
 /// One event that the counterexample rests on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fact {
-    /// From 1.
+    /// The line number, from 1.
     pub line: u64,
     pub revision: u64,
     pub text: String,

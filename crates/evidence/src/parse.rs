@@ -15,7 +15,7 @@ pub const MAX_LINE_BYTES: u64 = 16 << 20;
 pub struct Header {
     /// [`FORMAT`].
     pub ares_history: u32,
-    /// Hex.
+    /// The cluster id in hexadecimal.
     pub cluster_id: String,
     /// Generation of the cluster: 0 until the first restore from a backup.
     pub generation: u32,

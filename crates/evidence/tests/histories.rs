@@ -1,4 +1,4 @@
-//! Hand-made histories: a whole one that holds, one for each thing that must not be, and files that are no histories.
+//! Synthetic histories: a valid one, one for each violation, and malformed files.
 
 use evidence::{Counterexample, Counts, Judgement, ParseError, judge};
 use serde_json::{Value, json};
@@ -138,7 +138,7 @@ fn a_history_that_holds_is_counted() {
 }
 
 #[test]
-fn two_results_of_a_job_are_told_with_their_tokens_and_revisions() {
+fn two_results_of_a_job_are_reported_with_their_tokens_and_revisions() {
     let twice = HistoryBuilder::new()
         .job(1, 1, 1)
         .grant(1, 7, 1, ONE)
@@ -146,9 +146,9 @@ fn two_results_of_a_job_are_told_with_their_tokens_and_revisions() {
         .revision(&[("/results/1", result(1, 7, 1))]);
     let story = twice.broken();
     assert_eq!(story.invariant, "result_once");
-    let told = story.to_string();
-    assert!(told.contains("Job 1 has two committed results"), "{told}");
-    assert!(told.contains("revision 3") && told.contains("revision 4, line 9") && told.contains("token 7"), "{told}");
+    let text = story.to_string();
+    assert!(text.contains("Job 1 has two committed results"), "{text}");
+    assert!(text.contains("revision 3") && text.contains("revision 4, line 9") && text.contains("token 7"), "{text}");
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn a_torn_gang_is_found() {
     assert_eq!(fewer_gpus.broken().invariant, "gang_whole");
     let one_node = HistoryBuilder::new().job(1, 2, 1).grant(1, 1, 1, &[("n1", &["GPU-a"]), ("n1", &["GPU-b"])]);
     assert_eq!(one_node.broken().invariant, "gang_whole");
-    // Open on how many nodes, but not how many GPUs each has.
+    // The number of nodes is open, but not the GPUs on each.
     HistoryBuilder::new().job(1, 0, 2).grant(1, 1, 1, BOTH).ended(1, 1, 1).holds();
     let open = HistoryBuilder::new().job(1, 0, 3).grant(1, 1, 1, BOTH);
     assert_eq!(open.broken().invariant, "gang_whole");
@@ -259,7 +259,7 @@ fn an_empty_file_shows_nothing_and_breaks_nothing() {
 }
 
 #[test]
-fn what_is_no_history_is_refused_with_line_and_column() {
+fn a_malformed_history_is_rejected_with_line_and_column() {
     let good = r#"{"key":"/state/1","type":"PUT","value":{},"mod_revision":1}"#;
     let refused = |text: &[u8]| match judge(text) {
         Err(ParseError::Text { line, column, what }) => (line, column, what),

@@ -93,7 +93,7 @@ bugs! {
     LearnerCounts "learner_counts";
     /// An attempt starts before the fence file that names it is on disk.
     FenceNotSynced "fence_not_synced";
-    /// A partner says that it has no guest for a loan, and does not refuse that loan for good.
+    /// A partner reports that it has no guest for a loan, without permanently refusing that loan.
     UnknownIsBack "unknown_is_back";
     /// Home starts a job whose loan is open.
     StartWhileAway "start_while_away";
@@ -101,31 +101,31 @@ bugs! {
     ResultForgottenEarly "result_forgotten_early";
     /// A guest's fencing token is the partner's own.
     TokensOfThePartner "tokens_of_the_partner";
-    /// A restored partner takes what was offered to its old life.
+    /// A restored partner accepts offers made to its earlier generation.
     OfferToAnyLife "offer_to_any_life";
-    /// A restored partner gives jobs back before the attempts that it can't know are dead.
+    /// A restored partner returns jobs before the attempts that its backup lacks are dead.
     NoSpan "no_span";
     /// A restored partner starts its guests again, with tokens that they may have had.
     TokensGoOn "tokens_go_on";
-    /// A restored home starts jobs before its partners have told what they hold.
+    /// A restored home starts jobs before its partners have reported what they hold.
     HomeAsksNoPartner "home_asks_no_partner";
-    /// A restored home hears of no partner that its copy lacks.
+    /// A restored home never learns of partners that its backup lacks.
     PartnersNotNamed "partners_not_named";
-    /// A restored home takes up each loan that it hears of, also an older one.
+    /// A restored home adopts every reported loan, even an older one.
     AnyLoanAdopted "any_loan_adopted";
-    /// A restored home ends a cancelled job before its partners have told.
+    /// A restored home ends a cancelled job before its partners have reported.
     CancelledAtOnce "cancelled_at_once";
-    /// A partner listens to the old life of a restored home.
+    /// A partner accepts messages from a restored home's earlier generation.
     OldHomeHeard "old_home_heard";
-    /// A restored home believes what an earlier life of it was told.
+    /// A restored home accepts responses meant for its earlier generation.
     AnswersToAnyLife "answers_to_any_life";
     /// Home takes the result of a loan that is over.
     AnyLoanMayEndIt "any_loan_may_end_it";
-    /// A partner's new leader gives guests with a time bound all of that time.
+    /// A partner's new leader restarts the time bounds of its guests.
     RightByOffice "right_by_office";
-    /// A partner counts a time bound from home's answer, not from its own question.
+    /// A partner counts a time bound from home's response, not from its own challenge.
     RightByAnswer "right_by_answer";
-    /// Home answers that question without a check that its leader still leads.
+    /// Home responds to a challenge without confirming that its leader still leads.
     DeposedAnswers "deposed_answers";
 }
 
