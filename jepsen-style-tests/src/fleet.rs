@@ -30,7 +30,7 @@ pub struct Fleet {
     _agents: JoinSet<()>,
 }
 
-/// Of one machine.
+/// The counters of one agent.
 #[derive(Default)]
 struct AgentStats {
     /// When a heartbeat was last acknowledged, by [`boot_ms`]; 0 = never.
@@ -40,13 +40,13 @@ struct AgentStats {
     expired: AtomicU64,
 }
 
-/// Of all machines.
+/// The totals over all agents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct FleetStats {
-    /// Machines of which a heartbeat was ever acknowledged, and the time since the oldest of their last acknowledgements.
+    /// The number of agents with an acknowledged heartbeat, and the age of the oldest of their last acknowledgements.
     pub heard: u64,
     pub longest_silence_ms: u64,
-    /// Attempts that run, that were ever started, and that ended since their lease did.
+    /// Counts of attempts: running, ever started, and ended by lease expiry.
     pub running: u64,
     pub started: u64,
     pub expired: u64,
@@ -102,22 +102,32 @@ struct Agent {
     parts: BTreeMap<u64, Part>,
     max_token: u64,
     events: mpsc::UnboundedSender<Event>,
-    told: mpsc::Sender<(u64, SessionEvent)>,
+    session_events: mpsc::Sender<(u64, SessionEvent)>,
     figures: Arc<AgentStats>,
 }
 
 async fn run(number: usize, client: Client, figures: Arc<AgentStats>) {
     let (events, mut inbox) = mpsc::unbounded_channel();
-    let (told, mut messages) = mpsc::channel(16);
+    let (session_events, mut messages) = mpsc::channel(16);
     let (core, parts) = (Core::new((0, 0)), BTreeMap::new());
-    let mut agent =
-        Agent { number, core, client, session: None, sessions: 0, parts, max_token: 0, events, told, figures };
+    let mut agent = Agent {
+        number,
+        core,
+        client,
+        session: None,
+        sessions: 0,
+        parts,
+        max_token: 0,
+        events,
+        session_events,
+        figures,
+    };
     loop {
         let now = boot_ms();
         let wake = agent.parts.values().map(|part| part.deadline).fold(agent.core.next_wake(now), u64::min);
         let event = tokio::select! {
             Some(event) = inbox.recv() => Some(event),
-            Some((session, told)) = messages.recv() => agent.heard(session, told),
+            Some((session, session_event)) = messages.recv() => agent.on_session_event(session, session_event),
             () = tokio::time::sleep(Duration::from_millis(wake.saturating_sub(now))) => Some(Event::Tick),
         };
         let now = boot_ms();
@@ -135,9 +145,9 @@ async fn run(number: usize, client: Client, figures: Arc<AgentStats>) {
 }
 
 impl Agent {
-    fn heard(&mut self, number: u64, told: SessionEvent) -> Option<Event> {
+    fn on_session_event(&mut self, number: u64, session_event: SessionEvent) -> Option<Event> {
         let session = self.session.as_mut().filter(|session| session.number == number)?;
-        Some(match told {
+        Some(match session_event {
             SessionEvent::Opened(stream) => {
                 session.stream = Some(stream);
                 Event::Connected
@@ -161,21 +171,22 @@ impl Agent {
             Action::Doubt => self.session.iter().for_each(Session::doubt),
             Action::Connect => {
                 self.sessions += 1;
-                let (hello, told) = (self.message(0, Vec::new()), self.told.clone());
-                self.session = Some(Session::open(&self.client, hello, self.sessions, told, LogThrottle::default()));
+                let (hello, session_events) = (self.message(0, Vec::new()), self.session_events.clone());
+                self.session =
+                    Some(Session::open(&self.client, hello, self.sessions, session_events, LogThrottle::default()));
             }
             Action::Heartbeat { number, tokens } => {
                 if let Some(session) = &self.session {
                     session.send(self.message(number, tokens));
                 }
             }
-            Action::Fetch(job_ids) => self.ask(|client| async move {
+            Action::Fetch(job_ids) => self.spawn_rpc(|client| async move {
                 let fetched = client.fetch_bodies(v1::FetchBodiesRequest { job_ids }).await;
                 fetched.map_or(Event::BodiesFailed, |reply| Event::Bodies(reply.bodies))
             }),
             Action::Report(items) => {
                 let request = v1::ReportRequest { node_id: self.core.node_id(), epoch: self.core.epoch(), items };
-                self.ask(|client| async move {
+                self.spawn_rpc(|client| async move {
                     match for_report(&client).report(request).await {
                         Ok(reply) => Event::Reported(reply.refusals),
                         Err(error) => Event::ReportFailed { stale_epoch: error.reason() == reason::EPOCH_STALE.name },
@@ -191,7 +202,7 @@ impl Agent {
             }
             Action::Open { token, .. } => self.start(token),
             Action::Stop { token, signal, .. } => self.end(token, Exit { code: 0, signal }, Cause::Stopped),
-            // These machines have no program for containers, and the leader ends what overruns its limit.
+            // These nodes have no container runtime, and the leader enforces time limits.
             Action::Contain { .. }
             | Action::Notice { .. }
             | Action::Limit { .. }
@@ -204,7 +215,7 @@ impl Agent {
         let (machine, max_token) = (Some(facts(self.number)), self.max_token);
         let request =
             v1::RegisterRequest { machine, max_token, running, finished, dead, after_epoch, ..Default::default() };
-        self.ask(|client| async move {
+        self.spawn_rpc(|client| async move {
             match for_registration(&client, overtaken).register(request).await {
                 Ok(reply) if reply.node_id == 0 => Event::Overtaken { epoch: reply.epoch },
                 Ok(reply) => Event::Registered(reply),
@@ -213,7 +224,7 @@ impl Agent {
         });
     }
 
-    fn ask<F: Future<Output = Event> + Send + 'static>(&self, call: impl FnOnce(Client) -> F) {
+    fn spawn_rpc<F: Future<Output = Event> + Send + 'static>(&self, call: impl FnOnce(Client) -> F) {
         let (answer, events) = (call(self.client.clone()), self.events.clone());
         tokio::spawn(async move { events.send(answer.await).is_ok() });
     }
@@ -237,7 +248,7 @@ impl Agent {
         part.has_started = true;
         let (ranks, ends_at_once) = (part.ranks, part.ends_at_once);
         self.figures.started.fetch_add(1, Relaxed);
-        self.tell(token, ranks, &RankState::Started);
+        self.report_ranks(token, ranks, &RankState::Started);
         if ends_at_once {
             self.end(token, Exit { code: 0, signal: 0 }, Cause::Own);
         }
@@ -249,7 +260,7 @@ impl Agent {
             true => Outcome::Exited { exit, cause, at: boot_ms(), used: ResourceUsage::default() },
             false => Outcome::NeverStarted,
         };
-        self.tell(token, part.ranks, &RankState::Ended(outcome));
+        self.report_ranks(token, part.ranks, &RankState::Ended(outcome));
     }
 
     fn expire(&mut self, now: u64) {
@@ -261,7 +272,7 @@ impl Agent {
         }
     }
 
-    fn tell(&self, token: u64, ranks: u32, rank: &RankState) {
+    fn report_ranks(&self, token: u64, ranks: u32, rank: &RankState) {
         for local in 0..ranks {
             let _ = self.events.send(Event::Rank { token, local, rank: rank.clone() });
         }

@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-/// What is added to the number of a process whose call has an unknown outcome: what it asked for may still happen, so it is another
-/// process from then on.
+/// Added to a process number after a call with an unknown outcome. That call may still take effect, so the client
+/// continues as a new process.
 pub const RETIRED: usize = 1_000;
 
 /// Appends events; shared by all clients of a run.
@@ -35,11 +35,11 @@ impl History {
             "type": kind, "f": f, "key": key, "value": value,
         });
         *count += 1;
-        // A full disk shows when the run ends: `close` tells.
+        // `close` reports a full disk.
         let _ = writeln!(file, "{event}");
     }
 
-    /// Events, once all are on disk.
+    /// Flushes the history, and returns the number of events.
     pub fn close(&self) -> Result<u64, String> {
         let mut out = self.out.lock().expect("no writer panics");
         out.1.flush().map_err(|error| format!("the history could not be written: {error}"))?;

@@ -1,5 +1,5 @@
-//! The page of a run, one file that needs nothing else: the verdict, what it rests on, and over one axis of time the faults, the rate and
-//! the latency of calls, and each client's slow and unanswered ones. Made from the history's lines; it judges nothing.
+//! Renders a run as a self-contained HTML page: the verdict, its evidence, and a timeline of faults, call rates,
+//! latencies, and each client's slow and unanswered calls. It reads the history and checks nothing.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -19,7 +19,7 @@ const LANE: f64 = 12.0;
 const BINS: f64 = 540.0;
 /// A call that took longer is shown in its client's lane.
 const SLOW_S: f64 = 1.0;
-/// Latencies are shown from 1 ms to 100 s, each power of ten as high as the other.
+/// The range of the logarithmic latency axis.
 const LATENCIES_S: (f64, f64) = (0.001, 100.0);
 
 /// A fault from its beginning to its end.
@@ -33,7 +33,7 @@ struct FaultSpan {
 
 /// A client's call.
 struct Call {
-    /// Of the client, whatever number it went on with.
+    /// The client's lane, which stays the same when its process number changes.
     lane: u64,
     f: String,
     from: f64,
@@ -47,12 +47,12 @@ struct Call {
 struct Timeline {
     strikes: Vec<FaultSpan>,
     calls: Vec<Call>,
-    /// Of each line of the history by its number, for violations that name it.
+    /// The time of each event by number, for violations that cite one.
     times: BTreeMap<u64, f64>,
     end: f64,
 }
 
-/// Writes the page beside the history of a run: where it is.
+/// Writes the page next to the run's history, and returns its path.
 pub fn write(out: &Path, title: &str, verdict: &Verdict) -> Result<PathBuf, String> {
     let story = story(&reads::load(&out.join("history.jsonl"))?);
     let path = out.join("report.html");
@@ -155,7 +155,7 @@ fn list(out: &mut String, heading: &str, class: &str, texts: &[String]) {
     out.push_str("</ul>");
 }
 
-/// When the lines of the history were written that violations name: `event 12`, `events 12 to 15`.
+/// The times of the events that violations cite, as in `event 12` or `events 12 to 15`.
 fn marks(verdict: &Verdict, story: &Timeline) -> Vec<f64> {
     let mut found = Vec::new();
     for violation in &verdict.violations {
@@ -209,7 +209,7 @@ fn drawing(story: &Timeline, marks: &[f64], height: f64, inside: &str) -> String
     out
 }
 
-/// Names of faults under each other as far as they would overlap.
+/// Draws the fault names, stacking those that would overlap.
 fn timeline(story: &Timeline, marks: &[f64]) -> String {
     let mut rows: Vec<f64> = Vec::new();
     let mut inside = String::new();
@@ -292,7 +292,7 @@ fn latencies(story: &Timeline, marks: &[f64]) -> String {
     drawing(story, marks, PLOT, &inside)
 }
 
-/// Of sorted numbers, at least one.
+/// `sorted` must not be empty.
 fn quantile(sorted: &[f64], share: f64) -> f64 {
     sorted[((sorted.len() as f64 * share) as usize).min(sorted.len() - 1)]
 }

@@ -1,7 +1,7 @@
-//! Real processes under faults: the harness that starts, kills, freezes and restarts them and cuts their power, the load
-//! that remembers what was acknowledged, and the checks of what must hold afterwards. Single stories are in `tests/`;
-//! the long runs, `powercut`, `corruption`, `duplicate_requests` and `nemesis`, are started by `run`. `sim` and
-//! `raft_sim` simulate whole clusters and groups of replicas, in virtual time. `fleet` is many agents in one process.
+//! Fault-injection tests of real processes: a harness that starts, kills, freezes and restarts them and cuts their
+//! power, workloads that record what was acknowledged, and invariant checkers. Short scenarios are in `tests/`. The
+//! `run` script starts the long ones: `powercut`, `corruption`, `duplicate_requests` and `nemesis`. `sim` and
+//! `raft_sim` simulate whole clusters and Raft groups in virtual time. `fleet` runs many agents in one process.
 
 pub mod checkers;
 pub mod cluster;

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Failures after which a run that goes on gives up.
+/// Even with `keep_going`, a run stops after this many failures.
 const MAX_FAILURES: usize = 20;
 
-/// When no further seed begins.
+/// When to stop starting seeds.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub count: u64,
@@ -22,7 +22,7 @@ pub struct Limits {
     pub keep_going: bool,
 }
 
-/// Runs seeds on so many threads: `one` makes the report of the nth, or says that it is enough; `add` gets each as it comes.
+/// Runs seeds in parallel. `one` returns the nth report or ends the run; `add` receives each report as it arrives.
 pub fn run<R: Send>(
     limits: Limits,
     one: impl Fn(u64) -> Option<R> + Sync,
@@ -60,7 +60,7 @@ pub fn run<R: Send>(
     });
 }
 
-/// The hash of a set of seeds with one more: the same whatever order they come in.
+/// Adds a seed to an order-independent hash of a set of seeds.
 pub fn with_seed(hash: u64, seed: u64, trace: u64) -> u64 {
     let mut one = [0; 16];
     one[..8].copy_from_slice(&seed.to_le_bytes());
@@ -84,8 +84,7 @@ pub fn spread(of: impl Iterator<Item = u64>) -> String {
     )
 }
 
-/// The end of a verdict: what was seen sometimes, what a `big` set should have seen and did not, failed seeds, and the hash. Whether
-/// everything held.
+/// Finishes a verdict with the coverage reached and missed, the failed seeds and the hash. Returns whether it passed.
 pub fn conclude(
     text: &mut String,
     sometimes: &BTreeMap<String, u64>,
@@ -121,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn no_seed_a_failed_one_or_what_was_never_reached_is_no_evidence() {
+    fn no_seeds_a_failure_or_missing_coverage_invalidates_a_run() {
         assert!(valid(&["a", "b"], Some(&["a"]), &[], 9));
         assert!(valid(&["b"], None, &[], 9), "few seeds need not reach all");
         assert!(!valid(&["b"], Some(&["a"]), &[], 9));
@@ -130,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_ends_a_run_unless_it_goes_on_and_enough_is_enough() {
+    fn a_run_stops_when_done_or_at_a_failure_without_keep_going() {
         let seen = |limits: Limits, until: u64| {
             let mut seen = Vec::new();
             run(limits, |nth| (nth < until).then_some(nth), |nth| *nth >= 3, |nth| seen.push(nth));
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_of_a_set_knows_no_order() {
+    fn the_hash_of_a_set_is_order_independent() {
         let both =
             |first: (u64, u64), second: (u64, u64)| with_seed(with_seed(0, first.0, first.1), second.0, second.1);
         assert_eq!(both((1, 7), (2, 8)), both((2, 8), (1, 7)));

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The fewest faults found that still fail, with at most `left` runs; what is left of them afterwards.
+/// The smallest failing subset found. Each run decrements `left`, and the search stops at zero.
 pub fn minimize<T: Clone>(faults: &[T], left: &mut usize, fails: impl Fn(&[T]) -> bool) -> Vec<T> {
     let mut best = faults.to_vec();
     let mut chunks = 2;
@@ -49,7 +49,7 @@ pub fn keep(found: &impl Serialize, invariant: &str, dir: &Path) -> io::Result<P
     Ok(path)
 }
 
-/// What was kept in a directory, by the names of its files.
+/// Loads the saved schedules of a directory, by file name.
 pub fn kept<C: DeserializeOwned>(dir: &Path) -> io::Result<Vec<(PathBuf, C)>> {
     let mut files: Vec<PathBuf> =
         dir.read_dir()?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<_, _>>()?;
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_fails_together_is_found_and_no_run_is_made_beyond_the_limit() {
+    fn shrinking_finds_interacting_faults_within_its_budget() {
         let faults: Vec<u32> = (0..40).collect();
         let (runs, mut left) = (Cell::new(0), 200);
         let fails = |some: &[u32]| {

@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-/// Violations, and reasons for which the run shows nothing.
+/// Violations, and reasons why the run is inconclusive.
 #[derive(Debug, Default)]
 pub struct Verdict {
-    /// What must hold and did not, as told by a check.
+    /// The violations that the checks reported.
     pub violations: Vec<String>,
-    /// Why the run is no evidence: it did not come to its end, too little load.
+    /// Why the run is inconclusive, such as an early end or too little load.
     pub empty: Vec<String>,
-    /// Kinds of faults that were asked for and never took effect: it is no evidence for these.
+    /// The requested fault kinds that never took effect, and so were not tested.
     pub idle: Vec<String>,
     /// Figures, in the order in which they are shown.
     pub figures: Vec<(String, String)>,

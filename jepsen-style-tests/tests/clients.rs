@@ -74,7 +74,7 @@ fn a_lock_goes_to_the_next_waiter_when_its_session_ends_and_the_old_token_is_no_
         assert!(!waiting.granted, "it is held");
         assert!(client.validate(validate(held.token)).await.expect("answered").held);
 
-        // A leader change is no end of a session that is kept alive.
+        // A session that is kept alive survives a leader change.
         let (leader, term) = cluster.wait_for_leader().await;
         cluster.kill_replica(leader);
         cluster.find_leader(term, WAIT_TIMEOUT).await.expect("another leads");

@@ -43,9 +43,9 @@ fn a_flipped_byte_in_the_log_stops_that_replica_with_file_and_offset_and_the_oth
         let file = fs::OpenOptions::new().write(true).open(&segment).expect("opened");
         file.write_all_at(&[bytes[end / 2] ^ 0x10], (end / 2) as u64).expect("written");
 
-        let (code, said) = cluster.restart_and_end(leader).expect("it ends");
+        let (code, log) = cluster.restart_and_end(leader).expect("it ends");
         let name = segment.file_name().and_then(|name| name.to_str()).expect("a name");
-        assert!(code == 1 && said.contains(name) && said.contains("offset"), "{said}");
+        assert!(code == 1 && log.contains(name) && log.contains("offset"), "{log}");
         assert_eq!(fs::read(&segment).expect("read")[end / 2], bytes[end / 2] ^ 0x10, "the files are as they were");
         load.more(50, WAIT_TIMEOUT).await.expect("the others go on");
         let acks = load.finish().await;
@@ -120,7 +120,7 @@ fn a_full_disk_acknowledges_nothing_hands_over_and_resumes_when_there_is_space()
         for at in 0..6 {
             let open = v1::OpenSessionRequest {
                 request_id: proto::request_id(),
-                // Large enough that what the log may still write by its reserve can't take all of them.
+                // Large enough that the log's reserve cannot hold all of these requests.
                 owner: format!("{at}{}", "x".repeat(200)),
                 ttl_ms: 60_000,
             };

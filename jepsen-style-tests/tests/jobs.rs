@@ -1,4 +1,4 @@
-//! Running jobs under the death of what supervises them.
+//! Running jobs while the processes that supervise them are killed.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -216,7 +216,7 @@ fn a_cancelled_job_is_dead_with_all_its_children() {
 }
 
 #[test]
-fn a_dead_agents_node_is_silent_whichever_replica_is_asked() {
+fn every_replica_reports_a_dead_agents_node_as_silent() {
     block_on(async {
         let mut cluster = Cluster::start(3).await;
         cluster.agent("n1", "").await;

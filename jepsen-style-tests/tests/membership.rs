@@ -162,13 +162,13 @@ fn a_replica_joins_over_64_kib_a_second() {
         return;
     }
     let replicas = ["r0", "r1", "r2"];
-    // Before this test makes threads that must be on it.
+    // Create the network before any thread that must be in it.
     let network = Network::make(&replicas, 1).expect("a network");
     block_on(async {
         let setup = Setup { network: Some(network.clone()), ..Setup::with_replicas(replicas.len()) };
         let mut cluster = Cluster::with(setup).await.expect("a cluster");
         for _ in 0..JOBS {
-            // What can't be made smaller on its way.
+            // Random text, so that compression does not shrink the transfer.
             let noise = Alphanumeric.sample_string(&mut rand::rng(), COMMAND);
             let job = v1::JobSpec { hold: true, ..shell_job(&noise) };
             let request = v1::SubmitJobRequest::new(job, USER);

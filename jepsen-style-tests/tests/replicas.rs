@@ -7,7 +7,7 @@ use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, block_on};
 use jepsen_style_tests::workloads::submissions::{Ack, Load};
 use proto::v1;
 
-/// Between two progress looks of a load, on a busy machine.
+/// How long the load may take to make progress on a busy machine.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn nothing_lost_and_equal(cluster: &Cluster, acks: &[Ack]) {
@@ -26,7 +26,7 @@ fn a_random_replica_is_killed_25_times_under_load_and_no_acknowledged_job_is_los
             // A small fixed generator: the same victims in each run, the timing is what differs.
             choice = choice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             let victim = match round % 3 {
-                // Every third time surely the leader.
+                // Every third victim is the leader.
                 0 => cluster.wait_for_leader().await.0,
                 _ => (choice >> 33) as usize % 3,
             };

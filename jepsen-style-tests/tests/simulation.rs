@@ -1,4 +1,4 @@
-//! The simulation itself: it is deterministic, it is what it says, and what it once found stays found.
+//! Tests the simulator itself: its determinism, its coverage and its regression corpus.
 
 use std::path::Path;
 use std::process::Command;
@@ -24,13 +24,13 @@ fn a_seed_is_the_same_run_twice_in_one_process_and_in_another() {
     let hash = hash_of(SEEDS[0]);
     assert_eq!(hash_of(SEEDS[0]), hash, "in the same process");
     let this = std::env::current_exe().expect("a program knows its own path");
-    let told = || {
+    let subprocess_hash = || {
         let args = ["--exact", "simulation::the_hash_of_a_seed", "--ignored", "--nocapture"];
         let output = Command::new(&this).args(args).output().expect("it starts");
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         text.lines().find_map(|line| line.strip_prefix("hash ").map(str::to_owned)).unwrap_or(text)
     };
-    assert_eq!([told(), told()], [hash.to_string(), hash.to_string()], "in two others");
+    assert_eq!([subprocess_hash(), subprocess_hash()], [hash.to_string(), hash.to_string()], "in two others");
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn another_seed_is_another_run() {
 }
 
 #[test]
-fn what_was_found_once_is_not_found_again() {
+fn the_regression_corpus_passes() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
     for (path, corpus) in shrink::kept::<Corpus>(&dir).expect("what was kept") {
         let report = corpus.run(false);

@@ -43,11 +43,11 @@ pub fn plant(name: &str) -> Result<(), String> {
     Err(format!("--planted {name} needs a build with planted bugs: jepsen-style-tests/run makes it"))
 }
 
-/// The table bug -> invariant -> seeds.
+/// Prints, for each bug, the invariant that catches it and the seeds needed.
 #[cfg(feature = "planted")]
 pub fn hunt(options: &Planted) -> ExitCode {
     use jepsen_style_tests::sim::planted_bugs;
-    // A planted bug ends many runs by a panic of the state machine's own checks: they are counted, not told.
+    // Planted bugs often trip the state machine's own assertions. Count those panics without printing them.
     std::panic::set_hook(Box::new(|_| {}));
     let mut good = true;
     if let Some(plain) = &options.plain {
@@ -92,7 +92,7 @@ pub fn hunt(_: &Planted) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// The table bug -> invariant -> runs and time, of real processes.
+/// Prints, for each bug, the invariant that catches it in real processes, and the runs and time needed.
 pub fn hunt_in_real_runs(only: &[String]) -> ExitCode {
     let wanted: Vec<_> =
         planted_bugs::ALL.iter().filter(|one| only.is_empty() || only.iter().any(|name| name == one.bug)).collect();
@@ -120,9 +120,11 @@ pub fn hunt_in_real_runs(only: &[String]) -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn first_words(said: &[String]) -> String {
-    let short =
-        said.iter().take(2).map(|text| text.lines().next().unwrap_or_default().chars().take(90).collect::<String>());
+fn first_words(messages: &[String]) -> String {
+    let short = messages
+        .iter()
+        .take(2)
+        .map(|text| text.lines().next().unwrap_or_default().chars().take(90).collect::<String>());
     short.collect::<Vec<_>>().join("; ")
 }
 

@@ -23,7 +23,7 @@ use nightly::Nightly;
 use simulations::RaftSeed;
 use simulations::Sim;
 
-/// A simulation makes and drops small things all the time.
+/// Simulations make many small allocations.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -245,7 +245,7 @@ fn corrupted(times: usize, seed: u64) -> Verdict {
     print_verdict(&title, cluster::block_on(corruption::run(&corruption::Plan { times, seed, planted: None })))
 }
 
-/// The faults without those that can't be made here; `None` if one of these may not be skipped.
+/// Drops the faults that this machine cannot inject; `None` if one of them may not be skipped.
 fn possible(faults: Vec<Fault>, allow_skip: &[Fault], pairs: bool) -> Option<Vec<Fault>> {
     let wanted = pairs || faults.iter().any(|fault| fault.needs() == Some(Prerequisite::Network));
     let network = if wanted { Prerequisite::Network.available() } else { Ok(()) };

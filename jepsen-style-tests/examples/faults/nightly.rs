@@ -34,7 +34,7 @@ struct Part {
 fn parts(seconds: f64, seed: u64, night: &Path, soak: bool) -> Vec<Part> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
-    // So many seeds are never reached; they have `run` optimise all of the simulator.
+    // This seed count is never reached. It makes `run` build the whole simulator with optimisations.
     let limits = format!("--seeds 100000000 --wall-seconds {} --jobs {cores} --keep-going", (seconds / 6.0) as u64);
     let simulation = |tier: &str| {
         let kept = night.join(tier);

@@ -1,4 +1,4 @@
-//! `run sim`: seeds of each tier, and what was kept of earlier failures.
+//! `run sim`: runs seeds of each tier, and replays the corpus of earlier failures.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -137,7 +137,7 @@ fn simulate_federation(options: &Sim) -> ExitCode {
     if failed == 0 && missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Whether the tier has such faults.
+/// Checks that the tier supports the requested fault kinds.
 fn known_kinds(options: &Sim) -> Result<(), String> {
     let kinds: Vec<&str> = match options.tier {
         Tier::Core => schedule::KINDS.to_vec(),
@@ -163,7 +163,7 @@ fn known_kinds(options: &Sim) -> Result<(), String> {
     }
 }
 
-/// Runs what was kept in a directory; `run` tells which invariant is broken, and how.
+/// Replays a corpus directory. `run` returns the violated invariant and the details.
 fn replay<C: DeserializeOwned>(dir: &Path, run: impl Fn(&C) -> Option<(String, String)>) -> ExitCode {
     let kept = match shrink::kept(dir) {
         Ok(kept) if !kept.is_empty() => kept,
@@ -220,7 +220,7 @@ fn simulate_raft(_: Sim) -> ExitCode {
     ExitCode::from(2)
 }
 
-/// The disks are in memory where the machine has a place for that.
+/// Keeps the simulated disks on an in-memory file system, if there is one.
 #[cfg(feature = "simulated")]
 pub fn one_raft_seed(options: &RaftSeed) -> ExitCode {
     if let Err(why) = options.planted.as_deref().map_or(Ok(()), plant) {

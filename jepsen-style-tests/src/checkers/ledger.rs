@@ -1,6 +1,6 @@
-//! What jobs did, as they wrote it themselves into files outside all faults: `start`, a `beat` each 200 ms, `end` in a ledger that records
-//! all and refuses nothing, so that it shows two attempts that were alive at once; and effects behind a fence for each job, that an
-//! older attempt can't pass. The checks are pure.
+//! Checks what jobs actually did, from files that they write themselves and that no fault touches. The ledger accepts
+//! every `start`, `beat` (each 200 ms) and `end` line, so it reveals two attempts that were alive at once. Side effects
+//! go through a per-job fence, which an older attempt can't pass. The checks are pure functions.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +13,7 @@ use crate::cluster::process;
 
 /// How many beats longer each rank of a machine runs than the one before it.
 const STAGGER: u32 = 8;
-/// Effects of each attempt that ran to its end.
+/// The number of side effects of an attempt that runs to completion.
 const EFFECTS: usize = 2;
 /// Time from one beat of a rank to the next.
 pub const BEAT_INTERVAL: Duration = Duration::from_millis(200);
@@ -46,7 +46,7 @@ pub struct Sink {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceLeft {
     pub node: String,
-    /// Of the machine's uptime, read just before the cut.
+    /// The machine's uptime just before the cut.
     pub cut_ms: u64,
     /// The highest token that was started there; 0 = there was no file, or a damaged one.
     pub max_token: u64,
@@ -67,9 +67,9 @@ impl Sink {
         Ok(sink)
     }
 
-    /// A shell script that writes to the ledger for `beats` x 200 ms, the second rank of a machine for longer than the first. The first
-    /// rank has an effect at the start and one at the end, and ends with the code of a refusal if a later attempt came. One line is one
-    /// append, below the size up to which appends don't mix.
+    /// A shell script that writes to the ledger for `beats` x 200 ms; a node's second rank runs longer than its first.
+    /// The first rank has a side effect at the start and at the end, and exits with the fence's refusal code if a later
+    /// attempt exists. Each line is one append, small enough to be atomic.
     pub fn script(&self, beats: u32) -> String {
         format!(
             "f='{}'; e='{}'/$ARES_JOB_ID; say() {{ read -r up _ < /proc/uptime; \
@@ -85,7 +85,7 @@ impl Sink {
         )
     }
 
-    /// Keeps what the power cuts of the run left, to be judged with what the jobs wrote.
+    /// Saves the fence files' contents after power cuts, to be checked against the ledger.
     pub fn keep(&self, fences: &[FenceLeft]) -> Result<(), String> {
         let text = serde_json::to_vec(fences).map_err(|error| error.to_string())?;
         fs::write(&self.fences, text).map_err(|error| format!("{}: {error}", self.fences.display()))
@@ -129,10 +129,10 @@ pub struct Line {
     pub attempt: u32,
     pub rank: u32,
     pub token: u64,
-    /// Of the machine's uptime, read just before the line was written.
+    /// The machine's uptime just before the line was written.
     pub at_ms: u64,
     pub node: String,
-    /// Each with its node's name before it.
+    /// GPU names, prefixed with the node's name.
     pub gpus: Vec<String>,
 }
 
@@ -169,7 +169,7 @@ type RankKey = (u64, u32, u32);
 pub struct Ledger {
     /// First and last line of each rank that had a GPU, by GPU and then by (job, attempt, rank).
     held: BTreeMap<String, BTreeMap<RankKey, (u64, u64)>>,
-    /// By job, in the order in which they passed.
+    /// Side effects by job, in the order in which they passed the fence.
     effects: BTreeMap<u64, Vec<Effect>>,
     lives: BTreeMap<u64, BTreeMap<u32, AttemptSpan>>,
     /// Two ranks of one attempt must carry the same token.
@@ -221,7 +221,7 @@ impl Ledger {
         self.lives.get(&job)?.last_key_value().map(|(attempt, _)| *attempt)
     }
 
-    /// Behind a fence nothing of an older attempt follows a later one's, and no effect of an attempt is there twice.
+    /// Checks that no side effect of an older attempt follows a later attempt's, and that none is duplicated.
     pub fn effects_fenced(&self) -> Result<(), String> {
         for (job, effects) in &self.effects {
             for two in effects.windows(2) {
@@ -251,7 +251,7 @@ impl Ledger {
         self.fences.len()
     }
 
-    /// `fence_kept`: what had started before its machine's power was cut, the fence file on the machine's disk knows.
+    /// `fence_kept`: the fence file on disk covers every attempt that started before the power cut.
     pub fn fence_kept(&self) -> Result<(), String> {
         for left in &self.fences {
             let starts = self.starts.get(&left.node).map(Vec::as_slice).unwrap_or_default();
@@ -345,7 +345,7 @@ impl Ledger {
         }
     }
 
-    /// The first finding over neighbouring attempts of a job.
+    /// The first violation between consecutive attempts of a job.
     fn each_next(
         &self,
         wrong: impl Fn(u64, (u32, AttemptSpan), (u32, AttemptSpan)) -> Option<String>,
@@ -356,7 +356,7 @@ impl Ledger {
                 if let Some(found) = before.and_then(|before| wrong(*job, before, (*attempt, *life))) {
                     return Err(found);
                 }
-                // The widest reach of all earlier attempts counts, not only the last one's.
+                // Compare with the latest end of all earlier attempts, not only that of the previous one.
                 let reach = before.map_or(0, |(_, old)| old.last_ms).max(life.last_ms);
                 before = Some((*attempt, AttemptSpan { last_ms: reach, ..*life }));
             }

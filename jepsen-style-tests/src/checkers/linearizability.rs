@@ -9,7 +9,7 @@ pub trait Model {
     type State: Clone + Default + Eq + Hash;
     type Call;
 
-    /// The state after the call, if the object may answer as it was answered.
+    /// The state after the call, or `None` if the model does not allow the recorded response.
     fn step(state: &Self::State, call: &Self::Call) -> Option<Self::State>;
 }
 
@@ -17,27 +17,27 @@ pub trait Model {
 #[derive(Clone, Debug)]
 pub struct Timed<C> {
     pub call: C,
-    /// In any unit that grows with time.
+    /// The invocation time, in any monotonic unit.
     pub from: u64,
-    /// `None`: its outcome is unknown.
+    /// The completion time; `None` if the outcome is unknown.
     pub to: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     Found,
-    /// No order explains the answers; the most calls that one explains.
+    /// No linearization exists. Holds the length of the longest partial one.
     None {
         explained: usize,
     },
-    /// More was tried than is allowed: no verdict.
+    /// The search exceeded its budget, so there is no verdict.
     GivenUp,
 }
 
-/// What was tried: at most so many states of the search, about 100 bytes each.
+/// The search budget. Each state takes about 100 bytes.
 const MAX_SEARCH_STATES: usize = 2_000_000;
 
-/// Looks for an order of the calls in which each answer is right, and no call comes before one that had ended when it began.
+/// Searches for a linearization: an order of the calls that satisfies the model and respects real-time precedence.
 pub fn order<M: Model>(calls: &[Timed<M::Call>]) -> Order {
     let (mut answered, mut unknown): (Vec<_>, Vec<_>) = calls.iter().partition(|call| call.to.is_some());
     answered.sort_by_key(|call| call.from);
@@ -45,7 +45,7 @@ pub fn order<M: Model>(calls: &[Timed<M::Call>]) -> Order {
     Search::<M> { answered, unknown, tried: HashSet::new(), explained: 0 }.run()
 }
 
-/// Calls by their beginnings, so that those that may come next lie close together: a long history costs a look at few of them a step.
+/// Calls are sorted by invocation time, so each step examines only a few neighbours, even in a long history.
 struct Search<'a, M: Model> {
     answered: Vec<&'a Timed<M::Call>>,
     unknown: Vec<&'a Timed<M::Call>>,
@@ -56,9 +56,9 @@ struct Search<'a, M: Model> {
 /// Which calls have taken effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct LinearizedSet {
-    /// All answered ones before this, and not this one.
+    /// The first completed call that has not been linearized.
     first: usize,
-    /// Those behind it.
+    /// The linearized calls after `first`.
     beyond: BTreeSet<usize>,
     unknown: BTreeSet<usize>,
 }
@@ -77,8 +77,8 @@ impl LinearizedSet {
     }
 }
 
-/// One choice: which calls have taken effect, what the object is then, and which call is to be tried next: an answered one, or behind
-/// all of these one of unknown outcome.
+/// A choice point: the linearized calls, the resulting state, and the next call to try. Calls with an unknown outcome
+/// are tried after all completed ones.
 struct SearchFrame<S> {
     done: LinearizedSet,
     state: S,
@@ -90,7 +90,7 @@ impl<M: Model> Search<'_, M> {
         let answered = self.answered.len();
         let mut path = vec![SearchFrame { done: LinearizedSet::default(), state: M::State::default(), next: 0 }];
         while let Some(place) = path.last_mut() {
-            // No open call may begin behind the end of another open one.
+            // The next call must have begun before any remaining call ended.
             let Some(end) = self.first_end(&place.done) else { return Order::Found };
             if place.next < answered && self.answered[place.next].from > end {
                 place.next = answered;
@@ -124,7 +124,7 @@ impl<M: Model> Search<'_, M> {
         Order::None { explained: self.explained }
     }
 
-    /// When the first call that was answered and has not taken effect yet ended; `None`: all have.
+    /// The earliest end among the completed calls not yet linearized; `None` if there are none.
     fn first_end(&self, done: &LinearizedSet) -> Option<u64> {
         let mut first = None;
         for at in done.first..self.answered.len() {
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(order::<Register>(&[write, read(1, 20), read(0, 30)]), Order::None { explained: 2 });
     }
 
-    /// Clients that write and read at random instants of a register that is right, and what they saw.
+    /// A random history of reads and writes on a correct register.
     fn good(seed: u64, calls: usize) -> Vec<Timed<Call>> {
         let mut rng = StdRng::seed_from_u64(seed);
         let (mut value, mut history) = (0, Vec::new());

@@ -1,5 +1,5 @@
-//! The objects that clients saw in a run, and their histories in the form that the search takes: each job is a cell that a submission
-//! fills, each lock is a queue whose first has it. Built from the history's lines alone.
+//! Sequential models for the linearizability search, and their calls extracted from a history. A job is a cell that its
+//! submission fills. A lock is a queue whose head holds it.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::linearizability::{Model, Order, Timed, order};
 
-/// A job by its id: not there until its submission.
+/// A job, which does not exist until it is submitted.
 struct Job;
 
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ impl Model for Job {
     }
 }
 
-/// A lock whose sessions do not end by themselves.
+/// A lock whose sessions never expire.
 struct Lock;
 
 /// Holder and queue; the holder's token, once it was seen; the highest token that was seen.
@@ -56,7 +56,7 @@ enum LockCall {
 }
 
 impl Queue {
-    /// The holder's token is this: it is the known one, or higher than any before.
+    /// Records the holder's token, which must be the known one or higher than all earlier ones.
     fn with_token(mut self, token: u64) -> Option<Self> {
         match self.token {
             Some(known) if known != token => return None,
@@ -112,7 +112,7 @@ impl Model for Lock {
 pub struct SearchResult {
     pub objects: usize,
     pub calls: usize,
-    /// Objects without a verdict: the run is no evidence then.
+    /// Objects on which the search gave up. Any makes the run inconclusive.
     pub given_up: usize,
 }
 
@@ -165,7 +165,7 @@ impl SearchResult {
     }
 }
 
-/// A call from its first line to its last: event numbers are times, for lines are written in the order of time.
+/// A call's invocation and completion. Event numbers serve as times, since events are written in order.
 struct RecordedCall<'a> {
     begin: &'a Value,
     end: Option<&'a Value>,
@@ -176,13 +176,13 @@ impl RecordedCall<'_> {
         number(self.begin, "i")
     }
 
-    /// `None`: unknown, or never answered.
+    /// The response and its time; `None` if the outcome is unknown.
     fn answer(&self) -> Option<(&Value, u64)> {
         let end = self.end.filter(|end| end["type"] == "ok")?;
         Some((&end["value"], number(end, "i")))
     }
 
-    /// It was refused: nothing happened.
+    /// Whether the call was rejected, and so had no effect.
     fn failed(&self) -> bool {
         self.end.is_some_and(|end| end["type"] == "fail")
     }
@@ -192,8 +192,8 @@ fn number(event: &Value, field: &str) -> u64 {
     event[field].as_u64().unwrap_or_default()
 }
 
-/// All calls of clients by what they do, in the order of their beginnings. A process does one thing at a time.
-fn spoken(events: &[Value]) -> Result<Vec<(&str, RecordedCall<'_>)>, String> {
+/// All client calls with their operations, in invocation order. A process has one call in flight at a time.
+fn recorded_calls(events: &[Value]) -> Result<Vec<(&str, RecordedCall<'_>)>, String> {
     let mut open: BTreeMap<u64, usize> = BTreeMap::new();
     let mut all: Vec<(&str, RecordedCall<'_>)> = Vec::new();
     for event in events {
@@ -212,7 +212,7 @@ fn spoken(events: &[Value]) -> Result<Vec<(&str, RecordedCall<'_>)>, String> {
 
 fn jobs(events: &[Value]) -> Result<Histories<JobCall>, String> {
     let mut histories = Histories::new();
-    for (f, call) in spoken(events)? {
+    for (f, call) in recorded_calls(events)? {
         let Some((value, to)) = call.answer() else { continue };
         let (key, made) = match f {
             "submit" => (value.to_string(), JobCall::Submit),
@@ -235,7 +235,7 @@ fn jobs(events: &[Value]) -> Result<Histories<JobCall>, String> {
 
 fn locks(events: &[Value]) -> Result<Histories<LockCall>, String> {
     let mut histories = Histories::new();
-    for (f, call) in spoken(events)? {
+    for (f, call) in recorded_calls(events)? {
         if call.failed() {
             continue;
         }
@@ -248,7 +248,7 @@ fn locks(events: &[Value]) -> Result<Histories<LockCall>, String> {
             }
             ("validate", Some((value, _))) => LockCall::Validate { holder: number(value, "holder") },
             ("release", _) => LockCall::Release { session },
-            // A look without an answer tells nothing.
+            // A read without a response constrains nothing.
             _ => continue,
         };
         let key = call.begin["key"].as_str().unwrap_or_default().to_owned();

@@ -8,22 +8,22 @@ use std::path::Path;
 
 use serde_json::Value;
 
-/// What the reads of a history add up to.
+/// Counts of the operations in a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadStats {
-    /// Events of clients that ended well.
+    /// Client operations that succeeded.
     pub ok: u64,
-    /// Events of clients whose outcome is unknown.
+    /// Client operations with an unknown outcome.
     pub unknown: u64,
     /// Linearizable reads that were answered.
     pub reads: u64,
 }
 
-/// A read that is under way: what it may not miss.
+/// An in-flight read, and what it must observe.
 struct PendingRead {
     /// The highest revision that any read had returned when this one began.
     floor: u64,
-    /// The job that is looked for was acknowledged before it began.
+    /// The requested job was acknowledged before the read began.
     acknowledged: bool,
     line: u64,
 }
@@ -123,7 +123,7 @@ fn edn_value(value: &Value) -> String {
             let pairs = all.iter().map(|(name, value)| format!(":{name} {}", edn_value(value)));
             format!("{{{}}}", pairs.collect::<Vec<_>>().join(", "))
         }
-        // JSON's numbers, strings and truths are EDN's.
+        // Numbers, strings and booleans look the same in JSON and EDN.
         other => other.to_string(),
     }
 }

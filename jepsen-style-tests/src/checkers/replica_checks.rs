@@ -1,5 +1,5 @@
-//! What must hold of the replicas after faults, by the names of the invariants. Each check says what it found wrong, as
-//! a text a person can follow; nothing here injects or repairs anything.
+//! The replicas' invariants after faults. Each check describes its violation in readable text; none injects or repairs
+//! anything.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +83,7 @@ pub struct Digests {
 }
 
 impl Digests {
-    /// Notes what a replica publishes; an error if it differs from what was published at that index before.
+    /// Records a replica's digest. Fails if another digest was published at that index.
     pub async fn observe(&mut self, cluster: &Cluster, at: usize) -> Result<(), String> {
         let status = cluster.status(at).await.map_err(|error| format!("replica {at} does not answer: {error}"))?;
         if status.digest.is_empty() {
@@ -113,8 +113,7 @@ pub struct Keys {
     pub revision: u64,
 }
 
-/// All keys below a prefix. Of the replica behind the client; several pages are of one revision only while nothing
-/// changes.
+/// All keys under a prefix, from the client's replica. Pages share one revision only while nothing changes.
 pub async fn keys(client: &Client, prefix: &str, keys_only: bool, read: v1::ReadMode) -> Result<Keys, String> {
     let mut found = Keys { pairs: BTreeMap::new(), revision: 0 };
     let mut after = String::new();
@@ -130,7 +129,7 @@ pub async fn keys(client: &Client, prefix: &str, keys_only: bool, read: v1::Read
         let reply = client.get(request).await.map_err(|error| format!("{prefix} can't be read: {error}"))?;
         found.revision = reply.revision;
         after = reply.kvs.last().map(|kv| kv.key.clone()).unwrap_or_default();
-        // The revisions belong to what must be equal.
+        // Revisions must match too.
         let shown = |kv: v1::KeyValue| (kv.key, format!("{} {} {}", kv.create_revision, kv.mod_revision, kv.value));
         found.pairs.extend(reply.kvs.into_iter().map(shown));
         if !reply.more {
@@ -144,7 +143,7 @@ pub async fn count_jobs(client: &Client) -> Result<usize, String> {
     Ok(keys(client, "/jobs/", true, v1::ReadMode::Linearizable).await?.pairs.len())
 }
 
-/// A token minted now: of a lock that is acquired and released at once.
+/// Gets a fresh fencing token, by acquiring and releasing a lock.
 pub async fn mint_token(client: &Client) -> Result<u64, proto::Error> {
     let open = v1::OpenSessionRequest { request_id: proto::request_id(), owner: "mint".into(), ttl_ms: 60_000 };
     let session_id = client.open_session(open).await?.session_id;

@@ -46,10 +46,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Cuts the power of a node with a disk of its own: its agent, shims and jobs are gone, and what was not synced. How many shims
-    /// there were.
+    /// Cuts the power of a node with its own disk, losing its agent, shims, jobs and unsynced data. Returns the number
+    /// of shims.
     pub fn cut_agent_power(&mut self, name: &str) -> Result<usize, String> {
-        // In the steps of 10 ms in which jobs read it from /proc/uptime.
+        // Round to the 10 ms resolution of /proc/uptime, which the jobs read.
         let cut_ms = boot_ms() / 10 * 10;
         self.agent_disks.get(name).ok_or_else(|| format!("{name} has no disk of its own"))?.cut_power()?;
         let shims = self.kill_agent_and_shims(name);
@@ -95,7 +95,7 @@ impl Cluster {
         processes(|args| args.iter().any(|arg| arg == "shim") && args.iter().any(|arg| arg.starts_with(&below)))
     }
 
-    /// Kills a node's agent and all its shims; how many shims there were.
+    /// Kills a node's agent and all its shims. Returns the number of shims.
     pub fn kill_agent_and_shims(&mut self, name: &str) -> usize {
         self.kill_agent(name);
         let shims = self.shims(name);

@@ -16,11 +16,11 @@ impl Cluster {
         copy(&self.path().join(name), &to).map(|()| to)
     }
 
-    /// The directory of a replica or an agent that is down is again what it was when it was copied to `from`.
+    /// Restores the directory of a stopped replica or agent from the copy at `from`.
     pub fn put_back(&self, name: &str, from: &Path) -> Result<(), String> {
         let dir = self.path().join(name);
         let wrong = |error: std::io::Error| format!("{}: {error}", dir.display());
-        // It may be a file system of its own, which stays.
+        // The directory may be a mount point, so remove only its contents.
         for entry in std::fs::read_dir(&dir).map_err(wrong)? {
             let path = entry.map_err(wrong)?.path();
             if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.map_err(wrong)?;
@@ -44,7 +44,7 @@ impl Cluster {
         self.start_on(name, args, &[])
     }
 
-    /// Starts a replica that is down at new addresses, and waits until the group knows them. What undoes it: the old ones.
+    /// Starts a stopped replica at other addresses, and waits until the group knows them. Pass the old ones to undo it.
     pub async fn restart_elsewhere(
         &mut self,
         at: usize,
@@ -63,7 +63,7 @@ impl Cluster {
         Ok(before)
     }
 
-    /// The addresses of a replica's API and of its Raft.
+    /// A replica's API and Raft addresses.
     pub(super) fn places_of(&self, at: usize) -> Result<(String, String), String> {
         let file = self.replica_dir(at).join("addresses.json");
         let text = std::fs::read(&file).map_err(|error| format!("{}: {error}", file.display()))?;

@@ -18,7 +18,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Makes one of `mib` MiB in the file `image`, mounted at `at`, or says why that can't be done here.
+    /// Creates a file system of `mib` MiB in the file `image`, and mounts it at `at`.
     pub fn make(image: &Path, at: &Path, mib: u64) -> Result<Self, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("file systems can be mounted by root alone".to_owned());
@@ -59,8 +59,8 @@ impl Disk {
         tried
     }
 
-    /// Everything that was not synced is gone from now on, the journal's own buffer too. Returns a time just before: an
-    /// acknowledgement counts if it came earlier.
+    /// Discards everything unsynced, including the journal's buffer. Returns a time just before the cut: only earlier
+    /// acknowledgements count.
     pub fn cut_power(&self) -> Result<Instant, String> {
         /// `EXT4_IOC_SHUTDOWN`, and its flag that the journal is not flushed either.
         const SHUTDOWN: rustix::ioctl::Opcode = 0x8004_587d;
@@ -73,8 +73,8 @@ impl Disk {
         Ok(before)
     }
 
-    /// Power is back: what was synced is there. No process may use the file system meanwhile. An error when it can't be had without
-    /// what was lost: another mount namespace, of a container or a job, that was made meanwhile holds the old one.
+    /// Remounts the file system with its synced data. No process may be using it. Fails if another mount namespace,
+    /// such as a container's or a job's, still holds the old mount, since the unsynced data would then survive.
     pub fn power_on(&self) -> Result<(), String> {
         self.let_go()?;
         self.mount()
@@ -91,7 +91,7 @@ impl Disk {
         Err(format!("{} is mounted in another mount namespace too: {}", self.image.display(), self.loop_devices()?))
     }
 
-    /// The kernel meets an error on the disk, and refuses all writes from then on.
+    /// Triggers a file system error, after which the kernel rejects all writes.
     pub fn turn_read_only(&self) -> Result<(), String> {
         let devices = self.loop_devices()?;
         let device = devices.split(':').next().and_then(|device| device.strip_prefix("/dev/"));
@@ -103,7 +103,7 @@ impl Disk {
     /// Checks the file system and mounts it again. No process may use it meanwhile.
     pub fn repair(&self) -> Result<(), String> {
         self.let_go()?;
-        // It exits with 1 when it has repaired something.
+        // e2fsck exits with 1 after a successful repair.
         let _ = run(Command::new("e2fsck").args(["-p", "-f"]).arg(&self.image));
         self.mount()
     }
@@ -113,8 +113,8 @@ impl Disk {
         run(Command::new("losetup").arg("--associated").arg(&self.image))
     }
 
-    /// Takes all free space, as a disk fills: most of it, the rest a moment later, then what others give back. Returns when
-    /// there was none for a while; [`Disk::empty`] gives it back.
+    /// Fills the disk gradually: most of it, the rest a moment later, then whatever others free. Returns once it has
+    /// stayed full for a while. [`Disk::empty`] undoes it.
     pub fn fill(&self) -> Result<(), String> {
         const NEARLY: u64 = 10 << 20;
         let ballast = File::create(self.ballast()).map_err(|error| error.to_string())?;
@@ -126,7 +126,7 @@ impl Disk {
         while full_since.elapsed() < Duration::from_secs(1) {
             let disk = statvfs(&self.mounted_at).map_err(|error| error.to_string())?;
             let free = disk.f_bavail * disk.f_frsize;
-            // Space for the file's own extents is needed beside it: the last kilobytes go block by block.
+            // The file's extents need space too, so allocate the last kilobytes block by block.
             let bytes = if free > 1 << 20 { free - (1 << 19) } else { 4096 };
             match fallocate(&ballast, FallocateFlags::empty(), taken, bytes) {
                 Ok(()) => {
@@ -157,14 +157,14 @@ impl Drop for Disk {
     }
 }
 
-/// From now on the disks of this thread, and of what it starts, are not seen by other processes.
+/// Moves this thread and its future children to a private mount namespace.
 pub fn own_mounts() -> std::io::Result<()> {
-    // SAFETY: of what this thread shares, its view of file systems alone is parted.
+    // SAFETY: only this thread's view of the file systems is unshared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
     Ok(mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?)
 }
 
-/// Does something, such as to start a process, where these are not mounted: a mount namespace that it makes later would hold on to them.
+/// Runs `start` with `hidden` unmounted, so that mount namespaces that the process creates later don't pin those disks.
 pub fn without<T: Send>(hidden: &[&Path], start: impl FnOnce() -> std::io::Result<T> + Send) -> std::io::Result<T> {
     if hidden.is_empty() {
         return start();
@@ -179,7 +179,7 @@ pub fn without<T: Send>(hidden: &[&Path], start: impl FnOnce() -> std::io::Resul
     std::thread::scope(|scope| scope.spawn(apart).join().expect("it does not panic"))
 }
 
-/// What it printed, if it succeeded.
+/// Runs a command, and returns its output on success.
 fn run(command: &mut Command) -> Result<String, String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.output().map_err(|error| format!("{program}: {error}"))?;

@@ -1,4 +1,4 @@
-//! The keys of a secure cluster, as its operator and its users have them.
+//! Key and token operations on a secure cluster.
 
 use proto::{Client, Identity, Patience, v1};
 use test_cluster::data_dir::ReplicaEnv;
@@ -8,26 +8,26 @@ use super::process::{Process, ProcessContext};
 use super::{Cluster, WAIT_TIMEOUT};
 
 impl Cluster {
-    /// From now on machines are started with the CA and the join token that this `env` of a replica names.
+    /// Uses the CA and join token of this `env` for all later starts.
     pub(super) fn take_keys(&mut self, env: &ReplicaEnv) {
         self.join_token.clone_from(&env.join_token);
         self.ca.clone_from(&env.ca);
     }
 
-    /// Starts a replica that is down as one that asks the others for the CA's key.
+    /// Restarts a stopped replica so that it requests the CA's key from the others.
     pub fn restart_asking(&mut self, at: usize) {
         let (others, token) = (self.others_than(at), self.join_token.clone());
         self.start_replica(at, &["--join", &others, "--join-token", &token], &[]);
     }
 
-    /// Types `ares cluster rotate` on this replica's machine.
+    /// Runs `ares cluster rotate` on this replica's machine.
     pub fn begin_rotation(&self, at: usize) -> Process {
         let dir = self.replica_dir(at);
         let args = ["cluster", "rotate", "--dir", dir.to_str().expect("a plain path")];
         ProcessContext::default().start(&args, &[], &self.log("rotate"))
     }
 
-    /// Waits until all replicas name one CA and one join token, other ones than before, and takes these.
+    /// Waits until all replicas agree on a new CA and join token, and adopts them.
     pub async fn take_rotated_keys(&mut self) -> Result<(), String> {
         let keys = |at: usize| {
             let env = self.env(at);
@@ -43,7 +43,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A client that calls over TLS as this person, by a new token, and the token's name.
+    /// A TLS client for this user with a new token, and the token's name.
     pub async fn client_as(&self, user: &str, role: &str) -> Result<(Client, String), String> {
         let secret = trust::generate_secret().map_err(|error| error.to_string())?;
         let request_id = proto::request_id();

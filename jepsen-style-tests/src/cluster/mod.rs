@@ -28,14 +28,13 @@ pub mod process;
 
 /// How long anything may take to become true on a busy machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
-/// How long the whole state may take to another replica, over a slow link too.
+/// Long enough for a slow link.
 const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Between two looks at something that must become true.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Clusters that run at once in one test program: more would starve each other.
 const MAX_CONCURRENT_CLUSTERS: usize = 2;
 
-/// What kind of cluster.
+/// The configuration of a test cluster.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub replicas: usize,
@@ -45,9 +44,9 @@ pub struct Setup {
     pub env: Vec<(String, String)>,
     /// Size of a disk of each replica's own, in MiB; `None`: all share the machine's.
     pub disk_mib: Option<u64>,
-    /// With machines `r0`, `r1` ... and the agents' names; `None`: all are on loopback.
+    /// A network with hosts `r0`, `r1` ... and one per agent; `None` = everything on loopback.
     pub network: Option<Arc<Network>>,
-    /// Machines talk over TLS. Clients do not: they are known by this program's account, which takes loopback.
+    /// Replicas and agents use TLS. Clients are authenticated by this process's account, which requires loopback.
     pub secure: bool,
 }
 
@@ -68,9 +67,9 @@ pub struct Cluster {
     join_token: String,
     /// The fingerprint of a secure cluster's CA; else empty.
     ca: String,
-    /// By replica; empty without disks of their own. Before `dir`, for they are mounted in it.
+    /// Each replica's disk, if any. Declared before `dir`, in which they are mounted, so that they are dropped first.
     disks: Vec<Disk>,
-    /// By node, of those that have one.
+    /// The agents' disks, by node.
     agent_disks: BTreeMap<String, Disk>,
     /// What power cuts left of the agents' fence files.
     pub fences_left: Vec<FenceLeft>,
@@ -141,7 +140,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// What a replica wrote for clients and agents when it became a member.
+    /// The `env` file that a replica writes once it is a member.
     async fn env_of(&self, at: usize) -> Result<ReplicaEnv, String> {
         let env = self.replica_dir(at).join("env");
         self.try_until("its env file is there", WAIT_TIMEOUT, async |_| env.is_file())
@@ -154,11 +153,11 @@ impl Cluster {
         ReplicaEnv::read(&self.replica_dir(at)).expect("a complete env file")
     }
 
-    /// Takes a replica out of the group, alive or dead: started again with its old directory, it is no member.
+    /// Removes a replica from the group, running or not. Restarting its old directory does not make it a member again.
     pub async fn remove_replica(&self, at: usize) -> Result<(), String> {
         let member = self.known_member(at).await?;
         let deadline = Instant::now() + WAIT_TIMEOUT;
-        // Refused while the leader has not heard the others for a moment: asked again, as an operator would.
+        // The leader refuses until it has recently heard from the others. Retry, as an operator would.
         loop {
             let out = v1::ReplicaRequest { replica_id: member.replica_id };
             match self.client().remove_replica(out).await {
@@ -182,7 +181,7 @@ impl Cluster {
         let dir = self.replica_dir(at);
         let wrong = |error: std::io::Error| format!("{}: {error}", dir.display());
         let (api, peer) = self.places_of(at)?;
-        // It may be a file system of its own, which stays.
+        // The directory may be a mount point, so remove only its contents.
         for entry in std::fs::read_dir(&dir).map_err(wrong)? {
             let path = entry.map_err(wrong)?.path();
             if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.map_err(wrong)?;
@@ -199,7 +198,7 @@ impl Cluster {
             .map_err(|error| format!("{error}; the log of replica {at} ends with\n{}", tail(&self.replica_log(at))))
     }
 
-    /// What stands behind `--join`.
+    /// The value of `--join` for this replica.
     fn others_than(&self, at: usize) -> String {
         let others = (0..self.addresses.len()).filter(|other| *other != at);
         others.map(|other| &*self.addresses[other]).collect::<Vec<_>>().join(",")
@@ -216,13 +215,13 @@ impl Cluster {
         self.members().await?.into_iter().find(|member| member.api_addr == self.addresses[at])
     }
 
-    /// The same of a replica that is a member. Waits for a leader first, which alone can tell.
+    /// Like `member`, for a replica that must be one. Waits for a leader first.
     pub async fn known_member(&self, at: usize) -> Result<v1::Member, String> {
         self.try_until("there is a leader", WAIT_TIMEOUT, async |cluster| cluster.members().await.is_some()).await?;
         self.member(at).await.ok_or_else(|| format!("no member is at {}", self.addresses[at]))
     }
 
-    /// Lets this replica lead, which it does when it returns.
+    /// Transfers leadership to this replica, and waits until it leads.
     pub async fn transfer_leadership(&mut self, at: usize) -> Result<(), String> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
@@ -235,7 +234,7 @@ impl Cluster {
                     tail(&self.replica_log(at))
                 ));
             }
-            // Refused while it lags, or lost with the leader: asked again.
+            // Retry: the request is refused while the replica lags, and can be lost with the leader.
             if let Some(member) = self.member(at).await {
                 let _ = self.client().transfer_leader(v1::ReplicaRequest { replica_id: member.replica_id }).await;
             }
@@ -313,7 +312,7 @@ impl Cluster {
         self.client_of(servers)
     }
 
-    /// What an agent shows.
+    /// The identity with which agents authenticate.
     pub fn agents_identity(&self) -> Identity {
         Identity::new(&self.cluster_id, &self.join_token).expect("a hex id")
     }
@@ -324,7 +323,7 @@ impl Cluster {
             .with_patience(Patience { call: Duration::from_secs(30), attempt: Duration::from_secs(5) })
     }
 
-    /// Runs a command of the command line against all replicas: exit code, and both outputs as text.
+    /// Runs a CLI command against all replicas. Returns its exit code, stdout and stderr.
     pub fn ares(&self, args: &[&str]) -> (i32, String, String) {
         let servers = self.addresses.join(",");
         let output = process::run(&[args, &["-s", &servers]].concat(), WAIT_TIMEOUT);
@@ -386,12 +385,12 @@ impl Cluster {
         self.replicas.remove(&at).expect("it runs").kill();
     }
 
-    /// Sends SIGTERM, after which the replica hands leadership over and drains; its exit code.
+    /// Sends SIGTERM, on which the replica hands over leadership and drains. Returns its exit code.
     pub fn stop_replica(&mut self, at: usize) -> Result<i32, String> {
         self.replicas.remove(&at).expect("it runs").terminate(WAIT_TIMEOUT)
     }
 
-    /// Waits until a replica ends by itself: its exit code.
+    /// Waits for a replica to exit, and returns its exit code.
     pub fn replica_ended(&mut self, at: usize) -> Result<i32, String> {
         self.replicas.remove(&at).expect("it runs").ended(WAIT_TIMEOUT)
     }
@@ -401,12 +400,12 @@ impl Cluster {
         self.start_replica(at, &[], &[]);
     }
 
-    /// The same, with another variable in its environment for this start.
+    /// Like `restart_replica`, with extra environment variables.
     pub fn restart_replica_with(&mut self, at: usize, env: &[(String, String)]) {
         self.start_replica(at, &[], env);
     }
 
-    /// Starts a replica again if it has ended by itself; whether it had.
+    /// Restarts a replica if it has exited, and returns whether it had.
     pub fn revive_replica(&mut self, at: usize) -> bool {
         let ended = self.replicas.get_mut(&at).is_none_or(|process| !process.is_running());
         if ended {
@@ -415,7 +414,7 @@ impl Cluster {
         ended
     }
 
-    /// Waits until a replica that was just started serves, or has ended: its exit code.
+    /// Waits until a starting replica serves (`None`) or exits (its exit code).
     pub async fn serves_or_ends(&mut self, at: usize, within: Duration) -> Result<Option<i32>, String> {
         let deadline = Instant::now() + within;
         loop {
@@ -435,8 +434,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a replica that must refuse to run, and waits until it ends by itself: its exit code, and what it printed
-    /// since.
+    /// Starts a replica that is expected to refuse to run. Returns its exit code and new log output.
     pub fn restart_and_end(&mut self, at: usize) -> Result<(i32, String), String> {
         let before = self.replica_log(at).len();
         self.start_replica(at, &[], &[]);
@@ -567,7 +565,7 @@ pub fn shell_job(script: &str) -> v1::JobSpec {
     v1::JobSpec { body: Some(v1::Body { argv, ..Default::default() }), lease_ttl_ms: 10_000, ..Default::default() }
 }
 
-/// Runs a future to its end on a runtime of its own: the body of a test. Waits for its turn.
+/// Runs a test body on its own runtime, once a `ClusterPermit` is available.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     let _turn = ClusterPermit::take();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -577,7 +575,7 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
 
-/// One of [`MAX_CONCURRENT_CLUSTERS`] places; given back also when the test fails.
+/// One of [`MAX_CONCURRENT_CLUSTERS`] permits. It is released even if the test panics.
 struct ClusterPermit;
 
 impl ClusterPermit {
@@ -601,7 +599,7 @@ fn tail(text: &str) -> String {
     lines[lines.len().saturating_sub(5)..].join("\n")
 }
 
-/// Connections come from 127.0.0.1, where one of them may have a replica's port when it comes back to it.
+/// Avoids 127.0.0.1, where an outgoing connection could take a replica's port while that restarts.
 fn own_loopback() -> Ipv4Addr {
     let [_, _, high, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, high, low, 2)

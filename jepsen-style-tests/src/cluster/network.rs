@@ -20,11 +20,11 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use tokio::runtime::{Handle, Runtime};
 
-/// The place of the harness itself: no fault touches its links, so that it sees the whole cluster at all times.
+/// The harness's host. No fault touches its links, so it always sees the whole cluster.
 const HARNESS: &str = "harness";
-/// The place of the clients whose histories are judged.
+/// The host of the clients whose histories are checked.
 pub const CLIENTS: &str = "clients";
-/// More than this waiting on a slow link is dropped, as a router's queue does.
+/// A slow link drops packets that would queue for longer, as a router does.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
 const MAX_PACKET_BYTES: usize = 2048;
 
@@ -33,11 +33,11 @@ const MAX_PACKET_BYTES: usize = 2048;
 pub struct Link {
     /// Share of packets that are lost: 1 cuts the link.
     pub loss: f64,
-    /// Each packet waits its own time up to this, so that packets overtake each other.
+    /// The maximum random delay of a packet, which also causes reordering.
     pub delay: Duration,
     /// Bytes a second; `None` = no bound.
     pub rate: Option<u32>,
-    /// Longer packets are lost, and no ICMP says so; `None` = none is.
+    /// Longer packets are dropped without an ICMP error; `None` = no limit.
     pub longest: Option<usize>,
 }
 
@@ -58,7 +58,7 @@ struct Host {
 #[derive(Debug, Default)]
 struct Pair {
     link: Link,
-    /// Until when a slow link is busy with what it was given.
+    /// When a rate-limited link will have sent its queue.
     busy: Option<Instant>,
     /// Packets lost or held back since the last heal.
     struck: u64,
@@ -110,8 +110,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// A network of these machines, of the clients, and of the calling thread, which leaves the machine's own network for
-    /// it, as do the threads that it starts later. Root alone can make one.
+    /// Creates a network of these machines, the clients and the calling thread. That thread, and those it starts later,
+    /// leave the host's network. Needs root.
     pub fn make(machines: &[&str], seed: u64) -> Result<Arc<Self>, String> {
         let names: Vec<String> = machines.iter().chain(&[CLIENTS, HARNESS]).map(|name| (*name).to_owned()).collect();
         let mut places = Vec::new();
@@ -157,7 +157,7 @@ impl Network {
             .map_err(|error| error.to_string())
     }
 
-    /// What is spawned here runs on the clients' machine.
+    /// A runtime whose tasks run on the clients' host.
     pub fn clients(&self) -> Handle {
         self.clients.as_ref().expect("it ends with the network").handle().clone()
     }
@@ -178,7 +178,7 @@ impl Network {
         })
     }
 
-    /// What happens to packets from each of `from` to each of `to` from now on.
+    /// Configures the links from each of `from` to each of `to`.
     pub fn set(&self, from: &[&str], to: &[&str], link: &Link) {
         let mut pairs = self.switch.pairs();
         for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (from, to))) {
@@ -188,13 +188,13 @@ impl Network {
         }
     }
 
-    /// The same in both directions.
+    /// Like `set`, in both directions.
     pub fn set_both(&self, some: &[&str], others: &[&str], link: &Link) {
         self.set(some, others, link);
         self.set(others, some, link);
     }
 
-    /// All links are whole again. Packets that were lost or held back since the last time.
+    /// Restores all links. Returns the number of packets dropped or delayed since the last call.
     pub fn heal(&self) -> u64 {
         std::mem::take(&mut *self.switch.pairs()).values().map(|pair| pair.struck).sum()
     }
@@ -217,7 +217,7 @@ impl Drop for Network {
 impl Host {
     /// Moves the calling thread into a namespace of its own that has one device, ares0, at 10.77.0.`at + 1`.
     fn make(at: usize) -> Result<Self, String> {
-        // SAFETY: descriptors and memory stay shared; the network alone is parted.
+        // SAFETY: only the network namespace is unshared; descriptors and memory stay shared.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.map_err(|error| format!("no namespace: {error}"))?;
         let device = tun().map_err(|error| format!("/dev/net/tun: {error}"))?;
         let address = Ipv4Addr::new(10, 77, 0, u8::try_from(at + 1).map_err(|_| "at most 254 machines")?);
@@ -263,7 +263,7 @@ impl Switch {
         let mut buffer = [0; MAX_PACKET_BYTES];
         let mut number = (from as u64) << 48;
         while !self.stop.load(Ordering::Relaxed) {
-            // An interruption or a time without packets: look whether to go on.
+            // After an interruption or a timeout, check whether to stop.
             if !matches!(poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&look)), Ok(ready) if ready > 0) {
                 continue;
             }
@@ -284,7 +284,7 @@ impl Switch {
         }
     }
 
-    /// Whose address an IPv4 packet goes to; others (IPv6 neighbours' talk) go nowhere.
+    /// The destination host of an IPv4 packet; `None` for others, such as IPv6 neighbour discovery.
     fn target(&self, packet: &[u8]) -> Option<usize> {
         let target: [u8; 4] = packet.get(16..20)?.try_into().ok()?;
         (packet[0] >> 4 == 4).then(|| self.places.iter().position(|place| place.address.octets() == target))?
@@ -300,7 +300,7 @@ impl Switch {
 
     fn deliver(&self, to: usize, packet: &[u8]) {
         let mut device = &self.places[to].device;
-        // A machine that takes no more has lost the packet, as on any network.
+        // A failed write is just a lost packet.
         let _ = device.write(packet);
     }
 
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_does_what_it_is_told() {
+    fn a_link_applies_its_configuration() {
         assert!(fates(Link::default(), 100).iter().all(|fate| *fate == Fate::Now));
         assert!(fates(Link::cut(), 100).iter().all(|fate| *fate == Fate::Lost));
         let lost = fates(Link { loss: 0.1, ..Link::default() }, 1_000).iter().filter(|f| **f == Fate::Lost).count();

@@ -11,8 +11,8 @@ pub use test_cluster::process::Process;
 use super::disk;
 use super::network::Network;
 
-/// The `ares` binary: what ARES_BIN names, or built as the sources are now, in the profile and directory of this
-/// program. Cargo builds no binary of another package for a test, so the test asks for it.
+/// The `ares` binary: ARES_BIN, or a fresh build in this program's profile and target directory. Cargo does not build
+/// another package's binary for a test.
 pub fn ares() -> &'static Path {
     static ARES: LazyLock<PathBuf> = LazyLock::new(|| match std::env::var_os("ARES_BIN") {
         Some(named) => named.into(),
@@ -33,7 +33,7 @@ fn build() -> PathBuf {
             cargo.env_remove(name);
         }
     }
-    // Both packages, as in `run`: with the features of libraries that the tests were built with.
+    // Select both packages, as `run` does, so that dependencies get the same features as in the tests' build.
     cargo
         .args(["build", "--package", "cli", "--package", "jepsen-style-tests", "--bin", "ares"])
         .current_dir(env!("CARGO_MANIFEST_DIR"));

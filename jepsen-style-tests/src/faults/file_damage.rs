@@ -1,6 +1,6 @@
-//! Damage to the files of a replica that does not run, and what its next start must make of it: a log or a vote that lost something is
-//! refused with the file's name, an image or a snapshot that can't be read is set aside and had from elsewhere, and no replica serves
-//! damaged data. `checks` has what the group must still promise afterwards.
+//! Corrupts the files of a stopped replica and checks its next start. A damaged log or vote must be refused with the
+//! file's name, an unreadable image or snapshot must be moved aside and rebuilt, and damaged data must never be served.
+//! `replica_checks` has the group's invariants afterwards.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
 
-/// Where bytes all over a file are replaced: one in so many.
+/// The distance between corrupted bytes when a whole file is damaged.
 const SPREAD: u64 = 512;
 
 /// A kind of damage.
@@ -25,7 +25,7 @@ pub enum Damage {
     OldPieceInLog,
     /// One of the two copies of the vote
     OneVote,
-    /// Both of them
+    /// Both copies of the vote
     BothVotes,
     /// One bit of the image
     BitInImage,
@@ -40,11 +40,11 @@ pub enum Damage {
 /// How a replica started with damaged files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It ended, and said which file and where.
+    /// It exited, and logged the file and the position.
     Refused,
-    /// It serves, and said what it could not read.
+    /// It serves, and logged what it could not read.
     Rebuilt,
-    /// It serves and said nothing: the damaged bits had no meaning.
+    /// It serves and logged nothing, because the damaged bits were unused.
     Unnoticed,
 }
 
@@ -61,7 +61,7 @@ impl Damage {
         Damage::ImageAndAllSnapshots,
     ];
 
-    /// For people.
+    /// A readable description.
     pub fn name(self) -> &'static str {
         match self {
             Damage::BitInLog => "a flipped bit in the log",
@@ -76,7 +76,7 @@ impl Damage {
         }
     }
 
-    /// Whether a replica may start like this with such damage.
+    /// Whether this outcome is acceptable for the damage.
     pub fn allows(self, outcome: &Outcome) -> bool {
         match self {
             Damage::BitInLog | Damage::LogCutOff | Damage::OldPieceInLog | Damage::BothVotes => {
@@ -90,7 +90,7 @@ impl Damage {
         }
     }
 
-    /// Damages the directory of a replica that does not run: the files. An error: there is nothing yet to damage so.
+    /// Damages a stopped replica's directory, and returns the affected files. Fails if there is nothing to damage yet.
     pub fn inject(self, dir: &Path, rng: &mut StdRng) -> Result<Vec<PathBuf>, String> {
         let log = dir.join("log");
         match self {
@@ -121,11 +121,11 @@ impl Damage {
                 let image = largest(&dir.join("image"))?;
                 flip(&(image.clone(), length(&image)?), rng)
             }
-            Damage::Image => spoil(&files(&dir.join("image"))?),
+            Damage::Image => corrupt_throughout(&files(&dir.join("image"))?),
             Damage::ImageAndSnapshot => {
                 let newest = snapshots(dir)?.pop().ok_or("no snapshot yet")?;
                 let state = largest(&newest)?;
-                spoil(&files(&dir.join("image"))?)?;
+                corrupt_throughout(&files(&dir.join("image"))?)?;
                 flip(&(state.clone(), length(&state)?), rng)
             }
             Damage::ImageAndAllSnapshots => {
@@ -134,14 +134,14 @@ impl Damage {
                 if all.is_empty() {
                     return Err("no snapshot yet".to_owned());
                 }
-                spoil(&files(&dir.join("image"))?)?;
-                spoil(&all)
+                corrupt_throughout(&files(&dir.join("image"))?)?;
+                corrupt_throughout(&all)
             }
         }
     }
 }
 
-/// Starts a replica whose files were damaged, and looks what it makes of it. An error: it made what it must not.
+/// Starts a replica with damaged files, and classifies its reaction. Fails if that is not acceptable.
 pub async fn start_and_observe(
     cluster: &mut Cluster,
     at: usize,
@@ -152,27 +152,24 @@ pub async fn start_and_observe(
     cluster.restart_replica(at);
     let outcome = match cluster.serves_or_ends(at, WAIT_TIMEOUT).await? {
         Some(code) => {
-            let said = cluster.replica_log(at)[before..].to_owned();
-            let named = struck.iter().filter_map(|path| path.file_name()?.to_str()).any(|name| said.contains(name));
+            let log = cluster.replica_log(at)[before..].to_owned();
+            let named = struck.iter().filter_map(|path| path.file_name()?.to_str()).any(|name| log.contains(name));
             if code != 1 || !named {
-                return Err(format!(
-                    "replica {at} ended with {code} over {} and named no file:\n{said}",
-                    damage.name()
-                ));
+                return Err(format!("replica {at} ended with {code} over {} and named no file:\n{log}", damage.name()));
             }
             Outcome::Refused
         }
         None => {
-            let said = cluster.replica_log(at)[before..].to_owned();
+            let log = cluster.replica_log(at)[before..].to_owned();
             let words = ["aside", "not readable", "is damaged", "does not verify"];
-            if words.iter().any(|word| said.contains(word)) { Outcome::Rebuilt } else { Outcome::Unnoticed }
+            if words.iter().any(|word| log.contains(word)) { Outcome::Rebuilt } else { Outcome::Unnoticed }
         }
     };
     if damage.allows(&outcome) {
         return Ok(outcome);
     }
-    let said = cluster.replica_log(at)[before..].to_owned();
-    Err(format!("{}, {}: replica {at} may not make of it {outcome:?}:\n{said}", damage.name(), shown(struck)))
+    let log = cluster.replica_log(at)[before..].to_owned();
+    Err(format!("{}, {}: replica {at} may not make of it {outcome:?}:\n{log}", damage.name(), shown(struck)))
 }
 
 fn shown(files: &[PathBuf]) -> String {
@@ -188,7 +185,7 @@ fn flip((path, end): &(PathBuf, u64), rng: &mut StdRng) -> Result<Vec<PathBuf>, 
     Ok(vec![path.clone()])
 }
 
-fn spoil(all: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
+fn corrupt_throughout(all: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
     for path in all {
         let (file, length) = (open(path)?, length(path)?);
         for offset in (0..length).step_by(SPREAD as usize) {
@@ -198,7 +195,7 @@ fn spoil(all: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
     Ok(all.to_vec())
 }
 
-/// The segment that was written to, and where its frames end: behind it are zeros.
+/// The active segment and the end of its frames, after which it holds zeros.
 fn newest_segment(log: &Path) -> Result<(PathBuf, u64), String> {
     let mut segments: Vec<PathBuf> = files(log)?.into_iter().filter(|path| path.extension().is_some()).collect();
     segments.sort();
@@ -223,7 +220,7 @@ fn snapshots(dir: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(all.into_iter().map(|(_, path)| path).collect())
 }
 
-/// All files below a directory that hold anything.
+/// All non-empty files under a directory.
 fn files(dir: &Path) -> Result<Vec<PathBuf>, String> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).map_err(at(dir))? {

@@ -24,7 +24,7 @@ pub(crate) const REPLICAS: usize = 3;
 /// Simulated machines, so that the real one's cores don't bound the jobs.
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 pub(crate) const GPUS: &str = "sim:rtx4090x8";
-/// The shortest lease, as all jobs have it; a machine that is silent this long and a margin has lost its jobs.
+/// The shortest lease, which all jobs use. A node that is silent for this long plus a margin loses its jobs.
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(10);
 
 /// A kind of fault.
@@ -119,12 +119,12 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// All that strike an open cluster.
+    /// All faults that apply to an open cluster.
     pub fn all() -> Vec<Self> {
         Self::value_variants().iter().copied().filter(|fault| !fault.needs_secure_cluster()).collect()
     }
 
-    /// Those that take a secure cluster.
+    /// The faults that need a secure cluster.
     pub fn of_secure() -> Vec<Self> {
         vec![Fault::LoseCaKey, Fault::LoseAgentKey, Fault::ChangeRoles, Fault::Rotate, Fault::OldKeys]
     }
@@ -133,12 +133,12 @@ impl Fault {
         Self::of_secure().contains(&self)
     }
 
-    /// As it is written on the command line.
+    /// The fault's name on the command line.
     pub fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// What the machine must offer for it.
+    /// What the test machine must provide to inject this fault.
     pub fn needs(self) -> Option<Prerequisite> {
         match self {
             Fault::Halves
@@ -159,7 +159,7 @@ impl Fault {
         }
     }
 
-    /// A state of the network under which the cluster still works, and under which another fault may strike.
+    /// The degraded link, if the cluster keeps working under this fault so that another can be injected on top.
     pub fn condition(self) -> Option<Link> {
         match self {
             Fault::DelayAndReorder => Some(Link { delay: Duration::from_millis(60), ..Link::default() }),
@@ -169,7 +169,7 @@ impl Fault {
         }
     }
 
-    /// Ends attempts whenever one runs on the machine that it strikes.
+    /// Whether the fault always ends the attempts on its target node.
     pub fn ends_attempts(self) -> bool {
         matches!(
             self,
@@ -181,7 +181,7 @@ impl Fault {
         )
     }
 
-    /// Strikes the file systems that replicas have for themselves.
+    /// Whether the fault targets the replicas' own file systems.
     pub fn strikes_disks(self) -> bool {
         matches!(self, Fault::FullDisk | Fault::FullDisks | Fault::ReadOnlyDisk)
     }
@@ -198,7 +198,7 @@ pub enum Prerequisite {
 }
 
 impl Prerequisite {
-    /// Whether it is there, or why not.
+    /// Checks that this machine meets the prerequisite.
     pub fn available(self) -> Result<(), String> {
         match self {
             Prerequisite::Network => Network::available(),
@@ -206,8 +206,8 @@ impl Prerequisite {
             Prerequisite::MemoryGroup => resources::memory_available(),
             Prerequisite::Clocks => resources::clocks_available(),
             Prerequisite::Strace => {
-                let asked = Command::new("strace").arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
-                asked.map(|_| ()).map_err(|error| format!("strace: {error}"))
+                let status = Command::new("strace").arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
+                status.map(|_| ()).map_err(|error| format!("strace: {error}"))
             }
         }
     }
@@ -218,7 +218,7 @@ pub struct Injection {
     pub took_effect: bool,
 }
 
-/// One fault and its end. An error: the cluster did not come back as it must, or the fault could not be made.
+/// Injects one fault and heals it. Fails if it could not be injected, or the cluster did not recover.
 pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Result<Injection, String> {
     let away = Duration::from_millis(rng.random_range(0..2_500));
     let node = NODES[rng.random_range(0..NODES.len())];
@@ -287,7 +287,7 @@ pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng)
         }
         Fault::FreezeAgent => {
             cluster.signal_agent(node, Signal::STOP);
-            // The lease, its drift bound and margin, and a look of the leader.
+            // Wait out the lease, its drift bound and margin, and the leader's next check.
             tokio::time::sleep(LEASE_TTL + Duration::from_secs(4)).await;
             let seen = cluster.node_as_the_leader_sees_it(node).await;
             let silent = seen.is_some_and(|node| node.state == "SILENT");
@@ -347,7 +347,7 @@ pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng)
     }
 }
 
-/// Takes out a replica that is dead, or one that lives on for a while as no member, and lets a new one join in its place.
+/// Removes a replica, either dead or left running for a while, and joins a new one in its place.
 async fn replace_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
     let old = cluster.known_member(at).await?.replica_id;
@@ -357,14 +357,14 @@ async fn replace_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Inje
     }
     cluster.remove_replica(at).await?;
     if !dead {
-        // What a removed replica does of itself must not matter.
+        // A removed replica that keeps running must be harmless.
         tokio::time::sleep(Duration::from_secs(2)).await;
         cluster.kill_replica(at);
     }
-    // Its service starts it again: it stays out.
-    let (_, said) = cluster.restart_and_end(at)?;
-    if !said.contains("removed") {
-        return Err(format!("replica {at} was removed, and does not say so when it is started again:\n{said}"));
+    // It must stay out when its service manager restarts it.
+    let (_, log) = cluster.restart_and_end(at)?;
+    if !log.contains("removed") {
+        return Err(format!("replica {at} was removed, and does not say so when it is started again:\n{log}"));
     }
     cluster.rejoin_replica(at).await?;
     let new = cluster.member(at).await.map(|member| member.replica_id);
@@ -380,8 +380,8 @@ async fn damage_files(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injecti
     Ok(Injection { target: format!("r{at}, {}", damage.name()), took_effect })
 }
 
-/// Damages a replica's files and starts it; one that refuses them joins again with an empty directory. `None`: there was nothing yet
-/// to damage. An error: it made of it what it must not, or did not come back.
+/// Damages a replica's files and starts it. If it refuses them, it rejoins with an empty directory. `None` if there was
+/// nothing to damage yet. Fails if it reacted wrongly or did not recover.
 pub async fn damage_and_repair(
     cluster: &mut Cluster,
     at: usize,
@@ -402,7 +402,7 @@ pub async fn damage_and_repair(
     Ok(Some(outcome))
 }
 
-/// A node with a shim, `first` if it has one; `first` too if none has for a while.
+/// A node with a shim, preferring `first`. Falls back to `first` if none appears for a while.
 pub async fn busy(cluster: &Cluster, first: &'static str) -> &'static str {
     for _ in 0..100 {
         let others = NODES.into_iter().filter(|name| *name != first);
@@ -418,7 +418,7 @@ pub async fn epoch(cluster: &Cluster, node: &str) -> Result<u64, String> {
     Ok(cluster.node(node).await.ok_or_else(|| format!("node {node} is not known"))?.epoch)
 }
 
-/// Registered anew, and ready.
+/// Waits until the node has registered again and is ready.
 pub async fn comes_back(cluster: &Cluster, node: &str, epoch: u64) -> Result<bool, String> {
     let what = format!("{node} is back");
     let back = cluster.try_until(&what, WAIT_TIMEOUT, async |cluster| {
@@ -472,7 +472,7 @@ async fn strike_links(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> 
         }
     }
     tokio::time::sleep(hold).await;
-    // Parted from every other replica, a leader must have lost its place to another.
+    // A leader that is partitioned from all other replicas must have been replaced.
     let next = match fault {
         Fault::IsolateLeader | Fault::ClientsSeeOldLeader => cluster.find_leader(term, WAIT_TIMEOUT).await.map(|_| ()),
         Fault::SmallPackets => operational::submit_large(cluster).await,
@@ -494,7 +494,7 @@ struct Tracer {
 }
 
 impl Tracer {
-    /// `inject`: as strace's option of that name says it, for fsync and fdatasync.
+    /// `inject` is the value of strace's option of that name, applied to fsync and fdatasync.
     fn attach(pid: Pid, inject: &str) -> Result<Self, String> {
         let report = tempfile::NamedTempFile::new().map_err(|error| error.to_string())?;
         let strace = Command::new("strace")
@@ -510,7 +510,7 @@ impl Tracer {
         Ok(Self { strace, report })
     }
 
-    /// Calls that it interfered with.
+    /// Returns the number of affected calls.
     fn detach(mut self) -> Result<usize, String> {
         let _ = kill_process(Pid::from_child(&self.strace), Signal::TERM);
         self.strace.wait().map_err(|error| error.to_string())?;

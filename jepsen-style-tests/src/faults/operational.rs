@@ -15,10 +15,9 @@ use crate::faults::{Injection, busy, comes_back, epoch};
 
 /// For how long a copied agent tries to take the place of its original.
 const TAKEOVER_DURATION: Duration = Duration::from_secs(5);
-/// What all do while no disk has room.
 const DISKS_FULL_DURATION: Duration = Duration::from_secs(3);
 
-/// Of the replicas that do not lead.
+/// Picks a random follower.
 async fn follower(cluster: &mut Cluster, rng: &mut StdRng) -> Result<usize, String> {
     let (leader, _) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     Ok((leader + rng.random_range(1..REPLICAS)) % REPLICAS)
@@ -36,7 +35,7 @@ pub async fn applied(cluster: &mut Cluster) -> Result<u64, String> {
     cluster.status(leader).await.map(|status| status.applied_index).map_err(|error| error.to_string())
 }
 
-/// A follower that runs again, and where a copy of its directory is.
+/// Copies a follower's directory and restarts it. Returns the follower and the copy's path.
 pub async fn copied_follower(cluster: &mut Cluster, rng: &mut StdRng, name: &str) -> Result<(usize, PathBuf), String> {
     let at = follower(cluster, rng).await?;
     cluster.kill_replica(at);
@@ -45,7 +44,7 @@ pub async fn copied_follower(cluster: &mut Cluster, rng: &mut StdRng, name: &str
     Ok((at, copy))
 }
 
-/// A cron job clears `*.log` on all machines, as replicas run: they make their logs whole before they are killed.
+/// Mimics a cron job that clears `*.log` on all machines. The replicas must repair their logs before they are killed.
 pub async fn clear_logs(
     cluster: &mut Cluster,
     clear: impl Fn(&Path) -> std::io::Result<()>,
@@ -63,7 +62,7 @@ pub async fn clear_logs(
     for path in &deleted {
         clear(path).map_err(|error| format!("{}: {error}", path.display()))?;
     }
-    // Of those that were purged meanwhile only the newest must come back.
+    // Older segments may have been purged meanwhile, so only the newest must reappear.
     let newest = |at: usize| deleted.iter().filter(|path| path.starts_with(cluster.replica_dir(at))).max();
     let newest: Vec<PathBuf> = (0..REPLICAS).filter_map(newest).cloned().collect();
     let mended =
@@ -101,7 +100,8 @@ pub async fn clone_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<In
     Ok(Injection { target: format!("r{at}"), took_effect: code != 0 && cluster.replica_runs(at) })
 }
 
-/// A follower comes back at another address, and counts there while the other one is away; then it returns.
+/// Restarts a follower at another address, where it must count for the quorum while the other is down. Then moves it
+/// back.
 pub async fn move_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = follower(cluster, rng).await?;
     cluster.kill_replica(at);
@@ -141,7 +141,7 @@ pub async fn clone_agent(cluster: &mut Cluster, name: &'static str) -> Result<In
     Ok(Injection { target: node.to_owned(), took_effect: true })
 }
 
-/// Agent, shims and jobs of a machine are asked to end at once, as a shutdown or a service manager does.
+/// Sends SIGTERM to a node's agent, shims and jobs at once, as a shutdown or a service manager does.
 pub async fn shut_down(cluster: &mut Cluster, name: &'static str, rng: &mut StdRng) -> Result<Injection, String> {
     let node = busy(cluster, name).await;
     let epoch = epoch(cluster, node).await?;
@@ -161,7 +161,7 @@ pub async fn shut_down(cluster: &mut Cluster, name: &'static str, rng: &mut StdR
     Ok(Injection { target: node.to_owned(), took_effect: !shims.is_empty() })
 }
 
-/// These and all that came of them.
+/// These processes and all their descendants.
 fn descendants(of: &[Pid]) -> Vec<Pid> {
     let parent = |pid: Pid| -> Option<Pid> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
@@ -180,7 +180,7 @@ fn descendants(of: &[Pid]) -> Vec<Pid> {
     found
 }
 
-/// No replica has room: nothing is acknowledged, and everything goes on when there is some again.
+/// Fills every replica's disk. Nothing may be acknowledged, and the cluster must resume once there is space.
 pub async fn fill_all_disks(cluster: &mut Cluster) -> Result<Injection, String> {
     std::thread::scope(|scope| {
         let disks = (0..REPLICAS).map(|at| cluster.disk(at));
@@ -212,7 +212,7 @@ pub async fn fill_all_disks(cluster: &mut Cluster) -> Result<Injection, String> 
 
 /// The kernel turns the leader's file system read-only, as after an error of the disk: the replica says so and stops, another one leads.
 pub async fn turn_disk_read_only(cluster: &mut Cluster) -> Result<Injection, String> {
-    /// Of a Rust program that panicked.
+    /// The exit code after a Rust panic.
     const PANICKED: i32 = 101;
     let (at, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     cluster.disk(at).turn_read_only()?;
@@ -229,7 +229,7 @@ pub async fn turn_disk_read_only(cluster: &mut Cluster) -> Result<Injection, Str
     Ok(Injection { target: format!("r{at}"), took_effect: true })
 }
 
-/// A job that fills some packets is acknowledged, whichever replica must lead for it.
+/// Submits a job that spans several packets. It must be acknowledged, even if that takes a leader change.
 pub async fn submit_large(cluster: &Cluster) -> Result<(), String> {
     let mut job = shell_job("true");
     let body = job.body.get_or_insert_default();

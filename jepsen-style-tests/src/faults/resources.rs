@@ -187,11 +187,11 @@ pub async fn leap_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<
     let leap = LEAPS_MS[rng.random_range(0..LEAPS_MS.len())];
     let file = cluster.path().join("wall-clock");
     lead_with_clocks(cluster, at, &file, "+0", false).await?;
-    let said = cluster.replica_log(at).len();
+    let log_offset = cluster.replica_log(at).len();
     write(&file, &format!("{:+}", leap / 1_000))?;
     // The library looks at its file once a second.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let took_effect = wall_clock_is_off(cluster, at, said).await?;
+    let took_effect = wall_clock_is_off(cluster, at, log_offset).await?;
     tokio::time::sleep(Duration::from_millis(rng.random_range(0..3_000))).await;
     write(&file, "+0")?;
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -201,7 +201,7 @@ pub async fn leap_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<
 }
 
 /// Whether the leader has noticed it. A job that is submitted now is accepted, and has the time that the other replicas have.
-async fn wall_clock_is_off(cluster: &Cluster, at: usize, said: usize) -> Result<bool, String> {
+async fn wall_clock_is_off(cluster: &Cluster, at: usize, log_offset: usize) -> Result<bool, String> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_err(|error| error.to_string())?;
     let submit = v1::SubmitJobRequest::new(shell_job("true"), USER);
     let id = cluster.client().submit_job(submit).await.map_err(|error| format!("no job is accepted: {error}"))?.job_id;
@@ -211,7 +211,7 @@ async fn wall_clock_is_off(cluster: &Cluster, at: usize, said: usize) -> Result<
     if off.abs() > RIGHT_MS {
         return Err(format!("job {id} was submitted {off} ms from now, says a leader whose clock is wrong"));
     }
-    Ok(cluster.replica_log(at)[said..].contains("this machine's clock is"))
+    Ok(cluster.replica_log(at)[log_offset..].contains("this machine's clock is"))
 }
 
 /// All clocks of the leader run by 0.9 % too fast or too slow: within the assumption.

@@ -16,16 +16,16 @@ use crate::faults::{Injection, busy, comes_back, epoch};
 
 /// How long a rotation may take: each replica starts twice, and each agent once.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(180);
-/// Leaders that are killed during one.
+/// The number of leaders killed during a rotation.
 const DEATHS: usize = 3;
 /// The person whose role changes.
 const OLGA: &str = "olga";
-/// Her calls that are under way at a time.
+/// The number of that user's concurrent calls.
 const CALLERS: usize = 3;
-/// For so long a replica with the former CA's key tries to take part.
+/// How long a replica with the former CA's key tries to rejoin.
 const REJOIN_DURATION: Duration = Duration::from_secs(3);
 
-fn said(error: impl ToString) -> String {
+fn stringify(error: impl ToString) -> String {
     error.to_string()
 }
 
@@ -41,9 +41,9 @@ async fn kill_leader(cluster: &mut Cluster) -> Result<(), String> {
 pub async fn lose_ca_key(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
     let file = cluster.replica_dir(at).join("ca.key");
-    let key = std::fs::read(&file).map_err(said)?;
+    let key = std::fs::read(&file).map_err(stringify)?;
     cluster.kill_replica(at);
-    std::fs::remove_file(&file).map_err(said)?;
+    std::fs::remove_file(&file).map_err(stringify)?;
     let (code, log) = cluster.restart_and_end(at)?;
     if code == 0 || !log.contains("ca.key") {
         return Err(format!("replica {at} has lost the CA's key, and ends with {code}:\n{log}"));
@@ -51,7 +51,7 @@ pub async fn lose_ca_key(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Inje
     let index = applied(cluster).await?;
     cluster.restart_asking(at);
     caught_up(cluster, at, index).await?;
-    if std::fs::read(&file).map_err(said)? != key {
+    if std::fs::read(&file).map_err(stringify)? != key {
         return Err(format!("replica {at} has another key of the CA than before"));
     }
     Ok(Injection { target: format!("r{at}"), took_effect: true })
@@ -60,12 +60,12 @@ pub async fn lose_ca_key(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Inje
 pub async fn lose_agent_key(cluster: &mut Cluster, name: &'static str) -> Result<Injection, String> {
     let node = busy(cluster, name).await;
     let (epoch, file) = (epoch(cluster, node).await?, cluster.path().join(node).join("certificate.json"));
-    let before = std::fs::read(&file).map_err(said)?;
+    let before = std::fs::read(&file).map_err(stringify)?;
     cluster.kill_agent(node);
-    std::fs::remove_file(&file).map_err(said)?;
+    std::fs::remove_file(&file).map_err(stringify)?;
     cluster.start_agent(node, GPUS);
     comes_back(cluster, node, epoch).await.map_err(|error| format!("{error}\n{}", cluster.agent_log(node)))?;
-    Ok(Injection { target: node.to_owned(), took_effect: std::fs::read(&file).map_err(said)? != before })
+    Ok(Injection { target: node.to_owned(), took_effect: std::fs::read(&file).map_err(stringify)? != before })
 }
 
 // ----------------------------------------------------------------------------------------------------------------- roles
@@ -75,11 +75,11 @@ struct Call {
     began: Instant,
     ended: Instant,
     refusal: String,
-    /// A try went to a leader that died, so a refusal of the next one does not tell the outcome.
+    /// An attempt went to a leader that died, so a refused retry leaves the outcome unknown.
     unknown: bool,
 }
 
-/// A time in which her rights were settled, and the answer that each call wholly within it must get.
+/// An interval with stable permissions, and the response that every call entirely within it must get.
 struct Settled {
     from: Instant,
     until: Instant,
@@ -92,16 +92,17 @@ async fn hold(client: &Client, job_id: u64) -> Call {
     let held =
         client.hold_job(v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: OLGA.into() }).await;
     let unknown = matches!(held, Err(proto::Error::Unknown(_)));
-    let refusal = held.err().map(|error| if error.reason().is_empty() { said(error) } else { said(error.reason()) });
+    let refusal =
+        held.err().map(|error| if error.reason().is_empty() { stringify(error) } else { stringify(error.reason()) });
     Call { began, ended: Instant::now(), refusal: refusal.unwrap_or_default(), unknown }
 }
 
 async fn set_role(admin: Client, role: &str) -> Result<(), String> {
     let set = v1::SetPersonRequest { request_id: proto::request_id(), name: OLGA.into(), role: role.into() };
-    admin.set_person(set).await.map(drop).map_err(said)
+    admin.set_person(set).await.map(drop).map_err(stringify)
 }
 
-/// `role_kept`: from its acknowledgement on a change of rights holds for each call, whichever replica leads.
+/// `role_kept`: an acknowledged permission change applies to every later call, whichever replica leads.
 pub async fn change_roles(cluster: &mut Cluster) -> Result<Injection, String> {
     set_role(cluster.client(), "operator").await?;
     let (olga, token) = cluster.client_as(OLGA, "operator").await?;
@@ -125,12 +126,12 @@ pub async fn change_roles(cluster: &mut Cluster) -> Result<Injection, String> {
         let change = tokio::spawn(async move {
             let Some(role) = role else {
                 let revoke = v1::RevokeTokenRequest { request_id: proto::request_id(), name };
-                return admin.revoke_token(revoke).await.map(drop).map_err(said);
+                return admin.revoke_token(revoke).await.map(drop).map_err(stringify);
             };
             set_role(admin, role).await
         });
         kill_leader(cluster).await?;
-        change.await.map_err(said)??;
+        change.await.map_err(stringify)??;
         let from = Instant::now();
         calls.push(hold(&olga, job).await);
         kill_leader(cluster).await?;
@@ -154,7 +155,7 @@ pub async fn change_roles(cluster: &mut Cluster) -> Result<Injection, String> {
 
 // ------------------------------------------------------------------------------------------------------------- rotations
 
-/// Gives the cluster another CA, and kills up to so many leaders meanwhile; how many it were. Afterwards a token of before opens nothing.
+/// Rotates the CA while killing up to `deaths` leaders, and returns how many. Old tokens must fail afterwards.
 async fn rotate(cluster: &mut Cluster, deaths: usize, rng: &mut StdRng) -> Result<usize, String> {
     let (former, _) = cluster.client_as(OLGA, "viewer").await?;
     let mut command = cluster.begin_rotation(rng.random_range(0..REPLICAS));

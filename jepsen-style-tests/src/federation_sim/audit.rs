@@ -1,4 +1,4 @@
-//! The promises across clusters, judged by what really runs.
+//! Checks the cross-cluster guarantees against the processes that actually run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::cluster::id_of;
 use super::world::World;
 use crate::sim::world::Failure;
 
-/// A guest starts within so long of its promise, where nothing strikes: a heartbeat, and the ledger that clears it.
+/// Without faults, a guest starts within this time of its promise: one heartbeat, plus the ledger that clears it.
 const PUNCTUAL_MS: u64 = 5_000;
 
 /// A job by its home and its id there.
@@ -27,10 +27,10 @@ pub struct Audit {
     pub done: BTreeSet<(Key, u64)>,
     /// Jobs that a partner has recorded as SUCCEEDED, with that partner.
     pub succeeded: BTreeMap<Key, usize>,
-    /// Jobs that a person has taken back from a cluster that lived.
+    /// Jobs that an operator took back from a cluster that was still alive.
     pub doubtful: BTreeSet<Key>,
     pub restored: BTreeSet<usize>,
-    /// The results in the present life of each home.
+    /// The results in each home's current generation.
     pub results: BTreeMap<Key, TaskOutcome>,
 }
 
@@ -61,7 +61,7 @@ impl World {
         origin.map_or((at, id), |origin| (home(origin.home), origin.job))
     }
 
-    /// A process of this job of this cluster is about to start.
+    /// Checks a process that is about to start.
     pub fn judge_start(&mut self, at: usize, id: JobId, fence: u64) {
         let key = self.key_of(at, id);
         self.say(format_args!("c{at} starts {key:?} with token {fence}"));
@@ -96,7 +96,7 @@ impl World {
         }
     }
 
-    /// Looks at the jobs of this cluster that a command has changed.
+    /// Checks the jobs of this cluster that a command has changed.
     pub fn judge_results(&mut self, at: usize, before: &State) {
         let state = self.sites[at].state.clone();
         let newest = |state: &State, id: JobId| job_in(state, id)?.lending().map(|lending| lending.newest);

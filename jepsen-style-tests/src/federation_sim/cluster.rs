@@ -10,11 +10,11 @@ use statemachine::{Cmd, Command, Entry, LEVEL, Outcome, State};
 use super::machine::Machine;
 use crate::sim::model::net::EPOCH_MS;
 
-/// What a leader has for one term.
+/// A leader's state for one term.
 #[derive(Clone)]
 pub struct Leader {
     pub term: u64,
-    /// True time of its beginning, and cluster time then.
+    /// The real time and the cluster time at which the term began.
     pub began_ms: u64,
     clock_ms: u64,
     pub keeper: LeaseTracker,
@@ -27,9 +27,9 @@ pub struct Site {
     pub name: String,
     pub state: State,
     pub leader: Leader,
-    /// A former leader that does not know it, with its state, and until when it lives.
+    /// A leader that does not know it was deposed, with its state and its end time.
     pub deposed: Option<(Leader, State, u64)>,
-    /// Until then its leaders last seconds.
+    /// Until this time, leaders change every few seconds.
     pub restless_until_ms: u64,
     pub machines: Vec<Machine>,
     pub cache: Cache,
@@ -44,7 +44,7 @@ impl Leader {
         Self { term, began_ms, clock_ms, keeper, lender: Lender::default(), settled_ms: vec![None; clusters] }
     }
 
-    /// By the term's own clock.
+    /// The time on this term's own clock.
     pub fn own_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.began_ms)
     }
@@ -103,13 +103,13 @@ impl Site {
         outcomes.ok().and_then(|mut outcomes| outcomes.pop()).expect("one outcome for one command")
     }
 
-    /// Another leader begins at that time. Returns the former one.
+    /// Installs a new leader from `at_ms`, and returns the former one.
     pub fn elect(&mut self, at_ms: u64) -> Leader {
         let next = Leader::new(self.leader.term + 1, &self.state, at_ms, self.leader.settled_ms.len());
         std::mem::replace(&mut self.leader, next)
     }
 
-    /// The cluster goes on from its copy; its machines run on.
+    /// Restores the cluster from its backup. Its nodes keep running.
     pub fn restore(&mut self, now_ms: u64) -> bool {
         let Some(copy) = self.copy.clone() else { return false };
         (self.state, self.deposed, self.cache) = (copy, None, Cache::default());

@@ -1,4 +1,4 @@
-//! What users, operators and the world do to the clusters.
+//! User actions, operator actions and faults.
 
 use statemachine::federation::Federate;
 use statemachine::federation::loans::Ledger;
@@ -24,7 +24,7 @@ impl World {
         }
     }
 
-    /// About once in so many seconds.
+    /// True about once per `seconds`.
     fn every(&mut self, seconds: u64) -> bool {
         self.rng.below(seconds * 1_000 / TICK_MS) == 0
     }
@@ -89,7 +89,7 @@ impl World {
         self.setup.story != Story::Herd && self.now_ms < BUSY_MS
     }
 
-    /// At times an offer lingers on its way, while a user calls its job back or home is restored. Returns whether this one does.
+    /// Sometimes delays an offer while a user recalls its job or home is restored. Returns whether it did.
     pub fn overtake(&mut self, message: &Message) -> bool {
         let Word::Ledger(Ledger { offers, .. }, _) = &message.word else { return false };
         let may = self.is_stormy() && self.sites[message.from].leads(self.now_ms);
@@ -104,7 +104,7 @@ impl World {
         true
     }
 
-    /// An offer that has lingered comes when the partner could start it, and is the last thing that it hears for a while.
+    /// Delivers a delayed offer once the partner could start it, then cuts the link for a while.
     fn end_lingering(&mut self) {
         let (now_ms, sites) = (self.now_ms, &self.sites);
         let has_room = |site: &Site| site.leads(now_ms) && site.state.leases.len() < site.state.nodes.len();
@@ -115,7 +115,7 @@ impl World {
         self.deliver(message);
     }
 
-    /// At times an offer is the last thing that a partner hears for a while, so that no later ledger corrects it.
+    /// Sometimes cuts the link right after an offer, so that no later ledger corrects it.
     pub fn fall_silent(&mut self, from: usize, to: usize, ledger: &Ledger) {
         if self.is_stormy() && !ledger.offers.is_empty() && self.rng.chance(200) {
             self.silence(from, to);
@@ -130,7 +130,7 @@ impl World {
         self.sites[at].state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).map(|(id, _)| *id).collect()
     }
 
-    /// Whether the other cluster runs such a job of this one that could run at home, too.
+    /// Whether `other` runs a matching job of this cluster that could also run at home.
     fn runs_there(&self, at: usize, other: usize, is_such: fn(&FederationPolicy) -> bool) -> bool {
         let running = self.sites[at].state.loans_to(id_of(other)).filter(|(.., loan)| loan.live.is_some());
         running.filter_map(|(_, job, _)| job.spec.abroad()).any(|abroad| abroad.clusters.is_empty() && is_such(abroad))
@@ -172,8 +172,8 @@ impl World {
         }
     }
 
-    /// Home and a partner are parted for longer than a guest's time bound. Meanwhile the partner gets one leader after the other, or home's
-    /// last answer again and again: neither may renew the guest's right.
+    /// Partitions home from a partner for longer than a guest's time bound. Meanwhile the partner keeps changing
+    /// leaders, or receives replays of home's last response. Neither may renew the guest's right to run.
     fn outlast_bound(&mut self, home: usize, partner: usize) {
         let until_ms = self.now_ms + 60_000;
         self.cut_until_ms[home][partner] = until_ms;
@@ -188,7 +188,7 @@ impl World {
         self.flying.extend((self.now_ms..until_ms).step_by(8_000).map(|at_ms| (at_ms, last.clone())));
     }
 
-    /// Old messages come again, to this cluster or to any.
+    /// Replays old messages, to one cluster or to any.
     fn repeat(&mut self, times: usize, to: Option<usize>) {
         let old: Vec<usize> = (0..self.sent.len()).filter(|at| to.is_none_or(|to| self.sent[*at].to == to)).collect();
         for _ in 0..times.min(old.len()) {
@@ -224,7 +224,7 @@ impl World {
                 }
                 let lent = self.sites[at].state.loans_to(id_of(other)).map(|(id, ..)| (at, id));
                 self.audit.doubtful.extend(lent);
-                // People say so of a cluster that is silent.
+                // Operators write off a cluster when it is silent.
                 let silent_ms = self.now_ms + self.rng.pick(&[0, 30_000, 30_000]);
                 self.cut_until_ms[at][other] = silent_ms.max(self.cut_until_ms[at][other]);
                 self.write_off(at, other);
@@ -246,7 +246,7 @@ impl World {
         if !first.leads(now_ms) || !self.sites[2].leads(now_ms) || self.audit.restored.contains(&0) {
             return;
         }
-        // A partner that no other one has heard of is outside the promise.
+        // The guarantee does not cover a partner that no other partner knows of.
         let is_known =
             self.sites[1].state.partners.get(&name_of(0)).is_some_and(|it| it.partners.contains(&name_of(2)));
         let hosts = self.sites[2].state.partners.get(&name_of(0)).is_some_and(|it| it.hosting.is_some());
@@ -283,7 +283,7 @@ impl World {
         self.commit(at, Federate::WriteOff { name: name_of(other) }.into());
     }
 
-    /// What an operator does who looks from time to time, and is right.
+    /// Plays an operator who checks periodically and makes no mistakes.
     fn clean_up(&mut self, at: usize) {
         if !self.sites[at].leads(self.now_ms) {
             return;

@@ -27,7 +27,7 @@ pub struct Machine {
     known_as: Option<(NodeId, u64)>,
     pub cut_until_ms: u64,
     pub processes: BTreeMap<Token, Process>,
-    /// Not reported yet.
+    /// The exits that have not been reported yet.
     exits: BTreeMap<Token, RankExit>,
     /// The fence file: no token starts twice.
     begun: BTreeSet<Token>,

@@ -1,8 +1,8 @@
 //! The federation tier of the simulation: several clusters that lend each other jobs, in one thread and in virtual time.
 //!
-//! State machine, planner, keeper, desired sets, the memory of time bounds and the choice of partners are the real code. A
-//! Raft group is one state with a leader that changes; the other tiers have replicas, agents and shims. Any message that was
-//! ever sent may come again at any time, as in `federation_model.py`, which explores the same rules to the last state.
+//! The state machine, planner, keeper, desired sets, tracking of time bounds and choice of partners are the real code.
+//! A Raft group is one state with a changing leader; the other tiers have replicas, agents and shims. Any message may
+//! be replayed at any time, as in `federation_model.py`, which explores the same rules exhaustively.
 
 mod audit;
 mod cluster;
@@ -17,19 +17,19 @@ use crate::sim::random::Rng;
 use crate::sim::world::Failure;
 use world::World;
 
-/// What strikes in a run, beside cuts, late messages, changes of leaders and users who change their minds.
+/// A run's main fault, in addition to partitions, late messages, leader changes and users who change their minds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Story {
     Cuts,
-    /// Any cluster goes on from a copy, again and again.
+    /// Random clusters are repeatedly restored from backups.
     Restores,
-    /// A home's copy lacks a partner that joined later.
+    /// A home's backup lacks a partner that joined later.
     LateJoin,
     /// A cluster is gone for ever, and others are restored.
     Death,
-    /// A person writes off a cluster that lives.
+    /// An operator writes off a cluster that is still alive.
     WrongWord,
-    /// Nothing at all strikes: all clusters but the last are full, and lend to that one.
+    /// No faults: all clusters but the last are full, and lend to that one.
     Herd,
 }
 
@@ -56,12 +56,12 @@ impl Setup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     pub failure: Option<Failure>,
-    /// How often each thing happened.
+    /// Coverage counters, by event.
     pub counts: BTreeMap<&'static str, u64>,
     pub simulated_ms: u64,
 }
 
-/// What must have happened in a hundred seeds.
+/// The events that a hundred seeds must cover.
 pub const REQUIRED: &[&str] = &[
     "a guest started",
     "a result came home",

@@ -1,5 +1,5 @@
-//! Many seeds, each in a process of its own: what they showed is added up, the first failures are told. Each sixteenth seed runs twice and
-//! must leave the same trace.
+//! Runs many seeds, each in its own process, aggregates their reports and prints the first failures. Every sixteenth
+//! seed runs twice and must produce the same trace.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,14 +16,14 @@ use super::fault_schedule::Kind;
 use crate::seeds::{self, Limits, spread};
 use crate::shrink;
 
-/// Of so many seeds each thing that must happen sometimes is expected to have happened.
+/// From this many seeds on, every required situation must have been reached.
 const MIN_SEEDS_FOR_COVERAGE: u64 = 200;
-/// A seed shows something when at least so many faults took effect.
+/// A seed counts only if at least this many faults took effect.
 const MIN_EFFECTIVE_FAULTS: u64 = 3;
 const TWICE_EVERY: u64 = 16;
-/// Runs that a failure is shrunk with: some seconds each.
+/// The budget for shrinking a failure. Each run takes a few seconds.
 const MAX_SHRINK_RUNS: usize = 60;
-/// A seed that takes longer in real time has no end.
+/// A seed that takes longer in real time is considered hung.
 const SEED_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Which seeds run, and how.
@@ -40,13 +40,13 @@ pub struct Plan {
     /// Go on after a failure.
     pub keep_going: bool,
     pub planted: Option<String>,
-    /// Where a failure's least schedule is kept; `None` = nowhere.
+    /// Where to save a failure's minimal schedule, if anywhere.
     pub corpus: Option<PathBuf>,
-    /// Say nothing of failures.
+    /// Don't print failures.
     pub quiet: bool,
 }
 
-/// What all seeds showed.
+/// The aggregated results of all seeds.
 #[derive(Debug, Default)]
 pub struct Summary {
     pub seeds: u64,
@@ -92,7 +92,7 @@ impl Summary {
     }
 }
 
-/// Runs the plan; failures are told as they are found.
+/// Runs the plan, printing failures as they are found.
 pub fn run(plan: &Plan) -> Summary {
     let one = |nth: u64| {
         let seed = plan.first.wrapping_add(nth);
@@ -107,7 +107,7 @@ pub fn run(plan: &Plan) -> Summary {
         |(report, _): &(Report, bool)| report.broken.is_some(),
         |(report, twice)| {
             if !plan.quiet {
-                tell(plan, &report);
+                report_failure(plan, &report);
             }
             sum.add(report, twice);
         },
@@ -149,12 +149,12 @@ pub fn run_in_subprocess(plan: &Plan, schedule: &Corpus) -> Report {
     });
     match started {
         Err(error) => failed(error.to_string()),
-        Ok(child) => answer(child, seed).unwrap_or_else(failed),
+        Ok(child) => read_report(child, seed).unwrap_or_else(failed),
     }
 }
 
 /// The report is the last line; what comes before it is the trace.
-fn answer(mut child: Child, seed: u64) -> Result<Report, String> {
+fn read_report(mut child: Child, seed: u64) -> Result<Report, String> {
     let mut output = child.stdout.take().ok_or("a process without output")?;
     let (send, receive) = mpsc::channel();
     std::thread::spawn(move || {
@@ -182,7 +182,7 @@ fn answer(mut child: Child, seed: u64) -> Result<Report, String> {
     serde_json::from_str(last).map_err(|error| format!("the process of the seed ended with {ended}: {error}"))
 }
 
-fn tell(plan: &Plan, report: &Report) {
+fn report_failure(plan: &Plan, report: &Report) {
     let Some(broken) = &report.broken else { return };
     let seed = report.seed;
     let only = if plan.only.is_empty() { String::new() } else { format!(" --only {}", plan.only.join(",")) };
@@ -206,7 +206,7 @@ fn tell(plan: &Plan, report: &Report) {
     }
 }
 
-/// The verdict of a run, for people; the last line is the hash. Whether everything held.
+/// Returns the verdict's text, whose last line is the hash, and whether all checks passed.
 pub fn conclude(plan: &Plan, sum: &Summary) -> (String, bool) {
     let mut text = String::new();
     let rate = sum.simulated_ms as f64 / sum.cpu_ms.max(1) as f64;
@@ -243,7 +243,7 @@ pub fn conclude(plan: &Plan, sum: &Summary) -> (String, bool) {
     (text, valid)
 }
 
-/// Looks for a planted bug: runs seeds with it until a check fails by a name that the bug breaks.
+/// Runs seeds with a planted bug until an invariant that the bug should break is violated.
 #[cfg(feature = "planted")]
 pub fn hunt(bug: planted::Bug, first: u64, seeds: u64) -> crate::sim::planted_bugs::Caught {
     let plan = Plan {

@@ -1,5 +1,5 @@
-//! What must hold of a group of replicas, looked at after each tick that changed something. Owns what it has seen; leaves the replicas,
-//! and when they are gone, to the driver.
+//! The invariants of a Raft group, checked after each tick that changed something. This module keeps the observations;
+//! the driver owns the replicas and their lifetimes.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use raft_node::replica::Replica;
 use raft_node::simulated::Written;
 use serde::{Deserialize, Serialize};
 
-/// A promise that did not hold.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Violation {
     /// The invariant's name.
@@ -26,21 +26,21 @@ pub fn broken_if(broken: bool, invariant: &str, detail: impl FnOnce() -> String)
 pub struct Checks {
     /// The leaders of each term: a term may have several, one after the other.
     leaders: BTreeMap<u64, Vec<u64>>,
-    /// What any log held under an id.
+    /// The entry that any log has held under each id.
     written: BTreeMap<(u64, u64, u64), Written>,
-    /// What was applied at each index by the first replica that came there.
+    /// The entry applied at each index, from the first replica to reach it.
     committed: BTreeMap<u64, Written>,
     highest: u64,
-    /// The digest at each index, by the first replica that was looked at there.
+    /// The digest at each index, from the first replica checked there.
     digests: BTreeMap<u64, u128>,
     seen: BTreeMap<u64, CheckedProgress>,
-    /// The vote that each replica had on disk at last, also while it is down.
+    /// Each replica's last durable vote, kept while it is down.
     votes: BTreeMap<u64, Vote>,
-    /// What happened, by name.
+    /// Coverage counters, by name.
     pub sometimes: BTreeMap<&'static str, u64>,
 }
 
-/// How far a running replica was looked at.
+/// How far a running replica has been checked.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct CheckedProgress {
     applied: u64,
@@ -48,7 +48,7 @@ struct CheckedProgress {
     purged: Option<u64>,
 }
 
-/// What a look saw that was new: part of the trace.
+/// The progress that one check observed, for the trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Step {
     pub applied: u64,
@@ -56,12 +56,12 @@ pub struct Step {
 }
 
 impl Checks {
-    /// A replica went down: it is looked at from what it has kept.
+    /// Resets a stopped replica's progress, so that checks resume from its durable state.
     pub fn down(&mut self, replica: u64) {
         self.seen.remove(&replica);
     }
 
-    /// Its directory went back in time, with its vote.
+    /// Records that a replica's directory, including its vote, was rolled back.
     pub fn went_back(&mut self, replica: u64) {
         self.votes.remove(&replica);
     }
@@ -75,7 +75,7 @@ impl Checks {
         self.highest
     }
 
-    /// All that can be said of one running replica; `None` if nothing changed since the last look.
+    /// Runs all checks on one running replica. `None` if nothing has changed since the last call.
     pub fn check(&mut self, id: u64, replica: &Replica) -> Result<Option<Step>, Violation> {
         self.leader(id, replica);
         self.vote_is_kept(id, replica)?;
@@ -120,7 +120,7 @@ impl Checks {
         })
     }
 
-    /// One id is one entry, in every log, committed or not.
+    /// Log matching: an id identifies the same entry in every log, committed or not.
     fn logs_match(
         &mut self,
         id: u64,
@@ -158,7 +158,7 @@ impl Checks {
         now: CheckedProgress,
     ) -> Result<(), Violation> {
         for index in before.applied + 1..=now.applied {
-            // What came with a snapshot, or was purged, is judged by the digest.
+            // The digest check covers entries that were purged or came in a snapshot.
             let Some(written) = replica.written(index) else { continue };
             let first = self.committed.entry(index).or_insert_with(|| written.clone());
             let differs = *first != written;

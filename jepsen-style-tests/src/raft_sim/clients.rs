@@ -17,25 +17,25 @@ use super::ledger::Ledger;
 use super::libc_overrides;
 use crate::sim::random::Rng;
 
-/// A client hears nothing of a request for so long, then repeats it elsewhere.
+/// After this time a client retries on another replica.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(800);
 const OPERATOR_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A session outlives every run.
 const TTL_MS: u64 = 3_600_000;
 
-/// What the operator is asked to do.
+/// A task for the simulated operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OperatorRequest {
-    /// Until it is a voter.
+    /// Add the replica, retrying until it is a voter.
     Add(u64),
-    /// Until it is no member.
+    /// Remove the replica, retrying until it is no longer a member.
     Remove(u64),
-    /// To any replica.
+    /// Transfer leadership to any replica.
     Transfer,
     Snapshot,
 }
 
-/// What all of them share.
+/// State shared by the clients and the operator.
 #[derive(Clone)]
 pub struct Users {
     pub running: Running,
@@ -43,7 +43,7 @@ pub struct Users {
     pub orders: Rc<RefCell<VecDeque<OperatorRequest>>>,
     /// Orders that were carried out.
     pub done: Rc<RefCell<Vec<OperatorRequest>>>,
-    /// No new request is made.
+    /// Stops new requests.
     pub rest: Rc<Cell<bool>>,
 }
 
@@ -74,14 +74,14 @@ impl Users {
                 self.read(&mut rng).await;
                 continue;
             }
-            // Some ask again for what was answered.
+            // Sometimes resend a request that was already answered.
             let repeats = count > 0 && rng.chance(60);
             let request = nth << 32 | if repeats { rng.below(count) } else { count };
             self.open(request, &mut leader, &mut rng).await;
         }
     }
 
-    /// Asks for a session until it is answered.
+    /// Opens a session, retrying until there is a response.
     async fn open(&self, request: u64, leader: &mut Option<u64>, rng: &mut Rng) {
         let id = request_id(request);
         let mut tries = 0;
@@ -96,7 +96,7 @@ impl Users {
             let body = Command::OpenSession { owner: format!("owner-{request}"), ttl_ms: TTL_MS };
             let cmd = Cmd { request: Some(id), actor: "client".to_owned(), body };
             match timeout(REQUEST_TIMEOUT, proposer.propose(cmd)).await {
-                // The leader's wall clock has leapt back behind the id's time: not for ever.
+                // The leader's wall clock has jumped back before the id's timestamp. That is temporary.
                 Ok(Ok((Outcome::Rejected(why), _))) if why.code == Code::RequestFromFuture => {
                     self.ledger.borrow_mut().hit("a request was refused as one from the future");
                     sleep(Duration::from_millis(rng.range(20, 100))).await;
@@ -170,7 +170,7 @@ impl Users {
     async fn operator(self) {
         loop {
             sleep(OPERATOR_RETRY_DELAY).await;
-            // It stays the first until it is done.
+            // The request stays queued until it succeeds.
             let order = self.orders.borrow().front().copied();
             if let Some(order) = order
                 && self.carry_out(order).await
@@ -181,8 +181,8 @@ impl Users {
         }
     }
 
-    /// Tries once, at the leader; whether it is done. The handle is kept as long as the call lasts: if the replica ends meanwhile,
-    /// the call ends with it.
+    /// Makes one attempt at the leader, and returns whether it succeeded. The handle is held only for the call, which
+    /// ends if the replica does.
     async fn carry_out(&self, order: OperatorRequest) -> bool {
         let leader = self.running.borrow().values().find(|replica| replica.is_leader()).cloned();
         let Some(leader) = leader else { return false };

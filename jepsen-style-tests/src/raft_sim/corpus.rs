@@ -1,4 +1,4 @@
-//! What a process of this tier runs: a seed with its faults; and a failing run's least ones, in a file that is replayed forever.
+//! The input of one run: a seed and its faults. A failing run's minimal schedule is saved as a regression test.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ impl Corpus {
         Self { seed, invariant: String::new(), faults: fault_schedule::draw(seed, SAFETY_MS, only) }
     }
 
-    /// The fewest faults found with at most `runs` runs by which `broken` tells of the same invariant.
+    /// Minimizes the faults, in at most `runs` runs, while `broken` reports the same invariant.
     pub fn shrink(&self, mut runs: usize, broken: impl Fn(&Self) -> Option<String>) -> Self {
         let with = |faults: &[Fault]| Self { faults: faults.to_vec(), ..self.clone() };
         with(&shrink::minimize(&self.faults, &mut runs, |faults| {

@@ -1,5 +1,5 @@
-//! One run: a group forms, has its faults for a while (safety), then they are lifted, in half of the seeds without one replica, and
-//! everything must come to rest (liveness). After each tick the checks look at what changed.
+//! Drives one run. A group forms and suffers faults (safety phase). Then the faults are healed, with one replica left
+//! down in half of the seeds, and the group must converge (liveness phase). The checks run after each tick.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,26 +18,24 @@ use crate::sim::trace::Trace;
 
 mod faults;
 
-/// How long the faults strike, in ms.
+/// The length of the safety phase.
 pub const SAFETY_MS: u64 = 20_000;
-/// The group must have formed by then, by itself.
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(20);
-/// After the last fault: a leader that acknowledges, and all replicas equal.
+/// The time after the last fault within which a leader must acknowledge writes and all replicas must be equal.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
-/// A replica taken out runs on for so long.
+/// How long a removed replica keeps running.
 const REMOVED_SHUTDOWN_DELAY: Duration = Duration::from_secs(3);
 
-/// What is to be done later.
 enum DeferredAction {
-    /// A fault of the links begins, for so long.
+    /// Starts a link fault of this duration.
     Break(group::LinkFault, Duration),
     /// A fault of the links ends.
     Mend(u64),
     Restart(u64, Loss),
     Sync(u64),
     Space(u64),
-    /// A disk that hung goes on.
+    /// A hung disk resumes.
     Unstuck(u64),
     Clock,
     /// Large packets pass again.
@@ -45,7 +43,7 @@ enum DeferredAction {
     Retire(u64),
     /// The power fails, if the machine is up.
     Cut(u64),
-    /// The directory of before takes the place of the present one.
+    /// Replaces the replica's directory with its earlier copy.
     OldDisk(u64),
 }
 
@@ -150,7 +148,7 @@ impl Driver {
             self.tick()?;
         }
         self.lift()?;
-        self.come_to_rest()
+        self.converge()
     }
 
     fn now(&self) -> Duration {
@@ -165,15 +163,15 @@ impl Driver {
         let deadline = self.now() + within;
         while !holds(self) {
             broken_if(self.now() > deadline, "liveness", || {
-                format!("within {} s: {what}; {}", within.as_secs(), self.picture())
+                format!("within {} s: {what}; {}", within.as_secs(), self.summary())
             })?;
             self.tick()?;
         }
         Ok(())
     }
 
-    /// The group in a line, for people.
-    fn picture(&self) -> String {
+    /// A one-line summary of the group.
+    fn summary(&self) -> String {
         let replicas = self.group.running.borrow();
         let line = |id: &u64| match replicas.get(id) {
             Some(replica) => {
@@ -310,7 +308,7 @@ impl Driver {
                 self.cut(id, Loss::default(), 400)?;
                 continue;
             }
-            // The next process reads what the disk may not have; the power goes when others may have relied on it.
+            // The restarted process may read data that is not durable. Cut the power once others may have relied on it.
             self.kill(id)?;
             self.at(BOOT_DELAY, DeferredAction::Restart(id, Loss::default()));
             let soon = Duration::from_millis(self.rng.range(50, 3_000));
@@ -367,7 +365,8 @@ impl Driver {
             DeferredAction::Cut(id) if self.group.is_up(id) => self.cut(id, Loss::default(), 400)?,
             DeferredAction::Cut(_) => {}
             DeferredAction::OldDisk(id) => {
-                // The others have all that it had: one that lost something itself must have got it back.
+                // The others must hold everything that this replica loses, so any earlier loss must have been
+                // recovered.
                 if !self.all_run() || self.retired.contains(&id) {
                     return Ok(());
                 }
@@ -387,7 +386,7 @@ impl Driver {
     /// Ends all faults; in half of the seeds one replica stays down.
     fn lift(&mut self) -> Result<(), Violation> {
         self.trace.event(self.us(), "lift", 0, 0);
-        // In the order of their times, retirements as well: what was taken out may be gone.
+        // Run deferred actions in time order, including retirements: a removed replica may be gone.
         let mut later = std::mem::take(&mut self.later);
         later.retain(|(_, what)| {
             !matches!(what, DeferredAction::Break(..) | DeferredAction::Cut(_) | DeferredAction::OldDisk(_))
@@ -413,7 +412,7 @@ impl Driver {
         Ok(())
     }
 
-    fn come_to_rest(&mut self) -> Result<(), Violation> {
+    fn converge(&mut self) -> Result<(), Violation> {
         let before = self.users.ledger.borrow().acknowledged();
         self.until(RECOVERY_TIMEOUT, "a replica leads and acknowledges", |drive| {
             drive.leader().is_some() && drive.users.ledger.borrow().acknowledged() > before + 2
@@ -442,7 +441,7 @@ impl Driver {
     }
 }
 
-/// The simulator's own failure: no evidence of anything.
+/// A failure of the simulator itself, which says nothing about the product.
 fn harness(error: &dyn std::fmt::Display) -> Violation {
     Violation { invariant: "harness".to_owned(), detail: error.to_string() }
 }

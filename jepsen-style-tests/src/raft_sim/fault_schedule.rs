@@ -20,7 +20,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// How often a seed that has it draws it, against its others.
+            /// The relative frequency of this kind, in a seed that enables it.
             fn weight(self) -> u64 {
                 match self {
                     $(Kind::$kind => $weight,)*
@@ -35,9 +35,9 @@ kinds! {
     Cut "power-cut" 4;
     /// The power of all fails at once.
     CutAll "power-cut-of-all" 2;
-    /// The process of one replica is killed: what it wrote is there.
+    /// One replica's process is killed; its writes survive.
     Kill "kill" 3;
-    /// One replica is away from all others.
+    /// One replica is partitioned from all others.
     Isolate "isolate" 3;
     /// The replicas are in two halves.
     Halves "halves" 2;
@@ -49,7 +49,7 @@ kinds! {
     Bridge "bridge" 2;
     /// What one replica sends and gets is held back, and comes late and all at once.
     Hold "hold" 2;
-    /// Messages take long, each its own time: later ones come first.
+    /// Messages are delayed at random, and so reordered.
     Slow "delay-and-reorder" 2;
     /// Links lose what is sent, in bursts.
     Loss "loss" 1;
@@ -81,7 +81,7 @@ kinds! {
     FullDisks "full-disks" 1;
     /// A replica comes back at another address.
     Move "move" 2;
-    /// From the leader and a minority small packets alone get through to the others.
+    /// Only small packets get from the leader and a minority to the others.
     SmallPackets "small-packets" 1;
     /// One disk hangs: nothing becomes durable, and nothing fails.
     StuckDisk "stuck-disk" 1;
@@ -89,7 +89,7 @@ kinds! {
     ForgottenVote "forgotten-vote" 1;
 }
 
-/// Kinds that came later: drawn apart, so that the other faults of a seed stay as they were.
+/// These kinds are drawn separately, so that adding them left each seed's other faults unchanged.
 const LATER: [Kind; 5] = [Kind::FullDisks, Kind::Move, Kind::SmallPackets, Kind::StuckDisk, Kind::ForgottenVote];
 /// A leader needs some seconds to find out that its large packets get lost.
 const LATER_MS: (u64, u64) = (500, 9_000);
@@ -102,7 +102,7 @@ pub struct Fault {
     pub kind: Kind,
     /// Strikes the leader, if there is one.
     pub leader: bool,
-    /// Else this one of the running replicas, counted round; further choices of the fault are drawn from it.
+    /// Otherwise selects the target, modulo the running replicas. Also seeds the fault's other choices.
     pub chance: u64,
 }
 

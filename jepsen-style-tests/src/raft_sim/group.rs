@@ -1,5 +1,5 @@
-//! The simulated machines of a group: hosts on turmoil's network, each with a disk of its own, on which the real replica runs, loses its
-//! power and is started again. What happens when is `drive`'s.
+//! The simulated machines of a group: turmoil hosts, each with its own disk, on which the real replica runs, loses
+//! power and restarts. `driver` decides the timing.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,16 +18,16 @@ use crate::sim::random::Rng;
 
 pub const TICK_INTERVAL: Duration = Duration::from_millis(2);
 const CLUSTER: [u8; 16] = [7; 16];
-/// Messages of healthy links take up to so long.
+/// The maximum latency of a healthy link.
 const MAX_LATENCY: Duration = Duration::from_millis(4);
-/// A restarted machine is up no sooner: what still held on to its replica is gone by then.
+/// The minimum restart time, by which all handles to the old replica have been dropped.
 pub const BOOT_DELAY: Duration = Duration::from_millis(20);
 const NO_SUCH_HOST: &str = "a host of this group";
 
 /// The running replicas, by id. No handle is kept over an await: a replica ends with its host.
 pub type Running = Rc<RefCell<BTreeMap<u64, Replica>>>;
 
-/// What the seed decides for all replicas.
+/// The parameters that the seed chooses for all replicas.
 #[derive(Clone, Debug)]
 pub struct Sizes {
     pub replicas: u64,
@@ -35,7 +35,7 @@ pub struct Sizes {
     pub election_timeout: ElectionTimeout,
     pub segment_bytes: u64,
     pub tail_bytes: usize,
-    /// Between two syncs of a healthy disk.
+    /// The sync interval of a healthy disk.
     pub sync_every: Duration,
 }
 
@@ -43,7 +43,7 @@ pub struct Sizes {
 struct Disk {
     sync_every: Cell<Duration>,
     full: Cell<bool>,
-    /// It takes what is written, and makes nothing durable.
+    /// The disk accepts writes but makes nothing durable.
     stuck: Cell<bool>,
     /// Where the replica listens after its next start.
     port: Cell<u16>,
@@ -58,20 +58,19 @@ struct ReplicaHost {
     up: bool,
 }
 
-/// What a replica loses beside its power.
+/// The files that a replica loses in a power cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
     pub image: bool,
     pub snapshots: bool,
 }
 
-/// Links that are not what they should be.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LinkFault {
     /// Nothing passes from any of the first to any of the second.
     OneWay(Vec<u64>, Vec<u64>),
     Both(Vec<u64>, Vec<u64>),
-    /// Held back until it is mended.
+    /// Messages are held until the fault is healed.
     Held(Vec<u64>, Vec<u64>),
     Slow(Duration),
     /// Share of messages that begin a burst of losses.
@@ -123,7 +122,7 @@ impl Group {
         self.sim.elapsed()
     }
 
-    /// A new machine, whose replica founds the group or waits to be taken in.
+    /// Adds a machine whose replica either founds the group or waits to be added.
     pub fn add(&mut self, id: u64, founds: bool) -> Result<(), String> {
         let dir = self.dir(id);
         simulated::make(&dir, CLUSTER, id, founds).map_err(|error| error.to_string())?;
@@ -184,13 +183,13 @@ impl Group {
         self.machines.iter().filter(|(_, machine)| machine.up).map(|(id, _)| *id).collect()
     }
 
-    /// Ends the process of a replica at once: the machine goes on.
+    /// Kills a replica's process; the machine keeps running.
     pub fn kill(&mut self, id: u64) -> Result<(), String> {
         self.end(id);
         disk::kill(&self.log(id)).map_err(|error| error.to_string())
     }
 
-    /// Ends the power of a machine. `kept`: whether an unsynced sector is on disk afterwards. How many bytes were lost.
+    /// Cuts a machine's power. `kept` decides whether each unsynced sector survives. Returns the bytes lost.
     pub fn cut_power(&mut self, id: u64, kept: impl FnMut() -> bool) -> Result<u64, String> {
         self.end(id);
         disk::cut_power(&self.log(id), kept).map_err(|error| error.to_string())
@@ -210,17 +209,17 @@ impl Group {
         port.set(port.get() + 1);
     }
 
-    /// Where others reach it.
+    /// The replica's advertised address.
     pub fn address(&self, id: u64) -> String {
         format!("{}:{}", host(id), self.machine(id).disk.port.get())
     }
 
-    /// On the way to these replicas large packets get lost; to all others none.
+    /// Drops large packets to exactly these replicas.
     pub fn narrow(&self, ids: &[u64]) {
         simulated::narrow(ids.iter().copied().map(host).collect());
     }
 
-    /// Of a machine that is down: a copy of its directory is made, or takes its place.
+    /// Copies a stopped machine's directory or, with `back`, restores that copy.
     pub fn copy_disk(&self, id: u64, back: bool) -> io::Result<()> {
         let (dir, aside) = (self.dir(id), self.root.join(format!("{}.old", host(id))));
         if !back {
@@ -240,7 +239,7 @@ impl Group {
         simulated::is_copy(&self.dir(id))
     }
 
-    /// Of a machine that is down.
+    /// Deletes files of a stopped machine.
     pub fn lose(&self, id: u64, loss: Loss) -> io::Result<()> {
         let gone = |name: &str| match std::fs::remove_dir_all(self.dir(id).join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -287,7 +286,7 @@ impl Group {
         self.machines.iter().find_map(|(id, machine)| Some((*id, machine.disk.refused.borrow().clone()?)))
     }
 
-    /// All links as they should be, but for these.
+    /// Heals all links, then applies these faults.
     pub fn set_links(&mut self, broken: &[LinkFault]) {
         let ids = self.ids();
         for a in &ids {
@@ -337,7 +336,7 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The others of `ids`.
+/// `ids` without `some`.
 pub fn but(ids: &[u64], some: &[u64]) -> Vec<u64> {
     let some: BTreeSet<u64> = some.iter().copied().collect();
     ids.iter().copied().filter(|id| !some.contains(id)).collect()
@@ -375,7 +374,7 @@ async fn run(id: u64, mut options: Options, running: Running, disk: Rc<Disk>) ->
     });
     let (replica, _kept) = match simulated::start(options).await {
         Ok(started) => started,
-        // As it must be.
+        // A removed replica is expected to refuse to start.
         Err(raft_node::replica::StartError::Removed { .. }) => return std::future::pending().await,
         Err(error) => {
             disk.refused.replace(Some(error.to_string()));

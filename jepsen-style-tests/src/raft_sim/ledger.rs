@@ -1,4 +1,4 @@
-//! What the clients were told, and whether it is true: an auditor that knows nothing of Raft.
+//! Records the responses that clients received and audits them, without any knowledge of Raft.
 
 use std::collections::BTreeMap;
 
@@ -6,20 +6,20 @@ use statemachine::{SessionId, State};
 
 use super::checks::{Violation, broken_if};
 
-/// Of what was acknowledged before a read, so many of the newest are looked for in it.
+/// The number of most recently acknowledged sessions that each read is checked for.
 const NEWEST: usize = 16;
 
 /// A session that was acknowledged.
 #[derive(Clone, Copy, Debug)]
 struct AckedSession {
     session: SessionId,
-    /// What the replica that answered had applied by then.
+    /// The applied index of the responding replica at that time.
     index: u64,
 }
 
 #[derive(Default)]
 pub struct Ledger {
-    told: Vec<AckedSession>,
+    acked: Vec<AckedSession>,
     by_request: BTreeMap<u64, SessionId>,
     /// The highest index whose state a read was answered from.
     floor: u64,
@@ -29,10 +29,10 @@ pub struct Ledger {
     pub sometimes: BTreeMap<&'static str, u64>,
 }
 
-/// What had been told when an operation began.
+/// What had been acknowledged when an operation began.
 #[derive(Clone, Copy, Debug)]
 pub struct AckWatermark {
-    told: usize,
+    acked: usize,
     floor: u64,
 }
 
@@ -42,32 +42,32 @@ impl Ledger {
     }
 
     pub fn acknowledged(&self) -> u64 {
-        self.told.len() as u64
+        self.acked.len() as u64
     }
 
     pub fn now(&self) -> AckWatermark {
-        AckWatermark { told: self.told.len(), floor: self.floor }
+        AckWatermark { acked: self.acked.len(), floor: self.floor }
     }
 
-    /// A request, the same or an earlier one, was answered with this session.
+    /// Records the response to a new or repeated request.
     pub fn answered(&mut self, request: u64, session: SessionId, index: u64) {
         let known = *self.by_request.entry(request).or_insert(session);
         self.judge(broken_if(known != session, "request_once", || {
             format!("request {request} was answered with session {}, and later with {}", known.0, session.0)
         }));
-        self.told.push(AckedSession { session, index });
+        self.acked.push(AckedSession { session, index });
     }
 
-    /// A linearizable read was answered with this state.
+    /// Checks the state from which a linearizable read was served.
     pub fn read(&mut self, before: AckWatermark, replica: u64, state: &State) {
         self.reads += 1;
         let index = state.meta.applied.index;
         self.judge(broken_if(index < before.floor, "clients_linearizable", || {
             format!("a read on r{replica} saw entry {index}, one that ended before it began saw {}", before.floor)
         }));
-        for told in &self.told[before.told.saturating_sub(NEWEST)..before.told] {
-            if state.sessions.get(&told.session).is_none() {
-                let why = lost(*told, replica, state);
+        for ack in &self.acked[before.acked.saturating_sub(NEWEST)..before.acked] {
+            if state.sessions.get(&ack.session).is_none() {
+                let why = lost(*ack, replica, state);
                 self.broken = self.broken.take().or(Some(why));
                 return;
             }
@@ -75,12 +75,11 @@ impl Ledger {
         self.floor = self.floor.max(index);
     }
 
-    /// Everything that was acknowledged must be in the state of this replica: it has begun to lead, or come to the group's end.
+    /// Checks that a replica has every acknowledged session, once it leads or has caught up with the group.
     pub fn whole(&self, replica: u64, state: &State) -> Result<(), Violation> {
-        let missing = self.told.iter().find(|told| state.sessions.get(&told.session).is_none());
-        missing.map_or(Ok(()), |told| {
-            Err(Violation { invariant: "nothing_lost".to_owned(), ..lost(*told, replica, state) })
-        })
+        let missing = self.acked.iter().find(|ack| state.sessions.get(&ack.session).is_none());
+        missing
+            .map_or(Ok(()), |ack| Err(Violation { invariant: "nothing_lost".to_owned(), ..lost(*ack, replica, state) }))
     }
 
     /// No request has two sessions.
@@ -104,13 +103,13 @@ impl Ledger {
     }
 }
 
-/// A state that has come so far as the one from which the session was acknowledged has lost it; another one may only be old.
-fn lost(told: AckedSession, replica: u64, state: &State) -> Violation {
+/// Classifies a missing session: lost if the state has reached the acknowledged index, otherwise a stale read.
+fn lost(ack: AckedSession, replica: u64, state: &State) -> Violation {
     let index = state.meta.applied.index;
-    let invariant = if index >= told.index { "nothing_lost" } else { "clients_linearizable" };
+    let invariant = if index >= ack.index { "nothing_lost" } else { "clients_linearizable" };
     let detail = format!(
         "session {} was acknowledged when entry {} was applied; r{replica}, at entry {index}, does not have it",
-        told.session.0, told.index
+        ack.session.0, ack.index
     );
     Violation { invariant: invariant.to_owned(), detail }
 }

@@ -1,6 +1,6 @@
-//! Clock and chance of a simulating thread, below everything that asks for them: this program's `getrandom` and `clock_gettime` take
-//! the place of the C library's. So no code is told that it is simulated to be asked for its time or its random numbers, and none can be
-//! forgotten: hash maps, election timeouts, salts, identities. Other threads get the machine's own.
+//! Overrides libc's `getrandom` and `clock_gettime`, so that a simulating thread gets deterministic time and
+//! randomness. No code needs to know that it is simulated, and no source can be missed: hash maps, election timeouts,
+//! salts, identities. Other threads get the real functions.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_uint, c_void};
@@ -11,15 +11,15 @@ const MONOTONIC_OFFSET: Duration = Duration::from_secs(100_000);
 pub const WALL_CLOCK_OFFSET: Duration = Duration::from_secs(1_700_000_000);
 
 thread_local! {
-    /// The state of the numbers; `None` on a thread that simulates nothing.
-    static CHANCE: Cell<Option<u64>> = const { Cell::new(None) };
+    /// The random generator's state; `None` on a thread that does not simulate.
+    static RNG_STATE: Cell<Option<u64>> = const { Cell::new(None) };
     static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     static LEAP_MS: Cell<i64> = const { Cell::new(0) };
 }
 
-/// From now on this thread's time and chance are simulated, for its life.
+/// Makes this thread's time and randomness simulated for the rest of its life.
 pub fn begin(seed: u64) {
-    CHANCE.set(Some(seed));
+    RNG_STATE.set(Some(seed));
 }
 
 /// Simulated time since the beginning.
@@ -27,22 +27,22 @@ pub fn set_now(now: Duration) {
     NOW.set(now);
 }
 
-/// The wall clocks are off by so much.
+/// Sets the offset of the wall clocks.
 pub fn set_leap_ms(leap: i64) {
     LEAP_MS.set(leap);
 }
 
 /// The next eight bytes, SplitMix64; `None` on a thread that simulates nothing.
 fn next() -> Option<u64> {
-    let state = CHANCE.get()?.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    CHANCE.set(Some(state));
+    let state = RNG_STATE.get()?.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    RNG_STATE.set(Some(state));
     let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     Some(mixed ^ (mixed >> 31))
 }
 
 fn now(clock: c_int) -> Option<Duration> {
-    CHANCE.get()?;
+    RNG_STATE.get()?;
     match clock {
         libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => {
             let wall = WALL_CLOCK_OFFSET + NOW.get();
@@ -56,13 +56,13 @@ fn now(clock: c_int) -> Option<Duration> {
     }
 }
 
-/// Takes the C library's place.
+/// Overrides the libc function.
 ///
 /// # Safety
 /// As for the C library's: `buffer` has `len` bytes that may be written.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: c_uint) -> isize {
-    if CHANCE.get().is_none() {
+    if RNG_STATE.get().is_none() {
         // SAFETY: the caller's promise.
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) } as isize;
     }
@@ -75,7 +75,7 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: c_uin
     len as isize
 }
 
-/// Takes the C library's place.
+/// Overrides the libc function.
 ///
 /// # Safety
 /// As for the C library's: `time` may be written.

@@ -1,6 +1,7 @@
-//! The Raft tier of the simulation: the real replica, with the real openraft, proposer, encoding, state machine, image, snapshots and log, on
-//! a simulated network and simulated disks, in one thread and in virtual time, driven by a seed. Exists with the feature `simulated`.
-//! Clients speak to the replicas' proposers: gRPC among the replicas is real, the clients' API is the core tier's and the real processes'.
+//! The Raft tier of the simulation: the real replica (openraft, proposer, encoding, state machine, image, snapshots and
+//! log) on a simulated network and disks, in one thread and in virtual time, driven by a seed. Needs the feature
+//! `simulated`. Replicas use real gRPC, but clients call the proposers directly: the core tier and the real-process
+//! runs cover the client API.
 //!
 //! One process runs one seed: some libraries keep counters for the life of a process.
 
@@ -27,7 +28,7 @@ use driver::Driver;
 /// Deep enough for state machine, openraft and gRPC in one thread of an unoptimised build.
 const STACK: usize = 64 << 20;
 
-/// What one run showed.
+/// The result of one run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Report {
     pub seed: u64,
@@ -51,7 +52,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Of a run that ended without one.
+    /// The report for a run that ended without producing one.
     fn of_failure(seed: u64, invariant: &str, detail: String) -> Self {
         Self {
             seed,

@@ -1,6 +1,6 @@
-//! Damage at rest under load, again and again: one replica of three is killed, its files are damaged, it is started. It must refuse
-//! them by name or have what it lost from elsewhere; a refused one joins again as new. Nothing acknowledged may be lost, and the
-//! replicas must be equal, each time.
+//! Repeated corruption at rest, under load: one of three replicas is killed, damaged and restarted. It must either
+//! refuse the files by name, and then rejoin as a new replica, or rebuild what it lost. After each round nothing
+//! acknowledged may be lost, and the replicas must be equal.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,16 +19,16 @@ const REPLICAS: usize = 3;
 const CLIENTS: usize = 4;
 /// Submissions acknowledged before the next damage, so that there is something new to damage.
 const ACKS_BETWEEN: usize = 60;
-/// So few that there are two snapshots, and the log before them is gone, after some times.
+/// Low enough that a few rounds produce two snapshots and purge the log before them.
 const SNAPSHOT_ENTRIES: &str = "120";
-/// Submissions of each time that are sent again.
+/// The number of submissions that are resent after each round.
 const RESENT_SUBMISSIONS: usize = 10;
-/// Damages without effect that are allowed for each with one: bits of an image may mean nothing.
+/// Ineffective corruptions allowed per effective one, since some bits of an image are unused.
 const MAX_INEFFECTIVE_RATIO: usize = 3;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Damages that took effect.
+    /// The number of effective corruptions to inject.
     pub times: usize,
     pub seed: u64,
     /// A planted bug, for a binary that was built with them.
@@ -51,12 +51,12 @@ pub async fn run(plan: &Plan) -> Verdict {
                     break;
                 }
                 let damage = Damage::ALL[nth % Damage::ALL.len()];
-                match one_time(&mut cluster, damage, &mut acks, &mut rng).await {
+                match run_round(&mut cluster, damage, &mut acks, &mut rng).await {
                     Err(error) => verdict.violations.push(format!("time {}: {error}", nth + 1)),
                     Ok(outcome) => {
                         took += usize::from(!matches!(outcome, None | Some(Outcome::Unnoticed)));
                         *seen.entry(damage).or_default().entry(word(&outcome)).or_default() += 1;
-                        let held = afterwards(&cluster, &acks, &mut token, &mut digests).await;
+                        let held = check_invariants(&cluster, &acks, &mut token, &mut digests).await;
                         verdict.check(
                             held.map_err(|error| format!("after {} (time {}): {error}", damage.name(), nth + 1)),
                         );
@@ -88,8 +88,8 @@ fn word(outcome: &Option<Outcome>) -> &'static str {
     }
 }
 
-/// Load, and one replica whose files are damaged in the middle of it.
-async fn one_time(
+/// Damages one replica's files under load.
+async fn run_round(
     cluster: &mut Cluster,
     damage: Damage,
     acks: &mut Vec<Ack>,
@@ -102,7 +102,12 @@ async fn one_time(
     mended
 }
 
-async fn afterwards(cluster: &Cluster, acks: &[Ack], token: &mut u64, digests: &mut Digests) -> Result<(), String> {
+async fn check_invariants(
+    cluster: &Cluster,
+    acks: &[Ack],
+    token: &mut u64,
+    digests: &mut Digests,
+) -> Result<(), String> {
     cluster.try_until("a replica leads", WAIT_TIMEOUT, async |cluster| cluster.leader().await.is_some()).await?;
     // A replica that was just mended may be behind for a while.
     cluster.try_settle().await?;

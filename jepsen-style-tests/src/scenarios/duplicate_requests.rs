@@ -1,5 +1,5 @@
-//! Each request id is sent many times at once, through every replica, while leaders are killed: an id is one job, whichever replica
-//! answers, and a job is one id.
+//! Sends each request id many times concurrently, through every replica, while leaders are killed. Ids and jobs must
+//! map one to one, whichever replica responds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,22 +18,22 @@ use crate::verdict::Verdict;
 use crate::workloads::submissions::submission;
 
 const CLIENTS: usize = 64;
-/// Ids whose repetitions are shuffled together: so many are under way at once that those of one id meet each other.
+/// The number of ids whose duplicates are shuffled together, chosen so that duplicates of one id overlap in flight.
 const SHUFFLED: usize = 16;
-/// From one killed leader to the next, at most: less than it takes a client to give up.
+/// The maximum interval between leader kills, which is shorter than a client's timeout.
 const BETWEEN_KILLS_MS: u64 = 2_500;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub ids: usize,
-    /// How often each is sent.
+    /// How often each id is sent.
     pub times: usize,
     pub seed: u64,
     /// A planted bug, for a binary that was built with them.
     pub planted: Option<String>,
 }
 
-/// What one sending of an id was answered.
+/// The response to one copy of a request.
 struct SubmitResponse {
     id: usize,
     job: u64,
@@ -91,7 +91,7 @@ fn sendings(plan: &Plan, rng: &mut StdRng) -> Vec<usize> {
     all
 }
 
-/// Clients that take the next sending each, until none is left.
+/// Clients that drain a shared queue of requests.
 struct Senders {
     next: Arc<AtomicUsize>,
     count: usize,
@@ -130,7 +130,7 @@ impl Senders {
     }
 }
 
-/// Sends until there is an answer, as a user's script would; none within the patience of several calls shows nothing.
+/// Retries until there is a response, as a user's script would. `None`, after several timeouts, is inconclusive.
 async fn send(client: &Client, id: usize, request: &v1::SubmitJobRequest) -> Option<SubmitResponse> {
     for _ in 0..5 {
         if let Ok(reply) = client.submit_job(request.clone()).await {
@@ -140,7 +140,7 @@ async fn send(client: &Client, id: usize, request: &v1::SubmitJobRequest) -> Opt
     None
 }
 
-/// Kills and restarts the leader again and again until everything was sent; how many it killed.
+/// Keeps killing and restarting the leader until everything was sent. Returns the number of kills.
 async fn kill_leaders(cluster: &mut Cluster, load: &Senders, rng: &mut StdRng) -> Result<usize, String> {
     let mut kills = 0;
     let mut above = 0;
@@ -160,7 +160,7 @@ async fn kill_leaders(cluster: &mut Cluster, load: &Senders, rng: &mut StdRng) -
     Ok(kills)
 }
 
-/// `request_once`: all answers to an id name one job, no two ids name the same, and all answers but one say that they repeat.
+/// `request_once`: all responses to an id name one job, no two ids share a job, and at most one is not a duplicate.
 fn one_job_an_id(plan: &Plan, answers: &[SubmitResponse]) -> Result<(), String> {
     let (mut jobs, mut ids) = (BTreeMap::new(), BTreeMap::new());
     for answer in answers {
@@ -174,14 +174,14 @@ fn one_job_an_id(plan: &Plan, answers: &[SubmitResponse]) -> Result<(), String> 
         }
     }
     let fresh = answers.iter().filter(|answer| !answer.replayed).count();
-    // A fresh answer that was lost with its leader is a repetition when it is asked for again.
+    // If the original response is lost with its leader, the retry is reported as a duplicate.
     if fresh > plan.ids {
         return Err(format!("request_once: {fresh} answers say that they are the first, of {} ids", plan.ids));
     }
     Ok(())
 }
 
-/// No job that no answer named, on any replica.
+/// Checks that no replica has a job beyond those in the responses.
 async fn as_many_jobs_as_ids(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
     for at in cluster.running_replicas() {
         let jobs = replica_checks::count_jobs(&cluster.client_at(at)).await?;
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubles_are_told() {
+    fn duplicate_jobs_are_detected() {
         let plan = Plan { ids: 2, times: 2, seed: 1, planted: None };
         let answers = |all: &[(usize, u64, bool)]| -> Vec<SubmitResponse> {
             all.iter().map(|&(id, job, replayed)| SubmitResponse { id, job, replayed }).collect()

@@ -1,5 +1,5 @@
-//! Faults in random order under a load of short real jobs that write their own ledger, then the checks. A kind of fault
-//! that was asked for and never took effect makes the run worthless, and so does a load that did next to nothing.
+//! Injects faults in random order under a load of short real jobs that write their own ledger, then runs the checks.
+//! The run is inconclusive if a requested kind of fault never took effect, or if the load did almost nothing.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,9 +30,9 @@ use crate::workloads::watchers::{self, Watchers};
 /// Where the clients of locks leave their files, and the first number of their processes.
 const LOCKS: &str = "locks";
 const LOCKERS_FROM: usize = SUBMITTERS + READERS;
-/// Of each replica's and each agent's file system, where they have their own.
+/// The size of each replica's and agent's own file system, if they have one.
 const DISK_MIB: u64 = 256;
-/// So few that each replica makes snapshots and purges its log within minutes.
+/// Low enough that each replica snapshots and purges its log within minutes.
 const SNAPSHOT_ENTRIES: &str = "500";
 /// After the last fault every accepted job must end within this: a lease with its margin, a run, and a busy machine.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
@@ -43,7 +43,7 @@ pub struct Plan {
     pub duration: Duration,
     pub seed: u64,
     pub faults: Vec<Fault>,
-    /// Faults of processes strike while the network is in a bad state too.
+    /// Inject process faults while the network is degraded too.
     pub pairs: bool,
     /// A planted bug, for a binary that was built with them.
     pub planted: Option<String>,
@@ -100,13 +100,13 @@ async fn try_run(plan: &Plan, verdict: &mut Verdict) -> Result<(), String> {
     let ended = judge(&cluster, &sink, &jobs, verdict).await;
     watchers.finish(&cluster, &plan.out, verdict).await;
     locks::judge(&plan.out.join(LOCKS), verdict);
-    weigh(plan, &effects, &jobs, &ended, verdict);
+    check_conclusive(plan, &effects, &jobs, &ended, verdict);
     history.close()?;
     judge_history(&plan.out.join("history.jsonl"), verdict);
     effects.map(|_| ())
 }
 
-/// Judges the history and the ledger of an earlier run anew.
+/// Rechecks the history and the ledger of an earlier run.
 pub fn recheck(out: &Path) -> Verdict {
     let mut verdict = Verdict::default();
     judge_history(&out.join("history.jsonl"), &mut verdict);
@@ -119,7 +119,7 @@ pub fn recheck(out: &Path) -> Verdict {
     verdict
 }
 
-/// What the network does while other faults strike, and what undoes it.
+/// Picks the network degradation to apply during another fault.
 fn condition(plan: &Plan, fault: Fault, rng: &mut StdRng) -> Option<(Fault, Link)> {
     let conditions: Vec<_> = Fault::all().into_iter().filter_map(|some| Some((some, some.condition()?))).collect();
     let drawn = conditions[rng.random_range(0..conditions.len())].clone();
@@ -130,7 +130,7 @@ fn condition(plan: &Plan, fault: Fault, rng: &mut StdRng) -> Option<(Fault, Link
 
 const MAX_STRIKES_WITHOUT_EFFECT: u32 = 5;
 
-/// Strikes and strikes that took effect, by kind.
+/// Total and effective injections, by kind.
 type Effects = BTreeMap<Fault, (u32, u32)>;
 
 async fn strike_in_turns(plan: &Plan, cluster: &mut Cluster, history: &History) -> Result<Effects, String> {
@@ -164,7 +164,7 @@ async fn strike_in_turns(plan: &Plan, cluster: &mut Cluster, history: &History) 
         }
         let struck = inject_fault(cluster, fault, &mut rng).await;
         if let (Err(_), Some(network)) = (&struck, cluster.network()) {
-            // What is judged yet needs whole links.
+            // The remaining checks need healthy links.
             network.heal();
         }
         let struck = struck.map_err(|error| format!("{name}: {error}"))?;
@@ -184,7 +184,7 @@ async fn strike_in_turns(plan: &Plan, cluster: &mut Cluster, history: &History) 
 
 // -------------------------------------------------------------------------------------------------------------- judging
 
-/// The jobs, and the tasks of arrays, as they ended.
+/// Runs the checks, and returns the final state of all jobs and array tasks.
 async fn judge(cluster: &Cluster, sink: &Sink, jobs: &[Accepted], verdict: &mut Verdict) -> Vec<v1::Job> {
     let acks: Vec<Ack> = jobs.iter().map(|job| job.ack.clone()).collect();
     let tasks: Vec<Accepted> = jobs.iter().flat_map(Accepted::each_task).collect();
@@ -250,7 +250,7 @@ fn judge_history(history: &Path, verdict: &mut Verdict) {
     }
 }
 
-/// Waits for the end of all jobs; one that does not end is a violation and tells its reason.
+/// Waits for all jobs to end. One that does not is reported as a violation, with its pending reason.
 async fn all_end(cluster: &Cluster, jobs: &[Accepted], verdict: &mut Verdict) -> Vec<v1::Job> {
     let deadline = Instant::now() + DRAIN_TIMEOUT;
     let mut ended = Vec::new();
@@ -323,8 +323,14 @@ async fn result_once(cluster: &Cluster) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether the run is evidence at all.
-fn weigh(plan: &Plan, effects: &Result<Effects, String>, jobs: &[Accepted], ended: &[v1::Job], verdict: &mut Verdict) {
+/// Decides whether the run was conclusive.
+fn check_conclusive(
+    plan: &Plan,
+    effects: &Result<Effects, String>,
+    jobs: &[Accepted],
+    ended: &[v1::Job],
+    verdict: &mut Verdict,
+) {
     let Ok(effects) = effects else { return };
     for fault in &plan.faults {
         let (strikes, took) = effects.get(fault).copied().unwrap_or_default();
@@ -341,8 +347,8 @@ fn weigh(plan: &Plan, effects: &Result<Effects, String>, jobs: &[Accepted], ende
     let outcomes = |wanted: &str| {
         ended.iter().filter_map(|job| job.result.as_ref()).filter(|result| result.outcome == wanted).count()
     };
-    let asked = jobs.iter().filter(|job| job.cancelled).count();
-    verdict.figure("cancels that raced an end", format!("{asked}, {} of them won", outcomes("CANCELLED")));
+    let cancels = jobs.iter().filter(|job| job.cancelled).count();
+    verdict.figure("cancels that raced an end", format!("{cancels}, {} of them won", outcomes("CANCELLED")));
     if again == 0 && plan.faults.iter().any(|fault| fault.ends_attempts()) {
         verdict.empty.push("no attempt was ever lost".to_owned());
     }

@@ -146,7 +146,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Each has its own token, since the limits are per user.
+    /// Each connection has its own token, to show that the limits are per user.
     async fn connect(&self, target: Target) -> Result<Transport> {
         let (client, name) = self.cluster.client_as("noisy", "user").await?;
         if matches!(target, Target::LeaderWithoutRole) {
@@ -211,7 +211,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Below the limit, which is per account: both users share this program's.
+    /// Stays below the connection limit, which is per account: both users share this process's account.
     async fn idle_connections(&mut self) -> Result<()> {
         let mut open = Vec::new();
         for address in [&self.leader, &self.agent].repeat(500) {

@@ -17,14 +17,14 @@ pub const DETECTION_TIMEOUT: Duration = Duration::from_secs(600);
 /// The run that is repeated, each time with another seed.
 #[derive(Clone, Copy, Debug)]
 pub enum Scenario {
-    /// Each of these faults once, a run.
+    /// Each run injects each of these faults once.
     Nemesis(&'static [Fault]),
     Corrupt,
     Powercut,
     Replays,
 }
 
-/// A bug by its name, how it must show, and by which invariants.
+/// A bug, the scenario that must expose it, and the invariants that it must break.
 #[derive(Clone, Copy, Debug)]
 pub struct Hunt {
     pub bug: &'static str,
@@ -55,7 +55,7 @@ pub struct Caught {
     pub by: Option<String>,
     pub runs: u64,
     pub took: Duration,
-    /// What other runs said before.
+    /// The other findings of these runs.
     pub others: Vec<String>,
 }
 
@@ -67,10 +67,10 @@ impl Hunt {
         while caught.by.is_none() && began.elapsed() < DETECTION_TIMEOUT {
             caught.runs += 1;
             let verdict = self.once(caught.runs, out);
-            for said in verdict.violations.iter().chain(&verdict.empty).chain(&verdict.idle) {
-                match self.breaks.iter().find(|name| names(said, name)) {
+            for finding in verdict.violations.iter().chain(&verdict.empty).chain(&verdict.idle) {
+                match self.breaks.iter().find(|name| names(finding, name)) {
                     Some(name) if caught.by.is_none() => caught.by = Some((*name).to_owned()),
-                    _ => caught.others.push(said.clone()),
+                    _ => caught.others.push(finding.clone()),
                 }
             }
         }
@@ -101,9 +101,9 @@ impl Hunt {
     }
 }
 
-/// A check tells its name first, perhaps behind when it was made.
-fn names(said: &str, invariant: &str) -> bool {
-    said.split([':', ' ']).any(|word| word == invariant)
+/// Whether a finding names the invariant. The name comes first, or after a prefix that says when it was checked.
+fn names(finding: &str, invariant: &str) -> bool {
+    finding.split([':', ' ']).any(|word| word == invariant)
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, Setup, WAIT_TIMEOUT};
 use crate::verdict::Verdict;
 use crate::workloads::submissions::{Ack, Load};
 
-/// A cut after fewer counted acknowledgements shows nothing.
+/// A cut after fewer acknowledgements is inconclusive.
 const ACKS_BEFORE_A_CUT: usize = 100;
 const CLIENTS: usize = 8;
 const DISK_MIB: u64 = 512;
@@ -74,7 +74,7 @@ async fn start(plan: &Plan) -> Result<Cluster, String> {
     Cluster::with(Setup { env, disk_mib: Some(DISK_MIB), ..Setup::with_replicas(plan.replicas) }).await
 }
 
-/// Load, and the end of all power in the middle of it. An error means that this cut shows nothing.
+/// Cuts all power under load. An error means that this cut is inconclusive.
 async fn one_cut(cluster: &mut Cluster, promised: &mut Promised, rng: &mut StdRng) -> Result<(), String> {
     let (_, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     promised.term = promised.term.max(term);
@@ -111,13 +111,13 @@ async fn one_cut(cluster: &mut Cluster, promised: &mut Promised, rng: &mut StdRn
     Ok(())
 }
 
-/// Starts all replicas again and looks whether every promise holds.
+/// Restarts all replicas and checks the invariants.
 async fn after_power_on(cluster: &mut Cluster, promised: &mut Promised) -> Result<(), String> {
     for at in 0..cluster.addresses.len() {
         cluster.restart_replica(at);
     }
-    // Votes kept: the present leader was elected in a higher term than any that was seen, for no replica votes twice in a term.
-    // A replica that refuses what it kept has lost something too.
+    // No replica votes twice in a term, so if votes are durable the new leader's term exceeds all earlier ones. A
+    // replica that refuses its own files has lost data too.
     let leads = cluster.find_leader(promised.term, WAIT_TIMEOUT).await;
     let (_, term) = leads.map_err(|error| format!("nothing_lost: the group does not come back: {error}"))?;
     promised.term = term;

@@ -14,7 +14,7 @@ use crate::verdict::Verdict;
 
 /// The rounds that ended, a line of JSON each.
 const ROUNDS: &str = "rounds.jsonl";
-/// What they add up to, for people.
+/// The readable summary of the rounds.
 const PAGE: &str = "soak.md";
 
 /// What a round runs; its number is its seed.
@@ -22,7 +22,7 @@ const PAGE: &str = "soak.md";
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
     Nemesis,
-    /// Under a second fault that lasts.
+    /// The nemesis under a second, lasting fault.
     Pairs,
     Replays,
     PowerCuts,
@@ -31,7 +31,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Most of the rounds are of the nemesis, for it has the most to combine.
+    /// Most rounds run the nemesis, which has the most combinations.
     fn for_round(round: u64) -> Self {
         [Self::Nemesis, Self::Pairs, Self::Replays, Self::Secure, Self::Pairs, Self::PowerCuts][(round % 6) as usize]
     }
@@ -43,24 +43,24 @@ struct Round {
     kind: Kind,
     ms: u64,
     figures: BTreeMap<String, String>,
-    /// Violations, and why it shows nothing.
+    /// Violations, and reasons why the round was inconclusive.
     wrong: Vec<String>,
     /// Kinds of faults that had no effect in it, and may have in another round.
     idle: BTreeSet<String>,
 }
 
 pub struct Plan {
-    /// Of rounds, all together.
+    /// The total duration of all rounds.
     pub duration: Duration,
     pub dir: PathBuf,
     /// Number of the first round.
     pub seed: u64,
 }
 
-/// Runs rounds until they add up to the duration, or one is wrong; the page's text, and whether none is and each kind of fault had an
-/// effect in some round.
+/// Runs rounds until the duration is reached or one fails. Returns the summary, and whether all rounds passed and each
+/// kind of fault took effect in some round.
 ///
-/// Errors: the directory can't be read or written, or holds a round that is wrong: that is to be looked at first.
+/// Fails if the directory is inaccessible, or holds a failed round, which should be investigated first.
 pub fn run(plan: &Plan, mut round: impl FnMut(Kind, u64, &Path) -> Verdict) -> Result<(String, bool), String> {
     fs::create_dir_all(&plan.dir).map_err(|error| format!("{}: {error}", plan.dir.display()))?;
     let mut rounds = read(&plan.dir.join(ROUNDS))?;
@@ -165,7 +165,7 @@ fn page(rounds: &[Round]) -> String {
     page
 }
 
-/// The sum of two such as `3 of 4 took effect`, whole number by whole number; `None` where they differ in anything else.
+/// Adds two figures such as `3 of 4 took effect`, integer by integer. `None` if their other text differs.
 fn added(one: &str, other: &str) -> Option<String> {
     let (ones, others): (Vec<&str>, Vec<&str>) = (one.split(' ').collect(), other.split(' ').collect());
     if ones.len() != others.len() {
@@ -230,7 +230,7 @@ mod tests {
         assert!(valid);
         let (page, valid) = run(&plan(60_000), |kind, number, _| {
             seen.push((number, kind));
-            // One that gave up is no better than one with a violation.
+            // An inconclusive round fails like one with a violation.
             Verdict { empty: (number == 6).then(|| "lost".to_owned()).into_iter().collect(), ..verdict(7) }
         })
         .expect("it goes on");

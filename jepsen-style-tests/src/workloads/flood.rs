@@ -15,7 +15,7 @@ use tonic::codegen::http::{Request, Response, StatusCode};
 use tower::ServiceExt;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Between two calls. All at once would stall this program's other clients.
+/// The delay between opening calls. Opening all at once would stall this program's other clients.
 const RAMP_INTERVAL: Duration = Duration::from_micros(500);
 
 #[derive(Clone)]
@@ -40,7 +40,7 @@ impl RawCall {
         Self { path: rpc.path(), message: Some(framed.into()), is_complete: true }
     }
 
-    /// Without its last byte.
+    /// The same call without its last byte.
     pub fn unfinished(&self) -> Self {
         let message = self.message.as_ref().map(|message| message.slice(..message.len() - 1));
         Self { path: self.path, message, is_complete: false }

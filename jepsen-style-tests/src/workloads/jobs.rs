@@ -18,22 +18,22 @@ use crate::cluster::network::Network;
 use crate::cluster::{Cluster, USER, shell_job};
 use crate::history::{History, RETIRED};
 
-/// Closed loops: one job each at a time.
+/// Closed-loop clients, each with one job at a time.
 pub const SUBMITTERS: usize = 6;
-/// One read at a time each, of the replicas in turn.
+/// Closed-loop clients that read from the replicas in turn.
 pub const READERS: usize = 4;
 const READ_TIMEOUTS: Patience = Patience { call: Duration::from_secs(3), attempt: Duration::from_secs(3) };
 const READ_INTERVAL: Duration = Duration::from_millis(10);
-/// What a job needs to start and end, beside its beats: a cancel comes up to this after its last beat.
+/// A job's start and exit overhead. A cancel comes up to this long after its last beat.
 const AROUND_THE_END_MS: u64 = 1_500;
 
-/// Priorities of jobs that may end others, and of those that make room.
+/// The priority classes of preempting and of preemptible jobs.
 const URGENT: &str = "urgent";
 const LOW: &str = "low";
 /// Tasks of one array that run at a time.
 const MAX_CONCURRENT_TASKS: u32 = 2;
 
-/// Lets urgent jobs end those of low priority, at any time and as often as it comes.
+/// Lets urgent jobs preempt low-priority ones, at any time and without limit.
 pub async fn allow_preemption(client: &Client) -> Result<(), proto::Error> {
     let urgent = v1::Priority { name: URGENT.into(), value: 100, preempts: true, ..Default::default() };
     let low = v1::Priority { name: LOW.into(), preemptible: true, ..Default::default() };
@@ -55,9 +55,9 @@ pub async fn allow_preemption(client: &Client) -> Result<(), proto::Error> {
 pub struct Accepted {
     pub ack: Ack,
     pub ranks: u32,
-    /// It is an array of so many; 0 = of none.
+    /// The number of array tasks; 0 = not an array.
     pub tasks: u32,
-    /// A person asks for its end, at about the time of its own.
+    /// A cancel races with the job's own end.
     pub cancelled: bool,
 }
 
@@ -70,7 +70,7 @@ impl Accepted {
         })
     }
 
-    /// The id that no job had yet when this one was made.
+    /// The first unused job id after this submission.
     fn next_id(&self) -> u64 {
         self.ack.job_id + u64::from(self.tasks) + 1
     }
@@ -104,7 +104,7 @@ impl JobWorkload {
             let reader = async move {
                 let mut process = SUBMITTERS + reader;
                 for at in (reader..).take_while(|_| !stop.load(Ordering::Relaxed)) {
-                    // The newest, and sometimes the one that is perhaps being submitted now.
+                    // Read the newest job, or sometimes the next id, which may be being submitted now.
                     let newest = accepted.lock().await.last().cloned();
                     let job = newest.map_or(1, |job| if at % 5 == 0 { job.next_id() } else { job.ack.job_id });
                     let replica = at % replicas.len();
@@ -136,7 +136,7 @@ struct Submitter {
 
 /// What a job will do.
 struct Planned {
-    /// Empty: one that neither ends others nor makes room for them.
+    /// The priority class; empty for a job that neither preempts nor is preemptible.
     class: &'static str,
     tasks: u32,
     beats: u32,
@@ -170,9 +170,9 @@ impl Submitter {
         }
     }
 
-    /// Draws the next job. Most are short; one in three outlives a lease, one in five is a gang over two machines, one in three has two
-    /// ranks on each machine, of which one ends later, one in six is cancelled, one in six is an array. Jobs with GPUs compete for them:
-    /// one in four may end others, half make room.
+    /// Draws the next job. Most are short. One in three outlives a lease, one in five is a two-node gang, one in three
+    /// has two ranks per node that end at different times, one in six is cancelled, and one in six is an array. Of the
+    /// GPU jobs, a quarter may preempt and half are preemptible.
     fn plan(&mut self) -> Planned {
         let cancel = self.rng.random_range(0..6) == 0;
         let long = self.rng.random_range(0..3) == 0 && !cancel;
@@ -194,7 +194,7 @@ impl Submitter {
             ranges: vec![v1::IndexRange { first: 0, last: tasks - 1 }],
             throttle: MAX_CONCURRENT_TASKS,
         });
-        // What machines have beside their GPUs is shared by jobs without any.
+        // Request little, since jobs without GPUs share the nodes' cores and memory.
         let (cores_per_rank, mem_mib_per_rank) = (1, 64);
         job.shape = Some(v1::Shape {
             nodes,
@@ -206,11 +206,11 @@ impl Submitter {
         });
         let request = v1::SubmitJobRequest::new(job, USER);
         let key = proto::hex::encode(&request.request_id);
-        let told = json!({
+        let arguments = json!({
             "nodes": nodes, "ranks": ranks_per_node, "gpus": gpus_per_rank, "beats": planned.beats,
             "tasks": tasks, "class": class,
         });
-        self.history.add(self.process, "invoke", "submit", &key, told);
+        self.history.add(self.process, "invoke", "submit", &key, arguments);
         match self.client.submit_job(request.clone()).await {
             Ok(reply) => {
                 self.history.add(self.process, "ok", "submit", &key, json!(reply.job_id));
@@ -223,14 +223,14 @@ impl Submitter {
         }
     }
 
-    /// Whether it was answered.
+    /// Returns whether the outcome is known.
     async fn cancel(&self, job: u64) -> bool {
         let key = format!("/jobs/{job}");
         self.history.add(self.process, "invoke", "cancel", &key, json!(null));
         let cancel = v1::CancelJobRequest { request_id: proto::request_id(), job_id: job, user: USER.into() };
         match self.client.cancel_job(cancel).await {
             Ok(_) => self.history.add(self.process, "ok", "cancel", &key, json!(null)),
-            // It came too late.
+            // The job ended before the cancel.
             Err(error) if error.reason() == "ALREADY_ENDED" => {
                 self.history.add(self.process, "fail", "cancel", &key, json!(error.to_string()));
             }
@@ -243,7 +243,7 @@ impl Submitter {
     }
 }
 
-/// A linearizable read of one key, at one replica; whether it was answered.
+/// A linearizable read of one key at one replica. Returns whether it got a response.
 async fn read(client: &Client, replica: usize, job: u64, process: usize, history: &History) -> bool {
     let key = format!("/jobs/{job}");
     history.add(process, "invoke", "read", &key, json!(null));

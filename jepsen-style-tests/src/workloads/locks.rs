@@ -1,6 +1,6 @@
-//! Clients of user locks, each section a `begin` and an `end` in a file of the lock. Locks of lasting sessions must exclude: their calls
-//! are in the history, and no two sections may overlap. Sessions of 2 s that fall silent for 5 s lose their locks in the middle of a
-//! section: there the overlap is measured, and the fence at a second file must refuse each late write.
+//! Clients of user locks. Each critical section writes `begin` and `end` to the lock's file. With long sessions, the
+//! calls go to the history and no two sections may overlap. Sessions of 2 s that pause for 5 s lose their locks
+//! mid-section: that overlap is measured, and the fence on a second file must reject every late write.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -22,7 +22,7 @@ use crate::verdict::Verdict;
 
 /// Number of clients with lasting sessions, and with brief ones.
 pub const LOCKERS: usize = 3;
-/// A lock has another name after so many sections: no history is too long to be searched.
+/// Clients switch to a new lock after this many sections, to keep each history short enough to search.
 const SECTIONS_A_NAME: u64 = 20;
 /// A client that waits longer leaves the queue.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -41,7 +41,7 @@ pub struct Lockers {
 /// What all clients of one kind of session share.
 struct Shared {
     dir: PathBuf,
-    /// Begins the names of their locks.
+    /// The prefix of their lock names.
     prefix: &'static str,
     ttl_ms: u64,
     sections: AtomicU64,
@@ -66,7 +66,7 @@ impl Lockers {
         first: usize,
         on: &tokio::runtime::Handle,
     ) -> Result<Self, String> {
-        // What an earlier run left there is not this one's.
+        // Remove the files of an earlier run.
         let _ = std::fs::remove_dir_all(dir);
         std::fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         let mut lockers = Self { stop: Arc::default(), clients: JoinSet::new() };
@@ -126,7 +126,7 @@ impl Locker {
         self.session != 0
     }
 
-    /// Asks until the client has the lock: its token. `None`: it gives up, or does not know.
+    /// Retries until the lock is acquired, and returns its token. `None` on a timeout or an unknown outcome.
     async fn wait_for(&mut self, name: &str) -> Option<u64> {
         let end = Instant::now() + ACQUIRE_TIMEOUT;
         while Instant::now() < end && !self.shared.stop.load(Ordering::Relaxed) {
@@ -184,43 +184,44 @@ impl Locker {
         append(&file, &format!("{how} {token}"))
     }
 
-    /// Gives the lock back, or its place in the queue. A session that does not know where it stands ends, and its holder is another
-    /// process from then on.
+    /// Releases the lock or leaves its queue. A session in an unknown state is ended, and its client continues as a new
+    /// process.
     async fn give_back(&mut self, name: &str, doubtful: bool) {
         let (client, session) = (self.client.clone(), self.session);
         if session == 0 {
             return;
         }
-        let asked = json!({ "session": session });
+        let arguments = json!({ "session": session });
         if !doubtful && self.shared.ttl_ms != SHORT_SESSION_TTL_MS {
             let release =
                 v1::ReleaseRequest { request_id: proto::request_id(), session_id: session, name: name.to_owned() };
-            if self.call("release", name, asked.clone(), client.release(release), |_| Value::Null).await.is_some() {
+            if self.call("release", name, arguments.clone(), client.release(release), |_| Value::Null).await.is_some() {
                 return;
             }
         }
-        // The end of a session gives back what it has.
+        // Ending a session releases its locks.
         let end = v1::EndSessionRequest { request_id: proto::request_id(), session_id: session };
         self.session = 0;
-        self.call("release", name, asked, client.end_session(end), |_| Value::Null).await;
+        self.call("release", name, arguments, client.end_session(end), |_| Value::Null).await;
     }
 
-    /// One call, in the history if the lock's sessions last; `None`: refused, or of unknown outcome.
+    /// Makes a call, recording it in the history for long sessions. `None` if it was rejected or its outcome is
+    /// unknown.
     async fn call<T>(
         &mut self,
         f: &str,
         name: &str,
-        asked: Value,
+        arguments: Value,
         call: impl Future<Output = Result<T, proto::Error>>,
         shown: impl Fn(&T) -> Value,
     ) -> Option<Value> {
-        let told = self.shared.ttl_ms == LONG_SESSION_TTL_MS;
+        let is_recorded = self.shared.ttl_ms == LONG_SESSION_TTL_MS;
         let add = |process: usize, kind: &str, value: Value| {
-            if told {
+            if is_recorded {
                 self.shared.history.add(process, kind, f, name, value);
             }
         };
-        add(self.process, "invoke", asked);
+        add(self.process, "invoke", arguments);
         match call.await {
             Ok(reply) => {
                 let value = shown(&reply);
@@ -246,7 +247,7 @@ fn append(path: &Path, line: &str) -> Result<(), String> {
 
 // -------------------------------------------------------------------------------------------------------------- judging
 
-/// What the files of a run's locks add up to.
+/// Totals from a run's lock files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LockStats {
     pub sections: usize,

@@ -1,4 +1,4 @@
-//! Submission load that remembers what was acknowledged, and when. `checks` has what must be true of it later.
+//! A submission load that records what was acknowledged, and when. `replica_checks` verifies it afterwards.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +33,7 @@ impl Load {
             load.clients.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let request = submission();
-                    // An error is an unknown outcome: neither found nor missing is wrong then.
+                    // After an error the outcome is unknown, so the job may or may not exist.
                     if let Ok(reply) = client.submit_job(request.clone()).await {
                         let ack = Ack { job_id: reply.job_id, request, at: Instant::now() };
                         acknowledged.lock().expect("no client panics").push(ack);
@@ -44,12 +44,12 @@ impl Load {
         load
     }
 
-    /// Acknowledged so far.
+    /// The number of acknowledged submissions.
     pub fn count(&self) -> usize {
         self.acknowledged.lock().expect("no client panics").len()
     }
 
-    /// Waits for so many acknowledgements more.
+    /// Waits for `acks` more acknowledgements.
     pub async fn more(&self, acks: usize, within: Duration) -> Result<(), String> {
         let (before, deadline) = (self.count(), Instant::now() + within);
         while self.count() < before + acks {
@@ -61,14 +61,14 @@ impl Load {
         Ok(())
     }
 
-    /// Lets the clients end their calls; all that was acknowledged.
+    /// Lets in-flight calls finish, and returns all acknowledgements.
     pub async fn finish(mut self) -> Vec<Ack> {
         self.stop.store(true, Ordering::Relaxed);
         while self.clients.join_next().await.is_some() {}
         self.acknowledgements()
     }
 
-    /// Stops the clients in the middle of their calls; all that was acknowledged.
+    /// Aborts in-flight calls, and returns all acknowledgements.
     pub async fn abandon(mut self) -> Vec<Ack> {
         self.clients.shutdown().await;
         self.acknowledgements()

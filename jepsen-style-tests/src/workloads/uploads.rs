@@ -21,7 +21,7 @@ const USER: &str = "uploader";
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Keeps a long run within the replicas' small disks.
 const MAX_UPLOADS: usize = 300;
-/// Every so many, an archive takes more than one chunk.
+/// One archive in this many spans several chunks.
 const LARGE_EVERY: usize = 16;
 const JOB_TIMEOUT: Duration = Duration::from_secs(90);
 

@@ -1,5 +1,5 @@
-//! Watchers of the keyspace that go on at another replica when theirs is gone, and what they must have seen in the end: the same events
-//! as any reader, each once, in the order of revisions, all of one revision together.
+//! Keyspace watchers that fail over between replicas. Each must see the same events as any reader: exactly once, in
+//! revision order, and with each revision in one message.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +19,7 @@ use crate::verdict::Verdict;
 
 pub const WATCHERS: usize = 2;
 const FILE: &str = "watched.json";
-/// A stream without any message for this long is taken for dead: a message about progress comes each 5 s.
+/// A stream that is silent for this long is considered dead. Progress messages come every 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the watchers may take to see what the replicas have, in the end.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(40);
@@ -28,18 +28,18 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(40);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionBatch {
     pub revision: u64,
-    /// Key, and whether it is gone.
+    /// Each key, and whether it was deleted.
     pub keys: Vec<(String, bool)>,
 }
 
-/// What one watcher saw, and how often it began anew.
+/// The events that one watcher received, and the number of streams that it opened.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct WatcherLog {
     pub told: Vec<RevisionBatch>,
     pub streams: u64,
 }
 
-/// What is judged in the end: what watchers saw and replicas tell, by name, and the keys that are there with their newest revisions.
+/// The input of the checks: the events of each watcher and replica, and the existing keys with their latest revisions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Watched {
     seen: BTreeMap<String, WatcherLog>,
@@ -64,7 +64,7 @@ impl Watchers {
         watchers
     }
 
-    /// Lets them see up to the newest revision, and compares them with what each replica tells from its beginning.
+    /// Lets the watchers catch up, and compares their events with each replica's full history.
     pub async fn finish(mut self, cluster: &Cluster, out: &Path, verdict: &mut Verdict) {
         let mut watched = Watched::default();
         for at in cluster.running_replicas() {
@@ -94,7 +94,7 @@ impl Watchers {
         verdict.empty.extend(saved.err().map(|error| format!("{FILE}: {error}")));
         // A watcher that never caught up has a gap at its end, which the comparison can't see.
         for (name, seen) in watched.seen.iter().filter(|(name, _)| name.starts_with("watcher")) {
-            let last = seen.told.last().map_or(0, |told| told.revision);
+            let last = seen.told.last().map_or(0, |batch| batch.revision);
             if last < newest {
                 verdict
                     .violations
@@ -134,34 +134,34 @@ fn judge_all(watched: &Watched, verdict: &mut Verdict) {
     }
 }
 
-/// Revisions grow: nothing is told twice, and nothing late.
-fn in_order(name: &str, told: &[RevisionBatch]) -> Result<(), String> {
-    match told.windows(2).find(|two| two[1].revision <= two[0].revision) {
+/// Checks that revisions strictly increase: no duplicates and no reordering.
+fn in_order(name: &str, batches: &[RevisionBatch]) -> Result<(), String> {
+    match batches.windows(2).find(|two| two[1].revision <= two[0].revision) {
         Some(two) => Err(format!("watch: {name} was told revision {} after {}", two[1].revision, two[0].revision)),
         None => Ok(()),
     }
 }
 
-/// Each key that is there was told with its newest revision: reads and watches agree.
-fn saw_newest(name: &str, told: &[RevisionBatch], keys: &BTreeMap<String, u64>) -> Result<(), String> {
-    let by_revision: BTreeMap<u64, &RevisionBatch> = told.iter().map(|told| (told.revision, told)).collect();
+/// Checks that the latest revision of every existing key was delivered, so that reads and watches agree.
+fn saw_newest(name: &str, batches: &[RevisionBatch], keys: &BTreeMap<String, u64>) -> Result<(), String> {
+    let by_revision: BTreeMap<u64, &RevisionBatch> = batches.iter().map(|batch| (batch.revision, batch)).collect();
     for (key, revision) in keys {
-        let told =
-            by_revision.get(revision).is_some_and(|told| told.keys.iter().any(|(other, gone)| other == key && !gone));
-        if !told {
+        let was_delivered =
+            by_revision.get(revision).is_some_and(|batch| batch.keys.iter().any(|(other, gone)| other == key && !gone));
+        if !was_delivered {
             return Err(format!("watch: {name} was not told that {key} changed at revision {revision}"));
         }
     }
     Ok(())
 }
 
-/// Where both looked, both saw the same.
-fn same(name: &str, told: &[RevisionBatch], replica: &str, truth: &[RevisionBatch]) -> Result<(), String> {
-    let (Some(first), Some(last)) = (truth.first(), told.last()) else { return Ok(()) };
-    // The watcher asked for everything, the replica may keep less.
+/// Checks that a watcher and a replica agree on the revisions that both cover.
+fn same(name: &str, batches: &[RevisionBatch], replica: &str, truth: &[RevisionBatch]) -> Result<(), String> {
+    let (Some(first), Some(last)) = (truth.first(), batches.last()) else { return Ok(()) };
+    // The watcher requested everything, but the replica may retain less.
     let start = first.revision;
-    let within = |told: &&RevisionBatch| (start..=last.revision).contains(&told.revision);
-    let mut own = told.iter().filter(within);
+    let within = |batch: &&RevisionBatch| (start..=last.revision).contains(&batch.revision);
+    let mut own = batches.iter().filter(within);
     for wanted in truth.iter().filter(within) {
         match own.next() {
             Some(seen) if seen == wanted => {}
@@ -186,7 +186,7 @@ fn same(name: &str, told: &[RevisionBatch], replica: &str, truth: &[RevisionBatc
     }
 }
 
-/// Watches from the first revision on, at each replica in turn, until it is told to stop and has heard for a while.
+/// Watches from the first revision, on each replica in turn, until `stop` is set and the stream is idle.
 async fn watch_on(replicas: Vec<Client>, stop: Arc<AtomicBool>) -> WatcherLog {
     let (mut seen, mut next, mut at) = (WatcherLog::default(), 1, 0);
     let mut until = None;
@@ -209,11 +209,11 @@ async fn watch_on(replicas: Vec<Client>, stop: Arc<AtomicBool>) -> WatcherLog {
         while let Ok(Some(Ok(reply))) = tokio::time::timeout(IDLE_TIMEOUT, stream.next()).await {
             next = next.max(reply.revision + 1);
             idle += u32::from(reply.events.is_empty());
-            let told = revision_batch(reply);
-            if !told.keys.is_empty() {
-                seen.told.push(told);
+            let batch = revision_batch(reply);
+            if !batch.keys.is_empty() {
+                seen.told.push(batch);
             }
-            // The first progress behind the stop: there is nothing more.
+            // A progress message after the stop means that the watcher has caught up.
             if stop.load(Ordering::Relaxed) && idle > 0 {
                 return seen;
             }
@@ -229,7 +229,7 @@ fn revision_batch(reply: v1::WatchReply) -> RevisionBatch {
     RevisionBatch { revision: reply.revision, keys }
 }
 
-/// All that a replica tells, from the first revision that it keeps, up to its newest.
+/// A replica's events, from its oldest retained revision to its newest.
 async fn truth(replica: &Client) -> Result<WatcherLog, String> {
     let status = replica.status(v1::StatusRequest {}).await.map_err(|error| error.to_string())?;
     let mut from = 1;
@@ -249,15 +249,15 @@ async fn truth(replica: &Client) -> Result<WatcherLog, String> {
         let reply = tokio::time::timeout(IDLE_TIMEOUT, stream.next()).await.map_err(|_| "it is silent".to_owned())?;
         let reply = reply.ok_or("it ends")?.map_err(|error| error.to_string())?;
         at = reply.revision;
-        let told = revision_batch(reply);
-        if !told.keys.is_empty() {
-            seen.told.push(told);
+        let batch = revision_batch(reply);
+        if !batch.keys.is_empty() {
+            seen.told.push(batch);
         }
     }
     Ok(seen)
 }
 
-/// The first revision that is still kept, as the refusal names it beside the one that was asked for.
+/// Parses the oldest retained revision from a refusal, which also names the requested one.
 fn floor(refusal: &str) -> Option<u64> {
     refusal.split(|letter: char| !letter.is_ascii_digit()).filter_map(|digits| digits.parse().ok()).max()
 }
@@ -273,7 +273,7 @@ mod tests {
     fn judged(watcher: Vec<RevisionBatch>) -> Vec<String> {
         let keys = BTreeMap::from([("/b".to_owned(), 3)]);
         let truth = vec![batch(2, &["/a"]), batch(3, &["/a", "/b"]), batch(5, &["/c"]), batch(6, &["/a"])];
-        let seen = |told| WatcherLog { told, streams: 1 };
+        let seen = |batches| WatcherLog { told: batches, streams: 1 };
         let seen = BTreeMap::from([("watcher-0".to_owned(), seen(watcher)), ("replica-0".to_owned(), seen(truth))]);
         let mut verdict = Verdict::default();
         judge_all(&Watched { seen, keys }, &mut verdict);
@@ -291,9 +291,12 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_reads_show_and_no_watch_told_is_found() {
+    fn a_change_visible_to_reads_but_not_to_watches_is_detected() {
         let found = judged(vec![batch(2, &["/a"])]);
-        assert!(found.iter().any(|said| said.contains("not told that /b changed at revision 3")), "{found:?}");
+        assert!(
+            found.iter().any(|violation| violation.contains("not told that /b changed at revision 3")),
+            "{found:?}"
+        );
     }
 
     #[test]
@@ -301,15 +304,23 @@ mod tests {
         assert!(
             judged(vec![batch(3, &["/a", "/b"]), batch(5, &["/c"])])
                 .iter()
-                .any(|said| said.contains("missed revision 2"))
+                .any(|violation| violation.contains("missed revision 2"))
         );
         assert!(
-            judged(vec![batch(2, &["/a"]), batch(5, &["/c"])]).iter().any(|said| said.contains("missed revision 3"))
+            judged(vec![batch(2, &["/a"]), batch(5, &["/c"])])
+                .iter()
+                .any(|violation| violation.contains("missed revision 3"))
         );
         assert!(
-            judged(vec![batch(2, &["/a"]), batch(2, &["/a"])]).iter().any(|said| said.contains("revision 2 after 2"))
+            judged(vec![batch(2, &["/a"]), batch(2, &["/a"])])
+                .iter()
+                .any(|violation| violation.contains("revision 2 after 2"))
         );
-        assert!(judged(vec![batch(2, &["/a"]), batch(3, &["/a"])]).iter().any(|said| said.contains("at revision 3")));
+        assert!(
+            judged(vec![batch(2, &["/a"]), batch(3, &["/a"])])
+                .iter()
+                .any(|violation| violation.contains("at revision 3"))
+        );
         assert!(
             !judged(vec![batch(2, &["/a"]), batch(3, &["/a", "/b"]), batch(4, &["/d"]), batch(5, &["/c"])]).is_empty()
         );

@@ -1,4 +1,4 @@
-//! How each fault strikes a group.
+//! Injects each kind of fault into a group.
 
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use crate::raft_sim::group::{self, BOOT_DELAY, Loss, but};
 use crate::raft_sim::libc_overrides;
 use crate::sim::random::Rng;
 
-/// No group grows beyond it.
 const MAX_REPLICAS: usize = 7;
 const SLOW_SYNC_INTERVAL: Duration = Duration::from_millis(700);
 
@@ -36,9 +35,9 @@ impl Driver {
         let for_time = Duration::from_millis(fault.for_ms);
         match fault.kind {
             Kind::Cut => self.cut_counted(target, Loss::default(), &fault)?,
-            // A group whose replicas all lost their state has lost it: only one at a time does.
+            // Only one replica at a time may lose its state, or the group itself would lose it.
             Kind::LostImage | Kind::LostSnapshots | Kind::LostState if !self.all_run() => {}
-            // Nor beside a disk that went back: the two may be all that had an entry.
+            // Skip while another disk is rolled back: the two may hold the only copies of an entry.
             Kind::LostImage | Kind::LostState if self.is_another_behind_itself(target) => {}
             Kind::LostImage => self.cut_counted(target, Loss { image: true, snapshots: false }, &fault)?,
             Kind::LostSnapshots => self.cut_counted(target, Loss { image: false, snapshots: true }, &fault)?,
@@ -91,8 +90,8 @@ impl Driver {
                 self.took(fault.kind);
             }
             Kind::Move => {
-                // Not while a replica is being added, for that is done at its old address. And two replicas that don't know each other's
-                // new address can't find each other while the rest is down.
+                // Skip while a replica is being added, which uses its old address. Also, two replicas that don't know
+                // each other's new address can't connect while the rest are down.
                 if !self.all_run() || !self.users.orders.borrow().is_empty() || !self.places_are_known() {
                     return Ok(());
                 }
@@ -143,7 +142,7 @@ impl Driver {
         Ok(())
     }
 
-    /// One replica decides which side has a majority: first it is with the others, then as a copy with the old leader.
+    /// One replica decides the majority: first it sides with the others, then, rolled back, with the old leader.
     fn forget_vote(&mut self, fault: &Fault) -> Result<(), Violation> {
         let Some(leader) = self.leader().filter(|leader| self.serving.contains(leader)) else { return Ok(()) };
         let mut others: Vec<u64> = self.serving.iter().copied().filter(|id| *id != leader).collect();
@@ -151,7 +150,8 @@ impl Driver {
         let mut deposed = others.split_off(self.serving.len() / 2);
         deposed.push(leader);
         let back = 2 * BOOT_DELAY + Duration::from_millis(fault.for_ms);
-        // Longer than a copy waits for a candidate that has its forgotten vote, in a fourth of the cases.
+        // In a quarter of the cases this exceeds the time that a rolled-back replica waits for the candidate it voted
+        // for.
         let then = Duration::from_millis((fault.chance >> 8) % 11_000);
         self.go_back_after(old, back)?;
         self.break_for(group::LinkFault::Both(deposed.clone(), others.clone()), back + then);
@@ -161,7 +161,7 @@ impl Driver {
         Ok(())
     }
 
-    /// A group forgives one disk that went back in time, not two.
+    /// Whether any replica is still rolled back. A group tolerates one such disk, not two.
     pub(super) fn is_one_behind_itself(&self) -> bool {
         self.serving.iter().any(|id| self.group.is_behind_itself(*id))
     }
@@ -185,7 +185,7 @@ impl Driver {
 
     fn order(&mut self, order: OperatorRequest) {
         let mut orders = self.users.orders.borrow_mut();
-        // A group that can't carry out what it was told is told nothing new.
+        // Queue nothing while an earlier request is stuck.
         if orders.is_empty() {
             orders.push_back(order);
         }
@@ -257,7 +257,7 @@ impl Driver {
 
     /// The power of one machine fails, for a while.
     pub(super) fn cut(&mut self, id: u64, loss: Loss, for_ms: u64) -> Result<(), Violation> {
-        // All of what was not synced, nothing of it, or each sector on its own.
+        // Lose all unsynced data, none of it, or a random choice of sectors.
         let mode = self.rng.below(4);
         let lost = self.down(id, |rng| match mode {
             0 => true,
@@ -274,7 +274,7 @@ impl Driver {
         Ok(())
     }
 
-    /// The process alone ends.
+    /// Kills the process, keeping its unsynced writes.
     pub(super) fn kill(&mut self, id: u64) -> Result<(), Violation> {
         self.goes_down(id);
         self.group.kill(id).map_err(|error| harness(&error))?;
