@@ -15,7 +15,7 @@ use super::supervisor::Shim;
 use crate::clock::wall_ms;
 use crate::ipc::record::{self, ExitRecord, Outcome, Pid, Spec};
 
-/// How long the agent waits at most for a rank to run before the launching process returns.
+/// The longest time that the launching process, and so the agent, waits for the supervisor to become ready.
 const READY_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
 
 /// What the agent hands to the shim of one rank.
@@ -26,7 +26,7 @@ pub(super) struct RankLaunch {
     pub(super) spec: Spec,
     /// The listening socket for the rank's standard input, if it reads any.
     pub(super) input: Option<OwnedFd>,
-    /// Of the rank's container.
+    /// The namespaces of the rank's container.
     pub(super) container: Option<Container>,
 }
 
@@ -37,35 +37,34 @@ pub(super) fn launch(dir: &Path) -> io::Result<()> {
         Ok(spec) => spec,
         Err(error) => return record(dir, node_fault("shim", &error)),
     };
-    let order = RankLaunch { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container: None, spec };
-    let (ready, told) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
-    fork_supervisor(order, told)?;
+    let rank = RankLaunch { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container: None, spec };
+    let (ready, ready_writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+    fork_supervisor(rank, ready_writer)?;
     wait_until_ready(&ready);
     Ok(())
 }
 
-/// Makes what contains the rank, and forks the process that watches over it.
-pub(super) fn fork_supervisor(mut order: RankLaunch, told: OwnedFd) -> io::Result<()> {
-    let separated = Container::from_spec(&order.spec).and_then(|container| {
-        order.container = container;
-        containment::unshare_namespaces(&order.spec.containment, order.container.as_ref())
+/// Sets up the rank's containment and forks its supervisor.
+pub(super) fn fork_supervisor(mut rank: RankLaunch, ready_writer: OwnedFd) -> io::Result<()> {
+    let unshared = Container::from_spec(&rank.spec).and_then(|container| {
+        rank.container = container;
+        containment::unshare_namespaces(&rank.spec.containment, rank.container.as_ref())
     });
-    if let Err(error) = separated {
-        return record(&order.dir, node_fault("shim", &error));
+    if let Err(error) = unshared {
+        return record(&rank.dir, node_fault("shim", &error));
     }
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
         Ok(ForkResult::Parent { .. }) => Ok(()),
         Ok(ForkResult::Child) => {
-            std::process::exit(i32::from(supervise(order, told, Path::new(record::PROC)).is_err()))
+            std::process::exit(i32::from(supervise(rank, ready_writer, Path::new(record::PROC)).is_err()))
         }
-        Err(errno) => record(&order.dir, node_fault("fork", &errno.into())),
+        Err(errno) => record(&rank.dir, node_fault("fork", &errno.into())),
     }
 }
 
-/// Returns when the watching process reports that it is ready, or dies. After a limit it returns anyway: the agent must
-/// be able to reach a rank that hangs on the way to its command.
-/// False after that limit.
+/// Waits until the supervisor is ready or dead. Returns false on timeout: the agent must be able to reach a rank that
+/// hangs before exec.
 pub fn wait_until_ready(ready: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(ready, PollFlags::IN)], Some(&READY_TIMEOUT)).is_ok_and(|closed| closed > 0)
 }
@@ -93,16 +92,16 @@ pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
     ExitRecord { outcome, wall_ms: wall_ms(), left: Vec::new() }.write(dir)
 }
 
-/// `proc`: a mount of /proc that shows this process under the number by which the agent knows it.
-pub(super) fn supervise(order: RankLaunch, told: OwnedFd, proc: &Path) -> io::Result<()> {
+/// Runs the supervisor. `proc` is a procfs mount that shows this process under the PID that the agent sees.
+pub(super) fn supervise(rank: RankLaunch, ready_writer: OwnedFd, proc: &Path) -> io::Result<()> {
     let _ = setsid();
-    let RankLaunch { dir, lock: _lock, spec, input, container } = order;
+    let RankLaunch { dir, lock: _lock, spec, input, container } = rank;
     let prepared = Pid::current(proc).and_then(|me| {
         me.write(&dir, &cgroup_limits::paths(&spec.limits, &spec.cpus))?;
         containment::init_supervisor(&spec.containment)?;
         let pids = containment::is_init(getpid()).then(|| pid_range::assign(me.number));
         keyring::start_session()?;
-        Ok((Shim::new(&dir, spec, (input, container), told)?, pids))
+        Ok((Shim::new(&dir, spec, (input, container), ready_writer)?, pids))
     });
     match prepared {
         Ok((shim, _pids)) => shim.run(),

@@ -1,8 +1,8 @@
 //! Enforces the lease deadline when the shim's main thread is stopped or blocked on I/O.
 //!
-//! A kernel timer with SIGKILL would not do: init of a namespace ignores that of its own timer, and a namespace ends only
-//! once every thread of its init has left the kernel. So a timer continues a shim that was stopped, and a thread that
-//! touches no file kills the rank. Neither harms the shim, which records the end as soon as it can.
+//! A timer with SIGKILL is not enough: a namespace's init ignores SIGKILL from its own timer, and a namespace ends only
+//! when all threads of its init have left the kernel. Instead, a timer resumes a stopped shim, and a thread that does
+//! no file I/O kills the rank. The shim survives both, and records the exit as soon as it can.
 
 use std::io;
 use std::ptr::null_mut;
@@ -19,7 +19,7 @@ use crate::clock::{self, boot_ms};
 use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::Containment;
 
-/// How long the first thread has to act by itself. Even twice this is well within the 2 s that the leader adds to a lease.
+/// The main thread's head start. Even twice this is well within the leader's 2 s lease margin.
 const WATCHDOG_DELAY_MS: u64 = 250;
 const STACK_BYTES: usize = 256 << 10;
 
@@ -30,22 +30,22 @@ pub struct Deadline(Arc<Shared>);
 struct Shared {
     control: Arc<ControlPage>,
     /// The latest deadline that arrived by a signal ([`crate::ipc::deadline_signal`]).
-    told: AtomicU64,
+    signalled: AtomicU64,
     is_enforced: AtomicBool,
 }
 
 impl Deadline {
     pub fn from_control(control: Arc<ControlPage>) -> Self {
-        Self(Arc::new(Shared { control, told: AtomicU64::new(0), is_enforced: AtomicBool::new(false) }))
+        Self(Arc::new(Shared { control, signalled: AtomicU64::new(0), is_enforced: AtomicBool::new(false) }))
     }
 
     pub fn extend(&self, deadline: u64) {
-        self.0.told.fetch_max(deadline, Ordering::AcqRel);
+        self.0.signalled.fetch_max(deadline, Ordering::AcqRel);
     }
 
-    /// In ms of CLOCK_BOOTTIME. Once it was enforced it lies in the past, whatever arrives later.
+    /// The deadline in ms of CLOCK_BOOTTIME. Once enforced it is 0, regardless of later extensions.
     pub fn at(&self) -> u64 {
-        if self.is_enforced() { 0 } else { self.0.control.deadline().max(self.0.told.load(Ordering::Acquire)) }
+        if self.is_enforced() { 0 } else { self.0.control.deadline().max(self.0.signalled.load(Ordering::Acquire)) }
     }
 
     /// Call it immediately before the fork: any earlier step may have blocked on a disk indefinitely.
@@ -61,7 +61,7 @@ impl Deadline {
         self.0.is_enforced.load(Ordering::SeqCst)
     }
 
-    /// Starts the thread that kills the rank just behind the deadline. Call it after the fork of the rank's process.
+    /// Starts the thread that kills the rank shortly after the deadline. Call it after forking the rank.
     pub fn enforce(&self, containment: Containment) -> io::Result<()> {
         if planted(Bug::ShimTrustsAgent) {
             return Ok(());
@@ -103,7 +103,7 @@ impl Alarm {
         Ok(Self { timer, set_for: None })
     }
 
-    /// Continues this process just behind `wake`, unless it has moved the timer by then.
+    /// Schedules SIGCONT for shortly after `wake`, replacing the previous setting.
     pub fn set(&mut self, wake: u64) {
         if self.set_for.replace(wake) == Some(wake) {
             return;
@@ -113,7 +113,7 @@ impl Alarm {
         let mut once: libc::itimerspec = unsafe { std::mem::zeroed() };
         once.it_value.tv_sec = at.tv_sec as _;
         once.it_value.tv_nsec = at.tv_nsec as _;
-        // SAFETY: the timer exists until the drop, and the former value need not be asked for.
+        // SAFETY: the timer exists until the drop, and the old-value pointer may be null.
         unsafe { libc::timer_settime(self.timer, libc::TIMER_ABSTIME, &once, null_mut()) };
     }
 }

@@ -33,37 +33,36 @@ use crate::ipc::record::{Containment, Failure, Group, Spec};
 use crate::job::{exec_diagnosis, rocm, working_dir};
 use crate::sys::{core_dumps, descriptors, oom};
 
-/// The step at which the child failed. What its container is to show counts as the directory.
+/// The stage at which the child failed. The job's container mounts count as `STEP_DIRECTORY`.
 const STEP_RIGHTS: u8 = 1;
 const STEP_DIRECTORY: u8 = 2;
 const STEP_EXEC: u8 = 3;
 const STEP_DEVICE: u8 = 4;
-/// Maximum size of the child's answer, which is written and read in one call.
+/// Maximum size of the child's error report, which is written and read in one call.
 const MAX_REPLY_BYTES: usize = 4096;
-/// How often, and after what pause, a script is tried again that another process still seems to write: the agent may have
-/// forked while it wrote the file.
+/// Retry count and delay for ETXTBSY. If the agent forked while writing the script, its child may still have it open.
 const TEXT_BUSY_RETRIES: (u32, Duration) = (100, Duration::from_millis(10));
 
-/// A rank's process that has not become its command yet.
+/// A forked process whose exec is not confirmed yet.
 pub struct Starting {
     pub pid: Pid,
-    /// Closed without data once the command runs; otherwise carries the step, the errno and a reason in words.
+    /// A pipe that closes on a successful exec; otherwise it carries the failed stage, the errno and an explanation.
     answer: OwnedFd,
 }
 
-/// The command's ends of what it reads and writes.
+/// The child's ends of its standard streams.
 pub struct ChildStdio {
     pub input: Option<OwnedFd>,
     pub output: OwnedFd,
-    /// `None` = they go to the output.
+    /// `None` merges stderr into `output`.
     pub errors: Option<OwnedFd>,
-    /// The output is a terminal, which becomes the command's own.
+    /// Whether `output` is a terminal, to be made the controlling terminal.
     pub is_terminal: bool,
     /// The socket that passes the user's output files to the shim.
     pub files: Option<OwnedFd>,
 }
 
-/// What became of a start.
+/// The state of the child's exec.
 pub enum ExecResult {
     /// Still starting: a network file system can take long to deliver the command or its directory.
     NotYet,
@@ -75,7 +74,7 @@ fn node(what: &'static str) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::node_fault(format!("{what}: {error}"))
 }
 
-/// What the shim reads of a rank without a terminal.
+/// The shim's ends of the output of a rank without a terminal.
 pub struct OutputPipes {
     /// The rank's output for the log.
     pub log: OwnedFd,
@@ -94,16 +93,16 @@ pub fn start(
 ) -> Result<(Starting, OutputPipes), Failure> {
     let (log, output) = output::pipe(spec.user.as_ref()).map_err(node("creating the output pipe"))?;
     let has_files = spec.attached.stdout.is_some() || spec.attached.stderr.is_some();
-    let way = has_files.then(redirect::socket_pair).transpose().map_err(node("passing its output files"))?;
-    let (ours, theirs) = way.unzip();
+    let sockets = has_files.then(redirect::socket_pair).transpose().map_err(node("passing its output files"))?;
+    let (ours, theirs) = sockets.unzip();
     let ends = ChildStdio { input, output, errors: None, is_terminal: false, files: theirs };
     let starting = start_on(ends, spec, held, late, container, Some(deadline))?;
     Ok((starting, OutputPipes { log, files: ours }))
 }
 
-/// Makes the rank's process in a session of its own. It enters the groups in `held`, and `container`.
-/// `late` adds what is known only once the barrier opens to the spec's environment. It does not wait for the command to
-/// run, since the shim must keep the deadline meanwhile. `deadline`: `None` = this process is killed then.
+/// Forks the command into a new session, the cgroups in `held`, and `container`. `late` holds variables that are known
+/// only when the barrier opens. Does not wait for the exec, because the shim must keep enforcing the deadline.
+/// `deadline` is `None` if the caller is itself killed at the deadline.
 pub fn start_on(
     ends: ChildStdio,
     spec: &Spec,
@@ -119,7 +118,8 @@ pub fn start_on(
     }
     let cgroup = open_cgroup(&spec.containment).map_err(node("cgroup"))?;
     let script = job_files::open(&spec.attached).map_err(node("writing the job script"))?;
-    let (answer, told) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).map_err(|e| node("pipe")(e.into()))?;
+    let (answer, error_writer) =
+        pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).map_err(|e| node("pipe")(e.into()))?;
     let (cpus, groups) = (cpu_set(&spec.cpus), groups(spec));
     let limits = cgroup_limits::files_to_enter(held);
     deadline.map_or(Ok(()), Deadline::allows_start).map_err(|late| Failure::node_fault(late.to_string()))?;
@@ -128,11 +128,11 @@ pub fn start_on(
     match unsafe { fork() } {
         Ok(ForkResult::Parent { child }) => Ok(Starting { pid: child, answer }),
         Ok(ForkResult::Child) => {
-            let Err(refused) = child.become_the_command();
+            let Err(refused) = child.exec_command();
             let mut bytes = vec![refused.step];
             bytes.extend((refused.errno as i32).to_ne_bytes());
             bytes.extend(refused.why.bytes().take(MAX_REPLY_BYTES - bytes.len()));
-            let _ = rustix::io::write(&told, &bytes);
+            let _ = rustix::io::write(&error_writer, &bytes);
             // _exit, since none of the shim's destructors may run in the child.
             // SAFETY: ends the process.
             unsafe { libc::_exit(127) }
@@ -149,7 +149,12 @@ impl Starting {
             Ok(length) => {
                 let [step, a, b, c, d, ref why @ ..] = bytes;
                 let why = String::from_utf8_lossy(&why[..length.saturating_sub(5)]);
-                ExecResult::Failed(judge(spec, step, Errno::from_raw(i32::from_ne_bytes([a, b, c, d])), &why))
+                ExecResult::Failed(classify_failure(
+                    spec,
+                    step,
+                    Errno::from_raw(i32::from_ne_bytes([a, b, c, d])),
+                    &why,
+                ))
             }
             Err(_) => ExecResult::NotYet,
         }
@@ -189,11 +194,11 @@ impl Program {
     }
 }
 
-/// Why the child did not become the command.
+/// Why the child could not execute the command.
 struct ExecError {
     step: u8,
     errno: Errno,
-    /// In words; empty = the kernel's say all.
+    /// An explanation; empty if the errno suffices.
     why: String,
 }
 
@@ -217,17 +222,16 @@ struct Child<'a> {
     script: Option<File>,
     ends: ChildStdio,
     cgroup: Option<File>,
-    /// The files by which it enters the groups that hold it to its limits.
+    /// The files that the child writes to join its resource cgroups.
     limits: Vec<File>,
     cpus: Option<CpuSet>,
     groups: Vec<Gid>,
-    /// To the rank's container.
     container: Option<&'a Container>,
 }
 
 impl Child<'_> {
     /// Returns only on failure.
-    fn become_the_command(&mut self) -> Result<Infallible, ExecError> {
+    fn exec_command(&mut self) -> Result<Infallible, ExecError> {
         self.prepare().map_err(ExecError::at(STEP_RIGHTS))?;
         let mut env = std::mem::take(&mut self.image.env);
         // Before the output files are created. The shim keeps the agent's umask: a user must not choose the modes of its records.
@@ -235,24 +239,25 @@ impl Child<'_> {
             umask(Mode::from_raw_mode(mask));
         }
         let files = self.ends.files.as_ref();
-        let open_sinks = || files.map(|way| Sinks::open(&self.spec.attached, way, &self.spec.node)).unwrap_or_default();
-        let (told, sinks) = match self.container.zip(self.spec.inside.as_ref()) {
+        let open_sinks =
+            || files.map(|socket| Sinks::open(&self.spec.attached, socket, &self.spec.node)).unwrap_or_default();
+        let (cwd_notice, sinks) = match self.container.zip(self.spec.inside.as_ref()) {
             Some((container, inside)) => {
-                // They are files of the machine, which the container may not show.
+                // The output files are host paths, which the container may not mount.
                 let sinks = effective_user::as_user(self.spec.user.as_ref(), open_sinks)
                     .map_err(enter_container::EnterError::of_machine)?;
-                let (start, told) = container.enter(self.spec, inside)?;
-                self.take_rights().map_err(ExecError::at(STEP_RIGHTS))?;
+                let (start, cwd_notice) = container.enter(self.spec, inside)?;
+                self.drop_privileges().map_err(ExecError::at(STEP_RIGHTS))?;
                 chdir(&start).map_err(|error| ExecError {
                     step: STEP_DIRECTORY,
                     errno: errno(error),
                     why: format!("directory {} in image {}: {error}", start.display(), inside.image),
                 })?;
                 enter_container::settle_home(&mut env, &self.spec.own_dir);
-                (told, sinks)
+                (cwd_notice, sinks)
             }
             None => {
-                self.take_rights().map_err(ExecError::at(STEP_RIGHTS))?;
+                self.drop_privileges().map_err(ExecError::at(STEP_RIGHTS))?;
                 (self.enter_directory()?, open_sinks())
             }
         };
@@ -261,10 +266,10 @@ impl Child<'_> {
         {
             return Err(ExecError { step: STEP_DEVICE, errno: Errno::EACCES, why });
         }
-        env.entry("PWD".to_owned()).or_insert_with(|| self.directory(told.is_some()).display().to_string());
-        let told = [told, working_dir::activate(&mut env, &self.spec.node)];
+        env.entry("PWD".to_owned()).or_insert_with(|| self.directory(cwd_notice.is_some()).display().to_string());
+        let notices = [cwd_notice, working_dir::activate(&mut env, &self.spec.node)];
         if self.spec.tells {
-            for line in told.iter().flatten() {
+            for line in notices.iter().flatten() {
                 let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
             }
         }
@@ -324,7 +329,7 @@ impl Child<'_> {
         }
     }
 
-    /// Enters the job's directory. Returns a line for the log if this machine has another one there, or none.
+    /// Enters the job's directory. Returns a log notice if it is missing on this node, or is a different directory.
     fn enter_directory(&self) -> Result<Option<String>, ExecError> {
         if self.spec.cwd_inode != 0 {
             return Ok(working_dir::enter(self.spec));
@@ -344,10 +349,10 @@ impl Child<'_> {
         }
     }
 
-    /// Does what needs the rights of the agent.
+    /// Performs the setup that needs the agent's privileges.
     fn prepare(&self) -> nix::Result<()> {
         setsid()?;
-        ignore_no_signal();
+        reset_signal_dispositions();
         SigSet::empty().thread_set_mask()?;
         let ChildStdio { input, output, errors, is_terminal, files: _ } = &self.ends;
         if *is_terminal {
@@ -386,8 +391,8 @@ impl Child<'_> {
         Ok(())
     }
 
-    /// Takes on the rights of the rank's user.
-    fn take_rights(&self) -> nix::Result<()> {
+    /// Switches to the rank's user.
+    fn drop_privileges(&self) -> nix::Result<()> {
         let has_own_keyring = keyring::is_per_rank();
         if let Some(user) = &self.spec.user {
             setgroups(&self.groups)?;
@@ -409,7 +414,7 @@ impl Child<'_> {
     }
 }
 
-/// They survive setuid and exec. The kernel clears the ambient ones with them.
+/// Inheritable capabilities survive setuid and exec. Clearing them also clears the ambient set.
 fn clear_inheritable_capabilities() -> rustix::io::Result<()> {
     let own = capabilities(None)?;
     if own.inheritable.is_empty() {
@@ -418,10 +423,11 @@ fn clear_inheritable_capabilities() -> rustix::io::Result<()> {
     set_capabilities(None, CapabilitySets { inheritable: CapabilitySet::empty(), ..own })
 }
 
-/// A signal that is ignored stays so across an exec, and a shell script can't even `trap` it. What starts an agent may leave any
-/// ignored. By the kernel's own call, since the C library refuses for the two that it keeps for itself, and ignores them in what it spawns.
-fn ignore_no_signal() {
-    /// The kernel's `sigaction` for the default, in any order of its fields.
+/// The agent may have inherited ignored signals. They stay ignored across exec, and a shell script cannot even `trap`
+/// them. Uses the raw system call, because libc refuses to reset its two internal signals, which it leaves ignored in
+/// spawned processes.
+fn reset_signal_dispositions() {
+    /// A kernel `sigaction` for SIG_DFL. It is all zeros, so the field order does not matter.
     const DEFAULT: [u64; 4] = [0; 4];
     for number in 1..=libc::SIGRTMAX() {
         // SAFETY: the kernel only reads the action, which runs no code of this program. It refuses SIGKILL and SIGSTOP.
@@ -433,14 +439,15 @@ fn errno(error: rustix::io::Errno) -> Errno {
     Errno::from_raw(error.raw_os_error())
 }
 
-/// `told`: the child's own explanation; may be empty. The shim looks at no path of the job itself: it may be root.
-fn judge(spec: &Spec, step: u8, errno: Errno, told: &str) -> Failure {
+/// Attributes a failure to the job or the node. `explanation` comes from the child and may be empty: the shim may be
+/// root, so it never inspects the job's paths itself.
+fn classify_failure(spec: &Spec, step: u8, errno: Errno, explanation: &str) -> Failure {
     let program = spec.argv.first().map_or("", String::as_str);
     let error = io::Error::from(errno);
     let job = Failure::in_vain;
-    let directory = || match told {
+    let directory = || match explanation {
         "" => format!("directory {}: {error}", spec.cwd.display()),
-        told => told.to_owned(),
+        explanation => explanation.to_owned(),
     };
     match (step, errno) {
         // The file system does not answer at present: another attempt may succeed.
@@ -450,9 +457,9 @@ fn judge(spec: &Spec, step: u8, errno: Errno, told: &str) -> Failure {
         (STEP_EXEC, Errno::ETXTBSY) => {
             Failure { node_fault: false, in_vain: false, why: format!("command {program:?} is being written: {error}") }
         }
-        (STEP_DEVICE, _) => Failure { in_vain: false, ..job(told.to_owned()) },
+        (STEP_DEVICE, _) => Failure { in_vain: false, ..job(explanation.to_owned()) },
         (STEP_DIRECTORY, _) => job(directory()),
-        (STEP_EXEC, Errno::ENOENT | Errno::EACCES) if !told.is_empty() => job(told.to_owned()),
+        (STEP_EXEC, Errno::ENOENT | Errno::EACCES) if !explanation.is_empty() => job(explanation.to_owned()),
         (STEP_EXEC, Errno::ENOENT) => {
             job(format!("command {program:?} not found (or, for a script, the interpreter that it names)"))
         }
@@ -477,7 +484,7 @@ fn judge(spec: &Spec, step: u8, errno: Errno, told: &str) -> Failure {
         (STEP_EXEC, _) => {
             Failure { node_fault: false, in_vain: false, why: format!("command {program:?} can't be loaded: {error}") }
         }
-        _ if !told.is_empty() => Failure::node_fault(told.to_owned()),
+        _ if !explanation.is_empty() => Failure::node_fault(explanation.to_owned()),
         _ => Failure::node_fault(format!("preparing the rank's process: {error}")),
     }
 }

@@ -1,11 +1,31 @@
-//! The shim: one small process for each rank, which outlives the agent. It is init of the rank's PID namespace where
-//! that is permitted (ranks on one machine share theirs: [`shared_namespace`]), starts the command, reaps processes,
-//! enforces the deadline on its own, and records on disk how the rank ended.
+//! The shim supervises one rank and outlives the agent. It starts the command, reaps its processes, enforces the lease
+//! deadline and records the exit. It uses no network, and [`state_machine`] holds all of its policy. It must start
+//! within a millisecond or two, so it has no async runtime, only threads for I/O and the [`deadline_watchdog`].
 //!
-//! It decides nothing about leases ([`state_machine`] is its whole policy) and uses no network: the agent writes into a
-//! shared page ([`crate::ipc::control_page`]) and reads the exit record. It must start within a millisecond or two, so
-//! it has no async runtime, and few threads besides the first: for the output, and the [`deadline_watchdog`] of the
-//! deadline.
+//! # Protocol
+//!
+//! 1. The agent creates the rank's directory and [control page](crate::ipc::control_page), and starts the shim,
+//!    directly or through the [`zygote`]. It passes a [`record::Spec`] and a lock that the shim holds until it exits.
+//! 2. The shim sets up containment and records its PID. Where permitted, it is init of the rank's PID namespace;
+//!    several ranks of an attempt on one node use a [`shared_namespace`] instead.
+//! 3. The shim forks the command once the page's barrier is open. It closes a readiness pipe when it waits at the
+//!    barrier, or when the command has started or failed to start.
+//! 4. The agent renews the lease by storing a later deadline in the page, or by [a signal](crate::ipc::deadline_signal)
+//!    that needs no disk. To stop the rank or open the barrier, it writes to the page and sends SIGUSR1.
+//! 5. The rank is signalled on a stop request, at its time limit, or one grace period before the deadline. SIGKILL
+//!    follows when the grace period ends.
+//! 6. The shim syncs the log, writes the [`record::ExitRecord`] and exits. If the write fails, it publishes the outcome
+//!    in the page and retries until the deadline.
+//!
+//! # Invariants
+//!
+//! - Every process of the rank gets SIGKILL at the deadline, even if the agent is dead; the watchdog steps in if the
+//!   main thread is blocked. The leader relies on this to reassign the GPUs of an unreachable node.
+//! - The deadline is checked immediately before the command is forked.
+//! - A stop is final: renewing the lease after the signal does not save the rank.
+//! - An exit is recorded only when no process of the rank remains. If the shim dies without a record, the agent must
+//!   establish that itself ([`containment::sweep`]).
+//! - The shim is single-threaded until it has forked the command.
 
 pub mod bootstrap;
 pub mod deadline_watchdog;
@@ -39,13 +59,13 @@ use graceful_stop::on_request;
 use isolation::containment;
 use isolation::enter_container::Container;
 
-/// What `ps` and `top` show.
+/// The process name in `ps` and `top`.
 pub const PROCESS_NAME: &CStr = c"ares-shim";
 /// First argument of a probe: tests whether a containment works on this machine, and runs no rank.
 pub const PROBE_FLAG: &str = "--probe";
-/// Only argument of a process that looks for what a job needs (`crate::preflight::helper`), and runs no rank.
+/// Runs a preflight helper (`crate::preflight::helper`) instead of a rank.
 pub const PREFLIGHT_FLAG: &str = "--look";
-/// Argument before all others: leases count only the time in which the machine is awake.
+/// Optional first argument: time during which the node is suspended does not count against leases.
 pub const AWAKE_FLAG: &str = "--awake";
 
 /// The hidden subcommand: `shim DIR [GPUS]`, with the rank's held lock as standard input. Returns once the rank runs,
@@ -81,8 +101,8 @@ pub fn main(args: &[OsString]) -> i32 {
     }
 }
 
-/// Enters a containment (`pidns` or `userns`) as a rank's shim would, and the container that the process `holder` holds. Of
-/// any other kind only the container is tried.
+/// Tests that a shim could enter a containment (`pidns` or `userns`) and the container of the process `holder`. Any
+/// other `kind` tests only the container.
 fn probe(kind: &str, holder: Option<&OsString>) -> io::Result<()> {
     let containment = match kind {
         "pidns" | "userns" => Containment::PidNamespace { user_namespace: kind == "userns" },

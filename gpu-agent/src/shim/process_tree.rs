@@ -87,7 +87,7 @@ impl Process {
         (!matches!(fields.first(), Some(&("Z" | "X")))).then_some(process)
     }
 
-    /// Whether this very process still runs.
+    /// Whether the process is alive. The start time guards against PID reuse.
     pub fn is_alive(&self) -> bool {
         Self::read(self.pid).is_some_and(|now| now.started == self.started)
     }
@@ -134,19 +134,20 @@ impl Process {
         self.has_terminal && self.ignored & bit(signal) != 0
     }
 
-    /// Whether its main thread waits until a process ends that it has started. False also where that can't be seen.
+    /// Whether the main thread is blocked waiting for a child. False if the kernel does not expose this.
     pub fn waits_for_child(&self) -> bool {
         fs::read_to_string(format!("/proc/{}/wchan", self.pid)).is_ok_and(|place| place.starts_with("do_wait"))
     }
 
-    /// Where a shell started it with `&`, it ignores two signals of the keyboard, which the shell itself gets.
-    fn is_behind(&self, shell: &Self) -> bool {
+    /// A command started with `&` ignores SIGINT and SIGQUIT, while its shell does not ignore SIGINT.
+    fn is_background_job_of(&self, shell: &Self) -> bool {
         let keyboard = bit(Signal::SIGINT) | bit(Signal::SIGQUIT);
         self.ignored & keyboard == keyboard && shell.ignored & bit(Signal::SIGINT) == 0
     }
 }
 
-/// By its program, since a script that is started by its own name has that name. Another user's program may not be shown.
+/// Prefers the executable, because a directly executed script gives the process its own name. Falls back to the name,
+/// because another user's executable may be hidden.
 fn is_shell(executable: Option<&Path>, name: &str) -> bool {
     let name = if name.ends_with(".sh") { "sh" } else { name };
     let program = executable.and_then(Path::file_name).map_or(name.into(), |program| program.to_string_lossy());
@@ -172,7 +173,7 @@ fn pipes(pid: i32) -> BTreeSet<PathBuf> {
 pub struct ProcessTree(pub Vec<Process>);
 
 impl ProcessTree {
-    /// All below this process.
+    /// The descendants of the calling process.
     pub fn here() -> Self {
         Self(descendants(Pid::this().as_raw()).into_iter().filter_map(Process::read).collect())
     }
@@ -207,7 +208,7 @@ impl ProcessTree {
         let (all, own) = (Self::here(), fs::read_link(SELF_EXE).ok());
         let adopted = all.0.iter().filter(|it| all.parent(it).is_none() && it.pid != first && it.executable != own);
         let is_other = |process: &&Process| self.0.iter().all(|known| known.pid != process.pid);
-        all.with_all_below(adopted.collect()).into_iter().filter(is_other).cloned().collect()
+        all.with_descendants(adopted.collect()).into_iter().filter(is_other).cloned().collect()
     }
 
     pub fn get(&self, pid: i32) -> Option<&Process> {
@@ -227,13 +228,12 @@ impl ProcessTree {
         self.get(process.parent)
     }
 
-    /// The nearest one first.
+    /// The ancestors of `process`, nearest first.
     pub fn ancestors(&self, process: &Process) -> impl Iterator<Item = &Process> {
         successors(self.parent(process), move |above| self.parent(above))
     }
 
-    /// These, and all below them.
-    fn with_all_below<'a>(&'a self, mut found: Vec<&'a Process>) -> Vec<&'a Process> {
+    fn with_descendants<'a>(&'a self, mut found: Vec<&'a Process>) -> Vec<&'a Process> {
         let mut at = 0;
         while at < found.len() {
             let above = found[at].pid;
@@ -265,16 +265,17 @@ impl ProcessTree {
                 && self.parent(process).is_some_and(|it| it.name == process.name && it.caught & faults == 0)
     }
 
-    /// What the process may wait for, but for workers that read data. A shell runs no `trap` until its programs in the
-    /// foreground have ended. What reads its own output, as in `exec > >(tee log)`, ends only after it.
+    /// The descendants that `by` may be waiting for, except data loader workers. A shell runs no `trap` until its
+    /// foreground commands exit. Readers of its output, as in `exec > >(tee log)`, outlive it and are excluded.
     pub fn awaited(&self, by: &Process) -> Vec<Process> {
-        let children = self.0.iter().filter(|child| child.parent == by.pid && !(by.is_shell && child.is_behind(by)));
+        let children =
+            self.0.iter().filter(|child| child.parent == by.pid && !(by.is_shell && child.is_background_job_of(by)));
         let written = if by.is_shell { pipes(by.pid) } else { BTreeSet::new() };
         let reads_it = |child: &&Process| {
             let input = fs::read_link(format!("/proc/{}/fd/0", child.pid));
             input.is_ok_and(|input| written.contains(&input))
         };
-        let found = self.with_all_below(children.filter(|child| !reads_it(child)).collect());
+        let found = self.with_descendants(children.filter(|child| !reads_it(child)).collect());
         found.into_iter().filter(|process| !self.loads_data(process)).cloned().collect()
     }
 }
@@ -287,12 +288,12 @@ pub(super) mod tests {
         "Name:\tpython3\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001000\nSigCgt:\t0000000000004002\n";
     const TERM: Signal = Signal::SIGTERM;
 
-    /// No process of this machine has a higher number.
-    const MOST: i32 = 1 << 22;
+    /// Linux's PID limit. Test PIDs lie above it, so they match no real process.
+    const MAX_PID: i32 = 1 << 22;
 
     pub fn process(number: i32, parent: i32, name: &str, catches: &[Signal]) -> Process {
         let caught = catches.iter().fold(0, |mask, signal| mask | bit(*signal));
-        let (pid, parent, is_shell) = (MOST + number, MOST + parent, SHELLS.contains(&name));
+        let (pid, parent, is_shell) = (MAX_PID + number, MAX_PID + parent, SHELLS.contains(&name));
         Process {
             pid,
             parent,
@@ -305,7 +306,7 @@ pub(super) mod tests {
     }
 
     pub fn numbers(processes: &[Process]) -> Vec<i32> {
-        processes.iter().map(|process| process.pid - MOST).collect()
+        processes.iter().map(|process| process.pid - MAX_PID).collect()
     }
 
     #[test]

@@ -8,13 +8,13 @@ use crate::ipc::record::Exit;
 
 pub enum Reaped {
     Ended(Pid, Exit),
-    /// None has ended since.
+    /// Children exist, but none has exited.
     NoneYet,
-    /// None is left.
+    /// No children remain.
     AllGone,
 }
 
-/// The next one that has ended. Does not wait.
+/// Reaps one exited child without blocking.
 pub fn reap() -> nix::Result<Reaped> {
     loop {
         return match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
@@ -30,7 +30,7 @@ pub fn reap() -> nix::Result<Reaped> {
     }
 }
 
-/// Whether any is left, ended or not.
+/// Whether any child remains, including zombies.
 pub fn has_children() -> bool {
     waitid(Id::All, WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT) != Err(Errno::ECHILD)
 }

@@ -46,32 +46,32 @@ pub fn launch(args: &[OsString]) -> io::Result<()> {
         Err(error) => return failed(error),
     };
     drop(input);
-    let separated = orders
+    let unshared = orders
         .first()
         .map_or(Ok(()), |order| containment::unshare_namespaces(&order.spec.containment, order.container.as_ref()));
-    if let Err(error) = separated {
+    if let Err(error) = unshared {
         return failed(error);
     }
-    let (ready, told) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+    let (ready, ready_writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
         Ok(ForkResult::Parent { .. }) => {
-            drop((told, orders));
+            drop((ready_writer, orders));
             wait_until_ready(&ready);
             Ok(())
         }
         Ok(ForkResult::Child) => {
             drop(ready);
-            std::process::exit(i32::from(init(orders, told).is_err()))
+            std::process::exit(i32::from(init(orders, ready_writer).is_err()))
         }
         Err(errno) => failed(errno.into()),
     }
 }
 
 /// The first process of the namespace.
-fn init(orders: Vec<RankLaunch>, told: OwnedFd) -> io::Result<()> {
+fn init(orders: Vec<RankLaunch>, ready_writer: OwnedFd) -> io::Result<()> {
     let _ = setsid();
-    // The agent knows processes by their numbers outside the namespace, so the outer /proc stays open.
+    // The agent identifies processes by their PIDs outside the namespace, so keep the outer /proc open.
     let outside = File::open("/proc")?;
     let proc = PathBuf::from(format!("/proc/self/fd/{}", outside.as_raw_fd()));
     let Some(first) = orders.first() else { return Ok(()) };
@@ -95,12 +95,12 @@ fn init(orders: Vec<RankLaunch>, told: OwnedFd) -> io::Result<()> {
             ForkResult::Child => {
                 // Close the other ranks' locks: each belongs to its own shim.
                 drop(orders);
-                let told = told.try_clone()?;
-                std::process::exit(i32::from(supervise(order, told, &proc).is_err()))
+                let ready_writer = ready_writer.try_clone()?;
+                std::process::exit(i32::from(supervise(order, ready_writer, &proc).is_err()))
             }
         }
     }
-    drop(told);
+    drop(ready_writer);
     while !shims.is_empty() {
         match waitpid(None, None) {
             Ok(WaitStatus::Exited(pid, 0)) => {

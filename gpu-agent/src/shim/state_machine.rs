@@ -20,10 +20,10 @@ const SHUTDOWN_WINDOW_MS: u64 = 1_000;
 /// First wait before SIGKILL is sent again; doubles up to the maximum, since a process can hang in the kernel for long.
 const INITIAL_KILL_INTERVAL_MS: u64 = 20;
 const MAX_KILL_INTERVAL_MS: u64 = 1_000;
-/// How long what passes on the rank's last output may take on a busy machine.
+/// How long a process such as `tee` may take to forward the rank's last output on a busy node.
 const OUTPUT_DRAIN_TIMEOUT_MS: u64 = 2_000;
 
-/// What the shim saw.
+/// An input to the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShimEvent {
     /// The control page, read after a wake or when the timer fired.
@@ -32,21 +32,20 @@ pub enum ShimEvent {
     Started,
     /// The rank's own process ended; its descendants may live.
     RankEnded(Exit),
-    /// The same, and a descendant reads a pipe, as the `tee` of `exec > >(tee log)` does: the last output may still be
-    /// in it.
+    /// Like `RankEnded`, but a descendant such as `tee` in `exec > >(tee log)` reads a pipe that may still hold output.
     RankEndedBeforePipe(Exit),
     /// No process of the rank is left.
     AllGone,
-    /// The shim was told to end by a shutdown, a service manager or a user.
+    /// The shim received a termination signal from a shutdown, a service manager or a user.
     Signalled,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShimAction {
     Start,
-    /// Signal the rank's process group, in the order of `saving.rs`.
+    /// Signal the rank's processes, in the order that `graceful_stop` defines.
     Signal(u8),
-    /// Signal the processes that catch it: the time limit comes near, and the rank goes on.
+    /// Warn the processes that handle this signal of the approaching time limit. The rank keeps running.
     Warn(u8),
     /// SIGKILL to every process of the rank.
     KillAll,
@@ -72,7 +71,7 @@ enum Stage {
     Over,
 }
 
-/// One rank under watch.
+/// The supervision state of one rank.
 #[derive(Clone, Debug)]
 pub struct ShimCore {
     grace_ms: u64,
@@ -85,9 +84,9 @@ pub struct ShimCore {
     exit: Option<Exit>,
     ended_at: u64,
     warning: Warning,
-    /// What the rank gets when the shim itself is told to end.
+    /// The signal for the rank when the shim itself receives a termination signal.
     interrupt_signal: u8,
-    /// The end of the time limit of which the rank was warned; 0 = of none.
+    /// The expiry of the time limit that the last warning was for; 0 = no warning yet.
     warned_of: u64,
 }
 
@@ -110,7 +109,7 @@ impl ShimCore {
         }
     }
 
-    /// Warns the rank of its time limit, and again of one that takes its place.
+    /// Configures the time limit warning, which is repeated if the limit changes.
     pub fn warn(self, warning: Warning) -> Self {
         Self { warning, ..self }
     }
@@ -120,8 +119,7 @@ impl ShimCore {
         Self { interrupt_signal: if signal == 0 { SIGTERM } else { signal }, ..self }
     }
 
-    /// Changes the time limit, which counts from the start; 0 = none. It does not save a rank that was already told to
-    /// end.
+    /// Changes the time limit, counted from the start; 0 = none. A stop that has begun continues.
     pub fn limit(&mut self, limit_ms: u64) {
         self.limit_ms = limit_ms;
     }
@@ -140,13 +138,13 @@ impl ShimCore {
         Some(limit_at.saturating_sub(self.warning.before_ms))
     }
 
-    /// Whether the rank was told to end and its remaining processes still have their grace.
+    /// Whether the rank has been signalled and is within its grace period.
     pub fn is_in_grace(&self) -> bool {
         matches!(self.stage, Stage::Ending { .. })
     }
 
-    pub fn step(&mut self, seen: ShimEvent, now: u64) -> Vec<ShimAction> {
-        match seen {
+    pub fn step(&mut self, event: ShimEvent, now: u64) -> Vec<ShimAction> {
+        match event {
             ShimEvent::Page { deadline, stop, open } => self.page(deadline, stop, open, now),
             ShimEvent::Started => {
                 // A rank that was killed before its command ran stays killed.
@@ -161,7 +159,7 @@ impl ShimCore {
                 self.ended_at = now;
                 match self.stage {
                     Stage::Draining { .. } | Stage::Ending { .. } => Vec::new(),
-                    _ if matches!(seen, ShimEvent::RankEndedBeforePipe(_)) => {
+                    _ if matches!(event, ShimEvent::RankEndedBeforePipe(_)) => {
                         let again_at = now.saturating_add(OUTPUT_DRAIN_TIMEOUT_MS).min(self.deadline);
                         self.stage = Stage::Draining { again_at, wait: INITIAL_KILL_INTERVAL_MS };
                         Vec::new()
@@ -188,7 +186,7 @@ impl ShimCore {
     fn page(&mut self, deadline: u64, stop: Option<Stop>, open: bool, now: u64) -> Vec<ShimAction> {
         let deadline = if planted(Bug::ShimTrustsAgent) { deadline.saturating_add(1 << 40) } else { deadline };
         self.deadline = deadline;
-        let asked = if stop == self.stop { None } else { stop };
+        let new_stop = if stop == self.stop { None } else { stop };
         self.stop = stop;
         match self.stage {
             Stage::Waiting if stop.is_some() || now >= deadline => {
@@ -209,7 +207,7 @@ impl ShimCore {
             }
             Stage::Running => self.end_if_due(now),
             Stage::Ending { kill_at } => {
-                let kill_at = asked.map_or(kill_at, |stop| kill_at.min(now.saturating_add(stop.grace_ms)));
+                let kill_at = new_stop.map_or(kill_at, |stop| kill_at.min(now.saturating_add(stop.grace_ms)));
                 self.stage = Stage::Ending { kill_at };
                 if now >= kill_at { self.kill(now) } else { Vec::new() }
             }
@@ -246,7 +244,7 @@ impl ShimCore {
         }
     }
 
-    /// Tells a running rank to end after a stop, at its time limit, or one grace before its lease ends.
+    /// Signals a running rank on a stop request, at its time limit, or one grace period before its lease expires.
     fn end_if_due(&mut self, now: u64) -> Vec<ShimAction> {
         let (cause, signal, kill_at) = if let Some(stop) = self.stop {
             (Cause::Stopped, stop.signal, now.saturating_add(stop.grace_ms))
@@ -265,7 +263,7 @@ impl ShimCore {
         vec![ShimAction::Signal(signal)]
     }
 
-    /// The first cause stands.
+    /// Records why the rank ends. The first cause wins.
     fn blame(&mut self, cause: Cause) {
         if self.cause == Cause::Own {
             self.cause = cause;
@@ -277,7 +275,7 @@ impl ShimCore {
         vec![ShimAction::KillAll]
     }
 
-    /// When the page must be read again at the latest; `None` = the watch is over.
+    /// The latest time to read the control page again; `None` once supervision has ended.
     pub fn next_wake(&self) -> Option<u64> {
         match self.stage {
             Stage::Waiting | Stage::Starting => Some(self.deadline),
@@ -370,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rank_that_was_told_to_end_is_killed_even_when_its_lease_is_extended() {
+    fn a_signalled_rank_is_killed_even_when_its_lease_is_extended() {
         let mut watch = running(5_000, 0, 20_000);
         watch.step(page(20_000), 15_000);
         assert_eq!(watch.step(page(90_000), 20_000), vec![ShimAction::KillAll]);

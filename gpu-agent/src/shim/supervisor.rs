@@ -41,7 +41,7 @@ use crate::sys::{file_size, oom};
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Wait between two attempts to write an exit record that the disk refuses; they go on until the lease ends.
 const RECORD_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Most names of processes that outlived a rank's command in its exit record.
+/// Maximum number of leftover process names in an exit record.
 const MAX_LEFTOVER_NAMES: usize = 8;
 /// How long a silent rank runs without a thread for its output, in ms.
 const OUTPUT_THREAD_DELAY_MS: u64 = 100;
@@ -83,13 +83,13 @@ pub(super) struct Shim {
     spec: Spec,
     control: Arc<ControlPage>,
     deadline: Deadline,
-    /// `None` = the kernel refused it; the agent then continues a shim that was stopped.
+    /// `None` if the timer could not be created; the agent then resumes a stopped shim.
     alarm: Option<Alarm>,
     watch: ShimCore,
     signals: SignalFd,
     timer: OwnedFd,
-    /// Dropped when the agent need not wait any longer.
-    told: Option<OwnedFd>,
+    /// Closed to signal readiness to the agent.
+    ready_writer: Option<OwnedFd>,
     rank: Option<Pid>,
     starting: Option<Starting>,
     /// The listening socket for standard input, until the rank starts.
@@ -97,9 +97,9 @@ pub(super) struct Shim {
     input_thread: Option<InputThread>,
     container: Option<Container>,
     output: Option<Output>,
-    /// What the thread for the output will need. Many tasks end so soon that they do without.
+    /// The output thread's state until it starts. Many short tasks never need the thread.
     early: Option<DeferredOutput>,
-    /// What copies to files of the user.
+    /// The thread that writes the user's output files, and its channel for notices.
     files: Option<(Output, Sender<String>)>,
     /// Takes lines for the rank's terminal, if it has one.
     terminal: Option<Sender<String>>,
@@ -111,7 +111,7 @@ pub(super) struct Shim {
     warning: Option<Delivery>,
     /// Names of processes that were alive when the rank's own process ended.
     left: Vec<String>,
-    /// [`oom::kill_count`] before the rank's start, where no group counts for the rank.
+    /// [`oom::kill_count`] before the rank started, if it has no memory cgroup.
     killed_before: Option<u64>,
     /// From the rank's start until its end.
     gauge: Option<UsageTracker>,
@@ -124,7 +124,7 @@ impl Shim {
         dir: &Path,
         spec: Spec,
         (input, container): (Option<OwnedFd>, Option<Container>),
-        told: OwnedFd,
+        ready_writer: OwnedFd,
     ) -> io::Result<Self> {
         let mut mask = SigSet::empty();
         for signal in
@@ -132,7 +132,7 @@ impl Shim {
         {
             mask.add(signal);
         }
-        // All others too: a job may send any to its parent, as servers do that are ready.
+        // Block all signals: a job may send any to its parent, as some servers do to announce readiness.
         SigSet::all().thread_block()?;
         let control = Arc::new(ControlPage::open(&dir.join(record::CONTROL))?);
         crate::ipc::activity::track(dir, &spec.stall_pattern);
@@ -148,7 +148,7 @@ impl Shim {
             dir: dir.to_owned(),
             task_logs: TaskLogs::open(dir, spec.user.as_ref()),
             spec,
-            told: Some(told),
+            ready_writer: Some(ready_writer),
             rank: None,
             starting: None,
             input,
@@ -176,13 +176,13 @@ impl Shim {
             }
             let page = self.page();
             self.step(page)?;
-            self.look_at_start()?;
+            self.check_exec()?;
             if self.gauge.as_mut().is_some_and(UsageTracker::sample_if_due) {
                 self.note(&oom::limit_exceeded_message(self.spec.limits.mem_mib));
             }
             let ended = self.reap()?;
             if self.deadline.is_enforced() {
-                // What has ended since the look at the page did not end by itself.
+                // The watchdog fired, so exits since the page was read must be attributed to the lease.
                 self.step(self.page())?;
             }
             self.copy_output_if_due()?;
@@ -204,7 +204,7 @@ impl Shim {
             }
             at = self.gauge.as_ref().and_then(UsageTracker::next_sample).map_or(at, |look| at.min(look));
             at = self.early.as_ref().map_or(at, |early| at.min(early.until));
-            if self.rank.is_none() && self.told.is_some() {
+            if self.rank.is_none() && self.ready_writer.is_some() {
                 self.ready(Phase::Waiting);
             }
             if self.takes_steps() {
@@ -241,10 +241,11 @@ impl Shim {
         Ok(())
     }
 
-    /// Whether the sender of a signal is known to belong to the job. A `kill $PPID` is no shutdown, after which the job would start again.
+    /// Whether a signal's sender is known to belong to the job. `kill $PPID` must not count as a shutdown, which would
+    /// requeue the job.
     fn is_of_job(&self, sender: i32) -> bool {
         match self.spec.containment {
-            // Processes outside have no number here.
+            // Senders outside the namespace appear as PID 0.
             Containment::PidNamespace { .. } => sender != 0,
             _ => {
                 self.rank == Some(Pid::from_raw(sender))
@@ -374,13 +375,13 @@ impl Shim {
         Ok(())
     }
 
-    /// Writes the output to the user's files that come by this way.
-    fn copy_to_files(&mut self, way: Option<OwnedFd>) -> io::Result<()> {
-        if let Some(way) = way {
+    /// Starts the thread that copies output to the files received on `socket`.
+    fn copy_to_files(&mut self, socket: Option<OwnedFd>) -> io::Result<()> {
+        if let Some(socket) = socket {
             let log = Log::open(&self.dir.join(record::LOG), self.spec.output_limit)?;
             let (note, notes) = channel();
             let user = self.spec.user.clone();
-            let output = Output::run(log, move |ends, log| redirect::copy(&way, ends, log, &notes, user.as_ref()))?;
+            let output = Output::run(log, move |ends, log| redirect::copy(&socket, ends, log, &notes, user.as_ref()))?;
             self.files = Some((output, note));
         }
         Ok(())
@@ -399,8 +400,8 @@ impl Shim {
         Ok((starting, session))
     }
 
-    /// Checks whether the rank's process has become its command.
-    fn look_at_start(&mut self) -> io::Result<()> {
+    /// Checks whether the rank's exec has succeeded or failed.
+    fn check_exec(&mut self) -> io::Result<()> {
         let Some(starting) = &self.starting else { return Ok(()) };
         match starting.answer(&self.spec) {
             ExecResult::NotYet => Ok(()),
@@ -443,14 +444,14 @@ impl Shim {
         }
     }
 
-    /// Whether the rank's command runs, so that others can run beside it.
+    /// Whether steps may start: the rank's command is running and not being stopped.
     fn takes_steps(&self) -> bool {
         self.rank.is_some() && self.starting.is_none() && !self.watch.is_in_grace()
     }
 
     fn ready(&mut self, phase: Phase) {
         self.control.set_phase(phase);
-        self.told = None;
+        self.ready_writer = None;
     }
 
     /// Writes the exit record. If the disk refuses it, retries until the lease ends; meanwhile the agent reads the
@@ -499,8 +500,8 @@ impl Shim {
         Ok(())
     }
 
-    /// Adds what the rank used. Also returns the last line of its log, if memory was short: below its own limit, or on the machine
-    /// while it failed.
+    /// Adds resource usage to the outcome. Also returns a final log line if the rank exceeded its memory limit, or
+    /// failed while the node was out of memory.
     fn measured(&mut self, mut outcome: Outcome) -> (Outcome, Option<String>) {
         let on_machine = || self.killed_before.and_then(|before| oom::kill_count()?.checked_sub(before));
         let Some(gauge) = &mut self.gauge else { return (outcome, None) };
@@ -532,7 +533,7 @@ impl Shim {
         self.notice = text;
     }
 
-    /// Adds a line of Ares to the log, and to the user's file for errors.
+    /// Appends a notice to the log and to the user's stderr file.
     fn note(&self, line: &str) {
         if let Some((_, note)) = &self.files {
             let _ = note.send(line.to_owned());
@@ -542,7 +543,7 @@ impl Shim {
         }
     }
 
-    /// Everything that ended since the last call.
+    /// Reaps all exited children and returns the resulting events.
     fn reap(&mut self) -> io::Result<Vec<ShimEvent>> {
         let mut seen = Vec::new();
         loop {
@@ -556,8 +557,8 @@ impl Shim {
             };
             self.steps.ended(pid);
             if Some(pid) == self.rank {
-                // The process may have reported just before its end that it could not become the command.
-                self.look_at_start()?;
+                // The process may have reported an exec failure just before it exited.
+                self.check_exec()?;
                 // A machine that shuts down signals the shim first, then the rank, so the signal must be seen before
                 // the rank's end.
                 self.take_signals()?;
@@ -576,7 +577,7 @@ impl Shim {
         if !has_children() && !matches!(self.spec.containment, Containment::Cgroup(_)) {
             return ShimEvent::RankEnded(exit);
         }
-        // Steps end with the command, and are nothing that it has left behind.
+        // Steps end with the command, and do not count as leftovers.
         let of_steps = self.steps.processes();
         let left = containment::leftover_processes().into_iter().filter(|left| !of_steps.contains(&left.pid));
         let (readers, others): (Vec<_>, Vec<_>) = left.partition(|left| left.reads_pipe);
@@ -584,7 +585,7 @@ impl Shim {
         if !readers.is_empty() {
             return ShimEvent::RankEndedBeforePipe(exit);
         }
-        // The rank is reaped, so its number may soon be another process's: kill the group first.
+        // The rank is reaped, so its PID may soon be reused: kill the group now.
         containment::kill_all(&self.spec.containment, group);
         ShimEvent::RankEnded(exit)
     }

@@ -25,15 +25,15 @@ use crate::ipc::record::{self, Containment, Spec};
 use crate::preflight::helper::PreflightRequest;
 use crate::sys::process_title::Title;
 
-/// Its only argument. Its standard input is a socket of packets; it sends one when it is ready.
+/// Runs the zygote. Its stdin is a packet socket, on which it announces that it is ready.
 pub const ZYGOTE_FLAG: &str = "--forker";
-/// Most bytes of a request: less than Linux lets a socket hold.
+/// Maximum request size, chosen to fit Linux's socket buffer.
 pub const MAX_REQUEST_BYTES: usize = 128 << 10;
 
 #[derive(Serialize, Deserialize)]
 pub enum Request {
-    /// The shim of a rank that is alone on its machine. With it come the rank's lock, a pipe that is closed once the agent need
-    /// not wait any longer, and the rank's input if it has one.
+    /// Starts the shim of an attempt's only rank on this node. Carries the rank's lock, the readiness pipe, and the
+    /// input socket if there is one.
     Shim { dir: PathBuf, gpus: String, spec: Box<Spec> },
     /// A preflight check. It comes with a socket for the response and for further requests. The process is killed if a
     /// check takes `seconds`.
@@ -41,7 +41,8 @@ pub enum Request {
 }
 
 impl Request {
-    /// A byte that says whether its process can be init of the rank's namespace at once, and JSON.
+    /// Encodes the request as a flag byte and JSON. The flag is set if the child can be forked directly as init of the
+    /// rank's namespace.
     pub fn packet(&self) -> serde_json::Result<Vec<u8>> {
         let is_plain = |spec: &Spec| {
             spec.containment == Containment::PidNamespace { user_namespace: false } && spec.inside.is_none()
@@ -52,21 +53,21 @@ impl Request {
     }
 }
 
-/// What comes with a request, in its order.
+/// The descriptors passed with a request, in order.
 type Files = [Option<OwnedFd>; 3];
 
 pub(super) fn main() -> io::Result<()> {
     let mut words: Vec<OsString> = std::env::args_os().collect();
     let title = Title::current()?;
-    // Without this no other agent would know its shims.
+    // Fail early if the title cannot be set: other agents recognise shims by it.
     title.set(&words)?;
     words.retain(|word| word != ZYGOTE_FLAG);
-    // Its own PID namespace, if it may give a child another one and return to this.
+    // The zygote's PID namespace, if it is permitted to return to it after forking into a new one.
     let namespace = File::open("/proc/self/ns/pid").ok().filter(|own| setns(own, CloneFlags::CLONE_NEWPID).is_ok());
     let socket = take_stdin()?;
-    // One that was stopped would not notice the end of its agent. Forks don't inherit this.
+    // A stopped zygote would not notice that its agent exited. Children do not inherit this setting.
     prctl::set_pdeathsig(Signal::SIGCONT)?;
-    // Found once for all its forks.
+    // Initialise the cached clock state once for all children.
     clock::boot_offset_ms();
     clock::boot_ms();
     on_child(SigHandler::SigIgn)?;
@@ -103,7 +104,7 @@ fn on_child(handler: SigHandler) -> io::Result<()> {
     Ok(unsafe { signal(Signal::SIGCHLD, handler) }.map(drop)?)
 }
 
-/// The length of the next request, and what came with it; 0 = the agent is gone.
+/// Receives a request, and returns its length and descriptors. Length 0 means that the agent has exited.
 fn receive(socket: &OwnedFd, packet: &mut [u8]) -> io::Result<(usize, Files)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
     let mut with = RecvAncillaryBuffer::new(&mut space);
@@ -121,22 +122,22 @@ fn receive(socket: &OwnedFd, packet: &mut [u8]) -> io::Result<(usize, Files)> {
     Ok((length, std::array::from_fn(|_| files.next())))
 }
 
-/// The work of the new process. `words`: how its command line begins. Unless it is init of the rank's namespace already, it makes what
-/// contains the rank, and forks again.
+/// Handles a request in the forked child. `words` is the prefix of its process title. Unless the child is already init
+/// of the rank's namespace, it sets up containment and forks again.
 fn serve(request: &[u8], files: Files, (title, words): (&Title, &[OsString]), is_init: bool) -> io::Result<()> {
-    let (dir, gpus, order, told) = match (serde_json::from_slice(request)?, files) {
+    let (dir, gpus, rank, ready_writer) = match (serde_json::from_slice(request)?, files) {
         (Request::Look { question, seconds }, [Some(agent), ..]) => {
             return question.serve(&agent.into(), seconds);
         }
-        (Request::Shim { dir, gpus, spec }, [Some(lock), Some(told), input]) => {
-            (dir.clone(), gpus, RankLaunch { dir, lock, spec: *spec, input, container: None }, told)
+        (Request::Shim { dir, gpus, spec }, [Some(lock), Some(ready_writer), input]) => {
+            (dir.clone(), gpus, RankLaunch { dir, lock, spec: *spec, input, container: None }, ready_writer)
         }
         _ => return Err(io::Error::other("a request without its files")),
     };
     let named = title.set(&[words, &[dir.into(), gpus.into()]].concat());
     match named.and_then(|()| if is_init { containment::own_mounts() } else { Ok(()) }) {
-        Ok(()) if is_init => bootstrap::supervise(order, told, Path::new(record::PROC)),
-        Ok(()) => bootstrap::fork_supervisor(order, told),
-        Err(error) => bootstrap::record(&order.dir, node_fault("shim", &error)),
+        Ok(()) if is_init => bootstrap::supervise(rank, ready_writer, Path::new(record::PROC)),
+        Ok(()) => bootstrap::fork_supervisor(rank, ready_writer),
+        Err(error) => bootstrap::record(&rank.dir, node_fault("shim", &error)),
     }
 }

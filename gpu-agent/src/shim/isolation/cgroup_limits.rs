@@ -8,17 +8,17 @@ use std::path::{Path, PathBuf};
 use super::{cgroups, device_filter};
 use crate::ipc::record::{Group, Limits, Resource};
 
-/// The groups that are made for a rank.
+/// The cgroups that a rank needs.
 fn needed<'a>(limits: &'a Limits, cpus: &'a [u32]) -> impl Iterator<Item = &'a Group> {
     limits.groups.iter().filter(|group| match group.of {
-        // Without a limit it counts what the rank uses.
+        // Even without a limit, the memory cgroup measures usage.
         Resource::Memory => true,
         Resource::Cores => !cpus.is_empty(),
         Resource::Devices => !limits.devices.is_empty(),
     })
 }
 
-/// Makes the groups of a rank that is about to start, and returns those that will hold it.
+/// Creates a rank's cgroups, and returns those that were set up successfully.
 pub fn set_up(limits: &Limits, cpus: &[u32]) -> Vec<Group> {
     needed(limits, cpus).filter(|group| apply_limit(group, limits, cpus).is_ok()).cloned().collect()
 }
@@ -39,15 +39,15 @@ pub fn remove_cgroups(paths: &[PathBuf]) {
     paths.iter().for_each(|path| cgroups::remove(path));
 }
 
-/// A process of one thread that writes 0 into each of these files is in the groups from then on, with all that it starts.
+/// A single-threaded process joins the cgroups by writing 0 to each of these files. Its children inherit them.
 pub fn files_to_enter(held: &[Group]) -> Vec<File> {
-    // To move a whole process, the kernel stops all forks of the machine for milliseconds. Only v1 moves single threads.
+    // Moving a whole process blocks all forks on the node for milliseconds. Only v1 can move a single thread.
     let file = |group: &Group| group.path.join(if group.is_v2 { "cgroup.procs" } else { "tasks" });
     let paths: BTreeSet<PathBuf> = held.iter().map(file).collect();
     paths.into_iter().filter_map(|path| File::options().write(true).open(path).ok()).collect()
 }
 
-/// Makes the group, if it is not there yet, and sets its limit.
+/// Creates the cgroup if necessary, and sets its limit.
 pub fn apply_limit(group: &Group, limits: &Limits, cpus: &[u32]) -> io::Result<()> {
     let path = &group.path;
     cgroups::create(path)?;
@@ -64,7 +64,7 @@ fn limit_memory(group: &Path, is_v2: bool, bytes: u64) -> io::Result<()> {
     let write = |file: &str, value: u64| fs::write(group.join(file), value.to_string());
     if is_v2 {
         write("memory.max", bytes)?;
-        // Not every kernel has this. What would be swapped out counts as well.
+        // Swap must not circumvent the limit. Some kernels lack this file.
         let _ = write("memory.swap.max", 0);
     } else {
         write("memory.limit_in_bytes", bytes)?;

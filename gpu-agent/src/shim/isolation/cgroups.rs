@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::sys::kernel_text;
 
-/// A process that was reaped can still be leaving its group: how often, and how long each time, to wait for that.
+/// Removal is retried because a reaped process may still be leaving its cgroup.
 const MAX_REMOVE_ATTEMPTS: usize = 10;
 const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(1);
 
@@ -24,13 +24,13 @@ impl ProcessCgroups {
         Self::for_process(Path::new("/proc/self"))
     }
 
-    /// Those of the process with this directory in /proc, where this process finds them.
+    /// The cgroups of the process with this /proc directory, as paths in the caller's mount namespace.
     pub fn for_process(process: &Path) -> Self {
         let read = |path: &Path| kernel_text::read(path).unwrap_or_default();
         Self::from_proc_text(&read(&process.join("cgroup")), &read(Path::new("/proc/self/mountinfo")))
     }
 
-    /// By the texts of these two files.
+    /// Parses the contents of /proc/PID/cgroup and /proc/self/mountinfo.
     fn from_proc_text(groups: &str, mounts: &str) -> Self {
         let mounts: Vec<Mount> = mounts.lines().filter_map(Mount::parse).collect();
         let mut own = Self::default();
@@ -52,7 +52,7 @@ impl ProcessCgroups {
 }
 
 struct Mount<'a> {
-    /// The group that it shows at `point`: in a container often that of the container.
+    /// The cgroup that is mounted at `point`; in a container, often the container's own.
     root: &'a str,
     point: &'a str,
     is_v2: bool,
@@ -82,7 +82,7 @@ impl<'a> Mount<'a> {
     }
 }
 
-/// Makes a group, unless it is there.
+/// Creates a cgroup unless it exists.
 pub fn create(path: &Path) -> io::Result<()> {
     fs::create_dir(path).or_else(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => Ok(()),

@@ -22,11 +22,10 @@ use crate::sys::{hidepid, kernel_text};
 
 /// How many times in a row to look for new descendants.
 const MAX_SCANS: usize = 100;
-/// How long processes that a command has forked last may take to show what they are.
+/// How long to wait for newly forked processes to exec before classifying them.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Call before forking the process that will watch: that child becomes init of the new namespace. `container`: the rank's, if it has
-/// one.
+/// Call this before forking the supervisor, which becomes init of the new namespace.
 pub fn unshare_namespaces(containment: &Containment, container: Option<&Container>) -> io::Result<()> {
     let has_user_namespace = container.map_or(Ok(false), Container::enter_user_namespace)?;
     match containment {
@@ -85,8 +84,8 @@ fn no_namespace(errno: Errno, setting: impl Fn(&str) -> Option<u64>) -> io::Erro
     io::Error::other(format!("this node cannot create PID namespaces for jobs: {why}"))
 }
 
-/// Runs in the watching process before the rank starts: makes it the parent of orphaned descendants, and mounts a /proc
-/// that shows its namespace. In a namespace that several ranks share, init has done the mount.
+/// Makes the supervisor adopt orphans, and mounts a /proc for its namespace. Call it before the rank starts. In a
+/// shared namespace, init has already mounted /proc.
 pub fn init_supervisor(containment: &Containment) -> io::Result<()> {
     match containment {
         Containment::PidNamespace { .. } if is_init(Pid::this()) => {
@@ -105,8 +104,8 @@ pub fn is_init(pid: Pid) -> bool {
     pid.as_raw() == 1
 }
 
-/// Sends SIGKILL to every process of the rank that can be found. The caller repeats it until no child is left.
-/// Returns a process that this one may not kill, where no namespace gives it another number than the agent knows.
+/// Sends SIGKILL to every process of the rank that can be found. The caller repeats this until no child is left.
+/// Returns a PID that it lacks permission to kill, except in a PID namespace, whose PIDs mean nothing to the agent.
 pub fn kill_all(containment: &Containment, group: Option<Pid>) -> Option<i32> {
     let me = Pid::this();
     let everything = Pid::from_raw(-1);
@@ -126,7 +125,7 @@ pub fn kill_all(containment: &Containment, group: Option<Pid>) -> Option<i32> {
     let mut known = BTreeSet::new();
     let mut spared = None;
     for _ in 0..MAX_SCANS {
-        // What /proc does not list (`hidepid`) is still named as a child, once all above it are dead.
+        // A process hidden by `hidepid` still appears in the children list once its ancestors are dead.
         let found = descendants(me.as_raw()).into_iter().chain(children(Path::new(record::PROC), me.as_raw()));
         let fresh: Vec<i32> = found.filter(|pid| known.insert(*pid)).collect();
         if fresh.is_empty() {
@@ -163,7 +162,7 @@ fn is_empty_group(path: &Path) -> io::Result<bool> {
 pub struct LeftoverProcess {
     pub pid: i32,
     pub name: String,
-    /// Its input is a pipe, as that of the `tee` in `exec > >(tee log)`: it ends by itself once it has passed on the rest.
+    /// Whether stdin is a pipe, as for `tee` in `exec > >(tee log)`. Such a process exits after draining it.
     pub reads_pipe: bool,
 }
 
@@ -191,7 +190,7 @@ pub fn leftover_processes() -> Vec<LeftoverProcess> {
     }
 }
 
-/// Whether it is a fork that is at work, and has hardly run: it may not have its input and its program yet.
+/// Whether the process is an active fork that has barely run, and so may not have redirected stdin or called exec.
 fn is_newborn(pid: i32) -> bool {
     kernel_text::read(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
         let ticks: u64 =
@@ -200,8 +199,8 @@ fn is_newborn(pid: i32) -> bool {
     })
 }
 
-/// Kills what is left of a rank whose shim is gone, and with it what is left of its attempt; `Ok` = the search could see
-/// all processes, and found none. Then the control groups that held the rank to its limits go, too.
+/// Kills the remaining processes of a rank whose shim is gone, and those of its attempt. If a complete scan finds none,
+/// removes the rank's resource cgroups and returns `Ok`.
 pub fn sweep(containment: &Containment, rank_dir: &Path) -> Result<(), Remains> {
     kill_left(containment, rank_dir)?;
     cgroup_limits::remove_cgroups(&record::groups(rank_dir));
@@ -233,8 +232,8 @@ fn kill_left(containment: &Containment, rank_dir: &Path) -> Result<(), Remains> 
     }
 }
 
-/// Called after a search that found nothing. A whole search is noted, since each start of an agent searches again, and
-/// /proc may hide processes by then.
+/// Checks that an empty scan could see all processes. Success is recorded on disk, because every agent restart scans
+/// again, and /proc may hide processes by then.
 fn has_seen_all(rank_dir: &Path) -> Result<(), Remains> {
     let note = rank_dir.join(record::SWEPT);
     if note.exists() {
@@ -243,7 +242,7 @@ fn has_seen_all(rank_dir: &Path) -> Result<(), Remains> {
     if hidepid::hides_processes() {
         return Err(Remains::Hidden);
     }
-    // /proc may have begun to show all only during the search.
+    // `hidepid` may have been turned off during the previous scan.
     kill_marked(rank_dir.parent().unwrap_or(rank_dir))?;
     let _ = fs::write(note, "");
     Ok(())

@@ -11,7 +11,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::ipc::record::DeniedDevices;
 
-/// Closes the devices to a group of v1.
+/// Denies a v1 cgroup access to the devices.
 pub fn deny(group: &Path, closed: &[DeniedDevices]) -> io::Result<()> {
     closed.iter().flat_map(lines).try_for_each(|line| fs::write(group.join("devices.deny"), line))
 }
@@ -24,7 +24,7 @@ fn lines(closed: &DeniedDevices) -> Vec<String> {
     closed.named().map(|minor| format!("c {major}:{minor} rwm")).collect()
 }
 
-/// Closes the devices to a group of v2. The program goes with the group. Those of the groups above it stay in force.
+/// Denies a v2 cgroup access to the devices. The program is freed with the cgroup; its ancestors' programs still apply.
 pub fn filter(group: &Path, closed: &[DeniedDevices]) -> io::Result<()> {
     const PROG_ATTACH: libc::c_int = 8;
     const CGROUP_DEVICE: u32 = 6;
@@ -88,7 +88,7 @@ unsafe fn bpf<T>(command: libc::c_int, what: &T) -> io::Result<i32> {
 #[repr(C)]
 struct BpfInstruction {
     code: u8,
-    /// The register that it changes or tests, and in the upper half the one that it reads.
+    /// The destination register in the low four bits, and the source register in the high four.
     registers: u8,
     skip: i16,
     value: i32,
@@ -101,9 +101,9 @@ const SKIP_IF: u8 = 0x15;
 const SKIP_UNLESS: u8 = 0x55;
 const EXIT: u8 = 0x95;
 
-/// Where the answer is: 0 = refused, 1 = permitted.
+/// Holds the return value: 0 denies, 1 allows.
 const RESULT_REGISTER: u8 = 0;
-/// Points to three numbers: the kind of device with the kind of access above it, the major and the minor number.
+/// Points to three words: the device type (with the access type in the high bits), the major and the minor number.
 const CONTEXT_REGISTER: u8 = 1;
 const KIND: u8 = 2;
 const MAJOR: u8 = 3;
@@ -122,7 +122,7 @@ fn program(closed: &[DeniedDevices]) -> Vec<BpfInstruction> {
     let read =
         |to, offset| BpfInstruction { code: LOAD, registers: CONTEXT_REGISTER << 4 | to, skip: offset, value: 0 };
     let answer = |value| [step(SET, RESULT_REGISTER, value, 0), step(EXIT, 0, 0, 0)];
-    // Put together from its end, so that each step knows how far it is to the permission there.
+    // Assembled backwards, so that each jump's distance to the final "allow" is known.
     let mut backwards: Vec<BpfInstruction> = answer(1).into_iter().rev().collect();
     let to_permission = |backwards: &Vec<BpfInstruction>| backwards.len() - 2;
     for closed in closed.iter().filter(|closed| closed.others_open) {
@@ -159,14 +159,14 @@ mod tests {
     /// Runs the program as the kernel does.
     fn permits(program: &[BpfInstruction], kind: i32, major: i32, minor: i32) -> bool {
         const READ: i32 = 2 << 16;
-        let asked = [kind | READ, major, minor];
+        let context = [kind | READ, major, minor];
         let (mut registers, mut at) = ([0; 5], 0);
         loop {
             let BpfInstruction { code, registers: named, skip, value } = program[at];
             let register = &mut registers[usize::from(named & 15)];
             at += 1;
             match code {
-                LOAD => *register = asked[usize::try_from(skip).unwrap() / 4],
+                LOAD => *register = context[usize::try_from(skip).unwrap() / 4],
                 AND => *register &= value,
                 SET => *register = value,
                 SKIP_IF if *register == value => at += usize::try_from(skip).unwrap(),

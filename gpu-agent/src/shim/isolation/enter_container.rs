@@ -1,6 +1,6 @@
-//! A rank in a container. The container's program has only made its file system, and keeps it for a process that does nothing, the
-//! holder. The rank is a process like any other, below its shim and in its namespace, groups and limits; it enters that file
-//! system just before it takes on its user's rights. So no promise of a job depends on the program, or on its daemon.
+//! Runs a rank in a container. The container runtime only builds the file system, which an idle *holder* process keeps
+//! alive. The rank remains a child of its shim, with the usual PID namespace, cgroups and limits, and enters that file
+//! system just before dropping privileges. No guarantee therefore depends on the runtime or its daemon.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -31,7 +31,7 @@ use super::effective_user::as_user;
 use crate::ipc::record::{ContainerSpec, PROC, Pid, Spec, User};
 use crate::job::working_dir::{self, is_image_dir};
 
-/// Shown in every container: a rank reaches the same devices as without one, and its limits hold for them.
+/// Mounted in every container, so that a rank has the same devices and device limits as on the host.
 pub const DEVICES: &str = "/dev";
 /// Largest /etc/passwd of an image that is read.
 const MAX_PASSWD_BYTES: u64 = 16 << 20;
@@ -41,21 +41,21 @@ pub struct Container {
     /// Its user namespace, if it has one of its own.
     user: Option<File>,
     files: File,
-    /// Keeps its holder; `None` in a trial.
+    /// Keeps the holder alive; `None` in a probe.
     _lock: Option<File>,
 }
 
-/// Shares the lock that keeps a holder, until the file is closed.
+/// Takes a shared lock that keeps a holder alive until the file is closed.
 pub fn lock_shared(lock: &Path) -> io::Result<File> {
     let file = File::open(lock)?;
     flock(&file, FlockOperation::NonBlockingLockShared)?;
     Ok(file)
 }
 
-/// Why a rank does not get into its container.
+/// Why a rank could not enter its container.
 #[derive(Debug)]
 pub struct EnterError {
-    /// The job asks for what can't be shown; otherwise the machine is at fault.
+    /// Whether a mount that the job requested failed; otherwise the node is at fault.
     pub is_jobs: bool,
     pub what: String,
     pub error: io::Error,
@@ -68,7 +68,7 @@ impl EnterError {
 }
 
 impl Container {
-    /// That of a rank's container; `None` = it runs in none. To be called where the holder still has its number.
+    /// Opens the rank's container, if it has one. Call it in the PID namespace in which the holder's PID is valid.
     pub fn from_spec(spec: &Spec) -> io::Result<Option<Self>> {
         let kept = |inside: &ContainerSpec| {
             let lock = lock_shared(&inside.lock)?;
@@ -83,11 +83,11 @@ impl Container {
         let (user, own) = (space(&number, "user")?, space("self", "user")?);
         let is_own = user.metadata()?.ino() == own.metadata()?.ino();
         let container = Self { user: (!is_own).then_some(user), files: space(&number, "mnt")?, _lock: None };
-        // Checked last: another process may have got the number.
+        // Checked last, because the PID may have been reused.
         if holder.is_alive() { Ok(container) } else { Err(io::Error::other("the container has ended")) }
     }
 
-    /// Takes on the rights that its user namespace gives; true = it has one.
+    /// Enters the container's user namespace. Returns false if it has none.
     pub fn enter_user_namespace(&self) -> io::Result<bool> {
         if let Some(user) = &self.user {
             setns(user, CloneFlags::CLONE_NEWUSER)?;
@@ -112,11 +112,11 @@ impl Container {
         Ok(Self { user: None, files: files.into(), _lock: None })
     }
 
-    /// Has a rank's process enter the container, which shows what the job may see of the machine. Returns where the rank
-    /// starts, and a line for its log if that is not the job's directory.
+    /// Moves the calling process into the container, and mounts the job's host paths. Returns the working directory,
+    /// and a log notice if the job's directory is unavailable.
     pub fn enter(&self, spec: &Spec, inside: &ContainerSpec) -> Result<(PathBuf, Option<String>), EnterError> {
         let user = spec.user.as_ref();
-        let (mut shown, told) = as_user(user, || of_job(spec, inside)).map_err(EnterError::of_machine)??;
+        let (mut shown, cwd_notice) = as_user(user, || of_job(spec, inside)).map_err(EnterError::of_machine)??;
         for path in &inside.always {
             shown.push(BindMount::open(path, path).map_err(EnterError::of_machine)?);
         }
@@ -124,8 +124,8 @@ impl Container {
         if !inside.workdir.as_os_str().is_empty() {
             return Ok((inside.workdir.clone(), None));
         }
-        let start = if told.is_some() { &spec.own_dir } else { &spec.cwd };
-        Ok((start.clone(), told))
+        let start = if cwd_notice.is_some() { &spec.own_dir } else { &spec.cwd };
+        Ok((start.clone(), cwd_notice))
     }
 
     /// Enters the container as a rank's process would.
@@ -135,14 +135,14 @@ impl Container {
     }
 
     fn show(&self, mut shown: Vec<BindMount>, user: Option<&User>) -> Result<(), EnterError> {
-        // What is shown below another place comes after that.
+        // Parents must be mounted before their children.
         shown.sort_by_key(|shown| shown.at.components().count());
         let trees: io::Result<Vec<BindMount>> = shown.into_iter().map(BindMount::cloned).collect();
         let trees = trees.map_err(EnterError::of_machine)?;
         self.join().map_err(EnterError::of_machine)?;
         make_places(&trees).map_err(EnterError::of_machine)?;
         if let Some(user) = user {
-            // Programs do without their user's name, but for a few.
+            // Best effort: few programs need a passwd entry.
             let _ = add_account(user);
         }
         for tree in &trees {
@@ -162,7 +162,7 @@ impl Container {
         unshare(CloneFlags::CLONE_NEWNS)?;
         change(Path::new("/"), MsFlags::MS_REC | MsFlags::MS_PRIVATE)?;
         fchdir(proc)?;
-        // An image may have device files, and programs that take on another user's rights.
+        // An image may contain device files and setuid programs.
         for (point, flags) in mounts()? {
             match change(
                 &point,
@@ -173,14 +173,13 @@ impl Container {
                 changed => changed?,
             }
         }
-        // The holder's may lead out of the container, and the image may have links into it.
+        // Hide the holder's /proc: it may lead out of the container, and the image may have symlinks into it.
         let covered = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         Ok(mount(Some("none"), PROC, Some("tmpfs"), covered, None::<&str>)?)
     }
 }
 
-/// Keeps the rights in a user namespace for the program that this process becomes: without root's number there it would have
-/// none.
+/// Preserves capabilities in a user namespace across exec, which would clear them for any uid but 0.
 fn keep_rights() -> io::Result<()> {
     let own = capabilities(None)?;
     set_capabilities(None, CapabilitySets { inheritable: own.permitted, ..own })?;
@@ -189,7 +188,7 @@ fn keep_rights() -> io::Result<()> {
         .try_for_each(|right| Ok(configure_capability_in_ambient_set(right, true)?))
 }
 
-/// Gives the rank a /proc that shows its namespace, and no way to more rights than its user has.
+/// Mounts a /proc for the rank's PID namespace, and prevents privilege escalation.
 fn settle() -> io::Result<()> {
     umount2(PROC, MntFlags::MNT_DETACH)?;
     let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
@@ -234,12 +233,12 @@ fn of_job(spec: &Spec, inside: &ContainerSpec) -> Result<(Vec<BindMount>, Option
     Ok((shown, told))
 }
 
-/// A file or directory of the machine that the container shows.
+/// A host file or directory to mount in the container.
 struct BindMount {
     file: File,
     at: PathBuf,
     read_only: bool,
-    /// The job asks for it by name.
+    /// Whether the job requested this mount explicitly.
     is_jobs: bool,
 }
 
@@ -249,7 +248,7 @@ impl BindMount {
         Ok(Self { file: file.into(), at: at.to_owned(), read_only: false, is_jobs: false })
     }
 
-    /// The same with all that is mounted below it, ready to be attached elsewhere.
+    /// Clones the mount tree recursively, so that it can be attached elsewhere.
     fn cloned(self) -> io::Result<Self> {
         let flags = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
@@ -276,7 +275,7 @@ impl BindMount {
         if self.read_only { self.close() } else { Ok(()) }
     }
 
-    /// Lets nothing be written there, nor in what is mounted below it.
+    /// Makes the mount and its submounts read-only.
     fn close(&self) -> io::Result<()> {
         let own = PathBuf::from(format!("self/fd/{}", self.file.as_raw_fd()));
         let at = fs::read_link(&own)?;
@@ -288,21 +287,21 @@ impl BindMount {
     }
 }
 
-/// Makes the places where the image has none, as far as they are in the image itself: its links may lead to what its program
-/// shows of the machine.
+/// Creates missing mount points, but only on the image's own file system: its symlinks may lead to host paths that the
+/// runtime has mounted.
 fn make_places(shown: &[BindMount]) -> io::Result<()> {
     let device = fs::metadata("/")?.dev();
     let before = umask(Mode::from_raw_mode(0o022));
     for shown in shown {
         let is_dir = shown.file.metadata()?.is_dir();
-        // A place that is missing is told when it is needed.
+        // A missing mount point is reported when the mount is attached.
         let _ = make_place(&shown.at, is_dir, Some(device));
     }
     umask(before);
     Ok(())
 }
 
-/// `device`: the one on which it may be made; `None` = any.
+/// Creates a mount point and its parents; only on `device`, if given.
 fn make_place(at: &Path, is_dir: bool, device: Option<u64>) -> io::Result<()> {
     let (Some(above), Some(name), Err(_)) = (at.parent(), at.file_name(), fs::metadata(at)) else { return Ok(()) };
     make_place(above, true, device)?;
@@ -316,7 +315,7 @@ fn make_place(at: &Path, is_dir: bool, device: Option<u64>) -> io::Result<()> {
         false => openat(&dir, name, new, Mode::from_raw_mode(0o644)).map(drop),
     };
     match made {
-        // By another rank.
+        // Another rank created it.
         Err(Errno::EXIST) => Ok(()),
         made => Ok(made?),
     }
@@ -352,7 +351,7 @@ fn mounts() -> io::Result<BTreeMap<PathBuf, MsFlags>> {
     Ok(read_mounts(&fs::read("self/mountinfo")?))
 }
 
-/// Where each mount is, with those of its flags that a change must repeat. Of several at one place the last counts.
+/// Parses mount points and the flags that a remount must repeat. For stacked mounts, the last entry wins.
 fn read_mounts(text: &[u8]) -> BTreeMap<PathBuf, MsFlags> {
     let flag = |option: &[u8]| match option {
         b"ro" => MsFlags::MS_RDONLY,
@@ -387,8 +386,7 @@ fn unescaped(text: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// A home directory that the container does not show, or that can't be written there, gives way to the attempt's own
-/// directory: programs keep caches there.
+/// Points HOME to the attempt's directory if it is missing or read-only in the container: programs keep caches there.
 pub fn settle_home(env: &mut BTreeMap<String, String>, own_dir: &Path) {
     let is_home = |dir: &String| access(dir, Access::WRITE_OK | Access::EXEC_OK).is_ok();
     if !env.get("HOME").is_some_and(is_home) {

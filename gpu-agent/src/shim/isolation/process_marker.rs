@@ -12,7 +12,7 @@ use super::process_scan::{Remains, kill_each, processes};
 use crate::ipc::record::{self, has_ended, is_gone};
 use crate::sys::kernel_text;
 
-/// Most lists of processes in one search.
+/// Maximum number of /proc scans in one search.
 const MAX_SCANS: usize = 1_000;
 
 /// Base of the real-time CPU limits that mark an attempt's processes, in microseconds: 127 years, which no process
@@ -42,21 +42,20 @@ fn is_marked(limits: &str, mark: u64) -> bool {
 enum ScanResult {
     Ours,
     Other,
-    /// It may have been ours, and may have started another one since the list was made.
+    /// The process has exited. It may have been ours, and may have forked since it was listed.
     Ended,
 }
 
 /// Kills the processes whose environment or limits name the attempt; `Ok` = there was none.
 ///
-/// One look at each process is not enough: a process that starts its successor and exits is gone when its turn comes. So
-/// the list is made again, until it has twice shown no new process but those of others. One list can miss a successor
-/// whose number has wrapped around.
+/// One scan is not enough: a process can fork and exit before it is inspected. Scanning repeats until two consecutive
+/// scans find no new processes except unrelated ones. A single clean scan can miss a child whose PID wrapped around.
 pub(super) fn kill_marked(attempt: &Path) -> Result<(), Remains> {
     let attempt = fs::read_to_string(attempt.join(record::PLACE)).unwrap_or_else(|_| attempt.display().to_string());
     let (wanted, mark) = (format!("{ATTEMPT_DIR}={attempt}"), mark_of(&attempt));
-    let (mut known, mut killed, mut spared, mut calm) = (BTreeSet::new(), None, None, 0);
+    let (mut known, mut killed, mut spared, mut clean_scans) = (BTreeSet::new(), None, None, 0);
     for _ in 0..MAX_SCANS {
-        calm += 1;
+        clean_scans += 1;
         let listed = processes(record::PROC).map_err(|_| Remains::Unknown)?;
         for pid in listed.into_iter().rev().filter(|pid| known.insert(*pid)) {
             match look(pid, &wanted, mark).map_err(|_| Remains::Unknown)? {
@@ -64,13 +63,13 @@ pub(super) fn kill_marked(attempt: &Path) -> Result<(), Remains> {
                 ScanResult::Ours => (killed, spared) = (Some(pid), spared.or(kill_each(&[pid]))),
                 ScanResult::Ended => {}
             }
-            calm = 0;
+            clean_scans = 0;
         }
-        if calm == 2 {
+        if clean_scans == 2 {
             break;
         }
     }
-    let unsure = (calm < 2).then_some(Remains::Unknown);
+    let unsure = (clean_scans < 2).then_some(Remains::Unknown);
     spared.map(Remains::Spared).or(killed.map(Remains::Killed)).or(unsure).map_or(Ok(()), Err)
 }
 
@@ -82,7 +81,7 @@ fn look(pid: i32, wanted: &str, mark: u64) -> io::Result<ScanResult> {
     };
     let is_ours = is_marked(&String::from_utf8_lossy(&read("limits")?), mark)
         || read("environ")?.split(|byte| *byte == 0).any(|entry| entry == wanted.as_bytes());
-    // Asked last: what has ended meanwhile has shown nothing.
+    // Check liveness last: if the process exited meanwhile, the reads above prove nothing.
     Ok(match kernel_text::read(format!("/proc/{pid}/stat")) {
         Ok(stat) if has_ended(&stat) => ScanResult::Ended,
         Err(error) if is_gone(&error) => ScanResult::Ended,
@@ -119,7 +118,7 @@ mod tests {
         let (dir, former) = (tempfile::tempdir().unwrap(), format!("/former/{}", std::process::id()));
         let mut left = Command::new("sleep").arg("60").env(ATTEMPT_DIR, &former).spawn().unwrap();
         fs::write(dir.path().join(record::PLACE), former).unwrap();
-        // Its environment is shown once it has become its program.
+        // The environment appears in /proc only after exec.
         assert!(soon(|| kill_marked(dir.path()) == Err(Remains::Killed(left.id() as i32))));
         assert!(!left.wait().unwrap().success());
     }
@@ -138,7 +137,7 @@ mod tests {
     #[test]
     fn a_process_that_replaces_itself_all_the_time_is_not_taken_for_dead() {
         let dir = tempfile::tempdir().unwrap();
-        // It ends with its directory in any case.
+        // The loop stops at the latest when its directory is removed.
         fs::write(dir.path().join("again"), "echo >> turns || exit; setsid sh again &").unwrap();
         let turns = || fs::metadata(dir.path().join("turns")).map_or(0, |file| file.len());
         marked(dir.path(), "sh again").status().unwrap();

@@ -11,7 +11,7 @@ use crate::ipc::record;
 use crate::shim::usage::sample::ProcessSnapshot;
 use crate::sys::kernel_text;
 
-/// Returns the first one that this process may not kill.
+/// Sends SIGKILL to each process. Returns the first PID for which permission was denied.
 pub(super) fn kill_each(pids: &[i32]) -> Option<i32> {
     let mut spared = None;
     for pid in pids {
@@ -34,7 +34,7 @@ pub fn descendants(of: i32) -> Vec<i32> {
     ProcessSnapshot::now().below(of)
 }
 
-/// The numbers of all processes.
+/// Lists all PIDs.
 pub fn processes(proc: &str) -> io::Result<Vec<i32>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(proc)? {
@@ -54,13 +54,13 @@ pub fn parent(pid: i32) -> Option<i32> {
 /// Why a rank does not count as dead yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remains {
-    /// This process was killed, and may take its time.
+    /// This process was sent SIGKILL, but may not have exited yet.
     Killed(i32),
     /// This process belongs to another user, as after `sudo`.
     Spared(i32),
-    /// None was found, but /proc does not show all.
+    /// No process was found, but /proc hides some.
     Hidden,
-    /// Processes without a known number are left, or the search failed.
+    /// Processes with unknown PIDs remain, or the scan failed.
     Unknown,
 }
 

@@ -45,7 +45,7 @@ pub struct Input {
     interval: Duration,
 }
 
-/// Dropping it waits until the client has been told how much the job read.
+/// Dropping this waits until the number of bytes that the job read has been sent to the client.
 pub struct InputThread(Receiver<()>);
 
 impl Drop for InputThread {

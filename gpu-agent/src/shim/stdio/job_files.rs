@@ -35,19 +35,20 @@ pub fn program(script: Option<&File>, path: &CStr) -> CString {
     }
 }
 
-/// What the kernel would execute for a script, if its file system allows no programs (`noexec`). `argv`: of the script itself.
+/// Builds the interpreter command that the kernel would run, for a script on a `noexec` file system. `argv` is the
+/// script's own.
 pub fn by_interpreter(script: &File, program: &CStr, argv: &[CString]) -> Option<Vec<CString>> {
     fstatvfs(script).ok().filter(|disk| disk.f_flag.contains(StatVfsMountFlags::NOEXEC))?;
     let mut start = [0; MAX_SHEBANG_BYTES];
     let length = script.read_at(&mut start, 0).ok()?;
     let line = start[..length].split(|byte| *byte == b'\n').next()?;
     let named = line.strip_prefix(b"#!").unwrap_or(b"/bin/sh").trim_ascii();
-    // All behind the interpreter's name is one argument.
+    // Everything after the interpreter's name is one argument.
     let words = named.splitn(2, u8::is_ascii_whitespace).map(|word| CString::new(word.trim_ascii()).ok());
     words.chain([Some(program.to_owned())]).chain(argv.iter().skip(1).cloned().map(Some)).collect()
 }
 
-/// What leads to the user's files that take the output.
+/// Pipes through which the shim writes to the user's output files.
 #[derive(Default)]
 pub struct Sinks {
     stdout: Option<OwnedFd>,
@@ -55,20 +56,20 @@ pub struct Sinks {
 }
 
 impl Sinks {
-    /// Opens them with the rights that the process has, and hands them over to the shim. The log says where the output goes; what
-    /// can't be opened leaves it there.
-    pub fn open(attached: &Attachments, way: &OwnedFd, node: &str) -> Self {
+    /// Opens the files with the caller's privileges, passes them to the shim, and notes their paths in the log. If a
+    /// file cannot be opened, its stream stays in the log.
+    pub fn open(attached: &Attachments, socket: &OwnedFd, node: &str) -> Self {
         let Attachments { stdout, stderr, .. } = attached;
         let is_one = stdout == stderr;
-        let out = stdout.as_ref().and_then(|sink| opened(sink, way, if is_one { "output" } else { "stdout" }, node));
+        let out = stdout.as_ref().and_then(|sink| opened(sink, socket, if is_one { "output" } else { "stdout" }, node));
         let err = match is_one {
             true => out.as_ref().and_then(|pipe| pipe.try_clone().ok()),
-            false => stderr.as_ref().and_then(|sink| opened(sink, way, "stderr", node)),
+            false => stderr.as_ref().and_then(|sink| opened(sink, socket, "stderr", node)),
         };
         Self { stdout: out, stderr: err }
     }
 
-    /// Sends the output there.
+    /// Redirects stdout and stderr to the pipes.
     pub fn take_output(&self) {
         if let Some(pipe) = &self.stdout {
             let _ = rustix::stdio::dup2_stdout(pipe);
@@ -79,16 +80,16 @@ impl Sinks {
     }
 }
 
-/// `what` the file takes.
-fn opened(sink: &Sink, way: &OwnedFd, what: &str, node: &str) -> Option<OwnedFd> {
+/// Opens one output file. `what` names the stream in the log notice.
+fn opened(sink: &Sink, socket: &OwnedFd, what: &str, node: &str) -> Option<OwnedFd> {
     let shown = sink.path.display();
-    let (pipe, told) = match create(sink).and_then(|file| hand_over(way, &file, &sink.path)) {
+    let (pipe, notice) = match create(sink).and_then(|file| hand_over(socket, &file, &sink.path)) {
         Ok(pipe) => (Some(pipe), format!("{}{shown}\n", vocabulary::compat::output_file_prefix(what))),
         Err(error) => {
             (None, format!("ares: its {what} stays in this log, since {shown} can't be written on {node}: {error}\n"))
         }
     };
-    let _ = rustix::io::write(rustix::stdio::stderr(), told.as_bytes());
+    let _ = rustix::io::write(rustix::stdio::stderr(), notice.as_bytes());
     pipe
 }
 

@@ -38,7 +38,7 @@ const REDIRECTED_LIMIT_BYTES: u64 = 2 << 20;
 const NO_ROOM: &str = "the disk of this machine was full";
 const LIMIT: &str = "the log had reached its limit";
 const FILE_SIZE: &str = "the agent's file size limit was reached (ulimit -f, or LimitFSIZE of its service)";
-/// Room for the last line of a log below the largest file.
+/// Space reserved below the file size limit for the log's final notice.
 const LAST_LINE_BYTES: u64 = 4 << 10;
 
 /// Returns the read end and the rank's write end. The rank's user owns the write end, so the job may open it by name.
@@ -66,12 +66,12 @@ impl Output {
 
     /// `work` runs in the thread until the pipe that it gets is closed, and a little longer.
     pub fn run(mut log: Log, work: impl FnOnce(&OwnedFd, Log) + Send + 'static) -> io::Result<Self> {
-        log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE_BYTES);
+        log.max_file_bytes = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE_BYTES);
         let (ends, over) = pipe_with(PipeFlags::CLOEXEC)?;
-        let (tell, done) = channel();
+        let (done_sender, done) = channel();
         std::thread::Builder::new().name("output".into()).spawn(move || {
             work(&ends, log);
-            let _ = tell.send(());
+            let _ = done_sender.send(());
         })?;
         Ok(Self { over, done })
     }
@@ -102,16 +102,16 @@ fn copy(reader: &OwnedFd, ends: &OwnedFd, mut log: Log) {
     }
 }
 
-/// Copies what a rank has written last for which no thread was started.
+/// Drains the output of a rank that exited before its output thread was started.
 pub fn copy_rest(reader: &OwnedFd, mut log: Log) {
     if rustix::io::ioctl_fionread(reader) != Ok(0) {
-        log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE_BYTES);
+        log.max_file_bytes = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE_BYTES);
         drain(reader, &mut vec![0; CHUNK_BYTES], |data| log.take(data));
         log.close();
     }
 }
 
-/// Hands on what is in the pipe. True = no process can write into it any more.
+/// Passes the pipe's contents to `take`. Returns true at end of file.
 pub(super) fn drain(reader: &OwnedFd, buffer: &mut [u8], mut take: impl FnMut(&[u8])) -> bool {
     for _ in 0..MAX_CONSECUTIVE_READS {
         match rustix::io::read(reader, &mut buffer[..]) {
@@ -124,7 +124,7 @@ pub(super) fn drain(reader: &OwnedFd, buffer: &mut [u8], mut take: impl FnMut(&[
     false
 }
 
-/// Writes what the file takes. Returns how many bytes that were, and why it refused the rest.
+/// Writes as much as possible. Returns the number of bytes written, and the error that prevented the rest.
 pub(super) fn write_to(file: &mut File, data: &[u8]) -> (usize, Option<io::Error>) {
     let mut written = 0;
     while written < data.len() {
@@ -145,10 +145,10 @@ pub struct Log {
     length: u64,
     /// In bytes; 0 = none.
     limit: u64,
-    /// Bytes that the file may have.
-    most: u64,
+    /// The size cap that RLIMIT_FSIZE imposes.
+    max_file_bytes: u64,
     /// End of the freed part.
-    given_back: u64,
+    hole_end: u64,
     /// Bytes dropped since the last successful write, and the reason.
     missing: u64,
     why: &'static str,
@@ -168,8 +168,8 @@ impl Log {
             times,
             length,
             limit,
-            most: u64::MAX,
-            given_back: 0,
+            max_file_bytes: u64::MAX,
+            hole_end: 0,
             missing: 0,
             why: NO_ROOM,
             closed: false,
@@ -184,7 +184,7 @@ impl Log {
     /// Opens another log within the limits of this one.
     pub(crate) fn open_copy(&self, path: &Path, limit: u64) -> io::Result<Self> {
         let limit = if self.limit == 0 { limit } else { self.limit.min(limit) };
-        Ok(Self { most: self.most, ..Self::open(path, limit)? })
+        Ok(Self { max_file_bytes: self.max_file_bytes, ..Self::open(path, limit)? })
     }
 
     pub fn take(&mut self, data: &[u8]) {
@@ -193,33 +193,34 @@ impl Log {
             self.missing += data.len() as u64;
             return;
         }
-        self.tell_missing();
+        self.report_dropped();
         if self.missing > 0 {
             self.missing += data.len() as u64;
             return;
         }
-        let fits = data.len().min(usize::try_from(self.most.saturating_sub(self.length)).unwrap_or(usize::MAX));
+        let fits =
+            data.len().min(usize::try_from(self.max_file_bytes.saturating_sub(self.length)).unwrap_or(usize::MAX));
         let written = self.write(&data[..fits]);
         self.missing = data.len() as u64 - written;
         if fits < data.len() {
             (self.closed, self.why) = (true, FILE_SIZE);
             return;
         }
-        self.give_back();
+        self.punch_hole();
     }
 
-    /// Notices that a person has emptied the log to make room on the disk.
+    /// Refreshes the length, and detects that someone truncated the log to free disk space.
     fn measure(&mut self) {
         let length = self.file.metadata().map_or(self.length, |file| file.len());
         if length < self.length {
-            (self.given_back, self.closed) = (0, false);
+            (self.hole_end, self.closed) = (0, false);
             let _ = self.times.clear();
         }
         // Other threads append to the log too.
         self.length = length;
     }
 
-    /// Returns how many bytes the disk took.
+    /// Returns the number of bytes written.
     fn write(&mut self, data: &[u8]) -> u64 {
         let _ = self.times.record(self.length, wall_ms());
         let (written, _) = write_to(&mut self.file, data);
@@ -227,7 +228,7 @@ impl Log {
         written as u64
     }
 
-    fn tell_missing(&mut self) {
+    fn report_dropped(&mut self) {
         if self.missing > 0 {
             let text = format!("\n[ares: {} bytes of output are missing here: {}]\n", self.missing, self.why);
             if self.write(text.as_bytes()) == text.len() as u64 {
@@ -237,17 +238,17 @@ impl Log {
     }
 
     /// Frees the middle of a log beyond its limit: the first and the last half of the limit stay.
-    fn give_back(&mut self) {
+    fn punch_hole(&mut self) {
         if self.limit == 0 || self.length <= self.limit {
             return;
         }
-        let from = self.given_back.max((self.limit / 2).next_multiple_of(BLOCK));
+        let from = self.hole_end.max((self.limit / 2).next_multiple_of(BLOCK));
         let to = self.length.saturating_sub(self.limit / 2) / BLOCK * BLOCK;
         if to < from + MIN_PUNCH_BYTES {
             return;
         }
         match fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, from, to - from) {
-            Ok(()) => self.given_back = to,
+            Ok(()) => self.hole_end = to,
             Err(_) => {
                 self.closed = true;
                 self.why = LIMIT;
@@ -256,12 +257,12 @@ impl Log {
     }
 
     pub(crate) fn close(mut self) {
-        self.tell_missing();
+        self.report_dropped();
         let _ = self.put_back();
     }
 
-    /// Writes the log anew if another file has taken its name: a program that saves space makes hard links of logs that are equal
-    /// so far. A log that a person deleted stays deleted.
+    /// Restores the log if it was replaced: deduplication tools hard-link logs that are identical so far. A deleted log
+    /// stays deleted.
     fn put_back(&self) -> io::Result<()> {
         let own = self.file.metadata()?;
         if own.nlink() > 0 || !self.path.try_exists()? {
@@ -317,7 +318,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let mut log = Log::open(&path, 0).unwrap();
-        log.most = 10;
+        log.max_file_bytes = 10;
         ["12345", "67890ab", "cd"].iter().for_each(|text| log.take(text.as_bytes()));
         log.close();
         let text = std::fs::read_to_string(path).unwrap();

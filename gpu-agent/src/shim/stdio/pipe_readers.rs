@@ -108,7 +108,7 @@ fn call(proc: &Path, text: &str, fds: &BTreeSet<u64>) -> WaitState {
             answer(fds.contains(&first))
         }
         libc::SYS_ppoll => match memory(proc, first, second.saturating_mul(8)) {
-            Some(asked) => answer(asked.chunks_exact(8).any(|one| is_polled(one, fds))),
+            Some(poll_fds) => answer(poll_fds.chunks_exact(8).any(|one| is_polled(one, fds))),
             None => WaitState::Unknown,
         },
         libc::SYS_pselect6 if second == 0 => WaitState::No,

@@ -33,19 +33,19 @@ pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
-/// Has the shim write to this file. Returns what the rank writes into, which its user may open by name.
-pub fn hand_over(way: &OwnedFd, file: &File, path: &Path) -> io::Result<OwnedFd> {
+/// Passes `file` to the shim. Returns the pipe that the rank writes to instead, which its user may open by name.
+pub fn hand_over(socket: &OwnedFd, file: &File, path: &Path) -> io::Result<OwnedFd> {
     let (reader, writer) = output::pipe(None)?;
     let both = [reader.as_fd(), file.as_fd()];
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(2))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&both));
     let name = path.as_os_str().as_bytes();
-    sendmsg(way, &[IoSlice::new(&name[..name.len().min(MAX_NAME_BYTES)])], &mut control, SendFlags::NOSIGNAL)?;
+    sendmsg(socket, &[IoSlice::new(&name[..name.len().min(MAX_NAME_BYTES)])], &mut control, SendFlags::NOSIGNAL)?;
     Ok(writer)
 }
 
-/// A pipe of the rank, and the file for what comes out of it.
+/// An output pipe and its destination file.
 struct Redirection {
     /// `None` once all writers have closed it.
     from: Option<OwnedFd>,
@@ -55,19 +55,19 @@ struct Redirection {
 struct Target {
     file: File,
     name: String,
-    /// It has refused some of the output. The rest goes to the log.
+    /// A write has failed, so further output goes to the log.
     is_closed: bool,
     activity: StreamActivity,
 }
 
 impl Redirection {
-    /// The next one that is handed over. `None` = there are no more: the rank's process has become its command, or is gone.
-    fn receive(way: &OwnedFd) -> Option<Self> {
+    /// Receives the next redirection. Returns `None` once the rank's process has called exec or exited.
+    fn receive(socket: &OwnedFd) -> Option<Self> {
         let mut name = [0_u8; MAX_NAME_BYTES];
         let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(2))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let received =
-            retry_on_intr(|| recvmsg(way, &mut [IoSliceMut::new(&mut name)], &mut control, RecvFlags::CMSG_CLOEXEC));
+            retry_on_intr(|| recvmsg(socket, &mut [IoSliceMut::new(&mut name)], &mut control, RecvFlags::CMSG_CLOEXEC));
         let length = received.ok().map(|received| received.bytes).filter(|length| *length > 0)?;
         let mut files: Vec<OwnedFd> = Vec::new();
         for message in control.drain() {
@@ -106,8 +106,8 @@ impl Target {
         }
         if let Some(error) = refused {
             self.is_closed = true;
-            let told = format!("\n[ares: output continues here, since writing to {} failed: {error}]\n", self.name);
-            log.take(told.as_bytes());
+            let notice = format!("\n[ares: output continues here, since writing to {} failed: {error}]\n", self.name);
+            log.take(notice.as_bytes());
         }
         if written < data.len() {
             log.take(&data[written..]);
@@ -117,10 +117,10 @@ impl Target {
 
 const NOTE_POLL_INTERVAL: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
-/// Copies what the rank writes for files of its user, until all its processes have closed the pipes, or `ends` is closed. What
-/// a file does not take goes to the log. `notes`: lines of Ares for the file of errors, which comes last.
-pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>, user: Option<&User>) {
-    let mut flows: Vec<Redirection> = iter::from_fn(|| Redirection::receive(way)).collect();
+/// Copies the rank's output to the user's files until all pipes or `ends` are closed. Output that cannot be written
+/// goes to the log. Ares's own `notes` go to the last file, which takes stderr.
+pub fn copy(socket: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>, user: Option<&User>) {
+    let mut flows: Vec<Redirection> = iter::from_fn(|| Redirection::receive(socket)).collect();
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut copy = log.open_redirected().ok();
     while flows.iter().any(|flow| flow.from.is_some()) {
@@ -145,7 +145,7 @@ pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String
     }
     if let Some(errors) = flows.last_mut() {
         for note in notes {
-            // The log or the job's record says the same.
+            // Best effort: the log or the job's record has the same information.
             let _ = errors.to.write(note.as_bytes(), user);
         }
     }

@@ -1,6 +1,6 @@
-//! Steps: further commands within a running attempt, beside that of a rank. The agent asks for one at a socket in the rank's
-//! directory. The rank's shim makes a process for it, its keeper, so that the step has all that holds the rank, can't
-//! outlive it, and goes on while the agent starts anew.
+//! Steps are extra commands in a running attempt. The agent requests one through a socket in the rank's directory, and
+//! the shim starts a supervisor (its *keeper*) for it. A step thus shares the rank's containment, cannot outlive the
+//! rank, and survives agent restarts.
 
 pub mod session;
 pub mod socket;
@@ -29,9 +29,9 @@ use crate::ipc::record::Spec;
 
 /// Argument of a keeper, before the rank's directory.
 pub const STEP_FLAG: &str = "--step";
-/// The socket at which the agent asks for steps.
+/// The socket on which the agent requests steps.
 pub const SOCKET: &str = "steps";
-/// Most steps of a rank at a time.
+/// Maximum number of concurrent steps per rank.
 const MAX_STEPS: usize = 1_000;
 
 /// Precedes the SIGTERM for a step's supervisor if the rank is stopped with its checkpoint signal.
@@ -84,7 +84,7 @@ impl Steps {
         self.keepers.remove(&child.as_raw());
     }
 
-    /// Tells the steps to end, as the rank is told.
+    /// Forwards the rank's stop to its steps.
     pub fn stop(&self, with_checkpoint_signal: bool) {
         for keeper in &self.keepers {
             if with_checkpoint_signal {
@@ -101,7 +101,7 @@ impl Steps {
     }
 }
 
-/// Starts a keeper, and returns its number.
+/// Starts a step supervisor and returns its PID.
 fn keep(
     dir: &Path,
     spec: &Spec,

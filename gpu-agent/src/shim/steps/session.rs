@@ -23,19 +23,19 @@ use crate::ipc::activity::StreamActivity;
 use crate::ipc::control_page::ControlPage;
 use crate::shim::stdio::output::Log;
 
-/// Bytes of output that wait for the caller; then the command waits.
+/// Limit of unacknowledged output, beyond which the command blocks.
 const MAX_BUFFERED_OUTPUT_BYTES: usize = 1 << 20;
-/// Bytes of output that are held while a terminal has no caller: its command goes on.
+/// Output retained while a terminal has no client. Older output is dropped, so the command never blocks.
 const MAX_DETACHED_OUTPUT_BYTES: usize = 256 << 10;
 /// Bytes of input that the command has not read. Callers send less.
 const MAX_BUFFERED_INPUT_BYTES: usize = 4 << 20;
 const CHUNK_BYTES: usize = 32 << 10;
-/// Reads in a row before others are served.
+/// Bounds the reads from one source, so that it cannot starve the others.
 const MAX_CONSECUTIVE_READS: usize = 16;
-/// What a piece takes beside its data.
+/// The memory overhead of one buffered chunk.
 const CHUNK_OVERHEAD_BYTES: usize = 128;
 const NOTICE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How soon to look again for what comes without an event.
+/// Polling interval for conditions that raise no event.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the end of a job waits until clients have received all output.
 pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ pub fn outage_timeout(lease: &ControlPage) -> Duration {
     Duration::from_millis(lease.deadline().saturating_sub(boot_ms())) + RECONNECT_TIMEOUT
 }
 
-/// What a command writes to.
+/// One of the command's output streams.
 struct Source {
     from: OwnedFd,
     is_errors: bool,
@@ -61,50 +61,50 @@ impl Source {
 
 struct Caller {
     link: OwnedFd,
-    /// Its first message has come.
+    /// Whether the client's first message has arrived.
     is_known: bool,
-    /// [`Session::taken`] as the caller knows it. `None` = it has no answer yet.
-    told: Option<u64>,
-    /// How many of the held pieces it was sent.
+    /// The last [`Session::taken`] sent to the client; `None` before the first response.
+    acked_input: Option<u64>,
+    /// The number of buffered chunks sent to this client.
     sent: usize,
-    /// It takes no more for now.
+    /// Whether the socket's send buffer is full.
     is_full: bool,
 }
 
 impl Caller {
     fn new(link: OwnedFd) -> Self {
-        Self { link, is_known: false, told: None, sent: 0, is_full: false }
+        Self { link, is_known: false, acked_input: None, sent: 0, is_full: false }
     }
 }
 
 pub struct Session {
-    /// Where callers come back.
+    /// The socket on which clients reconnect.
     listener: OwnedFd,
     /// The step's number; 0 = the terminal of the rank itself.
     step: u32,
     caller: Option<Caller>,
-    alone_since: Option<Instant>,
+    disconnected_at: Option<Instant>,
     reconnect_timeout: Duration,
     /// Set for a durable step.
     lease: Option<ControlPage>,
     is_detached: bool,
-    is_told_to_end: bool,
+    is_stop_requested: bool,
     sources: Vec<Source>,
-    /// Of a terminal also its size. `None` = the command reads no more.
+    /// The command's stdin, also used to resize a terminal; `None` once closed.
     input: Option<OwnedFd>,
     is_terminal: bool,
     unwritten: Vec<u8>,
     input_ends: bool,
     /// Bytes of input that the command's pipe or terminal has taken.
     taken: u64,
-    /// Output that the caller has not seen, and in the end how the command ended.
+    /// Unacknowledged output, followed eventually by the exit status.
     held: VecDeque<FromStep>,
     weight: usize,
-    /// Pieces so far.
+    /// The sequence number of the last chunk.
     count: u64,
-    /// That the caller asked for.
+    /// Signals that the client requested, not yet delivered.
     signals: Vec<u32>,
-    /// Of a rank.
+    /// Set for a rank's own terminal.
     log: Option<Log>,
     /// Set for a task of srun.
     pub(super) recorder: Option<Recorder>,
@@ -128,11 +128,11 @@ impl Session {
             listener,
             step,
             caller: None,
-            alone_since: Some(Instant::now()),
+            disconnected_at: Some(Instant::now()),
             reconnect_timeout: RECONNECT_TIMEOUT,
             lease: None,
             is_detached: false,
-            is_told_to_end: false,
+            is_stop_requested: false,
             sources,
             input: Some(input),
             is_terminal: false,
@@ -149,10 +149,10 @@ impl Session {
         }
     }
 
-    /// With the caller that has asked for the step.
+    /// Attaches the client that requested the step.
     pub fn with(mut self, link: OwnedFd) -> Self {
         self.caller = Some(Caller { is_known: true, ..Caller::new(link) });
-        self.alone_since = None;
+        self.disconnected_at = None;
         self
     }
 
@@ -161,14 +161,14 @@ impl Session {
         self.lease = Some(lease);
     }
 
-    /// Waits until there is something to do, at most this long, and does it. True = one of the other files is ready.
+    /// Waits up to `within` for I/O, and handles it. Returns whether one of `others` is ready.
     pub fn poll_once(&mut self, others: &[BorrowedFd<'_>], within: Duration) -> bool {
         let mut fds: Vec<PollFd<'_>> =
             others.iter().map(|other| PollFd::from_borrowed_fd(*other, PollFlags::IN)).collect();
         fds.push(PollFd::new(&self.listener, PollFlags::IN));
         if let Some(caller) = &self.caller {
             // A caller sends no input before its first answer, and a command may do nothing without input.
-            let awaits_answer = caller.is_known && caller.told.is_none();
+            let awaits_answer = caller.is_known && caller.acked_input.is_none();
             let more = if caller.is_full || awaits_answer { PollFlags::OUT } else { PollFlags::empty() };
             fds.push(PollFd::new(&caller.link, PollFlags::IN | more));
         }
@@ -178,43 +178,42 @@ impl Session {
         if let Some(input) = self.input.as_ref().filter(|_| !self.unwritten.is_empty()) {
             fds.push(PollFd::new(input, PollFlags::OUT));
         }
-        let within = self.left_alone().map_or(within, |left| left.min(within));
+        let within = self.reconnect_time_left().map_or(within, |left| left.min(within));
         let wait = Timespec { tv_sec: within.as_secs() as i64, tv_nsec: within.subsec_nanos().into() };
-        // An interrupted wait is as good as any other.
+        // An interrupted poll is only an early wake-up.
         let _ = poll(&mut fds, Some(&wait));
         let is_called = fds[..others.len()].iter().any(|other| !other.revents().is_empty());
         drop(fds);
-        self.let_in();
-        self.hear();
+        self.accept_callers();
+        self.receive_messages();
         self.write();
         self.read();
-        self.tell();
+        self.flush();
         is_called
     }
 
-    /// How long the caller still has to come back.
-    fn left_alone(&self) -> Option<Duration> {
-        let since = self.alone_since.filter(|_| !self.is_detached)?;
+    fn reconnect_time_left(&self) -> Option<Duration> {
+        let since = self.disconnected_at.filter(|_| !self.is_detached)?;
         self.reconnect_timeout.checked_sub(since.elapsed()).filter(|left| !left.is_zero())
     }
 
-    /// The caller is gone for good, or wants the command to end.
+    /// Whether the client requested a stop, or failed to reconnect in time without having detached.
     pub fn is_abandoned(&self) -> bool {
-        let is_gone = self.alone_since.is_some_and(|since| since.elapsed() >= self.reconnect_timeout);
-        self.is_told_to_end || is_gone && !self.is_detached
+        let is_gone = self.disconnected_at.is_some_and(|since| since.elapsed() >= self.reconnect_timeout);
+        self.is_stop_requested || is_gone && !self.is_detached
     }
 
-    /// No process has the other end of the output any more.
+    /// Whether all output streams have reached end of file.
     pub fn is_drained(&self) -> bool {
         self.sources.is_empty()
     }
 
-    /// The caller has seen everything.
+    /// Whether the client has acknowledged all output.
     pub fn is_acknowledged(&self) -> bool {
         self.held.is_empty()
     }
 
-    /// Signals that the caller has asked for since the last call.
+    /// Takes the signals that the client has requested since the last call.
     pub fn take_signals(&mut self) -> Vec<u32> {
         std::mem::take(&mut self.signals)
     }
@@ -223,41 +222,41 @@ impl Session {
         self.weight < MAX_BUFFERED_OUTPUT_BYTES || self.is_terminal && self.caller.is_none()
     }
 
-    /// The newest caller takes the place of the one before.
-    fn let_in(&mut self) {
+    /// Accepts connections. The newest client replaces the previous one.
+    fn accept_callers(&mut self) {
         while let Some(link) = socket::accept_next(&self.listener) {
             if let Some(former) = self.caller.replace(Caller::new(link)) {
                 let _ = socket::try_send(&former.link, &FromStep { taken_over: true, ..Default::default() });
             }
-            self.alone_since = None;
-            // What was left on its terminal once needs no caller ever again.
+            self.disconnected_at = None;
+            // A terminal that was once detached never again needs a client to stay alive.
             self.is_detached &= self.is_terminal;
         }
     }
 
-    fn lose(&mut self) {
+    fn disconnect(&mut self) {
         self.caller = None;
         self.reconnect_timeout = self.lease.as_ref().map_or(RECONNECT_TIMEOUT, outage_timeout);
-        self.alone_since.get_or_insert_with(Instant::now);
+        self.disconnected_at.get_or_insert_with(Instant::now);
     }
 
-    fn hear(&mut self) {
+    fn receive_messages(&mut self) {
         while let Some(caller) = &self.caller {
             match socket::try_receive(&caller.link) {
-                Ok(Some(message)) => self.obey(message),
+                Ok(Some(message)) => self.handle_message(message),
                 Ok(None) => return,
-                Err(_) => self.lose(),
+                Err(_) => self.disconnect(),
             }
         }
     }
 
-    fn obey(&mut self, message: ToStep) {
+    fn handle_message(&mut self, message: ToStep) {
         let ToStep { call, input, input_ends, size, signal, seen, detaches, ends } = message;
         if let Some(call) = call {
             if let Some(caller) = &mut self.caller {
                 caller.is_known = true;
             }
-            // It sends again what was not taken.
+            // The client resends all unacknowledged input.
             self.unwritten.clear();
             self.input_ends = false;
             self.forget(call.seen);
@@ -272,16 +271,16 @@ impl Session {
             self.signals.push(signal);
         }
         self.is_detached |= detaches;
-        self.is_told_to_end |= ends;
+        self.is_stop_requested |= ends;
         if detaches || ends || self.unwritten.len() > MAX_BUFFERED_INPUT_BYTES {
-            self.lose();
+            self.disconnect();
         }
     }
 
     fn write(&mut self) {
         while !self.unwritten.is_empty() {
             let Some(input) = &self.input else {
-                // Nothing reads it, and the caller need not keep it.
+                // Stdin is closed. Acknowledge the input so that the client can discard it.
                 self.taken += self.unwritten.len() as u64;
                 self.unwritten.clear();
                 return;
@@ -315,7 +314,7 @@ impl Session {
                     }
                     Err(Errno::AGAIN) => break,
                     Err(Errno::INTR) => {}
-                    // The end. A terminal has an error in its place.
+                    // End of file, which a terminal reports as an error.
                     Ok(_) | Err(_) => {
                         self.sources.remove(at);
                         break;
@@ -346,7 +345,7 @@ impl Session {
         }
     }
 
-    /// Drops what the caller has seen.
+    /// Drops acknowledged output.
     fn forget(&mut self, seen: u64) {
         while self.held.front().is_some_and(|piece| piece.number <= seen) {
             self.drop_oldest();
@@ -362,23 +361,23 @@ impl Session {
         }
     }
 
-    fn tell(&mut self) {
-        if self.try_to_tell().is_err() {
-            self.lose();
+    fn flush(&mut self) {
+        if self.try_flush().is_err() {
+            self.disconnect();
         }
     }
 
-    /// Sends what the caller does not have, as far as it takes it.
-    fn try_to_tell(&mut self) -> io::Result<()> {
+    /// Sends the input acknowledgement and pending output until the socket is full.
+    fn try_flush(&mut self) -> io::Result<()> {
         let Some(caller) = self.caller.as_mut().filter(|caller| caller.is_known) else { return Ok(()) };
         caller.is_full = true;
-        if caller.told != Some(self.taken) {
-            let (begins, step) = (caller.told.is_none(), self.step);
+        if caller.acked_input != Some(self.taken) {
+            let (begins, step) = (caller.acked_input.is_none(), self.step);
             let news = FromStep { begins, step, taken: self.taken, ..Default::default() };
             if !socket::try_send(&caller.link, &news)? {
                 return Ok(());
             }
-            caller.told = Some(self.taken);
+            caller.acked_input = Some(self.taken);
         }
         while let Some(piece) = self.held.get(caller.sent) {
             if !socket::try_send(&caller.link, piece)? {
@@ -393,7 +392,7 @@ impl Session {
     /// Reads the rest of the output, which no process writes any more, and adds how the command ended.
     pub fn end(&mut self, end: StepEnd) {
         let mut before = None;
-        // Of a pipe that a stranger holds open the end never comes.
+        // Also stop when output ceases: an unrelated process may hold the pipe open forever.
         while !self.is_drained() && !self.is_abandoned() && (before != Some(self.count) || !self.has_room()) {
             before = Some(self.count);
             self.poll_once(&[], POLL_INTERVAL);
@@ -404,10 +403,10 @@ impl Session {
             recorder.exit(TaskExit { code, signal, stopped: self.was_stopped });
         }
         self.push(FromStep { end: Some(end), ..Default::default() });
-        self.tell();
+        self.flush();
     }
 
-    /// Serves the terminal of a rank until `ends` is closed. If its caller is gone for good, the rank's command is ended.
+    /// Serves a rank's terminal until `ends` is closed. Stops the command if the session is abandoned.
     pub fn serve(mut self, ends: &OwnedFd, log: Log, grace: Duration, notices: &Receiver<String>) {
         self.log = Some(log);
         let (mut was_left, mut ending) = (false, None::<Termination>);
@@ -483,13 +482,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (ours, _theirs) = terminal::open(None).unwrap();
         let mut session = Session::from_terminal(socket::open(dir.path(), STEP).unwrap(), 1, ours).unwrap();
-        session.lose();
-        assert!(session.left_alone().unwrap() <= RECONNECT_TIMEOUT);
+        session.disconnect();
+        assert!(session.reconnect_time_left().unwrap() <= RECONNECT_TIMEOUT);
         let page = dir.path().join("control");
         ControlPage::create(&page, boot_ms() + 900_000, true).unwrap();
         session.make_durable(ControlPage::open(&page).unwrap());
-        session.lose();
-        assert!(session.left_alone().unwrap() > Duration::from_secs(900));
+        session.disconnect();
+        assert!(session.reconnect_time_left().unwrap() > Duration::from_secs(900));
     }
 
     #[test]

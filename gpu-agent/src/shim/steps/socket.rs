@@ -15,14 +15,13 @@ use rustix::net::{
     recv, send, socket_with,
 };
 
-/// Most bytes of a packet: less than Linux lets a socket hold.
+/// Maximum packet size, chosen to fit Linux's socket buffer.
 pub const MAX_PACKET_BYTES: usize = 128 << 10;
-/// Callers that may wait to be let in.
 const LISTEN_BACKLOG: i32 = 64;
 
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 
-/// A socket of this name, for callers with this process's user alone.
+/// Listens on a socket that only this process's user can connect to.
 pub fn open(dir: &Path, name: &str) -> io::Result<OwnedFd> {
     let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
     bind(&listener, &address(&File::open(dir)?, name)?)?;
@@ -31,24 +30,23 @@ pub fn open(dir: &Path, name: &str) -> io::Result<OwnedFd> {
     Ok(listener)
 }
 
-/// A way to the process that has opened this socket.
 pub fn connect_to(dir: &Path, name: &str) -> io::Result<OwnedFd> {
     let link = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
     connect(&link, &address(&File::open(dir)?, name)?)?;
     Ok(link)
 }
 
-/// By the open directory: a socket's path may have 108 bytes at most.
+/// Addresses the socket through the directory's descriptor, because socket paths are limited to 108 bytes.
 fn address(dir: &File, name: &str) -> io::Result<SocketAddrUnix> {
     Ok(SocketAddrUnix::new(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()))?)
 }
 
-/// The next caller that waits.
+/// Accepts a pending connection without blocking.
 pub fn accept_next(listener: &OwnedFd) -> Option<OwnedFd> {
     accept_with(listener, FLAGS).ok()
 }
 
-/// False = the other end takes no more for now.
+/// Returns false if the send would block.
 pub fn try_send(link: impl AsFd, message: &impl Message) -> io::Result<bool> {
     match send(link, &message.encode_to_vec(), SendFlags::NOSIGNAL) {
         Ok(_) => Ok(true),
@@ -57,20 +55,20 @@ pub fn try_send(link: impl AsFd, message: &impl Message) -> io::Result<bool> {
     }
 }
 
-/// `None` = nothing has come yet. An error: the other end is gone.
+/// Returns `None` if no message is pending, and an error if the peer has disconnected.
 pub fn try_receive<T: Message + Default>(link: impl AsFd) -> io::Result<Option<T>> {
     let mut packet = vec![0; MAX_PACKET_BYTES];
     match recv(&link, &mut packet[..], RecvFlags::empty()) {
         Ok((0, _)) => Err(io::ErrorKind::UnexpectedEof.into()),
         Ok((length, _)) => T::decode(&packet[..length]).map(Some).map_err(io::Error::other),
         Err(Errno::AGAIN | Errno::INTR) => Ok(None),
-        // The other end has left packets unread. Linux tells that once, ahead of what that end has said.
+        // The peer closed with unread packets. Linux reports that once, before delivering the peer's last messages.
         Err(Errno::CONNRESET) => try_receive(link),
         Err(error) => Err(error.into()),
     }
 }
 
-/// The socket of a step's callers. 0 = those of the rank's own terminal.
+/// The name of a step's client socket. Step 0 is the rank's own terminal.
 pub fn socket_name(step: u32) -> String {
     if step == 0 { "terminal".to_owned() } else { format!("step-{step}") }
 }

@@ -35,10 +35,10 @@ use crate::shim::isolation::enter_container::Container;
 use crate::shim::reap::{Reaped, reap};
 use crate::shim::stdio::output;
 
-/// How long what the command leaves behind may pass on its last output.
+/// How long leftover processes may keep forwarding output after the command exits.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3_600);
-/// How long to wait for the agent's first words, and how often to look for GPUs.
+/// How long to wait for the agent's request.
 const REQUEST_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 const GPU_POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 
@@ -82,15 +82,15 @@ pub fn main(dir: &Path) -> io::Result<()> {
 /// The socket of a durable step, and its name.
 type DurableSocket<'a> = (&'a str, OwnedFd);
 
-/// Tells the caller why there is no step.
+/// Reports to the client why the step could not start.
 pub fn refuse(caller: &OwnedFd, failure: String) -> io::Result<()> {
     let end = Some(StepEnd { exit: None, failure });
     socket::try_send(caller, &FromStep { number: 1, end, ..Default::default() }).map(drop)
 }
 
-/// Waits until the GPUs are free that the step asks for. `None` = its caller has left meanwhile.
-fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<Claim>> {
-    // Those of AMD have numbers in the other variable, which begin at 0 for each rank.
+/// Waits for the requested GPUs and claims them. Returns `None` if the client leaves first.
+fn claim_gpus(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<Claim>> {
+    // For AMD GPUs, the indices in `DEVICES` start at 0 for each rank, so use the ROCm variable.
     let listed = if spec.has_amd_gpus { rocm::VISIBLE_DEVICES } else { DEVICES };
     let devices = spec.env.iter().rev().find(|(name, _)| name == listed).map_or("", |(_, value)| value.as_str());
     let preferred = start.env.get(PREFERRED).map_or("", String::as_str);
@@ -102,15 +102,15 @@ fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::
     if count > all.len() {
         return Err(io::Error::other(format!("{count} GPUs were requested, but this rank has {}", all.len())));
     }
-    let mut is_told = false;
+    let mut is_wait_reported = false;
     loop {
         if let Some(claim) = retry_on_disk_fault(|| claim(dir.parent().unwrap_or(dir), &all, count))? {
             return Ok(Some(claim));
         }
-        if !is_told {
-            is_told = socket::try_send(caller, &FromStep { waits: true, ..Default::default() })?;
+        if !is_wait_reported {
+            is_wait_reported = socket::try_send(caller, &FromStep { waits: true, ..Default::default() })?;
         }
-        // A caller that waits has nothing to say but that it leaves.
+        // Any event from a waiting client means that it is leaving.
         let mut fds = [PollFd::new(caller, PollFlags::IN)];
         if poll(&mut fds, Some(&GPU_POLL_INTERVAL)).is_ok_and(|ready| ready > 0) {
             return Ok(None);
@@ -118,8 +118,8 @@ fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::
     }
 }
 
-/// The order for the step's command, made from that for the rank's.
-fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
+/// Derives the step's spec from the rank's.
+fn step_spec(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
     spec.argv.clone_from(&start.argv);
     super::task_setup::drop_replaced(&mut spec.env, start);
     let named = start
@@ -132,11 +132,11 @@ fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
     }
     match &mut spec.inside {
         _ if start.cwd.is_empty() => {}
-        // It is one of the container, which goes on to show the job's own.
+        // The path is inside the container, where the job's directory must stay mounted.
         Some(inside) => inside.workdir = start.cwd.clone().into(),
         None => (spec.cwd, spec.own_cwd, spec.cwd_inode) = (start.cwd.clone().into(), false, 0),
     }
-    // The rank's script, and the files that take its output, are its own.
+    // A step inherits neither the rank's script nor its output files.
     Spec { tells: false, attached: Attachments::default(), ..spec }
 }
 
@@ -152,7 +152,7 @@ struct Step {
 }
 
 impl Step {
-    /// `None` = its caller has left.
+    /// Returns `None` if the client left while waiting for GPUs.
     fn prepare(
         dir: &Path,
         spec: Spec,
@@ -160,8 +160,8 @@ impl Step {
         caller: &OwnedFd,
         durable: Option<DurableSocket<'_>>,
     ) -> io::Result<Option<Self>> {
-        let Some(claim) = claimed(dir, &spec, start, caller)? else { return Ok(None) };
-        let spec = ordered(spec, start, &claim);
+        let Some(claim) = claim_gpus(dir, &spec, start, caller)? else { return Ok(None) };
+        let spec = step_spec(spec, start, &claim);
         let mut mask = SigSet::empty();
         mask.add(Signal::SIGCHLD);
         mask.add(Signal::SIGTERM);
@@ -212,7 +212,7 @@ impl Step {
     }
 }
 
-/// The first number that no other step of the rank has, and a socket for callers that come back.
+/// Allocates the lowest free step number, and a socket for reconnecting clients.
 fn listen(dir: &Path, durable: Option<&DurableSocket<'_>>) -> io::Result<(u32, OwnedFd)> {
     let mut step = 1;
     loop {
@@ -248,7 +248,7 @@ struct Running<'a> {
     signals: &'a SignalFd,
     command: Pid,
     starting: Option<Starting>,
-    /// Why it could not become its command.
+    /// Why the exec failed.
     failure: Option<String>,
     exit: Option<(Exit, Instant)>,
     ending: Option<Termination>,
@@ -273,10 +273,10 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// `ends_with_job`: the rank's shim has told it to end.
+    /// Supervises the command until the step ends. Sets `ends_with_job` if the rank's shim stops the step.
     fn watch(mut self, session: &mut Session, ends_with_job: &mut bool) -> StepEnd {
         loop {
-            // Signals are read before the children's ends: one that comes in between wakes the next turn.
+            // Read signals before reaping, so that a SIGCHLD in between wakes the next iteration.
             let signals = received(self.signals);
             // The tasks of srun do the job's work, so they must save it. Other steps do not expect that signal.
             if signals.contains(super::USE_CHECKPOINT_SIGNAL)
@@ -286,7 +286,7 @@ impl<'a> Running<'a> {
             }
             *ends_with_job |= signals.contains(Signal::SIGTERM);
             self.keeps_background &= !*ends_with_job;
-            self.go_on(session, *ends_with_job);
+            self.advance(session, *ends_with_job);
             if self.reap() || self.keeps_background && self.exit.is_some() {
                 break;
             }
@@ -310,11 +310,12 @@ impl<'a> Running<'a> {
         }
     }
 
-    fn go_on(&mut self, session: &mut Session, ends_with_job: bool) {
-        self.look_at_start();
+    fn advance(&mut self, session: &mut Session, ends_with_job: bool) {
+        self.check_exec();
         let mut is_to_end = ends_with_job || session.is_abandoned();
         for signal in session.take_signals() {
-            // The step is ended once, whether its caller or its job comes first, and the caller hears the rest.
+            // Client and job share one graceful stop, whichever comes first. The client still gets the remaining
+            // output.
             if signal == Signal::SIGTERM as u32 {
                 is_to_end = true;
             } else if let Ok(signal) = Signal::try_from(signal as i32)
@@ -339,12 +340,12 @@ impl<'a> Running<'a> {
         // As in a rank, a launcher's exit does not end the grace period of the processes below it.
         let is_in_grace = self.ending.as_ref().is_some_and(|ending| ends_with_job || ending.is_saving());
         if is_late || is_over && !is_in_grace {
-            // The command's number may be another process's once it has ended.
+            // The command's PID may be reused once it has been reaped.
             containment::kill_all(&Containment::Weak, self.exit.is_none().then_some(self.command));
         }
     }
 
-    fn look_at_start(&mut self) {
+    fn check_exec(&mut self) {
         let Some(starting) = &self.starting else { return };
         match starting.answer(self.spec) {
             ExecResult::NotYet => return,
@@ -359,7 +360,7 @@ impl<'a> Running<'a> {
         loop {
             match reap() {
                 Ok(Reaped::Ended(pid, exit)) if pid == self.command => {
-                    self.look_at_start();
+                    self.check_exec();
                     self.exit = Some((exit, Instant::now()));
                 }
                 Ok(Reaped::Ended(..)) => {}

@@ -15,7 +15,7 @@ use crate::ipc::record::User;
 /// The size until a client sends its own.
 const DEFAULT_SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };
 
-/// A new terminal: this process's end, and that of the command, whose user owns it.
+/// Opens a pseudoterminal. Returns the shim's end and the command's end, which `user` owns.
 pub fn open(user: Option<&User>) -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = openpt(flags)?;

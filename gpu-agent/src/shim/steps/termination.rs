@@ -23,7 +23,7 @@ impl Termination {
         self.saving.is_some()
     }
 
-    /// How soon to go on.
+    /// The delay until the next call of [`Self::advance`].
     pub fn wait(&self) -> Duration {
         match self.saving {
             Some(_) => Duration::from_millis(POLL_INTERVAL_MS),
@@ -31,7 +31,7 @@ impl Termination {
         }
     }
 
-    /// True = its grace is over, and what is left of it must be killed.
+    /// Returns true once the grace period has expired and the remaining processes must be killed.
     pub fn advance(&mut self) -> bool {
         self.saving.take_if(|saving| !saving.advance());
         Instant::now() >= self.kill_at

@@ -1,8 +1,8 @@
 //! Measures a rank's memory and CPU time, and detects that it exceeded its memory limit.
 //!
-//! Its control group tells the memory of its processes and enforces the limit: the kernel ends the process that has most of
-//! it, and the others go on. Without such a group the shim adds up the processes and does the same itself. Neither number has
-//! the kernel's cache of files, which gives way to what processes need.
+//! The memory cgroup measures usage and enforces the limit: the kernel kills the largest process, and the others
+//! continue. Without a cgroup, the shim sums the processes' memory and does the same. Both measurements exclude the
+//! page cache, which is reclaimable.
 
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{Signal, kill};
@@ -14,12 +14,12 @@ use crate::ipc::record::{Group, Resource, ResourceUsage};
 use crate::shim::isolation::process_scan::descendants;
 use crate::sys::kernel_text;
 
-/// How fast a rank may fill its memory, in bytes a millisecond: decides how soon to look again.
+/// The assumed maximum allocation rate, which determines the sampling interval.
 const MAX_FILL_BYTES_PER_MS: u64 = 4 << 20;
 /// Bounds of the sampling interval.
 const MIN_SAMPLE_INTERVAL_MS: u64 = 100;
 const MAX_SAMPLE_INTERVAL_MS: u64 = 10_000;
-/// The first look at a group, in ms. Further ones come after half the rank's age, so that a short one is seen at its work, too.
+/// Delay before the first cgroup sample. Later intervals are half the rank's age, so short ranks are measured too.
 const FIRST_SAMPLE_DELAY_MS: u64 = 250;
 /// Sampling takes at most 1/N of the time, since the kernel walks all memory of large processes.
 const DUTY_CYCLE_DIVISOR: u64 = 20;
@@ -31,12 +31,12 @@ pub struct UsageTracker {
     limit: u64,
     /// The group that counts the rank's memory.
     group: Option<Group>,
-    /// Most bytes in use at any look.
+    /// The highest sampled usage, in bytes.
     peak: u64,
     is_over: bool,
-    is_told: bool,
+    is_reported: bool,
     began: u64,
-    next_look: Option<u64>,
+    next_sample_at: Option<u64>,
 }
 
 impl UsageTracker {
@@ -45,35 +45,35 @@ impl UsageTracker {
         let limit = limit_mib.saturating_mul(1 << 20);
         let group = held.iter().find(|group| group.of == Resource::Memory).cloned();
         let mut gauge =
-            Self { limit, group, peak: 0, is_over: false, is_told: false, began: boot_ms(), next_look: None };
-        gauge.next_look = gauge.wait(0, 0).map(|wait| gauge.began + wait);
+            Self { limit, group, peak: 0, is_over: false, is_reported: false, began: boot_ms(), next_sample_at: None };
+        gauge.next_sample_at = gauge.wait(0, 0).map(|wait| gauge.began + wait);
         gauge
     }
 
-    /// When to look again, in ms of CLOCK_BOOTTIME; `None` = there is nothing to see.
+    /// When the next sample is due, in ms of CLOCK_BOOTTIME; `None` if sampling is unnecessary.
     pub fn next_sample(&self) -> Option<u64> {
-        self.next_look
+        self.next_sample_at
     }
 
-    /// Looks if it is time to. True = there [is news](Self::newly_exceeded_limit).
+    /// Takes a sample if one is due, and then returns [`Self::newly_exceeded_limit`].
     pub fn sample_if_due(&mut self) -> bool {
         let now = boot_ms();
-        if self.next_look.is_none_or(|at| now < at) {
+        if self.next_sample_at.is_none_or(|at| now < at) {
             return false;
         }
-        let in_use = self.look();
+        let in_use = self.sample();
         let took = boot_ms().saturating_sub(now);
-        self.next_look =
+        self.next_sample_at =
             self.wait(in_use, now.saturating_sub(self.began)).map(|wait| now + wait.max(took * DUTY_CYCLE_DIVISOR));
         self.newly_exceeded_limit()
     }
 
-    /// Whether the rank has needed more memory than it may have. True once.
+    /// Returns true once after the rank exceeds its memory limit.
     pub fn newly_exceeded_limit(&mut self) -> bool {
-        self.is_over && !std::mem::replace(&mut self.is_told, true)
+        self.is_over && !std::mem::replace(&mut self.is_reported, true)
     }
 
-    fn look(&mut self) -> u64 {
+    fn sample(&mut self) -> u64 {
         let in_use = match &self.group {
             Some(group) => {
                 self.is_over |= self.limit > 0 && is_starved(group, self.limit);
@@ -95,7 +95,7 @@ impl UsageTracker {
 
     fn wait(&self, in_use: u64, age: u64) -> Option<u64> {
         match &self.group {
-            // The kernel keeps the limit.
+            // The kernel enforces the limit.
             Some(_) => Some((age / 2).clamp(FIRST_SAMPLE_DELAY_MS, MAX_SAMPLE_INTERVAL_MS)),
             None if self.limit == 0 => None,
             None => Some(
@@ -118,12 +118,11 @@ impl UsageTracker {
             cpu_ms = u64::try_from(time.num_milliseconds()).unwrap_or(0);
             largest = ended.max_rss().unsigned_abs() << 10;
         }
-        // The largest process may have come and gone between two looks. With the files that it mapped it can seem larger than
-        // the whole group ever was.
+        // Sampling may have missed the largest process. Its RSS includes mapped files, so cap it at the cgroup's peak.
         let most = self.group.as_ref().and_then(peak_bytes).unwrap_or(u64::MAX);
-        // Otherwise a look would change nothing, and the kernel takes its time for one.
+        // Sampling is expensive, so skip it unless it can change the result.
         if self.limit > 0 || most > largest {
-            self.look();
+            self.sample();
         }
         let peak = self.peak.max(largest).min(most).max(if self.is_over { self.limit } else { 0 });
         let oom_killed = self.is_over || self.oom_kills().is_some_and(|killed| killed > 0);
@@ -142,7 +141,7 @@ pub(super) fn in_use(group: &Group) -> u64 {
     names.iter().filter_map(|name| field(&stat, name)).sum()
 }
 
-/// Most bytes that the group had at any time, with its part of the kernel's cache.
+/// The cgroup's peak usage, including page cache.
 pub(super) fn peak_bytes(group: &Group) -> Option<u64> {
     let file = if group.is_v2 { "memory.peak" } else { "memory.max_usage_in_bytes" };
     kernel_text::read(group.path.join(file)).ok()?.trim().parse().ok()
@@ -152,7 +151,7 @@ fn killed(group: &Group) -> Option<u64> {
     number(group, if group.is_v2 { "memory.events" } else { "memory.oom_control" }, "oom_kill")
 }
 
-/// Whether the kernel has killed a process since the group had reached its own limit, and not since the machine was full.
+/// Whether an OOM kill was caused by the cgroup's own limit rather than by a shortage on the node.
 fn is_starved(group: &Group, limit: u64) -> bool {
     let has_reached = || match group.is_v2 {
         true => number(group, "memory.events", "oom").is_some_and(|times| times > 0),
@@ -161,7 +160,7 @@ fn is_starved(group: &Group, limit: u64) -> bool {
     killed(group).is_some_and(|killed| killed > 0) && has_reached()
 }
 
-/// This process's descendants, each behind its memory in bytes; none without a limit, as it takes a while to look.
+/// (Bytes, PID) for each descendant. Empty if there is no limit, because the scan is slow.
 fn of_processes(limit: u64) -> Vec<(u64, i32)> {
     if limit == 0 {
         return Vec::new();
@@ -174,7 +173,7 @@ fn of_processes(limit: u64) -> Vec<(u64, i32)> {
         };
         all.iter().filter_map(read).collect()
     };
-    // Here shared memory counts for each process. The kernel takes much longer to tell it apart.
+    // RSS counts shared memory once per process. PSS is accurate but much slower, so read it only above the limit.
     let most = each("status", ["RssAnon", "RssShmem"]);
     if sum(&most) <= limit { most } else { each("smaps_rollup", ["Pss_Anon", "Pss_Shmem"]) }
 }
@@ -183,7 +182,7 @@ fn sum(all: &[(u64, i32)]) -> u64 {
     all.iter().map(|(size, _)| size).sum()
 }
 
-/// The largest of these processes, as many as have to end for the others to keep to the limit.
+/// The processes to kill, largest first, so that the rest fit within the limit.
 fn too_large(mut all: Vec<(u64, i32)>, limit: u64) -> Vec<i32> {
     all.sort_unstable();
     let (mut in_use, mut found) = (sum(&all), Vec::new());
@@ -283,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_the_limit_is_told_once() {
+    fn an_exceeded_limit_is_reported_once() {
         let (_dir, group) = group(true, &[("memory.events", "oom 1\noom_kill 1\n")]);
         let mut gauge = UsageTracker::new(64, &[group]);
         assert!(!gauge.newly_exceeded_limit());

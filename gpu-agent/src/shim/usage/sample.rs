@@ -12,12 +12,12 @@ use crate::sys::kernel_text;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UsageSample {
     pub bytes: u64,
-    /// The most that it is known to have had: now, or in one of its living processes before.
+    /// The highest known usage: the current total, or the peak of a live process.
     pub peak_bytes: u64,
     pub cpu_ms: u64,
 }
 
-/// The processes of this machine at one moment: the children of each.
+/// A snapshot of the node's processes, as a map from parent to children.
 pub struct ProcessSnapshot(BTreeMap<i32, Vec<i32>>);
 
 impl ProcessSnapshot {
@@ -32,7 +32,7 @@ impl ProcessSnapshot {
         Self(children)
     }
 
-    /// Each process comes once, even if numbers were used again while the list was read.
+    /// The descendants of `top`. Each appears once, even if PIDs were reused during the scan.
     pub fn below(&self, top: i32) -> Vec<i32> {
         let (mut found, mut at) = (vec![top], 0);
         while let Some(pid) = found.get(at).copied() {
@@ -60,7 +60,7 @@ impl ProcessSnapshot {
             let Some(status) = read("status") else { continue };
             largest = largest.max(kib(&status, ["VmHWM"]) << 10);
             if group.is_none() {
-                // Workers share most of their memory with the process that forked them. Old kernels don't tell it apart.
+                // Forked workers share most of their memory, so prefer PSS. Old kernels lack these fields.
                 let shares = (all.len() > 1).then(|| read("smaps_rollup")).flatten();
                 let own = shares.map(|text| kib(&text, ["Pss_Anon", "Pss_Shmem"])).filter(|own| *own > 0);
                 bytes += own.unwrap_or_else(|| kib(&status, ["RssAnon", "RssShmem"])) << 10;
@@ -72,13 +72,12 @@ impl ProcessSnapshot {
     }
 }
 
-/// Of the groups that were made for the rank, the one that counts its memory.
 fn memory_group(dir: &Path) -> Option<Group> {
     let path = record::groups(dir).into_iter().find(|path| path.join("memory.stat").exists())?;
     Some(Group { of: Resource::Memory, is_v2: path.join("memory.current").exists(), path })
 }
 
-/// Of `/proc/PID/stat`.
+/// Fields of `/proc/PID/stat`.
 #[derive(Debug, PartialEq, Eq)]
 struct Stat {
     parent: i32,
