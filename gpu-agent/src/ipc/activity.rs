@@ -23,7 +23,7 @@ pub struct Activity {
     pub at: u64,
     /// Number of seconds with output.
     pub seconds: u64,
-    /// Between two writes; the wait for the first one does not count.
+    /// The longest gap between two writes, excluding the time before the first.
     pub longest_pause_ms: u64,
 }
 
@@ -42,7 +42,7 @@ impl Activity {
 static RANK_DIR: OnceLock<PathBuf> = OnceLock::new();
 static STALL_PATTERN: OnceLock<String> = OnceLock::new();
 
-/// Makes the streams of this process count for a rank.
+/// Attributes this process's output streams to a rank.
 pub fn track(rank_dir: &Path, stall_pattern: &str) {
     RANK_DIR.get_or_init(|| rank_dir.to_owned());
     if !stall_pattern.is_empty() {

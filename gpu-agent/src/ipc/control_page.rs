@@ -35,7 +35,7 @@ struct Page {
     activity: [AtomicU64; 3],
     /// When the rank's command started, in ms of CLOCK_BOOTTIME; 0 = not yet, or the shim is of an earlier release.
     started_at: AtomicU64,
-    /// Number of a process that the shim may not kill; 0 = none.
+    /// A PID that the shim lacks permission to kill; 0 = none.
     spared: AtomicU64,
     /// Time limit of the rank in ms, plus one; 0 = the limit in the rank's spec holds.
     limit: AtomicU64,
@@ -46,8 +46,7 @@ const _: () = assert!(size_of::<Page>() == BYTES);
 
 const UNIQUE: usize = 16;
 
-/// Bytes that keep a file from being equal to another. A program that saves space would make hard links of equal files, and
-/// what is written into one of them would be in all.
+/// Bytes that make a file unique. Deduplication tools hard-link identical files, which would then share all writes.
 pub(super) fn unique() -> [u8; UNIQUE] {
     uuid::Uuid::now_v7().into_bytes()
 }
@@ -133,18 +132,18 @@ impl ControlPage {
         unsafe { self.page.as_ref() }
     }
 
-    /// Keeps the page from being dropped, where that is permitted: reading it then needs no disk.
+    /// Locks the page in memory, if permitted, so that reads never wait for the disk.
     pub fn keep_in_memory(&self) {
         // SAFETY: the mapping of `map`, whose content this does not change.
         let _ = unsafe { mlock(self.page.as_ptr().cast(), BYTES) };
     }
 
-    /// A process of the rank that its shim last tried to kill, and may not.
+    /// A process that the shim lacked permission to kill in its last try.
     pub fn unkillable_pid(&self) -> Option<i32> {
         i32::try_from(self.page().spared.load(Ordering::Acquire)).ok().filter(|pid| *pid > 0)
     }
 
-    /// Stores nothing if it stands there already: a store may wait for the disk.
+    /// Skips redundant stores, because a store may block on the disk.
     pub fn set_unkillable_pid(&self, pid: Option<i32>) {
         if self.unkillable_pid() != pid {
             self.page().spared.store(pid.map_or(0, |pid| pid as u64), Ordering::Release);
@@ -243,8 +242,7 @@ impl ControlPage {
         read.is_ok() && length != [0; size_of::<u64>()]
     }
 
-    /// Keeps a record that the disk refuses, for the agent to read. The first text stays; one that does not fit is
-    /// dropped.
+    /// Publishes a record that could not be written to disk. The first record wins; an oversized one is dropped.
     pub fn hold(&self, text: &[u8]) {
         let page = self.page();
         if page.held_bytes.load(Ordering::Acquire) == 0 && text.len() <= HELD_BYTES {

@@ -53,12 +53,12 @@ pub fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(nix::libc::ESRCH)
 }
 
-/// Whether a record was read but makes no sense: reading it again will not help.
+/// Whether a record is corrupt, so that reading it again will not help.
 pub fn is_damaged(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
-/// The order to a shim: what to run, and how.
+/// What a shim runs, and how.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spec {
     pub argv: Vec<String>,
@@ -89,10 +89,10 @@ pub struct Spec {
     /// This machine's name.
     #[serde(default)]
     pub node: String,
-    /// The rank's output begins with what differs from the submitting machine. Set for one rank of a machine only.
+    /// Whether the rank's log starts with notices about a missing directory or environment. Set for one rank per node.
     #[serde(default)]
     pub tells: bool,
-    /// The rank reads the pipe that its shim got as standard output.
+    /// Whether the rank reads stdin, whose socket the shim receives as its standard output.
     #[serde(default)]
     pub input: bool,
     #[serde(default)]
@@ -126,7 +126,7 @@ pub struct Spec {
     pub attached: Attachments,
 }
 
-/// A container, as its program has made it. A process that does nothing else holds its file system until the attempt is over.
+/// A container that a runtime has created. An idle holder process keeps its file system alive until the attempt ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSpec {
     pub holder: Pid,
@@ -153,12 +153,12 @@ pub struct Warning {
     pub before_ms: u64,
 }
 
-/// Files beside the command.
+/// A rank's script and output files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachments {
     /// The command's script, if it came with the job; else empty.
     pub script: PathBuf,
-    /// What takes the rank's output in place of its log.
+    /// The file that receives stdout instead of the log.
     pub stdout: Option<Sink>,
     pub stderr: Option<Sink>,
     /// Whether the command gets defaults for torchrun, which depend on its scripts.
@@ -166,11 +166,11 @@ pub struct Attachments {
     pub torchrun_defaults: bool,
 }
 
-/// A file of the user.
+/// A user's output file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sink {
     pub path: PathBuf,
-    /// What stands there already is replaced; else the output is added to it.
+    /// Whether to truncate the file rather than append to it.
     pub replaces: bool,
 }
 
@@ -181,9 +181,10 @@ pub struct Limits {
     pub mem_mib: u64,
     /// Device files that it may not open.
     pub devices: Vec<DeniedDevices>,
-    /// It must not start while those are open: it knows its GPUs by their numbers among all that it can open.
+    /// Whether the launch fails if `devices` cannot be denied, because the rank selects GPUs by index among those it
+    /// can open.
     pub must_close: bool,
-    /// What holds it to that, and to its CPUs, as far as this machine can.
+    /// The cgroups that enforce these limits and the CPU set, where the node supports them.
     pub groups: Vec<Group>,
 }
 
@@ -194,7 +195,7 @@ pub enum Resource {
     Devices,
 }
 
-/// A control group that holds a rank in one respect. Those of v2 are one and the same directory.
+/// A cgroup that limits one resource. Under v2, all of a rank's groups are the same directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     pub of: Resource,
@@ -202,31 +203,31 @@ pub struct Group {
     pub path: PathBuf,
 }
 
-/// The character devices with one major number, some or most of which are closed.
+/// An access rule for the character devices with one major number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeniedDevices {
     pub major: u32,
     /// Minor numbers that stay open.
     pub open: Vec<u32>,
-    /// Minor numbers that are in use. In v1 all can be closed, or some by name, and not all but some.
+    /// Minor numbers in use. cgroup v1 can deny all minors or listed ones, but cannot express "all except".
     pub known: Vec<u32>,
-    /// So do all that are not in use: they belong to other kinds of devices.
+    /// Whether minors outside `known` stay accessible, because they belong to other kinds of devices.
     #[serde(default)]
     pub others_open: bool,
 }
 
 impl DeniedDevices {
-    /// All but these.
+    /// Denies all minors except `open`.
     pub fn all_except(major: u32, open: Vec<u32>, known: Vec<u32>) -> Self {
         Self { major, open, known, others_open: false }
     }
 
-    /// These alone, but for those that are open.
+    /// Denies only the `known` minors that are not in `open`.
     pub fn only(major: u32, known: Vec<u32>, open: Vec<u32>) -> Self {
         Self { major, open, known, others_open: true }
     }
 
-    /// Those of the known ones that are closed.
+    /// The known minors that are denied.
     pub fn named(&self) -> impl Iterator<Item = u32> {
         self.known.iter().copied().filter(move |minor| !self.open.contains(minor))
     }
@@ -299,7 +300,7 @@ pub enum Cause {
     Stopped,
     TimeLimit,
     LeaseEnd,
-    /// A shutdown or a user told the shim to end. On disk and on the wire this is LeaseEnd, which every release reads:
+    /// A shutdown or a user signalled the shim. On disk and on the wire this is LeaseEnd, which every release reads:
     /// the work counts as lost, whatever the exit code.
     #[serde(rename(serialize = "LeaseEnd"))]
     Interrupted,
@@ -395,11 +396,11 @@ pub struct PackedExits {
     pub exits: BTreeMap<String, ExitRecord>,
 }
 
-/// A rank's outcome that the disk refuses; its shim holds it in the control page.
+/// An outcome that could not be written to disk, and that the shim publishes in the control page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnsavedOutcome {
     pub outcome: Outcome,
-    /// Why the disk refuses it; 0 = not known.
+    /// The write error; 0 = unknown.
     pub errno: i32,
 }
 
@@ -422,19 +423,20 @@ impl UnsavedOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pid {
     pub number: i32,
-    /// Clock ticks since boot by the machine's own clock; field 22 of /proc/PID/stat is by that of its reader.
+    /// The start time in clock ticks since boot, without the reader's time namespace offset that /proc/PID/stat
+    /// includes.
     pub start: u64,
 }
 
 /// Milliseconds of a clock tick in /proc.
 pub(crate) const TICK_MS: i64 = 10;
 
-/// Those of /proc/PID/stat from the third on. The second is the command's name in parentheses, and may hold blanks and parentheses.
+/// The fields of /proc/PID/stat from the third on. The second, the command name, may contain spaces and parentheses.
 pub(crate) fn stat_fields(stat: &str) -> impl Iterator<Item = &str> {
     stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace()
 }
 
-/// Whether it is a zombie. A process whose first thread alone has ended looks like one.
+/// Whether all threads have exited. A process whose main thread alone has exited also shows as a zombie.
 pub(crate) fn has_ended(stat: &str) -> bool {
     let mut fields = stat_fields(stat);
     matches!(fields.next(), Some("Z" | "X")) && matches!(fields.nth(16), Some("0" | "1"))
@@ -575,7 +577,7 @@ impl ExitRecord {
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join(EXIT);
         let mut bytes = serde_json::to_vec(self)?;
-        // Blanks cost less than to shorten the file.
+        // Padding is cheaper than truncating the file.
         bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);
