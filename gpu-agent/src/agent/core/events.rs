@@ -24,7 +24,7 @@ pub struct AttemptListing {
 pub struct Launch {
     pub lease: v1::DesiredLease,
     pub body: v1::JobBody,
-    /// Of its container; `None` = it has none.
+    /// The attempt's container, if it has one.
     pub root: Option<ContainerRoot>,
     /// ms of CLOCK_BOOTTIME.
     pub deadline: u64,
@@ -97,15 +97,16 @@ pub enum Event {
         part: Part,
         deadline: u64,
     },
-    /// A user whose jobs were refused has an account here now. The next registration lets them come again.
+    /// A user whose jobs were refused now has an account here. The next registration readmits those jobs.
     AccountFound,
-    /// What jobs lacked is here now, or may be; or the last job that no PID namespace held is gone. The next registration says so.
+    /// A missing prerequisite may be available again, or the last job without a PID namespace has ended. The next
+    /// registration reports it.
     Regained,
     /// The advertised address has changed. The next registration reports it.
     Moved,
     /// The available container runtime has changed. The next registration reports it.
     Equipped(Option<RuntimeKind>),
-    /// One answer per item: the refusal, or empty = recorded.
+    /// One result per report item: the rejection reason, or empty if it was recorded.
     Reported(Vec<String>),
     /// The leader may or may not have recorded the report; `stale_epoch`: it was refused because a newer registration
     /// exists.
@@ -137,7 +138,7 @@ pub enum Action {
         tokens: Vec<u64>,
     },
     Fetch(Vec<u64>),
-    /// Unpack the upload of this attempt and make its container. It starts once they are there.
+    /// Unpack the attempt's upload and create its container, both of which must precede the launch.
     Contain {
         token: u64,
         body: Box<v1::JobBody>,
@@ -154,7 +155,7 @@ pub enum Action {
         token: u64,
         deadline: u64,
     },
-    /// The barrier is open, for ranks on so many machines.
+    /// The barrier has opened for a gang that spans `nodes` nodes.
     Open {
         token: u64,
         nodes: u32,

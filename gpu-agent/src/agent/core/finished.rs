@@ -36,7 +36,7 @@ pub fn age_exits(exits: &mut [v1::RankExit], passed: u64) {
     exits.iter_mut().for_each(|exit| add_elapsed(&mut exit.ended_ago_ms, passed));
 }
 
-/// 0 = not known, and stays so.
+/// Increases an age, unless it is 0 (unknown).
 pub fn add_elapsed(ago_ms: &mut u64, passed: u64) {
     if *ago_ms > 0 {
         *ago_ms += passed;

@@ -19,7 +19,7 @@ pub enum Probe {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
-    /// The leader weighs findings.
+    /// Whether the leader takes findings into account.
     is_enabled: bool,
     /// The attempt has failed, here or on another node.
     has_failed: bool,

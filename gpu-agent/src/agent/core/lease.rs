@@ -1,8 +1,20 @@
-//! Leases of this machine's attempts: heartbeats and deadlines. Pure; `now` is ms of CLOCK_BOOTTIME.
+//! Tracks heartbeats and the lease deadlines of this node's attempts. Pure; `now` is ms of CLOCK_BOOTTIME.
 //!
-//! Safety rests on this inequality: an acknowledgement of a heartbeat *sent* at `s` moves a deadline to `s + ttl`; the
-//! leader received that heartbeat at `r >= s`, and ends the lease at `r + ttl x 1.01 + margin` at the earliest. So,
-//! with clock rates within 1 %, the processes are dead before their GPUs are granted again.
+//! # Protocol
+//!
+//! The agent numbers the heartbeats of each epoch and records their send times. The leader's acknowledgement names a
+//! heartbeat and the tokens that it renews. The agent passes the new deadlines to the shims, which enforce them even if
+//! the agent dies. A new attempt's deadline counts from the last acknowledged heartbeat.
+//!
+//! Acknowledging a heartbeat *sent* at `s` moves a deadline to `s + ttl`. The leader received that heartbeat at
+//! `r >= s`, and ends the lease at `r + ttl x 1.01 + margin` at the earliest. So, with clock rates within 1 %, the
+//! processes are dead before their GPUs are granted again.
+//!
+//! # Invariants
+//!
+//! - Deadlines count from the send time, so a delayed acknowledgement gains no time.
+//! - An acknowledgement never shortens a lease or revives an expired one.
+//! - An attempt starts only after an acknowledgement in the current epoch, and with more than its grace period left.
 
 use std::collections::{BTreeMap, VecDeque};
 

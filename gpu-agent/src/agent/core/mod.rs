@@ -34,7 +34,7 @@ const MAX_MISSED_HEARTBEATS: u64 = 2;
 /// The same limit as a share of the shortest lease on this machine: the rest of the lease must suffice to find the next
 /// leader. It doubles with each consecutive timeout, since the leader may be slow and not dead.
 const ACK_TIMEOUT_LEASE_DIVISOR: u64 = 8;
-/// With more attempts than this on their way to a start, reports wait a millisecond for each, up to a limit.
+/// With more launches than this in progress, reports are delayed by 1 ms per launch, up to a limit.
 const BATCH_THRESHOLD: u64 = 8;
 const MAX_BATCH_DELAY_MS: u64 = 100;
 /// Interval of registrations while an attempt is undecided.
@@ -47,7 +47,7 @@ pub const MAX_FINISHED: usize = 1_000;
 enum Registration {
     /// Wanted; the request is sent when the retry is due.
     Due,
-    Asked(AttemptListing),
+    InFlight(AttemptListing),
     Done,
 }
 
@@ -91,15 +91,15 @@ pub struct Core {
     next_beat: u64,
     last_beat: u64,
     /// Since when this session waits for an acknowledgement; `None` = its newest heartbeat is acknowledged.
-    unheard_since: Option<u64>,
+    unacked_since: Option<u64>,
     /// Consecutive acknowledgement timeouts.
-    silences: u32,
+    ack_timeouts: u32,
     /// Highest (generation, index) of an accepted desired set.
     seen: (u32, u64),
     desired: Option<Vec<v1::DesiredLease>>,
     parts: BTreeMap<u64, Part>,
     finished: BTreeMap<u64, Finished>,
-    /// Until they are [`Event::Found`].
+    /// Attempts whose state is unknown until [`Event::Found`].
     left_alone: UnresolvedAttempts,
     /// See [`Event::Undecided`], and when to register again for a decision.
     undecided: Vec<u64>,
@@ -134,8 +134,8 @@ impl Core {
             connected: false,
             next_beat: 0,
             last_beat: 0,
-            unheard_since: None,
-            silences: 0,
+            unacked_since: None,
+            ack_timeouts: 0,
             seen,
             desired: None,
             parts: BTreeMap::new(),
@@ -154,7 +154,7 @@ impl Core {
         }
     }
 
-    /// Takes over an attempt found on disk when the agent started. `settled`: the leader has its end.
+    /// Adopts an attempt found on disk at startup. `settled`: the leader has acknowledged its end.
     pub fn adopt(&mut self, token: u64, part: Part, deadline: u64, settled: bool, now: u64) {
         if settled {
             self.finish(token, Finished::from_part(&part, now));
@@ -202,7 +202,8 @@ impl Core {
         self.parts.get(&token)
     }
 
-    /// All such parts. Each TTL covers the part's deadline, which an earlier agent may have set with an extended lease.
+    /// The parts whose end is not acknowledged. Each TTL covers the part's deadline, which an earlier agent may have
+    /// set with an extended lease.
     pub fn unsettled(&self, now: u64) -> BTreeMap<u64, Part> {
         let mut parts = self.parts.clone();
         for (token, part) in &mut parts {
@@ -229,7 +230,7 @@ impl Core {
         }
     }
 
-    /// Counts how much a GPU is used for the attempt that runs there.
+    /// Records a GPU load sample for the attempts on that GPU.
     pub fn record_load(&mut self, gpu: &str, load: Load) {
         self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.record_load(load));
     }
@@ -301,7 +302,7 @@ impl Core {
         match self.registration {
             Registration::Done => true,
             Registration::Due => self.epoch > 0 && !self.is_stale,
-            Registration::Asked(_) => false,
+            Registration::InFlight(_) => false,
         }
     }
 
@@ -312,7 +313,9 @@ impl Core {
             wake = wake.min(self.register_retry.at);
         }
         if self.connected {
-            wake = wake.min(self.next_beat).min(self.unheard_since.map_or(wake, |since| since + self.patience() + 1));
+            wake = wake
+                .min(self.next_beat)
+                .min(self.unacked_since.map_or(wake, |since| since + self.ack_timeout_ms() + 1));
         }
         if self.serves() {
             wake = wake.min(self.report_at().unwrap_or(wake));
@@ -342,7 +345,7 @@ impl Core {
                 // The old set may name attempts that have ended since, so the session waits for the leader's present
                 // set.
                 self.desired = None;
-                self.unheard_since = None;
+                self.unacked_since = None;
                 self.next_beat = now;
             }
             Event::Disconnected => {
@@ -428,7 +431,7 @@ impl Core {
     }
 
     fn registered(&mut self, reply: v1::RegisterReply, now: u64, actions: &mut Vec<Action>) {
-        let Registration::Asked(listing) = std::mem::replace(&mut self.registration, Registration::Done) else {
+        let Registration::InFlight(listing) = std::mem::replace(&mut self.registration, Registration::Done) else {
             return;
         };
         if reply.incarnation < self.seen.0 {
@@ -454,22 +457,22 @@ impl Core {
             self.desired = None;
             self.finished.retain(|_, end| !end.exits.is_empty());
         }
-        let mut told = listing.dead;
-        told.retain(|token| self.parts.remove(token).is_some());
-        for token in &told {
+        let mut settled = listing.dead;
+        settled.retain(|token| self.parts.remove(token).is_some());
+        for token in &settled {
             // Remembered, so that an older set that still names the attempt does not start it again.
             self.finish(*token, Finished { at: now, ..Finished::default() });
         }
         for finished in listing.finished {
             if let Some(part) = self.parts.remove(&finished.token) {
                 self.finish(finished.token, Finished::from_part(&part, now));
-                told.push(finished.token);
+                settled.push(finished.token);
             }
         }
-        for token in &told {
+        for token in &settled {
             self.keeper.release(*token);
         }
-        actions.push(Action::Forget(told));
+        actions.push(Action::Forget(settled));
         self.connected = false;
         actions.push(Action::Connect);
     }
@@ -479,8 +482,8 @@ impl Core {
         match message.what {
             Some(What::Ack(ack)) if ack.epoch == self.epoch && ack.incarnation >= self.seen.0 => {
                 let is_newest = ack.heartbeat >= self.keeper.number();
-                self.unheard_since = (!is_newest).then_some(now);
-                self.silences = 0;
+                self.unacked_since = (!is_newest).then_some(now);
+                self.ack_timeouts = 0;
                 self.nodes = ack.nodes;
                 self.beat_first = false;
                 let moved = self.keeper.acked(ack.heartbeat, &ack.tokens, now);
@@ -511,7 +514,7 @@ impl Core {
                 if let Some(part) = self.parts.get_mut(&lease.token) {
                     part.inspection.update(lease);
                 }
-                // This agent has forgotten a start of its own: the machine was set back to a snapshot with its memory.
+                // The agent has no record of an attempt that it started: the node was reverted to a memory snapshot.
                 if begun.contains(&lease.token) && self.is_to_start(lease) {
                     self.finish(lease.token, Finished { at: now, ..Finished::default() });
                     self.want_registration();
@@ -534,12 +537,12 @@ impl Core {
     }
 
     fn reported(&mut self, refusals: Vec<String>, now: u64) {
-        let asked = std::mem::take(&mut self.reporting);
-        if refusals.len() != asked.len() {
+        let sent = std::mem::take(&mut self.reporting);
+        if refusals.len() != sent.len() {
             self.report_retry.failed(now);
             return;
         }
-        // While many attempts wait for their start, the machine has work, and news can share an entry of the cluster's log.
+        // With many launches pending the node stays busy, so reports can wait and share a Raft entry.
         let launching = self.parts.values().filter(|part| part.ranks.contains(&RankState::Launching)).count() as u64;
         self.report_retry = Backoff {
             at: if launching > BATCH_THRESHOLD { now + launching.min(MAX_BATCH_DELAY_MS) } else { 0 },
@@ -547,15 +550,15 @@ impl Core {
         };
         // The registration under way, or the one since this report, lists the part in its old state: report again after
         // it.
-        if matches!(self.registration, Registration::Asked(_)) || self.reporting_epoch != self.epoch {
+        if matches!(self.registration, Registration::InFlight(_)) || self.reporting_epoch != self.epoch {
             return;
         }
         let stale = reason::EPOCH_STALE.name;
-        for ((token, say), refusal) in asked.iter().zip(&refusals) {
+        for ((token, kind), refusal) in sent.iter().zip(&refusals) {
             if refusal == stale {
                 self.epoch_is_stale();
             } else if let Some(part) = self.parts.get_mut(token) {
-                part.acknowledge(say);
+                part.acknowledge(kind);
             }
         }
     }
@@ -608,7 +611,7 @@ impl Core {
     fn register_if_due(&mut self, now: u64, actions: &mut Vec<Action>) {
         if self.registration == Registration::Due && now >= self.register_retry.at {
             let listing = self.listing(now);
-            self.registration = Registration::Asked(listing.clone());
+            self.registration = Registration::InFlight(listing.clone());
             actions.push(Action::Register(listing));
         }
     }
@@ -740,9 +743,9 @@ impl Core {
         if !self.connected || self.is_stale {
             return;
         }
-        if self.unheard_since.is_some_and(|since| now.saturating_sub(since) > self.patience()) {
-            self.unheard_since = Some(now);
-            self.silences += 1;
+        if self.unacked_since.is_some_and(|since| now.saturating_sub(since) > self.ack_timeout_ms()) {
+            self.unacked_since = Some(now);
+            self.ack_timeouts += 1;
             actions.push(Action::Doubt);
             return;
         }
@@ -751,7 +754,7 @@ impl Core {
         if now >= self.next_beat || urgent {
             self.next_beat = now + self.heartbeat_ms;
             self.last_beat = now;
-            self.unheard_since.get_or_insert(now);
+            self.unacked_since.get_or_insert(now);
             let tokens = self.parts.iter().filter(|(_, part)| part.is_alive()).map(|(token, _)| *token).collect();
             actions.push(Action::Heartbeat { number: self.keeper.beat(now), tokens });
         }
@@ -771,11 +774,11 @@ impl Core {
     }
 
     /// How long a heartbeat may stay unacknowledged, in ms.
-    fn patience(&self) -> u64 {
+    fn ack_timeout_ms(&self) -> u64 {
         let most = MAX_MISSED_HEARTBEATS * self.heartbeat_ms;
         let shortest = self.parts.values().filter(|part| part.is_alive()).map(|part| part.ttl_ms).min();
         shortest.map_or(most, |ttl_ms| {
-            (ttl_ms / ACK_TIMEOUT_LEASE_DIVISOR).saturating_mul(1 << self.silences.min(16)).min(most)
+            (ttl_ms / ACK_TIMEOUT_LEASE_DIVISOR).saturating_mul(1 << self.ack_timeouts.min(16)).min(most)
         })
     }
 
@@ -798,10 +801,10 @@ impl Core {
         if now < self.report_retry.at || self.report_at().is_none_or(|at| now < at) {
             return;
         }
-        let due = |(token, part): (&u64, &Part)| part.due().into_iter().map(|say| (*token, say)).collect::<Vec<_>>();
+        let due = |(token, part): (&u64, &Part)| part.due().into_iter().map(|kind| (*token, kind)).collect::<Vec<_>>();
         self.reporting = self.reportable().flat_map(due).collect();
         self.reporting_epoch = self.epoch;
-        let items = self.reporting.iter().map(|(token, say)| self.parts[token].item(*token, say, now)).collect();
+        let items = self.reporting.iter().map(|(token, kind)| self.parts[token].item(*token, kind, now)).collect();
         actions.push(Action::Report(items));
     }
 }

@@ -1,6 +1,6 @@
-//! One attempt's part on this machine, and what the leader must still be told about it. Pure.
+//! One attempt's part on this node, and its pending reports to the leader. Pure.
 //!
-//! Reports are derived from the state, not queued, so an unanswered report is found again.
+//! Reports are derived from the state, not queued, so an unacknowledged report is regenerated.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -20,7 +20,7 @@ const HUNG: &str = "access to the job's directory or command hangs: check its fi
 /// Longest explanation of a failed launch, in characters.
 const MAX_FAILURE_CHARS: usize = 500;
 
-/// What an attempt's container has for its ranks.
+/// The file system and environment that a container provides to its ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerRoot {
     /// The process that holds its file system.
@@ -29,7 +29,7 @@ pub struct ContainerRoot {
     pub env: BTreeMap<String, String>,
 }
 
-/// How far the container of an attempt is.
+/// Progress in preparing an attempt's upload and container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Container {
     /// Its upload or its image is not here yet.
@@ -138,7 +138,7 @@ pub struct Part {
     pub share_used_mib: u64,
     /// The GPU memory for which it was killed, more than its share; 0 = it was not.
     overrun_mib: u64,
-    /// Others, as in the lease.
+    /// Devices other than GPUs, as in the lease.
     pub devices: HashMap<String, u64>,
     pub ttl_ms: u64,
     pub grace_ms: u64,
@@ -159,13 +159,13 @@ pub struct Part {
     /// The grace period of that stop.
     pub stop_grace_ms: u64,
     pub inspection: Inspection,
-    /// Of its container, once that is made.
+    /// Set once the container has been created.
     pub root: Option<ContainerRoot>,
     /// Its upload and its container are ready.
     pub is_prepared: bool,
     /// Why it can't reach the machine of rank 0.
     pub apart: Option<String>,
-    /// What this machine lacks for it; may be empty.
+    /// The prerequisite that this node lacks; may be empty.
     lacks: Option<String>,
     /// The image of its container is not here yet.
     fetches: bool,
@@ -174,7 +174,7 @@ pub struct Part {
     /// When the last rank started, in ms of CLOCK_BOOTTIME; 0 = not yet, or not known.
     started_at: u64,
     on_gpus: GpuUsage,
-    told: Acknowledged,
+    acked: Acknowledged,
 }
 
 /// How the part has used its GPUs since this agent started.
@@ -214,7 +214,7 @@ impl Part {
             is_task: lease.array_job_id != 0,
             started_at: 0,
             on_gpus: GpuUsage::default(),
-            told: Acknowledged::default(),
+            acked: Acknowledged::default(),
         }
     }
 
@@ -240,7 +240,7 @@ impl Part {
         }
     }
 
-    /// Does not start it, as this machine lacks what it needs.
+    /// Fails the launch because this node lacks a prerequisite.
     pub fn decline(&mut self, UnmetRequirement { what, why }: UnmetRequirement) {
         self.ranks.fill(RankState::Ended(Outcome::LaunchFailed { node_fault: true, in_vain: false, why }));
         self.lacks = Some(what);
@@ -259,7 +259,7 @@ impl Part {
         self.gpus.iter().any(|own| own == gpu)
     }
 
-    /// Whether processes of it ran here, which may have left something on its GPUs.
+    /// Whether any process ran here, and so may have left state on the GPUs.
     pub fn has_run(&self) -> bool {
         self.ranks.iter().any(|rank| *rank == RankState::Vanished || rank.exit().is_some())
     }
@@ -314,7 +314,7 @@ impl Part {
 
     /// The part has ended, and the leader knows.
     pub fn is_settled(&self) -> bool {
-        !self.is_alive() && self.told.over
+        !self.is_alive() && self.acked.over
     }
 
     /// The failed launch to report, if there is one.
@@ -388,7 +388,7 @@ impl Part {
             && self.ranks.iter().filter_map(RankState::exit).any(|(_, cause, _)| cause == Cause::Stopped.as_str())
     }
 
-    /// What the ranks used that have ended.
+    /// The total resource usage of the ranks that have exited.
     pub fn consumed(&self) -> v1::Consumption {
         let GpuUsage { looks, busy_sum, peak_mib } = self.on_gpus;
         let mut sum = v1::Consumption {
@@ -412,33 +412,34 @@ impl Part {
         sum
     }
 
-    /// Everything that the leader has not answered yet, in the order in which it happened.
+    /// The unacknowledged reports, in chronological order.
     pub fn due(&self) -> Vec<ReportKind> {
-        let mut says = Vec::new();
+        let mut reports = Vec::new();
         if self.is_preparing() {
-            says.extend((self.fetches && !self.told.fetching).then_some(ReportKind::Fetching));
-            return says;
+            reports.extend((self.fetches && !self.acked.fetching).then_some(ReportKind::Fetching));
+            return reports;
         }
         if self.ranks.contains(&RankState::Launching) {
             // One rank may have ended while another's shim still starts; that end must be reported after Started.
-            return says;
+            return reports;
         }
-        says.extend(self.failure().filter(|_| !self.told.failed));
-        if !self.told.prepared && !self.open && self.ranks.iter().all(|rank| *rank == RankState::Waiting) {
-            says.push(ReportKind::Prepared { port: self.port });
+        reports.extend(self.failure().filter(|_| !self.acked.failed));
+        if !self.acked.prepared && !self.open && self.ranks.iter().all(|rank| *rank == RankState::Waiting) {
+            reports.push(ReportKind::Prepared { port: self.port });
         }
-        if !self.told.started && self.has_started() {
-            says.push(ReportKind::Started { port: self.port });
+        if !self.acked.started && self.has_started() {
+            reports.push(ReportKind::Started { port: self.port });
         }
         let over = !self.is_alive() && !self.is_dead() && !self.inspection.is_pending();
-        let untold = |local: &u32| !self.told.exits.contains(local) && self.ranks[*local as usize].exit().is_some();
-        let exited: Vec<u32> = (0..self.ranks.len() as u32).filter(untold).collect();
+        let is_unacked =
+            |local: &u32| !self.acked.exits.contains(local) && self.ranks[*local as usize].exit().is_some();
+        let exited: Vec<u32> = (0..self.ranks.len() as u32).filter(is_unacked).collect();
         if !exited.is_empty() {
-            says.push(ReportKind::Exited { ranks: exited, released: over });
-        } else if over && !self.told.over {
-            says.push(ReportKind::Released);
+            reports.push(ReportKind::Exited { ranks: exited, released: over });
+        } else if over && !self.acked.over {
+            reports.push(ReportKind::Released);
         }
-        says
+        reports
     }
 
     /// When its pending updates justify a report of their own; `None` = there are none.
@@ -451,23 +452,23 @@ impl Part {
     }
 
     /// The leader has recorded the report, or rejected it permanently.
-    pub fn acknowledge(&mut self, say: &ReportKind) {
-        match say {
-            ReportKind::Fetching => self.told.fetching = true,
-            ReportKind::Prepared { .. } => self.told.prepared = true,
-            ReportKind::Started { .. } => self.told.started = true,
-            ReportKind::LaunchFailed { .. } => self.told.failed = true,
+    pub fn acknowledge(&mut self, kind: &ReportKind) {
+        match kind {
+            ReportKind::Fetching => self.acked.fetching = true,
+            ReportKind::Prepared { .. } => self.acked.prepared = true,
+            ReportKind::Started { .. } => self.acked.started = true,
+            ReportKind::LaunchFailed { .. } => self.acked.failed = true,
             ReportKind::Exited { ranks, released } => {
-                self.told.exits.extend(ranks);
-                self.told.over |= released;
+                self.acked.exits.extend(ranks);
+                self.acked.over |= released;
             }
-            ReportKind::Released => self.told.over = true,
+            ReportKind::Released => self.acked.over = true,
         }
     }
 
-    pub fn item(&self, token: u64, say: &ReportKind, now: u64) -> v1::ReportItem {
+    pub fn item(&self, token: u64, kind: &ReportKind, now: u64) -> v1::ReportItem {
         use v1::report_item::What;
-        let what = match say {
+        let what = match kind {
             ReportKind::Fetching => What::Fetching(v1::Fetching {}),
             ReportKind::Prepared { port } => What::Prepared(v1::Prepared { port: *port }),
             ReportKind::Started { port } => {
@@ -515,20 +516,23 @@ mod tests {
     }
 
     #[test]
-    fn a_start_and_an_exit_that_were_never_answered_are_told_in_order() {
+    fn an_unacknowledged_start_and_exit_are_reported_in_order() {
         let mut part = part(1);
         part.open = true;
         part.ranks[0] = exited(0);
-        let says = part.due();
-        assert_eq!(says, vec![ReportKind::Started { port: 0 }, ReportKind::Exited { ranks: vec![0], released: true }]);
-        for say in &says {
-            part.acknowledge(say);
+        let reports = part.due();
+        assert_eq!(
+            reports,
+            vec![ReportKind::Started { port: 0 }, ReportKind::Exited { ranks: vec![0], released: true }]
+        );
+        for kind in &reports {
+            part.acknowledge(kind);
         }
         assert!(part.due().is_empty() && part.is_settled());
     }
 
     #[test]
-    fn each_exit_is_told_at_once_and_the_last_one_releases() {
+    fn each_exit_is_reported_at_once_and_the_last_one_releases() {
         let mut part = part(2);
         part.open = true;
         part.ranks = vec![RankState::Started, exited(3)];
@@ -539,9 +543,9 @@ mod tests {
         part.ranks[0] = exited(0);
         let last = ReportKind::Exited { ranks: vec![0], released: true };
         assert_eq!(part.due(), vec![last.clone()]);
-        let Some(v1::report_item::What::Exited(told)) = part.item(9, &last, 9_070).what else { panic!("an exit") };
+        let Some(v1::report_item::What::Exited(report)) = part.item(9, &last, 9_070).what else { panic!("an exit") };
         let consumed = v1::Consumption { peak_mem_mib: 100, cpu_ms: 60, ..Default::default() };
-        assert_eq!(told.consumed, Some(consumed), "of both ranks");
+        assert_eq!(report.consumed, Some(consumed), "of both ranks");
         part.ranks[1] = exited(9);
         assert_eq!(part.consumed().starved_rank, Some(5));
         part.ranks[1] = exited(3);
@@ -589,12 +593,12 @@ mod tests {
         for news in [RankState::Waiting, RankState::Hung, RankState::Started] {
             part.ranks[0].advance(news);
         }
-        let says = part.due();
-        assert!(matches!(&says[..], [ReportKind::LaunchFailed { node_fault: false, .. }]), "{says:?}");
+        let reports = part.due();
+        assert!(matches!(&reports[..], [ReportKind::LaunchFailed { node_fault: false, .. }]), "{reports:?}");
         assert!(part.is_alive());
         part.ranks[0].advance(exited(0));
-        assert_eq!(part.due(), [says[0].clone(), ReportKind::Released], "not told yet, and over");
-        part.acknowledge(&says[0]);
+        assert_eq!(part.due(), [reports[0].clone(), ReportKind::Released], "not told yet, and over");
+        part.acknowledge(&reports[0]);
         assert_eq!(part.due(), [ReportKind::Released]);
     }
 

@@ -93,7 +93,7 @@ fn stop(steps: &mut Vec<Step>, token: u64, part: &Part, (signal, grace_ms): (u8,
     }
 }
 
-/// A preempted job may have asked for a signal of its own, on which it saves its work.
+/// A preempted job gets its checkpoint signal, if it requested one.
 fn signal_of(lease: &DesiredLease) -> u8 {
     match u8::try_from(lease.checkpoint_signal) {
         Ok(signal) if signal > 0 && lease.stop == PREEMPTED => signal,
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_time_limit_is_told_once_the_shims_are_there() {
+    fn a_changed_time_limit_is_sent_once_the_shims_exist() {
         let old = lease(1);
         let new = [DesiredLease { limit_ms: 9_000, ..lease(1) }];
         assert_eq!(reconcile(&new, &with(&old, RankState::Launching), never), vec![]);
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_preemption_is_told_by_the_jobs_own_signal() {
+    fn only_a_preemption_uses_the_checkpoint_signal() {
         for (stop, signal) in [("PREEMPTED", 10), ("CANCELLED", 15), ("LOST", 15)] {
             let want = [DesiredLease { stop: stop.into(), checkpoint_signal: 10, ..lease(1) }];
             let steps = reconcile(&want, &with(&want[0], RankState::Started), never);

@@ -124,7 +124,7 @@ fn running(token: u64) -> Core {
 }
 
 #[test]
-fn a_lease_is_fetched_launched_started_and_its_end_told() {
+fn a_lease_is_fetched_launched_started_and_its_end_reported() {
     let mut core = core();
     assert_eq!(core.step(desired(5, vec![lease(7)]), 1_100), vec![Action::Fetch(vec![7])]);
     let actions = core.step(Event::Bodies(vec![body(7)]), 1_200);
@@ -167,27 +167,27 @@ fn an_attempt_with_an_image_starts_once_its_container_is_made() {
 
     let mut core = contained();
     let failure = Failure { node_fault: false, in_vain: true, why: "no such image".into() };
-    let told = items(&core.step(event(Container::Failed(failure)), 1_100));
-    assert!(matches!(told[0].what, Some(report_item::What::LaunchFailed(_))), "{told:?}");
-    assert!(matches!(told[1].what, Some(report_item::What::Released(_))), "{told:?}");
+    let reports = items(&core.step(event(Container::Failed(failure)), 1_100));
+    assert!(matches!(reports[0].what, Some(report_item::What::LaunchFailed(_))), "{reports:?}");
+    assert!(matches!(reports[1].what, Some(report_item::What::Released(_))), "{reports:?}");
 
     let mut core = contained();
-    let told = items(&core.step(desired(6, vec![]), 1_100));
-    assert!(matches!(told[0].what, Some(report_item::What::Released(_))), "{told:?}");
+    let reports = items(&core.step(desired(6, vec![]), 1_100));
+    assert!(matches!(reports[0].what, Some(report_item::What::Released(_))), "{reports:?}");
     assert_eq!(core.step(Event::Reported(vec![String::new()]), 1_100), vec![Action::Forget(vec![7])]);
     assert_eq!(core.step(event(Container::Made(root)), 1_200), vec![], "too late");
 }
 
 #[test]
-fn an_end_that_comes_before_its_launch_is_told_stands() {
+fn an_end_that_comes_before_its_launch_is_reported_stands() {
     let mut core = core();
     core.step(desired(5, vec![v1::DesiredLease { ranks: 2, ..lease(7) }]), 1_000);
     core.step(Event::Bodies(vec![body(7)]), 1_000);
     assert_eq!(core.step(Event::Rank { token: 7, local: 0, rank: ended(0) }, 1_100), vec![]);
     let launched = Event::Launched { token: 7, port: 1, ranks: vec![RankState::Started, RankState::Started] };
-    let told = items(&core.step(launched, 1_200));
-    assert!(matches!(told[0].what, Some(report_item::What::Started(_))), "{told:?}");
-    assert!(matches!(told[1].what, Some(report_item::What::Exited(_))), "{told:?}");
+    let reports = items(&core.step(launched, 1_200));
+    assert!(matches!(reports[0].what, Some(report_item::What::Started(_))), "{reports:?}");
+    assert!(matches!(reports[1].what, Some(report_item::What::Exited(_))), "{reports:?}");
     core.step(Event::Reported(vec![String::new(); 2]), 1_200);
     let actions = core.step(Event::Rank { token: 7, local: 1, rank: ended(0) }, 1_300);
     let Some(report_item::What::Exited(exited)) = items(&actions)[0].what.clone() else { panic!("{actions:?}") };
@@ -292,7 +292,7 @@ fn a_lease_must_be_renewed_before_its_grace_period() {
     assert_eq!(left, [Some(8_000), Some(0)]);
 }
 
-/// With a lease of 10 s, the rank is told to end 7.5 s after the last acknowledged heartbeat.
+/// With a lease of 10 s, the rank is signalled 7.5 s after the last acknowledged heartbeat.
 #[test]
 fn a_short_lease_leaves_time_to_find_the_next_leader() {
     let mut core = running(7);
@@ -375,14 +375,14 @@ fn a_report_without_an_answer_is_made_again_after_a_growing_wait() {
 }
 
 #[test]
-fn a_start_that_is_told_late_says_how_long_ago_it_was() {
+fn a_start_that_is_reported_late_says_how_long_ago_it_was() {
     let mut core = core();
     core.step(desired(5, vec![lease(7)]), 1_000);
     core.step(Event::Bodies(vec![body(7)]), 1_000);
     core.step(Event::Launched { token: 7, port: 1, ranks: vec![RankState::Started] }, 1_100);
     core.step(Event::ReportFailed { stale_epoch: false }, 1_200);
-    let told = items(&core.step(Event::Tick, 9_100));
-    let Some(report_item::What::Started(started)) = &told[0].what else { panic!("{told:?}") };
+    let reports = items(&core.step(Event::Tick, 9_100));
+    let Some(report_item::What::Started(started)) = &reports[0].what else { panic!("{reports:?}") };
     assert_eq!(started.started_ago_ms, 8_000);
 }
 
@@ -422,7 +422,7 @@ fn a_registration_lists_what_runs_what_ended_and_what_is_dead() {
 }
 
 #[test]
-fn a_shim_that_vanished_is_told_by_a_new_registration_once_the_rest_is_gone() {
+fn a_shim_that_vanished_is_reported_by_a_new_registration_once_the_rest_is_gone() {
     let mut core = core();
     core.step(desired(5, vec![v1::DesiredLease { ranks: 2, ..lease(7) }]), 1_000);
     core.step(Event::Bodies(vec![body(7)]), 1_000);
@@ -451,7 +451,7 @@ fn an_overtaken_registration_is_written_anew_after_the_one_that_came_first() {
 
 /// Otherwise the leader would keep what the registration listed as an orphan whose end is never reported.
 #[test]
-fn an_end_that_is_answered_while_a_registration_is_under_way_is_told_again_after_it() {
+fn an_end_that_is_answered_while_a_registration_is_under_way_is_reported_again_after_it() {
     let failed = |core: &mut Core| {
         core.step(desired(5, vec![lease(7)]), 1_000);
         core.step(Event::Bodies(vec![body(7)]), 1_000);
@@ -461,14 +461,14 @@ fn an_end_that_is_answered_while_a_registration_is_under_way_is_told_again_after
     let why = v1::Reregister { reason: "node 3 is not known here".into(), superseded: false };
     for answered_first in [true, false] {
         let mut core = core();
-        let said = failed(&mut core);
-        assert_eq!(said.len(), 2, "{said:?}");
+        let reports = failed(&mut core);
+        assert_eq!(reports.len(), 2, "{reports:?}");
         let listing = registers(&core.step(message(What::Reregister(why.clone())), 1_010)).unwrap();
         assert_eq!(listing.running.iter().map(|part| part.token).collect::<Vec<_>>(), [7]);
         let (answer, reply) = (Event::Reported(vec![String::new(); 2]), registered(2));
         let (first, then) = if answered_first { (answer, reply) } else { (reply, answer) };
         core.step(first, 1_020);
-        assert_eq!(items(&core.step(then, 1_030)), said, "answered first: {answered_first}");
+        assert_eq!(items(&core.step(then, 1_030)), reports, "answered first: {answered_first}");
     }
 }
 
@@ -495,7 +495,7 @@ fn an_agent_is_not_superseded_by_its_own_registration() {
 }
 
 #[test]
-fn an_attempt_that_may_be_alive_is_neither_taken_up_nor_told_as_gone() {
+fn an_attempt_that_may_be_alive_is_neither_taken_up_nor_reported_as_gone() {
     let mut core = Core::new((1, 0));
     core.mark_unresolved(7, None);
     let listing = registers(&core.step(Event::Tick, 0)).unwrap();
@@ -528,7 +528,7 @@ fn an_attempt_whose_records_can_not_be_read_is_awaited_for_a_lease_while_it_is_w
 }
 
 #[test]
-fn an_attempt_left_alone_is_told_as_dead_once_it_is_found_so() {
+fn an_attempt_left_alone_is_reported_as_dead_once_it_is_found_so() {
     let mut core = Core::new((1, 0));
     core.mark_unresolved(7, None);
     core.step(Event::Tick, 0);
@@ -542,7 +542,7 @@ fn an_attempt_left_alone_is_told_as_dead_once_it_is_found_so() {
 }
 
 #[test]
-fn a_found_account_is_told_by_a_registration() {
+fn a_found_account_is_reported_by_a_registration() {
     let mut core = core();
     assert_eq!(registers(&core.step(Event::Tick, 1_100)), None);
     assert!(registers(&core.step(Event::AccountFound, 1_200)).is_some());
@@ -561,15 +561,15 @@ fn a_machine_takes_another_address_while_no_job_runs_there() {
 }
 
 #[test]
-fn a_launch_that_failed_is_kept_by_a_registration_and_told_after_it() {
+fn a_launch_that_failed_is_kept_by_a_registration_and_reported_after_it() {
     let mut core = Core::new((1, 0));
     let failed = RankState::Ended(Outcome::LaunchFailed { node_fault: true, in_vain: false, why: "no space".into() });
     core.adopt(7, Part::new(&lease(7), failed), 0, false, 0);
     let listing = registers(&core.step(Event::Tick, 0)).unwrap();
     assert_eq!(listing.running.iter().map(|part| (part.token, part.started)).collect::<Vec<_>>(), vec![(7, false)]);
     assert!(listing.dead.is_empty() && listing.finished.is_empty());
-    let told = items(&core.step(registered(1), 10));
-    assert!(matches!(told[0].what, Some(report_item::What::LaunchFailed(_))), "{told:?}");
+    let reports = items(&core.step(registered(1), 10));
+    assert!(matches!(reports[0].what, Some(report_item::What::LaunchFailed(_))), "{reports:?}");
 }
 
 #[test]
@@ -596,16 +596,16 @@ fn the_start_of_a_task_waits_a_moment_for_its_end() {
         let mut core = core();
         core.step(desired(1, vec![v1::DesiredLease { array_job_id, ..lease(7) }]), 1_100);
         core.step(Event::Bodies(vec![body(7)]), 1_100);
-        let told = items(&core.step(Event::Launched { token: 7, port: 1, ranks: vec![RankState::Started] }, 1_200));
-        (core, told.len())
+        let reports = items(&core.step(Event::Launched { token: 7, port: 1, ranks: vec![RankState::Started] }, 1_200));
+        (core, reports.len())
     };
     assert_eq!(started(0).1, 1, "that of a job is told at once");
 
-    let (mut brief, told) = started(5);
-    assert_eq!(told, 0);
-    let told = items(&brief.step(Event::Rank { token: 7, local: 0, rank: ended(0) }, 1_202));
-    let told: Vec<_> = told.into_iter().filter_map(|item| item.what).collect();
-    assert!(matches!(told[..], [report_item::What::Started(_), report_item::What::Exited(_)]), "{told:?}");
+    let (mut brief, reports) = started(5);
+    assert_eq!(reports, 0);
+    let reports = items(&brief.step(Event::Rank { token: 7, local: 0, rank: ended(0) }, 1_202));
+    let reports: Vec<_> = reports.into_iter().filter_map(|item| item.what).collect();
+    assert!(matches!(reports[..], [report_item::What::Started(_), report_item::What::Exited(_)]), "{reports:?}");
 
     let (mut long, _) = started(5);
     assert_eq!(long.next_wake(1_200), 1_210);

@@ -28,7 +28,7 @@ struct World {
     alive: BTreeMap<u64, u64>,
     /// By token: the latest deadline that acknowledgements allow.
     allowed: BTreeMap<u64, u64>,
-    asked: Vec<Event>,
+    pending_events: Vec<Event>,
     reports: Vec<usize>,
     registering: bool,
 }
@@ -60,12 +60,14 @@ impl World {
                         let is_contained = self.contained.contains(&token) && !self.started.contains(&token);
                         let known = is_contained
                             || self.alive.contains_key(&token)
-                            || self.asked.iter().any(|event| is_of(event, token));
+                            || self.pending_events.iter().any(|event| is_of(event, token));
                         prop_assert!(known, "token {token} is asked for, but gone");
                     }
                     self.beats.push((self.epoch, number, self.now));
                 }
-                Action::Fetch(jobs) => self.asked.push(Event::Bodies(jobs.into_iter().map(any_body).collect())),
+                Action::Fetch(jobs) => {
+                    self.pending_events.push(Event::Bodies(jobs.into_iter().map(any_body).collect()))
+                }
                 Action::Contain { token, .. } => {
                     prop_assert!(self.contained.insert(token), "token {token} has two containers");
                     let made = match token.is_multiple_of(2) {
@@ -75,7 +77,7 @@ impl World {
                         }
                     };
                     let events = [Container::Fetching, made].map(|container| Event::Container { token, container });
-                    self.asked.extend(events);
+                    self.pending_events.extend(events);
                 }
                 Action::Launch { launches, .. } => {
                     for launch in launches {
@@ -88,7 +90,7 @@ impl World {
                         self.alive.insert(token, launch.deadline);
                         self.allowed.insert(token, launch.deadline);
                         let ranks = vec![RankState::Started];
-                        self.asked.push(Event::Launched { token, port: 1, ranks });
+                        self.pending_events.push(Event::Launched { token, port: 1, ranks });
                     }
                 }
                 Action::Extend { token, deadline } => {
@@ -102,11 +104,13 @@ impl World {
                 }
                 Action::Stop { token, .. } => {
                     if self.alive.remove(&token).is_some() {
-                        self.asked.push(Event::Rank { token, local: 0, rank: ended(15) });
+                        self.pending_events.push(Event::Rank { token, local: 0, rank: ended(15) });
                     }
                 }
                 Action::Report(items) => self.reports.push(items.len()),
-                Action::Probe { token, .. } => self.asked.push(Event::Probed { token, finding: v1::Finding::Node }),
+                Action::Probe { token, .. } => {
+                    self.pending_events.push(Event::Probed { token, finding: v1::Finding::Node })
+                }
                 Action::Open { .. } => {}
                 Action::Doubt | Action::Connect | Action::Forget(_) | Action::Leave(_) => {}
             }
@@ -150,7 +154,7 @@ impl World {
                 let rank = if pick.is_multiple_of(4) { RankState::Vanished } else { ended(pick as i32 % 3) };
                 Some(Event::Rank { token, local: 0, rank })
             }
-            8 if !self.asked.is_empty() => Some(self.asked.remove(pick % self.asked.len())),
+            8 if !self.pending_events.is_empty() => Some(self.pending_events.remove(pick % self.pending_events.len())),
             9 if !self.reports.is_empty() => {
                 let count = self.reports.remove(0);
                 Some(match pick % 5 {
@@ -192,7 +196,7 @@ proptest! {
                 world.alive.iter().filter(|(_, at)| **at <= world.now).map(|(token, _)| *token).collect();
             for token in due {
                 world.alive.remove(&token);
-                world.asked.push(Event::Rank { token, local: 0, rank: ended(9) });
+                world.pending_events.push(Event::Rank { token, local: 0, rank: ended(9) });
             }
             if let Some(event) = world.event(kind, pick) {
                 let actions = core.step(event, world.now);
