@@ -114,7 +114,7 @@ pub struct Options {
     pub frees_within: Duration,
     /// Devices beside the GPUs.
     pub devices: Vec<DeviceDeclaration>,
-    /// By which programs jobs may run in containers.
+    /// The container runtimes that jobs may use.
     pub containers: RuntimeChoice,
     /// Whether `srun` and `sbatch` may start their own containers, which need no engine.
     pub step_containers: bool,

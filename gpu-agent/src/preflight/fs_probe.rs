@@ -8,33 +8,33 @@ use rustix::io::Errno;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
-/// Threads that look at a time. All of them may wait for a file system that never answers.
+/// Maximum number of concurrent probes, all of which may block on a hung file system.
 const MAX_THREADS: usize = 64;
 
 pub enum ProbeResult<T> {
     Found(T),
     /// The file system does not answer.
     Silent,
-    /// All threads wait for others.
-    Unasked,
+    /// No thread or helper was available to run the probe.
+    NotRun,
 }
 
 impl<T> ProbeResult<T> {
     pub fn found(self) -> Option<T> {
         match self {
             Self::Found(found) => Some(found),
-            Self::Silent | Self::Unasked => None,
+            Self::Silent | Self::NotRun => None,
         }
     }
 }
 
-/// What `look` finds. `patience`: how long it may take.
+/// Runs `look` in a thread. `time_limit` applies separately to the wait for a thread and to the probe.
 pub async fn run_probe<T: Send + 'static>(
-    patience: Duration,
+    time_limit: Duration,
     look: impl FnOnce() -> T + Send + 'static,
 ) -> ProbeResult<T> {
     static FREE: Semaphore = Semaphore::const_new(MAX_THREADS);
-    let Ok(Ok(permit)) = timeout(patience, FREE.acquire()).await else { return ProbeResult::Unasked };
+    let Ok(Ok(permit)) = timeout(time_limit, FREE.acquire()).await else { return ProbeResult::NotRun };
     let (tell, answer) = oneshot::channel();
     let thread = std::thread::Builder::new().name("bystander".to_owned()).spawn(move || {
         let found = look();
@@ -42,9 +42,9 @@ pub async fn run_probe<T: Send + 'static>(
         let _ = tell.send(found);
     });
     if thread.is_err() {
-        return ProbeResult::Unasked;
+        return ProbeResult::NotRun;
     }
-    match timeout(patience, answer).await {
+    match timeout(time_limit, answer).await {
         Ok(Ok(found)) => ProbeResult::Found(found),
         _ => ProbeResult::Silent,
     }

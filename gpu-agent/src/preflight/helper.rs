@@ -20,7 +20,7 @@ use crate::job::ares_on_path::bin_dir;
 use crate::job::working_dir;
 use crate::sys::credentials::Credentials;
 
-/// How long one waits for its next question. Its fork counts only where tasks follow each other faster than this.
+/// How long a helper waits for another request. The cost of a fork matters only if tasks arrive faster than this.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Where the file system of the job's directory is mounted, or the first thing that is missing.
@@ -44,7 +44,7 @@ pub fn line_of(value: &impl Serialize) -> io::Result<Vec<u8>> {
     Ok(line)
 }
 
-/// The process: takes the question from its standard input, and prints what it finds.
+/// The helper's entry point: reads a request from stdin, and prints the result.
 pub fn main() -> io::Result<()> {
     let question: PreflightRequest = serde_json::from_reader(io::stdin())?;
     question.take_rights()?;

@@ -1,5 +1,5 @@
-//! File systems in which jobs have started here. If one of them is not mounted, it is certain that this machine lacks what a
-//! job needs there, whatever the others have: after a power cut the home directories may come back last, for all.
+//! Remembers the mounts on which jobs have started. If one is missing, the node is known to be at fault even when no
+//! other node has it: after a power cut, home directories may come back last on all of them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +18,7 @@ const MOUNT_TTL_MS: u64 = 30 * DAY_MS;
 /// How often a later use is written down.
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 
-/// Where they are mounted, with the time of their last use in ms since 1970. Clones share them.
+/// Mount points and their last use, in ms since 1970. Clones share the map.
 #[derive(Clone, Debug)]
 pub struct Mounts {
     path: PathBuf,
@@ -33,7 +33,7 @@ impl Mounts {
         Self { path, known: Arc::new(Mutex::new(known)) }
     }
 
-    /// A job starts in a directory of the file system that is mounted there.
+    /// Records that a job starts on the file system mounted at `point`.
     pub fn note(&self, point: PathBuf) {
         self.note_at(point, wall_ms());
     }
@@ -59,7 +59,7 @@ impl Mounts {
         }
     }
 
-    /// The place of a file system that this directory was on, and that is not mounted now.
+    /// A remembered mount point above `dir` that is no longer mounted.
     pub fn missing(&self, dir: &Path) -> Option<PathBuf> {
         let above: Vec<PathBuf> = self.known().keys().filter(|point| dir.starts_with(point)).cloned().collect();
         above.into_iter().find(|point| !is_mounted(point))

@@ -31,7 +31,7 @@ pub fn directory(body: &v1::JobBody) -> String {
     }
 }
 
-/// The first thing that is missing. `whose`: how texts call the job's user, and this machine's name. `program_dir` ends
+/// The first unmet requirement. `whose` holds the user and node names for messages. `program_dir` is the last entry of
 /// the job's PATH.
 pub fn first_unmet(body: &v1::JobBody, whose: (&str, &str), program_dir: &Path) -> Option<UnmetRequirement> {
     let node = whose.1;
@@ -89,7 +89,7 @@ fn of_path(body: &v1::JobBody, node: &str, program_dir: &Path) -> Option<UnmetRe
 /// The job's program or what a script needs to start, if it is not here.
 fn program(body: &v1::JobBody, path: &OsStr) -> Option<String> {
     let cwd = Path::new(&body.cwd);
-    // In its own directory, which is here, a file is missing everywhere.
+    // This node has the job's directory, so a file that is missing from it is missing on every node.
     let is_below = |file: &Path| body.cwd_inode != 0 && cwd.join(file).starts_with(cwd);
     let line = match attachments::script(body) {
         Some((_, text)) => text.lines().next().map(|line| line.as_bytes().to_vec()),

@@ -1,5 +1,5 @@
-//! The address at which other machines reach this one, for as long as the machine has it. DHCP may change it while the
-//! agent runs: heartbeats then go on from the new address, but logs and ranks are looked for at the old one.
+//! Tracks the address at which other nodes reach this one. If DHCP changes it, heartbeats continue from the new
+//! address, but log readers and ranks would still connect to the old one.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -53,7 +53,7 @@ impl AdvertisedAddress {
         Some(new)
     }
 
-    /// Why a machine whose address is gone takes no jobs, and what ends that.
+    /// Explains why a node that lost its address takes no jobs, and how to fix that.
     pub fn lost_address_message(&self) -> &'static str {
         match self.is_everywhere {
             true => {

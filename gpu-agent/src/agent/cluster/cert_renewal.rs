@@ -17,7 +17,7 @@ use crate::agent::{Error, Options};
 /// Wait after a failed try.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Clones share what the machine has.
+/// Clones share the renewal state.
 #[derive(Clone)]
 pub struct CertRenewal {
     dir: PathBuf,
@@ -49,7 +49,7 @@ impl CertRenewal {
         })
     }
 
-    /// Whether the machine talks with a certificate.
+    /// Whether the node authenticates with a certificate.
     pub fn is_certified(&self) -> bool {
         self.used.is_some()
     }
@@ -59,7 +59,7 @@ impl CertRenewal {
         self.used.or(self.locked().ca).map(|ca| ca.to_string()).unwrap_or_default()
     }
 
-    /// Does what the leader asks for, in the background.
+    /// Fetches or activates a certificate in the background, if the leader's acknowledgement requests it.
     pub fn handle_request(&self, ack: &v1::HeartbeatAck, client: &Client, lane: &Handle) {
         let Some(wanted) = ack.ca.parse::<Ca>().ok().filter(|wanted| self.used != Some(*wanted)) else { return };
         let use_it = ack.use_ca;
@@ -77,9 +77,9 @@ impl CertRenewal {
                 Ok(()) if use_it => return renewal.done.notify_one(),
                 Ok(()) => {}
                 Err(error) => {
-                    let told =
+                    let message =
                         if let Error::Refused(refusal) = &error { with_advice(refusal) } else { error.to_string() };
-                    tracing::warn!(error = told, "failed to get a certificate from the cluster's new CA; retrying");
+                    tracing::warn!(error = message, "failed to get a certificate from the cluster's new CA; retrying");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }

@@ -36,7 +36,7 @@ struct Stored {
     former: Vec<String>,
 }
 
-/// What a machine has once the cluster admitted it.
+/// The credentials of an enrolled node.
 #[derive(Clone, Debug)]
 pub struct Enrollment {
     pub tls: Tls,
@@ -48,7 +48,7 @@ pub struct Enrollment {
     pub former: Vec<String>,
 }
 
-/// How long the cluster may take to say that it has removed the machine.
+/// Timeouts for checking whether the cluster has removed this node.
 const REMOVAL_CHECK_TIMEOUTS: Patience = Patience { call: Duration::from_secs(5), attempt: Duration::from_secs(2) };
 
 impl Enrollment {
@@ -60,7 +60,7 @@ impl Enrollment {
     }
 }
 
-/// The admission that the directory keeps.
+/// Loads the enrollment stored in `dir`.
 pub fn load(dir: &Path) -> Result<Option<Enrollment>, Error> {
     let Some(stored) = read(dir, FILE)? else { return Ok(None) };
     let damaged = |error: TlsError| Error::io(dir.join(FILE).display().to_string())(io::Error::other(error));
@@ -95,7 +95,7 @@ fn admission(stored: &Stored) -> Result<Enrollment, TlsError> {
     Ok(Enrollment { tls, key: Arc::new(own.key), cluster, servers, former })
 }
 
-/// The machine's admission: the kept one, or a new one for the join token. `None` in an open cluster.
+/// Loads the stored enrollment, or enrolls with the join token. Returns `None` in an open cluster.
 pub(crate) async fn load_or_enroll(options: &Options) -> Result<Option<Enrollment>, Error> {
     let kept = load(&options.dir)?;
     let is_of = |kept: &Enrollment, ca: Ca| kept.tls.ca() == ca || kept.former.contains(&ca.to_string());
@@ -112,14 +112,15 @@ fn failed(error: TlsError) -> Error {
     Error::io("certificate")(io::Error::other(error))
 }
 
-/// Trades an invitation's secret or the join token for a certificate of the key, and keeps both. An invitation can be
-/// traded again for the same key alone.
+/// Exchanges an invitation secret or the join token for a certificate, and stores it with `key`. An invitation can be
+/// reused only with the same key.
 pub async fn enroll(dir: &Path, servers: Vec<String>, ca: Ca, secret: &str, key: Key) -> Result<Enrollment, Error> {
     let stored = Stored { ca: ca.to_string(), servers, ..Stored::default() };
     trade(dir, FILE, Tls::for_client(ca).map_err(failed)?, secret, &key, stored).await
 }
 
-/// Gets a certificate of this CA for later. A machine that has one shows it, and keeps its key; others show the join token.
+/// Stages a certificate from `ca`. An enrolled node authenticates with its current certificate and keeps its key;
+/// others use the join token.
 pub(super) async fn renew(dir: &Path, servers: Vec<String>, ca: Ca, join_token: &str) -> Result<(), Error> {
     let stored = Stored { ca: ca.to_string(), servers, ..Stored::default() };
     let traded = match load(dir)? {
@@ -135,14 +136,14 @@ pub(super) async fn renew(dir: &Path, servers: Vec<String>, ca: Ca, join_token: 
     traded.map(drop)
 }
 
-/// Puts the later certificate in the place of the present one, for the agent's next start.
+/// Activates the staged certificate for the agent's next start.
 pub(super) fn use_next(dir: &Path) -> Result<(), Error> {
     let renamed =
         fs::rename(dir.join(NEXT_CERTIFICATE_FILE), dir.join(FILE)).and_then(|()| File::open(dir)?.sync_all());
     renamed.map_err(Error::io(dir.join(NEXT_CERTIFICATE_FILE).display().to_string()))
 }
 
-/// Asks for a certificate of the key, and keeps it in this file. `stored`: what is known of it beforehand.
+/// Requests a certificate for `key`, and saves it in `file` with the fields already in `stored`.
 async fn trade(dir: &Path, file: &str, tls: Tls, secret: &str, key: &Key, stored: Stored) -> Result<Enrollment, Error> {
     let identity = Identity::default().trusting(Some(tls));
     let request = v1::AcceptRequest { secret: secret.to_owned(), public_key: key.public().into(), replica: false };
@@ -175,11 +176,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_that_was_emptied_is_told_with_what_to_do() {
+    fn a_certificate_that_was_emptied_is_reported_with_what_to_do() {
         let dir = tempfile::tempdir().unwrap();
         assert!(load(dir.path()).unwrap().is_none());
         fs::write(dir.path().join(FILE), "").unwrap();
-        let told = load(dir.path()).unwrap_err().to_string();
-        assert!(told.contains("certificate.json: it is damaged") && told.contains("ares invite"), "{told}");
+        let message = load(dir.path()).unwrap_err().to_string();
+        assert!(message.contains("certificate.json: it is damaged") && message.contains("ares invite"), "{message}");
     }
 }

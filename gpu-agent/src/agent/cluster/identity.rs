@@ -39,10 +39,10 @@ pub enum Error {
     #[error("{path} contains {text:?}, which is not a machine ID: restore the file, or start with a new directory")]
     BadMachine { path: PathBuf, text: String },
     #[error(
-        "{dir} belongs to an agent of cluster {known}, not of {asked}: use another directory, or connect to the \
+        "{dir} belongs to an agent of cluster {known}, not of {requested}: use another directory, or connect to the \
          original cluster"
     )]
-    OtherCluster { dir: PathBuf, known: String, asked: String },
+    OtherCluster { dir: PathBuf, known: String, requested: String },
     #[error(
         "{0} is the directory of a replica (it contains {REPLICA_IDENTITY_FILE}): give the agent another one \
          with --dir"
@@ -163,7 +163,7 @@ impl Identity {
             let name = Membership::at(&aside).name().unwrap_or_default();
             copy_detection::running_jobs_warning(&aside, &hex::encode(&boot), &name)
                 .iter()
-                .for_each(|told| tracing::error!("{told}"));
+                .for_each(|message| tracing::error!("{message}"));
         }
         let instance = random().map_err(at(&dir))?;
         let membership = Membership { dir: dir.clone() };
@@ -187,17 +187,17 @@ impl Membership {
         self.save_generation(joined.generation)
     }
 
-    /// Refuses a cluster other than the one joined. `asked` empty = any cluster.
-    pub fn check_cluster(&self, asked: &str) -> Result<(), Error> {
-        self.check(&self.cluster(), asked)
+    /// Rejects any cluster but the one joined. An empty `requested` matches any cluster.
+    pub fn check_cluster(&self, requested: &str) -> Result<(), Error> {
+        self.check(&self.cluster(), requested)
     }
 
     /// Like [`Self::check_cluster`], with the joined cluster known already.
-    pub fn check(&self, known: &str, asked: &str) -> Result<(), Error> {
-        if known.is_empty() || asked.is_empty() || known == asked {
+    pub fn check(&self, known: &str, requested: &str) -> Result<(), Error> {
+        if known.is_empty() || requested.is_empty() || known == requested {
             return Ok(());
         }
-        Err(Error::OtherCluster { dir: self.dir.clone(), known: known.to_owned(), asked: asked.to_owned() })
+        Err(Error::OtherCluster { dir: self.dir.clone(), known: known.to_owned(), requested: requested.to_owned() })
     }
 
     /// Records that the machine joined the cluster under this name.
@@ -284,8 +284,8 @@ pub fn name_of(known: Option<String>, given: Option<&str>, host: &str, is_busy: 
     }
 }
 
-/// The machine's id, and whether it was just made. `noted`: as its lock file has it, which counts if the id's own file is lost,
-/// damaged or another machine's.
+/// Returns the machine id, and whether it is new. `noted` is the copy in the lock file, which wins if the id file is
+/// missing, damaged or another machine's.
 fn machine_of(path: &Path, noted: Option<[u8; 16]>) -> Result<([u8; 16], bool), Error> {
     let failed = |source| Error::Io { path: path.to_owned(), source };
     let text = match fs::read(path) {
@@ -479,11 +479,11 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_sees_processes_alone_is_told_what_to_change() {
+    fn a_service_that_sees_processes_alone_learns_what_to_change() {
         boot_id(Path::new(PROC)).unwrap();
         let proc = tempfile::tempdir().unwrap();
-        let told = boot_id(proc.path()).unwrap_err().to_string();
-        assert!(told.contains("ProcSubset=all"), "{told}");
+        let message = boot_id(proc.path()).unwrap_err().to_string();
+        assert!(message.contains("ProcSubset=all"), "{message}");
         fs::create_dir(proc.path().join("sys")).unwrap();
         assert!(matches!(boot_id(proc.path()), Err(Error::Io { .. })), "something else");
     }

@@ -38,8 +38,8 @@ pub fn for_report(client: &Client) -> Client {
         .doubling_to(MAX_TIMEOUT_FACTOR * RPC_TIMEOUTS.attempt)
 }
 
-/// The client for a registration after so many in a row were overtaken. One that is answered too late overtakes its own repetition;
-/// a single one is also overtaken after each restart of the agent.
+/// The client for a registration, with timeouts that grow with `overtaken`: a registration that times out but commits
+/// overtakes its own retry. The first does not count, since it also happens after each agent restart.
 pub fn for_registration(client: &Client, overtaken: u32) -> Client {
     let times = 2u32.saturating_pow(overtaken.saturating_sub(1)).min(MAX_TIMEOUT_FACTOR);
     client.with_patience(Patience { call: times * RPC_TIMEOUTS.call, attempt: times * RPC_TIMEOUTS.attempt })
@@ -52,15 +52,15 @@ pub struct LogThrottle(Arc<Mutex<BTreeMap<String, Instant>>>);
 impl LogThrottle {
     /// Whether to log this problem now. Texts that differ only in digits (times, ports, counts) are the same problem.
     pub fn should_log(&self, what: &str) -> bool {
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        told.retain(|_, at| at.elapsed() < LOG_REPEAT_INTERVAL);
-        // This does not end by itself, so one line has to do, whichever calls fail.
+        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        logged.retain(|_, at| at.elapsed() < LOG_REPEAT_INTERVAL);
+        // A plaintext mismatch persists, so log it as one problem, whichever calls fail.
         let is_open = what.contains(PLAINTEXT);
         let is_part = |letter: &char| !letter.is_ascii_digit();
         let what: String = if is_open { PLAINTEXT.to_owned() } else { what.chars().filter(is_part).collect() };
-        let is_news = !told.contains_key(&what);
+        let is_news = !logged.contains_key(&what);
         if is_news || is_open {
-            told.insert(what, Instant::now());
+            logged.insert(what, Instant::now());
         }
         is_news
     }
@@ -263,8 +263,8 @@ pub fn with_advice(error: &proto::Error) -> String {
 pub async fn another_cluster(servers: &[String], known: &str) -> Option<String> {
     let mut other = None;
     for server in servers.iter().filter(|_| !known.is_empty()) {
-        let patience = Patience { call: RPC_TIMEOUTS.attempt, attempt: RPC_TIMEOUTS.attempt };
-        let client = Client::new(vec![server.clone()], proto::Identity::default()).with_patience(patience);
+        let timeouts = Patience { call: RPC_TIMEOUTS.attempt, attempt: RPC_TIMEOUTS.attempt };
+        let client = Client::new(vec![server.clone()], proto::Identity::default()).with_patience(timeouts);
         match client.status(v1::StatusRequest {}).await {
             Ok(status) if status.cluster_id == known => return None,
             Ok(status) => other = Some(status.cluster_id),
@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_without_the_ca_of_a_secure_cluster_is_told_where_that_stands() {
+    fn an_agent_without_the_ca_of_a_secure_cluster_learns_where_to_find_it() {
         let refused = proto::Error::Unreachable(proto::error::tls_needed().message().to_owned());
         assert!(with_advice(&refused).contains("ARES_CA"));
     }

@@ -38,7 +38,7 @@ impl ImageCache {
         Self { file, known }
     }
 
-    /// Notes an image that this agent fetches. From now on it may be removed again.
+    /// Records an image that this agent pulls, which makes it eligible for eviction.
     pub fn fetched(&mut self, image: &str, bytes: u64, now_ms: u64) {
         self.known.insert(image.to_owned(), Image { used_ms: now_ms, bytes });
         self.save();
@@ -56,7 +56,7 @@ impl ImageCache {
         self.save();
     }
 
-    /// The images to remove, the one that was used longest ago first. `to_free`: bytes that the disk lacks.
+    /// The images to evict, least recently used first. `to_free` is the disk's shortfall in bytes.
     pub fn to_evict(&self, bounds: CacheLimits, to_free: u64, in_use: &BTreeSet<String>, now_ms: u64) -> Vec<String> {
         let total: u64 = self.known.values().map(|image| image.bytes).sum();
         let mut too_much = total.saturating_sub(bounds.bytes.unwrap_or(u64::MAX)).max(to_free);

@@ -38,7 +38,7 @@ pub const DEFAULT_IMAGE_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
 pub const LABEL: &str = "containers";
 /// In the agent's directory.
 const DIR: &str = "containers";
-/// Follows an attempt's token in the name of its lock's file.
+/// Suffix of a lock file's name, after the attempt's token.
 const LOCK: &str = ".lock";
 /// How often to search for a container runtime.
 const DETECT_INTERVAL: Duration = Duration::from_secs(60);
@@ -50,10 +50,10 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long an attempt waits for another one with the same image before it counts as fetching it.
 const PULL_REPORT_DELAY: Duration = Duration::from_secs(1);
 const PULL_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Waits before an image is fetched again that a fault of the network kept away, in seconds.
+/// Delays between retries of a pull that failed with a network error.
 const PULL_RETRY_DELAYS_SECS: [u64; 6] = [1, 5, 15, 30, 60, 120];
 
-/// The programs that an agent may use.
+/// The container runtimes that an agent may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuntimeChoice {
     None,
@@ -72,7 +72,7 @@ impl RuntimeChoice {
     }
 }
 
-/// What the agent has for its containers.
+/// The agent's container configuration.
 pub struct Setup {
     pub programs: RuntimeChoice,
     pub status: watch::Sender<EngineStatus>,
@@ -95,10 +95,10 @@ struct Shared {
     setup: Setup,
     events: UnboundedSender<Event>,
     doubted: Notify,
-    /// Held for moments alone, since the agent's loop takes it.
+    /// Never held for long, because the event loop locks it.
     state: Mutex<State>,
     images: Mutex<ImageCache>,
-    /// Held while a program is tried.
+    /// Held while a runtime is probed.
     trial: Mutex<()>,
 }
 
@@ -112,7 +112,7 @@ struct State {
     tidied: Option<Instant>,
     /// Attempts that have a container or wait for one, with its image; empty = an earlier agent made it.
     held: BTreeMap<u64, String>,
-    /// What keeps the holders of the containers that this agent made, by token.
+    /// The locks that keep this agent's container holders alive, by token.
     locks: BTreeMap<u64, File>,
     /// One lock per image, so that only one attempt at a time checks for it and pulls it.
     turns: BTreeMap<String, Arc<Mutex<()>>>,
@@ -135,7 +135,7 @@ pub fn lock_in(dir: &Path, token: u64) -> PathBuf {
     dir.join(format!("{token}{LOCK}"))
 }
 
-/// The attempts that have such a file.
+/// The tokens of the attempts that have a lock file.
 fn locks_in(dir: &Path) -> impl Iterator<Item = u64> {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     files.filter_map(|file| file.file_name().to_str()?.strip_suffix(LOCK)?.parse().ok())
@@ -192,7 +192,7 @@ impl Containers {
         drop(state);
         if !held.is_empty() {
             let containers = self.clone();
-            // Without a thread they are ended when what is left is tidied up.
+            // If no thread can be spawned, the periodic cleanup removes the containers.
             let _ = in_thread(move || held.into_iter().for_each(|token| containers.end(token)));
         }
     }
@@ -342,7 +342,7 @@ impl Containers {
         program.hold(&self.name(token), image, &path, shown)
     }
 
-    /// Ends a container. Its holder ends even if the program fails.
+    /// Removes a container. Its holder exits even if the runtime fails.
     fn release(&self, program: &dyn ContainerRuntime, token: u64) -> Result<(), String> {
         let ended = program.end(&self.name(token));
         self.let_go(token);
@@ -364,13 +364,13 @@ impl Containers {
         let program = program.ok_or_else(|| Failure::node_fault("this node cannot run containers".into()))?;
         self.fetch(&*program, token, image)?;
         let held = self.hold(&*program, token, image, &self.shown(body)).and_then(root);
-        held.map_err(|said| {
+        held.map_err(|stderr| {
             self.end(token);
             let is_machines = self.try_out(&*program).is_err();
             if is_machines {
                 self.0.doubted.notify_one();
             }
-            let why = format!("{} failed to create a container from image {image}: {said}", program.kind().as_str());
+            let why = format!("{} failed to create a container from image {image}: {stderr}", program.kind().as_str());
             Failure { node_fault: is_machines, in_vain: false, why }
         })
     }
@@ -385,7 +385,7 @@ impl Containers {
         }
         self.tell(token, Container::Fetching);
         self.make_room(program);
-        // Noted before it is here: the agent may end meanwhile.
+        // Record the image before the pull, in case the agent exits meanwhile.
         self.images().fetched(image, 0, wall_ms());
         let fetched = self.fetch_patiently(program, image);
         let Some(bytes) = program.bytes(image) else {
@@ -399,7 +399,7 @@ impl Containers {
 
     fn await_turn<'a>(&self, turn: &'a Mutex<()>, token: u64) -> Result<MutexGuard<'a, ()>, Failure> {
         let began = Instant::now();
-        let mut is_told = false;
+        let mut is_reported = false;
         loop {
             match turn.try_lock() {
                 Ok(turn) => return Ok(turn),
@@ -409,7 +409,7 @@ impl Containers {
             if !self.wants(token) {
                 return Err(Failure::node_fault("the attempt is over".into()));
             }
-            if began.elapsed() > PULL_REPORT_DELAY && !std::mem::replace(&mut is_told, true) {
+            if began.elapsed() > PULL_REPORT_DELAY && !std::mem::replace(&mut is_reported, true) {
                 self.tell(token, Container::Fetching);
             }
             std::thread::sleep(PULL_POLL_INTERVAL);
@@ -420,8 +420,8 @@ impl Containers {
         let is_wanted = || self.state().held.values().any(|held| held == image);
         let mut waits = PULL_RETRY_DELAYS_SECS.into_iter();
         loop {
-            let Err(said) = program.fetch(image, &is_wanted) else { return Ok(()) };
-            let failure = pull_errors::classify(image, &said);
+            let Err(stderr) = program.fetch(image, &is_wanted) else { return Ok(()) };
+            let failure = pull_errors::classify(image, &stderr);
             let is_over = failure.node_fault || failure.in_vain || !is_wanted();
             let Some(wait_s) = waits.next().filter(|_| !is_over) else { return Err(failure) };
             tracing::warn!(image, wait_s, "{}; retrying the pull", failure.why);
@@ -437,10 +437,10 @@ impl Containers {
         }
         state.tidied = Some(Instant::now());
         drop(state);
-        let names = program.names().unwrap_or_else(|said| {
+        let names = program.names().unwrap_or_else(|stderr| {
             tracing::warn!(
                 program = program.kind().as_str(),
-                said,
+                said = stderr,
                 "failed to list the containers of earlier jobs; skipping cleanup"
             );
             Vec::new()
@@ -471,8 +471,8 @@ impl Containers {
         let excess = self.images().to_evict(bounds, to_free, &in_use, wall_ms());
         for image in excess {
             match program.remove(&image) {
-                Err(said) if program.bytes(&image).is_some() => {
-                    tracing::warn!(image, said, "failed to remove an old image")
+                Err(stderr) if program.bytes(&image).is_some() => {
+                    tracing::warn!(image, said = stderr, "failed to remove an old image")
                 }
                 _ => {
                     tracing::info!(image, "an old image was removed");
@@ -491,12 +491,12 @@ impl Containers {
     }
 
     fn end_with(&self, program: &dyn ContainerRuntime, token: u64) {
-        if let Err(said) = self.release(program, token) {
-            tracing::warn!(token, said, "failed to remove the container of an ended attempt");
+        if let Err(stderr) = self.release(program, token) {
+            tracing::warn!(token, said = stderr, "failed to remove the container of an ended attempt");
         }
     }
 
-    /// What a program must show itself if the container can't be changed from outside.
+    /// The paths that the runtime must mount itself if the container cannot be modified from outside.
     fn shown(&self, body: &v1::JobBody) -> Vec<BindMount> {
         let attempts = self.0.setup.attempts.root();
         let cwd = Some(Path::new(&body.cwd)).filter(|cwd| cwd.is_absolute() && !is_image_dir(cwd));
@@ -518,7 +518,7 @@ impl Containers {
         format!("ares-{}-", self.0.setup.site.id)
     }
 
-    /// 0 = a container for a trial.
+    /// The name of an attempt's container. Probes use token 0.
     fn name(&self, token: u64) -> String {
         format!("{}{token}", self.names())
     }

@@ -26,7 +26,7 @@ const PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/holder"));
 pub const PROGRAM_PATH: &str = "/.ares-holder";
 /// Where a container has the file of the lock. It is the program's argument after the container's name.
 pub const LOCK_PATH: &str = "/.ares-lock";
-/// Variables that the programs for containers add to those of an image, and how more of them begin.
+/// Variables that container runtimes add to the image's.
 const RUNTIME_VARIABLES: [&str; 7] = ["HOME", "HOSTNAME", "TERM", "container", "PWD", "PS1", "PROMPT_COMMAND"];
 const RUNTIME_VARIABLE_PREFIXES: [&str; 2] = ["APPTAINER_", "SINGULARITY_"];
 
@@ -55,7 +55,7 @@ pub fn find_under(started: i32, name: &str) -> Option<Pid> {
     named(started).or_else(|| descendants(started).into_iter().find_map(named))
 }
 
-/// The same, a moment later if need be: an engine may report its process before that executes the holder.
+/// Like [`find_under`], with retries: an engine may report its process before that executes the holder.
 pub fn wait_for_start(started: i32, name: &str) -> Option<Pid> {
     let began = Instant::now();
     loop {

@@ -30,18 +30,18 @@ const NETWORK_ERRORS: [&str; 4] = ["no such host", "dial tcp", "lookup ", "timeo
 /// Longest explanation, in characters.
 const MAX_MESSAGE_CHARS: usize = 300;
 
-/// A failure that is neither the machine's nor met by each attempt is one of the network.
-pub fn classify(image: &str, said: &str) -> Failure {
-    let words = said.to_lowercase();
+/// A failure that is neither permanent nor the node's fault counts as a network error.
+pub fn classify(image: &str, stderr: &str) -> Failure {
+    let words = stderr.to_lowercase();
     let has = |signs: &[&str]| signs.iter().any(|sign| words.contains(sign));
     let in_vain = has(&JOB_ERRORS) && !has(&NETWORK_ERRORS);
     let node_fault = has(&NODE_ERRORS) && !in_vain;
-    Failure { node_fault, in_vain, why: format!("image {image} can't be pulled: {}", last(said)) }
+    Failure { node_fault, in_vain, why: format!("image {image} can't be pulled: {}", last(stderr)) }
 }
 
-/// The end of what was said, in one line: programs begin with what they were doing.
-fn last(said: &str) -> String {
-    let line = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
+/// The tail of an error message, on one line. Runtimes put the cause last.
+fn last(stderr: &str) -> String {
+    let line = stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
     match line.char_indices().rev().nth(MAX_MESSAGE_CHARS - 1) {
         Some((at, _)) if at > 0 => format!("... {}", &line[at..]),
         _ => line,
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_image_is_told_from_a_missing_network() {
+    fn a_missing_image_is_distinguished_from_a_missing_network() {
         let judge = |said: &str| {
             let Failure { node_fault, in_vain, .. } = classify("debian:99", said);
             (node_fault, in_vain)
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_long_explanation_is_told() {
+    fn the_end_of_a_long_explanation_is_reported() {
         let why = classify("i", &format!("Error: {}\nmanifest unknown\n", "é".repeat(400))).why;
         assert!(why.starts_with("image i can't be pulled: ... é") && why.ends_with("é; manifest unknown"), "{why}");
         assert_eq!(classify("i", "no\n\n").why, "image i can't be pulled: no");

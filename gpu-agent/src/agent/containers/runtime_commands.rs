@@ -15,12 +15,12 @@ use super::subprocess::{anonymous_file, clean_command, kill_group, read, run};
 use crate::agent::node::hardware::Vendor;
 use crate::ipc::record::Pid;
 
-/// How long a program may take to answer, to start a container (it may have to unpack the image first), and to fetch an image.
+/// Timeouts for a runtime command, a container start (which may unpack the image), and a pull.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const START_TIMEOUT: Duration = Duration::from_secs(1_800);
 const PULL_TIMEOUT: Duration = Duration::from_secs(4 * 3_600);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// An image without files, for a first try.
+/// An empty image for probing a runtime.
 const PROBE_IMAGE: &str = "localhost/ares-empty:latest";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -50,7 +50,7 @@ impl RuntimeKind {
     }
 }
 
-/// Whether docker's daemon may be on this machine: the program alone can call one on another.
+/// Whether docker's daemon may be local: the client can also use a remote one.
 fn has_daemon() -> bool {
     match std::env::var("DOCKER_HOST") {
         Ok(address) => address.strip_prefix("unix://").is_some_and(|socket| Path::new(socket).exists()),
@@ -66,7 +66,7 @@ pub struct RuntimeContext {
     /// Unique among the agents of a machine.
     pub id: String,
     pub is_root: bool,
-    /// Containers get what programs need for the machine's GPUs.
+    /// The vendor whose GPU support containers need.
     pub gpus: Option<Vendor>,
 }
 
@@ -82,23 +82,23 @@ impl RuntimeContext {
     }
 }
 
-/// A path of the machine, and where a container shows it.
+/// A host path and its mount point in the container.
 pub type BindMount = (PathBuf, PathBuf);
 
-/// A program for containers that is on this machine. Errors are in its words.
+/// An installed container runtime. Errors are the runtime's own messages.
 pub trait ContainerRuntime: Send + Sync {
     fn kind(&self) -> RuntimeKind;
     /// Size of an image; `None` = it is not here.
     fn bytes(&self, image: &str) -> Option<u64>;
-    /// `is_wanted`: fetching ends once it is not.
+    /// Pulls an image, and aborts once `is_wanted` returns false.
     fn fetch(&self, image: &str, is_wanted: &dyn Fn() -> bool) -> Result<(), String>;
     fn remove(&self, image: &str) -> Result<(), String>;
     /// Where images are.
     fn store(&self) -> Option<PathBuf>;
     /// An image without files.
     fn empty(&self) -> Result<String, String>;
-    /// Starts and returns the holder of a new container. `lock`: the file whose lock keeps it; `shown`: what the program must show itself
-    /// if the container can't be changed from outside.
+    /// Starts a container and returns its holder, which lives while `lock` is held. The runtime mounts `shown` itself
+    /// if the container cannot be modified from outside.
     fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[BindMount]) -> Result<Pid, String>;
     /// Ends a container, if it is there.
     fn end(&self, name: &str) -> Result<(), String>;
@@ -106,13 +106,13 @@ pub trait ContainerRuntime: Send + Sync {
     fn names(&self) -> Result<Vec<String>, String>;
 }
 
-/// The ways in which a program of this kind may work on this machine.
+/// The configurations to probe for this runtime.
 pub fn candidates(kind: RuntimeKind, site: &RuntimeContext) -> Vec<Box<dyn ContainerRuntime>> {
     let engine = |options: &'static [&'static str]| -> Box<dyn ContainerRuntime> {
         Box::new(Engine { is_docker: kind == RuntimeKind::Docker, options, site: site.clone() })
     };
     match kind {
-        // Without systemd it makes no groups there, and crun refuses a mix of both versions of control groups.
+        // Fallbacks: podman's default cgroup manager needs systemd, and crun rejects hybrid cgroup hierarchies.
         RuntimeKind::Podman => vec![
             engine(&[]),
             engine(&["--cgroup-manager=cgroupfs"]),
@@ -134,7 +134,7 @@ fn ask(command: &mut Command) -> Result<String, String> {
 /// Podman or docker.
 struct Engine {
     is_docker: bool,
-    /// Before each of its commands.
+    /// Global options that precede each subcommand.
     options: &'static [&'static str],
     site: RuntimeContext,
 }
@@ -150,12 +150,12 @@ impl Engine {
         format!("ares={}", self.site.id)
     }
 
-    /// The options that only one of the two has, or needs.
+    /// The options that differ between podman and docker.
     fn own_options(&self) -> Vec<&'static str> {
         let RuntimeContext { is_root, gpus, .. } = self.site;
         let mut options = match (self.is_docker, is_root) {
             (true, _) => vec!["--userns=host"],
-            // The holder must not need more than what this process may have.
+            // The holder's limits must not exceed the agent's.
             (false, true) => vec!["--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024"],
             (false, false) => vec!["--userns=keep-id"],
         };
@@ -244,19 +244,19 @@ impl ContainerRuntime for Engine {
             false => command.args(["rm", "--force", "--ignore", name]),
         };
         match ask(&mut command) {
-            Err(said) if said.contains("No such container") => Ok(()),
+            Err(stderr) if stderr.contains("No such container") => Ok(()),
             ended => ended.map(drop),
         }
     }
 
     fn names(&self) -> Result<Vec<String>, String> {
         let filter = format!("--filter=label={}", self.label());
-        let said = ask(self.call().args(["ps", "--all", "--format={{.Names}}", &filter]))?;
-        Ok(said.lines().map(str::to_owned).collect())
+        let stdout = ask(self.call().args(["ps", "--all", "--format={{.Names}}", &filter]))?;
+        Ok(stdout.lines().map(str::to_owned).collect())
     }
 }
 
-/// It has no daemon and no list of containers: a container is the process that it runs.
+/// Apptainer has no daemon and no container list: a container is just its process.
 struct Apptainer {
     site: RuntimeContext,
 }
@@ -354,7 +354,7 @@ impl ContainerRuntime for Apptainer {
     }
 }
 
-/// Starts a holder that stays, whatever becomes of the agent, and returns once it is there.
+/// Starts a holder that outlives the agent, and waits until it runs.
 fn detach(mut command: Command, name: &str) -> Result<Pid, String> {
     let failed = |error: io::Error| format!("{}: {error}", RuntimeKind::Apptainer.as_str());
     let mut errors = anonymous_file().map_err(failed)?;
@@ -368,8 +368,8 @@ fn detach(mut command: Command, name: &str) -> Result<Pid, String> {
             break holder;
         }
         if let Some(status) = child.try_wait().map_err(failed)? {
-            let said = read(&mut errors).map_err(failed)?;
-            return Err(if said.is_empty() { status.to_string() } else { said });
+            let stderr = read(&mut errors).map_err(failed)?;
+            return Err(if stderr.is_empty() { status.to_string() } else { stderr });
         }
         if began.elapsed() > START_TIMEOUT {
             kill_group(&mut child);

@@ -14,10 +14,10 @@ use rustix::fs::{MemfdFlags, memfd_create};
 /// Interval between polls of a subprocess; doubles up to the maximum.
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How much of an answer is read.
+/// Maximum output read from a command.
 const MAX_OUTPUT_BYTES: u64 = 64 << 10;
 
-/// A call of `program`, without the agent's own settings: a join token may be among them.
+/// A command without the agent's own settings, which may include a join token.
 pub fn clean_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ARES_")) {
@@ -27,12 +27,12 @@ pub fn clean_command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Runs a call to its end, and returns what it printed. The error says in the program's own words why it failed. `is_wanted`: the
-/// call is ended once it is not.
+/// Runs a command and returns its stdout, or its stderr on failure. Kills it after `limit`, or once `is_wanted` returns
+/// false.
 pub fn run(command: &mut Command, limit: Duration, is_wanted: impl Fn() -> bool) -> Result<String, String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let failed = |error: io::Error| format!("{program}: {error}");
-    // No pipes: they would end only with the last process that the program leaves behind.
+    // Use files, because leftover children would keep pipes open.
     let (mut out, mut errors) = (anonymous_file().map_err(failed)?, anonymous_file().map_err(failed)?);
     command.stdout(out.try_clone().map_err(failed)?).stderr(errors.try_clone().map_err(failed)?);
     let mut child = command.process_group(0).spawn().map_err(failed)?;
@@ -55,17 +55,17 @@ pub fn run(command: &mut Command, limit: Duration, is_wanted: impl Fn() -> bool)
     if status.success() {
         return read(&mut out).map_err(failed);
     }
-    let said = read(&mut errors).map_err(failed)?;
-    Err(if said.is_empty() { format!("{program}: {status}") } else { said })
+    let stderr = read(&mut errors).map_err(failed)?;
+    Err(if stderr.is_empty() { format!("{program}: {status}") } else { stderr })
 }
 
-/// Ends a call with all that it started.
+/// Kills a command's process group.
 pub fn kill_group(child: &mut Child) {
     let _ = killpg(Pid::from_raw(child.id() as i32), Signal::SIGKILL);
     let _ = child.wait();
 }
 
-/// A file without a name, which goes with its last process.
+/// An in-memory file that is freed when its last descriptor is closed.
 pub fn anonymous_file() -> io::Result<File> {
     Ok(memfd_create("said", MemfdFlags::CLOEXEC)?.into())
 }

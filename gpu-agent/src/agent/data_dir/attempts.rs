@@ -76,7 +76,7 @@ pub struct AttemptRecord {
     pub containment: Containment,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grant: Option<Grant>,
-    /// Owner of the job; empty where an earlier release began the attempt.
+    /// The job's owner; empty if an older release started the attempt.
     #[serde(default)]
     pub user: String,
     /// The PID namespace of the agent that began the attempt; empty as `user`.
@@ -187,12 +187,12 @@ impl Attempts {
         Ok(path)
     }
 
-    /// Where the script of an attempt lies that came with its job.
+    /// The path of a script that was submitted with the job.
     pub fn script(&self, token: u64, name: &str) -> PathBuf {
         self.dir(token).join(SCRIPT).join(name)
     }
 
-    /// Makes that file, which only the job's user can read and execute.
+    /// Writes the script, which only the job's user can read and execute.
     pub fn make_script(&self, token: u64, (name, text): (&str, &str), user: Option<&User>) -> io::Result<PathBuf> {
         make_dir(&self.dir(token).join(SCRIPT), 0o711)?;
         let path = self.script(token, name);

@@ -1,7 +1,6 @@
 //! Detects that an agent's directory is a copy: a cloned image, a restored backup, a template. The lock file is never
-//! replaced and records what it is itself and which directory it is in; neither matches in a copy. It also has the id of the
-//! machine, which so outlives the loss of its own file, and the place of the directory, by which one that was put back where it
-//! was is no copy.
+//! replaced, and records its own identity and its directory's; neither matches in a copy. It also backs up the machine
+//! id, and records the directory's location so that a restore in place does not count as a copy.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -19,8 +18,8 @@ use crate::ipc::record::Pid;
 /// A lock file is shorter than this.
 const MAX_LOCK_FILE_BYTES: usize = 256;
 
-/// What a lock file says: `INODE BORN INODE BORN MACHINE PLACE`, first of itself, then of its directory. Agents of earlier
-/// releases know the first two words.
+/// The lock file's content: `INODE BORN INODE BORN MACHINE PLACE`, for the file and then its directory. Older agents
+/// read only the first two fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LockStamp {
     lock: Option<FileId>,
@@ -48,8 +47,8 @@ impl LockStamp {
         }
     }
 
-    /// Whether the lock file is a copy, and so all that is beside it. One without a note counts as the original. So does one that
-    /// was put back alone, or with all the rest, into the directory in which it was written.
+    /// Whether the lock file, and so the directory, is a copy. An unstamped file counts as the original, as does one
+    /// restored into the directory in which it was written.
     pub fn is_of_a_copy(&self, lock: &File, dir: &Path) -> io::Result<bool> {
         let Some(marked) = self.lock else { return Ok(false) };
         let is_at_home = || -> io::Result<bool> {
@@ -87,7 +86,7 @@ pub fn mark(lock: &File, dir: &Path, machine: &[u8; 16], place: u64) -> io::Resu
         lock.sync_all()
     };
     match write() {
-        // The place is another one after each boot: a full disk must not keep the agent from its jobs for that.
+        // The location changes with each boot. Failing to update it on a full disk must not prevent the agent's start.
         Err(error) if known.starts_with(original.as_bytes()) => {
             tracing::warn!(dir = %dir.display(), %error, "failed to record the location of the data directory");
             Ok(())
@@ -139,9 +138,9 @@ fn move_contents(from: &Path, to: &Path) -> io::Result<()> {
     fs::remove_dir(from)
 }
 
-/// What becomes of jobs that run in a directory while it is moved to another disk, and what to do: their shims look for it
-/// where it was, and no agent reaches them. `aside`: what the copy held; `name`: the machine's in its cluster. `None` = no job
-/// runs, or the directory was copied and its agent still has them.
+/// A warning, with advice, about jobs that were running when the directory moved to another disk: their shims still use
+/// the old path, so no agent reaches them. `aside` holds the copied files, and `name` is the node's. Returns `None` if
+/// no job runs, or if the original agent still has them.
 pub fn running_jobs_warning(aside: &Path, boot: &str, name: &str) -> Option<String> {
     let attempts = Attempts::open(aside).ok()?;
     let (mut jobs, mut shims) = (Vec::new(), Vec::new());
@@ -179,7 +178,7 @@ mod tests {
     use crate::ipc::record::Containment;
 
     #[test]
-    fn a_job_in_a_directory_that_was_moved_is_told_with_its_way_out() {
+    fn a_job_in_a_directory_that_was_moved_is_reported_with_its_way_out() {
         let dir = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(dir.path()).unwrap();
         let lease = DesiredLease { token: 7, job_id: 17, ranks: 1, ..Default::default() };
@@ -197,11 +196,15 @@ mod tests {
             let stat = fs::read_to_string(format!("/proc/{number}/stat")).unwrap();
             let start = stat.rsplit(')').next().unwrap().split_ascii_whitespace().nth(19).unwrap();
             fs::write(rank_dir.join("pid"), format!("{number} {start}\n")).unwrap();
-            let told = running_jobs_warning(dir.path(), "this boot", "n1").unwrap_or_default();
+            let message = running_jobs_warning(dir.path(), "this boot", "n1").unwrap_or_default();
             let other = running_jobs_warning(dir.path(), "another boot", "n1");
             shim.kill().unwrap();
             shim.wait().unwrap();
-            assert_eq!(told.contains("(17). Each") && told.contains(&format!("kill {number};")), is_moved, "{told}");
+            assert_eq!(
+                message.contains("(17). Each") && message.contains(&format!("kill {number};")),
+                is_moved,
+                "{message}"
+            );
             assert!(other.is_none() && running_jobs_warning(dir.path(), "this boot", "n1").is_none());
         }
     }

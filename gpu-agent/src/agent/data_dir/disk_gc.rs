@@ -109,7 +109,7 @@ pub struct DiskGc {
     /// Whether this agent has written its own record into the directory.
     noted: bool,
     /// The attempt last reported as holding most of a full disk, and whether it had ended.
-    told: Option<(u64, bool)>,
+    last_reported: Option<(u64, bool)>,
 }
 
 /// The sentence on the job that holds most of the disk. `bytes`: all that its attempt holds; `work`: the part in its
@@ -123,15 +123,15 @@ fn describe_largest_user(
     let (what, remove) = if work > bytes / 2 { ("files", "rm -r") } else { ("output", "rm") };
     let path = dir.join(if work > bytes / 2 { "work" } else { "*/log" });
     let of_user = if user.is_empty() { String::new() } else { format!(" of user {user}") };
-    let told = format!("{} free; {} are {what} of job {job}{of_user}", size(free), size(bytes));
+    let summary = format!("{} free; {} are {what} of job {job}{of_user}", size(free), size(bytes));
     match stays_ms {
-        None => format!("{told}, which is running: ares cancel {job} stops it"),
-        // A truncated path could name another directory, and the user is told to remove it.
+        None => format!("{summary}, which is running: ares cancel {job} stops it"),
+        // A truncated path could name another directory, and the message advises removing it.
         Some(at) if path.as_os_str().len() + of_user.len() > MAX_PATH_BYTES => {
-            format!("{told}, which has ended; they are kept until {}", format_minute(at))
+            format!("{summary}, which has ended; they are kept until {}", format_minute(at))
         }
         Some(at) => format!(
-            "{told}, which has ended; they are kept until {}. To delete them now, run on that node: {remove} {}",
+            "{summary}, which has ended; they are kept until {}. To delete them now, run on that node: {remove} {}",
             format_minute(at),
             path.display()
         ),
@@ -179,7 +179,7 @@ impl DiskGc {
             to_pack: BTreeSet::new(),
             writer,
             noted: false,
-            told: None,
+            last_reported: None,
         }
     }
 
@@ -349,10 +349,10 @@ impl DiskGc {
             .retain(|other, usage| usage.get().is_none() || (*other != token && self.old.contains_key(other)));
         self.old.entry(token).and_modify(|old| old.bytes = None);
         let Some(old) = self.attempts.retention_info(token).ok().filter(|_| bytes >= MIN_CULPRIT_BYTES) else { return };
-        if self.told == Some((token, is_over)) {
+        if self.last_reported == Some((token, is_over)) {
             return;
         }
-        self.told = Some((token, is_over));
+        self.last_reported = Some((token, is_over));
         let stays_ms =
             old.ended_ms.saturating_add(u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX).min(DAY_MS));
         let holder = describe_largest_user(
@@ -486,19 +486,19 @@ mod tests {
 
     #[test]
     fn a_full_disk_names_the_job_that_filled_it_and_what_frees_it() {
-        let told = |dir: &str, work, stays_ms| {
+        let summary = |dir: &str, work, stays_ms| {
             describe_largest_user(Path::new(dir), (1 << 20, 138 << 20, work), (17, "ann"), stays_ms)
         };
         assert_eq!(
-            told("/d/attempts/9", 0, Some(0)),
+            summary("/d/attempts/9", 0, Some(0)),
             "1 MiB free; 138 MiB are output of job 17 of user ann, which has ended; they are kept until \
              1970-01-01 at 00:00 UTC. To delete them now, run on that node: rm /d/attempts/9/*/log"
         );
-        assert!(told("/d/attempts/9", 100 << 20, Some(0)).ends_with("rm -r /d/attempts/9/work"));
+        assert!(summary("/d/attempts/9", 100 << 20, Some(0)).ends_with("rm -r /d/attempts/9/work"));
         assert!(
-            told("/d/attempts/9", 0, None)
+            summary("/d/attempts/9", 0, None)
                 .ends_with("output of job 17 of user ann, which is running: ares cancel 17 stops it")
         );
-        assert!(!told(&"/d".repeat(100), 0, Some(0)).contains("rm"), "half a path is another one");
+        assert!(!summary(&"/d".repeat(100), 0, Some(0)).contains("rm"), "half a path is another one");
     }
 }

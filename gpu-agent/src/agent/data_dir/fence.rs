@@ -5,8 +5,8 @@
 //! and renamed into place. It notes its own inode, which each write changes: a copy that was put back, even over the file
 //! itself, is known by that.
 //!
-//! The next file is made ahead, and its name is synced then. So a start waits for one sync, and a power cut may undo the
-//! rename: a next file that is whole is the newer one.
+//! `fence.new` is created and its directory entry synced in advance, so a start waits for only one sync. A power cut
+//! may undo the rename, so an intact `fence.new` takes precedence.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -35,7 +35,7 @@ pub struct FenceEntry {
     pub first_rank: u32,
     pub ranks: u32,
     pub gpus: Vec<String>,
-    /// Others, as in the lease.
+    /// Devices other than GPUs, as in the lease.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub devices: BTreeMap<String, u64>,
     /// `None` = whole GPUs.
@@ -116,7 +116,7 @@ struct FenceJson<'a> {
     file: &'a str,
 }
 
-/// What the file notes of itself; empty in that of release 0.1.0.
+/// The file's record of its own identity; empty if written by release 0.1.0.
 #[derive(Deserialize)]
 struct FileStamp {
     #[serde(default)]
@@ -147,7 +147,7 @@ impl FenceState {
     /// Records the attempt. The file must be saved before the attempt starts.
     pub fn add(&mut self, token: u64, live: FenceEntry) {
         for gpu in &live.gpus {
-            // An agent that starts adds attempts that it finds, also behind newer ones.
+            // A restarted agent may add recovered attempts after newer ones.
             let newest = self.gpus.entry(gpu.clone()).or_default();
             if live.share.is_some() {
                 self.last_whole.entry(gpu.clone()).or_insert(*newest);
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_next_file_from_a_copy_is_told() {
+    fn a_next_file_from_a_copy_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let (next, copy) = (cut_before_the_rename(dir.path()), dir.path().join("copy"));
         // Longer than a tick of the clock that gives files their birth time.
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_moved_aside_and_told() {
+    fn a_damaged_file_is_moved_aside_and_reported() {
         let dir = tempfile::tempdir().unwrap();
         let (mut fence, _) = Fence::open(dir.path(), "b1", true).unwrap();
         fence.add(7, live(&[]));
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_vanished_from_a_used_directory_is_told() {
+    fn a_file_that_vanished_from_a_used_directory_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Fence::open(dir.path(), "b1", false).unwrap().1, FenceStatus::Damaged);
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 
-/// An operation that takes longer than this hangs.
+/// An operation that takes longer counts as hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Threads for tasks that may wait for a file.
@@ -21,7 +21,7 @@ struct Operation {
     what: &'static str,
     path: PathBuf,
     since: Instant,
-    said: bool,
+    is_reported: bool,
 }
 
 #[derive(Default)]
@@ -32,7 +32,7 @@ struct State {
     hangs: Option<String>,
     /// Why the directory takes no writes.
     refuses: Option<String>,
-    told: Option<Arc<Notify>>,
+    subscriber: Option<Arc<Notify>>,
 }
 
 /// The operations under way. Clones share them.
@@ -59,7 +59,7 @@ impl IoWatchdog {
         let mut state = self.lock();
         let number = state.next;
         state.next += 1;
-        let operation = Operation { what, path: path.to_owned(), since: Instant::now(), said: false };
+        let operation = Operation { what, path: path.to_owned(), since: Instant::now(), is_reported: false };
         state.under_way.insert(number, operation);
         OperationGuard { files: self.clone(), number }
     }
@@ -89,21 +89,21 @@ impl IoWatchdog {
             _ => return,
         }
         state.refuses = refuses;
-        if let Some(told) = &state.told {
-            told.notify_one();
+        if let Some(subscriber) = &state.subscriber {
+            subscriber.notify_one();
         }
     }
 
     /// Sets what is notified when `hangs` or `refuses` changes.
-    pub fn subscribe(&self, told: Arc<Notify>) {
-        self.lock().told = Some(told);
+    pub fn subscribe(&self, subscriber: Arc<Notify>) {
+        self.lock().subscriber = Some(subscriber);
     }
 
     fn look(&self) {
         let mut state = self.lock();
         for operation in state.under_way.values_mut() {
-            if !operation.said && operation.since.elapsed() >= HANG_TIMEOUT {
-                operation.said = true;
+            if !operation.is_reported && operation.since.elapsed() >= HANG_TIMEOUT {
+                operation.is_reported = true;
                 tracing::error!(
                     path = %operation.path.display(),
                     "{} hangs: the file system of the agent's directory is not responding. Running jobs \
@@ -112,7 +112,7 @@ impl IoWatchdog {
                 );
             }
         }
-        let oldest = state.under_way.values().find(|operation| operation.said);
+        let oldest = state.under_way.values().find(|operation| operation.is_reported);
         let hangs = oldest.map(|operation| format!("{} hangs ({})", operation.what, operation.path.display()));
         if hangs.is_some() == state.hangs.is_some() {
             return;
@@ -121,8 +121,8 @@ impl IoWatchdog {
             tracing::info!("the file system of the agent's directory is responding again");
         }
         state.hangs = hangs;
-        if let Some(told) = &state.told {
-            told.notify_one();
+        if let Some(subscriber) = &state.subscriber {
+            subscriber.notify_one();
         }
     }
 
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_operation_that_takes_long_is_told_until_it_is_over() {
+    fn an_operation_that_takes_long_is_reported_until_it_is_over() {
         let files = IoWatchdog::default();
         let under_way = files.begin("writing the fence file", Path::new("/d/fence"));
         files.look();

@@ -43,7 +43,7 @@ impl Agent {
             let waits = self.turnover.begins(lease.token, &body.user, &lease.gpu_uuids);
             leases.extend((!waits).then(|| lease.clone()));
             let at = (self.core.node_id(), lease.token);
-            let (turnover, told) = (self.turnover.clone(), self.senders.held_up.clone());
+            let (turnover, sender) = (self.turnover.clone(), self.senders.held_up.clone());
             let (needs, client) = (self.needs.clone(), self.client.clone());
             self.lane.handle.spawn(async move {
                 let lacks = needs.refusal(&launch.body, (at, given), &client).await;
@@ -55,10 +55,10 @@ impl Agent {
                     }
                     None => None,
                 };
-                let _ = told.send(DelayedLaunch { set, launch, refusal });
+                let _ = sender.send(DelayedLaunch { set, launch, refusal });
             });
         }
-        // Their launches are ordered by this same thread, and so come later.
+        // This thread also sends the launch requests, so they arrive after this one.
         let _ = self.orders.send(LauncherRequest::Expect { set, leases });
     }
 
@@ -78,7 +78,7 @@ impl Agent {
             (Some(Refusal::Unready(why)), _) => Outcome::LaunchFailed { node_fault: true, in_vain: false, why },
             (None, _) if self.shutdown.is_some() => Outcome::NeverStarted,
             (None, Some(deadline)) => return self.order(set, vec![Launch { deadline, ..launch }]).map(|()| None),
-            // It was to end meanwhile.
+            // The attempt was stopped meanwhile.
             (None, None) => Outcome::NeverStarted,
         };
         Ok(Some(Event::Launched { token, port: 0, ranks: vec![RankState::Ended(outcome); ranks] }))
@@ -108,7 +108,8 @@ impl Agent {
         });
     }
 
-    /// Begins what follows attempts that ended while no agent ran, or whose checks the agent before has not seen pass.
+    /// Starts the epilogs of attempts that ended while no agent ran, or whose checks had not passed under the previous
+    /// agent.
     pub(super) fn resume_epilogs(&self, attempts: &Attempts) {
         for token in attempts.tokens().unwrap_or_default() {
             let over = match self.core.part(token) {

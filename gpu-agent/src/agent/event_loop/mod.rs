@@ -101,7 +101,7 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
                 Some(Event::Tick)
             }
             Some(event) = agent.inbox.events.recv() => Some(event),
-            Some((number, told)) = agent.inbox.sessions.recv() => agent.heard(number, told),
+            Some((number, session_event)) = agent.inbox.sessions.recv() => agent.heard(number, session_event),
             () = agent.gpu_signal.notified() => {
                 agent.take_health();
                 None
@@ -139,7 +139,7 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
         let probed_token = |event: &Event| if let Event::Probed { token, .. } = event { Some(*token) } else { None };
         let probed: Vec<u64> = events.iter().filter_map(probed_token).collect();
         if !news_of.is_empty() || !probed.is_empty() {
-            // An error of its GPU may be why it ended, and then excuses it.
+            // A GPU error may have caused the exit, in which case the job is not to blame.
             agent.take_health();
         }
         let actions = agent.core.steps(events, boot_ms());
@@ -165,9 +165,9 @@ struct Senders {
     refusals: mpsc::Sender<Error>,
     /// Errors of the launcher for which the agent must exit.
     failures: mpsc::UnboundedSender<Error>,
-    /// The answer to a report of health; `None` = none came.
+    /// The response to a health report; `None` if there was none.
     health: mpsc::UnboundedSender<Option<v1::ReportHealthReply>>,
-    /// Attempts that wait no longer for their machine.
+    /// Delayed launches whose checks have finished.
     held_up: mpsc::UnboundedSender<DelayedLaunch>,
 }
 
@@ -207,7 +207,7 @@ struct Agent {
     client: Client,
     facts: v1::MachineFacts,
     fence_new: bool,
-    /// Attempts of an earlier agent that no PID namespace holds, with the word for what does.
+    /// Recovered attempts without a PID namespace, and the name of their containment.
     weakly_held: BTreeMap<u64, &'static str>,
     /// Highest token ever started here.
     max_token: u64,
@@ -243,7 +243,7 @@ struct Agent {
     lane: IoRuntime,
     server: NodeServer,
     health: HealthReports,
-    /// The faults that the directory has for the next agent.
+    /// The unreported faults that are persisted for the next agent.
     unheard_kept: Vec<v1::GpuHealthFact>,
     looks: Vec<JoinHandle<()>>,
     home: AdvertisedAddress,
@@ -329,9 +329,9 @@ impl Agent {
     }
 
     /// Turns a session's message into an event; messages of older sessions are ignored.
-    fn heard(&mut self, number: u64, told: SessionEvent) -> Option<Event> {
+    fn heard(&mut self, number: u64, session_event: SessionEvent) -> Option<Event> {
         let session = self.session.as_mut().filter(|session| session.number == number)?;
-        Some(match told {
+        Some(match session_event {
             SessionEvent::Opened(stream) => {
                 let hidden = stream.leader.as_ref().and_then(|leader| warnings::unreachable(&self.options, leader));
                 if let Some(why) = hidden.filter(|why| self.troubles.should_log(why)) {
@@ -378,8 +378,8 @@ impl Agent {
             Action::Doubt => self.session.iter().for_each(Session::doubt),
             Action::Connect => {
                 self.sessions += 1;
-                let (hello, told) = (self.message(0, Vec::new()), self.senders.sessions.clone());
-                self.session = Some(Session::open(&self.client, hello, self.sessions, told, self.troubles.clone()));
+                let (hello, sender) = (self.message(0, Vec::new()), self.senders.sessions.clone());
+                self.session = Some(Session::open(&self.client, hello, self.sessions, sender, self.troubles.clone()));
             }
             Action::Heartbeat { number, tokens } => {
                 if let Some(session) = &self.session {

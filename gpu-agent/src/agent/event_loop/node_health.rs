@@ -49,7 +49,7 @@ fn why(
 }
 
 fn refused(error: &str) -> String {
-    // What even root may not do.
+    // EPERM suggests a file attribute that binds even root.
     let locked = match error.contains("Operation not permitted") {
         true => "; it may be immutable (check with lsattr -R, clear with chattr -R -a -i)",
         false => "",
@@ -66,8 +66,8 @@ impl Agent {
         self.report_health();
     }
 
-    /// The same before the first registration. That carries the transient conditions itself; a later report of them
-    /// could be stale.
+    /// Collects health before the first registration, which carries the transient conditions itself; a later report of
+    /// them could be stale.
     pub(super) fn take_first_health(&mut self) {
         self.take_faults();
         let passing = self.passing();
@@ -101,7 +101,7 @@ impl Agent {
         self.observe_conditions();
     }
 
-    /// What has changed of the reasons for which healthy GPUs get no new work.
+    /// Changes in the transient conditions that keep new work off healthy GPUs.
     fn passing(&mut self) -> Vec<v1::GpuHealthFact> {
         let own = (&self.conditions, &self.turnover);
         let why = why(&self.files, &self.disk, &self.driver, &self.neighbours, own);
@@ -114,8 +114,8 @@ impl Agent {
     fn note_health(&mut self, mut facts: Vec<v1::GpuHealthFact>) {
         facts::remember(&mut self.facts.gpus, &facts);
         if self.core.epoch() == 0 {
-            // What an agent finds when it starts is older than the jobs that run. What counters tell may be older than an operator's
-            // word, too: the registration alone tells of it.
+            // Faults found at startup predate the running jobs. Those from counters may also predate an operator's
+            // decision, so only the registration reports them.
             facts.retain(|fact| !fact.end_lease || fact.xid != 0);
             facts.iter_mut().for_each(|fact| fact.end_lease = false);
         }
@@ -141,7 +141,7 @@ impl Agent {
     pub(super) fn health_reported(&mut self, reply: Option<v1::ReportHealthReply>) {
         self.health.ended(reply.is_some());
         if reply.is_none() && !self.unheard_kept.is_empty() {
-            // The disk may have refused them.
+            // Persist the faults again, in case the last write failed.
             let _ = self.orders.send(LauncherRequest::Unheard(self.unheard_kept.clone()));
         }
         let without_fault = reply.unwrap_or_default().without_fault;
@@ -206,10 +206,10 @@ impl Agent {
         let hidden = leader.and_then(|leader| warnings::unreachable(&self.options, leader));
         let undying = self.undying.warning(|token| self.core.job_of(token));
         let (lacks, unreached) = (self.needs.warning(), self.unreached.warning());
-        let told =
+        let warnings =
             [undying, self.accounts.warning(), lacks, unreached, self.clock.warning(), self.driver.warning(), hidden];
         let shares = gpu_shares::warning(&*self.backend, &self.shares.borrow());
-        told.into_iter().flatten().chain(self.containers.warning()).chain(shares).collect::<Vec<_>>().join("; ")
+        warnings.into_iter().flatten().chain(self.containers.warning()).chain(shares).collect::<Vec<_>>().join("; ")
     }
 
     /// Reports what has changed of the GPUs, and of whether the machine can take new work. Nothing goes out beside a registration: that
@@ -236,7 +236,7 @@ impl Agent {
         tokio::spawn(async move {
             let reply = match client.report_health(report).await {
                 Ok(reply) => Some(reply),
-                // Other refusals pass, such as that of a leader whose disk is full.
+                // Other rejections are transient, such as that of a leader with a full disk.
                 Err(proto::Error::Refused {
                     reason, message, code: Code::NotFound | Code::InvalidArgument, ..
                 }) => {
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_that_even_root_may_not_change_are_told_as_such() {
+    fn files_that_even_root_may_not_change_are_reported_as_such() {
         assert!(refused("Operation not permitted (os error 1)").contains("chattr -R -a -i"));
         assert!(refused("Read-only file system (os error 30)").ends_with("(os error 30)"));
     }

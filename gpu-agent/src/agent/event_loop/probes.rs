@@ -65,7 +65,7 @@ impl Agent {
                     match disk {
                         ProbeResult::Found(true) => Finding::DiskFull,
                         ProbeResult::Silent => Finding::Storage,
-                        ProbeResult::Found(false) | ProbeResult::Unasked => Finding::Unspecified,
+                        ProbeResult::Found(false) | ProbeResult::NotRun => Finding::Unspecified,
                     }
                 }
             };

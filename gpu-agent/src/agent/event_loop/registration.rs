@@ -30,7 +30,7 @@ pub(super) fn labels(configured: &BTreeMap<String, String>, nvlink_domain: Optio
 impl Agent {
     pub(super) fn register(&self, listing: AttemptListing) {
         let first = self.core.epoch() == 0;
-        // The leader judges all jobs of a silent machine by one word, so it is that of the one that is held least.
+        // The leader assumes one containment for all jobs of an unreachable node, so report the weakest.
         let kill = self.weakly_held.values().max().map_or(self.facts.kill.as_str(), |word| word).to_owned();
         let request = v1::RegisterRequest {
             machine: Some(v1::MachineFacts { kill, ..self.facts.clone() }),
@@ -71,8 +71,8 @@ impl Agent {
                 }
                 Err(error) if first && is_final(&error) || is_removed(&error) => {
                     // The refusal may be that of the directory's own cluster, while the user named another one.
-                    let asked = another_cluster(&servers, &known).await.unwrap_or_default();
-                    let other = membership.check(&known, &asked).err();
+                    let remote_cluster = another_cluster(&servers, &known).await.unwrap_or_default();
+                    let other = membership.check(&known, &remote_cluster).err();
                     let _ = refusals.send(other.map_or(Error::Refused(error), Error::from)).await;
                     return;
                 }
@@ -87,7 +87,7 @@ impl Agent {
         });
     }
 
-    /// Labels the machine with the program by which it runs containers. A label that its operator gives stays.
+    /// Labels the node with its container runtime, unless the operator has set that label.
     pub(super) fn label(&mut self, program: Option<RuntimeKind>) {
         if self.options.labels.contains_key(LABEL) {
             return;
@@ -105,14 +105,14 @@ impl Agent {
         };
     }
 
-    /// The name that the user gives the machine, if it keeps an earlier one for its jobs' sake.
+    /// The configured name, if the node is keeping an earlier one for its running jobs.
     fn other_name(&self) -> Option<&str> {
         self.options.name.as_deref().filter(|given| *given != self.facts.name)
     }
 
-    /// What follows a refusal: the agent ends with it. But if another machine has the name that this one kept, the cluster
-    /// expects nothing more of the jobs here. So this one gives that name up as soon as no process of them is left; `None`:
-    /// some are, and the agent tries again.
+    /// A rejection normally ends the agent. But if another node has taken the name that this one kept, the cluster has
+    /// given up on the jobs here, so the name is dropped once their processes are gone. Until then, returns `None` and
+    /// the agent retries.
     pub(super) fn handle_rejection(&self, error: Error) -> Result<Option<ExitReason>, Error> {
         let is_taken = matches!(&error, Error::Refused(refusal) if refusal.reason() == reason::IDENTITY_CONFLICT.name);
         let Some(other) = self.other_name().filter(|_| is_taken) else { return Err(error) };
@@ -155,11 +155,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_out_of_a_practised_restore_are_told() {
-        let told = |certificate| older_generation_message("r1:7401", (0, 7), "n1", certificate);
-        let open = told(None);
+    fn both_ways_out_of_a_practised_restore_are_reported() {
+        let message = |certificate| older_generation_message("r1:7401", (0, 7), "n1", certificate);
+        let open = message(None);
         assert!(open.contains("at the restored cluster") && open.contains("only a drill"), "{open}");
         assert!(open.ends_with("--server r1:7401 --name n1 --dir NEW, where NEW is empty"), "{open}");
-        assert!(told(Some(Path::new("/d"))).ends_with("is empty except for a copy of /d/certificate.json"));
+        assert!(message(Some(Path::new("/d"))).ends_with("is empty except for a copy of /d/certificate.json"));
     }
 }

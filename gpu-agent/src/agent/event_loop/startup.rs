@@ -121,7 +121,7 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Opens the ways to this agent, takes over the attempts of the one before it, and puts the parts together.
+    /// Opens the agent's listeners, recovers its predecessor's attempts, and connects the components.
     async fn assemble(
         options: Options,
         files: IoWatchdog,
@@ -290,7 +290,7 @@ impl Agent {
         self.options.shim.first().filter(|_| is_real).map(PathBuf::from)
     }
 
-    /// Starts the launcher, and the caretaker of the agent's disk.
+    /// Starts the launcher and disk GC threads.
     fn start_threads(&self, work: WorkerResources) -> Result<(), Error> {
         let WorkerResources { fence, attempts, cpus, boot, key, containment, enforced, .. } = work;
         let WorkerResources { numa_of_gpu, rocr, devices, settled, queue, .. } = work;
@@ -423,7 +423,7 @@ struct WorkerResources {
     attempts: Attempts,
     cpus: CpuAllocator,
     boot: String,
-    /// The machine's, in a secure cluster.
+    /// The node's key, in a secure cluster.
     key: Option<Arc<Key>>,
     containment: Containment,
     enforced: CgroupSupport,
@@ -435,7 +435,7 @@ struct WorkerResources {
     queue: blocking::Receiver<LauncherRequest>,
 }
 
-/// Refuses to show the output of jobs to all users of a network, unless that is meant.
+/// Refuses to expose job output to the whole network unless the operator has allowed that.
 fn check_exposure(options: &Options) -> Result<(), Error> {
     if options.listen.ip().is_loopback() {
         return Ok(());
@@ -452,7 +452,7 @@ fn check_exposure(options: &Options) -> Result<(), Error> {
 struct DataDir {
     identity: Identity,
     joined: Joined,
-    /// To a secure cluster.
+    /// The enrollment in a secure cluster.
     admission: Option<Enrollment>,
     boot: String,
     fence: Fence,
@@ -565,7 +565,7 @@ impl NodeSetup {
         }
     }
 
-    /// The kind of the PID namespaces that hold ranks together, if such do.
+    /// The kind of PID namespace that contains ranks, if any.
     fn namespace(&self) -> Option<&'static str> {
         match self.containment {
             Containment::PidNamespace { user_namespace } => Some(privileges::probe_argument(user_namespace)),
@@ -574,7 +574,7 @@ impl NodeSetup {
     }
 }
 
-/// What the agent has for its containers. Without root they need the user namespaces that hold ranks together.
+/// Builds the container configuration. Without root, containers require containment by user namespaces.
 fn containers_of(
     options: &Options,
     identity: &Identity,
@@ -640,8 +640,8 @@ fn follow_cluster(
     tls: Option<Tls>,
     launcher: &blocking::Sender<LauncherRequest>,
 ) -> Result<Client, Error> {
-    let asked = if options.cluster.is_empty() { known } else { &options.cluster };
-    let caller = Caller::new(asked, options.join_token.expose()).map_err(Error::Refused)?.trusting(tls);
+    let cluster_id = if options.cluster.is_empty() { known } else { &options.cluster };
+    let caller = Caller::new(cluster_id, options.join_token.expose()).map_err(Error::Refused)?.trusting(tls);
     let launcher = launcher.clone();
     let keep = Box::new(move |members: &proto::Members| {
         let _ = launcher.send(LauncherRequest::Replicas(members.clone()));

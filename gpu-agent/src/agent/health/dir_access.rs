@@ -36,7 +36,7 @@ impl DirAccess {
         let Some(user) = &self.user else { return };
         let (name, owner) = (&user.name, Owner { user: String::new(), credentials: user.into() });
         let check = self.attempts.workers().run(&owner, FindInaccessible(self.attempts.root().to_owned()));
-        // A file system that hangs is told elsewhere.
+        // A hung file system is reported elsewhere.
         let Ok(barred) = check.await else { return };
         let why = barred.map(|dir| {
             let dir = dir.display();

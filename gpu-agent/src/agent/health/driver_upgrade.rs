@@ -1,6 +1,5 @@
-//! Notices that the packages of the NVIDIA driver were upgraded under a running driver. Its libraries are then newer than
-//! its kernel module, and no program can begin to use a GPU before a reboot: each job would fail at once, and the next one
-//! come here. Programs that run go on.
+//! Detects an upgrade of the NVIDIA packages while the old kernel module is loaded. Until a reboot no new process can
+//! use a GPU, so the node would attract and fail one job after another. Running processes are unaffected.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +13,7 @@ use crate::sys::kernel_text;
 
 /// The version of the loaded kernel module.
 const MODULE: &str = "sys/module/nvidia/version";
-/// The library that this process has loaded is in the directory of all of them.
+/// The loaded library's mapping reveals the driver's library directory.
 const MAPS: &str = "proc/self/maps";
 const LIBRARY: &str = "libnvidia-ml.so.";
 /// The link by which programs find the installed library, whose name ends in its version.
@@ -30,7 +29,7 @@ pub struct DriverMonitor {
 }
 
 impl DriverMonitor {
-    /// `notes`: of the agent's look at its machine.
+    /// `notes` are the messages from hardware discovery.
     pub fn new(notes: &[String]) -> Self {
         let refused = notes.iter().find(|note| note.starts_with(NOT_STARTED)).cloned();
         Self { refused, ..Self::default() }
@@ -42,7 +41,7 @@ impl DriverMonitor {
         Some(format!("it has no GPUs, since {why} (reboot it if the driver or kernel was upgraded)"))
     }
 
-    /// Why no program can begin to use a GPU; `None` = nothing is known against it.
+    /// Describes the version mismatch, if one was detected.
     pub fn upgraded(&self) -> Option<String> {
         self.upgraded.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -91,13 +90,13 @@ mod tests {
 
     #[test]
     fn a_driver_that_does_not_start_is_no_missing_driver() {
-        let told = |note: &str| DriverMonitor::new(&[note.to_owned()]).warning();
-        assert!(told(&format!("{NOT_STARTED}: version mismatch")).unwrap().contains("version mismatch (reboot"));
-        assert_eq!(told("no NVIDIA driver: its library could not be loaded"), None);
+        let warning = |note: &str| DriverMonitor::new(&[note.to_owned()]).warning();
+        assert!(warning(&format!("{NOT_STARTED}: version mismatch")).unwrap().contains("version mismatch (reboot"));
+        assert_eq!(warning("no NVIDIA driver: its library could not be loaded"), None);
     }
 
     #[test]
-    fn an_upgrade_under_a_running_driver_is_told_until_the_reboot() {
+    fn an_upgrade_under_a_running_driver_is_reported_until_the_reboot() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
@@ -115,8 +114,8 @@ mod tests {
             if version != "1" {
                 symlink(format!("{LIBRARY}{version}"), &link).unwrap();
             }
-            let told = upgraded(root.path());
-            assert_eq!(told.is_some_and(|why| why.contains(version) && why.contains("reboot")), is_new, "{version}");
+            let warning = upgraded(root.path());
+            assert_eq!(warning.is_some_and(|why| why.contains(version) && why.contains("reboot")), is_new, "{version}");
         }
     }
 }

@@ -39,7 +39,7 @@ pub fn from_event(event: &HealthEvent) -> Option<v1::GpuHealthFact> {
     })
 }
 
-/// The fact on a GPU that failed a test: an operator must look at it. `None`: it is none of the machine's.
+/// The fact for a GPU that failed a test and needs an operator. Returns `None` for an unknown GPU.
 pub fn from_failed_test(gpus: &[v1::GpuFacts], gpu: &str, why: &str) -> Option<v1::GpuHealthFact> {
     let slot = gpus.iter().position(|known| known.uuid == gpu)?;
     let reason = format!("{why}; {}", Remedy::Reset.instruction(gpu));
@@ -89,12 +89,12 @@ fn is_ours(reason: &str) -> bool {
     AGENT_REASONS.iter().any(|word| reason.starts_with(word))
 }
 
-/// Whether it is one of [`from_node_state`], which the next of these outdates.
+/// Whether the fact comes from [`from_node_state`], and so is superseded by the next such fact.
 pub fn is_transient(fact: &v1::GpuHealthFact) -> bool {
     !fact.end_lease && (fact.health == "OK" || is_ours(&fact.reason))
 }
 
-/// The word on a GPU by its trouble alone. `why`: the reason for which it gets no new work, if it has no fault.
+/// A GPU's health according to its transient condition `why`, ignoring faults.
 fn by_trouble((slot, gpu): (usize, &v1::GpuFacts), why: Option<String>) -> v1::GpuHealthFact {
     let reason: String = why.unwrap_or_default().chars().take(MAX_REASON_CHARS).collect();
     let health = match reason.as_str() {
@@ -124,7 +124,7 @@ pub fn from_node_state(gpus: &[v1::GpuFacts], why: impl Fn(&v1::GpuFacts) -> Opt
     gpus.iter().enumerate().filter(|(_, gpu)| !has_fault(gpu)).filter_map(news).collect()
 }
 
-/// All such reasons that there are now, new or not. Those beside a fault count once an operator has ended it.
+/// All current transient conditions, changed or not. On a faulty GPU they apply once an operator clears the fault.
 pub fn transient_conditions(
     gpus: &[v1::GpuFacts],
     why: impl Fn(&v1::GpuFacts) -> Option<String>,
@@ -132,7 +132,7 @@ pub fn transient_conditions(
     gpus.iter().enumerate().filter_map(|(slot, gpu)| Some(by_trouble((slot, gpu), Some(why(gpu)?)))).collect()
 }
 
-/// Drops the faults of these GPUs from the machine's record, since an operator has ended them.
+/// Drops the faults that an operator has cleared from the node's record.
 pub fn forget(gpus: &mut [v1::GpuFacts], is_ended: impl Fn(&String) -> bool) {
     for gpu in gpus.iter_mut().filter(|gpu| has_fault(gpu) && is_ended(&gpu.uuid)) {
         (gpu.health, gpu.reason) = ("OK".to_owned(), String::new());

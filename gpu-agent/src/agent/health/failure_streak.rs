@@ -1,5 +1,5 @@
-//! Notices a machine that fails jobs without telling why: those of several users fail there one after the other. One user's jobs
-//! may all have the same mistake. Pure.
+//! Detects a node on which jobs of several users fail in a row without a known fault. One user's failures prove
+//! nothing, since they may share a mistake. Pure.
 
 /// Users whose jobs have to fail in a row.
 const USER_THRESHOLD: usize = 3;

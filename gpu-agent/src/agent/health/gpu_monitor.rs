@@ -34,7 +34,7 @@ pub struct GpuMonitor {
 struct State {
     /// By UUID.
     gpus: BTreeMap<String, GpuCondition>,
-    /// By UUID, of each look since they were taken.
+    /// Load samples with their GPU's UUID, not yet taken.
     loads: Vec<(String, Load)>,
     faults: Vec<HealthEvent>,
     hangs: Option<String>,
@@ -47,7 +47,7 @@ struct GpuCondition {
     slow: u32,
     calm: u32,
     is_slow: bool,
-    told: u32,
+    dedup_samples_left: u32,
     /// The last poll returned a reading.
     is_read: bool,
     /// The first and last sample of the current idle period.
@@ -116,7 +116,7 @@ impl GpuMonitor {
     /// Records that the driver has just reported an error on this GPU.
     pub fn record_driver_error(&self, gpu: &str) {
         if let Some(known) = self.lock().gpus.get_mut(gpu) {
-            known.told = XID_DEDUP_SAMPLES;
+            known.dedup_samples_left = XID_DEDUP_SAMPLES;
         }
     }
 
@@ -125,7 +125,7 @@ impl GpuMonitor {
         std::mem::take(&mut self.lock().faults)
     }
 
-    /// Takes how much each GPU was used at each look since the last call.
+    /// Takes the load samples since the last call.
     pub fn take_loads(&self) -> Vec<(String, Load)> {
         std::mem::take(&mut self.lock().loads)
     }
@@ -133,7 +133,7 @@ impl GpuMonitor {
     /// The latest load samples of these GPUs, for the leader.
     pub fn last_loads(&self, gpus: &[v1::GpuFacts]) -> Vec<v1::GpuLoad> {
         let state = self.lock();
-        let told = |(slot, gpu): (u32, &v1::GpuFacts)| {
+        let load_of = |(slot, gpu): (u32, &v1::GpuFacts)| {
             let GpuCondition { vitals, idle, .. } = state.gpus.get(&gpu.uuid).filter(|known| known.is_read)?;
             Some(v1::GpuLoad {
                 slot,
@@ -144,7 +144,7 @@ impl GpuMonitor {
                 celsius: vitals.celsius,
             })
         };
-        (0..).zip(gpus).filter_map(told).collect()
+        (0..).zip(gpus).filter_map(load_of).collect()
     }
 
     pub fn power_mw(&self, gpu: &str) -> Option<u32> {
@@ -174,7 +174,7 @@ impl GpuCondition {
     /// Records a sample, and returns the faults that are new in it.
     fn see(&mut self, now: Vitals, is_slice: bool) -> Vec<Diagnosis> {
         let mut faults = Vec::new();
-        if now.memory_errors > self.vitals.memory_errors && self.told == 0 {
+        if now.memory_errors > self.vitals.memory_errors && self.dedup_samples_left == 0 {
             faults.push(if is_slice { xid::SHARED_MEMORY } else { xid::MEMORY });
         }
         if now.remap_failed && !self.vitals.remap_failed {
@@ -186,7 +186,7 @@ impl GpuCondition {
     }
 
     fn count_sample(&mut self) {
-        self.told = self.told.saturating_sub(1);
+        self.dedup_samples_left = self.dedup_samples_left.saturating_sub(1);
         (self.slow, self.calm) = match self.vitals.too_hot || self.vitals.power_brake {
             true => (self.slow.saturating_add(1), 0),
             false => (0, self.calm.saturating_add(1)),
@@ -292,14 +292,14 @@ mod tests {
     fn a_gpu_is_idle_from_the_first_of_the_last_looks_that_found_it_so() {
         let conditions = GpuMonitor::default();
         let gpus = ["GPU-other", "GPU-a"].map(|uuid| v1::GpuFacts { uuid: uuid.into(), ..Default::default() });
-        let told = |busy_pct| {
+        let load_of = |busy_pct| {
             see(&conditions, Vitals { load: Load { busy_pct, used_mib: 0 }, ..Vitals::default() });
             conditions.last_loads(&gpus).iter().map(|load| (load.slot, load.idle_ms)).collect::<Vec<_>>()
         };
-        assert_eq!(told(Some(0)), [(1, Some(0))]);
+        assert_eq!(load_of(Some(0)), [(1, Some(0))]);
         std::thread::sleep(Duration::from_millis(2));
-        assert!(told(Some(0))[0].1 >= Some(2));
-        assert_eq!([told(Some(1)), told(Some(0)), told(None)], [[(1, None)], [(1, Some(0))], [(1, None)]]);
+        assert!(load_of(Some(0))[0].1 >= Some(2));
+        assert_eq!([load_of(Some(1)), load_of(Some(0)), load_of(None)], [[(1, None)], [(1, Some(0))], [(1, None)]]);
         conditions.observe(Ok(Vec::new()));
         assert_eq!(conditions.last_loads(&gpus), [], "an old reading is not told");
     }

@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_jobs_on_this_agents_gpus_are_told() {
+    fn only_jobs_on_this_agents_gpus_are_reported() {
         let proc = tempfile::tempdir().unwrap();
         for (pid, gpus, uids, exe) in [
             ("11", "GPU-a,GPU-b", "0 0 0 0", "/opt/ares (deleted)"),

@@ -1,6 +1,6 @@
-//! What this machine does between two jobs. Nothing of the last one may be left on its GPUs; the site's
-//! [`site_checks`](super::site_checks) run after and before each job; and the machine is tested after jobs of several
-//! users failed here in a row. A job waits only for what concerns its own GPUs.
+//! Checks between jobs: that the previous job has freed its GPUs, the [`site_checks`](super::site_checks) before and
+//! after each job, and a node test after jobs of several users fail in a row. A job waits only for checks that affect
+//! its own GPUs.
 //!
 //! Until the checks after an attempt have passed, its directory has the file `checking`. They read it as their input, and so hold
 //! its lock: an agent that starts meanwhile waits for them, and runs them again.
@@ -28,7 +28,7 @@ use crate::discovery::{GpuBackend, TestFailure};
 
 /// How long the driver has to free the memory of a job that ended.
 pub const DEFAULT_GPU_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Memory that a GPU may have in use beyond the least that was seen on it, in MiB.
+/// Tolerated GPU memory use above the lowest observed value.
 const MARGIN_MIB: u64 = 512;
 /// Poll interval for GPUs that are not free yet, while a job may be waiting for them.
 const GPU_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,13 +50,13 @@ pub struct FinishedAttempt {
 
 #[derive(Default)]
 struct State {
-    /// Work before or after an attempt, by its token: it concerns these GPUs, or the whole machine.
+    /// Running prologs and epilogs by token, with the GPUs that they block; `None` blocks the whole node.
     under_way: BTreeMap<u64, Option<Vec<String>>>,
     /// Users of the attempts that this agent started.
     users: BTreeMap<u64, String>,
     ended: BTreeSet<u64>,
     streak: FailureStreak,
-    /// What was on the GPUs at this agent's start is known.
+    /// Whether the GPUs' baseline memory use has been sampled.
     has_stock: bool,
     /// The GPUs of admitted attempts that have not ended, by token.
     leased: BTreeMap<u64, Vec<String>>,
@@ -64,10 +64,10 @@ struct State {
     outside: BTreeMap<String, String>,
     /// The least memory in use that was seen on each GPU, in MiB.
     least_mib: BTreeMap<String, u64>,
-    /// GPUs on which something is left, and what.
+    /// GPUs with leftover processes or memory, and a description.
     dirty: BTreeMap<String, String>,
     failure: Option<Failure>,
-    /// The notes of attempts after which a check has failed.
+    /// The marker files of attempts whose epilog failed.
     failed_after: Vec<PathBuf>,
     /// GPUs that failed a test, and were not reported yet.
     faults: Vec<TestFailure>,
@@ -81,7 +81,7 @@ pub struct PrologEpilog {
     backend: Arc<dyn GpuBackend>,
     attempts: Attempts,
     shim: Arc<[OsString]>,
-    /// Programs that are no jobs may use the GPUs as they like.
+    /// Whether processes outside Ares may use the GPUs.
     is_shared: bool,
     grace: Duration,
     changed: Arc<Notify>,
@@ -107,7 +107,7 @@ impl PrologEpilog {
             backend,
             attempts,
             shim: options.shim.as_slice().into(),
-            // Under `ares dev` they are those of a person's own machine.
+            // Under `ares dev` the GPUs belong to a personal machine.
             is_shared: options.awake,
             grace: options.frees_within,
         }
@@ -161,7 +161,7 @@ impl PrologEpilog {
         self.check(CheckPhase::Before, about).await
     }
 
-    /// Begins what has to follow an attempt; call this before the next one can begin. `idle`: GPUs that no attempt uses.
+    /// Starts an attempt's epilog. Call it before the next attempt can start. `idle` lists the unused GPUs.
     pub fn start_epilog(&self, mut over: FinishedAttempt, idle: impl FnOnce() -> Vec<String>, lane: &Handle) {
         let mut state = self.lock();
         let user = state.users.remove(&over.token);
@@ -262,7 +262,7 @@ impl PrologEpilog {
         Err(why)
     }
 
-    /// Waits until nothing is left on these GPUs; what stays keeps jobs away.
+    /// Waits for these GPUs to be freed. Those that are not get no new jobs.
     async fn clean(&self, gpus: &[String]) {
         let began = Instant::now();
         loop {
@@ -344,7 +344,7 @@ impl PrologEpilog {
         tracing::warn!("jobs of several users failed in a row: testing this node before it accepts more");
         let (backend, shim) = (self.backend.clone(), self.shim.clone());
         let tested = tokio::task::spawn_blocking(move || {
-            // It tells of GPUs that are gone.
+            // Taking the inventory reports missing GPUs.
             backend.inventory().map_err(|error| error.to_string())?;
             backend.test(&idle, &shim)
         });
@@ -384,7 +384,7 @@ impl PrologEpilog {
         }
     }
 
-    /// Notes how a check that had failed went again, unless another one has failed since.
+    /// Records the result of rerunning a failed check, unless another has failed since.
     fn replace(&self, known: Option<&Failure>, failure: Option<Failure>) {
         let mut state = self.lock();
         if known.is_some() && state.failure.as_ref() == known {
@@ -457,7 +457,7 @@ impl State {
         !self.is_leased(gpu) && !self.dirty.contains_key(gpu) && !self.is_busy(&[gpu.to_owned()])
     }
 
-    /// What is left on a GPU without a job, with the word for it. `program`: a process on it.
+    /// Describes the leftovers on a GPU without a job. `program` is one of its processes.
     fn judge(&mut self, on: &Occupancy, program: Option<String>) -> Option<String> {
         if let Some(program) = program {
             return Some(format!("{DIRTY}: process {program} uses it and belongs to no job: stop that process"));
@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_and_processes_of_no_job_are_told() {
+    fn memory_and_processes_of_no_job_are_reported() {
         let mut state = State::default();
         let mut left = |used_mib, program: Option<&str>| {
             let on = Occupancy { gpu_uuid: "GPU-a".into(), used_mib, ..Occupancy::default() };
@@ -577,7 +577,7 @@ mod tests {
         assert_eq!(left(Some(400), None), "");
         assert!(left(Some(3), Some("12 (sh)")).contains("process 12 (sh)"));
         assert_eq!(left(None, None), "", "a display is on it");
-        assert!(gpu_users::describe(std::process::id()).is_some_and(|told| told.contains(" (")));
+        assert!(gpu_users::describe(std::process::id()).is_some_and(|description| description.contains(" (")));
         assert_eq!(gpu_users::describe(u32::MAX), Some(u32::MAX.to_string()), "of another PID namespace");
     }
 

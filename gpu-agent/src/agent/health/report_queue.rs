@@ -12,11 +12,11 @@ const RESEND_INTERVAL_MS: u64 = 5_000;
 /// Why a machine can take no new work: a fixed word, and an explanation. `None` = it can.
 pub type UnfitReason = Option<(&'static str, String)>;
 
-/// What holds now, and passes by itself.
+/// The node's current transient conditions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TransientState {
     pub unfit: UnfitReason,
-    /// Of GPUs.
+    /// The conditions of individual GPUs.
     pub troubles: Vec<GpuHealthFact>,
 }
 
@@ -25,15 +25,15 @@ pub struct HealthReports {
     pub passing: TransientState,
     waiting: Vec<GpuHealthFact>,
     under_way: Option<Vec<GpuHealthFact>>,
-    /// The epoch of the last report and what held then, unless it failed.
-    told: Option<(u64, TransientState)>,
-    /// When it is repeated, in ms of CLOCK_BOOTTIME.
+    /// The epoch and state of the last report, unless it failed.
+    reported: Option<(u64, TransientState)>,
+    /// When to resend the state, in ms of CLOCK_BOOTTIME.
     again: Option<u64>,
     had_trouble: bool,
 }
 
 impl HealthReports {
-    /// What passes by itself takes the place of its like, so few facts wait however long the leader is away.
+    /// Queues facts. A transient fact replaces its predecessor, so the queue stays short during an outage.
     pub fn add(&mut self, facts: Vec<GpuHealthFact>) {
         for fact in facts {
             if is_transient(&fact) {
@@ -48,24 +48,25 @@ impl HealthReports {
         self.under_way.iter().flatten().chain(&self.waiting).filter(|fact| !is_transient(fact))
     }
 
-    /// The facts of a report that is to be sent now, with what is [passing](Self::passing); `None` = none is.
+    /// The facts to send now along with [`Self::passing`]; `None` if no report is due.
     pub fn next(&mut self, epoch: u64, now: u64) -> Option<Vec<GpuHealthFact>> {
-        let is_told = self.told.as_ref().is_some_and(|told| told.0 == epoch && told.1 == self.passing);
-        let is_due = !is_told || !self.waiting.is_empty() || self.again.is_some_and(|at| now >= at);
+        let is_reported =
+            self.reported.as_ref().is_some_and(|reported| reported.0 == epoch && reported.1 == self.passing);
+        let is_due = !is_reported || !self.waiting.is_empty() || self.again.is_some_and(|at| now >= at);
         if self.under_way.is_some() || !is_due {
             return None;
         }
-        // The end of a trouble is told twice: a call that was given up, or an operator's word, may have entered it once more.
+        // A cleared condition is reported twice: an abandoned request or an operator's command may have reinstated it.
         let has_trouble = self.passing != TransientState::default();
         let had_trouble = std::mem::replace(&mut self.had_trouble, has_trouble);
         self.again = (has_trouble || had_trouble).then_some(now + RESEND_INTERVAL_MS);
-        self.told = Some((epoch, self.passing.clone()));
+        self.reported = Some((epoch, self.passing.clone()));
         Some(self.under_way.insert(std::mem::take(&mut self.waiting)).clone())
     }
 
     /// Whether the leader has the current transient state.
     pub fn is_acknowledged(&self) -> bool {
-        self.under_way.is_none() && self.told.as_ref().is_some_and(|told| told.1 == self.passing)
+        self.under_way.is_none() && self.reported.as_ref().is_some_and(|reported| reported.1 == self.passing)
     }
 
     /// Makes a repetition due at once, since another replica may lead now.
@@ -79,7 +80,7 @@ impl HealthReports {
         if !is_heard {
             let newer = std::mem::replace(&mut self.waiting, facts);
             self.add(newer);
-            self.told = None;
+            self.reported = None;
         }
     }
 }
@@ -105,7 +106,7 @@ mod tests {
         Machine {
             is_fit: bool,
         },
-        /// The report under way fails, after the leader has taken so many of its words.
+        /// The report in flight fails after the leader has applied `taken` of its facts.
         Fails {
             taken: usize,
         },
@@ -141,18 +142,18 @@ mod tests {
     #[test]
     fn a_trouble_is_repeated_while_it_lasts_and_its_end_once() {
         let mut reports = HealthReports::default();
-        let mut told_at = Vec::new();
+        let mut reported_at = Vec::new();
         for second in 0..60 {
             reports.passing.troubles = (10..22).contains(&second).then(GpuHealthFact::default).into_iter().collect();
             if [5, 16].contains(&second) {
                 reports.resend_now();
             }
             if reports.next(1, second * 1_000).is_some() {
-                told_at.push(second);
+                reported_at.push(second);
                 reports.ended(true);
             }
         }
-        assert_eq!(told_at, [0, 10, 15, 16, 21, 22, 27]);
+        assert_eq!(reported_at, [0, 10, 15, 16, 21, 22, 27]);
     }
 
     proptest! {

@@ -25,9 +25,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-/// Where operators put them.
+/// The default directory of site checks.
 pub const DIR: &str = "/etc/ares/check.d";
-/// For all programs around one job together. The cluster waits for a minute until a job has started.
+/// The combined timeout of one phase's checks. The cluster allows a minute for a job to start.
 pub const CHECKS_TIMEOUT: Duration = Duration::from_secs(20);
 const EXIT_GPU_FAULT: i32 = 10;
 /// Bytes of output searched for the last line, and characters of that line that are reported.
@@ -88,7 +88,7 @@ impl SiteChecks {
         checks
     }
 
-    /// Notes which kinds of programs are there: the agent asks that for each job, and may not wait for a disk.
+    /// Caches which phases have checks: the agent needs that for each job, and must not wait for the disk.
     pub fn rescan(&self) {
         for when in [CheckPhase::Before, CheckPhase::After] {
             self.are_there[when as usize].store(!self.programs(when).is_empty(), Ordering::Relaxed);
@@ -99,7 +99,7 @@ impl SiteChecks {
         self.are_there[when as usize].load(Ordering::Relaxed)
     }
 
-    /// Executable files, but hidden ones and copies that editors leave.
+    /// The phase's executables, except hidden files and editor backups.
     fn programs(&self, when: CheckPhase) -> Vec<PathBuf> {
         let is_one = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -118,7 +118,7 @@ impl SiteChecks {
         self.programs(when).iter().try_for_each(|program| self.run_one(when, program, about, deadline))
     }
 
-    /// Runs the program again that failed. One that is gone has nothing against the machine any more.
+    /// Reruns a failed check. One that has been removed counts as passed.
     pub fn rerun(&self, failure: &Failure) -> Result<(), Failure> {
         let is_there = self.programs(failure.when).contains(&failure.program);
         let deadline = Instant::now() + CHECKS_TIMEOUT;
@@ -152,7 +152,7 @@ impl SiteChecks {
         }
     }
 
-    /// How the program ended, `None` = it was killed at the deadline, and its last line.
+    /// Returns the check's exit status (`None` if killed at the deadline) and its last line.
     fn outcome(
         &self,
         when: CheckPhase,
@@ -183,14 +183,14 @@ impl SiteChecks {
                 spawned => break spawned?,
             }
         };
-        // With it this process's own end of the pipe is closed.
+        // Closes this process's write end of the pipe.
         drop(command);
         let (mut output, mut tail) = (fs::File::from(reader), Vec::new());
         loop {
             let ended = child.try_wait()?;
             let has_more = read_some(&mut output, &mut tail)?;
             match ended {
-                // What it left running may still have the pipe.
+                // The check's background processes may still hold the pipe.
                 Some(_) if has_more && Instant::now() < deadline => {}
                 Some(ended) => return Ok((Some(ended), last_line(&tail))),
                 None if Instant::now() >= deadline => {
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_run_by_name_and_the_first_failure_is_told_by_its_last_line() {
+    fn checks_run_by_name_and_the_first_failure_is_reported_by_its_last_line() {
         let dir = tempfile::tempdir().unwrap();
         let none = SiteChecks::new(dir.path(), "n1");
         assert!(!none.has_programs(CheckPhase::Before) && none.run(CheckPhase::Before, &about(&[])).is_ok());

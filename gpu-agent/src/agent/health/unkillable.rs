@@ -27,7 +27,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of jobs that a warning names.
 const MAX_JOBS_IN_WARNING: usize = 3;
 const SIGKILL: u64 = 1 << 8;
-/// Where a process waits that a control group (v1) holds frozen. In one of v2 it can be killed.
+/// The wait channel of a process frozen by cgroup v1. Under v2, frozen processes can be killed.
 const REFRIGERATOR: &str = "__refrigerator";
 /// Without /proc no process is taken for gone.
 const NO_PROC_WARNING: &str =
@@ -38,7 +38,7 @@ enum StuckReason {
     Hangs,
     /// It belongs to another user.
     Spared,
-    /// It may exist: no number or name is known.
+    /// A process may exist, but /proc hides it.
     Hidden,
 }
 
@@ -61,7 +61,7 @@ struct Process {
 pub struct UnkillableMonitor {
     found: Arc<Mutex<BTreeMap<u64, Process>>>,
     /// Attempts that were logged, with their jobs.
-    said: Arc<Mutex<BTreeMap<u64, u64>>>,
+    logged: Arc<Mutex<BTreeMap<u64, u64>>>,
     /// /proc was missing at the last scan.
     is_blind: Arc<AtomicBool>,
 }
@@ -110,8 +110,8 @@ impl UnkillableMonitor {
             .filter(|(_, process)| process.since.elapsed() >= KILL_TIMEOUT)
             .filter_map(|(token, process)| Some((*token, (job_of(*token).or(process.job)?, process))))
             .collect();
-        let mut said = lock(&self.said);
-        said.retain(|token, job| {
+        let mut logged = lock(&self.logged);
+        logged.retain(|token, job| {
             let hangs = hang.contains_key(token);
             if !hangs {
                 tracing::info!(job, token, "the unkillable processes of this job have exited");
@@ -119,7 +119,7 @@ impl UnkillableMonitor {
             hangs
         });
         for (token, (job, process)) in &hang {
-            if said.insert(*token, *job).is_none() {
+            if logged.insert(*token, *job).is_none() {
                 let advice = match (&process.why, &process.thaws) {
                     (StuckReason::Hangs, None) => ": check the job's file systems and the kernel log",
                     _ => "",
@@ -131,12 +131,12 @@ impl UnkillableMonitor {
                 );
             }
         }
-        let mut told: Vec<String> =
+        let mut messages: Vec<String> =
             hang.values().take(MAX_JOBS_IN_WARNING).map(|(job, process)| sentence(*job, process)).collect();
         if let Some(more) = hang.len().checked_sub(MAX_JOBS_IN_WARNING).filter(|more| *more > 0) {
-            told.push(format!("{more} more jobs are affected"));
+            messages.push(format!("{more} more jobs are affected"));
         }
-        (!told.is_empty()).then(|| told.join("; "))
+        (!messages.is_empty()).then(|| messages.join("; "))
     }
 }
 
@@ -175,7 +175,7 @@ fn in_the_way(proc: &Path, KillObstacle { remains, job }: KillObstacle) -> Optio
         Remains::Hidden => (StuckReason::Hidden, 0),
         Remains::Unknown => return None,
     };
-    // The last search may lie a minute back, and a line that kills must not name a number that is free again.
+    // The last scan may be a minute old, and the suggested kill command must not name a stale PID.
     if rustix::process::Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid) != Err(Errno::PERM)) {
         return None;
     }
@@ -213,7 +213,7 @@ fn undying(proc: &Path, pid: i32) -> Option<Process> {
     })
 }
 
-/// The file by which the group is thawed that freezes this process. A group also freezes all groups below it.
+/// The file that thaws the process. It may belong to an ancestor cgroup, since freezing is recursive.
 fn freezer(process: &Path) -> Option<PathBuf> {
     let groups = ProcessCgroups::for_process(process);
     let own = groups.v1("freezer")?;
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_process_is_told_with_what_thaws_it() {
+    fn a_frozen_process_is_reported_with_what_thaws_it() {
         let (place, thaws) = (Some(REFRIGERATOR.to_owned()), Some("/g/freezer.state".into()));
         let frozen = Process {
             why: StuckReason::Hangs,
@@ -287,22 +287,22 @@ mod tests {
             thaws,
             since: Instant::now(),
         };
-        let told = sentence(107, &frozen);
-        assert!(told.ends_with("ends once it is thawed: echo THAWED > /g/freezer.state"), "{told}");
+        let message = sentence(107, &frozen);
+        assert!(message.ends_with("ends once it is thawed: echo THAWED > /g/freezer.state"), "{message}");
         assert_eq!(freezer(Path::new("/no/such/process")), None);
     }
 
     #[test]
-    fn what_hangs_after_the_death_of_its_shim_is_told_by_the_job_of_its_record() {
+    fn what_hangs_after_the_death_of_its_shim_is_reported_by_the_job_of_its_record() {
         let (proc, undying) = (proc(&[(12, KILLED)]), UnkillableMonitor::default());
         undying.look(&[], &[(7, KillObstacle { remains: Remains::Killed(12), job: Some(3) })], proc.path());
         lock(&undying.found).values_mut().for_each(|process| process.since -= KILL_TIMEOUT);
-        let told = undying.warning(|_| None).unwrap();
-        assert!(told.starts_with("job 3 can't end: its process python3 (12) has hung"), "{told}");
+        let message = undying.warning(|_| None).unwrap();
+        assert!(message.starts_with("job 3 can't end: its process python3 (12) has hung"), "{message}");
     }
 
     #[test]
-    fn a_killed_process_that_stays_is_told_after_a_while() {
+    fn a_killed_process_that_stays_is_reported_after_a_while() {
         for (status, hangs) in [(RUNS, false), (KILLED, true), (CLOSES, true), (ENDED, false)] {
             let proc = proc(&[(11, ENDED), (12, status)]);
             let undying = UnkillableMonitor::default();

@@ -17,7 +17,7 @@ pub struct ClockSkew {
     /// a suspension may be read after it.
     ahead_ms: i64,
     last_ms: i64,
-    said: bool,
+    is_logged: bool,
 }
 
 impl ClockSkew {
@@ -29,13 +29,13 @@ impl ClockSkew {
         let now_ms = i64::try_from(own).unwrap_or(i64::MAX).saturating_sub(theirs);
         let last_ms = std::mem::replace(&mut self.last_ms, now_ms);
         self.ahead_ms = if last_ms.unsigned_abs() < now_ms.unsigned_abs() { last_ms } else { now_ms };
-        let told = self.warning();
-        match &told {
-            Some(off) if !self.said => tracing::warn!("{off}: correct it and enable NTP. Jobs keep running"),
-            None if self.said => tracing::info!("this machine's clock agrees with the cluster's again"),
+        let warning = self.warning();
+        match &warning {
+            Some(off) if !self.is_logged => tracing::warn!("{off}: correct it and enable NTP. Jobs keep running"),
+            None if self.is_logged => tracing::info!("this machine's clock agrees with the cluster's again"),
             _ => {}
         }
-        self.said = told.is_some();
+        self.is_logged = warning.is_some();
     }
 
     /// The warning as a clause without a full stop.
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_on_loopback_is_told_unless_its_replicas_are_there_too() {
+    fn an_agent_on_loopback_is_reported_unless_its_replicas_are_there_too() {
         let mut options = Options::new(Vec::new(), "/d".into());
         assert_eq!(unreachable(&options, "127.0.0.1:7401"), None);
         assert!(unreachable(&options, "10.0.0.5:7401").unwrap().contains("--listen ADDRESS:PORT --insecure"));
@@ -89,19 +89,19 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_off_is_told_until_it_is_set() {
+    fn a_clock_that_is_off_is_reported_until_it_is_set() {
         const NOW: i64 = 1_800_000_000_000;
         let mut clock = ClockSkew::default();
-        let mut told = |off_s: i64, theirs: i64| {
+        let mut warning = |off_s: i64, theirs: i64| {
             clock.compare((NOW + off_s * 1_000).unsigned_abs(), theirs);
             clock.warning()
         };
-        assert_eq!(told(59, NOW), None);
-        assert_eq!(told(5 * 86_400, NOW), None, "an old word perhaps");
-        assert_eq!(told(5 * 86_400 + 7, NOW).unwrap(), "its clock is 5 days ahead of the cluster's");
-        assert_eq!(told(0, 0).unwrap(), "its clock is 5 days ahead of the cluster's", "not told");
-        told(-600, NOW);
-        assert_eq!(told(-600, NOW).unwrap(), "its clock is 10 min behind the cluster's");
-        assert_eq!(told(0, NOW), None);
+        assert_eq!(warning(59, NOW), None);
+        assert_eq!(warning(5 * 86_400, NOW), None, "an old word perhaps");
+        assert_eq!(warning(5 * 86_400 + 7, NOW).unwrap(), "its clock is 5 days ahead of the cluster's");
+        assert_eq!(warning(0, 0).unwrap(), "its clock is 5 days ahead of the cluster's", "not told");
+        warning(-600, NOW);
+        assert_eq!(warning(-600, NOW).unwrap(), "its clock is 10 min behind the cluster's");
+        assert_eq!(warning(0, NOW), None);
     }
 }

@@ -17,7 +17,7 @@ use trust::socket_owner::{NOBODY, min_user_uid};
 use crate::agent::core::Event;
 use crate::ipc::record::User;
 
-/// First word of the reason; the leader knows it.
+/// The reason prefix that the leader recognises.
 pub const ACCOUNT: &str = "ACCOUNT";
 /// How often missing accounts are looked up again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -92,7 +92,7 @@ impl Accounts {
         judged
     }
 
-    /// The same for a job that does not start here: a refusal causes no warning.
+    /// Like [`Self::user_for_job`], but a refusal raises no warning.
     pub fn find(&self, name: &str) -> Result<Option<User>, Refusal> {
         match &self.rule {
             Rule::Shared(user) => Ok(user.clone()),
@@ -113,11 +113,11 @@ impl Accounts {
         let refused = self.refused();
         let recent: Vec<&str> =
             refused.values().filter(|(_, at)| at.elapsed() < WARNING_TTL).map(|(why, _)| why.as_str()).collect();
-        let mut told = recent.iter().take(MAX_USERS_IN_WARNING).copied().collect::<Vec<_>>().join("; ");
+        let mut summary = recent.iter().take(MAX_USERS_IN_WARNING).copied().collect::<Vec<_>>().join("; ");
         if let Some(more) = recent.len().checked_sub(MAX_USERS_IN_WARNING).filter(|more| *more > 0) {
-            told.push_str(&format!("; the same for {more} more users"));
+            summary.push_str(&format!("; the same for {more} more users"));
         }
-        (!told.is_empty()).then(|| format!("{ACCOUNT}: {told}"))
+        (!summary.is_empty()).then(|| format!("{ACCOUNT}: {summary}"))
     }
 
     /// Polls for missing accounts, and triggers a new registration when one appears.
@@ -138,7 +138,7 @@ impl Accounts {
 
     /// Forgets the refused users that have an account by now; true = there were some.
     fn has_come(&self, judge: &AccountPolicy, look_up: impl Fn(&str) -> io::Result<Option<User>>) -> bool {
-        // The lock is not held while a directory service is asked.
+        // Do not hold the lock during lookups, which may block.
         let names: Vec<String> = self.refused().keys().cloned().collect();
         let come: Vec<String> = names.into_iter().filter(|name| judge.judge(name, &look_up).is_ok()).collect();
         let mut refused = self.refused();
@@ -187,15 +187,16 @@ type LookupResult = io::Result<Option<User>>;
 
 /// Looks up an account and its groups; `None` = no such account. Fails if the directory service times out.
 pub fn look_up(name: &str) -> LookupResult {
-    static ASKED: AtomicUsize = AtomicUsize::new(0);
-    in_time(&ASKED, LOOKUP_TIMEOUT, name.to_owned(), ask)
+    static PENDING: AtomicUsize = AtomicUsize::new(0);
+    in_time(&PENDING, LOOKUP_TIMEOUT, name.to_owned(), ask)
 }
 
 /// A variable of the agent. A service or a container may lack those that a login sets: they then come from its account.
 pub fn own_variable(name: &str) -> Option<String> {
-    static ASKED: AtomicUsize = AtomicUsize::new(0);
-    static OWN: LazyLock<Option<User>> =
-        LazyLock::new(|| in_time(&ASKED, LOOKUP_TIMEOUT, String::new(), |_| ask(&own_name(geteuid()))).ok().flatten());
+    static PENDING: AtomicUsize = AtomicUsize::new(0);
+    static OWN: LazyLock<Option<User>> = LazyLock::new(|| {
+        in_time(&PENDING, LOOKUP_TIMEOUT, String::new(), |_| ask(&own_name(geteuid()))).ok().flatten()
+    });
     let non_empty = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     match name {
         "USER" | "LOGNAME" => [name, "USER", "LOGNAME"]
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_user_is_told_until_its_account_is_there() {
+    fn a_refused_user_is_reported_until_its_account_is_there() {
         let judge = judge(None, false);
         let known = Accounts { rule: Rule::Submitters(judge.clone()), refused: Arc::default() };
         assert!(matches!(known.user_for_job("no-such-user"), Err(Refusal::Account(_))));
@@ -289,9 +290,9 @@ mod tests {
 
     #[test]
     fn a_directory_of_accounts_that_does_not_answer_holds_nothing_up() {
-        static ASKED: AtomicUsize = AtomicUsize::new(0);
-        let ask = |patience_ms, ask: fn(&str) -> LookupResult| {
-            in_time(&ASKED, Duration::from_millis(patience_ms), "ann".into(), ask)
+        static PENDING: AtomicUsize = AtomicUsize::new(0);
+        let ask = |timeout_ms, ask: fn(&str) -> LookupResult| {
+            in_time(&PENDING, Duration::from_millis(timeout_ms), "ann".into(), ask)
         };
         assert_eq!(ask(60_000, accounts).unwrap().unwrap().uid, 1_000);
         let hangs: fn(&str) -> LookupResult = |_| {

@@ -75,9 +75,9 @@ pub enum LauncherRequest {
     Join(Joined, v1::RegisterReply),
     /// Records the cluster's replicas for the next start.
     Replicas(Members),
-    /// Keeps these faults of GPUs for the next agent, in place of the last ones.
+    /// Replaces the GPU faults that are persisted for the next agent.
     Unheard(Vec<v1::GpuHealthFact>),
-    /// Other machines reach this one at another host now.
+    /// The node's advertised host has changed.
     Move(String),
     /// The agent must end with this error.
     Leave(Error),
@@ -94,7 +94,7 @@ pub struct Setup {
     pub cluster: String,
     /// The CA of a secure cluster.
     pub ca: Option<Ca>,
-    /// The machine's own key there.
+    /// The node's key in a secure cluster.
     pub key: Option<Arc<Key>>,
     pub boot: String,
     pub accounts: Accounts,
@@ -125,7 +125,7 @@ pub struct Launcher {
     pub fence: Fence,
     /// Attempts that the fence file on disk has, and that were not launched yet.
     pub expected: BTreeSet<u64>,
-    /// The fence file that the write for those replaced. While it is open, they don't wait for the file system to free it.
+    /// The previous fence file, kept open so that launches do not wait for the file system to free it.
     pub former: Option<File>,
     pub attempts: Attempts,
     pub arrivals: StartMonitor,
@@ -136,7 +136,7 @@ pub struct Launcher {
     pub runtime: Handle,
     /// MASTER_PORT of each attempt that is not forgotten yet.
     pub ports_of: BTreeMap<u64, u32>,
-    /// Reports attempts whose end the leader has acknowledged to the caretaker.
+    /// Notifies the disk GC of attempts whose end the leader has acknowledged.
     pub ended: mpsc::Sender<Vec<u64>>,
     pub files: IoWatchdog,
     pub membership: Membership,
@@ -159,7 +159,7 @@ impl Launcher {
                     self.free_former();
                 }
                 LauncherRequest::Forget(tokens) => {
-                    // This order first comes with the answer to a registration, which has told of the gaps.
+                    // The first such request follows a successful registration, which has reported the gaps.
                     is_behind |= std::mem::take(&mut self.fence.content.has_gaps) || !tokens.is_empty();
                     self.forget(tokens);
                     if self.expected.is_empty() {
@@ -212,8 +212,8 @@ impl Launcher {
         }
     }
 
-    /// Waits for the next order; `None` = the agent is gone. `is_behind`: the fence file has attempts that are over, and is
-    /// written once no order comes for a while.
+    /// Waits for the next request; `None` if the agent is gone. With `is_behind`, the fence file lists ended attempts,
+    /// and is rewritten after an idle period.
     fn next_order(
         &mut self,
         orders: &mpsc::Receiver<LauncherRequest>,
@@ -279,7 +279,7 @@ impl Launcher {
         Ok(())
     }
 
-    /// Writes the fence file if attempts were entered since `before`. After an error they are not entered.
+    /// Saves the fence file if attempts were added since `before`, and rolls them back on error.
     fn keep_notes(&mut self, set: (u32, u64), before: FenceState) -> io::Result<()> {
         // Attempts that waited for the machine come after those of newer sets.
         let newest = set.max((self.fence.content.generation, self.fence.content.index));
@@ -411,7 +411,7 @@ impl Launcher {
         self.setup.numa_of_gpu.get(&first).copied()
     }
 
-    /// Makes a rank's directory, and the order to its shim.
+    /// Creates a rank's directory and its shim's spec.
     fn order(
         &self,
         (launch, user): (&Launch, Option<&User>),
@@ -537,7 +537,7 @@ impl Launcher {
     }
 }
 
-/// Adds the attempts that wait already, so that one write of the fence file does for all. Returns the order behind them.
+/// Batches queued launches so that they share one fence write. Returns the request that follows them.
 fn gather(
     orders: &mpsc::Receiver<LauncherRequest>,
     set: &mut (u32, u64),

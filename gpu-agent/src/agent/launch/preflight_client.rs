@@ -29,11 +29,11 @@ const MAX_HELPERS: usize = 64;
 /// A connection to a helper process. Each request and response is a line of JSON.
 type Connection = BufReader<UnixStream>;
 
-/// Makes the processes, and knows the one that has answered last.
+/// Spawns helpers, and caches the most recently used one.
 pub struct HelperPool {
     forker: Zygote,
     slots: Quota,
-    /// With the user whose rights it has.
+    /// The cached helper, and the user that it runs as.
     last: Mutex<Option<(Option<User>, Connection)>>,
 }
 
@@ -42,35 +42,35 @@ impl HelperPool {
         Self { forker, slots: Quota::new(MAX_HELPERS), last: Mutex::default() }
     }
 
-    /// `patience`: how long the look may take.
-    pub async fn check(&self, question: &PreflightRequest, patience: Duration) -> ProbeResult<PreflightResult> {
+    /// Runs a check. `time_limit` applies separately to the wait for a slot and to the response.
+    pub async fn check(&self, question: &PreflightRequest, time_limit: Duration) -> ProbeResult<PreflightResult> {
         let slot = self.slots.of(question.user.as_ref().map_or("", |user| &user.name)).acquire_owned();
-        let Ok(Ok(_permit)) = timeout(patience, slot).await else { return ProbeResult::Unasked };
-        match timeout(patience, self.answer(question, patience)).await {
+        let Ok(Ok(_permit)) = timeout(time_limit, slot).await else { return ProbeResult::NotRun };
+        match timeout(time_limit, self.answer(question, time_limit)).await {
             Ok(Ok(found)) => ProbeResult::Found(found),
             Ok(Err(error)) => {
                 tracing::debug!(%error, "failed to run a preflight check");
-                ProbeResult::Unasked
+                ProbeResult::NotRun
             }
             Err(_) => ProbeResult::Silent,
         }
     }
 
-    /// A process that gives no answer ends by itself a little after `patience`.
-    async fn answer(&self, question: &PreflightRequest, patience: Duration) -> io::Result<PreflightResult> {
-        // The last one may have ended, or its user may have stopped it.
-        if let Ok(Some(found)) = timeout(patience / 10, self.answer_of_last(question)).await {
+    /// An unresponsive helper exits by itself shortly after `time_limit`.
+    async fn answer(&self, question: &PreflightRequest, time_limit: Duration) -> io::Result<PreflightResult> {
+        // The cached helper may have exited, or its user may have stopped it.
+        if let Ok(Some(found)) = timeout(time_limit / 10, self.answer_of_last(question)).await {
             return Ok(found);
         }
         let (ours, theirs) = net::UnixStream::pair()?;
-        let seconds = u32::try_from(patience.as_secs() + 1).unwrap_or(u32::MAX);
-        let (asked, request) = (self.forker.clone(), Request::Look { question: question.clone(), seconds });
-        if !tokio::task::spawn_blocking(move || asked.submit(&request, &[theirs.as_fd()])).await? {
+        let seconds = u32::try_from(time_limit.as_secs() + 1).unwrap_or(u32::MAX);
+        let (zygote, request) = (self.forker.clone(), Request::Look { question: question.clone(), seconds });
+        if !tokio::task::spawn_blocking(move || zygote.submit(&request, &[theirs.as_fd()])).await? {
             return answer_of_new_process(self.forker.shim(), question).await;
         }
         ours.set_nonblocking(true)?;
         let ours = UnixStream::from_std(ours)?;
-        if timeout(patience / 10, ours.readable()).await.is_err() {
+        if timeout(time_limit / 10, ours.readable()).await.is_err() {
             let forker = self.forker.clone();
             tokio::task::spawn_blocking(move || forker.wake());
         }
@@ -84,9 +84,9 @@ impl HelperPool {
     }
 
     async fn hear(&self, mut link: Connection, question: &PreflightRequest) -> io::Result<PreflightResult> {
-        let mut said = String::new();
-        (&mut link).take(MAX_FRAME_BYTES as u64).read_line(&mut said).await?;
-        let found = serde_json::from_str(&said)?;
+        let mut response = String::new();
+        (&mut link).take(MAX_FRAME_BYTES as u64).read_line(&mut response).await?;
+        let found = serde_json::from_str(&response)?;
         *self.last() = Some((question.user.clone(), link));
         Ok(found)
     }
@@ -105,21 +105,22 @@ async fn answer_of_new_process(shim: &[OsString], question: &PreflightRequest) -
     if let Some(mut input) = child.stdin.take() {
         input.write_all(&serde_json::to_vec(question)?).await?;
     }
-    let said = child.wait_with_output().await?;
-    Ok(serde_json::from_slice(&said.stdout)?)
+    let output = child.wait_with_output().await?;
+    Ok(serde_json::from_slice(&output.stdout)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Whether the answer about `asked` comes from the last process, which has the agent's rights. No other process can be made.
-    async fn is_answered_by_last(asked: Option<User>, said: &str) -> bool {
+    /// Whether a request for `user` is served by the cached helper, which runs as the agent. No other helper can be
+    /// spawned.
+    async fn is_answered_by_last(user: Option<User>, response: &str) -> bool {
         let lookers = HelperPool::new(Zygote::new(&["/no/such/program".into()]));
         let (ours, mut theirs) = UnixStream::pair().unwrap();
-        theirs.write_all(said.as_bytes()).await.unwrap();
+        theirs.write_all(response.as_bytes()).await.unwrap();
         *lookers.last() = Some((None, BufReader::new(ours)));
-        let question = PreflightRequest { user: asked, node: "n1".into(), attempts: "/".into(), body: Vec::new() };
+        let question = PreflightRequest { user, node: "n1".into(), attempts: "/".into(), body: Vec::new() };
         let answer = lookers.check(&question, Duration::from_secs(10)).await;
         assert!(!matches!(answer, ProbeResult::Silent), "no file system is to blame");
         answer.found().is_some()

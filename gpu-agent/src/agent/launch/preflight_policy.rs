@@ -1,7 +1,6 @@
-//! What a job needs of its machine beside resources: the directory that it starts in, its environment and its program. The
-//! agent looks for them before it starts an attempt. If something is missing and another machine has it all, the attempt is
-//! given back, and starts there. If none has, it starts here all the same: its user mistyped a name, or submits from
-//! outside the cluster, and the shim says what is wrong.
+//! Checks a job's working directory, environment and program before an attempt starts. If one is missing here and
+//! another node has them all, the attempt is declined so that it starts there. If no node has them, the cause is a typo
+//! or a submission from outside the cluster, so the attempt starts anyway and the shim reports the error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -27,7 +26,7 @@ use crate::preflight::requirements::{UnmetRequirement, directory};
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often unmet requirements are checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Jobs are let come again after this time, in case that the agent can't see what has changed.
+/// Refused jobs are readmitted after this time, in case the agent cannot detect the fix.
 const REFUSAL_TTL: Duration = Duration::from_secs(600);
 /// How long operators see a warning about an unmet requirement after the last job that had it.
 const WARNING_TTL: Duration = Duration::from_secs(24 * 3_600);
@@ -42,7 +41,7 @@ const RESULT_CACHE_TTL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Preflight {
     node: Arc<str>,
-    /// In a secure cluster what jobs use is not for all who see its machines.
+    /// In a secure cluster, node warnings must not reveal what jobs use.
     is_secure: bool,
     accounts: Accounts,
     lookers: Arc<HelperPool>,
@@ -55,17 +54,17 @@ pub struct Preflight {
 
 struct CachedCheck {
     began: Instant,
-    asked: (Option<User>, v1::JobBody),
+    key: (Option<User>, v1::JobBody),
     found: OnceCell<Result<(), UnmetRequirement>>,
 }
 
 #[derive(Clone)]
 struct FailedCheck {
     why: String,
-    /// The job for which it is looked for.
+    /// The job with which the check is repeated.
     body: v1::JobBody,
     at: Instant,
-    /// When jobs were last let come again.
+    /// When refused jobs were last readmitted.
     tried: Instant,
 }
 
@@ -83,15 +82,15 @@ impl Preflight {
         Self { node, is_secure, accounts, lookers, attempts, mounts, missed: Arc::default(), recent: Arc::default() }
     }
 
-    /// Why an attempt must not start here, since another machine has what this one lacks for it, or may have it. `given`: when
-    /// the agent got it.
+    /// The requirement for which to decline an attempt, if another node meets it or may do so. `given` is when the
+    /// attempt was assigned.
     pub async fn refusal(
         &self,
         body: &v1::JobBody,
         (at, given): ((u32, u64), Instant),
         client: &Client,
     ) -> Option<UnmetRequirement> {
-        // That the user has no account here is told elsewhere.
+        // A missing account is reported elsewhere.
         let user = self.user_of(body).await?;
         let lack = self.look(user, body, given).await.err()?;
         let (mounts, cwd) = (self.mounts.clone(), PathBuf::from(&body.cwd));
@@ -140,11 +139,11 @@ impl Preflight {
         let missed = self.missed();
         let recent = missed.iter().filter(|(_, missed)| missed.at.elapsed() < WARNING_TTL);
         let all: BTreeSet<String> = recent.map(|(what, missed)| self.remark(what, missed)).collect();
-        let mut told = all.iter().take(MAX_ITEMS_IN_WARNING).cloned().collect::<Vec<_>>().join("; ");
+        let mut summary = all.iter().take(MAX_ITEMS_IN_WARNING).cloned().collect::<Vec<_>>().join("; ");
         if let Some(more) = all.len().checked_sub(MAX_ITEMS_IN_WARNING).filter(|more| *more > 0) {
-            told.push_str(&format!("; and {more} things more"));
+            summary.push_str(&format!("; and {more} things more"));
         }
-        (!told.is_empty()).then(|| format!("LACKING: {told}; jobs that need it go to other machines"))
+        (!summary.is_empty()).then(|| format!("LACKING: {summary}; jobs that need it go to other machines"))
     }
 
     fn remark(&self, what: &str, missed: &FailedCheck) -> String {
@@ -198,13 +197,13 @@ impl Preflight {
     }
 
     /// Reuses an identical check that is recent enough, or starts a new one.
-    fn shared(&self, asked: (Option<User>, v1::JobBody), since: Instant) -> Arc<CachedCheck> {
+    fn shared(&self, key: (Option<User>, v1::JobBody), since: Instant) -> Arc<CachedCheck> {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         recent.retain(|look| look.began.elapsed() < RESULT_CACHE_TTL);
-        if let Some(look) = recent.iter().find(|look| look.began >= since && look.asked == asked) {
+        if let Some(look) = recent.iter().find(|look| look.began >= since && look.key == key) {
             return look.clone();
         }
-        let look = Arc::new(CachedCheck { began: Instant::now(), asked, found: OnceCell::new() });
+        let look = Arc::new(CachedCheck { began: Instant::now(), key, found: OnceCell::new() });
         recent.push(look.clone());
         look
     }
@@ -221,7 +220,7 @@ impl Preflight {
                 Ok(())
             }
             ProbeResult::Found(Err(lack)) => Err(lack),
-            ProbeResult::Unasked => Ok(()),
+            ProbeResult::NotRun => Ok(()),
             ProbeResult::Silent if body.cwd.is_empty() => Ok(()),
             ProbeResult::Silent => {
                 let why = format!("the file system of {} on {} is not responding", body.cwd, self.node);

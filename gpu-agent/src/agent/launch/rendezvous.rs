@@ -12,24 +12,24 @@ use tokio::net::TcpListener;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two tries.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long that one waits for the others before rank 0 gets its port. Agents of earlier releases don't come.
+/// How long rank 0's agent waits for its peers before releasing the port. Older agents never connect.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long operators see a warning about an unreachable machine.
 const WARNING_TTL: Duration = Duration::from_secs(600);
 
-/// Waits until so many machines have come. The port is free afterwards.
+/// Waits for `others` connections, then releases the port.
 pub async fn accept_peers(port: std::net::TcpListener, others: u32) {
     let all = async {
         port.set_nonblocking(true)?;
         let port = TcpListener::from_std(port)?;
         let mut left = others;
         while left > 0 {
-            // Without the port the machines that are still to come would be refused, so no failure gives it up.
+            // Keep listening after an error, or the remaining peers would be refused.
             let Ok((visitor, _)) = port.accept().await else {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             };
-            // An orderly end of the connection would keep the port from rank 0 for a minute.
+            // Reset the connection: TIME_WAIT would keep rank 0 from binding the port for a minute.
             visitor.set_zero_linger()?;
             left -= 1;
         }
@@ -44,8 +44,8 @@ pub async fn accept_peers(port: std::net::TcpListener, others: u32) {
     }
 }
 
-/// Connects to rank 0's port, `host:port`, until that succeeds or the time for it is over. `waits`: its agent keeps the port for
-/// this. The error goes on from the name of the machine.
+/// Connects to rank 0's `host:port`, with retries until the timeout. `waits`: its agent holds the port for this check.
+/// The error is a phrase that follows the node's name.
 pub async fn connect_to_master(master: &str, waits: bool) -> Result<(), String> {
     let mut failure = None;
     let met = async {
@@ -72,7 +72,7 @@ pub async fn connect_to_master(master: &str, waits: bool) -> Result<(), String> 
 /// The connection failed, but the machine was reached.
 fn has_answered(error: &io::Error, waits: bool) -> bool {
     match error.kind() {
-        // It was made, and ended at once: so `receive` ends each one.
+        // `accept_peers` resets every connection that it accepts.
         ErrorKind::ConnectionReset => true,
         // Rank 0 has its port already.
         ErrorKind::ConnectionRefused => !waits,
@@ -80,7 +80,7 @@ fn has_answered(error: &io::Error, waits: bool) -> bool {
     }
 }
 
-/// An error that shows, if it lasts, that the network keeps the machines apart. Others may be a passing trouble of this one.
+/// Whether the error, if it persists, indicates a network partition rather than a transient local problem.
 fn keeps_apart(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_is_not_reached_is_told_until_one_is() {
+    fn a_machine_that_is_not_reached_is_reported_until_one_is() {
         let unreached = UnreachablePeer::default();
         assert_eq!(unreached.warning(), None);
         unreached.note(Some("at g1:29500: no answer within 3 s".into()));

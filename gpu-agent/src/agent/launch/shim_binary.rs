@@ -46,7 +46,7 @@ pub fn use_memory_copy(shim: &mut [OsString]) {
     }
 }
 
-/// Some file systems of FUSE don't answer the question. Without /proc there is no program to copy.
+/// Some FUSE file systems do not support statfs. Without /proc there is no binary to copy.
 fn is_local(program: &Path) -> bool {
     match statfs(program) {
         Ok(system) => u32::try_from(system.f_type).is_ok_and(|kind| LOCAL_FILE_SYSTEMS.contains(&kind)),
@@ -63,7 +63,7 @@ fn tried_copy(shim: &[OsString]) -> Result<File, String> {
 fn copy(program: &Path) -> io::Result<File> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let mut copy = File::from(match memfd_create("ares", flags | MemfdFlags::EXEC) {
-        // Before Linux 6.3 each can be executed, and the flag is unknown.
+        // Before Linux 6.3 the flag is unknown, and every memfd is executable.
         Err(Errno::INVAL) => memfd_create("ares", flags)?,
         made => made?,
     });
@@ -72,7 +72,7 @@ fn copy(program: &Path) -> io::Result<File> {
     Ok(copy)
 }
 
-/// Valid in a child of this process, too, until that has become the program.
+/// The path is also valid in a forked child, until exec.
 fn path_of(copy: &File) -> OsString {
     format!("{SELF_FD_DIR}/{}", copy.as_raw_fd()).into()
 }

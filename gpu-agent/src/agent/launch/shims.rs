@@ -30,8 +30,8 @@ use crate::shim::isolation::process_scan::{self, Remains};
 /// start.
 const INITIAL_START_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_START_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A rank that has not become its command after this time hangs. This is shorter than the cluster's start timeout,
-/// which would blame the machine.
+/// A rank that has not executed its command by then counts as hung. This is shorter than the cluster's start timeout,
+/// which would blame the node.
 pub const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Time between two checks whether a shim holds an outcome that its disk refuses: no event reports it.
@@ -64,7 +64,7 @@ pub struct TrackedRank {
     pub matched_at: u64,
 }
 
-/// What keeps a rank from its end.
+/// Why a rank's processes cannot be confirmed dead.
 #[derive(Clone, Copy, Debug)]
 pub struct KillObstacle {
     pub remains: Remains,
@@ -72,7 +72,7 @@ pub struct KillObstacle {
     pub job: Option<u64>,
 }
 
-/// The wait before the next search, for searches that began then.
+/// The delay before the next sweep, which grows with the time since `began`.
 pub fn sweep_pause(began: Instant) -> Duration {
     (began.elapsed() / 16).clamp(MIN_SWEEP_INTERVAL, RETRY_DELAY)
 }
@@ -119,7 +119,7 @@ impl Shims {
             return without_shim(dir);
         }
         let number = rustix::process::Pid::from_raw(pid.number).ok_or_else(|| io::Error::other("pid 0"))?;
-        // No flag: kernels before 5.10 know none.
+        // Kernels before 5.10 support no flags.
         let pidfd = match pidfd_open(number, PidfdFlags::empty()) {
             Ok(pidfd) if pid.is_alive() || is_hidden && is_lock_held(dir) => pidfd,
             Ok(_) | Err(rustix::io::Errno::SRCH) => return without_shim(dir),
@@ -147,14 +147,14 @@ impl Shims {
 
     async fn watch(self, key: Key, shim: Arc<Shim>) {
         let rank = self.end(key, &shim).await;
-        let told = Event::Rank { token: key.0, local: key.1, rank };
+        let event = Event::Rank { token: key.0, local: key.1, rank };
         if shim.control.held().is_none() {
             self.lock().remove(&key);
-            let _ = self.events.send(told);
+            let _ = self.events.send(event);
             return;
         }
         // The shim retries the disk for as long as the attempt's other ranks extend the lease.
-        let _ = self.events.send(told);
+        let _ = self.events.send(event);
         let _ = shim.pidfd.readable().await;
         shim.reap();
         self.lock().remove(&key);
@@ -215,7 +215,7 @@ impl Shims {
         swept
     }
 
-    /// What shims may not kill, and what the last searches found of ranks without shims, by token.
+    /// Processes that shims lack permission to kill, and leftovers of dead shims, by token.
     pub fn obstacles(&self) -> Vec<(u64, KillObstacle)> {
         let shims: Vec<(u64, Arc<Shim>)> = self.lock().iter().map(|(key, shim)| (key.0, shim.clone())).collect();
         let spared = |(token, shim): (u64, Arc<Shim>)| {
@@ -318,10 +318,10 @@ impl Shims {
         let shims = self.clone();
         tokio::spawn(async move {
             let began = Instant::now();
-            let mut told = false;
+            let mut is_hang_reported = false;
             while matches!(shim.control.phase(), Phase::New | Phase::Waiting) && shims.lock().contains_key(&key) {
-                if began.elapsed() > shims.hangs_after && !told {
-                    told = true;
+                if began.elapsed() > shims.hangs_after && !is_hang_reported {
+                    is_hang_reported = true;
                     let _ = shims.events.send(Event::Rank { token: key.0, local: key.1, rank: RankState::Hung });
                 }
                 tokio::time::sleep((began.elapsed() / 16).clamp(INITIAL_START_POLL_INTERVAL, MAX_START_POLL_INTERVAL))
@@ -417,7 +417,7 @@ impl Shim {
         let _ = waitid(WaitId::PidFd(self.pidfd.get_ref().as_fd()), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
     }
 
-    /// A shim may have been stopped. Its own timer knows of no request to end the rank, and the kernel may have refused it.
+    /// Resumes a shim that may be stopped. Its own timer does not cover stop requests, and may not exist.
     fn continue_if_due(&self) {
         if self.control.stop().is_some() || boot_ms() >= self.control.deadline() {
             let _ = pidfd_send_signal(self.pidfd.get_ref(), Signal::CONT);

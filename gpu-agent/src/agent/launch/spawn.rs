@@ -1,5 +1,5 @@
-//! Starts the shims of an attempt: by the agent's forker, or else as a new process of the program. Locks are passed on held, so
-//! that a rank's lock is never free between here and the end of its shim.
+//! Starts an attempt's shims through the zygote, or else by exec. Locks are passed while held, so a rank's lock is
+//! never free until its shim exits.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +19,7 @@ use crate::shim::bootstrap::wait_until_ready;
 use crate::shim::shared_namespace::SHARED_NAMESPACE_FLAG;
 use crate::shim::zygote::Request;
 
-/// A rank's directory, its held lock, and the order to its shim.
+/// A rank's directory, held lock and spec.
 pub struct Prepared {
     pub dir: PathBuf,
     pub lock: File,
@@ -51,7 +51,7 @@ impl Started {
     pub fn wait(self) -> String {
         match self {
             Self::Forked(ready, forker) => {
-                // A forker that many wait for takes its time. Its lock tells whether a shim is on its way.
+                // A busy zygote can be slow. The rank's lock shows whether a shim is still starting.
                 if !wait_until_ready(&ready) {
                     forker.wake();
                     wait_until_ready(&ready);
@@ -91,10 +91,11 @@ fn command(forker: &Zygote, input: Option<OwnedFd>) -> Command {
 
 fn alone(forker: &Zygote, order: Prepared, input: Option<OwnedFd>, gpus: &str) -> Result<Started, Fault> {
     let Prepared { dir, lock, spec } = order;
-    let (ready, told) =
+    let (ready, ready_writer) =
         pipe_with(PipeFlags::CLOEXEC).map_err(|errno| Fault::node("starting the shim")(errno.into()))?;
     let request = Request::Shim { dir: dir.clone(), gpus: gpus.to_owned(), spec: Box::new(spec.clone()) };
-    let files: Vec<_> = [lock.as_fd(), told.as_fd()].into_iter().chain(input.as_ref().map(AsFd::as_fd)).collect();
+    let files: Vec<_> =
+        [lock.as_fd(), ready_writer.as_fd()].into_iter().chain(input.as_ref().map(AsFd::as_fd)).collect();
     if forker.submit(&request, &files) {
         return Ok(Started::Forked(ready, forker.clone()));
     }

@@ -16,7 +16,7 @@ use crate::agent::data_dir::attempts::Attempts;
 use crate::ipc::control_page::{ControlPage, Phase};
 use crate::ipc::record::{self, Containment, Outcome};
 
-/// An attempt whose shims are ordered.
+/// An attempt whose shims have been requested.
 #[derive(Clone, Copy)]
 pub struct SpawnedAttempt {
     pub token: u64,
@@ -81,7 +81,7 @@ fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment)
     loop {
         match shims.attach(key, dir, containment.clone()) {
             Ok(rank) => return rank,
-            // On a busy machine it may still be on its way.
+            // On a busy node the shim may still be starting.
             Err(_) if began.elapsed() < RETRY_DELAY * 5 => std::thread::sleep(sweep_pause(began)),
             Err(error) => {
                 tracing::error!(token = key.0, rank = key.1, %error, "failed to read the state of a new shim");

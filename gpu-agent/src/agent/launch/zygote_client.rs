@@ -20,9 +20,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::shim::zygote::{MAX_REQUEST_BYTES, Request, ZYGOTE_FLAG};
 
-/// How long it has to become ready, and to take a request while many wait.
+/// How long the zygote may take to become ready, or to accept a request under load.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Wait after one could not be started.
+/// Delay before retrying a zygote that failed to start.
 const RESTART_DELAY: Duration = Duration::from_secs(60);
 
 /// Clones share the process.
@@ -36,7 +36,7 @@ pub struct Zygote {
 struct State {
     running: Option<Running>,
     failed: Option<Instant>,
-    /// Those that end once they have served their last requests.
+    /// Retired zygotes, which exit after serving their queued requests.
     ending: Vec<Child>,
 }
 
@@ -55,14 +55,14 @@ impl Zygote {
         &self.shim
     }
 
-    /// False = no process has got the request. May block.
+    /// Returns false if no zygote accepted the request. May block.
     pub fn submit(&self, request: &Request, files: &[BorrowedFd<'_>]) -> bool {
         let Some(packet) = request.packet().ok().filter(|packet| packet.len() <= MAX_REQUEST_BYTES) else {
             return false;
         };
         let mut state = self.lock();
         state.ending.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
-        // The second time for one that was killed.
+        // Retry once, in case the zygote was killed.
         for _ in 0..2 {
             if state.running.is_none() && state.failed.is_none_or(|at| at.elapsed() > RESTART_DELAY) {
                 let started = self.start(&mut state.ending);
@@ -81,7 +81,7 @@ impl Zygote {
         false
     }
 
-    /// Continues one that was stopped: the requests that it has got wait for it.
+    /// Resumes the zygote in case it was stopped with requests queued.
     pub fn wake(&self) {
         let state = self.lock();
         for child in state.running.iter().map(|running| &running.child).chain(&state.ending) {
@@ -89,7 +89,7 @@ impl Zygote {
         }
     }
 
-    /// The next request goes to a new one, which has the agent's present limits and groups.
+    /// Retires the zygote, so that its successor inherits the agent's current limits and groups.
     pub fn renew(&self) {
         self.lock().retire();
     }

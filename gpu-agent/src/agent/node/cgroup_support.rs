@@ -29,7 +29,7 @@ const PROFILING_CAPS: [&str; 3] = ["profiler-device", "profiler-context", "trace
 /// A limit that is only tried out: more than a machine has.
 const PROBE_LIMIT_MIB: u64 = 1 << 30;
 
-/// A directory in which groups can be made that hold a resource.
+/// A cgroup under which the agent can create children that limit a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ParentCgroup {
     is_v2: bool,
@@ -42,22 +42,22 @@ impl ParentCgroup {
     }
 }
 
-/// What works here.
+/// The limits that this node can enforce.
 #[derive(Clone, Debug, Default)]
 pub struct CgroupSupport {
-    /// The beginning of the names of groups.
+    /// The prefix of cgroup names.
     name: String,
     memory: Option<ParentCgroup>,
     cores: Option<ParentCgroup>,
     devices: Option<ParentCgroup>,
-    /// Ranks are bound to cores at least by themselves, and could change that.
+    /// Whether ranks are at least pinned by CPU affinity, which they can override.
     binds: bool,
     files: BTreeMap<String, GpuFiles>,
     /// The GPUs are AMD's.
     is_amd: bool,
     /// The GPUs have no device files.
     is_simulated: bool,
-    /// The memory that is reserved for a job is its limit, also if it asked for none.
+    /// Whether a job's memory reservation is enforced even if it requested no memory.
     pub limits_shares: bool,
 }
 
@@ -68,8 +68,8 @@ pub fn base_v2(name: &str) -> Option<PathBuf> {
 }
 
 impl CgroupSupport {
-    /// Tries the means out. `name`: unique among the agents of a machine; `v2`: as [`base_v2`] found it;
-    /// `has_devices`: beside its GPUs.
+    /// Probes each mechanism. `name` is unique among the node's agents, and `v2` comes from [`base_v2`]. `has_devices`:
+    /// the node has devices other than GPUs.
     pub fn probe(name: &str, v2: Option<PathBuf>, hardware: &Hardware, has_devices: bool) -> Self {
         let own = ProcessCgroups::find();
         let cpus: Vec<u32> = hardware.cpus_by_numa.iter().flatten().copied().collect();
@@ -91,7 +91,7 @@ impl CgroupSupport {
         }
     }
 
-    /// The means by resource, in the words of the registration.
+    /// The enforcement mechanism for each resource, as the registration names it.
     pub fn mechanisms(&self) -> impl Iterator<Item = (String, String)> {
         let word = |base: &Option<ParentCgroup>, without| base.as_ref().map_or(without, ParentCgroup::word);
         let cores = word(&self.cores, if self.binds { "pinned" } else { "open" });
@@ -100,7 +100,7 @@ impl CgroupSupport {
         all.into_iter().map(|(resource, means)| (resource.to_owned(), means.to_owned()))
     }
 
-    /// What holds a rank of this lease. `numbered`: it knows its GPUs by their numbers.
+    /// The limits for a rank of this lease. `numbered`: it selects its GPUs by index.
     pub fn limits(&self, lease: &v1::DesiredLease, rank: u32, containment: &Containment, numbered: bool) -> Limits {
         let name = format!("{}-{}-{rank}", self.name, lease.token);
         let all =
@@ -119,7 +119,7 @@ impl CgroupSupport {
         Limits {
             mem_mib: match lease.mem_limit_mib {
                 0 if self.limits_shares => lease.mem_mib / u64::from(lease.ranks.max(1)),
-                asked => asked,
+                requested => requested,
             },
             must_close: numbered && !lease.gpu_uuids.is_empty() && !devices.is_empty(),
             devices,
@@ -143,7 +143,7 @@ impl CgroupSupport {
     }
 }
 
-/// Whether a group there holds a process to the resource.
+/// Whether a cgroup under `base` can limit the resource.
 fn works(of: Resource, base: &ParentCgroup, name: &str, cpus: &[u32]) -> bool {
     let group = Group { of, is_v2: base.is_v2, path: base.dir.join(format!("{name}-probe")) };
     let devices = vec![DeniedDevices::all_except(NVIDIA_MAJOR, Vec::new(), Vec::new())];
@@ -236,9 +236,10 @@ mod tests {
 
     #[test]
     fn a_machine_says_by_which_means_it_holds_jobs() {
-        let told: Vec<(String, String)> = enforced().mechanisms().collect();
-        let told: Vec<String> = told.into_iter().map(|(resource, means)| format!("{resource} {means}")).collect();
-        assert_eq!(told, ["memory cgroup1", "cores pinned", "devices cgroup2"]);
+        let mechanisms: Vec<(String, String)> = enforced().mechanisms().collect();
+        let mechanisms: Vec<String> =
+            mechanisms.into_iter().map(|(resource, means)| format!("{resource} {means}")).collect();
+        assert_eq!(mechanisms, ["memory cgroup1", "cores pinned", "devices cgroup2"]);
         let without: Vec<String> = CgroupSupport::default().mechanisms().map(|(_, means)| means).collect();
         assert_eq!(without, ["watched", "open", "open"]);
     }

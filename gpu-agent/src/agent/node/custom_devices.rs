@@ -22,16 +22,16 @@ const MAX_DEVICES_PER_TYPE: u32 = u64::BITS;
 pub struct DeviceDeclaration {
     of: String,
     count: u32,
-    /// Of each device.
+    /// The path templates of each device's files.
     files: Vec<String>,
-    /// In which a job finds the values of its devices; empty = in none.
+    /// The variable that lists a job's devices; empty = none.
     variable: String,
     value: String,
     /// Groups of linked devices, with a bit for each number. They may name devices of other declarations of the type.
     linked: Vec<u64>,
 }
 
-/// A group as it is written: numbers and spans of them, joined by `+`.
+/// Parses a link group: numbers and ranges, joined by `+`.
 fn group(text: &str) -> Result<u64, String> {
     let span = |span: &str| {
         let number = |text: &str| text.trim().parse::<u32>().ok().filter(|number| *number < MAX_DEVICES_PER_TYPE);
@@ -46,7 +46,7 @@ fn group(text: &str) -> Result<u64, String> {
     })
 }
 
-/// What is wrong with the links of all declarations together.
+/// Validates the link groups across all declarations.
 pub fn check_links(declared: &[DeviceDeclaration]) -> Result<(), String> {
     let mut taken: BTreeMap<&str, u64> = BTreeMap::new();
     for DeviceDeclaration { of, linked, .. } in declared {
@@ -101,7 +101,7 @@ impl FromStr for DeviceDeclaration {
 #[derive(Clone, Debug)]
 struct Device {
     of: String,
-    /// Among those of its type.
+    /// The index among devices of the same type.
     number: u32,
     files: Vec<String>,
     variable: String,
@@ -156,7 +156,7 @@ impl Devices {
         (Self(found), notes)
     }
 
-    /// As the machine registers them.
+    /// The devices in the registration's format.
     pub fn facts(&self) -> HashMap<String, u64> {
         let mut facts = HashMap::new();
         for device in &self.0 {

@@ -88,13 +88,13 @@ pub async fn discover(
 /// Blocks while the GPUs join their fabric: on an NVSwitch machine that may take minutes after a boot. Later than that
 /// the agent does without them, since it has jobs to look after.
 fn survey_once_joined(backend: &dyn GpuBackend, since_boot_ms: impl Fn() -> u64) -> Result<Survey, BackendError> {
-    let mut said = false;
+    let mut is_logged = false;
     loop {
         let facts = discovery::survey(backend)?;
         if !facts.inventory.joining || since_boot_ms() > FABRIC_TIMEOUT_MS {
             return Ok(facts);
         }
-        if !std::mem::replace(&mut said, true) {
+        if !std::mem::replace(&mut is_logged, true) {
             tracing::warn!(notes = ?facts.inventory.notes, "waiting for the NVLink fabric");
         }
         std::thread::sleep(FABRIC_POLL_INTERVAL);

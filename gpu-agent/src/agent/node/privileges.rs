@@ -20,7 +20,7 @@ use crate::sys::kernel_text;
 /// Why no job may start on this machine until its agent is started with other options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobsDisabled {
-    /// The word for it in the machine's state.
+    /// The reason code in the node's state.
     pub word: &'static str,
     pub why: String,
 }
@@ -109,7 +109,7 @@ fn find_or_kept(name: &str, kept: &Path) -> Result<User, Error> {
     Ok(user)
 }
 
-/// The account as it was at the last start, if that had the same.
+/// The account cached by the previous start, if it has this name.
 fn noted(name: &str, kept: &Path) -> Option<User> {
     let known = std::fs::read(kept).ok().and_then(|text| serde_json::from_slice::<User>(&text).ok());
     known.filter(|user| user.name == name)
@@ -165,7 +165,7 @@ pub fn containment(options: &Options, base: Option<&Path>, name: &str) -> Result
 
 const NULL: &str = "/dev/null";
 
-/// Each shim and each job needs it, and a script of root's can remove it.
+/// Checks /dev/null, which every shim and job needs, and which a script run by root can remove.
 fn null_device(path: &Path) -> Result<(), String> {
     let is_device = std::fs::metadata(path).is_ok_and(|found| found.file_type().is_char_device());
     let path = path.display();
@@ -192,8 +192,8 @@ pub fn probe(shim: &[OsString], kind: &str, holder: Option<Pid>) -> Result<(), S
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let last = said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("its supervisor reported no cause");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let last = stderr.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("its supervisor reported no cause");
     Err(last.strip_prefix("ares shim: ").unwrap_or(last).to_owned())
 }
 

@@ -1,7 +1,6 @@
-//! A group (v2) below which the kernel limits memory: it does so only below a group without processes of its own. An agent that
-//! is a service of systemd has none, as systemd starts it in the service's own group, and could not start it again while jobs
-//! are limited below that. So the jobs' groups are in a scope beside the service, which a sleeping process holds open until the
-//! next boot.
+//! Finds a v2 cgroup whose children can have memory limits, which requires that it has no processes itself. The agent's
+//! service cgroup does not qualify: systemd starts the agent in it, and could not restart it while jobs are limited
+//! below. Jobs therefore run in a sibling scope, which a sleeping process keeps alive until reboot.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -38,8 +37,8 @@ pub fn find(own: &Path, name: &str) -> Option<PathBuf> {
     has_memory.then_some(base)
 }
 
-/// The scope beside this service, if the agent may have one made. A limit of the service itself is meant for its jobs as well:
-/// then they stay there.
+/// The service's sibling scope, if the agent may create one. If the service has a limit, that is meant to cover its
+/// jobs, so they stay in it.
 fn beside(service: &Path, name: &str) -> Option<PathBuf> {
     let (slice, slice_name) = slice_of(service)?;
     let is_free = fs::read_to_string(service.join("memory.max")).is_ok_and(|most| most.trim() == "max");

@@ -15,7 +15,7 @@ const INVOCATION: &str = "INVOCATION_ID";
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fewer processes and threads than this are soon used up by the loaders of a machine's jobs.
 const MIN_TASKS: u64 = 16_384;
-/// Where processes share memory. Containers have 64 MiB there, unless told otherwise.
+/// The shared memory mount, which in containers has only 64 MiB by default.
 const SHM_DIR: &str = "/dev/shm";
 pub const MIN_SHM_BYTES: u64 = 1 << 30;
 const RDMA: &str = "/sys/class/infiniband";

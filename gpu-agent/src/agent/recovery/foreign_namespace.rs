@@ -62,13 +62,13 @@ impl fmt::Display for InvisibleJobs {
     }
 }
 
-/// The live attempts whose shims hold their locks in another PID namespace, or under another boot id. `None` = there are none, or none any more
-/// within `patience`.
+/// The live attempts whose shims hold their locks in another PID namespace, or under another boot id. Returns `None` if
+/// there are none, or if all release their locks within `time_limit`.
 pub async fn jobs(
     attempts: &Attempts,
     live: &BTreeMap<u64, FenceEntry>,
     boot: &str,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Option<InvisibleJobs> {
     let own = pid_namespace();
     let began = Instant::now();
@@ -83,7 +83,7 @@ pub async fn jobs(
             ranks.any(|rank| runs(&attempts.rank_dir(*token, rank)))
         });
         let &(_, _, place) = left.first()?;
-        if began.elapsed() >= patience {
+        if began.elapsed() >= time_limit {
             return Some(InvisibleJobs { ids: left.iter().map(|(_, live, _)| live.job_id).collect(), place });
         }
         tokio::time::sleep(POLL_INTERVAL).await;

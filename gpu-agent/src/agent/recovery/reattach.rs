@@ -52,10 +52,12 @@ pub struct ReattachSummary {
     pub left_alone: Vec<(u64, Option<FenceEntry>)>,
 }
 
-/// Adds to the fence file what it lacks, and returns how it is to be taken. `alive`: attempts whose shims are, with their GPUs.
+/// Adds missing attempts to the fence file, and returns its resulting status. `alive`: the attempts with live shims,
+/// and their GPUs.
 ///
-/// If attempts are newer than all that the file knows, or have no directory, files were put back from a copy, or are another
-/// agent's. What runs is then watched over like any other, and never started again; the leader hears that more may run.
+/// Attempts that are newer than the file, or have no directory, mean that files were restored from a copy or belong to
+/// another agent. They are supervised as usual and never restarted, and the leader is notified that others may be
+/// running.
 pub fn repair_fence(
     fence: &mut Fence,
     found: FenceStatus,
@@ -89,7 +91,7 @@ pub fn repair_fence(
         }
     }
     for (token, gpus) in lost {
-        // Enough to end its processes, and to say so.
+        // A minimal entry suffices to kill the attempt's processes and report that.
         fence
             .add(token, FenceEntry { job_id: 0, first_rank: 0, ranks: 1, gpus, devices: BTreeMap::new(), share: None });
     }
@@ -108,12 +110,12 @@ pub fn attach_all(
     tokens.sort_unstable();
     tokens.dedup();
     let mut sum = ReattachSummary { all: tokens.len(), ..ReattachSummary::default() };
-    let told_again = tokens.len().saturating_sub(MAX_FINISHED);
+    let first_retained = tokens.len().saturating_sub(MAX_FINISHED);
     for (at, token) in tokens.into_iter().enumerate() {
         let live = fence.content.live.get(&token).cloned();
-        let is_over = at < told_again || site.found == FenceStatus::Intact && site.attempts.has_no_record(token);
+        let is_over = at < first_retained || site.found == FenceStatus::Intact && site.attempts.has_no_record(token);
         if is_over && live.is_none() && !site.attempts.may_run(token) {
-            // The leader has this end, and is told no more of it.
+            // The leader has acknowledged this end, and registrations no longer repeat it.
             sum.settled.push(token);
             continue;
         }
@@ -144,7 +146,7 @@ pub fn attach_all(
             sum.running += 1;
             cpus.adopt(token, kept.cpus.clone());
             if settled {
-                // The leader can't have the end of what runs: the fence file is another one than this attempt's.
+                // A running attempt cannot be settled, so this fence file is not the one that it started under.
                 fence.add(token, kept.live.clone());
                 settled = false;
             }

@@ -1,8 +1,8 @@
 //! Decides which callers may read the output and the files of this machine's attempts, send them input, and run steps in
 //! them.
 //!
-//! An open cluster lets all callers do so. In a secure one they show a permit, which a replica that knows the person
-//! has signed. `ares` of release 0.1.0 shows none: it calls from this machine, where the kernel names its account.
+//! An open cluster allows all callers. A secure one requires a permit, signed by a replica that has authenticated the
+//! user. `ares` 0.1.0 has no permit: it calls from this node, where the kernel identifies its account.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

@@ -57,8 +57,8 @@ impl UsageMeter {
         let at = Instant::now();
         for (token, own, share_mib) in parts {
             let mut gpus = before.remove(&token).unwrap_or_default();
-            let is_told = |load: &Load| load.busy_pct.is_some() || load.used_mib > 0;
-            for (uuid, load) in loads.iter().filter(|(uuid, load)| own.contains(uuid) && is_told(load)) {
+            let has_reading = |load: &Load| load.busy_pct.is_some() || load.used_mib > 0;
+            for (uuid, load) in loads.iter().filter(|(uuid, load)| own.contains(uuid) && has_reading(load)) {
                 let load = &load.of_share(share_mib);
                 let gpu = gpus.entry(uuid.clone()).or_insert(Gpu {
                     last: *load,
@@ -136,7 +136,7 @@ impl UsageMeter {
         }
         let ranks = known.each.values().copied().collect();
         drop(all);
-        let told = |(uuid, gpu): (&String, &Gpu)| MeasuredGpu {
+        let to_proto = |(uuid, gpu): (&String, &Gpu)| MeasuredGpu {
             uuid: uuid.clone(),
             busy_pct: gpu.last.busy_pct,
             mean_busy_pct: gpu.busy_sum.checked_div(gpu.looks).and_then(|mean| u32::try_from(mean).ok()),
@@ -145,7 +145,7 @@ impl UsageMeter {
             power_mw: gpu.power_mw,
             seen_ms_ago: gpu.at.elapsed().as_millis() as u64,
         };
-        let gpus = lock(&self.running).get(&token).into_iter().flatten().map(told).collect();
+        let gpus = lock(&self.running).get(&token).into_iter().flatten().map(to_proto).collect();
         MeasureReply { ranks, gpus, history: None }
     }
 }

@@ -187,7 +187,7 @@ impl AgentLogs for NodeService {
             return Ok(Response::new(Box::pin(tokio_stream::once(Ok(chunk)))));
         }
         let (skew, pollers) = (self.clock_skew(), self.pollers.of(&request.token.to_string()));
-        // What is there now is sent whole. A follower goes on with another permit.
+        // Existing output is sent in full. Only a follower must renew its permit.
         let left = if request.follow { left } else { Duration::MAX };
         let (chunks, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         tokio::spawn(async move {

@@ -57,8 +57,8 @@ impl AgentSteps for NodeService {
     async fn talk(&self, request: Request<Streaming<ToStep>>) -> Result<Response<Self::TalkStream>, Status> {
         self.check_cluster(&request)?;
         let caller = request.extensions().get::<PeerInfo>().cloned();
-        let mut said = request.into_inner();
-        let call = said.message().await?.and_then(|first| first.call).unwrap_or_default();
+        let mut inbound = request.into_inner();
+        let call = inbound.message().await?.and_then(|first| first.call).unwrap_or_default();
         self.check_reader(call.token, call.permit.as_ref(), caller.as_ref())?;
         self.readers.check_steps(call.permit.as_ref())?;
         let first = ToStep { call: Some(StepCall { permit: None, ..call.clone() }), ..Default::default() };
@@ -73,21 +73,21 @@ impl AgentSteps for NodeService {
         let step = block_in_place(|| self.reach(&call))?;
         let step = register(step)?;
         match pass(&step, &first).await {
-            // A shim that has refused the step says why.
+            // A shim that rejected the step has already sent the reason.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
             passed => passed?,
         }
         let is_own_step = matches!(call.what, Some(What::Start(_)));
-        let (told, stream) = mpsc::channel(MAX_BUFFERED_MESSAGES);
+        let (outbound, stream) = mpsc::channel(MAX_BUFFERED_MESSAGES);
         tokio::spawn(async move {
             tokio::select! {
-                result = up(&step, said) => {
+                result = up(&step, inbound) => {
                     // After a revocation the step need not wait for its client to reconnect.
                     if is_own_step && result.is_err_and(|status| status.code() == Code::PermissionDenied) {
                         let _ = socket::try_send(step.get_ref(), &ToStep { ends: true, ..Default::default() });
                     }
                 }
-                () = down(&step, &told) => {}
+                () = down(&step, &outbound) => {}
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -152,26 +152,26 @@ pub(super) async fn receive<T: Message + Default>(link: &AsyncFd<OwnedFd>) -> io
     link.async_io(Interest::READABLE, receive).await
 }
 
-/// Until the caller is gone.
-async fn up(step: &AsyncFd<OwnedFd>, mut said: Streaming<ToStep>) -> Result<(), Status> {
-    while let Some(message) = said.message().await? {
-        // A packet without bytes would look like the end.
+/// Forwards the client's messages to the step until the client disconnects.
+async fn up(step: &AsyncFd<OwnedFd>, mut inbound: Streaming<ToStep>) -> Result<(), Status> {
+    while let Some(message) = inbound.message().await? {
+        // An empty packet would look like end of file.
         if message.encoded_len() > 0 && pass(step, &message).await.is_err() {
-            // What the step has said last is still on its way down.
+            // Let `down` deliver the step's last messages.
             return std::future::pending().await;
         }
     }
     Ok(())
 }
 
-/// Until the step is gone.
-async fn down(step: &AsyncFd<OwnedFd>, told: &mpsc::Sender<Result<FromStep, Status>>) {
+/// Forwards the step's messages to the client until either disconnects.
+async fn down(step: &AsyncFd<OwnedFd>, outbound: &mpsc::Sender<Result<FromStep, Status>>) {
     while let Ok(message) = receive(step).await {
-        if told.send(Ok(message)).await.is_err() {
+        if outbound.send(Ok(message)).await.is_err() {
             return;
         }
     }
-    let _ = told
+    let _ = outbound
         .send(Err(error::refusal(reason::NOT_FOUND, "the step was stopped because the job's attempt has ended")))
         .await;
 }
