@@ -106,13 +106,13 @@ fn a_model_that_is_cut_wrongly_is_refused() {
         Model::file(&path).map(|model| model.slices.len()).map_err(|error| error.to_string())
     };
     assert_eq!(refusal("[[mig]]\ngpus = [7]\nslices = [\"7g.40gb\"]\n"), Ok(8));
-    for (tables, told) in [
+    for (tables, expected) in [
         ("[[mig]]\ngpus = [8]\nslices = [\"7g.40gb\"]\n", "[[mig]] gpus: expected GPUs below 8, found 8"),
         ("[[mig]]\ngpus = [1, 1]\nslices = [\"7g.40gb\"]\n", "[[mig]] gpus: GPU 1 is cut twice"),
         ("[[mig]]\ngpus = [1]\nslices = []\n", "[[mig]] slices: expected profiles such as 1g.5gb, found none"),
         ("[[mig]]\ngpus = [1]\nslices = [\"half\"]\n", "expected a profile such as 1g.5gb, found \"half\""),
     ] {
-        assert!(refusal(tables).unwrap_err().contains(told), "{tables}");
+        assert!(refusal(tables).unwrap_err().contains(expected), "{tables}");
     }
 }
 

@@ -15,7 +15,7 @@ tests![
     output_is_written_without_the_capabilities_of_root
 ];
 
-/// As another user if that can be.
+/// A node that runs jobs as another user, if possible.
 fn site() -> TestNode {
     TestNode::with("gpu1", if is_root() { &["as=nobody"] } else { &[] })
 }

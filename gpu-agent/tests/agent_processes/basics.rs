@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use proto::v1::report_item::What;
 use proto::v1::{self, DesiredLease};
 
-use crate::fake_leader::{CLUSTER, Leader, lease, said};
+use crate::fake_leader::{CLUSTER, Leader, lease, reports_for};
 use crate::test_node::{TestNode, follow, is_root, until};
 use crate::tests;
 
 tests![
-    an_agent_that_was_told_of_one_replica_finds_the_others,
+    an_agent_that_is_given_one_replica_finds_the_others,
     a_copied_directory_is_another_machine,
     a_machine_follows_a_restored_cluster_and_never_the_one_before,
     a_one_rank_job_starts_ends_and_is_reported,
@@ -18,7 +18,7 @@ tests![
     output_is_followed_from_the_agents_own_port,
     a_job_can_not_truncate_its_log,
     a_log_beyond_its_limit_is_read_with_a_gap,
-    the_jobs_faults_and_the_nodes_are_told_apart,
+    the_jobs_faults_and_the_nodes_are_distinguished,
     root_jobs_are_refused_unless_allowed,
     a_job_runs_as_the_user_that_the_agent_names,
     two_nodes_wait_at_the_barrier_and_start_together,
@@ -125,7 +125,7 @@ async fn a_log_beyond_its_limit_is_read_with_a_gap() {
     assert_eq!(end, 6_888_896, "offsets are those of all that was written");
 }
 
-async fn the_jobs_faults_and_the_nodes_are_told_apart() {
+async fn the_jobs_faults_and_the_nodes_are_distinguished() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     site.start(&leader.addr);
@@ -146,7 +146,9 @@ async fn the_jobs_faults_and_the_nodes_are_told_apart() {
         let failed = leader.failure(token).await;
         assert!(!failed.node_fault && failed.why.contains(text), "{token}: {failed:?}");
         leader
-            .until("Released", |state| said(state, token).find(|what| matches!(what, What::Released(_))).cloned())
+            .until("Released", |state| {
+                reports_for(state, token).find(|what| matches!(what, What::Released(_))).cloned()
+            })
             .await;
     }
     // A directory of attempts in which nothing can be made is the node's fault.
@@ -190,7 +192,7 @@ fn half(token: u64, node_rank: u32) -> DesiredLease {
 async fn prepared(leader: &Leader, token: u64) -> Vec<u32> {
     leader
         .until("two Prepared", |state| {
-            let ports: Vec<u32> = said(state, token)
+            let ports: Vec<u32> = reports_for(state, token)
                 .filter_map(|what| match what {
                     What::Prepared(prepared) => Some(prepared.port),
                     _ => None,
@@ -223,7 +225,8 @@ async fn two_nodes_wait_at_the_barrier_and_start_together() {
         });
     }
     let both = |state: &crate::fake_leader::State| {
-        let exits = said(state, 41).filter(|what| matches!(what, What::Exited(exited) if exited.released)).count();
+        let exits =
+            reports_for(state, 41).filter(|what| matches!(what, What::Exited(exited) if exited.released)).count();
         (exits == 2).then_some(())
     };
     leader.until("both exits", both).await;
@@ -236,9 +239,11 @@ async fn a_gang_that_is_ended_behind_the_barrier_never_starts() {
     let mut a = TestNode::new("a");
     a.start(&leader.addr);
     leader.grant("a", half(42, 0), &["sh", "-c", "echo ran"]);
-    leader.until("Prepared", |state| said(state, 42).next().cloned()).await;
+    leader.until("Prepared", |state| reports_for(state, 42).next().cloned()).await;
     leader.change("a", |leases| leases[0].stop = "LAUNCH".into());
-    leader.until("Released", |state| said(state, 42).find(|what| matches!(what, What::Released(_))).cloned()).await;
+    leader
+        .until("Released", |state| reports_for(state, 42).find(|what| matches!(what, What::Released(_))).cloned())
+        .await;
     leader.change("a", |leases| {
         leases[0].stop.clear();
         leases[0].go = true;
@@ -321,7 +326,7 @@ async fn a_simulated_machine_registers_its_model_and_reports_its_faults() {
     assert_eq!(again.gpus[2].uuid, machine.gpus[2].uuid);
 }
 
-/// To the simulated machine.
+/// Sends a command to the simulated machine.
 pub fn say(site: &TestNode, line: &str) {
     use std::io::{BufRead, BufReader, Write};
     let socket = site.dir.path().join(gpu_agent::discovery::sim::control::SOCKET);
@@ -362,8 +367,8 @@ async fn a_second_agent_on_the_same_directory_is_refused() {
     assert!(String::from_utf8_lossy(&second.stderr).contains("InUse"), "{second:?}");
 }
 
-/// What it heard outlives it: the replica that it was given is gone for good when it starts again.
-async fn an_agent_that_was_told_of_one_replica_finds_the_others() {
+/// The agent persists the replica list, so it can restart after its configured replica is gone.
+async fn an_agent_that_is_given_one_replica_finds_the_others() {
     let (first, second) = (Leader::start().await, Leader::start().await);
     let members = |index: u32, servers: &str| format!("{CLUSTER} 1.{index} {servers}");
     first.state().members = members(7, &format!("{},{}", first.addr, second.addr));
@@ -388,7 +393,7 @@ async fn a_copied_directory_is_another_machine() {
     site.start(&leader.addr);
     let first = leader.registered(1).await.machine.unwrap();
     let from = site.dir.path().join(".");
-    // It fails while the agent replaces a file.
+    // The copy can fail while the agent replaces a file.
     let copies =
         || std::process::Command::new("cp").arg("-a").args([&from, copy.dir.path()]).status().unwrap().success();
     until("a copy", copies).await;

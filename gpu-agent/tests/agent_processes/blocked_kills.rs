@@ -9,19 +9,19 @@ use nix::libc;
 use proto::v1::DesiredLease;
 use proto::v1::report_item::What;
 
-use crate::fake_leader::{Leader, lease, said};
+use crate::fake_leader::{Leader, lease, reports_for};
 use crate::test_node::{TestNode, is_root, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
     a_shim_that_is_stopped_or_hangs_keeps_the_deadline,
     processes_that_are_hidden_or_may_not_be_killed_are_never_taken_for_dead,
-    an_end_that_waits_for_a_leader_is_told_with_its_true_age,
+    an_end_that_waits_for_a_leader_is_reported_with_its_true_age,
     a_stopped_visitor_of_its_namespace_keeps_no_job_from_its_end,
     a_job_may_signal_its_parent,
 ];
 
-/// Holds the first thread of a process still, as a disk that hangs does; no signal continues it.
+/// Suspends a process's main thread with ptrace, to imitate a hung disk. No signal resumes it.
 struct Hung(i32);
 
 impl Hung {
@@ -138,11 +138,11 @@ async fn processes_that_are_hidden_or_may_not_be_killed_are_never_taken_for_dead
     let remark = |part: &'static str| {
         leader.until(part, move |state| Some(state.remark.clone()).filter(|remark| remark.contains(part)))
     };
-    let told = remark("job 812 can't end: its shim died").await;
-    assert!(told.contains("mount -o remount,hidepid=0 /proc"), "{told}");
+    let warning = remark("job 812 can't end: its shim died").await;
+    assert!(warning.contains("mount -o remount,hidepid=0 /proc"), "{warning}");
     if site.log(813, 0) == "root" {
-        let told = remark("job 813 can't end").await;
-        assert!(told.contains(&format!("sudo kill -KILL {foreign}")), "{told}");
+        let warning = remark("job 813 can't end").await;
+        assert!(warning.contains(&format!("sudo kill -KILL {foreign}")), "{warning}");
         signal(foreign, "KILL");
     } else {
         eprintln!("SKIPPED: {TEST}: setuid programs don't work in the temporary directory");
@@ -161,7 +161,7 @@ async fn processes_that_are_hidden_or_may_not_be_killed_are_never_taken_for_dead
     assert_eq!(leader.registered(3).await.running, []);
 }
 
-async fn an_end_that_waits_for_a_leader_is_told_with_its_true_age() {
+async fn an_end_that_waits_for_a_leader_is_reported_with_its_true_age() {
     const AWAY_MS: u64 = 500;
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
@@ -184,7 +184,7 @@ async fn an_end_that_waits_for_a_leader_is_told_with_its_true_age() {
     refuse_a_while().await;
     leader.started(821).await;
     let is_aged = |what: &What| matches!(what, What::Started(started) if started.started_ago_ms >= AWAY_MS);
-    assert!(said(&leader.state(), 821).any(is_aged));
+    assert!(reports_for(&leader.state(), 821).any(is_aged));
     leader.state().takes_no_reports = true;
     std::fs::write(go, "").unwrap();
     refuse_a_while().await;

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use proto::v1::report_item::What;
 use proto::v1::{self, DesiredLease};
 
-use crate::fake_leader::{Leader, lease, said};
+use crate::fake_leader::{Leader, lease, reports_for};
 use crate::steps::{StepCaller, shell};
 use crate::test_node::{TestNode, is_root, signal, until, with_argument, word};
 use crate::tests;
@@ -16,8 +16,8 @@ use crate::tests;
 tests![
     ranks_run_in_the_container_that_a_program_made,
     a_script_that_came_along_runs_inside_and_its_output_goes_outside,
-    an_image_that_there_is_not_is_told_from_a_fault_of_the_network,
-    a_pull_is_told_and_ends_with_its_attempt,
+    an_image_that_there_is_not_is_distinguished_from_a_fault_of_the_network,
+    a_pull_is_reported_and_ends_with_its_attempt,
     a_failed_probe_is_retried_and_the_label_survives_a_restart,
     an_agent_ends_what_the_one_before_it_left,
     a_container_ends_with_its_last_rank_when_no_agent_comes_back,
@@ -38,15 +38,15 @@ async fn labelled(leader: &Leader) -> String {
 }
 
 async fn until_fetching(leader: &Leader, token: u64) {
-    let is_told = |what: &What| matches!(what, What::Fetching(_)).then_some(());
-    leader.until("Fetching", |state| said(state, token).find_map(is_told)).await;
+    let is_fetching = |what: &What| matches!(what, What::Fetching(_)).then_some(());
+    leader.until("Fetching", |state| reports_for(state, token).find_map(is_fetching)).await;
 }
 
 /// The directory of a program in place of podman.
 struct FakePodman(tempfile::TempDir);
 
 impl FakePodman {
-    /// `None`, and told: it can make no containers here.
+    /// Reports a skip and returns `None` if containers cannot be created here.
     fn new(test: &str) -> Option<Self> {
         let can = Command::new("unshare").args(["--mount", "bash", "-c", "command -v pivot_root"]).output();
         if !is_root() || !can.is_ok_and(|output| output.status.success()) {
@@ -133,7 +133,7 @@ async fn ranks_run_in_the_container_that_a_program_made() {
     until_fetching(&leader, 901).await;
     until("its container is over", || stand.containers() == 0).await;
 
-    // The image is there now. The attempt starts where it is told to.
+    // The image is now cached. The attempt starts in the requested directory.
     let of_image = v1::JobBody { workdir: "/usr".into(), ..of_image };
     leader.set_body(v1::JobBody { job_id: 902, ..of_image });
     leader.grant("n1", lease(902), &[]);
@@ -168,14 +168,14 @@ async fn a_script_that_came_along_runs_inside_and_its_output_goes_outside() {
     assert!(failure.in_vain && failure.why.contains("is not on image r.example/any"), "{failure:?}");
 }
 
-async fn an_image_that_there_is_not_is_told_from_a_fault_of_the_network() {
-    let Some(stand) = FakePodman::new("an_image_that_there_is_not_is_told") else { return };
+async fn an_image_that_there_is_not_is_distinguished_from_a_fault_of_the_network() {
+    let Some(stand) = FakePodman::new("an_image_that_there_is_not_is_distinguished") else { return };
     let leader = Leader::start().await;
     let mut site = stand.site();
     site.start(&leader.addr);
     labelled(&leader).await;
     let no_source = v1::Mount { source: "/no/such/place".into(), target: "/data".into(), read_only: false };
-    for (wrong, told) in [
+    for (wrong, expected) in [
         (body(930, "sif:/no/such.sif", "true"), "looks like a file"),
         (body(903, "r.example/missing:1", "true"), "image r.example/missing:1 can't be pulled"),
         (
@@ -195,7 +195,7 @@ async fn an_image_that_there_is_not_is_told_from_a_fault_of_the_network() {
         leader.set_body(wrong);
         leader.grant("n1", lease(token), &[]);
         let failure = leader.failure(token).await;
-        assert!(failure.in_vain && !failure.node_fault && failure.why.contains(told), "{failure:?}");
+        assert!(failure.in_vain && !failure.node_fault && failure.why.contains(expected), "{failure:?}");
     }
     leader.set_body(body(907, "r.example/flaky", "echo ran"));
     leader.grant("n1", lease(907), &[]);
@@ -203,8 +203,8 @@ async fn an_image_that_there_is_not_is_told_from_a_fault_of_the_network() {
     assert_eq!(site.log(907, 0), "ran\n");
 }
 
-async fn a_pull_is_told_and_ends_with_its_attempt() {
-    let Some(stand) = FakePodman::new("a_pull_is_told_and_ends_with_its_attempt") else { return };
+async fn a_pull_is_reported_and_ends_with_its_attempt() {
+    let Some(stand) = FakePodman::new("a_pull_is_reported_and_ends_with_its_attempt") else { return };
     let leader = Leader::start().await;
     let mut site = stand.site();
     site.start(&leader.addr);

@@ -9,7 +9,7 @@ use proto::v1::step_call::What;
 use proto::v1::{DesiredLease, JobBody};
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
 
-use crate::fake_leader::{Leader, lease, said};
+use crate::fake_leader::{Leader, lease, reports_for};
 use crate::steps::{StepCaller, shell};
 use crate::test_node::{TestNode, until, with_argument, word};
 use crate::tests;
@@ -23,7 +23,7 @@ fn short(token: u64) -> DesiredLease {
     DesiredLease { ttl_ms: TTL_MS, kill_grace_ms: 200, ..lease(token) }
 }
 
-/// A named pipe in the place of a file: to open it hangs, as on a disk that does not answer.
+/// A FIFO in place of a file, so that opening it blocks as on a hung disk.
 struct Hanging(PathBuf);
 
 impl Hanging {
@@ -33,14 +33,14 @@ impl Hanging {
         Self(path)
     }
 
-    /// Not each kernel tells where a process waits.
+    /// Some kernels do not expose where a process is blocked.
     async fn holds(&self, shim: i32) {
         let surely = boot_ms() + 2_000;
         let waits = || fs::read_to_string(format!("/proc/{shim}/wchan")).is_ok_and(|at| at == "wait_for_partner");
         until("its shim hangs", || waits() || boot_ms() > surely).await;
     }
 
-    /// A reader finds its end once the result is dropped.
+    /// Unblocks the reader, which gets end of file when the result is dropped.
     fn answer(self) -> File {
         let both_ends = open(&self.0, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).unwrap();
         fs::remove_file(&self.0).unwrap();
@@ -56,7 +56,7 @@ async fn a_start_that_is_held_up_goes_on_only_within_its_lease() {
         let argv = vec!["touch".to_owned(), format!("{}/{token}", marks.path().display())];
         leader.set_body(JobBody { job_id: token, argv, terminal, ..Default::default() });
         leader.grant("n1", DesiredLease { world_size: 2, nodes: 2, go: false, ..short(token) }, &[]);
-        leader.until("it waits at its barrier", |state| said(state, token).next().map(drop)).await;
+        leader.until("it waits at its barrier", |state| reports_for(state, token).next().map(drop)).await;
         let log = Hanging::at(site.rank_dir(token, 0).join(record::LOG));
         leader.change("n1", |leases| leases.iter_mut().for_each(|lease| lease.go = true));
         log.holds(site.shim(token, 0).number).await;

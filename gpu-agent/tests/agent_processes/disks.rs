@@ -19,7 +19,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 
 use crate::artifacts::fetch;
 use crate::basics::say;
-use crate::fake_leader::{Leader, lease, said};
+use crate::fake_leader::{Leader, lease, reports_for};
 use crate::test_node::{TestNode, follow, is_root, signal, until, with_argument, word};
 use crate::tests;
 
@@ -29,7 +29,7 @@ tests![
     a_directory_that_does_not_answer_is_the_jobs_fault,
     a_job_that_fills_the_disk_ends_and_the_machine_says_so,
     a_fault_of_a_gpu_is_kept_on_a_full_disk,
-    a_disk_without_inodes_is_told_as_such,
+    a_disk_without_inodes_is_reported_as_such,
     no_job_fills_the_disk_with_its_output,
     an_agent_starts_on_a_full_disk,
     scripts_run_from_a_disk_that_allows_no_programs,
@@ -108,7 +108,7 @@ async fn a_start_that_hangs_costs_its_neighbours_nothing() {
     leader.set_body(dead.body(303));
     leader.grant("n1", lease(303), &[]);
     until("the third is on its way", || site.rank_dir(303, 0).join("pid").exists()).await;
-    // Only a registration can tell of this one.
+    // Only a registration can report a killed shim.
     signal(site.shim(302, 0).number, "KILL");
     assert_eq!(leader.registered(2).await.dead, vec![302]);
     tokio::time::sleep(Duration::from_millis(TTL_MS + 1_000)).await;
@@ -159,7 +159,9 @@ async fn a_directory_that_does_not_answer_is_the_jobs_fault() {
     leader.grant("n1", lease(304), &[]);
     let failed = leader.failure(304).await;
     assert!(!failed.node_fault && failed.why.contains("command hangs"), "{failed:?}");
-    leader.until("Released", |state| said(state, 304).find(|what| matches!(what, What::Released(_))).cloned()).await;
+    leader
+        .until("Released", |state| reports_for(state, 304).find(|what| matches!(what, What::Released(_))).cloned())
+        .await;
 }
 
 /// A disk of 8 MiB.
@@ -218,17 +220,17 @@ async fn a_job_that_fills_the_disk_ends_and_the_machine_says_so() {
     leader.registered(1).await;
     let word = word(305);
     leader.grant("n1", lease(305), &["sh", "-c", &format!("seq 2000000; echo all; sleep {word}")]);
-    let told = |health: &'static str| {
+    let health_report = |health: &'static str| {
         leader.until(health, move |state| {
             state.health.iter().rev().find(|fact| fact.slot == 0 && fact.health == health).cloned()
         })
     };
-    assert!(told("DRAIN_WHEN_IDLE").await.reason.starts_with("DISK_FULL"));
+    assert!(health_report("DRAIN_WHEN_IDLE").await.reason.starts_with("DISK_FULL"));
     until("its output did not hold it up", || !with_argument(&word).is_empty()).await;
     leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
     assert_eq!(leader.exits(305).await[0].cause, "STOPPED");
     // Its output goes by its age, and there is room.
-    told("OK").await;
+    health_report("OK").await;
 }
 
 async fn a_fault_of_a_gpu_is_kept_on_a_full_disk() {
@@ -246,8 +248,8 @@ async fn a_fault_of_a_gpu_is_kept_on_a_full_disk() {
     until("it has kept the fault", || site.dir.path().join("unheard-faults").exists()).await;
 }
 
-async fn a_disk_without_inodes_is_told_as_such() {
-    let small = SmallDisk::with("size=64m,nr_inodes=600", "a_disk_without_inodes_is_told_as_such");
+async fn a_disk_without_inodes_is_reported_as_such() {
+    let small = SmallDisk::with("size=64m,nr_inodes=600", "a_disk_without_inodes_is_reported_as_such");
     let Some(small) = small else { return };
     let leader = Leader::start().await;
     let mut site = TestNode::with("n1", &["root", "gpus=sim:dgx1-v100", "keep=1000"]).within(small.0.path());
@@ -255,10 +257,10 @@ async fn a_disk_without_inodes_is_told_as_such() {
     leader.registered(1).await;
     let script = format!("while touch $((i += 1)) 2>/dev/null; do :; done; sleep {}", word(309));
     leader.grant("n1", lease(309), &["sh", "-c", &script]);
-    let told = leader.until("DRAIN_WHEN_IDLE", |state| {
+    let health_report = leader.until("DRAIN_WHEN_IDLE", |state| {
         state.health.iter().rev().find(|fact| fact.health == "DRAIN_WHEN_IDLE").cloned()
     });
-    let reason = told.await.reason;
+    let reason = health_report.await.reason;
     assert!(reason.starts_with("DISK_FULL") && reason.contains("inodes") && reason.contains("df -i"), "{reason}");
 }
 
@@ -325,7 +327,7 @@ async fn a_job_does_not_start_where_its_mount_is_gone_or_read_only() {
     assert!(failed.lacks.is_some() && failed.why == format!("{cwd} is not mounted on n1"), "{failed:?}");
 }
 
-/// A mounted image of an ext4 file system that commits only when asked to.
+/// Mounts an ext4 image that commits only on an explicit sync.
 fn mount_image(image: &Path) -> Option<SmallDisk> {
     let dir = tempfile::tempdir().unwrap();
     let mounted = Command::new("mount").args(["-o", "loop,commit=600"]).arg(image).arg(dir.path()).status();

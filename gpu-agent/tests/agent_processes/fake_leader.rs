@@ -1,5 +1,5 @@
-//! A leader as an agent sees it, driven by the test: it registers, acknowledges, hands out desired sets and bodies, and
-//! keeps what it was told.
+//! A fake leader that the test controls. It accepts registrations, acknowledges heartbeats, serves desired sets and job
+//! bodies, and records all reports.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -24,12 +24,12 @@ pub struct State {
     pub registrations: Vec<v1::RegisterRequest>,
     pub reports: Vec<v1::ReportItem>,
     pub health: Vec<v1::GpuHealthFact>,
-    /// Why the machine takes no work, as last told.
+    /// The last reported reason why the node takes no work.
     pub unfit: String,
-    /// The next report of health takes effect so much later; with `true` it is turned away then.
+    /// Delays the next health report; with `true`, also rejects it.
     pub next_health: Option<(Duration, bool)>,
     pub heartbeats: u64,
-    /// The newest heartbeat's.
+    /// The warning in the latest heartbeat.
     pub remark: String,
     pub muted: bool,
     /// New sessions wait while this is set; `stalled_calls` counts them.
@@ -43,7 +43,7 @@ pub struct State {
     pub takes_no_reports: bool,
     pub reports_refused: u64,
     pub supersede: bool,
-    /// Registrations and reports take effect at once, and are answered so much later.
+    /// Delays the responses to registrations and reports, which still take effect at once.
     pub answers_after: Duration,
     /// Generation of the cluster, at least 1.
     pub generation: u32,
@@ -92,7 +92,7 @@ impl Leader {
         leader
     }
 
-    /// It is gone for good.
+    /// Stops the leader permanently.
     pub fn stop(&self) {
         self.end.lock().unwrap().take();
         self.state().is_gone = true;
@@ -133,7 +133,7 @@ impl Leader {
         self.changed.send_replace(index);
     }
 
-    /// Waits until the state answers.
+    /// Polls the state until `look` returns a value.
     pub async fn until<T>(&self, what: &str, look: impl Fn(&State) -> Option<T>) -> T {
         let began = Instant::now();
         loop {
@@ -151,7 +151,7 @@ impl Leader {
 
     pub async fn started(&self, token: u64) -> u32 {
         self.until("Started", |state| {
-            said(state, token).find_map(|what| match what {
+            reports_for(state, token).find_map(|what| match what {
                 What::Started(started) => Some(started.port),
                 _ => None,
             })
@@ -162,9 +162,10 @@ impl Leader {
     /// The exits of all ranks of one part, once it is released.
     pub async fn exits(&self, token: u64) -> Vec<v1::RankExit> {
         self.until("Exited and released", |state| {
-            let released = said(state, token).any(|what| matches!(what, What::Exited(exited) if exited.released));
+            let released =
+                reports_for(state, token).any(|what| matches!(what, What::Exited(exited) if exited.released));
             released.then(|| {
-                said(state, token)
+                reports_for(state, token)
                     .flat_map(|what| match what {
                         What::Exited(exited) => exited.exits.clone(),
                         _ => Vec::new(),
@@ -177,7 +178,7 @@ impl Leader {
 
     pub async fn failure(&self, token: u64) -> v1::LaunchFailed {
         self.until("LaunchFailed", |state| {
-            said(state, token).find_map(|what| match what {
+            reports_for(state, token).find_map(|what| match what {
                 What::LaunchFailed(failed) => Some(failed.clone()),
                 _ => None,
             })
@@ -186,7 +187,7 @@ impl Leader {
     }
 }
 
-pub fn said(state: &State, token: u64) -> impl Iterator<Item = &What> {
+pub fn reports_for(state: &State, token: u64) -> impl Iterator<Item = &What> {
     state.reports.iter().filter(move |item| item.token == token).filter_map(|item| item.what.as_ref())
 }
 

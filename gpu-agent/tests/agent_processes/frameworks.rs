@@ -192,9 +192,9 @@ async fn frameworks_find_their_processes() {
     }
     for (token, line) in (261..).zip(LINES).filter(|(_, line)| line.name.contains(&only)) {
         let began = Instant::now();
-        let said = run(&leader, &sites, &gpus, &venv, token, line).await;
+        let rank_lines = run(&leader, &sites, &gpus, &venv, token, line).await;
         println!("    {}: {} s", line.name, began.elapsed().as_secs());
-        assert_eq!(said, line.says, "{}", line.name);
+        assert_eq!(rank_lines, line.says, "{}", line.name);
     }
 }
 
@@ -242,7 +242,7 @@ async fn run(
         };
         leader.grant(&site.name, part, &[]);
     }
-    let mut said = Vec::new();
+    let mut rank_lines = Vec::new();
     let began = Instant::now();
     for (site, node_rank) in sites.iter().zip(0..line.nodes) {
         for rank in node_rank * line.ranks..(node_rank + 1) * line.ranks {
@@ -253,9 +253,9 @@ async fn run(
             let log = site.log(token, rank);
             let exit = std::fs::read_to_string(site.rank_dir(token, rank).join("exit")).unwrap();
             assert!(exit.contains("\"code\":0"), "{}: {exit}\n{log}", line.name);
-            said.extend(log.lines().filter(|line| line.starts_with("rank ")).map(str::to_owned));
+            rank_lines.extend(log.lines().filter(|line| line.starts_with("rank ")).map(str::to_owned));
         }
     }
-    said.sort_unstable();
-    said
+    rank_lines.sort_unstable();
+    rank_lines
 }

@@ -1,4 +1,4 @@
-//! Sick GPUs, checks that fail, and what the jobs there and the cluster hear of them.
+//! GPU faults and failing checks: their effect on jobs, and their reports to the cluster.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -20,10 +20,10 @@ tests![
     a_check_that_fails_keeps_jobs_away_until_it_passes,
     an_agent_that_restarts_skips_no_check,
     a_machine_that_fails_three_users_finds_its_weak_gpu,
-    how_a_job_used_its_gpus_is_told_at_its_end,
+    how_a_job_used_its_gpus_is_reported_at_its_end,
 ];
 
-/// A machine with eight GPUs that looks at them all the time.
+/// A node with eight GPUs and a short polling interval.
 async fn machine(leader: &Leader, extra: &[&str]) -> (TestNode, Vec<GpuFacts>) {
     let mut site = TestNode::with("n1", &["root", "gpus=sim:hgx-h100", "look=50", "frees=300"]).and(extra);
     site.start(&leader.addr);
@@ -36,7 +36,7 @@ fn on(gpu: &GpuFacts, token: u64) -> DesiredLease {
     DesiredLease { gpu_uuids: vec![gpu.uuid.clone()], gpus_per_rank: 1, ..lease(token) }
 }
 
-/// The newest word on a GPU, once it is this one.
+/// Waits until the GPU's latest report has this health.
 async fn wait_for_health(leader: &Leader, slot: u32, health: &str) -> GpuHealthFact {
     let newest = |facts: &[GpuHealthFact]| facts.iter().rev().find(|fact| fact.slot == slot).cloned();
     leader.until(health, |state| newest(&state.health).filter(|fact| fact.health == health)).await
@@ -91,7 +91,7 @@ async fn a_gpu_with_a_passing_trouble_comes_back_by_itself() {
     assert!(wait_for_health(&leader, 4, "DRAIN_WHEN_IDLE").await.reason.starts_with("SLOWED: heat"));
 }
 
-/// The leader keeps the last word that it hears, and the agent tells only changes.
+/// The leader keeps the last report that it receives, and the agent reports only changes.
 async fn a_late_report_does_not_undo_a_newer_one() {
     let leader = Leader::start().await;
     let (site, _) = machine(&leader, &[]).await;
@@ -187,7 +187,7 @@ async fn a_machine_that_fails_three_users_finds_its_weak_gpu() {
     assert_eq!(leader.exits(741).await[0].exit.as_ref().unwrap().code, 0);
 }
 
-async fn how_a_job_used_its_gpus_is_told_at_its_end() {
+async fn how_a_job_used_its_gpus_is_reported_at_its_end() {
     let leader = Leader::start().await;
     let (site, gpus) = machine(&leader, &[]).await;
     say(&site, r#"{"do":"load","gpu":2,"busy":80,"mib":40000}"#);

@@ -13,13 +13,13 @@ use crate::tests;
 tests![
     a_directory_that_hangs_costs_no_job_its_lease,
     a_directory_that_turns_read_only_keeps_no_job_from_its_end,
-    a_killed_process_that_hangs_in_the_kernel_is_told,
+    a_killed_process_that_hangs_in_the_kernel_is_reported,
 ];
 
 /// A disk of its own, whose writers can be made to hang or fail.
 struct Disk(tempfile::TempDir);
 
-/// Dropped, the disk answers again. It must be dropped before its agent, which could not end.
+/// Thaws the disk on drop. Drop it before the agent, which could not exit otherwise.
 struct Frozen(PathBuf);
 
 impl Disk {
@@ -43,7 +43,7 @@ impl Disk {
         run("fsfreeze", &[Path::new("-f"), &self.dir()]).then(|| Frozen(self.dir()))
     }
 
-    /// As the kernel makes it when it finds an error there. False: it can't be asked to.
+    /// Makes the disk read-only, as the kernel does after an error. Returns false if that cannot be triggered.
     fn turn_read_only(&self) -> bool {
         let dir = self.dir().display().to_string();
         let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
@@ -53,7 +53,7 @@ impl Disk {
         std::fs::write(format!("/sys/fs/ext4/{name}/trigger_fs_error"), "1").is_ok()
     }
 
-    /// What was on it, on one that can be written.
+    /// Replaces the disk with a writable copy.
     fn replace(&self) {
         let copy = self.0.path().join("copy");
         std::fs::copy(self.0.path().join("image"), &copy).unwrap();
@@ -93,13 +93,13 @@ async fn a_directory_that_hangs_costs_no_job_its_lease() {
     leader.started(311).await;
     let frozen = disk.freeze().unwrap();
     leader.grant("n1", DesiredLease { ttl_ms: 60_000, ..lease(312) }, &["sleep", &waits]);
-    let told = |health: &'static str| {
+    let health_report = |health: &'static str| {
         let newest = move |fact: &&GpuHealthFact| fact.slot == 0;
         leader.until(health, move |state| {
             state.health.iter().rev().find(newest).filter(|fact| fact.health == health).cloned()
         })
     };
-    let reason = told("DRAIN_WHEN_IDLE").await.reason;
+    let reason = health_report("DRAIN_WHEN_IDLE").await.reason;
     assert!(reason.starts_with("DISK_HANGS") && reason.contains("/mounted/"), "{reason}");
     tokio::time::sleep(Duration::from_millis(TTL_MS)).await;
     let beats = leader.state().heartbeats;
@@ -108,7 +108,7 @@ async fn a_directory_that_hangs_costs_no_job_its_lease() {
     assert_eq!(with_argument(&waits).len(), 0, "an attempt started before its fence entry was durable");
     drop(frozen);
     leader.started(312).await;
-    told("OK").await;
+    health_report("OK").await;
 }
 
 async fn a_directory_that_turns_read_only_keeps_no_job_from_its_end() {
@@ -145,24 +145,24 @@ async fn a_directory_that_turns_read_only_keeps_no_job_from_its_end() {
     assert_eq!(leader.exits(315).await[0].cause, "TIME_LIMIT");
     let codes: Vec<i32> = leader.exits(318).await.iter().map(|exit| exit.exit.as_ref().unwrap().code).collect();
     assert_eq!(codes, [0, 1]);
-    let told = |health: &'static str| {
+    let health_report = |health: &'static str| {
         let newest = move |fact: &&GpuHealthFact| fact.slot == 0;
         leader.until(health, move |state| {
             state.health.iter().rev().find(newest).filter(|fact| fact.health == health).cloned()
         })
     };
-    let reason = told("DRAIN_WHEN_IDLE").await.reason;
+    let reason = health_report("DRAIN_WHEN_IDLE").await.reason;
     assert!(reason.starts_with("READ_ONLY"), "{reason}");
     leader.grant("n1", lease(316), &["true"]);
     assert!(leader.failure(316).await.node_fault, "an attempt started before its fence entry was durable");
     disk.replace();
-    told("OK").await;
+    health_report("OK").await;
     leader.grant("n1", lease(319), &["true"]);
     assert_eq!(leader.exits(319).await[0].exit.as_ref().unwrap().code, 0);
 }
 
-async fn a_killed_process_that_hangs_in_the_kernel_is_told() {
-    let Some(disk) = Disk::mount("a_killed_process_that_hangs_in_the_kernel_is_told") else { return };
+async fn a_killed_process_that_hangs_in_the_kernel_is_reported() {
+    let Some(disk) = Disk::mount("a_killed_process_that_hangs_in_the_kernel_is_reported") else { return };
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     site.start(&leader.addr);

@@ -30,7 +30,8 @@ async fn a_limit_on_files_ends_no_job_and_its_log_names_it() {
 
 async fn a_limit_on_cpu_time_is_lifted_for_jobs() {
     const LIFTED: &str = "unlimited\nunlimited\n";
-    // Not every root may lift a hard limit. What is left ends with the signal that tells the cause.
+    // Even root may be unable to raise a hard limit. The soft limit is then just below it, so that SIGXCPU shows the
+    // cause.
     for (token, limit, else_wanted) in [(603, "soft_cpu=600", LIFTED), (604, "hard_cpu=600", "599\n600\n")] {
         let leader = Leader::start().await;
         let mut site = TestNode::with("n1", &["root", limit]);

@@ -189,8 +189,8 @@ async fn what_a_rank_started_may_save_its_work_after_the_rank_died_of_the_signal
     for (token, stop) in ways {
         let saver = "trap \"sleep 0.4; echo saved; exit 0\" TERM; echo up; while :; do sleep 0.02; done";
         let script = format!("sh -c '{saver}'; true");
-        let asked = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(token) };
-        leader.grant("n1", asked, &["sh", "-c", &script]);
+        let long_grace = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(token) };
+        leader.grant("n1", long_grace, &["sh", "-c", &script]);
         site.until_log(token, 0, |log| log.contains("up")).await;
         leader.change("n1", |leases| leases.iter_mut().filter(|lease| lease.token == token).for_each(stop));
         let began = Instant::now();
@@ -217,8 +217,8 @@ async fn a_script_saves_although_it_waits_for_a_program() {
     site.start(&leader.addr);
     for (token, stop) in ways {
         let script = format!("trap 'echo saved; exit 4' TERM USR1; echo up; sleep {}; echo next", word(token));
-        let asked = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(token) };
-        leader.grant("n1", asked, &["bash", "-c", &script]);
+        let long_grace = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(token) };
+        leader.grant("n1", long_grace, &["bash", "-c", &script]);
         until("it waits", || !with_argument(&word(token)).is_empty()).await;
         leader.change("n1", |leases| leases.iter_mut().filter(|lease| lease.token == token).for_each(stop));
         let began = Instant::now();
@@ -236,8 +236,8 @@ async fn what_saves_its_work_keeps_the_processes_that_it_needs() {
     site.start(&leader.addr);
     let saver = "trap \"sleep 0.4; echo saved; exit 0\" TERM; echo up; while :; do sleep 0.02; done";
     let script = format!("sh -c '{saver}' | tee copy; echo next");
-    let asked = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(279) };
-    leader.grant("n1", asked, &["sh", "-c", &script]);
+    let long_grace = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(279) };
+    leader.grant("n1", long_grace, &["sh", "-c", &script]);
     site.until_log(279, 0, |log| log.contains("up")).await;
     leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
     let began = Instant::now();
@@ -259,8 +259,8 @@ async fn a_daemon_gets_the_signal_and_so_does_a_process_whose_name_is_no_text() 
         (288, format!("setsid sh -c 'printf \"Donn\\351es\" >/proc/$$/comm; {saver}' & wait")),
     ];
     for (token, script) in scripts {
-        let asked = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(token) };
-        leader.grant("n1", asked, &["sh", "-c", &script]);
+        let long_grace = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(token) };
+        leader.grant("n1", long_grace, &["sh", "-c", &script]);
         site.until_log(token, 0, |log| log.contains("up")).await;
         leader.change("n1", |leases| leases.iter_mut().for_each(|lease| lease.stop = "CANCELLED".into()));
         leader.exits(token).await;
@@ -297,8 +297,8 @@ async fn what_outlives_a_command_is_killed_and_named() {
     assert!(with_argument(&word).is_empty());
     let address = leader.registered(1).await.machine.unwrap().address;
     let mut agent = AgentLogsClient::connect(format!("http://{address}")).await.unwrap();
-    let told = agent.identify(IdentifyRequest { token: 282, permit: None }).await.unwrap().into_inner();
-    assert_eq!(told.left_running, ["sleep"]);
+    let response = agent.identify(IdentifyRequest { token: 282, permit: None }).await.unwrap().into_inner();
+    assert_eq!(response.left_running, ["sleep"]);
 }
 
 /// As a reboot, or a service manager that ends a whole control group, does it: the exit code is that of a script that saved

@@ -1,4 +1,4 @@
-//! What holds jobs to their share of a machine, as its kernel does it. Each test says so if this machine can't.
+//! Kernel enforcement of resource limits. Tests report a skip if the host lacks support.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -7,14 +7,14 @@ use std::process::{Command, Stdio};
 use proto::v1::report_item::What;
 use proto::v1::{Consumption, DesiredLease, Exit};
 
-use crate::fake_leader::{Leader, lease, said};
+use crate::fake_leader::{Leader, lease, reports_for};
 use crate::test_node::{TestNode, is_alive, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
     a_process_ends_alone_when_its_rank_needs_more_memory_than_it_may_have,
     memory_is_watched_where_no_control_group_can_be_made,
-    a_share_that_no_one_asked_for_ends_no_job,
+    a_share_that_no_one_requested_ends_no_job,
     a_job_can_not_take_the_cores_of_others,
     a_job_opens_no_gpu_of_others,
     control_groups_go_with_their_ranks,
@@ -29,7 +29,7 @@ pub async fn consumed(leader: &Leader, token: u64) -> Consumption {
         What::Exited(exited) if exited.released => exited.consumed,
         _ => None,
     };
-    leader.until("what it used", |state| said(state, token).find_map(of_end)).await
+    leader.until("what it used", |state| reports_for(state, token).find_map(of_end)).await
 }
 
 async fn enforced(leader: &Leader, resource: &str) -> String {
@@ -81,7 +81,7 @@ async fn memory_is_watched_where_no_control_group_can_be_made() {
     ends_alone(&leader, &site, [803, 804, 812]).await;
 }
 
-async fn a_share_that_no_one_asked_for_ends_no_job() {
+async fn a_share_that_no_one_requested_ends_no_job() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     site.start(&leader.addr);

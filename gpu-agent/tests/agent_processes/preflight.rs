@@ -5,13 +5,13 @@ use std::os::unix::fs::PermissionsExt;
 
 use proto::v1::{DesiredLease, JobBody, report_item::What};
 
-use crate::fake_leader::{Leader, State, lease, said};
+use crate::fake_leader::{Leader, State, lease, reports_for};
 use crate::test_node::{TestNode, is_root, until};
 use crate::tests;
 
 tests![
     a_job_is_given_back_where_its_directory_or_program_is_missing,
-    a_closed_directory_above_those_of_jobs_is_told_until_it_is_open,
+    a_closed_directory_above_those_of_jobs_is_reported_until_it_is_open,
     ranks_that_do_not_reach_the_first_one_do_not_start,
 ];
 
@@ -42,7 +42,7 @@ async fn a_job_is_given_back_where_its_directory_or_program_is_missing() {
         assert!(failed.why.contains("on gpu1"), "{failed:?}");
         assert!(!site.rank_dir(token, 0).exists(), "nothing was started");
     }
-    // They were entered during the look.
+    // The attempts were added to the fence file during preflight.
     let fence = || fs::read_to_string(site.dir.path().join("fence")).unwrap_or_default();
     let is_over = |text: String| text.contains("\"max_token\":803") && text.contains("\"live\":{}");
     until("the fence file drops what was given back", || is_over(fence())).await;
@@ -56,9 +56,9 @@ async fn a_job_is_given_back_where_its_directory_or_program_is_missing() {
     assert_eq!(site.log(804, 0), format!("{cwd}\n"));
 }
 
-async fn a_closed_directory_above_those_of_jobs_is_told_until_it_is_open() {
+async fn a_closed_directory_above_those_of_jobs_is_reported_until_it_is_open() {
     if !is_root() {
-        eprintln!("SKIPPED: a_closed_directory_above_those_of_jobs_is_told_until_it_is_open: needs root");
+        eprintln!("SKIPPED: a_closed_directory_above_those_of_jobs_is_reported_until_it_is_open: needs root");
         return;
     }
     let leader = Leader::start().await;
@@ -84,7 +84,7 @@ async fn ranks_that_do_not_reach_the_first_one_do_not_start() {
     site.start(&leader.addr);
     let half = DesiredLease { world_size: 2, nodes: 2, node_rank: 1, first_rank: 1, go: false, ..lease(821) };
     leader.grant("gpu2", half, &["echo", "ran"]);
-    leader.until("Prepared", |state| said(state, 821).next().cloned()).await;
+    leader.until("Prepared", |state| reports_for(state, 821).next().cloned()).await;
     // Bound, so that no other test gets the port, but not listening.
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -99,6 +99,8 @@ async fn ranks_that_do_not_reach_the_first_one_do_not_start() {
     assert!(failed.unreached && failed.why.contains(&format!("127.0.0.1:{port}")), "{failed:?}");
     leader.until("operators are told", |state| state.remark.contains("could not reach").then_some(())).await;
     leader.change("gpu2", |leases| leases[0].stop = "LAUNCH".into());
-    leader.until("Released", |state| said(state, 821).find(|what| matches!(what, What::Released(_))).cloned()).await;
+    leader
+        .until("Released", |state| reports_for(state, 821).find(|what| matches!(what, What::Released(_))).cloned())
+        .await;
     assert_eq!(site.log(821, 0), "");
 }

@@ -7,7 +7,7 @@ use gpu_agent::clock::boot_ms;
 use gpu_agent::ipc::control_page::ControlPage;
 use proto::v1::{DesiredLease, report_item::What};
 
-use crate::fake_leader::{Leader, lease, said};
+use crate::fake_leader::{Leader, lease, reports_for};
 use crate::test_node::{AWAIT_RELEASE, TestNode, is_alive, own_cgroup, read_log, signal, until, with_argument, word};
 use crate::tests;
 
@@ -19,7 +19,7 @@ tests![
     a_machine_promises_no_more_than_what_holds_its_oldest_job,
     an_end_while_the_agent_was_away_is_finished_at_the_next_registration,
     an_end_outlives_a_directory_that_was_put_back_from_a_copy,
-    an_end_that_was_acknowledged_is_told_again_at_registrations,
+    an_end_that_was_acknowledged_is_reported_again_at_registrations,
     agent_and_shims_killed_is_dead_at_the_next_registration,
     agent_and_shims_killed_without_namespaces_is_dead_once_seen_so,
     agent_and_shims_killed_under_a_control_group_is_dead_once_seen_so,
@@ -30,13 +30,13 @@ tests![
     an_agent_without_descriptors_gives_nothing_up,
     a_damaged_record_of_an_old_attempt_keeps_no_agent_from_starting,
     what_an_agent_sweeps_is_its_own,
-    a_shim_dead_before_the_first_look_is_told_once_its_rank_is_dead_too,
-    a_shim_that_is_killed_is_told_by_a_registration_and_its_gang_ends,
+    a_shim_dead_before_the_first_look_is_reported_once_its_rank_is_dead_too,
+    a_shim_that_is_killed_is_reported_by_a_registration_and_its_gang_ends,
     what_left_the_process_group_dies_with_its_shim,
-    a_damaged_fence_file_is_told,
+    a_damaged_fence_file_is_reported,
     a_shim_is_found_without_its_record,
     a_fence_file_that_was_put_back_costs_no_running_job,
-    a_directory_that_was_overwritten_by_an_older_copy_is_told,
+    a_directory_that_was_overwritten_by_an_older_copy_is_reported,
     a_job_that_lost_its_directory_is_never_started_beside_itself,
     a_superseded_agent_leaves_its_shims_alone,
     a_machine_whose_name_was_taken_gets_another_one_once_nothing_runs_there,
@@ -176,7 +176,7 @@ async fn an_end_while_the_agent_was_away_is_finished_at_the_next_registration() 
     assert_eq!(lives(&site), 1, "the lease is still in the desired set, and is not taken up again");
 }
 
-/// By a person who moves the directory to another disk while the agent is down.
+/// As when an operator moves the directory to another disk while the agent is down.
 async fn an_end_outlives_a_directory_that_was_put_back_from_a_copy() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
@@ -197,7 +197,7 @@ async fn an_end_outlives_a_directory_that_was_put_back_from_a_copy() {
     assert_eq!(lives(&site), 1);
 }
 
-async fn an_end_that_was_acknowledged_is_told_again_at_registrations() {
+async fn an_end_that_was_acknowledged_is_reported_again_at_registrations() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(103), "exit 0").await;
@@ -324,9 +324,9 @@ async fn an_agent_without_descriptors_gives_nothing_up() {
     leader.grant("n1", lease(123), &["true"]);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(!with_argument(&word).is_empty());
-    let told = leader.state().reports.iter().filter(|item| item.token == 122).count();
+    let report_count = leader.state().reports.iter().filter(|item| item.token == 122).count();
     assert_eq!(
-        (told, leader.state().registrations.len()),
+        (report_count, leader.state().registrations.len()),
         (1, 1),
         "a start is all that can be said of the job that runs"
     );
@@ -403,7 +403,7 @@ async fn what_an_agent_sweeps_is_its_own() {
     assert_eq!(with_argument(&second).len(), 1, "another agent's process was killed");
 }
 
-async fn a_shim_dead_before_the_first_look_is_told_once_its_rank_is_dead_too() {
+async fn a_shim_dead_before_the_first_look_is_reported_once_its_rank_is_dead_too() {
     let leader = Leader::start().await;
     let word = word(120);
     let mut site = TestNode::with("n1", &["root", "weak", &format!("dying={word}")]);
@@ -416,7 +416,7 @@ async fn a_shim_dead_before_the_first_look_is_told_once_its_rank_is_dead_too() {
     assert!(site.dir.path().join("attempts/120/0/began").exists(), "there was a rank");
 }
 
-async fn a_shim_that_is_killed_is_told_by_a_registration_and_its_gang_ends() {
+async fn a_shim_that_is_killed_is_reported_by_a_registration_and_its_gang_ends() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     let gang = DesiredLease { ranks: 2, world_size: 2, ..lease(106) };
@@ -428,7 +428,7 @@ async fn a_shim_that_is_killed_is_told_by_a_registration_and_its_gang_ends() {
     assert!(!second.is_alive());
     assert_eq!(with_argument(&word(106)), Vec::<i32>::new());
     let released = |what: &What| matches!(what, What::Released(_)) || matches!(what, What::Exited(e) if e.released);
-    assert!(!said(&leader.state(), 106).any(released), "only the registration may say so");
+    assert!(!reports_for(&leader.state(), 106).any(released), "only the registration may say so");
 }
 
 async fn what_left_the_process_group_dies_with_its_shim() {
@@ -462,7 +462,7 @@ async fn a_shim_is_found_without_its_record() {
     assert_eq!(leader.exits(141).await[0].cause, "STOPPED");
 }
 
-async fn a_damaged_fence_file_is_told() {
+async fn a_damaged_fence_file_is_reported() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(108), &format!("sleep {}", word(108))).await;
@@ -480,7 +480,7 @@ async fn a_damaged_fence_file_is_told() {
     assert_eq!(lives(&site), 1);
 }
 
-/// By a person who had a backup of the agent's directory.
+/// As when an operator restores the file from a backup.
 async fn a_fence_file_that_was_put_back_costs_no_running_job() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
@@ -504,7 +504,7 @@ async fn a_fence_file_that_was_put_back_costs_no_running_job() {
 }
 
 /// Nothing is left of an attempt whose start the leader may not have heard of: it must not offer that lease again.
-async fn a_directory_that_was_overwritten_by_an_older_copy_is_told() {
+async fn a_directory_that_was_overwritten_by_an_older_copy_is_reported() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     site.start(&leader.addr);
@@ -561,7 +561,7 @@ async fn a_job_that_lost_its_directory_is_never_started_beside_itself() {
     signal(shim.number, "KILL");
 }
 
-/// The last job's end was told, and only the killed agent's fence file did not say so.
+/// The last job's end was reported, but the agent was killed before updating its fence file.
 async fn an_idle_machine_takes_another_name_after_its_agent_was_killed() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
@@ -580,7 +580,7 @@ async fn an_idle_machine_takes_another_name_after_its_agent_was_killed() {
     assert!(!registered.has_other_name);
 }
 
-/// Another machine took the name while this one was away with a job, whose end it could not tell.
+/// Another node took the name while this one was offline with a job whose end it could not report.
 async fn a_machine_whose_name_was_taken_gets_another_one_once_nothing_runs_there() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");

@@ -42,7 +42,8 @@ async fn agents_of_released_versions_and_ours_take_over_from_each_other() {
     }
 }
 
-/// What one agent started, the other ends: one attempt when it is told to, one whose shim was killed, and one that ended meanwhile.
+/// The second agent finishes three attempts of the first: one that is stopped, one whose shim was killed, and one that
+/// exited in between.
 async fn take_over(first: Option<&Path>, then: Option<&Path>) {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");

@@ -68,11 +68,11 @@ async fn a_job_starts_where_it_was_submitted_if_that_directory_is_here() {
             assert_eq!(log, format!("{cwd_text}\n"));
             continue;
         };
-        let (told, rest) = log.split_once('\n').unwrap();
+        let (notice, rest) = log.split_once('\n').unwrap();
         let work = work(token);
-        assert!(told.starts_with(&format!("ares: started in {}, since ", work.display())), "{told}");
-        assert!(told.contains(why) && told.contains(&cwd_text) && told.contains("gpu1"), "{told}");
-        assert!(told.ends_with("; use -D to choose the directory"), "{told}");
+        assert!(notice.starts_with(&format!("ares: started in {}, since ", work.display())), "{notice}");
+        assert!(notice.contains(why) && notice.contains(&cwd_text) && notice.contains("gpu1"), "{notice}");
+        assert!(notice.ends_with("; use -D to choose the directory"), "{notice}");
         assert_eq!(rest, format!("{}\n", work.display()));
         assert_eq!(site.log(token, 1), rest, "it is said once on a machine");
     }
@@ -116,7 +116,7 @@ impl Client {
         Ok(Self { send, wanted })
     }
 
-    async fn is_asked(&mut self) -> bool {
+    async fn is_input_requested(&mut self) -> bool {
         self.wanted.message().await.unwrap().is_some()
     }
 
@@ -143,23 +143,23 @@ async fn a_job_reads_what_its_client_has_once_it_waits_for_it() {
     leader.grant("n1", DesiredLease { ranks: 2, world_size: 2, ..lease(221) }, &[]);
     let mut client = client.await.unwrap().unwrap();
     site.until_log(221, 0, |log| log.contains("up")).await;
-    let early = tokio::time::timeout(Duration::from_millis(300), client.is_asked()).await;
+    let early = tokio::time::timeout(Duration::from_millis(300), client.is_input_requested()).await;
     assert!(early.is_err(), "the job has not waited for input yet");
     std::fs::write(go, "").unwrap();
     let refused = Client::of(&address, 221).await.err().unwrap();
     assert!(refused.message().contains("another client"), "{refused:?}");
-    for (said, heard) in [("one\n", "<one>"), ("two\nthree\n", "[three]")] {
-        assert!(client.is_asked().await);
-        client.say(said).await;
+    for (sent, heard) in [("one\n", "<one>"), ("two\nthree\n", "[three]")] {
+        assert!(client.is_input_requested().await);
+        client.say(sent).await;
         site.until_log(221, 0, |log| log.contains(heard)).await;
     }
-    assert!(client.is_asked().await);
+    assert!(client.is_input_requested().await);
     client.say("").await;
     let exits = leader.exits(221).await;
     assert!(exits.iter().all(|exit| exit.exit.as_ref().unwrap().code == 4), "{exits:?}");
     assert_eq!(site.log(221, 0), "up\n<one>\n[two]\n[three]\n");
     assert_eq!(site.log(221, 1), "up\n<>\n", "rank 0 alone reads");
-    assert!(!client.is_asked().await);
+    assert!(!client.is_input_requested().await);
 }
 
 async fn input_ends_with_the_call_of_a_client_that_cannot_resume() {
@@ -172,13 +172,13 @@ async fn input_ends_with_the_call_of_a_client_that_cannot_resume() {
         leader.grant("n1", lease(token), &[]);
     }
     let mut gone = Client::of(&address, 222).await.unwrap();
-    assert!(gone.is_asked().await);
+    assert!(gone.is_input_requested().await);
     gone.say("half a li").await;
     site.until_log(222, 0, |log| log.contains("half")).await;
     drop(gone);
     site.until_log(222, 0, |log| log == "half a liover\n").await;
     let mut stays = Client::of(&address, 223).await.unwrap();
-    assert!(stays.is_asked().await);
+    assert!(stays.is_input_requested().await);
     leader.started(224).await;
     site.kill_agent();
     site.until_log(223, 0, |log| log == "over\n").await;
@@ -190,10 +190,10 @@ async fn input_ends_with_the_call_of_a_client_that_cannot_resume() {
     leader.started(225).await;
     let mut unused = Client::of(&address, 225).await.unwrap();
     site.release(225);
-    assert!(!unused.is_asked().await);
+    assert!(!unused.is_input_requested().await);
     // Unclaimed input has outlived the agent.
     let mut late = Client::of(&address, 224).await.unwrap();
-    assert!(late.is_asked().await);
+    assert!(late.is_input_requested().await);
     late.say("").await;
     site.until_log(224, 0, |log| log == "over\n").await;
 }
@@ -210,7 +210,7 @@ async fn a_large_input_arrives_whole() {
     let piece = "x".repeat(64 << 10);
     let began = Instant::now();
     for _ in 0..PIECES {
-        assert!(client.is_asked().await);
+        assert!(client.is_input_requested().await);
         client.say(&piece).await;
     }
     println!("    {} KiB in {} ms", PIECES * 64, began.elapsed().as_millis());
@@ -311,7 +311,7 @@ async fn what_a_rank_leaves_behind_ends_with_it_beside_the_others() {
     let exits = leader.exits(232).await;
     let mut causes: Vec<_> = exits.iter().map(|exit| (exit.rank, exit.cause.as_str())).collect();
     causes.sort_unstable();
-    // Either agent may have told of the first.
+    // Either agent may have reported the first exit.
     causes.dedup();
     assert_eq!(causes, [(0, "OWN"), (1, "STOPPED")]);
     assert_eq!(with_argument(&stays), Vec::<i32>::new());

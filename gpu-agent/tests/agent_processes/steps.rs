@@ -34,7 +34,7 @@ tests![
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A caller, and what it has heard.
+/// A step's client, and the output that it has received.
 pub struct StepCaller {
     to: mpsc::Sender<ToStep>,
     from: Streaming<FromStep>,

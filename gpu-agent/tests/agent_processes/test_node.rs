@@ -44,19 +44,19 @@ impl TestNode {
         Self { name: name.to_owned(), dir, agent: None, extra }
     }
 
-    /// On another file system.
+    /// Places the node's directory on another file system.
     pub fn within(mut self, dir: &Path) -> Self {
         self.dir = tempfile::tempdir_in(dir).unwrap();
         self
     }
 
-    /// More words for its next agent.
+    /// Adds options for the next agent.
     pub fn and(mut self, extra: &[&str]) -> Self {
         self.extra.extend(extra.iter().map(|word| (*word).to_owned()));
         self
     }
 
-    /// Its next agent lacks this word.
+    /// Removes an option for the next agent.
     pub fn without(mut self, word: &str) -> Self {
         self.extra.retain(|extra| extra != word);
         self
@@ -83,7 +83,7 @@ impl TestNode {
         self.agent = Some(command.spawn().unwrap());
     }
 
-    /// As an ordinary user who sees no process of others. False: that can't be made here.
+    /// Starts the agent as an ordinary user who cannot see others' processes. Returns false if unsupported.
     pub fn start_unprivileged(&mut self, leader: &str) -> bool {
         const HIDE: &str =
             "mount -t proc -o hidepid=2 proc /proc && exec setpriv --reuid 1234 --regid 1234 --clear-groups";
@@ -107,22 +107,22 @@ impl TestNode {
         true
     }
 
-    /// In a container whose clock since boot is 100,000 s ahead. False: that can't be made here.
+    /// Starts the agent with its boot clock 100,000 s ahead. Returns false if unsupported.
     pub fn start_ahead(&mut self, leader: &str) -> bool {
         self.start_within(&["--time", "--boottime", "100000"], "true", leader)
     }
 
-    /// In a container that shows its own processes alone. False: that can't be made here.
+    /// Starts the agent in its own PID namespace. Returns false if unsupported.
     pub fn start_apart(&mut self, leader: &str) -> bool {
         self.start_within(&["--pid", "--mount-proc"], "true", leader)
     }
 
-    /// In a container that can make no control groups. False: that can't be made here.
+    /// Starts the agent where it cannot create cgroups. Returns false if unsupported.
     pub fn start_without_groups(&mut self, leader: &str) -> bool {
         self.start_within(&["--mount"], "mount -t tmpfs -o ro none /sys/fs/cgroup", leader)
     }
 
-    /// `prepare`: runs there first.
+    /// Starts the agent in new namespaces, after running `prepare` in them.
     fn start_within(&mut self, namespaces: &[&str], prepare: &str, leader: &str) -> bool {
         let within = || {
             let mut command = Command::new("unshare");
@@ -149,7 +149,7 @@ impl TestNode {
         agent.wait().unwrap();
     }
 
-    /// Its exit code, once it left by itself.
+    /// Waits for the agent to exit by itself, and returns its exit code.
     pub fn left(&mut self) -> Option<i32> {
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(20) {
@@ -199,7 +199,7 @@ impl Drop for TestNode {
             let _ = agent.kill();
             let _ = agent.wait();
         }
-        // Shims outlive their agent; a test's end is theirs.
+        // Shims outlive their agent, so kill them explicitly.
         for entry in std::fs::read_dir(self.dir.path().join("attempts")).into_iter().flatten().flatten() {
             for rank in std::fs::read_dir(entry.path()).into_iter().flatten().flatten() {
                 if let Some(pid) = Pid::read(&rank.path()).ok().filter(Pid::is_alive) {
@@ -231,7 +231,7 @@ pub fn has_status(pid: i32, text: &str) -> bool {
         .is_ok_and(|status| status.lines().any(|line| line.starts_with(text)))
 }
 
-/// A time to sleep that no other process of this machine sleeps.
+/// A unique `sleep` argument, by which a test finds its processes.
 pub fn word(token: u64) -> String {
     format!("3600.{:07}{token}", std::process::id())
 }
@@ -264,12 +264,12 @@ pub fn is_root() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
-/// What the log service says of a rank, from the beginning until its end.
+/// Follows a rank's log from the start until the rank ends.
 pub async fn follow(address: &str, token: u64, rank: u32) -> String {
     read_log(address, token, rank, true).await
 }
 
-/// The same, or what there is of it now.
+/// Reads a rank's log; without `follow`, only the output so far.
 pub async fn read_log(address: &str, token: u64, rank: u32, follow: bool) -> String {
     let mut logs = AgentLogsClient::connect(format!("http://{address}")).await.unwrap();
     let request = ReadLogRequest { token, rank, follow, ..Default::default() };

@@ -44,7 +44,7 @@ fn gpus_and_their_links_are_found_without_a_library() {
 }
 
 #[test]
-fn a_gpu_that_vanishes_is_told_and_the_others_keep_their_slots() {
+fn a_gpu_that_vanishes_is_reported_and_the_others_keep_their_slots() {
     let root = lay(TREE);
     let amd = open(root.path());
     assert_eq!(amd.inventory().unwrap().gpus.len(), 2);

@@ -12,7 +12,7 @@ use gpu_agent::discovery::machine::{Gpu, Topology};
 struct Recorded(tempfile::TempDir);
 
 impl Recorded {
-    /// `None`, and told: the test data has no such recordings.
+    /// Reports a skip and returns `None` if the test data lacks the recordings.
     fn of(name: &str) -> Option<Self> {
         let data = std::env::var_os("ARES_TEST_DATA").expect("ARES_TEST_DATA names the test data");
         let folder = Path::new(&data).join("amd");
@@ -58,7 +58,7 @@ fn distinct<'a>(gpus: &'a [Gpu], of: impl Fn(&'a Gpu) -> &'a String) -> Vec<&'a 
     all
 }
 
-/// So many links between any two of `count` GPUs that are in the same run of `size`, and no others.
+/// A matrix of `count` GPUs in consecutive groups of `size`, with `links` links per pair within a group.
 fn in_groups(count: usize, size: usize, links: u32) -> Vec<Vec<u32>> {
     (0..count).map(|a| (0..count).map(|b| if a != b && a / size == b / size { links } else { 0 }).collect()).collect()
 }
