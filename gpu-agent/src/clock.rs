@@ -57,12 +57,12 @@ impl ClockOffsets {
     }
 }
 
-/// How far CLOCK_BOOTTIME is ahead in this process, in ms: /proc shows the starts of processes by it.
+/// This process's CLOCK_BOOTTIME offset in ms, which also shifts the process start times in /proc.
 pub fn boot_offset_ms() -> i64 {
     ClockOffsets::of_process().boottime
 }
 
-/// A time of [`boot_ms`] as a timer of this process takes it.
+/// Converts a [`boot_ms`] time to a timer value in this process's time namespace.
 pub fn timespec(at: u64) -> Timespec {
     let ClockOffsets { monotonic, boottime } = ClockOffsets::of_process();
     let ahead = if counts_time_awake() { monotonic } else { boottime };

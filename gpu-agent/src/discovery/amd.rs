@@ -60,7 +60,7 @@ const MODELS: [(&[u64], &str); 12] = [
 /// The GPUs of this machine.
 pub struct AmdBackend {
     root: PathBuf,
-    /// Names GPUs that have no number of their own.
+    /// Used to derive UUIDs for GPUs without a unique ID.
     machine: (String, u64),
     seen: Mutex<BackendState>,
     signal: Arc<Notify>,
@@ -78,15 +78,15 @@ type Properties = BTreeMap<String, u64>;
 struct KfdGpu {
     /// The number of its directory.
     device: u64,
-    /// By which KFD names it to processes.
+    /// The ID by which KFD refers to the GPU in per-process files.
     id: u64,
     properties: Properties,
     memory_mib: u64,
     links: Vec<Properties>,
     uuid: String,
-    /// For ROCR_VISIBLE_DEVICES: its own number or, if it has none, its place among all GPUs.
+    /// The name for ROCR_VISIBLE_DEVICES: the unique ID, or else the index among all GPUs.
     rocr: String,
-    /// Of a partition: that of its GPU.
+    /// The PCI address; for a partition, that of its GPU.
     bus: String,
     is_partition: bool,
 }
@@ -105,7 +105,7 @@ impl KfdGpu {
     fn fabric_links_to(&self, other: &Self) -> u32 {
         let is_direct =
             |link: &&Properties| is_fabric(link, DIRECT_LINK_WEIGHT) || is_fabric(link, PARTITION_LINK_WEIGHT);
-        // Older kernels tell no bandwidth.
+        // Older kernels report no bandwidth.
         let count = |link: &Properties| (link.get("max_bandwidth").copied().unwrap_or(0) / REPORTED_LINK_MBPS).max(1);
         self.links_to(other).filter(is_direct).map(count).sum::<u64>() as u32
     }
@@ -187,7 +187,8 @@ impl AmdBackend {
             gpu_type: model.map_or(generation, |model| model.to_lowercase().replace(' ', "")),
             memory_mib: found.memory_mib,
             compute_capability: String::new(),
-            // A place counts those GPUs alone that a process can open: of such a machine all files stay open.
+            // Indices count only the GPUs that a process can open, so without unique IDs all devices must stay
+            // accessible.
             minor: u32::try_from(found.is("drm_render_minor")).ok().filter(|_| is_named),
             caps: Some(Vec::new()),
             rocr: found.rocr.clone(),
@@ -251,7 +252,7 @@ impl GpuBackend for AmdBackend {
             let busy = fs::read_to_string(device.join("gpu_busy_percent")).ok();
             let busy_pct = busy.and_then(|text| text.trim().parse().ok());
             let load = Load { busy_pct, used_mib: number_in(&device.join("mem_info_vram_used")) >> 20 };
-            // These files tell of the whole GPU.
+            // These files describe the whole GPU.
             let load = if gpu.is_partition { Load::default() } else { load };
             Reading { gpu_uuid: gpu.uuid, slot, vitals: Vitals { load, ..Vitals::default() } }
         };
@@ -346,7 +347,7 @@ fn link_mbps(gfx_target_version: u64) -> u32 {
     }
 }
 
-/// By the fastest speed of the place on the PCI bus, since the present one drops when the GPU is idle.
+/// Uses the PCIe link's maximum speed, because the current speed drops when the GPU is idle.
 fn pcie_mbps(root: &Path, bus: &str) -> u32 {
     let first = |file: &str| {
         let text = fs::read_to_string(root.join("sys/bus/pci/devices").join(bus).join(file)).ok()?;

@@ -54,11 +54,11 @@ pub trait GpuBackend: Send + Sync {
     /// The condition of each GPU that answers.
     fn vitals(&self) -> Result<Vec<Reading>, BackendError>;
 
-    /// What is on each GPU, also if it is of no job.
+    /// The processes and memory use of each GPU, including use outside Ares.
     fn occupancy(&self) -> Result<Vec<Occupancy>, BackendError>;
 
-    /// Tests the memory of these idle GPUs, and the ways between them. `shim`: the program that does it, since a test may
-    /// hang or crash. An error says why there was none.
+    /// Tests the memory of these idle GPUs and the links between them. The test may hang or crash, so it runs in a
+    /// `shim` subprocess. An error means that it could not run.
     fn test(&self, gpus: &[String], shim: &[OsString]) -> Result<Vec<TestFailure>, String>;
 
     /// Subscribes to driver errors, which become health events.

@@ -1,5 +1,5 @@
-//! A test of GPUs by what CUDA's driver library (`libcuda.so.1`) can do without a toolkit: each GPU keeps what is written to its
-//! memory, data comes whole from each to the next, and an all-reduce around that ring gives the right sums.
+//! Tests GPUs with only CUDA's driver library (`libcuda.so.1`): a memory pattern test on each GPU, a copy from each to
+//! the next, and an all-reduce around that ring.
 //!
 //! It runs in a process of its own, since a sick GPU can hang or crash it, and since a process that used CUDA keeps memory on
 //! each GPU. `ares gpu test` runs it by hand.
@@ -28,7 +28,7 @@ const MIN_TEST_BYTES: usize = 1 << 20;
 /// The most bytes that go from one GPU to the next.
 const MAX_RING_BYTES: usize = 64 << 20;
 const PATTERNS: [u32; 2] = [0x5555_5555, 0xaaaa_aaaa];
-/// CUDA's answer if the memory is taken: the GPU is in use, and not sick.
+/// This CUDA error means that the GPU is busy, not faulty.
 const OUT_OF_MEMORY: c_int = 2;
 const PEER_ACCESS_ALREADY_ENABLED: c_int = 704;
 
@@ -55,7 +55,7 @@ type Address = u64;
 
 /// Tests the GPUs in a process of its own, which `shim` starts. An error says why there was no test.
 pub fn test_in_subprocess(gpus: &[String], shim: &[OsString]) -> Result<Vec<TestFailure>, String> {
-    // Of slices a process sees one alone.
+    // A process can see only one MIG slice, so slices are skipped.
     let gpus: Vec<String> = gpus.iter().filter(|gpu| !gpu.starts_with("MIG-")).cloned().collect();
     let Some((program, words)) = shim.split_first().filter(|_| !gpus.is_empty()) else { return Ok(Vec::new()) };
     let mut command = Command::new(program);
@@ -110,7 +110,7 @@ pub fn main(gpus: &str) -> i32 {
     }
 }
 
-/// `gpus`: those that CUDA was told to use, in its order.
+/// `gpus` lists the visible devices in CUDA's order.
 fn test(library: &OsStr, gpus: &[String]) -> Result<Vec<TestFailure>, String> {
     // SAFETY: loading NVIDIA's library runs its own initialisation alone.
     let library = unsafe { Library::new(library) }.map_err(|error| format!("no CUDA driver library: {error}"))?;
@@ -124,7 +124,7 @@ fn test(library: &OsStr, gpus: &[String]) -> Result<Vec<TestFailure>, String> {
     let mut count = 0;
     cuda.done(unsafe { (cuda.count)(&mut count) })?;
     let seen = usize::try_from(count).unwrap_or(0).min(gpus.len());
-    // CUDA leaves out an unknown GPU, and all behind it.
+    // CUDA omits an unknown GPU and all that follow it.
     let mut faults = all(&gpus[seen..], "CUDA does not see it");
     let mut sound = Vec::new();
     for (ordinal, gpu) in (0..).zip(&gpus[..seen]) {
@@ -215,16 +215,16 @@ impl<'a> Cuda<'a> {
         }
     }
 
-    /// Turns CUDA's answer into its words.
+    /// Converts a CUDA status code to an error message.
     fn done(&self, answer: c_int) -> Result<(), String> {
         if answer == 0 {
             return Ok(());
         }
         let mut text = std::ptr::null();
         // SAFETY: the call writes the address of a text that the library keeps, or none.
-        let told = unsafe { (self.explain)(answer, &mut text) == 0 && !text.is_null() };
+        let has_text = unsafe { (self.explain)(answer, &mut text) == 0 && !text.is_null() };
         // SAFETY: such a text ends with a zero.
-        let text = told.then(|| unsafe { std::ffi::CStr::from_ptr(text) }.to_string_lossy().into_owned());
+        let text = has_text.then(|| unsafe { std::ffi::CStr::from_ptr(text) }.to_string_lossy().into_owned());
         Err(format!("{} (CUDA error {answer})", text.unwrap_or_else(|| "unknown".to_owned())))
     }
 
@@ -254,7 +254,7 @@ impl<'a> Cuda<'a> {
         Ok(Buffer { cuda: self, at, bytes })
     }
 
-    /// How many bytes a test takes of the GPU that was entered.
+    /// The test buffer's size for the current GPU.
     fn room(&self) -> Result<usize, TestError> {
         let (mut free, mut total) = (0, 0);
         // SAFETY: the call writes two sizes.
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_is_told_of_its_own_gpu_alone() {
+    fn a_fault_is_reported_for_its_own_gpu_alone() {
         let memory = "GPU-1: 1 of 262144 words were read back with wrong values";
         let link = "GPU-0: data from GPU-3 arrived corrupted: 1 of 262144 words were read back with wrong values";
         let sum = "GPU-2: an all-reduce failed on it: 1 of 65536 words were read back with wrong values";

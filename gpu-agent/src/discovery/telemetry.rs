@@ -38,13 +38,13 @@ impl Load {
 pub struct Vitals {
     /// Memory errors that could not be corrected, since the driver was loaded or the GPU was reset.
     pub memory_errors: u64,
-    /// At the next reset spare memory takes the place of a bad part.
+    /// A faulty memory row will be remapped at the next reset.
     pub remap_pending: bool,
-    /// There was none to take its place.
+    /// A remapping failed because no spare row was left.
     pub remap_failed: bool,
-    /// The hardware runs it at half its speed or less, since it is too hot.
+    /// Thermal slowdown: the hardware runs at half speed or less.
     pub too_hot: bool,
-    /// The same, since the machine's power supply asks for it.
+    /// Hardware slowdown requested by the power supply.
     pub power_brake: bool,
     /// NVLinks that work.
     pub nvlinks: u32,
@@ -52,7 +52,7 @@ pub struct Vitals {
     pub expected_nvlinks: u32,
     /// It is not part of the node's NVLink fabric.
     pub off_fabric: bool,
-    /// What the driver itself asks for.
+    /// The recovery action that the driver requests.
     pub asks: Option<Remedy>,
     pub load: Load,
     /// Power draw of the whole GPU; `None` = not reported.
@@ -108,15 +108,14 @@ pub(super) fn load(device: &Device<'_>) -> Load {
     Load { busy_pct, used_mib: device.memory_info().map_or(0, |memory| memory.used >> 20) }
 }
 
-/// Whether a bad part of the memory waits to be replaced by a spare one, and whether there was none. GPUs before Ampere
-/// leave out single pages instead.
+/// Whether a row remapping is pending, and whether one has failed. GPUs before Ampere retire pages instead.
 fn remapped(nvml: &Nvml, device: &Device<'_>) -> (bool, bool) {
     let retired = || (device.are_pages_pending_retired().unwrap_or(false), false);
     let Ok(ask) = nvml_sym(nvml.lib().nvmlDeviceGetRemappedRows.as_ref()) else { return retired() };
     let (mut corrected, mut uncorrected, mut pending, mut failed) = (0, 0, 0, 0);
     // SAFETY: the handle is of a live device of this `Nvml`, and the call writes four numbers, which outlive it.
-    let told = unsafe { nvml_try(ask(device.handle(), &mut corrected, &mut uncorrected, &mut pending, &mut failed)) };
-    told.map_or_else(|_| retired(), |()| (pending != 0, failed != 0))
+    let result = unsafe { nvml_try(ask(device.handle(), &mut corrected, &mut uncorrected, &mut pending, &mut failed)) };
+    result.map_or_else(|_| retired(), |()| (pending != 0, failed != 0))
 }
 
 /// `None` = the driver does not report a recovery action.

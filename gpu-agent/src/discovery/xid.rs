@@ -147,7 +147,7 @@ impl Diagnosis {
 }
 
 impl Remedy {
-    /// As a clause. `gpu`: its UUID.
+    /// The instruction for an operator, as a clause. `gpu` is the UUID.
     pub fn instruction(self, gpu: &str) -> String {
         match self {
             Remedy::Reset => format!("reset it: ares gpu reset {gpu}"),
@@ -160,7 +160,7 @@ impl Remedy {
     }
 }
 
-/// The GPU's counter of such errors has grown.
+/// The GPU's count of uncorrectable memory errors has increased.
 pub const MEMORY: Diagnosis = Diagnosis {
     meaning: "memory errors that could not be corrected",
     actions: Actions(1 << Action::Requeue as u16 | 1 << Action::DrainGpu as u16 | 1 << Action::ResetGpu as u16),
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_is_told_the_step_that_may_help() {
+    fn an_operator_is_shown_the_step_that_may_help() {
         let step = |xid| diagnose(xid).remedy();
         assert_eq!(
             [48, 63, 79, 54, 31].map(step),
@@ -276,7 +276,7 @@ mod tests {
         }
     }
 
-    /// No number both fails a job and requeues it, and an operator is told what to do about each GPU that is drained.
+    /// No XID both fails and requeues a job, and each one that drains a GPU has a remedy.
     #[test]
     fn every_number_has_one_consistent_judgement() {
         for xid in 0..=300 {

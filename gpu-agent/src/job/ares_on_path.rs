@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const DIR: &str = "bin";
 const NAME: &str = "ares";
 
-/// That directory, by the directory of all attempts.
+/// The directory that holds the link, next to `attempts`.
 pub fn bin_dir(attempts: &Path) -> PathBuf {
     attempts.with_file_name(DIR)
 }
@@ -32,8 +32,8 @@ pub fn link(dir: &Path) -> io::Result<()> {
     fs::rename(new, link)
 }
 
-/// The path by which the program was called, if all users can go it. An upgrade may point a link on it to the new version, and
-/// delete this one.
+/// The path by which the program was invoked, if all users can traverse it. It stays unresolved, because an upgrade may
+/// repoint a symlink in it and delete this version.
 fn as_called(word: &Path, program: &Path) -> Option<PathBuf> {
     let leads_here = |path: &PathBuf| path.canonicalize().is_ok_and(|real| real == program);
     let is_open = |dir: &Path| fs::metadata(dir).is_ok_and(|meta| meta.permissions().mode() & 0o001 != 0);
@@ -47,7 +47,7 @@ fn as_called(word: &Path, program: &Path) -> Option<PathBuf> {
         .filter(|path| leads_here(path) && lasts(path) && path.ancestors().skip(1).all(is_open))
 }
 
-/// Puts the directory at the end of a value of PATH, if it can stand there.
+/// Appends `dir` to a PATH value, if it is a valid absolute entry.
 pub fn append(path: &mut String, dir: &Path) {
     let Some(dir) = dir.to_str().filter(|dir| dir.starts_with('/') && !dir.contains(':')) else { return };
     if !path.split(':').any(|known| known == dir) {

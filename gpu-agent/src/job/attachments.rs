@@ -8,7 +8,7 @@ use proto::v1;
 
 use crate::ipc::record::{Attachments, Sink};
 
-/// The name of a script whose own can be no file's.
+/// The fallback for a script whose name is not a valid file name.
 const SCRIPT: &str = "script";
 const MAX_NAME_BYTES: usize = 255;
 
@@ -48,7 +48,7 @@ pub fn has_terminal(body: &v1::JobBody, rank: u32) -> bool {
     body.terminal && rank == 0
 }
 
-/// What the shim of a rank needs of it. `node`: this machine's name.
+/// The attachments for one rank's spec. `node` is this node's name.
 pub fn for_rank(
     lease: &v1::DesiredLease,
     body: &v1::JobBody,
@@ -63,8 +63,8 @@ pub fn for_rank(
     let sink = |pattern: &str| {
         let letters = pattern_letters(pattern);
         let has = |wanted: &[char]| letters.contains(wanted);
-        // What a terminal shows stays there. And machines that share a file over a network would write over each other's lines: it
-        // is the first one's.
+        // Terminal output is never redirected. A file name that all nodes share is used only by the first, since nodes
+        // would overwrite each other's lines on a network file system.
         if pattern.is_empty() || has_terminal(body, rank) || lease.node_rank > 0 && !has(&['N', 'n', 't']) {
             return None;
         }

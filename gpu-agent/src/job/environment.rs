@@ -211,8 +211,8 @@ pub const GPU_BIND: &str = "ARES_GPU_BIND";
 /// A rank with more GPUs, or of a job that asks for `rank`, sees only its own, from device 0 on. So does a rank with a
 /// MIG slice, since CUDA shows a process only the first slice.
 fn visible(lease: &v1::DesiredLease, body: &v1::JobBody, local: u32) -> Vec<String> {
-    let asked = body.env.get(GPU_BIND).map(String::as_str);
-    match asked {
+    let requested = body.env.get(GPU_BIND).map(String::as_str);
+    match requested {
         Some("rank") => gpus(lease, local),
         Some("all") => lease.gpu_uuids.clone(),
         _ if lease.gpu_uuids.iter().any(|uuid| uuid.starts_with("MIG-")) => gpus(lease, local),
@@ -407,8 +407,8 @@ mod tests {
 
     #[test]
     fn gpus_are_named_by_index_and_rank_variables_left_out_where_a_job_asks() {
-        let asked = v1::JobBody { gpu_indexes: true, no_rank_variables: true, ..body(&[("LOCAL_RANK", "own")]) };
-        let env = env_of(&asked, 1, None, 29_500);
+        let requested = v1::JobBody { gpu_indexes: true, no_rank_variables: true, ..body(&[("LOCAL_RANK", "own")]) };
+        let env = env_of(&requested, 1, None, 29_500);
         assert_eq!(env["CUDA_VISIBLE_DEVICES"], "2,1");
         assert!(["RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK"].iter().all(|name| !env.contains_key(*name)));
         assert_eq!((env["NODE_RANK"].as_str(), env["LOCAL_RANK"].as_str()), ("1", "own"));

@@ -51,7 +51,7 @@ pub fn names_no_program(program: &Path) -> bool {
     has_crlf(&line) && interpreter(&line).is_some_and(|named| named.ends_with("env"))
 }
 
-/// Whether this is the beginning of a line for a shell, and no program's name.
+/// Whether `word` is a shell builtin or an assignment, rather than a program.
 pub fn is_no_program(word: &str) -> bool {
     is_shell_builtin(word) || sets_variable(word)
 }
@@ -65,7 +65,7 @@ fn sets_variable(word: &str) -> bool {
     word.split_once('=').is_some_and(|(name, _)| is_name(name))
 }
 
-/// By this process's PATH and directory.
+/// Searches this process's PATH and working directory.
 fn find(program: &str) -> Option<PathBuf> {
     find_in(program, &std::env::var_os("PATH").unwrap_or_default(), Path::new(""))
 }

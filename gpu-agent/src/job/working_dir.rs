@@ -16,14 +16,14 @@ use crate::ipc::record::Spec;
 const PREPEND: &str = "ARES_PATH_PREPEND";
 /// Variables that name an activated environment.
 const ACTIVATED: [&str; 3] = ["VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV"];
-/// The user of a job that runs as its agent's.
+/// How messages name the user of a job that runs under the agent's account.
 pub const UNNAMED_USER: &str = "the job's user";
 
 /// Directories of which an image has its own. A job that is submitted from one of them starts in the image's.
 const IMAGE_DIRS: [&str; 12] =
     ["/", "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/sbin", "/sys", "/usr", "/var"];
 
-/// Whether the container has the image's directory there, whatever the job's is.
+/// Whether a container uses the image's version of this directory rather than the host's.
 pub fn is_image_dir(dir: &Path) -> bool {
     IMAGE_DIRS.iter().any(|known| dir == Path::new(known))
 }
@@ -38,8 +38,8 @@ pub fn enter(spec: &Spec) -> Option<String> {
     Some(format!("ares: started in {}, since {why}; use -D to choose the directory\n", spec.own_dir.display()))
 }
 
-/// The job's directory, with this process's rights. The error says why it is not here, in a clause without a full stop.
-/// `inode`: that of the directory; 0 = not known. `user`: how the text calls that of the job.
+/// Opens the job's directory with this process's credentials. `inode` is the expected inode; 0 = unknown. The error is
+/// a clause without a full stop, which may name `user` and `node`.
 pub fn open(cwd: &Path, inode: u64, (user, node): (&str, &str)) -> Result<File, String> {
     let directory = OFlags::DIRECTORY.bits() as i32;
     let opened = File::options().read(true).custom_flags(directory).open(cwd).or_else(|error| {
@@ -59,7 +59,7 @@ pub fn open(cwd: &Path, inode: u64, (user, node): (&str, &str)) -> Result<File, 
     }
 }
 
-/// Why the job can't have a directory that may be here.
+/// The message for a directory that may exist, but that the job cannot enter.
 pub fn closed(cwd: &Path, (user, node): (&str, &str), error: &io::Error) -> String {
     format!("{user} can't enter {} on {node} ({error})", cwd.display())
 }
@@ -71,7 +71,7 @@ pub fn activate(env: &mut BTreeMap<String, String>, node: &str) -> Option<String
     Some(format!("ares: the environment {name} is not on {node}: the job runs without it\n"))
 }
 
-/// The same, and returns the name of the missing environment.
+/// Like [`activate`], but returns only the name of the missing environment.
 pub fn settle(env: &mut BTreeMap<String, String>) -> Option<String> {
     let wanted = env.remove(PREPEND)?;
     let here: Vec<&str> = wanted.split(':').filter(|dir| dir.starts_with('/') && Path::new(dir).is_dir()).collect();

@@ -13,7 +13,8 @@ pub fn raise() -> Option<u64> {
         return None;
     }
     let limit = getrlimit(Resource::Cpu);
-    // A second before the end the kernel then sends SIGXCPU, which tells the cause; SIGKILL looks like a lack of memory.
+    // With a soft limit one second lower, the kernel sends SIGXCPU, which shows the cause. SIGKILL would look like an
+    // OOM kill.
     let current = limit.maximum.map(|seconds| seconds.saturating_sub(1).max(1));
     let _ = setrlimit(Resource::Cpu, Rlimit { current, ..limit });
     limit.maximum

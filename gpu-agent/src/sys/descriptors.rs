@@ -2,7 +2,7 @@
 //! connection: both raise their soft limit to the hard one. Ranks get the limit that the agent was started with, since
 //! a program that uses select(2) breaks above 1024.
 //!
-//! Files that were open when a daemon began, such as the lock of `flock`, are its own: no program that it starts gets them.
+//! Descriptors that a daemon inherits, such as a lock from `flock`, are not passed to its children.
 
 use std::os::fd::RawFd;
 use std::sync::OnceLock;
@@ -13,7 +13,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 static ORIGINAL_LIMIT: OnceLock<u64> = OnceLock::new();
 static INHERITED: OnceLock<Vec<RawFd>> = OnceLock::new();
 
-/// Keeps the files that this process has inherited from the programs that it starts, but for input, output and errors.
+/// Marks all inherited descriptors except the standard streams close-on-exec.
 pub fn set_cloexec_on_inherited() {
     let inherited = INHERITED.get_or_init(|| {
         let open = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
@@ -24,7 +24,7 @@ pub fn set_cloexec_on_inherited() {
     set_flags(inherited, FD_CLOEXEC);
 }
 
-/// Undoes [`set_cloexec_on_inherited`] and [`raise`], before this process becomes a new one of the same daemon.
+/// Undoes [`set_cloexec_on_inherited`] and [`raise`] before the daemon re-executes itself.
 pub fn restore() {
     set(original_limit());
     set_flags(INHERITED.get().map_or(&[], Vec::as_slice), 0);

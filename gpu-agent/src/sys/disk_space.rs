@@ -30,7 +30,7 @@ pub enum Shortage {
 }
 
 impl Shortage {
-    /// The words behind "the disk".
+    /// A phrase that follows "the disk" in a message.
     pub fn description(self) -> &'static str {
         match self {
             Shortage::Room => "is full",
@@ -77,7 +77,7 @@ impl DiskSpace {
         if self.lacks_files(GC_TRIGGER.0) { self.files / 100 * GC_TARGET.0 - self.free_files } else { 0 }
     }
 
-    /// What keeps the machine from new work. `before`: the last answer, so that it does not flap.
+    /// The shortage that blocks new work, if any. `before` is the previous result, for hysteresis.
     pub fn shortage(&self, before: Option<Shortage>) -> Option<Shortage> {
         let times = |lack| if before == Some(lack) { 2 } else { 1 };
         let (percent, most) = FULL;

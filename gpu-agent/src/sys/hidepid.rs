@@ -9,7 +9,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 use super::kernel_text;
 use crate::ipc::record::PROC;
 
-/// True also if that can't be found out.
+/// Also returns true if the mount options cannot be read.
 pub fn hides_processes() -> bool {
     let Ok(mounts) = kernel_text::read(format!("{PROC}/self/mounts")) else { return true };
     let Some(HidepidOptions { but_from }) = HidepidOptions::parse(&mounts) else { return false };
@@ -22,12 +22,12 @@ pub fn hides_processes() -> bool {
 
 #[derive(Debug, PartialEq, Eq)]
 struct HidepidOptions {
-    /// The group that sees all.
+    /// The group that is exempt from `hidepid`.
     but_from: Option<u32>,
 }
 
 impl HidepidOptions {
-    /// Of several mounts at one place the last counts.
+    /// Parses the options of the topmost mount on /proc.
     fn parse(mounts: &str) -> Option<Self> {
         let line = mounts.lines().rfind(|line| line.split(' ').nth(1) == Some(PROC))?;
         let options = line.split(' ').nth(3)?;

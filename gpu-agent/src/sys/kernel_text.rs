@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// Bytes that are no UTF-8 become U+FFFD.
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
-    // These files tell no size, for which `fs::read` would ask; it would then read them in many small parts.
+    // These files report no size, so `fs::read` would waste a stat and then make many small reads.
     let mut bytes = Vec::with_capacity(1_024);
     File::open(path)?.take(u64::MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))

@@ -3,25 +3,25 @@
 
 use std::fs;
 
-/// How little the kernel spares this process: -1000 = never killed, 0 = as any other.
+/// This process's OOM score adjustment: -1000 = never killed, 0 = the default.
 const OOM_SCORE_ADJ: &str = "/proc/self/oom_score_adj";
 /// Counts, among much else, the processes that were killed for lack of memory.
 const VMSTAT: &str = "/proc/vmstat";
 
-/// Of agents and shims: they are small, and jobs can't go on without them.
+/// The adjustment for agents and shims, which are small and which jobs depend on.
 const AGENT_SCORE: i32 = -900;
-/// How much less a job is spared than an agent that may not be spared.
+/// How far a job's score is raised above that of an unprotected agent.
 const JOB_SCORE_OFFSET: i32 = 100;
 
-/// Has the kernel spare this process and what it starts, if it may.
+/// Protects this process and its children from the OOM killer, if permitted.
 pub fn protect() {
     if spared().is_some_and(|value| value > AGENT_SCORE) {
         let _ = fs::write(OOM_SCORE_ADJ, AGENT_SCORE.to_string());
     }
 }
 
-/// Makes this process, a job's, one that goes before its agent and shim. An agent that the kernel spares must not pass that
-/// on: a job without bound would end everything else on the machine.
+/// Makes the OOM killer prefer the calling job process to its agent and shim. If a runaway job inherited their
+/// protection, everything else on the node would be killed first.
 pub fn unprotect() {
     if let Some(of_agent) = spared() {
         let _ = fs::write(OOM_SCORE_ADJ, of_job(of_agent).to_string());
@@ -45,7 +45,7 @@ fn count(text: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
 }
 
-/// The last line in the log of a job that failed while so many processes were killed.
+/// The final log line of a job that failed while the OOM killer killed `killed` processes.
 pub fn node_oom_message(killed: u64) -> Option<String> {
     let what = if killed == 1 { "a process".to_owned() } else { format!("{killed} processes") };
     (killed > 0).then(|| {
@@ -56,7 +56,7 @@ pub fn node_oom_message(killed: u64) -> Option<String> {
     })
 }
 
-/// The same of a process that needed more than its own limit, with what it started.
+/// The log line for a rank that exceeded its own memory limit.
 pub fn limit_exceeded_message(mem_mib: u64) -> String {
     format!("\n[ares: this rank needed more memory than the {mem_mib} MiB of --mem: its largest process was killed]\n")
 }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_told_of_kills_and_goes_before_its_agent() {
+    fn a_job_is_notified_of_kills_and_goes_before_its_agent() {
         assert_eq!(count("pgfault 7\noom_kill 3\noom_kill_other 9\n"), Some(3));
         assert_eq!(count("pgfault 7\n"), None, "an old kernel");
         assert!(node_oom_message(1).unwrap().contains("killed a process"));

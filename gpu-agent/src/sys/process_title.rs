@@ -8,8 +8,8 @@ use rustix::process::{PrctlMmMap, configure_virtual_memory_map};
 use super::kernel_text;
 use crate::ipc::record::stat_fields;
 
-/// The fields of /proc/self/stat from the third on. The kernel takes a new command line only with all else that it knows of the
-/// memory of a process; a fork has the same.
+/// The fields of /proc/self/stat from the third on. The kernel accepts a new command line only together with the rest
+/// of the memory layout, which a fork inherits.
 pub struct Title(Vec<u64>);
 
 impl Title {

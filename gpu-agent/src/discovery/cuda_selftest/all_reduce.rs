@@ -22,13 +22,14 @@ struct Member<'a> {
     inbox: Buffer<'a>,
 }
 
-/// Returns the first GPU on which it goes wrong. It is left out if a GPU's memory is taken, or the driver compiles no kernel.
+/// Returns the first GPU that fails. The test is skipped if a GPU is out of memory, or the driver cannot compile the
+/// kernel.
 pub(super) fn run(cuda: &Cuda<'_>, gpus: &[(&String, GpuContext)]) -> Option<TestFailure> {
     let (at, TestError::Fault(why)) = around(cuda, gpus).err()? else { return None };
     Some((gpus[at].0.clone(), format!("an all-reduce failed on it: {why}")))
 }
 
-/// What all words of a GPU's chunk are at first.
+/// The initial value of every word in a GPU's chunk.
 fn first(gpu: usize, chunk: usize) -> u32 {
     (((gpu as u32) << 16) + chunk as u32 + 1).wrapping_mul(0x9e37_79b9)
 }
@@ -38,7 +39,7 @@ fn sum(chunk: usize, gpus: usize, size: usize) -> u32 {
     (chunk..chunk + gpus).map(|gpu| first(gpu % size, chunk)).fold(0, u32::wrapping_add)
 }
 
-/// An error has the place of its GPU.
+/// An error includes the failing GPU's position in the ring.
 fn around(cuda: &Cuda<'_>, gpus: &[(&String, GpuContext)]) -> Result<(), (usize, TestError)> {
     let size = gpus.len();
     let mut ring = Vec::new();
@@ -78,7 +79,7 @@ impl<'a> Member<'a> {
         Ok(Some(Self { opened, kernel, chunks, inbox: cuda.allocate(CHUNK_BYTES)? }))
     }
 
-    /// Adds the other's chunk to its own, or takes it in place of that.
+    /// Adds the peer's chunk to this GPU's, or overwrites it unless `adds` is set.
     fn take(&self, cuda: &Cuda<'_>, from: &Self, chunk: usize, adds: bool) -> Result<(), TestError> {
         cuda.enter(self.opened)?;
         let (mut own, mut inbox) = (self.chunks[chunk].at, self.inbox.at);

@@ -15,7 +15,7 @@ use super::{EventSink, Instance, init};
 use crate::discovery::telemetry;
 use crate::discovery::xid::{self, Action};
 
-/// Longest wait in a call; the thread ends so long after its listener.
+/// Timeout of one wait for events, which bounds how long the thread takes to stop.
 const WAIT_TIMEOUT_MS: u32 = 1_000;
 /// Delay after the wait for events has failed, for example while a GPU is lost.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -30,10 +30,10 @@ pub(super) fn listen(library: OsString, sink: Arc<EventSink>) -> std::io::Result
 }
 
 fn run(library: &OsStr, sink: &EventSink) {
-    let mut said = false;
+    let mut is_logged = false;
     while !sink.is_closed.load(Ordering::Relaxed) {
         let Err(error) = init(library).and_then(|nvml| forward(&nvml, sink)) else { return };
-        if !std::mem::replace(&mut said, true) {
+        if !std::mem::replace(&mut is_logged, true) {
             tracing::warn!(%error, "failed to wait for NVML events; retrying");
         }
         thread::sleep(RETRY_DELAY);
@@ -84,8 +84,8 @@ fn wait<'a>(nvml: &'a Nvml, events: &EventSet<'_>) -> Result<(Device<'a>, u32, I
 
 type Subscribed<'a> = (EventSet<'a>, Vec<(usize, String)>);
 
-/// The events of all GPUs that report errors, and the UUID of each by its place. A refusal frees the whole set, so the next
-/// one is made without the GPU that refused.
+/// Subscribes to all GPUs that support error events, and returns their UUIDs by handle. A failed registration frees the
+/// whole event set, so it is rebuilt without that GPU.
 fn subscribe(nvml: &Nvml) -> Result<Subscribed<'_>, NvmlError> {
     let mut refused = BTreeSet::new();
     loop {

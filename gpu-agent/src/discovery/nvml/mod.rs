@@ -35,7 +35,7 @@ use slots::{SlotReading, SlotState, Slots};
 /// A driver call that takes longer than this hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// NVIDIA's number on the PCI bus.
+/// NVIDIA's PCI vendor ID.
 pub(super) const NVIDIA: &str = "0x10de";
 
 /// The driver's number for "MIG is on" (`NVML_DEVICE_MIG_ENABLE`).
@@ -144,7 +144,7 @@ impl NvmlBackend {
         Self::with_library(root, LIBRARY.as_ref())
     }
 
-    /// The same with another build of the library.
+    /// Like [`Self::open`], with another build of the library.
     pub fn with_library(root: &Path, library: &OsStr) -> NvmlBackend {
         let (owned, library) = (root.to_owned(), library.to_owned());
         let make = move || {
@@ -197,7 +197,7 @@ fn init(library: &OsStr) -> Result<Nvml, NvmlError> {
     Nvml::builder().lib_path(library).init()
 }
 
-/// How the note begins of a driver that is there and does not work.
+/// Prefix of the note about a driver that is installed but does not work.
 pub const NOT_STARTED: &str = "the NVIDIA driver did not start";
 
 fn absent(error: &NvmlError, root: &Path) -> String {
@@ -543,7 +543,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_on_a_gpu_that_is_cut_is_told_of_each_slice() {
+    fn an_error_on_a_gpu_that_is_cut_is_reported_for_each_slice() {
         let mut slots = Slots::default();
         for (uuid, board) in [("GPU-a", "GPU-a"), ("MIG-1", "GPU-b"), ("MIG-2", "GPU-b")] {
             slots.assign(uuid, board);
@@ -558,13 +558,13 @@ mod tests {
                 xid::diagnose(48),
             );
         }
-        let told: Vec<(u32, String)> =
+        let reported: Vec<(u32, String)> =
             heard.health().events.drain(..).map(|event| (event.slot, event.gpu_uuid)).collect();
-        assert_eq!(told, [(1, "MIG-1".to_owned()), (2, "MIG-2".to_owned())]);
+        assert_eq!(reported, [(1, "MIG-1".to_owned()), (2, "MIG-2".to_owned())]);
     }
 
     #[test]
-    fn a_gpu_that_vanishes_is_told_once_and_again_after_it_came_back() {
+    fn a_gpu_that_vanishes_is_reported_once_and_again_after_it_came_back() {
         let mut slots = Slots::default();
         for uuid in ["GPU-a", "GPU-b"] {
             slots.assign(uuid, uuid);

@@ -64,9 +64,9 @@ pub enum Verb {
     Xid { gpu: u32, code: u32, pid: Option<u32> },
     /// The GPU in slot `gpu` vanishes from the inventory; the other GPUs keep their slots.
     Lost { gpu: u32 },
-    /// So many more memory errors could not be corrected.
+    /// Adds uncorrectable memory errors.
     Ecc { gpu: u32, errors: u64 },
-    /// A bad part of the memory is to be replaced at the next reset; `failed`: there was no spare one.
+    /// A row remapping is pending until the next reset; `failed`: no spare row was left.
     Remap {
         gpu: u32,
         #[serde(default)]
@@ -74,7 +74,7 @@ pub enum Verb {
     },
     /// The hardware slows the GPU down.
     Slow { gpu: u32, by: Brake },
-    /// So many of its NVLinks are down.
+    /// Takes `down` of the GPU's NVLinks down.
     Links { gpu: u32, down: u32 },
     /// It leaves the NVLink fabric.
     Fabric { gpu: u32 },
@@ -88,11 +88,11 @@ pub enum Verb {
     Dirty { gpu: u32, mib: u64, pid: Option<u32> },
     /// A process uses this much of its memory; 0 = no longer.
     Process { gpu: u32, pid: u32, mib: u64 },
-    /// It is busy for this part of the time, with so much of its memory in use by its job, and draws so much power.
+    /// Sets the GPU's utilization, memory use, power draw and temperature.
     Load { gpu: u32, busy: u32, mib: u64, watts: Option<u32>, celsius: Option<u32> },
     /// It fails when it is tested.
     Weak { gpu: u32 },
-    /// All of these are over, as after a reset of the GPU or of what is on it.
+    /// Clears the GPU's injected conditions, as a reset does.
     Reset { gpu: u32 },
     /// Makes the driver hang, or respond again.
     Hang { on: bool },
@@ -223,7 +223,7 @@ impl SimBackend {
         self.state().sick.get(&slot).cloned().unwrap_or_default()
     }
 
-    /// The same for every call that a driver answers.
+    /// Fails a driver call while the simulated driver hangs.
     fn answers(&self, call: &'static str) -> Result<(), BackendError> {
         if self.state().hangs { Err(BackendError::Unresponsive { call, seconds: 30 }) } else { Ok(()) }
     }
@@ -314,7 +314,7 @@ impl GpuBackend for SimBackend {
         Ok(self.present().into_iter().map(reading).collect())
     }
 
-    /// Jobs on a simulated GPU take nothing of it.
+    /// Jobs use no memory on a simulated GPU unless a command injects it.
     fn occupancy(&self) -> Result<Vec<Occupancy>, BackendError> {
         self.answers("processes")?;
         let on = |slot: usize| {
@@ -330,7 +330,7 @@ impl GpuBackend for SimBackend {
         Ok(self.present().into_iter().filter(is_weak).map(failed).collect())
     }
 
-    /// Commands come without a thread.
+    /// Commands queue their events directly, so no listener is needed.
     fn listen(&self) {}
 
     fn drain_health(&self) -> Vec<HealthEvent> {
