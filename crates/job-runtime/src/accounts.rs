@@ -7,36 +7,36 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 
-/// How long the machine's directory of accounts has to answer. It may be a service on another machine, such as LDAP.
+/// Timeout for an account lookup, which may query a remote service such as LDAP.
 pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Unanswered questions beyond which the directory counts as silent, and is asked no more.
+/// With this many lookups pending, the service counts as hung and further ones fail at once.
 pub const MAX_PENDING_LOOKUPS: usize = 4;
 
-/// `asked` counts the questions without an answer: each keeps a thread.
+/// Runs a lookup with a timeout. `pending` counts unfinished lookups, each of which occupies a thread.
 pub fn in_time<T: Send + 'static>(
-    asked: &'static AtomicUsize,
-    patience: Duration,
+    pending: &'static AtomicUsize,
+    timeout: Duration,
     name: String,
     ask: fn(&str) -> io::Result<T>,
 ) -> io::Result<T> {
     let silent =
         || io::Error::new(io::ErrorKind::TimedOut, "the account lookup service on this host is not responding");
-    if asked.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_LOOKUPS {
-        asked.fetch_sub(1, Ordering::Relaxed);
+    if pending.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_LOOKUPS {
+        pending.fetch_sub(1, Ordering::Relaxed);
         return Err(silent());
     }
     let (tell, answer) = mpsc::channel();
     let asking = std::thread::Builder::new().name("accounts".to_owned()).spawn(move || {
         let found = ask(&name);
-        asked.fetch_sub(1, Ordering::Relaxed);
+        pending.fetch_sub(1, Ordering::Relaxed);
         let _ = tell.send(found);
     });
     if let Err(error) = asking {
-        asked.fetch_sub(1, Ordering::Relaxed);
+        pending.fetch_sub(1, Ordering::Relaxed);
         return Err(error);
     }
-    answer.recv_timeout(patience).unwrap_or_else(|_| Err(silent()))
+    answer.recv_timeout(timeout).unwrap_or_else(|_| Err(silent()))
 }
 
 /// Whether this machine has the account. Fails if the directory service times out.

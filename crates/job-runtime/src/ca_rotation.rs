@@ -5,10 +5,10 @@ use std::path::Path;
 
 use trust::Ca;
 
-/// The cluster's CA, and those before it.
+/// The file that lists the cluster's current and former CAs.
 pub const CAS: &str = "cas";
 
-/// The present CA of the cluster that had this one when a job began. `attempt`: the directory of the job's attempt.
+/// The current CA of the cluster whose CA was `named` when the job started. `attempt` is the attempt's directory.
 pub fn read_current_ca(attempt: &Path, named: Ca) -> Ca {
     let text = attempt.parent().and_then(|root| fs::read_to_string(root.join(CAS)).ok()).unwrap_or_default();
     let mut cas = text.split_whitespace().filter_map(|ca| ca.parse().ok());

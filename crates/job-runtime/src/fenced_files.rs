@@ -81,7 +81,7 @@ impl Target {
         self.across.clone().unwrap_or_else(|| self.record_beside())
     }
 
-    /// It counts also where there is one across: release 0.1.0 knows no other, and a link may be replaced.
+    /// This record applies even if `across` is set: release 0.1.0 uses only this one, and a link may be replaced.
     fn record_beside(&self) -> PathBuf {
         self.parent.join(format!(".{}.fence", self.name))
     }
@@ -132,7 +132,7 @@ impl Target {
         if highest != Some(token) {
             append(&mut record, good, token).map_err(at(&path))?;
         } else {
-            // A purge of old files must not take a record that is in use.
+            // Refresh the timestamps, so that age-based purges spare a record in use.
             let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
             let _ = futimens(&record, &Timestamps { last_access: now, last_modification: now });
         }
@@ -221,7 +221,7 @@ fn record_across(parent: &Path, path: &Path) -> Option<PathBuf> {
     (device(real_parent)? != device(parent)?).then(|| real_parent.join(format!(".{name}.fence")))
 }
 
-/// Before Linux 5.8 only another device tells it, which a bind mount may lack.
+/// Before Linux 5.8 this compares device numbers, which can miss a bind mount.
 fn is_mount_point(path: &Path) -> bool {
     #[cfg(target_os = "linux")]
     {

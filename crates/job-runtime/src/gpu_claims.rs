@@ -1,5 +1,5 @@
-//! GPUs that a step has for itself among the steps of its attempt. Each one is a locked file in the attempt's directory:
-//! the kernel gives it back when the step's keeper ends, in whatever way.
+//! Exclusive GPU claims among the steps of an attempt. A claim is a file lock in the attempt's directory, so the kernel
+//! releases it however the step's supervisor exits.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -11,17 +11,17 @@ use rustix::io::Errno;
 
 use crate::file_lock::FileLock;
 
-/// Held while a step chooses, so that two steps never take a part each of what both need.
+/// Serialises selection, so that two steps never each hold part of what both need.
 const SELECTION_LOCK: &str = "gpus";
 
 #[derive(Debug, Default)]
 pub struct Claim {
-    /// As the rank's own list has them.
+    /// The GPUs, named as in the rank's device list.
     pub gpus: Vec<String>,
     _locks: Vec<FileLock>,
 }
 
-/// `None` = too few are free now. `gpus`: those of the rank.
+/// Claims `count` of the rank's `gpus`. Returns `None` if too few are free.
 pub fn claim(attempt: &Path, gpus: &[&str], count: usize) -> io::Result<Option<Claim>> {
     if count == 0 {
         return Ok(Some(Claim::default()));
@@ -42,7 +42,7 @@ pub fn claim(attempt: &Path, gpus: &[&str], count: usize) -> io::Result<Option<C
     Ok((names.len() == count).then_some(Claim { gpus: names, _locks: locks }))
 }
 
-/// `None` = another process has it.
+/// Returns `None` if another process holds the lock.
 fn lock(attempt: &Path, name: &str, how: FlockOperation) -> io::Result<Option<FileLock>> {
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(attempt.join(name))?;
     match flock(&file, how) {

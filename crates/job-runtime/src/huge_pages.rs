@@ -4,13 +4,13 @@
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// For a process that is about to execute such a program.
+/// Restores the node's huge page setting. Call it before executing a user's or site's program.
 pub fn allow() {
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_thp_disable(false);
 }
 
-/// Like [`Command::new`], for such a program.
+/// Like [`Command::new`], but calls [`allow`] in the child.
 pub fn command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new(program);
     let prepare = || {

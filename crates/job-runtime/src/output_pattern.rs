@@ -2,16 +2,16 @@
 
 use std::cell::RefCell;
 
-/// What may stand behind `%` in the name of a file for output.
+/// The letters that may follow `%` in an output file name.
 pub const PATTERN_LETTERS: &str = "jJAaNntxu";
 
-/// Most zeros that a name asks for, as in `%4t`.
+/// Maximum zero-padding width, as in `%4t`.
 const MAX_PAD_WIDTH: usize = 10;
 
 /// No file has a longer path, so expansion stops here and opening the result fails.
 const MAX_PATH_BYTES: usize = 4_096;
 
-/// The letters that stand behind a `%`.
+/// The placeholder letters used in `pattern`.
 pub fn pattern_letters(pattern: &str) -> String {
     let letters = RefCell::new(String::new());
     let _ = expand_pattern(pattern, |letter| {
@@ -21,8 +21,8 @@ pub fn pattern_letters(pattern: &str) -> String {
     letters.into_inner()
 }
 
-/// The pattern with a value for each `%` and letter; `%4t` fills it up with zeros, and `%%` is a `%`. An error is a `%`
-/// with what follows it, if there is no value for that.
+/// Expands placeholders: `%4t` pads with zeros, and `%%` is a literal `%`. The error is a placeholder that has no
+/// value.
 pub fn expand_pattern(pattern: &str, value: impl Fn(char) -> Option<String>) -> Result<String, String> {
     let (mut name, mut rest) = (String::new(), pattern);
     while let Some((before, behind)) = rest.split_once('%') {

@@ -5,8 +5,8 @@ use proto::v1;
 /// The cluster's name in `SLURM_CLUSTER_NAME`, and as `--clusters` takes it.
 pub const CLUSTER: &str = "ares";
 
-/// A group of names: what stands before their numbers, and ranges of these, each by its first one as it is written and its
-/// last one. Without ranges it is a plain name.
+/// A host name prefix and its numeric ranges, each as (first number as written, last number). A plain name has no
+/// ranges.
 type Group<'a> = (&'a str, Vec<(&'a str, u64)>);
 
 /// The names of machines as Slurm writes them: `n[01-04,07],gpu1`. Their order stays.
@@ -32,13 +32,13 @@ pub fn hostlist<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
         last => format!("{first}-{last}"),
     };
     let group = |(prefix, ranges): &Group| {
-        let told = ranges.iter().map(range).collect::<Vec<_>>().join(",");
-        if told.contains(['-', ',']) { format!("{prefix}[{told}]") } else { format!("{prefix}{told}") }
+        let list = ranges.iter().map(range).collect::<Vec<_>>().join(",");
+        if list.contains(['-', ',']) { format!("{prefix}[{list}]") } else { format!("{prefix}{list}") }
     };
     groups.iter().map(group).collect::<Vec<_>>().join(",")
 }
 
-/// The number with at least so many digits.
+/// Zero-pads `number` to `width` digits.
 fn padded(number: u64, width: usize) -> String {
     // `format!` panics on a width above 65,535.
     let digits = number.to_string();
@@ -54,7 +54,7 @@ pub fn compress_counts(counts: &[u32]) -> String {
     counts.chunk_by(|a, b| a == b).map(one).collect::<Vec<_>>().join(",")
 }
 
-/// The tasks of each machine, if they are shared evenly. The first ones have one more where they can't be.
+/// Distributes tasks evenly over nodes. The first nodes take the remainder.
 pub fn spread(tasks: u32, nodes: u32) -> Vec<u32> {
     let nodes = nodes.max(1);
     (0..nodes).map(|nth| tasks / nodes + u32::from(nth < tasks % nodes)).collect()
@@ -120,7 +120,8 @@ pub fn variables(name: &str, lease: &v1::DesiredLease, body: &v1::JobBody, local
     variables
 }
 
-/// Those that are known when the rank starts. `gpus`: those of the job on this machine, as its processes name them.
+/// The variables that are known only when the rank starts. `gpus` are the job's on this node, as its processes name
+/// them.
 pub fn start_variables(lease: &v1::DesiredLease, gpus: &[String], now_ms: u64) -> Vec<(&'static str, String)> {
     let seconds = |ms: u64| (ms / 1_000).to_string();
     let mut variables = vec![("SLURM_JOB_START_TIME", seconds(now_ms))];
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_script_finds_the_tasks_that_were_asked_for() {
+    fn a_batch_script_finds_the_tasks_that_were_requested() {
         let first = v1::DesiredLease { ranks: 1, first_rank: 0, world_size: 2, ..lease() };
         let tasks = |env: &[(&str, &str)]| rank_variables(&first, true, env)["SLURM_TASKS_PER_NODE"].clone();
         assert_eq!(tasks(&[]), "1(x2)");

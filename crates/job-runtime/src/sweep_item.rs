@@ -11,7 +11,7 @@ pub const VARIABLE: &str = "ARES_TASK_ITEM";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
     pub text: String,
-    /// What stands behind the words of the command.
+    /// The arguments to append to the command.
     pub words: Vec<String>,
 }
 
@@ -19,7 +19,7 @@ pub struct Item {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Word {
     pub text: String,
-    /// Where it stands in the line, with its quotes.
+    /// The word's span in the line, including quotes.
     pub at: Range<usize>,
 }
 
