@@ -95,7 +95,6 @@ fn init(orders: Vec<RankLaunch>, ready_writer: OwnedFd) -> io::Result<()> {
             ForkResult::Child => {
                 // Close the other ranks' locks: each belongs to its own shim.
                 drop(orders);
-                let ready_writer = ready_writer.try_clone()?;
                 std::process::exit(i32::from(supervise(order, ready_writer, &proc).is_err()))
             }
         }
