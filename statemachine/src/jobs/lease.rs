@@ -19,12 +19,12 @@ use crate::state::State;
 use crate::text::clip;
 
 const MAX_AVOIDED_NODES: usize = 8;
-/// Attempts of a task that are remembered: all of a job that fails, is moved and makes room within reason.
+/// Maximum attempts kept per task: enough for a typical number of failures, node losses and preemptions.
 pub(crate) const MAX_ATTEMPT_ROWS: usize = 20;
 /// The same at feature level 1.
 const MAX_ATTEMPT_ROWS_LEVEL_1: usize = 4;
 
-/// A verdict to be given.
+/// The input from which `State::decide` builds a verdict.
 #[derive(Clone, Debug)]
 pub(crate) struct Ruling {
     pub kind: VerdictKind,
@@ -113,7 +113,7 @@ impl State {
         }
     }
 
-    /// `what` tells the cause, if the ranks had not exited.
+    /// Releases the part. If some ranks have not exited, the lease is LOST with `what` as the reason.
     pub(crate) fn release_since(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId, what: &str) {
         let Some(lease) = self.leases.get(&token) else { return };
         let Some(part) = lease.value.parts.iter().find(|part| part.node == node) else { return };
@@ -142,15 +142,15 @@ impl State {
         }
     }
 
-    /// Counts what a part used, which its agent tells with its release.
+    /// Adds the resource usage that an agent reports when it releases a part.
     pub(crate) fn consume(&mut self, token: Token, consumed: Consumption) {
         if consumed != Consumption::default() {
             self.leases.update(&token, |lease| lease.value.consumed.add(consumed));
         }
     }
 
-    /// Frees what a part held that is released now. A machine may run hundreds of parts without GPUs: these are not
-    /// counted anew for each. Where nothing is free, though, the machine may have less than its parts hold.
+    /// Frees a released part's resources. A node may run hundreds of CPU-only parts, so those are freed incrementally.
+    /// If a free count is zero the node may be overcommitted, which needs a full recount.
     fn give_back(&mut self, node: NodeId, token: Token) {
         let part = self.leases.get(&token).and_then(|lease| lease.value.parts.iter().find(|part| part.node == node));
         let is_plain = |(part, alloc): &(&Part, &Alloc)| {
@@ -266,7 +266,7 @@ impl State {
             || task.excused_in_row.saturating_add(1) >= settings.excused_in_row
             || task.used.excused().saturating_add(1) >= settings.excused_in_sum;
         let is_excused = verdict.kind.is_of_machine() || verdict.kind == VerdictKind::LaunchNode;
-        // In place of a hold, which no user here would end, a guest goes back.
+        // A guest returns home instead of being held, since no local user would release it.
         let goes_back = excused_out && is_excused && job.origin().is_some();
         Some(CloseFacts {
             stop: self.is_stopped(job) && !job.holds.is_unsettled() || goes_back,
@@ -282,7 +282,7 @@ impl State {
         })
     }
 
-    /// Returns what made the attempt fail, where that is known.
+    /// Records the closed attempt in its task. Returns the cause of its failure, if known.
     fn write_attempt(
         &mut self,
         token: Token,
@@ -311,7 +311,7 @@ impl State {
         };
         let cause = row.cause();
         if let Some(rank) = lease.consumed.starved.filter(|_| cause == Some(EndCause::OutOfMemory)) {
-            // Other ranks often fail first, since they miss this one.
+            // Name the rank that ran out of memory: its peers often fail first, on losing contact with it.
             row.text = self.starved(lease, rank);
         }
         if cause == Some(EndCause::GpuMemory) {
@@ -319,7 +319,7 @@ impl State {
         }
         let (run_ms, gpu_milli) = (self.booked_run_ms(lease), gpu_milli_of(lease));
         let turn_gpu_ms = self.meta.settings.planning.turn_gpu_ms;
-        let most = if self.meta.level < 2 { MAX_ATTEMPT_ROWS_LEVEL_1 } else { MAX_ATTEMPT_ROWS };
+        let max_rows = if self.meta.level < 2 { MAX_ATTEMPT_ROWS_LEVEL_1 } else { MAX_ATTEMPT_ROWS };
         self.tasks.update(&lease.task, |task| {
             let task = &mut task.value;
             task.phase = next.phase.clone();
@@ -339,7 +339,7 @@ impl State {
                 }
             }
             task.attempts.push_back(row);
-            while task.attempts.len() > most {
+            while task.attempts.len() > max_rows {
                 task.attempts.pop_front();
             }
         });
@@ -347,11 +347,11 @@ impl State {
     }
 
     fn starved(&self, lease: &Lease, rank: u32) -> String {
-        let may_mib = self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.shape.mem_mib_per_rank);
+        let limit_mib = self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.shape.mem_mib_per_rank);
         let used = format!("rank {rank} used {} MiB of memory", lease.consumed.peak_mib);
-        match may_mib {
+        match limit_mib {
             0 => format!("{used}, all of its share, to which its machine holds it: --mem asks for more"),
-            _ => format!("{used}, and --mem allows {may_mib} MiB"),
+            _ => format!("{used}, and --mem allows {limit_mib} MiB"),
         }
     }
 
@@ -367,7 +367,7 @@ impl State {
         let outcome = end.outcome;
         let job = self.jobs.update(&task.job, |job| {
             job.value.ended = Some(Box::new(end));
-            // After a restore an attempt that ran here may end the job beside a loan that was taken up.
+            // After a restore, a local attempt may end a job that also has a recovered loan.
             if std::mem::take(&mut job.value.holds.away) {
                 job.value.lending_mut().loan = None;
             }
@@ -382,13 +382,13 @@ impl State {
     }
 }
 
-/// Whether the attempt needed more memory than the job asked for, as the next one would. That one may do with less if
-/// it goes on from a checkpoint, and a job that lists the exits to be retried is taken at its word.
+/// Whether the attempt ran out of memory and a retry would too. False if it saved a checkpoint, since resuming may need
+/// less, or if the job explicitly lists the exit codes to retry.
 fn is_short_of_memory(job: &Job, task: &Task, lease: &Lease, verdict: &Verdict) -> bool {
-    let has_left = task.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.attempt == lease.attempt);
+    let has_checkpointed = task.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.attempt == lease.attempt);
     let is_starved =
         verdict.kind == VerdictKind::Failed && (lease.consumed.starved.is_some() || lease.consumed.gpu_overrun_mib > 0);
-    is_starved && !has_left && job.spec.retry.on_exit.is_empty()
+    is_starved && !has_checkpointed && job.spec.retry.on_exit.is_empty()
 }
 
 /// The exit that the result shows: the verdict's, or the first bad one of any rank.

@@ -1,6 +1,5 @@
-//! NodeSilent: the leader has not heard of these leases' parts for longer than their TTL and margins, so their
-//! processes have been killed at their own deadline. Or an operator confirmed that nothing runs on a silent machine,
-//! which need not wait for that time.
+//! NodeSilent: expires parts that were not renewed within their TTL plus margins, by which time their processes have
+//! been killed at the local deadline. An operator can skip the wait by confirming that nothing runs on the node.
 //!
 //! The leases are LOST. The parts are released, or become Stuck where the kernel does not guarantee the kill: only a
 //! PID namespace ends together with its init process.
@@ -15,7 +14,7 @@ use crate::jobs::lease::Ruling;
 use crate::record::*;
 use crate::state::State;
 
-/// The actor of commands that follow from the site's fence program.
+/// The actor of commands that are proposed after the site's fencing program has run.
 pub const FENCING_ACTOR: &str = "node fencing";
 
 pub(crate) fn apply(

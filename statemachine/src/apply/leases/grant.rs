@@ -1,5 +1,5 @@
-//! Plan: grants leases for the placements that still hold. Each placement is checked as a whole, against the state
-//! after the placements before it. A part that fails refuses its own placement and no other.
+//! Plan: grants leases for the placements that are still valid. Each placement is checked atomically, against the state
+//! that the previous ones left. An invalid part rejects only its own placement.
 //!
 //! Per placement: TASK_GONE, ATTEMPT_MOVED, NODE_NOT_READY, EPOCH_MOVED, GPU_TAKEN, GPU_UNHEALTHY, NO_FIT (also for
 //! lack of a license), LIMIT, CLAIMED (kept for another task), RESERVED (set aside in that time), QUOTA at any level of
@@ -23,7 +23,7 @@ use crate::spec::{JobSpec, Shape};
 use crate::state::State;
 use crate::tenants::budget::Budgets;
 
-/// Placements of one command; bounds its work and its events.
+/// Maximum placements per command, to bound its work and events.
 const MAX_PLACEMENTS: usize = 4_096;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, plan: &Plan) -> Result<Reply, Rejection> {
@@ -49,8 +49,8 @@ fn grant(
     let bounded =
         !state.claims.is_empty() && state.tenant_chain(job.tenant).any(|(_, tenant)| tenant.policy.is_bounded());
     let counts = bounded && !state.claims.contains(&claimant);
-    let kept = if counts { state.kept_for_others(claimant) } else { BTreeMap::new() };
-    if let Some(hit) = state.quota_hit(job.tenant, &amounts, &kept) {
+    let claimed_by_others = if counts { state.kept_for_others(claimant) } else { BTreeMap::new() };
+    if let Some(hit) = state.quota_hit(job.tenant, &amounts, &claimed_by_others) {
         return Err(Rejection::new(Code::Quota, state.quota_text(&hit)));
     }
     if let Some(lack) = state.license_lack(&job.spec) {
@@ -65,15 +65,15 @@ fn grant(
     let token = state.mint().ok_or_else(|| Rejection::new(Code::Limit, "fencing tokens are used up"))?;
 
     state.book_wait(place.task.job, true);
-    let born = state.next_element(place.task);
+    let new_element = state.next_element(place.task);
     state.drop_claim(claimant);
-    let task = born.as_ref().map_or(place.task, |(id, _)| TaskKey::only(*id));
+    let task = new_element.as_ref().map_or(place.task, |(id, _)| TaskKey::only(*id));
     let lease = Lease { task, amounts, ..build_lease(state, place, &masks, ttl_ms, ranks) };
-    if born.is_some() {
+    if new_element.is_some() {
         state.count_begun(ctx, place.task.job, task.job);
     }
     state.change_job(ctx, task.job, |state, ctx| {
-        if let Some((id, job)) = born {
+        if let Some((id, job)) = new_element {
             state.insert_element(ctx, id, job);
         }
         state.touch_task(task);
@@ -103,7 +103,7 @@ fn grant(
     Ok(token)
 }
 
-/// The GPU masks of the parts, and the task whose claim they use.
+/// Checks that the placement fits. Returns the task whose claim it uses and the GPU masks of its parts.
 fn check_room(state: &State, spec: &JobSpec, place: &TaskPlacement) -> Result<(TaskKey, Vec<u128>), Rejection> {
     let mut refusal = None;
     for task in state.claimants(place) {
@@ -235,7 +235,7 @@ fn check_part(
         return fit::fit(node, &empty, shape, part).map_err(|why| Rejection::new(Code::NoFit, why.to_string()));
     }
     let fits = fit::fit(node, alloc, shape, part).map_err(|why| no_fit(node, &why))?;
-    // Free resources may be kept for other tasks.
+    // Free resources may be claimed for other tasks.
     if let Cow::Owned(beside) = state.free_beside_claims(part.node, alloc, task) {
         fit::fit(node, &beside, shape, part).map_err(|why| {
             Rejection::new(Code::Claimed, format!("node {}: what is free is kept for another task: {why}", node.name))
@@ -244,7 +244,7 @@ fn check_part(
     Ok(fits)
 }
 
-/// Refuses a part on a machine that has as many leases as it may have.
+/// Rejects a part on a node that has reached its lease limit.
 pub(super) fn check_lease(
     state: &State,
     node: &Node,
@@ -279,7 +279,7 @@ pub(super) fn no_fit(node: &Node, why: &NoFit) -> Rejection {
     Rejection::new(code, format!("node {}: {why}", node.name))
 }
 
-/// A single machine starts at once; several wait at the barrier until each is prepared.
+/// Builds the lease. A single node starts at once; several wait at the barrier until all are prepared.
 fn build_lease(state: &State, place: &TaskPlacement, masks: &[u128], ttl_ms: u64, ranks: u16) -> Lease {
     let alone = place.parts.len() == 1;
     let now = state.meta.clock_ms;

@@ -1,4 +1,4 @@
-//! WarnIdle: gives or withdraws idle warnings. Skips attempts to which that does not apply, and emits the others.
+//! WarnIdle: sets or clears idle warnings. Skips ineligible attempts, and emits events for the rest.
 //!
 //! ReclaimIdle is a Preempt with its own rights, which are checked here. Its victims are put on hold.
 

@@ -1,9 +1,9 @@
-//! Preempt: running attempts end as PREEMPTED and go back to their old places in the queue. What they held is kept for
-//! the task that needs it, until that task starts or stops waiting, or the claim's time is over.
+//! Preempt: ends running attempts as PREEMPTED and requeues them at their old positions. A claim holds their resources
+//! for the preempting task until it starts or stops waiting, or the claim expires.
 //!
-//! All or nothing. Refuses LIMIT, TASK_GONE, CONFLICT (the task has a claim already), TOKEN_STALE, ALREADY_DECIDED,
-//! VICTIM_PROTECTED (no right to end the victim, its limit on preemptions or least run time, or no need to end it),
-//! QUOTA, and what Plan refuses parts with. The victims use up no retry, and the jobs keep their ids.
+//! The command is atomic. Refuses LIMIT, TASK_GONE, CONFLICT (the task already has a claim), TOKEN_STALE,
+//! ALREADY_DECIDED, VICTIM_PROTECTED (no right or no need to preempt the victim, or its preemption limit or minimum run
+//! time protects it), QUOTA, and Plan's errors for parts. Victims use no retry and keep their job IDs.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,9 +21,9 @@ use crate::spec::{JobSpec, Shape};
 use crate::state::State;
 use crate::tenants::budget::Budgets;
 
-/// Leases that one command may end; bounds its work and its events.
+/// Maximum victims per command, to bound its work and events.
 const MAX_VICTIMS: usize = 1_024;
-/// Claims at any time.
+/// Maximum number of concurrent claims.
 const MAX_CLAIMS: usize = 1_000;
 
 pub(crate) fn apply(
@@ -50,7 +50,7 @@ pub(crate) fn apply(
     check_need(state, preempt, &shape, |leaving| headroom.hit(&amounts, leaving).is_none())?;
 
     let (priority, tenant) = (job.spec.priority, state.tenants.get(&job.tenant).map_or("", |tenant| &tenant.name));
-    let told = |ground: Ground, victim: &Job| match ground {
+    let verdict_text = |ground: Ground, victim: &Job| match ground {
         Ground::Priority => {
             format!("made room for job {}, of priority {priority} over {}", task.job, victim.spec.priority)
         }
@@ -62,7 +62,7 @@ pub(crate) fn apply(
     for (token, ground) in preempt.victims.iter().zip(grounds) {
         let id = state.leases.get(token).ok_or_else(|| stale(*token))?.value.task.job;
         let victim = &state.jobs.get(&id).ok_or_else(|| stale(*token))?.value;
-        endings.push((*token, id, ground, told(ground, victim)));
+        endings.push((*token, id, ground, verdict_text(ground, victim)));
     }
     let until_ms =
         state.vacated_ms(&preempt.victims, &preempt.parts).saturating_add(state.meta.settings.planning.claim_ms);
@@ -71,7 +71,7 @@ pub(crate) fn apply(
     for (token, id, ground, text) in endings {
         state.change_job(ctx, id, |state, ctx| {
             if ground == Ground::Idle {
-                // It would otherwise restart only to idle again.
+                // Hold the job, which would otherwise restart only to idle again.
                 state.jobs.update(&id, |job| job.value.holds.user = true);
             }
             let ruling = Ruling::new(VerdictKind::Preempted, text).making_room_for(task.job, ground == Ground::Turn);
@@ -81,8 +81,8 @@ pub(crate) fn apply(
     DONE
 }
 
-/// Room may be made for several tasks of an array at a time: a command is for the first that has no claim, whichever
-/// was the first when it was planned.
+/// Retargets the command at the array's first task without a claim. Several tasks may preempt concurrently, so the one
+/// that it was planned for may have a claim by now.
 fn for_next_task<'a>(state: &State, preempt: &'a Preempt) -> Result<Cow<'a, Preempt>, Rejection> {
     if !state.has_many_claims(preempt.task.job) {
         return Ok(Cow::Borrowed(preempt));
@@ -113,7 +113,7 @@ fn check_counts(state: &State, preempt: &Preempt) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// The parts fit once the victims, and all leases with an earlier verdict, have drained.
+/// Checks that the parts fit once the victims, and all leases that already have a verdict, have drained.
 fn check_room(state: &State, preempt: &Preempt, spec: &JobSpec) -> Result<(), Rejection> {
     let shape = grant::shape_for_parts(spec, &preempt.parts)?;
     grant::check_gang(state, &shape, &preempt.parts, |part| {
@@ -138,7 +138,7 @@ fn fits_without(
     fit::fit(node, &alloc, shape, part).map_err(|why| grant::no_fit(node, &why))
 }
 
-/// The ground on which each victim may be ended.
+/// Returns the ground for preempting each victim, or rejects the first protected one.
 pub(crate) fn check_rights(state: &State, preempt: &Preempt, amounts: &Amounts) -> Result<Vec<Ground>, Rejection> {
     let no_ground = || {
         let detail = format!(
@@ -156,7 +156,7 @@ pub(crate) fn check_rights(state: &State, preempt: &Preempt, amounts: &Amounts) 
     Ok(grounds)
 }
 
-/// Refuses victims that need not end: without them, every part has room and the tenant has headroom.
+/// Rejects an unnecessary victim: one that could keep running while all parts fit and the tenant stays within quota.
 fn check_need(
     state: &State,
     preempt: &Preempt,

@@ -1,5 +1,5 @@
-//! Report: what an agent saw of its parts. Exits and releases of a live part are always recorded, even if the lease has
-//! a verdict already; the agent is then told ALREADY_DECIDED. After any refusal the agent must not send the item again.
+//! Report: an agent's status updates for its parts. Exits and releases of a live part are always recorded, even if the
+//! lease already has a verdict and the reply is ALREADY_DECIDED. The agent must not resend a rejected item.
 //!
 //! Refuses NOT_FOUND (node), LIMIT (items); per item EPOCH_STALE, TOKEN_STALE, ALREADY_DECIDED, NOT_DUE (a start before
 //! the barrier), INVALID_SPEC (a rank of another part, no port).
@@ -15,7 +15,7 @@ use crate::jobs::blame::launch::{lacks, launch_failed, unreached};
 use crate::record::*;
 use crate::state::State;
 
-/// Items of one command; bounds its work and its events.
+/// Maximum items per command, to bound its work and events.
 const MAX_ITEMS: usize = 4_096;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, report: &Report) -> Result<Reply, Rejection> {
@@ -29,10 +29,16 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, report: &Report) -> Re
             _ => Err(rejection),
         };
     }
-    Ok(Reply::Report(report.items.iter().map(|item| one(state, ctx, report.node, report.epoch, item)).collect()))
+    Ok(Reply::Report(report.items.iter().map(|item| apply_item(state, ctx, report.node, report.epoch, item)).collect()))
 }
 
-fn one(state: &mut State, ctx: &mut Ctx<'_>, node: NodeId, epoch: u64, item: &ReportItem) -> Result<(), Rejection> {
+fn apply_item(
+    state: &mut State,
+    ctx: &mut Ctx<'_>,
+    node: NodeId,
+    epoch: u64,
+    item: &ReportItem,
+) -> Result<(), Rejection> {
     let token = match () {
         () if planted(Bug::ResultWithoutToken) => any_lease(state, node, item.token),
         () if planted(Bug::ResultByAttempt) => lease_of_same_job(state, node, item.token),
@@ -62,12 +68,12 @@ fn one(state: &mut State, ctx: &mut Ctx<'_>, node: NodeId, epoch: u64, item: &Re
                 late(before)
             }
             PartReport::Exited { exits, released } => {
-                let news = exited(state, ctx, token, node, exits);
+                let new_exits = exited(state, ctx, token, node, exits);
                 state.consume(token, item.consumed);
                 if *released || planted(Bug::FreedOnFirstExit) {
                     state.release_reported(ctx, token, node);
                 }
-                late(before.filter(|_| news.iter().any(|exit| exit.cause != ExitCause::Stopped)))
+                late(before.filter(|_| new_exits.iter().any(|exit| exit.cause != ExitCause::Stopped)))
             }
             PartReport::Released => {
                 state.consume(token, item.consumed);
@@ -93,7 +99,7 @@ fn any_lease(state: &State, node: NodeId, token: Token) -> Token {
     if held.contains(&token) { token } else { held.first().copied().unwrap_or(token) }
 }
 
-/// For a planted bug: takes an attempt that is over for its successor.
+/// For a planted bug: mistakes a finished attempt for its successor.
 fn lease_of_same_job(state: &State, node: NodeId, token: Token) -> Token {
     let held = state.allocs.get(&node).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
     let was = |lease: &Lease| {
@@ -139,20 +145,20 @@ fn orphan_gone(state: &mut State, ctx: &mut Ctx<'_>, node: NodeId, item: &Report
     Ok(())
 }
 
-/// Notes when the ranks of a part started. `told_ms`: real time; 0 = now.
-pub(crate) fn date_start(state: &mut State, token: Token, told_ms: u64) {
+/// Records when a part's ranks started. `reported_ms` is real time; 0 = now.
+pub(crate) fn date_start(state: &mut State, token: Token, reported_ms: u64) {
     let (now_ms, level) = (state.meta.real_ms(), state.meta.level);
     state.leases.update(&token, |lease| {
         let lease = &mut lease.value;
         if level >= 2 && lease.started_ms.is_none() {
-            let began_ms = if told_ms == 0 { now_ms } else { told_ms.min(now_ms).max(lease.taken_ms()) };
+            let began_ms = if reported_ms == 0 { now_ms } else { reported_ms.min(now_ms).max(lease.taken_ms()) };
             lease.told_start_ms = lease.told_start_ms.max(began_ms);
         }
     });
 }
 
-fn started(state: &mut State, token: Token, node: NodeId, port: u16, told_ms: u64) {
-    date_start(state, token, told_ms);
+fn started(state: &mut State, token: Token, node: NodeId, port: u16, reported_ms: u64) {
+    date_start(state, token, reported_ms);
     state.leases.update(&token, |lease| {
         let lease = &mut lease.value;
         if port > 0 && lease.parts.len() == 1 && lease.master.is_none() {
@@ -165,7 +171,7 @@ fn started(state: &mut State, token: Token, node: NodeId, port: u16, told_ms: u6
     }
 }
 
-/// Moves the part forward, and the lease once all its parts are there. The part also moves to the node's epoch.
+/// Advances the part, and the lease's phase once all parts have caught up. Also updates the part to the node's epoch.
 pub(crate) fn advance_part(state: &mut State, token: Token, node: NodeId, to: PartState) {
     let Some(epoch) = state.nodes.get(&node).map(|node| node.value.epoch) else { return };
     let now = state.meta.clock_ms;
@@ -190,12 +196,12 @@ pub(crate) fn exited(
     exits: &[RankExit],
 ) -> Vec<RankExit> {
     let (now, real_ms, level) = (state.meta.clock_ms, state.meta.real_ms(), state.meta.level);
-    let news = state.leases.update(&token, |lease| {
+    let new_exits = state.leases.update(&token, |lease| {
         let Some(part) = lease.value.parts.iter_mut().find(|part| part.node == node) else { return Vec::new() };
         let mut known: BTreeSet<u32> = part.exits.iter().map(|exit| exit.rank).collect();
         let fresh = exits.iter().filter(|exit| part.has_rank(exit.rank) && known.insert(exit.rank));
-        let news: Vec<RankExit> = fresh.copied().collect();
-        part.exits.extend_from_slice(&news);
+        let new_exits: Vec<RankExit> = fresh.copied().collect();
+        part.exits.extend_from_slice(&new_exits);
         if part.all_exited() && part.may_become(PartState::Exited) {
             part.state = PartState::Exited;
         }
@@ -203,13 +209,13 @@ pub(crate) fn exited(
             lease.value.date_exits(real_ms);
         }
         lease.value.advance(now);
-        news
+        new_exits
     });
-    let news = news.unwrap_or_default();
-    if !news.is_empty() {
-        state.decide_by_exits(ctx, token, &news, node);
+    let new_exits = new_exits.unwrap_or_default();
+    if !new_exits.is_empty() {
+        state.decide_by_exits(ctx, token, &new_exits, node);
     }
-    news
+    new_exits
 }
 
 impl Part {
@@ -235,7 +241,7 @@ impl Part {
 }
 
 impl ImagePull {
-    /// The machine has told more of its part, so it fetches nothing any more.
+    /// Marks the node's image pull as finished, which any further progress of its part implies.
     fn end(&mut self, node: NodeId, now_ms: u64) {
         if self.nodes.remove(&node) {
             self.over_ms = now_ms;
@@ -244,7 +250,8 @@ impl ImagePull {
 }
 
 impl Lease {
-    /// Notes when ranks ended while others run on: once all have ended, only the last report's time is known.
+    /// Timestamps exits while other ranks still run. Otherwise only the time of the last report would be known at
+    /// close.
     fn date_exits(&mut self, now_ms: u64) {
         if self.parts.iter().all(Part::all_exited) {
             return;
@@ -257,7 +264,7 @@ impl Lease {
     /// The last prepared part opens the barrier; the last started one makes the gang RUNNING.
     fn advance(&mut self, now_ms: u64) {
         if self.verdict.is_some() {
-            // The verdict has overtaken the news of the start: the attempt has run, though it never was RUNNING.
+            // The verdict arrived before the start report: the attempt did run, although it never was RUNNING.
             if self.told_start_ms != 0 && self.parts.iter().all(Part::started) {
                 self.started_ms.get_or_insert(now_ms);
             }

@@ -10,7 +10,7 @@ use crate::jobs::lease::Ruling;
 use crate::record::*;
 use crate::state::State;
 
-/// Late nodes that the verdict names and that get blamed: a gang may have thousands.
+/// Maximum number of late nodes to name and blame, since a gang may have thousands.
 const MAX_BLAMED_NODES: usize = 16;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, token: Token, cause: DueCause) -> Result<Reply, Rejection> {

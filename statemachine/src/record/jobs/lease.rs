@@ -30,10 +30,10 @@ pub struct Lease {
     /// `Meta::paused_ms` at the grant.
     #[serde(with = "Extension::<41>")]
     pub paused_ms: u64,
-    /// Real time at which the last rank started, as the agents told it; 0 = not told.
+    /// Real time at which the last rank started, according to the agents; 0 = not reported.
     #[serde(with = "Extension::<42>")]
     pub told_start_ms: u64,
-    /// By the parts that are released.
+    /// Resource usage of the released parts.
     #[serde(with = "Extension::<45>")]
     pub consumed: Consumption,
     #[serde(with = "Extension::<65>")]
@@ -69,22 +69,22 @@ pub struct GraceCap {
     pub grace_ms: u64,
 }
 
-/// Machines that fetch the image of the attempt's job.
+/// Tracks the nodes that are pulling the job's container image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImagePull {
     pub nodes: BTreeSet<NodeId>,
-    /// Cluster time at which the last machine had it; 0 = none has fetched one.
+    /// Cluster time at which the latest pull finished; 0 = none has.
     pub over_ms: u64,
 }
 
 /// What the processes of an attempt used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Consumption {
-    /// The most memory that one rank had at a time; 0 = not told.
+    /// Peak memory of any one rank; 0 = not reported.
     pub peak_mib: u64,
     /// CPU time of all ranks.
     pub cpu_ms: u64,
-    /// The rank that was ended since it needed more memory than the job asked for.
+    /// The rank that was killed for exceeding the job's memory request.
     pub starved: Option<u32>,
     /// The attempt was ended by its stall timeout.
     #[serde(with = "Extension::<138>")]
@@ -130,18 +130,18 @@ pub enum Finding {
     DiskFull,
 }
 
-/// How an attempt used its GPUs, as its agents saw it from time to time.
+/// An attempt's GPU usage, as sampled by its agents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuUse {
-    /// How often a GPU was seen, and the sum of how busy it was, in percent.
+    /// The number of samples. `busy_sum` is the sum of their utilization, in percent.
     pub looks: u64,
     pub busy_sum: u64,
-    /// The most memory in use on one GPU; 0 = not told.
+    /// Peak memory in use on any one GPU; 0 = not reported.
     pub peak_mib: u64,
 }
 
 impl GpuUse {
-    /// The part of the time in which its GPUs were busy, in percent.
+    /// Mean GPU utilization, in percent.
     pub fn busy_pct(self) -> Option<u32> {
         let mean = self.busy_sum.checked_div(self.looks)?;
         Some(u32::try_from(mean).unwrap_or(100).min(100))
@@ -155,7 +155,7 @@ impl GpuUse {
 }
 
 impl Consumption {
-    /// Adds that of other ranks.
+    /// Merges in the usage of other ranks.
     pub(crate) fn add(&mut self, more: Self) {
         self.peak_mib = self.peak_mib.max(more.peak_mib);
         self.cpu_ms = self.cpu_ms.saturating_add(more.cpu_ms);
@@ -176,11 +176,11 @@ impl Lease {
 
     /// Real time of the start, if the ranks have started.
     pub fn began_ms(&self) -> Option<u64> {
-        let untold_ms = self.started_ms?.saturating_add(self.paused_ms);
-        Some(if self.told_start_ms == 0 { untold_ms } else { self.told_start_ms })
+        let recorded_ms = self.started_ms?.saturating_add(self.paused_ms);
+        Some(if self.told_start_ms == 0 { recorded_ms } else { self.told_start_ms })
     }
 
-    /// Cluster time from which on the ranks have the start timeout; `None` = a machine fetches the job's image.
+    /// Cluster time from which the start timeout runs; `None` while a node is pulling the job's image.
     pub fn starts_since_ms(&self) -> Option<u64> {
         self.fetch.nodes.is_empty().then(|| self.granted_ms.max(self.fetch.over_ms))
     }
@@ -215,9 +215,9 @@ pub struct Verdict {
     pub exit: Option<Exit>,
     /// The node at fault, if there is one.
     pub node: Option<NodeId>,
-    /// The job that this lease makes room for.
+    /// The job that preempted this lease.
     pub preemptor: Option<JobId>,
-    /// The lease ends because its job has had its turn.
+    /// The lease ends because its job's time slice is over.
     pub for_turn: bool,
     pub text: String,
     /// Another attempt would end the same way, so there is none.
@@ -242,7 +242,7 @@ pub struct Part {
     pub mem_mib: u64,
     pub state: PartState,
     pub exits: Vec<RankExit>,
-    /// All ranks of the part share them.
+    /// Devices shared by all ranks of the part.
     #[serde(with = "Extension::<58>")]
     pub devices: Devices,
     /// Set if the part holds only a share of its one GPU.
@@ -283,7 +283,7 @@ pub enum PartState {
     Started,
     Exited,
     Released,
-    /// Silent on a machine whose kernel can't promise the kill: only its agent or an operator frees the part.
+    /// Expired on a node whose kernel can't guarantee the kill: only its agent or an operator frees the part.
     Stuck,
 }
 
@@ -292,7 +292,7 @@ pub struct RankExit {
     pub rank: u32,
     pub exit: Exit,
     pub cause: ExitCause,
-    /// Real time at which the process ended; 0 = it was told at once.
+    /// Real time at which the process ended; 0 = at the time of the report.
     #[serde(with = "Extension::<30>")]
     pub ended_ms: u64,
 }
@@ -314,7 +314,7 @@ pub enum ExitCause {
 pub struct Claim {
     /// One part per machine; its resources are free already, or held by leases that drain.
     pub parts: Vec<PlacementPart>,
-    /// The leases that end to make room.
+    /// The preempted leases.
     pub victims: Vec<Token>,
     /// The sum of the parts.
     pub amounts: Amounts,
