@@ -17,16 +17,16 @@ pub struct RestoreOptions {
     pub generation: u32,
     /// The position of the restore's entry: after the backup's last one, in a later term.
     pub position: LogPosition,
-    /// As [`State::set_membership`] takes it.
+    /// The new Raft membership, encoded for [`State::set_membership`].
     pub membership: Vec<u8>,
     /// Unix time in ms.
     pub wall_ms: i64,
     pub salt: u64,
-    /// A secure cluster goes on as an open one.
+    /// Whether to restore a secure cluster as an open one.
     pub opens: bool,
 }
 
-/// What the audit log tells of that.
+/// The audit log text for a restore that opens a secure cluster.
 const OPENED: &str = "is open from now on: it believes each user's name, and has forgotten roles, tokens and keys";
 
 /// Milliseconds into the minute, from 1 to 60,000.
@@ -34,33 +34,32 @@ pub fn within_minute(wall_ms: i64) -> u16 {
     u16::try_from(wall_ms.rem_euclid(60_000) + 1).unwrap_or(u16::MAX)
 }
 
-/// Makes `dir`, which holds no replica, a replica's directory whose newest snapshot is the restored state, and returns
-/// that state. The backup stays as it is. After a crash or an error, `dir` has neither log nor identity, so it is not
-/// taken for a replica's.
+/// Writes the restored state as the newest snapshot in `dir`, which must not hold a replica, and returns the state. The
+/// backup is unchanged. After a crash or an error, `dir` has no log or identity, so it can't be mistaken for a replica.
 pub fn restore_backup(
     dir: &Path,
     backup: &Snapshot,
-    life: &RestoreOptions,
+    options: &RestoreOptions,
 ) -> Result<Result<State, Rejection>, StorageError> {
     let snapshots = snapshots_dir(dir);
     let copied = snapshot::copy(backup, &snapshots)?;
     let (mut state, image) = install(dir, &copied)?;
-    let body = Command::Restore { generation: life.generation, within_ms: within_minute(life.wall_ms) };
+    let body = Command::Restore { generation: options.generation, within_ms: within_minute(options.wall_ms) };
     let opened = Command::Note { subject: "cluster".into(), change: OPENED.into() };
-    let opened = Some(opened).filter(|_| life.opens && state.is_secure());
+    let opened = Some(opened).filter(|_| options.opens && state.is_secure());
     let cmds = [body].into_iter().chain(opened).map(|body| Cmd { request: None, actor: "operator".into(), body });
-    // Before the entry, which then counts the time since the backup.
-    state.set_applied(life.position);
+    // Set the position first, so that applying the entry accounts for the time since the backup.
+    state.set_applied(options.position);
     let (level, clock_ms) = (state.meta.level, state.meta.clock_ms);
-    let entry = Entry { level, clock_ms, wall_ms: life.wall_ms, salt: life.salt, cmds: cmds.collect() };
+    let entry = Entry { level, clock_ms, wall_ms: options.wall_ms, salt: options.salt, cmds: cmds.collect() };
     let outcomes = state.apply(&entry).unwrap_or_else(|_| unreachable!("the level is the state's own"));
     if let Some(Outcome::Rejected(rejection)) = outcomes.into_iter().next() {
         return Ok(Err(rejection));
     }
-    if life.opens {
+    if options.opens {
         state.open();
     }
-    state.set_membership(life.membership.clone());
+    state.set_membership(options.membership.clone());
     snapshot::write(&snapshots, state.clone(), &image)?;
     // This image holds the state before the restore. The replica writes a new one from the snapshot when it starts.
     let image_dir = image.dir().to_owned();

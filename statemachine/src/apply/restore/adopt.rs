@@ -10,7 +10,7 @@ use crate::state::State;
 
 pub(super) fn if_complete(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, token: Token) {
     let Some(Recovered::Parts(reported)) = state.recovered(id) else { return };
-    // If a node has registered again, its part may have ended meanwhile: it is about to say how.
+    // If a node has registered again, its part may have ended meanwhile, so wait for its new report.
     let current = reported.iter().filter(|(node, (epoch, part))| {
         state.nodes.get(node).is_some_and(|node| node.value.epoch == *epoch || !part.is_running)
     });
@@ -45,7 +45,7 @@ pub(super) fn if_complete(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, token
     }
 }
 
-/// `None` if the attempt does not match the job or the nodes as the backup has them. The job then runs again.
+/// Rebuilds the lease. Returns `None` if the attempt does not match the backup's job or nodes; the job then runs again.
 fn rebuild(state: &State, id: JobId, token: Token, gang: &[(NodeId, PastPart)]) -> Option<Lease> {
     let (task, spec) = (TaskKey::only(id), &state.jobs.get(&id)?.value.spec);
     let shape = spec.shape_of(gang.len(), gang.iter().map(|(_, part)| part.gpus.len()).sum())?;
@@ -100,13 +100,13 @@ fn rebuild_part(state: &State, spec: &JobSpec, id: NodeId, past: &PastPart) -> O
     if let Some(orphan) = orphan {
         let excludes = |it: &Reservation| it.begun.is_some_and(|at| at < past.token) && it.name != spec.reservation();
         let is_newest = past.gpus.iter().filter_map(|gpu| state.gpu_tokens.get(gpu)).all(|it| it.value < past.token);
-        // The orphan itself lacks what a lease of the backup still held when the node registered.
+        // The orphan's record omits resources that a lease from the backup still held when the node registered.
         let others: Vec<Orphan> = alloc.orphans.iter().filter(|other| other.token != past.token).cloned().collect();
         let is_taken = others.iter().any(|other| other.gpus & gpus != 0)
             || gpu_order.iter().any(|slot| alloc.holders.contains_key(slot));
         let devices = past.devices.common(&state.count_alloc(id, &alloc.leases, others)?.devices_free);
         let has_gpus = share.map_or(is_newest && !is_taken, |share| {
-            // Its neighbours may be newer, or still be orphans.
+            // Only capacity is checked, because other shares of the GPU may be newer or still be orphans.
             let held: u32 =
                 gpu_order.iter().flat_map(|slot| state.gpu_holders(id, *slot)).map(|(_, part)| part.gpu_milli()).sum();
             held + u32::from(share.milli) <= MILLI_PER_GPU
@@ -137,7 +137,7 @@ fn open(state: &mut State, ctx: &Ctx<'_>, token: Token, lease: Lease, is_running
     let id = lease.task.job;
     state.tasks.update(&lease.task, |task| {
         task.value.phase = Phase::Leased { token };
-        // It is charged by its verdict instead.
+        // Undo the provisional count as preempted: the attempt's verdict will be counted instead.
         task.value.used.preempted = task.value.used.preempted.saturating_sub(1);
     });
     state.jobs.update(&id, |job| job.value.holds.restore &= !is_running);
@@ -149,7 +149,8 @@ fn open(state: &mut State, ctx: &Ctx<'_>, token: Token, lease: Lease, is_running
     state.leases.insert(token, Versioned::new(ctx.rev, lease));
 }
 
-/// The old cluster admitted the attempt under quotas and licenses that the backup may lack. As after a lowered limit, it runs on.
+/// Lets an adopted attempt exceed quotas and licenses, as after a lowered limit. The old cluster may have admitted it
+/// under higher limits than the backup has.
 fn tolerate_excess(state: &mut State, id: JobId) {
     let Some(job) = state.jobs.get(&id).map(|job| job.value.clone()) else { return };
     for tenant in state.tenant_chain(job.tenant).map(|(id, _)| id).collect::<Vec<_>>() {

@@ -14,7 +14,7 @@ pub(super) fn begin(state: &mut State) {
     if state.meta.level < 4 {
         return;
     }
-    // Unless the backup was taken during the holds of an earlier restore.
+    // Keep past extensions only if the backup was taken during the holds of an earlier restore.
     if !state.wants_history() {
         state.meta.lease_extensions.past.clear();
     }
@@ -48,7 +48,7 @@ impl State {
         unreported.map(|past| past.extension.ttl_ms).max().unwrap_or(0)
     }
 
-    /// The same for any node.
+    /// The longest extended lease that any node may hold from before the restore; 0 = none.
     pub fn past_extension_ms(&self) -> u64 {
         self.meta.lease_extensions.past.values().map(|past| past.extension.ttl_ms).max().unwrap_or(0)
     }

@@ -1,23 +1,33 @@
-//! Restore: the first command of a cluster that continues from a backup. The old cluster may have gone on after the
-//! backup, and parts of its work may still run. So:
+//! Restore: the first command of a cluster that continues from a backup.
+//!
+//! # Invariants
+//!
+//! The old cluster may have kept running after the backup, and some of its attempts may still be alive. The restored
+//! cluster must not reuse its tokens or IDs, or start a job while an earlier attempt may be running.
 //!
 //! | since the backup, the old cluster may have | therefore |
 //! |---|---|
-//! | minted tokens | the generation, their high bits, rises: no old token is ever minted again |
-//! | been restored from the same backup in the same minute | tokens begin at the moment, and job ids at a random place |
-//! | given out ids of jobs, nodes and sessions, and revisions | the counters jump further than the old cluster can have come |
-//! | started other attempts of known jobs | each live job is on hold `restore` until such an attempt's lease is over |
+//! | issued tokens | the generation (their high bits) increases, so no token is reused |
+//! | been restored from the same backup in the same minute | tokens are offset by the millisecond, job IDs randomly |
+//! | issued job, node and session IDs, and revisions | the counters skip past any value that it can have reached |
+//! | started other attempts of known jobs | each live job has the `restore` hold until such a lease has expired |
 //! | extended leases | the hold covers the longest one that agents report (`extensions`) |
 //! | registered agents again | epochs jump: every agent must register anew and list what runs |
-//! | started work on machines | a machine takes no work until its agent has registered |
+//! | started work on nodes | a node accepts no work until its agent has registered |
 //! | lent jobs to partners, or run theirs | rules 5 and 6 of `loans` |
 //! | given locks to other clients | every session ends: a lock must be acquired again, with a new token |
 //!
-//! Leases in the backup stay: the agent reports whether they run, ended or are dead, or falls silent. One that has not
-//! started never does. Later attempts are adopted (`reconcile`); below level 3 they are orphans, and are killed.
+//! # Protocol
 //!
-//! The hold ends by `Release`, or when all machines of the backup have reported and its time is over: a machine that joined
-//! after the backup may run an attempt too.
+//! - This command advances the counters, holds all live jobs, and takes the nodes out of service.
+//! - Agents register again. Leases in the backup remain until their agents report their end or they expire. A lease
+//!   that has not started never starts.
+//! - Agents report their history, and each job's highest token wins (`reconcile`). Attempts granted after the backup
+//!   are adopted (`adopt`); below level 3 they are killed as orphans.
+//! - Recovered results are deferred until all nodes and partners have reported, since a later attempt may have run.
+//!
+//! A job's hold ends on `Release`, when its newest attempt is found running, or once all nodes of the backup have
+//! reported and its lease duration has passed. That wait covers nodes that joined after the backup.
 //!
 //! Refuses GENERATION_STALE, LIMIT. Its work is not bounded: it runs once, before there are clients.
 
@@ -36,30 +46,30 @@ use crate::record::*;
 use crate::settings::UNLIMITED_LEASE_TTL_MS;
 use crate::state::State;
 
-/// How far the counters jump: more than a cluster submits or changes between a backup and its restore. At the highest
-/// measured rate a cluster submits so many jobs in two days: with a shorter jump an id could come twice.
+/// How far job IDs skip ahead. To avoid reuse, this must exceed the submissions between a backup and its restore. It
+/// covers two days at the highest measured rate.
 const JOB_ID_JUMP: u64 = 1 << 32;
 /// Distance in jobs, and in tokens, between the first ids of two restores in the same minute.
 const JOBS_APART: u64 = 1 << 16;
 const TOKENS_APART: u64 = 1 << 24;
-/// As many as a cluster can have.
+/// Step by which node IDs skip ahead: the maximum number of nodes in a cluster.
 const NODES_APART: u32 = 1 << 15;
 const SESSION_ID_JUMP: u64 = 1 << 32;
 const REVISION_JUMP: u64 = 1 << 32;
 /// Job ids stay below this; the higher bits are reserved.
 const JOB_END: u64 = 1 << 48;
-/// The leader measures silence in the same way: a process is dead after its lease, the clocks' drift and the kill.
+/// A process is dead after its TTL plus margins for clock drift and for the kill. The leader expires leases likewise.
 const DRIFT_PERCENT: u64 = 1;
 const KILL_MARGIN_MS: u64 = 2_000;
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, within_ms: u16) -> Result<Reply, Rejection> {
     check_generation(state, generation)?;
-    let place = if within_ms == 0 { 0 } else { ctx.salt % (JOB_ID_JUMP / JOBS_APART) };
-    let next_job = state.meta.next_job.saturating_add(JOB_ID_JUMP + place * JOBS_APART);
+    let offset = if within_ms == 0 { 0 } else { ctx.salt % (JOB_ID_JUMP / JOBS_APART) };
+    let next_job = state.meta.next_job.saturating_add(JOB_ID_JUMP + offset * JOBS_APART);
     if next_job >= JOB_END {
         return Err(Rejection::new(Code::Limit, format!("job ids would go on from {next_job}, they end at {JOB_END}")));
     }
-    // Unless the backup was taken while an earlier restore was being reconciled.
+    // Keep the list only if the backup was taken while an earlier restore was being reconciled.
     if state.meta.reconciliation.is_none() && state.meta.federation.asking.is_empty() {
         state.meta.partners_without_history.clear();
     }
@@ -105,8 +115,8 @@ fn begin_generation(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, next_
     meta.next_session = meta.next_session.saturating_add(SESSION_ID_JUMP);
     if meta.level >= 4 {
         // Otherwise an agent that joined after the backup could pass for the next new node, whose epoch is the same.
-        let place = u32::from(ctx.salt.to_le_bytes()[7]);
-        meta.next_node = meta.next_node.saturating_add((1 + place) * NODES_APART);
+        let offset = u32::from(ctx.salt.to_le_bytes()[7]);
+        meta.next_node = meta.next_node.saturating_add((1 + offset) * NODES_APART);
     }
     meta.restored_ms = Some(meta.clock_ms);
 }
@@ -119,7 +129,7 @@ fn hold_live_jobs(state: &mut State, ctx: &mut Ctx<'_>) {
                 job.value.holds.restore = true;
                 job.value.spec.deadline_wall_ms() != 0 && job.value.recovered().is_none()
             });
-            // It may have started in time, so it counts as undecided and is not cancelled yet.
+            // The job may have started before its deadline, so treat it as undecided instead of cancelling it.
             if state.meta.level >= 3 && may_miss_deadline == Some(true) && state.lease_of(id).is_none() {
                 state.set_recovered(id, Some(Recovered::Parts(Default::default())));
             }
@@ -146,15 +156,15 @@ fn end_sessions(state: &mut State, ctx: &mut Ctx<'_>) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Ends all watches: revisions before the restore may mean other changes in the old cluster. Clients are told that
-/// their revisions are compacted, and list again.
+/// Ends all watches, because the old cluster may have used the same revisions for other changes. Clients get a
+/// compaction error and list again.
 fn end_watches(state: &mut State, ctx: &mut Ctx<'_>) {
     ctx.changes.clear();
     state.drop_events_to(ctx.rev);
     state.meta.compacted_rev = ctx.rev;
 }
 
-/// Whether a machine takes work once its agent has registered.
+/// A node's admin state after its agent registers: ready again if only the restore had taken it out of service.
 pub(super) fn heard(admin: NodeAdmin) -> NodeAdmin {
     match admin {
         NodeAdmin::Out { reason, evict_ms: None, .. } if reason == UNHEARD => NodeAdmin::Ready,
@@ -175,7 +185,7 @@ fn hold_end_ms(state: &State, span_ms: u64) -> u64 {
     state.meta.restored_ms.unwrap_or(0).saturating_add(span_ms.max(lease_span_ms(state.unreported_extension_ms())))
 }
 
-/// Ends the `restore` holds whose time is over, at most `limit`.
+/// Ends up to `limit` expired `restore` holds.
 pub(super) fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, limit: u32) {
     reconcile::finish(state, ctx, limit as usize);
     if state.meta.reconciliation.is_some() {
@@ -196,7 +206,7 @@ pub(crate) fn span_ms(job: &Job) -> u64 {
     lease_span_ms(job.spec.lease_ttl_ms)
 }
 
-/// The same for a lease of this length.
+/// How long a process may outlive the last renewal of a lease with this TTL.
 pub(crate) fn lease_span_ms(ttl_ms: u64) -> u64 {
     ttl_ms.saturating_add(ttl_ms.saturating_mul(DRIFT_PERCENT) / 100).saturating_add(KILL_MARGIN_MS)
 }

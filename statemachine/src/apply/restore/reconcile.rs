@@ -24,7 +24,7 @@ use crate::state::violation::{Violation, must};
 
 /// Nodes that joined after the backup can't be awaited by name. They get this long to report before results are committed.
 const MIN_DURATION_MS: u64 = 10_000;
-/// Array tasks that one command turns into jobs. The leader repeats a page that needs more.
+/// Maximum array tasks that one command turns into jobs. The leader repeats a page that needs more.
 const MAX_TASKS_PER_COMMAND: u32 = 2_048;
 const SUPERSEDED: &str = "given up after the backup that this cluster was restored from";
 const UNCONFIRMED: &str = "its result is in doubt: a partner may have run the job later, and has lost its records";
@@ -86,7 +86,8 @@ fn learn(state: &mut State, ctx: &mut Ctx<'_>, history: &History, part: &PastPar
     adopt::if_complete(state, ctx, id, token);
 }
 
-/// The old cluster had released the parts that held this attempt's GPUs before it, even if their agent has no exit records.
+/// Releases older parts on this attempt's GPUs. The old cluster must have released them, even if their agent has no
+/// exit records.
 fn release_displaced(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId, part: &PastPart) {
     let Some(node) = state.nodes.get(&id) else { return };
     let reused = (0..=u8::MAX).zip(&node.value.gpus).filter(|(_, gpu)| part.gpus.contains(&gpu.uuid));
@@ -174,14 +175,14 @@ impl State {
         token.generation() < self.meta.generation
     }
 
-    /// Whether the part may tell something new. Most of a node's history is about jobs that have ended or are unknown.
+    /// Whether the part may add information. Most of a node's history is about finished or unknown jobs.
     pub fn is_interested_in(&self, part: &PastPart) -> bool {
         let Some(job) = self.jobs.get(&part.job).map(|job| &job.value) else { return self.needs_task_for(part) };
         let is_undecided = self.is_before_restore(self.newest_token(part.job)) && job.ended.is_none();
         self.is_before_restore(part.token) && is_undecided && job.array().is_none()
     }
 
-    /// Whether the part is of an array's task that is no job yet, and can become one.
+    /// Whether the part belongs to an array task that is not a job yet but can become one.
     pub fn needs_task_for(&self, part: &PastPart) -> bool {
         let has_room = u64::try_from(self.jobs.len()).is_ok_and(|jobs| jobs < self.meta.settings.live_jobs);
         let waits = self.unbegun_task(part.job).is_some() && self.end_of_unbegun(part.job).is_none();
@@ -279,7 +280,7 @@ impl State {
         self.drop_recovered(id, SUPERSEDED);
     }
 
-    /// The attempt of a deferred result counts as lost.
+    /// Discards the job's recovered state. An attempt with a deferred result then counts as lost.
     fn drop_recovered(&mut self, id: JobId, reason: &str) {
         if self.recovered(id).and_then(Recovered::result).is_some() {
             self.tasks.update(&TaskKey::only(id), |task| {
@@ -312,7 +313,7 @@ impl State {
         fence.max(self.jobs.get(&id).and_then(|job| Some(job.value.lending()?.newest))).unwrap_or_default()
     }
 
-    /// An undecided attempt is the job's newest, and no other starts meanwhile.
+    /// Checks that an undecided attempt is the job's newest, and that no other can start meanwhile.
     pub(crate) fn check_recovered(&self, id: JobId, job: &Job) -> Result<(), Violation> {
         let Some(recovered) = job.recovered().filter(|_| job.ended.is_none()) else { return Ok(()) };
         let (newest, holds) = (self.newest_token(id), job.holds);
