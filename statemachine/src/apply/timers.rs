@@ -16,8 +16,8 @@ use crate::storage;
 pub(super) fn next_due_ms(state: &State) -> Option<u64> {
     let timer = state.index.timers.get_min().map(|timer| timer.due_ms);
     let index = &state.index;
-    let told = index.ripe.is_empty() && index.sweeping.is_empty() && index.pacing.is_empty();
-    let idle = state.meta.retiring.is_empty() && told;
+    let queues_empty = index.ripe.is_empty() && index.sweeping.is_empty() && index.pacing.is_empty();
+    let idle = state.meta.retiring.is_empty() && queues_empty;
     let chore = if idle { deduplication::next_due_ms(state) } else { Some(state.meta.clock_ms) };
     [timer, chore, restore::next_due_ms(state)].into_iter().flatten().min()
 }

@@ -154,7 +154,7 @@ pub enum Command {
     EndReservation {
         name: String,
     },
-    /// The machine is gone for good.
+    /// Removes a node permanently.
     RemoveNode {
         node: NodeId,
     },
@@ -176,7 +176,7 @@ pub enum Command {
         name: String,
     },
     ShutOut(ShutOut),
-    /// A replica tells the audit log what no other command does: that a copy was made, or a call refused.
+    /// Adds an audit record for an event that has no command of its own, such as a backup or a denied request.
     Note {
         subject: String,
         change: String,
@@ -188,13 +188,13 @@ pub enum Command {
         gpu: GpuUuid,
         out: Option<String>,
     },
-    /// Says how many of a license the cluster has.
+    /// Sets the cluster's count of a license.
     SetLicense {
         name: String,
-        /// 0 = the license is forgotten.
+        /// 0 removes the license.
         count: u32,
     },
-    /// Gives a selection of machines a name.
+    /// Defines a named set of nodes.
     SetPartition {
         name: String,
         /// `None` = the partition is removed.
@@ -340,7 +340,7 @@ pub struct Machines {
 pub struct Preempt {
     pub task: TaskKey,
     pub victims: Vec<Token>,
-    /// What the task will take; kept for it from this command on.
+    /// The resources that this command claims for the task.
     pub parts: Vec<PlacementPart>,
 }
 
@@ -358,7 +358,7 @@ pub struct SetPolicy {
     /// 0 = no cap.
     #[serde(with = "Extension::<156>")]
     pub preempt_grace_ms: Option<u64>,
-    /// 0 = no turns.
+    /// 0 disables time slicing.
     pub turn_gpu_ms: Option<u64>,
     pub turn_run_ms: Option<u64>,
     /// 0 = never.
@@ -409,12 +409,12 @@ pub struct UpdateJob {
     pub name: Option<String>,
 }
 
-/// Another place among the jobs that wait; absent fields keep their values.
+/// Changes a job's queue position; absent fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewOrder {
-    /// As at a submission, a number or a class: each of them replaces both.
+    /// As at submission, setting either `priority` or `class` replaces both.
     pub priority: Option<i32>,
-    /// Empty = that of jobs which name none.
+    /// Empty = the default class.
     pub class: Option<String>,
     pub nice: Option<i16>,
 }
@@ -426,7 +426,7 @@ pub struct NodeOut {
     pub evict_in_ms: Option<u64>,
 }
 
-/// A machine that the cluster hears no more.
+/// A machine whose access to the cluster is revoked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShutOut {
     Node(NodeId),
@@ -470,7 +470,7 @@ pub struct SetTenant {
     /// The same; empty = all users.
     #[serde(with = "Extension::<38>")]
     pub members: Option<Vec<String>>,
-    /// One of `WAIT_BOUNDS_MS`; 0 = nothing is promised.
+    /// One of `WAIT_BOUNDS_MS`; 0 = no wait objective.
     #[serde(with = "Extension::<76>")]
     pub start_within_ms: Option<u64>,
     #[serde(with = "Extension::<77>")]
@@ -608,7 +608,7 @@ pub struct Report {
 pub struct ReportItem {
     pub token: Token,
     pub what: PartReport,
-    /// For `Started`: the real time of the start, if it is told late; 0 = now.
+    /// For `Started`: the real time of the start, if it is reported late; 0 = now.
     #[serde(with = "Extension::<43>")]
     pub began_ms: u64,
     /// With the release of a part: what all its ranks used.
@@ -637,11 +637,11 @@ pub enum PartReport {
     Fetching,
     /// The machine lacks something that the job needs.
     Lacks {
-        /// What others have, as the agent calls it; empty = it is not known that they do.
+        /// The agent's name for the missing prerequisite; empty if other nodes are not known to have it.
         what: String,
         why: String,
     },
-    /// The machine can't reach that of rank 0. `why` says where, and what came of it.
+    /// The node can't reach rank 0's node. `why` has the address and the error.
     Unreached { why: String },
 }
 
@@ -814,7 +814,7 @@ pub struct Invite {
     pub lasts_ms: u64,
 }
 
-/// A machine shows the secret of an invitation.
+/// A machine redeems an invitation by presenting its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accept {
     pub secret: [u8; 32],

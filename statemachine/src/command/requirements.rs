@@ -11,25 +11,25 @@ use crate::spec::After;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequirementsUpdate {
     pub gpus: Option<NewGpus>,
-    /// They share the GPUs of a machine evenly.
+    /// The ranks split a node's GPUs evenly.
     pub ranks_per_node: Option<u16>,
     /// By slug; empty = any type.
     pub gpu_types: Option<Vec<String>>,
-    /// 0 = the default, as the next one.
+    /// 0 = the default, here and in the next field.
     pub cores_per_rank: Option<u16>,
     pub mem_mib_per_rank: Option<u64>,
     pub constraint: Option<Constraint>,
     /// Labels of the job to set; an empty value removes one. A partition is a constraint and a label.
     pub labels: BTreeMap<String, String>,
-    /// All its parents.
+    /// Replaces all of the job's dependencies.
     pub after: Option<Vec<After>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewGpus {
-    /// On as few machines as hold them; if there is room, doubled up to so many times.
+    /// A total on as few nodes as possible, doubled up to `doublings` times if capacity allows.
     InAll { count: u16, doublings: u8 },
-    /// On each of the machines that the job has asked for.
+    /// The count on each of the job's requested nodes.
     OnEach(u16),
 }
 
@@ -40,7 +40,7 @@ impl RequirementsUpdate {
             self;
         let listed = |all: Vec<String>| if all.is_empty() { "none".to_owned() } else { all.join(" ") };
         let parent = |after: &After| format!("{}:{}", after.kind.name(), after.job);
-        let told = [
+        let descriptions = [
             gpus.map(|gpus| match gpus {
                 NewGpus::InAll { count, doublings: 0 } => format!("GPUs {count}"),
                 NewGpus::InAll { count, .. } => format!("GPUs {count} or more"),
@@ -51,10 +51,10 @@ impl RequirementsUpdate {
             cores_per_rank.map(|cores| format!("cores {cores}")),
             mem_mib_per_rank.map(|mib| format!("memory {mib} MiB")),
             constraint.as_ref().map(|constraint| format!("constraint \"{constraint}\"")),
-            // Their values are for the job's owners alone.
+            // Label values are visible only to the job's owners.
             (!labels.is_empty()).then(|| "labels".to_owned()),
             after.as_ref().map(|after| format!("after {}", listed(after.iter().map(parent).collect()))),
         ];
-        told.into_iter().flatten().collect::<Vec<_>>().join(", ")
+        descriptions.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 }

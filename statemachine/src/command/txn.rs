@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{Revision, SessionId};
 use crate::keyspace::{KeyRange, Kv};
 
-/// What a client does with these keys, all at once: `then` if all comparisons hold, and else `otherwise`.
+/// An atomic transaction: runs `then` if all comparisons hold, or else `otherwise`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
     pub compares: Vec<Compare>,
@@ -14,8 +14,8 @@ pub struct Txn {
     pub otherwise: Vec<KeyOp>,
 }
 
-/// Holds if each key of the span stands in this relation to the operand. If there is none, it is judged as one with
-/// zeros and without a value.
+/// Holds if every key in the span has this relation to the operand. An empty span is treated as one key with zero
+/// metadata and no value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     pub span: KeyRange,
@@ -43,7 +43,7 @@ pub enum Operand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyOp {
     Get(KeyRange),
-    /// What is absent stays as it is.
+    /// Absent fields keep their values.
     Put {
         key: String,
         value: Option<Bytes>,
@@ -56,7 +56,7 @@ pub enum KeyOp {
 pub struct TxnReply {
     /// Whether the comparisons held.
     pub succeeded: bool,
-    /// Of the keys that were written, or else the newest one.
+    /// The revision of the writes, or the current revision if nothing was written.
     pub rev: Revision,
     /// For each operation the keys of its span, as they were before it.
     pub found: Vec<Vec<Kv>>,

@@ -1,5 +1,4 @@
-//! Invite adds an invitation, and forgets those that have ended. Accept uses one for a machine, which may repeat the
-//! call.
+//! Invite adds an invitation and drops expired ones. Accept redeems one for a machine, which may repeat the call.
 //!
 //! Refuses LIMIT, CONFLICT (a secret that another invitation has), INVITATION_REFUSED.
 

@@ -1,4 +1,4 @@
-//! SetPerson gives a role, CreateToken and RevokeToken change the tokens of people's programs.
+//! SetPerson assigns a role. CreateToken and RevokeToken manage access tokens.
 //!
 //! Refuses INVALID_SPEC, ROLE_NEEDED, CONFLICT (a name or secret that another token has), NOT_FOUND, LIMIT.
 
@@ -15,7 +15,7 @@ const MAX_TOKENS: usize = 10_000;
 const MAX_TOKENS_PER_USER: usize = 100;
 /// Longest name, in bytes.
 const MAX_NAME_BYTES: usize = 64;
-/// A token that has ended is kept for so long, so that its refusal can say when it ended.
+/// How long an expired token is kept, so that its rejection can state when it expired.
 const EXPIRED_TOKEN_RETENTION_MS: u64 = 30 * 24 * 3_600_000;
 
 pub(crate) fn set(state: &mut State, ctx: &Ctx<'_>, name: &str, role: Role) -> Result<Reply, Rejection> {
@@ -82,7 +82,7 @@ pub(crate) fn revoke_token(state: &mut State, ctx: &Ctx<'_>, name: &str) -> Resu
         let detail = format!("token {name:?} is {user}'s: {user} or an admin, such as {admin}, can revoke it");
         return Err(Rejection::new(Code::RoleNeeded, detail));
     }
-    // A machine where people log in could come back by the invitation that it has used.
+    // A login node could otherwise rejoin with the invitation that it has used.
     let machine = token.secret;
     state.meta.invitations.retain(|invitation| invitation.machine != Some(machine));
     state.forget_token(name);

@@ -53,9 +53,9 @@ pub(crate) fn split_licenses_from_devices(state: &State, spec: &mut JobSpec) -> 
     let Some(machines) = spec.shape.machines.as_mut().filter(|machines| !machines.devices.is_empty()) else {
         return Ok(());
     };
-    let asked = std::mem::take(&mut machines.devices);
+    let requested = std::mem::take(&mut machines.devices);
     let is_license = |(name, _): &(String, u32)| state.meta.licenses.contains_key(name);
-    let (licenses, devices): (Counts, Counts) = asked.into_iter().partition(is_license);
+    let (licenses, devices): (Counts, Counts) = requested.into_iter().partition(is_license);
     if let Some(name) = devices.keys().find(|name| !is_device(state, name)) {
         return Err(unknown(state, name));
     }
@@ -72,8 +72,8 @@ pub(crate) fn split_licenses_from_devices(state: &State, spec: &mut JobSpec) -> 
 fn unknown(state: &State, name: &str) -> Rejection {
     let of_machines = state.nodes.iter().flat_map(|(_, node)| node.value.devices.iter().map(|(of, _)| of));
     let known: BTreeSet<&str> = of_machines.chain(state.meta.licenses.keys().map(String::as_str)).collect();
-    let told: Vec<&str> = known.into_iter().take(MAX_LISTED_NAMES).collect();
-    let known = if told.is_empty() { "none".to_owned() } else { told.join(", ") };
+    let listed: Vec<&str> = known.into_iter().take(MAX_LISTED_NAMES).collect();
+    let known = if listed.is_empty() { "none".to_owned() } else { listed.join(", ") };
     let name = crate::text::clip(name);
     let detail = format!("{name:?} is neither a device of a machine nor a license; known: {known}");
     let cause = Cause::UnknownDevice { name };

@@ -1,4 +1,5 @@
-//! A partner's side of a loan: it takes or declines a job, lets its guest go, and files its end. `loans` has the rules.
+//! A partner's side of a loan: accepts or declines a job, stops its guest, and archives the result. `loans` has the
+//! rules.
 //!
 //! These commands refuse nothing: an offer that this cluster would refuse is declined with that reason.
 
@@ -15,7 +16,7 @@ use crate::record::*;
 use crate::state::State;
 use crate::text::clip;
 
-/// Results that are kept for one home, in case it is restored from a copy.
+/// Maximum results kept per home, in case it is restored from a backup.
 const MAX_FILED_RESULTS: usize = 20_000;
 
 pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intake: &Intake) {
@@ -26,8 +27,8 @@ pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intak
     }
     state.partners.update(name, |home| {
         home.refused = home.refused.max(intake.refuses);
-        if let Some(told) = intake.partners.clone() {
-            (home.partners, home.partners_upto) = told;
+        if let Some(reported) = intake.partners.clone() {
+            (home.partners, home.partners_upto) = reported;
         }
     });
     for (loan, wish) in &intake.wishes {
@@ -44,7 +45,8 @@ pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intak
     }
 }
 
-/// The guests of a partner's earlier lives start no more: the job may have had a later attempt that the new life does not know.
+/// After home was restored, its earlier guests start no more attempts: the job may have had a later attempt that the
+/// restored home does not know.
 pub(super) fn hear_life(state: &mut State, ctx: &mut Ctx<'_>, name: &String, life: Token) {
     let Some(home) = state.partners.get(name).filter(|home| life > home.life).map(|home| home.cluster) else { return };
     state.partners.update(name, |home| home.life = life);
@@ -165,7 +167,7 @@ pub(super) fn dismiss(state: &mut State, ctx: &mut Ctx<'_>, home: [u8; 16], why:
     }
 }
 
-/// Of a loan that went back without an attempt nothing is kept: it is among those that are refused for good.
+/// Archives a finished loan. One that returned without an attempt needs no record, since it is permanently refused.
 fn file(state: &mut State, key: GuestKey) {
     let is_kept = |guest: &Guest| !guest.has_gone_back() || guest.has_run() && state.meta.level >= 3;
     let Some(guest) = state.guests.remove(&key).filter(|guest| is_kept(guest)) else { return };

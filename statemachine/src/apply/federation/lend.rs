@@ -1,4 +1,5 @@
-//! Home's side of a loan: a job leaves, news of its guest come in, and the loan is over. `loans` has the rules.
+//! Home's side of a loan: lends a job, applies status updates for its guest, and closes the loan. `loans` has the
+//! rules.
 //!
 //! These commands refuse nothing: what no longer applies is left out, and the leader finds it out again from the state.
 
@@ -131,7 +132,7 @@ pub(super) fn learn(state: &mut State, ctx: &mut Ctx<'_>, name: &String, stateme
                 mirror(state, ctx, id, news, statement.now_ms);
             }
             let is_asking = state.jobs.get(&id).is_some_and(|job| job.value.holds.partners);
-            // A restored partner may know of fewer attempts than it had told.
+            // A restored partner may know of fewer attempts than it had reported.
             let is_of_last = known.is_none_or(|known| known.attempts <= news.stamp.attempts);
             match news.end.as_ref().map(|end| (end, end.outcome.filter(|_| is_of_last))) {
                 None => {}
@@ -143,7 +144,7 @@ pub(super) fn learn(state: &mut State, ctx: &mut Ctx<'_>, name: &String, stateme
     }
 }
 
-/// A restored home goes on with the loans that its copy lacks.
+/// Adopts the loans that are missing from a restored home's backup.
 fn adopt(state: &mut State, ctx: &mut Ctx<'_>, partner: ([u8; 16], &str), life: Token, holdings: &Holdings) {
     for (loan, id) in holdings.guests.iter().copied() {
         if !state.may_adopt(id, loan) {
@@ -168,7 +169,7 @@ fn adopt(state: &mut State, ctx: &mut Ctx<'_>, partner: ([u8; 16], &str), life: 
     stop_asking(state, ctx, partner.1);
 }
 
-/// When the last partner has told, or was written off, the jobs that may leave go on.
+/// Jobs that may be lent resume once the last partner has reported or been written off.
 pub(super) fn stop_asking(state: &mut State, ctx: &mut Ctx<'_>, name: &str) {
     let asking = &mut state.meta.federation.asking;
     if !asking.remove(name) || !asking.is_empty() {
@@ -268,7 +269,7 @@ fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &RemoteAttemp
     });
 }
 
-/// Closes the job's loan. An attempt whose end was not told is LOST.
+/// Closes the job's loan. An attempt whose end was not reported is LOST.
 pub(crate) fn close(state: &mut State, id: JobId, remark: &str) -> Option<Loan> {
     if let Some(used) = state.live_remote_use(&state.jobs.get(&id)?.value).filter(|_| state.meta.level >= 4) {
         state.charge_remote(id, &used);
@@ -314,7 +315,7 @@ fn finish(
     state.end_task(ctx, key, result);
 }
 
-/// The job waits at its old place again. Must run inside `change_job`.
+/// Requeues the job at its old position. Must run inside `change_job`.
 fn come_back(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, remark: &str) {
     let Some(loan) = close(state, id, remark) else { return };
     let last = state.tasks.get(&TaskKey::only(id)).and_then(|task| task.value.attempts.back()).map(|row| row.verdict);
@@ -339,7 +340,7 @@ pub(crate) fn end_if_due(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
     }
 }
 
-/// These loans are over without the partner's word.
+/// Ends these loans without the partner's confirmation.
 pub(super) fn take_back(state: &mut State, ctx: &mut Ctx<'_>, partner: [u8; 16], loans: &[Token], remark: &str) {
     for loan in loans {
         let Some(id) = state.index.loans.get(&(partner, *loan)).copied() else { continue };
@@ -347,7 +348,7 @@ pub(super) fn take_back(state: &mut State, ctx: &mut Ctx<'_>, partner: [u8; 16],
     }
 }
 
-/// After a restore, any job that may leave may have done so.
+/// Starts querying partners after a restore, since any eligible job may have been lent after the backup.
 pub(crate) fn begin_asking(state: &mut State, ctx: &mut Ctx<'_>) {
     let names: Vec<String> = state.partners.iter().map(|(name, _)| name.clone()).collect();
     let may_leave = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none() && job.value.spec.abroad().is_some());

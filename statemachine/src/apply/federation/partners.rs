@@ -20,7 +20,7 @@ use crate::text::clip;
 
 const MAX_INVITATIONS: usize = 128;
 const MAX_ADDRESS_BYTES: usize = 300;
-/// Prices of a cluster, and its data sets: both are in each summary.
+/// Maximum number of prices, and of data sets, since every summary carries both.
 const MAX_ADVERTISED_ITEMS: usize = 32;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, change: &Federate) -> Result<Reply, Rejection> {
@@ -72,7 +72,7 @@ fn leave(state: &mut State, name: &String) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// The partner stays: should it come back, it hears that its loans are over.
+/// Writes off a partner's loans. The partner stays registered, so that it learns of this if it returns.
 fn write_off(state: &mut State, ctx: &mut Ctx<'_>, name: &String) -> Result<(), Rejection> {
     match id_of(state, name) {
         Ok(partner) => {

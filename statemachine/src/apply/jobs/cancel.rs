@@ -55,7 +55,7 @@ pub(crate) fn sweep(state: &mut State, salt: u64, steps: u32) -> u32 {
         left -= 1;
         let next = state.sweep(&mut ctx, array).or_else(|| state.next_stopping(&mut ctx, array));
         let Some((id, array)) = next.zip(state.jobs.get(&array).map(|array| &array.value)) else { continue };
-        // Of several cancels of some tasks the array does not know which one reaches this task.
+        // After several partial cancellations, the array does not record which one covered this task.
         let of_some = || array.array()?.1.cancelled_by.last().copied();
         let stop = array.stop().unwrap_or_else(|| Stop { by: of_some().unwrap_or(array.user), rev: ctx.rev });
         let by = state.user_name(stop.by).to_owned();

@@ -20,7 +20,7 @@ use crate::state::State;
 
 /// Ranges of cancelled tasks that an array keeps, and ranges in one command.
 const MAX_CANCELLED_RANGES: usize = 64;
-/// Users that an array keeps as those who cancelled some of its tasks.
+/// Maximum number of cancelling users recorded per array.
 const MAX_CANCELLING_USERS: usize = 8;
 
 pub(crate) fn apply(
@@ -145,8 +145,8 @@ impl Progress {
 }
 
 impl Job {
-    /// For an array: the users of whom one cancelled a task that has no record of that. `alone`: the task was
-    /// cancelled, and not the whole array.
+    /// The users who may have cancelled an array task that has no record of its own. `alone` means that the task was
+    /// cancelled rather than the whole array.
     pub fn task_cancelled_by(&self, alone: bool) -> Vec<UserId> {
         match (self.stop(), self.array()) {
             (Some(stop), _) if !alone => vec![stop.by],

@@ -1,8 +1,8 @@
-//! Dependencies: a job may wait for other jobs, its parents, to end or to start. A child can only name existing jobs,
-//! so a submission closes no circle. An update may name newer jobs, and is searched for one.
+//! Dependencies: a job may wait for other jobs, its parents, to end or start. A submission can only name existing jobs,
+//! so it can't create a cycle. An update may name newer jobs, and is checked for cycles.
 //!
-//! When a parent starts or ends, a chore tells its children, one per step. A child whose last parent ended as required
-//! may start. A child whose parent ended otherwise is SKIPPED, which is an end that its own children are told of.
+//! When a parent starts or ends, background work notifies its children, one per step. A child may start once its last
+//! parent has ended as required. If a parent ends otherwise the child is SKIPPED, which propagates to its own children.
 //!
 //! A delay behind a start becomes a begin time of the child. From level 2 on a parent may be the task of an array that
 //! has not begun.
@@ -20,15 +20,15 @@ use crate::state::{Awaited, CalendarKind, State};
 
 /// Parents of one job: the bits of `Job::unmet`.
 pub(super) const MAX_PARENTS: usize = 64;
-/// Dependencies that an update follows in its search for a circle.
+/// Maximum dependencies that an update's cycle check follows.
 const MAX_CYCLE_SEARCH_STEPS: usize = 100_000;
-/// A wall clock that goes back by less only lengthens delays by as much, and is not worth a look at the whole calendar.
+/// Smaller backward steps of the wall clock only lengthen delays slightly, and are not worth a scan of the calendar.
 const CLOCK_STEP_TOLERANCE_MS: i64 = 1_000;
 
 /// The state of a parent as one of its children sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ParentStatus {
-    /// The parent has not come so far.
+    /// The parent has not reached the required state yet.
     Open,
     Met,
     Never,
@@ -67,7 +67,7 @@ pub(super) fn check_parents(state: &State, spec: &JobSpec) -> Result<Parents, Re
     Ok(parents)
 }
 
-/// The same for other parents of the job `id`, which waits. It is not skipped: such a parent is refused.
+/// Checks new parents for the waiting job `id`. A parent that would make it SKIPPED is rejected.
 pub(super) fn check_updated_parents(state: &State, id: JobId, spec: &JobSpec) -> Result<Parents, Rejection> {
     let conflict = |detail: String| Err(Rejection::new(Code::Conflict, detail));
     let parents = check_parents(state, spec)?;
@@ -177,7 +177,7 @@ pub(crate) fn follow_clock(state: &mut State, salt: u64, before_wall_ms: i64) {
     state.finish(ctx);
 }
 
-/// Tells the children of parents that have started or ended, at most `steps` of them. Returns the steps that are left.
+/// Notifies up to `steps` children of parents that have started or ended. Returns the remaining steps.
 pub(crate) fn resolve(state: &mut State, salt: u64, steps: u32) -> u32 {
     let mut left = steps;
     if state.index.ripe.is_empty() {

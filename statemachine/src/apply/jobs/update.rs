@@ -1,9 +1,9 @@
-//! UpdateJob: changes the name, time limit or queue position of a job that has not ended. The nodes of a running
-//! attempt are told. For an array this applies to tasks that start later. An array can also get another limit on
-//! its open tasks; a lower one ends none of them. `update_requirements` has the rest: what a waiting job asks for.
+//! UpdateJob: changes the name, time limit or queue position of an unfinished job, and notifies the nodes of a running
+//! attempt. For an array this applies to tasks that start later. An array's limit on open tasks can also change;
+//! lowering it ends none of them. `update_requirements` changes the resources that a waiting job requests.
 //!
-//! Starts of other jobs are planned by the limits of those that run. So in a secure cluster it takes an operator to
-//! give a running job more time, who may go beyond the tenant's longest limit.
+//! Planned starts depend on the time limits of running jobs. In a secure cluster, therefore, only an operator can
+//! extend a running job, and may exceed the tenant's maximum.
 //!
 //! Refuses NOT_FOUND, CONFLICT (the task of an array that has not started, or a limit that the running attempt has
 //! passed), ALREADY_ENDED, NOT_OWNER, ROLE_NEEDED; INVALID_SPEC for a limit above the tenant's or the longest, and for
@@ -61,7 +61,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
     let wall_ms = state.meta.wall_ms;
     let most_open = spec.array().map_or(0, |array| array.max_open(&state.meta.settings));
     state.change_job(ctx, id, |state, ctx| {
-        // The room that is kept for it was chosen for the former shape.
+        // The job's claim was made for its previous shape.
         if spec.shape != before.shape || spec.doublings() != before.doublings() {
             state.drop_claims_of(id);
         }
@@ -87,19 +87,20 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
     DONE
 }
 
-/// The time limit that the job gets if `asked_ms` is wanted. `lease`: it runs.
+/// The time limit that the job gets for a request of `requested_ms`. `lease` is set if the job is running.
 pub(crate) fn another_limit(
     state: &State,
     is_operator: bool,
     (id, job): (JobId, &Job),
     lease: Option<&Lease>,
-    asked_ms: u64,
+    requested_ms: u64,
 ) -> Result<u64, Rejection> {
-    if let Some(wrong) = submit::time_limit_error(asked_ms) {
+    if let Some(wrong) = submit::time_limit_error(requested_ms) {
         return Err(Rejection::new(Code::InvalidSpec, wrong));
     }
     let by_operator = lease.is_some() && is_operator;
-    let limit_ms = if by_operator { asked_ms } else { submit::time_limit(state, asked_ms, &job.spec, job.tenant)? };
+    let limit_ms =
+        if by_operator { requested_ms } else { submit::time_limit(state, requested_ms, &job.spec, job.tenant)? };
     let present_ms = job.spec.limit_ms;
     if limit_ms == present_ms {
         return Ok(limit_ms);
@@ -127,7 +128,7 @@ pub(crate) fn another_limit(
     Ok(limit_ms)
 }
 
-/// Changes what decides on the place among the jobs that wait.
+/// Updates the fields that determine the job's queue position.
 fn reorder(state: &State, tenant: TenantId, order: &NewOrder, spec: &mut JobSpec) -> Result<(), Rejection> {
     if order.priority.is_some() || order.class.is_some() {
         spec.priority = order.priority.unwrap_or(0);

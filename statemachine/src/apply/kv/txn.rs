@@ -1,7 +1,7 @@
 //! Txn: reads and writes clients' own keys. Each key changes at most once, since all changes share a revision.
 //!
-//! Refuses INVALID_SPEC (a key that can't be written, or changes twice), NOT_FOUND (something is to stay as it is of a
-//! key that is not there), SESSION_UNKNOWN, LIMIT. Emits the keys.
+//! Refuses INVALID_SPEC (a read-only key, or one that changes twice), NOT_FOUND (a put keeps a field of a missing key),
+//! SESSION_UNKNOWN, LIMIT. Emits the keys.
 
 use std::collections::BTreeSet;
 

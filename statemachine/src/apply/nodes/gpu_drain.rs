@@ -1,5 +1,5 @@
-//! GpuAdmin: takes one GPU out of service, with a reason, or back in. What runs on it runs on. While a GPU is out, what
-//! its machine tells of it counts only if it vanishes; back in, it counts as sound.
+//! GpuAdmin: drains one GPU, with a reason, or returns it to service as healthy. Running jobs continue. While the GPU
+//! is drained, its node's health reports are ignored unless it vanishes.
 //!
 //! Refuses NOT_FOUND (node, GPU). Emits the node.
 

@@ -1,4 +1,4 @@
-//! SetPartition: a named selection of machines, or its end.
+//! SetPartition: defines or removes a named set of nodes.
 //!
 //! SetPartition refuses INVALID_SPEC, LIMIT and NOT_FOUND (there is no such partition to remove). It changes no key,
 //! and no job: a job has the constraint and the limit with which it was submitted.

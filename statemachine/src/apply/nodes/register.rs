@@ -45,7 +45,7 @@ const MAX_LABELS: usize = 32;
 const MAX_LABEL_BYTES: usize = 128;
 /// Types of devices on one machine.
 const MAX_DEVICE_TYPES: usize = 16;
-/// What a machine may tell of its limits: so many resources, in words of so many bytes.
+/// Bounds on a node's report of how it enforces limits: the number of resources, and bytes per string.
 const MAX_ENFORCED_RESOURCES: usize = 8;
 const MAX_ENFORCED_BYTES: usize = 32;
 /// Reasons of GPUs that are gone without a fault.
@@ -292,8 +292,8 @@ impl Slots {
         let same_boot = node.is_some_and(|node| node.boot_id == register.boot_id);
         let listed = |place: usize| {
             let facts = register.gpus[place].clone();
-            // A quarantine outlasts the agent's restart. Only a boot or a health command ends it, and the agent is not
-            // told of the latter.
+            // A quarantine survives an agent restart. Only a reboot or a health command ends it, and the agent is not
+            // notified of the latter.
             let known = old.iter().find(|gpu| same_boot && gpu.uuid == facts.uuid);
             let kept = known.and_then(|gpu| kept(state, gpu, &facts));
             SlotGpu::Listed { place, facts, kept }
@@ -542,7 +542,7 @@ fn keep(state: &mut State, token: Token, node: NodeId, started: bool) {
     report::advance_part(state, token, node, to);
 }
 
-/// An attempt of a copy must not start after the restore: the old cluster may have run a later one.
+/// Gives up an unstarted attempt from the backup, because the old cluster may have run a later one.
 fn give_up_restored(state: &mut State, ctx: &mut Ctx<'_>, token: Token) {
     let is_starting = state.leases.get(&token).is_some_and(|lease| lease.value.started_ms.is_none());
     if state.meta.level >= 2 && token.generation() < state.meta.generation && is_starting {

@@ -1,6 +1,5 @@
-//! What a machine takes along to another name, from feature level 2 on: a drain, its reservations, the GPUs that an
-//! operator took out, and, until it boots, the faults of its GPUs. It is a part of the registration, so that no job is
-//! placed in between.
+//! State that follows a renamed node, from feature level 2 on: its drain, reservations, drained GPUs and, until it
+//! reboots, GPU faults. This is part of registration, so that no job is placed in between.
 
 use crate::apply::restore;
 use crate::command::RegisterNode;
@@ -21,7 +20,7 @@ pub(crate) fn former(state: &State, register: &RegisterNode, known: Option<NodeI
 
 pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
     let admin = restore::heard(former.admin.clone());
-    // The agent tells anew what it finds wrong itself.
+    // The agent reports problems that it detects itself again, so those are not carried over.
     if matches!(&admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason)) && !admin.is_shut_out() {
         state.set_admin(id, admin);
     }
