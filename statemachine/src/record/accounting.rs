@@ -10,7 +10,7 @@ use crate::encoding::extension::Extension;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 
-/// Waits are counted up to each of these. A tenant's promise names one of them, so the share that kept it is exact.
+/// Upper bounds of the wait histogram's buckets. A wait objective must use one of them, so its attainment is exact.
 pub const WAIT_BOUNDS_MS: [u64; 17] = [
     10_000,
     30_000,
@@ -55,11 +55,11 @@ pub struct Account {
 pub struct ResourceTime {
     /// See `Lease::gpu_ms`.
     pub held_ms: u64,
-    /// Of that, the time of attempts whose agents told how busy the GPUs were.
+    /// The portion of that time for which agents reported GPU utilization.
     pub measured_ms: u64,
-    /// Of that, the time in which a kernel ran.
+    /// The portion of `measured_ms` in which a kernel ran.
     pub busy_ms: u64,
-    /// Of the held time, work that has to be done again through no fault of its job.
+    /// The portion of `held_ms` that must be redone through no fault of the job.
     pub lost_ms: u64,
     pub core_ms: u64,
     /// Jobs that ended with an attempt, in the order of `TaskOutcome::ALL`.
@@ -88,7 +88,7 @@ pub struct WaitObjective {
     pub share_ppm: u32,
 }
 
-/// Counters of a top tenant and of those below it, which only grow.
+/// Monotonic counters for a top-level tenant and its descendants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
     /// An array is one job, here and in `ended`.
@@ -133,7 +133,7 @@ impl Sum for Waits {
 }
 
 impl ResourceTime {
-    /// No part is more than its whole.
+    /// Whether no portion exceeds its total.
     pub fn adds_up(&self) -> bool {
         self.busy_ms <= self.measured_ms && self.measured_ms <= self.held_ms && self.lost_ms <= self.held_ms
     }

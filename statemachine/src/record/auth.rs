@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a person may do: all that the roles before it may, and more.
+/// A user's permissions. Each role includes those before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
     #[default]
@@ -36,16 +36,16 @@ pub struct Person {
     pub role: Role,
 }
 
-/// Lets a program call as a person.
+/// Lets a program authenticate as a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessToken {
     /// [`ACCOUNTS`](crate::auth::rbac::ACCOUNTS) for a machine that vouches for its accounts.
     pub user: String,
     /// SHA-256 of the token's secret, or of the machine's public key.
     pub secret: [u8; 32],
-    /// The person's own role counts where it is lower.
+    /// The token's role, capped by its user's own.
     pub role: Role,
-    /// Cluster time from which on it is refused.
+    /// Cluster time at which the token expires.
     pub ends_ms: u64,
 }
 
@@ -56,7 +56,7 @@ pub struct Invitation {
     pub secret: [u8; 32],
     /// For a replica; otherwise for a machine that runs jobs.
     pub replica: bool,
-    /// Cluster time from which on it is refused.
+    /// Cluster time at which the invitation expires.
     pub ends_ms: u64,
     /// SHA-256 of the public key of the machine that used it.
     pub machine: Option<[u8; 32]>,

@@ -1,4 +1,4 @@
-//! Jobs that go from their home to a partner cluster: what each of the two keeps of a loan. `loans` has the rules.
+//! The records that home and partner keep of a lent job. `loans` has the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ pub struct FederationPolicy {
     pub max_price: Option<u32>,
     /// MiB of each data set that the job has to copy where a cluster lacks it.
     pub data: BTreeMap<String, u64>,
-    /// Home takes the job back from a partner that was silent for so long; 0 = never.
+    /// Home takes the job back once the partner has been unreachable for this long; 0 = never.
     pub return_after_ms: u64,
 }
 
@@ -33,33 +33,33 @@ impl FederationPolicy {
     }
 }
 
-/// What home keeps of a job that may leave.
+/// Home's record of a job that may be lent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lending {
     /// While it is open, the job has the hold `away`.
     pub loan: Option<Loan>,
     /// The id of its newest loan.
     pub newest: Token,
-    /// Loans that a partner had taken, and that came back.
+    /// Number of loans that a partner accepted and later returned.
     pub moves: u16,
     /// Its attempts in all partners.
     pub attempts: u32,
-    /// This parent did not end as required, while the job could not be ended.
+    /// A parent whose dependency failed at a time when the job could not be ended.
     pub skipped_by: Option<JobId>,
-    /// How its last loan ended, if no attempt tells it.
+    /// How the last loan ended, if no attempt records that.
     pub remark: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loan {
-    /// A token of home's. The n-th attempt of the guest has the n-th behind it.
+    /// A token issued by home. The guest's n-th attempt uses this token plus n.
     pub id: Token,
     pub partner: [u8; 16],
     /// The partner's name.
     pub cluster: String,
-    /// The partner's life when the loan was made: no later one takes it.
+    /// The partner's `Federation::life` when the loan was made. After a restore, the partner does not accept the loan.
     pub to_life: Token,
-    /// The partner takes the job only if it starts within so long; `None` = whenever it starts.
+    /// The partner accepts the job only if it can start within this time; `None` = no deadline.
     pub within_ms: Option<u64>,
     pub lent_wall_ms: i64,
     /// Cluster time since which the guest has no attempt.
@@ -68,11 +68,11 @@ pub struct Loan {
     pub attempts_before: u32,
     /// A user has sent the job back to the queue.
     pub is_recalled: bool,
-    /// How far the guest has come; `None` = the partner has not answered the offer.
+    /// The guest's last reported version; `None` = the partner has not answered the offer.
     pub seen: Option<GuestVersion>,
     /// The guest's id in the partner; 0 before that answer.
     pub guest: JobId,
-    /// The attempt that has machines, in home's real time.
+    /// The attempt that currently holds a lease, with timestamps in home's real time.
     pub live: Option<RemoteAttempt>,
     /// What the job was charged for the guest so far.
     pub retries: u16,
@@ -91,7 +91,7 @@ impl Loan {
     }
 }
 
-/// Grows with each change of a guest that its home is told of.
+/// Increases with each change to a guest that is reported to its home.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct GuestVersion {
     pub attempts: u32,
@@ -100,12 +100,12 @@ pub struct GuestVersion {
     pub checkpoint_ms: u64,
 }
 
-/// Of the newest attempt.
+/// The progress of a guest's newest attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Stage {
     Starting,
     Running,
-    /// Also before the first one.
+    /// Also the stage before the first attempt.
     #[default]
     Over,
 }
@@ -117,12 +117,12 @@ pub struct RemoteAttempt {
     pub attempt: u32,
     /// Its lease in the partner.
     pub lease: Token,
-    /// Their names, with the slots of its GPUs while it holds them.
+    /// Node names, with the GPU slots while the attempt holds them.
     pub machines: Vec<(String, Vec<u8>)>,
     pub granted_ms: u64,
     pub started_ms: Option<u64>,
     pub ended_ms: u64,
-    /// `None` while it has machines.
+    /// `None` while the attempt holds its lease.
     pub verdict: Option<VerdictKind>,
     pub exit: Option<Exit>,
     pub text: String,
@@ -141,7 +141,7 @@ pub struct GuestLocation {
     pub machines: Vec<String>,
 }
 
-/// What a guest has from its home.
+/// The details that a guest receives from its home.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     pub home: [u8; 16],
@@ -151,20 +151,20 @@ pub struct Origin {
     pub job: JobId,
     pub loan: Token,
     pub attempts_before: u32,
-    /// For the task of an array: that array, the index, and the line that the task is about.
+    /// For an array task: the array, the index and the task's input item.
     pub task: Option<(JobId, u32, String)>,
     pub return_after_ms: u64,
     /// Cluster time by which it was promised to start.
     pub promised_ms: Option<u64>,
-    /// A person of this cluster has cancelled it, which is its result.
+    /// A user of this cluster cancelled the guest, which becomes the job's result.
     pub is_cancelled: bool,
 }
 
-/// Sorts the loans of one home that are still under way before those that are filed.
+/// Sorts a home's active loans before its archived (filed) ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GuestKey {
     pub home: [u8; 16],
-    /// Home needs it no more, unless it is restored from a copy.
+    /// Archived: home needs the record again only if it is restored from a backup.
     pub is_filed: bool,
     pub loan: Token,
 }
@@ -176,7 +176,7 @@ pub struct Guest {
     /// 0 = the offer was declined.
     pub job: JobId,
     pub wish: Wish,
-    /// Why it has to go, beyond `Wish::Keep`.
+    /// The reason for any wish other than `Wish::Keep`.
     pub why: String,
     /// Set when its job has ended.
     pub last: Option<GuestStatus>,
@@ -184,18 +184,18 @@ pub struct Guest {
     pub at_ms: u64,
 }
 
-/// What is to become of a guest. A later one takes the place of an earlier one.
+/// The requested action for a guest. Later variants override earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Wish {
     Keep,
-    /// An attempt that has machines goes on, and no other one starts.
+    /// The current attempt continues, but no new one starts.
     Return,
-    /// That attempt ends as PREEMPTED.
+    /// The current attempt ends as PREEMPTED.
     Requeue,
     Cancel,
 }
 
-/// What a partner tells of a guest, in its own real time.
+/// A partner's report on a guest, with timestamps in the partner's real time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestStatus {
     pub loan: Token,

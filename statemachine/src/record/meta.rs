@@ -1,4 +1,4 @@
-//! The one record of the whole cluster.
+//! The cluster-wide metadata record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,11 +63,10 @@ pub struct Meta {
     pub leaps: Vec<Leap>,
     #[serde(with = "Extension::<25>")]
     pub invitations: Vec<Invitation>,
-    /// For how long cluster time has stood still in all, by wall clocks: each time from the last entry of one leader to
-    /// the beginning of the next.
+    /// Total wall time for which cluster time was paused, between one leader's last entry and the next leader's start.
     #[serde(with = "Extension::<39>")]
     pub paused_ms: u64,
-    /// A new leader has begun, and none of its entries has told the time yet.
+    /// A new leader has taken over, and none of its entries has carried a timestamp yet.
     #[serde(with = "Extension::<40>")]
     pub resumes: bool,
     /// By name.
@@ -118,7 +117,7 @@ impl Meta {
         }
     }
 
-    /// Moves the clocks on to those of an entry, or to the present.
+    /// Advances the clocks to an entry's timestamps, or to the present.
     pub fn move_on(&mut self, clock_ms: u64, wall_ms: i64) {
         self.paused_ms = self.paused_at(clock_ms, wall_ms);
         self.resumes = false;
@@ -126,18 +125,18 @@ impl Meta {
         self.wall_ms = wall_ms;
     }
 
-    /// Real time in ms: cluster time and its pauses. Attempts and use are timed by it. Nothing may end by it, since it
-    /// depends on wall clocks.
+    /// Real time in ms: cluster time plus its pauses. Used to measure attempts and usage, but never for expiry, because
+    /// it depends on wall clocks.
     pub fn real_ms(&self) -> u64 {
         self.clock_ms.saturating_add(self.paused_ms)
     }
 
-    /// The same when the clocks show this.
+    /// Real time at the given clock readings.
     pub fn real_at(&self, clock_ms: u64, wall_ms: i64) -> u64 {
         self.clock_ms.max(clock_ms).saturating_add(self.paused_at(clock_ms, wall_ms))
     }
 
-    /// `paused_ms` when the clocks show this. If the wall clock leaps while a leader writes, that is no pause.
+    /// `paused_ms` at the given clock readings. A wall clock jump under an active leader does not count as a pause.
     fn paused_at(&self, clock_ms: u64, wall_ms: i64) -> u64 {
         if !self.resumes {
             return self.paused_ms;

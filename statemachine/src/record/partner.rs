@@ -1,4 +1,4 @@
-//! A cluster among others: its own name, and its partners.
+//! Federation records: this cluster's identity and its partners.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,20 +7,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Token;
 
-/// What a cluster has of its own in a federation.
+/// This cluster's own federation settings and state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Federation {
-    /// By which partners know this cluster; empty = it has none yet.
+    /// The name by which partners know this cluster; empty = not set yet.
     pub name: String,
     pub region: String,
     pub invitations: Vec<PartnerInvitation>,
-    /// Of a GPU hour for partners, in hundredths, by GPU type.
+    /// The price that partners pay per GPU hour, in hundredths, by GPU type.
     pub prices: BTreeMap<String, u32>,
     /// Names of the data sets that its machines have.
     pub data: BTreeSet<String>,
     /// The token counter at its last restore from a backup: it grows with each one.
     pub life: Token,
-    /// Clusters that have not said since then which of its jobs they have.
+    /// Clusters that have not reported, since the restore, which of this cluster's jobs they hold.
     pub asking: BTreeSet<String>,
     /// The longest lease of those jobs.
     pub asking_lease_ms: u64,
@@ -30,7 +30,7 @@ pub struct Federation {
 pub struct PartnerInvitation {
     /// SHA-256 of the secret.
     pub secret: [u8; 32],
-    /// Cluster time from which on it is refused.
+    /// Cluster time at which the invitation expires.
     pub ends_ms: u64,
     /// The id of the cluster that used it. That cluster may use it again until it has been heard.
     pub used_by: Option<[u8; 16]>,
@@ -44,17 +44,17 @@ pub struct Partner {
     /// What the admin typed to join it, such as the address of a load balancer; empty if this cluster invited it.
     pub given: Vec<String>,
     pub place: PartnerEndpoints,
-    /// How its jobs run here; `None` = none does.
+    /// How the partner's jobs run here; `None` = they are not accepted.
     pub hosting: Option<Hosting>,
     /// Nothing new is lent either way, and it is removed once no loan is open.
     pub is_leaving: bool,
-    /// The newest one that was heard.
+    /// The highest `Federation::life` received from the partner.
     pub life: Token,
-    /// Its loans up to this one get no guest any more.
+    /// The partner's loans up to this ID can no longer create a guest.
     pub refused: Token,
     /// The names of its own partners, kept for the case that it is restored.
     pub partners: Vec<String>,
-    /// Its newest token when it told them: an older ledger, which may lack a name, changes nothing.
+    /// The partner's newest token when it reported its partners. An older ledger may lack a name, so it is ignored.
     pub partners_upto: Token,
 }
 
@@ -64,7 +64,7 @@ impl Partner {
         Self { cluster, key, given, place, hosting: None, is_leaving: false, life, refused, partners, partners_upto }
     }
 
-    /// How a new job of the partner with this name would run here, or what that partner is told.
+    /// How a new job of the named partner would run here, or the reason for rejecting it.
     pub fn hosting(&self, name: &str) -> Result<&Hosting, String> {
         match &self.hosting {
             _ if self.is_leaving => Err(format!("it ends its partnership with {name}")),
@@ -81,16 +81,16 @@ pub struct Hosting {
     pub tenant: String,
 }
 
-/// Where a partner is, as it tells itself.
+/// The endpoints that a partner advertises.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartnerEndpoints {
-    /// Of its replicas, for clients.
+    /// Client addresses of the partner's replicas.
     pub addresses: Vec<String>,
     /// The fingerprint of its CA; empty if it is an open cluster.
     pub ca: String,
 }
 
-/// The secret that two partners show each other in each call.
+/// The shared secret that authenticates calls between two partners.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PairKey(pub [u8; 16]);
 

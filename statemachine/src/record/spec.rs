@@ -59,7 +59,7 @@ pub struct JobOptions {
     /// The job that this one runs again, whole or in part; 0 = none.
     #[serde(with = "Extension::<71>")]
     pub again_of: JobId,
-    /// The clusters that the job may run in; `None` = its own alone.
+    /// The clusters that the job may run in; `None` = only its own.
     #[serde(with = "Extension::<94>")]
     pub abroad: Option<Box<FederationPolicy>>,
     /// The job fails instead of restarting after a preemption, a lost node or a GPU fault.
@@ -88,7 +88,7 @@ pub struct SpecChange {
     pub former_limit_ms: u64,
 }
 
-/// The highest `nice`, and its opposite the lowest.
+/// The largest absolute value of `nice`.
 pub const MAX_NICE: i16 = 10_000;
 /// Longest time limit of an attempt: ten years.
 pub(crate) const MAX_LIMIT_MS: u64 = 10 * 365 * 24 * 3_600_000;
@@ -110,7 +110,8 @@ pub enum AfterKind {
     NotOk,
     /// For arrays, task by task: the parent's task of the same index SUCCEEDED. For a plain parent the same as `Ok`.
     Corr,
-    /// So long ago the parent got its first machines, or ended without; of an array all tasks. Needs feature level 2.
+    /// `delay_ms` has passed since the parent (every task, for an array) got its first lease or ended without one.
+    /// Needs feature level 2.
     Started { delay_ms: u64 },
 }
 
@@ -323,7 +324,7 @@ pub struct Body {
     pub no_rank_variables: bool,
     #[serde(with = "Extension::<64>")]
     pub container: Container,
-    /// What few jobs have.
+    /// Rarely used fields.
     #[serde(with = "Extension::<66>")]
     pub attached: Option<Box<Attachments>>,
     /// Rank 0 has a terminal.
@@ -396,15 +397,15 @@ impl Body {
 pub struct Container {
     /// Its image, such as `docker.io/library/debian:12`; empty = no container.
     pub image: String,
-    /// What it shows of the machine, beside the job's working directory.
+    /// Host paths to mount in addition to the job's working directory.
     pub mounts: Vec<Mount>,
     /// Directory in the container in which the ranks start; empty = the job's working directory.
     pub workdir: String,
-    /// Variables that go before those of the image.
+    /// Variables that override the image's.
     pub env: BTreeMap<String, String>,
 }
 
-/// A file or directory of the machine, and where the container shows it.
+/// A host file or directory, and its mount point in the container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
     pub source: String,
@@ -412,8 +413,8 @@ pub struct Mount {
     pub read_only: bool,
 }
 
-/// Each body that is encoded compares its container with the default. Two empty strings must not reach `memcmp`: with AVX-512
-/// it reads at their address, which is not mapped, and the processor takes as long for that as for thirty other calls.
+/// Avoids calling `memcmp` on two empty strings: with AVX-512 it reads their unmapped address, which costs as much as
+/// thirty normal calls. This matters because encoding a body always compares its container with the default.
 impl PartialEq for Container {
     fn eq(&self, other: &Self) -> bool {
         let Self { image, mounts, workdir, env } = self;

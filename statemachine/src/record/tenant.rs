@@ -63,7 +63,8 @@ pub struct Policy {
     /// People who may submit to this tenant and to those below it, beside its owners, in a secure cluster; empty = all.
     #[serde(with = "Extension::<37>")]
     pub members: Vec<String>,
-    /// How soon the jobs of this tenant and of those below it are to start. It is measured, and changes no order.
+    /// Target wait time for jobs of this tenant and its descendants. It is only measured, and does not affect
+    /// scheduling.
     #[serde(with = "Extension::<75>")]
     pub promise: WaitObjective,
     /// GPU time that this tenant and its descendants may use per calendar month.
@@ -102,7 +103,7 @@ impl Policy {
         self.guaranteed.get(&gpu_type).copied().map(to_milli)
     }
 
-    /// Something limits what the tenant may use.
+    /// Whether any limit applies to the tenant's usage.
     pub fn is_bounded(&self) -> bool {
         self.limit != Ceiling::default() || !self.may_borrow
     }

@@ -1,4 +1,4 @@
-//! Arrays: their tasks, and how far they are. `array` has the rules.
+//! Job arrays and their progress. `array` has the rules.
 
 use std::collections::BTreeMap;
 
@@ -78,7 +78,7 @@ pub struct Progress {
     pub queued: Revision,
     /// Set if its tasks wait for the tasks of the same index in other arrays.
     pub paced: Option<DependencyProgress>,
-    /// Tasks that were cancelled before they began, by number: ranges with both ends, ascending and apart.
+    /// Numbers of tasks cancelled before they began, as inclusive, ascending, disjoint ranges.
     #[serde(with = "Extension::<26>")]
     pub cancelled: Vec<(u32, u32)>,
     /// Tasks that have begun, and that a cancel of some tasks has not reached yet.

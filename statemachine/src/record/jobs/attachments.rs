@@ -1,4 +1,4 @@
-//! What comes with a job's command from files of its user, and the files that take its output.
+//! A job's attached script and array inputs, and its output files.
 
 use std::collections::BTreeSet;
 
@@ -11,20 +11,20 @@ use crate::encoding::extension::Extension;
 pub struct Attachments {
     /// A script whose path on the machine replaces the first word of the command, which is its name; empty = none.
     pub script: String,
-    /// What the tasks of an array are about: a line for each index from 0 on; empty = none.
+    /// Inputs of an array's tasks: one line per index, from 0; empty = none.
     pub items: String,
     /// The items are JSON, not words as in a shell.
     pub json_items: bool,
     /// Patterns of absolute paths: files of the user that take the output of ranks; empty = the log takes it.
     pub stdout: String,
     pub stderr: String,
-    /// The first attempt adds to these files, too.
+    /// Even the first attempt appends to the output files.
     pub appends: bool,
     /// The name that the job's processes find in their environment; empty = the job's name.
     pub known_as: String,
     /// The command runs as rank 0 alone, and the job ends with it; the other ranks hold their machines for its steps.
     pub once: bool,
-    /// The job's processes find Slurm's variables, too.
+    /// Also sets Slurm's environment variables.
     pub slurm: bool,
     #[serde(with = "Extension::<91>")]
     pub mail: Mail,
@@ -40,7 +40,7 @@ pub struct Mail {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum MailType {
-    /// The job got its first machines.
+    /// The job got its first lease.
     Begin,
     /// It ended in any way.
     End,
@@ -57,7 +57,7 @@ impl Attachments {
         [script, items, stdout, stderr, known_as, &mail.to].iter().map(|text| text.len()).sum()
     }
 
-    /// What the task with this index is about.
+    /// The input item of the task with this index.
     pub fn item(&self, index: u32) -> Option<&str> {
         self.items.split('\n').nth(usize::try_from(index).ok()?).filter(|item| !item.is_empty())
     }

@@ -41,7 +41,7 @@ pub struct JobExtras {
     /// When its last hold before its first start ended; 0 = it had none.
     #[serde(with = "Extension::<78>")]
     pub eligible_wall_ms: i64,
-    /// The job does not start before this wall time, by the delays behind the starts of its parents; 0 = it has none.
+    /// Earliest start (wall time) imposed by delays after its parents' starts; 0 = none.
     #[serde(with = "Extension::<89>")]
     pub delayed_wall_ms: i64,
     /// If the job asks for mail at its begin: the token of its first grant, for an array of any task's.
@@ -70,7 +70,7 @@ impl Job {
         self.rare.as_ref()?.stop
     }
 
-    /// From when on nothing but the queue kept it from its first start.
+    /// Wall time at which the job became eligible for its first start.
     pub fn eligible_wall_ms(&self) -> i64 {
         self.rare.as_ref().map(|rare| rare.eligible_wall_ms).filter(|ms| *ms != 0).unwrap_or(self.submitted_wall_ms)
     }
@@ -112,7 +112,7 @@ impl Job {
         self.rare.get_or_insert_default().lending.get_or_insert_default()
     }
 
-    /// The open one.
+    /// The job's open loan, if any.
     pub fn loan(&self) -> Option<&Loan> {
         self.lending()?.loan.as_ref()
     }
@@ -145,7 +145,7 @@ pub struct Holds {
     /// The job is lent to a partner cluster.
     #[serde(with = "Extension::<97>")]
     pub away: bool,
-    /// The job may run in other clusters alone.
+    /// The job may run only in other clusters.
     #[serde(with = "Extension::<98>")]
     pub elsewhere: bool,
     /// The cluster was restored from a backup, and a partner has not yet said whether it has the job.

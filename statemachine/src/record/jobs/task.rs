@@ -93,16 +93,16 @@ impl AttemptCounts {
     }
 }
 
-/// What a task has had so far, for its turn.
+/// A task's usage so far, counted against its time slice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimeSliceUsage {
     /// GPU time and run time of the attempts that ended.
     pub gpu_ms: u64,
     pub run_ms: u64,
-    /// Whether that was a whole turn, by the policy at the end of the last attempt: a later change of the policy moves
-    /// no job in the queue.
+    /// Whether the time slice was used up, by the policy when the last attempt ended. Stored so that a later policy
+    /// change does not reorder the queue.
     pub turn: bool,
-    /// Attempts that ended for another job's turn.
+    /// Attempts preempted by time slicing.
     pub given: u16,
 }
 
@@ -119,7 +119,7 @@ pub struct AttemptRow {
     pub ended_ms: u64,
     /// The verdict's text for users; empty where the kind says it all.
     pub text: String,
-    /// The job that this attempt made room for.
+    /// The job that preempted this attempt.
     pub preemptor: Option<JobId>,
     /// For PREEMPTED: GPU-milliseconds of work since the attempt's newest checkpoint, or since its start.
     pub lost_gpu_ms: u64,

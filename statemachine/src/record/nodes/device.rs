@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// How many of each type of device, or of each license. None is 0.
+/// Counts by device type or license name. Contains no zeros.
 pub type Counts = BTreeMap<String, u32>;
 
-/// Devices of one machine, by type: a bit for each number from 0. A type without a device is left out.
+/// A node's devices: a bit mask of device indices per type. Types without devices are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Devices(BTreeMap<String, u64>);
 
@@ -47,7 +47,7 @@ impl Devices {
         });
     }
 
-    /// Those that are in both.
+    /// The intersection of the two sets.
     pub fn common(&self, other: &Self) -> Self {
         self.iter().map(|(of, bits)| (of.to_owned(), bits & other.of_type(of))).collect()
     }
@@ -59,8 +59,7 @@ impl FromIterator<(String, u64)> for Devices {
     }
 }
 
-/// Which devices of one machine are linked, by type: groups, each with a bit for each of its devices. A device is in
-/// one group at most. Devices of a type that is left out count as equal.
+/// A node's linked devices: disjoint groups per type, each a bit mask. Devices of an omitted type are interchangeable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceLinks(BTreeMap<String, Vec<u64>>);
 
@@ -75,7 +74,7 @@ impl DeviceLinks {
         self.0.get(of).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether each group has two or more of these devices, and none of another group.
+    /// Whether the groups are disjoint and each consists of at least two of `devices`.
     pub fn are_groups_of(&self, devices: &Devices) -> bool {
         self.iter().all(|(of, groups)| {
             let rest = |left: u64, group: &u64| (group.count_ones() > 1 && group & !left == 0).then_some(left & !group);
@@ -83,7 +82,7 @@ impl DeviceLinks {
         })
     }
 
-    /// For each type with groups, the most of these devices that one group has; 1 at least.
+    /// For each type with groups, the largest number of `devices` in one group; at least 1.
     pub fn most_of(&self, devices: &Devices) -> Counts {
         let most = |(of, groups): (&str, &[u64])| {
             let counts = groups.iter().map(|group| (group & devices.of_type(of)).count_ones());
@@ -93,7 +92,7 @@ impl DeviceLinks {
     }
 }
 
-/// Of groups, each with its type.
+/// Collects (device type, group mask) pairs.
 impl FromIterator<(String, u64)> for DeviceLinks {
     fn from_iter<T: IntoIterator<Item = (String, u64)>>(each: T) -> Self {
         let mut linked = Self::default();
@@ -104,7 +103,7 @@ impl FromIterator<(String, u64)> for DeviceLinks {
     }
 }
 
-/// A license of the cluster: a number of jobs, or of their shares, that may use something at a time.
+/// A cluster-wide counted resource that jobs hold while they run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct License {
     pub count: u32,

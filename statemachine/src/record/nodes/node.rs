@@ -1,4 +1,4 @@
-//! Machines: their GPUs and links, and what of them is free.
+//! Nodes: their GPUs, links and free resources.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,20 +35,20 @@ pub struct Node {
     pub launch_fails: Vec<JobId>,
     pub labels: BTreeMap<String, String>,
     pub registered_clock_ms: u64,
-    /// For want of which the agent has refused jobs since it registered: accounts of users by their names, and things
-    /// as the agent calls them.
+    /// Missing prerequisites for which the agent has rejected jobs since it registered: user names for accounts, and
+    /// the agent's own names for the rest.
     #[serde(with = "Extension::<31>")]
     pub lacks: BTreeSet<String>,
-    /// The key of the machine that may speak for this node.
+    /// The key of the machine that is authorized to act as this node.
     #[serde(with = "Extension::<34>")]
     pub key: MachineKey,
-    /// What holds jobs to their memory, cores and devices there, in the words of its agent; empty = not told.
+    /// The agent's description of how it enforces memory, core and device limits; empty = not reported.
     #[serde(with = "Extension::<50>")]
     pub enforced: BTreeMap<String, String>,
     /// GPUs that an operator took out of service, and why. It outlasts boots, and the absence of the GPU.
     #[serde(with = "Extension::<52>")]
     pub withheld: BTreeMap<GpuUuid, String>,
-    /// Its devices beside the GPUs.
+    /// Devices other than GPUs.
     #[serde(with = "Extension::<55>")]
     pub devices: Devices,
     /// Which of these are linked.
@@ -98,7 +98,7 @@ pub struct Probation {
     pub awaits_return: bool,
 }
 
-/// A machine that was removed from a secure cluster. It is kept for good, since certificates never end.
+/// A machine removed from a secure cluster. The record is permanent, because certificates never expire.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedMachine {
     pub name: String,
@@ -129,7 +129,7 @@ impl Node {
         !self.epoch.is_multiple_of(Self::LIFE)
     }
 
-    /// Puts an operator's word on a GPU before what the machine tells of it. Call this after each change of the GPUs.
+    /// Overrides reported GPU health with the operators' drains. Call this after every change to the GPUs.
     pub(crate) fn withhold(&mut self) {
         let name = &self.name;
         for (slot, gpu) in self.gpus.iter_mut().enumerate().filter(|(_, gpu)| gpu.is_present()) {
@@ -157,7 +157,7 @@ pub enum NodeAdmin {
 }
 
 impl NodeAdmin {
-    /// The cluster refuses the machine's certificate, and no operator's word alone brings it back.
+    /// Whether the machine's certificate is revoked, so that resuming the node is not enough to bring it back.
     pub fn is_shut_out(&self) -> bool {
         matches!(self, NodeAdmin::Out { reason, .. } if reason == SHUT_OUT)
     }
@@ -181,7 +181,7 @@ impl Gpu {
         self.health != GpuHealth::Gone
     }
 
-    /// The driver reported a fault: a reboot ends this, or an operator's word that the GPU is sound.
+    /// Whether the driver reported a fault, which only a reboot or an operator clears.
     pub fn is_faulty(&self) -> bool {
         self.health == GpuHealth::Quarantined || self.health == GpuHealth::DrainWhenIdle && self.xid != 0
     }

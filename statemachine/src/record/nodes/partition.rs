@@ -1,10 +1,10 @@
-//! Named selections of machines, as people know them from Slurm.
+//! Partitions: named sets of nodes, as in Slurm.
 
 use serde::{Deserialize, Serialize};
 
 use super::selector::Constraint;
 
-/// Machines under a name, with limits for jobs that name it. Clients apply both to what they submit.
+/// A node constraint and time limits, which clients apply to jobs that they submit to the partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Partition {
     /// Empty = all machines.
@@ -13,6 +13,6 @@ pub struct Partition {
     pub default_limit_ms: u64,
     /// Longest time limit of a job; 0 = any.
     pub max_limit_ms: u64,
-    /// For jobs that name no partition. One has this at most.
+    /// Whether jobs without a partition use this one. At most one partition is the default.
     pub is_default: bool,
 }

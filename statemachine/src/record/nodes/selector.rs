@@ -16,17 +16,17 @@ pub struct Selector {
     pub only: BTreeSet<String>,
     /// None of these machines.
     pub without: BTreeSet<String>,
-    /// No machine that lacks this account, the job's user's: `prerequisites` sets it once such a machine is known.
-    /// Empty = no condition.
+    /// Excludes nodes that lack this user account. `prerequisites` sets it once such a node is known; empty = no
+    /// condition.
     #[serde(with = "Extension::<32>")]
     pub account: String,
-    /// Devices that each machine gives to the job, whose processes there share them. No machine that has fewer.
+    /// Devices required on each node, shared by the job's processes there.
     #[serde(with = "Extension::<53>")]
     pub devices: Counts,
     /// Only machines that run containers, for a job with an image.
     #[serde(with = "Extension::<63>")]
     pub containers: bool,
-    /// No machine that lacks one of these, as it or another one told: `prerequisites` adds them.
+    /// Excludes nodes reported to lack any of these. Filled in by `prerequisites`.
     #[serde(with = "Extension::<73>")]
     pub things: BTreeSet<String>,
     #[serde(with = "Extension::<109>")]

@@ -69,8 +69,8 @@ mod tests {
             }
         }
         for wrong in ["", "rack", "rack:", "rack:required", "row:prefer", ":require", "rack:require:x"] {
-            let told = wrong.parse::<Topology>().unwrap_err();
-            assert!(told.contains(&format!("{wrong:?}")) && told.contains("block, rack, switch"), "{told}");
+            let error = wrong.parse::<Topology>().unwrap_err();
+            assert!(error.contains(&format!("{wrong:?}")) && error.contains("block, rack, switch"), "{error}");
         }
     }
 }
