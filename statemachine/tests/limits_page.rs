@@ -24,7 +24,7 @@ fn values(page: &str) -> Vec<(&str, &str, &str)> {
 }
 
 /// `1,000,000`, `256 KiB`, `15 min`: in bytes and ms.
-fn said(text: &str) -> u64 {
+fn parse_documented(text: &str) -> u64 {
     let (number, unit) = text.split_once(' ').unwrap_or((text, ""));
     let number: u64 = number.replace(',', "").parse().unwrap_or_else(|_| panic!("{text:?} is no value"));
     number
@@ -73,11 +73,15 @@ fn the_page_has_the_programs_values() {
     for (text, file, name) in &values {
         let source = read(file);
         let is = computed(&source, expression(&source, name));
-        assert_eq!(said(text), is, "docs/reference/limits.md says {text} of {name} in {file}, which is {is}");
+        assert_eq!(
+            parse_documented(text),
+            is,
+            "docs/reference/limits.md says {text} of {name} in {file}, which is {is}"
+        );
     }
     let settings = serde_json::to_value(Settings::default()).expect("plain fields");
-    let told: BTreeSet<&str> = values.iter().map(|(_, _, name)| *name).chain(INNER).collect();
+    let documented: BTreeSet<&str> = values.iter().map(|(_, _, name)| *name).chain(INNER).collect();
     for name in settings.as_object().expect("a struct").keys() {
-        assert!(told.contains(name.as_str()), "docs/reference/limits.md does not tell of {name}");
+        assert!(documented.contains(name.as_str()), "docs/reference/limits.md does not tell of {name}");
     }
 }

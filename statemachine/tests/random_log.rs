@@ -394,7 +394,7 @@ fn play(ops: &[Op]) -> (World, Vec<List>) {
         world.run(Command::SetPriority(set));
     }
     world.run(idle::set_policy(IdleMode::Preempt));
-    let (mut told, mut cmds, mut lists) = (ReplyLog::default(), Vec::new(), Vec::new());
+    let (mut reply_log, mut cmds, mut lists) = (ReplyLog::default(), Vec::new(), Vec::new());
     for op in ops.iter().chain([&Op::Cut]) {
         match op {
             Op::Wait { ms } => world.clock_ms += u64::from(*ms),
@@ -421,8 +421,8 @@ fn play(ops: &[Op]) -> (World, Vec<List>) {
                 let cmds: Vec<Cmd> = std::mem::take(&mut cmds);
                 let outcomes = world.entry(cmds.clone());
                 assert_eq!(cmds.len(), outcomes.len());
-                told.hear(&cmds, &outcomes);
-                told.compare(&world.state);
+                reply_log.hear(&cmds, &outcomes);
+                reply_log.compare(&world.state);
                 if world.log.len() % 7 == 1 {
                     lists.push((world.state.meta.rev, list(&world.state)));
                 }

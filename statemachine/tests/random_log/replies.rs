@@ -6,7 +6,7 @@ use statemachine::command::*;
 use statemachine::record::*;
 use statemachine::*;
 
-/// What clients were told: a naive model of the promises.
+/// The replies that clients received: a naive model of the guarantees.
 #[derive(Default)]
 pub struct ReplyLog {
     requests: BTreeMap<RequestId, JobId>,

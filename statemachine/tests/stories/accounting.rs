@@ -154,16 +154,16 @@ fn a_wait_counts_from_the_end_of_a_hold_and_a_job_that_waits_too_long_is_a_miss_
     start(&mut world, held, node);
     world.run(Command::Requeue { job: soon });
     world.report(node, token, PartReport::Released).expect("a live part");
-    let told = |world: &World, tenant| {
+    let summary = |world: &World, tenant| {
         let service = served(world, tenant);
         (service.in_time(bound), service.late(bound), service.overdue(bound), service.share_ppm(bound))
     };
-    assert_eq!(told(&world, "vision"), (1, 2, 1, Some(250_000)), "a second wait does not count");
-    assert_eq!(told(&world, "lab"), (2, 2, 1, Some(400_000)));
-    assert_eq!(told(&world, "default"), (0, 0, 0, None));
+    assert_eq!(summary(&world, "vision"), (1, 2, 1, Some(250_000)), "a second wait does not count");
+    assert_eq!(summary(&world, "lab"), (2, 2, 1, Some(400_000)));
+    assert_eq!(summary(&world, "default"), (0, 0, 0, None));
     start(&mut world, soon, node);
     start(&mut world, patient, node);
-    assert_eq!(told(&world, "lab"), (2, 3, 0, Some(400_000)));
+    assert_eq!(summary(&world, "lab"), (2, 3, 0, Some(400_000)));
     assert_eq!(
         [25, 50, 95].map(|percent| served(&world, "lab").bound_of(percent)),
         [MINUTE, bound, 2 * bound].map(Some)

@@ -172,8 +172,8 @@ fn a_cancel_forbids_every_start_at_once_and_reaches_the_running_tasks_in_steps()
     assert_eq!(world.shown(tokens[0].0), "RETRYING");
     assert_eq!(world.run(Command::Cancel { job: id }), Outcome::Done(Reply::Stored(StoredReply::Done)));
     assert_eq!(progress(&world, id).rest, Some((TaskOutcome::Cancelled, None)));
-    let told = tokens.iter().filter(|(job, _)| world.shown(*job) != "STARTING").count();
-    assert_eq!(told, 2, "two steps an entry: one retrying task, one running");
+    let processed = tokens.iter().filter(|(job, _)| world.shown(*job) != "STARTING").count();
+    assert_eq!(processed, 2, "two steps an entry: one retrying task, one running");
     assert_eq!(world.state.next_due_ms(), Some(world.clock_ms), "a tick is due");
     assert_eq!(world.place(id, &[node]).map_err(|no| no.code), Err(Code::TaskGone));
     // Even one that the chore has not reached does not come back.

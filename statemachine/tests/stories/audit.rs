@@ -47,7 +47,7 @@ fn records_are_written_as_they_were() {
 }
 
 #[test]
-fn a_change_is_told_with_the_values_before_and_after_it() {
+fn a_change_is_recorded_with_old_and_new_values() {
     let mut world = World::new();
     accepted(&mut world, "ada", order(OrderBy::Fifo));
     accepted(&mut world, "ada", order(OrderBy::Fifo));
@@ -68,7 +68,7 @@ fn a_change_is_told_with_the_values_before_and_after_it() {
 }
 
 #[test]
-fn machines_are_told_when_they_come_and_go_and_not_at_each_start() {
+fn node_joins_and_removals_are_recorded_but_not_restarts() {
     let mut world = World::new();
     let (node, _) = world.register(machine("n1", 1, 4));
     world.register(machine("n1", 1, 4));
@@ -86,7 +86,7 @@ fn machines_are_told_when_they_come_and_go_and_not_at_each_start() {
 }
 
 #[test]
-fn acts_on_the_jobs_of_others_are_told_and_those_on_the_own_are_not() {
+fn only_actions_on_other_users_jobs_are_recorded() {
     let mut world = World::new();
     for (name, role) in [("root", Role::Admin), ("oscar", Role::Operator)] {
         accepted(&mut world, "root", Command::SetPerson { name: name.into(), role });

@@ -217,8 +217,8 @@ fn running_tasks_are_reached_in_steps_and_none_starts_again() {
     let id = world.submit(array(&[(0, 99)], &[]));
     let tasks: Vec<(JobId, Token)> = (0..6).map(|_| start(&mut world, id, node)).collect();
     assert_eq!(cancel(&mut world, id, &[(0, 4), (50, 59)]), Ok(()));
-    let told = tasks.iter().filter(|(job, _)| world.shown(*job) != "STARTING").count();
-    assert_eq!((told, world.state.next_due_ms()), (2, Some(world.clock_ms)), "two steps an entry");
+    let processed = tasks.iter().filter(|(job, _)| world.shown(*job) != "STARTING").count();
+    assert_eq!((processed, world.state.next_due_ms()), (2, Some(world.clock_ms)), "two steps an entry");
     assert_eq!(cancel(&mut world, id, &[(4, 4)]), Ok(()), "a second cancel");
     end(&mut world, node, tasks[5].1, 1);
     assert_eq!(world.shown(tasks[5].0), "RETRYING", "it was not named");

@@ -36,9 +36,9 @@ fn run_times_of_ended_jobs_are_kept_by_user_and_limit() {
     let mut world = World::new();
     let (node, _) = world.register(machine("n1", 1, 1));
     let mut run = |limit_ms: u64, ran_ms: u64, end: Option<VerdictKind>| {
-        let mut asked = one_gpu();
-        asked.spec.limit_ms = limit_ms;
-        let id = world.submit(asked);
+        let mut submission = one_gpu();
+        submission.spec.limit_ms = limit_ms;
+        let id = world.submit(submission);
         let token = world.place(id, &[node]).unwrap();
         world.report(node, token, PartReport::Started { port: 29_500 }).unwrap();
         world.wait(ran_ms);
@@ -66,7 +66,7 @@ fn run_times_of_ended_jobs_are_kept_by_user_and_limit() {
 #[test]
 fn a_job_that_ended_while_its_agent_was_away_ended_then() {
     const AWAY_MS: u64 = 600_000;
-    let told = |ended_ms| {
+    let exit_report = |ended_ms| {
         let exits = exits(0, 1, 0, ExitCause::Own).into_iter().map(|exit| RankExit { ended_ms, ..exit }).collect();
         PartReport::Exited { exits, released: true }
     };
@@ -77,7 +77,7 @@ fn a_job_that_ended_while_its_agent_was_away_ended_then() {
     world.report(node, token, PartReport::Started { port: 29_500 }).unwrap();
     let started_ms = world.clock_ms;
     world.wait(5_000 + AWAY_MS);
-    world.report(node, token, told(started_ms + 5_000)).unwrap();
+    world.report(node, token, exit_report(started_ms + 5_000)).unwrap();
     let (task, user) = (world.task(id), world.state.jobs.get(&id).unwrap().value.user);
     assert_eq!((task.attempts[0].started_ms, task.attempts[0].ended_ms), (Some(started_ms), started_ms + 5_000));
     assert_eq!(task.result.as_ref().unwrap().wall_ms, WALL0 + i64::try_from(started_ms + 5_000).unwrap());
@@ -94,14 +94,14 @@ fn a_job_that_ended_while_its_agent_was_away_ended_then() {
         let token = world.place(id, &[node]).unwrap();
         world.report(node, token, PartReport::Started { port: 29_500 }).unwrap();
         world.wait(5_000);
-        world.report(node, token, told(ended_ms)).unwrap();
+        world.report(node, token, exit_report(ended_ms)).unwrap();
         let attempt = &world.task(id).attempts[0];
         assert_eq!(attempt.ended_ms - attempt.started_ms.unwrap(), ran_ms);
     }
 }
 
 #[test]
-fn a_gang_ended_with_its_last_rank_whichever_agent_told_first() {
+fn a_gang_ends_with_its_last_rank_whichever_agent_reports_first() {
     let mut world = World::new();
     let nodes = [world.register(machine("n1", 1, 1)).0, world.register(machine("n2", 2, 1)).0];
     let id = world.submit(job(on_nodes(2).gpus(1)));
@@ -122,9 +122,9 @@ fn a_gang_ended_with_its_last_rank_whichever_agent_told_first() {
 fn a_job_that_runs_once_ends_with_its_first_rank() {
     let mut world = World::new();
     let nodes = [world.register(machine("n1", 1, 1)).0, world.register(machine("n2", 2, 1)).0];
-    let mut asked = job(on_nodes(2).gpus(1));
-    asked.body.attached = Some(Box::new(Attachments { once: true, ..Attachments::default() }));
-    let id = world.submit(asked);
+    let mut submission = job(on_nodes(2).gpus(1));
+    submission.body.attached = Some(Box::new(Attachments { once: true, ..Attachments::default() }));
+    let id = world.submit(submission);
     let token = world.place(id, &nodes).unwrap();
     for what in [PartReport::Prepared { port: 29_500 }, PartReport::Started { port: 29_500 }] {
         nodes.iter().for_each(|node| world.report(*node, token, what.clone()).unwrap());
@@ -143,10 +143,10 @@ fn a_job_without_enough_memory_is_tried_again_only_where_that_may_help() {
     let mut world = World::new();
     let nodes = [world.register(machine("n1", 1, 1)).0, world.register(machine("n2", 2, 1)).0];
     let mut fail = |on_exit: &[u8], saves: bool| {
-        let mut asked = job(on_nodes(2).gpus(1));
-        (asked.spec.shape.mem_mib_per_rank, asked.spec.retry.max) = (4_096, 3);
-        asked.spec.retry.on_exit = on_exit.into();
-        let id = world.submit(asked);
+        let mut submission = job(on_nodes(2).gpus(1));
+        (submission.spec.shape.mem_mib_per_rank, submission.spec.retry.max) = (4_096, 3);
+        submission.spec.retry.on_exit = on_exit.into();
+        let id = world.submit(submission);
         let token = world.place(id, &nodes).unwrap();
         for what in [PartReport::Prepared { port: 29_500 }, PartReport::Started { port: 29_500 }] {
             nodes.iter().for_each(|node| world.report(*node, token, what.clone()).unwrap());
@@ -257,7 +257,7 @@ fn cancel_replaces_the_way_back_to_the_queue() {
 }
 
 #[test]
-fn a_waiting_or_retrying_job_is_cancelled_at_once_and_a_second_cancel_is_told_so() {
+fn a_waiting_or_retrying_job_is_cancelled_at_once_and_a_second_cancel_reports_that() {
     let mut world = World::new();
     let (node, _) = world.register(machine("n1", 1, 1));
     let (waiting, retrying) = (world.submit(one_gpu()), world.submit(one_gpu()));
@@ -542,7 +542,7 @@ fn a_revision_is_one_per_command_that_changed_the_keyspace() {
 }
 
 #[test]
-fn a_watch_below_the_floor_is_told_so() {
+fn a_watch_below_the_floor_is_rejected() {
     let mut world = World::with(Settings { event_ring: 7, ..Settings::default() });
     for _ in 0..4 {
         world.submit(one_gpu());

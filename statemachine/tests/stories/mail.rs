@@ -23,9 +23,9 @@ fn mails(world: &World) -> Vec<(JobId, Option<TaskOutcome>)> {
 fn a_job_has_one_mail_for_its_begin_and_one_for_its_end_however_often_it_is_tried() {
     let mut world = World::new();
     let (node, _) = world.register(machine("n1", 1, 8));
-    let mut asked = with(one_gpu(), &MailType::ALL, "ada@example.org");
-    asked.spec.retry.max = 1;
-    let id = world.submit(asked);
+    let mut submission = with(one_gpu(), &MailType::ALL, "ada@example.org");
+    submission.spec.retry.max = 1;
+    let id = world.submit(submission);
     for _ in 0..2 {
         let token = world.place(id, &[node]).unwrap();
         end(&mut world, node, token, 1);

@@ -84,7 +84,7 @@ fn a_cluster_keeps_its_name_while_it_has_partners() {
     assert_eq!(run(&mut world, Federate::Set { name: Some("munich".into()), region: Some("eu".into()) }), None);
     assert_eq!(run(&mut world, Federate::Leave { name: "berlin".into() }), None);
     assert_eq!(run(&mut world, named("berlin")), None);
-    let told: Vec<String> =
+    let actual: Vec<String> =
         world.state.audit_entries(2, "").map(|(act, _)| format!("{}: {}", act.subject, act.change)).collect();
     let wanted = [
         "partner berlin: joined by an invitation, at b1:7401",
@@ -92,7 +92,7 @@ fn a_cluster_keeps_its_name_while_it_has_partners() {
         "partner berlin: removed",
         "cluster: name \"munich\" -> \"berlin\"",
     ];
-    assert_eq!(told, wanted);
+    assert_eq!(actual, wanted);
 }
 
 #[test]

@@ -178,7 +178,7 @@ fn a_checkpoint_lowers_the_loss_of_its_attempt_and_a_stale_token_records_none() 
     assert_eq!(World::code(&world.run(record(&"x".repeat(1_025)))), Some(Code::InvalidSpec));
     let urgent = world.submit(job_in_class("high", 4));
     assert!(matches!(world.preempt(urgent, &[token], &[node]), Outcome::Done(_)));
-    // Told to end, it saves what it has.
+    // The victim saves a checkpoint while it stops.
     world.wait(1_000);
     assert!(matches!(world.run(record("/ckpt/8")), Outcome::Done(_)));
     drain(&mut world, node, token);

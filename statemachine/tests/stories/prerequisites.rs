@@ -66,7 +66,7 @@ fn a_machine_that_lacks_too_many_accounts_is_tried_again_after_a_wait() {
 }
 
 #[test]
-fn a_refusal_that_is_told_after_the_account_was_found_keeps_no_job_away() {
+fn a_refusal_reported_after_the_account_was_found_excludes_no_job() {
     let mut world = World::new();
     let (node, _) = world.register(machine("a", 1, 1));
     let id = world.submit(one_gpu());

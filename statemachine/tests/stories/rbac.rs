@@ -130,8 +130,8 @@ fn members_alone_submit_to_a_tenant_and_to_those_below_it() {
             assert_eq!(World::code(&world.run_as(actor, None, submit(tenant))), None, "{actor} {tenant}");
         }
         let Outcome::Rejected(no) = world.run_as("eve", None, submit(tenant)) else { panic!("eve is no member") };
-        let told = "tenant \"vision\" takes jobs of alice, bob (owners: olga), not of eve; carol can add eve";
-        assert_eq!((no.code, no.detail.as_str()), (Code::TenantDenied, told));
+        let expected = "tenant \"vision\" takes jobs of alice, bob (owners: olga), not of eve; carol can add eve";
+        assert_eq!((no.code, no.detail.as_str()), (Code::TenantDenied, expected));
     }
     assert_eq!(World::code(&world.run_as("eve", None, submit("default"))), None);
     // Each list on the way up counts.
@@ -193,7 +193,7 @@ fn strangers_to_a_job_see_neither_its_command_nor_its_last_words() {
 
     let state = &world.state;
     let record = &state.jobs.get(&id).expect("in memory").value;
-    let told = |reader: Option<Reader<'_>>| {
+    let visible_texts = |reader: Option<Reader<'_>>| {
         let seen = state.redacted(reader, record, state.body(id), Some(world.task(id)));
         let key = Keyspace::new(state).seen_by(reader).get(&format!("/jobs/{id}")).expect("its key");
         let key = keyspace::text(key.value);
@@ -210,11 +210,11 @@ fn strangers_to_a_job_see_neither_its_command_nor_its_last_words() {
         // An operator until a moment ago.
         ("eve", Role::Operator, false),
     ] {
-        for text in told(Some(Reader { name, role })) {
+        for text in visible_texts(Some(Reader { name, role })) {
             assert_eq!(text.to_lowercase().contains("hush"), sees, "{name} as {}: {text}", role.name());
         }
     }
-    assert!(told(None).iter().all(|text| text.contains("hush.py")), "an open cluster has no readers");
+    assert!(visible_texts(None).iter().all(|text| text.contains("hush.py")), "an open cluster has no readers");
 }
 
 #[test]

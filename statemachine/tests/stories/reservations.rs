@@ -208,7 +208,7 @@ fn machines_are_chosen_by_what_they_have() {
 }
 
 #[test]
-fn what_is_wrong_is_told_with_field_value_and_limit() {
+fn errors_name_the_field_value_and_limit() {
     let mut world = World::new();
     world.register(machine("n1", 1, 2));
     let wrong = CreateReservation {

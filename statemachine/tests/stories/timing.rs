@@ -295,23 +295,23 @@ fn a_start_that_only_the_next_agent_tells_has_its_own_time() {
     let mut world = World::new();
     let (node, _) = world.register(machine("n1", 1, 3));
     let jobs = [(); 3].map(|()| world.submit(one_gpu()));
-    let [runs, done, told] = jobs.map(|job| world.place(job, &[node]).expect("it fits"));
+    let [runs, done, reported] = jobs.map(|job| world.place(job, &[node]).expect("it fits"));
     let granted_ms = world.state.meta.real_ms();
-    world.report(node, told, PartReport::Started { port: 1 }).expect("a live part");
+    world.report(node, reported, PartReport::Started { port: 1 }).expect("a live part");
     world.wait(5_000);
     let part = |token, job| RunningPart { token, job, gpus: Vec::new(), started: true, devices: Default::default() };
     world.register(RegisterNode {
-        running: vec![part(runs, jobs[0]), part(told, jobs[2])],
+        running: vec![part(runs, jobs[0]), part(reported, jobs[2])],
         finished: vec![FinishedPart {
             token: done,
             exits: exits(0, 1, 0, ExitCause::Own),
             consumed: Default::default(),
         }],
-        began_ms: [runs, done, told].map(|token| (token, granted_ms + 20)).into(),
+        began_ms: [runs, done, reported].map(|token| (token, granted_ms + 20)).into(),
         ..machine("n1", 1, 3)
     });
     let began_ms = |token| world.state.leases.get(&token).expect("it runs").value.began_ms();
-    assert_eq!((began_ms(runs), began_ms(told)), (Some(granted_ms + 20), Some(granted_ms)));
+    assert_eq!((began_ms(runs), began_ms(reported)), (Some(granted_ms + 20), Some(granted_ms)));
     assert_eq!(world.task(jobs[1]).attempts[0].started_ms, Some(granted_ms + 20));
 }
 

@@ -162,10 +162,10 @@ fn the_changes_of_a_jobs_keys_have_the_revisions_that_the_keys_had() {
     let keys = Keyspace::new(&world.state);
     let events = world.state.events_since(Revision(0)).expect("all are kept");
     let span = KeyRange::one("/state/1");
-    let told: Vec<_> = events
+    let actual: Vec<_> = events
         .flat_map(|event| keys.changes(event, &span))
         .map(|change| change.now.map(|kv| (kv.create_rev.0, kv.mod_rev.0, kv.version)))
         .collect();
-    assert_eq!(told, [Some((2, 2, 1)), Some((2, 3, 2)), Some((2, 4, 3))]);
+    assert_eq!(actual, [Some((2, 2, 1)), Some((2, 3, 2)), Some((2, 4, 3))]);
     assert_eq!(keys.changes(world.state.events.front().expect("one"), &KeyRange::below(USER_PREFIX)), []);
 }

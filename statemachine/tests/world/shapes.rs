@@ -1,10 +1,10 @@
-//! Shapes as stories tell them: `gpus(4)` is one process with four GPUs, and `on_nodes(2).ranks(8).gpus(1)` has eight
-//! processes with a GPU each on both of its machines. What is not said is one.
+//! Shape builders: `gpus(4)` is one process with four GPUs, and `on_nodes(2).ranks(8).gpus(1)` has eight single-GPU
+//! processes on each of two nodes. Counts default to one.
 #![allow(dead_code, reason = "tests of several crates use their part")]
 
 use super::Shape;
 
-/// The machines and processes of a job, before its GPUs are said.
+/// A job's node and process counts, before its GPUs are specified.
 pub struct Ranks {
     nodes: u16,
     on_each: u16,
