@@ -24,7 +24,7 @@ pub struct Planning {
     pub reservations: u32,
     /// A task that was submitted this long ago goes before younger ones of its tenant; 0 = never.
     pub aged_after_ms: u64,
-    /// Least run time of an attempt before it can be preempted.
+    /// Minimum run time of an attempt before it can be preempted.
     pub min_run_ms: u64,
     /// How often a job may be preempted for another; 0 = never.
     pub preemptions: u32,
@@ -33,12 +33,11 @@ pub struct Planning {
     /// The longest grace period of a preempted attempt; 0 = no cap.
     #[serde(with = "Extension::<155>")]
     pub preempt_grace_ms: u64,
-    /// GPU time after which a job without a time limit has had its turn; 0 = no turns.
+    /// The time slice of a job without a time limit, in GPU time; 0 disables time slicing.
     pub turn_gpu_ms: u64,
-    /// Least run time of an attempt before another job's turn may end it. It grows by the same amount each time the job
-    /// has given up its place.
+    /// Minimum run time of an attempt before time slicing may preempt it. Each such preemption adds the same amount.
     pub turn_run_ms: u64,
-    /// A job that takes turns and has waited this long in all goes first, and no other job's turn ends it; 0 = never.
+    /// A time-sliced job that has waited this long in total goes first and is exempt from time slicing; 0 = never.
     pub turn_wait_ms: u64,
     #[serde(with = "Extension::<118>")]
     pub idle: IdlePolicy,
@@ -153,7 +152,7 @@ pub struct Settings {
     pub requests: u64,
     /// How long a request id is remembered, in ms of cluster time.
     pub request_keep_ms: u64,
-    /// How long it is remembered at least, however many there are.
+    /// Minimum retention of a request ID, however many there are.
     pub request_keep_least_ms: u64,
     /// How far a request id's own time may lie in the future, in ms.
     pub request_future_ms: u64,

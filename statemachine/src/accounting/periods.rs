@@ -11,14 +11,14 @@ use crate::text::{date, utc};
 pub const RETENTION_DAYS: usize = 100;
 /// Months that are kept before these days.
 pub const RETENTION_MONTHS: usize = 60;
-/// Rows of a table from which on new ones name no user. With a fifth more they name nothing but their day.
+/// Beyond this many rows, new ones omit the user. At 20% more, they keep only the day.
 pub const MAX_DETAILED_ROWS: usize = 500_000;
 
 pub(super) const DAY_MS: i64 = 86_400_000;
 /// The last day of the year 9999.
 const LAST_DAY: u32 = 2_932_896;
 
-/// The day of a Unix time in ms; the first or the last one for times that no clock has.
+/// The day of a Unix time in ms, clamped to the supported range.
 pub fn day_of(unix_ms: i64) -> u32 {
     u32::try_from(unix_ms.max(0) / DAY_MS).map_or(LAST_DAY, |day| day.min(LAST_DAY))
 }
@@ -82,7 +82,7 @@ impl Days {
         Self { first, end: day_of(until_ms.saturating_sub(1)).saturating_add(1).max(first) }
     }
 
-    /// So many days, of which the last has this time.
+    /// The `days` days that end with the one containing `unix_ms`.
     pub fn up_to(unix_ms: i64, days: u32) -> Self {
         let end = day_of(unix_ms).saturating_add(1);
         Self { first: end.saturating_sub(days), end }
@@ -106,7 +106,7 @@ impl Days {
         (self.first..self.end).contains(&day)
     }
 
-    /// With the whole month at each end whose days the table can't tell apart any more.
+    /// Widens each end to a whole month if the table has merged that month's days.
     pub(super) fn as_kept<V: Clone>(self, table: &Table<Account, V>) -> Self {
         let oldest = table.range(Period::Day(0).first_key()..).next().map(|(key, _)| key.period);
         let is_folded = |day: u32| {

@@ -1,5 +1,5 @@
-//! Counters by top tenant, for monitoring. They are few whatever the cluster has, and none ever falls: what was counted
-//! under one name is never moved to another.
+//! Monitoring counters per top-level tenant. Their number is bounded and they never decrease, so a count is never moved
+//! to another name.
 
 use std::collections::BTreeMap;
 

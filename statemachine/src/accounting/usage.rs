@@ -10,10 +10,10 @@ use crate::id::GpuTypeId;
 use crate::record::*;
 use crate::state::State;
 
-/// Of a longer attempt only so much is booked: more is not kept.
+/// The longest duration booked for one attempt. Anything older is beyond retention.
 pub(super) const MAX_BOOKED_DURATION_MS: u64 = (RETENTION_DAYS + 31 * RETENTION_MONTHS) as u64 * DAY_MS.unsigned_abs();
 
-/// By what the rows of a report differ.
+/// The dimensions by which a report is grouped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Grouping {
     pub day: bool,
@@ -101,7 +101,7 @@ impl State {
         }
     }
 
-    /// `verdict`: `None` while the lease is open; how busy its GPUs were is told at its end.
+    /// `verdict` is `None` while the lease is open. GPU utilization is only reported when it ends.
     pub(super) fn course<'a>(&self, lease: &'a Lease, verdict: Option<VerdictKind>) -> AttemptTimes<'a> {
         use VerdictKind::*;
         let ended_ms = self.ended_ms(lease);
@@ -186,8 +186,8 @@ impl State {
         tenant == above || self.index.tenant_by_name.get(tenant).is_some_and(below)
     }
 
-    /// What was used on these days up to the state's time, by the accounts that `counts` takes; and the days that this
-    /// is of, which are more where only months are kept.
+    /// Usage on these days, up to the state's time, of the accounts that `counts` accepts. Also returns the days
+    /// covered, which are more where only months are kept.
     pub fn usage(
         &self,
         days: Days,

@@ -30,7 +30,7 @@ fn sum(counts: &[u64]) -> u64 {
     counts.iter().fold(0, |sum, count| sum.saturating_add(*count))
 }
 
-/// Those up to one of the bounds, and those above it.
+/// The number of waits up to `bound_ms`, and the number above it.
 fn split(counts: &WaitCounts, bound_ms: u64) -> (u64, u64) {
     let (within, above) = counts.split_at(place_of(bound_ms) + 1);
     (sum(within), sum(above))
@@ -63,7 +63,7 @@ impl WaitStats {
         u32::try_from((in_time * u128::from(WHOLE_PPM)).checked_div(all)?).ok()
     }
 
-    /// The lowest bound within which so many in a hundred of the started jobs did; `None` if there is none.
+    /// The lowest bucket bound that covers `percent` of the started jobs; `None` if there is none.
     pub fn bound_of(&self, percent: u8) -> Option<u64> {
         let wanted = u128::from(self.started()) * u128::from(percent);
         WAIT_BOUNDS_MS.into_iter().find(|bound_ms| wanted > 0 && u128::from(self.in_time(*bound_ms)) * 100 >= wanted)
@@ -117,8 +117,8 @@ impl State {
         self.count(tenant, |totals| totals.waits.add(&waits));
     }
 
-    /// How the present tenants that are `wanted` were served on these days; and the days that this is of. Jobs that
-    /// still wait count if the state's day is among them.
+    /// Wait statistics on these days for the existing tenants that `wanted` accepts, and the days covered. Waiting jobs
+    /// count if those days include the state's current day.
     pub fn service(&self, days: Days, wanted: impl Fn(&Tenant) -> bool) -> (Days, BTreeMap<TenantId, WaitStats>) {
         let days = days.as_kept(&self.waits);
         let tenants = || self.tenants.iter().filter(|(_, tenant)| !tenant.removed);

@@ -1,5 +1,5 @@
-//! What each command leaves in the audit log. Submissions leave nothing, since a job keeps its user; nor does what the
-//! leader and the machines do by themselves.
+//! The audit record of each command. Submissions have none, since a job records its user, and neither do automatic
+//! actions of the leader and nodes.
 
 use super::values::{Kind, Values};
 use crate::apply::RELEASED;
@@ -11,7 +11,7 @@ use crate::record::Partition;
 use crate::state::State;
 use crate::text::span;
 
-/// A record that is begun before its command, and ended once that was accepted.
+/// An audit record that is started before its command and completed if the command is accepted.
 pub struct Draft {
     subject: String,
     change: Change,
@@ -58,7 +58,7 @@ impl Draft {
             }
             Command::GpuAdmin { node: id, gpu, out } => {
                 let known = state.nodes.get(id)?;
-                // One that is away at present has no slot.
+                // A GPU that is currently missing has no slot.
                 let slot = known.value.gpus.iter().position(|it| it.uuid == *gpu);
                 let slot = slot.map_or_else(String::new, |slot| format!(" {slot}"));
                 let change = match out {
@@ -193,10 +193,10 @@ fn updated(state: &State, update: &UpdateJob) -> Option<String> {
         nice.map(|nice| format!("nice {} -> {nice}", before.nice())),
         update.array_limit.zip(before.array()).map(|(most, array)| format!("array limit {} -> {most}", array.throttle)),
         update.name.as_ref().map(|name| format!("name {:?} -> {:?}", before.name, crate::text::clip(name))),
-        update.needs.as_ref().map(|needs| needs.audit_text()).filter(|told| !told.is_empty()),
+        update.needs.as_ref().map(|needs| needs.audit_text()).filter(|text| !text.is_empty()),
     ];
-    let told: Vec<String> = changes.into_iter().flatten().collect();
-    (!told.is_empty()).then(|| told.join(", "))
+    let descriptions: Vec<String> = changes.into_iter().flatten().collect();
+    (!descriptions.is_empty()).then(|| descriptions.join(", "))
 }
 
 fn service(out: Option<&NodeOut>) -> String {

@@ -1,5 +1,5 @@
-//! What operators set, with the names that `ares policy set` and similar commands have for it. What a new thing has by
-//! default is not told, so a field of a later release changes no record of this one.
+//! Operator settings, named as in `ares policy set` and similar commands. A new object's default values are omitted, so
+//! that adding a field in a later release does not change this release's records.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -45,7 +45,7 @@ impl Kind {
         }
     }
 
-    /// What a new thing has where its creator says nothing.
+    /// The default values of a new object.
     fn defaults(self, state: &State) -> Values {
         match self {
             Kind::Policy => policy(&Planning::default()),

@@ -1,6 +1,6 @@
-//! Which machine speaks for which node in a secure cluster. A name belongs to the key that registered it, until an
-//! operator removes the node. An agent that shows the join token takes a name over: it could do anything as an admin,
-//! and a machine without a disk of its own comes with another key at each boot.
+//! Binds node names to machine keys in a secure cluster. A name belongs to the key that registered it until an operator
+//! removes the node. An agent with the join token may take a name over: that token already confers admin rights, and a
+//! diskless machine has a new key at each boot.
 
 pub use crate::command::ShutOut;
 use crate::command::{Code, RegisterNode, Rejection};
@@ -8,7 +8,7 @@ use crate::id::*;
 use crate::record::RemovedMachine;
 use crate::state::State;
 
-/// Machines that were ever removed.
+/// Maximum number of machines removed over the cluster's lifetime.
 const MAX_REMOVED_MACHINES: usize = 100_000;
 
 impl State {
@@ -35,7 +35,7 @@ impl State {
         node.map_or(MachineKey::NONE, |node| node.value.key)
     }
 
-    /// Lets the key speak for this node alone. The machine gives up the name that it had before.
+    /// Binds the key to this node, and unbinds it from any previous one.
     pub(crate) fn bind_key(&mut self, id: NodeId, key: MachineKey) {
         if let Some(old) = self.nodes.get(&id).map(|node| node.value.key) {
             self.index.node_by_key.remove(&old);

@@ -9,10 +9,10 @@ use crate::state::State;
 
 /// The account that can read the CA's key on a replica's machine: always an admin.
 pub const ROOT: &str = "root";
-/// The record whose role all people have that have none of their own.
+/// The key of the record that holds the default role, for users without their own.
 pub const DEFAULT_ROLE_KEY: &str = "";
-/// The user of the record by which a machine where people log in stands among the tokens: for each of its accounts it
-/// signs passes, with the key that the record names in place of a secret.
+/// The user name that marks a token record as a login node's. Such a record identifies a key instead of a secret, and
+/// the node signs passes for its local accounts with that key.
 pub const ACCOUNTS: &str = "*";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,26 +25,25 @@ pub struct CreateToken {
     pub lasts_ms: u64,
 }
 
-/// The first of these names, and the number of the others.
+/// Lists the first few names, followed by a count of the rest.
 pub fn abbreviate_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
     const MAX_LISTED_NAMES: usize = 4;
     let names: Vec<&str> = names.collect();
-    let told = names.iter().take(MAX_LISTED_NAMES).copied().collect::<Vec<_>>().join(", ");
+    let listed = names.iter().take(MAX_LISTED_NAMES).copied().collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(MAX_LISTED_NAMES) {
-        0 => told,
-        more => format!("{told} and {more} more"),
+        0 => listed,
+        more => format!("{listed} and {more} more"),
     }
 }
 
 impl State {
-    /// Whether a secure cluster has this state: the replica that founds one names its first admin, and its machines
-    /// have keys.
+    /// Whether this is a secure cluster's state: such a cluster is founded with an admin, and its machines have keys.
     pub fn is_secure(&self) -> bool {
         !self.people.is_empty() || !self.index.node_by_key.is_empty()
     }
 
-    /// Makes it the state of an open cluster, which believes each name: nothing may follow from a role that was proven
-    /// before. For a cluster that goes on without its CA's key.
+    /// Converts the state to an open cluster's, to continue without the CA key. An open cluster does not authenticate
+    /// names, so no earlier role may remain in effect.
     pub fn open(&mut self) {
         (self.people, self.access, self.removed_machines) = Default::default();
         (self.index.access, self.index.removed_replicas) = Default::default();
@@ -54,7 +53,7 @@ impl State {
         }
     }
 
-    /// The role of a person whose name was proven.
+    /// The role of an authenticated user.
     pub fn role_of(&self, name: &str) -> Role {
         if name == ROOT {
             return Role::Admin;
@@ -80,12 +79,12 @@ impl State {
         std::iter::once(user).chain(self.owners_of(tenant).filter(move |owner| *owner != user))
     }
 
-    /// An admin whom people can ask: root only if there is no other.
+    /// An admin for users to contact; root only if there is no other.
     pub fn an_admin(&self) -> &str {
-        // The package's account founds its clusters, and is no person.
-        let is_asked = |name: &str| ![DEFAULT_ROLE_KEY, ROOT, "ares"].contains(&name);
+        // `ares` is the package's service account, which founds clusters but is not a person.
+        let is_contact = |name: &str| ![DEFAULT_ROLE_KEY, ROOT, "ares"].contains(&name);
         let mut admins = self.people.iter().filter(|(_, person)| person.role == Role::Admin);
-        admins.find(|(name, _)| is_asked(name)).map_or(ROOT, |(name, _)| name.as_str())
+        admins.find(|(name, _)| is_contact(name)).map_or(ROOT, |(name, _)| name.as_str())
     }
 
     /// Whether the author of a command may change all jobs of the tenant.
@@ -94,7 +93,7 @@ impl State {
         !self.people.is_empty() && (self.role_of(name) >= Role::Operator || is_owner())
     }
 
-    /// The name and record of the token with this hash, whether it has ended or not.
+    /// The name and record of the token with this hash, even if it has expired.
     pub fn token_of(&self, secret: &[u8; 32]) -> Option<(&str, &AccessToken)> {
         let name = self.index.access.get(secret)?;
         Some((name, self.access.get(name)?))

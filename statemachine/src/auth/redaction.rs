@@ -6,11 +6,11 @@ use std::borrow::Cow;
 use crate::record::{Body, Job, Role, Task};
 use crate::state::State;
 
-/// A person who asks about jobs, with a proven name.
+/// An authenticated user who reads jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reader<'a> {
     pub name: &'a str,
-    /// What the proof allows: a token may have a lower role than its person.
+    /// The credential's role, which for a token may be lower than its user's.
     pub role: Role,
 }
 
@@ -48,7 +48,7 @@ impl State {
         RedactedJob { job: Cow::Owned(job), body: None, task, is_partial: true }
     }
 
-    /// The present role counts, so that it can be taken from a person who watches.
+    /// Uses the reader's current role, so that a demotion also affects open watches.
     fn shows_all(&self, Reader { name, role }: Reader<'_>, job: &Job) -> bool {
         role.min(self.role_of(name)) >= Role::Operator
             || self.owners_of_job(job.user, job.tenant).any(|owner| owner == name)

@@ -185,7 +185,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         self.uncut
     }
 
-    /// Their keys, in order.
+    /// The keys changed since the last flush, in order.
     pub(crate) fn changed_since_flush(&self) -> impl Iterator<Item = &K> {
         self.cut.iter().flat_map(|cut| cut.diff(&self.rows)).map(key_of)
     }
@@ -200,7 +200,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         self.uncut += before.uncut;
     }
 
-    /// The wrapping sum of the hashes of all rows. `hash` is asked for those that are new.
+    /// The wrapping sum of the hashes of all rows. `hash` is called only for new rows.
     pub(crate) fn sum(&mut self, mut hash: impl FnMut(&K, &V) -> u128) -> u128 {
         let Some(summed) = self.summed.take() else { return self.sum };
         for item in summed.diff(&self.rows) {
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_between_two_clones_is_told() {
+    fn changes_between_two_clones_are_reported() {
         let mut table = Table::<u32, String>::default();
         (0..1_000).for_each(|key| table.insert(key, "a".into()));
         let before = table.clone();

@@ -12,9 +12,9 @@ use crate::state::State;
 use crate::state::violation::{Violation, must};
 use loans::{Intake, Lend, Statement};
 
-/// How long an invitation holds.
+/// How long an invitation is valid.
 pub const INVITATION_TTL_MS: u64 = 3_600_000;
-/// Of one cluster.
+/// Maximum addresses per cluster.
 pub const MAX_ADDRESSES: usize = 16;
 pub const MAX_PARTNERS: usize = 128;
 
@@ -26,7 +26,7 @@ pub enum Federate {
         name: Option<String>,
         region: Option<String>,
     },
-    /// `secret`: its SHA-256, as in the next one.
+    /// `secret` is the secret's SHA-256, here and in `Admit`.
     Invite {
         secret: [u8; 32],
     },
@@ -41,7 +41,7 @@ pub enum Federate {
         name: String,
         partner: Partner,
     },
-    /// A partner has shown its key, and told where it is.
+    /// A partner has presented its key and reported its address.
     Heard {
         cluster: [u8; 16],
         place: PartnerEndpoints,
@@ -50,7 +50,7 @@ pub enum Federate {
     Leave {
         name: String,
     },
-    /// The partner has ended it, and wants nothing of its guests.
+    /// The partner has ended the partnership and abandoned its guests.
     Left {
         name: String,
     },
@@ -64,7 +64,7 @@ pub enum Federate {
         name: String,
         hosting: Option<Hosting>,
     },
-    /// A person's word that this cluster runs none of the jobs that were lent to it, and never will.
+    /// An operator asserts that the named cluster runs none of the jobs lent to it, and never will.
     WriteOff {
         name: String,
     },

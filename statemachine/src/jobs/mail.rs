@@ -10,7 +10,7 @@ use crate::state::State;
 use crate::state::violation::{Violation, must};
 use crate::text::clip;
 
-/// All addresses of a job together.
+/// Maximum total length of a job's addresses.
 const MAX_ADDRESS_BYTES: usize = 256;
 
 impl MailType {
@@ -55,7 +55,7 @@ pub struct DueMail<'a> {
     pub job: &'a Job,
     /// A user's name is not checked by [`address_error`].
     pub to: &'a str,
-    /// `None`: it has begun.
+    /// `None` for a mail about the job's start.
     pub result: Option<&'a TaskResult>,
 }
 
@@ -75,7 +75,7 @@ impl State {
         self.mail_of(id).is_some_and(|mail| mail.types.contains(&MailType::Begin))
     }
 
-    /// The job got machines: marks the grant if it is the one that a mail tells of.
+    /// Records the grant's token if this grant triggers the job's start mail.
     pub(crate) fn note_begin(&mut self, job: JobId, token: Token) {
         let id = self.body_id(job);
         if self.wants_begin(id) && self.jobs.get(&id).is_some_and(|job| mailed_begin(&job.value).is_none()) {

@@ -27,7 +27,7 @@ use crate::tenants::quota::QuotaHit;
 
 /// How long after its grace, in ms, a lease with a verdict still counts as about to free its GPUs.
 const DRAIN_TIMEOUT_MS: u64 = 10_000;
-/// Maximum number of tasks of one array for which room is made at a time.
+/// Maximum number of concurrent claims for the tasks of one array.
 pub const MAX_ARRAY_CLAIMS: u32 = 64;
 /// Least run time, in ms, of a job that has used up its limit on preemptions; each further preemption adds as much. So
 /// above the limit preemption is delayed, but not ruled out.
@@ -63,7 +63,7 @@ pub enum Protection {
     /// There is no such lease.
     Gone,
     Decided(VerdictKind),
-    /// Its job has made room this often, and may not have to again.
+    /// The job has been preempted this many times, which exhausts its limit.
     Budget(u32),
     /// Its attempt is protected until this cluster time.
     LeastRun {
@@ -88,7 +88,7 @@ pub enum Ground {
     Idle,
 }
 
-/// Which leases of tenants with a guarantee a task takes that has a guarantee itself. `apply` accepts `Any`.
+/// Which leases a task with a guarantee may preempt from other tenants with guarantees. `apply` accepts `Any`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
     /// Those without which their tenant still has its guarantee.
@@ -99,13 +99,13 @@ pub enum Reach {
     Any,
 }
 
-/// What a waiting task may do to leases. Chosen victims are counted, as they affect what else may end.
+/// Decides which leases a waiting task may preempt. Tracks chosen victims, since they affect which others are eligible.
 #[derive(Clone, Debug)]
 pub struct PreemptionRights<'a> {
     state: &'a State,
     priority: i32,
     by_class: bool,
-    /// The task may take its turn from others of its priority.
+    /// The task may preempt jobs of equal priority by time slicing.
     by_turn: bool,
     /// The task's tenant and those above it.
     chain: Vec<TenantId>,
@@ -115,9 +115,9 @@ pub struct PreemptionRights<'a> {
     made_room_for: Vec<JobId>,
     /// What each tenant loses by the victims counted so far.
     leaving: BTreeMap<TenantId, Amounts>,
-    /// These victims.
+    /// The victims counted so far.
     counted: BTreeSet<Token>,
-    /// Which of the other leases borrow, once that is asked.
+    /// Which of the other leases borrow; computed on first use.
     borrowed: OnceCell<Borrowed>,
     reach: Reach,
 }
@@ -230,7 +230,7 @@ impl<'a> PreemptionRights<'a> {
             self.leaving.entry(id).or_default().add(&lease.value.amounts);
         }
         self.counted.insert(token);
-        // What it had of a guarantee goes to younger leases.
+        // The victim's share of the guarantee passes to younger leases.
         if self.borrowed.get().is_some_and(|borrowed| borrowed.is_covered(token)) {
             self.borrowed.take();
         }
@@ -383,7 +383,7 @@ impl State {
         (until_ms > self.meta.clock_ms).then_some(until_ms)
     }
 
-    /// How often the lease's task has made room for others.
+    /// How often the lease's task has been preempted for others.
     fn preemption_count(&self, lease: &Lease) -> u32 {
         self.tasks.get(&lease.task).map_or(0, |task| u32::from(task.value.displaced))
     }
@@ -502,12 +502,12 @@ impl State {
         self.claims.insert(task, claim);
     }
 
-    /// The job is an array, for whose next tasks room may be made at the same time.
+    /// Whether the job is an array whose tasks may hold several claims at once.
     pub fn has_many_claims(&self, job: JobId) -> bool {
         self.meta.level >= 2 && self.jobs.get(&job).is_some_and(|job| job.value.array().is_some())
     }
 
-    /// The task that plans name for this one: of an array only the next may start.
+    /// The task key that plans use for `task`: in an array, only the next task may start.
     pub(crate) fn front_of(&self, task: TaskKey) -> TaskKey {
         if self.has_many_claims(task.job) { self.front_task(task.job) } else { task }
     }
@@ -537,13 +537,13 @@ impl State {
         let used = self.claims_of_job(place.task.job).filter(|(_, claim)| is_used(claim));
         let mut used: Vec<TaskKey> = used.map(|(task, _)| *task).collect();
         if used.is_empty() {
-            // The task of no job: all claims are then those of others.
+            // A placeholder task that owns no claim, so that every claim counts as another task's.
             used.push(TaskKey::only(JobId(0)));
         }
         used
     }
 
-    /// Drops claims. The others of an array go to the tasks that are next.
+    /// Drops claims, and reassigns an array's remaining ones to its next tasks.
     pub(crate) fn give_up_claims(&mut self, tasks: Vec<TaskKey>) {
         tasks.iter().for_each(|task| self.drop_claim(*task));
         let jobs: BTreeSet<JobId> = tasks.into_iter().map(|task| task.job).collect();

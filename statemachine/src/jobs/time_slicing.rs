@@ -73,14 +73,14 @@ impl State {
         lease.began_ms().map_or(0, |began_ms| self.ended_ms(lease).saturating_sub(began_ms))
     }
 
-    /// The same in cluster time, by which turns count, as does the time in line.
+    /// The attempt's run time in cluster time, which is the clock for time slices and queue time.
     pub(crate) fn clocked_run_ms(&self, lease: &Lease) -> u64 {
         let since_ms = lease.started_ms.map_or(0, |started_ms| self.meta.clock_ms.saturating_sub(started_ms));
         self.run_ms(lease).min(since_ms)
     }
 
-    /// What an attempt that ended adds to its task's turn. One that gave its place has had the time for which it did,
-    /// even if its machine dates its end earlier.
+    /// The run time that a finished attempt adds to its task's time slice. An attempt preempted by time slicing is
+    /// charged the time that justified this, even if its node reports an earlier end.
     pub(crate) fn booked_run_ms(&self, lease: &Lease) -> u64 {
         let verdict = lease.verdict.as_ref().filter(|verdict| verdict.for_turn);
         let held_ms =
@@ -88,8 +88,8 @@ impl State {
         self.clocked_run_ms(lease).max(held_ms.unwrap_or(0))
     }
 
-    /// Real time at which the attempt's last process ended, also if its agent was away and told it late; the present
-    /// one while a process may run.
+    /// Real time at which the attempt's last process ended, even if its agent reported that late. The current time
+    /// while a process may be running.
     pub(crate) fn ended_ms(&self, lease: &Lease) -> u64 {
         let now_ms = self.meta.real_ms();
         if !lease.parts.iter().all(Part::all_exited) {

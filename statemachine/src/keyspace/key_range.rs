@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRange {
     pub key: Bytes,
-    /// The first key behind the span; empty: it is `key` alone; a zero byte: it has no end.
+    /// The exclusive end of the range. Empty = only `key`; a zero byte = unbounded.
     pub end: Bytes,
 }
 
@@ -45,7 +45,7 @@ impl KeyRange {
         }
     }
 
-    /// A text before which the span has no key.
+    /// A lower bound of the range's keys.
     pub(crate) fn first(&self) -> &str {
         match std::str::from_utf8(&self.key) {
             Ok(text) => text,
@@ -53,7 +53,7 @@ impl KeyRange {
         }
     }
 
-    /// A text with which all of its keys begin.
+    /// A common prefix of the range's keys.
     pub(super) fn stem(&self) -> &str {
         let is_prefix = || {
             let ((last, head), (next, same)) = self.key.split_last().zip(self.end.split_last())?;
@@ -63,7 +63,7 @@ impl KeyRange {
     }
 }
 
-/// The first text behind all that begin with this one.
+/// The smallest key above all keys with this prefix.
 fn behind(prefix: &str) -> Vec<u8> {
     let mut text = prefix.as_bytes().to_vec();
     if let Some(last) = text.last_mut() {

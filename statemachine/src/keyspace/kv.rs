@@ -16,7 +16,7 @@ pub struct Kv {
     pub mod_rev: Revision,
     /// Changes since the key was created; 1 for a new one.
     pub version: u32,
-    /// With this session a client's own key ends; 0 = with none.
+    /// The session whose end deletes this key; 0 = none.
     pub session: SessionId,
 }
 

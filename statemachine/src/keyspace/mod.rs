@@ -47,7 +47,7 @@ use crate::jobs::view::task_view;
 use crate::record::*;
 use crate::state::{QueueKey, State, TimerKind};
 
-/// A value as text, in which a sign stands for bytes that are none.
+/// A value as text, with invalid UTF-8 replaced.
 pub fn text(value: Bytes) -> String {
     String::from_utf8(value.into()).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
 }
@@ -116,7 +116,7 @@ impl<'a> Keyspace<'a> {
         Self { state, history: Some(history), reader: None }
     }
 
-    /// As this person may see it.
+    /// Redacts the keyspace for this reader.
     pub fn seen_by(self, reader: Option<Reader<'a>>) -> Self {
         Self { reader, ..self }
     }
@@ -132,7 +132,7 @@ impl<'a> Keyspace<'a> {
         let after = match after.map(Key::parse) {
             None => None,
             Some(Some(key)) => Some(key),
-            // No key follows a text that is no key.
+            // An invalid `after` key yields an empty page.
             Some(None) => return (Vec::new(), false),
         };
         let from = after.as_ref().map(Key::collection);

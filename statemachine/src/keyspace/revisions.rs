@@ -17,7 +17,7 @@ pub struct KeyChange {
     pub key: String,
     /// `None`: the key was deleted.
     pub now: Option<Kv>,
-    /// What the key was. Events tell it only of clients' own keys.
+    /// The previous value. Events record it only for clients' own keys.
     pub before: Option<Kv>,
 }
 
@@ -48,8 +48,7 @@ impl<'a> Keyspace<'a> {
         shown.collect()
     }
 
-    /// The keys of the span as of a revision, in the order of their bytes. Refused if the events no longer tell what
-    /// one of them was.
+    /// The span's keys as of a revision, in byte order. Fails if the retained events can't reconstruct one of them.
     pub fn as_of(&self, rev: Revision, span: &KeyRange) -> Result<impl Iterator<Item = Kv> + use<'a>, Compacted> {
         let mut former = self.former(rev, span)?.into_iter().peekable();
         let (now, mut names) = (*self, self.names(span).peekable());
@@ -70,7 +69,7 @@ impl<'a> Keyspace<'a> {
 
     /// What the keys that changed after the revision were at that time; `None`: not there.
     fn former(&self, rev: Revision, span: &KeyRange) -> Result<BTreeMap<String, Option<Kv>>, Compacted> {
-        let (mut told, mut former) = (BTreeMap::new(), BTreeMap::new());
+        let (mut last_seen, mut former) = (BTreeMap::new(), BTreeMap::new());
         if rev >= self.state.meta.rev {
             return Ok(former);
         }
@@ -80,14 +79,14 @@ impl<'a> Keyspace<'a> {
         }
         for event in self.state.events_since(floor)? {
             for change in self.changes(event, span) {
-                // Without any event before the first one, what was never told was not there.
-                let is_told = change.before.is_some() || change.is_new() || floor == Revision(0);
+                // If no event was compacted, a key without an earlier event did not exist.
+                let is_before_known = change.before.is_some() || change.is_new() || floor == Revision(0);
                 if event.rev <= rev {
-                    told.insert(change.key, change.now);
+                    last_seen.insert(change.key, change.now);
                 } else if let Entry::Vacant(place) = former.entry(change.key) {
-                    let then = match told.remove(place.key()) {
+                    let then = match last_seen.remove(place.key()) {
                         Some(then) => then,
-                        None if is_told => change.before,
+                        None if is_before_known => change.before,
                         None => return Err(Compacted { floor: event.rev }),
                     };
                     place.insert(then);
@@ -101,7 +100,7 @@ impl<'a> Keyspace<'a> {
     fn names(&self, span: &KeyRange) -> Box<dyn Iterator<Item = String> + 'a> {
         let (now, span) = (*self, span.clone());
         if span.end.is_empty() {
-            // A folder would go through all keys that begin so.
+            // Avoid scanning every key with this prefix.
             return Box::new(Some(span.first().to_owned()).filter(|key| span.has(key)).into_iter());
         }
         let (stem, meant) = (span.stem().to_owned(), span.clone());

@@ -122,9 +122,9 @@ fn container(container: &Container) -> Value {
 
 /// The machines that the job may use.
 fn machines(shape: &Shape) -> Value {
-    let asked =
+    let requested =
         shape.machines.as_ref().map(|selector| Selector { devices: Counts::new(), ..selector.user_specified() });
-    asked.filter(|selector| !selector.is_empty()).map_or(Value::Null, |selector| {
+    requested.filter(|selector| !selector.is_empty()).map_or(Value::Null, |selector| {
         let mut value = json!({
         "constraint": selector.constraint.to_string(),
             "nodelist": selector.only,

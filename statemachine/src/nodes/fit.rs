@@ -271,13 +271,14 @@ pub fn enough_devices(free: &Devices, shape: &Shape) -> Result<(), NoFit> {
 
 /// The devices of a new part, of those that are free on the machine. `None` if there are too few.
 pub fn take_devices(node: &Node, free: &Devices, shape: &Shape) -> Option<Devices> {
-    let asked = shape.devices().into_iter().flatten();
-    asked.map(|(of, needs)| Some((of.clone(), closest(free.of_type(of), node.linked.of_type(of), *needs)?))).collect()
+    let requested = shape.devices().into_iter().flatten();
+    requested
+        .map(|(of, needs)| Some((of.clone(), closest(free.of_type(of), node.linked.of_type(of), *needs)?)))
+        .collect()
 }
 
-/// `count` of the free devices, out of as few groups as can be; a device without links is a group of its own. Of the
-/// groups that have enough, one stays whole if another can serve; then the one with the fewest free serves, then the
-/// lowest numbers.
+/// Picks `count` free devices from as few groups as possible; an unlinked device is its own group. Among groups with
+/// enough, prefers partly used ones, then the one with the fewest free devices, then the lowest indices.
 fn closest(free: u64, groups: &[u64], count: u32) -> Option<u64> {
     if groups.is_empty() || count == 0 {
         return lowest(free, count);
@@ -447,8 +448,8 @@ mod tests {
         assert_eq!(request_on(&node, &gpus(1)), (12, 250_000));
         assert_eq!(request_on(&node, &on_nodes(1).ranks(2).gpus(4)), (96, 2_000_000));
         assert_eq!(request_on(&node, &on_nodes(1).ranks(3).gpus(0)), (3, 3_072));
-        let asked = Shape { cores_per_rank: 5, mem_mib_per_rank: 100, ..on_nodes(1).ranks(2).gpus(1) };
-        assert_eq!(request_on(&node, &asked), (10, 200));
+        let requested = Shape { cores_per_rank: 5, mem_mib_per_rank: 100, ..on_nodes(1).ranks(2).gpus(1) };
+        assert_eq!(request_on(&node, &requested), (10, 200));
     }
 
     #[test]

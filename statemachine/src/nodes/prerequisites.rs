@@ -1,6 +1,6 @@
-//! What machines lack for jobs, and others have: the account of the job's user, the directory that it starts in, its
-//! environment or its program. The job then goes to another machine at once, and neither it nor the machine pays for
-//! that. It keeps away from machines that lack the same until their agents register anew, as they do once they find it.
+//! Job prerequisites that only some nodes have: the user's account, the working directory, the environment or the
+//! program. If one is missing, the job moves to another node at once, with no penalty for the job or the node. It
+//! avoids nodes that lack the prerequisite until their agents register again, which they do on finding it.
 //!
 //! In a secure cluster an agent runs each job as its user, and refuses a job whose user has no account there that may
 //! run jobs. The user's later jobs keep away, too, and so do later jobs that start in a directory that is missing.
@@ -14,10 +14,9 @@ use crate::state::State;
 
 /// First word of the reason for which an agent refuses a job for its user's account.
 const ACCOUNT: &str = "ACCOUNT:";
-/// What is remembered of one machine. Jobs that need anything else are tried there again, each time after a longer
-/// wait.
+/// Maximum missing prerequisites recorded per node. Jobs that need others are retried there with increasing backoff.
 const MAX_MISSING_PER_NODE: usize = 1_000;
-/// The same of one job.
+/// Maximum missing prerequisites recorded per job.
 const MAX_MISSING_PER_JOB: usize = 32;
 
 /// Keeps a job of this user off machines that lack its account.
@@ -25,10 +24,10 @@ pub(crate) fn require_account(shape: &mut Shape, user: &str) {
     user.clone_into(&mut shape.machines.get_or_insert_default().account);
 }
 
-fn require(shape: &mut Shape, thing: &str) {
+fn require(shape: &mut Shape, prerequisite: &str) {
     let things = &mut shape.machines.get_or_insert_default().things;
     if things.len() < MAX_MISSING_PER_JOB {
-        things.insert(thing.to_owned());
+        things.insert(prerequisite.to_owned());
     }
 }
 
@@ -52,7 +51,7 @@ impl State {
         !lacks.is_empty() && lacks.get_next(&(what.to_owned(), NodeId(0))).is_some_and(|(lacked, _)| lacked == what)
     }
 
-    /// Whether the attempt ended since its machine lacks what the job needs, and is known for that.
+    /// Whether the attempt ended because of a prerequisite that its node is recorded as lacking.
     pub(crate) fn is_refused(&self, job: &Job, verdict: &Verdict) -> bool {
         let Some(node) = verdict.node.and_then(|node| self.nodes.get(&node)) else { return false };
         let lacks = &node.value.lacks;
@@ -60,7 +59,7 @@ impl State {
             return lacks.contains(self.user_name(job.user));
         }
         let selector = job.spec.shape.machines.as_ref();
-        selector.is_some_and(|selector| selector.things.iter().any(|thing| lacks.contains(thing)))
+        selector.is_some_and(|selector| selector.things.iter().any(|prerequisite| lacks.contains(prerequisite)))
     }
 
     /// The machine refused the lease's job for its user's account.
@@ -98,9 +97,9 @@ impl State {
         self.restrict(job, |shape| require_account(shape, &user));
     }
 
-    /// The same for a thing that the job needs.
-    pub(crate) fn keep_to(&mut self, job: JobId, thing: &str) {
-        self.restrict(job, |shape| require(shape, thing));
+    /// Keeps the job and its array's future tasks off nodes that lack this prerequisite.
+    pub(crate) fn keep_to(&mut self, job: JobId, prerequisite: &str) {
+        self.restrict(job, |shape| require(shape, prerequisite));
     }
 
     fn restrict(&mut self, job: JobId, change: impl Fn(&mut Shape)) {

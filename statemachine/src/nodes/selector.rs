@@ -283,8 +283,8 @@ mod tests {
         assert_eq!(" rack = r1 & ssd | x ".parse::<Constraint>().map(|it| it.to_string()), Ok("rack=r1&ssd|x".into()));
         assert!("".parse::<Constraint>().is_ok_and(|it| it.is_empty()));
         for wrong in ["=r1", "rack=", "rack!=", "a=b=c", "&", "a&", "a||b", "|a", "!rack", "a==b", "a&&b"] {
-            let told = wrong.parse::<Constraint>().unwrap_err();
-            assert!(told.contains("is none of KEY=VALUE, KEY!=VALUE and KEY"), "{wrong}: {told}");
+            let error = wrong.parse::<Constraint>().unwrap_err();
+            assert!(error.contains("is none of KEY=VALUE, KEY!=VALUE and KEY"), "{wrong}: {error}");
         }
         let many = vec!["a"; MAX_TERMS + 1];
         assert_eq!(many.join("|").parse::<Constraint>(), Err("17 terms, the limit is 16".into()));
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_is_told_by_its_options() {
+    fn a_selector_is_displayed_as_its_options() {
         let selector = Selector {
             constraint: "rack=r1|ssd".parse().expect("a constraint"),
             only: ["a".into(), "b".into()].into(),
@@ -311,7 +311,7 @@ mod tests {
             gpu_memory: GpuMemory::default(),
             gpu_share: None,
         };
-        let told = "--constraint rack=r1|ssd --nodelist a,b --exclude c --device fpga:2 --device tpu:1 --image";
-        assert_eq!(selector.to_string(), told);
+        let expected = "--constraint rack=r1|ssd --nodelist a,b --exclude c --device fpga:2 --device tpu:1 --image";
+        assert_eq!(selector.to_string(), expected);
     }
 }

@@ -74,8 +74,10 @@ impl State {
         self.check_loan(id, &job.value)?;
         self.check_recovered(id, &job.value)?;
         must(orphan, "queue_iff_pending", || format!("job {id} is on hold for an orphan that is not there"))?;
-        let mut told = job.value.spec.after().iter().enumerate().filter(|(bit, _)| job.value.unmet & (1 << bit) == 0);
-        let early = told.find(|(_, after)| after.kind.delay_ms().is_some() && !self.has_reached(Awaited::by(after)));
+        let mut satisfied =
+            job.value.spec.after().iter().enumerate().filter(|(bit, _)| job.value.unmet & (1 << bit) == 0);
+        let early =
+            satisfied.find(|(_, after)| after.kind.delay_ms().is_some() && !self.has_reached(Awaited::by(after)));
         must(early.is_none(), "parents_first", || format!("job {id} has stopped waiting for the start of {early:?}"))?;
         self.check_array(id, &job.value)?;
         task.map_or(Ok(()), |task| self.check_task(id, &job.value, task))
@@ -270,7 +272,7 @@ impl State {
         Ok(())
     }
 
-    /// A GPU that an operator took out can take no job, whatever its machine has told since.
+    /// A GPU that an operator drained accepts no job, whatever its node has reported since.
     fn check_withheld(&self, id: NodeId) -> Result<(), Violation> {
         let Some(node) = self.nodes.get(&id).map(|node| &node.value) else { return Ok(()) };
         let is_out = |gpu: &Gpu| !gpu.is_present() || gpu.health == GpuHealth::Quarantined;
@@ -557,9 +559,9 @@ impl State {
         must(keys <= MAX_KEYS && bytes <= MAX_TOTAL_BYTES, "user_keys_bounded", || {
             format!("{keys} keys have {bytes} bytes")
         })?;
-        let told: u64 = self.events.iter().map(|event| event.value_bytes()).sum();
-        must(told == self.event_bytes && told <= MAX_WATCH_HISTORY_BYTES, "user_keys_bounded", || {
-            format!("events have {told} bytes of values, they count {}", self.event_bytes)
+        let actual_bytes: u64 = self.events.iter().map(|event| event.value_bytes()).sum();
+        must(actual_bytes == self.event_bytes && actual_bytes <= MAX_WATCH_HISTORY_BYTES, "user_keys_bounded", || {
+            format!("events have {actual_bytes} bytes of values, they count {}", self.event_bytes)
         })?;
         for (key, record) in self.user_keys.iter() {
             let session = record.value.session;

@@ -55,7 +55,7 @@ pub struct State {
     pub people: Table<String, Person>,
     /// Tokens with which people's programs call, by name.
     pub access: Table<String, AccessToken>,
-    /// Machines that a secure cluster hears no more.
+    /// Machines whose access to a secure cluster is revoked.
     pub removed_machines: Table<MachineKey, RemovedMachine>,
     /// The audit log in pages, by the number of their first record; empty below level 2.
     pub audit: Table<u64, AuditPage>,
@@ -91,7 +91,7 @@ pub struct State {
 pub struct Index {
     /// Tasks that may be placed, in the planner's order: tenant, queue, priority descending, `seq`.
     pub queue: OrdMap<QueueKey, ()>,
-    /// The same tasks, grouped by what makes them alike to the planner.
+    /// The same tasks, grouped by scheduling class.
     pub kins: SchedulingClasses,
     /// PENDING tasks whose job is on hold.
     pub waiting: OrdSet<TaskKey>,
@@ -100,7 +100,7 @@ pub struct Index {
     pub calendar: OrdSet<Calendar>,
     /// (parent, child) for each child that waits for this parent.
     pub dependants: OrdSet<(Awaited, JobId)>,
-    /// Starts and ends of parents that their children have not been told yet.
+    /// Parent starts and ends that have not yet been propagated to their children.
     pub ripe: OrdSet<Awaited>,
     pub user_by_name: OrdMap<String, UserId>,
     pub gpu_type_by_name: OrdMap<String, GpuTypeId>,
@@ -112,9 +112,9 @@ pub struct Index {
     pub node_by_name: OrdMap<String, NodeId>,
     /// (machine id, node): a machine has a node for each name that it had, and its clones have its id.
     pub nodes_of_machine: OrdSet<([u8; 16], NodeId)>,
-    /// The node for which a machine speaks, by its key.
+    /// The node that each machine key is bound to.
     pub node_by_key: OrdMap<MachineKey, NodeId>,
-    /// Of the removed machines: agents are told of them.
+    /// The replicas among the removed machines. This list is sent to agents.
     pub removed_replicas: OrdSet<MachineKey>,
     /// Without removed tenants.
     pub tenant_by_name: OrdMap<String, TenantId>,
@@ -156,7 +156,7 @@ pub struct Index {
     pub body_bytes: u64,
     /// Bytes of all of clients' own keys and their values.
     pub user_bytes: u64,
-    /// Jobs that may run in another cluster, and wait for room alone.
+    /// Jobs that may be lent and are waiting only for resources.
     pub leavers: OrdSet<SpilloverKey>,
     /// Jobs that are lent, by the partner and the loan.
     pub loans: OrdMap<([u8; 16], Token), JobId>,

@@ -167,7 +167,7 @@ impl From<Entry> for DecodedEntry {
     }
 }
 
-/// Tells a repeated request from another one with the same id: xxh3-128 of the canonical bytes.
+/// Distinguishes a retry from a different request with the same ID: xxh3-128 of the canonical bytes.
 pub(crate) fn digest(command: &Command) -> u128 {
     let mut bytes = Vec::with_capacity(512);
     canonical(command, &mut bytes);
@@ -190,7 +190,7 @@ pub fn read_entry(bytes: &[u8]) -> Result<DecodedEntry, CodecError> {
     if count > MAX_ENTRY_COMMANDS {
         return Err(CodecError::Payload(format!("it has {count} commands, the limit is {MAX_ENTRY_COMMANDS}")));
     }
-    // A submission, the command that comes in numbers, has more bytes than this.
+    // Size the allocation for submissions, the most common command, each of which exceeds 128 bytes.
     let likely = (count as usize).min(rest.len() / 128);
     let (mut cmds, mut bodies) = (Vec::with_capacity(likely), Vec::with_capacity(likely));
     for _ in 0..count {

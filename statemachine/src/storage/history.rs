@@ -96,7 +96,7 @@ impl StateImage {
         self.history_within(state, Window::default(), before, limit)
     }
 
-    /// The same without the hours in which no job ended in this time. Those that are left may have others, too.
+    /// Like `history_list`, but skips hours in which no job ended within the window. Results may still lie outside it.
     pub fn history_within(
         &self,
         state: &State,

@@ -78,7 +78,7 @@ pub fn snapshots_dir(dir: &Path) -> PathBuf {
 pub fn open(dir: &Path, log: LogBounds) -> Result<Recovered, StorageError> {
     fs::create_dir_all(dir).at(dir, "create")?;
     for path in [dir.join(IMAGE), snapshots_dir(dir)].iter().filter(|path| path.is_symlink()) {
-        // If the disk behind a link is not mounted, nothing is to take the link's place.
+        // Fail on a dangling link, such as one to an unmounted disk, instead of replacing it.
         fs::metadata(path).at(path, "open")?;
     }
     snapshot::remove_unfinished(&snapshots_dir(dir))?;
@@ -157,7 +157,7 @@ fn from_image(dir: &Path, log: LogBounds) -> Result<Option<(State, StateImage)>,
             Ok(None)
         }
         Err(error) if is_newer(&error) || error.is_system_error() => Err(error),
-        // A disk that takes no writes says the same as one that can't be read.
+        // Write and read failures give the same error, so check whether the image is readable.
         Err(error) if error.is_disk_error() && sled_store::is_readable(&path) => Err(error),
         Err(error) => {
             move_aside(&path, &error)?;

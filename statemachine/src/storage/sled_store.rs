@@ -388,7 +388,7 @@ impl From<sled::Error> for Cause {
 }
 
 impl Cause {
-    /// Of a panic inside sled: some errors of the system are one there.
+    /// Classifies a panic inside sled, which panics on some OS errors.
     fn of_panic(panic: &(dyn std::any::Any + Send)) -> Self {
         let text = panic_text(panic);
         parse_os_error(&text).map_or(Self::Damaged(text), Self::Io)

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::id::{GpuTypeId, TenantId, Token};
 use crate::state::State;
 
-/// How the leases without a verdict stand to the guarantees of their tenants and of those above.
+/// Which leases without a verdict fit the guarantees of their tenants and ancestors.
 #[derive(Clone, Debug, Default)]
 pub struct Borrowed {
     /// Each lease with the guarantees that it does not fit into.
@@ -19,7 +19,7 @@ pub struct Borrowed {
 }
 
 impl Borrowed {
-    /// As it is once the leases in `leaving` have ended.
+    /// Computes borrowing as if the leases in `leaving` had ended.
     pub fn without(state: &State, leaving: &BTreeSet<Token>) -> Self {
         let mut found = Self::default();
         let mut left: BTreeMap<(TenantId, GpuTypeId), u32> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! What home says to a partner, and what of the answer is new to it.
+//! Builds home's ledger for a partner, and extracts what is new from the response.
 
 use planted::{Bug, planted};
 
@@ -144,7 +144,7 @@ impl State {
         is_for_this_life && statement.life >= partner.life
     }
 
-    /// The job that the news is about, if it can take them now.
+    /// The job that this status is about, if the status can be applied now.
     pub(crate) fn is_moved_by(&self, partner: &Partner, news: &GuestStatus) -> Option<JobId> {
         let has_result = news.end.as_ref().is_some_and(|end| end.outcome.is_some());
         let any = || (has_result && planted(Bug::AnyLoanMayEndIt)).then_some(news.home_job);
@@ -178,7 +178,7 @@ impl State {
 }
 
 impl JobOptions {
-    /// Those that go with a job to a partner.
+    /// The attachments that are sent with a lent job.
     pub(crate) fn of_guest(&self) -> Option<Box<Self>> {
         let Self { deadline_wall_ms, checkpoint_signal, doublings, .. } = *self;
         let terms = Self { deadline_wall_ms, checkpoint_signal, doublings, ..Self::default() };

@@ -13,9 +13,9 @@ use crate::state::State;
 
 /// Wishes in one command, and loans that it files.
 const MAX_CHANGES: usize = 1_024;
-/// About the most bytes of news in one statement, beyond the first: home makes one command of them.
+/// Approximate size limit of a statement's status updates after the first, since home applies them in one command.
 const MAX_NEWS_BYTES: usize = 128 << 10;
-/// Machines that are named of an attempt that a later one has followed.
+/// Maximum node names reported for a superseded attempt.
 const MAX_EARLIER_MACHINES: usize = 64;
 
 impl State {
@@ -40,7 +40,7 @@ impl State {
         }
     }
 
-    /// The partner of this name, unless it has had a later life than this one.
+    /// The named partner, unless it has been restored since `life`.
     pub(crate) fn home_in(&self, name: &str, life: Token) -> Option<&Partner> {
         self.partners.get(&name.to_owned()).filter(|home| life >= home.life || planted(Bug::OldHomeHeard))
     }
@@ -117,7 +117,7 @@ impl State {
         Holdings { guests: held.collect(), has_more: false, partners: home.partners.clone() }
     }
 
-    /// `None`: its offer is still to come.
+    /// The status of a loan's guest; `None` if its offer has not arrived yet.
     fn news_of(&self, home: &Partner, open: &LedgerEntry) -> Option<GuestStatus> {
         let Some((_, guest)) = self.guest(home.cluster, open.loan) else {
             let why = match self.is_for_me(open.to_life) {
@@ -150,7 +150,7 @@ impl State {
         }
     }
 
-    /// All about a guest whose job is in memory, but its end.
+    /// The status of a guest whose job is in memory, without its result.
     pub(crate) fn news(&self, loan: Token, guest: &Guest) -> GuestStatus {
         let stamp = self.stamp_of(guest.job);
         let news = GuestStatus { loan, home_job: guest.home_job, guest: guest.job, stamp, ..GuestStatus::default() };
@@ -196,7 +196,7 @@ impl State {
 }
 
 impl Guest {
-    /// Of a guest that has ended. A restored home must learn that its own earlier attempts were given up.
+    /// Whether a finished guest had an attempt. A restored home must learn that its own earlier attempts were given up.
     pub(crate) fn has_run(&self) -> bool {
         self.last.as_ref().is_some_and(|news| news.stamp.attempts > 0)
     }

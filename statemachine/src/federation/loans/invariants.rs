@@ -10,8 +10,8 @@ impl State {
     /// The right to run is here or in one open loan, whose tokens no other attempt has.
     pub(crate) fn check_loan(&self, id: JobId, job: &Job) -> Result<(), Violation> {
         must(job.holds.away == job.loan().is_some(), "loan_iff_away", || format!("job {id} has {:?}", job.lending()))?;
-        let is_asked = !job.holds.partners || job.ended.is_some() || !self.meta.federation.asking.is_empty();
-        must(is_asked, "loan_iff_away", || format!("job {id} waits for partners, and none is asked"))?;
+        let is_hold_justified = !job.holds.partners || job.ended.is_some() || !self.meta.federation.asking.is_empty();
+        must(is_hold_justified, "loan_iff_away", || format!("job {id} waits for partners, and none is asked"))?;
         if let Some(loan) = job.loan() {
             let is_open = job.ended.is_none() && job.spec.abroad().is_some() && self.partner(&loan.partner).is_some();
             must(is_open, "loan_iff_away", || format!("job {id} can't have {loan:?}"))?;

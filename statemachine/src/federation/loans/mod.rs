@@ -8,7 +8,7 @@
 //! 3. Messages name the *lives* of both clusters, which grow with each restore. Words from or to an older life change nothing.
 //! 4. A guest's fencing tokens are home's: the loan's id and the 255 behind it.
 //! 5. A restored partner gives nothing back until attempts that it can't know are dead. Its guests run on, and start no more.
-//! 6. In a restored home, jobs that may leave neither start nor end until each partner has said what it holds, and which
+//! 6. In a restored home, jobs that may leave neither start nor end until each partner reports what it holds, and which
 //!    other partners of home it knows. The newest loan of a job is taken up.
 
 mod home;
@@ -29,14 +29,14 @@ pub(crate) const MAX_GUEST_ATTEMPTS: u32 = 255;
 pub const MAX_LOANS: usize = 10_000;
 /// Offers in one ledger, and loans in one command.
 pub const MAX_OFFERS: usize = 64;
-/// A guest that has missed its promised start by so much is called back.
+/// A guest that misses its promised start by this much is recalled.
 pub const LATE_START_TIMEOUT_MS: u64 = 10 * 60_000;
-/// After so many moves a job stays where it is.
+/// Maximum number of times that a job is moved.
 pub const MAX_MOVES: u16 = 3;
 /// The shortest `FederationPolicy::return_after_ms`: its half is a lease.
 pub const MIN_RETURN_TIMEOUT_MS: u64 = 30_000;
 
-/// All loans that home has open with one partner. Others up to `upto` are over, unless home asks.
+/// All of home's open loans to one partner. Unlisted loans up to `upto` are over, unless `is_asking` is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ledger {
     pub life: Token,
@@ -93,7 +93,7 @@ pub struct Intake {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Statement {
     pub life: Token,
-    /// The ledger's.
+    /// The `life` of the ledger that this answers.
     pub to_life: Token,
     /// The partner's real time.
     pub now_ms: u64,
@@ -108,7 +108,7 @@ pub struct Holdings {
     pub guests: Vec<(Token, JobId)>,
     /// Home has left some of them for its next command.
     pub has_more: bool,
-    /// Home's partners, as it told them last.
+    /// Home's partners, as it last reported them.
     pub partners: Vec<String>,
 }
 

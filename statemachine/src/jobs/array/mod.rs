@@ -97,7 +97,7 @@ impl State {
         self.jobs.get(&job.element()?.array).map(|array| &array.value)
     }
 
-    /// The job was cancelled, or its array, or a part of that with this task.
+    /// Whether the job was cancelled, directly or through its array.
     pub fn is_stopped(&self, job: &Job) -> bool {
         job.stop().is_some() || self.array_of(job).is_some_and(|array| array.stop().is_some() || array.stops_task(job))
     }
@@ -148,12 +148,12 @@ impl State {
         self.among_unbegun(id).is_some_and(|(progress, number)| progress.is_cancelled(number))
     }
 
-    /// Whether it was set aside for one that is held by itself.
+    /// Whether the ID belongs to an unstarted array task that is held individually.
     pub fn is_held_unbegun(&self, id: JobId) -> bool {
         self.among_unbegun(id).is_some_and(|(progress, number)| progress.is_held(number))
     }
 
-    /// How the task ended for which the id was set aside, if it ended without a start.
+    /// The outcome of the array task with this ID, if it ended without starting.
     pub(crate) fn end_of_unbegun(&self, id: JobId) -> Option<TaskOutcome> {
         match self.among_unbegun(id) {
             Some((progress, number)) => Some(progress.end_of(number)?.0),
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_array_is_told() {
+    fn invalid_arrays_are_rejected() {
         let wrong = |ranges: &[(u32, u32)]| array(ranges).validation_error().unwrap_or_default();
         assert_eq!(wrong(&[]), "array names no index");
         assert_eq!(wrong(&[(2, 1)]), "array has the range 2-1, which ends before it begins");

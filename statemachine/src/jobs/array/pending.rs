@@ -132,7 +132,7 @@ impl Progress {
         }
     }
 
-    /// These tasks, which have not begun, never will.
+    /// Cancels these unstarted tasks.
     pub(crate) fn cancel(&mut self, tasks: &[TaskNumberRange]) {
         self.count(TaskOutcome::Cancelled, count(tasks));
         self.cancelled = joined(&self.cancelled, tasks);
@@ -148,7 +148,7 @@ impl Progress {
         self.look_at_peers();
     }
 
-    /// Those of these tasks that are held may start.
+    /// Releases any held tasks in these ranges.
     pub(crate) fn release(&mut self, tasks: &[TaskNumberRange]) {
         let tasks = common(&self.held, tasks);
         let Some((first, _)) = tasks.first() else { return };

@@ -36,7 +36,7 @@ pub(crate) fn launch_failed(
     Ok(())
 }
 
-/// Not the machine's fault, which may lack by intent what few jobs need.
+/// Handles a missing prerequisite. The node is not blamed, since it may deliberately lack what few jobs need.
 pub(crate) fn lacks(
     state: &mut State,
     ctx: &Ctx<'_>,
@@ -52,8 +52,8 @@ pub(crate) fn lacks(
     state.decide(ctx, token, Ruling::new(VerdictKind::LaunchNode, why).on(node))
 }
 
-/// Either of the two may be at fault, and each may be sound for jobs that need it alone. The next attempt avoids one of
-/// them by lot, so that later ones find machines that can meet.
+/// Handles a node that can't reach rank 0's node. Either may be at fault, and both may be fine for single-node jobs.
+/// The next attempt avoids one at random, so that retries eventually find nodes that can communicate.
 pub(crate) fn unreached(
     state: &mut State,
     ctx: &Ctx<'_>,
