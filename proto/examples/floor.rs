@@ -32,11 +32,11 @@ async fn serve(call: http::Request<Body>) -> Result<http::Response<Body>, Infall
 }
 
 /// Decodes the request, and replies with defaults.
-async fn answer<Asked, Reply>(call: http::Request<Body>) -> http::Response<Body>
+async fn answer<Input, Reply>(call: http::Request<Body>) -> http::Response<Body>
 where
-    Asked: Message + Default + 'static,
+    Input: Message + Default + 'static,
     Reply: Message + Default + 'static,
 {
-    let reply = service_fn(|_: tonic::Request<Asked>| ready(Ok(tonic::Response::new(Reply::default()))));
+    let reply = service_fn(|_: tonic::Request<Input>| ready(Ok(tonic::Response::new(Reply::default()))));
     Grpc::new(ProstCodec::default()).unary(reply, call).await
 }

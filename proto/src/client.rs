@@ -56,7 +56,7 @@ pub struct Client {
     /// Called with a given address that answers for another cluster, while the known cluster still answers at another
     /// given address.
     pub on_stranger: Option<fn(&str)>,
-    /// Called once for a call whose token or pass no replica knows any more: a new one, if there is one.
+    /// Called once per call to obtain a new credential, if no replica recognizes its token or pass any more.
     pub on_ended: Option<fn() -> Option<AccessToken>>,
     /// Whether a client that knows no CA takes over the one that an answer names: see [`Client::note_ca`].
     pub takes_ca: bool,
@@ -84,7 +84,7 @@ struct Shared {
 /// Stores the members of the cluster for the next client.
 pub type Keep = Box<dyn Fn(&Members) + Send + Sync>;
 
-/// For this long a silent address is asked after all others.
+/// How long an unresponsive address is tried after all others.
 const SILENT_ADDRESS_TTL: Duration = Duration::from_secs(30);
 /// After this long a client tries an unreachable leader again; until then other replicas forward its calls.
 const LEADER_RETRY_DELAY: Duration = Duration::from_secs(300);
@@ -100,7 +100,7 @@ struct ClientState {
     unreached: Option<(String, Instant)>,
     jitter: Jitter,
     members: Option<Members>,
-    /// The cluster that has answered this client, in hex. Its ids of jobs mean other jobs in another one, so the client stays with it.
+    /// The ID, in hex, of the cluster that has responded. The client is pinned to it, since job IDs are per cluster.
     answered: Option<String>,
     /// Addresses that did not answer, and when that was noticed.
     silent: BTreeMap<String, Instant>,
@@ -137,18 +137,18 @@ impl Client {
         }
     }
 
-    /// The same client with other patience.
+    /// The same client with different timeouts.
     pub fn with_patience(&self, patience: Patience) -> Self {
         Self { patience, ..self.clone() }
     }
 
-    /// The same client, whose attempts get twice the time after each that used up its own, up to `longest_attempt`.
+    /// The same client, with an attempt timeout that doubles after each timeout, up to `longest_attempt`.
     pub fn doubling_to(self, longest_attempt: Duration) -> Self {
         Self { longest_attempt, ..self }
     }
 
-    /// The same client, whose questions don't go to the replicas in turn but where its changes go. A short program then needs one
-    /// connection, and the pages of a list come from the replica that has prepared them.
+    /// The same client, but sending reads to the same replica as writes instead of round-robin. A short program then
+    /// needs one connection, and all pages of a list come from the replica that prepared them.
     pub fn staying(&self) -> Self {
         Self { stays: true, ..self.clone() }
     }
@@ -162,10 +162,10 @@ impl Client {
         servers
     }
 
-    /// The replicas by the addresses that the cluster tells; the given ones until it has answered.
+    /// The replicas' advertised addresses, or the configured ones until the cluster has responded.
     pub fn members(&self) -> Vec<String> {
-        let told = self.known().members.as_ref().map(|members| members.servers.clone());
-        told.unwrap_or_else(|| self.shared.servers.clone())
+        let advertised = self.known().members.as_ref().map(|members| members.servers.clone());
+        advertised.unwrap_or_else(|| self.shared.servers.clone())
     }
 
     /// Whether the client talks over TLS, to a secure cluster.
@@ -180,7 +180,7 @@ impl Client {
         known.identity = identity.trusting(tls);
     }
 
-    /// Shows this token from now on.
+    /// Uses this token for later calls.
     fn hold(&self, token: &AccessToken) {
         let mut known = self.known();
         known.identity = std::mem::take(&mut known.identity).holding(token);
@@ -215,13 +215,13 @@ impl Client {
         let mut known = self.known();
         let Some(tls) = known.identity.tls.clone().filter(|_| !replicas.is_empty()) else { return };
         if tls.revoke_replicas(replicas.iter().filter_map(|key| <[u8; 32]>::try_from(key.as_ref()).ok())) {
-            // New connections show whom they reach.
+            // Reconnect, so that each peer's identity is verified again.
             known.channels.clear();
         }
     }
 
-    /// Marks an address as silent, for callers that notice it outside of a call: it is asked after all others for some
-    /// time.
+    /// Marks an address as unresponsive, so that it is tried last for a while. For callers that notice this outside a
+    /// call.
     pub fn found_silent(&self, addr: &str) {
         let mut known = self.known();
         known.silent.insert(addr.to_owned(), Instant::now());
@@ -287,7 +287,7 @@ impl Client {
             let router = (!self.shared.servers.is_empty()).then(|| Box::new(router));
             return Ok(Transport { router, ..self.transport_to(addr, Role::Agent, (None, None), true)? });
         };
-        // A partner's machine, through one replica after the other.
+        // Reach a partner's node through the replicas, round-robin.
         let (silent, mut servers) = (self.silent(), self.servers());
         if servers.iter().any(|server| !silent.contains(server)) {
             servers.retain(|server| !silent.contains(server));
@@ -327,7 +327,7 @@ impl Client {
         };
         let mut identity = Identity { unreachable_leader, abroad, ..known.identity.clone() };
         if role == Role::Agent {
-            // A machine that runs jobs could call with them in the person's name.
+            // Never send credentials to a node, which could use them to impersonate the user.
             (identity.token, identity.join_token) = (None, None);
         }
         if let Some(cluster) = known.answered.as_ref().filter(|_| known_only && identity.cluster.is_none()) {
@@ -399,7 +399,7 @@ pub fn never_connected(message: &str) -> bool {
     ["tcp connect error", "dns error", "tls connect error"].iter().any(|error| message.contains(error))
 }
 
-/// Whether the transport's message tells of a program that answered, and can't be this cluster's replica.
+/// Whether the transport error shows that the peer responded but can't be a replica of this cluster.
 fn has_met(message: &str) -> bool {
     message.contains("tls connect error")
 }

@@ -92,7 +92,7 @@ pub enum Error {
     /// The call may have taken effect or not: repeating it with the same request id tells.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
-    /// No replica could be asked.
+    /// No replica could be reached.
     #[error("no replica answered: {0}")]
     Unreachable(String),
 }
@@ -190,7 +190,7 @@ pub(crate) fn normalize(status: Status) -> Status {
     status
 }
 
-/// How tonic begins to tell of an answer that is plain HTTP.
+/// The prefix of tonic's error for a plain HTTP response.
 const NO_GRPC: &str = "grpc-status header missing, mapped from HTTP status code ";
 const BY_PROXY: &str = "another program than Ares, such as a proxy, answered with HTTP status";
 

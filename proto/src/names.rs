@@ -37,7 +37,7 @@ struct CacheEntry {
     /// The address of the last connection that succeeded.
     worked: Option<IpAddr>,
     /// The look-up under way.
-    asked: Option<watch::Receiver<LookupResult>>,
+    pending: Option<watch::Receiver<LookupResult>>,
 }
 
 fn known() -> MutexGuard<'static, BTreeMap<String, CacheEntry>> {
@@ -189,10 +189,10 @@ pub fn is_near(addr: &str) -> bool {
     addrs.into_iter().any(|ip| ip.is_loopback() || towards(ip) == Some(ip))
 }
 
-/// The error of a listener that got no port, with what to do about it.
+/// Adds advice to a listener's bind error.
 pub fn not_bound(addr: SocketAddr, error: io::Error) -> io::Error {
     let port = addr.port();
-    let told: &str = match error.kind() {
+    let explanation: &str = match error.kind() {
         io::ErrorKind::AddrInUse if is_held_by_connections(port) => &format!(
             "no process listens on the port, but an outgoing connection has used it within the last minute: try \
              again later. To prevent this, set the sysctl net.ipv4.ip_local_reserved_ports to include port {port}"
@@ -203,11 +203,11 @@ pub fn not_bound(addr: SocketAddr, error: io::Error) -> io::Error {
         }
         _ => return error,
     };
-    io::Error::new(error.kind(), told)
+    io::Error::new(error.kind(), explanation)
 }
 
-/// Whether sockets have this port, and none of them listens. The kernel gives ports of `ip_local_port_range` to outgoing
-/// connections; one that is made to that very port meets itself.
+/// Whether only non-listening sockets hold this port. The kernel assigns ports in `ip_local_port_range` to outgoing
+/// connections, and a connection to such a port can connect to itself.
 fn is_held_by_connections(port: u16) -> bool {
     const LISTENS: &str = "0A";
     let tables = ["tcp", "tcp6"].map(|name| std::fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default());
@@ -228,15 +228,15 @@ async fn look_up<F>(name: &str, ask: impl FnOnce(String) -> F) -> io::Result<Vec
 where
     F: Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static,
 {
-    let (before, mut asked) = {
+    let (before, mut pending) = {
         let mut all = known();
         let of_name = all.entry(name.to_owned()).or_default();
-        let under_way = of_name.asked.take().filter(|asked| asked.has_changed().is_ok());
-        let asked = under_way.unwrap_or_else(|| begin(name, ask(name.to_owned())));
-        of_name.asked = Some(asked.clone());
-        (of_name.addrs.clone(), asked)
+        let under_way = of_name.pending.take().filter(|pending| pending.has_changed().is_ok());
+        let pending = under_way.unwrap_or_else(|| begin(name, ask(name.to_owned())));
+        of_name.pending = Some(pending.clone());
+        (of_name.addrs.clone(), pending)
     };
-    let answer = async { asked.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone()) };
+    let answer = async { pending.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone()) };
     let answer = match before.is_empty() {
         true => answer.await,
         false => tokio::time::timeout(REFRESH_TIMEOUT, answer).await.unwrap_or_default(),
@@ -257,7 +257,7 @@ fn begin(
     name: &str,
     answer: impl Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static,
 ) -> watch::Receiver<LookupResult> {
-    let (tell, asked) = watch::channel(None);
+    let (tell, pending) = watch::channel(None);
     let name = name.to_owned();
     tokio::spawn(async move {
         let answer = answer.await.map_err(|error| error.to_string());
@@ -268,7 +268,7 @@ fn begin(
         }
         tell.send_replace(Some(answer));
     });
-    asked
+    pending
 }
 
 /// Whether no interface of this machine has the address. Other failures to bind don't count.
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_listener_without_its_address_is_told_what_to_do() {
+    async fn a_bind_error_suggests_a_fix() {
         // Reserved for documentation: no machine has it.
         let refusal = |addr: SocketAddr| not_bound(addr, std::net::TcpListener::bind(addr).unwrap_err());
         let error = refusal("192.0.2.1:0".parse().unwrap());
@@ -356,7 +356,7 @@ mod tests {
         assert_eq!(look_up("one.test", answers(2)).await.unwrap(), at(2), "it has moved");
         assert_eq!(look_up("one.test", |_| async { Err(io::Error::other("down")) }).await.unwrap(), at(2));
         assert_eq!(look_up("one.test", |_| std::future::pending()).await.unwrap(), at(2));
-        let asked_twice = |_: String| -> std::future::Pending<_> { panic!("one look-up at a time") };
-        assert_eq!(look_up("one.test", asked_twice).await.unwrap(), at(2));
+        let second_lookup = |_: String| -> std::future::Pending<_> { panic!("one look-up at a time") };
+        assert_eq!(look_up("one.test", second_lookup).await.unwrap(), at(2));
     }
 }

@@ -1,10 +1,10 @@
 //! Which replica to ask next, and when: the client's retry logic as a pure step, without clock or socket.
 //!
-//! A call repeats the *same* request (and request id) until it is answered or its deadline passes. The client follows
-//! NOT_LEADER at once; without a hint, or without an answer, it goes round the replicas with a growing wait. Between
-//! two waits it asks each replica at most once: followers go on naming a dead leader, and all waiting clients would ask
-//! without pause. No attempt may use up the call's time, so that a frozen or unreachable replica leaves time to ask the
-//! next one. Silent replicas are asked last.
+//! A call repeats the *same* request (and request ID) until it is answered or its deadline passes. The client follows a
+//! NOT_LEADER hint at once; without a hint or a response, it cycles through the replicas with increasing backoff. It
+//! tries each replica at most once between waits, because followers keep naming a dead leader and clients would
+//! otherwise spin. No attempt may use the whole deadline, so that a frozen or unreachable replica leaves time for the
+//! next. Unresponsive replicas are tried last.
 
 /// What happened to the last attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub enum Event {
     Unreachable,
     /// The request was sent but not answered: it may have taken effect.
     Lost,
-    /// The replica belongs to another cluster: it is not asked again.
+    /// The replica belongs to another cluster and is not tried again.
     Stranger,
     /// The replica does not know the caller. Another one may: that on the caller's machine, or one that has applied a new
     /// token.
@@ -66,8 +66,8 @@ pub struct Retry {
     start: usize,
     at: usize,
     target: Option<String>,
-    /// Replicas asked since the last wait.
-    asked: Vec<String>,
+    /// Replicas tried since the last wait.
+    tried: Vec<String>,
     /// `None`: all.
     awaited: Option<Vec<String>>,
     wait_ms: u64,
@@ -97,7 +97,7 @@ impl Retry {
             silent: Vec::new(),
             at,
             target: first,
-            asked: Vec::new(),
+            tried: Vec::new(),
             awaited: None,
             wait_ms: INITIAL_BACKOFF_MS,
             has_tried: false,
@@ -134,8 +134,8 @@ impl Retry {
         self.silent = silent;
     }
 
-    /// Which replicas may still take the call once all were asked; `None`: all of them. Without any of these the call ends
-    /// at once, since a wait would change nothing.
+    /// Which replicas may still accept the call once all were tried; `None` = all. If there are none the call fails at
+    /// once, since waiting would not help.
     pub fn wait_for(&mut self, awaited: Option<Vec<String>>) {
         self.awaited = awaited;
     }
@@ -149,10 +149,10 @@ impl Retry {
         }
         match event {
             Event::Ready => self.call(now_ms),
-            Event::NotLeader(Some(addr)) if !self.asked.contains(&addr) => {
+            Event::NotLeader(Some(addr)) if !self.tried.contains(&addr) => {
                 // The named leader was silent: another replica may know a newer one.
                 match self
-                    .unasked()
+                    .untried()
                     .filter(|at| self.silent.contains(&addr) && !self.silent.contains(&self.servers[*at]))
                 {
                     Some(at) => (self.target, self.at) = (None, at),
@@ -168,10 +168,10 @@ impl Retry {
                 let was_leader = self.target.is_some();
                 self.next_server(now_ms);
                 // The follower that named the leader can relay, whereas a silent replica may cost a whole timeout.
-                if was_leader && self.unasked().is_some_and(|at| self.silent.contains(&self.servers[at])) {
+                if was_leader && self.untried().is_some_and(|at| self.silent.contains(&self.servers[at])) {
                     self.wait(now_ms)
                 } else {
-                    self.call_unasked(now_ms)
+                    self.call_untried(now_ms)
                 }
             }
             Event::Stranger | Event::Unknown | Event::Barred => {
@@ -181,7 +181,7 @@ impl Retry {
                     return Action::GiveUp;
                 }
                 self.at %= self.servers.len();
-                self.call_unasked(now_ms)
+                self.call_untried(now_ms)
             }
             Event::Busy { retry_ms } => Action::Wait { ms: retry_ms.clamp(1, self.deadline_ms - now_ms) },
         }
@@ -196,7 +196,7 @@ impl Retry {
             Some(addr) => addr.clone(),
             None => self.servers[self.at].clone(),
         };
-        self.asked.push(addr.clone());
+        self.tried.push(addr.clone());
         let share = (left / 2).max(MIN_ATTEMPT_TIMEOUT_MS);
         let timeout_ms = self.try_timeout_ms.min(share).min(left).max(1);
         self.try_ends_ms = now_ms + timeout_ms;
@@ -213,17 +213,17 @@ impl Retry {
         }
     }
 
-    /// The next replica of the list that was not asked since the last wait, silent ones last.
-    fn unasked(&self) -> Option<usize> {
+    /// The next replica not tried since the last wait, with unresponsive ones last.
+    fn untried(&self) -> Option<usize> {
         let all = self.servers.len();
         let round = (self.at..self.at + all).map(|at| at % all);
-        let mut unasked = round.filter(|at| !self.asked.contains(&self.servers[*at])).peekable();
-        let first = unasked.peek().copied();
-        unasked.find(|at| !self.silent.contains(&self.servers[*at])).or(first)
+        let mut untried = round.filter(|at| !self.tried.contains(&self.servers[*at])).peekable();
+        let first = untried.peek().copied();
+        untried.find(|at| !self.silent.contains(&self.servers[*at])).or(first)
     }
 
-    fn call_unasked(&mut self, now_ms: u64) -> Action {
-        match self.unasked() {
+    fn call_untried(&mut self, now_ms: u64) -> Action {
+        match self.untried() {
             Some(at) => {
                 self.at = at;
                 self.call(now_ms)
@@ -234,12 +234,12 @@ impl Retry {
 
     fn wait(&mut self, now_ms: u64) -> Action {
         if let Some(awaited) = &self.awaited
-            && self.unasked().is_none()
+            && self.untried().is_none()
             && !self.servers.iter().any(|server| awaited.contains(server))
         {
             return Action::GiveUp;
         }
-        self.asked.clear();
+        self.tried.clear();
         let ms = self.wait_ms.min(self.deadline_ms - now_ms);
         self.wait_ms =
             (self.wait_ms * 2).min(if now_ms < LONG_CALL_THRESHOLD_MS { MAX_BACKOFF_MS } else { LONG_CALL_BACKOFF_MS });
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_leader_that_followers_name_is_asked_once_a_round() {
+    fn a_dead_leader_that_followers_name_is_tried_once_a_round() {
         let mut retry = retry();
         let dead = || Event::NotLeader(Some("c".into()));
         assert_eq!(retry.step(Event::Ready, 0), call("a"));
@@ -309,27 +309,27 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_address_is_asked_after_all_others() {
+    fn a_silent_address_is_tried_last() {
         let mut retry = retry().after_others(vec!["a".into()]);
         assert_eq!(retry.step(Event::Ready, 0), call("b"));
         assert_eq!(retry.step(Event::NotLeader(Some("a".into())), 1), call("c"), "c may know the next leader");
         assert_eq!(retry.step(Event::NotLeader(Some("a".into())), 2), call("a"), "all others name it");
 
-        // The others are electing: they are asked again before the silent replica.
+        // The others are holding an election, and are retried before the unresponsive replica.
         let mut retry = self::retry().after_others(vec!["a".into()]);
-        let (mut asked, mut now) = (Vec::new(), 0);
+        let (mut tried, mut now) = (Vec::new(), 0);
         while now < SKIP_SILENT_PERIOD_MS {
-            match retry.step(if asked.is_empty() { Event::Ready } else { Event::NotLeader(None) }, now) {
-                Action::Call { addr, .. } => asked.push(addr),
+            match retry.step(if tried.is_empty() { Event::Ready } else { Event::NotLeader(None) }, now) {
+                Action::Call { addr, .. } => tried.push(addr),
                 Action::Wait { ms } => {
                     now += ms;
                     let Action::Call { addr, .. } = retry.step(Event::Ready, now) else { panic!("it asks on") };
-                    asked.push(addr);
+                    tried.push(addr);
                 }
                 Action::GiveUp => panic!("there is time"),
             }
         }
-        assert!(asked.len() > 5 && !asked.contains(&"a".to_owned()), "{asked:?}");
+        assert!(tried.len() > 5 && !tried.contains(&"a".to_owned()), "{tried:?}");
 
         let mut retry = Retry::new(vec!["a".into()], Some("a".into()), 0, 10_000, 1_000).after_others(vec!["a".into()]);
         assert_eq!(retry.step(Event::Ready, 0), call("a"), "there is no other");
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_is_asked_to_relay_before_a_silent_replica_is_tried() {
+    fn a_relay_is_tried_before_a_silent_replica() {
         let mut retry = retry().after_others(vec!["a".into()]);
         assert_eq!(retry.step(Event::Ready, 0), call("b"));
         assert_eq!(retry.step(Event::NotLeader(Some("c".into())), 1), call("c"));
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_of_another_cluster_is_not_asked_again() {
+    fn a_replica_of_another_cluster_is_not_retried() {
         let mut retry = retry();
         assert_eq!(retry.step(Event::Ready, 0), call("a"));
         assert_eq!(retry.step(Event::Stranger, 1), call("b"));
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_replica_is_asked_again_after_its_own_wait() {
+    fn a_busy_replica_is_retried_after_its_own_wait() {
         let mut retry = retry();
         retry.step(Event::Ready, 0);
         assert_eq!(retry.step(Event::Busy { retry_ms: 70 }, 1), Action::Wait { ms: 70 });
@@ -433,12 +433,12 @@ mod tests {
     fn a_frozen_replica_leaves_time_to_ask_the_others() {
         let mut retry = Retry::new(vec!["a".into(), "b".into(), "c".into()], None, 0, 3_000, 5_000);
         let mut now = 0;
-        let mut asked = Vec::new();
+        let mut tried = Vec::new();
         let mut event = Event::Ready;
         loop {
             match retry.step(event, now) {
                 Action::Call { addr, timeout_ms } => {
-                    asked.push((addr, timeout_ms));
+                    tried.push((addr, timeout_ms));
                     now += timeout_ms;
                     event = Event::Lost;
                 }
@@ -449,10 +449,10 @@ mod tests {
                 Action::GiveUp => break,
             }
         }
-        assert_eq!(asked[0], ("a".to_owned(), 1_500));
-        assert_eq!(asked[1].0, "b");
-        assert_eq!(asked[2].0, "c");
-        assert!(asked[2].1 >= MIN_ATTEMPT_TIMEOUT_MS, "{asked:?}");
+        assert_eq!(tried[0], ("a".to_owned(), 1_500));
+        assert_eq!(tried[1].0, "b");
+        assert_eq!(tried[2].0, "c");
+        assert!(tried[2].1 >= MIN_ATTEMPT_TIMEOUT_MS, "{tried:?}");
     }
 
     #[test]

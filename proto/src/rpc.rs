@@ -22,7 +22,7 @@ pub(crate) mod methods {
 /// The role that a call requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// Also a machine that does not belong to the cluster yet. The call itself looks at what it is shown.
+    /// Includes machines that have not joined yet. The handler checks any credentials.
     Anyone,
     Viewer,
     User,
@@ -104,7 +104,7 @@ impl Rpc {
             | Rpc::EtcdLeaseLeaseTimeToLive => (Viewer, Nothing),
             // Machines ask for the cluster's id before they have a certificate.
             Rpc::ClusterStatus | Rpc::InvitationsAccept | Rpc::InvitationsAcceptLogin => (Anyone, Nothing),
-            // These show an invitation, or the key of two partners.
+            // These authenticate with an invitation or the partners' shared key.
             Rpc::PartnersMeet | Rpc::PartnersTell | Rpc::PartnersDepart | Rpc::PartnersEstimate | Rpc::PartnersGlance | Rpc::PartnersSettle | Rpc::PartnersReadGuestLog | Rpc::PartnersFetchGuestFiles => {
                 (Anyone, Nothing)
             }
@@ -119,10 +119,10 @@ impl Rpc {
             Rpc::JobsSubmitJob
             | Rpc::JobsSubmitJobs
             | Rpc::UploadsPut
-            // Of the caller's own jobs alone.
+            // Only for the caller's own jobs.
             | Rpc::JobsResubmitJob
             | Rpc::JobsPreviewJob
-            // The call itself asks for the job's user or an admin.
+            // The handler requires the job's user or an admin.
             | Rpc::JobsPermitSteps
             | Rpc::LocksOpenSession
             | Rpc::LocksKeepAlive
@@ -135,7 +135,7 @@ impl Rpc {
             | Rpc::EtcdLeaseLeaseGrant
             | Rpc::EtcdLeaseLeaseRevoke
             | Rpc::EtcdLeaseLeaseKeepAlive
-            // Of the caller itself; for others it takes an admin.
+            // Only for the caller's own account, unless the caller is an admin.
             | Rpc::PeopleCreateToken
             | Rpc::PeopleRevokeToken => (User, Nothing),
 
@@ -230,9 +230,9 @@ impl Rpc {
     /// Whether any replica answers it, and not only the leader.
     pub fn is_read(self) -> bool {
         match self {
-            // Only the leader hears the machines.
+            // Only the leader receives node heartbeats.
             Rpc::ClusterListNodes | Rpc::ClusterListUnheard | Rpc::ReportsGetIdle => false,
-            // And the keep-alives of leases.
+            // Only the leader receives lease keep-alives.
             Rpc::EtcdLeaseLeaseTimeToLive => false,
             Rpc::UploadsDownload | Rpc::UploadsExport | Rpc::PartnersDownloadLentUpload => true,
             // And the partners.
@@ -252,7 +252,7 @@ impl Rpc {
             | Rpc::EtcdMaintenanceStatus
             | Rpc::EtcdMaintenanceAlarm
             | Rpc::EtcdAuthAuthenticate
-            // It passes the call on by itself.
+            // The handler forwards this call itself.
             | Rpc::InvitationsRenew => true,
             _ => self.rule().caller == Caller::Viewer,
         }

@@ -31,8 +31,8 @@ pub async fn send(
     archive: &File,
     mut progress: impl FnMut(u64),
 ) -> Result<bool, SendError> {
-    let patience = Patience { call: client.patience.call.max(CHUNK_TIMEOUT), ..client.patience };
-    let client = client.with_patience(patience).doubling_to(CHUNK_TIMEOUT);
+    let timeouts = Patience { call: client.patience.call.max(CHUNK_TIMEOUT), ..client.patience };
+    let client = client.with_patience(timeouts).doubling_to(CHUNK_TIMEOUT);
     let size = archive.metadata()?.len();
     let mut request = v1::PutUploadRequest { user: user.into(), digest: digest.into(), size, ..Default::default() };
     let mut has_sent = false;

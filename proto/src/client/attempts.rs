@@ -76,7 +76,7 @@ impl<'a> Attempts<'a> {
                 }
                 Action::Call { addr, timeout_ms } => {
                     let transport = self.transport(&addr)?;
-                    let asked = Instant::now();
+                    let attempt_start = Instant::now();
                     let answer = tokio::time::timeout(Duration::from_millis(timeout_ms), call(transport));
                     let failure = match self.wait(&addr, answer).await {
                         Ok(Ok(response)) => {
@@ -89,7 +89,7 @@ impl<'a> Attempts<'a> {
                         Ok(Err(status)) => self.refusal(&addr, status),
                         Err(_) => self.no_answer(&addr),
                     };
-                    self.after(&addr, asked, failure).await?
+                    self.after(&addr, attempt_start, failure).await?
                 }
             };
         }
@@ -99,7 +99,7 @@ impl<'a> Attempts<'a> {
         // A single given address is trusted until a cluster has answered; among several, one may belong to another cluster by now.
         let has_answered = self.client.known().answered.is_some();
         let known_only = has_answered || self.client.shared.servers.len() > 1 || !self.is_given(addr);
-        // Some questions are the leader's alone, as a follower tells.
+        // A follower's redirect shows that only the leader can serve this read.
         let leader = self.client.unreachable_leader().filter(|_| self.to_leader || self.named.is_some());
         self.client.transport_to(addr, Role::Replica, (leader.and_then(|leader| leader.parse().ok()), None), known_only)
     }
@@ -135,14 +135,14 @@ impl<'a> Attempts<'a> {
 
     fn refusal(&self, addr: &str, status: Status) -> Failure {
         crate::error::record_metadata(&status);
-        let said = status.metadata().clone();
+        let response_metadata = status.metadata().clone();
         let mut failure = Failure::from(status);
         if self.to_leader && failure.reason == reason::DISK_FULL.name {
             failure.message = format!("the disk of {addr} (leader) is full");
         }
         // Another cluster's members say nothing about this one.
         if failure.reason != reason::CLUSTER_MISMATCH.name {
-            self.client.note_answer(addr, &said);
+            self.client.note_answer(addr, &response_metadata);
         }
         failure
     }
@@ -157,8 +157,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// What follows from a failed attempt; an error if another attempt would only repeat it. `asked`: when it began.
-    async fn after(&mut self, addr: &str, asked: Instant, failure: Failure) -> Result<Event, Error> {
+    /// The retry event for a failed attempt, or an error if a retry would fail the same way.
+    async fn after(&mut self, addr: &str, attempt_start: Instant, failure: Failure) -> Result<Event, Error> {
         let Some(next) = classify(&failure) else { return Err(failure.into()) };
         if next == Event::Unknown
             && let Some(token) = self.on_ended.take().and_then(|renew| renew())
@@ -171,7 +171,7 @@ impl<'a> Attempts<'a> {
         {
             return Ok(event);
         }
-        if matches!(next, Event::Lost | Event::Unreachable) && asked.elapsed() >= SILENCE_THRESHOLD {
+        if matches!(next, Event::Lost | Event::Unreachable) && attempt_start.elapsed() >= SILENCE_THRESHOLD {
             self.client.known().silent.insert(addr.to_owned(), Instant::now());
         }
         self.retry.set_silent(self.client.silent());
@@ -181,7 +181,7 @@ impl<'a> Attempts<'a> {
         Ok(next)
     }
 
-    /// What follows from the answer of another cluster; `None` if the caller named its own, and so gets the refusal.
+    /// Handles a response from another cluster. `None` if the caller specified its cluster and should get the error.
     async fn after_stranger(&mut self, addr: &str) -> Option<Event> {
         // The address may lead to the right cluster again, while this connection stays with the other one.
         self.client.known().channels.remove(&(addr.to_owned(), Role::Replica));
@@ -231,7 +231,8 @@ impl<'a> Attempts<'a> {
         self.retry.wait_for(self.is_barred.then(near));
     }
 
-    /// Keeps the failure for the caller, unless an earlier one tells more. `is_lost`: the request may have taken effect.
+    /// Keeps the failure for the caller, unless an earlier one is more informative. `is_lost` means that the request
+    /// may have taken effect.
     fn keep(&mut self, failure: Failure, is_lost: bool) {
         let may_count = self.to_leader && is_lost;
         self.sent |= may_count;
@@ -242,7 +243,7 @@ impl<'a> Attempts<'a> {
         if answered(&error) {
             self.heard = Instant::now();
         }
-        // So does a replica of another cluster, or without TLS, though it was never asked.
+        // So does reaching a replica of another cluster, or one without TLS, although no request was sent.
         let tells = |error: &Error| answered(error) || has_met(&error.to_string());
         if answered(&error) || may_count || !self.last.as_ref().is_some_and(tells) {
             self.last = Some(error);

@@ -1,4 +1,4 @@
-//! What a client says about itself in each call, and the names of the calls' metadata.
+//! The identity that a client sends with each call, and the metadata keys.
 
 use std::task::{Context, Poll};
 
@@ -53,7 +53,7 @@ impl Transport {
     }
 }
 
-/// What the client says about itself in each call.
+/// The identity and credentials sent with each call.
 #[derive(Clone, Debug, Default)]
 pub struct Identity {
     pub(super) cluster: Option<AsciiMetadataValue>,
@@ -85,7 +85,7 @@ impl Identity {
         Self { tls, ..self }
     }
 
-    /// Calls as the person that the token or pass stands for.
+    /// Authenticates with this token or pass.
     pub fn holding(self, token: &AccessToken) -> Self {
         let mut token = MetadataValue::try_from(format!("Bearer {}", token.expose())).ok();
         token.iter_mut().for_each(|token| token.set_sensitive(true));
@@ -141,7 +141,7 @@ impl Service<Request<Body>> for Transport {
         }
         let Identity { cluster, join_token, user, token, unreachable_leader, relay_to, abroad, tls: _ } =
             &self.identity;
-        let said = [
+        let entries = [
             (CLUSTER, cluster),
             (JOIN_TOKEN, join_token),
             (USER, user),
@@ -151,7 +151,7 @@ impl Service<Request<Body>> for Transport {
             (RELAY_TO, relay_to),
         ];
         let mut metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
-        for (name, value) in said {
+        for (name, value) in entries {
             value.iter().for_each(|value| drop(metadata.insert(name, value.clone())));
         }
         *request.headers_mut() = metadata.into_headers();

@@ -28,8 +28,8 @@ async fn call(client: &Client, to_leader: bool, answer: impl Fn(u32) -> Option<S
 
 fn client(call_ms: u64) -> Client {
     let servers = vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
-    let patience = Patience { call: Duration::from_millis(call_ms), attempt: Duration::from_secs(5) };
-    Client::new(servers, Identity::default()).with_patience(patience)
+    let timeouts = Patience { call: Duration::from_millis(call_ms), attempt: Duration::from_secs(5) };
+    Client::new(servers, Identity::default()).with_patience(timeouts)
 }
 
 #[tokio::test(start_paused = true)]
@@ -47,7 +47,7 @@ async fn a_leader_over_a_bound_is_still_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_not_reached_is_asked_through_others() {
+async fn an_unreachable_leader_is_called_through_other_replicas() {
     let client = client(4_000);
     let answer = |number| match number {
         0 => Some(crate::error::not_leader(Some("127.0.0.1:9"))),
@@ -138,14 +138,14 @@ async fn the_ca_that_a_replica_names_in_plaintext_counts_for_all_others() {
     };
     for takes_ca in [false, true] {
         let client = Client { takes_ca, ..client(300) };
-        let asked = client.servers()[0].clone();
-        client.transport(&asked).unwrap();
+        let contacted = client.servers()[0].clone();
+        client.transport(&contacted).unwrap();
         client.transport("127.0.0.1:9").unwrap();
-        client.note_ca(&asked, named().metadata());
+        client.note_ca(&contacted, named().metadata());
         assert_eq!(client.is_encrypted(), takes_ca);
         let connected: Vec<String> = client.known().channels.keys().map(|(to, _)| to.clone()).collect();
         assert_eq!(connected.len(), if takes_ca { 1 } else { 2 }, "{connected:?}");
-        assert!(connected.contains(&asked));
+        assert!(connected.contains(&contacted));
     }
 }
 
@@ -192,7 +192,7 @@ async fn no_connection_to_another_cluster_is_kept() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_without_tls_is_told_though_others_are_down() {
+async fn a_replica_without_tls_is_reported_though_others_are_down() {
     let client = client(300);
     let plain = || Status::unavailable(format!("tls connect error: {PLAINTEXT}"));
     let answer = |number| Some(if number == 0 { plain() } else { Status::unavailable("tcp connect error") });
@@ -201,7 +201,7 @@ async fn a_replica_without_tls_is_told_though_others_are_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_of_another_ca_is_told_though_the_last_attempt_had_no_answer() {
+async fn a_replica_of_another_ca_is_reported_though_the_last_attempt_had_no_answer() {
     let client = client(300);
     let other = || Status::unavailable("tls connect error: its certificate is not of cluster CA 00");
     let error = call(&client, false, |number| (number == 0).then(other)).await.unwrap_err();
@@ -255,6 +255,6 @@ fn the_refusal_of_a_proxy_is_no_answer_of_a_replica() {
     let status = tonic::Status::permission_denied("grpc-status header missing, mapped from HTTP status code 403");
     let failure = Failure::from(status);
     assert_eq!(classify(&failure), Some(Event::Unreachable));
-    let told = give_up(Some(failure.into()), false, &["a:1".to_owned()]).to_string();
-    assert!(told.contains("such as a proxy, answered with HTTP status 403 (asked a:1)"), "{told}");
+    let message = give_up(Some(failure.into()), false, &["a:1".to_owned()]).to_string();
+    assert!(message.contains("such as a proxy, answered with HTTP status 403 (asked a:1)"), "{message}");
 }

@@ -1,8 +1,8 @@
-//! Which jobs a list has. Replicas and clients judge by the same rules, since replicas of earlier releases send all jobs.
+//! Job list filters. Clients apply them too, because replicas of earlier releases return all jobs.
 
 use crate::v1::{IdRange, JobFilter};
 
-/// What a filter looks at of a job.
+/// The job attributes that a filter examines.
 #[derive(Clone, Debug, Default)]
 pub struct Facts<'a> {
     pub id: u64,

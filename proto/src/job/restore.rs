@@ -8,7 +8,7 @@ pub const VARIABLE: &str = "ARES_RESTORE_LIST";
 /// By the index of the task; 0 for a job that is no array.
 pub type Checkpoints = BTreeMap<u32, String>;
 
-/// What is no such list holds no checkpoint.
+/// Parses the variable's value. Invalid input yields no checkpoints.
 pub fn read(value: &str) -> Checkpoints {
     serde_json::from_str(value).unwrap_or_default()
 }

@@ -1,11 +1,11 @@
-//! What machines are shown of a job when the leader looks for one that has all that the job needs.
+//! The job details sent to nodes when the leader looks for one that has the job's prerequisites.
 
 use crate::v1;
 
 /// Where the program is searched for.
 const SEARCH: [&str; 5] = ["PATH", "ARES_PATH_PREPEND", "VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV"];
 
-/// The job's user, directories and program, without its other words and variables, which may be secret.
+/// The job's user, directories and program, without arguments and other variables, which may be secret.
 pub fn sought(body: &v1::JobBody) -> v1::JobBody {
     let env = body.env.iter().filter(|(name, _)| SEARCH.contains(&name.as_str()));
     let script = |attached: &v1::Attached| attached.script.lines().next().unwrap_or_default().to_owned();
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_that_is_asked_learns_no_secret() {
+    fn a_queried_node_learns_no_secret() {
         let words = ["train", "--key=secret"].map(str::to_owned).to_vec();
         let env = [("PATH", "/bin"), ("TOKEN", "secret")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let attached = Some(v1::Attached { script: "#!/bin/sh\necho secret\n".into(), ..Default::default() });

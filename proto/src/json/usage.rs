@@ -4,15 +4,15 @@ use serde_json::{Value, json};
 
 use crate::v1;
 
-/// `gpus`: the numbers and UUIDs of the job's GPUs there. `told`: its agent's answer, or why there is none.
+/// `gpus` has the indices and UUIDs of the job's GPUs on the node. `measurement` is the agent's response or error.
 pub fn job_usage<'a>(
     node: &str,
     gpus: impl Iterator<Item = (u32, &'a str)>,
-    told: Result<&v1::MeasureReply, &str>,
+    measurement: Result<&v1::MeasureReply, &str>,
 ) -> Value {
     let rank = |rank: &v1::MeasuredRank| json!({ "rank": rank.rank, "mem_mib": rank.mem_mib, "peak_mem_mib": rank.peak_mem_mib, "cpu_ms": rank.cpu_ms });
     let gpu = |(slot, uuid): (u32, &str)| {
-        let seen = told.iter().flat_map(|told| &told.gpus).find(|gpu| gpu.uuid == uuid);
+        let seen = measurement.iter().flat_map(|measurement| &measurement.gpus).find(|gpu| gpu.uuid == uuid);
         json!({
             "slot": slot,
             "uuid": uuid,
@@ -25,8 +25,8 @@ pub fn job_usage<'a>(
     };
     json!({
         "node": node,
-        "error": told.err(),
-        "ranks": told.iter().flat_map(|told| &told.ranks).map(rank).collect::<Vec<_>>(),
+        "error": measurement.err(),
+        "ranks": measurement.iter().flat_map(|measurement| &measurement.ranks).map(rank).collect::<Vec<_>>(),
         "gpus": gpus.map(gpu).collect::<Vec<_>>(),
     })
 }

@@ -16,7 +16,7 @@ use trust::{Accepted, AllowedAccounts, Tls};
 
 use super::{Connection, Quota};
 
-/// Of one remote host or local account in a secure cluster, and at most half of a port's. Machines are exempt.
+/// Limit per remote host or local account in a secure cluster, capped at half of the port's. Machines are exempt.
 const MAX_CONNECTIONS_PER_SOURCE: usize = 16_384;
 /// Account lookups take a blocking thread.
 const MAX_LOOKUPS_PER_SOURCE: usize = 8;
@@ -39,7 +39,7 @@ pub enum Port {
 }
 
 impl Port {
-    /// Most connections, for a process that may open so many files. Each agent holds one.
+    /// The connection limit for a process that may open `files` files. Each agent holds one connection.
     fn connections(self, files: u64) -> u64 {
         match self {
             Port::Api => files - (files / 2).min(4_096),

@@ -1,6 +1,5 @@
-//! A short way for calls that come by the thousands: one small message each way, which arrives in one piece. tonic makes
-//! buffers and boxes at each end of a call. Whatever else arrives is handed to it as it came, so it alone knows limits,
-//! compression and errors.
+//! A fast path for frequent unary calls with one small, single-frame message each way. It avoids tonic's per-call
+//! allocations. Anything else is passed to tonic unchanged, so only tonic handles limits, compression and errors.
 
 #![allow(deprecated)]
 
@@ -24,7 +23,7 @@ use crate::codec::Codec;
 
 /// Before each message: whether it is compressed, and its length.
 const PREFIX: usize = 5;
-/// Bytes of the largest piece that goes this way, which is what a frame of HTTP/2 holds by default.
+/// Largest frame on the fast path: HTTP/2's default frame size.
 const SMALL: usize = 16 << 10;
 const OK: HeaderValue = HeaderValue::from_static("0");
 
@@ -67,7 +66,7 @@ pub fn answer(reply: Result<impl Message, Status>) -> Response<Body> {
     answer
 }
 
-/// What an answer says. `most`: bytes of its message.
+/// Decodes a response whose message has at most `most` bytes.
 pub async fn answered<M, B>(answer: Response<B>, most: usize) -> Result<tonic::Response<M>, Status>
 where
     M: Message + Default + 'static,
@@ -85,7 +84,7 @@ where
     }
 }
 
-/// Lets tonic read an answer: it makes a call, which this one answers.
+/// Lets tonic decode a response, by replaying it to a dummy call.
 async fn by_tonic<M>(answer: Response<Body>, most: usize) -> Result<tonic::Response<M>, Status>
 where
     M: Message + Default + 'static,
@@ -96,7 +95,7 @@ where
     grpc.unary(tonic::Request::new(()), PathAndQuery::from_static("/"), Codec::<(), M>::default()).await
 }
 
-/// The message of a body that has one small piece with just that, and ends as it should.
+/// Decodes a body that is one small frame with exactly one message and ends correctly. Otherwise returns the body.
 async fn read<M, B>(mut body: B, ends_well: impl Fn(Option<&HeaderMap>) -> bool) -> Result<M, Body>
 where
     M: Message + Default,
@@ -105,7 +104,7 @@ where
     let first = body.frame().await;
     let Some(message) = data(&first).and_then(alone) else { return Err(rejoined([first], body)) };
     let mut next = if body.is_end_stream() { None } else { body.frame().await };
-    // Some senders end with an empty piece.
+    // Some senders end with an empty frame.
     if data(&next).is_some_and(Bytes::is_empty) {
         next = body.frame().await;
     }
@@ -124,7 +123,7 @@ fn data(next: &Next) -> Option<&Bytes> {
     next.as_ref()?.as_ref().ok()?.data_ref()
 }
 
-/// The message that is all of this piece.
+/// The message, if the frame contains exactly one.
 fn alone(piece: &Bytes) -> Option<Bytes> {
     let (&[0, ref len @ ..], message) = piece.split_first_chunk::<PREFIX>()? else { return None };
     (piece.len() <= SMALL && u32::from_be_bytes(*len) as usize == message.len()).then(|| piece.slice(PREFIX..))

@@ -58,12 +58,12 @@ async fn an_answer_says_what_tonic_reads_in_it() {
             let head = Response::builder().status(http).header("ares-members", "some");
             if early { head.header("grpc-status", "9") } else { head }.body(body(&parts)).unwrap()
         };
-        let told = |read: Result<tonic::Response<Reply>, Status>| {
+        let summarize = |read: Result<tonic::Response<Reply>, Status>| {
             let read = read.map(|reply| (reply.metadata().get("ares-members").cloned(), reply.into_inner()));
             read.map_err(|status| (status.code(), status.message().to_owned()))
         };
-        let ours = told(answered(answer(), MOST).await);
-        assert_eq!(ours, told(by_tonic(answer(), MOST).await), "case {case}");
+        let ours = summarize(answered(answer(), MOST).await);
+        assert_eq!(ours, summarize(by_tonic(answer(), MOST).await), "case {case}");
         sound += usize::from(ours.is_ok());
     }
     assert!(sound > 400, "{sound}");

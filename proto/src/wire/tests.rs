@@ -45,11 +45,11 @@ impl Served {
 
     async fn over(stream: impl Stream + 'static) -> Self {
         let mut connection = Builder::new().max_concurrent_streams(5).handshake(stream).await.unwrap();
-        let ((pass, calls), (go_away, mut told)) = (mpsc::unbounded_channel(), oneshot::channel());
+        let ((pass, calls), (go_away, mut shutdown_signal)) = (mpsc::unbounded_channel(), oneshot::channel());
         let task = tokio::spawn(async move {
             loop {
                 tokio::select! {
-                    _ = &mut told, if !told.is_terminated() => connection.graceful_shutdown(),
+                    _ = &mut shutdown_signal, if !shutdown_signal.is_terminated() => connection.graceful_shutdown(),
                     call = connection.accept() => match call {
                         Some(Ok(call)) => drop(pass.send(call)),
                         _ => return,
@@ -302,7 +302,7 @@ async fn the_connection_ends_with_the_channel_and_its_last_call() {
 }
 
 #[tokio::test]
-async fn a_connection_of_tls_that_just_ends_is_told_in_plain_words() {
+async fn an_abrupt_tls_close_is_reported_in_plain_words() {
     struct Cut;
     impl tokio::io::AsyncRead for Cut {
         fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
