@@ -278,7 +278,7 @@ pub fn take_devices(node: &Node, free: &Devices, shape: &Shape) -> Option<Device
 }
 
 /// Picks `count` free devices from as few groups as possible; an unlinked device is its own group. Among groups with
-/// enough, prefers partly used ones, then the one with the fewest free devices, then the lowest indices.
+/// enough, avoids splitting a fully free one, then prefers the fewest free devices, then the lowest indices.
 fn closest(free: u64, groups: &[u64], count: u32) -> Option<u64> {
     if groups.is_empty() || count == 0 {
         return lowest(free, count);
