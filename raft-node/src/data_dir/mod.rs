@@ -1,5 +1,6 @@
 //! A replica's data directory: its lock, identity and metadata files.
 
+pub(crate) mod boots;
 pub(crate) mod copy_detection;
 pub(crate) mod handle;
 mod hard_links;

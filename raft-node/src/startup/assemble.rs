@@ -147,6 +147,7 @@ impl Core {
         // Must come before any write into the directory.
         let place = look_where_it_lies(options, home).await?;
         let (log, shared) = recovery::recover(options, home, *identity, &pool).await?;
+        pool.set_boot_ids(crate::data_dir::boots::record(home, crate::data_dir::copy_detection::boot_id()));
         if keys.is_none() && shared.with_state(State::is_secure) {
             return Err(ca_key::missing(&options.dir));
         }

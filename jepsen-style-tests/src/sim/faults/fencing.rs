@@ -10,6 +10,7 @@ use statemachine::settings::UNLIMITED_LEASE_TTL_MS;
 use super::schedule::Fault;
 use crate::sim::coverage::FENCED;
 use crate::sim::features::Feature;
+use crate::sim::model::agent::boot_id;
 use crate::sim::model::leader::{Waiter, cmd_of};
 use crate::sim::world::World;
 
@@ -20,12 +21,15 @@ impl World {
     pub(crate) fn fence_silent_nodes(&mut self, at: usize, now_ms: u64) {
         let is_due = self.setup.has(Feature::Fencing);
         let alive = (0..self.replicas.len()).filter(|other| self.answers(at, *other, self.raft.term));
-        let boot_id = |replica| if self.has_replica(replica) { self.boot_id(replica) } else { [0xff; 16] };
+        let boot_ids = |replica: usize| match self.has_replica(replica) {
+            true => (1..=self.machines[replica].boot).map(|boot| boot_id(replica, boot)).collect(),
+            false => vec![[0xff; 16]],
+        };
         let quorum = Quorum {
             leader: at as u64,
             is_loopback: false,
             voter_sets: vec![(0..self.replicas.len() as u64).collect()],
-            alive: alive.map(|replica| (replica as u64, Some(boot_id(replica)))).collect(),
+            alive: alive.map(|replica| (replica as u64, boot_ids(replica))).collect(),
         };
         let replica = &mut self.replicas[at];
         let Some(leader) = replica.leadership.as_deref_mut().filter(|_| is_due) else { return };

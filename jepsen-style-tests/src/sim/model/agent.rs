@@ -533,10 +533,6 @@ impl World {
         self.agent_call(agent, Rpc::Health(request));
     }
 
-    pub(crate) fn boot_id(&self, agent: usize) -> [u8; 16] {
-        ((agent as u128) << 64 | u128::from(self.machines[agent].boot)).to_be_bytes()
-    }
-
     pub(crate) fn facts(&self, agent: usize) -> v1::MachineFacts {
         let machine = &self.machines[agent];
         let count = machine.gpus.len();
@@ -553,7 +549,7 @@ impl World {
             address: format!("{}:1", machine.name),
             host: machine.name.clone(),
             machine_id: vec![agent as u8 + 1; 16].into(),
-            boot_id: self.boot_id(agent).to_vec().into(),
+            boot_id: boot_id(agent, machine.boot).to_vec().into(),
             version: "0".into(),
             gpus: machine.gpus.iter().enumerate().map(gpu).collect(),
             links: Some(v1::MachineLinks {
@@ -575,6 +571,10 @@ impl World {
             linked_devices: vec![v1::DeviceGroup { device_type: DEVICE.to_owned(), devices: 0b11 }; agent % 2],
         }
     }
+}
+
+pub fn boot_id(agent: usize, boot: u64) -> [u8; 16] {
+    ((agent as u128) << 64 | u128::from(boot)).to_be_bytes()
 }
 
 fn message(process: &AgentProcess, heartbeat: u64, tokens: Vec<u64>) -> v1::AgentMessage {

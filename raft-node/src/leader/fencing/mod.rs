@@ -20,7 +20,6 @@ use self::policy::{CALL_TIMEOUT_MS, Refusal};
 use self::quorum::Quorum;
 use super::liveness::HEARTBEAT_TIMEOUT_MS;
 use super::{LeaderContext, external_program};
-use crate::data_dir::copy_detection::boot_id;
 use crate::replica::Replica;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,11 +80,12 @@ pub(crate) async fn test(context: &LeaderContext, fencing: &Fencing, node: NodeI
 async fn probe_replicas(replica: &Replica) -> Quorum {
     let probes = replica.members().into_iter().map(|member| async move {
         if member.id == replica.id() {
-            return (member.id, boot_id());
+            return (member.id, replica.pool().boot_ids().to_vec());
         }
         let reply =
             tokio::time::timeout(PROBE_TIMEOUT, replica.pool().identify(member.id, &member.peer.peer_addr)).await;
-        (member.id, reply.ok().and_then(Result::ok).and_then(|reply| <[u8; 16]>::try_from(&reply.boot_id[..]).ok()))
+        let boots = reply.ok().and_then(Result::ok).map(|reply| reply.boot_ids).unwrap_or_default();
+        (member.id, boots.iter().filter_map(|boot| <[u8; 16]>::try_from(&boot[..]).ok()).collect())
     });
     let alive = join_all(probes).await.into_iter().filter(|(id, _)| replica.is_member_alive(*id)).collect();
     let own = replica.members().into_iter().find(|member| member.id == replica.id());

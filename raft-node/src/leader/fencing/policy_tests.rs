@@ -91,7 +91,7 @@ impl Site {
         for n in 1..=6 {
             world.register(host(n));
         }
-        let alive = (1..=3u8).map(|n| (n.into(), Some(host(n).boot_id))).collect();
+        let alive = (1..=3u8).map(|n| (n.into(), vec![host(n).boot_id])).collect();
         let quorum = Quorum { leader: 1, is_loopback: false, voter_sets: vec![[1, 2, 3].into()], alive };
         let tracker = LeaseTracker::new(&world.state, 0);
         let mut site = Self { world, tracker, quorum, policy: Policy::default(), now_ms: 0 };
@@ -147,7 +147,9 @@ fn fencing_keeps_the_quorum() {
     check(|it| _ = it.alive.remove(&3), &[1, 4], &[4]);
     check(|it| it.voter_sets = vec![[1].into()], &[1, 2], &[2]);
     check(|it| it.voter_sets.push([1, 2].into()), &[2, 3], &[3]);
-    check(|it| it.alive.extend([(2, None), (3, None)]), &[4, 5], &[4]);
+    check(|it| it.alive.extend([(2, vec![]), (3, vec![])]), &[4, 5], &[4]);
+    // The host of replica 3 has rebooted, and its agent has not registered since.
+    check(|it| it.alive.extend([(3, vec![[9; 16], [3; 16]])]), &[2, 3], &[2]);
 }
 
 #[test]

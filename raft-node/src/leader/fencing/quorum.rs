@@ -13,8 +13,9 @@ pub struct Quorum {
     pub is_loopback: bool,
     /// The voter sets that each need a majority. There are two during a membership change.
     pub voter_sets: Vec<BTreeSet<u64>>,
-    /// The replicas that respond, including the leader, with their boot IDs. Releases up to 0.3.0 report none.
-    pub alive: BTreeMap<u64, Option<[u8; 16]>>,
+    /// The replicas that respond, including the leader, with their current and earlier boot IDs.
+    /// Releases up to 0.3.0 report none.
+    pub alive: BTreeMap<u64, Vec<[u8; 16]>>,
 }
 
 impl Quorum {
@@ -24,10 +25,10 @@ impl Quorum {
         let is_single_host = self.is_single_host(state);
         self.voter_sets.iter().all(|voters| {
             let (mut safe, mut unknown) = (0, 0usize);
-            for (id, boot) in self.alive.iter().filter(|(id, _)| voters.contains(id)) {
-                match boot {
-                    Some(boot) if !is_single_host => safe += usize::from(!boots.contains(boot)),
-                    Some(_) if *id == self.leader => safe += 1,
+            for (id, own) in self.alive.iter().filter(|(id, _)| voters.contains(id)) {
+                match own.is_empty() {
+                    false if !is_single_host => safe += usize::from(!own.iter().any(|boot| boots.contains(boot))),
+                    false if *id == self.leader => safe += 1,
                     _ => unknown += 1,
                 }
             }
@@ -50,6 +51,6 @@ impl Quorum {
     }
 
     fn shares_leader_boot(&self, node: &Node) -> bool {
-        self.alive.get(&self.leader) == Some(&Some(node.boot_id))
+        self.alive.get(&self.leader).is_some_and(|boots| boots.contains(&node.boot_id))
     }
 }

@@ -154,8 +154,8 @@ impl PeerDiscovery {
     }
 
     pub fn identity(&self) -> IdentifyReplicaReply {
-        let boot_id = crate::data_dir::copy_detection::boot_id().map(Vec::from).unwrap_or_default().into();
-        IdentifyReplicaReply { process: self.pool.process(), member: self.member.load(Ordering::Relaxed), boot_id }
+        let boot_ids = self.pool.boot_ids().iter().map(|boot| boot.to_vec().into()).collect();
+        IdentifyReplicaReply { process: self.pool.process(), member: self.member.load(Ordering::Relaxed), boot_ids }
     }
 
     /// Called when another process with this replica's id asks whether this one runs. That process is about to stop.

@@ -125,6 +125,8 @@ pub struct Pool {
     own: Arc<Mutex<LocalPeer>>,
     /// A random number that identifies this process; see `address_book`.
     process: u64,
+    /// Set once the data directory may be written.
+    boot_ids: Arc<std::sync::OnceLock<Vec<[u8; 16]>>>,
     channels: Arc<Mutex<BTreeMap<(String, TrafficClass), Channel>>>,
     book: Arc<Mutex<AddressBook>>,
     discovery_needed: Arc<Notify>,
@@ -163,6 +165,7 @@ impl Pool {
             me,
             own: Arc::new(Mutex::new(LocalPeer { peer: own, sender: Arc::new(sender) })),
             process,
+            boot_ids: Arc::default(),
             channels: Arc::default(),
             book: Arc::default(),
             discovery_needed: Arc::default(),
@@ -198,6 +201,14 @@ impl Pool {
             *own = LocalPeer { peer: place, sender: Arc::new(sender) };
         }
         self.discovery_needed.notify_one();
+    }
+
+    pub(crate) fn set_boot_ids(&self, boot_ids: Vec<[u8; 16]>) {
+        self.boot_ids.get_or_init(|| boot_ids);
+    }
+
+    pub(crate) fn boot_ids(&self) -> &[[u8; 16]] {
+        self.boot_ids.get().map_or(&[], Vec::as_slice)
     }
 
     pub fn process(&self) -> u64 {
