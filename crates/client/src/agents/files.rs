@@ -29,7 +29,7 @@ pub async fn open(
     let mut files = AgentFilesClient::new(transport).max_decoding_message_size(proto::client::MAX_MESSAGE);
     let mut answer = files.fetch_files(request.clone()).await;
     if source.permit.is_some() && answer.as_ref().is_err_and(is_refusal) {
-        // It ended while earlier files were copied.
+        // The permit expired while earlier files were copied.
         request.permit = readable(client, source.job_id).await?.permit;
         answer = files.fetch_files(request).await;
     }
@@ -67,10 +67,10 @@ pub async fn artifacts_hint(follower: &Follower, job: &v1::Job) -> Option<String
         Some((count, source.node))
     };
     let (count, node) = tokio::time::timeout(COUNT_TIMEOUT, counted).await.ok()??;
-    said(count, &node, job.id)
+    format_hint(count, &node, job.id)
 }
 
-fn said(count: usize, node: &str, job_id: u64) -> Option<String> {
+fn format_hint(count: usize, node: &str, job_id: u64) -> Option<String> {
     let files = match count {
         0 => return None,
         1 => "1 file".to_owned(),
@@ -86,8 +86,8 @@ mod tests {
 
     #[test]
     fn a_job_that_left_files_says_where() {
-        assert_eq!(said(0, "n1", 2_055), None);
-        assert_eq!(said(1, "n1", 2_055).unwrap(), "It left 1 file on n1: ares fetch 2055");
-        assert_eq!(said(1_001, "n1", 2_055).unwrap(), "It left more than 1000 files on n1: ares fetch 2055");
+        assert_eq!(format_hint(0, "n1", 2_055), None);
+        assert_eq!(format_hint(1, "n1", 2_055).unwrap(), "It left 1 file on n1: ares fetch 2055");
+        assert_eq!(format_hint(1_001, "n1", 2_055).unwrap(), "It left more than 1000 files on n1: ares fetch 2055");
     }
 }

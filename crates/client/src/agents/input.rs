@@ -1,5 +1,5 @@
-//! Passes the input that is piped to `ares run` to the job's first process. Input is looked at only when the job asks
-//! for it, and consumed only when the job has read it, so that the rest stays for the shell:
+//! Passes the input piped to `ares run` to the job's first process. Input is peeked only on the job's request, and
+//! consumed only once the job has read it, so that the rest stays for the shell:
 //! `while read x; do ares run -- true; done <list` keeps its list.
 
 use std::future::Future;
@@ -27,37 +27,37 @@ use crate::input::stdin::{MAX_CHUNK_BYTES, Peek, is_waiting};
 
 /// Bytes kept for the job's next attempt, which reads the input from the beginning.
 const MAX_REPLAY_BYTES: usize = 64 << 20;
-/// How long to wait, after the job's end, for its agent to say how much the job read.
+/// How long to wait, after the job's end, for its agent to report how much was read.
 const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// How long a reconnect waits for the agent's current address and a new permit.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Looks at the input in its own thread, and only when asked.
+/// Peeks at the input on demand, in its own thread.
 struct Reader {
     source: Arc<Peek>,
     asks: std::sync::mpsc::Sender<()>,
     pieces: mpsc::Receiver<io::Result<Vec<u8>>>,
-    asked: bool,
+    is_pending: bool,
 }
 
 impl Reader {
     fn new(from: OwnedFd) -> Self {
         let source = Arc::new(Peek::new(from));
-        let (asks, asked) = std::sync::mpsc::channel();
+        let (asks, requests) = std::sync::mpsc::channel();
         let (give, pieces) = mpsc::channel(1);
         let looks_at = source.clone();
-        std::thread::spawn(move || while asked.recv().is_ok() && give.blocking_send(looks_at.peek()).is_ok() {});
-        Self { source, asks, pieces, asked: false }
+        std::thread::spawn(move || while requests.recv().is_ok() && give.blocking_send(looks_at.peek()).is_ok() {});
+        Self { source, asks, pieces, is_pending: false }
     }
 
     /// The next piece; empty at the end. If a call is abandoned, the next one returns its piece.
     async fn next(&mut self) -> io::Result<Vec<u8>> {
-        if !self.asked {
-            self.asked = self.asks.send(()).is_ok();
+        if !self.is_pending {
+            self.is_pending = self.asks.send(()).is_ok();
         }
         let piece = self.pieces.recv().await;
-        self.asked = false;
+        self.is_pending = false;
         piece.unwrap_or_else(|| Ok(Vec::new()))
     }
 }
@@ -67,12 +67,12 @@ struct Input {
     reader: Reader,
     /// All bytes seen, or only the last piece once `lost` is set.
     read: Vec<u8>,
-    /// Bytes that were looked at, and how many of them the job has read.
+    /// Bytes peeked, and how many of them the job has read.
     seen: usize,
     taken: usize,
     /// `seen` and `taken` differ.
     is_open: Arc<AtomicBool>,
-    /// The newest attempt has read input, and lost its way to the rest.
+    /// The newest attempt has read some input, and was disconnected from the rest.
     is_cut: Arc<AtomicBool>,
     ended: bool,
     /// More was read than is kept, so another attempt can't start from the beginning.
@@ -170,7 +170,7 @@ async fn feed(client: &Client, job_id: u64, input: Input) {
                 }
                 return;
             }
-            // The job may wait long for its next attempt, and the last one's agent is not asked meanwhile.
+            // The next attempt may be far off, so stop calling the previous attempt's agent.
             if job.token != last
                 && !is_open.load(Ordering::Acquire)
                 && job.attempts.iter().any(|over| over.token == last)
@@ -294,14 +294,14 @@ async fn attempt(
     };
     pieces.send(first).await.map_err(gone)?;
     let mut wanted = AgentLogsClient::new(transport).send_input(ReceiverStream::new(stream)).await?.into_inner();
-    let (mut pieces, mut is_asked) = (Some(pieces), false);
+    let (mut pieces, mut wants_input) = (Some(pieces), false);
     let end = loop {
         // The agent may go while the job waits for input that is slow to come.
         let data = tokio::select! {
             biased;
-            asked = wanted.next() => match asked {
-                Some(Ok(asked)) if asked.is_over => {
-                    input.take(usize::try_from(asked.read).unwrap_or(usize::MAX));
+            demand = wanted.next() => match demand {
+                Some(Ok(demand)) if demand.is_over => {
+                    input.take(usize::try_from(demand.read).unwrap_or(usize::MAX));
                     return Ok(());
                 }
                 Some(Ok(v1::InputWanted { resume_at: Some(offset), .. })) => {
@@ -311,13 +311,13 @@ async fn attempt(
                 }
                 Some(Ok(_)) => {
                     sent.get_or_insert(0);
-                    is_asked = pieces.is_some();
+                    wants_input = pieces.is_some();
                     continue;
                 }
                 Some(Err(status)) => break Err(status),
                 None => break Err(tonic::Status::unavailable("its agent has stopped")),
             },
-            data = input.after(sent.unwrap_or(0)), if is_asked => match data {
+            data = input.after(sent.unwrap_or(0)), if wants_input => match data {
                 Ok(data) => data,
                 Err(error) if *sent == Some(0) => {
                     eprintln!("Cannot read standard input: {error}. Closing the job's input.");
@@ -327,9 +327,9 @@ async fn attempt(
             },
         };
         let is_last = data.is_empty();
-        (*sent, is_asked) = (sent.map(|sent| sent + data.len()), false);
+        (*sent, wants_input) = (sent.map(|sent| sent + data.len()), false);
         if let Some(to) = &pieces {
-            // If that fails, the call's end tells why.
+            // On failure, the call's status has the reason.
             let _ = to.send(v1::InputPiece { data: data.into(), ..Default::default() }).await;
         }
         // The agent ends the call once it has received everything.
@@ -338,7 +338,7 @@ async fn attempt(
     if *is_resumable {
         return end;
     }
-    // Without the agent's word on how much was read, all that was sent counts.
+    // Without the agent's acknowledgement, everything sent counts as read.
     input.take(sent.unwrap_or(0));
     if pieces.is_some() { end } else { Ok(()) }
 }
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn input_is_read_as_it_is_asked_for_and_once_more_for_the_next_attempt() {
+    async fn input_is_read_on_demand_and_replayed_for_the_next_attempt() {
         let (reader, mut writer) = std::io::pipe().unwrap();
         let mut shell = reader.try_clone().unwrap();
         let input = Mutex::new(Input::new(reader.into()));

@@ -31,7 +31,7 @@ pub async fn copy(
     ended: bool,
 ) -> Result<bool, Failure> {
     let mut printer = Printer::new(which);
-    let (mut ended, mut said) = (ended, false);
+    let (mut ended, mut has_warned) = (ended, false);
     let mut offset = match which.lines {
         None => 0,
         // If the position can't be found, everything is printed.
@@ -84,11 +84,11 @@ pub async fn copy(
             tail_bytes = 0;
         }
         if failure.is_none() || offset > start {
-            said = false;
+            has_warned = false;
             unheard_since = tokio::time::Instant::now();
         }
         if source.permit.is_some() && failure.as_ref().is_none_or(is_refusal) {
-            // It has ended.
+            // The permit has expired.
             source.permit = fetch_job(follower, job_id).await?.permit;
         }
         let unheard = unheard_since.elapsed();
@@ -113,8 +113,8 @@ pub async fn copy(
                 if !which.is_own || which.say_where {
                     pull.update(&format!("Job {job_id}: {}, for {} s", job.reason, unheard.as_secs()));
                 }
-            } else if !said {
-                said = true;
+            } else if !has_warned {
+                has_warned = true;
                 eprintln!("The agent of {} is not responding; output will resume when it returns.", source.node);
             }
             // A restarted agent may listen at another address.
@@ -201,7 +201,7 @@ pub enum CopyProgress {
     All,
     /// The stream ended before the rank.
     Part,
-    /// Stdout takes nothing any more.
+    /// Writing to stdout failed.
     Unread(io::Error),
 }
 
@@ -234,8 +234,7 @@ async fn read(
     pass_on(chunks, hasty, offset, |chunk| printer.print_chunk(chunk)).await
 }
 
-/// Prints chunks as they come, and takes none after one that could not be printed. `hasty`: waits for each no longer than
-/// this client does.
+/// Prints chunks until a write fails. `hasty`: the client whose timeout applies to each chunk.
 pub async fn pass_on(
     mut chunks: impl Stream<Item = Result<v1::LogChunk, tonic::Status>> + Unpin,
     hasty: Option<&Client>,
@@ -265,10 +264,10 @@ mod tests {
 
     #[test]
     fn a_job_without_a_reader_can_still_be_ended() {
-        let told = unread(17, &io::ErrorKind::BrokenPipe.into());
-        assert!(told.starts_with("The output pipe was closed. Still waiting for job 17"), "{told}");
+        let message = unread(17, &io::ErrorKind::BrokenPipe.into());
+        assert!(message.starts_with("The output pipe was closed. Still waiting for job 17"), "{message}");
         let full = unread(17, &io::ErrorKind::StorageFull.into());
         assert!(full.contains("Read it with ares logs 17. "), "{full}");
-        assert!([told, full].iter().all(|told| told.ends_with("Ctrl-C or ares cancel 17.")));
+        assert!([message, full].iter().all(|message| message.ends_with("Ctrl-C or ares cancel 17.")));
     }
 }

@@ -63,7 +63,7 @@ pub async fn each_attempt(
             // The last attempt of an ended job is reported as the job's end.
             let followed = job.attempts.len() - usize::from(job.result.is_some() && !job.attempts.is_empty());
             for over in job.attempts[..followed].iter().filter(|over| which.say_where && over.token > last_over) {
-                starts_again(&job, over).iter().for_each(|told| eprintln!("{told}"));
+                starts_again(&job, over).iter().for_each(|message| eprintln!("{message}"));
             }
             last_over = job.attempts.last().map_or(last_over, |over| over.token.max(last_over));
             if let Some(waits) = pending_reason::line(&job).filter(|_| which.say_where && job.reason != last_reason) {
@@ -94,7 +94,7 @@ pub async fn each_attempt(
                 let attempt = attempt.map(|attempt| format!("{task}{attempt}"));
                 attempt.iter().filter(|_| is_followed).for_each(|attempt| eprintln!("{attempt}"));
                 let telling = async {
-                    tell_of_pull(follower, &job, which).await;
+                    report_image_pull(follower, &job, which).await;
                     std::future::pending::<()>().await;
                 };
                 let goes_on = tokio::select! {
@@ -128,8 +128,8 @@ pub async fn each_attempt(
     }
 }
 
-/// Home may hear of a partner's attempt only when it is over. For each such one behind this token, among the first `count`:
-/// the job as if it had ended with that attempt.
+/// Home may learn of a partner's attempt only after its end. For each such attempt after token `behind`, among the
+/// first `count`, returns the job as if it had ended with that attempt.
 fn missed(job: &v1::Job, count: usize, behind: u64) -> Vec<v1::Job> {
     let is_missed = |at: &usize| {
         let over = &job.attempts[*at];
@@ -147,12 +147,12 @@ fn missed(job: &v1::Job, count: usize, behind: u64) -> Vec<v1::Job> {
     (0..count).filter(is_missed).map(ended_with).collect()
 }
 
-/// Tells that machines pull the image of an attempt, as soon as they do: that can take minutes.
-async fn tell_of_pull(follower: &Follower, job: &v1::Job, which: OutputSelector) {
+/// Reports that nodes are pulling the image, which can take minutes.
+async fn report_image_pull(follower: &Follower, job: &v1::Job, which: OutputSelector) {
     let has_image = job.spec.as_ref().is_some_and(|spec| !spec.image.is_empty());
     let is_quiet = which.is_own && !which.say_where;
-    let is_told = which.say_where && job.reason_code == PULLING;
-    if !has_image || !which.follow || job.result.is_some() || is_quiet || is_told {
+    let is_reported = which.say_where && job.reason_code == PULLING;
+    if !has_image || !which.follow || job.result.is_some() || is_quiet || is_reported {
         return;
     }
     let job_id = job.id;
@@ -163,7 +163,7 @@ async fn tell_of_pull(follower: &Follower, job: &v1::Job, which: OutputSelector)
             return;
         }
         if now.reason_code == PULLING {
-            pending_reason::line(&now).iter().for_each(|told| eprintln!("{told}"));
+            pending_reason::line(&now).iter().for_each(|message| eprintln!("{message}"));
             return;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -216,7 +216,7 @@ async fn copy_all(
     let copies = (0..ranks(job)).map(|rank| async move {
         let which = OutputSelector { rank, ..which };
         let Some(source) = source(follower, job, which).await? else { return Ok(()) };
-        // One that can't print ends them all.
+        // A write failure on one rank stops all copies.
         copy_rank(follower, job, source, which, files).await?.then_some(()).ok_or(None::<Failure>)
     });
     match try_join_all(copies).await {

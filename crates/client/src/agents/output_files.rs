@@ -21,12 +21,12 @@ use crate::exit::Failure;
 use crate::messages::output_files::{count, file_patterns};
 use crate::output::visible;
 
-/// Between two looks at a file that is followed.
+/// How often a followed file is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CHUNK_BYTES: usize = 64 << 10;
 /// How far the clock of a file server may be behind the cluster's.
 const MAX_SKEW_MS: i64 = 5_000;
-/// How long it may take until the cluster learns of a start, or a file of an end.
+/// The longest delay until the cluster learns of a start, or a file reflects an end.
 const MAX_LAG_MS: i64 = 60_000;
 
 /// How far each file is printed. Attempts, processes and tasks may share one, which is printed once.
@@ -38,7 +38,7 @@ pub struct PrintedOffsets {
 }
 
 impl PrintedOffsets {
-    /// Whether a file could not be read, which was told.
+    /// Whether a file was reported as unreadable.
     pub fn lacks_some(&self) -> bool {
         !self.unread.borrow().is_empty()
     }
@@ -49,7 +49,7 @@ impl PrintedOffsets {
 struct OutputFiles {
     out: Option<String>,
     err: Option<String>,
-    /// Of these lines in the log.
+    /// The length of the log lines that name the files.
     bytes: usize,
 }
 
@@ -81,7 +81,7 @@ async fn begin_of(client: &Client, source: &Source, rank: u32) -> Result<Vec<u8>
     Ok(first.filter(|chunk| chunk.offset == 0).map(|chunk| chunk.data.to_vec()).unwrap_or_default())
 }
 
-/// A follower waits until the log has begun. What goes wrong here is told when the log itself is read.
+/// When following, waits until the log has begun. Errors are reported when the log itself is read.
 async fn named(follower: &Follower, source: &Source, files: &v1::Attached, rank: u32, waits: bool) -> OutputFiles {
     let mut has_begun = false;
     loop {
@@ -129,7 +129,7 @@ pub async fn copy_with_file(
     let task = which.task.map(|task| format!("{task}: ")).unwrap_or_default();
     let mut notes = Vec::from_iter(err.map(|path| format!("Its stderr is in {path} on {node}.")));
     let tell = |notes: &mut Vec<String>| notes.drain(..).for_each(|note| eprintln!("{task}{}", visible(&note)));
-    // Behind the output a note is seen, but followed output may go on for days.
+    // A note is most visible after the output, but followed output may continue for days.
     if follows {
         tell(&mut notes);
     }
@@ -139,7 +139,7 @@ pub async fn copy_with_file(
         tell(&mut notes);
         return is_read;
     };
-    // The lines of a file that several write can't be told apart.
+    // Lines in a shared file cannot be attributed to a writer.
     let letters = pattern_letters(&files.stdout);
     let task_of_file = which.task.filter(|_| letters.contains(['j', 'J', 'a']));
     // No file takes the output of several machines.
@@ -161,8 +161,8 @@ pub async fn copy_with_file(
         Err(why) => {
             let what = if count(files) == 2 { "stdout" } else { "output" };
             if printed.unread.borrow_mut().insert(path.clone()) {
-                let told = format!("{task}its {what} is in {path} on {node}, and cannot be read here: {why}.");
-                eprintln!("ares: {}", visible(&told));
+                let message = format!("{task}its {what} is in {path} on {node}, and cannot be read here: {why}.");
+                eprintln!("ares: {}", visible(&message));
             }
         }
     }
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn only_files_that_were_asked_for_count() {
+    fn only_requested_files_count() {
         let log = b"ares: its stdout is in /w/17.out\nares: its stderr is in /w/17.err\n";
         let read = |stdout: &str, stderr: &str| {
             OutputFiles::read(log, &v1::Attached { stdout: stdout.into(), stderr: stderr.into(), ..Default::default() })

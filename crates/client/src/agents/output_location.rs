@@ -1,4 +1,4 @@
-//! Where a job's output lies, and how long it is kept.
+//! Where a job's output is stored, and for how long.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub struct OutputLocation {
     pub node: String,
     /// `None` if the machine does not answer.
     pub directory: Option<String>,
-    /// How long the output is kept after the job's end, if the machine told it.
+    /// Retention after the job's end, if the agent reported it.
     pub keep_ms: Option<i64>,
     /// `None` while the job runs.
     pub until_unix_ms: Option<i64>,
@@ -30,7 +30,7 @@ pub struct OutputLocation {
 }
 
 impl OutputLocation {
-    /// A stable format, as that of the job.
+    /// A stable format, like the job's JSON.
     pub fn json(&self) -> Value {
         json!({
             "node": self.node,
@@ -83,13 +83,13 @@ pub async fn locate_output(client: &Client, job: &v1::Job) -> Option<OutputLocat
         }
         (None, None) => return None,
     };
-    let asked = async {
+    let query = async {
         let transport = client.transport_to_agent(&address?).ok()?;
         let permit = if job.result.is_some() { own_permit(client, job).await } else { None };
         let request = v1::IdentifyRequest { token, permit };
         Some(AgentLogsClient::new(transport).identify(request).await.ok()?.into_inner())
     };
-    let agent = tokio::time::timeout(AGENT_TIMEOUT, asked).await.ok().flatten().unwrap_or_default();
+    let agent = tokio::time::timeout(AGENT_TIMEOUT, query).await.ok().flatten().unwrap_or_default();
     let keep_ms = Some(i64::try_from(agent.keep_output_ms).unwrap_or(i64::MAX)).filter(|keep_ms| *keep_ms != 0);
     Some(OutputLocation {
         node,
@@ -102,8 +102,8 @@ pub async fn locate_output(client: &Client, job: &v1::Job) -> Option<OutputLocat
     })
 }
 
-/// A permit for the output of the user's own job, in a secure cluster. With one for another's job the audit log would
-/// tell that its output was read.
+/// A permit for the user's own job in a secure cluster. A permit for another user's job would be audited as a read of
+/// its output.
 pub async fn own_permit(client: &Client, job: &v1::Job) -> Option<v1::Permit> {
     if !client.is_encrypted() || shown_user(client).await.ok()? != job.user {
         return None;

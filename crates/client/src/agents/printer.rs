@@ -12,7 +12,7 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 /// Clears the line of a terminal, on which the progress bar of another process may stand.
 const CLEAR: &[u8] = output::TO_END.as_bytes();
 
-/// Begins the lines by which a machine tells which files take a job's output.
+/// The prefix of the agent's notices about output files.
 const OF_FILES: &[u8] = vocabulary::compat::OUTPUT_FILE_NOTICE.as_bytes();
 
 /// What stands before each line: `3` for a process, `17_5` for a task, `17_5 3` for a process of a task.
@@ -27,7 +27,7 @@ fn label(which: OutputSelector) -> Option<String> {
 /// Prints the output of one process.
 pub struct Printer {
     is_own: bool,
-    /// Nothing of the process itself has come so far.
+    /// The process itself has written nothing yet.
     is_at_begin: bool,
     timestamps: bool,
     lines: Option<Lines>,
@@ -85,7 +85,7 @@ pub(super) struct Lines {
     /// Of the current line; empty without `--timestamps`.
     timestamp: String,
     label: Vec<u8>,
-    /// Of a line without an end so far.
+    /// The unterminated last line.
     begun: Vec<u8>,
     /// Progress bars, which return to the begin of their line, are shown.
     is_terminal: bool,

@@ -10,18 +10,18 @@ use crate::output::humanize::signal_name;
 pub enum SignalTarget {
     /// What srun started.
     Steps,
-    /// The same of one step.
+    /// The tasks of one step.
     Step(u32),
     /// Those of one step that catch it, as for `Catching`.
     StepHandlers(u32),
     /// The batch script's shell alone.
     Batch,
-    /// Those that catch it, but for workers that only read data: a shell or a `tee` around the program would die of it.
+    /// Processes with a handler, except data loader workers. The signal would kill a wrapping shell or `tee`.
     Catching,
     All,
 }
 
-/// Marks a process that only stands for a task on another machine: the task gets its signals there.
+/// Marks a local proxy for a remote task, which is signalled on its own node.
 pub const STANDS_IN: &str = "ARES_FOR_TASK";
 
 /// Sends the signal `$1` to the processes of this attempt that `$2` means. It and its own helpers ignore the signal. srun

@@ -27,7 +27,7 @@ pub struct OutputSelector {
     pub say_where: bool,
     /// The output of all ranks, in lines with their numbers, if there are several.
     pub all_ranks: bool,
-    /// It is one of several tasks, whose name stands before each line.
+    /// The array task whose name prefixes each line, when several are printed.
     pub task: Option<JobRef>,
     /// The output begins with lines of its machine, which name the files that take it.
     pub names_files: bool,
@@ -39,7 +39,7 @@ pub struct OutputSelector {
     pub step_task: Option<v1::StepTaskId>,
 }
 
-/// How long an agent that does not answer is asked again, once only its answer is missing.
+/// How long to retry an unresponsive agent once nothing else is awaited.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The agent that has an attempt's output.
@@ -49,7 +49,7 @@ pub struct Source {
     pub token: u64,
     pub node: String,
     pub address: String,
-    /// What the agent asks for in a secure cluster.
+    /// Required by the agent in a secure cluster.
     pub permit: Option<v1::Permit>,
 }
 
@@ -88,7 +88,7 @@ pub fn ranks(job: &v1::Job) -> u32 {
     nodes * shape.ranks_per_node.max(1)
 }
 
-/// Whether several processes of the job write. Of a batch script the first one alone does.
+/// Whether several ranks write output. In a batch job, only the first does.
 pub fn has_writers(job: &v1::Job) -> bool {
     let body = job.spec.as_ref().and_then(|spec| spec.body.as_ref());
     let runs_once = body.and_then(|body| body.attached.as_ref()).is_some_and(|attached| attached.once);
@@ -156,7 +156,7 @@ pub fn agent_timeout(client: &Client) -> Duration {
     AGENT_TIMEOUT.min(client.patience.call)
 }
 
-/// An agent whose disk hangs takes a call, and then says nothing.
+/// Adds a timeout: an agent with a hung disk accepts calls and never responds.
 pub async fn in_time<T>(
     client: &Client,
     answer: impl Future<Output = Result<T, tonic::Status>>,

@@ -1,5 +1,5 @@
-//! Talks with a command within a running attempt: prints what it writes, and passes on what is typed or piped here. The
-//! command is a step, or the job's own on a terminal. If a call is cut, the next one goes on where that ended.
+//! A session with a step, or with a job's own command on a terminal: prints its output and forwards local input. A
+//! broken connection resumes where it stopped.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -28,33 +28,33 @@ use crate::messages::attempts::ended_within;
 use crate::output;
 use crate::process::terminal::{self, Console, Event};
 
-/// Bytes of input that the command has not taken: no more is read meanwhile.
+/// Reading pauses at this many bytes of unconsumed input.
 const WINDOW: usize = 256 << 10;
-/// Words that wait for the connection.
+/// Capacity of the outgoing message queue.
 const MAX_QUEUED_MESSAGES: usize = 4;
-/// How soon to call again, at first and later; and after how long to ask whether the attempt goes on.
+/// Reconnect delays, and the delay before checking that the attempt is still alive.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 const LIVENESS_CHECK_DELAY: Duration = Duration::from_secs(1);
-/// How long to wait until the other end has heard the last word.
+/// How long to wait for the final message to be delivered.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How a talk ended.
+/// How a session ended.
 pub enum SessionEnd {
-    /// With the command. Of the job's own the end is empty: the job tells it.
+    /// The command exited. Empty for the job's own command, whose status is in the job.
     Ended(StepEnd),
-    /// The command goes on. 0 = the job's own.
+    /// The user detached, and the command keeps running. Step 0 is the job's own command.
     Left { step: u32, code: u8 },
-    /// Another caller talks with the command now.
+    /// Another client has attached.
     Replaced,
     /// This process is to end with this code, and the command ends, too.
     Stopped(u8),
-    /// The command's end was not heard.
+    /// The command's exit status was never received.
     Gone { has_begun: bool, why: String },
 }
 
 impl SessionEnd {
-    /// What a command answers that ran or visited a step beside this process of the job.
+    /// The client's outcome for a step that it ran or attached to on this rank.
     pub fn outcome(self, job_id: u64, rank: u32) -> Outcome {
         let code = match self {
             SessionEnd::Ended(StepEnd { exit: Some(exit), .. }) => code_of(exit),
@@ -82,18 +82,17 @@ fn code_of(exit: v1::Exit) -> u8 {
     }
 }
 
-/// What a command answers that ran or visited a step within the attempt with this token. If the attempt's end was that of the
-/// step, it says so.
+/// The client's outcome for a step. Reports if the step was killed because its attempt ended.
 pub async fn conclude(follower: &Follower, over: SessionEnd, (job_id, token): (u64, u64), rank: u32) -> Outcome {
     /// The codes after SIGHUP, SIGKILL and SIGTERM, one of which ends a step with its job.
     const ENDED: [u8; 3] = [129, 137, 143];
     match &over {
         SessionEnd::Ended(StepEnd { exit: Some(exit), .. }) if ENDED.contains(&code_of(*exit)) => {
-            end_of_attempt(follower, job_id, token).await.iter().for_each(|told| eprintln!("{told}"));
+            end_of_attempt(follower, job_id, token).await.iter().for_each(|message| eprintln!("{message}"));
         }
         SessionEnd::Gone { .. } => {
-            if let Some(told) = end_of_attempt(follower, job_id, token).await {
-                return Err(Failure::new(FAILURE, told));
+            if let Some(message) = end_of_attempt(follower, job_id, token).await {
+                return Err(Failure::new(FAILURE, message));
             }
         }
         _ => {}
@@ -169,7 +168,7 @@ pub async fn on_terminal(
     Ok(left)
 }
 
-/// Talks with the command until one of them ends or leaves. The terminal is the user's again after that.
+/// Runs until the command exits or the session ends, then restores the terminal.
 pub async fn run_session(
     follower: &Follower,
     source: Source,
@@ -197,7 +196,7 @@ pub async fn run_session(
         is_open: false,
         had: 0,
         printed: 0,
-        told: 0,
+        acknowledged: 0,
         end: None,
         printer: Printer::start(console.is_shared.then_some(rank)),
         input: Input::default(),
@@ -233,10 +232,10 @@ struct StepSession<'a> {
     has_begun: bool,
     /// The command has answered the present call.
     is_open: bool,
-    /// The newest pieces of output that were received and printed, and what the other end knows of the latter.
+    /// Sequence numbers of the newest output received, printed and acknowledged.
     had: u64,
     printed: u64,
-    told: u64,
+    acknowledged: u64,
     end: Option<StepEnd>,
     printer: Printer,
     input: Input,
@@ -290,7 +289,7 @@ impl StepSession<'_> {
                 }
             };
             if is_refusal(&failed) && !has_new_permit {
-                // It has ended.
+                // The permit has expired.
                 self.permit = None;
                 continue;
             }
@@ -328,11 +327,11 @@ impl StepSession<'_> {
         Ok((to, in_time(client, agent.talk(ReceiverStream::new(words))).await?.into_inner()))
     }
 
-    /// What a failed call means; `None` = call again. `silent`: how long no call has worked.
+    /// Handles a failed call; `None` means retry. `silent` is the time since the last success.
     async fn judge(&mut self, failed: &Status, silent: Duration) -> Result<Option<SessionEnd>, Failure> {
         let has_begun = self.has_begun;
         let gone = |why: &str| Ok(Some(SessionEnd::Gone { has_begun, why: why.to_owned() }));
-        let patience = match &self.what {
+        let timeout = match &self.what {
             _ if has_begun => RECONNECT_TIMEOUT,
             // It runs soon, or its attempt ends.
             What::Step(0) => Duration::MAX,
@@ -346,9 +345,9 @@ impl StepSession<'_> {
         let is_passing = is_unknown || is_cut(failed);
         self.unknown_since = is_unknown.then(|| self.unknown_since.unwrap_or_else(Instant::now));
         let has_timed_out = match self.unknown_since {
-            _ if !self.is_durable => silent >= patience,
-            Some(since) => since.elapsed() >= patience,
-            None => silent >= patience.max(self.follower.outage_timeout()),
+            _ if !self.is_durable => silent >= timeout,
+            Some(since) => since.elapsed() >= timeout,
+            None => silent >= timeout.max(self.follower.outage_timeout()),
         };
         if !is_passing || has_timed_out {
             return Err(self.refused(failed));
@@ -382,7 +381,7 @@ impl StepSession<'_> {
         }
     }
 
-    /// Until the talk is over or cut. `None`: this process is to stop, and then to come back.
+    /// Runs until the session ends or disconnects. `None`: suspend this process, then reconnect.
     async fn listen(
         &mut self,
         console: &mut Console,
@@ -401,7 +400,7 @@ impl StepSession<'_> {
                 part((to, from), ToStep { seen: self.printed, ..Default::default() }).await;
                 return Ok(Some(SessionEnd::Ended(end)));
             }
-            let (has_word, takes_input) = (self.has_word(), self.is_open && self.input.unsent.len() < WINDOW);
+            let (has_message, takes_input) = (self.has_message(), self.is_open && self.input.unsent.len() < WINDOW);
             let last = tokio::select! {
                 heard = from.message(), if self.end.is_none() => {
                     let heard = heard?.ok_or_else(cut)?;
@@ -413,8 +412,8 @@ impl StepSession<'_> {
                     self.hear(heard, console)?;
                     None
                 }
-                room = to.reserve(), if has_word => {
-                    room.map_err(|_| cut())?.send(self.word());
+                room = to.reserve(), if has_message => {
+                    room.map_err(|_| cut())?.send(self.next_message());
                     None
                 }
                 printed = self.printer.printed.recv() => match printed {
@@ -443,7 +442,7 @@ impl StepSession<'_> {
             console.notify("Waiting for GPUs that other commands in the job are using.");
         }
         self.input.forget(heard.taken);
-        // After a cut some come twice.
+        // A reconnect may repeat chunks.
         if heard.number > self.had {
             self.had = heard.number;
             self.end.clone_from(&heard.end);
@@ -452,21 +451,21 @@ impl StepSession<'_> {
         Ok(())
     }
 
-    fn has_word(&self) -> bool {
-        let has_news = self.is_resized || !self.signals.is_empty() || self.told < self.printed;
+    fn has_message(&self) -> bool {
+        let has_news = self.is_resized || !self.signals.is_empty() || self.acknowledged < self.printed;
         self.is_open && (has_news || self.input.is_due())
     }
 
-    fn word(&mut self) -> ToStep {
+    fn next_message(&mut self) -> ToStep {
         let (input, input_ends) = self.input.next();
         let size = std::mem::take(&mut self.is_resized).then(terminal::size);
         let signal = if self.signals.is_empty() { 0 } else { linux_number(self.signals.remove(0)) };
         self.is_terminating |= signal == linux_number(Signal::SIGTERM);
-        self.told = self.printed;
+        self.acknowledged = self.printed;
         ToStep { input: input.into(), input_ends, size, signal, seen: self.printed, ..Default::default() }
     }
 
-    /// Returns the last word to the command, and how the talk ends, if it does so by this event.
+    /// If the event ends the session, returns the final message and the outcome.
     fn pass_on(&mut self, event: Event, console: &Console) -> Option<(ToStep, Option<SessionEnd>)> {
         let leaves = ToStep { detaches: true, ..Default::default() };
         match event {
@@ -498,13 +497,13 @@ pub(super) fn is_cut(status: &Status) -> bool {
     codes.contains(&status.code())
 }
 
-/// The command is to end with this process.
+/// Ends the remote command together with this process.
 fn ends(code: u8) -> Option<(ToStep, Option<SessionEnd>)> {
     Some((ToStep { ends: true, ..Default::default() }, Some(SessionEnd::Stopped(code))))
 }
 
-/// Waits for an answer, unless this process is to end before: with this code. Signals for the command end it too, unless
-/// `deferred` collects them.
+/// Awaits a response, or returns an exit code if this process is stopped first. Signals meant for the command also stop
+/// it, unless `deferred` collects them.
 async fn until_stopped<T>(
     console: &mut Console,
     deferred: &mut Option<Vec<Signal>>,
@@ -524,7 +523,7 @@ async fn until_stopped<T>(
     }
 }
 
-/// Says the last word, and waits until the other end has it.
+/// Sends the final message and waits for its delivery.
 async fn part((to, mut from): StepStream, last: ToStep) {
     let heard = async {
         let _ = to.send(last).await;
@@ -533,7 +532,7 @@ async fn part((to, mut from): StepStream, last: ToStep) {
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, heard).await;
 }
 
-/// What was typed or piped, from the first byte on that the command has not taken.
+/// Input that the command has not consumed yet.
 #[derive(Default)]
 struct Input {
     unsent: Vec<u8>,
@@ -555,7 +554,7 @@ impl Input {
         (self.sent, self.end_is_sent) = (0, false);
     }
 
-    /// `taken`: what the command has taken from its start on.
+    /// Drops acknowledged input. `taken` is the total that the command has consumed.
     fn forget(&mut self, taken: u64) {
         let more = usize::try_from(taken.saturating_sub(self.taken)).unwrap_or(usize::MAX).min(self.unsent.len());
         self.unsent.drain(..more);
@@ -580,7 +579,7 @@ impl Input {
 /// Prints in a thread of its own: a pager that waits for its user must not cut the call.
 struct Printer {
     pieces: std::sync::mpsc::Sender<FromStep>,
-    /// The numbers of the pieces. After an error nothing more is printed.
+    /// Sequence numbers of printed chunks. Printing stops after an error.
     printed: mpsc::UnboundedReceiver<io::Result<u64>>,
 }
 

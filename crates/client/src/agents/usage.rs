@@ -14,11 +14,11 @@ use vocabulary::text::memory;
 use super::output_location::own_permit;
 use crate::output::humanize::span;
 
-/// Machines that are asked at once.
+/// Maximum concurrent agent requests.
 const MAX_CONCURRENT: usize = 128;
-/// Up to so many GPUs of a job have a line each.
+/// Jobs with at most this many GPUs get a line per GPU.
 const MAX_LISTED_GPUS: usize = 16;
-/// From this age on a look at a GPU is told with its age.
+/// Older GPU samples are shown with their age.
 const STALE_THRESHOLD_MS: u64 = 30_000;
 const SILENT: &str = "its agent did not respond in time";
 const NO_LOAD: &str =
@@ -29,17 +29,16 @@ pub struct NodeUsage {
     pub node: String,
     /// The job's GPUs there: their numbers and UUIDs.
     gpus: Vec<(u32, String)>,
-    /// Or why it is not known.
-    pub told: Result<v1::MeasureReply, &'static str>,
+    /// The measurement, or why it is unavailable.
+    pub response: Result<v1::MeasureReply, &'static str>,
 }
 
-/// Asks all machines of the job, for at most `patience`; none if it does not run. In a secure cluster the job needs its
-/// permit, unless it is the user's own.
-pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<NodeUsage> {
+/// Queries all nodes of a running job within `timeout`. In a secure cluster, another user's job must carry a permit.
+pub async fn measure(client: &Client, job: &v1::Job, timeout: Duration) -> Vec<NodeUsage> {
     if job.token == 0 || job.started_clock_ms == 0 || job.lent.is_some() {
         return Vec::new();
     }
-    let until = Instant::now() + patience;
+    let until = Instant::now() + timeout;
     let permit = &match &job.permit {
         Some(permit) => Ok(Some(permit.clone())),
         None => {
@@ -47,14 +46,14 @@ pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<
         }
     };
     let of_part = async |part: &v1::PlacedPart| {
-        let asked = async {
+        let query = async {
             let request = v1::MeasureRequest { token: job.token, permit: permit.clone()?, ..Default::default() };
             let transport = client.transport_to_agent(&part.address).map_err(|_| SILENT)?;
             let reply = AgentLogsClient::new(transport).measure(request).await;
             reply.map(tonic::Response::into_inner).map_err(|status| why_not(status.code()))
         };
         let gpus = part.gpu_slots.iter().copied().zip(part.gpu_uuids.iter().cloned()).collect();
-        NodeUsage { node: part.node.clone(), gpus, told: timeout_at(until, asked).await.unwrap_or(Err(SILENT)) }
+        NodeUsage { node: part.node.clone(), gpus, response: timeout_at(until, query).await.unwrap_or(Err(SILENT)) }
     };
     stream::iter(job.parts.iter().map(of_part)).buffered(MAX_CONCURRENT).collect().await
 }
@@ -71,14 +70,14 @@ fn why_not(code: Code) -> &'static str {
 impl NodeUsage {
     /// Each of the job's GPUs with its number, and what was seen of it.
     fn each_gpu(&self) -> impl Iterator<Item = (u32, &str, Option<&v1::MeasuredGpu>)> {
-        let seen = self.told.as_ref().map_or(&[][..], |told| told.gpus.as_slice());
+        let seen = self.response.as_ref().map_or(&[][..], |response| response.gpus.as_slice());
         self.gpus.iter().map(move |(slot, uuid)| (*slot, uuid.as_str(), seen.iter().find(|gpu| gpu.uuid == *uuid)))
     }
 
     /// A stable format, as that of the job.
     pub fn json(&self) -> Value {
         let gpus = self.gpus.iter().map(|(slot, uuid)| (*slot, uuid.as_str()));
-        view::to_json(view::NodeUsage::new(&self.node, gpus, self.told.as_ref().map_err(|why| *why)))
+        view::to_json(view::NodeUsage::new(&self.node, gpus, self.response.as_ref().map_err(|why| *why)))
     }
 }
 
@@ -87,11 +86,13 @@ pub fn lines(all: &[NodeUsage]) -> Vec<(String, String)> {
     let are_few = all.iter().map(|machine| machine.gpus.len()).sum::<usize>() <= MAX_LISTED_GPUS;
     let mut lines = Vec::new();
     for machine in all {
-        let uses =
-            machine.told.as_ref().map_or_else(|why| format!("unknown, because {why}"), |told| of_ranks(&told.ranks));
+        let uses = machine
+            .response
+            .as_ref()
+            .map_or_else(|why| format!("unknown, because {why}"), |response| of_ranks(&response.ranks));
         lines.push(("Uses".to_owned(), format!("on {}: {uses}", machine.node)));
-        let Some(told) = machine.told.as_ref().ok().filter(|_| !machine.gpus.is_empty()) else { continue };
-        if told.gpus.is_empty() {
+        let Some(response) = machine.response.as_ref().ok().filter(|_| !machine.gpus.is_empty()) else { continue };
+        if response.gpus.is_empty() {
             lines.push(("  GPUs".to_owned(), NO_LOAD.to_owned()));
         } else if are_few {
             let line = |(slot, _, seen): (u32, &str, Option<&v1::MeasuredGpu>)| {
@@ -102,7 +103,7 @@ pub fn lines(all: &[NodeUsage]) -> Vec<(String, String)> {
             };
             lines.extend(machine.each_gpu().map(line));
         } else {
-            lines.push(("  GPUs".to_owned(), of_gpus(&told.gpus)));
+            lines.push(("  GPUs".to_owned(), of_gpus(&response.gpus)));
         }
     }
     lines
@@ -151,7 +152,7 @@ mod tests {
             power_mw: None,
         };
         let rank = |rank| v1::MeasuredRank { rank, mem_mib: 30, peak_mem_mib: 40, cpu_ms: 1_000, ..Default::default() };
-        let told = v1::MeasureReply {
+        let response = v1::MeasureReply {
             ranks: vec![rank(0), rank(1)],
             gpus: (0..seen).map(gpu).collect(),
             ..Default::default()
@@ -159,33 +160,36 @@ mod tests {
         NodeUsage {
             node: "n1".into(),
             gpus: (0..gpus).map(|slot| (slot, format!("GPU-{slot}"))).collect(),
-            told: Ok(told),
+            response: Ok(response),
         }
     }
 
     fn text(all: &[NodeUsage]) -> Vec<String> {
-        lines(all).into_iter().map(|(head, told)| format!("{head} {told}")).collect()
+        lines(all).into_iter().map(|(head, value)| format!("{head} {value}")).collect()
     }
 
     #[test]
-    fn what_was_not_seen_is_never_told_as_zero() {
-        let told = [
+    fn missing_measurements_are_never_shown_as_zero() {
+        let expected = [
             "Uses on n1: 60 MiB of memory (peak 40 MiB per rank), 2 s of CPU time",
             "  GPU 0 busy 0 % (5 % on average), 100 MiB of memory (peak 200 MiB)",
             "  GPU 1 not measured",
         ];
-        assert_eq!(text(&[machine(2, 1)]), told);
+        assert_eq!(text(&[machine(2, 1)]), expected);
         let unseen = &text(&[machine(2, 0)])[1];
         assert!(unseen.starts_with("  GPUs no utilisation samples yet") && unseen.contains("simulated"), "{unseen}");
         assert_eq!(machine(2, 1).json()["gpus"][1]["busy_pct"], Value::Null);
-        let silent = NodeUsage { told: Err(SILENT), ..machine(2, 2) };
+        let silent = NodeUsage { response: Err(SILENT), ..machine(2, 2) };
         assert_eq!((&silent.json()["error"], &silent.json()["ranks"]), (&json!(SILENT), &json!([])));
         assert_eq!(text(&[silent]), ["Uses on n1: unknown, because its agent did not respond in time"]);
     }
 
     #[test]
     fn a_large_job_has_one_line_for_the_gpus_of_each_machine() {
-        let told = text(&[machine(8, 8), machine(8, 8), machine(8, 8)]);
-        assert!(told.len() == 6 && told[1].starts_with("  GPUs busy 0 to 70 % (5 % on average), 100 MiB"), "{told:?}");
+        let rendered = text(&[machine(8, 8), machine(8, 8), machine(8, 8)]);
+        assert!(
+            rendered.len() == 6 && rendered[1].starts_with("  GPUs busy 0 to 70 % (5 % on average), 100 MiB"),
+            "{rendered:?}"
+        );
     }
 }
