@@ -1,4 +1,4 @@
-//! `ares audit`: who changed what; and whether a copy of that log is still true.
+//! `ares audit`: shows the audit log, or verifies a saved copy.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -55,7 +55,7 @@ fn list(args: &Args, global: &Global) -> Outcome {
     };
     let lines = runtime()?.block_on(fetch(&client(global)?, wanted, u64::MAX))?;
     if global.output == Format::Jsonl {
-        // Byte by byte, since the next record has their hash.
+        // Verbatim, since the next record holds this line's hash.
         lines.iter().for_each(|line| println!("{line}"));
         return Ok(ExitCode::SUCCESS);
     }
@@ -138,15 +138,15 @@ struct Records(BTreeMap<u64, Record>);
 
 #[derive(Debug, PartialEq, Eq)]
 struct Record {
-    /// Byte by byte.
+    /// The verbatim line.
     line: String,
     /// The hash of the line before, as this one has it.
     before: String,
 }
 
 impl Record {
-    /// From a line that `ares audit -o jsonl` printed, or from a replica's log, where it is a message. `journalctl` puts
-    /// its own words in front.
+    /// Parses a line of `ares audit -o jsonl` or of a replica's log, where the record is a message. `journalctl` adds a
+    /// prefix.
     fn read(line: &str) -> Option<(u64, Self)> {
         let line = line.get(line.find('{')?..)?;
         let value: Value = serde_json::from_str(line).ok()?;
@@ -195,7 +195,7 @@ impl Records {
         }
     }
 
-    /// Compares a copy with the cluster's records. Returns how many are so old that the cluster has them no more.
+    /// Compares a copy with the cluster's records. Returns how many the cluster no longer retains.
     fn compare(&self, theirs: &Self) -> Result<u64, String> {
         let oldest = theirs.0.first_key_value();
         let mut gone = 0;
@@ -224,7 +224,7 @@ impl Records {
 mod tests {
     use super::*;
 
-    /// So many records, each of which follows the one before.
+    /// A valid chain of `count` records.
     fn log(count: u64) -> Vec<String> {
         (1..=count).fold(Vec::new(), |mut lines: Vec<String>, number| {
             let before = lines.last().map(|line| trust::hex(&trust::hash(line.as_bytes()))).unwrap_or_default();

@@ -29,7 +29,7 @@ pub struct Args {
     expires: String,
 }
 
-/// Where `ares` there finds the replica of its machine, unless `given` says it.
+/// The addresses at which the remote `ares` finds its local replica, unless `given` names them.
 fn servers_there(to: &str, given: &[String]) -> Result<Vec<String>, Failure> {
     let mut given = given.iter().filter(|server| !server.is_empty()).peekable();
     if given.peek().is_some() {
@@ -48,7 +48,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let words = ["env", "ARES_TOKEN=", "ares", "-o", "json", "token", "create", "--expires", &args.expires];
     let words = words.into_iter().chain(["--server", &servers]);
     let line = shlex::try_join(words).map_err(|error| Failure::usage(error.to_string()))?;
-    // What ssh and the far ares say goes to the user's terminal, but for the token.
+    // Only the token is captured; remote messages go to the terminal.
     let ran = Command::new("ssh").args(["--", &args.to, &line]).stderr(Stdio::inherit()).output();
     let ran = ran.map_err(|error| Failure::new(FAILURE, format!("cannot run ssh: {error}")))?;
     let to = &args.to;
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_replica_there_is_asked_at_its_own_name_and_at_loopback() {
+    fn the_remote_replica_is_tried_by_name_and_on_loopback() {
         let there = |to: &str, given: &[&str]| {
             let given: Vec<String> = given.iter().map(|server| (*server).to_owned()).collect();
             servers_there(to, &given).map_err(|failure| failure.code)

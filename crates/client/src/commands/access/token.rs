@@ -1,4 +1,4 @@
-//! `ares token`: what lets a program call a secure cluster for a person.
+//! `ares token`: manages access tokens for a secure cluster.
 
 use std::process::ExitCode;
 

@@ -23,17 +23,16 @@ pub struct Args {
     status: bool,
 }
 
-/// How long the same thing may be in the way, unless --timeout says otherwise: a replica with a large state takes a while to
-/// start.
+/// How long one obstacle may block progress without --timeout. A replica with a large state starts slowly.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// After this time the command tells what is in the way.
+/// Delay before an obstacle is reported.
 const NOTICE_DELAY: Duration = Duration::from_secs(5);
-/// Time between two questions.
+/// Interval between requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// How long one question may take, with a replica that starts again.
+/// Long enough for a replica to restart during a request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// From open to secure.
+/// Converts an open cluster into a secure one.
 pub fn secure(args: Args, finish: bool, global: &Global) -> Outcome {
     let wanted = RenewRequest { finish, act: !args.status, ..RenewRequest::default() };
     if args.status {
@@ -55,7 +54,7 @@ pub fn secure(args: Args, finish: bool, global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// To another CA and join token.
+/// Replaces the CA and the join token.
 pub fn rotate(args: Args, global: &Global) -> Outcome {
     let look = RenewRequest { rotate: true, ..RenewRequest::default() };
     if args.status {
@@ -64,7 +63,7 @@ pub fn rotate(args: Args, global: &Global) -> Outcome {
     let replicas = runtime()?.block_on(ask(&args.dir, &look))?.replicas;
     // A change under way is completed first.
     let is_under_way = replicas.iter().any(|replica| replica.stage() == KeyStage::Renewed);
-    // One that does not answer names none.
+    // An unresponsive replica reports no CA.
     let mut cas = replicas.into_iter().map(|replica| replica.ca).filter(|ca| !ca.is_empty() && !is_under_way);
     let replaces = cas.next().unwrap_or_default();
     go(&args.dir, &RenewRequest { replaces, act: true, ..look }, global)?;
@@ -76,13 +75,13 @@ pub fn rotate(args: Args, global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Asks for steps until there are none, and tells of each.
+/// Requests and reports steps until none is left.
 fn go(dir: &Path, wanted: &RenewRequest, global: &Global) -> Result<RenewProgress, Failure> {
-    let patience = global.timeout.map_or(STALL_TIMEOUT, Duration::from_secs);
+    let stall_timeout = global.timeout.map_or(STALL_TIMEOUT, Duration::from_secs);
     let runtime = runtime()?;
-    let (mut last, mut since, mut is_told) = (String::new(), Instant::now(), false);
+    let (mut last, mut since, mut is_reported) = (String::new(), Instant::now(), false);
     loop {
-        let (told, failure) = match runtime.block_on(ask(dir, wanted)) {
+        let (message, failure) = match runtime.block_on(ask(dir, wanted)) {
             Ok(reply) => match reply.progress() {
                 done @ (RenewProgress::Ready | RenewProgress::Done) => return Ok(done),
                 RenewProgress::Moves => {
@@ -95,18 +94,18 @@ fn go(dir: &Path, wanted: &RenewRequest, global: &Global) -> Result<RenewProgres
                 }
             },
             // A replica that has just got another join token is about to start with it.
-            Err(failure) if is_passing(&failure) => (failure.message.clone(), Some(failure)),
+            Err(failure) if is_transient(&failure) => (failure.message.clone(), Some(failure)),
             Err(failure) => return Err(failure),
         };
-        if told != last {
-            (last, since, is_told) = (told, Instant::now(), false);
+        if message != last {
+            (last, since, is_reported) = (message, Instant::now(), false);
         }
         if let Some(failure) = failure {
-            if since.elapsed() >= patience {
+            if since.elapsed() >= stall_timeout {
                 return Err(failure);
             }
-            if since.elapsed() >= NOTICE_DELAY && !is_told {
-                is_told = true;
+            if since.elapsed() >= NOTICE_DELAY && !is_reported {
+                is_reported = true;
                 eprintln!("Waiting: {last}.");
             }
         }
@@ -114,7 +113,7 @@ fn go(dir: &Path, wanted: &RenewRequest, global: &Global) -> Result<RenewProgres
     }
 }
 
-fn is_passing(failure: &Failure) -> bool {
+fn is_transient(failure: &Failure) -> bool {
     let lasting = [reason::LEVEL_TOO_OLD, reason::CONFLICT, reason::INVALID_ARGUMENT];
     failure.code != crate::exit::USAGE
         && failure.code != crate::exit::FAILURE

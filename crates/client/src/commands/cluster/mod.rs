@@ -188,12 +188,12 @@ fn id_of(global: &Global, id: &str) -> Result<u64, Failure> {
     id.parse().or_else(|_| known(global, id))
 }
 
-/// To this replica, or with 0 to any.
+/// Transfers leadership to `replica_id`, or to any replica if it is 0.
 fn transfer(global: &Global, replica_id: u64) -> Result<Vec<v1::Member>, Failure> {
     let client = client(global)?;
     runtime()?.block_on(async {
         let members = client.transfer_leader(v1::ReplicaRequest { replica_id }).await?.members;
-        // Only the new leader knows how much each member has. The transfer is done, whatever becomes of this question.
+        // Only the new leader knows the matched indexes. The transfer has succeeded even if this query fails.
         let Some(now) = new_leader_status(&client).await else {
             return Ok(members);
         };
@@ -217,7 +217,7 @@ async fn new_leader_status(client: &Client) -> Option<v1::StatusReply> {
     }
 }
 
-/// With fewer voting replicas the cluster stops when one goes.
+/// With fewer voters, losing one stops the cluster.
 const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// The status of every replica that any answering replica names. Each is asked directly, so this works without a
@@ -225,14 +225,14 @@ const MIN_REDUNDANT_VOTERS: usize = 3;
 fn status(global: &Global, wanted: Option<usize>) -> Outcome {
     let first = client(global)?;
     let named = servers(global)?;
-    let patience = timeout(global).min(STATUS_TIMEOUT);
+    let call_timeout = timeout(global).min(STATUS_TIMEOUT);
     let found = runtime()?.block_on(async {
-        let mut found = all_statuses(&first, named, patience).await;
-        // Behind an address that several replicas share, their own ones may lead nowhere, and would use up a read's time.
+        let mut found = all_statuses(&first, named, call_timeout).await;
+        // Behind a shared address, the replicas' own addresses may be unreachable and would use up the read's timeout.
         found.iter().filter(|(_, reply)| reply.is_err()).for_each(|(address, _)| first.found_silent(address));
         if quorum::has_leader_by_hearsay(&found) {
-            match is_led(&first, patience).await {
-                true => ask_again(&first, &mut found, patience).await,
+            match is_led(&first, call_timeout).await {
+                true => ask_again(&first, &mut found, call_timeout).await,
                 false => quorum::forget_leader(&mut found),
             }
         }
@@ -266,38 +266,38 @@ fn status(global: &Global, wanted: Option<usize>) -> Outcome {
 }
 
 /// Whether a majority answers a read. Without a majority a replica goes on naming a leader that has died.
-async fn is_led(client: &Client, patience: Duration) -> bool {
-    let patience = patience.min(QUORUM_TIMEOUT);
-    let client = client.with_patience(Patience { call: patience, attempt: patience });
+async fn is_led(client: &Client, call_timeout: Duration) -> bool {
+    let call_timeout = call_timeout.min(QUORUM_TIMEOUT);
+    let client = client.with_patience(Patience { call: call_timeout, attempt: call_timeout });
     client.get_policy(v1::GetPolicyRequest::default()).await.is_ok()
 }
 
 /// The read may have waited for an election, so the replicas that answered may name another leader now.
-async fn ask_again(client: &Client, found: &mut StatusReplies, patience: Duration) {
+async fn ask_again(client: &Client, found: &mut StatusReplies, call_timeout: Duration) {
     for (address, reply) in found.iter_mut().filter(|(_, reply)| reply.is_ok()) {
-        *reply = status_of(patience, client, address).await;
+        *reply = status_of(call_timeout, client, address).await;
     }
 }
 
 async fn all_statuses(
     client: &Client,
     mut addresses: Vec<String>,
-    patience: Duration,
+    call_timeout: Duration,
 ) -> Vec<(String, Result<v1::StatusReply, proto::Error>)> {
     let mut found = Vec::new();
     let (mut at, mut is_encrypted) = (0, client.is_encrypted());
     while at < addresses.len() {
         // All known replicas are asked at once, so a slow or silent one delays no other.
-        let asked: Vec<_> = addresses[at..]
+        let queries: Vec<_> = addresses[at..]
             .iter()
             .map(|address| {
                 let (client, address) = (client.clone(), address.clone());
-                tokio::spawn(async move { (status_of(patience, &client, &address).await, address) })
+                tokio::spawn(async move { (status_of(call_timeout, &client, &address).await, address) })
             })
             .collect();
         at = addresses.len();
-        for asked in asked {
-            let Ok((reply, address)) = asked.await else { continue };
+        for query in queries {
+            let Ok((reply, address)) = query.await else { continue };
             if let Ok(reply) = &reply {
                 let more = reply.members.iter().map(|member| member.api_addr.clone());
                 addresses.extend(more.filter(|address| !addresses.contains(address)).collect::<Vec<_>>());
@@ -305,9 +305,9 @@ async fn all_statuses(
             found.push((address, reply));
         }
         if !std::mem::replace(&mut is_encrypted, client.is_encrypted()) && is_encrypted {
-            // The replica on this machine has told the CA, so that the others can be asked, too.
+            // The local replica has supplied the CA, so the others are now reachable over TLS.
             for (address, reply) in found.iter_mut().filter(|(_, reply)| wants_tls(reply)) {
-                *reply = status_of(patience, client, address).await;
+                *reply = status_of(call_timeout, client, address).await;
             }
         }
         if at == addresses.len() && found.iter().all(|(_, reply)| reply.is_err()) {
@@ -319,7 +319,7 @@ async fn all_statuses(
     found
 }
 
-/// Whether something answered, and does not take calls of this client.
+/// Whether the server responded but rejected this client.
 fn is_refused(error: &proto::Error) -> bool {
     matches!(error, proto::Error::Refused { .. }) || trust::is_permanent_error(&error.to_string())
 }
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_of_the_group_before_a_recovery_is_told_from_one_that_joins() {
+    fn a_replica_from_before_a_recovery_differs_from_a_joining_one() {
         let status = |replica_id, incarnation, members: &[u64]| v1::StatusReply {
             replica_id,
             incarnation,
@@ -453,7 +453,7 @@ mod tests {
         let [old, new, learner, joins] =
             [status(1, 0, &[1, 2]), status(9, 1, &[9, 8]), status(8, 0, &[1]), status(5, 0, &[])];
         let found = [&old, &new, &learner, &joins].map(|status| (String::new(), Ok(status.clone())));
-        let told = [&old, &new, &learner, &joins].map(|status| is_from_before(status, &found));
-        assert_eq!(told, [true, false, false, false]);
+        let outdated = [&old, &new, &learner, &joins].map(|status| is_from_before(status, &found));
+        assert_eq!(outdated, [true, false, false, false]);
     }
 }

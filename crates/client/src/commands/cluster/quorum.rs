@@ -32,7 +32,7 @@ fn voters(found: &StatusReplies) -> Option<Voters> {
     Some(Voters { up: up.len(), down: down.into_iter().map(|member| called(found, member)).collect() })
 }
 
-/// The address of a member that does not answer; its id if another one answers there, which must not be removed for it.
+/// An unresponsive member's address, or its ID if another replica responds there and could be removed by mistake.
 fn called(found: &StatusReplies, member: &v1::Member) -> String {
     let cluster = newest(found).map(|newest| &newest.cluster_id);
     let there = found.iter().filter(|(address, _)| *address == member.api_addr);
@@ -132,14 +132,14 @@ pub fn absent_learners(found: &StatusReplies) -> Vec<String> {
     let answers = |member: &v1::Member| replies(found).any(|reply| reply.replica_id == member.replica_id);
     let members = newest(found).map(|newest| newest.members.as_slice()).unwrap_or_default();
     let absent = members.iter().filter(|member| !member.voter && !answers(member));
-    let told = |member: &v1::Member| {
+    let describe = |member: &v1::Member| {
         let address = &member.api_addr;
         format!(
             "{address} joined, is not yet a voter and does not respond: restart it, or remove it with ares cluster \
              remove {address}"
         )
     };
-    absent.map(told).collect()
+    absent.map(describe).collect()
 }
 
 /// Whether every replica of the group answers, one leads, and no disk is full.
@@ -159,14 +159,14 @@ pub fn foreign_cluster_warnings(found: &StatusReplies, is_secure: bool) -> Vec<S
     let Some(newest) = newest(found) else { return Vec::new() };
     let others =
         found.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(|reply| reply.cluster_id != newest.cluster_id));
-    let told = |address: &str| {
+    let describe = |address: &str| {
         format!(
             "{address} belongs to another cluster, because it was started with --bootstrap. Stop it, and add a new \
              replica in its place: {}.",
             join_hint(is_secure)
         )
     };
-    others.map(|(address, _)| told(address)).collect()
+    others.map(|(address, _)| describe(address)).collect()
 }
 
 /// The warning for a group in which fewer replicas vote than should.
@@ -174,8 +174,8 @@ pub fn fewer_than(wanted: usize, found: &StatusReplies, is_secure: bool) -> Opti
     let all = voters(found)?.all();
     let members = newest(found).map(|newest| newest.members.as_slice()).unwrap_or_default();
     let more = || format!("The cluster has {all} of {wanted} expected voting replicas: {}.", join_hint(is_secure));
-    let told = || of_few(members, is_secure).unwrap_or_else(more);
-    (all < wanted).then(|| format!("{} If this is intended, set --replicas {all}.", told()))
+    let advice = || of_few(members, is_secure).unwrap_or_else(more);
+    (all < wanted).then(|| format!("{} If this is intended, set --replicas {all}.", advice()))
 }
 
 /// The warning for a group with only one or two voters left.
@@ -217,12 +217,12 @@ mod tests {
     #[test]
     fn a_group_that_has_become_small_is_warned_of() {
         let members = |count: usize| vec![v1::Member { voter: true, ..Default::default() }; count];
-        let told = |count, is_secure| of_few(&members(count), is_secure).unwrap_or_default();
-        assert!(told(1, false).starts_with("One voting replica is left"));
-        assert!(told(2, false).starts_with("Two voting replicas are left"));
-        assert!(told(2, false).ends_with("ares server --join, with a new --dir."));
-        assert!(told(2, true).contains("ares invite --replica") && !told(2, true).contains("--join"));
-        assert_eq!(told(3, false), "");
+        let message = |count, is_secure| of_few(&members(count), is_secure).unwrap_or_default();
+        assert!(message(1, false).starts_with("One voting replica is left"));
+        assert!(message(2, false).starts_with("Two voting replicas are left"));
+        assert!(message(2, false).ends_with("ares server --join, with a new --dir."));
+        assert!(message(2, true).contains("ares invite --replica") && !message(2, true).contains("--join"));
+        assert_eq!(message(3, false), "");
     }
 
     #[test]
@@ -247,31 +247,31 @@ mod tests {
 
     #[test]
     fn missing_replicas_are_named_with_what_follows() {
-        let told = |up: &[bool]| warning(&group(up), false).unwrap_or_default();
-        assert_eq!((told(&[true]), told(&[true, true, true])), (String::new(), String::new()));
+        let message = |up: &[bool]| warning(&group(up), false).unwrap_or_default();
+        assert_eq!((message(&[true]), message(&[true, true, true])), (String::new(), String::new()));
         assert!(
-            told(&[true, false, true])
+            message(&[true, false, true])
                 .starts_with("1 of 3 voting replicas does not respond: r1:1. The cluster works, but stops")
         );
         assert!(
-            told(&[false, true, false]).starts_with("NO QUORUM: 2 of 3 voting replicas do not respond: r0:1, r2:1.")
+            message(&[false, true, false]).starts_with("NO QUORUM: 2 of 3 voting replicas do not respond: r0:1, r2:1.")
         );
-        assert!(told(&[false, false, true]).contains("Jobs keep running only until their leases expire"));
-        assert!(told(&[false, false, true]).contains("ares cluster recover --help"));
-        assert!(told(&[true, true, true, true, false]).contains("still works"));
+        assert!(message(&[false, false, true]).contains("Jobs keep running only until their leases expire"));
+        assert!(message(&[false, false, true]).contains("ares cluster recover --help"));
+        assert!(message(&[true, true, true, true, false]).contains("still works"));
         assert!(
-            told(&[true, true, false]).contains("or replace it: ares cluster remove r2:1, then ares server --join")
+            message(&[true, true, false]).contains("or replace it: ares cluster remove r2:1, then ares server --join")
                 && warning(&group(&[true, true, false]), true)
                     .is_some_and(|text| text.contains("then ares invite --replica"))
         );
-        assert_eq!(told(&[false, false]), "", "the table says that nothing answered");
+        assert_eq!(message(&[false, false]), "", "the table says that nothing answered");
 
         let mut taken = group(&[true, true, false]);
         for reply in taken.iter_mut().filter_map(|(_, reply)| reply.as_mut().ok()) {
             reply.members[2].api_addr = "r1:1".to_owned();
         }
-        let told = warning(&taken, false).unwrap_or_default();
-        assert!(told.contains("does not respond: 2.") && told.contains("ares cluster remove 2,"), "{told}");
+        let message = warning(&taken, false).unwrap_or_default();
+        assert!(message.contains("does not respond: 2.") && message.contains("ares cluster remove 2,"), "{message}");
 
         let mut behind_a_balancer = group(&[false, true, false]);
         for reply in behind_a_balancer.iter_mut().filter_map(|(_, reply)| reply.as_mut().ok()) {

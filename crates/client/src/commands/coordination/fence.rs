@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_of_another_user_is_told_with_both_ids() {
+    fn advice_for_another_users_record_names_both_uids() {
         let dir = tempfile::tempdir().expect("a directory");
         let target = Target::at(&dir.path().join("model")).expect("a target");
         let denied = Error::Io { path: target.record_path(), source: std::io::ErrorKind::PermissionDenied.into() };
@@ -230,8 +230,8 @@ mod tests {
         assert_eq!(of_another_user(&denied, owner + 1), None, "without the file its directory is the cause");
         drop(target.admit(5, None).expect("admitted"));
         assert_eq!(of_another_user(&denied, owner), None);
-        let told = of_another_user(&denied, owner + 1).expect("advice");
-        assert!(told.contains(&format!("UID {owner}, but this attempt runs as UID {}", owner + 1)), "{told}");
-        assert!(told.contains("Do not delete it"), "{told}");
+        let advice = of_another_user(&denied, owner + 1).expect("advice");
+        assert!(advice.contains(&format!("UID {owner}, but this attempt runs as UID {}", owner + 1)), "{advice}");
+        assert!(advice.contains("Do not delete it"), "{advice}");
     }
 }

@@ -146,7 +146,7 @@ async fn acquire(client: &Client, session_id: u64, name: &str, wait_ms: Option<u
 
 async fn stand_in_line(client: &Client, session_id: u64, name: &str) -> Result<u64, Failure> {
     let request = v1::AcquireRequest { request_id: proto::request_id(), session_id, name: name.to_owned() };
-    let mut said = false;
+    let mut has_announced = false;
     loop {
         let reply = client.acquire(request.clone()).await?;
         if reply.granted {
@@ -157,9 +157,9 @@ async fn stand_in_line(client: &Client, session_id: u64, name: &str) -> Result<u
         if let Some(token) = holder.kvs.first().and_then(|kv| granted_to(&kv.value, session_id)) {
             return Ok(token);
         }
-        if !said {
+        if !has_announced {
             eprintln!("Waiting for lock {name:?}.");
-            said = true;
+            has_announced = true;
         }
         client.keep_alive(v1::KeepAliveRequest { session_id }).await?;
         tokio::time::sleep(Duration::from_millis(200)).await;

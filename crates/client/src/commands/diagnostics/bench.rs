@@ -111,7 +111,7 @@ struct LoadParameters {
     bytes: usize,
     /// Jobs of one call.
     batch: usize,
-    /// Of all clients.
+    /// The job limit across all clients.
     jobs: Option<usize>,
     /// Most waiting jobs of one client.
     share: Option<usize>,
@@ -313,7 +313,7 @@ fn histogram() -> Histogram<u64> {
 struct Worker {
     acknowledged: Vec<Acknowledged>,
     cancelled: usize,
-    /// Of each call. A histogram for each client would take more of the processor's caches than the calls do.
+    /// Raw samples: a histogram per client would use more CPU cache than the calls do.
     latency_us: Vec<u64>,
     errors: u64,
     first_error: Option<String>,
@@ -471,14 +471,14 @@ async fn next_state(
     before: &[&str],
 ) -> Result<String, Failure> {
     use tokio_stream::StreamExt;
-    let patience = Duration::from_secs(30);
+    let start_timeout = Duration::from_secs(30);
     let other = |event: &v1::KeyEvent| {
         let state = serde_json::from_str::<Value>(&event.value).unwrap_or_default();
         let word = state["state"].as_str().unwrap_or_default();
         (event.key == key && !before.contains(&word)).then(|| word.to_owned())
     };
     loop {
-        match tokio::time::timeout(patience, states.next()).await {
+        match tokio::time::timeout(start_timeout, states.next()).await {
             Ok(Some(Ok(reply))) => {
                 if let Some(state) = reply.events.iter().find_map(other) {
                     return Ok(state);
@@ -486,7 +486,7 @@ async fn next_state(
             }
             Ok(Some(Err(status))) => return Err(proto::Error::from(proto::Failure::from(status)).into()),
             Ok(None) => return Err(Failure::new(FAILURE, "the watch ended")),
-            Err(_) => return Err(Failure::new(FAILURE, format!("no job ran within {} s", patience.as_secs()))),
+            Err(_) => return Err(Failure::new(FAILURE, format!("no job ran within {} s", start_timeout.as_secs()))),
         }
     }
 }

@@ -35,7 +35,7 @@ pub struct Args {
 
 /// A replica with a million jobs needs some seconds.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a replica is asked that does not know the token: a follower learns of a new one a moment after the leader.
+/// Attempts per replica that rejects the token: followers learn of a new token shortly after the leader.
 const MAX_ATTEMPTS: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -103,10 +103,10 @@ async fn ask_all(client: &Client, has_token: bool) -> Result<Vec<MemberResponse>
     if has_token || !client.is_encrypted() || members.len() == 1 {
         return ask_each(client, members, &request).await;
     }
-    // An account is known to the replica on its machine alone.
+    // Only the local replica can authenticate a local account.
     let (known, name) = with_token(client).await?;
     let answers = ask_each(&known, members, &request).await;
-    // Otherwise it ends by itself.
+    // If revocation fails, the token expires anyway.
     let _ = client.revoke_token(v1::RevokeTokenRequest { request_id: proto::request_id(), name }).await;
     answers
 }
@@ -132,10 +132,10 @@ async fn ask_each(
     members: Vec<v1::Member>,
     request: &v1::VerifyStateRequest,
 ) -> Result<Vec<MemberResponse>, Failure> {
-    let mut asked = JoinSet::new();
+    let mut checks = JoinSet::new();
     for member in members {
         let (mut replica, request) = (AuditClient::new(client.transport(&member.api_addr)?), request.clone());
-        asked.spawn(async move {
+        checks.spawn(async move {
             let mut tries = 1;
             loop {
                 let answer = answer_of(&member.api_addr, VERIFY_TIMEOUT, replica.verify_state(request.clone())).await;
@@ -147,7 +147,7 @@ async fn ask_each(
             }
         });
     }
-    let mut answers = asked.join_all().await;
+    let mut answers = checks.join_all().await;
     answers.sort_by_key(|(member, _)| member.replica_id);
     Ok(answers)
 }

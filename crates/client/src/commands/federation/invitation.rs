@@ -1,4 +1,4 @@
-//! The word that an admin carries from one cluster to another.
+//! The invitation string that pairs two clusters.
 
 use crate::exit::Failure;
 

@@ -67,7 +67,7 @@ fn remarks(known: &v1::KnownCluster) -> Vec<String> {
     let v1::ClusterSummary { name, data, takes_guests, .. } = known.summary.clone().unwrap_or_default();
     let (trouble, is_heard) = (&known.trouble, known.state == "OK");
     let end = if known.lent + known.guests > 0 { "write-off" } else { "leave" };
-    let told = [
+    let candidates = [
         (
             !trouble.is_empty() && !is_heard,
             format!("{name}: {trouble}. If it is permanently gone, run ares clusters {end} {name}"),
@@ -81,5 +81,5 @@ fn remarks(known: &v1::KnownCluster) -> Vec<String> {
         ),
         (!data.is_empty(), format!("{name} has the data sets {}.", data.join(", "))),
     ];
-    told.into_iter().filter(|(is_so, _)| *is_so).map(|(_, remark)| remark).collect()
+    candidates.into_iter().filter(|(is_so, _)| *is_so).map(|(_, remark)| remark).collect()
 }

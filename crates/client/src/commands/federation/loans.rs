@@ -1,4 +1,4 @@
-//! What an admin decides about loans: whose jobs run here, and that a partner is gone.
+//! Admin commands for loans: hosting a partner's jobs, and writing off a lost partner.
 
 use proto::error::detailed;
 use proto::v1;
@@ -44,7 +44,7 @@ pub struct WriteOff {
 pub fn host(args: Host, global: &Global) -> Result<String, Failure> {
     let client = client_with_token(global, &args.join_token)?;
     let (name, account, tenant) = (args.partner, args.account.unwrap_or_default(), args.tenant);
-    let told = match args.stop {
+    let message = match args.stop {
         true => format!("New jobs from {name} are no longer accepted; existing ones continue."),
         false => format!(
             "Jobs from {name} may run here, as {account} and in tenant {tenant}. Set limits with ares tenant set \
@@ -56,7 +56,7 @@ pub fn host(args: Host, global: &Global) -> Result<String, Failure> {
         needs_level(&client, &[(true, "ares clusters", 2)]).await?;
         detailed(client.host_cluster(request)).await.map_err(refused)
     })?;
-    eprintln!("{told}");
+    eprintln!("{message}");
     Ok(reply.name)
 }
 

@@ -47,7 +47,7 @@ pub enum Verb {
     Requeue,
 }
 
-/// What was changed: jobs by their ids, and tasks that may be none yet.
+/// The changed jobs by ID, and tasks that may not be jobs yet.
 #[derive(Debug, Default)]
 struct ChangedJobs {
     jobs: Vec<u64>,
@@ -83,8 +83,8 @@ impl Verb {
         }
     }
 
-    /// Of tasks that are changed by their ranges.
-    fn told_of_tasks(self) -> &'static str {
+    /// The result message for tasks changed by range.
+    fn tasks_result(self) -> &'static str {
         match self {
             Verb::Cancel => "are being cancelled",
             Verb::Kill => "are being killed",
@@ -114,7 +114,7 @@ impl Verb {
         }
     }
 
-    /// Afterwards.
+    /// The summary after a bulk change.
     fn result_message(self, jobs: usize) -> String {
         let what = match (self, jobs) {
             (Verb::Cancel, 1) => "is being cancelled",
@@ -147,7 +147,7 @@ impl Verb {
         }
     }
 
-    /// `job`: as the reply names it; `waits`: what is told of a released job that can't start yet.
+    /// `job` is the display name; `waits` explains why a released job cannot start yet.
     fn tell(self, job: &str, waits: Option<String>) {
         let what = match (self, waits) {
             (Verb::Cancel, _) => "is being cancelled".to_owned(),
@@ -185,11 +185,11 @@ pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
         };
         match global.output {
             Format::Json | Format::Jsonl => {
-                let mut told = serde_json::json!({ verb.done(): done.jobs });
+                let mut document = serde_json::json!({ verb.done(): done.jobs });
                 if !done.tasks.is_empty() {
-                    told[format!("{}_tasks", verb.done())] = done.tasks.into();
+                    document[format!("{}_tasks", verb.done())] = done.tasks.into();
                 }
-                output::json(&told);
+                output::json(&document);
             }
             Format::Name => {
                 done.jobs.iter().for_each(|id| println!("{id}"));
@@ -201,7 +201,7 @@ pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
     })
 }
 
-/// One of many: a job, or some tasks of an array.
+/// Changes one target of a bulk operation.
 async fn change(client: &Client, verb: Verb, target: Target) -> Result<ChangedJobs, Failure> {
     let mut done = ChangedJobs::default();
     let jobs = match target {
@@ -238,17 +238,17 @@ struct Work<'a> {
 impl Work<'_> {
     async fn each(&mut self, targets: Vec<Target>) {
         // Below level 2 all unstarted tasks of an array are refused for the same reason, so one message counts them.
-        let mut told = BTreeMap::<u64, u32>::new();
+        let mut repeats = BTreeMap::<u64, u32>::new();
         for target in targets {
             let jobs = match target {
                 Target::Job(job) => vec![job],
                 Target::Tasks(some) => self.tasks(some).await,
             };
             for job in jobs {
-                self.job(job, &mut told).await;
+                self.job(job, &mut repeats).await;
             }
         }
-        for (array, more) in told.into_iter().filter(|(_, more)| *more > 0) {
+        for (array, more) in repeats.into_iter().filter(|(_, more)| *more > 0) {
             eprintln!("ares: the same applies to {} more of array {array}.", counted(more, "task"));
         }
     }
@@ -260,14 +260,14 @@ impl Work<'_> {
             (None, Vec::new())
         });
         if let Some(changed) = changed {
-            eprintln!("Tasks {changed} {}.", self.verb.told_of_tasks());
+            eprintln!("Tasks {changed} {}.", self.verb.tasks_result());
             self.done.tasks.push(changed.to_string());
         }
         jobs
     }
 
-    /// `told`: arrays with a task that was refused as all that have not started are, and how many more were.
-    async fn job(&mut self, job: JobRef, told: &mut BTreeMap<u64, u32>) {
+    /// `repeats` counts, per array, the refusals of unstarted tasks after the first, which alone is reported.
+    async fn job(&mut self, job: JobRef, repeats: &mut BTreeMap<u64, u32>) {
         match steer(self.client, self.verb, job).await {
             Ok((job_id, waits)) => {
                 self.verb.tell(&name(self.client, job).await, waits);
@@ -276,11 +276,11 @@ impl Work<'_> {
             Err(failure) => {
                 let array = job.array().filter(|_| failure.reason == proto::reason::CONFLICT.name);
                 let array = array.map(JobRef::number);
-                if let Some(more) = array.and_then(|array| told.get_mut(&array)) {
+                if let Some(more) = array.and_then(|array| repeats.get_mut(&array)) {
                     *more += 1;
                     return;
                 }
-                told.extend(array.map(|array| (array, 0)));
+                repeats.extend(array.map(|array| (array, 0)));
                 self.report(failure);
             }
         }
@@ -320,7 +320,7 @@ fn begins(job: &v1::Job, now: i64) -> Option<String> {
     (begin > now).then(|| to_come(begin, now))
 }
 
-/// The refusal to send back a job whose attempt is ending already; `ending`: how.
+/// The error for requeuing a job whose attempt is already ending with verdict `ending`.
 fn ends_already(job: JobRef, ending: &str, failure: Failure) -> Failure {
     let (what, then) = match ending {
         "CANCELLED" => ("is being cancelled", format!("once it has ended, ares resubmit {job} runs it again")),
@@ -330,7 +330,7 @@ fn ends_already(job: JobRef, ending: &str, failure: Failure) -> Failure {
     Failure { message: format!("job {job} {what}"), ..failure }.advise(then)
 }
 
-/// What is told of a job that can't start yet though it was just released; `before` and `after`: the job around that.
+/// Explains why a released job cannot start yet, from its state `before` and `after` the release.
 fn still_waits(job: JobRef, before: &v1::Job, after: &v1::Job) -> Option<String> {
     if compat::is_restore_hold(&after.reason) {
         let then = format!(
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn many_jobs_are_told_in_one_sentence() {
+    fn many_jobs_are_summarized_in_one_sentence() {
         assert_eq!(Verb::Cancel.result_message(1), "1 job is being cancelled.");
         assert_eq!(Verb::Hold.result_message(12), "12 jobs do not start until they are released.");
         assert_eq!(Verb::Requeue.result_message(0), "0 jobs go back to their places in the queue.");
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_is_ending_is_told_by_its_name_and_end() {
+    fn an_ending_job_is_reported_with_its_name_and_verdict() {
         let job: JobRef = "17_5".parse().expect("a task");
         for (ending, wanted) in [
             ("CANCELLED", "job 17_5 is being cancelled"),

@@ -137,7 +137,7 @@ async fn list(client: &Client, job_id: u64, source: &Source, global: &Global) ->
         eprintln!("Job {job_id} left no files in its own directory on {}.", source.node);
     }
     output::rows(global.output, &["FILE", "BYTES", "MODIFIED"], rows);
-    without(&left_out).iter().for_each(|told| eprintln!("{told}"));
+    without(&left_out).iter().for_each(|message| eprintln!("{message}"));
     outcome
 }
 
@@ -206,7 +206,7 @@ async fn copy(client: &Client, source: &Source, path: &Path, to: &Path, force: b
             copied += 1;
         }
     }
-    without(&left_out).iter().for_each(|told| eprintln!("{told}"));
+    without(&left_out).iter().for_each(|message| eprintln!("{message}"));
     match coming {
         Some(file) => Err(Failure::new(
             UNAVAILABLE,
@@ -221,7 +221,7 @@ struct PartialFile {
     path: PathBuf,
     temporary: NamedTempFile,
     left: v1::LeftFile,
-    /// So many are here.
+    /// Bytes received so far.
     bytes: u64,
 }
 
@@ -360,8 +360,8 @@ mod tests {
     #[test]
     fn links_that_are_left_out_are_named_and_an_array_has_tasks() {
         let piece = v1::FilePiece { left_out: "data".into(), ..Default::default() };
-        let told = without(&link(&piece).into_iter().collect::<Vec<_>>()).unwrap();
-        assert!(told.ends_with("the job's directory: data."), "{told}");
+        let message = without(&link(&piece).into_iter().collect::<Vec<_>>()).unwrap();
+        assert!(message.ends_with("the job's directory: data."), "{message}");
         assert!(without(&vec!["x".to_owned(); 12]).unwrap().ends_with("x and 2 more."));
         assert_eq!((without(&[]), link(&v1::FilePiece::default())), (None, None));
         let array = v1::Array { ranges: vec![v1::IndexRange { first: 3, last: 9 }], throttle: 0 };
@@ -371,8 +371,8 @@ mod tests {
 
     #[test]
     fn a_copy_lands_below_the_directory_that_was_named() {
-        let place = |asked: &str, name: &str| {
-            let above = Path::new(asked).parent().unwrap_or(Path::new(""));
+        let place = |requested: &str, name: &str| {
+            let above = Path::new(requested).parent().unwrap_or(Path::new(""));
             super::place(Path::new("/to"), above, Path::new(name)).ok()
         };
         assert_eq!(place("model.pt", "model.pt"), Some("/to/model.pt".into()));

@@ -71,7 +71,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         timestamps: args.timestamps,
         ..Default::default()
     };
-    // Behind the output it is seen, but followed output may go on for days.
+    // A hint is most visible after the output, but followed output may continue for days.
     let hint = in_lines(args.tail);
     hint.iter().filter(|_| which.follow).for_each(|hint| eprintln!("{hint}"));
     let code = runtime()?.block_on(print(&follower, args.job, args.task, which))?;
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_tail_is_told_to_be_bytes() {
+    fn a_small_tail_gets_a_hint_about_bytes() {
         assert_eq!(in_lines(2).as_deref(), Some("--tail counts bytes; --lines 2 counts lines."));
         assert_eq!([0, 4_096].map(in_lines), [None, None]);
     }

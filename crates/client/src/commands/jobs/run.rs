@@ -69,7 +69,7 @@ pub fn no_array(spec: &v1::JobSpec) -> Option<Failure> {
         .then(|| Failure::usage(format!("{option} creates a job array, but this command runs a single job")))
 }
 
-/// `--stderr /dev/stderr` names the job's own, on its machine, and so changes nothing.
+/// `--stderr /dev/stderr` names the job's own stderr on its node, so it has no effect.
 fn one_output(spec: &mut v1::JobSpec) -> Option<&'static str> {
     let attached = spec.body.as_mut()?.attached.as_mut()?;
     let is_own = |path: &String| ["", "/dev/stdout", "/dev/stderr"].contains(&path.as_str());
@@ -103,7 +103,7 @@ pub async fn submit_and_stream(
         code = signals.next() => return Ok(ExitCode::from(code)),
     }
     let body = spec.body.clone().unwrap_or_default();
-    let (has_input, told) = (body.input, directory::describe(&body));
+    let (has_input, directory_note) = (body.input, directory::describe(&body));
     lint::check_command(&spec)?.iter().for_each(|slip| eprintln!("{slip}"));
     unlimited(&spec).iter().for_each(|slip| eprintln!("{slip}"));
     launched_twice(&spec).into_iter().chain(unused_gpus_hint(&spec)).for_each(|slip| eprintln!("{slip}"));
@@ -120,7 +120,7 @@ pub async fn submit_and_stream(
         } else {
             ""
         };
-        eprintln!("Job {job_id} submitted{limit}. {told}{keys}");
+        eprintln!("Job {job_id} submitted{limit}. {directory_note}{keys}");
     }
     infeasible_warning(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
     crate::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));

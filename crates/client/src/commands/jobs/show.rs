@@ -68,12 +68,12 @@ pub fn run(args: Args, global: Global) -> Outcome {
                     more.push(("Again", line));
                     more.extend(resubmit::without(&job).map(|names| ("  without", names)));
                     more.extend(resubmit::parents(&job).map(|after| ("  without", after)));
-                    more.extend(resubmit::environment(&job).map(|told| ("  activate", told)));
+                    more.extend(resubmit::environment(&job).map(|detail| ("  activate", detail)));
                 }
             }
             more.extend(unreachable_nodes::lines(&client, &job).await);
-            more.extend(partners::staleness_warning(&client, &job).await.map(|told| ("Partner", told)));
-            more.extend(failed_tasks::first_unstarted(&client, &job).await.map(|told| ("Not run", told)));
+            more.extend(partners::staleness_warning(&client, &job).await.map(|detail| ("Partner", detail)));
+            more.extend(failed_tasks::first_unstarted(&client, &job).await.map(|detail| ("Not run", detail)));
             more.extend(failed_tasks::later(&client, &job).await.map(|later| ("Rerun as", later)));
             let tasks = failed_tasks::lines(&client, &job).await;
             let has_tasks = !tasks.is_empty();
@@ -82,8 +82,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 more.push(("  so far", "the array is still running: tasks that end later are not included".to_owned()));
             }
             more.extend(output.iter().map(|output| ("Output", output.to_string())));
-            more.extend(output.iter().filter_map(|output| output.cut_off(&job)).map(|told| ("Killed", told)));
-            more.extend(draining::drain_notice(&client, &job).await.map(|told| ("Draining", told)));
+            more.extend(output.iter().filter_map(|output| output.cut_off(&job)).map(|detail| ("Killed", detail)));
+            more.extend(draining::drain_notice(&client, &job).await.map(|detail| ("Draining", detail)));
         }
         Ok::<_, Failure>((job, ran, output, uses, more))
     })?;
@@ -170,7 +170,7 @@ fn print_state(job: &v1::Job, name: &str) {
     line("Starts by", &moment(job.latest_start_unix_ms));
 }
 
-/// What the user asked for.
+/// Prints the job's request.
 fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     let v1::JobSpec {
         name: _,
@@ -417,7 +417,7 @@ fn used(attempt: &v1::Attempt, limit_mib: u64) -> String {
     let of_ranks = of_ranks.map(|memory| format!("{memory}, {cpu} of CPU time"));
     let busy = attempt.gpu_busy_pct.map(|busy| format!("GPUs busy {busy} % of the time"));
     let of_gpus: Vec<String> = busy.into_iter().chain(memory(attempt.peak_gpu_mem_mib, "on a GPU")).collect();
-    let of_gpus = Some(of_gpus.join(", ")).filter(|told| !told.is_empty());
+    let of_gpus = Some(of_gpus.join(", ")).filter(|detail| !detail.is_empty());
     of_ranks.into_iter().chain(of_gpus).collect::<Vec<_>>().join("; ")
 }
 

@@ -60,7 +60,7 @@ struct Submission<'a> {
     client: &'a Client,
     job: &'a JobArgs,
     request_id: Vec<u8>,
-    /// The user named the request.
+    /// Whether the user gave `--request-id`.
     is_named: bool,
     user: String,
     spec: v1::JobSpec,
@@ -128,7 +128,7 @@ impl Submission<'_> {
         Ok(None)
     }
 
-    /// What to do if it is not known whether the cluster has the job.
+    /// Retry advice for a submission with an unknown outcome.
     fn again(&self) -> String {
         match self.is_named {
             true => "repeat the same command; it will not create a duplicate".to_owned(),
@@ -228,7 +228,7 @@ impl Submission<'_> {
     }
 }
 
-/// Tells of mistakes in the command; an error if it can't work.
+/// Prints lint warnings; fails if the command cannot work.
 fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
     let body = spec.body.clone().unwrap_or_default();
     if command::reads_its_program(&body) && is_waiting() {
@@ -244,7 +244,7 @@ fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the answer. The job is accepted by then, so its id is told even where stdout takes nothing.
+/// Prints the response. The job is already accepted, so its ID is reported even if stdout fails.
 fn tell(job_id: u64, answer: &str) -> Result<(), Failure> {
     output::while_read(format!("{answer}\n").as_bytes()).map_err(|error| {
         Failure::new(IO_ERROR, format!("Job {job_id} was submitted, but its id could not be printed: {error}"))

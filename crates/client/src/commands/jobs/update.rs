@@ -98,7 +98,7 @@ fn array_limit(text: &str) -> Result<u32, &'static str> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Limit {
     To(u64),
-    /// So much more than the present one.
+    /// An extension of the current limit.
     More(u64),
 }
 
@@ -124,12 +124,12 @@ impl Limit {
     }
 }
 
-/// What the jobs get.
+/// The values to set.
 struct NewValues<'a> {
     limit: Option<Limit>,
-    asked: &'a Changes,
+    changes: &'a Changes,
     needs: &'a Needs,
-    /// These as they are sent.
+    /// `needs` in wire form.
     new: Option<v1::NewNeeds>,
 }
 
@@ -139,7 +139,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     runtime()?.block_on(async {
         let found = args.jobs.find(&client, false).await?;
         needs_level(&client, &[(true, "ares update", 2)]).await?;
-        let to = NewValues { limit, asked: &args.to, needs: &args.needs, new: args.needs.read(&client).await? };
+        let to = NewValues { limit, changes: &args.to, needs: &args.needs, new: args.needs.read(&client).await? };
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
             eprintln!("{}", args.jobs.none_found());
@@ -198,7 +198,7 @@ async fn jobs(client: &Client, target: Target) -> Result<Vec<JobRef>, Failure> {
 
 /// Returns the job's id.
 async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64, Failure> {
-    if let Some(array) = job.array().filter(|_| to.asked.array_limit.is_some()) {
+    if let Some(array) = job.array().filter(|_| to.changes.array_limit.is_some()) {
         let advice = format!("use ares update {array} --array-limit");
         return Err(Failure::usage(format!("{job} is a task, but the limit applies to the whole array")).advise(advice));
     }
@@ -213,7 +213,7 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
     };
     let limit_ms = to.limit.map(|limit| limit.of(job, present_ms)).transpose()?;
     let (request_id, user) = (proto::request_id(), user());
-    let Changes { time_limit: _, priority, priority_class, nice, array_limit } = to.asked;
+    let Changes { time_limit: _, priority, priority_class, nice, array_limit } = to.changes;
     let (priority, priority_class, nice, array_limit) = (*priority, priority_class.clone(), *nice, *array_limit);
     let needs = to.new.clone();
     let mut request = v1::UpdateJobRequest {
@@ -236,7 +236,7 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
     Ok(job_id)
 }
 
-/// Says what the job has now. It is changed, even if these calls fail.
+/// Reports the job's new values. The update has succeeded even if these calls fail.
 async fn tell(client: &Client, job: JobRef, to: &NewValues<'_>) {
     let Ok(job_id) = job.resolve(client).await else { return };
     let Ok(now) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { return };
@@ -247,15 +247,15 @@ async fn tell(client: &Client, job: JobRef, to: &NewValues<'_>) {
         let ran = run_time::attempt_times(client, &now).await.filter(|_| now.token != 0);
         eprintln!("{}", time_limit_message(job, &now, ran.map(|ran| ran.run_ms)));
     }
-    if let Some(most) = to.asked.array_limit {
+    if let Some(most) = to.changes.array_limit {
         eprintln!("{}", at_a_time(job, most, now.array.map_or(0, |progress| progress.open)));
     }
-    if to.asked.priority.is_some() || to.asked.priority_class.is_some() || to.asked.nice.is_some() {
+    if to.changes.priority.is_some() || to.changes.priority_class.is_some() || to.changes.nice.is_some() {
         eprintln!("{}", place(job, &now.spec.unwrap_or_default()));
     }
 }
 
-/// What the job needs now, as far as `new` and `partitions` are about it.
+/// Describes the requirements that `new` and `partitions` changed.
 fn asks(name: JobRef, spec: &v1::JobSpec, new: &v1::NewNeeds, partitions: &[String]) -> Vec<String> {
     let shape = spec.shape.clone().unwrap_or_default();
     let is_reshaped = v1::NewNeeds { constraint: None, parents: None, ..new.clone() } != v1::NewNeeds::default();
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_in_the_queue_is_told_by_all_that_decides_on_it() {
+    fn the_priority_message_names_every_ordering_field() {
         let spec = v1::JobSpec { priority: 5, nice: -3, priority_class: "urgent".into(), ..Default::default() };
         let name: JobRef = "7".parse().expect("an id");
         assert_eq!(place(name, &spec), "Job 7 has priority 5 (urgent), nice -3 now.");
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_told() {
+    fn the_remaining_time_is_reported() {
         let name: JobRef = "7".parse().expect("an id");
         let job =
             |limit_ms| v1::Job { spec: Some(v1::JobSpec { limit_ms, ..Default::default() }), ..Default::default() };

@@ -42,7 +42,7 @@ pub struct Args {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let follower = Follower::new(&client(&global)?, &global);
-    let patience = args.patience.as_deref().map(|text| duration_ms("--patience", text)).transpose()?;
+    let max_wait_ms = args.patience.as_deref().map(|text| duration_ms("--patience", text)).transpose()?;
     runtime()?.block_on(async {
         let found = args.jobs.find(&follower.client, true).await?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
@@ -66,7 +66,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 never = remind(typed) => never,
             }
         };
-        match patience {
+        match max_wait_ms {
             None => all.await,
             Some(ms) => {
                 tokio::time::timeout(Duration::from_millis(ms), all).await.unwrap_or_else(|_| Err(late(&jobs, ms)))
@@ -81,7 +81,7 @@ fn typed_timeout(global: &Global) -> Option<u64> {
     global.timeout.filter(|_| std::env::args_os().any(is_it))
 }
 
-/// Tells, once that time is over, which option would have ended the wait.
+/// After `seconds`, points out the option that limits the wait.
 async fn remind(seconds: Option<u64>) -> Outcome {
     if let Some(seconds) = seconds {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
@@ -92,9 +92,9 @@ async fn remind(seconds: Option<u64>) -> Outcome {
     std::future::pending().await
 }
 
-/// Tells why the job waits, and each other reason from then on. `last`: the one that was told last.
+/// Reports the pending reason if it differs from `last`.
 fn tell_wait(job: &v1::Job, last: &mut String) {
-    // Of an array that runs, the reason is that of the tasks which wait.
+    // A running array's reason refers to its pending tasks.
     if let Some(waits) = pending_reason::line(job).filter(|_| job.state != "RUNNING" && job.reason_code != *last) {
         eprintln!("{waits}");
         last.clone_from(&job.reason_code);
@@ -110,7 +110,7 @@ fn late(jobs: &[JobRef], ms: u64) -> Failure {
     .advise("check their state with ares queue")
 }
 
-/// What a person sees while the job changes that is waited for.
+/// The progress line for the awaited job.
 fn so_far(before: usize, all: usize, job: &v1::Job) -> String {
     let now = status_line::line(job, Timestamp::now().as_millisecond());
     if all > 1 { format!("{}; {now}", bar(before as u64, all as u64, "jobs")) } else { sentence(&now) }
@@ -119,15 +119,15 @@ fn so_far(before: usize, all: usize, job: &v1::Job) -> String {
 /// The command that shows what a job wrote before it failed, or the tasks of an array that did; or why these could not start.
 async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
     const FAILED: [&str; 2] = ["FAILED", "TIMED_OUT"];
-    /// Ranges of indexes that a line to copy has at most.
+    /// Maximum index ranges in a suggested command.
     const MAX_LISTED_RANGES: usize = 8;
     if let Some(progress) = job.array {
         if progress.failed + progress.timed_out == 0 {
             return None;
         }
         let tasks = tasks_that_ended(client, job.id, &FAILED).await.ok()?;
-        if let Some(told) = failed_tasks::unstarted(client, job.id, tasks.first()?.first).await {
-            return Some(format!("The first task that failed is {told}."));
+        if let Some(message) = failed_tasks::unstarted(client, job.id, tasks.first()?.first).await {
+            return Some(format!("The first task that failed is {message}."));
         }
         let which = if tasks.len() > MAX_LISTED_RANGES { "the first failed tasks" } else { "failed tasks" };
         let tasks = all_indexes(&tasks[..tasks.len().min(MAX_LISTED_RANGES)]);
@@ -162,9 +162,9 @@ async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Form
             output::Format::Jsonl => {}
             _ => {
                 report_job_end(&job);
-                more_time(&job).iter().for_each(|told| eprintln!("{told}"));
+                more_time(&job).iter().for_each(|message| eprintln!("{message}"));
                 failed_otherwise(&job).iter().for_each(|earlier| eprintln!("{earlier}"));
-                output_of(&follower.client, &job).await.iter().for_each(|told| eprintln!("{told}"));
+                output_of(&follower.client, &job).await.iter().for_each(|message| eprintln!("{message}"));
                 let tasks = failed_tasks::lines(&follower.client, &job).await;
                 tasks.iter().for_each(|(ended, tasks)| eprintln!("{}, {tasks}", ended.which()));
             }

@@ -41,23 +41,31 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
         let job_id = args.job.resolve(&client).await?;
         let request = v1::WhyJobRequest { job_id, read: read_mode(args.stale) };
         let why = client.why_job(request).await.map_err(|error| known(error, job_id))?;
-        let asked = partners::fetch_estimates(&client, &why).await;
-        let mut more = partners::lines(&asked, why.now_unix_ms);
+        let estimates = partners::fetch_estimates(&client, &why).await;
+        let mut more = partners::lines(&estimates, why.now_unix_ms);
         let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(args.stale) }).await.unwrap_or_default();
         // A permit for the logs needs a leader.
         let is_wanted = global.output != Format::Name && !args.stale && web::diagnosis::applies(&job);
         let found = if is_wanted { diagnose(&client, &job).await } else { Ok(None) };
         let has_error = matches!(&found, Ok(Some(found)) if found.first_error.is_some());
         if global.output == Format::Table && why.code.is_empty() {
-            more = unreachable_nodes::lines(&client, &job).await.iter().map(|(name, told)| row(name, told)).collect();
-            more.extend(draining::drain_notice(&client, &job).await.map(|told| row("Draining", &format!("{told}."))));
-            more.extend(enforcement::describe_limits(&client, &job).await.iter().map(|told| row("Limits", told)));
+            more = unreachable_nodes::lines(&client, &job)
+                .await
+                .iter()
+                .map(|(name, message)| row(name, message))
+                .collect();
+            more.extend(
+                draining::drain_notice(&client, &job).await.map(|message| row("Draining", &format!("{message}."))),
+            );
+            more.extend(enforcement::describe_limits(&client, &job).await.iter().map(|message| row("Limits", message)));
             more.extend(
                 job.lent.iter().map(|lent| row("Lent", &format!("to {}, as its job {}", lent.cluster, lent.job_id))),
             );
-            more.extend(partners::staleness_warning(&client, &job).await.map(|told| row("Partner", &told)));
+            more.extend(partners::staleness_warning(&client, &job).await.map(|message| row("Partner", &message)));
             more.extend(
-                failed_tasks::first_unstarted(&client, &job).await.map(|told| row("Not run", &format!("{told}."))),
+                failed_tasks::first_unstarted(&client, &job)
+                    .await
+                    .map(|message| row("Not run", &format!("{message}."))),
             );
             more.extend(view::stall_warning(&job, why.now_unix_ms).map(|warning| row("Warning", &warning)));
             more.extend(ended(&job, has_error));
@@ -76,7 +84,7 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
         }
         lines.extend(more);
         lines.extend(found.iter().flatten().flat_map(diagnosis::tables));
-        Ok::<_, Failure>((why, asked.starts, lines, found.unwrap_or_default()))
+        Ok::<_, Failure>((why, estimates.starts, lines, found.unwrap_or_default()))
     })?;
     match global.output {
         Format::Json | Format::Jsonl => {
@@ -119,7 +127,7 @@ fn ended(job: &v1::Job, is_diagnosed: bool) -> Vec<String> {
     let Some((end, more)) = ending(job) else { return Vec::new() };
     let mut lines = vec![row("Ended", &format!("{end}."))];
     lines.extend(more.iter().filter(|more| !(is_diagnosed && more.starts_with("ares logs"))).map(|more| row("", more)));
-    lines.extend(more_time(job).map(|told| row("", &told)));
+    lines.extend(more_time(job).map(|message| row("", &message)));
     if is_diagnosed {
         return lines;
     }

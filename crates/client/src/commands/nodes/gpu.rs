@@ -35,7 +35,7 @@ pub fn run(verb: Verb, global: Global) -> Outcome {
     }
 }
 
-/// Takes a GPU out of service; without a reason, back in.
+/// Quarantines a GPU, or releases it if the reason is empty.
 fn change(word: &str, out_reason: String, global: &Global) -> Outcome {
     let client = client(global)?;
     let is_out = !out_reason.is_empty();

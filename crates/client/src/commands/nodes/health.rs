@@ -38,7 +38,7 @@ pub fn run(args: &Args, global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What an operator may look at.
+/// Rows for the node and its GPUs that need attention.
 fn unwell(node: &v1::Node) -> Vec<Row> {
     let machine = (node.state != "READY" || !node.reason.is_empty()).then(|| of_node(node));
     let gpus = node.gpus.iter().filter(|gpu| gpu.health != "OK").map(|gpu| of_gpu(node, gpu));

@@ -103,7 +103,7 @@ fn row(node: &v1::Node, format: Format) -> Row {
     }
 }
 
-/// The remark on a machine that keeps no job from the GPUs and devices of others.
+/// The remark for a node that does not isolate jobs' GPUs and devices.
 fn open_devices(node: &v1::Node) -> Option<String> {
     let is_open = node.enforced.get("devices").is_some_and(|means| means == "open");
     let has_gpus = !node.simulated && !node.gpus.is_empty();
@@ -113,13 +113,14 @@ fn open_devices(node: &v1::Node) -> Option<String> {
 
 /// Its devices beside GPUs: `fpga: 1/2 free, tpu: 4/4 free`.
 fn devices(node: &v1::Node) -> Option<String> {
-    let told = |(of, devices): (&String, &v1::DeviceCount)| format!("{of}: {}/{} free", devices.free, devices.count);
-    let mut devices: Vec<String> = node.devices.iter().map(told).collect();
+    let describe =
+        |(of, devices): (&String, &v1::DeviceCount)| format!("{of}: {}/{} free", devices.free, devices.count);
+    let mut devices: Vec<String> = node.devices.iter().map(describe).collect();
     devices.sort_unstable();
     (!devices.is_empty()).then(|| devices.join(", "))
 }
 
-/// The jobs of a silent machine, which wait for its lease to end, or for the operator's word.
+/// The remark on a silent node's jobs, which wait for lease expiry or `confirm-dead`.
 fn left_behind(node: &v1::Node) -> Option<String> {
     let is_silent = node.state == "SILENT" || node.reason.contains(compat::AGENT_SILENT);
     let jobs = counted(Some(node.leases).filter(|left| *left > 0 && is_silent)?, "job");
@@ -230,7 +231,7 @@ enum Verb {
     },
 }
 
-/// No job waits for the operator's word about this machine.
+/// The error for a node with no job that waits for `confirm-dead`.
 fn not_stuck(error: DetailedError, node: &str) -> Failure {
     let failure = Failure::from(error);
     if matches!(failure.cause.as_deref(), Some(Cause::RecentHeartbeat { .. })) {
@@ -268,8 +269,8 @@ fn remedy(node: &v1::Node) -> Option<String> {
     let has_error =
         |gpu: &v1::Gpu| gpu.health == "QUARANTINED" || gpu.health == "DRAIN_WHEN_IDLE" && gpu.reason.contains("XID");
     // An operator took it out, and its reason says how it comes back.
-    let is_told = |gpu: &v1::Gpu| compat::is_manual_quarantine(&gpu.reason);
-    if node.gpus.iter().any(|gpu| has_error(gpu) && !is_told(gpu)) {
+    let is_manual = |gpu: &v1::Gpu| compat::is_manual_quarantine(&gpu.reason);
+    if node.gpus.iter().any(|gpu| has_error(gpu) && !is_manual(gpu)) {
         return Some(gpu_repair_advice(&node.name));
     }
     let is_gone = node.gpus.iter().any(|gpu| gpu.health == "GONE");
@@ -285,11 +286,11 @@ fn sickness(node: &v1::Node) -> Vec<String> {
             None => faults.push((&gpu.health, &gpu.reason, vec![gpu.slot.to_string()])),
         }
     }
-    let told = |(health, reason, slots): (&str, &str, Vec<String>)| {
+    let describe = |(health, reason, slots): (&str, &str, Vec<String>)| {
         let gpus = if slots.len() == 1 { "GPU" } else { "GPUs" };
         format!("{gpus} {} {health}: {reason}", slots.join(", "))
     };
-    faults.into_iter().map(told).collect()
+    faults.into_iter().map(describe).collect()
 }
 
 /// What was done to a machine, in words.
@@ -392,7 +393,7 @@ async fn remove(client: &Client, node: String, shut_out: bool) -> Result<NodeCha
     Ok(NodeChange { node, what, also: (!also.is_empty()).then(|| also.join("\n")) })
 }
 
-/// `None` if the cluster does not tell.
+/// `None` if the request fails.
 async fn reservations(client: &Client) -> Option<Vec<v1::Reservation>> {
     Some(client.list_reservations(v1::ListReservationsRequest::default()).await.ok()?.reservations)
 }
@@ -405,7 +406,7 @@ async fn left_reservations(client: &Client, node: &str, before: Option<Vec<v1::R
         return Vec::new();
     }
     let Some(now) = reservations(client).await else { return Vec::new() };
-    let told = |v1::Reservation { name, .. }| match now.iter().find(|now| now.name == name) {
+    let describe = |v1::Reservation { name, .. }| match now.iter().find(|now| now.name == name) {
         Some(now) if has_it(now) => None,
         Some(now) => {
             let left = counted(u32::try_from(now.nodes.len()).unwrap_or(u32::MAX), "node");
@@ -413,7 +414,7 @@ async fn left_reservations(client: &Client, node: &str, before: Option<Vec<v1::R
         }
         None => Some(format!("Reservation {name} is deleted, since it had no other node.")),
     };
-    had.into_iter().filter_map(told).collect()
+    had.into_iter().filter_map(describe).collect()
 }
 
 async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Result<NodeChange, Failure> {
@@ -434,7 +435,7 @@ async fn test_fencing(mut client: Client, node: String) -> Result<NodeChange, Fa
     Ok(NodeChange { node, what: "went down: fencing works".to_owned(), also })
 }
 
-/// The machine of this name, if the cluster tells.
+/// Looks up a node; `None` if that fails.
 async fn found(client: &Client, name: &str) -> Option<v1::Node> {
     let nodes = client.list_nodes(named([&name.to_owned()])).await.unwrap_or_default().nodes;
     nodes.into_iter().find(|node| node.name == name)
@@ -445,7 +446,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_on_a_machine_is_told_with_its_time() {
+    fn remaining_jobs_are_shown_with_their_eviction_time() {
         let node = |state: &str, leases, evict_in_ms| {
             draining(&v1::Node { state: state.into(), leases, evict_in_ms, ..Default::default() })
         };
@@ -458,11 +459,11 @@ mod tests {
         let behind = |state: &str, reason: &str, leases| left_behind(&out_of_service(state, reason, leases));
         assert_eq!((behind("READY", "", 2), behind("SILENT", "", 0), behind("OUT", "new fans", 1)), (None, None, None));
         for (state, reason) in [("SILENT", ""), ("OUT", "new fans; its agent is silent")] {
-            let told = behind(state, reason, 1).unwrap_or_default();
-            assert!(told.contains("ares node confirm-dead n7 lets its 1 job start elsewhere"), "{told}");
+            let remark = behind(state, reason, 1).unwrap_or_default();
+            assert!(remark.contains("ares node confirm-dead n7 lets its 1 job start elsewhere"), "{remark}");
         }
-        let told = behind("SILENT", &format!("not heard; {LIVES}: an agent waits there"), 1).unwrap_or_default();
-        assert!(told.contains("confirm-dead n7") && !told.contains("dead,"), "{told}");
+        let remark = behind("SILENT", &format!("not heard; {LIVES}: an agent waits there"), 1).unwrap_or_default();
+        assert!(remark.contains("confirm-dead n7") && !remark.contains("dead,"), "{remark}");
         let back = |state: &str, reason: &str| way_back(&out_of_service(state, reason, 0));
         assert_eq!(
             back("OUT", "new fans; its agent is silent").as_deref(),
@@ -472,8 +473,8 @@ mod tests {
         for reason in ["DISK_FULL: no room", compat::REMOVED, shut_out, "jobs 1 failed; it is tried again by itself"] {
             assert_eq!((back("OUT", reason), back("READY", "")), (None, None), "{reason}");
         }
-        let told = node("OUT", 1, Some(1_200_000)).unwrap_or_default();
-        assert!(told.starts_with("draining: 1 job left, to be requeued at ") && told.ends_with("(in 20 min)"));
+        let remark = node("OUT", 1, Some(1_200_000)).unwrap_or_default();
+        assert!(remark.starts_with("draining: 1 job left, to be requeued at ") && remark.ends_with("(in 20 min)"));
     }
 
     #[test]
@@ -483,12 +484,13 @@ mod tests {
             enforced: [("devices".to_owned(), devices.to_owned())].into(),
             ..Default::default()
         };
-        assert!(open_devices(&node("open", 1)).is_some_and(|told| told.starts_with("devices: open")));
+        assert!(open_devices(&node("open", 1)).is_some_and(|remark| remark.starts_with("devices: open")));
         assert_eq!((open_devices(&node("open", 0)), open_devices(&node("cgroup2", 1))), (None, None));
         assert_eq!(open_devices(&v1::Node { simulated: true, ..node("open", 1) }), None);
         let devices = [("fpga".to_owned(), v1::DeviceCount::default())].into();
         assert!(
-            open_devices(&v1::Node { devices, ..node("open", 0) }).is_some_and(|told| told.contains("the devices of"))
+            open_devices(&v1::Node { devices, ..node("open", 0) })
+                .is_some_and(|remark| remark.contains("the devices of"))
         );
     }
 
@@ -511,15 +513,15 @@ mod tests {
         assert!(all.contains("2 of its 2 GPUs stay out of service, and no job that needs a GPU starts there"), "{all}");
         assert!(all.contains("GPUs 0, 1 QUARANTINED: XID 79."), "{all}");
         assert!(all.ends_with("once the GPUs are repaired."), "{all}");
-        let told = |health: &str, reason: &str| {
+        let remark = |health: &str, reason: &str| {
             let gpus = vec![v1::Gpu { health: health.into(), reason: reason.into(), ..Default::default() }];
             remedy(&v1::Node { name: "n7".into(), gpus, ..Default::default() }).unwrap_or_default()
         };
         for health in ["QUARANTINED", "DRAIN_WHEN_IDLE"] {
-            assert!(told(health, "XID 63: a row").contains("ares node resume n7 --gpus"), "{health}");
+            assert!(remark(health, "XID 63: a row").contains("ares node resume n7 --gpus"), "{health}");
         }
-        assert!(told("GONE", "GPU lost").starts_with("reboot to recover a lost GPU"));
-        assert_eq!(told("DRAIN_WHEN_IDLE", "DISK_FULL: the disk is full"), "", "the node comes back by itself");
+        assert!(remark("GONE", "GPU lost").starts_with("reboot to recover a lost GPU"));
+        assert_eq!(remark("DRAIN_WHEN_IDLE", "DISK_FULL: the disk is full"), "", "the node comes back by itself");
         assert!(still_out(&node("SILENT", Vec::new())).is_some_and(|text| text.contains("agent is not responding")));
     }
 }

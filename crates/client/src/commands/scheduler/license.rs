@@ -1,4 +1,4 @@
-//! `ares license`: what only so many jobs of the cluster may use at a time.
+//! `ares license`: counted, cluster-wide resources.
 
 use std::process::ExitCode;
 

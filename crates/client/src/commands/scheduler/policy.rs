@@ -285,14 +285,14 @@ mod tests {
 
     #[test]
     fn no_time_is_written_as_any_other() {
-        let asked = |line: &str| {
+        let parse = |line: &str| {
             let line = Line::try_parse_from(line.split(' ')).expect("options of ares policy set");
             request(line.set).map_err(|failure| failure.message)
         };
         for none in ["0", "0s", "0m"] {
-            let request = asked(&format!("set --min-run {none} --turn-gpu-time {none}")).expect("both may be none");
+            let request = parse(&format!("set --min-run {none} --turn-gpu-time {none}")).expect("both may be none");
             assert_eq!((request.min_run_ms, request.turn_gpu_ms), (Some(0), Some(0)), "{none}");
         }
-        assert_eq!(asked("set --claim 0s").err().as_deref(), Some("--claim \"0s\" must be greater than zero"));
+        assert_eq!(parse("set --claim 0s").err().as_deref(), Some("--claim \"0s\" must be greater than zero"));
     }
 }

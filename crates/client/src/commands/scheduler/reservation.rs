@@ -92,7 +92,7 @@ struct Create {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
-        Verb::Create(asked) => create(*asked, &global),
+        Verb::Create(options) => create(*options, &global),
         Verb::List => list(&global),
         Verb::Show { reservation } => show(&reservation, &global),
         Verb::Delete { reservation } => {
@@ -112,51 +112,51 @@ pub fn run(args: Args, global: Global) -> Outcome {
 /// How far ahead a window may begin.
 const YEAR_MS: i64 = 366 * 24 * 3_600_000;
 
-fn create(asked: Create, global: &Global) -> Outcome {
-    let chosen = asked.count.is_some() || !asked.gpu_type.is_empty() || !asked.label.is_empty();
-    if asked.nodes.is_empty() && !asked.all && !chosen {
+fn create(options: Create, global: &Global) -> Outcome {
+    let chosen = options.count.is_some() || !options.gpu_type.is_empty() || !options.label.is_empty();
+    if options.nodes.is_empty() && !options.all && !chosen {
         return Err(
             Failure::usage("no nodes were specified").advise("use --nodes, --count, --gpu-type, --label or --all")
         );
     }
     // 0 makes the cluster use its own clock for "now".
-    let start_unix_ms = if asked.start == "now" { 0 } else { unix_ms("--start", &asked.start)? };
+    let start_unix_ms = if options.start == "now" { 0 } else { unix_ms("--start", &options.start)? };
     if start_unix_ms > jiff::Timestamp::now().as_millisecond() + YEAR_MS {
-        return Err(Failure::usage(format!("--start {} is more than a year ahead", asked.start))
+        return Err(Failure::usage(format!("--start {} is more than a year ahead", options.start))
             .advise("specify a time within a year from now"));
     }
-    let duration_ms = duration_ms("--duration", &asked.duration)?;
+    let duration_ms = duration_ms("--duration", &options.duration)?;
     if start_unix_ms > 0
         && start_unix_ms.saturating_add_unsigned(duration_ms) <= jiff::Timestamp::now().as_millisecond()
     {
         return Err(Failure::usage(format!(
             "--start {} with --duration {} ends in the past",
-            asked.start, asked.duration
+            options.start, options.duration
         ))
         .advise("use a later --start, such as now, 08:30 or now+1h"));
     }
     let mut request = v1::CreateReservationRequest {
         request_id: proto::request_id(),
-        name: asked.reservation,
-        maintenance: asked.maintenance,
-        tenants: asked.tenants,
-        users: asked.users,
-        nodes: asked.nodes,
-        gpu_type: asked.gpu_type,
-        labels: pairs("--label", &asked.label, |name| {
+        name: options.reservation,
+        maintenance: options.maintenance,
+        tenants: options.tenants,
+        users: options.users,
+        nodes: options.nodes,
+        gpu_type: options.gpu_type,
+        labels: pairs("--label", &options.label, |name| {
             Err(Failure::usage(format!("--label {name:?} has no value; use NAME=VALUE")))
         })?,
-        count: asked.count.unwrap_or(0),
+        count: options.count.unwrap_or(0),
         start_unix_ms,
         duration_ms,
-        requeue: asked.requeue,
-        reason: asked.reason,
+        requeue: options.requeue,
+        reason: options.reason,
     };
     let name = request.name.clone();
     let client = client(global)?;
     let reply = runtime()?.block_on(async {
         if request.start_unix_ms > 0 {
-            request.start_unix_ms += ahead_ms(&client, &asked.start).await?;
+            request.start_unix_ms += ahead_ms(&client, &options.start).await?;
         }
         detailed(client.create_reservation(request)).await.map_err(by_options)
     })?;

@@ -194,7 +194,7 @@ fn whose(tenant: &v1::Tenant) -> String {
     format!(" (owners: {}; members: {})", people(&tenant.owners, "none"), people(&tenant.members, "all users"))
 }
 
-/// The people that these lists name, but those to be removed.
+/// The users that these lists add.
 fn added(lists: &[&v1::Names]) -> Vec<String> {
     let names = lists.iter().flat_map(|list| &list.names).filter(|name| !name.starts_with('-'));
     names.map(|name| name.trim_start_matches('+').to_owned()).collect()
@@ -204,7 +204,7 @@ fn people(names: &[String], none: &str) -> String {
     if names.is_empty() { none.to_owned() } else { names.join(", ") }
 }
 
-/// GPU types that no machine has, as after a typing error: their limits limit nothing.
+/// The warning about GPU types that no node has, whose limits have no effect.
 fn of_no_machine(mut types: Vec<String>, nodes: &[v1::Node]) -> Option<String> {
     let has =
         |name: &String| nodes.iter().flat_map(|node| &node.gpus).any(|gpu| gpu.r#type == name.to_ascii_lowercase());
@@ -483,7 +483,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guarantees_above_what_there_is_are_told() {
+    fn guarantees_above_capacity_get_a_warning() {
         let tenant = |name: &str, parent: &str, count: u32| v1::Tenant {
             name: name.into(),
             parent: parent.into(),
@@ -493,12 +493,12 @@ mod tests {
         let gpu = v1::Gpu { r#type: "h100".into(), ..Default::default() };
         let nodes = [v1::Node { gpus: vec![gpu; 8], ..Default::default() }];
         let typed = |name: &str| of_no_machine(vec![name.to_owned()], &nodes);
-        assert_eq!((typed("H100"), typed("h10").is_some_and(|told| told.contains("type h10:"))), (None, true));
+        assert_eq!((typed("H100"), typed("h10").is_some_and(|message| message.contains("type h10:"))), (None, true));
         let within = [tenant("a", "", 4), tenant("a1", "a", 3), tenant("b", "", 4)];
         assert_eq!(more_than_there_is(&within, &nodes), None);
         let above = [tenant("a", "", 4), tenant("a1", "a", 5), tenant("b", "", 4)];
-        let told = more_than_there_is(&above, &nodes).unwrap_or_default();
-        assert!(told.contains("9 h100, of which the cluster has 8"), "{told}");
+        let message = more_than_there_is(&above, &nodes).unwrap_or_default();
+        assert!(message.contains("9 h100, of which the cluster has 8"), "{message}");
     }
 
     #[test]

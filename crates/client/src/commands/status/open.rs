@@ -39,7 +39,7 @@ pub struct Args {
 pub fn run(args: Args, global: Global) -> Outcome {
     let mut client = client(&global)?;
     runtime()?.block_on(async {
-        // A cluster that does not answer, or not to this user, is told of here and not in the browser.
+        // Report connection and authentication errors here, not in the browser.
         client.get_overview(v1::GetOverviewRequest::default()).await?;
         let job = match args.job {
             Some(job) => Some(job.resolve(&client).await?),
@@ -50,7 +50,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             Failure::new(FAILURE, format!("127.0.0.1:{}: {error}", args.port))
                 .advise("choose another --port, or omit it")
         })?;
-        // The pages tell of these.
+        // The pages report these conditions themselves.
         (client.on_silence, client.on_stranger) = (None, None);
         let window = LocalDashboard::new(listener.local_addr()?, client, user.clone(), job)?;
         match global.output {

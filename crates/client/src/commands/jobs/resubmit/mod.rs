@@ -69,7 +69,7 @@ pub struct Args {
     overrides: Overrides,
 }
 
-/// A job that has ended, and of an array the tasks to run again.
+/// A finished job and, for an array, the tasks to resubmit.
 #[derive(Debug, PartialEq)]
 pub struct OriginalJob {
     id: u64,
@@ -89,7 +89,7 @@ impl ResolvedSelector {
     }
 }
 
-/// What the new jobs have in place of the old ones' values.
+/// Overrides for the new jobs.
 #[derive(Clone, Copy)]
 struct Changes<'a> {
     overrides: &'a Overrides,
@@ -128,9 +128,9 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
     let mem_mib_per_rank = args.mem.as_deref().map(|text| size_mib("--mem", text)).transpose()?;
     let changes =
         Changes { overrides, request_id, limit_ms: limit_ms.transpose()?, mem_mib_per_rank, afresh: args.afresh };
-    let asked = [(args.failed, FailureKind::Failed), (args.cancelled, FailureKind::Cancelled)];
+    let flags = [(args.failed, FailureKind::Failed), (args.cancelled, FailureKind::Cancelled)];
     let outcomes: Vec<&str> =
-        asked.into_iter().filter(|(is_asked, _)| *is_asked).flat_map(|(_, ended)| ended.outcomes()).copied().collect();
+        flags.into_iter().filter(|(is_set, _)| *is_set).flat_map(|(_, ended)| ended.outcomes()).copied().collect();
     let client = client(&global)?;
     runtime()?.block_on(async {
         let found = ResolvedJobs::named(&client, &args.jobs, true).await?;
@@ -225,8 +225,8 @@ fn add(olds: &mut Vec<OriginalJob>, old: OriginalJob) {
     }
 }
 
-/// `None` if nothing of it ended in one of these ways. Without any, all that has ended is meant. `in_part` gets the
-/// array of which the target is some tasks.
+/// `None` if no part of the target has one of the outcomes; an empty list accepts any. If the target is some tasks of
+/// an array, the array is added to `in_part`.
 async fn old(
     client: &Client,
     target: Target,
@@ -321,7 +321,7 @@ fn waits(
     Ok(after)
 }
 
-/// Tells of the jobs that the old one waited for, and that are not run again.
+/// Reports dependencies of the old job that are not resubmitted.
 fn tell_of_others(old: &OriginalJob, parents: &[Parent], olds: &[OriginalJob]) {
     let others = parents.iter().filter(|parent| !olds.iter().any(|old| parent.is(old)));
     let others: Vec<v1::After> = others.map(|parent| parent.after.clone()).collect();
@@ -373,7 +373,7 @@ async fn submit(
         let reply = detailed(client.resubmit_job(request)).await.map_err(explain_refusal)?;
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
-        goes_on(&reply, !ranges.is_empty()).iter().for_each(|told| eprintln!("{told}"));
+        goes_on(&reply, !ranges.is_empty()).iter().for_each(|message| eprintln!("{message}"));
         if let Some(spec) = &job {
             let warning = infeasible_warning(&reply, spec, &format!("ares cancel {}", reply.job_id));
             warning.iter().for_each(|warning| eprintln!("{warning}"));
@@ -405,7 +405,7 @@ fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
     }
 }
 
-/// Tells of the checkpoints that the new job was given.
+/// The message about checkpoints that the new job inherits.
 fn goes_on(reply: &v1::SubmitJobReply, is_array: bool) -> Option<String> {
     let (index, path) = reply.checkpoints.iter().min()?;
     let path = output::visible(path);
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_run_again_is_told_with_both_ids() {
+    fn a_resubmission_is_reported_with_both_ids() {
         assert_eq!(resubmitted_message(99, 17, &[]), "Job 99 runs job 17 again.");
         assert_eq!(resubmitted_message(99, 17, &[range(3, 3)]), "Array 99 runs task 3 of array 17 again.");
         assert_eq!(

@@ -29,7 +29,7 @@ impl Parent {
         old.id == self.id && self.index.is_none_or(|index| nth_of(&old.tasks, index).is_some())
     }
 
-    /// The same wait for the new jobs that stand for it. `own`: the tasks of the job that waits.
+    /// Maps this dependency to the resubmitted jobs. `own`: the dependent job's tasks.
     pub fn among(&self, news: &[ResubmittedJob], own: &[v1::IndexRange]) -> Vec<v1::After> {
         let id = |new: &ResubmittedJob| match self.index {
             Some(index) => nth_of(&new.tasks, index).map(|nth| new.id + 1 + u64::from(nth)),

@@ -20,7 +20,7 @@ use crate::output::{self, RequestedFormat, Row};
 use crate::selectors::{BULK_PAGE_SIZE, JobQuery, Selection, ended};
 use crate::values::{since_ms, until_ms};
 
-/// Jobs in a table that names no limit.
+/// Jobs in a table without `--limit`.
 const DEFAULT_LIMIT: u32 = 1_000;
 
 #[derive(Clone, Debug, Default, PartialEq, clap::Args)]
@@ -79,7 +79,7 @@ pub fn run(wanted: &HistoryQuery, global: &Global) -> Outcome {
         let mut chosen = wanted.jobs.read(&client).await?;
         (chosen.filter.since_unix_ms, chosen.filter.until_unix_ms) = (since_unix_ms, until_unix_ms);
         only_ended(&mut chosen)?;
-        let in_table = global.asked == RequestedFormat::Table && wanted.by.is_none();
+        let in_table = global.requested_format == RequestedFormat::Table && wanted.by.is_none();
         let mut left = wanted.limit.unwrap_or(if in_table { DEFAULT_LIMIT } else { u32::MAX }) as usize;
         let mut request = v1::ListJobsRequest {
             read: read_mode(wanted.stale),
@@ -88,7 +88,7 @@ pub fn run(wanted: &HistoryQuery, global: &Global) -> Outcome {
             brief: true,
             ..Default::default()
         };
-        let (mut listed, mut progress) = (ListPrinter::new(global.asked, wanted.by), Progress::new());
+        let (mut listed, mut progress) = (ListPrinter::new(global.requested_format, wanted.by), Progress::new());
         let more = loop {
             // One job more than is shown tells whether there are more.
             request.limit = BULK_PAGE_SIZE.min(u32::try_from(left + 1).unwrap_or(u32::MAX));
@@ -128,7 +128,7 @@ fn only_ended(chosen: &mut JobQuery) -> Result<(), Failure> {
 
 /// What was printed so far, and what is still to be printed.
 struct ListPrinter {
-    asked: RequestedFormat,
+    requested_format: RequestedFormat,
     by: Option<GroupBy>,
     all: Sum,
     rows: Vec<Vec<String>>,
@@ -136,8 +136,8 @@ struct ListPrinter {
 }
 
 impl ListPrinter {
-    fn new(asked: RequestedFormat, by: Option<GroupBy>) -> Self {
-        Self { asked, by, all: Sum::default(), rows: Vec::new(), sums: BTreeMap::new() }
+    fn new(requested_format: RequestedFormat, by: Option<GroupBy>) -> Self {
+        Self { requested_format, by, all: Sum::default(), rows: Vec::new(), sums: BTreeMap::new() }
     }
 
     fn add(&mut self, jobs: &[v1::Job]) -> Result<(), Failure> {
@@ -153,7 +153,7 @@ impl ListPrinter {
             return Ok(());
         }
         let lines = |line: &dyn Fn(&Record) -> String| records.iter().map(line).collect::<Vec<_>>();
-        match self.asked {
+        match self.requested_format {
             RequestedFormat::Csv => output::raw(&spreadsheet(&records, is_first)?),
             RequestedFormat::Json => {
                 let documents = lines(&|record| record.json().to_string()).join(",\n");
@@ -171,14 +171,14 @@ impl ListPrinter {
     /// `more`: there are further jobs.
     fn finish(self, more: bool) -> Result<(), Failure> {
         match self.by {
-            Some(by) => print_sums(self.asked, by, self.sums)?,
-            None if self.asked == RequestedFormat::Json => {
+            Some(by) => print_sums(self.requested_format, by, self.sums)?,
+            None if self.requested_format == RequestedFormat::Json => {
                 println!("{}", if self.all.jobs == 0 { "[]" } else { "\n]" })
             }
-            None if self.asked == RequestedFormat::Table => output::table(&HEADS, self.rows.into_iter()),
+            None if self.requested_format == RequestedFormat::Table => output::table(&HEADS, self.rows.into_iter()),
             None => {}
         }
-        if self.asked == RequestedFormat::Table {
+        if self.requested_format == RequestedFormat::Table {
             match self.all.jobs {
                 0 => eprintln!("No finished jobs match."),
                 _ => eprintln!("{}", self.all.summary(more)),
@@ -193,10 +193,10 @@ impl ListPrinter {
 }
 
 /// The largest first.
-fn print_sums(asked: RequestedFormat, by: GroupBy, sums: BTreeMap<String, Sum>) -> Result<(), Failure> {
+fn print_sums(requested_format: RequestedFormat, by: GroupBy, sums: BTreeMap<String, Sum>) -> Result<(), Failure> {
     let mut sums: Vec<(String, Sum)> = sums.into_iter().collect();
     sums.sort_by_key(|(_, sum)| std::cmp::Reverse(sum.gpu_ms));
-    let Some(format) = asked.format() else {
+    let Some(format) = requested_format.format() else {
         let heads = (by.key(), "jobs", "gpu_ms");
         let lines = sums.iter().map(|(name, sum)| (name, sum.jobs, sum.gpu_ms));
         output::raw(&spreadsheet(&[heads], false)?);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_are_summed_by_what_is_asked_for() {
+    fn jobs_are_summed_by_the_requested_field() {
         let mut listed = ListPrinter::new(RequestedFormat::Table, Some(GroupBy::Name));
         listed.add(&[job(3, "a"), job(4, "b"), job(5, "a")]).expect("nothing is printed yet");
         let sums: Vec<(&str, u32)> = listed.sums.iter().map(|(name, sum)| (name.as_str(), sum.jobs)).collect();

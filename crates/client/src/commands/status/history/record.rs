@@ -80,7 +80,7 @@ impl Record {
         }
     }
 
-    /// What it adds to a sum: an array nothing, as its tasks are jobs, too.
+    /// Its contribution to a total. An array adds nothing, since its tasks are counted as jobs.
     pub fn used(&self) -> Option<i64> {
         if self.is_array { Some(0) } else { self.gpu_ms }
     }

@@ -21,9 +21,9 @@ const MAX_ARRAYS: usize = 3;
 pub(super) async fn show(client: &Client, list: QueueQuery, mut shown: QueueSnapshot, screen: Screen) -> Outcome {
     let mut signals = Signals::listen()?;
     let mut client = client.clone();
-    // What these print would stand in the middle of the list.
+    // These callbacks would print into the list.
     (client.on_silence, client.on_stranger) = (None, None);
-    // The leader has other work than to confirm each picture.
+    // Stale reads keep refreshes off the leader.
     let list = QueueQuery { stale: true, ..list };
     let mut trouble = None;
     loop {

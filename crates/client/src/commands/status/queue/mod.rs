@@ -109,7 +109,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
     })
 }
 
-/// What is asked for.
+/// The parameters of a listing.
 struct QueueQuery {
     chosen: JobQuery,
     /// Ended jobs, too.
@@ -123,7 +123,7 @@ struct QueueQuery {
 /// The jobs at one moment, and what is known of them besides.
 struct QueueSnapshot {
     jobs: Vec<v1::Job>,
-    /// The list ends early.
+    /// Whether the list is truncated.
     more: bool,
     silent: SilentNodes,
     clock: Option<Clock>,

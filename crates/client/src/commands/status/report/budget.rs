@@ -22,7 +22,7 @@ pub fn run(global: &Global) -> Outcome {
     let rows: Vec<Row> = report.tenants.iter().map(row).collect();
     RenderedReport { document: view::to_json(&report), heads: texts(&HEADS), sheet: sheet_of(&KEYS, &rows), rows }
         .print(global)?;
-    if global.asked == RequestedFormat::Table {
+    if global.requested_format == RequestedFormat::Table {
         match report.tenants.first() {
             Some(view::Budget { month, .. }) => eprintln!(
                 "GPU hours in {month} (UTC), including subtenants. COMMITTED is what running jobs may still use."

@@ -43,7 +43,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     let request = v1::GetEfficiencyRequest { read: read_mode(false), since_unix_ms, until_unix_ms };
     let reply = runtime.block_on(client.get_efficiency(request))?;
     let report = view::EfficiencyReport::new(&reply);
-    let is_table = global.asked == RequestedFormat::Table;
+    let is_table = global.requested_format == RequestedFormat::Table;
     if is_table && !args.daily && !report.rows.is_empty() {
         output::rows(global.output, &["STATE", "GPU HOURS", "SHARE"], total_rows(&report.total));
     } else {

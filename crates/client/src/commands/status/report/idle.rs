@@ -36,7 +36,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     };
     let report = runtime()?.block_on(client(global)?.get_idle(request))?;
     // A list of names is input for commands such as `ares cancel`.
-    let listed = report.jobs.iter().filter(|job| !job.exempt || global.asked != RequestedFormat::Name);
+    let listed = report.jobs.iter().filter(|job| !job.exempt || global.requested_format != RequestedFormat::Name);
     let rows: Vec<Row> = listed.map(row).collect();
     RenderedReport {
         document: view::to_json(view::IdleReport::new(&report)),
@@ -45,7 +45,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         rows,
     }
     .print(global)?;
-    if global.asked == RequestedFormat::Table {
+    if global.requested_format == RequestedFormat::Table {
         eprintln!("{}", summary(&report));
     }
     if report.partial {

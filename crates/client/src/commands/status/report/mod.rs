@@ -70,7 +70,7 @@ struct Days {
 const DAY_MS: i64 = 86_400_000;
 
 impl Days {
-    /// Its beginning and end as the calls take them.
+    /// The start and end in Unix ms, for the RPCs.
     fn span(&self) -> Result<(i64, i64), Failure> {
         if let Some(month) = &self.month {
             let first = midnight_ms(month).filter(|_| month.len() == "2026-11".len());
@@ -110,7 +110,7 @@ struct RenderedReport {
 
 impl RenderedReport {
     fn print(self, global: &Global) -> Result<(), Failure> {
-        match global.asked {
+        match global.requested_format {
             RequestedFormat::Csv => output::raw(&spreadsheet::lines(self.sheet)?),
             RequestedFormat::Json => output::json(&self.document),
             RequestedFormat::Table if self.rows.is_empty() => {}
@@ -146,12 +146,12 @@ mod tests {
 
     #[test]
     fn a_month_is_its_days_of_utc() {
-        let told = |month: &str| {
+        let describe = |month: &str| {
             let span = Days { since: None, until: None, month: Some(month.into()) }.span();
             span.map(|(since, until)| from_to(since, until)).unwrap_or_else(|failure| failure.message)
         };
-        assert_eq!(told("2024-02"), "From 2024-02-01 to 2024-02-29 (UTC)");
-        assert_eq!(told("2026-12"), "From 2026-12-01 to 2026-12-31 (UTC)");
-        assert_eq!(told("2026-12-05"), "--month \"2026-12-05\" is not a valid month");
+        assert_eq!(describe("2024-02"), "From 2024-02-01 to 2024-02-29 (UTC)");
+        assert_eq!(describe("2026-12"), "From 2026-12-01 to 2026-12-31 (UTC)");
+        assert_eq!(describe("2026-12-05"), "--month \"2026-12-05\" is not a valid month");
     }
 }

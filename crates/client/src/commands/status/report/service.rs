@@ -66,7 +66,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         rows,
     }
     .print(global)?;
-    if global.asked == RequestedFormat::Table {
+    if global.requested_format == RequestedFormat::Table {
         let is_judged = report.tenants.iter().any(|service| service.within_ms > 0);
         let hint = if is_judged {
             ""

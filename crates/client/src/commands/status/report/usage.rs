@@ -68,7 +68,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         Ok::<_, Failure>(client.get_usage(request).await?)
     })?;
     printed(&report).print(global)?;
-    if global.asked == RequestedFormat::Table {
+    if global.requested_format == RequestedFormat::Table {
         eprintln!("{}", summary(&report));
     }
     if report.partial {

@@ -9,7 +9,7 @@ use crate::messages::pending_reason::reason;
 use crate::output::humanize::moment;
 use crate::output::{aligned, visible, wrapped};
 
-/// Of the overview: machines in trouble that it names.
+/// Maximum unhealthy nodes listed in the overview.
 const MAX_UNHEALTHY_NODES: usize = 3;
 const MAX_STALLED_JOBS: usize = 3;
 /// Characters of a name in a column.
@@ -27,7 +27,7 @@ pub(super) enum Pane {
 pub(super) struct Frame<'a> {
     pub overview: &'a v1::Overview,
     pub columns: usize,
-    /// Lines end with the columns.
+    /// Whether lines are truncated to the terminal's width.
     pub cuts: bool,
     pub has_colours: bool,
     pub has_unicode: bool,
@@ -121,8 +121,8 @@ impl<'a> Frame<'a> {
         let troubled = summary::troubled(&self.overview.machines);
         let line = |machine: &&v1::MachineGlance| {
             let mark = Mark::of_machine(machine);
-            let told = format!("  {} is {}: {}", machine.name, mark.word(), summary::trouble(machine));
-            format!("{}{}", self.cells(&[mark]), self.fitted(&told).strip_prefix(' ').unwrap_or_default())
+            let description = format!("  {} is {}: {}", machine.name, mark.word(), summary::trouble(machine));
+            format!("{}{}", self.cells(&[mark]), self.fitted(&description).strip_prefix(' ').unwrap_or_default())
         };
         let more = troubled.len().saturating_sub(most);
         let more = (more > 0).then(|| format!("  and {}: ares node health", counted(more as u64, "more node")));
@@ -172,7 +172,7 @@ impl<'a> Frame<'a> {
         entries.chunks(across.max(1)).map(|row| row.join("  ").trim_end().to_owned()).chain([legend]).collect()
     }
 
-    /// Those that wait, then those that run, in at most so many lines.
+    /// Pending jobs, then running ones, in at most `rows` lines.
     fn jobs(&self, rows: usize) -> Vec<String> {
         let (lists, now) = ([&self.overview.waiting, &self.overview.running], self.overview.now_unix_ms);
         let all: u64 = lists.iter().flat_map(|list| list.iter()).map(|list| list.count).sum();

@@ -22,7 +22,7 @@ use crate::process::terminal;
 use frame::{Frame, Pane};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Of a frame that is printed.
+/// Columns and rows of a frame that is printed once.
 const PRINTED: (usize, usize) = (120, 80);
 const KEYS: &str = "o overview  m map  j jobs  arrows scroll  q quit";
 
@@ -88,7 +88,7 @@ fn document(overview: &v1::Overview) -> serde_json::Value {
 type LatestOverview = (v1::Overview, Option<String>);
 
 async fn ask_on(mut client: Client, known: watch::Sender<LatestOverview>) {
-    // What these print would stand in the middle of the frame.
+    // These callbacks would print into the frame.
     (client.on_silence, client.on_stranger) = (None, None);
     loop {
         tokio::time::sleep(REFRESH_INTERVAL).await;
