@@ -7,7 +7,7 @@ use crate::output::humanize::counted;
 
 /// Most ranges in one array: the cluster's limit.
 pub const MAX_RANGES: usize = 64;
-/// Before adjacent ranges are joined.
+/// The limit before adjacent ranges are merged.
 const MAX_EXPANDED_RANGES: usize = 1 << 20;
 
 /// The value of `--array`.
@@ -20,8 +20,8 @@ pub fn parse(text: &str) -> Result<v1::Array, Failure> {
     check_range_count(array, MAX_RANGES).map_err(|what| usage(what).advise(MANY))
 }
 
-/// Reads `0-99`, `1,4,7-9`, `0-15:4` (each fourth), with `%N` for at most N at a time. An error says what is wrong.
-/// `most`: ranges.
+/// Parses `0-99`, `1,4,7-9` or `0-15:4` (every fourth), with `%N` for at most N at a time. `most` limits the number of
+/// ranges.
 pub fn read(text: &str, most: usize) -> Result<v1::Array, String> {
     check_range_count(read_syntax(text, most)?, most)
 }
@@ -80,7 +80,7 @@ fn read_syntax(text: &str, most: usize) -> Result<v1::Array, String> {
     Ok(v1::Array { ranges, throttle })
 }
 
-/// Makes one range of neighbours, and of those that overlap. The ranges ascend.
+/// Merges adjacent and overlapping ranges, in ascending order.
 pub fn join(ranges: &mut Vec<v1::IndexRange>) {
     ranges.dedup_by(|next, range| {
         let joins = next.first <= range.last.saturating_add(1);
@@ -100,7 +100,7 @@ pub fn intersection(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec
     ranges.iter().flat_map(|range| others.iter().filter_map(move |other| cut(range, other))).collect()
 }
 
-/// What is left of a range without these indexes, which ascend.
+/// Subtracts the ascending `cancelled` ranges from `range`.
 pub fn without(range: v1::IndexRange, cancelled: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
     let (mut left, mut next) = (Vec::new(), Some(range.first));
     for gap in cancelled.iter().filter(|gap| gap.last >= range.first && gap.first <= range.last) {
@@ -113,7 +113,7 @@ pub fn without(range: v1::IndexRange, cancelled: &[v1::IndexRange]) -> Vec<v1::I
     left
 }
 
-/// The same of several ranges.
+/// [`without`] for several ranges.
 pub fn all_without(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
     ranges.iter().flat_map(|range| without(*range, others)).collect()
 }
@@ -206,9 +206,9 @@ pub fn summary(progress: &v1::ArrayProgress) -> String {
         (progress.cancelled, "cancelled"),
         (progress.skipped, "skipped"),
     ];
-    let told: Vec<String> =
+    let parts: Vec<String> =
         counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
-    format!("{}: {}", counted(progress.tasks, "task"), told.join(", "))
+    format!("{}: {}", counted(progress.tasks, "task"), parts.join(", "))
 }
 
 /// The tasks of an array that were cancelled, each by itself or with the array, before they started.
@@ -218,7 +218,7 @@ pub fn never_started(job: &v1::Job) -> Vec<v1::IndexRange> {
     if job.array.is_some_and(|progress| progress.left == 0) {
         never.extend(&job.unstarted_indexes);
     }
-    // Of these it is the last ones.
+    // The tasks that never started are the last of these.
     let mut begun = job.array.as_ref().map_or(0, |progress| progress.tasks.saturating_sub(progress.never_started));
     for range in ranges.unwrap_or_default() {
         let count = range.last - range.first + 1;
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_read_is_told_with_what_is_wrong() {
+    fn parse_errors_name_the_problem() {
         for (text, what) in [
             ("", "it contains no index"),
             ("%5", "it contains no index"),
@@ -269,10 +269,10 @@ mod tests {
 
     #[test]
     fn one_index_is_no_number_of_tasks() {
-        let told = |text: &str| parse(text).ok().and_then(|array| single_task_hint(&array)).unwrap_or_default();
-        assert_eq!(told("200"), "--array 200 creates a single task with index 200. Use --array 0-199 for 200 tasks.");
-        assert!(told("200%10").ends_with("--array 0-199 for 200 tasks."));
-        assert_eq!(["0", "1", "0-199", "3,5"].map(told), [""; 4]);
+        let hint = |text: &str| parse(text).ok().and_then(|array| single_task_hint(&array)).unwrap_or_default();
+        assert_eq!(hint("200"), "--array 200 creates a single task with index 200. Use --array 0-199 for 200 tasks.");
+        assert!(hint("200%10").ends_with("--array 0-199 for 200 tasks."));
+        assert_eq!(["0", "1", "0-199", "3,5"].map(hint), [""; 4]);
         assert!(parse("0-999:2").is_err_and(|failure| failure.advice.contains("$((ARES_TASK_INDEX * 2))")));
     }
 

@@ -67,7 +67,7 @@ impl Failure {
         self
     }
 
-    /// The same for a value of this option.
+    /// Attributes the failure to this option's value.
     pub fn about(self, option: &str) -> Self {
         Self { message: format!("{option}: {}", self.message), ..self }
     }
@@ -114,9 +114,9 @@ fn end(text: &str) -> &'static str {
 
 /// What is wrong with a command line, without the usage.
 pub fn in_one_line(error: &clap::Error) -> String {
-    let told = error.to_string();
+    let message = error.to_string();
     let is_usage = |line: &str| line.starts_with("Usage") || line.starts_with("For more information");
-    let lines = told.lines().take_while(|line| !is_usage(line)).map(str::trim);
+    let lines = message.lines().take_while(|line| !is_usage(line)).map(str::trim);
     let what = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
     what.trim_start_matches("error: ").to_owned()
 }
@@ -134,11 +134,11 @@ pub fn sentence(text: &str) -> String {
 const LOOK_FOR_CLUSTER: &str = "set your cluster's address with ares config server HOST:PORT (--server and \
      ARES_SERVER override it); its operator can give you the address. If the address is right, the cluster is down";
 
-/// The advice about replicas that are not what this user's settings say.
-fn unlike(told: &str) -> &'static str {
-    if told.contains(PLAINTEXT) {
+/// Advice for a replica whose TLS setup does not match the user's settings.
+fn tls_mismatch_advice(message: &str) -> &'static str {
+    if message.contains(PLAINTEXT) {
         "if this cluster is meant to be open, unset ARES_CA and clear the setting with ares config ca \"\""
-    } else if trust::is_ca_mismatch(told) {
+    } else if trust::is_ca_mismatch(message) {
         "if the CA has changed, run ares login NAME@HOST, where HOST runs a replica, or set ARES_CA or ares config \
          ca from a replica's DIR/env. If this is the wrong cluster, correct --server"
     } else {
@@ -157,7 +157,7 @@ impl From<DetailedError> for Failure {
         use tonic::Code;
         match error {
             Error::Unreachable(text) if is_permanent_error(&text) => {
-                let advice = unlike(&text);
+                let advice = tls_mismatch_advice(&text);
                 Failure::new(UNAVAILABLE, format!("no replica can be trusted: {text}")).advise(advice)
             }
             Error::Unreachable(text) => Failure::no_replica(format!("no replica answered: {text}")),
@@ -178,8 +178,9 @@ impl From<DetailedError> for Failure {
                 };
                 // A CONFLICT or NOT_OWNER whose message has its own advice after a colon needs no more.
                 let may_tell = [reason::CONFLICT.name, reason::NOT_OWNER.name].contains(&word.as_str());
-                let is_told = may_tell && message.contains(": ");
-                let advice = reason::find(&word).filter(|_| !is_told).map(|reason| reason.advice).unwrap_or_default();
+                let has_advice = may_tell && message.contains(": ");
+                let advice =
+                    reason::find(&word).filter(|_| !has_advice).map(|reason| reason.advice).unwrap_or_default();
                 let advice = match word == reason::JOIN_TOKEN_REFUSED.name {
                     true => through_sudo("ARES_JOIN_TOKEN", advice),
                     false => advice.to_owned(),
@@ -272,20 +273,20 @@ mod tests {
     }
 
     #[test]
-    fn a_new_ca_is_told_with_where_to_find_it() {
-        let told = |text: &str| {
+    fn a_changed_ca_gets_advice() {
+        let explain = |text: &str| {
             let failure = Failure::from(Error::Unreachable(format!("tls connect error: {text}")));
             (failure.code, failure.advice)
         };
-        let (code, advice) = told("its certificate is not of cluster CA 00");
+        let (code, advice) = explain("its certificate is not of cluster CA 00");
         assert!(code == UNAVAILABLE && advice.contains("ares login") && !advice.contains("is down"), "{advice}");
-        assert!(told(PLAINTEXT).1.contains("unset ARES_CA"));
-        assert!(told("its certificate is not a replica's").1.contains("HOST:7401"));
-        assert!(told("connection reset").1.contains("the cluster is down"));
+        assert!(explain(PLAINTEXT).1.contains("unset ARES_CA"));
+        assert!(explain("its certificate is not a replica's").1.contains("HOST:7401"));
+        assert!(explain("connection reset").1.contains("the cluster is down"));
     }
 
     #[test]
-    fn a_wrong_clock_is_told_as_such() {
+    fn clock_skew_is_reported() {
         let ahead = clock_skew(&Cause::RequestFromFuture { ahead_s: 431_999 }, 0).unwrap();
         expect_test::expect!["this machine's clock is 5 d ahead of the cluster's"].assert_eq(&ahead);
         let expired = Cause::RequestExpired { created_ms: 1_000_000, horizon_ms: 8_200_000 };
@@ -295,12 +296,12 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_that_sudo_dropped_is_told() {
-        let told = |set: &[&str]| reminded("ARES_JOIN_TOKEN", "source DIR/env", |name| set.contains(&name));
+    fn a_variable_that_sudo_dropped_gets_a_hint() {
+        let explain = |set: &[&str]| reminded("ARES_JOIN_TOKEN", "source DIR/env", |name| set.contains(&name));
         assert_eq!(
-            (told(&[]), told(&["SUDO_UID", "ARES_JOIN_TOKEN"])),
+            (explain(&[]), explain(&["SUDO_UID", "ARES_JOIN_TOKEN"])),
             ("source DIR/env".into(), "source DIR/env".into())
         );
-        assert!(told(&["SUDO_UID"]).ends_with("sudo --preserve-env=ARES_JOIN_TOKEN keeps it"));
+        assert!(explain(&["SUDO_UID"]).ends_with("sudo --preserve-env=ARES_JOIN_TOKEN keeps it"));
     }
 }

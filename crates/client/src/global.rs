@@ -31,8 +31,8 @@ pub struct Global {
         value_name = "FORMAT"
     )]
     #[arg(id = "output", hide_env_values = true, hide_possible_values = true)]
-    pub asked: output::RequestedFormat,
-    /// `asked`, if it is none of those that only one command has.
+    pub requested_format: output::RequestedFormat,
+    /// `requested_format`, if every command supports it.
     #[arg(skip)]
     pub output: output::Format,
     /// Filter for log messages on stderr, such as info or raft_node=debug

@@ -15,7 +15,7 @@ pub async fn all(client: &Client, with_nodes: bool) -> Result<Vec<v1::Partition>
     let request = v1::ListPartitionsRequest { read: read_mode(false), nodes: with_nodes };
     let set = match client.list_partitions(request).await {
         Ok(reply) => reply.partitions,
-        // An earlier release.
+        // Earlier releases have no partitions.
         Err(Error::Refused { code: tonic::Code::Unimplemented, .. }) => Vec::new(),
         Err(error) => return Err(error),
     };
@@ -94,7 +94,7 @@ fn own_part(chosen: &[&v1::Partition], whole: &str) -> Option<String> {
     Some(own?.join("|")).filter(|own| within(chosen, own) == whole)
 }
 
-/// Puts a job that waits into other partitions, or gives it another constraint within its own. `named`: empty = it stays.
+/// Changes a pending job's partitions, or its constraint within them. An empty `named` keeps the partitions.
 pub fn moved(
     all: &[v1::Partition],
     job: &v1::JobSpec,
@@ -176,7 +176,9 @@ mod tests {
         assert_eq!(effective_bounds(&["gpu"], 5, "ssd|rack=r2"), job("gpu&ssd|gpu&rack=r2|fast&ssd|fast&rack=r2", 5));
         assert_eq!(effective_bounds(&["debug"], 0, ""), job("rack=r1", 600_000), "the longest one is the default");
         assert_eq!(effective_bounds(&["debug", "gpu"], 700_000, ""), job("rack=r1|gpu|fast", 700_000));
-        assert!(effective_bounds(&["debug"], 700_000, "").is_err_and(|told| told.contains("time limit is invalid")));
+        assert!(
+            effective_bounds(&["debug"], 700_000, "").is_err_and(|message| message.contains("time limit is invalid"))
+        );
         assert_eq!(
             effective_bounds(&["x"], 0, ""),
             Err("invalid partition specified: x; the cluster has debug, gpu".to_owned())

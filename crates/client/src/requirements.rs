@@ -1,4 +1,4 @@
-//! Other needs of a job that waits, from the options of `ares update` to what the cluster gets. `scontrol update` uses it, too.
+//! Changes to a pending job's requirements, for `ares update` and `scontrol update`.
 
 use api_model::request::Gpus;
 use proto::{Client, v1};
@@ -44,7 +44,7 @@ pub struct Needs {
 }
 
 impl Needs {
-    /// What is the same for all jobs; `None` if no option is given.
+    /// The changes common to all selected jobs; `None` if no option is given.
     pub async fn read(&self, client: &Client) -> Result<Option<v1::NewNeeds>, Failure> {
         let (count, types) = match &self.gpus {
             None => (None, &self.gpu_type),

@@ -26,7 +26,7 @@ pub fn token(servers: &[String], ca: Option<Ca>) -> Result<Option<AccessToken>, 
     if std::env::var_os(TOKEN).is_some_and(|text| text.is_empty()) {
         return Ok(None);
     }
-    // A job that names another cluster does not mean its pass.
+    // A job's pass does not apply to another cluster.
     if let Some(token) = given()?.filter(|token| !token.is_pass() || ca == Some(current_ca(token.ca))) {
         return match ca.filter(|ca| *ca != current_ca(token.ca)) {
             None => Ok(Some(token)),
@@ -44,22 +44,22 @@ pub fn token(servers: &[String], ca: Option<Ca>) -> Result<Option<AccessToken>, 
 
 /// The pass of this account, if the machine's gate belongs to the cluster of these servers.
 fn vouched(servers: &[String], ca: Option<Ca>) -> Result<Option<AccessToken>, Failure> {
-    let Some(said) = gate::cached_response() else { return Ok(None) };
-    if let Some(token) = kept(said, servers, ca) {
+    let Some(response) = gate::cached_response() else { return Ok(None) };
+    if let Some(token) = kept(response, servers, ca) {
         return Ok(Some(token));
     }
-    match gate::refusal(said, servers) {
+    match gate::refusal(response, servers) {
         Some(why) => Err(Failure::new(NOT_ALLOWED, why).advise("other accounts need a token from ares token create")),
         None => Ok(None),
     }
 }
 
-/// The CA in the place of this one, if the cluster got another one while this program's job ran.
+/// The successor of `ca`, if the CA was rotated while this job ran.
 pub fn current_ca(ca: Ca) -> Ca {
     std::env::var_os(ATTEMPT_DIR).map_or(ca, |attempt| read_current_ca(Path::new(&attempt), ca))
 }
 
-/// What the program's environment gives it.
+/// The token from the environment.
 fn given() -> Result<Option<AccessToken>, Failure> {
     let named = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let (text, of) = match (named(TOKEN), named(TOKEN_FILE)) {
@@ -83,7 +83,7 @@ fn kept(text: &str, servers: &[String], ca: Option<Ca>) -> Option<AccessToken> {
     let token: AccessToken = token.parse().ok()?;
     let is_meant = match ca {
         Some(ca) => ca == token.ca,
-        None => theirs.split(',').any(|server| servers.iter().any(|asked| asked == server)),
+        None => theirs.split(',').any(|server| servers.iter().any(|target| target == server)),
     };
     is_meant.then_some(token)
 }

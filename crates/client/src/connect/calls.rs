@@ -12,7 +12,7 @@ use crate::exit::{Failure, NOT_FOUND};
 /// How long each replica has to answer, enough for a satellite link.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether a read waits until the replica knows all that was acknowledged before.
+/// A stale read does not wait for the replica to catch up with acknowledged writes.
 pub fn read_mode(stale: bool) -> i32 {
     if stale { v1::ReadMode::Stale as i32 } else { v1::ReadMode::Linearizable as i32 }
 }
@@ -25,7 +25,7 @@ pub fn known(error: Error, job_id: u64) -> Failure {
     error.into()
 }
 
-/// The tasks of an array that ended in one of these ways, as far as there are no more than a reply holds.
+/// An array's tasks with one of these outcomes, up to the size of one response.
 pub async fn tasks_that_ended(client: &Client, array: u64, outcomes: &[&str]) -> Result<Vec<v1::IndexRange>, Failure> {
     let outcomes = outcomes.iter().map(|outcome| (*outcome).to_owned()).collect();
     let request = v1::ListTasksRequest { array_job_id: array, read: read_mode(false), outcomes };
@@ -69,15 +69,15 @@ pub async fn leader_status(client: &Client) -> Result<v1::StatusReply, Error> {
     Ok(status_of(STATUS_TIMEOUT, client, &any.leader_addr).await.unwrap_or(any))
 }
 
-/// What one replica says of itself.
-pub async fn status_of(patience: Duration, client: &Client, address: &str) -> Result<v1::StatusReply, Error> {
-    let client = client.with_patience(Patience { call: patience, attempt: patience });
+/// Fetches one replica's own status.
+pub async fn status_of(timeout: Duration, client: &Client, address: &str) -> Result<v1::StatusReply, Error> {
+    let client = client.with_patience(Patience { call: timeout, attempt: timeout });
     let transport = client.transport(address)?;
     let call = async {
         let answer = v1::cluster_client::ClusterClient::new(transport).status(v1::StatusRequest {}).await;
         answer.inspect(|answer| client.note_ca(address, answer.metadata()))
     };
-    answer_of(address, patience, call).await
+    answer_of(address, timeout, call).await
 }
 
 /// How far the cluster's clock is ahead of this machine's, for a time relative to now; else 0.

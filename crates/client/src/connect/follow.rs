@@ -13,12 +13,12 @@ use crate::global::Global;
 
 /// Longer than any job.
 pub(super) const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
-/// After this long without an answer the user is told.
+/// Delay before an outage is reported.
 const NOTICE_DELAY: Duration = Duration::from_secs(10);
 
 pub struct Follower {
     pub client: Client,
-    /// The patience of calls once the cluster has answered.
+    /// The timeouts after the cluster's first response.
     then: Patience,
     answered: Cell<bool>,
 }
@@ -100,12 +100,12 @@ mod tests {
 
     use super::*;
 
-    /// Whether a call outlasts the client's patience while no replica answers.
+    /// Whether a call outlasts the client's timeout while no replica responds.
     async fn goes_on(args: &[&str], answered: bool) -> bool {
         let parser = Global::augment_args(Command::new("ares")).subcommand(Command::new("wait").arg(Arg::new("job")));
         let global = Global::from_arg_matches(&parser.get_matches_from(args)).unwrap();
-        let patience = Patience { call: Duration::from_millis(100), attempt: Duration::from_millis(100) };
-        let client = Client::new(vec!["127.0.0.1:1".to_owned()], Identity::default()).with_patience(patience);
+        let timeouts = Patience { call: Duration::from_millis(100), attempt: Duration::from_millis(100) };
+        let client = Client::new(vec!["127.0.0.1:1".to_owned()], Identity::default()).with_patience(timeouts);
         let follower = Follower::new(&client, &global);
         let follower = if answered { follower.answered() } else { follower };
         let call = follower.call(1, async |client| client.get_job(proto::v1::GetJobRequest::default()).await);

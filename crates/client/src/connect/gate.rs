@@ -1,5 +1,5 @@
-//! The gate of a machine where people log in: `ares gate` vouches there for their accounts, so that their commands need no
-//! token. It answers each connection to its socket with a line: `SERVERS PASS`, or `SERVERS ! WHY`.
+//! The client of `ares gate`, which authenticates a login node's accounts so that they need no token. It answers each
+//! connection with one line: `SERVERS PASS` or `SERVERS ! WHY`.
 
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
@@ -14,17 +14,17 @@ use crate::exit::{Failure, UNAVAILABLE};
 
 /// Only root can put anything there, so no other user can pass for the gate.
 pub const SOCKET: &str = "/run/ares/gate";
-/// Names another place.
+/// Overrides the socket's path.
 const VARIABLE: &str = "ARES_GATE";
-/// In place of a pass.
+/// Starts a refusal, which replaces the pass in a response.
 pub const REFUSED: &str = "! ";
 
-/// How long a gate has to begin again.
+/// How long to wait for a restarting gate.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long it has to answer: it may wait for a directory of accounts.
+/// Allows for a slow account lookup in the gate.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The answer to this command's first question; `None`: this machine has no gate.
+/// The gate's first response; `None` if this host has no gate.
 static FIRST_RESPONSE: OnceLock<Result<Option<String>, String>> = OnceLock::new();
 
 fn path() -> PathBuf {
@@ -57,7 +57,7 @@ fn ask(path: &Path) -> io::Result<String> {
     if text.ends_with('\n') { Ok(text) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-/// What the gate says to this command; `None`: there is none, or it does not answer.
+/// `None` if there is no gate or it does not respond.
 pub fn cached_response() -> Option<&'static str> {
     answer().as_ref().ok()?.as_deref()
 }
@@ -66,13 +66,15 @@ pub fn cached_response() -> Option<&'static str> {
 /// of this machine could listen there.
 pub fn servers() -> Result<Option<&'static str>, Failure> {
     match answer() {
-        Ok(said) => Ok(said.as_deref().and_then(|said| said.split_once(' ')).map(|(servers, _)| servers)),
+        Ok(response) => {
+            Ok(response.as_deref().and_then(|response| response.split_once(' ')).map(|(servers, _)| servers))
+        }
         Err(why) => Err(Failure::new(UNAVAILABLE, format!("ares gate is not responding on this machine: {why}"))
             .advise("start its service as root, or connect directly with --server and a token from ares login")),
     }
 }
 
-/// The failure of a command. If it lacked a token, and the gate did not answer when it asked for a pass, this says so.
+/// Explains a missing token by an unresponsive gate, if that was the cause.
 pub fn explain_failure(failure: Failure) -> Failure {
     match FIRST_RESPONSE.get() {
         Some(Err(why)) => without(failure, why),
@@ -91,12 +93,12 @@ fn without(failure: Failure, why: &str) -> Failure {
 }
 
 /// Why the gate gives this account no pass, if the command relies on the gate.
-pub fn refusal<'a>(said: &'a str, servers: &[String]) -> Option<&'a str> {
-    let (theirs, why) = said.trim_end().split_once(' ')?;
+pub fn refusal<'a>(response: &'a str, servers: &[String]) -> Option<&'a str> {
+    let (theirs, why) = response.trim_end().split_once(' ')?;
     why.strip_prefix(REFUSED).filter(|_| theirs.split(',').eq(servers.iter().map(String::as_str)))
 }
 
-/// Another pass, for a command that has outlived the one that the gate gave it.
+/// A new pass, for a command whose first one has expired.
 pub fn renewed() -> Option<AccessToken> {
     FIRST_RESPONSE.get()?.as_ref().ok()?.as_ref()?;
     ask(&path()).ok()?.split_once(' ')?.1.parse().ok()
@@ -107,23 +109,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_without_a_token_is_told_that_the_gate_is_down() {
-        let told = |reason| {
+    fn a_command_without_a_token_reports_that_the_gate_is_down() {
+        let advice_for = |reason| {
             let refused = proto::Failure::from(proto::error::refusal(reason, "no token"));
             without(proto::Error::from(refused).into(), "/run/ares/gate: refused").advice
         };
-        let advice = told(LOGIN_NEEDED);
+        let advice = advice_for(LOGIN_NEEDED);
         assert!(advice.starts_with("ares gate, which authenticates local users, is not responding: /run/ares/gate"));
         assert!(advice.contains("or connect without it: get a token with ares login USER@HOST"), "{advice}");
-        assert!(!told(proto::reason::ROLE_NEEDED).contains("gate"));
+        assert!(!advice_for(proto::reason::ROLE_NEEDED).contains("gate"));
     }
 
     #[test]
     fn a_refusal_matters_to_commands_that_rely_on_the_gate() {
         let servers = |text: &str| text.split(',').map(str::to_owned).collect::<Vec<_>>();
-        let said = "h1:7401,h2:7401 ! root is no person\n";
-        assert_eq!(refusal(said, &servers("h1:7401,h2:7401")), Some("root is no person"));
-        assert_eq!(refusal(said, &servers("h3:7401")), None);
+        let response = "h1:7401,h2:7401 ! root is no person\n";
+        assert_eq!(refusal(response, &servers("h1:7401,h2:7401")), Some("root is no person"));
+        assert_eq!(refusal(response, &servers("h3:7401")), None);
         assert_eq!(refusal("h1:7401 ares-p-1\n", &servers("h1:7401")), None);
     }
 }

@@ -50,9 +50,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_is_not_read_is_told_with_what_to_type() {
-        let told = |kind: ErrorKind| unread(Path::new("/r1/env"), &kind.into()).advice;
-        assert!(told(ErrorKind::PermissionDenied).contains("with sudo"));
-        assert!(told(ErrorKind::NotFound).starts_with("--dir must be a local replica's directory"));
+    fn an_unreadable_directory_gets_advice() {
+        let advice = |kind: ErrorKind| unread(Path::new("/r1/env"), &kind.into()).advice;
+        assert!(advice(ErrorKind::PermissionDenied).contains("with sudo"));
+        assert!(advice(ErrorKind::NotFound).starts_with("--dir must be a local replica's directory"));
     }
 }

@@ -157,7 +157,7 @@ pub fn servers(global: &Global) -> Result<Vec<String>, Failure> {
     servers.iter().map(|server| address(server)).collect()
 }
 
-/// The address of the replica whose service has this file. Root and the service's account can read it.
+/// The replica's address from its service's file, which only root and the service account can read.
 fn own_replica(file: &Path) -> Option<String> {
     let env = std::fs::read_to_string(local_replica::data_dir(file)?.join("env")).ok()?;
     let servers = env.lines().find_map(|line| line.strip_prefix("export ARES_SERVER="))?;
@@ -168,7 +168,9 @@ fn own_replica(file: &Path) -> Option<String> {
 fn default_server() -> &'static str {
     static WARN_ONCE: Once = Once::new();
     WARN_ONCE.call_once(|| {
-        settings::emptied().iter().for_each(|told| eprintln!("Using the default server {DEFAULT_SERVER}: {told}."))
+        settings::emptied()
+            .iter()
+            .for_each(|warning| eprintln!("Using the default server {DEFAULT_SERVER}: {warning}."))
     });
     DEFAULT_SERVER
 }
@@ -183,7 +185,7 @@ pub fn to_listen(text: &str) -> Result<(), Failure> {
     if without_brackets(text).is_some() { Ok(()) } else { address(text).map(drop) }
 }
 
-/// Refuses an address to listen on that this machine lacks. Whether its port is free only the start shows.
+/// Rejects a listen address that this host lacks. A port in use is detected only at startup.
 pub fn can_listen(option: &str, text: &str) -> Result<(), Failure> {
     to_listen(text).map_err(|failure| failure.about(option))?;
     let bind = || {

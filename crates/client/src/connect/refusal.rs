@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn times_and_durations_are_told_as_people_read_them() {
+    fn times_and_durations_are_human_readable() {
         let message =
             "node n1 is set aside by \"a\" from 1000 to 3600000 (wall time, ms), which overlaps 60000 to 120000";
         let (message, advice) = message_and_advice(reason::CONFLICT, message);
@@ -213,24 +213,24 @@ mod tests {
 
     #[test]
     fn a_refusal_names_options_and_times() {
-        let said = "limit_ms is 14400000, the limit of tenant \"lab\" is 10800000; shape.nodes is 4000";
+        let refusal = "limit_ms is 14400000, the limit of tenant \"lab\" is 10800000; shape.nodes is 4000";
         let wanted = "--time-limit is 4 h, the limit of tenant \"lab\" is 3 h; shape.nodes is 4000";
-        assert_eq!(with_options(said), wanted);
+        assert_eq!(with_options(refusal), wanted);
         assert_eq!(
             with_options("lease_ttl_ms is 1000, must be 10000 to 86400000"),
             "--lease-ttl is 1 s, must be 10 s to 24 h"
         );
-        let said = "aged_after_ms is 59999, must be 60000 to 315360000000, or 0 for never";
-        assert_eq!(with_options(said), "--aged-after is 59 s, must be 60 s to 3650 d, or 0 for never");
+        let refusal = "aged_after_ms is 59999, must be 60000 to 315360000000, or 0 for never";
+        assert_eq!(with_options(refusal), "--aged-after is 59 s, must be 60 s to 3650 d, or 0 for never");
     }
 
     #[test]
-    fn what_the_cluster_calls_by_its_fields_is_told_in_words() {
-        let said = "argv has 5002 entries, the limit is 4096; retry.max is 3";
-        assert_eq!(with_options(said), "the command has 5002 arguments, the limit is 4096; retry.max is 3");
+    fn wire_field_names_are_replaced_by_words() {
+        let refusal = "argv has 5002 entries, the limit is 4096; retry.max is 3";
+        assert_eq!(with_options(refusal), "the command has 5002 arguments, the limit is 4096; retry.max is 3");
         let at = |text: &str| here().unwrap_or(jiff::tz::TimeZone::UTC).to_timestamp(text.parse().unwrap()).unwrap();
         let (deadline, start) = (at("2026-11-25T13:53:44"), at("2026-11-25T13:53:39"));
-        let said =
+        let refusal =
             |limit: u32| {
                 let (deadline, start) = (deadline.as_millisecond(), start.as_millisecond());
                 message_and_advice(reason::DEADLINE_TOO_SOON, &format!(
@@ -238,9 +238,9 @@ mod tests {
 )).0
             };
         assert_eq!(
-            said(3_600_000),
+            refusal(3_600_000),
             "--deadline 13:53:44 is too soon: with a time limit of 1 h the job ends at 14:53:39 at the earliest"
         );
-        assert_eq!(said(0), "--deadline 13:53:44 is too soon: the job starts at 13:53:39 at the earliest");
+        assert_eq!(refusal(0), "--deadline 13:53:44 is too soon: the job starts at 13:53:39 at the earliest");
     }
 }

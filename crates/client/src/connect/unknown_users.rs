@@ -1,11 +1,11 @@
-//! Tells of people whom an operator names and no account stands for, as after a typing error.
+//! Warns about user names without an account, which are probably typos.
 
 use std::io;
 
 use job_runtime::accounts;
 use proto::{Client, names};
 
-/// The accounts of a replica's machine are people of the cluster: a remark on the names that none of them has.
+/// The warning for names without an account on a replica's host, whose accounts are cluster users.
 pub fn remark(client: &Client, names: Vec<String>) -> Option<String> {
     let is_replicas = client.servers().iter().any(|server| names::is_near(server));
     if is_replicas { without_account(names) } else { None }
@@ -29,9 +29,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_without_an_account_are_told() {
-        let told = |names: &[&str]| without_account(names.iter().map(|name| (*name).to_owned()).collect());
-        assert_eq!(told(&["root"]), None);
-        assert!(told(&["root", "no-such", "nor-this"]).is_some_and(|told| told.contains("account no-such, nor-this:")));
+    fn names_without_an_account_get_a_warning() {
+        let warning = |names: &[&str]| without_account(names.iter().map(|name| (*name).to_owned()).collect());
+        assert_eq!(warning(&["root"]), None);
+        assert!(
+            warning(&["root", "no-such", "nor-this"])
+                .is_some_and(|warning| warning.contains("account no-such, nor-this:"))
+        );
     }
 }

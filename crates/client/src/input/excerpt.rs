@@ -51,7 +51,7 @@ impl Source {
         Ok(Self { name: name.to_owned(), text: with_line_feeds(text) })
     }
 
-    /// The failure of what stands at these bytes of the text.
+    /// An error that points at this byte range.
     pub fn error_at(&self, at: &Range<usize>, what: impl Display) -> Failure {
         let start = self.text.floor_char_boundary(at.start.min(self.text.len()));
         let before = &self.text[..start];
@@ -64,7 +64,7 @@ impl Source {
         failure
     }
 
-    /// The byte at which a line begins, from 1 on, and a column in it, which counts bytes from 1 on.
+    /// The byte offset of a line and a byte column, both 1-based.
     pub fn byte_offset(&self, line: usize, column: usize) -> usize {
         let before = self.text.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len).sum::<usize>();
         (before + column.saturating_sub(1)).min(self.text.len())

@@ -54,7 +54,7 @@ fn valid(name: &str, bytes: &[u8]) -> Result<String, Failure> {
     })
 }
 
-/// The same for what a program printed: signs that are no text, as in a name that was cut, are replaced.
+/// Reads a program's output lossily, since truncated names may leave invalid characters.
 pub fn printed(path: &Path) -> Result<String, Failure> {
     let bytes = bytes(path, MAX_FILE_BYTES)?;
     match encoding(&bytes) {

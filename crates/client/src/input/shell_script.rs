@@ -8,11 +8,11 @@ const SHELLS: [&str; 5] = ["sh", "bash", "dash", "zsh", "ksh"];
 const MAKERS: [&str; 4] = ["echo", "printf", "mkdir", "touch"];
 /// Words after which another command follows.
 const BEFORE: [&str; 12] = ["if", "then", "else", "elif", "while", "until", "do", "!", "{", "exec", "time", "nice"];
-/// What names the directory in which a script starts.
+/// Expressions for the script's working directory.
 const START: [&str; 4] = ["$(pwd)", "`pwd`", "${PWD}", "$PWD"];
 /// What may follow the last work of a script without waiting for it.
 const QUICK: [&str; 11] = ["echo", "printf", "date", "disown", "exit", "true", ":", "done", "fi", "esac", "}"];
-/// What lets a `trap` run soon, although the script waits for it.
+/// Commands too short to delay a `trap` noticeably.
 const SHORT: [&str; 4] = ["sleep", "kill", "test", "["];
 /// Programs that interpret the words behind them, as a shell does.
 const READERS: [&str; 10] = ["ssh", "su", "perl", "awk", "gawk", "find", "xargs", "parallel", "envsubst", "make"];
@@ -26,7 +26,7 @@ pub fn scripts(command: &[String]) -> impl Iterator<Item = usize> {
     })
 }
 
-/// The words of a command that stay as they are, since no shell reads them.
+/// The command's literal arguments, which no shell expands.
 pub fn plain(command: &[String]) -> impl Iterator<Item = &str> {
     let reads = |word: &String| word.rsplit('/').next().is_some_and(|name| READERS.contains(&name));
     let (is_read, scripts) = (command.iter().any(reads), scripts(command).collect::<Vec<_>>());
@@ -39,14 +39,14 @@ pub fn variables(word: &str) -> impl Iterator<Item = &str> {
     word.split('$').skip(1).map(|behind| named(behind).1)
 }
 
-/// What stands behind a `$`: an opening bracket, the name of a variable, and the rest.
+/// Splits the text after a `$` into an opening bracket, a variable name and the rest.
 pub fn named(behind: &str) -> (&str, &str, &str) {
     let (bracket, rest) = behind.split_at(usize::from(behind.starts_with('{')));
     let (name, rest) = rest.split_at(rest.find(|c: char| !is_part(c)).unwrap_or(rest.len()));
     (bracket, name, rest)
 }
 
-/// Where a reader of a script's words is.
+/// The scanner's state within a script.
 #[derive(Clone, Copy, Default)]
 struct ScanState<'a> {
     program: Option<&'a str>,
@@ -201,7 +201,7 @@ fn calls(script: &str) -> Vec<String> {
     let (mut word, mut is_named, mut quote) = (String::new(), false, None);
     // In arithmetic, `((N + 1))`, and in a list, `SIZES=(small large)`, no word is a program.
     let mut is_value = false;
-    // What a bracket interrupts: a quote, a word, whether that command's program has come, and a value.
+    // The state saved at each open bracket: `quote`, `word`, `is_named` and `is_value`.
     let mut outer: Vec<(Option<char>, String, bool, bool)> = Vec::new();
     let end = |found: &mut Vec<String>, word: &mut String, is_named: &mut bool| {
         let word = std::mem::take(word);

@@ -92,7 +92,7 @@ impl JobArgs {
         !self.request.command.is_empty()
     }
 
-    /// Takes along the text of a script, empty for none, and reads the files of a sweep and of variables.
+    /// Attaches the script's text (empty for none), and reads the sweep and environment files.
     pub fn attach(&mut self, script: String) -> Result<(), Failure> {
         self.request.script = script;
         self.request.items = files::read_items(&self.request)?;

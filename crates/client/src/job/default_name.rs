@@ -1,4 +1,4 @@
-//! The name of a job that names none: its script, or the first word of its command that tells what it is about.
+//! Derives a default job name from the script, or the command's first meaningful word.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ const LAUNCHERS: [&str; 27] = [
     "torchrun",
     "uv",
 ];
-/// The ends of names of files that such programs run.
+/// Extensions of the scripts that launchers run.
 const SCRIPT_EXTENSIONS: [&str; 8] = [".py", ".sh", ".bash", ".pl", ".R", ".jl", ".rb", ".js"];
 /// Programs that run a module behind `-m`.
 const MODULE_LAUNCHERS: [&str; 3] = ["python", "torchrun", "accelerate"];
@@ -48,7 +48,7 @@ const SETUP_COMMANDS: [&str; 42] = [
 /// Longest name that is taken from a command.
 const MAX_NAME_BYTES: usize = 64;
 
-/// `None`: the name of the program says as much.
+/// `None` if the program's name is just as informative.
 pub fn from_command(command: &[String]) -> Option<String> {
     let program = file_name(command.first()?);
     let is_runner = LAUNCHERS.contains(&program.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
@@ -94,7 +94,7 @@ fn file_name(word: &str) -> &str {
     Path::new(word).file_name().and_then(|name| name.to_str()).unwrap_or(word)
 }
 
-/// As the cluster takes names.
+/// Applies the cluster's rules for names.
 fn valid_name(name: &str) -> Option<String> {
     let is_plain = |c: char| c.is_alphanumeric() || "._-+@".contains(c);
     (!name.is_empty() && name.chars().all(is_plain))

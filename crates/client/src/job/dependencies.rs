@@ -7,7 +7,7 @@ use crate::exit::{Failure, NOT_FOUND};
 use crate::selectors::{JobSelector, ResolvedJobs, Target};
 use crate::values::duration_ms;
 
-/// Jobs that one word names, and what they must have done.
+/// One dependency argument: its jobs and its condition.
 #[derive(Debug)]
 struct DependencySelector {
     kind: String,
@@ -27,7 +27,7 @@ pub fn parse(given: &[String]) -> Result<Vec<v1::After>, Failure> {
     Ok(parse_selectors(given)?.iter().map(|some| some.with_id(some.jobs.ids().first)).collect())
 }
 
-/// The same with the ids of all jobs and tasks; `None` if each is named by its id already.
+/// Like [`parse`], with all selectors resolved; `None` if all are already IDs.
 pub async fn resolve_ids(client: &Client, given: &[String]) -> Result<Option<Vec<v1::After>>, Failure> {
     let parents = parse_selectors(given)?;
     if parents.iter().all(|some| some.jobs.is_id()) {

@@ -1,4 +1,4 @@
-//! Files of a user that say more about a job, and those that take its output.
+//! A job's sweep files and output paths.
 
 use std::env;
 
@@ -74,7 +74,7 @@ fn output_path(option: &str, pattern: &str, cwd: &str) -> Result<String, Failure
              (user), or %% for a literal %",
         )
     })?;
-    // No shell reads a file's lines.
+    // No shell expands `~` in a directive or a job file.
     let home = pattern.strip_prefix("~/").and_then(|rest| Some((env::var("HOME").ok()?, rest)));
     let (base, rest) = match home {
         _ if pattern.starts_with('/') => return Ok(pattern.to_owned()),

@@ -1,4 +1,4 @@
-//! What a cluster makes of a job's description: it may be too old for some options, and refuse others.
+//! Adapts a job spec to the cluster's feature level, and explains refusals.
 
 use api_model::request::{FIELD_FLAGS, downgrade, level_requirements};
 use proto::error::DetailedError;
@@ -40,7 +40,7 @@ pub async fn adapt_to_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(
             spec.name.clear();
         }
     } else {
-        // Below level 2 a repetition from another span would be another request.
+        // Below level 2, a retry from another trace span would count as a different request.
         trace::pass_on(traced, spec);
     }
     Ok(())

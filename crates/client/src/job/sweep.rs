@@ -12,7 +12,7 @@ use crate::exit::Failure;
 use crate::input::excerpt::Source;
 use crate::output::humanize::counted;
 
-/// What a cluster takes of a job's command, variables and items together.
+/// The cluster's limit on a job's command, variables and items together.
 const MAX_BODY_KIB: usize = 256;
 
 /// `--each-line`. Blank lines are no tasks.
@@ -62,7 +62,7 @@ pub fn comment_hint(body: &v1::Body) -> Option<String> {
     })
 }
 
-/// The refusal of a job's size in other words, if the items are most of it.
+/// Rewords a size refusal if the sweep's items are the main cause.
 pub fn size_failure(body: &v1::Body, refusal: &Failure) -> Option<Failure> {
     let attached = body.attached.as_ref()?;
     let bytes = attached.items.len();

@@ -17,7 +17,7 @@ use crate::submit::command_line::Line;
 
 /// Programs whose first argument is a script.
 const INTERPRETERS: [&str; 7] = ["python", "bash", "sh", "zsh", "perl", "ruby", "node"];
-/// The ends of scripts' names.
+/// Script extensions.
 const SCRIPTS: [&str; 6] = [".py", ".sh", ".bash", ".pl", ".R", ".jl"];
 /// Bytes of a script that are looked at.
 const MAX_SCANNED_BYTES: u64 = 1 << 18;
@@ -94,7 +94,7 @@ pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String
     let file = script(body, here).and_then(|name| Some((name, beginning(name, here)?)));
     let file = file.as_ref().map(|(name, text)| (*name, text.as_str()));
     told.extend(of_file(body, file, place));
-    // The tasks of a sweep differ by their words.
+    // A sweep's tasks already differ in their arguments.
     let is_array = names_array(place.options) && !sweep_items::has_some(body);
     let alike = || {
         let (name, text) = file.filter(|(name, text)| is_array && !slurm_usage::is_of_a_shell(body, name, text))?;
@@ -136,20 +136,20 @@ pub fn shell_script_text(body: &v1::Body, here: &Path) -> Option<String> {
     slurm_usage::is_of_a_shell(body, name, &text).then_some(text)
 }
 
-/// What shows in the job's script and in the options before it. `file` as in `of_scripts`.
+/// Hints about the job's script and options. `file` is as in `of_scripts`.
 fn of_file(body: &v1::Body, file: Option<(&str, &str)>, place: &SubmitContext) -> Vec<String> {
     let link_dir = |program: &str| {
         let path = found(program, place.path)?;
         let is_ours = path.canonicalize().ok()? == std::env::current_exe().ok()?;
         path.parent().filter(|_| is_ours).map(Path::to_owned)
     };
-    let mut told = slurm_usage::slurm_hints_with_links(body, file, &link_dir);
-    told.extend(of_scripts(body, file, place));
-    told.extend(sweep_items::sweep_hint(body, file, &|name| beginning(name, place.here)));
-    told.extend(emptied(place.options));
-    told.extend(joined(place.options));
-    told.extend(overridden(place.options, body.no_rank_variables, names_array(place.options)));
-    told
+    let mut hints = slurm_usage::slurm_hints_with_links(body, file, &link_dir);
+    hints.extend(of_scripts(body, file, place));
+    hints.extend(sweep_items::sweep_hint(body, file, &|name| beginning(name, place.here)));
+    hints.extend(emptied(place.options));
+    hints.extend(joined(place.options));
+    hints.extend(overridden(place.options, body.no_rank_variables, names_array(place.options)));
+    hints
 }
 
 fn names_array(options: &[String]) -> bool {
@@ -164,15 +164,15 @@ fn of_scripts(body: &v1::Body, file: Option<(&str, &str)>, place: &SubmitContext
     env.extend(given.map(|(name, value)| (name.to_owned(), value.to_owned())));
     let typed = shell_script::scripts(&body.argv).map(|at| ("The command", body.argv[at].as_str(), true));
     let read = typed.chain(file.map(|(name, text)| (name, text, slurm_usage::is_of_a_shell(body, name, text))));
-    let mut told = Vec::new();
+    let mut hints = Vec::new();
     for (name, text, is_of_a_shell) in read {
         // A profile may set any variable.
         let has_profile = is_of_a_shell && script_startup::reads_profile(name, text, &body.argv);
         let own = if has_profile { BTreeSet::new() } else { place.own.clone() };
-        told.extend(missing_variables::missing_variables_hint(name, text, is_of_a_shell, &own, &env));
+        hints.extend(missing_variables::missing_variables_hint(name, text, is_of_a_shell, &own, &env));
         if is_of_a_shell {
-            told.extend(script_startup::of_shell(name, text, &body.argv, &env));
-            told.extend(script_startup::late_trap(name, text, body.warning));
+            hints.extend(script_startup::of_shell(name, text, &body.argv, &env));
+            hints.extend(script_startup::late_trap(name, text, body.warning));
             // `sh -c 'python3 train.py $ARES_TASK_INDEX'`
             let own = missing_variables::unset_by(text, &own);
             let called: BTreeSet<String> =
@@ -180,13 +180,13 @@ fn of_scripts(body: &v1::Body, file: Option<(&str, &str)>, place: &SubmitContext
             let lacks = |name: &String| {
                 missing_variables::missing_variables_hint(name, &beginning(name, place.here)?, false, &own, &env)
             };
-            told.extend(called.iter().filter_map(lacks));
+            hints.extend(called.iter().filter_map(lacks));
         }
     }
     let mut programs = slurm_usage::called_programs(body, file);
     programs.extend(file.map(|(name, _)| name.to_owned()));
-    told.extend(missing_variables::modules(&programs, place.own, &env));
-    told
+    hints.extend(missing_variables::modules(&programs, place.own, &env));
+    hints
 }
 
 fn beginning(script: &str, here: &Path) -> Option<String> {
@@ -214,7 +214,7 @@ fn joined(options: &[String]) -> Option<String> {
     })
 }
 
-/// `--time-limit "$LIMIT"` of a variable that is not set: the job would run without a limit, and nothing said so.
+/// Warns about empty values, as in `--time-limit "$LIMIT"` with LIMIT unset, which would silently mean no limit.
 fn emptied(options: &[String]) -> Option<String> {
     let is_option = |word: &str| word.starts_with('-') && !word.contains('=');
     let behind = options.windows(2).filter(|pair| is_option(&pair[0]) && pair[1].is_empty()).map(|pair| &*pair[0]);
@@ -235,7 +235,7 @@ fn variables(options: &[String]) -> impl Iterator<Item = &str> {
     behind.chain(options.iter().filter_map(|word| word.strip_prefix("--env=")))
 }
 
-/// `--env RANK=7`: the job gets the value of Ares.
+/// Warns about variables that Ares overrides, as in `--env RANK=7`.
 fn overridden(options: &[String], no_rank_variables: bool, is_array: bool) -> Option<String> {
     let named: Vec<&str> = variables(options).map(|given| given.split('=').next().unwrap_or_default()).collect();
     let is_of_ranks = |name: &&str| !no_rank_variables && RANK_VARIABLES.contains(name);
@@ -298,7 +298,7 @@ fn found(program: &str, path: &OsStr) -> Option<PathBuf> {
     std::env::split_paths(path).map(|dir| dir.join(program)).find(|path| path.is_file())
 }
 
-/// The hint about a program that this machine has in a place of its own, where others may have none.
+/// The hint about a program in a nonstandard local directory, which nodes may lack.
 pub fn local_program_hint(body: &v1::Body, path: &OsStr) -> Option<String> {
     let is_named = |program: &&String| attached_script(body).is_none() && !program.contains(['/', ' ', '=']);
     // Each agent gives its jobs its own program.
@@ -354,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_can_not_work_is_told() {
+    fn broken_commands_are_reported() {
         let dir = tempfile::tempdir().unwrap();
         let here = dir.path();
         std::fs::write(here.join("job.sh"), "#!/bin/sh\n#SBATCH --gres=gpu:2\ntrue\n").unwrap();
@@ -371,8 +371,8 @@ mod tests {
         let spaced = body("'mytool runs/go.sh'");
         assert!(check_program(&spaced, &place, true).is_err());
         assert!(check_program(&v1::Body { cwd: "/on/machines".into(), ..spaced }, &place, true).is_ok());
-        let told = |line: &str| match lint_command(&body(line), &place) {
-            Ok(told) => told.join(" "),
+        let hints = |line: &str| match lint_command(&body(line), &place) {
+            Ok(hints) => hints.join(" "),
             Err(failure) => failure.message,
         };
         for (line, wanted) in [
@@ -407,7 +407,7 @@ mod tests {
             ("-- python3 train.py", "-- appears twice"),
             ("sh -c 'srun true'", "The job calls srun"),
         ] {
-            assert!(told(line).contains(wanted), "{line}: {}", told(line));
+            assert!(hints(line).contains(wanted), "{line}: {}", hints(line));
         }
         for fine in [
             "python3 train.py",
@@ -421,7 +421,7 @@ mod tests {
             "/x/y",
             "mytool",
         ] {
-            assert_eq!(told(fine), "", "{fine}");
+            assert_eq!(hints(fine), "", "{fine}");
         }
         let attached = Some(v1::Attached { script: "true\n".into(), ..Default::default() });
         let sent = v1::Body { attached, ..body("job.sh '$SLURM_PROCID'") };
@@ -443,8 +443,8 @@ mod tests {
             ("submit --env=A=1,B=,C=3", "B, C are part of A's value"),
             ("submit -e A=1,2 -e B=x=1,y=2 -l A=1,B=2", ""),
         ] {
-            let told = joined(&shlex::split(line).unwrap()).unwrap_or_default();
-            assert!(told.starts_with(wanted) && told.is_empty() == wanted.is_empty(), "{line}: {told}");
+            let hints = joined(&shlex::split(line).unwrap()).unwrap_or_default();
+            assert!(hints.starts_with(wanted) && hints.is_empty() == wanted.is_empty(), "{line}: {hints}");
         }
         for (line, off, wanted) in [
             ("submit -e CUDA_VISIBLE_DEVICES=3", false, "Ares sets CUDA_VISIBLE_DEVICES itself for each process"),
@@ -453,16 +453,16 @@ mod tests {
             ("submit --array=1 -e ARES_ARRAY_JOB_ID=5", false, "Ares sets ARES_ARRAY_JOB_ID itself"),
             ("submit -e RANK=7 -e ARES_SERVER=x:1 -e ARES_ARRAY_JOB_ID=5 -e ARES_RESTORE_FROM=x", true, ""),
         ] {
-            let told = overridden(&shlex::split(line).unwrap(), off, line.contains("--array")).unwrap_or_default();
-            assert!(told.starts_with(wanted) && told.is_empty() == wanted.is_empty(), "{line}: {told}");
+            let hints = overridden(&shlex::split(line).unwrap(), off, line.contains("--array")).unwrap_or_default();
+            assert!(hints.starts_with(wanted) && hints.is_empty() == wanted.is_empty(), "{line}: {hints}");
         }
         for (line, wanted) in [
             ("submit --time-limit '' -c 2 --begin=", "--time-limit, --begin have an empty value"),
             ("submit -t ''", "-t has an empty value"),
             ("submit -e A= --env=B= -eC= -t 5m", ""),
         ] {
-            let told = emptied(&shlex::split(line).unwrap()).unwrap_or_default();
-            assert!(told.starts_with(wanted) && told.is_empty() == wanted.is_empty(), "{line}: {told}");
+            let hints = emptied(&shlex::split(line).unwrap()).unwrap_or_default();
+            assert!(hints.starts_with(wanted) && hints.is_empty() == wanted.is_empty(), "{line}: {hints}");
         }
         for (line, wanted) in [
             ("python3 -u train.py", Some("train.py")),

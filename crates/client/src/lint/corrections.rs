@@ -1,4 +1,4 @@
-//! Lines to be pasted: what the user typed, with the job's command behind `--` and its variables before it.
+//! Builds corrected command lines, with the job's command after `--` and its variables before it.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -53,7 +53,7 @@ pub fn command(words: &[String], here: &Path) -> String {
     }
 }
 
-/// The words in this one. `None` if only a shell can read it.
+/// Splits one argument into words; `None` if it needs a shell.
 fn apart(word: &str) -> Option<Vec<String>> {
     let is_plain = !word.contains(['&', '|', ';', '<', '>', '(', ')', '$', '`', '*', '?', '[', '~', '#', '\n']);
     shlex::split(word).filter(|words| is_plain && words.first().is_some_and(|first| !is_variable(first)))
@@ -73,7 +73,7 @@ pub fn typed(args: &[OsString]) -> Vec<String> {
     args.iter().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect()
 }
 
-/// Where files of the command are looked for; empty, and so the same place, if it can't be named.
+/// The current directory, or the equivalent empty path if it is unavailable.
 pub fn here() -> PathBuf {
     std::env::current_dir().unwrap_or_default()
 }
@@ -104,13 +104,13 @@ mod tests {
     }
 
     #[test]
-    fn variables_of_a_job_are_said_by_an_option() {
+    fn leading_assignments_become_env_options() {
         let args = |line: &str| -> Vec<OsString> { shlex::split(line).unwrap().into_iter().map(Into::into).collect() };
         let line = with_dashes("LR=1", &args("ares run --gpus 1 LR=1 BS=2 python3 x"));
         assert_eq!(shlex::split(&line), shlex::split("ares run --gpus 1 -e LR=1 -e BS=2 -- python3 x"), "{line}");
-        let told = stray("LR=1", &args("ares run LR=1 --gpus 1 -- python3 x")).advice;
-        let line = told.split_once(": ").map_or("", |(_, line)| line);
-        assert_eq!(shlex::split(line), shlex::split("ares run -e LR=1 --gpus 1 -- python3 x"), "{told}");
+        let advice = stray("LR=1", &args("ares run LR=1 --gpus 1 -- python3 x")).advice;
+        let line = advice.split_once(": ").map_or("", |(_, line)| line);
+        assert_eq!(shlex::split(line), shlex::split("ares run -e LR=1 --gpus 1 -- python3 x"), "{advice}");
         assert!(stray("job", &args("ares run --name my job -- x")).advice.starts_with("quote values"));
     }
 }

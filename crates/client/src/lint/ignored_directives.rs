@@ -8,17 +8,17 @@ use crate::output::humanize::quoted;
 use crate::submit::command_line::Line;
 use crate::submit::directives::{Directive, goes_before, has_some, parse_directives};
 
-/// `options`: the command line up to the job's command. If it says all that the lines ask for, there is nothing to tell.
+/// `options`: the command line up to the job's command. `None` if it overrides every directive.
 pub fn directives_hint(command: &[String], path: &Path, options: &[String]) -> Option<String> {
     let script = command.first()?;
     // The lines stand before the first command, so the beginning of the file is enough.
     let source = Source { name: script.to_owned(), text: beginning(path, 8_192)? };
     let mark = has_some(&source.text)?;
     let line = Line::read(options);
-    let said = line.as_ref().map(|line| line.parsed_options(options)).unwrap_or_default();
-    let names: Vec<String> = said.iter().map(|one| one.name().to_owned()).collect();
-    let is_said = |wish: &Directive| line.as_ref().is_some_and(|line| goes_before(line, &said, wish));
-    if parse_directives(&source, &names, &[]).is_ok_and(|found| found.wishes.iter().all(is_said)) {
+    let explicit = line.as_ref().map(|line| line.parsed_options(options)).unwrap_or_default();
+    let names: Vec<String> = explicit.iter().map(|one| one.name().to_owned()).collect();
+    let is_overridden = |wish: &Directive| line.as_ref().is_some_and(|line| goes_before(line, &explicit, wish));
+    if parse_directives(&source, &names, &[]).is_ok_and(|found| found.wishes.iter().all(is_overridden)) {
         return None;
     }
     let prefix = line.as_ref().map_or_else(|| "submit".to_owned(), |line| quoted(&options[1..line.next]));
@@ -38,23 +38,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_behind_dashes_are_told_unless_the_options_say_the_same() {
+    fn ignored_directives_get_a_hint_unless_overridden() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("job.sh");
-        let told = |lines: &str, typed: &str| {
+        let advice = |lines: &str, typed: &str| {
             std::fs::write(&path, format!("#!/bin/sh\n{lines}\ntrue\n")).unwrap();
             directives_hint(&["./job.sh".to_owned()], &path, &shlex::split(typed).unwrap()).unwrap_or_default()
         };
         let hint = "The #SBATCH lines in ./job.sh are ignored after --. To use them: ares run --gpus 2 ./job.sh";
-        assert_eq!(told("#SBATCH --gres=gpu:2 -t 10", "ares run --gpus 2"), hint);
-        assert!(told("#SBATCH --partition=x", "ares submit").ends_with("ares submit ./job.sh"));
-        assert!(told("#ARES --gpus 2", "").contains("The #ARES lines"));
+        assert_eq!(advice("#SBATCH --gres=gpu:2 -t 10", "ares run --gpus 2"), hint);
+        assert!(advice("#SBATCH --partition=x", "ares submit").ends_with("ares submit ./job.sh"));
+        assert!(advice("#ARES --gpus 2", "").contains("The #ARES lines"));
         for (lines, typed) in [
             ("#SBATCH --gres=gpu:2 -t 10", "ares run -t 5m --gpus 1"),
             ("#SBATCH --requeue", "ares submit"),
             ("# SBATCH is unknown here", "ares submit"),
         ] {
-            assert_eq!(told(lines, typed), "", "{lines}");
+            assert_eq!(advice(lines, typed), "", "{lines}");
         }
     }
 }

@@ -33,7 +33,7 @@ pub fn missing_variables_hint(
     })
 }
 
-/// The hint about Python's directories of modules, which no script names. `programs`: what the job runs.
+/// The hint about PYTHONPATH, which Python reads implicitly. `programs`: what the job runs.
 pub fn modules(programs: &[String], own: &BTreeSet<String>, env: &HashMap<String, String>) -> Option<String> {
     const NAME: &str = "PYTHONPATH";
     let is_python = programs.iter().any(|program| program.starts_with("python") || program.ends_with(".py"));
@@ -41,7 +41,7 @@ pub fn modules(programs: &[String], own: &BTreeSet<String>, env: &HashMap<String
         .then(|| format!("Your {NAME} is not exported to the job. Add --export {NAME}."))
 }
 
-/// The variables that a program may lack which this shell's script starts: all that the script can't have set.
+/// The variables in `own` that this shell script cannot have set.
 pub fn unset_by(text: &str, own: &BTreeSet<String>) -> BTreeSet<String> {
     let lines: Vec<&str> = text.lines().map(code).collect();
     if lines.iter().any(|line| reads_file(line)) {
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_script_reads_and_the_job_lacks_is_told() {
+    fn missing_variables_get_a_hint() {
         let own = ["DATA", "SCRATCH", "RANK", "SEED"].map(str::to_owned).into();
         let env = [("SEED".to_owned(), "1".to_owned())].into();
         for (text, is_of_a_shell, wanted) in [
@@ -130,8 +130,8 @@ mod tests {
             ("os.environ['DATA'] = '1'; os.environ.get('SCRATCH', 'x')", false, "--export SCRATCH."),
             ("os.environ['DATA'] = '1'; os.environ['SEED']", false, ""),
         ] {
-            let told = missing_variables_hint("job.sh", text, is_of_a_shell, &own, &env).unwrap_or_default();
-            assert!(told.ends_with(wanted) && told.is_empty() == wanted.is_empty(), "{text}: {told}");
+            let hint = missing_variables_hint("job.sh", text, is_of_a_shell, &own, &env).unwrap_or_default();
+            assert!(hint.ends_with(wanted) && hint.is_empty() == wanted.is_empty(), "{text}: {hint}");
         }
     }
 
@@ -144,15 +144,15 @@ mod tests {
     }
 
     #[test]
-    fn the_directories_of_modules_are_told_to_python_alone() {
+    fn only_python_gets_the_pythonpath_hint() {
         let own = ["PYTHONPATH".to_owned()].into();
-        let told = |program: &str, env: &[&str]| {
+        let hint = |program: &str, env: &[&str]| {
             let env = env.iter().map(|name| ((*name).to_owned(), "/x".to_owned())).collect();
             modules(&[program.to_owned()], &own, &env).unwrap_or_default()
         };
         for program in ["python3", "train.py"] {
-            assert!(told(program, &[]).ends_with("--export PYTHONPATH."), "{program}");
+            assert!(hint(program, &[]).ends_with("--export PYTHONPATH."), "{program}");
         }
-        assert_eq!((told("bash", &[]).as_str(), told("python3", &["PYTHONPATH"]).as_str()), ("", ""));
+        assert_eq!((hint("bash", &[]).as_str(), hint("python3", &["PYTHONPATH"]).as_str()), ("", ""));
     }
 }

@@ -23,7 +23,7 @@ use crate::job::directory;
 use crate::job::environment::HOST_VARIABLES;
 use crate::submit::command_line::Line;
 
-/// Variables of a session that scripts ask for, such as `DISPLAY`: on another machine they lead nowhere.
+/// Session variables such as `DISPLAY`, which are meaningless on another host.
 const OF_THE_SESSION: [&str; 7] =
     ["DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY", "XDG_RUNTIME_DIR", "SSH_CLIENT", "SSH_CONNECTION", "SSH_TTY"];
 
@@ -71,18 +71,18 @@ fn of_machines(spec: &v1::JobSpec) -> Option<&v1::Body> {
     spec.body.as_ref().filter(|_| spec.image.is_empty())
 }
 
-/// What is told of a command whatever files are around it.
+/// The hints that do not depend on local files.
 fn in_an_image(body: &v1::Body, options: &[String]) -> Vec<String> {
     let file = body.argv.first().map(String::as_str).zip(command::attached_script(body));
     let of_items = sweep_items::sweep_hint(body, file, &|_| None);
     match file {
         Some((name, text)) => {
-            let mut told = slurm_usage::slurm_hints(body, file);
-            told.extend(of_items);
+            let mut hints = slurm_usage::slurm_hints(body, file);
+            hints.extend(of_items);
             let late = script_startup::late_trap(name, text, body.warning);
-            told.extend(late.filter(|_| slurm_usage::is_of_a_shell(body, name, text)));
-            told.extend(unexpanded_variables::beside_script(&body.argv));
-            told
+            hints.extend(late.filter(|_| slurm_usage::is_of_a_shell(body, name, text)));
+            hints.extend(unexpanded_variables::beside_script(&body.argv));
+            hints
         }
         None => command::idle_shell_hint(body, options).into_iter().chain(of_items).collect(),
     }
@@ -90,7 +90,7 @@ fn in_an_image(body: &v1::Body, options: &[String]) -> Vec<String> {
 
 /// The hint about a program that the machines may not find, unless one of them is this machine.
 pub async fn local_program_hint(client: &Client, spec: &v1::JobSpec) -> Option<String> {
-    /// Users of a larger cluster have a machine of their own to submit from.
+    /// Larger clusters have separate login nodes.
     const MAX_SMALL_CLUSTER_NODES: u32 = 64;
     let hint = command::local_program_hint(of_machines(spec)?, &std::env::var_os("PATH").unwrap_or_default())?;
     let request =

@@ -17,7 +17,7 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 const SET_UP: [&str; 7] =
     ["/etc/profile", "/init/", "lmod", "bashrc", "bash_profile", "etc/profile.d/conda.sh", "shell.bash hook"];
 
-/// By this variable bash passes on its function `module`: `--export all` has it.
+/// The variable by which bash exports its `module` function; `--export all` includes it.
 const MODULE: &str = "BASH_FUNC_module%%";
 
 /// What keeps the kernel from executing this file.
@@ -74,32 +74,32 @@ pub fn reads_profile(name: &str, text: &str, argv: &[String]) -> bool {
 /// The hints about what a shell runs. `name`: what the user calls the script; `argv` and `env`: the job's command and
 /// variables.
 pub fn of_shell(name: &str, text: &str, argv: &[String], env: &HashMap<String, String>) -> Vec<String> {
-    let mut told = Vec::new();
-    // The kernel stumbles over the first line of a program before a shell does.
+    let mut hints = Vec::new();
+    // If the script is executed directly, the kernel fails on its first line before a shell reads it.
     if text.contains("\r\n") && argv.first().is_none_or(|program| program != name) {
-        told.push(format!(
+        hints.push(format!(
             "{name} has Windows line endings, which the shell misreads. Run sed -i 's/\\r$//' {} to fix it.",
             quoted([name])
         ));
     }
     if shell_script::ends_before_its_work(text) {
-        told.push(format!(
+        hints.push(format!(
             "{name} exits while a background command (&) is running, which ends the job and kills that command. Remove the &, or add wait as the last line."
         ));
     }
     let is_set_up = SET_UP.iter().any(|word| text.contains(word)) || reads_profile(name, text, argv);
     let calls = shell_script::programs(text);
     if !is_set_up && !env.contains_key(MODULE) && calls.iter().any(|call| call == "module") {
-        told.push(format!(
+        hints.push(format!(
             "{name} calls module, which needs a login shell. Use #!/bin/bash -l, bash -l SCRIPT or bash -lc 'COMMAND'."
         ));
     }
     if !is_set_up && calls.iter().any(|call| call == "conda") && text.contains("conda activate") {
-        told.push(format!(
+        hints.push(format!(
             "{name} calls conda activate, which fails because conda is not initialized in the job's shell. Remove it, and activate the environment before you submit."
         ));
     }
-    told
+    hints
 }
 
 /// The hint about a `trap` for the signal before the time limit. It ends with what to type, without a full stop.
@@ -134,14 +134,14 @@ mod tests {
         }
         assert_eq!(command_of("missing.sh", here), None);
         assert_eq!(unexecutable("./a.sh", here), None);
-        let told = unexecutable("./b.sh", here).unwrap();
-        assert!(told.ends_with("chmod +x ./b.sh, or use sh ./b.sh."), "{told}");
+        let hint = unexecutable("./b.sh", here).unwrap();
+        assert!(hint.ends_with("chmod +x ./b.sh, or use sh ./b.sh."), "{hint}");
         std::fs::write(here.join("h.sh"), "\u{feff}#!/bin/sh\n").unwrap();
-        assert!(unexecutable("./h.sh", here).is_some_and(|told| told.contains("byte order mark")));
+        assert!(unexecutable("./h.sh", here).is_some_and(|hint| hint.contains("byte order mark")));
     }
 
     #[test]
-    fn what_a_shell_of_a_job_lacks_is_told() {
+    fn missing_shell_setup_gets_a_hint() {
         let argv = |line: &str| shlex::split(line).unwrap();
         for (line, text, wanted) in [
             ("bash job.sh", "cd data\r\npython3 x.py\r\n", "sed -i 's/\\r$//' job.sh to fix it"),
@@ -149,8 +149,8 @@ mod tests {
             ("./job.sh", "#!/bin/bash\nmodule load cuda\n", "bash -l SCRIPT"),
             ("./job.sh", "#!/bin/bash\nconda activate t\npython3 x.py\n", "activate the environment before you submit"),
         ] {
-            let told = of_shell("job.sh", text, &argv(line), &HashMap::new()).join(" ");
-            assert!(told.contains(wanted), "{line}, {text:?}: {told}");
+            let hint = of_shell("job.sh", text, &argv(line), &HashMap::new()).join(" ");
+            assert!(hint.contains(wanted), "{line}, {text:?}: {hint}");
         }
         for (line, text) in [
             ("bash -l job.sh", "module load cuda\n"),
@@ -162,9 +162,9 @@ mod tests {
             assert!(of_shell("job.sh", text, &argv(line), &HashMap::new()).is_empty(), "{line}, {text:?}");
         }
         let trap = "trap save USR1\npython3 x.py\n";
-        let told = |signal: u32| late_trap("job.sh", trap, Some(v1::Warning { signal, before_ms: 6_000 }));
-        assert!(told(10).is_some_and(|told| told.ends_with("use COMMAND & wait $! || wait $!")));
-        assert_eq!((told(12), late_trap("job.sh", trap, None)), (None, None));
+        let hint = |signal: u32| late_trap("job.sh", trap, Some(v1::Warning { signal, before_ms: 6_000 }));
+        assert!(hint(10).is_some_and(|hint| hint.ends_with("use COMMAND & wait $! || wait $!")));
+        assert_eq!((hint(12), late_trap("job.sh", trap, None)), (None, None));
         let exported = [(MODULE.to_owned(), "() { :; }".to_owned())].into();
         assert!(of_shell("job.sh", "module load cuda\n", &argv("bash job.sh"), &exported).is_empty());
     }

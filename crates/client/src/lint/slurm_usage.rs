@@ -65,7 +65,7 @@ pub fn slurm_hints_with_links(
     }
     let (command, called) = (body.argv.join("\n"), called_programs(body, file));
     let of_file = file.and_then(|(name, text)| variables(name, text, body, &HashSet::new()));
-    // The hint about words that no shell reads tells of those with a counterpart.
+    // The hint about unexpanded variables covers those with an equivalent.
     let literal: HashSet<&str> = shell_script::plain(&body.argv)
         .flat_map(shell_script::variables)
         .filter(|name| ares_variable(name).is_some())
@@ -123,16 +123,16 @@ pub fn is_of_a_shell(body: &v1::Body, name: &str, text: &str) -> bool {
     }
 }
 
-/// The hint about variables that are empty here: each task of an array would do the same work. `told`: those that another
-/// hint is about.
-fn variables(script: &str, text: &str, body: &v1::Body, told: &HashSet<&str>) -> Option<String> {
+/// The hint about Slurm variables that are unset here, so that all array tasks would do the same work. `covered`: those
+/// in another hint.
+fn variables(script: &str, text: &str, body: &v1::Body, covered: &HashSet<&str>) -> Option<String> {
     let lines: Vec<&str> = text.lines().map(code).collect();
     let words: HashSet<&str> = lines.iter().flat_map(|line| line.split(|c: char| !is_part(c))).collect();
     let (mut replaced, mut without) = (Vec::new(), Vec::new());
     for (theirs, has_default) in read(&lines) {
         let is_there = |ours: &str| ours.starts_with("ARES_") || ours.starts_with("CUDA_") || !body.no_rank_variables;
         match ares_variable(theirs).filter(|ours| is_there(ours)) {
-            _ if body.env.contains_key(theirs) || told.contains(theirs) => {}
+            _ if body.env.contains_key(theirs) || covered.contains(theirs) => {}
             // A script that reads both names works here, too.
             Some(ours) if words.contains(ours) => {}
             Some(ours) => replaced.push(format!("{theirs} is {ours}")),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_a_job_lacks_are_told() {
+    fn missing_slurm_variables_get_a_hint() {
         for (script, wanted) in [
             ("train --fold $SLURM_ARRAY_TASK_ID", "replace them: SLURM_ARRAY_TASK_ID is ARES_TASK_INDEX."),
             ("os.environ['SLURM_PROCID'], 'SLURM_NNODES'", "SLURM_NNODES is ARES_NODES, SLURM_PROCID is RANK."),
@@ -197,13 +197,13 @@ mod tests {
             ("SLURM_TMPDIR=/tmp; cp a $SLURM_TMPDIR ${SLURM_X:-1}\nunset SLURM_Y", ""),
             ("env | grep SLURM_", ""),
         ] {
-            let told = hints("python3 x.py", Some(("x.py", script)));
-            assert!(told.ends_with(wanted) && told.is_empty() == wanted.is_empty(), "{script}: {told}");
+            let hint = hints("python3 x.py", Some(("x.py", script)));
+            assert!(hint.ends_with(wanted) && hint.is_empty() == wanted.is_empty(), "{script}: {hint}");
         }
         let command = "python3 x.py --seed '$SLURM_ARRAY_TASK_ID' --out '$SLURM_TMPDIR'";
-        let told = hints(command, Some(("x.py", "os.environ['SLURM_PROCID']")));
+        let hint = hints(command, Some(("x.py", "os.environ['SLURM_PROCID']")));
         let of_command = "replace them: SLURM_TMPDIR has no equivalent.";
-        assert!(told.starts_with("x.py reads") && told.ends_with(of_command) && !told.contains("TASK_ID"), "{told}");
+        assert!(hint.starts_with("x.py reads") && hint.ends_with(of_command) && !hint.contains("TASK_ID"), "{hint}");
         let attached = Some(v1::Attached { slurm: true, ..Default::default() });
         let body = v1::Body { argv: vec!["srun".into()], attached, ..Default::default() };
         assert!(super::slurm_hints(&body, None).is_empty(), "it asks for them");
@@ -211,17 +211,17 @@ mod tests {
 
     #[test]
     fn a_link_to_ares_needs_the_users_path() {
-        let told = |path: &str| {
+        let hint = |path: &str| {
             let env = [("PATH".to_owned(), path.to_owned())].into();
             let body = v1::Body { argv: vec!["srun".into()], env, ..Default::default() };
             slurm_hints_with_links(&body, None, &|_| Some("/h/slurm".into())).join(" ")
         };
-        assert!(told("/bin").contains("will not include /h/slurm: add --export PATH"));
-        assert_eq!(told("/h/slurm:/bin"), "");
+        assert!(hint("/bin").contains("will not include /h/slurm: add --export PATH"));
+        assert_eq!(hint("/h/slurm:/bin"), "");
     }
 
     #[test]
-    fn programs_of_slurm_are_told_with_what_replaces_them() {
+    fn hints_name_the_replacements_of_slurm_programs() {
         for (line, file, wanted) in [
             ("srun python3 x.py", Some(("x.py", "")), "The job calls srun, a Slurm command: remove it"),
             ("sh -c 'cd x && scancel 5'", None, "scancel, a Slurm command: use ares cancel JOB."),
@@ -231,8 +231,8 @@ mod tests {
             ("./job.sh", Some(("./job.sh", "#!/bin/sh\n# srun python3 x.py\npython3 x.py")), ""),
             ("python3 x.py", Some(("x.py", "srun = 1")), ""),
         ] {
-            let told = hints(line, file);
-            assert!(told.contains(wanted) && told.is_empty() == wanted.is_empty(), "{line}: {told}");
+            let hint = hints(line, file);
+            assert!(hint.contains(wanted) && hint.is_empty() == wanted.is_empty(), "{line}: {hint}");
         }
     }
 }

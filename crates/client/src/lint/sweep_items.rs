@@ -1,5 +1,5 @@
-//! Hints about sweeps. The words of a task's line or element are put behind its command, where a shell may pass them on to
-//! no program: all tasks then do the same work, and succeed.
+//! Hints about sweeps. A task's item is appended to its command as arguments. If a shell drops them, all tasks do the
+//! same work and succeed.
 
 use proto::v1;
 
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_that_reach_no_program_are_told() {
+    fn unused_sweep_arguments_get_a_hint() {
         let text_of = |name: &str| (name == "item.py").then(|| "os.environ['ARES_TASK_ITEM']".to_owned());
         for (line, script, wanted) in [
             ("bash -c 'source env && python train.py'", "", "The command reads neither \"$@\" nor ARES_TASK_ITEM"),

@@ -15,12 +15,12 @@ const INDEX: &str = "$ARES_TASK_INDEX";
 /// copied.
 pub fn unexpanded_variables_hint(argv: &[String], is_array: bool) -> Option<String> {
     let has_script = shell_script::scripts(argv).next().is_some();
-    let told = match has_script {
+    let hint = match has_script {
         true => beside_script(argv),
         false => stays(argv).map(|what| format!("{what}: {}", line(argv))),
     };
-    if told.is_some() || has_script || !is_array {
-        return told;
+    if hint.is_some() || has_script || !is_array {
+        return hint;
     }
     // A word with spaces or brackets is a program's text, not a placeholder.
     if plain(argv).any(|word| word.contains("{}") && !word.contains([' ', '\n', '('])) {
@@ -46,7 +46,7 @@ fn stays(argv: &[String]) -> Option<String> {
     Some(format!("${name} will not be expanded in an argument"))
 }
 
-/// The hint about the same in the options before the command, such as `--env 'SEED=$ARES_TASK_INDEX'`.
+/// The hint about unexpanded variables in options, such as `--env 'SEED=$ARES_TASK_INDEX'`.
 pub fn in_options(options: &[String]) -> Option<String> {
     let name = options
         .iter()
@@ -114,8 +114,8 @@ fn live(word: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_variable_that_no_shell_reads_is_told_with_the_line_that_reads_it() {
-        let told = |line: &str, is_array: bool| {
+    fn an_unexpanded_variable_gets_a_corrected_command() {
+        let hint = |line: &str, is_array: bool| {
             super::unexpanded_variables_hint(&shlex::split(line).unwrap_or_default(), is_array).unwrap_or_default()
         };
         for (line, wanted) in [
@@ -131,15 +131,15 @@ mod tests {
                 "$SLURM_ARRAY_TASK_ID will not be expanded in an argument: use sh -c 'x --seed $ARES_TASK_INDEX \"a b/${RANK}.txt\"'",
             ),
         ] {
-            assert!(told(line, false).ends_with(wanted), "{line}: {}", told(line, false));
+            assert!(hint(line, false).ends_with(wanted), "{line}: {}", hint(line, false));
         }
         for (line, wanted) in [
             ("x --seed {}", "{} is not a placeholder. For the task index, use sh -c 'x --seed $ARES_TASK_INDEX'"),
             ("x --seed=", "an empty argument. For the task index, use sh -c 'x --seed=$ARES_TASK_INDEX'"),
             ("x --seed ''", "use sh -c 'x --seed $ARES_TASK_INDEX'"),
         ] {
-            assert!(told(line, true).ends_with(wanted), "{line}: {}", told(line, true));
-            assert_eq!(told(line, false), "", "{line}");
+            assert!(hint(line, true).ends_with(wanted), "{line}: {}", hint(line, true));
+            assert_eq!(hint(line, false), "", "{line}");
         }
         for fine in [
             "sh -c 'x $ARES_TASK_INDEX'",
@@ -148,14 +148,14 @@ mod tests {
             "bash -lc 'x {}'",
             "x a=",
         ] {
-            assert_eq!(told(fine, true), "", "{fine}");
+            assert_eq!(hint(fine, true), "", "{fine}");
         }
         assert_eq!(super::live("$HOME/$RANK"), "\"\\$HOME/$RANK\"", "other variables are not the job's");
     }
 
     #[test]
-    fn a_variable_in_an_option_is_told_as_well() {
-        let told = |line: &str| super::in_options(&shlex::split(line).unwrap_or_default()).unwrap_or_default();
+    fn a_variable_in_an_option_gets_a_hint() {
+        let hint = |line: &str| super::in_options(&shlex::split(line).unwrap_or_default()).unwrap_or_default();
         for (line, wanted) in [
             ("ares submit --array 0-9 -e 'SEED=$ARES_TASK_INDEX'", "sh -c '... $ARES_TASK_INDEX'"),
             (
@@ -163,18 +163,18 @@ mod tests {
                 "$SLURM_ARRAY_TASK_ID will not be expanded in an option.",
             ),
         ] {
-            assert!(told(line).contains(wanted), "{line}: {}", told(line));
+            assert!(hint(line).contains(wanted), "{line}: {}", hint(line));
         }
-        assert_eq!(told("ares submit -e 'PROMPT=$HOME' --name x"), "");
+        assert_eq!(hint("ares submit -e 'PROMPT=$HOME' --name x"), "");
     }
 
     #[test]
-    fn tasks_that_may_all_be_alike_are_told() {
+    fn possibly_identical_tasks_get_a_hint() {
         let alike = |line: &str, text: &str| {
             super::unused_index_hint(&shlex::split(line).unwrap_or_default(), "x.py", text).unwrap_or_default()
         };
-        let told = alike("python3 x.py --seed", "import sys");
-        assert!(told.ends_with("use sh -c 'python3 x.py --seed $ARES_TASK_INDEX'"), "{told}");
+        let hint = alike("python3 x.py --seed", "import sys");
+        assert!(hint.ends_with("use sh -c 'python3 x.py --seed $ARES_TASK_INDEX'"), "{hint}");
         for (line, text) in [
             ("python3 x.py", "os.environ['ARES_TASK_INDEX']"),
             ("python3 x.py", "os.environ['SLURM_ARRAY_TASK_ID']"),

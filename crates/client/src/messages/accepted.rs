@@ -23,7 +23,7 @@ pub fn status(job_id: u64, why: Option<&v1::Why>) -> String {
 
 /// The warning for a job that was accepted, and that no machine of the cluster can run. `stop`: what ends its wait.
 pub fn infeasible_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: &str) -> Option<String> {
-    /// As long as many would wait for a machine to come back.
+    /// A typical wait for a node to return.
     const SUGGESTED_DEADLINE_MS: u64 = 600_000;
     let (id, why) = (reply.job_id, plain(&reply.hopeless));
     // A deadline is that of the job's end if it has a time limit.
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_that_can_not_run_is_told_with_what_ends_its_wait() {
+    fn an_infeasible_job_gets_advice_on_ending_its_wait() {
         let reply =
             v1::SubmitJobReply { job_id: 17, hopeless: "no machine is large enough".into(), ..Default::default() };
         let spec = |limit_ms, deadline_unix_ms| v1::JobSpec { limit_ms, deadline_unix_ms, ..Default::default() };
@@ -92,8 +92,8 @@ mod tests {
             (3_600_000, 0, "with --deadline now+1h10m to give up automatically if a job cannot start within 10m."),
             (0, 1, "see ares why 17. Ctrl-C ends the wait."),
         ] {
-            let told = infeasible_warning(&reply, &spec(limit_ms, deadline), "Ctrl-C").unwrap_or_default();
-            assert!(told.ends_with(wanted), "{told}");
+            let warning = infeasible_warning(&reply, &spec(limit_ms, deadline), "Ctrl-C").unwrap_or_default();
+            assert!(warning.ends_with(wanted), "{warning}");
         }
         assert_eq!(infeasible_warning(&v1::SubmitJobReply::default(), &spec(0, 0), "Ctrl-C"), None);
     }

@@ -35,8 +35,7 @@ pub fn could_not_start(attempt: &v1::Attempt) -> Option<String> {
     })
 }
 
-/// Why an attempt ended that another one follows. `None` if it could not start, which the waiting job's reason already
-/// says.
+/// Why an attempt ended before a retry. `None` for a launch failure, which the pending reason already reports.
 pub fn starts_again(job: &v1::Job, over: &v1::Attempt) -> Option<String> {
     if over.verdict.starts_with("LAUNCH_FAILED") {
         return None;
@@ -139,15 +138,15 @@ mod tests {
     #[test]
     fn a_command_that_ended_with_its_job_says_so() {
         let over = v1::Attempt { token: 7, text: "cancelled by ann".into(), ..Default::default() };
-        let told = |token: u64, ending: &str, result: Option<v1::Result>| {
+        let message = |token: u64, ending: &str, result: Option<v1::Result>| {
             let attempts = vec![over.clone()];
             let job = v1::Job { id: 54, token, ending: ending.into(), result, attempts, ..Default::default() };
             ended_within(&job, 7).unwrap_or_default()
         };
-        let ended = told(0, "", Some(v1::Result::default()));
+        let ended = message(0, "", Some(v1::Result::default()));
         assert_eq!(ended, "Job 54 has ended, which stopped this command: cancelled by ann.");
-        assert!(told(8, "", None).starts_with("This attempt of job 54 has ended, "));
-        assert_eq!(told(7, "CANCELLED", None), "Job 54 is ending, which stopped this command: CANCELLED.");
-        assert_eq!(told(7, "", None), "", "it goes on");
+        assert!(message(8, "", None).starts_with("This attempt of job 54 has ended, "));
+        assert_eq!(message(7, "CANCELLED", None), "Job 54 is ending, which stopped this command: CANCELLED.");
+        assert_eq!(message(7, "", None), "", "it goes on");
     }
 }

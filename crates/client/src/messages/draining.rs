@@ -24,15 +24,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_on_a_machine_that_is_emptied_is_told_when_it_leaves() {
+    fn a_job_on_a_draining_node_shows_its_eviction_time() {
         let node = |name: &str, evict_in_ms| v1::Node { name: name.into(), evict_in_ms, ..Default::default() };
         let nodes = [node("n1", None), node("n2", Some(1_200_000)), node("n3", Some(60_000)), node("n4", Some(0))];
-        let told = |on: &[&str]| {
+        let message = |on: &[&str]| {
             let part = |node: &&str| v1::PlacedPart { node: (*node).into(), ..Default::default() };
             leaves(&v1::Job { parts: on.iter().map(part).collect(), ..Default::default() }, &nodes, 0)
         };
-        assert_eq!(told(&["n1"]), None);
-        let text = told(&["n1", "n2", "n3"]).unwrap_or_default();
+        assert_eq!(message(&["n1"]), None);
+        let text = message(&["n1", "n2", "n3"]).unwrap_or_default();
         assert!(text.starts_with("n3 is draining") && text.ends_with("(in 60 s)"), "{text}");
     }
 }

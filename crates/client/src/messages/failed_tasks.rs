@@ -16,7 +16,7 @@ use crate::values::spelled_mib;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureKind {
     Failed,
-    /// FAILED, since it needed more memory than it asked for.
+    /// Failed because it exceeded its memory request.
     Short,
     Cancelled,
 }
@@ -69,9 +69,10 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(FailureKind, String)>
     lines
 }
 
-/// The jobs for whose failure tasks of this array were skipped, and those before them. Without them the tasks would start at once.
+/// The dependencies whose failure skipped this array's tasks, and their ancestors. Resubmitted without them, the tasks
+/// would start at once.
 async fn failed_parents(client: &Client, array: &v1::Job) -> Vec<u64> {
-    /// Most requests.
+    /// Bounds the search through dependencies.
     const MAX_REQUESTS: usize = 64;
     let needed = |job: &v1::Job| -> Vec<u64> {
         let after = job.spec.iter().flat_map(|spec| &spec.after);
@@ -103,7 +104,7 @@ pub async fn unstarted(client: &Client, array: u64, index: u32) -> Option<String
     Some(format!("{task}: {why}"))
 }
 
-/// The same of the first task of an array that failed.
+/// [`unstarted`] for the array's first failed task.
 pub async fn first_unstarted(client: &Client, job: &v1::Job) -> Option<String> {
     job.array.filter(|tasks| tasks.failed > 0)?;
     let failed = tasks_that_ended(client, job.id, &["FAILED"]).await.ok()?;
@@ -139,9 +140,9 @@ pub async fn later(client: &Client, job: &v1::Job) -> Option<String> {
     (!named.is_empty()).then(|| format!("{}{more}", named.join(", ")))
 }
 
-/// The tasks that needed more memory than they asked for, among so many that failed.
+/// Which of the `failed` tasks ran out of memory.
 async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<IndexRange> {
-    /// Most requests.
+    /// Bounds the search for such tasks.
     const MAX_PAGES: usize = 40;
     let filter = v1::JobFilter {
         ids: vec![v1::IdRange { first: array.id, last: array.id }],
@@ -161,7 +162,7 @@ async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<I
         pages += 1;
         seen < failed && pages < MAX_PAGES
     };
-    // Without an answer they are among those that failed.
+    // If the query fails, these tasks count as ordinary failures.
     let _ = each_page(client, request, take).await;
     short.sort_unstable_by_key(|range| range.first);
     join(&mut short);
@@ -181,7 +182,7 @@ fn of_failed(
         return vec![(FailureKind::Failed, line(failed, &format!("--failed{all}")))];
     }
     let more = format!("--mem {}", spelled_mib(more_mib));
-    // A long list of indexes is not for people: then the others get more memory, too.
+    // A long index list is unreadable, so all failed tasks then get more memory.
     if others.is_empty() || others.len().max(short.len()) > MAX_RANGES {
         return vec![(FailureKind::Short, line(failed, &format!("--failed{all} {more}")))];
     }

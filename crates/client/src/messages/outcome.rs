@@ -26,14 +26,14 @@ pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
     };
     let (why, tasks) = (why_ended(job, result), job.array.as_ref().map(summary));
     if why.is_some() || tasks.is_some() {
-        let told: Vec<String> = [why, tasks].into_iter().flatten().collect();
-        return Some((format!("{}: {}", result.outcome, told.join("; ")), Vec::new()));
+        let details: Vec<String> = [why, tasks].into_iter().flatten().collect();
+        return Some((format!("{}: {}", result.outcome, details.join("; ")), Vec::new()));
     }
     let text = job.attempts.last().map(|attempt| attempt.text.as_str()).filter(|text| !text.is_empty());
     let text = text.map(|text| of_script(job, text));
     let why = text.filter(|_| result.outcome != "SUCCEEDED").map(|text| format!(": {text}")).unwrap_or_default();
     let cause = if result.cause.is_empty() { String::new() } else { format!("{}, ", result.cause) };
-    // A result that no attempt has brought has no token of its own.
+    // A result that came from no attempt has no token.
     let token = job.attempts.last().filter(|_| result.token == 0).map_or(result.token, |last| last.token);
     let end = format!("{} ({cause}attempt {}, token {token}{exit}){why}", result.outcome, result.attempt);
     let mut more = Vec::new();
@@ -95,26 +95,27 @@ pub fn why_ended(job: &v1::Job, result: &v1::Result) -> Option<String> {
     }
 }
 
-/// Whether it is a task that was skipped for the one with its index in another array. It does not keep its array's `--after`.
+/// Whether this task was skipped because of the matching task in another array. A task does not keep its array's
+/// `--after`.
 pub fn is_skipped_alone(job: &v1::Job) -> bool {
     let has_no_parents = job.spec.as_ref().is_some_and(|spec| spec.after.is_empty());
     job.array_job_id != 0 && has_no_parents && job.result.as_ref().is_some_and(|result| result.cause == "PARENT")
 }
 
-/// Which user cancelled a job that did not run then. Of one that ran, the last attempt tells it.
+/// Who cancelled a job that was not running. For a running job, the last verdict has this.
 fn cancelled(job: &v1::Job, result: &v1::Result) -> Option<String> {
     let when = match result.attempt {
         _ if job.array.is_some() => String::new(),
         0 => " before it started".to_owned(),
         attempt => format!(" after attempt {attempt}"),
     };
-    let is_told = job.attempts.last().is_some_and(|last| last.verdict == "CANCELLED");
+    let is_in_verdict = job.attempts.last().is_some_and(|last| last.verdict == "CANCELLED");
     match result.cancelled_by.as_str() {
-        _ if is_told => None,
+        _ if is_in_verdict => None,
         // Only some of its tasks were cancelled.
         "" if job.array.is_some() => None,
         "" => Some(format!("it was cancelled{when}")),
-        // What a guest's home wants is done in the name of the guests' account.
+        // Requests from a guest's home cluster use the guest account.
         user if user == job.user && !job.home.is_empty() => Some(format!("the loan of {} ended{when}", job.home)),
         user => Some(format!("{user} cancelled it{when}")),
     }
@@ -180,11 +181,11 @@ mod tests {
             attempts: vec![v1::Attempt { text: text.clone(), ..Default::default() }],
             ..Default::default()
         };
-        let told = format!("FAILED (OUT_OF_MEMORY, attempt 1, token 5, signal 9): {text}");
-        assert_eq!(ending(&job("OUT_OF_MEMORY")), Some((told, Vec::new())));
+        let expected = format!("FAILED (OUT_OF_MEMORY, attempt 1, token 5, signal 9): {text}");
+        assert_eq!(ending(&job("OUT_OF_MEMORY")), Some((expected, Vec::new())));
         let shape = Some(v1::Shape { mem_mib_per_rank: 64, ..Default::default() });
-        let asked = v1::Job { spec: Some(v1::JobSpec { shape, ..Default::default() }), ..job("OUT_OF_MEMORY") };
-        let (_, more) = ending(&asked).unwrap_or_default();
+        let limited = v1::Job { spec: Some(v1::JobSpec { shape, ..Default::default() }), ..job("OUT_OF_MEMORY") };
+        let (_, more) = ending(&limited).unwrap_or_default();
         assert!(more.len() == 1 && more[0].contains("with more, such as --mem 128MiB"), "{more:?}");
         assert_eq!(of_job(&job("OUT_OF_MEMORY")), 137);
         let (end, more) = ending(&job("")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! When partner clusters would start a job that waits here, and what became of the one that has it.
+//! Partners' start estimates for a pending job, and the health of a lent job's partner.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,39 +17,39 @@ pub async fn fetch_estimates(client: &Client, why: &v1::Why) -> v1::AskElsewhere
     if !why.has_partners || why.code.is_empty() || !why.parts.is_empty() {
         return v1::AskElsewhereReply::default();
     }
-    let asked =
+    let query =
         tokio::time::timeout(ESTIMATE_TIMEOUT, client.ask_elsewhere(v1::AskElsewhereRequest { job_id: why.job_id }));
-    asked.await.ok().and_then(Result::ok).unwrap_or_default()
+    query.await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-pub fn lines(asked: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String> {
-    let (head, verb, s) = match asked {
+pub fn lines(estimates: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String> {
+    let (head, verb, s) = match estimates {
         v1::AskElsewhereReply { is_lent: true, .. } => ("There", "it", "s"),
         v1::AskElsewhereReply { may_leave: true, .. } => ("Elsewhere", "it would", ""),
         _ => ("Elsewhere", "such a job, submitted there, would", ""),
     };
     let line = |start: &v1::StartElsewhere| {
-        let told = match start.latest_ms {
+        let estimate = match start.latest_ms {
             _ if !start.trouble.is_empty() => start.trouble.clone(),
-            _ if asked.may_leave && !start.no_guests.is_empty() => start.no_guests.clone(),
+            _ if estimates.may_leave && !start.no_guests.is_empty() => start.no_guests.clone(),
             Some(0) => format!("{verb} start{s} now"),
             Some(ms) => format!("{verb} start{s} by {}", to_come(now_unix_ms.saturating_add_unsigned(ms), now_unix_ms)),
             None => format!("{verb} wait{s} ({}), with no estimated start", start.code),
         };
         let reason =
-            if asked.is_lent && !start.reason.is_empty() { format!("; {}", start.reason) } else { String::new() };
-        row(head, &visible(&format!("{}: {told}{reason}", start.cluster)))
+            if estimates.is_lent && !start.reason.is_empty() { format!("; {}", start.reason) } else { String::new() };
+        row(head, &visible(&format!("{}: {estimate}{reason}", start.cluster)))
     };
     let would_take = |start: &v1::StartElsewhere| start.latest_ms.is_some() && start.no_guests.is_empty();
-    let rule = match asked.may_leave {
+    let rule = match estimates.may_leave {
         true => {
             "it moves if that saves 10 min and a quarter of its wait; with no estimate here, it moves only to start \
              immediately"
         }
         false => "a job submitted with --anywhere moves there if it would start much sooner",
     };
-    let rule = (!asked.is_lent && asked.starts.iter().any(would_take)).then(|| row("", rule));
-    asked.starts.iter().map(line).chain(rule).collect()
+    let rule = (!estimates.is_lent && estimates.starts.iter().any(would_take)).then(|| row("", rule));
+    estimates.starts.iter().map(line).chain(rule).collect()
 }
 
 /// Silent partners by name, and for how many ms if they were ever heard. Empty if the leader does not answer.

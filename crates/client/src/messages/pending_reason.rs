@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_launch_that_failed_is_told_in_place_of_the_wait() {
+    fn a_launch_failure_replaces_the_pending_reason() {
         let attempt = v1::Attempt {
             attempt: 10,
             verdict: "LAUNCH_FAILED_BY_NODE".into(),

@@ -50,7 +50,8 @@ pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
     })
 }
 
-/// The job's own variables, whose values the cluster gives to agents alone: the line lacks them, and `ares resubmit` does not.
+/// Names the variables that the suggested command lacks, since only agents get their values. `ares resubmit` keeps
+/// them.
 pub fn without(job: &v1::Job) -> Option<String> {
     const MAX_SHOWN: usize = 8;
     let v1::Body { env, container_env, .. } = job.spec.as_ref()?.body.as_ref()?;
@@ -141,8 +142,8 @@ mod tests {
         let env = env.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let body = v1::Body { env, ..Default::default() };
         let had = v1::Job { spec: Some(v1::JobSpec { body: Some(body), ..Default::default() }), ..Default::default() };
-        assert!(without(&had).is_some_and(|told| told.starts_with("LR, which the job had")));
-        assert!(environment(&had).is_some_and(|told| told.starts_with("the job's environment (VIRTUAL_ENV) first, ")));
+        assert!(without(&had).is_some_and(|hint| hint.starts_with("LR, which the job had")));
+        assert!(environment(&had).is_some_and(|hint| hint.starts_with("the job's environment (VIRTUAL_ENV) first, ")));
         assert_eq!((without(&task), environment(&task)), (None, None));
         let leased = v1::Job { spec: Some(spec("submit --lease-ttl 10m --kill-grace 30s -- x")), ..Default::default() };
         assert_eq!(super::line(&leased, 600_000).as_deref(), Some("ares submit -- x"), "the site's own lease");

@@ -1,4 +1,4 @@
-//! What a job that has not ended does now, in the one line that a person at a terminal sees while it changes.
+//! The live one-line status of an unfinished job.
 
 use proto::v1;
 
@@ -35,10 +35,10 @@ mod tests {
     fn a_line_tells_what_is_waited_for() {
         let progress = v1::ArrayProgress { tasks: 10, left: 3, open: 2, succeeded: 4, failed: 1, ..Default::default() };
         let array = v1::Job { id: 17, array: Some(progress), ..Default::default() };
-        let told = line(&array, 0);
+        let message = line(&array, 0);
         assert!(
-            told.starts_with("array 17: [####") && told.ends_with("] 5 of 10 tasks have ended, 1 failed"),
-            "{told}"
+            message.starts_with("array 17: [####") && message.ends_with("] 5 of 10 tasks have ended, 1 failed"),
+            "{message}"
         );
         let runs = v1::Job { id: 9, state: "RUNNING".into(), ..Default::default() };
         assert_eq!(line(&runs, 0), "job 9 is running");

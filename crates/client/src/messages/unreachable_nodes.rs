@@ -6,7 +6,7 @@ use super::partners::{SilentNodes, silent_partners};
 use crate::connect::calls::machines_of;
 use crate::output::humanize::span;
 
-/// The silent machines among those of these jobs. All machines of a silent partner are.
+/// These jobs' silent nodes, including all nodes of a silent partner.
 pub async fn machines(client: &Client, jobs: &[v1::Job]) -> SilentNodes {
     let mut silent = silent(&machines_of(client, jobs).await);
     if jobs.iter().any(|job| job.lent.is_some() && !job.parts.is_empty()) {
@@ -31,7 +31,7 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(&'static str, String)
     let is_its = |node: &&v1::Node| job.parts.iter().any(|part| part.node == node.name);
     let remarks = nodes.iter().filter(is_its).filter(|node| !node.remark.is_empty());
     let remarks = remarks.map(|node| ("Node", format!("{}: {}", node.name, node.remark)));
-    silence_warnings(job, &silent(&nodes)).into_iter().map(|told| ("Silent", told)).chain(remarks).collect()
+    silence_warnings(job, &silent(&nodes)).into_iter().map(|warning| ("Silent", warning)).chain(remarks).collect()
 }
 
 /// The machines of a job as `ares queue` lists them.

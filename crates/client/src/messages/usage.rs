@@ -12,7 +12,7 @@ pub fn hours(gpu_ms: Option<i64>) -> String {
 pub struct Sum {
     pub jobs: u32,
     pub gpu_ms: i64,
-    /// What some of the jobs used is not known.
+    /// The sum is a lower bound, since some jobs' usage is unknown.
     pub is_least: bool,
 }
 

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_of_gpus_is_told_with_the_cores_that_are_short() {
+    fn a_gpu_holder_is_shown_with_the_contended_cores() {
         let holder = v1::Holder { job_id: 7, gpus: 8, cores: 96, mem_mib: 9, node: "n1".into(), ..Default::default() };
         for (code, wanted) in [
             ("CORES_BUSY", "8 GPUs with 96 cores on n1"),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_of_devices_is_told_with_these_alone() {
+    fn a_device_holder_is_shown_with_only_its_devices() {
         let devices = [("solver".to_owned(), 1), ("fpga".to_owned(), 2)].into();
         let holder = v1::Holder { job_id: 7, gpus: 8, node: "n1".into(), devices, ..Default::default() };
         assert!(held_by(&holder, "DEVICES_BUSY", 0).contains("): fpga:2 solver:1 on n1; "));
@@ -161,8 +161,8 @@ mod tests {
             latest_unix_ms: begin,
             ..Default::default()
         };
-        let told = lines(&why).join("\n");
-        assert_eq!(told.matches(&to_come(begin, now)).count(), 2, "{told}");
+        let message = lines(&why).join("\n");
+        assert_eq!(message.matches(&to_come(begin, now)).count(), 2, "{message}");
     }
 
     #[test]

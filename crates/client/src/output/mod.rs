@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::exit::{Failure, IO_ERROR};
 
-/// Whether a line stands on the terminal that the next message has to replace.
+/// Whether a progress line is showing, which the next message must erase.
 static HAS_LINE: AtomicBool = AtomicBool::new(false);
 
 /// Erases the rest of a line on a terminal.
@@ -38,7 +38,7 @@ pub enum RequestedFormat {
 const FORMATS: &str = "use table, json, jsonl or name";
 
 impl RequestedFormat {
-    /// `None` for those that only one command has.
+    /// `None` for command-specific formats.
     pub fn format(self) -> Option<Format> {
         match self {
             RequestedFormat::Table => Some(Format::Table),
@@ -187,7 +187,7 @@ pub fn raw(bytes: &[u8]) {
     }
 }
 
-/// The exit code of a command whose output can't be written, which it tells unless the reader has left.
+/// Reports a write error, unless it is a closed pipe, and returns the exit code.
 pub fn write_error_code(error: &std::io::Error) -> u8 {
     if error.kind() == std::io::ErrorKind::BrokenPipe {
         return 0;
@@ -210,14 +210,14 @@ pub fn replace(line: &str) {
     HAS_LINE.store(true, Ordering::Relaxed);
 }
 
-/// Removes that line. All that writes to the terminal calls this first.
+/// Erases the progress line. Call it before writing to the terminal.
 pub fn clear() {
     if HAS_LINE.swap(false, Ordering::Relaxed) {
         let _ = write!(std::io::stderr(), "\r{TO_END}");
     }
 }
 
-/// The first lines of a program that serves others, and so goes on if they can't be written.
+/// Prints a daemon's startup lines. A write error does not stop the daemon.
 pub fn greet(lines: &str) {
     if let Err(error) = while_read(format!("{lines}\n").as_bytes()) {
         tracing::warn!(%error, lines, "cannot write these lines to stdout");

@@ -1,5 +1,4 @@
-//! What a person at a terminal sees of work that takes a while: a line that tells how far it is, and lists that are drawn anew
-//! in the same place. Files and pipes get nothing of the first.
+//! Progress lines and lists redrawn in place. Progress lines are omitted for files and pipes.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -24,7 +23,7 @@ impl Progress {
         Self { has_reader: is_shown(io::stderr().is_terminal()), drawn: None }
     }
 
-    /// Otherwise nothing is drawn, and what matters must be told in lines of its own.
+    /// If false, nothing is drawn, and callers must print important updates themselves.
     pub fn has_reader(&self) -> bool {
         self.has_reader
     }
@@ -37,7 +36,7 @@ impl Progress {
         self.drawn = Some(Instant::now());
     }
 
-    /// The same for what changes faster than anybody reads.
+    /// A rate-limited [`Self::update`].
     pub fn now_and_then(&mut self, text: impl FnOnce() -> String) {
         const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
         if self.has_reader && self.drawn.is_none_or(|drawn| drawn.elapsed() >= REDRAW_INTERVAL) {
@@ -62,7 +61,7 @@ pub fn bar(done: u64, all: u64, what: &str) -> String {
     format!("[{}{}] {done} of {all} {what}", part(full, "#"), part(WIDTH - full, "."))
 }
 
-/// A list on the whole terminal, which shows what was there before once this value is gone.
+/// A full-screen list. Dropping it restores the previous screen.
 pub struct Screen(());
 
 impl Screen {
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_terminal_nothing_is_told() {
+    fn without_a_terminal_nothing_is_drawn() {
         let mut progress = Progress { has_reader: false, drawn: None };
         progress.update("half");
         progress.now_and_then(|| panic!("no text is needed"));

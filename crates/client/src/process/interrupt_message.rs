@@ -1,4 +1,4 @@
-//! What a command says if Ctrl-C, SIGTERM or SIGHUP ends it while its user can't know what it has done.
+//! A last message for when Ctrl-C, SIGTERM or SIGHUP ends a command before the user knows its effect.
 //!
 //! The command still dies of the signal: only then does a shell end the loop or the script around it.
 

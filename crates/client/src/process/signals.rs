@@ -25,7 +25,7 @@ pub struct Signals {
     terminate: Signal,
     /// SIGHUP, for a command that has to clean up when the terminal closes.
     hangup: Option<Signal>,
-    /// The exit code of one that came during [`Self::outlast`].
+    /// The exit code of a signal deferred by [`Self::outlast`].
     put_off: Option<u8>,
 }
 
@@ -47,13 +47,12 @@ impl Signals {
         if matches!(before, Ok(SigHandler::SigIgn)) { Self::listen() } else { Self::with_terminal() }
     }
 
-    /// Whether a closed terminal is among them. Otherwise that ends the command alone.
+    /// Whether SIGHUP is handled. Otherwise it ends only this process.
     pub fn has_terminal(&self) -> bool {
         self.hangup.is_some()
     }
 
-    /// Waits for the answer to a submission beyond the first signal, which then is the [next](Self::next) one: only with its id
-    /// can the job be cancelled.
+    /// Awaits a submission, deferring the first signal to [`Self::next`]: cancelling the job requires its ID.
     pub async fn outlast<T>(&mut self, submission: impl Future<Output = T>) -> Result<T, Failure> {
         tokio::pin!(submission);
         let first = tokio::select! {
@@ -116,9 +115,9 @@ pub fn outlive_log_rotation(reloads: bool) -> io::Result<()> {
     let kinds = [SignalKind::user_defined1(), SignalKind::user_defined2(), SignalKind::hangup()];
     let count = if reloads || io::stdin().is_terminal() { 2 } else { 3 };
     for kind in kinds.into_iter().take(count) {
-        let mut asked = signal(kind)?;
+        let mut listener = signal(kind)?;
         tokio::spawn(async move {
-            while asked.recv().await.is_some() {
+            while listener.recv().await.is_some() {
                 tracing::info!(signal = kind.as_raw_value(), "nothing to reload or reopen: the log goes to stderr");
             }
         });
@@ -137,7 +136,7 @@ pub fn tell_of_limits() -> io::Result<()> {
 }
 
 fn tell_at(number: rustix::process::Signal, what: &'static str) -> io::Result<()> {
-    // One write after the other may fail.
+    // Rate-limits the message, since every write may fail.
     const LOG_INTERVAL: Duration = Duration::from_secs(60);
     let mut reached = signal(SignalKind::from_raw(number.as_raw()))?;
     tokio::spawn(async move {

@@ -1,5 +1,4 @@
-//! This end of a command that runs elsewhere: the user's terminal, which the command has for itself meanwhile, or the files
-//! of a script.
+//! The local end of a remote command: the user's terminal in raw mode, or redirected streams.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -20,11 +19,11 @@ use super::signals::Signals;
 use crate::exit::{Failure, HUNG_UP, INTERRUPTED, TERMINATED};
 use crate::input::stdin::Peek;
 
-/// Ctrl-]: typed so often within this time it leaves the command alone.
+/// Ctrl-], which detaches when repeated quickly.
 const ESCAPE: u8 = 0x1d;
 const ESCAPE_COUNT: usize = 3;
 const ESCAPE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Of a terminal that does not tell it.
+/// For terminals that report no size.
 const DEFAULT_SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };
 
 /// The terminal's settings as they were before a command got it.
@@ -77,7 +76,7 @@ pub fn take() -> io::Result<()> {
     Ok(tcsetattr(io::stdin(), OptionalActions::Now, &raw)?)
 }
 
-/// The terminal is the user's again, as it was.
+/// Restores the terminal's settings.
 pub fn give_back() {
     if let Some(before) = before().take().filter(|_| is_in_front()) {
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &before);
@@ -89,11 +88,11 @@ pub enum Event {
     /// Typed or piped; empty at the end.
     Input(Vec<u8>),
     Resized,
-    /// For the command.
+    /// A signal to forward.
     Signal(Number),
     /// This process is to end with this code, and the command with it.
     Ends(u8),
-    /// The same, and the command goes on.
+    /// Exit with this code and leave the command running.
     Leaves(u8),
     /// This process is to stop until its shell continues it.
     Pauses,
@@ -109,7 +108,7 @@ struct ConsoleSignals {
 pub struct Console {
     /// The command has this terminal; else it has pipes.
     pub is_terminal: bool,
-    /// Its command goes on when this process is told to end.
+    /// Whether the remote command keeps running when this process is terminated.
     outlives: bool,
     /// SIGTERM is for the command, whose last output and exit code this process waits for.
     pub stands_in: bool,
@@ -140,7 +139,7 @@ impl Console {
         }
     }
 
-    /// For a command that is none of this process's.
+    /// For attaching to a command that this process did not start.
     pub fn visiting(signals: Signals) -> Self {
         let mut console = Self::new(true, Some(signals));
         console.outlives = true;
@@ -171,7 +170,7 @@ impl Console {
         Ok(())
     }
 
-    /// Waits for the next event. Without `takes_input` what is typed waits, too.
+    /// Waits for the next event. Input is left unread unless `takes_input`.
     pub async fn next(&mut self, takes_input: bool) -> Event {
         loop {
             let was_interrupted = self.was_interrupted;

@@ -1,4 +1,4 @@
-//! Changes many jobs side by side, and tells the user in few words what came of it.
+//! Changes many jobs concurrently, and summarizes the result.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -37,7 +37,7 @@ where
     (done, refusals.report())
 }
 
-/// By reason the first refusal, and how many more there were.
+/// For each reason, the first refusal and the number of further ones.
 #[derive(Default)]
 struct Refusals(BTreeMap<String, (Failure, u32)>);
 
@@ -71,7 +71,7 @@ mod tests {
     use crate::selectors::{JobRef, Target};
 
     #[tokio::test]
-    async fn each_reason_is_told_once_and_an_end_is_no_failure() {
+    async fn each_reason_is_reported_once_and_an_ended_job_is_not_a_failure() {
         let targets = |ids: std::ops::Range<u64>| ids.map(|id| Target::Job(JobRef::from_id(id))).collect::<Vec<_>>();
         let refuse = |target: Target| {
             let reason =

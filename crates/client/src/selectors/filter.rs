@@ -49,7 +49,7 @@ impl Common {
     }
 }
 
-/// The jobs of a list. What is said of their time is for each command to say.
+/// Selects jobs to list. Each command defines its own time options.
 #[derive(Clone, Debug, Default, PartialEq, clap::Args)]
 pub struct Selection {
     /// Show only these jobs: a job or whole array (17), array tasks (17_5 or 17_50-99), a range of jobs (40-60), or
@@ -82,7 +82,7 @@ impl FromStr for State {
     }
 }
 
-/// The jobs that a command lists: what the cluster is asked for, and what remains to be done where it knows no filters.
+/// A job filter, applied by the client too for clusters without filter support.
 #[derive(Clone, Debug, Default)]
 pub struct JobQuery {
     pub filter: v1::JobFilter,
@@ -90,8 +90,7 @@ pub struct JobQuery {
 }
 
 impl Selection {
-    /// Takes what stands behind the `-w` of `ares queue`: a job, or machines as behind that of squeue. Returns whether it is a
-    /// job.
+    /// Adds the value of `ares queue -w`: a job, or nodes as in squeue. Returns whether it is a job.
     pub fn also(&mut self, text: &str) -> bool {
         let word = text.parse::<JobSelector>();
         let is_job = word.is_ok();
@@ -138,7 +137,7 @@ impl JobQuery {
         self.filter == v1::JobFilter::default()
     }
 
-    /// The hint for a list without jobs whose user took `-n 3` for how many.
+    /// The hint for an empty list when `-n 3` was probably meant as a count.
     pub fn count_as_name(&self) -> Option<String> {
         let count = self.filter.names.iter().find_map(|name| name.parse::<u32>().ok().filter(|count| *count > 0))?;
         Some(format!("-n {count} filters by job name; use --limit {count} to limit the number of jobs."))
@@ -148,13 +147,13 @@ impl JobQuery {
         has(&self.filter, job) && (self.words.is_empty() || self.words.iter().any(|word| word.has(job)))
     }
 
-    /// Whether an array, of which tasks run, is wanted for those that wait alone.
+    /// Whether a running array matches only through its pending tasks.
     pub fn takes_rest_of(&self, job: &v1::Job) -> bool {
-        let is_asked = |name: &str| self.filter.states.iter().any(|state| state == name);
-        is_asked(PENDING) && !is_asked(&job.state) && !array::unstarted(job).is_empty()
+        let is_selected = |name: &str| self.filter.states.iter().any(|state| state == name);
+        is_selected(PENDING) && !is_selected(&job.state) && !array::unstarted(job).is_empty()
     }
 
-    /// Whether no job that is listed behind this one ended late enough. Replicas with filters end the list by themselves.
+    /// Whether all later jobs in the listing ended too early to match. Replicas with filter support stop by themselves.
     pub fn ends_with(&self, last: Option<&v1::Job>) -> bool {
         /// Ended jobs are in order by the hour in which they left the replicas' memory, soon after their end.
         const ORDER_MS: i64 = 2 * 3_600_000;
@@ -239,10 +238,10 @@ mod tests {
             assert_eq!((chosen.has(&sweep), chosen.takes_rest_of(&sweep)), (listed, rest), "{states}");
         }
         assert!(chosen("--state timed-out").with_ended());
-        assert!(chosen("-n 3").count_as_name().is_some_and(|told| told.contains("--limit 3 ")));
+        assert!(chosen("-n 3").count_as_name().is_some_and(|hint| hint.contains("--limit 3 ")));
         assert_eq!([chosen("-n a3"), chosen("3")].map(|chosen| chosen.count_as_name()), [None, None]);
-        assert!("all".parse::<State>().is_err_and(|told| told.starts_with("--all lists")));
-        assert!("busy".parse::<State>().is_err_and(|told| told.contains("use pending, starting, running")));
+        assert!("all".parse::<State>().is_err_and(|hint| hint.starts_with("--all lists")));
+        assert!("busy".parse::<State>().is_err_and(|hint| hint.contains("use pending, starting, running")));
         assert_eq!(ended().join(" "), "SUCCEEDED FAILED CANCELLED TIMED_OUT SKIPPED");
     }
 

@@ -19,7 +19,7 @@ const LAST: &str = "last";
 pub struct JobRef {
     /// `None`: the caller's newest job, or a guest.
     id: Option<u64>,
-    /// Its home, and its id there.
+    /// A guest's home cluster, and its ID there.
     guest: Option<(&'static str, u64)>,
     index: Option<u32>,
 }
@@ -84,7 +84,7 @@ impl JobRef {
         self.index.map(|_| Self { index: None, ..self })
     }
 
-    /// The same with an id in place of `last`, or of a guest's name.
+    /// Resolves `last` or a guest's name to an ID.
     pub async fn resolve_alias(self, client: &Client) -> Result<Self, Failure> {
         let id = match (self.id, self.guest) {
             (Some(id), _) => id,
@@ -151,14 +151,14 @@ mod tests {
 
     #[test]
     fn the_tasks_of_a_task_are_those_of_its_array() {
-        let told = |job: v1::Job, name: &str| {
+        let message = |job: v1::Job, name: &str| {
             let failure = no_array(&job, name);
             format!("{}. {}", failure.message, failure.advice)
         };
         let task = v1::Job { id: 329, array_job_id: 328, array_index: 1, ..Default::default() };
-        assert_eq!(told(task, "329_50-99"), "329 is task 1 of array 328. refer to its tasks as 328_50-99");
+        assert_eq!(message(task, "329_50-99"), "329 is task 1 of array 328. refer to its tasks as 328_50-99");
         let other = v1::Job { id: 17, ..Default::default() };
-        assert_eq!(told(other, "17_3"), "17_3: job 17 is not an array. use its id without an index: 17");
+        assert_eq!(message(other, "17_3"), "17_3: job 17 is not an array. use its id without an index: 17");
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub async fn newest(client: &Client) -> Result<u64, Failure> {
         found.is_none()
     })
     .await?;
-    // A newer one may have ended and left the replicas' memory while this one runs on: after this one was submitted.
+    // A newer job may have ended and been archived since this one was submitted.
     let mut past = v1::ListJobsRequest { limit: 0, ..request };
     loop {
         let since_unix_ms = found.as_ref().map_or(0, |job| job.submitted_unix_ms);

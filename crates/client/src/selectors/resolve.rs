@@ -1,5 +1,5 @@
-//! The jobs that a command is to change or to wait for: named one by one, by a span of ids, or by what they have in common.
-//! Of the last two the user may not know how many they are, and whose. So they are the caller's own unless users are named.
+//! Resolves the jobs that a command changes or waits for. ID ranges and filters may match more than the user expects,
+//! so they select only the caller's jobs unless users are named.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::connect::shown_user;
 use crate::exit::Failure;
 use crate::output::humanize::counted;
 
-/// Most ids in a span of which those that left the replicas' memory are asked for one by one.
+/// The largest ID range whose archived jobs are fetched one by one.
 const MAX_SPAN_LOOKUPS: u64 = 10_000;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -33,7 +33,7 @@ pub struct Jobs {
     by: Common,
 }
 
-/// What a command does something to.
+/// The target of a command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Target {
     Job(JobRef),
@@ -98,7 +98,7 @@ impl ResolvedJobs {
     }
 
     fn choose(&mut self, mut jobs: Vec<(v1::Job, Target)>) {
-        // A place that a cancelled job leaves is not for one that is to be cancelled next.
+        // Pending jobs go first, so that none starts on resources freed by an earlier cancellation.
         jobs.sort_by_key(|(job, _)| job.token != 0);
         for (job, target) in jobs {
             let name = match &target {
@@ -129,7 +129,7 @@ impl Jobs {
         }
     }
 
-    /// Of the jobs that have not ended those that fit the options.
+    /// The unfinished jobs that match the options.
     async fn choose(&self, client: &Client) -> Result<ResolvedJobs, Failure> {
         let mut words = Vec::new();
         for word in &self.words {
@@ -152,13 +152,13 @@ impl Jobs {
     }
 }
 
-/// A job with all that it has.
+/// Targets a whole job, including all its tasks.
 fn whole(job: v1::Job) -> (v1::Job, Target) {
     let target = Target::Job(JobRef::from_id(job.id));
     (job, target)
 }
 
-/// `words` and `states`: those that were asked for, if any.
+/// `words` and `states` are the requested filters, if any.
 fn choose_among(jobs: Vec<v1::Job>, states: &[String], words: &[JobSelector]) -> ResolvedJobs {
     let chosen = jobs.into_iter().filter_map(|job| target(&job, states, words).map(|target| (job, target)));
     let mut chosen: Vec<(v1::Job, Target)> = chosen.collect();
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn many_jobs_are_told_in_few_words() {
+    fn many_jobs_are_summarized_as_ranges() {
         let names = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(spans(&names("40 41 42 44 17_[8-99] 45")), "40-42, 44, 17_[8-99], 45");
         let odd: Vec<String> = (0..30).map(|nth| (2 * nth).to_string()).collect();
@@ -312,6 +312,6 @@ mod tests {
         found.choose(sweep().into_iter().map(whole).collect());
         found.others = [("bob".to_owned(), 3)].into();
         assert_eq!(found.summary().as_deref(), Some("4 jobs of ann: 17_[5-9], 17_3, 17_4, 40"));
-        assert!(found.left_out().is_some_and(|told| told.starts_with("Skipped 3 jobs of bob.")));
+        assert!(found.left_out().is_some_and(|hint| hint.starts_with("Skipped 3 jobs of bob.")));
     }
 }

@@ -99,7 +99,7 @@ impl JobSelector {
         let ids = self.ids();
         let is_named = |id: u64| id != 0 && (ids.first..=ids.last).contains(&id);
         match (self.indexes(), job.array_job_id) {
-            // A span has tasks with their array alone.
+            // An ID range includes tasks only through their array.
             (None, array) if array != 0 && matches!(self, JobSelector::Span(..)) => is_named(array),
             (None, array) => is_named(job.id) || is_named(array),
             (Some(indexes), 0) => is_named(job.id) && !array::intersection(&indexes, &array::unstarted(job)).is_empty(),

@@ -46,7 +46,7 @@ impl TaskAction {
     }
 }
 
-/// What to type where a command can't be had for `some` tasks of an array that have not started.
+/// Advice for a command that cannot apply to just `some` unstarted tasks.
 pub fn instead(verb: &str, array: JobRef, some: &dyn fmt::Display) -> String {
     let all = format!("use ares {verb} {array} for all of its tasks that have not started");
     match verb {
@@ -58,7 +58,7 @@ pub fn instead(verb: &str, array: JobRef, some: &dyn fmt::Display) -> String {
 }
 
 impl Tasks {
-    /// The tasks that the array has of these. Each range must name one.
+    /// The selected tasks that exist in the array. Each range must match at least one.
     fn named(&self, array: &v1::Array) -> Result<Vec<v1::IndexRange>, Failure> {
         let mut named = Vec::new();
         for range in &self.ranges {
@@ -72,7 +72,7 @@ impl Tasks {
         Ok(named)
     }
 
-    /// The same by the array's own record.
+    /// Fetches the array, and returns the selected tasks that it has.
     pub async fn of_array(&self, client: &Client) -> Result<Vec<v1::IndexRange>, Failure> {
         self.named(&array_of(client, self.array.number(), self).await?)
     }
@@ -82,7 +82,7 @@ impl Tasks {
         Ok(self.tasks(&self.of_array(client).await?))
     }
 
-    /// The same by their ids.
+    /// The job IDs of the selected tasks.
     pub async fn ids(&self, client: &Client) -> Result<Vec<u64>, Failure> {
         let array = array_of(client, self.array.number(), self).await?;
         Ok(self.ids_of(&array.ranges, &self.named(&array)?))
@@ -103,8 +103,8 @@ impl Tasks {
         client.get_job(request).await.map_err(|error| known(error, self.array.number()))
     }
 
-    /// The jobs to change: the tasks that have started, and the array for those that have not, which must then be all that
-    /// it has left. `verb`: the command.
+    /// The jobs to change: started tasks individually, and the array for unstarted ones, all of which must then be
+    /// selected. `verb` names the command.
     pub async fn jobs(&self, client: &Client, verb: &str) -> Result<Vec<JobRef>, Failure> {
         let (named, job) = (self.of_array(client).await?, self.whole(client).await?);
         self.split(&named, &unstarted(&job), &job.cancelled_indexes, verb)
@@ -207,7 +207,7 @@ impl Tasks {
         ended.filter(|_| !killed).map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// What the array leaves out once these tasks, which have not started, are cancelled, too.
+    /// The array's cancelled ranges after adding the unstarted tasks in `waiting`.
     fn gaps(&self, waiting: &[v1::IndexRange], cancelled: &[v1::IndexRange]) -> Result<Vec<v1::IndexRange>, Failure> {
         let mut gaps = [waiting, cancelled].concat();
         gaps.sort_unstable_by_key(|range| range.first);

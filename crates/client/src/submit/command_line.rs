@@ -7,11 +7,11 @@ use super::args::parser;
 /// The commands that take a job.
 const VERBS: [&str; 3] = ["submit", "run", "dev"];
 
-/// An option that words say.
+/// An option found on a command line.
 #[derive(Clone, Debug)]
 pub struct ParsedOption<'a> {
     pub option: &'a Arg,
-    /// `None` for one that takes none.
+    /// `None` for a flag without a value.
     pub value: Option<String>,
     /// The place of its first word.
     pub at: usize,
@@ -34,7 +34,7 @@ impl ParsedOption<'_> {
 /// The options with which these words begin, and the number of words that they take. The next one is no option, or none
 /// that can be read.
 pub fn parse_options<'a>(command: &'a Command, words: &[String]) -> (Vec<ParsedOption<'a>>, usize) {
-    let (mut said, mut at) = (Vec::new(), 0);
+    let (mut parsed, mut at) = (Vec::new(), 0);
     while let Some((mut options, takes_next)) = words.get(at).and_then(|word| of_word(command, word, at)) {
         let is_optional = options.last().is_some_and(|last| has_optional_value(last.option));
         let takes_next = takes_next && !(is_optional && words.get(at + 1).is_none_or(|next| next.starts_with('-')));
@@ -42,10 +42,10 @@ pub fn parse_options<'a>(command: &'a Command, words: &[String]) -> (Vec<ParsedO
             let (Some(last), Some(value)) = (options.last_mut(), words.get(at + 1)) else { break };
             last.value = Some(value.clone());
         }
-        said.extend(options);
+        parsed.extend(options);
         at += 1 + usize::from(takes_next);
     }
-    (said, at)
+    (parsed, at)
 }
 
 fn has_optional_value(option: &Arg) -> bool {
@@ -64,19 +64,19 @@ fn of_word<'a>(command: &'a Command, word: &str, at: usize) -> Option<(Vec<Parse
         return Some((vec![ParsedOption { option, value, at }], takes_next));
     }
     let letters = word.strip_prefix('-').filter(|letters| !letters.is_empty() && !letters.starts_with('-'))?;
-    let mut said = Vec::new();
+    let mut parsed = Vec::new();
     for (place, letter) in letters.char_indices() {
         let option = command.get_arguments().find(|option| option.get_short() == Some(letter))?;
         if option.get_action().takes_values() {
             let value = &letters[place + letter.len_utf8()..];
             let is_here = !value.is_empty();
             let value = is_here.then(|| value.strip_prefix('=').unwrap_or(value).to_owned());
-            said.push(ParsedOption { option, value, at });
-            return Some((said, !is_here));
+            parsed.push(ParsedOption { option, value, at });
+            return Some((parsed, !is_here));
         }
-        said.push(ParsedOption { option, value: None, at });
+        parsed.push(ParsedOption { option, value: None, at });
     }
-    Some((said, false))
+    Some((parsed, false))
 }
 
 /// A command line that takes a job, up to the first word that is no option.
@@ -109,12 +109,12 @@ impl Line {
     }
 }
 
-/// Whether what was said goes before another option: it is the same one, or one that can't stand beside it.
-pub fn overrides(command: &Command, said: &Arg, option: &Arg) -> bool {
+/// Whether `explicit` overrides `option`: they are the same or they conflict.
+pub fn overrides(command: &Command, explicit: &Arg, option: &Arg) -> bool {
     let excludes = |one: &Arg, other: &Arg| {
         command.get_arg_conflicts_with(one).into_iter().any(|excluded| excluded.get_id() == other.get_id())
     };
-    said.get_id() == option.get_id() || excludes(said, option) || excludes(option, said)
+    explicit.get_id() == option.get_id() || excludes(explicit, option) || excludes(option, explicit)
 }
 
 #[cfg(test)]
@@ -126,10 +126,10 @@ mod tests {
         let read = |line: &str| {
             let words = shlex::split(line).expect("whole quotes");
             let line = Line::read(&words)?;
-            let said = line.parsed_options(&words).iter().map(ParsedOption::word).collect::<Vec<_>>().join(" ");
-            Some((said, words.get(line.next).cloned().unwrap_or_default()))
+            let parsed = line.parsed_options(&words).iter().map(ParsedOption::word).collect::<Vec<_>>().join(" ");
+            Some((parsed, words.get(line.next).cloned().unwrap_or_default()))
         };
-        for (line, said, next) in [
+        for (line, parsed, next) in [
             ("ares submit -N2 -J x --hold job.sh -c 4", "--nodes=2 --name=x --hold", "job.sh"),
             ("ares -s submit:1 -ojson submit -HD=/w -- x", "--hold --chdir=/w", "--"),
             ("ares run --gpus 2 --gpus=3 -", "--gpus=2 --gpus=3", "-"),
@@ -137,7 +137,7 @@ mod tests {
             ("ares submit -t 5m --frob x", "--time-limit=5m", "--frob"),
             ("ares submit --array 0-3", "--array=0-3", ""),
         ] {
-            assert_eq!(read(line), Some((said.to_owned(), next.to_owned())), "{line}");
+            assert_eq!(read(line), Some((parsed.to_owned(), next.to_owned())), "{line}");
         }
         assert!(read("ares queue --name submit").is_none() && read("ares").is_none());
     }

@@ -17,7 +17,7 @@ use crate::job::definitions;
 
 const ARES: &str = "#ARES";
 const SLURM: &str = "#SBATCH";
-/// Options of which each one counts, wherever it stands.
+/// Options that accumulate across all sources.
 pub const ADDED: [&str; 3] = ["env", "label", "container-env"];
 /// Options of which each one counts in the file that says them last.
 const REPEATED: [&str; 4] = ["device", "mount", "env-file", "input"];
@@ -84,9 +84,13 @@ pub fn has_some(text: &str) -> Option<&'static str> {
     [SLURM, ARES].into_iter().find(is_marked)
 }
 
-/// Rejects unsupported options. `said`: the options of the command line, and `left_out`: those of Slurm that it leaves out,
-/// both by their long names without dashes.
-pub fn parse_directives(source: &Source, said: &[String], left_out: &[String]) -> Result<ScriptDirectives, Failure> {
+/// Rejects unsupported options. `explicit` has the command line's options and `left_out` the Slurm options to ignore,
+/// both as long names without dashes.
+pub fn parse_directives(
+    source: &Source,
+    explicit: &[String],
+    left_out: &[String],
+) -> Result<ScriptDirectives, Failure> {
     let lines = Lines::of(source)?;
     let ours = of_ares(source, &lines.ares)?;
     let mut found = ScriptDirectives::default();
@@ -101,15 +105,15 @@ pub fn parse_directives(source: &Source, said: &[String], left_out: &[String]) -
             .error_at(&word.at, format!("unexpected argument {:?}", word.text))
             .advise("write NAME=VALUE without spaces")
     })?;
-    let said: Vec<String> = said.iter().cloned().chain(ours.iter().map(|wish| wish.option.clone())).collect();
+    let explicit: Vec<String> = explicit.iter().cloned().chain(ours.iter().map(|wish| wish.option.clone())).collect();
     let tasks = slurm_options::tasks(&theirs);
-    if tasks > 1 && !said.iter().any(|name| name == "ranks-per-node") {
+    if tasks > 1 && !explicit.iter().any(|name| name == "ranks-per-node") {
         found.remarks.push(format!(
             "{0} runs once per node, with the resources of all {tasks} tasks. To run it once per task, add --ranks-per-node {tasks}.",
             source.name
         ));
     }
-    let theirs = slurm_options::translated(theirs, &said).into_iter();
+    let theirs = slurm_options::translated(theirs, &explicit).into_iter();
     let theirs = theirs.filter(|(theirs, _)| !left_out.iter().any(|name| theirs.name.trim_start_matches('-') == name));
     let mut lacking = Vec::new();
     for (theirs, fate) in theirs {
@@ -142,11 +146,11 @@ pub fn translated_directive(word: String, theirs: &SlurmOption) -> Directive {
     Directive { option: name.to_owned(), words: vec![word], at: theirs.at.clone() }
 }
 
-/// All at once, or the user would meet one after the other.
+/// Reports all unsupported options at once.
 fn refusal(source: &Source, lacking: &[(SlurmOption, &str)]) -> Failure {
-    let told: Vec<String> = lacking.iter().map(|(theirs, near)| format!("{}: {near}", theirs.name)).collect();
+    let problems: Vec<String> = lacking.iter().map(|(theirs, near)| format!("{}: {near}", theirs.name)).collect();
     let names: Vec<&str> = lacking.iter().map(|(theirs, _)| theirs.name.trim_start_matches('-')).collect();
-    let mut failure = source.error_at(&lacking[0].0.at, told.join("; "));
+    let mut failure = source.error_at(&lacking[0].0.at, problems.join("; "));
     let others = lacking[1..].iter().map(|(theirs, _)| source.error_at(&theirs.at, "").excerpt);
     failure.excerpt =
         std::iter::once(std::mem::take(&mut failure.excerpt)).chain(others).collect::<Vec<_>>().join("\n");
@@ -198,19 +202,19 @@ fn of_ares(source: &Source, words: &[Word]) -> Result<Vec<Directive>, Failure> {
     };
     let texts: Vec<String> = words.iter().map(|word| output(&word.text)).collect();
     let definitions = definitions();
-    let (said, next) = command_line::parse_options(&definitions, &texts);
+    let (parsed, next) = command_line::parse_options(&definitions, &texts);
     if let Some(word) = words.get(next) {
         return Err(unread(source, &definitions, word));
     }
     let wish = |(nth, one): (usize, &ParsedOption)| {
-        let last = said.get(nth + 1).map_or(next, |other| other.at).saturating_sub(1).max(one.at);
+        let last = parsed.get(nth + 1).map_or(next, |other| other.at).saturating_sub(1).max(one.at);
         Directive {
             option: one.name().to_owned(),
             words: vec![one.word()],
             at: words[one.at].at.start..words[last].at.end,
         }
     };
-    Ok(said.iter().enumerate().map(wish).collect())
+    Ok(parsed.iter().enumerate().map(wish).collect())
 }
 
 /// The refusal of a word in an `#ARES` line at which its options end.
@@ -233,15 +237,15 @@ fn unread(source: &Source, definitions: &clap::Command, word: &Word) -> Failure 
     }
 }
 
-/// Whether the command line says an option that goes before this one of a file.
-pub fn goes_before(line: &Line, said: &[ParsedOption], wish: &Directive) -> bool {
+/// Whether a command-line option overrides this directive.
+pub fn goes_before(line: &Line, explicit: &[ParsedOption], wish: &Directive) -> bool {
     let option = line.command.get_arguments().find(|option| option.get_long() == Some(wish.option.as_str()));
     let is_over = |one: &ParsedOption| option.is_some_and(|option| overrides(&line.command, one.option, option));
     let supersedes = |one: &ParsedOption| Directive::from(one).supersedes(&wish.option);
-    !ADDED.contains(&wish.option.as_str()) && said.iter().any(|one| is_over(one) || supersedes(one))
+    !ADDED.contains(&wish.option.as_str()) && explicit.iter().any(|one| is_over(one) || supersedes(one))
 }
 
-/// What counts of several files, the last of which go first, in the order of a command line.
+/// Merges directives into command-line order. Later files take precedence.
 pub fn merged(files: Vec<Vec<Directive>>) -> Vec<Directive> {
     let definitions = definitions();
     let option = |name: &str| definitions.get_arguments().find(|option| option.get_long() == Some(name));
@@ -253,7 +257,9 @@ pub fn merged(files: Vec<Vec<Directive>>) -> Vec<Directive> {
             let is_repeated = REPEATED.contains(&wish.option.as_str());
             let is_again = |other: &Directive| other.option == wish.option && !is_repeated;
             let goes_before = |other: &Directive| match (option(&other.option), option(&wish.option)) {
-                (Some(said), Some(option)) => overrides(&definitions, said, option) || other.supersedes(&wish.option),
+                (Some(stronger), Some(option)) => {
+                    overrides(&definitions, stronger, option) || other.supersedes(&wish.option)
+                }
                 _ => false,
             };
             if is_added || !counting.iter().any(is_again) && !before.iter().any(goes_before) {
@@ -319,8 +325,8 @@ mod tests {
             ("#SBATCH -H 5", "line 2, column 12: unexpected argument \"5\""),
             ("#SBATCH -J 'a", "line 2, column 12: this quote is not closed"),
         ] {
-            let told = words(lines).expect_err(lines);
-            assert!(told.contains(wanted), "{lines}: {told}");
+            let error = words(lines).expect_err(lines);
+            assert!(error.contains(wanted), "{lines}: {error}");
         }
     }
 }

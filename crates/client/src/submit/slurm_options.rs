@@ -89,7 +89,7 @@ const QUIET: [(&str, &str); 29] = [
     ("--no-container-remap-root", ""),
     ("--no-container-entrypoint", ""),
 ];
-/// Options that ask for what there is not, and what comes closest.
+/// Unsupported options, with the closest alternative.
 const LACKING: [(&str, &str, &str); 11] = [
     ("--partition", "-p", "only sbatch supports partitions; select nodes with --gpu-type, --constraint or --nodelist"),
     ("--exclusive", "", "request all of a node's GPUs instead, as with --gpus-per-node 8"),
@@ -108,7 +108,7 @@ const SHARES: [&str; 2] = ["mps", "tmpdisk"];
 const NO_SHARES: &str = "MPS and disk space cannot be reserved; --gres=shard:N requests part of a GPU";
 const SHARD: &str = "--gres=shard";
 const UNKNOWN: &str = "Ares has no equivalent";
-/// Options behind which no value stands.
+/// Options without a value.
 const FLAGS: [&str; 16] = [
     "--hold",
     "--requeue",
@@ -127,7 +127,7 @@ const FLAGS: [&str; 16] = [
     "--get-user-env",
     "--test-only",
 ];
-/// Options of which the second counts if a script has both, since Slurm would make one request of them.
+/// Pairs in which the second option wins if a script has both, since Slurm would merge them.
 const OUTRANKED: [(&str, &str); 6] = [
     ("--gpus-per-task", "--gpus-per-node"),
     ("--gpus-per-task", "--gpus"),
@@ -145,12 +145,12 @@ pub struct SlurmOption {
     pub at: Range<usize>,
 }
 
-/// What becomes of an option.
+/// The translation of a Slurm option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Translation {
-    /// These options of Ares ask for the same.
+    /// The equivalent Ares options.
     Same(Vec<String>),
-    /// The job would be another one without it. What comes closest.
+    /// Unsupported and unsafe to ignore; holds the closest alternative.
     Lacking(&'static str),
 }
 
@@ -168,17 +168,17 @@ struct RequestContext {
 }
 
 impl RequestContext {
-    /// `said`: options of Ares that go before the script's, without dashes.
-    fn of(options: &[SlurmOption], said: &[String]) -> Self {
+    /// `explicit`: Ares options that override the script's, without dashes.
+    fn of(options: &[SlurmOption], explicit: &[String]) -> Self {
         let value = |name: &str| options.iter().find(|option| option.name == name).map(|option| option.value.as_str());
         let number =
             |name: &str| value(name).and_then(|value| least(value).parse::<u32>().ok()).filter(|value| *value > 0);
-        let is_said = |name: &str| said.iter().any(|option| option == name);
+        let is_explicit = |name: &str| explicit.iter().any(|option| option == name);
         let nodes = number("--nodes").unwrap_or(1);
         let tasks = number("--ntasks-per-node").unwrap_or_else(|| number("--ntasks").unwrap_or(nodes).div_ceil(nodes));
         let gpus = |name: &str| value(name).map(|value| gpus(value).1);
         Self {
-            names_nodes: value("--nodes").is_some() || is_said("nodes"),
+            names_nodes: value("--nodes").is_some() || is_explicit("nodes"),
             nodes,
             tasks,
             gpus: gpus("--gpus-per-node")
@@ -187,7 +187,7 @@ impl RequestContext {
                 .unwrap_or(0),
             cpus: number("--cpus-per-task"),
             cpus_of_gpu: number("--cpus-per-gpu"),
-            ranks: if is_said("ranks-per-node") { tasks } else { 1 },
+            ranks: if is_explicit("ranks-per-node") { tasks } else { 1 },
         }
     }
 }
@@ -222,15 +222,15 @@ fn long(name: &str) -> String {
     known.unwrap_or(if name == "--tasks-per-node" { "--ntasks-per-node" } else { name }).to_owned()
 }
 
-/// What becomes of a script's options. `said`: options of Ares that go before them, without dashes.
-pub fn translated(options: Vec<SlurmOption>, said: &[String]) -> Vec<(SlurmOption, Translation)> {
+/// Translates a script's options. `explicit`: Ares options that override them, without dashes.
+pub fn translated(options: Vec<SlurmOption>, explicit: &[String]) -> Vec<(SlurmOption, Translation)> {
     let options = effective(options);
-    let asked = RequestContext::of(&options, said);
+    let context = RequestContext::of(&options, explicit);
     let has_shards = options.iter().any(|option| option.name == SHARD);
     let fate = |theirs: &SlurmOption| {
         let name = theirs.name.as_str();
         if name == SHARD {
-            return translate_shards(&theirs.value, &asked).map_or_else(Translation::Lacking, Translation::Same);
+            return translate_shards(&theirs.value, &context).map_or_else(Translation::Lacking, Translation::Same);
         }
         if name == "--nodes" && has_shards {
             return Translation::Same(Vec::new());
@@ -247,7 +247,7 @@ pub fn translated(options: Vec<SlurmOption>, said: &[String]) -> Vec<(SlurmOptio
             return Translation::Lacking("only sbatch expands brackets; write (a|b)&c as a&c|b&c");
         }
         match SAME.iter().find(|(long, ..)| *long == name) {
-            Some((.., ours)) => Translation::Same(translate(name, ours, &theirs.value, &asked)),
+            Some((.., ours)) => Translation::Same(translate(name, ours, &theirs.value, &context)),
             None if QUIET.iter().any(|(long, _)| *long == name) => Translation::Same(Vec::new()),
             None => Translation::Lacking(
                 LACKING.iter().find(|(long, ..)| *long == name).map_or(UNKNOWN, |(.., near)| *near),
@@ -261,7 +261,7 @@ pub fn translated(options: Vec<SlurmOption>, said: &[String]) -> Vec<(SlurmOptio
     options.into_iter().map(with_fate).collect()
 }
 
-/// A text with the options of Slurm in place of their counterparts.
+/// Replaces the Ares option names in a message with Slurm's.
 pub fn in_their_words(text: &str) -> String {
     let word = |word: &str| {
         let option = word.trim_end_matches([':', ',', ';', '.']);
@@ -281,7 +281,7 @@ pub fn tasks(options: &[SlurmOption]) -> u32 {
     RequestContext::of(options, &[]).tasks
 }
 
-/// The options of a script that count in Slurm: of equal ones the last. `--gres` becomes an option for each resource.
+/// The options that take effect in Slurm, where the last duplicate wins. `--gres` is split by resource.
 fn effective(options: Vec<SlurmOption>) -> Vec<SlurmOption> {
     let resources = |theirs: SlurmOption| -> Vec<SlurmOption> {
         let resource = |one: &str| {
@@ -310,37 +310,41 @@ fn effective(options: Vec<SlurmOption>) -> Vec<SlurmOption> {
 
 /// Translates one option. Slurm counts some resources for the whole job; Ares counts them per machine if the job names
 /// machines, and cores and memory per process.
-fn translate(theirs: &str, ours: &str, value: &str, asked: &RequestContext) -> Vec<String> {
+fn translate(theirs: &str, ours: &str, value: &str, context: &RequestContext) -> Vec<String> {
     let one = |value: &str| vec![format!("{ours}={value}")];
     let number = || value.parse::<u32>().unwrap_or(1);
-    let cores = |all: u32| vec![format!("--cores={}", (all / asked.ranks).max(1))];
+    let cores = |all: u32| vec![format!("--cores={}", (all / context.ranks).max(1))];
     match theirs {
         "--gpus" | "--gpus-per-node" | "--gpus-per-task" => {
             let (kind, count) = gpus(value);
             let count = match theirs {
-                "--gpus" => count.div_ceil(asked.nodes),
-                "--gpus-per-task" => count.saturating_mul(asked.tasks),
+                "--gpus" => count.div_ceil(context.nodes),
+                "--gpus-per-task" => count.saturating_mul(context.tasks),
                 _ => count,
             };
-            let option = if asked.names_nodes { "--gpus-per-node" } else { "--gpus" };
+            let option = if context.names_nodes { "--gpus-per-node" } else { "--gpus" };
             let kind = kind.map(|kind| format!("--gpu-type={}", kind.to_ascii_lowercase()));
             std::iter::once(format!("{option}={count}")).chain(kind).collect()
         }
         // Beside GPUs a job gets their share of the cores.
         "--ntasks" | "--ntasks-per-node" => {
-            let is_told = asked.cpus.is_some() || asked.gpus > 0 || asked.tasks <= asked.ranks;
-            if is_told { Vec::new() } else { cores(asked.tasks) }
+            let has_cores = context.cpus.is_some() || context.gpus > 0 || context.tasks <= context.ranks;
+            if has_cores { Vec::new() } else { cores(context.tasks) }
         }
-        "--cpus-per-task" => cores(number().saturating_mul(asked.tasks)),
-        "--cpus-per-gpu" => cores(number().saturating_mul(asked.gpus.max(1))),
+        "--cpus-per-task" => cores(number().saturating_mul(context.tasks)),
+        "--cpus-per-gpu" => cores(number().saturating_mul(context.gpus.max(1))),
         // `--mem 0` is Slurm's form for all memory of the machine.
         "--mem" if value == "0" => Vec::new(),
-        "--mem" => one(&times(value, 1, asked.ranks)),
+        "--mem" => one(&times(value, 1, context.ranks)),
         "--mem-per-cpu" => {
-            let by_gpus = asked.cpus_of_gpu.map(|each| each.saturating_mul(asked.gpus.max(1)));
-            one(&times(value, by_gpus.unwrap_or(asked.cpus.unwrap_or(1).saturating_mul(asked.tasks)), asked.ranks))
+            let by_gpus = context.cpus_of_gpu.map(|each| each.saturating_mul(context.gpus.max(1)));
+            one(&times(
+                value,
+                by_gpus.unwrap_or(context.cpus.unwrap_or(1).saturating_mul(context.tasks)),
+                context.ranks,
+            ))
         }
-        "--mem-per-gpu" => one(&times(value, asked.gpus.max(1), asked.ranks)),
+        "--mem-per-gpu" => one(&times(value, context.gpus.max(1), context.ranks)),
         "--export" => exported(value),
         // Slurm's forms for no limit.
         "--time" if NO_LIMIT.contains(&value.to_ascii_uppercase().as_str()) => Vec::new(),
@@ -371,16 +375,16 @@ fn translate(theirs: &str, ours: &str, value: &str, asked: &RequestContext) -> V
 }
 
 /// `2` or `a100:2` shards as a share of one GPU.
-fn translate_shards(value: &str, asked: &RequestContext) -> Result<Vec<String>, &'static str> {
+fn translate_shards(value: &str, context: &RequestContext) -> Result<Vec<String>, &'static str> {
     let per_gpu = SiteSettings::shards_per_gpu().ok_or("the site's slurm.toml cannot be read")?;
     let (kind, count) = gpus(value);
-    if asked.gpus > 0 {
+    if context.gpus > 0 {
         return Err("request either shards or whole GPUs");
     }
     if count == 0 || kind != Some(value) && value.rsplit(':').next() != Some(&count.to_string()) {
         return Err("the number of shards must be a positive integer");
     }
-    if asked.nodes > 1 || count > per_gpu {
+    if context.nodes > 1 || count > per_gpu {
         return Err("a job's shards must fit on one GPU; see shards-per-gpu in slurm.toml");
     }
     let share = format!("--gpus={}", format_gpus((count * MILLI_PER_GPU / per_gpu).into()));
@@ -432,7 +436,7 @@ pub fn exported(value: &str) -> Vec<String> {
     named.into_iter().chain(set.into_iter().map(|word| format!("--env={word}"))).collect()
 }
 
-/// Time limits that are none.
+/// Spellings of "no time limit".
 pub const NO_LIMIT: [&str; 4] = ["0", "-1", "UNLIMITED", "INFINITE"];
 
 #[cfg(test)]
@@ -442,14 +446,14 @@ mod tests {
     use super::*;
 
     /// The options of Ares for those of a line, and in brackets what can't be had.
-    fn said(line: &str, said: &[&str]) -> String {
+    fn translate_line(line: &str, explicit: &[&str]) -> String {
         let options = options(words(line).expect("whole quotes")).expect("options alone");
-        let said: Vec<String> = said.iter().map(|name| (*name).to_owned()).collect();
+        let explicit: Vec<String> = explicit.iter().map(|name| (*name).to_owned()).collect();
         let fate = |(theirs, fate): (SlurmOption, Translation)| match fate {
             Translation::Same(ours) => ours,
             Translation::Lacking(_) => vec![format!("[{}]", theirs.name)],
         };
-        translated(options, &said).into_iter().flat_map(fate).collect::<Vec<_>>().join(" ")
+        translated(options, &explicit).into_iter().flat_map(fate).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
@@ -494,20 +498,20 @@ mod tests {
                 "[--container-remap-root]",
             ),
         ] {
-            assert_eq!(said(line, &[]), wanted, "{line}");
+            assert_eq!(translate_line(line, &[]), wanted, "{line}");
         }
     }
 
     #[test]
     fn a_refusal_names_the_options_that_were_typed() {
-        let told = "--time-limit \"x\" is not a valid duration: correct --tenant, --mem";
-        assert_eq!(in_their_words(told), "--time \"x\" is not a valid duration: correct --account, --mem");
+        let message = "--time-limit \"x\" is not a valid duration: correct --tenant, --mem";
+        assert_eq!(in_their_words(message), "--time \"x\" is not a valid duration: correct --account, --mem");
     }
 
     #[test]
     fn options_of_the_command_line_are_heeded() {
-        assert_eq!(said("--gres=gpu:4", &["nodes"]), "--gpus-per-node=4");
-        assert_eq!(said("-n 4 -c 2 --mem=64G", &["ranks-per-node"]), "--cores=2 --mem=16GiB");
+        assert_eq!(translate_line("--gres=gpu:4", &["nodes"]), "--gpus-per-node=4");
+        assert_eq!(translate_line("-n 4 -c 2 --mem=64G", &["ranks-per-node"]), "--cores=2 --mem=16GiB");
         let stray = options(words("--hold x").expect("whole quotes")).expect_err("a stray word");
         assert_eq!((stray.text.as_str(), stray.at), ("x", 7..8));
     }

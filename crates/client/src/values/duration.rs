@@ -12,8 +12,8 @@ pub fn duration_ms(option: &str, text: &str) -> Result<u64, Failure> {
     }
 }
 
-/// The same without plain numbers, for the limit of a job that is there already: users of Slurm mean minutes, and a limit of
-/// so many seconds would end its work.
+/// Like [`duration_ms`], but requires a unit. For an existing job's limit, Slurm users mean minutes, and reading
+/// seconds would end the job.
 pub fn with_unit_ms(option: &str, text: &str) -> Result<u64, Failure> {
     let ms = duration_ms(option, text)?;
     if text.trim().parse::<f64>().is_ok() {
@@ -60,7 +60,7 @@ fn behind_days(text: &str) -> Option<SignedDuration> {
     of_slurm(text).filter(|_| text.contains('-'))?.parse().ok()
 }
 
-/// The same for an option that may be left out: 0 then.
+/// Like [`duration_ms`], with 0 for an omitted option.
 pub fn optional_ms(option: &str, text: &str) -> Result<u64, Failure> {
     if text.is_empty() { Ok(0) } else { duration_ms(option, text) }
 }
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_of_slurm_is_said_in_units() {
+    fn a_slurm_limit_is_converted_to_units() {
         for (theirs, ours) in [("90", "90m"), ("30:00", "30m"), ("1-12", "36h"), ("0-00:05", "5m")] {
             assert_eq!(of_slurm(theirs).as_deref(), Some(ours), "{theirs}");
         }

@@ -17,7 +17,7 @@ pub fn unix_ms(option: &str, text: &str) -> Result<i64, Failure> {
     at(option, text, Timestamp::now(), Side::Ahead, here)
 }
 
-/// On which side of now a time is looked for.
+/// Whether an ambiguous time is in the past or the future.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
     Ahead,
@@ -106,7 +106,7 @@ fn clock(text: &str, now: Timestamp, side: Side, zone: &TimeZone) -> Option<Time
     zone.to_timestamp(at).ok()
 }
 
-/// A past time: so long ago, a date, or the last time that a clock showed this.
+/// A past time: a duration ago, a date, or the last occurrence of a time of day.
 pub fn since_ms(text: &str, now: i64) -> Result<i64, Failure> {
     since(text, now, here)
 }
@@ -142,8 +142,8 @@ mod tests {
     #[test]
     fn a_day_is_named_by_a_word() {
         const DAY_MS: i64 = 86_400_000;
-        let told = |text: &str| since(text, 10 * DAY_MS + 5_000, || Ok(TimeZone::UTC)).ok();
-        assert_eq!(["yesterday", "today", "tomorrow"].map(told), [Some(9 * DAY_MS), Some(10 * DAY_MS), None]);
+        let parse = |text: &str| since(text, 10 * DAY_MS + 5_000, || Ok(TimeZone::UTC)).ok();
+        assert_eq!(["yesterday", "today", "tomorrow"].map(parse), [Some(9 * DAY_MS), Some(10 * DAY_MS), None]);
     }
 
     #[test]

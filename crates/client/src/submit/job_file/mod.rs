@@ -33,7 +33,7 @@ pub struct ExpandedArgs {
     pub context: FileContext,
     /// What the user should know about the lines of a script.
     pub remarks: Vec<String>,
-    /// What each file says.
+    /// Each file's directives.
     files: Vec<(Source, Vec<Directive>)>,
 }
 
@@ -49,20 +49,20 @@ pub fn expand_args(typed: Vec<OsString>) -> Result<ExpandedArgs, Failure> {
 
 /// `None`: no file adds anything.
 fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Failure> {
-    let said = line.parsed_options(words);
+    let explicit = line.parsed_options(words);
     let values = |name: &str| {
-        let named = said.iter().filter(|one| one.name() == name).filter_map(|one| one.value.clone());
+        let named = explicit.iter().filter(|one| one.name() == name).filter_map(|one| one.value.clone());
         named.collect::<Vec<_>>()
     };
     let file = values("file").last().map(|path| JobFile::read(path)).transpose()?;
-    let names: Vec<String> = said.iter().map(|one| one.name().to_owned()).collect();
+    let names: Vec<String> = explicit.iter().map(|one| one.name().to_owned()).collect();
     let has = |wanted: &str| names.iter().any(|name| name == wanted);
     let is_dev = words[line.verb] == "dev";
     let is_daemon = is_dev && file.is_none() && line.next == words.len();
     let mut warnings = Vec::new();
     let mut project = if has("no-project") || has("help") || is_daemon { None } else { project::find(&mut warnings)? };
     let mut options = words[line.verb + 1..line.next].to_vec();
-    for upload in said.iter().filter(|one| one.name() == "upload" && !has("help")) {
+    for upload in explicit.iter().filter(|one| one.name() == "upload" && !has("help")) {
         if upload.value.is_some() {
             check_upload_value(words, line.verb + 1 + upload.at)?;
         } else if let Some(dir) = project.as_ref().and_then(project::upload_dir) {
@@ -111,7 +111,7 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
     let wishes = merged(files.iter().map(|(_, wishes)| wishes.clone()).collect());
     let title =
         command.title.filter(|_| !names.iter().chain(wishes.iter().map(|wish| &wish.option)).any(|it| it == "name"));
-    let counting = wishes.iter().filter(|wish| !goes_before(line, &said, wish)).flat_map(|wish| &wish.words);
+    let counting = wishes.iter().filter(|wish| !goes_before(line, &explicit, wish)).flat_map(|wish| &wish.words);
     let requests_gpus = counting.clone().any(|word| word.starts_with("--gpus") || word.starts_with("--gpu-mem"))
         || has("gpus")
         || has("gpus-per-node")
@@ -148,7 +148,7 @@ fn check_upload_value(words: &[String], at: usize) -> Result<(), Failure> {
         .advise(format!("if it starts the command, write: ares {prefix} -- {command}")))
 }
 
-/// Judges an option by itself, so that its refusal can name the place.
+/// Validates one directive alone, so that an error can name its location.
 fn judge(source: &Source, wish: &Directive) -> Result<(), Failure> {
     let required = ["max-price", "data", "return-after"].contains(&wish.option.as_str()).then_some("--anywhere");
     let words = wish.words.iter().map(String::as_str).chain(required).chain(["--", "true"]);
@@ -232,16 +232,16 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_script_is_told_with_the_same_command() {
+    fn advice_for_a_non_script_keeps_the_subcommand() {
         for verb in ["submit", "run"] {
-            let told =
+            let message =
                 line(&[("a.py", "print()\n")], &format!("{verb} --gpus 2 HERE/a.py x")).expect_err("no first line");
-            assert!(told.contains(&format!("or: ares {verb} --gpus 2 -- python3 HERE/a.py x")), "{told}");
+            assert!(message.contains(&format!("or: ares {verb} --gpus 2 -- python3 HERE/a.py x")), "{message}");
         }
     }
 
     #[test]
-    fn a_job_file_says_what_no_option_says() {
+    fn a_job_file_supplies_missing_options() {
         let file = "# mine\ngpus = 4\ntime_limit = \"1h\"\nretry-multiplier = 1.5\nretry_on = [1, 75]\nhold = true\n\
                     command = [\"python3\", \"a b.py\"]\n[env]\nLR = 0.1\nNAME = \"a b\"\n";
         let options = "--retry-multiplier=1.5 --retry-on=1 --retry-on=75 --hold --env=LR=0.1 --env=NAME=a b";
@@ -255,12 +255,12 @@ mod tests {
             ("job.toml", "gpus = 4\nname = \"n\"\nscript = [\"HERE/a.sh\", \"x\"]"),
             ("a.sh", "#!/bin/sh\n#ARES --gpus 1\n"),
         ];
-        let told = line(&files, "submit --file HERE/job.toml").expect_err("the path is none");
-        assert!(told.contains("there is no HERE/a.sh"), "{told}");
+        let message = line(&files, "submit --file HERE/job.toml").expect_err("the path is none");
+        assert!(message.contains("there is no HERE/a.sh"), "{message}");
     }
 
     #[test]
-    fn mistakes_are_told_with_their_place() {
+    fn errors_name_their_location() {
         for (name, text, wanted) in [
             (
                 "a.sh",
@@ -277,8 +277,8 @@ mod tests {
             ("a.toml", "time-limit = \"soon\"\n", "line 1, column 1: --time-limit \"soon\" is not a valid duration"),
         ] {
             let typed = if name == "a.sh" { "submit HERE/a.sh" } else { "submit --file HERE/a.toml -- true" };
-            let told = line(&[(name, text)], typed).expect_err(text);
-            assert!(told.contains(wanted), "{text}: {told}");
+            let message = line(&[(name, text)], typed).expect_err(text);
+            assert!(message.contains(wanted), "{text}: {message}");
         }
     }
 }
