@@ -33,7 +33,7 @@ impl Context {
     /// The id of the change that the request asks for.
     pub(crate) fn request_id(&self) -> Result<Bytes, Problem> {
         let Some(named) = self.headers.get("idempotency-key") else { return Ok(client::request_id()) };
-        // The standard to come writes it in quotes.
+        // The draft standard puts the key in quotes.
         let text = String::from_utf8_lossy(named.as_bytes()).trim_matches('"').to_owned();
         if text.is_empty() || text.len() > NAME_BYTES {
             return Err(Problem::invalid_field("Idempotency-Key", format!("{} bytes; 1 to {NAME_BYTES}", text.len())));

@@ -1,5 +1,5 @@
-//! Keeps pages of other sites out. A browser reaches replicas that its user reaches, and on a replica's own machine it calls
-//! with the user's account: a page must not be able to borrow that.
+//! Blocks cross-site requests. A browser reaches the same replicas as its user, and on a replica's host it calls with
+//! the user's account. Other sites' pages must not borrow that access.
 
 use std::net::IpAddr;
 
@@ -56,8 +56,8 @@ fn is_probe(parts: &Parts) -> bool {
     ["/livez", "/readyz"].contains(&parts.uri.path()) && !is_grpc(&parts.headers) && !parts.headers.contains_key(ORIGIN)
 }
 
-/// Refuses a request that another site's page may have sent. An attacker's own name may lead to a replica, but no name is
-/// needed: so the request must be for an address, or for a name of this replica.
+/// Refuses possible cross-site requests. An attacker's DNS name can resolve to a replica, so the request must target an
+/// IP address or one of the replica's own names.
 pub(crate) fn check_site(host: &dyn Host, site: &Site, parts: &Parts) -> Result<(), Status> {
     let target = target(parts);
     let (name, names) = (host_of(target), names(host));
@@ -83,8 +83,8 @@ pub(crate) fn check_site(host: &dyn Host, site: &Site, parts: &Parts) -> Result<
 
 /// The host and port that a request is for.
 fn target(parts: &Parts) -> &str {
-    let said = || parts.headers.get(HOST)?.to_str().ok();
-    parts.uri.authority().map(|authority| authority.as_str()).or_else(said).unwrap_or_default()
+    let header_value = || parts.headers.get(HOST)?.to_str().ok();
+    parts.uri.authority().map(|authority| authority.as_str()).or_else(header_value).unwrap_or_default()
 }
 
 /// Whether the request came over TLS, which a proxy on this machine may have terminated.
@@ -104,8 +104,8 @@ pub(crate) fn base_url(parts: &Parts) -> String {
     format!("{}://{}", if is_encrypted(parts) { "https" } else { "http" }, target(parts))
 }
 
-/// Refuses changes from other machines in an open cluster, which believes each caller: many programs can be brought to send
-/// an HTTP request, and few to speak gRPC.
+/// Refuses remote changes in an open cluster, which trusts every caller: many programs can be tricked into sending
+/// HTTP, but few into sending gRPC.
 pub(crate) fn check_change(host: &dyn Host, parts: &Parts) -> Result<(), Problem> {
     if [Method::GET, Method::HEAD].contains(&parts.method) || may_change(host, parts) {
         return Ok(());

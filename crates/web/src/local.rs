@@ -1,5 +1,5 @@
-//! The pages on the user's own machine, for `ares open`. They are made here, of calls to the cluster with the user's login.
-//! So the browser meets neither the cluster's CA nor the user's token.
+//! The local dashboard of `ares open`. Pages are rendered here from calls with the user's login, so the browser needs
+//! neither the cluster's CA nor the user's token.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -46,10 +46,10 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 pub struct LocalDashboard {
     at: SocketAddr,
     user: String,
-    /// Stands in the link, and holds once: the browser's history and command line keep it.
+    /// The link's secret. It is single-use, since the browser's history and command line retain it.
     code: Secret,
     is_used: AtomicBool,
-    /// Stands in the cookie.
+    /// The cookie's secret.
     session: Secret,
     /// The page that the link leads to.
     first: String,
@@ -63,7 +63,7 @@ pub struct LocalDashboard {
 #[derive(Default)]
 struct Agents {
     addresses: BTreeMap<String, String>,
-    asked: Option<Instant>,
+    fetched_at: Option<Instant>,
 }
 
 impl LocalDashboard {
@@ -83,7 +83,7 @@ impl LocalDashboard {
         })
     }
 
-    /// Lets one browser in.
+    /// The single-use login link.
     pub fn link(&self) -> String {
         format!("http://{}{}", self.at, address(LOGIN_PATH, [("code", self.code.expose())]))
     }
@@ -117,7 +117,7 @@ impl LocalDashboard {
         if parts.uri.path() == LOGIN_PATH {
             return layout::see_other(&self.first).map(Body::new);
         }
-        // The user's login alone counts.
+        // Drop the browser's credentials: only the user's login applies.
         for shown in [COOKIE.as_str(), AUTHORIZATION.as_str(), proto::client::USER] {
             parts.headers.remove(shown);
         }
@@ -164,19 +164,19 @@ impl LocalDashboard {
 
     /// Output comes from the agents themselves, as for `ares logs`.
     async fn find_agents(&self) {
-        if locked(&self.agents).asked.is_some_and(|asked| asked.elapsed() < AGENT_ADDRESS_TTL) {
+        if locked(&self.agents).fetched_at.is_some_and(|fetched_at| fetched_at.elapsed() < AGENT_ADDRESS_TTL) {
             return;
         }
         let request = v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), ..Default::default() };
-        // The route's own calls tell of a cluster that does not answer.
+        // The route's own calls report an unreachable cluster.
         let Ok(reply) = self.client.list_nodes(request).await else { return };
         let addresses = reply.nodes.into_iter().map(|node| (node.name, node.address)).collect();
-        *locked(&self.agents) = Agents { addresses, asked: Some(Instant::now()) };
+        *locked(&self.agents) = Agents { addresses, fetched_at: Some(Instant::now()) };
     }
 
-    /// Makes a call at one replica, for as long as that one answers.
+    /// Forwards a call, reusing one replica while it responds.
     async fn pass_on(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
-        // Taken, so that a call which is given up leaves none behind. Meanwhile other calls find their own.
+        // Take the transport, so that an abandoned call does not leave it cached. Concurrent calls find their own.
         let known = locked(&self.transport).take();
         let transport = match known {
             Some(transport) => transport,
@@ -190,7 +190,7 @@ impl LocalDashboard {
         Ok(answer.map(Body::new))
     }
 
-    /// A replica that knows the user. The client renews a pass that has ended.
+    /// Finds a replica that authenticates the user. The client renews an expired pass.
     async fn find(&self) -> Result<Transport, Status> {
         let ask = |transport: Transport| async move {
             let request = v1::ListPrioritiesRequest { read: v1::ReadMode::Stale.into() };

@@ -30,9 +30,9 @@ pub(crate) struct Problem {
     pub(crate) detail: String,
     pub(crate) fields: Vec<FieldError>,
     pub(crate) retry_after: Option<Duration>,
-    /// The methods that the path has, if it lacks this one. In a box, since each result has the size of a problem.
+    /// The `Allow` header of a 405. Boxed to keep every `Result` small.
     pub(crate) allow: Option<Box<HeaderValue>>,
-    /// In place of the advice of its reason.
+    /// Overrides the reason's default advice.
     pub(crate) advice: Option<&'static str>,
 }
 
@@ -63,7 +63,7 @@ impl Problem {
         Self::not_found(format!("there is no {path}")).with_advice("/docs lists the endpoints")
     }
 
-    /// A field names what is not there.
+    /// A field refers to something that does not exist.
     pub(crate) fn missing(field: &str, what: impl Into<String>) -> Self {
         let reason = reason::NOT_FOUND.name.to_owned();
         Self { status: StatusCode::NOT_FOUND, reason, ..Self::invalid_field(field, what) }
@@ -74,7 +74,7 @@ impl Problem {
         Self { advice: Some(advice), ..self }
     }
 
-    /// With the fields of this body of which the cluster's text speaks: `weight is 0, must be 1 to 1000000; ...`.
+    /// Adds the body's fields that the cluster's message names, as in `weight is 0, must be 1 to 1000000; ...`.
     pub(crate) fn with_fields_of(mut self, body: &Value) -> Self {
         if self.fields.is_empty() {
             let clauses = self.detail.split("; ").filter_map(|clause| clause.split_once(' '));

@@ -27,7 +27,7 @@ use trust::PeerInfo;
 
 use crate::problem::Problem;
 
-/// The replica's services, with all that stands in front of them.
+/// The replica's gRPC services, including their middleware.
 pub(crate) type GrpcService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
 type AnyResponse = Box<dyn std::any::Any + Send>;
@@ -52,10 +52,10 @@ pub(crate) use call;
 #[derive(Clone)]
 pub(crate) struct RpcClient {
     services: GrpcService,
-    /// What proves the caller, and whom it says to be.
+    /// The connection's peer, which identifies the caller together with the headers.
     met: Option<PeerInfo>,
     headers: HeaderMap,
-    /// The leader is to answer reads, too.
+    /// Whether reads are forwarded to the leader too.
     forwards_reads: bool,
 }
 
@@ -123,7 +123,7 @@ impl RpcClient {
         Ok(())
     }
 
-    /// The answer to a call that changes nothing. It is repeated while no leader answers.
+    /// Makes a read-only call, retrying while no leader responds.
     pub(crate) async fn read<T, F, Fut>(&self, call: F) -> Result<T, Problem>
     where
         T: Send + 'static,
@@ -133,7 +133,7 @@ impl RpcClient {
         self.retry(call).await.map_err(|(status, _)| status.into())
     }
 
-    /// The same for a change. Its request id makes sure that it takes effect once.
+    /// Like [`Self::read`], for a change. Its request ID makes retries idempotent.
     pub(crate) async fn change<T, F, Fut>(&self, call: F) -> Result<T, Problem>
     where
         T: Send + 'static,
@@ -199,7 +199,7 @@ impl RpcClient {
     }
 }
 
-/// The replicas answered, and named no leader that answers.
+/// The error when replicas respond but no leader does.
 fn without_leader(status: Status) -> Status {
     let failure = Failure::from(status.clone());
     match failure.reason == reason::NOT_LEADER.name {

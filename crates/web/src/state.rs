@@ -34,7 +34,7 @@ pub trait Host: Send + Sync + 'static {
     /// A connection to the agent of this machine, made when it is first used; `None` if there is no such machine.
     fn agent(&self, node: &str) -> Option<Transport>;
 
-    /// The proven name of a caller; `None` in an open cluster, and for strangers.
+    /// The authenticated user; `None` in an open cluster or without valid credentials.
     fn name_of(&self, met: Option<&PeerInfo>, headers: &HeaderMap) -> Option<String>;
 
     /// Counts a request against its caller's limits; `None` if there are none.

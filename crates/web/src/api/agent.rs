@@ -1,5 +1,5 @@
-//! Finds the agent that has what an attempt printed and left. The replica calls it with the caller's permit, so the rules
-//! are those of `ares logs`.
+//! Finds the agent with an attempt's output and files. The replica uses the caller's permit, so access is as for
+//! `ares logs`.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::state::Host;
 const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between two tries to reach a replica or an agent.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// How often a job is asked for while its stream ends without it.
+/// Attempts to watch a job whose stream ends before its first message.
 const MAX_WATCH_ATTEMPTS: usize = 8;
 
 /// The header that names the attempt of an answer.
@@ -28,7 +28,7 @@ pub(crate) struct RankAgent {
     pub(crate) attempt: u32,
     pub(crate) token: u64,
     pub(crate) node: String,
-    /// Its name, or what stands for the address of a partner's machine.
+    /// The node's name, or the placeholder address of a partner's node.
     agent: String,
     /// The attempt is not over.
     pub(crate) is_live: bool,
@@ -78,7 +78,7 @@ pub(crate) fn not_started(job: &v1::Job) -> Problem {
 }
 
 impl RankAgent {
-    /// Of the named attempt, or else of the newest.
+    /// Finds the rank's agent in `attempt`, by default the newest.
     pub(crate) fn find(job: &v1::Job, attempt: Option<u32>, rank: u32) -> Result<Self, Problem> {
         let kept = attempts(job);
         let (Some(first), Some(last)) = (kept.first(), kept.last()) else { return Err(not_started(job)) };
@@ -107,7 +107,7 @@ impl RankAgent {
     }
 
     pub(crate) fn agent(&self, host: &dyn Host) -> Result<Transport, Problem> {
-        // Without a permit an agent on this machine would go by the account of the replica.
+        // Without a permit, a local agent would authorize the call by the replica's account.
         if host.is_secure() && self.permit.is_none() {
             let what = "this replica cannot issue a permit for the job's nodes yet: try another replica";
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::STOPPING, what));
@@ -117,7 +117,7 @@ impl RankAgent {
         host.agent(&self.agent).ok_or_else(unknown)
     }
 
-    /// What the agent answers. One whose disk hangs takes a call, and then says nothing.
+    /// Adds a timeout: an agent with a hung disk accepts calls and never responds.
     pub(crate) async fn call<T>(&self, response: impl Future<Output = Result<T, Status>>) -> Result<T, Problem> {
         let response = tokio::time::timeout(AGENT_TIMEOUT, response).await;
         let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")));

@@ -59,7 +59,7 @@ pub(super) async fn watch(
             .ok_or_else(|| Problem::invalid_field("Last-Event-ID", format!("{last:?}; expected an event ID")))?,
         None => match from {
             Some(from) => from.saturating_sub(1),
-            // Told at once: a reader that is cut off before the first change knows where to go on.
+            // Send the revision at once, so that a client can resume even before the first change.
             None => newest(&cx.rpc).await?,
         },
     };
@@ -79,7 +79,7 @@ async fn newest(rpc: &RpcClient) -> Result<u64, Problem> {
     Ok(rpc.read(call).await?.revision)
 }
 
-/// `jobs`: the keys of these alone are told. `permit` is free once the reader is gone.
+/// `jobs` limits events to these jobs' keys. `permit` is released when the client disconnects.
 fn messages(
     first: String,
     changes: Streaming<v1::WatchReply>,
@@ -93,7 +93,7 @@ fn messages(
     stream::once(ready(first)).chain(later).map(|text| Ok(Bytes::from(text)))
 }
 
-/// `None`: the stream has ended. The reader comes back, here or at another replica, and is told what is wrong.
+/// `None` when the stream ends. The client gets any error when it reconnects, to any replica.
 async fn next(changes: &mut Streaming<v1::WatchReply>, jobs: Option<&[v1::IdRange]>) -> Option<String> {
     let (until, mut quiet) = (tokio::time::Instant::now() + sse::KEEP_ALIVE_INTERVAL, ":\n\n".to_owned());
     while let Ok(reply) = tokio::time::timeout_at(until, changes.message()).await {
@@ -108,7 +108,7 @@ async fn next(changes: &mut Streaming<v1::WatchReply>, jobs: Option<&[v1::IdRang
     Some(quiet)
 }
 
-/// All changes of one revision. Without any the id alone tells how far the stream has come.
+/// One event for a revision's changes. Without changes it has only the ID, to report progress.
 fn message(reply: &v1::WatchReply) -> String {
     let id = reply.revision;
     if reply.events.is_empty() {

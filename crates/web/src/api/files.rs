@@ -144,7 +144,7 @@ pub(super) async fn fetch(cx: Context, Params(params): Params<FileParams>) -> Re
     let mut response = response::streamed("application/octet-stream", data);
     let headers = response.headers_mut();
     headers.insert(CONTENT_LENGTH, file.size.into());
-    // A page that a job wrote must not run as one of the replica's.
+    // HTML that a job wrote must not run in the replica's origin.
     headers.insert(CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
     headers.insert(ATTEMPT_HEADER, attempt.into());
     Ok(response)

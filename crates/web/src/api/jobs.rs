@@ -20,9 +20,9 @@ use crate::rpc::{RpcClient, call};
 
 /// The states of jobs that have ended.
 pub(crate) const OUTCOMES: [&str; 5] = ["SUCCEEDED", "FAILED", "CANCELLED", "TIMED_OUT", "SKIPPED"];
-/// How long a list goes on to further pages while none of their jobs is chosen.
+/// How long a listing scans further pages without a match.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The first page of a list by falling ids.
+/// The initial page token for descending ID order.
 const NEWEST_FIRST_PAGE: &str = "newest-first";
 /// Time between two tries to follow a job whose replica lost touch with its group.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -174,7 +174,7 @@ pub(crate) async fn fetch(rpc: &RpcClient, id: u64) -> Result<v1::Job, Problem> 
     rpc.read(|rpc| async move { rpc.jobs().get_job(request).await }).await
 }
 
-/// The job once it has ended, or as it is at that time.
+/// Returns the job when it ends, or its current state at `until`.
 async fn wait_for_end(rpc: &RpcClient, id: u64, until: Instant) -> Result<v1::Job, Problem> {
     let request = v1::WatchJobRequest { job_id: id, output: false };
     while Instant::now() < until {
@@ -243,7 +243,7 @@ async fn submit_request(cx: &Context, job: JobRequest, raw: &RawBody) -> Result<
     job.explicit_options = explicit_options(&|field| raw.json.get(field).is_some());
     let header = |name: &str| cx.headers.get(name).and_then(|value| value.to_str().ok());
     let mut traced = proto::trace::variables(header("traceparent"), header("tracestate"));
-    // Below level 2 a repetition from another span would be another request.
+    // Below level 2, a retry from another trace span would count as a different request.
     if !traced.is_empty() && cx.rpc.status().await?.level < 2 {
         traced.clear();
     }
@@ -251,7 +251,7 @@ async fn submit_request(cx: &Context, job: JobRequest, raw: &RawBody) -> Result<
     Ok(v1::SubmitJobRequest { request_id: cx.request_id()?, job: Some(Box::new(job)), user: cx.user.clone() })
 }
 
-/// What can be done to a job that is there.
+/// An action on an existing job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JobAction {
     Cancel,

@@ -25,7 +25,7 @@ use crate::state::Host;
 use crate::state::StreamPermit;
 use crate::{response, sse};
 
-/// The header that tells where in the output an answer begins.
+/// The response's starting offset in the output.
 const OFFSET_HEADER: &str = "ares-offset";
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -92,7 +92,7 @@ pub(super) async fn read(cx: Context, Params(params): Params<LogParams>) -> Resu
     let (rpc, host, _permit) = (cx.rpc.clone(), cx.state.host.clone(), cx.state.stream_permit()?);
     let mut reader = LogReader { rpc, host, params, attempt, offset, tail_bytes, open: None, is_done: false, _permit };
 
-    // What is wrong with the request is told by the status. A follower gets that at once, whenever the job starts.
+    // Invalid requests get an HTTP error status. A follower gets its status without waiting for the job to start.
     let mut first = None;
     if reader.params.follow {
         let (job, _) = agent::watch_with_permit(&reader.rpc, reader.params.id).await?;
@@ -130,7 +130,7 @@ fn parse_size(text: &str) -> Result<u64, Problem> {
     })
 }
 
-/// The attempt and the offset at which a reader of events goes on.
+/// The attempt and offset from `Last-Event-ID`.
 fn last_seen(cx: &Context) -> Result<Option<(u32, u64)>, Problem> {
     let Some(last) = cx.headers.get(sse::LAST_EVENT_ID).filter(|last| !last.is_empty()) else { return Ok(None) };
     let read = || {
@@ -162,7 +162,7 @@ impl LogReader {
                     }
                     return Ok(Some(Chunk { attempt, offset, data }));
                 }
-                // The permit has ended, or the agent starts again.
+                // The permit has expired, or the agent is restarting.
                 None if is_followed => {
                     self.open = None;
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -173,7 +173,7 @@ impl LogReader {
         Ok(None)
     }
 
-    /// Whether later attempts follow behind this one.
+    /// Whether the stream continues with later attempts.
     fn follows_attempts(&self) -> bool {
         self.params.follow && self.params.attempt.is_none()
     }
@@ -217,7 +217,7 @@ impl LogReader {
         let is_last = job.result.is_some() && kept.last() == Some(&source.attempt);
         match source.call(agent.read_log(request)).await {
             Ok(chunks) => self.open = Some((source, chunks.into_inner())),
-            // Its machine prepares it, or is away for a while.
+            // The node is preparing the attempt, or is temporarily unreachable.
             Err(_) if self.params.follow && source.is_live => tokio::time::sleep(RETRY_DELAY).await,
             // It could not start, or was lost with its machine.
             Err(problem) if self.follows_attempts() && (!is_last || problem.status == StatusCode::NOT_FOUND) => {
@@ -244,11 +244,11 @@ fn messages(pieces: BoxStream<'static, Result<Chunk, Problem>>) -> impl Stream<I
     stream::iter([format!("retry: {}\n\n", sse::RETRY_MS)]).chain(later).map(|text| Ok(Bytes::from(text)))
 }
 
-/// Makes messages of whole characters: a piece may end within one.
+/// Encodes chunks as events without splitting a UTF-8 character.
 #[derive(Default)]
 struct EventEncoder {
     attempt: u32,
-    /// The beginning of a character, and the offset behind it.
+    /// An incomplete character, and the offset after it.
     held: Vec<u8>,
     end: u64,
 }
@@ -269,7 +269,7 @@ impl EventEncoder {
         self.message(self.held.len())
     }
 
-    /// Of so many of the held bytes.
+    /// Encodes the first `bytes` held bytes as an event.
     fn message(&mut self, bytes: usize) -> String {
         if bytes == 0 {
             return String::new();

@@ -12,10 +12,10 @@ use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::call;
 
-/// Machines of a page, unless the request names another number: the largest take some kilobytes each.
+/// Nodes per page by default. A large node takes several kilobytes.
 const DEFAULT_PAGE_SIZE: u32 = 500;
 
-/// As `ares node drain` says it.
+/// The default of `ares node drain`.
 const DEFAULT_DRAIN_REASON: &str = "taken out by an operator";
 
 async fn fetch_page(cx: &Context, limit: u32, page: String) -> Result<v1::ListNodesReply, Problem> {

@@ -18,8 +18,7 @@ pub(super) struct JobPath {
     pub(super) id: u64,
 }
 
-/// The Unix time in ms of a time, or of the beginning of a day or month of UTC. To the calls 0 is no time at all: it
-/// stands for a parameter that is left out.
+/// Parses a time, or the start of a UTC day or month, into Unix ms. The RPCs take 0 as an omitted parameter.
 pub(crate) fn unix_ms(field: &str, text: Option<&str>) -> Result<i64, Problem> {
     let Some(text) = text else { return Ok(0) };
     let exact = |text: &str| Some(text.parse::<jiff::Timestamp>().ok()?.as_millisecond());

@@ -41,7 +41,7 @@ pub(super) async fn usage(
     let since_unix_ms = unix_ms("since", params.since.as_deref())?;
     let until_unix_ms = unix_ms("until", params.until.as_deref())?;
     let UsageParams { by, tenant, user, gpu_type, .. } = params;
-    // An answer's keys may be asked for as they are written there.
+    // Also accept the spelling of the response's keys.
     let by = by.split(',').map(str::trim).filter(|word| !word.is_empty()).map(|word| word.replace('_', "-")).collect();
     let request =
         v1::GetUsageRequest { since_unix_ms, until_unix_ms, by, tenant, user, gpu_type, ..Default::default() };

@@ -44,7 +44,7 @@ pub(super) struct Resubmission {
 }
 
 impl Resubmission {
-    /// Whether what ended so is to run again.
+    /// Whether jobs with this outcome are resubmitted.
     fn selects(&self, outcome: &str) -> bool {
         match outcome {
             _ if !self.failed && !self.cancelled => true,
@@ -54,7 +54,7 @@ impl Resubmission {
         }
     }
 
-    /// The job to name to the cluster, and for each new job its indexes.
+    /// The ID to resubmit, and each new job's indexes.
     async fn parts(&self, rpc: &RpcClient, job: &v1::Job) -> Result<(u64, Vec<Vec<v1::IndexRange>>), Problem> {
         if let Some([first, last]) = self.indexes.iter().find(|[first, last]| first > last) {
             return Err(Problem::invalid_field(
@@ -97,7 +97,7 @@ impl Resubmission {
     }
 }
 
-/// What rising ranges have in common with named ones, which may be in any order and overlap.
+/// Intersects ascending `ranges` with `named`, which may be unordered and overlap.
 fn intersect(ranges: &[v1::IndexRange], mut named: Vec<(u32, u32)>) -> Vec<v1::IndexRange> {
     named.sort_unstable();
     named.dedup_by(|next, kept| {
@@ -130,7 +130,7 @@ pub(super) async fn resubmit(
     let (job_id, parts) = options.parts(&cx.rpc, &jobs::fetch(&cx.rpc, id).await?).await?;
     let (first_id, mut submitted, mut is_new) = (cx.request_id()?, Vec::new(), false);
     for (nth, ranges) in parts.into_iter().enumerate() {
-        // A repeated request has the same ids for its further arrays, too.
+        // Derive the other arrays' request IDs, so that a retry is idempotent.
         let further = id_of(&cx.user, &format!("{}/{nth}", proto::request_text(&first_id)));
         let request = v1::ResubmitJobRequest {
             request_id: if nth == 0 { first_id.clone() } else { Bytes::copy_from_slice(further.as_bytes()) },

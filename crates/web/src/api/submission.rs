@@ -127,10 +127,10 @@ fn check_federation(request: &JobRequest) -> Result<(), Problem> {
     }
 }
 
-/// The cluster's refusal of this body, with the fields that it has.
+/// Rewrites the cluster's refusal in terms of the fields in `body`.
 pub(crate) fn as_sent(problem: Problem, body: &Value) -> Problem {
     let problem = with_text_fields(with_request_keys(problem), body);
-    // With more ranks the cluster speaks of another number than was sent.
+    // With several ranks, the cluster's number differs from the one sent.
     let has_one_rank = body["ranks_per_node"].as_u64().is_none_or(|ranks| ranks <= 1);
     let gpus = ["gpus", "gpus_per_node"].into_iter().find(|field| body.get(field).is_some() && has_one_rank);
     let is_of_class = problem.reason == reason::PRIORITY_UNKNOWN.name;
@@ -143,7 +143,7 @@ pub(crate) fn as_sent(problem: Problem, body: &Value) -> Problem {
     Problem { detail: sent(&problem.detail), fields, ..problem }
 }
 
-/// The cluster judges the texts of a job together, and labels one by one. Names the fields of this body that are at fault.
+/// Names the fields at fault. The cluster validates a job's strings together, and its labels one by one.
 fn with_text_fields(mut problem: Problem, body: &Value) -> Problem {
     const TEXTS: [&str; 7] = ["command", "env", "directory", "script", "items", "stdout", "stderr"];
     let size = |field: &&str| body.get(field).map_or(0, |value| value.to_string().len());

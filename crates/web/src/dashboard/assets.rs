@@ -1,4 +1,4 @@
-//! The files of the pages, which are part of the program.
+//! The dashboard's embedded static files.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
@@ -18,7 +18,7 @@ pub(crate) enum Asset {
 
 const ALL: [Asset; 3] = [Asset::Style, Asset::Script, Asset::Icon];
 
-/// Part of their addresses, so that browsers may keep them.
+/// Part of each asset's URL, so that browsers can cache it.
 static VERSION: LazyLock<u64> = LazyLock::new(|| {
     let mut hasher = DefaultHasher::new();
     ALL.map(Asset::parts).hash(&mut hasher);

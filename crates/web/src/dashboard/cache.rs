@@ -1,5 +1,5 @@
-//! What keeps open pages cheap. Pages without private fields are made once for each overview, and sent to all readers. The
-//! others take turns when they refresh themselves.
+//! Limits the cost of open pages. Pages without private fields are rendered once per overview and shared. Refreshes of
+//! other pages are rate-limited.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use super::request::PageRequest;
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
 
-/// Pages that are kept of one overview.
+/// Maximum cached pages per overview.
 const MAX_CACHED_PAGES: usize = 256;
 /// After a refresh the next one waits `REFRESH_DELAY_FACTOR` times as long as it took, and at most `MAX_REFRESH_DELAY`.
 const REFRESH_DELAY_FACTOR: u32 = 50;
@@ -39,7 +39,7 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl PageCache {
-    /// Each reader makes the call, and so is checked as any caller; mostly the answer is that nothing is new.
+    /// Every viewer makes the call, so that each is authorized. The response is usually "unchanged".
     pub(super) async fn shared(&self, visit: &PageRequest<'_>) -> Result<Arc<Snapshot>, Problem> {
         let call = |rpc: RpcClient| async move {
             let mut newest = self.newest.lock().await;
@@ -54,7 +54,7 @@ impl PageCache {
         visit.rpc.read(call).await
     }
 
-    /// Makes a view, unless it is for a refresh and not its turn. Together these take a fiftieth of the time.
+    /// Renders a view, unless it is a rate-limited refresh. Refreshes together use a fiftieth of the time.
     pub(super) async fn in_turn(
         &self,
         visit: &PageRequest<'_>,
@@ -72,7 +72,7 @@ impl PageCache {
             ));
         }
         let view = make.await;
-        // A stranger, or a replica without a leader, keeps no reader waiting.
+        // An unauthenticated caller or a leaderless replica must not delay other viewers.
         let rest =
             if view.is_ok() { (began.elapsed() * REFRESH_DELAY_FACTOR).min(MAX_REFRESH_DELAY) } else { Duration::ZERO };
         *locked(&self.next_turn) = Some(Instant::now() + rest);
@@ -90,7 +90,7 @@ impl PageCache {
 }
 
 impl Snapshot {
-    /// The page at this address, made of the overview alone.
+    /// A cached page that depends only on the overview.
     pub(super) async fn page(
         self: Arc<Self>,
         address: &str,
@@ -99,7 +99,7 @@ impl Snapshot {
         self.page_of_calls(address, async { view(&self.overview) }).await
     }
 
-    /// The same with further calls, whose answers must be alike for all readers.
+    /// A cached page that needs further calls. Their responses must be the same for all viewers.
     pub(super) async fn page_of_calls(
         &self,
         address: &str,

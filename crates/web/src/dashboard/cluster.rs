@@ -14,12 +14,12 @@ use crate::problem::Problem;
 use crate::rpc::RpcClient;
 use crate::theme::grouped;
 
-/// Of the audit log.
+/// Audit records shown on the page.
 const MAX_AUDIT_RECORDS: u64 = 20;
 
 pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let read = v1::ReadMode::Stale.into();
-    // Any program gets a replica's status, but pages are for viewers.
+    // A replica's status is public, but pages require the viewer role.
     let check = |rpc| async move { TenantsClient::new(rpc).list_priorities(v1::ListPrioritiesRequest { read }).await };
     visit.rpc.read(check).await?;
     let ask = |rpc: RpcClient| async move { rpc.cluster().status(v1::StatusRequest {}).await };

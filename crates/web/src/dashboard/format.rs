@@ -7,7 +7,7 @@ pub(super) use vocabulary::text::memory;
 
 use super::{query, summary};
 
-/// Machines that are named where a job has many.
+/// Maximum nodes listed by name for a job.
 const MAX_NAMED_NODES: usize = 3;
 
 pub(super) fn now() -> i64 {

@@ -17,11 +17,11 @@ use crate::guard;
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
 
-/// Bytes of the output's end with which the page begins.
+/// How much of the log's tail the page loads first.
 const LOG_TAIL_BYTES: u32 = 65_536;
 /// Most machines of a gang that are listed.
 const MAX_LISTED_NODES: usize = 64;
-/// Most tasks of an array that are linked, for each way to end.
+/// Maximum linked array tasks per outcome.
 const MAX_LINKED_TASKS: usize = 100;
 /// In a refresh: the number of failed tasks that the page has grouped. Their logs are read again only if that changes.
 const GROUPED_HEADER: &str = "ares-grouped";
@@ -101,7 +101,7 @@ async fn failures(visit: &PageRequest<'_>, job: &v1::Job) -> Result<Markup, Prob
 }
 
 pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, Problem> {
-    // The first look sees what the reader has just changed.
+    // The first load must reflect the user's latest change.
     let read = if visit.is_refresh() { v1::ReadMode::Stale } else { v1::ReadMode::Linearizable }.into();
     let get = |rpc: RpcClient| async move { rpc.jobs().get_job(v1::GetJobRequest { job_id, read }).await };
     let job = visit.rpc.read(get).await?;
@@ -169,7 +169,7 @@ async fn activity(visit: &PageRequest<'_>, job: &v1::Job, found: Option<view::Di
     }
 }
 
-/// What a person wants to know first.
+/// The job's headline.
 fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>, is_diagnosed: bool) -> Markup {
     let after = ran.map(|ran| format!(" after {}", span(ran.run_ms))).unwrap_or_default();
     let state = job.state.to_lowercase().replace('_', " ");
@@ -222,18 +222,18 @@ fn actions(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
     let form = |verb: &str, text: &str| {
         html! { form method="post" action={ (query::of_job(job.id)) "/" (verb) } { button { (text) } } }
     };
-    // What ends a running attempt asks once more.
-    let asked = |verb: &str, text: &str| {
+    // Actions that end a running attempt need confirmation.
+    let with_confirmation = |verb: &str, text: &str| {
         html! { details.confirm { summary.button { (text) "…" } (form(verb, &format!("{text} job {}", label(job)))) } }
     };
     html! {
         @if job.details_for.is_empty() {
             div.actions {
                 @if job.reason_code != "HELD" { (form("hold", "Hold")) }
-                // The hold of a job that runs does not show.
+                // A running job does not report whether it is held.
                 @if job.reason_code == "HELD" || job.token != 0 { (form("release", "Release")) }
-                @if job.token != 0 || job.reason_code == "BACKOFF" { (asked("requeue", "Requeue")) }
-                (asked("cancel", "Cancel"))
+                @if job.token != 0 || job.reason_code == "BACKOFF" { (with_confirmation("requeue", "Requeue")) }
+                (with_confirmation("cancel", "Cancel"))
             }
         }
     }
@@ -329,8 +329,8 @@ fn progress(tasks: &v1::ArrayProgress) -> String {
         (tasks.cancelled, "cancelled"),
         (tasks.skipped, "skipped"),
     ];
-    let told = counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
-    told.collect::<Vec<_>>().join(", ")
+    let parts = counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
+    parts.collect::<Vec<_>>().join(", ")
 }
 
 fn placement(job: &v1::Job) -> Markup {

@@ -1,4 +1,4 @@
-//! What all pages have around their content, and how they are sent.
+//! The frame shared by all pages, and their HTTP responses.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Write;
@@ -19,7 +19,7 @@ use super::format;
 use crate::response;
 
 const HTML: &str = "text/html; charset=utf-8";
-/// Nothing inline, nothing from elsewhere, and no frame around it.
+/// Forbids inline code, external resources and framing.
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
@@ -45,9 +45,9 @@ const TABS: [(Tab, &str, &str); 5] = [
 pub(crate) struct View {
     pub title: String,
     pub tab: Tab,
-    /// What tells the same in a terminal.
+    /// The equivalent CLI command.
     pub command: String,
-    /// The time that it tells of; 0 for a page that does not change.
+    /// The time of the page's data; 0 for a static page.
     pub unix_ms: i64,
     pub main: Markup,
 }
@@ -60,7 +60,7 @@ impl View {
 
 /// A page, ready to be sent.
 pub(crate) struct Page {
-    /// Of its content: the time in its foot does not count.
+    /// Covers the content, but not the footer's timestamp.
     etag: String,
     plain: Bytes,
     packed: Option<Bytes>,
@@ -74,18 +74,18 @@ impl Page {
         Self { plain: framed(view, &etag).into_string().into(), etag, packed: None }
     }
 
-    /// Only for pages without private text: the packed size tells of what a page has.
+    /// Compresses the page. Only for pages without private text, which the compressed size could leak.
     pub(crate) fn packed(self) -> Self {
         let mut packer = GzEncoder::new(Vec::new(), Compression::fast());
         let packed = packer.write_all(&self.plain).and_then(|()| packer.finish());
         Self { packed: packed.ok().map(Bytes::from), ..self }
     }
 
-    pub(crate) fn answer(&self, asked: &HeaderMap) -> Response<Body> {
-        let said = |name| asked.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let takes_gzip = said(ACCEPT_ENCODING).split(',').any(|coding| coding.trim() == "gzip");
+    pub(crate) fn answer(&self, request_headers: &HeaderMap) -> Response<Body> {
+        let header_value = |name| request_headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let takes_gzip = header_value(ACCEPT_ENCODING).split(',').any(|coding| coding.trim() == "gzip");
         let mut answer = match self.packed.as_ref().filter(|_| takes_gzip) {
-            _ if said(IF_NONE_MATCH) == self.etag => sent(StatusCode::NOT_MODIFIED, Bytes::new()),
+            _ if header_value(IF_NONE_MATCH) == self.etag => sent(StatusCode::NOT_MODIFIED, Bytes::new()),
             Some(packed) => {
                 let mut answer = sent(StatusCode::OK, packed.clone());
                 answer.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
@@ -158,7 +158,7 @@ fn framed(view: &View, etag: &str) -> Markup {
     }
 }
 
-/// A table, which a narrow screen scrolls. Heads that begin with `#` are of numbers.
+/// A table that scrolls on narrow screens. A heading that starts with `#` marks a numeric column.
 pub(crate) fn table(label: &str, heads: &[&str], rows: Markup) -> Markup {
     html! {
         div.wide role="group" aria-label=(label) tabindex="0" {
@@ -172,7 +172,7 @@ pub(crate) fn table(label: &str, heads: &[&str], rows: Markup) -> Markup {
     }
 }
 
-/// The same as the table of a picture, which opens on request.
+/// A collapsed table with a chart's data.
 pub(crate) fn beneath(label: &str, heads: &[&str], rows: Markup) -> Markup {
     html! { details { summary { (label) " as a table" } (table(label, heads, rows)) } }
 }

@@ -1,5 +1,5 @@
-//! How a browser tells the name of its user: by a cookie that stands for the header which programs send. In a secure
-//! cluster it holds a token, and travels over TLS alone. An open cluster believes a name.
+//! Browser login: a cookie replaces the header that API clients send. In a secure cluster it holds a token and requires
+//! TLS. In an open cluster it holds an unverified user name.
 
 use std::time::Duration;
 
@@ -32,12 +32,12 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
     lines.flat_map(|line| line.split(';')).find_map(|cookie| cookie.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Whether a cookie may count: a change must name its origin, which the guard has compared with the host.
+/// Whether the cookie applies. A change must carry an `Origin`, which the guard has checked.
 pub(crate) fn is_meant(parts: &Parts) -> bool {
     [Method::GET, Method::HEAD].contains(&parts.method) || parts.headers.contains_key(ORIGIN)
 }
 
-/// Adds the header for which the request's cookie stands.
+/// Translates the login cookie into its header.
 pub(crate) fn apply_cookie(host: &dyn Host, parts: &mut Parts) {
     let (header, value) = match host.is_secure() {
         true => {
@@ -53,12 +53,12 @@ pub(crate) fn apply_cookie(host: &dyn Host, parts: &mut Parts) {
     }
 }
 
-/// Whether the refusal is for want of a login.
+/// Whether the request was refused because it needs a login.
 pub(super) fn is_missing(problem: &Problem) -> bool {
     [reason::LOGIN_NEEDED.name, reason::TLS_NEEDED.name].contains(&problem.reason.as_str())
 }
 
-/// In place of a page that the reader may not see, or after a login that failed.
+/// The login form, shown for a denied page or after a failed login.
 pub(super) fn ask(visit: &PageRequest<'_>, problem: &Problem) -> Response<Body> {
     let has_tried = visit.parts.method == Method::POST || visit.parts.headers.contains_key(AUTHORIZATION);
     let (next, why) = match visit.parts.method {
@@ -145,7 +145,7 @@ fn with_cookie(visit: &PageRequest<'_>, next: &str, value: &str) -> Response<Bod
     answer
 }
 
-/// The address if it is one of this site; else that of the overview.
+/// Prevents open redirects: an address outside this site becomes the overview's.
 fn own_address(address: &str) -> &str {
     let is_plain = address.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
     if is_plain && address.starts_with('/') && !address.starts_with("//") { address } else { "/" }

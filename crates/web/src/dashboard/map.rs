@@ -19,11 +19,11 @@ use crate::theme::grouped;
 const LETTERS: [char; 8] = ['A', 'B', 'C', 'D', 'E', 'F', 'G', 'H'];
 /// Users that the table lists.
 const MAX_LISTED_USERS: usize = 50;
-/// Machines in a row of a rack's tile, and the side of one in the units of the patterns.
+/// Nodes per row of a rack's tile, and a node's side length in pattern units.
 const NODES_PER_ROW: usize = 8;
 const CELL_SIZE: usize = 10;
 
-/// What fills the machines of a tile, by the class of their mark.
+/// The fill pattern for each mark.
 const PATTERNS: [(Mark, &str); 8] = [
     (Mark::Idle, r#"<path d="M1.5 1h2.6v8H1.5zM5.9 1h2.6v8H5.9z"/>"#),
     (Mark::Held, r#"<rect x="1" y="1" width="8" height="8" rx="2"/>"#),

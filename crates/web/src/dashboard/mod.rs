@@ -1,5 +1,5 @@
-//! Pages for people. The replica writes them whole, so they read well without a script; the script only keeps them fresh.
-//! Like all routes they are made of calls in the reader's name.
+//! The dashboard. Pages are rendered on the server and work without JavaScript, which only refreshes them. Like all
+//! routes, they make their calls as the requesting user.
 
 mod assets;
 mod attention;
@@ -50,12 +50,12 @@ pub(crate) enum Route {
     Job(u64),
     /// An array, and an index.
     Task(u64, u32),
-    /// What stands in place of a job's id.
+    /// Text that is not a valid job ID.
     NoJob(String),
     Machine(String),
     Usage,
     Cluster,
-    /// A job or a machine, by what was typed.
+    /// A search for a job or a node.
     Find,
     Entry,
     Asset(Asset),
@@ -154,7 +154,7 @@ async fn answer(
     Ok(page.answer(&visit.parts.headers))
 }
 
-/// A page for one reader.
+/// A page that is not shared between users.
 fn own(view: View) -> Arc<Page> {
     Arc::new(Page::of(&view))
 }

@@ -15,14 +15,14 @@ use crate::rpc::RpcClient;
 
 /// The links of more GPUs are not drawn.
 const MAX_DRAWN_GPUS: usize = 16;
-/// Of the picture's centre, and of the circle on which the GPUs stand.
+/// The diagram's centre, and the radius of its circle of GPUs.
 const CENTRE: f64 = 150.0;
 const RADIUS: f64 = 120.0;
 
 pub(super) async fn view(visit: &PageRequest<'_>, overview: &v1::Overview, name: &str) -> Result<View, Problem> {
     let missing = || Problem::not_found(format!("no node is named {name:?}"));
     let machine = overview.machines.iter().find(|machine| machine.name == name).ok_or_else(missing)?;
-    // Pages of machines go by their ids.
+    // Node listings are paginated by ID.
     let page = machine.id.checked_sub(1).map(|before| before.to_string()).unwrap_or_default();
     let request = &v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), limit: 1, page, names: Vec::new() };
     let reply = visit.rpc.read(|rpc: RpcClient| async move { rpc.cluster().list_nodes(request.clone()).await }).await?;

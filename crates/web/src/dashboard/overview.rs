@@ -1,4 +1,4 @@
-//! The first page: the cluster in a sentence, what needs a person, the map, the head of the queue, and the last day.
+//! The home page: a summary, items that need attention, the map, the head of the queue and the last day's trend.
 
 use maud::{Markup, PreEscaped, html};
 use proto::v1;
@@ -158,8 +158,9 @@ mod tests {
             let map = |query| map::view(&overview, &Query::read(query)).expect("a map");
             for view in [view(&overview), map(""), map("by=user"), queue::view(&overview)] {
                 assert!(view.main.0.contains("&quot;'&gt;&lt;img/src=x&gt;") && !view.main.0.contains("<img"));
-                let asked = [(ACCEPT_ENCODING, HeaderValue::from_static("br, gzip"))].into_iter().collect();
-                let sent = Page::of(&view).packed().answer(&asked).into_body().collect().await.expect("a body");
+                let request_headers = [(ACCEPT_ENCODING, HeaderValue::from_static("br, gzip"))].into_iter().collect();
+                let sent =
+                    Page::of(&view).packed().answer(&request_headers).into_body().collect().await.expect("a body");
                 assert!(sent.to_bytes().len() < 100_000, "{}", view.title);
             }
         }

@@ -15,9 +15,9 @@ use crate::problem::Problem;
 use crate::rpc::RpcClient;
 use crate::theme::grouped;
 
-/// Jobs of a page that the reader chose.
+/// Jobs per filtered page.
 const PAGE_SIZE: u32 = 100;
-/// Most calls for one page: with a filter each ends after some time, with what it has found.
+/// A filtered call returns partial results after a time limit, so a page may need several.
 const MAX_CALLS_PER_PAGE: usize = 8;
 /// Of jobs that have not ended.
 const LIVE_STATES: [&str; 6] = ["PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST"];
@@ -47,7 +47,7 @@ pub(super) fn view(overview: &v1::Overview) -> View {
     View { title: "Queue".into(), tab: Tab::Queue, command: "ares queue".into(), unix_ms: overview.now_unix_ms, main }
 }
 
-/// Leads to the reader's own jobs: a page that all readers share can't name them.
+/// Redirects to the user's own jobs, since a shared page cannot name the user.
 pub(super) fn mine(visit: &PageRequest<'_>) -> Response<Body> {
     layout::see_other(&match visit.user() {
         Some(user) => query::of_user(&user),

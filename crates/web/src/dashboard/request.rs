@@ -16,7 +16,7 @@ pub(super) struct PageRequest<'a> {
 }
 
 impl PageRequest<'_> {
-    /// The reader as proven, or else as stated.
+    /// The authenticated user, or else the stated one.
     pub(super) fn user(&self) -> Option<String> {
         let headers = &self.parts.headers;
         let stated = || headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()).into());
@@ -24,7 +24,7 @@ impl PageRequest<'_> {
         proven.or_else(|| stated().filter(|_| !self.host.is_secure())).filter(|name: &String| !name.is_empty())
     }
 
-    /// The script asks again for a page that it has.
+    /// Whether the page's script sent this request as a refresh.
     pub(super) fn is_refresh(&self) -> bool {
         self.parts.headers.contains_key(IF_NONE_MATCH)
     }

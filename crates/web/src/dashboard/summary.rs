@@ -1,4 +1,4 @@
-//! What the dashboard and `ares top` say of an overview: its sentence, the marks of the map, and what needs a person.
+//! Summarizes an overview for the dashboard and `ares top`: the headline, map marks and unhealthy nodes.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,12 @@ use proto::v1::{self, GpuState};
 
 use crate::theme::grouped;
 
-/// The map shows each GPU of up to so many machines, and beyond that each machine.
+/// Up to this many nodes, the map has a cell per GPU; beyond it, a cell per node.
 pub const IN_DETAIL: usize = 256;
-/// Most machines of a part of the map, and of one that is no rack.
+/// Maximum nodes in a part of the map, with and without a rack.
 const MAX_RACK_NODES: usize = 64;
 const MAX_GROUP_NODES: usize = 32;
-/// With more racks than this, the parts are no racks.
+/// With more racks, the map is not grouped by rack.
 const MAX_RACKS: usize = 512;
 
 /// What a cell of the map shows, for a GPU or for a whole machine.
@@ -23,7 +23,7 @@ pub enum Mark {
     Shared,
     /// A held GPU that does no work, or a node with one.
     Idle,
-    /// A machine with held GPUs and others.
+    /// A node with only some GPUs held.
     Partly,
     Free,
     SetAside,
@@ -66,7 +66,7 @@ impl Mark {
         matches!(self, Mark::Held | Mark::Shared | Mark::Idle)
     }
 
-    /// Trouble goes first.
+    /// Problems take precedence over usage.
     pub fn of_machine(machine: &v1::MachineGlance) -> Self {
         let has = |state| machine.gpus().any(|its| its == state);
         match machine.leases > 0 || has(GpuState::Held) {
@@ -191,18 +191,18 @@ fn of_gpus(overview: &v1::Overview) -> String {
         _ => format!("unhealthy on {}", counted(sick_on as u64, "node")),
     };
     let (held, free) = (gpus.held(), gpus.count(Mark::Free));
-    let mut told = format!("{} of {} {} held by jobs", grouped(held), counted(gpus.all(), "GPU"), are(held));
-    told += &format!(", {} {} free", if free == 0 { "none".to_owned() } else { grouped(free) }, are(free.max(1)));
+    let mut text = format!("{} of {} {} held by jobs", grouped(held), counted(gpus.all(), "GPU"), are(held));
+    text += &format!(", {} {} free", if free == 0 { "none".to_owned() } else { grouped(free) }, are(free.max(1)));
     for (count, what) in [
         (gpus.count(Mark::SetAside), "reserved".to_owned()),
         (gpus.count(Mark::Sick), sick),
         (gpus.count(Mark::Out) + gpus.count(Mark::Silent), "out of service".to_owned()),
     ] {
         if count > 0 {
-            told += &format!(", {} {} {what}", grouped(count), are(count));
+            text += &format!(", {} {} {what}", grouped(count), are(count));
         }
     }
-    told
+    text
 }
 
 fn of_queue(overview: &v1::Overview) -> String {
@@ -238,7 +238,7 @@ pub(super) fn minutes(minutes: u64) -> String {
 
 /// Machines that stand together on the map.
 pub struct Part<'a> {
-    /// Of their rack, or of the first and the last one.
+    /// The rack's name, or those of the first and last node.
     pub name: String,
     pub machines: &'a [v1::MachineGlance],
 }
@@ -271,7 +271,7 @@ fn span_of(machines: &[v1::MachineGlance]) -> String {
     }
 }
 
-/// The machines that need a person: the silent ones, the sick ones, then those that are out of service.
+/// Nodes that need attention: silent, then faulty, then out of service.
 pub fn troubled(machines: &[v1::MachineGlance]) -> Vec<&v1::MachineGlance> {
     let mut found: Vec<_> = machines.iter().filter(|machine| machine.silent || !machine.trouble.is_empty()).collect();
     found.sort_by_key(|machine| (machine.out, !machine.silent));
@@ -300,7 +300,7 @@ pub(super) mod tests {
         v1::MachineGlance { name: name.to_owned(), gpus, silent, out, ..Default::default() }
     }
 
-    fn said(machines: &[&[GpuState]], count: u64, starts_in_ms: &[i64]) -> String {
+    fn sentence_for(machines: &[&[GpuState]], count: u64, starts_in_ms: &[i64]) -> String {
         const NOW: i64 = 1_800_000_000_000;
         let job = |ms: &i64| v1::Job { latest_start_unix_ms: if *ms < 0 { 0 } else { NOW + ms }, ..Default::default() };
         let waiting = v1::JobsGlance { count, first: starts_in_ms.iter().map(job).collect(), ..Default::default() };
@@ -311,7 +311,7 @@ pub(super) mod tests {
     #[test]
     fn the_sentence_counts_each_gpu_once_and_promises_no_earlier_start() {
         assert_eq!(
-            said(
+            sentence_for(
                 &[&[Held, Held, Sick, Gone], &[Free, Sick, SetAside], &[Out], &[Silent, Held]],
                 1_037,
                 &[-1, 7_200_000, 1_440_001]
@@ -320,12 +320,18 @@ pub(super) mod tests {
              1 node is unreachable; 1,037 jobs are waiting, the next starts within 25 min."
         );
         assert_eq!(
-            said(&[&[Held]], 1, &[0]),
+            sentence_for(&[&[Held]], 1, &[0]),
             "1 of 1 GPU is held by jobs, none is free; 1 job is waiting, it starts now."
         );
-        assert_eq!(said(&[&[Free, Free]], 0, &[]), "0 of 2 GPUs are held by jobs, 2 are free; no jobs are waiting.");
-        assert_eq!(said(&[&[], &[]], 0, &[]), "0 jobs are running on 2 nodes without GPUs; no jobs are waiting.");
-        assert_eq!(said(&[], 2, &[-1, -1]), "No nodes have joined; 2 jobs are waiting.");
+        assert_eq!(
+            sentence_for(&[&[Free, Free]], 0, &[]),
+            "0 of 2 GPUs are held by jobs, 2 are free; no jobs are waiting."
+        );
+        assert_eq!(
+            sentence_for(&[&[], &[]], 0, &[]),
+            "0 jobs are running on 2 nodes without GPUs; no jobs are waiting."
+        );
+        assert_eq!(sentence_for(&[], 2, &[-1, -1]), "No nodes have joined; 2 jobs are waiting.");
         let cut_off = sentence(&v1::Overview { cut_off: true, ..Default::default() });
         assert!(cut_off.starts_with("This replica cannot reach a leader."), "{cut_off}");
         assert_eq!([125, 2_880, 2_881].map(minutes), ["2 h 5 min", "2 d", "2 d 1 h"]);

@@ -17,7 +17,7 @@ use crate::theme::plots::{Axis, Series, lines, rounded_up};
 
 /// Most rows of a table.
 pub(super) const MAX_ROWS: usize = 100;
-/// The days that a report may be of, and what its rows may differ by; the first is the default.
+/// The selectable periods and groupings; the first of each is the default.
 const PERIOD_DAYS: [i64; 3] = [30, 7, 90];
 const GROUPINGS: [(&str, &str); 3] = [("tenant", "Tenant"), ("user", "User"), ("gpu-type", "GPU type")];
 pub(super) const DAY_MS: i64 = 86_400_000;

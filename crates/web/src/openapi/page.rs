@@ -11,7 +11,7 @@ use crate::response;
 
 const TEMPLATE: &str = include_str!("page.html");
 const CSP: &str = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'";
-/// Bounds from these on are those of the number's type, and tell a reader nothing.
+/// Bounds this large come from the integer type, and are not shown.
 const MAX_SHOWN_BOUND: f64 = i32::MAX as f64;
 
 fn render(document: &'static Value) -> String {

@@ -113,7 +113,7 @@ fn check_headers(rules: &Rules, headers: &HeaderMap) -> Result<(), Problem> {
     if errors.is_empty() { Ok(()) } else { Err(Problem::invalid_fields(errors)) }
 }
 
-/// The text in the type that the schema wants, if it is of that type.
+/// Converts the text to the schema's type, if possible.
 fn typed(schema: &Value, text: String) -> Value {
     let typed = match schema["type"].as_str() {
         Some("integer") => text.parse::<i64>().ok().map(Value::from),
@@ -182,7 +182,7 @@ fn parsed(bytes: &[u8]) -> Result<(Value, &str), String> {
         let at = error.valid_up_to();
         format!("byte {at} is {:#04x}; expected JSON in UTF-8", bytes[at])
     })?;
-    // Editors and shells of Windows begin a text with this mark.
+    // Windows editors and shells add a byte order mark.
     match text.trim_start_matches('\u{feff}').trim_end() {
         "" => Err("empty; expected a JSON object".to_owned()),
         text if text.contains('\0') => {
@@ -197,7 +197,7 @@ fn too_large(has: &str) -> Problem {
     Problem { status: StatusCode::PAYLOAD_TOO_LARGE, reason: reason::TOO_LARGE.name.to_owned(), ..wrong }
 }
 
-/// A page of another site can send a form or a plain text without asking, but no JSON.
+/// Another site's page can send a form or plain text without a CORS preflight, but not JSON.
 fn check_content_type(headers: &HeaderMap) -> Result<(), Problem> {
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let (kind, encoding) = (header(CONTENT_TYPE), header(CONTENT_ENCODING));

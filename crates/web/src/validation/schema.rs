@@ -56,7 +56,7 @@ pub(crate) fn check(value: &Value, schema: &Value, field: &str, errors: &mut Vec
     }
 }
 
-/// The end of an error, with the words that the schema takes; empty if it takes any.
+/// The error suffix that lists the allowed values; empty if any is allowed.
 fn choice(schema: &Value) -> String {
     let Some(words) = schema["enum"].as_array() else { return String::new() };
     format!("; expected one of {}", words.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", "))
@@ -115,7 +115,7 @@ pub(crate) fn make_integers(value: &mut Value, schema: &Value) {
     }
 }
 
-/// Compares the size of a value with its least and its most.
+/// Checks a value's size against its minimum and maximum.
 fn bounds(
     value: &Value,
     size: Option<f64>,
@@ -126,12 +126,12 @@ fn bounds(
     errors: &mut Vec<FieldError>,
 ) {
     let (Some(size), least, most) = (size, &schema[least], &schema[most]) else { return };
-    let told = if unit.is_empty() { excerpt(value) } else { format!("{size}{unit}") };
+    let actual = if unit.is_empty() { excerpt(value) } else { format!("{size}{unit}") };
     if least.as_f64().is_some_and(|least| size < least) {
-        refuse(field, format!("{told}; at least {least}"), errors);
+        refuse(field, format!("{actual}; at least {least}"), errors);
     }
     if most.as_f64().is_some_and(|most| size > most) {
-        refuse(field, format!("{told}; at most {most}"), errors);
+        refuse(field, format!("{actual}; at most {most}"), errors);
     }
 }
 
@@ -198,7 +198,7 @@ mod tests {
             "hold": "yes",
             "gpuz": 8,
         });
-        let told = errors(&wrong, &submission());
+        let reported = errors(&wrong, &submission());
         for (field, part) in [
             ("command", "0 items; at least 1"),
             ("nodes", "\"two\"; expected a value of type integer"),
@@ -210,9 +210,9 @@ mod tests {
             ("hold", "expected true or false"),
             ("gpuz", "unknown field; did you mean gpus?"),
         ] {
-            assert!(told.iter().any(|(its, what)| its == field && what.contains(part)), "{field}: {told:?}");
+            assert!(reported.iter().any(|(its, what)| its == field && what.contains(part)), "{field}: {reported:?}");
         }
-        assert_eq!(told.len(), 9, "{told:?}");
+        assert_eq!(reported.len(), 9, "{reported:?}");
         assert_eq!(errors(&json!({}), &submission()), [("command".to_owned(), "missing".to_owned())]);
         assert_eq!(errors(&json!([1]), &submission()).len(), 1);
         let long = json!({ "command": "x".repeat(100_000) });
@@ -227,7 +227,7 @@ mod tests {
         assert_eq!(job, json!({ "gpus": 2, "nodes": 1.5, "array": [[0, 1]], "items": [{ "lr": 1.0 }] }));
     }
 
-    /// The documents that `-o json` prints are the answers.
+    /// API responses are the documents that `-o json` prints.
     #[test]
     fn the_document_describes_what_is_printed() {
         let mut generator =
@@ -239,9 +239,9 @@ mod tests {
         ] {
             let path = format!("{}/../api-model/tests/golden/{name}.json", env!("CARGO_MANIFEST_DIR"));
             let golden: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
-            let told = errors(&golden, schema.as_value());
+            let reported = errors(&golden, schema.as_value());
             // A golden document may lack the newest keys.
-            let wrong: Vec<_> = told.iter().filter(|(_, what)| !what.starts_with("missing")).collect();
+            let wrong: Vec<_> = reported.iter().filter(|(_, what)| !what.starts_with("missing")).collect();
             assert!(wrong.is_empty(), "{name}: {wrong:?}");
         }
     }
