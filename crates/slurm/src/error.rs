@@ -1,4 +1,4 @@
-//! Why a program of Slurm's name fails, in Slurm's words where clients look for them.
+//! Errors of the Slurm commands, in Slurm's wording where clients match on it.
 
 use client::connect::gate::explain_failure;
 use client::exit::{FAILURE, Failure, TIMED_OUT, UNAVAILABLE};
@@ -14,7 +14,7 @@ pub struct SlurmError {
     text: String,
     /// What stands between the program's name and the text.
     begin: ErrorPrefix,
-    /// Lines for people, behind those that clients read.
+    /// Details for users, after the lines that clients parse.
     more: String,
 }
 
@@ -38,12 +38,12 @@ impl SlurmError {
         Self { begin: ErrorPrefix::Name, ..Self::new(text) }
     }
 
-    /// The failure of a call, as libslurm tells it: `slurm_load_jobs error: ...`.
+    /// Formats an RPC failure as libslurm does: `slurm_load_jobs error: ...`.
     pub fn of_call(self, call: &str) -> Self {
         Self { text: format!("{call} error: {}", self.text), begin: ErrorPrefix::Nothing, ..self }
     }
 
-    /// The same behind other words.
+    /// Prefixes the message with `what`.
     pub fn with_context(self, what: &str) -> Self {
         Self { text: format!("{what}: {}", self.text), ..self }
     }
@@ -63,13 +63,13 @@ impl From<Failure> for SlurmError {
     fn from(failure: Failure) -> Self {
         let failure = explain_failure(failure);
         let advice = if failure.advice.is_empty() { String::new() } else { format!("; {}", failure.advice) };
-        let told = format!("{}{advice}", failure.message);
+        let message = format!("{}{advice}", failure.message);
         let theirs = match failure.code {
             UNAVAILABLE if !LIMITS.contains(&failure.reason.as_str()) => NO_CONTACT,
             TIMED_OUT => NO_ANSWER,
-            _ => return Self::new(told),
+            _ => return Self::new(message),
         };
-        Self { more: format!("ares: {told}"), ..Self::new(theirs) }
+        Self { more: format!("ares: {message}"), ..Self::new(theirs) }
     }
 }
 
@@ -99,15 +99,16 @@ mod tests {
     #[test]
     fn clients_find_the_words_that_they_look_for() {
         let away = || SlurmError::from(proto::Error::Unreachable("h:1".into()));
-        let told = away().of_call("slurm_load_jobs").lines("squeue");
+        let message = away().of_call("slurm_load_jobs").lines("squeue");
         let first =
             "slurm_load_jobs error: Unable to contact slurm controller (connect failure)\nares: no replica answered";
-        assert!(told.starts_with(first), "{told}");
+        assert!(message.starts_with(first), "{message}");
         let late = SlurmError::from(proto::Error::Unknown("h:1".into())).with_context("Batch job submission failed");
-        let told = late.lines("sbatch");
+        let message = late.lines("sbatch");
         assert!(
-            told.starts_with("sbatch: error: Batch job submission failed: Socket timed out on send/recv operation\n"),
-            "{told}"
+            message
+                .starts_with("sbatch: error: Batch job submission failed: Socket timed out on send/recv operation\n"),
+            "{message}"
         );
         let usage = SlurmError::from(Failure::usage("no number").advise("write one"));
         assert_eq!(usage.lines("srun"), "srun: error: no number; write one");

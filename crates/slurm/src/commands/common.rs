@@ -7,7 +7,7 @@ use crate::error::SlurmError;
 use crate::format::times::moment;
 use crate::options::getopt::{Arity, Line, Opt, Support, opt};
 
-/// Newer versions make some clients ask for what older ones lack.
+/// With a newer version, some clients would request newer features.
 pub const VERSION: &str = "slurm 23.02.0";
 
 /// Options of every program.

@@ -1,4 +1,4 @@
-//! The programs of Slurm's names: `ares` is one of them if a link of that name calls it.
+//! The Slurm commands. `ares` acts as one when it is called through a link of that name.
 
 mod common;
 mod links;
@@ -57,14 +57,14 @@ static ALL: [(&Program, Run); 14] = [
     (&seff::PROGRAM, seff::run),
 ];
 
-/// The environment says what `ares` takes as options.
+/// Reads the global options of `ares` from the environment only.
 #[derive(Parser)]
 struct Environment {
     #[command(flatten)]
     global: Global,
 }
 
-/// Runs the program by whose name this one was called, if Slurm has one of that name.
+/// Runs the Slurm command that `argv[0]` names, if any.
 pub fn main(args: &[OsString]) -> Option<ExitCode> {
     let name = args.first()?.to_str()?.rsplit('/').next()?;
     if args.get(1).is_some_and(|word| word == SUBCOMMAND) && ALL.iter().all(|(it, _)| it.name != name) {

@@ -70,7 +70,7 @@ static COLUMNS: [Column<Row>; 17] = [
     column("User", 10, |row| row.user.clone()),
 ];
 
-/// The words behind what is listed.
+/// The arguments after the entity to list.
 struct Words<'a>(&'a [String]);
 
 impl Words<'_> {
@@ -78,7 +78,7 @@ impl Words<'_> {
         self.0.iter().find_map(|word| word.split_once('=').filter(|(name, _)| begins(name, "format"))).map(|(_, it)| it)
     }
 
-    /// The values of `user=ana,bob`. `is_own`: those of words that stand alone, too.
+    /// The values of `user=ana,bob`. With `is_own`, bare words count too.
     fn names(&self, option: &str, is_own: bool) -> Vec<String> {
         let value = |word: &String| match word.split_once('=') {
             Some((name, value)) if name.trim_end_matches('s').eq_ignore_ascii_case(option) => Some(value.to_owned()),

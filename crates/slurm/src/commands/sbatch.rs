@@ -103,12 +103,12 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
             InterruptMessage::install("sbatch: interrupted; the job may have been submitted: squeue --me lists yours");
         let reply = detailed(client.submit_job(request)).await.map_err(|error| failed(refused(error)))?;
         words.change(&format!("sbatch: interrupted; job {} was submitted", reply.job_id));
-        let told = match (line.has("parsable"), line.has("quiet")) {
+        let message = match (line.has("parsable"), line.has("quiet")) {
             (true, _) => format!("{}\n", reply.job_id),
             (false, true) => String::new(),
             (false, false) => format!("Submitted batch job {}\n", reply.job_id),
         };
-        while_read(told.as_bytes())?;
+        while_read(message.as_bytes())?;
         drop(words);
         if !reply.hopeless.is_empty() {
             eprintln!("sbatch: job {} cannot run on the current nodes and will wait: {}", reply.job_id, reply.hopeless);

@@ -63,7 +63,7 @@ pub static PROGRAM: Program = Program {
     ],
     runs_a_command: false,
 };
-/// The signal that ends a job. Others are only sent: submitit plays a preemption with SIGTERM.
+/// Only this signal cancels a job. Others are just delivered: submitit simulates preemption with SIGTERM.
 const ENDING: [&str; 2] = ["KILL", "9"];
 /// Cancels that are under way at a time.
 const MAX_CONCURRENT: usize = 64;
@@ -85,7 +85,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let runtime = runtime()?;
     let signal = line.value("signal").map(|signal| signal.to_ascii_uppercase());
     let signal = signal.as_deref().map(|signal| signal.trim_start_matches("SIG"));
-    // A step ends alone: its job goes on.
+    // Cancelling a step leaves its job running.
     let (steps, named): (Vec<SlurmJobRef>, Vec<SlurmJobRef>) =
         named.into_iter().partition(|one| one.step.as_deref().is_some_and(|step| step != "batch"));
     for one in &steps {
@@ -129,7 +129,7 @@ async fn send_all(client: &Client, jobs: &[SlurmJob], signal: &str, whom: Signal
     'jobs: for seen in jobs {
         let job = &seen.job;
         let sent = match whom {
-            // The processes of a job that was not submitted as Slurm's are its tasks.
+            // In a job not submitted through a Slurm command, the job's own processes count as tasks.
             SignalTarget::Steps if !seen.attached.slurm => send_to(seen, signal, SignalTarget::Catching)
                 .and_then(|reached| if reached == 0 { send_to(seen, signal, SignalTarget::All) } else { Ok(reached) }),
             whom => send_to(seen, signal, whom),
@@ -159,7 +159,7 @@ async fn send_all(client: &Client, jobs: &[SlurmJob], signal: &str, whom: Signal
 fn send_to(seen: &SlurmJob, signal: &str, whom: SignalTarget) -> Result<usize, SlurmError> {
     let id = seen.job.id;
     let on_machine = |part: &v1::PlacedPart| match (whom, part.first_rank) {
-        // The other machines have no batch script, but a process that holds them: the job would end with it.
+        // Other nodes run only a placeholder process, whose death would end the job.
         (SignalTarget::Batch, 1..) => Ok(0),
         (SignalTarget::All, rank @ 1..) if seen.attached.once => send(id, rank, signal, SignalTarget::Steps),
         (whom, rank) => send(id, rank, signal, whom),
@@ -171,7 +171,7 @@ fn target(seen: SlurmJob) -> Target {
     (seen.job.id, seen.tasks)
 }
 
-/// The jobs that have not ended, and that the line chooses.
+/// The unfinished jobs that the options select.
 async fn choose(client: &Client, line: &Line, named: &[SlurmJobRef]) -> Result<Vec<SlurmJob>, SlurmError> {
     let mut users = users(line);
     if line.has("me") {
@@ -205,7 +205,7 @@ async fn choose(client: &Client, line: &Line, named: &[SlurmJobRef]) -> Result<V
     Ok(seen)
 }
 
-/// Clients also cancel what has ended, and what was never there.
+/// Tolerates finished and unknown jobs, which clients also cancel.
 async fn end(client: &Client, (job_id, ranges): Target, kills: bool) -> Result<(), SlurmError> {
     let ended = match ranges.is_empty() {
         _ if kills => kill(client, job_id, ranges, user()).await.map_err(Failure::from),

@@ -1,4 +1,4 @@
-//! `seff`: how much of what a job had it has used.
+//! `seff`: how much of its allocation a job used.
 
 use std::process::ExitCode;
 
@@ -91,7 +91,7 @@ fn efficiency_report(seen: &SlurmJob) -> String {
     )
 }
 
-/// What Slurm's seff has no lines for.
+/// Extra lines that Slurm's seff lacks.
 fn more(job: &v1::Job) -> String {
     let Some(last) = job.attempts.last().filter(|_| job.token == 0) else { return String::new() };
     let busy = last.gpu_busy_pct.map(|busy| format!("GPU Efficiency: {busy}.00% of the time busy\n"));
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gpus_and_kills_are_told_where_they_were_seen() {
+    fn gpu_usage_and_oom_kills_are_reported_if_recorded() {
         let of = |attempt| more(&v1::Job { attempts: vec![attempt], ..Default::default() });
         assert_eq!(of(v1::Attempt::default()), "");
         let seen = v1::Attempt {
@@ -117,9 +117,9 @@ mod tests {
             oom_killed_rank: Some(1),
             ..Default::default()
         };
-        let told = "GPU Efficiency: 40.00% of the time busy\nGPU Memory Utilized: 2.00 GB (most on one GPU)\n\
+        let expected = "GPU Efficiency: 40.00% of the time busy\nGPU Memory Utilized: 2.00 GB (most on one GPU)\n\
                     WARNING: a process of rank 1 was killed for lack of memory.\n";
-        assert_eq!(of(seen), told);
+        assert_eq!(of(seen), expected);
     }
 
     #[test]
@@ -135,13 +135,13 @@ mod tests {
             ..Default::default()
         };
         let ran = Some(Ran { started_unix_ms: 1_000, run_ms: 65_000 });
-        let told = efficiency_report(&SlurmJob::rows(job, ran, 0)[0]);
+        let report = efficiency_report(&SlurmJob::rows(job, ran, 0)[0]);
         for line in [
             "Job ID: 17\nCluster: ares\nUser: ana\nState: COMPLETED (exit code 0)\n",
             "CPU Efficiency: 25.00% of 00:04:20 core-walltime\n",
             "Memory Utilized: 512.00 MB\nMemory Efficiency: 25.00% of 2.00 GB\n",
         ] {
-            assert!(told.contains(line), "{told}");
+            assert!(report.contains(line), "{report}");
         }
     }
 }

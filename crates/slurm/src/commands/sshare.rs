@@ -1,4 +1,4 @@
-//! `sshare`: what each account is owed.
+//! `sshare`: each account's fair share.
 
 use std::process::ExitCode;
 
@@ -41,7 +41,7 @@ pub static PROGRAM: Program = Program {
 /// A tenant, and the user that its row is about.
 struct Row(v1::Tenant, String);
 
-/// Parts of a whole.
+/// Formats parts per million as a fraction.
 fn part(ppm: u32) -> String {
     format!("{:.6}", f64::from(ppm) / 1_000_000.0)
 }

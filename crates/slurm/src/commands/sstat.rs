@@ -48,12 +48,12 @@ struct Row {
     id: String,
     nodes: String,
     unit: Unit,
-    /// At least one, each behind its machine.
+    /// At least one rank, each with its node's name.
     ranks: Vec<(String, v1::MeasuredRank)>,
     gpus: Vec<v1::MeasuredGpu>,
 }
 
-/// Makes one figure of those of all ranks or GPUs.
+/// Aggregates the values of all ranks or GPUs.
 type Fold = fn(Vec<u64>) -> Option<u64>;
 const MEAN: Fold = |all| all.iter().sum::<u64>().checked_div(all.len() as u64);
 const MAXIMUM: Fold = |all| all.into_iter().max();
@@ -134,10 +134,10 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
             let job = readable(&client, seen.job.id).await?;
             let mut row = Row { id: seen.id(), nodes: seen.node_list(), unit, ranks: Vec::new(), gpus: Vec::new() };
             for machine in measure(&client, &job, agent_timeout(&client)).await {
-                match machine.told {
-                    Ok(told) => {
-                        row.ranks.extend(told.ranks.into_iter().map(|rank| (machine.node.clone(), rank)));
-                        row.gpus.extend(told.gpus);
+                match machine.response {
+                    Ok(measured) => {
+                        row.ranks.extend(measured.ranks.into_iter().map(|rank| (machine.node.clone(), rank)));
+                        row.gpus.extend(measured.gpus);
                     }
                     Err(why) => {
                         faults.push(format!("no usage data for job {} on {}, because {why}", row.id, machine.node))

@@ -20,13 +20,13 @@ pub const fn field<T: 'static>(name: &'static str, letter: char, head: &'static 
 }
 
 impl<T: 'static> Field<T> {
-    /// The same for values that are never cut.
+    /// Disables truncation.
     pub const fn whole(self) -> Self {
         Self { name: self.name, letter: self.letter, head: self.head, is_cut: false, of: self.of }
     }
 }
 
-/// What a line has from left to right.
+/// One element of a line's format.
 #[derive(Debug)]
 pub enum Piece<T: 'static> {
     Text(String),
@@ -68,7 +68,7 @@ pub fn by_letters<T: 'static>(format: &str, fields: &'static [Field<T>]) -> (Vec
     (pieces, unknown)
 }
 
-/// `jobid:10,name:.8,state:|`: a width, or a text behind the whole value.
+/// Parses `jobid:10,name:.8,state:|`. Each field has a width, or a suffix for its untruncated value.
 pub fn by_names<T: 'static>(format: &str, fields: &'static [Field<T>]) -> (Vec<Piece<T>>, Vec<String>) {
     let (mut pieces, mut unknown) = (Vec::new(), Vec::new());
     for part in format.split(',').filter(|part| !part.is_empty()) {

@@ -20,7 +20,7 @@ pub const fn column<T: 'static>(name: &'static str, width: i32, of: fn(&T) -> St
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Style {
     Aligned,
-    /// Behind each value.
+    /// A delimiter after each value.
     Ended(String),
     /// Between the values.
     Joined(String),
@@ -35,7 +35,7 @@ pub struct Table<T: 'static> {
 }
 
 impl<T: 'static> Table<T> {
-    /// The options `--parsable`, `--parsable2`, `--delimiter` and `--noheader` of the line count.
+    /// Honours `--parsable`, `--parsable2`, `--delimiter` and `--noheader`.
     pub fn new(format: &str, known: &'static [Column<T>], line: &Line) -> Result<Self, SlurmError> {
         let widest = i32::from(super::columns::MAX_WIDTH);
         let one = |named: &str| {
@@ -108,8 +108,8 @@ mod tests {
     ];
 
     fn rendered_lines(format: &str, options: &[(&'static str, &str)]) -> Vec<String> {
-        let said = |one: &(&'static str, &str)| ParsedOption { name: one.0, value: Some(one.1.to_owned()) };
-        let line = Line { said: options.iter().map(said).collect(), ..Line::default() };
+        let to_option = |one: &(&'static str, &str)| ParsedOption { name: one.0, value: Some(one.1.to_owned()) };
+        let line = Line { said: options.iter().map(to_option).collect(), ..Line::default() };
         let table = Table::new(format, &COLUMNS, &line);
         table.map_or_else(|fault| vec![fault.lines("sacct")], |table| table.lines(&["CANCELLED"]))
     }

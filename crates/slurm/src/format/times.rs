@@ -69,7 +69,7 @@ fn zone() -> TimeZone {
     here().unwrap_or(TimeZone::UTC)
 }
 
-/// A point in time, in Unix ms. `past`: an hour of the day is the last one, not the next.
+/// Parses a time into Unix ms. With `past`, a time of day means its last occurrence instead of its next.
 pub fn read(text: &str, past: bool) -> Option<i64> {
     let now = Timestamp::now().to_zoned_datetime(zone());
     Some(at(text, &now, past)?.timestamp().as_millisecond())
@@ -107,7 +107,7 @@ fn at(text: &str, now: &ZonedDateTime, past: bool) -> Option<ZonedDateTime> {
     next(of_day(now.date(), text.parse().ok()?)?, now, past)
 }
 
-/// An hour of today, or of the day on which it is next, or was last.
+/// The next occurrence of a time of day, or with `past` the last.
 fn next(at: ZonedDateTime, now: &ZonedDateTime, past: bool) -> Option<ZonedDateTime> {
     match (past, at > *now) {
         (true, true) => at.checked_sub(1.day()).ok(),
@@ -144,28 +144,28 @@ mod tests {
 
     #[test]
     fn spans_have_the_forms_of_each_program() {
-        let told = |seconds| (short_span(seconds), full_span(seconds));
+        let render = |seconds| (short_span(seconds), full_span(seconds));
         let pair = |short: &str, full: &str| (short.to_owned(), full.to_owned());
-        assert_eq!(told(65), pair("1:05", "00:01:05"));
-        assert_eq!(told(0), pair("0:00", "00:00:00"));
-        assert_eq!(told(2 * HOUR + 65), pair("2:01:05", "02:01:05"));
-        assert_eq!(told(DAY + 2 * HOUR + 65), pair("1-02:01:05", "1-02:01:05"));
+        assert_eq!(render(65), pair("1:05", "00:01:05"));
+        assert_eq!(render(0), pair("0:00", "00:00:00"));
+        assert_eq!(render(2 * HOUR + 65), pair("2:01:05", "02:01:05"));
+        assert_eq!(render(DAY + 2 * HOUR + 65), pair("1-02:01:05", "1-02:01:05"));
         assert_eq!((cpu_time(65_250), cpu_time(3_665_250)), pair("01:05.250", "01:01:05"));
     }
 
     #[test]
     fn a_plain_limit_is_minutes() {
-        let told = |text: &str| limit_ms("--time", text).ok();
-        assert_eq!(["30", "1-12", "unlimited", "x"].map(told), [Some(1_800_000), Some(129_600_000), Some(0), None]);
+        let parse = |text: &str| limit_ms("--time", text).ok();
+        assert_eq!(["30", "1-12", "unlimited", "x"].map(parse), [Some(1_800_000), Some(129_600_000), Some(0), None]);
     }
 
     #[test]
     fn a_moment_follows_the_pattern() {
-        let told = |pattern: &str, at| printed(at, pattern, TimeZone::UTC);
-        assert_eq!(told(STANDARD, 1_797_606_000_000).as_deref(), Some("2026-12-18T15:00:00"));
-        assert_eq!(told("%s", 1_797_606_000_000).as_deref(), Some("1797606000"));
-        assert_eq!(told("%", 1_797_606_000_000).as_deref(), Some("2026-12-18T15:00:00"), "no pattern");
-        assert_eq!(told(STANDARD, 0), None);
+        let render = |pattern: &str, at| printed(at, pattern, TimeZone::UTC);
+        assert_eq!(render(STANDARD, 1_797_606_000_000).as_deref(), Some("2026-12-18T15:00:00"));
+        assert_eq!(render("%s", 1_797_606_000_000).as_deref(), Some("1797606000"));
+        assert_eq!(render("%", 1_797_606_000_000).as_deref(), Some("2026-12-18T15:00:00"), "no pattern");
+        assert_eq!(render(STANDARD, 0), None);
     }
 
     #[test]

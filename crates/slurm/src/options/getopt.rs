@@ -2,20 +2,20 @@
 
 use crate::error::SlurmError;
 
-/// A program that Slurm has, by its options.
+/// The definition of a Slurm command.
 #[derive(Debug)]
 pub struct Program {
     pub name: &'static str,
-    /// What stands behind the options, for the help.
+    /// The operands, as shown in the help.
     pub operands: &'static str,
     pub about: &'static str,
-    /// Tables of its options. Of equal names the first counts.
+    /// Option tables. The first definition of a name wins.
     pub options: &'static [&'static [Opt]],
     /// Other names of options.
     pub aliases: &'static [(&'static str, &'static str)],
-    /// Variables that say an option where the command line does not.
+    /// Environment variables that supply defaults for options.
     pub variables: &'static [(&'static str, &'static str)],
-    /// The first word that is no option ends them: a command follows.
+    /// Option parsing stops at the first operand, which begins a command.
     pub runs_a_command: bool,
 }
 
@@ -26,18 +26,18 @@ pub struct ParsedOption {
     pub value: Option<String>,
 }
 
-/// What a command line says.
+/// A parsed command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Line {
     pub said: Vec<ParsedOption>,
     pub operands: Vec<String>,
-    /// So many of the first options were not typed: the environment or a script says them.
+    /// How many leading options came from the environment or a script.
     pub inherited: usize,
 }
 
 impl Line {
     pub fn has(&self, name: &str) -> bool {
-        self.said.iter().any(|said| said.name == name)
+        self.said.iter().any(|parsed| parsed.name == name)
     }
 
     /// The last value of an option, empty for one without a value.
@@ -46,7 +46,10 @@ impl Line {
     }
 
     pub fn values(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.said.iter().filter(move |said| said.name == name).map(|said| said.value.as_deref().unwrap_or_default())
+        self.said
+            .iter()
+            .filter(move |parsed| parsed.name == name)
+            .map(|parsed| parsed.value.as_deref().unwrap_or_default())
     }
 
     /// All values of an option that takes a list, whether it stands once or often.
@@ -67,13 +70,13 @@ impl Line {
     /// Replaces an option's value, or adds the option.
     pub fn set(&mut self, name: &'static str, value: impl ToString) {
         let value = Some(value.to_string());
-        match self.said.iter_mut().rfind(|said| said.name == name) {
-            Some(said) => said.value = value,
+        match self.said.iter_mut().rfind(|parsed| parsed.name == name) {
+            Some(parsed) => parsed.value = value,
             None => self.said.push(ParsedOption { name, value }),
         }
     }
 
-    /// Adds what goes before it.
+    /// Prepends the options and operands of `earlier`.
     pub fn behind(mut self, mut earlier: Self) -> Self {
         earlier.said.append(&mut self.said);
         earlier.operands.append(&mut self.operands);
@@ -86,7 +89,7 @@ impl Program {
         self.options.iter().flat_map(|table| table.iter())
     }
 
-    /// The options that the environment says.
+    /// The options set by environment variables.
     pub fn said_by(&self, variable: impl Fn(&str) -> Option<String>) -> Line {
         let one = |(name, option): &(&str, &'static str)| {
             let value = variable(name)?;
@@ -177,7 +180,7 @@ impl Program {
         &self,
         letters: &str,
         words: &mut impl Iterator<Item = String>,
-        said: &mut Vec<ParsedOption>,
+        parsed: &mut Vec<ParsedOption>,
     ) -> Result<(), SlurmError> {
         for (at, letter) in letters.char_indices() {
             let option = self.all().find(|option| option.short == Some(letter));
@@ -192,7 +195,7 @@ impl Program {
                 }
             };
             let is_over = value.is_some();
-            said.push(ParsedOption { name: option.long, value });
+            parsed.push(ParsedOption { name: option.long, value });
             if is_over {
                 break;
             }
@@ -200,7 +203,7 @@ impl Program {
         Ok(())
     }
 
-    /// An option by its name, or by the beginning of its name alone.
+    /// Finds an option by its name or an unambiguous prefix.
     fn by_long(&self, typed: &str) -> Result<&'static Opt, SlurmError> {
         let names = || {
             let own = self.all().map(|option| (option.long, option.long));
@@ -233,11 +236,11 @@ impl Program {
 pub enum Arity {
     Nothing,
     Value,
-    /// Only one that is joined to it: `--nice=5`.
+    /// An optional value, which must be attached: `--nice=5`.
     Perhaps,
 }
 
-/// What becomes of an option.
+/// How far Ares supports an option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
     Yes,
@@ -292,11 +295,11 @@ mod tests {
         let program = Program { runs_a_command, ..PROGRAM };
         let line = program.read(words.split_whitespace().map(str::to_owned));
         let line = line.map_err(|fault| fault.lines("sx"))?;
-        let said = |said: &ParsedOption| match &said.value {
-            Some(value) => format!("{}={value}", said.name),
-            None => said.name.to_owned(),
+        let render = |option: &ParsedOption| match &option.value {
+            Some(value) => format!("{}={value}", option.name),
+            None => option.name.to_owned(),
         };
-        Ok(format!("{} | {}", line.said.iter().map(said).collect::<Vec<_>>().join(" "), line.operands.join(" ")))
+        Ok(format!("{} | {}", line.said.iter().map(render).collect::<Vec<_>>().join(" "), line.operands.join(" ")))
     }
 
     #[test]
@@ -315,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_as_getopt_does() {
+    fn errors_match_those_of_getopt() {
         const MORE: &str = "\nTry \"sx --help\" for more information";
         for (words, wanted) in [
             ("-n -1", "sx: invalid option -- '1'"),

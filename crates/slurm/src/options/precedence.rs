@@ -1,8 +1,8 @@
-//! Which options count if several places say them: the command line goes before the environment, and that before a script.
+//! Option precedence: the command line overrides the environment, which overrides the script.
 
 use super::getopt::{Line, ParsedOption};
 
-/// Options that say the same in different ways.
+/// Groups of options that set the same thing.
 const CONFLICTING_OPTIONS: [&[&str]; 5] = [
     &["mem", "mem-per-cpu", "mem-per-gpu"],
     &["cpus-per-task", "cpus-per-gpu"],
@@ -14,14 +14,14 @@ const CONFLICTING_OPTIONS: [&[&str]; 5] = [
 const GPUS: [&str; 3] = ["gpus", "gpus-per-node", "gpus-per-task"];
 
 impl Line {
-    /// Adds the options of a weaker place, but for those that this line says itself, in whichever way.
+    /// Adds the options of `weaker` that this line does not override, in any spelling.
     pub fn over(self, weaker: Self) -> Self {
         let said: Vec<ParsedOption> = weaker.said.iter().filter_map(|one| self.leaves(one, &weaker)).collect();
         let inherited = said.len() + self.inherited;
         Self { inherited, ..self.behind(Self { said, ..weaker }) }
     }
 
-    /// What is left of an option of the weaker line.
+    /// The part of a weaker option that is not overridden.
     fn leaves(&self, one: &ParsedOption, weaker: &Self) -> Option<ParsedOption> {
         let is_rival = |names: &&[&str]| names.contains(&one.name) && names.iter().any(|name| self.has(name));
         if self.has(one.name) || CONFLICTING_OPTIONS.iter().any(is_rival) {
@@ -33,7 +33,7 @@ impl Line {
                 let others: Vec<&str> = one.value.as_deref()?.split(',').filter(|it| !is_gpu(it)).collect();
                 return (!others.is_empty()).then(|| ParsedOption { name: one.name, value: Some(others.join(",")) });
             }
-            // `--gpus-per-task` stays: it gives way to another number, and still tells which GPUs a task sees.
+            // `--gpus-per-task` stays: another count overrides it, but it still determines GPU binding.
             "gpus" | "gpus-per-node" => !self.names_gpus(),
             "qos" => !has_value("priority"),
             "priority" => one.value.is_none() || !has_value("qos"),
@@ -47,7 +47,7 @@ impl Line {
         GPUS.iter().any(|name| self.has(name)) || self.list("gres").iter().any(|one| is_gpu(one))
     }
 
-    /// Whether this number of tasks of the weaker line can hold beside what this line says of tasks.
+    /// Whether the weaker line's task count is compatible with this line's task options.
     fn agrees_on_tasks(&self, name: &str, weaker: &Self) -> bool {
         if self.has("ntasks-per-gpu") && (self.names_gpus() || weaker.names_gpus()) {
             return false;
@@ -75,11 +75,11 @@ mod tests {
     use crate::options::submit_options::SHARED;
 
     fn line(words: &'static str) -> Line {
-        let said = |word: &'static str| {
+        let to_option = |word: &'static str| {
             let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
             ParsedOption { name, value: value.map(str::to_owned) }
         };
-        Line { said: words.split_whitespace().map(said).collect(), ..Line::default() }
+        Line { said: words.split_whitespace().map(to_option).collect(), ..Line::default() }
     }
 
     #[test]

@@ -8,7 +8,7 @@ const NO_BUFFERS: &str = "there are no burst buffers";
 const NO_IMAGE: &str = "specify an image with --container-image";
 const OWN_CORES: &str = "a job can use all of its cores; set their number with --cpus-per-task";
 
-/// Those that all three have.
+/// Options common to sbatch, salloc and srun.
 pub const SHARED: &[Opt] = &[
     opt("account", 'A', Value, Yes),
     opt("acctg-freq", '\0', Value, Idle),
@@ -189,7 +189,7 @@ mod tests {
 
     use super::*;
 
-    /// What is accepted here, and what scripts may say to `ares submit`, must be the same.
+    /// These commands and `#SBATCH` lines under `ares submit` must accept the same options.
     #[test]
     fn each_option_has_a_counterpart_or_changes_nothing() {
         for option in SHARED.iter().filter(|option| !OWN.contains(&option.long)) {

@@ -9,7 +9,7 @@ use crate::options::getopt::Line;
 /// Most machines of `--nodelist`.
 const MAX_HOSTLIST_NODES: usize = 100_000;
 
-/// The values of an option, and what one of them must be; no values = anything.
+/// The accepted values, and the job field to match. An empty list accepts all.
 pub type Filter = (Vec<String>, fn(&SlurmJob) -> String);
 
 pub fn passes((wanted, of): &Filter, seen: &SlurmJob) -> bool {

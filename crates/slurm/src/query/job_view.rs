@@ -1,4 +1,4 @@
-//! A job as the programs of Slurm's names show it.
+//! A job as the Slurm commands show it.
 
 use std::collections::HashMap;
 
@@ -20,9 +20,9 @@ use crate::options::getopt::Line;
 /// The QOS of a job without a priority class, and the account of one without a tenant.
 pub const NORMAL: &str = "normal";
 pub const DEFAULT: &str = "default";
-/// What stands for a value that there is not.
+/// The placeholder for a missing value.
 pub const NULL: &str = "(null)";
-/// Of each process of a job without GPUs that names none.
+/// Default memory per process in a job without GPUs.
 const DEFAULT_MEM_MIB: u64 = 1_024;
 
 #[derive(Clone, Debug, Default)]
@@ -35,16 +35,16 @@ pub struct SlurmJob {
     pub gpus: u32,
     /// The row stands for these tasks of an array, which have not started.
     pub tasks: Vec<v1::IndexRange>,
-    /// They never will.
+    /// Whether `tasks` will never start.
     pub are_over: bool,
     /// The array of which this is the last task.
     pub closes: Option<u64>,
     pub ran: Option<Ran>,
     pub now_ms: i64,
-    /// The row is of an earlier attempt, which ended so.
+    /// For an earlier attempt's row, that attempt's final state.
     pub was: Option<State>,
     pub unit: Unit,
-    /// Cores and MiB of the machines on which an ended job had a share by its GPUs, which its record does not tell.
+    /// The cores and MiB that a finished job got in proportion to its GPUs, which its record lacks.
     pub had: Option<(u32, u64)>,
     /// The same for each attempt that is over.
     pub attempts_had: Vec<Option<(u32, u64)>>,
@@ -56,9 +56,9 @@ pub enum Unit {
     /// The largest that leaves a whole number, up to G.
     #[default]
     Fitting,
-    /// That in which Slurm keeps the value.
+    /// The unit in which Slurm stores the value.
     Kept,
-    /// One of `UNITS`, by its place.
+    /// An index into `UNITS`.
     Named(usize),
 }
 
@@ -126,7 +126,7 @@ impl SlurmJob {
             .unwrap_or_else(|| if self.tasks.is_empty() { State::from_job(&self.job) } else { self.state_of_tasks() })
     }
 
-    /// As the accounting has it.
+    /// The state that accounting reports.
     pub fn recorded(&self) -> State {
         if self.tasks.is_empty() && self.was.is_none() { State::recorded(&self.job) } else { self.state() }
     }
@@ -153,7 +153,7 @@ impl SlurmJob {
         task
     }
 
-    /// A row for each attempt before the one that this row tells of.
+    /// A row for each earlier attempt.
     pub fn earlier(&self) -> Vec<Self> {
         let attempts = &self.job.attempts;
         // `ran` is about the newest attempt, and relates the cluster's clock to wall time.
@@ -188,7 +188,7 @@ impl SlurmJob {
         attempts.iter().take(attempts.len().saturating_sub(own)).enumerate().map(row).collect()
     }
 
-    /// Leaves of its run what lies between these times, in Unix ms.
+    /// Clips the run to this interval, in Unix ms.
     pub fn truncate(&mut self, from_ms: i64, to_ms: i64) {
         let Some(ran) = &mut self.ran else { return };
         let ended_ms = ran.started_unix_ms + ran.run_ms;
@@ -269,18 +269,18 @@ impl SlurmJob {
 
     pub fn cpus(&self) -> u32 {
         let has: u32 = self.job.parts.iter().map(|part| part.cores).sum();
-        let asked = self.shape.cores_per_rank.max(1) * self.ranks() * self.node_count();
+        let requested = self.shape.cores_per_rank.max(1) * self.ranks() * self.node_count();
         let had = self.had.filter(|_| self.shape.cores_per_rank == 0).map(|(cores, _)| cores);
-        if has > 0 { has } else { had.unwrap_or(asked) }
+        if has > 0 { has } else { had.unwrap_or(requested) }
     }
 
-    /// Whether an attempt is over that had a share of cores or memory by its GPUs.
+    /// Whether a finished attempt got cores or memory in proportion to its GPUs.
     pub fn had_a_share(&self) -> bool {
         let is_open = self.shape.cores_per_rank == 0 || self.shape.mem_mib_per_rank == 0;
         !self.job.attempts.is_empty() && self.gpus > 0 && is_open
     }
 
-    /// Works these shares out, by the machines as they are now.
+    /// Computes those shares from the nodes' current sizes.
     pub fn find_shares(&mut self, machines: &HashMap<String, v1::Node>) {
         self.attempts_had = self.job.attempts.iter().map(|attempt| self.share_of(attempt, machines)).collect();
         self.had = self.attempts_had.last().copied().flatten().filter(|_| self.job.result.is_some());
@@ -320,8 +320,8 @@ impl SlurmJob {
 
     /// The number of tasks that the job was submitted with.
     pub fn ntasks(&self) -> u32 {
-        let told = self.spec.labels.get(labels::TASKS).and_then(|tasks| tasks.parse().ok());
-        told.unwrap_or_else(|| self.ranks() * self.node_count())
+        let labelled = self.spec.labels.get(labels::TASKS).and_then(|tasks| tasks.parse().ok());
+        labelled.unwrap_or_else(|| self.ranks() * self.node_count())
     }
 
     pub fn cpus_of_task(&self) -> u32 {
@@ -378,7 +378,7 @@ impl SlurmJob {
         self.job.ended_unix_ms
     }
 
-    /// The same, or the latest one of a job that runs with a time limit.
+    /// The end time or, for a running job with a time limit, the latest possible one.
     pub fn ends_ms(&self) -> i64 {
         match (self.ended_ms(), self.started_ms(), self.limit_s()) {
             (0, 0, _) | (0, _, 0) => 0,
@@ -471,15 +471,18 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_what_the_job_got_and_else_what_it_asked_for() {
+    fn a_row_shows_granted_or_else_requested_resources() {
         let shape =
             v1::Shape { nodes: 2, gpus_per_rank: 4, ranks_per_node: 1, cores_per_rank: 8, ..Default::default() };
         let spec = v1::JobSpec { limit_ms: 3_600_000, shape: Some(shape), ..Default::default() };
         let waits = v1::Job { id: 5, state: "PENDING".into(), spec: Some(spec), ..Default::default() };
         let row = |job: &v1::Job, ran| SlurmJob::rows(job.clone(), ran, 0).remove(0);
-        let asked = row(&waits, None);
-        assert_eq!((asked.tres().as_str(), asked.node_list().as_str()), ("cpu=16,node=2,billing=16,gres/gpu=8", ""));
-        assert_eq!((asked.gres_of_node().as_str(), asked.ends_ms()), ("gres/gpu:4", 0));
+        let requested = row(&waits, None);
+        assert_eq!(
+            (requested.tres().as_str(), requested.node_list().as_str()),
+            ("cpu=16,node=2,billing=16,gres/gpu=8", "")
+        );
+        assert_eq!((requested.gres_of_node().as_str(), requested.ends_ms()), ("gres/gpu:4", 0));
         let part = |node: &str| v1::PlacedPart { node: node.into(), cores: 12, mem_mib: 2_048, ..Default::default() };
         let runs = v1::Job { state: "RUNNING".into(), token: 7, parts: vec![part("n01"), part("n02")], ..waits };
         let has = row(&runs, Some(Ran { started_unix_ms: 1_000_000, run_ms: 65_000 }));
@@ -507,15 +510,15 @@ mod tests {
         let job =
             v1::Job { state: "RUNNING".into(), token: 7, started_clock_ms: 10_000, attempts, ..Default::default() };
         let mut runs = SlurmJob::rows(job, Some(Ran { started_unix_ms: 110_000, run_ms: 60_000 }), 0).remove(0);
-        let told = |seen: &SlurmJob| (seen.recorded().name(), seen.started_ms(), seen.run_s(), seen.ended_ms());
-        let earlier: Vec<_> = runs.earlier().iter().map(told).collect();
+        let summary = |seen: &SlurmJob| (seen.recorded().name(), seen.started_ms(), seen.run_s(), seen.ended_ms());
+        let earlier: Vec<_> = runs.earlier().iter().map(summary).collect();
         assert_eq!(earlier, [("NODE_FAIL", 101_000, 2, 103_000), ("REQUEUED", 105_000, 4, 109_000)]);
         runs.truncate(120_000, 150_000);
-        assert_eq!(told(&runs), ("RUNNING", 120_000, 30, 150_000));
+        assert_eq!(summary(&runs), ("RUNNING", 120_000, 30, 150_000));
     }
 
     #[test]
-    fn sizes_are_in_the_unit_that_is_asked_for() {
+    fn sizes_are_in_the_requested_unit() {
         let units = [Unit::Fitting, Unit::Kept, Unit::Named(2)];
         assert_eq!(units.map(|unit| unit.size(2_048)), ["2G", "2048M", "2G"]);
         assert_eq!(units.map(|unit| unit.used(1_500)), ["1536000K", "1536000K", "1.46G"]);

@@ -1,10 +1,10 @@
-//! What Slurm knows of a job and Ares does not: it stands in the job's labels.
+//! Slurm job attributes that Ares lacks, stored as labels.
 
 use std::collections::HashMap;
 
 /// The number of tasks, where there are several.
 pub const TASKS: &str = "tasks";
-/// The most that the value of a label has.
+/// Maximum length of a label's value.
 const MAX_LABEL_BYTES: usize = 128;
 
 /// The label of a comment's part: `comment`, `comment-2`.

@@ -18,7 +18,7 @@ use crate::error::SlurmError;
 pub const MIN_JOB_AGE_MS: i64 = 300_000;
 /// Most ranges in `17_[1,3,5]`.
 const MAX_RANGES: usize = 1_000;
-/// Rows that are made before the connection gets its turn.
+/// Rows built before yielding to the connection's task.
 const ROW_BATCH_SIZE: usize = 128;
 /// Jobs of the first pages of a list.
 const FIRST_PAGE_SIZE: u32 = 1_000;
@@ -27,13 +27,13 @@ const FIRST_PAGE_SIZE: u32 = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlurmJobRef {
     pub id: u64,
-    /// Tasks of an array; empty = all, or the job is none.
+    /// Array indexes; empty for all tasks or a plain job.
     pub indexes: Vec<v1::IndexRange>,
     pub step: Option<String>,
 }
 
 impl SlurmJobRef {
-    /// `17_[1-3,7],18`. An error is what names no job.
+    /// Parses `17_[1-3,7],18`. The error is the invalid item.
     pub fn read_all(list: &str) -> Result<Vec<Self>, String> {
         let mut is_inside = false;
         let ends = |c: char| {
@@ -53,7 +53,7 @@ impl SlurmJobRef {
         }
     }
 
-    /// The row, as far as it is named.
+    /// Narrows a row to the referenced tasks.
     fn part_of(&self, mut seen: SlurmJob) -> Option<SlurmJob> {
         let is_in = |index: u32| self.indexes.iter().any(|range| (range.first..=range.last).contains(&index));
         if self.indexes.is_empty() || seen.job.array_job_id != 0 {
@@ -64,7 +64,7 @@ impl SlurmJobRef {
     }
 }
 
-/// Which jobs the cluster is asked for. The caller judges them once more, by Slurm's rules.
+/// The server-side filter. Callers filter again by Slurm's rules.
 #[derive(Clone, Debug, Default)]
 pub struct SlurmJobQuery {
     /// Also those that ended since, in Unix ms.
@@ -96,7 +96,7 @@ pub async fn all(client: &Client, sought: &SlurmJobQuery) -> Result<Vec<SlurmJob
     Ok(closed(Rows::new(client).listed(sought.request(), |seen| seen).await?))
 }
 
-/// What `of` makes of each row. Only that is kept: a row has some KB.
+/// Maps each row with `of` and keeps only the result, since a row takes several KB.
 pub async fn each<T>(
     client: &Client,
     sought: &SlurmJobQuery,
@@ -108,7 +108,7 @@ pub async fn each<T>(
 /// Makes rows of jobs.
 struct Rows<'a, T> {
     client: &'a Client,
-    /// Asked for when a job needs it, as the next one.
+    /// Fetched on demand, like the next field.
     clock: Option<Option<Clock>>,
     machines: Option<HashMap<String, v1::Node>>,
     now_ms: i64,
@@ -156,11 +156,11 @@ impl<'a, T> Rows<'a, T> {
         loop {
             let is_last = reply.next_page.is_empty() || chosen.ends_with(reply.jobs.last());
             request.page = reply.next_page;
-            // Short pages let both sides work at once and stay in the cache. Each has a price that grows with the cluster.
+            // Small pages keep both sides busy and fit in the cache, but each page's overhead grows with the cluster.
             request.limit = u32::try_from(places.len() / 4).unwrap_or(u32::MAX).clamp(FIRST_PAGE_SIZE, BULK_PAGE_SIZE);
             // The replica makes the next page while the rows of this one are made.
-            let (client, asked) = (client.clone(), request.clone());
-            let next = (!is_last).then(|| tokio::spawn(async move { client.list_jobs(&asked).await }));
+            let (client, next_request) = (client.clone(), request.clone());
+            let next = (!is_last).then(|| tokio::spawn(async move { client.list_jobs(&next_request).await }));
             for (at, job) in reply.jobs.into_iter().enumerate() {
                 if at % ROW_BATCH_SIZE == 0 {
                     tokio::task::yield_now().await;
@@ -181,7 +181,7 @@ impl<'a, T> Rows<'a, T> {
     }
 }
 
-/// The rows, of which those of last tasks know their arrays.
+/// Returns the rows, linking each array's last task to its array.
 fn closed(Rows { mut rows, arrays, .. }: Rows<'_, SlurmJob>) -> Vec<SlurmJob> {
     rows.iter_mut().for_each(|seen| seen.closes = arrays.get(&seen.job.id).copied());
     rows
@@ -189,8 +189,8 @@ fn closed(Rows { mut rows, arrays, .. }: Rows<'_, SlurmJob>) -> Vec<SlurmJob> {
 
 /// The named jobs, and the tasks of those that are arrays. Unknown ones are left out.
 pub async fn named(client: &Client, named: &[SlurmJobRef], with_ended: bool) -> Result<Vec<SlurmJob>, SlurmError> {
-    let (mut rows, mut asked) = (Rows::new(client), HashSet::new());
-    for one in named.iter().filter(|one| asked.insert(one.id)) {
+    let (mut rows, mut fetched) = (Rows::new(client), HashSet::new());
+    for one in named.iter().filter(|one| fetched.insert(one.id)) {
         let Some(job) = job(client, one.id).await? else { continue };
         let tasks = job.array.is_some().then(|| tasks_of(&job, with_ended));
         rows.add(job, &|seen| seen).await;
@@ -200,12 +200,12 @@ pub async fn named(client: &Client, named: &[SlurmJobRef], with_ended: bool) -> 
             rows.rows.append(&mut tasks);
         }
     }
-    let mut told = HashSet::new();
+    let mut included = HashSet::new();
     let mut found = Vec::new();
     for seen in closed(rows) {
         let ids = [seen.job.id, seen.base_id()];
         let parts = named.iter().filter(|one| ids.contains(&one.id)).filter_map(|one| one.part_of(seen.clone()));
-        found.extend(parts.filter(|part| told.insert(part.id())));
+        found.extend(parts.filter(|part| included.insert(part.id())));
     }
     Ok(found)
 }
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn jobs_are_named_in_lists() {
-        let told = |list: &str| {
+        let parse = |list: &str| {
             let one = |named: SlurmJobRef| {
                 let ranges = named.indexes.iter().map(|range| format!("_{}-{}", range.first, range.last));
                 let step = named.step.map(|step| format!(".{step}")).unwrap_or_default();
@@ -241,9 +241,9 @@ mod tests {
             };
             SlurmJobRef::read_all(list).map(|all| all.into_iter().map(one).collect::<Vec<_>>().join(" "))
         };
-        assert_eq!(told("17_[1-3,7],18, 19_5,20.batch").as_deref(), Ok("17_1-3_7-7 18 19_5-5 20.batch"));
-        assert_eq!(told("17,x"), Err("x".to_owned()));
-        assert_eq!(told("17_y"), Err("17_y".to_owned()));
+        assert_eq!(parse("17_[1-3,7],18, 19_5,20.batch").as_deref(), Ok("17_1-3_7-7 18 19_5-5 20.batch"));
+        assert_eq!(parse("17,x"), Err("x".to_owned()));
+        assert_eq!(parse("17_y"), Err("17_y".to_owned()));
     }
 
     #[test]

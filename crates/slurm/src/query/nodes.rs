@@ -106,8 +106,8 @@ pub fn gres(node: &v1::Node, used: bool) -> String {
         .map(|(of, count)| format!("{of}:{}", if used { count.count - count.free } else { count.count }))
         .collect();
     devices.sort_unstable();
-    let told: Vec<String> = gpus.chain(devices).collect();
-    if told.is_empty() { super::job_view::NULL.to_owned() } else { told.join(",") }
+    let resources: Vec<String> = gpus.chain(devices).collect();
+    if resources.is_empty() { super::job_view::NULL.to_owned() } else { resources.join(",") }
 }
 
 #[cfg(test)]

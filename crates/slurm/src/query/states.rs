@@ -53,7 +53,7 @@ const OTHERS: [(&str, &str); 10] = [
     ("SIGNALING", "SI"),
     ("STOPPED", "ST"),
 ];
-/// What keeps a job waiting, by the codes of Ares. Another code is about resources.
+/// Slurm's pending reason for each Ares code. Other codes map to `Resources`.
 const REASONS: [(&str, &str); 17] = [
     ("HELD", "JobHeldUser"),
     ("DEPENDENCY", "Dependency"),
@@ -96,8 +96,8 @@ impl State {
         }
     }
 
-    /// As the accounting has it, which knows no state between: clients wait for one that is final. A job that goes back to
-    /// the queue has never failed there, and one that is cancelled is so at once, while its processes have their grace.
+    /// The accounting state, which skips transitional states because clients wait for a final one. A requeued job never
+    /// appears as failed, and a cancelled job is CANCELLED even during its grace period.
     pub fn recorded(job: &v1::Job) -> Self {
         match Self::from_job(job) {
             Self::Completing if ["PREEMPTED", "LOST"].contains(&job.ending.as_str()) => Self::Pending,
@@ -210,8 +210,8 @@ mod tests {
 
     #[test]
     fn each_code_has_a_reason() {
-        let told = ["GPUS_BUSY", "HELD", "NEVER", ""].map(|code| reason(State::Pending, code));
-        assert_eq!(told, ["Resources", "JobHeldUser", "BadConstraints", "None"]);
+        let reasons = ["GPUS_BUSY", "HELD", "NEVER", ""].map(|code| reason(State::Pending, code));
+        assert_eq!(reasons, ["Resources", "JobHeldUser", "BadConstraints", "None"]);
         let known = |code: &str| vocabulary::pending::CODES.iter().any(|(ours, ..)| *ours == code);
         let ours = REASONS.iter().map(|(code, _)| *code).chain(INFEASIBLE);
         assert_eq!(ours.filter(|code| !known(code)).collect::<Vec<_>>(), [""; 0]);

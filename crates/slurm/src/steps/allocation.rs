@@ -29,7 +29,7 @@ read -r code <&3 || echo "srun has left before its tasks had ended."
 rm -f "$pipe"
 exit "${code:-1}"
 "#;
-/// That other end.
+/// The script that writes to that pipe.
 const TELLS: &str = r#"pipe=$ARES_ATTEMPT_DIR/work/.srun-pipe
 mkdir -p "${pipe%/*}" && mkfifo "$pipe"
 exec cat >"$pipe""#;
@@ -78,7 +78,7 @@ pub async fn granted(follower: &Follower, job_id: u64, on_delay: impl FnOnce()) 
     }
 }
 
-/// Waits until the job is so, or has ended.
+/// Waits until the job satisfies the predicate or has ended.
 pub async fn until(follower: &Follower, job_id: u64, is_so: impl Fn(&v1::Job) -> bool) -> Result<v1::Job, SlurmError> {
     loop {
         let watch = async |client: Client| client.watch_job(v1::WatchJobRequest { job_id, output: false }).await;

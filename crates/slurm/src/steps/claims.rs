@@ -1,5 +1,4 @@
-//! Which cores and GPUs of a job its steps have taken. Locks on files hold them, so that they are free again when srun
-//! ends, however it does.
+//! Tracks the cores and GPUs that a job's steps hold. File locks release them however srun exits.
 
 use std::fs::{File, create_dir_all, read_to_string, write};
 use std::io;
@@ -10,18 +9,18 @@ use job_runtime::steps::retry_on_disk_fault;
 use job_runtime::variables::ATTEMPT_DIR;
 use tempfile::TempDir;
 
-/// Names the directory where the steps of a job find each other that salloc holds.
+/// Names the claims directory of a salloc job.
 pub const STEPS_DIR: &str = "ARES_STEPS_DIR";
 
-/// Where the steps of one job find each other.
+/// The claims directory that a job's steps share.
 pub struct Claims {
     dir: PathBuf,
-    /// Deleted with this.
+    /// A private directory, deleted on drop.
     _own: Option<TempDir>,
 }
 
 impl Claims {
-    /// Those of the job in which srun runs, or of the shell that salloc started.
+    /// The claims of the enclosing job or salloc shell.
     pub fn here() -> io::Result<Self> {
         let named = |name| std::env::var_os(name).map(PathBuf::from);
         let Some(dir) = named(STEPS_DIR).or_else(|| Some(named(ATTEMPT_DIR)?.join("work/.srun"))) else {
@@ -31,20 +30,20 @@ impl Claims {
         Ok(Self { dir, _own: None })
     }
 
-    /// Those that no other step knows.
+    /// Private claims, shared with no other step.
     pub fn alone() -> io::Result<Self> {
         let own = tempfile::tempdir()?;
         Ok(Self { dir: own.path().to_owned(), _own: Some(own) })
     }
 
-    /// Held while a step chooses, so that no two take a part each and wait for the rest.
+    /// Serializes allocation, so that two steps cannot deadlock on partial claims.
     pub fn choosing(&self) -> io::Result<File> {
         let file = retry_on_disk_fault(|| File::create(self.dir.join("choice")))?;
         file.lock()?;
         Ok(file)
     }
 
-    /// The number of the next step. Only one may be choosing.
+    /// The next step number. The caller must hold [`Self::choosing`].
     pub fn next_step(&self) -> io::Result<u32> {
         let path = self.dir.join("steps");
         let next = read_to_string(&path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
@@ -52,7 +51,7 @@ impl Claims {
         Ok(next)
     }
 
-    /// So many of these cores or GPUs. `None`: too few are free.
+    /// Claims `count` of these cores or GPUs; `None` if too few are free.
     pub fn take(&self, all: &[String], count: u32) -> io::Result<Option<Claim>> {
         retry_on_disk_fault(|| claim(&self.dir, &all.iter().map(String::as_str).collect::<Vec<_>>(), count as usize))
     }

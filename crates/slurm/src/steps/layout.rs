@@ -13,7 +13,7 @@ pub struct AllocatedNode {
     /// The job's first process there.
     pub rank: u32,
     pub cores: u32,
-    /// As the variables of the job name them; on other machines than srun's own, names that only claims use.
+    /// GPU names from the job's environment. On remote nodes, placeholders used only for claims.
     pub gpus: Vec<String>,
     /// srun runs there, too.
     pub is_here: bool,
@@ -22,7 +22,7 @@ pub struct AllocatedNode {
 /// GPUs that a step asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Gpus {
-    /// It sees all that the job has, as do others.
+    /// The step sees all the job's GPUs, shared with other steps.
     #[default]
     Any,
     /// It sees none.
@@ -46,7 +46,7 @@ pub struct LayoutRequest {
     /// Only these machines; empty = all.
     pub named: Vec<String>,
     pub without: Vec<String>,
-    /// The first machines that are left out.
+    /// How many leading nodes to skip.
     pub skipped: usize,
     /// It shares cores and GPUs with other steps.
     pub overlaps: bool,
@@ -62,7 +62,7 @@ pub struct NodeTasks {
     _claims: Vec<Claim>,
 }
 
-/// GPUs, and what holds them and the cores of their tasks.
+/// The chosen GPUs, and the claims on them and on the tasks' cores.
 type Held = (Vec<String>, Vec<Claim>);
 
 impl LayoutRequest {
@@ -97,7 +97,7 @@ impl LayoutRequest {
         Ok((able, spread(tasks, nodes)))
     }
 
-    /// The step's machines. `None`: too much is in use, by other steps.
+    /// Places the step; `None` if other steps hold too many resources.
     pub fn place(&self, places: &[AllocatedNode], claims: &Claims) -> Result<Option<Vec<NodeTasks>>, SlurmError> {
         let (able, counts) = self.shape(places)?;
         let total = if let Gpus::Total(total) = self.gpus { total } else { 0 };
@@ -124,8 +124,7 @@ impl LayoutRequest {
         Ok(counts.peek().is_none().then_some(parts))
     }
 
-    /// The GPUs of the tasks there, and what holds them and their cores. `None`: too few are free.
-    /// `share`: the node's part of [`Gpus::Total`].
+    /// Claims GPUs and cores on one node; `None` if too few are free. `share`: the node's part of [`Gpus::Total`].
     fn claim(
         &self,
         place: &AllocatedNode,
@@ -178,7 +177,7 @@ mod tests {
     #[test]
     fn tasks_are_spread_in_blocks() {
         let any = LayoutRequest::default();
-        for (wanted, told_as) in [
+        for (wanted, expected) in [
             (any.clone(), "n0:1 n1:1 n2:1"),
             (LayoutRequest { tasks: Some(1), ..any.clone() }, "n0:1"),
             (LayoutRequest { tasks: Some(5), ..any.clone() }, "n0:2 n1:2 n2:1"),
@@ -188,15 +187,15 @@ mod tests {
             (LayoutRequest { nodes: Some(2), without: vec!["n0".into()], ..any.clone() }, "n1:1 n2:1"),
             (LayoutRequest { nodes: Some(1), skipped: 1, ..any.clone() }, "n1:1"),
         ] {
-            assert_eq!(rendered_layout(&wanted).as_deref(), Ok(told_as), "{wanted:?}");
+            assert_eq!(rendered_layout(&wanted).as_deref(), Ok(expected), "{wanted:?}");
         }
         assert!(
             rendered_layout(&LayoutRequest { nodes: Some(4), ..any.clone() })
-                .is_err_and(|told| told.contains("has 3 matching nodes"))
+                .is_err_and(|message| message.contains("has 3 matching nodes"))
         );
         assert!(
             rendered_layout(&LayoutRequest { named: vec!["x".into()], ..any })
-                .is_err_and(|told| told.contains("not in the job: x"))
+                .is_err_and(|message| message.contains("not in the job: x"))
         );
     }
 

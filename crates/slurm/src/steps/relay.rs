@@ -148,7 +148,7 @@ impl Stream {
     }
 }
 
-/// Takes the lines that have their end out of `begun`, or all.
+/// Drains and labels the complete lines of `begun`, or with `all` everything.
 fn labelled(begun: &mut Vec<u8>, label: &str, all: bool) -> Vec<u8> {
     let (mut text, mut taken) = (Vec::new(), 0);
     for (at, byte) in begun.iter().enumerate() {

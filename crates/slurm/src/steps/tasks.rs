@@ -64,10 +64,10 @@ static EVENTS: Mutex<Option<mpsc::Sender<Event>>> = Mutex::new(None);
 /// Where the tasks' output goes, or their input comes from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Sink {
-    /// To srun's own.
+    /// srun's own stream.
     #[default]
     Own,
-    /// Of one task alone.
+    /// srun's stream, for one task only.
     OfTask(u32),
     Nowhere,
     /// By a pattern, with `%t` for the task.
@@ -118,9 +118,9 @@ pub struct Step {
     pub is_recorded: bool,
     /// One task that fails ends the others.
     pub ends_together: bool,
-    /// So long after the first task the others are ended.
+    /// `--wait`: how long other tasks may run after the first exits.
     pub patience: Option<Duration>,
-    /// So long after their start all are ended.
+    /// The step's time limit.
     pub limit: Option<Duration>,
 }
 
@@ -201,7 +201,7 @@ impl Step {
             let (ended, rank) = (ended.clone(), task.rank);
             thread::spawn(move || {
                 let status = child.wait();
-                // Its last lines come before the news of its end.
+                // Flush the task's output before reporting its exit.
                 let is_written = relay.finish();
                 // The task never saw the write error, and `srun cmd >result` must not succeed on a full disk.
                 let failure = ExitStatus::from_raw(1 << 8);
@@ -234,8 +234,9 @@ impl Step {
                     }
                     let code = self.report_failure(tasks, rank, status);
                     highest = highest.max(code);
-                    let patience = if code != 0 && self.ends_together { Some(Duration::ZERO) } else { self.patience };
-                    let at = patience.filter(|_| !is_terminating).map(|patience| Instant::now() + patience.max(skew));
+                    let exit_wait = if code != 0 && self.ends_together { Some(Duration::ZERO) } else { self.patience };
+                    let at =
+                        exit_wait.filter(|_| !is_terminating).map(|exit_wait| Instant::now() + exit_wait.max(skew));
                     deadline = deadline.into_iter().chain(at).min();
                 }
                 Ok(Event::Terminate) => {
@@ -279,7 +280,7 @@ impl Step {
         KILL_GRACE_PERIOD.max(Duration::from_millis(of_job.unwrap_or(0)))
     }
 
-    /// Tells a failure, and returns the exit code.
+    /// Reports a task's failure, and returns its exit code.
     fn report_failure(&self, tasks: &[Task<'_>], rank: u32, status: io::Result<ExitStatus>) -> u8 {
         let node = tasks.iter().find(|task| task.rank == rank).map_or("", |task| task.part.place.name.as_str());
         let (code, what) = match status {
@@ -595,8 +596,8 @@ mod tests {
         let mut step = step(dir.path(), script);
         step.parts[0].gpus = ["GPU-a", "GPU-b"].map(str::to_owned).to_vec();
         assert_eq!(step.run(), Ok(1), "the highest code");
-        let told = |rank| std::fs::read_to_string(dir.path().join(format!("out.{rank}"))).unwrap_or_default();
-        assert_eq!([told(0), told(1)], ["0/2 3 2 GPU-a\n", "1/2 3 2 GPU-b\n"]);
+        let output_of = |rank| std::fs::read_to_string(dir.path().join(format!("out.{rank}"))).unwrap_or_default();
+        assert_eq!([output_of(0), output_of(1)], ["0/2 3 2 GPU-a\n", "1/2 3 2 GPU-b\n"]);
 
         step.command[2] = "echo ${SLURM_STEP_GPUS-unset}".to_owned();
         step.env.insert("SLURM_STEP_GPUS".to_owned(), "inherited".to_owned());
@@ -604,7 +605,7 @@ mod tests {
         for (gpus, expected) in [(Gpus::Any, "GPU-a\n"), (Gpus::Hidden, "unset\n")] {
             step.gpus = gpus;
             assert_eq!(step.run(), Ok(0));
-            assert_eq!(told(0), expected);
+            assert_eq!(output_of(0), expected);
         }
     }
 

@@ -57,7 +57,7 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) -> bool {
     if common.is_none() {
         return sizes.len() == 1;
     }
-    // On a larger one there would be room beside the job.
+    // On a larger node, other jobs would fit beside this one.
     words.extend(able.iter().filter(|node| node.cores > cores).map(|node| format!("--exclude={}", node.name)));
     true
 }
@@ -87,7 +87,7 @@ mod tests {
             ..Default::default()
         };
         let nodes = [node("a", 16, 0), node("b", 16, 0), node("c", 96, 8)];
-        for (asked, wanted) in [
+        for (requested, wanted) in [
             ("--nodes=1", "--nodes=1 --cores=16 --exclude=c"),
             ("--gpus-per-node=4 --cores=8", "--gpus-per-node=8 --env=SLURM_REQUESTED_GPUS_PER_NODE=4 --cores=96"),
             ("--gpus=12", "--nodes=2 --gpus-per-node=8 --env=SLURM_REQUESTED_GPUS_PER_NODE=6 --cores=96"),
@@ -97,7 +97,7 @@ mod tests {
             ("--cores=32", "--cores=96 --gpus-per-node=8"),
             ("--gpus=1 --gpu-type=a100", "--gpus=1 --gpu-type=a100"),
         ] {
-            let mut words: Vec<String> = asked.split(' ').map(str::to_owned).collect();
+            let mut words: Vec<String> = requested.split(' ').map(str::to_owned).collect();
             take_all(&mut words, &nodes.each_ref());
             assert_eq!(words.join(" "), wanted);
         }

@@ -22,7 +22,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// The rows of a job; `named`: steps that were asked for by their names, `alone`: without steps.
+    /// A job's rows. `named` selects steps by name, and `alone` omits steps.
     pub fn for_job(seen: SlurmJob, named: &[SlurmJobRef], alone: bool) -> Vec<Self> {
         let id = seen.base_id();
         let steps: Vec<Option<&str>> = named
@@ -30,18 +30,19 @@ impl Row {
             .filter(|named| [id, seen.job.id].contains(&named.id))
             .map(|named| named.step.as_deref())
             .collect();
-        let is_asked = |step: Option<&str>| steps.is_empty() || steps.contains(&None) || steps.contains(&step);
+        let is_selected = |step: Option<&str>| steps.is_empty() || steps.contains(&None) || steps.contains(&step);
         let has_run = seen.started_ms() > 0;
-        let batch = (!alone && has_run && is_asked(Some(BATCH))).then(|| Self { seen: seen.clone(), is_batch: true });
-        is_asked(None).then_some(Self { seen, is_batch: false }).into_iter().chain(batch).collect()
+        let batch =
+            (!alone && has_run && is_selected(Some(BATCH))).then(|| Self { seen: seen.clone(), is_batch: true });
+        is_selected(None).then_some(Self { seen, is_batch: false }).into_iter().chain(batch).collect()
     }
 
-    /// Of a job alone.
+    /// A value shown only in the job's row.
     fn own(&self, value: impl FnOnce(&SlurmJob) -> String) -> String {
         if self.is_batch { String::new() } else { value(&self.seen) }
     }
 
-    /// Of a batch script alone.
+    /// A value shown only in the batch step's row.
     fn of_batch(&self, value: impl FnOnce(&v1::Attempt) -> String) -> String {
         let last = self.seen.job.attempts.last().filter(|_| self.is_batch);
         last.map(value).unwrap_or_default()
@@ -94,7 +95,7 @@ fn starts(row: &Row) -> String {
     moment(row.seen.started_ms(), UNKNOWN)
 }
 
-/// A cancelled job has an end, which moves on while its processes have their grace.
+/// A cancelled job has an end time, which advances during its grace period.
 fn ends(Row { seen, .. }: &Row) -> String {
     let is_ending = seen.state() == State::Completing && seen.recorded().has_ended();
     moment(if is_ending { seen.now_ms } else { seen.ended_ms() }, UNKNOWN)

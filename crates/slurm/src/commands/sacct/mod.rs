@@ -1,4 +1,4 @@
-//! `sacct`: all jobs of a time, also those that have ended.
+//! `sacct`: jobs in a time range, including finished ones.
 
 mod fields;
 
@@ -130,7 +130,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         runtime()?.block_on(print_scripts(&client, &chosen.jobs))?;
         return Ok(ExitCode::SUCCESS);
     }
-    // Without further words people see their own jobs, and root those of all.
+    // By default users see their own jobs, and root sees all.
     let is_own = !line.has("user") && !line.has("uid") && !line.has("allusers") && chosen.jobs.is_empty();
     let is_own = is_own && !nix::unistd::getuid().is_root();
     let mut seen = runtime()?.block_on(async {
@@ -162,7 +162,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The row; or those of its tasks or attempts, where the line asks for them.
+/// Expands a row into its tasks or attempts, if the options request that.
 fn apart(seen: SlurmJob, line: &Line) -> Vec<SlurmJob> {
     if line.has("array") && !seen.tasks.is_empty() {
         return seen.each_task().collect();

@@ -1,4 +1,4 @@
-//! `scontrol`: looks at jobs, machines and partitions, and steers jobs.
+//! `scontrol`: shows jobs, nodes and partitions, and controls jobs.
 
 mod show;
 
@@ -171,8 +171,8 @@ async fn jobs(client: &Client, names: &str, details: bool) -> Result<Vec<Record>
     Ok(seen.iter().map(|seen| show::job(seen, details)).collect())
 }
 
-/// The job ids of `17,18_5,19_[1-3]`. `how`: it is done at once to ranges of tasks that have not started, which have no ids
-/// then; `None` for an update.
+/// Resolves `17,18_5,19_[1-3]` to job IDs. `how` is applied directly to ranges of unstarted tasks, which then yield no
+/// IDs; it is `None` for an update.
 async fn ids(client: &Client, list: &str, how: Option<TaskAction>) -> Result<Vec<u64>, SlurmError> {
     let wrong = |word: &str| SlurmError::new(format!("Invalid job id specified: {word}"));
     let (all, mut ids) = (SlurmJobRef::read_all(list).map_err(|word| wrong(&word))?, Vec::new());
@@ -324,7 +324,7 @@ fn set_gpus(needs: &mut Needs, text: &str) -> Result<(), SlurmError> {
     Ok(())
 }
 
-/// Slurm counts memory by the machine, and cores by it or, with `true`, for the whole job; Ares counts both by the process.
+/// Converts to per-process values. Slurm counts memory per node, and cores per node or, with `true`, per job.
 fn share(needs: &mut v1::NewNeeds, cpus: Option<(u32, bool)>, shape: &v1::Shape) {
     let ranks = shape.ranks_per_node.max(1);
     needs.cores_per_rank =
@@ -332,7 +332,7 @@ fn share(needs: &mut v1::NewNeeds, cpus: Option<(u32, bool)>, shape: &v1::Shape)
     needs.mem_mib_per_rank = needs.mem_mib_per_rank.map(|mib| mib.div_ceil(ranks.into()));
 }
 
-/// The new time limit, which may be told by its distance from the present one.
+/// Parses a time limit, absolute or relative to `present_ms`.
 fn changed(text: &str, present_ms: u64) -> Result<u64, Failure> {
     let read = |text| limit_ms("TimeLimit", text);
     match (text.strip_prefix('+'), text.strip_prefix('-')) {

@@ -198,7 +198,7 @@ pub fn partition(partition: &v1::Partition, nodes: &[v1::Node]) -> Record {
     ]
 }
 
-/// Clients look for these lines alone.
+/// Only the settings that clients look for.
 pub fn config() -> String {
     let rows = [
         ("ClusterName", CLUSTER.to_owned()),

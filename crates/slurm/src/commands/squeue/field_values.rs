@@ -11,7 +11,7 @@ const NONE: &str = "N/A";
 /// The columns that need the body of a job.
 pub const OF_BODY: [&str; 5] = ["Command", "Container", "STDERR", "STDOUT", "WorkDir"];
 
-/// What no job has here.
+/// The value of a field that Ares lacks.
 fn none(_: &SlurmJob) -> String {
     NONE.to_owned()
 }

@@ -104,7 +104,7 @@ struct SqueueQuery {
     filters: [Filter; 6],
     nodes: Vec<String>,
     pieces: Vec<Piece<SlurmJob>>,
-    /// The letters of the fields to sort by, and whether the order of each is turned round.
+    /// Sort fields by letter, and whether each is reversed.
     sort: Vec<(char, bool)>,
     names: Vec<String>,
     unit: Unit,
@@ -136,7 +136,7 @@ fn load(error: impl Into<SlurmError>) -> SlurmError {
 impl SqueueQuery {
     fn of(line: &Line) -> Result<Self, SlurmError> {
         let mut operands = line.operands.iter();
-        // A blank may stand before the list of this option alone.
+        // Only `--jobs` accepts a space before its optional value.
         let behind = operands.next().filter(|_| line.has("jobs") && line.value("jobs") == Some(""));
         if let Some(stray) = line.operands.get(usize::from(behind.is_some())) {
             return Err(SlurmError::new(format!("Unrecognized option: {stray}")));
@@ -221,7 +221,7 @@ impl SqueueQuery {
             && self.filters.iter().all(|filter| passes(filter, seen))
     }
 
-    /// Its line, if it is wanted; or one for each of its tasks, if that is asked for.
+    /// The job's row if it matches, or one row per task if requested.
     fn rows(&self, mut seen: SlurmJob) -> Vec<Row> {
         seen.unit = self.unit;
         let row = |seen: &SlurmJob| Row {
@@ -259,7 +259,7 @@ fn pieces(line: &Line) -> Result<Vec<Piece<SlurmJob>>, SlurmError> {
     Ok(pieces)
 }
 
-/// `P,t,-p`: sorts by the first field, then by the next. A `-` turns its order round.
+/// Parses sort fields such as `P,t,-p`, where `-` reverses the order.
 fn order(fields: &str) -> Vec<(char, bool)> {
     let one = |field: &str| Some((field.trim_start_matches(['+', '-']).chars().next()?, field.starts_with('-')));
     fields.split(',').map(str::trim).filter_map(one).collect()
