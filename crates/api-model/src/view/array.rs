@@ -50,7 +50,7 @@ impl ArrayTask {
     }
 }
 
-/// The value of a list that a task is about, as its user wrote it.
+/// The task's sweep item, as its original JSON text.
 fn item_json(job: &v1::Job) -> Option<&str> {
     let attached = job.spec.as_ref()?.body.as_ref()?.attached.as_ref()?;
     (attached.json_items && !job.item.is_empty()).then_some(job.item.as_str())

@@ -26,7 +26,7 @@ fn check(name: &str, document: &Value) {
     assert!(old == *document, "{} lacks new keys, ARES_BLESS=1 adds them: {document:#}", path.display());
 }
 
-/// Whether the new document has all that the old one has.
+/// Whether `new` preserves every key and value of `old`.
 fn keeps(old: &Value, new: &Value) -> bool {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => {

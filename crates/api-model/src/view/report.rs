@@ -6,12 +6,12 @@ use serde::Serialize;
 
 use super::format::{Timestamp, non_empty, non_zero};
 
-/// The key of a row for one of the words that a report is grouped by.
+/// The JSON key of a grouping field.
 pub fn usage_key(by: &str) -> String {
     by.replace('-', "_")
 }
 
-/// What a row has for that word; empty if it has nothing.
+/// The row's value for a grouping field; empty if it has none.
 pub fn usage_name<'a>(row: &'a v1::UsageRow, by: &str) -> &'a str {
     match by {
         "day" => &row.period,

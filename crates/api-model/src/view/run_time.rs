@@ -36,7 +36,7 @@ pub fn run_ms(attempt: &v1::Attempt) -> i64 {
     i64::try_from(run_ms).unwrap_or(i64::MAX)
 }
 
-/// The GPUs of each attempt. `None` for a job that takes as many as there is room for.
+/// GPUs per attempt; `None` for a GPU range.
 fn gpus_of_each(job: &v1::Job) -> Option<u32> {
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.clone()).unwrap_or_default();
     let is_fixed = shape.ranks_per_node * shape.most_gpus_per_rank == 0;
@@ -97,12 +97,12 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// `None` if the replica does not tell its time, as those of release 0.1.0.
+    /// `None` if the replica does not report its time, as in release 0.1.0.
     pub async fn ask(client: &Client) -> Option<Self> {
         Self::of(&client.status(v1::StatusRequest {}).await.ok()?)
     }
 
-    /// The same from a replica's answer.
+    /// Reads the clock from a status response.
     pub fn of(status: &v1::StatusReply) -> Option<Self> {
         (status.now_unix_ms > 0).then_some(Self { cluster_ms: status.cluster_clock_ms, unix_ms: status.now_unix_ms })
     }
