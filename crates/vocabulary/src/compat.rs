@@ -78,7 +78,7 @@ fn captures(pattern: &str, text: &str) -> Option<Metadata> {
     rest.is_empty().then_some(values)
 }
 
-/// First words of the reasons for which a machine's own agent takes it out of service, and back once they are over.
+/// Prefixes of the out-of-service reasons that a node's agent sets and clears itself.
 const UNFIT: [&str; 10] = [
     "DISK_FULL",
     "DISK_HANGS",
@@ -91,7 +91,7 @@ const UNFIT: [&str; 10] = [
     "CHECK_FAILED",
     RENAMED,
 ];
-/// The same for a name that a machine had before.
+/// The reason prefix for a node's former name.
 pub const RENAMED: &str = "RENAMED";
 
 /// Whether the machine's agent, not an operator, ends this reason.
@@ -99,7 +99,7 @@ pub fn is_unfit(reason: &str) -> bool {
     UNFIT.iter().any(|word| reason.starts_with(word))
 }
 
-/// In the reason of a silent node whose machine has another agent by now: an operator must not take the machine for dead.
+/// In the reason of a silent node whose host now runs another agent, so that operators do not assume it is dead.
 pub const LIVES: &str = "its machine lives";
 
 /// The reason text of a removed machine that registered again.
