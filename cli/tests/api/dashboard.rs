@@ -1,5 +1,5 @@
-//! The dashboard without a browser, `ares top` and `ares open`: what they tell, to whom, and that users' text stays text.
-//! `crates/web/browser/try` has the rest.
+//! The dashboard without a browser, `ares top` and `ares open`: content, access and escaping. `crates/web/browser/try`
+//! tests the rest.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -57,9 +57,9 @@ fn pages_and_top_tell_the_cluster_and_forms_steer_jobs() {
 
     let sentence = || cluster.json(&["top"])["sentence"].as_str().expect("a sentence").to_owned();
     cluster.until("the overview has the job", |_| sentence().contains("1 job is waiting, it starts within"));
-    let (told, sick) = (sentence(), cluster.json(&["top"])["gpus"]["sick"].as_u64().expect("a count"));
+    let (summary, sick) = (sentence(), cluster.json(&["top"])["gpus"]["sick"].as_u64().expect("a count"));
     let begin = format!("6 of 8 GPUs are held by jobs, {} ", 2 - sick);
-    assert!(told.starts_with(&begin), "{told}");
+    assert!(summary.starts_with(&begin), "{summary}");
     cluster.ares(&["top", "--once"]).ok().shows(&[
         &begin,
         "gpus is unhealthy: GPU 7",
@@ -139,7 +139,7 @@ fn a_failed_job_opens_on_its_failing_rank_and_waiting_tasks_are_pending() {
     assert!(!get("/queue?state=RUNNING").shows(&[&format!("{array}_0")]).body.contains("tasks waiting"));
 }
 
-/// `ares open`, until the value is gone.
+/// An `ares open` process, stopped on drop.
 struct Opened(Child);
 
 impl Drop for Opened {
@@ -160,7 +160,7 @@ fn a_secure_cluster_shows_its_pages_to_its_people() {
     };
     let own = crate::harness::run(as_alice(&["submit", "--hold", "--", "echo", "her-secret"])).ok().out;
     let (own, other) = (own.trim_end(), cluster.submit(&["--hold"], "echo his-secret"));
-    // On the replica's machine the account counts. What all readers share has nothing private, though an admin asks first.
+    // Local accounts are authenticated. Shared pages have nothing private, even if an admin loads them first.
     let at = cluster.servers[0].as_str();
     cluster.until("the queue has the jobs", |_| ask(at, "GET /queue", &[], "").text().contains("Waiting 2"));
     assert!(!ask(at, "GET /queue", &[], "").body.contains("-secret"));

@@ -39,21 +39,21 @@ fn answers_are_what_the_commands_print() {
     let figures = ask(&cluster, "GET /metrics", "", 200);
     assert!(figures.contains("ares_jobs_submitted_total{tenant=\"lab\"} 0\n"), "before its first job: {figures}");
     let nodes = [get(&cluster, "/v1/nodes")["nodes"].clone(), cluster.json(&["nodes"])];
-    let [told, printed] = nodes.map(|mut nodes| {
-        // It goes on between the two.
+    let [served, printed] = nodes.map(|mut nodes| {
+        // The heartbeat's age changes between the two requests.
         nodes.as_array_mut().expect("a list").iter_mut().for_each(|node| node["heard_ms_ago"] = Value::Null);
         nodes
     });
-    assert_eq!(told, printed);
+    assert_eq!(served, printed);
 
     let job = cluster.submit(&["--gpus", "2"], "true");
     cluster.until_state(&job, "SUCCEEDED");
     let mut printed = cluster.json(&["show", &job]);
-    // Where the output lies is asked of the machine.
+    // The CLI fetches these keys from the node.
     printed.as_object_mut().expect("keys").retain(|key, _| !["output", "usage"].contains(&key.as_str()));
     assert_eq!(get(&cluster, &format!("/v1/jobs/{job}")), printed);
 
-    // What a submission leaves out means the same.
+    // Both interfaces have the same defaults.
     let typed = cluster.ares(&["submit", "--hold", "--", "true"]).ok().out;
     let body = json!({ "command": ["true"], "hold": true }).to_string();
     let sent: Value = serde_json::from_str(&ask(&cluster, "POST /v1/jobs", &body, 201)).expect("JSON");
@@ -66,7 +66,7 @@ fn answers_are_what_the_commands_print() {
     assert_eq!(sent, typed);
 }
 
-/// False, loudly, on a machine without the program.
+/// Reports the test as skipped and returns false if the program is missing.
 pub fn has(program: &str, package: &str) -> bool {
     let found = Command::new(program).arg("--version").output();
     if let Err(error) = &found {

@@ -13,8 +13,8 @@ fn sent(cluster: &Cluster, request: &str, body: &Value, status: u16) -> Value {
 /// The first wrong field of a refusal, as `field: what`.
 fn refused(cluster: &Cluster, request: &str, body: &Value, status: u16) -> String {
     let problem = sent(cluster, request, body, status);
-    let told = |key: &str| problem["fields"][0][key].as_str().unwrap_or_else(|| panic!("{problem:#}"));
-    format!("{}: {}", told("field"), told("detail"))
+    let text_of = |key: &str| problem["fields"][0][key].as_str().unwrap_or_else(|| panic!("{problem:#}"));
+    format!("{}: {}", text_of("field"), text_of("detail"))
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn output_files_and_tasks_come_through_a_replica() {
     let early = ask(&cluster, &format!("GET {job}/logs"), "", 404);
     assert!(early.contains("has not started") && early.contains("follow=true waits"), "{early}");
     ask(&cluster, &format!("POST {job}/release"), "", 204);
-    // A reader goes on behind its last event, through the later attempts.
+    // A client resumes after its last event, and continues through later attempts.
     let resumed = "Accept: text/event-stream\r\nLast-Event-ID: 1-4\r\n";
     let events = ask_with(&cluster, &format!("GET {job}/logs?follow=true"), resumed, "", 200);
     let data = events.lines().filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
@@ -42,7 +42,7 @@ fn output_files_and_tasks_come_through_a_replica() {
 
     assert_eq!(get(&cluster, &format!("{job}/files"))["files"][0]["path"], "d/a b");
     assert_eq!(ask(&cluster, &format!("GET {job}/files/d/a%20b"), "", 200), "model\n");
-    for (asked, status, wanted) in [
+    for (route, status, wanted) in [
         ("logs?rank=1", 404, "rank: 1; job 1 has 0 to 0"),
         ("logs?attempt=3&follow=true", 404, "attempt: 3; job 1 has 1 to 2"),
         ("logs?tail=1g", 400, "tail: \"1g\"; expected a positive"),
@@ -52,11 +52,11 @@ fn output_files_and_tasks_come_through_a_replica() {
         ("files/..%2Fpart", 400, "path: ../part is outside"),
         ("tasks", 404, "id: 1; that job is not an array"),
     ] {
-        let told = refused(&cluster, &format!("GET {job}/{asked}"), &Value::Null, status);
-        assert!(told.starts_with(wanted), "{asked}: {told}");
+        let refusal = refused(&cluster, &format!("GET {job}/{route}"), &Value::Null, status);
+        assert!(refusal.starts_with(wanted), "{route}: {refusal}");
     }
 
-    // Neither number would come back from a double that is read in haste.
+    // Neither number survives inexact parsing as a double.
     let (lr, seed) = ("1.8851465981286194e-05", "243799254704924441050048792905230269161");
     let item = format!("{{\"lr\": {lr},\r\n\"seed\": {seed}}}");
     let sweep = format!(r#"{{"command": ["echo"], "items": ["a\nb", {item}, 3], "hold": true}}"#);
@@ -93,9 +93,9 @@ fn output_of_a_secure_cluster_is_for_its_readers() {
     let job = cluster.submit(&[], "echo secret | tee file");
     cluster.until_state(&job, "SUCCEEDED");
     let stranger = format!("Authorization: Bearer {}\r\n", token(&cluster, "alice"));
-    for asked in ["logs", "logs?follow=true", "files", "files/file"] {
-        let request = format!("GET /v1/jobs/{job}/{asked}");
-        assert!(ask(&cluster, &request, "", 200).contains(if asked == "files" { "\"file\"" } else { "secret\n" }));
+    for route in ["logs", "logs?follow=true", "files", "files/file"] {
+        let request = format!("GET /v1/jobs/{job}/{route}");
+        assert!(ask(&cluster, &request, "", 200).contains(if route == "files" { "\"file\"" } else { "secret\n" }));
         assert!(ask_with(&cluster, &request, &stranger, "", 403).contains("NOT_OWNER"));
     }
     assert!(ask_with(&cluster, "PUT /v1/tenants/lab", &stranger, "{}", 403).contains("ROLE_NEEDED"));
@@ -139,8 +139,8 @@ fn operators_set_what_the_commands_show() {
         ("PUT /v1/policy", json!({ "reservations": 65 }), "reservations: is 65, the limit is 64"),
         ("PUT /v1/reservations/old", json!({ "start": "2001-01-01T00:00:00Z", "duration_ms": 5_000 }), "start: "),
     ] {
-        let told = refused(&cluster, request, &body, 400);
-        assert!(told.starts_with(wanted), "{request}: {told}");
+        let refusal = refused(&cluster, request, &body, 400);
+        assert!(refusal.starts_with(wanted), "{request}: {refusal}");
     }
     let long = format!("Idempotency-Key: {}\r\n", "k".repeat(201));
     assert!(ask_with(&cluster, "PUT /v1/policy", &long, "{}", 400).contains("201 characters; at most 200"));

@@ -1,4 +1,4 @@
-//! What is asked for is what is done, or it is refused: times and their zones, directories, arrays, counts.
+//! Requests are honoured exactly or refused: times and zones, directories, arrays and counts.
 
 use std::fs;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 #[test]
-fn what_is_asked_for_is_done_or_refused() {
+fn requests_are_honoured_or_refused() {
     let cluster = Cluster::with_machines();
     times_while_nothing_happens(&cluster);
     times_of_a_zone(&cluster);
@@ -81,9 +81,10 @@ fn jobs_have_their_true_times_although_no_replica_lived() {
         let printed: Vec<i64> = log.lines().filter_map(|line| line.parse().ok()).collect();
         let &[began, ended] = printed.as_slice() else { panic!("two times: {log}") };
         let shown = cluster.json(&["show", job]);
-        let told = [time(&shown, "started"), time(&shown, "ended"), shown["run_ms"].as_i64().expect("a number")];
-        let is_true = told.iter().zip([began, ended, ended - began]).all(|(told, it)| (told - it).abs() < 5_000);
-        assert!(is_true, "{told:?}, but it printed {printed:?}");
+        let reported = [time(&shown, "started"), time(&shown, "ended"), shown["run_ms"].as_i64().expect("a number")];
+        let is_true =
+            reported.iter().zip([began, ended, ended - began]).all(|(reported, it)| (reported - it).abs() < 5_000);
+        assert!(is_true, "{reported:?}, but it printed {printed:?}");
         ran_ms += ended - began;
     }
     let later = time(&cluster.json(&["show", &jobs[0]]), "started");
@@ -127,7 +128,7 @@ fn times_of_a_zone(cluster: &Cluster) {
     cluster.ares(&["reservation", "delete", "spring"]).ok();
 }
 
-/// `-D` goes from where the user stands.
+/// `-D` is relative to the current directory.
 fn directories(cluster: &Cluster) {
     let here = cluster.path("data");
     std::fs::create_dir(&here).expect("a directory");
@@ -158,8 +159,8 @@ fn arrays(cluster: &Cluster) {
     let task = (array.parse::<u64>().expect("a number") + 2).to_string();
     let named = format!("{task} is task 4 of array {array}. Refer to its tasks as {array}_3.");
     cluster.ares(&["cancel", &format!("{task}_3")]).refused(2, &[&named]);
-    let told = format!("Job {task} (task 4 of array {array}) is being cancelled.");
-    cluster.ares(&["cancel", &task]).ok().says(&[&told]);
+    let message = format!("Job {task} (task 4 of array {array}) is being cancelled.");
+    cluster.ares(&["cancel", &task]).ok().says(&[&message]);
     let one = cluster.ares(&["submit", "--array", "200", "--hold", "--", "true"]).ok();
     let one = one.says(&["--array 200 creates a single task with index 200. Use --array 0-199 for 200 tasks."]);
     cluster.ares(&["cancel", one.out.trim_end()]).ok();
@@ -172,8 +173,8 @@ fn arrays(cluster: &Cluster) {
 fn some_tasks(cluster: &Cluster) {
     let array = cluster.submit(&["--array", "0-9%2", "--hold", "--retries", "0"], "true");
     let of = |tasks: &str| format!("{array}_{tasks}");
-    let told = cluster.ares(&["cancel", &of("1"), &of("4-6"), &of("[8,9%2]")]).ok();
-    told.says(&[&format!("Job {} is being cancelled.", of("1")), &format!("Tasks {} are", of("4-6"))]);
+    let cancellation = cluster.ares(&["cancel", &of("1"), &of("4-6"), &of("[8,9%2]")]).ok();
+    cancellation.says(&[&format!("Job {} is being cancelled.", of("1")), &format!("Tasks {} are", of("4-6"))]);
     cluster.ares(&["queue"]).ok().shows(&[&of("[0,2-3,7%2]")]);
     let why = format!("CANCELLED: {USER} cancelled it before it started");
     cluster.ares(&["show", &of("5")]).ok().shows(&[&why]);
@@ -201,7 +202,7 @@ fn some_tasks(cluster: &Cluster) {
     cluster.ares(&["cancel", &wide]).ok();
 }
 
-/// What ended is the wait, not the attempt before it.
+/// The result reports the cancellation, not the previous attempt's end.
 fn cancelled_while_they_wait(cluster: &Cluster) {
     let held = cluster.submit(&["--hold"], "true");
     cluster.ares(&["cancel", &held]).ok();
@@ -343,7 +344,7 @@ fn ranks_that_fail(cluster: &Cluster) {
     ran.says(&["The last lines of rank 1 on ", "  out of memory\n", " -r 1 shows its full output."]);
 }
 
-/// A client of old asks for all machines at once; a new one gets them page by page.
+/// Old clients request all nodes at once; new ones paginate.
 fn pages_of_machines(cluster: &Cluster) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let client = proto::Client::new(cluster.servers.clone(), proto::Identity::default());
@@ -376,7 +377,7 @@ fn a_silent_address_is_named_while_the_call_goes_on() {
     ran.says(&["no replica answered"]);
 }
 
-/// Only the leader hears machines; every replica that is asked knows of a dead one.
+/// Only the leader gets heartbeats, but every replica must report a dead node.
 #[test]
 fn every_replica_knows_of_a_dead_machine() {
     let mut cluster = Cluster::start();
@@ -402,7 +403,7 @@ fn every_replica_knows_of_a_dead_machine() {
         assert_eq!(preview["code"], "NODES_OUT", "{preview}");
         assert_eq!(ask(&["queue"])[1]["reason_code"], "NODES_OUT", "behind the one that runs");
     }
-    // Two of three are enough, and the words tell what is missing.
+    // Two of three replicas are a quorum, and the output names the missing one.
     cluster.kill_replica(2);
     let wanted = ["1 of 3 voting replicas does not respond", "stops if one more fails"];
     cluster.ares(&["cluster", "status"]).ok().says(&wanted);

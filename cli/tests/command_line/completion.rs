@@ -17,7 +17,7 @@ fn jobs_and_machines_of_the_cluster_are_completed() {
 }
 
 #[test]
-fn a_shell_is_told_nothing_without_a_cluster() {
+fn completion_is_silent_without_a_cluster() {
     let mut command = ares(&["complete", "--", "cancel", ""]);
     command.env("ARES_SERVER", "127.0.0.1:1");
     let ran = run(command).ok();

@@ -84,7 +84,7 @@ fn every_command_and_topic_has_help() {
     run(ares(&["help", "lock", "run"])).ok().shows(&["Usage: ares lock run"]);
 }
 
-/// A variable's flag is promised beside it: the flag is there.
+/// Every flag that the help lists next to a variable must exist.
 #[test]
 fn every_flag_beside_a_variable_exists() {
     let environment = run(ares(&["help", "environment"])).ok().out;
@@ -158,12 +158,12 @@ fn roles() -> String {
 }
 
 /// The calls by one part of their rules, a service's name alone where all of its calls are alike.
-fn rules<T: PartialEq>(head: &str, rows: &[(T, &str)], part: fn(Rule) -> T, is_told: fn(&str) -> bool) -> String {
+fn rules<T: PartialEq>(head: &str, rows: &[(T, &str)], part: fn(Rule) -> T, is_listed: fn(&str) -> bool) -> String {
     let mut services: BTreeMap<&str, Vec<(&str, T)>> = BTreeMap::new();
     for rpc in Rpc::ALL {
         let own = rpc.path().trim_start_matches('/').trim_start_matches("ares.v1.");
         let (service, call) = own.split_once('/').expect("a service and a call");
-        if is_told(service) {
+        if is_listed(service) {
             services.entry(service).or_default().push((call, part(rpc.rule())));
         }
     }

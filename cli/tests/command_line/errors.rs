@@ -66,7 +66,7 @@ fn fields_that_the_cluster_refuses(cluster: &Cluster) {
     refused(&["--deadline", "now+5s", "-t", "1h"], &[" is too soon: with a time limit of 1 h the job ends at "]);
     let many = [&["submit", "--", "true"] as &[&str], &["x"; 5_000]].concat();
     cluster.ares(&many).refused(2, &["the command has 5001 arguments, the limit is 4096", "a file that lists them"]);
-    // All that is wrong comes at once.
+    // All errors are reported together.
     refused(&["--retries", "5000", "--retry-on", "900"], &["Correct --retries, --retry-on."]);
 }
 
@@ -107,7 +107,7 @@ fn ended_and_foreign_jobs(cluster: &Cluster) {
     let mut other = cluster.command(&["cancel", &waiting]);
     other.env("USER", "somebody");
     run(other).refused(4, &[crate::harness::USER, "somebody", "NOT_OWNER"]);
-    // One that can't be cancelled doesn't keep the next from it.
+    // A failed cancellation does not prevent the next one.
     let both = cluster.ares(&["cancel", &job, &waiting]).code(5).says(&["ALREADY_ENDED"]);
     assert!(both.err.contains(&format!("Job {waiting} is being cancelled.")), "{both:?}");
     cluster.until_state(&waiting, "CANCELLED");
@@ -215,7 +215,7 @@ fn without_a_quorum_every_call_says_so() {
     cluster.kill_replica(1);
     let ask = |args: &[&str]| cluster.ares(&[&["--timeout", "3"], args].concat());
     ask(&["queue"]).refused(6, &["NO_QUORUM", "ares cluster status"]);
-    // What a leader took in just before it noticed may have happened: code 7. From then on it is sure that nothing did.
+    // A request accepted just before the leader noticed has an unknown outcome (code 7). Later ones fail definitely.
     let mut submitted = ask(&["submit", "--", "true"]);
     for _ in 0..5 {
         if submitted.code == 7 {

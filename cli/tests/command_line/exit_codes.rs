@@ -1,4 +1,4 @@
-//! What a command exits with: the job's own end, or what kept it from knowing.
+//! Exit codes: the job's own, or the reason why it is unknown.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -54,9 +54,9 @@ fn limits(cluster: &Cluster) {
     shell(cluster, &["--time-limit", "500ms"], polite).code(124).says(&["TIMED_OUT"]);
     let much = "python3 -c \"import time; much = b'x' * 200_000_000; time.sleep(60)\"";
     let greedy = cluster.submit(&["--mem", "64MiB"], much);
-    let told =
+    let expected =
         ["FAILED (OUT_OF_MEMORY, attempt 1, ", " MiB of memory, and --mem allows 64 MiB", "such as --mem 128MiB"];
-    cluster.ares(&["wait", &greedy]).code(137).says(&told);
+    cluster.ares(&["wait", &greedy]).code(137).says(&expected);
     cluster.ares(&["show", &greedy]).ok().shows(&["Again      ares submit --mem 128MiB "]);
     let attempt = cluster.json(&["show", &greedy])["attempts"][0].clone();
     assert_eq!(attempt["cause"], "OUT_OF_MEMORY");
@@ -94,9 +94,9 @@ fn waiting(cluster: &Cluster) {
     let held = cluster.submit(&["--hold"], "true");
     let mut command = cluster.command(&["wait", &held, "--timeout", "1"]);
     let mut child = command.stderr(Stdio::piped()).spawn().expect("starts");
-    let mut told = BufReader::new(child.stderr.take().expect("piped")).lines().map(|line| line.expect("text"));
-    assert_eq!(told.next(), Some(format!("Job {held} waits: on hold until it is released.")));
-    assert!(told.next().is_some_and(|line| line.ends_with("--patience 1s to limit the wait.")));
+    let mut stderr = BufReader::new(child.stderr.take().expect("piped")).lines().map(|line| line.expect("text"));
+    assert_eq!(stderr.next(), Some(format!("Job {held} waits: on hold until it is released.")));
+    assert!(stderr.next().is_some_and(|line| line.ends_with("--patience 1s to limit the wait.")));
     cluster.ares(&["cancel", &held]).ok();
     assert_eq!(child.wait().expect("it ends").code(), Some(130));
 }
@@ -144,22 +144,22 @@ fn closed_pipe(cluster: &Cluster) {
     }
 }
 
-/// `ares submit >file` where the disk is full: the job is accepted, so its id is told all the same.
+/// `ares submit >file` on a full disk still reports the accepted job's ID.
 fn full_disk(cluster: &Cluster) {
     let full = |args: &[&str]| {
         let out = File::options().write(true).open("/dev/full").expect("Linux has it");
         let ended = cluster.command(args).stdout(out).output().expect("it ends");
-        let told = String::from_utf8_lossy(&ended.stderr).into_owned();
-        assert_eq!(ended.status.code(), Some(74), "{args:?}: {told}");
-        told
+        let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
+        assert_eq!(ended.status.code(), Some(74), "{args:?}: {stderr}");
+        stderr
     };
     for format in ["table", "json", "name"] {
-        let told = full(&["-o", format, "submit", "--hold", "--", "true"]);
-        let id = told
+        let stderr = full(&["-o", format, "submit", "--hold", "--", "true"]);
+        let id = stderr
             .strip_prefix("ares: Job ")
             .and_then(|rest| rest.split_once(" was submitted, but its id could not be printed: "));
-        let (id, why) = id.unwrap_or_else(|| panic!("{format}: {told}"));
-        assert!(why.starts_with("No space left on device"), "{told}");
+        let (id, why) = id.unwrap_or_else(|| panic!("{format}: {stderr}"));
+        assert!(why.starts_with("No space left on device"), "{stderr}");
         cluster.ares(&["cancel", id]).ok();
     }
     for args in [&["queue"] as &[&str], &["-o", "json", "queue"], &["version"], &["help", "exit-codes"]] {
@@ -196,11 +196,11 @@ fn endless_output_without_a_reader(cluster: &Cluster) {
     BufReader::new(child.stdout.take().expect("piped")).read_line(&mut first).expect("a line");
     assert_eq!(first, "more\n");
     let job = cluster.ares(&["queue", "-o", "name", "-n", "endless"]).ok().out.trim_end().to_owned();
-    let mut told = BufReader::new(child.stderr.take().expect("piped")).lines().map(|line| line.expect("text"));
+    let mut stderr = BufReader::new(child.stderr.take().expect("piped")).lines().map(|line| line.expect("text"));
     let wanted = format!("Ctrl-C or ares cancel {job}.");
-    assert!(told.any(|line| line.starts_with("The output pipe was closed.") && line.ends_with(&wanted)));
+    assert!(stderr.any(|line| line.starts_with("The output pipe was closed.") && line.ends_with(&wanted)));
     cluster.ares(&["cancel", &job]).ok();
-    let rest: Vec<String> = told.collect();
+    let rest: Vec<String> = stderr.collect();
     assert_eq!(child.wait().expect("it ends").code(), Some(130), "{rest:?}");
 }
 
@@ -257,7 +257,7 @@ fn dev_runs_one_job_and_leaves_nothing() {
     let mut limited = Command::new("sh");
     limited.args(["-c", "ulimit -Sn 700; exec \"$0\" dev --gpus sim:dgx1-v100 -- sh -c 'ulimit -Sn'", binary]);
     assert_eq!(run(limited).ok().out.trim(), "700");
-    // Some supervisors pass on that they ignore the ends of their children.
+    // Some supervisors leave SIGCHLD ignored.
     let mut ignored = Command::new("bash");
     ignored.args(["-c", "trap '' CHLD; exec \"$0\" dev -- sh -c 'exit 3'", binary]);
     run(ignored).code(3);
@@ -273,7 +273,7 @@ fn dev_runs_one_job_and_leaves_nothing() {
     }
 }
 
-/// Without a command it stays; what others submitted ends with it.
+/// Without a command `ares dev` keeps running. Its jobs end when it exits.
 #[test]
 fn dev_that_stays_ends_its_jobs() {
     let temporary = tempfile::tempdir().expect("a directory");
@@ -312,7 +312,7 @@ impl Ran {
 }
 
 #[test]
-fn a_machine_holds_jobs_to_their_share_of_memory_if_it_is_told_to() {
+fn a_node_can_limit_jobs_to_their_share_of_memory() {
     let mut cluster = Cluster::start();
     cluster.agent("strict", &["--limit-memory"]);
     let much = "python3 -c \"import time; much = b'x' * (1100 << 20); time.sleep(60)\"";

@@ -1,4 +1,4 @@
-//! Commands that a signal ends when the cluster may have their job, and their user has no id yet.
+//! Interrupting a submission before its job ID is printed.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -27,8 +27,11 @@ fn a_submission_that_is_interrupted_says_that_there_is_a_job() {
         cluster.until("its job", |cluster| cluster.ares(&["queue", "-o", "name"]).ok().out.lines().count() > before);
         kill_process(Pid::from_child(&command), signal).expect("it waits for its reader");
         let ended = command.wait_with_output().expect("its end");
-        let told = String::from_utf8_lossy(&ended.stderr);
-        assert!(told.contains(&format!("{program}: interrupted; ")) && told.contains("submitted"), "{args:?}: {told}");
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        assert!(
+            stderr.contains(&format!("{program}: interrupted; ")) && stderr.contains("submitted"),
+            "{args:?}: {stderr}"
+        );
         assert_eq!(ended.status.signal(), Some(signal.as_raw()), "a shell around it must see the signal");
     }
 }
@@ -42,7 +45,7 @@ fn a_run_is_left_at_once_while_its_cluster_is_silent() {
         let mut command =
             ares(&[&["run", "--server", &server, "--timeout", "600"][..], &options, &["--", "true"]].concat());
         let mut run = command.stderr(Stdio::piped()).spawn().expect("ares starts");
-        let _asked = silent.accept().expect("its call");
+        let _connection = silent.accept().expect("its call");
         let mut lines = BufReader::new(run.stderr.take().expect("piped")).lines().map_while(Result::ok);
         let interrupt = || kill_process(Pid::from_child(&run), Signal::TERM).expect("it runs");
         interrupt();
@@ -55,7 +58,7 @@ fn a_run_is_left_at_once_while_its_cluster_is_silent() {
     }
 }
 
-/// A command that prints into it waits.
+/// A pipe that blocks its writer.
 fn full_pipe() -> (std::io::PipeReader, std::io::PipeWriter) {
     let (reader, mut writer) = std::io::pipe().expect("a pipe");
     let size = rustix::pipe::fcntl_getpipe_size(&writer).expect("its size");

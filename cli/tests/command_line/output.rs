@@ -1,4 +1,4 @@
-//! What commands print: data on stdout in every format, talk on stderr.
+//! Command output: data on stdout in every format, messages on stderr.
 
 mod diagnosis;
 
@@ -60,7 +60,7 @@ fn fetch_keeps_modes_and_terminals_get_no_control_characters() {
     assert_eq!(["out", "out/key", "out/tool"].map(mode), [0o700, 0o600, 0o750]);
 }
 
-/// The load cancels what it submitted, and nothing that it was told is missing.
+/// The benchmark cancels its jobs, and no acknowledged job is missing.
 fn load_whose_jobs_end(cluster: &Cluster) {
     let report = cluster.json(&["bench", "submit", "--clients", "2", "--seconds", "1", "--live", "4"]);
     assert_eq!((&report["errors"], &report["first_error"]), (&0.into(), &Value::Null), "{report}");
@@ -165,7 +165,7 @@ fn hopeless_jobs(cluster: &Cluster) {
 /// Two of eight GPUs are taken for two hours.
 fn why_and_when(cluster: &Cluster) {
     let whole = cluster.submit(&["--gpus", "8", "--time-limit", "1h"], "true");
-    let said = [
+    let expected = [
         &format!("Job {whole} waits: GPUS_BUSY."),
         "Reason     needs 8 GPUs on one node; the best candidate, gpus, has 6 free",
         "Do         wait, or request fewer",
@@ -174,7 +174,7 @@ fn why_and_when(cluster: &Cluster) {
         "Start      between now and ",
         "Sooner     --gpus 6: starts now",
     ];
-    cluster.ares(&["why", &whole]).ok().shows(&said);
+    cluster.ares(&["why", &whole]).ok().shows(&expected);
     let json = cluster.json(&["why", &whole]);
     assert_eq!((&json["code"], &json["holders"][0]["job"]), (&"GPUS_BUSY".into(), &1.into()), "{json}");
     assert!(json["latest"].is_string() && json["changes"][0]["now"] == true, "{json}");
@@ -184,7 +184,7 @@ fn why_and_when(cluster: &Cluster) {
     let row = queue.as_array().into_iter().flatten().find(|job| job["id"] == id).cloned();
     assert_eq!(row.map(|job| job["latest_start"].clone()), Some(json["latest"].clone()), "{queue}");
 
-    // What is free is kept for it: a job without a limit waits, a short one would not.
+    // The free GPUs are held for the planned start: a job without a limit waits, but a short one would backfill.
     let kept = cluster.ares(&["submit", "--gpus", "1", "--dry-run", "--", "true"]).ok();
     kept.shows(&["It waits: RESERVED.", &format!("job {whole} (sh, "), "goes first", "Sooner     --time-limit "]);
     let short = ["submit", "--gpus", "1", "--time-limit", "30m", "--dry-run", "--", "true"];

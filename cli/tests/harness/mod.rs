@@ -1,5 +1,5 @@
-//! A small cluster of real processes for the tests of the command line, in a directory with a space in its name. All of
-//! it ends with the value, shims included. What a command printed comes back as [`Ran`].
+//! A small cluster of real processes for CLI tests, in a directory with a space in its name. Dropping it stops every
+//! process, including shims. Commands return their output as [`Ran`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +24,7 @@ const FAST_SUBCOMMANDS: [&str; 7] = ["show", "nodes", "why", "queue", "get", "wa
 /// The owner of the jobs.
 pub const USER: &str = "tester";
 
-/// The binary, with no setting from outside.
+/// The binary, with no inherited settings.
 pub fn ares(args: &[&str]) -> Command {
     restore_default_signals();
     let mut command = Command::new(env!("CARGO_BIN_EXE_ares"));
@@ -63,7 +63,7 @@ fn restore_default_signals() {
     });
 }
 
-/// The account of the tests themselves: in a secure cluster a job runs as its user, so it must be there.
+/// The account that runs the tests. A secure cluster runs jobs as their user, who must exist.
 pub fn account() -> String {
     static ACCOUNT: LazyLock<String> = LazyLock::new(|| {
         let named = Command::new("id").arg("-un").output().expect("id is there");
@@ -164,7 +164,7 @@ impl Cluster {
         let dir = self.path(name);
         let mut command = ares(&["agent", "--name", name, "--allow-root-jobs", "--join-token", &self.token]);
         command.arg("--server").arg(self.servers.join(",")).arg("--dir").arg(&dir).args(flags);
-        // A trial of the machine's own programs takes longer than most tests.
+        // Probing the host's container engines takes longer than most tests.
         command.env("ARES_CA", &self.ca);
         if !flags.contains(&"--containers") {
             command.args(["--containers", "steps"]);
@@ -191,7 +191,7 @@ impl Cluster {
         self.dir.path().join(name)
     }
 
-    /// Another cluster of one begins at the address of this replica.
+    /// Starts a new single-replica cluster at this replica's address.
     pub fn install_anew(&mut self, at: usize) {
         self.kill_replica(at);
         let dir = self.path("anew");
@@ -218,7 +218,7 @@ impl Cluster {
         self.agents.get_mut(name).expect("it was started").kill();
     }
 
-    /// As a service is stopped: the agent notes which ends of jobs the cluster knows.
+    /// Stops the agent gracefully, so that it records which job exits the cluster has acknowledged.
     pub fn stop_agent(&mut self, name: &str) {
         let agent = self.agents.get_mut(name).expect("it was started");
         agent.terminate(SOON).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -439,7 +439,7 @@ impl Ran {
     }
 }
 
-/// Says that a test can't run on this machine. What `eprintln!` prints is shown only of tests that fail.
+/// Reports a skipped test. `eprintln!` output would appear only for failed tests.
 pub fn skipped(why: &str) {
     let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("SKIPPED: {why}\n").as_bytes());
 }

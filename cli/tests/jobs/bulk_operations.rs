@@ -36,12 +36,12 @@ fn chosen_and_cancelled(cluster: &Cluster) {
     assert_eq!((listed(&["last"]), listed(&["--user", "a*"])), (format!("{last}\n"), format!("{theirs}\n")));
     assert_eq!(cluster.ares(&["show", "last", "-o", "name"]).ok().out, format!("{last}\n"));
 
-    let told = [&format!("Cancelling 1 job of {USER}: {eval}.") as &str, "1 job is being cancelled."];
-    cluster.ares(&["cancel", "--name", "eval*"]).ok().says(&told);
+    let expected = [&format!("Cancelling 1 job of {USER}: {eval}.") as &str, "1 job is being cancelled."];
+    cluster.ares(&["cancel", "--name", "eval*"]).ok().says(&expected);
     let before = format!("Cancelling 3 jobs of {USER}: {first}-{second}, {last}.");
-    let told =
+    let expected =
         [&before as &str, "Skipped 1 job of ann. Use --user to select other users'", "3 jobs are being cancelled."];
-    let cancelled = cluster.ares(&["cancel", &format!("{first}-{last}"), "-o", "json"]).ok().says(&told).json();
+    let cancelled = cluster.ares(&["cancel", &format!("{first}-{last}"), "-o", "json"]).ok().says(&expected).json();
     assert_eq!(cancelled["cancelled"].as_array().map(Vec::len), Some(3), "{cancelled}");
     assert_eq!(listed(&[]), format!("{theirs}\n"));
     cluster.ares(&["cancel", "--me"]).ok().says(&["No pending or running jobs match."]);
@@ -53,7 +53,7 @@ fn chosen_and_cancelled(cluster: &Cluster) {
     cluster.ares(&["queue", "-w"]).ok().says(&["No jobs are pending or running"]);
 }
 
-/// An array is not meant when some of its tasks are.
+/// Selecting some tasks does not select their whole array.
 fn tasks_that_have_not_started(cluster: &Cluster) {
     let array = cluster.submit(&["--array", "0-9", "--hold"], "true");
     cluster.ares(&["cancel", &format!("{array}_2-3"), "--me"]).ok().says(&["1 job is being cancelled."]);
@@ -146,7 +146,7 @@ fn beside_its_tasks(cluster: &Cluster, sweep: &str) {
     cluster.ares(&["wait", whole.out.trim_end()]).says(&["8 tasks"]);
 }
 
-/// What did not succeed leaves its checkpoint to the job that runs it again.
+/// A resubmission inherits an unsuccessful job's checkpoint.
 fn from_checkpoints(cluster: &Cluster) {
     let script = format!(
         "echo \"from ${{ARES_RESTORE_FROM:-nothing}}$ARES_RESTORE_LIST\"; \
@@ -157,8 +157,8 @@ fn from_checkpoints(cluster: &Cluster) {
         cluster.ares(&["wait", &job]).code(1);
         job
     };
-    let again = |words: &[&str], told: &[&str]| {
-        ended(cluster.ares(&[&["resubmit"], words].concat()).ok().says(told).out.trim_end().to_owned())
+    let again = |words: &[&str], expected: &[&str]| {
+        ended(cluster.ares(&[&["resubmit"], words].concat()).ok().says(expected).out.trim_end().to_owned())
     };
     let from = |job: &str| cluster.ares(&["logs", job]).ok().out;
     let first = ended(cluster.submit(&["--retries", "0"], &script));
@@ -182,10 +182,10 @@ fn from_checkpoints(cluster: &Cluster) {
 fn another_place(cluster: &Cluster) {
     let (one, other) = (held(cluster, "tune"), held(cluster, "tune"));
     cluster.ares(&["update", &one]).misused(&["--time-limit", "--priority"]);
-    let told = format!("Job {one} has priority 5, nice 3 now.");
-    cluster.ares(&["update", &one, "--priority", "5", "--nice", "3"]).ok().says(&[&told]);
-    let told = [&format!("Changing 2 jobs of {USER}: {one}-{other}.") as &str, "2 jobs changed."];
-    cluster.ares(&["update", "--name", "tune", "-p", "-2", "-t", "1h"]).ok().says(&told);
+    let expected = format!("Job {one} has priority 5, nice 3 now.");
+    cluster.ares(&["update", &one, "--priority", "5", "--nice", "3"]).ok().says(&[&expected]);
+    let expected = [&format!("Changing 2 jobs of {USER}: {one}-{other}.") as &str, "2 jobs changed."];
+    cluster.ares(&["update", "--name", "tune", "-p", "-2", "-t", "1h"]).ok().says(&expected);
     let shown = cluster.json(&["show", &one]);
     assert_eq!((&shown["priority"], &shown["nice"], &shown["limit_ms"]), (&(-2).into(), &3.into(), &3_600_000.into()));
     cluster.ares(&["update", &one, "--priority-class", "none-such"]).refused(3, &["PRIORITY_UNKNOWN"]);
@@ -194,8 +194,8 @@ fn another_place(cluster: &Cluster) {
 
 fn waited_for(cluster: &Cluster) {
     let (good, bad) = (cluster.submit(&[], "true"), cluster.submit(&["--retries", "0"], "exit 3"));
-    let told = [format!("Waiting for 2 jobs of {USER}: {good}-{bad}."), format!("Job {bad} FAILED")];
-    cluster.ares(&["wait", &format!("{good}-{bad}")]).code(3).says(&[&told[0], &told[1]]);
+    let expected = [format!("Waiting for 2 jobs of {USER}: {good}-{bad}."), format!("Job {bad} FAILED")];
+    cluster.ares(&["wait", &format!("{good}-{bad}")]).code(3).says(&[&expected[0], &expected[1]]);
     cluster.ares(&["wait", "--me"]).ok().says(&["No pending or running jobs match."]);
     let array = cluster.ares(&["submit", "--array", "3-5", "--", "no-such-command"]).ok().out.trim_end().to_owned();
     let first = format!("The first task that failed is {array}_3: ");

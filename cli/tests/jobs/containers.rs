@@ -34,9 +34,9 @@ fn a_job_with_an_image_waits_for_a_machine_that_runs_containers_and_for_the_imag
     agent.args(["--env=HCA=mlx5", "--env=LR=1", "--mount=/usr:/of/node:ro", "--mount=/absent"]).env("PATH", path);
     cluster.machine("boxes", agent);
     cluster.until("its image is pulled", |cluster| why(cluster)["code"] == "PULLING");
-    let told = "pulling r.example/late:1 on boxes";
-    cluster.ares(&["why", &job]).ok().shows(&[told]);
-    cluster.ares(&["show", &job]).ok().shows(&[told, "r.example/late:1", "/usr:/of/machine:ro"]);
+    let expected = "pulling r.example/late:1 on boxes";
+    cluster.ares(&["why", &job]).ok().shows(&[expected]);
+    cluster.ares(&["show", &job]).ok().shows(&[expected, "r.example/late:1", "/usr:/of/machine:ro"]);
     let nodes = cluster.json(&["nodes"]);
     let label =
         |name: &str| nodes.as_array()?.iter().find(|node| node["name"] == name)?["labels"].get("containers").cloned();

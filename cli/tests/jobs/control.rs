@@ -3,7 +3,7 @@
 use crate::harness::Cluster;
 use rustix::process::{Signal, kill_process};
 
-/// Short cycles serve the front of such a queue all the time, and only a long one comes to its end.
+/// Short scheduling cycles cover only the front of such a queue; it takes a long one to reach its end.
 #[test]
 fn jobs_start_at_both_ends_of_a_long_queue() {
     let cluster = Cluster::with_machines();
@@ -19,7 +19,7 @@ fn jobs_start_at_both_ends_of_a_long_queue() {
 }
 
 #[test]
-fn jobs_and_machines_do_as_they_are_told() {
+fn control_commands_change_jobs_and_nodes() {
     let mut cluster = Cluster::with_machines();
     holds(&cluster);
     requeue(&cluster);
@@ -52,19 +52,19 @@ fn removal(cluster: &mut Cluster) {
     cluster.ares(&["node", "resume", "cores"]).ok();
 }
 
-/// What rotates logs tells daemons so: they go on.
+/// Daemons survive the signals that log rotation sends.
 fn rotation(cluster: &Cluster) {
-    let mut asked = 0;
+    let mut signalled = 0;
     for daemon in crate::harness::processes(cluster.path("").to_str().expect("plain")) {
         let line = std::fs::read_to_string(format!("/proc/{daemon}/cmdline")).unwrap_or_default();
         if ["server", "agent"].contains(&line.split('\0').nth(1).unwrap_or_default()) {
-            asked += 1;
+            signalled += 1;
             for signal in [Signal::HUP, Signal::USR1, Signal::USR2] {
                 kill_process(daemon, signal).expect("it runs");
             }
         }
     }
-    assert!(asked >= 2, "a replica and an agent");
+    assert!(signalled >= 2, "a replica and an agent");
     let job = cluster.submit(&[], "true");
     cluster.ares(&["wait", &job]).ok();
     for daemon in ["r0", "gpus"] {
@@ -145,7 +145,7 @@ fn policy(cluster: &Cluster) {
     cluster.ares(&["policy", "set", "--order", "fair", "--reservations", "1", "--aged-after", "7d"]).ok();
 }
 
-/// What operators keep users within.
+/// Limits that operators impose on users.
 fn bounds(cluster: &Cluster) {
     cluster.ares(&["tenant", "create", "small", "--max-pending-per-user", "1"]).ok();
     cluster.ares(&["tenant", "show", "small"]).ok().shows(&["no limit; 1 per user"]);
@@ -170,7 +170,7 @@ fn bounds(cluster: &Cluster) {
     cluster.ares(&back).ok().shows(&["no class by default", "any number without a class"]);
 }
 
-/// It reaches the job's processes while they run.
+/// A changed time limit applies to running processes.
 fn another_limit(cluster: &Cluster) {
     let job = cluster.submit(&["--hold", "--retries", "0", "--time-limit", "1h"], "exec sleep 600");
     cluster.ares(&["update", &job, "--time-limit", "none"]).ok().says(&["has no time limit now"]);

@@ -114,8 +114,8 @@ fn the_example_goes_on_where_it_was_and_refuses_the_late_attempt() {
     };
     assert!(attempt(1, 2, "0").status.success());
     let second = attempt(2, 4, "0");
-    let said = String::from_utf8_lossy(&second.stdout).into_owned();
-    assert!(second.status.success() && said.contains("attempt 2 goes on at step 2"), "{second:?}");
+    let stdout = String::from_utf8_lossy(&second.stdout).into_owned();
+    assert!(second.status.success() && stdout.contains("attempt 2 goes on at step 2"), "{second:?}");
     let late = attempt(1, 9, "0");
     refused(&late);
     assert_eq!(std::fs::read_to_string(model.join("step")).expect("a checkpoint"), "4\n");

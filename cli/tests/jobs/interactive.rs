@@ -21,10 +21,10 @@ use crate::harness::{Cluster, Running, SOON, run};
 /// The binary at a terminal of its own.
 pub struct Terminal {
     ares: Child,
-    /// This end of the terminal, which closes with it.
+    /// The test's end of the pseudo-terminal.
     keys: Arc<File>,
     shown: Arc<Mutex<Vec<u8>>>,
-    /// Its end of the terminal, which keeps the settings.
+    /// The command's end of the pseudo-terminal, which holds the settings.
     theirs: OwnedFd,
     before: Termios,
 }
@@ -85,7 +85,7 @@ impl Terminal {
         (&*self.keys).write_all(keys.as_bytes()).expect("it takes keys");
     }
 
-    /// A shell on it answers.
+    /// Checks that a shell on the terminal responds.
     fn answers(&self) {
         self.until("the job has the terminal", Self::is_taken);
         let begin = self.text().len();
@@ -197,7 +197,7 @@ fn commands_run_beside_a_job() {
     cluster.ares(&["exec", &job, "--", "no-such-program"]).refused(1, &["not found"]);
     cluster.ares(&["exec", &job, "--rank", "1", "--", "true"]).refused(3, &["there is no rank 1"]);
 
-    // More than is on its way at any time.
+    // More input than the flow-control window.
     let input = cluster.path("input");
     std::fs::write(&input, "0123456789abcde\n".repeat(100_000)).expect("written");
     let mut command = cluster.command(&["exec", &job, "--", "cat"]);
@@ -234,7 +234,7 @@ fn commands_run_beside_a_job() {
 }
 
 #[test]
-fn a_step_that_is_killed_with_its_job_or_comes_too_late_is_told_why() {
+fn a_killed_or_late_step_reports_the_reason() {
     let cluster = Cluster::with_gpu_node();
     let [deaf, begun] = ["deaf", "begun"].map(|name| cluster.path(name));
     let ignores = |mark: &std::path::Path| format!("trap '' TERM; touch '{}'; sleep 60", mark.display());
@@ -251,7 +251,7 @@ fn a_step_that_is_killed_with_its_job_or_comes_too_late_is_told_why() {
 }
 
 #[test]
-fn the_output_of_all_processes_has_their_numbers_where_it_is_asked_for() {
+fn output_of_all_ranks_is_labelled_on_request() {
     let cluster = Cluster::with_machines();
     let options = ["--ranks-per-node", "2", "--", "sh", "-c", "echo from $RANK"];
     let plain = cluster.ares(&[&["run"], &options[..]].concat()).ok();

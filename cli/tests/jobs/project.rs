@@ -1,4 +1,4 @@
-//! `ares.toml`, `--env-file`, resubmitting with options, and what a job finds without being told.
+//! `ares.toml`, `--env-file`, resubmitting with options, and a job's default environment.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

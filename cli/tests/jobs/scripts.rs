@@ -39,7 +39,7 @@ fn written_for_slurm(cluster: &Cluster, here: &Path) {
     assert!(!ran.err.contains("calls srun"), "{ran:?}");
 }
 
-/// The agent was started by its whole path.
+/// The agent was started by its absolute path.
 fn finds_ares(cluster: &Cluster) {
     let run = |command: &[&str]| cluster.ares(&[&["run", "-e", "PATH=/usr/bin:/bin", "--"], command].concat()).ok();
     run(&["ares", "--version"]).shows(&["ares "]);

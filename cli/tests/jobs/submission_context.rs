@@ -1,4 +1,4 @@
-//! What a job takes along from where its user stands: the directory, the activated environment, the input. And its owner.
+//! What a job inherits from its submitter: the directory, the activated environment, the input and the owner.
 
 use std::fs;
 use std::io::Write;
@@ -78,7 +78,7 @@ fn settings(cluster: &Cluster, here: &Path) {
     ran(&["config", "start", "there"], &[]).refused(2, &["Use here or fresh"]);
     ran(&["config", "server", "nowhere"], &[]).refused(2, &["\"nowhere\" is not a valid address"]);
     ran(&["config", "server", &cluster.servers[0]], &[]).ok();
-    // Without the variable the setting is what is asked.
+    // Without the variable, the configured server is used.
     let mut command = ares(&["nodes", "-o", "name"]);
     command.env("XDG_CONFIG_HOME", &kept);
     run(command).ok().shows(&["gpus\n"]);
@@ -111,7 +111,7 @@ fn environments(cluster: &Cluster) {
     cluster.ares(&["submit", "--export", "A=1", "--", "true"]).refused(2, &["To set a variable, use --env A=1"]);
 }
 
-/// `nightly` of two users is two jobs. What release 0.1.0 submitted under a text is found again.
+/// Request IDs are per user, and those of release 0.1.0 are still recognized.
 fn request_ids(cluster: &Cluster) {
     let submit = |user: &str, id: &str| {
         let args = ["submit", "--request-id", id, "--", "true"];
@@ -137,7 +137,7 @@ fn gpus_of_a_process(cluster: &Cluster) {
     assert_eq!((&shown["gpu_ids"], &shown["rank_variables"]), (&"index".into(), &false.into()), "{shown}");
 }
 
-/// The next attempt may start elsewhere: it gets the whole path, of a file that is there.
+/// The next attempt may start elsewhere, so it gets the absolute path of an existing file.
 fn checkpoints(cluster: &Cluster) {
     let ares = env!("CARGO_BIN_EXE_ares");
     let job = |script: &str| cluster.ares(&["run", "--", "sh", "-c", script]);
@@ -152,7 +152,7 @@ fn checkpoints(cluster: &Cluster) {
         .shows(&["ares: /", "/missing.pt does not exist: no checkpoint"]);
 }
 
-/// Behind `--` a script is read when its job starts, and what it asks for is not read at all.
+/// A script after `--` is read when the job starts, and its directives are ignored.
 fn scripts(cluster: &Cluster, here: &Path) {
     fs::write(here.join("job.sh"), "#!/bin/sh\n#SBATCH --gres=gpu:2 --time=10\ntrue\n").expect("a file");
     let submit = |args: &[&str]| in_dir(cluster, here, &[&["submit"], args].concat(), &[]);
@@ -311,7 +311,7 @@ fn dev_ends_its_job_in_order_when_the_terminal_is_closed() {
     command.args(["sh", "./."]).current_dir(here.path()).env_remove("PWD");
     let running = Running::start(command);
     let state = here.path().join("state");
-    let says = |text: &str| fs::read_to_string(&state).is_ok_and(|said| said.trim() == text);
+    let says = |text: &str| fs::read_to_string(&state).is_ok_and(|content| content.trim() == text);
     wait::until("the job starts", || says("runs"));
     running.signal(rustix::process::Signal::HUP);
     running.ended().code(129);

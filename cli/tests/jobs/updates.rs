@@ -7,9 +7,9 @@ fn a_job_that_waits_gets_other_needs() {
     let site = Site::new();
     gpus_and_parents(&site);
     a_batch_script(&site);
-    let told = ["No mail will be sent", "ares server --mail-program"];
-    site.cluster.ares(&["submit", "--hold", "--mail-type", "END", "--", "true"]).ok().says(&told);
-    site.run(&["sbatch", "--hold", "--mail-type=END", "--wrap=true"]).ok().says(&told);
+    let expected = ["No mail will be sent", "ares server --mail-program"];
+    site.cluster.ares(&["submit", "--hold", "--mail-type", "END", "--", "true"]).ok().says(&expected);
+    site.run(&["sbatch", "--hold", "--mail-type=END", "--wrap=true"]).ok().says(&expected);
 }
 
 fn gpus_and_parents(site: &Site) {
@@ -35,8 +35,8 @@ fn a_batch_script(site: &Site) {
     let cluster = &site.cluster;
     cluster.ares(&["partition", "set", "far", "--constraint", "nowhere", "--default"]).ok();
     cluster.ares(&["partition", "set", "debug", "--constraint", "rack!=r9", "--max-limit", "30m"]).ok();
-    let told = "echo $SLURM_JOB_PARTITION $SLURM_CPUS_PER_TASK $SLURM_MEM_PER_NODE $SLURM_GPUS_ON_NODE";
-    site.script("job.sh", &format!("#SBATCH -t 60 -c 64 --mem=9T --gres=gpu:8 -C a!=b -o told\n{told}"));
+    let echo = "echo $SLURM_JOB_PARTITION $SLURM_CPUS_PER_TASK $SLURM_MEM_PER_NODE $SLURM_GPUS_ON_NODE";
+    site.script("job.sh", &format!("#SBATCH -t 60 -c 64 --mem=9T --gres=gpu:8 -C a!=b -o told\n{echo}"));
     let job = site.batch(&["job.sh"]);
     let named = format!("jobid={job}");
     cluster.ares(&["update", &job, "--partition", "none-such"]).refused(2, &["the cluster has debug, far"]);

@@ -1,4 +1,4 @@
-//! A researcher's week: old scripts with other options, sweeps, chains that are run again, and jobs that are told to save.
+//! A researcher's week: reused scripts, sweeps, resubmitted chains and checkpoint signals.
 
 use std::fs;
 
@@ -9,11 +9,11 @@ use crate::slurm::commands::{Site, read};
 fn a_week_of_research() {
     let site = Site::new();
     the_command_line_goes_before_the_environment_and_the_script(&site);
-    a_job_that_runs_is_told_as_it_is_and_gets_signals(&site);
+    a_running_job_is_shown_and_gets_signals(&site);
     the_tasks_of_a_sweep_are_read_together(&site.cluster);
     a_chain_is_run_again_in_its_order(&site.cluster);
     a_failure_leads_to_its_output(&site.cluster);
-    slips_are_told_before_the_job_is_there(&site.cluster);
+    mistakes_are_reported_before_submission(&site.cluster);
 }
 
 fn the_command_line_goes_before_the_environment_and_the_script(site: &Site) {
@@ -31,7 +31,7 @@ fn the_command_line_goes_before_the_environment_and_the_script(site: &Site) {
     assert_eq!(with("main", &["squeue", "-h", "-p", "other"]).out, "");
 }
 
-fn a_job_that_runs_is_told_as_it_is_and_gets_signals(site: &Site) {
+fn a_running_job_is_shown_and_gets_signals(site: &Site) {
     let cluster = &site.cluster;
     // The outer shell and `cat` would die of the signal.
     site.script("saves.sh", "trap 'echo saved >>notes' USR1\necho up >>notes\nwhile :; do sleep 0.1; done");
@@ -125,7 +125,7 @@ fn a_failure_leads_to_its_output(cluster: &Cluster) {
     assert_eq!(with("errors").says(&["its stderr is in "]).out, "out\n");
 }
 
-fn slips_are_told_before_the_job_is_there(cluster: &Cluster) {
+fn mistakes_are_reported_before_submission(cluster: &Cluster) {
     let twice = ["submit", "--dry-run", "--gpus", "2", "--ranks-per-node", "2", "--", "torchrun", "ddp.py"];
     cluster.ares(&twice).ok().says(&["--ranks-per-node runs it 2 times"]);
     fs::write(cluster.path("train.py"), "print()\n").expect("a file");

@@ -1,4 +1,4 @@
-//! Sick GPUs and machines: what their jobs, users and operators get to see.
+//! Faulty GPUs and nodes, as jobs, users and operators see them.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::harness::{Cluster, ares, run};
 
-/// Tells the simulated machine to fail.
+/// Injects a fault into the simulated node.
 pub fn say(cluster: &Cluster, line: &str) {
     let mut stream = UnixStream::connect(cluster.path("gpus").join("sim.sock")).expect("it listens");
     writeln!(stream, "{line}").expect("it reads");
@@ -36,11 +36,11 @@ fn a_job_leaves_a_sick_gpu_without_losing_a_retry() {
     let shown = cluster.json(&["show", &job]);
     let first = &shown["attempts"][0];
     assert_eq!((&shown["retries_used"], &first["verdict"]), (&0.into(), &"GPU_FAULT".into()), "{shown}");
-    let told = "XID 48: double-bit memory error; reset it: ares gpu reset GPU-";
-    cluster.ares(&["show", &job]).ok().shows(&[told]);
+    let expected = "XID 48: double-bit memory error; reset it: ares gpu reset GPU-";
+    cluster.ares(&["show", &job]).ok().shows(&[expected]);
     let place = format!("gpus:{slot}");
-    cluster.ares(&["nodes", "gpus"]).ok().shows(&["7/8", &format!("GPU {slot} QUARANTINED: {told}")]);
-    cluster.ares(&["node", "health"]).ok().shows(&["QUARANTINED", told]);
+    cluster.ares(&["nodes", "gpus"]).ok().shows(&["7/8", &format!("GPU {slot} QUARANTINED: {expected}")]);
+    cluster.ares(&["node", "health"]).ok().shows(&["QUARANTINED", expected]);
     assert!(cluster.ares(&["-o", "name", "node", "health"]).ok().out.lines().any(|line| line == place));
     cluster.ares(&["gpu", "release", &place]).ok().says(&["is back in service"]);
     cluster.ares(&["nodes", "gpus"]).ok().shows(&["8/8"]);

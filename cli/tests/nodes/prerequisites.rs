@@ -53,7 +53,7 @@ fn jobs_run_where_their_directory_is() {
         reason.contains("LACKING") && reason.contains(&home.display().to_string())
     });
 
-    // The other machine is busy, and yet a word that is mistyped is told at once.
+    // A mistyped command is reported at once, although the other node is busy.
     let busy = submit(&cluster, &["--nodelist", "n1", "--", "sleep", "600"]);
     cluster.until_state(&busy, "RUNNING");
     let mistyped = submit(&cluster, &["--", "pyhton3", "-V"]);
@@ -80,11 +80,11 @@ fn a_machine_says_that_its_proc_is_gone() {
     agent.arg("--dir").arg(&dir);
     cluster.machine("n1", with(apart, &agent));
     cluster.until_node(0, "READY");
-    let is_told =
+    let is_reported =
         |cluster: &Cluster| cluster.ares(&["nodes"]).out.contains("/proc is not mounted, so jobs may fail to end");
     fs::write(hide, "").expect("written");
-    cluster.until("the machine tells it", is_told);
+    cluster.until("the machine tells it", is_reported);
     assert!(fs::read_to_string(dir.with_extension("log")).expect("a log").contains("mount -t proc proc /proc"));
     fs::write(show, "").expect("written");
-    cluster.until("it tells it no more", |cluster| !is_told(cluster));
+    cluster.until("it tells it no more", |cluster| !is_reported(cluster));
 }

@@ -59,8 +59,8 @@ impl Prometheus {
 
     /// The series of a query; none while Prometheus does not answer, or refuses it.
     fn ask(&self, query: &str) -> Vec<Value> {
-        let asked = Command::new("promtool").args(["query", "instant", "-o", "json", &self.url, query]).output();
-        serde_json::from_slice(&asked.expect("it ends").stdout).unwrap_or_default()
+        let output = Command::new("promtool").args(["query", "instant", "-o", "json", &self.url, query]).output();
+        serde_json::from_slice(&output.expect("it ends").stdout).unwrap_or_default()
     }
 
     fn until_it_has(&self, cluster: &Cluster, query: &str) {

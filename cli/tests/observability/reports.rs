@@ -50,12 +50,12 @@ pub fn leader(cluster: &Cluster) -> usize {
     found.expect("it was found")
 }
 
-/// The figures of each GPU, wherever the leader is.
+/// The per-GPU metrics, from whichever replica leads.
 fn of_gpus(cluster: &Cluster) -> String {
     cluster.servers.iter().map(|at| page(at, "/metrics/gpus")).collect()
 }
 
-/// Starts a job that runs until the file `over` is there, and has its GPUs be so busy.
+/// Starts a job that runs until the file `over` exists, with its GPUs at `busy` percent.
 pub fn start(cluster: &Cluster, options: &[&str], busy: u32) -> String {
     let held = |cluster: &Cluster| {
         let slot = |line: &str| line.strip_suffix(" 1")?.split_once(",gpu=\"")?.1.split('"').next()?.parse().ok();
@@ -266,7 +266,7 @@ impl Collector {
         write!(reader.get_mut(), "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").ok()
     }
 
-    /// The spans of the job's one trace, by their starts, and the job's own first; none until it has come.
+    /// The spans of the job's trace by start time, the root first; empty until it arrives.
     fn trace(&self, job: &str) -> Vec<Value> {
         let spans = self.spans.lock().expect("no panic");
         let id = json!({ "key": "ares.job.id", "value": { "intValue": job } });

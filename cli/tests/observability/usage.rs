@@ -1,4 +1,4 @@
-//! What a job uses while it runs, and what is told of that afterwards.
+//! A job's resource usage, while it runs and afterwards.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -25,7 +25,7 @@ fn slurm(cluster: &Cluster, words: &[&str]) -> Ran {
     run(command)
 }
 
-/// Has a GPU be busy 40 % of the time.
+/// Sets a simulated GPU's utilization to 40 %.
 fn load(cluster: &Cluster, gpu: u64, mib: u64) {
     let mut socket = UnixStream::connect(cluster.path("gpus/sim.sock")).expect("the machine listens");
     let load = json!({ "do": "load", "gpu": gpu, "busy": 40, "mib": mib });

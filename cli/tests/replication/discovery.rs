@@ -3,19 +3,19 @@
 use crate::harness::{Cluster, ares, run};
 
 #[test]
-fn what_was_told_of_one_replica_outlives_it() {
+fn clients_find_the_cluster_after_their_replica_is_gone() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     cluster.until_node(0, "READY");
     cluster.join();
     cluster.join();
     let first = cluster.servers[0].clone();
-    let told_of_first = |args: &[&str]| {
+    let via_first = |args: &[&str]| {
         let mut command = ares(args);
         command.env("ARES_SERVER", &first);
         run(command)
     };
-    told_of_first(&["queue"]).ok();
+    via_first(&["queue"]).ok();
     cluster.until("the file for clients names all replicas", |cluster| {
         let env = std::fs::read_to_string(cluster.path("r1").join("env")).unwrap_or_default();
         cluster.servers.iter().all(|server| env.contains(server))
@@ -25,9 +25,9 @@ fn what_was_told_of_one_replica_outlives_it() {
         cluster.servers.iter().all(|server| kept.contains(server))
     });
     cluster.kill_replica(0);
-    told_of_first(&["cluster", "status"]).ok().shows(&[&cluster.servers[1], &cluster.servers[2]]);
-    let job = told_of_first(&["submit", "--", "true"]).ok().out.trim().to_owned();
-    told_of_first(&["wait", &job]).ok();
+    via_first(&["cluster", "status"]).ok().shows(&[&cluster.servers[1], &cluster.servers[2]]);
+    let job = via_first(&["submit", "--", "true"]).ok().out.trim().to_owned();
+    via_first(&["wait", &job]).ok();
 }
 
 #[test]
@@ -38,15 +38,15 @@ fn a_replica_installed_anew_takes_no_jobs_of_its_old_cluster() {
     assert_eq!(cluster.submit(&["--hold"], "true"), "1");
     cluster.install_anew(0);
     let stranger = format!("{} belongs to another cluster", cluster.servers[0]);
-    let mut told = false;
+    let mut has_warned = false;
     for id in 2..8 {
         let ran = cluster.ares(&["submit", "--hold", "--", "true"]).ok();
         assert_eq!(ran.out.trim_end(), id.to_string(), "the ids go on: {ran:?}");
-        told |= ran.err.contains(&stranger);
+        has_warned |= ran.err.contains(&stranger);
     }
-    assert!(told, "the one that is left out is named");
+    assert!(has_warned, "the one that is left out is named");
     cluster.ares(&["cluster", "status"]).ok().shows(&["OTHER CLUSTER"]).says(&[&stranger, "--join"]);
-    // All of them anew: what the client knew of the old cluster is no hindrance.
+    // After all replicas are reinstalled, the client's cache of the old cluster must not interfere.
     cluster.kill_replica(1);
     cluster.kill_replica(2);
     assert_eq!(cluster.ares(&["submit", "--hold", "--", "true"]).ok().out.trim_end(), "1");
@@ -86,7 +86,7 @@ fn an_agent_of_another_cluster_at_a_machines_address_shows_no_output() {
 }
 
 #[test]
-fn an_agent_in_the_directory_of_another_clusters_is_told_so() {
+fn an_agent_refuses_another_clusters_directory() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     cluster.until_node(0, "READY");
@@ -98,7 +98,7 @@ fn an_agent_in_the_directory_of_another_clusters_is_told_so() {
 }
 
 #[test]
-fn an_agent_in_a_replicas_directory_is_told_so() {
+fn an_agent_refuses_a_replicas_directory() {
     let cluster = Cluster::start();
     let agent = ["agent", "--allow-root-jobs", "--join-token", &cluster.token, "--dir"];
     let mut command = cluster.command(&agent);

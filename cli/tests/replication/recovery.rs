@@ -1,4 +1,4 @@
-//! A cluster that lost its majority, and one that goes on from a copy: the machines of before come back by themselves.
+//! Recovery from a lost majority, and restore from a backup. Existing nodes reconnect by themselves.
 
 use std::path::Path;
 use std::process::Command;
@@ -76,8 +76,8 @@ fn machines_come_back_to_a_restored_cluster_by_its_old_token() {
 
     let mut everywhere = ares(&["cluster", "snapshot", "restore", "--listen", "0.0.0.0:7401"]);
     everywhere.args(["--peer-listen", "0.0.0.0:7400"]).arg(&copy).arg("--dir").arg(cluster.path("everywhere"));
-    let told = run(everywhere).ok();
-    assert!(!told.out.contains("that know 0.0.0.0"), "agents can't reach it there: {told:?}");
+    let output = run(everywhere).ok();
+    assert!(!output.out.contains("that know 0.0.0.0"), "agents can't reach it there: {output:?}");
 }
 
 #[test]

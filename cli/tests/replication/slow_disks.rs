@@ -33,6 +33,6 @@ fn a_leader_is_elected_although_a_vote_takes_longer_than_an_election_timeout() {
     let at = cluster.servers.iter().position(leads).unwrap_or_else(|| panic!("no leader in {status}"));
     cluster.kill_agent(&format!("slow{at}"));
     cluster.until("the other two elect one", accepts);
-    let told = std::fs::read_to_string(cluster.path(&format!("slow{at}.log"))).expect("its log");
-    assert!(told.contains("the disk was slow to save a vote"), "{told}");
+    let log = std::fs::read_to_string(cluster.path(&format!("slow{at}.log"))).expect("its log");
+    assert!(log.contains("the disk was slow to save a vote"), "{log}");
 }

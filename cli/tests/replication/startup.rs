@@ -85,7 +85,7 @@ fn a_refused_join_gives_its_reason_after_each_address() {
     run(command).refused(5, &["mount it", &format!("ares cluster remove {id}")]);
 }
 
-/// As hardening sets it, and as a shell may have it.
+/// Service hardening or a shell may set such a limit.
 #[test]
 fn a_limit_on_the_size_of_files_is_named_and_speaks_against_no_image() {
     let mut cluster = Cluster::start();

@@ -61,8 +61,9 @@ fn a_job_has_devices_of_its_own() {
     cluster.ares(&["show", &second]).ok().shows(&["ares submit --device fpga:1 "]);
 
     let unknown = ["submit", "--device", "fpgo", "--", "true"];
-    let told = ["\"fpgo\" is neither a device of a machine nor a license; known: capture, fpga", "ares license list"];
-    cluster.ares(&unknown).refused(3, &told);
+    let expected =
+        ["\"fpgo\" is neither a device of a machine nor a license; known: capture, fpga", "ares license list"];
+    cluster.ares(&unknown).refused(3, &expected);
     cluster.ares(&["submit", "--device", "fpga:0", "--", "true"]).misused(&["is no TYPE:N"]);
 }
 
@@ -77,22 +78,23 @@ fn a_job_gets_devices_that_the_agents_file_calls_linked() {
     };
     // A simulated machine has cores for three jobs, whatever this one has.
     let agent = ["agent", "--name", "boards", "--gpus", "sim:hgx-h100", "--config", file.to_str().expect("a text")];
-    for (wrong, told) in [
+    for (wrong, expected) in [
         ("[[0, 1], [1, 2]]", "linked has fpga 1 in two groups"),
         ("\"4-5\"", "linked names fpga 5, but their numbers go from 0 to 4"),
         ("[0, 1]", "in a file [[0, 1], [2, 3]]"),
     ] {
         write(wrong);
-        cluster.ares(&agent).code(2).says(&[told]);
+        cluster.ares(&agent).code(2).says(&[expected]);
     }
     write("[[0, 2], [1, 3]]");
     cluster.machine("boards", ares(&agent));
     cluster.until_node(0, "READY");
     assert_eq!(devices_of(&cluster, "boards")["fpga"]["linked"], json!([[0, 2], [1, 3]]));
 
-    for (asked, given) in [("fpga:1", "4"), ("fpga:2", "0,2"), ("fpga:1", "1")] {
+    for (requested, given) in [("fpga:1", "4"), ("fpga:2", "0,2"), ("fpga:1", "1")] {
         let note = cluster.path(given);
-        cluster.submit(&["--device", asked], &format!("touch '{}'\"$FPGAS\"; sleep 300", cluster.path("").display()));
+        cluster
+            .submit(&["--device", requested], &format!("touch '{}'\"$FPGAS\"; sleep 300", cluster.path("").display()));
         cluster.until(&format!("the job has {given}"), |_| note.exists());
     }
 }

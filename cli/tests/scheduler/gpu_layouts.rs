@@ -16,8 +16,8 @@ fn gpus_beyond_a_machine_are_cut_over_several() {
         parts.map(|part| part["gpus"].as_array().map_or(0, Vec::len)).collect()
     };
 
-    let told = cluster.json(&["submit", "--gpus", "16", "--dry-run", "--", "true"]);
-    assert_eq!(gpus_of(&told["placement"]), [8, 8], "{told}");
+    let preview = cluster.json(&["submit", "--gpus", "16", "--dry-run", "--", "true"]);
+    assert_eq!(gpus_of(&preview["placement"]), [8, 8], "{preview}");
     let twelve = cluster.submit(&["--gpus", "12"], "echo $RANK of $WORLD_SIZE on $ARES_NODES nodes; sleep 300");
     cluster.until_state(&twelve, "RUNNING");
     let shown = cluster.json(&["show", &twelve]);
@@ -26,7 +26,7 @@ fn gpus_beyond_a_machine_are_cut_over_several() {
     cluster.until("the last rank has spoken", |cluster| {
         cluster.ares(&["logs", &twelve, "--rank", "1"]).out.contains("1 of 2 on 2 nodes")
     });
-    // What one machine holds is of one, and waits for it.
+    // A job that fits on one node waits for one instead of being split.
     let eight = cluster.submit(&["--gpus", "8"], "true");
     let shown = cluster.json(&["show", &eight]);
     assert_eq!((&shown["nodes"], &shown["reason_code"]), (&json!(1), &"GPUS_BUSY".into()), "{shown}");
@@ -61,7 +61,7 @@ fn gpus_beyond_a_machine_are_cut_over_several() {
     refused.refused(2, &["4099 GPUs can't be cut into equal parts", "4098 as 683 x 6 or 4100 as 41 x 100 would fit"]);
 }
 
-/// A machine of which two GPUs are whole and the others cut.
+/// A node with two whole GPUs and the others in MIG slices.
 #[test]
 fn slices_are_for_jobs_that_name_them_and_each_rank_sees_its_own() {
     let mut cluster = Cluster::start();

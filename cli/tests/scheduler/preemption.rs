@@ -29,7 +29,8 @@ fn an_urgent_job_runs_at_once_on_a_full_cluster_and_its_victims_end_once() {
     let cluster = site();
     cluster.ares(&["policy", "set", "--preemptions", "1000"]).ok();
     let (starts, stop) = (cluster.path("starts"), cluster.path("stop"));
-    // Each notes its start, waits for the word to end, and ends at the signal at once: what is measured has no grace in it.
+    // Each job records its start and waits to be released. It exits at once on a signal, so that the measurement
+    // excludes the grace period.
     let script = format!(
         "trap 'exit 0' TERM; echo \"$ARES_JOB_ID $ARES_ATTEMPT\" >> '{}'; while [ ! -e '{}' ]; do sleep 0.05; done",
         starts.display(),
@@ -104,13 +105,13 @@ fn a_victim_saves_its_work_goes_on_from_there_and_tells_what_happened() {
     let options = ["--priority-class", "low", "--gpus", "8", "--checkpoint-signal", "USR1", "--kill-grace", "30s"];
     let low = cluster.submit(&options, &script);
     until_lines(&cluster, &log, 1);
-    let asked = cluster.path("asked");
-    let stays = format!("while [ ! -e '{}' ]; do sleep 0.05; done", asked.display());
+    let end_marker = cluster.path("asked");
+    let stays = format!("while [ ! -e '{}' ]; do sleep 0.05; done", end_marker.display());
     let urgent = cluster.submit(&["--priority-class", "urgent", "--gpus", "8"], &stays);
     cluster.until_state(&urgent, "RUNNING");
     let why = cluster.ares(&["why", &low]).ok();
     assert!(why.out.contains(&urgent), "the job that has what it waits for: {why:?}");
-    std::fs::write(asked, "").expect("a file");
+    std::fs::write(end_marker, "").expect("a file");
     cluster.ares(&["wait", &urgent]).ok();
     cluster.ares(&["wait", &low]).ok();
     assert_eq!(read(&log), "1 from nothing\n2 from s3://ckpt/1\n");
@@ -144,7 +145,7 @@ fn a_tenant_takes_its_guarantee_back_and_no_other_job_is_ended() {
     let borrowers: Vec<String> =
         (0..2).map(|_| cluster.submit(&["--gpus", "4", "--retries", "0"], "exec sleep 600")).collect();
     borrowers.iter().for_each(|job| cluster.until_state(job, "RUNNING"));
-    // No class lets it: without a guarantee it waits.
+    // Its class cannot preempt, so without a guarantee the job waits.
     let plain = cluster.submit(&["--gpus", "4"], "true");
     let own = cluster.submit(&["--tenant", "lab", "--gpus", "4"], "exec sleep 600");
     cluster.until_state(&own, "RUNNING");

@@ -74,7 +74,7 @@ fn a_job_is_on_machines_of_its_own_choice() {
     ] {
         assert_eq!(where_it_ran(&options), name, "{options:?}");
     }
-    // The types behind the first are for when that is taken.
+    // Later types are fallbacks for when the first is busy.
     let first = cluster.submit(&["--gpus", "h100:8"], "sleep 300");
     cluster.until_state(&first, "RUNNING");
     assert_eq!(where_it_ran(&["--gpus", "h100:8|v100:8"]), "v");

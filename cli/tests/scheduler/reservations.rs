@@ -126,12 +126,12 @@ fn the_removal_of_a_machine_names_its_reservations() {
         let create = ["reservation", "create", name, "--maintenance", "--nodes", nodes, "--start", start];
         cluster.ares(&[&create[..], &["--duration", "1h"]].concat()).ok();
     }
-    let told = ["removed from reservation both", "which leaves 1 node", "Reservation its is deleted"];
+    let expected = ["removed from reservation both", "which leaves 1 node", "Reservation its is deleted"];
     cluster.kill_agent("n1");
     let mut removed = None;
     cluster.until("it has been silent for long enough", |cluster| {
         removed.insert(cluster.ares(&["node", "remove", "n1"])).code == 0
     });
-    let removed = removed.expect("it was typed").says(&told);
+    let removed = removed.expect("it was typed").says(&expected);
     assert!(!removed.err.contains("Reservation other"), "{removed:?}");
 }

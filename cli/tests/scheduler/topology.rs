@@ -15,7 +15,7 @@ fn matrices() -> std::fs::ReadDir {
     std::fs::read_dir(PathBuf::from(data).join("topo")).expect("the data has topo/")
 }
 
-/// Every matrix of the shared data gives each fact that stands beside it.
+/// Every shared matrix yields the facts recorded next to it.
 #[test]
 #[ignore = "needs ARES_TEST_DATA"]
 fn matrices_give_the_facts_beside_them() {
@@ -29,7 +29,7 @@ fn matrices_give_the_facts_beside_them() {
         let facts: Value = serde_json::from_str(&std::fs::read_to_string(&facts).expect("readable")).expect("JSON");
         let ours = topology(&["--file", path.to_str().expect("text"), "-o", "json"]).json();
         for (key, fact) in facts.as_object().expect("an object") {
-            // What is said of the file itself, and of where it comes from, is no fact of the machine.
+            // Keys about the file and its origin do not describe the node.
             if let Some(found) = ours.get(key) {
                 assert_eq!(found, fact, "{key} of {}", path.display());
             } else {
@@ -170,7 +170,7 @@ fn the_mock_has_two_linked_pairs() {
         let ran = mock(&["dev", "--gpus", gpus, "--", "sh", "-c", "echo $CUDA_VISIBLE_DEVICES"]).ok();
         ran.out.trim().split(',').map(str::to_owned).collect::<Vec<_>>()
     };
-    // A command that says nothing of GPUs gets all, and is told so.
+    // A command without a GPU option gets all GPUs, with a notice.
     let all = mock(&["dev", "--", "sh", "-c", "echo $CUDA_VISIBLE_DEVICES"]).ok();
     assert_eq!(all.says(&["the 4 free GPUs of this machine", "--gpus 0 for none"]).out.trim().split(',').count(), 4);
     assert_eq!(mock(&["dev", "--gpus", "0", "--", "sh", "-c", "echo $CUDA_VISIBLE_DEVICES"]).ok().out.trim(), "");

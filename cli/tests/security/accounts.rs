@@ -102,12 +102,12 @@ fn within(dir: &Path) {
     });
     for user in USERS {
         let name = user.0;
-        let told = of(user, &["run", "--quiet", "--", "sh", "-c", "id -un; id -Gn; echo $HOME"]);
-        assert_eq!(told, format!("{name}\n{name} lab-of-{name}\n/home/{name}\n"), "its account, groups and home");
+        let printed = of(user, &["run", "--quiet", "--", "sh", "-c", "id -un; id -Gn; echo $HOME"]);
+        assert_eq!(printed, format!("{name}\n{name} lab-of-{name}\n/home/{name}\n"), "its account, groups and home");
     }
 
-    let told = of(alice, &["run", "--quiet", "--", "sh", "-c", "echo secret | tee kept; pwd"]);
-    let work = Path::new(told.lines().last().expect("its directory"));
+    let printed = of(alice, &["run", "--quiet", "--", "sh", "-c", "echo secret | tee kept; pwd"]);
+    let work = Path::new(printed.lines().last().expect("its directory"));
     let attempt = work.parent().expect("above it").display().to_string();
     let read = |user| {
         let script = "cat \"$1/0/log\" || echo no log; cat \"$1/work/kept\" || echo no file";

@@ -5,14 +5,14 @@ use std::fs;
 use crate::harness::{Cluster, run};
 
 #[test]
-fn changes_and_refusals_are_told_and_a_copy_proves_them() {
+fn changes_and_refusals_are_logged_and_a_copy_proves_them() {
     let mut cluster = Cluster::start();
     cluster.join();
     cluster.ares(&["policy", "set", "--order", "fifo"]).ok();
     cluster.ares(&["policy", "set", "--lease", "2m"]).ok();
     cluster.ares(&["tenant", "create", "vision", "--limit-gpus", "8"]).ok();
-    let told = ["tester", "policy", "order fair -> fifo", "tenant vision", "created with limit-gpus 8"];
-    cluster.ares(&["audit"]).ok().shows(&told).shows(&["lease 15 min -> 2 min"]);
+    let expected = ["tester", "policy", "order fair -> fifo", "tenant vision", "created with limit-gpus 8"];
+    cluster.ares(&["audit"]).ok().shows(&expected).shows(&["lease 15 min -> 2 min"]);
 
     let job = cluster.submit(&["--hold"], "true");
     let mut cancel = cluster.command(&["cancel", &job]);

@@ -22,13 +22,13 @@ fn machines_join_a_secure_cluster_by_invitation() {
     let words: Vec<&str> = line.split_whitespace().collect();
     let ["sudo", "ares", "join", at, invitation] = words[..] else { panic!("{line}") };
     let dir = cluster.path("gpus").display().to_string();
-    for (wrong, told) in [
+    for (wrong, expected) in [
         (["--dir", "/elsewhere"], "--dir must come before the --"),
         (["--runas", "ann"], "unexpected argument '--runas'"),
         (["--label", "rack"], "--label \"rack\" has no value"),
         (["--listen", "here"], "\"here\" is not a valid address"),
     ] {
-        run(ares(&[&["join", at, invitation, "--dir", &dir, "--"], &wrong[..]].concat())).refused(2, &[told]);
+        run(ares(&[&["join", at, invitation, "--dir", &dir, "--"], &wrong[..]].concat())).refused(2, &[expected]);
     }
     assert!(!cluster.path("gpus").exists(), "nothing was begun, and the invitation is as good as new");
     std::fs::write(cluster.path("invitation"), format!("{invitation}\n")).expect("a file");
@@ -57,7 +57,7 @@ fn machines_join_a_secure_cluster_by_invitation() {
     cluster.agent("cores", &[]);
     cluster.until("it is ready", |cluster| cluster.nodes().len() == 2);
 
-    // Replicas on other machines would not know the account: it shows them a token of its own, which does not stay.
+    // Remote replicas would not know the local account, so `verify` uses a temporary token.
     cluster.ares(&["verify"]).ok().shows(&["PASS: all invariants hold on 3 replicas"]);
     cluster.ares(&["audit"]).ok().shows(&[&format!("token {}-", account()), "revoked"]);
     assert_eq!(cluster.json(&["token", "list"]).as_array().map(Vec::len), Some(0));
@@ -81,7 +81,7 @@ fn machines_join_a_secure_cluster_by_invitation() {
 }
 
 #[test]
-fn a_cluster_that_is_founded_beyond_loopback_is_secure_unless_it_is_told_otherwise() {
+fn a_cluster_founded_beyond_loopback_is_secure_by_default() {
     let apart = || {
         let mut command = std::process::Command::new("unshare");
         command.args(["--net", "--map-root-user"]);
@@ -125,14 +125,14 @@ fn a_lost_machine_is_shut_out_until_it_is_invited_again() {
     cluster.until("the job may start elsewhere", |cluster| cluster.job(&job).state != "RUNNING");
     cluster.ares(&["cancel", &job]).ok();
     cluster.ares(&["node", "resume", "gpus"]).refused(5, &["gpus was shut out", "ares invite"]);
-    let told = ["gpus was removed from this cluster", "ares invite"];
+    let expected = ["gpus was removed from this cluster", "ares invite"];
     let log = cluster.path("gpus").with_extension("log");
     cluster.until("its agent ends, and says why", |_| {
         let log = std::fs::read_to_string(&log).expect("a log");
-        told.iter().all(|text| log.contains(text))
+        expected.iter().all(|text| log.contains(text))
     });
     cluster.kill_agent("gpus");
-    run(ares(&[&["agent", "--dir", &dir], &FLAGS[..]].concat())).refused(4, &told);
+    run(ares(&[&["agent", "--dir", &dir], &FLAGS[..]].concat())).refused(4, &expected);
     join(&mut cluster);
 }
 
@@ -227,7 +227,7 @@ fn is_ready(cluster: &Cluster) -> bool {
     nodes.code == 0 && nodes.out.contains("READY")
 }
 
-/// A copy has no key of the CA: without it the cluster would believe each user's name.
+/// A backup lacks the CA key, without which the cluster would trust any user name.
 #[test]
 fn a_copy_of_a_secure_cluster_goes_on_with_its_key_or_by_an_explicit_word() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
@@ -249,7 +249,7 @@ fn a_copy_of_a_secure_cluster_goes_on_with_its_key_or_by_an_explicit_word() {
     restore(&dir, &[]).ok().shows(&[&next, "New job IDs start at ", "revoked after that time"]);
     let start = ["server", "--dir", &dir];
     run(ares(&start)).refused(1, &["was restored from a secure cluster", &next, "--open"]);
-    // Whatever else is lost, its state tells.
+    // Even without the key, the state records that the cluster is secure.
     std::fs::remove_file(cluster.path("restored").join("ca.key")).expect("it was there");
     run(ares(&start)).refused(1, &["ca.key", "copy this file from another replica", "--open"]);
     let (key, note) = (cluster.path("restored/ca.key"), cluster.path("restored/copied-ca"));
@@ -276,10 +276,10 @@ fn a_copy_of_a_secure_cluster_goes_on_with_its_key_or_by_an_explicit_word() {
     by("oscar", &["cancel", &job]).refused(4, &["oscar", "NOT_OWNER"]);
     by(&account(), &["cancel", &job]).ok();
     let log = cluster.path("n1").with_extension("log");
-    let told = || std::fs::read_to_string(&log).expect("a log").matches("delete certificate.json").count();
-    cluster.until("its old machine says why it stays away", |_| told() > 0);
+    let warning_count = || std::fs::read_to_string(&log).expect("a log").matches("delete certificate.json").count();
+    cluster.until("its old machine says why it stays away", |_| warning_count() > 0);
     std::thread::sleep(Duration::from_secs(2));
-    assert_eq!(told(), 1, "once");
+    assert_eq!(warning_count(), 1, "once");
     by("oscar", &["people"]).refused(5, &["this cluster is open"]);
 }
 
@@ -437,10 +437,10 @@ fn a_jobs_output_is_for_its_owner_the_owners_of_its_tenant_and_operators() {
         by(reader, &cluster, &["fetch", job]).ok().shows(&["model"]);
     }
     for (you, reader) in [("you are bob", &bob), ("you are victor", &victor)] {
-        let told = ["alice's", you, "its output requires alice, carol or an operator [NOT_OWNER]"];
-        by(reader, &cluster, &["logs", job]).refused(4, &told);
-        by(reader, &cluster, &["logs", "-f", job]).refused(4, &told);
-        by(reader, &cluster, &["fetch", job, "model"]).refused(4, &told);
+        let expected = ["alice's", you, "its output requires alice, carol or an operator [NOT_OWNER]"];
+        by(reader, &cluster, &["logs", job]).refused(4, &expected);
+        by(reader, &cluster, &["logs", "-f", job]).refused(4, &expected);
+        by(reader, &cluster, &["fetch", job, "model"]).refused(4, &expected);
         by(reader, &cluster, &["wait", job]).ok();
     }
     let failed =
@@ -459,9 +459,9 @@ fn a_jobs_output_is_for_its_owner_the_owners_of_its_tenant_and_operators() {
     cluster.until_state(job, "RUNNING");
     let exec = ["exec", job, "--", "echo", "inside"];
     assert_eq!(by(&alice, &cluster, &exec).ok().out, "inside\n");
-    let tells = |reader: &str, told: &str| by(reader, &cluster, &["show", job]).ok().out.contains(told);
+    let tells = |reader: &str, expected: &str| by(reader, &cluster, &["show", job]).ok().out.contains(expected);
     cluster.until("she is told what it uses", |_| tells(&alice, " MiB of memory (peak "));
-    // Where the tests run as root, the machine tells root.
+    // If the tests run as root, the agent serves them as root.
     if account() != "root" {
         cluster.until("others are not", |_| tells(&bob, "unknown, because it is visible to the job's owner only"));
     }
@@ -481,11 +481,11 @@ fn members_submit_to_a_tenant_and_others_see_little_of_its_jobs() {
     by(&bob, &cluster, &submit).refused(4, &wanted);
     let job = by(&alice, &cluster, &submit).ok().out.trim_end().to_owned();
     by(&carol, &cluster, &["show", &job]).ok().shows(&["echo hush", "topic=hush"]);
-    let told =
+    let redacted =
         by(&bob, &cluster, &["show", &job]).ok().shows(&["Hidden", "visible only to alice, carol and operators"]);
-    assert!(!told.out.contains("hush"), "{told:?}");
-    let told = by(&bob, &cluster, &["show", &job, "-o", "json"]).json();
-    assert!(told["user"] == "alice" && told["command"].is_null(), "{told}");
+    assert!(!redacted.out.contains("hush"), "{redacted:?}");
+    let redacted = by(&bob, &cluster, &["show", &job, "-o", "json"]).json();
+    assert!(redacted["user"] == "alice" && redacted["command"].is_null(), "{redacted}");
     let people = |names: &str| cluster.ares(&["tenant", "set", "vision", "--members", names]);
     people("+bob").ok().says(&["owners: carol; members: alice, dave, bob", "no account bob: check"]);
     by(&bob, &cluster, &submit).ok();

@@ -51,10 +51,10 @@ fn machines_and_clients_with_clocks_years_off_join_and_run_jobs() {
         join.args(["--", "--name", name, "--allow-root-jobs", "--containers", "off"]);
         cluster.machine(name, shifted(join, by));
     }
-    for (name, _, told) in machines {
+    for (name, _, expected) in machines {
         cluster.until("it is ready, and its clock is told", |cluster| {
             let node = cluster.ares(&["nodes", name]).out;
-            node.contains("READY") && node.contains(told)
+            node.contains("READY") && node.contains(expected)
         });
         // A request id that is a text holds no time.
         for by in ["+0", "+20y", "-20y"] {
@@ -65,7 +65,7 @@ fn machines_and_clients_with_clocks_years_off_join_and_run_jobs() {
             assert_eq!(typed(&["logs", job.trim()]), "hi\n", "on {name}, from a client at {by}");
         }
     }
-    // An id of its own holds the client's time, by which the cluster forgets it.
+    // A generated ID holds the client's time, by which the cluster expires it.
     let refused = run(shifted(cluster.command(&["submit", "--", "true"]), "+20y"));
     refused.refused(5, &["this machine's clock is ", "ahead of the cluster's", "REQUEST_FROM_FUTURE"]);
 }

@@ -32,7 +32,7 @@ fn named(cluster: &Cluster, name: &str) -> String {
     value.unwrap_or_default().to_owned()
 }
 
-/// Kills the command every few seconds, and types it again, until it has done its work.
+/// Kills and reruns the command every few seconds until it completes.
 fn typed_again(cluster: &Cluster, args: &[&str]) -> Ran {
     for _ in 0..20 {
         let ran = Running::start(cluster.command(args)).kill_after(Duration::from_secs(5));

@@ -54,7 +54,7 @@ impl Site {
         self.out(&["sacct", "-nXP", "-j", job, "-o", columns])
     }
 
-    /// Waits until a file has this text so often.
+    /// Waits until a file contains `text` this many times.
     pub fn until_written(&self, name: &str, text: &str, times: usize) {
         let what = format!("{name} has {text:?} {times} times");
         self.cluster.until(&what, |_| read(&self.here, name).matches(text).count() >= times);
@@ -79,8 +79,8 @@ fn a_batch_job_goes_through_slurms_programs() {
     let lines = "#SBATCH -J train --time=5 # minutes\ntrap '' TERM\n\
                  echo $SLURM_JOB_NAME $SLURM_JOB_NODELIST $SLURM_NTASKS\nuntil [ -e go ]; do sleep 0.1; done";
     site.script("job.sh", lines);
-    let told = site.out(&["sbatch", "-w", "cores", "job.sh"]);
-    let job = told.strip_prefix("Submitted batch job ").expect("its id").to_owned();
+    let printed = site.out(&["sbatch", "-w", "cores", "job.sh"]);
+    let job = printed.strip_prefix("Submitted batch job ").expect("its id").to_owned();
     site.cluster.until_state(&job, "RUNNING");
     let queue = |format: &str| site.out(&["squeue", "-h", "-j", &job, "-o", format]);
     assert_eq!(queue("%i|%T|%j|%P|%l|%B"), format!("{job}|RUNNING|train|main|5:00|cores"));
@@ -209,10 +209,10 @@ fn arrays(site: &Site) {
 fn whole_machines(site: &Site) {
     let script = "--wrap=echo $CUDA_VISIBLE_DEVICES/$SLURM_JOB_GPUS $((SLURM_JOB_END_TIME - SLURM_JOB_START_TIME))";
     site.batch(&["--wait", "--exclusive", "-w", "gpus", "-t5", "-o", "whole", script]);
-    let told = read(&site.here, "whole");
-    let (gpus, seconds) = told.trim_end().split_once(' ').expect("two words");
+    let printed = read(&site.here, "whole");
+    let (gpus, seconds) = printed.trim_end().split_once(' ').expect("two words");
     let numbers: Vec<u32> = gpus.split([',', '/']).filter_map(|gpu| gpu.parse().ok()).collect();
-    assert_eq!((numbers.len(), seconds), (16, "300"), "{told}");
+    assert_eq!((numbers.len(), seconds), (16, "300"), "{printed}");
     let job = site.batch(&["--wait", "--gres=gpu:4", "-o", "half", "--wrap=echo $SLURM_CPUS_ON_NODE"]);
     let cores = read(&site.here, "half");
     assert_eq!(site.recorded(&job, "AllocCPUS"), cores.trim_end());
@@ -231,7 +231,7 @@ fn accounts(site: &Site) {
     assert_eq!(site.out(&["squeue", "-h", "--account=lab", "-o", "%i %a %q"]), format!("{job} lab normal"));
 }
 
-/// Clients keep their jobs only for these words.
+/// Clients keep tracking their jobs only if the error has this wording.
 fn without_a_cluster(site: &mut Site) {
     const WORDS: &str = "Unable to contact slurm controller (connect failure)\n";
     site.cluster.kill_replica(0);

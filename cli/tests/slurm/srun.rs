@@ -183,9 +183,9 @@ fn logs_of_batch_jobs(site: &Site) {
     site.script("go", "");
     terminal.shows("one\r\ntwo\r\n");
     assert_eq!(terminal.code(), Some(0));
-    let told = ["its script exited with 1", "or the file's path if it cannot be read here"];
-    ares(&["wait", &job]).code(1).says(&told);
-    ares(&["why", &job]).ok().shows(&[told[0], "| two"]);
+    let expected = ["its script exited with 1", "or the file's path if it cannot be read here"];
+    ares(&["wait", &job]).code(1).says(&expected);
+    ares(&["why", &job]).ok().shows(&[expected[0], "| two"]);
 
     let array = site.batch(&["-a", "0-1", "--wrap=echo first; echo $SLURM_ARRAY_TASK_ID"]);
     let shared = site.batch(&["-a", "0-1", "-o", "shared", "--wrap=echo $SLURM_ARRAY_TASK_ID"]);
