@@ -47,7 +47,7 @@ impl Cli {
         Some(Global::augment_args(clap::Command::new("ares")).disable_help_subcommand(true).subcommand(command))
     }
 
-    /// Help and mistakes are told by the whole parser.
+    /// Falls back to the full parser for help and errors.
     fn read(words: &[OsString]) -> Result<Self, clap::Error> {
         let brief = words.get(1).and_then(|name| Self::brief(name.to_str()?));
         let matches = brief.and_then(|parser| parser.try_get_matches_from(words).ok());
@@ -107,10 +107,10 @@ fn main() -> ExitCode {
         return failure.report();
     }
     given.remarks.iter().for_each(|remark| eprintln!("{remark}"));
-    match cli.global.asked.format() {
+    match cli.global.requested_format.format() {
         Some(format) => cli.global.output = format,
-        None if cli.command.has_format(cli.global.asked) => {}
-        None => return cli.global.asked.refused().report(),
+        None if cli.command.has_format(cli.global.requested_format) => {}
+        None => return cli.global.requested_format.refused().report(),
     }
     let _written = logging::start(&cli.global.log, cli.command.is_daemon());
     match commands::run(cli.command, cli.global) {
@@ -155,8 +155,9 @@ mod tests {
             "show",
         ] {
             let words: Vec<OsString> = ["ares"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
-            let told = |read: Result<Cli, clap::Error>| read.map(|cli| format!("{cli:?}")).map_err(|no| no.to_string());
-            assert_eq!(told(Cli::read(&words)), told(Cli::try_parse_from(&words)), "{line}");
+            let describe =
+                |read: Result<Cli, clap::Error>| read.map(|cli| format!("{cli:?}")).map_err(|no| no.to_string());
+            assert_eq!(describe(Cli::read(&words)), describe(Cli::try_parse_from(&words)), "{line}");
         }
     }
 }

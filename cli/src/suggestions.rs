@@ -570,8 +570,8 @@ mod tests {
             let args: Vec<OsString> = ["ares".to_owned()].into_iter().chain(words).map(OsString::from).collect();
             let error = crate::Cli::try_parse_from(&args).expect_err("it is wrong");
             let failure = suggest(&error, &args).unwrap_or_else(|| panic!("{line}: {error}"));
-            let told = format!("{} {}", failure.message, client::exit::sentence(&failure.advice));
-            assert!(told.contains(wanted), "{line}: {told}");
+            let message = format!("{} {}", failure.message, client::exit::sentence(&failure.advice));
+            assert!(message.contains(wanted), "{line}: {message}");
         }
     }
 
@@ -596,15 +596,15 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_option_is_not_told_to_be_the_command() {
+    fn an_unknown_option_is_not_suggested_as_the_command() {
         for (line, wanted) in
             [("submit --frobnicate -- true", "--frobnicate"), ("run --ndoes 2 python3 x", "'--nodes'")]
         {
             let args: Vec<OsString> = ["ares"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
             let error = crate::Cli::try_parse_from(&args).expect_err("it is wrong");
             assert!(suggest(&error, &args).is_none(), "{line}");
-            let told = plain_usage(error, &args).to_string();
-            assert!(told.contains(wanted) && !told.contains("as a value"), "{told}");
+            let message = plain_usage(error, &args).to_string();
+            assert!(message.contains(wanted) && !message.contains("as a value"), "{message}");
         }
     }
 }

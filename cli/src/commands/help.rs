@@ -116,7 +116,7 @@ mod tests {
                 let typed = line.split(" #").next().unwrap_or_default();
                 // A script is read before its line is parsed.
                 let typed = &typed.replace(" job.sh", " -- job.sh");
-                // What a shell runs first stands for a job.
+                // A command substitution stands for a job ID.
                 let (outer, inner) = typed.split_once("$(ares ").map_or((typed.to_owned(), None), |(before, rest)| {
                     let (inner, after) = rest.split_once(')').expect("a closing bracket");
                     (format!("{before}17{after}"), Some(inner))

@@ -56,7 +56,7 @@ fn section(page: &mut Vec<u8>, head: &str, text: &str) -> io::Result<()> {
     writeln!(page, ".SH {head}\n.nf")?;
     for line in text.lines() {
         let line = line.replace('\\', "\\e").replace('-', "\\-");
-        // A line that begins so would be a command.
+        // roff would read such a line as a request.
         let guard = if line.starts_with(['.', '\'']) { "\\&" } else { "" };
         writeln!(page, "{guard}{line}")?;
     }

@@ -206,7 +206,7 @@ impl Command {
         Some(with_options(clap::Command::new(name.to_owned())))
     }
 
-    /// Daemons log their work; client commands log only errors unless asked.
+    /// Daemons log their work; by default, client commands log only errors.
     pub fn is_daemon(&self) -> bool {
         match self {
             Command::Server(_) | Command::Agent(_) | Command::Gate(_) => true,
@@ -215,7 +215,7 @@ impl Command {
         }
     }
 
-    /// Takes along the script that was read with the command line, empty for none, and reads the files of a sweep.
+    /// Attaches the script's text (empty for none), and reads a sweep's files.
     pub fn attach(&mut self, script: String, context: FileContext) -> Result<(), Failure> {
         let job = match self {
             Command::Submit(args) => &mut args.job,
@@ -227,7 +227,7 @@ impl Command {
         job.attach(script)
     }
 
-    /// All mistakes in a service's options that show without a start, each with the name of its option.
+    /// All errors in a service's options that are detectable without starting it.
     #[cfg(feature = "daemons")]
     pub fn validate(&self, global: &Global) -> Vec<Failure> {
         match self {
@@ -237,11 +237,11 @@ impl Command {
         }
     }
 
-    /// Whether the command has a format that only one has.
-    pub fn has_format(&self, asked: RequestedFormat) -> bool {
+    /// Whether the command supports this command-specific format.
+    pub fn has_format(&self, format: RequestedFormat) -> bool {
         match self {
-            Command::Simulate(_) => asked == RequestedFormat::Html,
-            Command::History(_) | Command::Report(_) => asked == RequestedFormat::Csv,
+            Command::Simulate(_) => format == RequestedFormat::Html,
+            Command::History(_) | Command::Report(_) => format == RequestedFormat::Csv,
             _ => false,
         }
     }

@@ -205,11 +205,11 @@ impl Args {
         self.image_space.as_deref().map(|size| size_mib("--image-space", size)).transpose()
     }
 
-    /// All mistakes that show without a start, each with the name of its option.
+    /// All option errors that are detectable without starting the agent.
     pub fn validate(&self, global: &Global) -> Vec<Failure> {
         let wrong = |option: &str, error: &dyn std::fmt::Display| match error.to_string() {
-            told if told.starts_with("--") => Failure::usage(told),
-            told => Failure::usage(told).about(option),
+            message if message.starts_with("--") => Failure::usage(message),
+            message => Failure::usage(message).about(option),
         };
         let name = self.name.as_deref().filter(|name| !raft_node::is_node_name(name));
         let name = name.map(|name| {
@@ -237,7 +237,7 @@ impl Args {
     }
 }
 
-/// An agent that starts again with a changed file, and does not run with it, goes on with what the file said before.
+/// If a restart with a changed configuration fails, the agent rolls back to the previous one.
 pub fn run(args: Args, global: Global) -> Outcome {
     let began = Instant::now();
     let (left, former) = serve(args, global).map_err(|failure| rollback::go_back(failure, began.elapsed()))?;
@@ -251,7 +251,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
 }
 
-/// Runs the agent until it leaves. Also returns where its former settings are, if it left for new ones.
+/// Runs the agent. If it exits to apply new settings, also returns the path of the previous ones.
 fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Failure> {
     let ParsedOptions { labels, keep_output, output_limit, keep_images, image_space } = args.values()?;
     let containers = match args.containers.as_str() {
@@ -316,7 +316,7 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
         let mut signals = Signals::listen()?;
         let systemd = Systemd::of_environment();
         let stop = async {
-            // The agent has started when it first looks whether it is to stop.
+            // The first poll of the stop future means that the agent has started.
             systemd.ready(&format!("its directory is {}", dir.display()));
             former = tokio::select! {
                 _ = signals.next() => None,
@@ -334,7 +334,7 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
     Ok((left, former))
 }
 
-/// Returns when the agent's file says something new that it takes over by a new start: where a copy of the former settings is.
+/// Waits for a configuration change that needs a restart. Returns the path of the saved previous settings.
 async fn changed(reload: Option<&mut Reload>, dir: &Path) -> PathBuf {
     let Some(reload) = reload else { return std::future::pending().await };
     loop {

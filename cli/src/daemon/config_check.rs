@@ -7,7 +7,7 @@ use client::exit::{Failure, NOT_FOUND, Outcome};
 
 use super::service::Service;
 
-/// Judges the given file, or those of this machine's services.
+/// Validates the given file, or those of this host's services.
 pub fn run(file: Option<PathBuf>) -> Outcome {
     let files: Vec<(Service, PathBuf)> = match file {
         Some(file) => vec![(Service::of_file(&file)?, file)],

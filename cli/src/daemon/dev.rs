@@ -24,7 +24,7 @@ use super::lifecycle::{agent_code, replica_failure};
 
 /// How long the agent has to register with the replica. Opening the GPU driver alone may take 30 s.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Why a job with an image waits that no machine can run.
+/// The pending reason when no node can run containers.
 const NO_CONTAINERS: &str = "NO_CONTAINERS";
 /// How long jobs have to end before their temporary directory is removed.
 const JOB_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
@@ -137,7 +137,7 @@ fn too_much(shape: &v1::Shape, node: &v1::Node) -> Option<Failure> {
     let (ranks, has_gpus) = (shape.ranks_per_node.max(1), node.gpus.len() as u32);
     let (gpus, cores) = (shape.gpus_per_rank.saturating_mul(ranks), shape.cores_per_rank.max(1).saturating_mul(ranks));
     let mem_mib = shape.mem_mib_per_rank.saturating_mul(ranks.into());
-    // What is asked for, what is there, and the option for that.
+    // The requested amount, the available amount, and the option that requests it.
     let mut lacks: Vec<[String; 3]> = Vec::new();
     if shape.nodes > 1 {
         lacks.push([counted(shape.nodes, "machine"), counted(1, "machine"), "--nodes 1".to_owned()]);
@@ -201,7 +201,7 @@ impl Dev {
             allow_root_jobs: root,
             allowed_accounts,
             awake: true,
-            // Those of the site are for its GPU machines.
+            // The site's checks are meant for its GPU nodes.
             checks: dir.join("check.d"),
             containers: if args.is_daemon() || args.job.has_image() { RuntimeChoice::Any } else { RuntimeChoice::None },
             ..gpu_agent::Options::new(servers.clone(), dir.join("agent"))

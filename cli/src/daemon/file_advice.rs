@@ -1,6 +1,6 @@
-//! Advice for a daemon or command that can't use its files. Mostly it runs as another user than before: after a single
-//! start as root a service can't open its own files, and sudo drops variables. It can't make a directory in one of root's
-//! either. Or the files have attributes that forbid changes, or may not grow, or are on a disk that is not mounted.
+//! Advice for file errors. The usual cause is a change of user: one start as root leaves files that the service cannot
+//! open, sudo drops variables, or the parent directory is root's. Other causes are immutable attributes, file size
+//! limits and unmounted disks.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -33,7 +33,7 @@ pub fn advice(dir: &Path, error: &str) -> Option<String> {
     advice_to(geteuid().as_raw(), dir, error).or_else(|| loose_link(dir, error))
 }
 
-/// A link on the way to the directory, or in it, that leads nowhere, if the error names it.
+/// Advice for a dangling symlink above or in `dir`, if the error names it.
 fn loose_link(dir: &Path, error: &str) -> Option<String> {
     let inside = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let is_loose = |path: &PathBuf| path.is_symlink() && !path.exists();
@@ -47,7 +47,7 @@ fn loose_link(dir: &Path, error: &str) -> Option<String> {
     ))
 }
 
-/// How to take off the attribute that keeps even root from changing a file. `None`: there is none.
+/// How to clear an immutable or append-only attribute; `None` if there is none.
 fn unlock(dir: &Path) -> Option<String> {
     let (path, of) =
         match find(dir, MAX_DEPTH, &|path: &Path, _: &fs::Metadata| is_locked(path).then(|| path.to_owned())) {
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_and_an_attribute_are_told() {
+    fn size_limits_and_file_attributes_get_advice() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(advice(dir.path(), "image: File too large (os error 27)").expect("advice").contains("LimitFSIZE"));
         let (log, refused) = (dir.path().join("1.log"), "1.log: cannot open: Operation not permitted (os error 1)");
@@ -127,15 +127,15 @@ mod tests {
         if !chattr("+a").is_ok_and(|status| status.success()) {
             return eprintln!("SKIPPED: only root sets attributes, and not on each file system");
         }
-        let told = advice(dir.path(), refused);
+        let hint = advice(dir.path(), refused);
         assert!(chattr("-a").is_ok());
-        let told = told.unwrap_or_default();
-        assert!(told.contains(&format!("lsattr -d {} ", log.display())), "{told}");
-        assert!(told.ends_with(&format!("sudo chattr -R -a -i {}", dir.path().display())), "{told}");
+        let hint = hint.unwrap_or_default();
+        assert!(hint.contains(&format!("lsattr -d {} ", log.display())), "{hint}");
+        assert!(hint.ends_with(&format!("sudo chattr -R -a -i {}", dir.path().display())), "{hint}");
     }
 
     #[test]
-    fn a_link_to_a_disk_that_is_not_mounted_is_told() {
+    fn a_link_to_an_unmounted_disk_gets_advice() {
         let root = tempfile::tempdir().expect("a directory");
         let (dir, disk) = (root.path().join("ares"), root.path().join("disk"));
         fs::create_dir(&dir).expect("made");
@@ -143,11 +143,11 @@ mod tests {
             std::os::unix::fs::symlink(&disk, dir.join(name)).expect("linked");
         }
         let refused = format!("{}/log: cannot create: File exists (os error 17)", dir.display());
-        let told = advice(&dir, &refused).unwrap_or_default();
-        assert!(told.starts_with(&format!("{}/log is a link to {}, which", dir.display(), disk.display())), "{told}");
+        let hint = advice(&dir, &refused).unwrap_or_default();
+        assert!(hint.starts_with(&format!("{}/log is a link to {}, which", dir.display(), disk.display())), "{hint}");
         let linked = root.path().join("linked");
         std::os::unix::fs::symlink(&disk, &linked).expect("linked");
-        assert!(advice(&linked, "linked: File exists").is_some_and(|told| told.contains("linked is a link to")));
+        assert!(advice(&linked, "linked: File exists").is_some_and(|hint| hint.contains("linked is a link to")));
         fs::create_dir(&disk).expect("mounted");
         assert_eq!(advice(&dir, &refused), None);
     }
@@ -160,11 +160,11 @@ mod tests {
         fs::write(inner.join("1.log"), "").expect("written");
         let own = geteuid().as_raw();
         let refused = "log: Permission denied (os error 13)";
-        let told = |dir: &Path| advice_to(own + 1, dir, refused).unwrap_or_default();
-        assert!(told(&dir.path().join("missing")).contains(&format!("sudo install -d -m 700 -o {}", own + 1)));
+        let hint = |dir: &Path| advice_to(own + 1, dir, refused).unwrap_or_default();
+        assert!(hint(&dir.path().join("missing")).contains(&format!("sudo install -d -m 700 -o {}", own + 1)));
         let empty = tempfile::tempdir().expect("a directory");
-        assert!(told(empty.path()).contains("its disk is not mounted"));
-        assert!(told(dir.path()).contains(&format!("sudo chown -R {}", own + 1)));
+        assert!(hint(empty.path()).contains("its disk is not mounted"));
+        assert!(hint(dir.path()).contains(&format!("sudo chown -R {}", own + 1)));
         assert_eq!(foreign(dir.path(), own, MAX_DEPTH), None);
         assert_eq!(foreign(dir.path(), own + 1, MAX_DEPTH), Some((dir.path().to_owned(), own)));
         if own != 0 {

@@ -32,11 +32,11 @@ const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Half of tokio's blocking threads, and a quarter of the default open file limit.
 const MAX_REQUESTS_PER_ACCOUNT: usize = 256;
 const CALL_TIMEOUTS: Patience = Patience { call: Duration::from_secs(5), attempt: Duration::from_secs(2) };
-/// Time between two looks at the cluster's clock and members, and at what it makes of a pass.
+/// How often the gate refreshes cluster time and members, and tests a pass.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The same while no replica answers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// For whom the gate signs a pass of its own, to see whether the cluster takes it.
+/// The user of the gate's test pass.
 const NO_PERSON: &str = "nobody";
 
 #[derive(Debug, clap::Args)]
@@ -93,7 +93,7 @@ pub fn run(args: Args, _: Global) -> Outcome {
     })
 }
 
-/// Opens the socket to all accounts, in the place of one that a gate before this one has left.
+/// Opens the socket to all accounts, replacing a stale one.
 fn listen(socket: &Path) -> io::Result<UnixListener> {
     if let Some(dir) = socket.parent().filter(|dir| !dir.exists()) {
         DirBuilder::new().recursive(true).create(dir)?;
@@ -111,7 +111,7 @@ fn listen(socket: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// What the cluster makes of the machine's passes.
+/// Whether the cluster accepts this host's passes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PassStatus {
     Believed,
@@ -161,7 +161,7 @@ impl Gate {
         }
     }
 
-    /// Follows the cluster's clock, since this machine's own may be wrong, its members, and whether it believes this machine.
+    /// Tracks cluster time (the local clock may be wrong), membership, and whether passes are accepted.
     async fn follow(self: Arc<Self>, socket: PathBuf) {
         let mut known = None;
         loop {
@@ -198,8 +198,8 @@ impl Gate {
             Some(_) => self.pass(&caller).await,
             None => Err(format!("your account has {MAX_REQUESTS_PER_ACCOUNT} pending requests, the limit")),
         };
-        let said = pass.unwrap_or_else(|why| format!("{REFUSED}{why}"));
-        let line = format!("{} {said}\n", self.client.members().join(","));
+        let response = pass.unwrap_or_else(|why| format!("{REFUSED}{why}"));
+        let line = format!("{} {response}\n", self.client.members().join(","));
         if let Err(error) = caller.write_all(line.as_bytes()).await {
             tracing::debug!(%error, "a command did not wait for its answer");
         }

@@ -1,4 +1,4 @@
-//! What a machine where people log in keeps in its directory: `ares join` puts it there, and `ares gate` vouches with it.
+//! A login node's credentials, written by `ares join` and used by `ares gate`.
 
 use std::fmt::Display;
 use std::fs;
@@ -73,8 +73,7 @@ pub fn known_key(dir: &Path, ca: Ca) -> Result<Option<Key>, Failure> {
     Ok((of == ca).then_some(key))
 }
 
-/// Trades an invitation: from then on the cluster believes what this key signs for the machine's accounts. With a key that
-/// the cluster knows, none is used up.
+/// Redeems an invitation, after which the cluster trusts passes signed with `key`. A known key consumes no invitation.
 pub async fn admit(dir: &Path, at: &str, invitation: &Invitation, name: String, key: &Key) -> Result<(), Failure> {
     let servers = vec![at.to_owned()];
     let client = Client::new(servers.clone(), Identity::default().trusting(tls(Some(invitation.ca))?));

@@ -143,8 +143,7 @@ fn as_the_service(file: &Path, options: &mut Vec<OsString>) -> Option<PathBuf> {
     Some(dir)
 }
 
-/// A mistake in the options of the command that this process is to become must use up no invitation, and leave nothing in
-/// the directory.
+/// Validates the daemon's options first, so that a mistake consumes no invitation and leaves no files.
 pub(super) fn check(verb: &str, dir: &Path, options: &[OsString]) -> Result<(), Failure> {
     let cli = read(verb, dir, options)?;
     cli.command.validate(&cli.global).into_iter().next().map_or(Ok(()), Err)
@@ -157,7 +156,7 @@ fn read(verb: &str, dir: &Path, options: &[OsString]) -> Result<Cli, Failure> {
         Err(error) => error,
     };
     if !error.use_stderr() {
-        // The user asks for the options.
+        // The user requested help.
         error.exit();
     }
     let advice = match options.iter().any(|option| option.to_string_lossy().starts_with("--dir")) {
@@ -182,7 +181,7 @@ async fn token(dir: &Path, at: &str, invitation: &Invitation) -> Result<Option<S
     Ok(Some(client.accept(request).await?.join_token))
 }
 
-/// The key of an earlier try in this directory, or a new one that later tries find.
+/// Loads the key of an earlier try, or creates and saves one.
 fn key(dir: &Path) -> Result<Key, Failure> {
     let path = dir.join(INVITED);
     let kept = fs::read(&path).ok().and_then(|bytes| Key::from_bytes(&bytes).ok());

@@ -105,14 +105,13 @@ fn program() -> PathBuf {
     }
 }
 
-/// Whether this file is a whole program of Ares. An upgrade that was cut off leaves an empty one, or half of one.
+/// Whether the file is a working Ares binary. An interrupted upgrade may leave it empty or truncated.
 fn runs(program: &Path) -> bool {
-    let told = Command::new(program).arg0("ares").arg("--version").output();
-    told.is_ok_and(|told| told.status.success() && told.stdout.starts_with(b"ares "))
+    let output = Command::new(program).arg0("ares").arg("--version").output();
+    output.is_ok_and(|output| output.status.success() && output.stdout.starts_with(b"ares "))
 }
 
-/// Becomes a new process with these arguments, and with these variables beside the present ones; returns only if that
-/// fails.
+/// Re-executes this program with `args` and extra `variables`. Returns only on failure.
 pub fn start_again(args: impl IntoIterator<Item = OsString>, variables: &[(&str, &Path)]) -> Failure {
     // A new agent records the limit for its ranks, and goes on holding what this one was given.
     descriptors::restore();

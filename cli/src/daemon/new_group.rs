@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_another_user_are_told_as_such() {
+    fn files_of_another_user_get_ownership_advice() {
         let source = std::io::ErrorKind::PermissionDenied.into();
         let failure = failure(BackupError::Io { doing: "read", path: "/copy".into(), source });
         assert_eq!(

@@ -139,7 +139,7 @@ impl Args {
             .ok_or_else(|| Failure::usage(format!("--election-timeout {text:?} must be between {min}ms and {max}ms")))
     }
 
-    /// All mistakes that show without a start, each with the name of its option.
+    /// All option errors that are detectable without starting the replica.
     pub fn validate(&self) -> Vec<Failure> {
         let places = [("--listen", &self.listen), ("--peer-listen", &self.peer_listen)];
         let places = places.into_iter().filter_map(|(option, place)| can_listen(option, place.as_deref()?).err());
@@ -262,7 +262,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     })
 }
 
-/// A replica does not start anew by itself: the others may be about to do so, too.
+/// A replica never restarts itself on reload, since the others might restart at the same time.
 async fn tell_of_changes(mut reload: Reload) {
     loop {
         let keys = reload.needed().await;

@@ -1,4 +1,4 @@
-//! Which words may stand at a place of a command line, as the definitions of the commands tell.
+//! Derives completion candidates from the command definitions.
 
 use clap::{Arg, ArgAction, Command};
 use client::selectors::states;
@@ -6,12 +6,12 @@ use client::selectors::states;
 use super::live::Kind;
 use crate::commands::help_topics::TOPICS;
 
-/// What may stand at the cursor.
+/// Candidates at the cursor.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Candidates {
     /// One of these, each with its help.
     Words(Vec<(String, String)>),
-    /// What the cluster knows, behind what of the word is fixed already.
+    /// Names fetched from the cluster, after a fixed prefix.
     Live {
         kind: Kind,
         prefix: String,
@@ -34,7 +34,7 @@ struct CursorContext<'a> {
     is_behind_dashes: bool,
 }
 
-/// `before`: the words behind `ares` and before the one that is being typed.
+/// `before`: the words between `ares` and the one being typed.
 pub fn next(root: &Command, before: &[String], typed: &str) -> Candidates {
     let mut place = CursorContext { topic: root, command: root, option: None, positionals: 0, is_behind_dashes: false };
     before.iter().for_each(|word| place.pass(word));
@@ -114,12 +114,12 @@ impl<'a> CursorContext<'a> {
         }
     }
 
-    /// Whether a script may stand there, without `--` before it.
+    /// Whether a script is accepted here without `--`.
     fn takes_script(&self) -> bool {
         self.command.get_arguments().any(|option| option.get_long() == Some("each-line"))
     }
 
-    /// The positional argument at this place; one that takes many words stays.
+    /// The current positional argument. A variadic one takes all remaining words.
     fn positional(&self) -> Option<&'a Arg> {
         let all: Vec<&Arg> = self.command.get_positionals().filter(|positional| !positional.is_last_set()).collect();
         let takes_many = |positional: &&&Arg| matches!(positional.get_action(), ArgAction::Append);
@@ -179,7 +179,7 @@ fn value(command: &Command, argument: &Arg, typed: &str, fixed: &str) -> Candida
 /// Commands that also take jobs which have ended.
 const OF_ENDED: [&str; 7] = ["show", "why", "logs", "fetch", "wait", "resubmit", "history"];
 
-/// What the cluster knows the values of this argument by.
+/// The kind of cluster name that this argument takes.
 fn live(command: &Command, argument: &Arg) -> Option<Kind> {
     if is_named(argument, &["JOB"]) {
         return Some(Kind::Jobs { with_ended: OF_ENDED.contains(&command.get_name()) });
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_cluster_knows_is_asked_for() {
+    fn cluster_names_are_completed_by_a_query() {
         let live = |kind, prefix: &str| Candidates::Live { kind, prefix: prefix.to_owned() };
         let (running, all) = (Kind::Jobs { with_ended: false }, Kind::Jobs { with_ended: true });
         assert_eq!(at("cancel "), live(running, ""));

@@ -1,5 +1,4 @@
-//! Jobs, machines and other names for the completion of a word. A person waits for it, so a cluster that does not answer at
-//! once is left alone.
+//! Fetches job, node and other names for completion, with a short timeout because the user is waiting.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +8,7 @@ use client::connect::{client, runtime, user};
 use client::global::Global;
 use proto::{Client, Patience, v1};
 
-/// What the cluster is asked for.
+/// The kind of name to fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Jobs { with_ended: bool },
@@ -27,13 +26,13 @@ const MAX_JOBS: u32 = 300;
 /// Most tasks of an array that have not started.
 const MAX_TASKS: usize = 100;
 
-/// Names with their help; nothing without an answer. `begun`: how the wanted one begins.
+/// Names with their descriptions; empty if the query fails. `begun` is the typed prefix.
 pub fn fetch_candidates(kind: Kind, begun: &str, global: &Global) -> Vec<(String, String)> {
     let (Ok(mut client), Ok(runtime)) = (client(global), runtime()) else { return Vec::new() };
     client.patience = Patience { call: QUERY_TIMEOUT, attempt: QUERY_TIMEOUT };
     (client.on_silence, client.on_stranger) = (None, None);
     let known = runtime.block_on(async { tokio::time::timeout(QUERY_TIMEOUT, of(kind, begun, &client)).await });
-    // The look-up of a host's name may go on.
+    // A DNS lookup may still be running.
     runtime.shutdown_background();
     known.ok().and_then(Result::ok).unwrap_or_default()
 }
@@ -73,12 +72,12 @@ fn jobs(jobs: Vec<v1::Job>, user: &str, begun: &str) -> Vec<(String, String)> {
 /// The job, and the tasks of an array that have not started: they are no jobs yet.
 fn named(job: &v1::Job, begun: &str) -> Vec<(String, String)> {
     let name = if job.array_job_id == 0 { job.id.to_string() } else { label(job) };
-    let told = job.spec.as_ref().map_or("", |spec| &spec.name);
-    let mut named = vec![(name, format!("{} {told}", job.state))];
+    let job_name = job.spec.as_ref().map_or("", |spec| &spec.name);
+    let mut named = vec![(name, format!("{} {job_name}", job.state))];
     if let Some(index) = begun.strip_prefix(&format!("{}_", job.id)) {
         let waiting = unstarted(job).into_iter().flat_map(|range| range.first..=range.last);
         let waiting = waiting.map(|task| task.to_string()).filter(|task| task.starts_with(index)).take(MAX_TASKS);
-        named.extend(waiting.map(|task| (format!("{}_{task}", job.id), format!("PENDING {told}"))));
+        named.extend(waiting.map(|task| (format!("{}_{task}", job.id), format!("PENDING {job_name}"))));
     }
     named
 }
@@ -137,7 +136,10 @@ mod tests {
     fn a_type_of_gpu_tells_how_many_are_free() {
         let gpu = |of: &str, token: u64| v1::Gpu { r#type: of.to_owned(), token, ..Default::default() };
         let gpus = [gpu("v100", 0), gpu("h100", 7), gpu("h100", 0)];
-        let told = gpu_types(gpus.iter());
-        assert_eq!(told, [("h100", "1 of 2 free"), ("v100", "1 of 1 free")].map(|(a, b)| (a.to_owned(), b.to_owned())));
+        let candidates = gpu_types(gpus.iter());
+        assert_eq!(
+            candidates,
+            [("h100", "1 of 2 free"), ("v100", "1 of 1 free")].map(|(a, b)| (a.to_owned(), b.to_owned()))
+        );
     }
 }

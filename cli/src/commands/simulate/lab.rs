@@ -12,7 +12,7 @@ const HEADERS: [&str; 10] =
     ["FEATURES", "BUSY", "IDLE", "LOST", "FREE", "MEAN WAIT", "P90 WAIT", "FINISHED", "RECLAIMS", "HARMFUL"];
 
 pub(super) fn run(seed: u64, global: &Global) -> Outcome {
-    let format = global.asked.format().ok_or_else(|| Failure::usage("--lab does not support -o html"))?;
+    let format = global.requested_format.format().ok_or_else(|| Failure::usage("--lab does not support -o html"))?;
     let mut rows = Vec::new();
     for (name, features) in lab::SCENARIOS {
         let report = lab::simulate_week(seed, features).map_err(|error| Failure::usage(error.to_string()))?;

@@ -1,5 +1,4 @@
-//! What `ares server` and `ares agent` need as services of a machine: a file with their settings, a way to change them while the
-//! service runs, and a word to systemd.
+//! Service support for replicas and agents: configuration files, reloading and systemd notifications.
 
 mod config_edit;
 mod config_file;

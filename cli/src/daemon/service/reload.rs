@@ -1,5 +1,5 @@
-//! SIGHUP has a service read its file again. What the log shows changes at once. For the rest the service needs a new start: an agent begins
-//! anew by itself, since its jobs run on, and a replica says which keys wait for that.
+//! Reloads the configuration on SIGHUP. The log filter changes at once; other keys need a restart. An agent restarts
+//! itself, since its jobs survive, while a replica only logs the keys.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
@@ -21,7 +21,7 @@ const FORMER: &str = "former-settings.toml";
 pub struct Reload {
     hangup: Signal,
     words: Vec<OsString>,
-    /// What the file said when the service started.
+    /// The configuration at startup.
     before: File,
 }
 
@@ -47,11 +47,11 @@ impl Reload {
         Ok(Some(Self { hangup, words, before }))
     }
 
-    /// Waits until the file says something that needs a new start, and returns its keys. A file with a mistake changes nothing.
+    /// Waits for changes that need a restart, and returns their keys. An invalid file changes nothing.
     pub async fn needed(&mut self) -> Vec<String> {
         while self.hangup.recv().await.is_some() {
             let (words, before) = (self.words.clone(), self.before.clone());
-            // The machine's directory of accounts may take long to answer.
+            // Account lookups may block for long.
             let read = spawn_blocking(move || read(&words, &before)).await;
             match read.unwrap_or_else(|error| Err(vec![Failure::new(FAILURE, error.to_string())])) {
                 Ok(keys) if keys.is_empty() => {}
@@ -70,7 +70,7 @@ impl Reload {
         self.before.path().display()
     }
 
-    /// Keeps the present settings in this directory of an agent, which then starts again with others; returns where.
+    /// Saves the current settings in `dir` for a rollback, and returns the path.
     pub async fn keep_former(&self, dir: &Path) -> io::Result<PathBuf> {
         let (text, path) = (self.before.text().to_owned(), dir.join(FORMER));
         let keep = move || atomic_file::write_private(&path, text.as_bytes(), Durability::Unsynced).map(|()| path);
@@ -78,7 +78,7 @@ impl Reload {
     }
 }
 
-/// Takes over what can change, and returns the keys of the rest; or all that is wrong with the file.
+/// Applies the live settings and returns the other changed keys, or all errors in the file.
 fn read(words: &[OsString], before: &File) -> Result<Vec<String>, Vec<Failure>> {
     let ExpandedArgs { words, file } = completed_anew(words).map_err(|failure| vec![failure])?;
     let Some(file) = file else { return Ok(Vec::new()) };

@@ -1,5 +1,5 @@
-//! What a service's file said before, for an agent that does not run with what it says now. Some reasons show only in a new start, as when
-//! another program has the port, or the cluster refuses the machine's new name.
+//! Rolls an agent back to its previous configuration. Some errors appear only on restart, such as a port in use or a
+//! node name that the cluster refuses.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,11 +8,11 @@ use client::exit::Failure;
 
 use crate::daemon::lifecycle::start_again;
 
-/// Names a copy of the former settings to an agent that starts again with new ones.
+/// Passes the previous settings' path to a restarting agent.
 const FORMER: &str = "ARES_FORMER_SETTINGS";
 /// Names the copy that an agent reads in place of its file.
 const KEPT: &str = "ARES_KEPT_SETTINGS";
-/// An agent that ends later than this after its start does so for another reason than its settings.
+/// Later failures are not blamed on the new settings.
 const TRIAL_PERIOD: Duration = Duration::from_secs(300);
 
 /// The copy that this process reads in place of its file.
@@ -20,14 +20,13 @@ pub fn fallback_copy() -> Option<PathBuf> {
     std::env::var_os(KEPT).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
-/// The variables for a new start: with the changed file, and a way back to this copy; or with the same settings as before.
+/// The environment for a restart: with `former` as the rollback copy, or else with unchanged settings.
 pub fn restart_variables(former: Option<&Path>) -> Vec<(&'static str, &Path)> {
     let none = Path::new("");
     former.map_or_else(|| vec![(FORMER, none)], |former| vec![(FORMER, former), (KEPT, none)])
 }
 
-/// An agent that ended with this failure so long after its start begins again with its former settings, if it had others. Returns only if
-/// that is not so.
+/// Restarts with the previous settings, if any, after a failure within the trial period. Otherwise returns the failure.
 pub fn go_back(failure: Failure, after: Duration) -> Failure {
     let former = std::env::var_os(FORMER).filter(|former| !former.is_empty() && after < TRIAL_PERIOD);
     let Some(former) = former else { return failure };

@@ -1,5 +1,4 @@
-//! Tells systemd that a service has started, and that it goes on: short datagrams to the socket that NOTIFY_SOCKET names, as sd_notify(3)
-//! describes them. Without that variable nothing is told.
+//! Readiness and watchdog notifications, as in sd_notify(3). Nothing is sent without NOTIFY_SOCKET.
 
 use std::ffi::OsStr;
 use std::io;
@@ -12,7 +11,7 @@ use gpu_agent::agent::containers::subprocess;
 
 /// How long a full socket may keep the service waiting.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
-/// Words that may be lost before systemd starts the service anew.
+/// Pings per watchdog timeout, so that some may be lost.
 const BEATS: u32 = 3;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -26,7 +25,7 @@ pub fn is_shutting_down() -> bool {
 
 pub struct Systemd {
     socket: Option<(UnixDatagram, SocketAddr)>,
-    /// How long systemd waits for the next word of a service that it watches.
+    /// The watchdog timeout, if enabled.
     watches: Option<Duration>,
 }
 
@@ -65,8 +64,8 @@ impl Systemd {
         }
     }
 
-    /// Does the service's work, and tells meanwhile that it goes on. `touch` uses what the work needs, such as a lock. If that or the work
-    /// keeps this task waiting without end, nothing more is told, and systemd starts the service anew.
+    /// Runs `work` while pinging the watchdog. `touch` exercises what the work needs, such as a lock. If either blocks
+    /// this task, the pings stop and systemd restarts the service.
     pub async fn watch<T>(&self, work: impl Future<Output = T>, touch: impl Fn()) -> T {
         let Some(watches) = self.watches.filter(|_| self.socket.is_some()) else { return work.await };
         let mut beat = tokio::time::interval(watches / BEATS);

@@ -21,7 +21,7 @@ td:last-child{white-space:normal}.gains td:nth-last-child(2){color:#1a9a78}.lose
 /// Most users that gain, and most that lose.
 const MAX_USERS: usize = 20;
 
-/// When a job starts in one course.
+/// A job's start time under one scheduler.
 type Start = fn(&ComparedJob) -> u64;
 const SCHEDULES: [(&str, Start); 2] = [("Slurm", |job| job.slurm_start_s), ("Ares", |job| job.ares_start_s)];
 
@@ -48,7 +48,7 @@ pub(super) fn page(found: &Comparison) -> String {
     )
 }
 
-/// A figure of both courses.
+/// One metric for both Slurm and Ares.
 fn card([name, slurm, ares]: &[String; 3]) -> String {
     let (name, slurm, ares) = (escaped(name), escaped(slurm), escaped(ares));
     format!("<div><span>{name}</span><b>{ares}</b> <small>with Ares, {slurm} with Slurm</small></div>")
@@ -126,7 +126,7 @@ fn since_the_first_day(found: &Comparison) -> Axis {
     Axis { label: "days since the start of the log".to_owned(), ..days((found.from_s, found.until_s)) }
 }
 
-/// What `times` are worth together at each moment that is compared.
+/// The summed weight of the intervals in `times`, over the compared period.
 fn over_time(found: &Comparison, name: &str, times: impl Iterator<Item = (u64, u64, f64)>) -> Series {
     let within = |time_s: u64| time_s.clamp(found.from_s, found.until_s);
     let times = times.map(|(from_s, until_s, weight)| (within(from_s), within(until_s), weight));

@@ -28,7 +28,7 @@ pub(super) fn run(log: &Path, args: &Args, global: &Global) -> Outcome {
     if let Some(path) = &args.html {
         write_file(path, &html::page(&found))?;
     }
-    match global.asked.format() {
+    match global.requested_format.format() {
         None => output::raw(html::page(&found).as_bytes()),
         Some(Format::Json) => output::json(&report::document(&found)),
         Some(Format::Jsonl) => report::groups(&found, GroupBy::User).iter().for_each(|user| println!("{user}")),

@@ -10,7 +10,7 @@ use web::theme::grouped;
 
 use crate::commands::simulate::plots::span;
 
-/// Most users that gain, and most that lose, in a table.
+/// Maximum users listed among the winners, and among the losers.
 const MAX_USERS: usize = 10;
 
 /// What the comparison takes for granted, whatever the log says.
@@ -100,7 +100,7 @@ pub(super) fn about(found: &Comparison) -> String {
     format!("{from} to {until}. Jobs: {jobs}. {machines}: {count}. GPUs: {gpus}. CPUs: {cpus}")
 }
 
-/// What a doubt says of the jobs behind their number.
+/// A caveat's text, which follows its job count.
 pub(super) fn describe(found: &Comparison, caveat: Caveat) -> String {
     let more = match caveat {
         Caveat::Unreadable => {
@@ -143,7 +143,7 @@ fn wait(seconds: u64) -> String {
     span(seconds as f64)
 }
 
-/// The cells of a group: its name, jobs, hours, and the waits of both courses.
+/// A group's cells: name, jobs, hours, and waits under Slurm and Ares.
 pub(super) fn cells(group: &Group) -> Vec<String> {
     let Group { name, jobs, hours, slurm, ares, .. } = group;
     let name = if name.is_empty() { "(none)" } else { name.as_str() };

@@ -45,7 +45,7 @@ pub(super) fn run(jobs: &Path, nodes: &Path, args: &Args, global: &Global) -> Ou
     if let Some(path) = &args.html {
         write_file(path, &html::page(&experiment))?;
     }
-    match global.asked.format() {
+    match global.requested_format.format() {
         None => client::output::raw(html::page(&experiment).as_bytes()),
         Some(Format::Json) => client::output::json(&report::document(&experiment)),
         Some(Format::Jsonl) => report::documents(&experiment).iter().for_each(|document| println!("{document}")),
