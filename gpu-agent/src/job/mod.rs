@@ -6,5 +6,7 @@ pub mod attachments;
 pub mod environment;
 pub mod exec_diagnosis;
 pub(crate) mod rocm;
+pub(crate) mod tmux;
 pub(crate) mod torchrun;
+mod upload_env;
 pub mod working_dir;

@@ -62,8 +62,14 @@ pub fn printed(path: &Path) -> Result<String, Failure> {
         (encoding, 0) if encoding == UTF_8 => {
             Ok(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
         }
-        (encoding, mark) => Ok(encoding.decode_without_bom_handling(&bytes[mark..]).0.into_owned()),
+        _ => Ok(decode_lossy(&bytes)),
     }
+}
+
+/// Decodes UTF-8 or UTF-16, and replaces what is invalid.
+pub fn decode_lossy(bytes: &[u8]) -> String {
+    let (encoding, mark) = encoding(bytes);
+    encoding.decode_without_bom_handling(&bytes[mark..]).0.into_owned()
 }
 
 fn bytes(path: &Path, limit: u64) -> Result<Vec<u8>, Failure> {

@@ -77,26 +77,41 @@ fn parse_value<'a>(
     budget: &mut usize,
 ) -> Result<(String, &'a str), String> {
     let (mut value, mut chars) = (String::new(), text.chars());
+    // For each open `${NAME:-`, the length to cut the value back to if its default is unused.
+    let mut defaults: Vec<Option<usize>> = Vec::new();
     while let Some(c) = chars.next() {
         match c {
-            _ if Some(c) == quote => return Ok((value, chars.as_str())),
+            _ if Some(c) == quote && defaults.is_empty() => return Ok((value, chars.as_str())),
+            _ if Some(c) == quote => break,
+            '}' if !defaults.is_empty() => value.truncate(defaults.pop().flatten().unwrap_or(usize::MAX)),
             '\\' if quote == Some('"') => match chars.next() {
                 Some('n') => value.push('\n'),
                 Some(escaped @ ('"' | '\\' | '$')) => value.push(escaped),
                 other => value.extend(std::iter::once(c).chain(other)),
             },
             '$' if quote != Some('\'') && chars.as_str().starts_with('{') => {
-                let (name, rest) = chars.as_str()[1..].split_once('}').ok_or_else(|| unset(""))?;
+                let reference = &chars.as_str()[1..];
+                let (name, rest) = reference.split_at(reference.find([':', '}']).ok_or_else(|| unset(""))?);
+                let has_default = rest.starts_with(":-");
+                let rest = rest.strip_prefix(":-").or_else(|| rest.strip_prefix('}')).ok_or_else(|| unset(""))?;
+                let is_unused = defaults.last().is_some_and(Option::is_some);
+                let expansion = env.get(name).cloned().or_else(|| std::env::var(name).ok());
                 let expansion =
-                    env.get(name).cloned().or_else(|| std::env::var(name).ok()).ok_or_else(|| unset(name))?;
+                    expansion.or((has_default || is_unused).then(String::new)).ok_or_else(|| unset(name))?;
                 *budget = budget
                     .checked_sub(expansion.len())
                     .ok_or_else(|| format!("variables expand to more than {} MiB", MAX_EXPANSION_BYTES >> 20))?;
                 value.push_str(&expansion);
+                if has_default {
+                    defaults.push((is_unused || !expansion.is_empty()).then_some(value.len()));
+                }
                 chars = rest.chars();
             }
             _ => value.push(c),
         }
+    }
+    if !defaults.is_empty() {
+        return Err("missing closing brace".into());
     }
     if quote.is_some() { Err("missing closing quote".into()) } else { Ok((value, "")) }
 }
@@ -128,6 +143,8 @@ mod tests {
         for (text, expected) in [
             ("# note\n\nexport A = a b # note", "a b"),
             ("A=1\nA=x#y=$z\\n", "x#y=$z\\n"),
+            ("B=\nC=c\nA=${B:-${NOT_SET:-${C}/d}}}", "c/d}"),
+            ("B=b\nA=${B:-${NOT_SET}x}y", "by"),
             ("A= # note\nB=1", ""),
             ("A='${B}\n\\n' # note", "${B}\n\\n"),
             ("B=/d\nA=\"${B}/\\\"\\n\"", "/d/\"\n"),
@@ -138,7 +155,9 @@ mod tests {
 
     #[test]
     fn errors_name_the_line_but_no_secret() {
-        for line in ["secret", "A: secret=", "A='secret", "A='x'secret", "A=${X:-secret}", "A=“secret”"] {
+        for line in
+            ["secret", "A: secret=", "A='secret", "A='x'secret", "A=${X:?secret}", "A=${X:-secret", "A=“secret”"]
+        {
             let message = value(&format!("B=1\n{line}")).expect_err(line);
             assert!(message.starts_with(".env, line 2: ") && !message.contains("secret"), "{message}");
         }

@@ -9,7 +9,10 @@ use std::rc::Rc;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
+use super::{git, git_pattern};
 use crate::exit::Failure;
+use crate::input::excerpt::with_line_feeds;
+use crate::input::file::decode_lossy;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -44,8 +47,9 @@ impl UpwardSearch {
         });
         self.repository = repository.map(Path::to_owned);
         let top = repository.unwrap_or(root);
-        let (global, _) = GitignoreBuilder::new(top).build_global();
-        let mut rules = Rules { git: vec![global.into()], ares: Vec::new(), is_in_repository: repository.is_some() };
+        let global = git::excludes_file(top).map(|file| load(top, &file, &mut |_, _| true)).transpose()?;
+        let global = global.flatten().unwrap_or_else(|| Gitignore::empty().into());
+        let mut rules = Rules { git: vec![global], ares: Vec::new(), is_in_repository: repository.is_some() };
         let parents: Vec<&Path> = root.ancestors().skip(1).take_while(|dir| dir.starts_with(top)).collect();
         for dir in parents.into_iter().rev() {
             rules.add(dir, dir == top, &mut |path, meta| self.trusts(path, meta))?;
@@ -73,11 +77,7 @@ impl Rules {
     }
 
     fn add(&mut self, dir: &Path, is_repository: bool, trusts: Trusts<'_>) -> Result<(), Failure> {
-        // A pattern that is skipped could let a secret through.
-        let mut load = |file: PathBuf| {
-            parse(dir, &file, trusts)
-                .map_err(|error| Failure::usage(format!("cannot use the ignore file {}: {error}", file.display())))
-        };
+        let mut load = |file: PathBuf| load(dir, &file, trusts);
         if is_repository {
             if self.is_in_repository {
                 // A submodule does not inherit git's rules.
@@ -90,15 +90,30 @@ impl Rules {
         Ok(())
     }
 
-    pub fn excludes(&self, path: &Path, is_dir: bool) -> bool {
-        let mut matches = self.git.iter().chain(&self.ares).rev().map(|rules| rules.matched(path, is_dir));
-        matches.find(|found| !found.is_none()).is_some_and(|found| found.is_ignore())
+    pub fn git_ignores(&self, path: &Path, is_dir: bool) -> bool {
+        last_match(&self.git, path, is_dir) == Some(Verdict::Exclude)
     }
 
-    /// Whether a `!` line in an `.aresignore` matches the file.
-    pub fn includes_explicitly(&self, file: &Path) -> bool {
-        self.ares.iter().any(|rules| rules.matched(file, false).is_whitelist())
+    pub fn aresignore(&self, path: &Path, is_dir: bool) -> Option<Verdict> {
+        last_match(&self.ares, path, is_dir)
     }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Include,
+    Exclude,
+}
+
+fn last_match(files: &[Rc<Gitignore>], path: &Path, is_dir: bool) -> Option<Verdict> {
+    let found = files.iter().rev().map(|rules| rules.matched(path, is_dir)).find(|found| !found.is_none())?;
+    Some(if found.is_ignore() { Verdict::Exclude } else { Verdict::Include })
+}
+
+/// Fails rather than skip a pattern, which could let a secret through.
+fn load(dir: &Path, file: &Path, trusts: Trusts<'_>) -> Result<Option<Rc<Gitignore>>, Failure> {
+    parse(dir, file, trusts)
+        .map_err(|error| Failure::usage(format!("cannot use the ignore file {}: {error}", file.display())))
 }
 
 /// In a worktree or a submodule, `.git` is a file that points to the real directory.
@@ -123,8 +138,17 @@ fn parse(dir: &Path, path: &Path, trusts: Trusts<'_>) -> io::Result<Option<Rc<Gi
     if file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
         return Err(io::Error::other(format!("it is larger than {} MiB", MAX_FILE_BYTES >> 20)));
     }
-    for line in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines() {
-        builder.add_line(None, line).map_err(io::Error::other)?;
+    let is_aresignore = path.ends_with(".aresignore");
+    for (number, line) in (1..).zip(with_line_feeds(decode_lossy(&bytes)).lines()) {
+        // Concatenated files have a byte order mark each.
+        let line = line.trim_start_matches('\u{feff}');
+        if is_aresignore
+            && (line.contains('\0') || !line.starts_with('#') && line.contains(char::REPLACEMENT_CHARACTER))
+        {
+            return Err(io::Error::other(format!("line {number} is not UTF-8")));
+        }
+        let glob = if is_aresignore { line.to_owned() } else { git_pattern::translate(line).unwrap_or_default() };
+        builder.add_line(None, &glob).map_err(|error| io::Error::other(format!("line {number}: {error}")))?;
     }
     Ok(Some(builder.build().map_err(io::Error::other)?.into()))
 }
@@ -148,7 +172,8 @@ mod tests {
         let mut search = UpwardSearch::new([root.metadata().unwrap().uid() + u32::from(!is_owner); 2]);
         let mut rules = search.rules(root).unwrap();
         rules.enter(root).unwrap();
-        (rules.excludes(&root.join("key"), false), search.skipped)
+        let key = root.join("key");
+        (rules.git_ignores(&key, false) && rules.aresignore(&key, false).is_none(), search.skipped)
     }
 
     #[test]

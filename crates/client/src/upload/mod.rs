@@ -1,12 +1,16 @@
 //! `--upload`: takes a snapshot of a directory and sends it to the replicas.
 
 mod archive;
+mod differences;
+mod git;
+mod git_pattern;
 mod ignore_rules;
 mod listing;
 mod named_files;
+mod paths;
+mod search_paths;
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use proto::upload::SendError;
 use proto::{Client, reason, v1};
@@ -30,7 +34,7 @@ pub async fn send(
     let (listing, directory) = prepare(client, dir.as_ref(), env_files, spec).await?;
     // In another thread, so that the connections keep answering pings.
     let pack = move || {
-        archive::pack(&listing).map(|packed| (packed, listing.repository.as_deref().and_then(git_commit), listing))
+        archive::pack(&listing).map(|packed| (packed, listing.repository.as_deref().and_then(git::commit), listing))
     };
     let ((archive, digest), git_commit, listing) =
         tokio::task::spawn_blocking(pack).await.map_err(std::io::Error::from)??;
@@ -86,6 +90,9 @@ async fn prepare(
     if body.workdir.is_empty() {
         named_files::check(&listing, &start, body)?;
     }
+    search_paths::relocate(&listing, &start, &mut body.env);
+    search_paths::relocate(&listing, &start, &mut body.container_env);
+    differences::warnings(&listing, &start, body).iter().for_each(|warning| eprintln!("{warning}"));
     let directory = start.to_str().ok_or_else(|| Failure::usage(format!("the name of {start:?} is not UTF-8")))?;
     Ok((listing, directory.to_owned()))
 }
@@ -99,13 +106,6 @@ fn start_directory(listing: &Listing, chdir: &str) -> Result<PathBuf, Failure> {
         _ => Err(Failure::usage(format!("the job would start in {start:?}, which is not part of the upload"))
             .advise("choose an uploaded directory with --chdir")),
     }
-}
-
-fn git_commit(root: &Path) -> Option<String> {
-    let mut git = Command::new("git");
-    git.args(["describe", "--always", "--dirty", "--abbrev=64", "--exclude=*"]).current_dir(root).stdin(Stdio::null());
-    let output = git.output().ok().filter(|output| output.status.success())?;
-    Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }
 
 fn unreadable(error: impl std::fmt::Display) -> Failure {

@@ -4,7 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 use proto::v1;
 
-use super::listing::{Listing, is_always_excluded};
+use super::listing::{Kind, Listing, is_always_excluded, is_dotenv};
 use crate::exit::Failure;
 use crate::input::shell_script;
 use crate::output::visible;
@@ -16,32 +16,48 @@ const COPY_ADVICE: &str = "copy the file to an uploaded directory, or use its ab
 /// `start`: the job's working directory within the snapshot.
 pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<(), Failure> {
     let here = listing.root.join(start);
-    let has_script = body.attached.as_ref().is_some_and(|attached| !attached.script.is_empty());
-    if let Some(file) = entry_point(&body.argv).filter(|file| !has_script && !here.join(file).exists()) {
+    if let Some(file) = entry_point(&body.argv).filter(|file| script(body).is_empty() && !here.join(file).exists()) {
         return Err(Failure::usage(format!("the command refers to {file:?}, which is not in the upload of {here:?}")));
     }
-    // An attached script travels by itself, and a program without a slash is looked up in PATH.
-    let skipped = usize::from(has_script || body.argv.first().is_some_and(|program| !program.contains('/')));
-    let mut words: Vec<String> = body.argv.iter().skip(skipped).cloned().collect();
-    words.extend(shell_script::scripts(&body.argv).flat_map(|at| shell_script::needed(&body.argv[at])));
-    let words = without_outputs(&words);
-    let modules = words.windows(2).filter(|pair| pair[0] == "-m").map(|pair| pair[1].replace('.', "/") + ".py");
-    let values = words.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()));
-    for word in words.iter().cloned().chain(values).chain(modules).filter(|word| here.join(word).is_file()) {
+    for word in inputs(body).into_iter().filter(|word| here.join(word).is_file()) {
         if Path::new(&word).is_absolute() {
-            let real = here.join(&word).canonicalize()?;
-            if real.strip_prefix(&listing.root).is_ok_and(|path| listing.entries.contains_key(path)) {
+            if listing.locate(Path::new(&word)).is_some() {
                 let what = format!("the command refers to {word:?} instead of its copy in the upload");
                 return Err(Failure::usage(what).advise("use a relative path"));
             }
         } else if let Some(advice) = advice_if_missing(listing, &start.join(&word)) {
-            let advice = format!("{advice}; if it is an output, move the local file away");
+            let advice = if is_dotenv(&here.join(&word)) {
+                format!(
+                    "remove it from the command and give ares --env-file {} before --; to upload its secrets instead, {advice}",
+                    visible(&word)
+                )
+            } else {
+                format!("{advice}; if it is an output, move the local file away")
+            };
             return Err(
                 Failure::usage(format!("the command refers to {word:?}, which is not in the upload")).advise(advice)
             );
         }
     }
     Ok(())
+}
+
+/// The attached script; empty = none.
+pub fn script(body: &v1::Body) -> &str {
+    body.attached.as_ref().map_or("", |attached| &attached.script)
+}
+
+/// The words of the command that may be paths which it reads.
+pub fn inputs(body: &v1::Body) -> Vec<String> {
+    // An attached script travels by itself, and a program without a slash is looked up in PATH.
+    let skipped =
+        usize::from(!script(body).is_empty() || body.argv.first().is_some_and(|program| !program.contains('/')));
+    let mut words: Vec<String> = body.argv.iter().skip(skipped).cloned().collect();
+    words.extend(shell_script::scripts(&body.argv).flat_map(|at| shell_script::needed(&body.argv[at])));
+    let words = without_outputs(&words);
+    let modules = words.windows(2).filter(|pair| pair[0] == "-m").map(|pair| pair[1].replace('.', "/") + ".py");
+    let values = words.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()));
+    words.iter().cloned().chain(values).chain(modules).collect()
 }
 
 /// Drops the values of options such as `--out`: a local file of that name is an earlier result.
@@ -71,7 +87,7 @@ fn entry_point(argv: &[String]) -> Option<&str> {
 }
 
 /// What to do if the snapshot lacks a path that exists here. An absolute link may lead to shared storage.
-fn advice_if_missing(listing: &Listing, path: &Path) -> Option<String> {
+pub fn advice_if_missing(listing: &Listing, path: &Path) -> Option<String> {
     let (mut at, mut rest) = (PathBuf::new(), path.components());
     while let Some(part) = rest.next() {
         match part {
@@ -80,8 +96,7 @@ fn advice_if_missing(listing: &Listing, path: &Path) -> Option<String> {
                 let Some(entry) = listing.entries.get(&next) else {
                     return Some(inclusion_advice(listing, &next.join(rest.as_path())));
                 };
-                if entry.kind.is_symlink() {
-                    let target = listing.root.join(next).read_link().ok()?;
+                if let Kind::Link { target } = &entry.kind {
                     return advice_if_missing(listing, &at.join(target).join(rest.as_path()));
                 }
                 at = next;

@@ -1,0 +1,198 @@
+//! Warns about what works in the directory but will not in its snapshot. What `.aresignore` excludes is intended.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use proto::v1;
+
+use super::listing::{Kind, Listing, MAX_NAMES_SHOWN, is_dotenv, names};
+use super::named_files::{advice_if_missing, inputs, script};
+use super::paths;
+use crate::job::environment::is_activated;
+
+/// Tools, and the files that they look for in the working directory and above.
+const PROJECT_FILES: [(&str, &[&str]); 4] = [
+    ("uv", &["pyproject.toml", "uv.lock", "uv.toml", ".python-version"]),
+    ("poetry", &["pyproject.toml", "poetry.lock"]),
+    ("pdm", &["pyproject.toml", "pdm.lock"]),
+    ("pixi", &["pixi.toml", "pyproject.toml", "pixi.lock"]),
+];
+const GIT_QUERIES: [&str; 6] = ["rev-parse", "describe", "log", "status", "diff", "Repo"];
+const MAX_SCRIPT_BYTES: u64 = 1 << 20;
+
+struct Job<'a> {
+    listing: &'a Listing,
+    start: &'a Path,
+    body: &'a v1::Body,
+    /// The start directory on this machine.
+    here: PathBuf,
+    inputs: Vec<String>,
+    /// Of the command and the scripts that it names, without comment lines.
+    words: Vec<String>,
+}
+
+/// `start`: the job's working directory within the snapshot.
+pub fn warnings(listing: &Listing, start: &Path, body: &v1::Body) -> Vec<String> {
+    let job = Job::new(listing, start, body);
+    let findings = [
+        (
+            "Git cannot list the tracked files of",
+            listing.unreadable_repositories.clone(),
+            "Those that an ignore rule matches are left out",
+        ),
+        (
+            "The upload lacks",
+            job.omitted_inputs(),
+            "List each in .aresignore: as !PATH to send it, or as PATH if the job does not need it",
+        ),
+        (
+            "The job will not find",
+            job.omitted_dotenv(),
+            "Pass its variables with --env-file, or list it in .aresignore",
+        ),
+        (
+            "These links will be broken in the job:",
+            job.broken_links(),
+            "Upload their targets, or link to absolute paths on the nodes",
+        ),
+        (
+            "The command depends on files outside the upload:",
+            job.outside_inputs(),
+            "Give --upload a directory that contains them",
+        ),
+        (
+            "These refer to the original directory, not to the job's copy:",
+            job.local_references(),
+            "Use relative paths unless the nodes share it",
+        ),
+        ("The job will not get your", job.unexported_python_path(), "Add --env PYTHONPATH to import from the snapshot"),
+        (
+            "The command queries git, but the job has no",
+            job.queried_repository(),
+            "Read the commit from ARES_GIT_COMMIT",
+        ),
+    ];
+    let findings = findings.into_iter().filter(|(_, paths, _)| !paths.is_empty());
+    findings.map(|(what, paths, advice)| format!("{what} {}. {advice}.", names(&paths, MAX_NAMES_SHOWN))).collect()
+}
+
+fn read_script(file: &Path) -> String {
+    let is_small = file.metadata().is_ok_and(|meta| meta.is_file() && meta.len() <= MAX_SCRIPT_BYTES);
+    if is_small { fs::read_to_string(file).unwrap_or_default() } else { String::new() }
+}
+
+fn sorted(paths: impl Iterator<Item = PathBuf>) -> Vec<PathBuf> {
+    paths.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+impl<'a> Job<'a> {
+    fn new(listing: &'a Listing, start: &'a Path, body: &'a v1::Body) -> Self {
+        let (here, inputs) = (listing.root.join(start), inputs(body));
+        let mut texts = vec![body.argv.join(" "), script(body).to_owned()];
+        let scripts = inputs.iter().filter(|word| word.ends_with(".py") || word.ends_with(".sh"));
+        texts.extend(scripts.map(|word| read_script(&here.join(word))));
+        let lines = texts.iter().flat_map(|text| text.lines()).filter(|line| !line.trim_start().starts_with('#'));
+        let words = lines.flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c)));
+        let words = words.filter(|word| !word.is_empty()).map(str::to_owned).collect();
+        Self { listing, start, body, here, inputs, words }
+    }
+
+    /// The files that the command's package manager reads, and the paths above them that they name.
+    fn project_files(&self) -> Vec<PathBuf> {
+        let is_called = |tool: &str| {
+            self.words.windows(2).any(|pair| pair[0] == tool && ["run", "sync", "install"].contains(&&*pair[1]))
+        };
+        let nearest = |name: &str| self.here.ancestors().find(|dir| dir.join(name).is_file());
+        let mut found = Vec::new();
+        for (_, files) in PROJECT_FILES.iter().filter(|(tool, _)| is_called(tool)) {
+            let project = files.iter().find_map(|name| nearest(name));
+            let is_in_scope = |dir: &&Path| {
+                Some(*dir) == project || self.listing.repository.as_ref().is_some_and(|top| dir.starts_with(top))
+            };
+            for (dir, name) in files.iter().filter_map(|name| Some((nearest(name).filter(is_in_scope)?, name))) {
+                let text = read_script(&dir.join(name));
+                let named = text.split(['"', '\'']).filter(|value| Path::new(value).starts_with(".."));
+                found.extend(named.chain([*name]).map(|path| paths::relative(dir, &self.here).join(path)));
+            }
+        }
+        found
+    }
+
+    /// The canonical paths of what the job reads by a relative path, and will not find.
+    fn missing(&self) -> impl Iterator<Item = PathBuf> {
+        let imports = self.body.env.get("PYTHONPATH").into_iter().flat_map(|value| value.split(':'));
+        let named =
+            self.inputs.iter().map(String::as_str).chain(imports).map(PathBuf::from).chain(self.project_files());
+        named.filter_map(|path| {
+            let real = self.here.join(&path).canonicalize().ok()?;
+            advice_if_missing(self.listing, &self.start.join(path)).map(|_| real)
+        })
+    }
+
+    /// Tracked files, parts of uploaded Python packages, and what the command reads.
+    fn omitted_inputs(&self) -> Vec<PathBuf> {
+        let missing: Vec<PathBuf> = self.missing().collect();
+        let is_needed = |path: &&PathBuf| {
+            let local = self.listing.root.join(path);
+            let is_module =
+                || path.extension().is_some_and(|it| it == "py" || it == "so") || local.join("__init__.py").exists();
+            self.listing.is_tracked(&local) && !path.ends_with("__pycache__") && !is_dotenv(&local)
+                || self.listing.entries.contains_key(&path.with_file_name("__init__.py")) && is_module()
+                || missing.iter().any(|input| input.starts_with(&local))
+        };
+        self.listing.omitted.iter().filter(is_needed).cloned().collect()
+    }
+
+    /// Those that git tracks, or that python-dotenv would load.
+    fn omitted_dotenv(&self) -> Vec<PathBuf> {
+        let is_needed = |path: &&PathBuf| {
+            let local = self.listing.root.join(path);
+            is_dotenv(&local)
+                && (self.listing.is_tracked(&local) || self.here.ancestors().any(|dir| dir.join(".env") == local))
+        };
+        self.listing.omitted.iter().filter(is_needed).cloned().collect()
+    }
+
+    fn links(&self) -> impl Iterator<Item = (&PathBuf, &PathBuf)> {
+        self.listing.entries.iter().filter_map(|(path, entry)| match &entry.kind {
+            Kind::Link { target } => Some((path, target)),
+            _ => None,
+        })
+    }
+
+    fn broken_links(&self) -> Vec<PathBuf> {
+        let working = self.links().map(|(path, _)| path).filter(|path| self.listing.root.join(path).exists());
+        working.filter(|path| advice_if_missing(self.listing, path).is_some()).cloned().collect()
+    }
+
+    fn outside_inputs(&self) -> Vec<PathBuf> {
+        let outside = self.missing().filter(|path| !path.starts_with(&self.listing.root));
+        sorted(outside.map(|path| paths::relative(&path, &self.here)))
+    }
+
+    /// Arguments, links and the names of variables. Values may be secret.
+    fn local_references(&self) -> Vec<PathBuf> {
+        let is_local = |path: &Path| {
+            path.is_absolute() && path.canonicalize().is_ok_and(|real| real.starts_with(&self.listing.root))
+        };
+        let variables = self.body.env.iter().chain(&self.body.container_env);
+        let variables =
+            variables.filter(|(name, value)| !is_activated(name) && value.split(':').map(Path::new).any(is_local));
+        let arguments = self.inputs.iter().filter(|word| is_local(Path::new(word)));
+        let links = self.links().filter(|(_, target)| is_local(target)).map(|(path, _)| path.clone());
+        sorted(variables.map(|(name, _)| name).chain(arguments).map(PathBuf::from).chain(links))
+    }
+
+    fn unexported_python_path(&self) -> Vec<PathBuf> {
+        let own = std::env::var("PYTHONPATH").unwrap_or_default();
+        let is_needed = own.split(':').any(|entry| self.listing.locate(Path::new(entry)).is_some());
+        Vec::from_iter((is_needed && !self.body.env.contains_key("PYTHONPATH")).then(|| "PYTHONPATH".into()))
+    }
+
+    fn queried_repository(&self) -> Vec<PathBuf> {
+        let is_queried = self.words.windows(2).any(|pair| pair[0] == "git" && GIT_QUERIES.contains(&&*pair[1]));
+        let has_fallback = self.words.iter().any(|word| word == "ARES_GIT_COMMIT");
+        Vec::from_iter((is_queried && !has_fallback && self.listing.repository.is_some()).then(|| ".git".into()))
+    }
+}
