@@ -6,13 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from ares import _env_file, _ignore, _options, _project
+from ares import _env_file, _options, _project
+from ares._listing import Listing
 
 
 def test_wildcards_do_not_backtrack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tmp_path.joinpath(*"a" * 50, "a" * 100).mkdir(parents=True)
     (tmp_path / ".aresignore").write_text("*a" * 30 + "b\n" + "**/a/" * 25 + "b")
-    assert len(list(_ignore.walk(tmp_path))) == 52
+    assert len(Listing(tmp_path).sizes) == 52
     monkeypatch.setenv("A" * 100, "1")
     assert _project._exported(["*A" * 30 + "B"]) == {}
     assert _project._exported(["*A" * 30]) == {"A" * 100: "1"}

@@ -11,9 +11,11 @@ from pathlib import Path
 import pytest
 from clusters import SOON
 
-from ares import Cluster, Executor, Refused, _ignore
+from ares import Cluster, Executor, Refused, _git
+from ares._listing import Listing
 
 
+@pytest.mark.filterwarnings("ignore:the upload lacks", "ignore:the job will not find")
 def test_jobs_and_tasks_run_in_a_snapshot(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / ".gitignore").write_bytes(b"\xef\xbb\xbfsecret\r\n")
     (tmp_path / "secret").touch()
@@ -24,7 +26,7 @@ def test_jobs_and_tasks_run_in_a_snapshot(cluster: Cluster, tmp_path: Path, monk
     (tmp_path / ".aresignore").write_text("!.env.kept")
     (tmp_path / ".env").touch()
     (tmp_path / ".env.kept").touch()
-    assert {it.name for it in _ignore.walk(tmp_path, [tmp_path / "weights"])}.isdisjoint({".env", "weights"})
+    assert {it.name for it in Listing(tmp_path, [tmp_path / "weights"]).sizes}.isdisjoint({".env", "weights"})
     command = ["sh", "-c", "test -s weights && test -e .env.kept && ! test -e secret", "--out", "secret"]
     job = cluster.submit(command, upload=tmp_path, key="snapshot")
     (tmp_path / "weights").touch()
@@ -61,9 +63,9 @@ def test_random_patterns_exclude_what_git_excludes(tmp_path: Path) -> None:
     for parts in itertools.product(["", "a", "b"], ["", "a", "b"], ["ab", "c", "c.x"]):
         tmp_path.joinpath(*parts[:2]).mkdir(parents=True, exist_ok=True)
         tmp_path.joinpath(*parts).touch()
-    _ignore.git(tmp_path, "init")
+    _git.run(tmp_path, "init")
     rng, names = random.Random(1), ["a", "b", "c", "*", "**", "?", "*.x", "a*", "[ab]", "[!a]", "[a-c]b", r"\c"]
-    names += ["*a*", "*?*b", "**/a/**"]
+    names += ["*a*", "*?*b", "**/a/**", "***", "a\\", "{a", "a}", "{a,c}", "[c-a]", "[a", r"[\]a]", "[[:lower:]]"]
 
     def pattern() -> str:
         path = "/".join(rng.choices(names, k=rng.randint(1, 3)))
@@ -73,8 +75,8 @@ def test_random_patterns_exclude_what_git_excludes(tmp_path: Path) -> None:
         texts = {name: "\n".join(pattern() for _ in range(3)) for name in (".gitignore", "a/.gitignore")}
         for name, text in texts.items():
             (tmp_path / name).write_text(text)
-        selected = {str(path.relative_to(tmp_path)) for path in _ignore.walk(tmp_path) if path.is_file()}
-        assert selected == set(_ignore.git(tmp_path, "ls-files", "--others", "--exclude-standard").split()), texts
+        selected = {str(path.relative_to(tmp_path)) for path in Listing(tmp_path).sizes if path.is_file()}
+        assert selected == set(str(_git.run(tmp_path, "ls-files", "--others", "--exclude-standard")).split()), texts
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to change a file's owner")
@@ -87,6 +89,6 @@ def test_another_users_file_above_adds_no_secret(tmp_path: Path, foreign: str) -
     (tmp_path / ".aresignore").write_text("!.env")
     os.chown(tmp_path / foreign, 12345, -1)
     with pytest.warns(UserWarning, match=foreign):
-        assert list(_ignore.walk(root)) == []
+        assert list(Listing(root).sizes) == []
     os.chown(root, 12345, -1)
-    assert list(_ignore.walk(root)) == [root / ".env"]
+    assert list(Listing(root).sizes) == [root / ".env"]

@@ -14,7 +14,8 @@ ENTRY = re.compile(
     re.VERBOSE | re.MULTILINE,
 )
 SKIPPED = re.compile(r"(?:[\s\ufeff]|#.*)*")
-REFERENCE = r"\$\{([^}]*\})?"
+TOKEN = r"\$\{(?P<name>[^:}]*)(?P<end>:-|\})?|[^$\\}]+|[\s\S]"
+QUOTED_TOKEN = rf'\\(?P<escaped>[n"\\$])|\\\}}|{TOKEN}'
 # Of all references in a file together, since each line can double a value.
 MAX_EXPANSION = 1 << 20
 
@@ -27,12 +28,9 @@ def parse(text: str, env: dict[str, str]) -> None:
         line = 1 + text.count("\n", 0, at)
         return ValueError(f"line {line}: {cause}")
 
-    def expand(match: re.Match[str]) -> str:
+    def look_up(name: str, is_optional: bool) -> str:
         nonlocal expanded
-        if match[0].startswith("\\"):
-            return match[0][1].replace("n", "\n")
-        name = (match[1] or "")[:-1]
-        value = env.get(name, os.environ.get(name))
+        value = env.get(name, os.environ.get(name, "" if is_optional else None))
         if value is None:
             shown = name if re.fullmatch(r"\w+", name, re.ASCII) else "..."
             raise error(f"${{{shown}}} must name a variable that is set; use single quotes for literal text")
@@ -41,6 +39,24 @@ def parse(text: str, env: dict[str, str]) -> None:
             raise error(f"variables expand to more than {MAX_EXPANSION >> 20} MiB")
         return value
 
+    def expand(raw: str, token: str) -> str:
+        parts: list[str] = []
+        # For each open `${NAME:-`, the number of parts to keep if its default is unused.
+        defaults: list[int | None] = []
+        for match in re.finditer(token, raw):
+            if match["name"] is not None:
+                has_default, is_unused = match["end"] == ":-", bool(defaults and defaults[-1])
+                parts.append(look_up(match["name"] if match["end"] else "", has_default or is_unused))
+                if has_default:
+                    defaults.append(len(parts) if is_unused or parts[-1] else None)
+            elif match[0] == "}" and defaults:
+                del parts[defaults.pop() or len(parts) :]
+            else:
+                parts.append(match["escaped"].replace("n", "\n") if match.lastgroup == "escaped" else match[0])
+        if defaults:
+            raise error("missing closing brace")
+        return "".join(parts)
+
     while (skipped := SKIPPED.match(text, at)) and (at := skipped.end()) < len(text):
         entry = ENTRY.match(text, at)
         if not entry:
@@ -48,7 +64,7 @@ def parse(text: str, env: dict[str, str]) -> None:
         if entry["single"] is not None:
             env[entry["name"]] = entry["single"]
         elif entry["double"] is not None:
-            env[entry["name"]] = re.sub(rf'{REFERENCE}|\\[n"\\$]', expand, entry["double"])
+            env[entry["name"]] = expand(entry["double"], QUOTED_TOKEN)
         else:
-            env[entry["name"]] = re.sub(REFERENCE, expand, entry["bare"].strip())
+            env[entry["name"]] = expand(entry["bare"].strip(), TOKEN)
         at = entry.end()

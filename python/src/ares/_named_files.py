@@ -2,30 +2,67 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import re
-from collections.abc import Container, Iterable
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from ._ignore import ALWAYS_EXCLUDED, ENVIRONMENT_MARKERS
+from ._listing import Listing, is_always_excluded, is_dotenv
 
+INTERPRETERS = ("python", "python3", "torchrun", "bash", "sh")
 OUTPUT_WORDS = {"out", "outfile", "output", "save", "log", "logfile"}
 COPY_ADVICE = "copy the file to an uploaded directory, or use its absolute path on the nodes"
 
 
-def check(root: Path, included: Container[Path], start: Path, words: Iterable[str]) -> None:
-    for last, word in itertools.pairwise(["", *words]):
+def check(listing: Listing, start: Path, command: Sequence[str], has_script: bool) -> None:
+    if not has_script and (file := _entry_point(command)) and not (os.path.isabs(file) or os.path.exists(start / file)):
+        raise ValueError(f"the command names {file!r}, which is not in the upload of {start}")
+    for name in inputs(command, has_script):
+        if os.path.isfile(start / name) and (
+            advice := advice_if_missing(listing, start.relative_to(listing.root) / name)
+        ):
+            if is_dotenv(start / name):
+                advice = f"name it as env-file in ares.toml instead; to upload its secrets, {advice}"
+            else:
+                advice += "; if it is an output, move the local file away"
+            raise ValueError(f"the command names {name!r}, which is not in the upload; {advice}")
+
+
+def inputs(command: Sequence[str], has_script: bool) -> Iterator[str]:
+    """The words that may be paths which the command reads."""
+    # An attached script travels by itself, and a program without a slash is looked up in PATH.
+    skipped = has_script or not command or "/" not in command[0]
+    for last, word in itertools.pairwise(["", *command[skipped:]]):
         option, _, name = word.rpartition("=")
         if not option and last.startswith("-") and "=" not in last:
             option = last
-        if _is_output(option) or not os.path.isfile(start / name):
-            continue
-        if advice := _advice_if_missing(root, included, start.relative_to(root) / name):
-            raise ValueError(
-                f"the command names {name!r}, which is not in the upload; {advice}; "
-                "if it is an output, move the local file away"
-            )
+        if option == "-m":
+            yield name.replace(".", "/") + ".py"
+        if not _is_output(option) and not last.endswith(">"):
+            yield name
+
+
+def shell_inputs(command: Sequence[str]) -> Iterator[str]:
+    """The same for the script of `sh -c`. They are approximate, and only cause warnings."""
+    for shell, option, script in zip(command, command[1:], command[2:], strict=False):
+        if shell.endswith("sh") and re.fullmatch(r"-[a-z]*c", option):
+            words = shlex.shlex(script, posix=True, punctuation_chars=True)
+            words.whitespace_split = True
+            with contextlib.suppress(ValueError):
+                yield from inputs(list(words), False)
+
+
+def _entry_point(command: Sequence[str]) -> str | None:
+    """The path that must exist for the command to start."""
+    match command[2:] if list(command[:2]) == ["uv", "run"] else command:
+        case [program, *_] if "/" in program and not set(program) & set(" ="):
+            return program
+        case [program, "-u", file, *_] | [program, file, *_] if program in INTERPRETERS:
+            return file if not file.startswith("-") and file.endswith((".py", ".sh")) else None
+    return None
 
 
 def _is_output(option: str) -> bool:
@@ -33,19 +70,20 @@ def _is_output(option: str) -> bool:
     return option == "-o" or bool(parts & OUTPUT_WORDS and not parts & {"config", "from"})
 
 
-def _advice_if_missing(root: Path, included: Container[Path], path: Path) -> str | None:
+def advice_if_missing(listing: Listing, path: Path) -> str | None:
+    """What to do if the snapshot lacks a path that exists here."""
     # An absolute path or link may lead to shared storage.
     if path.is_absolute():
         return None
-    at = root
+    at = root = listing.root
     for index, part in enumerate(path.parts):
         if part == ".." and at == root:
             return f"the path leads outside the upload: {COPY_ADVICE}"
-        if part != ".." and at / part not in included:
+        if part != ".." and at / part not in listing.sizes:
             return _inclusion_advice(root, at, path.parts[index:])
-        if (at / part).is_symlink():
-            target = Path(at.relative_to(root), os.readlink(at / part), *path.parts[index + 1 :])
-            return _advice_if_missing(root, included, target)
+        if at / part in listing.links:
+            target = Path(at.relative_to(root), listing.links[at / part], *path.parts[index + 1 :])
+            return advice_if_missing(listing, target)
         at = at.parent if part == ".." else at / part
     return None
 
@@ -55,7 +93,7 @@ def _inclusion_advice(root: Path, at: Path, parts: Iterable[str]) -> str:
     lines = []
     for part in parts:
         at /= part
-        if part in ("..", *ALWAYS_EXCLUDED) or at.is_symlink() or any((at / it).exists() for it in ENVIRONMENT_MARKERS):
+        if part == ".." or at.is_symlink() or is_always_excluded(at, at.is_dir()):
             return COPY_ADVICE
         name = re.sub(r"[\[{}]", r"\\\g<0>", at.relative_to(root).as_posix())
         lines.append(f"`!/{name}/`, `/{name}/*`" if at.is_dir() else f"`!/{name}`")

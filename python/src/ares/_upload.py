@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import bisect
 import collections
 import functools
 import gzip
 import hashlib
-import itertools
+import io
 import os
 import tarfile
 import tempfile
@@ -16,12 +17,20 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from . import _ignore, _named_files
+from . import _differences, _git, _named_files
 from ._errors import AresError, TooLarge
+from ._listing import Listing
 from ._transport import Request, Transport
 
 CHUNK_BYTES = 1_000_000
 CHUNK_TIMEOUT_S = 60.0
+# Their entries follow the code into the snapshot. The agent makes those with the prefix absolute.
+SEARCH_PATHS = {"PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "LD_PRELOAD", "LIBRARY_PATH", "CPATH", "PKG_CONFIG_PATH"}
+START_DIR_PREFIX = "././"
+# Names and extensions of the files of tools that rebuild what is older than its source.
+BUILD_FILES = ("Makefile", "makefile", "GNUmakefile", "Snakefile", "mk", "smk", "ninja", "pyx")
+# Between consecutive archived times. Agents turn it into a microsecond.
+TIME_STEP_S = 1000
 
 
 class Snapshot:
@@ -35,23 +44,25 @@ class Snapshot:
             raise AresError("an upload needs feature level 3: see ares cluster level")
         self._transport, self._lock = transport, threading.Lock()
         self._fields: dict[str, str] = {}
+        # The relocated search paths in `env` and `container_env`.
+        self._search_paths: dict[str, dict[str, str]] = {}
         # Bytes that can still be added.
         self.room: int = policy["upload_size_mib"] << 20
         self.root = Path(submission.get("upload", "")).resolve()
-        paths = self._select(submission, env_files, policy["upload_files"]) if "upload" in submission else []
+        listing = self._select(submission, env_files, policy["upload_files"]) if "upload" in submission else None
         self._archive = tempfile.TemporaryFile()  # noqa: SIM115
         weakref.finalize(self, self._archive.close)
         with gzip.GzipFile("", "wb", 1, self._archive, mtime=0) as packed, tarfile.TarFile(None, "w", packed) as tar:
-            for path in paths:
-                _append(tar, path, path.relative_to(self.root).as_posix())
+            if listing:
+                _pack(tar, listing)
         self._size = self._archive.tell()
 
-    def _select(self, submission: Mapping[str, Any], env_files: Sequence[Path], max_files: int) -> list[Path]:
+    def _select(self, submission: Mapping[str, Any], env_files: Sequence[Path], max_files: int) -> Listing:
         if not self.root.is_dir():
             raise ValueError(f"upload={submission['upload']!r} is not a directory")
-        paths = list(itertools.islice(_ignore.walk(self.root, env_files), max_files + 1))
-        sizes = {path: 0 if path.is_symlink() or path.is_dir() else path.stat().st_size for path in paths}
-        self._check_limit(dict.fromkeys(paths, 1), max_files, lambda count: f"{count} files")
+        listing = Listing(self.root, env_files, max_files + 1)
+        sizes = listing.sizes
+        self._check_limit(dict.fromkeys(sizes, 1), max_files, lambda count: f"{count} files")
         self._check_limit(sizes, self.room, lambda size: f"{size / 2**20:.1f} MiB")
         self.room -= sum(sizes.values())
 
@@ -60,11 +71,17 @@ class Snapshot:
             start = self.root / submission.get("upload_directory", "")
         if start != self.root and start not in sizes:
             raise ValueError(f"the job would start in {start}, which is not part of the upload")
-        _named_files.check(self.root, sizes, start, map(str, submission.get("command", [])["script" in submission :]))
-        top = _ignore.repository(self.root)
-        commit = _ignore.git(top, "describe", "--always", "--dirty", "--abbrev=64", "--exclude=*") if top else ""
+        if not submission.get("workdir"):
+            _named_files.check(listing, start, list(map(str, submission.get("command", []))), "script" in submission)
+        for field in {"env", "container_env"} & submission.keys():
+            self._search_paths[field] = _relocate_search_paths(listing, start, submission[field])
+        _differences.warn(listing, start, self._with_search_paths(submission))
+        commit = _git.commit(listing.repository) if listing.repository else ""
         self._fields = {"upload_directory": "/".join(start.relative_to(self.root).parts), "git_commit": commit}
-        return paths
+        return listing
+
+    def _with_search_paths(self, submission: Mapping[str, Any]) -> dict[str, Any]:
+        return {**submission, **{field: {**submission[field], **it} for field, it in self._search_paths.items()}}
 
     def _check_limit(self, weights: Mapping[Path, int], limit: int, show: Callable[[int], str]) -> None:
         if sum(weights.values()) > limit:
@@ -86,7 +103,7 @@ class Snapshot:
                 Request("PUT", f"/v1/uploads/{digest}", query, data, answers_s=CHUNK_TIMEOUT_S)
             )
             if reply["durable"]:
-                return {**self._fields, **without_upload(submission), "upload": digest}
+                return {**self._fields, **without_upload(self._with_search_paths(submission)), "upload": digest}
             offset = reply["received"]
             data = prefix[offset : offset + CHUNK_BYTES] or self._read(offset - len(prefix))
 
@@ -111,20 +128,42 @@ def without_upload(submission: Mapping[str, Any]) -> dict[str, Any]:
     return {name: it for name, it in submission.items() if name not in ("upload", "upload_directory", "directory")}
 
 
-def _append(tar: tarfile.TarFile, path: Path, name: str) -> None:
-    """Leaves out times and owners, so that the same content has the same digest."""
-    info = tarfile.TarInfo(name)
-    if path.is_symlink():
-        info.type, info.linkname = tarfile.SYMTYPE, os.readlink(path)
-        tar.addfile(info)
-    elif path.is_dir():
-        info.type, info.mode = tarfile.DIRTYPE, 0o755
-        tar.addfile(info)
-    else:
-        with path.open("rb") as file:
-            stat = os.fstat(file.fileno())
-            info.size, info.mode = stat.st_size, 0o755 if stat.st_mode & 0o100 else 0o644
-            tar.addfile(info, file)
+def _relocate_search_paths(listing: Listing, start: Path, env: Mapping[str, Any]) -> dict[str, str]:
+    def relocate(entry: str) -> str:
+        copy = listing.locate(entry) if os.path.isabs(entry) else None
+        return START_DIR_PREFIX + os.path.relpath(copy, start) if copy else entry
+
+    return {name: ":".join(map(relocate, str(env[name]).split(":"))) for name in SEARCH_PATHS & env.keys()}
+
+
+def _ordered_times(listing: Listing) -> list[int]:
+    """Empty without a build file, so that touching a file does not change the digest."""
+    if not any(path.name.rpartition(".")[2] in BUILD_FILES for path in listing.sizes):
+        return []
+    paths = listing.sizes.keys() - listing.links.keys() - listing.generated.keys()
+    return sorted(path.stat().st_mtime_ns for path in paths if path.is_file())
+
+
+def _pack(tar: tarfile.TarFile, listing: Listing) -> None:
+    """Leaves out owners and actual times, so that the same content has the same digest."""
+    times = _ordered_times(listing)
+    for path, size in listing.sizes.items():
+        info = tarfile.TarInfo(path.relative_to(listing.root).as_posix())
+        if path in listing.generated:
+            info.size = size
+            tar.addfile(info, io.BytesIO(listing.generated[path]))
+        elif path in listing.links:
+            info.type, info.linkname = tarfile.SYMTYPE, listing.links[path]
+            tar.addfile(info)
+        elif path.is_dir():
+            info.type, info.mode = tarfile.DIRTYPE, 0o755
+            tar.addfile(info)
+        else:
+            with path.open("rb") as file:
+                stat = os.fstat(file.fileno())
+                info.size, info.mode = stat.st_size, 0o755 if stat.st_mode & 0o100 else 0o644
+                info.mtime = bisect.bisect_left(times, stat.st_mtime_ns) * TIME_STEP_S
+                tar.addfile(info, file)
 
 
 def _member(name: str, data: bytes) -> bytes:
