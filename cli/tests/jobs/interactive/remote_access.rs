@@ -89,6 +89,11 @@ fn a_forward_follows_its_job_and_reaches_no_other_listener() {
     let data: String = (0..500_000).map(|number| number.to_string()).collect();
     assert!(forward.request(&data) == format!("1{data}"));
 
+    let on_own_node = Forward::start(cluster.command(&["forward", &job, &port]));
+    assert_eq!(on_own_node.request("x"), "1x");
+    let own_tmux = r#"[ "$TMUX_TMPDIR" -ef "$ARES_ATTEMPT_DIR/work" ]"#;
+    cluster.ares(&["exec", &job, "--", "sh", "-c", own_tmux]).ok();
+
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     other.set_nonblocking(true).unwrap();
     let taken = other.local_addr().unwrap().port().to_string();
@@ -162,7 +167,8 @@ fn through_a_replica(dir: &Path) {
     let port = port_of(&cluster, job);
     assert_eq!(ares(&["exec", job, "--", "cat", "port"]).ok().out, port);
     ares(&["fetch", job]).ok().shows(&["port"]);
-    let args = ["forward", job, &format!("0:{port}")];
+    // The agent advertises a loopback address, but is not on this network.
+    let args = ["forward", job, &port];
     let mut forward = Forward::start(alice("ares", &args));
     let script = format!("exec 3<>/dev/tcp/{}; cat <&3", forward.address.replace(':', "/"));
     let mut neighbour = Command::new("bash");

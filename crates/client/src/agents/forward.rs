@@ -2,23 +2,24 @@
 
 use std::cell::RefCell;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::str::FromStr;
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::future::select_all;
+use futures::{StreamExt, stream};
 use proto::tunnel;
 use proto::v1::agent_steps_client::AgentStepsClient;
-use proto::v1::{ForwardChunk, ForwardTarget};
+use proto::v1::{self, ForwardChunk, ForwardTarget};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 use trust::{AllowedAccounts, socket_owner};
 
 use super::source::{Source, in_time};
 use super::steps::{permit, running};
-use crate::connect::follow::Follower;
+use crate::connect::follow::{Follower, seen_until_ended};
 use crate::exit::{CONFLICT, FAILURE, Failure, NOT_ALLOWED};
 use crate::output;
 
@@ -47,18 +48,110 @@ impl FromStr for PortMapping {
     }
 }
 
-/// Bound local ports.
+/// With the job's port.
+type Connection = (io::Result<TcpStream>, u16);
+
+impl PortMapping {
+    /// Replaces a local port of 0 with the one that was bound.
+    async fn bind(&mut self) -> io::Result<Vec<TcpListener>> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, self.local)).await?;
+        self.local = listener.local_addr()?.port();
+        let mut listeners = vec![listener];
+        // Otherwise another user could listen there, and receive the requests for `localhost`.
+        match TcpListener::bind((Ipv6Addr::LOCALHOST, self.local)).await {
+            Ok(listener) => listeners.push(listener),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
+            Err(_) => {}
+        }
+        Ok(listeners)
+    }
+
+    /// A job on this host needs its port itself, and is reachable there without a forward.
+    fn listens(self, location: Location) -> bool {
+        self.local != self.remote || location == Location::OtherHost
+    }
+}
+
+/// Where the job's rank runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Location {
+    #[default]
+    Unplaced,
+    ThisHost,
+    OtherHost,
+}
+
+impl Location {
+    pub fn of(job: &v1::Job, rank: u32) -> Self {
+        match job.parts.iter().find(|part| (part.first_rank..part.first_rank + part.ranks).contains(&rank)) {
+            None => Self::Unplaced,
+            Some(part) if is_listening_here(&part.address) => Self::ThisHost,
+            Some(_) => Self::OtherHost,
+        }
+    }
+}
+
+/// The IP address alone is not enough: an agent behind a relay may advertise a loopback address.
+fn is_listening_here(agent: &str) -> bool {
+    let port: Option<u16> = agent.rsplit(':').next().and_then(|port| port.parse().ok());
+    let is_own = |address: SocketAddr| UdpSocket::bind((address.ip(), 0)).is_ok();
+    socket_owner::listeners().iter().any(|listener| Some(listener.local.port()) == port)
+        && agent.to_socket_addrs().is_ok_and(|mut addresses| addresses.any(is_own))
+}
+
+struct LocalPort {
+    mapping: PortMapping,
+    /// Empty while the port is left to the job.
+    listeners: Vec<TcpListener>,
+}
+
+impl LocalPort {
+    /// Waits for a connection, and meanwhile binds or releases the port as the job moves.
+    async fn accept(&mut self, location: &watch::Sender<Location>) -> Connection {
+        let mut location = location.subscribe();
+        loop {
+            if !self.mapping.listens(*location.borrow_and_update()) {
+                self.listeners.clear();
+                let _ = location.changed().await;
+                continue;
+            }
+            let PortMapping { local, remote } = self.mapping;
+            if self.listeners.is_empty() {
+                match self.mapping.bind().await {
+                    Ok(listeners) => self.listeners = listeners,
+                    Err(error) => {
+                        tokio::time::sleep(ACCEPT_BACKOFF).await;
+                        return (
+                            Err(io::Error::other(format!("cannot listen on local port {local}: {error}"))),
+                            remote,
+                        );
+                    }
+                }
+            }
+            let accepting = select_all(self.listeners.iter().map(|listener| Box::pin(listener.accept())));
+            tokio::select! {
+                (accepted, ..) = accepting => return (accepted.map(|(socket, _)| socket), remote),
+                _ = location.changed() => {}
+            }
+        }
+    }
+}
+
+/// The local ends of a job's forwarded ports.
 #[derive(Default)]
 pub struct Forwards {
-    mappings: Vec<PortMapping>,
-    /// With the job's port.
-    listeners: Vec<(TcpListener, u16)>,
+    ports: Vec<LocalPort>,
+    location: Location,
     allowed: AllowedAccounts,
 }
 
 impl Forwards {
     /// Without `allowed`, only this user and root may connect.
-    pub async fn bind(mappings: &[PortMapping], allowed: Option<AllowedAccounts>) -> Result<Self, Failure> {
+    pub async fn bind(
+        mappings: &[PortMapping],
+        location: Location,
+        allowed: Option<AllowedAccounts>,
+    ) -> Result<Self, Failure> {
         let allowed = allowed.unwrap_or_else(|| {
             if cfg!(target_os = "linux") || mappings.is_empty() {
                 return AllowedAccounts::OWN;
@@ -66,48 +159,50 @@ impl Forwards {
             eprintln!("On this operating system, every local user can connect to a forwarded port.");
             AllowedAccounts::All
         });
-        let mut forwards = Self { allowed, ..Self::default() };
-        for &mapping in mappings {
-            forwards.add(mapping).await.map_err(|error| {
-                Failure::new(CONFLICT, format!("cannot listen on local port {}: {error}", mapping.local))
-                    .advise(format!("choose another with LOCAL:{0}, or any free one with 0:{0}", mapping.remote))
-            })?;
+        let mut ports = Vec::new();
+        for mut mapping in mappings.iter().copied() {
+            let listeners = match mapping.bind().await {
+                Ok(listeners) => listeners,
+                Err(_) if location == Location::ThisHost && !mapping.listens(location) => Vec::new(),
+                Err(error) => {
+                    return Err(Failure::new(
+                        CONFLICT,
+                        format!("cannot listen on local port {}: {error}", mapping.local),
+                    )
+                    .advise(format!("choose another with LOCAL:{0}, or any free one with 0:{0}", mapping.remote)));
+                }
+            };
+            ports.push(LocalPort { mapping, listeners });
         }
-        Ok(forwards)
-    }
-
-    async fn add(&mut self, PortMapping { local, remote }: PortMapping) -> io::Result<()> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, local)).await?;
-        let local = listener.local_addr()?.port();
-        self.listeners.push((listener, remote));
-        // Otherwise another user could listen there, and receive the requests for `localhost`.
-        match TcpListener::bind((Ipv6Addr::LOCALHOST, local)).await {
-            Ok(listener) => self.listeners.push((listener, remote)),
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
-            Err(_) => {}
-        }
-        self.mappings.push(PortMapping { local, remote });
-        Ok(())
+        ports.iter_mut().filter(|port| !port.mapping.listens(location)).for_each(|port| port.listeners.clear());
+        Ok(Self { ports, location, allowed })
     }
 
     /// A line for each port.
     pub fn describe(&self, job_id: u64) -> impl Iterator<Item = String> {
         let line =
             move |it: &PortMapping| format!("Forwarding 127.0.0.1:{} to port {} of job {job_id}.", it.local, it.remote);
-        self.mappings.iter().map(line)
+        self.ports.iter().map(|port| &port.mapping).map(line)
     }
 
     /// Forwards connections to the node of this rank until `work` completes.
     pub async fn during<T>(self, follower: &Follower, job_id: u64, rank: u32, work: impl Future<Output = T>) -> T {
-        let Self { listeners, allowed, .. } = self;
+        let Self { ports, location, allowed } = self;
         let forwarder =
             Forwarder { follower, job_id, rank, allowed, attempt: RefCell::default(), last_error: RefCell::default() };
-        let accept = |(listener, port)| TcpListenerStream::new(listener).map(move |socket| (socket, port));
-        let serving = futures::stream::select_all(listeners.into_iter().map(accept))
+        let follows_job = ports.iter().any(|port| !port.mapping.listens(Location::ThisHost));
+        let location = &watch::Sender::new(location);
+        let locating = seen_until_ended(follower, job_id, false, |job| {
+            location.send_replace(Location::of(job, rank));
+        });
+        let accept = move |mut port: LocalPort| async move { Some((port.accept(location).await, port)) };
+        let serving = stream::select_all(ports.into_iter().map(|port| Box::pin(stream::unfold(port, accept))))
             .for_each_concurrent(MAX_CONNECTIONS, |(socket, port)| forwarder.serve(socket, port));
         let mut work = Box::pin(work);
         tokio::select! {
             result = &mut work => result,
+            // The job has ended.
+            _ = Box::pin(locating), if follows_job => work.await,
             // There are no ports.
             () = serving => work.await,
         }
@@ -195,6 +290,21 @@ impl Forwarder<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_port_is_bound_only_while_its_job_is_on_another_host() {
+        let number = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+        let mapping = PortMapping { local: number, remote: number };
+        let mut port = Forwards::bind(&[mapping], Location::Unplaced, None).await.unwrap().ports.remove(0);
+        assert!(port.listeners.is_empty());
+        let location = watch::Sender::new(Location::Unplaced);
+        let mut accepting = Box::pin(port.accept(&location));
+        for next in [Location::ThisHost, Location::OtherHost, Location::Unplaced, Location::OtherHost] {
+            location.send_replace(next);
+            assert!(futures::FutureExt::now_or_never(&mut accepting).is_none());
+            assert_eq!(TcpListener::bind(("127.0.0.1", number)).await.is_err(), next == Location::OtherHost);
+        }
+    }
 
     #[test]
     fn random_mappings_parse_only_if_both_ports_are_valid() {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use trust::AllowedAccounts;
 
-use crate::agents::forward::{Forwards, PortMapping};
+use crate::agents::forward::{Forwards, Location, PortMapping};
 use crate::agents::source::check_rank;
 use crate::agents::steps::{current, permit, running};
 use crate::connect::follow::{Follower, until_ended};
@@ -45,7 +45,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         if job.result.is_some() || job.lent.is_some() {
             running(&follower, job_id, args.rank).await?;
         }
-        let forwards = Forwards::bind(&args.ports, args.allow_accounts).await?;
+        let forwards = Forwards::bind(&args.ports, Location::of(&job, args.rank), args.allow_accounts).await?;
         forwards.describe(job_id).for_each(|line| println!("{line}"));
         forwards.during(&follower, job_id, args.rank, until_ended(&follower, job_id, false)).await?;
         eprintln!("Job {job_id} has ended.");

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use proto::error::detailed;
 use proto::{Client, v1};
 
-use crate::agents::forward::Forwards;
+use crate::agents::forward::{Forwards, Location};
 use crate::agents::source::OutputSelector;
 use crate::agents::steps::{self, SessionEnd};
 use crate::agents::{files, input, logs};
@@ -51,7 +51,7 @@ pub fn run(mut args: RunArgs, global: Global) -> Outcome {
         args.job.resolve_with_cluster(&client, &mut spec).await?;
         let signals = if args.pty { Signals::with_terminal()? } else { Signals::listen()? };
         let view = View { quiet: args.quiet, all_ranks: args.all_ranks };
-        let forwards = Forwards::bind(&args.forward, None).await?;
+        let forwards = Forwards::bind(&args.forward, Location::Unplaced, None).await?;
         submit_and_stream(&client, spec, &global, (signals, view), forwards).await
     })
 }

@@ -48,9 +48,11 @@ rm -rf "$dir"
 trap - EXIT
 
 files=/proc/$$/fd
+# sshd would read ann@corp.example as a user and a host.
+account=$(id -un | tr @ '?')
 # sshd closes inherited descriptors, so a shell must remain as its parent.
 set -- /bin/sh -c '"$@"; exit' ares-sshd "$sshd" -i -e -f /dev/null -h "$files/3" -o "AuthorizedKeysFile $files/4" \
-  -o "AuthenticationMethods publickey" -o "AllowUsers $(id -un)" -o "StrictModes no" -o "LogLevel ERROR" \
+  -o "AuthenticationMethods publickey" -o "AllowUsers $account" -o "StrictModes no" -o "LogLevel ERROR" \
   -o "ForceCommand exec /bin/sh $files/5" -o "Subsystem sftp $sftp"
 
 # sshd exits unless it can give a terminal to the group tty. That fails in a user namespace, or if devpts does not assign
