@@ -202,6 +202,9 @@ fn idle_gpus_are_reclaimed_after_a_warning_in_the_output() {
     for command in ["why", "show"] {
         cluster.until("the warning is shown", |cluster| cluster.ares(&[command, &idle]).out.contains(warning));
     }
+    // A terminal that the step opens itself, as sshd does.
+    let login = cluster.command(&["exec", &idle, "--", "python3", "-c", "import pty; pty.spawn(['sleep', '900'])"]);
+    crate::jobs::interactive::Terminal::start(login).shows(warning);
     let waiting = cluster.submit(&["--gpus", "2"], "true");
     cluster.until_state(&waiting, "SUCCEEDED");
     cluster.ares(&["why", &idle]).ok().shows(&["HELD", &format!("for job {waiting} because its GPUs were idle")]);

@@ -278,6 +278,7 @@ impl Child<'_> {
             let stored = stored.as_ref().and_then(|path| path.to_str().ok()).map(Path::new);
             crate::job::torchrun::add_defaults(&mut env, &self.spec.argv, stored);
         }
+        crate::job::tmux::isolate(&mut env, &self.spec.own_dir);
         super::steps::task_setup::apply(&mut env, self.spec.has_amd_gpus);
         let path = env.get("PATH").map_or("", String::as_str);
         let env: Vec<CString> =

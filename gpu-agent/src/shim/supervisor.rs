@@ -27,6 +27,7 @@ use super::stdio::output::{self, Log, Output};
 use super::stdio::redirect;
 use super::steps::session::{Session, outage_timeout};
 use super::steps::task_logs::TaskLogs;
+use super::steps::wall::Wall;
 use super::steps::{self, Steps, socket, terminal};
 use super::usage::accounting::UsageTracker;
 use crate::clock::{self, boot_ms, leap, wall_ms};
@@ -116,6 +117,7 @@ pub(super) struct Shim {
     /// From the rank's start until its end.
     gauge: Option<UsageTracker>,
     steps: Steps,
+    wall: Wall,
     task_logs: TaskLogs,
 }
 
@@ -165,6 +167,7 @@ impl Shim {
             killed_before: None,
             gauge: None,
             steps: Steps::open(dir),
+            wall: Wall::default(),
         })
     }
 
@@ -210,6 +213,7 @@ impl Shim {
             if self.takes_steps() {
                 let late = || late_environment(&self.dir);
                 self.steps.accept_pending(&self.dir, &self.spec, self.container.as_ref(), late, &self.deadline);
+                at = self.wall.deliver(&self.steps, self.spec.user.as_ref()).map_or(at, |next| at.min(next));
             }
             self.sleep_until(at)?;
         }
@@ -475,7 +479,8 @@ impl Shim {
                 }
                 _ => "",
             };
-            let _ = note.send(last_line.clone().unwrap_or_default() + cut_short);
+            let cancelled = super::slurm::cancellation_notice(&self.spec, &outcome).unwrap_or_default();
+            let _ = note.send(last_line.clone().unwrap_or_default() + cancelled.as_str() + cut_short);
             drop(note);
             if !files.finish(OUTPUT_DRAIN_TIMEOUT) {
                 self.note("\n[ares: output may be missing from the job's output file: writing it timed out]\n");
@@ -523,6 +528,7 @@ impl Shim {
     }
 
     fn print_new_notice(&mut self) {
+        self.wall.set(fs::read_to_string(self.dir.join(record::TERMINAL_NOTICE)).unwrap_or_default());
         let Ok(text) = fs::read_to_string(self.dir.join(record::NOTICE)) else { return };
         if text != self.notice && !text.is_empty() {
             match &self.terminal {

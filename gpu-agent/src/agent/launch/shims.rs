@@ -279,17 +279,22 @@ impl Shims {
         }
     }
 
-    /// Passes a message to the first rank that is running. A shim of an earlier release ignores it.
+    /// Passes a message to the terminals of all steps, and to the output of the first rank that is running. A shim of an
+    /// earlier release ignores it.
     pub fn notice(&self, token: u64, text: String) {
-        let Some((_, shim)) = self.for_attempt(token).into_iter().next() else { return };
-        self.pages.write(&shim.dir.clone(), move || {
-            if let Err(error) =
-                atomic_file::write_private(&shim.dir.join(record::NOTICE), text.as_bytes(), Durability::Unsynced)
-            {
-                tracing::warn!(token, %error, "cannot pass a notice to the job");
-            }
-            shim.wake();
-        });
+        for (nth, (_, shim)) in self.for_attempt(token).into_iter().enumerate() {
+            let text = text.clone();
+            self.pages.write(&shim.dir.clone(), move || {
+                for name in std::iter::once(record::TERMINAL_NOTICE).chain((nth == 0).then_some(record::NOTICE)) {
+                    if let Err(error) =
+                        atomic_file::write_private(&shim.dir.join(name), text.as_bytes(), Durability::Unsynced)
+                    {
+                        tracing::warn!(token, %error, "cannot pass a notice to the job");
+                    }
+                }
+                shim.wake();
+            });
+        }
     }
 
     /// Opens the barrier, and reports each rank that starts. `late`: the environment that is known only by then.

@@ -9,7 +9,9 @@ pub(super) mod task_logs;
 pub(super) mod task_setup;
 pub mod terminal;
 mod termination;
+pub(super) mod wall;
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Seek, Write};
@@ -24,7 +26,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::deadline_watchdog::Deadline;
 use super::isolation::enter_container::Container;
-use super::isolation::process_scan::descendants;
+use super::usage::sample::ProcessSnapshot;
 use crate::ipc::record::Spec;
 
 /// Argument of a keeper, before the rank's directory.
@@ -96,7 +98,8 @@ impl Steps {
 
     /// The processes of all steps.
     pub fn processes(&self) -> BTreeSet<i32> {
-        let below = self.keepers.iter().flat_map(|keeper| descendants(*keeper));
+        let snapshot = LazyCell::new(ProcessSnapshot::now);
+        let below = self.keepers.iter().flat_map(|keeper| snapshot.below(*keeper));
         below.chain(self.keepers.iter().copied()).collect()
     }
 }
