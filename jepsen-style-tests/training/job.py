@@ -119,10 +119,11 @@ class Job:
 
     def checkpoint(self) -> bool:
         """Has rank 0 record a checkpoint, and returns whether the replicas acknowledged it."""
-        seen = len(self.events("recorded", "replicated"))
+        outcomes = ("recorded", "replicated", "not saved")
+        seen = len(self.events(*outcomes))
         self.request("save")
-        until("rank 0 records a checkpoint", lambda: self.events("recorded", "replicated")[seen:], timeout=60)
-        return self.events("recorded", "replicated")[seen].kind == "replicated"
+        until("rank 0 records a checkpoint", lambda: self.events(*outcomes)[seen:], timeout=60)
+        return self.events(*outcomes)[seen].kind == "replicated"
 
     def await_replication(self) -> None:
         self.wait("a checkpoint is replicated", self.checkpoint)

@@ -31,6 +31,8 @@ class Launcher:
     # It starts the ranks of a node itself.
     spawns_ranks: bool = False
     single_node: bool = False
+    # Each rank saves a shard in its attempt's own directory.
+    managed: bool = False
 
     @property
     def uses_steps(self) -> bool:
@@ -78,6 +80,8 @@ LAUNCHERS = (
         spawns_ranks=True,
         single_node=True,
     ),
+    Launcher("managed", "{python} {worker}", managed=True),
+    Launcher("managed-srun", "srun {python} {worker}", managed=True),
 )
 
 
@@ -152,6 +156,8 @@ class Workload:
         nodes = self.nodes_of(launcher)
         tasks = 1 if launcher.spawns_ranks else WORLD_SIZE // nodes
         options = [f"--nodes={nodes}", f"--env=PATH={self.path}", "--env=OMP_NUM_THREADS=1", *self.options]
+        if launcher.managed:
+            options.append("--env=MANAGED_CHECKPOINTS=1")
         if self.gpus:
             options.append(f"--gpus-per-node={WORLD_SIZE // nodes}")
         if launcher.name == "image":

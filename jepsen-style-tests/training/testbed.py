@@ -123,6 +123,8 @@ class Testbed(Cluster):
 
     def await_nodes(self, *names: str) -> None:
         def are_ready() -> bool:
+            for name in names:
+                require(self.processes[name].poll() is None, f"the agent of {name} has exited")
             return {node["name"] for node in self.json("nodes") if node["state"] == "READY"} >= set(names)
 
         until(f"{', '.join(names)} ready", are_ready, interval=1)

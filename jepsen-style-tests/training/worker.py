@@ -8,6 +8,8 @@ TOKEN-RANK.events in the working directory, where the test controls it with thes
   finish     exit successfully
   save-time  seconds from SIGTERM until the checkpoint is complete
   linger     after that checkpoint, stay alive until killed
+
+With MANAGED_CHECKPOINTS set, each rank saves a shard in its attempt's own directory instead.
 """
 
 import dataclasses
@@ -16,6 +18,7 @@ import importlib
 import itertools
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -31,6 +34,7 @@ STEP_INTERVAL = 0.5
 MAX_STEPS = 1_000_000
 LOADER_WORKERS = 2
 PEER_TIMEOUT = 600
+COPY_TIMEOUT = 30
 # torchrun's own store listens on MASTER_PORT.
 RING_PORT_OFFSET = -10_000
 
@@ -42,6 +46,7 @@ else:
     RANK_VARIABLES = ("RANK", "LOCAL_RANK")
 RANK, LOCAL_RANK = (int(os.environ[name]) for name in RANK_VARIABLES)
 TOKEN = int(os.environ["ARES_FENCING_TOKEN"])
+MANAGED = "MANAGED_CHECKPOINTS" in os.environ
 
 AllReduce = Callable[[list[float]], list[float]]
 
@@ -125,7 +130,7 @@ def connect_torch(backend: str) -> AllReduce:
     return all_reduce
 
 
-def save(model: Model, ares: str, not_before: float = 0) -> None:
+def save_shared(model: Model, ares: str, not_before: float) -> None:
     """Every rank writes and renames a file. Rank 0 records its own, and deletes older ones once that is replicated."""
     path = Path(f"{TOKEN}-{model.step}.ckpt{RANK}").resolve()
     partial = Path(f"{path}.partial")
@@ -142,25 +147,57 @@ def save(model: Model, ares: str, not_before: float = 0) -> None:
                 older.unlink()
 
 
+def save_managed(model: Model, ares: str, not_before: float, all_reduce: AllReduce) -> None:
+    """Waits for the second copy, except on termination. Then only rank 0 stays for the snapshot."""
+    path = Path(os.environ["ARES_ATTEMPT_DIR"], f"work/step-{model.step}")
+    path.mkdir(exist_ok=True)
+    (path / str(RANK)).write_text(json.dumps(dataclasses.asdict(model)))
+    time.sleep(max(0, not_before - time.monotonic()))
+    all_reduce([0.0] * WORLD_SIZE)
+    if RANK == 0:
+        options = [] if not_before else ["--wait", f"--timeout={COPY_TIMEOUT}"]
+        done = subprocess.run([ares, "checkpoint", "done", path, *options])
+        # A gang cannot take a snapshot during an outage.
+        log("not saved" if done.returncode else "replicated" if options else "recorded", model.step)
+        shutil.rmtree(path)
+
+
+def load(path: Path) -> Model:
+    if not MANAGED:
+        return Model(**json.loads(path.read_text()))
+    shards = {(path / str(rank)).read_text() for rank in range(WORLD_SIZE)}
+    if len(shards) > 1 or not path.is_relative_to(os.environ["ARES_ATTEMPT_DIR"]):
+        sys.exit(f"{path} has shards of different steps, or belongs to another attempt")
+    return Model(**json.loads(shards.pop()))
+
+
 def main(backend: str, ares: str) -> None:
     # Loader workers inherit the lock, so the test can detect survivors on other hosts.
     fcntl.flock(os.open(f"{TOKEN}-{RANK}.lock", os.O_CREAT | os.O_RDWR, 0o666), fcntl.LOCK_EX)
     restore = os.environ.get("ARES_RESTORE_FROM")
-    model = Model(**json.loads(Path(restore).read_text())) if restore else Model()
+    model = load(Path(restore)) if restore else Model()
     received = handle_signals()
     samples = load_samples(backend, range(model.step, MAX_STEPS))
     log_signals()
     all_reduce = connect_ring() if backend == "ring" else connect_torch(backend)
+
+    def save(not_before: float = 0) -> None:
+        if MANAGED:
+            save_managed(model, ares, not_before, all_reduce)
+        else:
+            save_shared(model, ares, not_before)
+
     log("resumed", model.step, os.environ["ARES_NODE"])
     for sample in samples:
-        flags = (signal.SIGTERM in received, signal.SIGUSR1 in received, RANK == 0 and take_request("finish"))
-        *gradient, terminated, warned, finished = all_reduce([*model.gradient(sample), *map(float, flags)])
+        requests = (RANK == 0 and take_request(name) for name in ("finish", "save"))
+        flags = (signal.SIGTERM in received, signal.SIGUSR1 in received, *requests)
+        *gradient, terminated, warned, finished, requested = all_reduce([*model.gradient(sample), *map(float, flags)])
         model.update(gradient)
         log("step", model.step, model.digest())
         if finished:
             return
         if terminated == WORLD_SIZE:
-            save(model, ares, received[signal.SIGTERM] + float(Path("save-time").read_text()))
+            save(received[signal.SIGTERM] + float(Path("save-time").read_text()))
             log("saved", model.step)
             while Path("linger").exists():
                 log("lingering")
@@ -168,10 +205,10 @@ def main(backend: str, ares: str) -> None:
             return
         if warned == WORLD_SIZE:
             del received[signal.SIGUSR1]
-            save(model, ares)
+            save()
             log("warned", model.step)
-        elif RANK == 0 and take_request("save"):
-            save(model, ares)
+        elif requested:
+            save()
         elif RANK == 1 and take_request("crash"):
             signal.raise_signal(signal.SIGKILL)
         time.sleep(STEP_INTERVAL)
