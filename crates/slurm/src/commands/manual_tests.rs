@@ -2,7 +2,7 @@
 
 use super::ALL;
 use crate::options::getopt::{Program, Support};
-use crate::options::spellings::parse_variables;
+use crate::options::spellings::{TOLERATED_IN_ENVIRONMENT, parse_variables};
 
 /// The name, command and treatment of each entry.
 fn entries() -> impl Iterator<Item = (&'static str, &'static Program, &'static str)> {
@@ -48,6 +48,7 @@ fn every_variable_is_treated_like_its_option() {
         let environment = |name: &str| (name == variable).then(|| "gpu:1".to_owned());
         let option = treatment.strip_prefix("--");
         assert_eq!(program.said_by(environment).said.first().map(|option| option.name), option, "{variable}");
+        let option = option.filter(|name| !TOLERATED_IN_ENVIRONMENT.contains(name));
         let is_refused = option.is_some_and(|name| matches!(support(program, name), Support::No(_)));
         assert_eq!(parse_variables(program, environment).is_err(), is_refused, "{variable}");
     }

@@ -3,9 +3,15 @@
 use std::collections::BTreeSet;
 
 use client::submit::slurm_site::SiteSettings;
+use job_runtime::slurm_env::CLUSTER;
 
 use super::getopt::{Line, ParsedOption, Program};
 use crate::error::SlurmError;
+
+/// Unsupported options that do not change what a job runs. Profiles written for another cluster set their variables,
+/// which 0.3.0 accepted, so those only get a warning.
+pub const TOLERATED_IN_ENVIRONMENT: [&str; 8] =
+    ["bcast", "bcast-exclude", "core-spec", "cpu-freq", "gpu-freq", "immediate", "oom-kill-step", "thread-spec"];
 
 /// Parses a command line into the common spellings, without the options that the site ignores.
 pub fn parse(program: &Program, words: Vec<String>) -> Result<Line, SlurmError> {
@@ -16,6 +22,15 @@ pub fn parse(program: &Program, words: Vec<String>) -> Result<Line, SlurmError> 
 pub fn parse_variables(program: &Program, variable: impl Fn(&str) -> Option<String>) -> Result<Line, SlurmError> {
     let (mut line, ignored) = (program.said_by(variable), SiteSettings::load()?.ignore_options);
     line.said.retain(|option| !ignored.iter().any(|name| name.trim_matches(['-', '=']) == option.name));
+    line.said.retain(|option| {
+        let (name, value) = (option.name, option.value.as_deref().unwrap_or_default());
+        let is_other_cluster = name == "clusters" && ![CLUSTER, "all"].contains(&value);
+        let is_ignored = is_other_cluster || TOLERATED_IN_ENVIRONMENT.contains(&name);
+        if is_ignored {
+            eprintln!("{}: warning: ignoring --{name}={value}, which an environment variable sets", program.name);
+        }
+        !is_ignored
+    });
     program.refuse_unsupported(line).and_then(normalize).map_err(|error| error.with_context("in the environment"))
 }
 

@@ -16,7 +16,7 @@ impl Distribution {
     pub fn from_line(line: &Line) -> Result<Self, SlurmError> {
         let text = line.value("distribution").unwrap_or_default().to_ascii_lowercase();
         let size = match text.split([':', ',']).next().unwrap_or_default() {
-            "" | "*" | "block" | "nopack" => return Ok(Self::BLOCK),
+            method if "block".starts_with(method) || ["*", "nopack"].contains(&method) => return Ok(Self::BLOCK),
             "cyclic" => Some(NonZeroU32::MIN),
             "plane" => std::env::var("SLURM_DIST_PLANESIZE").ok().and_then(|size| size.parse().ok()),
             other => other.strip_prefix("plane=").and_then(|size| size.parse().ok()),

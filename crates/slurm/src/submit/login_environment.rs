@@ -20,6 +20,8 @@ pub fn import(script: &str, export: &str) -> String {
     let functions = if shell == "bash" { "declare -fx; " } else { "" };
     let print = format!("PATH=$PATH:$1; export -n {OF_JOB} {kept}; exec >&3; {functions}set -o posix; export -p");
     let login = format!(r#"bash -lc '{print}' bash "$PATH" 3>&1 >&2 </dev/null"#);
+    // A background process of the profile keeps the pipe open, so a marker ends the output.
+    let login = format!("{{ {login} || :; echo : end of login; }} | command -p sed '/^: end of login$/q'");
     // The redirection hides the profile's output, and keeps the values out of a `set -x` trace.
     let command = format!(r#"{{ eval "$({login})" || :; }} 2>/dev/null; "#);
 
@@ -38,6 +40,7 @@ mod tests {
     fn the_profile_fills_in_what_is_not_exported() {
         let home = tempfile::tempdir().unwrap();
         let profile = "echo noise; export A=login B='b c' SLURM_JOB_ID=0; module() { echo loaded; }; export -f module";
+        let profile = format!("while test -d ~; do sleep 1; done &\n{profile}");
         std::fs::write(home.path().join(".bash_profile"), profile).unwrap();
         for (shell, export, expected) in
             [("bash", "A=1", "1/b c/7\nloaded\n"), ("sh", "NONE", "login/b c/7\n"), ("bash", "ALL,A=1", "1//7\n")]
