@@ -89,7 +89,8 @@ def _rules(directory: Path, name: str, root: Path | None) -> list[Rule]:
     for number, line in enumerate((it.lstrip("\ufeff") for it in _read(file, root).split("\n")), 1):
         if is_aresignore and ("\0" in line or ("\ufffd" in line and not line.startswith("#"))):
             raise ValueError(f"{file}: line {number} is not UTF-8")
-        pattern = re.sub(r"(\\.)| +$", r"\1", line).removeprefix("!")
+        # File names are decoded by the locale, which may not be UTF-8.
+        pattern = re.sub(r"(\\.)| +$", r"\1", os.fsdecode(line.encode())).removeprefix("!")
         if not pattern.strip("/") or line.startswith("#"):
             continue
         try:
