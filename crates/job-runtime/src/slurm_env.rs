@@ -5,6 +5,12 @@ use proto::v1;
 /// The cluster's name in `SLURM_CLUSTER_NAME`, and as `--clusters` takes it.
 pub const CLUSTER: &str = "ares";
 
+/// How many tasks fit on each node of a job without a task count. mpirun starts that many ranks.
+pub const TASK_SLOTS: &str = "ARES_TASK_SLOTS";
+
+/// The MASTER_ADDR that the agent chose, which a script may since have replaced.
+pub const FIRST_NODE_ADDRESS: &str = "ARES_FIRST_NODE_ADDRESS";
+
 /// A host name prefix and its numeric ranges, each as (first number as written, last number). A plain name has no
 /// ranges.
 type Group<'a> = (&'a str, Vec<(&'a str, u64)>);
@@ -134,8 +140,7 @@ pub fn start_variables(lease: &v1::DesiredLease, gpus: &[String], now_ms: u64) -
 fn tasks(lease: &v1::DesiredLease, body: &v1::JobBody, are_ranks: bool) -> Vec<u32> {
     let nodes = lease.nodes.max(1);
     let asked = |name: &str| body.env.get(name).and_then(|value| value.parse::<u32>().ok());
-    // With a total, the count per node is only an upper bound.
-    let per_node = asked("SLURM_NTASKS_PER_NODE").filter(|_| asked("SLURM_NTASKS").is_none());
+    let per_node = asked("SLURM_NTASKS_PER_NODE").or(asked(TASK_SLOTS));
     let each = if are_ranks { Some(lease.ranks.max(1)) } else { per_node };
     match each {
         Some(each) => vec![each; nodes as usize],

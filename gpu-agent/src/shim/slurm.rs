@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::tz::TimeZone;
+use job_runtime::slurm_env::FIRST_NODE_ADDRESS;
 use rustix::process::{getgid, getpriority_process, getuid};
 
 use crate::ipc::record::{Cause, Outcome, Spec};
@@ -21,6 +22,7 @@ pub fn add_process_variables(env: &mut BTreeMap<String, String>, devices: &str) 
         added.extend(env.get(devices).filter(|gpus| !gpus.is_empty()).map(|gpus| ("SLURM_STEP_GPUS", gpus.clone())));
     } else {
         added.push(("SLURM_GTIDS", "0".to_owned()));
+        added.extend(env.get("MASTER_ADDR").map(|address| (FIRST_NODE_ADDRESS, address.clone())));
         // Unlike in Slurm, a node's name need not resolve.
         added.push(("HOSTNAME", rustix::system::uname().nodename().to_string_lossy().into_owned()));
     }

@@ -13,7 +13,6 @@ use client::process::signals::Signals;
 use futures::FutureExt;
 use job_runtime::huge_pages;
 use job_runtime::slurm_env::variables;
-use job_runtime::task_setup::OVERRIDE_PREFIX;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use proto::error::detailed;
@@ -28,6 +27,7 @@ use crate::options::input_variables;
 use crate::options::submit_options::{ALIASES, SHARED};
 use crate::steps::allocation::{granted, until};
 use crate::steps::claims::STEPS_DIR;
+use crate::steps::inheritance::site_variables;
 use crate::submit::request::{self, described, refused};
 
 const OPTIONS: &[Opt] = &[
@@ -158,11 +158,8 @@ fn with_environment(command: &[String], job: &v1::Job, spec: &v1::JobSpec) -> Co
     let body = v1::JobBody { env: body.env, user: job.user.clone(), no_rank_variables: true, ..Default::default() };
     let of_job = variables("", &lease, &body, 0).into_iter().filter(|(name, _)| !OF_PROCESS.contains(name));
     env.extend(of_job.map(|(name, value)| (name.to_owned(), value)));
-    if let Some(slots) = body.env.get(&format!("{OVERRIDE_PREFIX}SLURM_TASKS_PER_NODE")) {
-        env.insert("SLURM_TASKS_PER_NODE".to_owned(), slots.clone());
-    }
     let mut command_of = huge_pages::command(&command[0]);
-    command_of.args(&command[1..]).envs(env);
+    command_of.args(&command[1..]).envs(env).envs(site_variables(job, spec));
     command_of
 }
 

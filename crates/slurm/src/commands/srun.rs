@@ -34,7 +34,7 @@ use crate::steps::claims::{Claims, STEPS_DIR};
 use crate::steps::distribution::Distribution;
 use crate::steps::environment::task_environment;
 use crate::steps::gpu_binding::GpuBinding;
-use crate::steps::inheritance::inherit;
+use crate::steps::inheritance::{inherit, site_variables};
 use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
 use crate::steps::tasks::{Sink, Step};
 use crate::submit::environment::{REQUESTED_GPUS, rendezvous_options};
@@ -440,6 +440,7 @@ async fn run_within(
     let places = with_default_gpus(places_of(&job, None), &layout, |name| submitted.get(name).cloned());
     let mut step = step(&line, layout, job_id, &places)?;
     step.env.extend(submitted);
+    step.env.extend(site_variables(&job, spec));
     inherit(&mut step, &line, &job, None)?;
     let (tell, ended) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || tell.send(stepd::run_step(step, &line)));

@@ -114,7 +114,6 @@ pub const SRUN: &[(&str, &str)] = &[
     ("SLURM_MPI_TYPE", "mpi"),
     ("SLURM_NETWORK", "network"),
     ("SLURM_NO_KILL", "no-kill"),
-    ("SLURM_NNODES", "nodes"),
     ("SLURM_JOB_NUM_NODES", "nodes"),
     ("SLURM_NPROCS", "ntasks"),
     ("SLURM_NTASKS", "ntasks"),

@@ -13,10 +13,11 @@ use crate::options::getopt::Line;
 const BASE: [&str; 9] =
     ["HOME", "LOGNAME", "PATH", "SHELL", "TMPDIR", "USER", "LANG", "PYTHONUNBUFFERED", TORCHRUN_SHUTDOWN_TIMEOUT];
 const KEPT_PREFIXES: [&str; 5] = ["SLURM", "ARES_", "CUDA_", "ROCR_", "HIP_"];
-const FROM_OPTIONS: [(&str, &str); 4] = [
+const FROM_OPTIONS: [(&str, &str); 5] = [
     ("SLURM_CPUS_PER_TASK", "cpus-per-task"),
     ("SLURM_DISTRIBUTION", "distribution"),
     ("SLURM_JOB_NAME", "job-name"),
+    ("SLURM_MPI_TYPE", "mpi"),
     ("SLURM_NTASKS_PER_NODE", "ntasks-per-node"),
 ];
 

@@ -12,6 +12,17 @@ use crate::error::SlurmError;
 use crate::options::getopt::Line;
 use crate::options::values::propagated_limits;
 
+/// Lists the variables that the site's job defaults added. An srun outside the job lacks them, but has not unset them.
+const SITE_VARIABLES: &str = "ARES_SITE_VARIABLES";
+
+/// The entry `SITE_VARIABLES` for a job, if it has more variables than were submitted.
+pub fn site_variables(job: &v1::Job, submitted: &v1::JobSpec) -> Option<(String, String)> {
+    let (stored, submitted) = (job.spec.as_ref()?.body.as_ref()?, submitted.body.as_ref()?);
+    let added: Vec<&str> =
+        stored.env.keys().map(String::as_str).filter(|name| !submitted.env.contains_key(*name)).collect();
+    (!added.is_empty()).then(|| (SITE_VARIABLES.to_owned(), added.join(",")))
+}
+
 /// Completes a step that can have tasks on other nodes. `own_node`: where srun runs, if inside the job.
 pub fn inherit(step: &mut Step, line: &Line, job: &v1::Job, own_node: Option<&str>) -> Result<(), SlurmError> {
     let body = job.spec.as_ref().and_then(|spec| spec.body.clone()).unwrap_or_default();
@@ -24,7 +35,9 @@ pub fn inherit(step: &mut Step, line: &Line, job: &v1::Job, own_node: Option<&st
     // `--jobid` from elsewhere joins a job whose variables its caller never had.
     if own_node.is_some() || !line.has("jobid") {
         let site = SiteSettings::load()?;
-        let is_from_job = |name: &str| own_node.is_none() && (name.starts_with("SLURM") || site.env.contains_key(name));
+        let added = step.env.get(SITE_VARIABLES).map_or("", String::as_str);
+        let is_from_site = |name: &str| site.env.contains_key(name) || added.split(',').any(|it| it == name);
+        let is_from_job = |name: &str| own_node.is_none() && (name.starts_with("SLURM") || is_from_site(name));
         let is_unset = |name: &&str| travels(name) && !step.env.contains_key(*name) && !is_from_job(name);
         let initial = body.env.keys().chain(NodeDefaults::current().env.keys());
         let unset: Vec<&str> = initial.map(String::as_str).filter(is_unset).collect();

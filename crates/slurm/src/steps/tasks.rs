@@ -18,7 +18,7 @@ use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::output_pattern::expand_pattern;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use job_runtime::signal_notice;
-use job_runtime::slurm_env::{compress_counts, hostlist};
+use job_runtime::slurm_env::{FIRST_NODE_ADDRESS, compress_counts, hostlist};
 use job_runtime::steps::{PREFERRED, gpu_variables};
 use job_runtime::task_log::{self, Recorder, TaskExit};
 use job_runtime::task_setup::SHARED_GPUS;
@@ -468,7 +468,8 @@ impl Step {
             ("SLURM_STEP_NUM_TASKS", all.to_string()),
             ("SLURM_STEP_TASKS_PER_NODE", compress_counts(&counts)),
         ];
-        let address = self.env.get("SLURM_SRUN_COMM_HOST").or(self.env.get("MASTER_ADDR"));
+        let address =
+            ["SLURM_SRUN_COMM_HOST", FIRST_NODE_ADDRESS, "MASTER_ADDR"].into_iter().find_map(|name| self.env.get(name));
         let launcher = ["SLURM_LAUNCH_NODE_IPADDR", "SLURM_SRUN_COMM_HOST"]
             .into_iter()
             .filter_map(|name| Some((name, address?.clone())));

@@ -28,8 +28,14 @@ pub fn site_options(site: &SiteSettings) -> Vec<String> {
 
 /// The `--env` options that only a batch job has. `export`: the value of `--export`.
 pub fn batch_options(export: Option<&str>) -> Vec<String> {
-    let mut options = vec!["--env=ENVIRONMENT=BATCH".to_owned()];
-    if let Some(list) = export {
+    // Applications use this name too, so the submitter's value wins.
+    let passes_own = |item: &str| {
+        let is_inherited = item == "ENVIRONMENT" || item.eq_ignore_ascii_case("all");
+        item.starts_with("ENVIRONMENT=") || is_inherited && std::env::var_os("ENVIRONMENT").is_some()
+    };
+    let has_own = export.unwrap_or("ALL").split(',').any(passes_own);
+    let mut options = Vec::from_iter((!has_own).then(|| "--env=ENVIRONMENT=BATCH".to_owned()));
+    if let Some(list) = export.filter(|list| !list.eq_ignore_ascii_case("all")) {
         options.push(format!("--env=SLURM_EXPORT_ENV={list}"));
         if !list.split(',').any(|name| name == "PATH" || name.eq_ignore_ascii_case("all")) {
             options.extend(links_dir().map(|dir| format!("--env={OVERRIDE_PREFIX}PATH=${{PATH}}:{dir}")));

@@ -4,13 +4,28 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use proto::v1;
+use client::connect::calls::read_mode;
+use proto::{Client, v1};
 
 use super::environment::REQUESTED_GPUS;
 
+/// A number of GPUs that the job's tenant may hold at once, whatever their type.
+pub async fn gpu_limit(client: &Client, words: &[String]) -> Result<u32, proto::Error> {
+    let tenants = client.list_tenants(v1::ListTenantsRequest { read: read_mode(true) }).await?.tenants;
+    let find = |name: &str| tenants.iter().find(|tenant| tenant.name == name);
+    let name = words.iter().rev().find_map(|word| word.strip_prefix("--tenant=")).unwrap_or("default");
+    let mut limits: Vec<u32> = Vec::new();
+    for tenant in std::iter::successors(find(name), |tenant| find(&tenant.parent)) {
+        limits.extend(tenant.limit_gpus);
+        limits.extend(tenant.limit_by_type.values());
+        limits.extend(tenant.guaranteed.values().filter(|_| !tenant.may_borrow));
+    }
+    Ok(limits.into_iter().filter(|limit| *limit > 0).min().unwrap_or(u32::MAX))
+}
+
 /// Changes the options of Ares so that the job fills machines of the most common size among those that could run it.
 /// Returns false if the job needs nodes of several sizes, and so cannot fill them all.
-pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) -> bool {
+pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node], gpu_limit: u32) -> bool {
     let value = |option: &str| words.iter().rev().find_map(|word| word.strip_prefix(option));
     let number = |option: &str| value(option).and_then(|value| value.parse::<u32>().ok());
     let lists = |option: &str, name: &str| value(option).map(|list| list.split(',').any(|one| one == name));
@@ -44,7 +59,13 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) -> bool {
     let Some((cores, all_gpus)) = size.or(sizes.keys().next().copied()) else { return true };
     let total = number("--gpus=");
     let requested = number("--gpus-per-node=").or(total).filter(|count| *count > 0 && common.is_some());
-    if let Some(requested) = requested {
+    let is_healthy = |node: &v1::Node| node.gpus.iter().all(|gpu| matches!(gpu.health.as_str(), "OK" | "DIRTY"));
+    let whole_nodes = able.iter().filter(|node| node.cores == cores && usable(node) >= all_gpus && is_healthy(node));
+    let node_count = total.map_or(nodes, |total| total.div_ceil(all_gpus.max(1) as u32));
+    // GPUs that the job did not request must not keep it from starting. Its cores already keep other jobs out.
+    let can_hold_all =
+        whole_nodes.count() >= node_count as usize && node_count.saturating_mul(all_gpus as u32) <= gpu_limit;
+    if let Some(requested) = requested.filter(|_| can_hold_all) {
         let nodes = requested.div_ceil(all_gpus as u32);
         words.retain(|word| !word.starts_with("--gpus"));
         words.extend(total.map(|_| format!("--nodes={nodes}")));
@@ -82,7 +103,7 @@ mod tests {
         let node = |name: &str, cores, gpus| v1::Node {
             name: name.into(),
             cores,
-            gpus: vec![v1::Gpu { r#type: "h100".into(), ..Default::default() }; gpus],
+            gpus: vec![v1::Gpu { r#type: "h100".into(), health: "OK".into(), ..Default::default() }; gpus],
             labels: [("rack".to_owned(), name.to_owned())].into(),
             ..Default::default()
         };
@@ -90,7 +111,8 @@ mod tests {
         for (requested, wanted) in [
             ("--nodes=1", "--nodes=1 --cores=16 --exclude=c"),
             ("--gpus-per-node=4 --cores=8", "--gpus-per-node=8 --env=SLURM_REQUESTED_GPUS_PER_NODE=4 --cores=96"),
-            ("--gpus=12", "--nodes=2 --gpus-per-node=8 --env=SLURM_REQUESTED_GPUS_PER_NODE=6 --cores=96"),
+            ("--gpus=12", "--gpus=12 --cores=96"),
+            ("--gpus=6", "--nodes=1 --gpus-per-node=8 --env=SLURM_REQUESTED_GPUS_PER_NODE=6 --cores=96"),
             ("--nodelist=c", "--nodelist=c --cores=96 --gpus-per-node=8"),
             ("--constraint=rack!=a&rack!=b", "--constraint=rack!=a&rack!=b --cores=96 --gpus-per-node=8"),
             ("--nodes=3", "--nodes=3 --cores=16"),
@@ -98,8 +120,15 @@ mod tests {
             ("--gpus=1 --gpu-type=a100", "--gpus=1 --gpu-type=a100"),
         ] {
             let mut words: Vec<String> = requested.split(' ').map(str::to_owned).collect();
-            take_all(&mut words, &nodes.each_ref());
+            take_all(&mut words, &nodes.each_ref(), u32::MAX);
             assert_eq!(words.join(" "), wanted);
+        }
+        let mut degraded = node("d", 96, 8);
+        degraded.gpus[0].health = "QUARANTINED".into();
+        for (node, gpu_limit) in [(&nodes[2], 7), (&degraded, u32::MAX)] {
+            let mut words = vec!["--gpus-per-node=2".to_owned()];
+            take_all(&mut words, &[node], gpu_limit);
+            assert_eq!(words, ["--gpus-per-node=2", "--cores=96"]);
         }
     }
 }

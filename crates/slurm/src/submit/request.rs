@@ -16,8 +16,8 @@ use client::submit::directives::{merged, translated_directive};
 use client::submit::slurm_options::{self, SlurmOption, Translation, in_their_words, translated};
 use client::submit::slurm_site::SiteSettings;
 use client::values::{optional_ms, size_mib};
-use job_runtime::slurm_env::compress_counts;
-use job_runtime::task_setup::{LIMITS, OVERRIDE_PREFIX};
+use job_runtime::slurm_env::TASK_SLOTS;
+use job_runtime::task_setup::LIMITS;
 use proto::error::DetailedError;
 use proto::{Client, v1};
 
@@ -82,7 +82,8 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
         taken(&mut words, "--topology=");
         words.push("--topology=switch:require".to_owned());
     }
-    if is_alone && !exclusive::take_all(&mut words, &machines) {
+    let gpu_limit = if is_alone { exclusive::gpu_limit(client, &words).await? } else { u32::MAX };
+    if is_alone && !exclusive::take_all(&mut words, &machines, gpu_limit) {
         eprintln!(
             "ares: warning: --exclusive: too few nodes have the same size, so other jobs can use the rest of the larger ones"
         );
@@ -359,13 +360,9 @@ fn variables(line: &Line, tasks: Option<u32>, words: &[String]) -> Vec<(String, 
     let mib = |option: &str| Some(size_mib("--mem", line.value(option)?).ok()?.to_string());
     let here = directory::current().map(|here| here.display().to_string()).ok();
     let partition = format!("--label={}=", partitions::LABEL);
-    // Without a task count, Slurm reports how many tasks would fit, and mpirun starts that many ranks.
-    let slots_variable = format!("{OVERRIDE_PREFIX}SLURM_TASKS_PER_NODE");
     let slots = || {
-        let count = |option: &str| ours(option, "")?.parse::<u32>().ok();
-        let each = count("--cores=")?.checked_div(line.number("cpus-per-task").ok()?.unwrap_or(1))?;
-        let nodes = u16::try_from(count("--nodes=")?).ok()?;
-        (each > 1).then(|| compress_counts(&vec![each; nodes.into()]))
+        let cores: u32 = ours("--cores=", "")?.parse().ok()?;
+        number(cores.checked_div(line.number("cpus-per-task").ok()?.unwrap_or(1)).filter(|slots| *slots > 1))
     };
     let set = [
         ("SLURM_NTASKS", number(tasks)),
@@ -391,7 +388,7 @@ fn variables(line: &Line, tasks: Option<u32>, words: &[String]) -> Vec<(String, 
         ("SLURM_JOB_RESERVATION", given("reservation")),
         ("SLURM_JOB_SEGMENT_SIZE", given("segment")),
         ("SLURM_OVERCOMMIT", line.has("overcommit").then(|| "1".to_owned())),
-        (slots_variable.as_str(), slots().filter(|_| tasks.is_none())),
+        (TASK_SLOTS, slots().filter(|_| tasks.is_none())),
         ("SLURM_SUBMIT_DIR", here),
         ("SLURM_SUBMIT_HOST", Some(rustix::system::uname().nodename().to_string_lossy().into_owned())),
         ("SLURM_JOB_PARTITION", ours(&partition, partitions::MAIN)),

@@ -88,6 +88,11 @@ pub fn job(seen: &SlurmJob, details: bool) -> Record {
         ],
         vec![("ReqTRES", seen.tres())],
         vec![("AllocTRES", if state == State::Pending { NULL.to_owned() } else { seen.tres() })],
+        vec![
+            ("MinCPUsNode", (seen.cpus() / seen.node_count().max(1)).to_string()),
+            ("MinMemoryNode", seen.unit.size(seen.node_mem_mib())),
+            ("MinTmpDiskNode", "0".to_owned()),
+        ],
         vec![("Features", or(&seen.shape.constraint, NULL)), ("Reservation", or(&seen.spec.reservation, NULL))],
         vec![("Licenses", or(&seen.licenses(), NULL)), ("Comment", or(&seen.comment(), NULL))],
         vec![("Command", or(&seen.command(), NULL))],
@@ -104,7 +109,7 @@ pub fn job(seen: &SlurmJob, details: bool) -> Record {
         record[0].insert(1, ("ArrayJobId", seen.base_id().to_string()));
     }
     if let Some(first) = nodes.first() {
-        record[10].push(("BatchHost", (*first).to_owned()));
+        record.insert(11, vec![("BatchHost", (*first).to_owned())]);
     }
     if seen.gpus > 0 {
         record.push(vec![("TresPerNode", seen.gres_of_node())]);
