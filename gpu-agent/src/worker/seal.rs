@@ -86,7 +86,8 @@ mod tests {
     fn environments_are_deleted_and_caches_are_listed_only_by_name() {
         let root = tempfile::tempdir().unwrap();
         let deleted = [".venv/pyvenv.cfg", "a/env/conda-meta/x", "a/__pycache__/x.pyc", ".ruff_cache/CACHEDIR.TAG"];
-        let (skipped, results) = ([".cache/model", "target/CACHEDIR.TAG"], ["a/model", "pyvenv.cfg", "venv/notes"]);
+        let skipped = [".cache/model", "target/CACHEDIR.TAG"];
+        let results = ["a/model", "a/pyvenv.cfg", "pyvenv.cfg", "venv/notes"];
         for path in deleted.iter().chain(&skipped).chain(&results).map(|path| root.path().join(path)) {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "").unwrap();

@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
+use job_runtime::steps::SCRATCH_DIR;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat, openat2, readlinkat};
 use rustix::io::Errno;
 
@@ -26,6 +27,7 @@ pub struct WorkDir {
     root: File,
     /// Set if only results are walked.
     staged: Option<Manifest>,
+    is_checkpoint: bool,
 }
 
 pub enum Entry {
@@ -45,12 +47,17 @@ pub enum Entry {
 
 impl WorkDir {
     pub fn everything(root: impl Into<File>) -> Self {
-        Self { root: root.into(), staged: None }
+        Self { root: root.into(), staged: None, is_checkpoint: false }
     }
 
     /// Walks tell results from [`Entry::Staged`] and [`Entry::Disposable`].
     pub fn results(root: impl Into<File>, manifest: Option<File>) -> Self {
-        Self { root: root.into(), staged: Some(manifest.map(Manifest::read).unwrap_or_default()) }
+        Self { root: root.into(), staged: Some(manifest.map(Manifest::read).unwrap_or_default()), is_checkpoint: false }
+    }
+
+    /// Like [`Self::results`], but with the caches that may hold something of value, and without the state of steps.
+    pub fn checkpoint(root: impl Into<File>, manifest: Option<File>) -> Self {
+        Self { is_checkpoint: true, ..Self::results(root, manifest) }
     }
 
     /// Yields each path with its depth, in sorted preorder. Only `start` is followed if it is a link. Entries that a
@@ -79,10 +86,16 @@ impl WorkDir {
         if !meta.is_dir() {
             return Ok(if meta.is_file() { Entry::File(meta) } else { Entry::Special });
         }
-        if let Some(kind) = staged.and_then(|_| disposable::classify(&handle, path)) {
+        if self.is_checkpoint && path == Path::new(SCRATCH_DIR) {
+            return Ok(Entry::Disposable(Disposable::Delete));
+        }
+        let handle = OwnedFd::from(handle);
+        if let Some(kind) = staged.and_then(|_| disposable::classify(&handle, path))
+            && (kind == Disposable::Delete || !self.is_checkpoint)
+        {
             return Ok(Entry::Disposable(kind));
         }
-        let mut names = dir_tree::names(&handle.into())?.collect::<io::Result<Vec<_>>>()?;
+        let mut names = dir_tree::names(&handle)?.collect::<io::Result<Vec<_>>>()?;
         names.sort_unstable();
         pending.extend(names.into_iter().rev().map(|name| (path.join(name), depth + 1)));
         Ok(Entry::Directory { mode: meta.mode() & PERMISSIONS })

@@ -7,7 +7,7 @@ pub mod reader;
 
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use super::launch::accounts::{ACCOUNT, Accounts, Refusal};
 use super::workers::Owner;
 use crate::ipc::record::{Failure, is_gone};
 use crate::sys::credentials::Credentials;
+use crate::worker::manifest;
 use crate::worker::seal::Seal;
 pub use crate::worker::transfer::Summary;
 use crate::worker::transfer::{Checksum, Merge, Purpose, Receive, Snapshot, Source};
@@ -50,6 +51,14 @@ pub struct Temporary {
     pub is_file: bool,
     /// Of the attempt that it was pulled from.
     pub launched_unix_s: i64,
+}
+
+impl Temporary {
+    /// Whether the attempt wrote this file itself, and did not restore it from a checkpoint.
+    pub fn is_fresh(&self, file: &str) -> bool {
+        let meta = block_in_place(|| self.dir.join(file).symlink_metadata());
+        meta.is_ok_and(|meta| meta.mtime() >= self.launched_unix_s)
+    }
 }
 
 impl Drop for Temporary {
@@ -124,7 +133,8 @@ impl Trees {
     pub async fn snapshot(&self, token: u64, path: &str, name: &str, max_bytes: u64) -> Result<u64, TreeError> {
         let owner = block_in_place(|| self.attempts().owner(token))?;
         let tree = block_in_place(|| self.temporary(&owner))?;
-        let source = Source { root: self.attempts().work(token), path: path.into(), manifest: None, is_prefix: true };
+        let manifest = Some(self.attempts().dir(token).join(manifest::FILE));
+        let source = Source { root: self.attempts().work(token), path: path.into(), manifest, is_checkpoint: true };
         let snapshot = Snapshot { source, target: tree.dir.clone(), max_bytes };
         let bytes = self.attempts().workers().run(&owner, snapshot).await?;
         block_in_place(|| self.publish(&tree, name))?;

@@ -41,7 +41,8 @@ impl Inputs<'_> {
         for shard in 0..u32::MAX {
             let (tree, shards) = self.pull(input, shard).await?;
             pulled.extend(tree);
-            if shard + 1 >= shards || pulled.first().is_some_and(|tree| tree.is_file) {
+            let is_file = pulled.iter().all(|tree| tree.is_file);
+            if shard + 1 >= shards || is_file && pulled.last().is_some_and(|tree| tree.is_fresh(&input.path)) {
                 break;
             }
         }

@@ -53,7 +53,7 @@ pub struct Checksum(pub Source);
 
 impl Operation for Checksum {
     const NAME: &'static str = "checksum";
-    const CLASS: Class = Class::Launch;
+    const CLASS: Class = Class::Sync;
     type Handles = Handles;
     type Output = Summary;
 

@@ -23,8 +23,8 @@ pub struct Source {
     pub path: PathBuf,
     /// The attempt's manifest, which need not exist. If set, only results are copied.
     pub manifest: Option<PathBuf>,
-    /// A missing `PATH` stands for `PATH.*` and `PATH-*`, as in TensorFlow's checkpoints.
-    pub is_prefix: bool,
+    /// See [`WorkDir::checkpoint`]. A missing `PATH` stands for `PATH.*` and `PATH-*`, as in TensorFlow's checkpoints.
+    pub is_checkpoint: bool,
 }
 
 pub(super) type Handles = (OwnedFd, Option<File>);
@@ -52,9 +52,15 @@ impl Source {
         if !start.components().all(|part| matches!(part, Component::Normal(_))) {
             return Err(outside());
         }
-        let work = if self.manifest.is_some() { WorkDir::results(root, manifest) } else { WorkDir::everything(root) };
+        let work = if self.is_checkpoint {
+            WorkDir::checkpoint(root, manifest)
+        } else if self.manifest.is_some() {
+            WorkDir::results(root, manifest)
+        } else {
+            WorkDir::everything(root)
+        };
         let starts = match work.file(&start, OFlags::PATH) {
-            Err(error) if self.is_prefix && error.kind() == io::ErrorKind::NotFound => with_prefix(&work, &start),
+            Err(error) if self.is_checkpoint && error.kind() == io::ErrorKind::NotFound => with_prefix(&work, &start),
             top => top.map(|_| vec![start.clone()]),
         };
         let starts = starts.map_err(|error| match Errno::from_io_error(&error) {

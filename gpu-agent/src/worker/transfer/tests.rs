@@ -25,7 +25,7 @@ fn archive(root: &TempDir) -> Vec<u8> {
 
 fn snapshot(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDir> {
     let (source, target) =
-        (Source { root: root.path().into(), path: path.into(), manifest: None, is_prefix: true }, tempdir()?);
+        (Source { root: root.path().into(), path: path.into(), manifest: None, is_checkpoint: true }, tempdir()?);
     snapshot::copy(&source, source.open()?, target.path(), max_bytes).map(|_| target)
 }
 
@@ -96,4 +96,18 @@ fn a_missing_path_is_a_prefix() {
     paths.iter().for_each(|path| write(&work, path, ""));
     let copy = snapshot(&work, "out/m-7", 0).unwrap();
     assert_eq!(paths.map(|path| copy.path().join(path).exists()), [true, true, false]);
+}
+
+#[test]
+fn a_snapshot_omits_what_the_next_attempt_recreates() {
+    let [work, attempt, copy] = [(); 3].map(|()| tempdir().unwrap());
+    let (omitted, kept) = (["train.py", "env/pyvenv.cfg", ".ares-steps/image"], ["state", ".cache/state"]);
+    omitted.iter().chain(&kept).for_each(|path| write(&work, path, ""));
+    let uploaded = work.path().join("train.py").metadata().unwrap();
+    write(&attempt, "manifest", crate::worker::manifest::entry(Path::new("train.py"), &uploaded));
+    let manifest = Some(attempt.path().join("manifest"));
+    let source = Source { root: work.path().into(), path: ".".into(), manifest, is_checkpoint: true };
+    snapshot::copy(&source, source.open().unwrap(), copy.path(), 0).unwrap();
+    let exists = |path: &str| copy.path().join(path).exists();
+    assert_eq!((omitted.map(exists), kept.map(exists)), ([false; 3], [true; 2]));
 }
