@@ -157,7 +157,7 @@ impl Api {
 
     fn sign(&self, terms: v1::PermitTerms) -> Result<Option<v1::Permit>, Status> {
         let Some(own) = self.replica.certificate() else { return Ok(None) };
-        let terms = v1::PermitTerms { given_unix_ms: self.told_ms(), ..terms };
+        let terms = v1::PermitTerms { given_unix_ms: self.permit_clock_ms(), ..terms };
         v1::Permit::sign(&terms, own).map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 
