@@ -78,6 +78,13 @@ fn job_defaults_reach_every_client_at_the_lowest_precedence() {
     assert_eq!(http(json!({ "command": ["true"], "hold": true, "nice": 0 })), (4, 0));
     assert_eq!([native(&["--tenant=own"]), native(&["--tenant=capped"])], [(2, 5), (1, 5)]);
 
+    cluster.ares(&["slurm-links", "bin"]).ok();
+    for (program, args) in [("srun", &["printenv", "A"][..]), ("salloc", &["bin/srun", "printenv", "A"])] {
+        let mut command = cluster.command(args);
+        command.arg0(program);
+        assert_eq!(run(command).ok().out, "site\n", "{program}");
+    }
+
     let repeatable = |command: &str| cluster.ares(&["submit", "--hold", "--request-id=once", "--", command]);
     let first = repeatable("true").ok().out;
     fs::write(cluster.path("ares.toml"), "env.B = 'project'").unwrap();
