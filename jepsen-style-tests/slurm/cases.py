@@ -41,7 +41,7 @@ SIZES = [
 
 
 def batch(options: str, script: str) -> str:
-    return f"sbatch -Q -W -o out -e /dev/null {options} --wrap {shlex.quote(script)}"
+    return f"sbatch -Q -W -o out -e .stderr {options} --wrap {shlex.quote(script)}"
 
 
 def show(*names: str) -> str:
@@ -70,18 +70,51 @@ BEHAVIOURS = [
     batch("-a 1-3:2 -o %3a", show("SLURM_ARRAY_TASK_ID", "SLURM_ARRAY_TASK_STEP", "SLURM_ARRAY_TASK_COUNT")),
     batch("-N2", 'srun sh -c "exit \\$((SLURM_PROCID + 3))"'),
     batch("-N2", 'srun sh -c "kill -9 \\$\\$"; echo $?; srun --gpu-bind=bad true || echo refused'),
+    batch("-N2", "echo data >a; chmod 750 a; sbcast -f -p a b; stat -c %a b; sbcast a b || echo refused"),
+    "printf '#!/bin/bash -l\\nenv srun echo task' | sbatch -Q -W -o out",
+    batch("--export=PATH", f"A=1 srun {show('A', 'SLURM_EXPORT_ENV')}; A=1 srun --export=ALL {show('A')}"),
+    batch("-N2", f"SRUN_EXPORT_ENV=PATH,A=2 SLURM_EXPORT_ENV=ALL SLURM_WORKING_DIR=/usr srun {show('A', 'PWD')}"),
+    batch("-N2 --ntasks-per-node=2", 'srun false; srun -N2 -n1 true; srun -n2 sh -c "kill -USR2 \\$\\$"'),
+    batch("-N2 --ntasks-per-node=2", "srun -m cyclic probe; srun -n2 --ntasks-per-node=1 probe"),
+    batch("-N2 --exclusive --gres=gpu:2", "probe; srun probe"),
+    "salloc -Q -N2 -c2 probe",
+]
+# Options that set variables, and the ways to start a process.
+ENVIRONMENTS = [
+    batch("-N2 -J name -t5 --mem=1G --open-mode=append", "probe; srun probe; srun -J step -l -K -u --mem=1M probe"),
+    batch("-n2 -c2 --mem-per-cpu=1G --hint=nomultithread -m block", "probe; srun probe; srun -c1 --exact probe"),
+    batch("-G2 --cpus-per-gpu=2 --mem-per-gpu=1G", "probe; srun probe"),
+    batch("-n2 --ntasks-per-core=1 --ntasks-per-socket=2 --threads-per-core=1 -O", "probe; srun probe"),
+    batch("--profile=none --acctg-freq=task=9 --network=x --mem-bind=none -d singleton", "probe; srun probe"),
+    batch("-a 3 --export=ALL", "probe; srun probe"),
+    batch("-N2 --ntasks-per-node=3 -m cyclic", "probe; srun probe; srun -m plane=2 probe; srun -n2 -E probe"),
+    batch("-N2", 'bash -c "ulimit -S -t 900 -f 9000 -m 9000 -l 64 -u 9000 -d 90000000 -v 90000000; srun probe"'),
+    batch("--exclusive --gpus-per-node=4 --ntasks-per-node=2", "probe; srun probe"),
+    batch("--exclusive -n2 --gpus-per-task=1", "probe; srun probe"),
+    batch("-n2", "MASTER_ADDR=elsewhere srun --mpi=pmi2 probe"),
+    batch("--mincpus=3", "probe"),
+    "umask 027; srun -N2 -c2 --mem=1G --gres=gpu:1 probe",
+    "SLURM_JOB_NUM_NODES=2 SLURM_GPUS_PER_NODE=1 SLURM_JOB_NAME=name srun probe",
+    "SBATCH_DISTRIBUTION=cyclic SBATCH_GPUS_PER_NODE=1 " + batch("-N2 --ntasks-per-node=2", "srun probe"),
+    "printf 'n1\\nn2\\n' >list; " + batch("--exclude=./list", "scontrol show hostnames | grep -c '[34]'"),
+    "printf 'n2\\nn3\\n' >list; " + batch("--exclude= -F list", "scontrol show hostnames"),
+    "SLURM_UMASK=0077 " + batch("", "stat -c %a out; umask"),
+    "SLURM_EXIT_ERROR=9 sbatch absent",
+    batch("-N2", "srun -N3 true || srun --gres=gpu:1 true || sbcast absent copy || echo refused"),
+    batch("", "scancel $SLURM_JOB_ID; exec sleep 60") + "; true",
 ]
 
 # Each key is a row of the table of differences in docs/reference/slurm.md.
 DIFFERENCES = {
     "Uneven sizes": [batch("-N4 --gpus=6", "srun probe"), batch("-N3 -n7", "srun probe")],
-    "`--exclusive`": [batch("--exclusive --gres=gpu:2", "probe"), batch("--exclusive", "srun probe")],
+    "`--exclusive`": [batch("--exclusive", "srun probe")],
     "`--nodelist`": [batch("-N2 --ntasks-per-node=2", "srun -w $SLURMD_NODENAME probe")],
     "Step size": [batch("-N2 --ntasks-per-node=2", "srun --ntasks-per-node=1 probe"), batch("-n1", "srun -n2 probe")],
     "`srun --gpus`": [batch("-N2 --ntasks-per-node=4 --gres=gpu:4", "srun -n2 --gpus=4 probe")],
     "`--gpu-bind`": [batch("-n2 --gpus-per-task=1", "srun --gpu-bind=none probe")],
     "Limits": ["ulimit -Sn 800; " + batch("", "ulimit -n")],
-    "`--export=NONE`": [batch("--export=PATH", f"A=1 srun {show('A')}")],
+    "`srun -K`": [batch("-N2", 'srun -K sh -c "[ \\$SLURM_PROCID = 0 ] && exit 3; exec sleep 60"')],
+    "Host variables": ["HOME=/usr TMPDIR=/var/tmp " + batch("", show("HOME", "TMPDIR"))],
     "Exit codes": [batch("", "srun no-such-program")],
 }
 # Generated cases that fall under the row "Step size": options that imply conflicting counts.
@@ -94,7 +127,7 @@ CONFLICTING_COUNTS = re.compile(
 def generate(seed: int, count: int) -> list[str]:
     """The fixed cases, and `count` random combinations of job and step options."""
     choose = random.Random(seed).choice
-    cases = BEHAVIOURS + [batch(size, "probe; srun probe") for size in SIZES]
+    cases = BEHAVIOURS + ENVIRONMENTS + [batch(size, "probe; srun probe") for size in SIZES]
     for _ in range(count):
         job, binding = choose(JOBS), choose(["", f"--gpu-bind={choose(BINDINGS)}"])
         step = f"srun {choose(LAYOUTS)} {choose(GPUS)} {binding} {choose(EXTRAS)} probe"
