@@ -15,7 +15,8 @@ const NOT_EXPORTED: [(&str, &str); 6] = [
     (
         "jobs bodies tasks leases allocs classes queues claims runs sessions locks user_keys requests ended
          buckets names last_use removed_machines audit spent waits totals gpu_time node_capacity guests
-         uploads gpu_tokens index events event_bytes archived cluster generation applied membership clock_ms
+         uploads checkpoints
+         gpu_tokens index events event_bytes archived cluster generation applied membership clock_ms
          wall_ms rev compacted_rev next_job next_node next_class next_user next_gpu_type next_session
          next_tenant next_reservation policy token level members request_horizon_wall_ms retiring
          restored_ms wall_ahead_ms leaps paused_ms resumes traced_rev reconciliation
@@ -88,6 +89,7 @@ fn a_repeated_or_refused_file_changes_nothing() {
         (Site { licenses: [("No Slug".into(), 1)].into(), ..changed.clone() }, Some(Code::InvalidSpec)),
         (Site { roles: [("ada".into(), Role::Admin)].into(), ..changed.clone() }, Some(Code::Conflict)),
         (Site { tenants: vec![tenant("a", "b"), tenant("b", "a")], ..changed.clone() }, Some(Code::Conflict)),
+        (Site { tenants: vec![tenant("a", "b")], ..changed.clone() }, Some(Code::Conflict)),
         (Site { priorities: Vec::new(), ..changed }, Some(Code::PriorityUnknown)),
         (Site::default(), Some(Code::NotEmpty)),
     ] {

@@ -122,6 +122,12 @@ fn build_tenant_tree(state: &mut State, existing: &[SetTenant], tenants: &[SetTe
 
 fn remove_unlisted(state: &mut State, before: &Site, site: &Site) -> Result<(), Rejection> {
     let listed: BTreeSet<&str> = site.tenants.iter().map(|set| set.name.as_str()).collect();
+    for SetTenant { name, parent, .. } in &site.tenants {
+        if let Some(parent) = parent.as_deref().filter(|parent| !parent.is_empty() && !listed.contains(parent)) {
+            let detail = format!("its parent {parent} is not in the file, and would be pruned");
+            return Err(at(TENANTS, name)(Rejection::new(Code::Conflict, detail)));
+        }
+    }
     for SetTenant { name, .. } in parents_first(&[], &before.tenants).into_iter().rev() {
         if !listed.contains(name.as_str()) {
             tenant::remove(state, name).map_err(at(TENANTS, name))?;
