@@ -91,15 +91,20 @@ fn a_gang_resumes_after_a_corrupt_copy_and_a_lost_disk() {
     for file in stored_trees(&cluster, &node).iter().flat_map(|tree| fs::read_dir(tree.join("ck")).unwrap()) {
         fs::write(file.unwrap().path(), "7\n").unwrap();
     }
+    let spare = NODES.into_iter().find(|other| *other != node).unwrap();
+    cluster.ares(&["node", "drain", spare]).ok();
     cluster.ares(&["release", &job]).ok();
 
     let node = stop_after(&cluster, 2);
+    cluster.ares(&["node", "resume", spare]).ok();
     cluster.kill_agent(&node);
     fs::remove_dir_all(cluster.path(&node)).unwrap();
     cluster.ares(&["node", "drain", &node]).ok();
     cluster.ares(&["release", &job]).ok();
     cluster.until_state(&job, "SUCCEEDED");
-    cluster.ares(&["logs", &job]).ok().shows(&["node 0 has 2 2", "node 1 has 2 2"]);
+    for rank in ["0", "1"] {
+        cluster.ares(&["logs", &job, "--rank", rank]).ok().shows(&["has 2 2"]);
+    }
 }
 
 #[test]

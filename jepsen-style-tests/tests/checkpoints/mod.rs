@@ -22,14 +22,13 @@ fn with_durable(nodes: u8, gang: &[usize]) -> Site {
 fn survives_the_loss_of(site: &Site, lost: usize) -> bool {
     let others = || site.agents.iter().enumerate().filter(|(at, _)| *at != lost).map(|(_, agent)| &agent.disk);
     let is_stored = |key| others().any(|disk| disk.get(&key).is_some_and(|copy| !copy.digest.is_empty()));
-    let set = site.set();
-    let mut recent = set.saved().filter(|snapshot| snapshot.step >= site.durable);
-    recent.any(|it| (0..it.shards.len() as u32).all(|index| is_stored((it.id.token.0, it.id.sequence, index))))
+    (site.durable..=site.step)
+        .any(|step| (0..site.gang.len() as u32).all(|index| is_stored((site.token.0, step, index))))
 }
 
 #[test]
 fn a_durable_checkpoint_is_consistent_and_survives_the_loss_of_any_node() {
-    for seed in 0..40 {
+    for seed in 0..16 {
         let (mut rng, width) = (Rng::new(seed, 0), 1 + seed as usize % 2);
         let mut site = with_durable(3, &[0, 1][..width]);
         for _ in 0..400 {

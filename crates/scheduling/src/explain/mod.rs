@@ -256,10 +256,12 @@ pub fn held(state: &State, id: statemachine::JobId, job: &Job) -> Reason {
         return Reason::Held { holds, ends_in_ms: state.restore_hold_ms(job).filter(|_| is_timed) };
     }
     if holds.checkpoint {
-        let Some(snapshot) = state.unavailable_checkpoint(id) else { return Reason::CheckpointSyncing };
-        let holders = snapshot.nonempty_shards().flat_map(|shard| &shard.holders);
-        let absent: std::collections::BTreeSet<_> = holders.filter(|node| !state.serves_checkpoints(**node)).collect();
-        let nodes = statemachine::auth::rbac::abbreviate_names(absent.into_iter().map(|node| state.node_name(*node)));
+        if state.unavailable_checkpoint(id).is_none() {
+            return Reason::CheckpointSyncing;
+        }
+        let holders = state.checkpoints.get(&id).into_iter().flat_map(|set| set.nodes());
+        let absent: std::collections::BTreeSet<_> = holders.filter(|node| !state.serves_checkpoints(*node)).collect();
+        let nodes = statemachine::auth::rbac::abbreviate_names(absent.into_iter().map(|node| state.node_name(node)));
         return Reason::CheckpointUnavailable { nodes };
     }
     let mut parents = job.waits_for();

@@ -107,6 +107,7 @@ pub fn pulling(state: &State, lease: &Lease, image: &str) -> Option<String> {
     let parts = [
         body.and_then(|body| body.upload.as_ref()).map(|_| "its upload"),
         body.and_then(|body| body.inputs.first()).map(|_| "its inputs"),
+        state.checkpoints.get(&lease.task.job).and_then(|set| set.restore.as_ref()).map(|_| "its checkpoint"),
         Some(image).filter(|image| !image.is_empty()),
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().collect();

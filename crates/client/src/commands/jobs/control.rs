@@ -213,7 +213,7 @@ async fn change(client: &Client, verb: Verb, target: Target) -> Result<ChangedJo
         }
     };
     for job in jobs {
-        done.jobs.push(steer(client, verb, job).await?.0);
+        done.jobs.push(steer(client, verb, job, true).await?.0);
     }
     Ok(done)
 }
@@ -268,7 +268,7 @@ impl Work<'_> {
 
     /// `repeats` counts, per array, the refusals of unstarted tasks after the first, which alone is reported.
     async fn job(&mut self, job: JobRef, repeats: &mut BTreeMap<u64, u32>) {
-        match steer(self.client, self.verb, job).await {
+        match steer(self.client, self.verb, job, false).await {
             Ok((job_id, waits)) => {
                 self.verb.tell(&name(self.client, job).await, waits);
                 self.done.jobs.push(job_id);
@@ -343,11 +343,15 @@ fn still_waits(job: JobRef, before: &v1::Job, after: &v1::Job) -> Option<String>
 }
 
 /// Returns the job's id, and for a release what [`still_waits`] tells.
-async fn steer(client: &Client, verb: Verb, job: JobRef) -> Result<(u64, Option<String>), Failure> {
+async fn steer(client: &Client, verb: Verb, job: JobRef, is_bulk: bool) -> Result<(u64, Option<String>), Failure> {
     let job_id = job.resolve(client).await?;
     let (request_id, user) = (proto::request_id(), user());
     let look = async || client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.unwrap_or_default();
     let before = if verb == Verb::Release { look().await } else { v1::Job::default() };
+    if is_bulk && lacks_checkpoint(&before) {
+        let failure = Failure::new(crate::exit::CONFLICT, format!("job {job} has no reachable copy of its checkpoint"));
+        return Err(failure.advise(format!("see ares why {job}, and release it by its ID")));
+    }
     let steer = v1::SteerJobRequest { request_id: request_id.clone(), job_id, user: user.clone() };
     let done = match verb {
         Verb::Cancel => client.cancel_job(v1::CancelJobRequest { request_id, job_id, user }).await.map(drop),
@@ -357,7 +361,17 @@ async fn steer(client: &Client, verb: Verb, job: JobRef) -> Result<(u64, Option<
         Verb::Requeue => client.requeue_job(steer).await.map(drop),
     };
     match done {
-        Ok(()) if verb == Verb::Release => Ok((job_id, still_waits(job, &before, &look().await))),
+        Ok(()) if verb == Verb::Release => {
+            let after = look().await;
+            let waits = if lacks_checkpoint(&after) {
+                Some(format!("still waits for its checkpoint; see ares why {job}"))
+            } else if lacks_checkpoint(&before) && after.id == job_id && after.checkpoint_snapshots.is_empty() {
+                Some("starts over without its checkpoint".to_owned())
+            } else {
+                still_waits(job, &before, &after)
+            };
+            Ok((job_id, waits))
+        }
         Ok(()) => Ok((job_id, None)),
         Err(error) if error.reason() == proto::reason::ALREADY_DECIDED.name => {
             Err(ends_already(job, &look().await.ending, error.into()))
@@ -371,6 +385,11 @@ async fn steer(client: &Client, verb: Verb, job: JobRef) -> Result<(u64, Option<
             Err(verb.refused(job, failure))
         }
     }
+}
+
+/// Whether the job waits, and none of its managed checkpoints can be restored. A release may then start it over.
+fn lacks_checkpoint(job: &v1::Job) -> bool {
+    job.token == 0 && job.result.is_none() && job.checkpoint_snapshots.iter().map(|it| it.copies).max() == Some(0)
 }
 
 #[cfg(test)]
