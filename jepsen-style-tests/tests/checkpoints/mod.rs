@@ -221,3 +221,12 @@ fn old_agents_neither_store_nor_restore_snapshots() {
     site.settle();
     assert_eq!(site.response(), Some(&Response::Unmanaged));
 }
+
+#[test]
+fn a_copy_on_a_node_that_was_just_removed_does_not_count() {
+    let mut site = with_durable(2, &[0]);
+    site.preempt();
+    assert_eq!(site.world.state.job_with_last_copy_on(node(0)), None);
+    site.run(Command::RemoveNode { node: node(1) });
+    assert_eq!(site.world.state.job_with_last_copy_on(node(0)), Some(site.job));
+}

@@ -70,7 +70,8 @@ impl State {
     /// A waiting job that would be left without any checkpoint if the node were removed.
     pub fn job_with_last_copy_on(&self, node: NodeId) -> Option<JobId> {
         let depends = |set: &CheckpointSet| {
-            set.saved().any(|it| it.copies(|_| true) > 0) && set.saved().all(|it| it.copies(|other| other != node) == 0)
+            set.saved().any(|it| it.copies(|_| true) > 0)
+                && set.saved().all(|it| it.copies(|other| other != node && self.nodes.contains(&other)) == 0)
         };
         let mut waiting =
             self.checkpoints_on(node).filter(|(job, _)| self.may_still_run(*job) && self.lease_of(*job).is_none());
