@@ -27,6 +27,8 @@ class Result(NamedTuple):
 
 def host_position(match: re.Match[str]) -> str:
     """Replaces a node's name by its position in the job, since the schedulers may choose different nodes."""
+    if not match[1]:
+        return "host=outside"
     return f"host={process_state.expand_ranges(match[2]).index(int(match[1]))}"
 
 
@@ -69,7 +71,7 @@ def run(command: str) -> Result:
         stderr = done.stderr + "".join(file.read_text() for file in Path(directory).glob(".stderr"))
         state = process_state.collect(Path(directory), env)
     stderr = re.sub(r"(.*: )tasks ([\d,-]+)(:.*)", one_line_per_task, stderr)
-    output = sorted(re.sub(r"host=n(\d+)@(\S+)", host_position, line) for line in lines)
+    output = sorted(re.sub(r"host=n?(\d*)@(\S+)", host_position, line) for line in lines)
     return Result([f"exit {done.returncode}", *output], sorted(set(map(normalize_message, stderr.splitlines()))), state)
 
 
