@@ -18,14 +18,16 @@ fn inputs_cross_nodes_for_those_who_may_fetch_them() {
     let source = cluster.submit(&["--hold", "--nodes=2"], produce);
     let consume = r#"echo $(find . -type f | sort) $(cat model out/*); echo changed >model"#;
     let reader = cluster.submit(&["--nodes=2", "--input=last:out", "--input=last:model"], consume);
+    let single = cluster.submit(&["--input", &format!("{source}:out/shard1"), "--retries=0"], "grep -x 1 out/shard1");
     let missing = cluster.submit(&["--input", &format!("{source}:none")], "true");
     let id: u64 = source.parse().unwrap();
-    cluster.ares(&["update", &reader, "--after", ""]).ok();
+    cluster.ares(&["update", &reader, "--after", "none"]).ok();
     let shown = cluster.json(&["show", &reader]);
     assert_eq!(shown["inputs"], json!([{"job": id, "path": "out"}, {"job": id, "path": "model"}]));
     assert_eq!(shown["after"], json!([{"job": id, "kind": "afterok"}]));
 
     cluster.ares(&["release", &source]).ok();
+    cluster.ares(&["wait", &reader]).ok();
     let again = cluster.ares(&["resubmit", &reader, "--nice=1"]).ok().out;
     for (job, rank) in [(reader.as_str(), "0"), (again.trim(), "1")] {
         cluster.ares(&["wait", job]).ok();
@@ -34,6 +36,7 @@ fn inputs_cross_nodes_for_those_who_may_fetch_them() {
     }
     let results = cluster.json(&["fetch", &reader]);
     assert_eq!(results.as_array().unwrap().iter().map(|file| &file["path"]).collect::<Vec<_>>(), ["model"]);
+    cluster.ares(&["wait", &single]).ok();
     cluster.until_state(&missing, "FAILED");
     assert_eq!(cluster.job(&missing).attempts.len(), 1);
 
@@ -42,10 +45,26 @@ fn inputs_cross_nodes_for_those_who_may_fetch_them() {
     for input in [source.clone(), format!("{source}:../part"), format!("{source}:/etc"), format!("{array}:out")] {
         run(submit(input)).code(2);
     }
-    run(submit(format!("{array}_1:out"))).ok();
+    let of_task = run(submit(format!("{array}_1:out"))).ok().out;
+    cluster.ares(&["cancel", &array]).ok();
+    cluster.until_state(of_task.trim(), "SKIPPED");
+    let reruns = cluster.ares(&["resubmit", &format!("{array}_1"), of_task.trim()]).ok().out;
+    let (new_array, new_reader) = reruns.trim().split_once('\n').unwrap();
+    let (task, shown) = (new_array.parse::<u64>().unwrap() + 1, cluster.json(&["show", new_reader]));
+    assert_eq!(shown["inputs"][0]["job"], task);
+    assert_eq!(shown["after"], json!([{"job": task, "kind": "afterok"}]));
     let mut by_bob = submit(format!("{source}:out"));
-    by_bob.env("ARES_TOKEN", cluster.ares(&["token", "create", "--user=bob", "--name=bob"]).ok().out.trim());
+    by_bob.env("ARES_TOKEN", cluster.ares(&["token", "create", "--user=bob", "--expires=1h"]).ok().out.trim());
     run(by_bob).refused(4, &["NOT_OWNER"]);
+
+    // What a power cut leaves if it precedes the sync.
+    let attempt = cluster.job(&source).attempts.remove(0);
+    let dir = cluster.path(&format!("{}/attempts/{}", attempt.nodes[0], attempt.token));
+    cluster.until("the results are synced", |_| fs::remove_file(dir.join("synced")).is_ok());
+    fs::write(dir.join("part"), "").unwrap();
+    cluster.ares(&["fetch", &source, "model"]).code(1);
+    assert!(cluster.path("model.unverified").exists() && !cluster.path("model").exists());
+    cluster.until_state(run(submit(format!("{source}:model"))).ok().out.trim(), "FAILED");
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! `--input`: validates a job's inputs, and tells agents where to read them and what to keep.
 
+use std::collections::BTreeMap;
 use std::future::ready;
 use std::path::{Component, Path};
 
 use proto::{error, reason, v1};
+use statemachine::command::SubmitJob;
 use statemachine::record::{AttemptRow, Body, Job, Role, TaskOutcome};
 use statemachine::spec::JobInput;
 use statemachine::{JobId, NodeId, State, TaskKey};
@@ -42,6 +44,10 @@ impl v1::inputs_server::Inputs for Api {
         let Some(holder) = attempt.nodes.get(shard as usize) else {
             return Err(error::refusal(reason::NOT_FOUND, "that job did not run in this cluster"));
         };
+        if state.nodes.get(holder).is_some_and(|node| node.value.has_agent_before_0_4()) {
+            let message = format!("node {} needs an agent of 0.4.0 or later to send it", state.node_name(*holder));
+            return Err(error::refusal(reason::NOT_FOUND, message));
+        }
         let tree = v1::Tree { token: attempt.token.0, path: input.path, name: String::new() };
         let source = Some(self.tree_source(&state, tree, *holder, NodeId(node_id))?);
         Ok(Response::new(v1::LocateInputReply { source, shards: attempt.nodes.len() as u32 }))
@@ -64,13 +70,50 @@ impl Api {
             self.check_reader(person, id).await?;
             let mut fields = FieldErrors::default();
             if let Some((first, _)) = job.spec.array().filter(|_| array.is_none()).and_then(|it| it.ranges.first()) {
-                fields.refuse(FIELD, format!("job {id} is an array; name one of its tasks, such as {id}_{first}"));
+                fields.refuse(FIELD, format!("job {id} has several tasks; name one, such as {id}_{first}"));
             } else if !body.cwd.is_empty() && body.cwd_inode == 0 {
                 fields.refuse(FIELD, format!("job {id} runs in {:?}; read its files there", body.cwd));
             }
             fields.done(())?;
         }
         Ok(())
+    }
+
+    /// Jobs that are resubmitted together read each other's new results. `parents` are the new dependencies.
+    pub(super) async fn redirect_inputs(
+        &self,
+        state: &State,
+        submit: &mut SubmitJob,
+        parents: &[v1::After],
+    ) -> Result<(), Status> {
+        if submit.body.inputs.is_empty() || parents.is_empty() {
+            return Ok(());
+        }
+        let mut reruns = BTreeMap::new();
+        for id in parents.iter().map(|parent| JobId(parent.job_id)) {
+            let (whole, index) = self.read_with_repair(|| ready(self.array_position(state, id))).await?;
+            let (job, _) = self.read_with_repair(|| ready(self.records(state, whole))).await?;
+            reruns.insert((job.spec.again_of(), index), id);
+        }
+        for input in &mut submit.body.inputs {
+            let old = input.job;
+            let position = self.read_with_repair(|| ready(self.array_position(state, old))).await?;
+            if let Some(rerun) = reruns.get(&position) {
+                input.job = *rerun;
+                submit.spec.terms.get_or_insert_default().after.retain(|parent| parent.job != old);
+            }
+        }
+        submit.spec.await_inputs(&submit.body.inputs);
+        Ok(())
+    }
+
+    /// A task's array and index, or else the job itself.
+    fn array_position(&self, state: &State, id: JobId) -> Result<(JobId, Option<u32>), HistoryReadError> {
+        let task = match state.unbegun_task(id) {
+            None => self.records(state, id)?.0.element().map(|element| (element.array, element.index)),
+            task => task,
+        };
+        Ok(task.map_or((id, None), |(array, index)| (array, Some(index))))
     }
 
     /// A job with the attempt in which it succeeded, from memory or history.

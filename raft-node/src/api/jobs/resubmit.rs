@@ -52,6 +52,7 @@ impl Api {
         }
         let inherited = body.env.remove(restore::VARIABLE).map(|list| restore::read(&list)).unwrap_or_default();
         let mut submit = submission(spec::shown(&state, &job, Some(&body)), &job, (id, body), request, level)?;
+        self.redirect_inputs(&state, &mut submit, &request.after).await?;
         let new_body = request.job.as_ref().and_then(|job| job.body.as_ref());
         let names_checkpoint = new_body.is_some_and(|body| body.env.contains_key("ARES_RESTORE_FROM"));
         if request.afresh || names_checkpoint {

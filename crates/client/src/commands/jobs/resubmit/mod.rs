@@ -323,7 +323,7 @@ fn waits(
 
 /// Reports dependencies of the old job that are not resubmitted.
 fn tell_of_others(old: &OriginalJob, parents: &[Parent], olds: &[OriginalJob]) {
-    let others = parents.iter().filter(|parent| !olds.iter().any(|old| parent.is(old)));
+    let others = parents.iter().filter(|parent| !parent.is_input && !olds.iter().any(|old| parent.is(old)));
     let others: Vec<v1::After> = others.map(|parent| parent.after.clone()).collect();
     if !others.is_empty() {
         let what = if others.len() == parents.len() { "has no dependencies" } else { "has no other dependencies" };

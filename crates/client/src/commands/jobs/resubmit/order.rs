@@ -14,6 +14,8 @@ pub struct Parent {
     /// Its own id, or of a task that of its array and its index.
     id: u64,
     index: Option<u32>,
+    /// An input implies it, so the new job keeps it.
+    pub is_input: bool,
 }
 
 /// A new job, and which tasks it has if it is an array.
@@ -49,13 +51,16 @@ pub async fn parents(client: &Client, job_id: u64) -> Result<Vec<Parent>, Failur
     let look = async |job_id| client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await;
     let job = look(job_id).await.map_err(|error| known(error, job_id))?;
     let mut parents = Vec::new();
-    for after in job.spec.unwrap_or_default().after {
+    let spec = job.spec.unwrap_or_default();
+    let inputs = spec.body.unwrap_or_default().inputs;
+    for after in spec.after {
+        let is_input = inputs.iter().any(|input| input.job_id == after.job_id);
         let (id, index) = match look(after.job_id).await {
             Ok(task) if task.array_job_id != 0 => (task.array_job_id, Some(task.array_index)),
             Err(error) if error.reason() != proto::reason::NOT_FOUND.name => return Err(error.into()),
             _ => (after.job_id, None),
         };
-        parents.push(Parent { after, id, index });
+        parents.push(Parent { after, id, index, is_input });
     }
     Ok(parents)
 }
@@ -85,15 +90,24 @@ mod tests {
         ];
         let waits = |id, index| {
             format_dependencies(
-                &Parent { after: v1::After { kind: "afterok".into(), job_id: 1, delay_ms: 0 }, id, index }
-                    .among(&news, &[]),
+                &Parent {
+                    after: v1::After { kind: "afterok".into(), job_id: 1, delay_ms: 0 },
+                    id,
+                    index,
+                    is_input: false,
+                }
+                .among(&news, &[]),
             )
         };
         assert_eq!(waits(17, None), "afterok:90,afterok:94");
         assert_eq!(waits(17, Some(5)), "afterok:92");
         assert_eq!([waits(17, Some(7)), waits(16, None)], ["", ""]);
-        let each =
-            Parent { after: v1::After { kind: "aftercorr".into(), job_id: 17, delay_ms: 0 }, id: 17, index: None };
+        let each = Parent {
+            after: v1::After { kind: "aftercorr".into(), job_id: 17, delay_ms: 0 },
+            id: 17,
+            index: None,
+            is_input: false,
+        };
         let waits = |own: &[v1::IndexRange]| format_dependencies(&each.among(&news[..1], own));
         assert_eq!([waits(&tasks(4, 6)), waits(&tasks(4, 7))], ["aftercorr:90", "afterok:90"]);
     }
