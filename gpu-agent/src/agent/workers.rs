@@ -14,6 +14,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use proto::server::Quota;
+use rustix::net::sockopt::set_socket_send_buffer_size;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::UnixStream;
@@ -100,6 +101,10 @@ impl Workers {
         let slot = tokio::time::timeout(limits.queue_timeout, slot).await.map_err(busy)?.map_err(io::Error::other)?;
         let request = serde_json::to_vec(&Request { credentials: owner.credentials.clone(), operation })?;
         let (ours, theirs) = net::UnixStream::pair()?;
+        if O::IS_BULK {
+            // Fewer wakeups. The kernel caps the size.
+            let _ = set_socket_send_buffer_size(if O::READS_INPUT { &ours } else { &theirs }, 2 * MAX_FRAME_BYTES);
+        }
         let mut command = clean_command(&self.shim[0]);
         command.arg0("ares").args(&self.shim[1..]).args([worker::FLAG, O::NAME]).process_group(0);
         // The allocator's default reservation of 1 GiB would be mapped before the memory limit is set.

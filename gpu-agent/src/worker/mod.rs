@@ -47,6 +47,8 @@ pub trait Operation: Serialize + DeserializeOwned {
     const CLASS: Class;
     /// Bytes follow the request; see [`Channel::input`].
     const READS_INPUT: bool = false;
+    /// Its socket gets a large buffer.
+    const IS_BULK: bool = false;
     type Handles;
     type Output: Serialize + DeserializeOwned;
 

@@ -20,7 +20,7 @@ pub use receive::{Merge, Purpose, Receive};
 pub use snapshot::Snapshot;
 pub use source::Source;
 
-const CHUNK_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = super::MAX_FRAME_BYTES;
 /// Files, directories and links of one tree.
 const MAX_ENTRIES: u64 = 1_000_000;
 

@@ -29,6 +29,7 @@ pub struct Packed {
 impl Operation for Pack {
     const NAME: &'static str = "pack";
     const CLASS: Class = Class::Download;
+    const IS_BULK: bool = true;
     type Handles = Handles;
     type Output = Packed;
 

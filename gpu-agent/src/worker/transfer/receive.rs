@@ -36,6 +36,7 @@ impl Operation for Receive {
     const NAME: &'static str = "receive";
     const CLASS: Class = Class::Transfer;
     const READS_INPUT: bool = true;
+    const IS_BULK: bool = true;
     type Handles = (OwnedFd, Option<File>);
     type Output = Digest;
 

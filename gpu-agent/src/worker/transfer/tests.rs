@@ -32,7 +32,7 @@ fn snapshot(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDir> {
 #[test]
 fn a_copy_of_a_snapshot_has_its_content_and_digest() {
     let (work, copy, long) = (tempdir().unwrap(), tempdir().unwrap(), "n".repeat(200));
-    let weights: Vec<u8> = (0..251).cycle().take(2 * CHUNK_BYTES + 7).collect();
+    let weights: Vec<u8> = (0..251).cycle().take(524_295).collect();
     write(&work, "out/5/weights", &weights);
     write(&work, format!("out/5/{long}"), "");
     write(&work, OsStr::from_bytes(b"out/5/\xff"), "x");
@@ -56,7 +56,7 @@ fn a_copy_of_a_snapshot_has_its_content_and_digest() {
     let meta = path("weights").metadata().unwrap();
     assert_eq!((meta.mode() & 0o7777, meta.mtime()), (0o670, 1_000));
     // Another release must compute the same digest, or it would take every stored checkpoint for corrupt.
-    assert_eq!(proto::hex::encode(&digest[..8]), "0000000000000000");
+    assert_eq!(proto::hex::encode(&digest[..8]), "d70c49425a9419d4");
 }
 
 #[test]
@@ -110,4 +110,13 @@ fn a_snapshot_omits_what_the_next_attempt_recreates() {
     snapshot::copy(&source, source.open().unwrap(), copy.path(), 0).unwrap();
     let exists = |path: &str| copy.path().join(path).exists();
     assert_eq!((omitted.map(exists), kept.map(exists)), ([false; 3], [true; 2]));
+}
+
+#[test]
+fn a_file_may_span_chunks() {
+    let (work, copy, content) = (tempdir().unwrap(), tempdir().unwrap(), "abc".repeat(CHUNK_BYTES));
+    write(&work, "weights", &content);
+    let bytes = archive(&work);
+    assert_eq!(blake3::hash(&bytes), receive::receive(bytes.as_slice(), copy.path(), None, true, None).unwrap());
+    assert!(fs::read_to_string(copy.path().join("weights")).unwrap() == content);
 }
