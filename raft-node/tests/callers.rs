@@ -111,7 +111,9 @@ async fn assert_rules(at: &Running) {
         call(&replicas, Rpc::JobsGetJob, &[(CLUSTER, cluster.as_str())]).await.expect_err("it is no port for clients");
     assert!(astray.message().ends_with(&format!("clients and agents use {}", at.api_addr)), "{astray}");
     for rpc in Rpc::ALL.iter().copied() {
-        let of_agents = [".AgentLogs/", ".AgentFiles/", ".AgentSteps/"].iter().any(|other| rpc.path().contains(other));
+        let of_agents = [".AgentLogs/", ".AgentFiles/", ".AgentSteps/", ".AgentTrees/"]
+            .iter()
+            .any(|other| rpc.path().contains(other));
         if of_agents {
             assert_eq!(rpc.rule().proof, Proof::Nothing, "{rpc:?}: agents ask for none");
             continue;

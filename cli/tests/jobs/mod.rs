@@ -8,6 +8,7 @@ mod fence;
 pub mod interactive;
 pub mod process_environment;
 mod project;
+mod results;
 mod scripts;
 mod stalls;
 pub mod submission_context;

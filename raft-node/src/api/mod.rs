@@ -8,6 +8,7 @@ pub mod errors;
 mod etcd;
 mod federation;
 mod http;
+mod inputs;
 pub(crate) mod jobs;
 mod keyspace;
 mod locks;

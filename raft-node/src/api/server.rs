@@ -28,6 +28,7 @@ use proto::v1::agents_server::AgentsServer;
 use proto::v1::audit_server::AuditServer;
 use proto::v1::cluster_server::ClusterServer;
 use proto::v1::clusters_server::ClustersServer;
+use proto::v1::inputs_server::InputsServer;
 use proto::v1::invitations_server::InvitationsServer;
 use proto::v1::jobs_server::JobsServer;
 use proto::v1::keyspace_server::KeyspaceServer;
@@ -117,6 +118,7 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
         .add_service(JobsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(OverviewsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(KeyspaceServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .add_service(InputsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(UploadsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(LocksServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(MetricsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))

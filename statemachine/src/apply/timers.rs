@@ -78,6 +78,9 @@ fn archive(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
         let is_in_array = state.meta.level >= 2 && job.value.element().is_some();
         let body = state.body(id).filter(|_| !is_in_array).cloned().unwrap_or_default();
         uploads::unpin(state, id);
+        for input in &body.inputs {
+            state.index.inputs.remove(&(input.job, id));
+        }
         state.jobs.remove(&id);
         let task = state.tasks.remove(&TaskKey::only(id)).map(|task| (*task).clone());
         // Tasks of an array have no body of their own.

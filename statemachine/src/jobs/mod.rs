@@ -8,6 +8,7 @@ pub mod gang_layout;
 mod gpu_faults;
 mod grace;
 pub mod idle;
+mod inputs;
 pub(crate) mod lease;
 pub mod mail;
 pub mod node_exclusion;

@@ -344,6 +344,15 @@ pub struct Body {
     pub auto_rank_variables: bool,
     #[serde(with = "Extension::<153>")]
     pub progress: Option<Box<StatedProgress>>,
+    #[serde(with = "Extension::<165>")]
+    pub inputs: Vec<JobInput>,
+}
+
+/// A result of another job, which each attempt gets at the same relative path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobInput {
+    pub job: JobId,
+    pub path: String,
 }
 
 /// `--stall-pattern` and `--stall-file`, one of which may be empty.
@@ -386,6 +395,7 @@ impl Body {
             + self.argv.iter().map(String::len).sum::<usize>()
             + bytes_of(&self.env)
             + self.container.size()
+            + self.inputs.iter().map(|input| input.path.len()).sum::<usize>()
             + self.progress.as_ref().map_or(0, |it| it.pattern.len() + it.file.len())
             + self.upload.as_ref().map_or(0, |it| it.digest.len() + it.directory.len() + it.git_commit.len())
             + self.attached.as_ref().map_or(0, |attached| attached.size())

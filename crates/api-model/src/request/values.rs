@@ -45,6 +45,29 @@ impl From<v1::After> for Dependency {
     }
 }
 
+/// A result of another job
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline)]
+pub struct JobInput {
+    /// The ID of a job, or of an array's task
+    pub job: u64,
+    /// A file or directory, relative to the directories of both jobs
+    #[schemars(length(min = 1, max = 1_024))]
+    pub path: String,
+}
+
+impl From<JobInput> for v1::JobInput {
+    fn from(JobInput { job, path }: JobInput) -> Self {
+        Self { job_id: job, path }
+    }
+}
+
+/// Formats an input as `--input` takes it.
+pub fn format_input(v1::JobInput { job_id, path }: &v1::JobInput) -> String {
+    format!("{job_id}:{path}")
+}
+
 /// A bind mount of the job's container
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -63,7 +63,7 @@ pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String
         return Ok(told.into_iter().chain(unexpanded_variables::beside_script(&body.argv)).collect());
     }
     let here = place.here;
-    let is_fresh = body.cwd.is_empty() && body.upload.is_none();
+    let is_fresh = body.cwd.is_empty() && body.upload.is_none() && body.inputs.is_empty();
     let is_missing = |word: &str| Path::new(word).is_relative() && !here.join(word).exists();
     if is_fresh && program.contains('/') && !program.contains(' ') && is_missing(program) {
         return Err(Failure::usage(format!("there is no {program} in {}: nothing was submitted", here.display()))
@@ -79,6 +79,12 @@ pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String
         told.push(format!("There is no {script} in this directory."));
     }
     let started = if interprets { body.argv[1..].iter().find(|word| !word.starts_with('-')) } else { Some(program) };
+    if let Some(file) = started.filter(|word| Path::new(word).is_relative() && here.join(word).is_file())
+        && !body.inputs.is_empty()
+        && body.upload.is_none()
+    {
+        told.push(format!("With --input the job starts in its own directory: add --upload to bring {file} along."));
+    }
     if let Some(notebook) = started.filter(|word| word.ends_with(".ipynb")) {
         told.push(format!(
             "{notebook} is a notebook, not a script. Run it with: jupyter nbconvert --to notebook --execute --inplace {}",

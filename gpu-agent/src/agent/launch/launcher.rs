@@ -357,7 +357,7 @@ impl Launcher {
         let reads = launch.body.input && lease.first_rank == 0;
         let input = reads.then(|| stdin::listen(&self.attempts, token));
         let input = input.transpose().map_err(Fault::node("creating the stdin socket"))?;
-            uploads::install(&self.attempts, token, &launch.body).map_err(Fault::node("upload"))?;
+        uploads::install(&self.attempts, token, &launch.body).map_err(Fault::node("upload"))?;
         if let Some(script) = attachments::script(&launch.body) {
             self.attempts.make_script(token, script, user).map_err(Fault::node("writing the job script"))?;
         }

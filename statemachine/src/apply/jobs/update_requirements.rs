@@ -50,6 +50,9 @@ pub(super) fn validate(
     }
     if let Some(after) = &needs.after {
         spec.terms.get_or_insert_default().after.clone_from(after);
+        if let Some(body) = state.bodies.get(&id) {
+            spec.await_inputs(&body.inputs);
+        }
     }
     submit::check_options(state, spec)?;
     let mut judged = ValidatedUpdate::default();
