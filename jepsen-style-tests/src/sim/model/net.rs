@@ -147,5 +147,5 @@ impl Clock {
     }
 }
 
-/// Wall time at the beginning of each run: the start of 2026.
-pub const EPOCH_MS: i64 = 1_767_225_600_000;
+/// Wall time at the beginning of each run: a minute into 2026, so that clock skew books nothing to December.
+pub const EPOCH_MS: i64 = 1_767_225_660_000;
