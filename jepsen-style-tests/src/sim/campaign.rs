@@ -1,4 +1,4 @@
-//! Many seeds on a few threads: what each showed is added up, the first failure is told, shrunk and kept.
+//! Runs many seeds on a few threads and sums their results. The first failure is reported, shrunk and saved.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,12 +14,12 @@ use super::setup::Setup;
 use super::shrink::{Corpus, shrink};
 use crate::seeds::{self, Limits, spread};
 
-/// Of so many seeds each thing that must happen sometimes is expected to have happened.
+/// The number of seeds after which every coverage condition must have been reached.
 const MIN_SEEDS_FOR_COVERAGE: u64 = 100;
-/// A seed shows something when at least so many faults, of so many kinds, took effect.
+/// The minimum numbers of effective faults and of fault kinds for a seed to be meaningful.
 const MIN_EFFECTIVE_FAULTS: u64 = 10;
 const MIN_FAULT_KINDS: usize = 5;
-/// Runs that a failure may take to be shrunk.
+/// The maximum number of runs spent on shrinking a failure.
 const MAX_SHRINK_RUNS: usize = 300;
 
 /// Which seeds run, and how.
@@ -39,7 +39,7 @@ pub struct Plan {
     pub keep_going: bool,
     /// Where shrunk failures are kept; `None` = failures are not shrunk.
     pub corpus: Option<PathBuf>,
-    /// Say nothing of failures.
+    /// Do not print failures.
     pub quiet: bool,
 }
 
@@ -61,7 +61,7 @@ impl Plan {
     }
 }
 
-/// What all seeds showed.
+/// The combined results of all seeds.
 #[derive(Debug, Default)]
 pub struct Summary {
     pub seeds: u64,
@@ -75,7 +75,7 @@ pub struct Summary {
     pub entries: u64,
     pub leaderships: u64,
     pub took: BTreeMap<&'static str, u64>,
-    /// Of each seed: faults that took effect, and of how many kinds.
+    /// Per seed: the numbers of effective faults and of their kinds.
     pub each_took: Vec<(u64, usize)>,
     pub sometimes: BTreeMap<String, u64>,
     pub failures: Vec<Report>,
@@ -106,7 +106,7 @@ impl Summary {
     }
 }
 
-/// Runs the plan; failures are told as they are found.
+/// Runs the plan, and prints failures as they are found.
 pub fn run(plan: &Plan) -> Summary {
     let simulated = AtomicU64::new(0);
     let one = |nth: u64| {
@@ -165,7 +165,7 @@ fn tell(plan: &Plan, report: &Report) {
     }
 }
 
-/// The verdict of a run, for people; the last line is the hash. Whether everything held.
+/// Prints a run's verdict, with the hash on the last line. Returns whether all invariants held.
 pub fn conclude(plan: &Plan, sum: &Summary) -> (String, bool) {
     let mut text = String::new();
     let simulated_ms: u64 = sum.spent.values().map(|(simulated_ms, _)| simulated_ms).sum();

@@ -18,7 +18,7 @@ pub const NAME_FREED: &str = "a machine got its name back with another key";
 pub const KEY_REFUSED: &str = "a machine was refused with a key that was shut out";
 pub const ROTATED: &str = "a rotation came to its end although a leader died";
 
-/// What many seeds together must have reached.
+/// The conditions that a campaign must reach.
 pub const REQUIRED: &[&str] = &[
     "a cancel reached running tasks of an array",
     "a gang started in the rack that it requires",
@@ -88,7 +88,7 @@ impl Coverage {
         }
     }
 
-    /// Of several kinds: counted in sum and each.
+    /// Counts a condition both in total and by kind.
     pub fn hit_code(&mut self, what: &str, code: &str) {
         self.hit(what);
         self.hit(&format!("{what}: {code}"));

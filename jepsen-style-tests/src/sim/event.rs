@@ -1,4 +1,4 @@
-//! What can happen, and the queue of what will, in virtual time. Times are microseconds of true time from the beginning of the run.
+//! Simulation events and their queue. Times are microseconds of true (unskewed) virtual time since the run began.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -10,7 +10,7 @@ use statemachine::{Command, JobId, MachineKey, Outcome, RequestId, SessionId};
 
 use super::faults::schedule::Fault;
 
-/// The two ends of a message: replicas, agents, users.
+/// The sender or receiver of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Endpoint {
     Replica(usize),
@@ -18,7 +18,7 @@ pub enum Endpoint {
     User(usize),
 }
 
-/// A call to a replica, as any of them could get it.
+/// A request to any replica.
 #[derive(Clone, Debug)]
 pub enum Rpc {
     Propose {
@@ -59,7 +59,7 @@ pub enum Rpc {
     },
 }
 
-/// What a replica answers.
+/// A replica's response.
 #[derive(Clone, Debug)]
 pub enum RpcResponse {
     NotLeader(Option<usize>),
@@ -96,7 +96,7 @@ pub enum Check {
     KeepAlive { from: Endpoint, call: u64, attempt: u32, session: SessionId, received_ms: u64 },
 }
 
-/// One heartbeat as the leader has it; `known_epoch`: the newest that was committed when it came.
+/// A heartbeat received by the leader. `known_epoch` is the newest epoch committed when it arrived.
 #[derive(Clone, Debug)]
 pub struct Beat {
     pub conn: u64,
@@ -106,7 +106,7 @@ pub struct Beat {
     pub known_epoch: u64,
 }
 
-/// What the leader's end of a stream says.
+/// A message from the leader on an agent's stream.
 #[derive(Clone, Debug)]
 pub enum StreamMessage {
     Message(v1::LeaderMessage),
@@ -237,14 +237,14 @@ pub enum Event {
         slept_us: u64,
     },
     User(super::model::users::UserAction),
-    /// The operator's command asks for the next step to another CA.
+    /// The operator requests the next step of a CA rotation.
     Rotation,
 }
 
 /// What happens to a rank's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Process {
-    /// It became its command.
+    /// The process has executed its command.
     Runs,
     /// It saves a managed checkpoint.
     Saves,
@@ -259,7 +259,7 @@ pub enum Process {
 }
 
 impl Event {
-    /// Where it happens: what is paused gets it later.
+    /// Where the event is handled. A paused receiver gets it later.
     pub fn site(&self) -> Option<Endpoint> {
         match self {
             Event::Request { replica, .. }
@@ -284,7 +284,7 @@ impl Event {
         }
     }
 
-    /// The machine whose sleep it waits for.
+    /// The machine whose suspension delays this event.
     pub fn machine(&self) -> Option<usize> {
         match self {
             Event::Shim { agent, .. } | Event::Process { agent, .. } => Some(*agent),
@@ -295,7 +295,7 @@ impl Event {
         }
     }
 
-    /// For the trace: a word, and two numbers.
+    /// The event's name and two arguments, for the trace.
     pub fn mark(&self) -> (&'static str, u64, u64) {
         match self {
             Event::Fault(_) => ("fault", 0, 0),
@@ -335,7 +335,7 @@ impl Event {
 struct Due {
     at: u64,
     serial: u64,
-    /// Where its event is: the heap moves what it holds.
+    /// The event's slot. Events are stored separately because the heap moves its elements.
     place: usize,
 }
 
@@ -354,7 +354,7 @@ impl PartialOrd for Due {
 }
 
 impl Ord for Due {
-    /// The earliest is the greatest; of one moment, the one that was planned first.
+    /// Reversed for the max-heap: earliest first, with ties in insertion order.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.serial).cmp(&(self.at, self.serial))
     }

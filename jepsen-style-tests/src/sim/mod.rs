@@ -27,7 +27,7 @@ use setup::Setup;
 use trace::Trace;
 use world::{Failure, World};
 
-/// What one run showed.
+/// The result of one run.
 #[derive(Clone, Debug)]
 pub struct Report {
     pub setup: Setup,
@@ -38,7 +38,7 @@ pub struct Report {
     pub took: BTreeMap<&'static str, u64>,
     pub events: u64,
     pub simulated_ms: u64,
-    /// Ranks that began, entries applied, and how often a replica began to lead.
+    /// The numbers of ranks started, entries applied and leader terms.
     pub started: u64,
     pub entries: u64,
     pub leaderships: u64,
@@ -51,7 +51,7 @@ pub fn run(setup: &Setup, faults: &[Timed], loud: bool) -> Report {
     watch(World::new(setup.clone(), faults, Trace::new(loud)))
 }
 
-/// Runs one seed until one of these invariants breaks, whatever else breaks before. The report has another one's breach if none did.
+/// Runs one seed until one of these invariants is violated. Another violation is reported only if none of them is.
 #[cfg(feature = "planted")]
 pub fn run_for(setup: &Setup, faults: &[Timed], looked_for: &'static [&'static str]) -> Report {
     let mut world = World::new(setup.clone(), faults, Trace::new(false));

@@ -36,12 +36,12 @@ pub fn breaks(bug: Bug) -> &'static [&'static str] {
         Bug::LockAfterSession => &["lock_held"],
         Bug::LostBurnsRetry => &["retries_bounded"],
         Bug::FirstExitDecides => &["faults_are_free"],
-        // Of the Raft tier: a replica that refuses its own log has lost what it acknowledged, too.
+        // Raft tier: a replica that rejects its own log has also lost acknowledged writes.
         Bug::AckWithoutFsync | Bug::FsyncErrorIgnored | Bug::AckBeforeQuorum => &["nothing_lost", "committed_stays"],
         Bug::VoteNotKept => &["vote_kept"],
         Bug::LeaderRestored | Bug::LearnerCounts => &["nothing_lost", "log_matching", "committed_stays"],
         Bug::FenceNotSynced => &["fence_kept"],
-        // Of the federation tier: an attempt that should not be shows in whichever way comes first.
+        // Federation tier: a spurious attempt may violate any of these first.
         Bug::UnknownIsBack
         | Bug::OfferToAnyLife
         | Bug::HomeAsksNoPartner
@@ -59,7 +59,7 @@ pub fn breaks(bug: Bug) -> &'static [&'static str] {
     }
 }
 
-/// Why nothing in this tier has shown the bug so far; `None` = it is looked for.
+/// Why this tier has not caught the bug; `None` if it is expected to.
 pub fn out_of_reach(bug: Bug) -> Option<&'static str> {
     match bug {
         Bug::WatchSkips | Bug::TokenNotInSnapshot | Bug::FenceNotSynced => {
@@ -70,7 +70,7 @@ pub fn out_of_reach(bug: Bug) -> Option<&'static str> {
     }
 }
 
-/// Whether the bug stands in what only the Raft tier runs.
+/// Whether the bug is in code that only the Raft tier runs.
 pub fn in_raft(bug: Bug) -> bool {
     matches!(
         bug,
@@ -88,7 +88,7 @@ pub fn in_federation(bug: Bug) -> bool {
     bug >= Bug::UnknownIsBack
 }
 
-/// What the seeds with one bug showed.
+/// The result of the search for one bug.
 #[derive(Clone, Debug)]
 pub struct Caught {
     /// The invariant, of those that the bug breaks, and how many seeds it took; `None` = not caught.
@@ -97,7 +97,7 @@ pub struct Caught {
     pub others: BTreeMap<String, u64>,
 }
 
-/// The faults without which hardly a seed shows the bug; empty = any do.
+/// The fault kinds needed to expose the bug; empty if any will do.
 fn shown_by(bug: Bug) -> &'static [&'static str] {
     match bug {
         Bug::AckAfterEnd => &["late_word"],

@@ -1,5 +1,5 @@
-//! The simulator's one source of chance: SplitMix64. Its numbers are part of what a seed means, so they must never change with a
-//! library's version.
+//! The simulator's only source of randomness, SplitMix64. Implemented here so that a library upgrade cannot change a
+//! seed's run.
 
 /// A stream of numbers, the same for the same seed and name.
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! What a seed says of a run besides its faults: how large the cluster is, what it is asked to do, and how its clocks run.
+//! The parameters that a seed determines besides its faults: cluster size, workload and clock rates.
 
 use std::collections::BTreeSet;
 
@@ -19,11 +19,11 @@ pub struct Setup {
     pub busy_ms: u64,
     /// Lease of the jobs, in ms.
     pub ttls_ms: [u64; 2],
-    /// Mean of a message's way, in us.
+    /// Mean message latency, in us.
     pub way_us: u64,
-    /// How far clock rates may lie from true time, in millionths: two of them differ by at most one in a hundred.
+    /// Maximum clock drift, in ppm. Any two clocks differ in rate by at most 1 %.
     pub drift_ppm: u64,
-    /// Nothing but process groups holds the ranks together.
+    /// Ranks are contained only by process groups.
     pub weak: bool,
     /// A minority of the replicas stays away in the liveness phase.
     pub stays_broken: bool,

@@ -12,7 +12,7 @@ use super::features::Feature;
 use super::setup::Setup;
 use crate::shrink;
 
-/// A failure that was found once: what it takes to find it again.
+/// Everything needed to reproduce a failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corpus {
     pub seed: u64,
@@ -37,7 +37,7 @@ impl Corpus {
         super::run(&self.setup(), &self.faults, loud)
     }
 
-    /// Keeps it in a file of this directory.
+    /// Saves the failure to a file in this directory.
     pub fn write(&self, dir: &Path) -> io::Result<PathBuf> {
         shrink::keep(self, &self.invariant, dir)
     }
@@ -62,7 +62,7 @@ pub fn shrink(found: &Corpus, runs: usize) -> Corpus {
     shorten(with(&features), left)
 }
 
-/// Less time, fewer jobs.
+/// Shrinks the duration and the number of jobs.
 fn shorten(mut best: Corpus, mut left: usize) -> Corpus {
     for half in [true, false] {
         while left > 0 {

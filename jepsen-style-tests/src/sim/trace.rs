@@ -1,4 +1,4 @@
-//! The trace of a run: a hash over all its events, and the last of them for people.
+//! A run's trace: a hash of all its events, and the latest events for debugging.
 
 use std::collections::VecDeque;
 

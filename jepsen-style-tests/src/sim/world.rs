@@ -31,7 +31,7 @@ const LIVENESS_US: u64 = 900_000_000;
 pub(super) const CALM_AFTER_US: u64 = 40_000_000;
 /// How long after the faults there must be a leader that has accepted a write.
 const LEADER_US: u64 = 5_000_000;
-/// How long a job runs at least before it makes room for another one's turn, in ms of cluster time.
+/// The minimum time slice of a job, in ms of cluster time.
 pub(super) const TURN_RUN_MS: u64 = 2_000;
 /// A run with more events than this is in a loop.
 const MAX_EVENTS: u64 = 60_000_000;
@@ -45,7 +45,7 @@ pub struct Failure {
     pub at_ms: u64,
 }
 
-/// What links carry follows from the class of a machine: the seeds of one process share it.
+/// Link bandwidths depend only on the machine class, so all seeds in a process share them.
 static TABLES: LazyLock<BandwidthCache> = LazyLock::new(BandwidthCache::default);
 
 pub(super) fn planner_cache() -> Cache {
@@ -72,9 +72,9 @@ pub struct World {
     /// Faults that took effect, by kind.
     pub took: BTreeMap<&'static str, u64>,
     pub failure: Option<Failure>,
-    /// Breaches of other invariants don't end the run, `liveness` aside; empty = any does.
+    /// Only violations of these invariants, or of `liveness`, end the run. If empty, any violation does.
     pub looked_for: &'static [&'static str],
-    /// The first of those that ended nothing.
+    /// The first violation that did not end the run.
     pub passed_over: Option<Failure>,
     pub healed_at: Option<u64>,
     pub planner_wrong_until: u64,
@@ -95,7 +95,7 @@ impl World {
             request_keep_ms: setup.request_keep_ms,
             request_keep_least_ms: setup.request_keep_ms.min(900_000),
             start_timeout_ms: 15_000,
-            // Turns as short as the jobs are.
+            // Time slices are scaled to the short jobs.
             planning: Planning { turn_gpu_ms: 6_000, turn_run_ms: TURN_RUN_MS, ..Planning::default() },
             ..Settings::default()
         };
@@ -148,7 +148,7 @@ impl World {
         world
     }
 
-    /// Until everything has come to its end, or something is wrong.
+    /// Runs until all work has finished or an invariant is violated.
     pub fn run(&mut self) {
         while self.failure.is_none() && !self.audit.over {
             let Some((at, event)) = self.queue.pop() else { break };
@@ -230,7 +230,7 @@ impl World {
         }
     }
 
-    /// Liveness: once the faults are over, everything comes to its end in bounded time.
+    /// Liveness: after the faults, all work finishes in bounded time.
     fn look_for_the_end(&mut self) {
         self.users.lockers_stop = self.now > self.setup.busy_ms * 1_000 + LEADER_US;
         let Some(healed) = self.healed_at else { return };
@@ -248,7 +248,7 @@ impl World {
             (0..self.machines.len()).for_each(|agent| self.let_back_in(agent));
             self.leader_state().iter().for_each(|state| self.repeat_recoveries(state));
         }
-        let wanted = self.users.jobs.iter().any(|job| !job.asked || job.job.is_none() && !job.gives_up);
+        let wanted = self.users.jobs.iter().any(|job| !job.submit_sent || job.job.is_none() && !job.gives_up);
         let running = self.audit.log.jobs.values().filter(|ended| !**ended).count();
         let settled = self.replicas.iter().all(|replica| !replica.up || replica.applied == self.raft.log.len() as u64);
         if running == 0 && !wanted && settled && since > LEADER_US && self.calls.is_empty() {
@@ -286,7 +286,7 @@ impl World {
         self.queue.push(self.now + wait_us, event);
     }
 
-    /// A name that nothing else has.
+    /// Returns a unique ID.
     pub fn fresh(&mut self) -> u64 {
         self.ids += 1;
         self.ids
@@ -307,7 +307,7 @@ fn describe_live_jobs(state: &State) -> String {
     leases.chain(pending.take(4)).collect()
 }
 
-/// One in so many machines has a GPU in slices, so many of them.
+/// How often a machine has a sliced GPU, and its number of slices.
 const CUT_MACHINES: usize = 5;
 const SLICES: usize = 4;
 

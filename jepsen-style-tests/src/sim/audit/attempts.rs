@@ -24,7 +24,7 @@ pub struct Truth {
 /// What the log has shown of an open lease.
 #[derive(Clone, Debug)]
 pub(super) struct OpenAttempt {
-    /// As it was granted.
+    /// The lease as it was granted.
     pub lease: Lease,
     pub granted_us: u64,
     pub preempted_us: Option<u64>,

@@ -1,5 +1,5 @@
-//! The auditor: what must hold, judged from the outside. It follows the log with a simple model of its own, and the simulated machines
-//! tell it which process really ran where and when.
+//! The auditor checks the invariants from outside the cluster. It follows the log with a simple model of its own, and
+//! the simulated machines report which process ran where and when.
 
 mod accounts;
 mod attempts;
@@ -26,10 +26,10 @@ use super::model::agent::AGENTS_PER_RACK;
 use super::model::machine::Key;
 use super::world::{TURN_RUN_MS, World};
 
-/// How long a process may go on after its machine woke: until its shim's timer has fired and the kernel has killed.
+/// How long a process may survive after its machine resumes: the shim's timer must fire and SIGKILL take effect.
 const WAKING_US: u64 = 2_500_000;
 
-/// One rank's process, as it really was.
+/// The ground truth about one rank's process.
 #[derive(Clone, Debug)]
 struct Rank {
     job: u64,
@@ -37,7 +37,7 @@ struct Rank {
     world: u32,
     nodes: u32,
     gpus: Vec<String>,
-    /// Thousandths of each of them.
+    /// The share of each GPU, in thousandths.
     milli: u32,
     devices: HashMap<String, u64>,
     began_us: Option<u64>,
@@ -61,7 +61,7 @@ pub struct LogModel {
     pub epochs: BTreeMap<u32, u64>,
     token: Token,
     lock_token: Token,
-    /// Jobs by the log; true = it ended.
+    /// The jobs seen in the log, and whether each has ended.
     pub jobs: BTreeMap<JobId, bool>,
     /// Which job each task of an array became.
     tasks: BTreeMap<(JobId, u32), JobId>,
@@ -96,7 +96,7 @@ pub struct Audit {
     alive: BTreeSet<Id>,
     /// Exits by token and number of the rank in its gang.
     exits: BTreeMap<(u64, u32), Exit>,
-    /// Attempts of which a rank ended because its machine was shut down, not by its own.
+    /// Attempts that lost a rank to a machine shutdown.
     pub gave_way: BTreeSet<u64>,
     pub truth: BTreeMap<u64, attempts::Truth>,
     pub snapshots: snapshots::SnapshotLedger,
@@ -113,7 +113,7 @@ impl Audit {
 }
 
 impl World {
-    /// The first replica that applied this entry: what it says is compared with the model's word.
+    /// Compares the outcome on the first replica to apply this entry with the model's.
     pub fn audit_entry(&mut self, at: usize, index: u64, seen: Revision, entry: Option<&Entry>, outcomes: &[Outcome]) {
         self.audit.log.applied = index;
         let state = &self.replicas[at].state.clone();
@@ -202,8 +202,8 @@ impl World {
         }
     }
 
-    /// An agent that reports ends may free GPUs only of ranks that are gone. Before other jobs get them, the agent would see that they are
-    /// in use, and no test would notice.
+    /// An agent's report may free only the GPUs of ranks that are gone. No other check would catch a violation, because
+    /// the agent would find the GPUs in use before it starts another job.
     fn audit_freed(&mut self, at: usize, command: &Command) {
         let Command::Report(report) = command else { return };
         let state = &self.replicas[at].state;
@@ -294,7 +294,7 @@ impl World {
         }
     }
 
-    /// A task of an array is one job for ever.
+    /// An array task always maps to the same job.
     fn audit_task_of_array(&mut self, at: usize, job: JobId) {
         let element = self.replicas[at].state.jobs.get(&job).and_then(|job| job.value.element());
         let Some(element) = element else { return };
@@ -306,12 +306,12 @@ impl World {
         self.audit_peers(at, job, element);
     }
 
-    /// A task that starts behind that of the same index of another array: that one has succeeded.
+    /// A task that depends on the same index of another array starts only after that task has succeeded.
     fn audit_peers(&mut self, at: usize, job: JobId, element: Element) {
         let state = &self.replicas[at].state;
         let after = state.jobs.get(&element.array).map(|array| array.value.spec.after()).unwrap_or_default();
         let peers = after.iter().filter(|after| after.kind == AfterKind::Corr);
-        // Ids of tasks lie behind their array's, in both alike.
+        // In both arrays, a task's ID has the same offset from its array's.
         let peers = peers.map(|parent| JobId(parent.job.0 + job.0 - element.array.0));
         let peers: Vec<_> = peers.map(|peer| (peer, outcome_of(state, peer))).collect();
         for (peer, outcome) in peers {
@@ -338,7 +338,7 @@ impl World {
             self.audit.log.tasks.range((id, 0)..=(id, u32::MAX)).map(|(_, job)| *job).collect();
         let live = |task: &&JobId| state.jobs.get(task).is_some_and(|job| job.value.ended.is_none());
         let open = begun.iter().find(live).copied();
-        // The one that it followed may have failed, so that it never ran.
+        // The task may never have run because its dependency failed.
         let tasks = (0..progress.begun).map(|nth| id.nth_task(nth));
         let skipped = tasks.filter(|task| outcome_of(state, *task) == Some(TaskOutcome::Skipped)).count();
         let cancelled = (0..progress.begun).filter(|nth| progress.is_unbegun(*nth)).count();
@@ -363,7 +363,7 @@ impl World {
         }
     }
 
-    /// Inside a window of reserved time nothing starts on its machines but what names it.
+    /// During a reservation, only jobs that name it start on its nodes.
     fn audit_windows(&mut self, at: usize, job: JobId, token: Token) {
         let state = &self.replicas[at].state;
         let own = state.jobs.get(&job).map_or("", |job| job.value.spec.reservation()).to_owned();
@@ -379,7 +379,7 @@ impl World {
         }
     }
 
-    /// A gang that requires a rack is where its machines really stand in one.
+    /// A gang that requires one rack is placed on nodes that physically share one.
     fn audit_racks(&mut self, at: usize, job: JobId, token: Token) {
         let state = &self.replicas[at].state;
         let topology = state.jobs.get(&job).and_then(|job| job.value.spec.shape.topology);
@@ -398,7 +398,7 @@ impl World {
         }
     }
 
-    /// A job is on no machine that it keeps out: by the machines' names, and by where they really stand.
+    /// A job never runs on a node that it excludes by name or by location.
     fn audit_machines(&mut self, at: usize, job: JobId, token: Token) {
         let state = &self.replicas[at].state;
         let selector = state.jobs.get(&job).and_then(|job| job.value.spec.shape.machines.as_ref());
@@ -424,8 +424,8 @@ impl World {
         }
     }
 
-    /// All that the job asked for is granted at once: as many machines, or where it leaves these open as many GPUs, or twice as
-    /// many, in equal parts. Its ranks.
+    /// Checks that the whole request is granted at once, in equal parts: the node count or, if that is flexible, the
+    /// GPU count or a doubling of it. Returns the ranks.
     fn audit_gang(&mut self, at: usize, id: JobId, token: Token) -> u32 {
         let state = &self.replicas[at].state;
         let job = state.jobs.get(&id).map(|job| &job.value.spec);
@@ -434,12 +434,12 @@ impl World {
         let (parts, each) = (&lease.value.parts, u32::from(shape.ranks_per_node));
         let gpus: Vec<u32> = parts.iter().map(|part| part.gpus.count_ones()).collect();
         let machines: BTreeSet<NodeId> = parts.iter().map(|part| part.node).collect();
-        let asked = u32::from(shape.nodes.max(1)) * each * u32::from(shape.gpus_per_rank);
+        let requested_gpus = u32::from(shape.nodes.max(1)) * each * u32::from(shape.gpus_per_rank);
         let apart = machines.len() == parts.len() && (shape.nodes == 0 || machines.len() == usize::from(shape.nodes));
         let equal = gpus.iter().all(|count| *count == gpus[0] && count.is_multiple_of(each));
         let has = gpus.iter().sum::<u32>();
-        let shares_as_asked = parts.iter().all(|part| part.share.is_some() == shape.gpu_share().is_some());
-        let whole = apart && equal && shares_as_asked && (0..=doublings).any(|times| has == asked << times);
+        let shares_match = parts.iter().all(|part| part.share.is_some() == shape.gpu_share().is_some());
+        let whole = apart && equal && shares_match && (0..=doublings).any(|times| has == requested_gpus << times);
         let (wish, ranks) = (shape.clone(), parts.len() as u32 * each);
         let uuids = parts.iter().filter_map(|part| Some((part, &state.nodes.get(&part.node)?.value)));
         let uuids = uuids.flat_map(|(part, node)| gpu_uuids(node, part));
@@ -448,7 +448,7 @@ impl World {
             self.sometimes.hit("a job was cut over several machines");
         }
         if doublings > 0 {
-            let grown = has > asked;
+            let grown = has > requested_gpus;
             self.sometimes.hit(if grown {
                 "an elastic job had more than its least"
             } else {
@@ -462,7 +462,7 @@ impl World {
         ranks
     }
 
-    /// A job that names a type of slices gets slices alone, and no other job gets any: by what the agent is told.
+    /// In the agent's assignment, a job that requests a slice type gets only slices, and no other job gets any.
     fn audit_slices(&mut self, job: JobId, token: Token, kinds: &BTreeSet<bool>, any_type: bool) {
         if kinds.contains(&true) {
             self.sometimes.hit("a job started on slices of GPUs");
@@ -489,7 +489,7 @@ impl World {
         }
     }
 
-    /// Only an attempt that failed by its own doing burns one of the job's retries.
+    /// Only a failure caused by the job itself consumes a retry.
     fn audit_retries(&mut self, at: usize, key: TaskKey) {
         let Some(task) = self.replicas[at].state.tasks.get(&key).map(|task| &task.value) else { return };
         // Older rows are dropped: a job with more attempts can't be recounted here.
@@ -504,7 +504,7 @@ impl World {
         }
     }
 
-    /// Each time that it gave its place for another one's turn it had run for longer than before.
+    /// Each time slice after which a job yielded was longer than the one before.
     fn audit_turns(&mut self, at: usize, key: TaskKey) {
         let Some(had) = self.replicas[at].state.tasks.get(&key).map(|task| task.value.had) else { return };
         let given = u64::from(had.given);
@@ -573,7 +573,7 @@ impl World {
         }
     }
 
-    /// The machine slept with this process: what it does until its shim has looked at the clock can't be prevented.
+    /// The process was suspended with its machine, so nothing can stop it until its shim reads the clock.
     pub fn rank_woke(&mut self, agent: usize, key: Key) {
         if !self.audit.alive.contains(&(agent, key.0, key.1)) {
             return;
@@ -596,7 +596,7 @@ impl World {
         }
     }
 
-    /// Does this process run beside one that it must not meet?
+    /// Checks whether this process overlaps with a conflicting one.
     fn judge(&mut self, id: Id) {
         let Some(rank) = self.audit.ranks.get(&id) else { return };
         if !self.counts(id, rank) {
@@ -633,7 +633,7 @@ impl World {
         rank.excused_until <= self.now && self.machines[id.0].asleep_until <= self.now
     }
 
-    /// At the end: nothing that was acknowledged is missing anywhere, and every state is whole.
+    /// Final check: no acknowledged write is missing, and every state is consistent.
     pub fn audit_end(&mut self) {
         for at in 0..self.replicas.len() {
             if !self.replicas[at].up {
@@ -656,7 +656,7 @@ impl World {
         self.replay();
     }
 
-    /// A snapshot and the rest of the log are the whole log.
+    /// A snapshot plus the log's tail must yield the same state as the full log.
     fn replay(&mut self) {
         let at = (0..self.replicas.len())
             .filter(|at| self.replicas[*at].up)

@@ -12,7 +12,7 @@ use statemachine::record::GpuHealth;
 
 use crate::sim::world::World;
 
-/// Looks after which each trouble counts.
+/// Enough polls for any condition to be reported.
 const LOOKS: usize = 10;
 
 /// One for each command of a simulated machine's socket that is a fault without an XID.
@@ -45,7 +45,7 @@ impl GpuCondition {
         Self::Hang,
     ];
 
-    /// What an agent tells that finds this on the GPU in this slot.
+    /// The report of an agent that finds this condition on the GPU in this slot.
     fn facts(self, gpus: &[v1::GpuFacts], slot: usize) -> Vec<v1::GpuHealthFact> {
         let uuid = &gpus[slot].uuid;
         let sound = Vitals { nvlinks: 12, ..Vitals::default() };
@@ -76,7 +76,7 @@ impl GpuCondition {
 }
 
 impl World {
-    /// Whether the agent had anything to tell.
+    /// Returns whether the agent had anything to report.
     pub(super) fn trouble_gpu(&mut self, agent: usize, slot: u64, trouble: GpuCondition) -> bool {
         let (gpus, slot) = (self.facts(agent).gpus, slot as usize % self.setup.gpus);
         if gpus[slot].health != "OK" {
@@ -88,7 +88,7 @@ impl World {
         has_any
     }
 
-    /// A fault ends by an operator's word. The agent itself tells of the end of what passes, on all of its GPUs.
+    /// An operator must clear a fault. The agent itself reports the end of transient conditions, for all its GPUs.
     pub(super) fn end_trouble(&mut self, agent: usize, slot: u64, trouble: GpuCondition) {
         if matches!(trouble, GpuCondition::Ecc | GpuCondition::Worn | GpuCondition::Weak) {
             "OK".clone_into(&mut self.machines[agent].gpu_health[slot as usize % self.setup.gpus]);

@@ -1,5 +1,5 @@
-//! Faults at work: how each begins and ends. A fault that finds nothing to break (no leader to isolate, no shim to kill) does not count
-//! as one that took effect.
+//! Starts and ends faults. A fault without a target (no leader to isolate, no shim to kill) does not count as
+//! effective.
 
 use super::schedule::Fault;
 use crate::sim::event::Event;
@@ -13,13 +13,13 @@ use statemachine::command::NodeOut;
 use statemachine::record::Role;
 use statemachine::{Command, NodeId};
 
-/// Machines may lose so many GPUs in sum: every shape must find a place in the end.
+/// Limits the total of lost GPUs, so that every job shape can eventually be placed.
 const MAX_LOST_GPUS: u64 = 6;
-/// The driver's number for a GPU that fell off the bus.
+/// The XID for a GPU that fell off the bus.
 const OFF_THE_BUS: u32 = 79;
 /// Longer than most leases.
 const MUTE_AFTER_MS: u64 = 20_000;
-/// For how long an agent is heard between two cuts: one heartbeat is in it.
+/// How long an agent is reachable between two partitions: enough for one heartbeat.
 const LATE_WORD_MS: u64 = 3_000;
 
 impl World {
@@ -36,7 +36,7 @@ impl World {
         }
     }
 
-    /// A late word matters to an agent that begins something on it.
+    /// A delayed message matters to an agent that would start an attempt because of it.
     fn aimed(&self, fault: Fault) -> Fault {
         let Fault::LateWord { agent, by_ms, for_ms } = fault else { return fault };
         let starts_soon =
@@ -48,7 +48,7 @@ impl World {
         self.raft.leader.filter(|leader| self.replicas[*leader].awake(self.now))
     }
 
-    /// Did it take effect?
+    /// Returns whether the fault took effect.
     fn begin(&mut self, fault: &Fault) -> bool {
         let now = self.now;
         match *fault {
@@ -277,7 +277,7 @@ impl World {
             Fault::UsersSeeOne { .. } => self.uncut(|cut| matches!(cut, NetworkPartition::UsersSee(_))),
             Fault::CrashReplica { replica, .. } | Fault::Outage { replica, .. } => self.restart_replica(replica),
             Fault::CrashLeader { .. } => {
-                // Only one replica at a time is away by this fault.
+                // This fault takes down only one replica at a time.
                 if let Some(down) = (0..self.replicas.len()).find(|at| !self.replicas[*at].up) {
                     self.restart_replica(down);
                 }
@@ -324,7 +324,7 @@ impl World {
         (node > 0).then_some(NodeId(node))
     }
 
-    /// An operator takes a GPU out of service, or says that it is sound.
+    /// An operator takes a GPU out of service, or declares it healthy.
     pub(super) fn judge_gpu(&mut self, agent: usize, slot: u64, out: Option<&str>) -> bool {
         let uuid = parse_gpu_uuid(&self.machines[agent].gpus[slot as usize % self.setup.gpus]);
         let Some((node, gpu)) = self.node_of(agent).zip(uuid) else { return false };
@@ -339,7 +339,7 @@ impl World {
         }
     }
 
-    /// The faults are over. In half of the runs a minority of the replicas stays away.
+    /// Ends all faults. In half of the runs a minority of the replicas stays down.
     pub fn heal(&mut self) {
         self.healed_at = Some(self.now);
         self.planner_wrong_until = 0;

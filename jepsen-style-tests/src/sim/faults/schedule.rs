@@ -1,4 +1,4 @@
-//! The faults of a run, as a schedule: what happens at which time. A seed draws one; a shrunk failure is one that was written down.
+//! A run's fault schedule, generated from a seed or loaded from a shrunk failure.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ pub enum Fault {
         permille: u64,
         for_ms: u64,
     },
-    /// Messages take this long more, with a heavy tail.
+    /// Adds heavy-tailed latency to messages.
     Delay {
         mean_ms: u64,
         for_ms: u64,
@@ -25,12 +25,12 @@ pub enum Fault {
         permille: u64,
         for_ms: u64,
     },
-    /// The leader alone, or with the agents whose number is in `with` (modulo 4).
+    /// Isolates the leader, along with the agents whose number (modulo 4) is in `with`.
     IsolateLeader {
         with: u64,
         for_ms: u64,
     },
-    /// What this replica sends to replicas arrives nowhere.
+    /// Drops this replica's messages to other replicas.
     Mute {
         replica: usize,
         for_ms: u64,
@@ -55,14 +55,14 @@ pub enum Fault {
         agent: usize,
         for_ms: u64,
     },
-    /// What the leader says to this agent takes so much longer; then the agent is mute, and the last words still arrive.
+    /// Delays the leader's messages to this agent, then mutes the agent while the last of them are in flight.
     SlowWords {
         agent: usize,
         by_ms: u64,
         for_ms: u64,
     },
-    /// This agent, or one that is about to start something, is parted from all until the end of its leases is due, while the leader's
-    /// disk gets slow; it is heard for a moment then, and parted again.
+    /// Isolates this agent, or one about to start an attempt, until its leases are due to expire, and slows the
+    /// leader's disk. The agent then reconnects briefly and is isolated again.
     LateWord {
         agent: usize,
         by_ms: u64,
@@ -86,19 +86,19 @@ pub enum Fault {
     PauseLeader {
         for_ms: u64,
     },
-    /// Away for so long that its log was purged: it comes back by a snapshot.
+    /// A replica is down until the entries it needs are purged, so it catches up from a snapshot.
     Outage {
         replica: usize,
         for_ms: u64,
     },
     /// An operator moves the leadership.
     Transfer,
-    /// Fsync takes so much longer on the leader.
+    /// Adds latency to the leader's fsync.
     SlowDisk {
         by_ms: u64,
         for_ms: u64,
     },
-    /// A replica's wall clock leaps.
+    /// A replica's wall clock jumps.
     WallLeap {
         replica: usize,
         by_ms: i64,
@@ -111,7 +111,7 @@ pub enum Fault {
         agent: usize,
         for_ms: u64,
     },
-    /// The whole machine sleeps: nothing runs there, its boot clock goes on.
+    /// The machine is suspended: nothing runs, but its boot clock advances.
     Suspend {
         agent: usize,
         for_ms: u64,
@@ -121,7 +121,7 @@ pub enum Fault {
         agent: usize,
         for_ms: u64,
     },
-    /// The machine, or its service, is shut down in order: every process is asked to end.
+    /// The machine or its service shuts down cleanly, signalling every process.
     Shutdown {
         agent: usize,
         reboots: bool,
@@ -137,7 +137,7 @@ pub enum Fault {
         agent: usize,
         for_ms: u64,
     },
-    /// SIGKILL takes so long to work on this machine.
+    /// Delays the effect of SIGKILL on this machine.
     Stubborn {
         agent: usize,
         by_ms: u64,
@@ -165,7 +165,7 @@ pub enum Fault {
     WrongPlanner {
         for_ms: u64,
     },
-    /// An operator takes the node out, and back in after a while.
+    /// An operator takes the node out of service temporarily.
     Drain {
         agent: usize,
         evict_ms: u64,
@@ -178,7 +178,7 @@ pub enum Fault {
         code: u32,
         for_ms: u64,
     },
-    /// An operator takes one GPU out, and back in after a while.
+    /// An operator takes one GPU out of service temporarily.
     WithholdGpu {
         agent: usize,
         slot: u64,
@@ -191,11 +191,11 @@ pub enum Fault {
         trouble: GpuCondition,
         for_ms: u64,
     },
-    /// A user is an operator for a while, and changes the jobs of another one before, meanwhile and after.
+    /// A user gets the operator role temporarily, and tries to change another user's jobs before, during and after.
     ChangeRole {
         for_ms: u64,
     },
-    /// The machine has lost its key, or all of its disk, and comes with another one. After a while an operator frees its name.
+    /// The machine loses its key or its whole disk, and returns with a new key. An operator later releases its name.
     LoseKey {
         agent: usize,
         with_disk: bool,
@@ -207,7 +207,7 @@ pub enum Fault {
         rekeyed: bool,
         for_ms: u64,
     },
-    /// The replicas go over to another CA; at this share of the steps, in thousandths, their leader dies.
+    /// Rotates the CA. The leader crashes at this share of the steps, in thousandths.
     Rotate {
         deaths_permille: u64,
     },
@@ -231,14 +231,14 @@ pub enum Fault {
     HungStorage {
         for_ms: u64,
     },
-    /// The node loses its power for good.
+    /// The node loses power permanently.
     DeadNode {
         agent: usize,
     },
 }
 
 impl Fault {
-    /// The word of its kind, as `--only` and the report have it.
+    /// The name of the fault's kind in `--only` and in the report.
     pub fn kind(&self) -> &'static str {
         match self {
             Fault::Loss { .. } => "loss",
@@ -290,12 +290,12 @@ impl Fault {
         }
     }
 
-    /// A cluster with such a fault is a secure one.
+    /// Whether the fault requires a secure cluster.
     pub fn needs_secure_cluster(&self) -> bool {
         matches!(self, Fault::ChangeRole { .. } | Fault::LoseKey { .. } | Fault::OldDisk { .. } | Fault::Rotate { .. })
     }
 
-    /// How long it lasts; 0 = it is an event.
+    /// The fault's duration; 0 if it is instantaneous.
     pub fn lasts_ms(&self) -> u64 {
         match self {
             Fault::Loss { for_ms, .. }
@@ -355,7 +355,7 @@ pub struct Timed {
     pub fault: Fault,
 }
 
-/// Every kind, in the order in which a seed is asked for it.
+/// All fault kinds, in the order in which they are drawn.
 pub const KINDS: &[&str] = &[
     "loss",
     "delay",
@@ -404,7 +404,7 @@ pub const KINDS: &[&str] = &[
     "hung_storage",
     "dead_node",
 ];
-/// Kinds that came later: drawn apart, so that the other faults of a seed stay as they were.
+/// These kinds are drawn separately, so that they do not change a seed's other faults.
 const LATER: &[&str] = KINDS.split_at(32).1;
 
 /// The seed's swarm: a random subset of the kinds, each with its own rate. At least five kinds and ten faults, if `only` names no
@@ -440,7 +440,7 @@ pub fn draw(setup: &Setup, only: &[String]) -> Vec<Timed> {
 fn some(kind: &str, setup: &Setup, rng: &mut Rng, faults: &mut Vec<Timed>) {
     let often = rng.range(3, 7);
     faults.extend((0..often).map(|_| {
-        // Long runs are long for the clocks' sake: their faults come in one stretch.
+        // Long runs exist to let time pass, so their faults are concentrated in one period.
         let at_ms = rng.range(1_500, setup.busy_ms.saturating_sub(4_000).max(2_000));
         Timed { at_ms, fault: one(kind, setup, rng) }
     }));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use gpu_agent::agent::core::inspection::Inspection;
 use gpu_agent::agent::core::part::{Part, RankState};
-use gpu_agent::agent::core::{Action, AttemptListing, Core, Event as Told, Launch};
+use gpu_agent::agent::core::{Action, AttemptListing, Core, Event as CoreEvent, Launch};
 use gpu_agent::agent::data_dir::fence::{FenceEntry, FenceState};
 use gpu_agent::agent::health::facts;
 use gpu_agent::discovery::{Fault, HealthEvent, xid};
@@ -22,7 +22,7 @@ use crate::sim::event::{Endpoint, Event, Rpc, RpcResponse, StreamMessage};
 use crate::sim::features::Feature;
 use crate::sim::world::World;
 
-/// Agents' calls give up after this long, a try at one replica after the second.
+/// The timeouts of an agent's whole call and of one try at a replica.
 const CALL_TIMEOUT_MS: u64 = 15_000;
 const TRY_TIMEOUT_MS: u64 = 2_000;
 pub const AGENTS_PER_RACK: usize = 4;
@@ -35,7 +35,7 @@ pub struct AgentProcess {
     pub core: Core,
     pub snapshots: SnapshotDriver,
     session: u64,
-    /// The stream under way: replica and its name there.
+    /// The open stream's replica and ID.
     conn: Option<(usize, u64)>,
     sent_until: u64,
     max_token: u64,
@@ -45,7 +45,7 @@ pub struct AgentProcess {
 }
 
 impl World {
-    /// The process starts, and finds what its predecessor left.
+    /// Starts the agent, which recovers its predecessor's state.
     pub fn start_agent(&mut self, agent: usize) {
         let now = self.now;
         let machine = &mut self.machines[agent];
@@ -126,7 +126,7 @@ impl World {
         if attached > 0 {
             self.sometimes.hit("an agent re-attached to running ranks");
         }
-        self.agent_step(agent, Told::Tick);
+        self.agent_step(agent, CoreEvent::Tick);
     }
 
     pub fn kill_agent(&mut self, agent: usize) {
@@ -138,7 +138,7 @@ impl World {
         }
     }
 
-    /// The leader's end learns that the stream is over, now or never.
+    /// The leader notices the closed stream either at once or never.
     fn hang_up(&mut self, replica: usize, conn: u64) {
         if self.rng.chance(700)
             && let Some(leadership) = self.replicas[replica].leadership.as_deref_mut()
@@ -150,11 +150,11 @@ impl World {
     pub fn agent_tick(&mut self, agent: usize, life: u64, at: u64) {
         let machine = &self.machines[agent];
         if machine.life == life && machine.agent.as_ref().is_some_and(|process| process.tick_at == at) {
-            self.agent_step(agent, Told::Tick);
+            self.agent_step(agent, CoreEvent::Tick);
         }
     }
 
-    pub fn agent_event(&mut self, agent: usize, life: u64, event: Told) {
+    pub fn agent_event(&mut self, agent: usize, life: u64, event: CoreEvent) {
         if self.machines[agent].life == life {
             self.agent_step(agent, event);
         }
@@ -176,21 +176,21 @@ impl World {
                 if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
                     machine.disk.extensions.extend(ack.lease_extension.map(|it| (it.generation, it)));
                 }
-                self.agent_step(agent, Told::FromLeader(message));
+                self.agent_step(agent, CoreEvent::FromLeader(message));
             }
             StreamMessage::Closed => {
                 process.conn = None;
-                self.agent_step(agent, Told::Disconnected);
+                self.agent_step(agent, CoreEvent::Disconnected);
             }
         }
     }
 
-    pub fn agent_step(&mut self, agent: usize, event: Told) {
+    pub fn agent_step(&mut self, agent: usize, event: CoreEvent) {
         let now = self.now;
         let machine = &mut self.machines[agent];
         let now_ms = machine.clock.deadline_ms(now);
         let Some(process) = machine.agent.as_deref_mut() else { return };
-        let probed = if let Told::Probed { token, .. } = event { Some(token) } else { None };
+        let probed = if let CoreEvent::Probed { token, .. } = event { Some(token) } else { None };
         let actions = process.core.step(event, now_ms);
         if let Some((part, dir)) =
             probed.and_then(|token| process.core.part(token).zip(machine.disk.attempts.get_mut(&token)))
@@ -219,7 +219,7 @@ impl World {
                 self.register(agent, listing);
             }
             // As if another leader responded at once. Its calls choose their replicas by themselves.
-            Action::Doubt => self.agent_step(agent, Told::Disconnected),
+            Action::Doubt => self.agent_step(agent, CoreEvent::Disconnected),
             Action::Contain { token, restores, .. } => self.download(agent, token, restores),
             Action::Connect => {
                 process.session += 1;
@@ -246,7 +246,7 @@ impl World {
             }
             Action::Extend { token, deadline } => {
                 for (_, shim) in machine.shims.range_mut((token, 0)..=(token, u32::MAX)) {
-                    // Now and then in the last moment: a lease is extended while its rank is told to end.
+                    // This can race: a lease is extended while its rank is being stopped.
                     shim.deadline = shim.deadline.max(deadline);
                 }
             }
@@ -276,7 +276,7 @@ impl World {
             }
             Action::Notice { .. } => {}
             Action::Probe { token, probe } => {
-                let event = Box::new(Told::Probed { token, finding: self.probe(agent, token, &probe) });
+                let event = Box::new(CoreEvent::Probed { token, finding: self.probe(agent, token, &probe) });
                 self.after(1_000, Event::Agent { agent, life, event });
             }
             Action::Limit { token, limit_ms } => {
@@ -301,7 +301,7 @@ impl World {
             Action::Leave(_) => {
                 self.sometimes.hit("a superseded agent left");
                 self.kill_agent(agent);
-                // What keeps services alive starts it again.
+                // The service manager restarts the agent.
                 self.after(1_000_000, Event::StartAgent { agent });
             }
         }
@@ -350,7 +350,7 @@ impl World {
         self.call(Owner::Agent { agent, life }, rpc, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
     }
 
-    /// A call of this agent has its answer, or none.
+    /// Handles the response to an agent's call, or its absence.
     pub fn agent_answered(&mut self, agent: usize, life: u64, rpc: &Arc<Rpc>, answer: Option<RpcResponse>) {
         let machine = &mut self.machines[agent];
         let Some(process) = machine.agent.as_deref_mut() else { return };
@@ -360,7 +360,7 @@ impl World {
         let event = match (&**rpc, answer) {
             (Rpc::Register(..), Some(RpcResponse::Registered(reply))) if reply.node_id == 0 => {
                 self.sometimes.hit("a registration was overtaken by another");
-                Told::Overtaken { epoch: reply.epoch }
+                CoreEvent::Overtaken { epoch: reply.epoch }
             }
             (Rpc::Register(..), Some(RpcResponse::Registered(reply))) if reply.wants_history => {
                 let unsettled = std::mem::take(&mut process.unsettled);
@@ -369,22 +369,22 @@ impl World {
                     .agent_call(agent, Rpc::History { parts: self.history(agent, &unsettled), extensions, reply });
             }
             (Rpc::Register(..), Some(RpcResponse::Registered(reply))) => {
-                self.agent_step(agent, Told::Undecided(Vec::new()));
-                Told::Registered(reply)
+                self.agent_step(agent, CoreEvent::Undecided(Vec::new()));
+                CoreEvent::Registered(reply)
             }
             (Rpc::History { reply, .. }, Some(RpcResponse::Undecided(tokens))) => {
-                self.agent_step(agent, Told::Undecided(tokens));
-                Told::Registered(reply.clone())
+                self.agent_step(agent, CoreEvent::Undecided(tokens));
+                CoreEvent::Registered(reply.clone())
             }
-            (Rpc::Register(..) | Rpc::History { .. }, _) => Told::RegisterFailed,
-            (Rpc::Report(_), Some(RpcResponse::Reported(refusals))) => Told::Reported(refusals),
-            (Rpc::Report(_), _) => Told::ReportFailed { stale_epoch: false },
-            (Rpc::Fetch(_), Some(RpcResponse::Bodies(bodies))) => Told::Bodies(bodies),
+            (Rpc::Register(..) | Rpc::History { .. }, _) => CoreEvent::RegisterFailed,
+            (Rpc::Report(_), Some(RpcResponse::Reported(refusals))) => CoreEvent::Reported(refusals),
+            (Rpc::Report(_), _) => CoreEvent::ReportFailed { stale_epoch: false },
+            (Rpc::Fetch(_), Some(RpcResponse::Bodies(bodies))) => CoreEvent::Bodies(bodies),
             (Rpc::Checkpoint { token, serial, then }, answer) => {
                 return self.relayed(agent, (*token, *serial), then, answer);
             }
             (Rpc::SyncSnapshots(request, _), response) => return self.end_sync(agent, request, response),
-            (Rpc::Fetch(_), _) => Told::BodiesFailed,
+            (Rpc::Fetch(_), _) => CoreEvent::BodiesFailed,
             (Rpc::Session { session, .. }, answer) => {
                 if *session != process.session {
                     return;
@@ -393,7 +393,7 @@ impl World {
                     Some(RpcResponse::Opened { replica, conn }) => {
                         process.conn = Some((replica, conn));
                         process.sent_until = 0;
-                        Told::Connected
+                        CoreEvent::Connected
                     }
                     _ => {
                         let session = *session;
@@ -409,7 +409,7 @@ impl World {
 
     // ------------------------------------------------------------------------------------------------- launcher
 
-    /// The fence file first, synced once for all.
+    /// First launch step: writes the fence file, with one sync for the batch.
     pub fn fence(&mut self, agent: usize, life: u64, set: (u32, u64), launches: Vec<Launch>) {
         let now = self.now;
         let machine = &mut self.machines[agent];
@@ -444,11 +444,11 @@ impl World {
 
     fn launched(&mut self, agent: usize, life: u64, launch: &Launch, port: u32, ranks: Vec<RankState>) {
         let wait = self.rng.range(300, 5_000);
-        let event = Box::new(Told::Launched { token: launch.lease.token, port, ranks });
+        let event = Box::new(CoreEvent::Launched { token: launch.lease.token, port, ranks });
         self.after(wait, Event::Agent { agent, life, event });
     }
 
-    /// Then directories and shims.
+    /// Second launch step: creates the directories and starts the shims.
     pub fn spawn(&mut self, agent: usize, life: u64, launches: Vec<Launch>) {
         if self.machines[agent].life != life {
             return;
@@ -516,7 +516,7 @@ impl World {
         self.report_health(agent, vec![fact]);
     }
 
-    /// The machine keeps these facts, and its agent tells them.
+    /// Stores these facts on the machine, and has its agent report them.
     pub(crate) fn report_health(&mut self, agent: usize, facts: Vec<v1::GpuHealthFact>) {
         let machine = &mut self.machines[agent];
         for fact in &facts {

@@ -1,5 +1,5 @@
-//! The leader of the simulated cluster: what clients and agents ask of it, and its loops, which in a cluster are raft-node's `leader`.
-//! Here events drive them, and the decisions are the real code's. Its planner is in `planner`.
+//! The simulated leader: request handling and the loops of raft-node's `leader`. Events drive the loops, and production
+//! code makes the decisions. See `planner` for planning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ const GATHER_US: u64 = 20_000;
 const LINKS_US: u64 = 2_000;
 const DUTY_US: u64 = timer::ROUND_INTERVAL.as_micros() as u64;
 
-/// What a command's outcome goes to: a call, the planner, or nothing.
+/// The recipient of a command's outcome.
 #[derive(Clone, Debug)]
 pub enum Waiter {
     Call { from: Endpoint, call: u64, attempt: u32, rpc: Arc<Rpc> },
@@ -51,7 +51,7 @@ pub struct Conn {
     sent_until: u64,
 }
 
-/// What a replica has while it leads, for one term.
+/// A leader's state for one term.
 pub struct Leadership {
     /// Events for an earlier leadership are dropped.
     pub id: u64,
@@ -75,7 +75,7 @@ pub struct Leadership {
     beats: Vec<Beat>,
     gathering: bool,
     round: u64,
-    /// Commands on their way into the next entry.
+    /// Commands batched for the next entry.
     pub proposer: Vec<(Cmd, Waiter)>,
     packing: bool,
     /// Of entries that are not applied yet, by log index.
@@ -261,7 +261,7 @@ impl World {
         jobs.iter().filter_map(body).collect()
     }
 
-    /// Takes a command for the log: commands that come within a moment share an entry.
+    /// Queues a command for the log. Commands that arrive close together share an entry.
     pub fn enter(&mut self, at: usize, cmd: Cmd, waiter: Waiter) {
         let Some(leadership) = self.replicas[at].leadership.as_deref_mut() else { return };
         leadership.proposer.push((cmd, waiter));
@@ -284,7 +284,7 @@ impl World {
         self.send_answer(at, waiter, answer);
     }
 
-    /// When it arrives; `None` if it does not.
+    /// Returns the arrival time, or `None` if the message is lost.
     fn send_answer(&mut self, at: usize, waiter: &Waiter, answer: RpcResponse) -> Option<u64> {
         let Waiter::Call { from, call, attempt, .. } = waiter else { return None };
         let (from, call, attempt) = (*from, *call, *attempt);
@@ -381,7 +381,7 @@ impl World {
         self.after(wait, Event::Checked { replica: at, leadership, began_index: u64::MAX, check });
     }
 
-    /// The group has answered a quorum check. `began_index` = MAX: the leader asked for itself, and its answers are counted now.
+    /// Completes a quorum check. `began_index` is MAX for the leader's own check, whose responses are counted now.
     pub fn checked(&mut self, at: usize, id: u64, began_index: u64, check: Check) {
         if !self.replicas[at].up {
             return;
@@ -549,9 +549,9 @@ impl World {
         }
         let slow = self.net.slow_words_us.get(&agent).copied().unwrap_or(0);
         let arrives = (now + way + slow).max(conn.sent_until + 1);
-        let said = std::mem::take(&mut conn.unsent);
-        conn.sent_until = arrives + said.len() as u64 - 1;
-        for (nth, what) in said.into_iter().enumerate() {
+        let backlog = std::mem::take(&mut conn.unsent);
+        conn.sent_until = arrives + backlog.len() as u64 - 1;
+        for (nth, what) in backlog.into_iter().enumerate() {
             let word = StreamMessage::Message(v1::LeaderMessage { what: Some(what) });
             self.after(arrives - now + nth as u64, Event::ToAgent { agent, life, session, word });
         }
@@ -561,7 +561,7 @@ impl World {
         self.offer_changes(at, |node| nodes.is_none_or(|nodes| nodes.contains(&node)).then_some(&Affected::All));
     }
 
-    /// Changes become whole sets again before they are sent: this network may lose or repeat a message of a stream.
+    /// Deltas are expanded to full sets before sending, because this network may drop or duplicate stream messages.
     fn offer_changes<'a>(&mut self, at: usize, affected: impl Fn(NodeId) -> Option<&'a Affected>) {
         let replica = &mut self.replicas[at];
         let Some(leadership) = replica.leadership.as_deref_mut() else { return };

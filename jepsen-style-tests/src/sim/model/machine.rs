@@ -1,6 +1,5 @@
-//! The GPU machines: what is on their disks, which shims watch which processes, and how a killed process dies. Shims decide by the
-//! real [`ShimCore`]; everything here is what the kernel and the disk would do. Which process runs where is told to the
-//! auditor.
+//! The GPU machines: their disks, shims and processes. Shims run the real [`ShimCore`]; this module models the kernel
+//! and the disk, and reports to the auditor which process runs where.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,16 +22,16 @@ const SLOW_KILLS_PERMILLE: u64 = 150;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Script {
     pub run_ms: u64,
-    /// Each rank of a machine runs so much longer than the one before it.
+    /// The extra run time of each successive rank on a machine.
     pub apart_ms: u64,
     pub code: i32,
-    /// From SIGTERM to its end, and the exit code then; `None` = it does not care.
+    /// The delay from SIGTERM to exit, and the exit code. `None` ignores SIGTERM.
     pub on_term: Option<(u64, i32)>,
     /// Leaves a descendant that ends only when it is killed.
     pub forks: bool,
-    /// Each node of a gang runs so much longer than the one before it.
+    /// The extra run time of each successive node of a gang.
     pub node_apart_ms: u64,
-    /// Each attempt runs up to so much longer.
+    /// The maximum extra run time of an attempt.
     pub spread_ms: u64,
     /// Falls silent instead of exiting.
     pub hangs: bool,
@@ -166,7 +165,7 @@ pub struct SimMachine {
     pub up: bool,
     pub asleep_until: u64,
     pub agent_paused_until: u64,
-    /// Grows with each process of an agent.
+    /// Incremented for each agent process.
     pub life: u64,
     pub agent: Option<Box<AgentProcess>>,
     pub disk: Disk,
@@ -176,9 +175,9 @@ pub struct SimMachine {
     /// Ranks whose shim died and left processes behind, on a machine where nothing else kills them.
     pub strays: BTreeMap<Key, ()>,
     pub gpus: Vec<String>,
-    /// As the driver tells it.
+    /// As reported by the driver.
     pub gpu_health: Vec<String>,
-    /// What the agent last said of each.
+    /// The agent's latest report for each GPU.
     pub gpu_reasons: Vec<String>,
     /// Until this time a SIGKILL takes `kill_us`.
     pub stubborn_until: u64,
@@ -195,7 +194,7 @@ pub struct SimMachine {
 }
 
 impl World {
-    /// Hands the shim what it sees and does what it decides.
+    /// Passes an event to the shim and performs the resulting actions.
     pub fn shim_step(&mut self, agent: usize, key: Key, seen: ShimEvent) {
         let now_ms = self.machines[agent].clock.deadline_ms(self.now);
         let Some(shim) = self.machines[agent].shims.get_mut(&key) else { return };
@@ -212,7 +211,7 @@ impl World {
         self.shim_sleeps(agent, key);
     }
 
-    /// The control page, read again: the timer fired, or the agent woke the shim.
+    /// Rereads the control page after the timer fired or the agent woke the shim.
     pub fn shim_looks(&mut self, agent: usize, key: Key) {
         let Some(shim) = self.machines[agent].shims.get(&key) else { return };
         let seen = ShimEvent::Page { deadline: shim.deadline, stop: shim.stop, open: shim.open };
@@ -272,14 +271,14 @@ impl World {
         let alive = shim.running || shim.descendants;
         let wait = match () {
             () if stubborn && alive => kill_us,
-            // What holds memory or waits for a device dies late, within what the lease's margin allows for.
+            // A process that holds memory or waits for a device dies late, but within the lease's margin.
             () if self.rng.chance(SLOW_KILLS_PERMILLE) => self.rng.range(50_000, 1_800_000),
             () => self.rng.range(20, 15_000),
         };
         if stubborn && alive && wait > 2_000_000 {
             // The agent hears of a crash only when the rank's last process is gone.
             machine.unobserved_until = machine.unobserved_until.max(now + wait);
-            // Longer than the margin: here the assumption ends, and only the token protects.
+            // Exceeding the margin breaks the timing assumption, which leaves only the fencing token as protection.
             self.excuse(agent, key, u64::MAX);
             self.sometimes.hit("a process outlived its SIGKILL by more than the margin");
         }
@@ -353,7 +352,7 @@ impl World {
         self.shim_step(agent, key, ShimEvent::AllGone);
     }
 
-    /// The exit record, synced; the shim is no more.
+    /// Syncs the exit record and ends the shim.
     fn record(&mut self, agent: usize, key: Key, outcome: Outcome) {
         let machine = &mut self.machines[agent];
         machine.shims.remove(&key);
@@ -371,7 +370,7 @@ impl World {
         self.tell_rank(agent, key, RankState::Ended(outcome));
     }
 
-    /// What the agent's watcher tells it a moment later.
+    /// Schedules the watcher's notification to the agent.
     fn tell_rank(&mut self, agent: usize, key: Key, rank: RankState) {
         let machine = &self.machines[agent];
         if machine.agent.is_none() {
@@ -410,8 +409,8 @@ impl World {
         true
     }
 
-    /// An operator ends processes without a shim of which the agent's directory, put back from a copy, has no record. Those
-    /// of which it has one are the agent's to end.
+    /// An operator kills the orphans that the agent's restored directory does not record. The agent must kill the
+    /// others.
     pub fn kill_unrecorded(&mut self, agent: usize) {
         let SimMachine { strays, disk, .. } = &mut self.machines[agent];
         let is_known = |token: &u64| disk.attempts.contains_key(token) || disk.fence.live.contains_key(token);
@@ -423,12 +422,12 @@ impl World {
         }
     }
 
-    /// Agent, shims and ranks are asked to end, all at once.
+    /// Signals the agent, shims and ranks to terminate, all at once.
     pub fn shut_down(&mut self, agent: usize) {
         self.kill_agent(agent);
         let boot = self.machines[agent].boot;
-        let asked: Vec<_> = self.machines[agent].shims.iter().map(|(key, shim)| (*key, shim.script)).collect();
-        for (key, script) in asked {
+        let signalled: Vec<_> = self.machines[agent].shims.iter().map(|(key, shim)| (*key, shim.script)).collect();
+        for (key, script) in signalled {
             if let Some((wait_ms, code)) = script.on_term {
                 let what = Process::GivesWay { code };
                 self.after(wait_ms * 1_000 + 200, Event::Process { agent, boot, key, what });

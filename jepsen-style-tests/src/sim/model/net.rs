@@ -1,4 +1,4 @@
-//! The network between replicas, agents and users: what is cut off, how long a message takes, what gets lost.
+//! The network between replicas, agents and users: partitions, latency and message loss.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::sim::random::Rng;
 pub enum NetworkPartition {
     /// Between the sites of the set and all others: replicas by mask, agents by mask of their number modulo 4.
     Island { replicas: u64, agents: u64 },
-    /// What this replica sends to replicas.
+    /// From this replica to other replicas.
     Mute(usize),
     /// Between replicas on two sides only.
     Halves(u64),
@@ -66,7 +66,7 @@ pub struct Net {
     pub duplicate_permille: u64,
     pub extra_ms: u64,
     pub way_us: u64,
-    /// What the leader says to these agents takes so many us longer.
+    /// The extra latency from the leader to these agents, in us.
     pub slow_words_us: BTreeMap<usize, u64>,
 }
 
@@ -91,13 +91,13 @@ impl Net {
     }
 }
 
-/// A machine's clocks: they run at a rate of their own, and start somewhere.
+/// A machine's clocks, with their own rate and offset.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// Millionths of true time.
     pub rate_ppm: u64,
     pub offset_us: u64,
-    /// Of the wall, against true time.
+    /// The wall clock's offset from true time.
     pub wall_offset_ms: i64,
     /// Time in suspension, which the boot clock counts and the monotonic one does not.
     pub slept_us: u64,

@@ -17,7 +17,8 @@ use crate::sim::event::Event;
 use crate::sim::world::World;
 
 const PLAN_US: u64 = 1_000;
-/// No queue here is long, so one cycle in so many counts as long: for a while short ones follow, with a front of few jobs.
+/// Simulated queues are short, so one cycle in this many is treated as long. Short cycles over the first few jobs then
+/// follow for a while.
 const LONG: u64 = 8;
 const LONG_CYCLE_DURATION: Duration = Duration::from_millis(100);
 const FRONT: usize = 3;
@@ -50,7 +51,7 @@ impl Planner {
 }
 
 impl World {
-    /// A planning cycle soon, unless one is under way.
+    /// Schedules a planning cycle, unless one is running.
     pub fn wake_planner(&mut self, at: usize) {
         let Some(leadership) = self.replicas[at].leadership.as_deref_mut() else { return };
         if leadership.planner.busy {
@@ -135,7 +136,7 @@ impl World {
         if set_aside {
             self.sometimes.hit("a job waited for the end of a window");
         }
-        // Planning takes time: the plan meets the state as it is by then.
+        // Planning takes time, so the state may change before the plan is applied.
         let wait = self.rng.tail(1_500);
         self.after(wait, Event::Planned { replica: at, leadership: id, plans });
     }

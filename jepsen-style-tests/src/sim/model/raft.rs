@@ -1,6 +1,6 @@
-//! The Raft oracle: one total order of entries, and which replica has how much of it. It keeps Raft's promises by decree (a committed
-//! entry is on a majority and never changes; a leader has all of them) and leaves everything else to chance: delays, elections,
-//! uncommitted entries that are lost or adopted, deposed leaders that do not know it yet.
+//! The Raft oracle: one total order of entries, and each replica's prefix of it. Raft's guarantees hold by construction
+//! (a committed entry is on a majority and never changes; a leader has all of them). The rest is random: delays,
+//! elections, loss or adoption of uncommitted entries, and stale leaders.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ const TICK_US: u64 = 100_000;
 const ELECTION_TIMEOUT_TICKS: std::ops::RangeInclusive<u64> = (2, 6).0..=(2, 6).1;
 /// Entries that are not acknowledged after this time are sent again.
 const RESEND_US: u64 = 1_500_000;
-/// Digests of the state are compared after so many entries each.
+/// The number of entries between comparisons of state digests.
 const DIGEST_EVERY: u64 = 16;
 const CHECKPOINT_EVERY: u64 = 32;
 
@@ -47,10 +47,10 @@ pub struct Raft {
     pub term: u64,
     pub leader: Option<usize>,
     leaderless: u64,
-    patience: u64,
+    election_timeout_ticks: u64,
     /// Digest after the entry with index (i + 1) x DIGEST_EVERY, as the first replica that got there had it.
     digests: Vec<u128>,
-    /// The state at every so many entries, from which followers replay what they skipped.
+    /// Periodic copies of the state, from which followers replay the entries they skipped.
     checkpoints: Vec<State>,
 }
 
@@ -131,7 +131,7 @@ impl World {
             .collect()
     }
 
-    /// Where the replicas stand, for people.
+    /// Describes the replicas' progress, for diagnostics.
     pub fn group(&self) -> String {
         let one = |(at, replica): (usize, &Replica)| {
             let (voted, received, applied) = (replica.voted, replica.received, replica.applied);
@@ -162,9 +162,10 @@ impl World {
             }
             None => {
                 self.raft.leaderless += 1;
-                if self.raft.leaderless > self.raft.patience {
+                if self.raft.leaderless > self.raft.election_timeout_ticks {
                     self.elect(None);
-                    self.raft.patience = self.rng.range(*ELECTION_TIMEOUT_TICKS.start(), *ELECTION_TIMEOUT_TICKS.end());
+                    self.raft.election_timeout_ticks =
+                        self.rng.range(*ELECTION_TIMEOUT_TICKS.start(), *ELECTION_TIMEOUT_TICKS.end());
                     self.raft.leaderless = 0;
                 }
             }
@@ -185,7 +186,7 @@ impl World {
         }
     }
 
-    /// The replica hears of this term's leader. If it led an earlier term, it learns that this is over.
+    /// The replica learns of this term's leader, and steps down if it led an earlier term.
     fn follow(&mut self, replica: usize, leader: usize, term: u64) {
         if self.replicas[replica].voted < term {
             self.replicas[replica].voted = term;
@@ -194,7 +195,7 @@ impl World {
         self.replicas[replica].leader = Some(leader);
     }
 
-    /// By the log, or by a snapshot where the leader's log begins later.
+    /// Catches up from the log, or from a snapshot if the leader has purged the entries.
     fn catch_up(&mut self, replica: usize, leader: usize) {
         let last = self.committed();
         let behind = last - self.replicas[replica].applied;
@@ -260,7 +261,7 @@ impl World {
         self.after(ready_at - self.now, Event::Commit);
     }
 
-    /// Of what earlier leaders proposed, the new one has a beginning of each, and all of its own: that it commits. The rest is lost.
+    /// The new leader adopts a prefix of each earlier leader's proposals, and all of its own. The rest are lost.
     fn settle_pending(&mut self, winner: usize) {
         let term = self.raft.term;
         let committed_term = self.raft.log.last().map_or(0, |last| last.position.term);
@@ -460,7 +461,7 @@ impl World {
         }
     }
 
-    /// The replica no longer leads, if it did: callers and agents are told.
+    /// Steps down if the replica leads, and notifies callers and agents.
     pub fn step_down(&mut self, at: usize) {
         self.replicas[at].elected = None;
         let Some(leadership) = self.end_leadership(at) else { return };

@@ -18,27 +18,27 @@ use crate::sim::faults::schedule::{Fault, Timed};
 use crate::sim::setup::Setup;
 use crate::sim::world::World;
 
-/// The person whose role changes. No job is hers.
+/// The user whose role changes. She owns no jobs.
 const OLGA: &str = "olga";
 /// Her commands around each change.
 const TRIES: usize = 4;
-/// Between two steps of a rotation.
+/// The interval between rotation steps.
 const STEP_US: u64 = 300_000;
-/// After so long an operator looks at a machine that does not get back in.
+/// The delay before an operator attends to a machine that cannot rejoin.
 const NOTICED_MS: u64 = 4_000;
 
-/// What there is in a secure cluster. Empty in an open one.
+/// The security state. Empty in an open cluster.
 #[derive(Default)]
 pub struct Secure {
     /// By machine.
     keys: Vec<MachineKey>,
     copies: BTreeMap<usize, (Disk, MachineKey)>,
-    /// By replica: its keys, and the CA before that still counts there.
+    /// Per replica: its keys, and the previous CA if it is still trusted.
     cas: Vec<(KeyHolder, Option<String>)>,
     rotation: Option<Rotation>,
 }
 
-/// By the log: Olga's role, the node and key of each name, and what was shut out.
+/// Derived from the log: Olga's role, each name's node and key, and the revocations.
 #[derive(Clone, Default)]
 pub struct Rights {
     role: Option<Role>,
@@ -191,7 +191,7 @@ impl World {
         self.after(STEP_US, Event::Rotation);
     }
 
-    /// `keys_meet`: whichever keys two replicas have, each takes the other's certificate.
+    /// `keys_meet`: any two replicas accept each other's certificates.
     fn obey(&mut self, at: usize, stage: KeyStage, from: Option<&KeyHolder>, rotation: &mut Rotation) {
         let next = match from {
             _ if stage != KeyStage::Renewed => None,
@@ -237,7 +237,8 @@ impl World {
 
     // -------------------------------------------------------------------------------------------------- auditor
 
-    /// `role_kept`: a role counts from its entry in the log on. `key_kept`: a name is of one key until that is shut out, for ever.
+    /// `role_kept`: a role takes effect at its log entry. `key_kept`: a name is bound to one key until that key is
+    /// revoked, which is permanent.
     pub(crate) fn audit_rights(&mut self, cmd: &Cmd, outcome: &Outcome) {
         let known = &mut self.audit.log.rights;
         match (&cmd.body, outcome) {

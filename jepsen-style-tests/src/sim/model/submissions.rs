@@ -12,7 +12,7 @@ use crate::sim::features::Feature;
 use crate::sim::random::Rng;
 use crate::sim::setup::Setup;
 
-/// Windows of reserved time that operators make in a run.
+/// The number of reservations that operators make in a run.
 pub const WINDOWS: u64 = 6;
 /// Jobs that are submitted before the named priorities exist.
 const FIRST: usize = 20;
@@ -21,7 +21,7 @@ pub fn window_name(nth: u64) -> String {
     format!("window-{nth}")
 }
 
-/// A priority whose jobs make room for those of another one.
+/// A priority class whose jobs can be preempted.
 pub const PREEMPTIBLE: &str = "preemptible";
 pub const URGENT: &str = "urgent";
 
@@ -32,8 +32,8 @@ pub fn priority_of(name: &str) -> SetPriority {
     SetPriority { name: name.to_owned(), create, value, tenants, preempts: urgent, preemptible: !urgent }
 }
 
-/// What a job says of its machines, if it does: always so that a gang has racks left, and a single one some machines. Whether
-/// those that it names have joined is all one.
+/// Draws optional node constraints, which always leave a gang some racks and a single-node job some nodes. The named
+/// nodes need not have joined.
 fn draw_machines(rng: &mut Rng, setup: &Setup, nodes: u16) -> Option<Box<Selector>> {
     if !rng.chance(200) || setup.agents <= 2 * AGENTS_PER_RACK {
         return None;
@@ -52,7 +52,7 @@ fn draw_machines(rng: &mut Rng, setup: &Setup, nodes: u16) -> Option<Box<Selecto
     Some(Box::new(selector))
 }
 
-/// A job of any kind, and whether it ends only when it is told to.
+/// Returns a random job, and whether it runs until it is stopped.
 pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bool) {
     let endless = rng.chance(120);
     let script = Script {
@@ -68,20 +68,20 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
         forks: rng.chance(150),
         ..Script::default()
     };
-    // The first are there before the classes are: those come a moment later.
+    // The first jobs are submitted before the priority classes exist.
     let classes = ["", "", PREEMPTIBLE, PREEMPTIBLE, PREEMPTIBLE, URGENT];
     let priority_class = if n < FIRST { String::new() } else { rng.pick(&classes).to_owned() };
     let nodes = rng.pick(&[1, 1, 1, 1, 1, 1, 1, 2, 2, 3]);
     let ttl_ms = rng.pick(&setup.ttls_ms);
     let argv = if rng.chance(20) && !endless { vec!["missing".to_owned()] } else { script.argv() };
-    // Those of odd numbers are for jobs.
+    // Odd-numbered reservations are for jobs.
     let inside = rng.chance(120) && n >= FIRST && nodes == 1;
     let reservation = window_name(rng.below(WINDOWS / 2) * 2 + 1);
-    // Some stand for a few short tasks: one after the other, each with all its retries, they still end in time.
+    // Arrays have a few short tasks, so that they finish in time even when run serially with all retries.
     let short = nodes == 1 && script.run_ms <= 3_000;
     let tasks = if rng.chance(50) && short { rng.range(2, 9) as u32 } else { 0 };
     let array = Array { ranges: vec![(3, 3), (7, 6 + tasks)], throttle: rng.pick(&[0, 1, 3]) };
-    // Some have more GPUs than any machine, and leave open on how many they are.
+    // Some jobs need more GPUs than one node has, and leave the node count flexible.
     let is_open = nodes == 1 && !inside && rng.chance(80);
     let ranks_per_node = rng.pick(&[1, 1, 2]);
     let gpus_per_rank = if is_open { (setup.gpus as u16 + 2) / ranks_per_node } else { rng.pick(&[0, 1, 1, 1, 2]) };
@@ -123,7 +123,7 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
         terms,
     };
     let body = Body { argv, env: Default::default(), cwd: String::new(), ..Body::default() };
-    // Of a GPU for each rank, on any machine, some take slices.
+    // Some unconstrained jobs with one GPU per rank request slices.
     let free = nodes == 1 && !is_open && !inside && spec.shape.machines.is_none();
     let sliced = free && gpus_per_rank == 1 && rng.chance(200);
     if free && !sliced && n >= FIRST && n % 16 == 5 {

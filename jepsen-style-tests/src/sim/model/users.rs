@@ -1,5 +1,5 @@
-//! Users and their calls: the load of a run, and the real client's retry around each call. Users know nothing of faults; what they are
-//! told is compared with what the log says.
+//! The users' workload, with the real client's retry logic around each call. Users are unaware of faults; the responses
+//! they get are checked against the log.
 
 use std::sync::Arc;
 
@@ -22,23 +22,23 @@ const CALL_TIMEOUT_MS: u64 = 15_000;
 const TRY_TIMEOUT_MS: u64 = 5_000;
 const LOCKERS: usize = 3;
 
-/// What a user wants at some time.
+/// A scheduled user action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserAction {
     Submit(usize),
-    /// The same id and body once more, long after.
+    /// Resends the same request ID and body much later.
     Again(usize),
-    /// The same id for another job.
+    /// Reuses a request ID for a different job.
     OtherBody(usize),
     Cancel(usize),
     Requeue(usize),
     Hold(usize),
     Release(usize),
-    /// Another time limit; for an array also another limit on its tasks, or an end for some.
+    /// Changes the time limit. For an array, may also change its task limit or cancel some tasks.
     Update(usize),
     Read(usize),
     Operate(Box<Command>),
-    /// A command of another person than the jobs' user, sent once.
+    /// A command from someone other than the jobs' owner, sent once.
     As(&'static str, Box<Command>),
     OpenSession(usize),
     Acquire(usize),
@@ -76,7 +76,7 @@ pub struct Call {
     retry: Retry,
     began: u64,
     attempt: u32,
-    /// When the try that is under way has lasted too long, and when that is looked at.
+    /// The current try's deadline, and when it is next checked.
     lost_at: u64,
     look_at: u64,
 }
@@ -87,8 +87,8 @@ pub struct Submission {
     user: &'static str,
     pub command: SubmitJob,
     pub job: Option<JobId>,
-    pub asked: bool,
-    /// The user stops asking when a call has no answer.
+    pub submit_sent: bool,
+    /// The user does not resubmit after a call without a response.
     pub gives_up: bool,
     cancel_request: Option<RequestId>,
 }
@@ -140,7 +140,7 @@ impl World {
         }
         let twice = self.net.duplicate_permille > 0 && self.rng.chance(self.net.duplicate_permille);
         if twice {
-            // A repetition by whatever stands between: it may come long after the first.
+            // The network duplicates the request, possibly much later.
             let late = self.rng.range(10_000, 20_000_000);
             self.after(late, Event::Request { replica, from, call, attempt, rpc: rpc.clone() });
         }
@@ -155,7 +155,8 @@ impl World {
         self.drive(id, Tried::Ready);
     }
 
-    /// One look at a time is planned of each call, no later than its try may last: most tries are answered, or others by then.
+    /// Schedules at most one timeout check per call, no later than the try's deadline: by then most tries are answered
+    /// or superseded.
     fn watch_call(&mut self, id: u64) {
         let Some(call) = self.calls.get_mut(&id).filter(|call| call.look_at <= self.now || call.lost_at < call.look_at)
         else {
@@ -196,7 +197,7 @@ impl World {
 
     // ----------------------------------------------------------------------------------------------------- load
 
-    /// Everything that users will want, drawn before the run.
+    /// Generates all user actions before the run.
     pub fn draw_load(&mut self) {
         let mut rng = Rng::new(self.setup.seed, 3);
         let until = self.setup.busy_ms * 3 / 4;
@@ -224,8 +225,8 @@ impl World {
         }
     }
 
-    /// A window on a machine or two that begins at once or soon, for a maintenance or for the jobs that name it. Whether it
-    /// is refused, for it overlaps another or its machines have not joined, is all one.
+    /// A reservation of one or two nodes, starting now or soon, for maintenance or for jobs. It may harmlessly be
+    /// rejected because it overlaps another or its nodes have not joined.
     fn draw_window(&self, rng: &mut Rng, nth: u64, at_ms: u64) -> CreateReservation {
         let count = rng.range(1, 2).min(self.machines.len() as u64);
         let first = rng.below(self.machines.len() as u64);
@@ -251,7 +252,7 @@ impl World {
             user,
             command,
             job: None,
-            asked: false,
+            submit_sent: false,
             gives_up: !endless && rng.chance(200),
             cancel_request: None,
         });
@@ -294,7 +295,7 @@ impl World {
         let (request, command) = match &wish {
             UserAction::Submit(n) | UserAction::Again(n) => {
                 // Two of three arrays wait, task by task, for those of an older one.
-                let is_new = !self.users.jobs[*n].asked;
+                let is_new = !self.users.jobs[*n].submit_sent;
                 let older = if is_new && n % 3 > 0 { self.users.array_before(*n) } else { None };
                 if matches!(wish, UserAction::Again(_)) && is_new {
                     return;
@@ -315,7 +316,7 @@ impl World {
                             vec![After { kind, job: parent.nth_task(1) }];
                     }
                 }
-                job.asked = true;
+                job.submit_sent = true;
                 let command = Command::SubmitJob(Box::new(job.command.clone()));
                 (job.request, command)
             }
@@ -324,7 +325,7 @@ impl World {
                 let mut other = job.command.clone();
                 other.body.argv.push("other".to_owned());
                 if job.job.is_none() {
-                    // Else it might be the first, and run.
+                    // Otherwise this request might arrive first, and run.
                     return;
                 }
                 (job.request, Command::SubmitJob(Box::new(other)))
@@ -365,7 +366,7 @@ impl World {
                     UserAction::Update(n) if is_array && n % 2 == 0 => {
                         Command::CancelTasks { array: job, ranges: vec![(7, 8)] }
                     }
-                    // Any machine has so much.
+                    // Fits on every node.
                     UserAction::Update(n) if n % 3 == 0 => {
                         let needs = Some(Box::new(RequirementsUpdate {
                             mem_mib_per_rank: Some(64),
@@ -373,7 +374,7 @@ impl World {
                         }));
                         Command::UpdateJob(UpdateJob { job, needs, ..UpdateJob::default() })
                     }
-                    // Never none: some jobs end by it alone.
+                    // Never unlimited: some jobs end only at their time limit.
                     UserAction::Update(n) => {
                         let limit_ms = Some(1_000 + n as u64 % 12 * 1_000);
                         Command::UpdateJob(UpdateJob { job, limit_ms, ..UpdateJob::default() })
@@ -505,7 +506,7 @@ impl World {
                     self.wish_after(500_000, UserAction::Submit(n));
                 }
             }
-            // Its window may be yet to come, as long as operators make some.
+            // The reservation may still be created.
             Outcome::Rejected(no) if no.code == Code::ReservationUnknown => {
                 if self.healed_at.is_some() {
                     self.users.jobs[n].gives_up = true;
@@ -560,7 +561,7 @@ impl World {
         }
     }
 
-    /// Alive, or begun anew; now and then a user is silent for longer than its session lives.
+    /// Renews or reopens a session. Occasionally a user stays silent until the session expires.
     fn session_kept(&mut self, n: usize, answer: Option<RpcResponse>) {
         if self.users.lockers_stop {
             return;
