@@ -1,5 +1,6 @@
-//! The file of a service, such as /etc/ares/agent.toml: each option of its command is a key there. What the file says is put behind the words
-//! that the user typed, unless an option or a variable says it. So one parser judges both, and no option can be forgotten.
+//! A service's configuration file, such as /etc/ares/agent.toml, with a key for each option of its command. The file's
+//! settings are appended to the command line unless an option or variable overrides them, so one parser validates both
+//! and no option can be forgotten.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -17,9 +18,9 @@ use client::submit::command_line::overrides;
 use super::rollback;
 use crate::Cli;
 
-/// Options that are no settings.
+/// Options that cannot be set in the file.
 const NO_KEYS: [&str; 3] = ["config", "help", "version"];
-/// A replica's first start alone takes these. Later ones leave them out, since its directory knows the rest.
+/// Options for a replica's first start only. Later starts omit them and use the data directory.
 const FIRST_START: [&str; 3] = ["bootstrap", "secure", "join"];
 const SECRET: &str = "join-token";
 const DIR: &str = "dir";
@@ -57,8 +58,7 @@ impl Service {
         })
     }
 
-    /// Refuses a file with which the service would not start, as far as that shows without a start, and names all mistakes. Returns remarks
-    /// on any other.
+    /// Validates a file as far as possible without starting the service. Returns its warnings, or all its errors.
     pub fn validate(self, path: &Path) -> Result<Vec<String>, Vec<Failure>> {
         self.validate_copy(path, path)
     }
@@ -85,7 +85,7 @@ impl Service {
     }
 }
 
-/// What a file says of one option.
+/// One option's value in the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Setting {
     span: Range<usize>,
@@ -104,14 +104,14 @@ pub struct File {
 }
 
 impl File {
-    /// Refuses what is no TOML, unknown keys, and values of another kind. The options' own rules are left to their parser. `copy`: what is
-    /// read for the file at this path.
+    /// Rejects invalid TOML, unknown keys and wrong value types; the option parser checks the rest. Reads `copy` in
+    /// place of `path`.
     fn read(copy: &Path, path: &Path, service: Service) -> Result<Self, Failure> {
         let (file, mistakes) = Self::scan(copy, path, service)?;
         mistakes.into_iter().next().map_or(Ok(file), Err)
     }
 
-    /// What the copy says, and all that [`Self::read`] would refuse. Fails if it is no TOML.
+    /// Returns the copy's settings and every error that [`Self::read`] would report. Fails on invalid TOML.
     fn scan(copy: &Path, path: &Path, service: Service) -> Result<(Self, Vec<Failure>), Failure> {
         let source = Source { name: path.display().to_string(), ..Source::from_path(copy)? };
         let command = service.command();
@@ -143,12 +143,13 @@ impl File {
         self.settings.contains_key(key)
     }
 
-    /// The words that the file stands for.
+    /// The equivalent command-line arguments.
     pub fn words(&self) -> impl Iterator<Item = OsString> {
         self.settings.values().flat_map(|setting| &setting.words).map(OsString::from)
     }
 
-    /// The keys whose values differ, or that one of the two lacks. Those of the first start mean nothing to a service that runs.
+    /// The keys that differ or are in only one file. First-start keys are ignored: they do not affect a running
+    /// service.
     pub fn differences(&self, other: &Self) -> Vec<String> {
         let words = |file: &Self, key: &String| file.settings.get(key).map(|setting| setting.words.clone());
         let mut keys: Vec<&String> = self.settings.keys().chain(other.settings.keys()).collect();
@@ -158,7 +159,7 @@ impl File {
         keys.into_iter().filter(|key| words(self, key) != words(other, key)).cloned().collect()
     }
 
-    /// The parser's refusal with the place in the file, if it is about one of its settings.
+    /// Adds the file location to a parser error, if it concerns one of the file's settings.
     pub fn locate_error(&self, error: &clap::Error) -> Option<Failure> {
         Some(self.placed(self.refused(error)?, &in_one_line(error)))
     }
@@ -172,7 +173,7 @@ impl File {
         config::refused_options(error).find_map(|name| self.settings.get(name))
     }
 
-    /// Parses a command line that has this file's words, and judges it without a start. Refuses it with all mistakes.
+    /// Parses and validates a command line that includes this file's arguments, and reports all errors.
     pub fn parse(&self, mut words: Vec<OsString>) -> Result<Cli, Vec<Failure>> {
         let mut mistakes = Vec::new();
         let cli = loop {
@@ -196,7 +197,7 @@ impl File {
         if mistakes.is_empty() { Ok(cli) } else { Err(mistakes) }
     }
 
-    /// The same mistake with its place in this file.
+    /// Adds the location in this file to an error.
     fn found(&self, mistake: Failure) -> Failure {
         let option = mistake.message.split([' ', ':']).next().and_then(|word| word.strip_prefix("--"));
         match option.and_then(|name| self.settings.get(name)) {
@@ -205,7 +206,7 @@ impl File {
         }
     }
 
-    /// What is amiss with a valid file.
+    /// Warnings about a valid file.
     pub fn warnings(&self) -> Vec<String> {
         let over = self.over.iter().map(|(key, line)| {
             format!(
@@ -236,7 +237,7 @@ pub(super) fn without_excerpt(failure: Failure) -> Failure {
     Failure { excerpt: String::new(), ..failure }
 }
 
-/// The words for a value. A device may be a table.
+/// Converts a value to arguments. A device may be a table.
 fn words_of(option: &Arg, name: &str, value: &Value<'_>) -> Result<Vec<String>, String> {
     match value {
         Value::Table(table) if name == DEVICE => declared(table).map(|word| vec![word]),
@@ -283,12 +284,12 @@ pub struct ExpandedArgs {
     pub file: Option<File>,
 }
 
-/// Completes what the user typed. An agent may go on with what its file said before: see [`rollback`].
+/// Adds the file's settings to the command line. An agent may fall back to its previous file: see [`rollback`].
 pub fn expand_args(typed: &[OsString]) -> Result<ExpandedArgs, Failure> {
     complete(typed, rollback::fallback_copy())
 }
 
-/// The same with what the file says now.
+/// Like [`expand_args`], but always reads the current file.
 pub fn completed_anew(typed: &[OsString]) -> Result<ExpandedArgs, Failure> {
     complete(typed, None)
 }
@@ -313,18 +314,18 @@ fn complete(typed: &[OsString], copy: Option<PathBuf>) -> Result<ExpandedArgs, F
         leave_first_start(&mut file, given, dir);
     }
     let command = service.command();
-    let said: Vec<&Arg> = command.get_arguments().filter(|option| is_said(given, option)).collect();
+    let explicit: Vec<&Arg> = command.get_arguments().filter(|option| is_explicit(given, option)).collect();
     file.settings.retain(|name, _| {
         let option = keys(&command).find(|option| option.get_long() == Some(name.as_str()));
-        option.is_some_and(|option| !said.iter().any(|said| overrides(&command, said, option)))
+        option.is_some_and(|option| !explicit.iter().any(|explicit| overrides(&command, explicit, option)))
     });
     let path = named.is_none().then(|| [OsString::from("--config"), path.into()]).into_iter().flatten();
     let words = typed.iter().cloned().chain(path).chain(file.words()).collect();
     Ok(ExpandedArgs { words, file: Some(file) })
 }
 
-/// Whether the user or the environment says this option. An empty variable says nothing.
-fn is_said(given: &ArgMatches, option: &Arg) -> bool {
+/// Whether the command line or a non-empty variable sets this option.
+fn is_explicit(given: &ArgMatches, option: &Arg) -> bool {
     match given.value_source(option.get_id().as_str()) {
         Some(ValueSource::CommandLine) => true,
         Some(ValueSource::EnvVariable) => {
@@ -334,7 +335,7 @@ fn is_said(given: &ArgMatches, option: &Arg) -> bool {
     }
 }
 
-/// Takes out how the replica comes into its group, if the user says that or its directory knows.
+/// Drops the first-start settings if the command line has one or the data directory is initialized.
 fn leave_first_start(file: &mut File, given: &ArgMatches, dir: Option<&PathBuf>) {
     let is_typed = FIRST_START.iter().any(|name| given.value_source(name) == Some(ValueSource::CommandLine));
     let has_begun =
@@ -393,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_with_their_line() {
+    fn errors_include_their_line() {
         for (text, wanted) in [
             ("dir = \"/d\"\nlisen = \"a:1\"\n", "FILE, line 2, column 1: unknown key \"lisen\" did you mean listen?"),
             (
@@ -409,8 +410,8 @@ mod tests {
             ("label = { rack = \"r1\" }\n", "label must be a list of strings"),
             ("run-as = \"a\"\nrun_as = \"b\"\n", "line 2, column 1: duplicate key \"run_as\""),
         ] {
-            let told = refused(text, Service::Agent);
-            assert!(told.contains(wanted), "{text:?}: {told}");
+            let error_text = refused(text, Service::Agent);
+            assert!(error_text.contains(wanted), "{text:?}: {error_text}");
         }
     }
 
@@ -444,8 +445,8 @@ mod tests {
             ("[[device]]\ntype = true\n", "type of a device must be a number or a string"),
             ("[[device]]\ntype = \"a\"\nlinked = [[0, true]]\n", "linked of a device must be lists of numbers"),
         ] {
-            let told = refused(text, Service::Agent);
-            assert!(told.contains(wanted), "{text:?}: {told}");
+            let error_text = refused(text, Service::Agent);
+            assert!(error_text.contains(wanted), "{text:?}: {error_text}");
         }
     }
 
@@ -472,10 +473,11 @@ mod tests {
         let completed =
             expand_args(&words("agent --config FILE", &path)).unwrap_or_else(|failure| panic!("{}", failure.message));
         let error = Cli::try_parse_from(&completed.words).expect_err("no such kind");
-        let told = completed.file.and_then(|file| file.locate_error(&error)).expect("it is about the file").message;
+        let error_text =
+            completed.file.and_then(|file| file.locate_error(&error)).expect("it is about the file").message;
         assert!(
-            told.contains("own.toml, line 3, column 1: invalid value 'chroot'") && told.contains("pidns"),
-            "{told}"
+            error_text.contains("own.toml, line 3, column 1: invalid value 'chroot'") && error_text.contains("pidns"),
+            "{error_text}"
         );
     }
 
@@ -488,7 +490,7 @@ mod tests {
             let service = Service::of_file(&path).map_err(|failure| vec![failure])?;
             service.validate(&path)
         };
-        let told = |judged: Result<Vec<String>, Vec<Failure>>| {
+        let error_text = |judged: Result<Vec<String>, Vec<Failure>>| {
             let mistakes = judged.err().unwrap_or_default().into_iter().map(|mistake| mistake.message);
             mistakes.collect::<Vec<_>>().join("\n")
         };
@@ -496,14 +498,16 @@ mod tests {
         assert!(
             judge("server.toml", "listen = \"127.0.0.1:1\"\n").is_ok_and(|remarks| remarks[0].contains("not set dir"))
         );
-        assert!(told(judge("server.toml", "listen = \"nowhere\"\n")).contains("\"nowhere\" is not a valid address"));
-        assert!(told(judge("server.toml", "secure = true\n")).contains("server.toml"), "it needs bootstrap");
-        assert!(told(judge("other.toml", "")).contains("ares server or ares agent"));
+        assert!(
+            error_text(judge("server.toml", "listen = \"nowhere\"\n")).contains("\"nowhere\" is not a valid address")
+        );
+        assert!(error_text(judge("server.toml", "secure = true\n")).contains("server.toml"), "it needs bootstrap");
+        assert!(error_text(judge("other.toml", "")).contains("ares server or ares agent"));
 
         // No machine has this address.
         let text = "lisen = \"a:1\"\ndir = \"/d\"\nrun-as = \"no-such-user\"\ngpus = \"sim:nope\"\nname = \"a b\"\n\
                     listen = \"192.0.2.1:7500\"\ncontainment = \"chroot\"\nkeep-output = \"7h\"\nserver = [\"h1\"]\n";
-        let all = told(judge("agent.toml", text));
+        let all = error_text(judge("agent.toml", text));
         for wanted in [
             "agent.toml, line 1, column 1: unknown key \"lisen\"",
             "agent.toml, line 3, column 1: --run-as no-such-user: no such user on this machine",
