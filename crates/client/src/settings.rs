@@ -64,7 +64,8 @@ impl Key {
         }
     }
 
-    /// The variable's value, if it goes before the file. An empty ARES_CA does: DIR/env of an open cluster has it.
+    /// The variable's value, if it overrides the file. An empty ARES_CA does, since an open cluster's DIR/env sets
+    /// that.
     pub fn variable_value(self) -> Option<String> {
         std::env::var(self.variable()).ok().filter(|value| !value.is_empty() || self == Key::Ca)
     }
@@ -132,12 +133,12 @@ pub fn parse_start(text: &str) -> Result<Start, Failure> {
     }
 }
 
-/// A warning if the user's file is empty: a full disk may have taken what it said, such as the cluster to ask.
+/// A warning if the user's file is empty: a full disk may have lost its settings, such as the cluster's address.
 pub fn emptied() -> Option<String> {
-    path().and_then(|path| told_if_empty(&path))
+    path().and_then(|path| warning_if_empty(&path))
 }
 
-fn told_if_empty(path: &Path) -> Option<String> {
+fn warning_if_empty(path: &Path) -> Option<String> {
     let is_empty = fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() == 0);
     is_empty.then(|| {
         format!(
@@ -194,14 +195,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_lost_its_content_is_told() {
+    fn an_empty_file_causes_a_warning() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("config.toml");
-        assert_eq!(told_if_empty(&path), None);
+        assert_eq!(warning_if_empty(&path), None);
         fs::write(&path, "").unwrap();
-        assert!(told_if_empty(&path).unwrap().starts_with(&format!("{} is empty", path.display())));
+        assert!(warning_if_empty(&path).unwrap().starts_with(&format!("{} is empty", path.display())));
         fs::write(&path, "# none\n").unwrap();
-        assert_eq!(told_if_empty(&path), None);
+        assert_eq!(warning_if_empty(&path), None);
     }
 
     #[test]

@@ -59,8 +59,8 @@ pub fn check_program(body: &v1::Body, place: &SubmitContext, starts_now: bool) -
 pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String>, Failure> {
     let Some(program) = body.argv.first() else { return Ok(Vec::new()) };
     if let Some(text) = attached_script(body) {
-        let told = of_file(body, Some((program.as_str(), text)), place);
-        return Ok(told.into_iter().chain(unexpanded_variables::beside_script(&body.argv)).collect());
+        let hints = of_file(body, Some((program.as_str(), text)), place);
+        return Ok(hints.into_iter().chain(unexpanded_variables::beside_script(&body.argv)).collect());
     }
     let here = place.here;
     let is_fresh = body.cwd.is_empty() && body.upload.is_none() && body.inputs.is_empty();
@@ -69,45 +69,45 @@ pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String
         return Err(Failure::usage(format!("there is no {program} in {}: nothing was submitted", here.display()))
             .advise("check the name, or give its absolute path on the nodes"));
     }
-    let mut told: Vec<String> = of_program(body, program, place).into_iter().collect();
+    let mut hints: Vec<String> = of_program(body, program, place).into_iter().collect();
     let interprets = interprets(program);
-    told.extend(idle_shell_hint(body, place.options));
+    hints.extend(idle_shell_hint(body, place.options));
     if let Some(script) = body.argv.get(1).filter(|word| interprets && !word.starts_with('-') && word.contains('.'))
         && is_missing(script)
         && (is_fresh || body.cwd_inode != 0)
     {
-        told.push(format!("There is no {script} in this directory."));
+        hints.push(format!("There is no {script} in this directory."));
     }
     let started = if interprets { body.argv[1..].iter().find(|word| !word.starts_with('-')) } else { Some(program) };
     if let Some(file) = started.filter(|word| Path::new(word).is_relative() && here.join(word).is_file())
         && !body.inputs.is_empty()
         && body.upload.is_none()
     {
-        told.push(format!("With --input the job starts in its own directory: add --upload to bring {file} along."));
+        hints.push(format!("With --input the job starts in its own directory: add --upload to bring {file} along."));
     }
     if let Some(notebook) = started.filter(|word| word.ends_with(".ipynb")) {
-        told.push(format!(
+        hints.push(format!(
             "{notebook} is a notebook, not a script. Run it with: jupyter nbconvert --to notebook --execute --inplace {}",
             quoted([notebook])
         ));
     }
     for (at, word) in body.argv.iter().enumerate().take(2) {
-        told.extend(ignored_directives::directives_hint(&body.argv[at..], &here.join(word), place.options));
+        hints.extend(ignored_directives::directives_hint(&body.argv[at..], &here.join(word), place.options));
     }
     if program.contains('/') {
-        told.extend(script_startup::unexecutable(program, here));
+        hints.extend(script_startup::unexecutable(program, here));
     }
     let file = script(body, here).and_then(|name| Some((name, beginning(name, here)?)));
     let file = file.as_ref().map(|(name, text)| (*name, text.as_str()));
-    told.extend(of_file(body, file, place));
+    hints.extend(of_file(body, file, place));
     // A sweep's tasks already differ in their arguments.
     let is_array = names_array(place.options) && !sweep_items::has_some(body);
     let alike = || {
         let (name, text) = file.filter(|(name, text)| is_array && !slurm_usage::is_of_a_shell(body, name, text))?;
         unexpanded_variables::unused_index_hint(&body.argv, name, text)
     };
-    told.extend(unexpanded_variables::unexpanded_variables_hint(&body.argv, is_array).or_else(alike));
-    Ok(told)
+    hints.extend(unexpanded_variables::unexpanded_variables_hint(&body.argv, is_array).or_else(alike));
+    Ok(hints)
 }
 
 /// The hint about a shell, or another interpreter, that has nothing to run.

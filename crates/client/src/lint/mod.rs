@@ -59,11 +59,11 @@ pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     // Its user has time to mend a file of a job that starts later.
     let starts_now = !spec.hold && spec.begin_unix_ms == 0 && spec.after.is_empty();
     command::check_program(body, &place, starts_now)?;
-    let mut told = command::lint_command(body, &place)?;
-    told.extend(unexpanded_variables::in_options(&options));
-    told.extend(accelerate::missing_flags_hint(spec, command::shell_script_text(body, &here).as_deref()));
-    told.extend(fabric_hint);
-    Ok(told)
+    let mut hints = command::lint_command(body, &place)?;
+    hints.extend(unexpanded_variables::in_options(&options));
+    hints.extend(accelerate::missing_flags_hint(spec, command::shell_script_text(body, &here).as_deref()));
+    hints.extend(fabric_hint);
+    Ok(hints)
 }
 
 /// The command, if it runs on the machines' own files. What this machine has tells nothing of an image.

@@ -37,8 +37,9 @@ mod tests {
 
     #[test]
     fn a_machine_tells_what_it_enforces_in_one_order() {
-        let told = [("devices", "open"), ("memory", "watched")].map(|(what, by)| (what.to_owned(), by.to_owned()));
-        let node = v1::Node { name: "n1".into(), enforced: told.into(), ..Default::default() };
+        let mechanisms =
+            [("devices", "open"), ("memory", "watched")].map(|(what, by)| (what.to_owned(), by.to_owned()));
+        let node = v1::Node { name: "n1".into(), enforced: mechanisms.into(), ..Default::default() };
         assert_eq!(means(&node).as_deref(), Some("n1: memory limited by polling, devices not limited"));
         assert_eq!(means(&v1::Node::default()), None, "an agent of an earlier release");
     }
