@@ -47,7 +47,11 @@ fn every_variable_is_treated_like_its_option() {
     for (variable, program, treatment) in entries().filter(|(name, ..)| !name.starts_with('-')) {
         let environment = |name: &str| (name == variable).then(|| "gpu:1".to_owned());
         let option = treatment.strip_prefix("--");
-        assert_eq!(program.said_by(environment).said.first().map(|option| option.name), option, "{variable}");
+        assert_eq!(
+            program.options_from_env(environment).options.first().map(|option| option.name),
+            option,
+            "{variable}"
+        );
         let option = option.filter(|name| !TOLERATED_IN_ENVIRONMENT.contains(name));
         let is_refused = option.is_some_and(|name| matches!(support(program, name), Support::No(_)));
         assert_eq!(parse_variables(program, environment).is_err(), is_refused, "{variable}");

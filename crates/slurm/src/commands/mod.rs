@@ -93,7 +93,7 @@ fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, Sl
         apply_umask_variable();
         spellings::read_host_files(line)?.over(spellings::parse_variables(program, input_variables::lookup)?)
     } else {
-        line.over(program.said_by(|name| std::env::var(name).ok()))
+        line.over(program.options_from_env(|name| std::env::var(name).ok()))
     };
     let named = line.list("clusters");
     if let Some(other) = named.iter().find(|name| ![CLUSTER, "all"].contains(&name.as_str())) {

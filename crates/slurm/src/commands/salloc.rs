@@ -1,4 +1,4 @@
-//! `salloc`: holds machines for a command on this one, such as a shell in which srun starts steps.
+//! `salloc`: allocates nodes for a local command, such as a shell in which srun starts steps.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -50,7 +50,7 @@ pub static PROGRAM: Program = Program {
     runs_a_command: true,
 };
 
-/// Variables of a process in the job, which the command here is not.
+/// Variables for the job's own processes. The local command does not get them.
 const OF_PROCESS: [&str; 5] =
     ["SLURMD_NODENAME", "SLURM_NODEID", "SLURM_PROCID", "SLURM_LOCALID", "SLURM_CPUS_ON_NODE"];
 

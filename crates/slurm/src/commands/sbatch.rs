@@ -151,7 +151,7 @@ fn srun_refusals(script: &str) -> BTreeSet<String> {
             |word: &String| word.starts_with('-') && word.split('=').next().is_some_and(|name| name.contains('$'));
         words.truncate(words.iter().position(is_unknown).unwrap_or(words.len()));
         let checked = spellings::parse(&srun::PROGRAM, words).and_then(|mut line| {
-            line.said.retain(|option| !option.value.as_ref().is_some_and(|value| value.contains('$')));
+            line.options.retain(|option| !option.value.as_ref().is_some_and(|value| value.contains('$')));
             srun::validate(&line)
         });
         Some(checked.err()?.lines("srun").lines().next()?.replace(char::is_control, " "))

@@ -1,4 +1,4 @@
-//! `srun`: runs tasks. Within a job they are a step of it, beside others; else they get a job of their own.
+//! `srun`: runs tasks, as a step of the enclosing job or else as a new job.
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
@@ -107,7 +107,7 @@ pub static PROGRAM: Program = Program {
     runs_a_command: true,
 };
 
-/// Options of a step, beside those that only a job has.
+/// Options that apply to a step, rather than only to a job.
 const OF_STEP: &[&str] = &[
     "chdir",
     "cpus-per-task",
@@ -124,12 +124,12 @@ const OF_STEP: &[&str] = &[
     "output",
     "wait",
 ];
-/// Of these a job without steps has no counterpart.
+/// Options with no equivalent in a job without steps.
 const OF_TASKS: [&str; 4] = ["error", "input", "label", "output"];
 /// Variables that `--pty` leaves as the job has them, so that srun in its shell still starts all tasks.
 const OF_JOB: [&str; 7] =
     ["ARES_NODES", "ARES_GPUS", "NODE_RANK", "SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES", "SLURM_TASKS_PER_NODE"];
-/// Between two looks for room.
+/// How often a waiting step checks for free resources.
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 fn variable(name: &str) -> Option<String> {
@@ -207,7 +207,7 @@ fn job_of_ares() -> Result<Option<String>, SlurmError> {
     Ok(Some(job_id))
 }
 
-/// The machine of a job that has no other.
+/// The node of a single-node job.
 fn here() -> AllocatedNode {
     let cores = variable("SLURM_CPUS_ON_NODE").and_then(|cores| cores.parse().ok());
     let cores = cores.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32));
@@ -249,14 +249,14 @@ fn with_default_gpus(
 
 fn step(line: &Line, wanted: LayoutRequest, job_id: u64, places: &[AllocatedNode]) -> Result<Step, SlurmError> {
     let claims = Claims::here()?;
-    let mut is_told = false;
+    let mut has_warned = false;
     let (number, parts) = loop {
         let choosing = claims.choosing()?;
         if let Some(parts) = wanted.place(places, &claims)? {
             break (claims.next_step()?, parts);
         }
         drop(choosing);
-        if !std::mem::replace(&mut is_told, true) {
+        if !std::mem::replace(&mut has_warned, true) {
             eprintln!("srun: Job {job_id} step creation temporarily disabled, retrying (Requested nodes are busy)");
         }
         std::thread::sleep(PLACEMENT_RETRY_INTERVAL);
@@ -288,14 +288,14 @@ fn step(line: &Line, wanted: LayoutRequest, job_id: u64, places: &[AllocatedNode
         labelled: line.has("label"),
         is_recorded: true,
         ends_together: line.value("kill-on-bad-exit").is_some_and(|value| value != "0"),
-        patience: line.number("wait")?.filter(|wait| *wait > 0).map(|wait| Duration::from_secs(wait.into())),
+        exit_wait: line.number("wait")?.filter(|wait| *wait > 0).map(|wait| Duration::from_secs(wait.into())),
         limit: limit.filter(|limit| !limit.is_zero()),
     })
 }
 
-/// The options that were typed, without those that the environment says.
+/// The options from the command line, without those from the environment.
 fn typed(line: &Line) -> &[ParsedOption] {
-    line.said.get(line.inherited..).unwrap_or_default()
+    line.options.get(line.inherited..).unwrap_or_default()
 }
 
 fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
@@ -304,7 +304,7 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
         vocabulary::hostlist::expand(named, 100_000)
             .ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --{name}")))
     };
-    let is_typed = |name: &str| typed(line).iter().any(|said| said.name == name);
+    let is_typed = |name: &str| typed(line).iter().any(|parsed| parsed.name == name);
     let options = GpuOptions::parse(line)?;
     let gpus = match (options.total, options.per_node, options.per_task) {
         (None, None, _) if line.value("gres") == Some("none") => Gpus::Hidden,
@@ -322,7 +322,7 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
     // The job's own node count is only an upper bound for its steps.
     let is_narrowed = ["nodelist", "exclude", "relative", "jobid"].into_iter().any(is_typed);
     let nodes = nodes.filter(|count| is_typed("nodes") || (*count as usize) < job_nodes && !is_narrowed);
-    // The job's own number of tasks does not count for a step that names another one for each machine.
+    // A step that sets its own tasks per node does not inherit the job's task count.
     let tasks = line
         .number("ntasks")?
         .filter(|_| is_typed("ntasks") || !is_typed("ntasks-per-node") && !line.has("ntasks-per-gpu"));
@@ -346,7 +346,7 @@ fn inherited_cpus<T: std::str::FromStr>(line: &Line) -> Option<T> {
     variable("SLURM_CPUS_PER_TASK").filter(|_| line.has("exact") || line.has("exclusive"))?.parse().ok()
 }
 
-/// Puts this terminal at one command of the job. Returns only a failure.
+/// Attaches this terminal to a command in the job. Returns only on failure.
 fn on_terminal(line: &Line, job_id: u64, places: &[AllocatedNode]) -> Result<SlurmError, SlurmError> {
     let mut named = wanted(line, places.len())?.named;
     if named.is_empty() {
@@ -454,19 +454,20 @@ async fn run_within(
     Ok((code, job.result.is_some()))
 }
 
-/// The line without what the job has seen to, and with the numbers of tasks that it was submitted with.
+/// The step's command line: without the job-level options, and with the submitted task count.
 fn of_step(line: &Line, submitted: &BTreeMap<String, String>) -> Line {
     let is_for_step = |name: &str| OF_STEP.contains(&name) || name == "mpi" || container::is_option(name);
-    let mut said: Vec<_> = line.said.iter().filter(|option| is_for_step(option.name)).cloned().collect();
-    said.extend(submitted.get("SLURM_NTASKS").map(|count| ParsedOption { name: "ntasks", value: Some(count.clone()) }));
-    Line { said, inherited: 0, ..line.clone() }
+    let mut options: Vec<_> = line.options.iter().filter(|option| is_for_step(option.name)).cloned().collect();
+    options
+        .extend(submitted.get("SLURM_NTASKS").map(|count| ParsedOption { name: "ntasks", value: Some(count.clone()) }));
+    Line { options, inherited: 0, ..line.clone() }
 }
 
 /// Whether the line describes a single task in an image that the agent's container engine can provide.
 fn is_image_job(line: &Line) -> bool {
     let is_one = |name: &str| line.value(name).is_none_or(|count| count == "1");
     let needs_step = |name: &str| OF_TASKS.contains(&name) || name == "mpi" && Mpi::parse(line) != Ok(None);
-    let is_plain = !typed(line).iter().any(|said| needs_step(said.name));
+    let is_plain = !typed(line).iter().any(|parsed| needs_step(parsed.name));
     let is_single = line.has("pty") || is_plain && ["nodes", "ntasks", "ntasks-per-node"].into_iter().all(is_one);
     is_single && line.has("container-image") && container::suits_agent(line)
 }
@@ -486,7 +487,7 @@ fn by_run(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
         options.splice(..0, step.map(|variable| format!("--env=SLURM_{variable}")));
     }
     let mut command = Command::new(std::env::current_exe()?);
-    // It starts where its user stands.
+    // The job starts in the user's current directory.
     command.args(["run", "--quiet"]).args(line.has("pty").then_some("--pty")).env("ARES_START", "here");
     Err(command.args(options).arg("--").args(&line.operands).exec().into())
 }
@@ -502,7 +503,7 @@ mod tests {
     #[test]
     fn a_step_is_described_by_its_options() {
         let any = LayoutRequest { cpus: 1, ..LayoutRequest::default() };
-        for (words, told) in [
+        for (words, expected) in [
             ("hostname", any.clone()),
             (
                 "-N1 -n1 -w n[02] hostname -n",
@@ -513,7 +514,7 @@ mod tests {
             ("-N 2 --gpus=8 x", LayoutRequest { nodes: Some(2), gpus: Gpus::Total(8), ..any.clone() }),
             ("-n 4 --gpus-per-task 1 x", LayoutRequest { tasks: Some(4), gpus: Gpus::OfTask(1), ..any.clone() }),
         ] {
-            assert_eq!(wanted(&read(words), 4), Ok(told), "{words}");
+            assert_eq!(wanted(&read(words), 4), Ok(expected), "{words}");
         }
     }
 

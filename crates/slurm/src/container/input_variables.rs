@@ -46,7 +46,7 @@ fn apply(line: Line, environment: impl Fn(&str) -> Option<String>) -> Result<Lin
             Some("0" | "false" | "n" | "no") => off,
             _ => continue,
         };
-        extended.said.push(ParsedOption { name, value: None });
+        extended.options.push(ParsedOption { name, value: None });
     }
     if names_container(&extended) { refusal.map_or(Ok(extended), Err) } else { Ok(line) }
 }
@@ -63,7 +63,7 @@ mod tests {
             let name = name.strip_prefix("PYXIS_CONTAINER_")?;
             variables.split(' ').find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
         };
-        let names: Vec<_> = apply(line, environment).ok()?.said[options.len()..].iter().map(|it| it.name).collect();
+        let names: Vec<_> = apply(line, environment).ok()?.options[options.len()..].iter().map(|it| it.name).collect();
         Some(names.join(" ").replace("container-", ""))
     }
 

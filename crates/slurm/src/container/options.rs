@@ -54,7 +54,7 @@ pub fn names_container(line: &Line) -> bool {
 }
 
 pub fn warn_if_ignored(program: &str, line: &Line) {
-    for option in line.said.iter().filter(|option| option.name.starts_with("container-") && !names_container(line)) {
+    for option in line.options.iter().filter(|option| option.name.starts_with("container-") && !names_container(line)) {
         eprintln!("{program}: warning: ignoring --{} without --container-image or --container-name", option.name);
     }
     for text in line.list("container-mounts") {
@@ -79,7 +79,7 @@ impl Options {
             return Ok(None);
         }
         let last_is =
-            |on: &str, off: &str| line.said.iter().map(|it| it.name).rfind(|it| [on, off].contains(it)) == Some(on);
+            |on: &str, off: &str| line.options.iter().map(|it| it.name).rfind(|it| [on, off].contains(it)) == Some(on);
         let flag = |name: &str| last_is(name, &format!("no-{name}"));
         let path = |name: &str| match line.value(&format!("container-{name}")) {
             Some("") => Err(invalid(name, "", "a path")),

@@ -17,9 +17,9 @@ use crate::options::getopt::Line;
 
 /// The line for a job that the agent starts outside any container.
 pub fn without_options(line: &Line) -> Line {
-    let inherited = line.said.iter().take(line.inherited).filter(|option| !is_option(option.name)).count();
-    let said = line.said.iter().filter(|option| !is_option(option.name)).cloned().collect();
-    Line { said, inherited, ..line.clone() }
+    let inherited = line.options.iter().take(line.inherited).filter(|option| !is_option(option.name)).count();
+    let options = line.options.iter().filter(|option| !is_option(option.name)).cloned().collect();
+    Line { options, inherited, ..line.clone() }
 }
 
 /// One line of shell that runs `"$0" "$@"` in the line's container, if it names one.

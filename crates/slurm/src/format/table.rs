@@ -109,7 +109,7 @@ mod tests {
 
     fn rendered_lines(format: &str, options: &[(&'static str, &str)]) -> Vec<String> {
         let to_option = |one: &(&'static str, &str)| ParsedOption { name: one.0, value: Some(one.1.to_owned()) };
-        let line = Line { said: options.iter().map(to_option).collect(), ..Line::default() };
+        let line = Line { options: options.iter().map(to_option).collect(), ..Line::default() };
         let table = Table::new(format, &COLUMNS, &line);
         table.map_or_else(|fault| vec![fault.lines("sacct")], |table| table.lines(&["CANCELLED"]))
     }

@@ -29,7 +29,7 @@ pub struct ParsedOption {
 /// A parsed command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Line {
-    pub said: Vec<ParsedOption>,
+    pub options: Vec<ParsedOption>,
     pub operands: Vec<String>,
     /// How many leading options came from the environment or a script.
     pub inherited: usize,
@@ -37,7 +37,7 @@ pub struct Line {
 
 impl Line {
     pub fn has(&self, name: &str) -> bool {
-        self.said.iter().any(|parsed| parsed.name == name)
+        self.options.iter().any(|parsed| parsed.name == name)
     }
 
     /// The last value of an option, empty for one without a value.
@@ -46,7 +46,7 @@ impl Line {
     }
 
     pub fn values(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.said
+        self.options
             .iter()
             .filter(move |parsed| parsed.name == name)
             .map(|parsed| parsed.value.as_deref().unwrap_or_default())
@@ -70,15 +70,15 @@ impl Line {
     /// Replaces an option's value, or adds the option.
     pub fn set(&mut self, name: &'static str, value: impl ToString) {
         let value = Some(value.to_string());
-        match self.said.iter_mut().rfind(|parsed| parsed.name == name) {
+        match self.options.iter_mut().rfind(|parsed| parsed.name == name) {
             Some(parsed) => parsed.value = value,
-            None => self.said.push(ParsedOption { name, value }),
+            None => self.options.push(ParsedOption { name, value }),
         }
     }
 
     /// Prepends the options and operands of `earlier`.
     pub fn behind(mut self, mut earlier: Self) -> Self {
-        earlier.said.append(&mut self.said);
+        earlier.options.append(&mut self.options);
         earlier.operands.append(&mut self.operands);
         earlier
     }
@@ -90,7 +90,7 @@ impl Program {
     }
 
     /// The options set by environment variables.
-    pub fn said_by(&self, variable: impl Fn(&str) -> Option<String>) -> Line {
+    pub fn options_from_env(&self, variable: impl Fn(&str) -> Option<String>) -> Line {
         let one = |(name, option): &(&str, &'static str)| {
             let value = variable(name)?;
             let needs_value = self.all().any(|it| it.long == *option && it.takes == Arity::Value);
@@ -103,7 +103,7 @@ impl Program {
             }
             Some(ParsedOption { name: option, value: Some(value).filter(|value| has_value && !value.is_empty()) })
         };
-        Line { said: self.variables.iter().filter_map(one).collect(), ..Line::default() }
+        Line { options: self.variables.iter().filter_map(one).collect(), ..Line::default() }
     }
 
     /// Reads the words behind the program's name. Unsupported options are refused by name.
@@ -121,10 +121,10 @@ impl Program {
     }
 
     pub fn refuse_unsupported(&self, line: Line) -> Result<Line, SlurmError> {
-        for said in &line.said {
-            let option = self.all().find(|option| option.long == said.name);
+        for parsed in &line.options {
+            let option = self.all().find(|option| option.long == parsed.name);
             if let Some(Support::No(near)) = option.map(|option| option.here) {
-                return Err(SlurmError::new(format!("--{} is not supported: {near}", said.name)));
+                return Err(SlurmError::new(format!("--{} is not supported: {near}", parsed.name)));
             }
         }
         Ok(line)
@@ -161,9 +161,9 @@ impl Program {
                     ),
                     (_, value) => value,
                 };
-                line.said.push(ParsedOption { name: option.long, value });
+                line.options.push(ParsedOption { name: option.long, value });
             } else if word.len() > 1 && word.starts_with('-') {
-                self.read_letters(&word[1..], &mut words, &mut line.said)?;
+                self.read_letters(&word[1..], &mut words, &mut line.options)?;
             } else {
                 line.operands.push(word);
                 if self.runs_a_command {
@@ -299,7 +299,7 @@ mod tests {
             Some(value) => format!("{}={value}", option.name),
             None => option.name.to_owned(),
         };
-        Ok(format!("{} | {}", line.said.iter().map(render).collect::<Vec<_>>().join(" "), line.operands.join(" ")))
+        Ok(format!("{} | {}", line.options.iter().map(render).collect::<Vec<_>>().join(" "), line.operands.join(" ")))
     }
 
     #[test]
@@ -337,7 +337,7 @@ mod tests {
     fn the_environment_says_options_behind_the_command_line() {
         let set = |name: &str| (name != "SX_NODE").then(|| "%i".to_owned());
         let line = PROGRAM.read(["-o".to_owned(), "%j".to_owned()]).unwrap_or_default();
-        let line = line.over(PROGRAM.said_by(set));
+        let line = line.over(PROGRAM.options_from_env(set));
         assert_eq!((line.value("format"), line.has("array"), line.has("node")), (Some("%j"), true, false));
         assert_eq!(line.values("format").collect::<Vec<_>>(), ["%j"]);
     }

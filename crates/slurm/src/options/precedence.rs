@@ -16,9 +16,9 @@ const GPUS: [&str; 3] = ["gpus", "gpus-per-node", "gpus-per-task"];
 impl Line {
     /// Adds the options of `weaker` that this line does not override, in any spelling.
     pub fn over(self, weaker: Self) -> Self {
-        let said: Vec<ParsedOption> = weaker.said.iter().filter_map(|one| self.leaves(one, &weaker)).collect();
-        let inherited = said.len() + self.inherited;
-        Self { inherited, ..self.behind(Self { said, ..weaker }) }
+        let options: Vec<ParsedOption> = weaker.options.iter().filter_map(|one| self.leaves(one, &weaker)).collect();
+        let inherited = options.len() + self.inherited;
+        Self { inherited, ..self.behind(Self { options, ..weaker }) }
     }
 
     /// The part of a weaker option that is not overridden.
@@ -79,14 +79,14 @@ mod tests {
             let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
             ParsedOption { name, value: value.map(str::to_owned) }
         };
-        Line { said: words.split_whitespace().map(to_option).collect(), ..Line::default() }
+        Line { options: words.split_whitespace().map(to_option).collect(), ..Line::default() }
     }
 
     #[test]
     fn each_option_counts_from_its_strongest_place_alone() {
         for option in SHARED {
             let at = |place: &str| Line {
-                said: vec![ParsedOption { name: option.long, value: Some(place.to_owned()) }],
+                options: vec![ParsedOption { name: option.long, value: Some(place.to_owned()) }],
                 ..Line::default()
             };
             assert_eq!(at("typed").over(at("set")).over(at("script")).list(option.long), ["typed"], "{}", option.long);
@@ -123,8 +123,8 @@ mod tests {
             ("ntasks-per-gpu=1", "ntasks=16 gpus=2", "gpus=2"),
         ] {
             let both = line(typed).over(line(script));
-            assert_eq!(both.said[..both.inherited], line(left).said, "{typed} over {script}");
-            assert_eq!(both.said[both.inherited..], line(typed).said);
+            assert_eq!(both.options[..both.inherited], line(left).options, "{typed} over {script}");
+            assert_eq!(both.options[both.inherited..], line(typed).options);
         }
     }
 }

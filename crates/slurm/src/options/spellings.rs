@@ -20,9 +20,9 @@ pub fn parse(program: &Program, words: Vec<String>) -> Result<Line, SlurmError> 
 
 /// The same for the options that environment variables set.
 pub fn parse_variables(program: &Program, variable: impl Fn(&str) -> Option<String>) -> Result<Line, SlurmError> {
-    let (mut line, ignored) = (program.said_by(variable), SiteSettings::load()?.ignore_options);
-    line.said.retain(|option| !ignored.iter().any(|name| name.trim_matches(['-', '=']) == option.name));
-    line.said.retain(|option| {
+    let (mut line, ignored) = (program.options_from_env(variable), SiteSettings::load()?.ignore_options);
+    line.options.retain(|option| !ignored.iter().any(|name| name.trim_matches(['-', '=']) == option.name));
+    line.options.retain(|option| {
         let (name, value) = (option.name, option.value.as_deref().unwrap_or_default());
         let is_other_cluster = name == "clusters" && ![CLUSTER, "all"].contains(&value);
         let is_ignored = is_other_cluster || TOLERATED_IN_ENVIRONMENT.contains(&name);
@@ -36,7 +36,7 @@ pub fn parse_variables(program: &Program, variable: impl Fn(&str) -> Option<Stri
 
 /// Replaces the paths in `--nodefile`, `--nodelist` and `--exclude` by the names in those files.
 pub fn read_host_files(mut line: Line) -> Result<Line, SlurmError> {
-    for option in &mut line.said {
+    for option in &mut line.options {
         let path = option.value.as_deref().unwrap_or_default();
         if option.name == "nodefile" || ["nodelist", "exclude"].contains(&option.name) && path.contains('/') {
             let text = std::fs::read_to_string(path)
@@ -50,9 +50,9 @@ pub fn read_host_files(mut line: Line) -> Result<Line, SlurmError> {
 }
 
 fn normalize(mut line: Line) -> Result<Line, SlurmError> {
-    for option in std::mem::take(&mut line.said) {
+    for option in std::mem::take(&mut line.options) {
         let value = option.value.as_deref().unwrap_or_default();
-        let mut push = |name, value: &str| line.said.push(ParsedOption { name, value: Some(value.to_owned()) });
+        let mut push = |name, value: &str| line.options.push(ParsedOption { name, value: Some(value.to_owned()) });
         let unsupported = || SlurmError::new(format!("--{}={value} is not supported", option.name));
         match option.name {
             "tres-bind" => {
@@ -70,7 +70,7 @@ fn normalize(mut line: Line) -> Result<Line, SlurmError> {
             "open-mode" => push("open-mode", &value.to_ascii_lowercase()),
             "output" | "error" | "input" if value.eq_ignore_ascii_case("none") => push(option.name, "/dev/null"),
             "gres" if value.eq_ignore_ascii_case("none") => push("gres", "none"),
-            _ => line.said.push(option),
+            _ => line.options.push(option),
         }
     }
     Ok(line)

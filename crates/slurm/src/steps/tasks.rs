@@ -119,7 +119,7 @@ pub struct Step {
     /// One task that fails ends the others.
     pub ends_together: bool,
     /// `--wait`: how long other tasks may run after the first exits.
-    pub patience: Option<Duration>,
+    pub exit_wait: Option<Duration>,
     /// The step's time limit.
     pub limit: Option<Duration>,
 }
@@ -234,7 +234,7 @@ impl Step {
                     }
                     let code = self.report_failure(tasks, rank, status);
                     highest = highest.max(code);
-                    let exit_wait = if code != 0 && self.ends_together { Some(Duration::ZERO) } else { self.patience };
+                    let exit_wait = if code != 0 && self.ends_together { Some(Duration::ZERO) } else { self.exit_wait };
                     let at =
                         exit_wait.filter(|_| !is_terminating).map(|exit_wait| Instant::now() + exit_wait.max(skew));
                     deadline = deadline.into_iter().chain(at).min();
@@ -585,7 +585,7 @@ mod tests {
             labelled: false,
             is_recorded: false,
             ends_together: false,
-            patience: None,
+            exit_wait: None,
             limit: None,
         }
     }

@@ -1,4 +1,4 @@
-//! What sbatch, salloc and srun ask for, as a job of Ares.
+//! Translates the requests of sbatch, salloc and srun into Ares jobs.
 
 use std::collections::BTreeSet;
 
@@ -44,12 +44,12 @@ pub struct Program {
     pub words: Vec<String>,
 }
 
-/// The options of Ares for a job. `name`: that of one whose user names none.
+/// The Ares options for a job. `name` is the default job name.
 pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, SlurmError> {
     let is_alone = line.has("exclusive");
     let needs_nodes = is_alone || line.has("segment") || Size::depends_on_cluster(line)?;
     let partitions = partitions::all(client, needs_nodes).await?;
-    // Of several the last option counts, which may be a list.
+    // The last `--partition` wins, and may be a list.
     let named = line.value("partition").unwrap_or_default().split(',').map(str::trim);
     let named: Vec<String> = named.filter(|name| !name.is_empty()).map(str::to_owned).collect();
     let chosen = partitions::chosen(&partitions, &named)?;
@@ -137,15 +137,15 @@ fn preemption_options(line: &Line, site: &SiteSettings) -> Result<Vec<String>, S
     Ok(grace.chain(signal.map(|signal| format!("--checkpoint-signal={signal}"))).collect())
 }
 
-/// Takes an option out of the words; empty if it is not there.
+/// Removes an option from the arguments and returns its value; empty if absent.
 fn taken(words: &mut Vec<String>, option: &str) -> String {
     let at = words.iter().position(|word| word.starts_with(option));
     at.map(|at| words.remove(at)[option.len()..].to_owned()).unwrap_or_default()
 }
 
-/// `--dependency=singleton`: the job waits for those of its user that have its name, and wait or run now.
+/// `--dependency=singleton`: the job waits for its user's pending and running jobs of the same name.
 async fn after_namesakes(client: &Client, words: &mut Vec<String>) -> Result<(), SlurmError> {
-    /// Of more the newest are named, which wait for the older ones if they are singletons, too.
+    /// Beyond this, only the newest jobs become parents. If they are singletons too, they wait for the older ones.
     const MAX_SINGLETON_PARENTS: usize = 32;
     let after = taken(words, "--after=");
     let (singletons, mut parents): (Vec<String>, Vec<String>) =
@@ -165,7 +165,8 @@ async fn after_namesakes(client: &Client, words: &mut Vec<String>) -> Result<(),
     Ok(())
 }
 
-/// Slurm takes a warning that is due before the job has begun, and submitit asks for one in short jobs. It comes half-way.
+/// Slurm accepts a warning signal due before the job's start, and submitit requests one for short jobs. Such a signal
+/// is moved to half of the time limit.
 fn warn_in_time(words: &mut Vec<String>) -> Result<(), SlurmError> {
     let warning = taken(words, "--signal=");
     if warning.is_empty() {
@@ -179,7 +180,7 @@ fn warn_in_time(words: &mut Vec<String>) -> Result<(), SlurmError> {
     Ok(())
 }
 
-/// Bounds the job to its partitions.
+/// Restricts the job to its partitions.
 fn within(words: &mut Vec<String>, chosen: &[&v1::Partition]) -> Result<(), SlurmError> {
     let (constraint, limit) = (taken(words, "--constraint="), taken(words, "--time-limit="));
     let limit_ms = optional_ms("--time", &limit)?;
@@ -251,28 +252,28 @@ fn in_theirs(failure: Failure) -> SlurmError {
     Failure { message: in_their_words(&failure.message), advice: in_their_words(&failure.advice), ..failure }.into()
 }
 
-fn said(name: &str, value: &str) -> SlurmOption {
+fn slurm_option(name: &str, value: &str) -> SlurmOption {
     SlurmOption { name: format!("--{name}"), value: value.to_owned(), at: 0..0 }
 }
 
-/// The options that have a counterpart.
+/// The Slurm options that have a direct Ares equivalent.
 fn theirs(line: &Line) -> Vec<SlurmOption> {
     let counts = |name: &str| {
         let here = SHARED.iter().find(|option| option.long == name).map(|option| option.here);
         !OWN.contains(&name) && matches!(here, Some(Support::Yes | Support::But(_))) || name == "array"
     };
-    let options = line.said.iter().filter(|one| counts(one.name));
+    let options = line.options.iter().filter(|one| counts(one.name));
     let options = options.filter(|one| !["help", "quiet"].contains(&one.name));
     // Templates leave options empty, which Slurm takes as not given.
     let may_be_empty =
         ["account", "constraint", "dependency", "exclude", "gres", "licenses", "mail-user", "nodelist", "reservation"];
     options
         .filter(|one| !may_be_empty.contains(&one.name) || line.value(one.name) != Some(""))
-        .map(|one| said(one.name, one.value.as_deref().unwrap_or(if one.name == "nice" { "100" } else { "" })))
+        .map(|one| slurm_option(one.name, one.value.as_deref().unwrap_or(if one.name == "nice" { "100" } else { "" })))
         .collect()
 }
 
-/// The options of Ares for these.
+/// Translates Slurm options to Ares options.
 fn translation(options: Vec<SlurmOption>) -> Result<Vec<String>, SlurmError> {
     let mut wishes = Vec::new();
     for (theirs, fate) in translated(options, &[]) {
@@ -314,7 +315,12 @@ async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Sl
     if let Some(names) = line.value("propagate") {
         words.push(format!("--env={LIMITS}={}", propagated_limits(names)?));
     }
-    if line.said.iter().rfind(|option| option.name.ends_with("requeue")).is_some_and(|last| last.name == "no-requeue") {
+    if line
+        .options
+        .iter()
+        .rfind(|option| option.name.ends_with("requeue"))
+        .is_some_and(|last| last.name == "no-requeue")
+    {
         match level(client).await? {
             3.. => words.push("--no-requeue".to_owned()),
             _ => eprintln!("ares: warning: --no-requeue is ignored below feature level 3"),
@@ -325,7 +331,7 @@ async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Sl
     Ok(words)
 }
 
-/// `ALL,A=1`; in Slurm no other variable comes along with those that are named.
+/// Translates an `--export` value such as `ALL,A=1`. In Slurm, naming variables exports only those.
 fn exported(value: &str) -> Vec<String> {
     let words = slurm_options::exported(value);
     let named = words.iter().find_map(|word| word.strip_prefix("--export="));
@@ -338,7 +344,7 @@ fn exported(value: &str) -> Vec<String> {
     std::iter::once(format!("--export={all}")).chain(set).collect()
 }
 
-/// A time as `--begin` of Ares takes it.
+/// Converts a time to the format of Ares's `--begin`.
 fn point(text: &str) -> Result<String, SlurmError> {
     let at = times::read(text, false).ok_or_else(|| SlurmError::new(format!("Invalid time specification {text}")))?;
     let now = jiff::Timestamp::now();
@@ -418,8 +424,8 @@ mod tests {
     use crate::options::getopt::ParsedOption;
 
     fn line(options: &[(&'static str, &str)]) -> Line {
-        let said = |one: &(&'static str, &str)| ParsedOption { name: one.0, value: Some(one.1.to_owned()) };
-        Line { said: options.iter().map(said).collect(), ..Line::default() }
+        let to_option = |one: &(&'static str, &str)| ParsedOption { name: one.0, value: Some(one.1.to_owned()) };
+        Line { options: options.iter().map(to_option).collect(), ..Line::default() }
     }
 
     #[test]
@@ -433,10 +439,10 @@ mod tests {
 
     #[test]
     fn options_become_those_of_ares() {
-        let told = |options: &[(&'static str, &str)]| translation(theirs(&line(options)));
-        let words = told(&[("time", "5"), ("gres", "gpu:2"), ("hint", "nomultithread"), ("nodes", "1")]);
+        let translate = |options: &[(&'static str, &str)]| translation(theirs(&line(options)));
+        let words = translate(&[("time", "5"), ("gres", "gpu:2"), ("hint", "nomultithread"), ("nodes", "1")]);
         assert_eq!(words.map(|words| words.join(" ")).as_deref(), Ok("--time-limit=5m --gpus-per-node=2 --nodes=1"));
-        assert!(told(&[("gres", "mps:50")]).is_err());
+        assert!(translate(&[("gres", "mps:50")]).is_err());
         assert_eq!(exported("ALL,A=1"), ["--export=all", "--env=A=1"]);
         assert_eq!(exported("A=1"), ["--export=none", "--env=A=1"]);
         assert!(point("now+1hour").is_ok_and(|text| text == "now+3600s" || text == "now+3599s"));
