@@ -139,12 +139,12 @@ pub fn start_variables(lease: &v1::DesiredLease, gpus: &[String], now_ms: u64) -
 /// The tasks of each machine: the ranks, or those that the batch script was submitted with.
 fn tasks(lease: &v1::DesiredLease, body: &v1::JobBody, are_ranks: bool) -> Vec<u32> {
     let nodes = lease.nodes.max(1);
-    let asked = |name: &str| body.env.get(name).and_then(|value| value.parse::<u32>().ok());
-    let per_node = asked("SLURM_NTASKS_PER_NODE").or(asked(TASK_SLOTS));
+    let requested = |name: &str| body.env.get(name).and_then(|value| value.parse::<u32>().ok());
+    let per_node = requested("SLURM_NTASKS_PER_NODE").or(requested(TASK_SLOTS));
     let each = if are_ranks { Some(lease.ranks.max(1)) } else { per_node };
     match each {
         Some(each) => vec![each; nodes as usize],
-        None => spread(asked("SLURM_NTASKS").unwrap_or(nodes), nodes),
+        None => spread(requested("SLURM_NTASKS").unwrap_or(nodes), nodes),
     }
 }
 
