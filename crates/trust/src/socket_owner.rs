@@ -12,12 +12,12 @@ use tokio::net::TcpStream;
 use crate::sock_diag::{self, Socket};
 use crate::{Account, is_same_host};
 
-/// All TCP sockets, for where [`sock_diag`] gives no answer.
+/// The kernel's tables of TCP sockets: the fallback when [`sock_diag`] gives no answer.
 const PROC_TCP_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// States in those tables.
 const ESTABLISHED: u8 = 1;
 const LISTEN: u8 = 10;
-/// Where a machine says from which uid on accounts are people's.
+/// Defines the lowest uid of regular users.
 const LOGIN_DEFS: &str = "/etc/login.defs";
 /// The uid of `nobody`, which stands for accounts that are unknown here.
 pub const NOBODY: u32 = 65_534;
@@ -40,7 +40,7 @@ pub async fn owner_of(stream: &TcpStream) -> Owner {
         _ => return Owner::Closed,
     };
     let found = look_up(theirs, ours).await;
-    // A caller that broke the connection off may have left its port to another account before the kernel was asked.
+    // If the caller aborted the connection, another account may have reused its port before the lookup.
     if matches!(stream.take_error(), Ok(None)) { found } else { Owner::Closed }
 }
 
@@ -96,7 +96,7 @@ impl Owner {
     }
 }
 
-/// The account with this uid; `None`: this machine knows none. A directory of accounts on another machine may take long.
+/// The account with this uid, if any. May be slow with a remote directory service.
 pub fn account_by_uid(uid: u32) -> Option<Account> {
     let user = User::from_uid(Uid::from_raw(uid)).ok()??;
     let is_system = uid != 0 && uid < min_user_uid() || uid == NOBODY;
@@ -173,7 +173,7 @@ pub fn listeners() -> Vec<SocketEntry> {
     PROC_TCP_TABLES.into_iter().flat_map(|table| entries(table).take_while(|it| it.state == LISTEN)).collect()
 }
 
-/// An address as the kernel writes it: words of 32 bits as this machine has them in memory, and the port.
+/// Parses an address from the kernel's tables: 32-bit words in native byte order, then the port.
 fn address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let words: Vec<[u8; 4]> = (0..ip.len())
