@@ -54,11 +54,11 @@ mod tests {
 
     #[test]
     fn a_missing_image_is_distinguished_from_a_missing_network() {
-        let judge = |said: &str| {
-            let Failure { node_fault, in_vain, .. } = classify("debian:99", said);
+        let judge = |stderr: &str| {
+            let Failure { node_fault, in_vain, .. } = classify("debian:99", stderr);
             (node_fault, in_vain)
         };
-        for said in [
+        for stderr in [
             "Error: initializing source docker://debian:99: reading manifest 99 in docker.io/library/debian: manifest unknown",
             "Error response from daemon: pull access denied for x, repository does not exist or may require 'docker login'",
             "Error: reading manifest: errors:\ndenied: requested access to the resource is denied\nunauthorized: authentication required",
@@ -66,18 +66,18 @@ mod tests {
             "Error response from daemon: failed to resolve reference \"r.io/a:99\": r.io/a:99: not found",
             "no matching manifest for linux/arm64/v8 in the manifest list entries",
         ] {
-            assert_eq!(judge(said), (false, true), "{said}");
+            assert_eq!(judge(stderr), (false, true), "{stderr}");
         }
-        for said in [
+        for stderr in [
             "Error: pinging container registry r: Get \"https://r/v2/\": dial tcp: lookup r: no such host",
             "Error: reading blob: net/http: TLS handshake timeout",
             "podman did not end within 60 s",
             "toomanyrequests: You have reached your pull rate limit",
         ] {
-            assert_eq!(judge(said), (false, false), "{said}");
+            assert_eq!(judge(stderr), (false, false), "{stderr}");
         }
-        for said in ["write /var/lib/x: no space left on device", "mkdir /var/lib/x: permission denied"] {
-            assert_eq!(judge(said), (true, false), "{said}");
+        for stderr in ["write /var/lib/x: no space left on device", "mkdir /var/lib/x: permission denied"] {
+            assert_eq!(judge(stderr), (true, false), "{stderr}");
         }
     }
 

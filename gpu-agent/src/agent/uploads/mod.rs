@@ -35,13 +35,13 @@ use crate::worker::unpack::{Limits, Outcome, Unpack};
 use cache::Cache;
 use inputs::Inputs;
 
-/// Of a staging directory, which lies beside the attempts so that it can be renamed.
+/// The extension of a staging directory, which is next to the attempts so that it can be renamed into one.
 const STAGING_EXTENSION: &str = "upload";
 /// The unpacked files within it.
 const TREE: &str = "tree";
 /// The archive may be damaged or evicted, and the worker may be killed.
 const MAX_UNPACK_TRIES: usize = 3;
-/// After this long the leader is told, which suspends the start timeout.
+/// Staging that takes this long is reported to the leader, which suspends the start timeout.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 

@@ -207,14 +207,14 @@ fn of_job(spec: &Spec, inside: &ContainerSpec) -> Result<(Vec<BindMount>, Option
         // Only the job's image or mounts can keep one from being attached.
         shown.extend(opened.map(|opened| BindMount { read_only: mount.read_only, is_jobs: true, ..opened }));
     }
-    let mut told = None;
+    let mut cwd_problem = None;
     if !spec.own_cwd && !is_image_dir(&spec.cwd) {
         let is_there = match spec.cwd_inode {
             // The image may have a directory that the machine lacks.
             0 => chdir(&spec.cwd).is_ok(),
             _ => {
-                told = working_dir::enter(spec);
-                told.is_none()
+                cwd_problem = working_dir::enter(spec);
+                cwd_problem.is_none()
             }
         };
         if is_there {
@@ -230,7 +230,7 @@ fn of_job(spec: &Spec, inside: &ContainerSpec) -> Result<(Vec<BindMount>, Option
         })?;
         shown.push(BindMount { read_only: mount.read_only, is_jobs: true, ..opened });
     }
-    Ok((shown, told))
+    Ok((shown, cwd_problem))
 }
 
 /// A host file or directory to mount in the container.
