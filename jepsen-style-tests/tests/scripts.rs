@@ -1,4 +1,4 @@
-//! The scripts of a cluster on one machine that break links and replace programs, tried by the commands that a person would give.
+//! Tests the local cluster's partition and upgrade scripts, invoked as a user would.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -92,16 +92,19 @@ fn down_names_the_process_that_podman_keeps_and_leaves_it() {
     let has_stayed = pause.try_wait().expect("its status").is_none();
     // This closes its input.
     pause.wait().expect("it ends");
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(has_stayed && output.status.success() && said.contains(&format!("Process {} stays", pause.id())), "{said}");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(
+        has_stayed && output.status.success() && printed.contains(&format!("Process {} stays", pause.id())),
+        "{printed}"
+    );
 }
 
 fn links_can_be_cut() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("links can be cut by root alone".to_owned());
     }
-    let asked = Command::new("iptables").args(["-w", "-S", "OUTPUT"]).output().map_err(|error| error.to_string())?;
-    if asked.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&asked.stderr).into_owned()) }
+    let probe = Command::new("iptables").args(["-w", "-S", "OUTPUT"]).output().map_err(|error| error.to_string())?;
+    if probe.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&probe.stderr).into_owned()) }
 }
 
 #[test]
@@ -112,8 +115,8 @@ fn a_parted_leader_is_replaced_until_its_links_are_whole() {
     }
     let scripts = Scripts::up();
     let first = scripts.leaders().pop().expect("one leads");
-    let said = scripts.done("partition", &["leader"]);
-    assert!(said.contains("the leader, and r"), "{said}");
+    let printed = scripts.done("partition", &["leader"]);
+    assert!(printed.contains("the leader, and r"), "{printed}");
     scripts.until("another leads", |scripts| {
         scripts.leaders().last().is_some_and(|last| last.0 > first.0 && last.1 != first.1)
     });
@@ -121,8 +124,8 @@ fn a_parted_leader_is_replaced_until_its_links_are_whole() {
     assert!(scripts.done("partition", &["--heal"]).starts_with("4 broken links"));
     scripts.until("one leads", |scripts| scripts.leaders().len() == 1);
 
-    let said = scripts.done("partition", &["r1", "--from", "r2", "--one-way"]);
-    assert_eq!(said, "r1 reaches r2 no more; they reach it.\n");
+    let printed = scripts.done("partition", &["r1", "--from", "r2", "--one-way"]);
+    assert_eq!(printed, "r1 reaches r2 no more; they reach it.\n");
     assert!(scripts.refused("partition", &["r1", "--from", "r1"]).contains("it is another replica: r2 r3"));
     assert!(scripts.refused("partition", &["r9"]).contains("there is no 'r9'"));
     scripts.done("down", &[]);
@@ -182,11 +185,11 @@ fn an_upgrade_goes_over_one_by_one_and_a_job_goes_on() {
     let wrong = scripts.refused("upgrade", &["/bin/false"]);
     assert!(wrong.contains("does not tell its version"), "{wrong}");
 
-    let said = scripts.done("upgrade", &[ares().to_str().expect("a plain path")]);
+    let printed = scripts.done("upgrade", &[ares().to_str().expect("a plain path")]);
     let order: Vec<&str> =
-        said.lines().filter_map(|line| line.split_once(" runs ares ").map(|(name, _)| name)).collect();
-    assert_eq!(order.len(), 4, "{said}");
-    assert_eq!(order[3], "Agent m1", "agents come last: {said}");
+        printed.lines().filter_map(|line| line.split_once(" runs ares ").map(|(name, _)| name)).collect();
+    assert_eq!(order.len(), 4, "{printed}");
+    assert_eq!(order[3], "Agent m1", "agents come last: {printed}");
     assert!(scripts.ares(&format!("wait {}", job.trim())).0, "it succeeds");
     assert!(scripts.ares(&format!("show {}", job.trim())).1.contains("by attempt 1 "), "in its first attempt");
 }

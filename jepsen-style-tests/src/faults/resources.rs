@@ -15,26 +15,26 @@ use super::REPLICAS;
 use crate::cluster::{Cluster, USER, WAIT_TIMEOUT, shell_job};
 use crate::faults::Injection;
 
-/// How long a squeezed replica is given to meet its limit.
+/// How long to wait for a replica to hit its limit.
 const EXHAUSTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How far a wall clock leaps: within what a request id may be off, and beyond.
+/// Wall clock jumps, both within and beyond the skew allowed for request IDs.
 const LEAPS_MS: [i64; 3] = [3_600_000, -600_000, -3_600_000];
-/// So far from the others' time a leader may write, as its clock agrees with theirs then; and some seconds for the call.
+/// The tolerated error of a leader's timestamps: the allowed clock skew, plus a few seconds for the call.
 const RIGHT_MS: i64 = 40_000;
-/// Of the 1 % by which rates may differ under the timing assumption.
+/// The injected drift, just under the 1 % that the timing assumption allows.
 const RATE_OFF: f64 = 0.009;
-/// It is measured over this time, with the sharpest of so many samples at each end.
+/// The rate is measured over this period, with the most precise of `SAMPLES` samples at each end.
 const RATE_MEASUREMENT_PERIOD: Duration = Duration::from_secs(15);
 const SAMPLES: usize = 30;
-/// A group without a limit says so by a number near the largest.
+/// An unlimited cgroup reports a limit near the maximum value.
 const NO_LIMIT: u64 = 1 << 60;
 
 // -------------------------------------------------------------------------------------------------------------- memory
 
-/// A control group for the memory of one process; gone when dropped, after the process.
+/// A memory cgroup for one process, removed on drop once the process has exited.
 struct MemoryGroup {
     dir: PathBuf,
-    /// Of the unified hierarchy.
+    /// Whether this is cgroup v2.
     unified: bool,
 }
 
@@ -59,12 +59,12 @@ impl MemoryGroup {
         text.trim().parse().map_err(|error| format!("usage of memory: {error}"))
     }
 
-    /// Sets a limit; refused where the kernel can't free as much.
+    /// Sets the limit. Fails if the kernel cannot reclaim enough.
     fn limit(&self, bytes: u64) -> Result<(), String> {
         self.write(if self.unified { "memory.max" } else { "memory.limit_in_bytes" }, &bytes.to_string())
     }
 
-    /// How often it met its limit.
+    /// How often the cgroup hit its limit.
     fn met(&self) -> u64 {
         if !self.unified {
             return self.read("memory.failcnt").ok().and_then(|text| text.trim().parse().ok()).unwrap_or_default();
@@ -109,7 +109,7 @@ pub async fn squeeze_memory(cluster: &mut Cluster, rng: &mut StdRng) -> Result<I
     cluster.restart_replica(at);
     group.enter(cluster.replica(at).pid())?;
     cluster.try_until("the replica answers", WAIT_TIMEOUT, async |cluster| cluster.status(at).await.is_ok()).await?;
-    // What is cached goes first, then there is no more to give.
+    // The kernel reclaims the page cache first, until nothing reclaimable is left.
     let mut limit = group.usage()?;
     while group.limit(limit).is_ok() && cluster.replica_runs(at) && limit > 1 << 20 {
         limit -= limit / 16;
@@ -128,7 +128,7 @@ pub async fn squeeze_memory(cluster: &mut Cluster, rng: &mut StdRng) -> Result<I
 
 // --------------------------------------------------------------------------------------------------------- descriptors
 
-/// Takes a replica's descriptors away for a while: it accepts no connection and opens no file. It must go on, or end with its reason.
+/// Exhausts a replica's file descriptors for a while. It must keep running, or exit with the reason.
 pub async fn exhaust_descriptors(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
     let pid = cluster.replica(at).pid();
@@ -146,7 +146,7 @@ pub async fn exhaust_descriptors(cluster: &mut Cluster, rng: &mut StdRng) -> Res
     Ok(Injection { target: format!("r{at}"), took_effect: refused })
 }
 
-/// What it was before.
+/// Returns the previous limit.
 fn limit_descriptors(pid: Pid, current: Option<u64>) -> Result<Option<u64>, String> {
     let before = rustix::process::getrlimit(Resource::Nofile);
     let wanted = Rlimit { current, maximum: before.maximum };
@@ -168,7 +168,7 @@ pub fn clocks_available() -> Result<(), String> {
     faketime().map(|_| ())
 }
 
-/// The environment of a process that sees the clocks as a file says; `all`: the monotonic ones too.
+/// The environment that fakes a process's clocks according to `file`. `all` includes the monotonic clocks.
 fn other_clocks(file: &Path, all: bool) -> Result<Vec<(String, String)>, String> {
     let mut env = vec![
         ("LD_PRELOAD".to_owned(), faketime()?.display().to_string()),
@@ -229,7 +229,7 @@ pub async fn skew_clock_rate(cluster: &mut Cluster, rng: &mut StdRng) -> Result<
     Ok(Injection { target: format!("r{at} at {rate}, measured {least:.4} to {most:.4}"), took_effect })
 }
 
-/// Cluster time, and between which instants of this process it was that.
+/// A cluster time, and the local interval in which it was read.
 struct ClockSample {
     from: Instant,
     to: Instant,
@@ -237,11 +237,11 @@ struct ClockSample {
 }
 
 impl ClockSample {
-    /// The sharpest of some.
+    /// Takes several samples and keeps the most precise.
     async fn take(cluster: &Cluster, at: usize) -> Result<Self, String> {
         let (client, mut best) = (cluster.client_at(at), None::<Self>);
         for _ in 0..SAMPLES {
-            // An entry that is written now has the time of now.
+            // A new entry carries the current cluster time.
             let from = Instant::now();
             let open = v1::OpenSessionRequest { request_id: proto::request_id(), owner: USER.into(), ttl_ms: 1_000 };
             client.open_session(open).await.map_err(|error| format!("no entry is written: {error}"))?;
@@ -277,7 +277,7 @@ fn write(file: &Path, text: &str) -> Result<(), String> {
 
 // ---------------------------------------------------------------------------------------------------------- disk space
 
-/// The leader's disk fills: it says so and hands over; then there is space again.
+/// Fills the leader's disk, which it must report before it transfers leadership. Then frees the space.
 pub async fn fill_disk(cluster: &mut Cluster) -> Result<Injection, String> {
     let (at, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     cluster.disk(at).fill()?;
@@ -285,7 +285,7 @@ pub async fn fill_disk(cluster: &mut Cluster) -> Result<Injection, String> {
         cluster.leader().await.is_some_and(|(leader, now)| leader != at && now > term)
     });
     let moved = moved.await;
-    // One that filled within an image's write stopped, with the reason: documented.
+    // As documented, a replica whose disk fills while it writes an image exits with the reason.
     let full = !cluster.replica_runs(at) || cluster.status(at).await.is_ok_and(|status| status.disk_full);
     cluster.disk(at).empty()?;
     moved?;

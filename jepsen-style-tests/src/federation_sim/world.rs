@@ -19,10 +19,10 @@ use super::{Setup, Story};
 use crate::sim::random::Rng;
 
 pub const TICK_MS: u64 = 250;
-/// Faults and submissions come within this time, and after so much more all jobs must have ended.
+/// The duration of faults and submissions. All jobs must end within `LIVENESS_MS` after that.
 pub const BUSY_MS: u64 = 300_000;
 const LIVENESS_MS: u64 = 1_800_000;
-/// A partner is lent to for so long after its last statement.
+/// How long after its last statement a partner remains eligible for loans.
 const SETTLED_MS: u64 = 15_000;
 
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub enum Word {
 pub struct Message {
     pub from: usize,
     pub to: usize,
-    /// Of home's leader.
+    /// The term of the home cluster's leader.
     pub term: u64,
     pub word: Word,
 }
@@ -48,11 +48,11 @@ pub struct World {
     /// Until when messages from one cluster to another are lost, and until when they take long.
     pub cut_until_ms: Vec<Vec<u64>>,
     pub slow_until_ms: u64,
-    /// With the time of their arrival.
+    /// Messages in flight, with their arrival times.
     pub flying: Vec<(u64, Message)>,
     /// Offers that wait for room at the partner, with the earliest time of their arrival.
     pub lingering: Vec<(u64, Message)>,
-    /// Those that could do harm when they come again.
+    /// Sent messages that could do harm if replayed.
     pub sent: Vec<Message>,
     pub audit: Audit,
     loud: bool,
