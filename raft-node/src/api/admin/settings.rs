@@ -31,7 +31,7 @@ pub(super) fn set_policy(request: v1::SetPolicyRequest, level: u16) -> Result<Se
         lease_ms: request.lease_ms,
         stall_timeout_ms: request.stall_timeout_ms,
         stall_startup_ms: request.stall_startup_ms,
-        trace_collector: request.trace_collector.as_deref().map(collector).transpose()?,
+        trace_collector: request.trace_collector.as_deref().map(|named| collector(named, level)).transpose()?,
         uploads: request.uploads.map(uploads::limits_from_proto),
         checkpoint_size_mib: request.checkpoint_size_mib,
         checkpoint_quota_mib: request.checkpoint_quota_mib,
@@ -97,8 +97,13 @@ pub(super) fn partition(request: &v1::Partition) -> Result<Partition, Status> {
     })
 }
 
-fn collector(named: &str) -> Result<String, Status> {
+fn collector(named: &str, level: u16) -> Result<String, Status> {
     let url = if named.is_empty() { Ok(String::new()) } else { traces::url_of(named) };
+    // Below level 4 the next leader may be a release that exports only over plain HTTP.
+    let url = url.and_then(|url| match level < 4 && url.starts_with("https:") {
+        true => Err("HTTPS needs feature level 4: see ares cluster level".to_owned()),
+        false => Ok(url),
+    });
     url.map_err(|what| proto::error::invalid_fields(&[("trace_collector".to_owned(), what)]))
 }
 
@@ -117,4 +122,16 @@ fn gpu_sharing(name: &str) -> Result<GpuSharing, Status> {
         fields.refuse("gpu_sharing", format!("{name:?}; expected anyone, same-user or off"));
     }
     fields.done(sharing.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_https_collector_needs_level_4() {
+        for (url, level, is_accepted) in [("http://c", 3, true), ("https://c", 3, false), ("https://c", 4, true)] {
+            assert_eq!(collector(url, level).is_ok(), is_accepted, "{url} at level {level}");
+        }
+    }
 }
