@@ -6,7 +6,7 @@ mod replica;
 mod test_job;
 
 use std::ffi::OsString;
-use std::fs::{self, Permissions};
+use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -21,7 +21,7 @@ use client::output::{self, Format};
 use client::settings::{self, SYSTEM_FILE};
 use gpu_agent::agent::cluster::enrollment;
 use gpu_agent::agent::cluster::identity::Membership;
-use job_runtime::atomic_file::{self, Durability};
+use job_runtime::atomic_file::{Durability, PRIVATE_MODE, Replacement};
 use proto::Secret;
 use serde_json::json;
 use trust::{Invitation, Role};
@@ -214,8 +214,12 @@ fn service_dir(service: Service) -> Result<PathBuf, Failure> {
 
 fn set_default_servers(servers: &str) -> Result<(), Failure> {
     let text = settings::edited(Path::new(SYSTEM_FILE), settings::Key::Server, servers)?;
-    atomic_file::write_private(Path::new(SYSTEM_FILE), text.as_bytes(), Durability::Full)
-        .and_then(|()| fs::set_permissions(SYSTEM_FILE, Permissions::from_mode(0o644)))
+    Replacement::new(Path::new(SYSTEM_FILE), PRIVATE_MODE)
+        .and_then(|replacement| {
+            // All users read this file, whatever root's umask is.
+            replacement.file().set_permissions(Permissions::from_mode(0o644))?;
+            replacement.commit_bytes(text.as_bytes(), Durability::Full)
+        })
         .map_err(|error| Failure::new(FAILURE, format!("cannot write {SYSTEM_FILE}: {error}")))
 }
 
