@@ -55,7 +55,7 @@ impl Change {
 
     /// Keeps the last change of each subject.
     fn last_of_each(changes: Vec<Change>) -> Vec<Change> {
-        /// So many are compared pair by pair, which needs no memory.
+        /// Up to this many changes are compared pairwise, which avoids an allocation.
         const FEW: usize = 8;
         let is_again = |(at, change): (usize, &Change)| changes[..at].iter().any(|it| it.subject() == change.subject());
         if changes.len() <= FEW && !changes.iter().enumerate().any(is_again) {
@@ -69,7 +69,7 @@ impl Change {
     }
 }
 
-/// A watch asked for revisions that this replica no longer holds.
+/// A watch requested revisions that this replica no longer holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("revisions up to {floor} were compacted: read the keys again and watch from there")]
 pub struct Compacted {

@@ -89,13 +89,13 @@ impl RequestId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GpuUuid(pub [u8; 16]);
 
-/// By what a secure cluster knows a machine: a hash of the key behind its certificate, or of what a replica's
-/// certificate names.
+/// A machine's identity in a secure cluster: a hash of its certificate's key, or of the name in a replica's
+/// certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MachineKey(pub [u8; 32]);
 
 impl MachineKey {
-    /// Of a machine without a certificate, as all are in an open cluster.
+    /// The key of a machine without a certificate, as in an open cluster.
     pub const NONE: Self = Self([0; 32]);
 }
 

@@ -61,7 +61,7 @@ mod tests {
         ] {
             assert_eq!(utc(unix_ms), wanted);
         }
-        // Any number in a log has some text.
+        // Any timestamp in a log must be formattable.
         assert!(utc(i64::MIN).ends_with('Z') && utc(i64::MAX).ends_with('Z'));
     }
 }

@@ -172,7 +172,7 @@ fn add<V: Sum>(table: &mut Table<Account, V>, key: Account, more: &V) {
     }
 }
 
-/// After one more day: the oldest day becomes part of its month, and the oldest month goes.
+/// Enforces retention after a day was added: merges the oldest day into its month, and drops the oldest month.
 fn make_room<V: Sum>(table: &mut Table<Account, V>) {
     let (_, days) = periods(table);
     let Some(oldest) = days.first().filter(|_| days.len() > RETENTION_DAYS) else { return };

@@ -38,7 +38,7 @@ impl State {
         if !self.totals.contains(&name) {
             let others = OTHERS.to_owned();
             let has_others = self.totals.contains(&others);
-            // Open leases may have been shown among the others: they stay there.
+            // Open leases may already have been reported under `OTHERS`, and must stay there.
             let is_shown = has_others && !top.used.gpu_milli.is_empty();
             if is_shown || self.totals.len() - usize::from(has_others) >= MAX_TENANTS {
                 name = others;

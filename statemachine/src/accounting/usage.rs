@@ -26,7 +26,7 @@ pub struct Grouping {
 /// A row of a report; what it is not grouped by is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UsageKey {
-    /// As [`Period::text`] has it.
+    /// Formatted by [`Period::text`].
     pub period: String,
     pub tenant: String,
     pub user: String,
@@ -125,7 +125,7 @@ impl State {
         (checkpoint.attempt == lease.attempt).then_some(checkpoint.clock_ms)
     }
 
-    /// The rows that an attempt adds to, with what it adds. Its cores and its outcome stand with its first GPU type.
+    /// The amounts that an attempt adds to each row. Its cores and outcome are booked under its first GPU type.
     fn rows_of(
         &self,
         lease: &Lease,

@@ -11,10 +11,10 @@ use crate::id::*;
 use crate::record::*;
 use crate::state::{QueueKey, State};
 
-/// The days of a report that names none, and of the figures for monitoring.
+/// The default period of reports, also used for metrics.
 pub const DEFAULT_REPORT_DAYS: u32 = 30;
 
-/// How the jobs of a tenant and of those below it were served.
+/// Queue wait statistics of a tenant and its descendants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WaitStats {
     pub waits: Waits,

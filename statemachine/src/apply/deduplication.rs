@@ -97,8 +97,7 @@ fn refuse_new(state: &State, id: RequestId) -> Option<Rejection> {
     None
 }
 
-/// The submission without the variables that name its caller's span, if it has any: a repetition comes from another
-/// span.
+/// The submission without its trace context variables, if it has any, since a retry comes from another span.
 fn without_trace(state: &State, body: &Command) -> Option<Command> {
     const TRACE: [&str; 2] = ["TRACEPARENT", "TRACESTATE"];
     let Command::SubmitJob(submit) = body else { return None };

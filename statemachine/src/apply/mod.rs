@@ -249,7 +249,7 @@ impl State {
         self.assert_touched(&touched);
     }
 
-    /// Draws a token above all earlier ones. Only a command that can't fail any more may draw one.
+    /// Allocates a token above all earlier ones. Call it only once the command can no longer fail.
     pub(crate) fn mint(&mut self) -> Option<Token> {
         self.meta.token = self.meta.token.next()?;
         if planted(Bug::TokenFromMemory) {
@@ -268,7 +268,7 @@ impl State {
         Ok(&found.value)
     }
 
-    /// Counts a change of the node that the keyspace shows, and emits it.
+    /// Bumps the node's version in the keyspace and emits an event.
     pub(crate) fn show_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         self.nodes.update(&node, |record| record.bump(ctx.rev));
         if let Some(record) = self.nodes.get(&node) {

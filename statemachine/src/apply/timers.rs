@@ -152,7 +152,7 @@ impl State {
         (!self.meta.retiring.contains_key(&found.1)).then_some(found)
     }
 
-    /// The same for a task that never became a job, whose array left memory.
+    /// Like `ended_job`, for an unstarted task of an archived array.
     pub(crate) fn ended_unbegun(&self, task: JobId) -> Option<(TaskOutcome, u32)> {
         let (chunk, place) = ended_place(task);
         // No chunk lies wholly among such tasks, so they begin in this one or in the one before it.
@@ -164,7 +164,7 @@ impl State {
         is_known.then_some((found.outcome, found.bucket))
     }
 
-    /// Of the jobs that left memory, the last one with a lower id.
+    /// The archived job with the highest id below `job`.
     pub fn ended_before(&self, job: JobId) -> Option<JobId> {
         let (chunk, place) = ended_place(job);
         let same = self.ended.get(&chunk).and_then(|ended| ended.jobs.range(..place).next_back());

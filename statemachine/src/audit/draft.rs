@@ -19,7 +19,7 @@ pub struct Draft {
 
 enum Change {
     Text(String),
-    /// The values that this thing had before.
+    /// An object and its values before the command.
     Of(Kind, String, Option<Values>),
 }
 

@@ -19,7 +19,7 @@ use crate::text::{clip, hex, utc};
 const RETENTION_MS: u64 = 400 * 24 * 3_600_000;
 /// Maximum bytes of all records, which have about 250 each.
 const MAX_LOG_BYTES: usize = 128 << 20;
-/// Bytes from which on a page is full.
+/// The size at which a page is full.
 const PAGE_BYTES: usize = 32 << 10;
 
 /// One record.
@@ -44,7 +44,7 @@ impl AuditEntry {
     }
 }
 
-/// The SHA-256 of a line without its end, in hex.
+/// The SHA-256 of a line without its newline, in hex.
 pub fn hash(line: &str) -> String {
     hex(&Sha256::digest(line.as_bytes()))
 }

@@ -30,7 +30,7 @@ impl Kind {
         }
     }
 
-    /// `None` if there is no such thing.
+    /// `None` if the object does not exist.
     pub fn values(self, state: &State, name: &str) -> Option<Values> {
         match self {
             Kind::Policy => {

@@ -1,5 +1,5 @@
-//! A queue whose items lie side by side in blocks, which its clones share. An item needs no allocation of its own, and
-//! a change after a clone copies one block at most.
+//! A queue stored in contiguous blocks that its clones share. Items need no allocation of their own, and a write after
+//! a clone copies at most one block.
 
 use std::sync::Arc;
 
@@ -12,9 +12,9 @@ const BLOCK: usize = 16;
 #[derive(Clone, Debug)]
 pub struct Ring<T> {
     full: Vector<Arc<Vec<T>>>,
-    /// The block behind these, which is not full.
+    /// The final, partially filled block.
     last: Arc<Vec<T>>,
-    /// Items of the first block that have left.
+    /// The number of items already removed from the first block.
     gone: usize,
 }
 

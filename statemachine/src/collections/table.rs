@@ -103,7 +103,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         self.rows.get(key).map(Shared::as_ref)
     }
 
-    /// [`Self::get`] for a key that is often the last one, or behind it: that needs no search.
+    /// [`Self::get`] with a fast path for keys at or beyond the last one.
     pub(crate) fn get_recent(&self, key: &K) -> Option<&V> {
         let (last, row) = self.rows.get_max()?;
         if key < last { self.get(key) } else { (key == last).then_some(row) }
@@ -216,7 +216,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         self.sum
     }
 
-    /// Goes on from the sum of another clone, which may have been made in another thread.
+    /// Adopts the sum of another clone, which another thread may have computed.
     pub(crate) fn take_sum(&mut self, other: &Self) {
         let summed = other.summed.as_ref().unwrap_or(&other.rows);
         (self.summed, self.sum) = ((!summed.ptr_eq(&self.rows)).then(|| summed.clone()), other.sum);

@@ -277,7 +277,7 @@ pub enum StallChange {
     Clear,
     /// It has exceeded its stall timeout.
     End { silent_ms: u64 },
-    /// The same, but unrelated jobs fell silent with it.
+    /// Like `End`, but unrelated jobs fell silent at the same time.
     EndInOutage { silent_ms: u64 },
 }
 
@@ -467,7 +467,7 @@ pub struct SetTenant {
     /// Replaces the whole list; or adds and removes, if each name begins with + or -.
     #[serde(with = "Extension::<29>")]
     pub owners: Option<Vec<String>>,
-    /// The same; empty = all users.
+    /// Replaced or edited like the previous field; empty = all users.
     #[serde(with = "Extension::<38>")]
     pub members: Option<Vec<String>>,
     /// One of `WAIT_BOUNDS_MS`; 0 = no wait objective.
@@ -539,7 +539,7 @@ pub struct RegisterNode {
     /// Proven by the machine's certificate.
     #[serde(with = "Extension::<35>")]
     pub key: MachineKey,
-    /// The agent has shown the cluster's join token, and takes a name that belongs to another key.
+    /// The agent presented the join token, so it may take over a name that is bound to another key.
     #[serde(with = "Extension::<36>")]
     pub has_join_token: bool,
     /// As in the node's record.

@@ -30,7 +30,7 @@ pub enum Federate {
     Invite {
         secret: [u8; 32],
     },
-    /// Another cluster shows an invitation of this one.
+    /// Another cluster redeems an invitation from this one.
     Admit {
         secret: [u8; 32],
         name: String,
@@ -54,7 +54,7 @@ pub enum Federate {
     Left {
         name: String,
     },
-    /// What partners choose this cluster by. Absent fields keep their values.
+    /// Sets the attributes by which partners select this cluster. Absent fields keep their values.
     Advertise {
         prices: Option<BTreeMap<String, u32>>,
         data: Option<BTreeSet<String>>,
@@ -106,7 +106,7 @@ impl State {
         })
     }
 
-    /// A cluster with partners has a name, and no two of them all share a name or an id.
+    /// A cluster with partners has a name, and names and ids are unique among it and its partners.
     pub(crate) fn check_partners(&self) -> Result<(), Violation> {
         let own = &self.meta.federation.name;
         for (name, partner) in self.partners.iter() {

@@ -4,7 +4,7 @@ use crate::record::{Array, Attachments};
 use crate::text::clip;
 
 impl Attachments {
-    /// What is wrong with it for a job with these tasks.
+    /// Why the attachments are invalid for a job with these tasks, if they are.
     pub(crate) fn validation_error(&self, array: Option<&Array>) -> Option<String> {
         let texts = [&self.script, &self.items, &self.stdout, &self.stderr, &self.known_as];
         if texts.iter().any(|text| text.contains('\0')) {

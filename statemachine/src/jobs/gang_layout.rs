@@ -135,8 +135,8 @@ impl State {
         layouts_over(&self.groups(spec), spec)
     }
 
-    /// The same for a shape that requires no domain, over these machines: one of each kind with the same GPUs, and how
-    /// many of them the job may use.
+    /// Like `layouts`, for a shape that requires no domain. Takes one representative node per GPU configuration, with
+    /// the number of such nodes that the job may use.
     pub fn layouts_over_kinds<'a>(&self, spec: &JobSpec, kinds: impl Iterator<Item = (&'a Node, u32)>) -> Vec<Shape> {
         let most = max_gang_nodes(&spec.shape, &self.meta.settings);
         let mut groups: BTreeMap<Option<GpuTypeId>, GpuCountHistogram> = BTreeMap::new();

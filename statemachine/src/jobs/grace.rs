@@ -32,7 +32,7 @@ impl State {
         from_ms.saturating_add(self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.kill_grace_ms))
     }
 
-    /// The same if the attempt is preempted now.
+    /// The cluster time at which the grace period would end if the attempt were preempted now.
     pub fn preempted_end_ms(&self, lease: &Lease) -> u64 {
         self.grace_cap_for(lease)
             .map_or_else(|| self.grace_end_ms(lease), |cap| cap.from_ms.saturating_add(cap.grace_ms))

@@ -100,7 +100,7 @@ impl State {
         is_due.then_some(DueMail { id, job, to, result })
     }
 
-    /// A job that asks for mail at its begin has the mark once it has run, and no other job has one.
+    /// The start-mail token is set exactly if the job requested that mail and has run.
     pub(crate) fn check_mail(&self, id: JobId, job: &Job) -> Result<(), Violation> {
         let has_run = self.tasks.get(&TaskKey::only(id)).is_some_and(|task| task.value.fence.is_some());
         let holds = match mailed_begin(job) {

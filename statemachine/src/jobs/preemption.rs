@@ -1,4 +1,4 @@
-//! Preemption: which leases may end to make room for a task, what is lost by it, and what is kept for the task. `apply`
+//! Preemption: which leases a task may preempt, how much work is lost, and which resources the task claims. `apply`
 //! enforces these rules and the planner follows them; the planner chooses the victims.
 //!
 //! There are three grounds:
@@ -29,8 +29,8 @@ use crate::tenants::quota::QuotaHit;
 const DRAIN_TIMEOUT_MS: u64 = 10_000;
 /// Maximum number of concurrent claims for the tasks of one array.
 pub const MAX_ARRAY_CLAIMS: u32 = 64;
-/// Least run time, in ms, of a job that has used up its limit on preemptions; each further preemption adds as much. So
-/// above the limit preemption is delayed, but not ruled out.
+/// Minimum run time, in ms, of a job that has reached its preemption limit; each further preemption adds as much. So
+/// beyond the limit, preemption is delayed but not ruled out.
 const OVER_BUDGET_MIN_RUN_MS: u64 = 3_600_000;
 
 /// Work that is lost if an attempt ends: since its newest checkpoint, or since its start.
@@ -57,7 +57,7 @@ impl Loss {
     }
 }
 
-/// Why a lease may not be ended for a task.
+/// Why a task may not preempt a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protection {
     /// There is no such lease.
@@ -76,13 +76,13 @@ pub enum Protection {
     Guarantee,
 }
 
-/// Why a task may end a lease.
+/// Why a task may preempt a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Ground {
     Priority,
     /// The task's tenant takes back what is guaranteed to it.
     Reclaim,
-    /// The lease's job has had its turn.
+    /// The lease's job has used up its time slice.
     Turn,
     /// The lease's GPUs are idle; `jobs::idle` has the rules.
     Idle,
@@ -123,8 +123,8 @@ pub struct PreemptionRights<'a> {
 }
 
 impl<'a> PreemptionRights<'a> {
-    /// `None` if the task may end no lease. `asks` is what the task would take; `planned` is what tenants, including
-    /// those above them, get in addition to the state.
+    /// `None` if the task may preempt nothing. `asks` is the task's resource request; `planned` is what tenants and
+    /// their ancestors get in addition to the state.
     pub fn new(state: &'a State, task: TaskKey, asks: &Amounts, planned: &BTreeMap<TenantId, Amounts>) -> Option<Self> {
         let job = &state.jobs.get(&task.job)?.value;
         let (by_class, by_turn) = (state.preempts_by_class(job), state.may_take_turn(task, job));
@@ -167,7 +167,7 @@ impl<'a> PreemptionRights<'a> {
         Some(rights)
     }
 
-    /// The task may end jobs that borrow, even if their tenants then use less than their guarantees.
+    /// Whether the task may preempt borrowing jobs, even if their tenants then fall below their guarantees.
     pub fn takes_borrowed(&self) -> bool {
         self.reclaims_for.is_some() && self.state.meta.level >= 2
     }
@@ -176,7 +176,7 @@ impl<'a> PreemptionRights<'a> {
         self.reach = reach;
     }
 
-    /// The ground on which the task may end this lease, in addition to the victims counted so far.
+    /// The ground on which the task may preempt this lease, in addition to the victims counted so far.
     pub fn against(&self, token: Token) -> Result<Ground, Protection> {
         let state = self.state;
         let lease = &state.leases.get(&token).ok_or(Protection::Gone)?.value;
@@ -215,7 +215,7 @@ impl<'a> PreemptionRights<'a> {
         if !reclaims || self.reach == Reach::Surplus {
             return Err(Protection::Guarantee);
         }
-        // A turn is no ground for this, so it does not lift the limit on preemptions either.
+        // Time slicing does not justify this, so it does not lift the preemption limit either.
         state.may_be_preempted(lease)?;
         let borrowed = self.borrowed.get_or_init(|| Borrowed::without(state, &self.counted));
         let may_lose = loses().all(|loss| keeps(loss) || borrowed.has(token, loss.0, loss.2));
@@ -237,8 +237,8 @@ impl<'a> PreemptionRights<'a> {
     }
 }
 
-/// What the task's tenants will use once everything that drains is gone and other tasks have taken what is kept for
-/// them. So ending leases within a tenant also makes room under its limits.
+/// The usage of the task's tenants once draining leases have closed and other tasks have used their claims. Preempting
+/// within a tenant therefore also frees quota.
 #[derive(Clone, Debug)]
 pub struct Headroom<'a> {
     state: &'a State,
@@ -314,7 +314,7 @@ impl State {
         }
     }
 
-    /// The job has some ground to preempt: its class, a guarantee or its turn.
+    /// Whether the job may preempt by its class, a guarantee or time slicing.
     pub fn may_preempt(&self, job: &Job) -> bool {
         let guaranteed = |(_, tenant): (TenantId, &Tenant)| !tenant.policy.guaranteed.is_empty();
         self.meta.settings.planning.preemptions > 0
@@ -325,7 +325,7 @@ impl State {
         self.class_of(job).is_some_and(|class| class.preempts)
     }
 
-    /// A higher priority may end the job.
+    /// Whether a job of higher priority may preempt this one.
     pub fn is_preemptible(&self, job: &Job) -> bool {
         self.class_of(job).is_some_and(|class| class.preemptible)
     }
@@ -334,7 +334,7 @@ impl State {
         self.priorities.get(&job.spec.terms.as_ref()?.class)
     }
 
-    /// Whether the lease may be ended for some task, as far as the lease itself decides it.
+    /// Checks the lease's own protections, which do not depend on the preempting task.
     pub fn may_be_preempted(&self, lease: &Lease) -> Result<(), Protection> {
         if let Some(verdict) = &lease.verdict {
             return self.grace_cap_for(lease).map(drop).ok_or(Protection::Decided(verdict.kind));
@@ -346,7 +346,7 @@ impl State {
         self.protected_until_ms(lease).map_or(Ok(()), |until_ms| Err(Protection::LeastRun { until_ms }))
     }
 
-    /// The refusal to end a lease.
+    /// The rejection for preempting a protected lease.
     pub(crate) fn refusal(&self, token: Token, protection: Protection) -> Rejection {
         let Some(lease) = self.leases.get(&token) else { return stale(token) };
         let (planning, job) = (&self.meta.settings.planning, lease.value.task.job);
@@ -369,7 +369,7 @@ impl State {
         Rejection::new(Code::VictimProtected, why)
     }
 
-    /// Cluster time up to which the attempt is protected by its least run time; `None` if that is over.
+    /// The cluster time at which the attempt's minimum run time ends; `None` if it has elapsed.
     pub fn protected_until_ms(&self, lease: &Lease) -> Option<u64> {
         let since_ms = lease.started_ms.unwrap_or(lease.granted_ms);
         let planning = &self.meta.settings.planning;
@@ -395,7 +395,7 @@ impl State {
         self.claims_of(|_| true)
     }
 
-    /// The same, without this task's claim.
+    /// Like `incoming`, but excludes this task's claim.
     pub fn kept_for_others(&self, task: TaskKey) -> BTreeMap<TenantId, Amounts> {
         self.claims_of(|other| other != task)
     }
@@ -411,7 +411,7 @@ impl State {
         incoming
     }
 
-    /// The parts of a node that are kept for other tasks.
+    /// The parts that other tasks have claimed on a node.
     fn claimed(&self, node: NodeId, task: TaskKey) -> impl Iterator<Item = (&Claim, &PlacementPart)> + '_ {
         let first = (node, TaskKey { job: JobId(0), index: 0 });
         let here = self.index.claims.range(first..).take_while(move |(of, _)| *of == node);

@@ -46,7 +46,7 @@ fn base_ms(retry: &Retry, nth: u32) -> u64 {
     wait
 }
 
-/// A number by lot, which is the same on every replica.
+/// A pseudorandom number that is the same on every replica.
 pub(crate) fn jitter(salt: u64, task: TaskKey, attempt: u32) -> u64 {
     let mut bytes = [0u8; 24];
     let salt = if planted(Bug::RandomInApply) { planted::process_memory() } else { salt };

@@ -14,7 +14,7 @@ pub const MAX_SAMPLES: usize = 4;
 pub const MAX_LIMITS_PER_USER: usize = 32;
 /// Users remembered: some megabytes.
 pub const MAX_USERS: usize = 10_000;
-/// With fewer jobs of the same limit than this, the user's last jobs of any limit tell more.
+/// With fewer samples for a time limit, the estimate uses the user's recent jobs of any limit.
 const MIN_SAMPLES: usize = 2;
 /// The assumed run time of a job without a limit whose user has no ended jobs: a week.
 const DEFAULT_RUNTIME_MS: u64 = 7 * 24 * 3_600_000;

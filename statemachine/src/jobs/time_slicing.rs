@@ -17,7 +17,7 @@ use crate::settings::OrderBy;
 use crate::state::State;
 
 impl State {
-    /// The job takes turns with others of its priority.
+    /// Whether the job is time-sliced with others of its priority.
     pub fn takes_turns(&self, job: &Job) -> bool {
         let planning = &self.meta.settings.planning;
         job.spec.limit_ms == 0
@@ -29,7 +29,7 @@ impl State {
             && !job.spec.no_requeue()
     }
 
-    /// The job takes turns and has not had its own, so it may end attempts of others.
+    /// Whether the job is time-sliced and has not used up its slice, so that it may preempt others.
     pub fn may_take_turn(&self, task: TaskKey, job: &Job) -> bool {
         self.takes_turns(job) && self.tasks.get(&task).is_none_or(|task| !task.value.had.turn)
     }
@@ -43,7 +43,7 @@ impl State {
         }
     }
 
-    /// Cluster time from which the lease may be ended for another job's turn; `None` = never.
+    /// The cluster time from which time slicing may preempt the lease; `None` = never.
     pub fn turn_ends_ms(&self, lease: &Lease) -> Option<u64> {
         let job = &self.jobs.get(&lease.task.job)?.value;
         let started_ms = lease.started_ms.filter(|_| lease.verdict.is_none() && self.takes_turns(job))?;
@@ -57,7 +57,7 @@ impl State {
         Some(started_ms.saturating_add(had_in_ms.max(run_ms)))
     }
 
-    /// The lease may be ended for another job's turn now.
+    /// Whether time slicing may preempt the lease now.
     pub(crate) fn gives_turn(&self, lease: &Lease) -> bool {
         self.turn_ends_ms(lease).is_some_and(|ends_ms| ends_ms <= self.meta.clock_ms)
     }

@@ -30,7 +30,7 @@ pub(crate) struct CloseFacts {
     pub excused_out: bool,
     /// Cluster time at which the next attempt may start.
     pub not_before_ms: u64,
-    /// The machine lacks what the job needs, and is known for that: others may take the job at once.
+    /// The node is recorded as lacking a prerequisite, so the job may start elsewhere at once.
     pub refused: bool,
     /// The job keeps being requeued right after its start.
     pub requeue_loop: bool,

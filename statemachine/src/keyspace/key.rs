@@ -25,7 +25,7 @@ pub enum Key {
     Lock(String),
     Result(JobId),
     Retry(JobId),
-    /// A client's own.
+    /// A key written by a client.
     User(String),
 }
 
@@ -34,7 +34,7 @@ impl Key {
         Key::Queue { tenant: tenant.into(), priority: place.priority, seq: place.seq, job: place.task.job }
     }
 
-    /// `None` for a text that is no key.
+    /// `None` if the text is not a valid key.
     pub fn parse(text: &str) -> Option<Self> {
         let (collection, rest) = Collection::ALL.iter().find_map(|collection| {
             let rest = text.strip_prefix(collection.prefix())?;

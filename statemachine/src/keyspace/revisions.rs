@@ -67,7 +67,7 @@ impl<'a> Keyspace<'a> {
         Ok(from_fn(next).flatten())
     }
 
-    /// What the keys that changed after the revision were at that time; `None`: not there.
+    /// The values at `rev` of keys that changed later; `None` = the key did not exist.
     fn former(&self, rev: Revision, span: &KeyRange) -> Result<BTreeMap<String, Option<Kv>>, Compacted> {
         let (mut last_seen, mut former) = (BTreeMap::new(), BTreeMap::new());
         if rev >= self.state.meta.rev {

@@ -13,7 +13,7 @@ use crate::state::{Index, State};
 
 /// The folder of these keys.
 pub const USER_PREFIX: &str = "/user/";
-/// Maximum number of keys. One command may end them all, and watchers get that in one message.
+/// Maximum number of keys. One command may delete them all, which watchers receive in one message.
 pub(crate) const MAX_KEYS: usize = 20_000;
 /// Maximum bytes of all keys and their values.
 pub(crate) const MAX_TOTAL_BYTES: u64 = 128 << 20;
@@ -62,7 +62,7 @@ impl State {
         rows.skip_while(move |(key, _)| key.as_bytes() < &span.key[..]).take_while(move |(key, _)| span.has(key))
     }
 
-    /// The keys that end with this session.
+    /// The keys that are deleted when this session ends.
     pub fn keys_of_session(&self, id: SessionId) -> Vec<String> {
         let keys = self.index.leased.range((id, String::new())..).take_while(|(session, _)| *session == id);
         keys.map(|(_, key)| key.clone()).collect()

@@ -105,7 +105,7 @@ pub fn healthy_gpus(node: &Node, types: &[GpuTypeId]) -> u128 {
     gpus_that(node, types, |gpu| gpu.health == GpuHealth::Ok)
 }
 
-/// The same as if all GPUs that are in the machine were healthy, too.
+/// Present GPUs of an accepted type, healthy or not.
 pub fn present_gpus(node: &Node, types: &[GpuTypeId]) -> u128 {
     gpus_that(node, types, Gpu::is_present)
 }
@@ -150,7 +150,7 @@ pub fn room_for(node: &Node, alloc: &Alloc, shape: &Shape) -> Result<u128, NoFit
     Err(NoFit::Shape(format!("needs {gpus} GPUs of one acceptable type, {most} are usable")))
 }
 
-/// The same without GPUs: the machine is in service and allowed, and has the cores and the memory.
+/// Checks the requirements other than GPUs: the node is in service and allowed, and has enough cores and memory.
 pub fn room_beside_gpus(node: &Node, alloc: &Alloc, shape: &Shape) -> Result<(), NoFit> {
     ready(node)?;
     allowed(node, shape)?;
@@ -379,7 +379,7 @@ impl Alloc {
         }
     }
 
-    /// The same, without recording the lease.
+    /// Like `take`, but does not record the lease.
     pub(crate) fn take_resources(&mut self, part: &Part) {
         self.take_gpus(part.gpus, part.share);
         self.devices_free.take(&part.devices);

@@ -31,7 +31,7 @@ fn require(shape: &mut Shape, prerequisite: &str) {
     }
 }
 
-/// What agents call the directory that a job starts in.
+/// The prerequisite name that agents use for a job's working directory.
 fn directory(body: &Body) -> String {
     match body.cwd_inode {
         0 => format!("directory {}", body.cwd),
@@ -45,7 +45,7 @@ impl State {
         self.meta.level >= 2 && why.starts_with(ACCOUNT)
     }
 
-    /// Whether some machine lacks this account or thing.
+    /// Whether any node lacks this account or prerequisite.
     pub(crate) fn is_lacked(&self, what: &str) -> bool {
         let lacks = &self.index.lacks;
         !lacks.is_empty() && lacks.get_next(&(what.to_owned(), NodeId(0))).is_some_and(|(lacked, _)| lacked == what)
@@ -69,8 +69,8 @@ impl State {
         self.note_lack(token, node, user);
     }
 
-    /// The machine has refused the lease's job since it lacks this. If it has registered since the grant, its agent may
-    /// have found it meanwhile.
+    /// Records that the node refused the job for a missing prerequisite. If the node has registered since the grant,
+    /// the prerequisite may have appeared meanwhile.
     pub(crate) fn note_lack(&mut self, token: Token, node: NodeId, what: String) {
         let Some(granted_ms) = self.leases.get(&token).map(|lease| lease.value.granted_ms) else { return };
         let is_new = self.nodes.update(&node, |node| {

@@ -137,7 +137,7 @@ impl Selector {
         self.refusal(node).is_none()
     }
 
-    /// What the job's user wrote about machines.
+    /// The conditions that the user specified.
     pub fn user_specified(&self) -> Self {
         Self {
             account: String::new(),
@@ -153,7 +153,7 @@ impl Selector {
         }
     }
 
-    /// The condition that keeps a machine out. A fixed text, because the planner asks this for each machine.
+    /// The condition that excludes a node. A static string, because the planner calls this for every node.
     pub fn refusal(&self, node: &Node) -> Option<&'static str> {
         if self.without.contains(&node.name) {
             return Some("the job excludes it");
@@ -232,7 +232,7 @@ impl Node {
         self.has_old_agent() || self.version == "0.3.0"
     }
 
-    /// The machine has a program for containers that works.
+    /// Whether the node has a working container runtime.
     pub fn runs_containers(&self) -> bool {
         self.labels.contains_key(CONTAINERS)
     }
@@ -256,18 +256,18 @@ impl fmt::Display for Selector {
         ];
         let devices = self.devices.iter().map(|(of, count)| ("--device", format!("{of}:{count}")));
         let given = options.into_iter().filter(|(_, value)| !value.is_empty()).chain(devices);
-        let mut told: Vec<String> = given.map(|(option, value)| format!("{option} {value}")).collect();
+        let mut flags: Vec<String> = given.map(|(option, value)| format!("{option} {value}")).collect();
         let GpuMemory { min_mib, sizes } = &self.gpu_memory;
-        told.extend((*min_mib > 0).then(|| format!("--min-gpu-mem {min_mib}MiB")));
-        told.extend(sizes.values().flatten().map(|gb| format!("--gpu-type *-{gb}gb")));
-        told.extend(self.containers.then(|| "--image".to_owned()));
-        told.extend(self.activity_reports.then(|| "--stall-timeout (agent 0.3.0 or later)".to_owned()));
-        told.extend(self.stated_progress.then(|| "--stall-pattern or --stall-file (agent 0.4.0 or later)".to_owned()));
-        told.extend(self.inputs.then(|| "--input (agent 0.4.0 or later)".to_owned()));
-        told.extend(self.checkpoints.then(|| "a managed checkpoint (agent 0.4.0 or later)".to_owned()));
-        told.extend(self.uploads.then(|| "--upload (agent 0.3.0 or later)".to_owned()));
-        told.extend(self.gpu_share.map(|request| format!("{} (agent 0.3.0 or later)", request.size)));
-        f.write_str(&told.join(" "))
+        flags.extend((*min_mib > 0).then(|| format!("--min-gpu-mem {min_mib}MiB")));
+        flags.extend(sizes.values().flatten().map(|gb| format!("--gpu-type *-{gb}gb")));
+        flags.extend(self.containers.then(|| "--image".to_owned()));
+        flags.extend(self.activity_reports.then(|| "--stall-timeout (agent 0.3.0 or later)".to_owned()));
+        flags.extend(self.stated_progress.then(|| "--stall-pattern or --stall-file (agent 0.4.0 or later)".to_owned()));
+        flags.extend(self.inputs.then(|| "--input (agent 0.4.0 or later)".to_owned()));
+        flags.extend(self.checkpoints.then(|| "a managed checkpoint (agent 0.4.0 or later)".to_owned()));
+        flags.extend(self.uploads.then(|| "--upload (agent 0.3.0 or later)".to_owned()));
+        flags.extend(self.gpu_share.map(|request| format!("{} (agent 0.3.0 or later)", request.size)));
+        f.write_str(&flags.join(" "))
     }
 }
 

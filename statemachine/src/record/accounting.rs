@@ -79,10 +79,10 @@ pub struct Waits {
     pub given_up: WaitCounts,
 }
 
-/// What a tenant is promised: this share of its jobs starts within this time.
+/// A tenant's target: this fraction of its jobs starts within this time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitObjective {
-    /// One of `WAIT_BOUNDS_MS`; 0 = nothing is promised.
+    /// One of `WAIT_BOUNDS_MS`; 0 = no objective.
     pub within_ms: u64,
     /// In parts per million.
     pub share_ppm: u32,

@@ -214,7 +214,7 @@ pub struct GuestStatus {
 /// No process of the guest is left, and none will start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
-    /// The job's result; `None` = the job goes back.
+    /// The job's result; `None` = the job returns to its home's queue.
     pub outcome: Option<TaskOutcome>,
     /// The result is that of the guest's last attempt.
     pub is_by_attempt: bool,

@@ -1,4 +1,4 @@
-//! What is kept of clients: sessions, locks, keys of their own, and the ids of their requests.
+//! Client records: sessions, locks, user keys and request ids.
 
 use std::collections::VecDeque;
 
@@ -30,11 +30,11 @@ pub struct Holder {
     pub token: Token,
 }
 
-/// What a client keeps under a key of its own, below `/user/`.
+/// The value of a client-written key under `/user/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserKey {
     pub value: Bytes,
-    /// The key ends with this session; 0 = with none.
+    /// The session whose end deletes the key; 0 = none.
     pub session: SessionId,
 }
 

@@ -56,7 +56,7 @@ pub struct JobOptions {
     /// Licenses of the cluster that each attempt holds.
     #[serde(with = "Extension::<54>")]
     pub licenses: Counts,
-    /// The job that this one runs again, whole or in part; 0 = none.
+    /// The job that this one reruns, fully or in part; 0 = none.
     #[serde(with = "Extension::<71>")]
     pub again_of: JobId,
     /// The clusters that the job may run in; `None` = only its own.
@@ -175,7 +175,7 @@ impl JobSpec {
         self.terms.as_ref()?.array.as_ref()
     }
 
-    /// The job that this one runs again; 0 = none.
+    /// The job that this one reruns; 0 = none.
     pub fn again_of(&self) -> JobId {
         self.terms.as_ref().map_or(JobId(0), |terms| terms.again_of)
     }
@@ -185,7 +185,7 @@ impl JobSpec {
         self.terms.as_ref().filter(|_| self.shape.is_open()).map_or(0, |terms| terms.doublings)
     }
 
-    /// The spec of an array's task: the array's, without what only concerns the whole.
+    /// The spec of an array task: the array's spec without the array-wide options.
     pub(crate) fn of_element(&self) -> Self {
         let terms = self.terms.as_ref().map(|terms| JobOptions {
             begin_wall_ms: 0,

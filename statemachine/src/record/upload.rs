@@ -39,10 +39,10 @@ impl StoredUpload {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadLimits {
-    /// Of one snapshot, uncompressed.
+    /// Maximum uncompressed size of one snapshot.
     pub max_mib: u64,
     pub max_files: u64,
-    /// Of one user's archives.
+    /// Maximum total size of one user's archives.
     pub quota_mib: u64,
     /// How long an archive is kept after its last use.
     pub keep_ms: u64,

@@ -83,8 +83,7 @@ impl State {
         task.map_or(Ok(()), |task| self.check_task(id, &job.value, task))
     }
 
-    /// No job waits for itself, through however many others. Each circle has a job that waits for one that is not
-    /// older.
+    /// Dependencies are acyclic. Any cycle contains a job whose parent is not older than itself.
     fn check_dependency_cycles(&self) -> Result<(), Violation> {
         for (id, _) in self.jobs.iter().filter(|(_, job)| job.value.changed().is_some()) {
             let mut seen = BTreeSet::new();
@@ -205,7 +204,7 @@ impl State {
         must(near || !lease.parts.iter().all(stands), "gang_together", || {
             format!("lease {token} is on nodes {:?}, its job requires {:?}", nodes(), shape.and_then(|it| it.topology))
         })?;
-        // What is missing there may have shown only after the grant.
+        // A missing prerequisite may have been discovered after the grant.
         let allows = |part: &&Part| {
             let selector = shape.and_then(|shape| shape.machines.as_ref());
             let refusal = selector.zip(self.nodes.get(&part.node)).and_then(|(it, node)| it.refusal(&node.value));
@@ -285,7 +284,7 @@ impl State {
         })
     }
 
-    /// No device is given twice, or is in two groups.
+    /// No device is allocated twice or belongs to two groups.
     fn check_devices(&self, id: NodeId, alloc: &Alloc) -> Result<(), Violation> {
         if let Some(Node { devices, linked, .. }) = self.nodes.get(&id).map(|node| &node.value) {
             must(linked.are_groups_of(devices), "device_in_one_group", || {
@@ -510,7 +509,7 @@ impl State {
         Ok(())
     }
 
-    /// Each token is a person's, with a role, and no two are alike.
+    /// Each access token is unique and has a user and a role.
     fn check_access(&self) -> Result<(), Violation> {
         for (name, token) in self.access.iter() {
             let is_usable = !token.user.is_empty() && token.role != Role::None;
@@ -521,7 +520,7 @@ impl State {
         Ok(())
     }
 
-    /// A machine speaks for one node, and a removed one for none.
+    /// Each machine key is bound to one node, and a revoked key to none.
     fn check_machine_keys(&self) -> Result<(), Violation> {
         for (id, node) in self.nodes.iter().filter(|(_, node)| node.value.key != MachineKey::NONE) {
             let key = &node.value.key;

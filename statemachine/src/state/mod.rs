@@ -42,7 +42,7 @@ pub struct State {
     pub runs: Table<UserId, RuntimeHistory>,
     pub sessions: Table<SessionId, Session>,
     pub locks: Table<String, Versioned<Lock>>,
-    /// Clients' own keys, by their whole text.
+    /// Client-written keys, by full name.
     pub user_keys: Table<String, Versioned<UserKey>>,
     pub requests: Table<RequestId, Request>,
     /// Outcomes of jobs that left memory, by job id / 256.
@@ -53,7 +53,7 @@ pub struct State {
     pub last_use: Table<NameKey, LastUse>,
     /// People with a role of their own, by name; empty in an open cluster.
     pub people: Table<String, Person>,
-    /// Tokens with which people's programs call, by name.
+    /// Access tokens by name.
     pub access: Table<String, AccessToken>,
     /// Machines whose access to a secure cluster is revoked.
     pub removed_machines: Table<MachineKey, RemovedMachine>,
@@ -62,14 +62,14 @@ pub struct State {
     /// What attempts used, and how long jobs waited, by day; empty below level 2.
     pub spent: Table<Account, ResourceTime>,
     pub waits: Table<Account, Waits>,
-    /// The same as counters, by the name of a top tenant.
+    /// Monitoring counters by top-level tenant name.
     pub totals: Table<String, Totals>,
     /// The whole cluster's GPU time by day, under keys without names; empty below level 3.
     pub gpu_time: Table<Account, GpuTime>,
     pub node_capacity: Table<NodeId, NodeCapacity>,
     /// Other clusters that this one trusts, by name.
     pub partners: Table<String, Partner>,
-    /// The jobs that they have lent to this one.
+    /// Jobs that partners have lent to this cluster.
     pub guests: Table<GuestKey, Guest>,
     /// By [`StoredUpload::key`].
     pub uploads: Table<String, StoredUpload>,
@@ -107,7 +107,7 @@ pub struct Index {
     /// Names by the day of their last use.
     pub last_use: OrdSet<(u32, NameKey)>,
     pub removed_nodes: OrdSet<(String, NodeId)>,
-    /// (account or thing, machine) for each machine that lacks it.
+    /// (account or prerequisite, node) for each node that lacks it.
     pub lacks: OrdSet<(String, NodeId)>,
     pub node_by_name: OrdMap<String, NodeId>,
     /// (machine id, node): a machine has a node for each name that it had, and its clones have its id.
@@ -160,7 +160,7 @@ pub struct Index {
     pub leavers: OrdSet<SpilloverKey>,
     /// Jobs that are lent, by the partner and the loan.
     pub loans: OrdMap<([u8; 16], Token), JobId>,
-    /// Guests that may live only while their home is heard.
+    /// Guests that may run only while their home is reachable.
     pub bound: OrdSet<JobId>,
     /// The nodes that have, or are to get, a shard of a job's managed checkpoints.
     pub checkpoint_nodes: OrdSet<(NodeId, JobId)>,

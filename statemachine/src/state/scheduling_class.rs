@@ -15,16 +15,16 @@ pub struct SchedulingClasses(OrdMap<SchedulingClass, Members>);
 /// A waiter's `seq` and job.
 type MemberKey = (u64, JobId);
 
-/// So many of a class's last tasks lie side by side.
+/// How many of a class's newest tasks are buffered contiguously.
 const TAIL_CAPACITY: usize = 32;
 
-/// In the order of their turns.
+/// The tasks of a class in submission order.
 #[derive(Clone, Debug, Eq)]
 struct Members {
-    /// Apart from the others: the planner asks for it most, and many classes have no second task.
+    /// Stored separately: the planner reads it most often, and many classes have only one task.
     first: MemberKey,
     others: OrdSet<MemberKey>,
-    /// These join the others together. When many users submit in turn, the processor has none of their trees at hand.
+    /// Inserted into the tree in batches, which avoids cache misses when many users' submissions interleave.
     newest: Vec<MemberKey>,
 }
 
@@ -54,7 +54,7 @@ impl Members {
         }
     }
 
-    /// False if that is the only one.
+    /// Returns false if this is the only member.
     fn remove(&mut self, turn: MemberKey) -> bool {
         if self.first == turn {
             let next = self.others.remove_min().or_else(|| (!self.newest.is_empty()).then(|| self.newest.remove(0)));
@@ -68,7 +68,7 @@ impl Members {
     }
 }
 
-/// Wherever each of them is kept.
+/// Compares the members regardless of how they are stored.
 impl PartialEq for Members {
     fn eq(&self, other: &Self) -> bool {
         self.first == other.first && self.behind(self.first).eq(other.behind(self.first))
@@ -81,7 +81,7 @@ impl SchedulingClasses {
         self.0.range(from..).map(|(&kin, &Members { first: (seq, job), .. })| Waiter { kin, seq, job })
     }
 
-    /// The tasks of the same class behind this one, which need not wait any more.
+    /// The later tasks of the same class. The given task need not still be pending.
     pub fn behind(&self, Waiter { kin, seq, job }: Waiter) -> impl Iterator<Item = Waiter> + '_ {
         let members = self.0.get(&kin).into_iter();
         members.flat_map(move |members| members.behind((seq, job))).map(move |(seq, job)| Waiter { kin, seq, job })
@@ -128,7 +128,7 @@ impl QueueKey {
 
 pub(crate) const HOUR_MS: u64 = 3_600_000;
 
-/// What makes waiting jobs alike to the planner: they differ in nothing but their turn.
+/// The attributes that make pending jobs equivalent to the planner, apart from their submission order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SchedulingClass {
     pub tenant: TenantId,

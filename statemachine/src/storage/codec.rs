@@ -224,7 +224,7 @@ fn next<'a, T: DeserializeOwned>(rest: &mut &'a [u8]) -> Result<(T, &'a [u8]), C
     Ok((value, bytes))
 }
 
-/// The same for a command's request id, which serde would read byte by byte.
+/// Like `next`, specialized for a request id, which serde would read byte by byte.
 fn next_request(rest: &mut &[u8]) -> Result<Option<RequestId>, CodecError> {
     const SOME: u8 = 1;
     let Some(([SOME, id @ ..], behind)) = rest.split_first_chunk::<17>() else { return Ok(next(rest)?.0) };
@@ -291,7 +291,7 @@ pub fn hash_row(tag: Tag, key: &[u8], canonical: &[u8]) -> u128 {
     hash_parts([&[tag as u8], key, canonical])
 }
 
-/// Tag, key and canonical bytes of one record after the other, side by side as [`hash_row`] takes them.
+/// A reusable buffer with a record's tag, key and canonical bytes, contiguous as [`hash_row`] hashes them.
 #[derive(Default)]
 pub(crate) struct EncodedRow {
     bytes: Vec<u8>,
@@ -381,7 +381,7 @@ fn after_head(bytes: &[u8], head: usize) -> Result<(u16, &[u8]), CodecError> {
 /// A key of a table. Its bytes sort in the same order as the key.
 pub trait StoredKey: Ord + Clone {
     fn put(&self, out: &mut Vec<u8>);
-    /// `None` if the bytes are no key of this table.
+    /// `None` if the bytes are not a valid key of this table.
     fn take(bytes: &[u8]) -> Option<Self>;
 
     fn bytes(&self) -> Vec<u8> {

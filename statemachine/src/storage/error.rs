@@ -102,11 +102,11 @@ impl StorageError {
     }
 }
 
-/// sled's words for a store that is open. Only this process can have it open, left over from a replica that it ended,
-/// so another image is made.
+/// sled's error text for a store that is already open. Only a stopped replica of this process can still hold it, so a
+/// new image is created.
 pub(super) const LOCKED: &str = "could not acquire lock";
 
-/// What the system says of files that are damaged, missing or something else. Its other errors may pass.
+/// OS errors that indicate a damaged or missing file, or one of the wrong type. Others may be transient.
 const FILE_DAMAGE_ERRORS: &[Errno] = &[
     Errno::IO,
     Errno::NODATA,
@@ -121,12 +121,12 @@ const FILE_DAMAGE_ERRORS: &[Errno] = &[
     Errno::INVAL,
 ];
 
-/// The system's code of an error. sled passes on copies that have it in their text alone.
+/// The OS error code. Errors that sled has cloned carry it only in their text.
 fn errno(error: &io::Error) -> Option<Errno> {
     Errno::from_io_error(error).or_else(|| Errno::from_io_error(&parse_os_error(&error.to_string())?))
 }
 
-/// The error of the system that a text shows, as `Os { code: 27, kind: ...`.
+/// Parses an OS error from debug text such as `Os { code: 27, kind: ...`.
 pub(super) fn parse_os_error(text: &str) -> Option<io::Error> {
     let (code, _) = text.split_once("Os { code: ")?.1.split_once(',')?;
     code.parse().ok().map(io::Error::from_raw_os_error)

@@ -299,7 +299,7 @@ fn put_run(pages: &mut Pages, run: Run, tag: Tag, table: &dyn Rows, batch: &mut 
         })
     };
     rewrite(&run, pages, &mut filler)?;
-    // A small rest after removals joins the next page.
+    // A small remainder after removals is merged into the next page.
     if let Some(next) = run.to.filter(|_| (1..PAGE_BYTES / 4).contains(&filler.waiting())) {
         let to = pages.after(&next);
         rewrite(&Run { from: Some(next), to }, pages, &mut filler)?;

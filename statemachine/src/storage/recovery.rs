@@ -205,7 +205,7 @@ fn from_snapshot(dir: &Path, log: LogBounds) -> Result<Option<(State, StateImage
         match verified.and_then(|found| install(dir, &found)) {
             Ok((state, image)) => return Ok(Some((state, image, id))),
             Err(error) if is_newer(&error) || error.is_system_error() => return Err(error),
-            // The snapshot is whole, and the new image can't be written.
+            // The snapshot is intact, but the new image can't be written.
             Err(error) if error.is_disk_error() && error.file.starts_with(dir.join(IMAGE)) => return Err(error),
             Err(error) => tracing::warn!(%error, snapshot = %id, "snapshot is damaged, trying an older one"),
         }

@@ -89,7 +89,7 @@ impl Batch {
         self.put_of(codec::SCHEMA, tag, key, payload)
     }
 
-    /// The same for a payload that only binaries of this level can read.
+    /// Like `put`, for a payload that needs a binary of level `schema`.
     pub fn put_of(&mut self, schema: u16, tag: Tag, key: &[u8], payload: &[u8]) -> u16 {
         let full = stored_key(tag, key);
         let packed = pack(payload);

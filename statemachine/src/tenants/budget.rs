@@ -28,7 +28,7 @@ pub struct Balance {
     pub tenant: String,
     pub month: Period,
     pub budget_ms: u64,
-    /// By ended and running attempts.
+    /// Used by ended and running attempts.
     pub used_ms: u64,
     /// What running attempts may still use, plus the cost of tasks for which nodes are reserved.
     pub committed_ms: u64,
@@ -119,7 +119,7 @@ impl Budgets {
         self.shortfall_beyond(state, job, gpu_milli, 0)
     }
 
-    /// The same for a task whose claim has already committed `claimed_milli`.
+    /// Like `shortfall`, for a task whose claim has already committed `claimed_milli`.
     pub fn shortfall_beyond(
         &mut self,
         state: &State,

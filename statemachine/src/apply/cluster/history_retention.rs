@@ -1,5 +1,5 @@
-//! Retain: drops a whole bucket of history. Readers lose sight of it at once; a chore then removes its jobs from
-//! `ended`.
+//! Retain: drops a whole bucket of history. It is hidden from readers at once; background work then removes its jobs
+//! from `ended`.
 //!
 //! Refuses NOT_FOUND, NOT_DUE (the bucket may still get rows, or is not the oldest). Buckets go oldest first because an
 //! array leaves memory after its tasks, and only its row has their body.

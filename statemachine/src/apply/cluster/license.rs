@@ -47,8 +47,7 @@ fn is_device(state: &State, name: &str) -> bool {
     state.nodes.iter().any(|(_, node)| node.value.devices.count(name) > 0)
 }
 
-/// A submission names licenses and devices of machines alike: tells them apart, and refuses NOT_FOUND for any other
-/// name.
+/// Separates licenses from node devices, which a submission lists together. Refuses NOT_FOUND for any other name.
 pub(crate) fn split_licenses_from_devices(state: &State, spec: &mut JobSpec) -> Result<(), Rejection> {
     let Some(machines) = spec.shape.machines.as_mut().filter(|machines| !machines.devices.is_empty()) else {
         return Ok(());

@@ -23,7 +23,7 @@ const MAX_ALLOWED_TENANTS: usize = 1_024;
 /// Owners and members of one tenant.
 const MAX_OWNERS: usize = 64;
 const MAX_MEMBERS: usize = 1_024;
-/// The share of a promise that names none.
+/// The default fraction of jobs that must meet a wait objective.
 const DEFAULT_OBJECTIVE_PPM: u32 = 950_000;
 
 pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection> {
@@ -211,8 +211,7 @@ fn check_name(state: &State, what: &str, name: &str) -> Result<(), Rejection> {
     Err(invalid(format!("{what} {:?} must be {rule}", crate::text::clip(name))))
 }
 
-/// The list that these names ask for: themselves; or, if each begins with + or -, the present ones with these added and
-/// removed.
+/// The updated list. If every name begins with + or -, they edit the current list; otherwise they replace it.
 fn listed(
     field: &str,
     present: &[String],
@@ -301,7 +300,7 @@ fn check_numbers(set: &SetTenant) -> Result<(), Rejection> {
     if wrong.is_empty() { Ok(()) } else { Err(invalid(wrong.join("; "))) }
 }
 
-/// The tenant's promise after the command.
+/// The tenant's wait objective after the command.
 fn promised(present: WaitObjective, set: &SetTenant) -> Result<WaitObjective, Rejection> {
     let within_ms = set.start_within_ms.unwrap_or(present.within_ms);
     if within_ms == 0 {

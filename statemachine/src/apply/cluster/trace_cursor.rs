@@ -1,5 +1,4 @@
-//! Traced: the leader has sent the traces of all jobs that ended up to a revision, so the next leader goes on behind
-//! it.
+//! Traced: records the revision up to which job traces were exported, so that the next leader resumes there.
 //!
 //! Refuses FUTURE_REVISION. Changes no key.
 

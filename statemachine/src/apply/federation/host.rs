@@ -130,7 +130,7 @@ impl Hosting {
     }
 }
 
-/// The guest starts no more, and its job ends as CANCELLED unless its attempt brings a result.
+/// Prevents further attempts of a guest. Its job ends as CANCELLED unless the current attempt produces a result.
 pub(super) fn let_go(state: &mut State, ctx: &mut Ctx<'_>, (home, loan): ([u8; 16], Token), wish: Wish, why: &str) {
     let Some((key, guest)) = state.guest(home, loan).filter(|(_, guest)| guest.last.is_none() && wish > guest.wish)
     else {
@@ -159,7 +159,7 @@ pub(super) fn lapse(state: &mut State, ctx: &mut Ctx<'_>, jobs: &[JobId]) {
     }
 }
 
-/// Ends all guests of a home that will ask for them no more.
+/// Ends all guests of a home cluster that will no longer query them.
 pub(super) fn dismiss(state: &mut State, ctx: &mut Ctx<'_>, home: [u8; 16], why: &str) {
     for loan in under_way(state, home) {
         let_go(state, ctx, (home, loan), Wish::Requeue, why);
@@ -211,7 +211,7 @@ impl State {
         });
     }
 
-    /// Keeps the end of a guest's job for its home.
+    /// Stores a guest's result for its home cluster.
     pub(crate) fn end_guest(&mut self, id: JobId, result: &TaskResult) {
         let Some(origin) = self.jobs.get(&id).and_then(|job| job.value.origin()) else { return };
         let Some((key, guest)) = self.guest(origin.home, origin.loan) else { return };

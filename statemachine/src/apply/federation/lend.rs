@@ -115,7 +115,7 @@ fn open(
     });
 }
 
-/// Takes in a partner's statement.
+/// Applies a partner's status report.
 pub(super) fn learn(state: &mut State, ctx: &mut Ctx<'_>, name: &String, statement: &Statement) {
     let Some(partner) = state.partners.get(name).filter(|partner| state.believes(partner, statement)).cloned() else {
         return;
@@ -287,7 +287,7 @@ pub(crate) fn close(state: &mut State, id: JobId, remark: &str) -> Option<Loan> 
     Some(loan)
 }
 
-/// Writes the one result.
+/// Records the job's final result.
 fn finish(
     state: &mut State,
     ctx: &mut Ctx<'_>,

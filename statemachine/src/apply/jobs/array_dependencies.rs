@@ -1,8 +1,8 @@
 //! Arrays whose tasks each wait for the task of the same index in other arrays (`aftercorr`).
 //!
-//! An array frees its tasks in order: the next one once its peers in all parent arrays have SUCCEEDED. If a peer ended
-//! otherwise, the task becomes a job when its turn comes, and is SKIPPED. The begin or end of a task only marks arrays
-//! to look at; a chore looks at one task per step.
+//! An array unblocks its tasks in order, each once its peers in all parent arrays have SUCCEEDED. If a peer did not
+//! succeed, the task becomes a SKIPPED job when its turn comes. A task's start or end only marks the affected arrays;
+//! background work then checks one task per step.
 
 use crate::command::context::Ctx;
 use crate::command::{Code, Rejection};
@@ -12,7 +12,7 @@ use crate::record::*;
 use crate::spec::{AfterKind, JobSpec};
 use crate::state::State;
 
-/// What to do with the array's next task that is not free.
+/// What to do with the array's next blocked task.
 enum Next {
     /// No such task is left.
     Over,

@@ -155,7 +155,7 @@ impl Job {
         }
     }
 
-    /// For an array: a cancel of some tasks is about to reach this one.
+    /// Whether a partial cancellation of this array is pending for `task`.
     pub(crate) fn stops_task(&self, task: &Job) -> bool {
         let stopping = self.array().filter(|(_, progress)| !progress.stopping.is_empty());
         let number = |array: &Array| array.nth_of(task.element()?.index);
@@ -179,7 +179,7 @@ impl State {
         found
     }
 
-    /// The next task that a cancel of some tasks has to reach; `None` if there is none left.
+    /// The next task with a pending partial cancellation, if any.
     pub(super) fn next_stopping(&mut self, ctx: &mut Ctx<'_>, id: JobId) -> Option<JobId> {
         let (_, progress) = self.jobs.get(&id)?.value.array().filter(|(_, progress)| !progress.stopping.is_empty())?;
         let open = |(first, last): &TaskNumberRange| {
@@ -187,7 +187,7 @@ impl State {
             jobs.find(|(_, job)| job.value.ended.is_none()).map(|(job, _)| *job)
         };
         let found = progress.stopping.iter().find_map(open);
-        // The ids of an array's tasks begin behind its own.
+        // Task ids follow the array's own id.
         let next = found.and_then(|job| u32::try_from(job.0.saturating_sub(id.0)).ok()).unwrap_or(u32::MAX);
         let left = between(&progress.stopping, next, u32::MAX);
         self.change_job(ctx, id, |state, _| {

@@ -4,8 +4,8 @@
 //! When a parent starts or ends, background work notifies its children, one per step. A child may start once its last
 //! parent has ended as required. If a parent ends otherwise the child is SKIPPED, which propagates to its own children.
 //!
-//! A delay behind a start becomes a begin time of the child. From level 2 on a parent may be the task of an array that
-//! has not begun.
+//! A delay after a parent's start becomes the child's begin time. From level 2 on, a parent may be an unstarted array
+//! task.
 
 use std::collections::BTreeSet;
 
@@ -126,7 +126,7 @@ fn is_met(kind: AfterKind, succeeded: bool) -> bool {
     }
 }
 
-/// The wall time at which the delay behind the start of a parent ends; 0 = there is none, or it is over.
+/// The wall time at which the delay after a parent's start ends; 0 if there is none or it has elapsed.
 fn delay_end_ms(state: &State, after: &After) -> i64 {
     let Some(delay_ms) = after.kind.delay_ms().filter(|ms| *ms > 0) else { return 0 };
     let end_ms = started_wall_ms(state, after.job).saturating_add_unsigned(delay_ms);
@@ -251,7 +251,7 @@ impl State {
 }
 
 impl Job {
-    /// Keeps the job from starting before this wall time, which is to come; 0 = no time.
+    /// Holds the job until this future wall time; 0 = no delay.
     pub(super) fn delay(&mut self, until_wall_ms: i64) {
         if until_wall_ms != 0 {
             let rare = self.rare.get_or_insert_default();

@@ -87,7 +87,7 @@ fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
 
 pub(crate) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
     if let Some((array, _)) = ownership::waiting_task(state, id) {
-        // It has its place in the queue.
+        // An unstarted array task is already queued.
         return ownership::live_job(state, ctx, array).and(DONE);
     }
     if ownership::live_job(state, ctx, id)?.array().is_some() {

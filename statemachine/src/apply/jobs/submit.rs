@@ -338,7 +338,7 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     wrong.done()
 }
 
-/// The checks of a submission that are about the shape, for one that changes later.
+/// Repeats a submission's shape checks for an updated job.
 pub(super) fn check_needs(state: &State, spec: &JobSpec, gpu_types: &[String]) -> Result<(), Rejection> {
     let mut wrong = FieldErrors::default();
     check_gpu_types(&mut wrong, spec, gpu_types);
@@ -355,7 +355,7 @@ pub(super) fn check_needs(state: &State, spec: &JobSpec, gpu_types: &[String]) -
     state.gpu_types_left(gpu_types.iter().map(String::as_str), interning::GPU_TYPES_RESERVED_FOR_NODES)
 }
 
-/// The same for labels and parents.
+/// Repeats a submission's label and dependency checks for an updated job.
 pub(super) fn check_options(state: &State, spec: &JobSpec) -> Result<(), Rejection> {
     let mut wrong = FieldErrors::default();
     check_labels(&mut wrong, &spec.labels, &state.meta.settings);
@@ -556,7 +556,7 @@ fn check_shape(shape: &Shape, settings: &Settings) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Collects the texts of wrong fields.
+/// Collects validation errors.
 #[derive(Default)]
 struct FieldErrors {
     messages: Vec<String>,

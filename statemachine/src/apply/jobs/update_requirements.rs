@@ -1,9 +1,9 @@
 //! The part of UpdateJob that changes what a waiting job needs: GPUs, cores, memory, machines and parents. The job
 //! keeps its id and its place. An array changes for the tasks that have not started.
 //!
-//! Refuses what a submission of the changed job would be refused for; CONFLICT if the job runs, for other parents of a
-//! job that has started before, for a parent that has ended otherwise than required, and for a circle; LIMIT if too
-//! many jobs would have to be searched for a circle.
+//! Refuses whatever a submission of the updated job would. Also CONFLICT if the job is running, for new parents of a
+//! job that has started before, for an unsatisfiable dependency, and for a cycle; LIMIT if the cycle check would visit
+//! too many jobs.
 
 use vocabulary::Cause;
 
@@ -137,7 +137,7 @@ impl ValidatedUpdate {
     pub(super) fn hold(&self, job: &mut Job, wall_ms: i64) {
         let Some(parents) = self.parents else { return };
         (job.unmet, job.holds.after) = (parents.unmet, parents.unmet != 0);
-        // The delays behind the former parents are void.
+        // Delays from the previous dependencies no longer apply.
         job.holds.begin &= job.spec.begin_wall_ms() > wall_ms;
         job.rare.get_or_insert_default().delayed_wall_ms = 0;
         job.delay(parents.delayed_wall_ms);

@@ -411,8 +411,8 @@ fn intern_class(state: &mut State, class: Class) -> ClassId {
     id
 }
 
-/// Whether the machine takes work. If it was removed it waits for an operator, unless it has a certificate: its former
-/// one is refused, so it was invited again.
+/// The node's initial admin state. A removed node stays drained until an operator resumes it, unless it has a
+/// certificate: its old one is revoked, so it must have been invited again.
 fn admin_of(state: &State, register: &RegisterNode, old: Option<&Node>) -> NodeAdmin {
     let removed = NodeAdmin::Out { reason: REMOVED.to_owned(), evict_ms: None, back_ms: 0 };
     let admin = match old {

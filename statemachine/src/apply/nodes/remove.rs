@@ -1,5 +1,5 @@
-//! RemoveNode: forgets a machine that is gone for good. If a machine of that name registers while history may still
-//! name the old one, it starts out of service; in a secure cluster the machine is refused until it joins again.
+//! RemoveNode: removes a node permanently. If a node of that name registers while history may still refer to the old
+//! one, it starts out of service; in a secure cluster it is refused until it joins again.
 //!
 //! Refuses NOT_FOUND, CONFLICT (a job has not ended there), LIMIT. Emits the end of the node's keys.
 

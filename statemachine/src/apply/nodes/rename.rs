@@ -8,7 +8,7 @@ use crate::nodes::fit::{RENAMED, is_unfit};
 use crate::record::{Node, NodeAdmin};
 use crate::state::State;
 
-/// The machine's record under its last name, if it comes with another one. `known`: the node that has the new name.
+/// The previous record of a node that registers under a new name. `known` is the node that has the new name.
 pub(crate) fn former(state: &State, register: &RegisterNode, known: Option<NodeId>) -> Option<Node> {
     let is_left = |node: &Node| matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason.starts_with(RENAMED));
     if state.meta.level < 2 || known.and_then(|id| state.nodes.get(&id)).is_some_and(|node| !is_left(&node.value)) {
@@ -45,7 +45,7 @@ pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
     });
 }
 
-/// A name that another machine had may have jobs or reservations of its own: they stand.
+/// If another node had the new name, its existing jobs and reservations take precedence.
 fn take_reservations(state: &mut State, old: NodeId, new: NodeId) {
     if state.allocs.get(&new).is_some_and(|alloc| !alloc.leases.is_empty()) {
         return;

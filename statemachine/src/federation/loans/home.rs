@@ -12,7 +12,7 @@ use crate::tenants::budget::Budgets;
 
 /// Bytes of commands and variables in one ledger, beyond its first offer.
 const MAX_OFFER_BYTES: usize = 128 << 10;
-/// Loans that one command takes up.
+/// Maximum loans adopted by one command.
 const MAX_ADOPTED_LOANS: usize = 4_096;
 
 impl State {
@@ -24,7 +24,7 @@ impl State {
         })
     }
 
-    /// The jobs and arrays that may leave and wait for room alone: by priority, then oldest first.
+    /// The lendable jobs and arrays that wait only for resources: by priority, then oldest first.
     pub fn leavers(&self) -> impl Iterator<Item = (JobId, &Job)> {
         let jobs = self.index.leavers.iter().filter_map(|(_, _, id)| Some((*id, &self.jobs.get(id)?.value)));
         let mut budgets = Budgets::default();
@@ -66,7 +66,7 @@ impl State {
         Some(ledger)
     }
 
-    /// What home wants of the guest.
+    /// The action that home requests for the guest.
     pub fn wish(&self, job: &Job, loan: &Loan, budgets: &mut Budgets) -> Wish {
         let (moves, skipped_by) = job.lending().map_or((0, None), |lending| (lending.moves, lending.skipped_by));
         let waited_ms = self.meta.clock_ms.saturating_sub(loan.waits_since_ms);
@@ -99,7 +99,7 @@ impl State {
         Offer { origin, to_life: loan.to_life, within_ms: loan.within_ms, submit, checkpoint, declined: None }
     }
 
-    /// The job as a partner gets it: without what has a meaning only here.
+    /// The job as sent to a partner, without its cluster-local fields.
     fn as_guest(&self, id: JobId, job: &Job) -> SubmitJob {
         let mut spec = job.spec.clone();
         let gpu_types = self.requested_gpu_types(&spec.shape);
@@ -122,7 +122,7 @@ impl State {
         SubmitJob { tenant, queue, gpu_types, spec, body, hold: false, priority_class, request_digest: None }
     }
 
-    /// What of a partner's statement changes this state; `None` if nothing does.
+    /// Reduces a partner's statement to what changes this state; `None` if nothing does.
     pub fn learned(&self, name: &str, mut statement: Statement) -> Option<Statement> {
         let partner = self.partners.get(&name.to_owned()).filter(|partner| self.believes(partner, &statement))?;
         statement.news.retain(|news| self.is_moved_by(partner, news).is_some());

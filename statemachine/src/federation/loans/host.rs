@@ -11,7 +11,7 @@ use crate::id::*;
 use crate::record::*;
 use crate::state::State;
 
-/// Wishes in one command, and loans that it files.
+/// Maximum requested actions, and maximum archived loans, per command.
 const MAX_CHANGES: usize = 1_024;
 /// Approximate size limit of a statement's status updates after the first, since home applies them in one command.
 const MAX_NEWS_BYTES: usize = 128 << 10;
@@ -19,7 +19,7 @@ const MAX_NEWS_BYTES: usize = 128 << 10;
 const MAX_EARLIER_MACHINES: usize = 64;
 
 impl State {
-    /// The loans from one home that are under way, or those that are filed; oldest first.
+    /// One home's active or archived loans, oldest first.
     pub fn guests_of(&self, home: [u8; 16], is_filed: bool) -> impl DoubleEndedIterator<Item = (Token, &Guest)> {
         let key = |loan| GuestKey { home, is_filed, loan: Token(loan) };
         self.guests.range(key(0)..=key(u64::MAX)).map(|(key, guest)| (key.loan, guest))
@@ -82,7 +82,7 @@ impl State {
         to_life == self.meta.federation.life || planted(Bug::OfferToAnyLife)
     }
 
-    /// The answer to a ledger whose intake was applied; `None` if it is of an older life of home.
+    /// The response to a ledger whose intake was applied; `None` if the ledger predates a restore of home.
     pub fn statement(&self, name: &str, ledger: &Ledger) -> Option<Statement> {
         let home = self.home_in(name, ledger.life).filter(|home| home.life >= ledger.life)?;
         let life = self.meta.federation.life;
@@ -92,7 +92,7 @@ impl State {
         let mut bytes = 0;
         for open in &ledger.loans {
             let Some(mut news) = self.news_of(home, open) else { continue };
-            // An attempt's own result has no later attempt behind it.
+            // A result that an attempt produced rules out a later attempt.
             let is_sure = |end: &End| end.outcome.is_some_and(|outcome| outcome != TaskOutcome::Cancelled);
             let is_withheld = news.end.take_if(|end| is_unsure && open.to_life != life && !is_sure(end)).is_some();
             if is_withheld || news.end.is_none() && Some(news.stamp) <= open.seen {

@@ -23,7 +23,7 @@ impl State {
         must(attempts <= MAX_GUEST_ATTEMPTS, "token_grows", || format!("guest {id} has had {attempts} attempts"))
     }
 
-    /// A guest's record has its end as soon as its job has ended, and each is of a partner.
+    /// Every guest belongs to a partner, and has its end recorded as soon as its job ends.
     pub(crate) fn check_guests(&self) -> Result<(), Violation> {
         for (key, guest) in self.guests.iter() {
             let job = self.jobs.get(&guest.job).map(|job| &job.value).filter(|job| job.ended.is_none());

@@ -1,6 +1,6 @@
-//! Loans: a job's *home* lends it to a partner, where it is a *guest*. Home's leader sends a [`Ledger`] again and again, and
-//! gets a [`Statement`]. Each is read off the state, so it may be lost, repeated or late. `home` and `host` have what the two
-//! sides say, `apply::federation::lend` and `apply::federation::host` what they do.
+//! Loans: a job's *home* lends it to a partner, where it is a *guest*. Home's leader periodically sends a [`Ledger`]
+//! and receives a [`Statement`]. Both are derived from the state, so they may be lost, duplicated or delayed. `home`
+//! and `host` build the messages; `apply::federation::lend` and `apply::federation::host` apply them.
 //!
 //! 1. A loan ends by its guest's [`End`](crate::record::End), by its time bound, or by a person's word.
 //! 2. An answer follows the commit that keeps it true: before a partner says that a loan has no guest, it refuses that loan
@@ -50,7 +50,7 @@ pub struct Ledger {
     pub lease_ms: u64,
     /// By id.
     pub loans: Vec<LedgerEntry>,
-    /// The oldest of them that the partner has not answered.
+    /// Offers for the oldest loans that the partner has not answered.
     pub offers: Vec<Offer>,
 }
 
@@ -101,18 +101,18 @@ pub struct Statement {
     pub holdings: Option<Holdings>,
 }
 
-/// What a partner has of a home that was restored.
+/// The loans that a partner holds from a restored home.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holdings {
     /// Each loan that has had an attempt or has not gone back, with home's id of its job.
     pub guests: Vec<(Token, JobId)>,
-    /// Home has left some of them for its next command.
+    /// Home deferred some guests to its next command.
     pub has_more: bool,
     /// Home's partners, as it last reported them.
     pub partners: Vec<String>,
 }
 
-/// A job goes to a partner; of an array the next task does.
+/// Lends a job, or an array's next task, to a partner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lend {
     pub job: JobId,

@@ -22,7 +22,7 @@ pub const MAX_TASKS: u64 = 10_000_000;
 pub const MAX_RANGES: usize = 64;
 
 impl Progress {
-    /// Tasks that may start now, beside those that have begun.
+    /// How many more tasks may start now.
     pub fn room(&self, array: &Array, settings: &Settings) -> u32 {
         let freed = self.paced.map_or(u32::MAX, |paced| self.waiting_below(paced.freed));
         array.max_open(settings).saturating_sub(self.open).min(self.unheld(array)).min(freed)
@@ -41,7 +41,7 @@ impl Progress {
 }
 
 impl Array {
-    /// Why this is no valid array.
+    /// Why the array is invalid, if it is.
     pub fn validation_error(&self) -> Option<String> {
         if self.ranges.is_empty() {
             return Some("array names no index".into());
@@ -136,7 +136,7 @@ impl State {
         progress.is_unbegun(nth).then_some((array_id, index))
     }
 
-    /// For such an id: the progress of the array, and the task's number.
+    /// For the id of an unstarted task: the array's progress and the task's number.
     fn among_unbegun(&self, id: JobId) -> Option<(&Progress, u32)> {
         let (array, index) = self.unbegun_task(id)?;
         let (array, progress) = self.jobs.get(&array)?.value.array()?;

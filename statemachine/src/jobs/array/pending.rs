@@ -18,7 +18,7 @@ impl Progress {
         if self.rest.is_some() { 0 } else { self.unheld(array).saturating_add(count(&self.held)) }
     }
 
-    /// The same without those that are held one by one.
+    /// Like `left`, but excludes individually held tasks.
     pub fn unheld(&self, array: &Array) -> u32 {
         if self.rest.is_some() { 0 } else { self.waiting_below(array.tasks()) }
     }
@@ -62,7 +62,7 @@ impl Progress {
         self.rest.filter(|_| self.is_unbegun(number))
     }
 
-    /// What `begun` steps over.
+    /// The cancelled and held ranges, which `begun` skips.
     fn gaps(&self) -> Cow<'_, [TaskNumberRange]> {
         match self.held.is_empty() {
             true => Cow::Borrowed(&self.cancelled),
@@ -76,7 +76,7 @@ impl Progress {
         ahead.saturating_add(count(&between(&self.released, 0, end)))
     }
 
-    /// The number of the task that begins next; behind the last one if there is none.
+    /// The number of the next task to start; past the end if there is none.
     pub fn next_number(&self) -> u32 {
         self.released.first().map_or(self.begun, |(first, _)| *first)
     }
@@ -120,7 +120,7 @@ impl Progress {
         }
     }
 
-    /// Keeps the next task, and the next one that waits for its peers, from being one that may not start.
+    /// Advances the start and dependency cursors past tasks that may not start.
     pub(crate) fn pass_gaps(&mut self) {
         self.begun = past(&self.gaps(), self.begun);
         self.paced = self.paced.map(|paced| DependencyProgress { freed: self.waiting_from(paced.freed), ..paced });

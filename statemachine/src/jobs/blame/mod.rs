@@ -49,7 +49,7 @@ impl State {
         if let Some(evidence) = self.excuse(lease, &verdict) {
             return (self.blame_infrastructure(lease, verdict, evidence), Some(evidence));
         }
-        // A guest is stopped so that it goes back: work that it has done counts.
+        // A guest may be stopped only to return it home, so its completed work still counts.
         let is_stopped = |job: &Job| self.is_stopped(job) && job.origin().is_none();
         // A script that ends with a requeue of its own job may exit before the signal arrives.
         let is_requeued_by_owner = |job: &Job| {
@@ -124,8 +124,8 @@ impl State {
     }
 }
 
-/// Turns PREEMPTED into SUCCEEDED if every rank exited with 0 by itself, before it was told to stop: the work was done.
-/// An exit after the signal does not count, since training scripts exit with 0 once they have saved a checkpoint.
+/// Turns PREEMPTED into SUCCEEDED if every rank exited with 0 before the stop signal: the work was done. An exit after
+/// the signal does not count, since training scripts exit with 0 once they have saved a checkpoint.
 fn soften(lease: &Lease, verdict: Verdict) -> Verdict {
     let done = |exit: &RankExit| exit.exit.ok() && exit.cause == ExitCause::Own;
     let whole = lease.parts.iter().all(|part| part.all_exited() && part.exits.iter().all(done));

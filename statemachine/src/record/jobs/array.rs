@@ -81,7 +81,7 @@ pub struct Progress {
     /// Numbers of tasks cancelled before they began, as inclusive, ascending, disjoint ranges.
     #[serde(with = "Extension::<26>")]
     pub cancelled: Vec<(u32, u32)>,
-    /// Tasks that have begun, and that a cancel of some tasks has not reached yet.
+    /// Started tasks with a pending partial cancellation.
     #[serde(with = "Extension::<27>")]
     pub stopping: Vec<(u32, u32)>,
     /// The users who cancelled some of its tasks, the newest last, at most 8.
@@ -117,9 +117,9 @@ pub struct Suspect {
 pub struct DependencyProgress {
     /// The arrays it waits for, as bits of `spec.after`; 0 = all tasks are free.
     pub parents: u64,
-    /// Tasks before this number may start or were skipped, but for those that are held.
+    /// Tasks below this number may start or were skipped, unless they are held.
     pub freed: u32,
-    /// A chore has to check whether more tasks are free.
+    /// Background work must check whether more tasks are unblocked.
     pub due: bool,
 }
 

@@ -15,7 +15,7 @@ pub struct Attachments {
     pub items: String,
     /// The items are JSON, not words as in a shell.
     pub json_items: bool,
-    /// Patterns of absolute paths: files of the user that take the output of ranks; empty = the log takes it.
+    /// Absolute path patterns of the user's output files; empty = output goes to the job's log.
     pub stdout: String,
     pub stderr: String,
     /// Even the first attempt appends to the output files.
@@ -34,7 +34,7 @@ pub struct Attachments {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mail {
     pub types: BTreeSet<MailType>,
-    /// Addresses with commas between them; empty = the name of the job's user.
+    /// Comma-separated addresses; empty = the name of the job's user.
     pub to: String,
 }
 

@@ -75,7 +75,7 @@ impl Job {
         self.rare.as_ref().map(|rare| rare.eligible_wall_ms).filter(|ms| *ms != 0).unwrap_or(self.submitted_wall_ms)
     }
 
-    /// The wall time before which it does not start: its own begin time, or the end of a delay behind a parent's start.
+    /// The earliest wall time at which the job may start, by its begin time and its dependency delays.
     pub fn not_before_wall_ms(&self) -> i64 {
         let delayed_ms = self.rare.as_ref().map(|rare| rare.delayed_wall_ms).filter(|ms| *ms != 0);
         self.spec.begin_wall_ms().max(delayed_ms.unwrap_or(i64::MIN))
@@ -148,7 +148,7 @@ pub struct Holds {
     /// The job may run only in other clusters.
     #[serde(with = "Extension::<98>")]
     pub elsewhere: bool,
-    /// The cluster was restored from a backup, and a partner has not yet said whether it has the job.
+    /// The cluster was restored from a backup, and a partner has not yet reported whether it has the job.
     #[serde(with = "Extension::<99>")]
     pub partners: bool,
     /// Its managed checkpoint is still being synced, or has no reachable copy.
@@ -162,7 +162,7 @@ impl Holds {
         self.anywhere() || self.elsewhere || self.away && !planted(Bug::StartWhileAway)
     }
 
-    /// It waits for something else than room, in whichever cluster.
+    /// Whether a hold blocks the job in every cluster.
     pub fn anywhere(self) -> bool {
         self.launch
             || self.orphan

@@ -31,7 +31,7 @@ pub enum EndCause {
     Deadline,
     /// This parent did not end as the job required.
     Parent(JobId),
-    /// A rank needed more memory than the job asked for.
+    /// A rank needed more memory than the job requested.
     OutOfMemory,
     /// No rank wrote output or recorded a checkpoint within the stall timeout.
     Stalled,

@@ -147,8 +147,7 @@ pub enum NodeAdmin {
     /// Gets no new work; the reason names the cause and the operator.
     Out {
         reason: String,
-        /// Cluster time at which work that still runs there goes back to the queue; absent = it runs on, or is gone
-        /// already.
+        /// The cluster time at which remaining jobs are requeued; `None` if they may finish or were already evicted.
         evict_ms: Option<u64>,
         /// Cluster time at which the node takes work again by itself; 0 = only when an operator resumes it.
         #[serde(with = "Extension::<3>")]
