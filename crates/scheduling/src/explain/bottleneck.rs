@@ -103,7 +103,7 @@ impl BottleneckQuery<'_> {
         types: &[GpuTypeId],
     ) -> (Closeness, Reason) {
         let query = SurveyQuery { shape: self.shape, types };
-        // Of jobs in a reservation other machines are asked for.
+        // Jobs in a reservation use a different set of nodes.
         let away = match able.away(self.shape, types).filter(|_| self.open.is_none()) {
             Some(away) => away,
             None => {
@@ -145,13 +145,13 @@ impl BottleneckQuery<'_> {
             return Some(short);
         }
         let out = self.nodes_out(usable, needed)?;
-        // Machines in service that lack the user's account may be in the way as well: they are sooner put right.
+        // Also consider in-service nodes that lack the user's account, which is quicker to fix.
         let is_out = |idle: &Survey<'_>| self.nodes_out(idle, needed).is_some();
         let reason = self.lacking(choices, query, is_out, usable.all.away()).unwrap_or(out);
         Some(((true, false, Step::Gpus, 0, 0), reason))
     }
 
-    /// These machines could not run the shape, were they all idle and in service.
+    /// The reason why these nodes could not run the shape even if all were idle and in service.
     fn short_if_idle(&self, idle: &Survey<'_>, needed: u32) -> Option<(Closeness, Reason)> {
         if let Some((step, tally)) = idle.short_step(needed) {
             return Some(((false, false, step, tally.passed, tally.has()), self.never(step, tally)));
@@ -210,7 +210,7 @@ impl BottleneckQuery<'_> {
         ))
     }
 
-    /// What the best of the machines lacks that are too small for the shape, if too few others are left.
+    /// Describes what the best undersized node lacks.
     fn too_small(&self, idle: &Survey<'_>) -> String {
         let short = idle.short_step(self.shape.nodes.into()).filter(|(_, tally)| tally.nearest().is_some());
         let Some((step, tally)) = short else { return String::new() };
@@ -240,8 +240,8 @@ impl BottleneckQuery<'_> {
         Some(Reason::Never { needs: Requirements { allowed: None, ..self.needs(None) }, lack })
     }
 
-    /// With the account of the job's user, or a thing that the job needs, on the machines that lack it, there would be
-    /// enough. `away`: those that have it, and take no job now.
+    /// Applies if enough nodes would qualify but for a missing account or prerequisite. `away` counts the nodes that
+    /// have it but are unavailable.
     fn lacking(
         &self,
         choices: &mut GpuSelectionCache,
@@ -270,7 +270,7 @@ impl BottleneckQuery<'_> {
         })
     }
 
-    /// The machines, of those that the user selected, that lack an account or a thing.
+    /// The selected nodes that lack an account or a prerequisite.
     fn without(&self, what: &str) -> Vec<String> {
         let lacks = self.state.index.lacks.range((what.to_owned(), NodeId(0))..);
         let lacks = lacks.take_while(|(lacked, _)| lacked == what).map(|(_, id)| id);
@@ -336,8 +336,7 @@ impl BottleneckQuery<'_> {
         }
     }
 
-    /// `nearest` is the machine for which cores and memory are told: where the job states none, they depend on the
-    /// machine.
+    /// Cores and memory are reported for the `nearest` node, since their defaults depend on the node.
     fn needs(&self, nearest: Option<NodeId>) -> Requirements {
         let nearest = nearest.and_then(|id| self.state.nodes.get(&id));
         let (cores, mem_mib) = nearest.map_or((0, 0), |node| fit::request_on(&node.value, self.shape));

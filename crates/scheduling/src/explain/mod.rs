@@ -39,12 +39,12 @@ use start_estimate::Start;
 /// Plans a whole cycle. For many tasks use one `Explainer`.
 pub fn reason_for(state: &State, task: TaskKey, unheard: &BTreeSet<NodeId>) -> Option<Reason> {
     let mut cache = Cache::default();
-    let outlook = Arc::new(Forecast::new(state, &mut cache, unheard, 0));
-    let reason = Explainer::new(state, &mut cache, unheard).with(outlook).reason_for(task)?;
+    let forecast = Arc::new(Forecast::new(state, &mut cache, unheard, 0));
+    let reason = Explainer::new(state, &mut cache, unheard).with(forecast).reason_for(task)?;
     Some(Reason::clone(&reason))
 }
 
-/// The first thing that keeps a task from starting, whatever other tasks wait.
+/// The first obstacle to a task's start, ignoring other pending tasks.
 pub(crate) fn reason_with(
     state: &State,
     cache: &mut Cache,
@@ -54,8 +54,8 @@ pub(crate) fn reason_with(
     Explainer::new(state, cache, unheard).reason_for(task).map(|reason| Reason::clone(&reason))
 }
 
-/// A clone of what `infeasibility` reads. Entries that submit or start jobs change next to nothing of it, so they need
-/// not copy what they change, as they do after a clone of all.
+/// Clones only what `infeasibility` reads. Submitting and starting jobs barely touches these tables, so those entries
+/// avoid the copy-on-write that a full clone would cause.
 pub fn feasibility_snapshot(state: &State) -> State {
     let Index { node_by_name, reservation_by_name, lacks, .. } = &state.index;
     let (node_by_name, reservation_by_name) = (node_by_name.clone(), reservation_by_name.clone());
@@ -71,8 +71,7 @@ pub fn feasibility_snapshot(state: &State) -> State {
     }
 }
 
-/// Why the job can't run on the machines that there are, were all of them idle and in service; `None` if it can, and
-/// while there is no machine at all.
+/// Why the job could not run even if all nodes were idle and in service. `None` if it could, or if there are no nodes.
 pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reason> {
     let (unheard, shape) = (BTreeSet::new(), state.smallest_layout(&job.spec));
     cache.begin(state, &unheard);
@@ -89,16 +88,16 @@ pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reas
     })
 }
 
-/// Answers for many tasks of one state. Equal shapes are examined once.
+/// Explains many tasks of one state. Equal shapes are examined once.
 pub struct Explainer<'a> {
     machines: Machines<'a>,
     cache: &'a mut Cache,
     by_shape: BTreeMap<&'a Shape, Arc<Reason>>,
     budgets: Budgets,
-    /// The limit of a tenant that holds such jobs back on each machine.
+    /// Caches the tenant limit that blocks a shape on every node.
     limits: BTreeMap<(TenantId, &'a Shape), Option<Arc<Reason>>>,
     /// The forecast of a whole cycle, which knows the planner's own reasons.
-    outlook: Option<Arc<Forecast>>,
+    forecast: Option<Arc<Forecast>>,
 }
 
 impl<'a> Explainer<'a> {
@@ -111,13 +110,13 @@ impl<'a> Explainer<'a> {
             by_shape: BTreeMap::new(),
             budgets: Budgets::default(),
             limits: BTreeMap::new(),
-            outlook: None,
+            forecast: None,
         }
     }
 
     /// Adds the forecast of this state, or of a slightly older one.
-    pub fn with(self, outlook: Arc<Forecast>) -> Self {
-        Self { outlook: Some(outlook), ..self }
+    pub fn with(self, forecast: Arc<Forecast>) -> Self {
+        Self { forecast: Some(forecast), ..self }
     }
 
     /// Why a task waits; `None` if it does not.
@@ -146,7 +145,7 @@ impl<'a> Explainer<'a> {
         let spec = &waiting_task(state, key)?.0.spec;
         if let Some(reason) = reservations::pending_reason(state, spec) {
             // The forecast knows if the machines of its reservation could never run it.
-            let known = self.outlook.as_ref().and_then(|outlook| outlook.reason(key));
+            let known = self.forecast.as_ref().and_then(|forecast| forecast.reason(key));
             let never = known.filter(|known| known.is_infeasible()).cloned();
             return Some(never.unwrap_or_else(|| Arc::new(reason)));
         }
@@ -170,8 +169,8 @@ impl<'a> Explainer<'a> {
             return Some(Arc::new(reason));
         }
         if !spec.reservation().is_empty() {
-            // Shapes are explained by all machines, but this job may use only those of its reservation.
-            let known = self.outlook.as_ref().and_then(|outlook| outlook.reason(key)).cloned();
+            // `by_shape` covers all nodes, but this job may use only those of its reservation.
+            let known = self.forecast.as_ref().and_then(|forecast| forecast.reason(key)).cloned();
             return known.or_else(|| {
                 self.machines.set_job(spec);
                 Some(Arc::new(bottleneck(&self.machines, self.cache, &state.smallest_layout(spec))))
@@ -194,13 +193,13 @@ impl<'a> Explainer<'a> {
         if *reason != Reason::Soon {
             return Some(reason);
         }
-        // There is room, but it may be kept for another job, or go to a job before this one.
-        Some(self.outlook.as_ref().and_then(|outlook| outlook.reason(key)).cloned().unwrap_or(reason))
+        // There is room, but it may be reserved, or go to a job ahead of this one.
+        Some(self.forecast.as_ref().and_then(|forecast| forecast.reason(key)).cloned().unwrap_or(reason))
     }
 
     /// When the task starts, by the forecast.
     pub fn start_of(&self, key: TaskKey) -> Start {
-        self.outlook.as_ref().map_or(Start::Unknown, |outlook| outlook.start(key))
+        self.forecast.as_ref().map_or(Start::Unknown, |forecast| forecast.start(key))
     }
 }
 

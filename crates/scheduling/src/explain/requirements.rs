@@ -14,7 +14,7 @@ use super::reason::Requirements;
 /// Maximum bytes of a selection in a reason.
 const MAX_SELECTOR_TEXT_BYTES: usize = 200;
 
-/// What a gang asks for, whichever machines it gets. `allowed` is `Fleet::allowed`.
+/// A gang's node-independent requirements. `allowed` is `Fleet::allowed`.
 pub(crate) fn requirements_of(state: &State, shape: &Shape, allowed: Option<(u32, u32)>) -> Requirements {
     let (cores, mem_mib) = (shape.cores_per_rank.into(), shape.mem_mib_per_rank);
     let (types, within) = (type_names(state, &shape.gpu_types), shape.required_level());
@@ -35,14 +35,13 @@ pub(crate) fn describe_selector(selector: &Selector) -> String {
     format!("{}...", &text[..text.floor_char_boundary(MAX_SELECTOR_TEXT_BYTES)])
 }
 
-/// Machines that the selection names and that were removed: a job can't be submitted with names that are not there.
+/// The nodes that the selector names and that no longer exist. Submission rejects unknown names, so they were removed.
 pub(crate) fn removed_nodes(state: &State, selector: &Selector) -> Vec<String> {
     let is_there = |name: &str| state.index.node_by_name.get(name).is_some_and(|id| state.nodes.contains(id));
     selector.only.iter().filter(|name| !is_there(name)).map(|name| name.to_string()).collect()
 }
 
-/// The selection without one of its options, for each option; then none at all. The job keeps its devices and its
-/// image.
+/// Relaxed selectors: one without each option, then one without any. The job keeps its devices and its image.
 pub(crate) fn relaxed_selectors(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
     let Some(selector) = shape.machines.as_ref() else { return Vec::new() };
     let least = Selector {

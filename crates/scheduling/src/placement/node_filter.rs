@@ -12,14 +12,14 @@ use statemachine::{GpuTypeId, NodeId};
 /// Machines by the number of their group.
 pub(crate) type NodesByGroup = BTreeMap<usize, Vec<NodeId>>;
 
-/// The machines that a job may use: those in a list, or all others.
+/// The nodes that a job may use, as an allow list or a deny list.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AllowedNodes {
     /// In the order of their ids.
     pub listed: Arc<Vec<NodeId>>,
-    /// The job may use the machines that are not listed.
+    /// The job may use exactly the nodes that are not listed.
     pub is_deny_list: bool,
-    /// The listed machines by group. Valid until any machine moves.
+    /// The listed nodes by group. Valid until any node changes its group.
     pub grouped: Arc<NodesByGroup>,
     /// How many machines the job may use.
     pub count: usize,
@@ -30,7 +30,7 @@ impl AllowedNodes {
         self.listed.binary_search(&id).is_ok() != self.is_deny_list
     }
 
-    /// The machines, if these are the listed ones.
+    /// The listed nodes, unless this is a deny list.
     pub fn allow_list(&self) -> Option<&[NodeId]> {
         (!self.is_deny_list).then_some(&**self.listed)
     }
@@ -40,27 +40,27 @@ impl AllowedNodes {
 /// its GPU sizes and whether its agent is old.
 type NodeAttributes = (BTreeMap<String, String>, BTreeSet<String>, Counts, BTreeSet<(GpuTypeId, u32)>, [bool; 2]);
 
-/// All machines by what selectors ask of them.
+/// All machines indexed by the attributes that selectors test.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AttributeIndex {
-    by_marks: BTreeMap<NodeAttributes, BTreeSet<NodeId>>,
+    by_attributes: BTreeMap<NodeAttributes, BTreeSet<NodeId>>,
     by_name: BTreeMap<String, NodeId>,
 }
 
 impl AttributeIndex {
     pub fn new(nodes: &Table<NodeId, Versioned<Node>>) -> Self {
-        let mut marked = Self::default();
-        nodes.iter().for_each(|(id, node)| marked.enter(*id, &node.value));
-        marked
+        let mut index = Self::default();
+        nodes.iter().for_each(|(id, node)| index.enter(*id, &node.value));
+        index
     }
 
     pub fn enter(&mut self, id: NodeId, node: &Node) {
-        self.by_marks.entry(marks_of(node)).or_default().insert(id);
+        self.by_attributes.entry(attributes_of(node)).or_default().insert(id);
         self.by_name.insert(node.name.clone(), id);
     }
 
     pub fn leave(&mut self, id: NodeId, node: &Node) {
-        if let Entry::Occupied(mut alike) = self.by_marks.entry(marks_of(node)) {
+        if let Entry::Occupied(mut alike) = self.by_attributes.entry(attributes_of(node)) {
             alike.get_mut().remove(&id);
             if alike.get().is_empty() {
                 alike.remove();
@@ -72,12 +72,12 @@ impl AttributeIndex {
         }
     }
 
-    /// How many machines are asked for a selector.
+    /// The number of distinct attribute sets, each of which a selector is evaluated on.
     pub fn len(&self) -> usize {
-        self.by_marks.len()
+        self.by_attributes.len()
     }
 
-    /// The machines that the selector allows, or all others if these are fewer. Also tells which of both they are, as
+    /// The nodes that the selector allows, or those that it denies if they are fewer, with
     /// `AllowedNodes::is_deny_list`.
     pub fn choose(&self, nodes: &Table<NodeId, Versioned<Node>>, selector: &Selector) -> (Vec<NodeId>, bool) {
         let named = |names: &BTreeSet<String>| -> BTreeSet<NodeId> {
@@ -92,7 +92,7 @@ impl AttributeIndex {
             let first = alike.first().and_then(|id| nodes.get(id));
             first.is_some_and(|node| nameless.allows(&node.value))
         };
-        let (allowed, others): (Vec<_>, Vec<_>) = self.by_marks.values().partition(|&alike| allows(alike));
+        let (allowed, others): (Vec<_>, Vec<_>) = self.by_attributes.values().partition(|&alike| allows(alike));
         let count = |sets: &[&BTreeSet<NodeId>]| sets.iter().map(|alike| alike.len()).sum::<usize>();
         let is_deny_list = count(&others) < count(&allowed);
         let fewer = if is_deny_list { others } else { allowed };
@@ -107,7 +107,7 @@ impl AttributeIndex {
     }
 }
 
-fn marks_of(node: &Node) -> NodeAttributes {
+fn attributes_of(node: &Node) -> NodeAttributes {
     (
         node.labels.clone(),
         node.lacks.clone(),

@@ -24,7 +24,7 @@ fn placed(site: &Site) -> Vec<JobId> {
 }
 
 #[test]
-fn a_job_waits_for_a_device_and_is_told_which_job_has_it() {
+fn why_names_the_holder_of_a_busy_device() {
     let mut site = Site::default();
     site.join("n1", cpu_only());
     site.join_having("n2", cpu_only(), &[("fpga", 0b11)]);
@@ -32,12 +32,12 @@ fn a_job_waits_for_a_device_and_is_told_which_job_has_it() {
     let token = site.start()[0];
     let second = submit(&mut site, wants("fpga", 1), 0, HOUR_MS);
     assert!(placed(&site).is_empty());
-    let told = why(&site.state, &mut Cache::default(), TaskKey::only(second), &site.unheard).expect("it waits");
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(second), &site.unheard).expect("it waits");
     let reason = "needs 1 fpga on one node (1 of 2 nodes eligible); the best candidate, n2, has 0 fpga free";
-    assert_eq!((told.reason.code(), told.reason.to_string().as_str()), ("DEVICES_BUSY", reason));
-    let holders: Vec<(JobId, &Counts)> = told.holders.iter().map(|holder| (holder.job, &holder.devices)).collect();
+    assert_eq!((report.reason.code(), report.reason.to_string().as_str()), ("DEVICES_BUSY", reason));
+    let holders: Vec<(JobId, &Counts)> = report.holders.iter().map(|holder| (holder.job, &holder.devices)).collect();
     assert_eq!(holders, [(first, &Counts::from([("fpga".to_owned(), 2)]))]);
-    assert!(matches!(told.latest, Start::At(_)), "{:?}", told.latest);
+    assert!(matches!(report.latest, Start::At(_)), "{:?}", report.latest);
     site.finish(token);
     assert_eq!(placed(&site), [second]);
 }
@@ -80,9 +80,9 @@ fn a_license_is_kept_for_the_first_job_that_lacks_it() {
     assert_eq!(site.reason(large).to_string(), "needs 3 of license solver; 1 of 3 are free");
     let kept = format!("needs 1 of license solver; 1 of 3 are free, but reserved for job {large}");
     assert_eq!(site.reason(long).to_string(), kept);
-    let told = why(&site.state, &mut Cache::default(), TaskKey::only(large), &site.unheard).expect("it waits");
-    assert_eq!(told.holders[0].devices, Counts::from([("solver".to_owned(), 2)]));
-    assert!(matches!(told.latest, Start::At(_)), "{:?}", told.latest);
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(large), &site.unheard).expect("it waits");
+    assert_eq!(report.holders[0].devices, Counts::from([("solver".to_owned(), 2)]));
+    assert!(matches!(report.latest, Start::At(_)), "{:?}", report.latest);
     site.finish(token);
     assert_eq!(placed(&site), [large]);
 }
@@ -99,7 +99,7 @@ fn a_job_that_asks_for_more_than_there_is_never_starts() {
         let job = submit(&mut site, shape, 0, 0);
         assert_eq!(site.reason(job).to_string(), reason);
         let record = site.state.jobs.get(&job).expect("it waits").value.clone();
-        let told = infeasibility(&site.state, &mut Cache::default(), &record).expect("it can't run");
-        assert_eq!(told.to_string(), reason);
+        let report = infeasibility(&site.state, &mut Cache::default(), &record).expect("it can't run");
+        assert_eq!(report.to_string(), reason);
     }
 }

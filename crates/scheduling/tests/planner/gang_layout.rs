@@ -1,5 +1,4 @@
-//! Jobs that leave open on how many machines their GPUs are: how the planner cuts them, and what it says of those that it
-//! can't.
+//! Jobs without a fixed node count: how the planner splits them, and what it reports if it cannot.
 
 use std::collections::BTreeSet;
 
@@ -91,7 +90,7 @@ fn an_unsplittable_gpu_count_reports_the_nearest_valid_ones() {
          would fit";
     assert_eq!((why.reason.code(), why.reason.to_string().as_str()), ("NEVER", wanted));
     assert_eq!(why.changes[0].ask, "--gpus 12");
-    // The same on one machine, as it was asked for.
+    // The same GPU count, requested on a single node.
     let whole = site.submit(gpus(13), 0, &[]);
     assert!(site.reason(whole).to_string().starts_with("needs 13 GPUs on one node; no node is large enough"));
     let more = site.submit(any_nodes().gpus(20), 0, &[]);

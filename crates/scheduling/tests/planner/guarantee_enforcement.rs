@@ -566,8 +566,8 @@ fn what_the_chosen_machine_lacks_is_named() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// Every plan is accepted and the site comes to rest. Each job that waits within its guarantee is then told so, with a cause
-    /// that is true; none waits for a machine that only borrowers hold.
+    /// Every plan is accepted and the cluster settles. Each job that still waits within its guarantee reports a true
+    /// cause; none waits for a node that only borrowers hold.
     #[test]
     fn a_job_within_its_guarantee_starts_or_reports_why_not(
         machines in 1..=4usize,

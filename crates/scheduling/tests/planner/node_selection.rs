@@ -61,7 +61,7 @@ proptest! {
     /// Whole machines: each job that starts is where it may be, apply takes it, and one that does not start has too few
     /// machines left of its own. Urgent ones then end others on machines of their own alone.
     #[test]
-    fn the_planner_keeps_to_it(
+    fn the_planner_respects_selectors(
         machines in prop::collection::vec((0u8..3, any::<bool>()), 3..9),
         jobs in prop::collection::vec((selector(), 1u16..4), 1..8),
         urgent in (selector(), 1u16..4),
@@ -96,9 +96,9 @@ proptest! {
                     let own: Vec<String> = all.filter(|name| may(*is, name)).collect();
                     let left = own.iter().filter(|name| !taken.contains(*name)).count();
                     prop_assert!(left < usize::from(*nodes), "{left} of {own:?} are free");
-                    let told = site.reason(*id);
+                    let reason = site.reason(*id);
                     let too_few = own.len() < usize::from(*nodes) && own.len() < machines.len();
-                    prop_assert_eq!(told.code() == "CONSTRAINT", too_few, "{}", told);
+                    prop_assert_eq!(reason.code() == "CONSTRAINT", too_few, "{}", reason);
                 }
             }
         }
@@ -120,7 +120,7 @@ proptest! {
 }
 
 #[test]
-fn who_keeps_too_many_machines_out_is_told_and_what_would_help() {
+fn a_too_narrow_selector_is_reported_with_suggestions() {
     let mut site = cluster(&[(0, false), (0, true), (1, false)]);
     let job = site.submit(on(by_labels("rack=r7"), gpus(8)), 0, &[]);
     let reason = site.reason(job);
@@ -128,16 +128,16 @@ fn who_keeps_too_many_machines_out_is_told_and_what_would_help() {
     let text = "needs 8 GPUs on one node among 0 of 3 nodes allowed by --constraint rack=r7; \
          0 of these could run it, and 3 of the excluded nodes";
     assert_eq!(reason.to_string(), text);
-    let told = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
-    let asks: Vec<(&str, Start)> = told.changes.iter().map(|change| (&*change.ask, change.start)).collect();
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+    let asks: Vec<(&str, Start)> = report.changes.iter().map(|change| (&*change.ask, change.start)).collect();
     assert_eq!(asks, [("no --constraint rack=r7", Start::Now)]);
 
-    // The first of two that starts it is told; without either it starts too.
+    // Dropping either option would start the job; the first is suggested.
     let both = Selector { without: named(&["n1"]), ..by_labels("ssd") };
     let job = site.submit(on(both, gpus(8)), 0, &[]);
-    let told = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
-    assert_eq!(told.reason.code(), "CONSTRAINT");
-    assert_eq!((told.changes[0].ask.as_str(), told.changes[0].start), ("no --constraint", Start::Now));
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+    assert_eq!(report.reason.code(), "CONSTRAINT");
+    assert_eq!((report.changes[0].ask.as_str(), report.changes[0].start), ("no --constraint", Start::Now));
 
     // No machine could run it.
     let large = site.submit(on(by_labels("rack=r0"), gpus(9)), 0, &[]);
@@ -148,7 +148,7 @@ fn who_keeps_too_many_machines_out_is_told_and_what_would_help() {
 }
 
 #[test]
-fn who_has_no_account_on_the_machines_is_told_so_and_others_start_there() {
+fn a_missing_account_is_reported_and_blocks_no_other_user() {
     let mut site = cluster(&[(0, false), (1, false)]);
     let job = site.submit(gpus(8), 0, &[]);
     let refuse = |site: &mut Site| {
@@ -166,9 +166,9 @@ fn who_has_no_account_on_the_machines_is_told_so_and_others_start_there() {
         format!("needs 8 GPUs on one node ({among} eligible); alice has no account that may run jobs on {names}")
     };
     for (job, wanted) in [(job, text("0 of 2 nodes", "n0, n1")), (later, text("0 of 2 nodes", "n1"))] {
-        let told = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
-        assert_eq!((told.reason.code(), told.reason.to_string()), ("ACCOUNT", wanted));
-        assert!(told.changes.is_empty(), "nothing that alice asks for would help: {:?}", told.changes);
+        let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+        assert_eq!((report.reason.code(), report.reason.to_string()), ("ACCOUNT", wanted));
+        assert!(report.changes.is_empty(), "nothing that alice asks for would help: {:?}", report.changes);
     }
     site.submit_by("bob", gpus(8), 0, 0);
     assert_eq!(site.start().len(), 1);
@@ -217,7 +217,7 @@ fn a_gang_finds_machines_that_can_meet() {
 
 /// The account is sooner made than the machine repaired.
 #[test]
-fn a_missing_account_is_told_though_another_machine_is_silent() {
+fn a_missing_account_is_reported_though_another_node_is_silent() {
     let mut site = cluster(&[(0, false), (1, false), (2, false)]);
     let silent = *site.state.index.node_by_name.get("n2").unwrap();
     site.unheard.insert(silent);
@@ -226,16 +226,16 @@ fn a_missing_account_is_told_though_another_machine_is_silent() {
         let tokens = site.start();
         site.fail_launch_by(tokens[0], "ACCOUNT: there is no account alice here");
     }
-    let told = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
     let wanted = "needs 8 GPUs on one node (1 of 3 nodes eligible); alice has no account that may run jobs on n0, n1; 1 \
          node out of service or silent";
-    assert_eq!((told.reason.code(), told.reason.to_string().as_str()), ("ACCOUNT", wanted));
-    assert!(told.assumes.contains(&"n2 is not responding".to_owned()), "{:?}", told.assumes);
+    assert_eq!((report.reason.code(), report.reason.to_string().as_str()), ("ACCOUNT", wanted));
+    assert!(report.assumes.contains(&"n2 is not responding".to_owned()), "{:?}", report.assumes);
     site.unheard.clear();
     assert_eq!(site.start().len(), 1, "the machine that has the account is back");
 }
 
-/// Of two hundred machines that are alike, one is asked for each selector, and one for each user whose account is missing.
+/// Of 200 equivalent nodes, only one is checked per selector, and one per user with a missing account.
 #[test]
 fn a_selector_costs_no_look_at_each_machine() {
     const JOBS: usize = 20;
@@ -275,7 +275,7 @@ fn users_without_an_account_somewhere_wait_in_one_pool() {
 }
 
 #[test]
-fn who_waits_for_machines_of_its_own_has_its_start_kept_there() {
+fn a_planned_start_uses_the_selected_nodes() {
     let mut site = cluster(&[(0, false), (1, false), (1, false)]);
     for minutes in [1, 20, 30] {
         site.submit_limited("default", gpus(8), 0, &[], minutes * 60_000);
@@ -295,7 +295,7 @@ fn who_waits_for_machines_of_its_own_has_its_start_kept_there() {
 
 /// The one that loses least is on a machine that the urgent job keeps out, and apply would refuse it there.
 #[test]
-fn room_is_made_on_machines_of_its_own() {
+fn victims_are_chosen_on_the_selected_nodes() {
     let mut site = cluster(&[(0, false), (1, false)]);
     site.urgent_and_low();
     for _ in 0..2 {
@@ -324,19 +324,19 @@ fn an_image_needs_machines_that_run_containers() {
     let image = |shape| on(Selector { containers: true, ..Selector::default() }, shape);
     let job = site.submit(image(gpus(8)), 0, &[]);
     let ask = |site: &Site, job| why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
-    let told = ask(&site, job);
-    assert_eq!(told.reason.code(), "NO_CONTAINERS");
-    assert_eq!(told.reason.to_string(), "needs a container runtime for its image; no node has one");
-    assert!(told.changes.is_empty(), "{:?}", told.changes);
+    let report = ask(&site, job);
+    assert_eq!(report.reason.code(), "NO_CONTAINERS");
+    assert_eq!(report.reason.to_string(), "needs a container runtime for its image; no node has one");
+    assert!(report.changes.is_empty(), "{:?}", report.changes);
     let able = site.join_with("n1", hgx("h100"), &[("containers", "podman")]);
     assert_eq!(ask(&site, job).placed.expect("it fits").parts[0].node, able);
     site.start();
     let next = site.submit(image(gpus(8)), 0, &[]);
-    let told = ask(&site, next);
-    assert_eq!(told.reason.code(), "GPUS_BUSY");
+    let report = ask(&site, next);
+    assert_eq!(report.reason.code(), "GPUS_BUSY");
     assert!(
-        told.assumes.contains(&"only nodes with a container runtime can run it: n1".to_owned()),
+        report.assumes.contains(&"only nodes with a container runtime can run it: n1".to_owned()),
         "{:?}",
-        told.assumes
+        report.assumes
     );
 }

@@ -1,5 +1,5 @@
-//! An operator's reservations: the planner starts nothing that may run into one, the jobs of a reservation get its
-//! machines when it begins, and a waiting job is told which reservation keeps it waiting, and until when.
+//! Reservations: the planner starts nothing that may overlap one, its jobs get its nodes when it begins, and a pending
+//! job reports which reservation blocks it, and until when.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -241,7 +241,7 @@ fn a_preempting_job_starts_after_the_grace_period_and_reports_a_silent_node() {
     assert!(why.assumes.iter().any(|text| text.starts_with("n01 is not responding")), "{:?}", why.assumes);
 }
 
-/// What a job is told that had its turn on the only machine, and made room for the next one.
+/// The notes of `why` for a job that was preempted at the end of its time slice on the only node.
 fn notes_after_time_slice(next: impl FnOnce(&mut Site) -> JobId) -> (JobId, Vec<String>) {
     let mut site = Site::default();
     site.urgent_and_low();

@@ -115,20 +115,20 @@ impl Site {
         self.join_with(name, machine, &[])
     }
 
-    /// With labels.
+    /// Registers a node with labels.
     pub fn join_with(&mut self, name: &str, machine: MachineModel, labels: &[(&str, &str)]) -> NodeId {
         let register = self.registration(name, machine, labels);
         self.registered(register)
     }
 
-    /// With these numbers of each device, as bits.
+    /// Registers a node with devices, given as a bit mask per type.
     pub fn join_having(&mut self, name: &str, machine: MachineModel, devices: &[(&str, u64)]) -> NodeId {
         let devices = devices.iter().map(|(of, bits)| ((*of).to_owned(), *bits)).collect();
         let register = RegisterNode { devices, ..self.registration(name, machine, &[]) };
         self.registered(register)
     }
 
-    /// With these FPGAs, of which these groups are linked; all as bits.
+    /// Registers a node with FPGAs and their linked groups, as bit masks.
     pub fn join_linked(&mut self, name: &str, machine: MachineModel, fpgas: u64, groups: &[u64]) -> NodeId {
         let of_type = |bits: &u64| ("fpga".to_owned(), *bits);
         let (devices, linked) = ([of_type(&fpgas)].into_iter().collect(), groups.iter().map(of_type).collect());
@@ -190,7 +190,7 @@ impl Site {
         self.done(Command::SetPolicy(set));
     }
 
-    /// Only jobs of `high` may end others, and only those of `low`.
+    /// Only `high` jobs may preempt, and only `low` jobs are preemptible.
     pub fn urgent_and_low(&mut self) {
         for (name, value, preempts) in [("low", 0, false), ("high", 100, true)] {
             let (name, create, tenants) = (name.into(), true, Vec::new());
@@ -208,13 +208,13 @@ impl Site {
         self.submit_limited(tenant, shape, priority, gpu_types, 0)
     }
 
-    /// Of a named priority; empty = none.
+    /// Submits a job in a priority class; empty = none.
     pub fn submit_of(&mut self, class: &str, tenant: &str, shape: Shape) -> JobId {
         let submit = SubmitJob { priority_class: class.into(), ..job_request(tenant, shape, 0, &[], 0) };
         self.submitted(submit)
     }
 
-    /// Of a named priority, with a time limit.
+    /// Submits a job in a priority class, with a time limit.
     pub fn submit_of_limited(&mut self, class: &str, shape: Shape, limit_ms: u64) -> JobId {
         let submit = SubmitJob { priority_class: class.into(), ..job_request("default", shape, 0, &[], limit_ms) };
         self.submitted(submit)
@@ -232,13 +232,13 @@ impl Site {
         self.submitted(job_request(tenant, shape, priority, gpu_types, limit_ms))
     }
 
-    /// On this machine alone.
+    /// Submits a job pinned to this node.
     pub fn submit_on(&mut self, node: &str, shape: Shape, limit_ms: u64) -> JobId {
         let machines = Selector { only: [node.to_owned()].into(), ..Selector::default() };
         self.submit_limited("default", Shape { machines: Some(Box::new(machines)), ..shape }, 0, &[], limit_ms)
     }
 
-    /// Of this user, in the default tenant.
+    /// Submits a job as this user, in the default tenant.
     pub fn submit_by(&mut self, user: &str, shape: Shape, priority: i32, limit_ms: u64) -> JobId {
         let submit = job_request("default", shape, priority, &[], limit_ms);
         match self.command_of(user, Command::SubmitJob(Box::new(submit))) {
@@ -247,7 +247,7 @@ impl Site {
         }
     }
 
-    /// A job of this user with this limit ran for so long: with a GPU to spare and nothing that waits.
+    /// Runs a job for `ran_ms` to build the user's run time history. Needs a free GPU and an empty queue.
     pub fn ran(&mut self, user: &str, limit_ms: u64, ran_ms: u64) {
         self.submit_by(user, gpus(1), 0, limit_ms);
         let token = self.start()[0];
@@ -256,12 +256,12 @@ impl Site {
         self.finish(token);
     }
 
-    /// In a reservation.
+    /// Submits a job into a reservation.
     pub fn submit_inside(&mut self, name: &str, shape: Shape, limit_ms: u64) -> JobId {
         self.submitted(reservation_request(name, shape, limit_ms))
     }
 
-    /// The same, where it may be refused.
+    /// Like `submit_inside`, but allows a rejection.
     pub fn try_submit_inside(&mut self, name: &str, shape: Shape, limit_ms: u64) -> Outcome {
         self.command(Command::SubmitJob(Box::new(reservation_request(name, shape, limit_ms))))
     }
@@ -281,7 +281,7 @@ impl Site {
         }
     }
 
-    /// An array of the default tenant that goes before others of its priority, or behind them.
+    /// Submits an array with a nice value, in the default tenant.
     pub fn submit_array_nice(&mut self, shape: Shape, tasks: u32, limit_ms: u64, nice: i16) -> JobId {
         let mut submit = array_request("default", shape, tasks, 0);
         submit.spec.limit_ms = limit_ms;
@@ -289,14 +289,14 @@ impl Site {
         self.submitted(submit)
     }
 
-    /// It has twice the GPUs where there is room, up to so many times over.
+    /// Submits a job whose GPUs may be doubled up to `doublings` times.
     pub fn submit_elastic(&mut self, tenant: &str, shape: Shape, doublings: u8, limit_ms: u64) -> JobId {
         let mut submit = job_request(tenant, shape, 0, &[], limit_ms);
         submit.spec.terms = Some(Box::new(JobOptions { doublings, ..JobOptions::default() }));
         self.submitted(submit)
     }
 
-    /// Behind others of its priority, or before them.
+    /// Submits a job with a nice value.
     pub fn submit_nice(&mut self, tenant: &str, shape: Shape, nice: i16) -> JobId {
         let mut submit = job_request(tenant, shape, 0, &[], 0);
         submit.spec.terms = Some(Box::new(JobOptions { nice, ..JobOptions::default() }));
@@ -338,7 +338,7 @@ impl Site {
         reason_for(&self.state, self.state.front_task(job), &self.unheard).expect("a waiting job")
     }
 
-    /// What the answer to why a job waits adds to its reason.
+    /// The notes that `why` adds to a job's reason.
     pub fn why_notes(&self, job: JobId) -> Vec<String> {
         let answer = why(&self.state, &mut Cache::default(), self.state.front_task(job), &self.unheard);
         answer.expect("a waiting job").assumes
@@ -394,7 +394,7 @@ impl Site {
         self.exited(token, Exit { code: 0, signal: 0 }, ExitCause::Own);
     }
 
-    /// The same with exit code 1.
+    /// Like `finish`, with exit code 1.
     pub fn fail(&mut self, token: Token) {
         self.exited(token, Exit { code: 1, signal: 0 }, ExitCause::Own);
     }
@@ -414,7 +414,7 @@ impl Site {
         });
     }
 
-    /// The attempt's first machine says that it has nothing of it any more, as after a reboot.
+    /// The first node reports that the attempt is gone, as after a reboot.
     pub fn lose(&mut self, token: Token) {
         let part = self.state.leases.get(&token).unwrap().value.parts[0].clone();
         let item = ReportItem { token, what: PartReport::Released, began_ms: 0, consumed: Default::default() };
@@ -434,7 +434,7 @@ impl Site {
         self.fail_launch_by(token, "disk full");
     }
 
-    /// The same, for this reason.
+    /// Like `fail_launch`, with this reason.
     pub fn fail_launch_by(&mut self, token: Token, why: &str) {
         self.report(token, |_, _| PartReport::LaunchFailed {
             fault: LaunchFault::Node,
@@ -446,7 +446,7 @@ impl Site {
         }
     }
 
-    /// The last machine of the attempt gives it back with these words, and nothing of it is left.
+    /// The attempt's last node sends this report, and the attempt is released.
     pub fn give_back(&mut self, token: Token, what: PartReport) {
         let last = self.state.leases.get(&token).unwrap().value.parts.last().unwrap().first_rank;
         self.report(token, |first, _| if first == last { what.clone() } else { PartReport::Prepared { port: 1 } });

@@ -131,7 +131,9 @@ impl fmt::Display for Reason {
             Reason::CheckpointUnavailable { nodes } if nodes.is_empty() => {
                 f.write_str("on hold: no complete copy of its checkpoint is left")
             }
-            Reason::CheckpointUnavailable { nodes } => write!(f, "on hold: its checkpoint is on unreachable nodes ({nodes})"),
+            Reason::CheckpointUnavailable { nodes } => {
+                write!(f, "on hold: its checkpoint is on unreachable nodes ({nodes})")
+            }
             Reason::Reconciling { nodes } => {
                 write!(
                     f,
@@ -171,7 +173,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Tells the time limit with which the job would end before the machines are needed.
+/// Suggests a time limit with which the job would end before the nodes are needed.
 fn write_fits(f: &mut fmt::Formatter<'_>, fits_ms: Option<u64>) -> fmt::Result {
     let fits = |ms: u64| write!(f, "; it can backfill only with a time limit of {} or less", span(ms));
     fits_ms.filter(|ms| *ms >= 1_000).map_or(Ok(()), fits)
@@ -339,8 +341,7 @@ impl Requirements {
     }
 }
 
-/// How many machines have room, for a gang.
-/// How many machines have enough of what a gang lacks. They may lack something else.
+/// For a gang, how many nodes have enough of the scarce resource. They may lack another one.
 fn ready_now(needs: &Requirements, ready: u32, what: &str) -> String {
     if needs.machines == 1 || ready == 0 {
         String::new()
@@ -374,7 +375,7 @@ fn speed(best: &ClosestNode) -> String {
     gbps(u32::try_from(best.has).unwrap_or(u32::MAX))
 }
 
-/// Rounds up, so that what is a moment away is still to come.
+/// Rounds up, so that an imminent event still reads as in the future.
 fn coming(ms: u64) -> String {
     span(ms.div_ceil(1_000) * 1_000)
 }

@@ -26,8 +26,7 @@ pub enum Reason {
         needs: Requirements,
         lack: Shortfall,
     },
-    /// The job's own selection of machines is in the way: so many of the selected machines could run it, and so many
-    /// others.
+    /// The job's node selector blocks it: `able` selected nodes could run it, and `others` excluded ones.
     Constraint {
         needs: Requirements,
         /// The selection, as the job states it.
@@ -39,7 +38,7 @@ pub enum Reason {
         /// What the selected machines are too small for, in words; empty if they are only too few.
         short: Box<str>,
     },
-    /// The job has an image: so many machines that run containers could run it, and so many others.
+    /// The job has an image: `able` nodes with a container runtime could run it, and `others` without.
     Containers {
         needs: Requirements,
         able: u32,
@@ -51,11 +50,11 @@ pub enum Reason {
         user: String,
         nodes: Vec<String>,
         more: usize,
-        /// Machines that could run it as they are, were they in service.
+        /// Suitable nodes that have the account but are unavailable.
         away: UnavailableNodes,
     },
-    /// The same of machines that lack a thing that the job needs. `kind`: a word for it. Its name may be for the job's
-    /// owner alone.
+    /// Like `Account`, for nodes that lack a prerequisite. Only its `kind` is shown, because its name may be private to
+    /// the job's owner.
     Lacking {
         needs: Requirements,
         kind: String,
@@ -80,7 +79,7 @@ pub enum Reason {
         unhealthy: u32,
         away: UnavailableNodes,
     },
-    /// So many of a device are needed on each machine; `best` says how many are free.
+    /// Each node needs `count` devices of type `of`; `best` has the number free.
     DevicesBusy {
         needs: Requirements,
         of: String,
@@ -128,9 +127,9 @@ pub enum Reason {
         job: JobId,
         starts_in_ms: Option<u64>,
         fits_ms: Option<u64>,
-        /// `job` may end this one, so that a time limit does not help.
+        /// `job` may preempt this one, so a time limit does not help.
         may_end: bool,
-        /// No machines are kept from it, but room within its tenant's guarantee.
+        /// The reservation covers guarantee headroom rather than nodes.
         in_guarantee: bool,
     },
     /// What is free is set aside by a reservation. With a time limit of `fits_ms` or less, the job would start now: it
@@ -152,7 +151,7 @@ pub enum Reason {
     ReservationGone {
         name: String,
     },
-    /// So many jobs end to make room for this one.
+    /// `victims` jobs are being preempted for this one.
     Preempting {
         needs: Requirements,
         victims: u32,
@@ -177,7 +176,7 @@ pub enum Reason {
         text: String,
     },
     Budget(Box<BudgetShortfall>),
-    /// Too few of a license are free, or these are kept for another job.
+    /// Too few licenses are free, or they are reserved for another job.
     LicensesBusy {
         name: String,
         needs: u32,
@@ -201,7 +200,7 @@ pub enum Reason {
         open: u32,
         limit: u32,
     },
-    /// The job may run in other clusters alone, and none has it.
+    /// The job may run only in other clusters, and none has accepted it.
     Elsewhere {
         /// Which ones, and how its last loan ended.
         text: String,
@@ -218,12 +217,12 @@ pub fn advice_on(code: &str) -> &'static str {
     CODES.iter().find(|(known, ..)| *known == code).map_or("", |(.., advice)| advice)
 }
 
-/// What a gang asks for, as far as the reason needs it.
+/// The part of a gang's request that a reason shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Requirements {
-    /// 0 = as few as hold the GPUs in equal parts.
+    /// 0 = the fewest nodes across which the GPUs split evenly.
     pub machines: u32,
-    /// GPUs on each.
+    /// GPUs per node.
     pub gpus: u32,
     /// With a share, `ClosestNode::has` counts free thousandths of a GPU, or its MiB if the job can never fit.
     pub share: Option<ShareRequest>,
@@ -236,18 +235,18 @@ pub struct Requirements {
     pub within: Option<Level>,
     /// The number of machines that the job's selection allows, and of all machines.
     pub allowed: Option<(u32, u32)>,
-    /// The reservation on whose machines alone it runs; empty = none.
+    /// The reservation to which the job is restricted; empty = none.
     pub inside: String,
 }
 
-/// The machine that comes nearest, and how much it has of what is short.
+/// The node that is closest to fitting, and how much it has of the scarce resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClosestNode {
     pub node: String,
     pub has: u64,
 }
 
-/// Machines that could run the job and take none now.
+/// Counts the nodes that could run the job but are unavailable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UnavailableNodes {
     /// Out of service or silent.
@@ -265,13 +264,13 @@ pub enum Shortfall {
     Memory(ClosestNode),
     /// In MB/s.
     Bandwidth(ClosestNode),
-    /// Only so many machines have that many of a device.
+    /// Only `able` nodes have `count` devices of type `of`.
     Devices {
         of: String,
         count: u32,
         able: u32,
     },
-    /// Only so many machines could hold a part.
+    /// Only `able` nodes could hold a part.
     Machines {
         able: u32,
     },
@@ -280,7 +279,7 @@ pub enum Shortfall {
         domain: String,
         able: u32,
     },
-    /// Machines to hold so many GPUs in equal parts. Names the next counts that could be split.
+    /// The GPUs cannot be split evenly across nodes. Holds the nearest counts that can.
     Cut(NearestLayouts),
 }
 
@@ -324,7 +323,7 @@ impl Reason {
         }
     }
 
-    /// Of tasks of an array that are held one by one.
+    /// The reason for individually held array tasks.
     pub fn held_by_user() -> Self {
         Reason::Held { holds: Holds { user: true, ..Holds::default() }, ends_in_ms: None }
     }
@@ -383,7 +382,7 @@ impl Reason {
         self.ends_with_time() || matches!(self, Reason::Quota { .. })
     }
 
-    /// Machines could run the job that are out of service, or whose GPUs are.
+    /// Whether some suitable nodes, or their GPUs, are out of service.
     pub(crate) fn lacks_machines(&self) -> bool {
         match self {
             Reason::NodesOut { out, sick, .. } => out + sick > 0,
@@ -398,8 +397,7 @@ impl Reason {
         }
     }
 
-    /// The machines that there are could not run the job, were all of them idle and in service; or its tenant may never
-    /// use so much.
+    /// Whether the job could not run even with all nodes idle and in service, or permanently exceeds a limit.
     pub fn is_infeasible(&self) -> bool {
         match self {
             Reason::NoSuchGpuType { .. }
@@ -450,7 +448,7 @@ pub(crate) fn is_permanent_limit(hit: &QuotaHit) -> bool {
     hit.asks > hit.limit
 }
 
-/// A task of an array also as `ares queue` shows it.
+/// Formats a job id. An array task also gets the id that `ares queue` shows.
 pub(crate) fn id_of(state: &State, job: JobId) -> String {
     match state.jobs.get(&job).and_then(|job| job.value.element()) {
         Some(task) => format!("{job} ({}_{})", task.array, task.index),

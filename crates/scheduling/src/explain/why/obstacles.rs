@@ -1,5 +1,5 @@
-//! What stands between a waiting job and GPUs that its user can see: free ones on a machine that lacks something else,
-//! and those of jobs that it might end.
+//! Explains why a pending job cannot use GPUs that look available: free ones on a node that lacks another resource, and
+//! those of jobs that it might preempt.
 
 use std::collections::BTreeSet;
 
@@ -46,7 +46,7 @@ impl PendingJob<'_> {
         machines.filter_map(short).take(MAX_LISTED_NODES).collect()
     }
 
-    /// Names the jobs that its planned start counts on ending.
+    /// Names the jobs that the planned start will preempt.
     pub fn ends_then(&self) -> Option<String> {
         let victims = self.jobs_of(self.forecast.start.as_ref()?.victims.iter().copied())?;
         Some(format!(
@@ -55,7 +55,7 @@ impl PendingJob<'_> {
         ))
     }
 
-    /// Says why its priority ends no job for an urgent one, if no preemptible job may be ended.
+    /// Explains why an urgent job preempts nothing despite its priority.
     pub fn ends_none(&self) -> Option<String> {
         let (state, job) = (self.state, self.job);
         if !state.may_preempt(job) || !state.preempts_by_class(job) {
