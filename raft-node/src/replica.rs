@@ -1,5 +1,5 @@
 //! The handle to a running replica, for the APIs and the leader's loops. Its public methods expose no openraft types.
-//! `start` makes it, and `members` changes the membership.
+//! `startup` creates it, and `membership` adds and removes members.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -82,7 +82,7 @@ impl Replica {
         self.inner.identity.cluster
     }
 
-    /// How this replica encrypts its connections; `None` in an open cluster. One that becomes secure has it, too.
+    /// The TLS configuration; `None` in an open cluster, unless it is becoming secure.
     pub fn tls(&self) -> Option<Tls> {
         self.inner.keys.as_ref().map(|keys| keys.tls.clone())
     }
@@ -91,7 +91,7 @@ impl Replica {
         self.inner.keys.as_ref().is_some_and(Keys::are_in_force)
     }
 
-    /// Becomes true when the directory has other keys than the replica uses: it must start again.
+    /// Becomes true once new keys are stored and the replica must restart to use them.
     pub fn must_start_again(&self) -> watch::Receiver<bool> {
         self.inner.renewal.is_due()
     }
@@ -125,7 +125,7 @@ impl Replica {
         self.inner.acquaintance.clocks().wall_ms(leadership)
     }
 
-    /// The wall time of the group, as a replica knows it that does not lead.
+    /// The group's wall time, as a follower estimates it.
     pub(crate) fn shown_ms(&self) -> i64 {
         self.inner.acquaintance.clocks().shown_ms()
     }
@@ -182,7 +182,7 @@ impl Replica {
         self.inner.shared.with_state(at)
     }
 
-    /// The same with cluster time at present, by which tokens end.
+    /// Like [`Replica::with_state`], but also passes the current cluster time, for checking token expiry.
     pub(crate) fn look_now<T>(&self, at: impl FnOnce(&State, u64) -> T) -> T {
         let wall_ms = self.shown_ms();
         self.with_state(|state| at(state, wall_clock::clock_ms(state, wall_ms)))

@@ -1,4 +1,5 @@
-//! Every call as every kind of caller: a replica refuses what `proto::rpc` says, and nothing else. And how replicas come by the join token.
+//! Makes every call as every kind of caller: a replica refuses exactly what `proto::rpc` specifies. Also tests how
+//! replicas obtain the join token.
 
 use std::fs;
 use std::path::Path;
@@ -258,9 +259,9 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
         assert_eq!(watch(client, false).await.expect("all may see the job"), None);
         let refused = watch(client, true).await.expect_err("it is alice's");
         assert_eq!(refused.reason(), reason::NOT_OWNER.name);
-        let told = refused.to_string();
+        let message = refused.to_string();
         let ends = "its output requires alice or an operator";
-        assert!(told.contains("is alice's") && told.contains(you) && told.ends_with(ends), "{told}");
+        assert!(message.contains("is alice's") && message.contains(you) && message.ends_with(ends), "{message}");
     }
     let permit = async |client: &proto::Client| client.permit_steps(v1::PermitStepsRequest { job_id }).await;
     let adam = client("adam", Role::Admin).await;
@@ -300,7 +301,7 @@ async fn a_founder_whose_replica_was_killed_too_early_is_an_admin_after_the_next
     running.stop().await;
 }
 
-/// What a machine without GPUs says of itself.
+/// The registration of a node without GPUs.
 pub fn registration(name: &str, after_epoch: u64) -> v1::RegisterRequest {
     let machine = v1::MachineFacts {
         name: name.into(),
@@ -389,7 +390,7 @@ async fn a_removed_replica_is_refused_with_each_key_that_it_makes() {
     leader.stop().await;
 }
 
-/// The leader's reason to refuse a call that a follower passes on; empty: it does not.
+/// The leader's reason for refusing a forwarded call; empty if it accepts the call.
 async fn through(follower: &Channel, rpc: Rpc, says: &[(&'static str, &str)]) -> String {
     let began = Instant::now();
     loop {
@@ -512,7 +513,7 @@ impl Interceptor for Bearer {
 
 /// All that this caller can learn of a job: shown, listed, explained, watched, and as keys and their changes. Exported
 /// histories are what `Watch` says.
-async fn said_of(job_id: u64, at: &Channel, caller: &Bearer) -> Vec<String> {
+async fn responses_about(job_id: u64, at: &Channel, caller: &Bearer) -> Vec<String> {
     let mut jobs = JobsClient::with_interceptor(at.clone(), caller.clone());
     let mut keys = KeyspaceClient::with_interceptor(at.clone(), caller.clone());
     let get = v1::GetJobRequest { job_id, ..Default::default() };
@@ -527,7 +528,7 @@ async fn said_of(job_id: u64, at: &Channel, caller: &Bearer) -> Vec<String> {
         .await;
     let all = v1::GetRequest { key: "/".into(), prefix: true, ..Default::default() };
     let all = keys.get(all).await.expect("read").into_inner();
-    let mut said = vec![
+    let mut responses = vec![
         format!("{:?}", jobs.get_job(get).await.expect("shown")),
         format!("{:?}", jobs.list_jobs(list).await.expect("listed")),
         format!("{:?}", jobs.why_job(why).await),
@@ -539,9 +540,9 @@ async fn said_of(job_id: u64, at: &Channel, caller: &Bearer) -> Vec<String> {
     loop {
         let next = tokio::time::timeout(SOON, events.message()).await.expect("all that happened");
         let next = next.expect("told").expect("it goes on");
-        said.push(format!("{next:?}"));
+        responses.push(format!("{next:?}"));
         if next.revision >= all.revision {
-            return said;
+            return responses;
         }
     }
 }
@@ -558,19 +559,19 @@ async fn no_answer_to_a_client_has_the_value_of_a_variable() {
     let body = v1::Body { argv: vec!["true".into()], env, ..Default::default() };
     let job = v1::JobSpec { body: Some(body), ..Default::default() };
     let submit = v1::SubmitJobRequest::new(job, "u");
-    let mut said = vec![format!("{:?}", jobs.preview_job(submit.clone()).await.expect("explained"))];
+    let mut responses = vec![format!("{:?}", jobs.preview_job(submit.clone()).await.expect("explained"))];
     let job_id = jobs.submit_job(submit).await.expect("accepted").into_inner().job_id;
     for ended in [false, true] {
         if ended {
             let cancel = v1::CancelJobRequest { request_id: proto::request_id(), user: "u".into(), job_id };
             jobs.cancel_job(cancel).await.expect("cancelled");
         }
-        let told = said_of(job_id, &at, &Bearer::default()).await;
-        assert!(told[0].contains("API_KEY"), "{}", told[0]);
-        said.extend(told);
+        let job_responses = responses_about(job_id, &at, &Bearer::default()).await;
+        assert!(job_responses[0].contains("API_KEY"), "{}", job_responses[0]);
+        responses.extend(job_responses);
     }
-    assert!(said.iter().any(|said| said.contains("env_names")), "{said:#?}");
-    assert!(!said.iter().any(|said| said.contains("hunter2")), "{said:#?}");
+    assert!(responses.iter().any(|text| text.contains("env_names")), "{responses:#?}");
+    assert!(!responses.iter().any(|text| text.contains("hunter2")), "{responses:#?}");
     running.stop().await;
 }
 
@@ -602,12 +603,12 @@ async fn a_stranger_to_a_job_learns_neither_its_command_nor_its_labels() {
             jobs.cancel_job(cancel).await.expect("cancelled");
         }
         for (caller, sees) in [(&owner, true), (&operator, true), (&stranger, false)] {
-            let said = said_of(job_id, &at, caller).await.join("\n");
-            assert!(said.contains("\"train\""), "{said}");
+            let responses = responses_about(job_id, &at, caller).await.join("\n");
+            assert!(responses.contains("\"train\""), "{responses}");
             for hidden in ["hidden-word", "HIDDEN_NAME", "/hidden/directory", "hidden-label"] {
-                assert_eq!(said.contains(hidden), sees, "{hidden}: {said}");
+                assert_eq!(responses.contains(hidden), sees, "{hidden}: {responses}");
             }
-            assert_eq!(said.contains("details_for: \"user\""), !sees, "{said}");
+            assert_eq!(responses.contains("details_for: \"user\""), !sees, "{responses}");
         }
     }
     running.stop().await;

@@ -44,9 +44,9 @@ use history::HistoryReadError;
 use pagination::Cursor;
 pub(super) use pagination::OrderCache;
 
-/// Jobs of one page, by default and at most. A job with its command takes ~1 KiB, and a reply holds about 4 MiB.
+/// Default and maximum page size. A job with its command takes ~1 KiB, and a reply holds about 4 MiB.
 const MAX_PAGE_SIZE: usize = 1_000;
-/// The most of a page without commands.
+/// Maximum page size when commands are omitted.
 const MAX_BRIEF_PAGE_SIZE: usize = 20_000;
 /// Updates that may wait for a slow watcher.
 const WATCH_BUFFER: usize = 4;
@@ -187,7 +187,7 @@ impl v1::jobs_server::Jobs for Api {
         if state.is_held_unbegun(id) {
             return Ok(Response::new(explain::of_held_task(&state, id)));
         }
-        // Another task that has not started waits as its array does.
+        // Any other unstarted task waits for the same reason as its array.
         let array = state.unbegun_task(id).filter(|_| !state.is_cancelled_unbegun(id)).map(|(array, _)| array);
         let waits = array.unwrap_or(id);
         if state.jobs.get(&waits).is_some_and(|job| job.value.ended.is_none()) {
@@ -222,7 +222,7 @@ impl v1::jobs_server::Jobs for Api {
             "" if request.by_id => Cursor::ById(JobId(u64::MAX)),
             "" if list.is_of_ended() => Cursor::Ended(JobId(u64::MAX)),
             page => match Cursor::parse(page)? {
-                // The same order, and no starts are worked out.
+                // `Ended` lists in the same order, but skips the start estimates.
                 Cursor::Newest(below) if list.is_of_ended() => Cursor::Ended(below),
                 from => from,
             },
@@ -248,7 +248,7 @@ impl v1::jobs_server::Jobs for Api {
     async fn watch_job(&self, request: Request<v1::WatchJobRequest>) -> Result<Response<Self::WatchJobStream>, Status> {
         let (person, request) = requests::split_caller(request);
         let id = JobId(request.job_id);
-        // Subscribed before the first look, so that changes during it are not missed.
+        // Subscribe before the first read, so that no change is missed.
         let applied = self.replica.applied();
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let first = self.job(&state, person.as_ref(), id, ESTIMATE_TTL).await?;
@@ -287,9 +287,9 @@ async fn watch(
 ) {
     let (id, mut last) = (JobId(first.id), first);
     loop {
-        let told = api.with_permit(reader.as_ref().filter(|_| output), last.clone()).await;
-        let is_over = last.result.is_some() || told.is_err();
-        if out.send(told).await.is_err() || is_over {
+        let update = api.with_permit(reader.as_ref().filter(|_| output), last.clone()).await;
+        let is_over = last.result.is_some() || update.is_err();
+        if out.send(update).await.is_err() || is_over {
             return;
         }
         loop {
@@ -321,17 +321,17 @@ async fn watch(
 }
 
 impl Api {
-    /// The request id and the user of a change to a job that exists.
+    /// Checks that the caller may change the job. Returns the request ID and the user name.
     fn owner(
         &self,
         person: Option<Person>,
         request_id: &[u8],
         job: JobId,
-        said: &str,
+        claimed_user: &str,
     ) -> Result<(RequestId, String), Status> {
         let id = requests::request_id(request_id)?;
         self.check_owner(person.as_ref(), job)?;
-        Ok((id, requests::user(person.as_ref(), said)?))
+        Ok((id, requests::user(person.as_ref(), claimed_user)?))
     }
 
     async fn steer(
@@ -402,7 +402,7 @@ impl Api {
     }
 }
 
-/// From history, the array that may have set this id aside for a task: the last job before it, or that job's array.
+/// Finds in history the array that may have reserved this ID for a task: the preceding job, or that job's array.
 fn array_around(state: &State, image: &StateImage, id: JobId) -> Result<Option<Arc<HistoryRow>>, StorageError> {
     let Some(before) = state.ended_before(id) else { return Ok(None) };
     let row = image.history(state, before)?;

@@ -25,7 +25,7 @@ use super::{inputs, uploads};
 /// Time from SIGTERM to SIGKILL for a job that sets none, in ms.
 const DEFAULT_KILL_GRACE_MS: u64 = 5_000;
 
-/// GPUs of one process, unless the cluster spreads them over machines.
+/// Maximum GPUs per rank, unless the scheduler spreads them over nodes.
 pub(super) const MAX_RANK_GPUS: u32 = 112;
 pub(super) const MAX_RANK_CORES: u32 = 4_096;
 
@@ -115,9 +115,9 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         nice: self::nice(nice, &mut fields),
         no_requeue,
         stall: StallLimits { timeout_ms: stall_timeout_ms, startup_ms: stall_startup_ms },
-        // Named among the devices until the job is stored.
+        // Licenses are listed among the devices until the job is stored.
         licenses: Counts::new(),
-        // Of jobs that are submitted by their old ones.
+        // Set only by a resubmission.
         again_of: JobId(0),
         abroad: abroad.map(read_abroad),
     };
@@ -221,9 +221,9 @@ fn read_abroad(abroad: v1::Abroad) -> Box<FederationPolicy> {
 }
 
 /// The time from SIGTERM to SIGKILL, which must be a small part of the lease.
-fn kill_grace(asked_ms: u64, ttl_ms: u64, fields: &mut FieldErrors) -> u64 {
+fn kill_grace(requested_ms: u64, ttl_ms: u64, fields: &mut FieldErrors) -> u64 {
     let limit_ms = if ttl_ms == 0 { u64::MAX } else { ttl_ms / 4 };
-    let grace_ms = or_default(asked_ms, DEFAULT_KILL_GRACE_MS.min(limit_ms));
+    let grace_ms = or_default(requested_ms, DEFAULT_KILL_GRACE_MS.min(limit_ms));
     if grace_ms > limit_ms {
         let what = format!("{grace_ms} is above {limit_ms}, a quarter of lease_ttl_ms ({ttl_ms})");
         fields.refuse("kill_grace_ms", what);
@@ -285,7 +285,7 @@ pub(super) fn mounts(container: &Container) -> Vec<v1::Mount> {
 /// The shape without its types of GPUs, which get their ids when the job is stored.
 fn read_shape(shape: &v1::Shape, devices: &HashMap<String, u32>, has_image: bool, fields: &mut FieldErrors) -> Shape {
     let is_open = shape.nodes == 0 && shape.gpus_per_rank > 0;
-    // GPUs that are spread over machines may be as many as these hold together.
+    // A request that is spread over nodes may exceed one node's GPU limit.
     let most_gpus = if is_open { 65_535 } else { MAX_RANK_GPUS };
     Shape {
         nodes: fields.narrow("shape.nodes", if is_open { 0 } else { shape.nodes.max(1) }, MAX_GANG_NODES),
@@ -342,10 +342,10 @@ fn doublings(shape: &v1::Shape, fields: &mut FieldErrors) -> u8 {
     0
 }
 
-/// The `nice` that a job gets in place of its own.
-pub(super) fn new_nice(asked: Option<i32>) -> Result<Option<i16>, Status> {
+/// Validates the new `nice` value of a job update.
+pub(super) fn new_nice(requested: Option<i32>) -> Result<Option<i16>, Status> {
     let mut fields = FieldErrors::default();
-    let narrow = asked.map(|asked| nice(asked, &mut fields));
+    let narrow = requested.map(|requested| nice(requested, &mut fields));
     fields.done(narrow)
 }
 
@@ -366,7 +366,7 @@ fn topology(text: &str, fields: &mut FieldErrors) -> Option<Topology> {
     text.parse().map_err(|what: String| fields.refuse("shape.topology", what)).ok()
 }
 
-/// `None`: any machine will do.
+/// The job's node selector; `None` if any node will do.
 fn machines(
     shape: &v1::Shape,
     devices: &HashMap<String, u32>,
@@ -404,7 +404,7 @@ fn default_name(argv: &[String]) -> String {
     while !name.is_char_boundary(end) {
         end -= 1;
     }
-    // A name may have no control character, and its refusal would be about a field that was not sent.
+    // Strip control characters, or validation would reject a field that the client never sent.
     non_empty(name[..end].replace(char::is_control, ""), "job")
 }
 
@@ -427,7 +427,7 @@ pub(super) fn shown(state: &State, job: &Job, body: Option<&Body>) -> v1::JobSpe
     }
 }
 
-/// A job for a partner cluster: with the values of its variables.
+/// A job's spec for a partner cluster, including the values of its environment variables.
 pub(super) fn whole(submit: SubmitJob) -> v1::JobSpec {
     let mut job = fields(&submit.spec, submit.gpu_types, Some(&submit.body));
     let body = job.body.get_or_insert_default();
@@ -436,7 +436,7 @@ pub(super) fn whole(submit: SubmitJob) -> v1::JobSpec {
     job
 }
 
-/// Those that need no state.
+/// Converts the spec fields that need no lookup in the state.
 fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::JobSpec {
     let shape = &spec.shape;
     v1::JobSpec {
@@ -602,9 +602,9 @@ mod tests {
     use super::*;
 
     /// The job as the cluster shows it once it is stored. Names get ids here, as `apply` gives them.
-    fn stored(asked: v1::JobSpec) -> v1::JobSpec {
+    fn stored(requested: v1::JobSpec) -> v1::JobSpec {
         let SubmitJob { tenant, queue, gpu_types, mut spec, body, hold, priority_class, request_digest: _ } =
-            submit(asked, LEVEL).expect("valid fields");
+            submit(requested, LEVEL).expect("valid fields");
         let mut state = State::default();
         state.tenants.insert(TenantId(1), Tenant { name: tenant, ..Tenant::default() });
         state.queues.insert(QueueId(1), Queue { name: queue, tenant: TenantId(1) });
@@ -637,8 +637,8 @@ mod tests {
             .zip(kinds)
             .map(|(job_id, (kind, delay_ms))| v1::After { kind: kind.into(), job_id, delay_ms })
             .collect();
-        let asked = v1::JobSpec { queue: "night".into(), after, ..sample::spec() };
-        let (mut open, mut fixed) = (asked.clone(), asked);
+        let requested = v1::JobSpec { queue: "night".into(), after, ..sample::spec() };
+        let (mut open, mut fixed) = (requested.clone(), requested);
         // Only a job whose number of machines is open may take more GPUs or fewer.
         if let (Some(open), Some(fixed)) = (&mut open.shape, &mut fixed.shape) {
             (open.nodes, fixed.most_gpus_per_rank) = (0, 0);
@@ -647,14 +647,14 @@ mod tests {
         open.body.get_or_insert_default().upload = None;
         open.body.get_or_insert_default().inputs.clear();
         fixed.body.get_or_insert_default().cwd.clear();
-        for asked in [open, fixed] {
-            let mut wanted = asked.clone();
+        for requested in [open, fixed] {
+            let mut wanted = requested.clone();
             // Values of the environment are for agents alone.
             let values = |body: &mut v1::Body| {
                 body.env.values_mut().chain(body.container_env.values_mut()).for_each(String::clear);
             };
             wanted.body.iter_mut().for_each(values);
-            assert_eq!(stored(asked), wanted);
+            assert_eq!(stored(requested), wanted);
         }
     }
 }

@@ -2,12 +2,12 @@
 //! and is never rewritten, so in a copy the record does not match. `raft::election_guards::copy_guard` restricts what a copy
 //! may do.
 //!
-//! An older copy may also be laid over the existing files, which keep their inodes. But a restore sets back a file's
-//! modification time, and the kernel notes when that happened. A backup or a change of owner leaves the same trace; a
-//! running replica, and one that stopped in order, tell these apart by the modification times that they saw.
+//! An older copy may also overwrite the existing files, which keep their inodes. That sets a file's mtime back and
+//! advances its ctime. A backup tool or `chown` also advances the ctime, so a replica that is running or shut down
+//! cleanly compares the mtimes with those that it last saw.
 //!
-//! An overlay, or a copy that each boot brings into memory, may be as it was on the day of its installation after a reboot.
-//! So a log on such a file system counts as a copy if the replica last settled in another boot.
+//! An overlay, or a tmpfs that is populated at boot, may revert to its initial contents on reboot. A log on such a file
+//! system therefore counts as a copy if `PLACE` was written during another boot.
 //!
 //! Other copies of a whole disk or file system leave all files as they were: they can't be detected here.
 
@@ -24,12 +24,12 @@ use serde::{Deserialize, Serialize};
 use super::{IDENTITY, LOG_DIR};
 
 const FILE: &str = "PLACE";
-/// The log's files as an orderly end left them.
+/// Records the state of the log's files at a clean shutdown.
 const SHUTDOWN_FILE: &str = "PLACE.rest";
 /// A replica writes a file and renames it within this many nanoseconds, unless the disk hangs.
 const RENAME_TOLERANCE_NS: u64 = 3_000_000_000;
 
-/// What the directory is to its replica.
+/// Whether a data directory is the original or a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DirOrigin {
     /// The replica wrote it here.
@@ -42,14 +42,14 @@ pub enum DirOrigin {
 
 /// Identifies one file of a file system.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Mark {
+struct FileId {
     inode: u64,
     /// Creation time in Unix nanoseconds, if the file system knows it.
     #[serde(default)]
     made: Option<u64>,
 }
 
-impl Mark {
+impl FileId {
     fn of(file: &File) -> io::Result<Self> {
         let meta = file.metadata()?;
         let since = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).ok();
@@ -69,15 +69,15 @@ impl Mark {
 
 /// The file `PLACE`.
 #[derive(Serialize, Deserialize)]
-struct Note {
+struct OriginRecord {
     #[serde(flatten)]
-    mark: Mark,
-    /// The machine's boot in which it was written; programs of earlier releases note none.
+    mark: FileId,
+    /// The boot ID when the file was written. Earlier releases omit it.
     #[serde(default)]
     boot: Option<String>,
 }
 
-/// Why a directory will be gone one day, by its file system.
+/// Explains why the directory's file system is not persistent, if it is not.
 pub fn does_not_last(dir: &Path) -> Option<&'static str> {
     const TMPFS: u32 = 0x0102_1994;
     const OVERLAY: u32 = 0x794c_7630;
@@ -93,7 +93,7 @@ pub(crate) fn boot_id() -> Option<[u8; 16]> {
     proto::hex::decode_id(&boot()?.replace('-', ""))
 }
 
-/// The machine's present boot, by the kernel's random id.
+/// The kernel's random ID for the current boot.
 fn boot() -> Option<String> {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().to_owned())
 }
@@ -104,28 +104,29 @@ fn may_be_set_back(dir: &Path, noted: Option<String>) -> bool {
     has_booted && does_not_last(dir).is_some()
 }
 
-/// What the directory is to its replica; changes nothing.
+/// Determines the directory's origin without changing anything.
 pub fn detect(dir: &Path) -> io::Result<DirOrigin> {
     let (settled, boot) = match settled(dir)? {
         Ok(settled) => settled,
         Err(place) => return Ok(place),
     };
-    let (rested, files) = (rested(dir)?, files(dir)?);
-    let is_own =
-        |file: &LogFile| !file.is_touched(settled) || rested.get(&file.name) == Some(&(file.written, file.bytes));
+    let (files_at_shutdown, files) = (files_at_shutdown(dir)?, files(dir)?);
+    let is_own = |file: &LogFile| {
+        !file.is_touched(settled) || files_at_shutdown.get(&file.name) == Some(&(file.written, file.bytes))
+    };
     let is_whole = files.is_empty() || files.iter().all(is_own) && !may_be_set_back(dir, boot);
     Ok(if is_whole { DirOrigin::Own } else { DirOrigin::Copy })
 }
 
-/// When the directory was noted as the replica's own, and in which boot, if `PLACE` is still the file written then.
+/// The time and boot at which the directory was marked as original, if `PLACE` is still the file written then.
 fn settled(dir: &Path) -> io::Result<Result<(u64, Option<String>), DirOrigin>> {
     let file = match File::open(dir.join(FILE)) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Err(DirOrigin::Unknown)),
         Err(error) => return Err(error),
     };
-    let noted: Option<Note> = serde_json::from_reader(&file).ok();
-    let (found, meta) = (Mark::of(&file)?, file.metadata()?);
+    let noted: Option<OriginRecord> = serde_json::from_reader(&file).ok();
+    let (found, meta) = (FileId::of(&file)?, file.metadata()?);
     // `PLACE` is written once, when it is created: a later modification time means that it was overwritten.
     let settled = found.made.unwrap_or_else(|| changed(&meta));
     let is_untouched = written(&meta).saturating_sub(settled) <= RENAME_TOLERANCE_NS;
@@ -145,7 +146,7 @@ fn changed(meta: &Metadata) -> u64 {
     nanos(meta.ctime(), meta.ctime_nsec())
 }
 
-/// A file of the log with its data in the file system; times in nanoseconds.
+/// A log file's metadata. `written` is its mtime and `changed` its ctime, in nanoseconds.
 struct LogFile {
     name: String,
     written: u64,
@@ -154,8 +155,8 @@ struct LogFile {
 }
 
 impl LogFile {
-    /// Whether the file may have been restored since the directory was settled. A backup that resets access times, a
-    /// hard link, and a new owner or mode look the same.
+    /// Whether the file may have been restored since the directory was marked as original. A backup that resets access
+    /// times, a hard link, and a new owner or mode look the same.
     fn is_touched(&self, settled: u64) -> bool {
         self.changed > settled && self.changed.saturating_sub(self.written) > RENAME_TOLERANCE_NS
     }
@@ -190,8 +191,8 @@ fn files(dir: &Path) -> io::Result<Vec<LogFile>> {
 pub struct ObservedMtimes(BTreeMap<String, u64>);
 
 impl ObservedMtimes {
-    /// Settles the directory again if files of the log were touched, but none was restored: an older copy brings back
-    /// an older modification time. Returns whether it did.
+    /// Marks the directory as original again if log files were touched but no mtime went backwards, as it would after a
+    /// restore. Returns whether it did so.
     pub fn refresh(&mut self, dir: &Path) -> io::Result<bool> {
         let Ok((settled, _)) = settled(dir)? else { return Ok(false) };
         let (touched, untouched): (Vec<_>, Vec<_>) = files(dir)?.into_iter().partition(|file| file.is_touched(settled));
@@ -208,39 +209,39 @@ impl ObservedMtimes {
     }
 }
 
-/// The log's files as an orderly end left them. A file that still has this modification time and size was not restored,
-/// even if it was touched.
+/// The log's files at a clean shutdown. A file that still has this mtime and size was not restored, even if it was
+/// touched.
 #[derive(Serialize, Deserialize)]
-struct Rest {
+struct ShutdownRecord {
     /// Identifies this file itself: a copy of it is ignored.
-    mark: Mark,
+    mark: FileId,
     /// Modification time and size of each file.
     files: BTreeMap<String, (u64, u64)>,
 }
 
-/// Notes the log's files at an orderly end. Nothing may be written after this.
+/// Records the state of the log's files at a clean shutdown. Nothing may be written after this.
 pub fn record_clean_shutdown(dir: &Path) -> io::Result<()> {
     if detect(dir)? != DirOrigin::Own {
         return Ok(());
     }
     let files: BTreeMap<_, _> = files(dir)?.into_iter().map(|file| (file.name, (file.written, file.bytes))).collect();
-    write_marked(dir, SHUTDOWN_FILE, |mark| serde_json::to_vec(&Rest { mark, files }))
+    write_marked(dir, SHUTDOWN_FILE, |mark| serde_json::to_vec(&ShutdownRecord { mark, files }))
 }
 
-/// Empty without a note, or if it is not this directory's own.
-fn rested(dir: &Path) -> io::Result<BTreeMap<String, (u64, u64)>> {
+/// The files in the shutdown record; empty if the record is missing or is itself a copy.
+fn files_at_shutdown(dir: &Path) -> io::Result<BTreeMap<String, (u64, u64)>> {
     let file = match File::open(dir.join(SHUTDOWN_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        // Without the note the directory could look copied.
+        // Ignoring the error could make the directory look like a copy.
         opened => opened?,
     };
-    let made = Mark::of(&file)?.made;
-    let rest: Option<Rest> = serde_json::from_reader(&file).ok();
+    let made = FileId::of(&file)?.made;
+    let rest: Option<ShutdownRecord> = serde_json::from_reader(&file).ok();
     let own = rest.filter(|rest| made.is_some() && made == rest.mark.made);
     Ok(own.map(|rest| rest.files).unwrap_or_default())
 }
 
-/// [`detect`] at a start. Removes the note of an orderly end, which is wrong once the replica writes again.
+/// Runs [`detect`] and removes the shutdown record, which becomes stale once the replica writes again.
 pub fn detect_at_startup(dir: &Path) -> io::Result<DirOrigin> {
     let found = detect(dir)?;
     let rest = dir.join(SHUTDOWN_FILE);
@@ -256,15 +257,15 @@ pub fn detect_at_startup(dir: &Path) -> io::Result<DirOrigin> {
     Ok(found)
 }
 
-/// Notes the directory as the replica's own, with its present files and place.
+/// Marks the directory, with its current files, as the original.
 pub fn mark_original(dir: &Path) -> io::Result<()> {
-    write_marked(dir, FILE, |mark| serde_json::to_vec(&Note { mark, boot: boot() }))
+    write_marked(dir, FILE, |mark| serde_json::to_vec(&OriginRecord { mark, boot: boot() }))
 }
 
-/// Writes a new file that records its own mark.
-fn write_marked(dir: &Path, name: &str, text: impl FnOnce(Mark) -> serde_json::Result<Vec<u8>>) -> io::Result<()> {
+/// Writes a new file that records its own `FileId`.
+fn write_marked(dir: &Path, name: &str, text: impl FnOnce(FileId) -> serde_json::Result<Vec<u8>>) -> io::Result<()> {
     let replacement = Replacement::with_temp(&dir.join(name), dir.join(format!("{name}.new")), DEFAULT_MODE)?;
-    let text = text(Mark::of(replacement.file())?)?;
+    let text = text(FileId::of(replacement.file())?)?;
     replacement.commit_bytes(&text, Durability::Full)
 }
 
@@ -274,7 +275,7 @@ mod tests {
 
     use super::*;
 
-    /// A settled directory with a log file that was written 10 s ago, and that file's path.
+    /// Creates an original directory with a log file modified 10 s ago, and returns that file's path.
     fn settled_log(dir: &Path) -> std::path::PathBuf {
         let segment = dir.join(LOG_DIR).join("1.log");
         fs::create_dir(dir.join(LOG_DIR)).expect("made");
@@ -310,7 +311,7 @@ mod tests {
     fn what_an_orderly_end_left_may_be_touched_and_not_restored() {
         let dir = tempfile::tempdir().expect("a directory");
         let (dir, segment) = (dir.path(), settled_log(dir.path()));
-        if Mark::of(&File::open(&segment).expect("there")).expect("read").made.is_none() {
+        if FileId::of(&File::open(&segment).expect("there")).expect("read").made.is_none() {
             return;
         }
         record_clean_shutdown(dir).expect("noted");
@@ -328,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_told_from_the_directory_that_was_written() {
+    fn a_copy_is_distinguished_from_the_original() {
         let dir = tempfile::tempdir().expect("a directory");
         let (first, copy, moved) = (dir.path().join("first"), dir.path().join("copy"), dir.path().join("moved"));
         fs::create_dir(&first).expect("made");
@@ -380,7 +381,7 @@ mod tests {
         assert_eq!(detect(dir.path()).expect("read"), DirOrigin::Copy);
     }
 
-    /// As an overlay over the disk of the installation day: all files are there, as they were then.
+    /// Simulates an overlay that reverts to its initial contents on reboot.
     #[test]
     fn what_a_reboot_may_have_set_back_counts_as_a_copy() {
         let now = boot().expect("Linux tells it");
@@ -402,15 +403,16 @@ mod tests {
 
     #[test]
     fn a_note_of_an_earlier_release_names_no_boot() {
-        let note: Note = serde_json::from_str(r#"{"inode":7,"made":5}"#).expect("read");
-        assert_eq!((note.mark, note.boot), (Mark { inode: 7, made: Some(5) }, None));
-        let text = serde_json::to_string(&Note { mark: Mark { inode: 7, made: Some(5) }, boot: boot() }).expect("text");
-        assert_eq!(serde_json::from_str::<Mark>(&text).expect("as that release reads it").made, Some(5));
+        let note: OriginRecord = serde_json::from_str(r#"{"inode":7,"made":5}"#).expect("read");
+        assert_eq!((note.mark, note.boot), (FileId { inode: 7, made: Some(5) }, None));
+        let text = serde_json::to_string(&OriginRecord { mark: FileId { inode: 7, made: Some(5) }, boot: boot() })
+            .expect("text");
+        assert_eq!(serde_json::from_str::<FileId>(&text).expect("as that release reads it").made, Some(5));
     }
 
     #[test]
     fn inodes_count_only_where_nothing_better_is_known() {
-        let mark = |inode, made| Mark { inode, made };
+        let mark = |inode, made| FileId { inode, made };
         assert!(mark(1, Some(5)).is_same(&mark(2, Some(5))));
         assert!(!mark(1, Some(5)).is_same(&mark(1, Some(6))));
         assert!(mark(1, None).is_same(&mark(1, Some(6))));

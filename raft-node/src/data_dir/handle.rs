@@ -1,5 +1,5 @@
-//! A directory that a running replica holds open. Files are made, renamed and removed in this directory, whatever lies at its path by
-//! then: an operator may move it, or mount a file system over it, between any check of the path and the next call.
+//! An open directory handle. File operations are relative to the handle, because an operator may move the directory or
+//! mount over it between a check of its path and the next system call.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, fstat, openat, renameat, statat, unlinka
 
 #[derive(Debug)]
 pub(crate) struct OpenDir {
-    /// Where it was opened. For messages.
+    /// The path at which the directory was opened.
     pub path: PathBuf,
     pub file: File,
 }
@@ -21,7 +21,7 @@ impl OpenDir {
         Ok(Self { path: path.to_owned(), file: File::open(path)? })
     }
 
-    /// Whether its path still leads to it.
+    /// Whether `path` still refers to this directory.
     pub(crate) fn is_in_place(&self) -> io::Result<bool> {
         let (own, there) = (self.file.metadata()?, fs::metadata(&self.path)?);
         Ok((own.dev(), own.ino()) == (there.dev(), there.ino()))
@@ -52,7 +52,7 @@ impl OpenDir {
         self.open_with(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, Mode::from(0o666))
     }
 
-    /// Writes a file whole or not at all, readable by its owner alone.
+    /// Atomically writes a file that only its owner can read.
     pub(crate) fn write_private(&self, name: &Path, bytes: &[u8]) -> io::Result<()> {
         Replacement::in_dir(&self.file, name, atomic_file::temp_path(name), PRIVATE_MODE)?
             .commit_bytes(bytes, Durability::Full)

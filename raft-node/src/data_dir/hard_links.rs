@@ -1,5 +1,5 @@
-//! A replica writes into the files of its log and its image in place. A file that has a second name, from a program that saves
-//! space or from `cp -al`, may also be another replica's vote or next segment. So at its start a replica makes such files its own.
+//! Replaces hard-linked files with private copies at startup. A replica overwrites its log and image files in place,
+//! and after deduplication or `cp -al` such a file may also be another replica's vote or next segment.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,14 +12,14 @@ use super::{IMAGE_DIR, LOG_DIR};
 use crate::log::holds_nothing;
 
 /// The copy of a file until it is whole.
-const BEGUN: &str = "own.new";
+const TEMP_FILE: &str = "own.new";
 
 /// The files in a replica's directory that it may write in place, and that have another name.
 pub(crate) fn find(dir: &Path) -> Vec<PathBuf> {
-    // What can't be listed is told when it is opened.
+    // An unreadable directory is reported later, when it is opened.
     let entries = [LOG_DIR, IMAGE_DIR].into_iter().flat_map(|part| fs::read_dir(dir.join(part))).flatten().flatten();
     let linked = entries.filter(|entry| entry.metadata().is_ok_and(|meta| meta.is_file() && meta.nlink() > 1));
-    linked.map(|entry| entry.path()).filter(|path| !path.ends_with(BEGUN)).collect()
+    linked.map(|entry| entry.path()).filter(|path| !path.ends_with(TEMP_FILE)).collect()
 }
 
 /// Puts a copy in the file's place. It has the same modification time, by which `place` tells a restored directory.
@@ -29,7 +29,7 @@ pub(crate) fn make_own(path: &Path) -> io::Result<()> {
         return atomic_file::sync_dir(path.parent().unwrap_or(path));
     }
     let (mut original, metadata) = (File::open(path)?, fs::metadata(path)?);
-    let copy = Replacement::with_temp(path, path.with_file_name(BEGUN), PRIVATE_MODE)?;
+    let copy = Replacement::with_temp(path, path.with_file_name(TEMP_FILE), PRIVATE_MODE)?;
     io::copy(&mut original, &mut copy.file())?;
     copy.file().set_permissions(metadata.permissions())?;
     copy.file().set_modified(metadata.modified()?)?;

@@ -1,6 +1,6 @@
-//! The owner of a directory: the lock that keeps a second process out, and the IDENTITY file. Refuses another cluster's
-//! directory, one that lost its identity, and one with that of another replica: the log's directory has a copy, which tells
-//! whose log it is. The log, the vote and the image are checked by their own modules.
+//! A data directory's lock and IDENTITY file. Rejects a directory that belongs to another cluster, lost its identity,
+//! or has an identity that differs from the copy kept with its log. The log, the vote and the image are checked by
+//! their own modules.
 
 use std::fmt;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -53,9 +53,9 @@ impl std::str::FromStr for ClusterId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// It founds the group. The first entry may not be written yet.
+    /// The replica is bootstrapping the group. The first entry may not be written yet.
     Founding,
-    /// It asked to join. Its log may still be empty.
+    /// The replica has requested to join. Its log may still be empty.
     Joining,
     /// The group's membership includes it: an empty log means that entries were lost.
     Member,
@@ -143,7 +143,7 @@ pub enum IdentityError {
 pub struct DataDir {
     dir: PathBuf,
     lock: File,
-    /// The directory with a shared lock: systemd-tmpfiles removes no old files from it.
+    /// Holds a shared lock on the directory, which stops systemd-tmpfiles from removing old files.
     _directory: Option<File>,
 }
 
@@ -184,19 +184,19 @@ impl DataDir {
         &self.dir
     }
 
-    /// The identity; `None` in an empty directory, an error if there are a replica's files without it, with another one's, or
-    /// those of an agent.
+    /// Reads the identity; `None` in an empty directory. Fails if replica data has a missing or mismatched identity, or
+    /// if the directory is an agent's.
     pub fn identity(&self) -> Result<Option<Identity>, IdentityError> {
         let path = self.dir.join(IDENTITY);
-        let (copy, of_log) = (self.copy(), self.of_log());
+        let (copy, log_identity) = (self.copy(), self.log_identity());
         let lost = || IdentityError::Lost { path: path.clone(), copy: copy.clone() };
         match fs::read(&path) {
             Ok(bytes) => {
                 let identity = match parse(&path, &bytes) {
-                    Err(IdentityError::Damaged { .. }) if of_log.is_some() => return Err(lost()),
+                    Err(IdentityError::Damaged { .. }) if log_identity.is_some() => return Err(lost()),
                     parsed => parsed?,
                 };
-                if let Some(log) = of_log.filter(|log| log.replica != identity.replica) {
+                if let Some(log) = log_identity.filter(|log| log.replica != identity.replica) {
                     return Err(IdentityError::Mixed { path, found: identity.replica, copy, own: log.replica });
                 }
                 // A crash may have come between the rename of the file and the sync of the directory.
@@ -204,7 +204,7 @@ impl DataDir {
                 Ok(Some(identity))
             }
             Err(err) if err.kind() == io::ErrorKind::NotFound => {
-                if of_log.is_some() {
+                if log_identity.is_some() {
                     Err(lost())
                 } else if self.holds_other_files()? {
                     Err(IdentityError::Missing(self.dir.clone()))
@@ -218,7 +218,7 @@ impl DataDir {
         }
     }
 
-    /// Replaces the identity: the new one is durable and whole, or the old one stays.
+    /// Replaces the identity atomically and durably.
     pub fn write(&self, identity: &Identity) -> Result<(), IdentityError> {
         let stored = Stored {
             format: FORMAT,
@@ -237,15 +237,15 @@ impl DataDir {
         self.dir.join(LOG_DIR).join(IDENTITY)
     }
 
-    /// The identity that the log's directory names; `None` if a program of an earlier release wrote it, or there is none yet.
-    fn of_log(&self) -> Option<Identity> {
+    /// The identity stored with the log; `None` for a new log, or one from an earlier release.
+    fn log_identity(&self) -> Option<Identity> {
         let path = self.copy();
         fs::read(&path).ok().and_then(|bytes| parse(&path, &bytes).ok())
     }
 
-    /// Notes in the log's directory, if it is there, whose log it is.
+    /// Copies the identity into the log's directory, if that exists.
     pub(crate) fn name_log(&self, identity: &Identity) {
-        if !self.dir.join(LOG_DIR).is_dir() || self.of_log().as_ref() == Some(identity) {
+        if !self.dir.join(LOG_DIR).is_dir() || self.log_identity().as_ref() == Some(identity) {
             return;
         }
         let path = self.copy();
@@ -254,7 +254,7 @@ impl DataDir {
         }
     }
 
-    /// Replaces a file of the directory: the new one is durable and whole, or the old one stays.
+    /// Replaces a file in the directory atomically and durably.
     pub(crate) fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
         let path = self.dir.join(name);
         write_private(&path, bytes).map_err(io_error("write", &path))
@@ -265,8 +265,8 @@ impl DataDir {
         File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", &self.dir))
     }
 
-    /// Whether the directory is the replica's own or a copy. A directory without a note of its place, or an accepted
-    /// copy, is noted as the replica's own. Files with another name become its own in any case.
+    /// Determines whether the directory is the original or a copy. An unmarked directory or an accepted copy is marked
+    /// as original. Hard-linked files are always replaced with private copies.
     pub(crate) fn origin(&self, accepts_copy: bool) -> Result<DirOrigin, IdentityError> {
         let found = copy_detection::detect_at_startup(&self.dir).map_err(io_error("locate", &self.dir))?;
         let linked = hard_links::find(&self.dir);
@@ -296,7 +296,7 @@ impl DataDir {
         Ok(DirOrigin::Own)
     }
 
-    /// Notes the state of the log's files at an orderly end, after the last write.
+    /// Records the state of the log's files at a clean shutdown, after the last write.
     pub(crate) fn record_clean_shutdown(&self) {
         if let Err(error) = copy_detection::record_clean_shutdown(&self.dir) {
             tracing::warn!(dir = %self.dir.display(), %error, "failed to record the log's state at shutdown");
@@ -319,8 +319,7 @@ impl DataDir {
         }
     }
 
-    /// Refuses a directory that holds anything but what may be there before a replica: its own small files, the process's
-    /// logs, and what a file system or an account brings along.
+    /// Fails unless the directory is empty, apart from replica metadata, process logs, dotfiles and `lost+found`.
     pub(crate) fn check_empty(&self) -> Result<(), IdentityError> {
         const BEFORE: [&str; 8] =
             [LOCK, "env", "ca.pem", "join-token", "old-join-token", "addresses.json", "allowed-accounts", "lost+found"];
@@ -359,7 +358,7 @@ const SET_ASIDE: [&str; 2] = ["image.damaged", "snapshots.damaged"];
 /// Mode of a directory that only its owner may enter.
 const PRIVATE: u32 = 0o700;
 
-/// Whether the replica of this directory starts without being told how it comes into its group.
+/// Whether this directory's replica can start without `--bootstrap` or `--join`.
 pub fn has_begun(dir: &Path) -> bool {
     let path = dir.join(IDENTITY);
     let identity = fs::read(&path).ok().and_then(|bytes| parse(&path, &bytes).ok());
@@ -383,7 +382,7 @@ fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Ident
     move |source| IdentityError::Io { doing, path: path.to_owned(), source }
 }
 
-/// Writes a file whole or not at all, readable by its owner alone.
+/// Atomically writes a file that only its owner can read.
 pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::InvalidFilename.into());
@@ -430,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_that_is_lost_or_another_replicas_is_told_from_the_logs_own() {
+    fn a_lost_or_foreign_identity_is_detected_by_the_logs_copy() {
         let dir = tempfile::tempdir().expect("a directory");
         let home = DataDir::lock(dir.path()).expect("locked");
         fs::create_dir(dir.path().join(LOG_DIR)).expect("made");
@@ -441,9 +440,9 @@ mod tests {
         fs::write(&path, "").expect("emptied");
         assert!(matches!(home.identity(), Err(IdentityError::Lost { .. })));
         fs::remove_file(&path).expect("removed");
-        let told = home.identity().expect_err("lost").to_string();
+        let message = home.identity().expect_err("lost").to_string();
         let copy = dir.path().join("log/IDENTITY");
-        assert!(told.contains(&format!("cp {} {}", copy.display(), path.display())), "{told}");
+        assert!(message.contains(&format!("cp {} {}", copy.display(), path.display())), "{message}");
 
         let (theirs, other) = (identity(), tempfile::tempdir().expect("a directory"));
         DataDir::lock(other.path()).expect("locked").write(&theirs).expect("written");

@@ -1,5 +1,5 @@
-//! The leader's duties: it hears heartbeats, plans, ends silent leases, proposes ticks, and sends agents their desired
-//! sets. All memory here lives for one term; what must last is in the replicated state.
+//! The leader's duties: it receives heartbeats, plans, expires leases, proposes ticks, and sends agents their desired
+//! sets. Data here lives for one term; anything durable is in the replicated state.
 
 pub mod agents;
 pub mod checkpoints;
@@ -69,7 +69,7 @@ pub struct LeaderContext {
     pub troubles: HealthReports,
     pub loads: GpuLoads,
     pub certificates: Certificates,
-    /// Locked while guests are planned and taken.
+    /// Held while guest jobs are planned and admitted.
     pub admitting: tokio::sync::Mutex<Cache>,
     lender: Mutex<Lender>,
     fencing: Mutex<fencing::policy::Policy>,
@@ -77,7 +77,7 @@ pub struct LeaderContext {
     stalls: Mutex<stalls::StallDetector>,
     webhook: Option<notices::Webhook>,
     beats: heartbeats::PendingHeartbeats,
-    /// Notified when the planner may use a node again that was unheard.
+    /// Notified when an unresponsive node becomes usable again.
     heard: Notify,
     /// What the planner remembers of its last cycle; `None` before the first one.
     planned: Mutex<Option<Arc<Memory>>>,
@@ -147,7 +147,7 @@ impl LeaderContext {
         self.lease_tracker().unusable(state, self.now_ms())
     }
 
-    /// Nodes unheard for three heartbeats.
+    /// Nodes that have missed three heartbeats.
     pub fn silent_nodes(&self, state: &State) -> BTreeSet<NodeId> {
         self.lease_tracker().silent_nodes(state, self.now_ms())
     }
@@ -167,7 +167,7 @@ impl LeaderContext {
         self.replica.reads().wait_applied(index).await
     }
 
-    /// Takes in a heartbeat; the next quorum check answers it.
+    /// Queues a heartbeat, to be answered after the next quorum check.
     pub fn receive(&self, beat: ReceivedHeartbeat) {
         let mut keeper = self.lease_tracker();
         if self.replica.with_state(|state| keeper.record_heartbeat(state, beat.node, beat.epoch, self.now_ms())) {

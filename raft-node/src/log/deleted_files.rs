@@ -1,10 +1,10 @@
-//! Handles files of an open log that another program deletes, replaces or empties. A deleted file (by a cron job that clears
-//! `*.log`, or a cleaner of old files) still has all its data while it is open: it is written again under its name,
-//! since a restart needs it. The data of an emptied file (by `logrotate` with `copytruncate`) is lost: the replica
-//! makes a snapshot to replace it (`upkeep::outlive_emptied`).
+//! Handles files of an open log that another program deletes, replaces or empties. A deleted file (say, by a cron job
+//! that clears `*.log`) keeps its data while it is open, and is recreated because a restart needs it. The data of an
+//! emptied file (`logrotate` with `copytruncate`) is lost, so the replica replaces it with a snapshot
+//! (`raft::maintenance::outlive_emptied`).
 //!
-//! If the whole directory was exchanged, the log stops: the files at its path are another replica's, or hide its own. Until it
-//! notices, it works in the directory that it has open.
+//! If the whole directory is replaced or mounted over, the log stops, since the files at its path are no longer its
+//! own. Until it notices, it keeps using the directory that it has open.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -18,8 +18,8 @@ use super::frame::FILE_HEADER;
 use super::segment::SegmentFile;
 use crate::data_dir::handle::OpenDir;
 
-/// Whether the open file is in no directory any more. Its times are not asked for: since Linux 6.13 the next write would then note a
-/// finer time, which a sync has to write too.
+/// Whether the open file was unlinked. Avoids reading timestamps: since Linux 6.13 that makes the next write record a
+/// fine-grained time, which a sync must then write too.
 pub(super) fn has_no_name(open: &File) -> bool {
     match statx(open, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
         Ok(file) => file.stx_nlink == 0,
@@ -27,7 +27,7 @@ pub(super) fn has_no_name(open: &File) -> bool {
     }
 }
 
-/// Fails if the log's path no longer leads to its directory. If that can't be determined, it counts as the same.
+/// Fails if the log's path no longer leads to its directory. Succeeds if that cannot be determined.
 pub(super) fn check_place(dir: &OpenDir) -> Result<(), LogError> {
     match dir.is_in_place() {
         Ok(true) => Ok(()),
@@ -72,7 +72,7 @@ mod tests {
     use crate::log::frame::file_header;
 
     #[test]
-    fn a_file_that_was_emptied_and_written_on_is_told_from_a_whole_one() {
+    fn an_emptied_file_is_detected_even_after_further_writes() {
         let dir = tempfile::tempdir().unwrap();
         let path = SegmentFile::path(dir.path(), 1);
         fs::write(&path, [&file_header()[..], b"frames"].concat()).unwrap();

@@ -88,12 +88,12 @@ impl Shared {
         self.full.send_if_modified(|known| std::mem::replace(known, full) != full);
     }
 
-    /// Publishes up to which entry emptied files lost data; true if that is news.
+    /// Publishes the highest index lost in emptied files. Returns whether it changed.
     pub(super) fn say_emptied(&self, lost: Option<u64>) -> bool {
         self.emptied.send_if_modified(|known| std::mem::replace(known, lost) != lost)
     }
 
-    /// Stops the log for good. Returns the first reason.
+    /// Stops the log permanently. Returns the cause of the first stop.
     pub(super) fn stop(&self, error: &LogError) -> Arc<str> {
         let cause = self.stopped.get_or_init(|| {
             tracing::error!(%error, "the Raft log failed and accepts no more writes");
@@ -110,7 +110,7 @@ impl Shared {
         self.why_stopped().map_or(Ok(()), |cause| Err(LogError::Stopped(cause)))
     }
 
-    /// The only way in which segments become durable.
+    /// Syncs appended frames. Tests and the simulator inject failures here.
     pub(super) fn sync_data(&self, file: &File) -> io::Result<()> {
         #[cfg(any(test, feature = "simulated"))]
         if self.fail_next_sync.swap(false, std::sync::atomic::Ordering::AcqRel) {

@@ -4,8 +4,8 @@
 //!
 //! The files are created, without a vote, before the first segment. So a log without them has lost its vote.
 //!
-//! Each copy also says how far the log was durable when the vote was saved. Unlike the note in `durable`, this is
-//! synced: a log that ends before that point has lost entries, even if the note is lost, too.
+//! Each copy also records how far the log was durable when the vote was saved. Unlike the file `durable`, this is
+//! synced: a log that ends before that point has lost entries, even if `durable` is lost too.
 
 use std::fs::File;
 use std::io;
@@ -113,7 +113,7 @@ fn encode(vote: Option<Vote>, known: DurableOffset) -> [u8; LEN] {
     out
 }
 
-/// Version and contents of a copy; `None` if it is not whole.
+/// Version and contents of a copy; `None` if it is incomplete or corrupt.
 fn decode(bytes: &[u8]) -> Option<(u32, Option<Vote>, DurableOffset)> {
     let bytes: &[u8; LEN] = bytes.try_into().ok()?;
     let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));

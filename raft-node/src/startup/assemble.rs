@@ -60,14 +60,14 @@ pub(crate) struct ReplicaResources {
 
 /// Builds the replica, and starts its tasks. Runs on Raft's runtime; `callers`: the runtime of the tasks that propose.
 pub(crate) async fn assemble(
-    given: ReplicaInputs,
+    inputs: ReplicaInputs,
     listener: TcpListener,
     callers: Handle,
 ) -> Result<(Inner, ReplicaResources), StartError> {
-    let mender_of = RepairerSlot::default();
-    let core = Core::recover(&given, mender_of.clone()).await?;
-    let caution = core.look_for_copies(&given.home);
-    let is_member = given.identity.stage == Stage::Member;
+    let repairer_slot = RepairerSlot::default();
+    let core = Core::recover(&inputs, repairer_slot.clone()).await?;
+    let caution = core.start_copy_guard(&inputs.home);
+    let is_member = inputs.identity.stage == Stage::Member;
     let acquaintance = PeerDiscovery::new(core.pool.clone(), core.raft.clone(), is_member);
     let leadership = core.announce_leadership();
     let reads = Reads::new(core.shared.applied());
@@ -76,21 +76,21 @@ pub(crate) async fn assemble(
     let proposer = core.start_proposer(leadership.clone(), clocks, disk_full.clone(), &callers);
     tokio::spawn(reads.clone().serve(core.raft.clone(), core.pool.clone()));
     let mender = HistoryRepairer::new(core.shared.clone(), core.pool.clone(), core.raft.metrics());
-    mender_of.set(mender.clone());
-    core.start_upkeep(&given, &disk_full);
-    let uploads = Uploads::new(&given.options.dir, core.raft.clone(), core.pool.clone(), core.shared.clone());
+    repairer_slot.set(mender.clone());
+    core.start_maintenance(&inputs, &disk_full);
+    let uploads = Uploads::new(&inputs.options.dir, core.raft.clone(), core.pool.clone(), core.shared.clone());
     #[cfg(not(feature = "simulated"))]
     tokio::spawn(uploads.clone().keep_in_sync());
     let changes = MembershipChanges::new(core.raft.clone(), core.pool.clone(), uploads.clone());
     tokio::spawn(changes.clone().look_after_members());
     let image_writer = Writer::start(core.shared.clone(), core.log.durable_index())
         .map_err(|err| internal("start the image's thread")(err.to_string()))?;
-    let renewal = Arc::new(KeyRotation::new(&given.options.dir, given.keys.as_ref(), &given.options.join_token));
+    let renewal = Arc::new(KeyRotation::new(&inputs.options.dir, inputs.keys.as_ref(), &inputs.options.join_token));
     let service = PeerService {
         raft: core.raft.clone(),
         reads: reads.clone(),
-        replica: given.identity.replica.to_string(),
-        join_token: given.options.join_token.clone(),
+        replica: inputs.identity.replica.to_string(),
+        join_token: inputs.options.join_token.clone(),
         shared: core.shared.clone(),
         caution,
         log: core.log.reader(),
@@ -98,13 +98,13 @@ pub(crate) async fn assemble(
         renewal: renewal.clone(),
         uploads: uploads.clone(),
     };
-    let stop_server = start_server(service, &given, listener);
-    if given.identity.stage == Stage::Founding {
-        found(&core.raft, given.identity, &given.peer).await?;
+    let stop_server = start_server(service, &inputs, listener);
+    if inputs.identity.stage == Stage::Founding {
+        found(&core.raft, inputs.identity, &inputs.peer).await?;
     }
-    core.meet_others(&acquaintance, &given.home);
+    core.start_peer_tasks(&acquaintance, &inputs.home);
     let Core { raft, log, shared, .. } = core;
-    let ReplicaInputs { options, home, identity, keys, .. } = given;
+    let ReplicaInputs { options, home, identity, keys, .. } = inputs;
     let inner = Inner {
         identity,
         keys,
@@ -132,20 +132,20 @@ struct Core {
     log: Arc<Log>,
     shared: Arc<Shared>,
     pool: Pool,
-    place: DirOrigin,
+    origin: DirOrigin,
 }
 
 impl Core {
     /// Recovers the directory's data, and starts Raft with it.
-    async fn recover(given: &ReplicaInputs, mender: RepairerSlot) -> Result<Self, StartError> {
-        let ReplicaInputs { options, home, identity, keys, peer } = given;
+    async fn recover(inputs: &ReplicaInputs, mender: RepairerSlot) -> Result<Self, StartError> {
+        let ReplicaInputs { options, home, identity, keys, peer } = inputs;
         let tls = keys.as_ref().map(|keys| keys.tls.clone());
         let cluster = identity.cluster.to_string();
         let pool =
             Pool::new(identity.replica, &cluster, peer.clone(), &options.join_token, tls, options.election_timeout);
         peer_discovery::ensure_alone(&pool, home).await?;
         // Must come before any write into the directory.
-        let place = look_where_it_lies(options, home).await?;
+        let origin = detect_origin(options, home).await?;
         let (log, shared) = recovery::recover(options, home, *identity, &pool).await?;
         pool.set_boot_ids(crate::data_dir::boots::record(home, crate::data_dir::copy_detection::boot_id()));
         if keys.is_none() && shared.with_state(State::is_secure) {
@@ -153,7 +153,7 @@ impl Core {
         }
         let mut config = openraft_config::config(&cluster, options.snapshot_entries, options.election_timeout)
             .map_err(|err| internal("configure Raft")(err.to_string()))?;
-        config.enable_elect = place != DirOrigin::Copy;
+        config.enable_elect = origin != DirOrigin::Copy;
         let network = Network::new(pool.clone(), log.reader());
         let store = LogStore::new(log.clone()).with_election_pacer(pool.ballot.clone());
         let machine = StateMachine::new(shared.clone(), mender);
@@ -161,13 +161,13 @@ impl Core {
             .await
             .map_err(|err| internal("start Raft")(err.to_string()))?;
         openraft_config::assert_safe(raft.config());
-        Ok(Self { raft, log, shared, pool, place })
+        Ok(Self { raft, log, shared, pool, origin })
     }
 
-    /// Limits what a replica decides whose directory is a copy, until it has caught up with the others.
-    fn look_for_copies(&self, home: &Arc<DataDir>) -> CopyGuard {
-        let caution = CopyGuard::for_dir(self.place);
-        if self.place == DirOrigin::Copy {
+    /// Restricts a replica whose directory is a copy until it has caught up with its peers.
+    fn start_copy_guard(&self, home: &Arc<DataDir>) -> CopyGuard {
+        let caution = CopyGuard::for_dir(self.origin);
+        if self.origin == DirOrigin::Copy {
             let network = Network::new(self.pool.clone(), self.log.reader());
             let inquiry = Inquiry::new(self.raft.clone(), self.pool.clone(), network);
             tokio::spawn(copy_guard::resolve(caution.clone(), self.raft.clone(), inquiry, home.clone()));
@@ -198,16 +198,17 @@ impl Core {
         callers: &Handle,
     ) -> Proposer {
         let obstacles = Obstacles { image_behind: self.shared.image_behind(), disk_full };
-        let (proposer, packer) = Proposer::new(self.raft.clone(), leadership, self.shared.applied(), clocks, obstacles);
-        // The packer runs on the callers' runtime, so that an entry's answers cross over from Raft's runtime once, not
-        // once per command.
-        drop(callers.spawn(packer.run()));
+        let (proposer, batcher) =
+            Proposer::new(self.raft.clone(), leadership, self.shared.applied(), clocks, obstacles);
+        // The batcher runs on the callers' runtime, so that results cross from Raft's runtime once per entry, not once
+        // per command.
+        drop(callers.spawn(batcher.run()));
         proposer
     }
 
-    /// Starts the tasks that look after the log, the disk and the directory's notes.
-    fn start_upkeep(&self, given: &ReplicaInputs, disk_full: &watch::Receiver<bool>) {
-        let (raft, log, shared, home) = (&self.raft, &self.log, &self.shared, &given.home);
+    /// Starts the tasks that maintain the log, the disk and the metadata files.
+    fn start_maintenance(&self, inputs: &ReplicaInputs, disk_full: &watch::Receiver<bool>) {
+        let (raft, log, shared, home) = (&self.raft, &self.log, &self.shared, &inputs.home);
         tokio::spawn(shared.mark.clone().let_go());
         tokio::spawn(maintenance::keep_log_short(raft.clone(), shared.clone()));
         tokio::spawn(maintenance::step_down_when_full(raft.clone(), disk_full.clone()));
@@ -218,26 +219,26 @@ impl Core {
         tokio::spawn(maintenance::stop_with_log(log.reader(), shared.clone()));
         tokio::spawn(maintenance::step_down_when_stuck(raft.clone(), log.durable_index(), disk_full.clone()));
         tokio::spawn(maintenance::note_members(raft.clone(), home.clone()));
-        tokio::spawn(maintenance::note_membership(raft.clone(), home.clone(), given.identity, log.durable_index()));
+        tokio::spawn(maintenance::note_membership(raft.clone(), home.clone(), inputs.identity, log.durable_index()));
     }
 
-    /// Starts the tasks that keep the replica in touch with the others, or make way for one that reaches more.
-    fn meet_others(&self, acquaintance: &PeerDiscovery, home: &Arc<DataDir>) {
+    /// Starts peer discovery, and the probes that hand leadership to a better-connected replica.
+    fn start_peer_tasks(&self, acquaintance: &PeerDiscovery, home: &Arc<DataDir>) {
         tokio::spawn(mtu_probe::give_way(self.raft.clone(), self.pool.clone()));
         tokio::spawn(client_port_probe::step_down(self.raft.clone(), self.pool.clone(), acquaintance.is_shut()));
         tokio::spawn(peer_discovery::take_part(acquaintance.clone(), home.clone(), self.shared.clone()));
     }
 }
 
-async fn look_where_it_lies(options: &Options, home: &Arc<DataDir>) -> Result<DirOrigin, StartError> {
+async fn detect_origin(options: &Options, home: &Arc<DataDir>) -> Result<DirOrigin, StartError> {
     let (home, accepted) = (home.clone(), options.accept_copy);
     let found = blocking(move || home.origin(accepted)).await;
     Ok(found.map_err(|err| internal("locate the directory")(err.to_string()))??)
 }
 
 /// Serves the other replicas until the sender is used or dropped.
-fn start_server(service: PeerService, given: &ReplicaInputs, listener: TcpListener) -> oneshot::Sender<()> {
-    let ReplicaInputs { options, identity, keys, .. } = given;
+fn start_server(service: PeerService, inputs: &ReplicaInputs, listener: TcpListener) -> oneshot::Sender<()> {
+    let ReplicaInputs { options, identity, keys, .. } = inputs;
     let tls = keys.as_ref().map(|keys| keys.tls.clone());
     let me = (identity.replica, options.api_addr.as_str());
     let shared = service.shared.clone();

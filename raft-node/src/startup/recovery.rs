@@ -38,10 +38,10 @@ pub async fn recover(
             return Err(internal("recover the state")("a whole log needs no snapshot".to_owned()));
         };
         drop(recovered);
-        let others = others_of(options, home, identity).await;
+        let others = known_peers(options, home, identity).await;
         recovered = fetch::from_others(fetch::LostState { dir: &options.dir, purged, others }, pool).await?;
     }
-    go_on(options, home, identity, log, recovered).await
+    finish_recovery(options, home, identity, log, recovered).await
 }
 
 /// What a replica's directory holds without help from other replicas.
@@ -53,8 +53,8 @@ pub struct LocalRecovery {
     pub lost_log: Option<StartError>,
 }
 
-/// Recovers all that a replica has by itself, with each entry of its log applied: for a replica whose group is gone. If
-/// the log can't be read, the image or a snapshot must do.
+/// Recovers from local data alone and applies every log entry, committed or not, for a replica whose group is gone.
+/// Falls back to the image or a snapshot if the log is unreadable.
 pub async fn recover_all(options: &Options, home: &DataDir, identity: Identity) -> Result<LocalRecovery, StartError> {
     let (log, recovered) = match recover_alone(options, identity).await {
         Ok(both) => both,
@@ -65,9 +65,9 @@ pub async fn recover_all(options: &Options, home: &DataDir, identity: Identity) 
         let purged = log.reader().state().purged.map_or(0, |id| id.index);
         return Err(StartError::StateLost { dir: options.dir.clone(), purged });
     }
-    let (log, shared) = go_on(options, home, identity, log, recovered).await?;
-    let (reader, its) = (log.reader(), shared.clone());
-    let replayed = blocking(move || its.replay(&reader)).await;
+    let (log, shared) = finish_recovery(options, home, identity, log, recovered).await?;
+    let (reader, replaying) = (log.reader(), shared.clone());
+    let replayed = blocking(move || replaying.replay(&reader)).await;
     let replayed = replayed.map_err(|err| internal("apply the log")(err.to_string()))?;
     replayed.map_err(|err| internal("apply the log")(err.to_string()))?;
     let known = log.reader().committed().map_or(0, |id| id.index);
@@ -90,7 +90,7 @@ async fn without_log(options: &Options, identity: Identity, why: StartError) -> 
     blocking(work).await.map_err(|err| internal("recover")(err.to_string()))?
 }
 
-async fn go_on(
+async fn finish_recovery(
     options: &Options,
     home: &DataDir,
     identity: Identity,
@@ -104,7 +104,7 @@ async fn go_on(
     let shared = shared.map_err(|err| internal("recover the state")(err.to_string()))?;
     if let Some(start) = shared.start() {
         drop_conflicting_tail(&log, to_id(start)).await?;
-        vouch_for(&log, to_id(start))?;
+        mark_committed(&log, to_id(start))?;
     }
     // Recovery may have created some of its subdirectories.
     home.close_to_others();
@@ -117,7 +117,7 @@ async fn recover_alone(options: &Options, identity: Identity) -> Result<(Arc<Log
     let (dir, log_options) = (options.dir.clone(), options.log.clone());
     let work = move || {
         let lost = || StartError::LogLost { dir: dir.join(LOG_DIR), replica: identity.replica };
-        // Nothing may be written there: its disk may not be mounted.
+        // Do not create a log here: the real log's disk may just be unmounted.
         if identity.stage == Stage::Member && is_blank(&dir.join(LOG_DIR)) {
             return Err(lost());
         }
@@ -140,15 +140,15 @@ fn is_blank(dir: &Path) -> bool {
     }
 }
 
-/// Removes the log from `decided` on if it has another entry there, since the group replaced those entries. They can
-/// remain if a snapshot of another replica reached the disk before the removal that its installation began with, or if
-/// the state was fetched without regard to this log.
+/// Truncates the log from `decided` on if it has a different entry there. Such superseded entries remain if a received
+/// snapshot became durable before the truncation that preceded it, or if the state was fetched independently of this
+/// log.
 async fn drop_conflicting_tail(log: &Log, decided: EntryId) -> Result<(), LogError> {
     let reader = log.reader();
     let mine = reader.id_at(decided.index)?;
     let last = reader.state().last;
     if let Some(last) = last.filter(|last| last.index < decided.index && last.term > decided.term) {
-        // openraft would take this log for newer because of its term, and continue behind a gap.
+        // openraft would consider this log newer because of its term, and continue after a gap.
         tracing::warn!(
             ?decided,
             ?last,
@@ -164,34 +164,33 @@ async fn drop_conflicting_tail(log: &Log, decided: EntryId) -> Result<(), LogErr
     durable(|done| log.truncate_after(before, done)).await
 }
 
-async fn durable(ask: impl FnOnce(Done) -> Result<(), LogError>) -> Result<(), LogError> {
+async fn durable(submit: impl FnOnce(Done) -> Result<(), LogError>) -> Result<(), LogError> {
     let (done, durable) = oneshot::channel();
-    ask(Box::new(move |result| drop(done.send(result))))?;
+    submit(Box::new(move |result| drop(done.send(result))))?;
     durable.await.map_err(|_| LogError::Stopped("its IO thread ended".into()))?
 }
 
 /// Marks the applied entry as committed, which the log may not have noted, so that it is never removed.
-fn vouch_for(log: &Log, applied: EntryId) -> Result<(), LogError> {
+fn mark_committed(log: &Log, applied: EntryId) -> Result<(), LogError> {
     let reader = log.reader();
-    let is_news = reader.committed().is_none_or(|known| known.index < applied.index);
-    if is_news && reader.id_at(applied.index)? == Some(applied) {
+    let is_newer = reader.committed().is_none_or(|known| known.index < applied.index);
+    if is_newer && reader.id_at(applied.index)? == Some(applied) {
         log.save_committed(Some(applied))?;
     }
     Ok(())
 }
 
-/// Replicas that may have what this one lost: the members that it noted, and those known to the replica behind
-/// `--join`.
-async fn others_of(options: &Options, home: &DataDir, identity: Identity) -> BTreeMap<u64, Peer> {
+/// Peers that may have the lost state: the saved members, and those known to the replica at the `--join` address.
+async fn known_peers(options: &Options, home: &DataDir, identity: Identity) -> BTreeMap<u64, Peer> {
     let mut others = members_file::load_members(home);
     if let Mode::Join { addr } = &options.mode {
-        let asked = async {
+        let request = async {
             let tls = ca_key::load_key(&options.dir)?.map(|keys| keys.tls);
             let client = group_client(addr, &identity.cluster.to_string(), &options.join_token, tls)?;
             let status = client.status(v1::StatusRequest {}).await;
             status.map_err(|source| StartError::Join { addr: addr.clone(), source })
         };
-        match asked.await {
+        match request.await {
             Ok(status) => others.extend(
                 status
                     .members

@@ -152,9 +152,9 @@ impl v1::tenants_server::Tenants for Api {
     ) -> Result<Response<v1::SetPartitionReply>, Status> {
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
-        let asked = request.partition.unwrap_or_default();
-        let name = asked.name.clone();
-        let partition = if request.remove { None } else { Some(partition(&asked)?) };
+        let requested = request.partition.unwrap_or_default();
+        let name = requested.name.clone();
+        let partition = if request.remove { None } else { Some(partition(&requested)?) };
         self.commit_operator_change(&author, id, Command::SetPartition { name, partition }).await?;
         Ok(Response::new(v1::SetPartitionReply {}))
     }

@@ -22,13 +22,13 @@ use super::history::HistoryReadError;
 use super::{MAX_PAGE_SIZE, attachments, view};
 use crate::api::{Api, MAX_REPLY_BYTES};
 
-/// Jobs that a page begins with: their size tells how many more fit.
+/// Size of a page's first batch, which is used to estimate how many more jobs fit.
 const INITIAL_BATCH_SIZE: usize = 16;
-/// Jobs that are looked at in one go, about, and the time after which a long page, or one of a list with a filter, ends
-/// with what was found.
+/// Approximate number of jobs scanned per batch. After `SCAN_TIMEOUT`, a long or filtered page ends with what was
+/// found.
 const SCAN_BATCH_SIZE: usize = 4_096;
 const SCAN_TIMEOUT: Duration = Duration::from_millis(50);
-/// From this place in the queue on, its order is kept for the next page, for so long.
+/// From this queue position on, the queue order is cached for the next page.
 const ORDER_CACHE_THRESHOLD: usize = 5_000;
 const ORDER_CACHE_TTL: Duration = Duration::from_secs(5);
 /// Bytes of an invalid page token that the error shows.
@@ -44,7 +44,7 @@ impl Api {
         outlook: &Arc<Forecast>,
     ) -> Result<(Vec<v1::Job>, Cursor), HistoryReadError> {
         let mut cache = Cache::with(&self.tables);
-        // Jobs that have ended need no reasons, for which all machines are looked at.
+        // Ended jobs need no pending reasons, which would require a scan of all nodes.
         let unheard = if from.past_live() { BTreeSet::new() } else { self.silent_nodes(list.state) };
         let present = match from.past_live() {
             true => Cow::Owned(State::default()),
@@ -56,31 +56,31 @@ impl Api {
         let mut queue = order
             .as_ref()
             .map_or_else(|| Queue::of(list.state, outlook.clone()), |order| Queue::along(list.state, order));
-        if let Cursor::Queued { last, told } = from {
-            queue.place_behind(last, told);
+        if let Cursor::Queued { last, listed } = from {
+            queue.place_behind(last, listed);
         }
-        // The way to a place deep in the queue takes a while. So a page has as long for its jobs.
+        // Seeking deep into the queue is slow, so allow the page at least as long again for its jobs.
         let until = Instant::now() + SCAN_TIMEOUT.max(began.elapsed());
         let (mut at, mut jobs) = (from, Vec::new());
         // Large jobs make shorter pages: the size of the jobs so far tells how many more fit.
         let (mut bytes, mut upto) = (0, limit.min(INITIAL_BATCH_SIZE));
-        // Where few are wanted, ever more are looked at in one go.
-        let mut looks_for_one = 1;
+        // Scan larger batches while few jobs match.
+        let mut scan_factor = 1;
         while jobs.len() < limit && at != Cursor::End && bytes < MAX_REPLY_BYTES {
             if at.past_live() && !list.ended {
                 at = Cursor::End;
                 break;
             }
-            // Other calls wait for this one: the client asks again for the rest.
+            // End the page early, so that other requests are not delayed. The client fetches the rest.
             if at != from && (!list.takes_all() || jobs.len() >= MAX_PAGE_SIZE) && Instant::now() > until {
                 break;
             }
             let known = jobs.len();
-            let room = SCAN_BATCH_SIZE.min((upto - known) * looks_for_one);
-            at = self.fill(list, at, (upto, room), (&mut reasons, &mut queue), &mut jobs)?;
+            let scan_limit = SCAN_BATCH_SIZE.min((upto - known) * scan_factor);
+            at = self.fill(list, at, (upto, scan_limit), (&mut reasons, &mut queue), &mut jobs)?;
             jobs[known..].iter_mut().for_each(attachments::shorten);
-            if !list.takes_all() && (jobs.len() - known) * 2 < room && room < SCAN_BATCH_SIZE {
-                looks_for_one *= 4;
+            if !list.takes_all() && (jobs.len() - known) * 2 < scan_limit && scan_limit < SCAN_BATCH_SIZE {
+                scan_factor *= 4;
             }
             bytes += jobs[known..].iter().map(Message::encoded_len).sum::<usize>();
             let more =
@@ -92,7 +92,7 @@ impl Api {
         Ok((jobs, at))
     }
 
-    /// Up to `limit` jobs that have machines, and as many that wait, each with the page that follows them.
+    /// Up to `limit` placed jobs and `limit` queued jobs, each list with its next page token.
     pub(in crate::api) fn heads(
         &self,
         list: &ListQuery<'_>,
@@ -100,29 +100,29 @@ impl Api {
         outlook: &Arc<Forecast>,
     ) -> [(Vec<v1::Job>, String); 2] {
         let running = (Cursor::Leased(Token(0)), limit.min(list.state.leases.len()));
-        [running, (Cursor::Queued { last: JobId(0), told: 0 }, limit)].map(|(from, limit)| {
-            // Only history can be unread, and these jobs are in memory.
+        [running, (Cursor::Queued { last: JobId(0), listed: 0 }, limit)].map(|(from, limit)| {
+            // Only history reads can fail, and these jobs are in memory.
             let (jobs, next) = self.page(list, from, limit, outlook).unwrap_or((Vec::new(), Cursor::End));
             (jobs, next.to_string())
         })
     }
 
-    /// One section of the list from the cursor on: appends jobs up to a number, and says where to go on. `room`: so many
-    /// are looked at.
+    /// Scans up to `scan_limit` jobs of the cursor's section, appending matches until `jobs` has `limit`. Returns the
+    /// next cursor.
     fn fill(
         &self,
         list: &ListQuery<'_>,
         at: Cursor,
-        (limit, room): (usize, usize),
+        (limit, scan_limit): (usize, usize),
         (reasons, queue): (&mut Explainer<'_>, &mut Queue<'_>),
         jobs: &mut Vec<v1::Job>,
     ) -> Result<Cursor, HistoryReadError> {
         let (state, reader) = (list.state, list.reader);
-        // Appends the wanted ones until the page is full; returns how many it looked at.
+        // Appends matching jobs until the page is full, and returns how many it scanned.
         let mut live = |ids: &[JobId]| {
-            for (looked, id) in ids.iter().enumerate() {
+            for (scanned, id) in ids.iter().enumerate() {
                 if jobs.len() >= limit {
-                    return looked;
+                    return scanned;
                 }
                 if list.has(*id) {
                     let body = state.body(*id).filter(|_| !list.brief);
@@ -131,40 +131,40 @@ impl Api {
             }
             ids.len()
         };
-        // The last one that was looked at, if there may be more behind it.
-        let last_of = |ids: &[JobId], looked: usize| {
-            ids[..looked].last().copied().filter(|_| looked < ids.len() || ids.len() == room)
+        // The last job scanned, if more may follow it.
+        let last_of = |ids: &[JobId], scanned: usize| {
+            ids[..scanned].last().copied().filter(|_| scanned < ids.len() || ids.len() == scan_limit)
         };
         Ok(match at {
             Cursor::Leased(after) => {
-                let leases = state.leases.range((Bound::Excluded(after), Bound::Unbounded)).take(room);
+                let leases = state.leases.range((Bound::Excluded(after), Bound::Unbounded)).take(scan_limit);
                 let (tokens, ids): (Vec<Token>, Vec<JobId>) =
                     leases.map(|(token, lease)| (*token, lease.value.task.job)).unzip();
-                let looked = live(&ids);
-                let goes_on = last_of(&ids, looked).is_some();
-                let first = Cursor::Queued { last: JobId(0), told: 0 };
-                tokens[..looked].last().filter(|_| goes_on).map_or(first, |last| Cursor::Leased(*last))
+                let scanned = live(&ids);
+                let goes_on = last_of(&ids, scanned).is_some();
+                let first = Cursor::Queued { last: JobId(0), listed: 0 };
+                tokens[..scanned].last().filter(|_| goes_on).map_or(first, |last| Cursor::Leased(*last))
             }
-            Cursor::Queued { last, told } => {
-                let ids = queue.behind(last, told, room);
-                let looked = live(&ids);
-                let next = |last| Cursor::Queued { last, told: told.saturating_add(looked) };
-                last_of(&ids, looked).map_or(Cursor::Waiting(JobId(0)), next)
+            Cursor::Queued { last, listed } => {
+                let ids = queue.behind(last, listed, scan_limit);
+                let scanned = live(&ids);
+                let next = |last| Cursor::Queued { last, listed: listed.saturating_add(scanned) };
+                last_of(&ids, scanned).map_or(Cursor::Waiting(JobId(0)), next)
             }
             Cursor::Waiting(after) => {
-                let ids = waiting(state, after, room);
-                let looked = live(&ids);
-                last_of(&ids, looked).map_or(Cursor::Ended(JobId(u64::MAX)), Cursor::Waiting)
+                let ids = waiting(state, after, scan_limit);
+                let scanned = live(&ids);
+                last_of(&ids, scanned).map_or(Cursor::Ended(JobId(u64::MAX)), Cursor::Waiting)
             }
             Cursor::ById(below) => {
-                let ids = list.whole_below(below, room);
-                let looked = live(&ids);
-                last_of(&ids, looked).map_or(Cursor::End, Cursor::ById)
+                let ids = list.whole_below(below, scan_limit);
+                let scanned = live(&ids);
+                last_of(&ids, scanned).map_or(Cursor::End, Cursor::ById)
             }
             Cursor::Newest(below) => {
-                let ids = list.all_below(below, room);
-                let looked = live(&ids);
-                last_of(&ids, looked).map_or(Cursor::Archived(None), Cursor::Newest)
+                let ids = list.all_below(below, scan_limit);
+                let scanned = live(&ids);
+                last_of(&ids, scanned).map_or(Cursor::Archived(None), Cursor::Newest)
             }
             Cursor::Ended(below) => {
                 let ids: Vec<JobId> = state
@@ -173,16 +173,16 @@ impl Api {
                     .rev()
                     .filter(|(_, job)| job.value.ended.is_some())
                     .map(|(id, _)| *id)
-                    .take(room)
+                    .take(scan_limit)
                     .collect();
-                let looked = live(&ids);
-                last_of(&ids, looked).map_or(Cursor::Archived(None), Cursor::Ended)
+                let scanned = live(&ids);
+                last_of(&ids, scanned).map_or(Cursor::Archived(None), Cursor::Ended)
             }
             Cursor::Archived(before) => {
                 let image = self.image()?;
-                let rows = image.history_within(state, list.window(), before, room)?;
-                let mut last = rows.last().map(|row| HistoryKey::from_row(row)).filter(|_| rows.len() == room);
-                // Tasks of an array stand together in history and share its body: it is read once.
+                let rows = image.history_within(state, list.window(), before, scan_limit)?;
+                let mut last = rows.last().map(|row| HistoryKey::from_row(row)).filter(|_| rows.len() == scan_limit);
+                // An array's tasks are adjacent in history and share its body, so read it once.
                 let mut of_array: Option<(Option<JobId>, Body)> = None;
                 for (at, row) in rows.iter().enumerate() {
                     if jobs.len() >= limit {
@@ -208,17 +208,17 @@ impl Api {
     }
 }
 
-/// The rest of the queue's order behind the last page of a long list: otherwise each page would work it out from its beginning.
+/// Caches the rest of the queue order after a deep page, which each page would otherwise recompute from the start.
 #[derive(Clone, Default)]
 pub(in crate::api) struct OrderCache(Arc<Mutex<Option<CachedOrder>>>);
 
-/// For which page, since when, and the jobs.
+/// The next page's cursor, the time of caching, and the job order.
 type CachedOrder = (Cursor, Instant, Vec<JobId>);
 
 impl OrderCache {
     /// The order from the cursor's job on, if that is deep in the queue.
     fn take(&self, state: &State, outlook: &Arc<Forecast>, from: Cursor) -> Option<Vec<JobId>> {
-        let Cursor::Queued { last, told: ORDER_CACHE_THRESHOLD.. } = from else { return None };
+        let Cursor::Queued { last, listed: ORDER_CACHE_THRESHOLD.. } = from else { return None };
         let kept = self.lock().take_if(|(next, at, _)| *next == from && at.elapsed() < ORDER_CACHE_TTL);
         let mut order = kept.map_or_else(|| Queue::of(state, outlook.clone()).rest.collect(), |(_, _, order)| order);
         order.drain(..order.iter().position(|id| *id == last)?);
@@ -236,7 +236,7 @@ impl OrderCache {
     }
 }
 
-/// The waiting jobs in the planner's order, which is worked out from its beginning: once for a page, and as far as needed.
+/// The waiting jobs in the planner's order, computed lazily from the front, once per page.
 struct Queue<'a> {
     known: Vec<JobId>,
     rest: Box<dyn Iterator<Item = JobId> + 'a>,
@@ -248,16 +248,16 @@ impl<'a> Queue<'a> {
         Self { known: Vec::new(), rest: Box::new(rest) }
     }
 
-    /// By an earlier order, which begins with the last job that was listed. Jobs that have ended since are left out.
+    /// Continues a cached order that starts with the last job listed. Skips jobs that have ended since.
     fn along(state: &'a State, order: &'a [JobId]) -> Self {
         let (last, rest) = order.split_at(order.len().min(1));
         let is_live = |id: &JobId| state.jobs.get(id).is_some_and(|job| job.value.ended.is_none());
         Self { known: last.to_vec(), rest: Box::new(rest.iter().copied().filter(is_live)) }
     }
 
-    /// How many jobs stand up to `last`; `told` if it has left the queue.
-    fn place_behind(&mut self, last: JobId, told: usize) -> usize {
-        if told == 0 {
+    /// The queue position after `last`, or `listed` if that job has left the queue.
+    fn place_behind(&mut self, last: JobId, listed: usize) -> usize {
+        if listed == 0 {
             return 0;
         }
         if let Some(at) = self.known.iter().rposition(|id| *id == last) {
@@ -269,24 +269,24 @@ impl<'a> Queue<'a> {
                 return self.known.len();
             }
         }
-        told
+        listed
     }
 
-    /// So many jobs behind that place.
-    fn behind(&mut self, last: JobId, told: usize, room: usize) -> Vec<JobId> {
-        let from = self.place_behind(last, told);
-        let lacking = from.saturating_add(room).saturating_sub(self.known.len());
+    /// Up to `scan_limit` jobs after `last`.
+    fn behind(&mut self, last: JobId, listed: usize, scan_limit: usize) -> Vec<JobId> {
+        let from = self.place_behind(last, listed);
+        let lacking = from.saturating_add(scan_limit).saturating_sub(self.known.len());
         self.known.extend(self.rest.by_ref().take(lacking));
-        self.known.iter().skip(from).take(room).copied().collect()
+        self.known.iter().skip(from).take(scan_limit).copied().collect()
     }
 }
 
 /// Held jobs and jobs between two attempts, by id.
-fn waiting(state: &State, after: JobId, room: usize) -> Vec<JobId> {
+fn waiting(state: &State, after: JobId, scan_limit: usize) -> Vec<JobId> {
     let behind = TaskKey { job: after, index: u32::MAX };
     let mut held = BTreeSet::new();
     for task in state.index.waiting.range(behind..).filter(|task| is_waiting(state, task.job)) {
-        if held.insert(task.job) && held.len() > room {
+        if held.insert(task.job) && held.len() > scan_limit {
             break;
         }
     }
@@ -296,7 +296,7 @@ fn waiting(state: &State, after: JobId, room: usize) -> Vec<JobId> {
     });
     let ids: BTreeSet<JobId> =
         held.into_iter().chain(retrying).filter(|id| *id > after && is_waiting(state, *id)).collect();
-    ids.into_iter().take(room).collect()
+    ids.into_iter().take(scan_limit).collect()
 }
 
 fn is_waiting(state: &State, id: JobId) -> bool {
@@ -310,18 +310,18 @@ fn is_waiting(state: &State, id: JobId) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cursor {
     Leased(Token),
-    /// In the planner's order, which changes between pages: the last job listed, and how many were.
+    /// Queued jobs. Their order changes between pages, so this holds both the last job listed and the count so far.
     Queued {
         last: JobId,
-        told: usize,
+        listed: usize,
     },
     Waiting(JobId),
     Ended(JobId),
     Archived(Option<HistoryKey>),
-    /// Of a list by ids, which has no other section.
+    /// The only section of a listing by IDs.
     ById(JobId),
-    /// All jobs in memory by falling ids, in place of the sections before history. A job keeps its place there until it
-    /// goes to history, which follows: so a walk misses none. The page `newest-first` begins such a list.
+    /// All jobs in memory by descending ID, replacing the sections before history. A job keeps its position until it
+    /// moves to history, which is listed next, so none is missed. The page token `newest-first` starts such a list.
     Newest(JobId),
     End,
 }
@@ -338,7 +338,7 @@ impl Cursor {
 
     pub(super) fn parse(page: &str) -> Result<Self, Status> {
         let refuse = || {
-            // A long text would not fit in the answer's header, and the caller would see a broken call.
+            // Truncate the token: a long error would overflow the response header and break the call.
             let (shown, more) = page.split_at(page.floor_char_boundary(MAX_QUOTED_TOKEN_BYTES));
             let more = if more.is_empty() { "" } else { " and more" };
             let what = format!("{shown:?}{more} is not a valid page; pass the value of next_page");
@@ -352,10 +352,10 @@ impl Cursor {
         Ok(match section {
             "leased" => Cursor::Leased(Token(number(rest)?)),
             "queued" => {
-                let (last, told) = rest.split_once('-').ok_or_else(refuse)?;
+                let (last, listed) = rest.split_once('-').ok_or_else(refuse)?;
                 Cursor::Queued {
                     last: JobId(number(last)?),
-                    told: usize::try_from(number(told)?).unwrap_or(usize::MAX),
+                    listed: usize::try_from(number(listed)?).unwrap_or(usize::MAX),
                 }
             }
             "waiting" => Cursor::Waiting(JobId(number(rest)?)),
@@ -378,7 +378,7 @@ impl std::fmt::Display for Cursor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Cursor::Leased(token) => write!(f, "leased-{token}"),
-            Cursor::Queued { last, told } => write!(f, "queued-{last}-{told}"),
+            Cursor::Queued { last, listed } => write!(f, "queued-{last}-{listed}"),
             Cursor::Waiting(job) => write!(f, "waiting-{job}"),
             Cursor::Ended(job) => write!(f, "ended-{job}"),
             Cursor::ById(job) => write!(f, "id-{job}"),
@@ -447,21 +447,22 @@ mod tests {
     fn pages_of_the_queue_follow_each_other_and_survive_a_start_between_them() {
         let mut state = State::new([7; 16], Settings::default());
         (0..7).for_each(|n| apply(&mut state, job(n % 3)));
-        let queued = |state: &State, last, told, room| Queue::of(state, Arc::default()).behind(last, told, room);
+        let queued =
+            |state: &State, last, listed, scan_limit| Queue::of(state, Arc::default()).behind(last, listed, scan_limit);
         let all = queued(&state, JobId(0), 0, 100);
         let mut kept = Queue::of(&state, Arc::default());
         assert_eq!([kept.behind(JobId(0), 0, 2), kept.behind(all[1], 2, 9)].concat(), all);
         assert_eq!(kept.behind(JobId(99), usize::MAX, 9), [], "a page that was made up");
         drop(kept);
         assert_eq!(all.len(), 7);
-        for room in 1..=7 {
-            let mut told: Vec<JobId> = Vec::new();
-            while told.len() < 7 {
-                let page = queued(&state, told.last().copied().unwrap_or(JobId(0)), told.len(), room);
+        for scan_limit in 1..=7 {
+            let mut listed: Vec<JobId> = Vec::new();
+            while listed.len() < 7 {
+                let page = queued(&state, listed.last().copied().unwrap_or(JobId(0)), listed.len(), scan_limit);
                 assert!(!page.is_empty());
-                told.extend(page);
+                listed.extend(page);
             }
-            assert_eq!(told, all);
+            assert_eq!(listed, all);
         }
         // A listed job has left the queue: the next page still begins behind the last one listed.
         apply(&mut state, Command::Cancel { job: all[0] });
@@ -495,8 +496,8 @@ mod tests {
         let mut state = State::new([7; 16], Settings::default());
         (0..3).for_each(|_| apply(&mut state, job(0)));
         let (orders, behind) =
-            (OrderCache::default(), |last| Cursor::Queued { last: JobId(last), told: ORDER_CACHE_THRESHOLD });
-        assert_eq!(orders.take(&state, &Arc::default(), Cursor::Queued { last: JobId(1), told: 1 }), None);
+            (OrderCache::default(), |last| Cursor::Queued { last: JobId(last), listed: ORDER_CACHE_THRESHOLD });
+        assert_eq!(orders.take(&state, &Arc::default(), Cursor::Queued { last: JobId(1), listed: 1 }), None);
         let order = orders.take(&state, &Arc::default(), behind(1));
         assert_eq!(
             Queue::along(&state, order.as_deref().expect("deep")).behind(JobId(1), ORDER_CACHE_THRESHOLD, 9),

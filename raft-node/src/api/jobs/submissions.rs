@@ -89,7 +89,7 @@ impl Api {
         check.await
     }
 
-    /// An answer for each request. The whole call fails if repeating it may change one of them.
+    /// Returns one result per request. A transient error fails the whole call, so that the client retries it.
     pub(super) async fn submit_all(
         &self,
         person: Option<&Person>,
@@ -114,8 +114,10 @@ impl Api {
         let proposed = self.replica.proposer().propose_all(submissions).await;
         let (answers, made): (Vec<ProposeResult>, Vec<_>) =
             proposed.map_err(|error| errors::not_proposed(self, error))?.into_iter().unzip();
-        if let Some(passing) = answers.iter().find_map(|answer| answer.as_ref().err().filter(|error| passes(error))) {
-            // A refusal of the call says that nothing has changed.
+        if let Some(passing) =
+            answers.iter().find_map(|answer| answer.as_ref().err().filter(|error| is_transient(error)))
+        {
+            // Any other error would tell the client that nothing has changed.
             let may_have_changed = |answer: &ProposeResult| matches!(answer, Ok(_) | Err(ProposeError::Unknown));
             let error = if answers.iter().any(may_have_changed) { ProposeError::Unknown } else { passing.clone() };
             return Err(errors::not_proposed(self, error));
@@ -131,7 +133,8 @@ impl Api {
         Ok(refusals.into_iter().map(answer).map(to_submit_answer).collect())
     }
 
-    /// The jobs of one call mostly differ in their commands alone: of those in a row, only the first is asked about.
+    /// Checks each job's feasibility. A batch's jobs mostly differ only in their commands, so each run of similar jobs
+    /// is checked once.
     fn hopeless_each(&self, jobs: &[Option<SubmittedJob>]) -> Vec<String> {
         let alike = |one: &Option<SubmittedJob>, next: &Option<SubmittedJob>| {
             one.as_ref().zip(next.as_ref()).is_some_and(|(one, next)| ask_alike(one.job(), next.job()))
@@ -158,8 +161,8 @@ impl Api {
     }
 }
 
-/// Whether the error is of the moment, not of the command.
-fn passes(error: &ProposeError) -> bool {
+/// Whether retrying the same command may succeed.
+fn is_transient(error: &ProposeError) -> bool {
     !matches!(error, ProposeError::TooLarge { .. } | ProposeError::LevelTooOld { .. })
 }
 

@@ -20,14 +20,14 @@ use crate::auth::rbac::explain_rejection;
 /// Longest life of a token, in ms: ten years.
 pub(super) const MAX_TOKEN_TTL_MS: u64 = 3_650 * 24 * 3_600_000;
 
-/// The person behind a call, as the layer in front of the services proved it.
+/// The user that `AuthLayer` authenticated. Fails in an open cluster.
 fn person<T>(request: &Request<T>) -> Result<Person, Status> {
     let open =
         || error::refusal(reason::CONFLICT, "this cluster is open: it does not authenticate users, and has no roles");
     request.extensions().get::<Person>().cloned().ok_or_else(open)
 }
 
-/// A token or pass that leaks must not live on in tokens made with it.
+/// Keeps non-admin tokens and passes from managing tokens, so that a leaked one cannot create its own successors.
 fn check_tokens_maker(person: &Person) -> Result<(), Status> {
     if !matches!(person.by, AuthMethod::Account | AuthMethod::Key) && person.role < Role::Admin {
         let what = format!(
@@ -47,7 +47,7 @@ pub(in crate::api) fn role(name: &str) -> Result<Role, Status> {
     Role::parse(name).ok_or_else(unknown)
 }
 
-/// Cluster time as wall time.
+/// Converts a token record for the API, with its expiry in wall time.
 fn shown(state: &State, name: &str, token: &AccessToken) -> v1::AccessToken {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     let left_ms = signed(token.ends_ms).saturating_sub(signed(state.meta.clock_ms));
@@ -59,7 +59,7 @@ fn shown(state: &State, name: &str, token: &AccessToken) -> v1::AccessToken {
     }
 }
 
-/// Refuses a person that owns neither the job nor its tenant, or has a viewer's rights alone. `what`: what is asked for.
+/// Rejects a user who owns neither the job nor its tenant, or is only a viewer. `what` names the request in the error.
 pub(super) fn check_rights(
     state: &State,
     person: &Person,
@@ -73,8 +73,9 @@ pub(super) fn check_rights(
         return Ok(());
     }
     let viewer = if is_viewer { ", with a viewer's rights alone" } else { "" };
-    let (owner, told) = (state.user_name(user), abbreviate_names(able()));
-    let text = format!("job {job} is {owner}'s, and you are {person}{viewer}: {what} requires {told} or an operator");
+    let (owner, authorized) = (state.user_name(user), abbreviate_names(able()));
+    let text =
+        format!("job {job} is {owner}'s, and you are {person}{viewer}: {what} requires {authorized} or an operator");
     Err(error::refusal(reason::NOT_OWNER, text))
 }
 
@@ -98,8 +99,8 @@ impl Api {
         Ok(cmd)
     }
 
-    /// Refuses callers without rights over the job, and says how the cluster knew them. `apply` judges all others once
-    /// more, since roles and a tenant's owners may change until then. A token's role and a job's owner never do.
+    /// Rejects callers without rights over the job, naming their authentication method. `apply` checks again, since
+    /// roles and tenant owners may change in between. A token's role and a job's owner never do.
     pub(crate) fn check_owner(&self, person: Option<&Person>, job: JobId) -> Result<(), Status> {
         let Some(person) = person.filter(|person| person.role < Role::Operator) else { return Ok(()) };
         self.context()?;
@@ -117,7 +118,7 @@ impl Api {
         })
     }
 
-    /// The same for a session, whose owner never changes either.
+    /// Like `check_owner`, for a session, whose owner never changes either.
     pub(crate) fn check_session(&self, person: Option<&Person>, session: SessionId) -> Result<(), Status> {
         // A stream of keep-alives can outlive the role that it began with.
         let role = |person: &Person| person.role.min(self.replica.with_state(|state| state.role_of(&person.name)));
@@ -161,10 +162,10 @@ impl v1::people_server::People for Api {
         let (person, author) = (person(&request)?, Author::from_request(&request));
         let v1::SetPersonRequest { request_id: id, name, role: wanted } = request.into_inner();
         let (id, role) = (request_id(&id)?, role(&wanted)?);
-        let told = if name == DEFAULT_ROLE_KEY { "newcomers".to_owned() } else { format!("person {name}") };
+        let subject = if name == DEFAULT_ROLE_KEY { "newcomers".to_owned() } else { format!("person {name}") };
         let done = self.commit_by(&person, id, Command::SetPerson { name, role }).await?;
         if !done.replayed {
-            author.log(&format!("{told}: role {}", role.name()));
+            author.log(&format!("{subject}: role {}", role.name()));
         }
         Ok(Response::new(v1::SetPersonReply {}))
     }

@@ -10,8 +10,8 @@ use crate::api::jobs::attachments::name_inside;
 /// Agents of this release free rank 0's port as soon as the barrier opens.
 const FREES_AT_ONCE: &str = "0.1.0";
 
-/// The desired set of one node at the state's applied index; `None` for an unknown node. `ending` tells the parts whose
-/// end was proposed: of these, parts that have not begun are left out, so that they never start.
+/// A node's desired set at the applied index; `None` for an unknown node. `ending` identifies leases whose end was
+/// proposed. Their unstarted parts are omitted, so that they never start.
 pub fn desired(state: &State, id: NodeId, ending: impl Fn(Token) -> bool) -> Option<v1::Desired> {
     let node = &state.nodes.get(&id)?.value;
     let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
@@ -27,13 +27,13 @@ pub fn desired(state: &State, id: NodeId, ending: impl Fn(Token) -> bool) -> Opt
     })
 }
 
-/// Whether the node has told of this lease.
+/// Whether the node has reported on its part of this lease, and has not released it.
 pub(super) fn has_begun(state: &State, id: NodeId, token: Token) -> bool {
     let parts = state.leases.get(&token).map(|lease| lease.value.parts.as_slice()).unwrap_or_default();
     parts.iter().any(|part| part.node == id && !matches!(part.state, PartState::Held | PartState::Released))
 }
 
-/// `None` if the node is not to have this lease.
+/// One entry of the desired set; `None` if the lease does not belong in it.
 pub(super) fn desired_lease(
     state: &State,
     id: NodeId,
@@ -49,7 +49,7 @@ pub(super) fn desired_lease(
     let job = &state.jobs.get(&lease.task.job)?.value;
     let spec = &job.spec;
     let (master_addr, master_port) = master(state, lease, node);
-    // A guest finds its index and the number of its attempt as they are at its home.
+    // A guest sees the array index and attempt number that it has in its home cluster.
     let origin = job.origin();
     let at_home = origin.and_then(|origin| origin.task.as_ref()).map(|(array, index, _)| (*array, *index));
     let (array, task_index) = job.element().map(|it| (it.array, it.index)).or(at_home).unwrap_or_default();
@@ -76,7 +76,7 @@ pub(super) fn desired_lease(
         gpus_per_rank: (part.gpu_order.len() / usize::from(part.ranks.max(1))) as u32,
         cores_by_numa: part.cores_by_numa.iter().map(|cores| u32::from(*cores)).collect(),
         mem_mib: part.mem_mib,
-        // A default share is a reservation alone. Below this level the same held of what a job asked for.
+        // The default memory share is only a reservation, not a limit. Below level 2, so is requested memory.
         mem_limit_mib: if state.meta.level < 2 { 0 } else { spec.shape.mem_mib_per_rank },
         limit_ms: spec.limit_ms,
         ttl_ms: lease.ttl_ms,
@@ -99,7 +99,7 @@ pub(super) fn desired_lease(
     })
 }
 
-/// The job's machines, if its processes are told of them.
+/// The job's nodes, for jobs whose processes receive that list.
 fn peers(state: &State, lease: &Lease) -> Vec<v1::JobMachine> {
     let attached = state.body(lease.task.job).and_then(|body| body.attached.as_ref());
     let peer = |part: &Part| v1::JobMachine {
@@ -118,7 +118,7 @@ fn restore_from(state: &State, lease: &Lease) -> String {
     checkpoint.filter(|it| it.attempt < lease.attempt && !it.is_managed).map_or_else(String::new, |it| it.path.clone())
 }
 
-/// Why the agent must end the lease; empty if it needn't. After a success something is left to stop only of a job that
+/// Why the agent must stop the lease; empty if it need not. A successful attempt has ranks left to stop only if the job
 /// ends with its first rank.
 fn stop(lease: &Lease, part: &Part) -> String {
     match &lease.verdict {

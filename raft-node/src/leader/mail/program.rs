@@ -14,12 +14,12 @@ use crate::leader::external_program;
 
 /// Programs that run at a time.
 const MAX_CONCURRENT: usize = 4;
-/// Mails that are not sent yet.
+/// Maximum number of unsent messages.
 const MAX_QUEUED: usize = 10_000;
 /// Longest run of the program.
 const PROGRAM_TIMEOUT_MS: u64 = 60_000;
 
-/// It outlives terms: what a leader has taken on, no other one sends.
+/// The mail queue. It outlives terms, because no later leader sends what this one has queued.
 #[derive(Clone)]
 pub struct Mailer(Arc<Inner>);
 
@@ -28,7 +28,7 @@ struct Inner {
     limit: Duration,
     running: Semaphore,
     waiting: Arc<Semaphore>,
-    /// The last mail found no room.
+    /// Whether the last message was dropped, so that a full queue is logged only once.
     is_full: AtomicBool,
 }
 
@@ -45,34 +45,34 @@ impl Mailer {
         Self(Arc::new(Inner { program, limit, running, waiting, is_full: AtomicBool::new(false) }))
     }
 
-    /// Returns at once.
-    pub(super) fn send(&self, letter: MailMessage) {
-        let place = self.0.waiting.clone().try_acquire_owned().ok();
-        let was_full = self.0.is_full.swap(place.is_none(), Ordering::Relaxed);
-        let Some(place) = place else {
+    /// Queues a message without blocking, or drops it if the queue is full.
+    pub(super) fn send(&self, message: MailMessage) {
+        let permit = self.0.waiting.clone().try_acquire_owned().ok();
+        let was_full = self.0.is_full.swap(permit.is_none(), Ordering::Relaxed);
+        let Some(permit) = permit else {
             if !was_full {
-                tracing::warn!(job = %letter.job, "the mail queue is full ({MAX_QUEUED} messages); dropping new messages");
+                tracing::warn!(job = %message.job, "the mail queue is full ({MAX_QUEUED} messages); dropping new messages");
             }
             return;
         };
         let inner = self.0.clone();
         drop(tokio::spawn(async move {
-            let _held = (place, inner.running.acquire().await);
-            if let Err(error) = inner.deliver(&letter).await {
-                tracing::warn!(job = %letter.job, program = %inner.program.display(), %error, "a mail was not sent");
+            let _held = (permit, inner.running.acquire().await);
+            if let Err(error) = inner.deliver(&message).await {
+                tracing::warn!(job = %message.job, program = %inner.program.display(), %error, "a mail was not sent");
             }
         }));
     }
 }
 
 impl Inner {
-    async fn deliver(&self, letter: &MailMessage) -> Result<(), String> {
-        if let Some(what) = address_error(&letter.to) {
+    async fn deliver(&self, message: &MailMessage) -> Result<(), String> {
+        if let Some(what) = address_error(&message.to) {
             return Err(format!("its address {what}"));
         }
         let mut command = Command::new(&self.program);
-        command.args(["-s", letter.subject.as_str(), letter.to.as_str()]);
-        external_program::run(command, letter.body.as_bytes(), self.limit).await
+        command.args(["-s", message.subject.as_str(), message.to.as_str()]);
+        external_program::run(command, message.body.as_bytes(), self.limit).await
     }
 }
 
@@ -84,12 +84,12 @@ mod tests {
 
     /// With `-s`, sh runs its input.
     async fn by_shell(to: &str, body: &str, limit: Duration) -> Result<(), String> {
-        let letter = MailMessage { job: JobId(1), to: to.into(), subject: "Ares job".into(), body: body.into() };
-        Mailer::with_limit("/bin/sh".into(), limit).0.deliver(&letter).await
+        let message = MailMessage { job: JobId(1), to: to.into(), subject: "Ares job".into(), body: body.into() };
+        Mailer::with_limit("/bin/sh".into(), limit).0.deliver(&message).await
     }
 
     #[tokio::test]
-    async fn a_program_that_hangs_or_fails_is_told_and_a_wrong_address_starts_none() {
+    async fn a_program_that_hangs_or_fails_is_reported_and_a_wrong_address_starts_none() {
         let long = Duration::from_secs(300);
         assert_eq!(by_shell("ada", "test \"$1/$2\" = 'Ares job/ada'", long).await, Ok(()));
         assert!(by_shell("ada", "exit 3", long).await.is_err_and(|why| why.ends_with('3')));

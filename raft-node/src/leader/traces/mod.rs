@@ -20,17 +20,17 @@ use super::timer::ACTOR;
 use crate::runtime::blocking;
 use spans::EndedJob;
 
-/// Time between two looks for jobs that ended; after failures it doubles, up to the second.
+/// The polling interval for finished jobs. After failures it doubles, up to the maximum below.
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_EXPORT_BACKOFF: Duration = Duration::from_secs(30);
 /// Jobs in one request.
 const MAX_BATCH_JOBS: usize = 256;
-/// Revisions without a job's end after which the state's mark is moved all the same, before their events are gone.
+/// The cursor advances after this many revisions even if no job ended, so that it stays within the retained events.
 const MAX_UNMARKED_REVISIONS: u64 = 4_096;
-/// Where OTLP has a collector take traces.
+/// The standard OTLP path for traces.
 const PATH: &str = "/v1/traces";
 
-/// The URL to which traces go, of a collector as an operator names it; or what is wrong with that.
+/// Validates the configured collector address and returns its trace endpoint.
 pub fn url_of(named: &str) -> Result<String, String> {
     let wrong = |what: &str| Err(format!("{named:?} {what}; use a URL such as http://collector:4318"));
     let whole = if named.contains("://") { named.to_owned() } else { format!("http://{named}") };
@@ -122,7 +122,7 @@ fn document(state: &State, image: Option<&StateImage>, jobs: &[JobId]) -> String
     spans::document(state, jobs.iter().flat_map(of_job).collect()).to_string()
 }
 
-/// Of a job in memory or in history.
+/// The spans of a live or archived job.
 fn spans_of(state: &State, image: Option<&StateImage>, id: JobId) -> Result<Vec<Value>, StorageError> {
     if let Some((job, body)) = state.jobs.get(&id).zip(state.body(id)) {
         let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
@@ -171,7 +171,7 @@ mod tests {
         for (named, why) in
             [("grpc://c", "HTTP"), ("a b", "not a URL"), ("c:99999", "port"), ("u:secret@c", "password")]
         {
-            assert!(url_of(named).is_err_and(|told| told.contains(why) && !told.contains("secret")), "{named}");
+            assert!(url_of(named).is_err_and(|error| error.contains(why) && !error.contains("secret")), "{named}");
         }
     }
 

@@ -36,7 +36,7 @@ pub fn snapshot_parts(
         match is_whole(files.clone()).await {
             true => parts_of(ReadProgress::new(files, missing.as_deref())).boxed(),
             false => {
-                // Gives time for another one to be written.
+                // Give the replica time to write a replacement snapshot.
                 tokio::time::sleep(REBUILD_DELAY).await;
                 futures::stream::empty().boxed()
             }
@@ -88,7 +88,7 @@ fn parts_of(reading: ReadProgress) -> impl Stream<Item = SnapshotPart> + Send + 
 /// The progress of reading a snapshot's files.
 struct ReadProgress {
     files: Snapshot,
-    /// Names of files that are not begun yet.
+    /// Names of the files not yet opened.
     left: VecDeque<String>,
     /// The file that is being read, and the offset in it.
     open: Option<(String, File, u64)>,

@@ -1,6 +1,6 @@
-//! The thread that writes the image. It takes a cut of the state when enough has changed, waits until the local log is
-//! durable up to it (a leader may apply entries that only the others have synced), and writes it before it takes the
-//! next one. `statemachine::storage` defines what a cut is.
+//! The thread that writes the image. When enough has changed it takes a *cut*, the batch of changes since the last
+//! write (see `statemachine::storage`). It waits until the local log is durable up to that point, since a leader may
+//! apply entries that only its followers have synced, and writes the cut before it takes the next one.
 
 use std::io;
 use std::path::Path;
@@ -42,7 +42,7 @@ impl Writer {
         let its = shared.clone();
         #[cfg(feature = "simulated")]
         let thread = {
-            tokio::spawn(by_and_by(its, durable, room));
+            tokio::spawn(run_simulated(its, durable, room));
             None
         };
         #[cfg(not(feature = "simulated"))]
@@ -82,7 +82,7 @@ fn run(shared: &Shared, durable: watch::Receiver<Option<u64>>, room: u64) {
             return;
         }
         let waited = *shared.short_of_room().borrow();
-        // Going on takes twice the space, or a disk at its limit would switch between full and not full.
+        // Resuming needs twice the space, or a nearly full disk would flap between full and not full.
         let mut waits = !has_room(shared.dir(), if waited { 2 * room } else { room });
         if waits {
             if !waited {
@@ -111,7 +111,7 @@ fn run(shared: &Shared, durable: watch::Receiver<Option<u64>>, room: u64) {
     }
 }
 
-/// Also true if the free space can't be determined.
+/// Whether `room` bytes are free. Also true if that cannot be determined.
 fn has_room(dir: &Path, room: u64) -> bool {
     statvfs(dir).map_or(true, |disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= room)
 }
@@ -134,7 +134,7 @@ fn write_cut(shared: &Shared, durable: &watch::Receiver<Option<u64>>) -> Result<
 /// The thread's work as a task. It takes a cut only once the local log is durable up to it, since a task must not
 /// block.
 #[cfg(feature = "simulated")]
-async fn by_and_by(shared: Arc<Shared>, durable: watch::Receiver<Option<u64>>, room: u64) {
+async fn run_simulated(shared: Arc<Shared>, durable: watch::Receiver<Option<u64>>, room: u64) {
     while has_room(shared.dir(), room) {
         tokio::time::sleep(Duration::from_millis(FLUSH_INTERVAL_MS)).await;
         while durable.borrow().is_none_or(|durable| durable < shared.applied().borrow().index) {

@@ -45,7 +45,7 @@ use crate::wall_clock::wall_ms;
 const MAX_QUEUED_ROWS: usize = 64;
 /// How long a snapshot may take to be written on request.
 const SNAPSHOT_BUILD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time between two requests for it.
+/// Interval between attempts to trigger that snapshot.
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The service of one replica.
@@ -64,13 +64,13 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// Refuses a caller that has a member's id but is not known as that member: a copy may run beside its original.
-    /// Only calls that decide something need this check. Questions may come from any replica of the cluster, even from
-    /// one that can't introduce itself yet.
+    /// Rejects a caller that has a member's ID but is not known as that member, since a copy may run beside its
+    /// original. Only RPCs with side effects need this check. Any replica of the cluster may send queries, even before
+    /// it can introduce itself.
     fn check<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let number = |key| said(request, key)?.parse::<u64>().ok();
+        let number = |key| metadata_value(request, key)?.parse::<u64>().ok();
         let (Some(from), Some(process)) = (number(FROM), number(PROCESS)) else { return Ok(()) };
-        let at = said(request, AT).unwrap_or_default();
+        let at = metadata_value(request, AT).unwrap_or_default();
         if self.acquaintance.pool().with_book(|book| book.knows(from, process, at)) {
             return Ok(());
         }
@@ -87,7 +87,7 @@ impl PeerService {
     }
 }
 
-fn said<'a, T>(request: &'a Request<T>, key: &str) -> Option<&'a str> {
+fn metadata_value<'a, T>(request: &'a Request<T>, key: &str) -> Option<&'a str> {
     request.metadata().get(key)?.to_str().ok()
 }
 
@@ -192,7 +192,7 @@ impl proto::v1::peer_server::Peer for PeerService {
     }
 
     async fn known_level(&self, request: Request<KnownLevelRequest>) -> Result<Response<KnownLevelReply>, Status> {
-        let other_token = !self.join_token.is(said(&request, JOIN_TOKEN).unwrap_or_default().as_bytes());
+        let other_token = !self.join_token.is(metadata_value(&request, JOIN_TOKEN).unwrap_or_default().as_bytes());
         Ok(Response::new(KnownLevelReply { level: u32::from(LEVEL), other_token }))
     }
 
@@ -200,10 +200,10 @@ impl proto::v1::peer_server::Peer for PeerService {
         &self,
         request: Request<IdentifyReplicaRequest>,
     ) -> Result<Response<IdentifyReplicaReply>, Status> {
-        if said(&request, FROM) == Some(&self.replica)
-            && let Some(process) = said(&request, PROCESS).and_then(|process| process.parse().ok())
+        if metadata_value(&request, FROM) == Some(&self.replica)
+            && let Some(process) = metadata_value(&request, PROCESS).and_then(|process| process.parse().ok())
         {
-            self.acquaintance.meet_twin(process, said(&request, AT).unwrap_or_default());
+            self.acquaintance.meet_twin(process, metadata_value(&request, AT).unwrap_or_default());
         }
         Ok(Response::new(self.acquaintance.identity()))
     }
@@ -309,7 +309,7 @@ fn send_rows(state: &State, image: &StateImage, jobs: Vec<u64>, rows: &mpsc::Sen
 /// A snapshot that holds entry `at_least`: the newest one, or a new one.
 pub async fn snapshot_of(raft: &Raft, shared: &Shared, at_least: u64) -> Result<SnapshotFiles, Status> {
     let applied = *shared.applied().borrow();
-    // Without any state there is no snapshot, and openraft would stop if it were asked for one.
+    // Without any state there is no snapshot, and requesting one would stop openraft.
     if !applied.has(at_least) {
         return Err(Status::unavailable(format!("applied up to {} only", applied.index)));
     }
@@ -341,8 +341,8 @@ pub async fn snapshot_of(raft: &Raft, shared: &Shared, at_least: u64) -> Result<
     newest().ok_or_else(late)
 }
 
-/// Checks that a leader's entries are those that are committed here, as far as both have them. One entry stands for all
-/// before it.
+/// Checks that the leader's entries match those committed here. By log matching, comparing the newest common index is
+/// enough.
 fn agrees(log: &LogReader, leader: &Vote, entries: impl IntoIterator<Item = LogId>) -> Result<(), LogError> {
     let Some(committed) = log.committed() else { return Ok(()) };
     // A leader of an earlier term may have any entries: openraft refuses it.
@@ -351,7 +351,7 @@ fn agrees(log: &LogReader, leader: &Vote, entries: impl IntoIterator<Item = LogI
         return Ok(());
     }
     let newest = entries.into_iter().take_while(|id| id.index <= committed.index).last();
-    newest.map_or(Ok(()), |told| log.agrees_with(to_id(told)))
+    newest.map_or(Ok(()), |remote| log.agrees_with(to_id(remote)))
 }
 
 /// The requests of a stream up to its end, or to the first that can't be read. The leader then begins another stream.
