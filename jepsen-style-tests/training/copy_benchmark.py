@@ -66,7 +66,9 @@ class Benchmark:
 
     def timed_in_job(self, command: str) -> float:
         os.sync()
-        *warnings, seconds = self.shell(f"exec 2>&1; TIMEFORMAT=%R; time {command}").splitlines()
+        # In a VM, memory that was just freed is several times faster to fill than memory that the host took back.
+        warm_up = f"cp {self.file} {self.file}.warm; rm {self.file}.warm"
+        *warnings, seconds = self.shell(f"exec 2>&1; {warm_up}; TIMEFORMAT=%R; time {command}").splitlines()
         require(not warnings, f"{command}: {warnings}")
         return float(seconds)
 
