@@ -108,7 +108,12 @@ fn job() -> v1::Job {
         reason_code: "GPUS_BUSY".into(),
         latest_start_unix_ms: 1_800_000_060_000,
         checkpoint: Some(v1::Checkpoint { path: "/c/7".into(), attempt: 1, step: 700, clock_ms: 8_000 }),
-        checkpoint_snapshots: vec![v1::CheckpointSnapshot { path: "c/7".into(), copies: 2, ..Default::default() }],
+        checkpoint_snapshots: vec![v1::CheckpointSnapshot {
+            path: "c/7".into(),
+            copies: 2,
+            saved_unix_ms: 1_800_000_060_000,
+            ..Default::default()
+        }],
         checkpoint_warnings: vec!["c/8 was not saved".into()],
         made_room: 1,
         array_job_id: 0,
