@@ -114,6 +114,8 @@ fn uploads_last_until_replaced(cluster: &Cluster, root: &Path) {
         in_dir(cluster, &root.join("src"), &words(&line), &[]).ok().says(&["Would upload"]);
     }
 
+    // An omitted .env would add a warning.
+    fs::remove_file(root.join(".env")).expect("written earlier");
     for upload in ["--upload=.", "--upload="] {
         let mut submit = cluster.command(&words(&format!("submit {upload} -H --gpus 1 -t 1h -- python3 src/main.py")));
         submit.current_dir(root).env_remove("PYTHONPATH");
