@@ -239,7 +239,9 @@ fn with_default_gpus(
     layout: &LayoutRequest,
     job_variable: impl Fn(&str) -> Option<String>,
 ) -> Vec<AllocatedNode> {
-    let count = |name: &str| job_variable(name).map(|value| slurm_options::gpus(&value).1 as usize);
+    // Some scripts use these names for a list of indexes.
+    let request = |name: &str| job_variable(name).filter(|value| !value.contains(','));
+    let count = |name: &str| request(name).map(|value| slurm_options::gpus(&value).1 as usize);
     let per_node = count("SLURM_GPUS_PER_NODE").or(count(REQUESTED_GPUS));
     if let Some(count) = per_node.or(count("SLURM_GPUS")).filter(|_| layout.gpus == Gpus::Any) {
         places.iter_mut().for_each(|place| place.gpus.truncate(count));
