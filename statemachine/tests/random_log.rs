@@ -120,9 +120,10 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             return Some((id, Command::SubmitJob(Box::new(submit))));
         }
         Op::Share { .. } if state.meta.level < 3 => return None,
-        Op::Share { kind: kind @ 0..24 } => {
-            Command::SetPolicy(SetPolicy { gpu_sharing: pick(&GpuSharing::ALL, *kind), ..SetPolicy::default() })
-        }
+        Op::Share { kind: kind @ 0..24 } => Command::SetPolicy(Box::new(SetPolicy {
+            gpu_sharing: pick(&GpuSharing::ALL, *kind),
+            ..SetPolicy::default()
+        })),
         Op::Share { kind } => {
             let mut submit =
                 job(share(pick(&[ShareSize::Milli(250), ShareSize::Milli(600), ShareSize::MemMib(30_000)], *kind)?));
@@ -215,7 +216,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
         }
         Op::Stall { pick: nth, kind } => match (pick(&tokens, *nth), u64::from(*nth) * 1_000, kind) {
             (None, ms, _) | (_, ms, 0) => {
-                Command::SetPolicy(SetPolicy { stall_timeout_ms: Some(ms / 8), ..SetPolicy::default() })
+                Command::SetPolicy(Box::new(SetPolicy { stall_timeout_ms: Some(ms / 8), ..SetPolicy::default() }))
             }
             (Some(token), silent_ms, 1) => Command::Stall { token, change: StallChange::Flag { silent_ms } },
             (Some(token), _, 2) => Command::Stall { token, change: StallChange::Clear },

@@ -121,8 +121,10 @@ fn a_job_without_a_reachable_copy_starts_over_only_when_released() {
 #[test]
 fn limits_and_full_disks_keep_the_previous_checkpoint() {
     let faults: [fn(&mut Site); 4] = [
-        |site| site.run(Command::SetPolicy(SetPolicy { checkpoint_size_mib: Some(1), ..Default::default() })),
-        |site| site.run(Command::SetPolicy(SetPolicy { checkpoint_quota_mib: Some(1), ..Default::default() })),
+        |site| site.run(Command::SetPolicy(Box::new(SetPolicy { checkpoint_size_mib: Some(1), ..Default::default() }))),
+        |site| {
+            site.run(Command::SetPolicy(Box::new(SetPolicy { checkpoint_quota_mib: Some(1), ..Default::default() })))
+        },
         |site| site.agents[0].is_full = true,
         |site| site.agents[1].is_full = true,
     ];

@@ -141,7 +141,7 @@ pub enum Command {
         #[serde(with = "Extension::<2>")]
         within_ms: u16,
     },
-    SetPolicy(SetPolicy),
+    SetPolicy(Box<SetPolicy>),
     Preempt(Preempt),
     /// A running attempt recorded a checkpoint; its token authorizes the command.
     Checkpoint {

@@ -507,7 +507,7 @@ fn log_entries_are_encoded_as_they_were() {
         Some(Cmd { request: None, actor: "agent n".into(), body })
     });
     for (sample, cmds) in [
-        ("policy.site", [Command::SetPolicy(site), Command::SetTenant(users.into())].map(by_operator).into()),
+        ("policy.site", [Command::SetPolicy(Box::new(site)), Command::SetTenant(users.into())].map(by_operator).into()),
         ("set_tenant.owners", vec![by_operator(Command::SetTenant(owned.into()))]),
         ("set_tenant.members", vec![by_operator(Command::SetTenant(closed.into()))]),
         ("register_node.key", keyed.collect()),

@@ -10,7 +10,10 @@ use crate::world::World;
 
 pub fn set_policy(mode: IdleMode) -> Command {
     let set = IdlePolicy { mode: Some(mode), window_ms: Some(10_000), grace_ms: Some(10_000), ..IdlePolicy::default() };
-    Command::SetPolicy(SetPolicy { idle: Some(IdlePolicyChange { reset: false, set }.into()), ..SetPolicy::default() })
+    Command::SetPolicy(Box::new(SetPolicy {
+        idle: Some(IdlePolicyChange { reset: false, set }.into()),
+        ..SetPolicy::default()
+    }))
 }
 
 pub fn start_all(world: &World) -> Vec<Command> {

@@ -20,7 +20,7 @@ fn accepted(world: &mut World, actor: &str, body: Command) {
 }
 
 fn order(order: OrderBy) -> Command {
-    Command::SetPolicy(SetPolicy { order: Some(order), ..SetPolicy::default() })
+    Command::SetPolicy(Box::new(SetPolicy { order: Some(order), ..SetPolicy::default() }))
 }
 
 fn note(change: String) -> Command {

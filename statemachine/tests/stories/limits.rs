@@ -21,7 +21,7 @@ fn submit(world: &mut World, user: &str, job: SubmitJob) -> Result<(), (Code, St
 }
 
 fn policy(world: &mut World, set: SetPolicy) -> Result<(), (Code, String)> {
-    answer(world.run(Command::SetPolicy(set)))
+    answer(world.run(Command::SetPolicy(Box::new(set))))
 }
 
 fn tenant(world: &mut World, set: SetTenant) -> Result<(), (Code, String)> {

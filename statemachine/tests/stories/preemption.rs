@@ -24,7 +24,7 @@ fn job_in_class(class: &str, gpus: u16) -> SubmitJob {
 }
 
 fn policy(world: &mut World, set: SetPolicy) {
-    assert!(matches!(world.run(Command::SetPolicy(set)), Outcome::Done(_)));
+    assert!(matches!(world.run(Command::SetPolicy(Box::new(set))), Outcome::Done(_)));
 }
 
 fn start(world: &mut World, node: NodeId, job: SubmitJob) -> (JobId, Token) {

@@ -246,12 +246,12 @@ fn a_policy_changes_what_it_names_within_its_bounds() {
     let before = world.state.meta.settings.planning.clone();
     assert_eq!((before.order, before.reservations), (OrderBy::Fair, 1));
     let fifo = SetPolicy { order: Some(OrderBy::Fifo), ..SetPolicy::default() };
-    answer(world.run(Command::SetPolicy(fifo))).unwrap();
+    answer(world.run(Command::SetPolicy(Box::new(fifo)))).unwrap();
     let after = world.state.meta.settings.planning.clone();
     assert_eq!(after, Planning { order: OrderBy::Fifo, ..before });
     let policy = world.state.meta.policy;
     let wild = SetPolicy { order: None, reservations: Some(65), aged_after_ms: Some(59_999), ..SetPolicy::default() };
-    let (code, detail) = answer(world.run(Command::SetPolicy(wild))).unwrap_err();
+    let (code, detail) = answer(world.run(Command::SetPolicy(Box::new(wild)))).unwrap_err();
     assert_eq!(code, Code::InvalidSpec);
     assert!(
         detail.starts_with("reservations is 65, the limit is 64; aged_after_ms is 59999, must be 60000 to "),
@@ -259,7 +259,7 @@ fn a_policy_changes_what_it_names_within_its_bounds() {
     );
     assert_eq!((world.state.meta.settings.planning.clone(), world.state.meta.policy), (after, policy));
     let never = SetPolicy { reservations: Some(0), aged_after_ms: Some(0), ..SetPolicy::default() };
-    answer(world.run(Command::SetPolicy(never))).unwrap();
+    answer(world.run(Command::SetPolicy(Box::new(never)))).unwrap();
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn unlimited() -> SubmitJob {
 }
 
 fn policy(world: &mut World, set: SetPolicy) {
-    assert!(matches!(world.run(Command::SetPolicy(set)), Outcome::Done(_)));
+    assert!(matches!(world.run(Command::SetPolicy(Box::new(set))), Outcome::Done(_)));
 }
 
 fn tenant(world: &mut World, name: &str, guaranteed: u32) {
@@ -144,7 +144,7 @@ fn policies_end_turns() {
         assert!(!takes(&mut world, node, young, token), "{set:?}");
     }
     let (mut world, _) = site();
-    let outcome = world.run(Command::SetPolicy(SetPolicy { turn_run_ms: Some(999), ..SetPolicy::default() }));
+    let outcome = world.run(Command::SetPolicy(Box::new(SetPolicy { turn_run_ms: Some(999), ..SetPolicy::default() })));
     assert_eq!(World::code(&outcome), Some(Code::InvalidSpec));
 }
 

@@ -55,7 +55,7 @@ fn an_upload_outlives_its_job_by_a_week_and_returns_under_a_new_number() {
 fn the_quota_evicts_only_idle_uploads() {
     let mut world = World::new();
     let uploads = Some(UploadLimits { quota_mib: 30, ..UploadLimits::default() });
-    world.run(Command::SetPolicy(SetPolicy { uploads, ..SetPolicy::default() }));
+    world.run(Command::SetPolicy(Box::new(SetPolicy { uploads, ..SetPolicy::default() })));
     for (serial, digest) in (0..).zip(["pinned", "reused", "idle"]) {
         assert_eq!((reserve(&mut world, digest, 10), confirm(&mut world, digest, serial)), (None, None));
     }

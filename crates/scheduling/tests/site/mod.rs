@@ -187,7 +187,7 @@ impl Site {
     }
 
     pub fn policy(&mut self, set: SetPolicy) {
-        self.done(Command::SetPolicy(set));
+        self.done(Command::SetPolicy(Box::new(set)));
     }
 
     /// Only `high` jobs may preempt, and only `low` jobs are preemptible.

@@ -91,11 +91,11 @@ impl Driver<'_> {
     fn configure(&mut self) -> Result<(), SimulationError> {
         let has = |feature| self.features.contains(&feature);
         let set = IdlePolicy { mode: Some(IdleMode::Preempt), ..IdlePolicy::default() };
-        self.cluster.execute(Command::SetPolicy(SetPolicy {
+        self.cluster.execute(Command::SetPolicy(Box::new(SetPolicy {
             idle: has(Feature::IdleReclaim).then(|| IdlePolicyChange { reset: false, set }.into()),
             stall_timeout_ms: has(Feature::StallTimeout).then_some(STALL_TIMEOUT * MINUTE_MS),
             ..SetPolicy::default()
-        }))?;
+        })))?;
         let budget_gpu_ms = has(Feature::Budgets).then_some(Some(BUDGET_GPU_HOURS * HOUR * MINUTE_MS));
         for name in (0..TEAM_PCT.len()).map(team_name) {
             let tenant = SetTenant { name, create: true, budget_gpu_ms, ..SetTenant::default() };

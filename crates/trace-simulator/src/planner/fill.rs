@@ -32,11 +32,11 @@ pub fn fill(mut machines: Vec<Capacity>, arrivals: &[Request]) -> Result<Vec<boo
     }
 
     let mut cluster = Cluster::new(&workload)?;
-    cluster.execute(Command::SetPolicy(SetPolicy {
+    cluster.execute(Command::SetPolicy(Box::new(SetPolicy {
         order: Some(OrderBy::Fifo),
         reservations: Some(0),
         ..SetPolicy::default()
-    }))?;
+    })))?;
     let (mut cache, limits) = (Cache::default(), Limits { steps: u64::MAX, ..Limits::for_leader() });
     let mut placed = Vec::new();
     for jobs in workload.jobs.chunks(JOBS_PER_CYCLE) {

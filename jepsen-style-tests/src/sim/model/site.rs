@@ -23,7 +23,7 @@ pub fn commands(setup: &Setup) -> Vec<(u64, Command)> {
     let rng = &mut Rng::new(setup.seed, 8);
     let mut all: Vec<_> = TEAMS[1..].iter().map(|name| (0, Command::SetTenant(new_tenant(rng, setup, name)))).collect();
     all.push((0, Command::SetLicense { name: LICENSE.to_owned(), count: 4 }));
-    all.push((0, Command::SetPolicy(initial_policy(rng, setup))));
+    all.push((0, Command::SetPolicy(Box::new(initial_policy(rng, setup)))));
     // Guarantees and limits name a GPU type, which a node must have reported.
     all.extend(TEAMS[1..].iter().zip(0..).map(|(name, nth)| (1_200 + 50 * nth, quotas(rng, setup, name))));
     if setup.has(Feature::PolicyChanges) {
@@ -134,5 +134,5 @@ fn change(rng: &mut Rng, setup: &Setup) -> Command {
         }
         _ => return quotas(rng, setup, team),
     }
-    Command::SetPolicy(set)
+    Command::SetPolicy(Box::new(set))
 }

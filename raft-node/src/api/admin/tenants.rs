@@ -88,7 +88,7 @@ impl v1::tenants_server::Tenants for Api {
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
         let set = set_policy(request, self.replica.level())?;
-        self.commit_operator_change(&author, id, Command::SetPolicy(set)).await?;
+        self.commit_operator_change(&author, id, Command::SetPolicy(Box::new(set))).await?;
         Ok(Response::new(v1::SetPolicyReply {}))
     }
 

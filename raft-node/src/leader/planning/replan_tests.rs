@@ -126,7 +126,7 @@ fn a_placement_that_was_refused_and_a_machine_that_changed_meanwhile_wake_the_pl
 /// A machine runs a job that may be preempted after `min_run_ms`, and an urgent job waits for it.
 fn urgent(min_run_ms: u64) -> World {
     let mut world = World::new();
-    world.run(Command::SetPolicy(SetPolicy { min_run_ms: Some(min_run_ms), ..SetPolicy::default() }));
+    world.run(Command::SetPolicy(Box::new(SetPolicy { min_run_ms: Some(min_run_ms), ..SetPolicy::default() })));
     for (name, value, preempts) in [("low", 10, false), ("high", 100, true)] {
         let set =
             SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible: !preempts };

@@ -29,7 +29,7 @@ fn limited(timeout_ms: u64, startup_ms: u64) -> SubmitJob {
 }
 
 fn site_default(timeout_ms: u64) -> Command {
-    Command::SetPolicy(SetPolicy { stall_timeout_ms: Some(timeout_ms), ..SetPolicy::default() })
+    Command::SetPolicy(Box::new(SetPolicy { stall_timeout_ms: Some(timeout_ms), ..SetPolicy::default() }))
 }
 
 impl Gang {

@@ -184,7 +184,10 @@ mod tests {
             job
         };
         end(&mut world);
-        world.run(Command::SetPolicy(SetPolicy { trace_collector: url_of("c:4318").ok(), ..SetPolicy::default() }));
+        world.run(Command::SetPolicy(Box::new(SetPolicy {
+            trace_collector: url_of("c:4318").ok(),
+            ..SetPolicy::default()
+        })));
         let ended: Vec<JobId> = (0..MAX_BATCH_JOBS + 2).map(|_| end(&mut world)).collect();
         for wanted in [&ended[..MAX_BATCH_JOBS], &ended[MAX_BATCH_JOBS..], &[]] {
             let (jobs, rev) = due(&world.state);

@@ -79,6 +79,6 @@ pub(super) fn sample_commands() -> Vec<Cmd> {
     let (start_within_ms, start_share_ppm) = (Some(900_000), Some(990_000));
     let promised = SetTenant { name: "a".into(), start_within_ms, start_share_ppm, ..SetTenant::default() };
     let traced = SetPolicy { trace_collector: Some("http://collector:4318/v1/traces".into()), ..SetPolicy::default() };
-    let bodies = [Command::SetTenant(promised.into()), Command::SetPolicy(traced)];
+    let bodies = [Command::SetTenant(promised.into()), Command::SetPolicy(Box::new(traced))];
     bodies.map(|body| Cmd { request: None, actor: "operator".into(), body }).into()
 }

@@ -231,7 +231,7 @@ pub(super) fn commands() -> Vec<Command> {
             preemptible: true,
         }),
         Command::RemovePriority { name: "urgent".into() },
-        Command::SetPolicy(SetPolicy {
+        Command::SetPolicy(Box::new(SetPolicy {
             order: Some(OrderBy::Fifo),
             reservations: Some(2),
             aged_after_ms: Some(60_000),
@@ -242,7 +242,7 @@ pub(super) fn commands() -> Vec<Command> {
             turn_run_ms: Some(1_000),
             turn_wait_ms: Some(60_000),
             ..SetPolicy::default()
-        }),
+        })),
         Command::Preempt(Preempt {
             task: TaskKey { job: JobId(1), index: 0 },
             victims: vec![Token(7)],

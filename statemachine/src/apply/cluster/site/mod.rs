@@ -16,7 +16,7 @@ use crate::apply::nodes::partition;
 use crate::audit::Draft;
 use crate::auth::rbac::{DEFAULT_ROLE_KEY, ROOT};
 use crate::command::context::{Ctx, DONE};
-use crate::command::{ApplySite, Code, Command, Rejection, Reply, SetPolicy, SetPriority, SetTenant, Site};
+use crate::command::{ApplySite, Code, Command, Rejection, Reply, SetPriority, SetTenant, Site};
 use crate::id::TenantId;
 use crate::record::{JobDefaults, Person, Role};
 use crate::settings::Planning;
@@ -244,7 +244,7 @@ fn changed_names<'a, V: PartialEq>(old: &'a BTreeMap<String, V>, new: &'a BTreeM
 fn audited_commands(before: &Site, after: &Site, next: &State) -> Vec<Command> {
     let tenants: BTreeSet<&str> = before.tenants.iter().chain(&after.tenants).map(|set| set.name.as_str()).collect();
     let classes: BTreeSet<&str> = before.priorities.iter().chain(&after.priorities).map(|it| &*it.name).collect();
-    let mut commands = vec![Command::SetPolicy(SetPolicy::default())];
+    let mut commands = vec![Command::SetPolicy(Box::default())];
     for name in tenants {
         commands.push(Command::SetTenant(Box::new(SetTenant { name: name.into(), ..SetTenant::default() })));
     }
