@@ -68,7 +68,10 @@ impl State {
         let orphan = job.value.holds.orphan == self.has_orphan(id) || ended;
         let after = (job.value.unmet != 0) == job.value.holds.after;
         must(after, "queue_iff_pending", || format!("job {id} waits for parents {:b}", job.value.unmet))?;
-        let is_in_order = job.value.changed().is_some() || job.value.waits_for().all(|after| after.job < id);
+        // A task may have its parents from an array that was updated.
+        let is_in_order = job.value.changed().is_some()
+            || job.value.element().is_some()
+            || job.value.waits_for().all(|after| after.job < id);
         must(is_in_order, "queue_iff_pending", || format!("job {id} waits for a job that is not older"))?;
         self.check_mail(id, &job.value)?;
         self.check_loan(id, &job.value)?;

@@ -234,3 +234,27 @@ fn a_job_that_met_its_deadline_after_the_backup_keeps_its_result() {
     world.wait(20_000);
     assert_eq!(result(&world, job).map(|(outcome, _)| outcome), Some(TaskOutcome::Succeeded));
 }
+
+#[test]
+fn a_task_that_did_not_run_before_the_restore_still_depends_on_its_peer() {
+    let array = |after| {
+        let (mut job, array) = (one_gpu(), Some(Array { ranges: vec![(0, 2)], throttle: 0 }));
+        job.spec.terms = Some(JobOptions { array, after, ..JobOptions::default() }.into());
+        job.spec.retry.max = 0;
+        job
+    };
+    for is_reversed in [false, true] {
+        let (mut world, parent) = site(array(Vec::new()));
+        let child = world.submit(array(vec![spec::After { kind: spec::AfterKind::Corr, job: parent }]));
+        restore(&mut world);
+        let task = |id: JobId, n, token, code| PastPart { attempt: 1, ..attempt(id.nth_task(n), token, Some(code)) };
+        let mut reports = [
+            (1, vec![task(parent, 0, 1, 1), task(parent, 1, 2, 0), task(parent, 2, 3, 0)]),
+            (2, vec![task(child, 2, 5, 0), task(child, 1, 4, 0)]),
+        ];
+        reports.rotate_left(is_reversed.into());
+        reports.into_iter().for_each(|(number, parts)| rejoin(&mut world, number, parts));
+        (0..3).for_each(|_| world.wait(10_000));
+        assert_eq!([0, 1, 2].map(|n| world.shown(child.nth_task(n))), ["SKIPPED", "SUCCEEDED", "SUCCEEDED"]);
+    }
+}

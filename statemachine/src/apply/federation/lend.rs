@@ -62,7 +62,12 @@ pub(crate) fn begin_towards(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> 
     state.change_job(ctx, array, |state, _| {
         state.jobs.update(&array, |job| job.value.progress_mut().map(|it| it.release(&[(number, number)])))
     });
-    begin_task(state, ctx, array)
+    let peers: Vec<JobId> = state.jobs.get(&array)?.value.peers().collect();
+    let begun = begin_task(state, ctx, array)?;
+    if begun != id && state.meta.level >= 4 {
+        crate::apply::jobs::array_dependencies::await_peers(state, ctx, (array, begun), &peers);
+    }
+    Some(begun)
 }
 
 /// The array's next task becomes a job, whatever the array waits for.

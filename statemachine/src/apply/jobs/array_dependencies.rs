@@ -9,7 +9,7 @@ use crate::command::{Code, Rejection};
 use crate::id::*;
 use crate::jobs::transition::Trigger;
 use crate::record::*;
-use crate::spec::{AfterKind, JobSpec};
+use crate::spec::{After, AfterKind, JobSpec};
 use crate::state::State;
 
 /// What to do with the array's next blocked task.
@@ -127,6 +127,27 @@ fn skip(state: &mut State, ctx: &mut Ctx<'_>, array: JobId, peer: JobId) {
     state.change_job(ctx, id, |state, ctx| {
         state.insert_element(ctx, id, job);
         state.end_unstarted(ctx, TaskKey::only(id), Trigger::Skip, Some(EndCause::Parent(peer)));
+    });
+}
+
+/// After a restore, a task becomes a job early if a later task has run. It may have been skipped or cancelled, so it
+/// must still wait for its peers in the `parents` arrays.
+pub(crate) fn await_peers(state: &mut State, ctx: &mut Ctx<'_>, (array, id): (JobId, JobId), parents: &[JobId]) {
+    let Ok(nth) = u32::try_from(id.0 - array.nth_task(0).0) else { return };
+    let peers = parents.iter().map(|parent| (parent.nth_task(nth), state.outcome_of_task(*parent, nth)));
+    let unmet: Vec<_> = peers.filter(|(_, outcome)| *outcome != Some(TaskOutcome::Succeeded)).collect();
+    state.change_job(ctx, id, |state, ctx| {
+        if let Some((failed, _)) = unmet.iter().find(|(_, outcome)| outcome.is_some()) {
+            state.end_unstarted(ctx, TaskKey::only(id), Trigger::Skip, Some(EndCause::Parent(*failed)));
+            return;
+        }
+        state.jobs.update(&id, |job| {
+            for (bit, (peer, _)) in unmet.iter().enumerate() {
+                job.value.spec.terms.get_or_insert_default().after.push(After { kind: AfterKind::Ok, job: *peer });
+                job.value.unmet |= 1 << bit;
+                job.value.holds.after = true;
+            }
+        });
     });
 }
 
