@@ -232,3 +232,18 @@ fn a_copy_on_a_node_that_was_just_removed_does_not_count() {
     site.run(Command::RemoveNode { node: node(1) });
     assert_eq!(site.world.state.job_with_last_copy_on(node(0)), Some(site.job));
 }
+
+#[test]
+fn a_delayed_report_does_not_make_a_node_delete_its_copy() {
+    use raft_node::leader::checkpoints::sync;
+
+    let mut site = with_durable(4, &[0]);
+    site.agents[0].core.request_sync();
+    let current = site.agents[0].core.begin_sync().unwrap();
+    for delayed in sync::commands(&site.world.state, node(0), &Default::default()) {
+        site.run(delayed);
+    }
+    // Otherwise the node would be listed as the target of a new copy.
+    site.set_down(0, true);
+    assert_eq!(sync::reply(&site.world.state, node(0), &current, |_, _| None).assignments.len(), 1);
+}

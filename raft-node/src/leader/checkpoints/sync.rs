@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::{self, SnapshotPhase};
-use statemachine::checkpoints::{JobReport, MAX_JOBS_PER_COMMAND, ShardReport};
+use statemachine::checkpoints::{COPIES, JobReport, MAX_JOBS_PER_COMMAND, ShardReport};
 use statemachine::record::{CheckpointSet, PartState, Shard, ShardContent, Snapshot, SnapshotId};
 use statemachine::{Command, JobId, NodeId, State, Token, clip};
 use vocabulary::checkpoint::{is_snapshot_path, tree_name};
@@ -112,6 +112,17 @@ pub fn reply(
                 assigned.sources = sources(snapshot.id, index, shard);
                 pulls += 1;
             }
+        }
+    }
+    // A delayed report may have removed the node as a holder after this one was merged. The next report corrects that.
+    for copy in &request.copies {
+        let (job, (id, index)) = (JobId(copy.job_id), split(copy.id));
+        if let Some(set) = state.checkpoints.get(&job)
+            && let Some(snapshot) = set.get(id)
+            && let Some(shard) = snapshot.shards.get(index as usize).filter(|shard| shard.content == content_of(copy))
+            && shard.holders.iter().filter(|holder| state.serves_checkpoints(**holder)).count() < COPIES
+        {
+            assignments.entry((id, index)).or_insert_with(|| assignment(job, set, snapshot, index));
         }
     }
     let is_staging = |token: Token| {
