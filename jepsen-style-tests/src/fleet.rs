@@ -204,6 +204,7 @@ impl Agent {
             Action::Stop { token, signal, .. } => self.end(token, Exit { code: 0, signal }, Cause::Stopped),
             // These nodes have no container runtime, and the leader enforces time limits.
             Action::Contain { .. }
+            | Action::ProbeServer { .. }
             | Action::Notice { .. }
             | Action::Limit { .. }
             | Action::Forget(_)

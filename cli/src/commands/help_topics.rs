@@ -60,6 +60,8 @@ Variables that ares reads (the flag on the right overrides the variable):
   TZ               time zone for times such as 08:30 (default: the host's)
   ARES_ELECTION_TIMEOUT
                    a replica's Raft election timeout                --election-timeout
+  ARES_SERVICE_LISTEN
+                   a replica's address for services                 --service-listen
   NOTIFY_SOCKET, WATCHDOG_USEC, JOURNAL_STREAM
                    set by systemd for a service
 
@@ -82,6 +84,9 @@ Variables set in a job:
   ARES_ARRAY_JOB_ID, ARES_TASK_INDEX
                         in an array task: the array's ID and the task's index
   ARES_TASK_ITEM        in a sweep task: its line from --each-line or element from --from-json
+  PORT, ARES_PORT       with --ready: the port to listen on
+  ARES_READY_URL, ARES_READY_URLS
+                        with --after ready:JOB: the URL of the first server, and those of all
   ARES_JOB_ID, ARES_ATTEMPT, ARES_FENCING_TOKEN
                         job ID, attempt number, and the fencing token to send with each write
   ARES_LEASE, ARES_HOME_JOB

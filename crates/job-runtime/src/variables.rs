@@ -6,6 +6,23 @@ pub const ATTEMPT_DIR: &str = "ARES_ATTEMPT_DIR";
 /// Set on a node whose agent runs with `--containers off`.
 pub const CONTAINERS_OFF: &str = "ARES_CONTAINERS_OFF";
 
+/// The port of a job with `--ready`.
+pub const PORT: &str = "PORT";
+
+/// The same port. It shows that [`PORT`] is not the user's own variable.
+pub const ASSIGNED_PORT: &str = "ARES_PORT";
+
+/// Whether this is [`PORT`], and Ares has set it for the current process.
+pub fn is_assigned_port(name: &str) -> bool {
+    name == PORT && std::env::var_os(ASSIGNED_PORT).is_some()
+}
+
+/// The URL of the first server in `--after ready:JOB`.
+pub const READY_URL: &str = "ARES_READY_URL";
+
+/// The URLs of all those servers, separated by spaces.
+pub const READY_URLS: &str = "ARES_READY_URLS";
+
 /// Defaults for torchrun in a job on several nodes.
 pub const TORCHRUN_VARIABLES: [&str; 4] = ["PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT"];
 

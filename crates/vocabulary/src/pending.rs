@@ -94,7 +94,7 @@ pub const CODES: &[(&str, &str, &str)] = &[
     ),
     (
         "DEPENDENCY",
-        "the jobs that it depends on have not yet ended or started",
+        "the jobs that it depends on have not yet ended, started or become ready",
         "wait, or check the dependency with ares why",
     ),
     ("BEGIN_TIME", "its requested start time has not been reached", "wait"),

@@ -10,8 +10,8 @@ use std::path::Path;
 
 use job_runtime::node_defaults::{self, NodeDefaults};
 use job_runtime::variables::{
-    ATTEMPT_DIR, CONTAINERS_OFF, INITIAL_SERVER, INITIAL_USER, NODE_VARIABLES, OWNER, TORCHRUN_SHUTDOWN_TIMEOUT,
-    XLA_MEMORY_FRACTION,
+    ASSIGNED_PORT, ATTEMPT_DIR, CONTAINERS_OFF, INITIAL_SERVER, INITIAL_USER, NODE_VARIABLES, OWNER, PORT, READY_URL,
+    READY_URLS, TORCHRUN_SHUTDOWN_TIMEOUT, XLA_MEMORY_FRACTION,
 };
 use job_runtime::{slurm_env, sweep_item};
 use proto::{gpu_share, restore, v1};
@@ -167,6 +167,10 @@ pub fn for_rank(
     if let Some(item) = attachments::item(body) {
         ours.push((sweep_item::VARIABLE, item.text));
     }
+    ours.extend(server_port(lease.server_port));
+    if let Some(first) = lease.ready_urls.first() {
+        ours.extend([(READY_URL, first.clone()), (READY_URLS, lease.ready_urls.join(" "))]);
+    }
     if port != 0 {
         let addr = if lease.master_addr.is_empty() { machine.host } else { &lease.master_addr };
         ours.extend(master(addr, port));
@@ -196,6 +200,11 @@ pub fn master(addr: &str, port: u32) -> Vec<(&'static str, String)> {
         ("MASTER_PORT", port.to_string()),
         ("JAX_COORDINATOR_ADDRESS", join(addr, port)),
     ]
+}
+
+/// PORT; 0 = the job has none, or it is not known before the barrier opens.
+pub fn server_port(port: u32) -> impl Iterator<Item = (&'static str, String)> {
+    [PORT, ASSIGNED_PORT].into_iter().filter(move |_| port != 0).map(move |name| (name, port.to_string()))
 }
 
 /// `host:port`.

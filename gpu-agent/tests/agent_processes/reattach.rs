@@ -43,6 +43,7 @@ tests![
     an_idle_machine_takes_another_name_after_its_agent_was_killed,
     an_agent_that_is_stopped_leaves_its_jobs_running,
     a_job_outlives_a_leader_that_goes_away,
+    a_server_that_is_still_loading_keeps_its_port,
 ];
 
 /// Appends one line per life to a file beside the logs.
@@ -654,4 +655,28 @@ async fn a_job_of_another_user_goes_on_under_an_agent_that_does_not_see_it() {
     assert_eq!(registered.running.iter().map(|part| part.token).collect::<Vec<_>>(), vec![271]);
     std::fs::write(go, "").unwrap();
     assert_eq!(leader.exits(271).await[0].exit.as_ref().unwrap().code, 7);
+}
+
+async fn a_server_that_is_still_loading_keeps_its_port() {
+    let leader = Leader::start().await;
+    let mut site = TestNode::new("n1").and(&["ports=28410-28413"]);
+    let grant = |token| {
+        let (lease, argv) = (lease(token), vec!["sleep".into(), "600".into()]);
+        leader.set_body(proto::v1::JobBody { job_id: lease.job_id, argv, ready: "/".into(), ..Default::default() });
+        leader.grant("n1", lease, &[]);
+    };
+    let mut ports = Vec::new();
+    for token in [7_601, 7_602] {
+        site.start(&leader.address);
+        grant(token);
+        ports.push(leader.started(token).await);
+        let port = |what: &What| if let What::Server(server) = what { Some(server.port) } else { None };
+        ports.extend(reports_for(&leader.state(), token).find_map(port));
+        site.kill_agent();
+    }
+    ports.sort_unstable();
+    assert_eq!(ports, [28_410, 28_411, 28_412, 28_413]);
+    site.start(&leader.address);
+    grant(7_603);
+    assert!(leader.failure(7_603).await.node_fault, "no port is left");
 }

@@ -352,6 +352,10 @@ pub fn agent_main(args: &[String]) -> i32 {
                 Some(("hangs", ms)) => options.hangs_after = Duration::from_millis(ms.parse().unwrap()),
                 Some(("look", ms)) => options.look_every = Duration::from_millis(ms.parse().unwrap()),
                 Some(("frees", ms)) => options.frees_within = Duration::from_millis(ms.parse().unwrap()),
+                Some(("ports", range)) => {
+                    let (first, last) = range.split_once('-').unwrap();
+                    options.ports = first.parse().unwrap()..=last.parse().unwrap();
+                }
                 Some(("checks", dir)) => options.checks = dir.into(),
                 Some(("listen", address)) => options.listen = address.parse().unwrap(),
                 Some(("gpus", gpus)) => options.gpus = Some(gpus.to_owned()),

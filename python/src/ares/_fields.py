@@ -52,6 +52,7 @@ class Fields(TypedDict, total=False):
     priority_class: str
     rank_variables: bool
     ranks_per_node: int
+    ready: str
     region: str
     reservation: str
     retries: int

@@ -158,7 +158,7 @@ def _same(parse: Callable[[Any], Any], *keys: str, suffix: str = "") -> dict[str
 FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     **_same(text, "name", "gpu_ids", "topology", "constraint", "priority_class", "tenant", "reservation"),
     **_same(text, "mail_user", "stdout", "stderr", "workdir", "region", "begin", "deadline", "signal_scope"),
-    **_same(text, "stall_pattern", "stall_file"),
+    **_same(text, "stall_pattern", "stall_file", "ready"),
     **_same(_integer, "nodes", "gpus_per_node", "ranks_per_node", "priority", "nice", "retries"),
     **_same(_boolean, "mix_types", "hold", "anywhere", "no_requeue", "no_requeue"),
     **_same(names, "nodelist", "exclude"),

@@ -34,6 +34,7 @@ class Options(Fields, total=False):
         directory="/d"    where it starts, on its machine; by default in a fresh directory
         upload="."        runs in a snapshot of this directory, without what .gitignore and .aresignore exclude
         after=[job]       once these have succeeded; or [{"job": job, "kind": "afterany"}]
+        ready="/health"   a server on $PORT; its clients have after=[{"job": job, "kind": "ready"}]
         inputs=[(job, "out")]  once that job has succeeded, with a copy of its file or directory; or "17:out"
         name, tenant, priority_class, retries, image, labels, hold
         begin, deadline   a datetime; without a zone it is local time
@@ -144,7 +145,7 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def _ms(duration: str | float | timedelta) -> int:
+def duration_ms(duration: str | float | timedelta, name: str = "time_limit") -> int:
     if isinstance(duration, timedelta):
         duration = duration.total_seconds()
     if not isinstance(duration, str):
@@ -152,7 +153,7 @@ def _ms(duration: str | float | timedelta) -> int:
         return math.ceil(duration * 1000)
     part = rf"({NUMBER})\s*(ms|[dhms])\s*"
     if not re.fullmatch(f"(?:{part})+", duration.lstrip()):
-        raise ValueError(f"time_limit={duration!r}: expected a duration with units, such as 90s, 30m, 1h30m or 2d")
+        raise ValueError(f"{name}={duration!r}: expected a duration with units, such as 90s, 30m, 1h30m or 2d")
     return math.ceil(sum(float(number) * DURATIONS_MS[unit] for number, unit in re.findall(part, duration)))
 
 
@@ -165,7 +166,7 @@ def _mib(size: object) -> int:
 
 # Options with the names of `ares submit`: the field of each, and how its value is read.
 SHORT: dict[str, tuple[str, Any]] = {
-    "time_limit": ("limit_ms", _ms),
+    "time_limit": ("limit_ms", duration_ms),
     "cores": ("cores_per_rank", _plain),
     "mem": ("mem_mib_per_rank", _mib),
     "gpu_mem": ("gpu_mem_mib", _mib),

@@ -410,8 +410,25 @@ fn report_item(item: v1::ReportItem, present: ArrivalContext, fields: &mut Field
         What::Released(_) => PartReport::Released,
         What::LaunchFailed(failed) => launch_failed(failed, present),
         What::Fetching(_) => PartReport::Fetching,
+        What::Server(server) => server_report(server, fields),
     };
     Some(ReportItem { token: Token(item.token), what, began_ms, consumed })
+}
+
+fn server_report(report: v1::ServerReport, fields: &mut FieldErrors) -> PartReport {
+    use statemachine::record::Readiness;
+    let readiness = match report.status() {
+        v1::ServerStatus::Closed => Readiness::Closed,
+        v1::ServerStatus::Foreign => Readiness::Foreign,
+        v1::ServerStatus::Unresponsive | v1::ServerStatus::Unspecified => Readiness::Unresponsive,
+        v1::ServerStatus::Rejected => Readiness::Rejected(fields.narrow("server.http_status", report.http_status, 999)),
+        v1::ServerStatus::Ready => Readiness::Ready,
+    };
+    if !report.ip.is_empty() && report.ip.parse::<std::net::IpAddr>().is_err() {
+        fields.refuse("server.ip", "not an IP address");
+    }
+    let port = fields.narrow("server.port", report.port, 65_535);
+    PartReport::Server(statemachine::command::ServerReport { port, serial: report.serial, readiness, ip: report.ip })
 }
 
 fn launch_failed(failed: v1::LaunchFailed, present: ArrivalContext) -> PartReport {

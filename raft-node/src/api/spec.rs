@@ -79,6 +79,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         batch_signal,
         stall_pattern,
         stall_file,
+        ready,
         auto_rank_variables,
         terminal,
         warning,
@@ -194,6 +195,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             attached,
             upload,
             inputs,
+            ready,
         },
         hold,
         priority_class,
@@ -314,10 +316,10 @@ fn read_retry(retry: &v1::Retry, fields: &mut FieldErrors) -> Retry {
 
 pub(super) fn after(parent: &v1::After, fields: &mut FieldErrors) -> Option<After> {
     let started = AfterKind::Started { delay_ms: parent.delay_ms };
-    let kinds = [AfterKind::Ok, AfterKind::Any, AfterKind::NotOk, AfterKind::Corr, started];
+    let kinds = [AfterKind::Ok, AfterKind::Any, AfterKind::NotOk, AfterKind::Corr, started, AfterKind::Ready];
     let kind = kinds.into_iter().find(|kind| kind.name() == parent.kind);
     if kind.is_none() {
-        fields.refuse("after", format!("{:?}; afterok, afterany, afternotok, aftercorr or after", parent.kind));
+        fields.refuse("after", format!("{:?}; afterok, afterany, afternotok, aftercorr, after or ready", parent.kind));
     } else if parent.delay_ms > 0 && kind != Some(started) {
         fields.refuse("after", format!("{} with a delay; only the type after supports one", parent.kind));
     }
@@ -437,7 +439,7 @@ pub(super) fn whole(submit: SubmitJob) -> v1::JobSpec {
 }
 
 /// Converts the spec fields that need no lookup in the state.
-fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::JobSpec {
+pub(super) fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::JobSpec {
     let shape = &spec.shape;
     v1::JobSpec {
         name: spec.name.to_string(),
@@ -492,6 +494,7 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
             batch_signal: body.batch_signal,
             stall_pattern: body.stall_pattern().to_owned(),
             stall_file: body.stall_file().to_owned(),
+            ready: body.ready.clone(),
             auto_rank_variables: body.auto_rank_variables,
             mounts: mounts(&body.container),
             workdir: body.container.workdir.clone(),
@@ -632,7 +635,8 @@ mod tests {
 
     #[test]
     fn each_field_of_a_job_is_shown_as_it_was_submitted() {
-        let kinds = [("afterok", 0), ("afterany", 0), ("afternotok", 0), ("aftercorr", 0), ("after", 600_000)];
+        let kinds =
+            [("afterok", 0), ("afterany", 0), ("afternotok", 0), ("aftercorr", 0), ("after", 600_000), ("ready", 0)];
         let after = (5..)
             .zip(kinds)
             .map(|(job_id, (kind, delay_ms))| v1::After { kind: kind.into(), job_id, delay_ms })

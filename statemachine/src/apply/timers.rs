@@ -2,7 +2,7 @@
 //! work per entry is bounded; the leader proposes a `Tick` while something is due.
 
 use super::cluster::history_retention;
-use super::jobs::{array_dependencies, cancel, dependencies};
+use super::jobs::{array_dependencies, cancel, dependencies, ready_dependencies};
 use super::nodes::drain;
 use super::{calendar, deduplication, restore, uploads};
 use crate::command::context::Ctx;
@@ -16,7 +16,8 @@ use crate::storage;
 pub(super) fn next_due_ms(state: &State) -> Option<u64> {
     let timer = state.index.timers.get_min().map(|timer| timer.due_ms);
     let index = &state.index;
-    let queues_empty = index.ripe.is_empty() && index.sweeping.is_empty() && index.pacing.is_empty();
+    let queues_empty =
+        index.ripe.is_empty() && index.sweeping.is_empty() && index.pacing.is_empty() && index.stale_clients.is_empty();
     let idle = state.meta.retiring.is_empty() && queues_empty;
     let chore = if idle { deduplication::next_due_ms(state) } else { Some(state.meta.clock_ms) };
     [timer, chore, restore::next_due_ms(state)].into_iter().flatten().min()
@@ -54,6 +55,7 @@ pub(super) fn fire_timers(state: &mut State, salt: u64) {
 pub(super) fn run_chores(state: &mut State, salt: u64) {
     let steps = state.meta.settings.chore_steps;
     let left = cancel::sweep(state, salt, steps);
+    let left = ready_dependencies::update_clients(state, salt, left);
     let left = dependencies::resolve(state, salt, left);
     let left = array_dependencies::advance(state, salt, left);
     let left = deduplication::forget_old(state, left);

@@ -25,7 +25,7 @@ impl Node {
         !self.has_agent_before_0_4() && !self.admin.is_shut_out()
     }
 
-    fn unreachable_since_ms(&self) -> Option<u64> {
+    pub(crate) fn unreachable_since_ms(&self) -> Option<u64> {
         self.last_outage.filter(|outage| outage.until_ms.is_none()).map(|outage| outage.from_ms)
     }
 }

@@ -6,8 +6,8 @@
 
 pub(crate) mod context;
 mod requirements;
+mod service;
 mod site;
-mod submit;
 pub mod txn;
 
 use std::collections::BTreeMap;
@@ -26,10 +26,11 @@ use crate::record::{
 use crate::settings::OrderBy;
 use txn::{Txn, TxnReply};
 
+pub use crate::record::jobs::submission::{SubmitJob, default_retry};
 pub use crate::record::{PlacementPart, RankExit};
 pub use requirements::{NewGpus, RequirementsUpdate};
+pub use service::{DeployService, ScaleAction};
 pub use site::{ApplySite, Site};
-pub use submit::{SubmitJob, default_retry};
 
 /// One entry of the replicated log: time and randomness from the leader, then commands of many clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -267,6 +268,27 @@ pub enum Command {
     ReconcileCheckpoints {
         jobs: Vec<JobId>,
     },
+    DeployService(Box<DeployService>),
+    RemoveService {
+        name: String,
+    },
+    /// The controller's decisions, made when the service had this sequence number.
+    ScaleService {
+        name: String,
+        sequence: u64,
+        actions: Vec<ScaleAction>,
+    },
+    CreateServiceToken {
+        service: String,
+        name: String,
+        /// SHA-256 of the token's secret.
+        secret: [u8; 32],
+        lasts_ms: u64,
+    },
+    RevokeServiceToken {
+        service: String,
+        name: String,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -285,6 +307,9 @@ impl Command {
     /// The feature level that introduced this variant. For its fields see `encoding::extension`.
     pub fn level(&self) -> u16 {
         match self {
+            Command::SubmitJob(submit) if submit.spec.is_client() => 4,
+            Command::UpdateJob(update) if update.needs.as_ref().is_some_and(|needs| needs.names_server()) => 4,
+            Command::Report(report) if report.items.iter().any(|it| matches!(it.what, PartReport::Server(_))) => 4,
             Command::RemoveNode { .. } | Command::UpdateJob(_) | Command::CancelTasks { .. } => 2,
             Command::Invite(_) | Command::Accept(_) => 2,
             Command::SetPerson { .. } | Command::CreateToken(_) | Command::RevokeToken { .. } => 2,
@@ -296,6 +321,8 @@ impl Command {
             Command::Stall { .. } => 3,
             Command::Kill { .. } => 4,
             Command::ReportCheckpoints { .. } | Command::ReconcileCheckpoints { .. } => 4,
+            Command::DeployService(_) | Command::RemoveService { .. } | Command::ScaleService { .. } => 4,
+            Command::CreateServiceToken { .. } | Command::RevokeServiceToken { .. } => 4,
             Command::ReserveUpload { .. } | Command::ConfirmUpload { .. } => 3,
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
@@ -643,6 +670,18 @@ pub enum PartReport {
     },
     /// The node can't reach rank 0's node. `why` has the address and the error.
     Unreached { why: String },
+    /// The port and readiness of the job's server, from rank 0's agent.
+    Server(ServerReport),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerReport {
+    pub port: u16,
+    /// Orders an attempt's reports within an epoch.
+    pub serial: u64,
+    pub readiness: crate::record::Readiness,
+    /// The address that the server listens on; empty = all.
+    pub ip: String,
 }
 
 impl PartReport {

@@ -58,3 +58,9 @@ impl RequirementsUpdate {
         descriptions.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 }
+
+impl RequirementsUpdate {
+    pub(super) fn names_server(&self) -> bool {
+        self.after.iter().flatten().any(|after| after.kind == crate::spec::AfterKind::Ready)
+    }
+}

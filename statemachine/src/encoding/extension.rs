@@ -199,6 +199,12 @@ pub const FIELDS: &[Field] = &[
     Field { number: 170, of: "Planning", name: "checkpoints", level: 4 },
     Field { number: 171, of: "SetPolicy", name: "checkpoint_size_mib", level: 4 },
     Field { number: 172, of: "SetPolicy", name: "checkpoint_quota_mib", level: 4 },
+    Field { number: 173, of: "Body", name: "ready", level: 4 },
+    Field { number: 174, of: "Lease", name: "server", level: 4 },
+    Field { number: 175, of: "Lease", name: "ready_urls", level: 4 },
+    Field { number: 176, of: "Selector", name: "readiness", level: 4 },
+    Field { number: 177, of: "Selector", name: "server_nodes", level: 4 },
+    Field { number: 178, of: "JobExtras", name: "service", level: 4 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -15,6 +15,7 @@ pub mod node_exclusion;
 pub mod preemption;
 pub(crate) mod retry;
 pub mod runtime_estimate;
+pub mod servers;
 mod stall;
 mod time_slicing;
 pub(crate) mod transition;

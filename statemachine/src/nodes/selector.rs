@@ -148,6 +148,8 @@ impl Selector {
             stated_progress: false,
             checkpoints: false,
             inputs: false,
+            readiness: false,
+            server_nodes: BTreeSet::new(),
             gpu_share: None,
             ..self.clone()
         }
@@ -181,6 +183,12 @@ impl Selector {
         }
         if self.inputs && node.has_agent_before_0_4() {
             return Some("its agent is too old for --input");
+        }
+        if self.readiness && node.has_agent_before_0_4() {
+            return Some("its agent is too old for --ready and --after ready:JOB");
+        }
+        if self.server_nodes.iter().any(|name| *name != node.name) {
+            return Some("the job's server listens only on the loopback address of another node");
         }
         if self.checkpoints && node.has_agent_before_0_4() {
             return Some("its agent is too old to restore the job's checkpoint");
@@ -264,6 +272,11 @@ impl fmt::Display for Selector {
         flags.extend(self.activity_reports.then(|| "--stall-timeout (agent 0.3.0 or later)".to_owned()));
         flags.extend(self.stated_progress.then(|| "--stall-pattern or --stall-file (agent 0.4.0 or later)".to_owned()));
         flags.extend(self.inputs.then(|| "--input (agent 0.4.0 or later)".to_owned()));
+        if !self.server_nodes.is_empty() {
+            flags.push(format!("--after ready (server on the loopback address of {})", names(&self.server_nodes)));
+        } else if self.readiness {
+            flags.push("--ready or --after ready (agent 0.4.0 or later)".to_owned());
+        }
         flags.extend(self.checkpoints.then(|| "a managed checkpoint (agent 0.4.0 or later)".to_owned()));
         flags.extend(self.uploads.then(|| "--upload (agent 0.3.0 or later)".to_owned()));
         flags.extend(self.gpu_share.map(|request| format!("{} (agent 0.3.0 or later)", request.size)));
@@ -306,6 +319,8 @@ mod tests {
             stated_progress: false,
             checkpoints: false,
             inputs: false,
+            readiness: false,
+            server_nodes: BTreeSet::new(),
             uploads: false,
             things: ["program train".into()].into(),
             gpu_memory: GpuMemory::default(),

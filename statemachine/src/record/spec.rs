@@ -113,6 +113,8 @@ pub enum AfterKind {
     /// `delay_ms` has passed since the parent (every task, for an array) got its first lease or ended without one.
     /// Needs feature level 2.
     Started { delay_ms: u64 },
+    /// The parent's server is ready. Unlike the other kinds, it must hold anew for each attempt. Needs feature level 4.
+    Ready,
 }
 
 impl AfterKind {
@@ -123,10 +125,11 @@ impl AfterKind {
             AfterKind::NotOk => "afternotok",
             AfterKind::Corr => "aftercorr",
             AfterKind::Started { .. } => "after",
+            AfterKind::Ready => "ready",
         }
     }
 
-    /// The time that must pass after the parent's start; `None` = it is about the parent's end.
+    /// The time that must pass after the parent's start; `None` = it is not about the start.
     pub fn delay_ms(self) -> Option<u64> {
         if let AfterKind::Started { delay_ms } = self { Some(delay_ms) } else { None }
     }
@@ -151,6 +154,15 @@ impl JobSpec {
 
     pub fn after(&self) -> &[After] {
         self.terms.as_ref().map_or(&[], |terms| &terms.after)
+    }
+
+    /// The jobs whose servers must be ready whenever this one starts.
+    pub fn servers(&self) -> impl Iterator<Item = JobId> + '_ {
+        self.after().iter().filter(|after| after.kind == AfterKind::Ready).map(|after| after.job)
+    }
+
+    pub fn is_client(&self) -> bool {
+        self.servers().next().is_some()
     }
 
     pub fn checkpoint_signal(&self) -> u8 {
@@ -189,7 +201,7 @@ impl JobSpec {
     pub(crate) fn of_element(&self) -> Self {
         let terms = self.terms.as_ref().map(|terms| JobOptions {
             begin_wall_ms: 0,
-            after: Vec::new(),
+            after: self.servers().map(|job| After { kind: AfterKind::Ready, job }).collect(),
             array: None,
             class: terms.class.clone(),
             reservation: terms.reservation.clone(),
@@ -346,6 +358,9 @@ pub struct Body {
     pub progress: Option<Box<StatedProgress>>,
     #[serde(with = "Extension::<165>")]
     pub inputs: Vec<JobInput>,
+    /// The HTTP path of the readiness probe; empty = the job is not a server.
+    #[serde(with = "Extension::<173>")]
+    pub ready: String,
 }
 
 /// A result of another job, which each attempt gets at the same relative path.
@@ -392,6 +407,7 @@ impl Body {
     /// Bytes of user text, which the limits count.
     pub fn size(&self) -> usize {
         self.cwd.len()
+            + self.ready.len()
             + self.argv.iter().map(String::len).sum::<usize>()
             + bytes_of(&self.env)
             + self.container.size()

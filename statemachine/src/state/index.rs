@@ -41,6 +41,9 @@ struct VisibleState {
     /// The last revision of `/state/ID`.
     rev: Revision,
     lease: Option<ShownLease>,
+    readiness: Option<Readiness>,
+    /// The jobs that this one is a client of.
+    servers: Vec<JobId>,
     result: bool,
     /// Starts and ends that this job waits for.
     parents: Vec<Awaited>,
@@ -64,6 +67,8 @@ impl State {
         self.update_checkpoint_hold(id);
         let after = self.shown(id);
         self.move_parents(id, before.as_ref(), after.as_ref());
+        let [old, new] = [&before, &after].map(|shown| shown.as_ref().map_or(&[][..], |it| it.servers.as_slice()));
+        self.reindex_clients(id, old, new);
         let waits = |shown: &Option<VisibleState>| shown.as_ref().is_some_and(|shown| shown.standing.queue.is_some());
         let begun = |shown: &Option<VisibleState>| shown.as_ref().map_or(0, |shown| shown.begun);
         let place = |shown: &Option<VisibleState>| Some(shown.as_ref()?.standing.queue?.key());
@@ -106,6 +111,8 @@ impl State {
         }
         for parent in new.iter().filter(|parent| !old.contains(parent)) {
             self.index.dependants.insert((*parent, id));
+            // A client may begin to wait for a server that has already ended.
+            self.ripen(*parent);
         }
         let peers = |shown: Option<&VisibleState>| shown.map(|shown| shown.peers.clone()).unwrap_or_default();
         let (old, new) = (peers(before), peers(after));
@@ -143,9 +150,11 @@ impl State {
         let (job, task) = (self.jobs.get_recent(&id)?, self.tasks.get_recent(&TaskKey::only(id)));
         let rev = task.map_or(job.mod_rev, |task| task.mod_rev);
         let (job, task) = (&job.value, task.map(|task| &task.value));
+        let mut readiness = None;
         let lease = task.and_then(|task| match task.phase {
             Phase::Leased { token } => self.leases.get(&token).map(|lease| {
                 let lease = &lease.value;
+                readiness = lease.server.as_ref().map(|server| server.readiness);
                 (
                     token,
                     lease.phase,
@@ -165,6 +174,8 @@ impl State {
             task: task_view(self, job, task),
             rev,
             lease,
+            readiness,
+            servers: job.needed_servers().collect(),
             result: task.is_some_and(|task| task.result.is_some()),
             parents: job.waits_for().map(Awaited::by).collect(),
             peers: job.peers().collect(),
@@ -212,7 +223,7 @@ impl State {
 
     fn tell_lease(&mut self, ctx: &mut Ctx<'_>, before: Option<&VisibleState>, after: &VisibleState) {
         let old = before.and_then(|shown| shown.lease);
-        if old == after.lease {
+        if old == after.lease && before.and_then(|shown| shown.readiness) == after.readiness {
             return;
         }
         let token_after = after.lease.map(|lease| lease.0);
@@ -258,6 +269,10 @@ impl State {
             let task = self.tasks.get(&TaskKey::only(*id)).map(|task| &task.value);
             index.move_standing(&IndexEntries::default(), &standing(*id, &job.value, task, &self.meta.settings));
             index.paced.extend(job.value.peers().map(|parent| (parent, *id)));
+            index.clients.extend(job.value.needed_servers().map(|server| (server, *id)));
+            if job.value.spec.is_client() && self.is_stale_client(*id) {
+                index.stale_clients.insert(*id);
+            }
             for parent in job.value.waits_for().map(Awaited::by) {
                 index.dependants.insert((parent, *id));
                 if self.has_reached(parent) {

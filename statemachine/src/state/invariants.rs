@@ -37,6 +37,7 @@ impl State {
         self.check_guests()?;
         self.check_uploads()?;
         self.check_checkpoints()?;
+        self.check_services()?;
         self.check_reservations()?;
         let wrong = self.meta.settings.planning.validation_errors(self.meta.level);
         must(wrong.is_empty(), "policy_in_bounds", || wrong.join("; "))?;
@@ -174,6 +175,15 @@ impl State {
         let task = self.tasks.get(&lease.task).map(|task| &task.value);
         let named = task.is_some_and(|task| task.phase == Phase::Leased { token });
         self.check_idle(token, lease)?;
+        let is_server = || self.body(lease.task.job).is_some_and(|body| !body.ready.is_empty());
+        must(lease.server.as_ref().is_none_or(|it| it.port > 0 && is_server()), "server_has_probe", || {
+            format!("lease {token} has {:?}, but no port or probe", lease.server)
+        })?;
+        // An adopted lease is already running, and has no URLs.
+        let servers = self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.servers().count());
+        must(lease.phase == LeasePhase::Running || lease.ready_urls.len() == servers, "parents_first", || {
+            format!("lease {token} has {servers} servers, but the URLs {:?}", lease.ready_urls)
+        })?;
         must(lease.grace_cap.is_none() || lease.verdict.is_some(), "capped_is_decided", || {
             format!("lease {token} has a capped grace period, but no verdict")
         })?;

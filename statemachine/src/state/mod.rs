@@ -75,6 +75,7 @@ pub struct State {
     pub uploads: Table<String, StoredUpload>,
     /// Managed checkpoints, which may outlive their job's record. Change it through `store_checkpoints`.
     pub checkpoints: Table<JobId, CheckpointSet>,
+    pub services: Table<String, Service>,
     /// Last token granted for each GPU, for `/fencing/gpu/`.
     pub gpu_tokens: Table<GpuUuid, Versioned<Token>>,
     pub index: Index,
@@ -102,6 +103,10 @@ pub struct Index {
     pub dependants: OrdSet<(Awaited, JobId)>,
     /// Parent starts and ends that have not yet been propagated to their children.
     pub ripe: OrdSet<Awaited>,
+    /// (server, client) for each unfinished job with `--after ready:JOB`.
+    pub clients: OrdSet<(JobId, JobId)>,
+    /// Clients whose records lag behind their servers' readiness.
+    pub stale_clients: OrdSet<JobId>,
     pub user_by_name: OrdMap<String, UserId>,
     pub gpu_type_by_name: OrdMap<String, GpuTypeId>,
     /// Names by the day of their last use.

@@ -315,6 +315,8 @@ fn lease(random: &mut Random, job: JobId, node: NodeId) -> Lease {
         stalled_since_wall_ms: 0,
         killed: false,
         grace_cap: None,
+        server: None,
+        ready_urls: Vec::new(),
         returned: Vec::new(),
     }
 }

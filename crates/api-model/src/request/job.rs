@@ -185,12 +185,15 @@ pub struct JobRequest {
     #[schemars(description = "Cancel the job if it cannot finish by this time")]
     pub deadline: Input<i64>,
     /// Wait for other jobs, comma-separated: afterok:ID (succeeded), afterany:ID (finished), afternotok:ID (did not
-    /// succeed), aftercorr:ID (matching array task succeeded) or after:ID+MINUTES (time since it started). ID can be an
-    /// array task (17_5) or `last` (your latest job)
+    /// succeed), aftercorr:ID (matching array task succeeded), after:ID+MINUTES (time since it started) or ready:ID (its
+    /// server responds, at $ARES_READY_URL). ID can be an array task (17_5) or `last` (your latest job)
     #[arg(long, value_delimiter = ',', value_name = "KIND:ID", help_heading = TIME)]
     #[schemars(length(max = 64))]
-    #[schemars(description = "Jobs that must end first, or start first if the kind is after")]
+    #[schemars(description = "Jobs that must first end, start or be ready, depending on the kind")]
     pub after: Vec<Input<Dependency>>,
+    /// Run a server: the job gets a free port in $PORT, and is ready while this HTTP path responds there, such as /health
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "PATH", help_heading = TIME)]
+    pub ready: String,
     /// Maximum run time per attempt, such as 90s, 30m, 2h or 1-12:00:00 (1 day, 12 hours) [default: none]
     #[arg(long, short = 't', default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     #[serde(rename = "limit_ms")]
@@ -556,6 +559,7 @@ impl JobRequest {
             stall_startup,
             stall_pattern,
             stall_file,
+            ready,
             checkpoint_signal,
             signal,
             signal_scope,
@@ -669,6 +673,7 @@ impl JobRequest {
             batch_signal: warning.is_some_and(|warning| warning.batch),
             stall_pattern,
             stall_file,
+            ready,
             warning: warning.map(v1::Warning::from),
             mounts: mount.into_iter().map(|mount| mount.value().into()).collect(),
             workdir,

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use crate::view::{format_gpus, spelled};
 use proto::v1;
 
-use super::{GpuCount, defaults, format_input, format_mount, format_price};
+use super::{Dependency, GpuCount, defaults, format_input, format_mount, format_price};
 
 /// The value of a flag. Sizes, signals and indexes are formatted by the client, which also parses them.
 #[derive(Debug)]
@@ -88,6 +88,7 @@ impl Flags {
             batch_signal,
             stall_pattern,
             stall_file,
+            ready,
             auto_rank_variables,
             mounts,
             workdir,
@@ -152,6 +153,7 @@ impl Flags {
         flags.text_if(stall_startup_ms > 0, "--stall-startup", spelled(stall_startup_ms));
         flags.text("--stall-pattern", stall_pattern);
         flags.text("--stall-file", stall_file);
+        flags.text("--ready", ready);
         flags.push_if(checkpoint_signal > 0, "--checkpoint-signal", FlagValue::Signal(checkpoint_signal));
         flags.0.extend(warning.map(|warning| ("--signal", FlagValue::Warning { warning, batch: batch_signal })));
         flags.text("--signal-scope", signal_scope);
@@ -237,6 +239,8 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
     [
         (4, "--stall-pattern", "stall_pattern", !body.stall_pattern.is_empty()),
         (4, "--stall-file", "stall_file", !body.stall_file.is_empty()),
+        (4, "--ready", "ready", !body.ready.is_empty()),
+        (4, "--after ready:ID", "after", spec.after.iter().any(|after| after.kind == Dependency::READY)),
         (4, "--input", "inputs", !body.inputs.is_empty()),
         (4, "--signal-scope", "signal_scope", !body.signal_scope.is_empty()),
         (4, "--signal B:", "warning", body.batch_signal),
@@ -320,6 +324,7 @@ pub const FIELD_FLAGS: &[(&str, &str)] = &[
     ("stall_startup_ms", "--stall-startup"),
     ("body.stall_pattern", "--stall-pattern"),
     ("body.stall_file", "--stall-file"),
+    ("body.ready", "--ready"),
     ("retry.max", "--retries"),
     ("retry.on_exit", "--retry-on"),
     ("retry.initial_ms", "--retry-initial"),

@@ -18,7 +18,8 @@ pub(super) const MAX_DURATION_MS: u64 = 315_360_000_000;
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Parent", extend("examples" = [{"job": 17, "kind": "afterok"}]), transform = request_conventions)]
 pub struct Dependency {
-    /// In order: the job succeeded; it ended; it did not succeed; its task with the same index succeeded; it started
+    /// In order: the job succeeded; it ended; it did not succeed; its task with the same index succeeded; it started;
+    /// its server is ready
     #[schemars(extend("enum" = Dependency::KINDS))]
     pub kind: String,
     /// The job's ID
@@ -30,7 +31,8 @@ pub struct Dependency {
 }
 
 impl Dependency {
-    pub const KINDS: [&str; 5] = ["afterok", "afterany", "afternotok", "aftercorr", "after"];
+    pub const READY: &str = "ready";
+    pub const KINDS: [&str; 6] = ["afterok", "afterany", "afternotok", "aftercorr", "after", Self::READY];
 }
 
 impl From<&Dependency> for v1::After {

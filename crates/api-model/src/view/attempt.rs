@@ -202,3 +202,22 @@ pub fn placed_gpus(part: &v1::PlacedPart) -> Option<String> {
     };
     Some(format!("{amount} ({})", slots.join(", ")))
 }
+
+/// The server of a job with a readiness probe.
+#[derive(Serialize, JsonSchema)]
+pub struct JobServer {
+    /// Whether its clients may start.
+    pub ready: bool,
+    /// Its address, while it is ready.
+    pub url: Option<String>,
+    /// The value of PORT.
+    pub port: u32,
+    /// Its address, or why it is not ready, in words.
+    pub status: String,
+}
+
+impl JobServer {
+    pub(super) fn new(v1::JobServer { ready, url, port, status }: &v1::JobServer) -> Self {
+        Self { ready: *ready, url: non_empty(url), port: *port, status: status.clone() }
+    }
+}

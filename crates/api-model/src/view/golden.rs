@@ -141,6 +141,12 @@ fn job() -> v1::Job {
         again_of: 12,
         held_gpu_ms: None,
         stalled_since_unix_ms: 1_800_000_030_000,
+        server: Some(v1::JobServer {
+            ready: true,
+            url: "http://n1:30000".into(),
+            port: 30_000,
+            status: "ready at http://n1:30000".into(),
+        }),
         lent: Some(v1::Lent {
             cluster: "berlin".into(),
             job_id: 7,

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::array::Array;
-use super::attempt::{Attempt, Checkpoint, CheckpointSnapshot, JobResult, Part};
+use super::attempt::{Attempt, Checkpoint, CheckpointSnapshot, JobResult, JobServer, Part};
 use super::federation::{Loan, price};
 use super::format::{Timestamp, gpu_share, non_empty, non_zero, token};
 use super::run_time::{Ran, gpu_ms};
@@ -94,6 +94,10 @@ pub struct Job {
     pub stall_file: Option<String>,
     /// Its last output or checkpoint, while it is flagged as stalled.
     pub stalled_since: Option<Timestamp>,
+    /// The HTTP path of its readiness probe.
+    pub ready: Option<String>,
+    /// The server of the live attempt, once it has a port.
+    pub server: Option<JobServer>,
     /// Signal that asks a preempted attempt to save its work; null means SIGTERM.
     pub checkpoint_signal: Option<u32>,
     /// The reservation that the job runs in.
@@ -306,6 +310,7 @@ impl Job {
             batch_signal,
             stall_pattern,
             stall_file,
+            ready,
             auto_rank_variables,
             attached,
             mounts,
@@ -351,6 +356,8 @@ impl Job {
             stall_startup_ms: non_zero(stall_startup_ms),
             stall_pattern: non_empty(&stall_pattern),
             stall_file: non_empty(&stall_file),
+            ready: non_empty(&ready),
+            server: job.server.as_ref().map(JobServer::new),
             stalled_since: Timestamp::optional(job.stalled_since_unix_ms),
             reservation: non_empty(&reservation),
             begin: Timestamp::optional(begin_unix_ms),

@@ -50,6 +50,7 @@ pub fn spec() -> v1::JobSpec {
             batch_signal: true,
             stall_pattern: "^step".into(),
             stall_file: "train.log".into(),
+            ready: "/health".into(),
             attached: Some(v1::Attached {
                 script: "#!/bin/sh\n".into(),
                 items: "a\nb".into(),

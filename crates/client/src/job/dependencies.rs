@@ -86,8 +86,10 @@ fn parse_selectors(given: &[String]) -> Result<Vec<DependencySelector>, Failure>
                              ends with any result"
                         )
                     }
-                    false => "for example, afterok:12, afterany:12:13, afternotok:12_5, aftercorr:12 or after:12+5"
-                        .to_owned(),
+                    false => {
+                        "for example, afterok:12, afterany:12:13, afternotok:12_5, aftercorr:12, after:12+5 or ready:12"
+                            .to_owned()
+                    }
                 };
                 let what = if is_job { "has no dependency type" } else { "is not TYPE:JOB" };
                 return Err(Failure::usage(format!("--after {text:?} {what}")).advise(advice));

@@ -2,7 +2,7 @@
 //! would get the same words.
 
 use job_runtime::task_setup::OVERRIDE_PREFIX;
-use job_runtime::variables::{RANK_VARIABLES, RESERVED_VARIABLES};
+use job_runtime::variables::{PORT, RANK_VARIABLES, RESERVED_VARIABLES};
 
 use super::slurm_usage::ares_variable;
 use crate::input::shell_script::{self, named, plain};
@@ -83,6 +83,7 @@ fn variable(word: &str) -> Option<&str> {
 
 fn is_of_jobs(name: &str) -> bool {
     name.starts_with("ARES_")
+        || name == PORT
         || RESERVED_VARIABLES.contains(&name)
         || RANK_VARIABLES.contains(&name)
         || ares_variable(name).is_some()

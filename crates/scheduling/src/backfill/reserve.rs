@@ -323,7 +323,7 @@ fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {
     let mut types = shape.gpu_types.to_vec();
     types.sort_unstable();
     // Ignore the nodes that lack the user's account, or every such user would get a separate pool.
-    let machines =
-        shape.machines.as_deref().map(Selector::user_specified).filter(|selector| *selector != Selector::default());
+    let relevant = |it: &Selector| Selector { server_nodes: it.server_nodes.clone(), ..it.user_specified() };
+    let machines = shape.machines.as_deref().map(relevant).filter(|selector| *selector != Selector::default());
     (inside, shape.gpus_per_node() == 0, types, machines)
 }

@@ -37,6 +37,8 @@ pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
         stated_progress: selector.stated_progress,
         checkpoints: selector.checkpoints,
         inputs: selector.inputs,
+        readiness: selector.readiness,
+        server_nodes: selector.server_nodes.clone(),
         uploads: selector.uploads,
         gpu_share: selector.gpu_share,
         ..selector.user_specified()

@@ -265,6 +265,9 @@ pub fn held(state: &State, id: statemachine::JobId, job: &Job) -> Reason {
     }
     let mut parents = job.waits_for();
     if let Some(first) = parents.next() {
+        if first.kind == AfterKind::Ready {
+            return Reason::Server { job: first.job, status: state.server_status(first.job) };
+        }
         let more = u32::try_from(parents.count()).unwrap_or(u32::MAX);
         return Reason::Dependency { first: (first.kind, first.job), parents: more.saturating_add(1) };
     }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use client::output::humanize::quoted;
+use job_runtime::variables::is_assigned_port;
 use serde_json::Value;
 
 use super::layers;
@@ -58,7 +59,7 @@ pub fn environment(keep: &[String], home: &Path) -> BTreeMap<String, Option<Stri
     );
     changes.retain(|name, _| {
         let is_kept = keep.iter().any(|kept| kept == name) && env::var_os(name).is_some();
-        !is_kept && !RESERVED.iter().any(|prefix| name.starts_with(prefix))
+        !is_kept && !is_assigned_port(name) && !RESERVED.iter().any(|prefix| name.starts_with(prefix))
     });
     changes.into_iter().map(|(name, value)| (name.to_owned(), value.map(str::to_owned))).collect()
 }

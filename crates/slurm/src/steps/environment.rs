@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use client::submit::slurm_site::SiteSettings;
 use job_runtime::node_defaults::NodeDefaults;
-use job_runtime::variables::{RESERVED_VARIABLES, TORCHRUN_SHUTDOWN_TIMEOUT};
+use job_runtime::variables::{RESERVED_VARIABLES, TORCHRUN_SHUTDOWN_TIMEOUT, is_assigned_port};
 
 use crate::error::SlurmError;
 use crate::options::getopt::Line;
@@ -32,6 +32,7 @@ pub fn task_environment(line: &Line) -> Result<BTreeMap<String, String>, SlurmEr
         env.retain(|name, _| {
             KEPT_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
                 || BASE.iter().chain(&RESERVED_VARIABLES).chain(&exported).any(|kept| *kept == name.as_str())
+                || is_assigned_port(name)
                 || site.env.contains_key(name)
         });
         env = NodeDefaults::current().env.clone().into_iter().chain(env).collect();

@@ -134,6 +134,7 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         p.lead id="verdict" { (verdict(&job, why.as_ref(), ran, is_diagnosed)) }
         @if let Some(warning) = view::stall_warning(&job, status.now_unix_ms) { p.alarm { (format::sentence(&warning)) } }
         @if !job.idle_warning.is_empty() { p.alarm { (format::sentence(&job.idle_warning)) } }
+        @if let Some(server) = &job.server { p { "Its server is " (server.status) "." } }
         @if let Some(why) = &why { (reasons(why)) }
         @if is_grouped || groups.is_some() {
             div id="groups" data-failed=(failed) data-keep[is_grouped] { @if let Some(card) = groups { (card) } }

@@ -4,6 +4,7 @@ use proto::v1;
 
 use super::inspection::Probe;
 use super::part::{Container, ContainerRoot, Part, RankState};
+use super::readiness::ProbeOutcome;
 use crate::agent::containers::RuntimeKind;
 use crate::preflight::requirements::UnmetRequirement;
 
@@ -59,6 +60,16 @@ pub enum Event {
     PortChosen {
         token: u64,
         port: u32,
+    },
+    /// Likewise for PORT, on rank 0's node of a job with `--ready`.
+    ServerPortChosen {
+        token: u64,
+        port: u16,
+    },
+    /// The result of one [`Action::ProbeServer`].
+    ServerProbed {
+        token: u64,
+        outcome: ProbeOutcome,
     },
     /// The result of a launch: one state per rank, and the port chosen for MASTER_PORT (0 = none).
     Launched {
@@ -163,6 +174,7 @@ pub enum Action {
         master_port: u32,
         /// As in [`v1::DesiredLease`].
         master_waits: bool,
+        server_port: u32,
     },
     Stop {
         token: u64,
@@ -183,6 +195,10 @@ pub enum Action {
     Probe {
         token: u64,
         probe: Probe,
+    },
+    /// Check whether the attempt's server is ready.
+    ProbeServer {
+        token: u64,
     },
     Report(Vec<v1::ReportItem>),
     /// The leader has acknowledged the end of these attempts.

@@ -6,6 +6,7 @@ pub mod finished;
 pub mod inspection;
 pub mod lease;
 pub mod part;
+pub mod readiness;
 pub mod reconcile;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ pub use events::{Action, AttemptListing, Event, Launch};
 use finished::Finished;
 use lease::LeaseTracker;
 use part::{Part, RankState, ReportKind};
+use readiness::ServerMonitor;
 use reconcile::{Step, reconcile};
 use unresolved::UnresolvedAttempts;
 
@@ -284,6 +286,10 @@ impl Core {
         self.settle(now, &mut actions);
         for (token, part) in &mut self.parts {
             actions.extend(part.inspect(now).into_iter().map(|probe| Action::Probe { token: *token, probe }));
+            if part.server_probe_at().is_some_and(|at| at <= now) {
+                part.server.iter_mut().for_each(ServerMonitor::begin_probe);
+                actions.push(Action::ProbeServer { token: *token });
+            }
         }
         self.register_if_due(now, &mut actions);
         if self.serves() {
@@ -308,7 +314,7 @@ impl Core {
 
     /// The latest time for the next [`Event::Tick`].
     pub fn next_wake(&self, now: u64) -> u64 {
-        let mut wake = now + 60_000;
+        let mut wake = self.parts.values().filter_map(Part::server_probe_at).fold(now + 60_000, u64::min);
         if self.registration == Registration::Due {
             wake = wake.min(self.register_retry.at);
         }
@@ -377,6 +383,16 @@ impl Core {
             Event::PortChosen { token, port } => {
                 if let Some(part) = self.parts.get_mut(&token) {
                     part.port = port;
+                }
+            }
+            Event::ServerPortChosen { token, port } => {
+                if let Some(part) = self.parts.get_mut(&token) {
+                    part.server = Some(ServerMonitor::new(port));
+                }
+            }
+            Event::ServerProbed { token, outcome } => {
+                if let Some(server) = self.parts.get_mut(&token).and_then(|part| part.server.as_mut()) {
+                    server.record(outcome, now);
                 }
             }
             Event::Launched { token, port, ranks } => {
@@ -452,6 +468,9 @@ impl Core {
         self.cluster_id = reply.cluster_id;
         self.heartbeat_ms = if reply.heartbeat_ms == 0 { HEARTBEAT_MS } else { reply.heartbeat_ms };
         self.keeper.new_epoch();
+        for part in self.parts.values_mut() {
+            part.server.iter_mut().for_each(ServerMonitor::begin_epoch);
+        }
         if reply.wants_history {
             // No registration lists an attempt that never started. If the backup still has it, it must be declined again.
             self.desired = None;
@@ -665,6 +684,7 @@ impl Core {
                             master_addr: lease.master_addr.clone(),
                             master_port: lease.master_port,
                             master_waits: lease.master_waits,
+                            server_port: lease.server_port,
                         });
                     }
                 }

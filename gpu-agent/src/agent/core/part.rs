@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use proto::v1;
 
 use super::inspection::{Inspection, Probe};
+use super::readiness::ServerMonitor;
 use crate::agent::data_dir::fence::GpuShare;
 use crate::discovery::telemetry::Load;
 use crate::ipc::record::{Cause, Exit, Failure, Outcome, Pid};
@@ -121,6 +122,7 @@ struct Acknowledged {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReportKind {
     Fetching,
+    Server { serial: u64 },
     Prepared { port: u32 },
     Started { port: u32 },
     Exited { ranks: Vec<u32>, released: bool },
@@ -159,6 +161,8 @@ pub struct Part {
     /// The grace period of that stop.
     pub stop_grace_ms: u64,
     pub inspection: Inspection,
+    /// Set on rank 0's node for a job with `--ready`.
+    pub server: Option<ServerMonitor>,
     /// Set once the container has been created.
     pub root: Option<ContainerRoot>,
     /// Its upload and its container are ready.
@@ -206,6 +210,7 @@ impl Part {
             killed: false,
             stop_grace_ms: 0,
             inspection: Inspection::new(lease),
+            server: None,
             root: None,
             is_prepared: false,
             apart: None,
@@ -285,6 +290,11 @@ impl Part {
             _ => false,
         });
         self.inspection.advance(has_failed, self.is_alive(), now)
+    }
+
+    /// When its server is to be probed next.
+    pub fn server_probe_at(&self) -> Option<u64> {
+        self.server.as_ref()?.probe_at().filter(|_| self.has_started() && self.is_alive() && !self.stopping)
     }
 
     /// Applies an update of a rank's state.
@@ -424,6 +434,9 @@ impl Part {
             return reports;
         }
         reports.extend(self.failure().filter(|_| !self.acked.failed));
+        // This precedes Prepared, so that the whole gang has the port when the barrier opens.
+        let serial = self.server.as_ref().and_then(ServerMonitor::unreported).filter(|_| self.is_alive());
+        reports.extend(serial.map(|serial| ReportKind::Server { serial }));
         if !self.acked.prepared && !self.open && self.ranks.iter().all(|rank| *rank == RankState::Waiting) {
             reports.push(ReportKind::Prepared { port: self.port });
         }
@@ -455,6 +468,7 @@ impl Part {
     pub fn acknowledge(&mut self, kind: &ReportKind) {
         match kind {
             ReportKind::Fetching => self.acked.fetching = true,
+            ReportKind::Server { serial } => self.server.iter_mut().for_each(|server| server.acknowledge(*serial)),
             ReportKind::Prepared { .. } => self.acked.prepared = true,
             ReportKind::Started { .. } => self.acked.started = true,
             ReportKind::LaunchFailed { .. } => self.acked.failed = true,
@@ -470,6 +484,9 @@ impl Part {
         use v1::report_item::What;
         let what = match kind {
             ReportKind::Fetching => What::Fetching(v1::Fetching {}),
+            ReportKind::Server { .. } => {
+                What::Server(self.server.as_ref().map(ServerMonitor::report).unwrap_or_default())
+            }
             ReportKind::Prepared { port } => What::Prepared(v1::Prepared { port: *port }),
             ReportKind::Started { port } => {
                 What::Started(v1::Started { port: *port, started_ago_ms: self.started_ago_ms(now) })

@@ -2,6 +2,7 @@
 
 mod inspection;
 mod random;
+mod readiness;
 
 use proto::v1::leader_message::What;
 use proto::v1::{self, report_item};

@@ -27,6 +27,7 @@ use super::results::SYNCED;
 use super::retention::{EndedAttempt, RemovalReason};
 use crate::agent::core::inspection::Inspection;
 use crate::agent::core::part::RankState;
+use crate::agent::server::port_cache::PortCache;
 use crate::agent::workers::Workers;
 use crate::ipc::record::{self, Containment, ExitRecord, PackedExits, User, is_damaged, is_gone};
 use crate::sys::credentials::Credentials;
@@ -88,12 +89,22 @@ pub struct AttemptRecord {
     /// See [`Attempts::seal`]. Releases up to 0.3.0 did not sync results.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub syncs_results: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server: Option<ServerRecord>,
+}
+
+/// Where to probe a job with `--ready`. Only rank 0's node has it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerRecord {
+    pub port: u16,
+    pub path: String,
 }
 
 #[derive(Clone, Debug)]
 pub struct Attempts {
     root: PathBuf,
     workers: Workers,
+    ports: PortCache,
     /// The ID of the current boot.
     boot: Arc<str>,
 }
@@ -102,7 +113,11 @@ impl Attempts {
     pub fn open(dir: &Path) -> io::Result<Self> {
         let root = dir.join(ATTEMPTS);
         make_dir(&root, 0o711)?;
-        Ok(Self { root, workers: Workers::default(), boot: Arc::default() })
+        Ok(Self { root, workers: Workers::default(), ports: PortCache::default(), boot: Arc::default() })
+    }
+
+    pub fn ports(&self) -> &PortCache {
+        &self.ports
     }
 
     pub fn with_workers(self, workers: Workers) -> Self {
@@ -376,6 +391,11 @@ impl Attempts {
 }
 
 impl AttemptRecord {
+    /// Its MASTER_PORT and PORT; 0 = none.
+    pub fn ports(&self) -> [u32; 2] {
+        [self.port, self.server.as_ref().map_or(0, |server| server.port.into())]
+    }
+
     pub fn new(lease: &DesiredLease, grace_ms: u64, open: bool, boot: &str, containment: Containment) -> Self {
         Self {
             live: FenceEntry::from_lease(lease),
@@ -391,6 +411,7 @@ impl AttemptRecord {
             pid_namespace: String::new(),
             credentials: None,
             syncs_results: true,
+            server: None,
         }
     }
 }

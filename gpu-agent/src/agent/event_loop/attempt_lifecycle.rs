@@ -85,10 +85,12 @@ impl Agent {
     }
 
     /// Lets the ranks of a gang start, once the other machines have reached that of rank 0.
-    pub(super) fn open(&self, token: u64, nodes: u32, master: (&str, u32), waits: bool) {
+    pub(super) fn open(&self, token: u64, nodes: u32, master: (&str, u32), waits: bool, server_port: u32) {
         let port = self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take(token);
         let is_first = self.core.part(token).is_none_or(|part| part.first_rank == 0);
-        let (address, variables) = (environment::join(master.0, master.1), environment::master(master.0, master.1));
+        let address = environment::join(master.0, master.1);
+        let mut variables = environment::master(master.0, master.1);
+        variables.extend(environment::server_port(server_port));
         let (shims, events, unreached) = (self.shims.clone(), self.senders.events.clone(), self.unreached.clone());
         self.lane.handle.spawn(async move {
             if is_first {

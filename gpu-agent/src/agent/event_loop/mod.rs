@@ -52,6 +52,7 @@ use super::node::privileges;
 use super::server::authorization::ClusterTime;
 use super::server::live_usage::UsageMeter;
 use super::server::logs::NodeServer;
+use super::server::readiness_probe;
 use super::shutdown::{self, Shutdown, Stage};
 use super::stalls::ActivityMonitor;
 use super::uploads::Uploads;
@@ -392,13 +393,14 @@ impl Agent {
             }
             Action::Launch { set, launches } => self.launch(set, launches),
             Action::Extend { token, deadline } => self.shims.extend(token, deadline),
-            Action::Open { token, nodes, master_addr, master_port, master_waits } => {
-                self.open(token, nodes, (&master_addr, master_port), master_waits);
+            Action::Open { token, nodes, master_addr, master_port, master_waits, server_port } => {
+                self.open(token, nodes, (&master_addr, master_port), master_waits, server_port);
             }
             Action::Stop { token, signal, grace_ms } => self.shims.stop(token, signal, grace_ms),
             Action::Notice { token, text } => self.shims.notice(token, text),
             Action::Limit { token, limit_ms } => self.shims.limit(token, limit_ms),
             Action::Probe { token, probe } => self.probe(token, probe),
+            Action::ProbeServer { token } => self.probe_server(token),
             Action::Report(items) => self.report(items),
             Action::Forget(tokens) => {
                 let had_any = !self.weakly_held.is_empty();
@@ -448,6 +450,14 @@ impl Agent {
                 }
             };
             let _ = events.send(event);
+        });
+    }
+
+    fn probe_server(&self, token: u64) {
+        let (attempts, events) = (self.attempts.clone(), self.senders.events.clone());
+        self.lane.handle.spawn(async move {
+            let outcome = readiness_probe::probe(&attempts, token).await;
+            let _ = events.send(Event::ServerProbed { token, outcome });
         });
     }
 

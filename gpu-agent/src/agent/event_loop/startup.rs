@@ -342,6 +342,9 @@ impl Agent {
             gpus: self.in_order.clone(),
             output_limit: options.output_limit,
         };
+        // A job that is still loading has not bound its ports yet.
+        let ports = |token: &u64| Some((*token, attempts.read_record(*token).ok()?.ports()));
+        let ports_of = fence.content.live.keys().filter_map(ports).collect();
         let launcher = Launcher {
             setup,
             fence,
@@ -352,7 +355,7 @@ impl Agent {
             ports: self.ports.clone(),
             events: self.senders.events.clone(),
             runtime: self.lane.handle.clone(),
-            ports_of: BTreeMap::new(),
+            ports_of,
             expected: BTreeSet::new(),
             former: None,
             ended,

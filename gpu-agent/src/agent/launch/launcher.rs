@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::PathBuf;
 use std::sync::mpsc::RecvTimeoutError;
@@ -28,7 +29,7 @@ use crate::agent::cluster::identity::{Joined, Membership};
 use crate::agent::containers::lock_in;
 use crate::agent::core::part::ContainerRoot;
 use crate::agent::core::{Event, Launch};
-use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, Grant};
+use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, Grant, ServerRecord};
 use crate::agent::data_dir::fence::{Fence, FenceEntry, FenceState, Refusal};
 use crate::agent::data_dir::io_watchdog::IoWatchdog;
 use crate::agent::data_dir::step_images;
@@ -134,8 +135,8 @@ pub struct Launcher {
     pub ports: Arc<Mutex<Ports>>,
     pub events: UnboundedSender<Event>,
     pub runtime: Handle,
-    /// MASTER_PORT of each attempt that is not forgotten yet.
-    pub ports_of: BTreeMap<u64, u32>,
+    /// MASTER_PORT and PORT of each attempt that is not forgotten yet.
+    pub ports_of: BTreeMap<u64, [u32; 2]>,
     /// Notifies the disk GC of attempts whose end the leader has acknowledged.
     pub ended: mpsc::Sender<Vec<u64>>,
     pub files: IoWatchdog,
@@ -307,8 +308,8 @@ impl Launcher {
             }
             return;
         }
-        for (launch, user) in taken {
-            if let Err(fault) = self.start(&launch, user.as_ref()) {
+        for (mut launch, user) in taken {
+            if let Err(fault) = self.start(&mut launch, user.as_ref()) {
                 self.cpus.release(launch.lease.token);
                 self.failed(&launch.lease, fault);
             }
@@ -332,10 +333,14 @@ impl Launcher {
         })
     }
 
-    fn start(&mut self, launch: &Launch, user: Option<&User>) -> Result<(), Fault> {
-        let lease = &launch.lease;
-        let token = lease.token;
+    fn start(&mut self, launch: &mut Launch, user: Option<&User>) -> Result<(), Fault> {
         let port = self.port(launch)?;
+        let server = self.server(launch, port)?;
+        if let Some(server) = &server {
+            launch.lease.server_port = server.port.into();
+        }
+        let (launch, lease) = (&*launch, &launch.lease);
+        let token = lease.token;
         let near: Vec<Option<usize>> = (0..lease.ranks).map(|local| self.nearest(lease, local)).collect();
         let cpus = self.cpus.take(token, &lease.cores_by_numa, &near);
 
@@ -343,6 +348,7 @@ impl Launcher {
         let mut kept =
             AttemptRecord::new(lease, grace_ms, launch.open, &self.setup.boot, self.setup.containment.clone());
         kept.port = port;
+        kept.server = server;
         kept.grant = Some(Grant::from_lease(lease));
         kept.user.clone_from(&launch.body.user);
         kept.pid_namespace = foreign_namespace::pid_namespace();
@@ -371,7 +377,10 @@ impl Launcher {
         });
         let orders: Vec<Result<Prepared, Fault>> = orders.collect();
         drop(under_way);
-        self.ports_of.insert(token, port);
+        self.ports_of.insert(token, kept.ports());
+        if let Some(server) = &kept.server {
+            let _ = self.events.send(Event::ServerPortChosen { token, port: server.port });
+        }
         let _ = self.events.send(Event::PortChosen { token, port });
         let attempt = SpawnedAttempt { token, port, first_rank: lease.first_rank };
         self.arrivals.await_shims(attempt, spawn(&self.setup.forker, orders, input, &lease.gpu_uuids));
@@ -400,10 +409,27 @@ impl Launcher {
             return Ok(lease.master_port);
         }
         let mut ports = self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        let taken = |port: u16| self.ports_of.values().any(|other| *other == u32::from(port));
-        let port = ports.choose(lease.token, taken, !launch.open);
+        let port = ports.choose(lease.token, |port| self.is_taken(port), !launch.open);
         let busy = || Fault { node: true, why: "every port of the range for MASTER_PORT is busy".into() };
         port.map(u32::from).ok_or_else(busy)
+    }
+
+    /// Chooses PORT, if this is rank 0's node of a job with `--ready`.
+    fn server(&self, launch: &Launch, master_port: u32) -> Result<Option<ServerRecord>, Fault> {
+        if launch.body.ready.is_empty() || launch.lease.first_rank != 0 {
+            return Ok(None);
+        }
+        // The port may stay unbound for minutes, and other clusters on this machine use the same tokens.
+        let seed = RandomState::new().hash_one(launch.lease.token);
+        let mut ports = self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        match ports.choose(seed, |port| u32::from(port) == master_port || self.is_taken(port), false) {
+            Some(port) => Ok(Some(ServerRecord { port, path: launch.body.ready.clone() })),
+            None => Err(Fault { node: true, why: "every port of the range for PORT is busy".into() }),
+        }
+    }
+
+    fn is_taken(&self, port: u16) -> bool {
+        self.ports_of.values().any(|ports| ports.contains(&u32::from(port)))
     }
 
     fn nearest(&self, lease: &v1::DesiredLease, local: u32) -> Option<usize> {

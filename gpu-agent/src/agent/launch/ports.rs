@@ -1,5 +1,5 @@
-//! Chooses MASTER_PORT from a range below the ephemeral ports. For a gang over several machines the port stays bound
-//! from Prepared until the barrier opens.
+//! Chooses MASTER_PORT and PORT from a range below the ephemeral ports. For a gang over several machines the former
+//! stays bound from Prepared until the barrier opens.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

@@ -12,6 +12,7 @@ use proto::v1::DesiredLease;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::agent::core::part::{Part, RankState};
+use crate::agent::core::readiness::ServerMonitor;
 use crate::agent::core::{Core, Event, MAX_FINISHED};
 use crate::agent::data_dir::attempts::{AttemptRecord, Attempts, ended, is_lock_held};
 use crate::agent::data_dir::fence::{Fence, FenceEntry, FenceStatus};
@@ -255,6 +256,9 @@ fn part(site: &ReattachContext, token: u64, kept: &AttemptRecord) -> io::Result<
     part.date_start(starts.into_iter().flatten().max().unwrap_or(0));
     part.port = kept.port;
     part.open = kept.open || part.ranks.contains(&RankState::Started);
+    // A gang at its barrier needs the port before the first probe.
+    let monitor = if part.open { ServerMonitor::resumed } else { ServerMonitor::new };
+    part.server = kept.server.as_ref().map(|server| monitor(server.port));
     Ok(Some(part))
 }
 

@@ -109,7 +109,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// A copy of the state with the submission applied, and the job's id there.
-fn submitted(mut state: State, actor: String, submit: SubmitJob) -> Result<(State, JobId), Status> {
+pub fn submitted(mut state: State, actor: String, submit: SubmitJob) -> Result<(State, JobId), Status> {
     let cmds = vec![Cmd { request: None, actor, body: Command::SubmitJob(Box::new(submit)) }];
     let (level, clock_ms, wall_ms) = (state.meta.level, state.meta.clock_ms, state.meta.wall_ms);
     let outcomes = state.apply(&Entry { level, clock_ms, wall_ms, salt: 0, cmds });
@@ -128,7 +128,11 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
         revision: state.meta.rev.0,
         now_unix_ms: state.meta.wall_ms,
         has_partners: !state.partners.is_empty() || !state.index.leavers.is_empty(),
-        assumes: exclusions(state, reader, job, why.is_some()).into_iter().chain(idle_warning(state, job)).collect(),
+        assumes: exclusions(state, reader, job, why.is_some())
+            .into_iter()
+            .chain(idle_warning(state, job))
+            .chain(server_notes(state, job))
+            .collect(),
         ..Default::default()
     };
     match why {
@@ -138,6 +142,20 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
             None => about,
         },
     }
+}
+
+/// The state of the job's own server, and of those that confine it to their node.
+fn server_notes(state: &State, id: JobId) -> Vec<String> {
+    let is_server = state.body(id).is_some_and(|body| !body.ready.is_empty());
+    let is_leased =
+        state.tasks.get(&TaskKey::only(id)).is_some_and(|it| matches!(it.value.phase, Phase::Leased { .. }));
+    let own = (is_server && is_leased).then(|| format!("its server is {}", state.server_status(id)));
+    let servers = state.jobs.get(&id).into_iter().flat_map(|job| job.value.spec.servers());
+    let confining = servers.filter_map(|server| {
+        let node = state.available_server(server)?.loopback_node.as_ref()?;
+        Some(format!("it can run only on {node}, because job {server} listens on loopback instead of 0.0.0.0"))
+    });
+    own.into_iter().chain(confining).collect()
 }
 
 fn idle_warning(state: &State, id: JobId) -> Option<String> {

@@ -10,6 +10,7 @@ use proto::restore::{self, Checkpoints};
 use proto::{error, reason, v1};
 use statemachine::command::SubmitJob;
 use statemachine::record::{Body, Job, TaskOutcome};
+use statemachine::spec::AfterKind;
 use statemachine::{JobId, State};
 use tonic::Status;
 
@@ -113,7 +114,8 @@ fn submission(
 ) -> Result<SubmitJob, Status> {
     // The hold, times and dependencies applied only to the first run.
     (wanted.hold, wanted.begin_unix_ms, wanted.deadline_unix_ms) = (false, 0, 0);
-    wanted.after.clear();
+    let is_server = |after: &v1::After| after.kind == AfterKind::Ready.name();
+    let servers: Vec<v1::After> = std::mem::take(&mut wanted.after).into_iter().filter(is_server).collect();
     // Clients are shown only the names of variables.
     let shown = wanted.body.get_or_insert_default();
     shown.env.clear();
@@ -122,6 +124,10 @@ fn submission(
         wanted = v1::JobSpec { array: wanted.array, ..changed.clone() };
     }
     wanted.after.extend_from_slice(&request.after);
+    // A client is useless without a server.
+    if !wanted.after.iter().any(is_server) {
+        wanted.after.extend(servers);
+    }
     if !wanted.priority_class.is_empty() {
         wanted.priority = 0;
     }

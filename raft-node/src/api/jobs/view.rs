@@ -68,6 +68,10 @@ pub fn live_with(
         shown.parts = lease.parts.iter().filter_map(|part| placed(state, part)).collect();
         shown.placement_why = why(state, lease, tables);
         shown.idle_warning = lease.idle_notice().unwrap_or_default();
+        shown.server = lease.server.as_ref().map(|server| {
+            let url = state.available_server(id).map(|server| server.url()).unwrap_or_default();
+            v1::JobServer { ready: !url.is_empty(), url, port: server.port.into(), status: state.server_status(id) }
+        });
         if let Some(pull_status) = pulling(state, lease, shown.spec.as_ref().map_or("", |spec| &spec.image)) {
             (shown.reason, shown.reason_code) = (pull_status, PULLING.to_owned());
         }
@@ -389,7 +393,7 @@ pub(super) fn start_unix_ms(state: &State, start: Start) -> i64 {
 }
 
 /// Wall time of a cluster time, by the present difference of the two clocks.
-pub(super) fn unix_ms(state: &State, at_ms: u64) -> i64 {
+pub fn unix_ms(state: &State, at_ms: u64) -> i64 {
     let ahead = i128::from(at_ms) - i128::from(state.meta.clock_ms);
     i64::try_from(i128::from(state.meta.wall_ms) + ahead).unwrap_or(i64::MAX)
 }

@@ -243,6 +243,7 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
         batch_signal: body.batch_signal,
         stall_pattern: body.stall_pattern().to_owned(),
         stall_file: body.stall_file().to_owned(),
+        ready: body.ready.clone(),
         auto_rank_variables: body.auto_rank_variables,
         image: body.container.image.clone(),
         mounts: spec::mounts(&body.container),

@@ -96,6 +96,8 @@ pub(super) fn desired_lease(
         notice: lease.idle_notice().or(fallback.filter(|_| at == 0)).unwrap_or_default(),
         master_waits: master_waits(state, lease),
         peers: peers(state, lease),
+        server_port: lease.server.as_ref().map_or(0, |server| server.port.into()),
+        ready_urls: lease.ready_urls.clone(),
     })
 }
 

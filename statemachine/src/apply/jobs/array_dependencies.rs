@@ -142,7 +142,8 @@ pub(crate) fn await_peers(state: &mut State, ctx: &mut Ctx<'_>, (array, id): (Jo
             return;
         }
         state.jobs.update(&id, |job| {
-            for (bit, (peer, _)) in unmet.iter().enumerate() {
+            for (peer, _) in &unmet {
+                let bit = job.value.spec.after().len();
                 job.value.spec.terms.get_or_insert_default().after.push(After { kind: AfterKind::Ok, job: *peer });
                 job.value.unmet |= 1 << bit;
                 job.value.holds.after = true;

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use super::array_dependencies;
+use super::{array_dependencies, ready_dependencies};
 use crate::command::context::Ctx;
 use crate::command::{Code, Rejection};
 use crate::id::*;
@@ -47,6 +47,7 @@ pub(super) struct Parents {
 
 /// Checks the parents of a new job; refuses one that is not known.
 pub(super) fn check_parents(state: &State, spec: &JobSpec) -> Result<Parents, Rejection> {
+    ready_dependencies::check(state, spec)?;
     let mut parents = Parents { paced: array_dependencies::check_new_array(state, spec)?, ..Parents::default() };
     for (bit, after) in spec.after().iter().enumerate() {
         if parents.paced & (1 << bit) != 0 {
@@ -123,6 +124,7 @@ fn is_met(kind: AfterKind, succeeded: bool) -> bool {
         AfterKind::Any | AfterKind::Started { .. } => true,
         AfterKind::Ok | AfterKind::Corr => succeeded,
         AfterKind::NotOk => !succeeded,
+        AfterKind::Ready => false,
     }
 }
 
@@ -233,7 +235,8 @@ impl State {
     /// The jobs and arrays that a job still waits for.
     pub(crate) fn awaited_by(&self, id: JobId) -> impl Iterator<Item = JobId> + '_ {
         let job = self.jobs.get(&id).map(|job| &job.value).into_iter();
-        job.flat_map(|job| job.waits_for().map(|after| after.job).chain(job.peers())).map(|id| self.waiter_of(id))
+        job.flat_map(|job| job.waits_for().map(|after| after.job).chain(job.peers()).chain(job.needed_servers()))
+            .map(|id| self.waiter_of(id))
     }
 
     /// Whether the start or end of a parent has come. A job has started with its first lease, an array with its last

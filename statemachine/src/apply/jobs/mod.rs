@@ -8,6 +8,7 @@ pub(super) mod hold;
 pub(super) mod hold_tasks;
 pub(super) mod kill;
 pub(super) mod ownership;
+pub(super) mod ready_dependencies;
 pub(super) mod submit;
 pub(super) mod update;
 mod update_requirements;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use vocabulary::Cause;
 use vocabulary::grace::FREE_GRACE_MS;
 
-use super::dependencies;
+use super::{dependencies, ready_dependencies};
 use crate::apply::cluster::{license, tenant};
 use crate::apply::federation::job_policy;
 use crate::apply::nodes::reservation;
@@ -19,6 +19,7 @@ use crate::command::context::Ctx;
 use crate::command::{Code, Rejection, Reply, SubmitJob};
 use crate::event::Change;
 use crate::id::*;
+use crate::jobs::servers::probe_path_error;
 use crate::jobs::transition::Trigger;
 use crate::nodes::fit::MAX_GPUS;
 use crate::nodes::prerequisites::require_account;
@@ -63,6 +64,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     reservation::check_submission(state, ctx.actor, tenant, &spec)?;
     calendar::check_deadline(state, &spec)?;
     let parents = dependencies::check_parents(state, &spec)?;
+    ready_dependencies::reset_selector(&mut spec, !submit.body.ready.is_empty());
 
     let id = JobId(state.meta.next_job);
     // An array's tasks get the ids after its own.
@@ -506,6 +508,7 @@ fn check_body(wrong: &mut FieldErrors, body: &Body, settings: &Settings) {
             }
         }
     }
+    wrong.messages.extend(probe_path_error(&body.ready));
     let mounts = body.container.mounts.len();
     if mounts > MAX_MOUNTS {
         wrong.push(format!("mounts has {mounts} entries, the limit is {MAX_MOUNTS}"));

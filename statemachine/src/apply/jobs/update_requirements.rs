@@ -8,7 +8,7 @@
 use vocabulary::Cause;
 
 use super::dependencies::{self, Parents};
-use super::submit;
+use super::{ready_dependencies, submit};
 use crate::apply::nodes::reservation;
 use crate::command::{Code, NewGpus, Rejection, RequirementsUpdate};
 use crate::id::*;
@@ -74,6 +74,7 @@ pub(super) fn validate(
             return conflict(format!("job {id} has begun: its dependencies can change only before its first start"));
         }
         judged.parents = Some(dependencies::check_updated_parents(state, id, spec)?);
+        ready_dependencies::reset_selector(spec, state.body(id).is_some_and(|body| !body.ready.is_empty()));
     }
     Ok(judged)
 }

@@ -62,13 +62,14 @@ fn grant(
     }
     budgets.commit(state, job, amounts.all_milli().saturating_sub(claimed_milli));
     let (ttl_ms, tenant, ranks) = (job.spec.lease_ttl_ms, job.tenant, job.spec.shape.ranks_per_node);
+    let ready_urls = state.ready_urls(&job.spec);
     let token = state.mint().ok_or_else(|| Rejection::new(Code::Limit, "fencing tokens are used up"))?;
 
     state.book_wait(place.task.job, true);
     let new_element = state.next_element(place.task);
     state.drop_claim(claimant);
     let task = new_element.as_ref().map_or(place.task, |(id, _)| TaskKey::only(*id));
-    let lease = Lease { task, amounts, ..build_lease(state, place, &masks, ttl_ms, ranks) };
+    let lease = Lease { task, amounts, ready_urls, ..build_lease(state, place, &masks, ttl_ms, ranks) };
     if new_element.is_some() {
         state.count_begun(ctx, place.task.job, task.job);
     }
@@ -132,7 +133,7 @@ pub(super) fn waiting_job(state: &State, key: TaskKey) -> Result<&Job, Rejection
     if job.ended.is_some() || state.is_stopped(job) {
         return Err(gone("was cancelled or has ended"));
     }
-    if state.is_barred(job) {
+    if state.is_barred(job) || state.index.stale_clients.contains(&key.job) {
         return Err(gone("is on hold"));
     }
     match state.task_to_start(key.job, 0) {
@@ -317,6 +318,8 @@ fn build_lease(state: &State, place: &TaskPlacement, masks: &[u128], ttl_ms: u64
         stalled_since_wall_ms: 0,
         killed: false,
         grace_cap: None,
+        server: None,
+        ready_urls: Vec::new(),
         returned: Vec::new(),
     }
 }

@@ -54,6 +54,12 @@ fn apply_item(
     if let (PartReport::Started { .. }, LeasePhase::Prepare) = (&item.what, lease.phase) {
         return Err(Rejection::new(Code::NotDue, format!("lease {token} still waits at its start barrier")));
     }
+    if let PartReport::Server(server) = &item.what {
+        let is_server = state.body(lease.task.job).is_some_and(|body| !body.ready.is_empty());
+        if !is_server || part.first_rank != 0 || server.port == 0 {
+            return Err(Rejection::new(Code::InvalidSpec, format!("lease {token} has no such server on this node")));
+        }
+    }
     let before = lease.verdict.as_ref().map(|verdict| verdict.kind);
     let job = lease.task.job;
     state.change_job(ctx, job, |state, ctx| {
@@ -86,6 +92,10 @@ fn apply_item(
             PartReport::Fetching => {
                 state.leases.update(&token, |lease| lease.value.fetch.nodes.insert(node));
                 late(before)
+            }
+            PartReport::Server(server) => {
+                state.record_server(token, node, server);
+                Ok(())
             }
             PartReport::Lacks { what, why } => lacks(state, ctx, (token, node), what, why),
             PartReport::Unreached { why } => unreached(state, ctx, (token, node), why),

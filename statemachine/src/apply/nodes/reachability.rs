@@ -28,4 +28,5 @@ fn record(state: &mut State, id: NodeId, is_unreachable: bool) {
             _ => {}
         }
     });
+    state.recheck_clients_of_node(id);
 }

@@ -82,6 +82,8 @@ fn rebuild(state: &State, id: JobId, token: Token, gang: &[(NodeId, PastPart)]) 
         stalled_since_wall_ms: 0,
         killed: false,
         grace_cap: None,
+        server: None,
+        ready_urls: Vec::new(),
         returned: Vec::new(),
     })
 }

@@ -125,6 +125,7 @@ fn hold_live_jobs(state: &mut State, ctx: &mut Ctx<'_>) {
     let live: Vec<JobId> = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).map(|(id, _)| *id).collect();
     for id in live {
         state.change_job(ctx, id, |state, _| {
+            state.forget_readiness(id);
             let may_miss_deadline = state.jobs.update(&id, |job| {
                 job.value.holds.restore = true;
                 job.value.spec.deadline_wall_ms() != 0 && job.value.recovered().is_none()

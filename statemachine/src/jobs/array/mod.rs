@@ -198,6 +198,7 @@ impl State {
             seq: array.seq.saturating_sub(1),
             rare: Some(Box::new(JobExtras { role: Some(ArrayRole::Task(element)), ..JobExtras::default() })),
             unmet: 0,
+            holds: Holds { after: array.holds.after && self.meta.level < 4, ..array.holds },
             ..array.clone()
         };
         Some((key.job.nth_task(progress.next_number()), job))

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::outcome::VerdictKind;
 use crate::encoding::extension::Extension;
 use crate::id::*;
-use crate::record::{Amounts, Devices, Exit, GpuShare, IdleWarning};
+use crate::record::{Amounts, Devices, Exit, GpuShare, IdleWarning, Server};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
@@ -50,6 +50,12 @@ pub struct Lease {
     /// The portion of `amounts` that released parts have given back, oldest first.
     #[serde(with = "Extension::<147>")]
     pub returned: Vec<Returned>,
+    /// Set once rank 0's agent has chosen the port of a job with `--ready`.
+    #[serde(with = "Extension::<174>")]
+    pub server: Option<Box<Server>>,
+    /// The URLs of `JobSpec::servers` at the grant.
+    #[serde(with = "Extension::<175>")]
+    pub ready_urls: Vec<String>,
 }
 
 /// Resources that a gang released while its lease stayed open.

@@ -7,5 +7,7 @@ pub(super) mod job;
 pub(super) mod lease;
 pub(super) mod outcome;
 pub(crate) mod runtime_history;
+pub(super) mod server;
+pub(crate) mod submission;
 pub(super) mod task;
 pub(crate) mod view;

@@ -49,6 +49,12 @@ pub struct Selector {
     /// Only nodes whose agent supports `--input`.
     #[serde(with = "Extension::<166>")]
     pub inputs: bool,
+    /// Only nodes whose agent supports `--ready` and `--after ready:JOB`.
+    #[serde(with = "Extension::<176>")]
+    pub readiness: bool,
+    /// The nodes of the job's servers that listen only on loopback. With more than one, no node qualifies.
+    #[serde(with = "Extension::<177>")]
+    pub server_nodes: BTreeSet<String>,
 }
 
 /// The memory that a job needs on each GPU. `gpu_memory` has the rules.

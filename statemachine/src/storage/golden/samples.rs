@@ -249,6 +249,8 @@ pub(super) fn lease(phase: LeasePhase) -> Lease {
         stalled_since_wall_ms: 0,
         killed: false,
         grace_cap: None,
+        server: None,
+        ready_urls: Vec::new(),
         returned: Vec::new(),
     }
 }

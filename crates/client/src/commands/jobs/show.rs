@@ -21,7 +21,7 @@ use crate::messages::resources::{describe_shape, each_rank};
 use crate::messages::{draining, failed_tasks, out_of_memory, partners, resubmit, unreachable_nodes};
 use crate::output::humanize::{labelled, moment, numbered, quoted, signal_name, span};
 use crate::output::{self, Format};
-use crate::selectors::OneJob;
+use crate::selectors::JobRef;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -30,8 +30,12 @@ EXAMPLES:
   ares show last -o json  # print your latest job as JSON
   ares show 17 --script   # print the submitted script")]
 pub struct Args {
-    #[command(flatten)]
-    job: OneJob,
+    /// Job ID, or `last` for your latest job
+    #[arg(value_name = "JOB")]
+    job: JobRef,
+    /// Read from the contacted replica without checking with the leader; results may be out of date
+    #[arg(long)]
+    stale: bool,
     /// Print only the script submitted with the job
     #[arg(long)]
     script: bool,
@@ -42,7 +46,7 @@ pub struct Args {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let client = client(&global)?;
-    let (part, args) = (Part::of(&args), args.job);
+    let part = Part::of(&args);
     let read = read_mode(args.stale);
     if let Some(part) = part {
         return runtime()?.block_on(async {
@@ -166,6 +170,7 @@ fn print_state(job: &v1::Job, name: &str) {
     } else if !job.reason.contains(&job.loan_remark) {
         line("Last loan", &job.loan_remark);
     }
+    line("Server", job.server.as_ref().map_or("", |server| &server.status));
     line("Idle", &job.idle_warning);
     line("Starts by", &moment(job.latest_start_unix_ms));
 }
@@ -211,6 +216,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
         line("  starts in", &upload.directory);
     }
     line("Inputs", &body.inputs.iter().map(format_input).collect::<Vec<_>>().join(", "));
+    line("Probe", &body.ready);
     line("Image", &image);
     line("  shows", &body.mounts.iter().map(format_mount).collect::<Vec<_>>().join(", "));
     line("  begins in", &body.workdir);

@@ -153,6 +153,7 @@ impl fmt::Display for Reason {
                 write!(f, "needs {needs} of license {name}; {free} of {all} are free")?;
                 kept_for.map_or(Ok(()), |job| write!(f, ", but reserved for job {job}"))
             }
+            Reason::Server { job, status } => write!(f, "waits for job {job} (ready), whose server is {status}"),
             Reason::Dependency { first: (kind, job), parents } => {
                 match kind.delay_ms() {
                     None => write!(f, "waits for job {job} ({})", kind.name())?,

@@ -188,6 +188,11 @@ pub enum Reason {
         first: (AfterKind, JobId),
         parents: u32,
     },
+    /// The server of a `ready` dependency is not ready.
+    Server {
+        job: JobId,
+        status: String,
+    },
     BeginTime {
         in_ms: u64,
     },
@@ -313,7 +318,7 @@ impl Reason {
             Reason::Quota { .. } => "QUOTA",
             Reason::Budget(_) => "BUDGET",
             Reason::LicensesBusy { .. } => "LICENSES_BUSY",
-            Reason::Dependency { .. } => "DEPENDENCY",
+            Reason::Dependency { .. } | Reason::Server { .. } => "DEPENDENCY",
             Reason::BeginTime { .. } => "BEGIN_TIME",
             Reason::Backoff { .. } => "BACKOFF",
             Reason::ArrayLimit { .. } => "ARRAY_LIMIT",

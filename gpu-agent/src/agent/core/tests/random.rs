@@ -111,7 +111,7 @@ impl World {
                 Action::Probe { token, .. } => {
                     self.pending_events.push(Event::Probed { token, finding: v1::Finding::Node })
                 }
-                Action::Open { .. } => {}
+                Action::Open { .. } | Action::ProbeServer { .. } => {}
                 Action::Doubt | Action::Connect | Action::Forget(_) | Action::Leave(_) => {}
             }
         }

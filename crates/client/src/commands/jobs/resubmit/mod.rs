@@ -306,7 +306,15 @@ fn waits(
     news: &[ResubmittedJob],
 ) -> Result<Vec<v1::After>, Failure> {
     let mut after = Vec::new();
-    for parent in parents.iter().filter(|parent| olds.iter().any(|old| parent.is(old))) {
+    let is_rerun = |parent: &Parent| olds.iter().any(|old| parent.is(old));
+    let is_server = |parent: &Parent| parent.after.kind == api_model::request::Dependency::READY;
+    // Naming one server replaces them all.
+    let names_servers = parents.iter().any(|parent| is_server(parent) && is_rerun(parent));
+    for parent in parents {
+        if !is_rerun(parent) {
+            after.extend((names_servers && is_server(parent)).then(|| parent.after.clone()));
+            continue;
+        }
         let new = parent.among(news, &old.tasks);
         if new.is_empty() {
             let (id, parent) = (old.id, parent.after.job_id);
@@ -323,7 +331,7 @@ fn waits(
 
 /// Reports dependencies of the old job that are not resubmitted.
 fn tell_of_others(old: &OriginalJob, parents: &[Parent], olds: &[OriginalJob]) {
-    let others = parents.iter().filter(|parent| !parent.is_input && !olds.iter().any(|old| parent.is(old)));
+    let others = parents.iter().filter(|parent| !parent.is_kept && !olds.iter().any(|old| parent.is(old)));
     let others: Vec<v1::After> = others.map(|parent| parent.after.clone()).collect();
     if !others.is_empty() {
         let what = if others.len() == parents.len() { "has no dependencies" } else { "has no other dependencies" };

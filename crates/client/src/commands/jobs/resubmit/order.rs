@@ -1,5 +1,6 @@
 //! Jobs that are run again together wait for each other as the old ones did.
 
+use api_model::request::Dependency;
 use proto::{Client, v1};
 
 use super::OriginalJob;
@@ -14,8 +15,8 @@ pub struct Parent {
     /// Its own id, or of a task that of its array and its index.
     id: u64,
     index: Option<u32>,
-    /// An input implies it, so the new job keeps it.
-    pub is_input: bool,
+    /// It is a server, or an input implies it, so the new job keeps it.
+    pub is_kept: bool,
 }
 
 /// A new job, and which tasks it has if it is an array.
@@ -54,13 +55,13 @@ pub async fn parents(client: &Client, job_id: u64) -> Result<Vec<Parent>, Failur
     let spec = job.spec.unwrap_or_default();
     let inputs = spec.body.unwrap_or_default().inputs;
     for after in spec.after {
-        let is_input = inputs.iter().any(|input| input.job_id == after.job_id);
+        let is_kept = after.kind == Dependency::READY || inputs.iter().any(|input| input.job_id == after.job_id);
         let (id, index) = match look(after.job_id).await {
             Ok(task) if task.array_job_id != 0 => (task.array_job_id, Some(task.array_index)),
             Err(error) if error.reason() != proto::reason::NOT_FOUND.name => return Err(error.into()),
             _ => (after.job_id, None),
         };
-        parents.push(Parent { after, id, index, is_input });
+        parents.push(Parent { after, id, index, is_kept });
     }
     Ok(parents)
 }
@@ -94,7 +95,7 @@ mod tests {
                     after: v1::After { kind: "afterok".into(), job_id: 1, delay_ms: 0 },
                     id,
                     index,
-                    is_input: false,
+                    is_kept: false,
                 }
                 .among(&news, &[]),
             )
@@ -106,7 +107,7 @@ mod tests {
             after: v1::After { kind: "aftercorr".into(), job_id: 17, delay_ms: 0 },
             id: 17,
             index: None,
-            is_input: false,
+            is_kept: false,
         };
         let waits = |own: &[v1::IndexRange]| format_dependencies(&each.among(&news[..1], own));
         assert_eq!([waits(&tasks(4, 6)), waits(&tasks(4, 7))], ["aftercorr:90", "afterok:90"]);

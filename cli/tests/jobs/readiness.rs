@@ -1,0 +1,57 @@
+//! `--ready` and `--after ready:JOB`, with real servers on loopback.
+
+use std::fs;
+use std::net::TcpListener;
+
+use proto::v1::JobServer;
+
+use crate::harness::Cluster;
+
+fn await_server(cluster: &Cluster, job: &str, condition: impl Fn(&JobServer) -> bool) -> JobServer {
+    cluster.until("the server's status changes", |cluster| cluster.job(job).server.as_ref().is_some_and(&condition));
+    cluster.job(job).server.unwrap()
+}
+
+#[test]
+fn clients_start_while_the_gangs_own_server_responds() {
+    let mut cluster = Cluster::with_machines();
+    let (www, gate) = (cluster.path("www"), cluster.path("www/gate"));
+    fs::create_dir(&www).unwrap();
+    let script = format!(
+        "cd '{}'; echo $PORT >port-$RANK; [ $RANK = 0 ] || exec sleep 600
+        until [ -e gate ]; do sleep 0.1; done
+        python3 -m http.server --bind 127.0.0.1 $PORT &
+        while [ -e gate ]; do sleep 0.1; done
+        kill $!; sleep 600",
+        www.display()
+    );
+    cluster.ares(&["submit", "--ready", "health", "--", "true"]).refused(2, &["--ready"]);
+    let server = cluster.submit(&["--nodes", "2", "--ready", "/port-1", "--env", "PORT=1"], &script);
+    let after = format!("--after=ready:{server}");
+    let fetch = "python3 -c 'import os, sys, urllib.request as r
+print(os.environ[\"ARES_NODE\"], r.build_opener(r.ProxyHandler({})).open(sys.argv[1]).read().decode())' $ARES_READY_URL/port-1";
+    let client = cluster.submit(&[&after, "--retries=0"], fetch);
+    let port = await_server(&cluster, &server, |_| true).port;
+
+    let foreign = TcpListener::bind(format!("127.0.0.1:{port}")).unwrap();
+    await_server(&cluster, &server, |it| it.status.contains("outside the job"));
+    foreign.set_nonblocking(true).unwrap();
+    assert!(foreign.accept().is_err(), "the probe must not connect to another program");
+    drop(foreign);
+    cluster.until_reason(&client, "DEPENDENCY");
+
+    fs::write(&gate, "").unwrap();
+    cluster.until_state(&client, "SUCCEEDED");
+    let node = cluster.job(&server).parts[0].node.clone();
+    cluster.ares(&["logs", &client]).ok().shows(&[&format!("{node} {port}")]);
+    assert_eq!(cluster.json(&["show", &server])["server"]["url"], format!("http://127.0.0.1:{port}"));
+
+    cluster.kill_agent(&node);
+    fs::remove_file(&gate).unwrap();
+    cluster.agent(&node, if node == "gpus" { &["--gpus", "sim:dgx1-v100"] } else { &[] });
+    assert_eq!(await_server(&cluster, &server, |it| it.status.starts_with("not listening")).port, port);
+    let late = cluster.submit(&[&after], "true");
+    cluster.until_reason(&late, "DEPENDENCY");
+    cluster.ares(&["cancel", &server]).ok();
+    cluster.until_state(&late, "SKIPPED");
+}
