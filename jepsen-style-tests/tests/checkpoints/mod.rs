@@ -234,16 +234,24 @@ fn a_copy_on_a_node_that_was_just_removed_does_not_count() {
 }
 
 #[test]
-fn a_delayed_report_does_not_make_a_node_delete_its_copy() {
+fn a_delayed_report_neither_removes_nor_revives_a_copy() {
     use raft_node::leader::checkpoints::sync;
 
     let mut site = with_durable(4, &[0]);
+    assert_eq!(sync::commands(&site.world.state, node(0), &Default::default()), []);
+
     site.agents[0].core.request_sync();
-    let current = site.agents[0].core.begin_sync().unwrap();
-    for delayed in sync::commands(&site.world.state, node(0), &Default::default()) {
-        site.run(delayed);
-    }
-    // Otherwise the node would be listed as the target of a new copy.
+    let with_copy = site.agents[0].core.begin_sync().unwrap();
+    let holders = site.set().snapshots[0].shards[0].holders.clone();
+    let outsider = (0..4).map(node).find(|node| !holders.contains(node)).unwrap();
+    let is_kept =
+        |site: &Site| !sync::reply(&site.world.state, outsider, &with_copy, |_, _| None).assignments.is_empty();
+    assert!(is_kept(&site));
+    let surplus = sync::commands(&site.world.state, outsider, &with_copy).remove(0);
+    site.run(surplus.clone());
+    assert!(!is_kept(&site));
+
     site.set_down(0, true);
-    assert_eq!(sync::reply(&site.world.state, node(0), &current, |_, _| None).assignments.len(), 1);
+    site.run(surplus);
+    assert_eq!(site.set().snapshots[0].shards[0].holders, holders);
 }

@@ -35,6 +35,7 @@ pub struct Site {
     pub step: u64,
     /// The last step for which `--wait` would have succeeded.
     pub durable: u64,
+    restarts: u64,
 }
 
 pub fn node(agent: usize) -> NodeId {
@@ -49,7 +50,7 @@ impl Site {
         }
         let job = world.submit(world::job(world::on_nodes(gang.len() as u16).gpus(1)));
         let agents = (0..nodes).map(|_| Agent::default()).collect();
-        let mut site = Self { world, agents, job, token: Token(0), gang: Vec::new(), step: 0, durable: 0 };
+        let mut site = Self { world, agents, job, token: Token(0), gang: Vec::new(), step: 0, durable: 0, restarts: 0 };
         assert_eq!(site.start(gang), Some(0));
         site
     }
@@ -170,8 +171,11 @@ impl Site {
 
     pub fn restart(&mut self, at: usize) {
         let Agent { disk, request, .. } = std::mem::take(&mut self.agents[at]);
+        // The clock is set back at some restarts.
+        self.restarts += 1;
+        let unix_us = (self.restarts * 37 % 101) << 32;
         self.agents[at] =
-            Agent { core: Core::new(disk.values().cloned().collect()), disk, request, ..Agent::default() };
+            Agent { core: Core::new(disk.values().cloned().collect(), unix_us), disk, request, ..Agent::default() };
         self.agents[at].core.request_sync();
         self.poll(at);
     }

@@ -17,6 +17,8 @@ const RETRY_DELAY_MS: u64 = 60_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobReport {
     pub job: JobId,
+    /// Orders the reports of one node.
+    pub sequence: u64,
     /// Oldest first. A pending shard is a request for a snapshot, and any other is a copy.
     pub shards: Vec<ShardReport>,
     /// Copies that the node could not make, by snapshot and index.
@@ -40,6 +42,9 @@ impl State {
     /// The job's set after this report; `None` = it has none.
     pub fn checkpoints_after(&self, node: NodeId, report: &JobReport) -> Option<CheckpointSet> {
         let old = self.checkpoints.get(&report.job);
+        if old.is_some_and(|old| old.has_merged(node, report.sequence)) {
+            return old.cloned();
+        }
         let mut set = old.cloned().or_else(|| self.empty_checkpoint_set(report.job))?;
         // A snapshot cannot be confirmed after the next attempt has chosen where to start.
         set.reject(|snapshot| {
@@ -66,7 +71,16 @@ impl State {
         if set.saved().next().is_some_and(|newest| is_new(newest) && newest.id >= set.watermark) {
             set.warning.clear();
         }
-        self.reconciled_checkpoints(report.job, set)
+        let mut set = self.reconciled_checkpoints(report.job, set)?;
+        // The node is about to delete such a copy, so no delayed report may list it again.
+        let is_surplus = |copy: &ShardReport| {
+            let shard = set.get(copy.snapshot).and_then(|snapshot| snapshot.shards.get(copy.index as usize));
+            copy.content != ShardContent::Pending && shard.is_some_and(|shard| !shard.holders.contains(&node))
+        };
+        if old != Some(&set) || report.shards.iter().any(is_surplus) {
+            set.reports.insert(node, report.sequence);
+        }
+        Some(set)
     }
 
     fn empty_checkpoint_set(&self, id: JobId) -> Option<CheckpointSet> {
@@ -142,7 +156,7 @@ impl State {
         let is_holder = shard.holders.contains(&node);
         let is_expected = is_holder || shard.target == Some(node);
         match (shard.content, content) {
-            // A delayed report.
+            // The agent restarted before it had recorded the seal.
             (ShardContent::Sealed { .. }, ShardContent::Captured { .. }) => is_holder,
             (ShardContent::Sealed { .. } | ShardContent::Empty, _) => {
                 let is_needed = shard.holders.iter().filter(|node| self.serves_checkpoints(**node)).count() < COPIES;

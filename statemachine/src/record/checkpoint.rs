@@ -1,6 +1,6 @@
 //! Managed checkpoints. The state lists them, and the nodes store their bytes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use vocabulary::checkpoint::MAX_SNAPSHOT_BYTES;
@@ -22,6 +22,8 @@ pub struct CheckpointSet {
     pub warning: String,
     /// Cluster time at which the job was found to have ended.
     pub ended_ms: Option<u64>,
+    /// The sequence number of each node's newest merged report.
+    pub reports: BTreeMap<NodeId, u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -122,6 +124,11 @@ impl CheckpointSet {
 
     pub fn get(&self, id: SnapshotId) -> Option<&Snapshot> {
         self.snapshots.iter().find(|snapshot| snapshot.id == id)
+    }
+
+    /// Whether this report of the node, or a newer one, has been merged.
+    pub fn has_merged(&self, node: NodeId, sequence: u64) -> bool {
+        self.reports.get(&node).is_some_and(|newest| *newest >= sequence)
     }
 
     /// Holders and targets, with repetitions.

@@ -83,6 +83,8 @@ pub struct Core {
     /// Returned by the next step.
     actions: Vec<Action>,
     needs_sync: bool,
+    /// Of the last report.
+    sequence: u64,
 }
 
 /// Whether further responses follow this one.
@@ -91,10 +93,15 @@ pub fn is_open(response: Option<&Response>) -> bool {
 }
 
 impl Core {
-    /// `copies` are those on the disk.
-    pub fn new(copies: Vec<v1::Shard>) -> Self {
+    /// `copies` are those on the disk. Reports are numbered from `unix_us`, to follow those of the previous agent.
+    pub fn new(copies: Vec<v1::Shard>, unix_us: u64) -> Self {
         let entry = |shard| (key_of(&shard), LocalCopy { shard, is_listed: true, audits: 0 });
-        Self { needs_sync: !copies.is_empty(), copies: copies.into_iter().map(entry).collect(), ..Self::default() }
+        Self {
+            needs_sync: !copies.is_empty(),
+            copies: copies.into_iter().map(entry).collect(),
+            sequence: unix_us,
+            ..Self::default()
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -130,7 +137,9 @@ impl Core {
         let failure =
             |(key, message): (&Key, &String)| v1::ShardFailure { id: Some(id_of(*key)), message: message.clone() };
         let open = self.requests.values().filter(|request| is_open(request.response.as_ref()));
+        self.sequence += u64::from(self.needs_sync);
         std::mem::take(&mut self.needs_sync).then(|| v1::SyncCheckpointsRequest {
+            sequence: self.sequence,
             copies: self.copies.values().map(|copy| copy.shard.clone()).collect(),
             requests: open.map(|request| request.shard.clone()).collect(),
             failures: self.failures.iter().map(failure).collect(),
@@ -139,7 +148,12 @@ impl Core {
         })
     }
 
-    pub fn end_sync(&mut self, sent: &v1::SyncCheckpointsRequest, reply: &v1::SyncCheckpointsReply) {
+    /// Returns false if the report was ignored, because the clock has been set back. Another one is then due.
+    pub fn end_sync(&mut self, sent: &v1::SyncCheckpointsRequest, reply: &v1::SyncCheckpointsReply) -> bool {
+        if reply.sequence > sent.sequence {
+            (self.sequence, self.needs_sync) = (reply.sequence, true);
+            return false;
+        }
         self.max_bytes = Some(reply.max_bytes);
         self.failures.retain(|key, _| sent.failures.iter().all(|failure| failure.id != Some(id_of(*key))));
         self.suspects.retain(|key| !sent.suspects.contains(&id_of(*key)));
@@ -161,6 +175,7 @@ impl Core {
                 request.status = Some(status.clone());
             }
         }
+        true
     }
 
     pub fn finish(&mut self, key: Key, result: Result<v1::Shard, String>) {

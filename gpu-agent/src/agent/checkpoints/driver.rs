@@ -131,7 +131,10 @@ impl Driver {
                 match &result {
                     Ok(reply) => {
                         self.offline_since = None;
-                        self.core.end_sync(&request, reply);
+                        if !self.core.end_sync(&request, reply) {
+                            self.waiters.extend(self.in_flight.take().into_iter().flatten());
+                            return None;
+                        }
                     }
                     Err(error) => {
                         tracing::debug!(%error, "failed to report checkpoints; retrying");

@@ -8,7 +8,7 @@ mod store;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use proto::{Client, v1};
 use tokio::runtime::Handle;
@@ -44,7 +44,7 @@ impl Checkpoints {
         runtime: &Handle,
     ) -> io::Result<Self> {
         let store = Store::new(data_dir, boot, trees);
-        let core = Core::new(store.load()?);
+        let core = Core::new(store.load()?, UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
         let ((events, inbox), (publisher, summary)) = (mpsc::unbounded_channel(), watch::channel(Summary::of(&core)));
         let driver = Driver::new(core, store.clone(), attempts, client, facts, events.clone());
         runtime.spawn(driver.run(inbox, publisher));

@@ -72,7 +72,7 @@ impl World {
         let SnapshotDisk { copies, requests } = &mut machine.disk.snapshots;
         copies.retain(|_, (shard, boot)| !shard.digest.is_empty() || *boot == machine.boot);
         requests.retain(|token, _| machine.disk.fence.live.contains_key(token));
-        process.snapshots.core = Core::new(copies.values().map(|(shard, _)| shard.clone()).collect());
+        process.snapshots.core = Core::new(copies.values().map(|(shard, _)| shard.clone()).collect(), self.now);
         self.snapshot_after(0, agent, SnapshotEvent::Poll);
     }
 

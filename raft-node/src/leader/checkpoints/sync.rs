@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::{self, SnapshotPhase};
-use statemachine::checkpoints::{COPIES, JobReport, MAX_JOBS_PER_COMMAND, ShardReport};
+use statemachine::checkpoints::{JobReport, MAX_JOBS_PER_COMMAND, ShardReport};
 use statemachine::record::{CheckpointSet, PartState, Shard, ShardContent, Snapshot, SnapshotId};
 use statemachine::{Command, JobId, NodeId, State, Token, clip};
 use vocabulary::checkpoint::{is_snapshot_path, tree_name};
@@ -42,8 +42,8 @@ pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsReques
     shards.sort_by_key(|(shard, content)| (split(shard.id), *content == ShardContent::Pending));
     shards.iter().for_each(|(shard, _)| jobs_of.entry(split(shard.id).0).or_default().extend([JobId(shard.job_id)]));
 
-    let mut reports: BTreeMap<JobId, JobReport> =
-        jobs_of.values().flatten().map(|job| (*job, JobReport { job: *job, ..JobReport::default() })).collect();
+    let empty = |job: &JobId| (*job, JobReport { job: *job, sequence: request.sequence, ..JobReport::default() });
+    let mut reports: BTreeMap<JobId, JobReport> = jobs_of.values().flatten().map(empty).collect();
     let mut add = |snapshot: SnapshotId, change: &dyn Fn(&mut JobReport)| {
         jobs_of.get(&snapshot).into_iter().flatten().for_each(|job| change(reports.entry(*job).or_default()));
     };
@@ -114,13 +114,13 @@ pub fn reply(
             }
         }
     }
-    // A delayed report may have removed the node as a holder after this one was merged. The next report corrects that.
+    // The node may have ceased to be a holder since `commands`. Its next report decides about the copy.
     for copy in &request.copies {
         let (job, (id, index)) = (JobId(copy.job_id), split(copy.id));
         if let Some(set) = state.checkpoints.get(&job)
             && let Some(snapshot) = set.get(id)
-            && let Some(shard) = snapshot.shards.get(index as usize).filter(|shard| shard.content == content_of(copy))
-            && shard.holders.iter().filter(|holder| state.serves_checkpoints(**holder)).count() < COPIES
+            && (index as usize) < snapshot.shards.len()
+            && !set.has_merged(node, request.sequence)
         {
             assignments.entry((id, index)).or_insert_with(|| assignment(job, set, snapshot, index));
         }
@@ -139,7 +139,11 @@ pub fn reply(
             v1::SnapshotRestore { token: token.0, shards: shards.collect(), granted_unix_ms: snapshot.granted_wall_ms }
         });
     let statuses = request.requests.iter().map(|request| status(state, request));
+    let named =
+        request.copies.iter().chain(&request.requests).filter_map(|it| state.checkpoints.get(&JobId(it.job_id)));
+    let merged = named.chain(state.checkpoints_on(node).map(|(_, set)| set)).filter_map(|set| set.reports.get(&node));
     v1::SyncCheckpointsReply {
+        sequence: merged.copied().max().unwrap_or(0),
         assignments: assignments.into_values().collect(),
         statuses: statuses.map(|(phase, message)| v1::SnapshotStatus { phase: phase.into(), message }).collect(),
         restores: restores.collect(),

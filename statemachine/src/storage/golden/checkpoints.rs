@@ -16,6 +16,7 @@ pub(super) fn report() -> Command {
         ShardReport { snapshot: ID, index: 1, count: 2, attempt: 3, path: "c".into(), step: 4, content: SEALED };
     let report = JobReport {
         job: JobId(300),
+        sequence: 6,
         shards: vec![shard],
         failures: vec![(ID, 0, "full".into())],
         suspects: vec![(ID, 1)],
@@ -54,6 +55,7 @@ pub(super) fn records(golden: &mut Golden) {
         restore: Some(SnapshotRestore { token: Token(8), snapshot: ID, path: "c".into(), notice: "older".into() }),
         warning: "large".into(),
         ended_ms: Some(9),
+        reports: [(NodeId(1), 10)].into(),
     };
     golden.record("checkpoint_set", &set);
     golden.record(
