@@ -30,6 +30,7 @@ const FILES: &[&str] = &[
     "uploads",
     "checkpoints",
     "trees",
+    "services",
 ];
 /// The part of etcd's protocol that replicas speak, with the names and numbers that its clients use.
 const ETCD: [&str; 2] = ["etcd/kv.proto", "etcd/rpc.proto"];

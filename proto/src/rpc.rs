@@ -91,6 +91,7 @@ impl Rpc {
             | Rpc::TenantsListLicenses
             | Rpc::TenantsListPartitions
             | Rpc::ReservationsListReservations
+            | Rpc::ServicesListServices
             | Rpc::ReportsGetUsage
             | Rpc::ReportsGetIdle
             | Rpc::ReportsGetService
@@ -119,6 +120,11 @@ impl Rpc {
             Rpc::JobsSubmitJob
             | Rpc::JobsSubmitJobs
             | Rpc::UploadsPut
+            // Only for the caller's own services.
+            | Rpc::ServicesDeployService
+            | Rpc::ServicesCreateServiceToken
+            // Only for those who may call the service.
+            | Rpc::ServicesTunnel
             // Only for the caller's own jobs.
             | Rpc::JobsResubmitJob
             | Rpc::JobsPreviewJob
@@ -148,6 +154,7 @@ impl Rpc {
             | Rpc::JobsReleaseTasks
             | Rpc::JobsRequeueJob
             | Rpc::JobsUpdateJob => (Owner, Nothing),
+            Rpc::ServicesRemoveService | Rpc::ServicesRevokeServiceToken => (Owner, Nothing),
             // Served on the agent's own port.
             Rpc::AgentLogsReadLog
             | Rpc::AgentLogsSendInput
@@ -190,7 +197,7 @@ impl Rpc {
             Rpc::AuditSaveSnapshot | Rpc::UploadsExport => (Admin, Token),
             Rpc::ClusterAddReplica => (Invited, Token),
             Rpc::InvitationsInvite | Rpc::InvitationsRenew => (Admin, Token),
-            Rpc::AuditNote => (Replica, Token),
+            Rpc::AuditNote | Rpc::ServicesReportDemand => (Replica, Token),
 
             Rpc::AgentsRegister
             | Rpc::AgentsSession
@@ -238,7 +245,7 @@ impl Rpc {
             // And the partners.
             Rpc::ClustersListClusters | Rpc::ClustersAskElsewhere | Rpc::ClustersListJobsElsewhere => false,
             Rpc::PartnersEstimate | Rpc::PartnersGlance | Rpc::PartnersReadGuestLog | Rpc::PartnersFetchGuestFiles => true,
-            Rpc::InputsLocate | Rpc::InputsListPinned => true,
+            Rpc::InputsLocate | Rpc::InputsListPinned | Rpc::ServicesTunnel => true,
             _ if self.takes_permit() => true,
             Rpc::ClusterStatus
             | Rpc::TenantsGetSite

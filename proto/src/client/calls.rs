@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use prost::Message;
 use prost::bytes::Bytes;
+use tokio::sync::mpsc;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Streaming};
@@ -15,7 +16,7 @@ use super::{Client, MAX_MESSAGE, Target, Transport};
 use crate::codec::{PreEncoded, Raw, decoder};
 use crate::error::Error;
 use crate::rpc::{Method, methods};
-use crate::{Rpc, v1};
+use crate::{Rpc, tunnel, v1};
 
 /// A transport is always ready, so callers skip `Grpc::ready`.
 fn grpc(transport: Transport) -> Grpc<Transport> {
@@ -57,6 +58,24 @@ impl Client {
             async move { grpc(transport).server_streaming(request, path, PreEncoded(decoder())).await }.boxed()
         };
         self.attempts(target).run(attempt).boxed().await
+    }
+
+    /// Opens a connection to a service through any replica, for [`tunnel::copy`].
+    pub async fn tunnel_to_service(
+        &self,
+        service: &str,
+    ) -> Result<(mpsc::Sender<v1::ForwardChunk>, Streaming<v1::ForwardChunk>), Error> {
+        let attempt = |mut transport: Transport| async move {
+            // Streams share a connection's flow-control window, so one that stalls would block the others.
+            transport.channel = transport.channel.separate();
+            let (outgoing, mut chunks) = mpsc::channel(tunnel::MAX_BUFFERED_CHUNKS);
+            let target = v1::ForwardTarget { service: service.to_owned(), ..Default::default() };
+            let _ = outgoing.try_send(v1::ForwardChunk { target: Some(target), ..Default::default() });
+            let chunks = futures::stream::poll_fn(move |cx| chunks.poll_recv(cx));
+            let response = v1::services_client::ServicesClient::new(transport).tunnel(chunks).await?;
+            Ok(response.map(|incoming| (outgoing, incoming)))
+        };
+        self.read_call(attempt).await
     }
 }
 
@@ -176,4 +195,10 @@ calls! {
     Leader unary put_upload(v1::PutUploadRequest) -> v1::PutUploadReply = UploadsPut;
     AnyReplica streaming download_upload(v1::DownloadUploadRequest) -> Streaming<v1::UploadChunk> = UploadsDownload;
     AnyReplica streaming export_upload(v1::UploadArchive) -> Streaming<v1::UploadChunk> = UploadsExport;
+    Leader unary deploy_service(v1::DeployServiceRequest) -> v1::DeployServiceReply = ServicesDeployService;
+    AnyReplica unary list_services(v1::ListServicesRequest) -> v1::ListServicesReply = ServicesListServices;
+    Leader unary remove_service(v1::RemoveServiceRequest) -> v1::RemoveServiceReply = ServicesRemoveService;
+    Leader unary create_service_token(v1::CreateServiceTokenRequest) -> v1::CreateServiceTokenReply = ServicesCreateServiceToken;
+    Leader unary revoke_service_token(v1::RevokeServiceTokenRequest) -> v1::RevokeServiceTokenReply = ServicesRevokeServiceToken;
+    Leader unary report_demand(v1::ReportDemandRequest) -> v1::ReportDemandReply = ServicesReportDemand;
 }
