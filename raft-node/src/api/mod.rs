@@ -15,10 +15,12 @@ mod locks;
 mod metrics;
 pub mod nodes;
 mod overview;
+mod proxy;
 mod reports;
 pub mod requests;
 pub mod security;
 pub(crate) mod server;
+mod services;
 mod spec;
 mod uploads;
 
@@ -41,6 +43,7 @@ use crate::replica::Replica;
 use audit::denied_calls;
 use jobs::{explain, feasibility};
 use nodes::leader_view;
+pub use proxy::ServiceListener;
 use security::job_permits;
 use server::quorum_monitor::QuorumMonitor;
 use server::response_headers::MemberList;
@@ -70,6 +73,7 @@ pub struct Api {
     hopeless: feasibility::FeasibilityCache,
     figures: metrics::MetricsState,
     links: federation::PartnerLinks,
+    proxy: proxy::ProxyHandle,
     calls: Arc<Calls>,
     scans: Quota,
     watches: Quota,
@@ -99,6 +103,7 @@ impl Api {
             hopeless,
             figures,
             links: Default::default(),
+            proxy: Default::default(),
             calls: server::admission::open_calls(),
             scans: Quota::new(keyspace::MAX_SCANS_PER_USER),
             watches: Quota::new(etcd::watches::MAX_WATCHES_PER_USER),

@@ -39,6 +39,7 @@ use proto::v1::partners_server::PartnersServer;
 use proto::v1::people_server::PeopleServer;
 use proto::v1::reports_server::ReportsServer;
 use proto::v1::reservations_server::ReservationsServer;
+use proto::v1::services_server::ServicesServer;
 use proto::v1::tenants_server::TenantsServer;
 use proto::v1::uploads_server::UploadsServer;
 use tokio::net::TcpListener;
@@ -53,6 +54,7 @@ use web::{Host, Http};
 use super::Api;
 use super::audit::denied_calls::DenialCounter;
 use super::etcd::with_bearer;
+use super::proxy::{ProxyServer, ServiceListener};
 use crate::auth::layer::AuthLayer;
 use crate::runtime::RuntimeGuard;
 use crate::server::Access;
@@ -63,6 +65,7 @@ use write_batching::BatchingConnection;
 
 /// Largest request, in bytes; a job's body may take 256 KiB of it.
 const MAX_REQUEST: usize = 4 << 20;
+const MAX_SERVICE_CONNECTIONS: usize = 16_384;
 /// A silent connection is pinged after this time, and closed if the ping takes as long again.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -86,11 +89,25 @@ impl ServerHandle {
 }
 
 /// Serves on a bound listener, so that the caller knows the port.
-pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access) -> std::io::Result<ServerHandle> {
+pub fn serve(
+    listener: TcpListener,
+    service_listener: Option<ServiceListener>,
+    api: Api,
+    Access { accounts, site, .. }: Access,
+) -> std::io::Result<ServerHandle> {
     let addr = listener.local_addr()?;
     let (stop, stopped) = oneshot::channel::<()>();
     let tls = api.replica.tls().map(|tls| tls.with_site(site.certificate.clone()));
-    let mut incoming = server::incoming(listener, Port::Api, tls, accounts.unwrap_or_default());
+    let accept_on =
+        |listener, limit| server::incoming_up_to(listener, limit, tls.clone(), accounts.clone().unwrap_or_default());
+    let proxy = ProxyServer::start(&api, site.clone(), service_listener.as_ref().map(|it| it.url.clone()))?;
+    let mut max_connections = Port::Api.max_connections();
+    if let Some(listener) = service_listener {
+        let share = (max_connections / 4).min(MAX_SERVICE_CONNECTIONS);
+        max_connections -= share;
+        proxy.accept(accept_on(listener.socket, share));
+    }
+    let mut incoming = accept_on(listener, max_connections);
     let start = |name| api.replica.is_secure().then(|| RuntimeGuard::for_users(name)).transpose();
     let runtimes = [start("ares-users")?, start("ares-bulk")?];
     let [user_runtime, bulk_runtime] =
@@ -126,6 +143,7 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
         .add_service(AuditServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(TenantsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(ReservationsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .add_service(ServicesServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(ReportsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(InvitationsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(PeopleServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
@@ -166,6 +184,7 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
             () = partners => {}
             () = loans => {}
         }
+        proxy.drain().await;
         while servers.join_next().await.is_some() {}
         drop(runtimes);
     });

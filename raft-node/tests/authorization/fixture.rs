@@ -5,7 +5,7 @@ use proto::v1;
 use proto::v1::agents_client::AgentsClient;
 use raft_node::server::Running;
 use statemachine::auth::rbac::{ACCOUNTS, CreateToken};
-use statemachine::command::{PlacementPart, Plan, TaskPlacement};
+use statemachine::command::{DeployService, PlacementPart, Plan, TaskPlacement};
 use statemachine::record::{Role, StoredReply};
 use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply, TaskKey};
 use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Ca, Holder, Key, Pass, Tls};
@@ -148,6 +148,15 @@ impl Site {
             panic!("no job")
         };
         job
+    }
+
+    /// Deploys alice's service, which has no instances, and returns its name.
+    pub async fn service(&self) -> String {
+        let (name, mut template) = ("alice".to_owned(), world::job(world::gpus(0)));
+        template.body.ready = "/health".into();
+        let deploy = DeployService { name: name.clone(), template, settings: Default::default() };
+        self.run("alice", Command::DeployService(deploy.into())).await;
+        name
     }
 
     /// Opens a session of alice.

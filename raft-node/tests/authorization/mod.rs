@@ -1,6 +1,7 @@
 //! Every RPC and route, with every kind of credential, on the caller's own objects and on another user's.
 
 mod fixture;
+mod services;
 mod table;
 
 use std::time::Duration;
@@ -103,6 +104,14 @@ impl<'a> Caller<'a> {
             AgentsSyncCheckpoints => {
                 self.send(rpc, v1::SyncCheckpointsRequest { node: user, ..Default::default() }).await
             }
+            ServicesDeployService => self.send(rpc, services::deployment(&self.site.service().await, |_| {})).await,
+            ServicesRemoveService | ServicesCreateServiceToken | ServicesRevokeServiceToken => {
+                self.send(rpc, services::new_token(&self.site.service().await)).await
+            }
+            ServicesTunnel => {
+                let target = v1::ForwardTarget { service: self.site.service().await, ..Default::default() };
+                self.send(rpc, v1::ForwardChunk { target: Some(target), ..Default::default() }).await
+            }
             _ => self.send(rpc, ()).await,
         }
     }
@@ -153,11 +162,14 @@ async fn every_route_is_authorized_by_the_credential() {
         let (access, body) = table::of_route(method, path);
         let job_id = if path.ends_with("/resubmit") { site.ended_job().await } else { site.job_id };
         let path = path.replace("{id}", &job_id.to_string()).replace("{name}", "alice").replace("{index}", "0");
-        let path = path.replace("{digest}", &"0".repeat(64));
+        let path = path.replace("{digest}", &"0".repeat(64)).replace("{token}", "ci");
         let request = format!("{} {}", method.to_uppercase(), path.replace("{path}", "file"));
         for credential in site.credentials.iter().filter(|it| !matches!(it.kind, Kind::Agent | Kind::Replica)) {
             let Credential { kind, name, role, header, .. } = credential;
             let header = header.as_ref().map(|(key, value)| format!("{key}: {value}\r\n")).unwrap_or_default();
+            if path.starts_with("/v1/services/") {
+                site.service().await;
+            }
             let (mut response, mut line) = (http(&site, &request, &header, body).await, *b"HTTP/1.1 000");
             tokio::time::timeout(TIMEOUT, response.read_exact(&mut line)).await.unwrap().unwrap();
             if (line.ends_with(b"401") || line.ends_with(b"403")) == allows(access, credential) {
@@ -191,6 +203,7 @@ async fn a_user_credential_of_an_admin_has_no_operator_privileges() {
                 assert_eq!(reason(caller.send(rpc, submit()).await), submission, "{rpc:?}");
             }
             assert_eq!(reason(caller.call(Rpc::JobsResubmitJob).await), submission);
+            assert_eq!(reason(caller.call(Rpc::ServicesDeployService).await), submission);
         }
     }
     site.running.stop().await;

@@ -52,6 +52,11 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         JobsResubmitJob => Access::OwnerOnly,
         JobsRecordCheckpoint => Access::Attempt,
 
+        ServicesListServices => Access::AtLeast(Viewer),
+        ServicesDeployService | ServicesCreateServiceToken | ServicesTunnel => Access::OwnerOnly,
+        ServicesRemoveService | ServicesRevokeServiceToken => Access::OwnerOr(Operator),
+        ServicesReportDemand => Access::Replicas,
+
         ClusterPromoteReplica | ClusterTransferLeader | ClusterLevel | ClusterConfirmDead | ClusterSetNodeAdmin
         | ClusterSetGpuAdmin | TenantsSetTenant | TenantsRemoveTenant | TenantsSetPriority | TenantsRemovePriority
         | TenantsGetSite | TenantsApplySite
@@ -88,7 +93,7 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         ("get", ["version" | "docs" | "livez" | "readyz" | "openapi.json" | "cluster"]) => (Access::Public, ""),
         ("get", ["jobs", _, "logs" | "usage" | "files", ..]) => (owner, ""),
         ("get", ["jobs"] | ["jobs", _] | ["jobs", _, "why" | "tasks", ..])
-        | ("get", ["nodes" | "tenants" | "priorities" | "reservations" | "report" | "metrics", ..])
+        | ("get", ["nodes" | "tenants" | "priorities" | "reservations" | "services" | "report" | "metrics", ..])
         | ("get", ["policy" | "keys" | "events"]) => (Access::AtLeast(Viewer), ""),
         ("post", ["jobs" | "preview"]) => (Access::AtLeast(User), r#"{"command": ["true"], "gpus": 1}"#),
         ("post", ["jobs", _, "cancel" | "kill" | "hold" | "release" | "requeue"]) => (owner, ""),
@@ -98,6 +103,12 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         ("post", ["nodes", _, "drain"]) => (operator, r#"{"reason": "a fan"}"#),
         ("post", ["nodes", _, "resume"]) | ("delete", ["tenants" | "priorities" | "reservations", _]) => (operator, ""),
         ("put", ["tenants", _] | ["policy"]) => (operator, "{}"),
+        ("put", ["services", _]) => (Access::OwnerOnly, r#"{"job": {"command": ["true"], "ready": "/"}}"#),
+        ("post", ["services", _, "tokens"]) => (
+            Access::OwnerOnly,
+            r#"{"sha256": "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef", "ttl_ms": 60000}"#,
+        ),
+        ("delete", ["services", _] | ["services", _, "tokens", _]) => (owner, ""),
         ("put", ["uploads", _]) => (Access::AtLeast(User), ""),
         ("put", ["priorities", _]) => (operator, r#"{"value": 5}"#),
         ("put", ["reservations", _]) => (operator, r#"{"nodes": ["alice"], "duration_ms": 3600000}"#),

@@ -12,6 +12,7 @@ mod json;
 pub mod mail;
 #[cfg(test)]
 mod python;
+mod service;
 pub mod site_defaults;
 mod spec;
 #[cfg(test)]
@@ -21,6 +22,7 @@ mod values;
 pub use gpus::{GpuCount, Gpus};
 pub use input::Input;
 pub use job::JobRequest;
+pub use service::{InstanceRange, ServiceOptions};
 pub use spec::{FIELD_FLAGS, FlagValue, Flags, LevelRequirement, downgrade, field_key, level_requirements};
 pub use values::{
     Dependency, Items, JobInput, Mount, RankVariables, Warning, format_input, format_mount, format_price, item_line,

@@ -11,7 +11,7 @@ use crate::api::{Api, errors, spec};
 
 impl Api {
     /// The command for a new job. Resubmitted jobs and partners' jobs keep the defaults that they first got.
-    pub(super) fn new_job(&self, user: &str, job: v1::JobSpec) -> Result<SubmitJob, Status> {
+    pub(in crate::api) fn new_job(&self, user: &str, job: v1::JobSpec) -> Result<SubmitJob, Status> {
         let level = self.replica.level();
         match self.replica.with_state(|state| (!state.meta.job_defaults.flags.is_empty()).then(|| state.clone())) {
             Some(state) => with_defaults(&state, user, job, level),

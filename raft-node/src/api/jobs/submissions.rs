@@ -4,7 +4,7 @@ use std::future::ready;
 
 use proto::{Failure, error, reason, umask, v1};
 use statemachine::command::{Command, SubmitJob};
-use statemachine::record::StoredReply;
+use statemachine::record::{Body, StoredReply};
 use statemachine::{Cmd, RequestId};
 use tonic::Status;
 
@@ -69,9 +69,12 @@ impl Api {
     }
 
     /// Checks what `apply` cannot see: the stored upload, and the sources of inputs. A repeated request is exempt.
-    async fn check_files(&self, person: Option<&Person>, submission: &Cmd) -> Result<(), Status> {
-        let Command::SubmitJob(submit) = &submission.body else { return Ok(()) };
-        let (upload, inputs) = (&submit.body.upload, &submit.body.inputs);
+    pub(in crate::api) async fn check_files(&self, person: Option<&Person>, submission: &Cmd) -> Result<(), Status> {
+        let Body { upload, inputs, .. } = match &submission.body {
+            Command::SubmitJob(submit) => &submit.body,
+            Command::DeployService(deploy) => &deploy.template.body,
+            _ => return Ok(()),
+        };
         let is_known = |id| self.replica.with_state(|state| state.requests.get(&id).is_some());
         if upload.is_none() && inputs.is_empty() || submission.request.is_some_and(is_known) {
             return Ok(());

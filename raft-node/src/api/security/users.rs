@@ -18,7 +18,7 @@ use crate::auth::authenticate::{AuthMethod, Person};
 use crate::auth::rbac::explain_rejection;
 
 /// Longest life of a token, in ms: ten years.
-pub(super) const MAX_TOKEN_TTL_MS: u64 = 3_650 * 24 * 3_600_000;
+pub(in crate::api) const MAX_TOKEN_TTL_MS: u64 = 3_650 * 24 * 3_600_000;
 
 /// The user that `AuthLayer` authenticated. Fails in an open cluster.
 fn person<T>(request: &Request<T>) -> Result<Person, Status> {

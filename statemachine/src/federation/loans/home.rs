@@ -154,7 +154,7 @@ impl State {
         (is_new && self.lease_of(id).is_none()).then_some(id)
     }
 
-    pub(crate) fn lease_of(&self, id: JobId) -> Option<Token> {
+    pub fn lease_of(&self, id: JobId) -> Option<Token> {
         match self.tasks.get(&TaskKey::only(id))?.value.phase {
             Phase::Leased { token } => Some(token),
             _ => None,
