@@ -29,7 +29,7 @@ const LIMITS: &str = "it sets the timeout of each request in seconds; use --time
 
 /// One sentence of advice, for cases in which clap's most similar name would be a wrong guess.
 pub fn suggest(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
-    let of_a_job = ["submit", "run", "dev"].iter().any(|verb| args.iter().any(|arg| arg == verb));
+    let of_a_job = ["submit", "run", "dev", "deploy"].iter().any(|verb| args.iter().any(|arg| arg == verb));
     let named = |kind| match error.get(kind) {
         Some(ContextValue::String(named)) => named.as_str(),
         _ => "",
@@ -406,6 +406,7 @@ fn verb(theirs: &str) -> Option<&'static str> {
         "sreport" => "report usage",
         "seff" | "sstat" | "describe" => "show JOB",
         "sprio" => "why JOB, or ares queue",
+        "deploy" | "serve" => "service deploy",
         "sacctmgr" => "tenant",
         "cat" | "log" | "output" => "logs JOB",
         "suspend" | "pause" => "hold, which does not stop a running job",

@@ -17,7 +17,7 @@ const GROUPS: [(&str, &str); 6] = [
     (
         "Job",
         "init submit run wait logs show why exec attach forward ssh ssh-config fetch cancel hold release requeue \
-         resubmit update",
+         resubmit update service",
     ),
     ("Cluster status", "queue top open nodes topology history share report"),
     ("Scripting", "checkpoint fence lock get watch"),

@@ -20,12 +20,12 @@ use client::commands::jobs::{
 };
 use client::commands::nodes::{node, topology};
 use client::commands::scheduler::{license, partition, policy, priority, reservation, site, tenant};
+use client::commands::services;
 use client::commands::status::{history, open, queue, report, top};
 use client::exit::{Failure, Outcome};
 use client::global::Global;
 use client::job::FileContext;
 use client::output::RequestedFormat;
-use client::selectors::OneJob;
 use client::submit::args::{DevArgs, RunArgs, SubmitArgs};
 
 use crate::daemon::{agent, backup, dev, doctor, gate, join, server, setup, stop_jobs};
@@ -60,7 +60,7 @@ pub enum Command {
     Exec(exec::Args),
     /// Attach your terminal to an interactive job
     Attach(attach::Args),
-    /// Forward local ports to a job, such as a notebook's
+    /// Forward local ports to a job, such as a notebook's, or to a service
     #[command(after_help = forward::AFTER_HELP)]
     Forward(forward::Args),
     /// Log in to a running job with OpenSSH
@@ -92,7 +92,9 @@ pub enum Command {
     Show(show::Args),
     /// Explain why a job is pending or has failed, or which of its ranks hangs
     #[command(after_help = why::AFTER_HELP)]
-    Why(OneJob),
+    Why(why::Args),
+    /// Serve models and other HTTP servers at a stable URL, scaling with demand
+    Service(services::Args),
     /// List pending and running jobs in scheduling order
     Queue(queue::Args),
     /// Show a live overview of the cluster, its GPUs and the queue
@@ -194,7 +196,7 @@ impl Command {
             "logs" => logs::Args::augment_args,
             "cancel" => cancel::Args::augment_args,
             "show" => show::Args::augment_args,
-            "why" => OneJob::augment_args,
+            "why" => why::Args::augment_args,
             "queue" => queue::Args::augment_args,
             "nodes" => node::ListArgs::augment_args,
             "get" => get::Args::augment_args,
@@ -221,6 +223,10 @@ impl Command {
             Command::Submit(args) => &mut args.job,
             Command::Run(args) => &mut args.job,
             Command::Dev(args) => &mut args.job,
+            Command::Service(args) => match args.job() {
+                Some(job) => job,
+                None => return Ok(()),
+            },
             _ => return Ok(()),
         };
         job.context = context;
@@ -275,6 +281,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Update(args) => update::run(args, global),
         Command::Show(args) => show::run(args, global),
         Command::Why(args) => why::run(args, global),
+        Command::Service(args) => services::run(args, global),
         Command::Queue(args) => queue::run(args, global),
         Command::Top(args) => top::run(args, global),
         Command::Open(args) => open::run(args, global),

@@ -71,6 +71,22 @@ fn parse_errors_exit_with_code_2() {
 }
 
 #[test]
+fn invalid_service_commands_exit_with_code_2() {
+    for line in [
+        "service deploy qwen -- true",
+        "service deploy --ready / -- true",
+        "service deploy 7b --ready / -- true",
+        "service deploy qwen --ready / --keep-warm 60 -- true",
+        "forward qwen http",
+        "forward qwen 8000 --rank 1",
+        "forward 17 0",
+        "logs qwen --task 0",
+    ] {
+        offline(&line.split(' ').collect::<Vec<_>>()).misused(&[]);
+    }
+}
+
+#[test]
 fn malformed_addresses_exit_with_code_2() {
     for address in ["nonsense", "127.0.0.1", "http://127.0.0.1:7401", "a b:1", "127.0.0.1:99999"] {
         offline(&["-s", address, "queue"]).refused(2, &[address, "is not a valid address. Use host:port"]);

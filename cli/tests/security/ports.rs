@@ -35,7 +35,7 @@ pub fn curl(url: &str, options: &[&str]) -> Command {
     command
 }
 
-fn can_switch_accounts() -> bool {
+pub fn can_switch_accounts() -> bool {
     let can = Command::new("/bin/true").uid(STRANGER).status().is_ok();
     if !can {
         skipped("calling as another account needs root");
@@ -43,7 +43,7 @@ fn can_switch_accounts() -> bool {
     can && installed(&["curl"])
 }
 
-fn run_as(uid: u32, mut command: Command) -> Ran {
+pub fn run_as(uid: u32, mut command: Command) -> Ran {
     command.uid(uid);
     run(command)
 }

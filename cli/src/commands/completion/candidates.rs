@@ -189,6 +189,7 @@ fn live(command: &Command, argument: &Arg) -> Option<Kind> {
         "gpu_type" => Some(Kind::GpuTypes),
         "priority_class" | "default_priority_class" => Some(Kind::Priorities),
         "priority" if argument.is_positional() => Some(Kind::Priorities),
+        "service" if argument.is_positional() => return Some(Kind::Services),
         "reservation" => Some(Kind::Reservations),
         _ if is_named(argument, &["NODE"]) => Some(Kind::Nodes),
         _ if is_named(argument, &["TENANT"]) => Some(Kind::Tenants),

@@ -17,6 +17,7 @@ pub enum Kind {
     Tenants,
     Priorities,
     Reservations,
+    Services,
 }
 
 /// A shell that waits longer seems to hang.
@@ -54,6 +55,10 @@ async fn of(kind: Kind, begun: &str, client: &Client) -> Result<Vec<(String, Str
         Kind::Priorities => {
             let known = client.list_priorities(v1::ListPrioritiesRequest { read }).await?.priorities;
             known.into_iter().map(|priority| (priority.name, priority.value.to_string())).collect()
+        }
+        Kind::Services => {
+            let known = client.list_services(v1::ListServicesRequest { read, name: String::new() }).await?.services;
+            known.into_iter().map(|service| (service.spec.unwrap_or_default().name, service.state)).collect()
         }
         Kind::Reservations => {
             let known = client.list_reservations(v1::ListReservationsRequest { read }).await?.reservations;

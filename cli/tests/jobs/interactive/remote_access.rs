@@ -19,8 +19,9 @@ use tokio_stream::once;
 use tonic::{Code, Request};
 
 use super::Terminal;
-use crate::harness::{Cluster, SOON, processes, run, skipped};
+use crate::harness::{Cluster, Running, SOON, processes, run, skipped};
 use crate::security::accounts::{with, with_users};
+use crate::security::ports::{can_switch_accounts, curl, installed, run_as};
 
 const ALICE: u32 = 52_001;
 const BOB: u32 = 52_002;
@@ -109,6 +110,42 @@ fn a_forward_follows_its_job_and_reaches_no_other_listener() {
     assert!(forward.errors().contains("has ended"));
     assert!(refused.errors().contains(&format!("not listening on port {taken}, but on {port}")));
     cluster.ares(&["forward", &job, "0:80"]).refused(5, &["has ended"]);
+}
+
+#[test]
+fn a_forward_and_logs_follow_a_service_until_it_is_removed() {
+    if !installed(&["curl"]) {
+        return;
+    }
+    let mut cluster = Cluster::start();
+    cluster.agent("node", &["--gpus", "sim:hgx-h100"]);
+    let project = tempfile::tempdir().unwrap();
+    fs::write(project.path().join("ares.toml"), "upload = '.'\nready = '/'\n").unwrap();
+    let deploy = |version: &str| {
+        fs::write(project.path().join("version"), version).unwrap();
+        let server = "cat version; exec python3 -m http.server --bind 127.0.0.1 $PORT";
+        let mut command = cluster.command(&["service", "deploy", "--mem=256MiB", "web", "--", "sh", "-c", server]);
+        command.current_dir(&project);
+        assert_eq!(run(command).ok().out, format!("{}/web\n", cluster.service_url(0)));
+    };
+    deploy("first\n");
+    cluster.ares(&["logs", "web"]).refused(3, &[]);
+    let logs = Running::start(cluster.command(&["logs", "-f", "web"]));
+    let mut forward = Forward::start(cluster.command(&["forward", "web", "0"]));
+    let request = || curl(&format!("http://{}/version", forward.address), &[]);
+    if can_switch_accounts() {
+        assert_eq!(run_as(BOB, request()).out, "");
+    }
+    assert_eq!(cluster.json(&["why", "web"])["state"], "IDLE");
+    run(request()).ok().shows(&["first"]);
+
+    deploy("second\n");
+    cluster.until("the successor responds", |_| run(request()).ok().shows(&[" 200 "]).out.ends_with("second\n"));
+    cluster.ares(&["logs", "web"]).ok().shows(&["second"]);
+    cluster.ares(&["service", "remove", "web"]).ok();
+    logs.ended().ok().shows(&["first"]);
+    cluster.until("the forward ends", |_| forward.child.try_wait().unwrap().is_some_and(|status| status.success()));
+    cluster.ares(&["why", "web"]).refused(3, &[]);
 }
 
 #[test]
@@ -210,7 +247,7 @@ async fn check_refusals(cluster: &Cluster, job_id: u64, port: u32) {
     let v1::Job { token, permit, parts, .. } = client::agents::source::readable(&client, job_id).await.unwrap();
     let (agent, replica) = (&parts[0].address, client.transport(&cluster.servers[0]).unwrap());
     let (mut logs, mut files) = (AgentLogsClient::new(replica.clone()), AgentFilesClient::new(replica.clone()));
-    let target = Some(v1::ForwardTarget { token, port, permit: permit.clone() });
+    let target = Some(v1::ForwardTarget { token, port, permit: permit.clone(), ..Default::default() });
     let with_output_permit = once(v1::ForwardChunk { target, ..Default::default() });
     let refusals = [
         logs.read_log(to(agent, v1::ReadLogRequest { token, ..Default::default() })).await.err(),

@@ -1,4 +1,4 @@
-//! Listens on loopback ports, and forwards each connection to the current attempt of a job.
+//! Listens on loopback ports, and forwards each connection to the current attempt of a job, or to a service.
 
 use std::cell::RefCell;
 use std::io;
@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use futures::future::select_all;
 use futures::{StreamExt, stream};
-use proto::tunnel;
 use proto::v1::agent_steps_client::AgentStepsClient;
 use proto::v1::{self, ForwardChunk, ForwardTarget};
+use proto::{Client, tunnel};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -52,6 +52,11 @@ impl FromStr for PortMapping {
 type Connection = (io::Result<TcpStream>, u16);
 
 impl PortMapping {
+    /// A service has one port, so only the local one matters.
+    pub fn for_service(text: &str) -> Result<Self, &'static str> {
+        if text == "0" { Ok(Self { local: 0, remote: 0 }) } else { text.parse() }
+    }
+
     /// Replaces a local port of 0 with the one that was bound.
     async fn bind(&mut self) -> io::Result<Vec<TcpListener>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, self.local)).await?;
@@ -187,17 +192,13 @@ impl Forwards {
 
     /// Forwards connections to the node of this rank until `work` completes.
     pub async fn during<T>(self, follower: &Follower, job_id: u64, rank: u32, work: impl Future<Output = T>) -> T {
-        let Self { ports, location, allowed } = self;
-        let forwarder =
-            Forwarder { follower, job_id, rank, allowed, attempt: RefCell::default(), last_error: RefCell::default() };
-        let follows_job = ports.iter().any(|port| !port.mapping.listens(Location::ThisHost));
-        let location = &watch::Sender::new(location);
+        let forwarder = Forwarder { follower, job_id, rank, attempt: RefCell::default() };
+        let follows_job = self.ports.iter().any(|port| !port.mapping.listens(Location::ThisHost));
+        let location = &watch::Sender::new(self.location);
         let locating = seen_until_ended(follower, job_id, false, |job| {
             location.send_replace(Location::of(job, rank));
         });
-        let accept = move |mut port: LocalPort| async move { Some((port.accept(location).await, port)) };
-        let serving = stream::select_all(ports.into_iter().map(|port| Box::pin(stream::unfold(port, accept))))
-            .for_each_concurrent(MAX_CONNECTIONS, |(socket, port)| forwarder.serve(socket, port));
+        let serving = self.serve(location, |port| forwarder.open(port));
         let mut work = Box::pin(work);
         tokio::select! {
             result = &mut work => result,
@@ -207,34 +208,57 @@ impl Forwards {
             () = serving => work.await,
         }
     }
+
+    pub fn local_ports(&self) -> impl Iterator<Item = u16> {
+        self.ports.iter().map(|port| port.mapping.local)
+    }
+
+    /// Forwards connections to a replica's proxy, which routes each request, until the future is dropped.
+    pub async fn serve_service(self, client: &Client, name: &str) {
+        let location = watch::Sender::new(self.location);
+        self.serve(&location, |_| async move { client.tunnel_to_service(name).await.map_err(Failure::from) }).await;
+    }
+
+    /// Carries each connection over a call that `open` makes for its remote port.
+    async fn serve<F: Future<Output = Result<Call, Failure>>>(
+        self,
+        location: &watch::Sender<Location>,
+        open: impl Fn(u16) -> F,
+    ) {
+        let acceptor = Acceptor { allowed: self.allowed, last_error: RefCell::default() };
+        let accept = move |mut port: LocalPort| async move { Some((port.accept(location).await, port)) };
+        stream::select_all(self.ports.into_iter().map(|port| Box::pin(stream::unfold(port, accept))))
+            .for_each_concurrent(MAX_CONNECTIONS, |(socket, port)| acceptor.serve(socket, open(port)))
+            .await;
+    }
 }
 
 type Call = (mpsc::Sender<ForwardChunk>, Streaming<ForwardChunk>);
 
-struct Forwarder<'a> {
-    follower: &'a Follower,
-    job_id: u64,
-    rank: u32,
+/// Checks each connection's account before a call is made with this user's credential.
+struct Acceptor {
     allowed: AllowedAccounts,
-    /// Where the last connection went. While it works, no replica is consulted.
-    attempt: RefCell<Option<Source>>,
     /// Browsers retry, so repeated errors are printed once.
     last_error: RefCell<String>,
 }
 
-impl Forwarder<'_> {
-    async fn serve(&self, socket: io::Result<TcpStream>, port: u16) {
+impl Acceptor {
+    async fn serve(&self, socket: io::Result<TcpStream>, open: impl Future<Output = Result<Call, Failure>>) {
         if socket.is_err() {
             tokio::time::sleep(ACCEPT_BACKOFF).await;
         }
-        if let Err(Failure { message, .. }) = async { self.forward(socket?, port).await }.await
+        if let Err(Failure { message, .. }) = async { self.forward(socket?, open).await }.await
             && self.last_error.replace(message.clone()) != message
         {
             eprintln!("Cannot forward a connection: {}.", output::visible(&message));
         }
     }
 
-    async fn forward(&self, socket: TcpStream, port: u16) -> Result<(), Failure> {
+    async fn forward(
+        &self,
+        socket: TcpStream,
+        open: impl Future<Output = Result<Call, Failure>>,
+    ) -> Result<(), Failure> {
         match socket_owner::owner_of_half_closed(&socket).await {
             owner if self.allowed.allows(owner) => {}
             socket_owner::Owner::Closed => return Ok(()),
@@ -245,15 +269,25 @@ impl Forwarder<'_> {
                 ));
             }
         }
-        let (outgoing, mut incoming) = self.open(port).await?;
+        let (outgoing, mut incoming) = open.await?;
         self.last_error.take();
         if tunnel::copy(socket, &mut incoming, outgoing).await.is_ok() {
-            // The agent ends the call once it has received everything.
+            // The peer ends the call once it has received everything.
             let _ = incoming.message().await;
         }
         Ok(())
     }
+}
 
+struct Forwarder<'a> {
+    follower: &'a Follower,
+    job_id: u64,
+    rank: u32,
+    /// Where the last connection went. While it works, no replica is consulted.
+    attempt: RefCell<Option<Source>>,
+}
+
+impl Forwarder<'_> {
     async fn open(&self, port: u16) -> Result<Call, Failure> {
         let cached = self.attempt.borrow().clone();
         if let Some(source) = cached
@@ -273,7 +307,12 @@ impl Forwarder<'_> {
     async fn call(&self, source: &Source, port: u16) -> Result<Call, Failure> {
         let client = &self.follower.client;
         let mut agent = AgentStepsClient::new(client.transport_to_agent(&source.address)?.exclusive());
-        let target = ForwardTarget { token: source.token, port: port.into(), permit: source.permit.clone() };
+        let target = ForwardTarget {
+            token: source.token,
+            port: port.into(),
+            permit: source.permit.clone(),
+            ..Default::default()
+        };
         let (outgoing, chunks) = mpsc::channel(tunnel::MAX_BUFFERED_CHUNKS);
         let _ = outgoing.try_send(ForwardChunk { target: Some(target), ..Default::default() });
         let response = in_time(client, agent.forward(ReceiverStream::new(chunks))).await.map_err(|status| {

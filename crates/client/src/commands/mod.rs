@@ -8,4 +8,5 @@ pub mod federation;
 pub mod jobs;
 pub mod nodes;
 pub mod scheduler;
+pub mod services;
 pub mod status;

@@ -113,7 +113,7 @@ pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String
 /// The hint about a shell, or another interpreter, that has nothing to run.
 pub fn idle_shell_hint(body: &v1::Body, options: &[String]) -> Option<String> {
     let program = body.argv.first().filter(|_| reads_its_program(body) && !body.input && !body.terminal)?;
-    let line = Line::read(options);
+    let line = Line::read(&mut options.to_vec());
     let mut words: Vec<String> = line.as_ref().map(|line| options[1..line.verb].to_vec()).unwrap_or_default();
     words.push("run".to_owned());
     let given = line.as_ref().map(|line| line.parsed_options(options)).unwrap_or_default();

@@ -14,7 +14,7 @@ pub fn directives_hint(command: &[String], path: &Path, options: &[String]) -> O
     // The lines stand before the first command, so the beginning of the file is enough.
     let source = Source { name: script.to_owned(), text: beginning(path, 8_192)? };
     let mark = has_some(&source.text)?;
-    let line = Line::read(options);
+    let line = Line::read(&mut options.to_vec());
     let explicit = line.as_ref().map(|line| line.parsed_options(options)).unwrap_or_default();
     let names: Vec<String> = explicit.iter().map(|one| one.name().to_owned()).collect();
     let is_overridden = |wish: &Directive| line.as_ref().is_some_and(|line| goes_before(line, &explicit, wish));

@@ -32,7 +32,9 @@ pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     spec.body.iter().filter(|_| spec.array.is_some()).try_for_each(slurm_usage::check_index)?;
     let mut options: Vec<String> = std::env::args().take_while(|word| word != "--").collect();
     // What stands behind a script is its own.
-    options.truncate(Line::read(&options).map_or(options.len(), |line| line.next));
+    if let Some(line) = Line::read(&mut options) {
+        options.truncate(line.next);
+    }
     let variables =
         std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let fabric_hint = fabric_variables::not_exported_hint(spec, variables);

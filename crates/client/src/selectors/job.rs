@@ -109,17 +109,6 @@ impl JobRef {
     }
 }
 
-/// A question about one job.
-#[derive(Debug, clap::Args)]
-pub struct OneJob {
-    /// Job ID, or `last` for your latest job
-    #[arg(value_name = "JOB")]
-    pub job: JobRef,
-    /// Read from the contacted replica without checking with the leader; results may be out of date
-    #[arg(long)]
-    pub stale: bool,
-}
-
 /// The array of this id. `name`: what the user typed to name tasks of it.
 pub async fn array_of(client: &Client, id: u64, name: &impl fmt::Display) -> Result<v1::Array, Failure> {
     let request = v1::GetJobRequest { job_id: id, read: v1::ReadMode::Stale as i32 };

@@ -7,13 +7,15 @@ mod job_states;
 mod last;
 mod pagination;
 mod resolve;
+mod service;
 mod syntax;
 mod tasks;
 
 pub use filter::{JobQuery, Selection};
-pub use job::{JobRef, OneJob};
+pub use job::JobRef;
 pub use job_states::{ended, states};
 pub use pagination::{BULK_PAGE_SIZE, PAGE_SIZE, each_page};
 pub use resolve::{Jobs, ResolvedJobs, Target, none_named, spans};
+pub use service::{JobOrService, ServiceName};
 pub use syntax::JobSelector;
 pub use tasks::{TaskAction, Tasks, UNSTARTED, instead};

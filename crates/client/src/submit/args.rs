@@ -1,13 +1,15 @@
-//! The arguments of the commands that take a job: `submit`, `run` and `dev`.
+//! The arguments of the commands that take a job: `submit`, `run`, `dev` and `service deploy`.
 
 use std::path::PathBuf;
 
+use api_model::request::ServiceOptions;
 use clap::{Args, Command};
 use trust::AllowedAccounts;
 
 use crate::agents::forward::PortMapping;
 use crate::global::Global;
 use crate::job::JobArgs;
+use crate::selectors::ServiceName;
 
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "\
@@ -80,6 +82,9 @@ pub struct DevArgs {
     /// Address to listen on for clients; port 0 picks a free port
     #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
     pub listen: String,
+    /// Address to listen on for HTTP requests to services
+    #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
+    pub service_listen: String,
     /// Run jobs as this user; requires root
     #[arg(long, value_name = "USER")]
     pub run_as: Option<String>,
@@ -98,12 +103,35 @@ impl DevArgs {
     }
 }
 
-/// A parser for those of the three commands that occur in `words`. Building the others would slow down each submission.
+#[derive(Debug, clap::Args)]
+#[command(override_usage = "\
+ares service deploy SERVICE --ready PATH [OPTIONS] SCRIPT [ARGS]...
+       ares service deploy SERVICE --ready PATH [OPTIONS] -- COMMAND...")]
+#[command(after_help = r"The command must serve HTTP on $PORT. Deploying a name again replaces all of its
+options, and then its instances as their successors become ready.
+
+Instances are named after the service, and a failed one is replaced, so --name
+and --retries have no effect.
+
+EXAMPLES:
+  ares service deploy qwen --gpus 1 --instances 0..4 --ready /health -- \
+      sh -c 'exec vllm serve MODEL --host 127.0.0.1 --port $PORT'")]
+pub struct DeployArgs {
+    /// Service name, which is part of its URL
+    pub service: ServiceName,
+    #[command(flatten)]
+    pub options: ServiceOptions,
+    #[command(flatten)]
+    pub job: JobArgs,
+}
+
+/// A parser for those of these commands that occur in `words`. Building the others would slow down each submission.
 pub(crate) fn parser(words: &[String]) -> Command {
     let commands = [
         ("submit", <SubmitArgs as Args>::augment_args as fn(Command) -> Command),
         ("run", RunArgs::augment_args),
         ("dev", DevArgs::augment_args),
+        ("service", |service| service.subcommand(DeployArgs::augment_args(Command::new("deploy")))),
     ];
     let named = commands.into_iter().filter(|(name, _)| words.iter().any(|word| word == name));
     Global::augment_args(Command::new("ares"))

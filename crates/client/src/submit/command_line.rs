@@ -5,7 +5,7 @@ use clap::{Arg, Command};
 use super::args::parser;
 
 /// The commands that take a job.
-const VERBS: [&str; 3] = ["submit", "run", "dev"];
+const VERBS: [&str; 4] = ["submit", "run", "dev", "deploy"];
 
 /// An option found on a command line.
 #[derive(Clone, Debug)]
@@ -82,7 +82,7 @@ fn of_word<'a>(command: &'a Command, word: &str, at: usize) -> Option<(Vec<Parse
 /// A command line that takes a job, up to the first word that is no option.
 pub struct Line {
     pub command: Command,
-    /// The place of the verb.
+    /// The place of the verb, or of the service's name after `deploy`.
     pub verb: usize,
     /// The place of the first word behind it that is no option.
     pub next: usize,
@@ -90,15 +90,22 @@ pub struct Line {
 
 impl Line {
     /// `words` begin with the program's name. `None`: another command, or one that can't be read.
-    pub fn read(words: &[String]) -> Option<Self> {
-        let is_verb = |word: &&String| VERBS.contains(&word.as_str());
+    /// A service's name is moved before the options, so that they are contiguous.
+    pub fn read(words: &mut [String]) -> Option<Self> {
         // Other commands need not be parsed twice.
-        words.iter().find(is_verb)?;
-        let mut root = parser(words);
-        root.build();
-        let verb = 1 + parse_options(&root, words.get(1..)?).1;
-        let name = words.get(verb).filter(is_verb)?;
-        let command = root.find_subcommand(name)?.clone();
+        words.iter().find(|word| VERBS.contains(&word.as_str()))?;
+        let (mut command, mut verb) = (parser(words), 0);
+        command.build();
+        while command.has_subcommands() || verb == 0 {
+            verb += 1 + parse_options(&command, &words[verb + 1..]).1;
+            command = command.find_subcommand(words.get(verb)?)?.clone();
+        }
+        if command.get_name() == "deploy" {
+            verb += 1;
+            let name = verb + parse_options(&command, &words[verb..]).1;
+            words.get(name).filter(|name| !name.starts_with('-'))?;
+            words[verb..=name].rotate_right(1);
+        }
         let next = verb + 1 + parse_options(&command, &words[verb + 1..]).1;
         Some(Self { command, verb, next })
     }
@@ -124,8 +131,8 @@ mod tests {
     #[test]
     fn options_are_found_as_the_parser_reads_them() {
         let read = |line: &str| {
-            let words = shlex::split(line).expect("whole quotes");
-            let line = Line::read(&words)?;
+            let mut words = shlex::split(line).expect("whole quotes");
+            let line = Line::read(&mut words)?;
             let parsed = line.parsed_options(&words).iter().map(ParsedOption::word).collect::<Vec<_>>().join(" ");
             Some((parsed, words.get(line.next).cloned().unwrap_or_default()))
         };
@@ -136,9 +143,14 @@ mod tests {
             ("ares run --gpus", "", "--gpus"),
             ("ares submit -t 5m --frob x", "--time-limit=5m", "--frob"),
             ("ares submit --array 0-3", "--array=0-3", ""),
+            ("ares service deploy run --recreate -N2 job.sh", "--recreate --nodes=2", "job.sh"),
+            ("ares service -ojson deploy -N 2 qwen --recreate -- x", "--nodes=2 --recreate", "--"),
         ] {
             assert_eq!(read(line), Some((parsed.to_owned(), next.to_owned())), "{line}");
         }
         assert!(read("ares queue --name submit").is_none() && read("ares").is_none());
+        for line in ["ares service deploy", "ares service deploy -- x", "ares service show deploy", "ares deploy x"] {
+            assert!(read(line).is_none(), "{line}");
+        }
     }
 }

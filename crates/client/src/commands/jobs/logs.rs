@@ -12,12 +12,13 @@ use crate::agents::output_files::PrintedOffsets;
 use crate::agents::source::{OutputSelector, check_rank, has_writers};
 use crate::agents::step_tasks::TaskSelector;
 use crate::array::{indexes, intersection, join, never_started, nth_of, unstarted, without};
+use crate::commands::services;
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome, sentence};
 use crate::global::Global;
 use crate::messages::outcome::failed_rank;
-use crate::selectors::{JobRef, JobSelector};
+use crate::selectors::{JobOrService, JobRef, JobSelector};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -25,11 +26,13 @@ EXAMPLES:
   ares logs -f 17        # stream the output of job 17 until it finishes
   ares logs -n 20 17_5   # show the last 20 lines of task 5 of array 17
   ares logs -n 1 17      # show the last line of each task of array 17
-  ares logs --rank 3 17  # show the output of rank 3")]
+  ares logs --rank 3 17  # show the output of rank 3
+  ares logs -f qwen      # stream the output of a service's instances")]
 pub struct Args {
-    /// ID of a running or finished job. For an array or a range of tasks (17_0-3), each line is prefixed with its task
+    /// ID of a running or finished job. For an array or a range of tasks (17_0-3), each line is prefixed with its task.
+    /// A service's name selects its instances
     #[arg(value_name = "JOB")]
-    job: JobSelector,
+    job: JobOrService<JobSelector>,
     /// Stream the output until the job finishes
     #[arg(long, short = 'f')]
     follow: bool,
@@ -74,7 +77,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
     // A hint is most visible after the output, but followed output may continue for days.
     let hint = in_lines(args.tail);
     hint.iter().filter(|_| which.follow).for_each(|hint| eprintln!("{hint}"));
-    let code = runtime()?.block_on(print(&follower, args.job, args.task, which))?;
+    let code = match args.job {
+        JobOrService::Job(job) => runtime()?.block_on(print(&follower, job, args.task, which))?,
+        JobOrService::Service(_) if args.task.is_some() => return Err(Failure::usage("--task requires a single job")),
+        JobOrService::Service(name) => runtime()?.block_on(services::logs::print(&follower, &name, which))?,
+    };
     hint.iter().filter(|_| !which.follow).for_each(|hint| eprintln!("{hint}"));
     Ok(code)
 }
@@ -118,7 +125,7 @@ async fn print(follower: &Follower, word: JobSelector, task: Option<TaskSelector
 }
 
 /// The exit code if a file with output could not be read.
-fn unread(printed: &PrintedOffsets) -> Option<ExitCode> {
+pub(crate) fn unread(printed: &PrintedOffsets) -> Option<ExitCode> {
     printed.lacks_some().then(|| ExitCode::from(NOT_FOUND))
 }
 

@@ -229,7 +229,7 @@ impl Submission<'_> {
 }
 
 /// Prints lint warnings; fails if the command cannot work.
-fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
+pub(crate) fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
     let body = spec.body.clone().unwrap_or_default();
     if command::reads_its_program(&body) && is_waiting() {
         return Err(Failure::usage(format!(

@@ -8,9 +8,10 @@ use web::diagnosis::sweep;
 
 use crate::agents::source::readable;
 use crate::array::label;
+use crate::commands::services::status::{blocking_instance, summary};
 use crate::connect::calls::{known, named, read_mode, tasks_that_ended};
 use crate::connect::{client, runtime};
-use crate::exit::{Failure, NOT_ALLOWED, Outcome};
+use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND, Outcome};
 use crate::global::Global;
 use crate::messages::attempts::could_not_start;
 use crate::messages::outcome::{ending, failed_rank, more_time};
@@ -18,9 +19,18 @@ use crate::messages::output_files::caveat;
 use crate::messages::why::{lines_about, row};
 use crate::messages::{diagnosis, draining, enforcement, failed_tasks, partners, unreachable_nodes};
 use crate::output::{self, Format};
-use crate::selectors::OneJob;
+use crate::selectors::{JobOrService, JobRef, ServiceName};
 
-/// Shown below the command's help; the arguments are those of `ares show`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Job ID, `last` for your latest job, or a service's name
+    #[arg(value_name = "JOB")]
+    job: JobOrService<JobRef>,
+    /// Read from the contacted replica without checking with the leader; results may be out of date
+    #[arg(long)]
+    stale: bool,
+}
+
 pub const AFTER_HELP: &str = "\
 The start time is a range: the earliest assumes that all running jobs finish
 now, the latest that they use their full time limits. Any replica can answer,
@@ -33,65 +43,35 @@ error. These require permission to read the job's logs.
 
 EXAMPLES:
   ares why 17
-  ares why last  # explain your latest job";
+  ares why last  # explain your latest job
+  ares why qwen  # explain a service, and the instance that it waits for";
 
-pub fn run(args: OneJob, global: Global) -> Outcome {
-    let client = client(&global)?;
-    let (why, starts, lines, found) = runtime()?.block_on(async {
-        let job_id = args.job.resolve(&client).await?;
-        let request = v1::WhyJobRequest { job_id, read: read_mode(args.stale) };
-        let why = client.why_job(request).await.map_err(|error| known(error, job_id))?;
-        let estimates = partners::fetch_estimates(&client, &why).await;
-        let mut more = partners::lines(&estimates, why.now_unix_ms);
-        let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(args.stale) }).await.unwrap_or_default();
-        // A permit for the logs needs a leader.
-        let is_wanted = global.output != Format::Name && !args.stale && web::diagnosis::applies(&job);
-        let found = if is_wanted { diagnose(&client, &job).await } else { Ok(None) };
-        let has_error = matches!(&found, Ok(Some(found)) if found.first_error.is_some());
-        if global.output == Format::Table && why.code.is_empty() {
-            more = unreachable_nodes::lines(&client, &job)
-                .await
-                .iter()
-                .map(|(name, message)| row(name, message))
-                .collect();
-            more.extend(
-                draining::drain_notice(&client, &job).await.map(|message| row("Draining", &format!("{message}."))),
-            );
-            more.extend(enforcement::describe_limits(&client, &job).await.iter().map(|message| row("Limits", message)));
-            more.extend(
-                job.lent.iter().map(|lent| row("Lent", &format!("to {}, as its job {}", lent.cluster, lent.job_id))),
-            );
-            more.extend(partners::staleness_warning(&client, &job).await.map(|message| row("Partner", &message)));
-            more.extend(
-                failed_tasks::first_unstarted(&client, &job)
-                    .await
-                    .map(|message| row("Not run", &format!("{message}."))),
-            );
-            more.extend(view::stall_warning(&job, why.now_unix_ms).map(|warning| row("Warning", &warning)));
-            more.extend(ended(&job, has_error));
+#[derive(Default)]
+struct Explanation {
+    why: v1::Why,
+    remote_starts: Vec<v1::StartElsewhere>,
+    diagnosis: Option<view::Diagnosis>,
+    service: Option<view::Service>,
+    lines: Vec<String>,
+}
+
+pub fn run(Args { job, stale }: Args, global: Global) -> Outcome {
+    let client = &client(&global)?;
+    let Explanation { why, remote_starts, diagnosis, service, lines } = runtime()?.block_on(async {
+        match job {
+            JobOrService::Job(job) => explain_job(client, job.resolve(client).await?, stale, global.output).await,
+            JobOrService::Service(name) => explain_service(client, &name, stale, global.output).await,
         }
-        // For a task that has not started, the response is about its array.
-        let name = if job.id == why.job_id { label(&job) } else { why.job_id.to_string() };
-        let mut lines = lines_about(&format!("Job {name}"), &why);
-        match &found {
-            // A waiting job's answer is why it waits.
-            Ok(Some(found)) if why.code.is_empty() && ["FAILED", "RUNNING"].contains(&why.state.as_str()) => {
-                lines[0] = output::visible(&format!("Job {name} is {}: {}.", why.state, found.summary));
-                lines.extend(diagnosis::errors(&name, found, &found.summary));
-            }
-            Ok(found) => more.extend(found.iter().flat_map(|found| diagnosis::errors(&name, found, ""))),
-            Err(failure) => more.push(row("Note", &format!("no diagnosis: {}", failure.message))),
-        }
-        lines.extend(more);
-        lines.extend(found.iter().flatten().flat_map(diagnosis::tables));
-        Ok::<_, Failure>((why, estimates.starts, lines, found.unwrap_or_default()))
     })?;
     match global.output {
         Format::Json | Format::Jsonl => {
-            let mut json = view::to_json(view::Why { diagnosis: found, ..view::Why::new(&why) });
+            let mut json = view::to_json(view::Why { diagnosis, ..view::Why::new(&why) });
             if why.has_partners {
-                let starts = starts.iter().map(|start| view::to_json(view::RemoteStart::new(start, why.now_unix_ms)));
-                json["elsewhere"] = starts.collect();
+                let starts = remote_starts.iter().map(|start| view::RemoteStart::new(start, why.now_unix_ms));
+                json["elsewhere"] = starts.map(view::to_json).collect();
+            }
+            if let Some(service) = service {
+                json["service"] = view::to_json(service);
             }
             output::json(&json)
         }
@@ -99,6 +79,70 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
         Format::Table => lines.iter().for_each(|line| println!("{line}")),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn explain_service(
+    client: &Client,
+    name: &ServiceName,
+    stale: bool,
+    format: Format,
+) -> Result<Explanation, Failure> {
+    let service = view::Service::new(&name.fetch(client, stale).await?);
+    let mut explanation = Explanation::default();
+    if let Some(job_id) = blocking_instance(&service) {
+        match explain_job(client, job_id, stale, format).await {
+            // A failed instance may have left the history.
+            Err(Failure { code: NOT_FOUND, .. }) => {}
+            result => explanation = result?,
+        }
+    }
+    explanation.lines.insert(0, summary(&service));
+    explanation.why.state.clone_from(&service.state);
+    if explanation.why.reason.is_empty() {
+        explanation.why.reason.clone_from(&service.reason);
+    }
+    Ok(Explanation { service: Some(service), ..explanation })
+}
+
+async fn explain_job(client: &Client, job_id: u64, stale: bool, format: Format) -> Result<Explanation, Failure> {
+    let request = v1::WhyJobRequest { job_id, read: read_mode(stale) };
+    let why = client.why_job(request).await.map_err(|error| known(error, job_id))?;
+    let estimates = partners::fetch_estimates(client, &why).await;
+    let mut more = partners::lines(&estimates, why.now_unix_ms);
+    let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(stale) }).await.unwrap_or_default();
+    // A permit for the logs needs a leader.
+    let is_wanted = format != Format::Name && !stale && web::diagnosis::applies(&job);
+    let found = if is_wanted { diagnose(client, &job).await } else { Ok(None) };
+    let has_error = matches!(&found, Ok(Some(found)) if found.first_error.is_some());
+    if format == Format::Table && why.code.is_empty() {
+        more = unreachable_nodes::lines(client, &job).await.iter().map(|(name, message)| row(name, message)).collect();
+        more.extend(draining::drain_notice(client, &job).await.map(|message| row("Draining", &format!("{message}."))));
+        more.extend(enforcement::describe_limits(client, &job).await.iter().map(|message| row("Limits", message)));
+        more.extend(
+            job.lent.iter().map(|lent| row("Lent", &format!("to {}, as its job {}", lent.cluster, lent.job_id))),
+        );
+        more.extend(partners::staleness_warning(client, &job).await.map(|message| row("Partner", &message)));
+        more.extend(
+            failed_tasks::first_unstarted(client, &job).await.map(|message| row("Not run", &format!("{message}."))),
+        );
+        more.extend(view::stall_warning(&job, why.now_unix_ms).map(|warning| row("Warning", &warning)));
+        more.extend(ended(&job, has_error));
+    }
+    // For a task that has not started, the response is about its array.
+    let name = if job.id == why.job_id { label(&job) } else { why.job_id.to_string() };
+    let mut lines = lines_about(&format!("Job {name}"), &why);
+    match &found {
+        // A waiting job's answer is why it waits.
+        Ok(Some(found)) if why.code.is_empty() && ["FAILED", "RUNNING"].contains(&why.state.as_str()) => {
+            lines[0] = output::visible(&format!("Job {name} is {}: {}.", why.state, found.summary));
+            lines.extend(diagnosis::errors(&name, found, &found.summary));
+        }
+        Ok(found) => more.extend(found.iter().flat_map(|found| diagnosis::errors(&name, found, ""))),
+        Err(failure) => more.push(row("Note", &format!("no diagnosis: {}", failure.message))),
+    }
+    lines.extend(more);
+    lines.extend(found.iter().flatten().flat_map(diagnosis::tables));
+    Ok(Explanation { why, remote_starts: estimates.starts, diagnosis: found.unwrap_or_default(), service: None, lines })
 }
 
 async fn diagnose(client: &Client, job: &v1::Job) -> Result<Option<view::Diagnosis>, Failure> {

@@ -1,4 +1,4 @@
-//! Expands the command lines of `submit`, `run` and `dev` with the options of `ares.toml`, a job file and a script, in
+//! Expands the command lines that take a job with the options of `ares.toml`, a job file and a script, in
 //! rising precedence. They become flags before the user's own, so that one parser validates them all.
 
 mod command;
@@ -39,8 +39,8 @@ pub struct ExpandedArgs {
 
 /// Completes what the user typed. Words that can't be read are left to the parser that comes next.
 pub fn expand_args(typed: Vec<OsString>) -> Result<ExpandedArgs, Failure> {
-    let words: Option<Vec<String>> = typed.iter().map(|word| word.to_str().map(str::to_owned)).collect();
-    let line = words.as_deref().and_then(Line::read);
+    let mut words: Option<Vec<String>> = typed.iter().map(|word| word.to_str().map(str::to_owned)).collect();
+    let line = words.as_deref_mut().and_then(Line::read);
     match (&words, line) {
         (Some(words), Some(line)) => Ok(with_files(words, &line)?.unwrap_or_else(|| ExpandedArgs::of(typed))),
         _ => Ok(ExpandedArgs::of(typed)),
@@ -57,7 +57,7 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Fai
     let file = values("file").last().map(|path| JobFile::read(path)).transpose()?;
     let names: Vec<String> = explicit.iter().map(|one| one.name().to_owned()).collect();
     let has = |wanted: &str| names.iter().any(|name| name == wanted);
-    let is_dev = words[line.verb] == "dev";
+    let is_dev = line.command.get_name() == "dev";
     let is_daemon = is_dev && file.is_none() && line.next == words.len();
     let mut warnings = Vec::new();
     let mut project = if has("no-project") || has("help") || is_daemon { None } else { project::find(&mut warnings)? };
@@ -215,6 +215,7 @@ mod tests {
             ("submit HERE/job.sh --lr 1 -c", "submit --gpus=2 --time-limit=10m --env=A=1 -- job.sh --lr 1 -c"),
             ("-o json run -t 5m -e A=2 HERE/job.sh", "-o json run --gpus=2 --env=A=1 -t 5m -e A=2 -- job.sh"),
             ("submit --nodes 2 HERE/job.sh", "submit --gpus-per-node=2 --time-limit=10m --env=A=1 --nodes 2 -- job.sh"),
+            ("service deploy -t 5m dev HERE/job.sh", "service deploy dev --gpus=2 --env=A=1 -t 5m -- job.sh"),
             ("submit --gpus 1 -- HERE/job.sh", "submit --gpus 1 -- HERE/job.sh"),
         ] {
             assert_eq!(with(typed).as_deref(), Ok(wanted), "{typed}");

@@ -1,0 +1,96 @@
+//! A service by its name, where a command also takes a job.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use proto::{Client, Error, v1};
+use tonic::Code;
+
+use crate::connect::calls::read_mode;
+use crate::exit::{Failure, NOT_FOUND, TIMED_OUT, UNAVAILABLE};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Any text that can name a job does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JobOrService<J> {
+    Job(J),
+    Service(ServiceName),
+}
+
+impl<J: FromStr> FromStr for JobOrService<J> {
+    type Err = J::Err;
+
+    fn from_str(text: &str) -> Result<Self, J::Err> {
+        text.parse().map(Self::Job).or_else(|error| text.parse().map(Self::Service).map_err(|_| error))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceName(pub String);
+
+impl FromStr for ServiceName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let is_allowed = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '-' | '_' | '.');
+        if !text.starts_with(|c: char| c.is_ascii_lowercase()) || !text.chars().all(is_allowed) {
+            return Err("a service's name starts with a letter, and has only a-z, 0-9, '-', '_' and '.'");
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl std::fmt::Display for ServiceName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl ServiceName {
+    pub async fn fetch(&self, client: &Client, stale: bool) -> Result<v1::Service, Failure> {
+        let request = v1::ListServicesRequest { read: read_mode(stale), name: self.0.clone() };
+        let service = match client.list_services(request).await {
+            Ok(mut reply) => reply.services.pop(),
+            // Replicas up to release 0.3.0 lack the RPC.
+            Err(Error::Refused { code: Code::NotFound | Code::Unimplemented, .. }) => None,
+            Err(error) => return Err(error.into()),
+        };
+        service.ok_or_else(|| {
+            Failure::new(NOT_FOUND, format!("there is no service {self}"))
+                .advise("ares service list shows all services. Specify a job by its ID, from ares queue --all")
+        })
+    }
+
+    /// The service after a short delay, or `None` once it has been removed. Waits out an outage of the cluster.
+    pub async fn poll(&self, client: &Client) -> Result<Option<v1::Service>, Failure> {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            match self.fetch(client, false).await {
+                Err(Failure { code: UNAVAILABLE | TIMED_OUT, .. }) => {}
+                Err(Failure { code: NOT_FOUND, .. }) => return Ok(None),
+                result => return result.map(Some),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::selectors::JobSelector;
+
+    #[test]
+    fn job_references_keep_their_meaning() {
+        let parse = |text: &str| text.parse::<JobOrService<JobSelector>>();
+        for text in ["17", "17_5", "last", "last_2", "last_2-4", "munich/17", "40-60"] {
+            assert_eq!(parse(text), text.parse().map(JobOrService::Job), "{text}");
+        }
+        for text in ["qwen", "qwen2.5-7b", "latest", "x_1-3"] {
+            assert_eq!(parse(text), Ok(JobOrService::Service(ServiceName(text.to_owned()))));
+        }
+        for text in ["", "17x", "17_9-3", "Qwen", "munich/x"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
+}
