@@ -255,3 +255,20 @@ fn a_delayed_report_neither_removes_nor_revives_a_copy() {
     site.run(surplus);
     assert_eq!(site.set().snapshots[0].shards[0].holders, holders);
 }
+
+#[test]
+fn a_restored_cluster_deletes_no_copy_because_of_the_holders_in_its_backup() {
+    let mut site = with_durable(3, &[0]);
+    let (backup, holders) = (site.world.state.clone(), site.set().snapshots[0].shards[0].holders.clone());
+    let successor = (0..3).find(|at| !holders.contains(&node(*at))).unwrap();
+    site.set_down(0, true);
+    site.world.wait(400_000);
+    site.settle();
+    assert_eq!(site.agents[successor].disk.len(), 1);
+
+    site.world.state = backup;
+    site.run(Command::Restore { generation: 1, within_ms: 0 });
+    site.restart(successor);
+    site.settle_on(&[successor]);
+    assert_eq!(site.agents[successor].disk.len(), 1);
+}

@@ -10,7 +10,7 @@ pub use report::{JobReport, ShardReport};
 
 use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId, Token};
-use crate::record::{CheckpointSet, Node, Snapshot};
+use crate::record::{CheckpointSet, Node, Snapshot, SnapshotId};
 use crate::state::{Index, State};
 
 /// Copies of each shard of a durable snapshot.
@@ -99,6 +99,18 @@ impl State {
         });
     }
 
+    /// Marks the backup's snapshots as recovered. The nodes report an unconfirmed one again if it was completed.
+    pub(crate) fn distrust_checkpoints(&mut self, ctx: &mut Ctx<'_>) {
+        for (job, set) in self.checkpoints.clone().iter() {
+            let mut set = set.clone();
+            if let Some(Snapshot { id, .. }) = set.snapshots.pop_if(|last| last.caller.is_some()) {
+                set.watermark = SnapshotId { sequence: id.sequence.saturating_sub(1), ..id };
+            }
+            set.snapshots.iter_mut().for_each(|snapshot| snapshot.is_recovered = true);
+            self.store_checkpoints(ctx, *job, Some(set));
+        }
+    }
+
     pub(crate) fn discard_snapshots(&mut self, ctx: &mut Ctx<'_>, job: JobId, warning: &str) {
         let Some(mut set) = self.checkpoints.get(&job).cloned() else { return };
         set.clear();
@@ -110,7 +122,7 @@ impl State {
 impl CheckpointSet {
     fn clear(&mut self) {
         self.watermark = self.snapshots.drain(..).map(|snapshot| snapshot.id).fold(self.watermark, Ord::max);
-        self.restore = None;
+        (self.discarded, self.restore) = (self.watermark, None);
     }
 
     /// Drops the snapshots for which `error` returns a reason.

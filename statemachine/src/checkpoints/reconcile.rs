@@ -40,7 +40,7 @@ impl State {
             }
         }
         for snapshot in &mut set.snapshots {
-            snapshot.shards.iter_mut().for_each(|shard| self.trim_shard(shard));
+            snapshot.shards.iter_mut().for_each(|shard| self.trim_shard(shard, snapshot.is_recovered));
             snapshot.was_durable = snapshot.was_durable
                 || snapshot.caller.is_none() && self.reachable_copies(snapshot) >= self.required_copies();
         }
@@ -69,8 +69,9 @@ impl State {
     }
 
     /// Forgets removed nodes, replaced copies and old failures.
-    fn trim_shard(&self, shard: &mut Shard) {
-        let is_replaced = shard.holders.iter().filter(|node| self.serves_checkpoints(**node)).count() >= COPIES;
+    fn trim_shard(&self, shard: &mut Shard, is_recovered: bool) {
+        let is_replaced =
+            !is_recovered && shard.holders.iter().filter(|node| self.serves_checkpoints(**node)).count() >= COPIES;
         shard
             .holders
             .retain(|node| if is_replaced { self.serves_checkpoints(*node) } else { self.nodes.contains(node) });
@@ -97,9 +98,10 @@ impl State {
             set.snapshots.last().map(id),
             restore.map(|restore| restore.snapshot),
         ];
-        // After a restore from a backup, other nodes may still report the missing shards.
-        let is_partial = |it: &Snapshot| it.caller.is_none() && !it.is_captured() && Some(it.id) > durable;
-        set.snapshots.retain(|snapshot| kept.contains(&Some(snapshot.id)) || is_partial(snapshot));
+        let may_have_been_durable = |it: &Snapshot| {
+            it.is_recovered && Some(it.id) > durable && it.shards.iter().any(|shard| !shard.holders.is_empty())
+        };
+        set.snapshots.retain(|snapshot| kept.contains(&Some(snapshot.id)) || may_have_been_durable(snapshot));
         [durable, in_transfer]
     }
 

@@ -36,6 +36,8 @@ pub struct ShardReport {
     pub path: String,
     pub step: u64,
     pub content: ShardContent,
+    /// The indexes of the snapshot's empty shards, if the node knows them.
+    pub empty_shards: Vec<u32>,
 }
 
 impl State {
@@ -65,6 +67,8 @@ impl State {
         };
         let user = set.user.clone();
         set.reject(|snapshot| match is_new(snapshot) {
+            // The old cluster has checked the limits, and the usage in the backup is out of date.
+            true if snapshot.is_recovered && snapshot.nonempty_shards().next().is_some() => None,
             true => self.limit_error(&user, report.job, snapshot),
             false => self.capture_error(snapshot, node, report),
         });
@@ -99,10 +103,13 @@ impl State {
         let id = shard.snapshot;
         let Err(position) = set.snapshots.binary_search_by_key(&id, |snapshot| snapshot.id) else { return };
         let is_valid = is_snapshot_path(&shard.path) && shard.index < shard.count && shard.count <= MAX_GANG_NODES;
-        if !is_valid || id <= set.watermark || set.snapshots.len() >= MAX_SNAPSHOTS {
+        let is_recovered = self.is_before_restore(id.token) && shard.content != ShardContent::Pending;
+        // An adopted attempt may save before the nodes with its predecessor's snapshot have reported.
+        let floor = if is_recovered && id.token < set.watermark.token { set.discarded } else { set.watermark };
+        if !is_valid || id <= floor || set.snapshots.len() >= MAX_SNAPSHOTS {
             return;
         }
-        let (attempt, caller, shards) = if self.is_before_restore(id.token) && shard.content != ShardContent::Pending {
+        let (attempt, caller, shards) = if is_recovered {
             (shard.attempt, None, vec![Shard::default(); shard.count as usize])
         } else {
             let Some((attempt, nodes)) = self.latest_attempt(job, id.token) else { return };
@@ -116,17 +123,36 @@ impl State {
         let granted_wall_ms = self.leases.get(&id.token).map_or(wall_ms, |lease| self.wall_of(lease.value.taken_ms()));
         set.snapshots.insert(
             position,
-            Snapshot { id, attempt, path, step, wall_ms, granted_wall_ms, caller, was_durable: false, shards },
+            Snapshot {
+                id,
+                attempt,
+                path,
+                step,
+                wall_ms,
+                granted_wall_ms,
+                caller,
+                was_durable: false,
+                is_recovered,
+                shards,
+            },
         );
     }
 
     fn merge_report(&self, snapshot: &mut Snapshot, node: NodeId, report: &JobReport) {
-        let id = snapshot.id;
+        let (id, is_recovered) = (snapshot.id, snapshot.is_recovered);
+        for index in report.shards.iter().filter(|it| is_recovered && it.snapshot == id).flat_map(|it| &it.empty_shards)
+        {
+            if let Some(shard) =
+                snapshot.shards.get_mut(*index as usize).filter(|it| it.content == ShardContent::Pending)
+            {
+                shard.content = ShardContent::Empty;
+            }
+        }
         for (index, shard) in (0..).zip(&mut snapshot.shards) {
             let is_copy =
                 |it: &&ShardReport| (it.snapshot, it.index) == (id, index) && it.content != ShardContent::Pending;
             let copy = report.shards.iter().find(is_copy).map(|copy| copy.content);
-            if let Some(content) = copy.filter(|content| self.accepts_copy(id, shard, node, *content)) {
+            if let Some(content) = copy.filter(|content| self.accepts_copy(is_recovered, shard, node, *content)) {
                 if !shard.content.is_sealed() {
                     shard.content = content;
                 }
@@ -152,9 +178,9 @@ impl State {
         }
     }
 
-    fn accepts_copy(&self, id: SnapshotId, shard: &Shard, node: NodeId, content: ShardContent) -> bool {
+    fn accepts_copy(&self, is_recovered: bool, shard: &Shard, node: NodeId, content: ShardContent) -> bool {
         let is_holder = shard.holders.contains(&node);
-        let is_expected = is_holder || shard.target == Some(node);
+        let is_expected = is_holder || is_recovered || shard.target == Some(node);
         match (shard.content, content) {
             // The agent restarted before it had recorded the seal.
             (ShardContent::Sealed { .. }, ShardContent::Captured { .. }) => is_holder,
@@ -164,7 +190,7 @@ impl State {
             }
             // Nodes can only know of an unsealed shard by having captured it.
             (ShardContent::Captured { .. }, _) if shard.holders.is_empty() => true,
-            _ => is_expected || self.is_before_restore(id.token),
+            _ => is_expected,
         }
     }
 

@@ -17,6 +17,8 @@ pub struct CheckpointSet {
     pub snapshots: Vec<Snapshot>,
     /// Snapshots up to this one are never added again, so that a node's report cannot revive a deleted one.
     pub watermark: SnapshotId,
+    /// The watermark when all snapshots were last discarded.
+    pub discarded: SnapshotId,
     pub restore: Option<SnapshotRestore>,
     /// Why the newest snapshot was dropped; empty = it was not.
     pub warning: String,
@@ -47,6 +49,9 @@ pub struct Snapshot {
     pub caller: Option<NodeId>,
     /// Every shard has had enough copies at some time, so older snapshots are obsolete.
     pub was_durable: bool,
+    /// It predates a restore from a backup, so it may have been durable, and its holders may be wrong. No copy of it is
+    /// deleted until a newer snapshot is durable.
+    pub is_recovered: bool,
     /// By node rank.
     pub shards: Vec<Shard>,
 }

@@ -46,7 +46,7 @@ pub enum Operation {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     Start(Key, Operation),
-    /// Records a captured copy for a restarted agent. Until it is sealed, it does not survive a reboot.
+    /// Records a copy for a restarted agent. Until it is sealed, it does not survive a reboot.
     Persist(v1::Shard),
     Delete(Key),
     /// Responds to the newest checkpoint of this attempt.
@@ -165,7 +165,13 @@ impl Core {
             let is_wanted =
                 wanted.is_some_and(|it| it.digest == shard.digest || it.digest.is_empty() || shard.digest.is_empty());
             match self.copies.get_mut(&key) {
-                Some(copy) if is_wanted => copy.is_listed = true,
+                Some(copy) if is_wanted => {
+                    copy.is_listed = true;
+                    if let Some(wanted) = wanted.filter(|it| it.empty_shards.len() > copy.shard.empty_shards.len()) {
+                        copy.shard.empty_shards.clone_from(&wanted.empty_shards);
+                        self.actions.push(Action::Persist(copy.shard.clone()));
+                    }
+                }
                 Some(_) => self.delete(key),
                 None => {}
             }
@@ -218,7 +224,7 @@ impl Core {
         }
         for (key, withdrawn) in previous {
             self.needs_sync |= !self.copies.contains_key(&key);
-            if withdrawn.captured.is_some() {
+            if withdrawn.captured.is_some() && !self.copies.contains_key(&key) {
                 self.delete(key);
             }
         }

@@ -49,7 +49,10 @@ pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsReques
     };
     for (shard, content) in shards {
         let ((snapshot, index), &v1::Shard { count, attempt, step, .. }) = (split(shard.id), shard);
-        let shard = ShardReport { snapshot, index, count, attempt, path: shard.path.clone(), step, content };
+        let is_needed = state.is_before_restore(snapshot.token);
+        let empty_shards = if is_needed { shard.empty_shards.clone() } else { Vec::new() };
+        let shard =
+            ShardReport { snapshot, index, count, attempt, path: shard.path.clone(), step, content, empty_shards };
         add(snapshot, &|report| report.shards.push(shard.clone()));
     }
     for failure in &request.failures {
@@ -153,6 +156,7 @@ pub fn reply(
 
 fn assignment(job: JobId, set: &CheckpointSet, snapshot: &Snapshot, index: u32) -> v1::ShardAssignment {
     let content = snapshot.shards[index as usize].content;
+    let empty = (0..).zip(&snapshot.shards).filter(|(_, it)| it.content == ShardContent::Empty).map(|(index, _)| index);
     let shard = v1::Shard {
         id: Some(v1::ShardId { token: snapshot.id.token.0, sequence: snapshot.id.sequence, index }),
         job_id: job.0,
@@ -167,6 +171,7 @@ fn assignment(job: JobId, set: &CheckpointSet, snapshot: &Snapshot, index: u32) 
             Default::default()
         },
         is_empty: content == ShardContent::Empty,
+        empty_shards: if content.is_sealed() && snapshot.is_captured() { empty.collect() } else { Vec::new() },
     };
     v1::ShardAssignment { shard: Some(shard), user: set.user.clone(), ..Default::default() }
 }
@@ -198,6 +203,9 @@ fn status(state: &State, request: &v1::Shard) -> (SnapshotPhase, String) {
         Some(_) if snapshot.id == id && has_peers => SnapshotPhase::AwaitsCaller,
         Some(_) => SnapshotPhase::Capturing,
         None if snapshot.was_durable => SnapshotPhase::Durable,
+        None if snapshot.shards.get(index as usize).is_some_and(|own| own.content == ShardContent::Pending) => {
+            return failed("the cluster was restored from a backup meanwhile");
+        }
         None if snapshot.is_captured() && snapshot.nonempty_shards().any(|it| it.holders.is_empty()) => {
             return failed("its only copy was lost");
         }

@@ -14,6 +14,7 @@
 //! | extended leases | the hold covers the longest one that agents report (`extensions`) |
 //! | registered agents again | epochs jump: every agent must register anew and list what runs |
 //! | started work on nodes | a node accepts no work until its agent has registered |
+//! | saved or moved managed checkpoints | no copy is deleted until a newer checkpoint is durable |
 //! | lent jobs to partners, or run theirs | rules 5 and 6 of `loans` |
 //! | given locks to other clients | every session ends: a lock must be acquired again, with a new token |
 //!
@@ -77,6 +78,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, withi
     begin_generation(state, ctx, generation, next_job);
     state.meta.token.0 += u64::from(within_ms) * TOKENS_APART;
     hold_live_jobs(state, ctx);
+    state.distrust_checkpoints(ctx);
     if !state.meta.federation.name.is_empty() {
         state.meta.federation.life = state.meta.token;
         lend::begin_asking(state, ctx);

@@ -12,8 +12,16 @@ const ID: SnapshotId = SnapshotId { token: Token(7), sequence: 70_000 };
 const SEALED: ShardContent = ShardContent::Sealed { bytes: 300, digest: [9; 32] };
 
 pub(super) fn report() -> Command {
-    let shard =
-        ShardReport { snapshot: ID, index: 1, count: 2, attempt: 3, path: "c".into(), step: 4, content: SEALED };
+    let shard = ShardReport {
+        snapshot: ID,
+        index: 1,
+        count: 2,
+        attempt: 3,
+        path: "c".into(),
+        step: 4,
+        content: SEALED,
+        empty_shards: vec![0],
+    };
     let report = JobReport {
         job: JobId(300),
         sequence: 6,
@@ -45,6 +53,7 @@ pub(super) fn records(golden: &mut Golden) {
         granted_wall_ms: 1,
         caller: Some(NodeId(4)),
         was_durable: true,
+        is_recovered: true,
         shards,
     };
     let set = CheckpointSet {
@@ -52,6 +61,7 @@ pub(super) fn records(golden: &mut Golden) {
         task: (JobId(300), 1),
         snapshots: vec![snapshot],
         watermark: ID,
+        discarded: SnapshotId { sequence: 1, ..ID },
         restore: Some(SnapshotRestore { token: Token(8), snapshot: ID, path: "c".into(), notice: "older".into() }),
         warning: "large".into(),
         ended_ms: Some(9),
