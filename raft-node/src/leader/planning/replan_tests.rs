@@ -192,3 +192,24 @@ fn a_retry_that_avoids_a_node_says_nothing_about_other_jobs_of_its_shape() {
     world.submit(one_gpu());
     assert!(!holds(&mut settled, &world));
 }
+
+#[test]
+fn releasing_an_array_with_only_retries_left_wakes_the_planner() {
+    let (mut world, mut sweep) = (World::new(), one_gpu());
+    let (node, _) = world.register(machine("n1", 1, 1));
+    sweep.spec.terms.get_or_insert_default().array =
+        Some(statemachine::record::Array { ranges: vec![(0, 0)], throttle: 0 });
+    sweep.spec.retry.max = 1;
+    let job = world.submit(sweep);
+    let cycle = |world: &World| plan(&world.state, &mut Cache::default(), &Limits::default(), &BTreeSet::new());
+    let token = world.plan(cycle(&world).places).remove(0).unwrap();
+    world.run(Command::Hold { job });
+    world.report(node, token, ended(0, 1, 1)).unwrap();
+    world.wait(3_600_000);
+    let mut settled = SettledPlan::after(&cycle(&world), &Limits::default(), &world.state, BTreeSet::new()).unwrap();
+    assert!(holds(&mut settled, &world));
+
+    world.run(Command::Release { job });
+    assert!(!holds(&mut settled, &world));
+    assert_eq!(cycle(&world).places.len(), 1);
+}
