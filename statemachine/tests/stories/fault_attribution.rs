@@ -293,6 +293,16 @@ fn the_time_limit_decides_only_if_it_came_first() {
 }
 
 #[test]
+fn an_undated_report_of_the_time_limit_explains_a_crash_at_the_limit() {
+    let mut gang = limited_gang();
+    gang.world.wait(600_000);
+    gang.report(1, ended(2, 2, 1));
+    gang.world.wait(300_000);
+    gang.report(0, PartReport::Exited { exits: exits(0, 2, 143, ExitCause::TimeLimit), released: true });
+    assert_eq!(gang.world.shown(gang.job), "TIMED_OUT");
+}
+
+#[test]
 fn a_late_report_of_success_is_no_overrun() {
     let mut gang = limited_gang();
     gang.world.wait(700_000);

@@ -46,7 +46,11 @@ impl State {
 
     /// Each node counts the limit from its own start, and the first rank that is stopped makes its peers crash.
     fn limit_before_crash(&self, lease: &Lease) -> Option<Ruling> {
-        let ((part, first), signal_ms) = (first_at_limit(lease)?, self.first_signal_ms(lease));
+        let ((part, first), spec) = (first_at_limit(lease)?, &self.jobs.get(&lease.task.job)?.value.spec);
+        // An exit that is reported after a reboot has no time, and seems to have happened then.
+        let go_ms = lease.go_ms.or(lease.started_ms).unwrap_or(lease.granted_ms).saturating_add(lease.paused_ms);
+        let earliest_ms = go_ms.saturating_add(spec.limit_ms).saturating_sub(EXIT_TOLERANCE_MS);
+        let signal_ms = self.first_signal_ms(lease).min(earliest_ms);
         let crashed_earlier = exits(lease)
             .any(|(_, exit)| exit.cause != ExitCause::Stopped && !is_done(exit) && self.exit_ms(exit) < signal_ms);
         (!crashed_earlier).then(|| self.ruling_of_exit(lease, first, part.node))
