@@ -20,6 +20,7 @@ use super::model::machine::SimMachine;
 use super::model::net::{Clock, Net};
 use super::model::raft::{Raft, Replica};
 use super::model::security::Secure;
+use super::model::services::Services;
 use super::model::users::{Call, Users};
 use super::random::Rng;
 use super::setup::Setup;
@@ -67,6 +68,7 @@ pub struct World {
     pub audit: Audit,
     pub checkpoints: Checkpoints,
     pub secure: Secure,
+    pub services: Services,
     pub sometimes: Coverage,
     pub trace: Trace,
     /// Faults that took effect, by kind.
@@ -119,6 +121,7 @@ impl World {
             audit: Audit::default(),
             checkpoints: Checkpoints::default(),
             secure,
+            services: Services::default(),
             sometimes: Coverage::default(),
             trace,
             took: BTreeMap::new(),
@@ -145,6 +148,7 @@ impl World {
             world.queue.push(timed.at_ms * 1_000, Event::Fault(timed.fault.clone()));
         }
         world.draw_load();
+        world.draw_services();
         world
     }
 
@@ -226,6 +230,7 @@ impl World {
             Event::Judge { agent, key } => self.judge_again(agent, key),
             Event::Wake { agent, slept_us } => self.wake_machine(agent, slept_us),
             Event::User(wish) => self.user(wish),
+            Event::Service(event) => self.service_event(*event),
             Event::Rotation => self.rotate(),
         }
     }
@@ -246,9 +251,10 @@ impl World {
                 self.judge_contest(&state);
             }
             (0..self.machines.len()).for_each(|agent| self.let_back_in(agent));
-            self.leader_state().iter().for_each(|state| self.repeat_recoveries(state));
+            self.leader_state().iter().for_each(|state| self.repeat_health_reports(state));
         }
         let wanted = self.users.jobs.iter().any(|job| !job.submit_sent || job.job.is_none() && !job.gives_up);
+        let wanted = wanted || self.services.ends_us.is_some();
         let running = self.audit.log.jobs.values().filter(|ended| !**ended).count();
         let settled = self.replicas.iter().all(|replica| !replica.up || replica.applied == self.raft.log.len() as u64);
         if running == 0 && !wanted && settled && since > LEADER_US && self.calls.is_empty() {

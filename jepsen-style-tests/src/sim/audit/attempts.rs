@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use statemachine::record::{Lease, PartState};
 use statemachine::{State, Token};
 
+use crate::sim::faults::infrastructure::{CUT_LINK, ECC_ERROR};
 use crate::sim::world::World;
 
 /// What really happened to the ranks of an attempt.
@@ -14,11 +15,19 @@ pub struct Truth {
     pub is_broken: bool,
     /// It stalled on hung storage, and too few other jobs did so visibly.
     pub stalled_alone: bool,
+    /// Its server has passed a readiness probe.
+    pub passed_probe: bool,
     /// What else made ranks crash.
     pub crashed_by: BTreeSet<&'static str>,
     pub crashed_us: Option<u64>,
     /// The lifetime of the longest rank on each machine, in us.
     pub ran_us: BTreeMap<usize, u64>,
+}
+
+impl Truth {
+    pub fn has_hardware_fault(&self) -> bool {
+        [CUT_LINK, ECC_ERROR].iter().any(|cause| self.crashed_by.contains(cause))
+    }
 }
 
 /// What the log has shown of an open lease.

@@ -7,7 +7,6 @@ use statemachine::record::{AttemptRow, Node, NodeAdmin, VerdictKind};
 use statemachine::{JobId, NodeId, State, Token};
 
 use super::attempts::{OpenAttempt, Truth};
-use crate::sim::faults::infrastructure::{CUT_LINK, ECC_ERROR};
 use crate::sim::world::World;
 
 /// How often a job's own failure may be blamed on a healthy cluster.
@@ -57,7 +56,7 @@ impl World {
     /// A cut link or an ECC error is known only if an agent is there to probe for it.
     fn left_no_evidence(&self, token: Token, truth: &Truth) -> bool {
         let machines = || truth.ran_us.keys().map(|agent| &self.machines[*agent]);
-        [CUT_LINK, ECC_ERROR].iter().any(|cause| truth.crashed_by.contains(cause))
+        truth.has_hardware_fault()
             && machines().any(|machine| Some(machine.unobserved_until.max(machine.asleep_until)) > truth.crashed_us)
             && machines().all(|machine| machine.disk.attempts.get(&token.0).is_none_or(|dir| dir.finding.is_none()))
     }

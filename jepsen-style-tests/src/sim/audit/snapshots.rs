@@ -82,11 +82,21 @@ impl World {
         for job in std::mem::take(&mut self.audit.snapshots.changed) {
             if let Some(ledger) = self.audit.snapshots.promised(job)
                 && state.jobs.get(&JobId(job)).is_some_and(|job| job.value.ended.is_none())
-                && !ledger.has_snapshot(|key| ledger.holders.get(key).is_some_and(|holders| holders.len() >= 2))
+                && !ledger.has_snapshot(|key| {
+                    ledger.holders.get(key).is_some_and(|holders| self.count_copies(key, holders) >= 2)
+                })
             {
                 self.violate("checkpoint_survives", format!("job {job} has {ledger:?}"));
             }
         }
+    }
+
+    /// A disk that is put back may bring a deleted copy back.
+    fn count_copies(&self, key: &Key, holders: &BTreeSet<usize>) -> usize {
+        let is_sealed = |agent: &usize| {
+            self.machines[*agent].disk.snapshots.copies.get(key).is_some_and(|(copy, _)| !copy.digest.is_empty())
+        };
+        (0..self.machines.len()).filter(|agent| holders.contains(agent) || is_sealed(agent)).count()
     }
 
     /// `token` was just granted to the job.

@@ -105,16 +105,19 @@ impl World {
     }
 
     /// A real agent repeats its health report until the cluster has it, whereas a simulated call may time out.
-    pub(crate) fn repeat_recoveries(&mut self, state: &State) {
+    pub(crate) fn repeat_health_reports(&mut self, state: &State) {
         for (id, node) in state.nodes.iter() {
             let Some(agent) = self.machine_of(state, *id) else { continue };
             let slots = (0..).zip(node.value.gpus.iter().zip(&self.machines[agent].gpu_health));
-            let stale = slots.filter(|(_, (gpu, own))| gpu.health != GpuHealth::Ok && !gpu.is_faulty() && *own == "OK");
-            let recovery = |slot: u32| {
-                let gpu_uuid = self.machines[agent].gpus[slot as usize].clone();
-                v1::GpuHealthFact { slot, gpu_uuid, health: "OK".into(), ..Default::default() }
+            let stale =
+                slots.filter(|(_, (gpu, own))| (gpu.health == GpuHealth::Ok) != (*own == "OK") && !gpu.is_faulty());
+            let machine = &self.machines[agent];
+            let fact = |slot: u32| {
+                let [gpu_uuid, health, reason] =
+                    [&machine.gpus, &machine.gpu_health, &machine.gpu_reasons].map(|all| all[slot as usize].clone());
+                v1::GpuHealthFact { slot, gpu_uuid, health, reason, ..Default::default() }
             };
-            let facts: Vec<_> = stale.map(|(slot, _)| recovery(slot)).collect();
+            let facts: Vec<_> = stale.map(|(slot, _)| fact(slot)).collect();
             if !facts.is_empty() {
                 self.report_health(agent, facts);
             }

@@ -43,6 +43,8 @@ pub struct Script {
     pub runs_once: bool,
     /// The time between managed checkpoints; 0 = it saves none.
     pub save_interval_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub server: Option<super::servers::Server>,
 }
 
 impl Script {
@@ -120,9 +122,9 @@ pub struct Shim {
     /// The time in which it waits for hung storage.
     pub blocked: Range<u64>,
     hangs_since: Option<u64>,
-    began_us: u64,
+    pub began_us: u64,
     /// The rank's own process.
-    running: bool,
+    pub running: bool,
     descendants: bool,
     exit: Option<Exit>,
     killing: bool,
@@ -309,6 +311,10 @@ impl World {
                     shim.hangs_since = Some(self.now);
                     let is_broken = shim.running && !shim.script.is_holder();
                     self.truth(key.0).is_broken |= is_broken;
+                }
+                // Its last collective fails.
+                Process::Ends { code: 0 } if self.audit.truth.get(&key.0).is_some_and(|it| it.has_hardware_fault()) => {
+                    self.process(agent, boot, key, Process::Aborts { code: 1 });
                 }
                 Process::Ends { code } | Process::Aborts { code } | Process::GivesWay { code } if shim.running => {
                     if matches!(what, Process::Ends { .. }) && code != 0 {
