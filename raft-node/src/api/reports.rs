@@ -256,7 +256,7 @@ fn service(state: &State, query: &v1::GetServiceRequest) -> Result<v1::ServiceRe
         return Err(wrong("within", format!("{}; expected one of {bounds}", span(query.within_ms))));
     }
     let is_selected = |tenant: &Tenant| query.tenant.is_empty() || state.is_within_tenant(&tenant.name, &query.tenant);
-    let (days, served) = state.service(days, is_selected);
+    let (days, served) = state.wait_stats(days, is_selected);
     let tenants = served.iter().filter_map(|(id, service)| Some((state.tenants.get(id)?, service)));
     let by_name: BTreeMap<&str, v1::TenantService> =
         tenants.map(|(tenant, service)| (tenant.name.as_str(), judged(tenant, service, query.within_ms))).collect();

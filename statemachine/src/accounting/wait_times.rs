@@ -119,7 +119,7 @@ impl State {
 
     /// Wait statistics on these days for the existing tenants that `wanted` accepts, and the days covered. Waiting jobs
     /// count if those days include the state's current day.
-    pub fn service(&self, days: Days, wanted: impl Fn(&Tenant) -> bool) -> (Days, BTreeMap<TenantId, WaitStats>) {
+    pub fn wait_stats(&self, days: Days, wanted: impl Fn(&Tenant) -> bool) -> (Days, BTreeMap<TenantId, WaitStats>) {
         let days = days.as_kept(&self.waits);
         let tenants = || self.tenants.iter().filter(|(_, tenant)| !tenant.removed);
         let mut own: BTreeMap<&str, Waits> = BTreeMap::new();

@@ -53,7 +53,7 @@ fn by_day(world: &World) -> BTreeMap<String, ResourceTime> {
 }
 
 fn served(world: &World, tenant: &str) -> WaitStats {
-    world.state.service(ALL, |it| it.name == tenant).1.into_values().next().expect("the tenant")
+    world.state.wait_stats(ALL, |it| it.name == tenant).1.into_values().next().expect("the tenant")
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn budgets(page: &mut Page, state: &State) {
 /// Exports the service levels of the oldest tenants that have a wait-time target.
 fn service_levels(page: &mut Page, state: &State) {
     let is_promised = |tenant: &Tenant| tenant.policy.promise.within_ms > 0;
-    let (_, served) = state.service(Days::up_to(state.meta.wall_ms, DEFAULT_REPORT_DAYS), is_promised);
+    let (_, served) = state.wait_stats(Days::up_to(state.meta.wall_ms, DEFAULT_REPORT_DAYS), is_promised);
     let served = served.iter().filter_map(|(id, service)| Some((state.tenants.get(id)?, service))).take(MAX_TENANTS);
     let ratio = |tenant: &Tenant, ppm: u32| ([tenant.name.clone()], f64::from(ppm) / f64::from(WHOLE_PPM));
     let levels = served.clone().map(|(tenant, service)| {
