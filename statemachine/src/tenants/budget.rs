@@ -141,6 +141,10 @@ impl Budgets {
         // A budget that is too small in any month is reported first.
         let rank = |balance: &&Balance| (cost_ms <= Some(balance.budget_ms), balance.available_ms());
         let mut balance = self.chain(state, job.tenant)?.min_by_key(rank)?.clone();
+        // The task was admitted when it preempted. Others may have overdrawn the budget since, in their grace periods.
+        if state.meta.level >= 4 && cost_ms.is_some_and(|cost_ms| cost_ms.max(1) <= claimed_ms.min(balance.budget_ms)) {
+            return None;
+        }
         balance.committed_ms = balance.committed_ms.saturating_sub(claimed_ms);
         let affordable_ms = spendable_ms.saturating_mul(MILLI_PER_GPU.into()) / gpu_milli;
         let affordable_limit_ms = affordable_ms.saturating_sub(job.spec.counted_grace_ms(state.meta.level));
@@ -181,7 +185,7 @@ impl Budgets {
 
 impl State {
     /// Those of the tenant and its ancestors that have a budget.
-    fn budgeted_chain(&self, tenant: TenantId) -> impl Iterator<Item = TenantId> + '_ {
+    pub(crate) fn budgeted_chain(&self, tenant: TenantId) -> impl Iterator<Item = TenantId> + '_ {
         self.tenant_chain(tenant).filter(|(_, tenant)| tenant.policy.budget_gpu_ms.is_some()).map(|(id, _)| id)
     }
 

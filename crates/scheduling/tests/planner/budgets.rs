@@ -175,3 +175,21 @@ fn only_a_job_within_its_budget_preempts_and_its_claim_commits_the_cost() {
     assert_eq!(site.plan().places[0].task.job, urgent);
     assert_eq!((site.start().len(), charged(&site)), (1, [0, 8]));
 }
+
+#[test]
+fn a_claim_outlasts_an_overdraft_unless_its_time_limit_is_raised() {
+    for (limit_ms, starts) in [(HOUR, 1), (2 * HOUR, 0)] {
+        let mut site = site(16);
+        site.submit_of_limited("low", gpus(8), HOUR);
+        let victim = site.start()[0];
+        site.started(victim);
+        site.wait_ms(HOUR - 1_000);
+        let job = site.submit_of_limited("high", gpus(8), HOUR);
+        let preempt = Command::Preempt(site.plan().preempts.remove(0));
+        site.command(preempt);
+        site.command(Command::UpdateJob(UpdateJob { job, limit_ms: Some(limit_ms), ..UpdateJob::default() }));
+        site.wait_ms(5_000);
+        site.drain(victim);
+        assert_eq!(site.start().len(), starts);
+    }
+}

@@ -1,7 +1,7 @@
 //! Compares the accounts with the GPU time that was held (`accounts_exact`), and that time with the site's limits
 //! (`limits_hold`).
 
-use statemachine::record::{AttemptRow, Lease, Tenant};
+use statemachine::record::{AttemptRow, Tenant};
 use statemachine::{JobId, State, TenantId};
 
 use super::attempts::OpenAttempt;
@@ -42,21 +42,18 @@ impl World {
     }
 
     /// The longest that a new attempt can hold its GPUs fits each budget and maximum time limit above it.
-    pub(super) fn audit_limits(&mut self, state: &State, lease: &Lease) {
+    pub(super) fn audit_limits(&mut self, state: &State, job_id: JobId, gpu_milli: u64) {
         // The same entry may have changed the budget or the limit after the grant.
-        let Some(job) = state.jobs.get(&lease.task.job).filter(|_| self.audit.changed_us < self.now) else { return };
+        let Some(job) = state.jobs.get(&job_id).filter(|_| self.audit.changed_us < self.now) else { return };
         let longest_ms = job.value.spec.limit_ms + job.value.spec.kill_grace_ms.saturating_sub(FREE_GRACE_MS);
-        let cost_ms = longest_ms * lease.amounts.all_milli() / 1_000;
+        let cost_ms = longest_ms * gpu_milli / 1_000;
         for (id, Tenant { policy, .. }) in state.tenant_chain(job.value.tenant) {
             let is_this_month = cost_ms > 0 && !self.took.contains_key("wall_leap");
             let spent_ms = if is_this_month { self.charged_within(state, id) } else { 0 };
             if policy.budget_gpu_ms.is_some_and(|ms| ms < spent_ms + cost_ms)
                 || (1..longest_ms).contains(&policy.max_limit_ms)
             {
-                self.violate(
-                    "limits_hold",
-                    format!("job {} may run for {longest_ms} ms under {policy:?}", lease.task.job),
-                );
+                self.violate("limits_hold", format!("job {job_id} may run for {longest_ms} ms under {policy:?}"));
             }
         }
     }

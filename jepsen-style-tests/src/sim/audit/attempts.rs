@@ -61,7 +61,9 @@ impl World {
         for (token, lease) in state.leases.iter() {
             let lease = &lease.value;
             if !self.audit.log.open.contains_key(token) && !state.is_before_restore(*token) {
-                self.audit_limits(state, lease);
+                // A claim's cost was checked at the preemption.
+                let was_claimed = self.audit.log.claimants.contains(&state.body_id(lease.task.job));
+                self.audit_limits(state, lease.task.job, if was_claimed { 0 } else { lease.amounts.all_milli() });
             }
             let attempt = self.audit.log.open.entry(*token).or_insert_with(|| OpenAttempt {
                 lease: lease.clone(),

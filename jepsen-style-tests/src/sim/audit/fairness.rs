@@ -31,12 +31,16 @@ impl World {
         if let Some(victim) = victims.find(|victim| is_reclaim && state.body_id(*victim) == state.body_id(job)) {
             self.violate("preemption_helps", format!("job {victim} was reclaimed for job {job} of the same array"));
         }
+        if let Some(claim) = state.claims.get(&preempt.task) {
+            self.audit_limits(state, job, claim.amounts.all_milli());
+        }
         if self.is_calm_at(self.now) && state.claims.contains(&preempt.task) {
             self.audit.log.preemptors.insert(preempt.task, (self.now, state.meta.token));
         }
     }
 
     pub(super) fn audit_claims(&mut self, state: &State) {
+        self.audit.log.claimants = state.claims.iter().map(|(task, _)| state.body_id(task.job)).collect();
         let ended = self.audit.log.preemptors.extract_if(.., |task: &TaskKey, _| !state.claims.contains(task));
         for (task, (since_us, token)) in ended.collect::<Vec<_>>() {
             let is_own = |id: JobId| id == task.job || state.body_id(id) == task.job;
@@ -109,7 +113,7 @@ impl World {
 }
 
 /// A job of one GPU on this node.
-fn contestant(name: &str, node: &str) -> SubmitJob {
+pub(super) fn contestant(name: &str, node: &str) -> SubmitJob {
     let shape = Shape {
         nodes: 1,
         ranks_per_node: 1,

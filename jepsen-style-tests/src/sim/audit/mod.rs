@@ -4,7 +4,9 @@
 mod accounts;
 mod attempts;
 mod blame;
+mod convergence;
 mod fairness;
+mod services;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -77,6 +79,8 @@ pub struct LogModel {
     nodes_out: BTreeSet<NodeId>,
     /// Tasks for which others were preempted, with the time and the newest token then.
     preemptors: BTreeMap<TaskKey, (u64, Token)>,
+    /// The jobs and arrays that had a claim after the last entry.
+    claimants: BTreeSet<JobId>,
     /// The GPU time of the ended jobs.
     charged_ms: BTreeMap<statemachine::TenantId, u64>,
 }
@@ -100,6 +104,8 @@ pub struct Audit {
     pub gave_way: BTreeSet<u64>,
     pub truth: BTreeMap<u64, attempts::Truth>,
     pub snapshots: snapshots::SnapshotLedger,
+    services: services::ServiceLedger,
+    convergence: convergence::Convergence,
     pub started: u64,
     /// The run is over.
     pub over: bool,
@@ -128,6 +134,7 @@ impl World {
                 }
             }
         }
+        self.audit_services(state, entry, outcomes);
         self.audit_attempts(state);
         self.audit_claims(state);
         self.audit_snapshots(state);

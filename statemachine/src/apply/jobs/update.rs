@@ -61,8 +61,10 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
     let wall_ms = state.meta.wall_ms;
     let most_open = spec.array().map_or(0, |array| array.max_open(&state.meta.settings));
     state.change_job(ctx, id, |state, ctx| {
-        // The job's claim was made for its previous shape.
-        if spec.shape != before.shape || spec.doublings() != before.doublings() {
+        // The job's claim was made for its previous shape, and admitted for its previous cost.
+        let has_budget = state.jobs.get(&id).is_some_and(|job| state.budgeted_chain(job.value.tenant).next().is_some());
+        let costs_more = state.meta.level >= 4 && has_budget && spec.limit_ms > before.limit_ms;
+        if costs_more || spec.shape != before.shape || spec.doublings() != before.doublings() {
             state.drop_claims_of(id);
         }
         state.jobs.update(&id, |job| {
