@@ -24,6 +24,7 @@ pub mod jobs;
 pub mod keyspace;
 pub mod nodes;
 pub mod record;
+pub mod services;
 pub mod settings;
 pub mod state;
 pub mod storage;

@@ -8,6 +8,7 @@ mod generators;
 mod idle;
 mod op;
 mod replies;
+mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -336,6 +337,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             }
         }
         Op::Idle { what, pick } => idle::command(world, *what, *pick)?,
+        Op::Service { what, pick } => services::command(state, *what, *pick),
         Op::Checkpoint { pick: nth, twist } => {
             let token = if *twist == 0 { Token(u64::from(*nth)) } else { pick(&tokens, *nth)? };
             Command::Checkpoint { token, path: "c".repeat(usize::from(*twist) * 5), step: 1 }
@@ -580,7 +582,7 @@ fn random_logs_reach_what_matters() {
     let (mut preempted, mut checkpoints, mut inside, mut sent_away) = (0, 0, 0, 0);
     let (mut together, mut chosen, mut torn, mut grown, mut cancelled, mut held) = (0, 0, 0, 0, 0, 0);
     let (mut forgotten, mut acts, mut shared) = ([0; 3], 0, 0);
-    let mut reclaimed = 0;
+    let (mut reclaimed, mut failed_instances) = (0, 0);
     let mut missing: Vec<String> = Vec::new();
     // Some of these come once in a few hundred logs, and each new kind of operation changes all that are drawn.
     for played in 0..4_000 {
@@ -601,6 +603,8 @@ fn random_logs_reach_what_matters() {
         forgotten[2] += meta.next_node as usize - 1 - machines;
         acts += world.state.last_audit_number();
         checkpoints += world.state.tasks.iter().filter(|(_, task)| task.value.checkpoint.is_some()).count();
+        let failures = world.state.services.iter().filter_map(|(_, service)| service.failure.as_ref()?.job);
+        failed_instances += failures.count();
         let rows = world.state.tasks.iter().flat_map(|(_, task)| &task.value.attempts);
         sent_away += rows.filter(|row| row.text.starts_with("reservation ")).count();
         let mut again = State::new([7; 16], settings());
@@ -658,6 +662,7 @@ fn random_logs_reach_what_matters() {
             ("a forgotten machine", forgotten[2]),
             ("a hold of some tasks of an array", held),
             ("an idle reclaim", reclaimed),
+            ("a failed instance of a service", failed_instances),
             ("room made", preempted),
             ("two leases on one GPU", shared),
             ("four checkpoints", checkpoints / 4),

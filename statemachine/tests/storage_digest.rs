@@ -49,7 +49,7 @@ proptest! {
         copy_backwards!(jobs bodies tasks leases nodes allocs classes tenants queues sessions locks requests ended
             buckets names gpu_tokens priorities claims reservations runs last_use people access
             removed_machines audit user_keys spent waits totals gpu_time node_capacity partners guests uploads
-            checkpoints);
+            checkpoints services);
         prop_assert_eq!(state.digest(), other.digest());
     }
 

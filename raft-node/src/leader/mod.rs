@@ -13,6 +13,7 @@ pub mod mail;
 pub mod notices;
 pub mod planning;
 mod rate_limiter;
+pub mod services;
 pub mod stalls;
 pub mod timer;
 pub mod traces;
@@ -74,6 +75,7 @@ pub struct LeaderContext {
     lender: Mutex<Lender>,
     fencing: Mutex<fencing::policy::Policy>,
     nowhere: NegativeCache,
+    demand: Mutex<services::Demand>,
     stalls: Mutex<stalls::StallDetector>,
     webhook: Option<notices::Webhook>,
     beats: heartbeats::PendingHeartbeats,
@@ -103,6 +105,7 @@ impl LeaderContext {
             lender: Mutex::default(),
             fencing: Mutex::default(),
             nowhere: NegativeCache::default(),
+            demand: Mutex::default(),
             stalls: Mutex::default(),
             webhook,
             beats: heartbeats::PendingHeartbeats::default(),
@@ -265,6 +268,7 @@ async fn serve(
     loops.spawn(stalls::run(context.clone()));
     loops.spawn(timer::run(context.clone()));
     loops.spawn(idle::run(context.clone(), board.mailer.clone()));
+    loops.spawn(services::run(context.clone()));
     loops.spawn(streams::run(context.clone()));
     loops.spawn(checkpoints::notify_agents(context.clone()));
     loops.spawn(checkpoints::reconcile(context.clone()));

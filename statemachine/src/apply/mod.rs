@@ -15,9 +15,11 @@ mod kv;
 mod leases;
 pub(crate) mod nodes;
 pub(crate) mod restore;
+mod services;
 mod timers;
 mod uploads;
 
+pub(crate) use cluster::tenant::check_member_as_user;
 pub use deduplication::request_digest;
 pub use interning::MAX_GANG_NODES;
 pub use jobs::submit::{
@@ -238,6 +240,15 @@ impl State {
             Command::ExtendLeases { tokens, ttl_ms } => extend::apply(self, ctx, &tokens, ttl_ms),
             Command::Stall { token, change } => stall::apply(self, ctx, token, change),
             Command::Federate(change) => partners::apply(self, ctx, &change),
+            Command::DeployService(deploy) => services::deploy::apply(self, ctx, *deploy),
+            Command::RemoveService { name } => services::deploy::remove(self, ctx, &name),
+            Command::ScaleService { name, sequence, actions } => {
+                services::scale::apply(self, ctx, name, sequence, &actions)
+            }
+            Command::CreateServiceToken { service, name, secret, lasts_ms } => {
+                services::tokens::create(self, ctx.actor, service, name, secret, lasts_ms)
+            }
+            Command::RevokeServiceToken { service, name } => services::tokens::revoke(self, ctx.actor, service, &name),
         }
     }
 

@@ -9,7 +9,7 @@ use super::jobs::submit;
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply, SubmitJob};
 use crate::id::JobId;
-use crate::record::{StoredUpload, UploadLimits};
+use crate::record::{Service, StoredUpload, UploadLimits};
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::violation::{Violation, must};
 use crate::state::{HOUR_MS, State};
@@ -99,6 +99,16 @@ pub(super) fn unpin(state: &mut State, id: JobId) {
     state.uploads.update(&key, |upload| (upload.jobs, upload.used_ms) = (upload.jobs.saturating_sub(1), now_ms));
 }
 
+/// Adds or removes the pin that keeps a service's archive while it has no instances.
+pub(super) fn count_service_pin(state: &mut State, service: &Service, change: i64) {
+    let (Some(key), now_ms) = (service_key(service), state.meta.clock_ms) else { return };
+    state.uploads.update(&key, |it| (it.jobs, it.used_ms) = (it.jobs.saturating_add_signed(change), now_ms));
+}
+
+fn service_key(service: &Service) -> Option<String> {
+    Some(StoredUpload::key(&service.owner, &service.template.body.upload.as_ref()?.digest))
+}
+
 /// Runs once per hour of cluster time. `before_ms` is the clock at the previous entry.
 pub(super) fn expire(state: &mut State, before_ms: u64) {
     if before_ms / HOUR_MS == state.meta.clock_ms / HOUR_MS {
@@ -136,9 +146,10 @@ impl State {
     pub(crate) fn check_uploads(&self) -> Result<(), Violation> {
         const INVARIANT: &str = "uploads_pinned";
         let mut pins = BTreeMap::<String, u64>::new();
-        for (id, key) in self.bodies.iter().filter_map(|(id, _)| Some((id, self.upload_key(*id)?))) {
+        let of_services = self.services.iter().filter_map(|(_, service)| service_key(service));
+        for key in self.bodies.iter().filter_map(|(id, _)| self.upload_key(*id)).chain(of_services) {
             let is_durable = self.uploads.get(&key).is_some_and(|upload| upload.is_durable);
-            must(is_durable, INVARIANT, || format!("job {id} has no durable upload"))?;
+            must(is_durable, INVARIANT, || format!("upload {key} is in use, but not durable"))?;
             *pins.entry(key).or_default() += 1;
         }
         let mut serials = BTreeSet::new();

@@ -7,7 +7,7 @@ use crate::apply::nodes::rename;
 use crate::auth::rbac::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY};
 use crate::command::{Command, NewOrder, NodeOut, ShutOut, UpdateJob};
 use crate::id::JobId;
-use crate::record::Partition;
+use crate::record::{Partition, ServiceSettings};
 use crate::state::State;
 use crate::text::span;
 
@@ -104,6 +104,15 @@ impl Draft {
             Command::Requeue { job } => (job_of_other(state, actor, *job)?, "sent back to the queue".to_owned()),
             Command::UpdateJob(update) => (job_of_other(state, actor, update.job)?, updated(state, update)?),
 
+            Command::DeployService(deploy) => (format!("service {}", deploy.name), deployed(&deploy.settings)),
+            Command::RemoveService { name } => (format!("service {name}"), "removed".to_owned()),
+            Command::CreateServiceToken { service, name, lasts_ms, .. } => {
+                (format!("service {service}"), format!("token {name} created, for {}", span(*lasts_ms)))
+            }
+            Command::RevokeServiceToken { service, name } => {
+                (format!("service {service}"), format!("token {name} revoked"))
+            }
+
             Command::SetLicense { name, count } => {
                 let before = state.licenses_of(name);
                 (format!("license {name}"), format!("count {before} -> {count}"))
@@ -137,7 +146,8 @@ impl Draft {
             | Command::ReportCheckpoints { .. }
             | Command::ReconcileCheckpoints { .. }
             | Command::ExtendLeases { .. }
-| Command::Stall { .. }
+            | Command::Stall { .. }
+            | Command::ScaleService { .. }
             | Command::ReserveUpload { .. }
             | Command::ConfirmUpload { .. }
             | Command::History(_)
@@ -170,6 +180,11 @@ fn is_machine(actor: &str) -> bool {
 
 fn created(token: &CreateToken) -> String {
     format!("created for {}, role {}, for {}", holder(&token.user), token.role.name(), span(token.lasts_ms))
+}
+
+fn deployed(ServiceSettings { min_instances, max_instances, allowed_tenant, .. }: &ServiceSettings) -> String {
+    let access = if allowed_tenant.is_empty() { String::new() } else { format!(", open to tenant {allowed_tenant}") };
+    format!("deployed with {min_instances}..{max_instances} instances{access}")
 }
 
 /// `0-9,12`.

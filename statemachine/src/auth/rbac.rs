@@ -48,6 +48,9 @@ impl State {
         (self.people, self.access, self.removed_machines) = Default::default();
         (self.index.access, self.index.removed_replicas) = Default::default();
         self.meta.invitations.clear();
+        for (name, _) in self.services.clone().iter() {
+            self.services.update(name, |service| service.tokens.clear());
+        }
         for (_, id) in std::mem::take(&mut self.index.node_by_key) {
             self.nodes.update(&id, |node| node.value.key = MachineKey::NONE);
         }

@@ -120,11 +120,12 @@ impl State {
         (rule.mode != IdleMode::Off && !self.is_idle_exempt(job) && job.origin().is_none()).then_some(rule)
     }
 
-    /// The job may stay idle: its class is exempt, or a tenant has turned the policy off.
+    /// The job may stay idle: a service scales it, its class is exempt, or a tenant has turned the policy off.
     pub fn is_idle_exempt(&self, job: &Job) -> bool {
         let Some(tenant) = self.tenants.get(&job.tenant) else { return false };
         let (_, exempt) = IdlePolicy::resolve(&self.idle_policies(tenant));
-        job.spec.terms.as_ref().is_some_and(|terms| exempt.contains(&terms.class))
+        job.service().is_some()
+            || job.spec.terms.as_ref().is_some_and(|terms| exempt.contains(&terms.class))
             || self.tenant_chain(job.tenant).find_map(|(_, tenant)| tenant.policy.idle.mode) == Some(IdleMode::Off)
     }
 

@@ -233,6 +233,7 @@ impl State {
                 wall_ms: self.meta.wall_ms.saturating_sub_unsigned(since_ms),
                 cause: cause.filter(|_| outcome == TaskOutcome::Failed),
             };
+            self.count_instance_failure(lease, &result);
             if outcome != TaskOutcome::Cancelled && self.defers_result(lease.task.job, token) {
                 self.tasks.update(&lease.task, |task| task.value.phase = Phase::Pending);
                 self.defer_result(lease.task.job, result);
@@ -363,6 +364,7 @@ impl State {
             self.book_wait(task.job, false);
         }
         self.end_guest(task.job, &result);
+        self.end_instance(task.job);
         self.tasks.update(&task, |task| task.value.result = Some(result));
         let outcome = end.outcome;
         let job = self.jobs.update(&task.job, |job| {

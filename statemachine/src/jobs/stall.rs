@@ -45,6 +45,7 @@ impl State {
         let is_federated = job.origin().is_some() || job.spec.abroad().is_some();
         let timeout_ms = match own.timeout_ms {
             StallLimits::OFF => return None,
+            _ if job.service().is_some() => return None,
             0 if self.body(id).is_none_or(is_interactive) => return None,
             0 if is_federated || id < site.first_job => 0,
             0 => site.limits.timeout_ms,

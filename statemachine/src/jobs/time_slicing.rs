@@ -27,6 +27,7 @@ impl State {
             && job.spec.shape.gpus() > 0
             && self.is_preemptible(job)
             && !job.spec.no_requeue()
+            && job.service().is_none()
     }
 
     /// Whether the job is time-sliced and has not used up its slice, so that it may preempt others.

@@ -24,7 +24,7 @@ pub struct StoredUpload {
     pub size: u64,
     /// A majority of the replicas has synced it.
     pub is_durable: bool,
-    /// Jobs in memory that name it.
+    /// Services, and jobs in memory, that name it.
     pub jobs: u64,
     /// Cluster time at which it was last offered, or one of its jobs left memory.
     pub used_ms: u64,

@@ -71,7 +71,7 @@ impl State {
         must(after, "queue_iff_pending", || format!("job {id} waits for parents {:b}", job.value.unmet))?;
         // A task may have its parents from an array that was updated.
         let is_in_order = job.value.changed().is_some()
-            || job.value.element().is_some()
+            || self.array_of(&job.value).is_some_and(|array| array.changed().is_some())
             || job.value.waits_for().all(|after| after.job < id);
         must(is_in_order, "queue_iff_pending", || format!("job {id} waits for a job that is not older"))?;
         self.check_mail(id, &job.value)?;

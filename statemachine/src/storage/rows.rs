@@ -150,4 +150,5 @@ tables! {
     GpuTime gpu_time;
     NodeCapacity node_capacity;
     Checkpoints checkpoints;
+    Service services;
 }

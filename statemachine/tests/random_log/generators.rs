@@ -161,7 +161,7 @@ pub fn registration(
     let mut register = machine(&format!("n{n}"), n + 1, gpus);
     register.boot_id = [boot; 16];
     if fate % 8 != 7 {
-        register.version = "0.3.0".into();
+        register.version = if fate % 8 == 6 { "0.3.0" } else { "0.4.0" }.into();
     }
     register.fence_new = fence_new;
     // Two of three machines stand in one rack, until one is carried away.

@@ -115,6 +115,10 @@ pub enum Op {
         what: u8,
         pick: u8,
     },
+    Service {
+        what: u8,
+        pick: u8,
+    },
     Checkpoint {
         pick: u8,
         twist: u8,
@@ -190,6 +194,7 @@ pub fn ops() -> impl Strategy<Value = Vec<Op>> {
             .prop_map(|(node, slot, health, end_lease)| Op::Health { node, slot, health, end_lease }),
         1 => (0..4u8, any::<bool>()).prop_map(|(node, out)| Op::Admin { node, out: out && node == 1 }),
         8 => (0..24u8, any::<u8>()).prop_map(|(what, pick)| Op::Idle { what, pick }),
+        4 => (0..12u8, any::<u8>()).prop_map(|(what, pick)| Op::Service { what, pick }),
         1 => Just(Op::Open),
         1 => (0..6u8).prop_map(|session| Op::End { session }),
         2 => (0..6u8, 0..2u8).prop_map(|(session, name)| Op::Acquire { session, name }),

@@ -7,10 +7,11 @@ use crate::world::*;
 
 /// The fields of `State`, `Meta` and `Settings`. Within these, `State::site` destructures each record.
 const EXPORTED: &str = "meta settings planning tenants priorities people licenses partitions job_defaults";
-const NOT_EXPORTED: [(&str, &str); 6] = [
+const NOT_EXPORTED: [(&str, &str); 7] = [
     ("reservations", "they expire"),
     ("access invitations", "they are credentials"),
     ("federation partners", "they are the cluster's identity, and the keys that it shares with others"),
+    ("services", "users deploy them"),
     ("nodes", "agents register them"),
     (
         "jobs bodies tasks leases allocs classes queues claims runs sessions locks user_keys requests ended

@@ -12,6 +12,7 @@ use statemachine::*;
 
 use statemachine::nodes::fit;
 
+pub mod services;
 mod shapes;
 #[allow(unused_imports)] // Each test binary uses its part.
 pub use shapes::{any_nodes, gpus, on_nodes};

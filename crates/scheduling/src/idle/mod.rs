@@ -4,6 +4,7 @@
 //! withdraws its warning and restarts the window: work, a missing sample, or a changed policy. So does a leader change,
 //! because each leader starts with an empty [`IdleMonitor`].
 
+mod instances;
 mod reclaim;
 mod window;
 
@@ -15,6 +16,7 @@ use statemachine::record::{IdleMode, IdleRule, Lease, PartState};
 use statemachine::{Command, NodeId, State, Token};
 
 use crate::plan::{Cache, Limits};
+pub use instances::instances_to_reclaim;
 use reclaim::Search;
 use window::Window;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use statemachine::command::{Preempt, TaskPlacement};
-use statemachine::{Cmd, Command, Entry, NodeId, Outcome, State, TaskKey, Token};
+use statemachine::{Cmd, Command, Entry, JobId, NodeId, Outcome, State, TaskKey, Token};
 
 use crate::compact::CompactCollect;
 use crate::placement::gang_layout::ShapeArena;
@@ -64,11 +64,10 @@ impl Search<'_> {
     /// The tasks that start if these leases end, each with the ones whose GPUs it takes.
     fn starts_without(&mut self, leases: &[Token]) -> Vec<Preempt> {
         let state = self.state;
-        let (freed, shapes) = (state.with_leases_freed(&[self.freed, leases].concat()), ShapeArena::default());
-        let mut cycle = Cycle::new(&freed, self.cache, &shapes, self.limits, self.unheard);
         let idle = self.candidates.iter().chain(self.freed).filter_map(|token| state.leases.get(token));
-        cycle.skipped.extend(idle.map(|lease| state.body_id(lease.value.task.job)));
-        let plan = cycle.run(self.limits, None).plan;
+        let skipped: Vec<JobId> = idle.map(|lease| state.body_id(lease.value.task.job)).collect();
+        let places =
+            plan_without(state, self.cache, self.limits, self.unheard, &[self.freed, leases].concat(), &skipped);
         let leases: BTreeSet<&Token> = leases.iter().collect_compact();
         let with_victims = |TaskPlacement { task, parts, .. }| {
             let on_nodes = parts.iter().filter_map(|part| state.allocs.get(&part.node)).flat_map(|alloc| &alloc.leases);
@@ -78,8 +77,23 @@ impl Search<'_> {
             let victims: BTreeSet<Token> = on_nodes.copied().filter(is_victim).collect_compact();
             Preempt { task, victims: victims.into_iter().collect(), parts }
         };
-        plan.places.into_iter().map(with_victims).collect()
+        places.into_iter().map(with_victims).collect()
     }
+}
+
+/// What the planner would start if these leases ended, and the `skipped` jobs did not wait.
+pub(super) fn plan_without(
+    state: &State,
+    cache: &mut Cache,
+    limits: &Limits,
+    unheard: &BTreeSet<NodeId>,
+    leases: &[Token],
+    skipped: &[JobId],
+) -> Vec<TaskPlacement> {
+    let (freed, shapes) = (state.with_leases_freed(leases), ShapeArena::default());
+    let mut cycle = Cycle::new(&freed, cache, &shapes, limits, unheard);
+    cycle.skipped.extend(skipped);
+    cycle.run(limits, None).plan.places
 }
 
 /// Tries the command on a copy, so that one that `apply` rejects does not block the jobs behind it.

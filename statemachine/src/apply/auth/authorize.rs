@@ -3,6 +3,7 @@
 
 use crate::apply::cluster::tenant;
 use crate::apply::jobs::{ownership, submit, update};
+use crate::apply::services;
 use crate::command::context::Ctx;
 use crate::command::{Cmd, Command, Rejection};
 use crate::record::Role;
@@ -23,6 +24,12 @@ impl State {
     fn check_as_user(&self, cmd: &mut Cmd) -> Result<(), Rejection> {
         match &mut cmd.body {
             Command::SubmitJob(job) => tenant::check_member_as_user(self, &cmd.actor, tenant::find(self, &job.tenant)?),
+            Command::DeployService(deploy) => {
+                tenant::check_member_as_user(self, &cmd.actor, tenant::find(self, &deploy.template.tenant)?)
+            }
+            Command::RemoveService { name } | Command::RevokeServiceToken { service: name, .. } => {
+                services::managed(self, name, &cmd.actor, Role::User).map(drop)
+            }
             Command::UpdateJob(change) => {
                 let Some(limit_ms) = &mut change.limit_ms else { return Ok(()) };
                 let job = ownership::live_job(self, &Ctx::new(self, 0, &cmd.actor, None), change.job)?;

@@ -85,6 +85,13 @@ pub(crate) fn remove(state: &mut State, name: &str) -> Result<Reply, Rejection> 
         let detail = format!("tenant {name:?} has {jobs} jobs that have not ended and {children} tenants below it");
         return Err(Rejection::new(Code::NotEmpty, detail));
     }
+    if let Some((service, _)) = state.services.iter().find(|(_, service)| service.template.tenant == name) {
+        return Err(Rejection::new(Code::NotEmpty, format!("tenant {name:?} has the service {service}")));
+    }
+    // A new tenant of the same name must not inherit access.
+    for (service, _) in state.services.clone().iter().filter(|(_, service)| service.settings.allowed_tenant == name) {
+        state.services.update(service, |service| service.settings.allowed_tenant.clear());
+    }
     state.tenants.update(&id, |tenant| tenant.removed = true);
     state.index.tenant_by_name.remove(name);
     state.forget_totals(name);

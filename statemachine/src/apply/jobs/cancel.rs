@@ -20,7 +20,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<R
         return cancel_tasks::apply(state, ctx, array, &[(index, index)]);
     }
     if !is_cancelled(ownership::live_job(state, ctx, id)?) {
-        state.change_job(ctx, id, |state, ctx| stop_job(state, ctx, id));
+        state.change_job(ctx, id, |state, ctx| stop_job(state, ctx, id, ctx.actor));
     }
     DONE
 }
@@ -30,17 +30,16 @@ pub(super) fn is_cancelled(job: &Job) -> bool {
     job.stop().is_some() && job.origin().is_none_or(|origin| origin.is_cancelled)
 }
 
-/// Must be called inside `change_job`.
-pub(super) fn stop_job(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
-    let by = state.intern_user(ctx.actor);
-    let stop = Stop { by, rev: ctx.rev };
+/// Must be called inside `change_job`. The verdict reads "cancelled by `by`".
+pub(crate) fn stop_job(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, by: &str) {
+    let stop = Stop { by: state.intern_user(ctx.actor), rev: ctx.rev };
     state.jobs.update(&id, |job| {
         let rare = job.value.rare.get_or_insert_default();
         rare.stop = Some(stop);
         rare.origin.iter_mut().for_each(|origin| origin.is_cancelled = true);
     });
     state.begin_sweep(id);
-    stop_task(state, ctx, id, ctx.actor);
+    stop_task(state, ctx, id, by);
 }
 
 /// Cancels tasks of arrays that were cancelled as a whole or in part, at most `steps` of them. Returns the steps that

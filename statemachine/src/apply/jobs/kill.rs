@@ -23,7 +23,7 @@ pub(crate) fn apply(
         // A single change, so that watchers get one event for the lease.
         state.change_job(ctx, id, |state, ctx| {
             if !is_cancelled {
-                cancel::stop_job(state, ctx, id);
+                cancel::stop_job(state, ctx, id, ctx.actor);
             }
             mark_killed(state, token);
         });

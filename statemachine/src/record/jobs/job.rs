@@ -58,9 +58,16 @@ pub struct JobExtras {
     /// Cluster times of the latest successive GPU faults under this job, or under the tasks of this array.
     #[serde(with = "Extension::<110>")]
     pub gpu_faults_ms: Vec<u64>,
+    #[serde(with = "Extension::<178>")]
+    pub service: Option<Box<str>>,
 }
 
 impl Job {
+    /// The service of which the job is an instance.
+    pub fn service(&self) -> Option<&str> {
+        self.rare.as_ref()?.service.as_deref()
+    }
+
     pub fn recovered(&self) -> Option<&Recovered> {
         self.rare.as_ref()?.recovered.as_deref()
     }

@@ -72,6 +72,11 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::ConfirmUpload { .. } => "confirm_upload",
         Command::ReportCheckpoints { .. } => "report_checkpoints",
         Command::ReconcileCheckpoints { .. } => "reconcile_checkpoints",
+        Command::DeployService(_) => "deploy_service",
+        Command::RemoveService { .. } => "remove_service",
+        Command::ScaleService { .. } => "scale_service",
+        Command::CreateServiceToken { .. } => "create_service_token",
+        Command::RevokeServiceToken { .. } => "revoke_service_token",
     }
 }
 
@@ -309,6 +314,11 @@ pub(super) fn commands() -> Vec<Command> {
         Command::Kill { job: JobId(300), ranges: vec![(0, 9), (300, u32::MAX)] },
         super::checkpoints::report(),
         Command::ReconcileCheckpoints { jobs: vec![JobId(300)] },
+        super::services::deploy(),
+        super::services::scale(),
+        Command::RemoveService { name: "qwen".into() },
+        Command::CreateServiceToken { service: "qwen".into(), name: "ci".into(), secret: [9; 32], lasts_ms: 300 },
+        Command::RevokeServiceToken { service: "qwen".into(), name: "ci".into() },
     ]
 }
 

@@ -1,0 +1,52 @@
+//! Finds the idle instances of services that keep a waiting job from starting. Unlike a job with idle GPUs, an instance
+//! loses no work, so it yields whatever the job lacks: GPUs, cores, memory, licenses or quota.
+
+use std::collections::BTreeSet;
+
+use statemachine::record::DrainCause;
+use statemachine::{JobId, NodeId, State, TaskKey, Token};
+
+use super::reclaim::plan_without;
+use crate::compact::CompactCollect;
+use crate::plan::{Cache, Limits};
+
+/// The `candidates` that must end for the first waiting job that gains by it, preferring earlier ones. Nothing is
+/// reclaimed for the `skipped` jobs.
+pub fn instances_to_reclaim(
+    state: &State,
+    cache: &mut Cache,
+    limits: &Limits,
+    unheard: &BTreeSet<NodeId>,
+    candidates: &[Token],
+    skipped: &[JobId],
+) -> Vec<Token> {
+    if candidates.is_empty() || state.index.queue.is_empty() {
+        return Vec::new();
+    }
+    // Earlier victims count as gone however long their grace period is, or one job would reclaim again and again.
+    let instances = state.services.iter().flat_map(|(_, service)| &service.instances);
+    let stopping: Vec<Token> = instances
+        .filter(|(_, instance)| instance.drain == Some(DrainCause::Reclaimed))
+        .filter_map(|(job, _)| state.instance_lease(*job))
+        .filter_map(|(token, lease)| lease.verdict.as_ref().map(|_| token))
+        .collect();
+    let mut starts_without = |leases: &[Token]| -> Vec<TaskKey> {
+        let leases = [&stopping[..], leases].concat();
+        plan_without(state, cache, limits, unheard, &leases, skipped).iter().map(|place| place.task).collect()
+    };
+    let starts = starts_without(candidates);
+    if starts.is_empty() {
+        return Vec::new();
+    }
+    let start_anyway: BTreeSet<TaskKey> = starts_without(&[]).into_iter().collect_compact();
+    let Some(task) = starts.into_iter().find(|task| !start_anyway.contains(task)) else { return Vec::new() };
+    // `victims` and `rest` together always suffice. The last lease of the shortest sufficient prefix is necessary.
+    let (mut victims, mut rest) = (Vec::new(), candidates);
+    loop {
+        let lengths: Vec<usize> = (0..rest.len()).collect();
+        let is_too_short = |length: &usize| !starts_without(&[&victims[..], &rest[..*length]].concat()).contains(&task);
+        let Some((last, earlier)) = rest[..lengths.partition_point(is_too_short)].split_last() else { return victims };
+        victims.push(*last);
+        rest = earlier;
+    }
+}

@@ -1,0 +1,126 @@
+//! DeployService creates a service or starts its next generation. Only the owner may, since the template runs in their
+//! name. RemoveService cancels the instances, and deletes the record with its tokens.
+//!
+//! Refuses NOT_FOUND, NOT_OWNER, INVALID_SPEC, LIMIT, and whatever a submission of the template would be refused for.
+
+use super::{managed, owned, scale};
+use crate::apply::cluster::tenant;
+use crate::apply::uploads;
+use crate::command::context::{Ctx, DONE};
+use crate::command::{Code, DeployService, Rejection, Reply, SubmitJob};
+use crate::record::{Role, Service, ServiceSettings};
+use crate::services::MAX_INSTANCES;
+use crate::spec::MAX_LIMIT_MS;
+use crate::state::State;
+
+const MAX_SERVICES: usize = 1_000;
+const MAX_SERVICES_PER_USER: usize = 50;
+const MAX_NAME_BYTES: usize = 63;
+/// Replicas report demand once a second.
+const MIN_IDLE_MS: u64 = 1_000;
+
+pub(crate) fn apply(state: &mut State, ctx: &Ctx<'_>, deploy: DeployService) -> Result<Reply, Rejection> {
+    let DeployService { name, template, settings } = deploy;
+    check_fields(&name, &template, &settings)?;
+    let previous = if state.services.contains(&name) {
+        Some(owned(state, &name, ctx.actor)?.clone())
+    } else {
+        check_room(state, ctx.actor)?;
+        None
+    };
+    if !settings.allowed_tenant.is_empty() {
+        tenant::find(state, &settings.allowed_tenant)?;
+    }
+    let mut template = Box::new(SubmitJob { request_digest: None, ..template });
+    template.spec.name = name.as_str().into();
+    // The service replaces a failed instance, after a backoff of its own.
+    template.spec.retry.max = 0;
+    // A dry run, so that validation cannot drift from that of jobs.
+    uploads::submit_and_pin(&mut state.clone(), &mut Ctx::new(state, ctx.salt, ctx.actor, None), template.clone())?;
+
+    let deployed_wall_ms = state.meta.wall_ms;
+    let service = match previous {
+        Some(previous) => {
+            uploads::count_service_pin(state, &previous, -1);
+            let (generation, sequence) = (previous.generation.saturating_add(1), previous.sequence.wrapping_add(1));
+            Service { template, settings, generation, sequence, deployed_wall_ms, failure: None, ..previous }
+        }
+        None => Service {
+            owner: ctx.actor.to_owned(),
+            template,
+            settings,
+            generation: 1,
+            // Random, so that a decision about a removed service does not apply to a new one of the same name.
+            sequence: ctx.salt,
+            created_wall_ms: deployed_wall_ms,
+            deployed_wall_ms,
+            instances: Default::default(),
+            last_instance: None,
+            failure: None,
+            tokens: Default::default(),
+        },
+    };
+    uploads::count_service_pin(state, &service, 1);
+    state.services.insert(name, service);
+    DONE
+}
+
+pub(crate) fn remove(state: &mut State, ctx: &mut Ctx<'_>, name: &str) -> Result<Reply, Rejection> {
+    let service = managed(state, name, ctx.actor, Role::Admin)?.clone();
+    state.services.remove(&name.to_owned());
+    uploads::count_service_pin(state, &service, -1);
+    let by = format!("{}, who removed service {name}", ctx.actor);
+    service.instances.keys().for_each(|job| scale::stop(state, ctx, *job, &by));
+    DONE
+}
+
+fn check_room(state: &State, owner: &str) -> Result<(), Rejection> {
+    let (all, own) = (state.services.len(), state.services.iter().filter(|(_, it)| it.owner == owner).count());
+    if all < MAX_SERVICES && own < MAX_SERVICES_PER_USER {
+        return Ok(());
+    }
+    let detail = format!(
+        "there are {all} services, {own} of them {owner}'s; the limits are {MAX_SERVICES} and {MAX_SERVICES_PER_USER}"
+    );
+    Err(Rejection::new(Code::Limit, detail))
+}
+
+/// A name is a segment of a URL, and must not be mistaken for a job on the command line.
+fn is_valid_name(name: &str) -> bool {
+    name.len() <= MAX_NAME_BYTES
+        && name.starts_with(|first: char| first.is_ascii_lowercase())
+        && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.'))
+        && name.split('_').next() != Some("last")
+}
+
+fn check_fields(name: &str, template: &SubmitJob, settings: &ServiceSettings) -> Result<(), Rejection> {
+    let (SubmitJob { spec, body, .. }, mut errors) = (template, Vec::new());
+    if !is_valid_name(name) {
+        errors.push(format!(
+            "a service's name must be 1 to {MAX_NAME_BYTES} of a-z 0-9 . _ -, start with a letter, and not be last or last_*"
+        ));
+    }
+    if body.ready.is_empty() {
+        errors.push("a service needs a readiness probe, such as --ready /health".to_owned());
+    }
+    let ranges: [(&str, u64, u64, u64); 5] = [
+        ("min_instances", settings.min_instances.into(), 0, settings.max_instances.into()),
+        ("max_instances", settings.max_instances.into(), 1, MAX_INSTANCES.into()),
+        ("concurrency", settings.concurrency.into(), 1, u32::MAX.into()),
+        ("idle_ms", settings.idle_ms, MIN_IDLE_MS, MAX_LIMIT_MS),
+        ("keep_warm_ms", settings.keep_warm_ms, MIN_IDLE_MS, MAX_LIMIT_MS),
+    ];
+    for (field, value, min, max) in ranges.into_iter().filter(|(_, value, min, max)| !(min..=max).contains(&value)) {
+        errors.push(format!("{field} is {value}, must be {min} to {max}"));
+    }
+    let unsupported = [
+        (spec.array().is_some(), "be an array"),
+        (!spec.after().is_empty(), "have dependencies"),
+        (template.hold, "start on hold"),
+        (spec.begin_wall_ms() != 0 || spec.deadline_wall_ms() != 0, "have a begin time or a deadline"),
+        (spec.abroad().is_some(), "run in other clusters"),
+        (body.terminal || body.input, "have a terminal or standard input"),
+    ];
+    errors.extend(unsupported.iter().filter(|(is_set, _)| *is_set).map(|(_, what)| format!("a service cannot {what}")));
+    if errors.is_empty() { Ok(()) } else { Err(Rejection::new(Code::InvalidSpec, errors.join("; "))) }
+}

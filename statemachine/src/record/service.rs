@@ -1,0 +1,127 @@
+//! Services: job templates whose instances the leader starts and stops on demand.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::jobs::submission::SubmitJob;
+use crate::id::JobId;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Service {
+    pub owner: String,
+    /// Submitted in the owner's name for each instance.
+    pub template: Box<SubmitJob>,
+    pub settings: ServiceSettings,
+    /// The number of deployments so far.
+    pub generation: u32,
+    /// Changes with the generation and the instances, so that a repeated or outdated scaling decision is refused.
+    pub sequence: u64,
+    pub created_wall_ms: i64,
+    pub deployed_wall_ms: i64,
+    /// Those whose jobs have not ended.
+    pub instances: BTreeMap<JobId, Instance>,
+    /// The newest instance, which may have ended.
+    pub last_instance: Option<JobId>,
+    /// The latest failure of this generation.
+    pub failure: Option<ServiceFailure>,
+    /// By name.
+    pub tokens: BTreeMap<String, ServiceToken>,
+}
+
+impl Service {
+    /// The failure whose backoff keeps new instances from starting.
+    pub fn backoff(&self) -> Option<&ServiceFailure> {
+        self.failure.as_ref().filter(|failure| failure.retry_ms.is_some())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceSettings {
+    pub min_instances: u32,
+    pub max_instances: u32,
+    /// Concurrent requests per instance that scaling aims for.
+    pub concurrency: u32,
+    /// An instance that was not needed for this long yields to a waiting job.
+    pub idle_ms: u64,
+    /// An instance that was not needed for this long stops.
+    pub keep_warm_ms: u64,
+    /// Whoever may submit to this tenant may call the service; empty = none.
+    pub allowed_tenant: String,
+    /// Earlier generations stop without waiting for their successors.
+    pub recreate: bool,
+}
+
+impl Default for ServiceSettings {
+    fn default() -> Self {
+        Self {
+            min_instances: 0,
+            max_instances: 1,
+            concurrency: 8,
+            idle_ms: 5 * 60_000,
+            keep_warm_ms: 3_600_000,
+            allowed_tenant: String::new(),
+            recreate: false,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Instance {
+    pub generation: u32,
+    /// Set while it gets no new requests.
+    pub drain: Option<DrainCause>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DrainCause {
+    Replaced,
+    Unneeded,
+    /// It is idle, and a waiting job needs its resources.
+    Reclaimed,
+    TimeLimit,
+    /// One of its nodes sends no heartbeats.
+    Silent,
+    /// The owner may no longer run jobs.
+    Suspended,
+}
+
+impl DrainCause {
+    pub const ALL: [Self; 6] =
+        [Self::Replaced, Self::Unneeded, Self::Reclaimed, Self::TimeLimit, Self::Silent, Self::Suspended];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Replaced => "replaced",
+            Self::Unneeded => "unneeded",
+            Self::Reclaimed => "reclaimed",
+            Self::TimeLimit => "time limit",
+            Self::Silent => "silent node",
+            Self::Suspended => "suspended",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceFailure {
+    /// `None` if the submission was refused.
+    pub job: Option<JobId>,
+    /// Callers see it, so it never quotes a verdict, which may name files.
+    pub message: String,
+    /// Recent failures, including this one.
+    pub count: u32,
+    /// The instance had not become ready.
+    pub at_startup: bool,
+    pub clock_ms: u64,
+    /// Cluster time at which the backoff is due to end; `None` once the leader has ended it.
+    pub retry_ms: Option<u64>,
+}
+
+/// Lets its holder call one service, and nothing else.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceToken {
+    /// SHA-256 of the secret.
+    pub secret: [u8; 32],
+    /// Cluster time at which it expires.
+    pub ends_ms: u64,
+}

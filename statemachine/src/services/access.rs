@@ -1,0 +1,36 @@
+//! Who may call and manage a service in a secure cluster.
+
+use crate::apply::check_member_as_user;
+use crate::auth::redaction::Reader;
+use crate::record::{Role, Service};
+use crate::state::State;
+
+impl State {
+    /// Operators get no access by their role: a call spends the owner's quota.
+    pub fn may_call(&self, service: &Service, Reader { name, role }: Reader<'_>) -> bool {
+        let is_member = || {
+            let tenant = self.index.tenant_by_name.get(&service.settings.allowed_tenant);
+            tenant.is_some_and(|tenant| check_member_as_user(self, name, *tenant).is_ok())
+        };
+        role.min(self.role_of(name)) >= Role::User && (name == service.owner || is_member())
+    }
+
+    /// `secret` is the hash of the token's secret.
+    pub fn accepts_service_token(&self, service: &Service, secret: &[u8; 32], now_ms: u64) -> bool {
+        service.tokens.values().any(|token| token.secret == *secret && now_ms < token.ends_ms)
+            && !self.is_suspended(service)
+    }
+
+    /// Whether the user may see all of the service, remove it and revoke its tokens.
+    pub fn manages_service(&self, service: &Service, Reader { name, role }: Reader<'_>) -> bool {
+        let tenant = self.index.tenant_by_name.get(&service.template.tenant);
+        let owns_tenant = || tenant.is_some_and(|tenant| self.owners_of(*tenant).any(|owner| owner == name));
+        name == service.owner
+            || !self.people.is_empty() && (role.min(self.role_of(name)) >= Role::Operator || owns_tenant())
+    }
+
+    /// The owner has lost the role that submitting jobs requires.
+    pub fn is_suspended(&self, service: &Service) -> bool {
+        self.role_of(&service.owner) < Role::User
+    }
+}

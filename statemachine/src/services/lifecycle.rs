@@ -1,0 +1,61 @@
+//! Keeps a service's record in step with the jobs of its instances.
+
+use crate::id::JobId;
+use crate::record::{Lease, Service, ServiceFailure, TaskOutcome, TaskResult};
+use crate::state::State;
+use crate::text::clip;
+
+const INITIAL_BACKOFF_MS: u64 = 2_000;
+const MAX_BACKOFF_MS: u64 = 5 * 60_000;
+/// A failure this long after the previous one restarts the backoff.
+const FAILURE_WINDOW_MS: u64 = 30 * 60_000;
+
+impl Service {
+    pub(crate) fn record_failure(&mut self, job: Option<JobId>, message: &str, at_startup: bool, clock_ms: u64) {
+        let recent = self.failure.as_ref().filter(|last| clock_ms.saturating_sub(last.clock_ms) < FAILURE_WINDOW_MS);
+        let earlier = recent.map_or(0, |last| last.count);
+        // Instances that fail together share one backoff.
+        let count = if self.backoff().is_some() { earlier.max(1) } else { earlier.saturating_add(1) };
+        let backoff_ms = INITIAL_BACKOFF_MS.saturating_mul(2u64.saturating_pow(count - 1)).min(MAX_BACKOFF_MS);
+        let retry_ms = Some(clock_ms.saturating_add(backoff_ms));
+        self.failure = Some(ServiceFailure { job, message: clip(message), count, at_startup, clock_ms, retry_ms });
+    }
+}
+
+impl State {
+    /// Call it when an attempt of any job has a result. A server that exits by itself has failed, even with code 0.
+    pub(crate) fn count_instance_failure(&mut self, lease: &Lease, result: &TaskResult) {
+        let (id, clock_ms) = (lease.task.job, self.meta.clock_ms);
+        let Some((name, service)) = self.service_of(id) else { return };
+        let is_current = service.instances.get(&id).is_some_and(|instance| instance.generation == service.generation);
+        let at_startup = !super::was_ready(lease);
+        let what = match (result.outcome, result.exit) {
+            _ if !is_current => return,
+            (TaskOutcome::Cancelled, _) => return,
+            (TaskOutcome::TimedOut, _) if !at_startup => return,
+            (TaskOutcome::TimedOut, _) => "reached its time limit".to_owned(),
+            (TaskOutcome::Succeeded, _) => "exited with code 0".to_owned(),
+            (_, Some(exit)) => format!("exited with code {}", exit.shell_code()),
+            (_, None) => "failed".to_owned(),
+        };
+        let message = format!("job {id} {what}{}", if at_startup { " before it was ready" } else { "" });
+        self.services.update(&name, |service| service.record_failure(Some(id), &message, at_startup, clock_ms));
+    }
+
+    /// Call it when any job ends.
+    pub(crate) fn end_instance(&mut self, id: JobId) {
+        let Some((name, _)) = self.service_of(id) else { return };
+        self.services.update(&name, |service| {
+            service.instances.remove(&id);
+            service.sequence = service.sequence.wrapping_add(1);
+        });
+    }
+
+    fn service_of(&self, id: JobId) -> Option<(String, &Service)> {
+        if self.services.is_empty() {
+            return None;
+        }
+        let name = self.jobs.get(&id)?.value.service()?;
+        Some((name.to_owned(), self.service(name)?))
+    }
+}

@@ -1,0 +1,35 @@
+//! Services in random logs. The other operations place, fail and cancel their instances.
+
+use statemachine::command::ScaleAction;
+use statemachine::record::{DrainCause, StoredUpload, Upload};
+use statemachine::{Command, JobId, State};
+
+use super::generators::tenant_name;
+use super::pick;
+use crate::world::services::deployment;
+
+pub fn command(state: &State, what: u8, nth: u8) -> Command {
+    let (name, token) = ("llm".to_owned(), (nth % 2).to_string());
+    let Some(service) = state.service(&name).filter(|_| what > 0) else { return deploy(state, nth) };
+    let job = pick(&Vec::from_iter(service.instances.keys().copied()), nth).unwrap_or(JobId(1));
+    let actions = match what {
+        1 => return Command::RemoveService { name },
+        2 => return Command::CreateServiceToken { service: name, name: token, secret: [nth; 32], lasts_ms: 9_000 },
+        3 => return Command::RevokeServiceToken { service: name, name: token },
+        4 => vec![ScaleAction::Drain(job, pick(&DrainCause::ALL, nth))],
+        5 => vec![ScaleAction::Stop(job), ScaleAction::Start],
+        6 => vec![ScaleAction::Fail(job), ScaleAction::Start],
+        _ => vec![ScaleAction::EndBackoff, ScaleAction::Start, ScaleAction::Start],
+    };
+    Command::ScaleService { name, sequence: service.sequence, actions }
+}
+
+fn deploy(state: &State, nth: u8) -> Command {
+    let mut deploy = deployment(0, 2);
+    let tenant = |nth| Some(tenant_name(nth)).filter(|name| state.index.tenant_by_name.contains_key(*name));
+    deploy.template.tenant = tenant(nth % 3).unwrap_or("default").into();
+    deploy.settings.allowed_tenant = tenant(nth % 5).unwrap_or_default().into();
+    let stored = state.uploads.get(&StoredUpload::key("ada", &(nth % 2).to_string())).filter(|it| it.is_durable);
+    deploy.template.body.upload = stored.map(|it| Upload { digest: it.digest.clone(), ..Upload::default() }.into());
+    Command::DeployService(deploy.into())
+}

@@ -1,0 +1,244 @@
+//! Deployments, instances and tokens of services. The scaling rules are tested with the leader's controller.
+
+use statemachine::auth::redaction::Reader;
+use statemachine::command::*;
+use statemachine::record::*;
+use statemachine::services::ServicePhase;
+use statemachine::*;
+
+use crate::world::services::{deployment, serving_node};
+use crate::world::*;
+
+fn deployed() -> World {
+    let mut world = World::new();
+    world.register(serving_node("n1", 1, 2));
+    assert_eq!(world.deploy(deployment(0, 2)), None);
+    world
+}
+
+/// Ada's service runs in her tenant `lab`, and bob's tenant `eval` may call it.
+fn secure() -> World {
+    let mut world = deployed();
+    admin(&mut world, Command::SetPerson { name: "op".into(), role: Role::Operator });
+    admin(&mut world, tenant("lab", true, "ada"));
+    admin(&mut world, tenant("eval", true, "bob"));
+    let mut deploy = deployment(0, 2);
+    (deploy.template.tenant, deploy.settings.allowed_tenant) = ("lab".into(), "eval".into());
+    assert_eq!(world.deploy(deploy), None);
+    world
+}
+
+fn tenant(name: &str, create: bool, member: &str) -> Command {
+    let members = Some(vec![member.into()]);
+    Command::SetTenant(SetTenant { name: name.into(), create, members, ..SetTenant::default() }.into())
+}
+
+fn code(world: &mut World, actor: &str, command: Command) -> Option<Code> {
+    World::code(&world.run_as(actor, None, command))
+}
+
+fn admin(world: &mut World, command: Command) {
+    assert_eq!(code(world, "root", command), None);
+}
+
+fn scale(world: &mut World, action: ScaleAction) -> Command {
+    let command = Command::ScaleService { name: "llm".into(), sequence: world.llm().sequence, actions: vec![action] };
+    assert_eq!(code(world, "ares", command.clone()), None);
+    command
+}
+
+fn start(world: &mut World) -> JobId {
+    scale(world, ScaleAction::Start);
+    let job = world.llm().last_instance.unwrap();
+    world.place(job, &[NodeId(1)]).unwrap();
+    world.report_instance(job, PartReport::Started { port: 1 });
+    job
+}
+
+fn phase(world: &World) -> ServicePhase {
+    world.state.service_status(world.llm()).phase
+}
+
+fn remove() -> Command {
+    Command::RemoveService { name: "llm".into() }
+}
+
+fn token(nth: u8) -> Command {
+    Command::CreateServiceToken { service: "llm".into(), name: nth.to_string(), secret: [nth; 32], lasts_ms: 1_000 }
+}
+
+#[test]
+fn a_repeated_decision_starts_no_second_instance() {
+    let mut world = deployed();
+    let decision = scale(&mut world, ScaleAction::Start);
+    assert_eq!(code(&mut world, "ares", decision), Some(Code::Conflict));
+    assert_eq!(world.state.jobs.len(), 1);
+    let job = world.state.job_view(JobId(1)).unwrap();
+    assert_eq!((job.name.as_str(), job.user.as_str()), ("llm", "ada"));
+    world.state.services = Default::default();
+    assert_eq!(world.state.check().unwrap_err().invariant, "instances_listed");
+}
+
+#[test]
+fn only_ready_instances_that_do_not_drain_are_routed() {
+    let mut world = deployed();
+    assert_eq!(phase(&world), ServicePhase::Idle);
+    let job = start(&mut world);
+    assert_eq!((phase(&world), world.routed()), (ServicePhase::Starting, vec![]));
+    world.probe_instance(job, Readiness::Ready);
+    scale(&mut world, ScaleAction::Drain(job, Some(DrainCause::Unneeded)));
+    assert_eq!(world.routed(), []);
+    scale(&mut world, ScaleAction::Drain(job, None));
+    assert_eq!((phase(&world), world.routed()), (ServicePhase::Ready, vec![job]));
+    world.run(Command::Cancel { job });
+    assert_eq!(world.routed(), []);
+    world.exit_instance(job, 143);
+    assert_eq!((world.llm().instances.len(), &world.llm().failure), (0, &None));
+}
+
+#[test]
+fn a_startup_crash_fails_the_service_unless_another_instance_is_starting() {
+    let mut world = deployed();
+    for backoff_ms in [2_000, 4_000, 8_000] {
+        let (first, second) = (start(&mut world), start(&mut world));
+        world.exit_instance(first, 1);
+        assert_eq!(phase(&world), ServicePhase::Starting);
+        world.exit_instance(second, 0);
+        scale(&mut world, ScaleAction::Start);
+        assert_eq!(phase(&world), ServicePhase::Failed);
+        assert_eq!(world.llm().backoff().unwrap().retry_ms, Some(world.clock_ms + backoff_ms));
+        scale(&mut world, ScaleAction::EndBackoff);
+    }
+    let job = start(&mut world);
+    world.probe_instance(job, Readiness::Ready);
+    world.exit_instance(job, 1);
+    assert_eq!(phase(&world), ServicePhase::Pending, "requests wait for a server that has worked");
+    world.deploy(deployment(0, 2));
+    assert_eq!(world.llm().failure, None);
+}
+
+#[test]
+fn a_deployment_is_validated_like_a_job_and_bounded() {
+    type Edit = fn(&mut DeployService);
+    let cases: [(Edit, Code); 11] = [
+        (|it| it.name = "7b".into(), Code::InvalidSpec),
+        (|it| it.name = "a/b".into(), Code::InvalidSpec),
+        (|it| it.settings.min_instances = 2, Code::InvalidSpec),
+        (|it| it.settings.max_instances = 65, Code::InvalidSpec),
+        (|it| it.settings.concurrency = 0, Code::InvalidSpec),
+        (|it| it.settings.allowed_tenant = "none".into(), Code::TenantUnknown),
+        (|it| it.template.hold = true, Code::InvalidSpec),
+        (|it| it.template.body.ready.clear(), Code::InvalidSpec),
+        (|it| it.template.body.upload = Some(Box::default()), Code::NotFound),
+        (|it| it.template.spec.shape = gpus(999), Code::NeverFits),
+        (|it| it.template.priority_class = "none".into(), Code::PriorityUnknown),
+    ];
+    let mut world = deployed();
+    for (nth, (edit, code)) in cases.into_iter().enumerate() {
+        let mut deploy = deployment(0, 1);
+        edit(&mut deploy);
+        assert_eq!(world.deploy(deploy), Some(code), "case {nth}");
+    }
+    let refusal = (0..99).find_map(|nth| world.deploy(DeployService { name: format!("s{nth}"), ..deployment(0, 1) }));
+    assert_eq!((refusal, world.state.services.len()), (Some(Code::Limit), 50));
+    assert_eq!(world.deploy(deployment(0, 1)), None);
+    assert_eq!((world.llm().generation, world.state.meta.next_job), (2, 1));
+}
+
+#[test]
+fn only_the_owner_deploys_and_an_operator_may_remove() {
+    let mut world = secure();
+    let job = start(&mut world);
+    for command in [Command::DeployService(deployment(0, 1).into()), token(1)] {
+        assert_eq!(code(&mut world, "root", command), Some(Code::NotOwner));
+    }
+    assert_eq!(code(&mut world, "bob", remove()), Some(Code::NotOwner));
+    let mut in_lab = deployment(0, 1);
+    in_lab.template.tenant = "lab".into();
+    for (body, code) in [(remove(), Code::NotOwner), (Command::DeployService(in_lab.into()), Code::TenantDenied)] {
+        let mut cmd = Cmd { request: None, actor: "op".into(), body };
+        assert_eq!(world.state.restrict_to(Role::User, &mut cmd).unwrap_err().code, code);
+    }
+    let audited = world.state.last_audit_number();
+    assert_eq!(code(&mut world, "op", remove()), None);
+    assert_eq!(world.state.last_audit_number(), audited + 1);
+    assert_eq!(code(&mut world, "bob", Command::DeployService(deployment(0, 1).into())), None);
+    world.exit_instance(job, 1);
+    assert_eq!((world.shown(job).as_str(), &world.llm().failure), ("CANCELLED", &None));
+}
+
+#[test]
+fn access_follows_tenants_and_roles() {
+    let mut world = secure();
+    let callers =
+        |world: &World, role| ["ada", "bob", "op"].map(|name| world.state.may_call(world.llm(), Reader { name, role }));
+    assert_eq!(callers(&world, Role::Admin), [true, true, false]);
+    assert_eq!(callers(&world, Role::Viewer), [false; 3]);
+    admin(&mut world, Command::RemoveTenant { name: "eval".into() });
+    admin(&mut world, tenant("eval", true, "bob"));
+    assert_eq!(callers(&world, Role::User), [true, false, false], "a new tenant inherits nothing by its name");
+    assert_eq!(code(&mut world, "root", Command::RemoveTenant { name: "lab".into() }), Some(Code::NotEmpty));
+
+    admin(&mut world, tenant("lab", false, "bob"));
+    scale(&mut world, ScaleAction::Start);
+    assert_eq!((phase(&world), world.state.jobs.len()), (ServicePhase::Failed, 0));
+    assert!(world.state.service_status(world.llm()).reason.contains(Code::TenantDenied.name()));
+}
+
+#[test]
+fn a_token_ends_by_revocation_expiry_or_its_owners_demotion() {
+    let mut world = secure();
+    let accepts = |world: &World, nth| world.state.accepts_service_token(world.llm(), &[nth; 32], world.clock_ms);
+    assert_eq!((0..33).find_map(|nth| code(&mut world, "ada", token(nth))), Some(Code::Limit));
+    assert_eq!(code(&mut world, "ada", token(1)), Some(Code::Conflict));
+    assert!(world.state.token_of(&[1; 32]).is_none());
+    world.deploy(deployment(0, 1));
+    admin(&mut world, Command::RevokeServiceToken { service: "llm".into(), name: "0".into() });
+    assert_eq!([0, 1, 32].map(|nth| accepts(&world, nth)), [false, true, false]);
+    world.wait(1_000);
+    assert!(!accepts(&world, 1));
+    assert_eq!(code(&mut world, "ada", token(1)), None);
+    admin(&mut world, Command::SetPerson { name: "ada".into(), role: Role::Viewer });
+    assert!(!accepts(&world, 1));
+}
+
+#[test]
+fn a_service_pins_its_upload_while_scaled_to_zero() {
+    let mut world = World::new();
+    for (serial, digest) in [(0, "a"), (1, "b")] {
+        world.run(Command::ReserveUpload { digest: digest.into(), size: 1 });
+        world.run(Command::ConfirmUpload { digest: digest.into(), serial });
+        let mut deploy = deployment(0, 1);
+        deploy.template.body.upload = Some(Upload { digest: digest.into(), ..Upload::default() }.into());
+        assert_eq!(world.deploy(deploy), None);
+    }
+    for kept in [vec![1], vec![]] {
+        world.wait(30 * 24 * 3_600_000);
+        assert_eq!(Vec::from_iter(world.state.uploads.iter().map(|(_, upload)| upload.serial)), kept);
+        world.run(remove());
+    }
+}
+
+#[test]
+fn instances_are_exempt_from_stalls_time_slices_and_the_idle_policy() {
+    let mut world = deployed();
+    let low = SetPriority { name: "low".into(), create: true, preemptible: true, ..SetPriority::default() };
+    admin(&mut world, Command::SetPriority(low));
+    let set = IdlePolicy { mode: Some(IdleMode::Preempt), ..IdlePolicy::default() };
+    let policy = SetPolicy {
+        idle: Some(IdlePolicyChange { reset: false, set }.into()),
+        turn_gpu_ms: Some(3_600_000),
+        default_class: Some("low".into()),
+        ..SetPolicy::default()
+    };
+    admin(&mut world, Command::SetPolicy(policy.into()));
+    let (instance, plain) = (start(&mut world), world.submit(one_gpu()));
+    world.place(plain, &[NodeId(1)]).unwrap();
+    world.report_instance(plain, PartReport::Started { port: 2 });
+    let state = &world.state;
+    let rules = |id| {
+        let (job, (_, lease)) = (&state.jobs.get(&id).unwrap().value, state.instance_lease(id).unwrap());
+        [state.stall_limits(id).is_some(), state.takes_turns(job), state.idle_rule(lease).is_some()]
+    };
+    assert_eq!((rules(plain), rules(instance)), ([true; 3], [false; 3]));
+}
