@@ -412,7 +412,7 @@ REPLICAS=()
 STARTED=()
 declare -A OFFSET=()
 
-# Two ports on which nothing listens.
+# Three ports on which nothing listens.
 free_ports() {
   python3 -c '
 import random, socket, sys
@@ -425,7 +425,7 @@ for port in random.sample(range(first, last + 1), 200):
         except OSError:
             continue
     found.append(port)
-    if len(found) == 2:
+    if len(found) == 3:
         break
 print(*found)
 ' "$FIRST_PORT" "$LAST_PORT"
@@ -433,19 +433,23 @@ print(*found)
 
 # Starts replica $1; more arguments go to ares server.
 start_replica() {
-  local home=$DIR/$1 ports
+  local home=$DIR/$1 ports service_port=0
   local -a listen=() own_group=()
   if [[ ! -e $home/data/addresses.json ]]; then
     ports=$(free_ports)
+    service_port=${ports##* } ports=${ports% *}
     listen=(--listen "127.0.0.1:${ports% *}" --peer-listen "127.0.0.1:${ports#* }")
   else
     ports="$(port_of api "$1") $(port_of peer "$1")"
+    if [[ -s $home/data/service-url ]]; then service_port=$(sed 's/.*://' -- "$home/data/service-url"); fi
   fi
   # What it sends can then be told from what others send, by its port's number: `partition` drops it.
   if ((EUID == 0)) && command -v setpriv >/dev/null; then own_group=(setpriv --regid "${ports#* }" --keep-groups); fi
   OFFSET[$1]=$(log_size "$home")
   access_options "$(allowed_accounts)"
-  spawn "$home" "${own_group[@]}" "$ARES" server --dir "$home/data" "${ACCESS[@]}" "${listen[@]}" "${@:2}"
+  # A variable, since older releases reject the flag.
+  ARES_SERVICE_LISTEN=127.0.0.1:$service_port \
+    spawn "$home" "${own_group[@]}" "$ARES" server --dir "$home/data" "${ACCESS[@]}" "${listen[@]}" "${@:2}"
   STARTED+=("$1")
 }
 

@@ -307,6 +307,12 @@ impl Client {
         Ok(Transport { channel: transport.channel.bulk(), ..transport })
     }
 
+    /// A new connection to an agent, for many tunnels whose readers may stall. It is never relayed.
+    pub fn tunnel_transport_to_agent(&self, addr: &str) -> Result<Transport, Error> {
+        let transport = self.transport_to(addr, Role::Agent, (None, None), true)?;
+        Ok(Transport { channel: transport.channel.for_tunnels(), ..transport })
+    }
+
     /// `known_only`: name the known cluster, so that another cluster that took over the address refuses the call.
     fn transport_to(
         &self,

@@ -1,11 +1,13 @@
 //! Carries a TCP connection over `AgentSteps.Forward`. The client and the agent run the same code.
 
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use futures::{Stream, TryStreamExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 use crate::v1::ForwardChunk;
 
@@ -15,27 +17,51 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// Copies data both ways until each side has shut down its half, or either side fails.
 pub async fn copy(
-    mut socket: TcpStream,
+    socket: TcpStream,
     incoming: &mut Streaming<ForwardChunk>,
     outgoing: mpsc::Sender<ForwardChunk>,
 ) -> io::Result<()> {
+    copy_chunks(socket, incoming, outgoing).await
+}
+
+/// Like [`copy`], for any stream of chunks.
+pub async fn copy_chunks(
+    mut socket: TcpStream,
+    mut incoming: impl Stream<Item = Result<ForwardChunk, Status>> + Unpin,
+    outgoing: mpsc::Sender<ForwardChunk>,
+) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    let (mut reader, mut writer) = socket.split();
+    let (reader, mut writer) = socket.split();
+    let written = AtomicU64::new(0);
+    let last_chunk = |end: bool, was_reset: bool| {
+        // A reset means that the peer closed its socket with data unread.
+        let max_read_bytes = Some(written.load(Ordering::Relaxed).saturating_sub(u64::from(was_reset)));
+        ForwardChunk { end, max_read_bytes, ..Default::default() }
+    };
     let send = async {
         loop {
+            tokio::select! {
+                ready = reader.readable() => ready?,
+                () = outgoing.closed() => return io::Result::Ok(()),
+            }
+            // Allocated only now, so that an idle connection holds no buffer.
             let mut data = Vec::with_capacity(CHUNK_BYTES);
-            let end = tokio::select! {
-                length = reader.read_buf(&mut data) => length? == 0,
-                () = outgoing.closed() => true,
+            let chunk = match reader.try_read_buf(&mut data) {
+                Ok(0) => last_chunk(true, reader.as_ref().take_error()?.is_some()),
+                Ok(_) => ForwardChunk { data: data.into_boxed_slice().into(), ..Default::default() },
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
+                Err(error) => return Err(error),
             };
-            if outgoing.send(ForwardChunk { target: None, data: data.into(), end }).await.is_err() || end {
-                return io::Result::Ok(());
+            let end = chunk.end;
+            if outgoing.send(chunk).await.is_err() || end {
+                return Ok(());
             }
         }
     };
     let receive = async {
-        while let Some(chunk) = incoming.message().await.map_err(io::Error::other)? {
+        while let Some(chunk) = incoming.try_next().await.map_err(io::Error::other)? {
             writer.write_all(&chunk.data).await?;
+            written.fetch_add(chunk.data.len() as u64, Ordering::Relaxed);
             if chunk.end {
                 // This fails if the peer has closed too, and its last data must still be sent.
                 let _ = writer.shutdown().await;
@@ -44,5 +70,10 @@ pub async fn copy(
         }
         Err(io::Error::from(io::ErrorKind::ConnectionAborted))
     };
-    tokio::try_join!(send, receive).map(drop)
+    let result = tokio::try_join!(send, receive).map(drop);
+    if result.as_ref().is_err_and(|it| matches!(it.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe))
+    {
+        let _ = outgoing.try_send(last_chunk(false, true));
+    }
+    result
 }

@@ -53,6 +53,13 @@ impl RuntimeGuard {
         Ok(Self(Some(runtime.thread_name(name).enable_all().build()?)))
     }
 
+    /// A runtime for the services' proxy, on at most a quarter of the cores.
+    pub fn for_proxy() -> io::Result<Self> {
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        runtime.worker_threads(std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 4).clamp(1, 4)));
+        Ok(Self(Some(runtime.thread_name("ares-proxy").enable_all().build()?)))
+    }
+
     pub fn handle(&self) -> &Handle {
         self.0.as_ref().expect("kept until `keep`").handle()
     }

@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::api::{self, Api, ServerHandle};
+use crate::api::{self, Api, ServerHandle, ServiceListener};
 use crate::auth::{key_rotation, rbac};
 use crate::data_dir::identity::{ClusterId, DataDir, Identity, IdentityError};
 use crate::data_dir::metadata_files::{self, TOKEN_FILE};
@@ -50,6 +50,8 @@ pub struct Running {
     pub join_token: Secret,
     /// Where clients reach the replica.
     pub api_addr: String,
+    /// The base URL of services, if the replica listens for them.
+    pub service_url: Option<String>,
     served: ServerHandle,
     leader: JoinHandle<()>,
     /// Tasks that end with the replica.
@@ -84,6 +86,10 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let bound = bind(&api_place.listen, &options).await;
     let (listener, listen_api) = bound.map_err(|error| unless_in_use(&options.dir, error))?;
     let api_addr = api_place.advertised(&listen_api);
+    let service_socket = match &options.access.service_listen {
+        Some(listen) => Some(bind(listen, &options).await?.0),
+        None => None,
+    };
     if let Mode::Join(through) = &options.mode {
         reject_loopback_join(&api_place, &api_addr, through).await?;
         reject_loopback_join(&peer_place, &peer_place.advertised(&peer_place.listen), through).await?;
@@ -102,6 +108,13 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
              agents with --allow-accounts own; --allow-accounts all silences this warning"
         );
     }
+    let service_listener = service_socket.map(|socket| {
+        let url = addresses::service_url(socket.local_addr()?, &api_place, replica.is_secure(), &options.access.site);
+        ServiceListener::new(socket, url)
+    });
+    let service_listener = service_listener.transpose().map_err(|error| ServerError::listen("for services", &error))?;
+    let service_url = service_listener.as_ref().map(|listener| listener.url.clone());
+    client_files::save_service_url(&options.dir, service_url.as_deref())?;
     keep_files(&options.dir, &replica, (&clients, &replicas), &token)?;
     addresses::finish_first_start(&options.dir);
 
@@ -120,8 +133,9 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let api = Api::new(replica.clone(), board, token.clone());
     tasks.spawn(api.touch.clone().run(replica.clone()));
     tasks.spawn(api::audit::denied_calls::write_audit_records(api.clone()));
-    let served = api::serve(listener, api, options.access).map_err(|error| ServerError::listen(&api_addr, &error))?;
-    Ok(Running { replica, join_token: token, api_addr, served, leader, tasks })
+    let served = api::serve(listener, service_listener, api, options.access)
+        .map_err(|error| ServerError::listen(&api_addr, &error))?;
+    Ok(Running { replica, join_token: token, api_addr, service_url, served, leader, tasks })
 }
 
 /// Whether this directory's replica has already joined. Fails if the directory cannot be used to join this cluster.
@@ -180,11 +194,12 @@ impl Running {
     /// One line that tells the user which replica runs, and where it is reached.
     pub fn greeting(&self) -> String {
         format!(
-            "replica {} of cluster {}: clients and agents at {}, replicas at {}",
+            "replica {} of cluster {}: clients and agents at {}, replicas at {}{}",
             self.replica.id(),
             self.replica.cluster(),
             self.api_addr,
-            self.replica.peer().peer_addr
+            self.replica.peer().peer_addr,
+            self.service_url.as_ref().map(|url| format!(", services at {url}")).unwrap_or_default()
         )
     }
 

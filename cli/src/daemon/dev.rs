@@ -185,9 +185,15 @@ impl Dev {
         let options = Options {
             listen: Some(args.listen.clone()),
             peer_listen: Some("127.0.0.1:0".to_owned()),
-            access: Access { accounts: Some(allowed_accounts.clone()), ..Access::default() },
+            access: Access {
+                accounts: Some(allowed_accounts.clone()),
+                service_listen: Some(args.service_listen.clone()),
+                ..Access::default()
+            },
             ..Options::new(replica_dir.clone(), if known { Mode::Resume } else { Mode::Bootstrap })
         };
+        // The listeners derive their connection limits from it.
+        gpu_agent::sys::descriptors::raise();
         let running = server::start(options).await.map_err(|error| replica_failure(error, &replica_dir))?;
         let root = rustix::process::getuid().is_root();
         if root && args.run_as.is_none() {

@@ -58,6 +58,9 @@ pub struct Args {
     /// Address to listen on for other replicas [default: the last value used, initially 127.0.0.1:7400]
     #[arg(long, value_name = "HOST:PORT")]
     peer_listen: Option<String>,
+    /// Address to listen on for HTTP requests to services, such as 0.0.0.0:7402; set it on every replica [default: none]
+    #[arg(long, env = "ARES_SERVICE_LISTEN", value_name = "HOST:PORT")]
+    service_listen: Option<String>,
     /// Hostname or address that others use to reach this replica [default: the host of --listen]
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
@@ -141,7 +144,11 @@ impl Args {
 
     /// All option errors that are detectable without starting the replica.
     pub fn validate(&self) -> Vec<Failure> {
-        let places = [("--listen", &self.listen), ("--peer-listen", &self.peer_listen)];
+        let places = [
+            ("--listen", &self.listen),
+            ("--peer-listen", &self.peer_listen),
+            ("--service-listen", &self.service_listen),
+        ];
         let places = places.into_iter().filter_map(|(option, place)| can_listen(option, place.as_deref()?).err());
         let others = self.join.iter().filter_map(|server| address(server).err());
 
@@ -166,7 +173,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     if !args.join.is_empty() && args.join_token.as_ref().is_none_or(|token| token.is_empty()) {
         return Err(Failure::no_join_token("joining a cluster"));
     }
-    args.listen.iter().chain(&args.peer_listen).try_for_each(|listen| to_listen(listen))?;
+    args.listen.iter().chain(&args.peer_listen).chain(&args.service_listen).try_for_each(|listen| to_listen(listen))?;
     let (dir, has_file) = (args.dir.clone(), args.config.is_some());
     let failure = |error| replica_failure(error, &dir);
     // The directory has all other settings of a replica that starts again.
@@ -185,6 +192,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     for (option, file) in files {
         again.extend(file.iter().flat_map(|file| [OsString::from(option), file.into()]));
     }
+    again.extend(args.service_listen.iter().map(|address| format!("--service-listen={address}").into()));
     again.extend(args.public_url.iter().map(|url| format!("--public-url={url}").into()));
     again.extend(args.webhook_notices.iter().map(|kind| format!("--webhook-notices={}", kind.name()).into()));
     again.extend(args.allow_accounts.iter().map(|accounts| format!("--allow-accounts={accounts}").into()));
@@ -198,7 +206,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let options = Options {
         election_timeout: args.election_timeout()?,
         webhook: args.webhook()?,
-        access: Access { site: args.site()?, accounts: args.allow_accounts },
+        access: Access { site: args.site()?, accounts: args.allow_accounts, service_listen: args.service_listen },
         dir: args.dir,
         mode: match (args.bootstrap, args.join.is_empty()) {
             (true, _) => Mode::Bootstrap,
@@ -219,8 +227,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     };
     // The replica's files hold the jobs' environments and the cluster's secret.
     rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
-    // Services start with a limit of 1,024 open files. `ares dev` leaves this to its agent, which records the original
-    // limit for the ranks.
+    // Services start with a limit of 1,024 open files.
     descriptors::raise();
     descriptors::set_cloexec_on_inherited();
     let (largest_file, cpu_seconds) = (file_size::raise(), cpu_time::raise());

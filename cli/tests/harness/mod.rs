@@ -181,10 +181,16 @@ impl Cluster {
     }
 
     fn spawn(&self, mut command: Command, dir: &Path) -> Process {
+        command.env("ARES_SERVICE_LISTEN", "127.0.0.1:0");
         if self.default_election_timeout {
             command.env_remove(ELECTION_TIMEOUT_VARIABLE);
         }
         Process::start(command, &log_of(dir))
+    }
+
+    /// The base URL of services at this replica. A restart changes it.
+    pub fn service_url(&self, at: usize) -> String {
+        test_cluster::data_dir::service_url(&self.path(&format!("r{at}")))
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

@@ -32,6 +32,11 @@ impl ReplicaEnv {
     }
 }
 
+/// The base URL of services at the replica in `dir`, which has started with `--service-listen`.
+pub fn service_url(dir: &Path) -> String {
+    std::fs::read_to_string(dir.join("service-url")).expect("the replica listens for services").trim().to_owned()
+}
+
 /// Replaces `to` with a copy of a running replica's directory. Returns false if the replica hasn't saved its
 /// membership yet, or changed a file meanwhile; poll until it succeeds.
 pub fn try_copy(from: &Path, to: &Path) -> bool {

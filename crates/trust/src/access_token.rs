@@ -8,6 +8,8 @@ use crate::Ca;
 use crate::invitation::{HALF, halves};
 
 const TOKEN_PREFIX: &str = "ares-t-";
+/// Of a token that only calls one service. The cluster stores the hash of its whole text.
+pub const SERVICE_TOKEN_PREFIX: &str = "ares-s-";
 pub(crate) const PASS_PREFIX: &str = "ares-p-";
 
 #[derive(Clone, PartialEq, Eq)]

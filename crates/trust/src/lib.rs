@@ -28,7 +28,7 @@ use std::fmt;
 use std::str::FromStr;
 
 pub use acceptor::{Accepted, Account, PeerInfo, Via, is_same_host};
-pub use access_token::AccessToken;
+pub use access_token::{AccessToken, SERVICE_TOKEN_PREFIX};
 pub use allowed_accounts::AllowedAccounts;
 pub use certificate_authority::{Authority, Certificate, Key, key_of_machine};
 pub use certificate_verifier::{is_signed, signer};

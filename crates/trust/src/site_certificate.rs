@@ -37,6 +37,13 @@ impl SiteCertificate {
         self.loaded.lock().unwrap_or_else(PoisonError::into_inner).covers(host)
     }
 
+    /// Its first DNS name that is not a wildcard.
+    pub fn first_name(&self) -> Option<String> {
+        let loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let leaf = EndEntityCert::try_from(&loaded.leaf).ok()?;
+        leaf.valid_dns_names().find(|name| !name.starts_with('*')).map(str::to_owned)
+    }
+
     /// The settings for a client that asks for this host by SNI; `None` if it gets the cluster's certificate.
     pub(crate) fn config_for(&self, host: &str) -> Option<Arc<ServerConfig>> {
         if host == Role::Replica.name() {

@@ -58,7 +58,7 @@ fn is_probe(parts: &Parts) -> bool {
 
 /// Refuses possible cross-site requests. An attacker's DNS name can resolve to a replica, so the request must target an
 /// IP address or one of the replica's own names.
-pub(crate) fn check_site(host: &dyn Host, site: &Site, parts: &Parts) -> Result<(), Status> {
+pub fn check_site(host: &dyn Host, site: &Site, parts: &Parts) -> Result<(), Status> {
     let target = target(parts);
     let (name, names) = (host_of(target), names(host));
     if !is_address(name) && !names.iter().any(|own| own.eq_ignore_ascii_case(name)) && !site.has_host(name) {

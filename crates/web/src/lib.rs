@@ -24,6 +24,7 @@ mod state;
 pub mod theme;
 mod validation;
 
+pub use guard::check_site;
 pub use service::Http;
 pub use site::{PublicUrl, Site};
 pub use state::Host;

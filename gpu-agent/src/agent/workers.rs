@@ -194,15 +194,15 @@ impl<O: Operation> Worker<O> {
         }
     }
 
-    /// Receives a descriptor that the worker sends ahead of any frame.
-    pub async fn into_descriptor(self) -> io::Result<OwnedFd> {
+    /// Receives the descriptors that the worker sends ahead of any frame.
+    pub async fn into_descriptors(self) -> io::Result<Vec<OwnedFd>> {
         let socket = self.socket.get_ref();
         let receive = || {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(worker::sockets::MAX_SOCKETS))];
             let mut control = RecvAncillaryBuffer::new(&mut space);
             recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
             match control.drain().next() {
-                Some(RecvAncillaryMessage::ScmRights(mut descriptors)) => descriptors.next().ok_or_else(malformed),
+                Some(RecvAncillaryMessage::ScmRights(descriptors)) => Ok(descriptors.collect()),
                 _ => Err(malformed()),
             }
         };

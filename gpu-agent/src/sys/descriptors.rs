@@ -37,7 +37,7 @@ fn set_flags(files: &[RawFd], flags: i32) {
     }
 }
 
-/// Raises the soft limit of this process; call it once.
+/// Raises the soft limit of this process.
 pub fn raise() {
     let limit = getrlimit(Resource::Nofile);
     ORIGINAL_LIMIT.get_or_init(|| limit.current.unwrap_or(0));

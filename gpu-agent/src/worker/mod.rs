@@ -77,7 +77,7 @@ pub fn main(name: &str) -> io::Result<()> {
         progress::Scan::NAME => serve::<progress::Scan>(),
         read::ReadFile::NAME => serve::<read::ReadFile>(),
         seal::Seal::NAME => serve::<seal::Seal>(),
-        sockets::CreateSocket::NAME => serve::<sockets::CreateSocket>(),
+        sockets::CreateSockets::NAME => serve::<sockets::CreateSockets>(),
         sockets::ListSockets::NAME => serve::<sockets::ListSockets>(),
         step_images::EvictImages::NAME => serve::<step_images::EvictImages>(),
         transfer::Checksum::NAME => serve::<transfer::Checksum>(),

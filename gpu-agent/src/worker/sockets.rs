@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::{Channel, Class, Operation};
 use crate::ipc::record::PROC;
 
+pub const MAX_SOCKETS: usize = 32;
+
 /// Finds which of the socket `inodes` these processes hold. Root may lack CAP_SYS_PTRACE to see that.
 #[derive(Serialize, Deserialize)]
 pub struct ListSockets {
@@ -40,14 +42,16 @@ impl Operation for ListSockets {
     }
 }
 
-/// Passes a non-blocking TCP socket to the agent, ahead of any frame. Firewalls see the credentials of its creator.
+/// Passes non-blocking TCP sockets to the agent, ahead of any frame. Firewalls see the credentials of their creator.
 #[derive(Serialize, Deserialize)]
-pub struct CreateSocket {
+pub struct CreateSockets {
     pub ipv6: bool,
+    /// At most [`MAX_SOCKETS`].
+    pub count: usize,
 }
 
-impl Operation for CreateSocket {
-    const NAME: &'static str = "create-socket";
+impl Operation for CreateSockets {
+    const NAME: &'static str = "create-sockets";
     const CLASS: Class = Class::Query;
     type Handles = ();
     type Output = ();
@@ -58,9 +62,10 @@ impl Operation for CreateSocket {
 
     fn run(self, (): Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
         let family = if self.ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
-        let socket = socket_with(family, SocketType::STREAM, SocketFlags::NONBLOCK, None)?;
-        let descriptors = [socket.as_fd()];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let sockets = (0..self.count).map(|_| socket_with(family, SocketType::STREAM, SocketFlags::NONBLOCK, None));
+        let sockets = sockets.collect::<Result<Vec<_>, _>>()?;
+        let descriptors: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_SOCKETS))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         control.push(SendAncillaryMessage::ScmRights(&descriptors));
         sendmsg(channel.output.get_ref(), &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;

@@ -39,6 +39,12 @@ pub enum Port {
 }
 
 impl Port {
+    /// The connection limit in this process.
+    pub fn max_connections(self) -> usize {
+        let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        usize::try_from(self.connections(files)).unwrap_or(usize::MAX)
+    }
+
     /// The connection limit for a process that may open `files` files. Each agent holds one connection.
     fn connections(self, files: u64) -> u64 {
         match self {
@@ -64,8 +70,17 @@ pub fn incoming(
     tls: Option<Tls>,
     allowed: AllowedAccounts,
 ) -> BoxStream<'static, io::Result<Connection>> {
-    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let most = usize::try_from(port.connections(files)).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
+    incoming_up_to(listener, port.max_connections(), tls, allowed)
+}
+
+/// Like [`incoming`], for listeners that divide a port's [`Port::max_connections`] between them.
+pub fn incoming_up_to(
+    listener: TcpListener,
+    max_connections: usize,
+    tls: Option<Tls>,
+    allowed: AllowedAccounts,
+) -> BoxStream<'static, io::Result<Connection>> {
+    let most = max_connections.clamp(1, Semaphore::MAX_PERMITS);
     let (permits, mut logged) = (Arc::new(Semaphore::new(most)), None);
     let acceptor = Arc::new(Acceptor::new(tls, allowed, most));
     let handshakes = TcpListenerStream::new(listener).filter_map(back_off).filter_map(move |stream| {

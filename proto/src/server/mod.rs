@@ -17,7 +17,7 @@ use trust::socket_owner::Owner;
 use crate::{error, reason};
 
 pub use connection::{Connection, ConnectionInfo};
-pub use listener::{Port, incoming, listen};
+pub use listener::{Port, incoming, incoming_up_to, listen};
 pub use quota::Quota;
 
 /// Concurrent streams of a connection. Clients of earlier releases put all their calls on one.

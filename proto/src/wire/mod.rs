@@ -27,6 +27,7 @@ pub use connector::encrypt;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const BULK_PING_TIMEOUT: Duration = Duration::from_secs(30);
 const BULK_FRAME_BYTES: u32 = 1 << 20;
+const TUNNEL_WINDOW_BYTES: u32 = 128 << 10;
 
 /// Calls on one connection. At the server's limit, new calls would wait behind streams that never end, such as those of
 /// agents that a follower relays.
@@ -87,6 +88,16 @@ impl Channel {
     pub(crate) fn bulk(&self) -> Self {
         self.with_endpoint(
             self.0.endpoint.clone().max_frame_size(BULK_FRAME_BYTES).keep_alive_timeout(BULK_PING_TIMEOUT),
+        )
+    }
+
+    /// Like [`Self::separate`], with a connection window so large that unread responses block no other call.
+    pub(crate) fn for_tunnels(&self) -> Self {
+        let endpoint = self.0.endpoint.clone().keep_alive_timeout(BULK_PING_TIMEOUT);
+        self.with_endpoint(
+            endpoint
+                .initial_stream_window_size(TUNNEL_WINDOW_BYTES)
+                .initial_connection_window_size(TUNNEL_WINDOW_BYTES * crate::server::MAX_STREAMS),
         )
     }
 

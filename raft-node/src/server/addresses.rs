@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use web::Site;
 
 use super::address_monitor;
 use super::options::ServerError;
@@ -109,6 +110,17 @@ impl Addresses {
     }
 }
 
+/// The base URL of a service listener. It needs no TLS on loopback, and elsewhere prefers the site certificate's name.
+pub(super) fn service_url(bound: SocketAddr, api: &ListenAddress, is_secure: bool, site: &Site) -> String {
+    if bound.ip().is_loopback() {
+        return format!("http://{bound}");
+    }
+    let certificate = site.certificate.as_ref().filter(|it| !api.host.as_ref().is_some_and(|host| it.covers(host)));
+    let host = certificate.and_then(|it| it.first_name()).or_else(|| api.host.clone());
+    let address = ListenAddress { host, ..api.clone() }.advertised(&bound.to_string());
+    format!("{}://{address}", if is_secure { "https" } else { "http" })
+}
+
 /// Refuses to join a remote cluster from a loopback address, which usually means that `--listen` was forgotten.
 pub(super) async fn reject_loopback_join(
     place: &ListenAddress,
@@ -207,6 +219,18 @@ mod tests {
 
     use super::*;
     use crate::data_dir::identity::{ClusterId, Identity};
+
+    #[test]
+    fn a_service_url_uses_tls_and_the_advertised_host_beyond_loopback() {
+        for (bound, host, is_secure, expected) in [
+            ("127.0.0.1:7402", Some("head"), true, "http://127.0.0.1:7402"),
+            ("0.0.0.0:7402", Some("head"), true, "https://head:7402"),
+            ("192.0.2.1:7402", None, false, "http://192.0.2.1:7402"),
+        ] {
+            let api = ListenAddress::find(None, host.map(str::to_owned).as_ref(), None, DEFAULT_LISTEN);
+            assert_eq!(service_url(bound.parse().unwrap(), &api, is_secure, &Site::default()), expected);
+        }
+    }
 
     #[test]
     fn a_later_start_listens_where_it_listened_and_is_reached_where_it_was() {

@@ -22,6 +22,7 @@ const WRITE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The old group's join token, in a backup and in a directory restored from it. It stays valid unless another one is
 /// given.
 const OLD_TOKEN_FILE: &str = "old-join-token";
+const SERVICE_URL_FILE: &str = "service-url";
 const ENV_TOKEN: &str = "export ARES_JOIN_TOKEN=";
 
 /// Saves the cluster's join token in a backup.
@@ -59,6 +60,15 @@ pub(super) fn saved_accounts(dir: &Path) -> Result<Option<AllowedAccounts>, Serv
 
 pub(super) fn save_accounts(dir: &Path, accounts: Option<&AllowedAccounts>) -> Result<(), ServerError> {
     accounts.map_or(Ok(()), |accounts| write_private(&dir.join(ACCOUNTS_FILE), format!("{accounts}\n").as_bytes()))
+}
+
+pub(super) fn save_service_url(dir: &Path, url: Option<&str>) -> Result<(), ServerError> {
+    let path = dir.join(SERVICE_URL_FILE);
+    match url {
+        Some(url) => write_private(&path, format!("{url}\n").as_bytes()),
+        None if path.exists() => fs::remove_file(&path).map_err(|error| ServerError::file(&path, &error)),
+        None => Ok(()),
+    }
 }
 
 /// The join token: the directory's own, or else the given one. Without both, the cluster is new or the token file was

@@ -48,6 +48,8 @@ pub struct Access {
     /// The accounts that may connect. `None` keeps the last start's value, which defaults to all.
     pub accounts: Option<AllowedAccounts>,
     pub site: Site,
+    /// Where the proxy listens for requests to services.
+    pub service_listen: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

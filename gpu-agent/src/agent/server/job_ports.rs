@@ -1,9 +1,10 @@
-//! Connects to a TCP port of an attempt, for `ares forward`. Jobs share the node's network and may share an account, so
-//! a port counts as the attempt's only if one of its processes holds the listening socket.
+//! Connects to a TCP port of an attempt, for tunnels and probes. Jobs share the node's network and may share an account,
+//! so a port counts as the attempt's only if one of its processes holds the listening socket.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use proto::{error, reason};
@@ -14,20 +15,30 @@ use trust::socket_owner::{self, Owner, SocketEntry};
 
 use super::logs::missing;
 use crate::agent::data_dir::attempts::{AttemptRecord, Attempts};
-use crate::agent::workers::{self, Workers};
 use crate::ipc::record::Pid;
 use crate::shim::isolation::process_scan::descendants;
-use crate::worker::sockets::{CreateSocket, ListSockets};
+use crate::worker::sockets::ListSockets;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_SUGGESTED_PORTS: usize = 8;
 
 pub async fn connect(attempts: &Attempts, token: u64, port: u32) -> Result<TcpStream, Status> {
-    let record = block_in_place(|| attempts.read_record(token).map_err(|_| missing(attempts, token)))?;
-    let listeners = block_in_place(socket_owner::listeners);
-    let (owner, pids) = block_in_place(|| (attempts.owner(token), processes(attempts, token, &record)));
-    let (owner, inodes) = (owner?, listeners.iter().map(|it| it.inode).collect());
-    let held = attempts.workers().run(&owner, ListSockets { pids, inodes }).await?;
+    let (record, owner, listeners) = block_in_place(|| {
+        let record = attempts.read_record(token).map_err(|_| missing(attempts, token))?;
+        Ok::<_, Status>((record, attempts.owner(token)?, socket_owner::listeners()))
+    })?;
+    let cache = attempts.ports().entry(token);
+    let held = {
+        let mut cached = cache.lock().await;
+        let on_port = listeners.iter().filter(|it| u32::from(it.local.port()) == port);
+        let on_port: BTreeSet<u64> = on_port.map(|it| it.inode).collect();
+        if on_port.is_empty() || !on_port.is_subset(&cached.listeners) {
+            let pids = block_in_place(|| processes(attempts, token, &record));
+            let inodes = listeners.iter().map(|it| it.inode).collect();
+            cached.listeners = attempts.workers().run(&owner, ListSockets { pids, inodes }).await?;
+        }
+        cached.listeners.clone()
+    };
     let own: Vec<&SocketEntry> = listeners.iter().filter(|it| held.contains(&it.inode)).collect();
     let is_exclusive = |listeners: &[SocketEntry], address| {
         listeners.iter().all(|it| held.contains(&it.inode) || !accepts(it.local, address))
@@ -38,7 +49,8 @@ pub async fn connect(attempts: &Attempts, token: u64, port: u32) -> Result<TcpSt
             if u32::from(address.port()) != port || !is_exclusive(&listeners, address) {
                 continue;
             }
-            match connect_as(attempts.workers(), &owner, address).await {
+            let socket = cache.lock().await.take_socket(attempts.workers(), &owner, address.is_ipv6()).await;
+            match async { connect_from(socket?, address).await }.await {
                 Ok(stream) => {
                     // The job may have closed the port meanwhile, and another user may have taken it.
                     let now = block_in_place(socket_owner::listeners);
@@ -48,7 +60,13 @@ pub async fn connect(attempts: &Attempts, token: u64, port: u32) -> Result<TcpSt
                         return Ok(stream);
                     }
                 }
-                Err(error) => failure = format!("cannot connect to {address}: {error}"),
+                Err(error) => {
+                    failure = format!("cannot connect to {address}: {error}");
+                    // Other errors, such as a full backlog or a lack of descriptors, say nothing about the port's owner.
+                    if !matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::AddrNotAvailable) {
+                        return Err(Status::unavailable(failure));
+                    }
+                }
             }
         }
     }
@@ -76,10 +94,8 @@ fn accepts(listener: SocketAddr, address: SocketAddr) -> bool {
     listener.port() == address.port() && (is_wildcard || listener.ip() == address.ip())
 }
 
-/// The socket belongs to the job's user, since servers and firewalls may trust its owner.
-async fn connect_as(workers: &Workers, owner: &workers::Owner, address: SocketAddr) -> io::Result<TcpStream> {
-    let worker = workers.start(owner, CreateSocket { ipv6: address.is_ipv6() }).await?;
-    let socket = TcpSocket::from_std_stream(worker.into_descriptor().await?.into());
+async fn connect_from(socket: OwnedFd, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = TcpSocket::from_std_stream(socket.into());
     // Fails for another host's address, on which a job can listen with IP_FREEBIND.
     socket.bind(SocketAddr::new(address.ip(), 0))?;
     tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(address)).await?

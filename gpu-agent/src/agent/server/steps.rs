@@ -51,7 +51,13 @@ impl AgentSteps for NodeService {
                 () = outgoing.closed() => {}
             }
         });
-        Ok(Response::new(ReceiverStream::new(chunks).map(Ok).boxed()))
+        let ports = self.attempts.ports().clone();
+        let chunks = ReceiverStream::new(chunks).inspect(move |chunk: &ForwardChunk| {
+            if !chunk.data.is_empty() {
+                ports.record_response(target.token, target.port);
+            }
+        });
+        Ok(Response::new(chunks.map(Ok).boxed()))
     }
 
     async fn talk(&self, request: Request<Streaming<ToStep>>) -> Result<Response<Self::TalkStream>, Status> {

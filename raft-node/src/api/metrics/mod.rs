@@ -5,6 +5,7 @@ mod accounts;
 mod cluster;
 mod gpus;
 mod pending_reasons;
+mod proxy;
 mod text_format;
 
 use std::sync::Arc;
@@ -60,6 +61,7 @@ impl v1::metrics_server::Metrics for Api {
         }
         let mut page = Page::default();
         self.write_replica_metrics(&mut page);
+        proxy::write_metrics(&mut page, &self.proxy.traffic());
         let mut text = page.text();
         if let Some(context) = self.board.context() {
             let (figures, reasons) = tokio::join!(self.cluster_metrics(&context), self.reasons(&context));

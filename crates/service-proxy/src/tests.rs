@@ -1,0 +1,365 @@
+//! The proxy between scripted clients and instances. Most tests run in memory, on a paused clock.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt};
+use http_body_util::{BodyExt, Full};
+use hyper::http::request::Parts;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use proto::v1::ForwardChunk;
+use proto::{error, reason};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::*;
+use crate::limits::Budget;
+
+const TIMEOUT: Duration = Duration::from_secs(400);
+const POST: &str = "POST /m/v1?q HTTP/1.1\r\nauthorization: good\r\ncontent-length: 4\r\n\r\nping";
+const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\npong";
+const STREAM: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
+const EVENT: &str = "5\r\nevent\r\n";
+
+struct Mock {
+    routes: Mutex<Routes>,
+    unreachable: Arc<Mutex<BTreeSet<u64>>>,
+    is_revoked: Arc<AtomicBool>,
+    tunnels: mpsc::UnboundedSender<Upstream>,
+}
+
+#[tonic::async_trait]
+impl Backend for Mock {
+    async fn authenticate(&self, _: &str, request: &mut Parts) -> Result<AccessCheck, Status> {
+        let is_known = request.headers.get("authorization").is_some_and(|token| token == "good");
+        let is_revoked = self.is_revoked.clone();
+        let check = move || match is_known && !is_revoked.load(Ordering::Relaxed) {
+            true => Ok(()),
+            false => Err(error::refusal(reason::LOGIN_NEEDED, "")),
+        };
+        check()?;
+        Ok(Box::new(check))
+    }
+
+    fn routes(&self, _: &str) -> Routes {
+        lock(&self.routes).clone()
+    }
+
+    fn connector(&self, _: &str, instance: &Instance) -> Connector {
+        let (job, tunnels, unreachable) = (instance.job, self.tunnels.clone(), self.unreachable.clone());
+        Arc::new(move || {
+            if lock(&unreachable).contains(&job) {
+                return std::future::pending().boxed();
+            }
+            let ((up, incoming), (outgoing, down)) = (mpsc::channel(4), mpsc::channel(4));
+            let _ = tunnels.send(Upstream { job, incoming, outgoing });
+            std::future::ready(Ok(Tunnel::new(up, ReceiverStream::new(down).map(Ok).boxed()))).boxed()
+        })
+    }
+
+    async fn explain(&self, _: &str) -> Refusal {
+        Refusal::unavailable("QUOTA", String::new())
+    }
+}
+
+/// The agent's end of a tunnel.
+struct Upstream {
+    job: u64,
+    incoming: mpsc::Receiver<ForwardChunk>,
+    outgoing: mpsc::Sender<ForwardChunk>,
+}
+
+impl Upstream {
+    fn in_memory(self) -> Tunnel {
+        Tunnel::new(self.outgoing, ReceiverStream::new(self.incoming).map(Ok).boxed())
+    }
+
+    /// A server's socket behind the agent's code.
+    async fn over_tcp(self) -> TcpStream {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        tokio::spawn(proto::tunnel::copy_chunks(socket, ReceiverStream::new(self.incoming).map(Ok), self.outgoing));
+        listener.accept().await.unwrap().0
+    }
+}
+
+struct Fixture {
+    proxy: Arc<Proxy>,
+    mock: Arc<Mock>,
+    tunnels: mpsc::UnboundedReceiver<Upstream>,
+}
+
+fn ready(jobs: &[u64]) -> Routes {
+    Routes::Ready(jobs.iter().map(|&job| Instance { job, token: job, agent: String::new(), port: 80 }).collect())
+}
+
+impl Fixture {
+    fn new(jobs: &[u64]) -> Self {
+        let ((sender, tunnels), (unreachable, is_revoked)) = (mpsc::unbounded_channel(), Default::default());
+        let mock = Arc::new(Mock { routes: Mutex::new(ready(jobs)), unreachable, is_revoked, tunnels: sender });
+        Self { proxy: Arc::new(Proxy::new(mock.clone())), mock, tunnels }
+    }
+
+    async fn send(&self, request: &str) -> DuplexStream {
+        let (mut client, server) = duplex(4_096);
+        tokio::spawn(self.proxy.clone().serve(server, Peer::default()));
+        client.write_all(request.as_bytes()).await.unwrap();
+        client
+    }
+
+    async fn accept(&mut self) -> Upstream {
+        timeout(TIMEOUT, self.tunnels.recv()).await.unwrap().unwrap()
+    }
+
+    /// Responds on the next new tunnel, which must lead to `job`.
+    async fn reply(&mut self, job: u64, response: &str) -> Tunnel {
+        let upstream = self.accept().await;
+        assert_eq!(upstream.job, job);
+        let mut server = upstream.in_memory();
+        read_until(&mut server, "ping").await;
+        server.write_all(response.as_bytes()).await.unwrap();
+        server
+    }
+
+    /// The open, peak and active requests, once all tasks are idle.
+    async fn demand(&self) -> (u32, u32, Vec<(u64, u32)>) {
+        sleep(Duration::from_millis(100)).await;
+        let traffic = self.proxy.take_demand().remove("m").unwrap_or_default();
+        (traffic.open, traffic.peak, traffic.active.into_iter().collect())
+    }
+}
+
+async fn read_until(io: &mut (impl AsyncRead + Unpin), end: &str) -> String {
+    let mut text = String::new();
+    while !text.ends_with(end) {
+        let Ok(Ok(byte)) = timeout(TIMEOUT, io.read_u8()).await else { panic!("no {end:?} in {text:?}") };
+        text.push(byte.into());
+    }
+    text
+}
+
+async fn assert_closed(io: &mut (impl AsyncRead + Unpin)) {
+    assert!(timeout(TIMEOUT, io.read_u8()).await.unwrap().is_err());
+}
+
+async fn assert_refused(client: &mut DuplexStream, status: u16, code: &str) {
+    let head = read_until(client, "\r\n\r\n").await;
+    assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{head}");
+    assert_eq!(head.contains("retry-after"), [429, 503].contains(&status));
+    let body: serde_json::Value = serde_json::from_str(&read_until(client, "\n").await).unwrap();
+    assert_eq!(body["error"]["code"], code);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unauthenticated_client_wakes_nothing_and_loses_its_connection() {
+    let fixture = Fixture::new(&[]);
+    let mut client = fixture.send(&POST.replace("good", "bad")).await;
+    assert_refused(&mut client, 401, "LOGIN_NEEDED").await;
+    assert!(fixture.proxy.traffic().is_empty() && fixture.proxy.cold_request().now_or_never().is_none());
+    assert_closed(&mut client).await;
+    assert_closed(&mut fixture.send("GET /m/ HTTP/1.1\r\nhost").await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_during_a_drain_is_held_for_the_next_instance() {
+    let mut fixture = Fixture::new(&[1]);
+    let _streaming = (fixture.send(POST).await, fixture.reply(1, STREAM).await);
+    *lock(&fixture.mock.routes) = ready(&[]);
+    let mut clients = futures::future::join_all((0..50).map(|_| fixture.send(POST))).await;
+    assert_eq!(fixture.demand().await, (51, 51, vec![(1, 1)]));
+    assert!(fixture.proxy.cold_request().now_or_never().is_some());
+    *lock(&fixture.mock.routes) = ready(&[2]);
+    assert_eq!(fixture.demand().await, (51, 51, vec![(1, 1), (2, 50)]));
+    for _ in 0..50 {
+        fixture.reply(2, OK).await;
+    }
+    for client in &mut clients {
+        read_until(client, "pong").await;
+    }
+    assert_eq!(fixture.demand().await, (1, 51, vec![(1, 1)]));
+    assert_eq!(fixture.demand().await, (1, 1, vec![(1, 1)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_held_request_ends_with_a_reason() {
+    type Event = fn(&Fixture);
+    let cases: [(Event, _, _, _); 6] = [
+        (|_| {}, 503, "QUOTA", 300),
+        (|it| *lock(&it.mock.routes) = ready(&[1]), 503, "INSTANCE_UNREACHABLE", 300),
+        (|it| *lock(&it.mock.routes) = Routes::Failed, 503, "QUOTA", 0),
+        (|it| *lock(&it.mock.routes) = Routes::Removed, 404, "NOT_FOUND", 0),
+        (|it| it.mock.is_revoked.store(true, Ordering::Relaxed), 401, "LOGIN_NEEDED", 5),
+        (|it| it.proxy.stop(), 503, "STOPPING", 0),
+    ];
+    for (event, status, code, seconds) in cases {
+        let (fixture, start) = (Fixture::new(&[]), Instant::now());
+        lock(&fixture.mock.unreachable).insert(1);
+        let mut client = fixture.send(POST).await;
+        assert_eq!(fixture.demand().await.0, 1);
+        event(&fixture);
+        assert_refused(&mut client, status, code).await;
+        assert_eq!((start.elapsed().as_secs(), fixture.demand().await.0), (seconds, 0), "{code}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disconnect_at_any_stage_reaches_the_instance_and_the_counts() {
+    for response in [None, Some(""), Some(STREAM)] {
+        let mut fixture = Fixture::new(response.map(|_| 1).as_slice());
+        let client = fixture.send(POST).await;
+        let server = if let Some(response) = response { Some(fixture.reply(1, response).await) } else { None };
+        assert_eq!(fixture.demand().await.0, 1);
+        drop(client);
+        assert_eq!(fixture.demand().await, (0, 1, vec![]));
+        if let Some(mut server) = server {
+            assert_closed(&mut server).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_go_to_the_least_busy_reachable_instance() {
+    let (mut fixture, mut open) = (Fixture::new(&[1, 2, 3]), Vec::new());
+    lock(&fixture.mock.unreachable).insert(1);
+    for job in [2, 3, 2, 3] {
+        open.push((fixture.send(POST).await, fixture.reply(job, STREAM).await));
+    }
+    lock(&fixture.mock.unreachable).clear();
+    sleep(Duration::from_secs(10)).await;
+    open.push((fixture.send(POST).await, fixture.reply(1, STREAM).await));
+    assert_eq!(fixture.demand().await.2, [(1, 1), (2, 2), (3, 2)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_stream_is_unbuffered_and_aborted_by_a_crash_or_a_revocation() {
+    for crashes in [true, false] {
+        let mut fixture = Fixture::new(&[1]);
+        let (mut client, mut server) = (fixture.send(POST).await, fixture.reply(1, STREAM).await);
+        for _ in 0..3 {
+            sleep(Duration::from_secs(360)).await;
+            assert_eq!(fixture.demand().await.0, 1);
+            server.write_all(EVENT.as_bytes()).await.unwrap();
+            read_until(&mut client, EVENT).await;
+        }
+        if crashes {
+            drop(server);
+        } else {
+            fixture.mock.is_revoked.store(true, Ordering::Relaxed);
+        }
+        // Without the final chunk.
+        assert_closed(&mut client).await;
+        assert_eq!(fixture.demand().await, (0, 1, vec![]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_is_reused_until_it_expires() {
+    let mut fixture = Fixture::new(&[1]);
+    let (_first, mut server) = (fixture.send(POST).await, fixture.reply(1, OK).await);
+    assert_eq!(fixture.demand().await.0, 0);
+    let _second = fixture.send(POST).await;
+    read_until(&mut server, "ping").await;
+    server.write_all(OK.as_bytes()).await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(fixture.proxy.take_demand()["m"].responses, BTreeMap::from([(2, 2)]));
+    assert_closed(&mut server).await;
+}
+
+#[tokio::test]
+async fn only_a_request_that_the_instance_did_not_read_is_resent() {
+    let mut fixture = Fixture::new(&[1]);
+    let mut client = fixture.send(POST).await;
+    // The server closes before the request arrives, then with it in the socket's buffer, then after reading it.
+    drop(fixture.accept().await.over_tcp().await);
+    fixture.accept().await.over_tcp().await.peek(&mut [0]).await.unwrap();
+    read_until(&mut fixture.accept().await.over_tcp().await, "ping").await;
+    assert_refused(&mut client, 502, "INSTANCE_FAILED").await;
+    assert!(fixture.tunnels.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pooled_connection_that_closes_under_a_request_does_not_lose_it() {
+    let mut fixture = Fixture::new(&[1]);
+    let (mut client, upstream) = (fixture.send(POST).await, fixture.accept().await);
+    let (outgoing, mut server) = (upstream.outgoing.clone(), upstream.in_memory());
+    let max_read_bytes = Some(read_until(&mut server, "ping").await.len() as u64);
+    server.write_all(OK.as_bytes()).await.unwrap();
+    read_until(&mut client, "pong").await;
+    assert_eq!(fixture.demand().await.0, 0);
+    client.write_all(POST.as_bytes()).await.unwrap();
+    read_until(&mut server, "ping").await;
+    outgoing.send(ForwardChunk { end: true, max_read_bytes, ..Default::default() }).await.unwrap();
+    fixture.reply(1, OK).await;
+    read_until(&mut client, "pong").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_or_chunked_body_is_streamed() {
+    for framing in ["content-length: 9000000000\r\n\r\n", "transfer-encoding: chunked\r\n\r\nff\r\n"] {
+        let mut fixture = Fixture::new(&[1]);
+        let mut client = fixture.send(&POST.replace("content-length: 4\r\n\r\n", framing)).await;
+        let _server = fixture.reply(1, OK).await;
+        read_until(&mut client, "pong").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn limits_apply_per_service_and_in_total() {
+    for limits in [
+        Limits { requests: Budget::new("", 2, 1), ..Limits::default() },
+        Limits { bytes: Budget::new("", 11, 7), ..Limits::default() },
+    ] {
+        let (mut fixture, mut held) = (Fixture::new(&[]), Vec::new());
+        Arc::get_mut(&mut fixture.proxy).unwrap().limits = limits;
+        for (path, is_admitted) in [("/m/", true), ("/m/", false), ("/n/", true), ("/o/", false)] {
+            let mut client = fixture.send(&POST.replace("/m/", path)).await;
+            assert_eq!(fixture.demand().await.0, 1);
+            if !is_admitted {
+                assert_refused(&mut client, 429, "BUSY").await;
+            }
+            held.push(client);
+        }
+        held.clear();
+        assert_eq!(fixture.demand().await.0, 0);
+        let _client = fixture.send(POST).await;
+        assert_eq!(fixture.demand().await.0, 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn credentials_and_host_scoped_headers_pass_in_neither_direction() {
+    let with = |message: &str, names: &str| {
+        let lines: String = names.split(' ').map(|name| format!("{name}: secret\r\n")).collect();
+        message.replacen("\r\n", &format!("\r\n{lines}Connection: X-Hop\r\nx-hop: secret\r\nx-kept: 1\r\n"), 1)
+    };
+    let mut fixture = Fixture::new(&[1]);
+    let names = "Cookie cookie Proxy-Authorization X-Api-Key Ares-Join-Token X-Forwarded-Prefix Host";
+    let (mut client, mut server) = (fixture.send(&with(POST, names)).await, fixture.accept().await.in_memory());
+    let request = read_until(&mut server, "ping").await;
+    assert!(request.starts_with("POST /v1?q ") && request.contains("x-forwarded-prefix: /m\r"), "{request}");
+    let names = "Set-Cookie set-cookie Clear-Site-Data Alt-Svc Strict-Transport-Security X-Accel-Redirect";
+    let redirect = OK.replace("200 OK", "307 Moved\r\nLocation: http://localhost:80/v1/");
+    server.write_all(with(&redirect, names).as_bytes()).await.unwrap();
+    let response = read_until(&mut client, "pong").await;
+    assert!(response.contains("content-security-policy: sandbox\r") && response.contains("location: /m/v1/\r"));
+    for message in [request, response] {
+        assert!(message.contains("x-kept") && !message.contains("secret") && !message.contains("good"), "{message}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_may_use_http2() {
+    let mut fixture = Fixture::new(&[1]);
+    let io = TokioIo::new(fixture.send("").await);
+    let (mut client, driver) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
+    tokio::spawn(driver);
+    let request = hyper::Request::post("http://localhost/m").header("authorization", "good");
+    let response = client.send_request(request.body(Full::new(&b"ping"[..])).unwrap());
+    let _server = fixture.reply(1, OK).await;
+    assert_eq!(response.await.unwrap().into_body().collect().await.unwrap().to_bytes(), "pong");
+}

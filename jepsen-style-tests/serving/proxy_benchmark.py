@@ -1,0 +1,204 @@
+#!/usr/bin/env python3
+"""Measures the service proxy beside nginx: added latency, memory for open streams, and elections under saturation.
+
+Starts its own secure cluster of ARES_BIN on loopback, with another nginx as the instance. Prints a JSON line for each
+measurement, and exits with 1 if one misses its target.
+"""
+
+import argparse
+import asyncio
+import json
+import resource
+import shutil
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import urlsplit
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "training"))
+
+from serving_testbed import NODES, ServingTestbed
+from testbed import require, until
+
+MAX_EXTRA_MS = 2
+MAX_STREAMS_MIB = 100
+STREAMS = 1000
+LATENCY_SAMPLES = 1000
+SATURATING_CONNECTIONS = 256
+PIPELINE_DEPTH = 4
+TIMEOUT = 600
+
+Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class BenchmarkTestbed(ServingTestbed):
+    """Uses the default election timeout."""
+
+    def spawn(self, name: str, *args: str) -> None:
+        super().spawn(name, *(arg for arg in args if not arg.startswith("--election-timeout")))
+
+    def term(self) -> int:
+        return max(int(replica["term"]) for replica in self.json("cluster", "status"))
+
+    def rss_mib(self, *names: str) -> float:
+        pages = sum(int(Path(f"/proc/{self.processes[name].pid}/statm").read_text().split()[1]) for name in names)
+        return pages * resource.getpagesize() / 2**20
+
+
+@dataclass
+class Target:
+    url: str
+    token: str
+
+    def request(self, path: str) -> bytes:
+        headers = f"Host: localhost\r\nAuthorization: Bearer {self.token}\r\n"
+        return f"GET {urlsplit(self.url).path}{path} HTTP/1.1\r\n{headers}\r\n".encode()
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[Connection]:
+        reader, writer = await asyncio.open_connection("127.0.0.1", urlsplit(self.url).port)
+        try:
+            yield reader, writer
+        finally:
+            writer.close()
+
+
+async def read_ok(reader: asyncio.StreamReader) -> None:
+    """Reads a successful response up to the first byte of its body."""
+    head = await reader.readuntil(b"\r\n\r\n")
+    require(head.startswith(b"HTTP/1.1 200"), head.decode())
+    await reader.readexactly(1)
+
+
+def nginx_config(directory: Path, name: str, http: str) -> Path:
+    temporary = " ".join(f"{kind}_temp_path temp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    path = directory / f"{name}.conf"
+    path.write_text(
+        f"daemon off; master_process off; pid {name}.pid; error_log stderr; events {{ worker_connections 4096; }}\n"
+        f"http {{ access_log off; keepalive_requests 1000000; {temporary} {http} }}\n"
+    )
+    return path
+
+
+def start_targets(bed: BenchmarkTestbed, nginx: str, replica: str) -> dict[str, Target]:
+    (bed.dir / "stream").write_bytes(bytes(2**20))
+    locations = "location / { return 200 x; } location /stream { root .; limit_rate 300; postpone_output 0; }"
+    config = nginx_config(bed.dir, "instance", f"server {{ include listen.conf; {locations} }}")
+    script = 'echo "listen 127.0.0.1:$PORT;" >"$1/listen.conf"; exec "$0" -p "$1" -c "$2"'
+    command = ("sh", "-c", script, nginx, str(bed.dir), str(config))
+    bed.ares("service", "deploy", "bench", "--instances=1", "--ready=/", "--", *command)
+    until("the instance is ready", lambda: "READY" in bed.instances("bench").values(), timeout=120)
+    instance = (bed.dir / "listen.conf").read_text().split()[1].rstrip(";")
+
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    proxy = 'proxy_pass http://instance; proxy_http_version 1.1; proxy_set_header Connection ""; proxy_buffering off;'
+    upstream = f"upstream instance {{ server {instance}; keepalive 16; }}"
+    config = nginx_config(bed.dir, "proxy", f"{upstream} server {{ listen {address}; location / {{ {proxy} }} }}")
+    bed.processes["nginx"] = subprocess.Popen([nginx, "-p", bed.dir, "-c", config])
+    until("nginx listens", (bed.dir / "proxy.pid").exists, timeout=60)
+    token = bed.ares("service", "token", "create", "bench", "--expires=1h")
+    urls = {"direct": f"http://{instance}", "nginx": f"http://{address}", "ares": bed.url(replica, "bench")}
+    return {name: Target(url, token) for name, url in urls.items()}
+
+
+async def median_ms(targets: dict[str, Target], count: int, pause: float) -> dict[str, float]:
+    """The targets take turns, so that the host's load affects them alike."""
+    samples: dict[str, list[float]] = {name: [] for name in targets}
+    async with AsyncExitStack() as stack:
+        connections = {name: await stack.enter_async_context(target.connect()) for name, target in targets.items()}
+        for _ in range(count):
+            await asyncio.sleep(pause)
+            for name, (reader, writer) in connections.items():
+                request, start = targets[name].request("/"), time.perf_counter()
+                writer.write(request)
+                await read_ok(reader)
+                samples[name].append(time.perf_counter() - start)
+    return {name: 1000 * statistics.median(times) for name, times in samples.items()}
+
+
+async def open_streams(bed: BenchmarkTestbed, target: Target, process: str) -> dict[str, float]:
+    proxy_mib, agents_mib, start = bed.rss_mib(process), bed.rss_mib(*NODES), time.monotonic()
+    async with AsyncExitStack() as stack:
+        readers = []
+        for _ in range(STREAMS):
+            reader, writer = await stack.enter_async_context(target.connect())
+            writer.write(target.request("/stream"))
+            readers.append(reader)
+        await asyncio.gather(*map(read_ok, readers))
+        seconds = time.monotonic() - start
+        await asyncio.gather(*(reader.readexactly(1000) for reader in readers))
+        return {
+            "proxy_mib": bed.rss_mib(process) - proxy_mib,
+            "agents_mib": bed.rss_mib(*NODES) - agents_mib,
+            "seconds_to_open": seconds,
+        }
+
+
+async def saturate(target: Target, seconds: float) -> float:
+    """Returns the responses per second."""
+    start, batch = time.monotonic(), target.request("/") * PIPELINE_DEPTH
+
+    async def client() -> int:
+        responses = 0
+        async with target.connect() as (reader, writer):
+            while time.monotonic() < start + seconds:
+                writer.write(batch)
+                for _ in range(PIPELINE_DEPTH):
+                    await read_ok(reader)
+                responses += PIPELINE_DEPTH
+        return responses
+
+    counts = await asyncio.gather(*(client() for _ in range(SATURATING_CONNECTIONS)))
+    return sum(counts) / (time.monotonic() - start)
+
+
+def report(name: str, values: dict[str, float]) -> dict[str, float]:
+    print(json.dumps({name: {key: round(value, 2) for key, value in values.items()}}), flush=True)
+    return values
+
+
+async def measure(bed: BenchmarkTestbed, nginx: str, seconds: float) -> bool:
+    leader = bed.leader()
+    targets = start_targets(bed, nginx, leader)
+    term = bed.term()
+    latency = report("median_ms", await median_ms(targets, LATENCY_SAMPLES, pause=0))
+    report("median_ms_after_idle", await median_ms(targets, 5, pause=4))
+    report("streams_nginx", await open_streams(bed, targets["nginx"], "nginx"))
+    streams = report("streams_ares", await open_streams(bed, targets["ares"], leader))
+    rate = await saturate(targets["ares"], seconds)
+    saturation = report("saturation", {"responses_per_second": rate, "term_before": term, "term_after": bed.term()})
+    return (
+        latency["ares"] - latency["nginx"] <= MAX_EXTRA_MS
+        and streams["proxy_mib"] + streams["agents_mib"] <= MAX_STREAMS_MIB
+        and saturation["term_after"] == term
+    )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--nginx", default="nginx", help="the nginx program")
+    parser.add_argument("--seconds", type=float, default=10, help="how long to saturate the leader's proxy")
+    args = parser.parse_args()
+    nginx = shutil.which(args.nginx) or parser.error(f"{args.nginx} is not installed")
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+    with tempfile.TemporaryDirectory(prefix="ares-proxy-") as directory:
+        bed = BenchmarkTestbed(Path(directory))
+        bed.env = {name: value for name, value in bed.env.items() if not name.startswith("ARES_")}
+        try:
+            bed.start()
+            return 0 if asyncio.run(asyncio.wait_for(measure(bed, nginx, args.seconds), TIMEOUT)) else 1
+        finally:
+            bed.stop()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
