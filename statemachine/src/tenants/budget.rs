@@ -119,7 +119,20 @@ impl Budgets {
         self.shortfall_beyond(state, job, gpu_milli, 0)
     }
 
-    /// Like `shortfall`, for a task whose claim has already committed `claimed_milli`.
+    /// Like `shortfall`, for a task that was admitted with `claimed_milli` when it preempted. Others may have overdrawn
+    /// the budget since, in their grace periods.
+    pub fn claim_shortfall(
+        &mut self,
+        state: &State,
+        job: &Job,
+        gpu_milli: u64,
+        claimed_milli: u64,
+    ) -> Option<Box<BudgetShortfall>> {
+        let is_admitted = state.meta.level >= 4 && gpu_milli <= claimed_milli;
+        self.shortfall_beyond(state, job, gpu_milli, claimed_milli).filter(|it| !is_admitted || it.is_permanent())
+    }
+
+    /// Like `shortfall`, for a task whose claim or lease has already committed `claimed_milli`.
     pub fn shortfall_beyond(
         &mut self,
         state: &State,
@@ -141,10 +154,6 @@ impl Budgets {
         // A budget that is too small in any month is reported first.
         let rank = |balance: &&Balance| (cost_ms <= Some(balance.budget_ms), balance.available_ms());
         let mut balance = self.chain(state, job.tenant)?.min_by_key(rank)?.clone();
-        // The task was admitted when it preempted. Others may have overdrawn the budget since, in their grace periods.
-        if state.meta.level >= 4 && cost_ms.is_some_and(|cost_ms| cost_ms.max(1) <= claimed_ms.min(balance.budget_ms)) {
-            return None;
-        }
         balance.committed_ms = balance.committed_ms.saturating_sub(claimed_ms);
         let affordable_ms = spendable_ms.saturating_mul(MILLI_PER_GPU.into()) / gpu_milli;
         let affordable_limit_ms = affordable_ms.saturating_sub(job.spec.counted_grace_ms(state.meta.level));

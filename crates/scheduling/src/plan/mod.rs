@@ -315,7 +315,7 @@ impl<'a> Cycle<'a> {
             let parts = self.free_parts(*task, claim, spec);
             let claimed_milli = claim.amounts.all_milli();
             let parts =
-                parts.filter(|_| self.budgets.shortfall_beyond(state, job, claimed_milli, claimed_milli).is_none());
+                parts.filter(|_| self.budgets.claim_shortfall(state, job, claimed_milli, claimed_milli).is_none());
             let parts = parts.filter(|_| self.licenses.lack(&self.machines, spec).is_none());
             match parts.filter(|parts| self.planned.hit_by(state, tenant, parts).is_none()) {
                 Some(parts) => {

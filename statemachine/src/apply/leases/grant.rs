@@ -57,7 +57,7 @@ fn grant(
         return Err(Rejection::new(Code::NoFit, lack.to_string()));
     }
     let claimed_milli = state.claims.get(&claimant).map_or(0, |claim| claim.amounts.all_milli());
-    if let Some(shortfall) = budgets.shortfall_beyond(state, job, amounts.all_milli(), claimed_milli) {
+    if let Some(shortfall) = budgets.claim_shortfall(state, job, amounts.all_milli(), claimed_milli) {
         return Err(shortfall.into());
     }
     budgets.commit(state, job, amounts.all_milli().saturating_sub(claimed_milli));
