@@ -39,6 +39,10 @@ pub(crate) fn apply(
         false => progress.release(&tasks),
     }
     cancel_tasks::check_ranges(id, &progress)?;
+    // Wakes the planner for the array's queued retries, as Release does.
+    if is_split && state.meta.level >= 4 {
+        state.meta.policy = state.meta.policy.saturating_add(1);
+    }
     state.change_job(ctx, id, |state, _| {
         state.jobs.update(&id, |job| {
             job.value.holds.user &= !is_split;
