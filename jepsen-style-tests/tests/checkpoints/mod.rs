@@ -272,3 +272,35 @@ fn a_restored_cluster_deletes_no_copy_because_of_the_holders_in_its_backup() {
     site.settle_on(&[successor]);
     assert_eq!(site.agents[successor].disk.len(), 1);
 }
+
+#[test]
+fn a_restored_cluster_keeps_a_copy_that_is_reported_after_a_newer_snapshot() {
+    for is_in_backup in [false, true] {
+        let mut site = Site::new(2, &[0]);
+        let earlier = site.world.state.clone();
+        site.save();
+        site.settle_on(&[0]);
+        let backup = if is_in_backup { site.world.state.clone() } else { earlier };
+        site.settle();
+
+        site.world.state = backup;
+        site.run(Command::Restore { generation: 1, within_ms: 0 });
+        site.agents[0].disk.clear();
+        site.restart(0);
+        site.save();
+        site.settle_on(&[0]);
+        site.restart(1);
+        site.settle_on(&[1]);
+        assert_eq!(site.saved(), [(2, 1), (1, 1)]);
+    }
+}
+
+#[test]
+fn a_report_that_changes_no_snapshot_notifies_no_node() {
+    let site = with_durable(2, &[0]);
+    let (before, mut set) = (&site.world.state.checkpoints, site.set());
+    set.reports.insert(node(0), u64::MAX);
+    let mut after = before.clone();
+    after.insert(site.job, set);
+    assert!(raft_node::leader::checkpoints::affected_nodes(before, &after).is_empty());
+}

@@ -102,7 +102,7 @@ impl State {
     /// Marks the backup's snapshots as recovered. The nodes report an unconfirmed one again if it was completed.
     pub(crate) fn distrust_checkpoints(&mut self, ctx: &mut Ctx<'_>) {
         for (job, set) in self.checkpoints.clone().iter() {
-            let mut set = set.clone();
+            let mut set = CheckpointSet { first_since_restore: SnapshotId::default(), ..set.clone() };
             if let Some(Snapshot { id, .. }) = set.snapshots.pop_if(|last| last.caller.is_some()) {
                 set.watermark = SnapshotId { sequence: id.sequence.saturating_sub(1), ..id };
             }

@@ -98,8 +98,11 @@ impl State {
             set.snapshots.last().map(id),
             restore.map(|restore| restore.snapshot),
         ];
+        // Holders that the backup does not list may yet report, and cannot add a snapshot below the watermark again.
+        let watermark = set.watermark;
         let may_have_been_durable = |it: &Snapshot| {
-            it.is_recovered && Some(it.id) > durable && it.shards.iter().any(|shard| !shard.holders.is_empty())
+            let has_holder = it.shards.iter().any(|shard| !shard.holders.is_empty());
+            it.is_recovered && Some(it.id) > durable && (has_holder || it.id <= watermark)
         };
         set.snapshots.retain(|snapshot| kept.contains(&Some(snapshot.id)) || may_have_been_durable(snapshot));
         [durable, in_transfer]

@@ -104,8 +104,9 @@ impl State {
         let Err(position) = set.snapshots.binary_search_by_key(&id, |snapshot| snapshot.id) else { return };
         let is_valid = is_snapshot_path(&shard.path) && shard.index < shard.count && shard.count <= MAX_GANG_NODES;
         let is_recovered = self.is_before_restore(id.token) && shard.content != ShardContent::Pending;
-        // An adopted attempt may save before the nodes with its predecessor's snapshot have reported.
-        let floor = if is_recovered && id.token < set.watermark.token { set.discarded } else { set.watermark };
+        // An adopted attempt may save before the nodes with an earlier snapshot have reported.
+        let is_overtaken = id.token < set.watermark.token || id < set.first_since_restore;
+        let floor = if is_recovered && is_overtaken { set.discarded } else { set.watermark };
         if !is_valid || id <= floor || set.snapshots.len() >= MAX_SNAPSHOTS {
             return;
         }
@@ -115,6 +116,9 @@ impl State {
             let Some((attempt, nodes)) = self.latest_attempt(job, id.token) else { return };
             if nodes.get(shard.index as usize) != Some(&node) || !self.manages_checkpoints(job, &nodes) {
                 return;
+            }
+            if self.is_before_restore(id.token) && set.first_since_restore.token < id.token {
+                set.first_since_restore = id;
             }
             set.watermark = id;
             (attempt, Some(node), nodes.iter().map(|node| Shard { target: Some(*node), ..Shard::default() }).collect())
@@ -183,7 +187,7 @@ impl State {
         let is_expected = is_holder || is_recovered || shard.target == Some(node);
         match (shard.content, content) {
             // The agent restarted before it had recorded the seal.
-            (ShardContent::Sealed { .. }, ShardContent::Captured { .. }) => is_holder,
+            (ShardContent::Sealed { .. }, ShardContent::Captured { .. }) => is_holder || is_recovered,
             (ShardContent::Sealed { .. } | ShardContent::Empty, _) => {
                 let is_needed = shard.holders.iter().filter(|node| self.serves_checkpoints(**node)).count() < COPIES;
                 content == shard.content && (is_expected || is_needed)

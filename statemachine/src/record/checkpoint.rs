@@ -19,6 +19,8 @@ pub struct CheckpointSet {
     pub watermark: SnapshotId,
     /// The watermark when all snapshots were last discarded.
     pub discarded: SnapshotId,
+    /// An adopted attempt's first request after a restore from a backup. The nodes may still report older snapshots.
+    pub first_since_restore: SnapshotId,
     pub restore: Option<SnapshotRestore>,
     /// Why the newest snapshot was dropped; empty = it was not.
     pub warning: String,

@@ -62,6 +62,7 @@ pub(super) fn records(golden: &mut Golden) {
         snapshots: vec![snapshot],
         watermark: ID,
         discarded: SnapshotId { sequence: 1, ..ID },
+        first_since_restore: SnapshotId { sequence: 2, ..ID },
         restore: Some(SnapshotRestore { token: Token(8), snapshot: ID, path: "c".into(), notice: "older".into() }),
         warning: "large".into(),
         ended_ms: Some(9),
