@@ -107,6 +107,7 @@ impl State {
                 set.watermark = SnapshotId { sequence: id.sequence.saturating_sub(1), ..id };
             }
             set.snapshots.iter_mut().for_each(|snapshot| snapshot.is_recovered = true);
+            set.reports.clear();
             self.store_checkpoints(ctx, *job, Some(set));
         }
     }

@@ -41,8 +41,10 @@ impl State {
         }
         for snapshot in &mut set.snapshots {
             snapshot.shards.iter_mut().for_each(|shard| self.trim_shard(shard, snapshot.is_recovered));
+            // A holder that is known only from a backup may have deleted its copy.
+            let is_confirmed = |node| self.serves_checkpoints(node) && set.reports.contains_key(&node);
             snapshot.was_durable = snapshot.was_durable
-                || snapshot.caller.is_none() && self.reachable_copies(snapshot) >= self.required_copies();
+                || snapshot.caller.is_none() && snapshot.copies(is_confirmed) >= self.required_copies();
         }
         let replicated = self.apply_retention(job, &mut set);
         for snapshot in &mut set.snapshots {

@@ -75,6 +75,9 @@ impl State {
         if set.saved().next().is_some_and(|newest| is_new(newest) && newest.id >= set.watermark) {
             set.warning.clear();
         }
+        if set.snapshots.iter().flat_map(|it| &it.shards).any(|shard| shard.holders.contains(&node)) {
+            set.reports.entry(node).or_insert(report.sequence);
+        }
         let mut set = self.reconciled_checkpoints(report.job, set)?;
         // The node is about to delete such a copy, so no delayed report may list it again.
         let is_surplus = |copy: &ShardReport| {
