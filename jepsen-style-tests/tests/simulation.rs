@@ -6,7 +6,8 @@ use std::process::Command;
 use jepsen_style_tests::shrink;
 use jepsen_style_tests::sim;
 use jepsen_style_tests::sim::coverage::{
-    GPU_SHARED, GRACE_CUT, KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED,
+    BUSY_DRAIN, CLIENT_STARTED, COLD_START, GPU_SHARED, GRACE_CUT, KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED,
+    ROLE_LOST, ROTATED,
 };
 use jepsen_style_tests::sim::features::Feature;
 use jepsen_style_tests::sim::setup::Setup;
@@ -68,6 +69,16 @@ fn kills_end_grace_periods_under_faults() {
         let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);
         assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
         report.sometimes.0.contains_key(GRACE_CUT)
+    }));
+}
+
+#[test]
+fn services_wake_and_drain_under_faults() {
+    assert!((1..=5).any(|seed| {
+        let setup = Setup { jobs: 30, ..Setup::with_features(seed, Some(60), [Feature::Services].into()) };
+        let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);
+        assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
+        [CLIENT_STARTED, COLD_START, BUSY_DRAIN].iter().all(|what| report.sometimes.0.contains_key(*what))
     }));
 }
 

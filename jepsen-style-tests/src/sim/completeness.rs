@@ -8,7 +8,8 @@ pub const COVERED_COMMANDS: &str = "
     Plan Preempt Tick LeaseDue NodeSilent Stall WarnIdle ReclaimIdle RecordReachability RecordFencing
     RegisterNode Report GpuHealth History ConfirmDead NodeAdmin GpuAdmin RemoveNode ShutOut ExtendLeases Restore
     SetTenant RemoveTenant SetPriority RemovePriority SetPolicy SetLicense CreateReservation EndReservation SetPerson
-    OpenSession EndSession Acquire Unlock ReportCheckpoints ReconcileCheckpoints";
+    OpenSession EndSession Acquire Unlock ReportCheckpoints ReconcileCheckpoints
+    DeployService ScaleService RemoveService";
 
 /// The name of its variant.
 pub fn condition_of(command: &Command) -> String {
@@ -29,7 +30,10 @@ mod tests {
         ("Federate", "the federation tier covers it"),
         ("Member Mark", "Raft is an oracle here, and all replicas have one version"),
         ("Compact Retain", "they need more events, or days, than a run has"),
-        ("Invite Accept CreateToken RevokeToken", "there is no TLS or authentication"),
+        (
+            "Invite Accept CreateToken RevokeToken CreateServiceToken RevokeServiceToken",
+            "there is no TLS or authentication",
+        ),
         ("Note Traced Txn", "no job or node depends on them"),
         ("ApplySite", "it runs the code of SetTenant, SetPolicy and the like, in one step"),
         ("SetPartition", "clients turn a partition into a constraint and a time limit"),
@@ -49,7 +53,7 @@ mod tests {
         ),
         (
             "Shape.gpu_types JobOptions.class JobOptions.licenses Selector.account Selector.things GpuMemory.sizes
-             Selector.checkpoints",
+             Selector.checkpoints Selector.readiness Selector.server_nodes",
             "the state machine fills them in",
         ),
         (

@@ -10,6 +10,11 @@ pub const GRACE_CUT: &str = "a kill ended a grace period";
 pub const PEER_LOST: &str = "a rank lost a peer to a fault";
 pub const RESUMED: &str = "an attempt resumed from a checkpoint";
 pub const SNAPSHOT_RESTORED: &str = "a node restored a managed checkpoint";
+pub const CLIENT_STARTED: &str = "a client started once its server was ready";
+pub const COLD_START: &str = "a held request reached an instance";
+pub const BUSY_DRAIN: &str = "an instance with requests began to drain";
+pub const BROKEN_ROLLOUT: &str = "an old instance served while its successor failed";
+pub const INSTANCE_STOPPED: &str = "a drained instance was stopped";
 pub const FENCED: &str = "a silent node was fenced";
 pub const ROLE_GAINED: &str = "an operator changed another user's job";
 pub const ROLE_LOST: &str = "a command was refused, for its author was an operator no more";
@@ -39,6 +44,14 @@ pub const REQUIRED: &[&str] = &[
     PEER_LOST,
     RESUMED,
     SNAPSHOT_RESTORED,
+    CLIENT_STARTED,
+    COLD_START,
+    BUSY_DRAIN,
+    BROKEN_ROLLOUT,
+    "a drained instance was stopped: replaced",
+    "a drained instance was stopped: unneeded",
+    "a drained instance was stopped: reclaimed",
+    "a drained instance was stopped: silent node",
     FENCED,
     ROLE_GAINED,
     ROLE_LOST,

@@ -237,6 +237,7 @@ pub enum Event {
         slept_us: u64,
     },
     User(super::model::users::UserAction),
+    Service(Box<super::model::services::ServiceEvent>),
     /// The operator requests the next step of a CA rotation.
     Rotation,
 }
@@ -327,6 +328,7 @@ impl Event {
             Event::Judge { agent, key } => ("judge", *agent as u64, key.0),
             Event::Wake { agent, .. } => ("wake", *agent as u64, 0),
             Event::User(wish) => ("user", wish.number(), 0),
+            Event::Service(_) => ("service", 0, 0),
             Event::Rotation => ("rotation", 0, 0),
         }
     }

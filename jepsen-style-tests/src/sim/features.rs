@@ -64,6 +64,8 @@ features! {
     PolicyChanges,
     /// Managed checkpoints.
     Snapshots,
+    /// Servers, their clients, and services.
+    Services,
 }
 
 pub fn draw(seed: u64) -> BTreeSet<Feature> {

@@ -100,6 +100,7 @@ impl World {
             part.inspection = Inspection::resumed(kept.finding);
             part.port = kept.port;
             part.open = kept.open || part.ranks.contains(&RankState::Started);
+            part.server = machine.resume_monitor(&kept.lease, part.open);
             attached += u64::from(part.is_alive());
             if !settled {
                 machine.disk.fence.add(token, FenceEntry::from_lease(&kept.lease));
@@ -279,6 +280,7 @@ impl World {
                 let event = Box::new(CoreEvent::Probed { token, finding: self.probe(agent, token, &probe) });
                 self.after(1_000, Event::Agent { agent, life, event });
             }
+            Action::ProbeServer { token } => self.probe_server(agent, token),
             Action::Limit { token, limit_ms } => {
                 let keys: Vec<_> = machine.shims.range((token, 0)..=(token, u32::MAX)).map(|(key, _)| *key).collect();
                 for key in keys {
@@ -469,6 +471,9 @@ impl World {
                 finding: None,
             };
             machine.disk.attempts.insert(lease.token, kept);
+            if !launch.body.ready.is_empty() && lease.first_rank == 0 {
+                self.choose_server_port(agent, lease.token);
+            }
             let grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
             let script = Script::parse(&launch.body.argv).map(|script| script.on_node(&lease));
             let Some(script) = script.filter(|script| !script.is_truncated) else {

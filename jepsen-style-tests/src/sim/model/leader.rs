@@ -65,6 +65,7 @@ pub struct Leadership {
     pub extension: Option<(u64, u64)>,
     pub stalls: StallDetector,
     pub idle: IdleMonitor,
+    pub services: super::services::ServiceLeader,
     pub conns: BTreeMap<u64, Conn>,
     /// The newest stream of each node.
     links: BTreeMap<u32, u64>,
@@ -118,6 +119,7 @@ impl World {
             extension: None,
             stalls: StallDetector::default(),
             idle: IdleMonitor::default(),
+            services: Default::default(),
             conns: BTreeMap::new(),
             links: BTreeMap::new(),
             touched: AffectedNodes::new(&replica.state),
@@ -256,7 +258,8 @@ impl World {
             let body = state.body(JobId(*id))?;
             let env = body.env.clone().into_iter().collect();
             let upload = body.upload.as_ref().map(|_| Default::default());
-            Some(v1::JobBody { job_id: *id, argv: body.argv.clone(), env, upload, ..Default::default() })
+            let ready = body.ready.clone();
+            Some(v1::JobBody { job_id: *id, argv: body.argv.clone(), env, ready, upload, ..Default::default() })
         };
         jobs.iter().filter_map(body).collect()
     }

@@ -2,6 +2,7 @@
 
 pub mod agent;
 pub mod checkpoints;
+mod deployments;
 pub mod leader;
 pub mod machine;
 mod monitors;
@@ -11,6 +12,8 @@ pub mod options;
 pub mod planner;
 pub mod raft;
 pub mod security;
+pub mod servers;
+pub mod services;
 pub mod site;
 pub mod snapshots;
 pub mod submissions;

@@ -145,5 +145,5 @@ impl World {
 fn runs_forever(state: &State, id: JobId, job: &Job) -> bool {
     let Some(script) = state.body(id).and_then(|body| Script::parse(&body.argv)) else { return false };
     let hangs = script.hangs && !state.stall_limits(id).is_some_and(|limits| limits.has_timeout());
-    (script.is_endless() || hangs) && job.spec.limit_ms == 0 && job.stop().is_none()
+    (script.is_endless() || hangs) && job.spec.limit_ms == 0 && job.stop().is_none() && job.service().is_none()
 }
