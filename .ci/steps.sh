@@ -36,6 +36,7 @@ faults     slow-tests       cluster 3600  run_ignored_tests 'in the faults group
 faults     federation       cluster  800  cluster-scripts/federation check --jobs 30 --restore munich --restore berlin
 faults     training         cluster 3600  try_training
 faults     disk-loss        cluster 1800  try_disk_loss
+faults     serving          cluster 3600  try_serving
 faults     noisy-neighbour  cluster  600  jepsen-style-tests/run noisy
 faults     laptop           cluster 1800  as_root python3 jepsen-style-tests/laptop.py
 faults     diagnosis        cluster 3600  try_diagnosis
@@ -220,6 +221,14 @@ try_disk_loss() {
   python3 -m venv "$WORK/huggingface"
   "$WORK/huggingface/bin/pip" install --quiet -r examples/requirements.txt
   "$WORK/huggingface/bin/python" -B jepsen-style-tests/training/disk_loss.py
+}
+
+# Unlike the real server, the stub drops its requests on SIGTERM, so it shows whether Ares drained it first.
+try_serving() {
+  python3 -m venv "$WORK/serving"
+  "$WORK/serving/bin/pip" install --quiet 'transformers[serving]'
+  "$WORK/serving/bin/python" -B jepsen-style-tests/serving/acceptance.py --stub
+  "$WORK/serving/bin/python" -B jepsen-style-tests/serving/acceptance.py
 }
 
 try_diagnosis() {

@@ -1,0 +1,136 @@
+//! Services, from a caller's request to the backend. `jepsen-style-tests/serving` adds a real model and faults.
+
+use std::{fs, thread};
+
+use serde_json::Value;
+use test_cluster::http::{self, Response};
+
+use crate::harness::{Cluster, account, run};
+
+const BACKEND: &str = include_str!("../../../jepsen-style-tests/serving/stub_server.py");
+/// Prints the response to a GET of the URL in its argument, sent with the job's pass.
+const JOB_CALLER: &str = r#"
+import os, sys, urllib.request as http
+headers = {"Authorization": "Bearer " + open(os.environ["ARES_TOKEN_FILE"]).read().strip()}
+print(http.urlopen(http.Request(sys.argv[1], headers=headers)).read().decode())"#;
+
+fn deploy(cluster: &Cluster, name: &str, options: &[&str], program: &str) {
+    let command = ["--", "python3", "-c", program];
+    cluster.ares(&[&["service", "deploy", name, "--ready=/health"], options, &command].concat()).ok();
+}
+
+fn show(cluster: &Cluster, name: &str) -> Value {
+    cluster.json(&["service", "show", name])
+}
+
+/// The service listener of the first replica. Even a secure one accepts plaintext from its own host.
+fn listener(cluster: &Cluster) -> String {
+    cluster.service_url(0).split_once("://").expect("a URL").1.to_owned()
+}
+
+fn get(address: &str, path: &str, headers: &[&str]) -> Response {
+    http::send(address, &format!("GET {path} HTTP/1.0"), headers, "")
+}
+
+/// The request as the backend saw it. Checks that no credential passed in either direction.
+#[track_caller]
+fn received(response: Response) -> Value {
+    let response = response.expect_status(200);
+    let request: Value = serde_json::from_str(&response.body).expect("JSON");
+    let headers = request["headers"].as_object().expect("the headers");
+    assert!(!headers.contains_key("authorization") && !headers.contains_key("cookie"), "{response:?}");
+    assert!(!response.head.to_lowercase().contains("set-cookie"), "{response:?}");
+    request
+}
+
+/// Starts `ares forward`, and returns its local address.
+fn forward(cluster: &mut Cluster, name: &str) -> String {
+    cluster.machine("forward", cluster.command(&["forward", name, "0"]));
+    let address = || {
+        let log = fs::read_to_string(cluster.path("forward.log")).ok()?;
+        Some(log.split_once("Forwarding ")?.1.split_once(' ')?.0.to_owned())
+    };
+    cluster.until("the port is forwarded", |_| address().is_some());
+    address().expect("an address")
+}
+
+#[test]
+fn a_cold_request_waits_for_readiness_and_only_a_working_deployment_replaces_the_instance() {
+    let cluster = Cluster::with_gpu_node();
+    let (address, loading) = (listener(&cluster), cluster.path("loading"));
+    let call = || get(&address, "/chat/v1/models?limit=1", &[]);
+
+    deploy(&cluster, "chat", &[], "raise SystemExit('no such model')");
+    call().expect_status(503).header("retry-after").parse::<u32>().expect("seconds");
+    cluster.ares(&["logs", "chat"]).ok().shows(&["no such model"]);
+
+    fs::write(&loading, "").expect("written");
+    deploy(&cluster, "chat", &["--gpus=1", &format!("--env=LOADING={}", loading.display())], BACKEND);
+    let first = thread::scope(|scope| {
+        let held = scope.spawn(call);
+        cluster.until("a probe is rejected", |cluster| cluster.ares(&["logs", "chat"]).out.contains(" 503 "));
+        assert_eq!(cluster.json(&["why", "chat"])["state"], "STARTING");
+        fs::remove_file(&loading).expect("removed");
+        received(held.join().expect("a response"))
+    });
+    assert_eq!(first["path"], "/v1/models?limit=1");
+
+    deploy(&cluster, "chat", &[], "raise SystemExit(1)");
+    cluster.until("the deployment fails", |cluster| {
+        let has_failed = !show(cluster, "chat")["failure"].is_null();
+        assert_eq!(received(call())["job"], first["job"]);
+        has_failed
+    });
+    deploy(&cluster, "chat", &[], BACKEND);
+    cluster.until("a new instance responds", |_| received(call())["job"] != first["job"]);
+    cluster.until_state(&first["job"].to_string(), "CANCELLED");
+
+    let second = received(call())["job"].to_string();
+    cluster.ares(&["service", "remove", "chat"]).ok();
+    call().expect_status(404);
+    cluster.until_state(&second, "CANCELLED");
+}
+
+#[test]
+fn only_admitted_callers_wake_a_service_and_its_backend_sees_no_credential() {
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    cluster.agent("node", &[]);
+    cluster.until_ready(1);
+    cluster.ares(&["tenant", "create", "lab", "--members=colleague"]).ok();
+    deploy(&cluster, "shared", &["--allow-tenant=lab"], BACKEND);
+    deploy(&cluster, "private", &[], BACKEND);
+    let token = |args: &[&str]| cluster.ares(&[args, &["--expires=1h"]].concat()).ok().out.trim().to_owned();
+    let [owner, colleague, stranger] =
+        [account().as_str(), "colleague", "stranger"].map(|user| token(&["token", "create", "--user", user]));
+    let scoped = token(&["service", "token", "create", "shared", "--name=app"]);
+    let address = listener(&cluster);
+    let call = |path: &str, token: &str| {
+        get(&address, path, &[&format!("Authorization: Bearer {token}"), "Cookie: session=secret"])
+    };
+
+    // The connection comes from the owner's account, which must not count.
+    get(&address, "/private/", &[]).expect_status(401);
+    call("/private/", "wrong").expect_status(401);
+    call("/private/", &scoped).expect_status(401);
+    call("/private/", &colleague).expect_status(403);
+    call("/shared/", &stranger).expect_status(403);
+    let mut refused = cluster.command(&["forward", "private", "0"]);
+    refused.env("ARES_TOKEN", &stranger);
+    run(refused).code(4);
+    get(&cluster.servers[0], "/v1/jobs", &[&format!("Authorization: Bearer {scoped}")]).expect_status(401);
+
+    for token in [&owner, &colleague, &scoped] {
+        assert!(!received(call("/shared/", token)).to_string().contains(token.as_str()));
+    }
+    let url = format!("http://{address}/shared/from-job");
+    assert_eq!(cluster.ares(&["run", "--quiet", "--", "python3", "-c", JOB_CALLER, &url]).json()["path"], "/from-job");
+    // The controller has acted on later requests, so it would have acted on the refused ones.
+    assert_eq!(show(&cluster, "private").get("last_job"), Some(&Value::Null));
+
+    cluster.ares(&["service", "token", "revoke", "shared", "app"]).ok();
+    call("/shared/", &scoped).expect_status(401);
+
+    let local = forward(&mut cluster, "private");
+    assert_eq!(received(get(&local, "/v1/models", &["Authorization: Bearer unused"]))["path"], "/v1/models");
+    get(&local, "/", &["Origin: http://other.test"]).expect_status(403);
+}
