@@ -667,7 +667,7 @@ async fn a_server_that_is_still_loading_keeps_its_port() {
     };
     let mut ports = Vec::new();
     for token in [7_601, 7_602] {
-        site.start(&leader.address);
+        site.start(&leader.addr);
         grant(token);
         ports.push(leader.started(token).await);
         let port = |what: &What| if let What::Server(server) = what { Some(server.port) } else { None };
@@ -676,7 +676,7 @@ async fn a_server_that_is_still_loading_keeps_its_port() {
     }
     ports.sort_unstable();
     assert_eq!(ports, [28_410, 28_411, 28_412, 28_413]);
-    site.start(&leader.address);
+    site.start(&leader.addr);
     grant(7_603);
     assert!(leader.failure(7_603).await.node_fault, "no port is left");
 }

@@ -89,7 +89,7 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
         );
     }
     words.extend(preemption_options(line, &site)?);
-    for option in ["stall-timeout", "stall-startup", "stall-pattern", "stall-file"] {
+    for option in ["ready", "stall-timeout", "stall-startup", "stall-pattern", "stall-file"] {
         words.extend(line.value(option).map(|value| format!("--{option}={value}")));
     }
     after_namesakes(client, &mut words).await?;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use proto::v1::{self, ServerStatus};
 
-const UNREADY_INTERVAL_MS: u64 = 500;
-const READY_INTERVAL_MS: u64 = 5_000;
+const LOADING_INTERVAL_MS: u64 = 500;
+const STEADY_INTERVAL_MS: u64 = 5_000;
 /// Consecutive failed probes after which a listening server is reported as not ready.
 const MAX_FAILED_PROBES: u32 = 4;
 
@@ -65,8 +65,9 @@ impl ServerMonitor {
         if is_conclusive && self.status != Some(outcome) {
             (self.status, self.serial) = (Some(outcome), self.serial + 1);
         }
-        let may_be_ready = matches!(self.status, Some(ProbeOutcome::Ready(_)) | None);
-        self.probe_at = Some(now + if may_be_ready { READY_INTERVAL_MS } else { UNREADY_INTERVAL_MS });
+        // Checking a foreign listener scans /proc each time.
+        let is_steady = matches!(self.status, Some(ProbeOutcome::Ready(_) | ProbeOutcome::Foreign) | None);
+        self.probe_at = Some(now + if is_steady { STEADY_INTERVAL_MS } else { LOADING_INTERVAL_MS });
     }
 
     /// The serial number of the status, if the leader lacks it.

@@ -66,7 +66,7 @@ pub(crate) fn update_clients(state: &mut State, salt: u64, steps: u32) -> u32 {
                 state.drop_claims_of(id);
                 if unmet == 0 && state.jobs.get(&id).is_some_and(|job| !job.value.holds.any()) {
                     // The job stays in the queue, so no event shows the planner its new nodes.
-                    state.meta.policy = state.meta.policy.wrapping_add(1);
+                    state.meta.policy = state.meta.policy.saturating_add(1);
                 }
                 state.jobs.update(&id, |job| {
                     (job.value.unmet, job.value.holds.after) = (unmet, unmet != 0);
