@@ -404,7 +404,10 @@ async fn answers_have_the_form_that_the_document_tells() {
     let _machine = Agent::register(&running).await;
     let id = submit(at, "one", &json!({ "command": ["true"], "items": [1, 2] })).await.json()["id"].to_string();
     let ahead = json!({ "nodes": ["n1"], "duration_ms": 3_600_000 });
-    for (things, body) in [("tenants", json!({})), ("priorities", json!({ "value": 5 })), ("reservations", ahead)] {
+    let service = json!({ "job": { "command": ["true"], "ready": "/" } });
+    for (things, body) in
+        [("tenants", json!({})), ("priorities", json!({ "value": 5 })), ("reservations", ahead), ("services", service)]
+    {
         let json = [("Content-Type", "application/json")];
         let made = ask(at, &format!("PUT /v1/{things}/n1"), &json, &body.to_string()).await;
         assert_eq!(made.status, 201, "{made:?}");

@@ -165,7 +165,9 @@ fn a_secure_cluster_shows_its_pages_to_its_people() {
     cluster.until("the queue has the jobs", |_| ask(at, "GET /queue", &[], "").text().contains("Waiting 2"));
     assert!(!ask(at, "GET /queue", &[], "").body.contains("-secret"));
     let stranger = format!("Authorization: Bearer {}", &alice[..alice.len() - 1]);
-    for path in ["/", "/map", "/queue", "/queue?user=alice", "/jobs/1", "/machines/n1", "/usage", "/cluster"] {
+    for path in
+        ["/", "/map", "/queue", "/queue?user=alice", "/jobs/1", "/machines/n1", "/services", "/usage", "/cluster"]
+    {
         let answer = ask(at, &format!("GET {path}"), &[&stranger], "").expect_status(401).shows(&["ares open"]);
         assert!(!answer.body.contains("type=\"password\""), "no token goes over plaintext: {answer:?}");
     }

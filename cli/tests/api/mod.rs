@@ -3,4 +3,5 @@
 mod dashboard;
 pub mod http;
 mod operations;
+mod services;
 mod standard_clients;

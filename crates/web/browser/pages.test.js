@@ -149,6 +149,16 @@ test("a small cluster", async (t) => {
     assert.equal((await page.$$(".lit")).length, 6);
   });
 
+  await t.test("a service leads to its instance, which says why it waits", async () => {
+    await cluster.ares("service", "deploy", "chat", "--instances", "1..2", "--gpus", "8", "--gpu-type", "v100", "--ready", "/", "--", "echo", HOSTILE);
+    await page.goto(`${at}/services`);
+    await Promise.all([page.waitForNavigation(), page.click("tbody th a")]);
+    await tells(page, "main", /Waiting for job \d+: /);
+    assert.equal(await page.$("main img"), null);
+    await Promise.all([page.waitForNavigation(), page.click("tbody th a")]);
+    assert.match(await text(page, "h1"), /chat/);
+  });
+
   await t.test("each page fits, and axe finds nothing", async () => {
     await page.goto(`${at}/login`);
     await page.type("[name=user]", "ann");
@@ -156,7 +166,7 @@ test("a small cluster", async (t) => {
     const pages = {
       overview: "/", map: "/map", users: "/map?by=user", queue: "/queue", ended: "/queue?user=ann&all=true", runs: `/jobs/${runs}`,
       waits: `/jobs/${waits}`, failed: `/jobs/${failed}`, machine: "/machines/dgx", sick: "/machines/gpu-00005", usage: "/usage",
-      cluster: "/cluster", login: "/login", missing: "/jobs/9999",
+      services: "/services", service: "/services/chat", cluster: "/cluster", login: "/login", missing: "/jobs/9999",
     };
     for (const [name, path] of Object.entries(pages)) await judge(page, at + path, name);
   });

@@ -16,6 +16,7 @@ use proto::v1::keyspace_client::KeyspaceClient;
 use proto::v1::metrics_client::MetricsClient;
 use proto::v1::reports_client::ReportsClient;
 use proto::v1::reservations_client::ReservationsClient;
+use proto::v1::services_client::ServicesClient;
 use proto::v1::tenants_client::TenantsClient;
 use proto::v1::uploads_client::UploadsClient;
 use proto::{Failure, Rpc, error, reason, v1};
@@ -88,6 +89,10 @@ impl RpcClient {
 
     pub(crate) fn reservations(self) -> ReservationsClient<Self> {
         ReservationsClient::new(self).max_decoding_message_size(MAX_MESSAGE)
+    }
+
+    pub(crate) fn services(self) -> ServicesClient<Self> {
+        ServicesClient::new(self).max_decoding_message_size(MAX_MESSAGE)
     }
 
     pub(crate) fn reports(self) -> ReportsClient<Self> {

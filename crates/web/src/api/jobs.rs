@@ -199,7 +199,7 @@ pub(super) async fn why(cx: Context, Params(JobPath { id }): Params<JobPath>) ->
     Ok(Json(view::Why { diagnosis: crate::diagnosis::for_caller(&cx.rpc, &*cx.state.host, id).await, ..why }))
 }
 
-async fn explain(rpc: &RpcClient, id: u64) -> Result<v1::Why, Problem> {
+pub(crate) async fn explain(rpc: &RpcClient, id: u64) -> Result<v1::Why, Problem> {
     let request = v1::WhyJobRequest { job_id: id, ..Default::default() };
     rpc.read(|rpc| async move { rpc.jobs().why_job(request).await }).await
 }

@@ -19,6 +19,7 @@ mod reports;
 mod reservations;
 mod resource;
 mod resubmit;
+mod services;
 mod submission;
 mod system;
 pub(crate) mod tasks;
@@ -35,7 +36,10 @@ use crate::openapi::Operation;
 use jobs::JobAction;
 
 pub(crate) fn operations() -> Vec<Operation> {
-    [job_operations(), output_operations(), admin_operations(), monitoring_operations()].into_iter().flatten().collect()
+    [job_operations(), output_operations(), service_operations(), admin_operations(), monitoring_operations()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn job_operations() -> Vec<Operation> {
@@ -122,6 +126,31 @@ fn output_operations() -> Vec<Operation> {
             .status(200, "The file's contents")
             .response_header("Ares-Attempt", "The attempt")
             .produces("application/octet-stream"),
+    ]
+}
+
+fn service_operations() -> Vec<Operation> {
+    vec![
+        Operation::new(Method::GET, "/v1/services", "listServices", services::list).summary("List services by name"),
+        Operation::new(Method::GET, "/v1/services/{name}", "showService", services::show)
+            .summary("Get a service with its instances"),
+        Operation::new(Method::PUT, "/v1/services/{name}", "deployService", services::deploy)
+            .summary("Create a service, or roll out its next generation")
+            .idempotent(),
+        Operation::new(Method::DELETE, "/v1/services/{name}", "removeService", services::remove)
+            .summary("Delete a service, cancel its instances and revoke its tokens")
+            .idempotent(),
+        Operation::new(Method::POST, "/v1/services/{name}/tokens", "createServiceToken", services::create_token)
+            .summary("Register a bearer token that can only call this service")
+            .idempotent(),
+        Operation::new(
+            Method::DELETE,
+            "/v1/services/{name}/tokens/{token}",
+            "revokeServiceToken",
+            services::revoke_token,
+        )
+        .summary("Revoke a service's token")
+        .idempotent(),
     ]
 }
 

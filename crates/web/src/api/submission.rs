@@ -189,7 +189,7 @@ fn with_request_keys(problem: Problem) -> Problem {
     Problem { detail, fields, ..problem }
 }
 
-fn is_request_field(name: &str) -> bool {
+pub(super) fn is_request_field(name: &str) -> bool {
     static SCHEMA: LazyLock<Value> = LazyLock::new(|| schemars::schema_for!(JobRequest).into());
     SCHEMA["properties"].get(name).is_some()
 }

@@ -51,10 +51,10 @@ pub(super) fn command<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
 /// A state of the cluster, such as `TIMED_OUT`, as a word with its colour.
 pub(super) fn badge(state: &str) -> Markup {
     let tone = match state {
-        "RUNNING" | "STARTING" | "LEADER" => "blue",
+        "RUNNING" | "STARTING" | "UPDATING" | "LEADER" => "blue",
         "SUCCEEDED" | "READY" | "OK" => "green",
-        "PENDING" | "RETRYING" | "PREEMPTED" | "SILENT" | "CANDIDATE" => "amber",
-        "CANCELLED" | "SKIPPED" | "OUT" | "FOLLOWER" | "LEARNER" => "grey",
+        "PENDING" | "RETRYING" | "PREEMPTED" | "SILENT" | "UNREADY" | "CANDIDATE" => "amber",
+        "CANCELLED" | "SKIPPED" | "OUT" | "IDLE" | "DRAINING" | "STOPPING" | "FOLLOWER" | "LEARNER" => "grey",
         _ => "red",
     };
     html! { span class={ "badge " (tone) } { (state.to_lowercase().replace('_', " ")) } }

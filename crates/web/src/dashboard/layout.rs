@@ -29,14 +29,16 @@ pub(crate) enum Tab {
     Overview,
     Map,
     Queue,
+    Services,
     Usage,
     Cluster,
 }
 
-const TABS: [(Tab, &str, &str); 5] = [
+const TABS: [(Tab, &str, &str); 6] = [
     (Tab::Overview, "Overview", "/"),
     (Tab::Map, "Map", "/map"),
     (Tab::Queue, "Queue", "/queue"),
+    (Tab::Services, "Services", "/services"),
     (Tab::Usage, "Usage", "/usage"),
     (Tab::Cluster, "Cluster", "/cluster"),
 ];

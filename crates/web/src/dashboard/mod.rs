@@ -18,6 +18,7 @@ mod overview;
 pub(crate) mod query;
 mod queue;
 mod request;
+mod services;
 pub mod summary;
 mod usage;
 
@@ -53,6 +54,8 @@ pub(crate) enum Route {
     /// Text that is not a valid job ID.
     NoJob(String),
     Machine(String),
+    Services,
+    Service(String),
     Usage,
     Cluster,
     /// A search for a job or a node.
@@ -74,6 +77,8 @@ impl Route {
                 ["queue"] => Route::Queue,
                 ["jobs", typed] => Self::of_job(&percent_decode(typed)),
                 ["machines", name] => Route::Machine(percent_decode(name)),
+                ["services"] | ["services", ""] => Route::Services,
+                ["services", name] => Route::Service(percent_decode(name)),
                 ["usage"] => Route::Usage,
                 ["cluster"] => Route::Cluster,
                 ["find"] => Route::Find,
@@ -148,6 +153,8 @@ async fn answer(
         Route::NoJob(typed) => {
             return Err(Problem::not_found(format!("{typed:?} is not a job ID such as 17, or 17_5 for an array task")));
         }
+        Route::Services => own(cache.in_turn(visit, services::list(visit)).await?),
+        Route::Service(name) => own(cache.in_turn(visit, services::show(visit, &name)).await?),
         Route::Usage => own(cache.in_turn(visit, usage::view(visit)).await?),
         Route::Cluster => own(cache.in_turn(visit, cluster::view(visit)).await?),
     };

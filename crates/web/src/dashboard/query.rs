@@ -64,6 +64,10 @@ pub(crate) fn of_machine(name: &str) -> String {
     format!("/machines/{}", encoded(name))
 }
 
+pub(crate) fn of_service(name: &str) -> String {
+    format!("/services/{}", encoded(name))
+}
+
 pub(crate) fn of_user(name: &str) -> String {
     address("/queue", [("user", name)])
 }
