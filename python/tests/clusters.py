@@ -31,6 +31,7 @@ class Site:
         self.home = home
         self.servers: list[str] = []
         self.env = {"PATH": "/usr/bin:/bin", "HOME": str(home), "USER": os.environ["USER"]}
+        self.env["ARES_SERVICE_LISTEN"] = "127.0.0.1:0"
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str, *args: str) -> None:
@@ -103,6 +104,8 @@ def site(home: Path, replicas: int, *flags: str) -> Iterator[Site]:
         yield made
     finally:
         try:
+            for service in made.json("service", "list"):
+                made.ares("service", "remove", service["name"])
             # The processes of jobs outlive their agent.
             for job in made.json("queue"):
                 with contextlib.suppress(AssertionError):

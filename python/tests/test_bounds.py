@@ -18,7 +18,7 @@ def test_wildcards_do_not_backtrack(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert _project._exported(["*A" * 30 + "B"]) == {}
     assert _project._exported(["*A" * 30]) == {"A" * 100: "1"}
     with pytest.raises(ValueError, match="time_limit"):
-        _options._ms("1s  " * 50 + "x")
+        _options.duration_ms("1s  " * 50 + "x")
 
 
 def test_random_env_files_have_bounded_values() -> None:

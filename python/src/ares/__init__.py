@@ -17,6 +17,7 @@ from ._errors import AresError, CannotRunWarning, JobFailed, Refused, RemoteTrac
 from ._executor import Executor, JobFuture
 from ._job import Job
 from ._options import Changes, Options
+from ._service import Service
 
 __all__ = [
     "AresError",
@@ -31,6 +32,7 @@ __all__ = [
     "Options",
     "Refused",
     "RemoteTraceback",
+    "Service",
     "TaskError",
     "TooLarge",
     "Unreachable",

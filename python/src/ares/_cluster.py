@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from . import _options, _project, _settings, _umask
-from ._errors import Refused, warn_if_hopeless
+from ._errors import CannotRunWarning, Refused, warn_if_hopeless
 from ._job import Job, once, pages
 from ._options import Options
+from ._service import Service, service_path
 from ._transport import Messages, Request, Transport
 from ._upload import Snapshot, without_upload
 
@@ -120,6 +122,51 @@ class Cluster:
         query["label"] = [f"{key}={value}" for key, value in (labels or {}).items()]
         query |= {"since": _options.moment(since), "until": _options.moment(until), "mine": mine, "whole": whole}
         return once(pages(self._transport, "/v1/jobs", "jobs", query))
+
+    def deploy(
+        self,
+        service: str,
+        command: Sequence[str | os.PathLike[str]],
+        *,
+        instances: int | tuple[int, int] = (0, 1),
+        concurrency: int | None = None,
+        idle_after: str | float | timedelta | None = None,
+        keep_warm: str | float | timedelta | None = None,
+        recreate: bool = False,
+        allow_tenant: str | None = None,
+        key: str | None = None,
+        **options: Unpack[Options],
+    ) -> Service:
+        """Creates a service or rolls out its next generation, like `ares service deploy`. It does not wait.
+
+        The command must listen on $PORT, and `ready="/health"` is required. `instances` is a count, or the minimum
+        and the maximum. Repeating a `key` within a day starts no further rollout.
+        """
+        bounds = (instances, instances) if isinstance(instances, int) else instances
+        # A range would exclude the maximum.
+        if not isinstance(bounds, tuple | list) or len(bounds) != 2:
+            raise TypeError(f"instances={instances!r}: expected a count, or a pair such as (0, 4)")
+        body: dict[str, Any] = {"instances": {"min": bounds[0], "max": bounds[1]}}
+        body |= _options.fields({"concurrency": concurrency, "recreate": recreate, "allow_tenant": allow_tenant})
+        for name, duration in (("idle_after", idle_after), ("keep_warm", keep_warm)):
+            if duration is not None:
+                body[f"{name}_ms"] = _options.duration_ms(duration, name)
+        project = self._find_project()
+        submission = _submission(command, project.export(project.apply(options)))
+        if "upload" in submission:
+            submission = Snapshot(self._transport, submission, project.env_files).send(submission)
+        body["job"] = _umask.added(submission)
+        if reason := self.request("PUT", service_path(service), body, key=key)["infeasible"]:
+            warnings.warn(f"service {service} can't run now: {reason}", CannotRunWarning, stacklevel=2)
+        return self.service(service)
+
+    def service(self, name: str) -> Service:
+        """The service with this name."""
+        return Service(self._transport, name)
+
+    def services(self) -> list[dict[str, Any]]:
+        """All services, as `ares service list -o json` prints them."""
+        return list(self.request("GET", "/v1/services")["services"])
 
     def nodes(self) -> Iterator[dict[str, Any]]:
         """The machines with their GPUs, as `ares nodes -o json` prints them."""

@@ -96,7 +96,7 @@ def _ms(value: Any) -> int:
         given = "{}d{}h{}m{}s".format(*clock.groups("0"))
     given = re.sub(r"(?<=[wdhms])(?:eek|ay|our|r|inute|in|econd|ec)s?", "", given)
     given = re.sub(r"(?<!\d)(\d+)\s*w", lambda weeks: f"{7 * int(weeks[1])}d", given)
-    return _options._ms(int(given) if given.isdigit() else given)
+    return _options.duration_ms(int(given) if given.isdigit() else given)
 
 
 def _mib(value: Any) -> int:
