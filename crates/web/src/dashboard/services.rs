@@ -91,9 +91,8 @@ fn deployment(service: &view::Service, record: &v1::Service) -> Markup {
     let [idle_after, keep_warm] = [service.idle_after_ms, service.keep_warm_ms].map(|ms| format::span(ms as i64));
     let failure = html! {
         @if let Some(failure) = &record.failure {
-            (format::moment(failure.unix_ms, true))
-            @if failure.job_id != 0 { ", " (format::job(failure.job_id)) }
-            ": " (failure.message)
+            (format::moment(failure.unix_ms, true)) ": "
+            @if failure.job_id == 0 { (failure.message) } @else { a href=(query::of_job(failure.job_id)) { (failure.message) } }
         }
     };
     facts([
