@@ -83,9 +83,9 @@ impl AttributeIndex {
         let named = |names: &BTreeSet<String>| -> BTreeSet<NodeId> {
             names.iter().filter_map(|name| self.by_name.get(name).copied()).collect()
         };
-        if !selector.only.is_empty() {
+        if let Some(names) = [&selector.server_nodes, &selector.only].into_iter().find(|names| !names.is_empty()) {
             let allows = |id: &NodeId| nodes.get(id).is_some_and(|node| selector.allows(&node.value));
-            return (named(&selector.only).into_iter().filter(allows).collect(), false);
+            return (named(names).into_iter().filter(allows).collect(), false);
         }
         let nameless = Selector { without: BTreeSet::new(), ..selector.clone() };
         let allows = |alike: &BTreeSet<NodeId>| {

@@ -43,12 +43,13 @@ type Is = fn(&str, u8, bool) -> bool;
 fn selector() -> impl Strategy<Value = (Selector, Is)> {
     let only = Selector { only: named(&["n0", "n1", "n2"]), ..Selector::default() };
     let both = Selector { without: named(&["n0"]), ..by_labels("rack=r0|rack=r1") };
-    let all: [(Selector, Is); 7] = [
+    let all: [(Selector, Is); 8] = [
         (by_labels("rack=r0"), |_, rack, _| rack == 0),
         (by_labels("rack!=r0&ssd"), |_, rack, ssd| rack != 0 && ssd),
         (by_labels("rack=r1|ssd=2TB"), |_, rack, ssd| rack == 1 || ssd),
         (by_labels("ssd!=2TB"), |_, _, ssd| !ssd),
         (only, |name, _, _| ["n0", "n1", "n2"].contains(&name)),
+        (Selector { server_nodes: named(&["n1"]), ..Selector::default() }, |name, _, _| name == "n1"),
         (both, |name, rack, _| name != "n0" && rack < 2),
         (Selector::default(), |_, _, _| true),
     ];
