@@ -113,6 +113,8 @@ pub struct PreemptionRights<'a> {
     reclaims_for: Option<TenantId>,
     /// Jobs for which the task's last attempts were preempted.
     made_room_for: Vec<JobId>,
+    /// An instance never preempts another of its service: a successor may be broken.
+    service: Option<&'a str>,
     /// What each tenant loses by the victims counted so far.
     leaving: BTreeMap<TenantId, Amounts>,
     /// The victims counted so far.
@@ -157,6 +159,7 @@ impl<'a> PreemptionRights<'a> {
             chain,
             reclaims_for,
             made_room_for,
+            service: job.service(),
             leaving,
             counted,
             borrowed,
@@ -192,6 +195,7 @@ impl<'a> PreemptionRights<'a> {
         let is_above = |id: TenantId| state.tenant_chain(job.tenant).any(|(other, _)| other == id);
         let by_class = self.by_class && job.spec.priority < self.priority && state.is_preemptible(job);
         let ground = match self.reclaims_for {
+            _ if self.service.is_some() && job.service() == self.service => return Err(Protection::NoGround),
             _ if by_turn => Ground::Turn,
             _ if by_class => Ground::Priority,
             Some(tenant) if !is_above(tenant) => Ground::Reclaim,

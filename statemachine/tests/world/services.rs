@@ -45,6 +45,9 @@ impl World {
 
     pub fn report_instance(&mut self, job: JobId, what: PartReport) {
         let (token, lease) = self.state.instance_lease(job).expect("it runs");
-        self.report(lease.parts[0].node, token, what).unwrap();
+        let is_decided = lease.verdict.is_some();
+        let refusal = self.report(lease.parts[0].node, token, what).err();
+        // The exit of a cancelled attempt releases it, but does not change its verdict.
+        assert!(refusal.as_ref().is_none_or(|it| is_decided && it.code == Code::AlreadyDecided), "{refusal:?}");
     }
 }

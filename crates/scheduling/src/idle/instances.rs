@@ -32,7 +32,9 @@ pub fn instances_to_reclaim(
         .collect();
     let mut starts_without = |leases: &[Token]| -> Vec<TaskKey> {
         let leases = [&stopping[..], leases].concat();
-        plan_without(state, cache, limits, unheard, &leases, skipped).iter().map(|place| place.task).collect()
+        let plan = plan_without(state, cache, limits, unheard, &leases, skipped);
+        // A job may need an idle instance's resources in addition to those that it can preempt.
+        plan.places.iter().map(|place| place.task).chain(plan.preempts.iter().map(|preempt| preempt.task)).collect()
     };
     let starts = starts_without(candidates);
     if starts.is_empty() {

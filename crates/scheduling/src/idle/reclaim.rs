@@ -11,7 +11,7 @@ use statemachine::{Cmd, Command, Entry, JobId, NodeId, Outcome, State, TaskKey, 
 use crate::compact::CompactCollect;
 use crate::placement::gang_layout::ShapeArena;
 use crate::plan::cycle::Cycle;
-use crate::plan::{Cache, Limits};
+use crate::plan::{Cache, Limits, Plan};
 use crate::preemption::timing::is_in_time;
 
 /// Each job that is tried costs a planning cycle, and so does each attempt to spare a victim.
@@ -66,8 +66,7 @@ impl Search<'_> {
         let state = self.state;
         let idle = self.candidates.iter().chain(self.freed).filter_map(|token| state.leases.get(token));
         let skipped: Vec<JobId> = idle.map(|lease| state.body_id(lease.value.task.job)).collect();
-        let places =
-            plan_without(state, self.cache, self.limits, self.unheard, &[self.freed, leases].concat(), &skipped);
+        let plan = plan_without(state, self.cache, self.limits, self.unheard, &[self.freed, leases].concat(), &skipped);
         let leases: BTreeSet<&Token> = leases.iter().collect_compact();
         let with_victims = |TaskPlacement { task, parts, .. }| {
             let on_nodes = parts.iter().filter_map(|part| state.allocs.get(&part.node)).flat_map(|alloc| &alloc.leases);
@@ -77,11 +76,11 @@ impl Search<'_> {
             let victims: BTreeSet<Token> = on_nodes.copied().filter(is_victim).collect_compact();
             Preempt { task, victims: victims.into_iter().collect(), parts }
         };
-        places.into_iter().map(with_victims).collect()
+        plan.places.into_iter().map(with_victims).collect()
     }
 }
 
-/// What the planner would start if these leases ended, and the `skipped` jobs did not wait.
+/// What the planner would do if these leases ended, and the `skipped` jobs did not wait.
 pub(super) fn plan_without(
     state: &State,
     cache: &mut Cache,
@@ -89,11 +88,11 @@ pub(super) fn plan_without(
     unheard: &BTreeSet<NodeId>,
     leases: &[Token],
     skipped: &[JobId],
-) -> Vec<TaskPlacement> {
+) -> Plan {
     let (freed, shapes) = (state.with_leases_freed(leases), ShapeArena::default());
     let mut cycle = Cycle::new(&freed, cache, &shapes, limits, unheard);
     cycle.skipped.extend(skipped);
-    cycle.run(limits, None).plan.places
+    cycle.run(limits, None).plan
 }
 
 /// Tries the command on a copy, so that one that `apply` rejects does not block the jobs behind it.

@@ -400,8 +400,8 @@ impl<'a> Cycle<'a> {
         let request = (task, spec, shape);
         let preempt = victims::choose_victims(&self.machines, self.cache, (open, before), request, &mut self.steps);
         let Some(preempt) = preempt else {
-            // A deadline rules out victims that other jobs can wait for.
-            if spec.latest_start_wall_ms().is_none() {
+            // A deadline rules out victims that other jobs can wait for, and an instance spares its own service.
+            if spec.latest_start_wall_ms().is_none() && job.service().is_none() {
                 self.hopeless.insert(key, spec.priority);
             }
             return None;

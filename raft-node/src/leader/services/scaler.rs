@@ -16,7 +16,7 @@ use super::controller::Inputs;
 pub(super) const DRAIN_TIMEOUT_MS: u64 = 30 * 60_000;
 pub(super) const STARTUP_TIMEOUT_MS: u64 = 3_600_000;
 pub(super) const UNREADY_TIMEOUT_MS: u64 = 2 * 60_000;
-/// A queued instance keeps its place for this long without demand, since clients retry.
+/// Rollouts and reclaim go by the peak demand within this time.
 const RECENT_DEMAND_MS: u64 = 60_000;
 /// How long before its time limit an instance gets a successor, but no more than a third of the limit.
 const REPLACE_LEAD_MS: u64 = 30 * 60_000;
@@ -120,6 +120,13 @@ impl<'a> Scaler<'a> {
             // These holds prevent a second run of a job, which does a server no harm.
             InstancePhase::Pending if job.holds.restore || job.holds.orphan => Fate::Drain(DrainCause::Replaced),
             InstancePhase::Pending if job.holds.launch => Fate::Fail,
+            // It may only be blocked by a long request, which is allowed to finish.
+            InstancePhase::Unready
+                if instance.drain == Some(DrainCause::Replaced)
+                    || phase_ms >= UNREADY_TIMEOUT_MS && inputs.demand.active(id, inputs.now_ms) > 0 =>
+            {
+                Fate::Drain(DrainCause::Replaced)
+            }
             _ if instance.drain.is_some() => Fate::Keep,
             InstancePhase::Starting if phase_ms >= STARTUP_TIMEOUT_MS => Fate::Fail,
             InstancePhase::Unready if phase_ms >= UNREADY_TIMEOUT_MS => Fate::Fail,
@@ -169,7 +176,7 @@ impl<'a> Scaler<'a> {
         let windows = [RECENT_DEMAND_MS.min(settings.idle_ms), settings.idle_ms, settings.keep_warm_ms];
         let needed = windows.map(|window_ms| self.needed_within(window_ms.min(settings.keep_warm_ms)));
         // While a report is missing, any instance may be in use.
-        let [recent, busy, warm] = if self.inputs.demand.is_complete(self.inputs.now_ms) { needed } else { [max; 3] };
+        let [_, busy, warm] = if self.inputs.demand.is_complete(self.inputs.now_ms) { needed } else { [max; 3] };
 
         let is_current = |member: &Member| member.fate == Fate::Keep && !member.is_outdated;
         let outdated = self.count(|member| member.fate == Fate::Keep && member.is_outdated);
@@ -192,7 +199,7 @@ impl<'a> Scaler<'a> {
             member.fate = match (member.is_outdated, member.phase) {
                 (true, _) if ready > 0 && rank >= wanted => Fate::Drain(DrainCause::Replaced),
                 (false, _) if rank < wanted => Fate::Keep,
-                (_, InstancePhase::Pending) if rank >= recent => Fate::Drain(DrainCause::Unneeded),
+                (_, InstancePhase::Pending) if rank >= busy => Fate::Drain(DrainCause::Unneeded),
                 _ if rank >= warm => Fate::Drain(DrainCause::Unneeded),
                 _ if rank >= busy => Fate::Idle { needed_ms: self.history.needed_ms.get(rank).copied().unwrap_or(0) },
                 _ => Fate::Keep,

@@ -40,6 +40,17 @@ impl Lab {
         for (seed, gpus) in (1..).zip(nodes) {
             world.register(serving_node(&format!("n{seed}"), seed, *gpus));
         }
+        for (name, value, preempts) in [("low", -1, false), ("high", 1, true)] {
+            let class = SetPriority {
+                name: name.into(),
+                create: true,
+                value,
+                tenants: vec![],
+                preempts,
+                preemptible: !preempts,
+            };
+            world.run(Command::SetPriority(class));
+        }
         assert_eq!(world.deploy(deploy), None);
         let (controller, demand, report, silent, unusable) = Default::default();
         Self { world, controller, demand, report, follower: Some(u64::MAX), ignores_signals: false, silent, unusable }
@@ -97,10 +108,14 @@ impl Lab {
                 world.exit_instance(lease.value.task.job, 143);
             }
         }
-        for place in scheduling::plan(&world.state, &mut Cache::default(), limits, unusable).places {
+        let plan = scheduling::plan(&world.state, &mut Cache::default(), limits, unusable);
+        for place in plan.places {
             let job = place.task.job;
             world.plan(vec![place]).remove(0).unwrap();
             world.report_instance(job, PartReport::Started { port: 1 });
+        }
+        for preempt in plan.preempts {
+            assert_eq!(World::code(&world.run(Command::Preempt(preempt))), None);
         }
         world.log.len() as u64 > index
     }
@@ -351,4 +366,38 @@ fn a_victim_that_stops_slowly_causes_no_second_reclaim() {
     lab.world.submit(one_gpu());
     assert_eq!(lab.after(IDLE_MS), [Stopping, Ready]);
     assert_eq!(lab.after(IDLE_MS), [Stopping, Ready]);
+}
+
+#[test]
+fn a_server_that_a_request_blocks_finishes_it() {
+    let mut lab = Lab::warm(&[2], deployment(1, 1));
+    lab.report.active.insert(FIRST, 1);
+    lab.world.probe_instance(FIRST, Readiness::Unresponsive);
+    lab.after(0);
+    assert_eq!(lab.after(UNREADY_TIMEOUT_MS), [Draining, Starting]);
+    lab.report.active.clear();
+    assert_eq!(lab.after(0), [Starting]);
+}
+
+#[test]
+fn a_successor_does_not_preempt_its_predecessor_but_another_job_may() {
+    let mut deploy = deployment(1, 1);
+    deploy.template.priority_class = "low".into();
+    let mut lab = Lab::warm(&[1], deploy.clone());
+    deploy.template.priority_class = "high".into();
+    lab.world.deploy(deploy.clone());
+    assert_eq!(lab.after(KEEP_WARM_MS), [Ready, Pending]);
+    lab.world.submit(deploy.template);
+    lab.after(0);
+    assert_eq!(lab.world.routed(), []);
+}
+
+#[test]
+fn a_job_may_need_both_a_reclaim_and_a_preemption() {
+    let mut lab = Lab::warm(&[2], deployment(0, 1));
+    lab.world.submit(SubmitJob { priority_class: "low".into(), ..one_gpu() });
+    lab.after(0);
+    let urgent = lab.world.submit(SubmitJob { priority_class: "high".into(), ..job(gpus(2)) });
+    assert_eq!(lab.after(KEEP_WARM_MS - 1), []);
+    assert_eq!(lab.world.shown(urgent), "RUNNING");
 }
