@@ -1,19 +1,25 @@
-//! Asks the kernel for the owner of one TCP socket, as sock_diag(7) describes. That takes microseconds, where the
+//! Asks the kernel for listeners or the owner of a socket, as sock_diag(7) describes. That takes microseconds, where the
 //! time to read `/proc/net/tcp` grows with all sockets of the machine.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
+const NLM_F_DUMP: u16 = 0x300;
+const NLMSG_DONE: u16 = 3;
 const IPPROTO_TCP: u8 = 6;
 const ESTABLISHED: u8 = 1;
+const LISTEN: u8 = 10;
 /// Bytes of `nlmsghdr`, and of `inet_diag_req_v2` behind it.
 const HEADER: usize = 16;
 const REQUEST: usize = 56;
 /// Field offsets in `inet_diag_msg`.
 const STATE: usize = 1;
+const PORT: usize = 4;
+const ADDRESS: usize = 8;
 const UID: usize = 64;
 const INODE: usize = 68;
 
@@ -28,30 +34,69 @@ pub enum Socket {
 
 /// Looks up the socket with these endpoints. Also `None` if the kernel lacks `tcp_diag` or a sandbox forbids the query.
 pub fn socket(local: SocketAddr, remote: SocketAddr) -> Option<Socket> {
-    let (family, kind) = (AddressFamily::NETLINK, SocketType::DGRAM);
-    let kernel = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG)).ok()?;
-    rustix::net::send(&kernel, &request(local, remote), SendFlags::empty()).ok()?;
+    let kernel = send(&request(local, remote, NLM_F_REQUEST, u32::MAX))?;
     // The kernel has answered when `send` returns. Other accounts may not write to sockets of this kind.
     let mut response = [0; 1_024];
     let (length, _) = rustix::net::recv(&kernel, &mut response[..], RecvFlags::DONTWAIT).ok()?;
     let (header, socket) = response[..length].split_at_checked(HEADER)?;
-    let word = |at: usize| Some(u32::from_ne_bytes(*socket.get(at..)?.first_chunk()?));
+    let word = |at: usize| field(socket, at).map(u32::from_ne_bytes);
     // If no connection matches, the kernel returns the socket that listens at `local`.
     let is_held = *socket.get(STATE)? == ESTABLISHED && word(INODE)? != 0;
     let ownership = if is_held { Socket::Of(word(UID)?) } else { Socket::Unowned };
     (header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then_some(ownership)
 }
 
-fn request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+/// The address, uid and inode of each listening socket. `None` if the kernel gives no complete list.
+pub fn listeners() -> Option<Vec<(SocketAddr, u32, u64)>> {
+    let (mut found, mut buffer) = (Vec::new(), [0; 8_192]);
+    'families: for any in [SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), (Ipv6Addr::UNSPECIFIED, 0).into()] {
+        let kernel = send(&request(any, any, NLM_F_REQUEST | NLM_F_DUMP, 1 << LISTEN))?;
+        loop {
+            let (length, _) = rustix::net::recv(&kernel, &mut buffer[..], RecvFlags::DONTWAIT).ok()?;
+            let mut messages = &buffer[..length];
+            while !messages.is_empty() {
+                let length = u32::from_ne_bytes(field(messages, 0)?) as usize;
+                let body = messages.get(HEADER..length)?;
+                match u16::from_ne_bytes(field(messages, 4)?) {
+                    SOCK_DIAG_BY_FAMILY => found.push(parse_listener(body, any.is_ipv4())?),
+                    // Its body is an error number.
+                    NLMSG_DONE if body.starts_with(&[0; 4]) => continue 'families,
+                    _ => return None,
+                }
+                messages = messages.get(length.next_multiple_of(4)..)?;
+            }
+        }
+    }
+    Some(found)
+}
+
+fn parse_listener(socket: &[u8], is_ipv4: bool) -> Option<(SocketAddr, u32, u64)> {
+    let ip: IpAddr = if is_ipv4 { field::<4>(socket, ADDRESS)?.into() } else { field::<16>(socket, ADDRESS)?.into() };
+    let address = SocketAddr::new(ip.to_canonical(), u16::from_be_bytes(field(socket, PORT)?));
+    Some((address, u32::from_ne_bytes(field(socket, UID)?), u32::from_ne_bytes(field(socket, INODE)?).into()))
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}
+
+fn send(request: &[u8]) -> Option<OwnedFd> {
+    let (family, kind) = (AddressFamily::NETLINK, SocketType::DGRAM);
+    let kernel = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG)).ok()?;
+    rustix::net::send(&kernel, request, SendFlags::empty()).ok()?;
+    Some(kernel)
+}
+
+fn request(local: SocketAddr, remote: SocketAddr, flags: u16, states: u32) -> Vec<u8> {
     let family = if local.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let (any_state, any_interface, any_cookie) = ([0xff; 4], [0; 4], [0xff; 8]);
+    let (any_interface, any_cookie) = ([0; 4], [0xff; 8]);
     [
         &((HEADER + REQUEST) as u32).to_ne_bytes()[..],
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
-        &NLM_F_REQUEST.to_ne_bytes(),
+        &flags.to_ne_bytes(),
         &[0; 8],
         &[family.as_raw() as u8, IPPROTO_TCP, 0, 0],
-        &any_state,
+        &states.to_ne_bytes(),
         &local.port().to_be_bytes(),
         &remote.port().to_be_bytes(),
         &padded(local.ip()),

@@ -169,6 +169,16 @@ fn entries(table: &'static str) -> impl Iterator<Item = SocketEntry> {
 
 /// The listening TCP sockets of this network namespace.
 pub fn listeners() -> Vec<SocketEntry> {
+    #[cfg(target_os = "linux")]
+    if let Some(found) = sock_diag::listeners() {
+        let remote = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+        let entry = |(local, uid, inode)| SocketEntry { local, remote, state: LISTEN, uid, inode };
+        return found.into_iter().map(entry).collect();
+    }
+    scan_listeners()
+}
+
+fn scan_listeners() -> Vec<SocketEntry> {
     // The kernel lists them first.
     PROC_TCP_TABLES.into_iter().flat_map(|table| entries(table).take_while(|it| it.state == LISTEN)).collect()
 }
@@ -209,6 +219,19 @@ mod tests {
             accepted.readable().await.expect("it ended");
             assert_eq!(owner_of(&accepted).await.account().await, None, "{at}");
         }
+    }
+
+    #[test]
+    fn netlink_and_proc_list_the_same_listeners() {
+        // More than one netlink datagram holds.
+        let addresses = ["127.0.0.1:0", "[::1]:0", "[::ffff:127.0.0.1]:0"].repeat(70);
+        let sockets: Vec<_> = addresses.into_iter().flat_map(std::net::TcpListener::bind).collect();
+        let own: Vec<_> = sockets.iter().map(|it| plain(it.local_addr().unwrap())).collect();
+        let [queried, scanned] = [listeners(), scan_listeners()].map(|all| {
+            let entries = all.into_iter().filter(|it| own.contains(&it.local));
+            entries.map(|it| (it.local, it.uid, it.inode)).collect::<std::collections::BTreeSet<_>>()
+        });
+        assert_eq!((queried.len(), &queried), (own.len(), &scanned));
     }
 
     #[test]
