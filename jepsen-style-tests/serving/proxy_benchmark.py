@@ -168,12 +168,12 @@ def report(name: str, values: dict[str, float]) -> dict[str, float]:
 async def measure(bed: BenchmarkTestbed, nginx: str, seconds: float) -> bool:
     leader = bed.leader()
     targets = start_targets(bed, nginx, leader)
-    term = bed.term()
     latency = report("median_ms", await median_ms(targets, LATENCY_SAMPLES, pause=0))
     report("median_ms_after_idle", await median_ms(targets, 5, pause=4))
     report("streams_nginx", await open_streams(bed, targets["nginx"], "nginx"))
     streams = report("streams_ares", await open_streams(bed, targets["ares"], leader))
-    rate = await saturate(targets["ares"], seconds)
+    leader, term = bed.leader(), bed.term()
+    rate = await saturate(Target(bed.url(leader, "bench"), targets["ares"].token), seconds)
     saturation = report("saturation", {"responses_per_second": rate, "term_before": term, "term_after": bed.term()})
     return (
         latency["ares"] - latency["nginx"] <= MAX_EXTRA_MS

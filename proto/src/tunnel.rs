@@ -1,7 +1,7 @@
 //! Carries a TCP connection over `AgentSteps.Forward`. The client and the agent run the same code.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures::{Stream, TryStreamExt};
 use tokio::io::AsyncWriteExt;
@@ -32,7 +32,7 @@ pub async fn copy_chunks(
 ) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let (reader, mut writer) = socket.split();
-    let written = AtomicU64::new(0);
+    let (written, write_failed) = (AtomicU64::new(0), AtomicBool::new(false));
     let last_chunk = |end: bool, was_reset: bool| {
         // A reset means that the peer closed its socket with data unread.
         let max_read_bytes = Some(written.load(Ordering::Relaxed).saturating_sub(u64::from(was_reset)));
@@ -47,6 +47,7 @@ pub async fn copy_chunks(
             // Allocated only now, so that an idle connection holds no buffer.
             let mut data = Vec::with_capacity(CHUNK_BYTES);
             let chunk = match reader.try_read_buf(&mut data) {
+                Ok(0) if write_failed.load(Ordering::Relaxed) => return Err(io::ErrorKind::BrokenPipe.into()),
                 Ok(0) => last_chunk(true, reader.as_ref().take_error()?.is_some()),
                 Ok(_) => ForwardChunk { data: data.into_boxed_slice().into(), ..Default::default() },
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
@@ -60,7 +61,11 @@ pub async fn copy_chunks(
     };
     let receive = async {
         while let Some(chunk) = incoming.try_next().await.map_err(io::Error::other)? {
-            writer.write_all(&chunk.data).await?;
+            if writer.write_all(&chunk.data).await.is_err() {
+                // The peer may have responded before it closed, and that data must still be sent.
+                write_failed.store(true, Ordering::Relaxed);
+                return Ok(());
+            }
             written.fetch_add(chunk.data.len() as u64, Ordering::Relaxed);
             if chunk.end {
                 // This fails if the peer has closed too, and its last data must still be sent.
@@ -75,5 +80,5 @@ pub async fn copy_chunks(
     {
         let _ = outgoing.try_send(last_chunk(false, true));
     }
-    result
+    if write_failed.load(Ordering::Relaxed) { Err(io::ErrorKind::BrokenPipe.into()) } else { result }
 }

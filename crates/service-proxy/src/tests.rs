@@ -363,3 +363,15 @@ async fn a_client_may_use_http2() {
     let _server = fixture.reply(1, OK).await;
     assert_eq!(response.await.unwrap().into_body().collect().await.unwrap().to_bytes(), "pong");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_stops_reading_releases_its_instance() {
+    for (is_revoked, seconds) in [(false, 120), (true, 5)] {
+        let (mut fixture, start) = (Fixture::new(&[1]), Instant::now());
+        let _client = fixture.send(POST).await;
+        let mut server = fixture.reply(1, "HTTP/1.1 200 OK\r\n\r\n").await;
+        fixture.mock.is_revoked.store(is_revoked, Ordering::Relaxed);
+        timeout(TIMEOUT, server.write_all(&vec![0; 1 << 20])).await.unwrap().unwrap();
+        assert_eq!((start.elapsed().as_secs(), fixture.demand().await), (seconds, (0, 1, vec![])));
+    }
+}

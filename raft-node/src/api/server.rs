@@ -74,11 +74,14 @@ pub struct ServerHandle {
     pub addr: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
     task: tokio::task::JoinHandle<()>,
+    proxy: ProxyServer,
 }
 
 impl ServerHandle {
     /// Stops accepting connections, waits up to `drain_timeout` for open calls, and then aborts them.
     pub async fn stop(mut self, drain_timeout: Duration) {
+        // First, since some of its connections pass through the API.
+        self.proxy.drain().await;
         if let Some(stop) = self.stop.take() {
             let _ = stop.send(());
         }
@@ -184,9 +187,8 @@ pub fn serve(
             () = partners => {}
             () = loans => {}
         }
-        proxy.drain().await;
         while servers.join_next().await.is_some() {}
         drop(runtimes);
     });
-    Ok(ServerHandle { addr, stop: Some(stop), task })
+    Ok(ServerHandle { addr, stop: Some(stop), task, proxy })
 }

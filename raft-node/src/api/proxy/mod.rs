@@ -8,7 +8,7 @@ mod demand;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
@@ -31,8 +31,10 @@ use crate::runtime::RuntimeGuard;
 use access::Caller;
 use backend::ClusterBackend;
 
-/// A client that vanishes or stops reading for this long is disconnected, so that it keeps no instance awake.
+/// A client that is unreachable for this long is disconnected, so that it keeps no instance awake.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a stopping replica waits for responses in progress.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct ServiceListener {
@@ -105,7 +107,8 @@ impl ProxyServer {
     /// Refuses held requests, and waits for the others.
     pub async fn drain(&self) {
         self.proxy.stop();
-        while self.proxy.traffic().values().any(|traffic| traffic.open > 0) {
+        let start = Instant::now();
+        while start.elapsed() < DRAIN_TIMEOUT && self.proxy.traffic().values().any(|traffic| traffic.open > 0) {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
