@@ -91,7 +91,7 @@ fn every_flag_beside_a_variable_exists() {
     let flags: Vec<&str> = environment
         .split_whitespace()
         .filter(|word| word.starts_with("--"))
-        .map(|word| word.trim_end_matches([',', '.']))
+        .map(|word| word.trim_end_matches([',', '.', ':']))
         .collect();
     assert!(flags.len() >= 7, "{flags:?}");
     let helps = ["submit", "server", "agent"].map(|command| run(ares(&[command, "--help"])).ok().out);

@@ -36,6 +36,7 @@ fn allows(access: Access, Credential { kind, name, role, .. }: &Credential) -> b
         Access::AtLeast(needed) => *role >= needed,
         Access::OwnerOr(needed) => is_owner || *role >= needed,
         Access::OwnerOnly => is_owner,
+        Access::OwnerOutsideJobs => is_owner && *kind != Kind::JobPass,
         Access::Attempt => is_owner || is_own_agent || *role >= Role::Operator,
         Access::Agents => matches!(kind, Kind::Agent | Kind::Replica | Kind::JoinToken),
         Access::OwnAgent => is_own_agent,

@@ -12,6 +12,8 @@ pub enum Access {
     /// The object's owner as a user, or anyone with this role.
     OwnerOr(Role),
     OwnerOnly,
+    /// The owner, but not with a job's pass.
+    OwnerOutsideJobs,
     /// The job's owner, operators, and the agent that runs it.
     Attempt,
     Agents,
@@ -53,7 +55,8 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         JobsRecordCheckpoint => Access::Attempt,
 
         ServicesListServices => Access::AtLeast(Viewer),
-        ServicesDeployService | ServicesCreateServiceToken | ServicesTunnel => Access::OwnerOnly,
+        ServicesDeployService | ServicesTunnel => Access::OwnerOnly,
+        ServicesCreateServiceToken => Access::OwnerOutsideJobs,
         ServicesRemoveService | ServicesRevokeServiceToken => Access::OwnerOr(Operator),
         ServicesReportDemand => Access::Replicas,
 
@@ -105,7 +108,7 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         ("put", ["tenants", _] | ["policy"]) => (operator, "{}"),
         ("put", ["services", _]) => (Access::OwnerOnly, r#"{"job": {"command": ["true"], "ready": "/"}}"#),
         ("post", ["services", _, "tokens"]) => (
-            Access::OwnerOnly,
+            Access::OwnerOutsideJobs,
             r#"{"sha256": "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef", "ttl_ms": 60000}"#,
         ),
         ("delete", ["services", _] | ["services", _, "tokens", _]) => (owner, ""),

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::jobs::explain;
 use super::security::users::MAX_TOKEN_TTL_MS;
 use super::{Api, requests};
-use crate::auth::authenticate::Person;
+use crate::auth::authenticate::{AuthMethod, Person};
 use crate::auth::rbac::explain_rejection;
 use crate::leader::services::DemandReport;
 
@@ -84,6 +84,10 @@ impl v1::services_server::Services for Api {
         let v1::CreateServiceTokenRequest { request_id, user, service, name, secret_hash, ttl_ms } = request;
         if person.is_none() {
             return Err(error::refusal(reason::CONFLICT, "this cluster is open: its services need no token"));
+        }
+        // The token would outlive the attempt, which may run code that its user does not trust.
+        if matches!(person, Some(Person { by: AuthMethod::Job(..), .. })) {
+            return Err(error::refusal(reason::ROLE_NEEDED, "a job's pass cannot create tokens"));
         }
         let invalid = |field: &str, what: &str| invalid_fields(&[(field.to_owned(), what.to_owned())]);
         let secret: [u8; 32] =

@@ -36,6 +36,12 @@ pub(super) async fn run(client: &Client, args: DeployArgs, format: Format) -> Re
     let request = v1::DeployServiceRequest { request_id: proto::request_id(), user: user(), spec };
     let reply = detailed(client.deploy_service(request)).await.map_err(explain_refusal)?;
     let service = view::Service::new(&reply.service.unwrap_or_default());
+    if let Some(tenant) = &service.allow_tenant
+        && let Ok(listed) = client.list_tenants(v1::ListTenantsRequest::default()).await
+        && is_open_to_all(&listed.tenants, tenant)
+    {
+        eprintln!("Warning: tenant {tenant} has no member list, so every user can call the service.");
+    }
     match format {
         Format::Json | Format::Jsonl => output::json(&view::to_json(service)),
         Format::Name => println!("{name}"),
@@ -53,4 +59,25 @@ pub(super) async fn run(client: &Client, args: DeployArgs, format: Format) -> Re
         eprintln!("Warning: no instance can start: {}.", plain(&reply.infeasible));
     }
     Ok(())
+}
+
+/// A member list also closes the tenant's descendants.
+fn is_open_to_all(tenants: &[v1::Tenant], name: &str) -> bool {
+    let tenant = tenants.iter().find(|tenant| tenant.name == name);
+    tenant.is_none_or(|tenant| tenant.members.is_empty() && is_open_to_all(tenants, &tenant.parent))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenant_is_open_unless_it_or_an_ancestor_lists_members() {
+        let tenants = [
+            v1::Tenant { name: "default".into(), ..Default::default() },
+            v1::Tenant { name: "lab".into(), members: vec!["ann".into()], ..Default::default() },
+            v1::Tenant { name: "vision".into(), parent: "lab".into(), ..Default::default() },
+        ];
+        assert_eq!(["default", "lab", "vision"].map(|name| is_open_to_all(&tenants, name)), [true, false, false]);
+    }
 }

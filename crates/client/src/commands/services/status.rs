@@ -73,7 +73,7 @@ fn print_details(message: v1::Service, service: &view::Service) {
     let fields = [
         ("URL", service.url.clone()),
         ("User", Some(format!("{user}, tenant {tenant}"))),
-        ("Open to", service.allow_tenant.as_ref().map(|tenant| format!("the members of tenant {tenant}"))),
+        ("Open to", service.allow_tenant.as_ref().map(|tenant| format!("users of tenant {tenant}"))),
         ("Generation", Some(format!("{generation}, deployed {}", moment(message.deployed_unix_ms)))),
         ("Command", job.body.as_ref().map(|body| quoted(&body.argv))),
         ("Probe", job.body.map(|body| body.ready)),
