@@ -104,3 +104,13 @@ fn who_took_a_gpu_out_is_on_record() {
         world.state.audit_entries(1, "").map(|(act, _)| format!("{}: {}", act.user, act.change)).collect();
     assert_eq!(acts, ["oscar: GPU 1 out of service (\"odd results\")", "oscar: GPU 1 is sound again"]);
 }
+
+#[test]
+fn an_operator_clears_an_xid_that_came_with_the_registration() {
+    let (mut world, mut facts) = (World::new(), machine("n1", 1, 1));
+    (facts.gpus[0].health, facts.gpus[0].reason) = (GpuHealth::DrainWhenIdle, "XID 92: corrected errors".into());
+    let gpu = facts.gpus[0].uuid;
+    let (node, _) = world.register(facts);
+    world.run(Command::GpuAdmin { node, gpu, out: None });
+    assert_eq!(world.state.nodes.get(&node).unwrap().value.gpus[0].health, GpuHealth::Ok);
+}

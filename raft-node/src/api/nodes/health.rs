@@ -172,8 +172,7 @@ fn severity(gpu: &Gpu) -> Severity {
     match gpu.health {
         GpuHealth::Gone => Severity::Gone,
         GpuHealth::Quarantined => Severity::Quarantine,
-        // A registration reports an XID only in the reason text.
-        GpuHealth::DrainWhenIdle if gpu.is_faulty() || gpu.reason.starts_with("XID ") => Severity::Error,
+        GpuHealth::DrainWhenIdle if gpu.is_faulty() => Severity::Error,
         GpuHealth::DrainWhenIdle | GpuHealth::Ok | GpuHealth::Dirty | GpuHealth::Unresponsive => Severity::NoFault,
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn apply(
     }
     state.nodes.update(&id, |node| match out {
         Some(reason) => node.value.take_out(uuid, reason),
-        None => node.value.take_back(uuid),
+        None => node.value.take_back(uuid, state.meta.level),
     });
     state.show_node(ctx, id);
     DONE
@@ -45,9 +45,9 @@ impl Node {
         self.withhold();
     }
 
-    fn take_back(&mut self, uuid: GpuUuid) {
+    fn take_back(&mut self, uuid: GpuUuid, level: u16) {
         let was_withheld = self.withheld.remove(&uuid).is_some();
-        let is_it = |gpu: &&mut Gpu| gpu.uuid == uuid && gpu.is_present() && (was_withheld || gpu.is_faulty());
+        let is_it = |gpu: &&mut Gpu| gpu.uuid == uuid && gpu.is_present() && (was_withheld || gpu.is_faulty_at(level));
         for gpu in self.gpus.iter_mut().filter(is_it) {
             (gpu.health, gpu.xid) = (GpuHealth::Ok, 0);
             RELEASED.clone_into(&mut gpu.reason);

@@ -262,7 +262,7 @@ fn kept(state: &State, gpu: &Gpu, facts: &GpuFacts) -> Option<Gpu> {
     match gpu.health {
         GpuHealth::Quarantined => Some(gpu.clone()),
         // An error of the GPU itself. For other causes, such as a full disk, the agent's report counts.
-        GpuHealth::DrainWhenIdle if is_known && gpu.xid != 0 => Some(gpu.clone()),
+        GpuHealth::DrainWhenIdle if is_known && gpu.is_faulty_at(state.meta.level) => Some(gpu.clone()),
         // The GPU fell off the bus and answers again: it stays out of use until the machine boots.
         GpuHealth::Gone if is_known && !moved => Some(Gpu { health: GpuHealth::Quarantined, ..gpu.clone() }),
         // An operator returned the GPU to service despite a fault that the agent still reports.

@@ -36,7 +36,7 @@ pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
             let Some(old) = former.gpus.iter().find(|old| old.uuid == gpu.uuid).or(by_slot) else { continue };
             if let Some(reason) = former.withheld.get(&old.uuid) {
                 node.withheld.insert(gpu.uuid, reason.clone());
-            } else if old.is_faulty() && former.boot_id == node.boot_id {
+            } else if old.is_faulty_at(state.meta.level) && former.boot_id == node.boot_id {
                 (gpu.health, gpu.xid) = (old.health, old.xid);
                 gpu.reason.clone_from(&old.reason);
             }

@@ -182,7 +182,13 @@ impl Gpu {
 
     /// Whether the driver reported a fault, which only a reboot or an operator clears.
     pub fn is_faulty(&self) -> bool {
-        self.health == GpuHealth::Quarantined || self.health == GpuHealth::DrainWhenIdle && self.xid != 0
+        self.is_faulty_at(crate::LEVEL)
+    }
+
+    pub(crate) fn is_faulty_at(&self, level: u16) -> bool {
+        // A registration reports an XID only in the reason text.
+        let has_xid = self.xid != 0 || level >= 4 && self.reason.starts_with("XID ");
+        self.health == GpuHealth::Quarantined || self.health == GpuHealth::DrainWhenIdle && has_xid
     }
 }
 
