@@ -62,7 +62,7 @@ pub enum AfterSync {
 pub enum SnapshotEvent {
     Poll,
     Sync(Option<AfterSync>),
-    Finished(Key, Operation),
+    Finished(Key, Box<Operation>),
 }
 
 impl World {
@@ -133,7 +133,7 @@ impl World {
                 driver.core.request_sync();
             }
             SnapshotEvent::Finished(key, operation) => {
-                let result = self.run_operation(agent, key, operation);
+                let result = self.run_operation(agent, key, *operation);
                 result.iter().filter(|shard| !shard.digest.is_empty()).for_each(|shard| self.store_shard(agent, shard));
                 if let Some(driver) = self.driver(agent) {
                     driver.core.finish(key, result.ok_or_else(|| "the simulated disk or network fails".to_owned()));
@@ -153,7 +153,7 @@ impl World {
             match action {
                 Action::Start(key, operation) => {
                     let duration_us = self.rng.pick(&[2_000, 2_000, 50_000, 300_000, 3_000_000]);
-                    self.snapshot_after(duration_us, agent, SnapshotEvent::Finished(key, operation));
+                    self.snapshot_after(duration_us, agent, SnapshotEvent::Finished(key, operation.into()));
                 }
                 Action::Persist(shard) => self.store_shard(agent, &shard),
                 Action::Delete(key) => {
