@@ -8,7 +8,7 @@
 //! - A request counts as demand only after it is authenticated.
 //! - An instance is chosen and counted under one lock. So once [`Backend::routes`] omits an instance, a later
 //!   [`Proxy::take_demand`] includes every request that will ever reach it.
-//! - A request is sent again only if the instance did not read all of it.
+//! - A request is sent again only if the instance did not read all of it, or reset the connection without a response.
 
 #![forbid(unsafe_code)]
 
