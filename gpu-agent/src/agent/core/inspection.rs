@@ -19,8 +19,10 @@ pub enum Probe {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
-    /// Whether the leader takes findings into account.
-    is_enabled: bool,
+    /// Whether the leader takes findings into account; `None` until a restarted agent has heard from it.
+    is_enabled: Option<bool>,
+    /// The part was seen running before that was known, so it is probed in any case.
+    is_adopted: bool,
     /// The attempt has failed, here or on another node.
     has_failed: bool,
     peer: Option<(String, u32)>,
@@ -45,7 +47,7 @@ impl Inspection {
     }
 
     pub fn update(&mut self, lease: &DesiredLease) {
-        self.is_enabled = lease.inspect;
+        self.is_enabled = Some(lease.inspect);
         self.has_failed |= lease.stop == FAILED;
         if self.peer.is_none() && lease.first_rank > 0 && lease.master_port > 0 {
             self.peer = Some((lease.master_addr.clone(), lease.master_port));
@@ -72,7 +74,8 @@ impl Inspection {
             self.finding.take_if(|(_, seen)| now.saturating_sub(*seen) > CONDITION_TTL_MS);
         }
         self.has_failed |= has_failed;
-        if !self.has_failed || !self.is_enabled {
+        self.is_adopted |= is_alive && self.is_enabled.is_none();
+        if !(self.has_failed && (self.is_adopted || self.is_enabled == Some(true))) {
             return probes;
         }
         if !std::mem::replace(&mut self.is_peer_probed, true) {
@@ -103,6 +106,6 @@ impl Inspection {
 
     /// Below feature level 4, a GPU fault must be reported as the cause of the exits.
     pub fn overrides_exit_cause(&self) -> bool {
-        !self.is_enabled && self.has_gpu_fault()
+        self.is_enabled != Some(true) && self.has_gpu_fault()
     }
 }

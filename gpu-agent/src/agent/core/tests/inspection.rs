@@ -3,7 +3,7 @@
 use proto::v1::Finding;
 
 use super::*;
-use crate::agent::core::inspection::Probe;
+use crate::agent::core::inspection::{Inspection, Probe};
 
 /// The second part of a gang.
 fn second_part(stop: &str) -> Vec<v1::DesiredLease> {
@@ -73,4 +73,11 @@ fn a_registration_does_not_release_a_part_that_is_being_probed() {
     step(&mut core, exit(1), 1_300);
     let listing = registers(&core.step(Event::Regained, 1_400)).unwrap();
     assert_eq!((listing.running.len(), listing.finished.len()), (1, 0));
+}
+
+#[test]
+fn a_restarted_agent_probes_a_crash_before_it_has_heard_from_the_leader() {
+    let mut inspection = Inspection::resumed(None);
+    assert_eq!(inspection.advance(false, true, 1_000), []);
+    assert_eq!(inspection.advance(true, false, 2_000), [Probe::Node]);
 }
