@@ -321,3 +321,15 @@ fn an_overrun_that_no_rank_confirms_is_a_loss() {
     gang.reboot();
     assert_eq!(gang.world.task(gang.job).attempts[0].verdict, VerdictKind::Lost);
 }
+
+#[test]
+fn a_node_that_is_fenced_before_it_reports_its_evidence_excuses_the_crash() {
+    let mut gang = Gang::running(LEVEL);
+    gang.report(1, PartReport::Exited { exits: exits(2, 2, 1, ExitCause::Own), released: false });
+    gang.report(0, ended(0, 2, 1));
+    let node = gang.nodes[1];
+    let status = FenceStatus::Fenced { epoch: gang.world.epoch(node) };
+    gang.world.run(Command::RecordFencing { node, boot_id: [2; 16], status });
+    gang.silence();
+    assert_eq!(gang.world.task(gang.job).attempts[0].verdict, VerdictKind::Lost);
+}

@@ -1,4 +1,4 @@
-//! RecordFencing: stores what the fence program claimed, so that later leaders can check it too. It changes no key.
+//! RecordFencing: stores what the fence program claimed, so that later leaders can check it too.
 //!
 //! Refuses NOT_FOUND.
 
@@ -9,7 +9,12 @@ use crate::record::FenceStatus;
 use crate::state::State;
 
 pub(crate) fn apply(state: &mut State, id: NodeId, boot_id: [u8; 16], status: FenceStatus) -> Result<Reply, Rejection> {
-    let has_rebooted = state.nodes.get(&id).ok_or_else(|| unknown_node(id))?.value.boot_id != boot_id;
+    let node = &state.nodes.get(&id).ok_or_else(|| unknown_node(id))?.value;
+    let has_rebooted = node.boot_id != boot_id;
+    // Its leases close next, and the outage is evidence for their verdicts.
+    if matches!(status, FenceStatus::Fenced { epoch } if epoch == node.epoch) {
+        super::reachability::apply(state, &[id], &[])?;
+    }
     state.nodes.update(&id, |node| node.value.fence_status = if has_rebooted { status.after_reboot() } else { status });
     DONE
 }
