@@ -162,8 +162,8 @@ impl Leader {
     /// The exits of all ranks of one part, once it is released.
     pub async fn exits(&self, token: u64) -> Vec<v1::RankExit> {
         self.until("Exited and released", |state| {
-            let released =
-                reports_for(state, token).any(|what| matches!(what, What::Exited(exited) if exited.released));
+            let released = reports_for(state, token)
+                .any(|what| matches!(what, What::Exited(v1::Exited { released: true, .. }) | What::Released(_)));
             released.then(|| {
                 reports_for(state, token)
                     .flat_map(|what| match what {

@@ -21,7 +21,7 @@ pub enum Probe {
 pub struct Inspection {
     /// Whether the leader takes findings into account; `None` until a restarted agent has heard from it.
     is_enabled: Option<bool>,
-    /// The part was seen running before that was known, so it is probed in any case.
+    /// The part was seen running before that was known, so a crash in that time is probed.
     is_adopted: bool,
     /// The attempt has failed, here or on another node.
     has_failed: bool,
@@ -48,6 +48,7 @@ impl Inspection {
 
     pub fn update(&mut self, lease: &DesiredLease) {
         self.is_enabled = Some(lease.inspect);
+        self.is_adopted &= self.is_pending();
         self.has_failed |= lease.stop == FAILED;
         if self.peer.is_none() && lease.first_rank > 0 && lease.master_port > 0 {
             self.peer = Some((lease.master_addr.clone(), lease.master_port));
