@@ -24,6 +24,8 @@ fn record(state: &mut State, id: NodeId, is_unreachable: bool) {
         let node = &mut node.value;
         match (node.last_outage.as_mut().filter(|outage| outage.until_ms.is_none()), is_unreachable) {
             (None, true) => node.last_outage = Some(Outage { from_ms: now_ms, until_ms: None, epoch: node.epoch }),
+            // It has registered since, and leaders changed too often to record its return.
+            (Some(outage), true) if outage.epoch != node.epoch => (outage.from_ms, outage.epoch) = (now_ms, node.epoch),
             (Some(outage), false) => outage.until_ms = Some(now_ms),
             _ => {}
         }
