@@ -46,7 +46,7 @@ pub struct ServiceSettings {
     pub idle_ms: u64,
     /// An instance that was not needed for this long stops.
     pub keep_warm_ms: u64,
-    /// Whoever may submit to this tenant may call the service; empty = none.
+    /// Users who may submit to this tenant may call the service; empty = none.
     pub allowed_tenant: String,
     /// Earlier generations stop without waiting for their successors.
     pub recreate: bool,
