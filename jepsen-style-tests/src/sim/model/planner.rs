@@ -84,22 +84,28 @@ impl World {
             return leadership.planner.cycles.queue_is_empty();
         }
         let unheard = leadership.keeper.unusable(&replica.state, leadership.now_ms(&replica.clock, now));
+        let clock_ms = leadership.cluster_ms(&replica.clock, now);
         let planner = &mut leadership.planner;
-        if planner.settled.as_mut().is_some_and(|settled| settled.still_holds(&replica.state, &unheard)) {
+        if planner
+            .settled
+            .as_mut()
+            .is_some_and(|it| it.is_valid_at(clock_ms) && it.still_holds(&replica.state, &unheard))
+        {
             let wait = planner.idle_us(now);
             return self.plan_after(at, wait);
         }
-        let limits = planner.cycles.limits();
-        let made = plan(&replica.state, &mut planner.cache, &limits, &unheard);
+        let (limits, mut state) = (planner.cycles.limits(), replica.state.clone());
+        state.meta.move_on(clock_ms, replica.clock.wall_ms(now));
+        let made = plan(&state, &mut planner.cache, &limits, &unheard);
         let apart = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::Topology { .. }));
         let set_aside = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::SetAside { .. }));
-        planner.settled = SettledPlan::after(&made, &limits, &replica.state, unheard);
+        planner.settled = SettledPlan::after(&made, &limits, &state, unheard);
         if planner.cycles.ends_at_front(&made) && !made.places.is_empty() {
             self.sometimes.hit("a short cycle started a job between two long ones");
         }
         let is_long = serial.is_multiple_of(LONG);
         let cost = Cost { took: if is_long { LONG_CYCLE_DURATION } else { Duration::ZERO }, is_long };
-        planner.cycles.planned(&made, made.memory(&replica.state), cost, Duration::from_micros(now));
+        planner.cycles.planned(&made, made.memory(&state), cost, Duration::from_micros(now));
         planner.busy = true;
         planner.woken = false;
         for gang in made.places.iter().filter(|place| place.parts.len() > 1) {

@@ -26,17 +26,16 @@ pub struct SettledPlan {
     waiting: BTreeSet<Shape>,
     /// For shapes that fit only on resources held for another task: each tenant's first blocked job.
     barred: BTreeMap<(TenantId, Shape), FirstBlocked>,
-    /// Cluster time at which this expires: later the order of waiting jobs may differ, or a running job may have run
-    /// long enough to be preempted.
+    /// Cluster time at which this expires.
     until_ms: u64,
     seen: Revision,
     /// Revision of the operators' policy.
     policy: u64,
 }
 
-/// Bounds on how long the queue order is assumed stable. Within them, a cycle of n steps is repeated after n ms, which
-/// costs under 0.1% of a core.
-const ORDER_TTL_MS: (u64, u64) = (1_000, 10_000);
+/// Every result expires, because the queue order, budgets and exclusions change without an event. Within these bounds, a
+/// cycle of n steps is repeated after n ms, which costs under 0.1% of a core.
+const TTL_MS: (u64, u64) = (1_000, 10_000);
 
 /// The first blocked job of a shape. A later job of the tenant that requests at least as much time cannot start
 /// earlier.
@@ -102,16 +101,13 @@ impl SettledPlan {
             left.entry(part.node).or_insert(before).take(part);
         }
         let (mut waiting, mut barred) = (BTreeSet::new(), BTreeMap::new());
-        let mut depends_on_time = !plan.overtaken.is_empty();
         for (task, reason) in &plan.reasons {
             let job = &state.jobs.get(&task.job)?.value;
             match **reason {
-                // Other jobs of this shape may use the excluded nodes, and an exclusion ends without an event.
-                _ if !state.exclusions(task.job, job).is_empty() => depends_on_time = true,
-                // A new month begins without an event, too.
-                Reason::Budget(_) => depends_on_time = true,
-                // Quotas and licenses say nothing about the shape, and a shorter job may fit before a window.
-                Reason::Quota { .. } | Reason::LicensesBusy { .. } | Reason::SetAside { .. } => {}
+                // Other jobs of this shape may use the excluded nodes.
+                _ if !state.exclusions(task.job, job).is_empty() => {}
+                // Limits say nothing about the shape, and a shorter job may fit before a window.
+                Reason::Budget(_) | Reason::Quota { .. } | Reason::LicensesBusy { .. } | Reason::SetAside { .. } => {}
                 _ if !job.spec.reservation().is_empty() => {}
                 Reason::Reserved { .. } => {
                     let key = (job.tenant, job.spec.shape.clone());
@@ -123,8 +119,7 @@ impl SettledPlan {
                 }
             }
         }
-        let keeps_ms = plan.steps.clamp(ORDER_TTL_MS.0, ORDER_TTL_MS.1);
-        let order_keeps = (depends_on_time || !barred.is_empty()).then(|| state.meta.clock_ms.saturating_add(keeps_ms));
+        let expires_ms = state.meta.clock_ms.saturating_add(plan.steps.clamp(TTL_MS.0, TTL_MS.1));
         Some(Self {
             nodes: state.nodes.clone(),
             allocs: state.allocs.clone(),
@@ -132,7 +127,7 @@ impl SettledPlan {
             left,
             unheard,
             waiting,
-            until_ms: order_keeps.into_iter().chain(plan.preempts_from).min().unwrap_or(u64::MAX),
+            until_ms: expires_ms.min(plan.preempts_from.unwrap_or(u64::MAX)),
             barred,
             seen: state.meta.rev,
             policy: state.meta.policy,

@@ -76,7 +76,7 @@ fn a_shorter_job_a_higher_one_and_the_end_of_the_planned_start_wake_the_planner(
 fn time_alone_wakes_the_planner_where_something_is_kept() {
     let (mut world, _) = world();
     let mut settled = settle(&world);
-    world.wait(ORDER_TTL_MS.0 - 1);
+    world.wait(TTL_MS.0 - 1);
     assert!(holds(&mut settled, &world));
     world.wait(1);
     assert!(!holds(&mut settled, &world), "the waiting jobs may stand in another order");
@@ -148,11 +148,11 @@ fn planned(world: &World) -> (Plan, Option<SettledPlan>) {
 
 #[test]
 fn the_planner_rests_until_a_job_has_run_for_long_enough_to_be_ended() {
-    let mut world = urgent(60_000);
+    let mut world = urgent(600);
     let (plan, settled) = planned(&world);
-    assert_eq!((plan.preempts.len(), plan.preempts_from), (0, Some(world.clock_ms + 60_000)));
+    assert_eq!((plan.preempts.len(), plan.preempts_from), (0, Some(world.clock_ms + 600)));
     let mut settled = settled.expect("no job is to make room yet");
-    world.wait(59_999);
+    world.wait(599);
     assert!(holds(&mut settled, &world));
     world.wait(1);
     assert!(!holds(&mut settled, &world));
@@ -170,7 +170,7 @@ fn the_planner_rests_while_a_job_makes_room_and_not_when_it_has() {
     let (plan, settled) = planned(&world);
     assert_eq!((plan.places.len(), plan.preempts.len()), (0, 0));
     let mut settled = settled.expect("all is under way");
-    world.wait(1_000);
+    world.wait(TTL_MS.0 - 1);
     assert!(holds(&mut settled, &world));
     let node = *world.state.allocs.iter().next().expect("a machine").0;
     world.report(node, victim, PartReport::Released).expect("nothing is left of it");
@@ -194,7 +194,7 @@ fn a_retry_that_avoids_a_node_says_nothing_about_other_jobs_of_its_shape() {
 }
 
 #[test]
-fn releasing_an_array_with_only_retries_left_wakes_the_planner() {
+fn a_change_without_an_event_is_planned_when_the_result_expires() {
     let (mut world, mut sweep) = (World::new(), one_gpu());
     let (node, _) = world.register(machine("n1", 1, 1));
     sweep.spec.terms.get_or_insert_default().array =
@@ -210,6 +210,7 @@ fn releasing_an_array_with_only_retries_left_wakes_the_planner() {
     assert!(holds(&mut settled, &world));
 
     world.run(Command::Release { job });
+    world.wait(TTL_MS.0);
     assert!(!holds(&mut settled, &world));
     assert_eq!(cycle(&world).places.len(), 1);
 }

@@ -69,10 +69,6 @@ fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
     let Some(job) = state.jobs.get(&id).map(|job| &job.value).filter(|job| job.ended.is_none()) else { return };
     let (holds, has_other) = (job.holds, has_other_than_restore(job));
     let restore = holds.restore && has_other && state.meta.level >= 2;
-    // The array's retries stayed in the queue, so no event tells the planner that they may start.
-    if has_other && job.array().is_some() && state.meta.level >= 4 {
-        state.meta.policy = state.meta.policy.saturating_add(1);
-    }
     if has_other || holds.restore {
         state.change_job(ctx, id, |state, ctx| {
             state.jobs.update(&id, |job| {
