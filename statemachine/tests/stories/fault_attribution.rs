@@ -333,3 +333,19 @@ fn a_node_that_is_fenced_before_it_reports_its_evidence_excuses_the_crash() {
     gang.silence();
     assert_eq!(gang.world.task(gang.job).attempts[0].verdict, VerdictKind::Lost);
 }
+
+#[test]
+fn fencing_begins_a_new_outage_if_the_end_of_the_last_one_went_unrecorded() {
+    let mut gang = Gang::running(LEVEL);
+    let node = gang.nodes[1];
+    gang.world.run(Command::RecordReachability { unreachable: vec![node], reachable: vec![] });
+    gang.reboot();
+    gang.report(0, ended(0, 2, 1));
+    gang.restart_after(600_000);
+    gang.report(1, PartReport::Exited { exits: exits(2, 2, 1, ExitCause::Own), released: false });
+    gang.report(0, ended(0, 2, 1));
+    let status = FenceStatus::Fenced { epoch: gang.world.epoch(node) };
+    gang.world.run(Command::RecordFencing { node, boot_id: [9; 16], status });
+    gang.silence();
+    assert_eq!(gang.world.task(gang.job).attempts[1].verdict, VerdictKind::Lost);
+}
