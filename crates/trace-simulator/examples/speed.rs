@@ -67,7 +67,7 @@ fn main() {
     compare_month();
     let trace = overloaded();
     let began = Instant::now();
-    let metrics = run(&trace, &Policy::by_name("easy").expect("a policy"), Options::default())
+    let metrics = run(&trace, &Policy::by_name("easy").expect("a policy"), Options::default(), &mut || ())
         .expect("a schedule")
         .metrics(&trace);
     println!("{:.1} s; {metrics:?}", began.elapsed().as_secs_f64());

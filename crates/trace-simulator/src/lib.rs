@@ -35,13 +35,20 @@ pub struct Options {
     pub pooled: bool,
 }
 
-/// Runs each pool of the trace under the policy.
-pub fn run(trace: &Trace, policy: &Policy, options: Options) -> Result<Schedule, SimulationError> {
+/// Runs each pool of the trace under the policy. Only the planner, which is slow, calls `on_job_end`.
+pub fn run(
+    trace: &Trace,
+    policy: &Policy,
+    options: Options,
+    on_job_end: &mut dyn FnMut(),
+) -> Result<Schedule, SimulationError> {
     let mut schedule = Schedule::new(trace.jobs.len());
     let shares = shares(trace, options.pooled);
     for pool in trace::pools::pools(trace, options.pooled).iter().filter(|pool| !pool.jobs.is_empty()) {
         let of_pool = match policy.scheduler {
-            Scheduler::Planner => planner::driver::simulate(&planner::from_trace::workload(trace, pool, &shares))?,
+            Scheduler::Planner => {
+                planner::driver::simulate(&planner::from_trace::workload(trace, pool, &shares), on_job_end)?
+            }
             Scheduler::Baseline(queue, score) => baseline::queue::simulate(trace, pool, queue, score, options.seed),
         };
         schedule.merge(of_pool, &pool.jobs);

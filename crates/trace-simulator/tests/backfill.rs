@@ -29,7 +29,7 @@ fn slowdowns<'a>(jobs: impl Iterator<Item = (&'a TraceJob, u64)>) -> u64 {
 }
 
 fn run(trace: &Trace, policy: &Policy, options: Options) -> Schedule {
-    trace_simulator::run(trace, policy, options).expect("a schedule")
+    trace_simulator::run(trace, policy, options, &mut || ()).expect("a schedule")
 }
 
 fn policy(queue: Queue) -> Policy {

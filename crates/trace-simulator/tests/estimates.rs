@@ -160,7 +160,7 @@ fn measure(name: &str, order: OrderBy, most_late: usize) {
     let mean = slowdowns.clone().sum::<u64>() / trace.jobs.len() as u64;
     println!("{name}: bounded slowdown {mean} thousandths, at worst {}", slowdowns.max().unwrap_or(0));
     let policy = if order == OrderBy::Fair { "ratio" } else { "easy" };
-    let metrics = run(&trace, &Policy::by_name(policy).expect("a policy"), Options::default())
+    let metrics = run(&trace, &Policy::by_name(policy).expect("a policy"), Options::default(), &mut || ())
         .expect("a schedule")
         .metrics(&trace);
     let simulated = metrics.bounded_slowdown_mean;

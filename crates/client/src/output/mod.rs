@@ -2,7 +2,7 @@
 
 pub mod humanize;
 pub mod logging;
-pub(crate) mod progress;
+pub mod progress;
 pub(crate) mod spreadsheet;
 
 use std::io::{IsTerminal, Write};

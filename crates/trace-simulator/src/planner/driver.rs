@@ -44,7 +44,7 @@ struct Driver<'a> {
 }
 
 /// Runs all jobs to completion. The schedule is indexed like `workload.jobs`.
-pub fn simulate(workload: &Workload) -> Result<Schedule, SimulationError> {
+pub fn simulate(workload: &Workload, on_job_end: &mut dyn FnMut()) -> Result<Schedule, SimulationError> {
     let progress = |job: &Job| Progress { remaining_s: job.runtime_s, first_start_s: None, preemptions: 0 };
     let origin_s = workload.jobs.first().map_or(0, |job| job.submission.submit_s);
     let mut driver = Driver {
@@ -61,12 +61,12 @@ pub fn simulate(workload: &Workload) -> Result<Schedule, SimulationError> {
         completions: BTreeSet::new(),
         schedule: Schedule::new(workload.jobs.len()),
     };
-    driver.run()?;
+    driver.run(on_job_end)?;
     Ok(driver.schedule)
 }
 
 impl Driver<'_> {
-    fn run(&mut self) -> Result<(), SimulationError> {
+    fn run(&mut self, on_job_end: &mut dyn FnMut()) -> Result<(), SimulationError> {
         let Workload { jobs, first_cycle_s, .. } = self.workload;
         let same_array = |a: &Job, b: &Job| a.submission.array.is_some() && a.submission == b.submission;
         let mut arrivals = jobs.chunk_by(same_array).peekable();
@@ -78,6 +78,7 @@ impl Driver<'_> {
             self.advance(now_s)?;
             while let Some(&(_, token)) = self.completions.first().filter(|(end_s, _)| *end_s <= now_s) {
                 self.complete(token)?;
+                on_job_end();
             }
             while let Some(tasks) = arrivals.next_if(|tasks| tasks[0].submission.submit_s <= now_s) {
                 self.submit(submitted, tasks)?;

@@ -24,7 +24,9 @@ fn workload(machines: &[u32], rows: &[Row]) -> Workload {
 }
 
 fn start_times(workload: &Workload) -> Vec<Option<u64>> {
-    let schedule = simulate(workload).expect("a valid workload");
+    let mut ended = 0;
+    let schedule = simulate(workload, &mut || ended += 1).expect("a valid workload");
+    assert_eq!(ended, schedule.outcomes.iter().flatten().count());
     schedule.outcomes.iter().map(|outcome| outcome.map(|outcome| outcome.start_s)).collect()
 }
 
@@ -53,7 +55,7 @@ fn array_tasks_keep_their_run_times_and_their_machine_set() {
 fn a_failed_job_is_not_retried() {
     let mut workload = workload(&[1, 1], &[(0, 0, 1, 2, 10, 60), (0, 1_000, 1, 2, 10, 60)]);
     workload.jobs[0].fails = true;
-    assert_eq!(simulate(&workload).expect("a valid workload").intervals.len(), 2);
+    assert_eq!(simulate(&workload, &mut || ()).expect("a valid workload").intervals.len(), 2);
 }
 
 #[test]
@@ -64,7 +66,9 @@ fn a_very_large_machine_is_a_pool_of_gpus() {
 
 #[test]
 fn a_workload_beyond_the_limits_is_an_error() {
-    let error = |gpus, runtime_s| simulate(&workload(&[gpus], &[(0, 0, 1, 1, runtime_s, 0)])).unwrap_err().to_string();
+    let error = |gpus, runtime_s| {
+        simulate(&workload(&[gpus], &[(0, 0, 1, 1, runtime_s, 0)]), &mut || ()).unwrap_err().to_string()
+    };
     assert!(error(1 << 20, 1).contains("1048576 nodes, the limit is 32768"));
     assert!(error(1, u64::MAX).contains("the jobs span"));
 }

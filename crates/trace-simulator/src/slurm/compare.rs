@@ -153,7 +153,7 @@ impl Comparison {
             log.caveats.add(Caveat::Begun, u64::from(record.start_s < from_s));
             workload.jobs.push(simulated_job(&log, record, machine_set, (from_s, until_s)));
         }
-        let schedule = simulate(&workload)?;
+        let schedule = simulate(&workload, &mut || ())?;
         let no_machine = schedule.outcomes.iter().filter(|outcome| outcome.is_none()).count();
         log.caveats.add(Caveat::NoMachine, no_machine as u64);
         let overtakes = count_overtakes(&workload, &schedule, log.users.names.len());

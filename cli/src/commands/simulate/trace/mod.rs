@@ -12,6 +12,7 @@ use client::exit::{Failure, Outcome};
 use client::global::Global;
 use client::input::file;
 use client::output::Format;
+use client::output::progress::{Progress, bar};
 use trace_simulator::placement::saturation::saturate;
 use trace_simulator::policy::Policy;
 use trace_simulator::rng::Rng;
@@ -63,7 +64,12 @@ fn run_policy(trace: &Trace, policy: &Policy, args: &Args) -> Result<PolicyResul
                 .map_err(|error| Failure::usage(error.to_string()))?,
         ),
         None => {
-            let schedule = simulate(trace, policy, Options { seed: args.seed, pooled: args.pooled })
+            let (mut progress, mut ended) = (Progress::new(), 0);
+            let mut on_job_end = || {
+                ended += 1;
+                progress.now_and_then(|| bar(ended, trace.jobs.len() as u64, "jobs simulated"));
+            };
+            let schedule = simulate(trace, policy, Options { seed: args.seed, pooled: args.pooled }, &mut on_job_end)
                 .map_err(|error| Failure::usage(error.to_string()))?;
             let shortfall = args.pooled.then(|| schedule.shortfall(trace, &shares(trace, true)));
             Measurement::OverTime { metrics: schedule.metrics(trace), shortfall, schedule }
