@@ -62,8 +62,8 @@ impl StateImage {
         let (mut found, mut damage) = (None, None);
         self.store.scan_past_damage(Tag::History, &group_key(bucket, job.0 / GROUP_SIZE), &mut |key, read| {
             // Another value of the group may hold the job.
-            match self.rows_under(key, read) {
-                Ok(rows) => found = rows.into_iter().find(|row| row.id == job),
+            match self.rows_under(key, read, |row| row.job == job) {
+                Ok(rows) => found = rows.into_iter().next(),
                 Err(error) => damage = Some(error),
             }
             Ok(found.is_none())
@@ -132,7 +132,7 @@ impl StateImage {
                 // The values of a dropped hour are about to be deleted.
                 return Ok(true);
             }
-            for row in self.rows_under(key, value)?.into_iter().filter(|row| fits(row)) {
+            for row in self.rows_under(key, value, |row| row < before)?.into_iter().filter(|row| fits(row)) {
                 read += 1;
                 rows.entry(HistoryKey::from_row(&row)).or_insert_with(|| Arc::new(row));
             }
@@ -194,16 +194,17 @@ impl StateImage {
         self.store.apply(batch)
     }
 
+    /// Decodes the wanted rows of a value.
     fn rows_under(
         &self,
         key: &[u8],
         read: Result<(Vec<u8>, u16), StorageError>,
+        is_wanted: impl Fn(HistoryKey) -> bool,
     ) -> Result<Vec<HistoryRow>, StorageError> {
-        let decode = |row: Result<(&[u8], &[u8]), String>| {
-            let (_, bytes) = row.map_err(|text| self.damaged_row(text))?;
-            codec::decode_record(bytes).at(self.dir(), "read a history row of")
-        };
-        let rows = read.and_then(|(payload, _)| RowReader(&payload).map(decode).collect());
+        let rows = read.and_then(|(payload, _)| {
+            let wanted = self.stored_rows(&payload)?.into_iter().filter(|(key, _)| is_wanted(*key));
+            wanted.map(|(_, bytes)| codec::decode_record(&bytes).at(self.dir(), "read a history row of")).collect()
+        });
         rows.map_err(|error| self.damage_under(key, error))
     }
 
