@@ -6,6 +6,7 @@ mod attempts;
 mod calls;
 mod identity;
 mod jitter;
+mod overdue;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -36,7 +37,7 @@ use crate::wire::Channel;
 pub struct Patience {
     /// One call with all its attempts.
     pub call: Duration,
-    /// One attempt at one replica.
+    /// One attempt at one replica. A read then asks the next one, but still accepts a late response.
     pub attempt: Duration,
 }
 

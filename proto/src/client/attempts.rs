@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 use trust::{AccessToken, Role, is_permanent_error};
 
+use super::overdue::Overdue;
 use super::{Client, Transport, has_met, never_connected};
 use crate::error::{Error, Failure};
 use crate::names;
@@ -66,6 +67,7 @@ impl<'a> Attempts<'a> {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let mut event = Event::Ready;
+        let mut overdue = Overdue::<Fut>::new();
         loop {
             event = match self.retry.step(event, self.began.elapsed().as_millis() as u64) {
                 Action::GiveUp => return Err(give_up(self.last, self.sent, &self.servers)),
@@ -77,17 +79,24 @@ impl<'a> Attempts<'a> {
                 Action::Call { addr, timeout_ms } => {
                     let transport = self.transport(&addr)?;
                     let attempt_start = Instant::now();
-                    let answer = tokio::time::timeout(Duration::from_millis(timeout_ms), call(transport));
+                    let mut attempt = Box::pin(call(transport));
+                    let answer = overdue.race(&addr, attempt.as_mut());
+                    let answer = tokio::time::timeout(Duration::from_millis(timeout_ms), answer);
                     let failure = match self.wait(&addr, answer).await {
-                        Ok(Ok(response)) => {
+                        Ok((addr, Ok(response))) => {
                             self.client.note_answer(&addr, response.metadata());
                             self.client.note_success(response.metadata());
                             self.client.note_ca(&addr, response.metadata());
                             self.note_leader(addr);
                             return Ok(response.into_inner());
                         }
-                        Ok(Err(status)) => self.refusal(&addr, status),
-                        Err(_) => self.no_answer(&addr),
+                        Ok((addr, Err(status))) => self.refusal(&addr, status),
+                        Err(_) => {
+                            if !self.to_leader {
+                                overdue.keep(&addr, attempt);
+                            }
+                            self.no_answer(&addr)
+                        }
                     };
                     self.after(&addr, attempt_start, failure).await?
                 }

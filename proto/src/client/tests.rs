@@ -230,6 +230,24 @@ async fn a_call_outlives_one_frozen_replica() {
     assert_eq!(call(&client, true, answer).await.unwrap(), 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_read_may_take_longer_than_an_attempt() {
+    let client = client(15_000);
+    let read = |seconds: u64, refusal: Option<reason::Reason>| {
+        client.read_call(move |_| async move {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            match refusal {
+                Some(reason) => Err(crate::error::refusal(reason, "no")),
+                None => Ok(Response::new(())),
+            }
+        })
+    };
+    read(14, None).await.unwrap();
+    assert_eq!(read(14, Some(reason::NOT_FOUND)).await.unwrap_err().reason(), reason::NOT_FOUND.name);
+    assert!(matches!(read(6, Some(reason::STOPPING)).await, Err(Error::Unreachable(_))));
+    assert!(matches!(read(16, None).await, Err(Error::Unreachable(_))));
+}
+
 #[test]
 fn a_request_that_never_left_is_no_unknown_outcome() {
     for text in ["tcp connect error: Connection refused", "dns error: Name or service not known"] {
