@@ -85,6 +85,7 @@ struct Shared {
 /// Stores the members of the cluster for the next client.
 pub type Keep = Box<dyn Fn(&Members) + Send + Sync>;
 
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an unresponsive address is tried after all others.
 const SILENT_ADDRESS_TTL: Duration = Duration::from_secs(30);
 /// After this long a client tries an unreachable leader again; until then other replicas forward its calls.
@@ -327,7 +328,9 @@ impl Client {
         let channel = match known.channels.get(&to) {
             Some(channel) => channel.clone(),
             None => {
-                let channel = connect_lazy(addr, known.identity.tls.clone().map(|tls| (tls, role)))?;
+                // A new leader has thousands of TLS handshakes queued, and abandoning one only adds to them.
+                let timeout = CONNECT_TIMEOUT.max(known.jitter.max);
+                let channel = connect_lazy(addr, timeout, known.identity.tls.clone().map(|tls| (tls, role)))?;
                 known.channels.insert(to, channel.clone());
                 channel
             }
@@ -411,8 +414,8 @@ fn has_met(message: &str) -> bool {
     message.contains("tls connect error")
 }
 
-fn connect_lazy(addr: &str, tls: Option<(Tls, Role)>) -> Result<Channel, Error> {
-    Channel::lazy(addr, Duration::from_millis(1_000), tls).map_err(|_| Error::Refused {
+fn connect_lazy(addr: &str, timeout: Duration, tls: Option<(Tls, Role)>) -> Result<Channel, Error> {
+    Channel::lazy(addr, timeout, tls).map_err(|_| Error::Refused {
         reason: reason::INVALID_ARGUMENT.name.to_owned(),
         code: Code::InvalidArgument,
         message: format!("{addr:?} is not an address: use host:port"),
