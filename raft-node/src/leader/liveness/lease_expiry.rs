@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use planted::{Bug, planted};
 use statemachine::command::DueCause;
-use statemachine::record::{Lease, LeasePhase, PartState, VerdictKind};
+use statemachine::record::{Lease, LeasePhase, Part, PartState, VerdictKind};
 use statemachine::{Command, NodeId, SessionId, State, Token};
 
 use super::failure_detector::FailureDetector;
@@ -148,9 +148,7 @@ impl LeaseTracker {
         let ending = self.ending.range((token, NodeId(0))..=(token, NodeId(u32::MAX))).next().is_some();
         // A part that the node's last registration did not name has an older epoch: it is never extended again, and
         // ends by silence.
-        let live = lease.value.parts.iter().any(|part| {
-            part.node == node && part.epoch == epoch && !matches!(part.state, PartState::Released | PartState::Stuck)
-        });
+        let live = lease.value.parts.iter().any(|part| part.node == node && part.epoch == epoch && is_live(part));
         live && !by_silence && !self.rights.blocks(state, token, &lease.value) && (!ending || planted(Bug::AckAfterEnd))
     }
 
@@ -200,32 +198,26 @@ impl LeaseTracker {
     }
 
     fn silences(&mut self, state: &State, now_ms: u64) -> Vec<Command> {
-        let mut commands = Vec::new();
-        for (node, alloc) in state.allocs.iter().filter(|(_, alloc)| !alloc.leases.is_empty()) {
-            let Some(epoch) = state.nodes.get(node).map(|record| record.value.epoch) else { continue };
-            let silent: Vec<Token> = alloc
-                .leases
-                .iter()
-                .copied()
+        let mut silent: BTreeMap<(NodeId, u64), Vec<Token>> = BTreeMap::new();
+        for (token, lease) in state.leases.iter() {
+            let (token, lease) = (*token, &lease.value);
+            let may_expire = !awaits_history(state, lease);
+            for part in lease.parts.iter().filter(|part| is_live(part)) {
+                let Some(epoch) = state.nodes.get(&part.node).map(|record| record.value.epoch) else { continue };
                 // Once proposed, an end is proposed until it is applied, even if the agent is heard again.
-                .filter(|token| self.is_ending(*token, *node) || self.is_silent(state, *token, *node, epoch, now_ms))
-                .collect();
-            let fresh: Vec<Token> =
-                silent.into_iter().filter(|token| record_proposal(&mut self.ending, (*token, *node), now_ms)).collect();
-            if !fresh.is_empty() {
-                commands.push(Command::NodeSilent { node: *node, epoch, tokens: fresh });
+                let is_due = self.is_ending(token, part.node)
+                    || (may_expire && self.is_silent(state, token, lease, part, epoch, now_ms));
+                if is_due && record_proposal(&mut self.ending, (token, part.node), now_ms) {
+                    silent.entry((part.node, epoch)).or_default().push(token);
+                }
             }
         }
-        commands
+        silent.into_iter().map(|((node, epoch), tokens)| Command::NodeSilent { node, epoch, tokens }).collect()
     }
 
-    /// Whether the lease inequality allows this part to be ended.
-    fn is_silent(&mut self, state: &State, token: Token, node: NodeId, epoch: u64, now_ms: u64) -> bool {
-        let Some(lease) = state.leases.get(&token) else { return false };
-        let Some(part) = lease.value.parts.iter().find(|part| part.node == node) else { return false };
-        if matches!(part.state, PartState::Released | PartState::Stuck) || awaits_history(state, &lease.value) {
-            return false;
-        }
+    /// Whether the lease inequality allows this part to be ended. `epoch` is its node's current one.
+    fn is_silent(&mut self, state: &State, token: Token, lease: &Lease, part: &Part, epoch: u64, now_ms: u64) -> bool {
+        let node = part.node;
         let since_ms = if part.epoch == epoch {
             // A node may have received its first lease in this term without having sent a heartbeat.
             self.detector.count_from(node, epoch, now_ms)
@@ -236,7 +228,7 @@ impl LeaseTracker {
         };
         // A node that has not reported since a restore may hold a longer lease than the backup shows.
         let is_unreported = state.meta.reconciliation.as_ref().is_some_and(|it| it.awaited.contains(&node));
-        let ttl_ms = lease.value.ttl_ms.max(if is_unreported { state.past_extension_ms() } else { 0 });
+        let ttl_ms = lease.ttl_ms.max(if is_unreported { state.past_extension_ms() } else { 0 });
         if planted(Bug::NoMargin) {
             return now_ms > since_ms + ttl_ms;
         }
@@ -305,14 +297,15 @@ fn awaits_history(state: &State, lease: &Lease) -> bool {
         && lease.parts.iter().any(|part| reconciliation.awaited.contains(&part.node))
 }
 
+fn is_live(part: &Part) -> bool {
+    !matches!(part.state, PartState::Released | PartState::Stuck)
+}
+
 fn part_is_live(state: &State, token: Token, node: NodeId) -> bool {
-    state.leases.get(&token).is_some_and(|lease| {
-        lease
-            .value
-            .parts
-            .iter()
-            .any(|part| part.node == node && !matches!(part.state, PartState::Released | PartState::Stuck))
-    })
+    state
+        .leases
+        .get(&token)
+        .is_some_and(|lease| lease.value.parts.iter().any(|part| part.node == node && is_live(part)))
 }
 
 /// Notes a proposal at `now_ms`; false while the last one for this key is younger than `REPROPOSE_DELAY_MS`.
