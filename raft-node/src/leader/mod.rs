@@ -51,6 +51,7 @@ use histogram::DurationHistogram;
 use liveness::heartbeats;
 use liveness::lease_expiry::LeaseTracker;
 use liveness::loan_expiry::Lender;
+use liveness::takeover::Takeover;
 use planning::planner;
 
 /// The clock by which a term measures silence, in ms since the term began. It is the monotonic one, since a wall clock
@@ -72,6 +73,7 @@ pub struct LeaderContext {
     pub certificates: Certificates,
     /// Held while guest jobs are planned and admitted.
     pub admitting: tokio::sync::Mutex<Cache>,
+    takeover: Mutex<Takeover>,
     lender: Mutex<Lender>,
     fencing: Mutex<fencing::policy::Policy>,
     nowhere: NegativeCache,
@@ -90,7 +92,8 @@ pub struct LeaderContext {
 
 impl LeaderContext {
     fn new(leadership: Leadership, replica: Replica, webhook: Option<notices::Webhook>) -> Self {
-        let keeper = LeaseTracker::new(&replica.state(), 0);
+        let state = replica.state();
+        let keeper = LeaseTracker::new(&state, 0);
         Self {
             leadership,
             replica,
@@ -102,6 +105,7 @@ impl LeaderContext {
             loads: GpuLoads::default(),
             certificates: Certificates::default(),
             admitting: Default::default(),
+            takeover: Mutex::new(Takeover::new(&state)),
             lender: Mutex::default(),
             fencing: Mutex::default(),
             nowhere: NegativeCache::default(),
@@ -125,6 +129,11 @@ impl LeaderContext {
 
     pub fn lease_tracker(&self) -> MutexGuard<'_, LeaseTracker> {
         self.keeper.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    /// Whether new work must wait until more leases are renewed.
+    pub(crate) fn is_taking_over(&self) -> bool {
+        crate::mutex::locked(&self.takeover).is_pending(self.now_ms())
     }
 
     /// Lock it before the lease tracker.

@@ -1,6 +1,7 @@
 //! Submissions, one or many in a call.
 
 use std::future::ready;
+use std::time::Duration;
 
 use proto::{Failure, error, reason, umask, v1};
 use statemachine::command::{Command, SubmitJob};
@@ -17,6 +18,7 @@ use crate::raft::state::submitted_jobs::SubmittedJob;
 
 /// Most submissions in one call.
 const MAX_SUBMISSIONS: usize = 1_000;
+const TAKEOVER_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) fn command(id: RequestId, user: String, submit: SubmitJob) -> Cmd {
     Cmd { request: Some(id), actor: user, body: Command::SubmitJob(Box::new(submit)) }
@@ -62,10 +64,19 @@ impl Api {
     }
 
     pub(super) async fn submit(&self, person: Option<&Person>, submission: Cmd) -> Result<v1::SubmitJobReply, Status> {
+        self.check_takeover()?;
         self.check_files(person, &submission).await?;
         let (answer, made) = self.replica.proposer().propose_job(submission).await;
         let reply = self.submitted(person, answer)?;
         Ok(v1::SubmitJobReply { hopeless: made.map(|made| self.hopeless(&made)).unwrap_or_default(), ..reply })
+    }
+
+    fn check_takeover(&self) -> Result<(), Status> {
+        if self.board.context().is_some_and(|context| context.is_taking_over()) {
+            let message = "a new leader is renewing the leases of running jobs";
+            return Err(error::retry_later(reason::BUSY, message, TAKEOVER_RETRY_DELAY));
+        }
+        Ok(())
     }
 
     /// Checks what `apply` cannot see: the stored upload, and the sources of inputs. A repeated request is exempt.
@@ -102,6 +113,7 @@ impl Api {
             let what = format!("{} submissions; a call takes at most {MAX_SUBMISSIONS}", requests.len());
             return Err(error::invalid_fields(&[("jobs".to_owned(), what)]));
         }
+        self.check_takeover()?;
         let mut submissions = Vec::with_capacity(requests.len());
         let mut refusals = Vec::with_capacity(requests.len());
         for request in requests {

@@ -92,6 +92,10 @@ fn answer(context: &LeaderContext, beats: &[ReceivedHeartbeat]) {
             ack.dump_stacks = ack.tokens.iter().copied().filter(|token| overdue.contains(token)).collect();
         }
         beat.link.send(answer);
+        // Number 0 only opens the stream.
+        if beat.number > 0 {
+            crate::mutex::locked(&context.takeover).record_renewal(beat.node);
+        }
     }
 }
 

@@ -4,6 +4,7 @@ mod failure_detector;
 pub mod heartbeats;
 pub mod lease_expiry;
 pub mod loan_expiry;
+pub(super) mod takeover;
 
 /// Bound on the difference of clock rates, in percent of the TTL.
 pub const DRIFT_PERCENT: u64 = 1;

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::cycles::{Cost, Cycles, IDLE_INTERVAL, MAX_FRONT_JOBS};
 use super::replan::SettledPlan;
 use crate::leader::histogram::DurationHistogram;
-use crate::leader::timer::ACTOR;
+use crate::leader::timer::{ACTOR, ROUND_INTERVAL};
 use crate::leader::{LeaderContext, PlannerCache, rate_limiter};
 use crate::proposer::Preview;
 use crate::replica::Applied;
@@ -26,6 +26,9 @@ use crate::replica::Applied;
 const MAX_PREVIEW_JOBS: usize = 64;
 
 pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: Arc<DurationHistogram>) {
+    while context.is_taking_over() {
+        tokio::time::sleep(ROUND_INTERVAL).await;
+    }
     let mut applied = context.replica.applied();
     let take = move || kept.lock().map(|mut cache| std::mem::take(&mut *cache)).unwrap_or_default();
     let mut cache = tokio::task::spawn_blocking(take).await.unwrap_or_default();
