@@ -2,7 +2,6 @@
 //! process: a job whose command is `true` ends at once, every other one runs until it is stopped or its lease ends.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -19,10 +18,22 @@ use proto::{Client, Identity, reason, v1};
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use trust::{Ca, Certificate, Key, Tls};
 
 const GPUS: usize = 8;
 const MACHINES_PER_RACK: usize = 32;
 const PORT: u32 = 29_500;
+const GPU_SAMPLE_INTERVAL_MS: u64 = 10_000;
+/// The jobs of this node leave their GPUs idle.
+const IDLE_NODE: usize = 0;
+
+/// Gets a new node's certificate from a secure cluster.
+pub async fn enroll(client: &Client, ca: Ca, join_token: &str) -> Result<Tls, Box<dyn std::error::Error>> {
+    let key = Key::generate()?;
+    let request = v1::AcceptRequest { secret: join_token.to_owned(), public_key: key.public().into(), replica: false };
+    let chain = client.accept(request).await?.certificates.iter().map(|der| der.to_vec()).collect();
+    Ok(Tls::for_machine(ca, &Certificate { chain, key })?)
+}
 
 /// The agents end when this is dropped.
 pub struct Fleet {
@@ -53,17 +64,25 @@ pub struct FleetStats {
 }
 
 impl Fleet {
-    /// Starts the agents with these numbers (`n00000`, `n00001` ...), one after the other within `spread`.
-    pub fn start(servers: &[String], identity: &Identity, numbers: Range<usize>, spread: Duration) -> Self {
-        let agents = numbers.len();
+    /// Starts an agent for each certificate (`None` in an open cluster), one after the other within `spread`. Their names
+    /// count from `first`: `n00000`, `n00001` ...
+    pub fn start(
+        servers: &[String],
+        identity: &Identity,
+        first: usize,
+        certificates: Vec<Option<Tls>>,
+        spread: Duration,
+    ) -> Self {
+        let agents = certificates.len();
         let machines: Vec<Arc<AgentStats>> = (0..agents).map(|_| Arc::default()).collect();
         let mut tasks = JoinSet::new();
-        for (index, figures) in machines.iter().enumerate() {
-            let client = Client::new(servers.to_vec(), identity.clone()).with_patience(RPC_TIMEOUTS);
+        for (index, (figures, tls)) in machines.iter().zip(certificates).enumerate() {
+            let ca = tls.as_ref().map(|tls| tls.ca().to_string()).unwrap_or_default();
+            let client = Client::new(servers.to_vec(), identity.clone().trusting(tls)).with_patience(RPC_TIMEOUTS);
             let (figures, wait) = (figures.clone(), spread.mul_f64(index as f64 / agents as f64));
             tasks.spawn(async move {
                 tokio::time::sleep(wait).await;
-                run(numbers.start + index, client, figures).await;
+                run(first + index, client, ca, figures).await;
             });
         }
         Self { machines, _agents: tasks }
@@ -97,6 +116,7 @@ struct Agent {
     number: usize,
     core: Core,
     client: Client,
+    ca: String,
     session: Option<Session>,
     sessions: u64,
     parts: BTreeMap<u64, Part>,
@@ -106,7 +126,7 @@ struct Agent {
     figures: Arc<AgentStats>,
 }
 
-async fn run(number: usize, client: Client, figures: Arc<AgentStats>) {
+async fn run(number: usize, client: Client, ca: String, figures: Arc<AgentStats>) {
     let (events, mut inbox) = mpsc::unbounded_channel();
     let (session_events, mut messages) = mpsc::channel(16);
     let (core, parts) = (Core::new((0, 0)), BTreeMap::new());
@@ -114,6 +134,7 @@ async fn run(number: usize, client: Client, figures: Arc<AgentStats>) {
         number,
         core,
         client,
+        ca,
         session: None,
         sessions: 0,
         parts,
@@ -287,9 +308,45 @@ impl Agent {
             cluster_id: self.core.cluster_id().to_owned(),
             tokens,
             desired_index: self.core.seen_index(),
+            remark: String::new(),
+            ca: self.ca.clone(),
+            uses_ca: !self.ca.is_empty(),
             takes_changes: true,
-            ..Default::default()
+            activity: self.activity(),
+            loads: self.loads(),
         }
+    }
+
+    /// Every job prints once a second.
+    fn activity(&self) -> Option<v1::ActivityReport> {
+        let started = self.parts.iter().filter(|(_, part)| part.has_started);
+        let parts: Vec<_> = started
+            .map(|(token, part)| v1::PartActivity {
+                token: *token,
+                ranks: part.ranks,
+                silent_ms: 500,
+                output_silent_ms: Some(500),
+                active_seconds: 600,
+                longest_pause_ms: 1_000,
+                stacks_dumped: false,
+            })
+            .collect();
+        (!parts.is_empty()).then_some(v1::ActivityReport { age_ms: 1_000, parts })
+    }
+
+    fn loads(&self) -> Vec<v1::GpuLoad> {
+        let is_idle = self.parts.is_empty() || self.number == IDLE_NODE;
+        let sample = boot_ms() / GPU_SAMPLE_INTERVAL_MS;
+        let noise = (sample % 10) as u32;
+        let load = |slot| v1::GpuLoad {
+            slot,
+            busy_pct: Some(if is_idle { 0 } else { 90 + noise }),
+            idle_ms: is_idle.then_some(sample * GPU_SAMPLE_INTERVAL_MS),
+            used_mib: 16_384,
+            power_mw: Some(500_000 + noise),
+            celsius: Some(60 + noise),
+        };
+        (0..GPUS as u32).map(load).collect()
     }
 }
 

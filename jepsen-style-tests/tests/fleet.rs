@@ -13,8 +13,13 @@ const MACHINES: u64 = 100;
 fn a_fleet_keeps_its_leases_when_the_leader_is_killed() {
     block_on(async {
         let mut cluster = Cluster::start(3).await;
-        let fleet =
-            Fleet::start(&cluster.addresses, &cluster.agents_identity(), 0..MACHINES as usize, Duration::from_secs(1));
+        let fleet = Fleet::start(
+            &cluster.addresses,
+            &cluster.agents_identity(),
+            0,
+            vec![None; MACHINES as usize],
+            Duration::from_secs(1),
+        );
         cluster.until("all agents are connected", async |_| fleet.census().heard == MACHINES).await;
         let all = v1::Shape { nodes: MACHINES as u32, ranks_per_node: 1, gpus_per_rank: 8, ..Default::default() };
         let id = cluster.submit("sleep 600", |job| (job.shape, job.lease_ttl_ms) = (Some(all), 10_000)).await;
