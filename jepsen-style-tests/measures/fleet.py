@@ -7,20 +7,25 @@ from .cluster import ARES, Cluster, cpu_s, example, rss_kib, say
 LEASE = "20s"
 # An agent may connect to every replica, and the agents of a process share its open file limit.
 AGENTS_PER_PROCESS = 5_000
+MAX_IDLE_CPU_RATIO = 1.5
 
 
 class Fleet:
     """Simulated machines, and the newest of their figures."""
 
     def __init__(self, cluster, machines):
-        self.reports = {}
+        self.cluster, self.reports = cluster, {}
         for first in range(0, machines, AGENTS_PER_PROCESS):
-            agents = min(AGENTS_PER_PROCESS, machines - first)
-            args = ["--first", str(first), "--agents", str(agents)]
-            process = subprocess.Popen([example("fleet"), *args], env=cluster.env, stdout=subprocess.PIPE, text=True)
-            cluster.agents.append(process)
-            threading.Thread(target=self.read, args=(first, process), daemon=True).start()
-            cluster.until(lambda: self.reports[first]["heard"] == agents, "all machines", within=300)
+            self.add(first, min(AGENTS_PER_PROCESS, machines - first))
+
+    def add(self, first, agents):
+        """Returns the process of the new agents, once all have joined."""
+        args = ["--first", str(first), "--agents", str(agents)]
+        process = subprocess.Popen([example("fleet"), *args], env=self.cluster.env, stdout=subprocess.PIPE, text=True)
+        self.cluster.agents.append(process)
+        threading.Thread(target=self.read, args=(first, process), daemon=True).start()
+        self.cluster.until(lambda: self.reports[first]["heard"] == agents, "all machines", within=300)
+        return process
 
     def read(self, first, process):
         for line in process.stdout:
@@ -46,17 +51,31 @@ def load(cluster, *args):
     return json.loads(out)
 
 
-def of_size(machines, freeze):
-    with Cluster(agents=0) as cluster:
+def enable_policies(cluster):
+    """Returns the options that subject a job to all of them."""
+    cluster.ares("policy", "set", "--stall-timeout", "10m", "--min-run", "1s")
+    cluster.ares("policy", "set", "--idle", "preempt", "--idle-window", "10s", "--idle-grace", "10s")
+    cluster.ares("tenant", "create", "lab", "--budget", "100000000", "--default-limit", "24h")
+    return ["--tenant", "lab"]
+
+
+def of_size(machines, freeze, is_site=False):
+    with Cluster(agents=0, is_secure=is_site) as cluster:
         fleet = Fleet(cluster, machines)
         figures = {"join_cpu_s": round(sum(cluster.cpu_all_s()), 1)}
-        began = time.monotonic()
-        cluster.ares("submit", "--array", f"1-{machines}", "--gpus", "8", "--lease-ttl", LEASE, "--", "sleep", "1d")
-        cluster.until(lambda: sum(fleet.all("running")) == machines, "a job on each machine", within=300)
+        submit = ["submit", "--lease-ttl", LEASE, *(enable_policies(cluster) if is_site else [])]
+        # The fleet's only idle node is too small for it, so idle reclaim keeps searching and preempts nothing.
+        blocked = [*submit, "--nodes", "2", "--gpus", "16", "--", "true"]
+        began, running = time.monotonic(), 0
+        for tasks, gpus in [(machines, "7"), (machines // 5, "0.25")] if is_site else [(machines, "8")]:
+            cluster.ares(*submit, "--array", f"1-{tasks}", "--gpus", gpus, "--", "sleep", "1d")
+            running += tasks
+            cluster.until(lambda: sum(fleet.all("running")) == running, "a job on each machine", within=300)
         figures["start_all_s"] = round(time.monotonic() - began, 1)
         load(cluster, "--clients", "8", "--batch", "50", "--seconds", "600", "--jobs", str(10 * machines))
-        last = cluster.ares("submit", "--gpus", "8", "--", "true")
-        time.sleep(5)
+        last = cluster.ares(*blocked)
+        # Longer than the idle window and grace period.
+        time.sleep(25)
 
         at = cluster.addresses.index(cluster.leader()["address"])
         before = cpu_s(cluster.replicas[at])
@@ -65,7 +84,7 @@ def of_size(machines, freeze):
         figures["nodes_s"] = seconds_of(cluster, "nodes")
         figures["queue_s"] = seconds_of(cluster, "queue")
         figures["why_s"] = seconds_of(cluster, "why", str(last))
-        figures["submit_s"] = seconds_of(cluster, "submit", "--gpus", "8", "--", "true")
+        figures["submit_s"] = seconds_of(cluster, *blocked)
         revision = cluster.ares("get", f"/state/{cluster.ares('submit', '--hold', '--', 'true')}")[0]["mod_revision"]
         figures["watch_s"] = seconds_of(cluster, "watch", "/state/", "--prefix", "--from", str(revision), "--count", "1")
         most_kib = max(map(rss_kib, cluster.replicas.values()))
@@ -86,10 +105,18 @@ def of_size(machines, freeze):
         time.sleep(max(0, killed + 25 - time.monotonic()))
         figures["replica_mib"] = round(max(most_kib, *map(rss_kib, cluster.replicas.values())) / 1024)
         ended = sum(fleet.all("started")) - sum(fleet.all("running"))
-        say(figure="fleet", machines=machines, waiting=10 * machines, leases_ended=ended, **figures)
+        say(figure="fleet", machines=machines, site=is_site, waiting=10 * machines, leases_ended=ended, **figures)
         if ended:
             sys.exit("leases have ended")
         return figures
+
+
+def site(options):
+    plain, full = (of_size(options.machines or 5_000, options.freeze, is_site) for is_site in (False, True))
+    ratio = full["leader_cores"] / plain["leader_cores"]
+    say(figure="site", idle_cpu_ratio=round(ratio, 2))
+    if ratio > MAX_IDLE_CPU_RATIO:
+        sys.exit(f"the idle leader uses over {MAX_IDLE_CPU_RATIO} times the CPU of the plain cluster's")
 
 
 def fleet(options):
