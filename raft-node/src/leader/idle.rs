@@ -16,17 +16,26 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Slow rounds stretch the interval, to use about a tenth of a core, but not beyond the agents' sampling interval.
 const PAUSE_FACTOR: u32 = 10;
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
+/// The search for a job that could use idle GPUs plans the whole queue, and can find none for days.
+const SEARCH_BACKOFF_FACTOR: u32 = 50;
+const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+struct Reclaimer {
+    monitor: IdleMonitor,
+    next_search: Option<Instant>,
+}
 
 pub(super) async fn run(context: Arc<LeaderContext>, mailer: Option<Mailer>) {
-    let (mut monitor, mut pause) = (IdleMonitor::default(), INTERVAL);
+    let (mut reclaimer, mut pause) = (Reclaimer::default(), INTERVAL);
     loop {
         tokio::time::sleep(pause).await;
         let state = context.replica.state_now(Some(&context.leadership));
         let (shared, sampled, began) = (context.clone(), state.clone(), Instant::now());
-        let round = tokio::task::spawn_blocking(move || (decide(&shared, &sampled, &mut monitor), monitor));
+        let round = tokio::task::spawn_blocking(move || (decide(&shared, &sampled, &mut reclaimer), reclaimer));
         let commands;
         // After a panic, all windows restart.
-        (commands, monitor) = round.await.unwrap_or_default();
+        (commands, reclaimer) = round.await.unwrap_or_default();
         pause = (began.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, MAX_INTERVAL);
         for command in commands {
             let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body: command.clone() };
@@ -39,13 +48,19 @@ pub(super) async fn run(context: Arc<LeaderContext>, mailer: Option<Mailer>) {
     }
 }
 
-fn decide(context: &LeaderContext, state: &State, monitor: &mut IdleMonitor) -> Vec<Command> {
+fn decide(context: &LeaderContext, state: &State, Reclaimer { monitor, next_search }: &mut Reclaimer) -> Vec<Command> {
     let loads = context.loads.snapshot(&context.silent_nodes(state));
     let warnings = monitor.observe(state, |node, slot| loads.get(node, slot.into())?.busy_pct);
+    let began = Instant::now();
+    if next_search.is_some_and(|due| began < due) {
+        return warnings;
+    }
     let limits = Limits { memory: context.planner_memory().unwrap_or_default(), ..Limits::for_leader() };
     let unusable = context.unusable(state);
     let reclaim = monitor.reclaim(state, &limits, &unusable).map(Command::ReclaimIdle);
     let notes = monitor.dry_run(state, &limits, &unusable).map(|preempt| audit_notes(state, &preempt));
+    let backoff = (began.elapsed() * SEARCH_BACKOFF_FACTOR).min(MAX_SEARCH_BACKOFF);
+    *next_search = (reclaim.is_none() && notes.is_none()).then_some(began + backoff);
     reclaim.into_iter().chain(warnings).chain(notes.unwrap_or_default()).collect()
 }
 
