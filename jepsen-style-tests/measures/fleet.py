@@ -65,7 +65,7 @@ def of_size(machines, freeze, is_site=False):
         figures = {"join_cpu_s": round(sum(cluster.cpu_all_s()), 1)}
         submit = ["submit", "--lease-ttl", LEASE, *(enable_policies(cluster) if is_site else [])]
         # The fleet's only idle node is too small for it, so idle reclaim keeps searching and preempts nothing.
-        blocked = [*submit, "--nodes", "2", "--gpus", "16", "--", "true"]
+        blocked = [*submit, "--nodes", "2", "--gpus-per-node", "8", "--", "true"]
         began, running = time.monotonic(), 0
         for tasks, gpus in [(machines, "7"), (machines // 5, "0.25")] if is_site else [(machines, "8")]:
             cluster.ares(*submit, "--array", f"1-{tasks}", "--gpus", gpus, "--", "sleep", "1d")

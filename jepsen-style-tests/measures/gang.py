@@ -28,7 +28,7 @@ def of_size(nodes, rounds):
             fleet = Fleet(cluster, nodes - 1)
             victim = fleet.add(nodes - 1, 1)
             for spare in range(nodes, nodes + rounds):
-                submit = ["submit", "--nodes", str(nodes), "--gpus", str(8 * nodes), "--", "sleep", "1d"]
+                submit = ["submit", "--nodes", str(nodes), "--gpus-per-node", "8", "--", "sleep", "1d"]
                 job, *start = until_running(cluster, watch, *submit)
                 victim.kill()
                 victim = fleet.add(spare, 1)
