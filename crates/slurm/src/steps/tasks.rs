@@ -317,8 +317,8 @@ impl Step {
 
     fn start(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> Result<Running, SlurmError> {
         let mut command = match task.part.place.is_here {
-            true => self.here(task),
-            false => self.there(task)?,
+            true => self.here(task, tasks),
+            false => self.there(task, tasks)?,
         };
         // It ends with srun.
         let prepare = || -> io::Result<()> {
@@ -359,10 +359,10 @@ impl Step {
         Recorder::start(&attempt_dir.join(task.part.place.rank.to_string()), &self.record(task)?).ok()
     }
 
-    fn here(&self, task: &Task<'_>) -> Command {
+    fn here(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> Command {
         let argv = self.argv(task);
         let mut command = huge_pages::command(argv[0]);
-        command.args(&argv[1..]).env_clear().envs(&self.env).envs(self.variables(task)).current_dir(&self.dir);
+        command.args(&argv[1..]).env_clear().envs(&self.env).envs(self.variables(task, tasks)).current_dir(&self.dir);
         command.envs(self.visible(task));
         // The shell's name for the same directory may lead through links.
         if !self.env.get("PWD").is_some_and(|named| std::fs::canonicalize(named).is_ok_and(|dir| dir == self.dir)) {
@@ -373,7 +373,7 @@ impl Step {
         command
     }
 
-    fn there(&self, task: &Task<'_>) -> io::Result<Command> {
+    fn there(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> io::Result<Command> {
         let mut command = exec_command(self.job_id, task.part.place.rank)?;
         let gpus = self.task_gpus(task.part, task.local);
         let places = task.part.place.gpus.iter().enumerate().filter(|(_, gpu)| gpus.contains(gpu));
@@ -394,7 +394,7 @@ impl Step {
         if let Some(record) = self.record(task) {
             command.arg(format!("--env={}={}", task_log::VARIABLE, serde_json::to_string(&record)?));
         }
-        let own: BTreeMap<String, String> = self.variables(task).into_iter().collect();
+        let own: BTreeMap<String, String> = self.variables(task, tasks).into_iter().collect();
         for name in self.portable_variables().filter(|name| travels(name)).chain(own.keys()) {
             command.args(["--env", name]);
         }
@@ -433,15 +433,17 @@ impl Step {
 
     /// The variables of the first task.
     pub fn first_variables(&self) -> Vec<(String, String)> {
-        self.tasks().first().map(|task| self.variables(task)).unwrap_or_default()
+        let tasks = self.tasks();
+        tasks.first().map(|task| self.variables(task, &tasks)).unwrap_or_default()
     }
 
-    fn variables(&self, task: &Task<'_>) -> Vec<(String, String)> {
+    fn variables(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> Vec<(String, String)> {
         let counts: Vec<u32> = self.parts.iter().map(|part| part.tasks).collect();
         let all: u32 = counts.iter().sum();
         let nodes = hostlist(self.parts.iter().map(|part| part.place.name.as_str()));
         let number = self.number.to_string();
-        let beside: Vec<String> = self.ranks_by_node()[task.node].iter().map(u32::to_string).collect();
+        let beside: Vec<String> =
+            tasks.iter().filter(|other| other.node == task.node).map(|other| other.rank.to_string()).collect();
         let cores = self.cpus_per_task.map_or(u32::MAX, |each| each.saturating_mul(task.part.tasks));
         let node_rank = self.env.get("NODE_RANK").filter(|_| self.keeps_node_rank).cloned();
         let gpus = |part| self.node_gpus(part).len();
