@@ -4,9 +4,9 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use smallvec::SmallVec;
 use statemachine::command::PlacementPart;
 use statemachine::nodes::fit;
-use statemachine::nodes::network_domain::Path;
 use statemachine::record::{Alloc, Node, to_milli};
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId};
@@ -18,7 +18,7 @@ use crate::placement::candidates::candidates_on;
 use crate::placement::free_resources::Machines;
 use crate::placement::node_filter::AllowedNodes;
 use crate::plan::cache::Cache;
-use crate::topology::network_domains::{Candidate, domain_for, rank_order_key};
+use crate::topology::network_domains::{Candidate, Path, domain_for, rank_order_key};
 
 /// The time and placement of a future start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -171,15 +171,15 @@ fn earliest_before(
         let Some(node) = machines.state.nodes.get(id) else { continue };
         let usable = machines.is_open(*id) && shape.allows(&node.value);
         if let Some(domain) = domain_for(&node.value, shape).filter(|_| usable) {
-            examine_node(machines, cache, query, (*id, domain), &mut soonest, steps);
+            examine_node(machines, cache, query, (*id, &node.value, domain), &mut soonest, steps);
         }
     }
     let (at_ms, mut nodes) = pick(shape, &soonest)?;
-    nodes.sort_by_key(|(id, _)| rank_order_key(machines.state, *id));
+    nodes.sort_by_cached_key(|(id, _)| rank_order_key(machines.state, *id));
     let until_ms = room_until(query, at_ms);
     let part = |(id, gpu_type): (NodeId, Option<GpuTypeId>)| {
-        let (node, _) = machines.node(id)?;
-        let free = machines.free_during(id, at_ms, until_ms, u64::MAX)?;
+        let (node, alloc) = machines.node(id)?;
+        let free = machines.free_during((id, node, alloc), at_ms, until_ms, u64::MAX);
         let stay = rivals.zip(gpu_type).map_or(0, |(rivals, gpu_type)| {
             let slots = fit::healthy_gpus(node, &[gpu_type]) & free.free_gpus;
             let most = slots.count_ones().saturating_sub(shape.gpus_per_node());
@@ -213,19 +213,18 @@ fn examine_node<'a>(
     machines: &Machines<'_>,
     cache: &mut Cache,
     query: StartQuery<'_>,
-    (id, domain): (NodeId, Path<'a>),
+    (id, node, domain): (NodeId, &Node, Path<'a>),
     soonest: &mut StartSearch<'a>,
     steps: &mut u64,
 ) {
     let (shape, ..) = query;
-    let Some((node, alloc)) = machines.node(id) else { return };
-    let types = types_on(node, shape);
+    let Some(alloc) = machines.alloc(id) else { return };
     let limit = machines.state.meta.settings.leases_per_node as usize;
     let mut holdings = machines.holdings(id);
     holdings.sort_by_key(|(end, _)| *end);
-    let kept: Vec<&ReservedPart> = machines.reserved_on(id).collect();
+    let kept: SmallVec<[&ReservedPart; 4]> = machines.reserved_on(id).collect();
     let ends = holdings.iter().map(|(end, _)| *end).chain(kept.iter().map(|kept| kept.until_ms));
-    let mut times: Vec<u64> = ends.filter(|end| *end != u64::MAX).collect();
+    let mut times: SmallVec<[u64; 8]> = ends.filter(|end| *end != u64::MAX).collect();
     times.push(machines.state.meta.clock_ms);
     if let Some((from_ms, until_ms)) = machines.start_bounds() {
         times.push(from_ms);
@@ -234,9 +233,10 @@ fn examine_node<'a>(
     times.sort_unstable();
     times.dedup();
     let (mut free, mut ended) = (allocations::free_of(alloc), 0);
-    let mut found: BTreeSet<Option<GpuTypeId>> = BTreeSet::new();
+    let mut found: SmallVec<[Option<GpuTypeId>; 4]> = SmallVec::new();
+    let types = count_types(node, shape);
     let healthy = fit::healthy_gpus(node, &shape.gpu_types);
-    for time in times {
+    for &time in &times {
         while let Some((_, holding)) = holdings.get(ended).filter(|(end, _)| *end <= time) {
             holding.give_back(node, &mut free);
             ended += 1;
@@ -244,33 +244,32 @@ fn examine_node<'a>(
         if holdings.len() - ended >= limit || (free.free_gpus & healthy).count_ones() < shape.whole_gpus_per_node() {
             continue;
         }
-        if found.len() == types.len() || soonest.is_late(shape, time) {
+        if found.len() == types || soonest.is_late(shape, time) {
             return;
         }
         // The cost of `free_during` grows with the number of reserved parts.
         *steps += 1 + kept.len() as u64;
         let during = match kept.is_empty() {
-            true => Some(Cow::Borrowed(&free)),
-            false => machines.free_during(id, time, room_until(query, time), u64::MAX).map(Cow::Owned),
+            true => Cow::Borrowed(&free),
+            false => Cow::Owned(machines.free_during((id, node, alloc), time, room_until(query, time), u64::MAX)),
         };
-        let Some(during) = during else { return };
         for (gpu_type, candidate) in candidates_on(machines, cache, shape, (id, node, &during)) {
             let (of, machine) = ((domain, gpu_type), (node, alloc, &*during));
             if !found.contains(&gpu_type) && soonest.leaves_enough(shape, of, machine, &holdings[..ended]) {
-                found.insert(gpu_type);
+                found.push(gpu_type);
                 soonest.enter(shape, of, time, candidate);
             }
         }
     }
 }
 
-/// The accepted types of GPUs that the node has.
-fn types_on(node: &Node, shape: &Shape) -> Vec<Option<GpuTypeId>> {
+/// How many accepted types of GPUs the node has; 1 for a shape without GPUs.
+fn count_types(node: &Node, shape: &Shape) -> usize {
     if shape.gpus_per_node() == 0 {
-        return vec![None];
+        return 1;
     }
     let has = |gpu_type: &GpuTypeId| node.gpus.iter().any(|gpu| gpu.gpu_type == *gpu_type);
-    fit::acceptable_types(node, shape).into_iter().filter(has).map(Some).collect()
+    fit::acceptable_types(node, shape).into_iter().filter(has).count()
 }
 
 /// The start time and nodes of the first type and domain with enough nodes. Ties go to the preferred type.

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use smallvec::{SmallVec, smallvec};
 use statemachine::nodes::fit;
 use statemachine::record::{Node, NodeAdmin};
 use statemachine::spec::Shape;
@@ -85,16 +86,15 @@ fn for_types(machines: &Machines<'_>, types: &[GpuTypeId]) -> Vec<AvailableNodes
 
 /// The times at which a node has more usable GPUs than before, with their number. A shared GPU counts from
 /// the end of its first share, so these are lower bounds.
-fn free_at(machines: &Machines<'_>, id: NodeId, node: &Node, types: &[GpuTypeId]) -> Vec<(u64, usize)> {
-    let Some((_, alloc)) = machines.node(id) else { return Vec::new() };
+fn free_at(machines: &Machines<'_>, id: NodeId, node: &Node, types: &[GpuTypeId]) -> SmallVec<[(u64, usize); 4]> {
+    let Some(alloc) = machines.alloc(id) else { return SmallVec::new() };
     let healthy = fit::healthy_gpus(node, types);
-    let mut ends: Vec<(u64, u128)> =
-        machines.holdings(id).iter().map(|(end, holding)| (*end, holding.gpus())).collect();
+    let mut ends = machines.holdings(id);
     ends.sort_unstable_by_key(|(end, _)| *end);
     let mut free = alloc.free_gpus & healthy;
-    let mut steps = vec![(machines.state.meta.clock_ms, free.count_ones() as usize)];
-    for (end, gpus) in ends {
-        free |= gpus & healthy;
+    let mut steps: SmallVec<_> = smallvec![(machines.state.meta.clock_ms, free.count_ones() as usize)];
+    for &(end, holding) in &ends {
+        free |= holding.gpus() & healthy;
         let count = free.count_ones() as usize;
         if steps.last().is_some_and(|(_, before)| *before < count) {
             steps.push((end, count));

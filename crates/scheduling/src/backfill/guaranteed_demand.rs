@@ -21,7 +21,7 @@ use statemachine::tenants::quota::Amounts;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 
 use crate::compact::CompactCollect;
-use crate::placement::allocations::{Allocation, ENDLESS_MS};
+use crate::placement::allocations::{Allocation, ENDLESS_MS, Holdings};
 use crate::plan::outcome::Plan;
 use crate::queue::fair_share::{is_within_guarantee, waiting_tenants};
 use crate::queue::quota::{has_guarantees, used};
@@ -238,7 +238,7 @@ impl CompetingTenants<'_> {
     }
 
     /// Chooses up to `most` of these slots for competing tenants to keep, preferring the parts that end last.
-    pub fn stay(&self, gpu_type: GpuTypeId, mut holdings: Vec<(u64, &Allocation)>, slots: u128, mut most: u32) -> u128 {
+    pub fn stay(&self, gpu_type: GpuTypeId, mut holdings: Holdings<'_>, slots: u128, mut most: u32) -> u128 {
         holdings.sort_by_key(|(end, _)| Reverse(*end));
         let mut stay = 0;
         for (_, holding) in holdings.into_iter().filter(|(_, holding)| self.key_of(holding, gpu_type).is_some()) {

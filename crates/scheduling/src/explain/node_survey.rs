@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use statemachine::nodes::network_domain::Path;
 use statemachine::record::ShareRequest;
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId, State};
@@ -15,7 +14,7 @@ use crate::placement::node_signature::{GpusOfType, NodeSignature, ServiceState};
 use crate::topology::gpu_selection::Shortage;
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 use crate::topology::links::Mask;
-use crate::topology::network_domains::domain_for;
+use crate::topology::network_domains::{Path, domain_for};
 
 /// The requirements on a node, in the order in which they are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +85,7 @@ impl FittingNodes {
 
 /// The names of a domain, outermost first.
 pub(crate) fn name_of(domain: &Path<'_>) -> String {
-    domain.iter().filter(|name| !name.is_empty()).copied().collect::<Vec<_>>().join("/")
+    domain.iter().flatten().copied().collect::<Vec<_>>().join("/")
 }
 
 /// One step: how many nodes pass it and all before it, and which of those that fail it comes nearest.

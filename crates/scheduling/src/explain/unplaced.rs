@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use statemachine::command::PlacementPart;
 use statemachine::nodes::fit;
-use statemachine::nodes::network_domain::Path;
 use statemachine::record::{Job, Tenant};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::{NodeId, State, TenantId};
@@ -25,7 +24,7 @@ use crate::placement::reservations::Window;
 use crate::plan::cycle::{Cycle, PlacementKey};
 use crate::plan::outcome::PlannedStart;
 use crate::queue::fair_share::is_within_guarantee;
-use crate::topology::network_domains::domain_for;
+use crate::topology::network_domains::{Path, domain_for};
 
 impl<'a> Cycle<'a> {
     /// Whether a lack of candidates for this shape may be cached between cycles.

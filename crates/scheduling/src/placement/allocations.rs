@@ -1,13 +1,16 @@
 //! The resources that each lease holds on a node, and their expected release times.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::collections::hash_map::Entry;
 
+use smallvec::SmallVec;
 use statemachine::collections::table::Table;
 use statemachine::command::PlacementPart;
 use statemachine::jobs::preemption::mask_of;
 use statemachine::record::{Alloc, Devices, GpuShare, Lease, Node, Part, PartState, Versioned};
 use statemachine::{NodeId, State, TenantId, Token};
+
+use super::node_map::NodeMap;
 
 /// Times from this value on mean "after jobs without a time limit". A node's n-th oldest such job is assumed to end at
 /// n times this value, so a start behind few of them sorts before a start behind many.
@@ -119,7 +122,9 @@ impl Allocation {
             *free = free.saturating_add(*cores).min(*all);
         }
         alloc.mem_free_mib = alloc.mem_free_mib.saturating_add(self.mem_mib).min(node.mem_mib);
-        alloc.devices_free.add(&self.devices.common(&node.devices));
+        if !self.devices.is_empty() {
+            alloc.devices_free.add(&self.devices.common(&node.devices));
+        }
     }
 }
 
@@ -163,7 +168,7 @@ pub(crate) fn lower(free: &mut Alloc, other: &Alloc) {
 pub(crate) struct AllocationIndex {
     leases: Table<Token, Versioned<Lease>>,
     /// Sorted by token.
-    on: BTreeMap<NodeId, Vec<(Token, Allocation)>>,
+    on: NodeMap<Vec<(Token, Allocation)>>,
     /// The leases that have ended by the fault of a node, and still drain.
     lost: BTreeSet<Token>,
     /// The leases that hold a share of a GPU.
@@ -268,24 +273,19 @@ pub(crate) fn runs_indefinitely(state: &State, lease: &Lease) -> bool {
     lease_end_ms(state, lease).is_none() && lease.granted_ms.saturating_add(DAY_MS) <= state.meta.clock_ms
 }
 
+/// A node's allocations, each with its end.
+pub(crate) type Holdings<'a> = SmallVec<[(u64, &'a Allocation); 4]>;
+
 /// Pairs a node's allocations with their ends. Every end is in the future, since these parts still run.
-pub(crate) fn with_ends<'a>(
-    holdings: impl Iterator<Item = &'a Allocation> + Clone,
-    now_ms: u64,
-) -> Vec<(u64, &'a Allocation)> {
-    let since = |holding: &Allocation| holding.end.seen_at(now_ms).err();
-    let mut endless: Vec<u64> = holdings.clone().filter_map(since).collect();
+pub(crate) fn with_ends<'a>(allocations: impl Iterator<Item = &'a Allocation>, now_ms: u64) -> Holdings<'a> {
+    let (mut holdings, mut endless) = (Holdings::new(), Vec::new());
+    for holding in allocations {
+        let end_ms = holding.end.seen_at(now_ms).inspect_err(|since_ms| endless.push((*since_ms, holdings.len())));
+        holdings.push((end_ms.unwrap_or(0).max(now_ms.saturating_add(1)), holding));
+    }
     endless.sort_unstable();
-    // Break ties in age by iteration order.
-    let mut equal: BTreeMap<u64, u64> = BTreeMap::new();
-    let mut end_ms = |holding: &Allocation| match holding.end.seen_at(now_ms) {
-        Ok(end_ms) => end_ms.max(now_ms.saturating_add(1)),
-        Err(since_ms) => {
-            let nth = equal.entry(since_ms).or_default();
-            *nth += 1;
-            let older = endless.partition_point(|other| *other < since_ms) as u64;
-            ENDLESS_MS.saturating_mul(older + *nth).saturating_add(since_ms)
-        }
-    };
-    holdings.map(|holding| (end_ms(holding), holding)).collect()
+    for (nth, (since_ms, index)) in (1..).zip(endless) {
+        holdings[index].0 = ENDLESS_MS.saturating_mul(nth).saturating_add(since_ms);
+    }
+    holdings
 }

@@ -8,8 +8,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use smallvec::{SmallVec, smallvec};
 use statemachine::nodes::fit;
-use statemachine::nodes::network_domain::{Level, Path};
+use statemachine::nodes::network_domain::Level;
 use statemachine::record::{Alloc, Node, NodeAdmin};
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId, State};
@@ -17,14 +18,14 @@ use statemachine::{GpuTypeId, NodeId, State};
 use super::fragmentation::Loss;
 use super::free_resources::{Machines, gpu_request};
 use super::node_filter::AllowedNodes;
-use super::node_groups::Fleet;
+use super::node_groups::{Fleet, Group};
 use super::node_signature::{self, NodeSignature};
 use crate::plan::cache::Cache;
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
-use crate::topology::network_domains::{Candidate, Domains, FitScore, NO_COMMON_DOMAIN, rank_order_key};
+use crate::topology::network_domains::{Candidate, Domains, FitScore, NO_COMMON_DOMAIN, Path, path_of, rank_order_key};
 
 /// Scores by GPU type; `None` for a shape without GPUs.
-type FitScores = Vec<(Option<GpuTypeId>, FitScore)>;
+type FitScores = SmallVec<[(Option<GpuTypeId>, FitScore); 1]>;
 
 pub(crate) struct Candidates<'a> {
     shape: &'a Shape,
@@ -84,7 +85,7 @@ impl<'a> Candidates<'a> {
         let mut candidates = Self { shape, bar, state: machines.state, kind };
         let mut cost = groups.len() as u64;
         for alike in &groups {
-            let offers = offers_of(machines, choices, alike.signature, (shape, bar));
+            let offers = offers_of(machines, choices, fleet.group(alike.number), (shape, bar));
             match &mut candidates.kind {
                 Kind::Ranked(ranking) => ranking.enter(alike.number, &offers),
                 Kind::Listed(listing) if !offers.is_empty() => {
@@ -109,7 +110,7 @@ impl<'a> Candidates<'a> {
                 let populated = &fleet.populated()[ranking.read..];
                 ranking.read += populated.len();
                 for number in populated {
-                    ranking.enter(*number, &offers_of(machines, choices, &fleet.group(*number).signature, request));
+                    ranking.enter(*number, &offers_of(machines, choices, fleet.group(*number), request));
                 }
                 populated.len() as u64
             }
@@ -120,8 +121,8 @@ impl<'a> Candidates<'a> {
                     let path = path_for(self.state, self.shape, *node);
                     listing.leave(path, *node);
                     if listing.among.as_ref().is_none_or(|among| among.allows(*node)) {
-                        let signature = fleet.group_of(*node).map(|number| &fleet.group(number).signature);
-                        let offers = signature.map(|signature| offers_of(machines, choices, signature, request));
+                        let group = fleet.group_of(*node).map(|number| fleet.group(number));
+                        let offers = group.map(|group| offers_of(machines, choices, group, request));
                         listing.enter(path, *node, &offers.unwrap_or_default());
                     }
                 }
@@ -158,7 +159,7 @@ impl<'a> Candidates<'a> {
             None if self.shape.mix_types => self.pick_mixed(avoid)?,
             None => return None,
         };
-        nodes.sort_by_key(|(id, _)| rank_order_key(self.state, *id));
+        nodes.sort_by_cached_key(|(id, _)| rank_order_key(self.state, *id));
         Some(nodes)
     }
 
@@ -237,7 +238,7 @@ impl<'a> Candidates<'a> {
         candidates: impl Iterator<Item = (Candidate, T)>,
         avoid: &VecDeque<NodeId>,
     ) -> Option<Vec<(Candidate, T)>> {
-        let mut inside: BTreeMap<Path<'_>, Vec<(Candidate, T)>> = BTreeMap::new();
+        let mut inside: BTreeMap<_, Vec<(Candidate, T)>> = BTreeMap::new();
         for (candidate, what) in candidates {
             if let Some(domain) = self.state.nodes.get(&candidate.node).and_then(|node| node.value.domain(level)) {
                 inside.entry(domain).or_default().push((candidate, what));
@@ -343,7 +344,7 @@ pub(crate) fn has_enough(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
     let (choices, fleet) = (&mut cache.choices, &cache.fleet);
     let mut counts: BTreeMap<Option<GpuTypeId>, usize> = BTreeMap::new();
     fleet.alike(among.as_ref()).iter().any(|alike| {
-        let offers = offers_of(machines, choices, alike.signature, (shape, 0));
+        let offers = offers_of(machines, choices, fleet.group(alike.number), (shape, 0));
         // If types may be mixed, each node counts once.
         let kinds = offers.iter().map(|(gpu_type, _)| gpu_type.filter(|_| !shape.mix_types));
         let most = if shape.mix_types { 1 } else { offers.len() };
@@ -360,8 +361,7 @@ pub(crate) fn is_still_unplaceable(machines: &Machines<'_>, cache: &mut Cache, s
     let Cache { choices, fleet, unplaceable, .. } = cache;
     let entered = unplaceable.since(shape).and_then(|moves| fleet.entered_since(moves));
     let is_unplaceable = entered.is_some_and(|groups| {
-        let mut signatures = groups.into_iter().map(|number| &fleet.group(number).signature);
-        signatures.all(|signature| offers_of(machines, choices, signature, (shape, 0)).is_empty())
+        groups.into_iter().all(|number| offers_of(machines, choices, fleet.group(number), (shape, 0)).is_empty())
     });
     if is_unplaceable {
         unplaceable.note(shape, fleet.moves());
@@ -380,7 +380,7 @@ fn path_for<'a>(state: &'a State, shape: &Shape, node: NodeId) -> Option<Path<'a
     if shape.nodes < 2 {
         return None;
     }
-    state.nodes.get(&node).map(|node| node.value.path())
+    state.nodes.get(&node).map(|node| path_of(&node.value))
 }
 
 /// How well the candidates of a gang fit, less is better: fragmentation, free GPUs, then the lowest bandwidth.
@@ -392,16 +392,20 @@ fn fit_of(candidates: &[Candidate]) -> (Option<Loss>, u32, Reverse<u32>, Option<
     (loss, free, Reverse(slowest), node)
 }
 
-/// Scores a node with this signature for the shape at this bar.
+/// Scores the nodes of a group for the shape at this bar.
 fn offers_of(
     machines: &Machines<'_>,
     choices: &mut GpuSelectionCache,
-    signature: &NodeSignature,
+    group: &Group,
     (shape, bar): (&Shape, u64),
 ) -> FitScores {
-    let Some(alone) = &signature.alone else { return offers(machines, choices, signature, shape) };
-    let beside = if signature.has_room() { machines.signature_at_bar(alone.node, bar) } else { None };
-    beside.map_or_else(Vec::new, |beside| offers(machines, choices, &beside, shape))
+    // Reserved parts only take resources away, so they need not be examined on a busy node.
+    let signature = &group.signature;
+    if !signature.has_room() || signature.kinds.iter().all(|kind| kind.usable == 0) && shape.whole_gpus_per_node() > 0 {
+        return FitScores::new();
+    }
+    let Some(id) = group.reserved.filter(|_| bar > 0) else { return offers(machines, choices, signature, shape) };
+    machines.signature_at_bar(id, bar).map_or_else(FitScores::new, |beside| offers(machines, choices, &beside, shape))
 }
 
 /// Scores a node with this signature for the shape, assuming that the job may use the node.
@@ -413,10 +417,10 @@ fn offers(
 ) -> FitScores {
     let (cores, mem_mib) = signature.total.request(shape);
     if !signature.has_room() || signature.cores_free < cores || signature.mem_free_mib < mem_mib {
-        return Vec::new();
+        return FitScores::new();
     }
     if signature.short_device(shape).is_some() {
-        return Vec::new();
+        return FitScores::new();
     }
     let splits_devices = signature.splits_devices(shape);
     let devices_free: u32 = signature.devices_free.values().sum();
@@ -440,7 +444,7 @@ fn offers(
         // Jobs without GPUs go where the fewest GPUs are free: those may need the cores.
         let gpus_free = signature.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
         let loss = signature.kinds.iter().filter_map(|kind| loss(kind, 0)).max();
-        return vec![(None, offer_of(loss, gpus_free, Reverse(0)))];
+        return smallvec![(None, offer_of(loss, gpus_free, Reverse(0)))];
     };
     let offer = |kind: &node_signature::GpusOfType| {
         let gpus_free = kind.usable.count_ones();
@@ -470,7 +474,7 @@ fn offers_on(
     (node, alloc): (&Node, &Alloc),
 ) -> FitScores {
     if node.admin != NodeAdmin::Ready || !shape.allows(node) {
-        return Vec::new();
+        return FitScores::new();
     }
     offers(machines, choices, &NodeSignature::with_free(machines.state, node, alloc), shape)
 }
@@ -481,9 +485,9 @@ pub(crate) fn candidates_on(
     cache: &mut Cache,
     shape: &Shape,
     (id, node, alloc): (NodeId, &Node, &Alloc),
-) -> Vec<(Option<GpuTypeId>, Candidate)> {
+) -> impl Iterator<Item = (Option<GpuTypeId>, Candidate)> + use<> {
     let offers = offers_on(machines, &mut cache.choices, shape, (node, alloc));
-    offers.into_iter().map(|(gpu_type, offer)| (gpu_type, Candidate { offer, node: id })).collect()
+    offers.into_iter().map(move |(gpu_type, offer)| (gpu_type, Candidate { offer, node: id }))
 }
 
 /// Whether a node with the given free resources fits the shape, using this GPU type if it needs GPUs.

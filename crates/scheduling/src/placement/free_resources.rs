@@ -3,18 +3,20 @@
 
 use std::borrow::Cow;
 use std::cell::{OnceCell, RefCell};
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
 use statemachine::command::PlacementPart;
 use statemachine::nodes::fit;
 use statemachine::record::{Alloc, GpuShare, Node};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
-use super::allocations::{self, Allocation, AllocationIndex, End, ReservedPart};
+use super::allocations::{self, Allocation, AllocationIndex, End, Holdings, ReservedPart};
 use super::fragmentation::WorkloadMix;
+use super::node_map::NodeMap;
 use super::node_signature::NodeSignature;
 use super::reservations::{self, Window};
 use crate::backfill::starvation::Turnover;
@@ -40,11 +42,11 @@ pub(crate) struct Machines<'a> {
     pub(crate) cleared: BTreeSet<Token>,
     /// If set, only the parts that it expects to end do so.
     pub(crate) turnover: Option<Turnover>,
-    left: BTreeMap<NodeId, RemainingResources>,
+    left: NodeMap<RemainingResources>,
     /// Log of the nodes on which resources were taken or reserved. Each consumer tracks how far it has read.
     pub(crate) touched: Vec<NodeId>,
     held: Arc<AllocationIndex>,
-    kept: BTreeMap<NodeId, Vec<ReservedPart>>,
+    kept: NodeMap<Vec<ReservedPart>>,
     /// The start times of the parts reserved for tasks.
     starts: BTreeSet<u64>,
     windows: Vec<Window<'a>>,
@@ -57,7 +59,7 @@ pub(crate) struct Machines<'a> {
     /// Parts that this plan frees by preemption; the state has no claims for them yet.
     new_claims: Vec<PlacementPart>,
     /// Cached signatures of the nodes with reserved parts. `touch` invalidates them.
-    signatures: RefCell<BTreeMap<NodeId, Signatures>>,
+    signatures: RefCell<NodeMap<Signatures>>,
     mix: OnceCell<WorkloadMix<'a>>,
 }
 
@@ -81,10 +83,10 @@ impl<'a> Machines<'a> {
             optimistic: false,
             cleared: BTreeSet::new(),
             turnover: None,
-            left: BTreeMap::new(),
+            left: NodeMap::default(),
             touched: Vec::new(),
             held,
-            kept: BTreeMap::new(),
+            kept: NodeMap::default(),
             starts: BTreeSet::new(),
             windows: reservations::from_state(state),
             window_starts: BTreeSet::new(),
@@ -194,8 +196,11 @@ impl<'a> Machines<'a> {
 
     pub(crate) fn node(&self, id: NodeId) -> Option<(&'a Node, &Alloc)> {
         let node = &self.state.nodes.get(&id)?.value;
-        let alloc = self.left.get(&id).map(|left| &left.alloc).or_else(|| self.state.allocs.get(&id))?;
-        Some((node, alloc))
+        Some((node, self.alloc(id)?))
+    }
+
+    pub(crate) fn alloc(&self, id: NodeId) -> Option<&Alloc> {
+        self.left.get(&id).map(|left| &left.alloc).or_else(|| self.state.allocs.get(&id))
     }
 
     /// The node is not silent and may take one more lease, of a task without a claim.
@@ -232,7 +237,7 @@ impl<'a> Machines<'a> {
         if bar == 0 || self.reserved_on(id).all(|kept| kept.from_ms > bar) {
             return Some((node, Cow::Borrowed(alloc)));
         }
-        Some((node, Cow::Owned(self.free_during(id, self.state.meta.clock_ms, u64::MAX, bar)?)))
+        Some((node, Cow::Owned(self.free_during((id, node, alloc), self.state.meta.clock_ms, u64::MAX, bar))))
     }
 
     /// The signature of a node in service for a task that still runs at `bar`.
@@ -250,9 +255,14 @@ impl<'a> Machines<'a> {
     }
 
     /// A node's resources that are free throughout [`from_ms`, `until_ms`), minus reserved parts that begin by `bar`.
-    pub(crate) fn free_during(&self, id: NodeId, from_ms: u64, until_ms: u64, bar: u64) -> Option<Alloc> {
-        let (node, alloc) = self.node(id)?;
-        let kept: Vec<&ReservedPart> = self.reserved_on(id).filter(|kept| kept.from_ms <= bar).collect();
+    pub(crate) fn free_during(
+        &self,
+        (id, node, alloc): (NodeId, &Node, &Alloc),
+        from_ms: u64,
+        until_ms: u64,
+        bar: u64,
+    ) -> Alloc {
+        let kept: SmallVec<[&ReservedPart; 4]> = self.reserved_on(id).filter(|kept| kept.from_ms <= bar).collect();
         let holdings = self.holdings(id);
         let at = |time: u64| {
             let mut alloc = allocations::free_of(alloc);
@@ -268,11 +278,11 @@ impl<'a> Machines<'a> {
         let later = kept.iter().map(|kept| kept.from_ms).filter(|start| *start > from_ms && *start < until_ms);
         let mut free = at(from_ms);
         later.for_each(|start| allocations::lower(&mut free, &at(start)));
-        Some(free)
+        free
     }
 
     /// The parts on a node with the times of their ends, in no order.
-    pub(crate) fn holdings(&self, id: NodeId) -> Vec<(u64, &Allocation)> {
+    pub(crate) fn holdings(&self, id: NodeId) -> Holdings<'_> {
         let leased = self.held.on(id);
         let planned = self.left.get(&id).map(|left| left.parts.as_slice()).unwrap_or_default();
         let now_ms = self.state.meta.clock_ms;
@@ -452,6 +462,9 @@ fn cores_beside(node: &Node, alloc: &Alloc, cores: u32, gpu_order: &[u8]) -> Opt
         let more = u32::from(free.saturating_sub(*taken)).min(share);
         *taken += more as u16;
         given += more;
+    }
+    if given == cores {
+        return Some(taken);
     }
     let rest = Alloc {
         cores_free: alloc.cores_free.iter().zip(&taken).map(|(free, taken)| free - taken).collect(),

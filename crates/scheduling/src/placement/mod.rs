@@ -9,5 +9,6 @@ pub(crate) mod gang_layout;
 pub(crate) mod node_exclusion;
 pub(crate) mod node_filter;
 pub(crate) mod node_groups;
+pub(crate) mod node_map;
 pub(crate) mod node_signature;
 pub(crate) mod reservations;

@@ -18,7 +18,8 @@ use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey};
 
 use super::free_resources::Machines;
 use super::node_filter::{AllowedNodes, AttributeIndex, NodesByGroup};
-use super::node_signature::{NodeSignature, ServiceState, UniqueTag};
+use super::node_map::NodeMap;
+use super::node_signature::{NodeSignature, ServiceState};
 use crate::topology::racks::Racks;
 
 /// Maximum number of selectors whose nodes are cached; at the limit all are dropped.
@@ -30,6 +31,8 @@ const MAX_TRACKED_MOVES: usize = 1_024;
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub signature: Arc<NodeSignature>,
+    /// The only node of this group, if it has reserved parts.
+    pub reserved: Option<NodeId>,
     pub nodes: BTreeSet<NodeId>,
     /// The same nodes by rack.
     by_rack: BTreeMap<Option<usize>, BTreeSet<NodeId>>,
@@ -45,7 +48,8 @@ impl Group {
         self.nodes.remove(&id);
         if let Some(beside) = self.by_rack.get_mut(&rack) {
             beside.remove(&id);
-            if beside.is_empty() {
+            // The last set keeps its allocation for the next node.
+            if beside.is_empty() && self.by_rack.len() > 1 {
                 self.by_rack.remove(&rack);
             }
         }
@@ -103,11 +107,16 @@ pub(crate) struct Fleet {
     groups: Vec<Group>,
     /// Numbers of groups that had no node when the plan began, for reuse.
     spare: Vec<usize>,
+    /// The groups of nodes without reserved parts.
     by_face: BTreeMap<Arc<NodeSignature>, usize>,
-    of_node: BTreeMap<NodeId, usize>,
+    /// The other groups, which last for one plan.
+    reserved: Vec<usize>,
+    /// The number of groups with nodes.
+    len: usize,
+    of_node: NodeMap<usize>,
     racks: Racks,
-    /// Nodes whose group comes from the plan instead of the state.
-    planned: BTreeSet<NodeId>,
+    /// Undo log: each node that the plan has regrouped, with its previous group.
+    planned: Vec<(NodeId, usize)>,
     /// How far `Machines::touched` was read.
     read: usize,
     /// Groups that got their first node during this plan, in order.
@@ -130,8 +139,11 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Brings the groups up to date with a state, before planning.
     pub fn begin(&mut self, state: &State, unheard: &BTreeSet<NodeId>) {
-        let mut changed = std::mem::take(&mut self.planned);
-        changed.extend(self.unheard.symmetric_difference(unheard).copied());
+        while let Some((id, before)) = self.planned.pop() {
+            self.put(id, Some(before));
+        }
+        self.spare.append(&mut self.reserved);
+        let mut changed: BTreeSet<NodeId> = self.unheard.symmetric_difference(unheard).copied().collect();
         changed.extend(state.allocs.changed_since(&self.allocs).copied());
         let claimed: BTreeSet<NodeId> = state.index.claims.iter().map(|(node, _)| *node).collect();
         changed.extend(self.claimed.iter().chain(&claimed).copied());
@@ -180,28 +192,46 @@ impl Fleet {
         (self.claimed, self.unheard) = (claimed, unheard.clone());
         for id in changed {
             let signature = state.nodes.get(&id).map(|node| signature_of(state, unheard, id, &node.value));
-            self.put(id, signature);
+            let number = signature.map(|signature| self.group_with(signature));
+            self.put(id, number);
         }
         self.forget_empty();
-        (self.read, self.populated) = (0, Vec::new());
+        self.read = 0;
+        self.populated.clear();
     }
 
     /// Regroups the nodes that the plan has touched since the last call.
     pub fn follow(&mut self, machines: &Machines<'_>) {
-        let touched: BTreeSet<NodeId> = machines.touched[self.read..].iter().copied().collect();
+        let mut touched = machines.touched[self.read..].to_vec();
+        touched.sort_unstable();
+        touched.dedup();
         self.read = machines.touched.len();
         for id in touched {
-            self.put(id, planned_signature(machines, id));
-            self.planned.insert(id);
+            // A feasibility snapshot has no allocations.
+            let (Some(before), Some((node, alloc))) = (self.group_of(id), machines.node(id)) else { continue };
+            let signature = || {
+                let is_full = !machines.has_lease_left(id, TaskKey::only(JobId(0)));
+                NodeSignature::new(machines.state, node, alloc, service_of(node, machines.unheard, id), is_full)
+            };
+            let number = match machines.changes_on(id) {
+                (_, 0) => self.group_with(signature()),
+                (0, _) => self.new_group(self.groups[before].signature.clone(), Some(id)),
+                _ => self.new_group(Arc::new(signature()), Some(id)),
+            };
+            self.put(id, Some(number));
+            self.planned.push((id, before));
         }
     }
 
-    fn put(&mut self, id: NodeId, signature: Option<NodeSignature>) {
-        let number = signature.map(|signature| match self.by_face.get(&signature) {
-            Some(number) => *number,
-            None => self.new_group(Arc::new(signature)),
-        });
-        let before = self.of_node.get(&id).copied();
+    fn group_with(&mut self, signature: NodeSignature) -> usize {
+        self.by_face.get(&signature).copied().unwrap_or_else(|| self.new_group(Arc::new(signature), None))
+    }
+
+    fn put(&mut self, id: NodeId, number: Option<usize>) {
+        let before = match number {
+            Some(number) => self.of_node.insert(id, number),
+            None => self.of_node.remove(&id),
+        };
         if before == number {
             return;
         }
@@ -212,18 +242,18 @@ impl Fleet {
         }
         let rack = self.racks.rack_of(id);
         if let Some(before) = before {
-            self.of_node.remove(&id);
             let group = &mut self.groups[before];
             group.leave(rack, id);
+            self.len -= usize::from(group.nodes.is_empty());
             if group.signature.is_idle() {
                 self.racks.count(rack, false);
             }
         }
         if let Some(number) = number {
-            self.of_node.insert(id, number);
             let group = &mut self.groups[number];
             if group.nodes.is_empty() {
                 self.populated.push(number);
+                self.len += 1;
             }
             group.enter(rack, id);
             if group.signature.is_idle() {
@@ -232,19 +262,16 @@ impl Fleet {
         }
     }
 
-    fn new_group(&mut self, signature: Arc<NodeSignature>) -> usize {
-        let group = Group { signature: signature.clone(), nodes: BTreeSet::new(), by_rack: BTreeMap::new() };
-        let number = match self.spare.pop() {
-            Some(number) => {
-                self.groups[number] = group;
-                number
-            }
-            None => {
-                self.groups.push(group);
-                self.groups.len() - 1
-            }
-        };
-        self.by_face.insert(signature, number);
+    fn new_group(&mut self, signature: Arc<NodeSignature>, reserved: Option<NodeId>) -> usize {
+        let number = self.spare.pop().unwrap_or(self.groups.len());
+        match reserved {
+            Some(_) => self.reserved.push(number),
+            None => _ = self.by_face.insert(signature.clone(), number),
+        }
+        match self.groups.get_mut(number) {
+            Some(group) => (group.signature, group.reserved) = (signature, reserved),
+            None => self.groups.push(Group { signature, reserved, nodes: BTreeSet::new(), by_rack: BTreeMap::new() }),
+        }
         number
     }
 
@@ -296,7 +323,7 @@ impl Fleet {
         let bar = machines.bar_of_tasks(u64::MAX);
         let mut sums: BTreeMap<GpuTypeId, u32> = BTreeMap::new();
         for (_, group) in self.groups().filter(|(_, group)| group.signature.service == ServiceState::In) {
-            let beside = group.signature.alone.and_then(|alone| machines.signature_at_bar(alone.node, bar));
+            let beside = group.reserved.and_then(|id| machines.signature_at_bar(id, bar));
             let signature = beside.as_ref().unwrap_or(&group.signature);
             for kind in &signature.kinds {
                 let shared: u32 = signature.remainders(kind).map(|rest| u32::from(rest.milli)).sum();
@@ -323,7 +350,7 @@ impl Fleet {
 
     /// Number of groups with nodes.
     pub fn len(&self) -> usize {
-        self.groups().count()
+        self.len
     }
 
     pub fn group(&self, number: usize) -> &Group {
@@ -433,7 +460,9 @@ impl Fleet {
     pub fn alike<'f>(&'f self, among: Option<&'f AllowedNodes>) -> Vec<EquivalentNodes<'f>> {
         let alike = |number: usize, nodes| EquivalentNodes { number, signature: &self.groups[number].signature, nodes };
         let Some(chosen) = among else {
-            return self.groups().map(|(number, group)| alike(number, Nodes::AllBut(&group.nodes, &[]))).collect();
+            let mut all = Vec::with_capacity(self.len);
+            all.extend(self.groups().map(|(number, group)| alike(number, Nodes::AllBut(&group.nodes, &[]))));
+            return all;
         };
         if !chosen.is_deny_list {
             return chosen.grouped.iter().map(|(number, nodes)| alike(*number, Nodes::Some(nodes))).collect();
@@ -459,17 +488,5 @@ fn signature_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &No
     let nothing = Alloc::default();
     let alloc = state.allocs.get(&id).unwrap_or(&nothing);
     let is_full = !state.takes_lease(id, alloc.leases.len(), TaskKey::only(JobId(0)));
-    NodeSignature::new(state, node, alloc, service_of(node, unheard, id), is_full, None)
-}
-
-/// A node's signature after the plan's placements and reservations.
-fn planned_signature(machines: &Machines<'_>, id: NodeId) -> Option<NodeSignature> {
-    let Some((node, alloc)) = machines.node(id) else {
-        // A feasibility snapshot has no allocations.
-        return Some(signature_of(machines.state, machines.unheard, id, &machines.state.nodes.get(&id)?.value));
-    };
-    let (parts, kept) = machines.changes_on(id);
-    let alone = (kept > 0).then_some(UniqueTag { node: id, parts, kept });
-    let is_full = !machines.has_lease_left(id, TaskKey::only(JobId(0)));
-    Some(NodeSignature::new(machines.state, node, alloc, service_of(node, machines.unheard, id), is_full, alone))
+    NodeSignature::new(state, node, alloc, service_of(node, unheard, id), is_full)
 }

@@ -1,9 +1,10 @@
 //! The attributes of a node that matter for placement. Nodes with equal signatures are interchangeable.
 
+use smallvec::SmallVec;
 use statemachine::nodes::fit::{MAX_GPUS, NodeCapacity, cores_of};
 use statemachine::record::{Alloc, Counts, GpuHealth, GpuShare, Node};
 use statemachine::spec::Shape;
-use statemachine::{ClassId, GpuTypeId, NodeId, State, UserId};
+use statemachine::{ClassId, GpuTypeId, State, UserId};
 
 use crate::topology::links::Mask;
 
@@ -19,14 +20,13 @@ pub(crate) struct NodeSignature {
     pub cores_free: u32,
     pub mem_free_mib: u64,
     /// By GPU type, in the order of the slots.
-    pub kinds: Vec<GpusOfType>,
+    pub kinds: SmallVec<[GpusOfType; 1]>,
     /// What is left of healthy shared GPUs, sorted.
     shared: Vec<(GpuTypeId, GpuShare)>,
     /// Other devices that are free, by type.
     pub devices_free: Counts,
     /// The size of the largest linked set of free devices, for the types whose links are declared.
     pub linked_free: Counts,
-    pub alone: Option<UniqueTag>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,14 +53,6 @@ pub(crate) struct GpusOfType {
     pub mem_mib: u32,
 }
 
-/// Makes the signature of a node with reserved parts unique. The counts change whenever the plan touches the node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct UniqueTag {
-    pub node: NodeId,
-    pub parts: usize,
-    pub kept: usize,
-}
-
 impl GpusOfType {
     /// Healthy GPUs, free or not.
     pub fn healthy(&self) -> u32 {
@@ -69,15 +61,8 @@ impl GpusOfType {
 }
 
 impl NodeSignature {
-    pub fn new(
-        state: &State,
-        node: &Node,
-        alloc: &Alloc,
-        service: ServiceState,
-        is_full: bool,
-        alone: Option<UniqueTag>,
-    ) -> Self {
-        let mut kinds: Vec<GpusOfType> = Vec::new();
+    pub fn new(state: &State, node: &Node, alloc: &Alloc, service: ServiceState, is_full: bool) -> Self {
+        let mut kinds: SmallVec<[GpusOfType; 1]> = SmallVec::new();
         for (slot, gpu) in node.gpus.iter().take(MAX_GPUS).enumerate() {
             let at = kinds.iter().position(|kind| kind.gpu_type == gpu.gpu_type).unwrap_or_else(|| {
                 kinds.push(GpusOfType {
@@ -116,15 +101,14 @@ impl NodeSignature {
             mem_free_mib: alloc.mem_free_mib,
             kinds,
             shared,
-            devices_free: alloc.devices_free.counts(),
-            linked_free: node.linked.most_of(&alloc.devices_free),
-            alone,
+            devices_free: if alloc.devices_free.is_empty() { Counts::new() } else { alloc.devices_free.counts() },
+            linked_free: if node.devices.is_empty() { Counts::new() } else { node.linked.most_of(&alloc.devices_free) },
         }
     }
 
     /// The signature of a node in service with this much free.
     pub fn with_free(state: &State, node: &Node, alloc: &Alloc) -> Self {
-        Self::new(state, node, alloc, ServiceState::In, false, None)
+        Self::new(state, node, alloc, ServiceState::In, false)
     }
 
     /// Whether the node is in service, with no job and no unhealthy GPU.

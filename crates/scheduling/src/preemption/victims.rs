@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use statemachine::command::{PlacementPart, Preempt};
 use statemachine::jobs::preemption::{Headroom, Loss, PreemptionRights, Reach};
 use statemachine::nodes::fit;
-use statemachine::nodes::network_domain::Path;
 use statemachine::record::{Alloc, GpuShare, Lease, Node, NodeAdmin, PartState, ShareRequest, ShareSize};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::tenants::quota::Amounts;
@@ -30,7 +29,7 @@ use crate::placement::node_filter::AllowedNodes;
 use crate::placement::node_groups::Fleet;
 use crate::plan::cache::Cache;
 use crate::queue::quota::has_guarantees;
-use crate::topology::network_domains::{domain_for, rank_order_key};
+use crate::topology::network_domains::{Path, domain_for, rank_order_key};
 
 /// Maximum number of sets of victims that are tried on a node.
 const MAX_VICTIM_SETS: u32 = 2_048;
@@ -341,7 +340,7 @@ impl VictimSearch<'_, '_> {
             nodes.push(found.node);
             victims.extend(found.victims);
         }
-        nodes.sort_by_key(|id| rank_order_key(self.machines.state, *id));
+        nodes.sort_by_cached_key(|id| rank_order_key(self.machines.state, *id));
         let mut kept: Vec<Token> = victims.into_iter().collect();
         kept.sort_by_key(|token| std::cmp::Reverse((self.cost[token], *token)));
         for token in kept.clone() {

@@ -8,7 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use statemachine::nodes::network_domain::{Level, Path, Topology, down_to};
+use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::record::Node;
 use statemachine::spec::Shape;
 use statemachine::{NodeId, State};
@@ -39,18 +39,35 @@ pub(crate) struct FitScore {
     pub cores_free: u32,
 }
 
+/// A node's domain at each level. A missing label is `None`, because comparing empty strings passes dangling pointers to
+/// `memcmp`, which is very slow with AVX-512.
+pub(crate) type Path<'a> = [Option<&'a str>; Level::ALL.len()];
+
 /// The path of a node without labels. It sorts before all others.
-pub(crate) const NO_DOMAIN: Path<'static> = [""; Level::ALL.len()];
+pub(crate) const NO_DOMAIN: Path<'static> = [None; Level::ALL.len()];
+
+pub(crate) fn path_of(node: &Node) -> Path<'_> {
+    if node.labels.is_empty() { NO_DOMAIN } else { node.path().map(non_empty) }
+}
+
+fn non_empty(name: &str) -> Option<&str> {
+    (!name.is_empty()).then_some(name)
+}
+
+fn down_to(mut path: Path<'_>, level: Level) -> Path<'_> {
+    path[level as usize + 1..].fill(None);
+    path
+}
 
 /// The domain that a gang of this shape must share with the node: `NO_DOMAIN` if it requires none, `None` if the
 /// node has no such domain.
 pub(crate) fn domain_for<'a>(node: &'a Node, shape: &Shape) -> Option<Path<'a>> {
-    shape.required_level().map_or(Some(NO_DOMAIN), |level| node.domain(level))
+    shape.required_level().map_or(Some(NO_DOMAIN), |level| Some(node.domain(level)?.map(non_empty)))
 }
 
 /// Sort key for the nodes of a gang: ranks that follow each other get nodes of one domain.
 pub(crate) fn rank_order_key(state: &State, id: NodeId) -> (Path<'_>, NodeId) {
-    (state.nodes.get(&id).map_or(NO_DOMAIN, |node| node.value.path()), id)
+    (state.nodes.get(&id).map_or(NO_DOMAIN, |node| path_of(&node.value)), id)
 }
 
 /// The candidates of one GPU type by domain, with the number in each domain.
@@ -83,7 +100,7 @@ impl<'a> Domains<'a> {
 
     /// Updates the count of each domain on the path.
     fn recount(&mut self, path: Path<'a>, change: impl Fn(usize) -> usize) {
-        for level in Level::ALL.into_iter().filter(|level| !path[*level as usize].is_empty()) {
+        for level in Level::ALL.into_iter().filter(|level| path[*level as usize].is_some()) {
             let domain = down_to(path, level);
             let before = self.counts.remove(&(level, domain)).unwrap_or(0);
             self.sizes.remove(&(level, before, domain));
@@ -100,7 +117,7 @@ impl<'a> Domains<'a> {
     pub(crate) fn pick(&self, needed: usize, wanted: Option<Topology>) -> Option<(usize, Vec<Candidate>)> {
         // A switch outside all racks is in no rack.
         let required = wanted.filter(|topology| topology.required).map(|topology| topology.level as usize);
-        let has_required = |path: &Path<'_>| required.is_none_or(|level| !path[level].is_empty());
+        let has_required = |path: &Path<'_>| required.is_none_or(|level| path[level].is_some());
         for (spread, level) in levels(wanted).enumerate() {
             let large = self.sizes.range((level, needed, NO_DOMAIN)..);
             let mut large = large.take_while(|(at, ..)| *at == level);
@@ -142,7 +159,7 @@ fn fill(leaves: &[Leaf<'_>], level: usize, needed: usize) -> Vec<Candidate> {
         return leaves.iter().flat_map(|(_, candidates)| candidates.iter().copied()).take(needed).collect();
     }
     let mut groups: Vec<&[Leaf<'_>]> = leaves.chunk_by(|a, b| a.0[level] == b.0[level]).collect();
-    let is_named = |group: &&[Leaf<'_>]| group.iter().all(|(path, _)| !path[level].is_empty());
+    let is_named = |group: &&[Leaf<'_>]| group.iter().all(|(path, _)| path[level].is_some());
     let (mut picked, mut missing) = (Vec::with_capacity(needed), needed);
     while missing > 0 && !groups.is_empty() {
         let numbered = || groups.iter().enumerate();

@@ -6,10 +6,12 @@ use std::collections::BTreeMap;
 use statemachine::NodeId;
 use statemachine::nodes::network_domain::{Level, Path};
 
+use crate::placement::node_map::NodeMap;
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Racks {
     by_path: BTreeMap<[String; Level::ALL.len()], usize>,
-    of_node: BTreeMap<NodeId, usize>,
+    of_node: NodeMap<usize>,
     /// The number of idle nodes, by rack.
     idle: Vec<usize>,
 }
