@@ -9,7 +9,7 @@
 //! Floats are used only here, while a value is computed. Each is rounded to whole MB/s before any comparison.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use microlp::{ComparisonOp, OptimizationDirection, Problem};
 use statemachine::record::{Class, PciClass};
@@ -38,6 +38,8 @@ pub struct BandwidthTable {
     links: Links,
     /// By mask; empty on nodes above `MAX_CACHED_GPUS`.
     cached: Vec<u32>,
+    /// Indexed like `cached`, and computed on first use.
+    rings: Vec<OnceLock<Vec<u8>>>,
 }
 
 impl BandwidthTable {
@@ -45,7 +47,7 @@ impl BandwidthTable {
         let links = Links::new(class);
         let sets = if links.gpus() <= MAX_CACHED_GPUS { 1 << links.gpus() } else { 0 };
         let cached = (0..sets).map(|set| predict(&links, set)).collect();
-        Self { links, cached }
+        Self { links, cached, rings: vec![OnceLock::new(); sets as usize] }
     }
 
     pub fn links(&self) -> &Links {
@@ -66,6 +68,11 @@ impl BandwidthTable {
     /// The set in the order of the predicted ring, from the lowest slot: neighbours have the best links.
     pub fn ring(&self, set: Mask) -> Vec<u8> {
         let set = set & self.links.all();
+        let search = || self.search_ring(set);
+        self.rings.get(set as usize).map_or_else(search, |ring| ring.get_or_init(search).clone())
+    }
+
+    fn search_ring(&self, set: Mask) -> Vec<u8> {
         if self.links.inside_one_switch(set) || set.count_ones() <= 2 {
             return slots(set).collect();
         }
