@@ -61,6 +61,14 @@ struct LocalCopy {
     audits: u32,
 }
 
+impl LocalCopy {
+    /// An unlisted copy may yet be dropped. It is reported as unsealed, so it cannot become durable if the reply is lost.
+    fn report(&self) -> v1::Shard {
+        let digest = if self.is_listed { self.shard.digest.clone() } else { Default::default() };
+        v1::Shard { digest, ..self.shard.clone() }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 struct Request {
     shard: v1::Shard,
@@ -140,7 +148,7 @@ impl Core {
         self.sequence += u64::from(self.needs_sync);
         std::mem::take(&mut self.needs_sync).then(|| v1::SyncCheckpointsRequest {
             sequence: self.sequence,
-            copies: self.copies.values().map(|copy| copy.shard.clone()).collect(),
+            copies: self.copies.values().map(LocalCopy::report).collect(),
             requests: open.map(|request| request.shard.clone()).collect(),
             failures: self.failures.iter().map(failure).collect(),
             suspects: self.suspects.iter().copied().map(id_of).collect(),
@@ -167,6 +175,7 @@ impl Core {
             match self.copies.get_mut(&key) {
                 Some(copy) if is_wanted => {
                     copy.is_listed = true;
+                    self.needs_sync |= copy.shard.digest != shard.digest;
                     if let Some(wanted) = wanted.filter(|it| it.empty_shards.len() > copy.shard.empty_shards.len()) {
                         copy.shard.empty_shards.clone_from(&wanted.empty_shards);
                         self.actions.push(Action::Persist(copy.shard.clone()));
