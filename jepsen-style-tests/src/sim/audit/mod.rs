@@ -346,7 +346,7 @@ impl World {
         let live = |task: &&JobId| state.jobs.get(task).is_some_and(|job| job.value.ended.is_none());
         let open = begun.iter().find(live).copied();
         // The task may never have run because its dependency failed.
-        let tasks = (0..progress.begun).map(|nth| id.nth_task(nth));
+        let tasks = (0..progress.begun).map(|nth| id.nth_task(nth)).filter(|task| !begun.contains(task));
         let skipped = tasks.filter(|task| outcome_of(state, *task) == Some(TaskOutcome::Skipped)).count();
         let cancelled = (0..progress.begun).filter(|nth| progress.is_unbegun(*nth)).count();
         let anyway = begun.iter().any(|job| progress.is_unbegun((job.0 - id.0 - 1) as u32));
