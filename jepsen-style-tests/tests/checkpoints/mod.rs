@@ -176,6 +176,22 @@ fn an_outage_leaves_one_local_snapshot() {
 }
 
 #[test]
+fn a_lost_reply_costs_no_copy_of_the_durable_snapshot() {
+    let mut site = with_durable(2, &[0]);
+    site.agents[0].offline_ms = 60_000;
+    site.save();
+    while site.work(0) {}
+    site.exchange(0);
+    site.agents[0].reply = None;
+    site.settle_on(&[1]);
+    site.save();
+    while site.work(0) {}
+    assert!(site.agents[0].disk.keys().any(|key| site.agents[1].disk.contains_key(key)));
+    site.settle();
+    assert_eq!(site.saved(), [(3, 2)]);
+}
+
+#[test]
 fn a_restored_cluster_adopts_newer_snapshots() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
         let mut site = with_durable(3, &[0, 1]);
