@@ -24,4 +24,5 @@ pub enum ScaleAction {
     /// Stops an instance that does not become ready, and counts a failure.
     Fail(JobId),
     EndBackoff,
+    SetIdle(JobId, bool),
 }

@@ -113,8 +113,7 @@ pub struct PreemptionRights<'a> {
     reclaims_for: Option<TenantId>,
     /// Jobs for which the task's last attempts were preempted.
     made_room_for: Vec<JobId>,
-    /// An instance never preempts another of its service: a successor may be broken.
-    service: Option<&'a str>,
+    job: &'a Job,
     /// What each tenant loses by the victims counted so far.
     leaving: BTreeMap<TenantId, Amounts>,
     /// The victims counted so far.
@@ -159,7 +158,7 @@ impl<'a> PreemptionRights<'a> {
             chain,
             reclaims_for,
             made_room_for,
-            service: job.service(),
+            job,
             leaving,
             counted,
             borrowed,
@@ -195,7 +194,9 @@ impl<'a> PreemptionRights<'a> {
         let is_above = |id: TenantId| state.tenant_chain(job.tenant).any(|(other, _)| other == id);
         let by_class = self.by_class && job.spec.priority < self.priority && state.is_preemptible(job);
         let ground = match self.reclaims_for {
-            _ if self.service.is_some() && job.service() == self.service => return Err(Protection::NoGround),
+            // A successor may be broken.
+            _ if job.service().is_some() && job.service() == self.job.service() => return Err(Protection::NoGround),
+            _ if self.job.spec.servers().any(|server| server == lease.task.job) => return Err(Protection::NoGround),
             _ if by_turn => Ground::Turn,
             _ if by_class => Ground::Priority,
             Some(tenant) if !is_above(tenant) => Ground::Reclaim,
@@ -323,6 +324,13 @@ impl State {
         let guaranteed = |(_, tenant): (TenantId, &Tenant)| !tenant.policy.guaranteed.is_empty();
         self.meta.settings.planning.preemptions > 0
             && (self.preempts_by_class(job) || self.tenant_chain(job.tenant).any(guaranteed) || self.takes_turns(job))
+            && !self.has_idle_sibling(job)
+    }
+
+    /// Whether the lease belongs to a server without which the task cannot start.
+    pub fn is_server_of(&self, token: Token, task: TaskKey) -> bool {
+        let mut servers = self.jobs.get(&task.job).into_iter().flat_map(|job| job.value.spec.servers());
+        servers.any(|server| self.lease_of(server) == Some(token))
     }
 
     pub fn preempts_by_class(&self, job: &Job) -> bool {

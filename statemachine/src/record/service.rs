@@ -71,6 +71,8 @@ pub struct Instance {
     pub generation: u32,
     /// Set while it gets no new requests.
     pub drain: Option<DrainCause>,
+    /// It would yield promptly to a waiting job, which therefore need not preempt others.
+    pub is_idle: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ mod status;
 pub use status::{InstancePhase, ServicePhase, ServiceStatus};
 
 use crate::id::{JobId, NodeId, Token};
-use crate::record::{Lease, Service};
+use crate::record::{Job, Lease, Service};
 use crate::state::State;
 
 pub const MAX_INSTANCES: u32 = 64;
@@ -36,6 +36,24 @@ impl State {
             let ready = self.ready_endpoint(job)?;
             Some(Endpoint { job, token: ready.token, node: ready.node, port: ready.port })
         })
+    }
+
+    /// The running attempts that the leader would stop for a waiting job.
+    pub fn idle_instances(&self) -> impl Iterator<Item = Token> {
+        self.services.iter().flat_map(|(_, service)| self.idle_instances_of(service))
+    }
+
+    /// Whether the job's service has an idle instance. The job then displaces nothing: its victim would reclaim that
+    /// instance, which may be the only one that works.
+    pub fn has_idle_sibling(&self, job: &Job) -> bool {
+        let service = job.service().and_then(|name| self.service(name));
+        service.is_some_and(|service| self.idle_instances_of(service).next().is_some())
+    }
+
+    fn idle_instances_of(&self, service: &Service) -> impl Iterator<Item = Token> {
+        let idle = service.instances.iter().filter(|(_, instance)| instance.is_idle);
+        let leases = idle.filter_map(|(job, _)| self.instance_lease(*job));
+        leases.filter(|(_, lease)| lease.verdict.is_none()).map(|(token, _)| token)
     }
 
     pub fn instance_lease(&self, job: JobId) -> Option<(Token, &Lease)> {

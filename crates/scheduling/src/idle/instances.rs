@@ -8,7 +8,29 @@ use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use super::reclaim::plan_without;
 use crate::compact::CompactCollect;
+use crate::plan::cycle::Cycle;
 use crate::plan::{Cache, Limits};
+
+impl Cycle<'_> {
+    /// Whether idle instances have all that the task lacks, so that it need not preempt.
+    pub(crate) fn starts_by_reclaim(&mut self, task: TaskKey) -> bool {
+        let state = self.machines.state;
+        let reclaimers = self.reclaimers.get_or_insert_with(|| {
+            let idle: Vec<Token> = state.idle_instances().collect();
+            // This also ends the recursion.
+            if idle.is_empty() {
+                return Vec::new();
+            }
+            let instances = state.services.iter().flat_map(|(_, service)| service.instances.keys());
+            let spare = instances.filter(|id| state.jobs.get(id).is_some_and(|job| state.has_idle_sibling(&job.value)));
+            let skipped: Vec<JobId> = spare.chain(&self.skipped).copied().collect();
+            let limits = Limits { memory: self.memory.clone(), ..Limits::for_leader() };
+            let plan = plan_without(state, &mut self.cache.clone(), &limits, self.machines.unheard, &idle, &skipped);
+            plan.places.iter().map(|place| place.task).collect()
+        });
+        reclaimers.contains(&task)
+    }
+}
 
 /// The `candidates` that must end for the first waiting job that gains by it, preferring earlier ones. Nothing is
 /// reclaimed for the `skipped` jobs.

@@ -46,10 +46,17 @@ impl Search<'_> {
             .find_map(|start| self.minimize(&start).filter(|preempt| is_in_time(state, preempt) && is_valid(preempt)))
     }
 
-    /// Confirms that the task starts if only its victims end, and spares those that it does not need.
+    /// Confirms that the task starts if only its victims end, and spares its servers and needless victims.
     fn minimize(&mut self, start: &Preempt) -> Option<Preempt> {
+        let (state, candidates) = (self.state, self.candidates);
         let mut replan = |victims: &[Token]| {
             self.starts_without(victims).into_iter().find(|other| other.task == start.task && !other.victims.is_empty())
+        };
+        let may_end = |token: &Token| !state.is_server_of(*token, start.task);
+        let start = if start.victims.iter().all(may_end) {
+            start.clone()
+        } else {
+            replan(&candidates.iter().copied().filter(may_end).collect::<Vec<_>>())?
         };
         let mut best = replan(&start.victims)?;
         for spared in start.victims.iter().take(MAX_SPARING_TRIALS) {

@@ -119,6 +119,8 @@ pub(crate) struct Cycle<'a> {
     /// The leases that may be preempted, computed on first use.
     pub open: Option<PreemptibleLeases>,
     pub victims: BTreeSet<Token>,
+    /// The tasks that would start without the idle instances of services, computed on first use.
+    pub reclaimers: Option<Vec<TaskKey>>,
     /// `planned`, plus what this plan's preemptions free for tasks. Excludes the state's claims, which are counted
     /// separately until they are granted.
     pub coming: PlannedUsage,
@@ -242,6 +244,7 @@ impl<'a> Cycle<'a> {
             unplanned: Vec::new(),
             brief: limits.in_brief.then(BriefReasons::new),
             open: None,
+            reclaimers: None,
             victims: BTreeSet::new(),
             coming: PlannedUsage::default(),
             hopeless: BTreeMap::new(),

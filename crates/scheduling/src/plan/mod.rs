@@ -400,12 +400,15 @@ impl<'a> Cycle<'a> {
         let request = (task, spec, shape);
         let preempt = victims::choose_victims(&self.machines, self.cache, (open, before), request, &mut self.steps);
         let Some(preempt) = preempt else {
-            // A deadline rules out victims that other jobs can wait for, and an instance spares its own service.
-            if spec.latest_start_wall_ms().is_none() && job.service().is_none() {
+            // A deadline rules out victims that other jobs can wait for. Instances and clients spare their own servers.
+            if spec.latest_start_wall_ms().is_none() && job.service().is_none() && !spec.is_client() {
                 self.hopeless.insert(key, spec.priority);
             }
             return None;
         };
+        if self.starts_by_reclaim(task) {
+            return None;
+        }
         if let Some(reason) = self.over_budget(job, &preempt.parts) {
             return Some(reason);
         }

@@ -31,6 +31,9 @@ impl World {
         if let Some(victim) = victims.find(|victim| is_reclaim && state.body_id(*victim) == state.body_id(job)) {
             self.violate("preemption_helps", format!("job {victim} was reclaimed for job {job} of the same array"));
         }
+        if let Some(token) = preempt.victims.iter().find(|token| state.is_server_of(**token, preempt.task)) {
+            self.violate("preemption_helps", format!("job {job} preempted its own server, token {token}"));
+        }
         if let Some(claim) = state.claims.get(&preempt.task) {
             self.audit_limits(state, job, claim.amounts.all_milli());
         }

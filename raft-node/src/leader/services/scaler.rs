@@ -14,6 +14,8 @@ use super::controller::Inputs;
 
 /// How long a draining instance may take to finish its requests.
 pub(super) const DRAIN_TIMEOUT_MS: u64 = 30 * 60_000;
+/// How long a job that could preempt others waits for an idle instance to drain.
+pub(super) const YIELD_TIMEOUT_MS: u64 = 30_000;
 pub(super) const STARTUP_TIMEOUT_MS: u64 = 3_600_000;
 pub(super) const UNREADY_TIMEOUT_MS: u64 = 2 * 60_000;
 /// Rollouts and reclaim go by the peak demand within this time.
@@ -57,6 +59,8 @@ struct Member {
     is_outdated: bool,
     /// Its drain is complete, or has timed out.
     is_drained: bool,
+    is_slow_to_drain: bool,
+    is_marked_idle: bool,
     fate: Fate,
 }
 
@@ -143,6 +147,8 @@ impl<'a> Scaler<'a> {
             phase,
             is_outdated: is_old || must_move || expires_within(REPLACE_LEAD_MS.min(limit_ms / 3)),
             is_drained: instance.drain.is_some() && (!has_served || is_unused || phase_ms >= DRAIN_TIMEOUT_MS),
+            is_slow_to_drain: instance.drain.is_some() && phase_ms >= YIELD_TIMEOUT_MS,
+            is_marked_idle: instance.is_idle,
             fate,
         })
     }
@@ -196,12 +202,16 @@ impl<'a> Scaler<'a> {
             }
             let ranks = if member.is_outdated { &mut outdated_ranks } else { &mut current_ranks };
             let rank = ranks.next().unwrap_or(max);
+            // Jobs that depend on the instance bypass the proxy.
+            let has_clients = self.state.has_clients(member.job);
             member.fate = match (member.is_outdated, member.phase) {
                 (true, _) if ready > 0 && rank >= wanted => Fate::Drain(DrainCause::Replaced),
                 (false, _) if rank < wanted => Fate::Keep,
                 (_, InstancePhase::Pending) if rank >= busy => Fate::Drain(DrainCause::Unneeded),
                 _ if rank >= warm => Fate::Drain(DrainCause::Unneeded),
-                _ if rank >= busy => Fate::Idle { needed_ms: self.history.needed_ms.get(rank).copied().unwrap_or(0) },
+                _ if rank >= busy && !has_clients => {
+                    Fate::Idle { needed_ms: self.history.needed_ms.get(rank).copied().unwrap_or(0) }
+                }
                 _ => Fate::Keep,
             };
         }
@@ -234,6 +244,7 @@ impl<'a> Scaler<'a> {
         let is_due = |retry_ms| retry_ms <= self.state.meta.clock_ms;
         let retry_ms = self.service.failure.as_ref().and_then(|failure| failure.retry_ms);
         let mut actions = Vec::from_iter(retry_ms.is_some_and(is_due).then_some(ScaleAction::EndBackoff));
+        actions.extend(self.members.iter().filter_map(Member::idle_change));
         actions.extend(self.members.iter().filter_map(|member| member.action(reclaimed)));
         if retry_ms.is_none_or(is_due) && !self.state.is_suspended(self.service) {
             actions.extend(std::iter::repeat_n(ScaleAction::Start, self.starts));
@@ -243,6 +254,11 @@ impl<'a> Scaler<'a> {
 }
 
 impl Member {
+    fn idle_change(&self) -> Option<ScaleAction> {
+        let is_idle = matches!(self.fate, Fate::Idle { .. }) && !self.is_slow_to_drain;
+        (is_idle != self.is_marked_idle).then_some(ScaleAction::SetIdle(self.job, is_idle))
+    }
+
     fn action(&self, reclaimed: &[Token]) -> Option<ScaleAction> {
         let drain = match self.fate {
             Fate::Fail => return Some(ScaleAction::Fail(self.job)),

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use scheduling::idle::IdleMonitor;
 use scheduling::{Cache, Limits};
 use statemachine::command::*;
 use statemachine::record::*;
 use statemachine::services::InstancePhase::{self, *};
 use statemachine::services::ServicePhase;
-use statemachine::{JobId, NodeId};
+use statemachine::spec::{After, AfterKind};
+use statemachine::{JobId, NodeId, Token};
 
 use super::demand::DEAD_AFTER_MS;
-use super::scaler::{DRAIN_TIMEOUT_MS, STARTUP_TIMEOUT_MS, UNREADY_TIMEOUT_MS};
+use super::scaler::{DRAIN_TIMEOUT_MS, STARTUP_TIMEOUT_MS, UNREADY_TIMEOUT_MS, YIELD_TIMEOUT_MS};
 use super::{Controller, Demand, DemandReport, Inputs};
 use crate::leader::world::services::{deployment, serving_node};
 use crate::leader::world::{World, gpus, job, one_gpu};
@@ -120,10 +122,30 @@ impl Lab {
         world.log.len() as u64 > index
     }
 
+    /// A full node with an idle instance and a preemptible job, whose token is returned.
+    fn idle_beside_trainer() -> (Self, Token) {
+        let mut lab = Self::warm(&[2], deployment(0, 1));
+        let trainer = lab.world.submit(in_class("low", one_gpu()));
+        lab.after(0);
+        lab.after(KEEP_WARM_MS / 2);
+        let token = lab.world.state.lease_of(trainer).unwrap();
+        (lab, token)
+    }
+
     fn status(&self) -> (ServicePhase, Option<JobId>) {
         let status = self.world.state.service_status(self.world.llm());
         (status.phase, status.waiting)
     }
+}
+
+fn in_class(class: &str, job: SubmitJob) -> SubmitJob {
+    SubmitJob { priority_class: class.into(), ..job }
+}
+
+fn client_of(server: JobId) -> SubmitJob {
+    let mut client = one_gpu();
+    client.spec.terms.get_or_insert_default().after = vec![After { kind: AfterKind::Ready, job: server }];
+    client
 }
 
 #[test]
@@ -400,4 +422,64 @@ fn a_job_may_need_both_a_reclaim_and_a_preemption() {
     let urgent = lab.world.submit(SubmitJob { priority_class: "high".into(), ..job(gpus(2)) });
     assert_eq!(lab.after(KEEP_WARM_MS - 1), []);
     assert_eq!(lab.world.shown(urgent), "RUNNING");
+}
+
+#[test]
+fn an_idle_instance_yields_before_a_job_is_preempted_unless_it_drains_slowly() {
+    for active in [0, 1] {
+        let (mut lab, trainer) = Lab::idle_beside_trainer();
+        lab.report.active.extend((active > 0).then_some((FIRST, active)));
+        let urgent = lab.world.submit(in_class("high", one_gpu()));
+        lab.after(0);
+        assert!(lab.world.state.leases.contains(&trainer));
+        lab.after(YIELD_TIMEOUT_MS);
+        assert_eq!(lab.world.shown(urgent), "RUNNING");
+        assert_eq!(lab.world.state.leases.contains(&trainer), active == 0);
+    }
+}
+
+#[test]
+fn a_successor_preempts_only_on_demand() {
+    let (mut lab, trainer) = Lab::idle_beside_trainer();
+    lab.world.deploy(DeployService { template: in_class("high", deployment(0, 1).template), ..deployment(0, 1) });
+    assert_eq!(lab.after(0), [Ready, Pending]);
+    assert!(lab.world.state.leases.contains(&trainer));
+    assert_eq!(lab.request(1), [Ready, Starting]);
+    let removal = lab.world.run(Command::RemovePriority { name: "high".into() });
+    assert_eq!(World::code(&removal), Some(Code::Conflict));
+}
+
+#[test]
+fn a_client_neither_preempts_nor_reclaims_its_server() {
+    let template = in_class("low", deployment(0, 1).template);
+    let mut lab = Lab::warm(&[1], DeployService { template, ..deployment(0, 1) });
+    lab.world.submit(in_class("high", client_of(FIRST)));
+    assert_eq!(lab.after(KEEP_WARM_MS / 2), [Ready]);
+    let other = lab.world.submit(in_class("high", one_gpu()));
+    lab.after(0);
+    assert_eq!(lab.world.shown(other), "RUNNING");
+}
+
+#[test]
+fn idle_reclaim_for_a_client_spares_its_server() {
+    for server in [FIRST, SECOND] {
+        let mut lab = Lab::new(&[2], deployment(0, 1));
+        let set = IdlePolicy { mode: Some(IdleMode::Preempt), ..IdlePolicy::default() };
+        let idle = Some(Box::new(IdlePolicyChange { reset: false, set }));
+        lab.world.run(Command::SetTenant(SetTenant { name: "default".into(), idle, ..SetTenant::default() }.into()));
+        let jobs = [(); 2].map(|()| lab.world.submit(deployment(0, 1).template));
+        lab.after(0);
+        lab.ready(server);
+        let (world, mut monitor) = (&mut lab.world, IdleMonitor::default());
+        world.submit(client_of(server));
+        for _ in 0..70 {
+            world.wait(60_000);
+            for warning in monitor.observe(&world.state, |_, _| Some(0)) {
+                world.run(warning);
+            }
+        }
+        let reclaim = monitor.reclaim(&world.state, &Limits::default(), &lab.unusable).unwrap();
+        let others = jobs.into_iter().filter(|job| *job != server).filter_map(|job| world.state.lease_of(job));
+        assert_eq!(reclaim.victims, others.collect::<Vec<_>>());
+    }
 }

@@ -131,6 +131,10 @@ pub(crate) fn remove_priority(state: &mut State, name: &str) -> Result<Reply, Re
     if !name.is_empty() && state.meta.settings.planning.default_class == name {
         return Err(conflict(format!("priority {name:?} is the cluster's default")));
     }
+    let of_service = state.services.iter().find(|(_, service)| service.template.priority_class == name);
+    if let Some((service, _)) = of_service.filter(|_| !name.is_empty()) {
+        return Err(conflict(format!("priority {name:?} is used by service {service}")));
+    }
     if state.priorities.remove(&name.to_owned()).is_none() {
         return Err(unknown_priority(name));
     }

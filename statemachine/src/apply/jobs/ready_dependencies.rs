@@ -121,6 +121,10 @@ impl State {
         spec.servers().filter_map(|server| self.available_server(server)).map(Server::url).collect()
     }
 
+    pub fn has_clients(&self, server: JobId) -> bool {
+        self.index.clients.range((server, JobId(0))..=(server, JobId(u64::MAX))).next().is_some()
+    }
+
     pub(crate) fn is_stale_client(&self, id: JobId) -> bool {
         pending_update(self, id).is_some()
     }

@@ -41,6 +41,9 @@ pub(crate) fn check_rights(state: &State, preempt: &Preempt, _: &Amounts) -> Res
         if state.meta.level >= 4 && state.body_id(lease.task.job) == state.body_id(preempt.task.job) {
             return reject("belongs to the same array as the waiting task");
         }
+        if state.is_server_of(*token, preempt.task) {
+            return reject("is a server that the waiting job needs");
+        }
         Ok(Ground::Idle)
     };
     preempt.victims.iter().map(check).collect()

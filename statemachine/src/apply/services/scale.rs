@@ -49,12 +49,15 @@ fn perform(state: &mut State, ctx: &mut Ctx<'_>, name: &str, action: ScaleAction
             ctx.changes.append(&mut as_owner.changes);
             state.jobs.update(&job, |job| job.value.rare.get_or_insert_default().service = Some(name.as_str().into()));
             state.services.update(name, |service| {
-                service.instances.insert(job, Instance { generation: service.generation, drain: None });
+                service.instances.insert(job, Instance { generation: service.generation, drain: None, is_idle: false });
                 service.last_instance = Some(job);
             })
         }
         ScaleAction::Drain(job, cause) => state.services.update(name, |service| {
             service.instances.entry(job).and_modify(|instance| instance.drain = cause);
+        }),
+        ScaleAction::SetIdle(job, is_idle) => state.services.update(name, |service| {
+            service.instances.entry(job).and_modify(|instance| instance.is_idle = is_idle);
         }),
         ScaleAction::Stop(job) => {
             let cause = service.instances.get(&job)?.drain.unwrap_or(DrainCause::Unneeded);

@@ -37,12 +37,13 @@ pub(super) fn scale() -> Command {
     let job = JobId(300);
     let mut actions = vec![ScaleAction::Start, ScaleAction::Stop(job), ScaleAction::Fail(job), ScaleAction::EndBackoff];
     actions.extend(DrainCause::ALL.map(|cause| ScaleAction::Drain(job, Some(cause))));
+    actions.push(ScaleAction::SetIdle(job, true));
     Command::ScaleService { name: "qwen".into(), sequence: 70_000, actions }
 }
 
 pub(super) fn records(golden: &mut Golden) {
     let DeployService { name, template, settings } = deployment();
-    let instance = Instance { generation: 1, drain: Some(DrainCause::Silent) };
+    let instance = Instance { generation: 1, drain: Some(DrainCause::Silent), is_idle: true };
     let job = Some(JobId(7));
     let failure =
         ServiceFailure { job, message: "m".into(), count: 8, at_startup: true, clock_ms: 9, retry_ms: Some(10) };
