@@ -2,6 +2,7 @@
 //!
 //! The job's account owns the file, but not its directory. The job appends a line of JSON for each checkpoint, and the
 //! agent one for each response of the cluster. While it takes a snapshot, the agent also touches the file as a heartbeat.
+//! The job holds a lock while it waits for a snapshot, so a request is void once its caller is killed or the node reboots.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -9,6 +10,11 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+#[cfg(target_os = "linux")]
+use nix::{
+    fcntl::{FcntlArg, fcntl},
+    libc,
+};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +37,15 @@ pub struct SnapshotRequest {
     pub path: String,
     /// Orders an attempt's snapshots.
     pub sequence: u64,
+}
+
+#[cfg(target_os = "linux")]
+impl SnapshotRequest {
+    /// Each request locks a byte of its own, since ranks may wait concurrently.
+    fn lock(&self, kind: libc::c_int) -> libc::flock {
+        let l_start = self.sequence.cast_signed() & i64::MAX;
+        libc::flock { l_type: kind as _, l_whence: libc::SEEK_SET as _, l_start, l_len: 1, l_pid: 0 }
+    }
 }
 
 impl Checkpoint {
@@ -101,6 +116,24 @@ impl CheckpointLog {
         self.append(&Line::Checkpoint(checkpoint.clone()))?.sync_all()
     }
 
+    /// Records a request for a snapshot, which is awaited until the returned file is closed.
+    pub fn request(&self, checkpoint: &Checkpoint) -> io::Result<File> {
+        let file = self.open(File::options().read(true))?;
+        #[cfg(target_os = "linux")]
+        if let Some(request) = &checkpoint.snapshot {
+            fcntl(&file, FcntlArg::F_OFD_SETLK(&request.lock(libc::F_RDLCK)))?;
+        }
+        self.record(checkpoint)?;
+        Ok(file)
+    }
+
+    #[cfg(target_os = "linux")]
+    pub fn is_awaited(&self, request: &SnapshotRequest) -> io::Result<bool> {
+        let mut lock = request.lock(libc::F_WRLCK);
+        fcntl(self.open(File::options().read(true))?, FcntlArg::F_OFD_GETLK(&mut lock))?;
+        Ok(libc::c_int::from(lock.l_type) != libc::F_UNLCK)
+    }
+
     /// Drops all entries. This works on a full disk.
     pub fn clear(&self) -> io::Result<()> {
         self.open(File::options().write(true))?.set_len(0)
@@ -152,6 +185,18 @@ impl CheckpointLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_caller_awaits_only_its_own_request() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = CheckpointLog::in_dir(dir.path());
+        log.create(dir.path()).unwrap();
+        let request = |sequence| SnapshotRequest { path: "ck".into(), sequence };
+        let checkpoint = Checkpoint { snapshot: Some(request(2)), ..Checkpoint::new("ck".into(), 0) };
+        let _lock = log.request(&checkpoint).unwrap();
+        assert_eq!([1, 2, 3, u64::MAX].map(|it| log.is_awaited(&request(it)).unwrap()), [false, true, false, false]);
+    }
 
     #[test]
     fn the_newest_checkpoint_survives_torn_lines_and_late_responses() {
