@@ -25,6 +25,9 @@ pub fn size_limit_message(max_bytes: u64) -> String {
     format!("it exceeds the limit of {} MiB (ares policy set --checkpoint-size)", max_bytes >> 20)
 }
 
+/// Starts the reason of a launch that failed during its restore.
+pub const RESTORE_FAILED: &str = "cannot restore the checkpoint";
+
 /// Starts the name of each stored tree that holds a shard.
 pub const TREE_PREFIX: &str = "ckpt-";
 

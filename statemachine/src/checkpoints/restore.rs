@@ -1,14 +1,27 @@
 //! Decides which snapshot an attempt starts from, and holds a job that has none to start from.
 
+use vocabulary::checkpoint::RESTORE_FAILED;
+
 use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId, TaskKey, Token};
 use crate::record::{CheckpointSet, Job, Snapshot, SnapshotRestore, TaskOutcome};
 use crate::state::State;
 
+/// After this many failed restores in a row, a job falls back to its durable snapshot.
+const MAX_FAILED_RESTORES: usize = 3;
+
 impl State {
     /// The newest snapshot whose shards are all on reachable nodes.
     fn restore_candidate<'a>(&self, set: &'a CheckpointSet) -> Option<&'a Snapshot> {
         set.saved().find(|snapshot| self.has_reachable_shards(snapshot))
+    }
+
+    /// A holder may send heartbeats although other nodes cannot reach it. Skips no snapshot that may have been durable.
+    fn fallback<'a>(&self, job: JobId, set: &'a CheckpointSet) -> Option<&'a Snapshot> {
+        let attempts = self.tasks.get(&TaskKey::only(job))?.value.attempts.iter().rev();
+        let failures = attempts.take_while(|row| row.text.starts_with(RESTORE_FAILED)).count();
+        let durable = set.saved().find(|snapshot| snapshot.was_durable || snapshot.is_recovered)?;
+        (failures >= MAX_FAILED_RESTORES && self.reachable_copies(durable) > 0).then_some(durable)
     }
 
     /// The job's newest snapshot, if neither it nor an older one can be restored.
@@ -42,7 +55,7 @@ impl State {
     pub(crate) fn choose_restore(&mut self, job: JobId, token: Token, attempt: u32) {
         let Some(set) = self.checkpoints.get(&job) else { return };
         let restore = set.saved().next().map(|newest| {
-            let chosen = self.restore_candidate(set).unwrap_or(newest);
+            let chosen = self.fallback(job, set).or_else(|| self.restore_candidate(set)).unwrap_or(newest);
             let notice = match chosen.id == newest.id {
                 true => String::new(),
                 false => format!(
@@ -76,6 +89,14 @@ impl State {
         let mut waiting =
             self.checkpoints_on(node).filter(|(job, _)| self.may_still_run(*job) && self.lease_of(*job).is_none());
         waiting.find(|(_, set)| depends(set)).map(|(job, _)| job)
+    }
+
+    /// Whether the node holds part of a snapshot that is not durable yet, but can become so.
+    pub fn is_replicating_from(&self, node: NodeId) -> bool {
+        let sets = self.checkpoints_on(node).map(|(_, set)| set).filter(|set| self.stalled_shard(set).is_none());
+        sets.flat_map(|set| set.saved().take_while(|snapshot| !snapshot.was_durable))
+            .filter(|snapshot| self.has_reachable_shards(snapshot))
+            .any(|snapshot| snapshot.nonempty_shards().any(|shard| shard.holders.contains(&node)))
     }
 
     /// The sets from which a resubmission of this job or array resumes.

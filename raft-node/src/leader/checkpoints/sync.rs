@@ -151,6 +151,7 @@ pub fn reply(
         statuses: statuses.map(|(phase, message)| v1::SnapshotStatus { phase: phase.into(), message }).collect(),
         restores: restores.collect(),
         max_bytes: state.meta.settings.planning.checkpoints.max_bytes(),
+        is_replicating: state.is_replicating_from(node),
     }
 }
 
