@@ -151,7 +151,10 @@ impl Driver {
         let mut requests = Vec::new();
         for token in std::mem::take(&mut self.open).into_keys() {
             let Ok(Some((checkpoint, response))) = self.log(token).newest() else { continue };
-            if checkpoint.snapshot.is_none() || !is_open(response.as_ref()) {
+            let Some(request) = checkpoint.snapshot.as_ref().filter(|_| is_open(response.as_ref())) else { continue };
+            if response.is_none() && !self.log(token).is_awaited(request).unwrap_or(false) {
+                let message = format!("{} was not saved: its caller stopped waiting", request.path);
+                self.respond(token, &checkpoint, Response::Failed { message });
                 continue;
             }
             match self.shard(token, &checkpoint) {

@@ -137,11 +137,10 @@ fn snapshot(
     let sequence =
         (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64).max(previous.saturating_add(1));
     let mut newest = Checkpoint { snapshot: Some(SnapshotRequest { path: path.to_owned(), sequence }), ..checkpoint };
-    if let Err(error) = log.record(&newest) {
-        // The agent must not act on a request for which nobody waits.
-        let _ = log.clear();
-        return Ok(failed(&error.to_string()));
-    }
+    let _lock = match log.request(&newest) {
+        Ok(lock) => lock,
+        Err(error) => return Ok(failed(&error.to_string())),
+    };
     let began = Instant::now();
     let mut heartbeat = (None, began);
     loop {
