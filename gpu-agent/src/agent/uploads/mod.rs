@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 use tokio::task::{block_in_place, spawn_blocking};
+use vocabulary::checkpoint::RESTORE_FAILED;
 
 use super::checkpoints::Checkpoints;
 use super::containers::Containers;
@@ -183,7 +184,7 @@ impl Uploads {
         }
         if restores {
             let restored = self.checkpoints.restore(token, &owner, &tree).await;
-            restored.map_err(|error| Failure::node_fault(format!("cannot restore the checkpoint: {error}")))?;
+            restored.map_err(|error| Failure::node_fault(format!("{RESTORE_FAILED}: {error}")))?;
         }
         Ok(())
     }
