@@ -22,7 +22,7 @@ use crate::worker::transfer::Purpose;
 use driver::{Driver, Event, Summary, SyncResult};
 use store::{MAX_TRIES, RETRY_DELAY, Store, summary_of, try_sources};
 
-/// How long a registration waits for the report of the node's copies.
+/// How long a registration or a shutdown waits for the report of the node's copies.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Clones share one driver.
@@ -75,6 +75,16 @@ impl Checkpoints {
         let (sender, reply) = oneshot::channel();
         let _ = self.events.send(Event::Sync(Some(sender)));
         reply.await.unwrap_or_else(|_| Err(proto::Error::Unknown("the agent is stopping".to_owned())))
+    }
+
+    /// Returns when the node's snapshots are durable, no node can copy them, or the cluster does not respond.
+    pub async fn await_replication(self) {
+        if self.summary.borrow().is_empty {
+            return;
+        }
+        while tokio::time::timeout(REPORT_TIMEOUT, self.sync_until_answered()).await.is_ok_and(|it| it.is_replicating) {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
 
     /// A cluster that was restored from a backup must learn of the node's copies before it restarts their jobs.

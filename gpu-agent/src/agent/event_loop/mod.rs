@@ -260,6 +260,8 @@ struct Agent {
     unreached: UnreachablePeer,
     containers: Containers,
     shutdown: Option<Shutdown>,
+    /// The task of [`Stage::Replicating`].
+    replication: Option<JoinHandle<()>>,
     uploads: Arc<Uploads>,
     /// Why no job may start here, as found at the agent's start.
     no_jobs: Option<privileges::JobsDisabled>,
@@ -487,13 +489,17 @@ impl Agent {
                 self.shims.pids().is_empty() && !self.checkpoints.managed.is_sealing()
             }
             Stage::Reporting | Stage::Done => self.core.unsettled(now).is_empty(),
+            Stage::Replicating => {
+                let start = || tokio::spawn(self.checkpoints.managed.clone().await_replication());
+                self.replication.get_or_insert_with(start).is_finished()
+            }
         };
         shutdown.advance(is_complete, now);
         shutdown.stage == Stage::Done
     }
 
     async fn finish(&mut self) {
-        self.looks.iter().for_each(JoinHandle::abort);
+        self.looks.iter().chain(&self.replication).for_each(JoinHandle::abort);
         self.session = None;
         let (done, finished) = blocking::channel();
         if self.orders.send(LauncherRequest::Finish(done)).is_ok() {

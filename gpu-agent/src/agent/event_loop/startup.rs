@@ -258,6 +258,7 @@ impl Agent {
             unreached: UnreachablePeer::default(),
             containers,
             shutdown: None,
+            replication: None,
             uploads,
             no_jobs,
             options,
