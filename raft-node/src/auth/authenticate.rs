@@ -108,8 +108,9 @@ impl PresentedCredentials {
         if let Some(text) = &self.token {
             let token: AccessToken = text.expose().parse().map_err(login)?;
             let found = state.token_of(&trust::hash(token.secret().as_bytes()));
-            let (name, known) =
-                found.ok_or_else(|| login("the token was revoked, or is another cluster's".to_owned()))?;
+            let (name, known) = found.ok_or_else(|| {
+                login("the token was revoked, was lost in a restore, or is another cluster's".to_owned())
+            })?;
             if known.ends_ms <= now_ms {
                 let (ago, user) = (span(now_ms - known.ends_ms), &known.user);
                 return Err(login(format!("the token {name:?} expired {ago} ago; it belonged to {user}")));
