@@ -108,6 +108,29 @@ fn a_gang_resumes_after_a_corrupt_copy_and_a_lost_disk() {
 }
 
 #[test]
+fn a_request_whose_caller_was_killed_keeps_the_previous_checkpoint() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    let script = format!(
+        r#"cd "$ARES_ATTEMPT_DIR/work"; marks='{}'; [ -z "$ARES_RESTORE_FROM" ] || exec cat "$ARES_RESTORE_FROM"
+        logged() {{ until tail -n 1 ../checkpoints | grep -q "$1"; do sleep 0.1; done; }}
+        echo intact >ck.pt; ares checkpoint done --wait ck.pt; : >"$marks-saved"
+        until [ -e "$marks-down" ]; do sleep 0.1; done
+        ares checkpoint done ck.pt & logged Checkpoint; kill -9 $!; wait
+        echo torn >ck.pt; : >"$marks-torn"; logged Response; exit 1"#,
+        cluster.path("mark").display()
+    );
+    let job = cluster.submit(&["--retries", "1"], &script);
+    cluster.until("the job has saved", |cluster| cluster.path("mark-saved").exists());
+    cluster.kill_agent("n1");
+    fs::write(cluster.path("mark-down"), "").unwrap();
+    cluster.until("the job has continued", |cluster| cluster.path("mark-torn").exists());
+    cluster.agent("n1", &[]);
+    cluster.until_state(&job, "SUCCEEDED");
+    cluster.ares(&["logs", &job]).ok().shows(&["intact"]);
+}
+
+#[test]
 fn a_snapshot_from_an_outage_survives_an_agent_restart_and_a_resubmission() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);

@@ -63,6 +63,30 @@ fn a_shutdown_stops_jobs_once_with_or_without_their_agent() {
 }
 
 #[test]
+fn a_shutdown_waits_until_the_last_checkpoint_is_copied() {
+    let mut cluster = Cluster::start();
+    let (config, started) = (path(&cluster, "agent.toml"), path(&cluster, "started"));
+    let settings = format!("dir = {:?}\nallow-root-jobs = true\ncontainers = 'off'", path(&cluster, "node"));
+    fs::write(&config, settings).unwrap();
+    cluster.machine("node", as_service(&cluster, &["agent", "--config", &config]));
+    let script = format!(
+        r#"cd "$ARES_ATTEMPT_DIR/work"; [ $ARES_ATTEMPT = 1 ] || exec test -s "$ARES_RESTORE_FROM"
+        trap 'stop=1' TERM; : >'{started}'; until [ $stop ]; do sleep 0.1; done
+        head -c 30000000 /dev/zero >ck.pt; ares checkpoint done ck.pt"#
+    );
+    let job = cluster.submit(&[], &script);
+    cluster.until("the job runs", |cluster| cluster.path("started").exists());
+    cluster.agent("n2", &[]);
+    cluster.until_ready(2);
+    cluster.ares(&["hold", &job]).ok();
+    fs::write(cluster.path("state"), "stopping").unwrap();
+    processes(&config).into_iter().for_each(|agent| kill_process(agent, Signal::TERM).unwrap_or(()));
+    cluster.until("the agent has exited", |_| processes(&config).is_empty());
+    cluster.ares(&["release", &job]).ok();
+    cluster.until_state(&job, "SUCCEEDED");
+}
+
+#[test]
 fn doctor_reports_unreachable_nodes_and_replicas() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);

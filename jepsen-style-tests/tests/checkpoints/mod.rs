@@ -7,7 +7,7 @@ mod world;
 use jepsen_style_tests::sim::random::Rng;
 use job_runtime::checkpoint_log::Response;
 use statemachine::Command;
-use statemachine::command::{RegisterNode, SetPolicy};
+use statemachine::command::{LaunchFault, PartReport, RegisterNode, SetPolicy};
 
 use model::{Site, node};
 
@@ -85,6 +85,40 @@ fn frequent_saves_do_not_starve_a_transfer_and_a_fallback_is_reported() {
     site.preempt();
     assert_eq!(site.start(&[1]), Some(1));
     assert!(!site.set().restore.unwrap().notice.is_empty());
+}
+
+#[test]
+fn failed_restores_fall_back_to_the_durable_snapshot() {
+    for (why, step) in [("cannot restore the checkpoint: no route", 1), ("no cgroup", 2)] {
+        let mut site = with_durable(2, &[0]);
+        site.save();
+        site.settle_on(&[0]);
+        site.preempt();
+        for _ in 0..3 {
+            assert_eq!(site.start(&[1]), Some(2));
+            let failed = PartReport::LaunchFailed { fault: LaunchFault::Node, why: why.into(), in_vain: false };
+            site.world.report(node(1), site.token, failed).unwrap();
+            site.world.wait(600_000);
+        }
+        assert_eq!((site.start(&[1]), site.saved()), (Some(step), vec![(2, 1), (1, 2)]));
+        assert_eq!(site.set().restore.unwrap().notice.is_empty(), step == 2);
+    }
+}
+
+#[test]
+fn each_node_of_a_gang_replicates_until_its_snapshot_is_durable_or_stalled() {
+    for is_full in [false, true] {
+        let mut site = with_durable(3, &[0, 1]);
+        let replicating = |site: &Site| [0, 1, 2].map(|at| site.world.state.is_replicating_from(node(at)));
+        site.save();
+        while site.saved()[0] != (2, 1) {
+            assert!((0..2).any(|at| site.exchange(at) || site.work(at)));
+        }
+        assert_eq!(replicating(&site), [true, true, false]);
+        site.agents.iter_mut().for_each(|agent| agent.is_full = is_full);
+        site.settle();
+        assert_eq!((replicating(&site), site.durable), ([false; 3], if is_full { 1 } else { 2 }));
+    }
 }
 
 #[test]
