@@ -7,11 +7,14 @@ use proto::v1::{DesiredLease, Finding};
 const CONDITION_TTL_MS: u64 = 900_000;
 /// Longest wait for probes. The epilog may take 20 s for the GPUs to be freed, and 20 s for the site's checks.
 const PROBE_TIMEOUT_MS: u64 = 45_000;
+const WATCH_INTERVAL_MS: u64 = 2_000;
+/// A stray connection to a running job's port could disturb it. A refusal on this one also shows that the node answers.
+const UNUSED_PORT: u32 = 65_535;
 const FAILED: &str = "FAILED";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Does the node of rank 0 still answer on the port that it did at the start?
+    /// Does the node of rank 0 still answer?
     Peer { host: String, port: u32 },
     /// Poll the GPUs and the disk, and wait for the epilog.
     Node,
@@ -27,6 +30,7 @@ pub struct Inspection {
     has_failed: bool,
     peer: Option<(String, u32)>,
     is_peer_probed: bool,
+    next_watch: u64,
     pending_probes: u8,
     /// Set once no rank is left and the node is probed.
     deadline: Option<u64>,
@@ -91,6 +95,19 @@ impl Inspection {
             self.pending_probes = 0;
         }
         probes
+    }
+
+    /// When [`Self::watch_peer`] is next due.
+    pub fn watch_at(&self) -> Option<u64> {
+        let is_needed = self.is_enabled == Some(true) && self.peer.is_some() && !self.has_failed;
+        (is_needed && !self.is_pending()).then_some(self.next_watch)
+    }
+
+    /// Without the leader, the part would not hear of a crash on another node until the partition has healed.
+    pub fn watch_peer(&mut self, now: u64) -> Option<Probe> {
+        self.watch_at().filter(|at| *at <= now)?;
+        (self.pending_probes, self.next_watch) = (1, now + WATCH_INTERVAL_MS);
+        self.peer.clone().map(|(host, _)| Probe::Peer { host, port: UNUSED_PORT })
     }
 
     pub fn is_pending(&self) -> bool {

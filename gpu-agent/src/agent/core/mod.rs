@@ -284,8 +284,13 @@ impl Core {
             return actions;
         }
         self.settle(now, &mut actions);
+        let is_offline = self.is_offline();
         for (token, part) in &mut self.parts {
-            actions.extend(part.inspect(now).into_iter().map(|probe| Action::Probe { token: *token, probe }));
+            let mut probes = part.inspect(now);
+            if is_offline && part.is_alive() {
+                probes.extend(part.inspection.watch_peer(now));
+            }
+            actions.extend(probes.into_iter().map(|probe| Action::Probe { token: *token, probe }));
             if part.server_probe_at().is_some_and(|at| at <= now) {
                 part.server.iter_mut().for_each(ServerMonitor::begin_probe);
                 actions.push(Action::ProbeServer { token: *token });
@@ -318,6 +323,10 @@ impl Core {
         if self.registration == Registration::Due {
             wake = wake.min(self.register_retry.at);
         }
+        if self.is_offline() {
+            let alive = self.parts.values().filter(|part| part.is_alive());
+            wake = alive.filter_map(|part| part.inspection.watch_at()).fold(wake, u64::min);
+        }
         if self.connected {
             wake = wake
                 .min(self.next_beat)
@@ -330,6 +339,10 @@ impl Core {
             }
         }
         wake.max(now + 1)
+    }
+
+    fn is_offline(&self) -> bool {
+        !self.connected || self.desired.is_none() || self.ack_timeouts > 0
     }
 
     fn take(&mut self, event: Event, now: u64, actions: &mut Vec<Action>) {

@@ -81,3 +81,16 @@ fn a_restarted_agent_probes_a_crash_before_it_has_heard_from_the_leader() {
     assert_eq!(inspection.advance(false, true, 1_000), []);
     assert_eq!(inspection.advance(true, false, 2_000), [Probe::Node]);
 }
+
+#[test]
+fn a_partition_that_heals_before_the_leader_passes_on_the_crash_is_still_found() {
+    let mut core = inspected();
+    let probed = |finding| Event::Probed { token: 7, finding };
+    assert_eq!(step(&mut core, Event::Disconnected, 1_300).0, [Probe::Peer { host: "n1".into(), port: 65_535 }]);
+    assert_eq!(step(&mut core, probed(Finding::Network), 1_400).0, []);
+    assert_eq!(core.next_wake(1_400), 3_300);
+    core.step(Event::Connected, 1_500);
+    step(&mut core, desired(7, second_part("FAILED")), 1_600);
+    step(&mut core, probed(Finding::Unspecified), 1_700);
+    assert_eq!(core.part(7).unwrap().inspection.finding(), Some(Finding::Network));
+}
