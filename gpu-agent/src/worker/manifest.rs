@@ -1,6 +1,6 @@
-//! Records what was unpacked, to tell uploaded files and inputs from those that the job created or changed.
+//! Records what was unpacked, to tell uploaded, input and restored files from those that the job created or changed.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
@@ -20,6 +20,11 @@ pub fn entry(path: &Path, meta: &Metadata) -> Vec<u8> {
     [fingerprint.as_bytes(), path.as_os_str().as_bytes(), b"\0"].concat()
 }
 
+/// A file from a checkpoint is a result even while it is unchanged.
+pub fn restored_entry(path: &Path, meta: &Metadata) -> Vec<u8> {
+    [b"restored:".as_slice(), &entry(path, meta)].concat()
+}
+
 #[derive(Default)]
 pub struct Manifest(HashSet<Vec<u8>>);
 
@@ -36,7 +41,23 @@ impl Manifest {
     }
 
     pub fn is_unchanged(&self, path: &Path, meta: &Metadata) -> bool {
-        !self.0.is_empty() && self.0.contains(&entry(path, meta))
+        !self.0.is_empty() && !meta.is_dir() && self.0.contains(&entry(path, meta))
+    }
+
+    pub fn is_restored(&self, path: &Path, meta: &Metadata) -> bool {
+        self.0.contains(&restored_entry(path, meta))
+    }
+
+    pub fn paths_and_parents(&self) -> BTreeSet<&Path> {
+        let mut paths = BTreeSet::new();
+        for path in self.paths() {
+            for ancestor in path.ancestors() {
+                if !paths.insert(ancestor) {
+                    break;
+                }
+            }
+        }
+        paths
     }
 
     fn paths(&self) -> impl Iterator<Item = &Path> {

@@ -112,7 +112,7 @@ pub(super) fn copied_mode(mode: u32) -> u32 {
     mode & 0o777 | 0o600
 }
 
-/// Calls `created` for each file and link, with its relative path.
+/// Calls `created` for each entry of the archive, with its relative path.
 pub(super) fn unpack(
     archive: impl Read,
     root: &Path,
@@ -170,7 +170,10 @@ pub(super) fn unpack(
                 symlink(entry.link_name()?.unwrap_or_default(), &target)?;
                 created(&path, &target.symlink_metadata()?)?;
             }
-            EntryType::Directory => create_dirs(root, &path, &mut count_inode)?,
+            EntryType::Directory => {
+                create_dirs(root, &path, &mut count_inode)?;
+                created(&path, &target.symlink_metadata()?)?;
+            }
             // From `git archive`.
             EntryType::XGlobalHeader => {}
             _ => return Err(io::Error::other(format!("{path:?} is not a file, directory or symbolic link"))),

@@ -8,7 +8,6 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-use job_runtime::steps::SCRATCH_DIR;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat, openat2, readlinkat};
 use rustix::io::Errno;
 
@@ -27,7 +26,6 @@ pub struct WorkDir {
     root: File,
     /// Set if only results are walked.
     staged: Option<Manifest>,
-    is_checkpoint: bool,
 }
 
 pub enum Entry {
@@ -47,17 +45,12 @@ pub enum Entry {
 
 impl WorkDir {
     pub fn everything(root: impl Into<File>) -> Self {
-        Self { root: root.into(), staged: None, is_checkpoint: false }
+        Self { root: root.into(), staged: None }
     }
 
     /// Walks tell results from [`Entry::Staged`] and [`Entry::Disposable`].
     pub fn results(root: impl Into<File>, manifest: Option<File>) -> Self {
-        Self { root: root.into(), staged: Some(manifest.map(Manifest::read).unwrap_or_default()), is_checkpoint: false }
-    }
-
-    /// Like [`Self::results`], but with the caches that may hold something of value, and without the state of steps.
-    pub fn checkpoint(root: impl Into<File>, manifest: Option<File>) -> Self {
-        Self { is_checkpoint: true, ..Self::results(root, manifest) }
+        Self { root: root.into(), staged: Some(manifest.map(Manifest::read).unwrap_or_default()) }
     }
 
     /// Yields each path with its depth, in sorted preorder. Only `start` is followed if it is a link. Entries that a
@@ -86,13 +79,8 @@ impl WorkDir {
         if !meta.is_dir() {
             return Ok(if meta.is_file() { Entry::File(meta) } else { Entry::Special });
         }
-        if self.is_checkpoint && path == Path::new(SCRATCH_DIR) {
-            return Ok(Entry::Disposable(Disposable::Delete));
-        }
         let handle = OwnedFd::from(handle);
-        if let Some(kind) = staged.and_then(|_| disposable::classify(&handle, path))
-            && (kind == Disposable::Delete || !self.is_checkpoint)
-        {
+        if let Some(kind) = staged.and_then(|_| disposable::classify(&handle, path)) {
             return Ok(Entry::Disposable(kind));
         }
         let mut names = dir_tree::names(&handle)?.collect::<io::Result<Vec<_>>>()?;
@@ -136,7 +124,7 @@ impl WorkDir {
         Err(io::ErrorKind::ResourceBusy.into())
     }
 
-    /// For kernels without openat2: follows no links.
+    /// Follows no links, and needs no openat2.
     pub(super) fn by_components(&self, path: &Path, flags: OFlags) -> io::Result<File> {
         let mut at: OwnedFd = self.root.try_clone()?.into();
         for component in path.components() {

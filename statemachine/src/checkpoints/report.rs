@@ -127,21 +127,9 @@ impl State {
             (attempt, Some(node), nodes.iter().map(|node| Shard { target: Some(*node), ..Shard::default() }).collect())
         };
         let (path, step, wall_ms) = (shard.path.clone(), shard.step, self.meta.wall_ms);
-        let granted_wall_ms = self.leases.get(&id.token).map_or(wall_ms, |lease| self.wall_of(lease.value.taken_ms()));
         set.snapshots.insert(
             position,
-            Snapshot {
-                id,
-                attempt,
-                path,
-                step,
-                wall_ms,
-                granted_wall_ms,
-                caller,
-                was_durable: false,
-                is_recovered,
-                shards,
-            },
+            Snapshot { id, attempt, path, step, wall_ms, caller, was_durable: false, is_recovered, shards },
         );
     }
 

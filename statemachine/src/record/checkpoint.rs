@@ -44,8 +44,6 @@ pub struct Snapshot {
     pub path: String,
     pub step: u64,
     pub wall_ms: i64,
-    /// When the attempt was granted, or `wall_ms` if its lease was gone by then.
-    pub granted_wall_ms: i64,
     /// The node on which the job waits for the snapshot. `None` once that node has confirmed that the job waited until
     /// every shard was captured.
     pub caller: Option<NodeId>,

@@ -18,7 +18,7 @@ use self::core::{Core, key_of};
 use super::data_dir::attempts::Attempts;
 use super::trees::{Temporary, TreeError, Trees};
 use super::workers::Owner;
-use crate::worker::transfer::Purpose;
+use crate::worker::transfer::{Purpose, Strategy};
 use driver::{Driver, Event, Summary, SyncResult};
 use store::{MAX_TRIES, RETRY_DELAY, Store, summary_of, try_sources};
 
@@ -94,17 +94,15 @@ impl Checkpoints {
         }
     }
 
-    /// Merges all shards of the attempt's snapshot into its staged work directory. The lowest rank wins a name conflict,
-    /// unless its file predates the attempt: each node also has the files of other ranks from the previous restore.
-    pub async fn restore(&self, token: u64, owner: &Owner, into: &Path) -> Result<(), TreeError> {
+    /// Merges all shards of the attempt's snapshot into its staged work directory. The lowest rank that wrote a file
+    /// wins a name conflict.
+    pub async fn restore(&self, token: u64, owner: &Owner, into: &Path, manifest: &Path) -> Result<(), TreeError> {
         let (trees, unlisted) = (&self.store.trees, || TreeError::Failed("the cluster no longer lists it".to_owned()));
         let (mut merged, mut restored, mut tries) = (None::<Temporary>, 0, 1);
         loop {
             // Each try gets the current holders, and fresh permits.
             let reply = self.sync_until_answered().await;
             let restore = reply.restores.iter().find(|restore| restore.token == token).ok_or_else(unlisted)?;
-            // Copies keep their times in whole seconds.
-            let stale_before = restore.granted_unix_ms / 1_000 + 1;
             for assignment in restore.shards.iter().rev().skip(restored) {
                 let (key, expected) =
                     (assignment.shard.as_ref().map(key_of).unwrap_or_default(), summary_of(assignment));
@@ -116,7 +114,7 @@ impl Checkpoints {
                 )
                 .await;
                 match (pulled, &merged) {
-                    (Ok(tree), Some(merged)) => trees.combine(owner, tree, merged, stale_before).await?,
+                    (Ok(tree), Some(merged)) => trees.merge(owner, tree, merged.dir(), Strategy::Shards).await?,
                     (Ok(tree), None) => merged = Some(tree),
                     (Err(error), _) if tries == MAX_TRIES => return Err(error),
                     (Err(_), _) => break,
@@ -124,7 +122,9 @@ impl Checkpoints {
                 (restored, tries) = (restored + 1, 1);
             }
             if restored >= restore.shards.len() {
-                return trees.merge(owner, merged.ok_or_else(unlisted)?, into).await;
+                return trees
+                    .merge(owner, merged.ok_or_else(unlisted)?, into, Strategy::Restore(manifest.into()))
+                    .await;
             }
             tries += 1;
             tokio::time::sleep(RETRY_DELAY).await;

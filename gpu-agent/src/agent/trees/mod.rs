@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
 use job_runtime::atomic_file::sync_dir;
+use job_runtime::checkpoint_log::CheckpointLog;
 use proto::v1::agent_trees_client::AgentTreesClient;
 use proto::{Client, v1};
 use tokio::runtime::Handle;
@@ -29,7 +30,7 @@ use crate::sys::credentials::Credentials;
 use crate::worker::manifest;
 use crate::worker::seal::Seal;
 pub use crate::worker::transfer::Summary;
-use crate::worker::transfer::{Checksum, Merge, Purpose, Receive, Snapshot, Source};
+use crate::worker::transfer::{Checksum, Merge, Purpose, Receive, Snapshot, Source, Strategy};
 pub use error::TreeError;
 
 const DIR: &str = "trees";
@@ -54,6 +55,10 @@ pub struct Temporary {
 }
 
 impl Temporary {
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// Whether the attempt wrote this file itself, and did not restore it from a checkpoint.
     pub fn is_fresh(&self, file: &str) -> bool {
         let meta = block_in_place(|| self.dir.join(file).symlink_metadata());
@@ -134,8 +139,11 @@ impl Trees {
         let owner = block_in_place(|| self.attempts().owner(token))?;
         let tree = block_in_place(|| self.temporary(&owner))?;
         let manifest = Some(self.attempts().dir(token).join(manifest::FILE));
-        let source = Source { root: self.attempts().work(token), path: path.into(), manifest, is_checkpoint: true };
-        let snapshot = Snapshot { source, target: tree.dir.clone(), max_bytes };
+        let source = Source { root: self.attempts().work(token), path: path.into(), manifest };
+        // `path` is resolved, since other nodes may lack the links. Only the caller's node knows the original.
+        let request = block_in_place(|| CheckpointLog::in_dir(&self.attempts().dir(token)).newest()).ok().flatten();
+        let alias = request.and_then(|(request, _)| (request.snapshot?.path == path).then(|| request.path.into()));
+        let snapshot = Snapshot { source, alias, target: tree.dir.clone(), max_bytes };
         let bytes = self.attempts().workers().run(&owner, snapshot).await?;
         block_in_place(|| self.publish(&tree, name))?;
         Ok(bytes)
@@ -166,25 +174,15 @@ impl Trees {
         Ok(block_in_place(|| self.publish(&tree, name).and_then(|()| sync_dir(&self.root())))?)
     }
 
-    /// Merges one tree into another. See [`Merge::stale_before`].
-    pub async fn combine(
+    pub async fn merge(
         &self,
         owner: &Owner,
         tree: Temporary,
-        into: &Temporary,
-        stale_before: i64,
+        into: &Path,
+        strategy: Strategy,
     ) -> Result<(), TreeError> {
-        let merge = Merge { from: tree.dir.clone(), into: into.dir.clone(), stale_before: Some(stale_before) };
+        let merge = Merge { from: tree.dir.clone(), into: into.to_owned(), strategy };
         Ok(self.attempts().workers().run(owner, merge).await?)
-    }
-
-    /// The tree wins name conflicts.
-    pub async fn merge(&self, owner: &Owner, tree: Temporary, into: &Path) -> Result<(), TreeError> {
-        Ok(self
-            .attempts()
-            .workers()
-            .run(owner, Merge { from: tree.dir.clone(), into: into.to_owned(), stale_before: None })
-            .await?)
     }
 
     /// Copies a tree and verifies it against `expected`, or else against the sender's digest.

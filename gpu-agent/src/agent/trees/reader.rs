@@ -39,7 +39,7 @@ fn prepare(attempts: &Attempts, Tree { name, token, path }: Tree) -> Result<(Own
         return Err(Status::data_loss(UNSYNCED));
     }
     let manifest = Some(attempts.dir(token).join(manifest::FILE));
-    let source = Source { root, path: path.into(), manifest, is_checkpoint: false };
+    let source = Source { root, path: path.into(), manifest };
     Ok((attempts.owner(token).map_err(status)?, Pack { source, with_digest: true }))
 }
 

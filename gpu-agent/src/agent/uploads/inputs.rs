@@ -9,7 +9,7 @@ use tonic::Code;
 use crate::agent::trees::{Temporary, TreeError, Trees};
 use crate::agent::workers::Owner;
 use crate::ipc::record::Failure;
-use crate::worker::transfer::Purpose;
+use crate::worker::transfer::{Purpose, Strategy};
 
 /// Together they outlast a reboot of the source node. An outage of the replicas does not count.
 const MAX_RETRIES: u32 = 100;
@@ -50,10 +50,10 @@ impl Inputs<'_> {
             return Err(TreeError::NotFound(format!("no such result; ares fetch {} lists them", input.job_id)));
         };
         while let Some(tree) = pulled.pop() {
-            let stale_before = tree.launched_unix_s;
-            self.trees.combine(self.owner, tree, &merged, stale_before).await?;
+            let strategy = Strategy::StaleBefore(tree.launched_unix_s);
+            self.trees.merge(self.owner, tree, merged.dir(), strategy).await?;
         }
-        self.trees.merge(self.owner, merged, into).await
+        self.trees.merge(self.owner, merged, into, Strategy::Replace).await
     }
 
     /// Returns the shard, if its node has the path, and the number of shards.

@@ -1,8 +1,11 @@
 //! Copies directory trees, for [`crate::agent::trees`]. A tree travels as an uncompressed tar archive. The archive is
 //! deterministic, so a copy has the digest of its original. Stored digests depend on its exact bytes.
 
+mod index;
+mod merge;
 mod pack;
 mod receive;
+mod restore;
 mod snapshot;
 mod source;
 #[cfg(test)]
@@ -15,20 +18,22 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::sys::disk_space::{DiskSpace, Shortage};
+pub use merge::{Merge, Strategy};
 pub use pack::{Checksum, Pack, Packed};
-pub use receive::{Merge, Purpose, Receive};
+pub use receive::{Purpose, Receive};
 pub use snapshot::Snapshot;
 pub use source::Source;
 
 const CHUNK_BYTES: usize = super::MAX_FRAME_BYTES;
 /// Files, directories and links of one tree.
 const MAX_ENTRIES: u64 = 1_000_000;
+/// What a directory, link or small file adds to the size of a tree.
+const MIN_ENTRY_BYTES: u64 = 4096;
 
 pub type Digest = [u8; 32];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// The sum of the file sizes.
     pub bytes: u64,
     pub digest: Digest,
 }

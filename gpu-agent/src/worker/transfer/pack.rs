@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tar::{Builder, EntryType, Header};
 
 use super::source::{Handles, Item, Source, truncated};
-use super::{CHUNK_BYTES, Digest, Summary};
+use super::{CHUNK_BYTES, Digest, MIN_ENTRY_BYTES, Summary};
 use crate::worker::unpack::copied_mode;
 use crate::worker::{Channel, Class, Operation};
 
@@ -71,24 +71,27 @@ impl Operation for Checksum {
 
 type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
 
-/// Returns the sum of the file sizes, and whether the source is a single file.
+/// Returns the tree's size, and whether the source is a single file.
 pub(super) fn pack(source: &Source, handles: Handles, sink: Sink<'_>) -> io::Result<(u64, bool)> {
     let (mut archive, mut bytes) = (Builder::new(Chunks { buffer: vec![0; CHUNK_BYTES], len: 0, sink }), 0);
-    let is_file = source.for_each(handles, |path, item| match item {
-        Item::Directory => archive.append_data(&mut header(EntryType::Directory), path, io::empty()),
-        Item::Link(target) => archive.append_link(&mut header(EntryType::Symlink), path, target),
-        Item::File(file, meta) => {
-            let (mut header, size) = (header(EntryType::Regular), meta.len());
-            header.set_size(size);
-            header.set_mode(copied_mode(meta.mode()));
-            header.set_mtime(u32::try_from(meta.mtime()).unwrap_or(0).into());
-            // The builder would copy the content through a small buffer.
-            archive.append_data(&mut header, path, io::empty())?;
-            if archive.get_mut().append(file.take(size))? < size {
-                return Err(truncated(path));
+    let is_file = source.for_each(handles, |path, item| {
+        bytes += MIN_ENTRY_BYTES;
+        match item {
+            Item::Directory => archive.append_data(&mut header(EntryType::Directory), path, io::empty()),
+            Item::Link(target) => archive.append_link(&mut header(EntryType::Symlink), path, target),
+            Item::File(file, meta) => {
+                let (mut header, size) = (header(EntryType::Regular), meta.len());
+                header.set_size(size);
+                header.set_mode(copied_mode(meta.mode()));
+                header.set_mtime(u32::try_from(meta.mtime()).unwrap_or(0).into());
+                // The builder would copy the content through a small buffer.
+                archive.append_data(&mut header, path, io::empty())?;
+                if archive.get_mut().append(file.take(size))? < size {
+                    return Err(truncated(path));
+                }
+                bytes += size.saturating_sub(MIN_ENTRY_BYTES);
+                archive.get_mut().append(io::repeat(0).take(size.next_multiple_of(TAR_BLOCK_BYTES) - size)).map(drop)
             }
-            bytes += size;
-            archive.get_mut().append(io::repeat(0).take(size.next_multiple_of(TAR_BLOCK_BYTES) - size)).map(drop)
         }
     })?;
     archive.into_inner()?.flush()?;

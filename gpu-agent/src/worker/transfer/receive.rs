@@ -1,11 +1,10 @@
-//! Unpacks a tree's archive as it arrives, and merges a verified tree into a work directory.
+//! Unpacks a tree's archive as it arrives.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, OFlags, renameat, statat};
 use rustix::process::fchdir;
 use serde::{Deserialize, Serialize};
 
@@ -94,50 +93,4 @@ impl<R: Read> Read for Incoming<'_, R> {
         self.hasher.update(&buffer[..len]);
         Ok(len)
     }
-}
-
-/// Moves the content of one directory into another. Directories are merged; anything else is replaced, not followed.
-#[derive(Serialize, Deserialize)]
-pub struct Merge {
-    pub from: PathBuf,
-    pub into: PathBuf,
-    /// If set, an entry that was last modified before this Unix time does not replace a newer one.
-    pub stale_before: Option<i64>,
-}
-
-impl Operation for Merge {
-    const NAME: &'static str = "merge";
-    const CLASS: Class = Class::Launch;
-    type Handles = (OwnedFd, OwnedFd);
-    type Output = ();
-
-    fn open(&self) -> io::Result<Self::Handles> {
-        Ok((dir_tree::open_dir(&self.from)?, dir_tree::open_dir(&self.into)?))
-    }
-
-    fn run(self, (from, into): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
-        merge(&from, &into, self.stale_before)
-    }
-}
-
-pub(super) fn merge(from: &OwnedFd, into: &OwnedFd, stale_before: Option<i64>) -> io::Result<()> {
-    for name in dir_tree::names(from)?.collect::<io::Result<Vec<_>>>()? {
-        let subdirectory = |parent| match dir_tree::open_entry(parent, &name, OFlags::DIRECTORY) {
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
-            opened => opened.map(Some),
-        };
-        let modified = |parent: &OwnedFd| statat(parent, &name, AtFlags::SYMLINK_NOFOLLOW).map(|stat| stat.st_mtime);
-        let is_stale =
-            |cutoff: i64| matches!((modified(from), modified(into)), (Ok(new), Ok(old)) if new < cutoff.min(old));
-        if let Some((source, target)) = subdirectory(from)?.zip(subdirectory(into)?) {
-            merge(&source, &target, stale_before)?;
-            dir_tree::remove_at(from, &name)?;
-        } else if stale_before.is_some_and(is_stale) {
-            dir_tree::remove_at(from, &name)?;
-        } else {
-            dir_tree::remove_at(into, &name)?;
-            renameat(from, &name, into, &name)?;
-        }
-    }
-    Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use tempfile::{TempDir, tempdir};
 
 use super::*;
-use crate::sys::dir_tree::open_dir;
+use crate::worker::{Operation, manifest};
 
 fn write(root: &TempDir, path: impl AsRef<Path>, content: impl AsRef<[u8]>) {
     let path = root.path().join(path);
@@ -17,20 +17,27 @@ fn write(root: &TempDir, path: impl AsRef<Path>, content: impl AsRef<[u8]>) {
     File::open(path).unwrap().set_modified(UNIX_EPOCH + Duration::from_millis(1_000_500)).unwrap();
 }
 
-fn archive(root: &TempDir) -> Vec<u8> {
-    let (source, mut bytes) = (Source { root: root.path().into(), ..Source::default() }, Vec::new());
+fn archive(root: &TempDir, path: &str) -> Vec<u8> {
+    let (source, mut bytes) = (Source { root: root.path().into(), path: path.into(), manifest: None }, Vec::new());
     pack::pack(&source, source.open().unwrap(), &mut |chunk| io::Write::write_all(&mut bytes, chunk)).unwrap();
     bytes
 }
 
+const MANIFEST: &str = "manifest";
+
 fn snapshot(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDir> {
-    let (source, target) =
-        (Source { root: root.path().into(), path: path.into(), manifest: None, is_checkpoint: true }, tempdir()?);
-    snapshot::copy(&source, source.open()?, target.path(), max_bytes).map(|_| target)
+    let source = Source { root: root.path().into(), path: path.into(), manifest: Some(root.path().join(MANIFEST)) };
+    let (handles, target) = (source.open()?, tempdir()?);
+    Snapshot { source, alias: None, target: target.path().into(), max_bytes }.copy(handles).map(|_| target)
+}
+
+fn merge(from: &TempDir, into: &TempDir, strategy: Strategy) -> io::Result<()> {
+    let merge = Merge { from: from.path().into(), into: into.path().into(), strategy };
+    merge.apply(merge.open()?)
 }
 
 #[test]
-fn a_copy_of_a_snapshot_has_its_content_and_digest() {
+fn a_copy_of_a_tree_has_its_content_and_digest() {
     let (work, copy, long) = (tempdir().unwrap(), tempdir().unwrap(), "n".repeat(200));
     let weights: Vec<u8> = (0..251).cycle().take(524_295).collect();
     write(&work, "out/5/weights", &weights);
@@ -41,12 +48,12 @@ fn a_copy_of_a_snapshot_has_its_content_and_digest() {
     let links = [("inner", ".//weights"), ("long", &long), ("outer", "../../config"), ("data", "/mnt/data/")];
     links.iter().for_each(|(name, target)| symlink(target, work.path().join("out/5").join(name)).unwrap());
     symlink(work.path().join("out/5/weights"), work.path().join("out/5/absolute")).unwrap();
-    let bytes = archive(&snapshot(&work, "./out/5/", u64::MAX).unwrap());
+    let bytes = archive(&work, "./out/5/");
     drop(work);
 
     let digest = receive::receive(bytes.as_slice(), copy.path(), None, true, None).unwrap();
     assert_eq!(blake3::hash(&bytes), digest);
-    assert_eq!(blake3::hash(&archive(&copy)), digest);
+    assert_eq!(blake3::hash(&archive(&copy, "")), digest);
     let path = |name: &str| copy.path().join("out/5").join(name);
     for link in ["inner", "absolute"] {
         assert!(path(link).is_symlink() && fs::read(path(link)).unwrap() == weights, "{link}");
@@ -61,13 +68,17 @@ fn a_copy_of_a_snapshot_has_its_content_and_digest() {
 
 #[test]
 fn a_snapshot_is_bounded_and_stays_in_the_work_directory() {
+    const LIMIT: u64 = 3 * MIN_ENTRY_BYTES;
     let (work, other) = (tempdir().unwrap(), tempdir().unwrap());
     write(&work, "model", "12345");
+    write(&work, "large", [0; LIMIT as usize]);
+    fs::create_dir_all(work.path().join("a/b/c")).unwrap();
     symlink(other.path(), work.path().join("link")).unwrap();
     let error = |path, max_bytes| snapshot(&work, path, max_bytes).err().map(|error| error.kind());
-    assert_eq!((error("model", 5), error("model", 4)), (None, Some(io::ErrorKind::FileTooLarge)));
-    assert_eq!(["none", "model/none"].map(|path| error(path, 5)), [Some(io::ErrorKind::NotFound); 2]);
-    assert_eq!(["link", "..", "/"].map(|path| error(path, 5)), [Some(io::ErrorKind::Other); 3]);
+    assert_eq!(error("model", LIMIT), None);
+    assert_eq!(["large", "a"].map(|path| error(path, LIMIT)), [Some(io::ErrorKind::FileTooLarge); 2]);
+    assert_eq!(["none", "model/none"].map(|path| error(path, LIMIT)), [Some(io::ErrorKind::NotFound); 2]);
+    assert_eq!(["link", "..", "/"].map(|path| error(path, LIMIT)), [Some(io::ErrorKind::Other); 3]);
 }
 
 #[test]
@@ -83,7 +94,7 @@ fn a_merge_unites_directories_and_replaces_everything_else() {
     new.iter().for_each(|path| write(&from, path, "new"));
     ["out/both", "out/old", "was-dir/x", "was-file"].iter().for_each(|path| write(&into, path, "old"));
     symlink(outside.path(), into.path().join("was-link")).unwrap();
-    receive::merge(&open_dir(from.path()).unwrap(), &open_dir(into.path()).unwrap(), None).unwrap();
+    merge(&from, &into, Strategy::Replace).unwrap();
     let read = |path| fs::read_to_string(into.path().join(path)).unwrap();
     assert_eq!(new.map(read), ["new"; 5]);
     assert_eq!(read("out/old"), "old");
@@ -94,20 +105,19 @@ fn a_merge_unites_directories_and_replaces_everything_else() {
 fn a_missing_path_is_a_prefix() {
     let (work, paths) = (tempdir().unwrap(), ["out/m-7.index", "out/m-7-data/0", "out/m-70.index"]);
     paths.iter().for_each(|path| write(&work, path, ""));
-    let copy = snapshot(&work, "out/m-7", 0).unwrap();
+    let copy = snapshot(&work, "out/m-7", u64::MAX).unwrap();
     assert_eq!(paths.map(|path| copy.path().join(path).exists()), [true, true, false]);
 }
 
 #[test]
 fn a_snapshot_omits_what_the_next_attempt_recreates() {
-    let [work, attempt, copy] = [(); 3].map(|()| tempdir().unwrap());
+    let work = tempdir().unwrap();
     let (omitted, kept) = (["train.py", "env/pyvenv.cfg", ".ares-steps/image"], ["state", ".cache/state"]);
     omitted.iter().chain(&kept).for_each(|path| write(&work, path, ""));
     let uploaded = work.path().join("train.py").metadata().unwrap();
-    write(&attempt, "manifest", crate::worker::manifest::entry(Path::new("train.py"), &uploaded));
-    let manifest = Some(attempt.path().join("manifest"));
-    let source = Source { root: work.path().into(), path: ".".into(), manifest, is_checkpoint: true };
-    snapshot::copy(&source, source.open().unwrap(), copy.path(), 0).unwrap();
+    write(&work, MANIFEST, manifest::entry(Path::new("train.py"), &uploaded));
+    symlink("env/pyvenv.cfg", work.path().join("link")).unwrap();
+    let copy = snapshot(&work, ".", u64::MAX).unwrap();
     let exists = |path: &str| copy.path().join(path).exists();
     assert_eq!((omitted.map(exists), kept.map(exists)), ([false; 3], [true; 2]));
 }
@@ -116,7 +126,42 @@ fn a_snapshot_omits_what_the_next_attempt_recreates() {
 fn a_file_may_span_chunks() {
     let (work, copy, content) = (tempdir().unwrap(), tempdir().unwrap(), "abc".repeat(CHUNK_BYTES));
     write(&work, "weights", &content);
-    let bytes = archive(&work);
+    let bytes = archive(&work, "");
     assert_eq!(blake3::hash(&bytes), receive::receive(bytes.as_slice(), copy.path(), None, true, None).unwrap());
     assert!(fs::read_to_string(copy.path().join("weights")).unwrap() == content);
+}
+
+#[test]
+fn a_snapshot_follows_no_link_out_of_the_work_directory() {
+    let (work, outside) = (tempdir().unwrap(), tempdir().unwrap());
+    write(&outside, "file", "");
+    let relative = Path::new("..").join(outside.path().file_name().unwrap());
+    for (name, target) in [("absolute", outside.path()), ("relative", &relative), ("loop", Path::new("loop"))] {
+        symlink(target, work.path().join(name)).unwrap();
+    }
+    let copy = snapshot(&work, ".", u64::MAX).unwrap();
+    let index = restore::take_index(&File::open(copy.path()).unwrap().into()).unwrap();
+    assert_eq!(index.keys().collect::<Vec<_>>(), ["absolute", "loop", "relative"].map(Path::new));
+}
+
+#[test]
+fn an_index_changes_nothing_outside_the_work_directory() {
+    let outside = tempdir().unwrap();
+    write(&outside, "file", "");
+    let file = outside.path().join("file");
+    let observe = || [outside.path(), &file].map(|path| path.metadata().map(|it| (it.mode(), it.mtime())).unwrap());
+    let (before, relative) = (observe(), Path::new("..").join(outside.path().file_name().unwrap()).join("file"));
+    for (path, is_valid) in
+        [(Path::new("link"), true), (Path::new("link/file"), true), (&relative, false), (&file, false)]
+    {
+        for state in [index::State::Deleted, index::State::Written] {
+            let (shard, work) = (tempdir().unwrap(), tempdir().unwrap());
+            symlink(outside.path(), shard.path().join("link")).unwrap();
+            write(&shard, index::FILE, index::Record { state, mode: 0o777, modified: (1, 0) }.encode(path));
+            let manifest = work.path().join(MANIFEST);
+            fs::write(&manifest, "").unwrap();
+            let result = merge(&shard, &work, Strategy::Restore(manifest));
+            assert_eq!((result.is_ok(), observe()), (is_valid, before), "{path:?}");
+        }
+    }
 }

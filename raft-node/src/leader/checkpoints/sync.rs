@@ -139,7 +139,7 @@ pub fn reply(
                 sources: sources(snapshot.id, index, shard),
                 ..assignment(job, set, snapshot, index)
             });
-            v1::SnapshotRestore { token: token.0, shards: shards.collect(), granted_unix_ms: snapshot.granted_wall_ms }
+            v1::SnapshotRestore { token: token.0, shards: shards.collect() }
         });
     let statuses = request.requests.iter().map(|request| status(state, request));
     let named =

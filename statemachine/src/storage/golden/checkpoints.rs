@@ -50,7 +50,6 @@ pub(super) fn records(golden: &mut Golden) {
         path: "c".into(),
         step: 2,
         wall_ms: 3,
-        granted_wall_ms: 1,
         caller: Some(NodeId(4)),
         was_durable: true,
         is_recovered: true,

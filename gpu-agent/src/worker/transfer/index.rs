@@ -1,0 +1,63 @@
+//! The file in each shard of a checkpoint that records what its tree cannot: deletions, exact times, and which entries
+//! the attempt wrote. A record is `STATE MODE SECONDS NANOSECONDS PATH` and a NUL.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{File, Metadata};
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// At the top of the shard.
+pub(super) const FILE: &str = ".ares-checkpoint";
+
+/// Relative to the start of the attempt. If nodes disagree, the greatest wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum State {
+    Unchanged = 0,
+    Deleted = 1,
+    Written = 2,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Record {
+    pub state: State,
+    pub mode: u32,
+    /// Seconds and nanoseconds.
+    pub modified: (i64, i64),
+}
+
+impl Record {
+    pub const DELETED: Self = Self { state: State::Deleted, mode: 0, modified: (0, 0) };
+
+    pub fn new(state: State, meta: &Metadata) -> Self {
+        Self { state, mode: meta.mode(), modified: (meta.mtime(), meta.mtime_nsec()) }
+    }
+
+    pub fn encode(self, path: &Path) -> Vec<u8> {
+        let fields = format!("{} {} {} {} ", self.state as u8, self.mode, self.modified.0, self.modified.1);
+        [fields.as_bytes(), path.as_os_str().as_bytes(), b"\0"].concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<(PathBuf, Self)> {
+        let mut fields = bytes.splitn(5, |byte| *byte == b' ');
+        let mut number = || str::from_utf8(fields.next()?).ok()?.parse::<i64>().ok();
+        let state = *[State::Unchanged, State::Deleted, State::Written].get(usize::try_from(number()?).ok()?)?;
+        let record = Self { state, mode: number()?.try_into().ok()?, modified: (number()?, number()?) };
+        Some((OsStr::from_bytes(fields.next()?).into(), record))
+    }
+}
+
+/// Reads the concatenated indexes of some shards. The last one that wrote a path wins.
+pub(super) fn read(file: File) -> io::Result<BTreeMap<PathBuf, Record>> {
+    let mut records = BTreeMap::new();
+    for bytes in BufReader::new(file).split(0) {
+        let (path, new) = Record::decode(&bytes?).ok_or_else(|| io::Error::other("its index is malformed"))?;
+        let old = records.entry(path).or_insert(new);
+        if new.state == State::Written || (new.state, new.modified) > (old.state, old.modified) {
+            *old = new;
+        }
+    }
+    Ok(records)
+}

@@ -1,0 +1,93 @@
+//! Moves the content of a verified tree into another. Directories are merged; anything else is replaced, not followed.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, OFlags, Stat, renameat, statat};
+use serde::{Deserialize, Serialize};
+
+use super::restore;
+use crate::sys::dir_tree;
+use crate::worker::{Channel, Class, Operation};
+
+#[derive(Serialize, Deserialize)]
+pub struct Merge {
+    pub from: PathBuf,
+    pub into: PathBuf,
+    pub strategy: Strategy,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Strategy {
+    Replace,
+    /// An entry that was last modified before this Unix time does not replace a newer one.
+    StaleBefore(i64),
+    /// Both are shards of a checkpoint. Only what the attempt wrote replaces an entry.
+    Shards,
+    /// From a whole checkpoint into the staged work directory that has this manifest.
+    Restore(PathBuf),
+}
+
+impl Operation for Merge {
+    const NAME: &'static str = "merge";
+    const CLASS: Class = Class::Launch;
+    type Handles = (OwnedFd, OwnedFd, Option<File>);
+    type Output = ();
+
+    fn open(&self) -> io::Result<Self::Handles> {
+        let manifest = match &self.strategy {
+            Strategy::Restore(path) => Some(File::options().read(true).append(true).open(path)?),
+            _ => None,
+        };
+        Ok((dir_tree::open_dir(&self.from)?, dir_tree::open_dir(&self.into)?, manifest))
+    }
+
+    fn run(self, handles: Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
+        self.apply(handles)
+    }
+}
+
+impl Merge {
+    pub(super) fn apply(&self, (from, into, manifest): <Self as Operation>::Handles) -> io::Result<()> {
+        let merge = |replaces: Replaces<'_>| merge(&from, &into, Path::new(""), replaces);
+        match self.strategy {
+            Strategy::Replace => merge(&|_, _, _| true),
+            Strategy::StaleBefore(cutoff) => merge(&|_, new, old| new.st_mtime >= cutoff.min(old.st_mtime)),
+            Strategy::Shards => {
+                restore::append_index(&from, &into)?;
+                let index = restore::take_index(&from)?;
+                merge(&|path, _, _| restore::has_written(&index, path))
+            }
+            Strategy::Restore(_) => {
+                let index = restore::take_index(&from)?;
+                merge(&|_, _, _| true)?;
+                restore::apply_index(&index, into, manifest.ok_or(io::ErrorKind::NotFound)?)
+            }
+        }
+    }
+}
+
+/// Decides a name conflict, given the path, the new entry and the old one.
+type Replaces<'a> = &'a dyn Fn(&Path, &Stat, &Stat) -> bool;
+
+fn merge(from: &OwnedFd, into: &OwnedFd, dir: &Path, replaces: Replaces<'_>) -> io::Result<()> {
+    for name in dir_tree::names(from)?.collect::<io::Result<Vec<_>>>()? {
+        let subdirectory = |parent| match dir_tree::open_entry(parent, &name, OFlags::DIRECTORY) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
+            opened => opened.map(Some),
+        };
+        let stat = |parent: &OwnedFd| statat(parent, &name, AtFlags::SYMLINK_NOFOLLOW);
+        if let Some((source, target)) = subdirectory(from)?.zip(subdirectory(into)?) {
+            merge(&source, &target, &dir.join(&name), replaces)?;
+            dir_tree::remove_at(from, &name)?;
+        } else if matches!((stat(from), stat(into)), (Ok(new), Ok(old)) if !replaces(&dir.join(&name), &new, &old)) {
+            dir_tree::remove_at(from, &name)?;
+        } else {
+            dir_tree::remove_at(into, &name)?;
+            renameat(from, &name, into, &name)?;
+        }
+    }
+    Ok(())
+}

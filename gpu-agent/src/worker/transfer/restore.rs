@@ -1,0 +1,104 @@
+//! Applies a checkpoint's index to its merged files. The index is untrusted, so its paths are opened one component at a
+//! time, without following links or `..`.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{AtFlags, Mode, OFlags, Timespec, Timestamps, UTIME_OMIT, fchmod, openat, unlinkat, utimensat};
+use rustix::io::Errno;
+
+use super::index::{self, Record, State};
+use crate::worker::manifest::{self, Manifest};
+use crate::worker::work_dir::{PERMISSIONS, READ, WorkDir};
+
+/// Scripts also find their newest checkpoint by ctime, which cannot be set. So times are applied oldest first, and the
+/// newest distinct seconds are one tick of the kernel's clock apart.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+const MAX_TICKS: usize = 100;
+
+type Index = BTreeMap<PathBuf, Record>;
+
+fn open_index(shard: &OwnedFd, flags: OFlags) -> io::Result<File> {
+    Ok(openat(shard, index::FILE, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
+}
+
+pub(super) fn append_index(from: &OwnedFd, into: &OwnedFd) -> io::Result<()> {
+    io::copy(&mut open_index(from, READ)?, &mut open_index(into, OFlags::WRONLY | OFlags::APPEND)?).map(drop)
+}
+
+pub(super) fn take_index(shard: &OwnedFd) -> io::Result<Index> {
+    let file = open_index(shard, READ)?;
+    unlinkat(shard, index::FILE, AtFlags::empty())?;
+    index::read(file)
+}
+
+/// Whether the attempt wrote this path, or one below it.
+pub(super) fn has_written(index: &Index, path: &Path) -> bool {
+    let mut below = index.range(path.to_owned()..).take_while(|(other, _)| other.starts_with(path));
+    below.any(|(_, record)| record.state == State::Written)
+}
+
+/// Also adds the entries to the manifest, against which the next snapshot finds what has changed.
+pub(super) fn apply_index(index: &Index, work: OwnedFd, manifest: File) -> io::Result<()> {
+    let (work, staged) = (WorkDir::everything(work), Manifest::read(manifest.try_clone()?));
+    let (deleted, mut kept): (Vec<_>, Vec<_>) = index.iter().partition(|(_, record)| record.state == State::Deleted);
+    deleted.iter().rev().try_for_each(|(path, _)| ignore_conflict(delete(&work, path)))?;
+
+    kept.sort_by_key(|(_, record)| record.modified);
+    let seconds: Vec<_> = kept.chunk_by(|a, b| a.1.modified.0 == b.1.modified.0).collect();
+    let mut entries = BufWriter::new(manifest);
+    for (position, second) in seconds.iter().enumerate() {
+        if seconds.len() - position <= MAX_TICKS {
+            std::thread::sleep(CLOCK_TICK);
+        }
+        for (path, record) in *second {
+            ignore_conflict(set_metadata(&work, &staged, path, record).and_then(|entry| entries.write_all(&entry)))?;
+        }
+    }
+    entries.flush()
+}
+
+/// The entry is gone already, or another node has replaced its parent or written into it.
+fn ignore_conflict(result: io::Result<()>) -> io::Result<()> {
+    match result.as_ref().err().and_then(Errno::from_io_error) {
+        Some(Errno::NOENT | Errno::NOTDIR | Errno::NOTEMPTY) => Ok(()),
+        _ => result,
+    }
+}
+
+fn open_parent<'a>(work: &WorkDir, path: &'a Path) -> io::Result<(File, &'a Path)> {
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
+    Ok((work.by_components(parent, OFlags::PATH | OFlags::DIRECTORY)?, Path::new(name)))
+}
+
+fn delete(work: &WorkDir, path: &Path) -> io::Result<()> {
+    let (parent, name) = open_parent(work, path)?;
+    match unlinkat(&parent, name, AtFlags::empty()) {
+        Err(Errno::ISDIR) => Ok(unlinkat(&parent, name, AtFlags::REMOVEDIR)?),
+        result => Ok(result?),
+    }
+}
+
+/// Returns the new entry for the manifest.
+fn set_metadata(work: &WorkDir, staged: &Manifest, path: &Path, record: &Record) -> io::Result<Vec<u8>> {
+    let (parent, name) = open_parent(work, path)?;
+    let handle = File::from(openat(&parent, name, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?);
+    let before = handle.metadata()?;
+    if before.is_dir() {
+        fchmod(
+            openat(&handle, ".", READ, Mode::empty())?,
+            Mode::from_raw_mode(record.mode & PERMISSIONS) | Mode::RWXU,
+        )?;
+    }
+    let times = Timestamps {
+        last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+        last_modification: Timespec { tv_sec: record.modified.0, tv_nsec: record.modified.1 },
+    };
+    utimensat(&parent, name, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+    let entry = if staged.is_unchanged(path, &before) { manifest::entry } else { manifest::restored_entry };
+    Ok(entry(path, &handle.metadata()?))
+}
