@@ -152,3 +152,59 @@ fn a_snapshot_from_an_outage_survives_an_agent_restart_and_a_resubmission() {
     cluster.until_state(&again, "SUCCEEDED");
     cluster.ares(&["logs", &again]).ok().shows(&["step 3"]);
 }
+
+/// Two attempts change the tree from both nodes, and the third prints it.
+#[test]
+fn a_managed_checkpoint_restores_the_same_tree_as_shared_storage() {
+    const SCRIPT: &str = r#"set -e; mark=$1-$ARES_ATTEMPT
+        case $ARES_ATTEMPT-$NODE_RANK in
+        1-0) mv out/todo/a out/a; rm -r out/base; mkdir -p out/900 out/old out/swap blobs/1; mkdir -m 700 out/private
+             for file in out/old/w out/swap/w blobs/1/w out/rank0; do echo 1 >$file; done
+             ln -s ../blobs/1 out/best; ln -s "$PWD/train.py" out/code; ln -s none out/dangling; ln -s out named
+             touch -d @1000000900.5 out/900 ;;
+        1-1) echo 1 >out/rank1; touch -d tomorrow out/rank1; ln -s rank0 out/latest; echo 1 >out/again ;;
+        2-0) rm -r out/old; echo 2 >out/rank0; mkdir out/5000; touch -d @1000005000 out/5000
+             stat -c %y train.py out/todo/c out/best >out/.times ;;
+        2-1) rm -r out/todo/b out/swap out/again; ln -s 900 out/swap; echo 2 >out/rank1; ln -sfn rank1 out/latest ;;
+        3-*) stat -c %y train.py out/todo/c out/best | cmp - out/.times
+             find . -mindepth 1 -printf '%p %y\n' | sort; grep -Rs . named/* | sort
+             stat -c %a out/private; stat -c %y out/*00; exec ls -dtc out/*00 ;;
+        esac
+        [ $NODE_RANK = 0 ] || { : >"$mark"; exec sleep 600; }
+        until [ -e "$mark" ]; do sleep 0.1; done
+        ares checkpoint done --wait named; ares requeue $ARES_JOB_ID; exec sleep 600"#;
+    let mut cluster = Cluster::start();
+    ["n1", "n2"].iter().for_each(|node| cluster.agent(node, &[]));
+    cluster.until_ready(2);
+    let jobs = [("-D", "shared"), ("--upload", "managed")].map(|(option, name)| {
+        let (dir, marks) = (cluster.path(name), cluster.path(&format!("{name}-mark")));
+        for file in ["train.py", "out/base/model", "out/todo/a", "out/todo/b", "out/todo/c"] {
+            fs::create_dir_all(dir.join(file).parent().unwrap()).unwrap();
+            fs::write(dir.join(file), file).unwrap();
+        }
+        let (dir, marks) = (dir.to_str().unwrap(), marks.to_str().unwrap());
+        let args = ["submit", option, dir, "--nodes", "2", "--retries", "0", "--", "sh", "-c", SCRIPT, "sh", marks];
+        cluster.ares(&args).ok().out.trim_end().to_owned()
+    });
+    for job in &jobs {
+        cluster.until_state(job, "SUCCEEDED");
+    }
+    for rank in ["0", "1"] {
+        let [shared, managed] = jobs.each_ref().map(|job| cluster.ares(&["logs", job, "--rank", rank]).ok());
+        assert_eq!(managed.out, shared.shows(&["named/latest:2"]).out);
+    }
+}
+
+#[test]
+fn a_failed_save_keeps_the_managed_checkpoint() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    let script = r#"cd "$ARES_ATTEMPT_DIR/work"
+        [ $ARES_ATTEMPT = 2 ] || { echo saved >step_1.index; ares checkpoint done --wait step_1; }
+        mkdir step_3.partial; : >step_4.tmp
+        codes=$(for step in 2 3 4 12:30; do ares checkpoint done step_$step; echo $?; done)
+        [ $ARES_ATTEMPT = 2 ] && echo $codes $(cat "$ARES_RESTORE_FROM.index")"#;
+    let job = cluster.submit(&["--retries", "1"], script);
+    cluster.until_state(&job, "SUCCEEDED");
+    cluster.ares(&["logs", &job]).ok().shows(&["3 3 3 3 saved"]);
+}

@@ -75,11 +75,20 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let is_linked = own.as_ref().is_some_and(|own| Path::new(&path).starts_with(own)) && within.is_none();
     let path = real.to_str().filter(|_| is_linked).map_or(path, str::to_owned);
     check_path(&path).map_err(|detail| refused(proto::reason::INVALID_SPEC.name, detail))?;
-    let log = own.filter(|_| variable("ARES_LEASE") == Some(token)).map(|dir| CheckpointLog::in_dir(&dir));
+    let log = own.as_ref().filter(|_| variable("ARES_LEASE") == Some(token)).map(|dir| CheckpointLog::in_dir(dir));
     let (checkpoint, limit) = (Checkpoint::new(path.clone(), step), global.timeout.map(Duration::from_secs));
     let timeout = if wait { Duration::MAX } else { limit.unwrap_or(REPLICATION_TIMEOUT) };
     let is_own = within.is_some() && !no_copy;
     let relative = within.filter(|_| is_own).and_then(|path| path.strip_prefix("work").ok()?.to_str());
+    // A failed or unfinished save must not replace a managed checkpoint.
+    let is_missing = if relative.is_some() {
+        !is_there(&real, is_finished_file)
+    } else {
+        !no_copy && !path.contains("://") && !is_there(&real, |_, _| true) && own.as_deref().is_some_and(has_snapshot)
+    };
+    if is_missing {
+        return Err(not_found(&real));
+    }
     match (log, relative) {
         (Some(log), Some(relative)) => {
             match snapshot(&log, checkpoint, relative, wait.then(|| limit.unwrap_or(Duration::MAX)))? {
@@ -113,6 +122,15 @@ pub fn run(args: Args, global: Global) -> Outcome {
         );
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether the attempt's latest checkpoint is managed, as far as this node knows.
+fn has_snapshot(attempt_dir: &Path) -> bool {
+    match CheckpointLog::in_dir(attempt_dir).newest() {
+        Ok(Some((_, Some(Response::Unmanaged | Response::Replicated)))) => false,
+        Ok(Some((checkpoint, _))) => checkpoint.snapshot.is_some(),
+        _ => std::env::var_os("ARES_RESTORE_FROM").is_some_and(|path| Path::new(&path).starts_with(attempt_dir)),
+    }
 }
 
 fn warn(warning: &str) -> Outcome {
@@ -196,22 +214,32 @@ fn refused(name: &str, message: String) -> Failure {
 /// an address or a number, is recorded as it is.
 fn whole(path: String) -> Result<String, Failure> {
     let absolute = std::path::absolute(&path).unwrap_or_default();
-    if is_there(&absolute) {
+    if is_there(&absolute, |_, _| true) {
         return Ok(absolute.to_str().map(str::to_owned).unwrap_or(path));
     }
     if path.contains(':') || !path.contains(['/', '.']) {
         return Ok(path);
     }
-    Err(Failure::new(NOT_FOUND, format!("{} does not exist: no checkpoint was recorded", absolute.display()))
-        .advise("give the path of the saved file, or a URL such as s3://runs/7"))
+    Err(not_found(&absolute))
+}
+
+fn not_found(path: &Path) -> Failure {
+    Failure::new(NOT_FOUND, format!("{} does not exist: no checkpoint was recorded", path.display()))
+        .advise("give the path of the saved file, or a URL such as s3://runs/7")
+}
+
+fn is_finished_file(file: &Path, suffix: &str) -> bool {
+    file.is_file() && !suffix.contains("tmp") && !suffix.contains("temp")
 }
 
 /// A checkpoint may consist of several files that start with its name: `model-7.index`, `model-7.data-0`.
-fn is_there(path: &Path) -> bool {
+fn is_there(path: &Path, counts: fn(&Path, &str) -> bool) -> bool {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(OsStr::to_str)) else {
         return path.exists();
     };
-    let begins = |file: &str| file.strip_prefix(name).is_some_and(|rest| rest.starts_with(['.', '-']));
+    let begins = |file: &str| {
+        file.strip_prefix(name).is_some_and(|rest| rest.starts_with(['.', '-']) && counts(&dir.join(file), rest))
+    };
     let of_several = |file: std::fs::DirEntry| file.file_name().to_str().is_some_and(begins);
     path.exists() || std::fs::read_dir(dir).is_ok_and(|files| files.flatten().any(of_several))
 }
