@@ -1,5 +1,6 @@
 """Teaches a tiny GPT-2 to count. A restarted job resumes from the Trainer's latest checkpoint."""
 
+import contextlib
 import os
 import subprocess
 import time
@@ -10,10 +11,15 @@ from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, 
 
 class AresCheckpoint(TrainerCallback):
     def on_save(self, args: TrainingArguments, state: TrainerState, *_: object, **__: object) -> None:
+        path = f"{args.output_dir}/checkpoint-{state.global_step}"
+        if state.best_model_checkpoint not in (None, path):
+            # Ares also keeps what a checkpoint links to. At the top, the Trainer would take the link for an adapter.
+            os.makedirs(f"{path}/keep", exist_ok=True)
+            with contextlib.suppress(FileExistsError):
+                os.symlink(os.path.relpath(state.best_model_checkpoint, f"{path}/keep"), f"{path}/keep/best")
         # Every rank writes a part of the checkpoint.
         args.distributed_state.wait_for_everyone()
         if state.is_world_process_zero:
-            path = f"{args.output_dir}/checkpoint-{state.global_step}"
             subprocess.run(["ares", "checkpoint", "done", path], check=True)
             print(f"saved step {state.global_step}", flush=True)
 
