@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+use crate::id::TenantId;
 use crate::record::{Body, Job, Role, Task};
 use crate::state::State;
 
@@ -48,9 +49,15 @@ impl State {
         RedactedJob { job: Cow::Owned(job), body: None, task, is_partial: true }
     }
 
-    /// Uses the reader's current role, so that a demotion also affects open watches.
-    fn shows_all(&self, Reader { name, role }: Reader<'_>, job: &Job) -> bool {
-        role.min(self.role_of(name)) >= Role::Operator
-            || self.owners_of_job(job.user, job.tenant).any(|owner| owner == name)
+    fn shows_all(&self, reader: Reader<'_>, job: &Job) -> bool {
+        reader.name == self.user_name(job.user) || self.oversees(reader, Some(job.tenant))
+    }
+
+    /// Whether the reader is an operator, or owns the tenant and has the user role. Uses the current role, so that a
+    /// demotion also affects open watches.
+    pub(crate) fn oversees(&self, Reader { name, role }: Reader<'_>, tenant: Option<TenantId>) -> bool {
+        let role = role.min(self.role_of(name));
+        role >= Role::Operator
+            || role >= Role::User && tenant.is_some_and(|tenant| self.owners_of(tenant).any(|owner| owner == name))
     }
 }

@@ -22,11 +22,9 @@ impl State {
     }
 
     /// Whether the user may see all of the service, remove it and revoke its tokens.
-    pub fn manages_service(&self, service: &Service, Reader { name, role }: Reader<'_>) -> bool {
-        let tenant = self.index.tenant_by_name.get(&service.template.tenant);
-        let owns_tenant = || tenant.is_some_and(|tenant| self.owners_of(*tenant).any(|owner| owner == name));
-        name == service.owner
-            || !self.people.is_empty() && (role.min(self.role_of(name)) >= Role::Operator || owns_tenant())
+    pub fn manages_service(&self, service: &Service, reader: Reader<'_>) -> bool {
+        let tenant = self.index.tenant_by_name.get(&service.template.tenant).copied();
+        reader.name == service.owner || !self.people.is_empty() && self.oversees(reader, tenant)
     }
 
     /// The owner has lost the role that submitting jobs requires.

@@ -203,6 +203,7 @@ fn strangers_to_a_job_see_neither_its_command_nor_its_last_words() {
     for (name, role, sees) in [
         ("ada", Role::Viewer, true),
         ("olga", Role::User, true),
+        ("olga", Role::Viewer, false),
         ("oscar", Role::Operator, true),
         ("eve", Role::User, false),
         // By a token that allows less than its person may.
