@@ -236,6 +236,7 @@ fn shown(
         checkpoint_warnings: managed.map(|set| checkpoints::view::warnings(state, set)).unwrap_or_default(),
         made_room: task.map(|task| u32::from(task.displaced) + u32::from(task.had.given)).unwrap_or_default(),
         request_id: record.request.map(|id| id.to_string()).unwrap_or_default(),
+        service: record.service().unwrap_or_default().to_owned(),
         again_of: record.spec.again_of().0,
         lent: record.loan().map(|loan| v1::Lent {
             cluster: loan.cluster.clone(),
