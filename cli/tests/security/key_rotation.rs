@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::harness::{Cluster, Ran, Running, ares, run};
 
 const GPUS: [&str; 2] = ["--gpus", "sim:dgx1-v100"];
+const DEPLOY: [&str; 6] = ["service", "deploy", "chat", "--ready=/", "--", "true"];
 
 /// A job that runs until this file is there.
 fn job_until(cluster: &Cluster, file: &str) -> String {
@@ -74,6 +75,9 @@ fn an_open_cluster_becomes_secure_under_load() {
     typed_again(&cluster, &secure).says(&["nothing has changed for users yet", "--finish"]);
     assert_eq!((keys(&cluster), named(&cluster, "ARES_CA")), (vec!["READY".to_owned(); 3], String::new()));
     assert_eq!(cluster.ares(&["run", "--quiet", "--gpus", "1", "--", "echo", "open"]).ok().out, "open\n");
+    cluster.ares(&DEPLOY).ok();
+    cluster.ares(&[&secure[..], &["--finish"]].concat()).refused(5, &["chat"]);
+    cluster.ares(&["service", "remove", "chat"]).ok();
     typed_again(&cluster, &[&secure[..], &["--finish"]].concat()).says(&["The cluster is secure", "ares login"]);
     assert_eq!(keys(&cluster), ["SECURE"; 3]);
 
@@ -110,6 +114,8 @@ fn a_secure_cluster_gets_another_ca_and_join_token() {
     let caller = cluster.submit(&["--gpus", "1", "--env", "XDG_CACHE_HOME=/var/empty"], &caller);
     cluster.until_state(&caller, "RUNNING");
     cluster.ares(&["token", "create", "--name", "leaked", "--expires", "1h"]).ok();
+    cluster.ares(&DEPLOY).ok();
+    cluster.ares(&["service", "token", "create", "chat", "--expires=1h"]).ok();
     let dir = cluster.path("r0").display().to_string();
     run(cluster.command(&["cluster", "rotate", "--dir", &dir, "--timeout", "30"]))
         .ok()
@@ -123,6 +129,7 @@ fn a_secure_cluster_gets_another_ca_and_join_token() {
     cluster.ca = named(&cluster, "ARES_CA");
     assert_ne!(named(&cluster, "ARES_JOIN_TOKEN"), cluster.token);
     assert_eq!(cluster.json(&["token", "list"]).as_array().map(Vec::len), Some(0));
+    assert_eq!(cluster.json(&["service", "show", "chat"])["tokens"], serde_json::json!([]));
     assert_untouched(&cluster, &job, "end");
     cluster.until_state(&caller, "SUCCEEDED");
 }

@@ -18,7 +18,7 @@ use crate::membership::Member;
 
 /// A replica that lacks more entries than this has not caught up since its last start. No other one may stop meanwhile.
 const MAX_LAG_ENTRIES: u64 = 1_000;
-/// Access tokens that are revoked at a time.
+/// Tokens that are revoked at a time.
 const REVOKE_BATCH_SIZE: usize = 64;
 
 /// The next step of a key rotation.
@@ -108,6 +108,9 @@ impl Api {
             None => {
                 let step = next(&replicas, self.replica.id(), &wanted);
                 let step = step.map_err(|what| error::refusal(reason::CONFLICT, what))?;
+                if wanted.finish && wanted.act && replicas.iter().all(|it| it.stage() < KeyStage::Secure) {
+                    self.check_no_services()?;
+                }
                 self.take_rotation_step(step, &context, &members, &author, &wanted).await
             }
         };
@@ -204,13 +207,32 @@ impl Api {
         (RenewProgress::Moves, message, Vec::new())
     }
 
-    /// Revokes all access tokens. They pin the outgoing CA, so their owners need new ones anyway.
+    /// Refuses to secure a cluster with services. They could start jobs under unverified names at any later time.
+    fn check_no_services(&self) -> Result<(), Status> {
+        let state = self.replica.state();
+        if state.services.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "the owners of these services are unverified: {}. Have them run ares service remove, and deploy again \
+             once the cluster is secure",
+            abbreviate_names(state.services.iter().map(|(name, _)| name.as_str()))
+        );
+        Err(error::refusal(reason::CONFLICT, message))
+    }
+
+    /// Revokes all access and service tokens, since a holder of the old keys could have created any of them.
     async fn revoke_tokens(&self) -> Result<(), Status> {
-        let names: Vec<String> =
-            self.replica.with_state(|state| state.access.iter().map(|(name, _)| name.clone()).collect());
-        for names in names.chunks(REVOKE_BATCH_SIZE) {
-            let revoke = |name: &String| Command::RevokeToken { name: name.clone() };
-            try_join_all(names.iter().map(|name| self.commit(None, ROOT.to_owned(), revoke(name)))).await?;
+        let commands: Vec<Command> = self.replica.with_state(|state| {
+            let of_users = state.access.iter().map(|(name, _)| Command::RevokeToken { name: name.clone() });
+            let of_services = state.services.iter().flat_map(|(service, record)| {
+                let names = record.tokens.keys().cloned();
+                names.map(move |name| Command::RevokeServiceToken { service: service.clone(), name })
+            });
+            of_users.chain(of_services).collect()
+        });
+        for batch in commands.chunks(REVOKE_BATCH_SIZE) {
+            try_join_all(batch.iter().map(|command| self.commit(None, ROOT.to_owned(), command.clone()))).await?;
         }
         Ok(())
     }

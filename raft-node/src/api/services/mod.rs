@@ -39,6 +39,11 @@ impl v1::services_server::Services for Api {
             recreate,
             allow_tenant: allowed_tenant,
         } = spec.unwrap_or_default();
+        let is_unchanged =
+            |state: &State| state.service(&name).is_some_and(|it| it.settings.allowed_tenant == allowed_tenant);
+        if !allowed_tenant.is_empty() && !self.replica.with_state(is_unchanged) {
+            refuse_job_pass(person, "open a service to a tenant")?;
+        }
         let settings = ServiceSettings {
             min_instances,
             max_instances,
@@ -85,10 +90,7 @@ impl v1::services_server::Services for Api {
         if person.is_none() {
             return Err(error::refusal(reason::CONFLICT, "this cluster is open: its services need no token"));
         }
-        // The token would outlive the attempt, which may run code that its user does not trust.
-        if matches!(person, Some(Person { by: AuthMethod::Job(..), .. })) {
-            return Err(error::refusal(reason::ROLE_NEEDED, "a job's pass cannot create tokens"));
-        }
+        refuse_job_pass(person.as_ref(), "create tokens")?;
         let invalid = |field: &str, what: &str| invalid_fields(&[(field.to_owned(), what.to_owned())]);
         let secret: [u8; 32] =
             secret_hash.as_ref().try_into().map_err(|_| invalid("secret_hash", "must have 32 bytes"))?;
@@ -122,6 +124,14 @@ impl v1::services_server::Services for Api {
         self.record_demand(request.into_inner())?;
         Ok(Response::new(v1::ReportDemandReply {}))
     }
+}
+
+/// Access that a job grants would outlive its attempt, which may run code that its user does not trust.
+fn refuse_job_pass(person: Option<&Person>, action: &str) -> Result<(), Status> {
+    if matches!(person, Some(Person { by: AuthMethod::Job(..), .. })) {
+        return Err(error::refusal(reason::ROLE_NEEDED, format!("a job's pass cannot {action}")));
+    }
+    Ok(())
 }
 
 fn find<'a>(state: &'a State, name: &str) -> Result<&'a Service, Status> {

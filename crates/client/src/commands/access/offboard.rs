@@ -1,10 +1,11 @@
-//! `ares user remove`: takes away a user's role, tokens and jobs. It can be repeated after an interruption.
+//! `ares user remove`: takes away a user's role, tokens, services and jobs. It can be repeated after an interruption.
 
 use std::collections::BTreeSet;
 
 use proto::{Client, reason, v1};
 use serde_json::json;
 
+use crate::connect::feature_level::level;
 use crate::connect::{client, runtime, shown_user};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
@@ -30,6 +31,7 @@ pub(super) fn remove(global: &Global, name: &str) -> Outcome {
             .set_person(v1::SetPersonRequest { request_id: proto::request_id(), name: name.to_owned(), role })
             .await?;
         let tokens = revoke_tokens(client, name).await?;
+        let services = remove_services(client, name).await?;
         let cancel = |job_id| async move {
             let request = v1::CancelJobRequest { request_id: proto::request_id(), job_id, user: String::new() };
             client.cancel_job(request).await.map(|_| job_id).map_err(Failure::from)
@@ -37,13 +39,16 @@ pub(super) fn remove(global: &Global, name: &str) -> Outcome {
         let (mut jobs, code) = bulk::change(active_jobs(client, name).await?, cancel).await;
         jobs.sort_unstable();
         eprintln!(
-            "Removed the role of {name}, revoked {} and cancelled {}. Their shells end within a minute.",
+            "Removed the role of {name}, revoked {}, removed {} and cancelled {}. Their shells end within a minute.",
             counted(tokens.len() as u32, "token"),
+            counted(services.len() as u32, "service"),
             counted(jobs.len() as u32, "job")
         );
         match global.output {
             Format::Json | Format::Jsonl => {
-                output::json(&json!({ "name": name, "role": NO_ROLE, "revoked": tokens, "cancelled": jobs }));
+                output::json(&json!({
+                    "name": name, "role": NO_ROLE, "revoked": tokens, "removed_services": services, "cancelled": jobs,
+                }));
             }
             Format::Name => println!("{name}"),
             Format::Table => {}
@@ -59,6 +64,25 @@ async fn revoke_tokens(client: &Client, user: &str) -> Result<Vec<String>, proto
         match client.revoke_token(v1::RevokeTokenRequest { request_id: proto::request_id(), name: name.clone() }).await
         {
             Err(error) if error.reason() != reason::NOT_FOUND.name => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(names)
+}
+
+/// Otherwise they and their tokens would work again once the name has a role.
+async fn remove_services(client: &Client, user: &str) -> Result<Vec<String>, Failure> {
+    if level(client).await? < 4 {
+        return Ok(Vec::new());
+    }
+    let services = client.list_services(v1::ListServicesRequest::default()).await?.services;
+    let own = services.into_iter().filter(|service| service.user == user);
+    let names: Vec<String> = own.filter_map(|service| Some(service.spec?.name)).collect();
+    for name in &names {
+        let request =
+            v1::RemoveServiceRequest { request_id: proto::request_id(), user: String::new(), name: name.clone() };
+        match client.remove_service(request).await {
+            Err(error) if error.reason() != reason::NOT_FOUND.name => return Err(error.into()),
             _ => {}
         }
     }

@@ -43,7 +43,7 @@ enum Verb {
         #[arg(long, conflicts_with = "role")]
         newcomers: bool,
     },
-    /// Offboard a user: set the role to none, revoke their tokens, end their shells and cancel their jobs
+    /// Offboard a user: set the role to none, revoke their tokens, and end their services, shells and jobs
     Remove {
         /// Username
         #[arg(value_name = "NAME")]

@@ -68,9 +68,10 @@ pub fn rotate(args: Args, global: &Global) -> Outcome {
     let replaces = cas.next().unwrap_or_default();
     go(&args.dir, &RenewRequest { replaces, act: true, ..look }, global)?;
     eprintln!(
-        "The old CA, join token and access tokens are no longer valid. Users must run ares login again, programs \
-         need new tokens (ares token create), and login nodes need new invitations (ares invite --login). Take a \
-         new backup: restoring an earlier one would make the old tokens valid again."
+        "The old CA, join token, access tokens and service tokens are no longer valid. Users must run ares login \
+         again, programs need new tokens (ares token create, ares service token create), and login nodes need new \
+         invitations (ares invite --login). Take a new backup: restoring an earlier one would make the old tokens \
+         valid again."
     );
     Ok(ExitCode::SUCCESS)
 }
