@@ -33,9 +33,9 @@ pub async fn copy_chunks(
     socket.set_nodelay(true)?;
     let (reader, mut writer) = socket.split();
     let (written, write_failed) = (AtomicU64::new(0), AtomicBool::new(false));
-    let last_chunk = |end: bool, was_reset: bool| {
-        // A reset means that the peer closed its socket with data unread.
-        let max_read_bytes = Some(written.load(Ordering::Relaxed).saturating_sub(u64::from(was_reset)));
+    let last_chunk = |end: bool| {
+        // Even after a reset: the peer may have read everything and then aborted.
+        let max_read_bytes = Some(written.load(Ordering::Relaxed));
         ForwardChunk { end, max_read_bytes, ..Default::default() }
     };
     let send = async {
@@ -48,7 +48,7 @@ pub async fn copy_chunks(
             let mut data = Vec::with_capacity(CHUNK_BYTES);
             let chunk = match reader.try_read_buf(&mut data) {
                 Ok(0) if write_failed.load(Ordering::Relaxed) => return Err(io::ErrorKind::BrokenPipe.into()),
-                Ok(0) => last_chunk(true, reader.as_ref().take_error()?.is_some()),
+                Ok(0) => last_chunk(true),
                 Ok(_) => ForwardChunk { data: data.into_boxed_slice().into(), ..Default::default() },
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
                 Err(error) => return Err(error),
@@ -78,7 +78,7 @@ pub async fn copy_chunks(
     let result = tokio::try_join!(send, receive).map(drop);
     if result.as_ref().is_err_and(|it| matches!(it.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe))
     {
-        let _ = outgoing.try_send(last_chunk(false, true));
+        let _ = outgoing.try_send(last_chunk(false));
     }
     if write_failed.load(Ordering::Relaxed) { Err(io::ErrorKind::BrokenPipe.into()) } else { result }
 }

@@ -1,5 +1,7 @@
 //! Services, from a caller's request to the backend. `jepsen-style-tests/serving` adds a real model and faults.
 
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
 use std::{fs, thread};
 
 use serde_json::Value;
@@ -60,6 +62,7 @@ fn a_cold_request_waits_for_readiness_and_only_a_working_deployment_replaces_the
     let (address, loading) = (listener(&cluster), cluster.path("loading"));
     let call = || get(&address, "/chat/v1/models?limit=1", &[]);
 
+    let submitted = cluster.submit(&["--hold"], "true");
     deploy(&cluster, "chat", &[], "raise SystemExit('no such model')");
     call().expect_status(503).header("retry-after").parse::<u32>().expect("seconds");
     cluster.ares(&["logs", "chat"]).ok().shows(&["no such model"]);
@@ -86,6 +89,7 @@ fn a_cold_request_waits_for_readiness_and_only_a_working_deployment_replaces_the
     cluster.until_state(&first["job"].to_string(), "CANCELLED");
 
     let second = received(call())["job"].to_string();
+    assert_eq!(cluster.json(&["show", "last"])["id"].to_string(), submitted);
     cluster.ares(&["service", "remove", "chat"]).ok();
     call().expect_status(404);
     cluster.until_state(&second, "CANCELLED");
@@ -124,6 +128,11 @@ fn only_admitted_callers_wake_a_service_and_its_backend_sees_no_credential() {
     }
     let url = format!("http://{address}/shared/from-job");
     assert_eq!(cluster.ares(&["run", "--quiet", "--", "python3", "-c", JOB_CALLER, &url]).json()["path"], "/from-job");
+    for (name, code) in [("private", 4), ("shared", 0)] {
+        let in_job = ["run", "--quiet", "--", env!("CARGO_BIN_EXE_ares")];
+        let deploy = ["service", "deploy", name, "--allow-tenant=lab", "--ready=/", "--", "python3", "-c", BACKEND];
+        cluster.ares(&[&in_job[..], &deploy].concat()).code(code);
+    }
     // The controller has acted on later requests, so it would have acted on the refused ones.
     assert_eq!(show(&cluster, "private").get("last_job"), Some(&Value::Null));
 
@@ -133,4 +142,23 @@ fn only_admitted_callers_wake_a_service_and_its_backend_sees_no_credential() {
     let local = forward(&mut cluster, "private");
     assert_eq!(received(get(&local, "/v1/models", &["Authorization: Bearer unused"]))["path"], "/v1/models");
     get(&local, "/", &["Origin: http://other.test"]).expect_status(403);
+
+    let mut theirs = cluster.command(&["service", "deploy", "theirs", "--ready=/", "--", "true"]);
+    theirs.env("ARES_TOKEN", &colleague);
+    run(theirs).ok();
+    assert_eq!(cluster.json(&["user", "remove", "colleague"])["removed_services"], serde_json::json!(["theirs"]));
+    cluster.ares(&["service", "show", "theirs"]).code(3);
+}
+
+#[test]
+fn a_broken_response_resets_the_connection_of_an_http_1_0_client() {
+    let cluster = Cluster::with_gpu_node();
+    deploy(&cluster, "chat", &[], &BACKEND.replace("time.sleep(SECONDS_PER_TOKEN)", "os._exit(1)"));
+    let mut client = TcpStream::connect(listener(&cluster)).expect("connected");
+    client
+        .write_all(b"POST /chat/ HTTP/1.0\r\nHost: localhost\r\nContent-Length: 12\r\n\r\n{\"stream\":1}")
+        .expect("sent");
+    let mut response = String::new();
+    let result = client.read_to_string(&mut response).map_err(|error| error.kind());
+    assert_eq!(result, Err(ErrorKind::ConnectionReset), "{response}");
 }

@@ -35,8 +35,8 @@ pub type Connector = Arc<dyn Fn() -> BoxFuture<'static, Result<Tunnel, Status>> 
 
 #[tonic::async_trait]
 pub trait Backend: Send + Sync {
-    /// Checks that the service exists and that the request may call it.
-    async fn authenticate(&self, service: &str, request: &mut Parts) -> Result<AccessCheck, Status>;
+    /// Checks that the service exists and that the request may call it. Returns the service's owner too.
+    async fn authenticate(&self, service: &str, request: &mut Parts) -> Result<(String, AccessCheck), Status>;
 
     /// Called under a lock for every request.
     fn routes(&self, service: &str) -> Routes;

@@ -8,11 +8,12 @@
 //! - A request counts as demand only after it is authenticated.
 //! - An instance is chosen and counted under one lock. So once [`Backend::routes`] omits an instance, a later
 //!   [`Proxy::take_demand`] includes every request that will ever reach it.
-//! - A request is sent again only if the instance did not read all of it, or reset the connection without a response.
+//! - A request is sent again only if none of it reached the instance, or if its method is safe.
 
 #![forbid(unsafe_code)]
 
 mod backend;
+mod client_body;
 mod connection;
 mod headers;
 mod limits;

@@ -18,8 +18,8 @@ use crate::{Connector, Instance, lock};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Fewer than the pending resets that an agent tolerates.
 const MAX_CONNECTING: usize = 16;
-/// Short, since an idle connection occupies a thread in some servers, and hides that its node has failed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Below the keep-alive timeouts of common servers (gunicorn's is 2 s), so that none closes a connection under a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a failed connection, other instances are preferred for this long.
 const FAILURE_PENALTY: Duration = Duration::from_secs(10);
 
@@ -34,12 +34,12 @@ pub struct Pool {
 
 pub struct Connection {
     sender: SendRequest<RequestBody>,
-    has_unread_data: Arc<AtomicBool>,
+    is_undelivered: Arc<AtomicBool>,
 }
 
 pub struct SendError {
     pub message: String,
-    /// The instance has not read the whole request.
+    /// None of the request has reached the instance.
     pub is_unsent: bool,
 }
 
@@ -61,7 +61,10 @@ impl Pool {
 
     pub fn take_idle(&self) -> Option<Connection> {
         let mut idle = lock(&self.idle);
-        std::iter::from_fn(|| idle.pop()).map(|(_, connection)| connection).find(|it| it.sender.is_ready())
+        std::iter::from_fn(|| idle.pop())
+            .filter(|(since, _)| since.elapsed() < IDLE_TIMEOUT)
+            .map(|(_, connection)| connection)
+            .find(|it| it.sender.is_ready())
     }
 
     /// Pools the connection once its response has ended.
@@ -95,16 +98,16 @@ impl Connection {
     async fn open(connector: &Connector) -> Result<Self, String> {
         let tunnel = timeout(CONNECT_TIMEOUT, connector()).await.map_err(|_| "its agent does not respond")?;
         let tunnel = tunnel.map_err(|status| status.message().to_owned())?;
-        let has_unread_data = tunnel.has_unread_data.clone();
+        let is_undelivered = tunnel.is_undelivered.clone();
         let handshake = http1::Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(tunnel)).await;
         let (sender, driver) = handshake.map_err(|error| error.to_string())?;
         tokio::spawn(driver);
-        Ok(Self { sender, has_unread_data })
+        Ok(Self { sender, is_undelivered })
     }
 
     pub async fn send(&mut self, request: Request<RequestBody>) -> Result<Response<Incoming>, SendError> {
         self.sender.try_send_request(request).await.map_err(|mut error| SendError {
-            is_unsent: error.take_message().is_some() || self.has_unread_data.load(Ordering::Relaxed),
+            is_unsent: error.take_message().is_some() || self.is_undelivered.load(Ordering::Relaxed),
             message: error.into_error().to_string(),
         })
     }

@@ -6,12 +6,14 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 use http_body_util::{BodyExt, Either, Full, Limited};
 use hyper::body::{Body, Incoming};
+use hyper::header::{HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, Uri, Version};
 use proto::{error, reason};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
+use crate::client_body::ClientBody;
 use crate::connection::Session;
 use crate::pool::Connection;
 use crate::response::{ACCESS_CHECK_INTERVAL, ResponseBody};
@@ -25,10 +27,10 @@ const MAX_BUFFERED_BODY_BYTES: u64 = 1 << 20;
 const STREAMED_BODY_BYTES: u64 = 256 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
-/// Of a request that instances leave unread.
+/// Of a request that has reached no instance.
 const MAX_RESENDS: u32 = 3;
 
-pub type RequestBody = Either<Full<Bytes>, Incoming>;
+pub type RequestBody = Either<Full<Bytes>, ClientBody>;
 type Reply = Response<Either<Full<Bytes>, ResponseBody>>;
 
 /// An authenticated request.
@@ -37,23 +39,24 @@ struct Exchange<'a> {
     service: &'a Arc<Service>,
     head: Parts,
     /// `None` once it is consumed.
-    body: &'a mut Option<Incoming>,
+    body: &'a mut Option<ClientBody>,
     deadline: Instant,
 }
 
 impl Proxy {
     pub(crate) async fn respond(&self, session: &Session, request: Request<Incoming>) -> Reply {
-        let (mut head, body) = request.into_parts();
+        let (mut head, incoming) = request.into_parts();
+        let body = ClientBody { incoming, version: head.version };
         head.extensions.extend(session.peer.extensions.clone());
         let name = session.peer.service.as_deref().or(head.uri.path().split('/').nth(1)).unwrap_or_default().to_owned();
         let prefix = if session.peer.service.is_some() { String::new() } else { format!("/{name}") };
-        let access = match self.backend.authenticate(&name, &mut head).await {
-            Ok(access) => session.keep_open(access),
+        let (owner, access) = match self.backend.authenticate(&name, &mut head).await {
+            Ok((owner, access)) => (owner, session.keep_open(access)),
             Err(status) => return refuse(status.into(), Some(body)).await,
         };
         let (service, mut body, deadline) = (self.service(&name), Some(body), Instant::now() + HOLD_TIMEOUT);
         let exchange = Exchange { proxy: self, service: &service, head, body: &mut body, deadline };
-        let response = match exchange.run(&prefix, access).await {
+        let response = match exchange.run(&prefix, &owner, access).await {
             Ok(response) => response.map(Either::Right),
             Err(refusal) => refuse(refusal, body).await,
         };
@@ -63,7 +66,7 @@ impl Proxy {
 }
 
 impl Exchange<'_> {
-    async fn run(mut self, prefix: &str, access: AccessCheck) -> Result<Response<ResponseBody>, Refusal> {
+    async fn run(mut self, prefix: &str, owner: &str, access: AccessCheck) -> Result<Response<ResponseBody>, Refusal> {
         self.head.uri =
             strip_prefix(&self.head, prefix).ok_or_else(|| invalid("the request's target is not a path"))?;
         self.head.version = Version::HTTP_11;
@@ -71,10 +74,14 @@ impl Exchange<'_> {
         headers::filter_request(&mut self.head.headers, prefix);
 
         let length = self.body.as_ref().and_then(|it| it.size_hint().exact());
+        if length.is_none() {
+            // Otherwise hyper drops the body of a GET.
+            self.head.headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        }
         let length = length.filter(|bytes| *bytes <= MAX_BUFFERED_BODY_BYTES);
-        let (limits, name) = (&self.proxy.limits, &self.service.name);
-        let _bytes = limits.bytes.reserve(name, length.unwrap_or(STREAMED_BODY_BYTES) as u32)?;
-        let open = self.service.open(limits.requests.reserve(name, 1)?);
+        let limits = &self.proxy.limits;
+        let _bytes = limits.bytes.reserve(owner, length.unwrap_or(STREAMED_BODY_BYTES) as u32)?;
+        let open = self.service.open(limits.requests.reserve(owner, 1)?);
         let (mut response, assignment) = tokio::select! {
             sent = self.send(length.is_some(), &access) => sent?,
             status = revocation(&access) => return Err(status.into()),
@@ -112,6 +119,7 @@ impl Exchange<'_> {
                     return Ok((response, assignment));
                 }
                 Err(error) if error.is_unsent && is_buffered && resends < MAX_RESENDS => resends += 1,
+                Err(_) if self.head.method.is_safe() && is_buffered && resends == 0 => resends += 1,
                 Err(error) => return Err(Refusal::bad_gateway(pool.instance.job, &error.message)),
             }
         }
@@ -162,7 +170,7 @@ fn strip_prefix(head: &Parts, prefix: &str) -> Option<Uri> {
 }
 
 /// Copies the frames, since each may pin a much larger buffer.
-async fn read(mut body: Incoming) -> Result<Bytes, Status> {
+async fn read(mut body: ClientBody) -> Result<Bytes, Status> {
     let mut buffer = Vec::with_capacity(body.size_hint().lower() as usize);
     while let Some(frame) = body.frame().await {
         buffer.put(frame.map_err(|_| invalid("the body is incomplete"))?.into_data().unwrap_or_default());
@@ -180,7 +188,7 @@ async fn revocation(access: &AccessCheck) -> Status {
 }
 
 /// Discards the body first: closing a socket with unread data resets it, and the client may lose the response.
-async fn refuse(refusal: Refusal, body: Option<Incoming>) -> Reply {
+async fn refuse(refusal: Refusal, body: Option<ClientBody>) -> Reply {
     if let Some(body) = body {
         let mut body = Limited::new(body, MAX_BUFFERED_BODY_BYTES as usize);
         let _ = timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;

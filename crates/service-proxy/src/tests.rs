@@ -35,7 +35,7 @@ struct Mock {
 
 #[tonic::async_trait]
 impl Backend for Mock {
-    async fn authenticate(&self, _: &str, request: &mut Parts) -> Result<AccessCheck, Status> {
+    async fn authenticate(&self, service: &str, request: &mut Parts) -> Result<(String, AccessCheck), Status> {
         let is_known = request.headers.get("authorization").is_some_and(|token| token == "good");
         let is_revoked = self.is_revoked.clone();
         let check = move || match is_known && !is_revoked.load(Ordering::Relaxed) {
@@ -43,7 +43,8 @@ impl Backend for Mock {
             false => Err(error::refusal(reason::LOGIN_NEEDED, "")),
         };
         check()?;
-        Ok(Box::new(check))
+        // A service's first letter names its owner.
+        Ok((service.chars().take(1).collect(), Box::new(check)))
     }
 
     fn routes(&self, _: &str) -> Routes {
@@ -265,21 +266,61 @@ async fn a_connection_is_reused_until_it_expires() {
     let _second = fixture.send(POST).await;
     read_until(&mut server, "ping").await;
     server.write_all(OK.as_bytes()).await.unwrap();
-    sleep(Duration::from_secs(3)).await;
-    assert_eq!(fixture.proxy.take_demand()["m"].responses, BTreeMap::from([(2, 2)]));
+    sleep(Duration::from_millis(1_500)).await;
+    let (_third, mut server) = (fixture.send(POST).await, fixture.reply(1, OK).await);
+    sleep(Duration::from_millis(1_500)).await;
+    assert_eq!(fixture.proxy.take_demand()["m"].responses, BTreeMap::from([(2, 3)]));
     assert_closed(&mut server).await;
 }
 
 #[tokio::test]
-async fn only_a_request_that_the_instance_did_not_read_is_resent() {
+async fn a_request_that_reached_its_instance_is_resent_only_if_its_method_is_safe() {
+    for (method, resets, deliveries) in [("POST", false, 1), ("POST", true, 1), ("GET", true, 2)] {
+        let mut fixture = Fixture::new(&[1]);
+        let mut client = fixture.send(&POST.replace("POST", method)).await;
+        for _ in 0..deliveries {
+            let mut server = fixture.accept().await.over_tcp().await;
+            read_until(&mut server, "ping").await;
+            if resets {
+                server.set_zero_linger().unwrap();
+            }
+        }
+        assert_refused(&mut client, 502, "INSTANCE_FAILED").await;
+        assert!(fixture.tunnels.is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_post_is_not_resent_once_any_of_it_was_delivered() {
     let mut fixture = Fixture::new(&[1]);
     let mut client = fixture.send(POST).await;
-    // The server closes before the request arrives, then with it in the socket's buffer, then after reading it.
-    drop(fixture.accept().await.over_tcp().await);
-    fixture.accept().await.over_tcp().await.peek(&mut [0]).await.unwrap();
-    read_until(&mut fixture.accept().await.over_tcp().await, "ping").await;
+    for max_read_bytes in [Some(0), Some(1)] {
+        let mut upstream = fixture.accept().await;
+        upstream.incoming.recv().await.unwrap();
+        upstream.outgoing.send(ForwardChunk { end: true, max_read_bytes, ..Default::default() }).await.unwrap();
+    }
     assert_refused(&mut client, 502, "INSTANCE_FAILED").await;
     assert!(fixture.tunnels.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_http2_body_is_complete_only_with_end_stream() {
+    let [data, headers, reset, settings] = [0, 1, 3, 4];
+    let frame = |kind: u8, flags: u8, payload: &[u8]| {
+        [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, u8::from(kind != settings)][..], payload].concat()
+    };
+    // END_STREAM, and a reset with NO_ERROR.
+    for (last, is_complete) in [(frame(data, 1, b""), true), (frame(reset, 0, &[0; 4]), false)] {
+        let mut fixture = Fixture::new(&[1]);
+        let mut client = fixture.send("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
+        // POST http://h/m, with its authorization.
+        let head = frame(headers, 4, b"\x83\x86\x01\x01h\x04\x02/m\x57\x04good");
+        client.write_all(&[frame(settings, 0, b""), head, frame(data, 0, b"ping")].concat()).await.unwrap();
+        let mut server = fixture.accept().await.in_memory();
+        read_until(&mut server, "ping\r\n").await;
+        client.write_all(&last).await.unwrap();
+        assert_eq!(timeout(TIMEOUT, server.read_u8()).await.unwrap().ok(), is_complete.then_some(b'0'));
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -301,22 +342,25 @@ async fn a_pooled_connection_that_closes_under_a_request_does_not_lose_it() {
 #[tokio::test(start_paused = true)]
 async fn a_large_or_chunked_body_is_streamed() {
     for framing in ["content-length: 9000000000\r\n\r\n", "transfer-encoding: chunked\r\n\r\nff\r\n"] {
-        let mut fixture = Fixture::new(&[1]);
-        let mut client = fixture.send(&POST.replace("content-length: 4\r\n\r\n", framing)).await;
-        let _server = fixture.reply(1, OK).await;
-        read_until(&mut client, "pong").await;
+        for method in ["POST", "GET"] {
+            let mut fixture = Fixture::new(&[1]);
+            let mut client =
+                fixture.send(&POST.replace("POST", method).replace("content-length: 4\r\n\r\n", framing)).await;
+            let _server = fixture.reply(1, OK).await;
+            read_until(&mut client, "pong").await;
+        }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn limits_apply_per_service_and_in_total() {
+async fn limits_apply_per_owner_and_in_total() {
     for limits in [
         Limits { requests: Budget::new("", 2, 1), ..Limits::default() },
         Limits { bytes: Budget::new("", 11, 7), ..Limits::default() },
     ] {
         let (mut fixture, mut held) = (Fixture::new(&[]), Vec::new());
         Arc::get_mut(&mut fixture.proxy).unwrap().limits = limits;
-        for (path, is_admitted) in [("/m/", true), ("/m/", false), ("/n/", true), ("/o/", false)] {
+        for (path, is_admitted) in [("/m/", true), ("/m2/", false), ("/n/", true), ("/o/", false)] {
             let mut client = fixture.send(&POST.replace("/m/", path)).await;
             assert_eq!(fixture.demand().await.0, 1);
             if !is_admitted {

@@ -27,8 +27,10 @@ pub struct Tunnel {
     incoming: BoxStream<'static, Result<ForwardChunk, Status>>,
     chunk: ForwardChunk,
     sent_bytes: u64,
-    /// Set if the server closed its socket without reading all that was sent.
-    pub(crate) has_unread_data: Arc<AtomicBool>,
+    /// `sent_bytes` when data last arrived, which is where the next request begins.
+    request_offset: u64,
+    /// Set if the server closed its socket before any of that request reached it.
+    pub(crate) is_undelivered: Arc<AtomicBool>,
 }
 
 impl Tunnel {
@@ -41,7 +43,8 @@ impl Tunnel {
             incoming: incoming.fuse().boxed(),
             chunk: ForwardChunk::default(),
             sent_bytes: 0,
-            has_unread_data: Arc::default(),
+            request_offset: 0,
+            is_undelivered: Arc::default(),
         }
     }
 }
@@ -51,8 +54,11 @@ impl AsyncRead for Tunnel {
         while self.chunk.data.is_empty() && !self.chunk.end {
             let chunk = ready!(self.incoming.poll_next_unpin(cx)).ok_or(io::ErrorKind::ConnectionAborted)?;
             self.chunk = chunk.map_err(io::Error::other)?;
-            if self.chunk.max_read_bytes.is_some_and(|read| read < self.sent_bytes) {
-                self.has_unread_data.store(true, Ordering::Relaxed);
+            if !self.chunk.data.is_empty() {
+                self.request_offset = self.sent_bytes;
+            }
+            if self.chunk.max_read_bytes.is_some_and(|read| read <= self.request_offset && read < self.sent_bytes) {
+                self.is_undelivered.store(true, Ordering::Relaxed);
             }
         }
         let length = self.chunk.data.len().min(into.remaining());

@@ -91,6 +91,13 @@ impl Tls {
 }
 
 impl Accepted {
+    pub fn socket(&self) -> &TcpStream {
+        match &self.stream {
+            Stream::Plain(socket) => socket,
+            Stream::Tls(stream) => stream.get_ref().0,
+        }
+    }
+
     /// A connection to an open cluster.
     pub fn plain(stream: TcpStream) -> Self {
         Self { stream: Stream::Plain(stream), via: Via::Plain, account: None, key: None }

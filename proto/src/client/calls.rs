@@ -64,12 +64,17 @@ impl Client {
     pub async fn tunnel_to_service(
         &self,
         service: &str,
+        owner: &str,
     ) -> Result<(mpsc::Sender<v1::ForwardChunk>, Streaming<v1::ForwardChunk>), Error> {
         let attempt = |mut transport: Transport| async move {
             // Streams share a connection's flow-control window, so one that stalls would block the others.
             transport.channel = transport.channel.separate();
             let (outgoing, mut chunks) = mpsc::channel(tunnel::MAX_BUFFERED_CHUNKS);
-            let target = v1::ForwardTarget { service: service.to_owned(), ..Default::default() };
+            let target = v1::ForwardTarget {
+                service: service.to_owned(),
+                service_owner: owner.to_owned(),
+                ..Default::default()
+            };
             let _ = outgoing.try_send(v1::ForwardChunk { target: Some(target), ..Default::default() });
             let chunks = futures::stream::poll_fn(move |cx| chunks.poll_recv(cx));
             let response = v1::services_client::ServicesClient::new(transport).tunnel(chunks).await?;

@@ -22,6 +22,7 @@ pub struct Connection {
     /// Bytes that must arrive before the deadline.
     missing: usize,
     deadline: Pin<Box<Sleep>>,
+    resets_on_drop: bool,
     _permit: OwnedSemaphorePermit,
     /// Its share of the limits on users' connections.
     pub(super) user_permits: Vec<OwnedSemaphorePermit>,
@@ -47,6 +48,7 @@ impl Connection {
             denied,
             missing: PREFACE_BYTES,
             deadline: Box::pin(tokio::time::sleep(timeout)),
+            resets_on_drop: false,
             _permit: permit,
             user_permits: Vec::new(),
         }
@@ -55,6 +57,19 @@ impl Connection {
     /// Whether the client presented the certificate of a replica or an agent.
     pub fn is_machine(&self) -> bool {
         matches!(self.stream.connect_info().via, Via::Tls(Some(_)))
+    }
+
+    /// Makes a drop without a shutdown reset the connection. An HTTP/1.0 client takes a close for the end of a body.
+    pub fn reset_on_abort(&mut self) {
+        self.resets_on_drop = true;
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        if self.resets_on_drop {
+            let _ = self.stream.socket().set_zero_linger();
+        }
     }
 }
 
@@ -88,6 +103,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.resets_on_drop = false;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 

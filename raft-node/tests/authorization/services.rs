@@ -1,5 +1,6 @@
-//! A service's template is checked and redacted like a job.
+//! A service's template is checked and redacted like a job, and a tunnel reaches only the owner that it names.
 
+use futures::{StreamExt, stream};
 use proto::v1;
 use proto::v1::services_client::ServicesClient;
 use statemachine::record::Role;
@@ -72,5 +73,16 @@ async fn a_template_is_checked_and_redacted_like_a_job() {
         assert_eq!(text.matches("private-").count(), visible, "{name} as {role:?}: {text}");
         assert!(!text.contains("secret-value"), "{text}");
     }
+
+    // A forward that began while the name was alice's.
+    let target = v1::ForwardTarget { service: "model".into(), service_owner: "alice".into(), ..Default::default() };
+    let chunks = [
+        v1::ForwardChunk { target: Some(target), ..Default::default() },
+        v1::ForwardChunk { data: "GET / HTTP/1.1\r\nhost: localhost\r\n\r\n".into(), ..Default::default() },
+    ];
+    let mut tunnel = bob.tunnel(stream::iter(chunks).chain(stream::pending())).await.unwrap().into_inner();
+    let response = tunnel.message().await.unwrap().unwrap().data;
+    assert!(response.starts_with(b"HTTP/1.1 404"), "{response:?}");
+    drop(tunnel);
     site.running.stop().await;
 }

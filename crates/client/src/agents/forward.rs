@@ -214,9 +214,10 @@ impl Forwards {
     }
 
     /// Forwards connections to a replica's proxy, which routes each request, until the future is dropped.
-    pub async fn serve_service(self, client: &Client, name: &str) {
+    pub async fn serve_service(self, client: &Client, name: &str, owner: &str) {
         let location = watch::Sender::new(self.location);
-        self.serve(&location, |_| async move { client.tunnel_to_service(name).await.map_err(Failure::from) }).await;
+        self.serve(&location, |_| async move { client.tunnel_to_service(name, owner).await.map_err(Failure::from) })
+            .await;
     }
 
     /// Carries each connection over a call that `open` makes for its remote port.

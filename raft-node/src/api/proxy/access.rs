@@ -22,6 +22,10 @@ pub enum Caller {
     Token([u8; 32]),
 }
 
+/// The owner of the service when a forward began. Another user may have taken the name since.
+#[derive(Clone)]
+pub struct ExpectedOwner(pub String);
+
 impl Caller {
     /// Identifies a caller by its bearer token alone: a browser or a reverse proxy would lend anyone its local account.
     pub fn identify(replica: &Replica, headers: &HeaderMap) -> Result<Self, Status> {

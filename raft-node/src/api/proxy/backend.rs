@@ -18,7 +18,7 @@ use tonic::codegen::http::request::Parts;
 use trust::{PeerInfo, Via};
 use web::Site;
 
-use super::access::{self, Caller};
+use super::access::{self, Caller, ExpectedOwner};
 use crate::api::Api;
 use crate::auth::authenticate::{AuthMethod, Person};
 
@@ -36,7 +36,7 @@ impl ClusterBackend {
         Self { api: Arc::new(api), site, last_catch_up: Mutex::new(Instant::now()) }
     }
 
-    fn authorize(&self, service: &str, request: &Parts) -> Result<AccessCheck, Status> {
+    fn authorize(&self, service: &str, request: &Parts) -> Result<(String, AccessCheck), Status> {
         let (replica, service) = (self.api.replica.clone(), service.to_owned());
         let caller = match request.extensions.get::<Caller>() {
             None if replica.is_secure() => Caller::identify(&replica, &request.headers)?,
@@ -49,13 +49,19 @@ impl ClusterBackend {
                 of_tunnel.cloned().unwrap_or(Caller::Anonymous)
             }
         };
-        let owner = caller.check(&replica, &service)?;
-        Ok(Box::new(move || {
-            if caller.check(&replica, &service)? != owner {
-                return Err(error::refusal(reason::NOT_FOUND, format!("{owner}'s service {service} was removed")));
+        let owner = match request.extensions.get::<ExpectedOwner>() {
+            Some(ExpectedOwner(owner)) => owner.clone(),
+            None => caller.check(&replica, &service)?,
+        };
+        let expected = owner.clone();
+        let check: AccessCheck = Box::new(move || {
+            if caller.check(&replica, &service)? != expected {
+                return Err(error::refusal(reason::NOT_FOUND, format!("{expected}'s service {service} was removed")));
             }
             Ok(())
-        }))
+        });
+        check()?;
+        Ok((owner, check))
     }
 
     async fn catch_up(&self) {
@@ -71,7 +77,7 @@ impl ClusterBackend {
 
 #[tonic::async_trait]
 impl Backend for ClusterBackend {
-    async fn authenticate(&self, service: &str, request: &mut Parts) -> Result<AccessCheck, Status> {
+    async fn authenticate(&self, service: &str, request: &mut Parts) -> Result<(String, AccessCheck), Status> {
         server::admit(&mut request.extensions)?;
         if self.api.replica.is_secure() && request.extensions.get::<PeerInfo>().is_some_and(|it| it.via == Via::Exposed)
         {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use proto::server::Connection;
-use proto::v1::ForwardChunk;
+use proto::v1::{ForwardChunk, ForwardTarget};
 use proto::{error, reason, tunnel};
 use rustix::net::sockopt;
 use service_proxy::{Peer, Proxy, Traffic, Tunnel};
@@ -28,7 +28,7 @@ use web::Site;
 use super::Api;
 use crate::auth::authenticate::Person;
 use crate::runtime::RuntimeGuard;
-use access::Caller;
+use access::{Caller, ExpectedOwner};
 use backend::ClusterBackend;
 
 /// A client that is unreachable for this long is disconnected, so that it keeps no instance awake.
@@ -96,7 +96,8 @@ impl ProxyServer {
     pub fn accept(&self, mut incoming: BoxStream<'static, io::Result<Connection>>) {
         let proxy = self.proxy.clone();
         self.runtime.handle().spawn(async move {
-            while let Some(Ok(connection)) = incoming.next().await {
+            while let Some(Ok(mut connection)) = incoming.next().await {
+                connection.reset_on_abort();
                 let mut peer = Peer::default();
                 peer.extensions.insert(connection.connect_info());
                 tokio::spawn(proxy.clone().serve(connection, peer));
@@ -122,7 +123,8 @@ impl Api {
     ) -> Result<Response<BoxStream<'static, Result<ForwardChunk, Status>>>, Status> {
         let caller = request.extensions().get::<Person>().cloned().map_or(Caller::Anonymous, Caller::User);
         let mut incoming = request.into_inner();
-        let service = incoming.message().await?.and_then(|first| first.target).unwrap_or_default().service;
+        let ForwardTarget { service, service_owner, .. } =
+            incoming.message().await?.and_then(|first| first.target).unwrap_or_default();
         if caller.check(&self.replica, &service).is_err() {
             access::catch_up(&self.replica).await;
             caller.check(&self.replica, &service)?;
@@ -131,6 +133,7 @@ impl Api {
             self.proxy.running().ok_or_else(|| error::refusal(reason::STOPPING, "this replica is stopping"))?;
         let mut peer = Peer { service: Some(service), ..Peer::default() };
         peer.extensions.insert(caller);
+        peer.extensions.insert(ExpectedOwner(service_owner));
         let (outgoing, chunks) = mpsc::channel(tunnel::MAX_BUFFERED_CHUNKS);
         runtime.spawn(proxy.serve(Tunnel::new(outgoing, incoming.boxed()), peer));
         let end = stream::iter([ForwardChunk { end: true, ..Default::default() }]);

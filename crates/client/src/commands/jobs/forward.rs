@@ -80,14 +80,14 @@ async fn to_service(client: &Client, name: &ServiceName, args: Args) -> Outcome 
             .advise("pass --allow-accounts all to accept that"));
     }
     // Report now what would make every connection fail.
-    name.fetch(client, false).await?;
-    drop(client.tunnel_to_service(&name.0).await?);
+    let owner = name.fetch(client, false).await?.user;
+    drop(client.tunnel_to_service(&name.0, &owner).await?);
     let forwards = Forwards::bind(&mappings, Location::OtherHost, args.allow_accounts).await?;
     forwards.local_ports().for_each(|port| println!("Forwarding 127.0.0.1:{port} to service {name}."));
-    let mut serving = Box::pin(forwards.serve_service(client, &name.0));
+    let mut serving = Box::pin(forwards.serve_service(client, &name.0, &owner));
     loop {
         tokio::select! {
-            service = name.poll(client) => if service?.is_none() { break },
+            service = name.poll(client) => if service?.is_none_or(|it| it.user != owner) { break },
             () = &mut serving => break,
         }
     }
