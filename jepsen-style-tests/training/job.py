@@ -235,7 +235,8 @@ class Job:
         index = error["task"]["task"] if error["task"] else error["rank"]
         named = (error["worker"] if self.launcher.spawns_ranks else index, error["node"], error["cause"])
         node = self.rank_events(expected.culprit, "resumed")[0].detail
-        require(named == (expected.culprit, node, None), f"ares why says: {error['summary']} ({error['cause']})")
+        culprit = expected.culprit if self.launcher.names_failed_rank else None
+        require(named == (culprit, node, None), f"ares why says: {error['summary']} ({error['cause']})")
         require(bool(error["task"]) == self.launcher.uses_steps, f"ares why names no srun task: {error['summary']}")
 
     def cancel(self) -> None:

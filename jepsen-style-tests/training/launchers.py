@@ -30,6 +30,8 @@ class Launcher:
     programs: tuple[str, ...] = ()
     # It starts the ranks of a node itself.
     spawns_ranks: bool = False
+    # Its output says which of them failed.
+    names_failed_rank: bool = True
     single_node: bool = False
     # Each rank saves a shard in its attempt's own directory.
     managed: bool = False
@@ -80,6 +82,17 @@ LAUNCHERS = (
         spawns_ranks=True,
         single_node=True,
     ),
+    Launcher(
+        "deepspeed",
+        # Without GPUs, LOCAL_SIZE is its number of devices.
+        """sh -c 'LOCAL_SIZE=2 deepspeed --master_port $MASTER_PORT --no_local_rank "$@"' sh {worker}""",
+        ("deepspeed",),
+        spawns_ranks=True,
+        names_failed_rank=False,
+        single_node=True,
+    ),
+    Launcher("spawn", "env SPAWN_WORKER=1 {python} {worker}"),
+    Launcher("engine", "env CHILD_ENGINE=1 {python} {worker}"),
     Launcher("managed", "{python} {worker}", managed=True),
     Launcher("managed-srun", "srun {python} {worker}", managed=True),
 )
@@ -160,6 +173,8 @@ class Workload:
             options.append("--env=MANAGED_CHECKPOINTS=1")
         if self.gpus:
             options.append(f"--gpus-per-node={WORLD_SIZE // nodes}")
+        if launcher.name == "deepspeed":
+            options.append("--gpu-ids=index")
         if launcher.name == "image":
             options += [f"--image={self.image}", *(f"--mount={mount}" for mount in self.mounts)]
         command = self.expand(launcher.command)

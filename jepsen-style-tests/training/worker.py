@@ -9,14 +9,20 @@ TOKEN-RANK.events in the working directory, where the test controls it with thes
   save-time  seconds from SIGTERM until the checkpoint is complete
   linger     after that checkpoint, stay alive until killed
 
-With MANAGED_CHECKPOINTS set, each rank saves a shard in its attempt's own directory instead.
+These variables select variants:
+
+  MANAGED_CHECKPOINTS  each rank saves a shard in its attempt's own directory
+  SPAWN_WORKER         the rank is a child with faulthandler, as with torch's mp.spawn and @record
+  CHILD_ENGINE         each step needs a child that exits on SIGTERM, like vLLM's engine
 """
 
 import dataclasses
+import faulthandler
 import fcntl
 import importlib
 import itertools
 import json
+import multiprocessing
 import os
 import shutil
 import signal
@@ -37,6 +43,13 @@ PEER_TIMEOUT = 600
 COPY_TIMEOUT = 30
 # torchrun's own store listens on MASTER_PORT.
 RING_PORT_OFFSET = -10_000
+ENGINE = """
+import pathlib, signal, sys
+pathlib.Path("/proc/self/comm").write_text("VLLM::EngineCore")
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+for line in sys.stdin:
+    print(line, end="", flush=True)
+"""
 
 if "OMPI_COMM_WORLD_RANK" in os.environ:
     RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_LOCAL_RANK")
@@ -109,6 +122,14 @@ def load_samples(backend: str, steps: range) -> Iterator[list[float]]:
     return iter(loader)
 
 
+def pass_through_engine(samples: Iterator[list[float]]) -> Iterator[list[float]]:
+    engine = subprocess.Popen([sys.executable, "-c", ENGINE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    assert engine.stdin and engine.stdout
+    for sample in samples:
+        print(json.dumps(sample), file=engine.stdin, flush=True)
+        yield json.loads(engine.stdout.readline())
+
+
 def connect_ring() -> AllReduce:
     master = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]) + RING_PORT_OFFSET)
     ring = importlib.import_module("ring").join(RANK, WORLD_SIZE, master, {"token": TOKEN}, PEER_TIMEOUT, PEER_TIMEOUT)
@@ -178,6 +199,8 @@ def main(backend: str, ares: str) -> None:
     model = load(Path(restore)) if restore else Model()
     received = handle_signals()
     samples = load_samples(backend, range(model.step, MAX_STEPS))
+    if "CHILD_ENGINE" in os.environ:
+        samples = pass_through_engine(samples)
     log_signals()
     all_reduce = connect_ring() if backend == "ring" else connect_torch(backend)
 
@@ -214,5 +237,24 @@ def main(backend: str, ares: str) -> None:
         time.sleep(STEP_INTERVAL)
 
 
-if __name__ == "__main__":
+def spawned_main() -> None:
+    faulthandler.enable()
+    # Otherwise each loader worker would import torch again.
+    multiprocessing.set_start_method("fork", force=True)
     main(*sys.argv[1:])
+
+
+def spawn() -> None:
+    child = multiprocessing.get_context("spawn").Process(target=spawned_main)
+    child.start()
+    child.join()
+    if child.exitcode and child.exitcode < 0:
+        signal.raise_signal(-child.exitcode)
+    sys.exit(child.exitcode)
+
+
+if __name__ == "__main__":
+    if "SPAWN_WORKER" in os.environ:
+        spawn()
+    else:
+        main(*sys.argv[1:])
