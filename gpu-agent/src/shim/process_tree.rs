@@ -20,6 +20,10 @@ const SHELLS: [&str; 12] =
     ["sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "yash", "fish", "busybox", "csh", "tcsh"];
 /// Catches signals only to forward them to its whole group, so a warning would kill the processes without a handler.
 const TIMEOUT: &str = "timeout";
+/// The commands that start DeepSpeed's node launcher.
+const DEEPSPEED: [&str; 2] = ["deepspeed", "ds"];
+/// Prefixes of process names.
+const LIBRARY_WORKERS: [&str; 3] = ["pt_data_worker", "VLLM::Engine", "VLLM::Worker"];
 /// `PF_FORKNOEXEC` in the flags of /proc/PID/stat.
 const FORKED_WITHOUT_EXEC: u64 = 0x40;
 /// /proc reports CPU time in units of `USER_HZ`, which is 100.
@@ -255,17 +259,27 @@ impl ProcessTree {
         others.filter(|it| savers.iter().any(|saver| self.is_below(saver, it))).filter(waits).cloned().collect()
     }
 
-    /// Whether this is a worker of a PyTorch DataLoader. It has nothing to save, and its program fails without it; it
-    /// catches SIGTERM only to end quietly when its parent sends it. Newer versions name the process; older ones are
-    /// known by these fault handlers, which the parent lacks.
-    pub fn loads_data(&self, process: &Process) -> bool {
+    /// Whether this is DeepSpeed's node launcher. Its interpreter, handlers and startup time are those of a trainer,
+    /// but it forwards a signal to all its descendants, including data loaders.
+    pub fn is_deepspeed_launcher(&self, process: &Process) -> bool {
+        self.parent(process).is_some_and(|it| DEEPSPEED.contains(&&*it.name) && process.shares_executable_with(it))
+    }
+
+    pub fn has_library_worker(&self, process: &Process) -> bool {
+        self.0.iter().any(|child| child.parent == process.pid && self.is_library_worker(child))
+    }
+
+    /// Whether this belongs to a PyTorch DataLoader or a vLLM engine. It has nothing to save, and its program fails
+    /// without it; it catches SIGTERM only to end quietly. Older DataLoaders don't name their workers, which are known
+    /// by three fault handlers that the parent lacks. A crash reporter such as Python's faulthandler also has SIGABRT.
+    pub fn is_library_worker(&self, process: &Process) -> bool {
         let faults = bit(Signal::SIGBUS) | bit(Signal::SIGSEGV) | bit(Signal::SIGFPE);
-        process.name == "pt_data_worker"
-            || process.caught & faults == faults
+        LIBRARY_WORKERS.iter().any(|prefix| process.name.starts_with(prefix))
+            || process.caught & (faults | bit(Signal::SIGABRT)) == faults
                 && self.parent(process).is_some_and(|it| it.name == process.name && it.caught & faults == 0)
     }
 
-    /// The descendants that `by` may be waiting for, except data loader workers. A shell runs no `trap` until its
+    /// The descendants that `by` may be waiting for, except library workers. A shell runs no `trap` until its
     /// foreground commands exit. Readers of its output, as in `exec > >(tee log)`, outlive it and are excluded.
     pub fn awaited(&self, by: &Process) -> Vec<Process> {
         let children =
@@ -276,7 +290,7 @@ impl ProcessTree {
             input.is_ok_and(|input| written.contains(&input))
         };
         let found = self.with_descendants(children.filter(|child| !reads_it(child)).collect());
-        found.into_iter().filter(|process| !self.loads_data(process)).cloned().collect()
+        found.into_iter().filter(|process| !self.is_library_worker(process)).cloned().collect()
     }
 }
 
@@ -303,6 +317,10 @@ pub(super) mod tests {
             caught,
             ..Process::default()
         }
+    }
+
+    pub fn python(process: Process) -> Process {
+        Process { executable: Some("python3".into()), ..process }
     }
 
     pub fn numbers(processes: &[Process]) -> Vec<i32> {
@@ -337,7 +355,8 @@ pub(super) mod tests {
             process(7, 3, "python3", &[TERM]),
             process(8, 2, "timeout", &[TERM]),
         ]);
-        let savers: Vec<Process> = all.0.iter().filter(|it| it.catches(TERM) && !all.loads_data(it)).cloned().collect();
+        let savers: Vec<Process> =
+            all.0.iter().filter(|it| it.catches(TERM) && !all.is_library_worker(it)).cloned().collect();
         assert_eq!(numbers(&savers), [3, 7]);
         assert_eq!(numbers(&all.waiting_ancestors(&savers, TERM)), [2]);
         assert_eq!(numbers(&all.awaited(&all.0[1])), [7]);

@@ -40,9 +40,9 @@ caught() { sed -n 's/^SigCgt:.*\(........\)$/0x\1/p' "/proc/$1/status" | grep . 
 reads_data() {
     name=$(cat "/proc/$1/comm")
     parent=$(sed -n 's/^PPid:[^0-9]*//p' "/proc/$1/status")
-    faults=1216
+    faults=1216 abort=32
     [ "$name" = pt_data_worker ] || {
-        [ $(($(caught "$1") & faults)) = $faults ] && [ "$name" = "$(cat "/proc/$parent/comm")" ] &&
+        [ $(($(caught "$1") & (faults | abort))) = $faults ] && [ "$name" = "$(cat "/proc/$parent/comm")" ] &&
             [ $(($(caught "$parent") & faults)) = 0 ]
     }
 }

@@ -29,8 +29,8 @@ impl Roles {
         for process in tree.0.iter().rev().filter(|it| it.catches(signal) && !is_helper(tree, it, signal)) {
             let below: Vec<&Process> = roles.savers.iter().filter(|saver| tree.is_below(saver, process)).collect();
             let saves = below.is_empty()
-                || below.iter().any(|saver| is_peer(process, saver))
-                || computes(tree, process)
+                || !tree.is_deepspeed_launcher(process)
+                    && (below.iter().any(|saver| is_peer(process, saver)) || computes(tree, process))
                 || process.is_shell
                     && !roles.launchers.iter().any(|launcher| tree.is_below(launcher, process))
                     && !would_clean_up_early(tree, process, &below);
@@ -61,17 +61,18 @@ fn is_peer(ancestor: &Process, saver: &Process) -> bool {
 
 fn computes(tree: &ProcessTree, process: &Process) -> bool {
     let minimum = if process.handles_terminal_signals() { STARTUP_CPU_TIME } else { MIN_COMPARABLE_CPU_TIME };
-    process.cpu_time >= minimum && process.cpu_time >= busiest_descendant(tree, process) / LAUNCHER_CPU_DIVISOR
+    tree.has_library_worker(process)
+        || process.cpu_time >= minimum && process.cpu_time >= busiest_descendant(tree, process) / LAUNCHER_CPU_DIVISOR
 }
 
 fn busiest_descendant(tree: &ProcessTree, process: &Process) -> Duration {
     tree.0.iter().filter(|it| tree.is_below(it, process)).map(|it| it.cpu_time).max().unwrap_or_default()
 }
 
-/// Whether a saver needs this handler alive: a data loader's worker, or a service that it shields from signals in a
+/// Whether a saver needs this handler alive: a library's worker, or a service that it shields from signals in a
 /// separate process group, such as a metrics uploader.
 fn is_helper(tree: &ProcessTree, process: &Process, signal: Signal) -> bool {
-    tree.loads_data(process)
+    tree.is_library_worker(process)
         || tree.ancestors(process).any(|owner| {
             owner.catches(signal)
                 && owner.group != process.group
@@ -92,7 +93,7 @@ fn would_clean_up_early(tree: &ProcessTree, shell: &Process, savers: &[&Process]
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shim::process_tree::tests::{numbers, process};
+    use crate::shim::process_tree::tests::{numbers, process, python};
 
     const TERM: Signal = Signal::SIGTERM;
 
@@ -105,6 +106,49 @@ mod tests {
             process
         };
         numbers(&Roles::of(&ProcessTree((1..).zip(chain).map(link).collect()), TERM).savers)
+    }
+
+    /// A chain of Python processes, numbered from 1. Each has a name, CPU seconds and handlers.
+    fn python_chain(chain: &[(&str, u64, &[Signal])]) -> ProcessTree {
+        let link = |(number, &(name, cpu_s, signals))| {
+            let mut process = python(process(number, number - 1, name, signals));
+            process.cpu_time = Duration::from_secs(cpu_s);
+            process
+        };
+        ProcessTree((1..).zip(chain).map(link).collect())
+    }
+
+    #[test]
+    fn deepspeed_is_a_launcher_at_any_age() {
+        for cpu_s in [1, 9, 86_400] {
+            let tree = python_chain(&[("deepspeed", 9, &[]), ("python3", 9, &[TERM]), ("python3", cpu_s, &[TERM])]);
+            let roles = Roles::of(&tree, TERM);
+            assert_eq!((numbers(&roles.savers), numbers(&roles.launchers)), (vec![3], vec![2]));
+        }
+    }
+
+    #[test]
+    fn a_worker_with_faulthandler_is_not_a_data_loader() {
+        let loader = [TERM, Signal::SIGBUS, Signal::SIGSEGV, Signal::SIGFPE];
+        let worker = [&loader[..], &[Signal::SIGABRT, Signal::SIGILL]].concat();
+        for tree in [
+            python_chain(&[("python3", 5, &[]), ("python3", 9, &worker), ("pt_data_worker", 1, &worker)]),
+            python_chain(&[("python3", 5, &[]), ("python3", 9, &[TERM]), ("python3", 1, &loader)]),
+        ] {
+            assert_eq!(numbers(&Roles::of(&tree, TERM).savers), [2]);
+        }
+    }
+
+    #[test]
+    fn an_engine_outlives_the_save_of_its_idle_parent() {
+        let mut tree = python_chain(&[
+            ("python3", 9, &[TERM]),
+            ("VLLM::EngineCor", 900, &[TERM]),
+            ("VLLM::Worker_TP", 900, &[TERM]),
+        ]);
+        assert_eq!(numbers(&Roles::of(&tree, TERM).savers), [1]);
+        tree.0.push(process(4, 1, "simulator", &[TERM]));
+        assert_eq!(numbers(&Roles::of(&tree, TERM).savers), [4, 1]);
     }
 
     #[test]
