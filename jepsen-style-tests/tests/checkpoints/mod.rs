@@ -98,6 +98,7 @@ fn failed_restores_fall_back_to_the_durable_snapshot() {
             assert_eq!(site.start(&[1]), Some(2));
             let failed = PartReport::LaunchFailed { fault: LaunchFault::Node, why: why.into(), in_vain: false };
             site.world.report(node(1), site.token, failed).unwrap();
+            site.world.report(node(1), site.token, PartReport::Released).unwrap();
             site.world.wait(600_000);
         }
         assert_eq!((site.start(&[1]), site.saved()), (Some(step), vec![(2, 1), (1, 2)]));
