@@ -155,6 +155,7 @@ fn job() -> v1::Job {
         }),
         idle_warning: "the job's GPUs were less than 1% busy for 30 min".into(),
         loan_remark: "berlin gave it back".into(),
+        service: String::new(),
         home: "tokyo/9".into(),
     }
 }
