@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use statemachine::record::DrainCause;
+use statemachine::record::Job;
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use super::reclaim::plan_without;
@@ -11,12 +12,22 @@ use crate::compact::CompactCollect;
 use crate::plan::cycle::Cycle;
 use crate::plan::{Cache, Limits};
 
+/// For this long after its submission, a job that could preempt others waits for idle instances. It also bounds their grace.
+pub const YIELD_TIMEOUT_MS: u64 = 30_000;
+
 impl Cycle<'_> {
     /// Whether idle instances have all that the task lacks, so that it need not preempt.
-    pub(crate) fn starts_by_reclaim(&mut self, task: TaskKey) -> bool {
+    pub(crate) fn starts_by_reclaim(&mut self, task: TaskKey, job: &Job) -> bool {
         let state = self.machines.state;
+        if state.meta.clock_ms >= job.submitted_clock_ms.saturating_add(YIELD_TIMEOUT_MS) {
+            return false;
+        }
+        let stops_soon = |token: &Token| {
+            let job = state.leases.get(token).and_then(|lease| state.jobs.get(&lease.value.task.job));
+            job.is_some_and(|job| job.value.spec.kill_grace_ms <= YIELD_TIMEOUT_MS)
+        };
         let reclaimers = self.reclaimers.get_or_insert_with(|| {
-            let idle: Vec<Token> = state.idle_instances().collect();
+            let idle: Vec<Token> = state.idle_instances().filter(stops_soon).collect();
             // This also ends the recursion.
             if idle.is_empty() {
                 return Vec::new();

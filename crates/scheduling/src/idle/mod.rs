@@ -16,7 +16,7 @@ use statemachine::record::{IdleMode, IdleRule, Lease, PartState};
 use statemachine::{Command, NodeId, State, Token};
 
 use crate::plan::{Cache, Limits};
-pub use instances::instances_to_reclaim;
+pub use instances::{YIELD_TIMEOUT_MS, instances_to_reclaim};
 use reclaim::Search;
 use window::Window;
 

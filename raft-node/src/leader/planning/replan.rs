@@ -9,7 +9,7 @@ use statemachine::command::PlacementPart;
 use statemachine::event::Change;
 use statemachine::record::{Alloc, Claim, Devices, GpuShare, Job, Node, Versioned};
 use statemachine::spec::{JobSpec, Shape};
-use statemachine::{NodeId, Revision, State, TaskKey, TenantId, Token};
+use statemachine::{NodeId, Revision, State, TaskKey, TenantId};
 
 /// The result of a complete cycle. While the nodes stay as it left them, a waiting job can start only if the cycle did
 /// not try its shape, or if it precedes the job of that shape that a planned start blocked. So each new submission
@@ -19,8 +19,6 @@ pub struct SettledPlan {
     allocs: Table<NodeId, Alloc>,
     /// Resources held for preempting tasks until their victims end.
     claims: Table<TaskKey, Claim>,
-    /// A task may be waiting for these instead of preempting.
-    idle_instances: Vec<Token>,
     /// The expected free capacity of nodes with new placements, until those are applied.
     left: BTreeMap<NodeId, FreeCapacity>,
     unheard: BTreeSet<NodeId>,
@@ -126,7 +124,6 @@ impl SettledPlan {
             nodes: state.nodes.clone(),
             allocs: state.allocs.clone(),
             claims: state.claims.clone(),
-            idle_instances: state.idle_instances().collect(),
             left,
             unheard,
             waiting,
@@ -149,7 +146,6 @@ impl SettledPlan {
             || *unheard != self.unheard
             || !state.nodes.is_same(&self.nodes)
             || !state.claims.is_same(&self.claims)
-            || !state.idle_instances().eq(self.idle_instances.iter().copied())
             || !self.has_left(&state.allocs)
         {
             return false;

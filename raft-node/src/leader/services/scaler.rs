@@ -14,8 +14,6 @@ use super::controller::Inputs;
 
 /// How long a draining instance may take to finish its requests.
 pub(super) const DRAIN_TIMEOUT_MS: u64 = 30 * 60_000;
-/// How long a job that could preempt others waits for an idle instance to drain.
-pub(super) const YIELD_TIMEOUT_MS: u64 = 30_000;
 pub(super) const STARTUP_TIMEOUT_MS: u64 = 3_600_000;
 pub(super) const UNREADY_TIMEOUT_MS: u64 = 2 * 60_000;
 /// Rollouts and reclaim go by the peak demand within this time.
@@ -59,7 +57,6 @@ struct Member {
     is_outdated: bool,
     /// Its drain is complete, or has timed out.
     is_drained: bool,
-    is_slow_to_drain: bool,
     is_marked_idle: bool,
     fate: Fate,
 }
@@ -147,7 +144,6 @@ impl<'a> Scaler<'a> {
             phase,
             is_outdated: is_old || must_move || expires_within(REPLACE_LEAD_MS.min(limit_ms / 3)),
             is_drained: instance.drain.is_some() && (!has_served || is_unused || phase_ms >= DRAIN_TIMEOUT_MS),
-            is_slow_to_drain: instance.drain.is_some() && phase_ms >= YIELD_TIMEOUT_MS,
             is_marked_idle: instance.is_idle,
             fate,
         })
@@ -203,7 +199,8 @@ impl<'a> Scaler<'a> {
             let ranks = if member.is_outdated { &mut outdated_ranks } else { &mut current_ranks };
             let rank = ranks.next().unwrap_or(max);
             // Jobs that depend on the instance bypass the proxy.
-            let has_clients = self.state.has_clients(member.job);
+            let clients = self.state.index.clients.range((member.job, JobId(0))..=(member.job, JobId(u64::MAX)));
+            let has_clients = clients.filter_map(|(_, id)| self.state.jobs.get(id)).any(|job| !job.value.holds.any());
             member.fate = match (member.is_outdated, member.phase) {
                 (true, _) if ready > 0 && rank >= wanted => Fate::Drain(DrainCause::Replaced),
                 (false, _) if rank < wanted => Fate::Keep,
@@ -255,7 +252,7 @@ impl<'a> Scaler<'a> {
 
 impl Member {
     fn idle_change(&self) -> Option<ScaleAction> {
-        let is_idle = matches!(self.fate, Fate::Idle { .. }) && !self.is_slow_to_drain;
+        let is_idle = matches!(self.fate, Fate::Idle { .. });
         (is_idle != self.is_marked_idle).then_some(ScaleAction::SetIdle(self.job, is_idle))
     }
 

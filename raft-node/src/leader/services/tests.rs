@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use scheduling::idle::IdleMonitor;
+use scheduling::idle::{IdleMonitor, YIELD_TIMEOUT_MS};
 use scheduling::{Cache, Limits};
 use statemachine::command::*;
 use statemachine::record::*;
@@ -12,7 +12,7 @@ use statemachine::spec::{After, AfterKind};
 use statemachine::{JobId, NodeId, Token};
 
 use super::demand::DEAD_AFTER_MS;
-use super::scaler::{DRAIN_TIMEOUT_MS, STARTUP_TIMEOUT_MS, UNREADY_TIMEOUT_MS, YIELD_TIMEOUT_MS};
+use super::scaler::{DRAIN_TIMEOUT_MS, STARTUP_TIMEOUT_MS, UNREADY_TIMEOUT_MS};
 use super::{Controller, Demand, DemandReport, Inputs};
 use crate::leader::world::services::{deployment, serving_node};
 use crate::leader::world::{World, gpus, job, one_gpu};
@@ -482,4 +482,25 @@ fn idle_reclaim_for_a_client_spares_its_server() {
         let others = jobs.into_iter().filter(|job| *job != server).filter_map(|job| world.state.lease_of(job));
         assert_eq!(reclaim.victims, others.collect::<Vec<_>>());
     }
+}
+
+#[test]
+fn an_urgent_job_does_not_wait_for_the_long_grace_of_an_idle_instance() {
+    let mut slow = deployment(0, 1);
+    slow.template.spec.kill_grace_ms = YIELD_TIMEOUT_MS + 1;
+    let mut lab = Lab::warm(&[2], slow);
+    lab.world.submit(in_class("low", one_gpu()));
+    lab.after(0);
+    lab.after(KEEP_WARM_MS / 2);
+    lab.world.submit(in_class("high", one_gpu()));
+    let plan = scheduling::plan::plan(&lab.world.state, &mut Cache::default(), &Limits::default(), &lab.unusable);
+    assert_eq!(plan.preempts.len(), 1);
+}
+
+#[test]
+fn a_held_client_does_not_keep_an_idle_instance() {
+    let (mut lab, _) = Lab::idle_beside_trainer();
+    lab.world.submit(SubmitJob { hold: true, ..client_of(FIRST) });
+    lab.world.submit(one_gpu());
+    assert_eq!(lab.after(0), []);
 }
