@@ -271,12 +271,14 @@ impl ProcessTree {
 
     /// Whether this belongs to a PyTorch DataLoader or a vLLM engine. It has nothing to save, and its program fails
     /// without it; it catches SIGTERM only to end quietly. Older DataLoaders don't name their workers, which are known
-    /// by three fault handlers that the parent lacks. A crash reporter such as Python's faulthandler also has SIGABRT.
+    /// by three fault handlers that the parent lacks. A crash reporter such as Python's faulthandler adds more.
     pub fn is_library_worker(&self, process: &Process) -> bool {
         let faults = bit(Signal::SIGBUS) | bit(Signal::SIGSEGV) | bit(Signal::SIGFPE);
+        let crashes = faults | bit(Signal::SIGABRT) | bit(Signal::SIGILL);
         LIBRARY_WORKERS.iter().any(|prefix| process.name.starts_with(prefix))
-            || process.caught & (faults | bit(Signal::SIGABRT)) == faults
-                && self.parent(process).is_some_and(|it| it.name == process.name && it.caught & faults == 0)
+            || self
+                .parent(process)
+                .is_some_and(|it| it.name == process.name && process.caught & !it.caught & crashes == faults)
     }
 
     /// The descendants that `by` may be waiting for, except library workers. A shell runs no `trap` until its

@@ -40,10 +40,10 @@ caught() { sed -n 's/^SigCgt:.*\(........\)$/0x\1/p' "/proc/$1/status" | grep . 
 reads_data() {
     name=$(cat "/proc/$1/comm")
     parent=$(sed -n 's/^PPid:[^0-9]*//p' "/proc/$1/status")
-    faults=1216 abort=32
+    faults=1216 abort=32 illegal=8
     [ "$name" = pt_data_worker ] || {
-        [ $(($(caught "$1") & (faults | abort))) = $faults ] && [ "$name" = "$(cat "/proc/$parent/comm")" ] &&
-            [ $(($(caught "$parent") & faults)) = 0 ]
+        [ $(($(caught "$1") & ~$(caught "$parent") & (faults | abort | illegal))) = $faults ] &&
+            [ "$name" = "$(cat "/proc/$parent/comm")" ]
     }
 }
 handlers=
@@ -140,6 +140,16 @@ mod tests {
             let _ = process.wait();
             ended.is_some_and(|ended| ended.signal() == Some(nix::libc::SIGUSR2))
         })
+    }
+
+    #[test]
+    fn a_data_loader_is_known_by_the_handlers_that_it_adds() {
+        let (functions, _) = SEND.split_once("handlers=").expect("the main part");
+        for (signals, is_loader) in [("", true), ("ABRT", true), ("ABRT ILL", false)] {
+            let child = format!("{functions} trap : BUS SEGV FPE {signals}; reads_data $$");
+            let status = Command::new("sh").args(["-c", r#"trap : ABRT; sh -c "$0" sh USR2; exit"#, &child]).status();
+            assert_eq!(status.expect("sh").success(), is_loader, "{signals}");
+        }
     }
 
     #[test]

@@ -134,6 +134,12 @@ mod tests {
         for tree in [
             python_chain(&[("python3", 5, &[]), ("python3", 9, &worker), ("pt_data_worker", 1, &worker)]),
             python_chain(&[("python3", 5, &[]), ("python3", 9, &[TERM]), ("python3", 1, &loader)]),
+            python_chain(&[("python3", 5, &[Signal::SIGABRT]), ("python3", 9, &worker)]),
+            python_chain(&[
+                ("python3", 5, &[]),
+                ("python3", 9, &[TERM, Signal::SIGABRT]),
+                ("python3", 1, &[&loader[..], &[Signal::SIGABRT]].concat()),
+            ]),
         ] {
             assert_eq!(numbers(&Roles::of(&tree, TERM).savers), [2]);
         }
