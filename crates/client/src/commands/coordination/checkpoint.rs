@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response, SnapshotRequest};
 use job_runtime::variables::ATTEMPT_DIR;
+use nix::sys::signal::{SigSet, SigmaskHow};
 use proto::{reason, v1};
 use vocabulary::checkpoint::check_path;
 
@@ -84,7 +85,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let is_missing = if relative.is_some() {
         !is_there(&real, is_finished_file)
     } else {
-        !no_copy && !path.contains("://") && !is_there(&real, |_, _| true) && own.as_deref().is_some_and(has_snapshot)
+        !no_copy && !is_remote(&path) && !is_there(&real, |_, _| true) && own.as_deref().is_some_and(has_snapshot)
     };
     if is_missing {
         return Err(not_found(&real));
@@ -140,6 +141,21 @@ fn warn(warning: &str) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Blocks all signals until it is dropped. A handler would make a graceful stop treat this process as one that saves.
+struct DeferredSignals(SigSet);
+
+impl DeferredSignals {
+    fn new() -> Option<Self> {
+        SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK).ok().map(Self)
+    }
+}
+
+impl Drop for DeferredSignals {
+    fn drop(&mut self) {
+        let _ = self.0.thread_set_mask();
+    }
+}
+
 /// Has the agent snapshot a path within the work directory. With `wait`, waits that long for it to become durable. A newer
 /// checkpoint of the attempt stands in for this one.
 fn snapshot(
@@ -155,6 +171,8 @@ fn snapshot(
     let sequence =
         (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64).max(previous.saturating_add(1));
     let mut newest = Checkpoint { snapshot: Some(SnapshotRequest { path: path.to_owned(), sequence }), ..checkpoint };
+    // The job's stop signal would release the lock, and so cancel the snapshot of a finished save.
+    let mut deferred = DeferredSignals::new();
     let _lock = match log.request(&newest) {
         Ok(lock) => lock,
         Err(error) => return Ok(failed(&error.to_string())),
@@ -164,6 +182,7 @@ fn snapshot(
     loop {
         match log.newest() {
             Ok(Some((_, Some(Response::Saved { .. })))) if wait.is_some() => {
+                drop(deferred.take());
                 if Some(began.elapsed()) >= wait {
                     return Err(Failure::new(TIMED_OUT, format!("{path} is saved, but has no second copy yet")));
                 }
@@ -229,7 +248,18 @@ fn not_found(path: &Path) -> Failure {
 }
 
 fn is_finished_file(file: &Path, suffix: &str) -> bool {
-    file.is_file() && !suffix.contains("tmp") && !suffix.contains("temp")
+    file.is_file() && !is_temporary(suffix)
+}
+
+/// TensorFlow writes `.tempstate123`. `temp` before a value is a temperature.
+fn is_temporary(suffix: &str) -> bool {
+    suffix.split(['.', '-', '_']).any(|word| word.starts_with("tmp") || word.starts_with("tempstate"))
+        || suffix.split('.').any(|part| part.rsplit(['-', '_']).next() == Some("temp"))
+}
+
+/// A URL, or `remote:path` as in rclone and scp, but not a name with a time of day.
+fn is_remote(path: &str) -> bool {
+    path.split_once(':').is_some_and(|(host, rest)| !host.contains('/') && !rest.starts_with(char::is_numeric))
 }
 
 /// A checkpoint may consist of several files that start with its name: `model-7.index`, `model-7.data-0`.
@@ -252,6 +282,12 @@ fn resolve(path: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn temporary_files_are_known_by_whole_words() {
+        assert_eq!([".tmp", ".pt.tmpx8", "-temp.pt", ".index.tempstate12"].map(super::is_temporary), [true; 4]);
+        assert_eq!(["-attempt2.pt", "-temp0.7.pt", "-temp_0.7.pt", ".template"].map(super::is_temporary), [false; 4]);
+    }
+
     #[test]
     fn a_file_is_recorded_by_its_whole_path_and_must_be_there() {
         let here = std::env::current_dir().expect("a directory");
