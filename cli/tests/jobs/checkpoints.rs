@@ -107,8 +107,8 @@ fn a_gang_resumes_after_a_corrupt_copy_and_a_lost_disk() {
     }
 }
 
-#[test]
-fn a_request_whose_caller_was_killed_keeps_the_previous_checkpoint() {
+/// Signals `checkpoint done` while its request is open.
+fn resumes_after_signal(signal: &str, then: &str, expected: &str) {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     let script = format!(
@@ -116,18 +116,51 @@ fn a_request_whose_caller_was_killed_keeps_the_previous_checkpoint() {
         logged() {{ until tail -n 1 ../checkpoints | grep -q "$1"; do sleep 0.1; done; }}
         echo intact >ck.pt; ares checkpoint done --wait ck.pt; : >"$marks-saved"
         until [ -e "$marks-down" ]; do sleep 0.1; done
-        ares checkpoint done ck.pt & logged Checkpoint; kill -9 $!; wait
-        echo torn >ck.pt; : >"$marks-torn"; logged Response; exit 1"#,
+        echo newer >ck.pt; ares checkpoint done ck.pt & logged Checkpoint; kill -s {signal} $!
+        {then}; : >"$marks-sent"; logged Response; wait; exit 1"#,
         cluster.path("mark").display()
     );
     let job = cluster.submit(&["--retries", "1"], &script);
     cluster.until("the job has saved", |cluster| cluster.path("mark-saved").exists());
     cluster.kill_agent("n1");
     fs::write(cluster.path("mark-down"), "").unwrap();
-    cluster.until("the job has continued", |cluster| cluster.path("mark-torn").exists());
+    cluster.until("the job has continued", |cluster| cluster.path("mark-sent").exists());
     cluster.agent("n1", &[]);
     cluster.until_state(&job, "SUCCEEDED");
-    cluster.ares(&["logs", &job]).ok().shows(&["intact"]);
+    cluster.ares(&["logs", &job]).ok().shows(&[expected]);
+}
+
+#[test]
+fn a_request_whose_caller_was_killed_keeps_the_previous_checkpoint() {
+    resumes_after_signal("KILL", "wait; echo torn >ck.pt", "intact");
+}
+
+#[test]
+fn a_stop_signal_does_not_cancel_a_snapshot() {
+    resumes_after_signal("TERM", ":", "newer");
+}
+
+#[test]
+fn a_checkpoint_neither_backdates_nor_deletes_files_of_another_upload() {
+    const SCRIPT: &str = r#"set -e
+        [ -z "$ARES_RESTORE_FROM" ] || { [ code -nt out/built ]; exec echo $(cat code out/config out/built out/best); }
+        cp -p code out/built; rm out/config; ln -s ../weights out/best; ares checkpoint done --wait out; exit 1"#;
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    let [old, new] = ["old", "new"].map(|name| {
+        let dir = cluster.path(name);
+        fs::create_dir_all(dir.join("out")).unwrap();
+        ["code", "weights", "out/config"]
+            .iter()
+            .for_each(|file| fs::write(dir.join(file), format!("{name} ")).unwrap());
+        dir.display().to_string()
+    });
+    let submit = |args: &[&str]| cluster.ares(args).ok().out.trim_end().to_owned();
+    let job = submit(&["submit", "--upload", &old, "--retries", "0", "--", "sh", "-c", SCRIPT]);
+    cluster.until_state(&job, "FAILED");
+    let again = submit(&["resubmit", &job, "--upload", &new]);
+    cluster.until_state(&again, "SUCCEEDED");
+    cluster.ares(&["logs", &again]).ok().shows(&["new new old old"]);
 }
 
 #[test]
@@ -163,7 +196,7 @@ fn a_managed_checkpoint_restores_the_same_tree_as_shared_storage() {
              ln -s ../blobs/1 out/best; ln -s "$PWD/train.py" out/code; ln -s none out/dangling; ln -s out named
              touch -d @1000000900.5 out/900 ;;
         1-1) echo 1 >out/rank1; touch -d tomorrow out/rank1; ln -s rank0 out/latest; echo 1 >out/again ;;
-        2-0) rm -r out/old; echo 2 >out/rank0; mkdir out/5000; touch -d @1000005000 out/5000
+        2-0) rm -r out/old; echo 2 >out/rank0; mkdir out/base out/5000; touch -d @1000005000 out/5000
              stat -c %y train.py out/todo/c out/best >out/.times ;;
         2-1) rm -r out/todo/b out/swap out/again; ln -s 900 out/swap; echo 2 >out/rank1; ln -sfn rank1 out/latest ;;
         3-*) stat -c %y train.py out/todo/c out/best | cmp - out/.times
@@ -203,7 +236,8 @@ fn a_failed_save_keeps_the_managed_checkpoint() {
         [ $ARES_ATTEMPT = 2 ] || { echo saved >step_1.index; ares checkpoint done --wait step_1; }
         mkdir step_3.partial; : >step_4.tmp
         codes=$(for step in 2 3 4 12:30; do ares checkpoint done step_$step; echo $?; done)
-        [ $ARES_ATTEMPT = 2 ] && echo $codes $(cat "$ARES_RESTORE_FROM.index")"#;
+        [ $ARES_ATTEMPT = 2 ] && ares checkpoint done remote:bucket/ck &&
+            echo $codes $(cat "$ARES_RESTORE_FROM.index")"#;
     let job = cluster.submit(&["--retries", "1"], script);
     cluster.until_state(&job, "SUCCEEDED");
     cluster.ares(&["logs", &job]).ok().shows(&["3 3 3 3 saved"]);

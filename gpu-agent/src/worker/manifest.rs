@@ -8,10 +8,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
+use proto::v1;
 use rustix::fs::OFlags;
 
 /// In the attempt's directory.
 pub const FILE: &str = "upload-manifest";
+pub const ORIGIN_PREFIX: &[u8] = b"origin:";
 const MAX_BYTES: u64 = 128 << 20;
 
 /// A fingerprint, a space, the relative path and a NUL.
@@ -23,6 +25,18 @@ pub fn entry(path: &Path, meta: &Metadata) -> Vec<u8> {
 /// A file from a checkpoint is a result even while it is unchanged.
 pub fn restored_entry(path: &Path, meta: &Metadata) -> Vec<u8> {
     [b"restored:".as_slice(), &entry(path, meta)].concat()
+}
+
+/// A staged path that the restore deleted.
+pub fn deleted_entry(path: &Path) -> Vec<u8> {
+    [b"deleted ".as_slice(), path.as_os_str().as_bytes(), b"\0"].concat()
+}
+
+/// Identifies the job's upload and inputs, which a resubmission may replace. It has no path.
+pub fn origin_entry(body: &v1::JobBody) -> Vec<u8> {
+    let upload = body.upload.iter().filter_map(|it| Some(it.upload.as_ref()?.digest.clone()));
+    let sources: Vec<_> = upload.chain(body.inputs.iter().map(|it| format!("{}:{}", it.job_id, it.path))).collect();
+    [ORIGIN_PREFIX, blake3::hash(sources.join("\0").as_bytes()).to_hex().as_bytes(), b"\0"].concat()
 }
 
 #[derive(Default)]
@@ -46,6 +60,15 @@ impl Manifest {
 
     pub fn is_restored(&self, path: &Path, meta: &Metadata) -> bool {
         self.0.contains(&restored_entry(path, meta))
+    }
+
+    pub fn was_deleted(&self, path: &Path) -> bool {
+        self.0.contains(&deleted_entry(path))
+    }
+
+    /// The [`origin_entry`], or nothing.
+    pub fn origin(&self) -> &[u8] {
+        self.0.iter().map(Vec::as_slice).find(|entry| entry.starts_with(ORIGIN_PREFIX)).unwrap_or_default()
     }
 
     pub fn paths_and_parents(&self) -> BTreeSet<&Path> {

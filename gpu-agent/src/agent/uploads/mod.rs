@@ -6,7 +6,7 @@ mod inputs;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -177,6 +177,8 @@ impl Uploads {
             None => self.create_staging(&staging, &owner).await?,
         }
         let (tree, manifest) = (staging.join(TREE), &staging.join(manifest::FILE));
+        block_in_place(|| File::options().append(true).open(manifest)?.write_all(&manifest::origin_entry(body)))
+            .map_err(node_fault)?;
         let Self { client, trees, .. } = self;
         let inputs = Inputs { client, trees, owner: &owner, job_id: body.job_id, node_id, manifest };
         for input in &body.inputs {

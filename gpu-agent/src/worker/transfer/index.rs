@@ -1,5 +1,5 @@
 //! The file in each shard of a checkpoint that records what its tree cannot: deletions, exact times, and which entries
-//! the attempt wrote. A record is `STATE MODE SECONDS NANOSECONDS PATH` and a NUL.
+//! the attempt wrote. A record is `STATE MODE SECONDS NANOSECONDS PATH` and a NUL. The manifest's origin comes first.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -8,6 +8,8 @@ use std::io::{self, BufRead, BufReader};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use crate::worker::manifest::ORIGIN_PREFIX;
 
 /// At the top of the shard.
 pub(super) const FILE: &str = ".ares-checkpoint";
@@ -49,15 +51,26 @@ impl Record {
     }
 }
 
+#[derive(Default)]
+pub(super) struct Index {
+    pub origin: Vec<u8>,
+    pub records: BTreeMap<PathBuf, Record>,
+}
+
 /// Reads the concatenated indexes of some shards. The last one that wrote a path wins.
-pub(super) fn read(file: File) -> io::Result<BTreeMap<PathBuf, Record>> {
-    let mut records = BTreeMap::new();
+pub(super) fn read(file: File) -> io::Result<Index> {
+    let mut index = Index::default();
     for bytes in BufReader::new(file).split(0) {
-        let (path, new) = Record::decode(&bytes?).ok_or_else(|| io::Error::other("its index is malformed"))?;
-        let old = records.entry(path).or_insert(new);
+        let bytes = bytes?;
+        if bytes.starts_with(ORIGIN_PREFIX) {
+            index.origin = [bytes.as_slice(), b"\0"].concat();
+            continue;
+        }
+        let (path, new) = Record::decode(&bytes).ok_or_else(|| io::Error::other("its index is malformed"))?;
+        let old = index.records.entry(path).or_insert(new);
         if new.state == State::Written || (new.state, new.modified) > (old.state, old.modified) {
             *old = new;
         }
     }
-    Ok(records)
+    Ok(index)
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::restore;
 use crate::sys::dir_tree;
+use crate::worker::manifest::Manifest;
 use crate::worker::{Channel, Class, Operation};
 
 #[derive(Serialize, Deserialize)]
@@ -61,9 +62,13 @@ impl Merge {
                 merge(&|path, _, _| restore::has_written(&index, path))
             }
             Strategy::Restore(_) => {
-                let index = restore::take_index(&from)?;
+                let manifest = manifest.ok_or(io::ErrorKind::NotFound)?;
+                let (mut index, staged) = (restore::take_index(&from)?, Manifest::read(manifest.try_clone()?));
+                if index.origin != staged.origin() {
+                    restore::confine_index(&mut index, from.try_clone()?)?;
+                }
                 merge(&|_, _, _| true)?;
-                restore::apply_index(&index, into, manifest.ok_or(io::ErrorKind::NotFound)?)
+                restore::apply_index(&index, into, &staged, manifest)
             }
         }
     }

@@ -1,17 +1,18 @@
 //! Applies a checkpoint's index to its merged files. The index is untrusted, so its paths are opened one component at a
 //! time, without following links or `..`.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, Mode, OFlags, Timespec, Timestamps, UTIME_OMIT, fchmod, openat, unlinkat, utimensat};
+use rustix::fs::{
+    AtFlags, Mode, OFlags, Timespec, Timestamps, UTIME_OMIT, fchmod, openat, statat, unlinkat, utimensat,
+};
 use rustix::io::Errno;
 
-use super::index::{self, Record, State};
+use super::index::{self, Index, Record, State};
 use crate::worker::manifest::{self, Manifest};
 use crate::worker::work_dir::{PERMISSIONS, READ, WorkDir};
 
@@ -19,8 +20,6 @@ use crate::worker::work_dir::{PERMISSIONS, READ, WorkDir};
 /// newest distinct seconds are one tick of the kernel's clock apart.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 const MAX_TICKS: usize = 100;
-
-type Index = BTreeMap<PathBuf, Record>;
 
 fn open_index(shard: &OwnedFd, flags: OFlags) -> io::Result<File> {
     Ok(openat(shard, index::FILE, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
@@ -38,25 +37,44 @@ pub(super) fn take_index(shard: &OwnedFd) -> io::Result<Index> {
 
 /// Whether the attempt wrote this path, or one below it.
 pub(super) fn has_written(index: &Index, path: &Path) -> bool {
-    let mut below = index.range(path.to_owned()..).take_while(|(other, _)| other.starts_with(path));
+    let mut below = index.records.range(path.to_owned()..).take_while(|(other, _)| other.starts_with(path));
     below.any(|(_, record)| record.state == State::Written)
 }
 
+/// Limits the index to the checkpoint's own files, because its deletions and times do not apply to another upload.
+pub(super) fn confine_index(index: &mut Index, checkpoint: OwnedFd) -> io::Result<()> {
+    let checkpoint = WorkDir::everything(checkpoint);
+    for (path, _) in index.records.iter().rev().filter(|(_, record)| record.state == State::Deleted) {
+        ignore_conflict(delete(&checkpoint, path))?;
+    }
+    index.records.retain(|path, _| {
+        open_parent(&checkpoint, path)
+            .is_ok_and(|(parent, name)| statat(parent, name, AtFlags::SYMLINK_NOFOLLOW).is_ok())
+    });
+    Ok(())
+}
+
 /// Also adds the entries to the manifest, against which the next snapshot finds what has changed.
-pub(super) fn apply_index(index: &Index, work: OwnedFd, manifest: File) -> io::Result<()> {
-    let (work, staged) = (WorkDir::everything(work), Manifest::read(manifest.try_clone()?));
-    let (deleted, mut kept): (Vec<_>, Vec<_>) = index.iter().partition(|(_, record)| record.state == State::Deleted);
-    deleted.iter().rev().try_for_each(|(path, _)| ignore_conflict(delete(&work, path)))?;
+pub(super) fn apply_index(index: &Index, work: OwnedFd, staged: &Manifest, manifest: File) -> io::Result<()> {
+    let (work, staged_paths) = (WorkDir::everything(work), staged.paths_and_parents());
+    let mut entries = BufWriter::new(manifest);
+    let (deleted, mut kept): (Vec<_>, Vec<_>) =
+        index.records.iter().partition(|(_, record)| record.state == State::Deleted);
+    for (path, _) in deleted.iter().rev() {
+        match delete(&work, path) {
+            Ok(()) if staged_paths.contains(path.as_path()) => entries.write_all(&manifest::deleted_entry(path))?,
+            result => ignore_conflict(result)?,
+        }
+    }
 
     kept.sort_by_key(|(_, record)| record.modified);
     let seconds: Vec<_> = kept.chunk_by(|a, b| a.1.modified.0 == b.1.modified.0).collect();
-    let mut entries = BufWriter::new(manifest);
     for (position, second) in seconds.iter().enumerate() {
         if seconds.len() - position <= MAX_TICKS {
             std::thread::sleep(CLOCK_TICK);
         }
         for (path, record) in *second {
-            ignore_conflict(set_metadata(&work, &staged, path, record).and_then(|entry| entries.write_all(&entry)))?;
+            ignore_conflict(set_metadata(&work, staged, path, record).and_then(|entry| entries.write_all(&entry)))?;
         }
     }
     entries.flush()

@@ -1,7 +1,7 @@
 //! Copies a checkpoint within the node, with everything in the work directory that its links lead to. The kernel clones
 //! the files where it can. Hard links would not do, because jobs overwrite files in place.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufWriter, Read, Write};
@@ -66,12 +66,14 @@ impl Snapshot {
             manifest: &manifest,
             initial_paths: &manifest.paths_and_parents(),
             seen: HashMap::from([(PathBuf::new(), Node::Directory { is_complete: false })]),
+            skipped: HashSet::new(),
             index: BufWriter::new(File::create_new(self.target.join(index::FILE))?),
             omits_disposable: false,
             count: EntryCount::default(),
             bytes: MIN_ENTRY_BYTES,
         };
         ["", index::FILE].iter().try_for_each(|path| copier.count.add(Path::new(path)))?;
+        copier.append_to_index(manifest.origin())?;
         let (starts, prefix) = copier.add_named()?;
         copier.omits_disposable = true;
         copier.add_trees(starts)?;
@@ -92,6 +94,14 @@ enum Node {
     Omitted,
 }
 
+/// What to do with an unchanged file or link of the upload or an input. A resubmission may replace those, so what the
+/// job names or links to is copied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Staged {
+    Copy,
+    Skip,
+}
+
 enum Lookup {
     /// A path without links.
     Found(PathBuf),
@@ -105,6 +115,8 @@ struct Copier<'a> {
     manifest: &'a Manifest,
     initial_paths: &'a BTreeSet<&'a Path>,
     seen: HashMap<PathBuf, Node>,
+    /// Staged entries that were seen, but not copied.
+    skipped: HashSet<PathBuf>,
     index: BufWriter<File>,
     omits_disposable: bool,
     count: EntryCount,
@@ -116,9 +128,9 @@ impl Copier<'_> {
     fn add_named(&mut self) -> io::Result<(Vec<PathBuf>, Option<PathBuf>)> {
         let Snapshot { source: Source { root, path, .. }, alias, .. } = self.request;
         if let Some(alias) = alias.as_ref().and_then(|alias| alias.strip_prefix(root).ok()) {
-            self.follow(alias, &mut 0)?;
+            self.follow(alias, Staged::Copy, &mut 0)?;
         }
-        match self.follow(path, &mut 0)? {
+        match self.follow(path, Staged::Copy, &mut 0)? {
             Lookup::Found(real) if self.seen.get(&real) == Some(&Node::Omitted) => {
                 Err(io::Error::other(format!("{path:?} is not a regular file or directory")))
             }
@@ -126,7 +138,9 @@ impl Copier<'_> {
             Lookup::Outside => Err(outside(path)),
             Lookup::Missing => {
                 let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::NOENT)?;
-                let Lookup::Found(parent) = self.follow(parent, &mut 0)? else { return Err(Errno::NOENT.into()) };
+                let Lookup::Found(parent) = self.follow(parent, Staged::Copy, &mut 0)? else {
+                    return Err(Errno::NOENT.into());
+                };
                 let (prefix, mut paths) = (parent.join(name), self.children(&parent)?);
                 paths.retain(|path| has_prefix(path, &prefix));
                 if paths.is_empty() { Err(Errno::NOENT.into()) } else { Ok((paths, Some(prefix))) }
@@ -135,14 +149,16 @@ impl Copier<'_> {
     }
 
     fn add_trees(&mut self, mut pending: Vec<PathBuf>) -> io::Result<()> {
+        pending.iter().try_for_each(|path| self.add(path, Staged::Copy).map(drop))?;
         while let Some(path) = pending.pop() {
-            match self.add(&path)? {
+            match self.add(&path, Staged::Skip)? {
                 Some(Node::Directory { is_complete: false }) => {
                     pending.extend(self.children(&path)?);
                     self.seen.insert(path, Node::Directory { is_complete: true });
                 }
                 Some(Node::Link(_)) => {
-                    if let Lookup::Found(target) = self.follow(&path, &mut 0)? {
+                    let staged = if self.skipped.contains(&path) { Staged::Skip } else { Staged::Copy };
+                    if let Lookup::Found(target) = self.follow(&path, staged, &mut 0)? {
                         pending.push(target);
                     }
                 }
@@ -153,16 +169,16 @@ impl Copier<'_> {
     }
 
     /// Resolves a path, and adds each entry on the way.
-    fn follow(&mut self, path: &Path, links: &mut u32) -> io::Result<Lookup> {
+    fn follow(&mut self, path: &Path, staged: Staged, links: &mut u32) -> io::Result<Lookup> {
         let mut real = PathBuf::new();
         for component in path.components() {
             match component {
                 Component::CurDir => {}
                 Component::ParentDir if real.pop() => {}
-                Component::Normal(name) => match self.add(&real.join(name))? {
+                Component::Normal(name) => match self.add(&real.join(name), staged)? {
                     Some(Node::Link(target)) if *links < MAX_LINKS => {
                         *links += 1;
-                        match self.follow(&real.join(target), links)? {
+                        match self.follow(&real.join(target), staged, links)? {
                             Lookup::Found(target) => real = target,
                             other => return Ok(other),
                         }
@@ -177,18 +193,18 @@ impl Copier<'_> {
     }
 
     /// Copies one entry, once. Its parent must have been copied as a directory, so nothing is written through a link.
-    fn add(&mut self, path: &Path) -> io::Result<Option<Node>> {
+    fn add(&mut self, path: &Path, staged: Staged) -> io::Result<Option<Node>> {
         let parent = path.parent().and_then(|parent| self.seen.get(parent));
         if matches!(parent, Some(Node::Directory { .. }))
-            && !self.seen.contains_key(path)
-            && let Some(node) = self.copy_entry(path)?
+            && (!self.seen.contains_key(path) || staged == Staged::Copy && self.skipped.remove(path))
+            && let Some(node) = self.copy_entry(path, staged)?
         {
             self.seen.insert(path.to_owned(), node);
         }
         Ok(self.seen.get(path).cloned())
     }
 
-    fn copy_entry(&mut self, path: &Path) -> io::Result<Option<Node>> {
+    fn copy_entry(&mut self, path: &Path, staged: Staged) -> io::Result<Option<Node>> {
         let Some((handle, meta)) = self.open(path)? else { return Ok(None) };
         let is_reserved = [SCRATCH_DIR, index::FILE].iter().any(|name| path == Path::new(name));
         let is_disposable = || self.omits_disposable && disposable::classify(&handle, path) == Some(Disposable::Delete);
@@ -207,7 +223,9 @@ impl Copier<'_> {
         let (is_staged, copy) = (self.manifest.is_unchanged(path, &meta), self.request.target.join(path));
         match &node {
             Node::Omitted => return Ok(Some(node)),
-            _ if is_staged => {}
+            _ if is_staged && staged == Staged::Skip => {
+                self.skipped.insert(path.to_owned());
+            }
             Node::Directory { .. } => self.reserve(path, 0).and_then(|()| fs::create_dir(copy))?,
             Node::Link(target) => self.reserve(path, 0).and_then(|()| symlink(target, copy))?,
             Node::File => {
@@ -221,8 +239,9 @@ impl Copier<'_> {
                 copy.set_permissions(Permissions::from_mode(copied_mode(meta.mode())))?;
             }
         }
-        let is_unchanged =
-            is_staged || self.manifest.is_restored(path, &meta) || meta.is_dir() && self.initial_paths.contains(path);
+        let is_unchanged = is_staged
+            || self.manifest.is_restored(path, &meta)
+            || meta.is_dir() && self.initial_paths.contains(path) && !self.manifest.was_deleted(path);
         self.record(path, Record::new(if is_unchanged { State::Unchanged } else { State::Written }, &meta))?;
         Ok(Some(node))
     }
@@ -262,9 +281,12 @@ impl Copier<'_> {
     }
 
     fn record(&mut self, path: &Path, record: Record) -> io::Result<()> {
-        let bytes = record.encode(path);
+        self.append_to_index(&record.encode(path))
+    }
+
+    fn append_to_index(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.charge(bytes.len() as u64)?;
-        self.index.write_all(&bytes)
+        self.index.write_all(bytes)
     }
 
     fn reserve(&mut self, path: &Path, bytes: u64) -> io::Result<()> {

@@ -123,6 +123,20 @@ fn a_snapshot_omits_what_the_next_attempt_recreates() {
 }
 
 #[test]
+fn a_snapshot_copies_the_staged_files_that_the_job_names_or_links_to() {
+    let (work, staged) = (tempdir().unwrap(), ["base.pt", "train.py", "main.py"]);
+    staged[..2].iter().for_each(|path| write(&work, path, ""));
+    symlink("train.py", work.path().join("main.py")).unwrap();
+    let entry = |path: &str| manifest::entry(Path::new(path), &work.path().join(path).symlink_metadata().unwrap());
+    write(&work, MANIFEST, staged.map(entry).concat());
+    symlink("base.pt", work.path().join("best")).unwrap();
+    for named in ["base.pt", "base", "best", "."] {
+        let copy = snapshot(&work, named, u64::MAX).unwrap();
+        assert_eq!(staged.map(|path| copy.path().join(path).exists()), [true, false, false], "{named}");
+    }
+}
+
+#[test]
 fn a_file_may_span_chunks() {
     let (work, copy, content) = (tempdir().unwrap(), tempdir().unwrap(), "abc".repeat(CHUNK_BYTES));
     write(&work, "weights", &content);
@@ -141,7 +155,7 @@ fn a_snapshot_follows_no_link_out_of_the_work_directory() {
     }
     let copy = snapshot(&work, ".", u64::MAX).unwrap();
     let index = restore::take_index(&File::open(copy.path()).unwrap().into()).unwrap();
-    assert_eq!(index.keys().collect::<Vec<_>>(), ["absolute", "loop", "relative"].map(Path::new));
+    assert_eq!(index.records.keys().collect::<Vec<_>>(), ["absolute", "loop", "relative"].map(Path::new));
 }
 
 #[test]
