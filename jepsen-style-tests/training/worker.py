@@ -124,7 +124,8 @@ def load_samples(backend: str, steps: range) -> Iterator[list[float]]:
 
 def pass_through_engine(samples: Iterator[list[float]]) -> Iterator[list[float]]:
     engine = subprocess.Popen([sys.executable, "-c", ENGINE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    assert engine.stdin and engine.stdout
+    assert engine.stdin
+    assert engine.stdout
     for sample in samples:
         print(json.dumps(sample), file=engine.stdin, flush=True)
         yield json.loads(engine.stdout.readline())
