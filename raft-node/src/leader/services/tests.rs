@@ -488,6 +488,7 @@ fn idle_reclaim_for_a_client_spares_its_server() {
 fn an_urgent_job_does_not_wait_for_the_long_grace_of_an_idle_instance() {
     let mut slow = deployment(0, 1);
     slow.template.spec.kill_grace_ms = YIELD_TIMEOUT_MS + 1;
+    slow.template.spec.lease_ttl_ms = 900_000;
     let mut lab = Lab::warm(&[2], slow);
     lab.world.submit(in_class("low", one_gpu()));
     lab.after(0);
