@@ -16,6 +16,7 @@ use crate::explain::reason::is_permanent_limit;
 use crate::placement::allocations::{ENDLESS_MS, runs_indefinitely};
 use crate::plan::cycle::{Cycle, Pool, ReservationScope};
 use crate::plan::outcome::PlannedStart;
+use crate::queue::fair_share::is_aged;
 use crate::queue::tenant_queue::has_endless_below;
 
 /// Extra planned starts per pool for jobs whose tenant has lower-priority pending jobs without a time limit. Those
@@ -112,6 +113,9 @@ impl<'a> Cycle<'a> {
         {
             self.reserve_after(turnover, (task.job, job), &start);
         }
+        if let Some(planned) = regular.as_ref().ok().filter(|_| is_aged(state, task)) {
+            self.await_nodes(job, &planned.parts);
+        }
         if is_regular && shape.gpus() == 0 {
             self.keep_position(task.job, job);
         }
@@ -152,7 +156,11 @@ impl<'a> Cycle<'a> {
     fn reserve_for_overtaken(&mut self, task: TaskKey, job: &Job, shape: &Shape, from_ms: u64) -> Option<PlannedStart> {
         let turnover = self.turnover(task.job, job)?;
         let start = self.start_after(turnover, (task.job, job), shape, from_ms)?;
-        if !has_idle(self.machines.state, &start.parts) || self.over_budget(job, &start.parts).is_some() {
+        if self.over_budget(job, &start.parts).is_some() {
+            return None;
+        }
+        self.await_nodes(job, &start.parts);
+        if !has_idle(self.machines.state, &start.parts) {
             return None;
         }
         self.reserve_after(turnover, (task.job, job), &start);

@@ -5,7 +5,7 @@
 //! awaited for a multiple of the wait before its start. So idle time is proportional to that wait, and the timeout
 //! outgrows the tasks of any sweep.
 
-use statemachine::command::PlacementPart;
+use statemachine::command::{PlacementPart, Preempt};
 use statemachine::record::{Job, Lease};
 use statemachine::spec::Shape;
 use statemachine::tenants::quota::Amounts;
@@ -169,6 +169,21 @@ impl Cycle<'_> {
         if self.turnover_within(id, job, 0).is_some() {
             self.plan.overtaken.push(id);
         }
+    }
+
+    /// Whether a time slice would refill a node for which another tenant's overtaken or aged job waits.
+    pub(crate) fn turn_overtakes(&self, job: &Job, preempt: &Preempt) -> bool {
+        let state = self.machines.state;
+        let mut victims = preempt.victims.iter().filter_map(|it| state.jobs.get(&state.leases.get(it)?.value.task.job));
+        victims.any(|victim| victim.value.tenant == job.tenant && victim.value.spec.priority == job.spec.priority)
+            && self
+                .awaited_nodes
+                .iter()
+                .any(|(tenant, node)| *tenant != job.tenant && preempt.parts.iter().any(|part| part.node == *node))
+    }
+
+    pub(super) fn await_nodes(&mut self, job: &Job, parts: &[PlacementPart]) {
+        self.awaited_nodes.extend(parts.iter().map(|part| (job.tenant, part.node)));
     }
 
     /// Reserves the nodes of a start from `start_after`.

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use statemachine::record::DrainCause;
-use statemachine::record::Job;
+use statemachine::record::{DrainCause, Job};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use super::reclaim::plan_without;

@@ -114,6 +114,8 @@ pub(crate) struct Cycle<'a> {
     pub owed: Option<GuaranteedDemand<'a>>,
     /// Tasks for which planning a start failed, each with `Plan::promises` at that time.
     pub unplanned: Vec<(TaskKey, usize)>,
+    /// The nodes for which overtaken or aged jobs wait, by the tenant of each job.
+    pub awaited_nodes: Vec<(TenantId, NodeId)>,
     /// Present if `Limits::in_brief` is set.
     pub brief: Option<BriefReasons>,
     /// The leases that may be preempted, computed on first use.
@@ -242,6 +244,7 @@ impl<'a> Cycle<'a> {
             above_endless: BTreeMap::new(),
             owed: None,
             unplanned: Vec::new(),
+            awaited_nodes: Vec::new(),
             brief: limits.in_brief.then(BriefReasons::new),
             open: None,
             reclaimers: None,

@@ -406,7 +406,7 @@ impl<'a> Cycle<'a> {
             }
             return None;
         };
-        if self.starts_by_reclaim(task, job) {
+        if self.turn_overtakes(job, &preempt) || self.starts_by_reclaim(task, job) {
             return None;
         }
         if let Some(reason) = self.over_budget(job, &preempt.parts) {

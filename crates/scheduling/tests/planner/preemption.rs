@@ -262,6 +262,26 @@ fn a_machine_full_of_leases_loses_one_and_the_place_is_kept() {
 }
 
 #[test]
+fn a_sweep_that_time_slices_its_own_tasks_does_not_starve_another_tenant() {
+    let mut site = site();
+    site.join("a", hgx("h100"));
+    site.tenant(SetTenant { name: "lab".into(), ..SetTenant::default() });
+    site.policy(SetPolicy { turn_gpu_ms: Some(3_000), turn_run_ms: Some(1_000), ..SetPolicy::default() });
+    site.submit_array_by("bob", "low", gpus(4), 1_000, 0);
+    assert_eq!(turn(&mut site).places.len(), 2);
+    let rival = site.submit_limited("lab", gpus(8), 0, &[], 60_000);
+    assert!((0..30).any(|_| {
+        site.wait_ms(1_000);
+        draining(&site.state).into_iter().for_each(|token| site.drain(token));
+        let done = site.state.leases.iter().filter(|(_, it)| it.value.granted_ms + 5_000 <= site.state.meta.clock_ms);
+        for token in done.map(|(token, _)| *token).collect::<Vec<_>>() {
+            site.finish(token);
+        }
+        turn(&mut site).places.iter().any(|place| place.task.job == rival)
+    }));
+}
+
+#[test]
 fn time_slicing_preempts_the_job_that_loses_least() {
     let mut site = site();
     for name in ["a", "b"] {
