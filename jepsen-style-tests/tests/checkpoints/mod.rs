@@ -103,6 +103,14 @@ fn failed_restores_fall_back_to_the_durable_snapshot() {
         }
         assert_eq!((site.start(&[1]), site.saved()), (Some(step), vec![(2, 1), (1, 2)]));
         assert_eq!(site.set().restore.unwrap().notice.is_empty(), step == 2);
+
+        // A skipped snapshot that cannot be fetched does not keep the next one from being copied.
+        site.agents[0].disk.retain(|_, copy| copy.step <= step);
+        site.save();
+        site.settle_on(&[1]);
+        let set = site.set();
+        let newest = set.saved().next().unwrap();
+        assert_eq!((newest.id.token, newest.shards[0].target), (site.token, Some(node(0))));
     }
 }
 

@@ -87,8 +87,7 @@ impl State {
         let id = |snapshot: &Snapshot| snapshot.id;
         let durable = set.saved().find(|snapshot| snapshot.was_durable).map(id);
         let newer = || set.saved().filter(|snapshot| Some(snapshot.id) > durable);
-        // The oldest, or frequent saves would keep any transfer from finishing.
-        let in_transfer = newer().rfind(|snapshot| self.has_reachable_shards(snapshot)).map(id);
+        let in_transfer = self.snapshot_in_transfer(set).map(id);
         // An attempt that has requested a snapshot is past its restore.
         let restore =
             set.restore.as_ref().filter(|it| self.lease_of(job) == Some(it.token) && set.watermark.token < it.token);
@@ -108,6 +107,15 @@ impl State {
         };
         set.snapshots.retain(|snapshot| kept.contains(&Some(snapshot.id)) || may_have_been_durable(snapshot));
         [durable, in_transfer]
+    }
+
+    /// The oldest snapshot after the durable one, or frequent saves would keep any transfer from finishing. One that
+    /// the restore skipped comes last, because its holders may be unable to send it.
+    fn snapshot_in_transfer<'a>(&self, set: &'a CheckpointSet) -> Option<&'a Snapshot> {
+        let was_skipped =
+            |id: SnapshotId| set.restore.as_ref().is_some_and(|it| it.snapshot < id && id.token < it.token);
+        let newer = set.saved().take_while(|snapshot| !snapshot.was_durable);
+        newer.filter(|snapshot| self.has_reachable_shards(snapshot)).min_by_key(|it| (was_skipped(it.id), it.id))
     }
 
     /// Whether the snapshot can be restored, at least once it is sealed.
@@ -143,8 +151,7 @@ impl State {
 
     /// The shard that keeps the job's newer snapshots from becoming durable, because no node can take a copy of it.
     pub fn stalled_shard<'a>(&self, set: &'a CheckpointSet) -> Option<&'a Shard> {
-        let newer = set.saved().take_while(|snapshot| !snapshot.was_durable);
-        let in_transfer = newer.filter(|snapshot| self.has_reachable_shards(snapshot)).last()?;
+        let in_transfer = self.snapshot_in_transfer(set)?;
         in_transfer.shards.iter().find(|it| it.content.is_sealed() && it.target.is_none() && self.lacks_copy(it, 0))
     }
 }
