@@ -199,8 +199,8 @@ impl<'a> Scaler<'a> {
             let ranks = if member.is_outdated { &mut outdated_ranks } else { &mut current_ranks };
             let rank = ranks.next().unwrap_or(max);
             // Jobs that depend on the instance bypass the proxy.
-            let clients = self.state.index.clients.range((member.job, JobId(0))..=(member.job, JobId(u64::MAX)));
-            let has_clients = clients.filter_map(|(_, id)| self.state.jobs.get(id)).any(|job| !job.value.holds.any());
+            let mut clients = self.state.clients_of(member.job).filter_map(|id| self.state.jobs.get(&id));
+            let has_clients = clients.any(|job| !job.value.holds.any());
             member.fate = match (member.is_outdated, member.phase) {
                 (true, _) if ready > 0 && rank >= wanted => Fate::Drain(DrainCause::Replaced),
                 (false, _) if rank < wanted => Fate::Keep,

@@ -121,8 +121,8 @@ impl State {
         spec.servers().filter_map(|server| self.available_server(server)).map(Server::url).collect()
     }
 
-    pub fn has_clients(&self, server: JobId) -> bool {
-        self.index.clients.range((server, JobId(0))..=(server, JobId(u64::MAX))).next().is_some()
+    pub fn clients_of(&self, server: JobId) -> impl Iterator<Item = JobId> {
+        self.index.clients.range((server, JobId(0))..=(server, JobId(u64::MAX))).map(|(_, client)| *client)
     }
 
     pub(crate) fn is_stale_client(&self, id: JobId) -> bool {
@@ -156,8 +156,7 @@ impl State {
         if self.index.clients.is_empty() {
             return;
         }
-        let clients = self.index.clients.range((server, JobId(0))..=(server, JobId(u64::MAX)));
-        for client in clients.map(|(_, client)| *client).collect::<Vec<_>>() {
+        for client in self.clients_of(server).collect::<Vec<_>>() {
             self.recheck_client(client);
         }
     }
