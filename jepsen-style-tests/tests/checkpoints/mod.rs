@@ -316,6 +316,22 @@ fn a_delayed_report_neither_removes_nor_revives_a_copy() {
 }
 
 #[test]
+fn an_unexpected_copy_is_kept_until_its_digest_is_known() {
+    let mut site = with_durable(4, &[0]);
+    let (key, mut copy) = site.agents[0].disk.clone().pop_first().unwrap();
+    copy.digest.clear();
+    site.agents[0].disk.clear();
+    site.restart(0);
+    while site.exchange(0) {}
+    let shard = site.set().snapshots[0].shards[0].clone();
+    let other = (1..4).find(|at| !shard.holders.contains(&node(*at)) && shard.target != Some(node(*at))).unwrap();
+    site.agents[other].disk.insert(key, copy);
+    site.restart(other);
+    site.settle_on(&[other]);
+    assert!(site.set().snapshots[0].shards[0].holders.contains(&node(other)));
+}
+
+#[test]
 fn a_restored_cluster_deletes_no_copy_because_of_the_holders_in_its_backup() {
     let mut site = with_durable(3, &[0]);
     let (backup, holders) = (site.world.state.clone(), site.set().snapshots[0].shards[0].holders.clone());

@@ -117,13 +117,14 @@ pub fn reply(
             }
         }
     }
-    // The node may have ceased to be a holder since `commands`. Its next report decides about the copy.
+    // A later report decides about a copy if the node may have ceased to be a holder since `commands`, or if the copy
+    // has no digest to compare yet.
     for copy in &request.copies {
         let (job, (id, index)) = (JobId(copy.job_id), split(copy.id));
         if let Some(set) = state.checkpoints.get(&job)
             && let Some(snapshot) = set.get(id)
-            && (index as usize) < snapshot.shards.len()
-            && !set.has_merged(node, request.sequence)
+            && let Some(shard) = snapshot.shards.get(index as usize)
+            && (!set.has_merged(node, request.sequence) || shard.content.is_sealed() && copy.digest.is_empty())
         {
             assignments.entry((id, index)).or_insert_with(|| assignment(job, set, snapshot, index));
         }
