@@ -2,6 +2,7 @@
 //! breaks `liveness`.
 
 use raft_node::api::enum_names::parse_gpu_uuid;
+use raft_node::leader::fencing::advice;
 use scheduling::{Explainer, Forecast, Reason};
 use statemachine::command::SetTenant;
 use statemachine::record::{Job, Node, NodeAdmin, PartState};
@@ -31,6 +32,13 @@ impl World {
                 Some(reason) => self.advice_for_pending(&state, id, &job.value, &reason),
                 None => self.advice_for_leased(&state, id),
             };
+            let notes = advice::for_job(&state, id, &silent, &Default::default());
+            for &node in silent.iter().filter(|_| job.value.holds.orphan) {
+                let command = format!("confirm-dead {}", state.node_name(node));
+                if notes.iter().any(|note| note.ends_with(&command)) {
+                    advised.extend(self.confirm_if_off(&state, node));
+                }
+            }
             advised.extend(runs_forever(&state, id, &job.value).then_some(Command::Cancel { job: id }));
             advised.retain(|command| !commands.contains(command));
             commands.extend(advised);
@@ -91,7 +99,7 @@ impl World {
         let Some((token, lease)) = state.leases.iter().find(|(_, lease)| lease.value.task.job == id) else {
             return Vec::new();
         };
-        let notes = raft_node::leader::fencing::advice::for_job(state, id, &Default::default(), &Default::default());
+        let notes = advice::for_job(state, id, &Default::default(), &Default::default());
         let names_token = |node| {
             let command = format!("confirm-dead {} --token {}", state.node_name(node), token.0);
             notes.iter().any(|note| note.contains(&command))
