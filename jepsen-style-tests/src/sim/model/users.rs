@@ -446,7 +446,10 @@ impl World {
                 if let UserAction::Cancel(n) = wish {
                     self.users.jobs[n].cancel_request = None;
                 }
-                if !matches!(wish, UserAction::Again(_) | UserAction::OtherBody(_)) {
+                // Each retry of a submission repeats its upload's step.
+                let is_upload = matches!(&wish, UserAction::As(_, command)
+                    if matches!(**command, Command::ReserveUpload { .. } | Command::ConfirmUpload { .. }));
+                if !is_upload && !matches!(wish, UserAction::Again(_) | UserAction::OtherBody(_)) {
                     self.wish_after(1_000_000, wish);
                 }
             }
