@@ -127,6 +127,15 @@ pub enum Event {
 }
 
 impl Event {
+    /// The attempt whose first rank on this node has started.
+    pub fn started_token(&self) -> Option<u64> {
+        match self {
+            Event::Launched { token, ranks, .. } if ranks.first() == Some(&RankState::Started) => Some(*token),
+            Event::Rank { token, local: 0, rank: RankState::Started } => Some(*token),
+            _ => None,
+        }
+    }
+
     /// The attempt's token, if the event concerns its ranks.
     pub fn rank_event_token(&self) -> Option<u64> {
         match self {

@@ -46,8 +46,13 @@ impl Inspection {
     }
 
     /// Continues from what an earlier agent has stored.
-    pub fn resumed(finding: Option<Finding>) -> Self {
-        Self { has_failed: finding.is_some(), finding: finding.map(|finding| (finding, 0)), ..Self::default() }
+    pub fn resumed(finding: Option<Finding>, peer: Option<(String, u32)>) -> Self {
+        Self { has_failed: finding.is_some(), finding: finding.map(|finding| (finding, 0)), peer, ..Self::default() }
+    }
+
+    /// The host and port of rank 0, if it is on another node.
+    pub fn peer(&self) -> Option<(String, u32)> {
+        self.peer.clone()
     }
 
     pub fn update(&mut self, lease: &DesiredLease) {
@@ -99,7 +104,7 @@ impl Inspection {
 
     /// When [`Self::watch_peer`] is next due.
     pub fn watch_at(&self) -> Option<u64> {
-        let is_needed = self.is_enabled == Some(true) && self.peer.is_some() && !self.has_failed;
+        let is_needed = self.is_enabled != Some(false) && self.peer.is_some() && !self.has_failed;
         (is_needed && !self.is_pending()).then_some(self.next_watch)
     }
 

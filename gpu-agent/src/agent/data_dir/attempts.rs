@@ -37,6 +37,7 @@ const ATTEMPTS: &str = "attempts";
 pub(super) const PART: &str = "part";
 const WORK: &str = "work";
 const FINDING: &str = "finding";
+const PEER: &str = "peer";
 const PASS: &str = "pass";
 const SCRIPT: &str = "script";
 const GPU_HISTORY: &str = "gpu-history";
@@ -150,9 +151,15 @@ impl Attempts {
         atomic_file::write_private(&self.dir(token).join(FINDING), finding.as_str_name().as_bytes(), Durability::Full)
     }
 
+    /// Lets the next agent probe rank 0's node before it has reached the leader.
+    pub fn save_peer(&self, token: u64, peer: &(String, u32)) -> io::Result<()> {
+        atomic_file::write_private(&self.dir(token).join(PEER), &serde_json::to_vec(peer)?, Durability::Unsynced)
+    }
+
     pub fn inspection(&self, token: u64) -> Inspection {
         let name = fs::read_to_string(self.dir(token).join(FINDING)).unwrap_or_default();
-        Inspection::resumed(proto::v1::Finding::from_str_name(&name))
+        let peer = fs::read(self.dir(token).join(PEER)).unwrap_or_default();
+        Inspection::resumed(proto::v1::Finding::from_str_name(&name), serde_json::from_slice(&peer).ok())
     }
 
     pub fn rank_dir(&self, token: u64, rank: u32) -> PathBuf {
@@ -451,7 +458,7 @@ fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Entries of an attempt's directory that the packed file replaces, or that only a running attempt needs.
-const DISPOSABLE: [&str; 7] = [PART, SYNCED, PASS, SCRIPT, GPU_HISTORY, record::INIT, record::PLACE];
+const DISPOSABLE: [&str; 8] = [PART, PEER, SYNCED, PASS, SCRIPT, GPU_HISTORY, record::INIT, record::PLACE];
 
 /// `attempts/TOKEN.packed`, which replaces the directory of an attempt that left no output and no files.
 /// [`Attempts::read_record`] and [`ExitRecord::read`] fall back on it. It is durable before the directory is removed,

@@ -143,6 +143,7 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
             // A GPU error may have caused the exit, in which case the job is not to blame.
             agent.take_health();
         }
+        events.iter().filter_map(Event::started_token).for_each(|token| agent.save_peer(token));
         let actions = agent.core.steps(events, boot_ms());
         agent.client.set_jitter(Jitter::new(agent.core.max_jitter(), agent.core.time_to_renew(boot_ms())));
         probed.into_iter().for_each(|token| agent.save_finding(token));

@@ -44,6 +44,16 @@ impl Agent {
         }));
     }
 
+    pub(super) fn save_peer(&self, token: u64) {
+        let Some(peer) = self.core.part(token).and_then(|part| part.inspection.peer()) else { return };
+        let attempts = self.attempts.clone();
+        tokio::spawn(run_probe(DISK_PROBE_TIMEOUT, move || {
+            if let Err(error) = attempts.save_peer(token, &peer) {
+                tracing::debug!(token, %error, "failed to store the address of rank 0");
+            }
+        }));
+    }
+
     pub(super) fn probe(&self, token: u64, probe: Probe) {
         let has_gpus = self.core.part(token).is_some_and(|part| !part.gpus.is_empty());
         let (monitor, backend, epilogs) = (self.conditions.clone(), self.backend.clone(), self.turnover.clone());

@@ -66,7 +66,7 @@ impl World {
         let parts = machine.disk.attempts.iter().map(|(&token, dir)| {
             let part = unsettled.get(&token).cloned().unwrap_or_else(|| {
                 let mut part = Part::new(&dir.lease, RankState::Vanished);
-                part.inspection = Inspection::resumed(dir.finding);
+                part.inspection = Inspection::resumed(dir.finding, None);
                 for (local, outcome) in &dir.exits {
                     part.ranks[*local as usize] = RankState::Ended(outcome.clone());
                 }

@@ -80,6 +80,7 @@ impl World {
                     exits: Default::default(),
                     checkpoint: None,
                     finding: None,
+                    peer: None,
                 })
             });
             let Some(kept) = kept else { continue };
@@ -97,7 +98,7 @@ impl World {
                     swept.push((token, local));
                 }
             }
-            part.inspection = Inspection::resumed(kept.finding);
+            part.inspection = Inspection::resumed(kept.finding, kept.peer.clone());
             part.port = kept.port;
             part.open = kept.open || part.ranks.contains(&RankState::Started);
             part.server = machine.resume_monitor(&kept.lease, part.open);
@@ -192,6 +193,11 @@ impl World {
         let now_ms = machine.clock.deadline_ms(now);
         let Some(process) = machine.agent.as_deref_mut() else { return };
         let probed = if let CoreEvent::Probed { token, .. } = event { Some(token) } else { None };
+        if let Some((part, dir)) =
+            event.started_token().and_then(|token| process.core.part(token).zip(machine.disk.attempts.get_mut(&token)))
+        {
+            dir.peer = part.inspection.peer();
+        }
         let actions = process.core.step(event, now_ms);
         if let Some((part, dir)) =
             probed.and_then(|token| process.core.part(token).zip(machine.disk.attempts.get_mut(&token)))
@@ -469,6 +475,7 @@ impl World {
                 exits: Default::default(),
                 checkpoint: None,
                 finding: None,
+                peer: None,
             };
             machine.disk.attempts.insert(lease.token, kept);
             if !launch.body.ready.is_empty() && lease.first_rank == 0 {

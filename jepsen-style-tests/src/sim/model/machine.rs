@@ -100,6 +100,7 @@ pub struct AttemptDir {
     /// The serial number of the newest checkpoint.
     pub checkpoint: Option<u64>,
     pub finding: Option<proto::v1::Finding>,
+    pub peer: Option<(String, u32)>,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -77,9 +77,9 @@ fn a_registration_does_not_release_a_part_that_is_being_probed() {
 
 #[test]
 fn a_restarted_agent_probes_a_crash_before_it_has_heard_from_the_leader() {
-    let mut inspection = Inspection::resumed(None);
-    assert_eq!(inspection.advance(false, true, 1_000), []);
-    assert_eq!(inspection.advance(true, false, 2_000), [Probe::Node]);
+    let mut inspection = Inspection::resumed(None, Some(("n1".into(), 9)));
+    assert_eq!((inspection.advance(false, true, 1_000), inspection.watch_at()), (vec![], Some(0)));
+    assert_eq!(inspection.advance(true, false, 2_000), [Probe::Peer { host: "n1".into(), port: 9 }, Probe::Node]);
 }
 
 #[test]
