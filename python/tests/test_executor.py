@@ -6,6 +6,7 @@ import asyncio
 import concurrent.futures
 import functools
 import hashlib
+import multiprocessing
 import os
 import random
 import signal
@@ -45,6 +46,15 @@ def pool(cluster: Cluster) -> Iterator[Executor]:
     yield pool
     pool.shutdown(cancel_futures=True)
     until("its threads end", lambda: not any(it.name.startswith("ares ") for it in threading.enumerate()))
+
+
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_a_task_can_start_processes(pool: Executor, method: str) -> None:
+    def call() -> int:
+        with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context(method)) as children:
+            return children.submit(int, "7").result()
+
+    assert pool.submit(call).result(SOON) == 7
 
 
 def test_a_map_is_one_array_with_results_in_order(pool: Executor) -> None:

@@ -45,7 +45,8 @@ def batches(
     function: Callable[..., object], tasks: Sequence[Sequence[Call]], python: str, room: int, fields: Mapping[str, Any]
 ) -> list[Batch]:
     """As few jobs as hold the tasks, with scripts of at most `room` bytes."""
-    head = f"#!/usr/bin/env {python}\n{_source(_runner)}\n"
+    # multiprocessing imports the script again in each child that it does not fork.
+    head = f"#!/usr/bin/env {python}\n{_source(_runner)}\nif __name__ == '__main__': "
     # Four bytes become five characters.
     most = (room - len(head.encode()) - 64) * 4 // 5
     shared = (_source(cloudpickle.cloudpickle), _paths(fields.get("upload")), cloudpickle.dumps(function))
