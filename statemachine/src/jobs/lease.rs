@@ -358,7 +358,8 @@ impl State {
 
     /// Ends a task and its job, and counts it in its array. The task's phase must be Ended already.
     pub(crate) fn end_task(&mut self, ctx: &mut Ctx<'_>, task: TaskKey, result: TaskResult) {
-        let end = JobEnd { outcome: result.outcome, clock_ms: self.meta.clock_ms, wall_ms: result.wall_ms };
+        let paused_ms = if self.meta.level >= 4 { self.meta.paused_ms } else { 0 };
+        let end = JobEnd { outcome: result.outcome, clock_ms: self.meta.clock_ms, wall_ms: result.wall_ms, paused_ms };
         debug_assert_eq!(result.rev, ctx.rev);
         if result.outcome != TaskOutcome::Skipped {
             self.book_wait(task.job, false);

@@ -234,6 +234,7 @@ fn jobs_are_timed_by_real_time_and_their_limits_by_cluster_time() {
     let (task, user) = (world.task(job), world.state.jobs.get(&job).unwrap().value.user);
     assert_eq!((task.attempts[0].started_ms, task.attempts[0].ended_ms), (Some(began_ms), ended_ms));
     assert_eq!(task.result.as_ref().unwrap().wall_ms, WALL0 + i64::try_from(ended_ms).unwrap());
+    assert_eq!(world.state.job_view(job).unwrap().ended.unwrap().real_ms(), began_ms + 606_000);
     assert_eq!(world.state.guess_ms(user, 0), 595_000, "what the planner learns");
     let tenant = world.state.index.tenant_by_name.get("default").and_then(|id| world.state.tenants.get(id));
     assert_eq!(tenant.unwrap().usage.gpu_ms, 595_000 + 606_000, "what the tenant pays for both");

@@ -226,7 +226,7 @@ fn shown(
         attempts: task.map(|task| task.attempts.iter().map(|row| attempt(state, row)).collect()).unwrap_or_default(),
         submitted_unix_ms: record.submitted_wall_ms,
         ended_unix_ms: record.ended.as_ref().map(|end| end.wall_ms).unwrap_or_default(),
-        ended_clock_ms: record.ended.as_ref().map(|end| end.clock_ms).unwrap_or_default(),
+        ended_clock_ms: record.ended.as_ref().map(|end| end.real_ms()).unwrap_or_default(),
         retries_used: task.map(|task| u32::from(task.used.retries)).unwrap_or_default(),
         held_gpu_ms: (state.meta.level >= 4).then(|| task.map_or(0, |task| state.job_gpu_ms(record, task))),
         create_revision: job.create_rev.0,

@@ -215,4 +215,14 @@ pub struct JobEnd {
     pub outcome: TaskOutcome,
     pub clock_ms: u64,
     pub wall_ms: i64,
+    /// `Meta::paused_ms` at the end.
+    #[serde(with = "Extension::<179>")]
+    pub paused_ms: u64,
+}
+
+impl JobEnd {
+    /// On the clock that times attempts.
+    pub fn real_ms(&self) -> u64 {
+        self.clock_ms.saturating_add(self.paused_ms)
+    }
 }

@@ -12,6 +12,7 @@ pub(super) fn records(golden: &mut Golden) {
         ended: [1, 2, 3, 4, 300],
     };
     golden.record("spent", &spent);
+    golden.record("job_end", &JobEnd { outcome: TaskOutcome::Succeeded, clock_ms: 5, wall_ms: -6, paused_ms: 300 });
     let counts: WaitCounts = std::array::from_fn(|place| 100 * place as u64);
     let waits = Waits { started: counts, started_ms: 70_000, given_up: counts.map(|count| count + 1) };
     golden.record("waits", &waits);

@@ -108,7 +108,7 @@ pub(super) fn job() -> Job {
             ..Holds::default()
         },
         rare: Some(rare(ArrayRole::Whole(progress()))),
-        ended: Some(JobEnd { outcome: TaskOutcome::Succeeded, clock_ms: 5, wall_ms: -6 }.into()),
+        ended: Some(JobEnd { outcome: TaskOutcome::Succeeded, clock_ms: 5, wall_ms: -6, paused_ms: 0 }.into()),
         unmet: 1 << 63 | 1,
     }
 }
