@@ -357,3 +357,13 @@ fn a_guest_is_charged_at_home_and_returns_when_its_retry_exceeds_the_budget() {
     assert_eq!(accounts(&pair.home, job), [40_000; 5]);
     assert_eq!((pair.ledger().loans.len(), pair.home.shown(job).as_str()), (0, "PENDING"));
 }
+
+#[test]
+fn a_partner_can_shorten_a_guests_time_limit_but_not_extend_it() {
+    let mut pair = Pair::new();
+    let (_, job, _) = pair.running(one_minute());
+    for (limit_ms, code) in [(0, Some(Code::Conflict)), (120_000, Some(Code::Conflict)), (30_000, None)] {
+        let update = UpdateJob { job, limit_ms: Some(limit_ms), ..UpdateJob::default() };
+        assert_eq!(World::code(&pair.there.run(Command::UpdateJob(update))), code);
+    }
+}

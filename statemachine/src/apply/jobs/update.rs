@@ -107,12 +107,16 @@ pub(crate) fn another_limit(
     if limit_ms == present_ms {
         return Ok(limit_ms);
     }
+    let is_longer = present_ms > 0 && (limit_ms == 0 || limit_ms > present_ms);
+    if is_longer && job.origin().is_some() && state.meta.level >= 4 {
+        let detail = format!("job {id} is a guest, so only its home cluster can give it more time");
+        return Err(Rejection::new(Code::Conflict, detail));
+    }
     let spec = JobSpec { limit_ms, ..job.spec.clone() };
     let Some(lease) = lease else {
         calendar::check_deadline(state, &spec)?;
         return Ok(limit_ms);
     };
-    let is_longer = present_ms > 0 && (limit_ms == 0 || limit_ms > present_ms);
     if is_longer && !by_operator && !state.people.is_empty() {
         let detail =
             format!("job {id} is running, and other jobs are planned around its end: only an operator can extend it");
