@@ -113,6 +113,16 @@ impl Clock {
         (cluster_ms > 0).then_some(Self { cluster_ms, unix_ms })
     }
 
+    /// The clock at which a job ended.
+    pub fn at_end(job: &v1::Job) -> Option<Self> {
+        (job.ended_clock_ms > 0).then_some(Self { cluster_ms: job.ended_clock_ms, unix_ms: job.ended_unix_ms })
+    }
+
+    /// Converts a time on the cluster's clock.
+    pub fn unix_ms_of(&self, cluster_ms: u64) -> i64 {
+        self.unix_ms.saturating_add_unsigned(cluster_ms).saturating_sub_unsigned(self.cluster_ms)
+    }
+
     /// For a job that has not ended.
     pub fn ran(&self, job: &v1::Job) -> Option<Ran> {
         let (started_ms, ended_after_ms) = match job.token {

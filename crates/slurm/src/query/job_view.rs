@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use api_model::view::{self, Ran};
+use api_model::view::{self, Clock, Ran};
 use client::array::{all_indexes, never_started, nth_of, unheld};
 use client::output::humanize::{numbered, parent};
 use client::partitions;
@@ -40,6 +40,8 @@ pub struct SlurmJob {
     /// The array of which this is the last task.
     pub closes: Option<u64>,
     pub ran: Option<Ran>,
+    /// Dates earlier attempts if the newest has not started.
+    pub clock: Option<Clock>,
     pub now_ms: i64,
     /// For an earlier attempt's row, that attempt's final state.
     pub was: Option<State>,
@@ -118,7 +120,8 @@ impl SlurmJob {
         let mut spec = job.spec.take().unwrap_or_default();
         let (shape, mut body) = (spec.shape.take().unwrap_or_default(), spec.body.take().unwrap_or_default());
         let attached = body.attached.take().unwrap_or_default();
-        Self { job, spec, shape, body, attached, gpus, ran, now_ms, ..Self::default() }
+        let clock = Clock::at_end(&job);
+        Self { job, spec, shape, body, attached, gpus, ran, clock, now_ms, ..Self::default() }
     }
 
     pub fn state(&self) -> State {
@@ -162,8 +165,10 @@ impl SlurmJob {
         } else {
             self.job.started_clock_ms
         };
-        let unix_ms =
-            |clock_ms: u64| Some(self.ran?.started_unix_ms - i64::try_from(newest_ms.checked_sub(clock_ms)?).ok()?);
+        let unix_ms = |clock_ms: u64| match self.ran {
+            Some(ran) => Some(ran.started_unix_ms.saturating_add_unsigned(clock_ms).saturating_sub_unsigned(newest_ms)),
+            None => self.clock.map(|clock| clock.unix_ms_of(clock_ms)),
+        };
         let row = |(at, attempt): (usize, &v1::Attempt)| {
             let run_ms = view::run_ms(attempt);
             let started = unix_ms(attempt.started_clock_ms).filter(|_| attempt.started_clock_ms > 0);
@@ -172,7 +177,7 @@ impl SlurmJob {
                 attempts: vec![attempt.clone()],
                 parts: Vec::new(),
                 result: Some(v1::Result::default()),
-                ended_unix_ms: started.map_or(0, |started| started + run_ms),
+                ended_unix_ms: unix_ms(attempt.ended_clock_ms).unwrap_or(0),
                 ..self.job.clone()
             };
             let was = match attempt.verdict.as_str() {
@@ -186,6 +191,19 @@ impl SlurmJob {
         };
         let own = usize::from(self.job.result.is_some());
         attempts.iter().take(attempts.len().saturating_sub(own)).enumerate().map(row).collect()
+    }
+
+    /// Whether it had the state during this interval, in Unix ms. A final state counts at the job's end.
+    pub fn had_state(&self, state: State, from_ms: i64, to_ms: i64) -> bool {
+        let [started, ended] = [self.started_ms(), self.ended_ms()].map(|ms| (ms > 0).then_some(ms));
+        let (since, until) = match state {
+            State::Pending => (Some(self.job.submitted_unix_ms), started.or(ended)),
+            State::Running if started.is_some() => {
+                (started, ended.and(self.ran).map(|ran| ran.started_unix_ms + ran.run_ms))
+            }
+            _ => ((state == self.recorded()).then_some(ended.unwrap_or(self.now_ms)), ended),
+        };
+        since.is_some_and(|ms| ms <= to_ms) && until.is_none_or(|ms| ms >= from_ms)
     }
 
     /// Clips the run to this interval, in Unix ms.
@@ -515,6 +533,19 @@ mod tests {
         assert_eq!(earlier, [("NODE_FAIL", 101_000, 2, 103_000), ("REQUEUED", 105_000, 4, 109_000)]);
         runs.truncate(120_000, 150_000);
         assert_eq!(summary(&runs), ("RUNNING", 120_000, 30, 150_000));
+
+        let result = Some(v1::Result::default());
+        let mut job = v1::Job { token: 0, result, ended_clock_ms: 11_000, ended_unix_ms: 111_000, ..runs.job };
+        job.attempts.push(attempt("LAUNCH_JOB", 0, 11_000));
+        let rows = SlurmJob::rows(job, None, 0).remove(0).earlier();
+        assert_eq!(rows.iter().map(summary).collect::<Vec<_>>(), earlier);
+
+        let states = [State::Pending, State::Running, State::NodeFail];
+        let had = |from_ms| states.map(|state| rows[0].had_state(state, from_ms, from_ms + 500));
+        assert_eq!(had(100_000), [true, false, false]);
+        assert_eq!(had(102_000), [false, true, false]);
+        assert_eq!(had(102_800), [false, true, true]);
+        assert_eq!(had(104_000), [false; 3]);
     }
 
     #[test]

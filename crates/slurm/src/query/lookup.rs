@@ -131,6 +131,7 @@ impl<'a, T> Rows<'a, T> {
         }
         let ran = if is_timed { self.clock.flatten().and_then(|clock| clock.ran(&job)) } else { Ran::of_ended(&job) };
         for mut seen in SlurmJob::rows(job, ran, self.now_ms) {
+            seen.clock = seen.clock.or(self.clock.flatten());
             if seen.had_a_share() {
                 if self.machines.is_none() {
                     let all = nodes::all(self.client).await.unwrap_or_default();

@@ -100,6 +100,8 @@ struct SacctQuery {
     /// Unix ms.
     from_ms: i64,
     to_ms: i64,
+    /// Whether `states` refers to the period rather than to the present.
+    is_historical: bool,
     /// `None` = all.
     states: Option<Vec<State>>,
     nodes: Vec<String>,
@@ -204,6 +206,7 @@ impl SacctQuery {
             from_ms: time("starttime", today)?,
             // A job that was submitted just now counts, whatever this machine's clock says.
             to_ms: if line.value("endtime") == Some("now") { i64::MAX } else { time("endtime", i64::MAX)? },
+            is_historical: line.has("endtime"),
             states: if states.is_empty() { None } else { states::read(&states)? },
             nodes: nodes(line)?,
             filters: [
@@ -218,9 +221,16 @@ impl SacctQuery {
 
     fn has(&self, seen: &SlurmJob) -> bool {
         let ended_ms = seen.ended_ms();
+        let has_state = |state: &State| {
+            if self.is_historical {
+                seen.had_state(*state, self.from_ms, self.to_ms)
+            } else {
+                *state == seen.recorded()
+            }
+        };
         (ended_ms == 0 || ended_ms >= self.from_ms)
             && seen.job.submitted_unix_ms <= self.to_ms
-            && self.states.as_ref().is_none_or(|states| states.contains(&seen.recorded()))
+            && self.states.as_ref().is_none_or(|states| states.iter().any(has_state))
             && is_on(seen, &self.nodes)
             && self.filters.iter().all(|filter| passes(filter, seen))
     }
