@@ -5,6 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use nix::mount::{MntFlags, MsFlags, umount2};
 use proto::v1::report_item::What;
 use proto::v1::{self, DesiredLease};
 
@@ -23,6 +24,7 @@ tests![
     a_container_ends_with_its_last_rank_when_no_agent_comes_back,
     a_step_is_in_the_container_of_its_rank,
     a_mount_point_on_the_machine_is_resolved_as_the_user,
+    a_nested_mount_stays_in_its_container,
     a_job_of_podman_keeps_its_user_its_limits_and_its_grace,
 ];
 
@@ -336,6 +338,49 @@ async fn a_mount_point_on_the_machine_is_resolved_as_the_user() {
     let failure = leader.failure(932).await;
     assert!(!failure.node_fault && failure.why.contains("mount at /data/closed/inner"), "{failure:?}");
     until("the containers are over", || stand.containers() == 0).await;
+}
+
+/// A file system with shared propagation, as under systemd.
+struct SharedMount(tempfile::TempDir);
+
+impl SharedMount {
+    fn create() -> Self {
+        let shared = Self(tempfile::tempdir().unwrap());
+        for flags in [MsFlags::empty(), MsFlags::MS_SHARED] {
+            nix::mount::mount(Some("none"), shared.0.path(), Some("tmpfs"), flags, None::<&str>).unwrap();
+        }
+        shared
+    }
+}
+
+impl Drop for SharedMount {
+    fn drop(&mut self) {
+        let _ = umount2(self.0.path(), MntFlags::MNT_DETACH);
+    }
+}
+
+async fn a_nested_mount_stays_in_its_container() {
+    let Some(podman) = FakePodman::new("a_nested_mount_stays_in_its_container") else { return };
+    let shared = SharedMount::create();
+    let data = shared.0.path();
+    for name in ["full", "subset"] {
+        fs::write(data.join(name), format!("{name}\n")).unwrap();
+    }
+    let (leader, mut node) = (Leader::start().await, podman.site().and(&["weak"]));
+    node.start(&leader.addr);
+    labelled(&leader).await;
+    let mount = |source: &str, target: &str| v1::Mount {
+        source: data.join(source).display().to_string(),
+        target: target.into(),
+        read_only: false,
+    };
+    let mounts = vec![mount("", "/data"), mount("subset", "/data/full")];
+    leader.set_body(v1::JobBody { mounts, ..body(933, "r.example/any", "cat /data/full") });
+    leader.grant("n1", lease(933), &[]);
+    leader.exits(933).await;
+    assert_eq!(node.log(933, 0), "subset\n");
+    assert_eq!(fs::read_to_string(data.join("full")).unwrap(), "full\n");
+    until("its container is removed", || podman.containers() == 0).await;
 }
 
 /// An image with a static busybox, in podman's own store.

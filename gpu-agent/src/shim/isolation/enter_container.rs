@@ -272,12 +272,19 @@ impl BindMount {
         };
         let by_handles = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
         move_mount(&self.file, "", place, "", by_handles)?;
+        // The clone of a shared mount is its peer, so mounts below it would propagate to the node.
+        change(&self.fd_path(), MsFlags::MS_REC | MsFlags::MS_SLAVE)?;
         if self.read_only { self.close() } else { Ok(()) }
+    }
+
+    /// Relative to /proc.
+    fn fd_path(&self) -> PathBuf {
+        format!("self/fd/{}", self.file.as_raw_fd()).into()
     }
 
     /// Makes the mount and its submounts read-only.
     fn close(&self) -> io::Result<()> {
-        let own = PathBuf::from(format!("self/fd/{}", self.file.as_raw_fd()));
+        let own = self.fd_path();
         let at = fs::read_link(&own)?;
         for (point, flags) in mounts()?.into_iter().filter(|(point, _)| point.starts_with(&at)) {
             let place = if point == at { &own } else { &point };
