@@ -36,6 +36,8 @@ impl Load {
 /// The health of one GPU. Values that the driver does not report count as healthy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vitals {
+    /// The driver returns an error for the GPU itself, so the other values are unknown.
+    pub unreadable: bool,
     /// Memory errors that could not be corrected, since the driver was loaded or the GPU was reset.
     pub memory_errors: u64,
     /// A faulty memory row will be remapped at the next reset.
@@ -87,6 +89,7 @@ pub(super) fn read(nvml: &Nvml, device: &Device<'_>, nvlinks: u32, load: Load) -
     let slowed = device.current_throttle_reasons().unwrap_or(ThrottleReasons::NONE);
     let (remap_pending, remap_failed) = remapped(nvml, device);
     Vitals {
+        unreadable: false,
         memory_errors: memory_errors.unwrap_or(0),
         remap_pending,
         remap_failed,

@@ -102,6 +102,21 @@ fn fabric_and_link_faults_from_before_the_start_are_detected() {
 
 #[test]
 #[ignore = "needs ARES_TEST_DATA"]
+fn an_unreadable_gpu_is_unavailable_until_it_responds() {
+    let node = Recording::open("qx-h100");
+    let (backend, monitor) = (node.backend(), GpuMonitor::default());
+    let gpus = backend.inventory().unwrap().gpus;
+    // NVML_ERROR_UNKNOWN, NVML_SUCCESS and NVML_ERROR_GPU_IS_LOST.
+    for (code, expected) in [("999", vec![3]), ("0", vec![]), ("15", vec![3])] {
+        node.set("gpu3/error", code);
+        monitor.observe(backend.vitals());
+        let unavailable = gpus.iter().filter(|gpu| monitor.unavailable_reason(&gpu.uuid).is_some());
+        assert_eq!(unavailable.map(|gpu| gpu.slot).collect::<Vec<_>>(), expected, "{code}");
+    }
+}
+
+#[test]
+#[ignore = "needs ARES_TEST_DATA"]
 fn an_xid_ends_only_the_jobs_that_it_affects() {
     let node = Recording::open("qx-gb200");
     let backend = node.backend();

@@ -88,15 +88,16 @@ impl GpuMonitor {
     fn record(&self, read: Result<Vec<Reading>, BackendError>, is_periodic: bool) {
         let mut state = self.lock();
         let State { gpus, loads, faults, hangs } = &mut *state;
-        *hangs = match &read {
-            Err(error @ BackendError::Unresponsive { .. }) => Some(error.to_string()),
-            // Other errors are logged where the GPUs are counted.
-            _ => None,
-        };
+        *hangs = read.as_ref().err().map(ToString::to_string);
         gpus.values_mut().for_each(|known| known.is_read = false);
         let now = Instant::now();
         for Reading { gpu_uuid, slot, vitals } in read.unwrap_or_default() {
             let known = gpus.entry(gpu_uuid.clone()).or_default();
+            if vitals.unreadable {
+                // Keep the counters, or old errors would look new when the GPU returns.
+                (known.vitals.unreadable, known.idle) = (true, None);
+                continue;
+            }
             known.is_read = true;
             known.idle = (vitals.load.busy_pct == Some(0)).then(|| (known.idle.map_or(now, |(first, _)| first), now));
             let found = known.see(vitals, gpu_uuid.starts_with("MIG-"));
@@ -196,12 +197,15 @@ impl GpuCondition {
 
     fn is_broken(&self) -> bool {
         let now = &self.vitals;
-        now.off_fabric || now.asks.is_some() || now.nvlinks < self.most_nvlinks || now.remap_pending
+        now.unreadable || now.off_fabric || now.asks.is_some() || now.nvlinks < self.most_nvlinks || now.remap_pending
     }
 
     fn why(&self, gpu: &str) -> Option<String> {
         let (now, reset) = (&self.vitals, Remedy::Reset.instruction(gpu));
         let down = self.most_nvlinks.saturating_sub(now.nvlinks);
+        if now.unreadable {
+            return Some(format!("{DRIVER_HANGS}: the driver cannot read this GPU; if this persists, reboot the node"));
+        }
         if now.off_fabric {
             let then = "check nvidia-fabricmanager";
             return Some(format!("{NO_FABRIC}: it is not in the NVLink fabric; {then}"));
@@ -242,6 +246,7 @@ mod tests {
         let conditions = GpuMonitor::default();
         let errors = |memory_errors| Vitals { memory_errors, ..Vitals::default() };
         assert_eq!(see(&conditions, errors(1)), [xid::MEMORY.meaning], "it came before this agent");
+        see(&conditions, Vitals { unreadable: true, ..Vitals::default() });
         assert!(see(&conditions, errors(1)).is_empty() && conditions.unavailable_reason(GPU).is_none());
         conditions.record_driver_error(GPU);
         assert!(see(&conditions, errors(2)).is_empty(), "its XID was told");
@@ -260,6 +265,7 @@ mod tests {
         for (vitals, word) in [
             (sound, ""),
             (Vitals { nvlinks: 16, ..sound }, NVLINK_DOWN),
+            (Vitals { unreadable: true, ..sound }, DRIVER_HANGS),
             (Vitals { remap_pending: true, ..sound }, REMAP_PENDING),
             (Vitals { off_fabric: true, nvlinks: 0, ..sound }, NO_FABRIC),
             (Vitals { asks: Some(Remedy::Reboot), ..sound }, DRIVER_ASKS),

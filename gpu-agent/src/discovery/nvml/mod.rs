@@ -509,7 +509,7 @@ fn noted<T>(result: Result<T, NvmlError>, what: &str, notes: &mut Vec<String>) -
     result.map_err(|error| notes.push(format!("{what}: {error}"))).ok()
 }
 
-/// The condition of all GPUs, also of those that left their fabric since the agent found them.
+/// The condition of all GPUs, also of those that became unusable since the agent found them.
 fn readings(nvml: &Nvml, root: &Path, slots: &mut Slots) -> Result<Vec<Reading>, NvmlError> {
     let found = devices(nvml, slots, &mut Vec::new())?;
     let ends =
@@ -531,8 +531,9 @@ fn readings(nvml: &Nvml, root: &Path, slots: &mut Slots) -> Result<Vec<Reading>,
         let vitals = Vitals { off_fabric, expected_nvlinks: links::expected(name, &linked), ..vitals };
         Reading { gpu_uuid: gpu.uuid.clone(), slot: gpu.slot, vitals }
     });
-    let away = slots.joining().map(|(slot, uuid)| {
-        let vitals = Vitals { off_fabric: true, ..Vitals::default() };
+    let away = slots.unusable().map(|(slot, uuid, read)| {
+        let off_fabric = read == SlotReading::Joining;
+        let vitals = Vitals { off_fabric, unreadable: !off_fabric, ..Vitals::default() };
         Reading { gpu_uuid: uuid.to_owned(), slot, vitals }
     });
     Ok(there.chain(away).collect())

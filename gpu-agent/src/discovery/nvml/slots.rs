@@ -81,11 +81,12 @@ impl Slots {
         self.known.iter().map(|known| (known.uuid.clone(), known.board.clone())).collect()
     }
 
-    /// Slot and UUID of each device whose board has left its fabric.
-    pub fn joining(&self) -> impl Iterator<Item = (u32, &str)> {
-        let joins = move |board: &String| self.read.get(board) == Some(&SlotReading::Joining);
-        let known = (0..).zip(&self.known).filter(move |(_, known)| joins(&known.board));
-        known.map(|(slot, known)| (slot, known.uuid.as_str()))
+    /// Slot, UUID and reading of each device whose board is listed but unusable.
+    pub fn unusable(&self) -> impl Iterator<Item = (u32, &str, SlotReading)> {
+        (0..).zip(&self.known).filter_map(move |(slot, known)| {
+            let read = *self.read.get(&known.board)?;
+            (read != SlotReading::There).then_some((slot, known.uuid.as_str(), read))
+        })
     }
 
     /// Why the last reading found this slot empty; `None` = not known yet.
