@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use crate::causes::{Cause, HOST_OUT_OF_MEMORY};
+use crate::causes::{Cause, HOST_OUT_OF_MEMORY, PEER_LOST};
 use crate::errors::{Error, Kind, MAX_CASCADE_MS, MAX_TEARDOWN_MS};
 use crate::evidence::SIGABRT;
 use crate::output::WorkerExit;
@@ -102,7 +102,7 @@ impl<'a> Process<'a> {
 }
 
 fn all_processes<'a>(ranks: &[&'a Evidence]) -> Vec<Process<'a>> {
-    // A torchrun that is stopped prints no summary, so its silent workers are inferred from the number per rank.
+    // DeepSpeed and a stopped torchrun print no summary, so silent workers are inferred from the number per rank.
     let count = ranks.iter().map(|rank| rank.output.worker_pids.len() as u32).max().unwrap_or(0);
     let is_uniform = (1..=MAX_INFERRED_WORKERS).contains(&(count as usize * ranks.len()))
         && ranks.iter().all(|rank| {
@@ -121,15 +121,18 @@ fn all_processes<'a>(ranks: &[&'a Evidence]) -> Vec<Process<'a>> {
 
 fn processes(rank: &Evidence, expected_workers: Range<u32>) -> Vec<Process<'_>> {
     let (errors, workers) = (&rank.output.errors, &rank.output.workers);
+    let reported = rank.output.worker_exit.filter(|_| rank.has_failed());
     let mut main = Process {
         rank,
         worker: None,
-        exit: rank.output.worker_exit.filter(|_| rank.has_failed()).or(rank.exit),
+        exit: reported.map(|it| it.exit).or(rank.exit),
         stopped: rank.stopped,
-        ended_unix_ms: rank.ended_unix_ms,
+        // A launcher can take minutes to stop the other workers.
+        ended_unix_ms: reported.map(|it| it.unix_ms).filter(|ms| *ms != 0).unwrap_or(rank.ended_unix_ms),
         error: errors.get(&None),
     };
-    if workers.is_empty() && expected_workers.is_empty() && errors.keys().flatten().all(|it| *it == rank.index()) {
+    let is_alone = expected_workers.is_empty() || expected_workers.len() == 1 && reported.is_some();
+    if workers.is_empty() && is_alone && errors.keys().flatten().all(|it| *it == rank.index()) {
         let labelled = Process { error: errors.get(&Some(rank.index())), ..main };
         return vec![if labelled.fatal_error().is_some() { labelled } else { main }];
     }
@@ -145,10 +148,14 @@ fn processes(rank: &Evidence, expected_workers: Range<u32>) -> Vec<Process<'_>> 
     let is_killed = main.exit.is_some_and(|exit| ![0, SIGABRT].contains(&exit.effective_signal()));
     let is_unexplained = main.has_failed() && (is_killed || errors.keys().all(Option::is_none));
     main.exit = main.exit.filter(|_| is_unexplained);
+    let silent: Vec<u32> = expected_workers.filter(|worker| !errors.contains_key(&Some(*worker))).collect();
+    if is_killed && rank.output.has_unnamed_failure() && errors.values().all(Error::is_secondary) {
+        // The errors are those of the survivors.
+        (main.error, main.worker) = (None, silent.first().copied().filter(|_| silent.len() == 1));
+    }
     if all.is_empty() && (is_unexplained || main.fatal_error().is_some()) {
         all.push(main);
     }
-    let silent = expected_workers.filter(|worker| !errors.contains_key(&Some(*worker)));
     for worker in errors.keys().flatten().copied().chain(silent).filter(|worker| !workers.contains_key(worker)) {
         all.push(Process { worker: Some(worker), exit: None, error: errors.get(&Some(worker)), ..main });
     }
@@ -166,21 +173,27 @@ fn forget_survived_errors(all: &mut [Process<'_>]) {
 
 /// `None` if no process is known to have failed.
 pub fn root_cause(evidence: &[Evidence]) -> Option<Finding<'_>> {
-    let mut all = all_processes(&steps::failed(evidence));
+    let ranks = steps::failed(evidence);
+    let mut all = all_processes(&ranks);
     forget_survived_errors(&mut all);
     let with_role = |role| all.iter().filter(move |process| process.role() == role);
     let first =
         |role| with_role(role).min_by_key(|process| (process.unix_ms() == 0, process.unix_ms(), !process.has_failed()));
     let only_bystander = || with_role(Role::Bystander).next().filter(|_| with_role(Role::Bystander).count() == 1);
     let victim = first(Role::Victim);
-    let process =
-        first(Role::Culprit).or_else(|| victim.and(first(Role::Suspect).or_else(only_bystander))).or(victim)?;
+    // Under a single launcher, a lost peer is a dead worker and no fault of the network.
+    let has_dead_worker = matches!(ranks[..], [rank] if rank.output.has_unnamed_failure())
+        && victim.and_then(|it| it.error?.cause) == Some(&PEER_LOST);
+    let unnamed = victim.filter(|_| has_dead_worker).map(|it| Process { worker: None, exit: None, error: None, ..*it });
+    let suspect = || victim.and(first(Role::Suspect).or_else(only_bystander));
+    let process = first(Role::Culprit).or_else(suspect).or(unnamed.as_ref()).or(victim)?;
 
     let error = process.fatal_error();
     let own_exit = process.exit.filter(|_| !process.stopped || process.role() == Role::Suspect && error.is_none());
     let what = match own_exit {
         Some(exit) => exit.to_string(),
         None if error.is_some() => "reported an error".into(),
+        None if has_dead_worker && process.worker.is_none() => "had a worker exit without an error message".into(),
         None => "is the likely cause: only it reported no communication error".into(),
     };
     let consequence = match with_role(Role::Victim).count() {
@@ -191,7 +204,8 @@ pub fn root_cause(evidence: &[Evidence]) -> Option<Finding<'_>> {
     let is_about_child =
         |line: &String| ["Killed", "SIGKILL", "unexpectedly", "abruptly"].iter().any(|it| line.contains(it));
     let is_oom = process.rank.oom_killed && error.is_none_or(|it| it.is_wrapper || it.quote.iter().any(is_about_child));
-    let of_victim = victim.and_then(Process::fatal_error).filter(|_| process.role() == Role::Bystander);
+    let of_victim =
+        victim.and_then(Process::fatal_error).filter(|_| process.role() == Role::Bystander && !has_dead_worker);
     let cause =
         error.and_then(|error| error.cause).or(is_oom.then_some(&HOST_OUT_OF_MEMORY)).or_else(|| of_victim?.cause);
     Some(Finding {

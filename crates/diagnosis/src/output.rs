@@ -28,10 +28,10 @@ pub struct Output {
     /// By the global rank that torch prefixes to a traceback; `None` for lines without a prefix.
     pub(crate) errors: BTreeMap<Option<u32>, Error>,
     pub(crate) workers: BTreeMap<u32, WorkerExit>,
-    /// The workers that torchrun signalled or listed.
+    /// The workers that the launcher signalled or listed.
     pub(crate) worker_pids: BTreeSet<i32>,
     /// How a worker failed whose rank the launcher does not name.
-    pub(crate) worker_exit: Option<Exit>,
+    pub(crate) worker_exit: Option<WorkerExit>,
     /// The last lines before any shutdown messages of a launcher.
     pub last_lines: Vec<String>,
 }
@@ -74,6 +74,11 @@ impl Output {
         text + (self.errors.len() + self.workers.len() + self.worker_pids.len()) * size_of::<Error>()
     }
 
+    /// Whether the launcher reported that one of several workers failed, but not which. It may have been a victim.
+    pub(crate) fn has_unnamed_failure(&self) -> bool {
+        self.worker_exit.is_some() && self.workers.is_empty() && self.worker_pids.len() > 1
+    }
+
     pub(crate) fn error_messages(&self) -> impl Iterator<Item = &str> {
         self.errors.values().map(|error| error.message.as_str())
     }
@@ -95,9 +100,12 @@ impl Parser {
         if line.text.contains("elastic") && line.contains_any(&["closing signal", "death signal", "failed (exitcode"])
             || line.text.contains("sigkill_handler]")
         {
-            self.add_pid(number("Sending process "));
+            self.add_pid(number("Sending process ").or_else(|| number("Killing subprocess ")));
             let code = number("failed (exitcode:").or_else(|| number("exits with return code ="));
-            self.output.worker_exit = code.map(Exit::from_return_code).or(self.output.worker_exit);
+            if let Some(exit) = code.map(Exit::from_return_code) {
+                let unix_ms = self.shutdown_ms.unwrap_or(line.unix_ms);
+                self.output.worker_exit = Some(WorkerExit { exit, stopped: false, unix_ms });
+            }
         } else if let Some(rank) = number("  rank      :") {
             self.worker = Some(rank);
         } else if let Some(code) = number("  exitcode  :") {

@@ -97,6 +97,26 @@ fn the_silent_worker_of_a_stopped_torchrun_is_inferred() {
 }
 
 #[test]
+fn a_survivor_under_deepspeed_is_not_blamed() {
+    let (labelled, timeout) = (format!("[rank0]: {PEER}"), format!("[rank0]:{NCCL}"));
+    for (workers, code, text, worker, cause) in [
+        (2, -9, labelled.as_str(), Some(1), None),
+        (2, 1, &labelled, Some(1), None),
+        (3, 1, &labelled, None, None),
+        (2, -9, PEER, None, None),
+        (2, 1, PEER, None, None),
+        (1, 1, PEER, None, Some("PEER_LOST")),
+        (2, -6, &timeout, Some(1), Some("NCCL_TIMEOUT")),
+        (4, 1, "[rank2]: MemoryError", Some(2), Some("HOST_OUT_OF_MEMORY")),
+    ] {
+        let kills: Vec<_> = (0..workers).map(|pid| format!("[sigkill_handler] Killing subprocess {pid}")).collect();
+        let exit = format!("[sigkill_handler] ['python'] exits with return code = {code}");
+        let error = blame(&[rank(0, code & 0xff, &[(9, text), (10, &kills.join("\n")), (100, &exit)])]);
+        assert_eq!((error.worker, error.cause), (worker, cause), "{workers} {code} {text}");
+    }
+}
+
+#[test]
 fn causes_are_recognized() {
     for (text, cause) in [
         (" 3%|#  [rank0]: torch.OutOfMemoryError: CUDA out of memory.", Some("CUDA_OUT_OF_MEMORY")),
