@@ -227,7 +227,7 @@ class Job:
 
     def check_diagnosis(self, expected: Expected) -> None:
         """The right process is named, with its node, and a silent death gets no cause."""
-        if expected.culprit is None or not self.launcher.names_failed_rank:
+        if expected.culprit is None:
             return
         diagnosis = self.cluster.json("why", self.id)["diagnosis"]
         error = diagnosis["last_error"] or diagnosis["first_error"]
@@ -235,7 +235,9 @@ class Job:
         index = error["task"]["task"] if error["task"] else error["rank"]
         named = (error["worker"] if self.launcher.spawns_ranks else index, error["node"], error["cause"])
         node = self.rank_events(expected.culprit, "resumed")[0].detail
-        require(named == (expected.culprit, node, None), f"ares why says: {error['summary']} ({error['cause']})")
+        culprits = [expected.culprit] if self.launcher.names_failed_rank else [expected.culprit, None]
+        accepted = [(culprit, node, None) for culprit in culprits]
+        require(named in accepted, f"ares why says: {error['summary']} ({error['cause']})")
         require(bool(error["task"]) == self.launcher.uses_steps, f"ares why names no srun task: {error['summary']}")
 
     def cancel(self) -> None:
