@@ -18,7 +18,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Whether systemd runs this process, and is shutting the machine down. A restart of a service sends the same signal.
 pub fn is_shutting_down() -> bool {
     let mut query = subprocess::clean_command("systemctl");
-    query.args(["show", "--value", "--property=SystemState"]).env_remove("NOTIFY_SOCKET");
+    query.args(["show", "--value", "--property=SystemState"]);
     std::env::var_os("INVOCATION_ID").is_some()
         && subprocess::run(&mut query, QUERY_TIMEOUT, || true).is_ok_and(|state| state == "stopping")
 }

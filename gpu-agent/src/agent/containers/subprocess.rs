@@ -23,7 +23,7 @@ pub fn clean_command(program: impl AsRef<OsStr>) -> Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ARES_")) {
         command.env_remove(name);
     }
-    command.stdin(Stdio::null());
+    command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
     command
 }
 
