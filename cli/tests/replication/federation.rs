@@ -234,11 +234,27 @@ fn a_secure_partner_runs_guests_under_its_account_and_passes_their_output_on() {
     }
 }
 
+fn guests_control_only_themselves(munich: &Cluster, berlin: &Cluster) {
+    let other = munich.submit(&["--cluster", "berlin", "-D", "/"], "exec sleep 600 # private");
+    munich.until_state(&other, "RUNNING");
+    let guest = berlin.json(&["show", &format!("munich/{other}")])["id"].to_string();
+    let script = r#"try() { ares "$@" </dev/null >&2; printf '%s ' $?; }
+        exec 2>/dev/null
+        for job in $ARES_JOB_ID $0; do
+            ares show $job -o json | grep -q private; printf '%s ' $?
+            try logs $job; try exec $job -- true
+        done
+        try cancel $0; try submit -- true"#;
+    let ran = munich.ares(&["run", "--cluster", "berlin", "-D", "/", "--", "sh", "-c", script, &guest]).ok();
+    assert_eq!(ran.out.trim(), "0 0 0 1 4 4 4 4");
+    munich.ares(&["cancel", &other]).ok();
+}
+
 fn guests_run_as(user: &str) {
     let secure = || Cluster::founded(&["--bootstrap", "--secure"]);
     let (munich, mut berlin) = (secure(), secure());
     std::fs::set_permissions(berlin.path(""), Permissions::from_mode(0o755)).expect("it is ours");
-    berlin.agent("n1", &[]);
+    berlin.agent("n1", &["--gpus", "sim:dgx1-v100"]);
     lend_to(&munich, &berlin, "no-such-account");
     let job = munich.submit(&["--cluster", "berlin"], "true");
     munich.until("its attempt is refused", |munich| {
@@ -252,6 +268,10 @@ fn guests_run_as(user: &str) {
     admin(&berlin, &["host", "munich", "--account", user]).ok();
     let ran = munich.ares(&["run", "--cluster", "berlin", "-D", "/", "--", "id", "-un"]).ok();
     assert_eq!(ran.out.trim(), user);
+    // Only a root agent issues passes.
+    if account() == "root" {
+        guests_control_only_themselves(&munich, &berlin);
+    }
 
     let job = munich.json(&["show", "last"]);
     let token = job["result"]["token"].as_str().and_then(|token| token.parse().ok()).expect("a token");

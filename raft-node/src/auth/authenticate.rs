@@ -22,7 +22,21 @@ pub struct Person {
 
 impl Person {
     pub(crate) fn reader(&self) -> Reader<'_> {
-        Reader { name: &self.name, role: self.role }
+        match self.by {
+            // No job or service belongs to this name.
+            AuthMethod::Guest(..) => Reader { name: ACCOUNTS, role: self.role.min(Role::Viewer) },
+            _ => Reader { name: &self.name, role: self.role },
+        }
+    }
+
+    /// Like [`Self::reader`], but a guest sees its own job.
+    pub(crate) fn reader_of(&self, job: JobId) -> Reader<'_> {
+        if self.covers(job) { Reader { name: &self.name, role: self.role } } else { self.reader() }
+    }
+
+    /// Whether the credential carries the user's rights over this job.
+    pub(crate) fn covers(&self, job: JobId) -> bool {
+        !matches!(self.by, AuthMethod::Guest(own, _) if own != job)
     }
 }
 
@@ -34,6 +48,8 @@ pub enum AuthMethod {
     Token(String, [u8; 32]),
     /// The pass of a job, for the attempt with this fencing token.
     Job(JobId, Token),
+    /// The pass of a partner's job. It covers only that job, since the partner's users share one account.
+    Guest(JobId, Token),
     /// An account on a login node: the node's name in the token table, and the hash of its key.
     Login(String, [u8; 32]),
     /// The join token or a replica's certificate. Either gives access to the CA key.
@@ -46,6 +62,7 @@ impl std::fmt::Display for Person {
             AuthMethod::Account => write!(f, "{} (by the account on a replica's machine)", self.name),
             AuthMethod::Token(token, _) => write!(f, "{} (by the token {token:?})", self.name),
             AuthMethod::Job(job, _) => write!(f, "{} (by the pass of job {job})", self.name),
+            AuthMethod::Guest(job, _) => write!(f, "the guest job {job}"),
             AuthMethod::Login(machine, _) => write!(f, "{} (by the account on {machine})", self.name),
             AuthMethod::Key => write!(f, "{} (by the cluster's join token or key)", self.name),
         }
@@ -181,7 +198,9 @@ fn authenticate_pass(pass: &Pass, state: &State, now_ms: u64) -> Result<Person, 
             let found = job_of(state, MachineKey(pass.key), Token(*token));
             let (job, user) =
                 found.ok_or("the job credential belongs to an attempt that has ended or runs on another node")?;
-            (user, AuthMethod::Job(job, Token(*token)))
+            let is_guest = state.jobs.get(&job).is_some_and(|job| job.value.origin().is_some());
+            let method = if is_guest { AuthMethod::Guest } else { AuthMethod::Job };
+            (user, method(job, Token(*token)))
         }
         Holder::Account { name, ends_unix_ms } => {
             let found = state.token_of(&pass.key).filter(|(_, machine)| machine.user == ACCOUNTS);

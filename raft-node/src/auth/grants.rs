@@ -12,7 +12,7 @@ impl Person {
     pub(crate) fn grant(&self, role: Role) -> Grant {
         let (credential, attempt) = match &self.by {
             AuthMethod::Account | AuthMethod::Key => (Bytes::new(), 0),
-            AuthMethod::Job(_, attempt) => (Bytes::new(), attempt.0),
+            AuthMethod::Job(_, attempt) | AuthMethod::Guest(_, attempt) => (Bytes::new(), attempt.0),
             // Record the hash, since a new token can reuse the name of a revoked one.
             AuthMethod::Login(_, hash) | AuthMethod::Token(_, hash) => (Bytes::copy_from_slice(hash), 0),
         };

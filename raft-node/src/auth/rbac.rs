@@ -43,6 +43,9 @@ pub(crate) fn authorize(
         join_token(credentials)?;
     }
     let person = credentials.authenticate(state, now_ms)?;
+    if matches!(person.by, AuthMethod::Guest(..)) && needed > Role::Viewer && !controls_job(rpc) {
+        return Err(error::refusal(reason::NOT_OWNER, format!("you are {person}: a guest can control only itself")));
+    }
     if person.role >= needed {
         return Ok(Some(person));
     }
@@ -55,6 +58,11 @@ pub(crate) fn authorize(
         reason::ROLE_NEEDED,
         format!("you are {person}, {is}; this requires {}, {hint}", with_article(needed)),
     ))
+}
+
+/// Whether the RPC acts on one existing job. Its handler checks [`Person::covers`].
+fn controls_job(rpc: Rpc) -> bool {
+    rpc == Rpc::JobsPermitSteps || rpc.rule().caller == Caller::Owner && rpc.path().starts_with("/ares.v1.Jobs/")
 }
 
 fn join_token(credentials: &PresentedCredentials) -> Result<(), Status> {
@@ -70,7 +78,7 @@ impl AuthMethod {
     /// Explains how a user whose credential limits their role can get the full role.
     fn full_role_hint(&self) -> &'static str {
         match self {
-            AuthMethod::Job(..) => "which you are outside of your jobs",
+            AuthMethod::Job(..) | AuthMethod::Guest(..) => "which you are outside of your jobs",
             AuthMethod::Login(..) => "which you are with a token from ares login",
             AuthMethod::Account | AuthMethod::Token(..) | AuthMethod::Key => "which you are without this token",
         }

@@ -44,8 +44,10 @@ impl Caller {
         let (task, _, nodes) =
             state.checkpointing_attempt(token, self.is_relayed).map_err(|no| errors::rejected(&no))?;
         let owner = state.jobs.get(&task.job).map_or("", |job| state.user_name(job.value.user));
-        let has_role = |person: &Person| person.role >= if person.name == owner { Role::User } else { Role::Operator };
-        let is_attempt = |person: &Person| person.by == AuthMethod::Job(task.job, token);
+        let is_owner = |person: &Person| person.name == owner && person.covers(task.job);
+        let has_role = |person: &Person| person.role >= if is_owner(person) { Role::User } else { Role::Operator };
+        let is_attempt =
+            |person: &Person| matches!(person.by, AuthMethod::Job(_, own) | AuthMethod::Guest(_, own) if own == token);
         let mut nodes = nodes.iter().filter_map(|node| state.nodes.get(node));
         if self.person.iter().any(|it| has_role(it) || is_attempt(it)) || nodes.any(|node| self.acts_for(&node.value)) {
             return Ok(());

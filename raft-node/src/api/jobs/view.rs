@@ -207,7 +207,7 @@ fn shown(
     body: Option<&Body>,
     task: Option<&Task>,
 ) -> v1::Job {
-    let seen = state.redacted(reader.map(Person::reader), &job.value, body, task);
+    let seen = state.redacted(reader.map(|person| person.reader_of(id)), &job.value, body, task);
     let (record, task) = (&*seen.job, seen.task.as_deref());
     let mod_revision =
         state.tasks.get(&TaskKey::only(id)).map(|task| task.mod_rev).unwrap_or_default().max(job.mod_rev);

@@ -93,7 +93,7 @@ impl Api {
     ) -> Result<Option<v1::Permit>, Status> {
         let (id, user) = (job.id, job.user.as_str());
         let role = person.role.min(state.role_of(&person.name));
-        let is_own = person.name == user;
+        let is_own = person.name == user && person.covers(JobId(id));
         if role < Role::User || !is_own && role < Role::Admin {
             let what =
                 format!("job {id} is {user}'s, and you are {person}: only {user} or an admin can run commands in it");

@@ -69,7 +69,7 @@ pub(super) fn check_rights(
 ) -> Result<(), Status> {
     let able = || state.owners_of_job(user, tenant);
     let is_viewer = person.role < Role::User;
-    if !is_viewer && able().any(|name| name == person.name) {
+    if !is_viewer && person.covers(job) && able().any(|name| name == person.name) {
         return Ok(());
     }
     let viewer = if is_viewer { ", with a viewer's rights alone" } else { "" };
