@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Cluster, Ran, account};
 use crate::security::accounts::with_users;
+use crate::security::authentication;
 
 fn admin(cluster: &Cluster, args: &[&str]) -> Ran {
     cluster.ares(&[&["clusters"], args, &["--join-token", &cluster.token]].concat())
@@ -275,15 +276,28 @@ fn guests_run_as(user: &str) {
 
     let job = munich.json(&["show", "last"]);
     let token = job["result"]["token"].as_str().and_then(|token| token.parse().ok()).expect("a token");
-    let without_permit = async {
+    munich.ares(&["user", "set", "oscar", "operator"]).ok();
+    let oscar: trust::AccessToken = authentication::token(&munich, "oscar").parse().expect("a token");
+    let codes = async {
         let tls = trust::Tls::for_client(munich.ca.parse().expect("a CA")).expect("a client");
-        let client = proto::Client::new(munich.servers.clone(), proto::Identity::default().trusting(Some(tls)));
-        let address = proto::abroad::address(job["id"].as_u64().expect("an id"), 0);
+        let identity = proto::Identity::default().trusting(Some(tls)).holding(&oscar);
+        let client = proto::Client::new(munich.servers.clone(), identity);
+        let job_id = job["id"].as_u64().expect("an id");
+        let mut updates = client.watch_job(proto::v1::WatchJobRequest { job_id, output: true }).await.expect("a watch");
+        let permit = updates.message().await.expect("an update").expect("the job").permit;
+        let address = proto::abroad::address(job_id, 0);
         let mut relay = proto::v1::agent_logs_client::AgentLogsClient::new(
             client.transport_to_agent(&address).expect("a transport"),
         );
-        relay.read_log(proto::v1::ReadLogRequest { token, ..Default::default() }).await.map(drop)
+        let mut read = async |permit: Option<proto::v1::Permit>| {
+            let request = proto::v1::ReadLogRequest { token, permit, ..Default::default() };
+            relay.read_log(request).await.err().map(|status| status.code())
+        };
+        let (missing, valid) = (read(None).await, read(permit.clone()).await);
+        munich.ares(&["token", "revoke", "oscar"]).ok();
+        [missing, valid, read(permit).await]
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    assert_eq!(runtime.block_on(without_permit).map_err(|status| status.code()), Err(tonic::Code::PermissionDenied));
+    let denied = Some(tonic::Code::PermissionDenied);
+    assert_eq!(runtime.block_on(codes), [denied, None, denied]);
 }

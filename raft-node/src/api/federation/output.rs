@@ -14,6 +14,7 @@ use tonic::{Code, Request, Status, Streaming};
 use super::links::PartnerLink;
 use crate::api::Api;
 use crate::api::jobs::history::HistoryReadError;
+use crate::auth::grants;
 
 fn missing(what: impl Into<String>) -> Status {
     error::refusal(reason::NOT_FOUND, what.into())
@@ -58,6 +59,11 @@ impl Api {
         let (job_id, nth) = named.ok_or_else(|| missing("this is a replica, not an agent"))?;
         self.check_permit(permit, token)?;
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        // The partner's agent never sees this permit.
+        let grant = permit.and_then(|permit| permit.verify(self.replica.authority()?.ca()).ok()?.grant);
+        if grant.is_some_and(|grant| self.replica.look_now(|state, now_ms| grants::is_revoked(&grant, state, now_ms))) {
+            return Err(error::refusal(reason::NOT_OWNER, "the permit's credential or role was revoked"));
+        }
         let (job, task) = self.with_task(&state, JobId(job_id)).await?;
         let live = job.loan().and_then(|loan| {
             let live = loan.live.as_ref().filter(|live| loan.token(live.attempt).0 == token)?;
