@@ -471,6 +471,24 @@ fn a_jobs_output_is_for_its_owner_the_owners_of_its_tenant_and_operators() {
 }
 
 #[test]
+fn a_request_id_belongs_to_the_authenticated_user() {
+    let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    let [alice, bob] = ["alice", "bob"].map(|user| token(&cluster, user));
+    let submit = |token: &str, local_user: &str, id: &str| {
+        let mut command = cluster.command(&["submit", "--hold", "--request-id", id, "--", "true"]);
+        command.env("ARES_TOKEN", token).env("USER", local_user);
+        run(command).ok().out
+    };
+    let job = submit(&alice, "runner", "nightly");
+    assert_ne!(submit(&bob, "runner", "nightly"), job);
+    assert_eq!(submit(&alice, "laptop", "nightly"), job);
+
+    let before_upgrade = submit(&alice, "runner", &proto::named::id_of("runner", "weekly").to_string());
+    assert_eq!(submit(&alice, "runner", "weekly"), before_upgrade);
+    assert_ne!(submit(&bob, "runner", "weekly"), before_upgrade);
+}
+
+#[test]
 fn members_submit_to_a_tenant_and_others_see_little_of_its_jobs() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.ares(&["tenant", "create", "vision", "--owners", "carol", "--members", "alice, dave"]).ok();

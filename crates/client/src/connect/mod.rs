@@ -247,8 +247,11 @@ pub async fn shown_user(client: &Client) -> Result<String, proto::Error> {
     if !client.is_encrypted() {
         return Ok(user());
     }
-    let reply = client.list_people(v1::ListPeopleRequest { read: v1::ReadMode::Stale.into() }).await?;
-    Ok(reply.you.map(|you| you.name).unwrap_or_default())
+    match client.list_people(v1::ListPeopleRequest { read: v1::ReadMode::Stale.into() }).await {
+        // A cluster that is being secured offers TLS while it is still open.
+        Err(error) if error.reason() == proto::reason::CONFLICT.name => Ok(user()),
+        reply => Ok(reply?.you.map(|you| you.name).unwrap_or_default()),
+    }
 }
 
 /// The user name that the client sends. Open clusters believe it.

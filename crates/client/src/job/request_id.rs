@@ -4,6 +4,7 @@ use proto::named::{NAME_BYTES, digest, id_of};
 use proto::{Client, Error, v1};
 use uuid::Uuid;
 
+use crate::connect::shown_user;
 use crate::exit::Failure;
 use crate::output::humanize::quoted;
 
@@ -12,33 +13,34 @@ pub enum RequestId {
     /// Unique by itself: it means the same job for every user.
     Uuid(Uuid),
     /// Text: two users can give the same text to different jobs.
-    Text {
-        own: Uuid,
-        /// The id that release 0.1.0 derived from the text, the same for all users.
-        former: Uuid,
-    },
+    Text(String),
 }
 
-pub fn parse(text: &str, user: &str) -> Result<RequestId, Failure> {
+pub fn parse(text: &str) -> Result<RequestId, Failure> {
     if text.is_empty() || text.len() > NAME_BYTES {
         return Err(Failure::usage(format!("--request-id has {} bytes; expected 1 to {NAME_BYTES}", text.len()))
             .advise("use a name such as nightly-2026-11-25, or a UUID"));
     }
-    if let Ok(id) = Uuid::parse_str(text) {
-        return Ok(RequestId::Uuid(id));
-    }
-    Ok(RequestId::Text { own: id_of(user, text), former: digest(text) })
+    Ok(Uuid::parse_str(text).map_or_else(|_| RequestId::Text(text.to_owned()), RequestId::Uuid))
 }
 
 impl RequestId {
     /// The id under which the cluster knows the submission, and whether release 0.1.0 derived it: a text that was
     /// submitted before an upgrade keeps its former id, if that belongs to a job of this user.
-    pub async fn resolve(self, client: &Client, user: &str) -> Result<(Uuid, bool), Failure> {
-        Ok(match self {
-            RequestId::Uuid(id) => (id, false),
-            RequestId::Text { former, .. } if belongs_to(client, former, user).await? => (former, true),
-            RequestId::Text { own, .. } => (own, false),
-        })
+    pub async fn resolve(self, client: &Client, local_user: &str) -> Result<(Uuid, bool), Failure> {
+        let text = match self {
+            RequestId::Uuid(id) => return Ok((id, false)),
+            RequestId::Text(text) => text,
+        };
+        let user = shown_user(client).await?;
+        let own = id_of(&user, &text);
+        // 0.1.0 used the text alone, and releases up to 0.3.0 the local user's name.
+        for (former, is_first_release) in [(digest(&text), true), (id_of(local_user, &text), false)] {
+            if former != own && belongs_to(client, former, &user).await? {
+                return Ok((former, is_first_release));
+            }
+        }
+        Ok((own, false))
     }
 }
 
@@ -98,16 +100,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_belongs_to_its_user_and_a_uuid_to_all() {
-        let id = |text: &str, user: &str| match parse(text, user) {
-            Ok(RequestId::Uuid(id)) => id,
-            Ok(RequestId::Text { own, .. }) => own,
-            Err(failure) => panic!("{}", failure.message),
-        };
-        assert_eq!(id("nightly-1", "ann"), id("nightly-1", "ann"));
-        assert_ne!(id("nightly-1", "ann"), id("nightly-1", "bob"));
-        let uuid = "0190b5a4-7c3e-7a10-8000-0123456789ab";
-        assert_eq!(id(uuid, "ann"), id(uuid, "bob"));
-        assert!(parse("", "ann").is_err() && parse(&"x".repeat(201), "ann").is_err());
+    fn an_id_is_a_uuid_or_a_short_text() {
+        assert!(matches!(parse("nightly-1"), Ok(RequestId::Text(_))));
+        assert!(matches!(parse("0190b5a4-7c3e-7a10-8000-0123456789ab"), Ok(RequestId::Uuid(_))));
+        assert!(parse("").is_err() && parse(&"x".repeat(201)).is_err());
     }
 }

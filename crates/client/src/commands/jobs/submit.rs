@@ -30,7 +30,7 @@ use crate::submit::args::SubmitArgs;
 pub fn run(mut args: SubmitArgs, global: Global) -> Outcome {
     args.job.is_dry_run = args.dry_run;
     let user = user();
-    let named = args.request_id.as_deref().map(|text| request_id::parse(text, &user)).transpose()?;
+    let named = args.request_id.as_deref().map(request_id::parse).transpose()?;
     let spec = args.job.cluster_spec(RETRIES)?;
     let client = client(&global)?;
     runtime()?.block_on(async {

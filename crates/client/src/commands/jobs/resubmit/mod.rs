@@ -120,7 +120,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
     }
     args.overrides.prepare()?;
     let (overrides, request_id) = (&args.overrides, args.request_id.as_deref());
-    request_id.map(|text| crate::job::request_id::parse(text, &user())).transpose()?;
+    request_id.map(crate::job::request_id::parse).transpose()?;
     let limit_ms = args.time_limit.as_deref().map(|text| match text {
         "none" => Ok(0),
         text => with_unit_ms("--time-limit", text),
