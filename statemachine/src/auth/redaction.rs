@@ -18,7 +18,7 @@ pub struct Reader<'a> {
 /// A job's records, as far as a reader may see them.
 #[derive(Clone, Debug)]
 pub struct RedactedJob<'a> {
-    /// Hidden: its labels.
+    /// Hidden: its labels, except the public ones.
     pub job: Cow<'a, Job>,
     /// Absent if it is hidden.
     pub body: Option<&'a Body>,
@@ -40,13 +40,23 @@ impl State {
             return RedactedJob { job: Cow::Borrowed(job), body, task: task.map(Cow::Borrowed), is_partial: false };
         }
         let mut job = job.clone();
-        job.spec.labels.clear();
+        let is_viewer = reader.is_some_and(|reader| reader.role >= Role::Viewer);
+        job.spec.labels.retain(|name, value| is_viewer && self.is_public_label(name, value));
         let task = task.cloned().map(|mut task| {
             task.checkpoint = None;
             task.attempts.iter_mut().for_each(|attempt| attempt.text.clear());
             Cow::Owned(task)
         });
         RedactedJob { job: Cow::Owned(job), body: None, task, is_partial: true }
+    }
+
+    /// The Slurm commands store a job's partitions and task count as labels.
+    fn is_public_label(&self, name: &str, value: &str) -> bool {
+        match name {
+            "partition" => value.split(',').all(|partition| self.meta.partitions.contains_key(partition)),
+            "tasks" => value.parse::<u32>().is_ok(),
+            _ => false,
+        }
     }
 
     fn shows_all(&self, reader: Reader<'_>, job: &Job) -> bool {

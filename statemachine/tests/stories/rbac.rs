@@ -178,7 +178,7 @@ fn strangers_to_a_job_see_neither_its_command_nor_its_last_words() {
     assert_eq!(World::code(&world.run(owned("vision", &["olga"]))), None);
     let (node, _) = world.register(machine("n1", 1, 1));
     let mut job = job_of("robots");
-    job.spec.labels = [("topic".into(), "hush".into())].into();
+    job.spec.labels = ["topic", "partition", "tasks"].map(|name| (name.into(), "hush".into())).into();
     job.body = Body {
         argv: vec!["hush.py".into()],
         env: [("HUSH".into(), "1".into())].into(),
