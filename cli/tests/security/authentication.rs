@@ -1,6 +1,7 @@
 //! A secure cluster of real processes: machines join by invitation, and talk over TLS.
 
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::time::Duration;
 
 use crate::harness::{Cluster, ELECTION_TIMEOUT, ELECTION_TIMEOUT_VARIABLE, Ran, Running, account, ares, run, skipped};
@@ -512,6 +513,32 @@ fn members_submit_to_a_tenant_and_others_see_little_of_its_jobs() {
     by(&bob, &cluster, &submit).refused(4, &wanted);
     people("").ok().says(&["members: all users"]);
     by(&bob, &cluster, &submit).ok();
+}
+
+#[test]
+fn slurm_commands_handle_another_users_job() {
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    cluster.agent("node", &["--run-as", &account(), "--gpus", "sim:dgx1-v100"]);
+    cluster.ares(&["partition", "set", "gpu"]).ok();
+    cluster.ares(&["user", "set", "carol", "admin"]).ok();
+    let [alice, bob, carol] = ["alice", "bob", "carol"].map(|user| token(&cluster, user));
+    let slurm = |token: &str, key: &str, words: &[&str]| {
+        let mut command = cluster.command(&words[1..]);
+        command.arg0(words[0]).env("ARES_TOKEN", token).env("KEY", key);
+        run(command)
+    };
+    let job = slurm(&alice, "job", &["sbatch", "--parsable", "-pgpu", "-n2", "--wrap", "sleep 600"]).ok().out;
+    let job = job.trim_end();
+    cluster.until_state(job, "RUNNING");
+    let listed = slurm(&bob, "", &["squeue", "-h", "-pgpu", "-O", "partition,numtasks"]).ok().out;
+    assert_eq!(listed.split_whitespace().collect::<Vec<_>>(), ["gpu", "2"]);
+
+    let step = |token: &str, option: &str| slurm(token, "caller", &["srun", "--jobid", job, option, "printenv", "KEY"]);
+    step(&bob, "-n1").code(4);
+    assert_eq!(step(&alice, "-n1").ok().out, "caller\n");
+    assert_eq!(step(&carol, "-n1").ok().out, "job\n");
+    assert_eq!(step(&carol, "--export=KEY").ok().out, "caller\n");
+    cluster.ares(&["cancel", job]).ok();
 }
 
 #[test]

@@ -268,7 +268,8 @@ pub fn in_their_words(text: &str) -> String {
         if option == "--device" {
             return word.replacen(option, "--gres or --licenses", 1);
         }
-        let mut theirs = SAME.iter().filter(|(_, _, ours)| *ours == option).map(|(theirs, ..)| *theirs);
+        let mut theirs =
+            SAME.iter().filter(|(_, _, ours)| !ours.is_empty() && *ours == option).map(|(theirs, ..)| *theirs);
         let is_the_same = theirs.clone().any(|theirs| theirs == option);
         let other = theirs.next().filter(|_| !is_the_same);
         other.map_or_else(|| word.to_owned(), |theirs| word.replacen(option, theirs, 1))

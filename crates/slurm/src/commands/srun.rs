@@ -8,7 +8,7 @@ use std::time::Duration;
 use client::agents::signal::exec_command;
 use client::connect::calls::cancel;
 use client::connect::follow::Follower;
-use client::connect::{client, runtime, user};
+use client::connect::{client, runtime, shown_user, user};
 use client::global::Global;
 use client::process::signals::Signals;
 use client::submit::slurm_options;
@@ -175,6 +175,12 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     // `--jobid` from elsewhere only inspects the job, and does not know which step numbers are taken.
     step.is_recorded = is_inside || variable(STEPS_DIR).is_some();
     if let Some(job) = &job {
+        let may_be_foreign = !is_inside && line.has("jobid") && !typed(&line).iter().any(|it| it.name == "export");
+        if may_be_foreign && runtime()?.block_on(shown_user(&client(global)?))? != job.user {
+            // The tasks run as the job's user, who could read the caller's secrets.
+            eprintln!("srun: job {job_id} is {}'s, so your variables are not exported", job.user);
+            step.env.retain(|name, _| std::env::var_os(name).is_none());
+        }
         inherit(&mut step, &line, job, own_node.as_deref())?;
     }
     step.pass_signals_on()?;
