@@ -59,6 +59,8 @@ pub struct Client {
     pub on_stranger: Option<fn(&str)>,
     /// Called once per call to obtain a new credential, if no replica recognizes its token or pass any more.
     pub on_ended: Option<fn() -> Option<AccessToken>>,
+    /// Called after each backoff to look up the replicas, in case all known ones are gone.
+    pub find_members: Option<fn() -> Option<Members>>,
     /// Whether a client that knows no CA takes over the one that an answer names: see [`Client::note_ca`].
     pub takes_ca: bool,
     /// See [`Client::staying`].
@@ -133,6 +135,7 @@ impl Client {
             on_silence: None,
             on_stranger: None,
             on_ended: None,
+            find_members: None,
             takes_ca: false,
             stays: false,
             longest_attempt: Duration::ZERO,

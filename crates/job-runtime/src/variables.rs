@@ -54,6 +54,9 @@ pub const INITIAL_USER: &str = "ARES_INITIAL_USER";
 /// The ARES_SERVER that the job started with. Its commands wait out an outage of these replicas, but not of others.
 pub const INITIAL_SERVER: &str = "ARES_INITIAL_SERVER";
 
+/// The file in an attempt's directory that names the replicas, if they have changed since its start.
+pub const REPLICAS_FILE: &str = "replicas";
+
 /// Variables that each rank gets, whatever the job sets. A task of an array also has ARES_ARRAY_JOB_ID, and on a machine
 /// with AMD's GPUs there are ROCR_VISIBLE_DEVICES and HIP_VISIBLE_DEVICES.
 pub const RESERVED_VARIABLES: [&str; 20] = [

@@ -74,6 +74,7 @@ impl<'a> Attempts<'a> {
                 Action::Wait { ms } => {
                     let left = self.client.patience.call.saturating_sub(self.began.elapsed());
                     tokio::time::sleep((Duration::from_millis(ms) + self.client.jitter()).min(left)).await;
+                    self.refresh_servers();
                     Event::Ready
                 }
                 Action::Call { addr, timeout_ms } => {
@@ -101,6 +102,16 @@ impl<'a> Attempts<'a> {
                     self.after(&addr, attempt_start, failure).await?
                 }
             };
+        }
+    }
+
+    fn refresh_servers(&mut self) {
+        let Some(members) = self.client.find_members.and_then(|find| find()) else { return };
+        self.client.learn(members);
+        let servers = self.client.servers();
+        if servers != self.servers {
+            self.retry = retry(self.client, servers.clone(), None, 0).after_others(self.client.silent());
+            self.servers = servers;
         }
     }
 

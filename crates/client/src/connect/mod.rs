@@ -83,6 +83,9 @@ pub fn client_of(global: &Global, join_token: &Secret, ca: Option<Ca>) -> Result
     client.patience = Patience { call, attempt: call.min(Duration::from_secs(5)) };
     client.on_silence = Some(silent);
     client.on_stranger = Some(stranger);
+    if is_within_attempt(global) {
+        client.find_members = Some(replica_cache::load_from_agent);
+    }
     // On a replica's machine ARES_CA is not needed, and jobs run on others.
     client.takes_ca = true;
     client.on_ended = token.filter(AccessToken::is_pass).map(|_| gate::renewed as fn() -> Option<AccessToken>);

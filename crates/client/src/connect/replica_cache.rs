@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use job_runtime::atomic_file::{self, DEFAULT_MODE, Durability};
+use job_runtime::variables::{ATTEMPT_DIR, REPLICAS_FILE};
 use proto::Members;
 
 fn dir() -> Option<PathBuf> {
@@ -19,6 +20,12 @@ fn dir() -> Option<PathBuf> {
 pub fn load_cached(servers: &[String]) -> Option<Members> {
     let dir = dir()?;
     read(&dir, servers)
+}
+
+/// The members that the agent of the calling job has last seen.
+pub fn load_from_agent() -> Option<Members> {
+    let attempt_dir = PathBuf::from(std::env::var_os(ATTEMPT_DIR)?);
+    fs::read_to_string(attempt_dir.join(REPLICAS_FILE)).ok()?.parse().ok()
 }
 
 /// How long a command waits for the file: the user's home may hang.

@@ -16,6 +16,7 @@ use std::time::UNIX_EPOCH;
 
 use job_runtime::atomic_file::{self, Durability};
 use job_runtime::ca_rotation::CAS;
+use job_runtime::variables::REPLICAS_FILE;
 use proto::v1::DesiredLease;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -224,6 +225,14 @@ impl Attempts {
             fchown(&file, Some(user.uid), Some(user.gid))?;
         }
         Ok(path)
+    }
+
+    /// Publishes the current replicas to the attempt, in a file that only its user can read.
+    pub fn publish_replicas(&self, token: u64, members: &proto::Members) -> io::Result<()> {
+        let (owner, path) = (self.read_record(token)?.credentials, self.dir(token).join(REPLICAS_FILE));
+        let replacement = atomic_file::Replacement::with_temp(&path, atomic_file::temp_path(&path), 0o400)?;
+        fchown(replacement.file(), owner.map(|owner| owner.uid), None)?;
+        replacement.commit_bytes(members.to_string().as_bytes(), Durability::Unsynced)
     }
 
     /// Publishes the current CA to jobs whose variables name an earlier one.

@@ -189,6 +189,11 @@ impl Launcher {
                 }
                 LauncherRequest::Replicas(members) => {
                     let _under_way = self.files.begin("noting the cluster's replicas", &self.fence.dir);
+                    for &token in self.fence.content.live.keys() {
+                        if let Err(error) = self.attempts.publish_replicas(token, &members) {
+                            tracing::debug!(token, %error, "failed to publish the replica addresses to an attempt");
+                        }
+                    }
                     self.membership.save_replicas(&members);
                 }
                 LauncherRequest::Unheard(faults) => {
