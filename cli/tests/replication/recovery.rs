@@ -131,3 +131,46 @@ fn a_restored_cluster_adopts_what_ran_since_the_backup() {
     assert_eq!(count(), 3, "nothing ran again");
     cluster.ares(&["verify"]).ok();
 }
+
+#[test]
+fn the_calls_of_a_job_outlast_a_restore_at_another_address() {
+    const GPUS: &[&str] = &["--gpus", "sim:hgx-h100"];
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", GPUS);
+    cluster.agent("n2", GPUS);
+    cluster.until("both have joined", |cluster| cluster.nodes().len() == 2);
+    let [dir, copy, new] = ["", "copy", "new"].map(|name| cluster.path(name).display().to_string());
+    let jobs = ["exec --rank $RANK $ARES_JOB_ID -- true", "requeue $ARES_JOB_ID"].map(|call| {
+        let script = format!(
+            "[ $ARES_ATTEMPT = 1 ] || exit 0; cd '{dir}'; export XDG_CACHE_HOME=$PWD/job-cache
+             until [ -e go ]; do sleep 0.1; done; ares queue; touch reached-$ARES_JOB_ID; ares {call}"
+        );
+        cluster.submit(&["--hold", "--nodes", "2"], &script)
+    });
+    cluster.ares(&["cluster", "snapshot", "save", &copy, "--join-token", &cluster.token]).ok();
+    for job in &jobs {
+        cluster.ares(&["release", job]).ok();
+        cluster.until_state(job, "RUNNING");
+    }
+    let members = cluster.json(&["cluster", "members"]);
+    cluster.kill_replica(0);
+    cluster.kill_agent("n1");
+    cluster.kill_agent("n2");
+    std::fs::write(cluster.path("go"), "").expect("a file");
+
+    let (_, port) = cluster.servers[0].rsplit_once(':').expect("a port");
+    cluster.servers = vec![format!("127.0.0.2:{port}")];
+    let addresses =
+        ["--listen", &cluster.servers[0], "--peer-listen", members[0]["peer"].as_str().expect("an address")];
+    run(ares(&[&["cluster", "snapshot", "restore", &copy, "--dir", &new], &addresses[..]].concat())).ok();
+    let _server = start_replica(Path::new(&new));
+    cluster.agent("n1", GPUS);
+    for job in &jobs {
+        cluster.until("the job finds the replica", |cluster| cluster.path(&format!("reached-{job}")).exists());
+    }
+    cluster.agent("n2", GPUS);
+    for (job, attempt) in jobs.iter().zip([1, 2]) {
+        cluster.until_state(job, "SUCCEEDED");
+        assert_eq!(cluster.json(&["show", job])["attempt"], attempt);
+    }
+}

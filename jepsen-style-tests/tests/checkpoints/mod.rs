@@ -255,6 +255,19 @@ fn a_restored_cluster_adopts_newer_snapshots() {
 }
 
 #[test]
+fn an_attempt_saves_before_a_restored_cluster_adopts_it() {
+    let mut site = with_durable(2, &[0]);
+    let backup = site.world.state.clone();
+    site.preempt();
+    site.start(&[1]).unwrap();
+    site.world.state = backup;
+    site.run(Command::Restore { generation: 1, within_ms: 0 });
+    site.save();
+    site.settle();
+    assert_eq!(site.durable, 2);
+}
+
+#[test]
 fn a_resubmitted_job_keeps_the_copies_after_the_original_expires() {
     let mut site = with_durable(2, &[0]);
     site.preempt();

@@ -134,6 +134,11 @@ impl v1::jobs_server::Jobs for Api {
     }
 
     async fn requeue_job(&self, request: Request<v1::SteerJobRequest>) -> Result<Response<v1::SteerJobReply>, Status> {
+        // Only the leader's state is current.
+        self.context()?;
+        if self.replica.with_state(|state| state.may_have_unadopted_attempt(JobId(request.get_ref().job_id))) {
+            return Err(crate::backup::adoption_pending());
+        }
         self.steer(request, |job| Command::Requeue { job }).await
     }
 

@@ -118,6 +118,11 @@ impl PresentedCredentials {
         }
         let login = |what: String| error::refusal(reason::LOGIN_NEEDED, what);
         if let Some(pass) = &self.pass {
+            if let Ok(Pass { holder: Holder::Attempt(token), .. }) = pass
+                && state.awaits_adoption(Token(*token))
+            {
+                return Err(crate::backup::adoption_pending());
+            }
             let person =
                 pass.as_ref().map_err(|why| (*why).to_owned()).and_then(|pass| authenticate_pass(pass, state, now_ms));
             return person.map_err(login);

@@ -20,8 +20,8 @@ use super::log_stream::copy;
 use super::logs::each_attempt;
 use super::printer::Lines;
 use super::source::{OutputSelector, Source, agent_timeout, check_rank, in_time, is_refusal, source};
-use crate::connect::calls::{known, read_mode};
-use crate::connect::follow::Follower;
+use crate::connect::calls::known;
+use crate::connect::follow::{Follower, adopted_job};
 use crate::exit::{CONFLICT, FAILURE, Failure, INTERRUPTED, Outcome, UNAVAILABLE};
 use crate::input::stdin::MAX_CHUNK_BYTES;
 use crate::messages::attempts::ended_within;
@@ -114,8 +114,7 @@ async fn end_of_attempt(follower: &Follower, job_id: u64, token: u64) -> Option<
 
 /// The job as it is now.
 pub async fn current(follower: &Follower, job_id: u64) -> Result<v1::Job, Failure> {
-    let request = v1::GetJobRequest { job_id, read: read_mode(false) };
-    let look = async |client: Client| client.get_job(request).await;
+    let look = async |client: Client| adopted_job(&client, job_id).await;
     follower.call(job_id, look).await.map_err(|error| known(error, job_id))
 }
 

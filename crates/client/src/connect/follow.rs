@@ -2,12 +2,13 @@
 //! the cluster without limit once it has answered, unless the user gave a timeout.
 
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use proto::{Client, Error, Patience, v1};
 use tokio_stream::StreamExt;
 
-use super::calls::known;
+use super::calls::{known, read_mode};
+use super::numeric_variable;
 use crate::exit::Failure;
 use crate::global::Global;
 
@@ -15,6 +16,7 @@ use crate::global::Global;
 pub(super) const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// Delay before an outage is reported.
 const NOTICE_DELAY: Duration = Duration::from_secs(10);
+const ADOPTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct Follower {
     pub client: Client,
@@ -64,6 +66,19 @@ impl Follower {
             self.answered.set(true);
         }
         answer
+    }
+}
+
+/// Reads a job. Within that job, waits until the cluster knows the caller's attempt, which takes time after a restore.
+pub async fn adopted_job(client: &Client, job_id: u64) -> Result<v1::Job, Error> {
+    let own_token = numeric_variable("ARES_LEASE").filter(|_| numeric_variable("ARES_JOB_ID") == Some(job_id));
+    let began = Instant::now();
+    loop {
+        let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await?;
+        if job.result.is_some() || Some(job.token) >= own_token || began.elapsed() >= client.patience.call {
+            return Ok(job);
+        }
+        tokio::time::sleep(ADOPTION_POLL_INTERVAL).await;
     }
 }
 

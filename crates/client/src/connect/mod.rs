@@ -48,7 +48,11 @@ fn is_within_attempt(global: &Global) -> bool {
     std::env::var(job_runtime::variables::INITIAL_SERVER).is_ok_and(|servers| servers == global.server.join(","))
 }
 
-/// The same for calls that need the join token.
+fn numeric_variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
+/// A client for calls that need the join token.
 pub fn client_with_token(global: &Global, join_token: &Secret) -> Result<Client, Failure> {
     client_of(global, join_token, users_ca()?)
 }

@@ -6,6 +6,7 @@ use std::ops::Range;
 use api_model::view::Ran;
 use client::array::{intersection, read};
 use client::connect::calls::read_mode;
+use client::connect::follow::adopted_job;
 use client::connect::run_time::Clock;
 use client::selectors::{BULK_PAGE_SIZE, JobQuery};
 use proto::{Client, reason, v1};
@@ -221,7 +222,7 @@ fn tasks_of(array: &v1::Job, with_ended: bool) -> v1::ListJobsRequest {
 
 /// `None` for an unknown id.
 pub async fn job(client: &Client, job_id: u64) -> Result<Option<v1::Job>, proto::Error> {
-    match client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await {
+    match adopted_job(client, job_id).await {
         Ok(job) => Ok(Some(job)),
         Err(error) if error.reason() == reason::NOT_FOUND.name => Ok(None),
         Err(error) => Err(error),

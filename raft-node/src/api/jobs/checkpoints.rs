@@ -22,7 +22,7 @@ impl Api {
         self.context()?;
         check_checkpoint_path(&path).map_err(|rejection| errors::rejected(&rejection))?;
         let state = self.replica.state();
-        if is_relayed && state.wants_history() && state.is_before_restore(token) && !state.leases.contains(&token) {
+        if is_relayed && state.awaits_adoption(token) {
             return Err(error::refusal(reason::NOT_DUE, "the restored cluster has not adopted this attempt yet"));
         }
         if self.replica.is_secure() {

@@ -191,6 +191,14 @@ fn status(state: &State, request: &v1::Shard) -> (SnapshotPhase, String) {
     let serves = |it: &&Snapshot| it.id >= id && it.id.token == id.token && it.path == request.path;
     let Some(snapshot) = set.snapshots.iter().find(serves) else {
         return match attempt {
+            // The next report has the copy, which is then recovered. A gang's snapshot needs the lease.
+            None if request.count == 1
+                && id.token > set.watermark.token
+                && state.awaits_adoption(id.token)
+                && state.may_have_unadopted_attempt(job) =>
+            {
+                (SnapshotPhase::Capturing, String::new())
+            }
             None if state.is_before_restore(id.token) && state.wants_history() => {
                 failed("the restored cluster has not adopted this attempt yet")
             }

@@ -175,6 +175,17 @@ impl State {
         token.generation() < self.meta.generation
     }
 
+    /// Whether this attempt may still be running, and be adopted once its nodes have reported.
+    pub fn awaits_adoption(&self, token: Token) -> bool {
+        self.wants_history() && self.is_before_restore(token) && !self.leases.contains(&token)
+    }
+
+    /// Whether the job may have such an attempt.
+    pub fn may_have_unadopted_attempt(&self, id: JobId) -> bool {
+        let job = self.jobs.get(&self.unbegun_task(id).map_or(id, |(array, _)| array)).map(|job| &job.value);
+        self.wants_history() && job.is_some_and(|job| job.ended.is_none() && job.holds.restore && !job.holds.away)
+    }
+
     /// Whether the part may add information. Most of a node's history is about finished or unknown jobs.
     pub fn is_interested_in(&self, part: &PastPart) -> bool {
         let Some(job) = self.jobs.get(&part.job).map(|job| &job.value) else { return self.needs_task_for(part) };
