@@ -384,6 +384,22 @@ fn a_restored_cluster_keeps_a_copy_that_is_reported_after_a_newer_snapshot() {
 }
 
 #[test]
+fn copies_survive_a_backup_from_before_the_upgrade() {
+    let mut site = Site::new(2, &[0]);
+    let backup = site.world.state.clone();
+    site.save();
+    site.settle();
+    site.world.state = backup;
+    site.run(Command::Restore { generation: 1, within_ms: 0 });
+    for level in [3, statemachine::LEVEL] {
+        site.world.state.meta.level = level;
+        (0..2).for_each(|at| site.restart(at));
+        site.settle();
+    }
+    assert_eq!(site.saved(), [(1, 2)]);
+}
+
+#[test]
 fn a_report_that_changes_no_snapshot_notifies_no_node() {
     let site = with_durable(2, &[0]);
     let (before, mut set) = (&site.world.state.checkpoints, site.set());

@@ -127,6 +127,9 @@ pub fn reply(
             && (!set.has_merged(node, request.sequence) || shard.content.is_sealed() && copy.digest.is_empty())
         {
             assignments.entry((id, index)).or_insert_with(|| assignment(job, set, snapshot, index));
+        } else if state.meta.level < 4 && state.is_before_restore(id.token) {
+            // The backup predates the upgrade. The copy is recovered once the level is raised again.
+            assignments.insert((id, index), v1::ShardAssignment { shard: Some(copy.clone()), ..Default::default() });
         }
     }
     let is_staging = |token: Token| {
