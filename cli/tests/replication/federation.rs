@@ -301,3 +301,15 @@ fn guests_run_as(user: &str) {
     let denied = Some(tonic::Code::PermissionDenied);
     assert_eq!(runtime.block_on(codes), [denied, None, denied]);
 }
+
+#[test]
+fn a_lent_task_cannot_cancel_the_job_that_has_the_id_of_its_array() {
+    let (munich, berlin) = (Cluster::start(), Cluster::with_machines());
+    let unrelated = berlin.submit(&["--hold"], "true");
+    join(&berlin, &invite(&munich, "munich"), "berlin").ok();
+    admin(&berlin, &["host", "munich", "--account", "guest"]).ok();
+    let array = munich.submit(&["--cluster", "berlin", "--array", "0-1"], "ares cancel $ARES_ARRAY_JOB_ID; [ $? = 2 ]");
+    assert_eq!(array, unrelated);
+    munich.ares(&["wait", &array]).ok();
+    assert_eq!(berlin.json(&["show", &unrelated])["state"], "PENDING");
+}

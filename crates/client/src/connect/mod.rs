@@ -48,6 +48,17 @@ fn is_within_attempt(global: &Global) -> bool {
     std::env::var(job_runtime::variables::INITIAL_SERVER).is_ok_and(|servers| servers == global.server.join(","))
 }
 
+/// A lent task has its home's array ID, but calls the partner, where that number is an unrelated job.
+pub fn refuse_home_array(global: &Global, job_id: u64) -> Result<(), Failure> {
+    let is_guest = is_within_attempt(global) && std::env::var_os("ARES_HOME_JOB").is_some();
+    let [array, own] = ["ARES_ARRAY_JOB_ID", "ARES_JOB_ID"].map(numeric_variable);
+    if is_guest && array == Some(job_id) && own != array {
+        return Err(Failure::usage(format!("array {job_id} is in this task's home cluster, not in this one"))
+            .advise("change it from there, or use $ARES_JOB_ID for this task"));
+    }
+    Ok(())
+}
+
 fn numeric_variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }

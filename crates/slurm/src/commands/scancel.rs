@@ -81,6 +81,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if named.is_empty() && !chooses {
         return Err(SlurmError::new("No job identification provided"));
     }
+    named.iter().try_for_each(|job| client::connect::refuse_home_array(global, job.id))?;
     let client = client(global)?;
     let runtime = runtime()?;
     let signal = line.value("signal").map(|signal| signal.to_ascii_uppercase());
