@@ -169,6 +169,10 @@ fn submissions(site: &Site) {
     assert_eq!(queue("%r %E"), format!("JobHeldUser (null)\nDependency afterany:{first}"));
     assert_eq!(queue("%Z").lines().next(), site.here.to_str(), "a list has commands and directories if it shows them");
     site.out(&["scontrol", "update", "job", &first, "TimeLimit+=9"]);
+    site.out(&["scontrol", "update", "job", &second, "TimeLimit+=9"]);
+    for empty in ["--name=", "--user=", "--state=,"] {
+        site.run(&["scancel", empty]).code(1);
+    }
     assert_eq!(queue("%l"), "10:00\nUNLIMITED");
     assert_eq!(site.out(&["sacct", "-nXP", "-j", &second, "--units=G", "-o", "ReqMem"]), "1.46G");
     site.run(&["sacct", "-B", "-j", &first]).ok().shows(&["Batch Script for ", "\n\ntrue\n"]);

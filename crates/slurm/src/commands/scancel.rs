@@ -82,6 +82,10 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         return Err(SlurmError::new("No job identification provided"));
     }
     named.iter().try_for_each(|job| client::connect::refuse_home_array(global, job.id))?;
+    // An unset shell variable must not select every job.
+    if let Some(option) = CHOICES.iter().find(|name| **name != "me" && line.has(name) && line.list(name).is_empty()) {
+        return Err(SlurmError::new(format!("--{option} is empty")));
+    }
     let client = client(global)?;
     let runtime = runtime()?;
     let signal = line.value("signal").map(|signal| signal.to_ascii_uppercase());

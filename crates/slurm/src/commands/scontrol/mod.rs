@@ -332,10 +332,11 @@ fn share(needs: &mut v1::NewNeeds, cpus: Option<(u32, bool)>, shape: &v1::Shape)
     needs.mem_mib_per_rank = needs.mem_mib_per_rank.map(|mib| mib.div_ceil(ranks.into()));
 }
 
-/// Parses a time limit, absolute or relative to `present_ms`.
+/// Parses a time limit, absolute or relative to `present_ms`. No limit (0) is unaffected by a relative change.
 fn changed(text: &str, present_ms: u64) -> Result<u64, Failure> {
     let read = |text| limit_ms("TimeLimit", text);
     match (text.strip_prefix('+'), text.strip_prefix('-')) {
+        (Some(change), _) | (_, Some(change)) if present_ms == 0 => read(change).map(|_| 0),
         (Some(more), _) => Ok(present_ms.saturating_add(read(more)?)),
         (_, Some(less)) => Ok(present_ms.saturating_sub(read(less)?).max(1)),
         _ => read(text),
