@@ -425,16 +425,33 @@ fn times(size: &str, times: u32, parts: u32) -> String {
 
 /// `ALL,FOO=1`: Slurm copies and sets variables with one option, Ares with two.
 pub fn exported(value: &str) -> Vec<String> {
-    let (set, named): (Vec<&str>, Vec<&str>) = value.split(',').partition(|word| word.contains('='));
-    let word = |word: &str| match word {
-        "ALL" | "all" => Some("all".to_owned()),
-        "NONE" | "none" => Some("none".to_owned()),
+    let (set, named): (Vec<&str>, Vec<&str>) = export_items(value).into_iter().partition(|word| word.contains('='));
+    let word = |word: &str| match word.to_ascii_lowercase().as_str() {
+        keyword @ ("all" | "none") => Some(keyword.to_owned()),
         // Slurm leaves out variables that are not set.
-        name => std::env::var_os(name).map(|_| name.to_owned()),
+        _ => std::env::var_os(word).map(|_| word.to_owned()),
     };
     let named: Vec<String> = named.into_iter().filter_map(word).collect();
     let named = (!named.is_empty()).then(|| format!("--export={}", named.join(",")));
     named.into_iter().chain(set.into_iter().map(|word| format!("--env={word}"))).collect()
+}
+
+/// Splits a value of `--export` at the commas outside quotes. As in Slurm, the quotes are kept.
+pub fn export_items(value: &str) -> Vec<&str> {
+    let (mut items, mut start, mut quote) = (Vec::new(), 0, None);
+    for (at, c) in value.char_indices() {
+        match (quote, c) {
+            (Some(open), _) if open == c => quote = None,
+            (None, '"' | '\'') if value[at + 1..].contains(c) => quote = Some(c),
+            (None, ',') => {
+                items.push(&value[start..at]);
+                start = at + 1;
+            }
+            _ => {}
+        }
+    }
+    items.push(&value[start..]);
+    items
 }
 
 /// Spellings of "no time limit".

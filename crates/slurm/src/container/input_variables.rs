@@ -1,5 +1,7 @@
 //! `PYXIS_CONTAINER_*`: defaults for the options of the same names, below the command line and `#SBATCH` lines.
 
+use client::submit::slurm_options::export_items;
+
 use super::options::{is_option, names_container};
 use crate::error::SlurmError;
 use crate::options::getopt::{Arity, Line, ParsedOption, Support};
@@ -23,7 +25,7 @@ pub fn with_input_variables(line: Line) -> Result<Line, SlurmError> {
 
 fn apply(line: Line, environment: impl Fn(&str) -> Option<String>) -> Result<Line, SlurmError> {
     // pyxis reads them from the environment of the tasks.
-    let export: Vec<&str> = line.value("export").unwrap_or("ALL").split(',').collect();
+    let export = export_items(line.value("export").unwrap_or("ALL"));
     let variable = |option: &str| {
         let name = format!("PYXIS_{}", option.to_uppercase().replace('-', "_"));
         let assigned = export.iter().rev().find_map(|word| word.strip_prefix(&name)?.strip_prefix('='));

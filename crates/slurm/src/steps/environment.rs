@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use client::submit::slurm_options::export_items;
 use client::submit::slurm_site::SiteSettings;
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::variables::{RESERVED_VARIABLES, TORCHRUN_SHUTDOWN_TIMEOUT, is_assigned_port};
@@ -23,7 +24,7 @@ const FROM_OPTIONS: [(&str, &str); 5] = [
 
 /// The exported part of srun's environment, and the variables that describe its options.
 pub fn task_environment(line: &Line) -> Result<BTreeMap<String, String>, SlurmError> {
-    let exported: Vec<&str> = line.value("export").unwrap_or("ALL").split(',').collect();
+    let mut exported = export_items(line.value("export").unwrap_or("ALL"));
     let mut env: HashMap<String, String> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
@@ -36,6 +37,9 @@ pub fn task_environment(line: &Line) -> Result<BTreeMap<String, String>, SlurmEr
                 || site.env.contains_key(name)
         });
         env = NodeDefaults::current().env.clone().into_iter().chain(env).collect();
+    } else if !line.options.iter().skip(line.inherited).any(|option| option.name == "export") {
+        // The list is sbatch's, and the script may have changed these variables since.
+        exported.retain(|item| item.split_once('=').is_none_or(|(name, _)| !env.contains_key(name)));
     }
     let assigned = exported.iter().filter_map(|word| word.split_once('='));
     let options = FROM_OPTIONS.into_iter().filter_map(|(name, option)| Some((name, line.value(option)?)));

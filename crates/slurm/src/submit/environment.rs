@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use client::submit::slurm_options::export_items;
 use client::submit::slurm_site::{INHERITED, SiteSettings};
 use job_runtime::task_setup::{OVERRIDE_PREFIX, is_template};
 use job_runtime::variables::RANK_VARIABLES;
@@ -33,11 +34,11 @@ pub fn batch_options(export: Option<&str>) -> Vec<String> {
         let is_inherited = item == "ENVIRONMENT" || item.eq_ignore_ascii_case("all");
         item.starts_with("ENVIRONMENT=") || is_inherited && std::env::var_os("ENVIRONMENT").is_some()
     };
-    let has_own = export.unwrap_or("ALL").split(',').any(passes_own);
+    let has_own = export_items(export.unwrap_or("ALL")).into_iter().any(passes_own);
     let mut options = Vec::from_iter((!has_own).then(|| "--env=ENVIRONMENT=BATCH".to_owned()));
     if let Some(list) = export.filter(|list| !list.eq_ignore_ascii_case("all")) {
         options.push(format!("--env=SLURM_EXPORT_ENV={list}"));
-        if !list.split(',').any(|name| name == "PATH" || name.eq_ignore_ascii_case("all")) {
+        if !export_items(list).into_iter().any(|name| name == "PATH" || name.eq_ignore_ascii_case("all")) {
             options.extend(links_dir().map(|dir| format!("--env={OVERRIDE_PREFIX}PATH=${{PATH}}:{dir}")));
         }
     }

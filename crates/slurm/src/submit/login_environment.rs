@@ -1,5 +1,7 @@
 //! A batch job that does not get its submitter's environment gets a login's instead, including the `module` function.
 
+use client::submit::slurm_options::export_items;
+
 use super::command_path::shell_words;
 
 /// These describe the job, so a profile must not replace them.
@@ -9,7 +11,7 @@ const OF_JOB: &str =
 /// Makes a shell script import a login shell's exports before its first command, if this value of `--export` implies
 /// that. The variables that it names take precedence, and the job's PATH follows the login's.
 pub fn import(script: &str, export: &str) -> String {
-    let names: Vec<&str> = export.split(',').filter_map(|item| item.split('=').next()).collect();
+    let names: Vec<&str> = export_items(export).into_iter().filter_map(|item| item.split('=').next()).collect();
     let is_complete = names.iter().any(|name| name.eq_ignore_ascii_case("all") || name.eq_ignore_ascii_case("nil"));
     // A script may resubmit its own copy.
     let shell = shell_words(script).next().filter(|_| !is_complete && !script.contains(OF_JOB));

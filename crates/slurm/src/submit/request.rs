@@ -411,7 +411,11 @@ fn variables(line: &Line, tasks: Option<u32>, words: &[String]) -> Vec<(String, 
 fn of_array(array: &v1::Array) -> Vec<(String, String)> {
     let (first, last) = (array.ranges.first().map_or(0, |it| it.first), array.ranges.last().map_or(0, |it| it.last));
     let count: u32 = array.ranges.iter().map(|range| range.last - range.first + 1).sum();
-    let step = array.ranges.get(1).map_or(1, |next| next.first - first);
+    let is_stride = |step: &u32| {
+        count as usize == array.ranges.len()
+            && array.ranges.windows(2).all(|pair| pair[1].first - pair[0].first == *step)
+    };
+    let step = array.ranges.get(1).map(|next| next.first - first).filter(is_stride).unwrap_or(1);
     let values = [("MIN", first), ("MAX", last), ("COUNT", count), ("STEP", step)];
     values.map(|(name, value)| (format!("SLURM_ARRAY_TASK_{name}"), value.to_string())).to_vec()
 }
@@ -444,6 +448,7 @@ mod tests {
         assert_eq!(words.map(|words| words.join(" ")).as_deref(), Ok("--time-limit=5m --gpus-per-node=2 --nodes=1"));
         assert!(translate(&[("gres", "mps:50")]).is_err());
         assert_eq!(exported("ALL,A=1"), ["--export=all", "--env=A=1"]);
+        assert_eq!(exported("All,A='1,2',B=it's,C="), ["--export=all", "--env=A='1,2'", "--env=B=it's", "--env=C="]);
         assert_eq!(exported("A=1"), ["--export=none", "--env=A=1"]);
         assert!(point("now+1hour").is_ok_and(|text| text == "now+3600s" || text == "now+3599s"));
     }
@@ -458,6 +463,8 @@ mod tests {
         assert_eq!([has("SLURM_ARRAY_TASK_MAX"), has("SLURM_ARRAY_TASK_STEP")], [Some("9"), Some("4")]);
         assert_eq!([has("SLURM_JOB_PARTITION"), has("SLURM_JOB_ACCOUNT")], [Some("gpu"), Some("lab")]);
         assert_eq!(has("SLURM_JOB_QOS"), Some("normal"));
+        let uneven = variables(&line(&[("array", "1-2,7")]), None, &[]);
+        assert!(uneven.contains(&("SLURM_ARRAY_TASK_STEP".to_owned(), "1".to_owned())));
     }
 
     #[test]
