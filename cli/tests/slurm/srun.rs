@@ -73,6 +73,35 @@ fn a_trap_can_end_tasks_that_have_no_handler() {
     site.cluster.until_state(&job, "CANCELLED");
 }
 
+#[test]
+fn steps_keep_their_lines_nodes_and_variables_apart() {
+    let site = Site::new();
+    site.script("meet.sh", "echo $SLURMD_NODENAME >>$1\nuntil [ $(wc -l <$1) = 2 ]; do sleep 0.1; done");
+    site.script(
+        "job.sh",
+        "B=2 srun sh -c 'printf $SLURM_PROCID; sh meet.sh begun; echo /$B/$SPT_NOENV; printf x >&2' >lines 2>rest\n\
+         for i in 1 2; do srun -N1 -n1 sh meet.sh nodes & done; wait",
+    );
+    site.batch(&["--wait", "-N2", "-n2", "-c2", "--export=ALL,B=1", "job.sh"]);
+    assert_eq!(sorted(&read(&site.here, "lines")), ["0/2/1", "1/2/1"]);
+    assert_eq!(read(&site.here, "rest"), "xx");
+    assert_eq!(sorted(&read(&site.here, "nodes")), ["cores", "gpus"]);
+}
+
+#[test]
+fn a_terminated_step_ends_the_program_below_its_shell() {
+    let site = Site::new();
+    site.script("task.sh", TASK);
+    site.script(
+        "job.sh",
+        "srun sh -c 'sh task.sh; :' &\nuntil grep -q ready out; do sleep 0.1; done; kill $!; sleep 600",
+    );
+    let job = site.batch(&["-o", "out", "job.sh"]);
+    site.until_written("out", "saved", 1);
+    site.out(&["scancel", "-s", "KILL", &job]);
+    site.cluster.until_state(&job, "CANCELLED");
+}
+
 fn steps_inherit_cpus_per_task(site: &Site) {
     site.script("meet.sh", "echo $SLURMD_NODENAME >>met\nuntil [ $(wc -l <met) = 2 ]; do sleep 0.1; done");
     site.batch(&[

@@ -23,6 +23,8 @@ pub enum SignalTarget {
 
 /// Marks a local proxy for a remote task, which is signalled on its own node.
 pub const STANDS_IN: &str = "ARES_FOR_TASK";
+/// The value of [`STANDS_IN`] for a proxy that writes only complete lines.
+pub const LINE_BUFFERED: &str = "lines";
 
 /// Sends the signal `$1` to the processes of this attempt that `$2` means. It and its own helpers ignore the signal. srun
 /// is left out, since it would pass the signal on to tasks that have it. `$3` is the signal's number; a line is printed for each

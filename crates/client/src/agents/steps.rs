@@ -19,6 +19,7 @@ use vocabulary::pending::PULLING;
 use super::log_stream::copy;
 use super::logs::each_attempt;
 use super::printer::Lines;
+use super::signal::{LINE_BUFFERED, STANDS_IN};
 use super::source::{OutputSelector, Source, agent_timeout, check_rank, in_time, is_refusal, source};
 use crate::connect::calls::known;
 use crate::connect::follow::{Follower, adopted_job};
@@ -26,6 +27,7 @@ use crate::exit::{CONFLICT, FAILURE, Failure, INTERRUPTED, Outcome, UNAVAILABLE}
 use crate::input::stdin::MAX_CHUNK_BYTES;
 use crate::messages::attempts::ended_within;
 use crate::output;
+use crate::output::line_buffer::complete_lines;
 use crate::process::terminal::{self, Console, Event};
 
 /// Reading pauses at this many bytes of unconsumed input.
@@ -589,7 +591,12 @@ impl Printer {
         let (tell, printed) = mpsc::unbounded_channel();
         std::thread::spawn(move || {
             let mut labelled = rank.map(|rank| [(); 2].map(|()| Lines::new(&rank.to_string(), false)));
+            let is_buffered = std::env::var_os(STANDS_IN).is_some_and(|mode| mode == LINE_BUFFERED);
+            let mut buffers = is_buffered.then(|| [Vec::new(), Vec::new()]);
             for mut piece in waiting {
+                for (buffer, bytes) in buffers.iter_mut().flatten().zip([&mut piece.output, &mut piece.errors]) {
+                    *bytes = complete_lines(buffer, bytes, piece.end.is_some()).into();
+                }
                 for (lines, bytes) in labelled.iter_mut().flatten().zip([&mut piece.output, &mut piece.errors]) {
                     let mut text = lines.add(bytes);
                     if piece.end.is_some() {

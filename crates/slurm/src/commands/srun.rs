@@ -90,7 +90,7 @@ const OPTIONS: &[Opt] = &[
     opt("test-only", '\0', Nothing, No("sbatch --test-only shows when a job would start")),
     opt("threads", 'T', Value, Idle),
     opt("treewidth", '\0', Value, Idle),
-    opt("unbuffered", 'u', Nothing, Idle),
+    opt("unbuffered", 'u', Nothing, But("passes on incomplete lines, but gives tasks no terminal")),
     opt("wait", 'W', Value, Yes),
     opt("wait-for-children", '\0', Nothing, No("a task ends when its main process exits; end the script with wait")),
     opt("whole", '\0', Nothing, Idle),
@@ -122,6 +122,7 @@ const OF_STEP: &[&str] = &[
     "ntasks-per-gpu",
     "open-mode",
     "output",
+    "unbuffered",
     "wait",
 ];
 /// Options with no equivalent in a job without steps.
@@ -288,6 +289,7 @@ fn step(line: &Line, wanted: LayoutRequest, job_id: u64, places: &[AllocatedNode
         overlaps: wanted.overlaps,
         remote_setup: Vec::new(),
         keeps_node_rank: true,
+        buffers_lines: !line.has("unbuffered") && parts.iter().map(|part| part.tasks).sum::<u32>() > 1,
         parts,
         stdin: sink("input").unwrap_or(Sink::OfTask(0)),
         stdout: sink("output").unwrap_or_default(),
@@ -344,7 +346,7 @@ fn wanted(line: &Line, job_nodes: usize) -> Result<LayoutRequest, SlurmError> {
         gpus,
         named: list("nodelist")?,
         without: list("exclude")?,
-        skipped: line.number("relative")?.unwrap_or(0) as usize,
+        skipped: line.number("relative")?.map(|count| count as usize),
         overlaps: line.has("overlap") || line.has("external-launcher"),
     })
 }

@@ -19,6 +19,19 @@ pub struct AllocatedNode {
     pub is_here: bool,
 }
 
+impl AllocatedNode {
+    fn core_names(&self) -> Vec<String> {
+        (0..self.cores).map(|core| format!("{}.core{core}", self.name)).collect()
+    }
+
+    /// Cores are claimed in order, so this estimates the node's load.
+    fn first_free_core(&self, claims: &Claims) -> Option<usize> {
+        let cores = self.core_names();
+        let free = claims.take(&cores, 1).ok()??;
+        cores.iter().position(|core| free.gpus.contains(core))
+    }
+}
+
 /// GPUs that a step asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Gpus {
@@ -47,7 +60,7 @@ pub struct LayoutRequest {
     pub named: Vec<String>,
     pub without: Vec<String>,
     /// How many leading nodes to skip.
-    pub skipped: usize,
+    pub skipped: Option<usize>,
     /// It shares cores and GPUs with other steps.
     pub overlaps: bool,
 }
@@ -69,7 +82,7 @@ impl LayoutRequest {
     /// The job's machines that the step may use, and how many tasks are on each of those that it gets.
     fn shape(&self, places: &[AllocatedNode]) -> Result<(Vec<AllocatedNode>, Vec<u32>), SlurmError> {
         let has = |list: &[String], place: &AllocatedNode| list.contains(&place.name);
-        let able = places.iter().skip(self.skipped).filter(|place| !has(&self.without, place));
+        let able = places.iter().skip(self.skipped.unwrap_or(0)).filter(|place| !has(&self.without, place));
         let able: Vec<AllocatedNode> =
             able.filter(|place| self.named.is_empty() || has(&self.named, place)).cloned().collect();
         if let Some(other) = self.named.iter().find(|name| !places.iter().any(|place| place.name == **name)) {
@@ -99,7 +112,11 @@ impl LayoutRequest {
 
     /// Places the step; `None` if other steps hold too many resources.
     pub fn place(&self, places: &[AllocatedNode], claims: &Claims) -> Result<Option<Vec<NodeTasks>>, SlurmError> {
-        let (able, counts) = self.shape(places)?;
+        let (mut able, counts) = self.shape(places)?;
+        // Steps that claim no GPUs would otherwise all share those of the first node.
+        if self.gpus == Gpus::Any && counts.len() < able.len() && self.skipped.is_none() && !self.overlaps {
+            able.sort_by_cached_key(|place| place.first_free_core(claims).unwrap_or(usize::MAX));
+        }
         let total = if let Gpus::Total(total) = self.gpus { total } else { 0 };
         let shares = spread(total, counts.len() as u32);
         if total > 0 && shares.contains(&0) {
@@ -121,6 +138,7 @@ impl LayoutRequest {
                 return Ok(None);
             }
         }
+        parts.sort_by_key(|part| part.place.rank);
         Ok(counts.peek().is_none().then_some(parts))
     }
 
@@ -147,7 +165,7 @@ impl LayoutRequest {
         if self.overlaps {
             return Ok(Some((first.to_vec(), Vec::new())));
         }
-        let cores: Vec<String> = (0..place.cores).map(|core| format!("{}.core{core}", place.name)).collect();
+        let cores = place.core_names();
         // More tasks than cores share them.
         let wanted = tasks.saturating_mul(self.cpus.max(1)).min(place.cores);
         let Some(cores) = claims.take(&cores, wanted)? else { return Ok(None) };
@@ -185,7 +203,7 @@ mod tests {
             (LayoutRequest { on_node: Some(4), tasks: Some(6), ..any.clone() }, "n0:3 n1:3"),
             (LayoutRequest { nodes: Some(1), tasks: Some(1), named: vec!["n2".into()], ..any.clone() }, "n2:1"),
             (LayoutRequest { nodes: Some(2), without: vec!["n0".into()], ..any.clone() }, "n1:1 n2:1"),
-            (LayoutRequest { nodes: Some(1), skipped: 1, ..any.clone() }, "n1:1"),
+            (LayoutRequest { nodes: Some(1), skipped: Some(1), ..any.clone() }, "n1:1"),
         ] {
             assert_eq!(rendered_layout(&wanted).as_deref(), Ok(expected), "{wanted:?}");
         }

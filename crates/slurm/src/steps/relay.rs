@@ -8,6 +8,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::thread::{self, JoinHandle};
 
 use client::agents::signal::STANDS_IN;
+use client::output::line_buffer::{MAX_LINE_BYTES, complete_lines};
 use job_runtime::task_log::Recorder;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{ioctl_fionread, retry_on_intr};
@@ -22,6 +23,7 @@ static EXIT_PIPE: LazyLock<io::Result<(PipeReader, PipeWriter)>> = LazyLock::new
 /// The streams of one task.
 pub struct Relay {
     label: Option<String>,
+    buffers_lines: bool,
     recorder: Option<Arc<Recorder>>,
     /// Dropped when the task has exited.
     alive: Arc<()>,
@@ -29,8 +31,8 @@ pub struct Relay {
 }
 
 impl Relay {
-    pub fn new(label: Option<String>, recorder: Option<Arc<Recorder>>) -> Self {
-        Self { label, recorder, alive: Arc::default(), threads: Vec::new() }
+    pub fn new(label: Option<String>, buffers_lines: bool, recorder: Option<Arc<Recorder>>) -> Self {
+        Self { label, buffers_lines, recorder, alive: Arc::default(), threads: Vec::new() }
     }
 
     pub fn attach(&mut self, command: &mut Command, stdout: File, stderr: File) -> io::Result<()> {
@@ -60,8 +62,16 @@ impl Relay {
         let (from, writer) = io::pipe()?;
         let (label, recorder, alive) = (self.label.clone(), self.recorder.clone(), Arc::downgrade(&self.alive));
         let standby = recorder.as_ref().and_then(|_| Standby::spawn(&from, &to, &EXIT_PIPE.as_ref().ok()?.0).ok());
-        let stream =
-            Stream { from, to, label, recorder, partial_line: Vec::new(), has_failed: false, _standby: standby };
+        let stream = Stream {
+            from,
+            to,
+            label,
+            buffers_lines: self.buffers_lines,
+            recorder,
+            partial_line: Vec::new(),
+            has_failed: false,
+            _standby: standby,
+        };
         self.threads.push(thread::Builder::new().spawn(move || stream.run(|| alive.strong_count() > 0))?);
         Ok(writer)
     }
@@ -90,6 +100,7 @@ struct Stream {
     from: PipeReader,
     to: File,
     label: Option<String>,
+    buffers_lines: bool,
     recorder: Option<Arc<Recorder>>,
     partial_line: Vec<u8>,
     has_failed: bool,
@@ -110,6 +121,7 @@ impl Stream {
         if let Ok(pending @ 1..) = ioctl_fionread(&self.from) {
             self.copy(&mut vec![0; pending as usize]);
         }
+        self.has_failed |= self.to.write_all(&self.partial_line).is_err();
         let mut cat = Command::new("/bin/cat");
         let _ = cat.env(STANDS_IN, "1").stdin(self.from).stdout(self.to).stderr(Stdio::null()).spawn();
         !self.has_failed
@@ -123,8 +135,6 @@ impl Stream {
 
     /// Returns false once either end is closed.
     fn copy(&mut self, buffer: &mut [u8]) -> bool {
-        /// A longer line is passed on in labelled parts.
-        const MAX_LINE_BYTES: usize = 1 << 20;
         /// Long writes to a pipe are not atomic.
         static WRITING: Mutex<()> = Mutex::new(());
         let count = self.from.read(buffer).unwrap_or(0);
@@ -135,6 +145,8 @@ impl Stream {
             let flushes = count == 0 || self.partial_line.len() > MAX_LINE_BYTES;
             labelled(&mut self.partial_line, label, flushes)
         });
+        let lines =
+            lines.or_else(|| self.buffers_lines.then(|| complete_lines(&mut self.partial_line, data, count == 0)));
         let _guard = WRITING.lock();
         match self.to.write_all(lines.as_deref().unwrap_or(data)) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return false,
@@ -194,7 +206,7 @@ mod tests {
     fn a_background_process_keeps_its_output_after_the_task_has_exited() {
         let dir = tempfile::tempdir().unwrap();
         let shim = UnixDatagram::bind(dir.path().join(SOCKET)).unwrap();
-        let mut relay = Relay::new(None, Some(Arc::new(Recorder::start(dir.path(), &Task::default()).unwrap())));
+        let mut relay = Relay::new(None, true, Some(Arc::new(Recorder::start(dir.path(), &Task::default()).unwrap())));
         let (output, sink) = io::pipe().unwrap();
         let sink = File::from(std::os::fd::OwnedFd::from(sink));
         let mut command = Command::new("sh");

@@ -4,7 +4,7 @@ use std::fs;
 
 use client::agents::signal::{SignalTarget, reached, sender};
 use client::output::humanize::{signal_name, signal_number};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::error::SlurmError;
@@ -19,13 +19,27 @@ pub fn send(job_id: u64, rank: u32, signal: &str, whom: SignalTarget) -> Result<
 
 /// Whether this process or one of its descendants has a handler for SIGTERM.
 pub(super) fn handles_sigterm(pid: Pid) -> bool {
+    catches_sigterm(pid) || children(pid).into_iter().any(handles_sigterm)
+}
+
+/// Sends SIGTERM to a task. A process without a handler cannot forward it, so its children get it too.
+pub(super) fn terminate(pid: Pid) {
+    let orphans = if catches_sigterm(pid) { Vec::new() } else { children(pid) };
+    let _ = kill(pid, Signal::SIGTERM);
+    orphans.into_iter().for_each(terminate);
+}
+
+fn catches_sigterm(pid: Pid) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let caught = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
+    caught.is_some_and(|mask| mask & (1 << (Signal::SIGTERM as u32 - 1)) != 0)
+}
+
+fn children(pid: Pid) -> Vec<Pid> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let children: String =
         threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
-    caught.is_some_and(|mask| mask & (1 << (Signal::SIGTERM as u32 - 1)) != 0)
-        || children.split_ascii_whitespace().flat_map(str::parse).map(Pid::from_raw).any(handles_sigterm)
+    children.split_ascii_whitespace().flat_map(str::parse).map(Pid::from_raw).collect()
 }
 
 /// How srun reports a task that this signal has killed.

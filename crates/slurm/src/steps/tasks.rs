@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use client::agents::signal::{STANDS_IN, SignalTarget, exec_command};
+use client::agents::signal::{LINE_BUFFERED, STANDS_IN, SignalTarget, exec_command};
 use client::exit::TERMINATED;
 use job_runtime::huge_pages;
 use job_runtime::node_defaults::NodeDefaults;
@@ -30,7 +30,7 @@ use super::distribution::Distribution;
 use super::gpu_binding::GpuBinding;
 use super::layout::{Gpus, NodeTasks};
 use super::relay::Relay;
-use super::signal::{description, handles_sigterm, send};
+use super::signal::{description, handles_sigterm, send, terminate};
 use crate::error::SlurmError;
 use crate::sync::unpoisoned;
 
@@ -114,6 +114,8 @@ pub struct Step {
     pub stderr: Option<Sink>,
     pub appends: bool,
     pub labelled: bool,
+    /// Only complete lines are written, so that those of different tasks do not mix.
+    pub buffers_lines: bool,
     /// Its tasks appear in `ares why` and `ares logs`.
     pub is_recorded: bool,
     /// One task that fails ends the others.
@@ -144,12 +146,6 @@ enum Event {
 
 type Running = (Child, Relay, Option<Arc<Recorder>>);
 
-fn signal_all(running: &BTreeMap<u32, Pid>, signal: Signal) {
-    for pid in running.values() {
-        let _ = kill(*pid, signal);
-    }
-}
-
 impl Step {
     /// From now on SIGUSR1, SIGUSR2 and SIGTERM for srun go to its tasks, unless the shims have already delivered them.
     /// They are blocked rather than caught, so that a shim does not take srun for a process with work to save. Call this
@@ -172,10 +168,12 @@ impl Step {
                 } else if signal_notice::stop_signal() != Some(signal) {
                     // An unreachable node must not delay the others.
                     for &rank in &ranks {
-                        thread::spawn(move || {
-                            if let Err(error) = send(job_id, rank, signal.as_str(), whom) {
-                                eprintln!("{}", error.lines("srun"));
+                        thread::spawn(move || match send(job_id, rank, signal.as_str(), whom) {
+                            Ok(0) => {
+                                eprintln!("srun: warning: found no task that handles {signal} on node rank {rank}")
                             }
+                            Ok(_) => {}
+                            Err(error) => eprintln!("{}", error.lines("srun")),
                         });
                     }
                 }
@@ -193,7 +191,7 @@ impl Step {
         let mut inputs = Vec::new();
         for task in &tasks {
             let (mut child, relay, recorder) = self.start(task, &tasks).map_err(|fault| {
-                signal_all(&running, Signal::SIGTERM);
+                running.values().copied().for_each(terminate);
                 fault.with_context(&format!("task {}: {}", task.rank, self.command[0]))
             })?;
             inputs.extend(child.stdin.take());
@@ -265,7 +263,7 @@ impl Step {
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) if left.is_zero() => {
                     eprintln!("srun: Terminating StepId={}.{}", self.job_id, self.number);
-                    signal_all(&running, Signal::SIGTERM);
+                    running.values().copied().for_each(terminate);
                     (is_terminating, deadline) = (true, Instant::now().checked_add(self.grace_period()));
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
@@ -338,7 +336,8 @@ impl Step {
         };
         let width = tasks.len().saturating_sub(1).to_string().len();
         let recorder = self.local_recorder(task).map(Arc::new);
-        let mut relay = Relay::new(self.labelled.then(|| format!("{:>width$}: ", task.rank)), recorder.clone());
+        let mut relay =
+            Relay::new(self.labelled.then(|| format!("{:>width$}: ", task.rank)), self.buffers_lines, recorder.clone());
         relay.attach(&mut command, stdout, stderr)?;
         Ok((command.spawn()?, relay, recorder))
     }
@@ -398,7 +397,8 @@ impl Step {
         for name in self.portable_variables().filter(|name| travels(name)).chain(own.keys()) {
             command.args(["--env", name]);
         }
-        command.envs(&self.env).envs(&own).env(STANDS_IN, "1").arg("--").args(self.argv(task));
+        let mode = if self.buffers_lines { LINE_BUFFERED } else { "1" };
+        command.envs(&self.env).envs(&own).env(STANDS_IN, mode).arg("--").args(self.argv(task));
         Ok(command)
     }
 
@@ -585,6 +585,7 @@ mod tests {
             stderr: None,
             appends: false,
             labelled: false,
+            buffers_lines: false,
             is_recorded: false,
             ends_together: false,
             exit_wait: None,
