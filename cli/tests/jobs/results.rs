@@ -34,6 +34,7 @@ fn inputs_cross_nodes_for_those_who_may_fetch_them() {
         let log = cluster.ares(&["logs", job, "-r", rank]).ok().out;
         assert_eq!(log, "./model ./out/both ./out/shard0 ./out/shard1 0 0 0 1\n");
     }
+    cluster.ares(&["fetch", &source]).ok().says(&["--rank 1"]);
     let results = cluster.json(&["fetch", &reader]);
     assert_eq!(results.as_array().unwrap().iter().map(|file| &file["path"]).collect::<Vec<_>>(), ["model"]);
     cluster.ares(&["wait", &single]).ok();

@@ -14,7 +14,7 @@ use proto::{Client, v1};
 use tempfile::NamedTempFile;
 
 use crate::agents::files::{open, refused};
-use crate::agents::source::{OutputSelector, Source, check_rank, readable, source};
+use crate::agents::source::{OutputSelector, Source, check_rank, ranks, readable, source};
 use crate::connect::calls::known;
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
@@ -79,6 +79,10 @@ pub fn run(args: Args, global: Global) -> Outcome {
             )
             .advise(format!("see ares why {job_id} for the reason")));
         };
+        let per_node = job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).map_or(1, |it| it.ranks_per_node.max(1));
+        if args.rank == 0 && ranks(&job) > per_node {
+            eprintln!("Job {job_id} has several nodes. This reads only the first; use --rank {per_node} for the next.");
+        }
         if args.paths.is_empty() {
             return list(&follower.client, job_id, &source, &global).await;
         }
