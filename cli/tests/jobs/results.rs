@@ -14,7 +14,7 @@ fn inputs_cross_nodes_for_those_who_may_fetch_them() {
     }
     cluster.until_ready(2);
     let produce = "mkdir -p out/env; echo $RANK | tee out/both out/shard$RANK model other out/env/pyvenv.cfg
-        [ $RANK = 1 ] || { echo restored >out/shard1; touch -d yesterday out/shard1; }";
+        [ $RANK = 1 ] || touch -d yesterday out/both model";
     let source = cluster.submit(&["--hold", "--nodes=2"], produce);
     let consume = r#"echo $(find . -type f | sort) $(cat model out/*); echo changed >model"#;
     let reader = cluster.submit(&["--nodes=2", "--input=last:out", "--input=last:model"], consume);
@@ -66,6 +66,34 @@ fn inputs_cross_nodes_for_those_who_may_fetch_them() {
     cluster.ares(&["fetch", &source, "model"]).code(1);
     assert!(cluster.path("model.unverified").exists() && !cluster.path("model").exists());
     cluster.until_state(run(submit(format!("{source}:model"))).ok().out.trim(), "FAILED");
+}
+
+#[test]
+fn an_input_has_what_a_restarted_gang_last_wrote() {
+    const SCRIPT: &str = "set -e
+        case $ARES_ATTEMPT-$NODE_RANK in
+        1-0) mkdir out; for name in best model pruned shard; do echo $name >out/$name; done
+             touch -d yesterday out/best; ln -s none out/latest
+             ares checkpoint done --wait out; ares requeue $ARES_JOB_ID; exec sleep 600 ;;
+        1-1) exec sleep 600 ;;
+        2-0) mv out/best out/model; rm out/pruned; ln -s ../base out/chosen ;;
+        2-1) mkdir -p runs/2; echo 2 | tee runs/2/w out/shard; ln -sfn ../runs/2 out/latest; touch -d @900 runs/2 ;;
+        esac";
+    let mut cluster = Cluster::start();
+    ["n1", "n2"].iter().for_each(|node| cluster.agent(node, &[]));
+    cluster.until_ready(2);
+    cluster.submit(&[], "echo base >base");
+    let source = cluster.submit(&["--nodes=2", "--retries=0", "--input=last:base"], SCRIPT);
+    let tree = "out/chosen:base out/latest/w:2 out/model:best out/shard:2 900";
+    // The first reader may precede the seal.
+    for (path, expected) in
+        [("out", tree), ("out/shard", "out/shard:2"), ("out/latest", "out/latest/w:2 900"), ("out", tree)]
+    {
+        let script = "echo $(grep -R . out | sort; stat -Lc %Y out/latest 2>/dev/null)";
+        let reader = cluster.submit(&["--input", &format!("{source}:{path}")], script);
+        cluster.until_state(&reader, "SUCCEEDED");
+        assert_eq!(cluster.ares(&["logs", &reader]).ok().out.trim_end(), expected);
+    }
 }
 
 #[test]

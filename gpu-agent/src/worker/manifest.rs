@@ -13,6 +13,9 @@ use rustix::fs::OFlags;
 
 /// In the attempt's directory.
 pub const FILE: &str = "upload-manifest";
+/// Replaces it when the attempt is sealed, with only the restored entries.
+pub const SEALED_FILE: &str = "restored-manifest";
+const RESTORED_PREFIX: &[u8] = b"restored:";
 pub const ORIGIN_PREFIX: &[u8] = b"origin:";
 const MAX_BYTES: u64 = 128 << 20;
 
@@ -24,7 +27,7 @@ pub fn entry(path: &Path, meta: &Metadata) -> Vec<u8> {
 
 /// A file from a checkpoint is a result even while it is unchanged.
 pub fn restored_entry(path: &Path, meta: &Metadata) -> Vec<u8> {
-    [b"restored:".as_slice(), &entry(path, meta)].concat()
+    [RESTORED_PREFIX, &entry(path, meta)].concat()
 }
 
 /// A staged path that the restore deleted.
@@ -37,6 +40,10 @@ pub fn origin_entry(body: &v1::JobBody) -> Vec<u8> {
     let upload = body.upload.iter().filter_map(|it| Some(it.upload.as_ref()?.digest.clone()));
     let sources: Vec<_> = upload.chain(body.inputs.iter().map(|it| format!("{}:{}", it.job_id, it.path))).collect();
     [ORIGIN_PREFIX, blake3::hash(sources.join("\0").as_bytes()).to_hex().as_bytes(), b"\0"].concat()
+}
+
+fn path_of(entry: &[u8]) -> Option<&Path> {
+    Some(Path::new(OsStr::from_bytes(entry.strip_suffix(b"\0")?.splitn(2, |byte| *byte == b' ').nth(1)?)))
 }
 
 #[derive(Default)]
@@ -84,8 +91,15 @@ impl Manifest {
     }
 
     fn paths(&self) -> impl Iterator<Item = &Path> {
-        let paths = self.0.iter().filter_map(|entry| entry.strip_suffix(b"\0")?.splitn(2, |byte| *byte == b' ').nth(1));
-        paths.map(|path| Path::new(OsStr::from_bytes(path)))
+        self.0.iter().map(Vec::as_slice).filter_map(path_of)
+    }
+
+    pub fn restored_entries(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.iter().map(Vec::as_slice).filter(|entry| entry.starts_with(RESTORED_PREFIX))
+    }
+
+    pub fn restored_paths(&self) -> BTreeSet<&Path> {
+        self.restored_entries().filter_map(path_of).collect()
     }
 
     /// Removes the unchanged files of an ended attempt, or an array would keep a copy of them for each task.

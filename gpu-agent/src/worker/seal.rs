@@ -1,6 +1,6 @@
 //! Reduces a directory to its results, and syncs them.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -40,13 +40,32 @@ impl Operation for Seal {
         if let Some(manifest) = manifest {
             delete_disposable(&WorkDir::results(dir.try_clone()?, None));
             // Files that stay only cost space.
-            let _ = Manifest::read(manifest).prune(&self.dir);
+            let _ = prune(&WorkDir::results(dir.try_clone()?, Some(manifest)), &self.dir);
         }
         if !sync_each(&WorkDir::everything(dir))? {
             syncfs(&parent)?;
         }
         parent.sync_all()
     }
+}
+
+/// Removes the staged files. The job's symbolic links to them become hard links first, or they would dangle.
+fn prune(work: &WorkDir, dir: &Path) -> io::Result<()> {
+    let (Some(manifest), root) = (work.manifest(), dir.canonicalize()?) else { return Ok(()) };
+    for (path, _, entry) in work.walk(Path::new("")) {
+        // Resolving a link to elsewhere could hang on a network file system.
+        if let Ok(Entry::Link(target)) = entry
+            && let inside = target.strip_prefix(&root).unwrap_or(&path)
+            && let Ok(Some(meta)) = work.follow(inside)
+            && let Ok(file) = root.join(inside).canonicalize()
+            && file.strip_prefix(&root).is_ok_and(|file| manifest.is_unchanged(file, &meta))
+        {
+            let temporary = root.join(DELETING);
+            fs::hard_link(file, &temporary)?;
+            fs::rename(&temporary, root.join(&path)).inspect_err(|_| _ = fs::remove_file(&temporary))?;
+        }
+    }
+    manifest.prune(dir)
 }
 
 fn delete_disposable(work: &WorkDir) {
@@ -78,8 +97,6 @@ fn sync_each(work: &WorkDir) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
 
     #[test]

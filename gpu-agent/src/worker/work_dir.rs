@@ -53,6 +53,10 @@ impl WorkDir {
         Self { root: root.into(), staged: Some(manifest.map(Manifest::read).unwrap_or_default()) }
     }
 
+    pub fn manifest(&self) -> Option<&Manifest> {
+        self.staged.as_ref()
+    }
+
     /// Yields each path with its depth, in sorted preorder. Only `start` is followed if it is a link. Entries that a
     /// running job deletes are skipped.
     pub fn walk(&self, start: &Path) -> impl Iterator<Item = (PathBuf, usize, io::Result<Entry>)> + use<'_> {

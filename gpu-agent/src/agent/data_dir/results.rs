@@ -3,16 +3,15 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 
-use job_runtime::atomic_file::sync_dir;
+use job_runtime::atomic_file::{self, Durability, sync_dir};
 use tokio::task::block_in_place;
 
 use super::attempts::{Attempts, PART};
 use crate::agent::workers::Owner;
 use crate::ipc::record::{Cause, Exit, ExitRecord, Outcome, is_damaged, is_gone};
 use crate::sys::dir_tree;
-use crate::worker::manifest;
+use crate::worker::manifest::{self, Manifest};
 use crate::worker::seal::Seal;
 
 /// An empty file in the attempt's directory.
@@ -35,6 +34,11 @@ impl Attempts {
             }
         }
         block_in_place(|| {
+            let staged = Manifest::open(&manifest).map(Manifest::read).unwrap_or_default();
+            let restored: Vec<u8> = staged.restored_entries().flatten().copied().collect();
+            if !restored.is_empty() {
+                atomic_file::write_private(&dir.join(manifest::SEALED_FILE), &restored, Durability::Full)?;
+            }
             dir_tree::remove(&manifest)?;
             if self.awaits_sync(token) && self.has_files(token)? {
                 File::open(dir.join(PART))?.sync_all()?;
@@ -44,11 +48,6 @@ impl Attempts {
             }
             Ok(())
         })
-    }
-
-    /// By the clock that dates the job's files.
-    pub fn launched_unix_s(&self, token: u64) -> io::Result<i64> {
-        Ok(self.dir(token).join(PART).metadata()?.mtime())
     }
 
     fn unsealed_owner(&self, token: u64) -> io::Result<Option<Owner>> {

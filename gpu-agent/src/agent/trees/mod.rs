@@ -7,7 +7,7 @@ pub mod reader;
 
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
+use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -48,21 +48,13 @@ pub struct Trees {
 pub struct Temporary {
     dir: PathBuf,
     trash: Trash,
-    /// It was pulled from a single file.
+    /// It was pulled from a single file that its attempt wrote.
     pub is_file: bool,
-    /// Of the attempt that it was pulled from.
-    pub launched_unix_s: i64,
 }
 
 impl Temporary {
     pub fn dir(&self) -> &Path {
         &self.dir
-    }
-
-    /// Whether the attempt wrote this file itself, and did not restore it from a checkpoint.
-    pub fn is_fresh(&self, file: &str) -> bool {
-        let meta = block_in_place(|| self.dir.join(file).symlink_metadata());
-        meta.is_ok_and(|meta| meta.mtime() >= self.launched_unix_s)
     }
 }
 
@@ -208,7 +200,7 @@ impl Trees {
             }
             last = chunk;
         }
-        (tree.is_file, tree.launched_unix_s) = (last.is_file, last.launched_unix_s);
+        tree.is_file = last.is_file;
         match worker.finish().await {
             Ok(digest) if digest == expected.map_or(&last.digest[..], |summary| &summary.digest[..]) => Ok(tree),
             Err(error) if error.kind() != io::ErrorKind::Other => Err(TreeError::local(error)),
@@ -230,7 +222,7 @@ impl Trees {
     fn temporary(&self, owner: &Owner) -> io::Result<Temporary> {
         let dir = self.root().join(format!("{}.partial", Uuid::now_v7()));
         DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-        let tree = Temporary { dir, trash: self.trash.clone(), is_file: false, launched_unix_s: 0 };
+        let tree = Temporary { dir, trash: self.trash.clone(), is_file: false };
         chown(&tree.dir, Some(owner.credentials.uid), Some(owner.credentials.gid))?;
         Ok(tree)
     }

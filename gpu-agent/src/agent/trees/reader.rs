@@ -19,10 +19,9 @@ pub type Chunks = BoxStream<'static, Result<TreeChunk, Status>>;
 
 /// Reads from the worker only as fast as the caller does. Dropping the stream kills the worker.
 pub async fn read(attempts: &Attempts, tree: Tree) -> Result<Chunks, Status> {
-    let launched_unix_s = block_in_place(|| attempts.launched_unix_s(tree.token)).unwrap_or(0);
     let (owner, pack) = block_in_place(|| prepare(attempts, tree))?;
     let worker = attempts.workers().start(&owner, pack).await.map_err(status)?;
-    Ok(stream::try_unfold(Some(worker), move |worker| next_chunk(worker, launched_unix_s)).boxed())
+    Ok(stream::try_unfold(Some(worker), next_chunk).boxed())
 }
 
 fn prepare(attempts: &Attempts, Tree { name, token, path }: Tree) -> Result<(Owner, Pack), Status> {
@@ -43,16 +42,13 @@ fn prepare(attempts: &Attempts, Tree { name, token, path }: Tree) -> Result<(Own
     Ok((attempts.owner(token).map_err(status)?, Pack { source, with_digest: true }))
 }
 
-async fn next_chunk(
-    worker: Option<Worker<Pack>>,
-    launched_unix_s: i64,
-) -> Result<Option<(TreeChunk, Option<Worker<Pack>>)>, Status> {
+async fn next_chunk(worker: Option<Worker<Pack>>) -> Result<Option<(TreeChunk, Option<Worker<Pack>>)>, Status> {
     let Some(mut worker) = worker else { return Ok(None) };
     Ok(Some(match worker.receive().await.map_err(status)? {
         Frame::Data(data) => (TreeChunk { data: data.into(), ..Default::default() }, Some(worker)),
         Frame::Done(Packed { digest, is_file }) => {
             let digest = digest.map(Vec::from).unwrap_or_default().into();
-            (TreeChunk { digest, is_file, launched_unix_s, ..Default::default() }, None)
+            (TreeChunk { digest, is_file, ..Default::default() }, None)
         }
     }))
 }

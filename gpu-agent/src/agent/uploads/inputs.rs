@@ -34,15 +34,13 @@ impl Inputs<'_> {
         })
     }
 
-    /// A directory is the union of what the source's nodes have there. The lowest rank wins a name conflict,
-    /// unless it only has the version from a restored checkpoint.
+    /// A directory is the union of what the source's nodes have there. The lowest rank that wrote a file wins.
     async fn merge_shards(&self, input: &v1::JobInput, into: &Path) -> Result<(), TreeError> {
         let mut pulled: Vec<Temporary> = Vec::new();
         for shard in 0..u32::MAX {
             let (tree, shards) = self.pull(input, shard).await?;
             pulled.extend(tree);
-            let is_file = pulled.iter().all(|tree| tree.is_file);
-            if shard + 1 >= shards || is_file && pulled.last().is_some_and(|tree| tree.is_fresh(&input.path)) {
+            if shard + 1 >= shards || pulled.last().is_some_and(|tree| tree.is_file) {
                 break;
             }
         }
@@ -50,10 +48,9 @@ impl Inputs<'_> {
             return Err(TreeError::NotFound(format!("no such result; ares fetch {} lists them", input.job_id)));
         };
         while let Some(tree) = pulled.pop() {
-            let strategy = Strategy::StaleBefore(tree.launched_unix_s);
-            self.trees.merge(self.owner, tree, merged.dir(), strategy).await?;
+            self.trees.merge(self.owner, tree, merged.dir(), Strategy::Shards).await?;
         }
-        self.trees.merge(self.owner, merged, into, Strategy::Replace).await
+        self.trees.merge(self.owner, merged, into, Strategy::Input(self.manifest.into())).await
     }
 
     /// Returns the shard, if its node has the path, and the number of shards.
@@ -63,8 +60,7 @@ impl Inputs<'_> {
         let mut retries = 0;
         loop {
             let v1::LocateInputReply { source, shards } = self.locate(&request).await?;
-            let purpose = Purpose::Input(self.manifest.into());
-            match self.trees.pull(self.owner, &source.unwrap_or_default(), None, purpose).await {
+            match self.trees.pull(self.owner, &source.unwrap_or_default(), None, Purpose::Input).await {
                 Ok(tree) => return Ok((Some(tree), shards)),
                 Err(TreeError::NotFound(_)) => return Ok((None, shards)),
                 Err(TreeError::Unreachable(error)) if retries < MAX_RETRIES => {

@@ -1,4 +1,4 @@
-//! The file in each shard of a checkpoint that records what its tree cannot: deletions, exact times, and which entries
+//! Records what a shard of a checkpoint or an input cannot hold in its tree: deletions, exact times, and which entries
 //! the attempt wrote. A record is `STATE MODE SECONDS NANOSECONDS PATH` and a NUL. The manifest's origin comes first.
 
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, OFlags, Stat, renameat, statat};
+use rustix::fs::{AtFlags, OFlags, renameat, statat};
 use serde::{Deserialize, Serialize};
 
 use super::restore;
@@ -22,11 +22,10 @@ pub struct Merge {
 
 #[derive(Serialize, Deserialize)]
 pub enum Strategy {
-    Replace,
-    /// An entry that was last modified before this Unix time does not replace a newer one.
-    StaleBefore(i64),
-    /// Both are shards of a checkpoint. Only what the attempt wrote replaces an entry.
+    /// Both are shards of a checkpoint or an input. Only what the attempt wrote replaces an entry.
     Shards,
+    /// From a whole input into the staged work directory that has this manifest.
+    Input(PathBuf),
     /// From a whole checkpoint into the staged work directory that has this manifest.
     Restore(PathBuf),
 }
@@ -39,8 +38,10 @@ impl Operation for Merge {
 
     fn open(&self) -> io::Result<Self::Handles> {
         let manifest = match &self.strategy {
-            Strategy::Restore(path) => Some(File::options().read(true).append(true).open(path)?),
-            _ => None,
+            Strategy::Input(path) | Strategy::Restore(path) => {
+                Some(File::options().read(true).append(true).open(path)?)
+            }
+            Strategy::Shards => None,
         };
         Ok((dir_tree::open_dir(&self.from)?, dir_tree::open_dir(&self.into)?, manifest))
     }
@@ -54,12 +55,16 @@ impl Merge {
     pub(super) fn apply(&self, (from, into, manifest): <Self as Operation>::Handles) -> io::Result<()> {
         let merge = |replaces: Replaces<'_>| merge(&from, &into, Path::new(""), replaces);
         match self.strategy {
-            Strategy::Replace => merge(&|_, _, _| true),
-            Strategy::StaleBefore(cutoff) => merge(&|_, new, old| new.st_mtime >= cutoff.min(old.st_mtime)),
+            Strategy::Input(_) => {
+                let mut index = restore::take_index(&from)?;
+                restore::confine_index(&mut index, from.try_clone()?)?;
+                merge(&|_| true)?;
+                restore::apply_index(&index, into, None, manifest.ok_or(io::ErrorKind::NotFound)?)
+            }
             Strategy::Shards => {
                 restore::append_index(&from, &into)?;
                 let index = restore::take_index(&from)?;
-                merge(&|path, _, _| restore::has_written(&index, path))
+                merge(&|path| restore::has_written(&index, path))
             }
             Strategy::Restore(_) => {
                 let manifest = manifest.ok_or(io::ErrorKind::NotFound)?;
@@ -67,15 +72,15 @@ impl Merge {
                 if index.origin != staged.origin() {
                     restore::confine_index(&mut index, from.try_clone()?)?;
                 }
-                merge(&|_, _, _| true)?;
-                restore::apply_index(&index, into, &staged, manifest)
+                merge(&|_| true)?;
+                restore::apply_index(&index, into, Some(&staged), manifest)
             }
         }
     }
 }
 
-/// Decides a name conflict, given the path, the new entry and the old one.
-type Replaces<'a> = &'a dyn Fn(&Path, &Stat, &Stat) -> bool;
+/// Whether the new entry wins a name conflict at this path.
+type Replaces<'a> = &'a dyn Fn(&Path) -> bool;
 
 fn merge(from: &OwnedFd, into: &OwnedFd, dir: &Path, replaces: Replaces<'_>) -> io::Result<()> {
     for name in dir_tree::names(from)?.collect::<io::Result<Vec<_>>>()? {
@@ -83,11 +88,10 @@ fn merge(from: &OwnedFd, into: &OwnedFd, dir: &Path, replaces: Replaces<'_>) -> 
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
             opened => opened.map(Some),
         };
-        let stat = |parent: &OwnedFd| statat(parent, &name, AtFlags::SYMLINK_NOFOLLOW);
         if let Some((source, target)) = subdirectory(from)?.zip(subdirectory(into)?) {
             merge(&source, &target, &dir.join(&name), replaces)?;
             dir_tree::remove_at(from, &name)?;
-        } else if matches!((stat(from), stat(into)), (Ok(new), Ok(old)) if !replaces(&dir.join(&name), &new, &old)) {
+        } else if statat(into, &name, AtFlags::SYMLINK_NOFOLLOW).is_ok() && !replaces(&dir.join(&name)) {
             dir_tree::remove_at(from, &name)?;
         } else {
             dir_tree::remove_at(into, &name)?;

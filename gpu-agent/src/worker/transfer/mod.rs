@@ -6,6 +6,7 @@ mod merge;
 mod pack;
 mod receive;
 mod restore;
+mod results;
 mod snapshot;
 mod source;
 #[cfg(test)]
@@ -27,6 +28,8 @@ pub use source::Source;
 const CHUNK_BYTES: usize = super::MAX_FRAME_BYTES;
 /// Files, directories and links of one tree.
 const MAX_ENTRIES: u64 = 1_000_000;
+/// In one lookup, as in Linux.
+const MAX_LINKS: u32 = 40;
 /// What a directory, link or small file adds to the size of a tree.
 const MIN_ENTRY_BYTES: u64 = 4096;
 

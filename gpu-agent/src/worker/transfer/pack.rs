@@ -71,14 +71,19 @@ impl Operation for Checksum {
 
 type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
 
-/// Returns the tree's size, and whether the source is a single file.
+/// Returns the tree's size, and whether the source is a single file that its attempt wrote.
 pub(super) fn pack(source: &Source, handles: Handles, sink: Sink<'_>) -> io::Result<(u64, bool)> {
     let (mut archive, mut bytes) = (Builder::new(Chunks { buffer: vec![0; CHUNK_BYTES], len: 0, sink }), 0);
-    let is_file = source.for_each(handles, |path, item| {
+    let is_file = source.for_each(handles, &mut |path, item| {
         bytes += MIN_ENTRY_BYTES;
         match item {
             Item::Directory => archive.append_data(&mut header(EntryType::Directory), path, io::empty()),
             Item::Link(target) => archive.append_link(&mut header(EntryType::Symlink), path, target),
+            Item::Bytes(content) => {
+                let mut header = header(EntryType::Regular);
+                header.set_size(content.len() as u64);
+                archive.append_data(&mut header, path, content.as_slice())
+            }
             Item::File(file, meta) => {
                 let (mut header, size) = (header(EntryType::Regular), meta.len());
                 header.set_size(size);

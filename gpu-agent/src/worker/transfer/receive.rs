@@ -1,7 +1,6 @@
 //! Unpacks a tree's archive as it arrives.
 
-use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, Read};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
@@ -11,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{CHUNK_BYTES, Digest, MAX_ENTRIES, check_space};
 use crate::sys::dir_tree;
 use crate::worker::unpack::{Limits, Origin, unpack};
-use crate::worker::{Channel, Class, Operation, manifest};
+use crate::worker::{Channel, Class, Operation};
 
 /// Returns the digest of its input.
 #[derive(Serialize, Deserialize)]
@@ -27,8 +26,7 @@ pub enum Purpose {
     /// The tree is synced afterwards.
     Store,
     Restore,
-    /// The files are appended to this manifest.
-    Input(PathBuf),
+    Input,
 }
 
 impl Operation for Receive {
@@ -36,20 +34,16 @@ impl Operation for Receive {
     const CLASS: Class = Class::Transfer;
     const READS_INPUT: bool = true;
     const IS_BULK: bool = true;
-    type Handles = (OwnedFd, Option<File>);
+    type Handles = OwnedFd;
     type Output = Digest;
 
     fn open(&self) -> io::Result<Self::Handles> {
-        let manifest = match &self.purpose {
-            Purpose::Input(path) => Some(File::options().append(true).open(path)?),
-            Purpose::Store | Purpose::Restore => None,
-        };
-        Ok((dir_tree::open_dir(&self.target)?, manifest))
+        dir_tree::open_dir(&self.target)
     }
 
-    fn run(self, (target, manifest): Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
+    fn run(self, target: Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
         fchdir(target)?;
-        receive(channel.input(), Path::new("."), self.expected_bytes, self.purpose == Purpose::Store, manifest)
+        receive(channel.input(), Path::new("."), self.expected_bytes, self.purpose == Purpose::Store)
     }
 }
 
@@ -58,16 +52,11 @@ pub(super) fn receive(
     root: &Path,
     expected_bytes: Option<u64>,
     is_durable: bool,
-    manifest: Option<File>,
 ) -> io::Result<Digest> {
     check_space(root, expected_bytes.unwrap_or(0))?;
     let mut input = BufReader::with_capacity(CHUNK_BYTES, Incoming { input, root, hasher: blake3::Hasher::new() });
     let max_mib = expected_bytes.unwrap_or(u64::MAX).saturating_add(1 << 20) >> 20;
-    let mut entries = manifest.map(BufWriter::new);
-    unpack(&mut input, root, Limits { max_mib, max_files: MAX_ENTRIES }, Origin::Node { is_durable }, |path, meta| {
-        entries.as_mut().map_or(Ok(()), |entries| entries.write_all(&manifest::entry(path, meta)))
-    })?;
-    entries.as_mut().map_or(Ok(()), Write::flush)?;
+    unpack(&mut input, root, Limits { max_mib, max_files: MAX_ENTRIES }, Origin::Node { is_durable }, |_, _| Ok(()))?;
     // The rest of the end marker.
     io::copy(&mut (&mut input).take(CHUNK_BYTES as u64), &mut io::sink())?;
     Ok(input.get_ref().hasher.finalize().into())

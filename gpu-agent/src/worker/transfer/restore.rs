@@ -1,4 +1,4 @@
-//! Applies a checkpoint's index to its merged files. The index is untrusted, so its paths are opened one component at a
+//! Applies a tree's index to its merged files. The index is untrusted, so its paths are opened one component at a
 //! time, without following links or `..`.
 
 use std::fs::File;
@@ -54,9 +54,10 @@ pub(super) fn confine_index(index: &mut Index, checkpoint: OwnedFd) -> io::Resul
     Ok(())
 }
 
-/// Also adds the entries to the manifest, against which the next snapshot finds what has changed.
-pub(super) fn apply_index(index: &Index, work: OwnedFd, staged: &Manifest, manifest: File) -> io::Result<()> {
-    let (work, staged_paths) = (WorkDir::everything(work), staged.paths_and_parents());
+/// Also adds the entries to the manifest, against which the next snapshot finds what has changed. `staged` is
+/// `None` for an input, whose entries all count as staged.
+pub(super) fn apply_index(index: &Index, work: OwnedFd, staged: Option<&Manifest>, manifest: File) -> io::Result<()> {
+    let (work, staged_paths) = (WorkDir::everything(work), staged.map(Manifest::paths_and_parents).unwrap_or_default());
     let mut entries = BufWriter::new(manifest);
     let (deleted, mut kept): (Vec<_>, Vec<_>) =
         index.records.iter().partition(|(_, record)| record.state == State::Deleted);
@@ -102,7 +103,7 @@ fn delete(work: &WorkDir, path: &Path) -> io::Result<()> {
 }
 
 /// Returns the new entry for the manifest.
-fn set_metadata(work: &WorkDir, staged: &Manifest, path: &Path, record: &Record) -> io::Result<Vec<u8>> {
+fn set_metadata(work: &WorkDir, staged: Option<&Manifest>, path: &Path, record: &Record) -> io::Result<Vec<u8>> {
     let (parent, name) = open_parent(work, path)?;
     let handle = File::from(openat(&parent, name, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?);
     let before = handle.metadata()?;
@@ -117,6 +118,7 @@ fn set_metadata(work: &WorkDir, staged: &Manifest, path: &Path, record: &Record)
         last_modification: Timespec { tv_sec: record.modified.0, tv_nsec: record.modified.1 },
     };
     utimensat(&parent, name, &times, AtFlags::SYMLINK_NOFOLLOW)?;
-    let entry = if staged.is_unchanged(path, &before) { manifest::entry } else { manifest::restored_entry };
+    let is_staged = staged.is_none_or(|staged| staged.is_unchanged(path, &before));
+    let entry = if is_staged { manifest::entry } else { manifest::restored_entry };
     Ok(entry(path, &handle.metadata()?))
 }

@@ -18,16 +18,13 @@ use serde::{Deserialize, Serialize};
 
 use super::index::{self, Record, State};
 use super::source::{EntryCount, Handles, Source, outside, truncated, unreadable};
-use super::{MIN_ENTRY_BYTES, check_space};
+use super::{MAX_LINKS, MIN_ENTRY_BYTES, check_space};
 use crate::sys::dir_tree;
 use crate::worker::disposable::{self, Disposable};
 use crate::worker::manifest::Manifest;
 use crate::worker::unpack::copied_mode;
 use crate::worker::work_dir::WorkDir;
 use crate::worker::{Channel, Class, Operation};
-
-/// In one lookup, as in Linux.
-const MAX_LINKS: u32 = 40;
 
 /// Returns the size of the copy, or fails with `EFBIG` above `max_bytes`.
 #[derive(Serialize, Deserialize)]

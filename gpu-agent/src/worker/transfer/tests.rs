@@ -17,8 +17,10 @@ fn write(root: &TempDir, path: impl AsRef<Path>, content: impl AsRef<[u8]>) {
     File::open(path).unwrap().set_modified(UNIX_EPOCH + Duration::from_millis(1_000_500)).unwrap();
 }
 
+/// Of the results at `path`, or of a stored tree if that is empty.
 fn archive(root: &TempDir, path: &str) -> Vec<u8> {
-    let (source, mut bytes) = (Source { root: root.path().into(), path: path.into(), manifest: None }, Vec::new());
+    let manifest = (!path.is_empty()).then(|| root.path().join(MANIFEST));
+    let (source, mut bytes) = (Source { root: root.path().into(), path: path.into(), manifest }, Vec::new());
     pack::pack(&source, source.open().unwrap(), &mut |chunk| io::Write::write_all(&mut bytes, chunk)).unwrap();
     bytes
 }
@@ -51,9 +53,12 @@ fn a_copy_of_a_tree_has_its_content_and_digest() {
     let bytes = archive(&work, "./out/5/");
     drop(work);
 
-    let digest = receive::receive(bytes.as_slice(), copy.path(), None, true, None).unwrap();
+    let digest = receive::receive(bytes.as_slice(), copy.path(), None, true).unwrap();
     assert_eq!(blake3::hash(&bytes), digest);
-    assert_eq!(blake3::hash(&archive(&copy, "")), digest);
+    fs::remove_file(copy.path().join(index::FILE)).unwrap();
+    let (stored, second) = (archive(&copy, ""), tempdir().unwrap());
+    let digest = receive::receive(stored.as_slice(), second.path(), None, true).unwrap();
+    assert_eq!(blake3::hash(&archive(&second, "")), digest);
     let path = |name: &str| copy.path().join("out/5").join(name);
     for link in ["inner", "absolute"] {
         assert!(path(link).is_symlink() && fs::read(path(link)).unwrap() == weights, "{link}");
@@ -83,7 +88,7 @@ fn a_snapshot_is_bounded_and_stays_in_the_work_directory() {
 
 #[test]
 fn a_tree_that_would_fill_the_disk_is_refused() {
-    let error = receive::receive(io::empty(), tempdir().unwrap().path(), Some(u64::MAX), true, None).unwrap_err();
+    let error = receive::receive(io::empty(), tempdir().unwrap().path(), Some(u64::MAX), true).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
 }
 
@@ -94,7 +99,9 @@ fn a_merge_unites_directories_and_replaces_everything_else() {
     new.iter().for_each(|path| write(&from, path, "new"));
     ["out/both", "out/old", "was-dir/x", "was-file"].iter().for_each(|path| write(&into, path, "old"));
     symlink(outside.path(), into.path().join("was-link")).unwrap();
-    merge(&from, &into, Strategy::Replace).unwrap();
+    write(&from, index::FILE, "");
+    fs::write(into.path().join(MANIFEST), "").unwrap();
+    merge(&from, &into, Strategy::Input(into.path().join(MANIFEST))).unwrap();
     let read = |path| fs::read_to_string(into.path().join(path)).unwrap();
     assert_eq!(new.map(read), ["new"; 5]);
     assert_eq!(read("out/old"), "old");
@@ -141,21 +148,24 @@ fn a_file_may_span_chunks() {
     let (work, copy, content) = (tempdir().unwrap(), tempdir().unwrap(), "abc".repeat(CHUNK_BYTES));
     write(&work, "weights", &content);
     let bytes = archive(&work, "");
-    assert_eq!(blake3::hash(&bytes), receive::receive(bytes.as_slice(), copy.path(), None, true, None).unwrap());
+    assert_eq!(blake3::hash(&bytes), receive::receive(bytes.as_slice(), copy.path(), None, true).unwrap());
     assert!(fs::read_to_string(copy.path().join("weights")).unwrap() == content);
 }
 
 #[test]
-fn a_snapshot_follows_no_link_out_of_the_work_directory() {
+fn a_copy_follows_no_link_out_of_the_work_directory() {
     let (work, outside) = (tempdir().unwrap(), tempdir().unwrap());
     write(&outside, "file", "");
     let relative = Path::new("..").join(outside.path().file_name().unwrap());
     for (name, target) in [("absolute", outside.path()), ("relative", &relative), ("loop", Path::new("loop"))] {
         symlink(target, work.path().join(name)).unwrap();
     }
-    let copy = snapshot(&work, ".", u64::MAX).unwrap();
-    let index = restore::take_index(&File::open(copy.path()).unwrap().into()).unwrap();
-    assert_eq!(index.records.keys().collect::<Vec<_>>(), ["absolute", "loop", "relative"].map(Path::new));
+    let input = tempdir().unwrap();
+    receive::receive(archive(&work, ".").as_slice(), input.path(), None, false).unwrap();
+    for copy in [input, snapshot(&work, ".", u64::MAX).unwrap()] {
+        let index = restore::take_index(&File::open(copy.path()).unwrap().into()).unwrap();
+        assert_eq!(index.records.keys().collect::<Vec<_>>(), ["absolute", "loop", "relative"].map(Path::new));
+    }
 }
 
 #[test]
