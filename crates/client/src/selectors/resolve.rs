@@ -13,8 +13,9 @@ use super::syntax::JobSelector;
 use super::tasks::Tasks;
 use crate::array;
 use crate::connect::calls::read_mode;
-use crate::connect::shown_user;
+use crate::connect::{refuse_home_array, shown_user};
 use crate::exit::Failure;
+use crate::global::Global;
 use crate::output::humanize::counted;
 
 /// The largest ID range whose archived jobs are fetched one by one.
@@ -72,6 +73,13 @@ impl ResolvedJobs {
             }
         }
         Ok(found)
+    }
+
+    pub fn refuse_home_array(&self, global: &Global) -> Result<(), Failure> {
+        self.targets.iter().try_for_each(|target| match target {
+            Target::Job(job) => refuse_home_array(global, job.number()),
+            Target::Tasks(tasks) => refuse_home_array(global, tasks.array.number()),
+        })
     }
 
     /// `12 jobs of ann: 40-45, 47, 50-54`; `None` if the user named each.

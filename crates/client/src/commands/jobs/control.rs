@@ -10,7 +10,7 @@ use vocabulary::compat;
 use crate::array;
 use crate::connect::calls::{KILL_LEVEL, kill, known};
 use crate::connect::feature_level::needs_level;
-use crate::connect::{client, refuse_home_array, runtime, user};
+use crate::connect::{client, runtime, user};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
 use crate::output::humanize::{counted, to_come};
@@ -166,11 +166,7 @@ pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
     runtime()?.block_on(async {
         needs_level(&client, &[(verb == Verb::Kill, "--signal KILL", KILL_LEVEL)]).await?;
         let found = args.jobs.find(&client, false).await?;
-        for target in &found.targets {
-            if let Target::Job(job) = target {
-                refuse_home_array(&global, job.number())?;
-            }
-        }
+        found.refuse_home_array(&global)?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
             eprintln!("{}", args.jobs.none_found());

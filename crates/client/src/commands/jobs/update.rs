@@ -138,6 +138,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let client = client(&global)?;
     runtime()?.block_on(async {
         let found = args.jobs.find(&client, false).await?;
+        found.refuse_home_array(&global)?;
         needs_level(&client, &[(true, "ares update", 2)]).await?;
         let to = NewValues { limit, changes: &args.to, needs: &args.needs, new: args.needs.read(&client).await? };
         found.left_out().iter().for_each(|others| eprintln!("{others}"));

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use client::array::all_indexes;
 use client::connect::feature_level::needs_level;
-use client::connect::{client, runtime, user};
+use client::connect::{client, refuse_home_array, runtime, user};
 use client::exit::Failure;
 use client::global::Global;
 use client::partitions;
@@ -173,13 +173,14 @@ async fn jobs(client: &Client, names: &str, details: bool) -> Result<Vec<Record>
 
 /// Resolves `17,18_5,19_[1-3]` to job IDs. `how` is applied directly to ranges of unstarted tasks, which then yield no
 /// IDs; it is `None` for an update.
-async fn ids(client: &Client, list: &str, how: Option<TaskAction>) -> Result<Vec<u64>, SlurmError> {
+async fn ids(client: &Client, global: &Global, list: &str, how: Option<TaskAction>) -> Result<Vec<u64>, SlurmError> {
     let wrong = |word: &str| SlurmError::new(format!("Invalid job id specified: {word}"));
     let (all, mut ids) = (SlurmJobRef::read_all(list).map_err(|word| wrong(&word))?, Vec::new());
     if all.is_empty() {
         return Err(SlurmError::new("a job id is required"));
     }
     for SlurmJobRef { id, indexes, .. } in all {
+        refuse_home_array(global, id)?;
         let word = if indexes.is_empty() { id.to_string() } else { format!("{id}_{}", all_indexes(&indexes)) };
         let named: JobSelector = word.parse().map_err(|_| wrong(&word))?;
         for target in ResolvedJobs::named(client, &[named], false).await?.targets {
@@ -199,7 +200,7 @@ async fn ids(client: &Client, list: &str, how: Option<TaskAction>) -> Result<Vec
 fn steer(how: TaskAction, words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let client = client(global)?;
     runtime()?.block_on(async {
-        for job_id in ids(&client, &words.join(","), Some(how)).await? {
+        for job_id in ids(&client, global, &words.join(","), Some(how)).await? {
             let request = v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: user() };
             let steered = match how {
                 TaskAction::Requeue => client.requeue_job(request).await,
@@ -282,7 +283,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     runtime()?.block_on(async {
         needs_level(&client, &[(wanted.name.is_some(), "JobName", 3)]).await?;
         wanted.needs = needs.read(&client).await?;
-        for job_id in ids(&client, jobs, None).await? {
+        for job_id in ids(&client, global, jobs, None).await? {
             let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..wanted.clone() };
             if let Some(limit) = &limit {
                 let now = lookup::job(&client, job_id).await?.and_then(|job| job.spec).unwrap_or_default();
