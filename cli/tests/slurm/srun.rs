@@ -94,7 +94,7 @@ fn a_terminated_step_ends_the_program_below_its_shell() {
     site.script("task.sh", TASK);
     site.script(
         "job.sh",
-        "srun sh -c 'sh task.sh; :' &\nuntil grep -q ready out; do sleep 0.1; done; kill $!; sleep 600",
+        "srun sh -c 'sh task.sh | cat' &\nuntil grep -q ready out; do sleep 0.1; done; kill $!; sleep 600",
     );
     let job = site.batch(&["-o", "out", "job.sh"]);
     site.until_written("out", "saved", 1);

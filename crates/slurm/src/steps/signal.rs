@@ -1,9 +1,11 @@
 //! Sends a signal to a job's processes, with Slurm's error messages.
 
 use std::fs;
+use std::path::PathBuf;
 
 use client::agents::signal::{SignalTarget, reached, sender};
 use client::output::humanize::{signal_name, signal_number};
+use job_runtime::signal_notice::PROCESS_NAME;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -24,9 +26,22 @@ pub(super) fn handles_sigterm(pid: Pid) -> bool {
 
 /// Sends SIGTERM to a task. A process without a handler cannot forward it, so its children get it too.
 pub(super) fn terminate(pid: Pid) {
-    let orphans = if catches_sigterm(pid) { Vec::new() } else { children(pid) };
+    let mut orphans = if catches_sigterm(pid) || is_srun(pid) { Vec::new() } else { children(pid) };
+    if orphans.iter().copied().any(handles_sigterm) {
+        // A program that is saving needs its `tee`, which exits at the end of its input.
+        orphans.retain(|&child| handles_sigterm(child) || [None, stdin_pipe(pid)].contains(&stdin_pipe(child)));
+    }
     let _ = kill(pid, Signal::SIGTERM);
     orphans.into_iter().for_each(terminate);
+}
+
+/// A nested srun forwards signals without a handler.
+fn is_srun(pid: Pid) -> bool {
+    fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim_ascii_end() == PROCESS_NAME.to_bytes())
+}
+
+fn stdin_pipe(pid: Pid) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{pid}/fd/0")).ok().filter(|file| file.to_string_lossy().starts_with("pipe:"))
 }
 
 fn catches_sigterm(pid: Pid) -> bool {
