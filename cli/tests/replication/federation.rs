@@ -245,9 +245,9 @@ fn guests_control_only_themselves(munich: &Cluster, berlin: &Cluster) {
             ares show $job -o json | grep -q private; printf '%s ' $?
             try logs $job; try exec $job -- true
         done
-        try cancel $0; try submit -- true"#;
+        try cancel $0; try submit -- true; try lock run data -- true"#;
     let ran = munich.ares(&["run", "--cluster", "berlin", "-D", "/", "--", "sh", "-c", script, &guest]).ok();
-    assert_eq!(ran.out.trim(), "0 0 0 1 4 4 4 4");
+    assert_eq!(ran.out.trim(), "0 0 0 1 4 4 4 4 0");
     munich.ares(&["cancel", &other]).ok();
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn authorize(
         join_token(credentials)?;
     }
     let person = credentials.authenticate(state, now_ms)?;
-    if matches!(person.by, AuthMethod::Guest(..)) && needed > Role::Viewer && !controls_job(rpc) {
+    if matches!(person.by, AuthMethod::Guest(..)) && needed > Role::Viewer && !is_open_to_guests(rpc) {
         return Err(error::refusal(reason::NOT_OWNER, format!("you are {person}: a guest can control only itself")));
     }
     if person.role >= needed {
@@ -60,9 +60,14 @@ pub(crate) fn authorize(
     ))
 }
 
-/// Whether the RPC acts on one existing job. Its handler checks [`Person::covers`].
-fn controls_job(rpc: Rpc) -> bool {
-    rpc == Rpc::JobsPermitSteps || rpc.rule().caller == Caller::Owner && rpc.path().starts_with("/ares.v1.Jobs/")
+/// Locks and keys, and the RPCs that act on one existing job, whose handlers check [`Person::covers`].
+fn is_open_to_guests(rpc: Rpc) -> bool {
+    let is_in = |service: &str| rpc.path().starts_with(service);
+    match rpc.rule().caller {
+        Caller::User => rpc == Rpc::JobsPermitSteps || is_in("/ares.v1.Locks/") || is_in("/etcdserverpb."),
+        Caller::Owner => is_in("/ares.v1.Jobs/"),
+        _ => false,
+    }
 }
 
 fn join_token(credentials: &PresentedCredentials) -> Result<(), Status> {
