@@ -25,7 +25,9 @@ pub fn load_cached(servers: &[String]) -> Option<Members> {
 /// The members that the agent of the calling job has last seen.
 pub fn load_from_agent() -> Option<Members> {
     let attempt_dir = PathBuf::from(std::env::var_os(ATTEMPT_DIR)?);
-    fs::read_to_string(attempt_dir.join(REPLICAS_FILE)).ok()?.parse().ok()
+    let members: Members = fs::read_to_string(attempt_dir.join(REPLICAS_FILE)).ok()?.parse().ok()?;
+    // The job's own variables may name another cluster.
+    (std::env::var("ARES_CLUSTER").ok()? == members.cluster).then_some(members)
 }
 
 /// How long a command waits for the file: the user's home may hang.
