@@ -364,6 +364,6 @@ fn a_partner_can_shorten_a_guests_time_limit_but_not_extend_it() {
     let (_, job, _) = pair.running(one_minute());
     for (limit_ms, code) in [(0, Some(Code::Conflict)), (120_000, Some(Code::Conflict)), (30_000, None)] {
         let update = UpdateJob { job, limit_ms: Some(limit_ms), ..UpdateJob::default() };
-        assert_eq!(World::code(&pair.there.run(Command::UpdateJob(update))), code);
+        assert_eq!(World::code(&pair.there.run_as("guest", None, Command::UpdateJob(update))), code);
     }
 }
