@@ -93,6 +93,7 @@ Variables set in a job:
                         the attempt's lease in the cluster running it and, in a partner cluster,
                         the job's ID in its home cluster, such as munich/17
   ARES_INITIAL_SERVER   the replicas whose outages commands in the job wait out
+  ARES_CUSTOM_SERVER    set if the job's ARES_SERVER has no address that its agent knows
   ARES_NODE, ARES_NODES, ARES_GPUS, ARES_LIMIT_MS, ARES_KILL_GRACE_MS
                         node name, and the attempt's node count, GPU count, time limit and grace
                         period (0 for none)

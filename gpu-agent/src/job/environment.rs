@@ -82,6 +82,10 @@ pub fn for_rank(
     // Python buffers its output in blocks unless it writes to a terminal, and a user could not follow the log.
     env.entry("PYTHONUNBUFFERED".to_owned()).or_insert_with(|| "1".to_owned());
     env.entry(TORCHRUN_SHUTDOWN_TIMEOUT.to_owned()).or_insert_with(|| torchrun::shutdown_timeout_s(lease).to_string());
+    let is_known = |server: &str| machine.servers.split(',').any(|known| known == server);
+    if env.get("ARES_SERVER").is_some_and(|servers| !servers.split(',').any(is_known)) {
+        env.insert("ARES_CUSTOM_SERVER".to_owned(), "1".to_owned());
+    }
     // Set only as a default: the job may reach the cluster at another address than its agent.
     for (name, value) in [("ARES_SERVER", machine.servers), ("ARES_CLUSTER", machine.cluster), ("ARES_CA", machine.ca)]
     {
@@ -379,6 +383,12 @@ mod tests {
         assert!(!env.keys().any(|name| name.starts_with("SLURM")));
         assert_eq!((env["ARES_SERVER"].as_str(), env.get(RESTORE_FROM)), ("h:1", None));
         assert_eq!((env["ARES_CA"].as_str(), env.get("ARES_CLUSTER")), ("", None), "the cluster is open");
+    }
+
+    #[test]
+    fn a_server_that_the_agent_does_not_know_is_marked() {
+        let is_marked = |servers| env(1, &[("ARES_SERVER", servers)], None, 0).contains_key("ARES_CUSTOM_SERVER");
+        assert_eq!(["h:1", "other:1,h:1", "other:1"].map(is_marked), [false, false, true]);
     }
 
     /// Clients tell users which of their values have no effect.

@@ -25,9 +25,11 @@ pub fn load_cached(servers: &[String]) -> Option<Members> {
 /// The members that the agent of the calling job has last seen.
 pub fn load_from_agent() -> Option<Members> {
     let attempt_dir = PathBuf::from(std::env::var_os(ATTEMPT_DIR)?);
-    let members: Members = fs::read_to_string(attempt_dir.join(REPLICAS_FILE)).ok()?.parse().ok()?;
-    // The job's own variables may name another cluster.
-    (std::env::var("ARES_CLUSTER").ok()? == members.cluster).then_some(members)
+    // The job's own ARES_SERVER may name another cluster.
+    if std::env::var_os("ARES_CUSTOM_SERVER").is_some() {
+        return None;
+    }
+    fs::read_to_string(attempt_dir.join(REPLICAS_FILE)).ok()?.parse().ok()
 }
 
 /// How long a command waits for the file: the user's home may hang.
