@@ -48,7 +48,8 @@ impl World {
         for (task, (since_us, token)) in ended.collect::<Vec<_>>() {
             let is_own = |id: JobId| id == task.job || state.body_id(id) == task.job;
             let has_started = state.leases.range(token..).any(|(_, lease)| is_own(lease.value.task.job));
-            let is_live = state.jobs.get(&task.job).is_some_and(|job| job.value.ended.is_none());
+            let is_live =
+                state.jobs.get(&task.job).is_some_and(|job| job.value.ended.is_none() && job.value.stop().is_none());
             if is_live && !has_started && self.audit.changed_us < since_us {
                 let reason = scheduling::reason_for(state, task, &Default::default());
                 self.violate("preemption_helps", format!("job {} preempted others, and waits: {reason:?}", task.job));
