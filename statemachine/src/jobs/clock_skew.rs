@@ -1,15 +1,38 @@
 //! Corrects an attempt's times by the run time that its agents measured.
 //!
 //! Time without a leader is measured by wall clocks. A leader that starts with its clock far ahead therefore records an
-//! outage that never happened, which would be charged to every running attempt.
+//! outage that never happened, which would be charged to every running attempt. One whose clock is behind misses a real
+//! outage, and dates exits too early.
 
-use crate::record::{ExitCause, Lease, Returned};
+use crate::record::{ExitCause, Lease, RankExit, Returned};
 use crate::state::State;
+use crate::{NodeId, Token};
 
 /// Smaller differences are explained by report latency and staggered ranks.
 const TOLERANCE_MS: u64 = 10_000;
+/// Latency only makes an exit seem later, so this is for clock drift alone.
+const EARLY_TOLERANCE_MS: u64 = 1_000;
+
+fn is_crash(exit: &RankExit) -> bool {
+    exit.cause == ExitCause::Own && !exit.exit.ok()
+}
 
 impl State {
+    /// Moves a part's crashes to the end of its measured run time, if its exits are dated earlier than is possible.
+    pub(crate) fn redate_crashes(&mut self, token: Token, node: NodeId, run_ms: u64) {
+        let Some(lease) = self.leases.get(&token).filter(|_| self.meta.level >= 4 && run_ms > 0) else { return };
+        let start_ms = lease.value.earliest_start_ms();
+        let end_ms = start_ms.saturating_add(run_ms);
+        let exits = || lease.value.parts.iter().filter(|part| part.node == node).flat_map(|part| &part.exits);
+        let is_before = |exit: &RankExit, ms| self.exit_ms(exit).saturating_add(EARLY_TOLERANCE_MS) < ms;
+        if exits().all(|exit| is_before(exit, end_ms)) || exits().any(|exit| is_before(exit, start_ms)) {
+            self.leases.update(&token, |lease| {
+                let exits = lease.value.parts.iter_mut().filter(|it| it.node == node).flat_map(|it| &mut it.exits);
+                exits.filter(|exit| is_crash(exit)).for_each(|crash| crash.ended_ms = end_ms);
+            });
+        }
+    }
+
     /// The closing lease with its grant and start moved forward by the skew; `None` if its times are plausible.
     /// Only time without a leader is ever removed.
     pub(crate) fn without_clock_skew(&self, lease: &Lease) -> Option<Lease> {
@@ -32,7 +55,7 @@ impl State {
         let mut corrected = Lease { paused_ms, told_start_ms, returned: returned.collect(), ..lease.clone() };
         // A crash may have been reported before the jump, and its cause after it.
         let exits = corrected.parts.iter_mut().flat_map(|part| &mut part.exits).filter(|_| self.meta.level >= 4);
-        for crash in exits.filter(|it| it.cause == ExitCause::Own && !it.exit.ok()) {
+        for crash in exits.filter(|exit| is_crash(exit)) {
             crash.ended_ms = self.exit_ms(crash).saturating_add(skew_ms).min(ended_ms);
         }
         Some(corrected)

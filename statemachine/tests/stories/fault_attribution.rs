@@ -303,6 +303,20 @@ fn an_undated_report_of_the_time_limit_explains_a_crash_at_the_limit() {
 }
 
 #[test]
+fn the_measured_run_time_dates_a_crash_if_the_leader_missed_an_outage() {
+    for (run_ms, shown) in [(600_000, "TIMED_OUT"), (200_000, "FAILED")] {
+        let mut gang = limited_gang();
+        gang.world.wait(100_000);
+        let consumed = Consumption { run_ms, ..Consumption::default() };
+        let item = ReportItem { token: gang.token, what: ended(2, 2, 1), began_ms: 0, consumed };
+        gang.world.report_item(gang.nodes[1], gang.world.epoch(gang.nodes[1]), item).unwrap();
+        gang.world.wait(800_000);
+        gang.report(0, PartReport::Exited { exits: exits(0, 2, 143, ExitCause::TimeLimit), released: true });
+        assert_eq!(gang.world.shown(gang.job), shown);
+    }
+}
+
+#[test]
 fn a_late_report_of_success_is_no_overrun() {
     let mut gang = limited_gang();
     gang.world.wait(700_000);

@@ -360,9 +360,12 @@ impl World {
     }
 
     /// Syncs the exit record and ends the shim.
-    fn record(&mut self, agent: usize, key: Key, outcome: Outcome) {
+    fn record(&mut self, agent: usize, key: Key, mut outcome: Outcome) {
         let machine = &mut self.machines[agent];
-        machine.shims.remove(&key);
+        let started_at = machine.shims.remove(&key).and_then(|shim| shim.watch.started_at());
+        if let (Outcome::Exited { at, used, .. }, Some(started_at)) = (&mut outcome, started_at) {
+            used.run_ms = at.saturating_sub(started_at);
+        }
         if let Some(kept) = machine.disk.attempts.get_mut(&key.0) {
             kept.exits.insert(key.1, outcome.clone());
         }

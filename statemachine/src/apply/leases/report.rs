@@ -76,6 +76,7 @@ fn apply_item(
             PartReport::Exited { exits, released } => {
                 let new_exits = exited(state, ctx, token, node, exits);
                 state.consume(token, item.consumed);
+                state.redate_crashes(token, node, item.consumed.run_ms);
                 if *released || planted(Bug::FreedOnFirstExit) {
                     state.release_reported(ctx, token, node);
                 }
@@ -83,6 +84,7 @@ fn apply_item(
             }
             PartReport::Released => {
                 state.consume(token, item.consumed);
+                state.redate_crashes(token, node, item.consumed.run_ms);
                 state.release_reported(ctx, token, node);
                 Ok(())
             }

@@ -48,8 +48,7 @@ impl State {
     fn limit_before_crash(&self, lease: &Lease) -> Option<Ruling> {
         let ((part, first), spec) = (first_at_limit(lease)?, &self.jobs.get(&lease.task.job)?.value.spec);
         // An exit that is reported after a reboot has no time, and seems to have happened then.
-        let go_ms = lease.go_ms.or(lease.started_ms).unwrap_or(lease.granted_ms).saturating_add(lease.paused_ms);
-        let earliest_ms = go_ms.saturating_add(spec.limit_ms).saturating_sub(EXIT_TOLERANCE_MS);
+        let earliest_ms = lease.earliest_start_ms().saturating_add(spec.limit_ms).saturating_sub(EXIT_TOLERANCE_MS);
         let signal_ms = self.first_signal_ms(lease).min(earliest_ms);
         let crashed_earlier = exits(lease)
             .any(|(_, exit)| exit.cause != ExitCause::Stopped && !is_done(exit) && self.exit_ms(exit) < signal_ms);

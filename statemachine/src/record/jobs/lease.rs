@@ -180,6 +180,11 @@ impl Lease {
         self.granted_ms.saturating_add(self.paused_ms)
     }
 
+    /// Real time before which no rank started.
+    pub(crate) fn earliest_start_ms(&self) -> u64 {
+        self.go_ms.or(self.started_ms).unwrap_or(self.granted_ms).saturating_add(self.paused_ms)
+    }
+
     /// Real time of the start, if the ranks have started.
     pub fn began_ms(&self) -> Option<u64> {
         let recorded_ms = self.started_ms?.saturating_add(self.paused_ms);
