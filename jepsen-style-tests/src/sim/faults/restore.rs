@@ -41,7 +41,10 @@ impl World {
         }
         // Nobody gives the new address to nodes that the backup lacks.
         let added = self.machines.iter().enumerate().filter(|(_, it)| !state.index.node_by_name.contains_key(&it.name));
-        self.net.cuts.extend(added.map(|(agent, _)| NetworkPartition::Parted(agent)));
+        for (agent, _) in added {
+            self.net.cuts.push(NetworkPartition::Parted(agent));
+            self.checkpoints.forget_agent(agent);
+        }
         let entry = Entry {
             level: LEVEL,
             clock_ms: state.meta.clock_ms,

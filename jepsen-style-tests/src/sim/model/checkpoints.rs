@@ -20,8 +20,15 @@ const ONE_IN: u64 = 3;
 pub struct Checkpoints {
     /// By agent and token: the job, and what is not relayed yet.
     pending: BTreeMap<(usize, u64), (u64, VecDeque<u64>)>,
-    /// By job and token. The job has deleted all older ones.
-    acknowledged: BTreeMap<(u64, u64), u64>,
+    /// By job and token, with the agent that relayed it. The job has deleted all older ones.
+    acknowledged: BTreeMap<(u64, u64), (u64, usize)>,
+}
+
+impl Checkpoints {
+    /// A restored cluster cannot wait for the records of a node that its backup lacks.
+    pub fn forget_agent(&mut self, agent: usize) {
+        self.acknowledged.retain(|_, (_, relay)| *relay != agent);
+    }
 }
 
 pub(super) fn command(token: u64, serial: u64) -> Cmd {
@@ -75,14 +82,14 @@ impl World {
             && serials.pop_front_if(|first| *first == serial).is_some()
             && !matches!(outcome, Outcome::Rejected(_))
         {
-            self.checkpoints.acknowledged.insert((*job, token), serial);
+            self.checkpoints.acknowledged.insert((*job, token), (serial, agent));
         }
         self.send_call(agent, (**then).clone());
     }
 
     pub(super) fn audit_resume(&mut self, lease: &v1::DesiredLease) {
         let (job, token, from) = (lease.job_id, lease.token, &lease.restore_from);
-        let Some((_, &newest)) = self.checkpoints.acknowledged.range((job, 0)..(job, token)).next_back() else {
+        let Some((_, &(newest, _))) = self.checkpoints.acknowledged.range((job, 0)..(job, token)).next_back() else {
             return;
         };
         self.sometimes.hit(RESUMED);
