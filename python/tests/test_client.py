@@ -6,6 +6,7 @@ import itertools
 import os
 import socket
 from datetime import datetime, timedelta, timezone
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -142,7 +143,7 @@ def test_a_dead_address_is_passed_over_or_named(site: Site) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         dead = f"127.0.0.1:{closed.getsockname()[1]}"
-        assert [it["name"] for it in Cluster([dead, *site.servers], patience=SOON).nodes()] == ["gpus"]
+        assert [it["name"] for it in Cluster([dead, dead, *site.servers], patience=SOON).nodes()] == ["gpus"]
         with pytest.raises(Unreachable, match=f"{dead}: .*refused.*key='python-"):
             Cluster(dead, patience=0.1).submit(["true"])
     with pytest.raises(AresError, match="use host:port"):
@@ -217,3 +218,33 @@ def test_a_job_waits_out_an_outage_of_its_own_cluster_only(monkeypatch: pytest.M
     assert Cluster(patience=5)._transport.patience_s == 5
     monkeypatch.setenv("ARES_SERVER", "127.0.0.1:2")
     assert Cluster()._transport.patience_s == 60
+
+
+def test_a_job_follows_its_agent_to_new_replicas(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        for name in ("ARES_SERVER", "ARES_INITIAL_SERVER"):
+            monkeypatch.setenv(name, f"127.0.0.1:{closed.getsockname()[1]}")
+        monkeypatch.setenv("ARES_ATTEMPT_DIR", str(tmp_path))
+        with pytest.raises(Unreachable):
+            Cluster(patience=0).revision()
+        cluster = Cluster(patience=SOON)
+        (tmp_path / "replicas").write_text(f"c0ffee 0.7 {','.join(site.servers)}")
+        assert cluster.revision() > 0
+        monkeypatch.setenv("ARES_CUSTOM_SERVER", "1")
+        with pytest.raises(Unreachable):
+            Cluster(patience=0).revision()
+
+
+def test_a_lent_task_cannot_change_the_job_with_its_array_id(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    array = site.client().submit(["true"], hold=True, array=range(2)).id
+    monkeypatch.setenv("ARES_INITIAL_SERVER", ",".join(site.servers))
+    monkeypatch.setenv("ARES_ARRAY_JOB_ID", str(array))
+    at_home = site.client().job(array)
+    monkeypatch.setenv("ARES_HOME_JOB", f"munich/{array + 1}")
+    job = site.client().job(array)
+    for call in (job.cancel, job.kill, job.release, partial(job.update, nice=1), partial(job.task, 0)):
+        with pytest.raises(AresError):
+            call()
+    assert job.show()["state"] == "PENDING"
+    assert at_home.cancel()

@@ -6,7 +6,7 @@ import getpass
 import os
 import re
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -28,6 +28,20 @@ class Settings:
     token: Callable[[], str | None]
     user: str
     cluster_id: str
+    # Within a job: where its agent lists the replicas once they have changed.
+    replicas_file: Path | None
+    # A lent task has its home's array ID, but calls the partner, where that number is an unrelated job.
+    home_array: str | None
+
+    def current_servers(self) -> tuple[tuple[str, int], ...]:
+        """The configured replicas, then those that the job's agent has last seen."""
+        if self.replicas_file is None:
+            return self.servers
+        try:
+            published = self.replicas_file.read_text(encoding="utf-8").split()[2].split(",")
+            return tuple(dict.fromkeys([*self.servers, *map(_address, published)]))
+        except (OSError, ValueError, IndexError, AresError):
+            return self.servers
 
 
 def calls_own_cluster() -> bool:
@@ -41,7 +55,8 @@ def find(
 ) -> Settings:
     """What is not given comes from the variables, then from the files of `ares config` and `ares login`."""
     named = servers or os.environ.get("ARES_SERVER") or _configured("server") or _of_gate()[0] or "127.0.0.1"
-    addresses = tuple(_address(text) for text in (named.split(",") if isinstance(named, str) else named))
+    names = named.split(",") if isinstance(named, str) else named
+    addresses = tuple(dict.fromkeys(map(_address, names)))
     if ca is None and token is None:
         ca = os.environ.get("ARES_CA", _configured("ca"))
     trusted = (ca if isinstance(ca, str) and FINGERPRINT.fullmatch(ca) else Path(ca)) if ca else None
@@ -62,7 +77,21 @@ def find(
     # Without TLS no token is sent, also if one appears later.
     shown = proof if trusted else lambda: None
     cluster_id = "" if servers else os.environ.get("ARES_CLUSTER", "")
-    return Settings(addresses, trusted, shown, user or _account(), cluster_id)
+    job_env: Mapping[str, str] = os.environ if ",".join(names) == os.environ.get("ARES_INITIAL_SERVER") else {}
+    return Settings(
+        addresses, trusted, shown, user or _account(), cluster_id, _replicas_file(job_env), _home_array(job_env)
+    )
+
+
+def _replicas_file(job_env: Mapping[str, str]) -> Path | None:
+    attempt_dir = job_env.get("ARES_ATTEMPT_DIR")
+    # The job's own ARES_SERVER may name another cluster.
+    return Path(attempt_dir, "replicas") if attempt_dir and "ARES_CUSTOM_SERVER" not in job_env else None
+
+
+def _home_array(job_env: Mapping[str, str]) -> str | None:
+    array = job_env.get("ARES_ARRAY_JOB_ID")
+    return array if "ARES_HOME_JOB" in job_env and array != job_env.get("ARES_JOB_ID") else None
 
 
 def _account() -> str:

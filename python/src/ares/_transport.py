@@ -62,7 +62,7 @@ class Transport:
         self._settings = settings
         self._tls = Tls(settings.ca) if settings.ca else None
         # The replica that is asked first.
-        self._at = 0
+        self._at = settings.servers[0]
 
     def json(self, request: Request, patience_s: float | None = None) -> Any:
         return self.read(request, lambda response: json.loads(response.read() or "null"), patience_s)
@@ -85,34 +85,46 @@ class Transport:
         patience_s: float | None = None,
         stop: threading.Event | None = None,
     ) -> T:
-        servers, stop = self._settings.servers, stop or threading.Event()
+        self._refuse_home_array(request)
+        stop = stop or threading.Event()
         patience_s = self.patience_s if patience_s is None else patience_s
         headers, body = self._prepared(request)
         until, pause_s, tries = time.monotonic() + patience_s, 0.05, 0
-        errors: dict[int, Exception] = {}
+        errors: dict[tuple[str, int], Exception] = {}
         while True:
             at, wait_s = self._at, 0.0
             try:
-                return take(self._send(servers[at], request, headers, body))
+                return take(self._send(at, request, headers, body))
             except Refused as refusal:
                 if not _is_passing(refusal) and refusal.reason not in OF_ONE_REPLICA:
                     raise
                 errors[at], wait_s = refusal, (refusal.retry_after_ms or 0) / 1000
             except BROKEN as error:
                 errors[at] = error
-            self._at, tries = (at + 1) % len(servers), tries + 1
-            is_hopeless = len(errors) == len(servers) and all(map(_is_lasting, errors.values()))
+            servers, tries = self._settings.current_servers(), tries + 1
+            self._at = servers[(servers.index(at) + 1) % len(servers) if at in servers else 0]
+            is_hopeless = all(it in errors and _is_lasting(errors[it]) for it in servers)
             if is_hopeless and isinstance(errors[at], Refused):
                 raise errors[at]
             if tries % len(servers) == 0:
                 wait_s, pause_s = max(wait_s, pause_s), min(2 * pause_s, 1.0)
             if is_hopeless or (tries >= len(servers) and time.monotonic() + wait_s > until) or stop.wait(wait_s):
-                told = "; ".join(f"{servers[it][0]}:{servers[it][1]}: {error}" for it, error in sorted(errors.items()))
+                told = "; ".join(f"{host}:{port}: {error}" for (host, port), error in sorted(errors.items()))
                 key = headers.get("Idempotency-Key")
                 again = f". Retry with key={key.decode()!r} to find out whether it took effect" if key else ""
                 failure = Unreachable(f"no replica accepted {request.method} {request.path} ({told}){again}")
                 failure.is_lasting = is_hopeless
                 raise failure from errors[at]
+
+    def _refuse_home_array(self, request: Request) -> None:
+        array = self._settings.home_array
+        # Looking up a task would return an ID that this check cannot recognize.
+        suffix = "tasks/" if request.method == "GET" else ""
+        if array and request.path.startswith(f"/v1/jobs/{array}/{suffix}"):
+            raise AresError(
+                f"array {array} is in this task's home cluster, not in this one: "
+                "change it from there, or use ARES_JOB_ID for this task"
+            )
 
     def _prepared(self, request: Request) -> tuple[dict[str, bytes], bytes | None]:
         headers = {**request.headers, "Ares-User": self._settings.user, "Ares-Cluster": self._settings.cluster_id}
