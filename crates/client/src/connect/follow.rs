@@ -75,11 +75,16 @@ pub async fn adopted_job(client: &Client, job_id: u64) -> Result<v1::Job, Error>
     let began = Instant::now();
     loop {
         let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await?;
-        if job.result.is_some() || Some(job.token) >= own_token || began.elapsed() >= client.patience.call {
+        if own_token.is_none_or(|token| knows_attempt(&job, token)) || began.elapsed() >= client.patience.call {
             return Ok(job);
         }
         tokio::time::sleep(ADOPTION_POLL_INTERVAL).await;
     }
+}
+
+/// Whether the attempt with this token is live, closed or superseded, and so needs no adoption.
+fn knows_attempt(job: &v1::Job, token: u64) -> bool {
+    job.result.is_some() || job.token >= token || job.attempts.iter().any(|attempt| attempt.token >= token)
 }
 
 /// Follows the job through leader changes until it has ended. `output`: the caller will read its output.
@@ -125,6 +130,13 @@ mod tests {
         let follower = if answered { follower.answered() } else { follower };
         let call = follower.call(1, async |client| client.get_job(proto::v1::GetJobRequest::default()).await);
         tokio::time::timeout(Duration::from_millis(1_000), call).await.is_err()
+    }
+
+    #[test]
+    fn a_closed_attempt_needs_no_adoption() {
+        let requeued = v1::Job { attempts: vec![v1::Attempt { token: 7, ..Default::default() }], ..Default::default() };
+        assert_eq!([6, 7, 8].map(|token| knows_attempt(&requeued, token)), [true, true, false]);
+        assert!(knows_attempt(&v1::Job { token: 8, ..requeued }, 8));
     }
 
     #[tokio::test]
