@@ -309,7 +309,7 @@ fn a_lent_task_cannot_cancel_the_job_that_has_the_id_of_its_array() {
     join(&berlin, &invite(&munich, "munich"), "berlin").ok();
     admin(&berlin, &["host", "munich", "--account", "guest"]).ok();
     let script = r#"id=$ARES_ARRAY_JOB_ID
-        for call in "cancel $id" "cancel ${id}_0-1" "update $id --nice 1"; do
+        for call in "cancel $id" "cancel ${id}_0-1" "update $id --nice 1" "resubmit $id"; do
             ares $call; [ $? = 2 ] || exit 1
         done"#;
     let array = munich.submit(&["--cluster", "berlin", "--array", "0-1"], script);

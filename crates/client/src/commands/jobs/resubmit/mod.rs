@@ -17,6 +17,7 @@ use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
+use crate::job::request_id::RequestId;
 use crate::job::submission::explain_refusal;
 use crate::messages::accepted::infeasible_warning;
 use crate::messages::failed_tasks::{FailureKind, later};
@@ -134,6 +135,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
     let client = client(&global)?;
     runtime()?.block_on(async {
         let found = ResolvedJobs::named(&client, &args.jobs, true).await?;
+        found.refuse_home_array(&global)?;
         needs_level(
             &client,
             &[(true, "ares resubmit", 2), (!overrides.is_empty(), "changing job options on resubmit", 3)],
@@ -361,9 +363,13 @@ async fn submit(
     let mut new = Vec::new();
     for (part, ranges) in parts.into_iter().enumerate() {
         let user = user();
-        let request_id = request_id.map_or_else(proto::request_id, |text| {
-            proto::named::id_of(&user, &format!("{text}/{job_id}/{part}")).as_bytes().to_vec().into()
-        });
+        let request_id = match request_id {
+            None => proto::request_id(),
+            Some(text) => {
+                let (id, _) = RequestId::Text(format!("{text}/{job_id}/{part}")).resolve(client, &user).await?;
+                id.as_bytes().to_vec().into()
+            }
+        };
         let request = v1::ResubmitJobRequest {
             request_id,
             job_id,
