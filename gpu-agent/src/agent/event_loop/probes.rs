@@ -1,5 +1,6 @@
 //! Supplies the core with evidence of infrastructure faults: known conditions, and fresh probes after a failure.
 
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use proto::v1::Finding;
 use super::Agent;
 use crate::agent::core::Event;
 use crate::agent::core::inspection::Probe;
+use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::launch::rendezvous;
 use crate::clock::boot_ms;
 use crate::job::environment;
@@ -36,20 +38,20 @@ impl Agent {
 
     pub(super) fn save_finding(&self, token: u64) {
         let Some(finding) = self.core.part(token).and_then(|part| part.inspection.finding()) else { return };
-        let attempts = self.attempts.clone();
-        tokio::spawn(run_probe(DISK_PROBE_TIMEOUT, move || {
-            if let Err(error) = attempts.save_finding(token, finding) {
-                tracing::debug!(token, %error, "failed to store a finding");
-            }
-        }));
+        self.save(token, "a finding", move |attempts| attempts.save_finding(token, finding));
     }
 
     pub(super) fn save_peer(&self, token: u64) {
         let Some(peer) = self.core.part(token).and_then(|part| part.inspection.peer()) else { return };
+        self.save(token, "the address of rank 0", move |attempts| attempts.save_peer(token, &peer));
+    }
+
+    /// Writes in the background, since the disk may hang.
+    fn save(&self, token: u64, what: &'static str, write: impl FnOnce(&Attempts) -> io::Result<()> + Send + 'static) {
         let attempts = self.attempts.clone();
         tokio::spawn(run_probe(DISK_PROBE_TIMEOUT, move || {
-            if let Err(error) = attempts.save_peer(token, &peer) {
-                tracing::debug!(token, %error, "failed to store the address of rank 0");
+            if let Err(error) = write(&attempts) {
+                tracing::debug!(token, %error, "failed to store {what}");
             }
         }));
     }
