@@ -13,7 +13,7 @@ use rustix::fs::OFlags;
 
 /// In the attempt's directory.
 pub const FILE: &str = "upload-manifest";
-/// Replaces it when the attempt is sealed, with only the restored entries.
+/// Its name once the attempt is sealed. It is kept only if it has restored entries.
 pub const SEALED_FILE: &str = "restored-manifest";
 const RESTORED_PREFIX: &[u8] = b"restored:";
 pub const ORIGIN_PREFIX: &[u8] = b"origin:";
@@ -94,7 +94,11 @@ impl Manifest {
         self.0.iter().map(Vec::as_slice).filter_map(path_of)
     }
 
-    pub fn restored_entries(&self) -> impl Iterator<Item = &[u8]> {
+    pub fn has_restored(&self) -> bool {
+        self.restored_entries().next().is_some()
+    }
+
+    fn restored_entries(&self) -> impl Iterator<Item = &[u8]> {
         self.0.iter().map(Vec::as_slice).filter(|entry| entry.starts_with(RESTORED_PREFIX))
     }
 

@@ -29,7 +29,8 @@ impl Operation for Seal {
     const CLASS: Class = Class::Sync;
     /// The directory, its parent, and the manifest.
     type Handles = (OwnedFd, File, Option<File>);
-    type Output = ();
+    /// Whether to keep the manifest, because `--input` needs it to recognize restored files.
+    type Output = bool;
 
     fn open(&self) -> io::Result<Self::Handles> {
         let manifest = self.manifest.as_ref().and_then(|path| Manifest::open(path).ok());
@@ -37,15 +38,21 @@ impl Operation for Seal {
     }
 
     fn run(self, (dir, parent, manifest): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
+        let mut keeps_manifest = false;
         if let Some(manifest) = manifest {
             delete_disposable(&WorkDir::results(dir.try_clone()?, None));
+            let work = WorkDir::results(dir.try_clone()?, Some(manifest.try_clone()?));
             // Files that stay only cost space.
-            let _ = prune(&WorkDir::results(dir.try_clone()?, Some(manifest)), &self.dir);
+            let _ = prune(&work, &self.dir);
+            keeps_manifest = work.manifest().is_some_and(Manifest::has_restored);
+            if keeps_manifest {
+                manifest.sync_all()?;
+            }
         }
         if !sync_each(&WorkDir::everything(dir))? {
             syncfs(&parent)?;
         }
-        parent.sync_all()
+        parent.sync_all().map(|()| keeps_manifest)
     }
 }
 

@@ -4,14 +4,14 @@
 use std::fs::{self, File};
 use std::io;
 
-use job_runtime::atomic_file::{self, Durability, sync_dir};
+use job_runtime::atomic_file::sync_dir;
 use tokio::task::block_in_place;
 
 use super::attempts::{Attempts, PART};
 use crate::agent::workers::Owner;
 use crate::ipc::record::{Cause, Exit, ExitRecord, Outcome, is_damaged, is_gone};
 use crate::sys::dir_tree;
-use crate::worker::manifest::{self, Manifest};
+use crate::worker::manifest;
 use crate::worker::seal::Seal;
 
 /// An empty file in the attempt's directory.
@@ -26,20 +26,19 @@ impl Attempts {
     pub async fn seal(&self, token: u64) -> io::Result<()> {
         let Some(owner) = block_in_place(|| self.unsealed_owner(token))? else { return Ok(()) };
         let (dir, manifest) = (self.dir(token), self.dir(token).join(manifest::FILE));
-        for tries in 1..=MAX_TRIES {
+        let mut tries = 1;
+        let keeps_manifest = loop {
             match self.workers().run(&owner, Seal { dir: self.work(token), manifest: Some(manifest.clone()) }).await {
-                Ok(()) => break,
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && tries < MAX_TRIES => {}
-                Err(error) => return Err(error),
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && tries < MAX_TRIES => tries += 1,
+                result => break result?,
             }
-        }
+        };
         block_in_place(|| {
-            let staged = Manifest::open(&manifest).map(Manifest::read).unwrap_or_default();
-            let restored: Vec<u8> = staged.restored_entries().flatten().copied().collect();
-            if !restored.is_empty() {
-                atomic_file::write_private(&dir.join(manifest::SEALED_FILE), &restored, Durability::Full)?;
+            if keeps_manifest {
+                fs::rename(&manifest, dir.join(manifest::SEALED_FILE))?;
+            } else {
+                dir_tree::remove(&manifest)?;
             }
-            dir_tree::remove(&manifest)?;
             if self.awaits_sync(token) && self.has_files(token)? {
                 File::open(dir.join(PART))?.sync_all()?;
                 File::create(dir.join(SYNCED))?;
