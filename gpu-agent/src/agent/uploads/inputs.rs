@@ -44,16 +44,19 @@ impl Inputs<'_> {
                 break;
             }
         }
-        let Some(merged) = pulled.pop() else {
-            return Err(TreeError::NotFound(format!("no such result; ares fetch {} lists them", input.job_id)));
-        };
+        let missing = || TreeError::NotFound(format!("no such result; ares fetch {} lists them", input.job_id));
+        let merged = pulled.pop().ok_or_else(missing)?;
         while let Some(tree) = pulled.pop() {
             self.trees.merge(self.owner, tree, merged.dir(), Strategy::Shards).await?;
         }
-        self.trees.merge(self.owner, merged, into, Strategy::Input(self.manifest.into())).await
+        let strategy = Strategy::Input { manifest: self.manifest.into(), path: input.path.as_str().into() };
+        match self.trees.merge(self.owner, merged, into, strategy).await {
+            Err(TreeError::NotFound(_)) => Err(missing()),
+            result => result,
+        }
     }
 
-    /// Returns the shard, if its node has the path, and the number of shards.
+    /// Returns the shard, if its node has the path or may have deleted it, and the number of shards.
     async fn pull(&self, input: &v1::JobInput, shard: u32) -> Result<(Option<Temporary>, u32), TreeError> {
         let request =
             v1::LocateInputRequest { job_id: self.job_id, node_id: self.node_id, input: Some(input.clone()), shard };

@@ -6,11 +6,13 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, OFlags, renameat, statat};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::restore;
 use crate::sys::dir_tree;
 use crate::worker::manifest::Manifest;
+use crate::worker::work_dir::WorkDir;
 use crate::worker::{Channel, Class, Operation};
 
 #[derive(Serialize, Deserialize)]
@@ -24,8 +26,8 @@ pub struct Merge {
 pub enum Strategy {
     /// Both are shards of a checkpoint or an input. Only what the attempt wrote replaces an entry.
     Shards,
-    /// From a whole input into the staged work directory that has this manifest.
-    Input(PathBuf),
+    /// From a whole input into the staged work directory that has this manifest. `ENOENT` if the input lacks `path`.
+    Input { manifest: PathBuf, path: PathBuf },
     /// From a whole checkpoint into the staged work directory that has this manifest.
     Restore(PathBuf),
 }
@@ -38,7 +40,7 @@ impl Operation for Merge {
 
     fn open(&self) -> io::Result<Self::Handles> {
         let manifest = match &self.strategy {
-            Strategy::Input(path) | Strategy::Restore(path) => {
+            Strategy::Input { manifest: path, .. } | Strategy::Restore(path) => {
                 Some(File::options().read(true).append(true).open(path)?)
             }
             Strategy::Shards => None,
@@ -54,10 +56,14 @@ impl Operation for Merge {
 impl Merge {
     pub(super) fn apply(&self, (from, into, manifest): <Self as Operation>::Handles) -> io::Result<()> {
         let merge = |replaces: Replaces<'_>| merge(&from, &into, Path::new(""), replaces);
-        match self.strategy {
-            Strategy::Input(_) => {
+        match &self.strategy {
+            Strategy::Input { path, .. } => {
                 let mut index = restore::take_index(&from)?;
                 restore::confine_index(&mut index, from.try_clone()?)?;
+                let named = WorkDir::everything(from.try_clone()?).file(path, OFlags::PATH);
+                if named.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+                    return Err(Errno::NOENT.into());
+                }
                 merge(&|_| true)?;
                 restore::apply_index(&index, into, None, manifest.ok_or(io::ErrorKind::NotFound)?)
             }

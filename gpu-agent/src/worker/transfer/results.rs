@@ -23,7 +23,12 @@ pub(super) fn for_each(source: &Source, (root, manifest): Handles, visit: Visito
     let (paths, walked, count) = Default::default();
     let mut selection = Selection { source, work, paths, walked, count };
     selection.count.add(Path::new(index::FILE))?;
-    let is_file = selection.add_named()?;
+    let has_restored = selection.work.manifest().is_some_and(Manifest::has_restored);
+    let is_file = match selection.add_named() {
+        // The index must still tell what the attempt deleted, since other nodes have the same restored files.
+        Err(error) if error.kind() == io::ErrorKind::NotFound && has_restored => false,
+        result => result?,
+    };
     Ok(selection.emit(visit)? && is_file)
 }
 
@@ -72,7 +77,11 @@ impl Selection<'_> {
             for (path, _, entry) in self.work.walk(&dir.path).take_while(|_| is_new) {
                 match entry.map_err(|error| unreadable(&path, &error))? {
                     Entry::Directory { .. } => _ = self.walked.insert(path.clone()),
-                    Entry::Link(_) => pending.extend(self.resolve(&path).ok().filter(|target| target.meta.is_dir())),
+                    Entry::Link(_) => match self.resolve(&path) {
+                        // A link to one of its own parents could select all results.
+                        Ok(target) if path.starts_with(&target.path) => found.extend(target.trail),
+                        target => pending.extend(target.ok().filter(|target| target.meta.is_dir())),
+                    },
                     Entry::File(_) => {}
                     Entry::Special | Entry::Staged | Entry::Disposable(_) => continue,
                 }
@@ -112,7 +121,7 @@ impl Selection<'_> {
             visit(path, item)?;
         }
         for path in restored {
-            if path.ancestors().any(|dir| self.walked.contains(dir)) && self.inspect(path).is_err() {
+            if self.inspect(path).is_err() {
                 records.extend(Record::DELETED.encode(path));
             }
         }

@@ -101,11 +101,20 @@ fn a_merge_unites_directories_and_replaces_everything_else() {
     symlink(outside.path(), into.path().join("was-link")).unwrap();
     write(&from, index::FILE, "");
     fs::write(into.path().join(MANIFEST), "").unwrap();
-    merge(&from, &into, Strategy::Input(into.path().join(MANIFEST))).unwrap();
+    merge(&from, &into, Strategy::Input { manifest: into.path().join(MANIFEST), path: "out".into() }).unwrap();
     let read = |path| fs::read_to_string(into.path().join(path)).unwrap();
     assert_eq!(new.map(read), ["new"; 5]);
     assert_eq!(read("out/old"), "old");
     assert_eq!([from, outside].map(|dir| fs::read_dir(dir.path()).unwrap().count()), [0, 0]);
+}
+
+#[test]
+fn a_link_to_a_parent_adds_nothing_to_an_input() {
+    let (work, input) = (tempdir().unwrap(), tempdir().unwrap());
+    ["out/model", "other"].iter().for_each(|path| write(&work, path, ""));
+    symlink("..", work.path().join("out/up")).unwrap();
+    receive::receive(archive(&work, "out").as_slice(), input.path(), None, false).unwrap();
+    assert_eq!(["out/up/out/model", "other"].map(|path| input.path().join(path).exists()), [true, false]);
 }
 
 #[test]
