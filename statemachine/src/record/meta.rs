@@ -95,6 +95,9 @@ pub struct Meta {
     pub lease_extensions: LeaseExtensions,
     #[serde(with = "Extension::<163>")]
     pub job_defaults: JobDefaults,
+    /// The value of `token` right after the last restore. Two restores in one minute share a generation, but not this.
+    #[serde(with = "Extension::<180>")]
+    pub restore_token: Token,
 }
 
 impl Meta {

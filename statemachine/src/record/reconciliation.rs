@@ -37,6 +37,10 @@ pub struct LeaseExtension {
 }
 
 impl LeaseExtension {
+    pub fn covers(self, other: Self) -> bool {
+        self.ttl_ms >= other.ttl_ms && self.next_node >= other.next_node
+    }
+
     pub fn merge(&mut self, other: Self) {
         *self = Self { ttl_ms: self.ttl_ms.max(other.ttl_ms), next_node: self.next_node.max(other.next_node) };
     }

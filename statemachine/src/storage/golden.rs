@@ -105,6 +105,7 @@ fn records_are_encoded_as_they_were() {
     golden.record("meta.lease_extensions", &Meta { level: 4, lease_extensions, ..meta() });
     let lease_extensions = vec![ExtensionReport { generation: 7, extension, node: NodeId(300) }];
     golden.record("history.lease_extensions", &crate::record::History { lease_extensions, ..Default::default() });
+    golden.record("meta.restore_token", &Meta { level: 4, restore_token: Token(300), ..meta() });
     let job_defaults = crate::record::JobDefaults { flags: vec!["--nice=1".into()], spec: vec![208, 1, 1] };
     golden.record("meta.job_defaults", &Meta { level: 4, job_defaults, ..meta() });
     let Command::SubmitJob(submit) = commands().remove(0) else { panic!("the first sample is a submission") };

@@ -223,6 +223,27 @@ fn an_unlimited_extension_holds_jobs_across_restores_until_their_release() {
 }
 
 #[test]
+fn a_second_restore_in_one_minute_recovers_what_the_first_one_ran() {
+    let [(mut first, job), (mut second, _)] = [1, 2].map(|within_ms| {
+        let (mut world, job) = site(one_gpu());
+        world.run(Command::Restore { generation: 1, within_ms });
+        (world, job)
+    });
+    rejoin(&mut first, 1, Vec::new());
+    first.run(Command::Release { job });
+    let token = first.place(job, &[NodeId(1)]).unwrap();
+    assert!(!first.state.is_before_restore(token) && second.state.is_before_restore(token));
+    rejoin(&mut second, 1, vec![PastPart { token, ..attempt(job, 1, None) }]);
+    assert_eq!(second.shown(job), "RUNNING");
+
+    first.run(Command::ExtendLeases { tokens: vec![token], ttl_ms: HOUR_MS });
+    for (mut world, unreported_ms) in [(first, 0), (second, HOUR_MS)] {
+        report_extension(&mut world, 2, 1, HOUR_MS, 3);
+        assert_eq!(world.state.unreported_extension_ms(), unreported_ms);
+    }
+}
+
+#[test]
 fn a_job_that_met_its_deadline_after_the_backup_keeps_its_result() {
     let mut submit = one_gpu();
     submit.spec.terms.get_or_insert_default().deadline_wall_ms = site(one_gpu()).0.state.meta.wall_ms + 3_600_000;

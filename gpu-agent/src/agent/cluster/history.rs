@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use job_runtime::checkpoint_log::{CheckpointLog, Response};
 use proto::{Client, Error, v1};
@@ -33,13 +33,13 @@ pub(crate) struct History {
     extensions: Arc<LeaseExtensions>,
     /// The runtime for file operations, which may hang.
     files: Handle,
-    /// The generation of the cluster that has all settled attempts.
-    reported_to: Arc<AtomicU32>,
+    /// The epoch of the last registration, if the cluster then had all settled attempts; otherwise 0.
+    reported_epoch: Arc<AtomicU64>,
 }
 
 impl History {
     pub fn new(dir: &Path, attempts: Attempts, files: Handle) -> Self {
-        Self { attempts, extensions: Arc::new(LeaseExtensions::open(dir)), files, reported_to: Arc::default() }
+        Self { attempts, extensions: Arc::new(LeaseExtensions::open(dir)), files, reported_epoch: Arc::default() }
     }
 
     pub fn record_extension(&self, ack: &v1::HeartbeatAck) {
@@ -58,6 +58,9 @@ impl History {
         unsettled: Unsettled,
     ) -> Result<(v1::RegisterReply, Vec<u64>), Error> {
         let made = boot_ms();
+        // A restore changes every epoch, so only the same cluster accepts a registration that follows that one.
+        let reported_epoch = self.reported_epoch.swap(0, Ordering::Relaxed);
+        let is_repeat = reported_epoch != 0 && reported_epoch == request.after_epoch;
         let mut reply = reports::register(client, checkpoints, request.clone(), made).await?;
         if !reply.unlisted.is_empty() {
             let settled = move |history: &Self| {
@@ -78,12 +81,18 @@ impl History {
             reply = reports::register(client, checkpoints, request, made).await?;
         }
         let is_wanted = reply.wants_history && reply.node_id != 0;
-        let undecided = if is_wanted { self.report(client, &reply, unsettled).await? } else { Vec::new() };
+        let undecided = if is_wanted { self.report(client, &reply, unsettled, is_repeat).await? } else { Vec::new() };
         Ok((reply, undecided))
     }
 
-    async fn report(&self, client: &Client, to: &v1::RegisterReply, unsettled: Unsettled) -> Result<Vec<u64>, Error> {
-        let mut tokens = match self.reported_to.load(Ordering::Relaxed) == to.incarnation {
+    async fn report(
+        &self,
+        client: &Client,
+        to: &v1::RegisterReply,
+        unsettled: Unsettled,
+        is_repeat: bool,
+    ) -> Result<Vec<u64>, Error> {
+        let mut tokens = match is_repeat {
             true => unsettled.keys().copied().collect(),
             false => self.on_disk(|history| history.attempts.tokens()).await?,
         }
@@ -110,7 +119,7 @@ impl History {
             (page, tokens) = self.on_disk(fill).await?;
             let undecided = client.report_history(page).await?.undecided;
             if tokens.len() == 0 {
-                self.reported_to.store(to.incarnation, Ordering::Relaxed);
+                self.reported_epoch.store(to.epoch, Ordering::Relaxed);
                 return Ok(undecided);
             }
         }

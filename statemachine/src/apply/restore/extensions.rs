@@ -19,14 +19,19 @@ pub(super) fn begin(state: &mut State) {
         state.meta.lease_extensions.past.clear();
     }
     let extension = std::mem::take(&mut state.meta.lease_extensions.current);
-    let backup = PastExtension { extension, first_added: state.meta.next_node, ..PastExtension::default() };
-    state.meta.lease_extensions.past.insert(state.meta.generation, backup);
+    let backup = PastExtension { first_added: state.meta.next_node, ..PastExtension::default() };
+    state.meta.lease_extensions.past.entry(state.meta.generation).or_insert(backup).extension.merge(extension);
 }
 
 pub(super) fn learn(state: &mut State, reports: &[ExtensionReport]) {
     let Some(oldest) = state.meta.lease_extensions.past.keys().next().copied() else { return };
-    let relevant = oldest..state.meta.generation;
-    for report in reports.iter().filter(|report| relevant.contains(&report.generation)) {
+    let (generation, own) = (state.meta.generation, state.meta.lease_extensions.current);
+    // An earlier restore in the same minute had this generation too.
+    let is_past = |report: &&ExtensionReport| {
+        (oldest..generation).contains(&report.generation)
+            || report.generation == generation && !own.covers(report.extension)
+    };
+    for report in reports.iter().filter(is_past) {
         // A generation in between may stem from another backup, so none of its IDs is known.
         let unknown = || PastExtension { first_added: 1, ..PastExtension::default() };
         let past = state.meta.lease_extensions.past.entry(report.generation).or_insert_with(unknown);

@@ -77,6 +77,9 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, withi
     extensions::begin(state);
     begin_generation(state, ctx, generation, next_job);
     state.meta.token.0 += u64::from(within_ms) * TOKENS_APART;
+    if state.meta.level >= 4 {
+        state.meta.restore_token = state.meta.token;
+    }
     hold_live_jobs(state, ctx);
     state.distrust_checkpoints(ctx);
     if !state.meta.federation.name.is_empty() {

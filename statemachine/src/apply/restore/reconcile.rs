@@ -172,7 +172,7 @@ impl State {
     }
 
     pub fn is_before_restore(&self, token: Token) -> bool {
-        token.generation() < self.meta.generation
+        token.generation() < self.meta.generation || token < self.meta.restore_token
     }
 
     /// Whether this attempt may still be running, and be adopted once its nodes have reported.
