@@ -264,13 +264,6 @@ pub fn restore(request: &Restore) -> Result<Restored, BackupError> {
     }
     home.close_to_others();
     home.write(&identity)?;
-    if state.meta.level < 4 {
-        tracing::warn!(
-            "the backup has feature level {}. If the cluster had reached level 4, run `ares cluster level 4` as soon \
-             as it starts: until then, jobs restart without their managed checkpoints",
-            state.meta.level
-        );
-    }
     Ok(Restored {
         identity,
         generation: state.generation(),

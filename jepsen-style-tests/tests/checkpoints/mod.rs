@@ -391,11 +391,15 @@ fn copies_survive_a_backup_from_before_the_upgrade() {
     site.settle();
     site.world.state = backup;
     site.run(Command::Restore { generation: 1, within_ms: 0 });
-    for level in [3, statemachine::LEVEL] {
-        site.world.state.meta.level = level;
-        (0..2).for_each(|at| site.restart(at));
-        site.settle();
-    }
+    site.world.state.meta.level = 3;
+    assert!(!sync::proves_upgrade(&site.world.state, &Default::default()));
+    site.restart(0);
+    let copies = site.agents[0].disk.values().cloned().collect();
+    let request = proto::v1::SyncCheckpointsRequest { copies, ..Default::default() };
+    let reply = sync::reply(&site.world.state, node(0), &request, |_, _| None);
+    assert_eq!(reply.assignments.len(), 1, "the copy stays if the level cannot be raised");
+    site.restart(1);
+    site.settle();
     assert_eq!(site.saved(), [(1, 2)]);
 }
 

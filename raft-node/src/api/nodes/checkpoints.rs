@@ -15,15 +15,26 @@ impl Api {
         self.context()?;
         let (machine, request) = (CallingMachine::from_request(&request), request.into_inner());
         // The agent deletes what the reply omits, so a deposed leader must not answer.
-        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let mut state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let unknown = || error::refusal(reason::NOT_FOUND, "this node has not registered");
         let node = *state.index.node_by_name.get(&request.node).ok_or_else(unknown)?;
         machine.check(&state, node)?;
         state.nodes.get(&node).filter(|it| it.value.machine_id == request.machine_id[..]).ok_or_else(unknown)?;
+        // Agents report their copies before they register, so this precedes the restart of their jobs.
+        if sync::proves_upgrade(&state, &request) {
+            match self.replica.raise_level(4).await {
+                Ok(()) => self.record(format!("node {node}"), "cluster", "feature level 4, as before the restore"),
+                Err(error) => tracing::warn!(%error, "failed to raise the feature level to recover checkpoints"),
+            }
+            state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        }
         for command in sync::commands(&state, node, &request) {
             self.commit(None, format!("node {node}"), command).await?;
         }
-        let state = self.state_now();
+        // Below level 4 no copy was recorded, so a state whose level has risen since would omit them all.
+        if state.meta.level >= 4 {
+            state = self.state_now();
+        }
         Ok(sync::reply(&state, node, &request, |tree, holder| self.tree_source(&state, tree, holder, node).ok()))
     }
 }
