@@ -264,6 +264,12 @@ pub fn restore(request: &Restore) -> Result<Restored, BackupError> {
     }
     home.close_to_others();
     home.write(&identity)?;
+    if state.nodes.is_empty() && !state.index.restoring.is_empty() {
+        tracing::warn!(
+            "the backup has no node that could report extended leases. If `ares cluster extend-leases` has run since, \
+             make sure that every node is off or can reach this replica before you start it"
+        );
+    }
     Ok(Restored {
         identity,
         generation: state.generation(),

@@ -38,6 +38,23 @@ fn an_extension_names_a_node_that_has_just_died() {
 }
 
 #[test]
+fn an_extension_on_an_added_node_needs_an_older_node_to_store_it() {
+    let mut cluster = Cluster::start();
+    let gpus = ["--gpus", "sim:dgx1-v100"];
+    cluster.agent("n1", &gpus);
+    cluster.until_ready(1);
+    cluster.ares(&["node", "drain", "n1"]).ok();
+    let job = cluster.submit(&[], "sleep 600");
+    cluster.agent("n2", &gpus);
+    cluster.until_state(&job, "RUNNING");
+    cluster.until("n1 confirms", |cluster| cluster.ares(&["cluster", "extend-leases", "2h"]).code == 0);
+    cluster.kill_agent("n1");
+    cluster.ares(&["cluster", "extend-leases", "3h"]).code(1).says(&["n1, n2"]);
+    cluster.ares(&["cancel", &job]).ok();
+    cluster.until_state(&job, "CANCELLED");
+}
+
+#[test]
 fn a_fencing_test_exposes_a_program_that_does_nothing() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--fence-program", "/bin/true"]);
     for node in ["n1", "n2"] {

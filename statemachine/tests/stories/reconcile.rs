@@ -206,6 +206,23 @@ fn the_hold_covers_an_extended_lease_while_an_added_node_has_not_reported() {
 }
 
 #[test]
+fn an_extension_needs_a_witness_that_every_backup_of_the_job_has() {
+    // Nodes at the submission, the job's node, and whether it suffices to have no witness, or node 1, 2 or 3.
+    for (nodes, runs_on, expected) in
+        [(2, 3, [false, true, true, false]), (2, 2, [true; 4]), (0, 3, [false, true, false, false]), (0, 1, [true; 4])]
+    {
+        let mut world = World::new();
+        (1..=nodes).for_each(|number| _ = world.register(node(number)));
+        let job = world.submit(one_gpu());
+        (1..=3).for_each(|number| _ = world.register(node(number)));
+        let token = world.place(job, &[NodeId(runs_on)]).unwrap();
+        let lease = &world.state.leases.get(&token).unwrap().value;
+        let suffices = |witness: Option<u32>| world.state.missing_witness(lease, witness.map(NodeId)).is_none();
+        assert_eq!([None, Some(1), Some(2), Some(3)].map(suffices), expected, "{nodes} nodes, on {runs_on}");
+    }
+}
+
+#[test]
 fn an_unlimited_extension_holds_jobs_across_restores_until_their_release() {
     let (mut world, job) = site(one_gpu());
     let unlimited = statemachine::settings::UNLIMITED_LEASE_TTL_MS;

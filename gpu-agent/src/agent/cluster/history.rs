@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use job_runtime::checkpoint_log::{CheckpointLog, Response};
 use proto::{Client, Error, v1};
@@ -31,6 +31,8 @@ pub type Unsettled = BTreeMap<u64, Part>;
 pub(crate) struct History {
     attempts: Attempts,
     extensions: Arc<LeaseExtensions>,
+    /// The last extension whose confirmation has begun and not failed, with its session.
+    confirmed: Arc<Mutex<Option<(u64, v1::LeaseExtension)>>>,
     /// The runtime for file operations, which may hang.
     files: Handle,
     /// The epoch of the last registration, if the cluster then had all settled attempts; otherwise 0.
@@ -39,14 +41,36 @@ pub(crate) struct History {
 
 impl History {
     pub fn new(dir: &Path, attempts: Attempts, files: Handle) -> Self {
-        Self { attempts, extensions: Arc::new(LeaseExtensions::open(dir)), files, reported_epoch: Arc::default() }
+        Self {
+            attempts,
+            extensions: Arc::new(LeaseExtensions::open(dir)),
+            confirmed: Arc::default(),
+            files,
+            reported_epoch: Arc::default(),
+        }
     }
 
-    pub fn record_extension(&self, ack: &v1::HeartbeatAck) {
-        if ack.lease_extension.is_some_and(|extension| self.extensions.record(extension)) {
-            let extensions = self.extensions.clone();
-            self.files.spawn_blocking(move || extensions.save());
+    /// Stores an announced extension, and then confirms it. Each session repeats that, since it may have a new leader.
+    pub fn record_extension(&self, client: &Client, session: u64, ack: &v1::HeartbeatAck) {
+        let Some(extension) = ack.lease_extension else { return };
+        let previous = self.confirmed.lock().unwrap_or_else(PoisonError::into_inner).replace((session, extension));
+        if previous == Some((session, extension)) {
+            return;
         }
+        self.extensions.record(extension);
+        let (node_id, epoch) = (extension.node_id, ack.epoch);
+        let page = v1::ReportHistoryRequest { node_id, epoch, lease_extensions: vec![extension], ..Default::default() };
+        let (history, client) = (self.clone(), client.clone());
+        tokio::spawn(async move {
+            let confirm = async {
+                history.on_disk(|history| history.extensions.save()).await?;
+                client.report_history(page).await
+            };
+            if let Err(error) = confirm.await {
+                tracing::debug!(%error, "failed to confirm a lease extension; retrying");
+                *history.confirmed.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            }
+        });
     }
 
     /// Registers, and reports the history if the cluster asks for it. Also returns the attempts that are still undecided.
@@ -131,7 +155,7 @@ impl History {
     ) -> Result<T, Error> {
         let history = self.clone();
         let result = self.files.spawn_blocking(move || read(&history)).await.map_err(io::Error::other).flatten();
-        result.map_err(|error| Error::Unknown(format!("failed to read the records of past attempts: {error}")))
+        result.map_err(|error| Error::Unknown(format!("failed to access the node's history: {error}")))
     }
 
     /// `None` if the attempt has no record.

@@ -4,7 +4,6 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use job_runtime::atomic_file::{self, Durability};
@@ -23,7 +22,6 @@ pub struct LeaseExtensions {
     known: Mutex<Vec<LeaseExtension>>,
     /// Orders the writes.
     writer: Mutex<()>,
-    has_failed: AtomicBool,
 }
 
 impl LeaseExtensions {
@@ -34,37 +32,29 @@ impl LeaseExtensions {
         };
         let stored = stored.inspect_err(|error| tracing::warn!(%error, "failed to read the lease extensions"));
         let known = Mutex::new(stored.unwrap_or_default().lease_extensions);
-        Self { dir: dir.to_owned(), known, writer: Mutex::default(), has_failed: AtomicBool::default() }
+        Self { dir: dir.to_owned(), known, writer: Mutex::default() }
     }
 
     pub fn all(&self) -> Vec<LeaseExtension> {
         self.known().clone()
     }
 
-    /// Returns whether [`Self::save`] must follow.
-    pub fn record(&self, new: LeaseExtension) -> bool {
+    pub fn record(&self, new: LeaseExtension) {
         let mut known = self.known();
         let covers = |old: &LeaseExtension| {
             old.generation == new.generation && old.ttl_ms >= new.ttl_ms && old.next_node_id >= new.next_node_id
         };
-        let is_new = !known.iter().any(covers);
-        if is_new {
+        if !known.iter().any(covers) {
             known.retain(|old| old.generation != new.generation);
             known.push(new);
         }
-        self.has_failed.swap(false, Ordering::Relaxed) || is_new
     }
 
-    /// Blocks. After a failure, the next [`Self::record`] requests a retry.
-    pub fn save(&self) {
+    /// Blocks.
+    pub fn save(&self) -> io::Result<()> {
         let _writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let bytes = ReportHistoryRequest { lease_extensions: self.all(), ..Default::default() }.encode_to_vec();
-        if let Err(error) =
-            with_spare(&self.dir, || atomic_file::write_private(&self.dir.join(FILE), &bytes, Durability::Full))
-        {
-            tracing::debug!(%error, "failed to store the lease extensions; retrying");
-            self.has_failed.store(true, Ordering::Relaxed);
-        }
+        with_spare(&self.dir, || atomic_file::write_private(&self.dir.join(FILE), &bytes, Durability::Full))
     }
 
     fn known(&self) -> MutexGuard<'_, Vec<LeaseExtension>> {
@@ -83,12 +73,10 @@ mod tests {
         let extension = |generation, ttl_ms| LeaseExtension { generation, ttl_ms, next_node_id: 3, node_id: 1 };
         let store = LeaseExtensions::open(&dir);
         let announced = [extension(0, 10), extension(0, 20), extension(0, 10), extension(7, 10)];
-        assert_eq!(announced.map(|it| store.record(it)), [true, true, false, true]);
-        store.save();
-        assert!(store.record(extension(7, 10)));
+        announced.into_iter().for_each(|it| store.record(it));
+        assert!(store.save().is_err());
         fs::create_dir(&dir).unwrap();
-        store.save();
-        assert!(!store.record(extension(7, 10)));
+        store.save().unwrap();
         assert_eq!(LeaseExtensions::open(&dir).all(), [extension(0, 20), extension(7, 10)]);
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use api_model::view;
 use proto::{error, v1};
-use statemachine::record::Lease;
-use statemachine::{Command, NodeId, Token};
+use statemachine::record::{Lease, LeaseExtension};
+use statemachine::{Command, NodeId, State, Token};
 use tonic::Status;
 
 use crate::api::Api;
@@ -27,17 +27,21 @@ impl Api {
         }
         let mut unheard = context.silent_nodes(&state);
         let grows = |lease: &Lease| lease.ttl_ms < ttl_ms && state.is_extendable(lease);
+        let mut witness = None;
         if state.meta.level >= 4 && state.leases.iter().any(|(_, lease)| grows(&lease.value)) {
             // Agents learn of the extension before it takes effect, so that they can report it after a restore.
             self.commit(None, author.actor(), Command::ExtendLeases { tokens: Vec::new(), ttl_ms }).await?;
             let responding = state.nodes.iter().map(|(id, _)| *id).filter(|id| !unheard.contains(id)).collect();
             unheard.extend(await_heartbeats(&context, responding).await);
+            witness = await_witness(&context, &state, ttl_ms).await;
         }
         let ignores =
             |id: &NodeId| unheard.contains(id) || state.nodes.get(id).is_none_or(|it| it.value.has_old_agent());
         let (mut tokens, mut skipped) = (Vec::new(), BTreeSet::new());
         for (token, lease) in state.leases.iter().filter(|(_, lease)| state.is_extendable(&lease.value)) {
-            let mut ignoring = lease.value.parts.iter().map(|part| part.node).filter(ignores).peekable();
+            let missing = state.missing_witness(&lease.value, witness);
+            let nodes = lease.value.parts.iter().map(|part| part.node);
+            let mut ignoring = nodes.filter(|node| missing.is_some() || ignores(node)).chain(missing).peekable();
             match lease.value.ttl_ms >= ttl_ms || ignoring.peek().is_none() {
                 true => tokens.push(*token),
                 false => skipped.extend(ignoring.map(|node| state.node_name(node).to_owned())),
@@ -56,6 +60,22 @@ impl Api {
         tokens.retain(|token| nodes_of(token).all(|node| !silent.contains(&node)));
         skipped.extend(silent.into_iter().map(|node| state.node_name(node).to_owned()));
         Ok(v1::ExtendLeasesReply { attempts: tokens.len() as u64, skipped_nodes: skipped.into_iter().collect() })
+    }
+}
+
+/// Returns the oldest node that has stored the extension, once it suffices for all leases or after one interval.
+async fn await_witness(context: &LeaderContext, state: &State, ttl_ms: u64) -> Option<NodeId> {
+    let (began_ms, wanted) = (context.now_ms(), LeaseExtension { ttl_ms, next_node: state.meta.next_node });
+    loop {
+        let witness = crate::mutex::locked(&context.stored_extensions)
+            .iter()
+            .find(|(_, it)| it.covers(wanted))
+            .map(|(id, _)| *id);
+        let suffices = state.leases.iter().all(|(_, lease)| state.missing_witness(&lease.value, witness).is_none());
+        if suffices || context.now_ms() - began_ms >= HEARTBEAT_INTERVAL_MS {
+            return witness;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

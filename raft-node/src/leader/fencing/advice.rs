@@ -52,6 +52,13 @@ pub fn for_job(
         }));
         notes.extend(unlisted);
     }
+    if state.may_have_unadopted_attempt(id) && state.awaited_nodes().any(|node| silent.contains(&node)) {
+        notes.push(
+            "a node that has not reported may know of extended leases. Before you confirm it dead or remove it, make \
+             sure that every node added since the backup has reconnected or is off"
+                .to_owned(),
+        );
+    }
     let extension_ms = state.unreported_extension_ms();
     if state.jobs.get(&id).is_some_and(|job| job.value.holds.restore && job.value.spec.lease_ttl_ms < extension_ms) {
         notes.push(format!(

@@ -4,9 +4,11 @@
 //! restored cluster. The leader therefore announces an extension to all agents before it takes effect, and they report it
 //! with their history. Node IDs are consecutive, which reveals how many nodes were added. Until all of these have
 //! reported, the hold `restore` lasts as long as the extended lease.
+//!
+//! An extension also needs a *witness*: a node that has stored the announcement, and is in every backup that has the job.
 
 use crate::id::NodeId;
-use crate::record::{ExtensionReport, PastExtension};
+use crate::record::{ExtensionReport, Lease, PastExtension};
 use crate::state::State;
 
 /// Must run before the generation changes and jobs are held.
@@ -47,6 +49,19 @@ fn has_unreported_node(past: &PastExtension) -> bool {
 }
 
 impl State {
+    /// `None` if the lease may be extended, given the oldest node that has stored the announcement. Otherwise a node that
+    /// would suffice as a witness.
+    pub fn missing_witness(&self, lease: &Lease, witness: Option<NodeId>) -> Option<NodeId> {
+        let (oldest_id, oldest) = self.nodes.iter().find(|(_, node)| !node.value.admin.is_shut_out())?;
+        let job = self.jobs.get(&lease.task.job)?;
+        let submitted = job.value.element().and_then(|element| self.jobs.get(&element.array)).unwrap_or(job).create_rev;
+        // If the job is older than all nodes, a backup that has any of them has the oldest.
+        let is_in_backups =
+            |id: NodeId| self.nodes.get(&id).is_some_and(|node| node.create_rev <= submitted.max(oldest.create_rev));
+        let is_safe = witness.is_some_and(is_in_backups) || lease.parts.iter().all(|part| is_in_backups(part.node));
+        (self.meta.level >= 4 && !is_safe).then_some(*oldest_id)
+    }
+
     /// The longest extended lease that an unknown node may still hold from before the restore; 0 = none.
     pub fn unreported_extension_ms(&self) -> u64 {
         let unreported = self.meta.lease_extensions.past.values().filter(|past| has_unreported_node(past));
