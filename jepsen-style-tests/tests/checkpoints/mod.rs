@@ -6,6 +6,7 @@ mod world;
 
 use jepsen_style_tests::sim::random::Rng;
 use job_runtime::checkpoint_log::Response;
+use raft_node::leader::checkpoints::sync;
 use statemachine::Command;
 use statemachine::command::{LaunchFault, PartReport, RegisterNode, SetPolicy};
 
@@ -307,8 +308,6 @@ fn a_copy_on_a_node_that_was_just_removed_does_not_count() {
 
 #[test]
 fn a_delayed_report_neither_removes_nor_revives_a_copy() {
-    use raft_node::leader::checkpoints::sync;
-
     let mut site = with_durable(4, &[0]);
     assert_eq!(sync::commands(&site.world.state, node(0), &Default::default()), []);
 
