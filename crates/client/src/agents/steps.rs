@@ -184,7 +184,7 @@ pub async fn run_session(
         start.env.insert(DURABLE_ID.to_owned(), uuid::Uuid::now_v7().to_string());
         is_durable = true;
     }
-    let talk = StepSession {
+    let mut talk = StepSession {
         is_durable,
         is_terminating: false,
         unknown_since: None,
@@ -205,6 +205,7 @@ pub async fn run_session(
         signals: Vec::new(),
     };
     let over = talk.go_on(console).await;
+    talk.printer.finish().await;
     terminal::give_back();
     over
 }
@@ -247,7 +248,7 @@ struct StepSession<'a> {
 type StepStream = (mpsc::Sender<ToStep>, Streaming<FromStep>);
 
 impl StepSession<'_> {
-    async fn go_on(mut self, console: &mut Console) -> Result<SessionEnd, Failure> {
+    async fn go_on(&mut self, console: &mut Console) -> Result<SessionEnd, Failure> {
         let mut heard_at = Instant::now();
         let mut has_new_permit = false;
         // Signals for a running durable step wait for the next connection.
@@ -617,6 +618,14 @@ impl Printer {
 
     fn print(&self, piece: FromStep) {
         let _ = self.pieces.send(piece);
+    }
+
+    /// Prints the unfinished last lines, also if the session ended without the command's exit status.
+    async fn finish(self) {
+        self.print(FromStep { end: Some(StepEnd::default()), ..Default::default() });
+        drop(self.pieces);
+        let mut printed = self.printed;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, async { while printed.recv().await.is_some() {} }).await;
     }
 }
 
