@@ -27,6 +27,7 @@ use crate::options::getopt::{Line, Opt, Program, opt};
 use crate::options::input_variables;
 use crate::options::spellings;
 use crate::options::submit_options::{ALIASES, SHARED};
+use crate::query::lookup::{self, SlurmJobRef};
 use crate::query::states::INFEASIBLE;
 use crate::submit::request::{self, described, refused};
 use crate::submit::{command_path, environment, login_environment};
@@ -118,8 +119,19 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
             return Ok(ExitCode::SUCCESS);
         }
         let job = until_ended(&Follower::new(&client, global).answered(), reply.job_id, false).await?;
-        Ok(ExitCode::from(of_job(&job)))
+        Ok(ExitCode::from(exit_code(&client, &job).await))
     })
+}
+
+/// The exit code of a job that has ended. That of a failed array is the highest among the tasks that are still known.
+async fn exit_code(client: &Client, job: &v1::Job) -> u8 {
+    let code = of_job(job);
+    if code == 0 || job.array.is_none() {
+        return code;
+    }
+    let array = SlurmJobRef { id: job.id, indexes: Vec::new(), step: None };
+    let rows = lookup::named(client, &[array], true).await.unwrap_or_default();
+    rows.iter().map(|row| of_job(&row.job)).fold(code, u8::max)
 }
 
 /// The script: the text of `--wrap`, the file that is named, or what is piped.
