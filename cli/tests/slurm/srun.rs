@@ -3,7 +3,7 @@
 mod containers;
 mod mpi;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Running, run};
 use crate::jobs::interactive::Terminal;
@@ -19,6 +19,7 @@ fn tasks_on_other_machines_get_signals_as_those_here_do() {
     let site = Site::new();
     site.script("task.sh", TASK);
     signals(&site);
+    tasks_with_a_process_title(&site);
     a_step_ends_alone(&site);
     requeued_from_within(&site);
     logs_of_batch_jobs(&site);
@@ -29,6 +30,7 @@ fn srun_and_salloc_make_jobs_of_their_own() {
     let site = Site::new();
     site.script("task.sh", TASK);
     streams_stay_apart(&site);
+    an_interrupted_proxy_prints_the_unfinished_line(&site);
     the_job_ends_with_srun(&site);
     allocation(&site);
     steps_of_an_allocation(&site);
@@ -79,11 +81,11 @@ fn steps_keep_their_lines_nodes_and_variables_apart() {
     site.script("meet.sh", "echo $SLURMD_NODENAME >>$1\nuntil [ $(wc -l <$1) = 2 ]; do sleep 0.1; done");
     site.script(
         "job.sh",
-        "B=2 srun sh -c 'printf $SLURM_PROCID; sh meet.sh begun; echo /$B/$SPT_NOENV; printf x >&2' >lines 2>rest\n\
+        "B=2 srun sh -c 'printf $SLURM_PROCID; sh meet.sh begun; echo /$B; printf x >&2' >lines 2>rest\n\
          for i in 1 2; do srun -N1 -n1 sh meet.sh nodes & done; wait",
     );
     site.batch(&["--wait", "-N2", "-n2", "-c2", "--export=ALL,B=1", "job.sh"]);
-    assert_eq!(sorted(&read(&site.here, "lines")), ["0/2/1", "1/2/1"]);
+    assert_eq!(sorted(&read(&site.here, "lines")), ["0/2", "1/2"]);
     assert_eq!(read(&site.here, "rest"), "xx");
     assert_eq!(sorted(&read(&site.here, "nodes")), ["cores", "gpus"]);
 }
@@ -100,6 +102,48 @@ fn a_terminated_step_ends_the_program_below_its_shell() {
     site.until_written("out", "saved", 1);
     site.out(&["scancel", "-s", "KILL", &job]);
     site.cluster.until_state(&job, "CANCELLED");
+}
+
+#[test]
+fn a_step_holds_its_gpus_until_its_last_process_is_gone() {
+    let site = Site::new();
+    site.script("task.sh", "trap 'sleep 3; echo saved >>order; exit' TERM\n: >ready\nwhile :; do sleep 0.1; done");
+    site.script(
+        "job.sh",
+        "for end in 'kill $!' 'scancel -s TERM $SLURM_JOB_ID' ': >leave'; do\n\
+           srun --gpus 1 sh -c 'sh task.sh & until [ -e leave ]; do sleep 0.1; done' &\n\
+           until rm ready; do sleep 0.1; done\n\
+           eval \"$end\"; srun --gpus 1 echo next >>order\n\
+         done",
+    );
+    site.batch(&["--wait", "--gpus=1", "job.sh"]);
+    assert_eq!(read(&site.here, "order"), "saved\nnext\n".repeat(3));
+}
+
+fn tasks_with_a_process_title(site: &Site) {
+    let task = r#"$0 = "worker"; $| = 1; $SIG{USR1} = sub { print "usr1\n" }; print "ready\n"; sleep 1 while 1"#;
+    site.script("job.sh", &format!("srun perl -e '{task}' &\ntrap 'kill -s USR1 $!' USR2\nwait; wait"));
+    let job = site.batch(&["-N2", "-o", "title", "job.sh"]);
+    site.until_written("title", "ready", 2);
+    site.out(&["scancel", "-s", "USR1", &job]);
+    site.until_written("title", "usr1", 2);
+    site.out(&["scancel", "--batch", "-s", "USR2", &job]);
+    site.until_written("title", "usr1", 4);
+    site.out(&["scancel", &format!("{job}.0")]);
+    site.cluster.ares(&["wait", &job]).ok();
+}
+
+fn an_interrupted_proxy_prints_the_unfinished_line(site: &Site) {
+    let job = site.batch(&["-o", "proxy", "--wrap=echo ready; sleep 600"]);
+    site.until_written("proxy", "ready", 1);
+    let mut command = site.cluster.command(&["exec", &job, "--", "sh", "-c", "printf 'line\nrest'; sleep 600"]);
+    command.env("ARES_FOR_TASK", "lines").stdout(std::fs::File::create(site.here.join("lines")).expect("a file"));
+    let mut proxy = command.spawn().expect("it starts");
+    site.until_written("lines", "line\n", 1);
+    kill_process(Pid::from_child(&proxy), Signal::HUP).expect("it runs");
+    proxy.wait().expect("it exits");
+    assert_eq!(read(&site.here, "lines"), "line\nrest");
+    site.out(&["scancel", &job]);
 }
 
 fn steps_inherit_cpus_per_task(site: &Site) {
@@ -221,6 +265,7 @@ fn logs_of_batch_jobs(site: &Site) {
     assert_eq!(sorted(&ares(&["logs", "-f", &shared]).ok().out), ["0", "1"]);
     ares(&["wait", &array]).ok();
     assert_eq!(ares(&["logs", "-n1", &array]).ok().out, format!("{array}_0: 0\n{array}_1: 1\n"));
+    site.run(&["sbatch", "-W", "-a", "0-2", "--wrap=exit $((SLURM_ARRAY_TASK_ID * 7 % 11))"]).code(7);
     site.run(&["sbatch", "-A", "mylab", "--wrap=true"]).code(1).says(&["; choose a tenant from "]);
 }
 

@@ -17,6 +17,7 @@ pub mod script;
 pub mod signal_notice;
 pub mod slurm_env;
 pub mod stall_pattern;
+pub mod step_marker;
 pub mod steps;
 pub mod sweep_item;
 pub mod task_log;

@@ -29,6 +29,9 @@ pub const LINE_BUFFERED: &str = "lines";
 /// Sends the signal `$1` to the processes of this attempt that `$2` means. It and its own helpers ignore the signal. srun
 /// is left out, since it would pass the signal on to tasks that have it. `$3` is the signal's number; a line is printed for each
 /// process that got it. The node's `ares` sends it to handlers so that none gets it twice; up to 0.3.0, it can't.
+///
+/// A process can overwrite its environment, so the variables that identify it are restored from its
+/// [`job_runtime::step_marker`]; shims up to 0.3.0 set none. `batch` ignores it, since daemons lead sessions too.
 const SEND: &str = r#"
 trap '' "$1" 2>/dev/null
 line='
@@ -48,9 +51,22 @@ reads_data() {
             [ "$name" = "$(cat "/proc/$parent/comm")" ]
     }
 }
+read_marker() {
+    while read -r _ _ resource marker _; do
+        case "$resource:${#marker}:$marker" in locks:19:1*) return 0 ;; esac
+    done <"$1/limits"
+    return 1
+}
+attempt=
+[ "$2" != batch ] && read_marker /proc/self && attempt=${marker%????????}
 handlers=
 for dir in /proc/[0-9]*; do
-    own=$(tr '\0' '\n' <"$dir/environ")
+    own=$(tr '\0' '\n' <"$dir/environ") || continue
+    if read_marker "$dir" && [ "${marker%????????}" = "$attempt" ]; then
+        own="$own${line}ARES_FENCING_TOKEN=$ARES_FENCING_TOKEN${line}ARES_NODE=$ARES_NODE"
+        step=${marker#"$attempt"}
+        [ "$step" = 00000000 ] || own="$own${line}SLURM_STEP_ID=$((step % 10000000))"
+    fi
     case "$line$own$line" in
         *"${line}ARES_FOR_TASK="*) continue ;;
         *"${line}ARES_FENCING_TOKEN=$ARES_FENCING_TOKEN$line"*) ;;
@@ -133,7 +149,9 @@ mod tests {
         let mut processes = [process(&token, false), process(&token, true), process("1", true)];
         // Their environment is their own once they run their program.
         std::thread::sleep(std::time::Duration::from_millis(300));
-        let sent = Command::new("sh").args(["-c", SEND, "sh", "USR2", whom]).env("ARES_FENCING_TOKEN", &token).status();
+        // If the tests run in a job, its marker would select all of its processes.
+        let words = ["-c", r#"ulimit -Sx 0; exec sh -c "$0" sh USR2 "$1""#, SEND, whom];
+        let sent = Command::new("bash").args(words).env("ARES_FENCING_TOKEN", &token).status();
         assert!(sent.is_ok_and(|sent| sent.success()));
         std::thread::sleep(std::time::Duration::from_millis(300));
         processes.each_mut().map(|process| {

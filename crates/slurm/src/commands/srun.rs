@@ -370,6 +370,9 @@ fn on_terminal(line: &Line, job_id: u64, places: &[AllocatedNode]) -> Result<Slu
         None => {
             command = huge_pages::command(&line.operands[0]);
             command.envs(&step.env).envs(own);
+            if let Some(marker) = step.marker() {
+                marker.apply();
+            }
         }
         Some(place) => {
             command = exec_command(job_id, place.rank)?;

@@ -48,8 +48,6 @@ pub fn task_environment(line: &Line) -> Result<BTreeMap<String, String>, SlurmEr
         env.insert("SLURM_DISTRIBUTION".to_owned(), "plane".to_owned());
         env.insert("SLURM_DIST_PLANESIZE".to_owned(), plane.to_owned());
     }
-    // Signals find tasks by /proc/PID/environ, which Python's setproctitle would overwrite.
-    env.entry("SPT_NOENV".to_owned()).or_insert_with(|| "1".to_owned());
     proto::umask::export(&mut env);
     let umask = env.remove(proto::umask::VARIABLE).map(|mask| ("SLURM_UMASK".to_owned(), mask));
     env.extend(umask);

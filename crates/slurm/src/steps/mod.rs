@@ -7,6 +7,7 @@ pub mod environment;
 pub mod gpu_binding;
 pub mod inheritance;
 pub mod layout;
+mod leftovers;
 mod relay;
 pub mod signal;
 pub mod tasks;

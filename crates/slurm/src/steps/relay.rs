@@ -85,7 +85,7 @@ impl Standby {
     fn spawn(from: &PipeReader, to: &File, exit_pipe: &PipeReader) -> io::Result<Self> {
         const SCRIPT: &str = "trap '' HUP INT QUIT TERM USR1 USR2; read -r _ <&2; exec /bin/cat";
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", SCRIPT]).env_clear();
+        shell.args(["-c", SCRIPT]).env_clear().env(STANDS_IN, "1");
         shell.stdin(from.try_clone()?).stdout(to.try_clone()?).stderr(exit_pipe.try_clone()?).spawn().map(Self)
     }
 }

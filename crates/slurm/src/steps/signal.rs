@@ -11,6 +11,9 @@ use nix::unistd::Pid;
 
 use crate::error::SlurmError;
 
+/// The signals that ask a program to save its work.
+pub(super) const SAVE_SIGNALS: [Signal; 3] = [Signal::SIGTERM, Signal::SIGUSR1, Signal::SIGUSR2];
+
 /// Returns the number of processes that got the signal.
 pub fn send(job_id: u64, rank: u32, signal: &str, whom: SignalTarget) -> Result<usize, SlurmError> {
     let number = signal_number(signal).filter(|number| signal_name(*number).is_some());
@@ -21,18 +24,25 @@ pub fn send(job_id: u64, rank: u32, signal: &str, whom: SignalTarget) -> Result<
 
 /// Whether this process or one of its descendants has a handler for SIGTERM.
 pub(super) fn handles_sigterm(pid: Pid) -> bool {
-    catches_sigterm(pid) || children(pid).into_iter().any(handles_sigterm)
+    catches(pid, Signal::SIGTERM) || children(pid).into_iter().any(handles_sigterm)
 }
 
 /// Sends SIGTERM to a task. A process without a handler cannot forward it, so its children get it too.
 pub(super) fn terminate(pid: Pid) {
-    let mut orphans = if catches_sigterm(pid) || is_srun(pid) { Vec::new() } else { children(pid) };
+    let mut orphans = if catches(pid, Signal::SIGTERM) || is_srun(pid) { Vec::new() } else { children(pid) };
     if orphans.iter().copied().any(handles_sigterm) {
         // A program that is saving needs its `tee`, which exits at the end of its input.
         orphans.retain(|&child| handles_sigterm(child) || [None, stdin_pipe(pid)].contains(&stdin_pipe(child)));
     }
     let _ = kill(pid, Signal::SIGTERM);
     orphans.into_iter().for_each(terminate);
+}
+
+/// Whether this process may be saving its work. A handler may ignore further signals meanwhile.
+pub(super) fn may_save(pid: Pid) -> bool {
+    SAVE_SIGNALS.into_iter().any(|signal| catches(pid, signal))
+        || is_in_mask(pid, "SigIgn:", Signal::SIGTERM)
+        || is_srun(pid)
 }
 
 /// A nested srun forwards signals without a handler.
@@ -44,10 +54,14 @@ fn stdin_pipe(pid: Pid) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/fd/0")).ok().filter(|file| file.to_string_lossy().starts_with("pipe:"))
 }
 
-fn catches_sigterm(pid: Pid) -> bool {
+fn catches(pid: Pid, signal: Signal) -> bool {
+    is_in_mask(pid, "SigCgt:", signal)
+}
+
+fn is_in_mask(pid: Pid, field: &str, signal: Signal) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let caught = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
-    caught.is_some_and(|mask| mask & (1 << (Signal::SIGTERM as u32 - 1)) != 0)
+    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix(field)?.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (signal as u32 - 1)) != 0)
 }
 
 fn children(pid: Pid) -> Vec<Pid> {

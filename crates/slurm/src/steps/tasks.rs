@@ -19,6 +19,7 @@ use job_runtime::output_pattern::expand_pattern;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use job_runtime::signal_notice;
 use job_runtime::slurm_env::{FIRST_NODE_ADDRESS, compress_counts, hostlist};
+use job_runtime::step_marker::{Origin, StepMarker};
 use job_runtime::steps::{PREFERRED, gpu_variables};
 use job_runtime::task_log::{self, Recorder, TaskExit};
 use job_runtime::task_setup::SHARED_GPUS;
@@ -29,8 +30,9 @@ use nix::unistd::Pid;
 use super::distribution::Distribution;
 use super::gpu_binding::GpuBinding;
 use super::layout::{Gpus, NodeTasks};
+use super::leftovers::Leftovers;
 use super::relay::Relay;
-use super::signal::{description, handles_sigterm, send, terminate};
+use super::signal::{SAVE_SIGNALS, description, handles_sigterm, send, terminate};
 use crate::error::SlurmError;
 use crate::sync::unpoisoned;
 
@@ -218,7 +220,8 @@ impl Step {
         /// The longest wait of one call.
         const WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
         let skew = if self.parts.iter().all(|part| part.place.is_here) { Duration::ZERO } else { STOP_SKEW };
-        let (mut highest, mut is_terminating) = (0, false);
+        let (mut highest, mut is_terminating, mut was_signalled) = (0, false, false);
+        let mut leftovers = Leftovers::new(self.marker());
         let mut deadline = self.limit.map(|limit| Instant::now() + limit);
         while !running.is_empty() {
             let left = deadline.map_or(WAIT_TIMEOUT, |at| at.saturating_duration_since(Instant::now()));
@@ -232,6 +235,7 @@ impl Step {
                     }
                     let code = self.report_failure(tasks, rank, status);
                     highest = highest.max(code);
+                    was_signalled |= SAVE_SIGNALS.into_iter().any(|signal| code == 128 + signal as u8);
                     let exit_wait = if code != 0 && self.ends_together { Some(Duration::ZERO) } else { self.exit_wait };
                     let at =
                         exit_wait.filter(|_| !is_terminating).map(|exit_wait| Instant::now() + exit_wait.max(skew));
@@ -259,10 +263,12 @@ impl Step {
                     for pid in local.filter_map(|task| running.get(&task.rank)) {
                         let _ = kill(*pid, Signal::SIGKILL);
                     }
+                    leftovers.send(Signal::SIGKILL);
                     deadline = None;
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) if left.is_zero() => {
                     eprintln!("srun: Terminating StepId={}.{}", self.job_id, self.number);
+                    leftovers.note_savers();
                     running.values().copied().for_each(terminate);
                     (is_terminating, deadline) = (true, Instant::now().checked_add(self.grace_period()));
                 }
@@ -270,7 +276,25 @@ impl Step {
                 Err(mpsc::RecvTimeoutError::Disconnected) => break,
             }
         }
+        // The step's GPUs are released on return. If the whole job is stopping, the shim ends its processes.
+        if signal_notice::stop_signal().is_some() {
+            return highest;
+        }
+        if is_terminating {
+            leftovers.finish(deadline.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now())));
+        } else if was_signalled {
+            leftovers.finish(self.grace_period());
+        } else if !self.overlaps && self.parts.iter().any(|part| !part.gpus.is_empty()) {
+            leftovers.terminate();
+            leftovers.finish(self.grace_period());
+        }
         highest
+    }
+
+    /// The marker of the tasks on srun's node, if there are any.
+    pub fn marker(&self) -> Option<StepMarker> {
+        let own = StepMarker::of_process("self").filter(|_| self.parts.iter().any(|part| part.place.is_here))?;
+        Some(own.with_step(Origin::Srun, self.number))
     }
 
     fn grace_period(&self) -> Duration {
@@ -318,14 +342,16 @@ impl Step {
             true => self.here(task, tasks),
             false => self.there(task, tasks)?,
         };
+        let marker = self.marker().filter(|_| task.part.place.is_here);
         // It ends with srun.
-        let prepare = || -> io::Result<()> {
+        let prepare = move || -> io::Result<()> {
+            marker.into_iter().for_each(StepMarker::apply);
             SigSet::empty().thread_set_mask()?;
             #[cfg(target_os = "linux")]
             rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?;
             Ok(())
         };
-        // SAFETY: between fork and exec it only makes two system calls.
+        // SAFETY: between fork and exec it only makes system calls.
         unsafe { command.pre_exec(prepare) };
         command.stdin(self.input(task)?);
         self.warn_if_unbound(task);
