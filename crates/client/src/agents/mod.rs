@@ -9,7 +9,6 @@ pub(crate) mod logs;
 pub(crate) mod output_files;
 pub(crate) mod output_location;
 mod printer;
-pub(crate) mod results;
 pub mod signal;
 pub mod source;
 pub(crate) mod step_tasks;

@@ -1,6 +1,6 @@
-//! `ares fetch`: copies files that a job left in its attempt's own directory, directly from the agents that have them.
+//! `ares fetch`: copies files that a job left in its attempt's own directory, directly from the agent that has them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, Permissions};
 use std::io::{self, Write};
@@ -14,8 +14,7 @@ use proto::{Client, v1};
 use tempfile::NamedTempFile;
 
 use crate::agents::files::{open, refused};
-use crate::agents::results::{self, Listing};
-use crate::agents::source::{Source, check_rank, readable};
+use crate::agents::source::{OutputSelector, Source, check_rank, ranks, readable, source};
 use crate::connect::calls::known;
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
@@ -44,9 +43,9 @@ pub struct Args {
     /// Overwrite existing files
     #[arg(long, requires = "paths")]
     force: bool,
-    /// Fetch only from the node of this rank (process number) [default: all nodes]
-    #[arg(long, short = 'r', value_name = "N")]
-    rank: Option<u32>,
+    /// Fetch from the node of this rank (process number)
+    #[arg(long, short = 'r', default_value_t = 0, value_name = "N")]
+    rank: u32,
     /// Fetch from this attempt [default: the latest]
     #[arg(long, value_name = "N")]
     attempt: Option<u32>,
@@ -71,10 +70,21 @@ pub fn run(args: Args, global: Global) -> Outcome {
         if let Some(array) = job.spec.as_ref().and_then(|spec| spec.array.as_ref()) {
             return Err(of_array(job_id, array, &args.paths));
         }
-        check_rank(&job, args.rank.unwrap_or(0))?;
+        check_rank(&job, args.rank)?;
+        let which = OutputSelector { rank: args.rank, attempt: args.attempt, ..Default::default() };
+        let Some(source) = source(&follower, &job, which).await? else {
+            return Err(Failure::new(
+                NOT_FOUND,
+                format!("job {job_id} left no files: it has not started, and is {}", job.state),
+            )
+            .advise(format!("see ares why {job_id} for the reason")));
+        };
+        let per_node = job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).map_or(1, |it| it.ranks_per_node.max(1));
+        if args.rank == 0 && ranks(&job) > per_node {
+            eprintln!("Job {job_id} has several nodes. This reads only the first; use --rank {per_node} for the next.");
+        }
         if args.paths.is_empty() {
-            let listing = results::list(&follower, &job, args.attempt, args.rank, Path::new("")).await;
-            return list(job_id, listing, &global);
+            return list(&follower.client, job_id, &source, &global).await;
         }
         let to = args.to.unwrap_or_else(|| PathBuf::from("."));
         let paths: Vec<PathBuf> = args
@@ -82,22 +92,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
             .iter()
             .map(|path| path.components().filter(|part| *part != Component::CurDir).collect())
             .collect();
-        let mut listings = Vec::new();
-        for path in &paths {
-            listings.push(results::list(&follower, &job, args.attempt, args.rank, path).await);
+        if paths.len() > 1 {
+            check_collisions(&follower.client, &source, &paths, &to).await?;
         }
-        check_collisions(&paths, &listings, &to)?;
-        for (path, listing) in paths.iter().zip(listings) {
-            report_skipped(&listing);
-            // `ckpt/model.pt` is copied to `model.pt`, and `out/ckpt` to the directory `ckpt`.
-            let (above, mut copied) = (path.parent().unwrap_or(Path::new("")), 0);
-            for (index, node) in listing.nodes.iter().enumerate() {
-                for (subtree, modes) in listing.subtrees(index, path) {
-                    copied += copy(&follower.client, &node.source, subtree, modes, above, &to, args.force).await?;
-                }
-            }
-            listing.failure.map_or(Ok(()), Err)?;
-            if copied == 0 {
+        for path in &paths {
+            if copy(&follower.client, &source, path, &to, args.force).await? == 0 {
                 eprintln!("There are no files in {}.", Path::new(".").join(path).display());
             }
         }
@@ -116,10 +115,20 @@ fn of_array(job_id: u64, array: &v1::Array, paths: &[PathBuf]) -> Failure {
         .advise(format!("use ares fetch {job_id}_{first}{paths} for the files of task {first}"))
 }
 
-fn list(job_id: u64, listing: Listing, global: &Global) -> Outcome {
-    let mut rows = Vec::new();
-    for (path, index) in &listing.chosen {
-        let file = &listing.nodes[*index].files[path];
+async fn list(client: &Client, job_id: u64, source: &Source, global: &Global) -> Outcome {
+    let mut pieces = open(client, source, Path::new(""), true).await?;
+    let (mut rows, mut left_out) = (Vec::new(), Vec::new());
+    let outcome = loop {
+        let piece = match pieces.message().await {
+            Ok(Some(piece)) => piece,
+            Ok(None) => break Ok(ExitCode::SUCCESS),
+            Err(status) if rows.is_empty() => return Err(refused(source, status)),
+            // What could be read is still listed.
+            Err(status) => break Err(refused(source, status)),
+        };
+        left_out.extend(link(&piece));
+        report_cache(&piece);
+        let Some(file) = piece.file else { continue };
         let name = String::from_utf8_lossy(&file.path).into_owned();
         let modified = i64::try_from(file.modified_unix_ms).unwrap_or(0);
         rows.push(Row {
@@ -127,31 +136,19 @@ fn list(job_id: u64, listing: Listing, global: &Global) -> Outcome {
             json: serde_json::json!({ "path": name, "bytes": file.size, "modified": output::time(modified) }),
             name,
         });
-    }
+    };
     if rows.is_empty() {
-        if let Some(failure) = listing.failure {
-            return Err(failure);
-        }
-        let nodes: Vec<_> = listing.nodes.iter().map(|node| node.source.node.as_str()).collect();
-        eprintln!("Job {job_id} left no files in its own directory on {}.", nodes.join(", "));
+        eprintln!("Job {job_id} left no files in its own directory on {}.", source.node);
     }
-    // What could be read is still listed.
     output::rows(global.output, &["FILE", "BYTES", "MODIFIED"], rows);
-    report_skipped(&listing);
-    listing.failure.map_or(Ok(ExitCode::SUCCESS), Err)
+    without(&left_out).iter().for_each(|message| eprintln!("{message}"));
+    outcome
 }
 
-fn report_skipped(listing: &Listing) {
-    let pieces = listing.nodes.iter().flat_map(|node| &node.skipped);
-    let caches: BTreeSet<_> = pieces.clone().map(|piece| String::from_utf8_lossy(&piece.skipped_cache)).collect();
-    for path in caches.iter().filter(|path| !path.is_empty()) {
-        eprintln!("Skipped the cache {}; name it to fetch it.", output::visible(path));
-    }
-    let links: BTreeSet<_> = pieces.filter_map(link).collect();
-    without(&Vec::from_iter(links)).iter().for_each(|message| eprintln!("{message}"));
-    let is_shared = |name: &&PathBuf| listing.nodes.iter().filter(|node| node.files.contains_key(*name)).count() > 1;
-    if let Some(name) = listing.chosen.keys().find(is_shared) {
-        eprintln!("Some files, such as {name:?}, are on several nodes; use --rank N for the other copies.");
+fn report_cache(piece: &v1::FilePiece) {
+    if !piece.skipped_cache.is_empty() {
+        let path = output::visible(&String::from_utf8_lossy(&piece.skipped_cache));
+        eprintln!("Skipped the cache {path}; name it to fetch it.");
     }
 }
 
@@ -170,13 +167,16 @@ fn without(links: &[String]) -> Option<String> {
         .then(|| format!("Skipped symlinks that point to a directory or outside the job's directory: {names}{more}."))
 }
 
-/// Refuses different files with the same destination.
-fn check_collisions(paths: &[PathBuf], listings: &[Listing], to: &Path) -> Result<(), Failure> {
-    let mut origins = HashMap::<PathBuf, &PathBuf>::new();
-    for (path, listing) in paths.iter().zip(listings) {
-        for name in listing.chosen.keys() {
-            let target = place(to, path.parent().unwrap_or(Path::new("")), name)?;
-            if let Some(other) = origins.insert(target.clone(), name).filter(|other| *other != name) {
+/// Refuses different files with the same destination. Errors in listing them are left for the copy to report.
+async fn check_collisions(client: &Client, source: &Source, paths: &[PathBuf], to: &Path) -> Result<(), Failure> {
+    let mut origins = HashMap::<PathBuf, PathBuf>::new();
+    for path in paths {
+        let Ok(mut pieces) = open(client, source, path, true).await else { break };
+        while let Ok(Some(piece)) = pieces.message().await {
+            let Some(file) = piece.file else { continue };
+            let name = PathBuf::from(OsStr::from_bytes(&file.path));
+            let target = place(to, path.parent().unwrap_or(Path::new("")), &name)?;
+            if let Some(other) = origins.insert(target.clone(), name.clone()).filter(|other| *other != name) {
                 return Err(Failure::usage(format!("{other:?} and {name:?} would both be copied to {target:?}"))
                     .advise("fetch them separately, each with its own --to DIR"));
             }
@@ -185,23 +185,19 @@ fn check_collisions(paths: &[PathBuf], listings: &[Listing], to: &Path) -> Resul
     Ok(())
 }
 
-/// Copies a file or directory; returns the number of files. `modes` are those of its parents below `above`.
-async fn copy(
-    client: &Client,
-    source: &Source,
-    path: &Path,
-    modes: &[u32],
-    above: &Path,
-    to: &Path,
-    force: bool,
-) -> Result<usize, Failure> {
+/// Copies a file or directory; returns the number of files.
+async fn copy(client: &Client, source: &Source, path: &Path, to: &Path, force: bool) -> Result<usize, Failure> {
     let mut pieces = open(client, source, path, false).await?;
+    // `ckpt/model.pt` is copied to `model.pt`, and `out/ckpt` to the directory `ckpt`.
+    let above = path.parent().unwrap_or(Path::new("")).to_owned();
     let mut coming: Option<PartialFile> = None;
     let (mut copied, mut progress) = (0, Progress::new());
+    let mut left_out = Vec::new();
     while let Some(piece) = pieces.message().await.map_err(|status| refused(source, status))? {
-        if let Some(mut file) = piece.file {
-            file.directory_modes = [modes, file.directory_modes.as_slice()].concat();
-            coming = Some(PartialFile::begin(file, above, to, force)?);
+        left_out.extend(link(&piece));
+        report_cache(&piece);
+        if let Some(file) = piece.file {
+            coming = Some(PartialFile::begin(file, &above, to, force)?);
         }
         let Some(file) = &mut coming else { continue };
         file.temporary.write_all(&piece.data).map_err(|error| unwritten(&file.path, &error))?;
@@ -214,6 +210,7 @@ async fn copy(
             copied += 1;
         }
     }
+    without(&left_out).iter().for_each(|message| eprintln!("{message}"));
     match coming {
         Some(file) => Err(Failure::new(
             UNAVAILABLE,
@@ -353,9 +350,7 @@ mod tests {
         let (source, older) = (serve(true).await, serve(false).await);
         let client = Client::new(vec!["127.0.0.1:1".to_owned()], Identity::default());
         let to = tempfile::tempdir().unwrap();
-        let fetch = async |source: &Source, path: &str| {
-            copy(&client, source, Path::new(path), &[], Path::new("out"), to.path(), false).await
-        };
+        let fetch = async |source: &Source, path: &str| copy(&client, source, Path::new(path), to.path(), false).await;
         assert_eq!(fetch(&source, "out/ckpt").await.unwrap(), 2);
         assert_eq!(fs::read(to.path().join("ckpt/a")).unwrap(), b"more");
         assert_eq!(fs::read(to.path().join("ckpt/3/empty")).unwrap(), b"");
