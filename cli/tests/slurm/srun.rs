@@ -110,14 +110,14 @@ fn a_step_holds_its_gpus_until_its_last_process_is_gone() {
     site.script("task.sh", "trap 'sleep 3; echo saved >>order; exit' TERM\n: >ready\nwhile :; do sleep 0.1; done");
     site.script(
         "job.sh",
-        "for end in 'kill $!' 'scancel -s TERM $SLURM_JOB_ID' ': >leave'; do\n\
-           srun --gpus 1 sh -c 'sh task.sh & until [ -e leave ]; do sleep 0.1; done' &\n\
+        "for end in 'kill $!' 'scancel -s TERM $SLURM_JOB_ID'; do for setup in : 'trap : EXIT'; do\n\
+           srun --gpus 1 bash -c \"$setup; sh task.sh; :\" &\n\
            until rm ready; do sleep 0.1; done\n\
            eval \"$end\"; srun --gpus 1 echo next >>order\n\
-         done",
+         done; done",
     );
     site.batch(&["--wait", "--gpus=1", "job.sh"]);
-    assert_eq!(read(&site.here, "order"), "saved\nnext\n".repeat(3));
+    assert_eq!(read(&site.here, "order"), "saved\nnext\n".repeat(4));
 }
 
 fn tasks_with_a_process_title(site: &Site) {

@@ -7,7 +7,7 @@ use job_runtime::step_marker::StepMarker;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::signal::may_save;
+use super::signal::{children, handles_sigterm, may_save, terminate};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long processes that are not saving have to exit by themselves, as `tee` does.
@@ -17,15 +17,16 @@ pub struct Leftovers {
     /// `None`: srun is not marked, so its tasks are not either.
     marker: Option<StepMarker>,
     savers: Vec<Pid>,
+    terminated: Vec<Pid>,
 }
 
 impl Leftovers {
     pub fn new(marker: Option<StepMarker>) -> Self {
-        Self { marker, savers: Vec::new() }
+        Self { marker, savers: Vec::new(), terminated: Vec::new() }
     }
 
     /// Call this before sending a signal, because a handler may uninstall itself.
-    pub fn note_savers(&mut self) {
+    fn note_savers(&mut self) {
         self.savers = self.processes().into_iter().filter(|pid| self.savers.contains(pid) || may_save(*pid)).collect();
     }
 
@@ -34,28 +35,34 @@ impl Leftovers {
         self.processes().into_iter().filter(|pid| kill(*pid, signal).is_ok()).count() > 0
     }
 
-    /// Sends SIGTERM to the processes that do not exit by themselves.
-    pub fn terminate(&mut self) {
-        self.wait(DRAIN_TIMEOUT);
-        self.send(Signal::SIGTERM);
+    /// Sends SIGTERM to those of `pids` that have not had it.
+    pub fn terminate(&mut self, pids: impl Iterator<Item = Pid>) {
+        self.note_savers();
+        let signalled: Vec<Pid> = pids.filter(|pid| !self.terminated.contains(pid)).flat_map(terminate).collect();
+        self.terminated.extend(signalled);
     }
 
     /// Gives the processes `grace` to save their work, then kills them. Returns when none is left.
     pub fn finish(mut self, grace: Duration) {
-        self.wait(grace);
+        // A shell with an EXIT trap catches SIGTERM, but exits without forwarding it.
+        let all = self.processes();
+        let with_parent: Vec<Pid> = all.iter().copied().flat_map(children).collect();
+        self.terminate(all.into_iter().filter(|pid| !with_parent.contains(pid) && handles_sigterm(*pid)));
+        self.wait(grace, DRAIN_TIMEOUT);
         while self.send(Signal::SIGKILL) {
             thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn wait(&mut self, timeout: Duration) {
+    /// Waits for the processes to exit, but only for `drain_timeout` once none seems to be saving.
+    pub fn wait(&mut self, timeout: Duration, drain_timeout: Duration) {
         let began = Instant::now();
         let mut saver_seen_at = began;
         while began.elapsed() < timeout && !self.processes().is_empty() {
             self.note_savers();
             if !self.savers.is_empty() {
                 saver_seen_at = Instant::now();
-            } else if saver_seen_at.elapsed() >= DRAIN_TIMEOUT {
+            } else if saver_seen_at.elapsed() >= drain_timeout {
                 return;
             }
             thread::sleep(POLL_INTERVAL);
@@ -66,8 +73,18 @@ impl Leftovers {
         let Some(marker) = self.marker else { return Vec::new() };
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw);
-        pids.filter(|&pid| StepMarker::of_process(pid) == Some(marker) && is_alive(pid)).collect()
+        let marked: Vec<Pid> =
+            pids.filter(|&pid| StepMarker::of_process(pid) == Some(marker) && is_alive(pid)).collect();
+        // Step numbers repeat if the job deletes their counter, and then the marker is another step's too.
+        let own_start = start_ticks(Pid::this());
+        let is_shared = marked.iter().filter_map(|pid| start_ticks(*pid)).any(|start| Some(start) < own_start);
+        if is_shared { Vec::new() } else { marked }
     }
+}
+
+fn start_ticks(pid: Pid) -> Option<u64> {
+    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_ascii_whitespace().nth(19)?.parse().ok()
 }
 
 /// A process whose main thread has exited looks like a zombie, but has further threads.

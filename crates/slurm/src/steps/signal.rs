@@ -27,15 +27,16 @@ pub(super) fn handles_sigterm(pid: Pid) -> bool {
     catches(pid, Signal::SIGTERM) || children(pid).into_iter().any(handles_sigterm)
 }
 
-/// Sends SIGTERM to a task. A process without a handler cannot forward it, so its children get it too.
-pub(super) fn terminate(pid: Pid) {
+/// Sends SIGTERM to a task. A process without a handler cannot forward it, so its children get it too. Returns
+/// all that got it.
+pub(super) fn terminate(pid: Pid) -> Vec<Pid> {
     let mut orphans = if catches(pid, Signal::SIGTERM) || is_srun(pid) { Vec::new() } else { children(pid) };
     if orphans.iter().copied().any(handles_sigterm) {
         // A program that is saving needs its `tee`, which exits at the end of its input.
         orphans.retain(|&child| handles_sigterm(child) || [None, stdin_pipe(pid)].contains(&stdin_pipe(child)));
     }
     let _ = kill(pid, Signal::SIGTERM);
-    orphans.into_iter().for_each(terminate);
+    orphans.into_iter().flat_map(terminate).chain([pid]).collect()
 }
 
 /// Whether this process may be saving its work. A handler may ignore further signals meanwhile.
@@ -64,7 +65,7 @@ fn is_in_mask(pid: Pid, field: &str, signal: Signal) -> bool {
     mask.is_some_and(|mask| mask & (1 << (signal as u32 - 1)) != 0)
 }
 
-fn children(pid: Pid) -> Vec<Pid> {
+pub(super) fn children(pid: Pid) -> Vec<Pid> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let children: String =
         threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();

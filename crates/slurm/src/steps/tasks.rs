@@ -193,7 +193,7 @@ impl Step {
         let mut inputs = Vec::new();
         for task in &tasks {
             let (mut child, relay, recorder) = self.start(task, &tasks).map_err(|fault| {
-                running.values().copied().for_each(terminate);
+                running.values().for_each(|pid| _ = terminate(*pid));
                 fault.with_context(&format!("task {}: {}", task.rank, self.command[0]))
             })?;
             inputs.extend(child.stdin.take());
@@ -268,8 +268,7 @@ impl Step {
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) if left.is_zero() => {
                     eprintln!("srun: Terminating StepId={}.{}", self.job_id, self.number);
-                    leftovers.note_savers();
-                    running.values().copied().for_each(terminate);
+                    leftovers.terminate(running.values().copied());
                     (is_terminating, deadline) = (true, Instant::now().checked_add(self.grace_period()));
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
@@ -283,9 +282,8 @@ impl Step {
         if is_terminating {
             leftovers.finish(deadline.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now())));
         } else if was_signalled {
-            leftovers.finish(self.grace_period());
-        } else if !self.overlaps && self.parts.iter().any(|part| !part.gpus.is_empty()) {
-            leftovers.terminate();
+            // They may have got the same signal, and its handler may have uninstalled itself.
+            leftovers.wait(self.grace_period(), KILL_GRACE_PERIOD);
             leftovers.finish(self.grace_period());
         }
         highest
