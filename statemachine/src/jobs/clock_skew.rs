@@ -18,18 +18,23 @@ fn is_crash(exit: &RankExit) -> bool {
 }
 
 impl State {
-    /// Moves a part's crashes to the end of its measured run time, if its exits are dated earlier than is possible.
+    /// Moves a part's crashes forward if its exits are dated earlier than its measured run time allows.
     pub(crate) fn redate_crashes(&mut self, token: Token, node: NodeId, run_ms: u64) {
         let Some(lease) = self.leases.get(&token).filter(|_| self.meta.level >= 4 && run_ms > 0) else { return };
+        let Some(at) = lease.value.parts.iter().position(|part| part.node == node) else { return };
         let start_ms = lease.value.earliest_start_ms();
         let end_ms = start_ms.saturating_add(run_ms);
-        let exits = || lease.value.parts.iter().filter(|part| part.node == node).flat_map(|part| &part.exits);
-        let is_before = |exit: &RankExit, ms| self.exit_ms(exit).saturating_add(EARLY_TOLERANCE_MS) < ms;
-        if exits().all(|exit| is_before(exit, end_ms)) || exits().any(|exit| is_before(exit, start_ms)) {
-            self.leases.update(&token, |lease| {
-                let exits = lease.value.parts.iter_mut().filter(|it| it.node == node).flat_map(|it| &mut it.exits);
-                exits.filter(|exit| is_crash(exit)).for_each(|crash| crash.ended_ms = end_ms);
-            });
+        let mut exits = lease.value.parts[at].exits.clone();
+        let lag_ms = exits.iter().map(|exit| end_ms.saturating_sub(self.exit_ms(exit))).min().unwrap_or(0);
+        for crash in exits.iter_mut().filter(|exit| is_crash(exit)) {
+            if self.exit_ms(crash) < start_ms {
+                crash.ended_ms = end_ms;
+            } else if lag_ms > EARLY_TOLERANCE_MS {
+                crash.ended_ms = self.exit_ms(crash).saturating_add(lag_ms);
+            }
+        }
+        if exits != lease.value.parts[at].exits {
+            self.leases.update(&token, |lease| lease.value.parts[at].exits = exits);
         }
     }
 
