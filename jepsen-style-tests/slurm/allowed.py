@@ -55,6 +55,7 @@ RULES = [
         r"^(?!.*( -c\d|cpus-per|exclusive)).*(gpu|GPU|-G)",
     ),
     Rule(r"~SLURM_(CPUS_ON_NODE|JOB_CPUS_PER_NODE)=", "each task gets a core even with --overcommit", " -O "),
+    Rule(r"~SLURM_CPUS_ON_NODE=", "a step inherits the job's -c, as before 22.05", r" -c\d .*srun(?!.* -c).*--exact"),
     Rule(r"~PMI_(FD|JOBID)=", "opaque handles"),
     Rule(r"~Max resident set", "Linux does not enforce it"),
     # Messages.
