@@ -3,7 +3,7 @@
 mod containers;
 mod mpi;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use crate::harness::{Running, run};
 use crate::jobs::interactive::Terminal;
@@ -30,7 +30,7 @@ fn srun_and_salloc_make_jobs_of_their_own() {
     let site = Site::new();
     site.script("task.sh", TASK);
     streams_stay_apart(&site);
-    an_interrupted_proxy_prints_the_unfinished_line(&site);
+    a_killed_task_keeps_its_unfinished_line(&site);
     the_job_ends_with_srun(&site);
     allocation(&site);
     steps_of_an_allocation(&site);
@@ -133,17 +133,16 @@ fn tasks_with_a_process_title(site: &Site) {
     site.cluster.ares(&["wait", &job]).ok();
 }
 
-fn an_interrupted_proxy_prints_the_unfinished_line(site: &Site) {
+fn a_killed_task_keeps_its_unfinished_line(site: &Site) {
     let job = site.batch(&["-o", "proxy", "--wrap=echo ready; sleep 600"]);
     site.until_written("proxy", "ready", 1);
     let mut command = site.cluster.command(&["exec", &job, "--", "sh", "-c", "printf 'line\nrest'; sleep 600"]);
     command.env("ARES_FOR_TASK", "lines").stdout(std::fs::File::create(site.here.join("lines")).expect("a file"));
     let mut proxy = command.spawn().expect("it starts");
     site.until_written("lines", "line\n", 1);
-    kill_process(Pid::from_child(&proxy), Signal::HUP).expect("it runs");
+    site.out(&["scancel", "-s", "KILL", &job]);
     proxy.wait().expect("it exits");
     assert_eq!(read(&site.here, "lines"), "line\nrest");
-    site.out(&["scancel", &job]);
 }
 
 fn steps_inherit_cpus_per_task(site: &Site) {
