@@ -223,7 +223,7 @@ def abort(*_: object) -> None:
 
 def main() -> None:
     args = parse_args()
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, abort)
     if not args.existing_cluster:
         for name in [name for name in os.environ if name.startswith("ARES_") and name != "ARES_BIN"]:

@@ -131,7 +131,10 @@ class Testbed(Cluster):
 
     def spawn(self, name: str, *command: str) -> None:
         with (self.dir / f"{name}.log").open("ab") as log:
-            self.processes[name] = subprocess.Popen(command, env=self.env, stdout=log, stderr=log)
+            # Linux divides CPU time by session, and every rank has its own.
+            self.processes[name] = subprocess.Popen(
+                command, env=self.env, stdout=log, stderr=log, start_new_session=True
+            )
 
     def start_replica(self, *args: str) -> None:
         self.spawn("replica", self.binary, "server", f"--dir={self.data}", "--insecure", *args)
