@@ -42,6 +42,7 @@ fn output_files_and_tasks_come_through_a_replica() {
 
     assert_eq!(get(&cluster, &format!("{job}/files"))["files"][0]["path"], "d/a b");
     assert_eq!(ask(&cluster, &format!("GET {job}/files/d/a%20b"), "", 200), "model\n");
+    ask(&cluster, &format!("GET {job}/logs?attempt=1&task=7&follow=true"), "", 404);
     for (route, status, wanted) in [
         ("logs?rank=1", 404, "rank: 1; job 1 has 0 to 0"),
         ("logs?attempt=3&follow=true", 404, "attempt: 3; job 1 has 1 to 2"),

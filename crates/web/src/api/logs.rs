@@ -92,12 +92,19 @@ pub(super) async fn read(cx: Context, Params(params): Params<LogParams>) -> Resu
     let (rpc, host, _permit) = (cx.rpc.clone(), cx.state.host.clone(), cx.state.stream_permit()?);
     let mut reader = LogReader { rpc, host, params, attempt, offset, tail_bytes, open: None, is_done: false, _permit };
 
+    let accepted = cx.headers.get(ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
+    let wants_events = accepted.contains(sse::MEDIA_TYPE);
+
     // Invalid requests get an HTTP error status. A follower gets its status without waiting for the job to start.
     let mut first = None;
     if reader.params.follow {
         let (job, _) = agent::watch_with_permit(&reader.rpc, reader.params.id).await?;
         if job.result.is_some() || !agent::attempts(&job).is_empty() {
-            RankAgent::find(&job, reader.params.attempt, reader.params.rank)?;
+            let source = RankAgent::find(&job, reader.params.attempt, reader.params.rank)?;
+            // Plain text cannot report an error later, and output that is complete needs no wait.
+            if !wants_events && (job.result.is_some() || reader.params.attempt.is_some() && !source.is_live) {
+                first = reader.next().await?;
+            }
         }
     } else {
         first = reader.next().await?;
@@ -107,8 +114,7 @@ pub(super) async fn read(cx: Context, Params(params): Params<LogParams>) -> Resu
         Ok::<_, Problem>(reader.next().await?.map(|piece| (piece, reader)))
     });
     let pieces = stream::iter(first.map(Ok)).chain(later).boxed();
-    let accepted = cx.headers.get(ACCEPT).and_then(|kinds| kinds.to_str().ok()).unwrap_or_default();
-    let mut response = match accepted.contains(sse::MEDIA_TYPE) {
+    let mut response = match wants_events {
         true => response::streamed(sse::MEDIA_TYPE, messages(pieces)),
         false => response::streamed(response::TEXT, pieces.map_ok(|piece| piece.data)),
     };
