@@ -72,12 +72,13 @@ fn inputs_cross_nodes_for_those_who_may_fetch_them() {
 fn an_input_has_what_a_restarted_gang_last_wrote() {
     const SCRIPT: &str = "set -e
         case $ARES_ATTEMPT-$NODE_RANK in
-        1-0) mkdir out; for name in best model pruned shard; do echo $name >out/$name; done
+        1-0) mkdir -p out/old; for name in best model old/w pruned shard; do echo $name >out/$name; done
              touch -d yesterday out/best; ln -s none out/latest
              ares checkpoint done --wait out; ares requeue $ARES_JOB_ID; exec sleep 600 ;;
         1-1) exec sleep 600 ;;
         2-0) mv out/best out/model; rm out/pruned; ln -s ../base out/chosen ;;
-        2-1) mkdir -p runs/2; echo 2 | tee runs/2/w out/shard; ln -sfn ../runs/2 out/latest; touch -d @900 runs/2 ;;
+        2-1) mkdir -p runs/2; echo 2 | tee runs/2/w out/shard; ln -sfn ../runs/2 out/latest; touch -d @900 runs/2
+             rm -r out/old ;;
         esac";
     let mut cluster = Cluster::start();
     ["n1", "n2"].iter().for_each(|node| cluster.agent(node, &[]));
@@ -93,6 +94,10 @@ fn an_input_has_what_a_restarted_gang_last_wrote() {
         let reader = cluster.submit(&["--input", &format!("{source}:{path}")], script);
         cluster.until_state(&reader, "SUCCEEDED");
         assert_eq!(cluster.ares(&["logs", &reader]).ok().out.trim_end(), expected);
+    }
+    for deleted in ["out/pruned", "out/old", "out/old/w"] {
+        let reader = cluster.submit(&["--input", &format!("{source}:{deleted}")], "true");
+        cluster.until_state(&reader, "FAILED");
     }
 }
 
