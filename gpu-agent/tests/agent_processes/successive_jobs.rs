@@ -61,7 +61,7 @@ async fn a_job_is_charged_only_for_its_own_usage() {
 async fn what_a_job_does_to_its_shim_reaches_no_other_job() {
     let mut machine = Machine::start(&[]).await;
     let inspect = "nice; ionice; chrt -p $$ | cut -d: -f2; cat /proc/self/timerslack_ns; cd /proc/self; \
-                   cat limits oom_score_adj coredump_filter; nproc";
+                   sed -E 's/(file locks) +1[0-9]{18}/\\1 MARKER/' limits; cat oom_score_adj coredump_filter; nproc";
     let untouched = machine.run(inspect).await;
     for change in [
         "renice -n 19 -p $PPID",
