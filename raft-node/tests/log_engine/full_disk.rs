@@ -125,11 +125,12 @@ fn a_vote_is_saved_and_the_log_opens_on_a_full_disk() {
     disk.fill();
     save_vote(&log, 2);
     drop(log);
+    // A child that another test is spawning may hold these files open, so only truncation frees their space at once.
+    std::fs::write(dir.join("reserve"), "").expect("truncate");
     std::fs::remove_file(dir.join("reserve")).expect("remove");
-    std::fs::remove_file(disk.ballast()).expect("remove");
     disk.fill();
     let log = open(&dir, &options);
-    assert!(*log.disk_full().borrow());
+    wait_until(true, &log);
     save_vote(&log, 3);
     assert_eq!(log.reader().vote().map(|vote| vote.term), Some(3));
     assert_eq!(all(&log.reader()).len(), 10);
