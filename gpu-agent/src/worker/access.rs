@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{Channel, Class, Operation};
 use crate::preflight::fs_probe::first_inaccessible_dir;
 
-/// See [`first_inaccessible_dir`].
+/// See `first_inaccessible_dir`.
 #[derive(Serialize, Deserialize)]
 pub struct FindInaccessible(pub PathBuf);
 
