@@ -25,9 +25,11 @@ impl Leftovers {
         Self { marker, savers: Vec::new(), terminated: Vec::new() }
     }
 
-    /// Call this before sending a signal, because a handler may uninstall itself.
-    fn note_savers(&mut self) {
-        self.savers = self.processes().into_iter().filter(|pid| self.savers.contains(pid) || may_save(*pid)).collect();
+    /// Call this before sending a signal, because a handler may uninstall itself. Returns whether there was a process.
+    fn note_savers(&mut self) -> bool {
+        let all = self.processes();
+        self.savers = all.iter().copied().filter(|pid| self.savers.contains(pid) || may_save(*pid)).collect();
+        !all.is_empty()
     }
 
     /// Returns whether there was a process.
@@ -58,8 +60,7 @@ impl Leftovers {
     pub fn wait(&mut self, timeout: Duration, drain_timeout: Duration) {
         let began = Instant::now();
         let mut saver_seen_at = began;
-        while began.elapsed() < timeout && !self.processes().is_empty() {
-            self.note_savers();
+        while began.elapsed() < timeout && self.note_savers() {
             if !self.savers.is_empty() {
                 saver_seen_at = Instant::now();
             } else if saver_seen_at.elapsed() >= drain_timeout {
@@ -73,6 +74,8 @@ impl Leftovers {
         let Some(marker) = self.marker else { return Vec::new() };
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw);
+        // Any user can copy the marker.
+        let pids = pids.filter(|&pid| kill(pid, None).is_ok());
         let marked: Vec<Pid> =
             pids.filter(|&pid| StepMarker::of_process(pid) == Some(marker) && is_alive(pid)).collect();
         // Step numbers repeat if the job deletes their counter, and then the marker is another step's too.
