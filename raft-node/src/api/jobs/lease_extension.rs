@@ -1,4 +1,7 @@
 //! Extends the leases of running attempts.
+//!
+//! Released clients abandon a request after 5 s and repeat it. The repetition must finish in time, so nothing here waits
+//! for a node that is known to be silent.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +15,7 @@ use tonic::Status;
 use crate::api::Api;
 use crate::api::admin::change_log::Author;
 use crate::leader::LeaderContext;
-use crate::leader::liveness::HEARTBEAT_INTERVAL_MS;
+use crate::leader::liveness::{HEARTBEAT_INTERVAL_MS, HEARTBEAT_TIMEOUT_MS};
 
 const _: () = assert!(proto::lease::UNLIMITED_MS == statemachine::settings::UNLIMITED_LEASE_TTL_MS);
 
@@ -33,7 +36,8 @@ impl Api {
             self.commit(None, author.actor(), Command::ExtendLeases { tokens: Vec::new(), ttl_ms }).await?;
             let responding = state.nodes.iter().map(|(id, _)| *id).filter(|id| !unheard.contains(id)).collect();
             unheard.extend(await_heartbeats(&context, responding).await);
-            witness = await_witness(&context, &state, ttl_ms).await;
+            let oldest = state.nodes.iter().find(|(id, node)| !unheard.contains(id) && !node.value.has_old_agent());
+            witness = await_witness(&context, &state, ttl_ms, oldest.map(|(id, _)| *id)).await;
         }
         let ignores =
             |id: &NodeId| unheard.contains(id) || state.nodes.get(id).is_none_or(|it| it.value.has_old_agent());
@@ -63,15 +67,17 @@ impl Api {
     }
 }
 
-/// Returns the oldest node that has stored the extension, once it suffices for all leases or after one interval.
-async fn await_witness(context: &LeaderContext, state: &State, ttl_ms: u64) -> Option<NodeId> {
+/// Returns the oldest node that has stored the extension, once it covers all leases that `best` would, or after one
+/// interval.
+async fn await_witness(context: &LeaderContext, state: &State, ttl_ms: u64, best: Option<NodeId>) -> Option<NodeId> {
     let (began_ms, wanted) = (context.now_ms(), LeaseExtension { ttl_ms, next_node: state.meta.next_node });
     loop {
         let witness = crate::mutex::locked(&context.stored_extensions)
             .iter()
             .find(|(_, it)| it.covers(wanted))
             .map(|(id, _)| *id);
-        let suffices = state.leases.iter().all(|(_, lease)| state.missing_witness(&lease.value, witness).is_none());
+        let covers = |node, lease: &Lease| state.missing_witness(lease, node).is_none();
+        let suffices = state.leases.iter().all(|(_, it)| covers(witness, &it.value) || !covers(best, &it.value));
         if suffices || context.now_ms() - began_ms >= HEARTBEAT_INTERVAL_MS {
             return witness;
         }
@@ -79,10 +85,13 @@ async fn await_witness(context: &LeaderContext, state: &State, ttl_ms: u64) -> O
     }
 }
 
-/// Returns the nodes that send no heartbeat within two intervals.
+/// Returns the nodes that send no heartbeat within two intervals, or before their heartbeat timeout.
 async fn await_heartbeats(context: &LeaderContext, mut nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let began_ms = context.now_ms();
-    while !nodes.is_empty() && context.now_ms() - began_ms < 2 * HEARTBEAT_INTERVAL_MS {
+    let may_respond = |node: &NodeId| {
+        context.lease_tracker().heard_ms_ago(*node, context.now_ms()).is_none_or(|ago| ago < HEARTBEAT_TIMEOUT_MS)
+    };
+    while nodes.iter().any(may_respond) && context.now_ms() - began_ms < 2 * HEARTBEAT_INTERVAL_MS {
         let now_ms = context.now_ms();
         nodes.retain(|node| {
             context.lease_tracker().heard_ms_ago(*node, now_ms).is_none_or(|ago| ago >= now_ms - began_ms)

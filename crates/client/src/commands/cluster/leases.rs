@@ -15,7 +15,7 @@ pub fn extend(time: &str, global: &Global) -> Outcome {
     let (ttl_ms, mut client, runtime) = (lease_ms("TIME", time)?, client(global)?, runtime()?);
     runtime.block_on(needs_level(&client, &[(true, "extend-leases", 3)]))?;
     // The leader waits for the nodes' heartbeats.
-    client.on_silence = None;
+    (client.patience.attempt, client.on_silence) = (client.patience.call, None);
     let reply = runtime.block_on(client.extend_leases(v1::ExtendLeasesRequest { ttl_ms }))?;
     eprintln!("Running jobs whose lease is now {} or longer: {}.", spelled(ttl_ms), reply.attempts);
     if reply.skipped_nodes.is_empty() {
