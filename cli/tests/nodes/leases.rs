@@ -1,6 +1,9 @@
 //! Leases that outlast an outage, and fencing.
 
-use crate::harness::Cluster;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use crate::harness::{Cluster, Running};
 
 #[test]
 fn an_extended_lease_outlasts_an_outage_that_ends_another() {
@@ -52,6 +55,26 @@ fn an_extension_on_an_added_node_needs_an_older_node_to_store_it() {
     cluster.ares(&["cluster", "extend-leases", "3h"]).code(1).says(&["n1, n2"]);
     cluster.ares(&["cancel", &job]).ok();
     cluster.until_state(&job, "CANCELLED");
+}
+
+#[test]
+#[ignore = "in the faults group"]
+fn a_fencing_test_waits_for_a_slow_program() {
+    let dir = tempfile::tempdir().unwrap();
+    let (program, calls) = (dir.path().join("fence"), dir.path().join("calls"));
+    fs::write(&program, format!("#!/bin/sh\necho called >>'{}'\nsleep 47\n", calls.display())).unwrap();
+    fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
+    let mut cluster = Cluster::founded(&["--bootstrap", "--fence-program", program.to_str().unwrap()]);
+    for node in ["n1", "n2", "n3"] {
+        cluster.agent(node, &[]);
+    }
+    cluster.until_ready(3);
+    cluster.ares(&["node", "drain", "n1"]).ok();
+    let test = Running::start(cluster.command(&["node", "test-fencing", "n1"]));
+    cluster.until("the program runs", |_| calls.exists());
+    cluster.kill_agent("n1");
+    test.ended().ok();
+    assert_eq!(fs::read_to_string(calls).unwrap(), "called\n");
 }
 
 #[test]

@@ -429,7 +429,8 @@ async fn test_fencing(mut client: Client, node: String) -> Result<NodeChange, Fa
     /// Covers the program's timeout and the wait for the node's silence.
     const TEST_TIMEOUT: Duration = Duration::from_secs(90);
     needs_level(&client, &[(true, "test-fencing", 4)]).await?;
-    (client.patience.attempt, client.patience.call, client.on_silence) = (TEST_TIMEOUT, TEST_TIMEOUT, None);
+    // An attempt gets at most half of the call's time.
+    (client.patience.attempt, client.patience.call, client.on_silence) = (TEST_TIMEOUT, 2 * TEST_TIMEOUT, None);
     client.test_fencing(v1::TestFencingRequest { node: node.clone() }).await?;
     let also = Some(format!("Once it has booted again, run ares node resume {node}."));
     Ok(NodeChange { node, what: "went down: fencing works".to_owned(), also })
