@@ -149,6 +149,11 @@ impl Leader {
         self.until("a registration", |state| state.registrations.get(count - 1).cloned()).await
     }
 
+    /// The first registration that matches.
+    pub async fn registration_with(&self, matches: impl Fn(&v1::RegisterRequest) -> bool) -> v1::RegisterRequest {
+        self.until("a matching registration", |state| state.registrations.iter().find(|it| matches(it)).cloned()).await
+    }
+
     pub async fn started(&self, token: u64) -> u32 {
         self.until("Started", |state| {
             reports_for(state, token).find_map(|what| match what {

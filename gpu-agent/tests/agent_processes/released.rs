@@ -1,6 +1,7 @@
 //! Agents of released versions on the directory of ours, and ours on theirs: an upgrade, and the way back. The released binaries are in
 //! $ARES_TEST_DATA/released, for x86-64.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -60,20 +61,21 @@ async fn take_over(first: Option<&Path>, then: Option<&Path>) {
     site.release(253);
     until("the ends of the third", || (0..2).all(|rank| site.rank_dir(253, rank).join("exit").exists())).await;
     site.start_with(then, &leader.addr);
-    let registered = leader.registered(2).await;
-    let running: Vec<u64> = registered.running.iter().map(|part| part.token).collect();
-    let finished: Vec<u64> = registered.finished.iter().map(|part| part.token).collect();
-    assert_eq!((running, finished, registered.dead), (vec![251, 252], vec![253], vec![]));
+    // Registrations can't be counted: an agent repeats them after a timeout, and when it finds a container runtime.
+    let adopted = leader.registration_with(|it| !it.finished.is_empty() || !it.dead.is_empty()).await;
+    let running: Vec<u64> = adopted.running.iter().map(|part| part.token).collect();
+    let finished: Vec<u64> = adopted.finished.iter().map(|part| part.token).collect();
+    assert_eq!((running, finished, adopted.dead), (vec![251, 252], vec![253], vec![]));
     leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
     let exits = leader.exits(251).await;
-    assert!(exits.len() == 2 && exits.iter().all(|exit| exit.cause == "STOPPED"), "{exits:?}");
+    let causes: BTreeSet<_> = exits.iter().map(|exit| (exit.rank, exit.cause.as_str())).collect();
+    assert_eq!(causes, [(0, "STOPPED"), (1, "STOPPED")].into());
     assert_eq!(with_argument(&words[0]), Vec::<i32>::new());
-    for rank in 0..2 {
-        let shim = site.shim(252, rank);
+    for shim in [0, 1].map(|rank| site.shim(252, rank)) {
         if shim.is_alive() {
             signal(shim.number, "KILL");
         }
     }
-    assert_eq!(leader.registered(3).await.dead, vec![252]);
+    assert_eq!(leader.registration_with(|it| !it.dead.is_empty()).await.dead, vec![252]);
     until("nothing is left of it", || with_argument(&words[1]).is_empty()).await;
 }
