@@ -55,7 +55,7 @@ fn passes(name: &str) -> bool {
     let mut output = Vec::new();
     log.rewind().unwrap();
     log.read_to_end(&mut output).unwrap();
-    let verdict = if status.success() { "ok" } else { "FAILED" };
-    println!("{}test {name} ... {verdict} ({} ms)", String::from_utf8_lossy(&output), began.elapsed().as_millis());
+    let verdict = if status.success() { format!("ok ({} ms)", began.elapsed().as_millis()) } else { "FAILED".into() };
+    println!("{}test {name} ... {verdict}", String::from_utf8_lossy(&output));
     status.success()
 }
