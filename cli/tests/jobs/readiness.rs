@@ -52,6 +52,11 @@ print(os.environ[\"ARES_NODE\"], r.build_opener(r.ProxyHandler({})).open(sys.arg
     assert_eq!(await_server(&cluster, &server, |it| it.status.starts_with("not listening")).port, port);
     let late = cluster.submit(&[&after], "true");
     cluster.until_reason(&late, "DEPENDENCY");
+    let updated = cluster.submit(&["--hold"], "true");
+    cluster.ares(&["update", &updated, &after]).ok();
+    cluster.ares(&["release", &updated]).ok();
+    cluster.until_reason(&updated, "DEPENDENCY");
     cluster.ares(&["cancel", &server]).ok();
+    cluster.until_state(&updated, "SKIPPED");
     cluster.until_state(&late, "SKIPPED");
 }

@@ -40,7 +40,7 @@ use crate::id::*;
 use crate::record::*;
 use crate::settings::Settings;
 use crate::state::State;
-use crate::storage::codec::DecodedEntry;
+use crate::storage::codec::{self, CodecError, DecodedEntry};
 use auth::{invitation, revoke_machine, roles_and_tokens};
 use cluster::{feature_level, history_retention, license, policy, site, tenant, trace_cursor};
 use federation::partners;
@@ -86,8 +86,16 @@ impl State {
         state
     }
 
-    /// [`State::apply_logged`] for an entry that was not read from a log.
+    /// [`State::apply_logged`] for an entry that was not read from a log. Tests and simulations apply entries this way,
+    /// so debug builds check that the entry would survive the log.
     pub fn apply(&mut self, entry: &Entry) -> Result<Vec<Outcome>, TooNew> {
+        if cfg!(debug_assertions) {
+            match codec::decode_entry(&codec::encode_entry(entry)) {
+                // The proposer would have split it.
+                Err(CodecError::Long { .. }) => {}
+                decoded => assert_eq!(decoded.as_ref(), Ok(entry)),
+            }
+        }
         self.apply_logged(entry.clone().into())
     }
 

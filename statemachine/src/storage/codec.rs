@@ -123,6 +123,12 @@ impl EncodedCmd {
         self.released.len() + self.tail.bytes.len()
     }
 
+    /// Checks that replicas can read the command. Once committed, an unreadable one would stop them all, at every start.
+    pub fn verify(&self) -> Result<(), CodecError> {
+        let head = EntryHead { level: LEVEL, clock_ms: 0, wall_ms: 0, salt: 0 };
+        read_entry(&encode_entry_of(&head, std::slice::from_ref(self))).map(drop)
+    }
+
     /// The part of the command that needs the highest feature level, and that level.
     pub fn needs(&self) -> (&'static str, u16) {
         let of_variant = ("this command", self.level);
@@ -200,7 +206,7 @@ pub fn read_entry(bytes: &[u8]) -> Result<DecodedEntry, CodecError> {
         cmds.push(Cmd { request, actor, body });
         bodies.push(Cow::Borrowed(released));
     }
-    let mut needs = cmds.iter().map(|cmd| cmd.body.level()).max().unwrap_or(SCHEMA);
+    let mut needs = SCHEMA;
     for (index, tail) in tails(rest)? {
         let found = usize::try_from(index).ok().and_then(|at| cmds.get_mut(at).zip(bodies.get_mut(at)));
         let (cmd, body) = found.ok_or_else(|| CodecError::Payload("a tail belongs to no command".to_owned()))?;
@@ -208,6 +214,8 @@ pub fn read_entry(bytes: &[u8]) -> Result<DecodedEntry, CodecError> {
         (cmd.body, needs) = (whole, needs.max(level));
         *body = Cow::Owned([body, &tail[..]].concat());
     }
+    // A command's level can depend on the values in its tail.
+    let needs = cmds.iter().map(|cmd| cmd.body.level()).fold(needs, u16::max);
     // Without this check, an entry cut off before its tails would pass for one without tails.
     if needs != schema {
         return Err(CodecError::Payload(format!("its commands need schema {needs}, it names {schema}")));

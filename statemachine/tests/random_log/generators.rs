@@ -301,8 +301,9 @@ pub fn some_txn(name: u8, what: u8, session: u8) -> Txn {
 
 /// Other needs of a job. Its new parent may be any job, or the id behind one.
 pub fn some_needs(jobs: &[JobId], job: JobId, how: u8) -> Command {
-    let kinds = [AfterKind::Ok, AfterKind::Any, AfterKind::Corr, AfterKind::Started { delay_ms: 5_000 }];
-    let kind = kinds[usize::from(how / 4 % 4)];
+    let kinds =
+        [AfterKind::Ok, AfterKind::Any, AfterKind::Corr, AfterKind::Started { delay_ms: 5_000 }, AfterKind::Ready];
+    let kind = kinds[usize::from(how / 4) % kinds.len()];
     let parent = pick(jobs, how / 2).map(|id| After { kind, job: JobId(id.0 + u64::from(how % 7 == 1)) });
     let count = u16::from(how % 5);
     let gpus = [NewGpus::InAll { count, doublings: how / 64 }, NewGpus::OnEach(count)][usize::from(how / 8 % 2)];
