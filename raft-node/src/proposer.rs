@@ -81,6 +81,8 @@ pub enum ProposeError {
          cluster level {needs}"
     )]
     LevelTooOld { what: &'static str, needs: u16, level: u16 },
+    #[error("internal error: nothing was changed, because replicas could not read the command: {0}")]
+    Unreadable(codec::CodecError),
     #[error("the outcome is unknown: repeat the command with the same request id")]
     Unknown,
     #[error("this replica stops")]
@@ -289,6 +291,7 @@ impl Proposer {
         if needs > level {
             return Err(ProposeError::LevelTooOld { what, needs, level });
         }
+        cmd.verify().map_err(ProposeError::Unreadable)?;
         let (answer, answered) = oneshot::channel();
         Ok((PendingCommand { cmd, term, level, may_start_a_job, answer }, answered))
     }

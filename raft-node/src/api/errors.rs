@@ -43,6 +43,7 @@ pub fn not_proposed(api: &Api, error: ProposeError) -> Status {
         ProposeError::DiskFull => error::retry_later(reason::DISK_FULL, text, RETRY_DELAY),
         ProposeError::TooLarge { .. } => error::refusal(reason::TOO_LARGE, text),
         ProposeError::LevelTooOld { .. } => error::refusal(reason::LEVEL_TOO_OLD, text),
+        ProposeError::Unreadable(_) => Status::internal(text),
         ProposeError::Unknown => error::refusal(reason::OUTCOME_UNKNOWN, text),
         ProposeError::Stopped => error::refusal(reason::STOPPING, text),
     }

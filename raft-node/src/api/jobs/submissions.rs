@@ -178,7 +178,7 @@ impl Api {
 
 /// Whether retrying the same command may succeed.
 fn is_transient(error: &ProposeError) -> bool {
-    !matches!(error, ProposeError::TooLarge { .. } | ProposeError::LevelTooOld { .. })
+    !matches!(error, ProposeError::TooLarge { .. } | ProposeError::LevelTooOld { .. } | ProposeError::Unreadable(_))
 }
 
 fn to_submit_answer(answer: Result<v1::SubmitJobReply, Status>) -> v1::SubmitAnswer {
