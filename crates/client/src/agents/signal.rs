@@ -32,6 +32,7 @@ pub const LINE_BUFFERED: &str = "lines";
 ///
 /// A process can overwrite its environment, so the variables that identify it are restored from its
 /// [`job_runtime::step_marker`]; shims up to 0.3.0 set none. `batch` ignores it, since daemons lead sessions too.
+/// Without a PID namespace, another cluster's attempt with the same token may be visible; its directory differs.
 const SEND: &str = r#"
 trap '' "$1" 2>/dev/null
 line='
@@ -66,6 +67,11 @@ for dir in /proc/[0-9]*; do
         own="$own${line}ARES_FENCING_TOKEN=$ARES_FENCING_TOKEN${line}ARES_NODE=$ARES_NODE"
         step=${marker#"$attempt"}
         [ "$step" = 00000000 ] || own="$own${line}SLURM_STEP_ID=$((step % 10000000))"
+    else
+        case "$line$own$line" in
+            *"${line}ARES_ATTEMPT_DIR=$ARES_ATTEMPT_DIR$line"*) ;;
+            *"${line}ARES_ATTEMPT_DIR="*) continue ;;
+        esac
     fi
     case "$line$own$line" in
         *"${line}ARES_FOR_TASK="*) continue ;;
@@ -132,9 +138,10 @@ mod tests {
     use super::*;
 
     /// A process of an attempt, which leads a session as a rank does.
-    fn process(token: &str, is_step: bool) -> Child {
+    fn process(token: &str, dir: &str, is_step: bool) -> Child {
         let mut command = Command::new("sleep");
         command.arg("60").env_clear().env("PATH", "/usr/bin:/bin").env("ARES_FENCING_TOKEN", token);
+        command.env("ARES_ATTEMPT_DIR", dir);
         if is_step {
             command.env("SLURM_STEP_ID", "0");
         }
@@ -143,15 +150,21 @@ mod tests {
         command.stdin(Stdio::null()).spawn().expect("sleep")
     }
 
-    /// Which of a batch script, a step and a process of another attempt got the signal.
-    fn got(whom: &str) -> [bool; 3] {
+    /// Which of a batch script, a step, a process of another attempt and one of another cluster got the signal.
+    fn got(whom: &str) -> [bool; 4] {
         let token = format!("{}{}", std::process::id(), whom.len());
-        let mut processes = [process(&token, false), process(&token, true), process("1", true)];
+        let mut processes = [
+            process(&token, "/a", false),
+            process(&token, "/a", true),
+            process("1", "/a", true),
+            process(&token, "/b", whom != "batch"),
+        ];
         // Their environment is their own once they run their program.
         std::thread::sleep(std::time::Duration::from_millis(300));
         // If the tests run in a job, its marker would select all of its processes.
         let words = ["-c", r#"ulimit -Sx 0; exec sh -c "$0" sh USR2 "$1""#, SEND, whom];
-        let sent = Command::new("bash").args(words).env("ARES_FENCING_TOKEN", &token).status();
+        let sent =
+            Command::new("bash").args(words).env("ARES_FENCING_TOKEN", &token).env("ARES_ATTEMPT_DIR", "/a").status();
         assert!(sent.is_ok_and(|sent| sent.success()));
         std::thread::sleep(std::time::Duration::from_millis(300));
         processes.each_mut().map(|process| {
@@ -174,10 +187,10 @@ mod tests {
 
     #[test]
     fn a_signal_reaches_those_that_are_meant() {
-        assert_eq!(got("steps"), [false, true, false]);
-        assert_eq!(got("batch"), [true, false, false]);
-        assert_eq!(got("all"), [true, true, false]);
-        assert_eq!(got("0"), [false, true, false]);
-        assert_eq!(got("10"), [false; 3]);
+        assert_eq!(got("steps"), [false, true, false, false]);
+        assert_eq!(got("batch"), [true, false, false, false]);
+        assert_eq!(got("all"), [true, true, false, false]);
+        assert_eq!(got("0"), [false, true, false, false]);
+        assert_eq!(got("10"), [false; 4]);
     }
 }
