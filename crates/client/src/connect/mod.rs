@@ -107,6 +107,12 @@ pub fn client_of(global: &Global, join_token: &Secret, ca: Option<Ca>) -> Result
     Ok(client)
 }
 
+/// For a request on which the leader waits for up to `timeout`. An attempt gets at most half of its call's remaining time.
+pub fn allow_slow_response(client: &mut Client, timeout: Duration) {
+    client.patience = Patience { call: client.patience.call.saturating_add(2 * timeout), attempt: timeout };
+    client.on_silence = None;
+}
+
 /// Adds what a secure cluster asks for: encryption, and the user's access token if there is one.
 pub fn known_to(servers: &[String], ca: Option<Ca>, identity: Identity) -> Result<Identity, Failure> {
     holding(access_token::token(servers, ca)?.as_ref(), ca, identity)

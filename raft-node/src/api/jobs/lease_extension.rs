@@ -60,7 +60,9 @@ impl Api {
         // Deadlines move with the next heartbeat, and the operator may stop the replicas as soon as this returns.
         let nodes_of =
             |token: &Token| state.leases.get(token).into_iter().flat_map(|it| &it.value.parts).map(|part| part.node);
-        let silent = await_heartbeats(&context, tokens.iter().flat_map(nodes_of).collect()).await;
+        let (mut silent, responding): (BTreeSet<_>, _) =
+            tokens.iter().flat_map(nodes_of).partition(|node| unheard.contains(node));
+        silent.extend(await_heartbeats(&context, responding).await);
         tokens.retain(|token| nodes_of(token).all(|node| !silent.contains(&node)));
         skipped.extend(silent.into_iter().map(|node| state.node_name(node).to_owned()));
         Ok(v1::ExtendLeasesReply { attempts: tokens.len() as u64, skipped_nodes: skipped.into_iter().collect() })

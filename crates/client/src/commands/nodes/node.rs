@@ -14,7 +14,7 @@ use vocabulary::text::memory_available;
 use crate::connect::calls::{named, no_node, read_mode};
 use crate::connect::feature_level::needs_level;
 use crate::connect::refusal::by_options;
-use crate::connect::{client, runtime};
+use crate::connect::{allow_slow_response, client, runtime};
 use crate::exit::{Failure, Outcome, sentence};
 use crate::global::Global;
 use crate::output::humanize::{counted, to_come};
@@ -429,8 +429,7 @@ async fn test_fencing(mut client: Client, node: String) -> Result<NodeChange, Fa
     /// Covers the program's timeout and the wait for the node's silence.
     const TEST_TIMEOUT: Duration = Duration::from_secs(90);
     needs_level(&client, &[(true, "test-fencing", 4)]).await?;
-    // An attempt gets at most half of the call's time.
-    (client.patience.attempt, client.patience.call, client.on_silence) = (TEST_TIMEOUT, 2 * TEST_TIMEOUT, None);
+    allow_slow_response(&mut client, TEST_TIMEOUT);
     client.test_fencing(v1::TestFencingRequest { node: node.clone() }).await?;
     let also = Some(format!("Once it has booted again, run ares node resume {node}."));
     Ok(NodeChange { node, what: "went down: fencing works".to_owned(), also })
