@@ -122,7 +122,7 @@ fn a_step_holds_its_gpus_until_its_last_process_is_gone() {
 
 fn tasks_with_a_process_title(site: &Site) {
     let task = r#"$0 = "worker"; $| = 1; $SIG{USR1} = sub { print "usr1\n" }; print "ready\n"; sleep 1 while 1"#;
-    site.script("job.sh", &format!("srun perl -e '{task}' &\ntrap 'kill -s USR1 $!' USR2\nwait; wait"));
+    site.script("job.sh", &format!("trap 'kill -s USR1 $!' USR2\nsrun perl -e '{task}' &\nwait; wait"));
     let job = site.batch(&["-N2", "-o", "title", "job.sh"]);
     site.until_written("title", "ready", 2);
     site.out(&["scancel", "-s", "USR1", &job]);

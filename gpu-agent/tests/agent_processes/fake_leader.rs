@@ -238,6 +238,10 @@ impl Agents for Leader {
     type SessionStream = Down;
 
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<v1::RegisterReply>, Status> {
+        // The agent of another test may still dial this port, if its replica had it. Ours have no join token.
+        if request.metadata().get(proto::client::JOIN_TOKEN).is_some_and(|token| !token.is_empty()) {
+            return Err(Status::unavailable("this leader belongs to another test"));
+        }
         let reply = self.take_registration(request.into_inner())?;
         if reply.node_id != 0 {
             self.commit().await;

@@ -2,6 +2,7 @@
 //! $ARES_TEST_DATA/released, for x86-64.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -60,6 +61,8 @@ async fn take_over(first: Option<&Path>, then: Option<&Path>) {
     site.kill_agent();
     site.release(253);
     until("the ends of the third", || (0..2).all(|rank| site.rank_dir(253, rank).join("exit").exists())).await;
+    // A child that the agent had just forked holds its lock until the exec.
+    until("the directory is free", || File::open(site.dir.path().join("lock")).unwrap().try_lock().is_ok()).await;
     site.start_with(then, &leader.addr);
     // Registrations can't be counted: an agent repeats them after a timeout, and when it finds a container runtime.
     let adopted = leader.registration_with(|it| !it.finished.is_empty() || !it.dead.is_empty()).await;

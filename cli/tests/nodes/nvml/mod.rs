@@ -201,9 +201,11 @@ fn gpus_of_a_late_driver_are_registered_and_can_be_reset() {
     node.compile("libcuda", "-DBAD_MEMORY=0");
     let draining = Running::start(reset("0"));
     await_nodes(&cluster, "drained for ares gpu reset");
+    let epoch = cluster.nodes()[0].epoch;
     finish();
     draining.ended().code(1).says(&[&format!("--gpu-reset -i {uuid}"), "the test after the reset failed"]);
     assert_eq!(cluster.json(&["show", &job])["state"], "SUCCEEDED");
+    cluster.until("the agent has restarted", |cluster| cluster.nodes()[0].epoch != epoch);
     await_nodes(&cluster, "3/4");
 
     let (bystander, finish) = cluster.submit_gated(&["--gpus", "1"], "[ \"$ARES_ATTEMPT\" = 1 ]");
