@@ -544,6 +544,13 @@ mod tests {
     }
 
     #[test]
+    fn verify_refuses_a_command_whose_reader_finds_another_level() {
+        let cmd = EncodedCmd::new(&entry().cmds[0]);
+        assert_eq!(cmd.verify(), Ok(()));
+        assert!(matches!(EncodedCmd { level: LEVEL, ..cmd }.verify(), Err(CodecError::Payload(_))));
+    }
+
+    #[test]
     fn an_entry_reads_back_and_every_prefix_and_every_appendix_is_refused() {
         let bytes = encode_entry(&entry());
         assert_eq!(decode_entry(&bytes), Ok(entry()));
