@@ -173,9 +173,9 @@ simulate_raft() {
   jepsen-style-tests/run sim --tier raft --seed "$(date +%s)" --seeds 40 --wall-seconds 45 --jobs 2
 }
 
-# Names the simulator's packages and features, to reuse its optimised planner.
+# Uses the simulator's packages, features and settings, to reuse its optimised planner.
 try_estimates() {
-  cargo test --config jepsen-style-tests/simulation.toml --package jepsen-style-tests --package trace-simulator \
+  CARGO_INCREMENTAL=0 cargo test --config jepsen-style-tests/simulation.toml --package jepsen-style-tests --package trace-simulator \
     --features jepsen-style-tests/simulated,jepsen-style-tests/planted --test estimates --locked -- --ignored --nocapture
 }
 
