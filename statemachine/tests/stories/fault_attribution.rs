@@ -97,6 +97,19 @@ fn a_fault_outranks_the_exits_of_peers_in_either_order() {
 }
 
 #[test]
+fn a_node_that_dies_between_a_crash_and_its_release_excuses_the_crash() {
+    for (level, delay_ms, is_excused) in [(LEVEL, 0, true), (LEVEL, 600_000, false), (3, 0, false)] {
+        let mut gang = Gang::running(level);
+        gang.report(0, ended(0, 2, 1));
+        gang.report(1, PartReport::Exited { exits: exits(2, 2, 1, ExitCause::Own), released: false });
+        gang.world.clock_ms += delay_ms;
+        gang.silence();
+        let expected = if is_excused { VerdictKind::Lost } else { VerdictKind::Failed };
+        assert_eq!(gang.world.task(gang.job).attempts[0].verdict, expected, "level {level} after {delay_ms} ms");
+    }
+}
+
+#[test]
 fn at_level_2_the_first_exit_decides() {
     for fault in FAULTS {
         let mut gang = Gang::running(2);

@@ -66,6 +66,7 @@ fn lose(state: &mut State, ctx: &mut Ctx<'_>, token: Token, node: NodeId, stuck:
         // An earlier verdict stands, unless it is FAILED.
         let _ = state.decide(ctx, token, Ruling::new(VerdictKind::Lost, text).on(node));
     }
+    state.note_silence(token, node);
     if !stuck {
         return state.release_part(ctx, token, node);
     }

@@ -12,6 +12,7 @@ use planted::{Bug, planted};
 
 use super::retry::REQUEUED_BY;
 use crate::command::context::Ctx;
+use crate::id::{NodeId, Token};
 use crate::record::*;
 use crate::state::State;
 use crate::text::clip;
@@ -84,6 +85,23 @@ impl State {
             _ => true,
         };
         is_allowed.then_some(evidence)
+    }
+
+    /// A node that dies after its ranks have crashed takes its evidence with it. It may be declared dead before any
+    /// leader has recorded its outage.
+    pub(crate) fn note_silence(&mut self, token: Token, node: NodeId) {
+        let Some(lease) = self.leases.get(&token).map(|lease| &lease.value) else { return };
+        let has_just_failed = lease.verdict.as_ref().is_some_and(|it| {
+            it.kind == VerdictKind::Failed && self.meta.clock_ms <= it.clock_ms.saturating_add(OUTAGE_DETECTION_MS)
+        });
+        if self.meta.level >= 4
+            && has_just_failed
+            && let Some(part) = lease.parts.iter().find(|part| part.node == node)
+        {
+            let outage = Evidence { finding: Finding::Outage, rank: part.first_rank };
+            let evidence = lease.consumed.evidence.into_iter().chain([outage]).min();
+            self.leases.update(&token, |lease| lease.value.consumed.evidence = evidence);
+        }
     }
 
     /// Finds a node that fell silent under the attempt, shortly before it failed or stalled.
