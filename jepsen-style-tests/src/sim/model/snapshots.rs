@@ -133,7 +133,12 @@ impl World {
                 driver.core.request_sync();
             }
             SnapshotEvent::Finished(key, operation) => {
+                let is_seal = matches!(*operation, Operation::Seal(_));
                 let result = self.run_operation(agent, key, *operation);
+                if is_seal && result.is_none() {
+                    // The failing disk destroyed this copy, not the agent that then deletes it.
+                    self.machines[agent].disk.snapshots.copies.remove(&key);
+                }
                 result.iter().filter(|shard| !shard.digest.is_empty()).for_each(|shard| self.store_shard(agent, shard));
                 if let Some(driver) = self.driver(agent) {
                     driver.core.finish(key, result.ok_or_else(|| "the simulated disk or network fails".to_owned()));
