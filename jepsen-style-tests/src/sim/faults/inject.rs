@@ -197,6 +197,7 @@ impl World {
                 self.kill_agent_and_shims(agent);
                 let machine = &mut self.machines[agent];
                 machine.disk = machine.backup.clone();
+                machine.disk.snapshots.fail_unanswered_requests();
                 machine.disk.fence.has_gaps = true;
                 if self.restores > 0 {
                     self.kill_unrecorded(agent);

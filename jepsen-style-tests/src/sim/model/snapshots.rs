@@ -34,6 +34,15 @@ pub struct SnapshotDisk {
     requests: BTreeMap<u64, (v1::Shard, Option<Response>)>,
 }
 
+impl SnapshotDisk {
+    /// The real agent fails an unanswered request whose caller no longer holds its lock.
+    pub fn fail_unanswered_requests(&mut self) {
+        for (_, response) in self.requests.values_mut() {
+            response.get_or_insert_with(|| Response::Failed { message: "its caller stopped waiting".to_owned() });
+        }
+    }
+}
+
 #[derive(Default)]
 pub struct SnapshotDriver {
     core: Core,
