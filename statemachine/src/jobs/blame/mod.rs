@@ -87,7 +87,7 @@ impl State {
         is_allowed.then_some(evidence)
     }
 
-    /// A node that dies after its ranks have crashed takes its evidence with it. It may be declared dead before any
+    /// A gang's node that dies after a crash cannot report its network probe. It may be declared dead before any
     /// leader has recorded its outage.
     pub(crate) fn note_silence(&mut self, token: Token, node: NodeId) {
         let Some(lease) = self.leases.get(&token).map(|lease| &lease.value) else { return };
@@ -97,6 +97,7 @@ impl State {
         if self.meta.level >= 4
             && has_just_failed
             && let Some(part) = lease.parts.iter().find(|part| part.node == node)
+            && lease.parts.len() > 1
         {
             let outage = Evidence { finding: Finding::Outage, rank: part.first_rank };
             let evidence = lease.consumed.evidence.into_iter().chain([outage]).min();
