@@ -142,13 +142,7 @@ impl World {
                 driver.core.request_sync();
             }
             SnapshotEvent::Finished(key, operation) => {
-                let is_seal = matches!(*operation, Operation::Seal(_));
                 let result = self.run_operation(agent, key, *operation);
-                if is_seal && result.is_none() {
-                    // If this copy was once sealed, a disk rollback undid that, so the ledger sees no deletion.
-                    let copies = &mut self.machines[agent].disk.snapshots.copies;
-                    copies.retain(|other, (copy, _)| *other != key || !copy.digest.is_empty());
-                }
                 result.iter().filter(|shard| !shard.digest.is_empty()).for_each(|shard| self.store_shard(agent, shard));
                 if let Some(driver) = self.driver(agent) {
                     driver.core.finish(key, result.ok_or_else(|| "the simulated disk or network fails".to_owned()));
