@@ -4,6 +4,7 @@ mod model;
 #[path = "../../../statemachine/tests/world/mod.rs"]
 mod world;
 
+use gpu_agent::agent::checkpoints::core::OperationError;
 use jepsen_style_tests::sim::random::Rng;
 use job_runtime::checkpoint_log::Response;
 use raft_node::leader::checkpoints::sync;
@@ -143,6 +144,27 @@ fn a_preempted_job_waits_for_its_last_snapshot() {
     assert_eq!((site.saved(), site.start(&[1])), (vec![(2, 0), (1, 2)], None));
     site.settle_on(&[0]);
     assert_eq!(site.start(&[1]), Some(2));
+}
+
+#[test]
+fn a_failed_seal_is_retried_unless_the_copy_is_damaged_or_the_fault_lasts() {
+    for (is_transient, failures, step) in [(true, 10, 2), (true, 100, 1), (false, 1, 1)] {
+        let mut site = with_durable(2, &[0]);
+        site.save();
+        while site.response().is_none() {
+            assert!(site.exchange(0) || site.work(0));
+        }
+        site.preempt();
+        assert!(site.agents[0].core.is_sealing());
+        for _ in 0..failures {
+            let Some((key, _)) = site.agents[0].operations.pop() else { break };
+            site.agents[0].core.finish(key, Err(OperationError { message: "failed".into(), is_transient }));
+            site.poll(0);
+            assert!(!site.agents[0].core.is_sealing());
+        }
+        site.settle();
+        assert_eq!((site.start(&[1]), site.copies_on_disks()), (Some(step), 2), "after {failures} failures");
+    }
 }
 
 #[test]

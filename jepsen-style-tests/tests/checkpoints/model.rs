@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use gpu_agent::agent::checkpoints::core::{Action, Core, Key, Operation, is_open, key_of};
+use gpu_agent::agent::checkpoints::core::{Action, Core, Key, Operation, OperationError, is_open, key_of};
 use job_runtime::checkpoint_log::Response;
 use proto::v1;
 use raft_node::leader::checkpoints::{affected_nodes, sync};
@@ -148,6 +148,7 @@ impl Site {
         let has = |agent: &Agent, shard: &v1::Shard| {
             !agent.is_down && agent.disk.get(&key).is_some_and(|it| it.digest == shard.digest)
         };
+        let is_transient = !matches!(operation, Operation::Verify(_));
         let result = match operation {
             Operation::Verify(shard) => has(&self.agents[at], &shard).then_some(shard),
             _ if self.agents[at].is_full => None,
@@ -155,7 +156,7 @@ impl Site {
                 let is_paused = self.step == shard.step && self.response().is_none();
                 Some(v1::Shard { bytes: (1 << 20) + u64::from(!is_paused), ..shard })
             }
-            Operation::Seal(shard) => Some(v1::Shard { digest: vec![shard.step as u8; 32].into(), ..shard }),
+            Operation::Seal { shard, .. } => Some(v1::Shard { digest: vec![shard.step as u8; 32].into(), ..shard }),
             Operation::Pull(v1::ShardAssignment { shard, sources, .. }) => {
                 let pulled = shard.filter(|shard| {
                     sources.iter().any(|it| has(&self.agents[it.node.parse::<usize>().unwrap()], shard))
@@ -167,7 +168,9 @@ impl Site {
             }
         };
         self.agents[at].disk.extend(result.clone().filter(|shard| !shard.digest.is_empty()).map(|shard| (key, shard)));
-        self.agents[at].core.finish(key, result.ok_or_else(|| "failed".to_owned()));
+        self.agents[at]
+            .core
+            .finish(key, result.ok_or_else(|| OperationError { message: "failed".into(), is_transient }));
         self.poll(at);
         true
     }

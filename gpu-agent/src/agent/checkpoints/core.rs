@@ -1,7 +1,7 @@
 //! The agent's decisions about managed checkpoints, without I/O or clocks.
 //!
 //! At most one sync is in flight. A copy is deleted only if the leader saw it in a report and did not list it in the reply,
-//! or if it was superseded before the leader listed it.
+//! if it was superseded before the leader listed it, or if it is damaged or cannot be sealed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +15,9 @@ const LOCAL_SAVE_DELAY_MS: u64 = 2_000;
 /// After this long without the leader, a gang continues without a snapshot.
 const GANG_TIMEOUT_MS: u64 = 10_000;
 const MAX_CONCURRENT_PULLS: usize = 4;
+/// About ten minutes. A restart waits for the seal, and the copy may be what fills the disk, so retries must end.
+const MAX_SEAL_RETRIES: u32 = 15;
+const MAX_SEAL_DELAY_MS: u64 = 60_000;
 
 /// A shard's token, sequence number and index.
 pub type Key = (u64, u64, u32);
@@ -36,11 +39,21 @@ pub enum Operation {
         shard: v1::Shard,
         max_bytes: u64,
     },
-    /// Hashes and syncs a captured copy, and fills in `digest`.
-    Seal(v1::Shard),
+    /// Hashes and syncs a captured copy after the delay, and fills in `digest`.
+    Seal {
+        shard: v1::Shard,
+        delay_ms: u64,
+    },
     Pull(v1::ShardAssignment),
     /// Fails if the copy does not match its digest.
     Verify(v1::Shard),
+}
+
+#[derive(Clone, Debug)]
+pub struct OperationError {
+    pub message: String,
+    /// The operation could not run, which is no evidence against a copy.
+    pub is_transient: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -59,9 +72,19 @@ struct LocalCopy {
     /// The cluster may count on it.
     is_listed: bool,
     audits: u32,
+    seal_retries: u32,
 }
 
 impl LocalCopy {
+    fn new(shard: v1::Shard, is_listed: bool) -> Self {
+        Self { shard, is_listed, audits: 0, seal_retries: 0 }
+    }
+
+    fn seal(&self) -> Operation {
+        let delay_ms = MAX_SEAL_DELAY_MS.min((1_000 << self.seal_retries) - 1_000);
+        Operation::Seal { shard: self.shard.clone(), delay_ms }
+    }
+
     /// An unlisted copy may yet be dropped. It is reported as unsealed, so it cannot become durable if the reply is lost.
     fn report(&self) -> v1::Shard {
         let digest = if self.is_listed { self.shard.digest.clone() } else { Default::default() };
@@ -103,7 +126,7 @@ pub fn is_open(response: Option<&Response>) -> bool {
 impl Core {
     /// `copies` are those on the disk. Reports are numbered from `unix_us`, to follow those of the previous agent.
     pub fn new(copies: Vec<v1::Shard>, unix_us: u64) -> Self {
-        let entry = |shard| (key_of(&shard), LocalCopy { shard, is_listed: true, audits: 0 });
+        let entry = |shard| (key_of(&shard), LocalCopy::new(shard, true));
         Self {
             needs_sync: !copies.is_empty(),
             copies: copies.into_iter().map(entry).collect(),
@@ -116,8 +139,9 @@ impl Core {
         self.copies.is_empty() && self.requests.is_empty()
     }
 
+    /// Ignores retries, so that a failing disk does not use up the time for a shutdown.
     pub fn is_sealing(&self) -> bool {
-        self.copies.values().any(|copy| copy.shard.digest.is_empty())
+        self.running.values().any(|operation| matches!(operation, Operation::Seal { delay_ms: 0, .. }))
     }
 
     /// The attempts whose end must not be reported before a sync, or the next attempt could miss their last snapshot.
@@ -193,20 +217,24 @@ impl Core {
         true
     }
 
-    pub fn finish(&mut self, key: Key, result: Result<v1::Shard, String>) {
+    pub fn finish(&mut self, key: Key, result: Result<v1::Shard, OperationError>) {
         let Some(operation) = self.running.remove(&key) else { return };
         let is_peer = self.assignments.get(&key).is_some_and(|it| it.capture);
         match (operation, result) {
             (Operation::Capture { .. }, result) if !is_peer => match self.requests.get_mut(&key) {
-                Some(request) => request.captured = Some(result),
+                Some(request) => request.captured = Some(result.map_err(|error| error.message)),
                 None => self.delete(key),
             },
-            (_, Err(message)) => {
-                self.delete(key);
-                self.fail(key, message);
-            }
+            (operation, Err(error)) => match (operation, self.copies.get_mut(&key).filter(|_| error.is_transient)) {
+                (Operation::Verify(_), Some(_)) => {}
+                (Operation::Seal { .. }, Some(copy)) if copy.seal_retries < MAX_SEAL_RETRIES => copy.seal_retries += 1,
+                _ => {
+                    self.delete(key);
+                    self.fail(key, error.message);
+                }
+            },
             (Operation::Capture { .. } | Operation::Pull(_), Ok(shard)) => self.add(shard, true),
-            (Operation::Seal(_) | Operation::Verify(_), Ok(shard)) => match self.copies.get_mut(&key) {
+            (Operation::Seal { .. } | Operation::Verify(_), Ok(shard)) => match self.copies.get_mut(&key) {
                 Some(copy) => (copy.shard, self.needs_sync) = (shard, true),
                 None => self.delete(key),
             },
@@ -295,16 +323,15 @@ impl Core {
     }
 
     fn start_operations(&mut self) {
-        let unsealed = self.copies.values().filter(|copy| copy.shard.digest.is_empty());
-        for shard in unsealed.map(|copy| copy.shard.clone()).collect::<Vec<_>>() {
+        let unsealed = self.copies.iter().filter(|(_, copy)| copy.shard.digest.is_empty());
+        for (key, seal) in unsealed.map(|(key, copy)| (*key, copy.seal())).collect::<Vec<_>>() {
             // One per attempt at a time, so that frequent saves are superseded before they cost a sync.
-            let key = key_of(&shard);
             if !self
                 .running
                 .iter()
-                .any(|(other, operation)| other.0 == key.0 && matches!(operation, Operation::Seal(_)))
+                .any(|(other, operation)| other.0 == key.0 && matches!(operation, Operation::Seal { .. }))
             {
-                self.start(key, Operation::Seal(shard));
+                self.start(key, seal);
             }
         }
         let assignments = std::mem::take(&mut self.assignments);
@@ -344,7 +371,7 @@ impl Core {
         if shard.digest.is_empty() {
             self.actions.push(Action::Persist(shard.clone()));
         }
-        self.copies.insert(key_of(&shard), LocalCopy { shard, is_listed, audits: 0 });
+        self.copies.insert(key_of(&shard), LocalCopy::new(shard, is_listed));
         self.needs_sync = true;
     }
 

@@ -12,7 +12,7 @@ use tokio::task::{JoinSet, block_in_place};
 use tonic::Code;
 use vocabulary::checkpoint::is_snapshot_path;
 
-use super::core::{Action, Core, Key, is_open};
+use super::core::{Action, Core, Key, OperationError, is_open};
 use super::store::{RETRY_DELAY, Store};
 use crate::agent::data_dir::attempts::Attempts;
 
@@ -27,7 +27,7 @@ pub(super) enum Event {
     Poll(u64),
     Sync(Option<Waiter>),
     Synced(Box<v1::SyncCheckpointsRequest>, SyncResult),
-    Finished(Key, Result<v1::Shard, String>),
+    Finished(Key, Result<v1::Shard, OperationError>),
     Suspect(Key),
 }
 
@@ -122,7 +122,7 @@ impl Driver {
             }
             Event::Finished(key, result) => {
                 if let Err(error) = &result {
-                    tracing::warn!(token = key.0, shard = key.2, error, "failed to store a checkpoint");
+                    tracing::warn!(token = key.0, shard = key.2, error = error.message, "failed to store a checkpoint");
                 }
                 self.core.finish(key, result);
             }

@@ -12,7 +12,7 @@ use proto::{Message, v1};
 use tokio::task::block_in_place;
 use vocabulary::checkpoint::{TREE_PREFIX, size_limit_message, tree_name};
 
-use super::core::{Key, Operation, key_of};
+use super::core::{Key, Operation, OperationError, key_of};
 use crate::agent::trees::{Summary, TreeError, Trees};
 use crate::ipc::record::is_gone;
 
@@ -102,22 +102,25 @@ impl Store {
     }
 
     /// Calls `suspect` if another node's copy seems corrupt.
-    pub async fn run(&self, operation: Operation, suspect: impl Fn()) -> Result<v1::Shard, String> {
+    pub async fn run(&self, operation: Operation, suspect: impl Fn()) -> Result<v1::Shard, OperationError> {
+        if let Operation::Seal { delay_ms: delay_ms @ 1.., .. } = operation {
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        }
         let mut tries = 1;
-        loop {
-            match (self.try_run(&operation, &suspect).await, &operation) {
-                (Err(TreeError::Unreachable(_) | TreeError::Failed(_)), _) if tries < MAX_TRIES => tries += 1,
-                // A worker that cannot run is no evidence against the copy.
-                (Err(TreeError::Unreachable(_) | TreeError::Failed(_)), Operation::Verify(shard)) => {
-                    return Ok(shard.clone());
-                }
-                (Err(TreeError::TooLarge), Operation::Capture { max_bytes, .. }) => {
-                    return Err(size_limit_message(*max_bytes));
-                }
-                (result, _) => return result.map_err(|error| error.to_string()),
+        let error = loop {
+            match self.try_run(&operation, &suspect).await {
+                Ok(shard) => return Ok(shard),
+                Err(TreeError::Unreachable(_) | TreeError::Failed(_)) if tries < MAX_TRIES => tries += 1,
+                Err(error) => break error,
             }
             tokio::time::sleep(RETRY_DELAY).await;
-        }
+        };
+        let is_transient = matches!(error, TreeError::Unreachable(_) | TreeError::Failed(_) | TreeError::DiskFull);
+        let message = match (error, operation) {
+            (TreeError::TooLarge, Operation::Capture { max_bytes, .. }) => size_limit_message(max_bytes),
+            (error, _) => error.to_string(),
+        };
+        Err(OperationError { message, is_transient })
     }
 
     async fn try_run(&self, operation: &Operation, suspect: &impl Fn()) -> Result<v1::Shard, TreeError> {
@@ -134,11 +137,14 @@ impl Store {
                     shard.is_empty || self.trees.digest(&name_of(key_of(shard))).await?.digest == shard.digest[..];
                 return if is_intact { Ok(shard.clone()) } else { Err(TreeError::Corrupt) };
             }
-            Operation::Seal(shard) if shard.is_empty => v1::Shard { digest: vec![0; 32].into(), ..shard.clone() },
-            Operation::Seal(shard) => {
+            Operation::Seal { shard, .. } if shard.is_empty => {
+                v1::Shard { digest: vec![0; 32].into(), ..shard.clone() }
+            }
+            Operation::Seal { shard, .. } => {
                 let name = name_of(key_of(shard));
-                let (Summary { bytes, digest }, ()) =
-                    tokio::try_join!(self.trees.digest(&name), self.trees.sync(&name))?;
+                // The sync is never cancelled, because a retry would not see its error.
+                let (synced, summary) = tokio::join!(self.trees.sync(&name), self.trees.digest(&name));
+                let Summary { bytes, digest } = synced.and(summary)?;
                 v1::Shard { bytes, digest: digest.to_vec().into(), ..shard.clone() }
             }
             Operation::Pull(assignment) => {

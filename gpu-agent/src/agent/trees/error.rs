@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind};
 
 use proto::v1;
+use rustix::io::Errno;
 use tonic::{Code, Status};
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -15,6 +16,9 @@ pub enum TreeError {
     TooLarge,
     #[error("the node has too little free disk space")]
     DiskFull,
+    /// The kernel reports this once and may drop the data, so a retry would succeed wrongly.
+    #[error("it could not be written to the disk: {0}")]
+    WritebackFailed(String),
     /// A retry may succeed.
     #[error("{0}")]
     Unreachable(String),
@@ -30,6 +34,13 @@ impl TreeError {
             // Another job's epilog may kill all of the user's processes.
             ErrorKind::UnexpectedEof => Self::Unreachable(error.to_string()),
             _ => Self::Failed(error.to_string()),
+        }
+    }
+
+    pub(super) fn of_sync(error: io::Error) -> Self {
+        match Errno::from_io_error(&error) {
+            Some(Errno::IO | Errno::NOSPC | Errno::DQUOT | Errno::ROFS) => Self::WritebackFailed(error.to_string()),
+            _ => error.into(),
         }
     }
 

@@ -149,7 +149,7 @@ impl Trees {
     }
 
     pub async fn sync(&self, name: &str) -> Result<(), TreeError> {
-        Ok(self.sync_tree(self.dir(name)).await?)
+        self.sync_tree(self.dir(name)).await.map_err(TreeError::of_sync)
     }
 
     async fn sync_tree(&self, dir: PathBuf) -> io::Result<()> {

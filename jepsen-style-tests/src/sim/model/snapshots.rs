@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gpu_agent::agent::checkpoints::core::{Action, Core, Key, Operation, is_open, key_of};
+use gpu_agent::agent::checkpoints::core::{Action, Core, Key, Operation, OperationError, is_open, key_of};
 use gpu_agent::agent::core::Event as AgentEvent;
 use gpu_agent::agent::core::part::Container;
 use gpu_agent::ipc::record::Failure;
@@ -142,10 +142,13 @@ impl World {
                 driver.core.request_sync();
             }
             SnapshotEvent::Finished(key, operation) => {
+                let is_transient = !matches!(*operation, Operation::Verify(_));
+                let error =
+                    || OperationError { message: "the simulated disk or network fails".to_owned(), is_transient };
                 let result = self.run_operation(agent, key, *operation);
                 result.iter().filter(|shard| !shard.digest.is_empty()).for_each(|shard| self.store_shard(agent, shard));
                 if let Some(driver) = self.driver(agent) {
-                    driver.core.finish(key, result.ok_or_else(|| "the simulated disk or network fails".to_owned()));
+                    driver.core.finish(key, result.ok_or_else(error));
                 }
             }
         }
@@ -161,7 +164,8 @@ impl World {
             self.trace.say(now, || format!("n{agent}: {action:?}"));
             match action {
                 Action::Start(key, operation) => {
-                    let duration_us = self.rng.pick(&[2_000, 2_000, 50_000, 300_000, 3_000_000]);
+                    let delay_ms = if let Operation::Seal { delay_ms, .. } = operation { delay_ms } else { 0 };
+                    let duration_us = delay_ms * 1_000 + self.rng.pick(&[2_000, 2_000, 50_000, 300_000, 3_000_000]);
                     self.snapshot_after(duration_us, agent, SnapshotEvent::Finished(key, operation.into()));
                 }
                 Action::Persist(shard) => self.store_shard(agent, &shard),
@@ -198,7 +202,7 @@ impl World {
                 let is_torn = requests.any(|(request, response)| request.step > key.1 || response.is_some());
                 Some(v1::Shard { bytes: SHARD_BYTES + u64::from(is_torn), ..shard })
             }
-            Operation::Seal(shard) => Some(v1::Shard { digest: vec![shard.bytes as u8; 32].into(), ..shard }),
+            Operation::Seal { shard, .. } => Some(v1::Shard { digest: vec![shard.bytes as u8; 32].into(), ..shard }),
             Operation::Pull(assignment) => self.pull_shard(agent, &assignment),
         }
     }
