@@ -405,6 +405,23 @@ fn a_restored_cluster_keeps_a_copy_that_is_reported_after_a_newer_snapshot() {
 }
 
 #[test]
+fn a_restored_cluster_recovers_a_snapshot_whose_caller_has_lost_its_copy() {
+    let mut site = with_durable(2, &[0]);
+    let backup = site.world.state.clone();
+    site.save();
+    site.settle_on(&[0]);
+    site.settle_on(&[1]);
+    assert!(matches!(site.response(), Some(Response::Saved { .. })));
+
+    site.world.state = backup;
+    site.run(Command::Restore { generation: 1, within_ms: 0 });
+    site.agents[0].disk.clear();
+    (0..2).for_each(|at| site.restart(at));
+    site.settle();
+    assert_eq!(site.saved(), [(2, 2)]);
+}
+
+#[test]
 fn copies_survive_a_backup_from_before_the_upgrade() {
     let mut site = Site::new(2, &[0]);
     let backup = site.world.state.clone();

@@ -173,6 +173,7 @@ impl Core {
         std::mem::take(&mut self.needs_sync).then(|| v1::SyncCheckpointsRequest {
             sequence: self.sequence,
             copies: self.copies.values().map(LocalCopy::report).collect(),
+            answered: open.clone().filter(|it| it.response.is_some()).filter_map(|it| it.shard.id).collect(),
             requests: open.map(|request| request.shard.clone()).collect(),
             failures: self.failures.iter().map(failure).collect(),
             suspects: self.suspects.iter().copied().map(id_of).collect(),

@@ -45,7 +45,9 @@ pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsReques
         set.snapshots.iter().for_each(|snapshot| jobs_of.entry(snapshot.id).or_default().extend([job]));
     }
     let copies = request.copies.iter().map(|copy| (copy, content_of(copy)));
-    let mut shards: Vec<_> = request.requests.iter().map(|it| (it, ShardContent::Pending)).chain(copies).collect();
+    // After a restore, an answered request would start its snapshot anew, and displace the copies on other nodes.
+    let waiting = request.requests.iter().filter(|it| !request.answered.contains(&it.id.unwrap_or_default()));
+    let mut shards: Vec<_> = waiting.map(|it| (it, ShardContent::Pending)).chain(copies).collect();
     shards.retain(|(shard, _)| is_snapshot_path(&shard.path));
     shards.sort_by_key(|(shard, content)| (split(shard.id), *content == ShardContent::Pending));
     shards.iter().for_each(|(shard, _)| jobs_of.entry(split(shard.id).0).or_default().extend([JobId(shard.job_id)]));
