@@ -206,6 +206,20 @@ fn the_hold_covers_an_extended_lease_while_an_added_node_has_not_reported() {
 }
 
 #[test]
+fn a_backup_from_before_the_upgrade_honours_later_extensions() {
+    for (generation, nodes, is_held) in [(0, 2, false), (0, 3, true), (1, 2, false), (1, 3, true)] {
+        let mut world = World { level: 3, ..World::new() };
+        (1..=2).for_each(|number| _ = world.register(node(number)));
+        let job = world.submit(one_gpu());
+        world.run(Command::Restore { generation: 2, within_ms: 0 });
+        world.level = 4;
+        (1..=2).for_each(|number| report_extension(&mut world, number, generation, 6 * HOUR_MS, nodes));
+        assert_eq!(is_held_after(&mut world, job, 6 * HOUR_MS), is_held, "{nodes} nodes in generation {generation}");
+        assert!(!is_held_after(&mut world, job, HOUR_MS));
+    }
+}
+
+#[test]
 fn an_extension_needs_a_witness_that_every_backup_of_the_job_has() {
     // Nodes at the submission, the job's node, and whether it suffices to have no witness, or node 1, 2 or 3.
     for (nodes, runs_on, expected) in

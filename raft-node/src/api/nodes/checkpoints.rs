@@ -22,10 +22,7 @@ impl Api {
         state.nodes.get(&node).filter(|it| it.value.machine_id == request.machine_id[..]).ok_or_else(unknown)?;
         // Agents report their copies before they register, so this precedes the restart of their jobs.
         if sync::proves_upgrade(&state, &request) {
-            match self.replica.raise_level(4).await {
-                Ok(()) => self.record(format!("node {node}"), "cluster", "feature level 4, as before the restore"),
-                Err(error) => tracing::warn!(%error, "failed to raise the feature level to recover checkpoints"),
-            }
+            self.recover_level(node).await;
             state = self.read(v1::ReadMode::Linearizable as i32).await?;
         }
         for command in sync::commands(&state, node, &request) {

@@ -2,7 +2,7 @@
 
 use statemachine::command::{Command, RegisterNode};
 use statemachine::record::{History, PastPart};
-use statemachine::{State, Token};
+use statemachine::{NodeId, State, Token};
 use tonic::Status;
 
 use crate::api::Api;
@@ -26,6 +26,16 @@ pub(super) fn running_parts(register: &RegisterNode) -> Vec<PastPart> {
 }
 
 impl Api {
+    /// The backup is below level 4, and the node has records that only a cluster at that level makes or can use.
+    pub(super) async fn recover_level(&self, node: NodeId) {
+        match self.replica.raise_level(4).await {
+            Ok(()) => self.record(format!("node {node}"), "cluster", "feature level 4, as before the restore"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to raise the feature level to recover checkpoints and extended leases")
+            }
+        }
+    }
+
     pub(super) async fn commit_history(&self, mut page: History) -> Result<(), Status> {
         let commit = |page: &History| self.commit(None, format!("node {}", page.node), Command::History(page.clone()));
         let is_last = std::mem::take(&mut page.is_last);

@@ -26,6 +26,11 @@ pub(super) fn begin(state: &mut State) {
 }
 
 pub(super) fn learn(state: &mut State, reports: &[ExtensionReport]) {
+    // The backup was below level 4, so its generation is unknown. It had at least the IDs up to any awaited node.
+    if state.meta.lease_extensions.past.is_empty() && !reports.is_empty() {
+        let first_added = state.awaited_nodes().max().map_or(1, |node| node.0.saturating_add(1));
+        state.meta.lease_extensions.past.insert(0, PastExtension { first_added, ..PastExtension::default() });
+    }
     let Some(oldest) = state.meta.lease_extensions.past.keys().next().copied() else { return };
     let (generation, own) = (state.meta.generation, state.meta.lease_extensions.current);
     // An earlier restore in the same minute had this generation too.
