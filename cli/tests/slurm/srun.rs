@@ -114,10 +114,13 @@ fn a_step_holds_its_gpus_until_its_last_process_is_gone() {
            srun --gpus 1 bash -c \"$setup; sh task.sh; :\" &\n\
            until rm ready; do sleep 0.1; done\n\
            eval \"$end\"; srun --gpus 1 echo next >>order\n\
-         done; done",
+         done; done\n\
+         srun --gpus 1 sh task.sh &\n\
+         until rm ready; do sleep 0.1; done\n\
+         kill -s KILL $!; srun --gpus 1 echo next >>order",
     );
     site.batch(&["--wait", "--gpus=1", "job.sh"]);
-    assert_eq!(read(&site.here, "order"), "saved\nnext\n".repeat(4));
+    assert_eq!(read(&site.here, "order"), "saved\nnext\n".repeat(5));
 }
 
 fn tasks_with_a_process_title(site: &Site) {

@@ -3,7 +3,7 @@
 
 use std::fs::OpenOptions;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
@@ -13,12 +13,31 @@ use crate::file_lock::FileLock;
 
 /// Serialises selection, so that two steps never each hold part of what both need.
 const SELECTION_LOCK: &str = "gpus";
+const MAX_NOTE_BYTES: usize = 64;
 
 #[derive(Debug, Default)]
 pub struct Claim {
     /// The GPUs, named as in the rank's device list.
     pub gpus: Vec<String>,
-    _locks: Vec<FileLock>,
+    locks: Vec<FileLock>,
+}
+
+impl Claim {
+    /// The notes that the last holders left in the lock files.
+    pub fn notes(&self) -> impl Iterator<Item = String> {
+        self.locks.iter().filter_map(|FileLock(file)| {
+            let mut note = [0; MAX_NOTE_BYTES];
+            let length = file.read_at(&mut note, 0).ok().filter(|length| *length > 0)?;
+            Some(String::from_utf8_lossy(&note[..length]).into_owned())
+        })
+    }
+
+    /// An empty note removes the old one.
+    pub fn leave_note(&self, note: &str) -> io::Result<()> {
+        self.locks.iter().try_for_each(|FileLock(file)| {
+            file.set_len(note.len() as u64).and_then(|()| file.write_all_at(note.as_bytes(), 0))
+        })
+    }
 }
 
 /// Claims `count` of the rank's `gpus`. Returns `None` if too few are free.
@@ -39,12 +58,13 @@ pub fn claim(attempt: &Path, gpus: &[&str], count: usize) -> io::Result<Option<C
             locks.push(lock);
         }
     }
-    Ok((names.len() == count).then_some(Claim { gpus: names, _locks: locks }))
+    Ok((names.len() == count).then_some(Claim { gpus: names, locks }))
 }
 
 /// Returns `None` if another process holds the lock.
 fn lock(attempt: &Path, name: &str, how: FlockOperation) -> io::Result<Option<FileLock>> {
-    let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(attempt.join(name))?;
+    let file =
+        OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(attempt.join(name))?;
     match flock(&file, how) {
         Ok(()) => Ok(Some(FileLock(file))),
         Err(Errno::AGAIN) => Ok(None),

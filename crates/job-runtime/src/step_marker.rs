@@ -30,8 +30,15 @@ impl StepMarker {
     pub fn of_process(pid: impl Display) -> Option<Self> {
         let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
         let line = limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?;
-        let limit: u64 = line.split_ascii_whitespace().next()?.parse().ok()?;
+        Self::from_limit(line.split_ascii_whitespace().next()?.parse().ok()?)
+    }
+
+    pub fn from_limit(limit: u64) -> Option<Self> {
         (limit / BASE == 1).then_some(Self(limit))
+    }
+
+    pub fn limit(self) -> u64 {
+        self.0
     }
 
     pub fn with_step(self, origin: Origin, step: u32) -> Self {

@@ -72,7 +72,7 @@ pub struct NodeTasks {
     pub tasks: u32,
     /// The GPUs of all its tasks; empty = all.
     pub gpus: Vec<String>,
-    _claims: Vec<Claim>,
+    pub(super) claims: Vec<Claim>,
 }
 
 /// The chosen GPUs, and the claims on them and on the tasks' cores.
@@ -133,7 +133,7 @@ impl LayoutRequest {
             left -= 1;
             if let Some((gpus, claims)) = self.claim(&place, tasks, shares[parts.len()], claims)? {
                 counts.next();
-                parts.push(NodeTasks { place, tasks, gpus, _claims: claims });
+                parts.push(NodeTasks { place, tasks, gpus, claims });
             } else if left < counts.len() {
                 return Ok(None);
             }

@@ -1,5 +1,6 @@
 //! The processes of a step on srun's node that outlive their task, as a program does whose wrapper shell is killed.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -16,13 +17,36 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Leftovers {
     /// `None`: srun is not marked, so its tasks are not either.
     marker: Option<StepMarker>,
+    /// When the step's srun started.
+    start_ticks: u64,
     savers: Vec<Pid>,
     terminated: Vec<Pid>,
 }
 
 impl Leftovers {
     pub fn new(marker: Option<StepMarker>) -> Self {
-        Self { marker, savers: Vec::new(), terminated: Vec::new() }
+        let start_ticks = start_ticks(Pid::this()).unwrap_or(0);
+        Self { marker, start_ticks, savers: Vec::new(), terminated: Vec::new() }
+    }
+
+    /// Identifies the step to [`Self::finish_abandoned`].
+    pub fn note(&self) -> String {
+        self.marker.map(|marker| format!("{} {}", marker.limit(), self.start_ticks)).unwrap_or_default()
+    }
+
+    fn from_note(note: &str) -> Option<Self> {
+        let (limit, start_ticks) = note.split_once(' ')?;
+        Some(Self { start_ticks: start_ticks.parse().ok()?, ..Self::new(StepMarker::from_limit(limit.parse().ok()?)) })
+    }
+
+    /// Ends the steps whose srun was killed. Their tasks got SIGTERM then, and another one could interrupt a save.
+    pub fn finish_abandoned(notes: &BTreeSet<String>, grace: Duration) {
+        let began = Instant::now();
+        for mut step in notes.iter().filter_map(|note| Self::from_note(note)).filter(|it| !it.processes().is_empty()) {
+            eprintln!("srun: waiting for the processes of a step whose srun was killed");
+            step.wait(grace.saturating_sub(began.elapsed()), grace);
+            step.kill_all();
+        }
     }
 
     /// Call this before sending a signal, because a handler may uninstall itself. Returns whether there was a process.
@@ -51,6 +75,10 @@ impl Leftovers {
         let with_parent: Vec<Pid> = all.iter().copied().flat_map(children).collect();
         self.terminate(all.into_iter().filter(|pid| !with_parent.contains(pid) && handles_sigterm(*pid)));
         self.wait(grace, DRAIN_TIMEOUT);
+        self.kill_all();
+    }
+
+    fn kill_all(&self) {
         while self.send(Signal::SIGKILL) {
             thread::sleep(POLL_INTERVAL);
         }
@@ -79,8 +107,7 @@ impl Leftovers {
         let marked: Vec<Pid> =
             pids.filter(|&pid| StepMarker::of_process(pid) == Some(marker) && is_alive(pid)).collect();
         // Step numbers repeat if the job deletes their counter, and then the marker is another step's too.
-        let own_start = start_ticks(Pid::this());
-        let is_shared = marked.iter().filter_map(|pid| start_ticks(*pid)).any(|start| Some(start) < own_start);
+        let is_shared = marked.iter().filter_map(|pid| start_ticks(*pid)).any(|start| start < self.start_ticks);
         if is_shared { Vec::new() } else { marked }
     }
 }

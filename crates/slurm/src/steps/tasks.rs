@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use client::agents::signal::{LINE_BUFFERED, STANDS_IN, SignalTarget, exec_command};
 use client::exit::TERMINATED;
+use job_runtime::gpu_claims::Claim;
 use job_runtime::huge_pages;
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::output_pattern::expand_pattern;
@@ -186,6 +187,15 @@ impl Step {
 
     /// Runs the tasks, and returns the highest exit code.
     pub fn run(&self) -> Result<u8, SlurmError> {
+        // If srun is killed, the kernel releases its claims while its tasks still run. The next holder finds the note.
+        let claims = || self.parts.iter().filter(|part| part.place.is_here).flat_map(|part| &part.claims);
+        let leave_note = |note: &str| claims().for_each(|claim| _ = claim.leave_note(note));
+        Leftovers::finish_abandoned(&claims().flat_map(Claim::notes).collect(), self.grace_period());
+        leave_note(&Leftovers::new(self.marker()).note());
+        self.run_tasks().inspect(|_| leave_note(""))
+    }
+
+    fn run_tasks(&self) -> Result<u8, SlurmError> {
         let tasks = self.tasks();
         let (ended, endings) = mpsc::channel();
         *unpoisoned(EVENTS.lock()) = Some(ended.clone());
