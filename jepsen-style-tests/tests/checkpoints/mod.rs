@@ -52,7 +52,8 @@ fn a_durable_checkpoint_is_consistent_and_survives_the_loss_of_any_node() {
                     site.agents[at].core.request_sync();
                     site.poll(at);
                 }
-                15..40 => _ = site.work(at),
+                15 => site.retry_seals(at),
+                16..40 => _ = site.work(at),
                 _ => _ = site.exchange(at),
             }
             let set = site.set();
@@ -63,6 +64,7 @@ fn a_durable_checkpoint_is_consistent_and_survives_the_loss_of_any_node() {
         for at in 0..3 {
             site.set_down(at, false);
             site.agents[at].is_full = false;
+            site.retry_seals(at);
         }
         site.settle();
         site.world.wait(60_000);
@@ -148,7 +150,7 @@ fn a_preempted_job_waits_for_its_last_snapshot() {
 
 #[test]
 fn a_failed_seal_is_retried_unless_the_copy_is_damaged_or_the_fault_lasts() {
-    for (is_transient, failures, step) in [(true, 10, 2), (true, 100, 1), (false, 1, 1)] {
+    for (is_transient, failures, step) in [(true, 100, 2), (true, 200, 1), (false, 1, 1)] {
         let mut site = with_durable(2, &[0]);
         site.save();
         while site.response().is_none() {
@@ -159,12 +161,31 @@ fn a_failed_seal_is_retried_unless_the_copy_is_damaged_or_the_fault_lasts() {
         for _ in 0..failures {
             let Some((key, _)) = site.agents[0].operations.pop() else { break };
             site.agents[0].core.finish(key, Err(OperationError { message: "failed".into(), is_transient }));
-            site.poll(0);
+            site.retry_seals(0);
             assert!(!site.agents[0].core.is_sealing());
         }
         site.settle();
         assert_eq!((site.start(&[1]), site.copies_on_disks()), (Some(step), 2), "after {failures} failures");
     }
+}
+
+#[test]
+fn a_failed_seal_does_not_delay_the_next_one() {
+    let mut site = with_durable(2, &[0]);
+    for is_full in [true, false] {
+        site.save();
+        while site.response().is_none() {
+            assert!(site.exchange(0) || site.work(0));
+        }
+        assert!(site.agents[0].core.is_sealing());
+        site.agents[0].is_full = is_full;
+        site.settle();
+        site.agents[0].is_full = false;
+    }
+    assert_eq!(site.saved(), [(3, 1), (2, 0), (1, 2)]);
+    site.retry_seals(0);
+    site.settle();
+    assert_eq!(site.saved(), [(3, 2)]);
 }
 
 #[test]

@@ -156,7 +156,7 @@ impl Site {
                 let is_paused = self.step == shard.step && self.response().is_none();
                 Some(v1::Shard { bytes: (1 << 20) + u64::from(!is_paused), ..shard })
             }
-            Operation::Seal { shard, .. } => Some(v1::Shard { digest: vec![shard.step as u8; 32].into(), ..shard }),
+            Operation::Seal(shard) => Some(v1::Shard { digest: vec![shard.step as u8; 32].into(), ..shard }),
             Operation::Pull(v1::ShardAssignment { shard, sources, .. }) => {
                 let pulled = shard.filter(|shard| {
                     sources.iter().any(|it| has(&self.agents[it.node.parse::<usize>().unwrap()], shard))
@@ -173,6 +173,11 @@ impl Site {
             .finish(key, result.ok_or_else(|| OperationError { message: "failed".into(), is_transient }));
         self.poll(at);
         true
+    }
+
+    pub fn retry_seals(&mut self, at: usize) {
+        self.agents[at].core.retry_seals();
+        self.poll(at);
     }
 
     pub fn restart(&mut self, at: usize) {

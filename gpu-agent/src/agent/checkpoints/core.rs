@@ -15,9 +15,9 @@ const LOCAL_SAVE_DELAY_MS: u64 = 2_000;
 /// After this long without the leader, a gang continues without a snapshot.
 const GANG_TIMEOUT_MS: u64 = 10_000;
 const MAX_CONCURRENT_PULLS: usize = 4;
-/// About ten minutes. A restart waits for the seal, and the copy may be what fills the disk, so retries must end.
-const MAX_SEAL_RETRIES: u32 = 15;
-const MAX_SEAL_DELAY_MS: u64 = 60_000;
+pub const SEAL_RETRY_INTERVAL_MS: u64 = 5_000;
+/// A restart waits for the seal, and the copy may be what fills the disk, so retries must end.
+const SEAL_RETRY_TIMEOUT_MS: u64 = 600_000;
 
 /// A shard's token, sequence number and index.
 pub type Key = (u64, u64, u32);
@@ -39,11 +39,8 @@ pub enum Operation {
         shard: v1::Shard,
         max_bytes: u64,
     },
-    /// Hashes and syncs a captured copy after the delay, and fills in `digest`.
-    Seal {
-        shard: v1::Shard,
-        delay_ms: u64,
-    },
+    /// Hashes and syncs a captured copy, and fills in `digest`.
+    Seal(v1::Shard),
     Pull(v1::ShardAssignment),
     /// Fails if the copy does not match its digest.
     Verify(v1::Shard),
@@ -72,17 +69,20 @@ struct LocalCopy {
     /// The cluster may count on it.
     is_listed: bool,
     audits: u32,
-    seal_retries: u32,
+    /// `None` unless its last seal failed.
+    retry: Option<SealRetry>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct SealRetry {
+    /// Since the first failure.
+    elapsed_ms: u64,
+    is_due: bool,
 }
 
 impl LocalCopy {
     fn new(shard: v1::Shard, is_listed: bool) -> Self {
-        Self { shard, is_listed, audits: 0, seal_retries: 0 }
-    }
-
-    fn seal(&self) -> Operation {
-        let delay_ms = MAX_SEAL_DELAY_MS.min((1_000 << self.seal_retries) - 1_000);
-        Operation::Seal { shard: self.shard.clone(), delay_ms }
+        Self { shard, is_listed, audits: 0, retry: None }
     }
 
     /// An unlisted copy may yet be dropped. It is reported as unsealed, so it cannot become durable if the reply is lost.
@@ -141,7 +141,18 @@ impl Core {
 
     /// Ignores retries, so that a failing disk does not use up the time for a shutdown.
     pub fn is_sealing(&self) -> bool {
-        self.running.values().any(|operation| matches!(operation, Operation::Seal { delay_ms: 0, .. }))
+        self.copies.values().any(|copy| copy.shard.digest.is_empty() && copy.retry.is_none())
+    }
+
+    pub fn has_failed_seals(&self) -> bool {
+        self.copies.values().any(|copy| copy.retry.is_some())
+    }
+
+    /// Call this every [`SEAL_RETRY_INTERVAL_MS`] while [`Self::has_failed_seals`].
+    pub fn retry_seals(&mut self) {
+        for retry in self.copies.values_mut().filter_map(|copy| copy.retry.as_mut()) {
+            *retry = SealRetry { elapsed_ms: retry.elapsed_ms + SEAL_RETRY_INTERVAL_MS, is_due: true };
+        }
     }
 
     /// The attempts whose end must not be reported before a sync, or the next attempt could miss their last snapshot.
@@ -228,15 +239,19 @@ impl Core {
             },
             (operation, Err(error)) => match (operation, self.copies.get_mut(&key).filter(|_| error.is_transient)) {
                 (Operation::Verify(_), Some(_)) => {}
-                (Operation::Seal { .. }, Some(copy)) if copy.seal_retries < MAX_SEAL_RETRIES => copy.seal_retries += 1,
+                (Operation::Seal(_), Some(copy))
+                    if copy.retry.is_none_or(|it| it.elapsed_ms < SEAL_RETRY_TIMEOUT_MS) =>
+                {
+                    copy.retry.get_or_insert_default().is_due = false;
+                }
                 _ => {
                     self.delete(key);
                     self.fail(key, error.message);
                 }
             },
             (Operation::Capture { .. } | Operation::Pull(_), Ok(shard)) => self.add(shard, true),
-            (Operation::Seal { .. } | Operation::Verify(_), Ok(shard)) => match self.copies.get_mut(&key) {
-                Some(copy) => (copy.shard, self.needs_sync) = (shard, true),
+            (Operation::Seal(_) | Operation::Verify(_), Ok(shard)) => match self.copies.get_mut(&key) {
+                Some(copy) => (copy.shard, copy.retry, self.needs_sync) = (shard, None, true),
                 None => self.delete(key),
             },
         }
@@ -324,15 +339,17 @@ impl Core {
     }
 
     fn start_operations(&mut self) {
-        let unsealed = self.copies.iter().filter(|(_, copy)| copy.shard.digest.is_empty());
-        for (key, seal) in unsealed.map(|(key, copy)| (*key, copy.seal())).collect::<Vec<_>>() {
+        let unsealed = self.copies.values().filter(|copy| copy.shard.digest.is_empty());
+        let due = unsealed.filter(|copy| copy.retry.is_none_or(|retry| retry.is_due));
+        for shard in due.map(|copy| copy.shard.clone()).collect::<Vec<_>>() {
             // One per attempt at a time, so that frequent saves are superseded before they cost a sync.
+            let key = key_of(&shard);
             if !self
                 .running
                 .iter()
-                .any(|(other, operation)| other.0 == key.0 && matches!(operation, Operation::Seal { .. }))
+                .any(|(other, operation)| other.0 == key.0 && matches!(operation, Operation::Seal(_)))
             {
-                self.start(key, seal);
+                self.start(key, Operation::Seal(shard));
             }
         }
         let assignments = std::mem::take(&mut self.assignments);

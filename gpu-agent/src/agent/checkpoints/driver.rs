@@ -12,7 +12,7 @@ use tokio::task::{JoinSet, block_in_place};
 use tonic::Code;
 use vocabulary::checkpoint::is_snapshot_path;
 
-use super::core::{Action, Core, Key, OperationError, is_open};
+use super::core::{Action, Core, Key, OperationError, SEAL_RETRY_INTERVAL_MS, is_open};
 use super::store::{RETRY_DELAY, Store};
 use crate::agent::data_dir::attempts::Attempts;
 
@@ -91,10 +91,15 @@ impl Driver {
 
     pub async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Event>, summary: watch::Sender<Summary>) {
         let (mut timer, mut events) = (tokio::time::interval(SYNC_INTERVAL), Vec::new());
+        let mut retry_timer = tokio::time::interval(Duration::from_millis(SEAL_RETRY_INTERVAL_MS));
         loop {
             tokio::select! {
                 () = summary.closed() => return,
                 _ = inbox.recv_many(&mut events, usize::MAX) => {}
+                _ = retry_timer.tick(), if self.core.has_failed_seals() => {
+                    retry_timer.reset();
+                    self.core.retry_seals();
+                }
                 _ = timer.tick(), if !self.core.is_empty() => {
                     timer.reset();
                     self.core.request_sync();

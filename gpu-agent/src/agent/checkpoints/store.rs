@@ -103,9 +103,6 @@ impl Store {
 
     /// Calls `suspect` if another node's copy seems corrupt.
     pub async fn run(&self, operation: Operation, suspect: impl Fn()) -> Result<v1::Shard, OperationError> {
-        if let Operation::Seal { delay_ms: delay_ms @ 1.., .. } = operation {
-            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-        }
         let mut tries = 1;
         let error = loop {
             match self.try_run(&operation, &suspect).await {
@@ -137,10 +134,8 @@ impl Store {
                     shard.is_empty || self.trees.digest(&name_of(key_of(shard))).await?.digest == shard.digest[..];
                 return if is_intact { Ok(shard.clone()) } else { Err(TreeError::Corrupt) };
             }
-            Operation::Seal { shard, .. } if shard.is_empty => {
-                v1::Shard { digest: vec![0; 32].into(), ..shard.clone() }
-            }
-            Operation::Seal { shard, .. } => {
+            Operation::Seal(shard) if shard.is_empty => v1::Shard { digest: vec![0; 32].into(), ..shard.clone() },
+            Operation::Seal(shard) => {
                 let name = name_of(key_of(shard));
                 // The sync is never cancelled, because a retry would not see its error.
                 let (synced, summary) = tokio::join!(self.trees.sync(&name), self.trees.digest(&name));

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gpu_agent::agent::checkpoints::core::{Action, Core, Key, Operation, OperationError, is_open, key_of};
+use gpu_agent::agent::checkpoints::core::{
+    Action, Core, Key, Operation, OperationError, SEAL_RETRY_INTERVAL_MS, is_open, key_of,
+};
 use gpu_agent::agent::core::Event as AgentEvent;
 use gpu_agent::agent::core::part::Container;
 use gpu_agent::ipc::record::Failure;
@@ -52,6 +54,7 @@ pub struct SnapshotDriver {
     in_flight: Option<Vec<AfterSync>>,
     offline_since_us: Option<u64>,
     synced_us: u64,
+    retried_us: u64,
 }
 
 #[derive(Debug)]
@@ -135,6 +138,10 @@ impl World {
                 if !driver.core.is_empty() && now >= driver.synced_us + SYNC_INTERVAL_US {
                     driver.core.request_sync();
                 }
+                if now >= driver.retried_us + SEAL_RETRY_INTERVAL_MS * 1_000 {
+                    driver.retried_us = now;
+                    driver.core.retry_seals();
+                }
                 self.snapshot_after(POLL_INTERVAL_US, agent, SnapshotEvent::Poll);
             }
             SnapshotEvent::Sync(waiter) => {
@@ -164,8 +171,7 @@ impl World {
             self.trace.say(now, || format!("n{agent}: {action:?}"));
             match action {
                 Action::Start(key, operation) => {
-                    let delay_ms = if let Operation::Seal { delay_ms, .. } = operation { delay_ms } else { 0 };
-                    let duration_us = delay_ms * 1_000 + self.rng.pick(&[2_000, 2_000, 50_000, 300_000, 3_000_000]);
+                    let duration_us = self.rng.pick(&[2_000, 2_000, 50_000, 300_000, 3_000_000]);
                     self.snapshot_after(duration_us, agent, SnapshotEvent::Finished(key, operation.into()));
                 }
                 Action::Persist(shard) => self.store_shard(agent, &shard),
@@ -202,7 +208,7 @@ impl World {
                 let is_torn = requests.any(|(request, response)| request.step > key.1 || response.is_some());
                 Some(v1::Shard { bytes: SHARD_BYTES + u64::from(is_torn), ..shard })
             }
-            Operation::Seal { shard, .. } => Some(v1::Shard { digest: vec![shard.bytes as u8; 32].into(), ..shard }),
+            Operation::Seal(shard) => Some(v1::Shard { digest: vec![shard.bytes as u8; 32].into(), ..shard }),
             Operation::Pull(assignment) => self.pull_shard(agent, &assignment),
         }
     }
