@@ -74,7 +74,7 @@ impl v1::cluster_server::Cluster for Api {
         if wanted != 0 {
             let (wanted, before) = (u16::try_from(wanted).unwrap_or(u16::MAX), self.replica.level());
             self.replica.raise_level(wanted).await.map_err(|error| errors::level(self, error))?;
-            let now = self.replica.level();
+            let now = before.max(wanted);
             author.log(&format!("feature level: {before} -> {now}"));
             if now > before {
                 self.record(author.actor(), "cluster", format!("feature level {before} -> {now}"));
@@ -87,7 +87,10 @@ impl v1::cluster_server::Cluster for Api {
             api_addr: known.peer.api_addr,
             known_level: known.level.map(u32::from),
         });
-        Ok(Response::new(v1::LevelReply { level: u32::from(self.replica.level()), replicas: replicas.collect() }))
+        Ok(Response::new(v1::LevelReply {
+            level: u32::from(self.replica.level()).max(wanted),
+            replicas: replicas.collect(),
+        }))
     }
 
     async fn add_replica(
