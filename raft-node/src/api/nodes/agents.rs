@@ -133,7 +133,8 @@ impl v1::agents_server::Agents for Api {
         if !lease_extensions.is_empty()
             && self.replica.with_state(|state| state.meta.level < 4 && state.wants_history())
         {
-            self.recover_level(node).await;
+            // If this fails, the node stays awaited and the jobs stay held.
+            self.recover_level(node).await?;
         }
         let lease_extensions = self.replica.with_state(|state| requests::extension_reports(state, &lease_extensions));
         // On any page but the last, an extension confirms that the agent has stored it.

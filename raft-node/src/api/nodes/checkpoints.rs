@@ -22,7 +22,8 @@ impl Api {
         state.nodes.get(&node).filter(|it| it.value.machine_id == request.machine_id[..]).ok_or_else(unknown)?;
         // Agents report their copies before they register, so this precedes the restart of their jobs.
         if sync::proves_upgrade(&state, &request) {
-            self.recover_level(node).await;
+            // If this fails, the node keeps its copies and reports them again.
+            let _ = self.recover_level(node).await;
             state = self.read(v1::ReadMode::Linearizable as i32).await?;
         }
         for command in sync::commands(&state, node, &request) {

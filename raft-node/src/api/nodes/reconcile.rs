@@ -27,13 +27,13 @@ pub(super) fn running_parts(register: &RegisterNode) -> Vec<PastPart> {
 
 impl Api {
     /// The backup is below level 4, and the node has records that only a cluster at that level makes or can use.
-    pub(super) async fn recover_level(&self, node: NodeId) {
-        match self.replica.raise_level(4).await {
-            Ok(()) => self.record(format!("node {node}"), "cluster", "feature level 4, as before the restore"),
-            Err(error) => {
-                tracing::warn!(%error, "failed to raise the feature level to recover checkpoints and extended leases")
-            }
-        }
+    pub(super) async fn recover_level(&self, node: NodeId) -> Result<(), Status> {
+        self.replica.raise_level(4).await.map_err(|error| {
+            tracing::warn!(%error, "failed to raise the feature level to recover checkpoints and extended leases");
+            Status::unavailable(format!("the restored cluster must first return to feature level 4: {error}"))
+        })?;
+        self.record(format!("node {node}"), "cluster", "feature level 4, as before the restore");
+        Ok(())
     }
 
     pub(super) async fn commit_history(&self, mut page: History) -> Result<(), Status> {
