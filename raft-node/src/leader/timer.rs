@@ -37,6 +37,12 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
         if round >= HOUSEKEEPING_ROUNDS && round.is_multiple_of(REACHABILITY_ROUNDS) {
             commands.extend(reachability_changes(&state, &context.silent_nodes(&state)));
         }
+        // Expired parts leave the desired sets before their GPUs can be granted again. Otherwise an acknowledgement
+        // could overtake the new set, and let the agent start one of them.
+        let expired = nodes_with_expiries(&commands);
+        if !expired.is_empty() {
+            context.offer(&expired);
+        }
         propose(&context, commands).await;
     }
 }
@@ -54,6 +60,13 @@ pub fn due(state: &State, tracker: &mut LeaseTracker, round: u64, now_ms: u64, c
         commands.extend(housekeeping(state));
     }
     commands
+}
+
+pub fn nodes_with_expiries(commands: &[Command]) -> BTreeSet<NodeId> {
+    commands
+        .iter()
+        .filter_map(|it| if let Command::NodeSilent { node, .. } = it { Some(*node) } else { None })
+        .collect()
 }
 
 /// A tick, once the wall clock has reached the next begin time or deadline.
