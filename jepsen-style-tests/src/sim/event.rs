@@ -109,7 +109,8 @@ pub struct Beat {
 /// A message from the leader on an agent's stream.
 #[derive(Clone, Debug)]
 pub enum StreamMessage {
-    Message(v1::LeaderMessage),
+    /// With its connection, since a duplicated request opens a second one for the same session.
+    Message(u64, v1::LeaderMessage),
     Closed,
 }
 
@@ -123,6 +124,8 @@ pub enum Event {
         call: u64,
         attempt: u32,
         rpc: Arc<Rpc>,
+        /// When it was sent.
+        restores: u32,
     },
     Reply {
         to: Endpoint,

@@ -194,7 +194,9 @@ impl World {
         match event {
             Event::Fault(fault) => self.inject(fault),
             Event::FaultOver(fault) => self.lift(&fault),
-            Event::Request { replica, from, call, attempt, rpc } => self.request(replica, from, call, attempt, rpc),
+            // Its connection ended with the old cluster. Only the caller's retry can reach the restored one.
+            Event::Request { restores, .. } if restores < self.restores => {}
+            Event::Request { replica, from, call, attempt, rpc, .. } => self.request(replica, from, call, attempt, rpc),
             Event::Reply { call, attempt, answer, .. } => self.replied(call, attempt, answer),
             Event::CallReady { call } => self.call_ready(call),
             Event::CallTimeout { call } => self.call_timeout(call),

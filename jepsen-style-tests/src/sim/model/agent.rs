@@ -169,12 +169,15 @@ impl World {
             return;
         }
         match word {
-            StreamMessage::Message(v1::LeaderMessage {
-                what: Some(v1::leader_message::What::CheckpointsChanged(_)),
-            }) => {
+            // An agent reads only the stream that it writes to.
+            StreamMessage::Message(conn, _) if process.conn.is_none_or(|(_, own)| own != conn) => {}
+            StreamMessage::Message(
+                _,
+                v1::LeaderMessage { what: Some(v1::leader_message::What::CheckpointsChanged(_)) },
+            ) => {
                 self.snapshot_event(agent, life, SnapshotEvent::Sync(None));
             }
-            StreamMessage::Message(message) => {
+            StreamMessage::Message(_, message) => {
                 if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
                     machine.disk.extensions.extend(ack.lease_extension.map(|it| (it.generation, it)));
                 }

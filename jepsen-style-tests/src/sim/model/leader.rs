@@ -555,7 +555,7 @@ impl World {
         let backlog = std::mem::take(&mut conn.unsent);
         conn.sent_until = arrives + backlog.len() as u64 - 1;
         for (nth, what) in backlog.into_iter().enumerate() {
-            let word = StreamMessage::Message(v1::LeaderMessage { what: Some(what) });
+            let word = StreamMessage::Message(id, v1::LeaderMessage { what: Some(what) });
             self.after(arrives - now + nth as u64, Event::ToAgent { agent, life, session, word });
         }
     }
@@ -640,6 +640,10 @@ impl World {
         if round.is_multiple_of(10) && self.healed_at.is_none() {
             self.extend_leases(at, now_ms);
             self.fence_silent_nodes(at, now_ms);
+        }
+        let expired = timer::nodes_with_expiries(&commands);
+        if !expired.is_empty() {
+            self.offer(at, Some(&expired));
         }
         for body in commands {
             self.enter(at, cmd_of(timer::ACTOR, body), Waiter::Duty);

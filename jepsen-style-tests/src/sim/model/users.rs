@@ -142,13 +142,16 @@ impl World {
         if twice {
             // The network duplicates the request, possibly much later.
             let late = self.rng.range(10_000, 20_000_000);
-            self.after(late, Event::Request { replica, from, call, attempt, rpc: rpc.clone() });
+            self.after(
+                late,
+                Event::Request { replica, from, call, attempt, rpc: rpc.clone(), restores: self.restores },
+            );
         }
         if self.net.loses(&mut self.rng) {
             return;
         }
         let way = self.net.way(&mut self.rng);
-        self.after(way, Event::Request { replica, from, call, attempt, rpc });
+        self.after(way, Event::Request { replica, from, call, attempt, rpc, restores: self.restores });
     }
 
     pub fn call_ready(&mut self, id: u64) {
