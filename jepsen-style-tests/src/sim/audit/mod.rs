@@ -87,6 +87,8 @@ pub struct LogModel {
 
 #[derive(Default)]
 pub struct Audit {
+    /// Array tasks that have started, each with a peer that had succeeded by then. A restore keeps this.
+    satisfied_peers: BTreeSet<(JobId, JobId)>,
     pub log: LogModel,
     commands: std::collections::HashSet<std::mem::Discriminant<Command>>,
     pub leaderships: u64,
@@ -322,10 +324,14 @@ impl World {
         let peers = peers.map(|parent| JobId(parent.job.0 + job.0 - element.array.0));
         let peers: Vec<_> = peers.map(|peer| (peer, outcome_of(state, peer))).collect();
         for (peer, outcome) in peers {
-            if outcome != Some(TaskOutcome::Succeeded) {
+            // After a restore, a user can cancel the peer before its success is recovered.
+            let had_succeeded =
+                outcome == Some(TaskOutcome::Cancelled) && self.audit.satisfied_peers.contains(&(job, peer));
+            if outcome != Some(TaskOutcome::Succeeded) && !had_succeeded {
                 let text = format!("job {job} started behind job {peer}, which ended as {outcome:?}");
                 return self.violate("peers_first", text);
             }
+            self.audit.satisfied_peers.insert((job, peer));
             self.sometimes.hit("a task started behind the one of its index");
         }
     }
