@@ -29,7 +29,7 @@ impl Leftovers {
         Self { marker, start_ticks, savers: Vec::new(), terminated: Vec::new() }
     }
 
-    /// Identifies the step to [`Self::finish_abandoned`].
+    /// Identifies the step to [`Self::await_abandoned`].
     pub fn note(&self) -> String {
         self.marker.map(|marker| format!("{} {}", marker.limit(), self.start_ticks)).unwrap_or_default()
     }
@@ -39,13 +39,15 @@ impl Leftovers {
         Some(Self { start_ticks: start_ticks.parse().ok()?, ..Self::new(StepMarker::from_limit(limit.parse().ok()?)) })
     }
 
-    /// Ends the steps whose srun was killed. Their tasks got SIGTERM then, and another one could interrupt a save.
-    pub fn finish_abandoned(notes: &BTreeSet<String>, grace: Duration) {
-        let began = Instant::now();
-        for mut step in notes.iter().filter_map(|note| Self::from_note(note)).filter(|it| !it.processes().is_empty()) {
-            eprintln!("srun: waiting for the processes of a step whose srun was killed");
-            step.wait(grace.saturating_sub(began.elapsed()), grace);
-            step.kill_all();
+    /// Waits while the steps whose srun was killed may be saving. Their tasks got SIGTERM then.
+    pub fn await_abandoned(notes: &BTreeSet<String>, grace: Duration) {
+        let (began, own) = (Instant::now(), StepMarker::of_process("self"));
+        // Such a task may itself run srun to save.
+        for mut step in notes.iter().filter_map(|note| Self::from_note(note)).filter(|step| step.marker != own) {
+            if step.processes().into_iter().any(may_save) {
+                eprintln!("srun: waiting for the processes of a step whose srun was killed");
+                step.wait(grace.saturating_sub(began.elapsed()), Duration::ZERO);
+            }
         }
     }
 
@@ -75,10 +77,6 @@ impl Leftovers {
         let with_parent: Vec<Pid> = all.iter().copied().flat_map(children).collect();
         self.terminate(all.into_iter().filter(|pid| !with_parent.contains(pid) && handles_sigterm(*pid)));
         self.wait(grace, DRAIN_TIMEOUT);
-        self.kill_all();
-    }
-
-    fn kill_all(&self) {
         while self.send(Signal::SIGKILL) {
             thread::sleep(POLL_INTERVAL);
         }

@@ -190,8 +190,10 @@ impl Step {
         // If srun is killed, the kernel releases its claims while its tasks still run. The next holder finds the note.
         let claims = || self.parts.iter().filter(|part| part.place.is_here).flat_map(|part| &part.claims);
         let leave_note = |note: &str| claims().for_each(|claim| _ = claim.leave_note(note));
-        Leftovers::finish_abandoned(&claims().flat_map(Claim::notes).collect(), self.grace_period());
+        let notes = claims().flat_map(Claim::notes).collect();
+        // Before the wait, so that it is not repeated if this srun is killed too.
         leave_note(&Leftovers::new(self.marker()).note());
+        Leftovers::await_abandoned(&notes, self.grace_period());
         self.run_tasks().inspect(|_| leave_note(""))
     }
 
