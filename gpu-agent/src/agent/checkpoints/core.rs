@@ -340,7 +340,9 @@ impl Core {
 
     fn start_operations(&mut self) {
         let unsealed = self.copies.values().filter(|copy| copy.shard.digest.is_empty());
-        let due = unsealed.filter(|copy| copy.retry.is_none_or(|retry| retry.is_due));
+        // Slow retries must not starve a new snapshot.
+        let untried = unsealed.clone().filter(|copy| copy.retry.is_none());
+        let due = untried.chain(unsealed.filter(|copy| copy.retry.is_some_and(|retry| retry.is_due)));
         for shard in due.map(|copy| copy.shard.clone()).collect::<Vec<_>>() {
             // One per attempt at a time, so that frequent saves are superseded before they cost a sync.
             let key = key_of(&shard);
