@@ -325,8 +325,9 @@ impl World {
         let peers: Vec<_> = peers.map(|peer| (peer, outcome_of(state, peer))).collect();
         for (peer, outcome) in peers {
             // After a restore, a user can cancel the peer before its success is recovered.
-            let had_succeeded =
-                outcome == Some(TaskOutcome::Cancelled) && self.audit.satisfied_peers.contains(&(job, peer));
+            let had_succeeded = self.restores > 0
+                && outcome == Some(TaskOutcome::Cancelled)
+                && self.audit.satisfied_peers.contains(&(job, peer));
             if outcome != Some(TaskOutcome::Succeeded) && !had_succeeded {
                 let text = format!("job {job} started behind job {peer}, which ended as {outcome:?}");
                 return self.violate("peers_first", text);
