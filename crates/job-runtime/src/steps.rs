@@ -52,7 +52,7 @@ pub fn retry_on_disk_fault<T>(mut operation: impl FnMut() -> io::Result<T>) -> i
     }
 }
 
-fn is_disk_fault(error: &io::Error) -> bool {
+pub fn is_disk_fault(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
         || error.raw_os_error() == Some(nix::libc::EIO)

@@ -2,8 +2,8 @@
 
 use std::io::{self, ErrorKind};
 
+use job_runtime::steps::is_disk_fault;
 use proto::v1;
-use rustix::io::Errno;
 use tonic::{Code, Status};
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,10 +38,7 @@ impl TreeError {
     }
 
     pub(super) fn of_sync(error: io::Error) -> Self {
-        match Errno::from_io_error(&error) {
-            Some(Errno::IO | Errno::NOSPC | Errno::DQUOT | Errno::ROFS) => Self::WritebackFailed(error.to_string()),
-            _ => error.into(),
-        }
+        if is_disk_fault(&error) { Self::WritebackFailed(error.to_string()) } else { error.into() }
     }
 
     pub(super) fn remote(source: &v1::TreeSource, status: &Status) -> Self {
