@@ -1,12 +1,13 @@
 //! The processes of a step on srun's node that outlive their task, as a program does whose wrapper shell is killed.
 
 use std::collections::BTreeSet;
+use std::str::FromStr;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use job_runtime::step_marker::StepMarker;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getuid};
 
 use super::signal::{children, handles_sigterm, may_save, terminate};
 
@@ -100,14 +101,32 @@ impl Leftovers {
         let Some(marker) = self.marker else { return Vec::new() };
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw);
-        // Any user can copy the marker.
-        let pids = pids.filter(|&pid| kill(pid, None).is_ok());
         let marked: Vec<Pid> =
-            pids.filter(|&pid| StepMarker::of_process(pid) == Some(marker) && is_alive(pid)).collect();
+            pids.filter(|&pid| StepMarker::of_process(pid) == Some(marker) && is_alive(pid) && is_ours(pid)).collect();
         // Step numbers repeat if the job deletes their counter, and then the marker is another step's too.
         let is_shared = marked.iter().filter_map(|pid| start_ticks(*pid)).any(|start| start < self.start_ticks);
         if is_shared { Vec::new() } else { marked }
     }
+}
+
+/// Any user can copy a marker, and root may signal them all. So another user's process must also descend from srun's first
+/// unmarked ancestor: the shim process that started its rank, task or `ares exec`, and adopts their orphans.
+fn is_ours(pid: Pid) -> bool {
+    let shim = || ancestors(Pid::this()).find(|ancestor| StepMarker::of_process(ancestor).is_none());
+    kill(pid, None).is_ok()
+        && (status_field(pid, "Uid:") == Some(getuid().as_raw())
+            || shim().is_some_and(|shim| ancestors(pid).any(|ancestor| ancestor == shim)))
+}
+
+/// Starts with `pid` itself, and ends with 0, which stands for any process outside the PID namespace.
+fn ancestors(pid: Pid) -> impl Iterator<Item = Pid> {
+    std::iter::successors(Some(pid), |&pid| status_field(pid, "PPid:").map(Pid::from_raw))
+}
+
+fn status_field<T: FromStr>(pid: Pid, name: &str) -> Option<T> {
+    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    status.lines().find_map(|line| line.strip_prefix(name))?.split_ascii_whitespace().next()?.parse().ok()
 }
 
 fn start_ticks(pid: Pid) -> Option<u64> {
@@ -121,4 +140,40 @@ fn is_alive(pid: Pid) -> bool {
         let status = String::from_utf8_lossy(&status);
         !(status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n"))
     })
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::io::{BufRead, BufReader, ErrorKind};
+    use std::os::unix::process::CommandExt;
+    use std::process::{Command, Stdio};
+
+    use job_runtime::step_marker::Origin;
+
+    use super::*;
+
+    const NOBODY: u32 = 65_534;
+
+    #[test]
+    fn a_marker_of_another_user_counts_only_within_the_job() {
+        if !getuid().is_root() || StepMarker::of_process("self").is_some() {
+            eprintln!("SKIPPED: copied step markers, which need root outside a job");
+            return;
+        }
+        let marker = StepMarker::of_attempt(std::process::id()).with_step(Origin::Srun, 0);
+        // This process stands for the shim. The subshell leaves an orphan outside its tree. Both end with their input.
+        let script = format!("ulimit -Sx {}; exec 3<&0; (cat <&3 &); echo; read", marker.limit());
+        let mut command = Command::new("bash");
+        command.args(["-c", &script]).uid(NOBODY).current_dir("/").stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = match command.spawn() {
+            Err(error) if error.kind() == ErrorKind::InvalidInput => {
+                return eprintln!("SKIPPED: UID {NOBODY} is not mapped");
+            }
+            spawned => spawned.expect("bash"),
+        };
+        BufReader::new(child.stdout.as_mut().expect("a pipe")).read_line(&mut String::new()).expect("a line");
+        let found = Leftovers::new(Some(marker)).processes();
+        child.wait().expect("its exit");
+        assert_eq!(found, [Pid::from_raw(child.id() as i32)]);
+    }
 }
