@@ -2,17 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, block_on};
+use jepsen_style_tests::cluster::{Cluster, Setup, WAIT_TIMEOUT, block_on};
 use jepsen_style_tests::fleet::Fleet;
 use proto::v1;
 
 const MACHINES: u64 = 100;
+/// Debug builds check all of a gang's nodes whenever its lease changes, which is too slow for one gang on all machines.
+const GANG_SIZE: u32 = 10;
 
 #[test]
 #[ignore = "in the faults group"]
 fn a_fleet_keeps_its_leases_when_the_leader_is_killed() {
     block_on(async {
-        let mut cluster = Cluster::start(3).await;
+        // On a busy host, unoptimised replicas miss the default timeout, and every election disconnects the fleet again.
+        let setup = Setup { flags: vec!["--election-timeout=1s".into()], ..Setup::with_replicas(3) };
+        let mut cluster = Cluster::with(setup).await.expect("a cluster");
         let fleet = Fleet::start(
             &cluster.addresses,
             &cluster.agents_identity(),
@@ -21,9 +25,13 @@ fn a_fleet_keeps_its_leases_when_the_leader_is_killed() {
             Duration::from_secs(1),
         );
         cluster.until("all agents are connected", async |_| fleet.census().heard == MACHINES).await;
-        let all = v1::Shape { nodes: MACHINES as u32, ranks_per_node: 1, gpus_per_rank: 8, ..Default::default() };
-        let id = cluster.submit("sleep 600", |job| (job.shape, job.lease_ttl_ms) = (Some(all), 10_000)).await;
-        let running = cluster.job_running(id).await;
+        let gang = v1::Shape { nodes: GANG_SIZE, ranks_per_node: 1, gpus_per_rank: 8, ..Default::default() };
+        let mut jobs = Vec::new();
+        for _ in 0..MACHINES / u64::from(GANG_SIZE) {
+            let id =
+                cluster.submit("sleep 600", |job| (job.shape, job.lease_ttl_ms) = (Some(gang.clone()), 10_000)).await;
+            jobs.push(cluster.job_running(id).await);
+        }
 
         let (leader, _) = cluster.wait_for_leader().await;
         cluster.kill_replica(leader);
@@ -34,10 +42,12 @@ fn a_fleet_keeps_its_leases_when_the_leader_is_killed() {
         cluster.until("the new leader has answered each machine", heard_again).await;
         let census = fleet.census();
         assert_eq!((census.heard, census.running, census.started, census.expired), (MACHINES, MACHINES, MACHINES, 0));
-        assert_eq!(cluster.job(id).await.token, running.token);
 
-        cluster.cancel(id).await;
-        cluster.job_ended(id, WAIT_TIMEOUT).await;
+        for job in jobs {
+            assert_eq!(cluster.job(job.id).await.token, job.token);
+            cluster.cancel(job.id).await;
+            cluster.job_ended(job.id, WAIT_TIMEOUT).await;
+        }
         cluster.until("all parts were stopped", async |_| fleet.census().running == 0).await;
     });
 }
