@@ -237,6 +237,18 @@ fn an_extension_needs_a_witness_that_every_backup_of_the_job_has() {
 }
 
 #[test]
+fn an_added_node_needs_a_witness_at_level_3_too() {
+    for (runs_on, missing) in [(1, None), (2, Some(NodeId(1)))] {
+        let mut world = World { level: 3, ..World::new() };
+        world.register(node(1));
+        let job = world.submit(one_gpu());
+        world.register(node(2));
+        let token = world.place(job, &[NodeId(runs_on)]).unwrap();
+        assert_eq!(world.state.missing_witness(&world.state.leases.get(&token).unwrap().value, None), missing);
+    }
+}
+
+#[test]
 fn an_unlimited_extension_holds_jobs_across_restores_until_their_release() {
     let (mut world, job) = site(one_gpu());
     let unlimited = statemachine::settings::UNLIMITED_LEASE_TTL_MS;

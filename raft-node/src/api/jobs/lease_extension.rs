@@ -30,8 +30,8 @@ impl Api {
         }
         let mut unheard = context.silent_nodes(&state);
         let grows = |lease: &Lease| lease.ttl_ms < ttl_ms && state.is_extendable(lease);
-        let mut witness = None;
-        if state.meta.level >= 4 && state.leases.iter().any(|(_, lease)| grows(&lease.value)) {
+        let (can_announce, mut witness) = (state.meta.level >= 4, None);
+        if can_announce && state.leases.iter().any(|(_, lease)| grows(&lease.value)) {
             // Agents learn of the extension before it takes effect, so that they can report it after a restore.
             self.commit(None, author.actor(), Command::ExtendLeases { tokens: Vec::new(), ttl_ms }).await?;
             let responding = state.nodes.iter().map(|(id, _)| *id).filter(|id| !unheard.contains(id)).collect();
@@ -45,7 +45,8 @@ impl Api {
         for (token, lease) in state.leases.iter().filter(|(_, lease)| state.is_extendable(&lease.value)) {
             let missing = state.missing_witness(&lease.value, witness);
             let nodes = lease.value.parts.iter().map(|part| part.node);
-            let mut ignoring = nodes.filter(|node| missing.is_some() || ignores(node)).chain(missing).peekable();
+            let needed = missing.filter(|_| can_announce);
+            let mut ignoring = nodes.filter(|node| missing.is_some() || ignores(node)).chain(needed).peekable();
             match lease.value.ttl_ms >= ttl_ms || ignoring.peek().is_none() {
                 true => tokens.push(*token),
                 false => skipped.extend(ignoring.map(|node| state.node_name(node).to_owned())),

@@ -6,6 +6,7 @@
 //! reported, the hold `restore` lasts as long as the extended lease.
 //!
 //! An extension also needs a *witness*: a node that has stored the announcement, and is in every backup that has the job.
+//! Below level 4 there is no announcement, so a lease is extended only if its own nodes are in every such backup.
 
 use crate::id::NodeId;
 use crate::record::{ExtensionReport, Lease, PastExtension};
@@ -64,7 +65,7 @@ impl State {
         let is_in_backups =
             |id: NodeId| self.nodes.get(&id).is_some_and(|node| node.create_rev <= submitted.max(oldest.create_rev));
         let is_safe = witness.is_some_and(is_in_backups) || lease.parts.iter().all(|part| is_in_backups(part.node));
-        (self.meta.level >= 4 && !is_safe).then_some(*oldest_id)
+        (!is_safe).then_some(*oldest_id)
     }
 
     /// The longest extended lease that an unknown node may still hold from before the restore; 0 = none.
