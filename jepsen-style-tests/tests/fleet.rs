@@ -6,7 +6,8 @@ use jepsen_style_tests::cluster::{Cluster, Setup, WAIT_TIMEOUT, block_on};
 use jepsen_style_tests::fleet::Fleet;
 use proto::v1;
 
-const MACHINES: u64 = 100;
+/// Few enough for debug builds on a busy host. `figures site` measures large fleets.
+const MACHINES: u64 = 40;
 /// Debug builds check all of a gang's nodes whenever its lease changes, which is too slow for one gang on all machines.
 const GANG_SIZE: u32 = 10;
 
