@@ -101,6 +101,7 @@ impl Leftovers {
         let Some(marker) = self.marker else { return Vec::new() };
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw);
+        let pids = pids.filter(|&pid| kill(pid, None).is_ok());
         let marked: Vec<Pid> =
             pids.filter(|&pid| StepMarker::of_process(pid) == Some(marker) && is_alive(pid) && is_ours(pid)).collect();
         // Step numbers repeat if the job deletes their counter, and then the marker is another step's too.
@@ -113,9 +114,8 @@ impl Leftovers {
 /// unmarked ancestor: the shim process that started its rank, task or `ares exec`, and adopts their orphans.
 fn is_ours(pid: Pid) -> bool {
     let shim = || ancestors(Pid::this()).find(|ancestor| StepMarker::of_process(ancestor).is_none());
-    kill(pid, None).is_ok()
-        && (status_field(pid, "Uid:") == Some(getuid().as_raw())
-            || shim().is_some_and(|shim| ancestors(pid).any(|ancestor| ancestor == shim)))
+    status_field(pid, "Uid:") == Some(getuid().as_raw())
+        || shim().is_some_and(|shim| ancestors(pid).any(|ancestor| ancestor == shim))
 }
 
 /// Starts with `pid` itself, and ends with 0, which stands for any process outside the PID namespace.
