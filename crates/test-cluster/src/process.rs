@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+/// How much of each daemon's log a failing test prints.
+const LOG_TAIL_LINES: usize = 40;
+
 /// A daemon whose output is appended to a log file. It is killed when dropped.
 #[derive(Debug)]
 pub struct Process {
@@ -71,10 +74,21 @@ impl Process {
     pub fn log_text(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
+
+    fn print_log_tail(&mut self) {
+        let status = self.child.try_wait().ok().flatten().map_or("running".to_owned(), |status| status.to_string());
+        let text = self.log_text();
+        let lines: Vec<&str> = text.lines().collect();
+        let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+        eprintln!("--- {} ({status})\n{tail}", self.log.display());
+    }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.print_log_tail();
+        }
         self.kill();
     }
 }
