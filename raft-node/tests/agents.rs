@@ -222,6 +222,58 @@ async fn a_cloned_machine_does_not_take_the_place_of_one_that_answers() {
     running.stop().await;
 }
 
+/// Agents listen on ephemeral ports, so any server may inherit a dead agent's address.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_server_at_a_dead_agents_address_does_not_reject_its_successor() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let running = cluster(&dir).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let serving = Server::builder().add_service(AgentFilesServer::new(Other(Arc::default())));
+    tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
+
+    // An agent of 0.1.0 responds like this server, because it lacks the Identify RPC.
+    for (id, version, expected) in [(1, "0.1.0", reason::IDENTITY_CONFLICT), (2, "0.2.0", reason::BUSY)] {
+        let named = MachineFacts { name: format!("n{id}"), version: version.into(), ..machine() };
+        let older = MachineFacts { address: address.clone(), machine_id: vec![id; 16].into(), ..named.clone() };
+        let mut agent = Agent::of(&running, older).await;
+        let mut session = agent.connect().await;
+        session.out.send(agent.beat(1)).await.expect("sent");
+        session.acknowledged(1).await;
+        let successor = MachineFacts { machine_id: vec![9; 16].into(), ..named };
+        let failure = Failure::from(agent.after(successor, agent.node.epoch).await.expect_err("it may be alive"));
+        assert_eq!(failure.reason, expected.name, "{version}: {failure:?}");
+    }
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_placed_on_a_dead_agent_during_the_probe_only_delays_its_successor() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let running = cluster(&dir).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let mut agent = Agent::of(&running, MachineFacts { address, machine_id: vec![7; 16].into(), ..machine() }).await;
+    let mut session = agent.connect().await;
+    session.out.send(agent.beat(1)).await.expect("sent");
+    assert!(session.desired().await.leases.is_empty());
+
+    let place_then_respond = async {
+        tokio::time::timeout(SOON, listener.accept()).await.expect("a probe").expect("a connection");
+        submit(&running).await;
+        assert_eq!(session.desired().await.leases.len(), 1);
+        // This agent has another machine ID, which proves that the registered one is gone.
+        let serving = Server::builder().add_service(AgentLogsServer::new(Older));
+        tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
+    };
+    let successor = MachineFacts { machine_id: vec![9; 16].into(), ..machine() };
+    let (response, ()) = tokio::join!(agent.after(successor, agent.node.epoch), place_then_respond);
+    let failure = Failure::from(response.expect_err("the node holds a lease"));
+    assert!(failure.reason == reason::BUSY.name && failure.retry_after.is_some(), "{failure:?}");
+    drop(session);
+    running.stop().await;
+}
+
 /// A fake agent with a configurable answer to preflight queries.
 struct Other(Arc<AtomicBool>);
 

@@ -74,8 +74,10 @@ impl v1::agents_server::Agents for Api {
             Outcome::Rejected(no) if no.code == Code::EpochStale => {
                 Ok(Response::new(requests::register_reply(&state, NodeId(0), state.node_epoch(&name))))
             }
-            // The node is silent, so its leases are about to end: the new agent should try again.
-            Outcome::Rejected(no) if no.code == Code::IdentityConflict && is_silent(&context, &state, &name) => {
+            // `admit` found the node's older agent gone, so its leases will end: the new agent should try again.
+            Outcome::Rejected(no)
+                if no.code == Code::IdentityConflict && state.index.node_by_name.contains_key(&name) =>
+            {
                 Err(error::retry_later(reason::BUSY, no.detail, duplicate_agents::RETRY_DELAY))
             }
             Outcome::Rejected(no) => Err(errors::rejected(&no)),
@@ -287,10 +289,6 @@ impl Api {
     fn present_time(&self, context: &LeaderContext) -> ArrivalContext {
         ArrivalContext { level: self.replica.level(), real_ms: self.replica.real_ms(&context.leadership) }
     }
-}
-
-fn is_silent(context: &LeaderContext, state: &State, name: &str) -> bool {
-    state.index.node_by_name.get(name).is_some_and(|node| context.silent_nodes(state).contains(node))
 }
 
 /// Reads heartbeats until the stream or the term ends.

@@ -35,7 +35,7 @@ enum ProbeResult {
         boot: Vec<u8>,
         instance: Vec<u8>,
     },
-    /// An agent of an older version, which can't identify itself.
+    /// A server without the Identify RPC: an agent of 0.1.0, or another program that has taken the port.
     Unnamed,
     /// The machine is up, but refuses the connection.
     Closed,
@@ -73,8 +73,8 @@ fn judge(older: &Node, newer: &RegisterNode, instance: &[u8], found: &ProbeResul
             RegistrationDecision::Takes
         }
         _ if is_itself => RegistrationDecision::Takes,
-        ProbeResult::Unnamed => RegistrationDecision::Refused,
-        ProbeResult::Agent { .. } | ProbeResult::Closed | ProbeResult::Silence => RegistrationDecision::Waits,
+        ProbeResult::Unnamed if older.version == "0.1.0" => RegistrationDecision::Refused,
+        _ => RegistrationDecision::Waits,
     }
 }
 
@@ -357,7 +357,7 @@ mod tests {
     fn an_agent_takes_a_place_once_the_older_one_is_gone() {
         use RegistrationDecision::{Refused, Takes, Waits};
         let mut world = World::new();
-        let first = RegisterNode { address: "10.0.0.1:7500".into(), ..machine("n1", 1, 0) };
+        let first = RegisterNode { address: "10.0.0.1:7500".into(), version: "0.2.0".into(), ..machine("n1", 1, 0) };
         let (id, _) = world.register(first.clone());
         let older = world.state.nodes.get(&id).unwrap().value.clone();
         let rule = |newer: &RegisterNode, found: ProbeResult| judge(&older, newer, &[2; 16], &found);
@@ -371,7 +371,7 @@ mod tests {
 
         let clone = RegisterNode { address: "10.0.0.2:7500".into(), boot_id: [9; 16], ..first.clone() };
         assert_eq!(rule(&clone, agent(&first, 1)), Refused);
-        assert_eq!(rule(&clone, ProbeResult::Unnamed), Refused);
+        assert_eq!(rule(&clone, ProbeResult::Unnamed), Waits, "another program has the port");
         assert_eq!(rule(&clone, ProbeResult::Silence), Waits);
         assert_eq!(rule(&clone, ProbeResult::Closed), Waits, "its own log port may be closed by a rule");
 
