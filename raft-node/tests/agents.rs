@@ -129,7 +129,11 @@ impl Session {
 }
 
 async fn submit(at: &Running) -> JobId {
-    let submit = crate::world::job(crate::world::gpus(0));
+    submit_with_gpus(at, 0).await
+}
+
+async fn submit_with_gpus(at: &Running, gpus: u16) -> JobId {
+    let submit = crate::world::job(crate::world::gpus(gpus));
     let body = Command::SubmitJob(Box::new(submit));
     let cmd = Cmd { request: None, actor: "tests".into(), body };
     match at.replica.propose(cmd).await.expect("committed").0 {
@@ -270,6 +274,35 @@ async fn a_job_placed_on_a_dead_agent_during_the_probe_only_delays_its_successor
     let (response, ()) = tokio::join!(agent.after(successor, agent.node.epoch), place_then_respond);
     let failure = Failure::from(response.expect_err("the node holds a lease"));
     assert!(failure.reason == reason::BUSY.name && failure.retry_after.is_some(), "{failure:?}");
+    drop(session);
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_reinstalled_under_another_name_waits_for_its_leased_gpus() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let running = cluster(&dir).await;
+    let gpu = v1::GpuFacts { uuid: format!("GPU-{:032x}", 1), r#type: "h100".into(), mem_mib: 1, ..Default::default() };
+    let links = v1::MachineLinks { gpus: 1, nvlinks: vec![0], pci: vec![0], numa: vec![0], ..Default::default() };
+    let older = MachineFacts { gpus: vec![gpu], links: Some(links), ..machine() };
+    let mut agent = Agent::of(&running, older.clone()).await;
+    let mut session = agent.connect().await;
+    session.out.send(agent.beat(1)).await.expect("sent");
+    assert!(session.desired().await.leases.is_empty());
+    submit_with_gpus(&running, 1).await;
+    assert_eq!(session.desired().await.leases.len(), 1);
+    session.out.send(agent.beat(2)).await.expect("sent");
+    session.acknowledged(2).await;
+
+    let successor = MachineFacts { name: "n2".into(), machine_id: vec![9; 16].into(), ..older };
+    let mut refusal = async || Failure::from(agent.after(successor.clone(), 0).await.expect_err("the GPU is leased"));
+    assert_eq!(refusal().await.reason, reason::IDENTITY_CONFLICT.name, "the owner is alive");
+    let deferred = async {
+        while refusal().await.reason != reason::BUSY.name {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    tokio::time::timeout(SOON, deferred).await.expect("BUSY once the owner is silent");
     drop(session);
     running.stop().await;
 }

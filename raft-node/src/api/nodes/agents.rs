@@ -59,6 +59,7 @@ impl v1::agents_server::Agents for Api {
         for command in renamed {
             self.commit(None, actor.clone(), command).await?;
         }
+        let gpus: Vec<_> = register.gpus.iter().map(|gpu| gpu.uuid).collect();
         let body = Command::RegisterNode(Box::new(register));
         let proposed = self.replica.propose(statemachine::Cmd { request: None, actor, body }).await;
         let (outcome, _) = proposed.map_err(|error| errors::not_proposed(self, error))?;
@@ -74,9 +75,9 @@ impl v1::agents_server::Agents for Api {
             Outcome::Rejected(no) if no.code == Code::EpochStale => {
                 Ok(Response::new(requests::register_reply(&state, NodeId(0), state.node_epoch(&name))))
             }
-            // `admit` found the node's older agent gone, so its leases will end: the new agent should try again.
             Outcome::Rejected(no)
-                if no.code == Code::IdentityConflict && state.index.node_by_name.contains_key(&name) =>
+                if no.code == Code::IdentityConflict
+                    && duplicate_agents::should_retry(&context, &state, &name, &gpus) =>
             {
                 Err(error::retry_later(reason::BUSY, no.detail, duplicate_agents::RETRY_DELAY))
             }

@@ -11,7 +11,7 @@ use proto::{Client, Identity, error, names, reason, v1};
 use statemachine::command::{Command, LaunchFault, NodeOut, PartReport, RegisterNode, Report, ReportItem};
 use statemachine::nodes::fit::{LIVES, RENAMED};
 use statemachine::record::{Gpu, Node, NodeAdmin, PartState};
-use statemachine::{NodeId, State, Token};
+use statemachine::{GpuUuid, NodeId, State, Token};
 use tonic::{Code, Status};
 use trust::Tls;
 
@@ -210,6 +210,14 @@ pub async fn admit(
             Err(error::retry_later(reason::BUSY, wait_message(older, ours, leases, left_ms), RETRY_DELAY))
         }
     }
+}
+
+/// Whether an admitted agent should wait for the leases that hold its name or its GPUs, instead of exiting. If the name
+/// is known, [`admit`] has found its older agent gone.
+pub fn should_retry(context: &LeaderContext, state: &State, name: &str, gpus: &[GpuUuid]) -> bool {
+    let silent = context.silent_nodes(state);
+    let mut owners = gpus.iter().filter_map(|uuid| state.index.gpus.get(uuid));
+    known(state, name).is_some() || owners.all(|owner| silent.contains(owner))
 }
 
 /// Advice on swapping two machines' names, if this machine is already known under another one.
