@@ -12,7 +12,6 @@ use planted::{Bug, planted};
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::raft::Raft;
-use crate::raft::election_timeout::ElectionTimeout;
 use crate::raft::state::machine::Applied;
 use crate::raft::transport::pool::Pool;
 use crate::raft::types::Peer;
@@ -102,7 +101,7 @@ impl Reads {
 
     /// Answers readers until dropped.
     pub async fn serve(self, raft: Raft, pool: Pool) {
-        let leader_round = || leader_round(&raft, &pool);
+        let leader_round = || leader_round(&raft);
         let any_round = || any_round(&raft, &pool);
         futures::future::join(self.here.serve(leader_round), self.anywhere.serve(any_round)).await;
     }
@@ -140,21 +139,13 @@ pub fn behind_quorum_check() -> bool {
 }
 
 /// One quorum check of this replica as the leader.
-async fn leader_round(raft: &Raft, pool: &Pool) -> Result<u64, ReadError> {
-    let round = pool.roll_call.begin();
-    let read_at = match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-        Ok(linearizer) => *linearizer.read_log_id().log_id(),
-        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => return Err(ReadError::NoLeader),
-        Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => return Err(ReadError::NoQuorum),
-        Err(RaftError::Fatal(_)) => return Err(ReadError::Stopped),
-    };
-    // openraft has sent heartbeats for this read, but may have counted older answers.
-    let members = raft.metrics().borrow_watched().membership_config.clone();
-    let voters = members.membership().get_joint_config();
-    let majority = pool.roll_call.majority(read_at.leader_id, round, voters);
-    // openraft waits equally long for its own responses.
-    tokio::time::timeout(ElectionTimeout::of(raft).duration(), majority).await.map_err(|_| ReadError::NoQuorum)?;
-    Ok(read_at.index)
+async fn leader_round(raft: &Raft) -> Result<u64, ReadError> {
+    match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+        Ok(linearizer) => Ok(linearizer.read_log_id().log_id().index),
+        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ReadError::NoLeader),
+        Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
+        Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
+    }
 }
 
 /// Asks the leader, which may be this replica, for a read index.
@@ -166,7 +157,7 @@ async fn any_round(raft: &Raft, pool: &Pool) -> Result<u64, ReadError> {
         (leader, metrics.membership_config.membership().get_node(&leader).cloned())
     };
     if leader == *raft.node_id() {
-        return leader_round(raft, pool).await;
+        return leader_round(raft).await;
     }
     let peer = peer.ok_or(ReadError::NoLeader)?;
     pool.read_index(leader, &peer).await.map_err(|status| {

@@ -6,9 +6,6 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::JoinError;
 
-use crate::raft::election_guards::slow_disks;
-use crate::raft::election_timeout::ElectionTimeout;
-
 /// Threads of Raft's own runtime, which keeps the APIs from delaying Raft. Its work is mostly sequential: a second
 /// thread helps only where cores are idle, otherwise the two just wake each other in turn.
 fn threads() -> usize {
@@ -39,9 +36,8 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 pub struct RuntimeGuard(Option<Runtime>);
 
 impl RuntimeGuard {
-    pub fn start(election_timeout: ElectionTimeout) -> io::Result<Self> {
+    pub fn start() -> io::Result<Self> {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        runtime.on_thread_start(move || slow_disks::Runtime::configure_thread(election_timeout));
         let runtime = runtime.worker_threads(threads()).thread_name("ares-raft").enable_all().build()?;
         Ok(Self(Some(runtime)))
     }
@@ -74,25 +70,5 @@ impl Drop for RuntimeGuard {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use openraft::AsyncRuntime;
-
-    use super::*;
-
-    #[test]
-    fn a_vote_may_outlast_a_configured_election_timeout() {
-        let timeout = ElectionTimeout::from_millis(400).expect("in range");
-        let runtime = RuntimeGuard::start(timeout).expect("a runtime").keep();
-        let vote = runtime.spawn(async move {
-            let limit = Duration::from_millis(timeout.min_campaign_delay_ms());
-            slow_disks::Runtime::timeout(limit, tokio::time::sleep(timeout.duration())).await
-        });
-        assert!(runtime.block_on(vote).expect("no panic").is_ok());
     }
 }

@@ -23,7 +23,7 @@ struct Applied {
     snapshot: Option<SnapshotMeta>,
 }
 
-type Snapshot = openraft::Snapshot<LeaderId, u64, Peer, ()>;
+type Snapshot = openraft::Snapshot<LeaderId, openraft::Membership<u64, Peer>, ()>;
 
 impl RaftSnapshotBuilder<TypeConfig> for Shared {
     type SnapshotData = ();

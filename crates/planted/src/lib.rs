@@ -87,8 +87,6 @@ bugs! {
     VoteNotKept "vote_not_kept";
     /// An append counts as stored by the follower as soon as it is sent.
     AckBeforeQuorum "ack_before_quorum";
-    /// A leader that restarts continues its term instead of standing for election again.
-    LeaderRestored "leader_restored";
     /// A replica that receives a membership counts its learners as voters.
     LearnerCounts "learner_counts";
     /// An attempt starts before the fence file that names it is on disk.

@@ -39,7 +39,7 @@ pub fn breaks(bug: Bug) -> &'static [&'static str] {
         // Raft tier: a replica that rejects its own log has also lost acknowledged writes.
         Bug::AckWithoutFsync | Bug::FsyncErrorIgnored | Bug::AckBeforeQuorum => &["nothing_lost", "committed_stays"],
         Bug::VoteNotKept => &["vote_kept"],
-        Bug::LeaderRestored | Bug::LearnerCounts => &["nothing_lost", "log_matching", "committed_stays"],
+        Bug::LearnerCounts => &["nothing_lost", "log_matching", "committed_stays"],
         Bug::FenceNotSynced => &["fence_kept"],
         // Federation tier: a spurious attempt may violate any of these first.
         Bug::UnknownIsBack
@@ -74,12 +74,7 @@ pub fn out_of_reach(bug: Bug) -> Option<&'static str> {
 pub fn in_raft(bug: Bug) -> bool {
     matches!(
         bug,
-        Bug::AckWithoutFsync
-            | Bug::FsyncErrorIgnored
-            | Bug::VoteNotKept
-            | Bug::AckBeforeQuorum
-            | Bug::LeaderRestored
-            | Bug::LearnerCounts
+        Bug::AckWithoutFsync | Bug::FsyncErrorIgnored | Bug::VoteNotKept | Bug::AckBeforeQuorum | Bug::LearnerCounts
     )
 }
 

@@ -120,9 +120,8 @@ impl RaftLogReader<TypeConfig> for EntryReader {
         }))
     }
 
-    /// Reads entries for a follower. Returns none if the first ones were purged meanwhile: openraft would send the rest
-    /// as if it came right after the follower's last entry, and leave a gap in that log. The network ends such a
-    /// stream.
+    /// Reads entries for a follower. Returns none if the first ones are purged, because the rest would leave a gap in
+    /// the follower's log.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.read(start..end, MAX_BATCH_BYTES).await?;
         let is_gap = entries.first().is_some_and(|first| first.log_id.index > start);

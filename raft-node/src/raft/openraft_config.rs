@@ -1,8 +1,6 @@
-//! openraft's settings, with the reason for each. One of them prevents a loss of acknowledged writes that tests have
-//! shown.
+//! openraft's settings, with the reason for each.
 
 use openraft::{Config, SnapshotPolicy};
-use planted::{Bug, planted};
 
 use super::election_timeout::ElectionTimeout;
 
@@ -27,10 +25,9 @@ pub fn config(cluster: &str, snapshot_entries: u64, timeout: ElectionTimeout) ->
         max_in_snapshot_log_to_keep: u64::MAX,
         // A replica that returns from a partition must not depose a healthy leader by its higher term.
         enable_pre_vote: Some(true),
-        // A leader replicates entries before its own disk has them. If it dies then and *resumes* its term, it gives
-        // the same log ids to other commands, which log matching can't detect: acknowledged writes were lost that way.
-        // So it must be elected again.
-        enable_leader_restore: Some(planted(Bug::LeaderRestored)),
+        // Otherwise a restarted leader campaigns at once, without a pre-vote and even while elections are disabled. That
+        // would depose its successor, and let a copied directory lead before `copy_guard` has checked it.
+        enable_leader_restore: Some(false),
         // Lets a follower whose disk was rolled back receive the lost entries again. Meanwhile `copy_guard` restricts
         // its vote and the leaders that it follows.
         allow_log_reversion: Some(true),
@@ -41,11 +38,7 @@ pub fn config(cluster: &str, snapshot_entries: u64, timeout: ElectionTimeout) ->
 
 /// Panics on settings that lose data. `config` must be the one that openraft uses.
 pub fn assert_safe(config: &Config) {
-    assert_eq!(
-        config.enable_leader_restore,
-        Some(planted(Bug::LeaderRestored)),
-        "a restarted leader must not resume its term: acknowledged writes would be lost"
-    );
+    assert_eq!(config.enable_leader_restore, Some(false), "a restarted leader must not campaign before its checks");
     assert_eq!(config.enable_pre_vote, Some(true), "without Pre-Vote a returning replica deposes a healthy leader");
     assert_eq!(
         config.max_in_snapshot_log_to_keep,
@@ -67,8 +60,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "must not resume its term")]
-    fn a_leader_that_would_resume_its_term_is_refused() {
+    #[should_panic(expected = "must not campaign")]
+    fn a_leader_that_would_campaign_at_startup_is_refused() {
         let mut unsafe_one = config("c", SNAPSHOT_ENTRIES, ElectionTimeout::DEFAULT).expect("valid");
         unsafe_one.enable_leader_restore = None;
         assert_safe(&unsafe_one);

@@ -55,19 +55,18 @@ openraft::declare_raft_types!(
         R = ApplyReply,
         NodeId = u64,
         Node = Peer,
-        AsyncRuntime = super::election_guards::slow_disks::Runtime,
 );
 
 /// Identifies a leader: its term and replica.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 pub type LogId = openraft::LogId<LeaderId>;
 pub type Vote = openraft::Vote<LeaderId>;
-pub type EntryPayload = openraft::EntryPayload<Payload, u64, Peer>;
+pub type EntryPayload = openraft::EntryPayload<Payload, Membership>;
 pub type Entry = openraft::Entry<LeaderId, EntryPayload>;
 pub type Membership = openraft::Membership<u64, Peer>;
-pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, Peer>;
-pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, Peer>;
-pub type Snapshot = openraft::Snapshot<LeaderId, u64, Peer, SnapshotFiles>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
+pub type Snapshot = openraft::Snapshot<LeaderId, Membership, SnapshotFiles>;
 
 pub fn log_id(term: u64, leader: u64, index: u64) -> LogId {
     LogId { leader_id: LeaderId { term, node_id: leader }, index }

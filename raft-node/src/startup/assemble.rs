@@ -154,7 +154,7 @@ impl Core {
         let mut config = openraft_config::config(&cluster, options.snapshot_entries, options.election_timeout)
             .map_err(|err| internal("configure Raft")(err.to_string()))?;
         config.enable_elect = origin != DirOrigin::Copy;
-        let network = Network::new(pool.clone(), log.reader());
+        let network = Network::new(pool.clone());
         let store = LogStore::new(log.clone()).with_election_pacer(pool.ballot.clone());
         let machine = StateMachine::new(shared.clone(), mender);
         let raft = Raft::new(identity.replica, Arc::new(config), network, store, machine)
@@ -168,7 +168,7 @@ impl Core {
     fn start_copy_guard(&self, home: &Arc<DataDir>) -> CopyGuard {
         let caution = CopyGuard::for_dir(self.origin);
         if self.origin == DirOrigin::Copy {
-            let network = Network::new(self.pool.clone(), self.log.reader());
+            let network = Network::new(self.pool.clone());
             let inquiry = Inquiry::new(self.raft.clone(), self.pool.clone(), network);
             tokio::spawn(copy_guard::resolve(caution.clone(), self.raft.clone(), inquiry, home.clone()));
         }

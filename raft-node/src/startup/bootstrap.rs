@@ -32,8 +32,7 @@ impl Replica {
         Box::pin(async move {
             let (mode, token) = (options.mode.clone(), options.join_token.clone());
             let (inputs, listener) = prepare(options).await?;
-            let guard = RuntimeGuard::start(inputs.options.election_timeout)
-                .map_err(|err| internal("start Raft's runtime")(err.to_string()))?;
+            let guard = RuntimeGuard::start().map_err(|err| internal("start Raft's runtime")(err.to_string()))?;
             let assembled = guard.handle().spawn(assemble(inputs, listener, Handle::current()));
             let (mut inner, rest) = assembled.await.map_err(|err| internal("start the replica")(err.to_string()))??;
             let (image_writer, stop_server, home) = (rest.image_writer, rest.stop_server, rest.home);
@@ -94,7 +93,6 @@ impl Replica {
 /// Starts a replica in the caller's runtime. Dropping both results ends it like a power cut.
 #[cfg(feature = "simulated")]
 pub(crate) async fn start_here(options: Options) -> Result<(Replica, ReplicaResources), StartError> {
-    crate::raft::election_guards::slow_disks::Runtime::configure_thread(options.election_timeout);
     let founds = options.mode == Mode::Bootstrap;
     let (inputs, listener) = prepare(options).await?;
     let (inner, rest) = assemble(inputs, listener, Handle::current()).await?;

@@ -18,7 +18,7 @@ const MAX_PIGGYBACK_DELAY: Duration = Duration::from_millis(3);
 type Append = AppendEntriesRequest<TypeConfig>;
 
 /// Drops an empty append if another follows in time. That one starts at the same entry and carries the same or a later
-/// commit index, and openraft counts its response for both.
+/// commit index. openraft lets a transport merge requests in this way.
 pub(super) fn with_next_entries(appends: impl Stream<Item = Append> + Unpin) -> impl Stream<Item = Append> {
     futures::stream::unfold((appends.fuse(), false), |(mut appends, is_busy)| async move {
         let mut append = appends.next().await?;

@@ -12,8 +12,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use proto::v1::{MissingFilesRequest, PeerBytes};
 use tokio::sync::watch;
@@ -21,10 +21,8 @@ use tonic::{Code, Status};
 
 use super::commit_piggyback::with_next_entries;
 use super::pool::{CONNECT_TIMEOUT, Client, Pool, SNAPSHOT_TIMEOUT, TrafficClass, with_timeout};
-use super::wire::{self, AppendResponse, SnapshotHeader, Wire, WireError};
-use crate::log::LogReader;
+use super::wire::{self, AppendResponse, SnapshotHeader, VoteMessage, Wire, WireError};
 use crate::mutex::locked;
-use crate::raft::election_guards::quorum_check::SentRequest;
 use crate::raft::election_guards::slow_disks::VOTE_TIMEOUT;
 use crate::raft::snapshot::transfer::snapshot_parts;
 use crate::raft::types::{Peer, Snapshot, SnapshotFiles, TypeConfig, Vote};
@@ -43,16 +41,15 @@ const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 /// Makes openraft's network clients from the pool.
 pub struct Network {
     pool: Pool,
-    log: LogReader,
 }
 
 impl Network {
-    pub fn new(pool: Pool, log: LogReader) -> Self {
-        Self { pool, log }
+    pub fn new(pool: Pool) -> Self {
+        Self { pool }
     }
 
     fn link(&self, to: u64, peer: &Peer, lane: TrafficClass) -> PeerLink {
-        PeerLink { pool: self.pool.clone(), log: self.log.clone(), to, addr: peer.peer_addr.clone(), lane }
+        PeerLink { pool: self.pool.clone(), to, addr: peer.peer_addr.clone(), lane }
     }
 }
 
@@ -75,7 +72,6 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 /// openraft's client for one peer.
 pub struct PeerLink {
     pool: Pool,
-    log: LogReader,
     to: u64,
     addr: String,
     /// The connection for appends. Votes always use [`TrafficClass::Control`].
@@ -103,7 +99,7 @@ impl PeerLink {
         pre: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.client(TrafficClass::Control)?;
-        let data = wire::seal(&request);
+        let data = wire::seal(&VoteMessage::from(request));
         let call = async { if pre { client.pre_vote(data).await } else { client.vote(data).await } };
         let answer = with_timeout(limit, call).await.map_err(|status| self.failed(RPCTypes::Vote, limit, status))?;
         decoded(answer.into_inner())
@@ -127,15 +123,6 @@ async fn with_stall_timeout<T>(
     }
 }
 
-/// Whether the entries that the follower needs next are purged. openraft may begin a stream of entries that it has
-/// purged meanwhile, since a late report of an earlier failure makes it forget that they are needed. It then sends a
-/// snapshot, and the stream must end. Heartbeats, which look the same, must go on: without them the follower would
-/// count in no quorum while the snapshot travels.
-fn is_purged(log: &LogReader, request: &AppendEntriesRequest<TypeConfig>) -> bool {
-    let follower_has = request.prev_log_id.map(|id| id.index);
-    request.entries.is_empty() && follower_has < log.state().purged.map(|id| id.index)
-}
-
 /// Maps a failed call to openraft's errors: an unreachable peer is tried again after a pause, a slow one at once.
 fn failed(action: RPCTypes, id: u64, target: u64, timeout: Duration, status: Status) -> RPCError<TypeConfig> {
     match status.code() {
@@ -153,28 +140,34 @@ fn unreadable(err: WireError) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&err))
 }
 
-/// The unanswered requests of one stream, oldest first: their sizes, when their answers are due, and when they were sent.
-#[derive(Default)]
+/// The unanswered requests of one stream.
 struct Outstanding {
-    requests: VecDeque<(usize, Instant, SentRequest)>,
+    /// How long a response may take, apart from the transfer time.
+    timeout: Duration,
+    /// Each request's size and the time when its response is due, oldest first.
+    requests: VecDeque<(usize, Instant)>,
     bytes: usize,
 }
 
 impl Outstanding {
-    fn sent(&mut self, bytes: usize, now: Instant, stamp: SentRequest) {
-        self.bytes += bytes;
-        let on_the_way = Duration::from_secs_f64(self.bytes as f64 / f64::from(MIN_BYTES_PER_SECOND));
-        self.requests.push_back((bytes, now + APPEND_STALL_TIMEOUT + on_the_way, stamp));
+    fn new(timeout: Duration) -> Self {
+        Self { timeout, requests: VecDeque::new(), bytes: 0 }
     }
 
-    fn answered(&mut self) -> Option<SentRequest> {
-        let (bytes, _, stamp) = self.requests.pop_front()?;
-        self.bytes -= bytes;
-        Some(stamp)
+    fn sent(&mut self, bytes: usize, now: Instant) {
+        self.bytes += bytes;
+        let on_the_way = Duration::from_secs_f64(self.bytes as f64 / f64::from(MIN_BYTES_PER_SECOND));
+        self.requests.push_back((bytes, now + self.timeout + on_the_way));
+    }
+
+    fn answered(&mut self) {
+        if let Some((bytes, _)) = self.requests.pop_front() {
+            self.bytes -= bytes;
+        }
     }
 
     fn due(&self) -> Option<Instant> {
-        self.requests.front().map(|(_, due, _)| *due)
+        self.requests.front().map(|(_, due)| *due)
     }
 }
 
@@ -185,11 +178,11 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let input = Box::pin(futures::stream::once(async { rpc }));
         let mut answers = self.stream_append(input, option).await?;
         match answers.next().await {
-            Some(answer) => Ok(answer?.into()),
+            Some(answer) => answer,
             None => Err(RPCError::Network(NetworkError::from_string("the stream ended without an answer"))),
         }
     }
@@ -200,7 +193,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         _option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -213,55 +206,47 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
             if self.pool.silent.load(Ordering::Relaxed) {
                 return Err(RPCError::Unreachable(Unreachable::from_string("this leader is stepping down")));
             }
-            let log = (self.lane == TrafficClass::Log).then(|| self.log.clone());
             let silent = self.pool.silent.clone();
-            let ends = move |request: &_| {
-                silent.load(Ordering::Relaxed) || log.as_ref().is_some_and(|log| is_purged(log, request))
-            };
-            let Some(first) = first.filter(|request| !ends(request)) else {
+            let input =
+                with_next_entries(input.take_while(move |_| std::future::ready(!silent.load(Ordering::Relaxed))));
+            let Some(first) = first else {
                 return Ok(futures::stream::empty().boxed());
             };
-            let input = with_next_entries(input.take_while(move |request| std::future::ready(!ends(request))));
             let mut client = self.client(self.lane)?;
             let input = futures::stream::once(async { first }).chain(input);
-            let (me, to, roll_call) = (self.pool.me(), self.to, self.pool.roll_call.clone());
             #[cfg(feature = "planted")]
             if planted::planted(planted::Bug::AckBeforeQuorum) {
-                let input = input.inspect(move |request| {
-                    roll_call.record_response(to, roll_call.start_request(request.vote.leader_id))
-                });
                 return Ok(sent_is_stored(client, input));
             }
-            let outstanding = Arc::new(Mutex::new(Outstanding::default()));
+            let (open_timeout, response_timeout) = match self.lane {
+                TrafficClass::Control => (self.pool.heartbeat_timeout(), self.pool.heartbeat_timeout()),
+                _ => (STREAM_OPEN_TIMEOUT, APPEND_STALL_TIMEOUT),
+            };
+            let outstanding = Arc::new(Mutex::new(Outstanding::new(response_timeout)));
             let sent = outstanding.clone();
             let requests = input.map(move |request| {
                 let message = wire::seal(&request);
-                locked(&sent).sent(message.data.len(), Instant::now(), roll_call.start_request(request.vote.leader_id));
+                locked(&sent).sent(message.data.len(), Instant::now());
                 message
             });
-            let answers = with_timeout(STREAM_OPEN_TIMEOUT, client.append(requests))
+            let answers = with_timeout(open_timeout, client.append(requests))
                 .await
-                .map_err(|status| self.failed(RPCTypes::AppendEntries, STREAM_OPEN_TIMEOUT, status))?
+                .map_err(|status| self.failed(RPCTypes::AppendEntries, open_timeout, status))?
                 .into_inner();
-            let roll_call = &self.pool.roll_call;
+            let (me, to) = (self.pool.me(), self.to);
             let answers = futures::stream::unfold(Some((answers, outstanding)), move |state| async move {
                 let (mut answers, outstanding) = state?;
                 match next_answer(&mut answers, &outstanding).await {
                     Ok(None) => None,
                     Ok(Some(bytes)) => match decoded::<AppendResponse>(bytes) {
                         Ok(AppendResponse(answer)) => {
-                            let follows = !matches!(answer, Err(StreamAppendError::HigherVote(_)));
-                            if let Some(stamp) = locked(&outstanding).answered().filter(|_| follows) {
-                                roll_call.record_response(to, stamp);
-                            }
+                            locked(&outstanding).answered();
                             let goes_on = answer.is_ok();
-                            Some((Ok(answer), goes_on.then_some((answers, outstanding))))
+                            Some((Ok(answer.map_err(AppendError::from)), goes_on.then_some((answers, outstanding))))
                         }
                         Err(err) => Some((Err(err), None)),
                     },
-                    Err(status) => {
-                        Some((Err(failed(RPCTypes::AppendEntries, me, to, APPEND_STALL_TIMEOUT, status)), None))
-                    }
+                    Err(status) => Some((Err(failed(RPCTypes::AppendEntries, me, to, response_timeout, status)), None)),
                 }
             });
             let answers: BoxStream<'s, _> = Box::pin(answers);
@@ -368,7 +353,7 @@ fn streaming(err: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
 fn sent_is_stored(
     mut client: Client,
     input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
-) -> BoxStream<'static, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
+) -> BoxStream<'static, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>> {
     let (acks, answers) = tokio::sync::mpsc::unbounded_channel();
     let requests = input.map(move |request| {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
@@ -390,8 +375,11 @@ async fn next_answer(
     outstanding: &Mutex<Outstanding>,
 ) -> Result<Option<PeerBytes>, Status> {
     loop {
-        let due = locked(outstanding).due();
-        let wait = due.map_or(APPEND_STALL_TIMEOUT, |due| due.saturating_duration_since(Instant::now()));
+        let (due, timeout) = {
+            let outstanding = locked(outstanding);
+            (outstanding.due(), outstanding.timeout)
+        };
+        let wait = due.map_or(timeout, |due| due.saturating_duration_since(Instant::now()));
         match tokio::time::timeout(wait, answers.message()).await {
             Ok(answer) => return answer,
             Err(_) if due.is_some() => {

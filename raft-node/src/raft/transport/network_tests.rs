@@ -1,6 +1,4 @@
 use super::*;
-use crate::raft::election_guards::quorum_check::QuorumCheck;
-use crate::raft::types::LeaderId;
 
 #[tokio::test]
 async fn a_transfer_may_take_any_time_while_it_moves() {
@@ -21,15 +19,14 @@ async fn a_transfer_may_take_any_time_while_it_moves() {
 
 #[test]
 fn an_append_has_the_time_that_the_bytes_before_it_take() {
-    let (now, mut outstanding) = (Instant::now(), Outstanding::default());
-    let stamp = QuorumCheck::default().start_request(LeaderId { term: 1, node_id: 1 });
+    let (now, mut outstanding) = (Instant::now(), Outstanding::new(APPEND_STALL_TIMEOUT));
     assert_eq!(outstanding.due(), None);
-    outstanding.sent(100 * MIN_BYTES_PER_SECOND as usize, now, stamp);
-    outstanding.sent(MIN_BYTES_PER_SECOND as usize, now, stamp);
+    outstanding.sent(100 * MIN_BYTES_PER_SECOND as usize, now);
+    outstanding.sent(MIN_BYTES_PER_SECOND as usize, now);
     assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT + Duration::from_secs(100)));
     outstanding.answered();
     assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT + Duration::from_secs(101)));
     outstanding.answered();
-    outstanding.sent(0, now, stamp);
+    outstanding.sent(0, now);
     assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT));
 }

@@ -31,7 +31,6 @@ use trust::Tls;
 use super::address_book::AddressBook;
 use super::wire;
 use crate::mutex::locked;
-use crate::raft::election_guards::quorum_check::QuorumCheck;
 use crate::raft::election_guards::slow_disks::ElectionPacer;
 use crate::raft::election_timeout::ElectionTimeout;
 use crate::raft::types::{Peer, StoredMembership};
@@ -133,7 +132,6 @@ pub struct Pool {
     /// While set, this replica sends neither entries nor heartbeats, so that the others elect a leader.
     pub(crate) silent: Arc<AtomicBool>,
     pub ballot: ElectionPacer,
-    pub roll_call: QuorumCheck,
     /// `None` in an open cluster.
     tls: Option<Tls>,
     election_timeout: ElectionTimeout,
@@ -171,11 +169,16 @@ impl Pool {
             discovery_needed: Arc::default(),
             silent: Arc::default(),
             ballot: ElectionPacer::default(),
-            roll_call: QuorumCheck::default(),
             tls,
             election_timeout,
             runtime: Handle::current(),
         }
+    }
+
+    /// How long the leader waits for the response to a heartbeat. openraft sends that follower no other heartbeat
+    /// meanwhile, so the wait must end before the follower campaigns.
+    pub(super) fn heartbeat_timeout(&self) -> Duration {
+        self.election_timeout.duration()
     }
 
     /// The timeout of a small request to a peer.

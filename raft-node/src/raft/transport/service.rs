@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest};
 use proto::Secret;
 use proto::client::JOIN_TOKEN;
 use proto::v1::snapshot_part::What;
@@ -26,7 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::mtu_probe;
 use super::peer_discovery::PeerDiscovery;
 use super::pool::{AT, FROM, PROCESS};
-use super::wire::{self, AppendResponse, SnapshotHeader, Wire};
+use super::wire::{self, AppendResponse, SnapshotHeader, VoteMessage, Wire};
 use crate::auth::key_rotation::KeyRotation;
 use crate::linearizable_read::Reads;
 use crate::log::storage::to_id;
@@ -85,6 +85,11 @@ impl PeerService {
         }
         Err(Status::unavailable("this replica's directory is a copy, and not every other member has answered it yet"))
     }
+
+    fn vote_request(&self, message: PeerBytes) -> Result<VoteRequest<TypeConfig>, Status> {
+        let own_vote = self.raft.metrics().borrow_watched().vote;
+        Ok(opened::<VoteMessage>(message)?.into_request(own_vote))
+    }
 }
 
 fn metadata_value<'a, T>(request: &'a Request<T>, key: &str) -> Option<&'a str> {
@@ -118,7 +123,7 @@ impl proto::v1::peer_server::Peer for PeerService {
             std::future::ready(agrees)
         });
         let answers = self.raft.stream_append(requests).map(|answer| match answer {
-            Ok(answer) => Ok(wire::seal(&AppendResponse(answer))),
+            Ok(answer) => Ok(wire::seal(&AppendResponse(answer.map_err(StreamAppendError::from)))),
             Err(fatal) => Err(stopped(fatal)),
         });
         Ok(Response::new(answers.boxed()))
@@ -126,14 +131,14 @@ impl proto::v1::peer_server::Peer for PeerService {
 
     async fn vote(&self, request: Request<PeerBytes>) -> Result<Response<PeerBytes>, Status> {
         self.check(&request)?;
-        let ask: VoteRequest<TypeConfig> = opened(request.into_inner())?;
+        let ask = self.vote_request(request.into_inner())?;
         let answer = self.caution.vote(&self.raft, ask).await.map_err(stopped)?;
         Ok(Response::new(wire::seal(&answer)))
     }
 
     async fn pre_vote(&self, request: Request<PeerBytes>) -> Result<Response<PeerBytes>, Status> {
         self.check(&request)?;
-        let ask: VoteRequest<TypeConfig> = opened(request.into_inner())?;
+        let ask = self.vote_request(request.into_inner())?;
         let mut answer = self.caution.pre_vote(&self.raft, ask).await.map_err(stopped)?;
         answer.vote_granted &= !self.acquaintance.pool().ballot.is_open();
         Ok(Response::new(wire::seal(&answer)))

@@ -387,15 +387,41 @@ impl Wire for AppendResponse {
     }
 }
 
-impl Wire for VoteRequest<TypeConfig> {
+/// A request for a vote or pre-vote. openraft's own type names the leader that ordered a transfer of leadership, but the
+/// released format has only a flag.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VoteMessage {
+    vote: Vote,
+    last_log_id: Option<LogId>,
+    is_transfer: bool,
+}
+
+impl From<VoteRequest<TypeConfig>> for VoteMessage {
+    fn from(request: VoteRequest<TypeConfig>) -> Self {
+        let is_transfer = request.leadership_transfer_from.is_some();
+        Self { vote: request.vote, last_log_id: request.last_log_id, is_transfer }
+    }
+}
+
+impl VoteMessage {
+    /// The request for a voter whose current vote is `own_vote`. A successor campaigns in the term after its leader's,
+    /// so a transfer overrides the lease of that term's leader only, and a delayed one cannot depose a later leader.
+    pub fn into_request(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
+        let is_next_term = self.vote.leader_id.term.checked_sub(1) == Some(own_vote.leader_id.term);
+        let leadership_transfer_from = (self.is_transfer && is_next_term).then_some(own_vote);
+        VoteRequest { vote: self.vote, last_log_id: self.last_log_id, leadership_transfer_from }
+    }
+}
+
+impl Wire for VoteMessage {
     fn put(&self, out: &mut BytesMut) {
         self.vote.put(out);
         self.last_log_id.put(out);
-        self.leadership_transfer.put(out);
+        self.is_transfer.put(out);
     }
 
     fn read(from: &mut Bytes) -> Result<Self> {
-        Ok(Self { vote: Vote::read(from)?, last_log_id: Option::read(from)?, leadership_transfer: bool::read(from)? })
+        Ok(Self { vote: Vote::read(from)?, last_log_id: Option::read(from)?, is_transfer: bool::read(from)? })
     }
 }
 
@@ -486,7 +512,7 @@ mod tests {
         ] {
             assert_eq!(decode::<AppendResponse>(encode(&AppendResponse(answer.clone()))), Ok(AppendResponse(answer)));
         }
-        let vote = VoteRequest::<TypeConfig> { vote: Vote::new(3, 1), last_log_id: None, leadership_transfer: true };
+        let vote = VoteMessage { vote: Vote::new(3, 1), last_log_id: None, is_transfer: true };
         assert_eq!(decode(encode(&vote)), Ok(vote));
         let transfer = TransferLeaderRequest::<TypeConfig>::new(Vote::new_committed(3, 1), 2, Some(log_id(3, 1, 4)));
         assert_eq!(decode(encode(&transfer)), Ok(transfer));
@@ -498,6 +524,16 @@ mod tests {
         assert_eq!(decode(encode(&header)), Ok(header));
         let empty = StoredMembership::default();
         assert_eq!(decode(encode(&empty)), Ok(empty));
+    }
+
+    #[test]
+    fn a_transfer_overrides_only_the_lease_of_the_previous_term() {
+        let (leader, later_leader) = (Vote::new_committed(3, 1), Vote::new_committed(4, 3));
+        let election = VoteRequest::<TypeConfig>::new(Vote::new(4, 2), Some(log_id(3, 1, 9)));
+        let transfer = VoteRequest { leadership_transfer_from: Some(leader), ..election.clone() };
+        assert_eq!(VoteMessage::from(transfer.clone()).into_request(leader), transfer);
+        assert_eq!(VoteMessage::from(transfer).into_request(later_leader), election);
+        assert_eq!(VoteMessage::from(election.clone()).into_request(leader), election);
     }
 
     #[test]
