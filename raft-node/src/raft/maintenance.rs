@@ -213,7 +213,7 @@ fn next_voters(raft: &Raft, metrics: &RaftMetrics<TypeConfig>) -> Option<BTreeSe
 
 fn caught_up_learner(raft: &Raft, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
     let (replication, last) = (metrics.replication.as_ref()?, metrics.last_log_index?);
-    metrics.membership_config.membership().learner_ids().find(|id| {
+    metrics.membership_config.membership().non_write_voter_ids().find(|id| {
         let matched = replication.get(id).copied().flatten();
         matched.is_some_and(|matched| matched.index + MAX_LEARNER_LAG >= last) && is_alive(raft, metrics, *id)
     })
