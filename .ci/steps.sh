@@ -56,6 +56,7 @@ interfaces rustdoc          compute 2400  document
 release    proto-api        compute 2400  .ci/proto-api
 release    aarch64          compute 3600  check_aarch64
 release    upgrades         cluster 2400  with_data jepsen-style-tests/released
+release    mixed-nemesis    cluster 3600  with_data as_root jepsen-style-tests/mixed-nemesis
 release    packages         cluster 1200  packaging/try
 release    pgo-training     cluster  900  jepsen-style-tests/figures training
 release    cargo-install    cluster 5400  try_cargo_install
