@@ -168,6 +168,7 @@ impl Rpc {
             Rpc::JobsRecordCheckpoint => (Attempt, Nothing),
 
             Rpc::ClusterConfirmDead
+            | Rpc::ClusterConfirmRestore
             | Rpc::ClusterExtendLeases
             | Rpc::ClusterTestFencing
             | Rpc::ClusterSetNodeAdmin

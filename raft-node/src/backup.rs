@@ -196,6 +196,8 @@ pub struct Restore<'a> {
     pub generation: Option<u32>,
     /// Restores a secure cluster's backup as an open cluster.
     pub opens: bool,
+    /// No job starts until an operator confirms the restore.
+    pub holds: bool,
 }
 
 /// The result of a restore.
@@ -213,6 +215,8 @@ pub struct Restored {
     pub next_job: u64,
     /// A secure cluster became an open one.
     pub is_opened: bool,
+    /// No job starts until an operator confirms the restore.
+    pub needs_confirmation: bool,
 }
 
 /// Makes the caller retry until a restored cluster knows whether its job is running.
@@ -248,6 +252,7 @@ pub fn restore(request: &Restore) -> Result<Restored, BackupError> {
         wall_ms,
         salt: rand::random(),
         opens: request.opens,
+        holds: request.holds,
     };
     let is_opened = request.opens && old.is_secure();
     drop(old);
@@ -264,12 +269,6 @@ pub fn restore(request: &Restore) -> Result<Restored, BackupError> {
     }
     home.close_to_others();
     home.write(&identity)?;
-    if state.nodes.is_empty() && !state.index.restoring.is_empty() {
-        tracing::warn!(
-            "the backup has no node that could report extended leases. If `ares cluster extend-leases` has run since, \
-             make sure that every node is off or can reach this replica before you start it"
-        );
-    }
     Ok(Restored {
         identity,
         generation: state.generation(),
@@ -279,6 +278,7 @@ pub fn restore(request: &Restore) -> Result<Restored, BackupError> {
         peer,
         next_job: state.meta.next_job,
         is_opened,
+        needs_confirmation: state.is_restore_unconfirmed(),
     })
 }
 

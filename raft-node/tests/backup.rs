@@ -54,7 +54,9 @@ async fn restore(
 ) -> Result<(backup::Restored, Peer), BackupError> {
     let peer = Peer { peer_addr: free_addr().await.to_string(), api_addr: free_addr().await.to_string() };
     let theirs = peer.clone();
-    let work = move || backup::restore(&Restore { backup: &path, dir: &dir, peer: theirs, generation, opens: false });
+    let work = move || {
+        backup::restore(&Restore { backup: &path, dir: &dir, peer: theirs, generation, opens: false, holds: false })
+    };
     tokio::task::spawn_blocking(work).await.expect("ran").map(|restored| (restored, peer))
 }
 

@@ -1,9 +1,10 @@
-//! `ares cluster snapshot`: copies of the whole cluster. `save` asks a running cluster; `inspect` and `restore` need
+//! `ares cluster snapshot`: copies of the whole cluster. `save` and `confirm` ask a running cluster; `inspect` and `restore` need
 //! only files.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use client::commands::cluster::restore_hold;
 use client::connect::{address, client_with_token, runtime};
 use client::exit::{Failure, Outcome};
 use client::global::Global;
@@ -16,14 +17,15 @@ use serde_json::json;
 
 use super::backup_key;
 use super::lifecycle::CA_KEY;
-use super::new_group::{failure, in_dir, next_steps, print, report};
+use super::new_group::{failure, in_dir, next_steps, print, report, warn_without_hold};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 EXAMPLES:
   ares backup save ./backup
   ares backup inspect ./backup
-  ares backup restore ./backup --dir ./restored")]
+  ares backup restore ./backup --dir ./restored --hold
+  ares backup confirm")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -53,7 +55,8 @@ Never start the old replicas again. The restored cluster keeps its ID but starts
 a new generation, with higher fencing tokens.
 
 Agents register again and report what has run since the backup. The backup's
-other jobs start once all nodes have reported and one lease period has passed.
+other jobs start once all nodes have reported and one lease period has passed,
+or with --hold once you run `ares backup confirm`.
 Jobs that are not in the backup are killed and must be submitted again.
 
 Unless it was saved with --ca-key, a secure cluster's new replica starts only once an old one's ca.key is in its directory.")]
@@ -76,6 +79,20 @@ Unless it was saved with --ca-key, a secure cluster's new replica starts only on
         /// authentication or encryption. Roles and tokens are dropped, and every agent must be restarted
         #[arg(long)]
         open: bool,
+        /// Start no job until you run `ares backup confirm`, so that no job can run twice at once. This raises the cluster
+        /// to the newest feature level
+        #[arg(long)]
+        hold: bool,
+    },
+    /// After `restore --hold`, confirm that every node is connected or off, so that jobs start again
+    #[command(after_help = "\
+Check `ares nodes` against your own list of machines first: the backup does not
+know of nodes that joined after it. If such a node is still running jobs, they
+run twice at once.")]
+    Confirm {
+        /// Nodes of the backup that are off, as names or ranges such as gpu[01-04]. Their attempts are marked lost
+        #[arg(long, value_name = "NODES")]
+        off: Vec<String>,
     },
 }
 
@@ -84,14 +101,15 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     match args.verb {
         Verb::Save { path, join_token, ca_key } => save(&path, &join_token, ca_key.as_deref(), global),
         Verb::Inspect { path } => inspect(&path, global),
-        Verb::Restore { path, dir, listen, peer_listen, generation, open } => {
+        Verb::Restore { path, dir, listen, peer_listen, generation, open, hold } => {
             let peer = Peer { peer_addr: fixed(&peer_listen)?, api_addr: fixed(&listen)? };
             if open && dir.join(CA_KEY).exists() {
                 let what = format!("{} exists, so the cluster stays secure", dir.join(CA_KEY).display());
                 return Err(Failure::usage(what).advise("omit --open, or remove the file"));
             }
-            restore(&Restore { backup: &path, dir: &dir, peer, generation, opens: open }, global)
+            restore(&Restore { backup: &path, dir: &dir, peer, generation, opens: open, holds: hold }, global)
         }
+        Verb::Confirm { off } => restore_hold::confirm(&off, global),
     }
 }
 
@@ -152,5 +170,6 @@ fn restore(wanted: &Restore, global: &Global) -> Outcome {
     if matches!(global.output, Format::Table) {
         next_steps(&restored, wanted.dir, &wanted.peer).iter().for_each(|line| println!("{line}"));
     }
+    warn_without_hold(&restored);
     Ok(ExitCode::SUCCESS)
 }

@@ -21,6 +21,7 @@ pub fn report(restored: &Restored, dir: &Path) -> Value {
         "replica_id": restored.identity.replica.to_string(),
         "generation": restored.generation,
         "held_jobs": restored.held_jobs,
+        "needs_confirmation": restored.needs_confirmation,
         "nodes": restored.nodes,
         "dir": dir,
     })
@@ -60,6 +61,13 @@ pub fn next_steps(restored: &Restored, dir: &Path, peer: &Peer) -> Vec<String> {
                 .to_owned(),
         );
     }
+    if restored.needs_confirmation {
+        lines.push(
+            "No job starts until you run ares backup confirm. Do that once every node is connected or off, including \
+             those that joined after the backup."
+                .to_owned(),
+        );
+    }
     lines.push(format!("Add more replicas, each with an empty directory: {}.", join_hint(is_secure)));
     if is_secure {
         lines.push(
@@ -73,6 +81,17 @@ pub fn next_steps(restored: &Restored, dir: &Path, peer: &Peer) -> Vec<String> {
         restored.next_job
     ));
     lines
+}
+
+/// States what a restore without `--hold` assumes. It goes to stderr, so that it appears in every output format.
+pub fn warn_without_hold(restored: &Restored) {
+    if !restored.needs_confirmation {
+        eprintln!(
+            "WARNING: a node that joined after the backup may still be running jobs. Before you start the replica, \
+             make sure that every such node is off or can reach it, or a job may run twice at once. With --hold, no \
+             job starts until you have confirmed that."
+        );
+    }
 }
 
 /// The command that starts the new replica. Beyond loopback it needs `--insecure`, unless the cluster is secure.

@@ -37,13 +37,17 @@ pub struct Args {
     /// authentication or encryption. Roles and tokens are dropped, and every agent must be restarted
     #[arg(long)]
     open: bool,
+    /// Start no job until you run `ares backup confirm`, so that no job can run twice at once. This raises the cluster
+    /// to the newest feature level
+    #[arg(long)]
+    hold: bool,
 }
 
 pub fn run(args: Args, global: &Global) -> Outcome {
     file_size::raise();
     let old = args.from_survivor;
     let new = args.dir.unwrap_or_else(|| beside(&old));
-    let survived = runtime()?.block_on(quorum_loss::recover(&old, &new, args.open));
+    let survived = runtime()?.block_on(quorum_loss::recover(&old, &new, args.open, args.hold));
     let survived = survived.map_err(|error| {
         let failure = new_group::in_dir(failure(error), &new);
         if failure.advice.is_empty() { new_group::in_dir(failure, &old) } else { failure }
@@ -71,6 +75,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     if matches!(global.output, Format::Table) {
         new_group::next_steps(&restored, &new, &peer).iter().for_each(|line| println!("{line}"));
     }
+    new_group::warn_without_hold(&restored);
     Ok(ExitCode::SUCCESS)
 }
 

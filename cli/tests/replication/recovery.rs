@@ -70,9 +70,10 @@ fn machines_come_back_to_a_restored_cluster_by_its_old_token() {
         std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").to_string();
     let mut restore = ares(&["cluster", "snapshot", "restore", "--listen", &cluster.servers[0]]);
     restore.args(["--peer-listen", &peer]).arg(&copy).arg("--dir").arg(&new);
-    run(restore).ok().shows(&["reconnect automatically"]);
+    run(restore).ok().shows(&["reconnect automatically"]).says(&["--hold"]);
     let _server = start_replica(&new);
     cluster.until_ready(1);
+    cluster.ares(&["backup", "confirm"]).code(5);
 
     let mut everywhere = ares(&["cluster", "snapshot", "restore", "--listen", "0.0.0.0:7401"]);
     everywhere.args(["--peer-listen", "0.0.0.0:7400"]).arg(&copy).arg("--dir").arg(cluster.path("everywhere"));
@@ -129,6 +130,51 @@ fn a_restored_cluster_adopts_what_ran_since_the_backup() {
     std::fs::remove_file(&gate).expect("the gate");
     cluster.until_state(&gang, "SUCCEEDED");
     assert_eq!(count(), 3, "nothing ran again");
+    cluster.ares(&["verify"]).ok();
+}
+
+#[test]
+fn a_held_restore_starts_nothing_until_the_operator_confirms() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    cluster.agent("n2", &[]);
+    cluster.until("both have joined", |cluster| cluster.nodes().len() == 2);
+    let [copy, new] = ["copy", "new"].map(|name| cluster.path(name).display().to_string());
+    let lost = cluster.submit(&["--nodelist", "n2", "--retries", "0"], "sleep 1000");
+    let pending = cluster.submit(&["--hold"], "true");
+    cluster.until_state(&lost, "RUNNING");
+    cluster.ares(&["backup", "save", &copy, "--join-token", &cluster.token]).ok();
+    let members = cluster.json(&["cluster", "members"]);
+    cluster.ares(&["cancel", &lost]).ok();
+    cluster.until_state(&lost, "CANCELLED");
+    cluster.kill_replica(0);
+    cluster.kill_agent("n2");
+
+    let addresses =
+        ["--listen", &cluster.servers[0], "--peer-listen", members[0]["peer"].as_str().expect("an address")];
+    let restored = run(ares(&[&["backup", "restore", "--hold", &copy, "--dir", &new], &addresses[..]].concat())).ok();
+    assert!(!restored.err.contains("--hold"), "{restored:?}");
+    let _server = start_replica(Path::new(&new));
+    cluster.until("n1 has reported", |cluster| cluster.nodes()[0]["state"] == "READY");
+    cluster.ares(&["release", &pending]).ok();
+    let array = cluster.submit(&["--array", "0-1"], "true");
+    cluster.ares(&["why", &array]).shows(&["ares backup confirm"]);
+
+    cluster.ares(&["backup", "confirm"]).refused(5, &["n2", "--off"]);
+    cluster.ares(&["backup", "confirm", "--off", "n[1-2]"]).refused(5, &["n1"]);
+    cluster.ares(&["backup", "confirm", "--off", "n2,n9"]).code(3);
+    for job in [&pending, &array] {
+        assert_eq!(cluster.json(&["show", job])["state"], "PENDING");
+    }
+
+    // It can be repeated.
+    for _ in 0..2 {
+        cluster.ares(&["backup", "confirm", "--off", "n2"]).ok();
+    }
+    for job in [&pending, &array] {
+        cluster.until_state(job, "SUCCEEDED");
+    }
+    cluster.until("the attempt on n2 has ended", |cluster| cluster.json(&["show", &lost])["state"] != "RUNNING");
     cluster.ares(&["verify"]).ok();
 }
 

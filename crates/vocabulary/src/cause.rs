@@ -71,6 +71,8 @@ causes! {
     "REQUEST_FROM_FUTURE" RequestFromFuture { ahead_s: i64 };
     /// It is too early to confirm that the node is dead.
     "RECENT_HEARTBEAT" RecentHeartbeat { retry_in_s: u64 };
+    /// A restore cannot be confirmed, since nodes of the backup have neither reported nor been named as off.
+    "NODES_UNREPORTED" NodesUnreported { count: usize };
     /// The other cluster already has this one as a partner.
     "REMOTE_ALREADY_PARTNER" RemoteAlreadyPartner;
     /// The other cluster has another partner with this one's name.

@@ -131,6 +131,7 @@ calls! {
     Leader unary transfer_leader(v1::ReplicaRequest) -> v1::ReplicaReply = ClusterTransferLeader;
     Leader unary level(v1::LevelRequest) -> v1::LevelReply = ClusterLevel;
     Leader unary confirm_dead(v1::ConfirmDeadRequest) -> v1::ConfirmDeadReply = ClusterConfirmDead;
+    Leader unary confirm_restore(v1::ConfirmRestoreRequest) -> v1::ConfirmRestoreReply = ClusterConfirmRestore;
     Leader unary extend_leases(v1::ExtendLeasesRequest) -> v1::ExtendLeasesReply = ClusterExtendLeases;
     Leader unary test_fencing(v1::TestFencingRequest) -> v1::TestFencingReply = ClusterTestFencing;
     Leader unary set_node_admin(v1::SetNodeAdminRequest) -> v1::SetNodeAdminReply = ClusterSetNodeAdmin;

@@ -65,7 +65,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | TenantsGetSite | TenantsApplySite
         | TenantsSetPolicy | TenantsSetLicense | TenantsSetPartition | ReservationsCreateReservation
         | ReservationsDeleteReservation | AuditMarkState | AuditVerifyState
-        | ClusterExtendLeases | ClusterTestFencing | AuditListRecords => Access::AtLeast(Operator),
+        | ClusterConfirmRestore | ClusterExtendLeases | ClusterTestFencing | AuditListRecords => Access::AtLeast(Operator),
 
         // Below that, only a local account manages its own tokens.
         PeopleCreateToken | PeopleRevokeToken

@@ -86,6 +86,13 @@ impl Cluster for JoinApi {
         Err(Status::unimplemented("not part of joining"))
     }
 
+    async fn confirm_restore(
+        &self,
+        _: Request<proto::v1::ConfirmRestoreRequest>,
+    ) -> Result<Response<proto::v1::ConfirmRestoreReply>, Status> {
+        Err(Status::unimplemented("not part of joining"))
+    }
+
     async fn extend_leases(
         &self,
         _: Request<proto::v1::ExtendLeasesRequest>,

@@ -214,6 +214,8 @@ impl State {
             Command::SetPriority(set) => tenant::set_priority(self, &set),
             Command::RemovePriority { name } => tenant::remove_priority(self, &name),
             Command::Restore { generation, within_ms } => restore::apply(self, ctx, generation, within_ms),
+            Command::HoldRestore => restore::confirmation::hold(self),
+            Command::ConfirmRestore => restore::confirmation::confirm(self),
             Command::ApplySite(change) => site::apply(self, ctx.actor, &change),
             Command::SetPolicy(set) => policy::set(self, &set),
             Command::Preempt(preempt) => preempt::apply(self, ctx, &preempt, preempt::check_rights),

@@ -76,6 +76,10 @@ impl Draft {
             Command::Restore { generation, .. } => {
                 ("cluster".to_owned(), format!("goes on from a copy, as generation {generation}"))
             }
+            Command::HoldRestore => ("cluster".to_owned(), "starts no job until the restore is confirmed".to_owned()),
+            Command::ConfirmRestore => {
+                ("cluster".to_owned(), "restore confirmed: every node is connected or off".to_owned())
+            }
 
             Command::SetPerson { name, role } => {
                 let whose = if name == DEFAULT_ROLE_KEY { "newcomers".to_owned() } else { format!("person {name}") };

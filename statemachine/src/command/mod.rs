@@ -289,6 +289,10 @@ pub enum Command {
         service: String,
         name: String,
     },
+    /// Follows `Restore` in the same entry: no job starts until `ConfirmRestore`.
+    HoldRestore,
+    /// An operator confirms that every node of the old cluster is connected or off.
+    ConfirmRestore,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -307,6 +311,7 @@ impl Command {
     /// The feature level that introduced this variant. For its fields see `encoding::extension`.
     pub fn level(&self) -> u16 {
         match self {
+            Command::HoldRestore | Command::ConfirmRestore => 5,
             Command::SubmitJob(submit) if submit.spec.is_client() => 4,
             Command::UpdateJob(update) if update.needs.as_ref().is_some_and(|needs| needs.names_server()) => 4,
             Command::Report(report) if report.items.iter().any(|it| matches!(it.what, PartReport::Server(_))) => 4,

@@ -207,6 +207,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 178, of: "JobExtras", name: "service", level: 4 },
     Field { number: 179, of: "JobEnd", name: "paused_ms", level: 4 },
     Field { number: 180, of: "Meta", name: "restore_token", level: 4 },
+    Field { number: 181, of: "Meta", name: "restore_hold", level: 5 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{CapacityMeter, Federation, Invitation, LeaseExtensions, License, Partition, Reconciliation};
+use super::{CapacityMeter, Federation, Invitation, LeaseExtensions, License, Partition, Reconciliation, RestoreHold};
 use crate::encoding::extension::Extension;
 use crate::id::*;
 use crate::settings::{DEFAULT_LEASE_TTL_MS, LEVEL_1_LEASE_TTL_MS, Settings, UNLIMITED_LEASE_TTL_MS};
@@ -98,6 +98,8 @@ pub struct Meta {
     /// The value of `token` right after the last restore. Two restores in one minute share a generation, but not this.
     #[serde(with = "Extension::<180>")]
     pub restore_token: Token,
+    #[serde(with = "Extension::<181>")]
+    pub restore_hold: RestoreHold,
 }
 
 impl Meta {

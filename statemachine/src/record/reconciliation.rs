@@ -16,6 +16,15 @@ pub struct Reconciliation {
     pub awaited: BTreeSet<NodeId>,
 }
 
+/// Whether the last restore waits for the operator. `apply::restore::confirmation` has the rules.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestoreHold {
+    #[default]
+    None,
+    Unconfirmed,
+    Confirmed,
+}
+
 /// One page of a node's history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {

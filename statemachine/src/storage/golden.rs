@@ -106,6 +106,7 @@ fn records_are_encoded_as_they_were() {
     let lease_extensions = vec![ExtensionReport { generation: 7, extension, node: NodeId(300) }];
     golden.record("history.lease_extensions", &crate::record::History { lease_extensions, ..Default::default() });
     golden.record("meta.restore_token", &Meta { level: 4, restore_token: Token(300), ..meta() });
+    golden.record("meta.restore_hold", &Meta { level: 5, restore_hold: RestoreHold::Confirmed, ..meta() });
     let job_defaults = crate::record::JobDefaults { flags: vec!["--nice=1".into()], spec: vec![208, 1, 1] };
     golden.record("meta.job_defaults", &Meta { level: 4, job_defaults, ..meta() });
     let Command::SubmitJob(submit) = commands().remove(0) else { panic!("the first sample is a submission") };
@@ -391,7 +392,7 @@ fn stored_values_and_keys_are_encoded_as_they_were() {
 /// A released replica would accept an addition to its level and then fail to decode it. Additions need a higher level.
 #[test]
 fn released_feature_levels_are_frozen() {
-    for (level, field_count, command_count) in [(2, 102, 49), (3, 142, 57)] {
+    for (level, field_count, command_count) in [(2, 102, 49), (3, 142, 57), (4, 180, 67)] {
         let fields = crate::encoding::extension::FIELDS.iter().filter(|field| field.level <= level);
         assert_eq!(fields.count(), field_count, "fields up to level {level}");
         let released = commands().into_iter().filter(|command| command.level() <= level);

@@ -8,6 +8,7 @@ use super::error::{ErrorContext, StorageError};
 use super::recovery::{install, snapshots_dir};
 use super::snapshot::{self, Snapshot};
 use crate::command::{Cmd, Command, Entry, Outcome, Rejection};
+use crate::encoding::LEVEL;
 use crate::record::LogPosition;
 use crate::state::State;
 
@@ -24,6 +25,8 @@ pub struct RestoreOptions {
     pub salt: u64,
     /// Whether to restore a secure cluster as an open one.
     pub opens: bool,
+    /// Whether no job starts until an operator confirms the restore. This raises the cluster to the newest feature level.
+    pub holds: bool,
 }
 
 /// The audit log text for a restore that opens a secure cluster.
@@ -47,12 +50,16 @@ pub fn restore_backup(
     let body = Command::Restore { generation: options.generation, within_ms: within_minute(options.wall_ms) };
     let opened = Command::Note { subject: "cluster".into(), change: OPENED.into() };
     let opened = Some(opened).filter(|_| options.opens && state.is_secure());
-    let cmds = [body].into_iter().chain(opened).map(|body| Cmd { request: None, actor: "operator".into(), body });
+    let held = options.holds.then_some(Command::HoldRestore);
+    let cmds =
+        [body].into_iter().chain(held).chain(opened).map(|body| Cmd { request: None, actor: "operator".into(), body });
     // Set the position first, so that applying the entry accounts for the time since the backup.
     state.set_applied(options.position);
-    let (level, clock_ms) = (state.meta.level, state.meta.clock_ms);
+    // The new group has no other replica whose binary could be too old for the hold.
+    let level = if options.holds { LEVEL } else { state.meta.level };
+    let clock_ms = state.meta.clock_ms;
     let entry = Entry { level, clock_ms, wall_ms: options.wall_ms, salt: options.salt, cmds: cmds.collect() };
-    let outcomes = state.apply(&entry).unwrap_or_else(|_| unreachable!("the level is the state's own"));
+    let outcomes = state.apply(&entry).unwrap_or_else(|_| unreachable!("this binary knows the level"));
     if let Some(Outcome::Rejected(rejection)) = outcomes.into_iter().next() {
         return Ok(Err(rejection));
     }

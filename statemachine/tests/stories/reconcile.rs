@@ -322,3 +322,79 @@ fn a_task_that_did_not_run_before_the_restore_still_depends_on_its_peer() {
         assert_eq!([0, 1, 2].map(|n| world.shown(child.nth_task(n))), ["SKIPPED", "SUCCEEDED", "SUCCEEDED"]);
     }
 }
+
+fn restore_with_hold(world: &mut World, generation: u32) {
+    world.run(Command::Restore { generation, within_ms: 0 });
+    assert!(matches!(world.run(Command::HoldRestore), Outcome::Done(_)));
+}
+
+fn confirm(world: &mut World) -> Option<Code> {
+    match world.run(Command::ConfirmRestore) {
+        Outcome::Rejected(rejection) => Some(rejection.code),
+        _ => None,
+    }
+}
+
+#[test]
+fn no_job_starts_before_a_held_restore_is_confirmed() {
+    let (mut world, old) = site(one_gpu());
+    restore_with_hold(&mut world, 1);
+    rejoin(&mut world, 1, vec![]);
+    rejoin(&mut world, 2, vec![]);
+    assert!(is_held_after(&mut world, old, 1_000 * HOUR_MS));
+    world.run(Command::Release { job: old });
+    let new = world.submit(one_gpu());
+    assert!(world.place(old, &[NodeId(1)]).is_err() && world.place(new, &[NodeId(2)]).is_err());
+
+    assert_eq!(confirm(&mut world), None);
+    assert!(world.place(old, &[NodeId(1)]).is_ok() && world.place(new, &[NodeId(2)]).is_ok());
+}
+
+#[test]
+fn a_confirmation_needs_the_hold_and_every_node_of_the_backup() {
+    let (mut world, _) = site(one_gpu());
+    assert_eq!(confirm(&mut world), Some(Code::Conflict));
+    restore_with_hold(&mut world, 1);
+    rejoin(&mut world, 1, vec![]);
+    assert_eq!(confirm(&mut world), Some(Code::Conflict));
+    world.run(Command::ConfirmDead { node: NodeId(2), token: None });
+    assert_eq!(confirm(&mut world), None);
+}
+
+#[test]
+fn a_confirmation_ends_the_wait_for_an_extended_lease() {
+    let (mut world, job) = site(one_gpu());
+    restore_with_hold(&mut world, 1);
+    report_extension(&mut world, 1, 0, 6 * HOUR_MS, 3);
+    report_extension(&mut world, 2, 0, 6 * HOUR_MS, 3);
+    assert_eq!(confirm(&mut world), None);
+    assert!(!is_held_after(&mut world, job, 10_000));
+}
+
+#[test]
+fn a_held_restore_defers_results_for_a_node_that_the_backup_lacks() {
+    let (mut world, job) = site(one_gpu());
+    restore_with_hold(&mut world, 1);
+    rejoin(&mut world, 1, vec![attempt(job, 1, Some(0))]);
+    rejoin(&mut world, 2, vec![]);
+    world.wait(HOUR_MS);
+    assert_eq!(result(&world, job), None);
+    rejoin(&mut world, 3, vec![attempt(job, 2, Some(0))]);
+    assert_eq!(confirm(&mut world), None);
+    assert_eq!(result(&world, job), Some((TaskOutcome::Succeeded, 2)));
+}
+
+#[test]
+fn a_second_restore_keeps_the_hold_but_not_its_confirmation() {
+    let (mut world, job) = site(one_gpu());
+    restore_with_hold(&mut world, 1);
+    world.run(Command::Restore { generation: 2, within_ms: 0 });
+    assert!(world.state.is_restore_unconfirmed());
+    rejoin(&mut world, 1, vec![]);
+    rejoin(&mut world, 2, vec![]);
+    assert_eq!(confirm(&mut world), None);
+
+    world.run(Command::Restore { generation: 3, within_ms: 0 });
+    assert_eq!(world.state.meta.restore_hold, RestoreHold::None);
+    assert!(world.state.restore_hold_ms(&world.state.jobs.get(&job).unwrap().value) > Some(0));
+}

@@ -132,6 +132,10 @@ impl<'a> Explainer<'a> {
         if let Some(loan) = job.loan() {
             return loan.live.is_none().then(|| Arc::new(lent(state, job, loan, &mut self.budgets)));
         }
+        let is_pending = job.ended.is_none() && task.is_none_or(|task| task.phase == Phase::Pending);
+        if is_pending && state.is_restore_unconfirmed() {
+            return Some(Arc::new(Reason::RestoreUnconfirmed));
+        }
         if job.holds.elsewhere && !job.holds.anywhere() && job.ended.is_none() {
             let of_budget = || self.budgets.loan_shortfall(state, job).map(Reason::Budget);
             return Some(Arc::new(of_array(state, job).or_else(of_budget).unwrap_or_else(|| elsewhere(job))));

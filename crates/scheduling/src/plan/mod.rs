@@ -73,6 +73,9 @@ impl<'a> Cycle<'a> {
     /// Examines the tasks in queue order, stopping after `last` if it is reached.
     pub(crate) fn run(mut self, limits: &Limits, last: Option<TaskKey>) -> Self {
         let state = self.machines.state;
+        if state.is_restore_unconfirmed() {
+            return self;
+        }
         let from = limits.after.clone().unwrap_or_default();
         let mut planned: Vec<QueueKey> = Vec::new();
         let capacity = self.cache.fleet.capacity().clone();

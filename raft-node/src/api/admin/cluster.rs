@@ -255,6 +255,14 @@ impl v1::cluster_server::Cluster for Api {
         Ok(Response::new(v1::ConfirmDeadReply {}))
     }
 
+    async fn confirm_restore(
+        &self,
+        request: Request<v1::ConfirmRestoreRequest>,
+    ) -> Result<Response<v1::ConfirmRestoreReply>, Status> {
+        self.end_restore_hold(&Author::from_request(&request), request.get_ref()).await?;
+        Ok(Response::new(v1::ConfirmRestoreReply {}))
+    }
+
     async fn set_node_admin(
         &self,
         request: Request<v1::SetNodeAdminRequest>,
@@ -425,7 +433,7 @@ impl Api {
     }
 
     /// Finds a node on the leader, whose state is the newest; NOT_LEADER elsewhere.
-    fn node_by_name(&self, name: &str) -> Result<NodeId, Status> {
+    pub(super) fn node_by_name(&self, name: &str) -> Result<NodeId, Status> {
         self.context()?;
         self.replica
             .state()

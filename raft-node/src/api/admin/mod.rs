@@ -4,6 +4,7 @@ pub(super) mod change_log;
 pub(super) mod cluster;
 mod idle_policy;
 mod reservations;
+mod restore_hold;
 mod settings;
 mod site;
 mod tenants;

@@ -103,7 +103,7 @@ impl Api {
         let mut rounds = LendingState::default();
         loop {
             let state = self.state_now();
-            let pause = match state.index.leavers.is_empty() {
+            let pause = match state.index.leavers.is_empty() || state.is_restore_unconfirmed() {
                 true => ACTIVE_INTERVAL,
                 false => self.lend(context, state, &mut rounds).await,
             };

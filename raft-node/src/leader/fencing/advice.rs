@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::apply::FENCING_ACTOR;
-use statemachine::record::{FenceStatus, NodeAdmin, PartState, Phase};
+use statemachine::record::{FenceStatus, NodeAdmin, PartState, Phase, RestoreHold};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use super::policy::{CALL_TIMEOUT_MS, Refusal, is_unlisted};
@@ -51,6 +51,10 @@ pub fn for_job(
             false => text,
         }));
         notes.extend(unlisted);
+    }
+    // The operator's confirmation covers the nodes that were added since the backup.
+    if state.meta.restore_hold != RestoreHold::None {
+        return notes;
     }
     if state.may_have_unadopted_attempt(id) && state.awaited_nodes().any(|node| silent.contains(&node)) {
         notes.push(

@@ -19,6 +19,9 @@ use crate::tenants::budget::Budgets;
 use crate::text::clip;
 
 pub(super) fn lend(state: &mut State, ctx: &mut Ctx<'_>, lends: &[Lend]) {
+    if state.is_restore_unconfirmed() {
+        return;
+    }
     let mut budgets = Budgets::default();
     for lend in lends.iter().take(MAX_OFFERS) {
         let Some((partner, to_life)) = borrower(state, lend) else { continue };

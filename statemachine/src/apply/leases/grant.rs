@@ -42,6 +42,9 @@ fn grant(
     place: &TaskPlacement,
 ) -> Result<Token, Rejection> {
     let job = check_task(state, place)?;
+    if state.is_restore_unconfirmed() {
+        return Err(Rejection::new(Code::NodeNotReady, "no node takes work until the restore is confirmed"));
+    }
     let (claimant, masks) = check_room(state, &job.spec, place)?;
     let amounts = state.amounts_of(place.parts.iter().map(PlacementPart::takes));
     // Resources claimed for other tasks count against their tenants. This task's own claim was checked when it was

@@ -28,11 +28,13 @@
 //! - Recovered results are deferred until all nodes and partners have reported, since a later attempt may have run.
 //!
 //! A job's hold ends on `Release`, when its newest attempt is found running, or once all nodes of the backup have
-//! reported and its lease duration has passed. That wait covers nodes that joined after the backup.
+//! reported and its lease duration has passed. That wait covers nodes that joined after the backup. With
+//! `restore --hold`, the operator's word replaces it (`confirmation`).
 //!
 //! Refuses GENERATION_STALE, LIMIT. Its work is not bounded: it runs once, before there are clients.
 
 mod adopt;
+pub(super) mod confirmation;
 mod extensions;
 pub(super) mod reconcile;
 
@@ -75,6 +77,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, withi
         state.meta.partners_without_history.clear();
     }
     extensions::begin(state);
+    confirmation::forget(state);
     begin_generation(state, ctx, generation, next_job);
     state.meta.token.0 += u64::from(within_ms) * TOKENS_APART;
     if state.meta.level >= 4 {
@@ -188,7 +191,11 @@ pub(super) fn next_due_ms(state: &State) -> Option<u64> {
 }
 
 fn hold_end_ms(state: &State, span_ms: u64) -> u64 {
-    state.meta.restored_ms.unwrap_or(0).saturating_add(span_ms.max(lease_span_ms(state.unreported_extension_ms())))
+    let restored_ms = state.meta.restored_ms.unwrap_or(0);
+    if state.meta.restore_hold == RestoreHold::Confirmed {
+        return restored_ms;
+    }
+    restored_ms.saturating_add(span_ms.max(lease_span_ms(state.unreported_extension_ms())))
 }
 
 /// Ends up to `limit` expired `restore` holds.
@@ -218,11 +225,15 @@ pub(crate) fn lease_span_ms(ttl_ms: u64) -> u64 {
 }
 
 impl State {
-    /// Cluster time in ms until the job's hold `restore` ends; `None` without such a hold, or if only a release ends it.
+    /// Cluster time in ms until the job's hold `restore` ends; `None` without such a hold, or if only a person ends it.
     pub fn restore_hold_ms(&self, job: &Job) -> Option<u64> {
         let end_ms = hold_end_ms(self, span_ms(job));
-        (job.holds.restore && job.spec.lease_ttl_ms.max(self.unreported_extension_ms()) < UNLIMITED_LEASE_TTL_MS)
-            .then(|| end_ms.saturating_sub(self.meta.clock_ms))
+        let ends_by_time = match self.meta.restore_hold {
+            RestoreHold::None => job.spec.lease_ttl_ms.max(self.unreported_extension_ms()) < UNLIMITED_LEASE_TTL_MS,
+            RestoreHold::Unconfirmed => false,
+            RestoreHold::Confirmed => true,
+        };
+        (job.holds.restore && ends_by_time).then(|| end_ms.saturating_sub(self.meta.clock_ms))
     }
 
     /// Number of the cluster's generation: 0 until its first restore from a backup.

@@ -140,9 +140,9 @@ fn learn_checkpoint(state: &mut State, ctx: &mut Ctx<'_>, part: &PastPart) {
     }
 }
 
-/// Cluster time at which reconciliation ends; `None` while a node is awaited.
+/// Cluster time at which reconciliation ends; `None` while a node or the operator's confirmation is awaited.
 pub(super) fn end_ms(state: &State) -> Option<u64> {
-    state.meta.reconciliation.as_ref().filter(|it| it.awaited.is_empty())?;
+    state.meta.reconciliation.as_ref().filter(|it| it.awaited.is_empty() && !state.is_restore_unconfirmed())?;
     Some(state.meta.restored_ms.unwrap_or(0).saturating_add(MIN_DURATION_MS))
 }
 

@@ -87,7 +87,8 @@ impl State {
         let home = self.home_in(name, ledger.life).filter(|home| home.life >= ledger.life)?;
         let life = self.meta.federation.life;
         let dead_ms = self.meta.restored_ms.map(|at_ms| at_ms.saturating_add(restore::lease_span_ms(ledger.lease_ms)));
-        let is_unsure = dead_ms.is_some_and(|ms| self.meta.clock_ms < ms) && !planted(Bug::NoSpan);
+        let may_be_alive = self.is_restore_unconfirmed() || dead_ms.is_some_and(|ms| self.meta.clock_ms < ms);
+        let is_unsure = may_be_alive && !planted(Bug::NoSpan);
         let mut statement = Statement { life, to_life: ledger.life, now_ms: self.meta.real_ms(), ..Default::default() };
         let mut bytes = 0;
         for open in &ledger.loans {

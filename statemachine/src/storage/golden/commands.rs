@@ -77,6 +77,8 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::ScaleService { .. } => "scale_service",
         Command::CreateServiceToken { .. } => "create_service_token",
         Command::RevokeServiceToken { .. } => "revoke_service_token",
+        Command::HoldRestore => "hold_restore",
+        Command::ConfirmRestore => "confirm_restore",
     }
 }
 
@@ -319,6 +321,8 @@ pub(super) fn commands() -> Vec<Command> {
         Command::RemoveService { name: "qwen".into() },
         Command::CreateServiceToken { service: "qwen".into(), name: "ci".into(), secret: [9; 32], lasts_ms: 300 },
         Command::RevokeServiceToken { service: "qwen".into(), name: "ci".into() },
+        Command::HoldRestore,
+        Command::ConfirmRestore,
     ]
 }
 

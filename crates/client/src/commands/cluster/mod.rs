@@ -3,6 +3,7 @@
 mod ca_rotation;
 mod leases;
 pub mod quorum;
+pub mod restore_hold;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

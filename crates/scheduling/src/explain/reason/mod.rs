@@ -165,6 +165,8 @@ pub enum Reason {
     Reconciling {
         nodes: String,
     },
+    /// The cluster was restored with `--hold`, and the operator has not confirmed that yet.
+    RestoreUnconfirmed,
     /// The last attempt's managed checkpoint is still being written to disk.
     CheckpointSyncing,
     /// No managed checkpoint has a complete copy on reachable nodes. `nodes` are the unreachable holders.
@@ -313,7 +315,7 @@ impl Reason {
             Reason::ReservationAhead { .. } => "RESERVATION_AHEAD",
             Reason::ReservationGone { .. } => "RESERVATION_GONE",
             Reason::Preempting { .. } => "PREEMPTING",
-            Reason::Held { .. } | Reason::Reconciling { .. } => "HELD",
+            Reason::Held { .. } | Reason::Reconciling { .. } | Reason::RestoreUnconfirmed => "HELD",
             Reason::CheckpointSyncing | Reason::CheckpointUnavailable { .. } => "HELD",
             Reason::Quota { .. } => "QUOTA",
             Reason::Budget(_) => "BUDGET",
@@ -350,6 +352,9 @@ impl Reason {
             }
             Reason::Reconciling { .. } => {
                 return "start their agents; for a node that is dead, run ares node confirm-dead NODE";
+            }
+            Reason::RestoreUnconfirmed => {
+                return "an operator runs ares backup confirm, once every node is connected or off";
             }
             Reason::Held { .. } => return "wait: it starts automatically once no node can still be running it",
             Reason::Quota { hit, .. } if is_permanent_limit(hit) => {

@@ -1,0 +1,43 @@
+//! `ares backup confirm`.
+
+use std::process::ExitCode;
+
+use proto::error::detailed;
+use proto::v1;
+use vocabulary::{Cause, hostlist};
+
+use crate::connect::feature_level::level;
+use crate::connect::{client, runtime};
+use crate::exit::{CONFLICT, Failure, Outcome};
+use crate::global::Global;
+
+/// The most nodes that a cluster can have.
+const MAX_NODES: usize = 1 << 15;
+/// `restore --hold` raises the cluster to this level. Replicas below it may not know the request.
+const HOLD_LEVEL: u32 = 5;
+
+/// `off`: lists of node names and ranges.
+pub fn confirm(off: &[String], global: &Global) -> Outcome {
+    let mut off_nodes = Vec::new();
+    for list in off {
+        let invalid = || Failure::usage(format!("--off {list:?} is not a list of nodes such as gpu[01-04],login1"));
+        off_nodes.extend(hostlist::expand(list, MAX_NODES).ok_or_else(invalid)?);
+    }
+    let (client, runtime) = (client(global)?, runtime()?);
+    if runtime.block_on(level(&client))? < HOLD_LEVEL {
+        return Err(Failure::new(CONFLICT, "the cluster was not restored with --hold"));
+    }
+    let request = v1::ConfirmRestoreRequest { request_id: proto::request_id(), off_nodes };
+    runtime.block_on(detailed(client.confirm_restore(request))).map_err(|error| with_advice(error.into()))?;
+    eprintln!("The restore is confirmed: jobs start again.");
+    Ok(ExitCode::SUCCESS)
+}
+
+fn with_advice(failure: Failure) -> Failure {
+    match failure.cause.as_deref() {
+        Some(Cause::NodesUnreported { .. }) => failure.advise(
+            "ares nodes lists them. Connect their agents, or name those that are off: ares backup confirm --off NODES",
+        ),
+        _ => failure,
+    }
+}
