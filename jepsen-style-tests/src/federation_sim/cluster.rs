@@ -9,6 +9,7 @@ use statemachine::{Cmd, Command, Entry, LEVEL, Outcome, State};
 
 use super::machine::Machine;
 use crate::sim::model::net::EPOCH_MS;
+use crate::sim::model::upgrade::{Upgrade, fits_level};
 
 /// A leader's state for one term.
 #[derive(Clone)]
@@ -36,6 +37,7 @@ pub struct Site {
     pub copy: Option<State>,
     pub is_dead: bool,
     generation: u32,
+    upgrade: Upgrade,
 }
 
 impl Leader {
@@ -70,7 +72,7 @@ pub fn name_of(site: usize) -> String {
 }
 
 impl Site {
-    pub fn new(at: usize, clusters: usize, machines: usize) -> Self {
+    pub fn new(at: usize, clusters: usize, machines: usize, upgrade: Upgrade) -> Self {
         // Ended jobs stay in memory, where the audit looks for them.
         let state = State::new(id_of(at), Settings { linger_ms: u64::MAX / 4, ..Settings::default() });
         Self {
@@ -84,6 +86,7 @@ impl Site {
             copy: None,
             is_dead: false,
             generation: 0,
+            upgrade,
         }
     }
 
@@ -93,13 +96,16 @@ impl Site {
 
     pub fn commit(&mut self, now_ms: u64, body: Command) -> Outcome {
         let (clock_ms, wall_ms) = (self.leader.cluster_ms(now_ms), EPOCH_MS.saturating_add_unsigned(now_ms));
-        let cmds = vec![Cmd { request: None, actor: String::new(), body }];
+        let level = if now_ms < self.upgrade.at_ms { self.upgrade.from_level } else { LEVEL };
+        let cmd = Cmd { request: None, actor: String::new(), body };
+        assert!(fits_level(&cmd, level), "level_allows is broken: {:?} needs more than level {level}", cmd.body);
+        let cmds = vec![cmd];
         self.state.set_applied(LogPosition {
             term: self.leader.term,
             leader: 1,
             index: self.state.meta.applied.index + 1,
         });
-        let outcomes = self.state.apply(&Entry { level: LEVEL, clock_ms, wall_ms, salt: now_ms, cmds });
+        let outcomes = self.state.apply(&Entry { level, clock_ms, wall_ms, salt: now_ms, cmds });
         outcomes.ok().and_then(|mut outcomes| outcomes.pop()).expect("one outcome for one command")
     }
 

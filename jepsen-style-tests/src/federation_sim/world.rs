@@ -16,6 +16,7 @@ use statemachine::{Command, Outcome};
 use super::audit::Audit;
 use super::cluster::{Site, id_of, name_of};
 use super::{Setup, Story};
+use crate::sim::model::upgrade::Upgrade;
 use crate::sim::random::Rng;
 
 pub const TICK_MS: u64 = 250;
@@ -62,11 +63,14 @@ impl World {
     pub fn new(setup: Setup, loud: bool) -> Self {
         let clusters = setup.clusters;
         let machines = |at: usize| if setup.story == Story::Herd && at + 1 == clusters { 12 } else { 3 };
+        // Each cluster has its own operator, so partners are often at different levels.
+        let mut rng = Rng::new(setup.seed, 30);
+        let mut upgrade = || if rng.chance(300) { Upgrade::draw(&mut rng, BUSY_MS) } else { Upgrade::NONE };
         Self {
             setup,
             rng: Rng::new(setup.seed, 2),
             now_ms: 0,
-            sites: (0..clusters).map(|at| Site::new(at, clusters, machines(at))).collect(),
+            sites: (0..clusters).map(|at| Site::new(at, clusters, machines(at), upgrade())).collect(),
             cut_until_ms: vec![vec![0; clusters]; clusters],
             slow_until_ms: 0,
             flying: Vec::new(),

@@ -9,7 +9,7 @@ pub const COVERED_COMMANDS: &str = "
     RegisterNode Report GpuHealth History ConfirmDead NodeAdmin GpuAdmin RemoveNode ShutOut ExtendLeases Restore
     SetTenant RemoveTenant SetPriority RemovePriority SetPolicy SetLicense CreateReservation EndReservation SetPerson
     OpenSession EndSession Acquire Unlock ReportCheckpoints ReconcileCheckpoints
-    DeployService ScaleService RemoveService";
+    DeployService ScaleService RemoveService Member HoldRestore ConfirmRestore";
 
 /// The name of its variant.
 pub fn condition_of(command: &Command) -> String {
@@ -28,7 +28,7 @@ mod tests {
 
     const EXEMPT_COMMANDS: &[(&str, &str)] = &[
         ("Federate", "the federation tier covers it"),
-        ("Member Mark", "Raft is an oracle here, and all replicas have one version"),
+        ("Mark", "the audit compares the replicas directly"),
         ("Compact Retain", "they need more events, or days, than a run has"),
         (
             "Invite Accept CreateToken RevokeToken CreateServiceToken RevokeServiceToken",

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+pub const LEVEL_RAISED: &str = "the feature level was raised during the faults";
 pub const ADOPTED: &str = "a restored cluster learnt of a later attempt";
 pub const CONTEST_WON: &str = "a large job started in spite of a sweep";
 pub const DEVICE_GIVEN: &str = "a job started with a device";
@@ -41,6 +42,7 @@ pub const REQUIRED: &[&str] = &[
     CONTEST_WON,
     DEVICE_GIVEN,
     GPU_SHARED,
+    LEVEL_RAISED,
     PEER_LOST,
     RESUMED,
     SNAPSHOT_RESTORED,

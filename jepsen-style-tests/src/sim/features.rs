@@ -66,6 +66,10 @@ features! {
     Snapshots,
     /// Servers, their clients, and services.
     Services,
+    /// The cluster starts at an older feature level, which an operator raises during the faults.
+    Upgrade,
+    /// Restores use `--hold`, and all records of extended leases are lost.
+    RestoreHold,
 }
 
 pub fn draw(seed: u64) -> BTreeSet<Feature> {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use planted::Bug;
 
 use super::campaign::{self, Plan};
+use super::features::Feature;
 use super::setup::Setup;
 use crate::federation_sim::{self, Story};
 
@@ -24,6 +25,7 @@ pub fn breaks(bug: Bug) -> &'static [&'static str] {
         | Bug::DeadlineFromAck
         | Bug::ShimTrustsAgent
         | Bug::MonotonicClock
+        | Bug::RestoreHoldIgnored
         | Bug::AckAfterEnd => &["one_attempt_alive"],
         Bug::WatchSkips => &["watch"],
         Bug::TokenNotInSnapshot => &["token_grows", "replicas_equal"],
@@ -100,12 +102,21 @@ fn shown_by(bug: Bug) -> &'static [&'static str] {
         Bug::DeadlineFromAck => &["slow_words"],
         Bug::FirstExitDecides => &["reboot"],
         Bug::MonotonicClock => &["suspend"],
+        Bug::RestoreHoldIgnored => &["restore"],
         Bug::NoMargin => &["stubborn", "mute_agent"],
         _ => &[],
     }
 }
 
-/// The same in the federation tier.
+/// The features needed to expose the bug. Others hide bugs: shares leave room on GPUs, and long leases never expire.
+fn features_of(bug: Bug) -> &'static [Feature] {
+    match bug {
+        Bug::RestoreHoldIgnored => &[Feature::RestoreHold, Feature::AddedNodes, Feature::ExtendedLeases],
+        _ => &[],
+    }
+}
+
+/// The story needed to expose a bug in the federation tier.
 fn story_of(bug: Bug) -> Story {
     match bug {
         Bug::PartnersNotNamed => Story::LateJoin,
@@ -125,8 +136,7 @@ pub fn hunt(bug: Bug, first: u64, seeds: u64) -> Caught {
                 .failure
                 .map(|failure| failure.invariant);
         }
-        // Features hide these bugs: shares leave room on GPUs, and long leases never expire.
-        let setup = Setup::with_features(seed, None, Default::default());
+        let setup = Setup::with_features(seed, None, features_of(bug).iter().copied().collect());
         let faults = super::faults_of(&setup, &only);
         super::run_for(&setup, &faults, breaks(bug)).failure.map(|failure| failure.invariant)
     });

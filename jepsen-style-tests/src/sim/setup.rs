@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::features::{self, Feature};
+use super::model::upgrade::Upgrade;
 use super::random::Rng;
 
 /// The derived options of one run.
@@ -34,6 +35,7 @@ pub struct Setup {
     pub features: BTreeSet<Feature>,
     /// Followers apply entries only when their state is needed, which saves time but compares fewer digests.
     pub lazy_followers: bool,
+    pub upgrade: Upgrade,
 }
 
 impl Setup {
@@ -49,6 +51,11 @@ impl Setup {
         let mut rng = Rng::new(seed, 1);
         let long = rng.chance(60);
         let safety_ms = seconds.map_or(if long { 900_000 } else { 60_000 }, |seconds| seconds * 1_000);
+        let busy_ms = safety_ms.min(60_000);
+        let upgrade = match features.contains(&Feature::Upgrade) {
+            true => Upgrade::draw(&mut Rng::new(seed, 30), busy_ms),
+            false => Upgrade::NONE,
+        };
         Self {
             seed,
             replicas: rng.pick(&[3, 3, 3, 4, 5]),
@@ -56,7 +63,7 @@ impl Setup {
             jobs,
             gpus: rng.pick(&[4, 8]),
             safety_ms,
-            busy_ms: safety_ms.min(60_000),
+            busy_ms,
             ttls_ms: rng.pick(&[[10_000, 10_000], [10_000, 15_000], [12_000, 30_000]]),
             way_us: rng.pick(&[200, 1_000, 1_000, 5_000]),
             drift_ppm: rng.pick(&[0, 1_000, 4_900]),
@@ -66,6 +73,7 @@ impl Setup {
             request_keep_ms: if safety_ms > 600_000 { 60_000 } else { 24 * 3_600_000 },
             features,
             lazy_followers: is_small,
+            upgrade,
         }
     }
 

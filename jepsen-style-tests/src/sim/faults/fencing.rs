@@ -44,11 +44,12 @@ impl World {
             // The program fails for a suspended machine.
             if !self.machines[agent].up {
                 self.sometimes.hit(FENCED);
-                let record = state.nodes.get(&node).map(|known| Command::RecordFencing {
-                    node,
-                    boot_id: known.value.boot_id,
-                    status: FenceStatus::Fenced { epoch: known.value.epoch },
-                });
+                let record =
+                    state.nodes.get(&node).filter(|_| state.meta.level >= 4).map(|known| Command::RecordFencing {
+                        node,
+                        boot_id: known.value.boot_id,
+                        status: FenceStatus::Fenced { epoch: known.value.epoch },
+                    });
                 for command in record.into_iter().chain(confirmations(&state, node)) {
                     self.enter(at, cmd_of(FENCING_ACTOR, command), Waiter::Duty);
                 }
@@ -79,8 +80,11 @@ impl World {
             let stored = disk.and_then(|disk| disk.extensions.get(&state.meta.generation));
             stored.is_some_and(|it| it.ttl_ms >= ttl_ms && it.next_node_id >= state.meta.next_node)
         });
+        // `--hold` must also cover a leader of 0.3.0, which needs no witness.
+        let needs_witness = !self.setup.has(Feature::RestoreHold);
         tokens.retain(|token| {
-            state.leases.get(token).is_some_and(|it| state.missing_witness(&it.value, witness).is_none())
+            let lease = state.leases.get(token);
+            lease.is_some_and(|it| !needs_witness || state.missing_witness(&it.value, witness).is_none())
         });
         self.enter(at, cmd_of("operator", Command::ExtendLeases { tokens, ttl_ms }), Waiter::Duty);
     }

@@ -11,6 +11,7 @@ use statemachine::{Command, Entry, LEVEL, State};
 use super::schedule::Fault;
 use crate::sim::audit::LogModel;
 use crate::sim::event::Event;
+use crate::sim::features::Feature;
 use crate::sim::model::leader::cmd_of;
 use crate::sim::model::net::{EPOCH_MS, NetworkPartition};
 use crate::sim::world::World;
@@ -45,12 +46,19 @@ impl World {
             self.net.cuts.push(NetworkPartition::Parted(agent));
             self.checkpoints.forget_agent(agent);
         }
+        let mut level = state.meta.level;
+        let mut cmds = vec![cmd_of("operator", Command::Restore { generation: self.restores, within_ms: 0 })];
+        if self.setup.has(Feature::RestoreHold) {
+            level = LEVEL;
+            cmds.push(cmd_of("operator", Command::HoldRestore));
+            self.machines.iter_mut().for_each(|machine| machine.disk.extensions.clear());
+        }
         let entry = Entry {
-            level: LEVEL,
+            level,
             clock_ms: state.meta.clock_ms,
             wall_ms: EPOCH_MS + (self.now / 1_000) as i64,
             salt: self.rng.draw(),
-            cmds: vec![cmd_of("operator", Command::Restore { generation: self.restores, within_ms: 0 })],
+            cmds,
         };
         self.rewind_log(&state, model.applied, entry);
         self.audit.log = model;

@@ -22,7 +22,9 @@ use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply, State};
 
 use super::net::Clock;
 use super::planner::Planner;
+use super::upgrade::fits_level;
 use crate::sim::event::{Beat, Check, Endpoint, Event, Rpc, RpcResponse, StreamMessage};
+use crate::sim::features::Feature;
 use crate::sim::world::World;
 
 const GATHER_US: u64 = 20_000;
@@ -148,9 +150,10 @@ impl World {
 
     fn configure_site(&mut self, at: usize) {
         for (at_ms, command) in super::site::commands(&self.setup) {
-            match at_ms {
-                0 => self.enter(at, cmd_of("", command), Waiter::Duty),
-                _ => self.at_ms(at_ms, super::users::UserAction::Operate(Box::new(command))),
+            let cmd = cmd_of("", command);
+            match at_ms == 0 && fits_level(&cmd, self.level_at(at)) {
+                true => self.enter(at, cmd, Waiter::Duty),
+                false => self.at_ms(at_ms, super::users::UserAction::Operate(Box::new(cmd.body))),
             }
         }
     }
@@ -189,8 +192,9 @@ impl World {
                 return self.enter(at, super::checkpoints::command(*token, *serial), waiter);
             }
             // After a restore, a release asserts that no old attempt runs. Nobody knows that until the nodes are back.
+            // Under `--hold`, a release starts nothing.
             Rpc::Propose { command: Command::Release { .. }, .. }
-                if self.restores > 0 && !self.is_calm_at(self.now) =>
+                if self.restores > 0 && !self.setup.has(Feature::RestoreHold) && !self.is_calm_at(self.now) =>
             {
                 return;
             }
@@ -205,6 +209,10 @@ impl World {
                 },
                 Err(_) => return self.answer(at, &waiter, RpcResponse::RegisterRefused),
             },
+            // Like the API, it first returns to a level that can store the extensions. The agent then tries again.
+            Rpc::History { extensions, .. } if !extensions.is_empty() && self.level_at(at) < 4 => {
+                return self.raise_level(at);
+            }
             Rpc::History { parts, extensions, reply } => {
                 let (state, node) = (&self.replicas[at].state, NodeId(reply.node_id));
                 let parts = parts.iter().filter_map(|part| requests::past_part(part.clone(), self.present(at)));
@@ -266,6 +274,9 @@ impl World {
 
     /// Queues a command for the log. Commands that arrive close together share an entry.
     pub fn enter(&mut self, at: usize, cmd: Cmd, waiter: Waiter) {
+        if !fits_level(&cmd, self.level_at(at)) {
+            return self.refuse_for_level(at, &cmd, &waiter);
+        }
         let Some(leadership) = self.replicas[at].leadership.as_deref_mut() else { return };
         leadership.proposer.push((cmd, waiter));
         if !leadership.packing {
@@ -280,7 +291,7 @@ impl World {
         let Some(leadership) = self.leadership(at, id) else { return };
         leadership.packing = false;
         let (cmds, waiters) = std::mem::take(&mut leadership.proposer).into_iter().unzip();
-        self.propose(at, cmds, waiters);
+        self.propose(at, self.level_at(at), cmds, waiters);
     }
 
     pub fn answer(&mut self, at: usize, waiter: &Waiter, answer: RpcResponse) {
@@ -633,6 +644,9 @@ impl World {
         }
         if round.is_multiple_of(10) && !replica.state.checkpoints.is_empty() {
             commands.extend(self.present_state(at).and_then(|state| state.checkpoints_due()));
+        }
+        if round.is_multiple_of(10) {
+            self.raise_level_if_due(at);
         }
         if round.is_multiple_of(20) {
             self.run_monitors(at, now_ms);

@@ -17,5 +17,6 @@ pub mod services;
 pub mod site;
 pub mod snapshots;
 pub mod submissions;
+pub mod upgrade;
 mod uploads;
 pub mod users;

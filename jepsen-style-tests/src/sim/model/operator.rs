@@ -26,7 +26,8 @@ impl World {
         let mut explainer = Explainer::new(&state, &mut cache, &silent).with(forecast.into());
         (0..self.machines.len()).for_each(|agent| self.kill_unrecorded(agent));
 
-        let mut commands = Vec::new();
+        // The operator confirms a restore unprompted, as the manual says.
+        let mut commands = self.confirm_restore(&state);
         for (&id, job) in state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()) {
             let mut advised = match explainer.reason_for(state.front_task(id)) {
                 Some(reason) => self.advice_for_pending(&state, id, &job.value, &reason),
@@ -117,6 +118,15 @@ impl World {
             }
         }
         commands
+    }
+
+    /// `ares backup confirm --off NODES`, once every node is back or off.
+    fn confirm_restore(&self, state: &State) -> Vec<Command> {
+        if !state.is_restore_unconfirmed() || !self.is_calm_at(self.now) {
+            return Vec::new();
+        }
+        let off = state.awaited_nodes().flat_map(|node| self.confirm_if_off(state, node));
+        off.chain([Command::ConfirmRestore]).collect()
     }
 
     /// `ares node confirm-dead`.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use statemachine::record::LogPosition;
-use statemachine::{Cmd, Entry, LEVEL, State};
+use statemachine::{Cmd, Entry, State};
 
 use super::leader::{Leadership, Waiter};
 use super::net::Clock;
@@ -297,14 +297,14 @@ impl World {
     }
 
     /// Proposes one entry of this leader.
-    pub fn propose(&mut self, replica: usize, cmds: Vec<Cmd>, waiters: Vec<Waiter>) {
+    pub fn propose(&mut self, replica: usize, level: u16, cmds: Vec<Cmd>, waiters: Vec<Waiter>) {
         let wait = self.commit_wait(replica);
         let salt = self.rng.draw();
         let now = self.now;
         let at = &self.replicas[replica];
         let Some(leadership) = &at.leadership else { return };
         let entry = Entry {
-            level: LEVEL,
+            level,
             clock_ms: leadership.cluster_ms(&at.clock, now),
             wall_ms: at.clock.wall_ms(now),
             salt,
