@@ -83,7 +83,7 @@ fn an_open_cluster_becomes_secure_under_load() {
 
     is_over.store(true, Ordering::Relaxed);
     let submitted = load.join().expect("each submission was accepted");
-    cluster.until("the replica names its CA", |cluster| named(cluster, "ARES_CA").len() == 32);
+    assert_eq!(named(&cluster, "ARES_CA").len(), 32);
     let token = named(&cluster, "ARES_JOIN_TOKEN");
     let before = std::mem::replace(&mut cluster.token, token);
     assert_ne!(cluster.token, before, "it had crossed the network readable");
@@ -125,13 +125,27 @@ fn a_secure_cluster_gets_another_ca_and_join_token() {
     // The agent's service may name the CA and the join token of before.
     cluster.kill_agent("gpus");
     cluster.agent("gpus", &GPUS);
-    cluster.until("the replica names its CA", |cluster| named(cluster, "ARES_CA") != cluster.ca);
+    assert_ne!(named(&cluster, "ARES_CA"), cluster.ca);
     cluster.ca = named(&cluster, "ARES_CA");
     assert_ne!(named(&cluster, "ARES_JOIN_TOKEN"), cluster.token);
     assert_eq!(cluster.json(&["token", "list"]).as_array().map(Vec::len), Some(0));
     assert_eq!(cluster.json(&["service", "show", "chat"])["tokens"], serde_json::json!([]));
     assert_untouched(&cluster, &job, "end");
     cluster.until_state(&caller, "SUCCEEDED");
+}
+
+#[test]
+fn env_has_the_new_keys_as_soon_as_the_command_returns() {
+    let mut cluster = Cluster::start();
+    let dir = cluster.path("r0").display().to_string();
+    cluster.ares(&["cluster", "secure", "--dir", &dir]).ok();
+    for (backup, change) in [("secured", &["secure", "--finish"][..]), ("rotated", &["rotate"])] {
+        cluster.ares(&[&["cluster"], change, &["--dir", &dir]].concat()).ok();
+        let (token, ca) = (named(&cluster, "ARES_JOIN_TOKEN"), named(&cluster, "ARES_CA"));
+        assert!(token != cluster.token && ca != cluster.ca, "env is outdated after {change:?}");
+        (cluster.token, cluster.ca) = (token, ca);
+        cluster.ares(&["backup", "save", backup, "--join-token", &cluster.token]).ok();
+    }
 }
 
 #[test]

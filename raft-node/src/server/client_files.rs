@@ -134,13 +134,14 @@ pub(super) fn keep_files(
     write_private(&dir.join(TOKEN_FILE), token.expose().as_bytes())?;
     write_addresses(dir, &Addresses::new(&peer, &clients.listens, &replicas.listens, advertised))?;
     keep_ca(dir, replica)?;
-    // An existing file may name more members than this replica knows at its start, so it stays if it begins with this
-    // replica.
     let path = dir.join(ENV_FILE);
-    if fs::read_to_string(&path).is_ok_and(|kept| env_servers(&kept).next() == Some(&peer.api_addr)) {
-        return Ok(());
-    }
-    write_private(&path, env(replica, token, &[]).as_bytes())
+    let kept = fs::read_to_string(&path).unwrap_or_default();
+    // The file may name more members than this replica knows at its start, so its list stays if it begins with this
+    // replica. The join token and the CA change with a key rotation, and must be current before the API answers.
+    let is_own = env_servers(&kept).next() == Some(&peer.api_addr);
+    let members: Vec<String> = env_servers(&kept).filter(|_| is_own).map(str::to_owned).collect();
+    let current = env(replica, token, &members);
+    if current == kept { Ok(()) } else { write_private(&path, current.as_bytes()) }
 }
 
 /// Writes a secure cluster's CA certificate, for third-party clients. Key rotation restarts the replica, which keeps
