@@ -162,3 +162,19 @@ fn a_broken_response_resets_the_connection_of_an_http_1_0_client() {
     let result = client.read_to_string(&mut response).map_err(|error| error.kind());
     assert_eq!(result, Err(ErrorKind::ConnectionReset), "{response}");
 }
+
+#[test]
+fn a_stopping_agent_finishes_the_responses_of_its_services() {
+    let mut cluster = Cluster::start();
+    cluster.agent("node", &[]);
+    deploy(&cluster, "chat", &[], &BACKEND.replace("SECONDS_PER_TOKEN = 3", "SECONDS_PER_TOKEN = 1"));
+    let mut client = TcpStream::connect(listener(&cluster)).expect("connected");
+    client
+        .write_all(b"POST /chat/ HTTP/1.0\r\nHost: localhost\r\nContent-Length: 12\r\n\r\n{\"stream\":1}")
+        .expect("sent");
+    client.peek(&mut [0]).expect("the response begins");
+    cluster.stop_agent("node");
+    let mut response = String::new();
+    client.read_to_string(&mut response).expect("the response ends");
+    assert_eq!(Response::parse(&response).expect_status(200).body.matches("data: ").count(), 2);
+}

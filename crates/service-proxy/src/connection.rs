@@ -12,7 +12,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::limits::MAX_BUFFER_BYTES;
 use crate::{AccessCheck, Proxy};
@@ -21,6 +21,9 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longer than those of common clients and load balancers, so that they close first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A stopping proxy leaves a new connection open for this long, to refuse its first request. After a reset, the client
+/// could not tell whether a retry is safe.
+const MIN_LIFETIME: Duration = Duration::from_secs(1);
 const MAX_HTTP2_STREAMS: u32 = 128;
 
 /// What is known about a connection's client.
@@ -91,11 +94,12 @@ fn serve(proxy: Arc<Proxy>, io: Box<dyn Io>, peer: Peer) -> BoxFuture<'static, (
         .initial_stream_window_size(MAX_BUFFER_BYTES as u32)
         .initial_connection_window_size(MAX_HTTP2_STREAMS * MAX_BUFFER_BYTES as u32);
     let mut connection = Box::pin(builder.serve_connection(TokioIo::new(io), service).into_owned());
+    let earliest_close = Instant::now() + MIN_LIFETIME;
     Box::pin(async move {
         tokio::select! {
             _ = &mut connection => return,
             () = session.idle() => {}
-            () = proxy.stopping.cancelled() => {}
+            () = proxy.stopped().then(|()| sleep_until(earliest_close)) => {}
         }
         connection.as_mut().graceful_shutdown();
         // A request may just have arrived, and the end of its response must be flushed.

@@ -85,6 +85,11 @@ impl Proxy {
         self.stopping.cancel();
     }
 
+    /// Completes once [`Self::stop`] has been called.
+    pub async fn stopped(&self) {
+        self.stopping.cancelled().await;
+    }
+
     fn service(&self, name: &str) -> Arc<Service> {
         lock(&self.services).entry(name.to_owned()).or_insert_with(|| Arc::new(Service::new(name))).clone()
     }

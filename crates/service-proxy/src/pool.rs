@@ -35,6 +35,7 @@ pub struct Pool {
 pub struct Connection {
     sender: SendRequest<RequestBody>,
     is_undelivered: Arc<AtomicBool>,
+    is_draining: Arc<AtomicBool>,
 }
 
 pub struct SendError {
@@ -64,7 +65,7 @@ impl Pool {
         std::iter::from_fn(|| idle.pop())
             .filter(|(since, _)| since.elapsed() < IDLE_TIMEOUT)
             .map(|(_, connection)| connection)
-            .find(|it| it.sender.is_ready())
+            .find(|it| it.sender.is_ready() && !it.is_draining.load(Ordering::Relaxed))
     }
 
     /// Pools the connection once its response has ended.
@@ -98,11 +99,11 @@ impl Connection {
     async fn open(connector: &Connector) -> Result<Self, String> {
         let tunnel = timeout(CONNECT_TIMEOUT, connector()).await.map_err(|_| "its agent does not respond")?;
         let tunnel = tunnel.map_err(|status| status.message().to_owned())?;
-        let is_undelivered = tunnel.is_undelivered.clone();
+        let (is_undelivered, is_draining) = (tunnel.is_undelivered.clone(), tunnel.is_draining.clone());
         let handshake = http1::Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(tunnel)).await;
         let (sender, driver) = handshake.map_err(|error| error.to_string())?;
         tokio::spawn(driver);
-        Ok(Self { sender, is_undelivered })
+        Ok(Self { sender, is_undelivered, is_draining })
     }
 
     pub async fn send(&mut self, request: Request<RequestBody>) -> Result<Response<Incoming>, SendError> {

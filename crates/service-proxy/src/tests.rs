@@ -209,6 +209,16 @@ async fn a_held_request_ends_with_a_reason() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_connection_gets_a_refusal_from_a_stopping_proxy() {
+    let fixture = Fixture::new(&[1]);
+    let mut client = fixture.send("").await;
+    fixture.proxy.stop();
+    sleep(Duration::from_millis(100)).await;
+    client.write_all(POST.as_bytes()).await.unwrap();
+    assert_refused(&mut client, 503, "STOPPING").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_disconnect_at_any_stage_reaches_the_instance_and_the_counts() {
     for response in [None, Some(""), Some(STREAM)] {
         let mut fixture = Fixture::new(response.map(|_| 1).as_slice());
@@ -337,6 +347,22 @@ async fn a_pooled_connection_that_closes_under_a_request_does_not_lose_it() {
     outgoing.send(ForwardChunk { end: true, max_read_bytes, ..Default::default() }).await.unwrap();
     fixture.reply(1, OK).await;
     read_until(&mut client, "pong").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_draining_connection_finishes_its_response_and_is_not_reused() {
+    let mut fixture = Fixture::new(&[1]);
+    let (mut client, upstream) = (fixture.send(POST).await, fixture.accept().await);
+    upstream.outgoing.send(ForwardChunk { draining: true, ..Default::default() }).await.unwrap();
+    let mut server = upstream.in_memory();
+    read_until(&mut server, "ping").await;
+    server.write_all(OK.as_bytes()).await.unwrap();
+    read_until(&mut client, "pong").await;
+    assert_eq!(fixture.demand().await.0, 0);
+    client.write_all(POST.as_bytes()).await.unwrap();
+    fixture.reply(1, OK).await;
+    read_until(&mut client, "pong").await;
+    assert!(timeout(TIMEOUT, server.read_u8()).await.unwrap().is_err(), "the first connection is closed");
 }
 
 #[tokio::test(start_paused = true)]

@@ -31,6 +31,8 @@ pub struct Tunnel {
     request_offset: u64,
     /// Set if the server closed its socket before any of that request reached it.
     pub(crate) is_undelivered: Arc<AtomicBool>,
+    /// Set once the agent is stopping and waits for this tunnel to close.
+    pub(crate) is_draining: Arc<AtomicBool>,
 }
 
 impl Tunnel {
@@ -45,6 +47,7 @@ impl Tunnel {
             sent_bytes: 0,
             request_offset: 0,
             is_undelivered: Arc::default(),
+            is_draining: Arc::default(),
         }
     }
 }
@@ -54,6 +57,9 @@ impl AsyncRead for Tunnel {
         while self.chunk.data.is_empty() && !self.chunk.end {
             let chunk = ready!(self.incoming.poll_next_unpin(cx)).ok_or(io::ErrorKind::ConnectionAborted)?;
             self.chunk = chunk.map_err(io::Error::other)?;
+            if self.chunk.draining {
+                self.is_draining.store(true, Ordering::Relaxed);
+            }
             if !self.chunk.data.is_empty() {
                 self.request_offset = self.sent_bytes;
             }

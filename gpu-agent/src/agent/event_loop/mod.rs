@@ -83,6 +83,9 @@ pub fn run<'a>(
 
 async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<ExitReason, Error> {
     let mut agent = Agent::start(options).await?;
+    // Once there is a reason to leave, the loop runs on until the drain ends, so that the node stays in service.
+    let mut leaving = None;
+    let mut drain = Box::pin(agent.server.drain.clone().run());
     loop {
         let now = boot_ms();
         if agent.advance_shutdown(now) {
@@ -92,9 +95,13 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
         let wait = Duration::from_millis(agent.core.next_wake(now).saturating_sub(now));
         let wait = if agent.shutdown.is_some() { wait.min(shutdown::POLL_INTERVAL) } else { wait };
         let event = tokio::select! {
-            () = &mut stop => {
+            () = &mut stop, if leaving != Some(ExitReason::Stopped) => {
+                leaving = Some(ExitReason::Stopped);
+                None
+            }
+            () = &mut drain, if leaving.is_some() => {
                 agent.finish().await;
-                return Ok(ExitReason::Stopped);
+                return Ok(leaving.unwrap_or(ExitReason::Stopped));
             }
             () = agent.options.shutdown.notified() => {
                 let grace_ms = agent.core.unsettled(now).values().map(|part| part.grace_ms).max().unwrap_or(0);
@@ -121,14 +128,14 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
             Some(held_up) = agent.inbox.held_up.recv() => agent.admitted(held_up)?,
             Some(error) = agent.inbox.failures.recv() => return Err(error),
             () = agent.renewal.done.notified() => {
-                agent.finish().await;
-                return Ok(ExitReason::Readmitted);
+                leaving.get_or_insert(ExitReason::Readmitted);
+                None
             }
             // The agent of `ares dev` shares its process, and cannot restart.
             () = agent.gpus_changed.notified(), if !agent.options.awake => {
                 tracing::info!("the GPUs have changed: restarting to register them; jobs keep running");
-                agent.finish().await;
-                return Ok(ExitReason::GpusChanged);
+                leaving.get_or_insert(ExitReason::GpusChanged);
+                None
             }
             () = tokio::time::sleep(wait) => Some(Event::Tick),
         };

@@ -63,6 +63,7 @@ use crate::agent::node::{privileges, systemd_settings};
 use crate::agent::recovery::reattach::{ReattachContext, attach_all, repair_fence, retry_until_resolved};
 use crate::agent::recovery::{exit_journals, foreign_namespace};
 use crate::agent::server::authorization::{Authorizer, ClusterTime};
+use crate::agent::server::drain::Drain;
 use crate::agent::server::live_usage::UsageMeter;
 use crate::agent::server::logs::{self, NodeServer, NodeService};
 use crate::agent::stalls::ActivityMonitor;
@@ -681,7 +682,8 @@ async fn serve_logs(
     let time = ClusterTime::default();
     let readers = Authorizer { tls, time: time.clone() };
     let pollers = Quota::new(logs::MAX_POLLERS);
-    let logs = NodeService { attempts, cluster: Box::new(cluster), identity, readers, needs, meter, pollers, activity };
+    let (cluster, drain) = (Box::new(cluster), Drain::default());
+    let logs = NodeService { attempts, cluster, identity, readers, needs, meter, pollers, activity, drain };
     let server = logs::serve(logs, listener, options.allowed_accounts.clone()).map_err(Error::io("threads"))?;
     Ok((address, time, server))
 }

@@ -33,6 +33,7 @@ use trust::{AllowedAccounts, PeerInfo};
 
 use super::admission::Admission;
 use super::authorization::Authorizer;
+use super::drain::Drain;
 use super::live_usage::UsageMeter;
 use super::rank_report::ClockSkew;
 use super::revocations::Revocations;
@@ -73,11 +74,13 @@ pub struct NodeService {
     /// [`MAX_POLLERS`] per attempt.
     pub pollers: Quota,
     pub activity: ActivityMonitor,
+    pub drain: Drain,
 }
 
 /// The agent's running server, which stops on drop.
 pub struct NodeServer {
     pub revocations: Arc<Revocations>,
+    pub drain: Drain,
     /// Users' requests share no thread with leases, launches, exits or checkpoints.
     _runtime: IoRuntime,
 }
@@ -85,7 +88,7 @@ pub struct NodeServer {
 /// Serves logs, input, left files and steps on the agent's port.
 pub fn serve(service: NodeService, listener: TcpListener, allowed: AllowedAccounts) -> io::Result<NodeServer> {
     let (runtime, service, revocations) = (IoRuntime::open()?, Arc::new(service), Arc::<Revocations>::default());
-    let tls = service.readers.tls.clone();
+    let (tls, drain) = (service.readers.tls.clone(), service.drain.clone());
     let admission = Admission::new(tls.clone(), service.readers.time.clone(), revocations.clone());
     runtime.handle.spawn(admission.clone().abort_revoked_calls());
     let routes = Routes::new(AgentLogsServer::from_arc(service.clone()))
@@ -98,7 +101,7 @@ pub fn serve(service: NodeService, listener: TcpListener, allowed: AllowedAccoun
         server::incoming(listener, Port::Agent, tls, allowed),
     );
     runtime.handle.spawn(serving.inspect_err(|error| tracing::error!(%error, "the job output server stopped")));
-    Ok(NodeServer { revocations, _runtime: runtime })
+    Ok(NodeServer { revocations, drain, _runtime: runtime })
 }
 
 type Chunks = Pin<Box<dyn Stream<Item = Result<LogChunk, Status>> + Send>>;

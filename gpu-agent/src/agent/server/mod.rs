@@ -3,6 +3,7 @@
 mod admission;
 mod artifacts;
 pub mod authorization;
+pub mod drain;
 mod job_ports;
 pub mod live_usage;
 pub mod logs;

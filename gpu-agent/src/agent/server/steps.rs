@@ -42,13 +42,22 @@ impl AgentSteps for NodeService {
         // A notebook's port gives as much access as a step.
         self.readers.check_steps(target.permit.as_ref())?;
         self.check_reader(target.token, target.permit.as_ref(), None)?;
+        let mut open = target.drains.then(|| self.drain.admit()).transpose()?;
         let socket = job_ports::connect(&self.attempts, target.token, target.port).await?;
         let (outgoing, chunks) = mpsc::channel(tunnel::MAX_BUFFERED_CHUNKS);
         tokio::spawn(async move {
+            let announce_drain = async {
+                if let Some(open) = &mut open {
+                    open.stopping().await;
+                    let _ = outgoing.send(ForwardChunk { draining: true, ..Default::default() }).await;
+                }
+                std::future::pending().await
+            };
             // A write to a port that does not read must not outlast the call.
             tokio::select! {
                 _ = tunnel::copy(socket, &mut incoming, outgoing.clone()) => {}
                 () = outgoing.closed() => {}
+                () = announce_drain => {}
             }
         });
         let ports = self.attempts.ports().clone();

@@ -118,7 +118,8 @@ impl Backend for ClusterBackend {
         let (token, port) = (instance.token, u32::from(instance.port));
         Arc::new(move || {
             let (transport, permit) = (transport.clone(), api.permit_of(vec![token], true, grant.clone()));
-            let target = permit.map(|permit| v1::ForwardTarget { token, port, permit, ..Default::default() });
+            let target =
+                permit.map(|permit| v1::ForwardTarget { token, port, permit, drains: true, ..Default::default() });
             async move { open_tunnel(transport?, target?).await }.boxed()
         })
     }

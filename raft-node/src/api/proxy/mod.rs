@@ -7,6 +7,7 @@ mod demand;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -93,9 +94,11 @@ impl ProxyServer {
         Ok(Self { proxy, runtime })
     }
 
-    pub fn accept(&self, mut incoming: BoxStream<'static, io::Result<Connection>>) {
+    /// Closes the listener when the drain begins, so that load balancers turn to other replicas.
+    pub fn accept(&self, incoming: BoxStream<'static, io::Result<Connection>>) {
         let proxy = self.proxy.clone();
         self.runtime.handle().spawn(async move {
+            let mut incoming = pin!(incoming.take_until(proxy.stopped()));
             while let Some(Ok(mut connection)) = incoming.next().await {
                 connection.reset_on_abort();
                 let mut peer = Peer::default();
