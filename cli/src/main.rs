@@ -76,6 +76,7 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|arg| arg == "shim") {
         return ExitCode::from(gpu_agent::shim::main(&args[2..]).clamp(0, 255) as u8);
     }
+    job_runtime::own_binary::restore_process_name();
     #[cfg(feature = "daemons")]
     let daemon::service::ExpandedArgs { words, file } = match daemon::service::expand_args(&args) {
         Ok(completed) => completed,

@@ -9,6 +9,7 @@ use client::output::{self, Row};
 use gpu_agent::agent::health::gpu_monitor::GpuMonitor;
 use gpu_agent::discovery::machine::Gpu;
 use gpu_agent::discovery::{BackendError, GpuBackend};
+use job_runtime::own_binary::SELF_EXE;
 use serde_json::json;
 
 #[derive(Debug, clap::Args)]
@@ -53,7 +54,7 @@ fn judge(backend: &dyn GpuBackend, gpus: &[Gpu]) -> Result<(Vec<Row>, bool), Bac
     conditions.observe(Ok(readings.clone()));
     let faults = conditions.take_faults();
     let uuids: Vec<String> = gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-    let tested = backend.test(&uuids, &["/proc/self/exe", "shim"].map(OsString::from));
+    let tested = backend.test(&uuids, &[SELF_EXE, "shim"].map(OsString::from));
     let failed = tested.as_deref().unwrap_or_default();
     if let Err(why) = &tested {
         eprintln!("GPU memory and links were not tested: {why}.");

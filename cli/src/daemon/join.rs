@@ -8,7 +8,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use clap::Parser;
 use client::connect::local_replica::data_dir;
@@ -21,7 +20,7 @@ use proto::{Client, Identity, Secret, names, v1};
 use raft_node::server::has_joined;
 use trust::{Invitation, Key, Role, Tls};
 
-use super::lifecycle::{INVITED, admitted, agent_failure, replica_failure};
+use super::lifecycle::{INVITED, admitted, agent_failure, replica_failure, successor};
 use super::service::{ConfigEdit, Service};
 use super::{file_advice, gate_files, invitation};
 use crate::Cli;
@@ -51,7 +50,7 @@ pub struct Args {
 pub fn run(mut args: Args, _: Global) -> Outcome {
     let at = address(&args.at)?;
     let invitation = invitation::read(&args.invitation)?;
-    let mut next = Command::new(std::env::current_exe()?);
+    let mut next = successor();
     next.env_remove("ARES_SERVER").env_remove("ARES_CLUSTER").env_remove("ARES_CA").env_remove("ARES_JOIN_TOKEN");
     match invitation.role {
         Some(Role::Agent) => {

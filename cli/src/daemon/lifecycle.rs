@@ -3,12 +3,13 @@
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use client::exit::{CONFLICT, FAILURE, Failure, USAGE};
 use client::output::humanize::quoted;
 use gpu_agent::sys::descriptors;
+use job_runtime::own_binary;
 use raft_node::backup::awaits_key;
 use raft_node::data_dir::identity::IdentityError;
 use raft_node::replica::StartError;
@@ -91,18 +92,14 @@ pub fn admitted(dir: &Path) {
     let _ = fs::remove_file(dir.join(INVITED));
 }
 
-/// The path of this program. After an upgrade the new one is there, and Linux marks the old one's path.
-fn program() -> PathBuf {
-    let program = std::env::current_exe().unwrap_or_default();
-    let upgraded = program.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
-    match upgraded {
-        Some(new) if runs(&new) => new,
-        Some(new) => {
-            eprintln!("{} is missing or cannot be executed; restarting the running binary instead.", new.display());
-            "/proc/self/exe".into()
-        }
-        None => program,
+/// The command with which a daemon replaces this process: the installed binary, so that a restart completes an upgrade.
+pub fn successor() -> Command {
+    let installed = own_binary::installed_path().unwrap_or_default();
+    if runs(&installed) {
+        return Command::new(installed);
     }
+    eprintln!("{} is missing or cannot be executed; restarting the running binary instead.", installed.display());
+    own_binary::command()
 }
 
 /// Whether the file is a working Ares binary. An interrupted upgrade may leave it empty or truncated.
@@ -115,7 +112,7 @@ fn runs(program: &Path) -> bool {
 pub fn start_again(args: impl IntoIterator<Item = OsString>, variables: &[(&str, &Path)]) -> Failure {
     // A new agent records the limit for its ranks, and goes on holding what this one was given.
     descriptors::restore();
-    let error = Command::new(program()).args(args).envs(variables.iter().copied()).exec();
+    let error = successor().args(args).envs(variables.iter().copied()).exec();
     Failure::new(FAILURE, format!("failed to restart ares: {error}")).advise("run the same command again")
 }
 

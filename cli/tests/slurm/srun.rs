@@ -2,6 +2,7 @@
 
 mod containers;
 mod mpi;
+mod upgrade;
 
 use rustix::process::Signal;
 

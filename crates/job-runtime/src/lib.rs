@@ -12,6 +12,7 @@ pub mod huge_pages;
 pub mod mount;
 pub mod node_defaults;
 pub mod output_pattern;
+pub mod own_binary;
 pub mod rocm;
 pub mod script;
 pub mod signal_notice;

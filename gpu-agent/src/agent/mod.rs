@@ -28,12 +28,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use job_runtime::node_defaults::NodeDefaults;
+use job_runtime::own_binary::SELF_EXE;
 use proto::Secret;
 use tokio::sync::{Notify, watch};
 use trust::Ca;
 
 use crate::ipc::record::Containment;
-use crate::sys;
 use cluster::identity;
 use containers::{EngineStatus, RuntimeChoice};
 use health::{gpu_monitor, prolog_epilog, site_checks};
@@ -148,7 +148,7 @@ impl Options {
             limit_memory: false,
             insecure: false,
             allowed_accounts: trust::AllowedAccounts::All,
-            shim: vec![sys::SELF_EXE.into(), "shim".into()],
+            shim: vec![SELF_EXE.into(), "shim".into()],
             containment: None,
             awake: false,
             hold: None,

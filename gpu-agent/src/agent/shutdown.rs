@@ -7,13 +7,13 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use job_runtime::own_binary::SELF_EXE;
 use rustix::process::Signal;
 
 use super::data_dir::attempts::{Attempts, is_lock_held};
 use super::health::other_agents::alive_in;
 use crate::clock::boot_ms;
 use crate::ipc::record::Pid;
-use crate::sys::SELF_EXE;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long each report to the leader may delay the shutdown.

@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use job_runtime::own_binary::SELF_EXE;
 use proto::server::Quota;
 use rustix::net::sockopt::set_socket_send_buffer_size;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
@@ -20,7 +21,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::UnixStream;
 
 use super::containers::subprocess::clean_command;
-use crate::sys::SELF_EXE;
 use crate::sys::credentials::Credentials;
 use crate::worker::{self, Class, DATA_FRAME, MAX_FRAME_BYTES, Operation, RESULT_FRAME, Request};
 

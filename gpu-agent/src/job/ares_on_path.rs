@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use job_runtime::own_binary;
+
 const DIR: &str = "bin";
 const NAME: &str = "ares";
 
@@ -16,10 +18,7 @@ pub fn bin_dir(attempts: &Path) -> PathBuf {
 
 /// Makes the directory with a link to this program. Jobs that run meanwhile never miss the link.
 pub fn link(dir: &Path) -> io::Result<()> {
-    let program = std::env::current_exe()?;
-    // After an upgrade the new program is there, and Linux marks the old one's path.
-    let upgraded = program.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
-    let program = upgraded.unwrap_or(program);
+    let program = own_binary::installed_path()?;
     let called = std::env::args_os().next().and_then(|word| as_called(word.as_ref(), &program));
     let (program, link, new) = (called.unwrap_or(program), dir.join(NAME), dir.join(".new"));
     if fs::read_link(&link).is_ok_and(|target| target == program) {

@@ -8,13 +8,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use job_runtime::own_binary::SELF_EXE;
 use job_runtime::signal_notice;
 use nix::sys::prctl::get_child_subreaper;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::isolation::process_scan::descendants;
-use crate::sys::{SELF_EXE, kernel_text};
+use crate::sys::kernel_text;
 
 const SHELLS: [&str; 12] =
     ["sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "yash", "fish", "busybox", "csh", "tcsh"];

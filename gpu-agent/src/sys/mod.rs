@@ -12,8 +12,5 @@ pub(crate) mod kernel_text;
 pub mod oom;
 pub(crate) mod process_title;
 
-/// The running program, by which an agent starts shims.
-pub const SELF_EXE: &str = "/proc/self/exe";
-
 /// Where the agent finds its in-memory copy of the program (`agent::launch::shim_binary`).
 pub const SELF_FD_DIR: &str = "/proc/self/fd";

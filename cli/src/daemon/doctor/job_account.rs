@@ -8,6 +8,7 @@ use client::job::parse_mount;
 use gpu_agent::agent::containers::subprocess;
 use gpu_agent::agent::launch::accounts::look_up;
 use gpu_agent::ipc::record::User;
+use job_runtime::own_binary::SELF_EXE;
 use job_runtime::user_namespaces;
 
 use super::{COMMAND_TIMEOUT, Finding, Host};
@@ -58,10 +59,10 @@ impl Account {
                     Some(user.gid),
                 )?;
             }
-            Ok((root, std::env::current_exe()?))
+            Ok(root)
         };
-        let (root, ares) = prepare().map_err(|error| format!("cannot prepare a container: {error}"))?;
-        self.run(&ares.to_string_lossy(), &["slurm-step", "probe", &root.path().to_string_lossy()])
+        let root = prepare().map_err(|error| format!("cannot prepare a container: {error}"))?;
+        self.run(SELF_EXE, &["slurm-step", "probe", &root.path().to_string_lossy()])
     }
 }
 

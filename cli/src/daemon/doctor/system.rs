@@ -3,7 +3,7 @@
 use gpu_agent::agent::containers::EngineStatus;
 use gpu_agent::agent::health::warnings::MAX_CLOCK_SKEW_MS;
 use gpu_agent::agent::node::{privileges, systemd_settings};
-use gpu_agent::sys::SELF_EXE;
+use job_runtime::own_binary::SELF_EXE;
 use job_runtime::user_namespaces;
 
 use super::{Finding, Host};

@@ -161,7 +161,7 @@ fn set_up_replica(
     let agent = wants_agent.then(|| agent_config(args)).transpose()?;
     replica.start(args, invited.as_ref())?;
     if let Some(admin) = user.as_ref().filter(|_| args.admin.is_some() || is_new && invited.is_none()) {
-        capture(ares(None)?.args(["people", "set", "--", &admin.name, "admin"]))?;
+        capture(ares(None).args(["people", "set", "--", &admin.name, "admin"]))?;
         eprintln!("{} is an admin.", admin.name);
     }
     let start_agent = |config| {

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use client::exit::{FAILURE, Failure};
 use gpu_agent::agent::launch::accounts::look_up;
 use gpu_agent::ipc::record::User;
+use job_runtime::own_binary;
 use serde::de::DeserializeOwned;
 
 use super::STEP_TIMEOUT;
@@ -15,14 +16,14 @@ pub fn account(name: &str) -> Result<User, Failure> {
 }
 
 /// This program, without the caller's settings and tokens, which may be another cluster's.
-pub fn ares(user: Option<&User>) -> Result<Command, Failure> {
-    let mut command = Command::new(std::env::current_exe()?);
+pub fn ares(user: Option<&User>) -> Command {
+    let mut command = own_binary::command();
     command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").current_dir("/").stdin(Stdio::null());
     command.env("ARES_TOKEN", "").env("ARES_TIMEOUT", STEP_TIMEOUT.as_secs().to_string());
     if let Some(user) = user {
         command.uid(user.uid).gid(user.gid);
     }
-    Ok(command)
+    command
 }
 
 /// Returns a command's output, or its error message.

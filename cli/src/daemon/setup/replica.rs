@@ -45,7 +45,7 @@ impl Replica {
         self.check_port(args)?;
         let (file, addresses) = (Service::Server.file(), self.addresses(args));
         let config = ConfigEdit::prepare(Service::Server, &file, &addresses)?;
-        let mut command = ares(Some(&account(SERVICE_ACCOUNT)?))?;
+        let mut command = ares(Some(&account(SERVICE_ACCOUNT)?));
         let first_start = match invited {
             None if !self.exists() => Some(command.args(["server", "--bootstrap", "--secure"])),
             Some((at, invitation)) if !self.is_initialized() => {
@@ -140,7 +140,7 @@ impl Replica {
             server: String,
             invitation: String,
         }
-        let Response { server, invitation } = query(ares(None)?.args(["invite", "--dir"]).arg(&self.dir))?;
+        let Response { server, invitation } = query(ares(None).args(["invite", "--dir"]).arg(&self.dir))?;
         Ok((server, invitation.parse().map_err(|error: String| Failure::new(FAILURE, error))?))
     }
 }

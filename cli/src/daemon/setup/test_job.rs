@@ -14,7 +14,7 @@ const JOB: [&str; 7] =
 
 /// Runs the job through the cluster. Only a replica's host can act for a user without a login.
 pub fn submit(name: &str, user: &User) -> Result<(), Failure> {
-    let nodes: Vec<Value> = query(ares(None)?.arg("nodes"))?;
+    let nodes: Vec<Value> = query(ares(None).arg("nodes"))?;
     let node = nodes.into_iter().find(|node| node["name"] == name).unwrap_or_default();
     if node["state"] == "OUT" {
         eprintln!("{name} takes no jobs: {}.", visible(node["reason"].as_str().unwrap_or_default()));
@@ -23,14 +23,14 @@ pub fn submit(name: &str, user: &User) -> Result<(), Failure> {
         // The job might wait for days.
         return run_locally();
     }
-    run(ares(Some(user))?.arg("run").arg(format!("--nodelist={name}")))?;
+    run(ares(Some(user)).arg("run").arg(format!("--nodelist={name}")))?;
     eprintln!("A test job ran on {name} as {}.", user.name);
     Ok(())
 }
 
 /// Runs the job in a temporary cluster: a node's certificate does not allow it to submit jobs.
 pub fn run_locally() -> Result<(), Failure> {
-    run(ares(None)?.arg("dev"))?;
+    run(ares(None).arg("dev"))?;
     eprintln!("A test job ran on this machine, outside the cluster's queue.");
     Ok(())
 }

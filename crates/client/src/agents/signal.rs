@@ -1,7 +1,8 @@
 //! Sends signals to a running job's processes, through `ares exec`.
 
-use std::io;
 use std::process::{Command, Stdio};
+
+use job_runtime::own_binary;
 
 use crate::output::humanize::signal_name;
 
@@ -99,14 +100,14 @@ exit 0
 "#;
 
 /// `ares exec` beside this process of a job; the command's own words follow behind `--`.
-pub fn exec_command(job_id: u64, rank: u32) -> io::Result<Command> {
-    let mut command = Command::new(std::env::current_exe()?);
+pub fn exec_command(job_id: u64, rank: u32) -> Command {
+    let mut command = own_binary::command();
     command.args(["exec", &job_id.to_string(), "--rank", &rank.to_string()]);
-    Ok(command)
+    command
 }
 
 /// The command that sends a signal to processes of a job, on the machine of this rank, and prints a line for each.
-pub fn sender(job_id: u64, rank: u32, signal: u32, whom: SignalTarget) -> io::Result<Command> {
+pub fn sender(job_id: u64, rank: u32, signal: u32, whom: SignalTarget) -> Command {
     let whom = match whom {
         SignalTarget::Steps => "steps".to_owned(),
         SignalTarget::Step(number) => number.to_string(),
@@ -116,9 +117,9 @@ pub fn sender(job_id: u64, rank: u32, signal: u32, whom: SignalTarget) -> io::Re
         SignalTarget::All => "all".to_owned(),
     };
     let name = signal_name(signal).unwrap_or_default();
-    let mut command = exec_command(job_id, rank)?;
+    let mut command = exec_command(job_id, rank);
     command.args(["--", "sh", "-c", SEND, "sh", name, &whom, &signal.to_string()]).stdin(Stdio::null());
-    Ok(command)
+    command
 }
 
 /// Runs a [`sender`]. Returns how many processes got the signal, or why it failed.

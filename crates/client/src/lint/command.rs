@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use job_runtime::own_binary;
 use job_runtime::script::{first_line, is_shell_builtin};
 use job_runtime::variables::{RANK_VARIABLES, RESERVED_VARIABLES};
 use proto::v1;
@@ -146,7 +147,7 @@ pub fn shell_script_text(body: &v1::Body, here: &Path) -> Option<String> {
 fn of_file(body: &v1::Body, file: Option<(&str, &str)>, place: &SubmitContext) -> Vec<String> {
     let link_dir = |program: &str| {
         let path = found(program, place.path)?;
-        let is_ours = path.canonicalize().ok()? == std::env::current_exe().ok()?;
+        let is_ours = own_binary::is_installed_at(&path);
         path.parent().filter(|_| is_ours).map(Path::to_owned)
     };
     let mut hints = slurm_usage::slurm_hints_with_links(body, file, &link_dir);

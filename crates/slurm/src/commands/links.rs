@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use client::exit::{CONFLICT, Failure, Outcome};
 use client::global::Global;
 use client::output::{self, Row};
+use job_runtime::own_binary;
 
 use super::ALL;
 
@@ -24,7 +25,7 @@ pub struct Args {
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
-    let program = std::env::current_exe()?;
+    let program = own_binary::installed_path()?;
     fs::create_dir_all(&args.dir)?;
     let mut rows = Vec::new();
     for (theirs, _) in ALL.iter() {

@@ -79,7 +79,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     path.extend(Path::new(source).file_name().filter(|_| destination.ends_with('/')));
 
     let start_copy = |rank: u32| -> Result<Child, SlurmError> {
-        let mut command = exec_command(job_id, rank)?;
+        let mut command = exec_command(job_id, rank);
         command.env(STANDS_IN, "1").args(["--", "/bin/sh", "-c", RECEIVE, "sbcast"]).arg(&path);
         command.args([metadata.len().to_string(), format!("{:o}", metadata.mode() & 0o777)]);
         command.args(["force", "preserve"].map(|option| line.has(option).to_string()));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use client::agents::signal::exec_command;
@@ -13,6 +13,7 @@ use client::global::Global;
 use client::process::signals::Signals;
 use client::submit::slurm_options;
 use job_runtime::huge_pages;
+use job_runtime::own_binary;
 use job_runtime::rocm::VISIBLE_DEVICES;
 use proto::error::detailed;
 use proto::v1;
@@ -375,7 +376,7 @@ fn on_terminal(line: &Line, job_id: u64, places: &[AllocatedNode]) -> Result<Slu
             }
         }
         Some(place) => {
-            command = exec_command(job_id, place.rank)?;
+            command = exec_command(job_id, place.rank);
             command.args(own.map(|(name, value)| format!("--env={name}={value}")));
             command.args(["--pty", "--", &line.operands[0]]);
         }
@@ -499,7 +500,7 @@ fn by_run(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
         let step = ["STEP_ID=0", "STEPID=0", "STEP_NUM_NODES=1", "STEP_NUM_TASKS=1", "NTASKS=1", "NPROCS=1"];
         options.splice(..0, step.map(|variable| format!("--env=SLURM_{variable}")));
     }
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = own_binary::command();
     // The job starts in the user's current directory.
     command.args(["run", "--quiet"]).args(line.has("pty").then_some("--pty")).env("ARES_START", "here");
     Err(command.args(options).arg("--").args(&line.operands).exec().into())

@@ -35,11 +35,11 @@ use std::fs::File;
 use std::io::{self, BufReader};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use job_runtime::huge_pages;
+use job_runtime::own_binary;
 use job_runtime::variables::CONTAINERS_OFF;
 use nix::unistd::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
@@ -78,8 +78,8 @@ impl Container {
         let rootfs = Rootfs::prepare(options)?;
         let options = &Options { mounts: rootfs.mounts(&options.mounts)?, ..options.clone() };
         // A child creates the namespaces, because this process still needs the node's files.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("ares").args([SUBCOMMAND, "mount"]);
+        let mut command = own_binary::command();
+        command.args([SUBCOMMAND, "mount"]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let (input, output) = child.stdin.as_ref().zip(child.stdout.as_mut()).ok_or(io::ErrorKind::BrokenPipe)?;
         frames::write(input, &(rootfs.path(), options), &[])?;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
-use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 
 use client::agents::signal::{STANDS_IN, exec_command};
+use job_runtime::own_binary;
 use job_runtime::signal_notice;
 use job_runtime::slurm_env::hostlist;
 
@@ -35,7 +35,7 @@ pub fn run_step(mut step: Step, line: &Line) -> Result<u8, SlurmError> {
     let (mpi, container) = (Mpi::parse(line)?, Options::parse(line)?);
     if mpi.is_none() && container.is_none() {
         // On other nodes, the shim does this wrapper's work.
-        let local = ["/proc/self/exe", SUBCOMMAND, "exec"].map(str::to_owned);
+        let local = [own_binary::SELF_EXE, SUBCOMMAND, "exec"].map(str::to_owned);
         step.wrappers =
             step.parts.iter().map(|part| if part.place.is_here { local.to_vec() } else { Vec::new() }).collect();
         return step.run();
@@ -45,7 +45,7 @@ pub fn run_step(mut step: Step, line: &Line) -> Result<u8, SlurmError> {
     let mut daemons = Vec::new();
     for (node, part) in step.parts.iter().enumerate() {
         setup.node = node;
-        daemons.push(spawn(daemon_command(&step, &part.place)?, &setup, sender.clone())?);
+        daemons.push(spawn(daemon_command(&step, &part.place), &setup, sender.clone())?);
     }
     let inputs: Vec<ChildStdin> = daemons.iter_mut().filter_map(|daemon| daemon.stdin.take()).collect();
     step.wrappers = wait_until_ready(&setup.world, &events)?;
@@ -76,13 +76,13 @@ fn world(step: &Step) -> io::Result<World> {
 }
 
 /// A daemon has the directory and variables of the tasks, so it finds the same programs and libraries.
-fn daemon_command(step: &Step, node: &AllocatedNode) -> io::Result<Command> {
+fn daemon_command(step: &Step, node: &AllocatedNode) -> Command {
     let mut command;
     if node.is_here {
-        command = Command::new("/proc/self/exe");
-        command.arg0("ares").args([SUBCOMMAND, "daemon"]).current_dir(&step.dir);
+        command = own_binary::command();
+        command.args([SUBCOMMAND, "daemon"]).current_dir(&step.dir);
     } else {
-        command = exec_command(step.job_id, node.rank)?;
+        command = exec_command(step.job_id, node.rank);
         let names = step
             .portable_variables()
             .map(String::as_str)
@@ -95,7 +95,7 @@ fn daemon_command(step: &Step, node: &AllocatedNode) -> io::Result<Command> {
         command.arg("--chdir").arg(&step.dir).args(["--", "/bin/sh", "-c", &script]);
     }
     command.envs(&step.env).envs(pmix::SETTINGS).env(STANDS_IN, "1");
-    Ok(command)
+    command
 }
 
 fn spawn(mut command: Command, setup: &Setup, events: Sender<Event>) -> io::Result<Child> {

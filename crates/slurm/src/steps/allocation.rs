@@ -39,7 +39,7 @@ pub struct Holder(Child);
 
 impl Holder {
     pub fn keep(job_id: u64) -> io::Result<Self> {
-        let mut command = exec_command(job_id, 0)?;
+        let mut command = exec_command(job_id, 0);
         // Ctrl-C is for the tasks.
         command.args(["--", "sh", "-c", TELLS]).process_group(0);
         // It waits out an outage, as the tasks do.

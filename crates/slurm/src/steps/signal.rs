@@ -18,7 +18,7 @@ pub(super) const SAVE_SIGNALS: [Signal; 3] = [Signal::SIGTERM, Signal::SIGUSR1, 
 pub fn send(job_id: u64, rank: u32, signal: &str, whom: SignalTarget) -> Result<usize, SlurmError> {
     let number = signal_number(signal).filter(|number| signal_name(*number).is_some());
     let number = number.ok_or_else(|| SlurmError::new(format!("Unknown job signal: {signal}")))?;
-    reached(&mut sender(job_id, rank, number, whom)?)
+    reached(&mut sender(job_id, rank, number, whom))
         .map_err(|why| SlurmError::new(format!("Kill job error on job id {job_id}: {why}")))
 }
 

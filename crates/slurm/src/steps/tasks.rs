@@ -409,7 +409,7 @@ impl Step {
     }
 
     fn there(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> io::Result<Command> {
-        let mut command = exec_command(self.job_id, task.part.place.rank)?;
+        let mut command = exec_command(self.job_id, task.part.place.rank);
         let gpus = self.task_gpus(task.part, task.local);
         let places = task.part.place.gpus.iter().enumerate().filter(|(_, gpu)| gpus.contains(gpu));
         let places: Vec<String> = places.map(|(place, _)| place.to_string()).collect();

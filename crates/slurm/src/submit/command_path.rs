@@ -4,16 +4,17 @@
 use std::path::PathBuf;
 
 use client::output::humanize::quoted;
+use job_runtime::own_binary;
 
 const SYSTEM_DIRS: [&str; 3] = ["/usr/local/bin", "/usr/bin", "/bin"];
 const SHELLS: [&str; 5] = ["sh", "bash", "dash", "ksh", "zsh"];
 
 /// The directory of `ares slurm-links`, unless every PATH has it.
 pub fn links_dir() -> Option<String> {
-    let (program, path) = (std::env::current_exe().ok()?.canonicalize().ok()?, std::env::var_os("PATH")?);
+    let path = std::env::var_os("PATH")?;
     let own_dir = std::env::args_os().next().map(|name| PathBuf::from(name).with_file_name(""));
     let mut dirs = std::env::split_paths(&path).chain(own_dir);
-    let dir = dirs.find(|dir| dir.join("srun").canonicalize().is_ok_and(|target| target == program))?;
+    let dir = dirs.find(|dir| own_binary::is_installed_at(&dir.join("srun")))?;
     let dir = std::path::absolute(dir).ok()?.into_os_string().into_string().ok()?;
     (!SYSTEM_DIRS.contains(&dir.trim_end_matches('/'))).then_some(dir)
 }

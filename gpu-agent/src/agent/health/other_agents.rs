@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use job_runtime::own_binary::SELF_EXE;
 use proto::v1;
 use rustix::process::geteuid;
 use tokio::sync::Notify;
@@ -20,7 +21,7 @@ use tokio::sync::Notify;
 use crate::agent::data_dir::attempts::read_foreign_record;
 use crate::ipc::record::{PROC, uid_of};
 use crate::shim::PROCESS_NAME;
-use crate::sys::{SELF_EXE, SELF_FD_DIR};
+use crate::sys::SELF_FD_DIR;
 
 /// Time between two checks.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);

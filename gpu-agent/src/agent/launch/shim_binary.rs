@@ -8,11 +8,12 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::OnceLock;
 
+use job_runtime::own_binary::SELF_EXE;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create, statfs};
 use rustix::io::Errno;
 
 use crate::agent::node::privileges::probe;
-use crate::sys::{SELF_EXE, SELF_FD_DIR};
+use crate::sys::SELF_FD_DIR;
 
 /// ext2 to ext4, XFS, btrfs, ZFS, F2FS, tmpfs, ramfs and overlays, as statfs(2) names them.
 const LOCAL_FILE_SYSTEMS: [u32; 8] =

@@ -17,8 +17,9 @@ use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
+use job_runtime::own_binary;
 use job_runtime::variables::ATTEMPT_DIR;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -116,7 +117,7 @@ fn keep(
     let mut order = File::from(memfd_create("step", MemfdFlags::CLOEXEC)?);
     order.write_all(&serde_json::to_vec(&Spec { env, ..spec.clone() })?)?;
     order.rewind()?;
-    let mut keeper = Command::new("/proc/self/exe");
+    let mut keeper = own_binary::command();
     keeper.args(["shim", STEP_FLAG]).arg(dir).env(ATTEMPT_DIR, dir.parent().unwrap_or(dir));
     keeper.stdin(caller).stdout(order).stderr(Stdio::null());
     container.map_or(Ok(()), |container| container.lend(&mut keeper))?;

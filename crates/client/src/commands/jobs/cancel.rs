@@ -102,7 +102,7 @@ async fn running(client: &Client, target: Target) -> Result<Vec<v1::Job>, Failur
 fn send(job: &v1::Job, (number, signal): (u32, &str), global: &Global) -> Result<u64, Failure> {
     let (name, mut processes) = (label(job), 0);
     for part in &job.parts {
-        let mut sender = sender(job.id, part.first_rank, number, SignalTarget::Catching)?;
+        let mut sender = sender(job.id, part.first_rank, number, SignalTarget::Catching);
         sender.envs((!global.server.is_empty()).then(|| ("ARES_SERVER", global.server.join(","))));
         processes += reached(sender.env("ARES_CLUSTER", &global.cluster_id)).map_err(|why| {
             Failure::new(FAILURE, format!("{signal} may not have reached job {name} on {}: {why}", part.node))

@@ -1,6 +1,8 @@
 //! `ares ssh-config`: prints the OpenSSH options that make jobs reachable as hosts.
 
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{ExitCode, Stdio};
+
+use job_runtime::own_binary;
 
 use super::key;
 use crate::connect::{client, runtime, shown_user};
@@ -53,7 +55,7 @@ pub(super) fn options(global: &Global, account: &str) -> Result<Vec<String>, Fai
     }
     let mut words = vec!["env".to_owned()];
     words.extend(VARIABLES.iter().filter_map(|name| Some(format!("{name}={}", std::env::var(name).ok()?))));
-    words.push(std::env::current_exe()?.display().to_string());
+    words.push(own_binary::installed_path()?.display().to_string());
     words.push("ssh-proxy".to_owned());
     words.extend(cluster_flags(global));
     let proxy = shlex::try_join(words.iter().map(String::as_str)).map_err(|error| Failure::usage(error.to_string()))?;
@@ -93,7 +95,7 @@ fn cluster_flags(global: &Global) -> impl Iterator<Item = String> {
 
 /// The account that a job runs as, which only its node knows.
 pub(super) fn job_account(global: &Global, job: JobRef, rank: u32) -> Result<String, Failure> {
-    let mut exec = Command::new(std::env::current_exe()?);
+    let mut exec = own_binary::command();
     exec.args(["exec", &job.to_string(), "--rank", &rank.to_string()]).args(cluster_flags(global));
     let output = exec.args(["--", "/bin/sh", "-c", "command -p id -un"]).stdin(Stdio::null()).output()?;
     if !output.status.success() {
