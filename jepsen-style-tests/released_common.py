@@ -34,6 +34,8 @@ HTTP_METHODS = {"get", "put", "post", "delete", "options", "head", "patch", "tra
 WIDER_PATTERNS = [("^[a-z0-9._-]+$", "^[a-zA-Z0-9._@-]+$")]
 # JSON Schema keywords, each with the function that picks the wider of two bounds.
 BOUNDS = {"minimum": min, "minLength": min, "minItems": min, "maximum": max, "maxLength": max, "maxItems": max}
+# Fair-share values, which change while jobs run.
+TENANT_USAGE = ("owed_gpu_ms", "usage_core_ms", "usage_gpu_ms", "used_ppm")
 SIOCSIFFLAGS = 0x8914
 IFF_UP = 1
 
@@ -107,13 +109,15 @@ def key_types(document: object) -> dict[str, set[str]]:
 class Cluster:
     """A stored cluster of one replica, served by the new binary at its stored address."""
 
-    def __init__(self, binary: Path, directory: Path, cleanup: ExitStack, user: str = "root") -> None:
+    def __init__(
+        self, binary: Path, directory: Path, cleanup: ExitStack, user: str = "root", server_options: Iterable[str] = ()
+    ) -> None:
         self.binary = binary
         self.directory = directory
         self.cleanup = cleanup
         self.daemons: dict[str, subprocess.Popen[bytes]] = {}
         self.env = {"PATH": os.defpath, "HOME": str(directory), "USER": user, "ARES_TIMEOUT": str(TIMEOUT_SECONDS)}
-        self.start("server", "server", "--dir", str(directory / "r1/data"))
+        self.start("server", "server", "--dir", str(directory / "r1/data"), *server_options)
         self.eventually(self.load_env)
 
     def load_env(self) -> None:
@@ -201,6 +205,35 @@ def check_keyspace(cluster: Cluster, fixture: Path, rewritten: Iterable[str] = (
         del recorded[key]["mod_revision"], recorded[key]["version"]
     output = cluster.run("get", "/", "--prefix", "--limit", "100000", "-o", "jsonl")
     expect(fixture.name, recorded, {row["key"]: row for row in json_documents(output)})
+
+
+def without(document: dict[str, Any], *keys: str) -> dict[str, Any]:
+    return {key: value for key, value in document.items() if key not in keys}
+
+
+def recorded_jobs(fixtures: Path) -> dict[str, Any]:
+    return {str(job["id"]): job for job in json_documents(read_fixture(fixtures / "jobs.jsonl"))}
+
+
+def check_jobs(cluster: Cluster, fixtures: Path) -> None:
+    for job_id, job in recorded_jobs(fixtures).items():
+        # Agents supply the first two, and the reason's wording may change.
+        ignored = ["output", "usage", "reason"]
+        if job["state"] == "RUNNING":
+            ignored += ["run_ms", "gpu_ms", "idle_warning", "mod_revision"]
+        elif job["ended"]:
+            # It changes when the job moves to the history.
+            ignored.append("mod_revision")
+        expect(f"job {job_id}", without(job, *ignored), cluster.query("show", job_id))
+
+
+def check_audit_log(cluster: Cluster, recorded: list[Any]) -> None:
+    # The records age out of the default time window.
+    command = ("audit", "--since", "2000-01-01")
+    expect("audit log", recorded, cluster.query(*command)[: len(recorded)])
+    export = cluster.directory / "audit.jsonl"
+    export.write_text(cluster.run(*command, "-o", "jsonl"))
+    cluster.run("audit", "--verify", str(export))
 
 
 def expect_keys(subject: str, expected: object, actual: object) -> None:
@@ -303,6 +336,14 @@ def unpack(archive: Path, destination: Path) -> None:
         # Extraction filters are missing in early patch releases of Python 3.10 and 3.11.
         tar.extraction_filter = getattr(tarfile, "tar_filter", None)
         tar.extractall(destination, numeric_owner=True)
+
+
+def restore_backup(binary: Path, work: Path) -> None:
+    """Restores the unpacked backup into the directory that `Cluster` serves."""
+    command = [str(binary), "backup", "restore", "copy", "--dir", "r1/data"]
+    restore = subprocess.run(command, cwd=work, env={}, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+    if restore.returncode != 0:
+        raise CheckError(f"backup restore: {restore.stderr}")
 
 
 def prepare_namespaces(work: Path) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 from released_common import (
     CheckError,
     Cluster,
+    check_audit_log,
     check_http,
     check_keyspace,
     check_metrics,
@@ -34,12 +35,7 @@ def check_site(cluster: Cluster, fixtures: Path) -> None:
     for token in tokens + current_tokens:
         token["ends"] = isinstance(token.get("ends"), str)
     expect("tokens", tokens, current_tokens)
-    # The records age out of the default time window.
-    audit_command = ("audit", "--since", "2000-01-01")
-    expect("audit log", audit, cluster.query(*audit_command)[: len(audit)])
-    export = cluster.directory / "audit.jsonl"
-    export.write_text(cluster.run(*audit_command, "-o", "jsonl"))
-    cluster.run("audit", "--verify", str(export))
+    check_audit_log(cluster, audit)
 
 
 def check_slurm(cluster: Cluster, fixtures: Path) -> None:

@@ -1,18 +1,17 @@
 #!/usr/bin/env python3
 """Opens a release's level3/ fixtures with a new binary and compares its output with the recorded output."""
 
-import subprocess
 import sys
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from released_common import (
-    TIMEOUT_SECONDS,
+    TENANT_USAGE,
     CheckError,
     Cluster,
     check_http,
+    check_jobs,
     check_keyspace,
     check_metrics,
     check_openapi,
@@ -21,7 +20,10 @@ from released_common import (
     json_documents,
     main,
     read_fixture,
+    recorded_jobs,
+    restore_backup,
     unpack,
+    without,
 )
 
 JOB_OWNER = "ada"
@@ -33,28 +35,6 @@ PENDING_UPLOAD = "4"
 SHARE_JOB = "6"
 # A new leader has no GPU samples, and soon withdraws this lease's idle warning.
 WARNED_LEASE = "/leases/8"
-# Fair-share values, which change while jobs run.
-TENANT_USAGE = ("owed_gpu_ms", "usage_core_ms", "usage_gpu_ms", "used_ppm")
-
-
-def without(document: dict[str, Any], *keys: str) -> dict[str, Any]:
-    return {key: value for key, value in document.items() if key not in keys}
-
-
-def recorded_jobs(fixtures: Path) -> dict[str, Any]:
-    return {str(job["id"]): job for job in json_documents(read_fixture(fixtures / "jobs.jsonl"))}
-
-
-def check_jobs(cluster: Cluster, fixtures: Path) -> None:
-    for job_id, job in recorded_jobs(fixtures).items():
-        # Agents supply the first two, and the reason's wording may change.
-        ignored = ["output", "usage", "reason"]
-        if job["state"] == "RUNNING":
-            ignored += ["run_ms", "gpu_ms", "idle_warning", "mod_revision"]
-        elif job["ended"]:
-            # It changes when the job moves to the history.
-            ignored.append("mod_revision")
-        expect(f"job {job_id}", without(job, *ignored), cluster.query("show", job_id))
 
 
 def check_site(cluster: Cluster, fixtures: Path) -> None:
@@ -137,10 +117,7 @@ def check_cluster(binary: Path, fixtures: Path, work: Path) -> None:
 
 def check_backup(binary: Path, fixtures: Path, work: Path) -> None:
     """Runs the pending upload on a new node, so that its files can only come from the backup."""
-    command = [str(binary), "backup", "restore", "copy", "--dir", "r1/data"]
-    restore = subprocess.run(command, cwd=work, env={}, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
-    if restore.returncode != 0:
-        raise CheckError(f"backup restore: {restore.stderr}")
+    restore_backup(binary, work)
     with ExitStack() as cleanup:
         cluster = Cluster(binary, work, cleanup, JOB_OWNER)
         cluster.wait_for_leader()

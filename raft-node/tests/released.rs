@@ -41,7 +41,7 @@ fn unpacked(name: &str) -> Vec<(String, TempDir)> {
 #[test]
 #[ignore = "needs ARES_TEST_DATA"]
 fn copies_are_written_again_with_the_same_bytes() {
-    for name in ["copy", "busy-copy", "level3/copy"] {
+    for name in ["copy", "busy-copy", "level3/copy", "new-in-level4/copy"] {
         for (from, dir) in unpacked(name) {
             let old = Snapshot::kept_at(&dir.path().join("copy")).expect("a copy");
             old.verify().expect("its files are whole");
@@ -110,6 +110,7 @@ fn undo_purge(dir: &Path) {
 async fn a_log_replays_from_its_first_entry_to_the_digest_of_then() {
     replay_from_start("replica", "data", "copy").await;
     replay_from_start("level3/cluster", "r1/data", "level3/copy").await;
+    replay_from_start("new-in-level4/cluster", "r1/data", "new-in-level4/copy").await;
 }
 
 /// Replays the log of the replica directory `data` in each `archive`, and compares the state with its `backup`.
@@ -143,11 +144,13 @@ async fn busy_replicas_open_and_their_logs_lead_from_a_copy_to_their_images() {
     }
 }
 
-/// A lease extension and an unlimited lease follow the backup.
+/// At level 3, a lease extension and an unlimited lease follow the backup. At level 4, changes of services and of the site
+/// file do.
 #[tokio::test]
 #[ignore = "needs ARES_TEST_DATA"]
-async fn a_level_3_log_replays_from_its_backup_to_its_image() {
-    for ((from, cluster), (_, backup)) in unpacked("level3/cluster").into_iter().zip(unpacked("level3/copy")) {
+async fn each_levels_log_replays_from_its_backup_to_its_image() {
+    let archives = |level| unpacked(&format!("{level}/cluster")).into_iter().zip(unpacked(&format!("{level}/copy")));
+    for ((from, cluster), (_, backup)) in ["level3", "new-in-level4"].into_iter().flat_map(archives) {
         let dir = cluster.path().join("r1/data");
         let image = opened(&dir);
         let mut state = Snapshot::kept_at(&backup.path().join("copy")).expect("a backup").load().expect("it opens");

@@ -1,0 +1,137 @@
+#!/usr/bin/env python3
+"""Opens a release's new-in-level4/ fixtures with a new binary and compares its output with the recorded output."""
+
+import sys
+from contextlib import ExitStack, closing
+from functools import partial
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from released_common import (
+    TENANT_USAGE,
+    TIMEOUT_SECONDS,
+    Cluster,
+    check_audit_log,
+    check_http,
+    check_jobs,
+    check_keyspace,
+    check_metrics,
+    check_openapi,
+    expect,
+    expect_keys,
+    json_documents,
+    main,
+    read_fixture,
+    restore_backup,
+    without,
+)
+
+# Job ids in the fixtures.
+FINISHED_INPUT = "2"
+HELD_INPUT = "3"
+CHECKPOINTED = "4"
+SERVER = "7"
+HELD_CLIENT = "9"
+# The checkpointed job prints its restored checkpoint.
+CHECKPOINT_CONTENT = "weights of step 7\n"
+
+
+def check_site(cluster: Cluster, fixtures: Path) -> None:
+    recorded = {it["path"]: it["body"] for it in json_documents(read_fixture(fixtures / "site.jsonl"))}
+    check_audit_log(cluster, recorded.pop("audit"))
+    recorded["tenant list"] = [without(tenant, *TENANT_USAGE) for tenant in recorded["tenant list"]]
+    for command, body in recorded.items():
+        # Tokens expire in cluster time, which stops while the cluster is down, so the printed date moves.
+        compare = expect_keys if command.startswith("service") else expect
+        compare(command, body, cluster.query(*command.split()))
+    keys = ("name", "user", "tenant", "allow_tenant", "generation", "min_instances", "max_instances", "recreate", "url")
+    services = [{key: service[key] for key in keys} for service in recorded["service list"]]
+    expect("services", services, cluster.query("service", "list"))
+    expect("service tokens", [{"name": "chat"}], cluster.query("service", "token", "list", "model"))
+
+
+def check_site_files(cluster: Cluster, fixtures: Path) -> None:
+    """Both released files must still describe this cluster, and an export must keep every line."""
+    for name in ("site.toml", "site-export.toml"):
+        expect(f"changes of {name}", [], cluster.query("site", "diff", str(fixtures / name)))
+    recorded = set(read_fixture(fixtures / "site-export.toml").splitlines())
+    expect("lines missing in the export", set(), recorded - set(cluster.run("site", "export").splitlines()))
+
+
+def check_slurm(cluster: Cluster, fixtures: Path) -> None:
+    output = cluster.run("-h", "-j", "4,11", "-o", "%i %j %T %P %a %l", program="squeue")
+    output += cluster.run("-nPX", "-j", "2,5,6", "-o", "JobID,JobName,State", program="sacct")
+    expect("Slurm output", read_fixture(fixtures / "slurm.txt").splitlines(), output.splitlines())
+
+
+def check_held_job(cluster: Cluster, job: str, output: str) -> None:
+    cluster.run("release", job)
+    cluster.run("wait", job)
+    expect(f"output of job {job}", output, cluster.run("logs", job))
+
+
+def check_service_token(cluster: Cluster, fixtures: Path) -> None:
+    """The token admits its holder to its own service only."""
+    address = urlsplit(read_fixture(cluster.directory / "r1/data/service-url").strip()).netloc
+    token = {"Authorization": f"Bearer {read_fixture(fixtures / 'service-token.txt').strip()}"}
+
+    def get(service: str, headers: dict[str, str]) -> tuple[int, str]:
+        with closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as connection:
+            connection.request("GET", f"/{service}/", headers=headers)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    expect("the service's response", (200, read_fixture(fixtures / "service-output.txt")), get("model", token))
+    expect("status without a token", 401, get("model", {})[0])
+    expect("status of another service", 401, get("asleep", token)[0])
+
+
+def check_cluster(binary: Path, fixtures: Path, work: Path) -> None:
+    with ExitStack() as cleanup:
+        listen = urlsplit(read_fixture(work / "r1/data/service-url").strip()).netloc
+        cluster = Cluster(binary, work, cleanup, server_options=[f"--service-listen={listen}"])
+        cluster.wait_for_leader()
+        # Before an agent registers, which changes its node's record.
+        check_keyspace(cluster, fixtures / "cluster-keyspace.jsonl.xz")
+        check_openapi(cluster, fixtures)
+        for node in ("n1", "n2"):
+            cluster.start_agent(node)
+        for check in (check_jobs, check_site, check_site_files, check_slurm):
+            cluster.eventually(partial(check, cluster, fixtures))
+        input_output = read_fixture(fixtures / "input-output.txt")
+        expect("stored output", input_output, cluster.run("logs", FINISHED_INPUT))
+        print("The level 4 cluster has its jobs, site file, services, audit log and output.")
+
+        # The attempts on n3 did not survive the simulated reboot.
+        cluster.start_agent("n3")
+        restarted = {"attempt": 2, "server": {"ready": True}}
+        cluster.eventually(lambda: expect("restarted server", restarted, cluster.query("show", SERVER)))
+        check_service_token(cluster, fixtures)
+        for check in (check_http, check_metrics):
+            cluster.eventually(partial(check, cluster, fixtures))
+        cluster.run("cluster", "level", str(cluster.query("version")["known_level"]))
+        check_held_job(cluster, CHECKPOINTED, CHECKPOINT_CONTENT)
+        check_held_job(cluster, HELD_INPUT, input_output)
+        check_held_job(cluster, HELD_CLIENT, read_fixture(fixtures / "service-output.txt"))
+        cluster.run("verify")
+    print("Its checkpoint resumes, and its input, --ready client, service token, HTTP keys and metrics work.")
+
+
+def check_backup(binary: Path, fixtures: Path, work: Path) -> None:
+    restore_backup(binary, work)
+    with ExitStack() as cleanup:
+        cluster = Cluster(binary, work, cleanup)
+        cluster.wait_for_leader()
+        tokens = cluster.query("service", "token", "list", "model")
+        expect("service tokens", [{"name": "chat"}, {"name": "revoked"}], tokens)
+        snapshot = {"path": "step-7", "nodes": ["n1", "n2"]}
+        expect("checkpoint", {"checkpoint_snapshots": [snapshot]}, cluster.query("show", CHECKPOINTED))
+        # The site file changed this after the backup.
+        expect("licenses", [{"name": "solver", "count": 4}], cluster.query("license", "list"))
+        cluster.run("verify")
+    print("The backup has its service tokens, checkpoint and settings after a restore.")
+
+
+if __name__ == "__main__":
+    sys.exit(main(__doc__, {"cluster": check_cluster, "copy": check_backup}))
