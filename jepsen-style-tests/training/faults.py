@@ -17,9 +17,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import network
-from interruptions import COMPLETION, MATRIX, RECOVERY, Column, Interruption
+from interruptions import COMPLETION, MATRIX, RECOVERY, UPGRADE, Column, Interruption
 from job import Job
 from launchers import LAUNCHERS, LOCAL_IMAGE, Launcher, Workload
+from released_testbed import Release, ReleasedTestbed
 from testbed import ABORTED, Cluster, Failure, Testbed, require
 
 MIN_GRACE = 16
@@ -93,7 +94,7 @@ class Table:
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="jepsen-style-tests/run training", description=__doc__)
     add = parser.add_argument
-    rows, columns = [row.name for row in LAUNCHERS], [column.name for column in MATRIX + RECOVERY]
+    rows, columns = [row.name for row in LAUNCHERS], [column.name for column in (*MATRIX, *RECOVERY, UPGRADE)]
     add("--launchers", nargs="+", choices=rows, default=rows, metavar="NAME", help="any of: %(choices)s")
     add("--interruptions", nargs="+", choices=columns, metavar="NAME", help="any of: %(choices)s")
     add(
@@ -114,6 +115,7 @@ def parse_args() -> argparse.Namespace:
     add("--image", help="registry image for the launcher `image`")
     add("--step-image", metavar="IMAGE", help="srun's --container-image for the launcher `step-container`")
     add("--submit-option", action="append", default=[], metavar="OPTION", help="as in --submit-option=--tenant=ops")
+    parser.set_defaults(test_data=os.environ.get("ARES_TEST_DATA"))
     args = parser.parse_args()
     if args.grace < MIN_GRACE or args.parallel < 1:
         parser.error(f"--grace must be at least {MIN_GRACE}, and --parallel at least 1")
@@ -134,8 +136,10 @@ def parse_args() -> argparse.Namespace:
     return args
 
 
-def create_workload(args: argparse.Namespace, directory: Path) -> Workload:
+def create_workload(args: argparse.Namespace, directory: Path, release: Release | None = None) -> Workload:
+    directory.mkdir()
     cluster = Cluster()
+    binary = str(release.binary) if release else cluster.binary
     programs = [directory / "bin", *([args.environment.resolve() / "bin"] if args.environment else [])]
     path = os.pathsep.join([*map(str, programs), os.environ["PATH"]])
     python = shutil.which("python3", path=path) or sys.executable
@@ -146,10 +150,10 @@ def create_workload(args: argparse.Namespace, directory: Path) -> Workload:
     require(has_torch or backend == "ring", f"{backend} needs torch, which {python} lacks: use --environment")
     if not has_torch and not args.backend:
         print("SKIPPED: DataLoader and gloo, which need torch")
-    read_only = sorted({prefix, base_prefix, cluster.binary})
+    read_only = sorted({prefix, base_prefix, binary})
     workload = Workload(
         dir=directory,
-        ares=cluster.binary,
+        ares=binary,
         python=python,
         prefix=prefix,
         path=path,
@@ -169,13 +173,16 @@ def create_workload(args: argparse.Namespace, directory: Path) -> Workload:
 
 
 @contextlib.contextmanager
-def open_cluster(args: argparse.Namespace, workload: Workload, launchers: Sequence[Launcher]) -> Iterator[Cluster]:
+def open_cluster(
+    args: argparse.Namespace, workload: Workload, launchers: Sequence[Launcher], release: Release | None
+) -> Iterator[Cluster]:
     if args.existing_cluster:
         yield Cluster()
         return
     # Outside the workload's directory, so that containers do not see the agents' files.
     root = workload.dir.parent
-    bed = Testbed(root / f"c{len(list(root.iterdir()))}", args.fence_after)
+    directory = root / f"c{len(list(root.iterdir()))}"
+    bed = ReleasedTestbed(directory, args.fence_after, release) if release else Testbed(directory, args.fence_after)
     try:
         if any(launcher.name == "image" for launcher in launchers):
             bed.import_image(workload.dir / "rootfs.tar", LOCAL_IMAGE)
@@ -186,7 +193,7 @@ def open_cluster(args: argparse.Namespace, workload: Workload, launchers: Sequen
         bed.stop()
 
 
-def run_table(args: argparse.Namespace, workload: Workload, table: Table) -> None:
+def run_table(args: argparse.Namespace, workload: Workload, table: Table, release: Release | None = None) -> None:
     available = []
     for launcher in table.launchers:
         if missing := workload.missing(launcher):
@@ -196,13 +203,25 @@ def run_table(args: argparse.Namespace, workload: Workload, table: Table) -> Non
     try:
         for start in range(0, len(available), args.parallel):
             batch = available[start : start + args.parallel]
-            with open_cluster(args, workload, batch) as cluster:
+            with open_cluster(args, workload, batch, release) as cluster:
                 table.run(cluster, workload, batch)
     finally:
         print(f"\n{table}\n", flush=True)
 
 
-def run(args: argparse.Namespace, workload: Workload) -> None:
+def run_upgrade(args: argparse.Namespace, root: Path, launchers: Sequence[Launcher]) -> list[str]:
+    release = Release(Path(args.test_data), root / "ares") if args.test_data else None
+    if not release or not release.archive.exists():
+        print(f"SKIPPED: {UPGRADE.name}, which needs the last release's binary in ARES_TEST_DATA")
+        return []
+    release.install()
+    table = Table(launchers, [UPGRADE], args.outage)
+    run_table(args, create_workload(args, root / "upgraded-jobs", release), table, release)
+    return list(table.cells.values())
+
+
+def run(args: argparse.Namespace, root: Path) -> None:
+    workload = create_workload(args, root / "jobs")
     launchers = [launcher for launcher in LAUNCHERS if launcher.name in args.launchers]
     with_gpus = dataclasses.replace(workload, gpus=True)
     results: list[str] = []
@@ -211,6 +230,8 @@ def run(args: argparse.Namespace, workload: Workload) -> None:
             table = Table(rows, selected, args.outage)
             run_table(args, variant, table)
             results += table.cells.values()
+    if UPGRADE.name in args.interruptions:
+        results += run_upgrade(args, root, launchers)
     require(results, "no cell ran")
     require("FAIL" not in results, f"{results.count('FAIL')} of {len(results)} cells failed")
     print(f"VALID: {len(results)} cells over {workload.backend}")
@@ -229,9 +250,8 @@ def main() -> None:
         for name in [name for name in os.environ if name.startswith("ARES_") and name != "ARES_BIN"]:
             del os.environ[name]
     root = Path(tempfile.mkdtemp(prefix="ares-training-", dir=args.existing_cluster)).resolve()
-    (root / "jobs").mkdir()
     try:
-        run(args, create_workload(args, root / "jobs"))
+        run(args, root)
     except Failure as failure:
         sys.exit(f"INVALID: {failure}. Logs are in {root}")
     shutil.rmtree(root)

@@ -7,10 +7,14 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
+from bystanders import CheckpointInTransit, LoadedService, WaitingSteps
 from job import SIGNAL_DELAY, WARNING_SECONDS, Expected, Job
+from released_testbed import ReleasedTestbed
 from testbed import NODES, Cluster, Failure, Testbed, require, until
 
 BRIEF_CUT_SECONDS = 20
+# How requests fail when a release's daemons stop: its agent aborts responses, and its replica resets new connections.
+RELEASED_FAILURES = {"0.4.0": ("INSTANCE_FAILED", "ConnectionResetError", "RemoteDisconnected", "BrokenPipeError")}
 
 
 @dataclass
@@ -207,6 +211,33 @@ def restore(column: Column) -> None:
     preempt_all(bed)
 
 
+def upgrade(column: Column) -> None:
+    """Upgrades replicas and agents from the last release. The attempt must keep running until it is preempted."""
+    bed = column.bed
+    assert isinstance(bed, ReleasedTestbed)
+    steps, service = WaitingSteps(bed), LoadedService(bed)
+    try:
+        bed.replace_binary()
+        bed.restart_replicas()
+        column.each(Job.await_replication)
+        checkpoint = CheckpointInTransit(bed)
+        bed.restart_agents([checkpoint.SOURCE], while_stopped=checkpoint.require_incomplete)
+        ride_out(column, 0, lambda: bed.restart_agents(NODES[1:]))
+        service.check(*RELEASED_FAILURES.get(bed.release.version, ()))
+        checkpoint.finish()
+        bed.raise_level()
+        # The next upgrade will stop this version.
+        bed.restart_replicas()
+        bed.restart_agents(NODES)
+        service.finish()
+    finally:
+        service.stop()
+    steps.finish()
+    column.each(Job.await_replication)
+    column.each(lambda job: job.check(Expected()))
+    preempt_all(bed)
+
+
 @dataclass(frozen=True)
 class Interruption:
     inject: Callable[[Column], None]
@@ -238,4 +269,6 @@ RECOVERY = (
     Interruption(restore, Expected("PREEMPTED", saves=True)),
     Interruption(hung_agent, Expected("LOST")),
 )
+# It has its own cluster, so that the other columns test only the new version.
+UPGRADE = Interruption(upgrade, Expected("PREEMPTED", saves=True))
 COMPLETION = Interruption(completion, Expected("SUCCEEDED"), needs_testbed=False)

@@ -1,0 +1,100 @@
+"""A testbed that starts with the last release, and is upgraded as docs/admin/upgrade.md describes."""
+
+import lzma
+import os
+import re
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from testbed import Testbed, require, until
+
+REPLICAS = ("replica", "replica2", "replica3")
+# Its first table lists the releases.
+RELEASE_LIST = Path(__file__).resolve().parents[2] / "docs/reference/compatibility.md"
+
+
+class Release:
+    """The last release, installed at `binary`."""
+
+    def __init__(self, test_data: Path, binary: Path) -> None:
+        self.binary = binary
+        self.version, commit = re.findall(r"^\| ([\d.]+) \|.*\| (\w+) \|$", RELEASE_LIST.read_text(), re.MULTILINE)[-1]
+        self.archive = test_data / "released" / commit / f"ares-{os.uname().machine}-linux.xz"
+
+    def install(self, successor: str | None = None) -> None:
+        """Atomically installs the release, or its successor."""
+        staged = self.binary.with_suffix(".new")
+        with open(successor, "rb") if successor else lzma.open(self.archive) as source, staged.open("wb") as target:
+            shutil.copyfileobj(source, target)
+        staged.chmod(0o755)
+        staged.rename(self.binary)
+
+
+class ReleasedTestbed(Testbed):
+    """It has three replicas, so that services stay reachable while one restarts."""
+
+    def __init__(self, directory: Path, fence_after: int, release: Release) -> None:
+        super().__init__(directory, fence_after)
+        self.release, self.successor, self.binary = release, self.binary, str(release.binary)
+        self.env["ARES_SERVICE_LISTEN"] = "127.0.0.1:0"
+
+    def start(self) -> None:
+        self.release.install()
+        super().start()
+        first = self.env["ARES_SERVER"]
+        for name in REPLICAS[1:]:
+            listen = (f"--listen={first.rpartition(':')[0]}:0", "--peer-listen=127.0.0.1:0")
+            self.spawn_replica(name, f"--join={first}", *listen)
+        until("all replicas vote", self.all_vote, timeout=60)
+        self.env["ARES_SERVER"] = ",".join(member["api"] for member in self.json("cluster", "members"))
+
+    def spawn_replica(self, name: str, *args: str) -> None:
+        self.spawn(name, self.binary, "server", f"--dir={self.dir / name}", "--insecure", *args)
+
+    def all_vote(self) -> bool:
+        roles = sorted(replica["role"] for replica in self.json("cluster", "status"))
+        return roles == ["FOLLOWER", "FOLLOWER", "LEADER"]
+
+    def service_urls(self) -> list[str]:
+        return [(self.dir / name / "service-url").read_text().strip() for name in REPLICAS]
+
+    def replace_binary(self) -> None:
+        if self.release.version == "0.4.0":
+            # The manual's remedy for a waiting srun of this release.
+            link = Path(f"{self.binary} (deleted)")
+            link.unlink(missing_ok=True)
+            link.symlink_to(self.binary)
+        self.release.install(self.successor)
+
+    def stop_daemon(self, name: str) -> None:
+        self.processes[name].terminate()
+        code = self.processes[name].wait()
+        require(code == 0, f"{name} exited with {code}")
+
+    def restart_replicas(self) -> None:
+        leader = next(it["address"] for it in self.json("cluster", "status") if it["role"] == "LEADER")
+
+        def leads(name: str) -> bool:
+            return bool(re.search(rf"ARES_SERVER={re.escape(leader)}\b", (self.dir / name / "env").read_text()))
+
+        for name in sorted(REPLICAS, key=leads):
+            self.stop_daemon(name)
+            self.spawn_replica(name)
+            until(f"{name} votes again", self.all_vote, timeout=60)
+
+    def restart_agents(self, nodes: Sequence[str], while_stopped: Callable[[], None] = lambda: None) -> None:
+        """Restarts the agents in this order, and then waits until all have registered."""
+
+        def epochs() -> dict[str, int]:
+            return {node["name"]: node["epoch"] for node in self.json("nodes")}
+
+        before = epochs()
+        for node in nodes:
+            self.stop_daemon(node)
+            while_stopped()
+            self.power_on(node)
+        until("the agents register", lambda: all(epochs()[node] > before[node] for node in nodes), timeout=60)
+
+    def raise_level(self) -> None:
+        self.ares("cluster", "level", str(self.json("version")["known_level"]))
