@@ -198,9 +198,9 @@ class Cluster:
         self.eventually(check_registered)
 
 
-def check_keyspace(cluster: Cluster, fixture: Path, rewritten: Iterable[str] = ()) -> None:
+def check_keyspace(cluster: Cluster, fixture: Path, rewritten: Iterable[str] = (), skipped: Iterable[str] = ()) -> None:
     """Compares all recorded keys. Those in `rewritten` may have a newer revision, with the same value."""
-    recorded = {row["key"]: row for row in json_documents(read_fixture(fixture))}
+    recorded = without({row["key"]: row for row in json_documents(read_fixture(fixture))}, *skipped)
     for key in rewritten:
         del recorded[key]["mod_revision"], recorded[key]["version"]
     output = cluster.run("get", "/", "--prefix", "--limit", "100000", "-o", "jsonl")
@@ -215,15 +215,13 @@ def recorded_jobs(fixtures: Path) -> dict[str, Any]:
     return {str(job["id"]): job for job in json_documents(read_fixture(fixtures / "jobs.jsonl"))}
 
 
-def check_jobs(cluster: Cluster, fixtures: Path) -> None:
-    for job_id, job in recorded_jobs(fixtures).items():
-        # Agents supply the first two, and the reason's wording may change.
-        ignored = ["output", "usage", "reason"]
+def check_jobs(cluster: Cluster, fixtures: Path, skipped: Iterable[str] = ()) -> None:
+    for job_id, job in without(recorded_jobs(fixtures), *skipped).items():
+        # Agents supply the first two, and the reason's wording may change. The revision changes with a lease or a hold,
+        # and when the job moves to the history.
+        ignored = ["output", "usage", "reason", "mod_revision"]
         if job["state"] == "RUNNING":
-            ignored += ["run_ms", "gpu_ms", "idle_warning", "mod_revision"]
-        elif job["ended"]:
-            # It changes when the job moves to the history.
-            ignored.append("mod_revision")
+            ignored += ["run_ms", "gpu_ms", "idle_warning", "server"]
         expect(f"job {job_id}", without(job, *ignored), cluster.query("show", job_id))
 
 
@@ -246,9 +244,11 @@ def expect_keys(subject: str, expected: object, actual: object) -> None:
             raise CheckError(f"{subject}: {key} is {sorted(current[key])}, expected {sorted(types)}")
 
 
-def check_http(cluster: Cluster, fixtures: Path) -> None:
+def check_http(cluster: Cluster, fixtures: Path, successors: dict[str, str] | None = None) -> None:
+    """`successors` maps recorded paths to those to request instead."""
     for response in json_documents(read_fixture(fixtures / "http.jsonl")):
         path, body = response["path"], response["body"]
+        path = (successors or {}).get(path, path)
         # By default, these reports cover only the last 30 days.
         if path in ("/v1/report/usage", "/v1/report/efficiency"):
             path += f"?since={body['since'][:7]}-01"

@@ -33,6 +33,10 @@ HELD_INPUT = "3"
 CHECKPOINTED = "4"
 SERVER = "7"
 HELD_CLIENT = "9"
+# The service replaces this instance if its node stays silent for a few seconds.
+INSTANCE = "12"
+# These change with it. The checkpointed job and the client get holds while their nodes are silent.
+UNSTABLE_KEYS = ("/leases/9", *(f"/state/{job}" for job in (INSTANCE, CHECKPOINTED, HELD_CLIENT)))
 # The checkpointed job prints its restored checkpoint.
 CHECKPOINT_CONTENT = "weights of step 7\n"
 
@@ -40,7 +44,8 @@ CHECKPOINT_CONTENT = "weights of step 7\n"
 def check_site(cluster: Cluster, fixtures: Path) -> None:
     recorded = {it["path"]: it["body"] for it in json_documents(read_fixture(fixtures / "site.jsonl"))}
     check_audit_log(cluster, recorded.pop("audit"))
-    recorded["tenant list"] = [without(tenant, *TENANT_USAGE) for tenant in recorded["tenant list"]]
+    # A pending successor of the instance counts as a live job.
+    recorded["tenant list"] = [without(tenant, *TENANT_USAGE, "live_jobs") for tenant in recorded["tenant list"]]
     for command, body in recorded.items():
         # Tokens expire in cluster time, which stops while the cluster is down, so the printed date moves.
         compare = expect_keys if command.startswith("service") else expect
@@ -63,6 +68,11 @@ def check_slurm(cluster: Cluster, fixtures: Path) -> None:
     output = cluster.run("-h", "-j", "4,11", "-o", "%i %j %T %P %a %l", program="squeue")
     output += cluster.run("-nPX", "-j", "2,5,6", "-o", "JobID,JobName,State", program="sacct")
     expect("Slurm output", read_fixture(fixtures / "slurm.txt").splitlines(), output.splitlines())
+
+
+def check_http_with_instance(cluster: Cluster, fixtures: Path) -> None:
+    job = cluster.query("service", "show", "model")["last_job"]
+    check_http(cluster, fixtures, successors={f"/v1/jobs/{INSTANCE}": f"/v1/jobs/{job}"})
 
 
 def check_held_job(cluster: Cluster, job: str, output: str) -> None:
@@ -93,29 +103,30 @@ def check_cluster(binary: Path, fixtures: Path, work: Path) -> None:
         cluster = Cluster(binary, work, cleanup, server_options=[f"--service-listen={listen}"])
         cluster.wait_for_leader()
         # Before an agent registers, which changes its node's record.
-        check_keyspace(cluster, fixtures / "cluster-keyspace.jsonl.xz")
+        check_keyspace(cluster, fixtures / "cluster-keyspace.jsonl.xz", skipped=UNSTABLE_KEYS)
         check_openapi(cluster, fixtures)
         for node in ("n1", "n2"):
             cluster.start_agent(node)
-        for check in (check_jobs, check_site, check_site_files, check_slurm):
-            cluster.eventually(partial(check, cluster, fixtures))
+        cluster.eventually(lambda: check_jobs(cluster, fixtures, skipped=[INSTANCE]))
+        check_site_files(cluster, fixtures)
+        check_slurm(cluster, fixtures)
         input_output = read_fixture(fixtures / "input-output.txt")
         expect("stored output", input_output, cluster.run("logs", FINISHED_INPUT))
-        print("The level 4 cluster has its jobs, site file, services, audit log and output.")
+        print("The level 4 cluster has its jobs, site files and output.")
 
         # The attempts on n3 did not survive the simulated reboot.
         cluster.start_agent("n3")
         restarted = {"attempt": 2, "server": {"ready": True}}
         cluster.eventually(lambda: expect("restarted server", restarted, cluster.query("show", SERVER)))
         check_service_token(cluster, fixtures)
-        for check in (check_http, check_metrics):
+        for check in (check_site, check_http_with_instance, check_metrics):
             cluster.eventually(partial(check, cluster, fixtures))
         cluster.run("cluster", "level", str(cluster.query("version")["known_level"]))
         check_held_job(cluster, CHECKPOINTED, CHECKPOINT_CONTENT)
         check_held_job(cluster, HELD_INPUT, input_output)
         check_held_job(cluster, HELD_CLIENT, read_fixture(fixtures / "service-output.txt"))
         cluster.run("verify")
-    print("Its checkpoint resumes, and its input, --ready client, service token, HTTP keys and metrics work.")
+    print("Its checkpoint resumes, and its input, --ready client, service token, settings, HTTP keys and metrics work.")
 
 
 def check_backup(binary: Path, fixtures: Path, work: Path) -> None:
