@@ -1,5 +1,8 @@
 //! The codes that explain why a job is pending.
 
+/// Why jobs wait after `restore --hold`. It shares the code HELD with holds that a release ends, so clients compare it.
+pub const RESTORE_UNCONFIRMED: &str = "on hold until an operator confirms the cluster's restore";
+
 /// Every code, what it means, and what the user can do.
 pub const CODES: &[(&str, &str, &str)] = &[
     ("NO_NODES", "no node has joined the cluster", "add a node with ares agent"),
@@ -75,7 +78,8 @@ pub const CODES: &[(&str, &str, &str)] = &[
         "HELD",
         "held by a user, or after 20 consecutive failures that it did not cause, 3 GPU faults in a day or a \
          restore, or while an attempt without a lease is still running",
-        "run ares release if a user or failed attempts caused the hold; other holds end automatically",
+        "run ares release if a user or failed attempts caused the hold; after restore --hold an operator runs ares \
+         backup confirm; other holds end automatically",
     ),
     (
         "QUOTA",

@@ -378,6 +378,7 @@ fn a_held_restore_defers_results_for_a_node_that_the_backup_lacks() {
     rejoin(&mut world, 1, vec![attempt(job, 1, Some(0))]);
     rejoin(&mut world, 2, vec![]);
     world.wait(HOUR_MS);
+    world.run(Command::Release { job });
     assert_eq!(result(&world, job), None);
     rejoin(&mut world, 3, vec![attempt(job, 2, Some(0))]);
     assert_eq!(confirm(&mut world), None);

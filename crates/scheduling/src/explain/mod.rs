@@ -133,7 +133,7 @@ impl<'a> Explainer<'a> {
             return loan.live.is_none().then(|| Arc::new(lent(state, job, loan, &mut self.budgets)));
         }
         let is_pending = job.ended.is_none() && task.is_none_or(|task| task.phase == Phase::Pending);
-        if is_pending && state.is_restore_unconfirmed() {
+        if is_pending && !job.holds.user && state.is_restore_unconfirmed() {
             return Some(Arc::new(Reason::RestoreUnconfirmed));
         }
         if job.holds.elsewhere && !job.holds.anywhere() && job.ended.is_none() {

@@ -6,7 +6,7 @@
 //!
 //! Release ends the user's hold, the hold after too many excused attempts (their count starts anew), and the hold of a
 //! restore (the user thereby confirms that no old attempt runs). From level 2 on that one stays while there is another
-//! to end: the user may only repeat a release that the restore forgot. The hold for an orphan ends by itself. Of an
+//! to end: the user may only repeat a release that the restore forgot. Under `restore --hold` it stays too. The hold for an orphan ends by itself. Of an
 //! array it also releases the tasks that were held before they began, and from level 4 on those held afterwards, as by
 //! idle reclaim. If there is no such hold to end, a job whose managed checkpoint is unavailable starts over.
 //!
@@ -68,7 +68,7 @@ fn has_other_than_restore(job: &Job) -> bool {
 fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
     let Some(job) = state.jobs.get(&id).map(|job| &job.value).filter(|job| job.ended.is_none()) else { return };
     let (holds, has_other) = (job.holds, has_other_than_restore(job));
-    let restore = holds.restore && has_other && state.meta.level >= 2;
+    let restore = holds.restore && (has_other && state.meta.level >= 2 || state.is_restore_unconfirmed());
     if has_other || holds.restore {
         state.change_job(ctx, id, |state, ctx| {
             state.jobs.update(&id, |job| {

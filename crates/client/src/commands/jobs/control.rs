@@ -333,6 +333,9 @@ fn ends_already(job: JobRef, ending: &str, failure: Failure) -> Failure {
 
 /// Explains why a released job cannot start yet, from its state `before` and `after` the release.
 fn still_waits(job: JobRef, before: &v1::Job, after: &v1::Job) -> Option<String> {
+    if after.reason == vocabulary::pending::RESTORE_UNCONFIRMED {
+        return Some(format!("is released, but stays {} with ares backup confirm", after.reason));
+    }
     if compat::is_restore_hold(&after.reason) {
         let then = format!(
             "If nothing from before the restore is still running, run ares release {job} again to end that hold now"

@@ -134,9 +134,7 @@ impl fmt::Display for Reason {
             Reason::CheckpointUnavailable { nodes } => {
                 write!(f, "on hold: its checkpoint is on unreachable nodes ({nodes})")
             }
-            Reason::RestoreUnconfirmed => {
-                f.write_str("on hold: the cluster was restored from a backup, and an operator must confirm the restore")
-            }
+            Reason::RestoreUnconfirmed => f.write_str(vocabulary::pending::RESTORE_UNCONFIRMED),
             Reason::Reconciling { nodes } => {
                 write!(
                     f,
@@ -404,7 +402,6 @@ mod tests {
             held(Holds { restore: true, ..Holds::default() }),
             held(Holds { partners: true, ..Holds::default() }),
             Reason::Reconciling { nodes: "n1".into() },
-            Reason::RestoreUnconfirmed,
         ] {
             assert!(compat::is_restore_hold(&reason.to_string()), "{reason}");
         }
