@@ -95,7 +95,9 @@ fn serve(proxy: Arc<Proxy>, io: Box<dyn Io>, peer: Peer) -> BoxFuture<'static, (
         .initial_connection_window_size(MAX_HTTP2_STREAMS * MAX_BUFFER_BYTES as u32);
     let mut connection = Box::pin(builder.serve_connection(TokioIo::new(io), service).into_owned());
     let earliest_close = Instant::now() + MIN_LIFETIME;
+    let open = proxy.connections.subscribe();
     Box::pin(async move {
+        let _open = open;
         tokio::select! {
             _ = &mut connection => return,
             () = session.idle() => {}

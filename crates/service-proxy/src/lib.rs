@@ -29,7 +29,7 @@ mod tunnel;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use backend::{AccessCheck, Backend, Connector, Instance, Routes};
@@ -46,6 +46,8 @@ pub struct Proxy {
     limits: Limits,
     cold_request: Notify,
     stopping: CancellationToken,
+    /// Each client connection holds a receiver.
+    connections: watch::Sender<()>,
 }
 
 impl Proxy {
@@ -56,6 +58,7 @@ impl Proxy {
             limits: Limits::default(),
             cold_request: Notify::new(),
             stopping: CancellationToken::new(),
+            connections: watch::Sender::new(()),
         }
     }
 
@@ -88,6 +91,11 @@ impl Proxy {
     /// Completes once [`Self::stop`] has been called.
     pub async fn stopped(&self) {
         self.stopping.cancelled().await;
+    }
+
+    /// Completes when no client is connected, and so every response has been written.
+    pub async fn disconnected(&self) {
+        self.connections.closed().await;
     }
 
     fn service(&self, name: &str) -> Arc<Service> {

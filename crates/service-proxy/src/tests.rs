@@ -213,9 +213,10 @@ async fn a_new_connection_gets_a_refusal_from_a_stopping_proxy() {
     let fixture = Fixture::new(&[1]);
     let mut client = fixture.send("").await;
     fixture.proxy.stop();
-    sleep(Duration::from_millis(100)).await;
+    timeout(Duration::from_millis(100), fixture.proxy.disconnected()).await.expect_err("the drain waits for it");
     client.write_all(POST.as_bytes()).await.unwrap();
     assert_refused(&mut client, 503, "STOPPING").await;
+    timeout(Duration::from_secs(2), fixture.proxy.disconnected()).await.expect("it is closed");
 }
 
 #[tokio::test(start_paused = true)]

@@ -103,7 +103,7 @@ pub fn serve(
     let tls = api.replica.tls().map(|tls| tls.with_site(site.certificate.clone()));
     let accept_on =
         |listener, limit| server::incoming_up_to(listener, limit, tls.clone(), accounts.clone().unwrap_or_default());
-    let proxy = ProxyServer::start(&api, site.clone(), service_listener.as_ref().map(|it| it.url.clone()))?;
+    let mut proxy = ProxyServer::start(&api, site.clone(), service_listener.as_ref().map(|it| it.url.clone()))?;
     let mut max_connections = Port::Api.max_connections();
     if let Some(listener) = service_listener {
         let share = (max_connections / 4).min(MAX_SERVICE_CONNECTIONS);

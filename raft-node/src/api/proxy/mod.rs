@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use futures::future::OptionFuture;
 use futures::stream::BoxStream;
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use proto::server::Connection;
 use proto::v1::{ForwardChunk, ForwardTarget};
 use proto::{error, reason, tunnel};
@@ -21,6 +22,8 @@ use service_proxy::{Peer, Proxy, Traffic, Tunnel};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status, Streaming};
@@ -36,7 +39,9 @@ use backend::ClusterBackend;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a stopping replica waits for responses in progress.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Closing a listener resets the connections in its backlog. After a timer, the runtime has seen those, and they are
+/// accepted first.
+const LISTENER_CLOSE_DELAY: Duration = Duration::from_millis(1);
 
 pub struct ServiceListener {
     pub(super) socket: TcpListener,
@@ -83,6 +88,7 @@ impl ProxyHandle {
 pub(super) struct ProxyServer {
     proxy: Arc<Proxy>,
     runtime: RuntimeGuard,
+    listener: Option<JoinHandle<()>>,
 }
 
 impl ProxyServer {
@@ -91,30 +97,36 @@ impl ProxyServer {
         let proxy = Arc::new(Proxy::new(Arc::new(ClusterBackend::new(api.clone(), site))));
         let _ = api.proxy.0.set(Started { proxy: Arc::downgrade(&proxy), runtime: runtime.handle().clone(), url });
         runtime.handle().spawn(demand::report(api.clone(), proxy.clone()));
-        Ok(Self { proxy, runtime })
+        Ok(Self { proxy, runtime, listener: None })
     }
 
     /// Closes the listener when the drain begins, so that load balancers turn to other replicas.
-    pub fn accept(&self, incoming: BoxStream<'static, io::Result<Connection>>) {
+    pub fn accept(&mut self, mut incoming: BoxStream<'static, io::Result<Connection>>) {
         let proxy = self.proxy.clone();
-        self.runtime.handle().spawn(async move {
-            let mut incoming = pin!(incoming.take_until(proxy.stopped()));
-            while let Some(Ok(mut connection)) = incoming.next().await {
+        self.listener = Some(self.runtime.handle().spawn(async move {
+            let mut closing = pin!(proxy.stopped().then(|()| sleep(LISTENER_CLOSE_DELAY)));
+            loop {
+                let mut connection = tokio::select! {
+                    biased;
+                    Some(Ok(connection)) = incoming.next() => connection,
+                    () = &mut closing => return,
+                };
                 connection.reset_on_abort();
                 let mut peer = Peer::default();
                 peer.extensions.insert(connection.connect_info());
                 tokio::spawn(proxy.clone().serve(connection, peer));
             }
-        });
+        }));
     }
 
-    /// Refuses held requests, and waits for the others.
-    pub async fn drain(&self) {
+    /// Refuses new and held requests, and waits for the others.
+    pub async fn drain(&mut self) {
         self.proxy.stop();
-        let start = Instant::now();
-        while start.elapsed() < DRAIN_TIMEOUT && self.proxy.traffic().values().any(|traffic| traffic.open > 0) {
-            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
-        }
+        let drained = async {
+            OptionFuture::from(self.listener.take()).await;
+            self.proxy.disconnected().await;
+        };
+        let _ = timeout(DRAIN_TIMEOUT, drained).await;
     }
 }
 
