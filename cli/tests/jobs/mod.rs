@@ -6,6 +6,7 @@ mod containers;
 mod control;
 mod fence;
 pub mod interactive;
+mod node_files;
 pub mod process_environment;
 mod project;
 mod readiness;

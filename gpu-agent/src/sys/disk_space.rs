@@ -72,6 +72,16 @@ impl DiskSpace {
         short.then(|| self.missing(GC_TARGET).max(1))
     }
 
+    /// Bytes that can be written before the disk is short.
+    pub fn spare(&self) -> u64 {
+        let (percent, most) = GC_TRIGGER;
+        match self.size {
+            0 => u64::MAX,
+            _ if self.lacks_files(percent) => 0,
+            size => self.free.saturating_sub((size / 100 * percent).min(most)),
+        }
+    }
+
     /// Inodes to free if the disk is short of them.
     pub fn inodes_to_free(&self) -> u64 {
         if self.lacks_files(GC_TRIGGER.0) { self.files / 100 * GC_TARGET.0 - self.free_files } else { 0 }

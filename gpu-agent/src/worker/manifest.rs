@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
-use std::io::{self, Read};
+use std::io::{self, BufWriter, Read, Seek, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
@@ -61,6 +61,27 @@ impl Manifest {
         Self(bytes.split_inclusive(|byte| *byte == 0).map(<[u8]>::to_vec).collect())
     }
 
+    pub fn insert(&mut self, path: &Path, meta: &Metadata) {
+        self.0.insert(entry(path, meta));
+    }
+
+    /// Adds those entries of another manifest that `inspect` finds unchanged.
+    pub fn keep_unchanged(&mut self, older: &Self, inspect: impl Fn(&Path) -> Option<Metadata>) {
+        for path in older.paths() {
+            if let Some(meta) = inspect(path).filter(|meta| older.is_unchanged(path, meta)) {
+                self.insert(path, &meta);
+            }
+        }
+    }
+
+    pub fn overwrite(&self, mut file: File) -> io::Result<()> {
+        file.rewind()?;
+        file.set_len(0)?;
+        let mut writer = BufWriter::new(file);
+        self.0.iter().try_for_each(|entry| writer.write_all(entry))?;
+        writer.flush()
+    }
+
     pub fn is_unchanged(&self, path: &Path, meta: &Metadata) -> bool {
         !self.0.is_empty() && !meta.is_dir() && self.0.contains(&entry(path, meta))
     }
@@ -108,12 +129,22 @@ impl Manifest {
 
     /// Removes the unchanged files of an ended attempt, or an array would keep a copy of them for each task.
     pub fn prune(&self, work: &Path) -> io::Result<()> {
+        self.remove_files(work, Self::is_unchanged)
+    }
+
+    /// Removes the files that are still as a checkpoint restored them.
+    pub fn prune_restored(&self, work: &Path) -> io::Result<()> {
+        self.remove_files(work, Self::is_restored)
+    }
+
+    /// Also removes the directories that this leaves empty.
+    fn remove_files(&self, work: &Path, matches: fn(&Self, &Path, &Metadata) -> bool) -> io::Result<()> {
         let work = work.canonicalize()?;
         for path in self.paths() {
             let file = work.join(path);
             // The job may have moved a directory elsewhere, and left a link in its place.
             let is_in_place = file.parent().is_some_and(|dir| dir.canonicalize().is_ok_and(|real| real == dir));
-            if is_in_place && file.symlink_metadata().is_ok_and(|meta| self.is_unchanged(path, &meta)) {
+            if is_in_place && file.symlink_metadata().is_ok_and(|meta| !meta.is_dir() && matches(self, path, &meta)) {
                 fs::remove_file(&file)?;
                 let _ = file.ancestors().skip(1).take_while(|dir| *dir != work).try_for_each(fs::remove_dir);
             }

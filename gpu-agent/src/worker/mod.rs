@@ -83,6 +83,7 @@ pub fn main(name: &str) -> io::Result<()> {
         transfer::Checksum::NAME => serve::<transfer::Checksum>(),
         transfer::Merge::NAME => serve::<transfer::Merge>(),
         transfer::Pack::NAME => serve::<transfer::Pack>(),
+        transfer::Prune::NAME => serve::<transfer::Prune>(),
         transfer::Receive::NAME => serve::<transfer::Receive>(),
         transfer::Snapshot::NAME => serve::<transfer::Snapshot>(),
         tree::Delete::NAME => serve::<tree::Delete>(),

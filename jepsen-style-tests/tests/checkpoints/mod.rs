@@ -1,5 +1,6 @@
 //! Scenarios and seeded schedules for managed checkpoints.
 
+mod deletion;
 mod model;
 #[path = "../../../statemachine/tests/world/mod.rs"]
 mod world;
@@ -70,6 +71,8 @@ fn a_durable_checkpoint_is_consistent_and_survives_the_loss_of_any_node() {
         site.world.wait(60_000);
         site.save();
         site.settle();
+        // A node with only a surplus copy is not notified, and learns at its next sync that the copy is obsolete.
+        site.sync_all();
         assert_eq!((site.saved(), site.copies_on_disks()), (vec![(site.step, 2)], 2 * width), "seed {seed}");
         site.set_down(0, true);
         site.preempt();
@@ -358,12 +361,9 @@ fn a_delayed_report_neither_removes_nor_revives_a_copy() {
     let with_copy = site.agents[0].core.begin_sync().unwrap();
     let holders = site.set().snapshots[0].shards[0].holders.clone();
     let outsider = (0..4).map(node).find(|node| !holders.contains(node)).unwrap();
-    let is_kept =
-        |site: &Site| !sync::reply(&site.world.state, outsider, &with_copy, |_, _| None).assignments.is_empty();
-    assert!(is_kept(&site));
     let surplus = sync::commands(&site.world.state, outsider, &with_copy).remove(0);
     site.run(surplus.clone());
-    assert!(!is_kept(&site));
+    assert!(sync::reply(&site.world.state, outsider, &with_copy, |_, _| None).assignments[0].is_surplus);
 
     site.set_down(0, true);
     site.run(surplus);

@@ -1,8 +1,9 @@
 //! The real state machine, leader functions and agent cores of managed checkpoints, with simulated disks and one job.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gpu_agent::agent::checkpoints::core::{Action, Core, Key, Operation, OperationError, is_open, key_of};
+use gpu_agent::agent::checkpoints::surplus::Conditions;
 use job_runtime::checkpoint_log::Response;
 use proto::v1;
 use raft_node::leader::checkpoints::{affected_nodes, sync};
@@ -17,12 +18,15 @@ pub struct Agent {
     pub core: Core,
     /// A corrupt copy has another digest here than in the core.
     pub disk: BTreeMap<Key, v1::Shard>,
+    /// The attempts whose work directories still have checkpoint files.
+    pub directories: BTreeSet<u64>,
     pub operations: Vec<(Key, Operation)>,
     pub request: Option<(v1::Shard, Option<Response>)>,
     pub reply: Option<(v1::SyncCheckpointsRequest, v1::SyncCheckpointsReply)>,
     pub offline_ms: u64,
     pub is_down: bool,
     pub is_full: bool,
+    pub is_low_on_space: bool,
 }
 
 pub struct Site {
@@ -35,6 +39,8 @@ pub struct Site {
     pub step: u64,
     /// The last step for which `--wait` would have succeeded.
     pub durable: u64,
+    /// Turns a reply into that of another release.
+    pub rewrite_reply: fn(&mut v1::SyncCheckpointsReply),
     restarts: u64,
 }
 
@@ -50,7 +56,17 @@ impl Site {
         }
         let job = world.submit(world::job(world::on_nodes(gang.len() as u16).gpus(1)));
         let agents = (0..nodes).map(|_| Agent::default()).collect();
-        let mut site = Self { world, agents, job, token: Token(0), gang: Vec::new(), step: 0, durable: 0, restarts: 0 };
+        let mut site = Self {
+            world,
+            agents,
+            job,
+            token: Token(0),
+            gang: Vec::new(),
+            step: 0,
+            durable: 0,
+            rewrite_reply: |_| {},
+            restarts: 0,
+        };
         assert_eq!(site.start(gang), Some(0));
         site
     }
@@ -76,7 +92,14 @@ impl Site {
     pub fn start(&mut self, gang: &[usize]) -> Option<u64> {
         self.token = self.world.place(self.job, &gang.iter().copied().map(node).collect::<Vec<_>>()).ok()?;
         self.gang = gang.to_vec();
-        Some(self.world.state.snapshot_restore(self.job, self.token).map_or(0, |restore| restore.snapshot.sequence))
+        let Some(restore) = self.world.state.snapshot_restore(self.job, self.token) else { return Some(0) };
+        for at in gang {
+            let directory = v1::CheckpointDirectory { token: self.token.0, job_id: self.job.0, has_saved: false };
+            self.agents[*at].directories.insert(directory.token);
+            self.agents[*at].core.track(directory);
+            self.agents[*at].core.request_sync();
+        }
+        Some(restore.snapshot.sequence)
     }
 
     pub fn preempt(&mut self) {
@@ -108,6 +131,8 @@ impl Site {
                 Action::Start(key, operation) => agent.operations.push((key, operation)),
                 Action::Persist(shard) => drop(agent.disk.insert(key_of(&shard), shard)),
                 Action::Delete(key) => drop(agent.disk.remove(&key)),
+                Action::Prune(directory) => drop(agent.directories.remove(&directory.token)),
+                Action::Untrack(_) => {}
                 Action::Respond(_, response) => {
                     let request = agent.request.as_mut().unwrap();
                     if matches!(response, Response::Durable { .. }) {
@@ -123,7 +148,9 @@ impl Site {
     pub fn exchange(&mut self, at: usize) -> bool {
         if let Some((request, reply)) = self.agents[at].reply.take() {
             self.agents[at].offline_ms = 0;
-            self.agents[at].core.end_sync(&request, &reply);
+            let spare_bytes = if self.agents[at].is_low_on_space { 0 } else { u64::MAX };
+            let conditions = Conditions { now_ms: self.world.state.meta.clock_ms, spare_bytes };
+            self.agents[at].core.end_sync(&request, &reply, conditions);
             self.poll(at);
             return true;
         }
@@ -134,7 +161,8 @@ impl Site {
         sync::commands(&self.world.state, node(at), &request).into_iter().for_each(|command| self.run(command));
         let source =
             |_, holder: NodeId| Some(v1::TreeSource { node: (holder.0 - 1).to_string(), ..Default::default() });
-        let reply = sync::reply(&self.world.state, node(at), &request, source);
+        let mut reply = sync::reply(&self.world.state, node(at), &request, source);
+        (self.rewrite_reply)(&mut reply);
         self.agents[at].reply = Some((request, reply));
         true
     }
@@ -154,6 +182,7 @@ impl Site {
             _ if self.agents[at].is_full => None,
             Operation::Capture { shard, .. } => {
                 let is_paused = self.step == shard.step && self.response().is_none();
+                self.agents[at].directories.insert(key.0);
                 Some(v1::Shard { bytes: (1 << 20) + u64::from(!is_paused), ..shard })
             }
             Operation::Seal(shard) => Some(v1::Shard { digest: vec![shard.step as u8; 32].into(), ..shard }),
@@ -216,6 +245,12 @@ impl Site {
 
     pub fn settle(&mut self) {
         self.settle_on(&(0..self.agents.len()).collect::<Vec<_>>());
+    }
+
+    /// What the agents' timers do.
+    pub fn sync_all(&mut self) {
+        self.agents.iter_mut().for_each(|agent| agent.core.request_sync());
+        self.settle();
     }
 
     pub fn copies_on_disks(&self) -> usize {

@@ -79,7 +79,7 @@ impl State {
     }
 
     /// Whether the job has not ended. It may be a task that has no record yet.
-    pub(crate) fn may_still_run(&self, id: JobId) -> bool {
+    pub fn may_still_run(&self, id: JobId) -> bool {
         match self.jobs.get(&id) {
             Some(job) => job.value.ended.is_none(),
             None => self.unbegun_task(id).is_some() && self.end_of_unbegun(id).is_none(),

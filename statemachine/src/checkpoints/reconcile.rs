@@ -85,7 +85,7 @@ impl State {
     /// Drops superseded snapshots. Returns those to replicate: the last durable one, and the one in transfer.
     fn apply_retention(&self, job: JobId, set: &mut CheckpointSet) -> [Option<SnapshotId>; 2] {
         let id = |snapshot: &Snapshot| snapshot.id;
-        let durable = set.saved().find(|snapshot| snapshot.was_durable).map(id);
+        let durable = set.durable().map(id);
         let newer = || set.saved().filter(|snapshot| Some(snapshot.id) > durable);
         let in_transfer = self.snapshot_in_transfer(set).map(id);
         // An attempt that has requested a snapshot is past its restore.

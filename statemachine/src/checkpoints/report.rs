@@ -79,7 +79,7 @@ impl State {
             set.reports.entry(node).or_insert(report.sequence);
         }
         let mut set = self.reconciled_checkpoints(report.job, set)?;
-        // The node is about to delete such a copy, so no delayed report may list it again.
+        // The node may delete such a copy, so no delayed report may list it again.
         let is_surplus = |copy: &ShardReport| {
             let shard = set.get(copy.snapshot).and_then(|snapshot| snapshot.shards.get(copy.index as usize));
             copy.content != ShardContent::Pending && shard.is_some_and(|shard| !shard.holders.contains(&node))

@@ -127,12 +127,17 @@ impl CheckpointSet {
         self.snapshots.iter().rev().filter(|snapshot| snapshot.caller.is_none())
     }
 
+    /// The newest snapshot that has had enough copies.
+    pub fn durable(&self) -> Option<&Snapshot> {
+        self.saved().find(|snapshot| snapshot.was_durable)
+    }
+
     pub fn get(&self, id: SnapshotId) -> Option<&Snapshot> {
         self.snapshots.iter().find(|snapshot| snapshot.id == id)
     }
 
     /// Whether this report of the node, or a newer one, has been merged.
-    pub fn has_merged(&self, node: NodeId, sequence: u64) -> bool {
+    pub(crate) fn has_merged(&self, node: NodeId, sequence: u64) -> bool {
         self.reports.get(&node).is_some_and(|newest| *newest >= sequence)
     }
 

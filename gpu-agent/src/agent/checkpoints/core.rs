@@ -1,7 +1,7 @@
 //! The agent's decisions about managed checkpoints, without I/O or clocks.
 //!
-//! At most one sync is in flight. A copy is deleted only if the leader saw it in a report and did not list it in the reply,
-//! if it was superseded before the leader listed it, or if it is damaged or cannot be sealed.
+//! At most one sync is in flight. A copy is deleted if the leader calls it obsolete, if it was superseded before the
+//! leader heard of it, or if it is damaged or cannot be sealed. A copy that a reply merely omits is [`surplus`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,6 +9,8 @@ use job_runtime::checkpoint_log::Response;
 use proto::reason::TOKEN_STALE;
 use proto::v1::{self, SnapshotPhase};
 use vocabulary::checkpoint::MAX_SNAPSHOT_BYTES;
+
+use super::surplus::{self, Conditions, SurplusCopy};
 
 /// After this long without the leader, a job on one node saves without it.
 const LOCAL_SAVE_DELAY_MS: u64 = 2_000;
@@ -61,13 +63,28 @@ pub enum Action {
     Delete(Key),
     /// Responds to the newest checkpoint of this attempt.
     Respond(u64, Response),
+    /// Deletes the checkpoints' files in a work directory. If that must wait, call [`Core::track`] again.
+    Prune(v1::CheckpointDirectory),
+    /// Leaves those files to be ordinary results.
+    Untrack(v1::CheckpointDirectory),
+}
+
+/// What the cluster knows of a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    /// No report of it has had a reply.
+    Unreported,
+    /// The cluster may count on it.
+    Listed,
+    Surplus {
+        since_ms: u64,
+    },
 }
 
 #[derive(Clone, Debug)]
 struct LocalCopy {
     shard: v1::Shard,
-    /// The cluster may count on it.
-    is_listed: bool,
+    standing: Standing,
     audits: u32,
     /// `None` unless its last seal failed.
     retry: Option<SealRetry>,
@@ -81,13 +98,13 @@ struct SealRetry {
 }
 
 impl LocalCopy {
-    fn new(shard: v1::Shard, is_listed: bool) -> Self {
-        Self { shard, is_listed, audits: 0, retry: None }
+    fn new(shard: v1::Shard, standing: Standing) -> Self {
+        Self { shard, standing, audits: 0, retry: None }
     }
 
-    /// An unlisted copy may yet be dropped. It is reported as unsealed, so it cannot become durable if the reply is lost.
+    /// An unreported copy may yet be dropped. It is reported as unsealed, so it cannot become durable if the reply is lost.
     fn report(&self) -> v1::Shard {
-        let digest = if self.is_listed { self.shard.digest.clone() } else { Default::default() };
+        let digest = if self.standing == Standing::Unreported { Default::default() } else { self.shard.digest.clone() };
         v1::Shard { digest, ..self.shard.clone() }
     }
 }
@@ -105,6 +122,8 @@ struct Request {
 #[derive(Clone, Debug, Default)]
 pub struct Core {
     copies: BTreeMap<Key, LocalCopy>,
+    /// By token.
+    directories: BTreeMap<u64, v1::CheckpointDirectory>,
     requests: BTreeMap<Key, Request>,
     assignments: BTreeMap<Key, v1::ShardAssignment>,
     running: BTreeMap<Key, Operation>,
@@ -126,7 +145,7 @@ pub fn is_open(response: Option<&Response>) -> bool {
 impl Core {
     /// `copies` are those on the disk. Reports are numbered from `unix_us`, to follow those of the previous agent.
     pub fn new(copies: Vec<v1::Shard>, unix_us: u64) -> Self {
-        let entry = |shard| (key_of(&shard), LocalCopy::new(shard, true));
+        let entry = |shard| (key_of(&shard), LocalCopy::new(shard, Standing::Listed));
         Self {
             needs_sync: !copies.is_empty(),
             copies: copies.into_iter().map(entry).collect(),
@@ -136,7 +155,16 @@ impl Core {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.copies.is_empty() && self.requests.is_empty()
+        self.copies.is_empty() && self.requests.is_empty() && self.directories.is_empty()
+    }
+
+    pub fn has_surplus(&self) -> bool {
+        self.copies.values().any(|copy| matches!(copy.standing, Standing::Surplus { .. }))
+    }
+
+    /// Reports this work directory until the leader has decided about its checkpoint files.
+    pub fn track(&mut self, directory: v1::CheckpointDirectory) {
+        self.directories.entry(directory.token).or_insert(directory).has_saved |= directory.has_saved;
     }
 
     /// Ignores retries, so that a failing disk does not use up the time for a shutdown.
@@ -158,7 +186,11 @@ impl Core {
     /// The attempts whose end must not be reported before a sync, or the next attempt could miss their last snapshot.
     pub fn unreported(&self) -> BTreeSet<u64> {
         let has_synced = self.max_bytes.is_some();
-        self.copies.iter().filter(|(_, copy)| !has_synced || !copy.is_listed).map(|(key, _)| key.0).collect()
+        self.copies
+            .iter()
+            .filter(|(_, copy)| !has_synced || copy.standing == Standing::Unreported)
+            .map(|(key, _)| key.0)
+            .collect()
     }
 
     /// Whether the attempt is paused for a snapshot.
@@ -188,12 +220,18 @@ impl Core {
             requests: open.map(|request| request.shard.clone()).collect(),
             failures: self.failures.iter().map(failure).collect(),
             suspects: self.suspects.iter().copied().map(id_of).collect(),
+            directories: self.directories.values().copied().collect(),
             ..Default::default()
         })
     }
 
     /// Returns false if the report was ignored, because the clock has been set back. Another one is then due.
-    pub fn end_sync(&mut self, sent: &v1::SyncCheckpointsRequest, reply: &v1::SyncCheckpointsReply) -> bool {
+    pub fn end_sync(
+        &mut self,
+        sent: &v1::SyncCheckpointsRequest,
+        reply: &v1::SyncCheckpointsReply,
+        conditions: Conditions,
+    ) -> bool {
         if reply.sequence > sent.sequence {
             (self.sequence, self.needs_sync) = (reply.sequence, true);
             return false;
@@ -201,26 +239,17 @@ impl Core {
         self.max_bytes = Some(reply.max_bytes);
         self.failures.retain(|key, _| sent.failures.iter().all(|failure| failure.id != Some(id_of(*key))));
         self.suspects.retain(|key| !sent.suspects.contains(&id_of(*key)));
-        self.assignments =
-            reply.assignments.iter().filter_map(|it| Some((key_of(it.shard.as_ref()?), it.clone()))).collect();
+        let needed = reply.assignments.iter().filter(|assignment| !assignment.is_surplus);
+        self.assignments = needed.filter_map(|it| Some((key_of(it.shard.as_ref()?), it.clone()))).collect();
         for shard in &sent.copies {
-            let key = key_of(shard);
-            let wanted = self.assignments.get(&key).and_then(|it| it.shard.as_ref());
-            let is_wanted =
-                wanted.is_some_and(|it| it.digest == shard.digest || it.digest.is_empty() || shard.digest.is_empty());
-            match self.copies.get_mut(&key) {
-                Some(copy) if is_wanted => {
-                    copy.is_listed = true;
-                    self.needs_sync |= copy.shard.digest != shard.digest;
-                    if let Some(wanted) = wanted.filter(|it| it.empty_shards.len() > copy.shard.empty_shards.len()) {
-                        copy.shard.empty_shards.clone_from(&wanted.empty_shards);
-                        self.actions.push(Action::Persist(copy.shard.clone()));
-                    }
-                }
-                Some(_) => self.delete(key),
-                None => {}
+            if shard.id.is_some_and(|id| reply.obsolete.contains(&id)) {
+                self.delete(key_of(shard));
+            } else {
+                self.update_standing(shard, conditions.now_ms);
             }
         }
+        self.evict_surplus(conditions);
+        self.settle_directories(&sent.directories, reply);
         for (shard, status) in sent.requests.iter().zip(&reply.statuses) {
             if let Some(request) = self.requests.get_mut(&key_of(shard)) {
                 request.status = Some(status.clone());
@@ -229,8 +258,64 @@ impl Core {
         true
     }
 
+    /// Applies the leader's reply to a copy that was not called obsolete.
+    fn update_standing(&mut self, reported: &v1::Shard, now_ms: u64) {
+        let key = key_of(reported);
+        let Some(copy) = self.copies.get_mut(&key) else { return };
+        // The digest was withheld, or not known yet.
+        self.needs_sync |= copy.shard.digest != reported.digest;
+        let Some(wanted) = self.assignments.get(&key).and_then(|assignment| assignment.shard.as_ref()) else {
+            if !matches!(copy.standing, Standing::Surplus { .. }) {
+                copy.standing = Standing::Surplus { since_ms: now_ms };
+            }
+            return;
+        };
+        if wanted.digest != reported.digest && !wanted.digest.is_empty() && !reported.digest.is_empty() {
+            return self.delete(key);
+        }
+        copy.standing = Standing::Listed;
+        if wanted.empty_shards.len() > copy.shard.empty_shards.len() {
+            copy.shard.empty_shards.clone_from(&wanted.empty_shards);
+            self.actions.push(Action::Persist(copy.shard.clone()));
+        }
+    }
+
+    /// Runs only upon a reply, because the leader may adopt a surplus copy while a report is in flight.
+    fn evict_surplus(&mut self, conditions: Conditions) {
+        let mut copies = Vec::new();
+        for (&key, LocalCopy { shard, standing, .. }) in &self.copies {
+            if let Standing::Surplus { since_ms } = *standing {
+                copies.push(SurplusCopy { key, job_id: shard.job_id, bytes: shard.bytes, since_ms });
+            }
+        }
+        let assigned = self.assignments.values().filter_map(|assignment| assignment.shard.as_ref());
+        let shards = self.copies.values().map(|copy| &copy.shard).chain(assigned);
+        let largest_bytes = shards.map(|shard| shard.bytes).max().unwrap_or(0);
+        for key in surplus::select_evictions(&copies, largest_bytes, conditions) {
+            self.delete(key);
+        }
+    }
+
+    fn settle_directories(&mut self, reported: &[v1::CheckpointDirectory], reply: &v1::SyncCheckpointsReply) {
+        for &directory in reported {
+            let action = match directory.token {
+                // The attempt has saved since the report.
+                token if self.directories.get(&token) != Some(&directory) => continue,
+                token if reply.superseded_directories.contains(&token) => Action::Prune(directory),
+                token if reply.final_directories.contains(&token) => Action::Untrack(directory),
+                _ => continue,
+            };
+            self.directories.remove(&directory.token);
+            self.actions.push(action);
+        }
+    }
+
     pub fn finish(&mut self, key: Key, result: Result<v1::Shard, OperationError>) {
         let Some(operation) = self.running.remove(&key) else { return };
+        if let Operation::Capture { shard, .. } = &operation {
+            let has_saved = result.as_ref().is_ok_and(|captured| !captured.is_empty);
+            self.track(v1::CheckpointDirectory { token: key.0, job_id: shard.job_id, has_saved });
+        }
         let is_peer = self.assignments.get(&key).is_some_and(|it| it.capture);
         match (operation, result) {
             (Operation::Capture { .. }, result) if !is_peer => match self.requests.get_mut(&key) {
@@ -249,7 +334,7 @@ impl Core {
                     self.fail(key, error.message);
                 }
             },
-            (Operation::Capture { .. } | Operation::Pull(_), Ok(shard)) => self.add(shard, true),
+            (Operation::Capture { .. } | Operation::Pull(_), Ok(shard)) => self.add(shard, Standing::Listed),
             (Operation::Seal(_) | Operation::Verify(_), Ok(shard)) => match self.copies.get_mut(&key) {
                 Some(copy) => (copy.shard, copy.retry, self.needs_sync) = (shard, None, true),
                 None => self.delete(key),
@@ -301,7 +386,7 @@ impl Core {
         let (is_alone, is_offline) = (request.shard.count == 1, offline_ms >= LOCAL_SAVE_DELAY_MS);
         let may_confirm = is_alone || phase == Some(SnapshotPhase::AwaitsCaller);
         if let Some(Ok(shard)) = request.captured.take_if(|captured| may_confirm && captured.is_ok()) {
-            self.add(shard, false);
+            self.add(shard, Standing::Unreported);
         }
         if self.copies.contains_key(&key) {
             let warning = "the checkpoint is saved on this node, and will be copied when the cluster responds";
@@ -331,8 +416,12 @@ impl Core {
             copy.shard.count == 1
                 && newer.any(|(_, newer)| copy.shard.digest.is_empty() || !newer.shard.digest.is_empty())
         };
-        let unlisted = self.copies.iter().filter(|(key, copy)| !copy.is_listed && !self.running.contains_key(key));
-        for key in unlisted.filter(|(key, copy)| is_superseded(**key, copy)).map(|(key, _)| *key).collect::<Vec<_>>() {
+        let unreported = self
+            .copies
+            .iter()
+            .filter(|(key, copy)| copy.standing == Standing::Unreported && !self.running.contains_key(key));
+        for key in unreported.filter(|(key, copy)| is_superseded(**key, copy)).map(|(key, _)| *key).collect::<Vec<_>>()
+        {
             self.delete(key);
             self.needs_sync = true;
         }
@@ -387,11 +476,11 @@ impl Core {
         });
     }
 
-    fn add(&mut self, shard: v1::Shard, is_listed: bool) {
+    fn add(&mut self, shard: v1::Shard, standing: Standing) {
         if shard.digest.is_empty() {
             self.actions.push(Action::Persist(shard.clone()));
         }
-        self.copies.insert(key_of(&shard), LocalCopy::new(shard, is_listed));
+        self.copies.insert(key_of(&shard), LocalCopy::new(shard, standing));
         self.needs_sync = true;
     }
 

@@ -14,7 +14,10 @@ use vocabulary::checkpoint::is_snapshot_path;
 
 use super::core::{Action, Core, Key, OperationError, SEAL_RETRY_INTERVAL_MS, is_open};
 use super::store::{RETRY_DELAY, Store};
+use super::surplus::Conditions;
 use crate::agent::data_dir::attempts::Attempts;
+use crate::clock::boot_ms;
+use crate::sys::disk_space::DiskSpace;
 
 /// Makes up for lost notifications.
 const SYNC_INTERVAL: Duration = Duration::from_secs(30);
@@ -29,17 +32,24 @@ pub(super) enum Event {
     Synced(Box<v1::SyncCheckpointsRequest>, SyncResult),
     Finished(Key, Result<v1::Shard, OperationError>),
     Suspect(Key),
+    Track(v1::CheckpointDirectory),
 }
 
 pub(super) struct Summary {
     pub is_empty: bool,
     pub is_sealing: bool,
+    pub has_surplus: bool,
     pub unreported: BTreeSet<u64>,
 }
 
 impl Summary {
     pub fn of(core: &Core) -> Self {
-        Self { is_empty: core.is_empty(), is_sealing: core.is_sealing(), unreported: core.unreported() }
+        Self {
+            is_empty: core.is_empty(),
+            is_sealing: core.is_sealing(),
+            has_surplus: core.has_surplus(),
+            unreported: core.unreported(),
+        }
     }
 }
 
@@ -132,11 +142,13 @@ impl Driver {
                 self.core.finish(key, result);
             }
             Event::Suspect(key) => self.core.suspect(key),
+            Event::Track(directory) => self.core.track(directory),
             Event::Synced(request, result) => {
                 match &result {
                     Ok(reply) => {
                         self.offline_since = None;
-                        if !self.core.end_sync(&request, reply) {
+                        let conditions = block_in_place(|| self.conditions());
+                        if !self.core.end_sync(&request, reply, conditions) {
                             self.waiters.extend(self.in_flight.take().into_iter().flatten());
                             return None;
                         }
@@ -150,6 +162,12 @@ impl Driver {
             }
         }
         None
+    }
+
+    /// A disk that cannot be checked counts as having room, so that nothing is deleted.
+    fn conditions(&self) -> Conditions {
+        let spare_bytes = DiskSpace::at(self.attempts.root()).map_or(u64::MAX, |space| space.spare());
+        Conditions { now_ms: boot_ms(), spare_bytes }
     }
 
     fn step(&mut self, summary: &watch::Sender<Summary>) {
@@ -208,6 +226,15 @@ impl Driver {
             // Sealing writes the descriptor again, and reports its errors.
             Action::Persist(shard) => drop(self.store.persist(&shard)),
             Action::Delete(key) => self.store.delete(key),
+            Action::Prune(directory) => {
+                let (directories, events) = (self.store.directories.clone(), self.events.clone());
+                self.store.trees.spawn_deletion(async move {
+                    if !directories.prune(directory).await {
+                        let _ = events.send(Event::Track(directory));
+                    }
+                });
+            }
+            Action::Untrack(directory) => self.store.directories.untrack(directory),
             Action::Respond(token, response) => {
                 if let Some(Some(checkpoint)) = self.open.get(&token) {
                     self.respond(token, checkpoint, response);

@@ -2,8 +2,10 @@
 //! them. [`core`] decides, `driver` runs its loop, and `store` has the files.
 
 pub mod core;
+mod directories;
 mod driver;
 mod store;
+pub mod surplus;
 
 use std::io;
 use std::path::Path;
@@ -13,12 +15,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use proto::{Client, v1};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::block_in_place;
 
 use self::core::{Core, key_of};
 use super::data_dir::attempts::Attempts;
 use super::trees::{Temporary, TreeError, Trees};
 use super::workers::Owner;
 use crate::worker::transfer::{Purpose, Strategy};
+use directories::Directories;
 use driver::{Driver, Event, Summary, SyncResult};
 use store::{MAX_TRIES, RETRY_DELAY, Store, summary_of, try_sources};
 
@@ -43,8 +47,9 @@ impl Checkpoints {
         client: Client,
         runtime: &Handle,
     ) -> io::Result<Self> {
-        let store = Store::new(data_dir, boot, trees);
-        let core = Core::new(store.load()?, UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
+        let store = Store::new(data_dir, boot, trees, Directories::new(data_dir, attempts.clone()));
+        let mut core = Core::new(store.load()?, UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
+        store.directories.load().into_iter().for_each(|directory| core.track(directory));
         let ((events, inbox), (publisher, summary)) = (mpsc::unbounded_channel(), watch::channel(Summary::of(&core)));
         let driver = Driver::new(core, store.clone(), attempts, client, facts, events.clone());
         runtime.spawn(driver.run(inbox, publisher));
@@ -63,6 +68,11 @@ impl Checkpoints {
     /// Whether a reboot would lose a snapshot.
     pub fn is_sealing(&self) -> bool {
         self.summary.borrow().is_sealing
+    }
+
+    /// Whether there are copies that the next sync deletes if the disk is low.
+    pub fn has_surplus(&self) -> bool {
+        self.summary.borrow().has_surplus
     }
 
     /// Whether one of these attempts has saved a snapshot that the cluster may not know.
@@ -96,7 +106,15 @@ impl Checkpoints {
 
     /// Merges all shards of the attempt's snapshot into its staged work directory. The lowest rank that wrote a file
     /// wins a name conflict.
-    pub async fn restore(&self, token: u64, owner: &Owner, into: &Path, manifest: &Path) -> Result<(), TreeError> {
+    pub async fn restore(
+        &self,
+        (token, job_id): (u64, u64),
+        owner: &Owner,
+        into: &Path,
+        manifest: &Path,
+    ) -> Result<(), TreeError> {
+        let _ = block_in_place(|| self.store.directories.track(token, job_id));
+        let _ = self.events.send(Event::Track(v1::CheckpointDirectory { token, job_id, has_saved: false }));
         let (trees, unlisted) = (&self.store.trees, || TreeError::Failed("the cluster no longer lists it".to_owned()));
         let (mut merged, mut restored, mut tries) = (None::<Temporary>, 0, 1);
         loop {

@@ -13,6 +13,7 @@ use tokio::task::block_in_place;
 use vocabulary::checkpoint::{TREE_PREFIX, size_limit_message, tree_name};
 
 use super::core::{Key, Operation, OperationError, key_of};
+use super::directories::Directories;
 use crate::agent::trees::{Summary, TreeError, Trees};
 use crate::ipc::record::is_gone;
 
@@ -26,6 +27,7 @@ pub(super) struct Store {
     /// The extension of unsealed copies' descriptors, which are valid only during this boot.
     boot: String,
     pub trees: Trees,
+    pub directories: Directories,
 }
 
 fn name_of((token, sequence, index): Key) -> String {
@@ -38,8 +40,8 @@ pub(super) fn summary_of(assignment: &v1::ShardAssignment) -> Summary {
 }
 
 impl Store {
-    pub fn new(data_dir: &Path, boot: &str, trees: Trees) -> Self {
-        Self { dir: data_dir.join("checkpoints"), boot: boot.to_owned(), trees }
+    pub fn new(data_dir: &Path, boot: &str, trees: Trees, directories: Directories) -> Self {
+        Self { dir: data_dir.join("checkpoints"), boot: boot.to_owned(), trees, directories }
     }
 
     /// Returns the intact copies, and deletes the remains of others.
@@ -124,7 +126,8 @@ impl Store {
         let sealed = match operation {
             Operation::Capture { shard, max_bytes } => {
                 let key = key_of(shard);
-                return match self.trees.snapshot(key.0, &shard.path, &name_of(key), *max_bytes).await {
+                let saved = block_in_place(|| self.directories.track(key.0, shard.job_id)).ok();
+                return match self.trees.snapshot(key.0, &shard.path, &name_of(key), *max_bytes, saved).await {
                     Err(TreeError::NotFound(_)) => Ok(v1::Shard { is_empty: true, ..shard.clone() }),
                     bytes => Ok(v1::Shard { bytes: bytes?, ..shard.clone() }),
                 };

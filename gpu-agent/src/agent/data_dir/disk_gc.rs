@@ -20,6 +20,7 @@ use super::pins::Pins;
 use super::retention::{DAY_MS, EndedAttempt, RemovalReason, evictable, expired, select_evictions};
 use super::step_images::ImageEviction;
 use super::trash::Trash;
+use crate::agent::checkpoints::Checkpoints;
 use crate::agent::launch::launcher::LauncherRequest;
 use crate::agent::recovery::exit_journals;
 use crate::agent::server::logs::format_minute;
@@ -184,7 +185,7 @@ impl DiskGc {
     }
 
     /// Runs until the launcher, which reports ended attempts, is gone.
-    pub(in crate::agent) fn run(mut self, ended: Receiver<Vec<u64>>, mut pins: Pins) {
+    pub(in crate::agent) fn run(mut self, ended: Receiver<Vec<u64>>, mut pins: Pins, checkpoints: Checkpoints) {
         let every = GC_INTERVAL.min(self.keep).max(Duration::from_millis(50));
         let mut looked: Option<Instant> = None;
         loop {
@@ -196,7 +197,7 @@ impl DiskGc {
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    self.look(&mut pins);
+                    self.look(&mut pins, &checkpoints);
                     looked = Some(Instant::now());
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -229,7 +230,7 @@ impl DiskGc {
         }
     }
 
-    fn look(&mut self, pins: &mut Pins) {
+    fn look(&mut self, pins: &mut Pins, checkpoints: &Checkpoints) {
         let now = wall_ms();
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
         let steady_ms = self.writer.steady.observe(&self.boot, boot_ms(), now);
@@ -264,7 +265,8 @@ impl DiskGc {
             if let Some(space) = self.space().filter(|_| is_short)
                 && let Some(bytes) = space.to_free()
             {
-                let enough = self.enough(Usage { bytes, inodes: space.inodes_to_free() }, &running, now, keep_ms);
+                let missing = Usage { bytes, inodes: space.inodes_to_free() };
+                let enough = self.enough(missing, &running, checkpoints, now, keep_ms);
                 self.remove(enough, now, RemovalReason::Disk);
             } else {
                 self.eviction_postponed = None;
@@ -389,10 +391,17 @@ impl DiskGc {
     }
 
     /// The first attempts that may be removed, as many as together hold what is `missing`.
-    fn enough(&mut self, missing: Usage, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
+    fn enough(
+        &mut self,
+        missing: Usage,
+        running: &BTreeSet<u64>,
+        checkpoints: &Checkpoints,
+        now: u64,
+        keep_ms: u64,
+    ) -> Vec<u64> {
         let is_settled = self.measure(&evictable(&self.old, running, now, keep_ms)) && self.deletions.is_empty();
-        // Cached images go first, and `missing` may predate their eviction.
-        let is_settled = is_settled && self.images.is_idle();
+        // Cached images and surplus copies go first, and `missing` may predate their eviction.
+        let is_settled = is_settled && self.images.is_idle() && !checkpoints.has_surplus();
         if !is_settled && self.eviction_postponed.get_or_insert_with(Instant::now).elapsed() < MAX_EVICTION_DELAY {
             return Vec::new();
         }

@@ -365,8 +365,8 @@ impl Agent {
             membership: self.identity.membership.clone(),
             failed: self.senders.failures.clone(),
         };
-        let pins = Pins::new(self.client.clone());
-        in_thread("caretaker", move || caretaker.run(over, pins))?;
+        let (pins, checkpoints) = (Pins::new(self.client.clone()), self.checkpoints.managed.clone());
+        in_thread("caretaker", move || caretaker.run(over, pins, checkpoints))?;
         in_thread("launcher", move || launcher.run(queue))
     }
 

@@ -9,7 +9,8 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt};
 use job_runtime::atomic_file::sync_dir;
@@ -17,7 +18,7 @@ use job_runtime::checkpoint_log::CheckpointLog;
 use proto::v1::agent_trees_client::AgentTreesClient;
 use proto::{Client, v1};
 use tokio::runtime::Handle;
-use tokio::task::{block_in_place, spawn_blocking};
+use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -36,12 +37,16 @@ pub use error::TreeError;
 const DIR: &str = "trees";
 /// For each chunk. The first may wait for one of the sender's workers.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a new copy waits for the space of deleted ones. A job may be paused meanwhile.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(5);
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone)]
 pub struct Trees {
     trash: Trash,
     client: Client,
     accounts: Accounts,
+    deletions: Arc<Mutex<Vec<JoinHandle<()>>>>,
 }
 
 /// A tree without a name, which is deleted on drop.
@@ -77,7 +82,7 @@ pub fn stored_dir(attempts: &Attempts, name: &str) -> Option<PathBuf> {
 impl Trees {
     /// Discards the unfinished trees of an earlier agent.
     pub fn new(attempts: Attempts, client: Client, accounts: Accounts, runtime: Handle) -> Self {
-        let trees = Self { trash: Trash { attempts, runtime }, client, accounts };
+        let trees = Self { trash: Trash { attempts, runtime }, client, accounts, deletions: Arc::default() };
         for name in trees.entries().unwrap_or_default().iter().filter(|name| !is_name(name)) {
             let _ = trees.remove(name);
         }
@@ -108,7 +113,28 @@ impl Trees {
     }
 
     pub fn remove(&self, name: &str) -> io::Result<()> {
-        self.trash.discard(&self.dir(name), None).map(drop)
+        let task = self.trash.discard(&self.dir(name), None)?;
+        self.deletions().extend(task);
+        Ok(())
+    }
+
+    /// Runs a task that frees disk space. New copies wait for it.
+    pub fn spawn_deletion(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.deletions().push(self.trash.runtime.spawn(task));
+    }
+
+    /// Those that have not finished.
+    fn deletions(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
+        let mut tasks = self.deletions.lock().unwrap_or_else(PoisonError::into_inner);
+        tasks.retain(|task| !task.is_finished());
+        tasks
+    }
+
+    async fn await_deletions(&self) {
+        let began = Instant::now();
+        while !self.deletions().is_empty() && began.elapsed() < DELETION_TIMEOUT {
+            tokio::time::sleep(DELETION_POLL_INTERVAL).await;
+        }
     }
 
     /// The account that this user's jobs have on this node.
@@ -126,8 +152,16 @@ impl Trees {
         lookup.await.unwrap_or_else(|error| Err(error.to_string())).map_err(Failure::node_fault)
     }
 
-    /// Stores a path of an attempt's work directory, without syncing it. Returns its size.
-    pub async fn snapshot(&self, token: u64, path: &str, name: &str, max_bytes: u64) -> Result<u64, TreeError> {
+    /// Stores a path of an attempt's work directory, without syncing it. Returns its size. See [`Snapshot::saved`].
+    pub async fn snapshot(
+        &self,
+        token: u64,
+        path: &str,
+        name: &str,
+        max_bytes: u64,
+        saved: Option<PathBuf>,
+    ) -> Result<u64, TreeError> {
+        self.await_deletions().await;
         let owner = block_in_place(|| self.attempts().owner(token))?;
         let tree = block_in_place(|| self.temporary(&owner))?;
         let manifest = Some(self.attempts().dir(token).join(manifest::FILE));
@@ -135,7 +169,7 @@ impl Trees {
         // `path` is resolved, since other nodes may lack the links. Only the caller's node knows the original.
         let request = block_in_place(|| CheckpointLog::in_dir(&self.attempts().dir(token)).newest()).ok().flatten();
         let alias = request.and_then(|(request, _)| (request.snapshot?.path == path).then(|| request.path.into()));
-        let snapshot = Snapshot { source, alias, target: tree.dir.clone(), max_bytes };
+        let snapshot = Snapshot { source, alias, target: tree.dir.clone(), max_bytes, saved };
         let bytes = self.attempts().workers().run(&owner, snapshot).await?;
         block_in_place(|| self.publish(&tree, name))?;
         Ok(bytes)
@@ -186,6 +220,7 @@ impl Trees {
         expected: Option<&Summary>,
         purpose: Purpose,
     ) -> Result<Temporary, TreeError> {
+        self.await_deletions().await;
         let mut tree = block_in_place(|| self.temporary(owner)).map_err(TreeError::local)?;
         let expected_bytes = expected.map(|summary| summary.bytes);
         let receive = Receive { target: tree.dir.clone(), expected_bytes, purpose };

@@ -185,7 +185,7 @@ impl Uploads {
             inputs.stage(input, &tree).await?;
         }
         if restores {
-            let restored = self.checkpoints.restore(token, &owner, &tree, manifest).await;
+            let restored = self.checkpoints.restore((token, body.job_id), &owner, &tree, manifest).await;
             restored.map_err(|error| Failure::node_fault(format!("{RESTORE_FAILED}: {error}")))?;
         }
         Ok(())

@@ -4,6 +4,7 @@
 mod index;
 mod merge;
 mod pack;
+mod prune;
 mod receive;
 mod restore;
 mod results;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::sys::disk_space::{DiskSpace, Shortage};
 pub use merge::{Merge, Strategy};
 pub use pack::{Checksum, Pack, Packed};
+pub use prune::Prune;
 pub use receive::{Purpose, Receive};
 pub use snapshot::Snapshot;
 pub use source::Source;

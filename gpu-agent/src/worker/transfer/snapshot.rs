@@ -36,26 +36,29 @@ pub struct Snapshot {
     /// An empty directory.
     pub target: PathBuf,
     pub max_bytes: u64,
+    /// Lists the files of the work directory that the attempt's snapshots have copied, in the format of a manifest.
+    pub saved: Option<PathBuf>,
 }
 
 impl Operation for Snapshot {
     const NAME: &'static str = "snapshot";
     const CLASS: Class = Class::Launch;
-    type Handles = (Handles, OwnedFd);
+    type Handles = (Handles, OwnedFd, Option<File>);
     type Output = u64;
 
     fn open(&self) -> io::Result<Self::Handles> {
-        Ok((self.source.open()?, dir_tree::open_dir(&self.target)?))
+        let saved = self.saved.as_ref().and_then(|path| File::options().read(true).write(true).open(path).ok());
+        Ok((self.source.open()?, dir_tree::open_dir(&self.target)?, saved))
     }
 
-    fn run(self, (handles, target): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
+    fn run(self, (handles, target, saved): Self::Handles, _: &mut Channel) -> io::Result<Self::Output> {
         fchdir(target)?;
-        Self { target: ".".into(), ..self }.copy(handles)
+        Self { target: ".".into(), ..self }.copy(handles, saved)
     }
 }
 
 impl Snapshot {
-    pub(super) fn copy(&self, (root, manifest): Handles) -> io::Result<u64> {
+    pub(super) fn copy(&self, (root, manifest): Handles, saved: Option<File>) -> io::Result<u64> {
         let manifest = manifest.map(Manifest::read).unwrap_or_default();
         let mut copier = Copier {
             request: self,
@@ -64,6 +67,7 @@ impl Snapshot {
             initial_paths: &manifest.paths_and_parents(),
             seen: HashMap::from([(PathBuf::new(), Node::Directory { is_complete: false })]),
             skipped: HashSet::new(),
+            copied: Manifest::default(),
             index: BufWriter::new(File::create_new(self.target.join(index::FILE))?),
             omits_disposable: false,
             count: EntryCount::default(),
@@ -76,6 +80,8 @@ impl Snapshot {
         copier.add_trees(starts)?;
         copier.record_unseen(prefix.as_deref())?;
         copier.index.flush()?;
+        // An incomplete list only keeps files for longer.
+        let _ = saved.map(|saved| copier.update_saved(saved));
         Ok(copier.bytes)
     }
 }
@@ -114,6 +120,8 @@ struct Copier<'a> {
     seen: HashMap<PathBuf, Node>,
     /// Staged entries that were seen, but not copied.
     skipped: HashSet<PathBuf>,
+    /// The files and links that were copied.
+    copied: Manifest,
     index: BufWriter<File>,
     omits_disposable: bool,
     count: EntryCount,
@@ -236,6 +244,9 @@ impl Copier<'_> {
                 copy.set_permissions(Permissions::from_mode(copied_mode(meta.mode())))?;
             }
         }
+        if !meta.is_dir() {
+            self.copied.insert(path, &meta);
+        }
         let is_unchanged = is_staged
             || self.manifest.is_restored(path, &meta)
             || meta.is_dir() && self.initial_paths.contains(path) && !self.manifest.was_deleted(path);
@@ -261,6 +272,13 @@ impl Copier<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Adds the copied files to the list, and drops those that are gone, so that it does not grow with each save.
+    fn update_saved(&mut self, saved: File) -> io::Result<()> {
+        let (mut files, older) = (std::mem::take(&mut self.copied), Manifest::read(saved.try_clone()?));
+        files.keep_unchanged(&older, |path| Some(self.open(path).ok()??.1));
+        files.overwrite(saved)
     }
 
     fn open(&self, path: &Path) -> io::Result<Option<(OwnedFd, Metadata)>> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use gpu_agent::agent::checkpoints::core::{
     Action, Core, Key, Operation, OperationError, SEAL_RETRY_INTERVAL_MS, is_open, key_of,
 };
+use gpu_agent::agent::checkpoints::surplus::Conditions;
 use gpu_agent::agent::core::Event as AgentEvent;
 use gpu_agent::agent::core::part::Container;
 use gpu_agent::ipc::record::Failure;
@@ -180,6 +181,7 @@ impl World {
                         self.audit.snapshots.note_deletion(agent, &shard);
                     }
                 }
+                Action::Prune(_) | Action::Untrack(_) => {}
                 Action::Respond(token, response) => {
                     let Some(request) = self.machines[agent].disk.snapshots.requests.get_mut(&token) else { continue };
                     self.audit.snapshots.note_response(&request.0, &response);
@@ -241,13 +243,14 @@ impl World {
 
     /// A failed sync is repeated at the next poll.
     pub(super) fn end_sync(&mut self, agent: usize, sent: &v1::SyncCheckpointsRequest, response: Option<RpcResponse>) {
+        let conditions = Conditions { now_ms: self.now / 1_000, spare_bytes: u64::MAX };
         let Some(driver) = self.driver(agent) else { return };
         let waiters = driver.in_flight.take();
         let reply = if let Some(RpcResponse::Snapshots(reply)) = &response { Some(&**reply) } else { None };
         match reply {
             Some(reply) => {
                 driver.offline_since_us = None;
-                driver.core.end_sync(sent, reply);
+                driver.core.end_sync(sent, reply, conditions);
                 self.step_snapshots(agent);
                 self.start_sync(agent);
             }

@@ -14,7 +14,7 @@ impl Api {
     ) -> Result<v1::SyncCheckpointsReply, Status> {
         self.context()?;
         let (machine, request) = (CallingMachine::from_request(&request), request.into_inner());
-        // The agent deletes what the reply omits, so a deposed leader must not answer.
+        // The reply tells the agent what to delete, so a deposed leader must not answer.
         let mut state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let unknown = || error::refusal(reason::NOT_FOUND, "this node has not registered");
         let node = *state.index.node_by_name.get(&request.node).ok_or_else(unknown)?;
@@ -29,10 +29,7 @@ impl Api {
         for command in sync::commands(&state, node, &request) {
             self.commit(None, format!("node {node}"), command).await?;
         }
-        // Below level 4 no copy was recorded, so a state whose level has risen since would omit them all.
-        if state.meta.level >= 4 {
-            state = self.state_now();
-        }
+        let state = self.state_now();
         Ok(sync::reply(&state, node, &request, |tree, holder| self.tree_source(&state, tree, holder, node).ok()))
     }
 }

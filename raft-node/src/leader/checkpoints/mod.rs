@@ -1,5 +1,6 @@
 //! The leader's part in managed checkpoints: it keeps them in step with the nodes, and notifies the agents of changes.
 
+mod obsolete;
 pub mod sync;
 pub mod view;
 

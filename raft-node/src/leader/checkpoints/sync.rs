@@ -1,5 +1,6 @@
 //! Answers an agent's `SyncCheckpoints`, without I/O: first [`commands`] are committed, and then [`reply`] is rendered.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::{self, SnapshotPhase};
@@ -8,6 +9,7 @@ use statemachine::record::{CheckpointSet, PartState, Shard, ShardContent, Snapsh
 use statemachine::{Command, JobId, NodeId, State, Token, clip};
 use vocabulary::checkpoint::{is_snapshot_path, tree_name};
 
+use super::obsolete::{is_obsolete, is_superseded};
 use super::view::replication_warning;
 
 /// Pulls in one reply, since each costs a signature.
@@ -127,21 +129,18 @@ pub fn reply(
             }
         }
     }
-    // A later report decides about a copy if the node may have ceased to be a holder since `commands`, or if the copy
-    // has no digest to compare yet.
+    let mut obsolete = Vec::new();
     for copy in &request.copies {
-        let (job, (id, index)) = (JobId(copy.job_id), split(copy.id));
-        if let Some(set) = state.checkpoints.get(&job)
-            && let Some(snapshot) = set.get(id)
-            && let Some(shard) = snapshot.shards.get(index as usize)
-            && (!set.has_merged(node, request.sequence) || shard.content.is_sealed() && copy.digest.is_empty())
-        {
-            assignments.entry((id, index)).or_insert_with(|| assignment(job, set, snapshot, index));
-        } else if state.meta.level < 4 && state.is_before_restore(id.token) {
-            // The backup predates the upgrade. The copy is recovered once the level is raised again.
-            assignments.insert((id, index), v1::ShardAssignment { shard: Some(copy.clone()), ..Default::default() });
+        let Entry::Vacant(unlisted) = assignments.entry(split(copy.id)) else { continue };
+        if is_obsolete(state, JobId(copy.job_id), split(copy.id), content_of(copy)) {
+            obsolete.extend(copy.id);
+        } else {
+            unlisted.insert(v1::ShardAssignment { shard: Some(copy.clone()), is_surplus: true, ..Default::default() });
         }
     }
+    let (superseded, kept): (Vec<&v1::CheckpointDirectory>, Vec<_>) =
+        request.directories.iter().partition(|it| is_superseded(state, it));
+    let of_ended_jobs = kept.into_iter().filter(|directory| !state.may_still_run(JobId(directory.job_id)));
     let is_staging = |token: Token| {
         let mut parts = state.leases.get(&token).into_iter().flat_map(|lease| &lease.value.parts);
         parts.any(|part| part.node == node && part.state == PartState::Held)
@@ -166,6 +165,9 @@ pub fn reply(
         restores: restores.collect(),
         max_bytes: state.meta.settings.planning.checkpoints.max_bytes(),
         is_replicating: state.is_replicating_from(node),
+        obsolete,
+        superseded_directories: superseded.iter().map(|directory| directory.token).collect(),
+        final_directories: of_ended_jobs.map(|directory| directory.token).collect(),
     }
 }
 

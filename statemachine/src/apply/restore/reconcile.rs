@@ -319,7 +319,7 @@ impl State {
     }
 
     /// Of the job's attempts and loans.
-    pub(crate) fn newest_token(&self, id: JobId) -> Token {
+    pub fn newest_token(&self, id: JobId) -> Token {
         let fence = self.tasks.get(&TaskKey::only(id)).and_then(|task| Some(task.value.fence.as_ref()?.value));
         fence.max(self.jobs.get(&id).and_then(|job| Some(job.value.lending()?.newest))).unwrap_or_default()
     }

@@ -1,0 +1,50 @@
+//! Bounds the surplus copies: those that the cluster neither counts on nor has called obsolete.
+//!
+//! Such a copy may be one that another node has replaced. It may also be the last one, if the cluster was restored from
+//! a backup that does not know it. So it stays for as long as it costs nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::core::Key;
+
+/// As long as the checkpoint of an unsuccessful job is kept.
+pub(super) const KEEP_MS: u64 = 7 * 24 * 3_600_000;
+/// As many as the cluster keeps of one job. A leader of release 0.4.0 calls nothing obsolete, so each save adds one.
+pub const MAX_SNAPSHOTS_PER_JOB: usize = 6;
+
+/// The state of the node when a reply arrives.
+#[derive(Clone, Copy, Debug)]
+pub struct Conditions {
+    /// By a monotonic clock.
+    pub now_ms: u64,
+    /// What can be written before the disk is so low that old output is removed.
+    pub spare_bytes: u64,
+}
+
+pub(super) struct SurplusCopy {
+    pub key: Key,
+    pub job_id: u64,
+    pub bytes: u64,
+    pub since_ms: u64,
+}
+
+/// The copies to delete. `copies` are oldest first, and `largest_bytes` is the largest shard that the node has or is to
+/// get.
+pub(super) fn select_evictions(copies: &[SurplusCopy], largest_bytes: u64, conditions: Conditions) -> Vec<Key> {
+    let mut snapshots_of_job = BTreeMap::<u64, BTreeSet<(u64, u64)>>::new();
+    for copy in copies {
+        snapshots_of_job.entry(copy.job_id).or_default().insert((copy.key.0, copy.key.1));
+    }
+    // The next save is written to the work directory, and then copied.
+    let needed_bytes = largest_bytes.saturating_mul(2);
+    let (mut spare_bytes, mut evicted) = (conditions.spare_bytes, Vec::new());
+    for copy in copies {
+        let this_and_newer = snapshots_of_job[&copy.job_id].range((copy.key.0, copy.key.1)..).count();
+        let has_expired = conditions.now_ms >= copy.since_ms.saturating_add(KEEP_MS);
+        if has_expired || this_and_newer > MAX_SNAPSHOTS_PER_JOB || spare_bytes <= needed_bytes {
+            spare_bytes = spare_bytes.saturating_add(copy.bytes);
+            evicted.push(copy.key);
+        }
+    }
+    evicted
+}

@@ -1,0 +1,111 @@
+//! Copies are deleted on instruction, and disk use is bounded.
+
+use gpu_agent::agent::checkpoints::surplus::MAX_SNAPSHOTS_PER_JOB;
+use raft_node::leader::checkpoints::sync;
+use statemachine::Command;
+
+use super::model::{Site, node};
+use super::with_durable;
+
+/// Node 0 was away for so long that its copy was replaced.
+fn with_surplus() -> Site {
+    let mut site = with_durable(3, &[0]);
+    site.set_down(0, true);
+    site.world.wait(400_000);
+    site.settle();
+    site.set_down(0, false);
+    site.sync_all();
+    assert_eq!((site.saved(), site.copies_on_disks()), (vec![(1, 2)], 3));
+    site
+}
+
+#[test]
+fn an_empty_reply_deletes_nothing() {
+    let mut site = with_durable(2, &[0]);
+    site.rewrite_reply = |reply| *reply = Default::default();
+    site.sync_all();
+    assert_eq!((site.copies_on_disks(), site.agents[0].directories.len()), (2, 1));
+}
+
+#[test]
+fn a_surplus_copy_is_deleted_when_superseded_or_old_or_when_the_disk_is_low() {
+    let causes: [fn(&mut Site); 3] = [
+        |site| site.save(),
+        |site| site.world.wait(7 * 24 * 3_600_000),
+        |site| site.agents.iter_mut().for_each(|agent| agent.is_low_on_space = true),
+    ];
+    for cause in causes {
+        let mut site = with_surplus();
+        cause(&mut site);
+        site.settle();
+        site.sync_all();
+        assert_eq!((site.saved(), site.copies_on_disks()), (vec![(site.step, 2)], 2));
+    }
+}
+
+#[test]
+fn a_surplus_copy_replaces_a_lost_one() {
+    let mut site = with_surplus();
+    (1..3).for_each(|at| site.set_down(at, true));
+    site.sync_all();
+    assert_eq!(site.saved(), [(1, 1)]);
+}
+
+/// An agent of 0.4.0 deletes what `assignments` omits.
+#[test]
+fn a_reply_lists_every_copy_that_is_not_obsolete() {
+    let mut site = with_surplus();
+    site.agents[0].core.request_sync();
+    let request = site.agents[0].core.begin_sync().unwrap();
+    let reply = sync::reply(&site.world.state, node(0), &request, |_, _| None);
+    assert_eq!(reply.assignments.into_iter().filter_map(|it| it.shard).collect::<Vec<_>>(), request.copies);
+}
+
+#[test]
+fn disk_use_is_bounded_under_a_leader_that_calls_nothing_obsolete() {
+    let mut site = with_durable(2, &[0]);
+    site.rewrite_reply = |reply| {
+        reply.obsolete.clear();
+        reply.assignments.retain(|assignment| !assignment.is_surplus);
+    };
+    for _ in 0..20 {
+        site.save();
+        site.settle();
+    }
+    assert_eq!((site.saved(), site.copies_on_disks()), (vec![(21, 2)], 2 * (1 + MAX_SNAPSHOTS_PER_JOB)));
+}
+
+#[test]
+fn only_the_latest_attempt_and_the_last_that_saved_keep_checkpoint_files() {
+    let mut site = with_durable(3, &[0]);
+    let mut last_saved = site.token.0;
+    for round in 1..=12 {
+        site.preempt();
+        site.world.wait(600_000);
+        site.start(&[round % 3]).unwrap();
+        if round % 4 == 0 {
+            site.save();
+            site.settle();
+            last_saved = site.token.0;
+        }
+        site.sync_all();
+        let kept: std::collections::BTreeSet<u64> = site.agents.iter().flat_map(|it| it.directories.clone()).collect();
+        assert_eq!(kept, [last_saved, site.token.0].into(), "round {round}");
+    }
+    site.preempt();
+    site.run(Command::Cancel { job: site.job });
+    site.sync_all();
+    assert!(site.agents[0].directories.contains(&last_saved));
+}
+
+#[test]
+fn a_work_directory_keeps_its_files_until_their_successor_is_durable() {
+    let mut site = with_durable(2, &[0]);
+    site.preempt();
+    site.start(&[0]).unwrap();
+    site.save();
+    site.settle_on(&[0]);
+    assert_eq!(site.agents[0].directories.len(), 2);
+    site.settle();
+    assert_eq!(site.agents[0].directories, [site.token.0].into());
+}
