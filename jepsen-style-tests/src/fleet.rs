@@ -312,6 +312,7 @@ impl Agent {
             ca: self.ca.clone(),
             uses_ca: !self.ca.is_empty(),
             takes_changes: true,
+            is_syncing_results: false,
             activity: self.activity(),
             loads: self.loads(),
         }

@@ -3,6 +3,8 @@
 use std::fs;
 use std::process::Command;
 
+use serde_json::{Value, json};
+
 use crate::harness::{Cluster, ares, skipped};
 use crate::security::accounts::with;
 
@@ -48,4 +50,39 @@ fn a_hundred_requeues_fit_on_a_small_disk() {
     assert_eq!(cluster.job(&job).attempt, 150);
     let results = cluster.json(&["fetch", &job, "--attempt", "147"]);
     assert_eq!(results.as_array().unwrap().iter().map(|file| &file["path"]).collect::<Vec<_>>(), ["log"]);
+}
+
+fn needs(cluster: &Cluster, node: &str) -> Value {
+    cluster.json(&["nodes", node])[0]["needs"].clone()
+}
+
+/// Stops the agent, deletes its directory, and removes the node as soon as the leader allows it.
+fn retire(cluster: &mut Cluster, node: &str) {
+    cluster.stop_agent(node);
+    fs::remove_dir_all(cluster.path(node)).unwrap();
+    cluster.until("the node is removed", |cluster| {
+        cluster.command(&["node", "remove", node]).output().unwrap().status.success()
+    });
+}
+
+#[test]
+fn a_drained_node_is_needed_until_its_checkpoint_has_moved() {
+    const SCRIPT: &str = r#"cd "$ARES_ATTEMPT_DIR/work"; [ $ARES_ATTEMPT = 1 ] || exec grep -x saved ck
+        echo saved >ck; ares checkpoint done --wait ck; ares hold $ARES_JOB_ID; ares requeue $ARES_JOB_ID; exec sleep 600"#;
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    cluster.agent("other", &[]);
+    cluster.until_ready(2);
+    let job = cluster.submit(&["--retries=0", "--exclude=other"], SCRIPT);
+    cluster.until_reason(&job, "HELD");
+    cluster.ares(&["node", "drain", "n1"]).ok();
+    let only_copy = json!([{"kind": "CHECKPOINT", "job": job.parse::<u64>().unwrap()}]);
+    cluster.until("only the copy is left", |cluster| needs(cluster, "n1") == only_copy);
+
+    cluster.agent("n2", &[]);
+    cluster.until("nothing is left", |cluster| needs(cluster, "n1") == json!([]));
+    assert!(!cluster.path("other/attempts/trees").exists());
+    retire(&mut cluster, "n1");
+    cluster.ares(&["release", &job]).ok();
+    cluster.until_state(&job, "SUCCEEDED");
 }

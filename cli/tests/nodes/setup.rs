@@ -86,6 +86,42 @@ fn a_shutdown_waits_until_the_last_checkpoint_is_copied() {
     cluster.until_state(&job, "SUCCEEDED");
 }
 
+/// The second attempt is the one to shut down, because by then the node has a restored copy of the upload's files.
+#[test]
+fn a_shutdown_waits_for_the_last_save_of_a_gangs_other_node() {
+    const SCRIPT: &str = r#"[ $ARES_ATTEMPT != 3 ] || exec grep -x last ck code
+        trap 'stop=1' TERM; : >"$1-$ARES_ATTEMPT-$ARES_NODE"; until [ $stop ]; do sleep 0.1; done
+        [ $ARES_NODE = n2 ] || exit 0
+        if [ $ARES_ATTEMPT = 1 ]; then echo first >ck; else echo last >ck; until [ -e "$1-save" ]; do sleep 0.1; done; fi
+        ares checkpoint done ."#;
+    let mut cluster = Cluster::start();
+    let config = path(&cluster, "agent.toml");
+    let settings = format!("dir = {:?}\nname = 'n1'\nallow-root-jobs = true\ncontainers = 'off'", path(&cluster, "n1"));
+    fs::write(&config, settings).unwrap();
+    cluster.machine("n1", as_service(&cluster, &["agent", "--config", &config]));
+    cluster.agent("n2", &[]);
+    cluster.until_ready(2);
+    fs::create_dir(cluster.path("project")).unwrap();
+    fs::write(cluster.path("project/code"), "").unwrap();
+    let (project, mark) = (path(&cluster, "project"), path(&cluster, "mark"));
+    let submit = ["submit", "--upload", &project, "--nodes=2", "--retries=0", "--", "sh", "-c", SCRIPT, "sh", &mark];
+    let job = cluster.ares(&submit).ok().out.trim_end().to_owned();
+    let runs = |cluster: &Cluster, attempt: u32| {
+        ["n1", "n2"].iter().all(|node| cluster.path(&format!("mark-{attempt}-{node}")).exists())
+    };
+    cluster.until("the first attempt runs", |cluster| runs(cluster, 1));
+    cluster.ares(&["requeue", &job]).ok();
+    cluster.until("the second attempt runs", |cluster| runs(cluster, 2));
+
+    fs::write(cluster.path("state"), "stopping").unwrap();
+    processes(&config).into_iter().for_each(|agent| kill_process(agent, Signal::TERM).unwrap_or(()));
+    cluster.until("only the peer runs", |cluster| cluster.nodes().iter().map(|node| node.leases).sum::<u32>() == 1);
+    fs::write(cluster.path("mark-save"), "").unwrap();
+    cluster.until("the agent has exited", |_| processes(&config).is_empty());
+    cluster.agent("n3", &[]);
+    cluster.until_state(&job, "SUCCEEDED");
+}
+
 #[test]
 fn doctor_reports_unreachable_nodes_and_replicas() {
     let mut cluster = Cluster::start();

@@ -20,7 +20,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT_MS: u64 = 5_000;
 /// How long to wait after the grace period. A process that hangs in the kernel must not block the shutdown.
 const KILL_TIMEOUT_MS: u64 = 20_000;
-/// How long other nodes may take to copy this node's checkpoints.
+/// How long other nodes may take to copy this node's files, beyond the grace period in which a gang's peers save.
 const REPLICATION_TIMEOUT_MS: u64 = 300_000;
 
 /// The progress of a running agent's shutdown. Pure.
@@ -37,7 +37,7 @@ pub(super) enum Stage {
     Stopping,
     /// Reports the exits, so that the jobs restart elsewhere without waiting for their leases.
     Reporting,
-    /// Serves the jobs' last checkpoints until other nodes have copies.
+    /// Stays up while the cluster still needs the node, and until the jobs' results are synced.
     Replicating,
     Done,
 }
@@ -54,7 +54,7 @@ impl Shutdown {
             (self.stage, self.deadline) = match self.stage {
                 Stage::Draining => (Stage::Stopping, (now + KILL_TIMEOUT_MS).saturating_add(self.grace_ms)),
                 Stage::Stopping => (Stage::Reporting, now + REPORT_TIMEOUT_MS),
-                Stage::Reporting => (Stage::Replicating, now + REPLICATION_TIMEOUT_MS),
+                Stage::Reporting => (Stage::Replicating, (now + REPLICATION_TIMEOUT_MS).saturating_add(self.grace_ms)),
                 Stage::Replicating | Stage::Done => (Stage::Done, now),
             };
         }
@@ -95,7 +95,8 @@ mod tests {
             (84_999, Stage::Stopping),
             (85_000, Stage::Reporting),
             (90_000, Stage::Replicating),
-            (390_000, Stage::Done),
+            (449_999, Stage::Replicating),
+            (450_000, Stage::Done),
         ] {
             shutdown.advance(false, now);
             assert_eq!(shutdown.stage, stage, "at {now}");

@@ -8,7 +8,7 @@ pub const COVERED_COMMANDS: &str = "
     Plan Preempt Tick LeaseDue NodeSilent Stall WarnIdle ReclaimIdle RecordReachability RecordFencing
     RegisterNode Report GpuHealth History ConfirmDead NodeAdmin GpuAdmin RemoveNode ShutOut ExtendLeases Restore
     SetTenant RemoveTenant SetPriority RemovePriority SetPolicy SetLicense CreateReservation EndReservation SetPerson
-    OpenSession EndSession Acquire Unlock ReportCheckpoints ReconcileCheckpoints
+    OpenSession EndSession Acquire Unlock ReportCheckpoints ReconcileCheckpoints PlaceCopies
     DeployService ScaleService RemoveService Member HoldRestore ConfirmRestore";
 
 /// The name of its variant.

@@ -57,7 +57,7 @@ fn a_reply_lists_every_copy_that_is_not_obsolete() {
     let mut site = with_surplus();
     site.agents[0].core.request_sync();
     let request = site.agents[0].core.begin_sync().unwrap();
-    let reply = sync::reply(&site.world.state, node(0), &request, |_, _| None);
+    let reply = sync::reply(&site.world.state, &Default::default(), node(0), &request, |_, _| None);
     assert_eq!(reply.assignments.into_iter().filter_map(|it| it.shard).collect::<Vec<_>>(), request.copies);
 }
 

@@ -2,6 +2,8 @@
 
 mod deletion;
 mod model;
+mod needs;
+mod placement;
 #[path = "../../../statemachine/tests/world/mod.rs"]
 mod world;
 
@@ -125,7 +127,7 @@ fn failed_restores_fall_back_to_the_durable_snapshot() {
 fn each_node_of_a_gang_replicates_until_its_snapshot_is_durable_or_stalled() {
     for is_full in [false, true] {
         let mut site = with_durable(3, &[0, 1]);
-        let replicating = |site: &Site| [0, 1, 2].map(|at| site.world.state.is_replicating_from(node(at)));
+        let replicating = |site: &Site| [0, 1, 2].map(|at| site.delays_shutdown(at));
         site.save();
         while site.saved()[0] != (2, 1) {
             assert!((0..2).any(|at| site.exchange(at) || site.work(at)));
@@ -199,7 +201,7 @@ fn a_job_without_a_reachable_copy_starts_over_only_when_released() {
         site.settle_on(&[0]);
         site.preempt();
         site.set_down(0, true);
-        assert_eq!((site.start(&[1]), site.world.state.job_with_last_copy_on(node(0))), (None, Some(site.job)));
+        assert_eq!((site.start(&[1]), site.has_last_copy(0)), (None, true));
         match node_returns {
             true => site.set_down(0, false),
             false => site.run(Command::Release { job: site.job }),
@@ -347,9 +349,9 @@ fn old_agents_neither_store_nor_restore_snapshots() {
 fn a_copy_on_a_node_that_was_just_removed_does_not_count() {
     let mut site = with_durable(2, &[0]);
     site.preempt();
-    assert_eq!(site.world.state.job_with_last_copy_on(node(0)), None);
+    assert!(!site.has_last_copy(0));
     site.run(Command::RemoveNode { node: node(1) });
-    assert_eq!(site.world.state.job_with_last_copy_on(node(0)), Some(site.job));
+    assert!(site.has_last_copy(0));
 }
 
 #[test]
@@ -363,7 +365,10 @@ fn a_delayed_report_neither_removes_nor_revives_a_copy() {
     let outsider = (0..4).map(node).find(|node| !holders.contains(node)).unwrap();
     let surplus = sync::commands(&site.world.state, outsider, &with_copy).remove(0);
     site.run(surplus.clone());
-    assert!(sync::reply(&site.world.state, outsider, &with_copy, |_, _| None).assignments[0].is_surplus);
+    assert!(
+        sync::reply(&site.world.state, &Default::default(), outsider, &with_copy, |_, _| None).assignments[0]
+            .is_surplus
+    );
 
     site.set_down(0, true);
     site.run(surplus);
@@ -455,7 +460,7 @@ fn copies_survive_a_backup_from_before_the_upgrade() {
     site.restart(0);
     let copies = site.agents[0].disk.values().cloned().collect();
     let request = proto::v1::SyncCheckpointsRequest { copies, ..Default::default() };
-    let reply = sync::reply(&site.world.state, node(0), &request, |_, _| None);
+    let reply = sync::reply(&site.world.state, &Default::default(), node(0), &request, |_, _| None);
     assert_eq!(reply.assignments.len(), 1, "the copy stays if the level cannot be raised");
     site.restart(1);
     site.settle();

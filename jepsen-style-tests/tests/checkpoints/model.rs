@@ -6,8 +6,9 @@ use gpu_agent::agent::checkpoints::core::{Action, Core, Key, Operation, Operatio
 use gpu_agent::agent::checkpoints::surplus::Conditions;
 use job_runtime::checkpoint_log::Response;
 use proto::v1;
-use raft_node::leader::checkpoints::{affected_nodes, sync};
-use statemachine::command::{PartReport, RegisterNode};
+use raft_node::leader::checkpoints::{affected_nodes, placement, sync};
+use raft_node::leader::node_needs::{self, Need};
+use statemachine::command::{NodeOut, PartReport, RegisterNode, SubmitJob};
 use statemachine::record::CheckpointSet;
 use statemachine::{Command, JobId, NodeId, Token};
 
@@ -50,11 +51,17 @@ pub fn node(agent: usize) -> NodeId {
 
 impl Site {
     pub fn new(nodes: u8, gang: &[usize]) -> Self {
+        Self::with_job(nodes, gang, |_| {})
+    }
+
+    pub fn with_job(nodes: u8, gang: &[usize], change: impl FnOnce(&mut SubmitJob)) -> Self {
         let mut world = World::new();
         for n in 1..=nodes {
             world.register(RegisterNode { version: "0.4.0".into(), ..world::machine(&format!("n{n}"), n, 1) });
         }
-        let job = world.submit(world::job(world::on_nodes(gang.len() as u16).gpus(1)));
+        let mut submit = world::job(world::on_nodes(gang.len() as u16).gpus(1));
+        change(&mut submit);
+        let job = world.submit(submit);
         let agents = (0..nodes).map(|_| Agent::default()).collect();
         let mut site = Self {
             world,
@@ -161,7 +168,7 @@ impl Site {
         sync::commands(&self.world.state, node(at), &request).into_iter().for_each(|command| self.run(command));
         let source =
             |_, holder: NodeId| Some(v1::TreeSource { node: (holder.0 - 1).to_string(), ..Default::default() });
-        let mut reply = sync::reply(&self.world.state, node(at), &request, source);
+        let mut reply = sync::reply(&self.world.state, &Default::default(), node(at), &request, source);
         (self.rewrite_reply)(&mut reply);
         self.agents[at].reply = Some((request, reply));
         true
@@ -227,9 +234,32 @@ impl Site {
         self.reconcile();
     }
 
+    pub fn needs(&self, at: usize) -> Vec<Need> {
+        node_needs::needs(&self.world.state, &Default::default(), node(at))
+    }
+
+    pub fn delays_shutdown(&self, at: usize) -> bool {
+        self.needs(at).iter().any(|need| need.delays_shutdown)
+    }
+
+    pub fn has_last_copy(&self, at: usize) -> bool {
+        self.needs(at).iter().any(|need| need.is_last_copy)
+    }
+
+    pub fn drain(&mut self, at: usize) {
+        let out = Some(NodeOut { reason: "maintenance".into(), evict_in_ms: None });
+        self.run(Command::NodeAdmin { node: node(at), out });
+    }
+
+    /// The agents that hold the first shard of the newest snapshot.
+    pub fn holders(&self) -> Vec<usize> {
+        self.set().saved().next().unwrap().shards[0].holders.iter().map(|node| node.0 as usize - 1).collect()
+    }
+
     pub fn reconcile(&mut self) {
         self.world.state.checkpoints_due().into_iter().for_each(|command| self.run(command));
-        assert_eq!(self.world.state.checkpoints_due(), None);
+        placement::all_due(&self.world.state).into_iter().for_each(|command| self.run(command));
+        assert_eq!((self.world.state.checkpoints_due(), placement::all_due(&self.world.state)), (None, None));
     }
 
     /// Runs these agents until they are idle.

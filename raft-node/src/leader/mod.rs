@@ -10,6 +10,7 @@ mod http_client;
 mod idle;
 pub mod liveness;
 pub mod mail;
+pub mod node_needs;
 pub mod notices;
 pub mod planning;
 mod rate_limiter;
@@ -24,7 +25,7 @@ pub mod traces;
 pub(crate) mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use planted::{Bug, planted};
@@ -69,6 +70,7 @@ pub struct LeaderContext {
     pub links: AgentStreams,
     pub rivals: DuplicateAgents,
     pub remarks: NodeWarnings,
+    inventory: Mutex<node_needs::Inventory>,
     pub troubles: HealthReports,
     pub loads: GpuLoads,
     pub certificates: Certificates,
@@ -104,6 +106,7 @@ impl LeaderContext {
             links: AgentStreams::default(),
             rivals: DuplicateAgents::default(),
             remarks: NodeWarnings::default(),
+            inventory: Mutex::default(),
             troubles: HealthReports::default(),
             loads: GpuLoads::default(),
             certificates: Certificates::default(),
@@ -123,6 +126,10 @@ impl LeaderContext {
             opened: Instant::now(),
             opened_wall_ms: wall_ms(),
         }
+    }
+
+    pub(crate) fn inventory(&self) -> MutexGuard<'_, node_needs::Inventory> {
+        self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Ms of this term's own monotonic clock.

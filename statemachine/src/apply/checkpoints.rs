@@ -1,8 +1,9 @@
-//! ReportCheckpoints and ReconcileCheckpoints store what [`crate::checkpoints`] computes. Both may be repeated.
+//! ReportCheckpoints and ReconcileCheckpoints store what [`crate::checkpoints`] computes. PlaceCopies enters the
+//! leader's decisions, and ignores those that are no longer valid. All may be repeated.
 //!
 //! Refuses NOT_FOUND (the node). Emits the changes of the jobs' holds.
 
-use crate::checkpoints::{JobReport, MAX_JOBS_PER_COMMAND};
+use crate::checkpoints::{CopyPlacement, JobReport, MAX_JOBS_PER_COMMAND};
 use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Rejection, Reply};
 use crate::id::{JobId, NodeId, TaskKey};
@@ -35,6 +36,18 @@ pub(super) fn reconcile(state: &mut State, ctx: &mut Ctx<'_>, jobs: &[JobId]) ->
         if let Some(set) = state.checkpoints.get(job).cloned() {
             let set = state.reconciled_checkpoints(*job, set);
             state.store_checkpoints(ctx, *job, set);
+        }
+    }
+    DONE
+}
+
+pub(super) fn place(state: &mut State, ctx: &mut Ctx<'_>, placements: &[CopyPlacement]) -> Result<Reply, Rejection> {
+    for of_job in placements.chunk_by(|one, next| one.job == next.job).take(MAX_JOBS_PER_COMMAND) {
+        let job = of_job[0].job;
+        if let Some(mut set) = state.checkpoints.get(&job).cloned() {
+            of_job.iter().for_each(|placement| state.place_copy(&mut set, placement));
+            let set = state.reconciled_checkpoints(job, set);
+            state.store_checkpoints(ctx, job, set);
         }
     }
     DONE

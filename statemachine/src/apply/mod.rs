@@ -224,6 +224,7 @@ impl State {
             Command::Checkpoint { token, path, step } => checkpoint::apply(self, ctx, token, &path, step),
             Command::ReportCheckpoints { node, reports } => checkpoints::report(self, ctx, node, &reports),
             Command::ReconcileCheckpoints { jobs } => checkpoints::reconcile(self, ctx, &jobs),
+            Command::PlaceCopies { placements } => checkpoints::place(self, ctx, &placements),
             Command::CreateReservation(create) => reservation::create(self, ctx, &create),
             Command::EndReservation { name } => reservation::end(self, &name),
             Command::RemoveNode { node } => remove::apply(self, ctx, node),

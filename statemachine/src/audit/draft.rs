@@ -149,6 +149,7 @@ impl Draft {
             | Command::Checkpoint { .. }
             | Command::ReportCheckpoints { .. }
             | Command::ReconcileCheckpoints { .. }
+            | Command::PlaceCopies { .. }
             | Command::ExtendLeases { .. }
             | Command::Stall { .. }
             | Command::ScaleService { .. }

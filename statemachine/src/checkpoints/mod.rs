@@ -2,10 +2,12 @@
 //! The leader proposes a command only if the result differs, and `apply` evaluates the same function.
 
 mod invariants;
+mod placement;
 mod reconcile;
 mod report;
 mod restore;
 
+pub use placement::CopyPlacement;
 pub use report::{JobReport, ShardReport};
 
 use crate::command::context::Ctx;
@@ -42,9 +44,11 @@ impl State {
         snapshot.copies(|node| self.serves_checkpoints(node))
     }
 
-    /// [`COPIES`], or 1 in a cluster of one node.
-    pub fn required_copies(&self) -> usize {
-        self.nodes.iter().filter(|(_, node)| node.value.stores_checkpoints()).take(COPIES).count().max(1)
+    /// [`COPIES`], or 1 if no second node may store the set's files.
+    pub fn required_copies(&self, set: &CheckpointSet) -> usize {
+        let is_allowed = |id| self.meta.level < 5 || self.may_store(set.allowed_nodes.as_ref(), &set.user, id);
+        let nodes = self.nodes.iter().filter(|(id, node)| node.value.stores_checkpoints() && is_allowed(**id));
+        nodes.take(COPIES).count().max(1)
     }
 
     /// The jobs of whose checkpoints the node is a holder or a target.

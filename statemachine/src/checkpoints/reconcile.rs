@@ -1,4 +1,4 @@
-//! Decides which snapshots are kept, and which nodes copy their shards.
+//! Decides which snapshots are kept. At level 4 it also chooses the nodes that copy their shards.
 
 use super::{COPIES, MAX_JOBS_PER_COMMAND};
 use crate::command::Command;
@@ -29,6 +29,9 @@ impl State {
     /// Idempotent. `None` = the set is to be removed.
     pub(crate) fn reconciled_checkpoints(&self, job: JobId, mut set: CheckpointSet) -> Option<CheckpointSet> {
         set.reject(|snapshot| self.interruption(snapshot));
+        if self.meta.level >= 5 {
+            set.allowed_nodes = self.node_filter(job).or(set.allowed_nodes.take());
+        }
         if !self.may_still_run(job) {
             let expires_ms = set.ended_ms.get_or_insert(self.meta.clock_ms).saturating_add(KEEP_MS);
             if expires_ms <= self.meta.clock_ms || matches!(self.ended_job(job), Some((TaskOutcome::Succeeded, _))) {
@@ -39,19 +42,28 @@ impl State {
                 return None;
             }
         }
+        // Finding it may scan all nodes, and most sets have only a durable snapshot.
+        let required = if set.snapshots.iter().all(|it| it.was_durable) { COPIES } else { self.required_copies(&set) };
         for snapshot in &mut set.snapshots {
             snapshot.shards.iter_mut().for_each(|shard| self.trim_shard(shard, snapshot.is_recovered));
             // A holder that is known only from a backup may have deleted its copy.
             let is_confirmed = |node| self.serves_checkpoints(node) && set.reports.contains_key(&node);
-            snapshot.was_durable = snapshot.was_durable
-                || snapshot.caller.is_none() && snapshot.copies(is_confirmed) >= self.required_copies();
+            snapshot.was_durable =
+                snapshot.was_durable || snapshot.caller.is_none() && snapshot.copies(is_confirmed) >= required;
         }
         let replicated = self.apply_retention(job, &mut set);
         for snapshot in &mut set.snapshots {
-            let grace_ms = if snapshot.was_durable { REPLACE_AFTER_MS } else { 0 };
+            let is_allowed = |node| self.may_store(set.allowed_nodes.as_ref(), &set.user, node);
             for shard in snapshot.shards.iter_mut().filter(|shard| shard.content.is_sealed()) {
-                let needs_copy = replicated.contains(&Some(snapshot.id)) && self.lacks_copy(shard, grace_ms);
-                shard.target = needs_copy.then(|| self.choose_target(job, &set.user, shard)).flatten();
+                shard.target = if !replicated.contains(&Some(snapshot.id)) {
+                    None
+                } else if self.meta.level >= 5 {
+                    shard.target.filter(|node| self.can_pull(shard, *node) && is_allowed(*node))
+                } else if self.counted_holders(shard, snapshot.was_durable).count() < COPIES {
+                    self.choose_target(job, &set.user, shard)
+                } else {
+                    None
+                };
             }
         }
         Some(set)
@@ -111,23 +123,24 @@ impl State {
 
     /// The oldest snapshot after the durable one, or frequent saves would keep any transfer from finishing. One that
     /// the restore skipped comes last, because its holders may be unable to send it.
-    fn snapshot_in_transfer<'a>(&self, set: &'a CheckpointSet) -> Option<&'a Snapshot> {
-        let was_skipped =
-            |id: SnapshotId| set.restore.as_ref().is_some_and(|it| it.snapshot < id && id.token < it.token);
+    pub fn snapshot_in_transfer<'a>(&self, set: &'a CheckpointSet) -> Option<&'a Snapshot> {
         let newer = set.saved().take_while(|snapshot| !snapshot.was_durable);
-        newer.filter(|snapshot| self.has_reachable_shards(snapshot)).min_by_key(|it| (was_skipped(it.id), it.id))
+        newer.filter(|snapshot| self.has_reachable_shards(snapshot)).min_by_key(|it| (set.was_skipped(it.id), it.id))
     }
 
     /// Whether the snapshot can be restored, at least once it is sealed.
-    pub(super) fn has_reachable_shards(&self, snapshot: &Snapshot) -> bool {
+    pub fn has_reachable_shards(&self, snapshot: &Snapshot) -> bool {
         snapshot.nonempty_shards().all(|shard| shard.holders.iter().any(|node| self.serves_checkpoints(*node)))
     }
 
-    fn lacks_copy(&self, shard: &Shard, grace_ms: u64) -> bool {
-        let holders = shard.holders.iter().filter_map(|node| self.nodes.get(node)).map(|node| &node.value);
-        let is_recent = |since_ms: u64| self.meta.clock_ms < since_ms.saturating_add(grace_ms);
-        holders.filter(|node| node.stores_checkpoints() && node.unreachable_since_ms().is_none_or(is_recent)).count()
-            < COPIES
+    /// The holders whose copies need no replacement.
+    pub fn counted_holders(&self, shard: &Shard, was_durable: bool) -> impl Iterator<Item = NodeId> {
+        let grace_ms = if was_durable { REPLACE_AFTER_MS } else { 0 };
+        let is_recent = move |since_ms: u64| self.meta.clock_ms < since_ms.saturating_add(grace_ms);
+        shard.holders.iter().copied().filter(move |id| {
+            let Some(node) = self.nodes.get(id) else { return false };
+            node.value.stores_checkpoints() && node.value.unreachable_since_ms().is_none_or(is_recent)
+        })
     }
 
     /// Keeps a usable target. Otherwise prefers a node that is in service, and then one in another rack.
@@ -147,11 +160,5 @@ impl State {
             (node.lacks.contains(user), node.admin != NodeAdmin::Ready, node.domain(Level::Rack) == rack, spread)
         });
         best.map(|(id, _)| *id)
-    }
-
-    /// The shard that keeps the job's newer snapshots from becoming durable, because no node can take a copy of it.
-    pub fn stalled_shard<'a>(&self, set: &'a CheckpointSet) -> Option<&'a Shard> {
-        let in_transfer = self.snapshot_in_transfer(set)?;
-        in_transfer.shards.iter().find(|it| it.content.is_sealed() && it.target.is_none() && self.lacks_copy(it, 0))
     }
 }

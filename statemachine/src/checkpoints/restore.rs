@@ -3,7 +3,7 @@
 use vocabulary::checkpoint::RESTORE_FAILED;
 
 use crate::command::context::Ctx;
-use crate::id::{JobId, NodeId, TaskKey, Token};
+use crate::id::{JobId, TaskKey, Token};
 use crate::record::{CheckpointSet, Job, Snapshot, SnapshotRestore, TaskOutcome};
 use crate::state::State;
 
@@ -78,25 +78,6 @@ impl State {
         let warning = format!("{} was unavailable, and {} released the job to start over", lost.path, ctx.actor);
         self.tasks.update(&TaskKey::only(job), |task| task.value.checkpoint = None);
         self.discard_snapshots(ctx, job, &warning);
-    }
-
-    /// A waiting job that would be left without any checkpoint if the node were removed.
-    pub fn job_with_last_copy_on(&self, node: NodeId) -> Option<JobId> {
-        let depends = |set: &CheckpointSet| {
-            set.saved().any(|it| it.copies(|_| true) > 0)
-                && set.saved().all(|it| it.copies(|other| other != node && self.nodes.contains(&other)) == 0)
-        };
-        let mut waiting =
-            self.checkpoints_on(node).filter(|(job, _)| self.may_still_run(*job) && self.lease_of(*job).is_none());
-        waiting.find(|(_, set)| depends(set)).map(|(job, _)| job)
-    }
-
-    /// Whether the node holds part of a snapshot that is not durable yet, but can become so.
-    pub fn is_replicating_from(&self, node: NodeId) -> bool {
-        let sets = self.checkpoints_on(node).map(|(_, set)| set).filter(|set| self.stalled_shard(set).is_none());
-        sets.flat_map(|set| set.saved().take_while(|snapshot| !snapshot.was_durable))
-            .filter(|snapshot| self.has_reachable_shards(snapshot))
-            .any(|snapshot| snapshot.nonempty_shards().any(|shard| shard.holders.contains(&node)))
     }
 
     /// The sets from which a resubmission of this job or array resumes.

@@ -293,6 +293,10 @@ pub enum Command {
     HoldRestore,
     /// An operator confirms that every node of the old cluster is connected or off.
     ConfirmRestore,
+    /// The leader's choice of the nodes that store shards of managed checkpoints.
+    PlaceCopies {
+        placements: Vec<crate::checkpoints::CopyPlacement>,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -326,6 +330,7 @@ impl Command {
             Command::Stall { .. } => 3,
             Command::Kill { .. } => 4,
             Command::ReportCheckpoints { .. } | Command::ReconcileCheckpoints { .. } => 4,
+            Command::PlaceCopies { .. } => 5,
             Command::DeployService(_) | Command::RemoveService { .. } | Command::ScaleService { .. } => 4,
             Command::CreateServiceToken { .. } | Command::RevokeServiceToken { .. } => 4,
             Command::ReserveUpload { .. } | Command::ConfirmUpload { .. } => 3,

@@ -208,6 +208,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 179, of: "JobEnd", name: "paused_ms", level: 4 },
     Field { number: 180, of: "Meta", name: "restore_token", level: 4 },
     Field { number: 181, of: "Meta", name: "restore_hold", level: 5 },
+    Field { number: 182, of: "CheckpointSet", name: "allowed_nodes", level: 5 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

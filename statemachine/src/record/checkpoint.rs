@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use vocabulary::checkpoint::MAX_SNAPSHOT_BYTES;
 
+use crate::encoding::extension::Extension;
 use crate::id::{JobId, NodeId, Token};
+use crate::record::nodes::selector::Constraint;
 
 /// The managed checkpoints of one job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +30,19 @@ pub struct CheckpointSet {
     pub ended_ms: Option<u64>,
     /// The sequence number of each node's newest merged report.
     pub reports: BTreeMap<NodeId, u64>,
+    /// Where copies may go. It is kept here because the job's record is archived before its checkpoints expire.
+    /// `None` = not known, and no further copy is made.
+    #[serde(with = "Extension::<182>")]
+    pub allowed_nodes: Option<NodeFilter>,
+}
+
+/// A job's `--constraint`, `--nodelist` and `--exclude`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeFilter {
+    pub constraint: Constraint,
+    /// Empty = all nodes.
+    pub only: BTreeSet<String>,
+    pub without: BTreeSet<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -130,6 +145,11 @@ impl CheckpointSet {
     /// The newest snapshot that has had enough copies.
     pub fn durable(&self) -> Option<&Snapshot> {
         self.saved().find(|snapshot| snapshot.was_durable)
+    }
+
+    /// Whether the latest attempt started from an older snapshot than this one of an earlier attempt.
+    pub fn was_skipped(&self, id: SnapshotId) -> bool {
+        self.restore.as_ref().is_some_and(|restore| restore.snapshot < id && id.token < restore.token)
     }
 
     pub fn get(&self, id: SnapshotId) -> Option<&Snapshot> {

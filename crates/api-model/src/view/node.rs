@@ -34,6 +34,44 @@ pub struct Node {
     pub labels: HashMap<String, String>,
     pub gpus: Vec<Gpu>,
     pub devices: HashMap<String, Devices>,
+    /// What a node that is not READY is still needed for. It can be stopped once this is empty.
+    pub needs: Vec<NodeNeed>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct NodeNeed {
+    /// LEASE, SAVING_PEER, CAPTURE, UNSYNCED_RESULTS, CHECKPOINT or INPUT.
+    pub kind: String,
+    pub job: Option<u64>,
+}
+
+/// What a node is needed for, apart from its own leases: "the only copy of the checkpoint of jobs 7, 9".
+pub fn describe_needs(node: &v1::Node) -> Option<String> {
+    const MAX_LISTED_JOBS: usize = 5;
+    let kinds = [
+        ("CHECKPOINT", "the only copy of the checkpoint of"),
+        ("INPUT", "the only copy of an input of"),
+        ("CAPTURE", "a checkpoint in progress of"),
+        ("SAVING_PEER", "files that other nodes may still save for"),
+    ];
+    let mut parts = Vec::new();
+    for (kind, what) in kinds {
+        let needs = node.needs.iter().filter(|need| need.kind == kind);
+        let jobs: Vec<String> = needs.map(|need| need.job_id.to_string()).collect();
+        match jobs.as_slice() {
+            [] => {}
+            [job] => parts.push(format!("{what} job {job}")),
+            _ if jobs.len() > MAX_LISTED_JOBS => {
+                parts.push(format!("{what} jobs {} and others", jobs[..MAX_LISTED_JOBS].join(", ")));
+            }
+            _ => parts.push(format!("{what} jobs {}", jobs.join(", "))),
+        }
+    }
+    if node.needs.iter().any(|need| need.kind == "UNSYNCED_RESULTS") {
+        parts.push("results that are not on its disk yet".to_owned());
+    }
+    (!parts.is_empty()).then(|| parts.join(", and "))
 }
 
 impl Node {
@@ -61,6 +99,11 @@ impl Node {
             labels: node.labels.clone(),
             gpus: node.gpus.iter().map(Gpu::new).collect(),
             devices: node.devices.iter().map(|(kind, devices)| (kind.clone(), Devices::new(devices))).collect(),
+            needs: node
+                .needs
+                .iter()
+                .map(|need| NodeNeed { kind: need.kind.clone(), job: non_zero(need.job_id) })
+                .collect(),
         }
     }
 }

@@ -57,6 +57,7 @@ fn described(node: &v1::Node) -> Markup {
             "Jobs",
             html! { a href=(query::address("/queue", [("node", &*node.name)])) { (counted(node.leases.into(), "job")) } },
         ),
+        ("Still has", html! { (api_model::view::describe_needs(node).unwrap_or_default()) }),
         ("Cores", html! { (node.cores_free) " of " (node.cores) " free" }),
         ("Memory", html! { (memory(node.mem_free_mib)) " of " (memory(node.mem_mib)) " free" }),
         ("Devices", sorted(node.devices.iter().map(device).collect())),

@@ -87,11 +87,8 @@ impl Checkpoints {
         reply.await.unwrap_or_else(|_| Err(proto::Error::Unknown("the agent is stopping".to_owned())))
     }
 
-    /// Returns when the node's snapshots are durable, no node can copy them, or the cluster does not respond.
-    pub async fn await_replication(self) {
-        if self.summary.borrow().is_empty {
-            return;
-        }
+    /// Returns when the cluster has nothing more to wait for on this node, or does not respond.
+    pub async fn await_release(self) {
         while tokio::time::timeout(REPORT_TIMEOUT, self.sync_until_answered()).await.is_ok_and(|it| it.is_replicating) {
             tokio::time::sleep(RETRY_DELAY).await;
         }

@@ -440,6 +440,7 @@ impl Agent {
             ca: self.renewal.ca(),
             uses_ca: self.renewal.is_certified(),
             takes_changes: true,
+            is_syncing_results: self.uploads.is_syncing_results(),
             activity: self.activity.report(),
             loads: self.conditions.last_loads(&self.facts.gpus),
         }
@@ -498,8 +499,8 @@ impl Agent {
             }
             Stage::Reporting | Stage::Done => self.core.unsettled(now).is_empty(),
             Stage::Replicating => {
-                let start = || tokio::spawn(self.checkpoints.managed.clone().await_replication());
-                self.replication.get_or_insert_with(start).is_finished()
+                let start = || tokio::spawn(self.checkpoints.managed.clone().await_release());
+                self.replication.get_or_insert_with(start).is_finished() && !self.uploads.is_syncing_results()
             }
         };
         shutdown.advance(is_complete, now);

@@ -169,7 +169,8 @@ impl Trees {
         // `path` is resolved, since other nodes may lack the links. Only the caller's node knows the original.
         let request = block_in_place(|| CheckpointLog::in_dir(&self.attempts().dir(token)).newest()).ok().flatten();
         let alias = request.and_then(|(request, _)| (request.snapshot?.path == path).then(|| request.path.into()));
-        let snapshot = Snapshot { source, alias, target: tree.dir.clone(), max_bytes, saved };
+        let has_ended = block_in_place(|| !self.attempts().may_run(token));
+        let snapshot = Snapshot { source, alias, target: tree.dir.clone(), max_bytes, saved, has_ended };
         let bytes = self.attempts().workers().run(&owner, snapshot).await?;
         block_in_place(|| self.publish(&tree, name))?;
         Ok(bytes)

@@ -10,6 +10,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -54,6 +55,8 @@ pub(super) struct Uploads {
     checkpoints: Checkpoints,
     /// A lock for each attempt that is being finished.
     finishing: Quota,
+    /// Calls of [`Self::finish`] whose work is not done.
+    unfinished: AtomicUsize,
     events: UnboundedSender<Event>,
     runtime: Handle,
     /// Held while a staging directory is created or swept, since an attempt of an earlier agent may be staged again.
@@ -120,6 +123,7 @@ impl Uploads {
             trees,
             checkpoints,
             finishing,
+            unfinished: AtomicUsize::new(0),
             events,
             runtime,
             staging_lock,
@@ -248,6 +252,7 @@ impl Uploads {
 
     /// Removes what was staged for these ended attempts, and syncs their results, one by one in the background.
     pub fn finish(self: &Arc<Self>, tokens: Vec<u64>) {
+        self.unfinished.fetch_add(1, Ordering::Relaxed);
         let uploads = self.clone();
         self.runtime.spawn(async move {
             for token in tokens {
@@ -260,7 +265,13 @@ impl Uploads {
                     tracing::warn!(token, %error, "failed to sync the results of an attempt");
                 }
             }
+            uploads.unfinished.fetch_sub(1, Ordering::Relaxed);
         });
+    }
+
+    /// Whether a reboot could damage the results of an ended attempt.
+    pub fn is_syncing_results(&self) -> bool {
+        self.unfinished.load(Ordering::Relaxed) > 0
     }
 
     /// Evicts cached archives, and removes the staging directories of earlier agents.

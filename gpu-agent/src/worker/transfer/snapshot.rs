@@ -38,6 +38,8 @@ pub struct Snapshot {
     pub max_bytes: u64,
     /// Lists the files of the work directory that the attempt's snapshots have copied, in the format of a manifest.
     pub saved: Option<PathBuf>,
+    /// The attempt has ended on this node, so the agent may have removed the unchanged files of its upload and inputs.
+    pub has_ended: bool,
 }
 
 impl Operation for Snapshot {
@@ -257,8 +259,10 @@ impl Copier<'_> {
     /// Records what is gone from the checkpoint. Staged files outside it keep their times, or make would find them
     /// newer than the restored ones.
     fn record_unseen(&mut self, prefix: Option<&Path>) -> io::Result<()> {
+        let restored = self.manifest.restored_paths();
         for &path in self.initial_paths {
-            if self.seen.contains_key(path) {
+            let may_be_pruned = self.request.has_ended && !restored.contains(path) && !self.manifest.was_deleted(path);
+            if self.seen.contains_key(path) || may_be_pruned {
                 continue;
             }
             let nearest = path.ancestors().find_map(|parent| self.seen.get(parent));

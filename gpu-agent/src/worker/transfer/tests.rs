@@ -30,7 +30,7 @@ const MANIFEST: &str = "manifest";
 fn snapshot(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDir> {
     let source = Source { root: root.path().into(), path: path.into(), manifest: Some(root.path().join(MANIFEST)) };
     let (handles, target) = (source.open()?, tempdir()?);
-    Snapshot { source, alias: None, target: target.path().into(), max_bytes, saved: None }
+    Snapshot { source, alias: None, target: target.path().into(), max_bytes, saved: None, has_ended: false }
         .copy(handles, None)
         .map(|_| target)
 }

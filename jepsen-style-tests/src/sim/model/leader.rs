@@ -643,7 +643,8 @@ impl World {
             commands.extend(timer::reachability_changes(&replica.state, &silent));
         }
         if round.is_multiple_of(10) && !replica.state.checkpoints.is_empty() {
-            commands.extend(self.present_state(at).and_then(|state| state.checkpoints_due()));
+            let due = |state: State| [state.checkpoints_due(), checkpoints::placement::all_due(&state)];
+            commands.extend(self.present_state(at).into_iter().flat_map(due).flatten());
         }
         if round.is_multiple_of(10) {
             self.raise_level_if_due(at);

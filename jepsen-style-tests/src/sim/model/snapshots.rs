@@ -305,7 +305,11 @@ impl World {
         let state = &self.replicas[at].state;
         let source =
             |_, holder: NodeId| Some(v1::TreeSource { node: state.node_name(holder).to_owned(), ..Default::default() });
-        let reply = state.index.node_by_name.get(&request.node).map(|node| sync::reply(state, *node, request, source));
+        let reply = state
+            .index
+            .node_by_name
+            .get(&request.node)
+            .map(|node| sync::reply(state, &Default::default(), *node, request, source));
         reply.map_or(RpcResponse::Refused, |reply| RpcResponse::Snapshots(Box::new(reply)))
     }
 }

@@ -20,9 +20,12 @@ use crate::api::{Api, enum_names, errors, requests};
 use crate::feature_level::LevelError;
 use crate::leader::agents::duplicate_agents::{is_renamed, renamed_to};
 use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
+use crate::leader::node_needs::{self, Inventory, Need};
 use crate::leader::{LeaderContext, fencing};
 use crate::membership::Member;
 use crate::replica::Peer;
+
+const MAX_LISTED_NEEDS: usize = 100;
 
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for Api {
@@ -282,14 +285,7 @@ impl v1::cluster_server::Cluster for Api {
         }
         if request.remove {
             self.may_be_removed(node, &request.node)?;
-            if let Some(job) = self.replica.with_state(|state| state.job_with_last_copy_on(node)) {
-                let message = format!(
-                    "{} has the last copy of job {job}'s checkpoint: bring the node back, cancel the job, or run \
-                     ares release {job} to start it over",
-                    request.node
-                );
-                return Err(error::refusal(reason::CONFLICT, message));
-            }
+            self.check_last_copies(node, &request.node)?;
         }
         if request.remove && self.replica.level() >= 2 {
             self.commit_operator_change(&author, id, Command::RemoveNode { node }).await?;
@@ -432,6 +428,25 @@ impl Api {
         Err(error::refusal(reason::CONFLICT, what))
     }
 
+    /// Refuses to remove a node that has the last copy of something that an unfinished job needs.
+    fn check_last_copies(&self, id: NodeId, name: &str) -> Result<(), Status> {
+        let needs = self.needs(&self.state_now(), id);
+        let Some(Need { job, .. }) = needs.into_iter().find(|need| need.is_last_copy) else { return Ok(()) };
+        let message = format!(
+            "{name} has the last copy of job {job}'s checkpoint: start its agent until ares nodes no longer shows \
+             that. If the node is lost, wait until the job has resumed from an older checkpoint, cancel it, or run \
+             ares release {job} to start it over"
+        );
+        Err(error::refusal(reason::CONFLICT, message))
+    }
+
+    fn needs(&self, state: &State, id: NodeId) -> Vec<Need> {
+        match self.board.context() {
+            Some(context) => node_needs::needs(state, &context.inventory(), id),
+            None => node_needs::needs(state, &Inventory::default(), id),
+        }
+    }
+
     /// Finds a node on the leader, whose state is the newest; NOT_LEADER elsewhere.
     pub(super) fn node_by_name(&self, name: &str) -> Result<NodeId, Status> {
         self.context()?;
@@ -468,6 +483,9 @@ impl Api {
         };
         let parts = [reason, remark.clone()].into_iter().chain(fencing::advice::for_node(state, id, suspended));
         let reason = parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
+        // Each answer scans all leases, and only a node that is to leave needs one.
+        let needs = if word == "READY" { Vec::new() } else { self.needs(state, id) };
+        let view_need = |need: &Need| v1::NodeNeed { kind: need.kind.name().to_owned(), job_id: need.job.0 };
         let none = Alloc::default();
         let alloc = state.allocs.get(&id).unwrap_or(&none);
         let sum = |cores: &[u16]| cores.iter().map(|cores| u32::from(*cores)).sum::<u32>();
@@ -475,6 +493,7 @@ impl Api {
             id: id.0,
             name: node.name.clone(),
             former_names: Vec::new(),
+            needs: needs.iter().take(MAX_LISTED_NEEDS).map(view_need).collect(),
             address: node.address.clone(),
             epoch: node.epoch,
             version: node.version.clone(),

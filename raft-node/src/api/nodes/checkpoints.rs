@@ -5,14 +5,14 @@ use tonic::{Request, Status};
 
 use crate::api::Api;
 use crate::auth::node_certificates::CallingMachine;
-use crate::leader::checkpoints::sync;
+use crate::leader::checkpoints::{placement, sync};
 
 impl Api {
     pub(super) async fn sync_node_checkpoints(
         &self,
         request: Request<v1::SyncCheckpointsRequest>,
     ) -> Result<v1::SyncCheckpointsReply, Status> {
-        self.context()?;
+        let context = self.context()?;
         let (machine, request) = (CallingMachine::from_request(&request), request.into_inner());
         // The reply tells the agent what to delete, so a deposed leader must not answer.
         let mut state = self.read(v1::ReadMode::Linearizable as i32).await?;
@@ -29,7 +29,14 @@ impl Api {
         for command in sync::commands(&state, node, &request) {
             self.commit(None, format!("node {node}"), command).await?;
         }
+        // The leader's loop would do this too, but a job may be waiting for the copy.
         let state = self.state_now();
-        Ok(sync::reply(&state, node, &request, |tree, holder| self.tree_source(&state, tree, holder, node).ok()))
+        if let Some(command) = placement::due(&state, state.checkpoints_on(node)) {
+            self.commit(None, format!("node {node}"), command).await?;
+        }
+        let state = self.state_now();
+        let source = |tree, holder| self.tree_source(&state, tree, holder, node).ok();
+        let inventory = context.inventory().clone();
+        Ok(sync::reply(&state, &inventory, node, &request, source))
     }
 }

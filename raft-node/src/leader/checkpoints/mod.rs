@@ -1,6 +1,7 @@
 //! The leader's part in managed checkpoints: it keeps them in step with the nodes, and notifies the agents of changes.
 
 mod obsolete;
+pub mod placement;
 pub mod sync;
 pub mod view;
 
@@ -61,12 +62,13 @@ pub(super) async fn reconcile(context: Arc<LeaderContext>) {
             continue;
         }
         let (state, began) = (context.replica.state_now(Some(&context.leadership)), Instant::now());
-        let due = tokio::task::spawn_blocking(move || state.checkpoints_due()).await;
+        let due = tokio::task::spawn_blocking(move || [state.checkpoints_due(), placement::all_due(&state)]).await;
         pause = (began.elapsed() * PAUSE_FACTOR).max(RECONCILE_INTERVAL);
-        let Ok(Some(body)) = due else { continue };
-        let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body };
-        if let Err(error) = context.replica.propose_in(cmd, context.leadership.term).await {
-            tracing::debug!(%error, "checkpoints were not reconciled");
+        for body in due.into_iter().flatten().flatten() {
+            let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body };
+            if let Err(error) = context.replica.propose_in(cmd, context.leadership.term).await {
+                tracing::debug!(%error, "checkpoints were not reconciled");
+            }
         }
     }
 }

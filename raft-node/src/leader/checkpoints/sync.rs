@@ -10,7 +10,9 @@ use statemachine::{Command, JobId, NodeId, State, Token, clip};
 use vocabulary::checkpoint::{is_snapshot_path, tree_name};
 
 use super::obsolete::{is_obsolete, is_superseded};
+use super::placement::stalled_shard;
 use super::view::replication_warning;
+use crate::leader::node_needs::{Inventory, needs};
 
 /// Pulls in one reply, since each costs a signature.
 const MAX_PULLS: usize = 8;
@@ -95,6 +97,7 @@ fn restoring(state: &State, node: NodeId) -> impl Iterator<Item = (Token, JobId,
 /// `source` describes how the node reads a tree from a holder.
 pub fn reply(
     state: &State,
+    inventory: &Inventory,
     node: NodeId,
     request: &v1::SyncCheckpointsRequest,
     source: impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
@@ -164,7 +167,7 @@ pub fn reply(
         statuses: statuses.map(|(phase, message)| v1::SnapshotStatus { phase: phase.into(), message }).collect(),
         restores: restores.collect(),
         max_bytes: state.meta.settings.planning.checkpoints.max_bytes(),
-        is_replicating: state.is_replicating_from(node),
+        is_replicating: needs(state, inventory, node).iter().any(|need| need.delays_shutdown),
         obsolete,
         superseded_directories: superseded.iter().map(|directory| directory.token).collect(),
         final_directories: of_ended_jobs.map(|directory| directory.token).collect(),
@@ -234,7 +237,7 @@ fn status(state: &State, request: &v1::Shard) -> (SnapshotPhase, String) {
         None if snapshot.is_captured() && snapshot.nonempty_shards().any(|it| it.holders.is_empty()) => {
             return failed("its only copy was lost");
         }
-        None if state.stalled_shard(set).is_some_and(|shard| !shard.failed.is_empty()) => SnapshotPhase::Degraded,
+        None if stalled_shard(state, set).is_some_and(|shard| !shard.failed.is_empty()) => SnapshotPhase::Degraded,
         None => SnapshotPhase::Saved,
     };
     (phase, replication_warning(state, set).unwrap_or_default())

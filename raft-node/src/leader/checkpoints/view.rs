@@ -7,6 +7,8 @@ use statemachine::State;
 use statemachine::checkpoints::COPIES;
 use statemachine::record::{CheckpointSet, Snapshot};
 
+use super::placement::stalled_shard;
+
 pub fn snapshots(state: &State, set: &CheckpointSet) -> Vec<v1::CheckpointSnapshot> {
     let view = |snapshot: &Snapshot| {
         let holders = snapshot.nonempty_shards().flat_map(|shard| &shard.holders);
@@ -32,8 +34,8 @@ pub fn warnings(state: &State, set: &CheckpointSet) -> Vec<String> {
 
 pub(super) fn replication_warning(state: &State, set: &CheckpointSet) -> Option<String> {
     set.saved().next()?;
-    let reason = match state.stalled_shard(set) {
-        _ if state.required_copies() < COPIES => "the cluster has no other node to store it",
+    let reason = match stalled_shard(state, set) {
+        _ if state.required_copies(set) < COPIES => "the cluster has no other node that may store it",
         Some(shard) if shard.failed.is_empty() => "no other node is reachable",
         shard => shard?.error.as_str(),
     };

@@ -1,7 +1,7 @@
 //! Samples of managed checkpoints.
 
 use super::Golden;
-use crate::checkpoints::{JobReport, ShardReport};
+use crate::checkpoints::{CopyPlacement, JobReport, ShardReport};
 use crate::command::{Command, SetPolicy};
 use crate::id::{JobId, NodeId, Token};
 use crate::record::nodes::selector::Selector;
@@ -30,6 +30,13 @@ pub(super) fn report() -> Command {
         suspects: vec![(ID, 1)],
     };
     Command::ReportCheckpoints { node: NodeId(5), reports: vec![report] }
+}
+
+pub(super) fn place() -> Command {
+    let (target, released) = (Some(NodeId(2)), vec![NodeId(3)]);
+    Command::PlaceCopies {
+        placements: vec![CopyPlacement { job: JobId(300), snapshot: ID, index: 1, target, released }],
+    }
 }
 
 pub(super) fn records(golden: &mut Golden) {
@@ -66,6 +73,7 @@ pub(super) fn records(golden: &mut Golden) {
         warning: "large".into(),
         ended_ms: Some(9),
         reports: [(NodeId(1), 10)].into(),
+        allowed_nodes: None,
     };
     golden.record("checkpoint_set", &set);
     golden.record(
@@ -78,4 +86,7 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("planning.checkpoints", &Planning { checkpoints, ..Planning::default() });
     let policy = SetPolicy { checkpoint_size_mib: Some(1), checkpoint_quota_mib: Some(2), ..SetPolicy::default() };
     golden.record("set_policy.checkpoints", &policy);
+    let (only, without) = (["n1".to_owned()].into(), ["n2".to_owned()].into());
+    let allowed_nodes = Some(NodeFilter { constraint: "rack=r1".parse().unwrap(), only, without });
+    golden.record("checkpoint_set.allowed_nodes", &CheckpointSet { allowed_nodes, ..set });
 }

@@ -79,6 +79,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::RevokeServiceToken { .. } => "revoke_service_token",
         Command::HoldRestore => "hold_restore",
         Command::ConfirmRestore => "confirm_restore",
+        Command::PlaceCopies { .. } => "place_copies",
     }
 }
 
@@ -323,6 +324,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::RevokeServiceToken { service: "qwen".into(), name: "ci".into() },
         Command::HoldRestore,
         Command::ConfirmRestore,
+        super::checkpoints::place(),
     ]
 }
 

@@ -74,8 +74,9 @@ fn row(node: &v1::Node, format: Format) -> Row {
         (false, true) => format!("{} (simulated)", types.join(",")),
         (false, false) => types.join(","),
     };
+    let needs = view::describe_needs(node).map(|needs| format!("still has {needs}"));
     let reason = std::iter::once(node.reason.clone()).filter(|reason| !reason.is_empty());
-    let reason = reason.chain(draining(node)).chain(left_behind(node)).chain(way_back(node));
+    let reason = reason.chain(draining(node)).chain(needs).chain(left_behind(node)).chain(way_back(node));
     let reason = reason.chain(sickness(node)).chain(remedy(node)).chain(open_devices(node)).chain(devices(node));
     let reason = reason.chain(node.windows.iter().map(window));
     Row {
@@ -357,7 +358,9 @@ async fn drain(
             format!("accepts no new jobs; jobs still running at {} will be requeued", coming(in_ms))
         }
     };
-    let also = Some(format!("ares node resume {node} returns it to service."));
+    let also = Some(format!(
+        "ares nodes {node} shows the jobs and files that are left. ares node resume {node} returns it to service."
+    ));
     Ok(NodeChange { node, what, also })
 }
 

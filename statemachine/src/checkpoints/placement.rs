@@ -1,0 +1,61 @@
+//! Which nodes may store a job's files. From level 5 on, the leader chooses among them, and `apply` checks its choice.
+
+use serde::{Deserialize, Serialize};
+
+use super::COPIES;
+use crate::id::{JobId, NodeId};
+use crate::record::{CheckpointSet, NodeFilter, Shard, SnapshotId};
+use crate::state::State;
+
+/// The leader's decision about the copies of one shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyPlacement {
+    pub job: JobId,
+    pub snapshot: SnapshotId,
+    pub index: u32,
+    /// The node that is to make the next copy; `None` = no copy is to be made.
+    pub target: Option<NodeId>,
+    /// Holders whose copies become surplus.
+    pub released: Vec<NodeId>,
+}
+
+impl State {
+    /// `None` if neither the job nor its array is in memory.
+    pub fn node_filter(&self, job: JobId) -> Option<NodeFilter> {
+        let record = self.jobs.get(&job).or_else(|| self.jobs.get(&self.unbegun_task(job)?.0))?;
+        let Some(selector) = record.value.spec.shape.machines.as_ref() else { return Some(NodeFilter::default()) };
+        let (only, without) = (selector.only.clone(), selector.without.clone());
+        Some(NodeFilter { constraint: selector.constraint.clone(), only, without })
+    }
+
+    /// Whether the node may receive the files of a job that has this filter and this user.
+    pub fn may_store(&self, filter: Option<&NodeFilter>, user: &str, node: NodeId) -> bool {
+        let Some((filter, node)) = filter.zip(self.nodes.get(&node).map(|node| &node.value)) else { return false };
+        let is_listed = filter.only.is_empty() || filter.only.contains(&node.name);
+        is_listed && !filter.without.contains(&node.name) && filter.constraint.holds(node) && !node.lacks.contains(user)
+    }
+
+    /// Whether the node could pull the shard now, if it is allowed to.
+    pub fn can_pull(&self, shard: &Shard, node: NodeId) -> bool {
+        self.serves_checkpoints(node)
+            && !shard.holders.contains(&node)
+            && !shard.failed.contains(&node)
+            && shard.holders.iter().any(|holder| self.serves_checkpoints(*holder))
+    }
+
+    /// Enters a decision into the set. Reconciling the set afterwards drops a target that is not valid.
+    pub(crate) fn place_copy(&self, set: &mut CheckpointSet, placement: &CopyPlacement) {
+        let Some(snapshot) = set.snapshots.iter_mut().find(|snapshot| snapshot.id == placement.snapshot) else {
+            return;
+        };
+        let may_release = snapshot.was_durable && !snapshot.is_recovered;
+        let Some(shard) = snapshot.shards.get_mut(placement.index as usize).filter(|it| it.content.is_sealed()) else {
+            return;
+        };
+        shard.target = placement.target;
+        let remaining = shard.holders.iter().filter(|node| !placement.released.contains(node));
+        if may_release && remaining.filter(|node| self.serves_checkpoints(**node)).count() >= COPIES {
+            shard.holders.retain(|node| !placement.released.contains(node));
+        }
+    }
+}
