@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, ares, skipped};
+use crate::harness::{Cluster, account, ares, skipped};
 use crate::security::accounts::with;
 
 /// Starts an agent whose directory is a file system of this size. Returns false if that is not permitted.
@@ -85,4 +85,64 @@ fn a_drained_node_is_needed_until_its_checkpoint_has_moved() {
     retire(&mut cluster, "n1");
     cluster.ares(&["release", &job]).ok();
     cluster.until_state(&job, "SUCCEEDED");
+}
+
+/// The source is a gang, and the reader an array.
+#[test]
+fn an_input_is_as_durable_as_the_checkpoint_of_its_reader() {
+    const SCRIPT: &str = r#"set -e; [ -z "$ARES_RESTORE_FROM" ] || exec echo $(cat base/* ck)
+        rm -r base; echo saved >ck; ares checkpoint done --wait ck
+        ares hold $ARES_JOB_ID; ares requeue $ARES_JOB_ID; exec sleep 600"#;
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    for node in ["n1", "n2", "n3"] {
+        cluster.agent(node, &["--run-as", &account()]);
+    }
+    cluster.until_ready(3);
+    let source = cluster.submit(&["--nodes=2", "--nodelist=n1,n2"], "mkdir base; echo $RANK >base/$RANK");
+    let array = cluster.submit(&["--array=0-0", "--retries=0", "--input", &format!("{source}:base")], SCRIPT);
+    let task = (array.parse::<u64>().unwrap() + 1).to_string();
+    cluster.until("the task has saved", |cluster| !cluster.job(&task).attempts.is_empty());
+    cluster.until_reason(&task, "HELD");
+    retire(&mut cluster, "n1");
+    cluster.ares(&["release", &task]).ok();
+    cluster.until_state(&task, "SUCCEEDED");
+    cluster.ares(&["logs", &task]).ok().shows(&["0 1 saved"]);
+}
+
+#[test]
+fn a_drain_moves_the_input_of_a_waiting_job() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    let source = cluster.submit(&[], "echo weights >model");
+    cluster.until_state(&source, "SUCCEEDED");
+    let reader = cluster.submit(&["--hold", "--input", &format!("{source}:model")], "grep -x weights model");
+    cluster.ares(&["node", "drain", "n1"]).ok();
+    let only_copy = json!([{"kind": "INPUT", "job": reader.parse::<u64>().unwrap()}]);
+    cluster.until("only the input is left", |cluster| needs(cluster, "n1") == only_copy);
+
+    cluster.agent("n2", &[]);
+    cluster.until("nothing is left", |cluster| needs(cluster, "n1") == json!([]));
+    // The new leader knows of the copy only from the agent.
+    cluster.kill_replica(0);
+    cluster.restart_replica(0);
+    retire(&mut cluster, "n1");
+    cluster.ares(&["release", &reader]).ok();
+    cluster.until_state(&reader, "SUCCEEDED");
+}
+
+#[test]
+fn an_input_that_does_not_fit_on_a_node_costs_no_retry() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    let source = cluster.submit(&[], "head -c 30000000 /dev/zero >model");
+    cluster.until_state(&source, "SUCCEEDED");
+    if !agent_on_small_disk(&mut cluster, "small", "20M") {
+        return skipped("an_input_that_does_not_fit_on_a_node_costs_no_retry: needs root and mount namespaces");
+    }
+    cluster.ares(&["node", "drain", "n1"]).ok();
+    let reader = cluster.submit(&["--retries=0", "--input", &format!("{source}:model")], "test -s model");
+    cluster.until("a launch has failed", |cluster| !cluster.job(&reader).attempts.is_empty());
+    assert_eq!(cluster.job(&reader).attempts[0].verdict, "LAUNCH_FAILED_BY_NODE");
+    cluster.ares(&["node", "resume", "n1"]).ok();
+    cluster.until_state(&reader, "SUCCEEDED");
 }

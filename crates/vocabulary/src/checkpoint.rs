@@ -34,3 +34,6 @@ pub const TREE_PREFIX: &str = "ckpt-";
 pub fn tree_name(token: u64, sequence: u64, index: u32) -> String {
     format!("{TREE_PREFIX}{token}-{sequence}-{index}")
 }
+
+/// Starts the name of each stored tree that holds a copy of an input.
+pub const INPUT_PREFIX: &str = "input-";

@@ -16,10 +16,12 @@ use super::jobs::history::HistoryReadError;
 use super::requests::FieldErrors;
 use crate::auth::authenticate::Person;
 use crate::auth::node_certificates::CallingMachine;
+use crate::leader::checkpoints::inputs::tree_name;
 
 const FIELD: &str = "inputs";
 const MAX_INPUTS: usize = 64;
 const MAX_PATH_BYTES: usize = 1_024;
+const COPIES_REPORTED_AFTER_MS: u64 = 60_000;
 
 #[tonic::async_trait]
 impl v1::inputs_server::Inputs for Api {
@@ -28,7 +30,9 @@ impl v1::inputs_server::Inputs for Api {
         let v1::LocateInputRequest { job_id, node_id, input, shard } = request.into_inner();
         let (state, id) = (self.read(v1::ReadMode::Linearizable as i32).await?, JobId(job_id));
         let input = input.unwrap_or_default();
-        let is_needed = machine.jobs(&state).is_none_or(|placed| placed.contains(&id))
+        let (context, node) = (self.context()?, NodeId(node_id));
+        let is_target = machine.check(&state, node).is_ok() && context.inventory().inputs.is_target(node, id);
+        let is_needed = (is_target || machine.jobs(&state).is_none_or(|placed| placed.contains(&id)))
             && state.body(id).is_some_and(|body| to_proto(body).contains(&input));
         // A partner's job names no user of this cluster.
         let Some(reader) = state.jobs.get(&id).filter(|job| is_needed && job.value.origin().is_none()) else {
@@ -48,9 +52,21 @@ impl v1::inputs_server::Inputs for Api {
             let message = format!("node {} needs an agent of 0.4.0 or later to send it", state.node_name(*holder));
             return Err(error::refusal(reason::NOT_FOUND, message));
         }
+        let stored = v1::Tree { name: tree_name(attempt.token, &input.path), ..Default::default() };
+        let mut holders: Vec<NodeId> = context.inventory().inputs.holders(&stored.name).collect();
+        holders.retain(|holder| state.nodes.contains(holder));
+        // The agents report their copies to a new leader within this time.
+        let may_have_copies = !holders.is_empty() || context.now_ms() < COPIES_REPORTED_AFTER_MS;
+        holders.retain(|holder| state.serves_checkpoints(*holder));
+        holders.sort_by_key(|holder| *holder != node);
+        let copy = |holder| self.tree_source(&state, stored.clone(), holder, node);
+        let copies = holders.into_iter().map(copy).collect::<Result<_, _>>()?;
         let tree = v1::Tree { token: attempt.token.0, path: input.path, name: String::new() };
-        let source = Some(self.tree_source(&state, tree, *holder, NodeId(node_id))?);
-        Ok(Response::new(v1::LocateInputReply { source, shards: attempt.nodes.len() as u32 }))
+        let source = match self.tree_source(&state, tree, *holder, node) {
+            Err(_) if may_have_copies => None,
+            source => Some(source?),
+        };
+        Ok(Response::new(v1::LocateInputReply { source, shards: attempt.nodes.len() as u32, copies }))
     }
 
     async fn list_pinned(&self, request: Request<v1::PinnedJobs>) -> Result<Response<v1::PinnedJobs>, Status> {

@@ -292,6 +292,7 @@ async fn serve(
     loops.spawn(streams::run(context.clone()));
     loops.spawn(checkpoints::notify_agents(context.clone()));
     loops.spawn(checkpoints::reconcile(context.clone()));
+    loops.spawn(checkpoints::copy_inputs(context.clone()));
     loops.spawn(traces::run(context.clone()));
     loops.spawn(planner::run(context.clone(), kept.clone(), board.plans.clone()));
     let _ = changes.changed().await;

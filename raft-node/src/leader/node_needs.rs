@@ -8,12 +8,14 @@ use std::collections::BTreeSet;
 use statemachine::record::{CheckpointSet, Part, PartState, Shard, Snapshot};
 use statemachine::{JobId, NodeId, State};
 
+use super::checkpoints::inputs::{InputCopies, InputNeed};
 use super::checkpoints::placement::{is_in_service, next_target, stalled_shard};
 
 /// What the agents have reported of their files during this term, beyond what the state records.
 #[derive(Clone, Default)]
 pub struct Inventory {
     syncing_results: BTreeSet<NodeId>,
+    pub inputs: InputCopies,
 }
 
 impl Inventory {
@@ -36,6 +38,8 @@ pub enum Kind {
     UnsyncedResults,
     /// The node has the only usable copy of a shard, or part of a snapshot that is not durable yet.
     Checkpoint,
+    /// The node has the only usable copy of an input.
+    Input,
 }
 
 impl Kind {
@@ -47,6 +51,7 @@ impl Kind {
             Self::Capture => "CAPTURE",
             Self::UnsyncedResults => "UNSYNCED_RESULTS",
             Self::Checkpoint => "CHECKPOINT",
+            Self::Input => "INPUT",
         }
     }
 }
@@ -77,6 +82,9 @@ pub fn needs(state: &State, inventory: &Inventory, node: NodeId) -> Vec<Need> {
             needs.push(Need { delays_shutdown: true, ..Need::new(Kind::Capture, job) });
         }
         needs.extend(of_checkpoint(state, job, set, node));
+    }
+    for InputNeed { reader, is_being_copied, is_last_copy } in inventory.inputs.needs(state, node) {
+        needs.push(Need { kind: Kind::Input, job: reader, delays_shutdown: is_being_copied, is_last_copy });
     }
     if inventory.syncing_results.contains(&node) {
         needs.push(Need::new(Kind::UnsyncedResults, JobId(0)));

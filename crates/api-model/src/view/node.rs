@@ -1,6 +1,6 @@
 //! Nodes, their devices and their interconnect.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use proto::gpu_share::fraction;
 use proto::v1;
@@ -58,7 +58,8 @@ pub fn describe_needs(node: &v1::Node) -> Option<String> {
     let mut parts = Vec::new();
     for (kind, what) in kinds {
         let needs = node.needs.iter().filter(|need| need.kind == kind);
-        let jobs: Vec<String> = needs.map(|need| need.job_id.to_string()).collect();
+        let ids: BTreeSet<u64> = needs.map(|need| need.job_id).collect();
+        let jobs: Vec<String> = ids.iter().map(u64::to_string).collect();
         match jobs.as_slice() {
             [] => {}
             [job] => parts.push(format!("{what} job {job}")),

@@ -288,12 +288,16 @@ impl Core {
                 copies.push(SurplusCopy { key, job_id: shard.job_id, bytes: shard.bytes, since_ms });
             }
         }
-        let assigned = self.assignments.values().filter_map(|assignment| assignment.shard.as_ref());
-        let shards = self.copies.values().map(|copy| &copy.shard).chain(assigned);
-        let largest_bytes = shards.map(|shard| shard.bytes).max().unwrap_or(0);
-        for key in surplus::select_evictions(&copies, largest_bytes, conditions) {
+        for key in surplus::select_evictions(&copies, self.needed_bytes(), conditions) {
             self.delete(key);
         }
+    }
+
+    /// The space for another save of the largest shard, which is written to a work directory and then copied.
+    pub fn needed_bytes(&self) -> u64 {
+        let assigned = self.assignments.values().filter_map(|assignment| assignment.shard.as_ref());
+        let shards = self.copies.values().map(|copy| &copy.shard).chain(assigned);
+        shards.map(|shard| shard.bytes).max().unwrap_or(0).saturating_mul(2)
     }
 
     fn settle_directories(&mut self, reported: &[v1::CheckpointDirectory], reply: &v1::SyncCheckpointsReply) {

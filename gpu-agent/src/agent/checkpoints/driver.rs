@@ -13,6 +13,7 @@ use tonic::Code;
 use vocabulary::checkpoint::is_snapshot_path;
 
 use super::core::{Action, Core, Key, OperationError, SEAL_RETRY_INTERVAL_MS, is_open};
+use super::input_copies::{InputAction, InputCopies};
 use super::store::{RETRY_DELAY, Store};
 use super::surplus::Conditions;
 use crate::agent::data_dir::attempts::Attempts;
@@ -33,21 +34,27 @@ pub(super) enum Event {
     Finished(Key, Result<v1::Shard, OperationError>),
     Suspect(Key),
     Track(v1::CheckpointDirectory),
+    InputPulled {
+        name: String,
+        is_stored: bool,
+    },
 }
 
 pub(super) struct Summary {
     pub is_empty: bool,
     pub is_sealing: bool,
     pub has_surplus: bool,
+    pub has_inputs: bool,
     pub unreported: BTreeSet<u64>,
 }
 
 impl Summary {
-    pub fn of(core: &Core) -> Self {
+    pub fn of(core: &Core, inputs: &InputCopies) -> Self {
         Self {
             is_empty: core.is_empty(),
             is_sealing: core.is_sealing(),
-            has_surplus: core.has_surplus(),
+            has_surplus: core.has_surplus() || inputs.has_surplus(),
+            has_inputs: !inputs.is_empty(),
             unreported: core.unreported(),
         }
     }
@@ -55,6 +62,7 @@ impl Summary {
 
 pub(super) struct Driver {
     core: Core,
+    inputs: InputCopies,
     store: Store,
     attempts: Attempts,
     client: Client,
@@ -75,6 +83,7 @@ pub(super) struct Driver {
 impl Driver {
     pub fn new(
         core: Core,
+        inputs: InputCopies,
         store: Store,
         attempts: Attempts,
         client: Client,
@@ -85,6 +94,7 @@ impl Driver {
         let (tasks, open, waiters) = Default::default();
         Self {
             core,
+            inputs,
             store,
             attempts,
             client,
@@ -110,7 +120,7 @@ impl Driver {
                     retry_timer.reset();
                     self.core.retry_seals();
                 }
-                _ = timer.tick(), if !self.core.is_empty() => {
+                _ = timer.tick(), if !self.core.is_empty() || !self.inputs.is_empty() => {
                     timer.reset();
                     self.core.request_sync();
                 }
@@ -143,6 +153,10 @@ impl Driver {
             }
             Event::Suspect(key) => self.core.suspect(key),
             Event::Track(directory) => self.core.track(directory),
+            Event::InputPulled { name, is_stored } => {
+                self.inputs.finish(name, is_stored);
+                self.core.request_sync();
+            }
             Event::Synced(request, result) => {
                 match &result {
                     Ok(reply) => {
@@ -151,6 +165,10 @@ impl Driver {
                         if !self.core.end_sync(&request, reply, conditions) {
                             self.waiters.extend(self.in_flight.take().into_iter().flatten());
                             return None;
+                        }
+                        let (sent, needed_bytes) = (request.inputs.unwrap_or_default(), self.core.needed_bytes());
+                        for action in self.inputs.end_sync(&sent, reply, conditions, needed_bytes) {
+                            self.act_on_input(action);
                         }
                     }
                     Err(error) => {
@@ -189,7 +207,7 @@ impl Driver {
         let offline_ms = self.offline_since.map_or(0, |since| since.elapsed().as_millis() as u64);
         let actions = self.core.step(requests, offline_ms);
         // Before any response, upon which the job may exit.
-        summary.send_replace(Summary::of(&self.core));
+        summary.send_replace(Summary::of(&self.core, &self.inputs));
         for action in actions {
             self.act(action);
         }
@@ -243,10 +261,34 @@ impl Driver {
         }
     }
 
+    fn act_on_input(&mut self, action: InputAction) {
+        match action {
+            InputAction::Pull(assignment) => {
+                let (store, client, events) = (self.store.clone(), self.client.clone(), self.events.clone());
+                self.tasks.spawn(async move {
+                    let result = store.pull_input(&client, &assignment).await;
+                    if let Err(error) = &result {
+                        tracing::warn!(job_id = assignment.job_id, %error, "failed to store a copy of an input");
+                    }
+                    let _ = events.send(Event::InputPulled { name: assignment.name, is_stored: result.is_ok() });
+                });
+            }
+            InputAction::Delete(name) => {
+                if let Err(error) = block_in_place(|| self.store.trees.remove(&name)) {
+                    tracing::warn!(name, %error, "failed to delete a copy of an input");
+                }
+            }
+        }
+    }
+
     fn start_sync(&mut self) {
         let Some(report) = self.in_flight.is_none().then(|| self.core.begin_sync()).flatten() else { return };
-        let request =
-            v1::SyncCheckpointsRequest { node: self.node.clone(), machine_id: self.machine_id.clone(), ..report };
+        let request = v1::SyncCheckpointsRequest {
+            node: self.node.clone(),
+            machine_id: self.machine_id.clone(),
+            inputs: Some(self.inputs.report()),
+            ..report
+        };
         let (client, events, is_retry) = (self.client.clone(), self.events.clone(), self.offline_since.is_some());
         self.in_flight = Some(std::mem::take(&mut self.waiters));
         self.offline_since.get_or_insert_with(Instant::now);

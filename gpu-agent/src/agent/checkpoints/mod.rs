@@ -1,9 +1,10 @@
 //! Managed checkpoints: captures the snapshots that jobs request, keeps the copies that the leader assigns, and restores
-//! them. [`core`] decides, `driver` runs its loop, and `store` has the files.
+//! them. [`core`] decides, `driver` runs its loop, and `store` has the files. The same loop keeps `input_copies`.
 
 pub mod core;
 mod directories;
 mod driver;
+mod input_copies;
 mod store;
 pub mod surplus;
 
@@ -24,6 +25,7 @@ use super::workers::Owner;
 use crate::worker::transfer::{Purpose, Strategy};
 use directories::Directories;
 use driver::{Driver, Event, Summary, SyncResult};
+use input_copies::InputCopies;
 use store::{MAX_TRIES, RETRY_DELAY, Store, summary_of, try_sources};
 
 /// How long a registration or a shutdown waits for the report of the node's copies.
@@ -50,8 +52,10 @@ impl Checkpoints {
         let store = Store::new(data_dir, boot, trees, Directories::new(data_dir, attempts.clone()));
         let mut core = Core::new(store.load()?, UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
         store.directories.load().into_iter().for_each(|directory| core.track(directory));
-        let ((events, inbox), (publisher, summary)) = (mpsc::unbounded_channel(), watch::channel(Summary::of(&core)));
-        let driver = Driver::new(core, store.clone(), attempts, client, facts, events.clone());
+        let inputs = InputCopies::new(store.load_inputs()?);
+        let ((events, inbox), (publisher, summary)) =
+            (mpsc::unbounded_channel(), watch::channel(Summary::of(&core, &inputs)));
+        let driver = Driver::new(core, inputs, store.clone(), attempts, client, facts, events.clone());
         runtime.spawn(driver.run(inbox, publisher));
         Ok(Self { events, summary, store })
     }
@@ -63,6 +67,13 @@ impl Checkpoints {
 
     pub fn request_sync(&self) {
         let _ = self.events.send(Event::Sync(None));
+    }
+
+    /// A new leader knows no copies of inputs, so it cannot ask for them.
+    pub fn report_inputs(&self) {
+        if self.summary.borrow().has_inputs {
+            self.request_sync();
+        }
     }
 
     /// Whether a reboot would lose a snapshot.

@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use job_runtime::atomic_file::{self, Durability};
-use proto::{Message, v1};
+use proto::{Client, Message, v1};
 use tokio::task::block_in_place;
-use vocabulary::checkpoint::{TREE_PREFIX, size_limit_message, tree_name};
+use vocabulary::checkpoint::{INPUT_PREFIX, TREE_PREFIX, size_limit_message, tree_name};
 
 use super::core::{Key, Operation, OperationError, key_of};
 use super::directories::Directories;
 use crate::agent::trees::{Summary, TreeError, Trees};
+use crate::agent::uploads::inputs::Inputs;
 use crate::ipc::record::is_gone;
 
 /// Networks fail briefly, and an epilog may kill all of a user's processes.
@@ -74,6 +75,18 @@ impl Store {
             }
         }
         Ok(copies)
+    }
+
+    /// A copy of an input gets its name once it is synced, so it needs no descriptor.
+    pub fn load_inputs(&self) -> io::Result<Vec<String>> {
+        Ok(self.trees.names()?.into_iter().filter(|name| name.starts_with(INPUT_PREFIX)).collect())
+    }
+
+    pub async fn pull_input(&self, client: &Client, assignment: &v1::InputAssignment) -> Result<(), TreeError> {
+        let v1::InputAssignment { name, job_id, user, node_id, input } = assignment;
+        let owner = self.trees.owner(user).await.map_err(|failure| TreeError::Failed(failure.why))?;
+        let inputs = Inputs { client, trees: &self.trees, owner: &owner, job_id: *job_id, node_id: *node_id };
+        self.trees.store(inputs.gather(&input.clone().unwrap_or_default()).await?, name).await
     }
 
     /// Of the sealed and of the unsealed copy.

@@ -28,15 +28,12 @@ pub(super) struct SurplusCopy {
     pub since_ms: u64,
 }
 
-/// The copies to delete. `copies` are oldest first, and `largest_bytes` is the largest shard that the node has or is to
-/// get.
-pub(super) fn select_evictions(copies: &[SurplusCopy], largest_bytes: u64, conditions: Conditions) -> Vec<Key> {
+/// The copies to delete. `copies` are oldest first, and `needed_bytes` is the space to keep for the next checkpoint.
+pub(super) fn select_evictions(copies: &[SurplusCopy], needed_bytes: u64, conditions: Conditions) -> Vec<Key> {
     let mut snapshots_of_job = BTreeMap::<u64, BTreeSet<(u64, u64)>>::new();
     for copy in copies {
         snapshots_of_job.entry(copy.job_id).or_default().insert((copy.key.0, copy.key.1));
     }
-    // The next save is written to the work directory, and then copied.
-    let needed_bytes = largest_bytes.saturating_mul(2);
     let (mut spare_bytes, mut evicted) = (conditions.spare_bytes, Vec::new());
     for copy in copies {
         let this_and_newer = snapshots_of_job[&copy.job_id].range((copy.key.0, copy.key.1)..).count();

@@ -350,6 +350,7 @@ impl Agent {
                 }
                 session.stream = Some(stream);
                 self.health.resend_now();
+                self.checkpoints.managed.report_inputs();
                 Event::Connected
             }
             SessionEvent::Message(v1::LeaderMessage {

@@ -196,8 +196,12 @@ impl Trees {
     /// Makes a verified, durable copy of another node's stored tree, under the same name.
     pub async fn replicate(&self, owner: &Owner, source: &v1::TreeSource, expected: &Summary) -> Result<(), TreeError> {
         let tree = self.pull(owner, source, Some(expected), Purpose::Store).await?;
+        self.store(tree, source.tree.as_ref().map_or("", |tree| &tree.name)).await
+    }
+
+    /// Syncs the tree, and gives it a name.
+    pub async fn store(&self, tree: Temporary, name: &str) -> Result<(), TreeError> {
         self.sync_tree(tree.dir.clone()).await?;
-        let name = source.tree.as_ref().map_or("", |tree| &tree.name);
         Ok(block_in_place(|| self.publish(&tree, name).and_then(|()| sync_dir(&self.root())))?)
     }
 

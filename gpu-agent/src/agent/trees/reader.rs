@@ -7,6 +7,7 @@ use proto::v1::{Tree, TreeChunk};
 use rustix::io::Errno;
 use tokio::task::block_in_place;
 use tonic::Status;
+use vocabulary::checkpoint::INPUT_PREFIX;
 
 use super::stored_dir;
 use crate::agent::data_dir::attempts::Attempts;
@@ -28,7 +29,9 @@ fn prepare(attempts: &Attempts, Tree { name, token, path }: Tree) -> Result<(Own
     if !name.is_empty() {
         let root = stored_dir(attempts, &name).ok_or_else(|| Status::invalid_argument("invalid tree name"))?;
         let owner = Owner::of_dir(&root).map_err(status)?;
-        return Ok((owner, Pack { source: Source { root, ..Source::default() }, with_digest: false }));
+        // The cluster knows the digests of checkpoints.
+        let with_digest = name.starts_with(INPUT_PREFIX);
+        return Ok((owner, Pack { source: Source { root, ..Source::default() }, with_digest }));
     }
     let root = attempts.work(token);
     if !root.try_exists().map_err(status)? && !attempts.is_packed(token) {

@@ -15,57 +15,85 @@ use crate::worker::transfer::{Purpose, Strategy};
 const MAX_RETRIES: u32 = 100;
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-pub(super) struct Inputs<'a> {
+pub(in crate::agent) struct Inputs<'a> {
     pub client: &'a Client,
     pub trees: &'a Trees,
     pub owner: &'a Owner,
     pub job_id: u64,
     pub node_id: u32,
-    pub manifest: &'a Path,
+}
+
+enum Pulled {
+    /// From a stored copy.
+    Whole(Temporary),
+    /// `tree` is `None` unless the shard's node has the path or may have deleted it.
+    Shard { tree: Option<Temporary>, count: u32 },
+}
+
+fn missing(input: &v1::JobInput) -> TreeError {
+    TreeError::NotFound(format!("no such result; ares fetch {} lists them", input.job_id))
 }
 
 impl Inputs<'_> {
-    pub async fn stage(&self, input: &v1::JobInput, into: &Path) -> Result<(), Failure> {
-        self.merge_shards(input, into).await.map_err(|error| Failure {
-            // A user must not be able to take a node out of service with a large input.
-            node_fault: false,
+    pub async fn stage(&self, input: &v1::JobInput, into: &Path, manifest: &Path) -> Result<(), Failure> {
+        self.install(input, into, manifest).await.map_err(|error| Failure {
+            // The job keeps its retries and moves on. A failed launch does not take the node out of service.
+            node_fault: error == TreeError::DiskFull,
             in_vain: matches!(error, TreeError::NotFound(_) | TreeError::Failed(_)),
             why: format!("cannot copy the input {}:{}: {error}", input.job_id, input.path),
         })
     }
 
-    /// A directory is the union of what the source's nodes have there. The lowest rank that wrote a file wins.
-    async fn merge_shards(&self, input: &v1::JobInput, into: &Path) -> Result<(), TreeError> {
-        let mut pulled: Vec<Temporary> = Vec::new();
-        for shard in 0..u32::MAX {
-            let (tree, shards) = self.pull(input, shard).await?;
-            pulled.extend(tree);
-            if shard + 1 >= shards || pulled.last().is_some_and(|tree| tree.is_file) {
-                break;
-            }
-        }
-        let missing = || TreeError::NotFound(format!("no such result; ares fetch {} lists them", input.job_id));
-        let merged = pulled.pop().ok_or_else(missing)?;
-        while let Some(tree) = pulled.pop() {
-            self.trees.merge(self.owner, tree, merged.dir(), Strategy::Shards).await?;
-        }
-        let strategy = Strategy::Input { manifest: self.manifest.into(), path: input.path.as_str().into() };
-        match self.trees.merge(self.owner, merged, into, strategy).await {
-            Err(TreeError::NotFound(_)) => Err(missing()),
+    async fn install(&self, input: &v1::JobInput, into: &Path, manifest: &Path) -> Result<(), TreeError> {
+        let tree = self.gather(input).await?;
+        let strategy = Strategy::Input { manifest: manifest.into(), path: input.path.as_str().into() };
+        match self.trees.merge(self.owner, tree, into, strategy).await {
+            Err(TreeError::NotFound(_)) => Err(missing(input)),
             result => result,
         }
     }
 
-    /// Returns the shard, if its node has the path or may have deleted it, and the number of shards.
-    async fn pull(&self, input: &v1::JobInput, shard: u32) -> Result<(Option<Temporary>, u32), TreeError> {
+    /// A directory is the union of what the source's nodes have there. The lowest rank that wrote a file wins.
+    pub async fn gather(&self, input: &v1::JobInput) -> Result<Temporary, TreeError> {
+        let mut pulled: Vec<Temporary> = Vec::new();
+        for shard in 0..u32::MAX {
+            let (tree, count) = match self.pull(input, shard).await? {
+                Pulled::Whole(tree) => return Ok(tree),
+                Pulled::Shard { tree, count } => (tree, count),
+            };
+            pulled.extend(tree);
+            if shard + 1 >= count || pulled.last().is_some_and(|tree| tree.is_file) {
+                break;
+            }
+        }
+        let merged = pulled.pop().ok_or_else(|| missing(input))?;
+        while let Some(tree) = pulled.pop() {
+            self.trees.merge(self.owner, tree, merged.dir(), Strategy::Shards).await?;
+        }
+        Ok(merged)
+    }
+
+    /// Prefers a stored copy, since the leader lists only those on reachable nodes.
+    async fn pull(&self, input: &v1::JobInput, shard: u32) -> Result<Pulled, TreeError> {
         let request =
             v1::LocateInputRequest { job_id: self.job_id, node_id: self.node_id, input: Some(input.clone()), shard };
         let mut retries = 0;
         loop {
-            let v1::LocateInputReply { source, shards } = self.locate(&request).await?;
-            match self.trees.pull(self.owner, &source.unwrap_or_default(), None, Purpose::Input).await {
-                Ok(tree) => return Ok((Some(tree), shards)),
-                Err(TreeError::NotFound(_)) => return Ok((None, shards)),
+            let v1::LocateInputReply { source, shards: count, copies } = self.locate(&request).await?;
+            for copy in &copies {
+                match self.trees.pull(self.owner, copy, None, Purpose::Input).await {
+                    Ok(tree) => return Ok(Pulled::Whole(tree)),
+                    Err(TreeError::DiskFull) => return Err(TreeError::DiskFull),
+                    Err(error) => tracing::debug!(job_id = self.job_id, %error, "failed to read a copy of an input"),
+                }
+            }
+            let pulled = match &source {
+                Some(source) => self.trees.pull(self.owner, source, None, Purpose::Input).await,
+                None => Err(TreeError::Unreachable("its node was removed, and no copy is reachable".to_owned())),
+            };
+            match pulled {
+                Ok(tree) => return Ok(Pulled::Shard { tree: Some(tree), count }),
+                Err(TreeError::NotFound(_)) => return Ok(Pulled::Shard { tree: None, count }),
                 Err(TreeError::Unreachable(error)) if retries < MAX_RETRIES => {
                     tracing::debug!(job_id = self.job_id, error, "failed to copy an input; retrying");
                 }

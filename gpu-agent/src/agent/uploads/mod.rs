@@ -2,7 +2,7 @@
 //! attempt's work directory at launch. An upload's archive is downloaded once per node.
 
 mod cache;
-mod inputs;
+pub(super) mod inputs;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -28,7 +28,7 @@ use super::core::Event;
 use super::core::part::Container;
 use super::data_dir::attempts::Attempts;
 use super::data_dir::trash::Trash;
-use super::trees::Trees;
+use super::trees::{TreeError, Trees};
 use super::workers::Owner;
 use crate::ipc::record::{Failure, is_gone};
 use crate::sys::dir_tree;
@@ -92,6 +92,12 @@ pub fn subdirectory(body: &v1::JobBody) -> Option<&str> {
 
 fn node_fault(error: impl std::fmt::Display) -> Failure {
     Failure::node_fault(format!("cannot store the upload: {error}"))
+}
+
+/// Repeated failures make the job fall back to an older checkpoint, which would not fit on a full disk either.
+fn restore_failure(error: TreeError) -> Failure {
+    let what = if error == TreeError::DiskFull { "cannot store the checkpoint" } else { RESTORE_FAILED };
+    Failure::node_fault(format!("{what}: {error}"))
 }
 
 fn unpack_failure(error: io::Error) -> Failure {
@@ -184,13 +190,13 @@ impl Uploads {
         block_in_place(|| File::options().append(true).open(manifest)?.write_all(&manifest::origin_entry(body)))
             .map_err(node_fault)?;
         let Self { client, trees, .. } = self;
-        let inputs = Inputs { client, trees, owner: &owner, job_id: body.job_id, node_id, manifest };
+        let inputs = Inputs { client, trees, owner: &owner, job_id: body.job_id, node_id };
         for input in &body.inputs {
-            inputs.stage(input, &tree).await?;
+            inputs.stage(input, &tree, manifest).await?;
         }
         if restores {
             let restored = self.checkpoints.restore((token, body.job_id), &owner, &tree, manifest).await;
-            restored.map_err(|error| Failure::node_fault(format!("{RESTORE_FAILED}: {error}")))?;
+            restored.map_err(restore_failure)?;
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ use crate::api::{Api, enum_names, errors, requests};
 use crate::feature_level::LevelError;
 use crate::leader::agents::duplicate_agents::{is_renamed, renamed_to};
 use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
-use crate::leader::node_needs::{self, Inventory, Need};
+use crate::leader::node_needs::{self, Inventory, Kind, Need};
 use crate::leader::{LeaderContext, fencing};
 use crate::membership::Member;
 use crate::replica::Peer;
@@ -431,11 +431,17 @@ impl Api {
     /// Refuses to remove a node that has the last copy of something that an unfinished job needs.
     fn check_last_copies(&self, id: NodeId, name: &str) -> Result<(), Status> {
         let needs = self.needs(&self.state_now(), id);
-        let Some(Need { job, .. }) = needs.into_iter().find(|need| need.is_last_copy) else { return Ok(()) };
+        let Some(Need { kind, job, .. }) = needs.into_iter().find(|need| need.is_last_copy) else { return Ok(()) };
+        let (what, if_lost) = match kind {
+            Kind::Input => ("input", "cancel the job".to_owned()),
+            _ => (
+                "checkpoint",
+                format!("let the job resume from an older one, cancel it, or run ares release {job} to start it over"),
+            ),
+        };
         let message = format!(
-            "{name} has the last copy of job {job}'s checkpoint: start its agent until ares nodes no longer shows \
-             that. If the node is lost, wait until the job has resumed from an older checkpoint, cancel it, or run \
-             ares release {job} to start it over"
+            "{name} has the last copy of job {job}'s {what}: drain the node and run its agent until ares nodes shows \
+             nothing left there. If the node is lost, {if_lost}"
         );
         Err(error::refusal(reason::CONFLICT, message))
     }

@@ -36,7 +36,14 @@ impl Api {
         }
         let state = self.state_now();
         let source = |tree, holder| self.tree_source(&state, tree, holder, node).ok();
-        let inventory = context.inventory().clone();
-        Ok(sync::reply(&state, &inventory, node, &request, source))
+        let inventory = {
+            let mut shared = context.inventory();
+            shared.inputs.record(&state, node, request.inputs.as_ref());
+            // Signing the reply's permits takes too long to hold the lock.
+            shared.clone()
+        };
+        let mut reply = sync::reply(&state, &inventory, node, &request, source);
+        context.inventory().inputs.complete_reply(&state, node, &request, &mut reply);
+        Ok(reply)
     }
 }

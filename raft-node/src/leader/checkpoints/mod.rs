@@ -1,5 +1,6 @@
 //! The leader's part in managed checkpoints: it keeps them in step with the nodes, and notifies the agents of changes.
 
+pub mod inputs;
 mod obsolete;
 pub mod placement;
 pub mod sync;
@@ -52,6 +53,26 @@ pub(super) async fn notify_agents(context: Arc<LeaderContext>) {
         seen = sets;
         tokio::time::sleep(COALESCE_INTERVAL).await;
     }
+}
+
+pub(super) async fn copy_inputs(context: Arc<LeaderContext>) {
+    let mut pause = Duration::ZERO;
+    loop {
+        tokio::time::sleep(pause).await;
+        let (planner, began) = (context.clone(), Instant::now());
+        let notified = tokio::task::spawn_blocking(move || plan_inputs(&planner)).await.unwrap_or_default();
+        notified.into_iter().for_each(|node| context.links.send(node, NOTIFICATION));
+        pause = (began.elapsed() * PAUSE_FACTOR).max(RECONCILE_INTERVAL);
+    }
+}
+
+/// Blocks on the history. Heartbeats need the inventory's lock, so it is not held meanwhile.
+fn plan_inputs(context: &LeaderContext) -> BTreeSet<NodeId> {
+    let (state, image) = (context.replica.state_now(Some(&context.leadership)), context.replica.image());
+    let unknown = context.inventory().inputs.unknown_origins(&state);
+    let find = |job| Some((job, inputs::find_origin(&state, image.as_deref(), job)?));
+    let found = unknown.into_iter().filter_map(find).collect();
+    context.inventory().inputs.plan(&state, found)
 }
 
 pub(super) async fn reconcile(context: Arc<LeaderContext>) {

@@ -171,6 +171,9 @@ pub fn reply(
         obsolete,
         superseded_directories: superseded.iter().map(|directory| directory.token).collect(),
         final_directories: of_ended_jobs.map(|directory| directory.token).collect(),
+        // `InputCopies::complete_reply` fills these in.
+        input_assignments: Vec::new(),
+        surplus_inputs: Vec::new(),
     }
 }
 
