@@ -242,3 +242,42 @@ fn a_failed_save_keeps_the_managed_checkpoint() {
     cluster.until_state(&job, "SUCCEEDED");
     cluster.ares(&["logs", &job]).ok().shows(&["3 3 3 3 saved"]);
 }
+
+#[test]
+fn a_link_is_recorded_by_its_target_and_a_deleted_target_is_named_at_the_restart() {
+    const SCRIPT: &str = r#"set -e; [ $ARES_ATTEMPT = 1 ] || exec test -e "$ARES_RESTORE_FROM"
+        mkdir step-1; echo 1 >step-1/state; ln -s step-1 latest; ares checkpoint done --wait latest/state
+        ln -sfn step-2 latest; $1 step-1; exit 1"#;
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    for (name, action, state, mentions) in [("kept", "test -d", "SUCCEEDED", 0), ("deleted", "rm -r", "FAILED", 1)] {
+        fs::create_dir(cluster.path(name)).unwrap();
+        let dir = cluster.path(name).display().to_string();
+        let submit = ["submit", "-D", &dir, "--retries=1", "--", "sh", "-c", SCRIPT, "sh", action];
+        let job = cluster.ares(&submit).ok().out.trim_end().to_owned();
+        cluster.until_state(&job, state);
+        let path = format!("{name}/step-1/state");
+        assert!(cluster.job(&job).checkpoint.unwrap().path.ends_with(&path));
+        assert_eq!(cluster.ares(&["logs", &job]).ok().out.matches(&path).count(), mentions);
+        let notes = cluster.json(&["why", &job])["diagnosis"]["notes"].to_string();
+        assert_eq!(notes.matches(&path).count(), mentions);
+    }
+}
+
+#[test]
+fn a_first_checkpoint_over_the_limit_is_reported_by_show_and_why() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    assert_eq!(cluster.json(&["policy", "show"])["checkpoint_size_mib"], 1 << 20);
+    cluster.ares(&["policy", "set", "--checkpoint-size", "1M"]).ok();
+    let script =
+        r#"cd "$ARES_ATTEMPT_DIR/work"; head -c 2000000 /dev/zero >ck; ares checkpoint done ck; exec sleep 600"#;
+    let job = cluster.submit(&[], script);
+    cluster.until("the job has a warning", |cluster| !cluster.job(&job).checkpoint_warnings.is_empty());
+    let warning = cluster.job(&job).checkpoint_warnings.remove(0);
+    expect_test::expect!["the job has no checkpoint to resume from: ck was not saved: on n1, it exceeds the limit of 1 MiB (ares policy set --checkpoint-size)"].assert_eq(&warning);
+    for command in ["show", "why"] {
+        assert_eq!(cluster.json(&[command, &job])["checkpoint_warnings"][0], warning);
+        cluster.ares(&[command, &job]).ok().shows(&[&warning]);
+    }
+}

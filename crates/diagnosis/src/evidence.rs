@@ -76,6 +76,8 @@ pub struct Evidence {
     pub is_placeholder: bool,
     /// Why its node provided nothing.
     pub unavailable: Option<String>,
+    /// The recorded checkpoint, if it was gone when the attempt started.
+    pub missing_checkpoint: Option<String>,
     pub output: Output,
     pub progress: Progress,
     pub exit: Option<Exit>,

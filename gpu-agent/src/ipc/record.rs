@@ -37,6 +37,8 @@ pub const GO: &str = "go";
 pub const NOTICE: &str = "notice";
 /// The same message, for the terminals of each rank's steps.
 pub const TERMINAL_NOTICE: &str = "terminal-notice";
+/// In the attempt's directory: the path of its recorded checkpoint if that was gone at its start, or else empty.
+pub const MISSING_CHECKPOINT: &str = "missing-checkpoint";
 pub const EXIT: &str = "exit";
 pub const LOG: &str = "log";
 /// A capped copy of what the rank wrote to the job's output files, in the format of the log.

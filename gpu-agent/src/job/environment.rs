@@ -25,7 +25,7 @@ const USER_VARIABLES: [&str; 5] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR"]
 
 /// The newest checkpoint of an earlier attempt, as `ares checkpoint done` named it, or of the job that this one runs
 /// again. Without one, the job's own value stays.
-const RESTORE_FROM: &str = "ARES_RESTORE_FROM";
+pub(super) const RESTORE_FROM: &str = "ARES_RESTORE_FROM";
 
 /// What all ranks of a part share: those of one attempt on this machine.
 pub struct PartContext<'a> {

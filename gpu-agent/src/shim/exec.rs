@@ -30,6 +30,7 @@ use super::isolation::{cgroup_limits, containment, effective_user, keyring, proc
 use super::stdio::job_files::{self, Sinks};
 use super::stdio::{output, redirect};
 use crate::ipc::record::{Containment, Failure, Group, Spec};
+use crate::job::recorded_checkpoint::RecordedCheckpoint;
 use crate::job::{exec_diagnosis, rocm, working_dir};
 use crate::sys::{core_dumps, descriptors, oom};
 
@@ -123,7 +124,9 @@ pub fn start_on(
     let (cpus, groups) = (cpu_set(&spec.cpus), groups(spec));
     let limits = cgroup_limits::files_to_enter(held);
     deadline.map_or(Ok(()), Deadline::allows_start).map_err(|late| Failure::node_fault(late.to_string()))?;
-    let mut child = Child { spec, shim: Pid::this(), image, script, ends, cgroup, limits, cpus, groups, container };
+    let checkpoint = RecordedCheckpoint::of(spec, &image.env);
+    let mut child =
+        Child { spec, shim: Pid::this(), image, script, checkpoint, ends, cgroup, limits, cpus, groups, container };
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
         Ok(ForkResult::Parent { child }) => Ok(Starting { pid: child, answer }),
@@ -220,6 +223,7 @@ struct Child<'a> {
     shim: Pid,
     image: Program,
     script: Option<File>,
+    checkpoint: Option<RecordedCheckpoint>,
     ends: ChildStdio,
     cgroup: Option<File>,
     /// The files that the child writes to join its resource cgroups.
@@ -287,6 +291,7 @@ impl Child<'_> {
         let is_broken = found.as_deref().is_some_and(exec_diagnosis::names_no_program);
         if !is_broken {
             sinks.take_output();
+            self.checkpoint.iter().for_each(|checkpoint| checkpoint.warn_if_missing(&self.spec.node));
             self.execute_found(found, &env);
         }
         // execvpe and the explanation search this process's PATH, so it must be the job's.

@@ -117,16 +117,28 @@ pub struct CheckpointLimits {
     pub quota_mib: u64,
 }
 
-// The defaults are part of the stored format, since an extension field omits them.
-const QUOTA_BYTES: u64 = 500 << 30;
+/// The default from level 5 on.
+const QUOTA_BYTES: u64 = 4096 << 30;
 
+/// The defaults of level 4. They are part of the stored format, since an extension field omits them.
 impl Default for CheckpointLimits {
     fn default() -> Self {
-        Self { max_mib: MAX_SNAPSHOT_BYTES >> 20, quota_mib: QUOTA_BYTES >> 20 }
+        Self { max_mib: 50 << 10, quota_mib: 500 << 10 }
     }
 }
 
 impl CheckpointLimits {
+    /// Moves the limits that the site has left at the defaults of level 4 to those of level 5.
+    pub(crate) fn raise(&mut self) {
+        let released = Self::default();
+        if self.max_mib == released.max_mib {
+            self.max_mib = MAX_SNAPSHOT_BYTES >> 20;
+        }
+        if self.quota_mib == released.quota_mib {
+            self.quota_mib = QUOTA_BYTES >> 20;
+        }
+    }
+
     pub fn max_bytes(self) -> u64 {
         self.max_mib.saturating_mul(1 << 20)
     }

@@ -148,6 +148,8 @@ impl<'a> Collector<'a> {
         Evidence {
             rank,
             node: node.to_owned(),
+            missing_checkpoint: Some(report.missing_checkpoint)
+                .filter(|path| vocabulary::checkpoint::check_path(path).is_ok()),
             output,
             progress,
             exit: report.exit.map(exit),

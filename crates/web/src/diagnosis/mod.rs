@@ -103,8 +103,16 @@ pub async fn diagnose(job: &v1::Job, connect: Connect<'_>) -> Option<Diagnosis> 
             Diagnosis { summary, attempt: failed.first()?.attempt, ..Default::default() }
         }
     };
-    let notes = [diagnosis::progress_notes(&live), notes(past.iter().flatten().chain(&live))].concat();
+    let ranks = || past.iter().flatten().chain(&live);
+    let notes =
+        [missing_checkpoint(ranks()).into_iter().collect(), diagnosis::progress_notes(&live), notes(ranks())].concat();
     Some(Diagnosis { first_error, last_error, notes, ..headline })
+}
+
+fn missing_checkpoint<'a>(mut ranks: impl DoubleEndedIterator<Item = &'a Evidence>) -> Option<String> {
+    let rank = ranks.rfind(|rank| rank.missing_checkpoint.is_some())?;
+    let path = rank.missing_checkpoint.as_ref()?;
+    Some(format!("the recorded checkpoint {path} no longer existed on {} when the job restarted", rank.node))
 }
 
 fn notes<'a>(ranks: impl Iterator<Item = &'a Evidence>) -> Vec<String> {

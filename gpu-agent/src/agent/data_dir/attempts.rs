@@ -467,8 +467,18 @@ fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Entries of an attempt's directory that the packed file replaces, or that only a running attempt needs.
-const DISPOSABLE: [&str; 9] =
-    [PART, PEER, SYNCED, PASS, SCRIPT, GPU_HISTORY, record::INIT, record::PLACE, REPLICAS_FILE];
+const DISPOSABLE: [&str; 10] = [
+    PART,
+    PEER,
+    SYNCED,
+    PASS,
+    SCRIPT,
+    GPU_HISTORY,
+    record::INIT,
+    record::PLACE,
+    record::MISSING_CHECKPOINT,
+    REPLICAS_FILE,
+];
 
 /// `attempts/TOKEN.packed`, which replaces the directory of an attempt that left no output and no files.
 /// [`Attempts::read_record`] and [`ExitRecord::read`] fall back on it. It is durable before the directory is removed,

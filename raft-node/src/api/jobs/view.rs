@@ -233,7 +233,7 @@ fn shown(
         mod_revision: mod_revision.0,
         checkpoint: task.and_then(|task| task.checkpoint.as_deref()).map(checkpoint),
         checkpoint_snapshots: managed.map(|set| checkpoints::view::snapshots(state, set)).unwrap_or_default(),
-        checkpoint_warnings: managed.map(|set| checkpoints::view::warnings(state, set)).unwrap_or_default(),
+        checkpoint_warnings: managed.map(|set| checkpoints::view::warnings(state, id, set)).unwrap_or_default(),
         made_room: task.map(|task| u32::from(task.displaced) + u32::from(task.had.given)).unwrap_or_default(),
         request_id: record.request.map(|id| id.to_string()).unwrap_or_default(),
         service: record.service().unwrap_or_default().to_owned(),

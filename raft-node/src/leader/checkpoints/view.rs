@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use proto::v1;
-use statemachine::State;
 use statemachine::checkpoints::COPIES;
 use statemachine::record::{CheckpointSet, Snapshot};
+use statemachine::{JobId, State, TaskKey};
 
 use super::placement::stalled_shard;
+
+const NO_CHECKPOINT: &str = "the job has no checkpoint to resume from";
 
 pub fn snapshots(state: &State, set: &CheckpointSet) -> Vec<v1::CheckpointSnapshot> {
     let view = |snapshot: &Snapshot| {
@@ -26,7 +28,12 @@ pub fn snapshots(state: &State, set: &CheckpointSet) -> Vec<v1::CheckpointSnapsh
     set.saved().map(view).collect()
 }
 
-pub fn warnings(state: &State, set: &CheckpointSet) -> Vec<String> {
+pub fn warnings(state: &State, job: JobId, set: &CheckpointSet) -> Vec<String> {
+    let recorded = state.tasks.get(&TaskKey::only(job)).and_then(|task| task.value.checkpoint.as_ref());
+    let has_checkpoint = set.saved().next().is_some() || recorded.is_some_and(|checkpoint| !checkpoint.is_managed);
+    if !has_checkpoint && !set.warning.is_empty() {
+        return vec![format!("{NO_CHECKPOINT}: {}", set.warning)];
+    }
     let fallback = set.restore.as_ref().map(|restore| restore.notice.clone());
     let all = [fallback, Some(set.warning.clone()), replication_warning(state, set)];
     all.into_iter().flatten().filter(|warning| !warning.is_empty()).collect()

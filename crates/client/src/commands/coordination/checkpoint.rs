@@ -1,6 +1,7 @@
 //! `ares checkpoint`: a running job records the checkpoint from which its next attempt can continue.
 
 use std::ffi::OsStr;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
@@ -11,6 +12,7 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 use proto::{reason, v1};
 use vocabulary::checkpoint::check_path;
 
+use super::checkpoint_files::Listing;
 use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, NOT_FOUND, Outcome, TIMED_OUT};
 use crate::global::Global;
@@ -72,14 +74,14 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let own = std::env::var_os(ATTEMPT_DIR).map(PathBuf::from);
     let real = resolve(Path::new(&path));
     let within = own.as_ref().and_then(|own| real.strip_prefix(resolve(own)).ok());
-    // A link from the attempt's directory to shared storage does not exist in the next attempt.
-    let is_linked = own.as_ref().is_some_and(|own| Path::new(&path).starts_with(own)) && within.is_none();
+    let is_own = within.is_some() && !no_copy;
+    // By the next attempt a link may point to an unfinished save, or be gone. A snapshot keeps the link itself.
+    let is_linked = !is_own && has_own_link(Path::new(&path));
     let path = real.to_str().filter(|_| is_linked).map_or(path, str::to_owned);
     check_path(&path).map_err(|detail| refused(proto::reason::INVALID_SPEC.name, detail))?;
     let log = own.as_ref().filter(|_| variable("ARES_LEASE") == Some(token)).map(|dir| CheckpointLog::in_dir(dir));
     let (checkpoint, limit) = (Checkpoint::new(path.clone(), step), global.timeout.map(Duration::from_secs));
     let timeout = if wait { Duration::MAX } else { limit.unwrap_or(REPLICATION_TIMEOUT) };
-    let is_own = within.is_some() && !no_copy;
     let relative = within.filter(|_| is_own).and_then(|path| path.strip_prefix("work").ok()?.to_str());
     // A failed or unfinished save must not replace a managed checkpoint.
     let is_missing = if relative.is_some() {
@@ -90,9 +92,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
     if is_missing {
         return Err(not_found(&real));
     }
+    // A snapshot makes its own comparison, which ends when the job may change the files.
+    let listing = (relative.is_none() && real.is_absolute()).then(|| Listing::of(&real)).flatten();
     match (log, relative) {
         (Some(log), Some(relative)) => {
-            match snapshot(&log, checkpoint, relative, wait.then(|| limit.unwrap_or(Duration::MAX)))? {
+            match snapshot(&log, checkpoint, (relative, &real), wait.then(|| limit.unwrap_or(Duration::MAX)))? {
                 Response::Failed { message } | Response::Degraded { warning: message } if wait => {
                     return Err(Failure::new(FAILURE, message).advise("any previous checkpoint is kept"));
                 }
@@ -115,6 +119,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             let _ = log.map(|log| log.clear());
         }
     }
+    warn_if_unfinished(listing);
     if is_own {
         eprintln!(
             "ares: {path} is in this attempt's own directory, and was not copied: that needs a path under \
@@ -131,6 +136,22 @@ fn has_snapshot(attempt_dir: &Path) -> bool {
         Ok(Some((_, Some(Response::Unmanaged | Response::Replicated)))) => false,
         Ok(Some((checkpoint, _))) => checkpoint.snapshot.is_some(),
         _ => std::env::var_os("ARES_RESTORE_FROM").is_some_and(|path| Path::new(&path).starts_with(attempt_dir)),
+    }
+}
+
+/// Whether the path is a link, or leads through one of the user's. A site's link, such as `/scratch`, may be the only
+/// name that is the same on all nodes.
+fn has_own_link(path: &Path) -> bool {
+    let uid = rustix::process::geteuid().as_raw();
+    let is_own_link = |part: &Path| {
+        part.symlink_metadata().is_ok_and(|meta| meta.is_symlink() && (part == path || meta.uid() == uid))
+    };
+    path.is_absolute() && path.ancestors().any(is_own_link)
+}
+
+fn warn_if_unfinished(listing: Option<Listing>) {
+    if let Some(warning) = listing.and_then(|listing| listing.warning()) {
+        eprintln!("ares: warning: {warning}");
     }
 }
 
@@ -161,7 +182,7 @@ impl Drop for DeferredSignals {
 fn snapshot(
     log: &CheckpointLog,
     checkpoint: Checkpoint,
-    path: &str,
+    (path, real): (&str, &Path),
     wait: Option<Duration>,
 ) -> Result<Response, Failure> {
     let path = if path.is_empty() { "." } else { path };
@@ -173,6 +194,7 @@ fn snapshot(
     let mut newest = Checkpoint { snapshot: Some(SnapshotRequest { path: path.to_owned(), sequence }), ..checkpoint };
     // The job's stop signal would release the lock, and so cancel the snapshot of a finished save.
     let mut deferred = DeferredSignals::new();
+    let mut listing = Listing::of(real);
     let _lock = match log.request(&newest) {
         Ok(lock) => lock,
         Err(error) => return Ok(failed(&error.to_string())),
@@ -180,7 +202,13 @@ fn snapshot(
     let began = Instant::now();
     let mut heartbeat = (None, began);
     loop {
-        match log.newest() {
+        let entry = log.newest();
+        if let Ok(Some((_, Some(Response::Saved { .. } | Response::Degraded { .. } | Response::Durable { .. })))) =
+            entry
+        {
+            warn_if_unfinished(listing.take());
+        }
+        match entry {
             Ok(Some((_, Some(Response::Saved { .. })))) if wait.is_some() => {
                 drop(deferred.take());
                 if Some(began.elapsed()) >= wait {

@@ -52,17 +52,19 @@ struct Explanation {
     remote_starts: Vec<v1::StartElsewhere>,
     diagnosis: Option<view::Diagnosis>,
     service: Option<view::Service>,
+    checkpoint_warnings: Vec<String>,
     lines: Vec<String>,
 }
 
 pub fn run(Args { job, stale }: Args, global: Global) -> Outcome {
     let client = &client(&global)?;
-    let Explanation { why, remote_starts, diagnosis, service, lines } = runtime()?.block_on(async {
-        match job {
-            JobOrService::Job(job) => explain_job(client, job.resolve(client).await?, stale, global.output).await,
-            JobOrService::Service(name) => explain_service(client, &name, stale, global.output).await,
-        }
-    })?;
+    let Explanation { why, remote_starts, diagnosis, service, checkpoint_warnings, lines } =
+        runtime()?.block_on(async {
+            match job {
+                JobOrService::Job(job) => explain_job(client, job.resolve(client).await?, stale, global.output).await,
+                JobOrService::Service(name) => explain_service(client, &name, stale, global.output).await,
+            }
+        })?;
     match global.output {
         Format::Json | Format::Jsonl => {
             let mut json = view::to_json(view::Why { diagnosis, ..view::Why::new(&why) });
@@ -72,6 +74,9 @@ pub fn run(Args { job, stale }: Args, global: Global) -> Outcome {
             }
             if let Some(service) = service {
                 json["service"] = view::to_json(service);
+            }
+            if !checkpoint_warnings.is_empty() {
+                json["checkpoint_warnings"] = checkpoint_warnings.into();
             }
             output::json(&json)
         }
@@ -140,9 +145,11 @@ async fn explain_job(client: &Client, job_id: u64, stale: bool, format: Format) 
         Ok(found) => more.extend(found.iter().flat_map(|found| diagnosis::errors(&name, found, ""))),
         Err(failure) => more.push(row("Note", &format!("no diagnosis: {}", failure.message))),
     }
+    lines.extend(job.checkpoint_warnings.iter().map(|warning| row("Warning", warning)));
     lines.extend(more);
     lines.extend(found.iter().flatten().flat_map(diagnosis::tables));
-    Ok(Explanation { why, remote_starts: estimates.starts, diagnosis: found.unwrap_or_default(), service: None, lines })
+    let (diagnosis, checkpoint_warnings) = (found.unwrap_or_default(), job.checkpoint_warnings);
+    Ok(Explanation { why, remote_starts: estimates.starts, diagnosis, service: None, checkpoint_warnings, lines })
 }
 
 async fn diagnose(client: &Client, job: &v1::Job) -> Result<Option<view::Diagnosis>, Failure> {
