@@ -7,8 +7,9 @@ use jepsen_style_tests::shrink;
 use jepsen_style_tests::sim;
 use jepsen_style_tests::sim::coverage::{
     BUSY_DRAIN, CLIENT_STARTED, COLD_START, GPU_SHARED, GRACE_CUT, KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED,
-    ROLE_LOST, ROTATED,
+    ROLE_LOST, ROTATED, SNAPSHOT_RESTORED,
 };
+use jepsen_style_tests::sim::faults::maintenance::ORDERLY;
 use jepsen_style_tests::sim::features::Feature;
 use jepsen_style_tests::sim::setup::Setup;
 use jepsen_style_tests::sim::shrink::Corpus;
@@ -60,6 +61,20 @@ fn jobs_share_gpus_under_faults() {
     let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);
     assert_eq!(report.failure, None, "{}", report.tail);
     assert!(report.sometimes.0.contains_key(GPU_SHARED));
+}
+
+/// A seed's own faults nearly always include a crash, which turns `orderly_keeps_newest` off.
+#[test]
+fn orderly_operations_lose_no_checkpoint() {
+    for seed in 1..=2 {
+        let setup = Setup::with_features(seed, Some(60), [Feature::Snapshots].into());
+        let report = sim::run(&setup, &sim::faults_of(&setup, &ORDERLY.map(str::to_owned)), false);
+        assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
+        assert!(
+            report.sometimes.0.contains_key(SNAPSHOT_RESTORED) && report.took.len() == ORDERLY.len(),
+            "seed {seed}"
+        );
+    }
 }
 
 #[test]

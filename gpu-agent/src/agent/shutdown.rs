@@ -24,14 +24,14 @@ const KILL_TIMEOUT_MS: u64 = 20_000;
 const REPLICATION_TIMEOUT_MS: u64 = 300_000;
 
 /// The progress of a running agent's shutdown. Pure.
-pub(super) struct Shutdown {
+pub struct Shutdown {
     pub stage: Stage,
     deadline: u64,
     grace_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stage {
+pub enum Stage {
     /// Takes the node out of service first, or the stopped jobs would be placed here again.
     Draining,
     Stopping,

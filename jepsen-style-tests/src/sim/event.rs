@@ -204,6 +204,10 @@ pub enum Event {
         life: u64,
         event: Box<super::model::snapshots::SnapshotEvent>,
     },
+    /// The next step of a clean reboot or a retirement.
+    Maintenance {
+        agent: usize,
+    },
     StartAgent {
         agent: usize,
     },
@@ -281,6 +285,7 @@ impl Event {
             | Event::Agent { agent, .. }
             | Event::Snapshot { agent, .. }
             | Event::StartAgent { agent }
+            | Event::Maintenance { agent }
             | Event::Fence { agent, .. }
             | Event::Spawn { agent, .. } => Some(Endpoint::Agent(*agent)),
             Event::Reply { to, .. } => Some(*to),
@@ -322,6 +327,7 @@ impl Event {
             Event::Planned { replica, plans, .. } => ("planned", *replica as u64, plans.len() as u64),
             Event::AgentTick { agent, at, .. } => ("agent tick", *agent as u64, *at),
             Event::Agent { agent, .. } => ("agent", *agent as u64, 0),
+            Event::Maintenance { agent } => ("maintenance", *agent as u64, 0),
             Event::Snapshot { agent, .. } => ("snapshot", *agent as u64, 0),
             Event::StartAgent { agent } => ("agent starts", *agent as u64, 0),
             Event::Fence { agent, launches, .. } => ("fence", *agent as u64, launches.len() as u64),

@@ -224,6 +224,7 @@ impl World {
             Event::AgentTick { agent, life, at } => self.agent_tick(agent, life, at),
             Event::Agent { agent, life, event } => self.agent_event(agent, life, *event),
             Event::Snapshot { agent, life, event } => self.snapshot_event(agent, life, *event),
+            Event::Maintenance { agent } => self.continue_maintenance(agent),
             Event::StartAgent { agent } => self.start_agent(agent),
             Event::Fence { agent, life, set, launches } => self.fence(agent, life, set, launches),
             Event::Spawn { agent, life, launches } => self.spawn(agent, life, launches),
@@ -350,6 +351,8 @@ fn machine(at: usize, setup: &Setup, rng: &mut Rng) -> SimMachine {
         bad_until: 0,
         isolated_until: 0,
         is_dead: false,
+        maintenance: None,
+        disk_shards: super::model::snapshots::DISK_SHARDS,
         unobserved_until: 0,
         unseen_ecc: None,
     }

@@ -1,5 +1,6 @@
 //! Once a job has heard that a checkpoint is durable, that one or a newer one survives the loss of any one node
-//! (`checkpoint_survives`), and the job resumes from it (`resumes_from_newest`).
+//! (`checkpoint_survives`), and the job resumes from it (`resumes_from_newest`). Drains, clean reboots and removals cost it
+//! no save at all (`orderly_keeps_newest`). Nodes keep nothing that a durable checkpoint has superseded (`disk_bounded`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,6 +10,7 @@ use proto::v1;
 use statemachine::{JobId, State, Token};
 
 use crate::sim::coverage::SNAPSHOT_RESTORED;
+use crate::sim::faults::maintenance::ORDERLY;
 use crate::sim::model::snapshots::SHARD_BYTES;
 use crate::sim::world::World;
 
@@ -25,6 +27,8 @@ pub struct SnapshotLedger {
 #[derive(Debug, Default)]
 struct JobLedger {
     durable: Option<Id>,
+    /// The newest snapshot that the job was told is saved.
+    saved: Option<Id>,
     /// The number of shards of each snapshot.
     counts: BTreeMap<Id, u32>,
     /// The machines that sealed a copy and did not delete it. Copies that a fault destroyed still count.
@@ -54,6 +58,10 @@ impl SnapshotLedger {
         self.jobs.get(&job).filter(|ledger| ledger.durable.is_some() && !ledger.is_abandoned)
     }
 
+    pub fn durable(&self, job: u64) -> Option<Id> {
+        self.promised(job)?.durable
+    }
+
     pub fn note_copy(&mut self, agent: usize, shard: &v1::Shard) {
         let (ledger, key) = (self.change(shard.job_id), key_of(shard));
         ledger.counts.insert((key.0, key.1), shard.count);
@@ -66,6 +74,10 @@ impl SnapshotLedger {
     }
 
     pub fn note_response(&mut self, request: &v1::Shard, response: &Response) {
+        if matches!(response, Response::Saved { .. } | Response::Degraded { .. } | Response::Durable { .. }) {
+            let (ledger, (token, sequence, _)) = (self.jobs.entry(request.job_id).or_default(), key_of(request));
+            ledger.saved = ledger.saved.max(Some((token, sequence)));
+        }
         if matches!(response, Response::Durable { warning } if warning.is_empty()) {
             let (ledger, (token, sequence, _)) = (self.change(request.job_id), key_of(request));
             ledger.durable = ledger.durable.max(Some((token, sequence)));
@@ -101,10 +113,49 @@ impl World {
 
     /// `token` was just granted to the job.
     pub(super) fn audit_restore_choice(&mut self, state: &State, job: JobId, token: Token) {
-        let Some(ledger) = self.audit.snapshots.promised(job.0) else { return };
         let chosen = state.snapshot_restore(job, token).map(|it| (it.snapshot.token.0, it.snapshot.sequence));
+        let saved = self.audit.snapshots.jobs.get(&job.0).and_then(|ledger| ledger.saved);
+        if chosen < saved && self.took.keys().all(|kind| ORDERLY.contains(kind)) {
+            self.violate(
+                "orderly_keeps_newest",
+                format!("token {token} of job {job} restores {chosen:?}, not {saved:?}"),
+            );
+        }
+        let Some(ledger) = self.audit.snapshots.promised(job.0) else { return };
         if chosen < ledger.durable && !(self.restores > 0 && self.has_lost_records()) {
             self.violate("resumes_from_newest", format!("token {token} of job {job} restores {chosen:?}: {ledger:?}"));
+        }
+    }
+
+    /// The agent has just acted on the reply to `sent`. `durable` is what its jobs had been told before that sync, and
+    /// `running` are the copies that it cannot delete yet.
+    pub(crate) fn audit_disk_use(
+        &mut self,
+        agent: usize,
+        sent: &v1::SyncCheckpointsRequest,
+        durable: &BTreeMap<u64, Id>,
+        running: &BTreeSet<Key>,
+    ) {
+        // A restored cluster may not know yet what is durable.
+        if self.restores > 0 {
+            return;
+        }
+        let disk = &self.machines[agent].disk.snapshots;
+        let superseded_copy = sent.copies.iter().find(|copy| {
+            let key = key_of(copy);
+            durable.get(&copy.job_id).is_some_and(|durable| (key.0, key.1) < *durable)
+                && disk.copies.contains_key(&key)
+                && !running.contains(&key)
+        });
+        let superseded_directory = sent.directories.iter().find(|directory| {
+            durable.get(&directory.job_id).is_some_and(|durable| directory.token < durable.0)
+                && self.audit.snapshots.promised(directory.job_id).is_some()
+                && disk.directories.get(&directory.token) == Some(directory)
+        });
+        if superseded_copy.is_some() || superseded_directory.is_some() {
+            let detail =
+                format!("n{agent} keeps {superseded_copy:?} and {superseded_directory:?}, despite {durable:?}");
+            self.violate("disk_bounded", detail);
         }
     }
 

@@ -6,6 +6,7 @@ use crate::sim::event::Event;
 use crate::sim::features::Feature;
 use crate::sim::model::machine::SimMachine;
 use crate::sim::model::net::NetworkPartition;
+use crate::sim::model::snapshots::DISK_SHARDS;
 use crate::sim::model::users::UserAction;
 use crate::sim::world::World;
 use raft_node::api::enum_names::parse_gpu_uuid;
@@ -151,12 +152,15 @@ impl World {
                 }
             }
             Fault::DeadNode { agent } => {
-                if self.has_replica(agent) || self.machines.iter().filter(|machine| machine.is_dead).count() >= 2 {
+                if !self.may_lose(agent) {
                     return false;
                 }
                 self.cut_power(agent);
                 self.machines[agent].is_dead = true;
             }
+            Fault::CleanReboot { agent, down_ms } => return self.reboot_cleanly(agent, down_ms),
+            Fault::Retire { agent, evict_ms } => return self.retire(agent, evict_ms),
+            Fault::SmallDisk { agent, shards, .. } => self.machines[agent].disk_shards = shards,
             Fault::Restore { .. } => return self.take_backup(),
             Fault::CutLinks { agent, from_replicas, for_ms } => self.cut_links(agent, from_replicas, for_ms),
             Fault::LateEcc { agent, slot, .. } => return self.corrupt_gpu(agent, slot),
@@ -240,6 +244,11 @@ impl World {
         self.setup.has(Feature::ReplicasOnNodes) && agent < self.replicas.len()
     }
 
+    /// Whether the cluster can do without this machine for good.
+    pub(super) fn may_lose(&self, agent: usize) -> bool {
+        !self.has_replica(agent) && self.machines.iter().filter(|machine| machine.is_dead).count() < 2
+    }
+
     fn pause_replica(&mut self, replica: usize, for_ms: u64) -> bool {
         self.replicas[replica].paused_until = self.now + for_ms * 1_000;
         true
@@ -270,6 +279,7 @@ impl World {
             Fault::SlowWords { agent, .. } => {
                 self.net.slow_words_us.remove(&agent);
             }
+            Fault::SmallDisk { agent, .. } => self.machines[agent].disk_shards = DISK_SHARDS,
             Fault::LateEcc { agent, .. } => self.poll_gpus(agent),
             Fault::Restore { down_ms, .. } => self.restore(down_ms),
             Fault::LateWord { agent, .. } | Fault::CutLinks { agent, from_replicas: true, .. } => {
@@ -320,7 +330,7 @@ impl World {
     }
 
     /// The machine's node, if its agent runs and is registered.
-    fn node_of(&self, agent: usize) -> Option<NodeId> {
+    pub(super) fn node_of(&self, agent: usize) -> Option<NodeId> {
         let node = self.machines[agent].agent.as_ref()?.core.node_id();
         (node > 0).then_some(NodeId(node))
     }
@@ -364,6 +374,7 @@ impl World {
             let machine = &mut self.machines[agent];
             machine.agent_paused_until = 0;
             machine.bad_until = 0;
+            machine.disk_shards = DISK_SHARDS;
             machine.stubborn_until = 0;
             // A machine that sleeps wakes by itself.
             let wait = machine.asleep_until.saturating_sub(self.now) + 1;

@@ -67,7 +67,7 @@ impl World {
 
     /// Whether a node may be unable to report what it ran.
     pub(crate) fn has_lost_records(&self) -> bool {
-        ["put_back", "lose_key", "old_disk", "dead_node"].iter().any(|kind| self.took.contains_key(kind))
+        ["put_back", "lose_key", "old_disk", "dead_node", "retire"].iter().any(|kind| self.took.contains_key(kind))
     }
 
     /// `unsettled`: the agent's parts at the time of its registration.

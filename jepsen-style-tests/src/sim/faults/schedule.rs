@@ -235,6 +235,22 @@ pub enum Fault {
     DeadNode {
         agent: usize,
     },
+    /// The agent stops its jobs, and stays up while the node is needed. The node is then off for `down_ms`.
+    CleanReboot {
+        agent: usize,
+        down_ms: u64,
+    },
+    /// An operator drains the node, waits until nothing is left, switches it off for good, and removes it.
+    Retire {
+        agent: usize,
+        evict_ms: u64,
+    },
+    /// Other files fill the node's disk, and leave room for so many shards.
+    SmallDisk {
+        agent: usize,
+        shards: u64,
+        for_ms: u64,
+    },
 }
 
 impl Fault {
@@ -287,6 +303,9 @@ impl Fault {
             Fault::LateEcc { .. } => "late_ecc",
             Fault::HungStorage { .. } => "hung_storage",
             Fault::DeadNode { .. } => "dead_node",
+            Fault::CleanReboot { .. } => "clean_reboot",
+            Fault::Retire { .. } => "retire",
+            Fault::SmallDisk { .. } => "small_disk",
         }
     }
 
@@ -335,6 +354,7 @@ impl Fault {
             | Fault::CutLinks { for_ms, .. }
             | Fault::LateEcc { for_ms, .. }
             | Fault::HungStorage { for_ms }
+            | Fault::SmallDisk { for_ms, .. }
             | Fault::OldDisk { for_ms, .. } => *for_ms,
             Fault::Transfer
             | Fault::Rotate { .. }
@@ -343,6 +363,8 @@ impl Fault {
             | Fault::LoseFence { .. }
             | Fault::PutBack { .. }
             | Fault::DeadNode { .. }
+            | Fault::CleanReboot { .. }
+            | Fault::Retire { .. }
             | Fault::LoseGpu { .. } => 0,
         }
     }
@@ -403,6 +425,9 @@ pub const KINDS: &[&str] = &[
     "late_ecc",
     "hung_storage",
     "dead_node",
+    "clean_reboot",
+    "retire",
+    "small_disk",
 ];
 /// These kinds are drawn separately, so that they do not change a seed's other faults.
 const LATER: &[&str] = KINDS.split_at(32).1;
@@ -508,6 +533,9 @@ fn one(kind: &str, setup: &Setup, rng: &mut Rng) -> Fault {
         "late_ecc" => Fault::LateEcc { agent, slot: rng.below(8), for_ms: rng.range(1, 10_000) },
         "hung_storage" => Fault::HungStorage { for_ms: long },
         "dead_node" => Fault::DeadNode { agent },
+        "clean_reboot" => Fault::CleanReboot { agent, down_ms: long },
+        "retire" => Fault::Retire { agent, evict_ms: rng.pick(&[0, 2_000]) },
+        "small_disk" => Fault::SmallDisk { agent, shards: rng.below(8), for_ms: long },
         _ => Fault::Drain { agent, evict_ms: rng.pick(&[0, 2_000, 60_000]), for_ms: long },
     }
 }

@@ -190,6 +190,9 @@ pub struct SimMachine {
     pub isolated_until: u64,
     /// It never boots again.
     pub is_dead: bool,
+    pub maintenance: Option<crate::sim::faults::maintenance::Maintenance>,
+    /// How many shards of checkpoints fit on its disk.
+    pub disk_shards: u64,
     /// The end of the last time in which no agent ran here.
     pub unobserved_until: u64,
     /// The slot of a GPU whose error the next poll will find.
@@ -435,15 +438,18 @@ impl World {
     /// Signals the agent, shims and ranks to terminate, all at once.
     pub fn shut_down(&mut self, agent: usize) {
         self.kill_agent(agent);
-        let boot = self.machines[agent].boot;
-        let signalled: Vec<_> = self.machines[agent].shims.iter().map(|(key, shim)| (*key, shim.script)).collect();
-        for (key, script) in signalled {
-            if let Some((wait_ms, code)) = script.on_term {
-                let what = Process::GivesWay { code };
-                self.after(wait_ms * 1_000 + 200, Event::Process { agent, boot, key, what });
-            }
-            self.shim_step(agent, key, ShimEvent::Signalled);
+        let keys: Vec<Key> = self.machines[agent].shims.keys().copied().collect();
+        keys.into_iter().for_each(|key| self.signal_shutdown(agent, key));
+    }
+
+    /// Signals a shim and its rank that the machine shuts down.
+    pub fn signal_shutdown(&mut self, agent: usize, key: Key) {
+        let machine = &self.machines[agent];
+        if let Some((wait_ms, code)) = machine.shims.get(&key).and_then(|shim| shim.script.on_term) {
+            let (boot, what) = (machine.boot, Process::GivesWay { code });
+            self.after(wait_ms * 1_000 + 200, Event::Process { agent, boot, key, what });
         }
+        self.shim_step(agent, key, ShimEvent::Signalled);
     }
 
     /// The power fails: nothing runs any more; the disk keeps what was synced.

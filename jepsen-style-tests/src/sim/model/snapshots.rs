@@ -1,7 +1,7 @@
 //! Managed checkpoints: jobs that save, and the disk and calls around each agent's real [`Core`]. Mirrors the driver
 //! and store of `gpu_agent::agent::checkpoints`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gpu_agent::agent::checkpoints::core::{
@@ -18,11 +18,14 @@ use statemachine::NodeId;
 
 use super::leader::{Waiter, cmd_of};
 use crate::sim::event::{Event, Rpc, RpcResponse};
+use crate::sim::faults::maintenance::Maintenance;
 use crate::sim::features::Feature;
 use crate::sim::world::World;
 
 /// A shard has one byte more if the job wrote to it during the capture.
 pub const SHARD_BYTES: u64 = 1 << 20;
+/// The size of a disk, unless a fault fills it.
+pub const DISK_SHARDS: u64 = 400;
 /// Jobs that run for longer save nothing new.
 const MAX_SAVES: u64 = 4;
 const POLL_INTERVAL_US: u64 = 1_000_000;
@@ -33,11 +36,17 @@ const MAX_RESTORE_TRIES: u32 = 3;
 pub struct SnapshotDisk {
     /// With the boot in which each was written.
     pub copies: BTreeMap<Key, (v1::Shard, u64)>,
+    /// By token, the work directories that hold checkpoint files. Each takes the space of one shard.
+    pub directories: BTreeMap<u64, v1::CheckpointDirectory>,
     /// The newest request of each attempt, and its response.
     requests: BTreeMap<u64, (v1::Shard, Option<Response>)>,
 }
 
 impl SnapshotDisk {
+    fn add_directory(&mut self, directory: v1::CheckpointDirectory) {
+        self.directories.entry(directory.token).or_insert(directory).has_saved |= directory.has_saved;
+    }
+
     /// The real agent fails an unanswered request whose caller no longer holds its lock.
     pub fn fail_unanswered_requests(&mut self) {
         for (_, response) in self.requests.values_mut() {
@@ -56,6 +65,16 @@ pub struct SnapshotDriver {
     offline_since_us: Option<u64>,
     synced_us: u64,
     retried_us: u64,
+    /// Their files are deleted only when the operation ends.
+    running: BTreeSet<Key>,
+    /// By job, the snapshot that was durable when the sync in flight began.
+    durable_at_sync: BTreeMap<u64, (u64, u64)>,
+}
+
+impl SnapshotDriver {
+    pub fn is_sealing(&self) -> bool {
+        self.core.is_sealing()
+    }
 }
 
 #[derive(Debug)]
@@ -69,6 +88,8 @@ pub enum AfterSync {
         token: u64,
         tries: u32,
     },
+    /// The agent asks whether its node is still needed.
+    Shutdown,
 }
 
 #[derive(Debug)]
@@ -82,14 +103,15 @@ impl World {
     pub(super) fn start_snapshot_driver(&mut self, agent: usize) {
         let machine = &mut self.machines[agent];
         let Some(process) = machine.agent.as_deref_mut().filter(|_| self.setup.has(Feature::Snapshots)) else { return };
-        let SnapshotDisk { copies, requests } = &mut machine.disk.snapshots;
+        let SnapshotDisk { copies, directories, requests } = &mut machine.disk.snapshots;
         copies.retain(|_, (shard, boot)| !shard.digest.is_empty() || *boot == machine.boot);
         requests.retain(|token, _| machine.disk.fence.live.contains_key(token));
         process.snapshots.core = Core::new(copies.values().map(|(shard, _)| shard.clone()).collect(), self.now);
+        directories.values().for_each(|directory| process.snapshots.core.track(*directory));
         self.snapshot_after(0, agent, SnapshotEvent::Poll);
     }
 
-    pub(super) fn snapshot_after(&mut self, wait_us: u64, agent: usize, event: SnapshotEvent) {
+    pub(crate) fn snapshot_after(&mut self, wait_us: u64, agent: usize, event: SnapshotEvent) {
         self.after(wait_us, Event::Snapshot { agent, life: self.machines[agent].life, event: Box::new(event) });
     }
 
@@ -150,10 +172,18 @@ impl World {
                 driver.core.request_sync();
             }
             SnapshotEvent::Finished(key, operation) => {
+                driver.running.remove(&key);
                 let is_transient = !matches!(*operation, Operation::Verify(_));
                 let error =
                     || OperationError { message: "the simulated disk or network fails".to_owned(), is_transient };
+                let captured_job =
+                    if let Operation::Capture { shard, .. } = &*operation { Some(shard.job_id) } else { None };
                 let result = self.run_operation(agent, key, *operation);
+                if let Some(job_id) = captured_job {
+                    let has_saved = result.as_ref().is_some_and(|shard| !shard.is_empty);
+                    let directory = v1::CheckpointDirectory { token: key.0, job_id, has_saved };
+                    self.machines[agent].disk.snapshots.add_directory(directory);
+                }
                 result.iter().filter(|shard| !shard.digest.is_empty()).for_each(|shard| self.store_shard(agent, shard));
                 if let Some(driver) = self.driver(agent) {
                     driver.core.finish(key, result.ok_or_else(error));
@@ -172,6 +202,7 @@ impl World {
             self.trace.say(now, || format!("n{agent}: {action:?}"));
             match action {
                 Action::Start(key, operation) => {
+                    self.driver(agent).into_iter().for_each(|driver| _ = driver.running.insert(key));
                     let duration_us = self.rng.pick(&[2_000, 2_000, 50_000, 300_000, 3_000_000]);
                     self.snapshot_after(duration_us, agent, SnapshotEvent::Finished(key, operation.into()));
                 }
@@ -181,7 +212,10 @@ impl World {
                         self.audit.snapshots.note_deletion(agent, &shard);
                     }
                 }
-                Action::Prune(_) | Action::Untrack(_) => {}
+                // The results of ended jobs are outside the model.
+                Action::Prune(directory) | Action::Untrack(directory) => {
+                    self.machines[agent].disk.snapshots.directories.remove(&directory.token);
+                }
                 Action::Respond(token, response) => {
                     let Some(request) = self.machines[agent].disk.snapshots.requests.get_mut(&token) else { continue };
                     self.audit.snapshots.note_response(&request.0, &response);
@@ -197,10 +231,17 @@ impl World {
         self.audit.snapshots.note_copy(agent, shard);
     }
 
+    fn free_shards(&self, agent: usize) -> u64 {
+        let machine = &self.machines[agent];
+        let SnapshotDisk { copies, directories, .. } = &machine.disk.snapshots;
+        machine.disk_shards.saturating_sub((copies.len() + directories.len()) as u64)
+    }
+
     fn run_operation(&mut self, agent: usize, key: Key, operation: Operation) -> Option<v1::Shard> {
         match operation {
             Operation::Verify(shard) => self.machines[agent].disk.snapshots.copies.get(&key).map(|_| shard),
             _ if self.machines[agent].bad_until > self.now => None,
+            Operation::Capture { .. } | Operation::Pull(_) if self.free_shards(agent) == 0 => None,
             // In some gangs, only the first node writes.
             Operation::Capture { shard, .. } if key.2 > 0 && shard.job_id % 2 == 1 => {
                 Some(v1::Shard { is_empty: true, ..shard })
@@ -237,21 +278,30 @@ impl World {
         let Some(report) = driver.core.begin_sync() else { return };
         (driver.in_flight, driver.synced_us) = (Some(std::mem::take(&mut driver.waiters)), now);
         driver.offline_since_us.get_or_insert(now);
+        let jobs = report.copies.iter().map(|it| it.job_id).chain(report.directories.iter().map(|it| it.job_id));
+        let durable = jobs.filter_map(|job| Some((job, self.audit.snapshots.durable(job)?))).collect();
+        if let Some(driver) = self.driver(agent) {
+            driver.durable_at_sync = durable;
+        }
         let request = Box::new(v1::SyncCheckpointsRequest { node, ..report });
         self.send_call(agent, Rpc::SyncSnapshots(request, self.secure.key_of(agent)));
     }
 
     /// A failed sync is repeated at the next poll.
     pub(super) fn end_sync(&mut self, agent: usize, sent: &v1::SyncCheckpointsRequest, response: Option<RpcResponse>) {
-        let conditions = Conditions { now_ms: self.now / 1_000, spare_bytes: u64::MAX };
+        let conditions = Conditions { now_ms: self.now / 1_000, spare_bytes: self.free_shards(agent) * SHARD_BYTES };
         let Some(driver) = self.driver(agent) else { return };
         let waiters = driver.in_flight.take();
         let reply = if let Some(RpcResponse::Snapshots(reply)) = &response { Some(&**reply) } else { None };
         match reply {
             Some(reply) => {
                 driver.offline_since_us = None;
-                driver.core.end_sync(sent, reply, conditions);
+                let is_answered = driver.core.end_sync(sent, reply, conditions);
+                let (durable, running) = (std::mem::take(&mut driver.durable_at_sync), driver.running.clone());
                 self.step_snapshots(agent);
+                if is_answered {
+                    self.audit_disk_use(agent, sent, &durable, &running);
+                }
                 self.start_sync(agent);
             }
             None => driver.core.request_sync(),
@@ -263,6 +313,10 @@ impl World {
                 }
                 (AfterSync::Call { rpc, .. }, _) => self.send_call(agent, (*rpc).clone()),
                 (AfterSync::Restore { token, tries }, Some(reply)) => self.restore_snapshot(agent, token, tries, reply),
+                (AfterSync::Shutdown, reply) => {
+                    let is_released = reply.is_some_and(|reply| !reply.is_replicating);
+                    self.machines[agent].maintenance.iter_mut().filter(|_| is_released).for_each(Maintenance::release);
+                }
                 (waiter, None) => self.snapshot_after(POLL_INTERVAL_US, agent, SnapshotEvent::Sync(Some(waiter))),
             }
         }
@@ -275,6 +329,11 @@ impl World {
         let container = match pulled {
             Some(shards) => {
                 self.audit_restored_shards(token, &shards);
+                if let Some(job_id) = shards.first().map(|shard| shard.job_id) {
+                    let directory = v1::CheckpointDirectory { token, job_id, has_saved: false };
+                    self.machines[agent].disk.snapshots.add_directory(directory);
+                    self.driver(agent).into_iter().for_each(|driver| driver.core.track(directory));
+                }
                 Container::Unneeded
             }
             None if restore.is_some() && tries < MAX_RESTORE_TRIES => {
