@@ -52,8 +52,11 @@ class Benchmark:
         assert bed.network
         self.bed, self.network = bed, bed.network
         bed.ares("node", "drain", UNUSED)
-        self.job = bed.ares("submit", "--no-project", f"--nodelist={SOURCE}", "--", "sleep", "infinity")
+        # --nodelist would keep the copy from the target too.
+        bed.ares("node", "drain", TARGET)
+        self.job = bed.ares("submit", "--no-project", "--", "sleep", "infinity")
         until("the job runs", lambda: bed.json("show", self.job)["state"] == "RUNNING")
+        bed.ares("node", "resume", TARGET)
         work = self.shell(f"cd $ARES_ATTEMPT_DIR/work; head -c {mib}M /dev/urandom >weights; pwd")
         self.file = f"{work}/weights"
         config = bed.dir / "rsyncd.conf"
