@@ -52,6 +52,22 @@ fn a_hundred_requeues_fit_on_a_small_disk() {
     assert_eq!(results.as_array().unwrap().iter().map(|file| &file["path"]).collect::<Vec<_>>(), ["log"]);
 }
 
+#[test]
+fn older_saves_that_a_job_kept_stay_results_after_a_restart() {
+    const SCRIPT: &str = r#"set -e; cd "$ARES_ATTEMPT_DIR/work"
+        for name in best last; do echo $ARES_ATTEMPT >$name; ares checkpoint done --wait $name; done
+        [ $ARES_ATTEMPT != 1 ] || ares requeue $ARES_JOB_ID; exec sleep 600"#;
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    let job = cluster.submit(&[], SCRIPT);
+    cluster.until("the job restarts", |cluster| cluster.job(&job).attempt == 2);
+    cluster.until("only the superseded checkpoint is deleted", |cluster| {
+        let results = cluster.json(&["fetch", &job, "--attempt", "1"]);
+        results.as_array().unwrap().iter().map(|file| &file["path"]).eq([&json!("best")])
+    });
+    cluster.ares(&["cancel", &job]).ok();
+}
+
 fn needs(cluster: &Cluster, node: &str) -> Value {
     cluster.json(&["nodes", node])[0]["needs"].clone()
 }

@@ -65,15 +65,6 @@ impl Manifest {
         self.0.insert(entry(path, meta));
     }
 
-    /// Adds those entries of another manifest that `inspect` finds unchanged.
-    pub fn keep_unchanged(&mut self, older: &Self, inspect: impl Fn(&Path) -> Option<Metadata>) {
-        for path in older.paths() {
-            if let Some(meta) = inspect(path).filter(|meta| older.is_unchanged(path, meta)) {
-                self.insert(path, &meta);
-            }
-        }
-    }
-
     pub fn overwrite(&self, mut file: File) -> io::Result<()> {
         file.rewind()?;
         file.set_len(0)?;

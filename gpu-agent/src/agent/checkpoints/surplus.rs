@@ -38,10 +38,24 @@ pub(super) fn select_evictions(copies: &[SurplusCopy], needed_bytes: u64, condit
     for copy in copies {
         let this_and_newer = snapshots_of_job[&copy.job_id].range((copy.key.0, copy.key.1)..).count();
         let has_expired = conditions.now_ms >= copy.since_ms.saturating_add(KEEP_MS);
-        if has_expired || this_and_newer > MAX_SNAPSHOTS_PER_JOB || spare_bytes <= needed_bytes {
+        // A job's newest copy may be its last, so it goes only for space that is missing now.
+        let wanted_bytes = if this_and_newer == 1 { 0 } else { needed_bytes };
+        if has_expired || this_and_newer > MAX_SNAPSHOTS_PER_JOB || spare_bytes <= wanted_bytes {
             spare_bytes = spare_bytes.saturating_add(copy.bytes);
             evicted.push(copy.key);
         }
     }
     evicted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_copy_of_a_job_stays_until_the_disk_is_low() {
+        let copies = [1, 2].map(|serial| SurplusCopy { key: (7, serial, 0), job_id: 1, bytes: 0, since_ms: 0 });
+        let evicted = |spare_bytes| select_evictions(&copies, 400, Conditions { now_ms: 0, spare_bytes });
+        assert_eq!([500, 300, 0].map(evicted), [vec![], vec![(7, 1, 0)], vec![(7, 1, 0), (7, 2, 0)]]);
+    }
 }

@@ -73,24 +73,22 @@ impl Inputs<'_> {
         Ok(merged)
     }
 
-    /// Prefers a stored copy, since the leader lists only those on reachable nodes.
+    /// Prefers the original, because nothing but its holder vouches for a stored copy.
     async fn pull(&self, input: &v1::JobInput, shard: u32) -> Result<Pulled, TreeError> {
         let request =
             v1::LocateInputRequest { job_id: self.job_id, node_id: self.node_id, input: Some(input.clone()), shard };
         let mut retries = 0;
         loop {
             let v1::LocateInputReply { source, shards: count, copies } = self.locate(&request).await?;
-            for copy in &copies {
-                match self.trees.pull(self.owner, copy, None, Purpose::Input).await {
-                    Ok(tree) => return Ok(Pulled::Whole(tree)),
-                    Err(TreeError::DiskFull) => return Err(TreeError::DiskFull),
-                    Err(error) => tracing::debug!(job_id = self.job_id, %error, "failed to read a copy of an input"),
-                }
-            }
             let pulled = match &source {
                 Some(source) => self.trees.pull(self.owner, source, None, Purpose::Input).await,
                 None => Err(TreeError::Unreachable("its node was removed, and no copy is reachable".to_owned())),
             };
+            if !matches!(pulled, Ok(_) | Err(TreeError::DiskFull))
+                && let Some(tree) = self.pull_copy(&copies).await?
+            {
+                return Ok(Pulled::Whole(tree));
+            }
             match pulled {
                 Ok(tree) => return Ok(Pulled::Shard { tree: Some(tree), count }),
                 Err(TreeError::NotFound(_)) => return Ok(Pulled::Shard { tree: None, count }),
@@ -102,6 +100,18 @@ impl Inputs<'_> {
             retries += 1;
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// `None` if no copy can be read.
+    async fn pull_copy(&self, copies: &[v1::TreeSource]) -> Result<Option<Temporary>, TreeError> {
+        for copy in copies {
+            match self.trees.pull(self.owner, copy, None, Purpose::Input).await {
+                Ok(tree) => return Ok(Some(tree)),
+                Err(TreeError::DiskFull) => return Err(TreeError::DiskFull),
+                Err(error) => tracing::debug!(job_id = self.job_id, %error, "failed to read a copy of an input"),
+            }
+        }
+        Ok(None)
     }
 
     async fn locate(&self, request: &v1::LocateInputRequest) -> Result<v1::LocateInputReply, TreeError> {

@@ -36,7 +36,7 @@ pub struct Snapshot {
     /// An empty directory.
     pub target: PathBuf,
     pub max_bytes: u64,
-    /// Lists the files of the work directory that the attempt's snapshots have copied, in the format of a manifest.
+    /// Lists the files of the work directory that the attempt's last snapshot copied, in the format of a manifest.
     pub saved: Option<PathBuf>,
     /// The attempt has ended on this node, so the agent may have removed the unchanged files of its upload and inputs.
     pub has_ended: bool,
@@ -278,11 +278,10 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Adds the copied files to the list, and drops those that are gone, so that it does not grow with each save.
-    fn update_saved(&mut self, saved: File) -> io::Result<()> {
-        let (mut files, older) = (std::mem::take(&mut self.copied), Manifest::read(saved.try_clone()?));
-        files.keep_unchanged(&older, |path| Some(self.open(path).ok()??.1));
-        files.overwrite(saved)
+    /// Replaces the list with the copied files. Earlier saves that the job has kept, such as its best epoch, are
+    /// results: no later checkpoint replaces them.
+    fn update_saved(&self, saved: File) -> io::Result<()> {
+        self.copied.overwrite(saved)
     }
 
     fn open(&self, path: &Path) -> io::Result<Option<(OwnedFd, Metadata)>> {
