@@ -124,3 +124,14 @@ fn ten_full_clusters_do_not_run_over_an_idle_one_and_a_seed_is_one_run() {
     let restores = Setup::telling(Story::Restores, 1);
     assert_eq!(run(restores, false), run(restores, false));
 }
+
+/// Without the hold, these runs overlap: see the planted bug `restore_hold_ignored`.
+#[test]
+fn a_held_restore_runs_no_job_twice_although_all_extensions_are_forgotten() {
+    for seed in 1..=2 {
+        let (setup, faults) = sim::faults::restore::with_cut_off_nodes(seed);
+        let report = sim::run(&setup, &faults, false);
+        assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
+        assert!(report.sometimes.0.contains_key("ConfirmRestore"), "seed {seed}");
+    }
+}

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use planted::Bug;
 
 use super::campaign::{self, Plan};
-use super::features::Feature;
+use super::faults::restore;
 use super::setup::Setup;
 use crate::federation_sim::{self, Story};
 
@@ -102,16 +102,7 @@ fn shown_by(bug: Bug) -> &'static [&'static str] {
         Bug::DeadlineFromAck => &["slow_words"],
         Bug::FirstExitDecides => &["reboot"],
         Bug::MonotonicClock => &["suspend"],
-        Bug::RestoreHoldIgnored => &["restore"],
         Bug::NoMargin => &["stubborn", "mute_agent"],
-        _ => &[],
-    }
-}
-
-/// The features needed to expose the bug. Others hide bugs: shares leave room on GPUs, and long leases never expire.
-fn features_of(bug: Bug) -> &'static [Feature] {
-    match bug {
-        Bug::RestoreHoldIgnored => &[Feature::RestoreHold, Feature::AddedNodes, Feature::ExtendedLeases],
         _ => &[],
     }
 }
@@ -136,8 +127,14 @@ pub fn hunt(bug: Bug, first: u64, seeds: u64) -> Caught {
                 .failure
                 .map(|failure| failure.invariant);
         }
-        let setup = Setup::with_features(seed, None, features_of(bug).iter().copied().collect());
-        let faults = super::faults_of(&setup, &only);
+        let (setup, faults) = if bug == Bug::RestoreHoldIgnored {
+            restore::with_cut_off_nodes(seed)
+        } else {
+            // Features hide these bugs: shares leave room on GPUs, and long leases never expire.
+            let setup = Setup::with_features(seed, None, Default::default());
+            let faults = super::faults_of(&setup, &only);
+            (setup, faults)
+        };
         super::run_for(&setup, &faults, breaks(bug)).failure.map(|failure| failure.invariant)
     });
     planted::choose(None);

@@ -8,18 +8,27 @@ use gpu_agent::agent::core::part::{Part, RankState};
 use proto::v1;
 use statemachine::{Command, Entry, LEVEL, State};
 
-use super::schedule::Fault;
+use super::schedule::{Fault, Timed};
 use crate::sim::audit::LogModel;
 use crate::sim::event::Event;
 use crate::sim::features::Feature;
 use crate::sim::model::leader::cmd_of;
 use crate::sim::model::net::{EPOCH_MS, NetworkPartition};
+use crate::sim::setup::Setup;
 use crate::sim::world::World;
 
 /// The auditor's model goes back with the state: the restored cluster owes only what the backup had acknowledged.
 pub struct Backup {
     state: State,
     model: LogModel,
+}
+
+/// A run in which only the hold prevents an overlap. Jobs are queued at the backup, and then start on nodes that join
+/// later. These stay cut off for long after the restore, with extended leases of which no record is left.
+pub fn with_cut_off_nodes(seed: u64) -> (Setup, Vec<Timed>) {
+    let features = [Feature::RestoreHold, Feature::AddedNodes, Feature::ExtendedLeases].into();
+    let setup = Setup { agents: 5, jobs: 100, gpus: 4, ..Setup::with_features(seed, Some(100), features) };
+    (setup, vec![Timed { at_ms: 12_000, fault: Fault::Restore { down_ms: 500, for_ms: 25_000 } }])
 }
 
 impl World {

@@ -13,6 +13,8 @@ use crate::sim::features::Feature;
 use crate::sim::random::Rng;
 use crate::sim::setup::Setup;
 
+const OUTLASTS_RESTORE_MS: u64 = 70_000;
+
 /// The share of the jobs that use a feature, in thousandths.
 const USAGE: &[(Feature, u64)] = &[
     (Feature::Sweeps, 60),
@@ -46,6 +48,10 @@ pub fn add(setup: &Setup, job: &mut SubmitJob, n: usize, at_ms: u64) -> &'static
         if rng.chance(permille) && setup.has(feature) {
             add_feature(feature, rng, (job, &mut script), n, at_ms);
         }
+    }
+    // Only a job that outlives a restore and its original lease can run twice at once.
+    if setup.has(Feature::RestoreHold) && n.is_multiple_of(4) && job.spec.array().is_none() {
+        script.run_ms = script.run_ms.max(OUTLASTS_RESTORE_MS);
     }
     job.body.argv = script.argv();
     rng.pick(&USERS)
