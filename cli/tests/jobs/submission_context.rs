@@ -144,7 +144,7 @@ fn checkpoints(cluster: &Cluster) {
     let saved = job(&format!(": >ck.pt; '{ares}' checkpoint done ck.pt")).ok();
     assert!(!saved.out.contains("not saved") && !saved.out.contains("not copied"), "{}", saved.out);
     let shared = cluster.path("ck.pt");
-    std::fs::write(&shared, "").expect("a file");
+    std::fs::write(&shared, "weights").expect("a file");
     let quiet = job(&format!("'{ares}' checkpoint done --wait '{}'", shared.display())).ok();
     assert_eq!(quiet.out, "");
     job(&format!("'{ares}' checkpoint done missing.pt"))
