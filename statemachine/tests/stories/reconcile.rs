@@ -382,6 +382,7 @@ fn a_held_restore_defers_results_for_a_node_that_the_backup_lacks() {
     assert_eq!(result(&world, job), None);
     rejoin(&mut world, 3, vec![attempt(job, 2, Some(0))]);
     assert_eq!(confirm(&mut world), None);
+    world.wait(0);
     assert_eq!(result(&world, job), Some((TaskOutcome::Succeeded, 2)));
 }
 

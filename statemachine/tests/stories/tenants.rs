@@ -243,6 +243,8 @@ fn a_priority_is_used_by_those_who_may_and_gives_its_value() {
 #[test]
 fn a_policy_changes_what_it_names_within_its_bounds() {
     let mut world = World::new();
+    // The first entry raises the feature level, and some defaults with it.
+    world.wait(0);
     let before = world.state.meta.settings.planning.clone();
     assert_eq!((before.order, before.reservations), (OrderBy::Fair, 1));
     let fifo = SetPolicy { order: Some(OrderBy::Fifo), ..SetPolicy::default() };

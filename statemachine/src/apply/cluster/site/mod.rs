@@ -75,7 +75,11 @@ impl State {
             }
         }
         if let Some(set) = site.policy.take() {
-            let set = export::complete_policy(&next, set, Planning::default());
+            let mut defaults = Planning::default();
+            if next.meta.level >= 5 {
+                defaults.checkpoints.raise();
+            }
+            let set = export::complete_policy(&next, set, defaults);
             policy::set(&mut next, &set).map_err(at(POLICY, ""))?;
         }
         if let Some(defaults) = site.job_defaults.take() {
