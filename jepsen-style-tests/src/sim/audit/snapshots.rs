@@ -146,6 +146,7 @@ impl World {
             durable.get(&copy.job_id).is_some_and(|durable| (key.0, key.1) < *durable)
                 && disk.copies.contains_key(&key)
                 && !running.contains(&key)
+                && !self.is_chosen_for_restore(JobId(copy.job_id), (key.0, key.1))
         });
         let superseded_directory = sent.directories.iter().find(|directory| {
             durable.get(&directory.job_id).is_some_and(|durable| directory.token < durable.0)
@@ -157,6 +158,12 @@ impl World {
                 format!("n{agent} keeps {superseded_copy:?} and {superseded_directory:?}, despite {durable:?}");
             self.violate("disk_bounded", detail);
         }
+    }
+
+    /// An attempt that fell back to an older checkpoint may still be reading it when the newer one becomes durable.
+    fn is_chosen_for_restore(&self, job: JobId, id: Id) -> bool {
+        let mut restores = self.replicas.iter().filter_map(|it| it.state.checkpoints.get(&job)?.restore.as_ref());
+        restores.any(|restore| (restore.snapshot.token.0, restore.snapshot.sequence) == id)
     }
 
     pub(crate) fn audit_restored_shards(&mut self, token: u64, shards: &[v1::Shard]) {
