@@ -1,10 +1,10 @@
-//! Thousands of machines for a cluster of tests, without their agents: this program registers them, sends their heartbeats,
+//! Thousands of nodes for a cluster of tests, without their agents: this program registers them, sends their heartbeats,
 //! and says that their jobs have started. Nothing runs, and no job ends. It also submits the jobs.
 //!
-//! `scene MACHINES USED WAITING`, with `ARES_SERVER` and `ARES_JOIN_TOKEN` of an open cluster. It prints `ready`, and goes on
-//! until it is killed. Machines have 8 GPUs and stand in racks of 32. A job runs for each of the first USED ones. These have
+//! `scene NodeS USED WAITING`, with `ARES_SERVER` and `ARES_JOIN_TOKEN` of an open cluster. It prints `ready`, and goes on
+//! until it is killed. Nodes have 8 GPUs and stand in racks of 32. A job runs for each of the first USED ones. These have
 //! H100s, which their jobs fill and for which WAITING more wait; but each eighth rack has A100s and small jobs. All other
-//! machines have A100s, too. `gpu-00005` and each 250th behind it has a sick GPU, and the last machine is silent.
+//! nodes have A100s, too. `gpu-00005` and each 250th behind it has a sick GPU, and the last node is silent.
 
 use std::error::Error;
 use std::time::Duration;
@@ -16,20 +16,20 @@ use proto::{Client, Identity, Patience, v1};
 const H100: &str = "h100";
 const GPUS: u32 = 8;
 const RACK: u32 = 32;
-/// Calls at a time, and machines whose heartbeats share a stream.
+/// Calls at a time, and nodes whose heartbeats share a stream.
 const CALLS: usize = 64;
 const STREAM: usize = 500;
 const HEARTBEAT: Duration = Duration::from_secs(2);
 const USERS: [&str; 7] = ["ann", "bo", "chen", "dara", "emil", "fatima", "gus"];
 const NAMES: [&str; 5] = ["pretrain", "finetune-7b", "eval", "sweep-lr", "distill"];
 
-/// A machine's id and epoch.
+/// A node's id and epoch.
 type Known = (u32, u64);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let counts: Vec<u32> = std::env::args().skip(1).map(|count| count.parse()).collect::<Result<_, _>>()?;
-    let [machines @ (16..), used, waiting] = counts[..] else {
+    let [nodes @ (16..), used, waiting] = counts[..] else {
         return Err("scene MACHINES USED WAITING; at least 16 machines".into());
     };
     let servers = std::env::var("ARES_SERVER")?.split(',').map(str::to_owned).collect();
@@ -41,16 +41,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
             client.register(v1::RegisterRequest { machine: Some(machine(nth, used)), ..Default::default() }).await?;
         Ok::<_, proto::Error>((reply.node_id, reply.epoch))
     };
-    let known: Vec<Known> = stream::iter(0..machines).map(register).buffered(CALLS).try_collect().await?;
+    let known: Vec<Known> = stream::iter(0..nodes).map(register).buffered(CALLS).try_collect().await?;
     for share in known[..known.len() - 1].chunks(STREAM) {
         tokio::spawn(beat(client.clone(), share.to_vec()));
     }
     let submit = async |(nth, of, gpus)| client.submit_job(job(nth, of, gpus)).await.map(drop);
-    let running = (0..used.min(machines - 1)).filter(|nth| !is_sick(*nth)).map(|nth| match gpu_type(nth, used) {
+    let running = (0..used.min(nodes - 1)).filter(|nth| !is_sick(*nth)).map(|nth| match gpu_type(nth, used) {
         H100 => (nth, H100, GPUS),
         other => (nth, other, 1 << (nth % 3)),
     });
-    // Jobs that have machines must start within a minute.
+    // Jobs that have nodes must start within a minute.
     for batch in running.collect::<Vec<_>>().chunks(STREAM) {
         stream::iter(batch.iter().copied()).map(submit).buffer_unordered(CALLS).try_collect::<()>().await?;
         let mut started = 0;
@@ -64,12 +64,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     std::future::pending().await
 }
 
-fn gpu_type(machine: u32, used: u32) -> &'static str {
-    if machine >= used || machine / RACK % 8 == 1 { "a100" } else { H100 }
+fn gpu_type(node: u32, used: u32) -> &'static str {
+    if node >= used || node / RACK % 8 == 1 { "a100" } else { H100 }
 }
 
-fn is_sick(machine: u32) -> bool {
-    machine % 250 == 5
+fn is_sick(node: u32) -> bool {
+    node % 250 == 5
 }
 
 fn machine(nth: u32, used: u32) -> v1::MachineFacts {
@@ -131,18 +131,18 @@ fn job(nth: u32, gpu_type: &str, gpus: u32) -> v1::SubmitJobRequest {
     v1::SubmitJobRequest::new(spec, user)
 }
 
-/// Sends the heartbeats of these machines, to each leader in turn.
-async fn beat(client: Client, machines: Vec<Known>) {
+/// Sends the heartbeats of these nodes, to each leader in turn.
+async fn beat(client: Client, nodes: Vec<Known>) {
     loop {
         let session = |transport| {
-            let machines = machines.clone();
+            let nodes = nodes.clone();
             let rounds = stream::iter(1..).then(|heartbeat: u64| async move {
                 tokio::time::sleep(if heartbeat == 1 { Duration::ZERO } else { HEARTBEAT }).await;
                 heartbeat
             });
             let beats = rounds.flat_map(move |heartbeat| {
                 let beat = move |(node_id, epoch)| v1::AgentMessage { node_id, epoch, heartbeat, ..Default::default() };
-                stream::iter(machines.clone().into_iter().map(beat))
+                stream::iter(nodes.clone().into_iter().map(beat))
             });
             async move { AgentsClient::new(transport).session(beats).await }
         };
@@ -153,7 +153,7 @@ async fn beat(client: Client, machines: Vec<Known>) {
     }
 }
 
-/// Says that jobs have started which have their machine; returns how many.
+/// Says that jobs have started which have their node; returns how many.
 async fn start(client: &Client, known: &[Known]) -> Result<usize, proto::Error> {
     let filter = Some(v1::JobFilter { states: vec!["STARTING".to_owned()], ..Default::default() });
     let (mut request, mut started) = (v1::ListJobsRequest { filter, ..Default::default() }, 0);

@@ -88,7 +88,7 @@ fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure>
         return Some(failure);
     }
     let no_option = Failure::usage(format!("there is no option {theirs}"));
-    if let Some(ours) = on_each_machine(theirs, args).filter(|_| of_a_job) {
+    if let Some(ours) = on_each_node(theirs, args).filter(|_| of_a_job) {
         return Some(no_option.advise(ours));
     }
     // `ares run` has its own -q, which is not an error.
@@ -478,7 +478,7 @@ fn number_of(names: &[&str], args: &[OsString]) -> Option<u32> {
 }
 
 /// Advice for `-n 4` and `--gres gpu:2` in a job of several machines.
-fn on_each_machine(theirs: &str, args: &[OsString]) -> Option<String> {
+fn on_each_node(theirs: &str, args: &[OsString]) -> Option<String> {
     let nodes = number_of(&["--nodes", "-N"], args).filter(|nodes| *nodes > 1)?;
     let number = number_of(&[theirs], args);
     Some(match (theirs, number) {

@@ -67,7 +67,7 @@ pub fn timespec(at: u64) -> Timespec {
     let ClockOffsets { monotonic, boottime } = ClockOffsets::of_process();
     let ahead = if counts_time_awake() { monotonic } else { boottime };
     // Zero would turn a timer off.
-    let at = at.saturating_sub(leap::ms()).saturating_add_signed(ahead).max(1);
+    let at = at.saturating_sub(clock_jump::ms()).saturating_add_signed(ahead).max(1);
     Timespec { tv_sec: (at / 1_000) as i64, tv_nsec: (at % 1_000 * 1_000_000) as i64 }
 }
 
@@ -82,26 +82,26 @@ pub fn boot_ms() -> u64 {
     if counts_time_awake() {
         return ms(ClockId::Monotonic);
     }
-    deadline_clock(|| ms(ClockId::Boottime) + leap::ms(), || ms(ClockId::Monotonic))
+    deadline_clock(|| ms(ClockId::Boottime) + clock_jump::ms(), || ms(ClockId::Monotonic))
 }
 
 /// For tests of a suspended machine: the file that this variable names holds the milliseconds by which CLOCK_BOOTTIME
-/// has leapt. The agent, the shims and the ranks inherit the variable; release builds ignore it.
-pub const LEAP_FILE: &str = "ARES_TEST_CLOCK_LEAP_FILE";
+/// has jumped. The agent, the shims and the ranks inherit the variable; release builds ignore it.
+pub const CLOCK_JUMP_FILE: &str = "ARES_TEST_CLOCK_LEAP_FILE";
 
 #[cfg(debug_assertions)]
-pub mod leap {
+pub mod clock_jump {
     use std::path::PathBuf;
     use std::sync::OnceLock;
 
     use rustix::time::Timespec;
 
-    /// How late a sleeping process may notice a leap. A real CLOCK_BOOTTIME timer fires as soon as the machine wakes.
+    /// How late a sleeping process may notice a jump. A real CLOCK_BOOTTIME timer fires as soon as the machine wakes.
     const NOTICED: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
 
     fn file() -> Option<&'static PathBuf> {
         static FILE: OnceLock<Option<PathBuf>> = OnceLock::new();
-        FILE.get_or_init(|| std::env::var_os(super::LEAP_FILE).map(PathBuf::from)).as_ref()
+        FILE.get_or_init(|| std::env::var_os(super::CLOCK_JUMP_FILE).map(PathBuf::from)).as_ref()
     }
 
     pub fn ms() -> u64 {
@@ -111,14 +111,14 @@ pub mod leap {
         file().and_then(|path| std::fs::read_to_string(path).ok()?.trim().parse().ok()).unwrap_or(0)
     }
 
-    /// The longest sleep that still notices a leap in time; `None` = no test clock.
+    /// The longest sleep that still notices a jump in time; `None` = no test clock.
     pub fn wake() -> Option<Timespec> {
         file().map(|_| NOTICED)
     }
 }
 
 #[cfg(not(debug_assertions))]
-pub mod leap {
+pub mod clock_jump {
     use rustix::time::Timespec;
 
     pub fn ms() -> u64 {

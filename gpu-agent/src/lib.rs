@@ -1,6 +1,6 @@
-//! The worker agent of Ares, which runs on each GPU machine.
+//! The worker agent of Ares, which runs on each GPU node.
 //!
-//! `discovery` reports the machine's hardware; it owns no lease and starts no process. `agent` joins the cluster, runs
+//! `discovery` reports the node's hardware; it owns no lease and starts no process. `agent` joins the cluster, runs
 //! attempts and keeps their leases. `shim` is the small process behind each rank, which outlives the agent.
 //! `worker` is the short-lived process that handles a job's files with the job's uid.
 //! What the agent shares with the commands that run inside jobs is in the `job-runtime` crate.

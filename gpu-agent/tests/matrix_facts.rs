@@ -303,7 +303,7 @@ fn error_columns_count_escape_sequences() {
     assert_eq!((error.line, error.column), (2, 18));
 }
 
-/// A machine to print: classes above the diagonal, affinities of GPUs, number of GPUs.
+/// A node to print: classes above the diagonal, affinities of GPUs, number of GPUs.
 #[derive(Clone, Debug)]
 struct Printed {
     gpus: usize,
@@ -452,7 +452,7 @@ proptest! {
     }
 }
 
-/// In a container, or on a machine whose driver tells no more.
+/// In a container, or on a node whose driver tells no more.
 #[test]
 fn link_classes_determine_domains_when_all_gpus_share_one_cpu_list() {
     let text = "\tGPU0\tGPU1\tGPU2\tGPU3\tCPU Affinity\nGPU0\t X \tPIX\tSOC\tSOC\t0-7\nGPU1\tPIX\t X \tSOC\tSOC\t0-7\nGPU2\tSOC\tSOC\t X \tPHB\t0-7\n\

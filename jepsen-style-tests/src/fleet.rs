@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use trust::{Ca, Certificate, Key, Tls};
 
 const GPUS: usize = 8;
-const MACHINES_PER_RACK: usize = 32;
+const NODES_PER_RACK: usize = 32;
 const PORT: u32 = 29_500;
 const GPU_SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// The jobs of this node leave their GPUs idle.
@@ -391,7 +391,7 @@ fn facts(number: usize) -> v1::MachineFacts {
         mem_mib: 2 << 20,
         simulated: true,
         kill: "pidns".into(),
-        labels: [("rack".to_owned(), format!("r{:03}", number / MACHINES_PER_RACK))].into(),
+        labels: [("rack".to_owned(), format!("r{:03}", number / NODES_PER_RACK))].into(),
         ..Default::default()
     }
 }

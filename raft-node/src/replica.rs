@@ -57,7 +57,7 @@ pub(crate) struct Inner {
     pub(crate) reads: Reads,
     pub(crate) changes: MembershipChanges,
     pub(crate) acquaintance: PeerDiscovery,
-    pub(crate) mender: HistoryRepairer,
+    pub(crate) repairer: HistoryRepairer,
     pub(crate) uploads: Uploads,
     pub(crate) leadership: watch::Receiver<Option<Leadership>>,
     pub(crate) disk_full: watch::Receiver<bool>,
@@ -196,7 +196,7 @@ impl Replica {
 
     /// Repairs an hour of history that [`Replica::image`] could not read; see [`HistoryRepairer::repair`].
     pub async fn mend_history(&self, bucket: u32) -> Result<(), RepairError> {
-        self.inner.mender.repair(bucket).await
+        self.inner.repairer.repair(bucket).await
     }
 
     /// Changes after each batch of applied entries.

@@ -9,7 +9,7 @@ use statemachine::record::{Phase, StoredReply};
 use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply, TaskKey, Token};
 
 use crate::support::{Group, SOON, until};
-use crate::world::{ended, machine, one_gpu};
+use crate::world::{ended, new_node, one_gpu};
 
 /// The reply, and the revision after the command's entry.
 async fn propose(replica: &Replica, body: Command) -> (Reply, u64) {
@@ -81,7 +81,7 @@ async fn a_job_is_placed_in_the_entry_that_submits_it_or_that_frees_its_gpu() {
     let (replica, board) = (group.replica(0), LeaderHandle::default());
     let leading = tokio::spawn(leader::run(replica.clone(), board.clone()));
     let context = until(SOON, || board.context()).await.expect("it leads");
-    let registered = propose(replica, Command::RegisterNode(Box::new(machine("gpu1", 1, 1)))).await;
+    let registered = propose(replica, Command::RegisterNode(Box::new(new_node("gpu1", 1, 1)))).await;
     let (Reply::Registered { node, epoch }, _) = registered else { panic!("{registered:?}") };
     let (began, mut at_submission, mut at_end) = (Instant::now(), false, false);
     while !(at_submission && at_end) {

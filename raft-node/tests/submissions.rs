@@ -9,7 +9,7 @@ use statemachine::{Cmd, Command};
 use tonic::Request;
 
 use crate::support::Group;
-use crate::world::machine;
+use crate::world::new_node;
 
 fn submission(argv: &[&str]) -> v1::SubmitJobRequest {
     let body = v1::Body { argv: argv.iter().map(|word| (*word).to_owned()).collect(), ..Default::default() };
@@ -66,7 +66,7 @@ async fn each_job_of_a_batch_gets_its_own_response_and_is_submitted_once() {
 async fn each_job_of_a_batch_gets_its_own_feasibility_warning() {
     let group = Group::of(1).await;
     group.leader().await;
-    let body = Command::RegisterNode(Box::new(machine("gpu1", 1, 2)));
+    let body = Command::RegisterNode(Box::new(new_node("gpu1", 1, 2)));
     group.replica(0).propose(Cmd { request: None, actor: "tests".to_owned(), body }).await.expect("registered");
     let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
     let with_gpus = |gpus_per_rank| {
@@ -97,7 +97,7 @@ async fn a_replayed_submissions_warning_reflects_the_current_nodes() {
     request.job.as_mut().expect("a job").shape = Some(v1::Shape { nodes: 1, gpus_per_rank: 4, ..Default::default() });
     let mut warnings = Vec::new();
     for (name, gpus) in [("small", 2), ("tiny", 1), ("large", 4)] {
-        let body = Command::RegisterNode(Box::new(machine(name, 1 + warnings.len() as u8, gpus)));
+        let body = Command::RegisterNode(Box::new(new_node(name, 1 + warnings.len() as u8, gpus)));
         group.replica(0).propose(Cmd { request: None, actor: "tests".to_owned(), body }).await.expect("registered");
         let reply = api.submit_job(Request::new(request.clone())).await.expect("accepted").into_inner();
         warnings.push((reply.replayed, reply.hopeless.is_empty()));

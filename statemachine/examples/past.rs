@@ -156,7 +156,7 @@ fn submission(number: u64) -> Cmd {
         mem_mib_per_rank: 1_024,
         min_bandwidth_mbps: 0,
         topology: None,
-        machines: None,
+        node_selector: None,
     };
     let spec = JobSpec {
         name: format!("train-{}", number % 1_000).into(),

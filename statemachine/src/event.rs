@@ -110,16 +110,16 @@ impl State {
                 Change::TaskState { task, .. } => new_jobs.contains(&task.job.0),
                 _ => false,
             };
-            debug_assert!(!is_new || self.lives(&what).is_empty(), "{what:?} is of a new job");
+            debug_assert!(!is_new || self.key_revisions(&what).is_empty(), "{what:?} is of a new job");
             // Earlier releases don't know this field.
-            let lives = if self.meta.level >= 2 && !is_new { self.lives(&what) } else { Vec::new() };
+            let key_revisions = if self.meta.level >= 2 && !is_new { self.key_revisions(&what) } else { Vec::new() };
             let event = Event {
                 rev: self.meta.rev,
                 sub: u16::try_from(sub).unwrap_or(u16::MAX),
                 clock_ms: self.meta.clock_ms,
                 wall_ms: self.meta.wall_ms,
                 what,
-                lives,
+                lives: key_revisions,
             };
             self.event_bytes = self.event_bytes.saturating_add(event.value_bytes());
             self.events.push_back(event);

@@ -15,7 +15,7 @@ fn keys(world: &World, prefix: &str) -> Vec<String> {
 }
 
 /// create, mod, version
-fn life(world: &World, key: &str) -> (u64, u64, u32) {
+fn key_revisions(world: &World, key: &str) -> (u64, u64, u32) {
     let kv = keyspace::get(&world.state, key).expect("the key is there");
     (kv.create_rev.0, kv.mod_rev.0, kv.version)
 }
@@ -23,7 +23,7 @@ fn life(world: &World, key: &str) -> (u64, u64, u32) {
 #[test]
 fn a_jobs_keys_track_its_lifecycle() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let all = ["/jobs/1", "/queue/pending/default/0/2/1", "/state/1", "/topology/n1"];
     assert_eq!(keys(&world, "/"), all);
@@ -47,8 +47,8 @@ fn a_jobs_keys_track_its_lifecycle() {
     world.report(node, token, ended(0, 1, 9)).unwrap();
     assert_eq!(value(&world, "/leases/1"), "absent");
     assert!(value(&world, "/retry/1").starts_with(r#"{"attempt":1,"job_id":1,"not_before_ms":"#));
-    assert_eq!(life(&world, "/state/1"), (2, 5, 4));
-    assert_eq!(life(&world, "/retry/1"), (5, 5, 1));
+    assert_eq!(key_revisions(&world, "/state/1"), (2, 5, 4));
+    assert_eq!(key_revisions(&world, "/retry/1"), (5, 5, 1));
     world.run(Command::Cancel { job: id });
     assert_eq!(value(&world, "/retry/1"), "absent");
     let wall = WALL0 + 1_000;
@@ -56,13 +56,13 @@ fn a_jobs_keys_track_its_lifecycle() {
         value(&world, "/results/1"),
         format!(r#"{{"attempt":1,"job_id":1,"outcome":"CANCELLED","wall_ms":{wall}}}"#)
     );
-    assert_eq!(life(&world, "/jobs/1"), (2, 2, 1));
+    assert_eq!(key_revisions(&world, "/jobs/1"), (2, 2, 1));
 }
 
 #[test]
 fn the_state_key_shows_the_verdict_of_a_job_that_is_stopping() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
@@ -136,7 +136,7 @@ fn secrets_in_the_environment_are_not_shown() {
 #[test]
 fn lock_and_node_keys_show_their_current_state() {
     let mut world = World::new();
-    let (node, epoch) = world.register(machine("n1", 1, 1));
+    let (node, epoch) = world.register(new_node("n1", 1, 1));
     for _ in 0..2 {
         world.run(Command::OpenSession { owner: "ada".into(), ttl_ms: 10_000 });
     }
@@ -144,7 +144,7 @@ fn lock_and_node_keys_show_their_current_state() {
         world.run(Command::Acquire { session: SessionId(session), name: "db".into() });
     }
     assert_eq!(value(&world, "/locks/db"), r#"{"holder":{"session":1,"token":"1"},"name":"db","waiters":1}"#);
-    assert_eq!(life(&world, "/locks/db"), (2, 3, 2));
+    assert_eq!(key_revisions(&world, "/locks/db"), (2, 3, 2));
     let change = GpuHealthChange {
         node,
         epoch,
@@ -159,13 +159,13 @@ fn lock_and_node_keys_show_their_current_state() {
     for part in [r#""health":"QUARANTINED""#, r#""xid":79"#, r#""type":"h100""#, r#""admin":"READY""#] {
         assert!(shown.contains(part), "{shown}");
     }
-    assert_eq!(life(&world, "/topology/n1"), (1, 4, 2));
+    assert_eq!(key_revisions(&world, "/topology/n1"), (1, 4, 2));
 }
 
 #[test]
 fn mig_slices_are_shown_with_their_mig_uuid() {
     let mut world = World::new();
-    let mut cut = machine("n1", 1, 1);
+    let mut cut = new_node("n1", 1, 1);
     cut.gpus[0].gpu_type = "a100-1g.5gb".into();
     let (node, _) = world.register(cut);
     let id = world.submit(statemachine::command::SubmitJob { gpu_types: vec!["a100-1g.5gb".into()], ..one_gpu() });

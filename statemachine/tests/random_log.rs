@@ -63,11 +63,11 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             submit.spec.shape.topology = [None, Some(true), Some(false), Some(true)][usize::from(kind / 8 % 4)]
                 .map(|required| Topology { level: Level::Rack, required });
             let known = |name: &str| state.index.node_by_name.contains_key(name);
-            submit.spec.shape.machines =
-                some_machines(kind / 8 % 7).filter(|it| it.without.iter().all(|name| known(name)));
+            submit.spec.shape.node_selector =
+                some_nodes(kind / 8 % 7).filter(|it| it.without.iter().all(|name| known(name)));
             let devices = some_devices(state, *kind);
             if !devices.is_empty() {
-                submit.spec.shape.machines.get_or_insert_default().devices = devices;
+                submit.spec.shape.node_selector.get_or_insert_default().devices = devices;
             }
             submit.spec.terms = some_terms(state, &jobs, *terms);
             if kind % 7 == 3 && state.meta.level >= 2 {
@@ -80,7 +80,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 .filter(|stored| stored.is_durable)
                 .map(|stored| Box::new(Upload { digest: stored.digest.clone(), ..Upload::default() }));
             if kind % 16 == 9 && submit.spec.shape.gpus_per_rank > 0 {
-                // One that no machine ever has, or had.
+                // One that no node ever has, or had.
                 submit.gpu_types = vec!["h100".into(), format!("typo-{terms}")];
             }
             let windows = state.reservations.iter().filter(|(_, window)| !window.is_maintenance());
@@ -102,7 +102,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                     None => terms.array = Some(array),
                 }
             }
-            // Some leave their machines open; of these some have no GPUs to cut.
+            // Some leave their nodes open; of these some have no GPUs to cut.
             if kind % 16 > 12 && submit.spec.reservation().is_empty() {
                 submit.spec.shape.nodes = 0;
                 submit.spec.shape.ranks_per_node = 1;
@@ -323,7 +323,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 let free = state.free_after(node, leaving, TaskKey::only(job)).expect("a known node");
                 fit::room_for(&state.nodes.get(&node).expect("a known node").value, &free, shape).is_ok()
             };
-            // Mostly one whose end is what it needs, on the machine that it frees.
+            // Mostly one whose end is what it needs, on the node that it frees.
             let needed = |(token, node): &(Token, NodeId)| fits(*node, &[*token]) && !fits(*node, &[]);
             let pairs = tokens.iter().flat_map(|token| nodes.iter().map(move |node| (*token, *node)));
             match pick(&pairs.filter(needed).collect::<Vec<_>>(), *node) {
@@ -350,7 +350,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 name: window_name(*name).into(),
                 maintenance: what % 2 == 0,
                 users: if what % 3 == 0 { vec!["bob".into()] } else { Vec::new() },
-                machines: Machines { names, ..Machines::default() },
+                nodes: NodeSelection { names, ..NodeSelection::default() },
                 start_wall_ms: match what % 4 {
                     1 => 0,
                     _ => WALL0.saturating_add_unsigned(world.clock_ms) + i64::from(*from_ms),
@@ -447,7 +447,7 @@ fn list(state: &State) -> BTreeMap<String, Kv> {
 }
 
 /// Keys with their create revisions, last revisions and versions.
-fn lives<'a>(kvs: impl Iterator<Item = &'a Kv>) -> Vec<(&'a str, Revision, Revision, u32)> {
+fn key_revisions<'a>(kvs: impl Iterator<Item = &'a Kv>) -> Vec<(&'a str, Revision, Revision, u32)> {
     kvs.map(|kv| (kv.key.as_str(), kv.create_rev, kv.mod_rev, kv.version)).collect()
 }
 
@@ -499,7 +499,7 @@ proptest! {
         for (rev, kvs) in lists {
             let then = Keyspace::new(&world.state).as_of(rev, &KeyRange::below("/")).expect("nothing was compacted");
             let then: Vec<Kv> = then.collect();
-            prop_assert_eq!(lives(then.iter()), lives(kvs.values()));
+            prop_assert_eq!(key_revisions(then.iter()), key_revisions(kvs.values()));
             let own = |kv: &&Kv| kv.key.starts_with(USER_PREFIX);
             prop_assert!(then.iter().filter(own).eq(kvs.values().filter(own)));
             let mut watched: BTreeMap<String, (Bytes, Revision)> =
@@ -547,7 +547,7 @@ proptest! {
 fn corrupted_entries_that_decode_apply_without_a_panic() {
     // Flips bytes of real entries: most of what decodes is nonsense of a kind no client would send.
     let mut world = World::new();
-    world.register(machine("n0", 1, 3));
+    world.register(new_node("n0", 1, 3));
     for _ in 0..3 {
         let id = world.submit(one_gpu());
         let _ = world.place(id, &[NodeId(1)]);
@@ -600,10 +600,10 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
         }
         let (meta, names) = (&world.state.meta, &world.state.names);
         let types = names.iter().filter(|(key, _)| matches!(key, NameKey::GpuType(_))).count();
-        let machines = world.state.nodes.len() + world.state.index.removed_nodes.len();
+        let nodes = world.state.nodes.len() + world.state.index.removed_nodes.len();
         forgotten[0] += usize::from(meta.next_gpu_type) - 1 - types;
         forgotten[1] += meta.next_tenant as usize - world.state.tenants.len();
-        forgotten[2] += meta.next_node as usize - 1 - machines;
+        forgotten[2] += meta.next_node as usize - 1 - nodes;
         acts += world.state.last_audit_number();
         checkpoints += world.state.tasks.iter().filter(|(_, task)| task.value.checkpoint.is_some()).count();
         let failures = world.state.services.iter().filter_map(|(_, service)| service.failure.as_ref()?.job);
@@ -636,7 +636,8 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
                         open(place) && spec(place).is_some_and(|it| gpus(place) > it.shape.gpus())
                     };
                     grown += granted.clone().filter(|(place, _)| more(place)).count();
-                    let chose = |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.machines.is_some());
+                    let chose =
+                        |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.node_selector.is_some());
                     chosen += granted.clone().filter(|(place, _)| chose(place)).count();
                     inside += granted.filter(|(place, _)| own(place)).count();
                 }

@@ -10,10 +10,10 @@ use statemachine::settings::Settings;
 use statemachine::storage::{self, HistoryKey, LogBounds, Source, StateImage, snapshot};
 use statemachine::*;
 
-/// Two days in which jobs of two machines come, run, fail, end, leave memory and history.
+/// Two days in which jobs of two nodes come, run, fail, end, leave memory and history.
 fn log() -> Vec<Entry> {
     let mut world = World::new();
-    let nodes: Vec<NodeId> = (1..3).map(|seed| world.register(machine(&format!("n{seed}"), seed, 4)).0).collect();
+    let nodes: Vec<NodeId> = (1..3).map(|seed| world.register(new_node(&format!("n{seed}"), seed, 4)).0).collect();
     let mut live: Vec<(JobId, NodeId, Option<Token>)> = Vec::new();
     for round in 0..150u64 {
         let node = nodes[round as usize % 2];

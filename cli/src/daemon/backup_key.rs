@@ -1,4 +1,4 @@
-//! The CA key in a backup: an optional file beside the snapshot. It comes from a local file, never over the network.
+//! The CA key in a backup: an optional file beside the state. It comes from a local file, never over the network.
 
 use std::fmt::Display;
 use std::fs;

@@ -115,7 +115,7 @@ fn listen(socket: &Path) -> io::Result<UnixListener> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PassStatus {
     Believed,
-    /// The machine was shut out, or the cluster has another CA.
+    /// The machine was revoked, or the cluster has another CA.
     Refused,
     Unknown,
 }

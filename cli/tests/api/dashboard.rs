@@ -46,7 +46,7 @@ fn ask(at: &str, request: &str, headers: &[&str], form: &str) -> Response {
 
 #[test]
 fn dashboard_and_top_show_cluster_state_and_forms_control_jobs() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     let at = cluster.servers[0].as_str();
     let get = |path: &str| ask(at, &format!("GET {path}"), &[], "");
     let runs = cluster.submit(&["--gpus", "6", "--time-limit", "1h", "--name", HOSTILE], "sleep 600");

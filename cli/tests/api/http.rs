@@ -33,7 +33,7 @@ pub fn get(cluster: &Cluster, path: &str) -> Value {
 
 #[test]
 fn http_responses_match_the_json_output_of_the_cli() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     cluster.ares(&["tenant", "create", "lab", "--guarantee", "v100:2"]).ok();
     assert_eq!(get(&cluster, "/v1/tenants")["tenants"], cluster.json(&["tenant", "list"]));
     let figures = ask(&cluster, "GET /metrics", "", 200);
@@ -135,7 +135,7 @@ fn listed(cluster: &Cluster, query: &str) -> Vec<u64> {
 
 #[test]
 fn a_sweep_can_be_read_filtered_and_resubmitted_over_http() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     let id = |job: Value| post(&cluster, "/v1/jobs", job, 201)["id"].as_u64().expect("an id");
     let sweep = id(json!({
         "command": ["sh", "-c", "test $ARES_TASK_INDEX != 1"],

@@ -19,7 +19,7 @@ fn refused(cluster: &Cluster, request: &str, body: &Value, status: u16) -> Strin
 
 #[test]
 fn logs_files_and_tasks_are_served_over_http_by_a_replica() {
-    let mut cluster = Cluster::with_machines();
+    let mut cluster = Cluster::with_nodes();
     let script = "echo try $ARES_ATTEMPT rank $RANK; [ $ARES_ATTEMPT = 2 ] || exit 1; \
                   mkdir -p d/e; echo model >'d/a b'; ln -sf /etc/hostname out";
     let twice = json!({ "command": ["sh", "-c", script], "retry_initial_ms": 10, "nodelist": ["cores"], "hold": true });
@@ -104,7 +104,7 @@ fn a_secure_http_api_denies_job_output_and_tenant_changes_to_other_users() {
 
 #[test]
 fn admin_changes_over_http_are_visible_in_the_cli() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     let lab = json!({ "weight": 3, "guaranteed": { "v100": 2 }, "limit_gpus": 4 }).to_string();
     // The same key again, though the tenant is there by then.
     for status in [201, 200] {

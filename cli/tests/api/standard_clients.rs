@@ -100,7 +100,7 @@ fn behind_proxy(name: &str, frame: &str, listen: [&str; 2], args: &[&str]) {
     fs::write(scratch.path().join("config"), config).expect("written");
     let mut proxy = program(name);
     proxy.args(args).arg(scratch.path().join("config"));
-    cluster.machine("proxy", proxy);
+    cluster.run_agent("proxy", proxy);
 
     let (socket, jar) = (format!("{dir}/socket"), format!("{dir}/cookies"));
     let browser = ["--unix-socket", &socket, "--cacert", &cert, "-b", &jar, "-c", &jar];
@@ -118,7 +118,7 @@ fn behind_proxy(name: &str, frame: &str, listen: [&str; 2], args: &[&str]) {
     run(request("/login", &["-d", &form, "-H", &format!("Origin: {site}")])).shows(&[" 303 "]);
     run(request("/queue", &["-f"])).ok();
 
-    cluster.machine("events", request("/v1/events", &["--no-buffer"]));
+    cluster.run_agent("events", request("/v1/events", &["--no-buffer"]));
     let received = |text| fs::read_to_string(cluster.path("events.log")).is_ok_and(|events| events.contains(text));
     cluster.until("the stream begins", |_| received("retry:"));
     cluster.ares(&["submit", "--hold", "--", "true"]).ok();

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 #[test]
 fn job_options_take_effect_as_given_or_are_rejected() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     times_while_nothing_happens(&cluster);
     times_of_a_zone(&cluster);
     zones_that_are_not_known(&cluster);
@@ -21,7 +21,7 @@ fn job_options_take_effect_as_given_or_are_rejected() {
     work_that_is_left_behind(&cluster);
     launches_that_fail(&cluster);
     ranks_that_fail(&cluster);
-    pages_of_machines(&cluster);
+    pages_of_nodes(&cluster);
     let refused = ["--retry-multiplier 500 must be from 1 to 100"];
     cluster.ares(&["submit", "--retry-multiplier", "500", "--", "true"]).refused(2, &refused);
 }
@@ -345,7 +345,7 @@ fn ranks_that_fail(cluster: &Cluster) {
 }
 
 /// Old clients request all nodes at once; new ones paginate.
-fn pages_of_machines(cluster: &Cluster) {
+fn pages_of_nodes(cluster: &Cluster) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let client = proto::Client::new(cluster.servers.clone(), proto::Identity::default());
     let names = |reply: &proto::v1::ListNodesReply| -> Vec<String> {

@@ -6,7 +6,7 @@ use crate::harness::{Cluster, ares, run, skipped};
 
 #[test]
 fn completion_offers_jobs_nodes_and_tenants_from_the_cluster() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     let job = cluster.submit(&["--hold"], "true");
     let complete = |words: &[&str]| cluster.ares(&[&["complete", "--"], words].concat()).ok().out;
     assert!(complete(&["cancel", ""]).starts_with(&format!("{job}\t")));

@@ -4,7 +4,7 @@ use crate::harness::{Cluster, ares, run};
 
 #[test]
 fn error_messages_say_what_to_do_next() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     wrong_clusters(&cluster);
     unknown_names(&cluster);
     fields_that_the_cluster_refuses(&cluster);

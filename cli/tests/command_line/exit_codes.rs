@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 #[test]
 fn exit_codes_reflect_the_job_outcome() {
-    let mut cluster = Cluster::with_machines();
+    let mut cluster = Cluster::with_nodes();
     own_codes_and_signals(&cluster);
     limits(&cluster);
     jobs_that_cannot_be_launched(&cluster);

@@ -13,7 +13,7 @@ use crate::jobs::interactive::Terminal;
 
 #[test]
 fn commands_print_the_expected_text_and_json_output() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     let pair = placed_with_reasons(&cluster);
     queue_reasons(&cluster);
     hopeless_jobs(&cluster);

@@ -128,7 +128,7 @@ impl Cluster {
     }
 
     /// One replica, a machine `gpus` of 8 simulated V100 and a machine `cores` without GPUs.
-    pub fn with_machines() -> Self {
+    pub fn with_nodes() -> Self {
         let mut cluster = Self::start();
         cluster.agent("gpus", &["--gpus", "sim:dgx1-v100"]);
         cluster.agent("cores", &[]);
@@ -169,11 +169,11 @@ impl Cluster {
         if !flags.contains(&"--containers") {
             command.args(["--containers", "steps"]);
         }
-        self.machine(name, command);
+        self.run_agent(name, command);
     }
 
     /// Runs a command as the agent of this name, in its directory.
-    pub fn machine(&mut self, name: &str, command: Command) {
+    pub fn run_agent(&mut self, name: &str, command: Command) {
         let dir = self.path(name);
         let child = self.spawn(command, &dir);
         // An earlier process of this name keeps running until the cluster is dropped.

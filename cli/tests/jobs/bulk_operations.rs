@@ -4,7 +4,7 @@ use crate::harness::{Cluster, USER, run};
 
 #[test]
 fn bulk_commands_act_on_many_jobs_at_once() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     chosen_and_cancelled(&cluster);
     tasks_that_have_not_started(&cluster);
     held_beside_others(&cluster);

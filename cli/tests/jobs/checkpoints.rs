@@ -76,8 +76,8 @@ fn a_gang_resumes_after_a_corrupt_copy_and_a_lost_disk() {
             NODES.iter().flat_map(|node| stored_trees(cluster, node)).count() == 4
         });
         let shown = cluster.json(&["show", &job]);
-        let snapshot = &shown["checkpoint_snapshots"][0];
-        assert_eq!((&snapshot["step"], &snapshot["copies"]), (&round.into(), &2.into()), "{shown}");
+        let version = &shown["checkpoint_snapshots"][0];
+        assert_eq!((&version["step"], &version["copies"]), (&round.into(), &2.into()), "{shown}");
         // A restart adds one about the file that was written after the save.
         assert_eq!(shown["checkpoint_warnings"].as_array().map(Vec::len), Some(round as usize), "{shown}");
         let node = cluster.job(&job).parts[0].node.clone();

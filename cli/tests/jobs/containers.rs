@@ -1,4 +1,4 @@
-//! A job with an image, on a machine whose program for containers is a stand-in for podman.
+//! A job with an image, on a node whose program for containers is a stand-in for podman.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -32,7 +32,7 @@ fn a_container_job_waits_for_a_capable_node_and_for_the_image_pull() {
     let mut agent = ares(&["agent", "--name", "boxes", "--containers", "podman", "--allow-root-jobs"]);
     agent.args(["--join-token", &cluster.token, "--server", &cluster.servers[0], "--dir"]).arg(cluster.path("boxes"));
     agent.args(["--env=HCA=mlx5", "--env=LR=1", "--mount=/usr:/of/node:ro", "--mount=/absent"]).env("PATH", path);
-    cluster.machine("boxes", agent);
+    cluster.run_agent("boxes", agent);
     cluster.until("its image is pulled", |cluster| why(cluster)["code"] == "PULLING");
     let expected = "pulling r.example/late:1 on boxes";
     cluster.ares(&["why", &job]).ok().shows(&[expected]);

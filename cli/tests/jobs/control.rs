@@ -1,4 +1,4 @@
-//! What a person and an operator do to jobs and machines of a real cluster, and what comes of it.
+//! What a person and an operator do to jobs and nodes of a real cluster, and what comes of it.
 
 use crate::harness::Cluster;
 use rustix::process::{Signal, kill_process};
@@ -6,7 +6,7 @@ use rustix::process::{Signal, kill_process};
 /// Short scheduling cycles cover only the front of such a queue; it takes a long one to reach its end.
 #[test]
 fn jobs_start_at_both_ends_of_a_long_queue() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     cluster.ares(&["bench", "submit", "--no-check", "--clients", "2", "--batch", "500", "--jobs", "5000"]).ok();
     let first = cluster.submit(&["--priority", "1", "--array", "0-99999%2"], "true");
     cluster.until("the first tasks have ended", |cluster| {
@@ -20,7 +20,7 @@ fn jobs_start_at_both_ends_of_a_long_queue() {
 
 #[test]
 fn control_commands_change_jobs_and_nodes() {
-    let mut cluster = Cluster::with_machines();
+    let mut cluster = Cluster::with_nodes();
     holds(&cluster);
     requeue(&cluster);
     drain(&cluster);
@@ -36,7 +36,7 @@ fn control_commands_change_jobs_and_nodes() {
     removal(&mut cluster);
 }
 
-/// A machine that is gone for good is listed no more.
+/// A node that is gone for good is listed no more.
 fn removal(cluster: &mut Cluster) {
     cluster.ares(&["node", "remove", "cores"]).refused(5, &["the agent of cores is running: stop it first"]);
     cluster.kill_agent("cores");
@@ -197,7 +197,7 @@ fn another_limit(cluster: &Cluster) {
     cluster.ares(&["update", &job, "-t", "1h"]).refused(5, &["ALREADY_ENDED"]);
 }
 
-/// Tenants take turns by their shares, and a guarantee goes before every borrower. No machine has 64 GPUs.
+/// Tenants take turns by their shares, and a guarantee goes before every borrower. No node has 64 GPUs.
 fn order(cluster: &Cluster) {
     let wait = |tenant: &str| cluster.submit(&["--tenant", tenant, "--gpus", "64"], "true");
     let lab = [wait("lab"), wait("lab"), wait("lab")];

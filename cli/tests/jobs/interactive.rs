@@ -253,7 +253,7 @@ fn exec_reports_the_cancellation_that_stopped_its_command() {
 
 #[test]
 fn output_of_all_ranks_is_labelled_on_request() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     let options = ["--ranks-per-node", "2", "--", "sh", "-c", "echo from $RANK"];
     let plain = cluster.ares(&[&["run"], &options[..]].concat()).ok();
     assert_eq!(plain.out, "from 0\n", "as it always was");

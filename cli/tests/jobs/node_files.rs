@@ -23,7 +23,7 @@ fn agent_on_small_disk(cluster: &mut Cluster, name: &str, size: &str) -> bool {
     }
     let mut agent = ares(&["agent", "--name", name, "--allow-root-jobs", "--containers", "off"]);
     agent.args(["--server", &cluster.servers.join(","), "--join-token", &cluster.token]).arg("--dir").arg(&dir);
-    cluster.machine(name, with(mounted(env!("CARGO_BIN_EXE_ares")), &agent));
+    cluster.run_agent(name, with(mounted(env!("CARGO_BIN_EXE_ares")), &agent));
     true
 }
 

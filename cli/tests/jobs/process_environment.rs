@@ -30,7 +30,7 @@ fn shell(site: &Site, script: &str) -> String {
 fn start_agent(cluster: &mut Cluster, script: &str, flags: &[&str]) {
     let mut agent = ares(&["agent", "--name", "n1", "--allow-root-jobs", "--gpus", "sim:dgx1-v100"]);
     agent.args(["--join-token", &cluster.token, "--server", &cluster.servers[0], "--dir"]).arg(cluster.path("n1"));
-    cluster.machine("n1", wrapped(script, agent.args(flags)));
+    cluster.run_agent("n1", wrapped(script, agent.args(flags)));
     cluster.until_node(0, "READY");
 }
 

@@ -10,7 +10,7 @@ use crate::jobs::submission_context::in_dir;
 
 #[test]
 fn project_file_defaults_apply_to_jobs_submitted_from_the_project() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     fs::create_dir_all(cluster.path("project/src")).expect("a directory");
     let root = cluster.path("project").canonicalize().expect("the directory exists");
     python_script_imports_its_neighbour(&cluster, &root);

@@ -14,7 +14,7 @@ fn await_server(cluster: &Cluster, job: &str, condition: impl Fn(&JobServer) -> 
 
 #[test]
 fn dependent_jobs_start_only_while_the_server_job_is_ready() {
-    let mut cluster = Cluster::with_machines();
+    let mut cluster = Cluster::with_nodes();
     let (www, gate) = (cluster.path("www"), cluster.path("www/gate"));
     fs::create_dir(&www).unwrap();
     let script = format!(

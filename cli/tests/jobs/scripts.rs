@@ -8,7 +8,7 @@ use crate::jobs::submission_context::{in_dir, piped};
 
 #[test]
 fn scripts_and_job_files_set_job_options_and_output_paths() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     let here = cluster.path("project");
     fs::create_dir(&here).expect("a directory");
     let here = here.canonicalize().expect("it is there");

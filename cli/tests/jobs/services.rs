@@ -47,7 +47,7 @@ fn received(response: Response) -> Value {
 
 /// Starts `ares forward`, and returns its local address.
 fn forward(cluster: &mut Cluster, name: &str) -> String {
-    cluster.machine("forward", cluster.command(&["forward", name, "0"]));
+    cluster.run_agent("forward", cluster.command(&["forward", name, "0"]));
     let address = || {
         let log = fs::read_to_string(cluster.path("forward.log")).ok()?;
         Some(log.split_once("Forwarding ")?.1.split_once(' ')?.0.to_owned())

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 
 #[test]
 fn a_job_starts_with_the_expected_directory_and_environment() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     let here = cluster.path("project");
     fs::create_dir(&here).expect("a directory");
     fs::write(here.join("note.txt"), "from here\n").expect("a file");
@@ -239,7 +239,7 @@ fn piped_stdin_reaches_the_job_that_reads_it() {
 
 #[test]
 fn piped_input_resumes_after_an_agent_restart() {
-    let mut cluster = Cluster::with_machines();
+    let mut cluster = Cluster::with_nodes();
     for (round, end) in [Cluster::kill_agent, Cluster::stop_agent].into_iter().enumerate() {
         let (reader, mut writer) = std::io::pipe().expect("a pipe");
         writer.write_all(b"one\n").expect("it has room");
@@ -259,7 +259,7 @@ fn piped_input_resumes_after_an_agent_restart() {
 
 #[test]
 fn a_job_that_first_reads_after_an_agent_restart_gets_its_input() {
-    let mut cluster = Cluster::with_machines();
+    let mut cluster = Cluster::with_nodes();
     let [input, runs, go] = ["input", "runs", "go"].map(|name| cluster.path(name));
     fs::write(&input, "late\n").expect("a file");
     let script = format!(": >'{}'; until [ -e '{}' ]; do sleep 0.1; done; grep -q late", runs.display(), go.display());

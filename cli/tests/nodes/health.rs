@@ -108,7 +108,7 @@ fn a_renamed_node_keeps_its_drain_gpu_faults_and_job_output() {
     let mut agent = ares(&["agent", "--name", "n07", "--gpus", "sim:dgx1-v100", "--allow-root-jobs"]);
     agent.args(["--containers", "off", "--join-token", &cluster.token, "--server", &cluster.servers[0]]);
     agent.arg("--dir").arg(cluster.path("gpus"));
-    cluster.machine("gpus", agent);
+    cluster.run_agent("gpus", agent);
     cluster.until("it has its new name", |cluster| cluster.ares(&["nodes", "-o", "name"]).out.contains("n07"));
     cluster.ares(&["nodes", "n07"]).ok().shows(&["OUT", "broken PSU"]);
     cluster.ares(&["node", "resume", "n07"]).ok();
@@ -130,7 +130,7 @@ fn an_operator_can_quarantine_and_release_one_gpu() {
     cluster.ares(&["node", "health", "gpus"]).ok().shows(&[back]);
     let job = cluster.submit(&["--gpus", "8"], "true");
     cluster.until("the job's user is told", |cluster| cluster.ares(&["why", &job]).ok().out.contains(back));
-    // Its machine has seven others.
+    // Its node has seven others.
     let small = cluster.submit(&["--gpus", "1"], "true");
     cluster.ares(&["wait", &small]).ok();
     cluster.ares(&["node", "resume", "gpus", "--gpus"]).ok().says(&[back]);
@@ -145,7 +145,7 @@ fn an_operator_can_quarantine_and_release_one_gpu() {
 /// Two GPUs have a fault and one is taken out by an operator, while each has left the fabric.
 #[test]
 fn a_released_gpu_still_shows_its_remaining_transient_condition() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     let health = |cluster: &Cluster| cluster.ares(&["node", "health"]).out;
     cluster.ares(&["gpu", "quarantine", "gpus:2", "--reason", "odd results"]).ok();
     for gpu in [0, 1] {

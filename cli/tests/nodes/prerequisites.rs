@@ -1,4 +1,4 @@
-//! A machine that came up without the directory with the users' programs, and one that loses its /proc.
+//! A node that came up without the directory with the users' programs, and one that loses its /proc.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -31,7 +31,7 @@ fn jobs_run_on_nodes_that_have_their_working_directory() {
     let (at, servers) = (cluster.path("n2").display().to_string(), cluster.servers.join(","));
     let mut agent = ares(&["agent", "--name", "n2", "--allow-root-jobs", "--containers", "off", "--dir", &at]);
     agent.args(["--server", &servers, "--join-token", &cluster.token]).args(GPUS);
-    cluster.machine("n2", with(hidden(&[env!("CARGO_BIN_EXE_ares")]), &agent));
+    cluster.run_agent("n2", with(hidden(&[env!("CARGO_BIN_EXE_ares")]), &agent));
     cluster.until_ready(2);
     let submit = |cluster: &Cluster, words: &[&str]| {
         in_dir(cluster, &home, &[&["submit", "--gpus", "8"], words].concat(), &[]).ok().out.trim_end().to_owned()
@@ -78,7 +78,7 @@ fn a_node_reports_that_proc_is_not_mounted() {
     let mut agent = ares(&["agent", "--name", "n1", "--allow-root-jobs", "--containers", "off"]);
     agent.args(["--containment", "weak", "--server", &cluster.servers[0], "--join-token", &cluster.token]);
     agent.arg("--dir").arg(&dir);
-    cluster.machine("n1", with(apart, &agent));
+    cluster.run_agent("n1", with(apart, &agent));
     cluster.until_node(0, "READY");
     let is_reported =
         |cluster: &Cluster| cluster.ares(&["nodes"]).out.contains("/proc is not mounted, so jobs may fail to end");

@@ -144,7 +144,7 @@ fn an_agent_reloads_its_config_file_without_restarting_jobs() {
     systemd.set_read_timeout(Some(SOON)).expect("a limit");
     let mut command = ares(&["agent", "--name", "filed", "--config"]);
     command.arg(&file).env("NOTIFY_SOCKET", &socket);
-    cluster.machine("filed", command);
+    cluster.run_agent("filed", command);
     let mut word = [0; 7];
     systemd.recv(&mut word).expect("it has started");
     assert_eq!(&word, b"READY=1");

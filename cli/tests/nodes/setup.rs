@@ -32,7 +32,7 @@ fn a_shutdown_stops_jobs_once_with_or_without_their_agent() {
     let (config, events) = (path(&cluster, "agent.toml"), path(&cluster, "events"));
     let settings = format!("dir = {:?}\nallow-root-jobs = true\ncontainers = 'off'", path(&cluster, "node"));
     fs::write(&config, settings).unwrap();
-    let start = |cluster: &mut Cluster| cluster.machine("node", as_service(cluster, &["agent", "--config", &config]));
+    let start = |cluster: &mut Cluster| cluster.run_agent("node", as_service(cluster, &["agent", "--config", &config]));
     let stop = |cluster: &Cluster, state: &str| {
         fs::write(cluster.path("state"), state).unwrap();
         processes(&config).into_iter().for_each(|agent| kill_process(agent, Signal::TERM).unwrap_or(()));
@@ -69,7 +69,7 @@ fn a_shutdown_waits_until_the_last_checkpoint_is_copied() {
     let (config, started) = (path(&cluster, "agent.toml"), path(&cluster, "started"));
     let settings = format!("dir = {:?}\nallow-root-jobs = true\ncontainers = 'off'", path(&cluster, "node"));
     fs::write(&config, settings).unwrap();
-    cluster.machine("node", as_service(&cluster, &["agent", "--config", &config]));
+    cluster.run_agent("node", as_service(&cluster, &["agent", "--config", &config]));
     let script = format!(
         r#"cd "$ARES_ATTEMPT_DIR/work"; [ $ARES_ATTEMPT = 1 ] || exec test -s "$ARES_RESTORE_FROM"
         trap 'stop=1' TERM; : >'{started}'; until [ $stop ]; do sleep 0.1; done
@@ -99,7 +99,7 @@ fn a_shutdown_waits_for_the_last_save_of_a_gangs_other_node() {
     let config = path(&cluster, "agent.toml");
     let settings = format!("dir = {:?}\nname = 'n1'\nallow-root-jobs = true\ncontainers = 'off'", path(&cluster, "n1"));
     fs::write(&config, settings).unwrap();
-    cluster.machine("n1", as_service(&cluster, &["agent", "--config", &config]));
+    cluster.run_agent("n1", as_service(&cluster, &["agent", "--config", &config]));
     cluster.agent("n2", &[]);
     cluster.until_ready(2);
     fs::create_dir(cluster.path("project")).unwrap();

@@ -53,7 +53,7 @@ impl Prometheus {
         let mut prometheus = Command::new("prometheus");
         prometheus.arg(format!("--web.listen-address={own}")).arg("--config.file").arg(&file);
         prometheus.arg("--storage.tsdb.path").arg(cluster.path("series"));
-        cluster.machine("prometheus", prometheus);
+        cluster.run_agent("prometheus", prometheus);
         Self { url: format!("http://{own}") }
     }
 

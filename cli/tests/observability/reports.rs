@@ -204,7 +204,7 @@ fn usage_reports_match_on_all_replicas_and_survive_restarts_and_a_restore() {
     let peer = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").to_string();
     let places = ["--dir", &restored, "--listen", &cluster.servers[0], "--peer-listen", &peer];
     run(ares(&[&["cluster", "snapshot", "restore", &copy][..], &places].concat())).ok();
-    cluster.machine("restored", ares(&["server", "--dir", &restored]));
+    cluster.run_agent("restored", ares(&["server", "--dir", &restored]));
     cluster.until("the copy is up", answers);
     assert_eq!(reports(&cluster.servers[0]), wanted);
 }

@@ -118,7 +118,7 @@ fn a_node_whose_name_was_taken_can_rejoin_under_another_name() {
         command
     };
     let command = agent(&cluster, "old", "m1");
-    cluster.machine("old", command);
+    cluster.run_agent("old", command);
     let is_ready =
         |cluster: &Cluster, name: &str| cluster.nodes().iter().any(|node| node.name == name && node.state == "READY");
     cluster.until("the machine is ready", |cluster| is_ready(cluster, "m1"));
@@ -126,12 +126,12 @@ fn a_node_whose_name_was_taken_can_rejoin_under_another_name() {
     cluster.kill_agent("old");
     proceed();
     let command = agent(&cluster, "new", "m1");
-    cluster.machine("new", command);
+    cluster.run_agent("new", command);
     cluster.until_state(&job, "SUCCEEDED");
     assert_eq!(cluster.json(&["show", &job])["attempt"], 2, "the first end was never told");
 
     let command = agent(&cluster, "old", "m1-old");
-    cluster.machine("old", command);
+    cluster.run_agent("old", command);
     cluster.until("it is back", |cluster| is_ready(cluster, "m1-old") && is_ready(cluster, "m1"));
     assert_eq!(std::fs::read_to_string(cluster.path("old").join("name")).unwrap_or_default(), "m1-old");
 }

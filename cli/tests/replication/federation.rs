@@ -127,7 +127,7 @@ fn lend_to(munich: &Cluster, berlin: &Cluster, user: &str) {
 
 #[test]
 fn a_lent_job_runs_on_the_partner_and_is_tracked_from_its_home_cluster() {
-    let (munich, berlin) = (Cluster::with_machines(), Cluster::with_machines());
+    let (munich, berlin) = (Cluster::with_nodes(), Cluster::with_nodes());
     munich.ares(&["submit", "--cluster", "berlin", "--", "true"]).refused(3, &["--cluster", "no such partner"]);
     munich.ares(&["submit", "--return-after", "1h", "--", "true"]).refused(2, &["Add --anywhere"]);
     munich.ares(&["submit", "--anywhere", "--return-after", "5s", "--", "true"]).refused(2, &["30s or more"]);
@@ -192,7 +192,7 @@ fn a_lent_job_runs_on_the_partner_and_is_tracked_from_its_home_cluster() {
 
 #[test]
 fn jobs_spill_to_a_partner_when_full_and_return_when_it_is_written_off() {
-    let (munich, mut berlin) = (Cluster::with_machines(), Cluster::with_machines());
+    let (munich, mut berlin) = (Cluster::with_nodes(), Cluster::with_nodes());
     lend_to(&munich, &berlin, "guest");
     let fits = munich.submit(&["--anywhere", "--gpus", "8", "-t", "5m"], "sleep 600");
     munich.until_state(&fits, "RUNNING");
@@ -304,7 +304,7 @@ fn guests_run_as(user: &str) {
 
 #[test]
 fn a_lent_task_cannot_cancel_the_job_that_has_the_id_of_its_array() {
-    let (munich, berlin) = (Cluster::start(), Cluster::with_machines());
+    let (munich, berlin) = (Cluster::start(), Cluster::with_nodes());
     let unrelated = berlin.submit(&["--hold"], "true");
     join(&berlin, &invite(&munich, "munich"), "berlin").ok();
     admin(&berlin, &["host", "munich", "--account", "guest"]).ok();

@@ -22,7 +22,7 @@ fn a_leader_is_elected_although_a_vote_takes_longer_than_an_election_timeout() {
     for at in 0..3 {
         let mut command = ares(&["server", "--dir"]);
         command.arg(cluster.path(&format!("r{at}"))).env("LD_PRELOAD", source.path().join(library));
-        cluster.machine(&format!("slow{at}"), command);
+        cluster.run_agent(&format!("slow{at}"), command);
     }
     let accepts = |cluster: &Cluster| cluster.ares(&["submit", "--hold", "--timeout", "5", "--", "true"]).code == 0;
     cluster.until("three replicas elect one", accepts);

@@ -19,7 +19,7 @@ fn an_unreachable_joining_replica_logs_why_it_cannot_join() {
     let mut command = ares(&["server", "--join", &cluster.servers[0], "--join-token", &cluster.token]);
     // Nothing listens there.
     command.args(PORTS).args(["--advertise", "127.0.0.9", "--dir"]).arg(cluster.path("hidden"));
-    cluster.machine("hidden", command);
+    cluster.run_agent("hidden", command);
     until_logged(&cluster, "hidden", "cannot join until the group connects to it");
 }
 
@@ -62,7 +62,7 @@ fn a_replica_on_tmpfs_logs_a_warning() {
     let mut cluster = Cluster::start();
     let mut command = ares(&["server", "--bootstrap", "--dir"]);
     command.arg(dir.path()).args(PORTS);
-    cluster.machine("memory", command);
+    cluster.run_agent("memory", command);
     until_logged(&cluster, "memory", "in memory (tmpfs)");
     cluster.kill_agent("memory");
 }
@@ -106,7 +106,7 @@ fn a_file_size_limit_is_reported_without_marking_the_image_corrupt() {
     assert!(!cluster.path("r0").join("image.damaged").exists(), "it is whole");
     // It raises limits that it may raise, also that on CPU time.
     let command = limited("ulimit -Sf 2000; ulimit -St 600");
-    cluster.machine("again", command);
+    cluster.run_agent("again", command);
     cluster.until("the replica is back", |cluster| cluster.ares(&["show", &job]).code == 0);
     assert!(!cluster.path("r0").join("image.damaged").exists());
     let replica = processes(&cluster.path("r0").display().to_string());

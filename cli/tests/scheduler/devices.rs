@@ -1,4 +1,4 @@
-//! Devices that a site declares for its machines, and licenses, on a cluster of real processes.
+//! Devices that a site declares for its nodes, and licenses, on a cluster of real processes.
 
 mod gpu_shares;
 
@@ -23,7 +23,7 @@ fn site() -> Cluster {
     fs::write(&file, format!("{own}\nallow-root-jobs = true\n\n{device}\n")).expect("a file");
     let mut command = ares(&["agent", "--name", "cards", "--config"]);
     command.arg(&file);
-    cluster.machine("cards", command);
+    cluster.run_agent("cards", command);
     cluster.until_ready(2);
     cluster
 }
@@ -87,7 +87,7 @@ fn a_job_gets_devices_that_the_agent_config_lists_as_linked() {
         cluster.ares(&agent).code(2).says(&[expected]);
     }
     write("[[0, 2], [1, 3]]");
-    cluster.machine("boards", ares(&agent));
+    cluster.run_agent("boards", ares(&agent));
     cluster.until_node(0, "READY");
     assert_eq!(devices_of(&cluster, "boards")["fpga"]["linked"], json!([[0, 2], [1, 3]]));
 
@@ -99,7 +99,7 @@ fn a_job_gets_devices_that_the_agent_config_lists_as_linked() {
     }
 }
 
-/// Two devices that each machine has stand in for those of a site.
+/// Two devices that each node has stand in for those of a site.
 #[test]
 fn unallocated_devices_are_blocked_on_nodes_with_simulated_gpus() {
     let mut cluster = Cluster::start();

@@ -1,9 +1,9 @@
-//! Jobs that say how many GPUs they want and not on how many machines, and jobs on slices of GPUs, on a cluster of real processes.
+//! Jobs that say how many GPUs they want and not on how many nodes, and jobs on slices of GPUs, on a cluster of real processes.
 
 use crate::harness::Cluster;
 use serde_json::{Value, json};
 
-/// Two machines of eight GPUs.
+/// Two nodes of eight GPUs.
 #[test]
 fn a_gpu_request_larger_than_a_node_is_split_across_nodes() {
     let mut cluster = Cluster::start();
@@ -33,7 +33,7 @@ fn a_gpu_request_larger_than_a_node_is_split_across_nodes() {
     cluster.ares(&["cancel", &twelve]).ok();
     cluster.ares(&["wait", &eight]).ok();
 
-    // As many as there is room for: eight would be on one machine.
+    // As many as there is room for: eight would be on one node.
     let print = "echo $ARES_GPUS GPUs, $WORLD_SIZE ranks on $ARES_NODES nodes";
     let elastic = cluster.submit(&["--gpus", "4..32"], print);
     cluster.ares(&["wait", &elastic]).ok();

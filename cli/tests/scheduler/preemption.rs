@@ -9,7 +9,7 @@ use crate::harness::Cluster;
 const URGENT: usize = 20;
 
 fn site() -> Cluster {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     cluster.ares(&["priority", "create", "low", "--value", "0", "--preemptible"]).ok();
     cluster.ares(&["priority", "create", "urgent", "--value", "100", "--preempts"]).ok();
     cluster

@@ -1,29 +1,29 @@
-//! Gangs by the racks of their machines, on a cluster of real processes.
+//! Gangs by the racks of their nodes, on a cluster of real processes.
 
 use crate::harness::Cluster;
 
-/// Four machines in two racks, joined crosswise: a gang of two is in one rack, and one of four goes rack by rack.
+/// Four nodes in two racks, joined crosswise: a gang of two is in one rack, and one of four goes rack by rack.
 #[test]
 fn a_gang_stays_in_one_rack_and_ranks_are_ordered_by_rack() {
     let mut cluster = Cluster::start();
-    let machines = [("a", "r2"), ("b", "r1"), ("c", "r2"), ("d", "r1")];
-    for (at, (name, rack)) in machines.into_iter().enumerate() {
+    let nodes = [("a", "r2"), ("b", "r1"), ("c", "r2"), ("d", "r1")];
+    for (at, (name, rack)) in nodes.into_iter().enumerate() {
         cluster.agent(name, &["--gpus", "sim:dgx1-v100", "--label", &format!("rack={rack}")]);
         cluster.until_ready(at + 1);
     }
     assert_eq!(cluster.json(&["nodes"])[0]["labels"]["rack"], "r2");
 
-    // It leaves one machine of r2: the smallest rack with room for two is the other one, then.
+    // It leaves one node of r2: the smallest rack with room for two is the other one, then.
     let single = cluster.submit(&["--gpus", "8"], "sleep 300");
     cluster.until_state(&single, "RUNNING");
     let taken = nodes_of(&cluster, &single);
     let pair = cluster.submit(&["--nodes", "2", "--gpus-per-node", "8"], "sleep 300");
     cluster.until_state(&pair, "RUNNING");
-    let rack = |name: &str| machines.into_iter().find(|(known, _)| *known == name).map(|(_, rack)| rack);
+    let rack = |name: &str| nodes.into_iter().find(|(known, _)| *known == name).map(|(_, rack)| rack);
     let racks: Vec<_> = nodes_of(&cluster, &pair).iter().map(|name| rack(name)).collect();
     assert_eq!(racks[0], racks[1]);
     assert_ne!(racks[0], rack(&taken[0]));
-    // The other machine of r2 is the only one left.
+    // The other node of r2 is the only one left.
     let two = ["--nodes", "2", "--gpus-per-node", "4", "--topology", "rack:require"];
     let wider = cluster.submit(&["--nodes", "3", "--gpus-per-node", "8", "--topology", "rack:require"], "true");
     let waiting = cluster.json(&["show", &wider]);
@@ -55,8 +55,8 @@ fn a_gang_stays_in_one_rack_and_ranks_are_ordered_by_rack() {
 #[test]
 fn placement_honours_node_lists_exclusions_and_label_constraints() {
     let mut cluster = Cluster::start();
-    let machines = [("v", "sim:dgx1-v100", "r1"), ("w", "sim:hgx-h100", "r2")];
-    for (name, gpus, rack) in machines {
+    let nodes = [("v", "sim:dgx1-v100", "r1"), ("w", "sim:hgx-h100", "r2")];
+    for (name, gpus, rack) in nodes {
         cluster.agent(name, &["--gpus", gpus, "--label", &format!("rack={rack}")]);
     }
     cluster.until_ready(2);
@@ -90,7 +90,7 @@ fn placement_honours_node_lists_exclusions_and_label_constraints() {
          0 of these could run it, and 2 of the excluded nodes";
     assert_eq!(why["reason"], wanted, "{why}");
     assert_eq!(why["changes"][0]["ask"], "no --constraint rack=r7&ssd --exclude v,w", "{why}");
-    // A machine with the labels comes: it starts there.
+    // A node with the labels comes: it starts there.
     cluster.agent("x", &["--label", "rack=r7", "--label", "ssd=2TB"]);
     cluster.ares(&["wait", &waits]).ok();
     assert_eq!(cluster.json(&["show", &waits])["attempts"][0]["nodes"], serde_json::json!(["x"]));

@@ -1,4 +1,4 @@
-//! Machines set aside for a window of time, on a cluster of real processes.
+//! Nodes set aside for a window of time, on a cluster of real processes.
 
 use crate::harness::{Cluster, USER};
 use jiff::Timestamp;
@@ -9,7 +9,7 @@ fn time(value: &serde_json::Value) -> Timestamp {
 
 #[test]
 fn reservations_hold_nodes_for_a_time_window() {
-    let cluster = Cluster::with_machines();
+    let cluster = Cluster::with_nodes();
     maintenance(&cluster);
     own_jobs(&cluster);
     requeue(&cluster);

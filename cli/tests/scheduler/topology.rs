@@ -142,9 +142,9 @@ fn gpu_pick_uses_only_free_gpus_and_explains_its_choice() {
 fn topology_shows_simulated_node_models_by_name() {
     let models = [("hgx-h100", "h100", "NV18"), ("dgx1-v100", "v100", "NV2"), ("a100-bridged", "a100", "NV12")];
     for (name, kind, link) in models.into_iter().chain([("rtx4090x8", "rtx4090", "NODE")]) {
-        let machine = format!("sim:{name}");
-        topology(&["--gpus", &machine]).ok().shows(&[&format!("simulated: model {name}"), kind, link, "Best pair: ["]);
-        let found = topology(&["--gpus", &machine, "-o", "json"]).json();
+        let node = format!("sim:{name}");
+        topology(&["--gpus", &node]).ok().shows(&[&format!("simulated: model {name}"), kind, link, "Best pair: ["]);
+        let found = topology(&["--gpus", &node, "-o", "json"]).json();
         assert_eq!(found["best_pair"].as_array().map(Vec::len), Some(2), "{found}");
     }
     topology(&["--gpus", "sim:nothing"]).refused(2, &["known: hgx-h100, dgx1-v100, a100-bridged, rtx4090x8"]);

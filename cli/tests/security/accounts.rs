@@ -74,13 +74,13 @@ fn within(dir: &Path) {
     let (at, servers) = (cluster.path("bare").display().to_string(), cluster.servers.join(","));
     let mut agent = ares(&["agent", "--name", "bare", "--dir", &at, "--server", &servers]);
     agent.args(["--join-token", &cluster.token]).env("ARES_CA", &cluster.ca);
-    cluster.machine("bare", with(bare, &agent));
+    cluster.run_agent("bare", with(bare, &agent));
     let line = cluster.ares(&["invite", "--login"]).ok().out;
     let words: Vec<&str> = line.split_whitespace().collect();
     let ["sudo", "ares", "join", server, invitation] = words[..] else { panic!("{line}") };
     let [own, socket] = ["login1", "gate"].map(|name| cluster.path(name).display().to_string());
     let gate = ["join", server, invitation, "--dir", &own, "--", "--name", "login1", "--socket", &socket];
-    cluster.machine("login1", ares(&gate));
+    cluster.run_agent("login1", ares(&gate));
     let nodes = |cluster: &Cluster| cluster.json(&["nodes"]).as_array().cloned().unwrap_or_default();
     cluster.until_ready(2);
     let typed = |(name, uid): (&str, u32), args: &[&str]| {
@@ -154,7 +154,7 @@ fn calls_through_the_gate(dir: &Path, cluster: &mut Cluster, socket: &Path, job:
     let log = || fs::read_to_string(own.with_extension("log")).expect("its log");
     let before = log();
     cluster.kill_agent("login1");
-    cluster.machine("login1", ares(&["gate", "--dir", &own.display().to_string(), "--socket", &at]));
+    cluster.run_agent("login1", ares(&["gate", "--dir", &own.display().to_string(), "--socket", &at]));
     cluster.until("a gate that starts anew tells it, too", |_| log().contains("the cluster rejects all users"));
     assert!(
         before.contains("authenticating local users") && !log()[before.len()..].contains("authenticating local users")

@@ -34,7 +34,7 @@ fn nodes_join_a_secure_cluster_by_invitation() {
     assert!(!cluster.path("gpus").exists(), "nothing was begun, and the invitation is as good as new");
     std::fs::write(cluster.path("invitation"), format!("{invitation}\n")).expect("a file");
     let from_file = format!("@{}", cluster.path("invitation").display());
-    cluster.machine("gpus", ares(&[&["join", at, from_file.as_str(), "--dir", &dir, "--"], &FLAGS[..]].concat()));
+    cluster.run_agent("gpus", ares(&[&["join", at, from_file.as_str(), "--dir", &dir, "--"], &FLAGS[..]].concat()));
     works(&cluster);
 
     let second = cluster.path("second").display().to_string();
@@ -52,7 +52,7 @@ fn nodes_join_a_secure_cluster_by_invitation() {
 
     // Later starts need the directory alone.
     cluster.kill_agent("gpus");
-    cluster.machine("gpus", ares(&[&["agent", "--dir", &dir], &FLAGS[..]].concat()));
+    cluster.run_agent("gpus", ares(&[&["agent", "--dir", &dir], &FLAGS[..]].concat()));
     works(&cluster);
     // The join token still admits machines.
     cluster.agent("cores", &[]);
@@ -98,7 +98,7 @@ fn a_cluster_bootstrapped_on_a_non_loopback_address_is_secure_by_default() {
         command.args([env!("CARGO_BIN_EXE_ares"), "server", "--bootstrap", "--advertise", "head"]);
         command.env(ELECTION_TIMEOUT_VARIABLE, ELECTION_TIMEOUT);
         command.args(["--listen", "0.0.0.0:0", "--peer-listen", "0.0.0.0:0", "--dir"]).arg(&dir).args(flags);
-        cluster.machine(name, command);
+        cluster.run_agent(name, command);
         cluster.until("it serves", |_| dir.join("env").is_file());
         assert_eq!(dir.join("ca.key").exists(), name == "secure");
     }
@@ -112,7 +112,7 @@ fn a_barred_node_is_rejected_until_it_is_invited_again() {
         let line = run(ares(&["invite", "--dir", &replica])).ok().out;
         let words: Vec<&str> = line.split_whitespace().collect();
         let ["sudo", "ares", "join", at, invitation] = words[..] else { panic!("{line}") };
-        cluster.machine("gpus", ares(&[&["join", at, invitation, "--dir", &dir, "--"], &FLAGS[..]].concat()));
+        cluster.run_agent("gpus", ares(&[&["join", at, invitation, "--dir", &dir, "--"], &FLAGS[..]].concat()));
         works(cluster);
     };
     join(&mut cluster);
@@ -183,7 +183,7 @@ fn a_replica_joins_by_invitation() {
     run(ares(&[&["join", at, invitation, "--dir", &dir, "--"], &taken[..]].concat()))
         .refused(1, &["another process is using the port"]);
     run(ares(&["join", at, invitation, "--dir", &elsewhere])).refused(4, &["another machine has used the invitation"]);
-    cluster.machine("second", ares(&[&["join", at, invitation, "--dir", &dir, "--"], &options[..]].concat()));
+    cluster.run_agent("second", ares(&[&["join", at, invitation, "--dir", &dir, "--"], &options[..]].concat()));
     cluster.until("both replicas vote", |cluster| {
         let members = cluster.json(&["cluster", "members"]);
         members.as_array().is_some_and(|all| all.iter().filter(|one| one["voter"] == true).count() == 2)
@@ -191,7 +191,7 @@ fn a_replica_joins_by_invitation() {
     cluster.until("its key is forgotten", |cluster| !cluster.path("second").join(".invited").exists());
     // The same line starts it again.
     cluster.kill_agent("second");
-    cluster.machine("second", ares(&[&["join", at, invitation, "--dir", &dir, "--"], &options[..]].concat()));
+    cluster.run_agent("second", ares(&[&["join", at, invitation, "--dir", &dir, "--"], &options[..]].concat()));
     cluster.until("two of two replicas decide again", |cluster| {
         cluster.ares(&["submit", "--hold", "--", "true"]).code == 0
     });
@@ -216,7 +216,7 @@ fn a_lost_ca_key_is_recovered_from_another_replica() {
     std::fs::remove_file(dir.join("ca.key")).expect("it was there");
     let mut command = ares(&["server", "--join", &cluster.servers[0], "--join-token", &cluster.token, "--dir"]);
     command.arg(&dir);
-    cluster.machine("again", command);
+    cluster.run_agent("again", command);
     cluster.until("two of two replicas decide again", |cluster| {
         cluster.ares(&["submit", "--hold", "--", "true"]).code == 0
     });
@@ -258,7 +258,7 @@ fn a_restored_secure_cluster_starts_only_with_its_ca_key_or_the_open_flag() {
     let (right, rotated) = (format!("env file has ARES_CA={}", cluster.ca), format!("delete {}", note.display()));
     run(ares(&start)).refused(1, &["restored/ca.key: it is the key of CA ", &right, &rotated]);
     std::fs::copy(cluster.path("r0").join("ca.key"), &key).expect("copied");
-    cluster.machine("restored", ares(&start));
+    cluster.run_agent("restored", ares(&start));
     cluster.until("its machine came back", is_ready);
     assert!(!note.exists(), "it may get another CA");
     let stays = ["is released, but stays on hold: ", "; the hold ends in ", &format!("run ares release {job} again")];
@@ -267,7 +267,7 @@ fn a_restored_secure_cluster_starts_only_with_its_ca_key_or_the_open_flag() {
 
     let dir = cluster.path("opened").display().to_string();
     restore(&dir, &["--open"]).ok().shows(&["The cluster is open now", "certificate.json"]);
-    cluster.machine("opened", ares(&["server", "--dir", &dir]));
+    cluster.run_agent("opened", ares(&["server", "--dir", &dir]));
     let by = |user: &str, args: &[&str]| {
         let mut command = ares(args);
         command.env("ARES_SERVER", &server).env("USER", user);

@@ -28,7 +28,7 @@ fn followers_with_years_of_clock_skew_restart_and_form_a_quorum() {
     for by in ["+10y", "-10y"] {
         let mut command = ares(&["server", "--dir"]);
         command.arg(cluster.path("r1"));
-        cluster.machine(by, shift(command, &library, by));
+        cluster.run_agent(by, shift(command, &library, by));
         cluster.until("two of two replicas decide again", |cluster| {
             cluster.ares(&["submit", "--hold", "--request-id", &format!("at{by}"), "--", "true"]).code == 0
         });
@@ -49,7 +49,7 @@ fn nodes_and_clients_with_years_of_clock_skew_join_and_run_jobs() {
         let mut join = ares(&line.split_whitespace().skip(2).collect::<Vec<_>>());
         join.arg("--dir").arg(cluster.path(name));
         join.args(["--", "--name", name, "--allow-root-jobs", "--containers", "off"]);
-        cluster.machine(name, shifted(join, by));
+        cluster.run_agent(name, shifted(join, by));
     }
     for (name, _, expected) in machines {
         cluster.until("it is ready, and its clock is told", |cluster| {

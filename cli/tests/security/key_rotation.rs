@@ -46,7 +46,7 @@ fn typed_again(cluster: &Cluster, args: &[&str]) -> Ran {
 
 #[test]
 fn an_open_cluster_becomes_secure_under_load() {
-    let mut cluster = Cluster::with_machines();
+    let mut cluster = Cluster::with_nodes();
     cluster.join();
     cluster.join();
     let job = job_until(&cluster, "end");

@@ -123,7 +123,7 @@ fn dev_admits_only_the_account_that_started_it_and_its_job_account() {
 
     let mut harness = Cluster::start();
     let dir = harness.path("dev");
-    harness.machine("dev", ares(&["dev", "--dir", &dir.to_string_lossy(), "--", "sleep", "600"]));
+    harness.run_agent("dev", ares(&["dev", "--dir", &dir.to_string_lossy(), "--", "sleep", "600"]));
     let found = || ports(&server_in(&dir.join("replica/env"))?);
     harness.until("ares dev is up", |_| found().is_some());
     for port in found().expect("three ports") {
@@ -142,7 +142,7 @@ fn a_follower_relays_only_for_allowed_accounts_also_after_a_restart() {
     let mut first = server(&["--join", &cluster.servers[0], "--join-token", &cluster.token]);
     first.args(["--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--allow-accounts", &GUEST.to_string()]);
     for start in [first, server(&[])] {
-        cluster.machine("follower", start);
+        cluster.run_agent("follower", start);
         cluster.until("the follower is up", |_| dir.join("env").exists());
         let servers = server_in(&dir.join("env")).expect("its own address comes first");
         let url = format!("http://{}/v1/jobs", servers.split(',').next().unwrap_or_default());
@@ -194,7 +194,7 @@ fn the_ares_open_link_rejects_other_accounts_and_host_headers() {
         return;
     }
     let mut cluster = Cluster::start();
-    cluster.machine("open", cluster.command(&["open", "--no-browser"]));
+    cluster.run_agent("open", cluster.command(&["open", "--no-browser"]));
     let log = || fs::read_to_string(cluster.path("open.log")).expect("a log");
     cluster.until("the link is printed", |_| log().contains("This link"));
     let link = log().lines().find(|line| line.starts_with("http://")).expect("a link").to_owned();

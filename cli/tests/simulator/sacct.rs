@@ -7,7 +7,7 @@ use crate::harness::{Ran, ares, run};
 use serde_json::Value;
 use trace_simulator::slurm::sacct_command;
 
-/// A machine of 8 GPUs. Until noon 6 of them are busy, and bob waits for all. Slurm lets cy's tasks wait behind him,
+/// A node of 8 GPUs. Until noon 6 of them are busy, and bob waits for all. Slurm lets cy's tasks wait behind him,
 /// though they would fit beside. All else is what such a log also holds.
 const LOG: &str = "\
 JobID|User|Account|Partition|QOS|State|Submit|Eligible|Start|End|Timelimit|ReqTRES|AllocTRES|NodeList|Constraints|Reason|Reservation
@@ -50,7 +50,7 @@ impl Site {
         run(ares(&[&["simulate", "--sacct", log.to_str().expect("text")], args].concat()))
     }
 
-    /// With the list of machines.
+    /// With the list of nodes.
     fn with_nodes(&self, args: &[&str]) -> Ran {
         let nodes = self.path("nodes.txt");
         self.simulate(&[&["--scontrol-nodes", nodes.to_str().expect("text")], args].concat())
@@ -98,7 +98,7 @@ fn sacct_replay_uses_idle_nodes_from_the_node_list() {
     let site = Site::of(LOG);
     let found = site.with_nodes(&["-o", "json"]).json();
     assert_eq!((&found["gpus"], &found["machines_from"]), (&16.into(), &"scontrol".into()));
-    // bob has a machine at once, and cy's tasks are still two at a time.
+    // bob has a node at once, and cy's tasks are still two at a time.
     assert_eq!((&found["all"]["ares_wait"]["mean_s"], &found["users"][0]["name"]), (&600.into(), &"cy".into()));
     let written = site.path("waits.csv");
     site.simulate(&["--waits", written.to_str().expect("text")]).ok();

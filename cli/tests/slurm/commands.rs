@@ -20,7 +20,7 @@ pub struct Site {
 
 impl Site {
     pub fn new() -> Self {
-        Self::on(Cluster::with_machines())
+        Self::on(Cluster::with_nodes())
     }
 
     fn on(cluster: Cluster) -> Self {
@@ -159,7 +159,7 @@ fn clients_get_the_answers_that_they_rely_on() {
     submissions(&site);
     arrays(&site);
     steered_tasks(&site);
-    whole_machines(&site);
+    whole_nodes(&site);
     accounts(&site);
     without_a_cluster(&mut site);
 }
@@ -216,8 +216,8 @@ fn arrays(site: &Site) {
     assert_eq!(steps, format!("{array}_0||\n{array}_0.batch|1|"));
 }
 
-/// A job that names no GPUs has all of its machine; and what it had is known after its end.
-fn whole_machines(site: &Site) {
+/// A job that names no GPUs has all of its node; and what it had is known after its end.
+fn whole_nodes(site: &Site) {
     let script = "--wrap=echo $CUDA_VISIBLE_DEVICES/$SLURM_JOB_GPUS $((SLURM_JOB_END_TIME - SLURM_JOB_START_TIME))";
     site.batch(&["--wait", "--exclusive", "-w", "gpus", "-t5", "-o", "whole", script]);
     let printed = read(&site.here, "whole");

@@ -1,4 +1,4 @@
-//! Tasks of `srun` on several machines: their output, their signals and their end.
+//! Tasks of `srun` on several nodes: their output, their signals and their end.
 
 mod containers;
 mod mpi;
@@ -18,7 +18,7 @@ const TASK: &str = "trap 'echo usr1' USR1\ntrap 'sleep 0.3; echo saved; exit 0' 
                     while :; do sleep 0.1; done 2>/dev/null";
 
 #[test]
-fn tasks_on_other_machines_get_signals_as_those_here_do() {
+fn tasks_on_other_nodes_get_signals_as_those_here_do() {
     let site = Site::new();
     site.script("task.sh", TASK);
     signals(&site);

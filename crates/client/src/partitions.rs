@@ -1,4 +1,4 @@
-//! Partitions: those that `ares partition` has set, else one with all machines.
+//! Partitions: those that `ares partition` has set, else one with all nodes.
 
 use proto::{Client, Error, v1};
 
@@ -10,7 +10,7 @@ pub const LABEL: &str = "partition";
 /// The partition of a site that has set none.
 pub const MAIN: &str = "main";
 
-/// `with_nodes`: with the names of their machines.
+/// `with_nodes`: with the names of their nodes.
 pub async fn all(client: &Client, with_nodes: bool) -> Result<Vec<v1::Partition>, Error> {
     let request = v1::ListPartitionsRequest { read: read_mode(false), nodes: with_nodes };
     let set = match client.list_partitions(request).await {
@@ -69,7 +69,7 @@ pub fn bounded(
     Ok((within(chosen, constraint), limit_ms))
 }
 
-/// The machines of any of the partitions that meet the job's own constraint, too.
+/// The nodes of any of the partitions that meet the job's own constraint, too.
 fn within(chosen: &[&v1::Partition], own: &str) -> String {
     if chosen.is_empty() || chosen.iter().any(|partition| partition.constraint.is_empty()) {
         return own.to_owned();

@@ -57,8 +57,8 @@ impl Needs {
                 return Err(Failure::usage("a pending job cannot be changed to a share of a GPU")
                     .advise("cancel it, then use ares resubmit ID with --gpus"));
             }
-            Some(Gpus::Machine(machine)) => {
-                return Err(Failure::usage(format!("--gpus {machine:?} is not a number of GPUs")));
+            Some(Gpus::Machine(node)) => {
+                return Err(Failure::usage(format!("--gpus {node:?} is not a number of GPUs")));
             }
         };
         let names = if *types == ["any"] { Vec::new() } else { types.clone() };

@@ -1,8 +1,8 @@
 //! The file through which an attempt hands its checkpoints to the agent. It works while the agent or the cluster is down.
 //!
 //! The job's account owns the file, but not its directory. The job appends a line of JSON for each checkpoint, and the
-//! agent one for each response of the cluster. While it takes a snapshot, the agent also touches the file as a heartbeat.
-//! The job holds a lock while it waits for a snapshot, so a request is void once its caller is killed or the node reboots.
+//! agent one for each response of the cluster. While it takes a version, the agent also touches the file as a heartbeat.
+//! The job holds a lock while it waits for a version, so a request is void once its caller is killed or the node reboots.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -28,19 +28,19 @@ pub struct Checkpoint {
     pub step: u64,
     /// Set for a managed checkpoint. Agents up to 0.3.0 ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub snapshot: Option<SnapshotRequest>,
+    pub snapshot: Option<VersionRequest>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotRequest {
+pub struct VersionRequest {
     /// Relative to the work directory.
     pub path: String,
-    /// Orders an attempt's snapshots.
+    /// Orders an attempt's checkpoint versions.
     pub sequence: u64,
 }
 
 #[cfg(target_os = "linux")]
-impl SnapshotRequest {
+impl VersionRequest {
     /// Each request locks a byte of its own, since ranks may wait concurrently.
     fn lock(&self, kind: libc::c_int) -> libc::flock {
         let l_start = self.sequence.cast_signed() & i64::MAX;
@@ -62,15 +62,15 @@ impl Checkpoint {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// The cluster has recorded the path, and has no snapshot.
+    /// The cluster has recorded the path, and has no checkpoint version.
     Replicated,
     Refused {
         reason: String,
         message: String,
     },
-    /// The cluster cannot keep a snapshot. The agent relays the path instead, and responds again.
+    /// The cluster cannot keep a checkpoint version. The agent relays the path instead, and responds again.
     Unmanaged,
-    /// The snapshot is complete, and the job may change the files. Further responses follow.
+    /// The checkpoint version is complete, and the job may change the files. Further responses follow.
     Saved {
         warning: String,
     },
@@ -81,7 +81,7 @@ pub enum Response {
     Durable {
         warning: String,
     },
-    /// There is no snapshot. The job writes this itself if it stops waiting, since its files may change from then on.
+    /// There is no checkpoint version. The job writes this itself if it stops waiting, since its files may change from then on.
     Failed {
         message: String,
     },
@@ -116,7 +116,7 @@ impl CheckpointLog {
         self.append(&Line::Checkpoint(checkpoint.clone()))?.sync_all()
     }
 
-    /// Records a request for a snapshot, which is awaited until the returned file is closed.
+    /// Records a request for a checkpoint version, which is awaited until the returned file is closed.
     pub fn request(&self, checkpoint: &Checkpoint) -> io::Result<File> {
         let file = self.open(File::options().read(true))?;
         #[cfg(target_os = "linux")]
@@ -128,7 +128,7 @@ impl CheckpointLog {
     }
 
     #[cfg(target_os = "linux")]
-    pub fn is_awaited(&self, request: &SnapshotRequest) -> io::Result<bool> {
+    pub fn is_awaited(&self, request: &VersionRequest) -> io::Result<bool> {
         let mut lock = request.lock(libc::F_WRLCK);
         fcntl(self.open(File::options().read(true))?, FcntlArg::F_OFD_GETLK(&mut lock))?;
         Ok(libc::c_int::from(lock.l_type) != libc::F_UNLCK)
@@ -192,7 +192,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = CheckpointLog::in_dir(dir.path());
         log.create(dir.path()).unwrap();
-        let request = |sequence| SnapshotRequest { path: "ck".into(), sequence };
+        let request = |sequence| VersionRequest { path: "ck".into(), sequence };
         let checkpoint = Checkpoint { snapshot: Some(request(2)), ..Checkpoint::new("ck".into(), 0) };
         let _lock = log.request(&checkpoint).unwrap();
         assert_eq!([1, 2, 3, u64::MAX].map(|it| log.is_awaited(&request(it)).unwrap()), [false, true, false, false]);

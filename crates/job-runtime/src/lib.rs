@@ -7,7 +7,7 @@ pub mod ca_rotation;
 pub mod checkpoint_log;
 pub mod fenced_files;
 pub mod file_lock;
-pub mod gpu_claims;
+pub mod gpu_locks;
 pub mod huge_pages;
 pub mod inherited;
 pub mod line_buffer;

@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 
 use crate::steps::retry_on_disk_fault;
 
-/// In an attempt's work directory: the counter, and the claims of steps on cores and GPUs.
+/// In an attempt's work directory: the counter, and the locks of steps on cores and GPUs.
 pub const DIR: &str = ".srun";
 
 pub fn dir(attempt_dir: &Path) -> PathBuf {
     attempt_dir.join("work").join(DIR)
 }
 
-/// Holds the lock under which a step takes its claims and its number. It keeps two steps from deadlocking on partial
-/// claims.
+/// Holds the lock under which a step takes its resource locks and its number. It keeps two steps from deadlocking on partial
+/// locks.
 pub struct StepCounter {
     path: PathBuf,
     _lock: File,

@@ -2,7 +2,7 @@
 
 use rustix::process::Resource;
 
-/// The GPUs that a step sees without claiming them, as positions in the rank's list, such as `0,1`. Empty = none.
+/// The GPUs that a step sees without locking them, as positions in the rank's list, such as `0,1`. Empty = none.
 pub const SHARED_GPUS: &str = "ARES_SHARED_GPUS";
 /// Soft resource limits, such as `NOFILE=900,STACK=unlimited`.
 pub const LIMITS: &str = "ARES_SOFT_LIMITS";

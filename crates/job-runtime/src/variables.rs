@@ -85,7 +85,7 @@ pub const RESERVED_VARIABLES: [&str; 20] = [
 /// Further ones, unless the job has `no_rank_variables`.
 pub const RANK_VARIABLES: [&str; 5] = ["RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"];
 
-/// Colon-separated lists of places to load code from. In a job with an upload, they follow the code into the snapshot.
+/// Colon-separated lists of places to load code from. In a job with an upload, they follow the code into the archive.
 pub const SEARCH_PATHS: [&str; 7] =
     ["PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "LD_PRELOAD", "LIBRARY_PATH", "CPATH", "PKG_CONFIG_PATH"];
 

@@ -25,7 +25,7 @@ use statemachine::{JobId, State, TenantId, Token};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Tenfold from one to the next.
-const MACHINES: [usize; 3] = [100, 1_000, 10_000];
+const NODES: [usize; 3] = [100, 1_000, 10_000];
 const GPUS: usize = 8;
 const MINUTE: u64 = 60_000;
 
@@ -79,10 +79,10 @@ const CASES: &[(&str, Bar, Set)] = &[
 fn of_case(criterion: &mut Criterion, (name, bar, set): &(&str, Bar, Set)) -> Option<String> {
     let mut costs: Vec<f64> = Vec::new();
     let mut placed = 0;
-    for machines in MACHINES {
+    for nodes in NODES {
         let (case, best) = (OnceCell::new(), Cell::new(f64::INFINITY));
-        criterion.bench_with_input(BenchmarkId::new(*name, machines), &machines, |bencher, machines| {
-            let case = case.get_or_init(|| set(*machines));
+        criterion.bench_with_input(BenchmarkId::new(*name, nodes), &nodes, |bencher, nodes| {
+            let case = case.get_or_init(|| set(*nodes));
             bencher.iter_custom(|rounds| {
                 let took = case.run(rounds);
                 best.set(best.get().min(took.as_secs_f64() / rounds as f64));
@@ -142,7 +142,7 @@ impl Case {
             let began = cpu_time();
             if self.asks_why {
                 let state = &self.states[round as usize % 2];
-                black_box(why(state, &mut cache, state.front_task(self.last), &self.site.unheard));
+                black_box(why(state, &mut cache, state.front_task(self.last), &self.site.silent_nodes));
             } else {
                 black_box(self.cycle(&mut cache, round));
             }
@@ -153,7 +153,7 @@ impl Case {
 
     fn cycle(&self, cache: &mut Cache, round: u64) -> Plan {
         let limits = Limits { steps: u64::MAX, planned_starts: Some(self.planned_starts), ..Limits::for_leader() };
-        plan(&self.states[round as usize % 2], cache, &limits, &self.site.unheard)
+        plan(&self.states[round as usize % 2], cache, &limits, &self.site.silent_nodes)
     }
 
     fn placed(&self) -> usize {
@@ -190,9 +190,9 @@ const GANGS: Mix = Mix { shapes: |_| vec![on_nodes(4).ranks(8).gpus(1)], on_each
 /// A thousand for the largest cluster, of 1 to 8 GPUs.
 const MANY: Mix = Mix { shapes: many_shapes, on_each: 2 };
 
-fn many_shapes(machines: usize) -> Vec<Shape> {
+fn many_shapes(nodes: usize) -> Vec<Shape> {
     let of = |n: usize| Shape { mem_mib_per_rank: 1_000 + n as u64, ..gpus(1 + (n % 8) as u16) };
-    (0..machines / 10).map(of).collect()
+    (0..nodes / 10).map(of).collect()
 }
 
 /// Submits `count` jobs, cycling through the shapes and the time limits in minutes. Returns the last one.
@@ -210,7 +210,7 @@ fn start(site: &mut Site) -> Vec<Token> {
     let mut tokens = Vec::new();
     loop {
         let limits = Limits { planned_starts: Some(0), ..Limits::default() };
-        let plan = plan(&site.state, &mut cache, &limits, &site.unheard);
+        let plan = plan(&site.state, &mut cache, &limits, &site.silent_nodes);
         if plan.places.is_empty() {
             return tokens;
         }

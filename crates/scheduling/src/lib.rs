@@ -27,7 +27,7 @@ pub use explain::start_estimate::Start;
 pub use explain::why::{Why, why};
 pub use explain::{Explainer, reason_for};
 pub use placement::allocations::ENDLESS_MS;
-pub use plan::recover_memory::{memory_of, recall};
+pub use plan::recover_carryover::{carryover_of, recall};
 pub use plan::{Cache, Limits, Plan, PlannedStart, plan};
 /// A node's link topology, for callers that have no state.
 pub use statemachine::record::{Class, Nic, PciClass};

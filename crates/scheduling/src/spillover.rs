@@ -59,7 +59,7 @@ pub struct Estimate {
 pub struct SpilloverGroup {
     /// An array appears once per task.
     pub jobs: Vec<JobId>,
-    pub abroad: FederationPolicy,
+    pub policy: FederationPolicy,
     gpus: u64,
     gpu_types: Vec<String>,
     /// The longest wait elsewhere that is a gain; `None` = the jobs may not run here.
@@ -79,8 +79,8 @@ pub fn needs_forecast(state: &State) -> bool {
     state.leavers().take(MAX_JOBS_PER_ROUND).any(|(_, job)| !job.holds.elsewhere)
 }
 
-pub fn outlook(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>) -> Forecast {
-    Forecast::new(state, cache, unheard, MAX_ESTIMATE_STEPS)
+pub fn outlook(state: &State, cache: &mut Cache, silent_nodes: &BTreeSet<NodeId>) -> Forecast {
+    Forecast::new(state, cache, silent_nodes, MAX_ESTIMATE_STEPS)
 }
 
 /// Groups the jobs that should move. Without a forecast, these are only the jobs that may not run here.
@@ -91,16 +91,18 @@ pub fn spillover_groups(
 ) -> Vec<SpilloverGroup> {
     let (mut groups, mut places) = (Vec::<SpilloverGroup>::new(), BTreeMap::new());
     for (id, job) in state.leavers().take(MAX_JOBS_PER_ROUND).filter(|(id, _)| !is_resting(*id)) {
-        let Some((abroad, (tasks, gains_within_ms))) = job.spec.abroad().zip(leaving(state, forecast, id, job)) else {
+        let Some((policy, (tasks, gains_within_ms))) =
+            job.spec.federation_policy().zip(leaving(state, forecast, id, job))
+        else {
             continue;
         };
         let spec = &job.spec;
-        let alike = (&spec.shape, spec.limit_ms, spec.licenses(), abroad, job.holds.elsewhere);
+        let alike = (&spec.shape, spec.limit_ms, spec.licenses(), policy, job.holds.elsewhere);
         // Once the first job has moved, the next inherits its start, so the first job's gain applies to all.
         let place = *places.entry(alike).or_insert_with(|| {
             let gpu_types = spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect();
             let gpus = spec.shape.gpus().into();
-            groups.push(SpilloverGroup { jobs: Vec::new(), abroad: abroad.clone(), gpus, gpu_types, gains_within_ms });
+            groups.push(SpilloverGroup { jobs: Vec::new(), policy: policy.clone(), gpus, gpu_types, gains_within_ms });
             groups.len() - 1
         });
         let jobs = &mut groups[place].jobs;
@@ -123,7 +125,7 @@ fn leaving(state: &State, forecast: Option<&Forecast>, id: JobId, job: &Job) -> 
         Start::Unknown => return Some((tasks, Some(0))),
         Start::At(at_ms) => at_ms.saturating_sub(state.meta.clock_ms),
     };
-    let wait_ms = wait_ms.saturating_add(copy_ms(job.spec.abroad()?, &state.meta.federation.data));
+    let wait_ms = wait_ms.saturating_add(copy_ms(job.spec.federation_policy()?, &state.meta.federation.data));
     if let Some(left_ms) = wait_ms.checked_sub(MIN_GAIN_MS) {
         return Some((tasks, Some(left_ms.min(wait_ms / 4 * 3))));
     }
@@ -134,8 +136,8 @@ fn leaving(state: &State, forecast: Option<&Forecast>, id: JobId, job: &Job) -> 
     Some((go, Some(0)))
 }
 
-fn copy_ms(abroad: &FederationPolicy, there: &BTreeSet<String>) -> u64 {
-    let lacking = abroad.data.iter().filter(|(name, _)| !there.contains(*name));
+fn copy_ms(policy: &FederationPolicy, there: &BTreeSet<String>) -> u64 {
+    let lacking = policy.data.iter().filter(|(name, _)| !there.contains(*name));
     lacking.fold(0, |sum, (_, mib)| sum.saturating_add(mib.saturating_mul(TRANSFER_MS_PER_MIB)))
 }
 
@@ -155,11 +157,11 @@ impl CandidatePartner {
     }
 
     /// The job's own condition that keeps it from this partner. `gpu_types` as for the price.
-    pub fn unmet_condition(&self, abroad: &FederationPolicy, gpu_types: Option<&[String]>) -> Option<String> {
+    pub fn unmet_condition(&self, policy: &FederationPolicy, gpu_types: Option<&[String]>) -> Option<String> {
         let price = self.price(gpu_types);
-        match abroad.max_price {
-            _ if !abroad.names(&self.name) => Some("the job's --cluster does not include it".to_owned()),
-            _ if !abroad.allows(&self.name, &self.region) => Some(format!("it is not in region {}", abroad.region)),
+        match policy.max_price {
+            _ if !policy.names(&self.name) => Some("the job's --cluster does not include it".to_owned()),
+            _ if !policy.allows(&self.name, &self.region) => Some(format!("it is not in region {}", policy.region)),
             Some(most) if price > most => {
                 Some(format!("its price of {}.{:02} is above the job's --max-price", price / 100, price % 100))
             }
@@ -174,13 +176,13 @@ impl SpilloverGroup {
     }
 
     fn allowed<'a>(&self, partners: &'a [CandidatePartner]) -> impl Iterator<Item = &'a CandidatePartner> {
-        partners.iter().filter(|partner| partner.unmet_condition(&self.abroad, self.types()).is_none())
+        partners.iter().filter(|partner| partner.unmet_condition(&self.policy, self.types()).is_none())
     }
 
     /// The partners to query for an estimate. `seed` is any number that differs between home clusters and rounds.
     pub fn partners_to_query<'a>(&self, partners: &'a [CandidatePartner], seed: u64) -> Vec<&'a CandidatePartner> {
         let has_gain = |partner: &&CandidatePartner| {
-            self.gains_within_ms.is_none_or(|within_ms| copy_ms(&self.abroad, &partner.data) <= within_ms)
+            self.gains_within_ms.is_none_or(|within_ms| copy_ms(&self.policy, &partner.data) <= within_ms)
         };
         let has_room = |partner: &CandidatePartner| partner.free_gpus(&self.gpu_types) >= self.gpus;
         let mut best: Vec<&CandidatePartner> = self.allowed(partners).filter(has_gain).collect();
@@ -209,7 +211,7 @@ impl SpilloverGroup {
         }
         let most_ms = self.gains_within_ms.unwrap_or(u64::MAX);
         let starts = answers.iter().filter_map(|(partner, estimate)| {
-            let ready_ms = estimate.start_ms?.saturating_add(copy_ms(&self.abroad, &partner.data));
+            let ready_ms = estimate.start_ms?.saturating_add(copy_ms(&self.policy, &partner.data));
             (ready_ms <= most_ms).then_some((ready_ms, *partner, estimate))
         });
         let soonest_ms = starts.clone().map(|(ready_ms, ..)| ready_ms).min()?;
@@ -226,7 +228,7 @@ impl SpilloverGroup {
 }
 
 /// Declines the offers that could never run here, would not start as promised, or would make an earlier guest late.
-pub fn admit(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>, name: &str, intake: &mut Intake) {
+pub fn admit(state: &State, cache: &mut Cache, silent_nodes: &BTreeSet<NodeId>, name: &str, intake: &mut Intake) {
     let Some(home) = state.partners.get(&name.to_owned()).map(|home| home.cluster) else { return };
     let mut with = state.clone();
     let body = Federate::TakeIn { name: name.to_owned(), intake: intake.clone() }.into();
@@ -236,8 +238,8 @@ pub fn admit(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>, name:
         return;
     }
     let has_promises = intake.offers.iter().any(|offer| offer.within_ms.is_some());
-    let after = if has_promises { outlook(&with, cache, unheard) } else { Forecast::default() };
-    let is_in_the_way = has_promises && delays_guests(state, &after, || outlook(state, cache, unheard));
+    let after = if has_promises { outlook(&with, cache, silent_nodes) } else { Forecast::default() };
+    let is_in_the_way = has_promises && delays_guests(state, &after, || outlook(state, cache, silent_nodes));
     for offer in &mut intake.offers {
         // An offer that was already declined has no job.
         let id = with.guest(home, offer.origin.loan).map(|(_, guest)| guest.job).unwrap_or_default();

@@ -20,7 +20,7 @@ use statemachine::spec::Shape;
 use statemachine::{Command, JobId, Outcome, Token};
 use trace_simulator::rng::Rng;
 
-const MACHINES: usize = 1_250;
+const NODES: usize = 1_250;
 const GPUS: usize = 8;
 const RACK: usize = 10;
 const BLOCK: usize = 50;
@@ -99,7 +99,7 @@ fn draw(seed: u64, most: u64) -> Vec<JobRequest> {
         asks.push(JobRequest { at_ms: 0, nodes, gpus, runs_ms, collectives, limit_ms, class });
     }
     let gpu_ms: u64 = asks.iter().map(|ask| u64::from(ask.nodes) * u64::from(ask.gpus) * ask.runs_ms).sum();
-    let span_ms = gpu_ms * 100 / (MACHINES * GPUS) as u64 / LOAD;
+    let span_ms = gpu_ms * 100 / (NODES * GPUS) as u64 / LOAD;
     let mut times: Vec<u64> = (0..JOBS).map(|_| rng.below(span_ms as usize) as u64).collect();
     times.sort_unstable();
     asks.iter_mut().zip(times).for_each(|(ask, at_ms)| ask.at_ms = at_ms);
@@ -139,7 +139,7 @@ struct Simulation {
 impl Simulation {
     fn new(how: RackPolicy, mut asks: Vec<JobRequest>) -> (Self, Vec<Shape>) {
         let mut site = Site::default();
-        for n in 0..MACHINES {
+        for n in 0..NODES {
             let (block, rack) = (format!("b{:02}", n / BLOCK), format!("r{:03}", n / RACK));
             let labels = [("block", block.as_str()), ("rack", rack.as_str())];
             site.join_with(&format!("n{n:04}"), hgx("h100"), if how == RackPolicy::BestFit { &[] } else { &labels });
@@ -211,7 +211,7 @@ impl Simulation {
         // The waiting jobs, in their order, on idle GPUs as if these were together.
         let waiting = state.index.queue.keys().map(|key| asks(&key.task.job));
         let left = waiting.fold(idle, |left, ask| left.checked_sub(ask).unwrap_or(left));
-        metrics.used += ((MACHINES * GPUS) as u64 - idle) * ms;
+        metrics.used += ((NODES * GPUS) as u64 - idle) * ms;
         metrics.idle += (idle - left) * ms;
         self.now_ms = to_ms.max(self.now_ms);
         self.site.state.meta.clock_ms = self.site.state.meta.clock_ms.max(self.now_ms);
@@ -219,7 +219,7 @@ impl Simulation {
 
     fn cycles(&mut self) {
         loop {
-            let plan = plan(&self.site.state, &mut self.cache, &Limits::default(), &self.site.unheard);
+            let plan = plan(&self.site.state, &mut self.cache, &Limits::default(), &self.site.silent_nodes);
             let tokens = self.site.grant(&plan);
             for (token, place) in tokens.into_iter().zip(&plan.places) {
                 self.start(token, place);
@@ -295,7 +295,7 @@ impl Metrics {
 fn main() {
     let seeds: Vec<u64> = std::env::args().skip(1).map(|seed| seed.parse().expect("a number")).collect();
     let seeds = if seeds.is_empty() { vec![1] } else { seeds };
-    println!("a seed: {JOBS} jobs on {MACHINES} machines of {GPUS} GPUs, {RACK} a rack, {BLOCK} a block");
+    println!("a seed: {JOBS} jobs on {NODES} machines of {GPUS} GPUs, {RACK} a rack, {BLOCK} a block");
     for most in COLLECTIVES {
         println!("collectives take up to {most} % of a gang's run");
         for (name, how) in [
@@ -314,7 +314,7 @@ fn run(seeds: &[u64], most: u64, name: &str, how: RackPolicy) {
     let (mut metrics, mut all_ms) = (Metrics::default(), 0);
     for seed in seeds {
         let (play, shapes) = Simulation::new(how, draw(*seed, most));
-        all_ms += play.last_ask_ms * (MACHINES * GPUS) as u64;
+        all_ms += play.last_ask_ms * (NODES * GPUS) as u64;
         metrics.add(play.run(&shapes));
     }
     metrics.waits_ms.sort_unstable();

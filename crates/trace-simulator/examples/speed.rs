@@ -15,7 +15,7 @@ const JOBS: usize = 500_000;
 /// The number of rows in the Slurm log.
 const ROWS: usize = 1_000_000;
 
-/// More demand than 1,250 machines of 8 GPUs have: 1 to 64 GPUs, heavy-tailed run times, limits of 1 to 10 times those.
+/// More demand than 1,250 nodes of 8 GPUs have: 1 to 64 GPUs, heavy-tailed run times, limits of 1 to 10 times those.
 fn overloaded() -> Trace {
     let mut rng = Rng::new(1);
     let mut submit_s = 0;
@@ -33,7 +33,7 @@ fn overloaded() -> Trace {
     read(("jobs", &jobs), ("nodes", &format!("name,gpus\n{nodes}"))).expect("a well-formed trace")
 }
 
-/// A third of a million jobs, each with two steps, that keep 380 machines of 8 GPUs nearly full.
+/// A third of a million jobs, each with two steps, that keep 380 nodes of 8 GPUs nearly full.
 fn month() -> String {
     // A midnight.
     const BEGIN_S: usize = 20_000 * 86_400;

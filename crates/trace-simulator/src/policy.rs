@@ -1,4 +1,4 @@
-//! The policies by name: which waiting jobs start, and on which machines.
+//! The policies by name: which waiting jobs start, and on which nodes.
 
 use crate::placement::score::Score;
 
@@ -18,7 +18,7 @@ pub enum Queue {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheduler {
-    /// `scheduling::plan`, which also chooses the machines.
+    /// `scheduling::plan`, which also chooses the nodes.
     Planner,
     Baseline(Queue, Score),
 }

@@ -1,4 +1,4 @@
-//! The machines of a simulation: what each has, what is free, and what a request takes.
+//! The nodes of a simulation: what each has, what is free, and what a request takes.
 
 pub use statemachine::record::MILLI_PER_GPU;
 
@@ -33,7 +33,7 @@ impl Request {
     }
 }
 
-/// What a machine has.
+/// What a node has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capacity {
     pub gpus: u32,
@@ -43,11 +43,11 @@ pub struct Capacity {
     pub mem_mib: u32,
 }
 
-/// A machine's free resources.
+/// A node's free resources.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Free {
     pub whole: u32,
-    /// GPUs that are given out in shares: a name that is unique in the machine, and the thousandths left.
+    /// GPUs that are given out in shares: a name that is unique in the node, and the thousandths left.
     pub shared: Vec<(u16, u16)>,
     pub cpus: u32,
     pub mem_mib: u32,
@@ -62,8 +62,8 @@ pub enum Slot {
 }
 
 impl Free {
-    pub fn of(machine: &Capacity) -> Self {
-        Self { whole: machine.gpus, shared: Vec::new(), cpus: machine.cpus, mem_mib: machine.mem_mib }
+    pub fn of(node: &Capacity) -> Self {
+        Self { whole: node.gpus, shared: Vec::new(), cpus: node.cpus, mem_mib: node.mem_mib }
     }
 
     pub fn fits(&self, request: &Request) -> bool {
@@ -148,26 +148,26 @@ impl Free {
     }
 }
 
-/// Machines and what is free on them. A clone serves to try placements.
+/// Nodes and what is free on them. A clone serves to try placements.
 #[derive(Clone, Debug)]
 pub struct NodePool {
-    pub machines: Vec<Capacity>,
+    pub nodes: Vec<Capacity>,
     pub free: Vec<Free>,
 }
 
 impl NodePool {
-    pub fn new(machines: Vec<Capacity>) -> Self {
-        let free = machines.iter().map(Free::of).collect();
-        Self { machines, free }
+    pub fn new(nodes: Vec<Capacity>) -> Self {
+        let free = nodes.iter().map(Free::of).collect();
+        Self { nodes, free }
     }
 
-    /// GPUs of all machines.
+    /// GPUs of all nodes.
     pub fn gpus(&self) -> u64 {
-        self.machines.iter().map(|machine| u64::from(machine.gpus)).sum()
+        self.nodes.iter().map(|node| u64::from(node.gpus)).sum()
     }
 
     pub fn fits(&self, node: usize, request: &Request) -> bool {
-        let accepted = request.gpus == 0 || request.accepts(self.machines[node].gpu_type);
+        let accepted = request.gpus == 0 || request.accepts(self.nodes[node].gpu_type);
         accepted && self.free[node].fits(request)
     }
 

@@ -24,7 +24,7 @@ pub struct RunInterval {
 /// The simulation of a whole trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Schedule {
-    /// By job; `None` for a job that the machines of its pool could never hold.
+    /// By job; `None` for a job that the nodes of its pool could never hold.
     pub outcomes: Vec<Option<JobOutcome>>,
     pub intervals: Vec<RunInterval>,
 }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use scheduling::Start;
 use scheduling::explain::why::why;
 use scheduling::plan::{Cache, Limits, plan};
-use site::{MachineModel, Site, cpu_only, gpus, on_nodes, pairs};
+use site::{NodeModel, Site, cpu_only, gpus, on_nodes, pairs};
 use statemachine::command::SetPolicy;
 use statemachine::settings::OrderBy;
 use statemachine::spec::Shape;
@@ -52,16 +52,16 @@ struct Estimate {
 }
 
 impl Replay {
-    /// Equal machines with one GPU each.
-    fn new(machines: usize) -> Self {
-        let one = MachineModel { gpu_type: "cpu", class: pairs(1, 0, 0), cores_by_numa: vec![1, 1], mem_mib: 1_000 };
-        Self::on(vec![one; machines])
+    /// Equal nodes with one GPU each.
+    fn new(nodes: usize) -> Self {
+        let one = NodeModel { gpu_type: "cpu", class: pairs(1, 0, 0), cores_by_numa: vec![1, 1], mem_mib: 1_000 };
+        Self::on(vec![one; nodes])
     }
 
-    fn on(machines: Vec<MachineModel>) -> Self {
+    fn on(nodes: Vec<NodeModel>) -> Self {
         let mut site = Site::default();
-        for (n, machine) in machines.into_iter().enumerate() {
-            site.join(&format!("n{n:03}"), machine);
+        for (n, node) in nodes.into_iter().enumerate() {
+            site.join(&format!("n{n:03}"), node);
         }
         Self {
             site,
@@ -90,8 +90,8 @@ impl Replay {
     }
 
     fn cycle(&mut self) {
-        let plan = plan(&self.site.state, &mut self.cache, &self.limits, &self.site.unheard);
-        self.limits.memory = plan.memory(&self.site.state);
+        let plan = plan(&self.site.state, &mut self.cache, &self.limits, &self.site.silent_nodes);
+        self.limits.carryover = plan.carryover(&self.site.state);
         let tokens = self.site.grant(&plan);
         tokens.iter().for_each(|token| self.site.started(*token));
         let now = self.site.state.meta.clock_ms;
@@ -118,7 +118,8 @@ impl Replay {
     }
 
     fn ask(&mut self, job: JobId) -> Estimate {
-        let answer = why(&self.site.state, &mut self.cache, TaskKey::only(job), &self.site.unheard).expect("it waits");
+        let answer =
+            why(&self.site.state, &mut self.cache, TaskKey::only(job), &self.site.silent_nodes).expect("it waits");
         let now = self.site.state.meta.clock_ms;
         let time = |start| match start {
             Start::Now => Some(now),
@@ -136,7 +137,7 @@ fn log(name: &str) -> Trace {
 
 fn measure(name: &str, order: OrderBy, most_late: usize) {
     let mut trace = log(name);
-    let pool: u32 = trace.machines.iter().map(|machine| machine.gpus).sum();
+    let pool: u32 = trace.nodes.iter().map(|node| node.gpus).sum();
     trace.jobs.retain(|job| job.request.gpus <= pool);
     trace.jobs.truncate(JOBS);
     let mut play = Replay::new(pool as usize);
@@ -165,7 +166,7 @@ fn measure(name: &str, order: OrderBy, most_late: usize) {
         .metrics(&trace);
     let simulated = metrics.bounded_slowdown_mean;
     println!("{name}: simulated {policy} {simulated} thousandths, at worst {}", metrics.bounded_slowdown_max);
-    // A cluster does better where it protects large jobs for which machines idle, which the simulator does not.
+    // A cluster does better where it protects large jobs for which nodes idle, which the simulator does not.
     let is_near = mean * 10 <= simulated * 11 && mean * 10 >= simulated * 8;
     assert!(is_near, "{name}: what a cluster runs is not what is simulated");
 }
@@ -233,7 +234,7 @@ fn start_estimates_are_accurate_on_sdsc_sp2() {
 /// and an exact time limit, and nothing fails.
 fn measure_kept(name: &str, mut play: Replay, shape_of: impl Fn(u16) -> Shape) -> (usize, usize) {
     let mut trace = log(name);
-    let pool: u32 = trace.machines.iter().map(|machine| machine.gpus).sum();
+    let pool: u32 = trace.nodes.iter().map(|node| node.gpus).sum();
     trace.jobs.retain(|job| job.request.gpus <= pool);
     trace.jobs.truncate(RESERVED_JOBS);
     play.site.policy(SetPolicy { order: Some(OrderBy::Fifo), ..SetPolicy::default() });
@@ -275,14 +276,14 @@ fn measure_kept(name: &str, mut play: Replay, shape_of: impl Fn(u16) -> Shape) -
 #[ignore = "minutes without optimisation: .ci/run has it in the simulator's build, with ARES_TEST_DATA"]
 fn no_job_starts_later_than_estimated_on_a_single_node() {
     for (name, processors) in [("kth-sp2", 100), ("sdsc-sp2", 128)] {
-        let one = MachineModel { cores_by_numa: vec![processors], ..cpu_only() };
+        let one = NodeModel { cores_by_numa: vec![processors], ..cpu_only() };
         let shape_of = |cores_per_rank| Shape { cores_per_rank, mem_mib_per_rank: 1, ..gpus(0) };
         let (late, all) = measure_kept(name, Replay::on(vec![one]), shape_of);
         assert!(late == 0, "{name}: {late} of {all}");
     }
 }
 
-/// A planned start is on certain machines, and the next cycle may choose others: then jobs behind it may start at other
+/// A planned start is on certain nodes, and the next cycle may choose others: then jobs behind it may start at other
 /// times.
 #[test]
 #[ignore = "minutes without optimisation: .ci/run has it in the simulator's build, with ARES_TEST_DATA"]

@@ -40,7 +40,7 @@ fn gpu_allocation_at_saturation_matches_published_results() {
 #[ignore = "needs ARES_TEST_DATA"]
 fn the_planner_fills_at_least_as_well_as_fgd() {
     let mut trace = list("default");
-    trace.machines = trace.machines.into_iter().step_by(4).collect();
+    trace.nodes = trace.nodes.into_iter().step_by(4).collect();
     let (fgd, planner) = (median(&trace, "fgd", 1, true), median(&trace, "default", 1, true));
     assert!(planner >= fgd, "{planner} hundredths, fgd {fgd}");
 }
@@ -54,9 +54,9 @@ fn the_planner_drops_shares_that_do_not_fit() {
 
 #[test]
 fn released_resources_are_free_again() {
-    let machine = Capacity { gpus: 2, gpu_type: 0, cpus: 8_000, mem_mib: 1_024 };
+    let node = Capacity { gpus: 2, gpu_type: 0, cpus: 8_000, mem_mib: 1_024 };
     let share = |milli| Request { gpus: 1, milli, cpus: 1_000, mem_mib: 1, types: 0 };
-    let mut free = Free::of(&machine);
+    let mut free = Free::of(&node);
     let first = free.take(&share(300), Slot::Fresh);
     assert_eq!((free.whole, free.milli(), first), (1, 1_700, Some(0)));
     // The rest of the shared GPU comes before a whole one, and a share that is too large for it does not fit there.
@@ -66,7 +66,7 @@ fn released_resources_are_free_again() {
     let second = free.take(&share(700), Slot::Shared(0));
     free.give(&share(300), first);
     free.give(&share(700), second);
-    assert_eq!(free, Free::of(&machine));
+    assert_eq!(free, Free::of(&node));
 }
 
 #[test]

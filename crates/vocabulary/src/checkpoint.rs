@@ -17,7 +17,7 @@ pub fn check_path(path: &str) -> Result<(), String> {
 pub const MAX_SNAPSHOT_BYTES: u64 = 1024 << 30;
 
 /// Whether this is a valid path of a managed checkpoint, which stays within the work directory.
-pub fn is_snapshot_path(path: &str) -> bool {
+pub fn is_checkpoint_path(path: &str) -> bool {
     check_path(path).is_ok() && (path == "." || path.split('/').all(|part| !matches!(part, "" | "." | "..")))
 }
 

@@ -100,7 +100,7 @@ pub fn is_unfit(reason: &str) -> bool {
 }
 
 /// In the reason of a silent node whose host now runs another agent, so that operators do not assume it is dead.
-pub const LIVES: &str = "its machine lives";
+pub const HOST_IS_ALIVE: &str = "its machine lives";
 
 /// The reason text of a removed machine that registered again.
 pub const REMOVED: &str = "removed by an operator; ares node resume takes it back";
@@ -108,11 +108,11 @@ pub const REMOVED: &str = "removed by an operator; ares node resume takes it bac
 /// How the verdict of a reclaimed attempt begins.
 pub const RECLAIMED: &str = "idle GPUs reclaimed";
 
-/// The reason text of a machine that was shut out.
-pub const SHUT_OUT: &str = "shut out by an operator; ares invite lets it join again";
+/// The reason text of a machine that was revoked.
+pub const ACCESS_REVOKED: &str = "shut out by an operator; ares invite lets it join again";
 
 /// The reason text of a machine that has not registered since the restore.
-pub const UNHEARD: &str = "its agent has not registered since the restore from a backup";
+pub const NOT_REGISTERED_SINCE_RESTORE: &str = "its agent has not registered since the restore from a backup";
 
 /// Ends the reason of a node that is out of service after launch failures.
 pub const RETRIED: &str = "it is tried again by itself";
@@ -226,7 +226,11 @@ mod tests {
 
     #[test]
     fn recognizes_stored_text() {
-        assert!([REMOVED, SHUT_OUT, UNHEARD, RETRIED, RENAMED].into_iter().all(explains_recovery));
+        assert!(
+            [REMOVED, ACCESS_REVOKED, NOT_REGISTERED_SINCE_RESTORE, RETRIED, RENAMED]
+                .into_iter()
+                .all(explains_recovery)
+        );
         assert!(!explains_recovery("new fans"));
         assert!(is_manual_quarantine(&manual_quarantine("slow", "n1", 0)));
     }

@@ -69,7 +69,7 @@ pub struct Options {
     /// Host by which other machines reach this one. `None` = the listening address; if that is every address, the
     /// machine's outward address, or the host's name without one.
     pub advertise: Option<String>,
-    /// The value of `--gpus`: `sim:NAME` or `sim:FILE`; `None` = the machine's real GPUs.
+    /// The value of `--gpus`: `sim:NAME` or `sim:FILE`; `None` = the node's real GPUs.
     pub gpus: Option<String>,
     pub labels: BTreeMap<String, String>,
     pub join_token: Secret,
@@ -91,7 +91,7 @@ pub struct Options {
     pub shim: Vec<OsString>,
     /// `None` = chosen by `hold`.
     pub containment: Option<Containment>,
-    /// The leader runs on this machine: leases count only the time in which it is awake, here and in the shims.
+    /// The leader runs on this node: leases count only the time in which it is awake, here and in the shims.
     pub awake: bool,
     /// `None` = the strongest containment that works here.
     pub hold: Option<ContainmentChoice>,
@@ -180,7 +180,7 @@ pub enum ExitReason {
     /// Another agent registered this node later, or the cluster is of an older generation than this agent knows; jobs
     /// go on.
     Superseded(String),
-    /// Another machine has the name that this one kept: started again, the agent takes the one that it was given.
+    /// Another node has the name that this one kept: started again, the agent takes the one that it was given.
     Renamed,
     /// The machine has another certificate: started again, the agent uses it.
     Readmitted,
@@ -194,7 +194,7 @@ pub enum Error {
     Identity(#[from] identity::Error),
     #[error("{what}: {source}")]
     Io { what: String, source: io::Error },
-    /// `has_joined`: a cluster knows the machine of this directory already.
+    /// `has_joined`: a cluster knows the node of this directory already.
     #[error("{}", exposed(*listen, *has_joined))]
     Exposed { listen: SocketAddr, has_joined: bool },
     #[error(

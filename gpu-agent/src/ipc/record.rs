@@ -344,18 +344,18 @@ pub struct ResourceUsage {
 pub struct Failure {
     pub node_fault: bool,
     /// A new attempt would fail as well, such as for a missing command, directory or script.
-    pub in_vain: bool,
+    pub is_permanent: bool,
     pub why: String,
 }
 
 impl Failure {
     pub fn node_fault(why: String) -> Self {
-        Self { node_fault: true, in_vain: false, why }
+        Self { node_fault: true, is_permanent: false, why }
     }
 
     /// A fault of the job that a new attempt would meet again.
-    pub(crate) fn in_vain(why: String) -> Self {
-        Self { node_fault: false, in_vain: true, why }
+    pub(crate) fn permanent(why: String) -> Self {
+        Self { node_fault: false, is_permanent: true, why }
     }
 }
 

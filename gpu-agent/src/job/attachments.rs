@@ -25,12 +25,12 @@ pub fn item(body: &v1::JobBody) -> Option<Item> {
     Some(Item::read(&attached.items, attached.json_items))
 }
 
-/// Whether a rank only holds its machine for the job's steps.
+/// Whether a rank only holds its node for the job's steps.
 fn only_holds(body: &v1::JobBody, rank: u32) -> bool {
     rank > 0 && body.attached.as_ref().is_some_and(|attached| attached.once)
 }
 
-/// The command of a rank. `script`: the file of the script on this machine, if one came along.
+/// The command of a rank. `script`: the file of the script on this node, if one came along.
 pub fn command(body: &v1::JobBody, script: Option<&Path>, rank: u32) -> Vec<String> {
     if only_holds(body, rank) {
         return ["sleep", "infinity"].map(str::to_owned).to_vec();

@@ -1,4 +1,4 @@
-//! The environment of a rank: a pure function of lease, job body and machine. Ares' own variables override the job's.
+//! The environment of a rank: a pure function of lease, job body and node. Ares' own variables override the job's.
 //!
 //! The names are torchrun's (RANK, WORLD_SIZE, LOCAL_RANK, LOCAL_WORLD_SIZE, GROUP_RANK, MASTER_ADDR, MASTER_PORT),
 //! NODE_RANK for scripts, JAX's coordinator, CUDA's devices by UUID, and ARES_*. SLURM_* is for jobs that ask for it, since
@@ -27,7 +27,7 @@ const USER_VARIABLES: [&str; 5] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR"]
 /// again. Without one, the job's own value stays.
 pub(super) const RESTORE_FROM: &str = "ARES_RESTORE_FROM";
 
-/// What all ranks of a part share: those of one attempt on this machine.
+/// What all ranks of a part share: those of one attempt on this node.
 pub struct PartContext<'a> {
     pub name: &'a str,
     /// Address at which other ranks reach rank 0 when it runs here.
@@ -38,7 +38,7 @@ pub struct PartContext<'a> {
     pub cluster: &'a str,
     /// The CA of a secure cluster; empty in an open one.
     pub ca: &'a str,
-    /// The attempt's directory on this machine.
+    /// The attempt's directory on this node.
     pub attempt_dir: &'a str,
     pub work_dir: &'a Path,
     /// The directory with a link to `ares`.
@@ -221,7 +221,7 @@ pub fn join(host: &str, port: u32) -> String {
 pub const GPU_BIND: &str = "ARES_GPU_BIND";
 
 /// The GPUs that a rank may open. Launchers like torchrun start one process per GPU and show all GPUs to each, and
-/// scripts take the LOCAL_RANK-th. So ranks with one GPU each see all GPUs of the lease on this machine, in rank order.
+/// scripts take the LOCAL_RANK-th. So ranks with one GPU each see all GPUs of the lease on this node, in rank order.
 /// A rank with more GPUs, or of a job that asks for `rank`, sees only its own, from device 0 on. So does a rank with a
 /// MIG slice, since CUDA shows a process only the first slice.
 fn visible(lease: &v1::DesiredLease, body: &v1::JobBody, local: u32) -> Vec<String> {
@@ -235,7 +235,7 @@ fn visible(lease: &v1::DesiredLease, body: &v1::JobBody, local: u32) -> Vec<Stri
     }
 }
 
-/// UUIDs of the machine's GPUs in the order in which CUDA numbers them. Empty if that order is not certain: a wrong
+/// UUIDs of the node's GPUs in the order in which CUDA numbers them. Empty if that order is not certain: a wrong
 /// number would be another job's GPU.
 pub fn cuda_order(gpus: &[v1::GpuFacts], simulated: bool) -> Vec<String> {
     let is_device = |name: &str| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok());
@@ -534,7 +534,7 @@ mod tests {
         assert_eq!((own["ROCR_VISIBLE_DEVICES"].as_str(), own["HIP_VISIBLE_DEVICES"].as_str()), ("GPU-5b", "0"));
     }
 
-    /// A machine without GPUs, whose agent has no environment.
+    /// A node without GPUs, whose agent has no environment.
     fn bare() -> PartContext<'static> {
         static NONE: BTreeMap<String, String> = BTreeMap::new();
         PartContext {

@@ -38,7 +38,7 @@ pub fn variables(names: &BTreeMap<String, String>, seen: &[String]) -> [(&'stati
 }
 
 /// The device files that a job may not open. `kfd`: the major number of /dev/kfd, which all jobs with GPUs need; `all` and
-/// `own`: the numbers of the machine's GPUs and of the job's in /dev/dri.
+/// `own`: the numbers of the node's GPUs and of the job's in /dev/dri.
 pub fn denied_devices(kfd: Option<u32>, all: Vec<u32>, own: Vec<u32>) -> Vec<DeniedDevices> {
     let kfd = kfd.filter(|_| own.is_empty()).map(|major| DeniedDevices::all_except(major, Vec::new(), Vec::new()));
     [DeniedDevices::only(DRM_MAJOR, all, own)].into_iter().chain(kfd).collect()

@@ -6,7 +6,7 @@ use std::path::{Component, Path};
 use job_runtime::variables::{SEARCH_PATHS, START_DIR_PREFIX};
 use proto::v1;
 
-/// `work_dir` holds the attempt's copy of the snapshot.
+/// `work_dir` holds the attempt's copy of the archive.
 pub fn apply(env: &mut BTreeMap<String, String>, upload: &v1::Upload, work_dir: &Path) {
     if !upload.git_commit.is_empty() {
         env.insert("ARES_GIT_COMMIT".to_owned(), upload.git_commit.clone());

@@ -30,7 +30,7 @@ pub type PreflightResult = Result<Option<PathBuf>, UnmetRequirement>;
 pub struct PreflightRequest {
     /// `None` = the agent's own.
     pub user: Option<User>,
-    /// This machine's name.
+    /// This node's name.
     pub node: String,
     /// The directory of all attempts.
     pub attempts: PathBuf,

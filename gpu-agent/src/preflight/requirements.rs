@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::job::working_dir::is_image_dir;
 use crate::job::{attachments, environment, exec_diagnosis, working_dir};
 
-/// Something that a job needs and this machine lacks.
+/// Something that a job needs and this node lacks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnmetRequirement {
     /// As in [`v1::SeekRequest`]; empty = others may have it, and it is not known that they do.
@@ -46,7 +46,7 @@ pub fn first_unmet(body: &v1::JobBody, whose: (&str, &str), program_dir: &Path) 
 
 fn of_directory(body: &v1::JobBody, whose: (&str, &str)) -> Option<UnmetRequirement> {
     let cwd = Path::new(&body.cwd);
-    // The image may have a directory that the machine lacks.
+    // The image may have a directory that the node lacks.
     let is_of_image = !body.image.is_empty() && (body.cwd_inode == 0 || is_image_dir(cwd));
     if body.cwd.is_empty() || is_of_image {
         return None;
@@ -152,7 +152,7 @@ mod tests {
             ("./env.py", Some("program no-such-python")),
             ("./venv.py", Some("program /no/venv/bin/python")),
             ("./good.sh", None),
-            // These are missing, or wrong, on each machine with the directory.
+            // These are missing, or wrong, on each node with the directory.
             ("./typo.sh", None),
             ("./own.py", None),
             ("./dos.py", None),

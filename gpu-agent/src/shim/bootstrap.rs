@@ -30,7 +30,7 @@ pub(super) struct RankLaunch {
     pub(super) container: Option<Container>,
 }
 
-/// Starts the shim of a rank that is alone on its machine.
+/// Starts the shim of a rank that is alone on its node.
 pub(super) fn launch(dir: &Path) -> io::Result<()> {
     let (lock, input) = (take_stdin()?, take_stdout()?);
     let spec = match Spec::take(dir) {

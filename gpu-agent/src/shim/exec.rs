@@ -173,7 +173,7 @@ struct Program {
 
 impl Program {
     fn from_spec(spec: &Spec, late: Vec<(String, String)>) -> Result<Self, Failure> {
-        let job = |why: &str| Failure::in_vain(why.to_owned());
+        let job = |why: &str| Failure::permanent(why.to_owned());
         let text = |text: String| CString::new(text).map_err(|_| job(NUL));
         if spec.argv.is_empty() {
             return Err(job("argv is empty"));
@@ -338,7 +338,7 @@ impl Child<'_> {
         Ok(None)
     }
 
-    /// The name under which the working directory was entered. `is_missing`: this machine lacks the job's.
+    /// The name under which the working directory was entered. `is_missing`: this node lacks the job's.
     fn directory(&self, is_missing: bool) -> &Path {
         match &self.spec.inside {
             Some(inside) if !inside.workdir.as_os_str().is_empty() => &inside.workdir,
@@ -392,7 +392,7 @@ pub(super) fn errno(error: rustix::io::Errno) -> Errno {
 fn classify_failure(spec: &Spec, step: u8, errno: Errno, explanation: &str) -> Failure {
     let program = spec.argv.first().map_or("", String::as_str);
     let error = io::Error::from(errno);
-    let job = Failure::in_vain;
+    let job = Failure::permanent;
     let directory = || match explanation {
         "" => format!("directory {}: {error}", spec.cwd.display()),
         explanation => explanation.to_owned(),
@@ -400,12 +400,14 @@ fn classify_failure(spec: &Spec, step: u8, errno: Errno, explanation: &str) -> F
     match (step, errno) {
         // The file system does not answer at present: another attempt may succeed.
         (STEP_DIRECTORY, Errno::EIO | Errno::ESTALE | Errno::ETIMEDOUT | Errno::EHOSTDOWN | Errno::ENOTCONN) => {
-            Failure { node_fault: false, in_vain: false, why: directory() }
+            Failure { node_fault: false, is_permanent: false, why: directory() }
         }
-        (STEP_EXEC, Errno::ETXTBSY) => {
-            Failure { node_fault: false, in_vain: false, why: format!("command {program:?} is being written: {error}") }
-        }
-        (STEP_DEVICE, _) => Failure { in_vain: false, ..job(explanation.to_owned()) },
+        (STEP_EXEC, Errno::ETXTBSY) => Failure {
+            node_fault: false,
+            is_permanent: false,
+            why: format!("command {program:?} is being written: {error}"),
+        },
+        (STEP_DEVICE, _) => Failure { is_permanent: false, ..job(explanation.to_owned()) },
         (STEP_DIRECTORY, _) => job(directory()),
         (STEP_EXEC, Errno::ENOENT | Errno::EACCES) if !explanation.is_empty() => job(explanation.to_owned()),
         (STEP_EXEC, Errno::ENOENT) => {
@@ -429,9 +431,11 @@ fn classify_failure(spec: &Spec, step: u8, errno: Errno, explanation: &str) -> F
             Failure::node_fault(format!("starting the command: {error}"))
         }
         // Such as EIO, which a truncated executable causes as well as a failing file server.
-        (STEP_EXEC, _) => {
-            Failure { node_fault: false, in_vain: false, why: format!("command {program:?} can't be loaded: {error}") }
-        }
+        (STEP_EXEC, _) => Failure {
+            node_fault: false,
+            is_permanent: false,
+            why: format!("command {program:?} can't be loaded: {error}"),
+        },
         _ if !explanation.is_empty() => Failure::node_fault(explanation.to_owned()),
         _ => Failure::node_fault(format!("preparing the rank's process: {error}")),
     }

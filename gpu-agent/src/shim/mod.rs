@@ -61,7 +61,7 @@ use isolation::enter_container::Container;
 
 /// The process name in `ps` and `top`.
 pub const PROCESS_NAME: &CStr = c"ares-shim";
-/// First argument of a probe: tests whether a containment works on this machine, and runs no rank.
+/// First argument of a probe: tests whether a containment works on this node, and runs no rank.
 pub const PROBE_FLAG: &str = "--probe";
 /// Runs a preflight helper (`crate::preflight::helper`) instead of a rank.
 pub const PREFLIGHT_FLAG: &str = "--look";

@@ -153,7 +153,7 @@ fn bit(signal: Signal) -> u64 {
     1 << (signal as i32 - 1)
 }
 
-/// A snapshot of processes. Parents come before their children.
+/// A listing of processes. Parents come before their children.
 #[derive(Clone, Debug, Default)]
 pub struct ProcessTree(pub Vec<Process>);
 

@@ -1,8 +1,8 @@
-//! Several ranks of one attempt on this machine share a PID namespace, since what they hand each other (GPU memory,
+//! Several ranks of one attempt on this node share a PID namespace, since what they hand each other (GPU memory,
 //! sockets named by a process) works only within one. Its init only waits for the ranks' shims. If a shim dies before
 //! its rank has ended, init exits, and the kernel kills everything left.
 //!
-//! A rank that is alone on its machine needs none of this: its shim is init itself.
+//! A rank that is alone on its node needs none of this: its shim is init itself.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

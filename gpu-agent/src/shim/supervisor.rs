@@ -30,7 +30,7 @@ use super::steps::task_logs::TaskLogs;
 use super::steps::wall::Wall;
 use super::steps::{self, Rank, Steps, socket, terminal};
 use super::usage::accounting::UsageTracker;
-use crate::clock::{self, boot_ms, leap, wall_ms};
+use crate::clock::{self, boot_ms, clock_jump, wall_ms};
 use crate::ipc::control_page::{ControlPage, Phase};
 use crate::ipc::deadline_signal;
 use crate::ipc::record::{
@@ -438,8 +438,8 @@ impl Shim {
     }
 
     fn fail(&mut self, failure: Failure) -> io::Result<()> {
-        let Failure { node_fault, in_vain, why } = failure;
-        self.finish(Outcome::LaunchFailed { node_fault, in_vain, why })?;
+        let Failure { node_fault, is_permanent, why } = failure;
+        self.finish(Outcome::LaunchFailed { node_fault, in_vain: is_permanent, why })?;
         std::process::exit(0)
     }
 
@@ -587,7 +587,7 @@ impl Shim {
             if Some(pid) == self.rank {
                 // The process may have reported an exec failure just before it exited.
                 self.check_exec()?;
-                // A machine that shuts down signals the shim first, then the rank, so the signal must be seen before
+                // A node that shuts down signals the shim first, then the rank, so the signal must be seen before
                 // the rank's end.
                 self.take_signals()?;
                 seen.push(self.end_of_rank(exit));
@@ -636,7 +636,7 @@ impl Shim {
             fds.extend(self.steps.srun_listener().map(|listener| PollFd::new(listener, PollFlags::IN)));
             fds.extend(self.task_logs.poll_fd());
         }
-        match poll(&mut fds, leap::wake().as_ref()) {
+        match poll(&mut fds, clock_jump::wake().as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(error) => Err(error.into()),
         }

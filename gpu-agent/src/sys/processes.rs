@@ -111,13 +111,13 @@ pub fn children(proc: &Path, of: i32) -> Vec<i32> {
 
 /// All descendants of a process, parents first.
 pub fn descendants(of: i32) -> Vec<i32> {
-    ProcessSnapshot::now().below(of)
+    ProcessTable::now().below(of)
 }
 
-/// A snapshot of the node's processes, as a map from parent to children.
-pub struct ProcessSnapshot(BTreeMap<i32, Vec<i32>>);
+/// A listing of the node's processes, as a map from parent to children.
+pub struct ProcessTable(BTreeMap<i32, Vec<i32>>);
 
-impl ProcessSnapshot {
+impl ProcessTable {
     pub fn now() -> Self {
         let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
         for pid in all(PROC).unwrap_or_default() {
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn a_reused_pid_does_not_make_the_list_of_descendants_endless() {
-        let processes = ProcessSnapshot([(1, vec![2, 9]), (2, vec![3, 4]), (4, vec![5]), (5, vec![2])].into());
+        let processes = ProcessTable([(1, vec![2, 9]), (2, vec![3, 4]), (4, vec![5]), (5, vec![2])].into());
         assert_eq!(processes.below(2), [3, 4, 5]);
     }
 

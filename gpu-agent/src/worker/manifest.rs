@@ -49,7 +49,7 @@ pub fn origin_entry(body: &v1::JobBody) -> Vec<u8> {
     [ORIGIN_PREFIX, blake3::hash(sources.join("\0").as_bytes()).to_hex().as_bytes(), b"\0"].concat()
 }
 
-/// Names the stored tree of the restored snapshot, or none if that had several shards. It has no path.
+/// Names the stored tree of the restored checkpoint version, or none if that had several shards. It has no path.
 pub fn restored_tree_entry(name: &str) -> Vec<u8> {
     [TREE_PREFIX, name.as_bytes(), b"\0"].concat()
 }

@@ -93,7 +93,7 @@ pub fn main(name: &str) -> io::Result<()> {
         transfer::Probe::NAME => serve::<transfer::Probe>(),
         transfer::Prune::NAME => serve::<transfer::Prune>(),
         transfer::Receive::NAME => serve::<transfer::Receive>(),
-        transfer::Snapshot::NAME => serve::<transfer::Snapshot>(),
+        transfer::SaveVersion::NAME => serve::<transfer::SaveVersion>(),
         tree::Delete::NAME => serve::<tree::Delete>(),
         tree::Measure::NAME => serve::<tree::Measure>(),
         unpack::Unpack::NAME => serve::<unpack::Unpack>(),

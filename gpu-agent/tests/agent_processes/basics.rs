@@ -319,7 +319,7 @@ async fn a_simulated_node_registers_its_model_and_reports_its_faults() {
     let fact = leader.until("a fact", |state| state.health.first().cloned()).await;
     assert_eq!((fact.slot, fact.xid, fact.health.as_str(), fact.end_lease), (2, 48, "QUARANTINED", true));
     assert_eq!(fact.gpu_uuid, machine.gpus[2].uuid);
-    // The machine is the same one over restarts of its agent.
+    // The node is the same one over restarts of its agent.
     site.kill_agent();
     site.start(&leader.addr);
     let again = leader.registered(2).await.machine.unwrap();

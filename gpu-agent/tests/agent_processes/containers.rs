@@ -33,7 +33,7 @@ fn body(job_id: u64, image: &str, script: &str) -> v1::JobBody {
     v1::JobBody { job_id, argv, image: image.to_owned(), ..Default::default() }
 }
 
-/// The program that the machine's label names.
+/// The program that the node's label names.
 async fn labelled(leader: &Leader) -> String {
     let label = |request: &v1::RegisterRequest| request.machine.as_ref()?.labels.get("containers").cloned();
     leader.until("the label of containers", |state| state.registrations.iter().find_map(label)).await

@@ -125,7 +125,7 @@ fn is_killed(pid: i32) -> bool {
     pending.is_some_and(|mask| mask & ((1 << (nix::libc::SIGKILL - 1)) | (1 << (nix::libc::SIGTERM - 1))) != 0)
 }
 
-/// The job may have started on another machine by then.
+/// The job may have started on another node by then.
 async fn an_uninterruptible_launch_runs_nothing_after_its_lease_expires() {
     const TTL_MS: u64 = 4_000;
     let Some(dead) = HungMount::mount("an_uninterruptible_launch_runs_nothing_after_its_lease_expires") else { return };

@@ -47,12 +47,12 @@ pub struct State {
     pub answers_after: Duration,
     /// Generation of the cluster, at least 1.
     pub generation: u32,
-    /// Name that belongs to another machine.
+    /// Name that belongs to another node.
     pub taken: String,
     is_gone: bool,
     /// What acknowledgements say of the cluster's replicas.
     pub members: String,
-    /// Other machines have what agents lack.
+    /// Other nodes have what agents lack.
     pub elsewhere: bool,
     /// Jobs whose results are inputs; `None` acts as a leader of release 0.3.0.
     pub pinned: Option<Vec<u64>>,

@@ -22,7 +22,7 @@ struct Line {
     ranks: u32,
     /// `--rank-variables off`.
     bare: bool,
-    /// Of all machines, sorted.
+    /// Of all nodes, sorted.
     says: &'static [&'static str],
 }
 
@@ -100,7 +100,7 @@ const LINES: &[Line] = &[
         bare: false,
         says: &["rank 0 of 2", "rank 1 of 2"],
     },
-    // The launcher counts the devices of a machine without GPUs by LOCAL_SIZE (deepspeed/accelerator/cpu_accelerator.py, device_count).
+    // The launcher counts the devices of a node without GPUs by LOCAL_SIZE (deepspeed/accelerator/cpu_accelerator.py, device_count).
     Line {
         name: "deepspeed, the launcher",
         command: "LOCAL_SIZE=8 deepspeed --master_port $MASTER_PORT ds.py --deepspeed_config ds.json",
@@ -200,7 +200,7 @@ async fn ml_frameworks_discover_their_ranks() {
     }
 }
 
-/// Two GPUs of each machine, by number, are the job's.
+/// Two GPUs of each node, by number, are the job's.
 async fn run(
     leader: &Leader,
     sites: &[TestNode],

@@ -1,4 +1,4 @@
-//! Deadlines, limits and stops, with the clock of the machine.
+//! Deadlines, limits and stops, with the clock of the node.
 
 use std::time::{Duration, Instant};
 
@@ -363,7 +363,7 @@ async fn a_gpu_passes_to_the_next_attempt_only_when_the_last_is_gone() {
     assert!(with_argument(&word).is_empty(), "the second started beside the first");
 }
 
-/// Agent, shim and job stand still, and the clock has leapt when they go on, as after a machine's suspension. The agent
+/// Agent, shim and job stand still, and the clock has jumped when they go on, as after a node's suspension. The agent
 /// may be the first to wake: what the leader acknowledges then must not save the job.
 async fn a_node_that_resumes_past_the_deadline_kills_the_job_at_once() {
     let leader = Leader::start().await;

@@ -52,7 +52,7 @@ fn counting(site: &TestNode, rest: &str) -> Vec<String> {
     vec!["sh".into(), "-c".into(), format!("echo life >> '{}'; echo up; {rest}", file.display())]
 }
 
-fn lives(site: &TestNode) -> usize {
+fn starts(site: &TestNode) -> usize {
     std::fs::read_to_string(site.dir.path().join("lives")).unwrap_or_default().lines().count()
 }
 
@@ -92,7 +92,7 @@ async fn a_restarted_agent_reattaches_and_runs_nothing_twice() {
     std::fs::write(go, "").unwrap();
     let exits = leader.exits(101).await;
     assert_eq!(exits[0].exit.as_ref().unwrap().code, 5);
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 async fn an_agent_restarted_in_another_time_namespace_keeps_its_jobs() {
@@ -116,7 +116,7 @@ async fn an_agent_restarted_in_another_time_namespace_keeps_its_jobs() {
     assert!(control.deadline() <= boot_ms() + 30_000, "and no further than it should be");
     std::fs::write(go, "").unwrap();
     let exits = leader.exits(119).await;
-    assert_eq!((exits[0].exit.as_ref().unwrap().code, lives(&site)), (5, 1));
+    assert_eq!((exits[0].exit.as_ref().unwrap().code, starts(&site)), (5, 1));
     assert!(exits[0].ended_ago_ms < 30_000, "{exits:?}");
 }
 
@@ -141,7 +141,7 @@ async fn an_agent_that_cannot_see_its_jobs_refuses_to_start_until_they_exit() {
     assert!(site.start_apart(&leader.addr));
     let registered = leader.registered(2).await;
     assert_eq!(registered.finished[0].exits[0].exit.as_ref().unwrap().code, 5);
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 async fn a_node_reports_the_weakest_containment_of_its_running_jobs() {
@@ -180,7 +180,7 @@ async fn an_exit_while_the_agent_was_down_is_reported_at_registration() {
     assert_eq!(exit.exit.as_ref().unwrap().code, 7);
     assert!(exit.ended_ago_ms > 0, "the new agent knows when it ended");
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert_eq!(lives(&site), 1, "the lease is still in the desired set, and is not taken up again");
+    assert_eq!(starts(&site), 1, "the lease is still in the desired set, and is not taken up again");
 }
 
 /// As when an operator moves the directory to another disk while the agent is down.
@@ -201,7 +201,7 @@ async fn an_exit_is_reported_after_the_directory_is_restored_from_a_copy() {
     assert_eq!(registered.finished[0].exits[0].exit.as_ref().unwrap().code, 7);
     assert!(registered.fence_new, "more may have run since the copy was made");
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 async fn an_acknowledged_exit_is_listed_again_at_registration() {
@@ -214,7 +214,7 @@ async fn an_acknowledged_exit_is_listed_again_at_registration() {
     let registered = leader.registered(2).await;
     assert_eq!(registered.finished.iter().map(|part| part.token).collect::<Vec<_>>(), vec![103]);
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 async fn an_attempt_killed_with_its_agent_is_reported_dead() {
@@ -287,7 +287,7 @@ async fn an_attempt_with_corrupt_records_keeps_running_and_keeps_its_lease() {
     assert!(!with_argument(&word).is_empty(), "its lease is not extended");
     leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
     assert_eq!(leader.exits(121).await[0].cause, "STOPPED");
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 /// A link to itself fails each open, also for root, as a virus scanner's refusal does.
@@ -311,7 +311,7 @@ async fn a_job_survives_records_that_are_unreadable_at_a_restart() {
     }
     leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
     assert_eq!(leader.exits(124).await[0].cause, "STOPPED");
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 /// The limit of open files falls to what the agent has open, while ranks start, end and lose their shims.
@@ -342,7 +342,7 @@ async fn an_agent_out_of_file_descriptors_keeps_its_jobs() {
     limit(4_096);
     leader.change("n1", |leases| leases.iter_mut().for_each(|lease| lease.stop = "CANCELLED".into()));
     leader.exits(122).await;
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 async fn an_old_attempts_corrupt_record_does_not_block_the_agents_start() {
@@ -390,7 +390,7 @@ async fn killed_together(mut site: TestNode, token: u64, leaves_for: Option<&Pat
     assert!(registered.running.is_empty() && registered.finished.is_empty());
     assert_eq!(with_argument(&word), Vec::<i32>::new(), "dead is said only of what is dead");
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 async fn an_agent_kills_only_its_own_leftover_processes() {
@@ -488,7 +488,7 @@ async fn a_damaged_fence_file_is_reported() {
     assert!(registered.fence_new);
     assert_eq!(registered.running.len(), 1, "what its directories show is told all the same");
     assert_eq!(registered.max_token, 108);
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 /// As when an operator restores the file from a backup.
@@ -511,7 +511,7 @@ async fn a_running_job_survives_the_restore_of_an_old_fence_file() {
     assert!(registered.fence_new && registered.max_token == 128, "others may have run here");
     std::fs::write(go, "").unwrap();
     assert_eq!(leader.exits(128).await[0].exit.as_ref().unwrap().code, 5);
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 /// Nothing is left of an attempt whose start the leader may not have heard of: it must not offer that lease again.
@@ -568,7 +568,7 @@ async fn a_job_whose_directory_was_lost_is_killed_and_not_started_again() {
     assert_eq!(registered.dead, vec![129]);
     assert_eq!(with_argument(&word), Vec::<i32>::new(), "dead is said only of what is dead");
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
     signal(shim.number, "KILL");
 }
 
@@ -608,7 +608,7 @@ async fn a_node_whose_name_was_taken_is_renamed_once_it_is_idle() {
     let registered = leader.registered(2).await;
     assert_eq!(registered.machine.as_ref().unwrap().name, "n1-old");
     assert!(registered.running.is_empty() && !registered.has_other_name);
-    assert_eq!(lives(&site), 1);
+    assert_eq!(starts(&site), 1);
 }
 
 async fn a_superseded_agent_leaves_its_shims_alone() {

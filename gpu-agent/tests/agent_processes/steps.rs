@@ -22,7 +22,7 @@ tests![
     a_step_inherits_neither_the_jobs_script_nor_its_output_files,
     a_step_that_cannot_start_reports_the_reason,
     a_terminal_step_receives_resizes_and_ctrl_c,
-    steps_share_the_jobs_gpus_or_claim_some_exclusively,
+    steps_share_the_jobs_gpus_or_lock_some_exclusively,
     a_step_survives_an_agent_restart,
     a_repeated_request_starts_a_durable_step_once,
     steps_end_with_their_job,
@@ -117,7 +117,7 @@ async fn a_repeated_request_starts_a_durable_step_once() {
     }
 }
 
-/// A machine with a job that sleeps, and the address of its agent.
+/// A node with a job that sleeps, and the address of its agent.
 async fn busy(token: u64, lease: DesiredLease) -> (Leader, TestNode, String) {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
@@ -199,7 +199,7 @@ async fn a_terminal_step_receives_resizes_and_ctrl_c() {
     assert!(talk.output.contains("^C") && talk.output.ends_with("40 90\r\n"), "{:?}", talk.output);
 }
 
-async fn steps_share_the_jobs_gpus_or_claim_some_exclusively() {
+async fn steps_share_the_jobs_gpus_or_lock_some_exclusively() {
     let gpu_uuids = vec!["GPU-a".to_owned(), "GPU-b".to_owned()];
     let (_leader, _site, address) = busy(804, DesiredLease { gpu_uuids, gpus_per_rank: 2, ..lease(804) }).await;
     let start = |gpus| What::Start(StepStart { gpus, ..shell("echo $CUDA_VISIBLE_DEVICES; cat") });

@@ -1,4 +1,4 @@
-//! Successive jobs on one machine: none inherits anything from another, and each has its own start time.
+//! Successive jobs on one node: none inherits anything from another, and each has its own start time.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A machine of a test: a directory, an agent in a process of its own, and what runs under it.
+//! A node of a test: a directory, an agent in a process of its own, and what runs under it.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -75,7 +75,7 @@ impl TestNode {
         command.args([AGENT, leader, &self.name]).arg(self.dir.path()).args(&self.extra);
         command.stdin(Stdio::null());
         if let Some(file) = self.extra.iter().find_map(|word| word.strip_prefix("leap=")) {
-            command.env(gpu_agent::clock::LEAP_FILE, file);
+            command.env(gpu_agent::clock::CLOCK_JUMP_FILE, file);
         }
         if let Some(dir) = self.extra.iter().find_map(|word| word.strip_prefix("path=")) {
             command.env("PATH", format!("{dir}:{}", std::env::var("PATH").unwrap_or_default()));
@@ -236,7 +236,7 @@ pub fn word(token: u64) -> String {
     format!("3600.{:07}{token}", std::process::id())
 }
 
-/// Processes of this machine with this word among their arguments.
+/// Processes of this node with this word among their arguments.
 pub fn with_argument(word: &str) -> Vec<i32> {
     let entries = std::fs::read_dir("/proc").unwrap().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());

@@ -171,7 +171,7 @@ pub struct Ledger {
     held: BTreeMap<String, BTreeMap<RankKey, (u64, u64)>>,
     /// Side effects by job, in the order in which they passed the fence.
     effects: BTreeMap<u64, Vec<Effect>>,
-    lives: BTreeMap<u64, BTreeMap<u32, AttemptSpan>>,
+    spans: BTreeMap<u64, BTreeMap<u32, AttemptSpan>>,
     /// Two ranks of one attempt must carry the same token.
     mixed: Vec<String>,
     /// Token and time of each rank's start, by node.
@@ -184,16 +184,16 @@ impl Ledger {
         let mut ledger = Self::default();
         for line in lines {
             let new = AttemptSpan { token: line.token, first_ms: line.at_ms, last_ms: line.at_ms, ends: 0 };
-            let life = ledger.lives.entry(line.job).or_default().entry(line.attempt).or_insert(new);
-            if life.token != line.token {
+            let attempt_span = ledger.spans.entry(line.job).or_default().entry(line.attempt).or_insert(new);
+            if attempt_span.token != line.token {
                 ledger.mixed.push(format!(
                     "attempt {} of job {} ran with tokens {} and {}",
-                    line.attempt, line.job, life.token, line.token
+                    line.attempt, line.job, attempt_span.token, line.token
                 ));
             }
-            life.first_ms = life.first_ms.min(line.at_ms);
-            life.last_ms = life.last_ms.max(line.at_ms);
-            life.ends += u32::from(line.what == LineKind::End);
+            attempt_span.first_ms = attempt_span.first_ms.min(line.at_ms);
+            attempt_span.last_ms = attempt_span.last_ms.max(line.at_ms);
+            attempt_span.ends += u32::from(line.what == LineKind::End);
             if line.what == LineKind::Start {
                 ledger.starts.entry(line.node.clone()).or_default().push((line.token, line.at_ms));
             }
@@ -208,7 +208,7 @@ impl Ledger {
 
     /// Attempts that wrote anything.
     pub fn attempts(&self) -> usize {
-        self.lives.values().map(BTreeMap::len).sum()
+        self.spans.values().map(BTreeMap::len).sum()
     }
 
     /// Effects that passed a fence.
@@ -218,7 +218,7 @@ impl Ledger {
 
     /// The last attempt of a job that wrote anything.
     pub fn last_attempt(&self, job: u64) -> Option<u32> {
-        self.lives.get(&job)?.last_key_value().map(|(attempt, _)| *attempt)
+        self.spans.get(&job)?.last_key_value().map(|(attempt, _)| *attempt)
     }
 
     /// Checks that no side effect of an older attempt follows a later attempt's, and that none is duplicated.
@@ -295,12 +295,12 @@ impl Ledger {
             return Err(format!("token_grows: {mixed}"));
         }
         let mut owners = BTreeMap::new();
-        for (job, attempts) in &self.lives {
-            for (attempt, life) in attempts {
-                if let Some((other, its)) = owners.insert(life.token, (*job, *attempt)) {
+        for (job, attempts) in &self.spans {
+            for (attempt, attempt_span) in attempts {
+                if let Some((other, its)) = owners.insert(attempt_span.token, (*job, *attempt)) {
                     return Err(format!(
                         "token_grows: token {} was of attempt {its} of job {other} and of attempt {attempt} of job {job}",
-                        life.token
+                        attempt_span.token
                     ));
                 }
             }
@@ -318,15 +318,15 @@ impl Ledger {
     /// `result_once`: the success that was committed is that of an attempt whose ranks all wrote their end with the
     /// token of the result, and nothing ran after it.
     pub fn committed_ran(&self, job: u64, ranks: u32, committed: Committed) -> Result<(), String> {
-        let lives = self.lives.get(&job);
-        let life = lives.and_then(|lives| lives.get(&committed.attempt));
-        let life = life.ok_or_else(|| {
+        let spans = self.spans.get(&job);
+        let attempt_span = spans.and_then(|spans| spans.get(&committed.attempt));
+        let attempt_span = attempt_span.ok_or_else(|| {
             format!("result_once: attempt {} of job {job} was committed and never ran", committed.attempt)
         })?;
-        if life.token != committed.token || life.ends != ranks {
+        if attempt_span.token != committed.token || attempt_span.ends != ranks {
             return Err(format!(
                 "result_once: job {job} was committed with token {}, its attempt {} ran with token {} and wrote {} of {ranks} ends",
-                committed.token, committed.attempt, life.token, life.ends
+                committed.token, committed.attempt, attempt_span.token, attempt_span.ends
             ));
         }
         let passed =
@@ -336,7 +336,7 @@ impl Ledger {
                 "result_once: job {job} was committed, and {passed} of {EFFECTS} effects of its attempt passed the fence"
             ));
         }
-        match lives.and_then(|lives| lives.last_key_value()) {
+        match spans.and_then(|spans| spans.last_key_value()) {
             Some((last, _)) if *last > committed.attempt => Err(format!(
                 "result_once: job {job} was committed by attempt {}, attempt {last} ran too",
                 committed.attempt
@@ -350,15 +350,15 @@ impl Ledger {
         &self,
         wrong: impl Fn(u64, (u32, AttemptSpan), (u32, AttemptSpan)) -> Option<String>,
     ) -> Result<(), String> {
-        for (job, attempts) in &self.lives {
+        for (job, attempts) in &self.spans {
             let mut before: Option<(u32, AttemptSpan)> = None;
-            for (attempt, life) in attempts {
-                if let Some(found) = before.and_then(|before| wrong(*job, before, (*attempt, *life))) {
+            for (attempt, attempt_span) in attempts {
+                if let Some(found) = before.and_then(|before| wrong(*job, before, (*attempt, *attempt_span))) {
                     return Err(found);
                 }
                 // Compare with the latest end of all earlier attempts, not only that of the previous one.
-                let reach = before.map_or(0, |(_, old)| old.last_ms).max(life.last_ms);
-                before = Some((*attempt, AttemptSpan { last_ms: reach, ..*life }));
+                let reach = before.map_or(0, |(_, old)| old.last_ms).max(attempt_span.last_ms);
+                before = Some((*attempt, AttemptSpan { last_ms: reach, ..*attempt_span }));
             }
         }
         Ok(())
@@ -406,7 +406,13 @@ fn parse_effect(line: &str) -> Result<Effect, String> {
 mod tests {
     use super::*;
 
-    fn life(job: u64, attempt: u32, token: u64, times_ms: std::ops::RangeInclusive<u64>, end: bool) -> Vec<Line> {
+    fn attempt_span(
+        job: u64,
+        attempt: u32,
+        token: u64,
+        times_ms: std::ops::RangeInclusive<u64>,
+        end: bool,
+    ) -> Vec<Line> {
         let gpus = vec!["n1:0".to_owned()];
         let line =
             |what, at_ms| Line { what, job, attempt, rank: 0, token, at_ms, node: "n1".to_owned(), gpus: gpus.clone() };
@@ -417,9 +423,9 @@ mod tests {
     }
 
     fn good() -> Vec<Line> {
-        let mut lines = life(1, 1, 10, 1_000..=3_000, false);
-        lines.extend(life(2, 1, 11, 1_500..=2_500, true));
-        lines.extend(life(1, 2, 12, 3_010..=5_000, true));
+        let mut lines = attempt_span(1, 1, 10, 1_000..=3_000, false);
+        lines.extend(attempt_span(2, 1, 11, 1_500..=2_500, true));
+        lines.extend(attempt_span(1, 2, 12, 3_010..=5_000, true));
         lines
     }
 
@@ -458,7 +464,7 @@ mod tests {
 
     #[test]
     fn overlapping_attempts_are_detected_whichever_wrote_first() {
-        for late in [life(1, 1, 10, 3_020..=3_020, false), life(1, 1, 10, 4_900..=9_000, false)] {
+        for late in [attempt_span(1, 1, 10, 3_020..=3_020, false), attempt_span(1, 1, 10, 4_900..=9_000, false)] {
             let mut lines = good();
             lines.extend(late);
             let found = Ledger::from_lines(&lines).one_attempt_alive().expect_err("attempt 1 lives on");
@@ -466,16 +472,16 @@ mod tests {
         }
         // An attempt that outlives its successor still counts against the one after that.
         let mut lines = good();
-        lines.extend(life(2, 2, 13, 2_600..=2_700, false));
-        lines.extend(life(2, 3, 14, 2_800..=2_900, false));
+        lines.extend(attempt_span(2, 2, 13, 2_600..=2_700, false));
+        lines.extend(attempt_span(2, 3, 14, 2_800..=2_900, false));
         Ledger::from_lines(&lines).one_attempt_alive().expect("apart");
-        lines.extend(life(2, 1, 11, 2_850..=2_850, false));
+        lines.extend(attempt_span(2, 1, 11, 2_850..=2_850, false));
         Ledger::from_lines(&lines).one_attempt_alive().expect_err("attempt 1 lives on");
     }
 
     #[test]
     fn a_gpu_used_by_two_ranks_at_once_is_detected() {
-        let apart = [life(1, 1, 10, 1_000..=3_000, true), life(2, 1, 11, 3_000..=4_000, true)].concat();
+        let apart = [attempt_span(1, 1, 10, 1_000..=3_000, true), attempt_span(2, 1, 11, 3_000..=4_000, true)].concat();
         Ledger::from_lines(&apart).gpu_in_one_lease().expect("one after the other");
         let found = Ledger::from_lines(&good()).gpu_in_one_lease().expect_err("jobs 1 and 2");
         assert!(found.contains("n1:0 was of rank 0 of job 1"), "{found}");
@@ -498,9 +504,9 @@ mod tests {
     #[test]
     fn a_decreasing_or_reused_token_is_detected() {
         let with = |more: Vec<Line>| Ledger::from_lines(&[good(), more].concat()).token_grows();
-        with(life(2, 2, 9, 4_000..=4_100, true)).expect_err("lower than before");
-        with(life(2, 2, 12, 4_000..=4_100, true)).expect_err("another job's");
-        with(life(2, 1, 13, 2_000..=2_100, true)).expect_err("a second one in an attempt");
+        with(attempt_span(2, 2, 9, 4_000..=4_100, true)).expect_err("lower than before");
+        with(attempt_span(2, 2, 12, 4_000..=4_100, true)).expect_err("another job's");
+        with(attempt_span(2, 1, 13, 2_000..=2_100, true)).expect_err("a second one in an attempt");
     }
 
     #[test]
@@ -511,7 +517,7 @@ mod tests {
         ledger.committed_ran(1, 2, Committed { attempt: 2, token: 12 }).expect_err("one rank of two");
         ledger.committed_ran(2, 1, Committed { attempt: 2, token: 12 }).expect_err("it never ran");
         ledger.committed_ran(3, 1, Committed { attempt: 1, token: 13 }).expect_err("no such job");
-        let after = [good(), life(2, 2, 13, 6_000..=6_100, false)].concat();
+        let after = [good(), attempt_span(2, 2, 13, 6_000..=6_100, false)].concat();
         with_effects(&after)
             .committed_ran(2, 1, Committed { attempt: 1, token: 11 })
             .expect_err("attempt 2 ran after it");

@@ -336,7 +336,7 @@ pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng)
         Fault::DamagedFiles => damage_files(cluster, rng).await,
         Fault::MemoryLimit => resources::squeeze_memory(cluster, rng).await,
         Fault::DescriptorLimit => resources::exhaust_descriptors(cluster, rng).await,
-        Fault::WallClock => resources::leap_wall_clock(cluster, rng).await,
+        Fault::WallClock => resources::jump_wall_clock(cluster, rng).await,
         Fault::ClockRate => resources::skew_clock_rate(cluster, rng).await,
         Fault::LoseCaKey => security::lose_ca_key(cluster, rng).await,
         Fault::LoseAgentKey => security::lose_agent_key(cluster, node).await,

@@ -18,7 +18,7 @@ use crate::faults::Injection;
 /// How long to wait for a replica to hit its limit.
 const EXHAUSTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Wall clock jumps, both within and beyond the skew allowed for request IDs.
-const LEAPS_MS: [i64; 3] = [3_600_000, -600_000, -3_600_000];
+const CLOCK_JUMPS_MS: [i64; 3] = [3_600_000, -600_000, -3_600_000];
 /// The tolerated error of a leader's timestamps: the allowed clock skew, plus a few seconds for the call.
 const RIGHT_MS: i64 = 40_000;
 /// The injected drift, just under the 1 % that the timing assumption allows.
@@ -181,14 +181,14 @@ fn other_clocks(file: &Path, all: bool) -> Result<Vec<(String, String)>, String>
     Ok(env)
 }
 
-/// The wall clock of the leader leaps by an hour, forth or back, and returns.
-pub async fn leap_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+/// The wall clock of the leader jumps by an hour, forth or back, and returns.
+pub async fn jump_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
-    let leap = LEAPS_MS[rng.random_range(0..LEAPS_MS.len())];
+    let clock_jump = CLOCK_JUMPS_MS[rng.random_range(0..CLOCK_JUMPS_MS.len())];
     let file = cluster.path().join("wall-clock");
     lead_with_clocks(cluster, at, &file, "+0", false).await?;
     let log_offset = cluster.replica_log(at).len();
-    write(&file, &format!("{:+}", leap / 1_000))?;
+    write(&file, &format!("{:+}", clock_jump / 1_000))?;
     // The library looks at its file once a second.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let took_effect = wall_clock_is_off(cluster, at, log_offset).await?;
@@ -197,7 +197,7 @@ pub async fn leap_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.stop_replica(at)?;
     cluster.restart_replica(at);
-    Ok(Injection { target: format!("r{at} by {leap} ms"), took_effect })
+    Ok(Injection { target: format!("r{at} by {clock_jump} ms"), took_effect })
 }
 
 /// Whether the leader has noticed it. A job that is submitted now is accepted, and has the time that the other replicas have.

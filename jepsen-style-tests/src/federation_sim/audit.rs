@@ -47,7 +47,7 @@ impl Audit {
 }
 
 fn has_bound(job: &Job) -> bool {
-    job.spec.abroad().is_some_and(|abroad| abroad.return_after_ms > 0)
+    job.spec.federation_policy().is_some_and(|policy| policy.return_after_ms > 0)
 }
 
 fn job_in(state: &State, id: JobId) -> Option<&Job> {
@@ -72,8 +72,8 @@ impl World {
         if self.setup.story == Story::Herd && late_ms > PUNCTUAL_MS {
             audit.violate("promise_kept", format!("{key:?} starts in c{at} {late_ms} ms after its promise"));
         }
-        let machines = self.sites.iter().flat_map(|site| &site.machines);
-        let other = machines.flat_map(|machine| machine.processes.values()).find(|process| process.key == key);
+        let nodes = self.sites.iter().flat_map(|site| &site.nodes);
+        let other = nodes.flat_map(|node| node.processes.values()).find(|process| process.key == key);
         let top = audit.top.get(&key).copied().unwrap_or(0);
         audit.top.insert(key, top.max(fence));
         if audit.doubtful.contains(&key) {
@@ -117,7 +117,7 @@ impl World {
             }
             audit.count("a result came home", usize::from(job_in(before, id).is_some_and(|job| job.holds.away)));
             let partners = self.sites.iter().enumerate().filter(|(site, _)| *site != at);
-            let mut guests = partners.flat_map(|(_, site)| &site.machines).flat_map(|it| it.processes.values());
+            let mut guests = partners.flat_map(|(_, site)| &site.nodes).flat_map(|it| it.processes.values());
             if guests.any(|process| process.key == key) && !audit.doubtful.contains(&key) {
                 audit.violate("nothing_after_result", format!("{key:?} has {result:?}, and runs in a partner"));
             }

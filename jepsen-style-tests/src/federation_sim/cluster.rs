@@ -1,4 +1,4 @@
-//! One cluster: its state, its leader and its machines.
+//! One cluster: its state, its leader and its nodes.
 
 use raft_node::leader::liveness::lease_expiry::LeaseTracker;
 use raft_node::leader::liveness::loan_expiry::Lender;
@@ -7,7 +7,7 @@ use statemachine::record::LogPosition;
 use statemachine::settings::Settings;
 use statemachine::{Cmd, Command, Entry, LEVEL, Outcome, State};
 
-use super::machine::Machine;
+use super::node::SimNode;
 use crate::sim::model::net::EPOCH_MS;
 use crate::sim::model::upgrade::{Upgrade, fits_level};
 
@@ -18,7 +18,7 @@ pub struct Leader {
     /// The real time and the cluster time at which the term began.
     pub began_ms: u64,
     clock_ms: u64,
-    pub keeper: LeaseTracker,
+    pub lease_tracker: LeaseTracker,
     pub lender: Lender,
     /// True time of each partner's last statement.
     pub settled_ms: Vec<Option<u64>>,
@@ -32,7 +32,7 @@ pub struct Site {
     pub deposed: Option<(Leader, State, u64)>,
     /// Until this time, leaders change every few seconds.
     pub restless_until_ms: u64,
-    pub machines: Vec<Machine>,
+    pub nodes: Vec<SimNode>,
     pub cache: Cache,
     pub copy: Option<State>,
     pub is_dead: bool,
@@ -42,8 +42,8 @@ pub struct Site {
 
 impl Leader {
     fn new(term: u64, state: &State, began_ms: u64, clusters: usize) -> Self {
-        let (keeper, clock_ms) = (LeaseTracker::new(state, 0), state.meta.clock_ms);
-        Self { term, began_ms, clock_ms, keeper, lender: Lender::default(), settled_ms: vec![None; clusters] }
+        let (lease_tracker, clock_ms) = (LeaseTracker::new(state, 0), state.meta.clock_ms);
+        Self { term, began_ms, clock_ms, lease_tracker, lender: Lender::default(), settled_ms: vec![None; clusters] }
     }
 
     /// The time on this term's own clock.
@@ -72,7 +72,7 @@ pub fn name_of(site: usize) -> String {
 }
 
 impl Site {
-    pub fn new(at: usize, clusters: usize, machines: usize, upgrade: Upgrade) -> Self {
+    pub fn new(at: usize, clusters: usize, nodes: usize, upgrade: Upgrade) -> Self {
         // Ended jobs stay in memory, where the audit looks for them.
         let state = State::new(id_of(at), Settings { linger_ms: u64::MAX / 4, ..Settings::default() });
         Self {
@@ -81,7 +81,7 @@ impl Site {
             state,
             deposed: None,
             restless_until_ms: 0,
-            machines: (0..machines).map(Machine::new).collect(),
+            nodes: (0..nodes).map(SimNode::new).collect(),
             cache: Cache::default(),
             copy: None,
             is_dead: false,

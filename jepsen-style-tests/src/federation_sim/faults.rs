@@ -64,14 +64,14 @@ impl World {
         if submits && self.every(if is_early { 1 } else { 12 }) {
             let other = name_of((at + self.rng.range(1, 2) as usize) % 3);
             let clusters = self.rng.chance(400).then_some(other).into_iter().collect();
-            let abroad = FederationPolicy {
+            let policy = FederationPolicy {
                 clusters,
                 return_after_ms: self.rng.pick(&[0, 0, 30_000]),
                 ..FederationPolicy::default()
             };
             let (tasks, lease_ms) = (self.rng.pick(&[1, 1, 1, 1, 1, 4, 5]), self.rng.pick(&[10_000, 30_000]));
-            let abroad = self.rng.chance(900).then_some(abroad);
-            self.submit(at, abroad, tasks, lease_ms);
+            let policy = self.rng.chance(900).then_some(policy);
+            self.submit(at, policy, tasks, lease_ms);
         }
         let state = &self.sites[at].state;
         let is_open = state.jobs.iter().any(|(_, job)| job.value.holds.partners && job.value.ended.is_none());
@@ -133,7 +133,9 @@ impl World {
     /// Whether `other` runs a matching job of this cluster that could also run at home.
     fn runs_there(&self, at: usize, other: usize, is_such: fn(&FederationPolicy) -> bool) -> bool {
         let running = self.sites[at].state.loans_to(id_of(other)).filter(|(.., loan)| loan.live.is_some());
-        running.filter_map(|(_, job, _)| job.spec.abroad()).any(|abroad| abroad.clusters.is_empty() && is_such(abroad))
+        running
+            .filter_map(|(_, job, _)| job.spec.federation_policy())
+            .any(|policy| policy.clusters.is_empty() && is_such(policy))
     }
 
     fn cut(&mut self, at: usize) {
@@ -150,9 +152,9 @@ impl World {
         }
         if self.every(20) {
             let nth = self.rng.below(3) as usize;
-            self.sites[at].machines[nth].cut_until_ms = now_ms + self.rng.range(3_000, 40_000);
+            self.sites[at].nodes[nth].cut_until_ms = now_ms + self.rng.range(3_000, 40_000);
         }
-        // A former leader could do harm where a time bound can bring a running guest back to home's machines.
+        // A former leader could do harm where a time bound can bring a running guest back to home's nodes.
         let is_delicate = self.setup.story == Story::Cuts && self.runs_there(at, other, |it| it.return_after_ms > 0);
         if is_delicate && self.cut_until_ms[at][other] <= now_ms && self.every(6) {
             self.outlast_bound(at, other);
@@ -212,7 +214,7 @@ impl World {
                 if self.setup.story == Story::Death && is_first && self.every(90) {
                     self.say(format_args!("c{at} is gone for ever"));
                     (self.sites[at].is_dead, self.sites[at].deposed) = (true, None);
-                    self.sites[at].machines.clear();
+                    self.sites[at].nodes.clear();
                     self.audit.succeeded.retain(|_, there| *there != at);
                 }
             }
@@ -269,8 +271,8 @@ impl World {
         let state = &self.sites[at].state;
         let has_ended = |id: &JobId| state.jobs.get(id).is_some_and(|job| job.value.ended.is_some());
         self.audit.results.retain(|(home, id), _| *home != at || has_ended(id));
-        for machine in &mut self.sites[at].machines {
-            machine.cut_until_ms = self.now_ms + self.rng.pick(&[0, 0, 20_000]);
+        for node in &mut self.sites[at].nodes {
+            node.cut_until_ms = self.now_ms + self.rng.pick(&[0, 0, 20_000]);
         }
         let other = self.any_site();
         self.cut_until_ms[at][other] = self.now_ms + self.rng.pick(&[0, 5_000, 20_000]);
@@ -309,7 +311,7 @@ impl World {
         let mut commands = Vec::new();
         for job in self.live_jobs(at) {
             let Some(record) = state.jobs.get(&job).map(|job| &job.value) else { continue };
-            if record.spec.abroad().is_some_and(|abroad| abroad.clusters.iter().any(is_dead)) {
+            if record.spec.federation_policy().is_some_and(|policy| policy.clusters.iter().any(is_dead)) {
                 commands.push(Command::Cancel { job });
             } else if record.holds.user || record.holds.launch {
                 commands.push(Command::Release { job });

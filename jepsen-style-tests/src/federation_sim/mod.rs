@@ -1,13 +1,13 @@
 //! The federation tier of the simulation: several clusters that lend each other jobs, in one thread and in virtual time.
 //!
-//! The state machine, planner, keeper, desired sets, tracking of time bounds and choice of partners are the real code.
+//! The state machine, planner, lease tracker, desired sets, tracking of time bounds and choice of partners are the real code.
 //! A Raft group is one state with a changing leader; the other tiers have replicas, agents and shims. Any message may
 //! be replayed at any time, as in `federation_model.py`, which explores the same rules exhaustively.
 
 mod audit;
 mod cluster;
 mod faults;
-mod machine;
+mod node;
 mod world;
 
 use std::collections::BTreeMap;

@@ -62,7 +62,7 @@ pub struct World {
 impl World {
     pub fn new(setup: Setup, loud: bool) -> Self {
         let clusters = setup.clusters;
-        let machines = |at: usize| if setup.story == Story::Herd && at + 1 == clusters { 12 } else { 3 };
+        let nodes = |at: usize| if setup.story == Story::Herd && at + 1 == clusters { 12 } else { 3 };
         // Each cluster has its own operator, so partners are often at different levels.
         let mut rng = Rng::new(setup.seed, 30);
         let mut upgrade = || if rng.chance(300) { Upgrade::draw(&mut rng, BUSY_MS) } else { Upgrade::NONE };
@@ -70,7 +70,7 @@ impl World {
             setup,
             rng: Rng::new(setup.seed, 2),
             now_ms: 0,
-            sites: (0..clusters).map(|at| Site::new(at, clusters, machines(at), upgrade())).collect(),
+            sites: (0..clusters).map(|at| Site::new(at, clusters, nodes(at), upgrade())).collect(),
             cut_until_ms: vec![vec![0; clusters]; clusters],
             slow_until_ms: 0,
             flying: Vec::new(),
@@ -146,9 +146,9 @@ impl World {
         self.commit(at, Federate::Host { name: name_of(home), hosting }.into());
     }
 
-    pub fn submit(&mut self, at: usize, abroad: Option<FederationPolicy>, tasks: u32, lease_ttl_ms: u64) {
+    pub fn submit(&mut self, at: usize, policy: Option<FederationPolicy>, tasks: u32, lease_ttl_ms: u64) {
         let array = (tasks > 1).then(|| Array { ranges: vec![(0, tasks - 1)], throttle: tasks % 3 });
-        let terms = JobOptions { abroad: abroad.map(Box::new), array, ..JobOptions::default() };
+        let terms = JobOptions { abroad: policy.map(Box::new), array, ..JobOptions::default() };
         let shape = Shape {
             nodes: 1,
             ranks_per_node: 1,
@@ -159,7 +159,7 @@ impl World {
             mem_mib_per_rank: 0,
             min_bandwidth_mbps: 0,
             topology: None,
-            machines: None,
+            node_selector: None,
         };
         let spec = JobSpec {
             name: "train".into(),
@@ -198,8 +198,8 @@ impl World {
         if !self.sites[at].leads(now_ms) {
             return;
         }
-        for nth in 0..self.sites[at].machines.len() {
-            if (tick + 3 * nth as u64).is_multiple_of(8) && self.sites[at].machines[nth].cut_until_ms <= now_ms {
+        for nth in 0..self.sites[at].nodes.len() {
+            if (tick + 3 * nth as u64).is_multiple_of(8) && self.sites[at].nodes[nth].cut_until_ms <= now_ms {
                 self.beat(at, nth);
             }
         }
@@ -208,7 +208,7 @@ impl World {
         }
         let Site { state, leader, .. } = &mut self.sites[at];
         let (own_ms, cluster_ms) = (leader.own_ms(now_ms), leader.cluster_ms(now_ms));
-        let mut due = timer::due(state, &mut leader.keeper, 0, own_ms, cluster_ms);
+        let mut due = timer::due(state, &mut leader.lease_tracker, 0, own_ms, cluster_ms);
         due.extend(leader.lender.due(state, own_ms).into_iter().map(Command::from));
         for command in due {
             if let Command::Federate(change) = &command {
@@ -219,7 +219,7 @@ impl World {
         }
         let Site { state, leader, cache, .. } = &mut self.sites[at];
         if !state.index.queue.is_empty() && state.leases.len() < state.nodes.len() {
-            let made = plan(state, cache, &Limits::for_leader(), &leader.keeper.unusable(state, own_ms));
+            let made = plan(state, cache, &Limits::for_leader(), &leader.lease_tracker.unusable(state, own_ms));
             made.commands().into_iter().for_each(|plan| drop(self.commit(at, Command::Plan(plan))));
         }
         if tick.is_multiple_of(8) && !self.sites[at].state.index.leavers.is_empty() {
@@ -246,9 +246,9 @@ impl World {
             (0..self.sites.len()).filter(is_settled).filter(takes).map(prospect).collect();
         let Site { state, leader, cache, .. } = &mut self.sites[at];
         let has_room = partners.iter().any(|partner| partner.free_gpus(&[]) > 0) && spillover::needs_forecast(state);
-        let (state, unheard) =
-            (leader.present(state, now_ms), leader.keeper.silent_nodes(state, leader.own_ms(now_ms)));
-        let outlook = has_room.then(|| spillover::outlook(&state, cache, &unheard));
+        let (state, silent_nodes) =
+            (leader.present(state, now_ms), leader.lease_tracker.silent_nodes(state, leader.own_ms(now_ms)));
+        let outlook = has_room.then(|| spillover::outlook(&state, cache, &silent_nodes));
         for party in spillover::spillover_groups(&state, outlook.as_ref(), |_| false) {
             let estimate = |partner: &CandidatePartner| {
                 let free_gpus = partner.free_gpus(&[]);
@@ -327,7 +327,7 @@ impl World {
             spillover::admit(
                 &leader.present(state, now_ms),
                 cache,
-                &leader.keeper.silent_nodes(state, own_ms),
+                &leader.lease_tracker.silent_nodes(state, own_ms),
                 &name,
                 &mut intake,
             );
@@ -336,9 +336,9 @@ impl World {
         }
         let Site { state, leader, .. } = &mut self.sites[at];
         let statement = leader.present(state, now_ms).statement(&name, ledger)?;
-        let asks = LoanChallenge { leader: (state.meta.federation.life, leader.term), at_ms: own_ms };
+        let asks = LoanChallenge { leader: (state.meta.federation.generation, leader.term), at_ms: own_ms };
         if let Some(answer) = answers.filter(|answer| answer.leader == asks.leader) {
-            leader.keeper.rights.grant(state, id_of(home), ledger, answer.at_ms, own_ms);
+            leader.lease_tracker.rights.grant(state, id_of(home), ledger, answer.at_ms, own_ms);
         }
         Some(Word::Statement(statement, asks))
     }

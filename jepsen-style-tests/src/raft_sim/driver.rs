@@ -351,7 +351,7 @@ impl Driver {
             DeferredAction::Sync(id) => self.group.sync_every(id, None),
             DeferredAction::Space(id) => self.group.fill_disk(id, false),
             DeferredAction::Unstuck(id) => self.group.hang_disk(id, false),
-            DeferredAction::Clock => libc_overrides::set_leap_ms(0),
+            DeferredAction::Clock => libc_overrides::set_clock_jump_ms(0),
             DeferredAction::Wide => {
                 self.group.narrow(&[]);
                 self.narrowed = None;

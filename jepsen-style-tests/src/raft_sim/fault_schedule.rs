@@ -67,8 +67,8 @@ kinds! {
     LostSnapshots "lost-snapshots" 1;
     /// A replica loses power, its image and its snapshots.
     LostState "lost-state" 1;
-    /// The wall clocks leap by up to an hour, and back.
-    Leap "clock-leap" 1;
+    /// The wall clocks jump by up to an hour, and back.
+    ClockJump "clock-leap" 1;
     /// Leadership is handed to another.
     Transfer "transfer" 2;
     /// A replica joins, and becomes a voter.

@@ -14,7 +14,7 @@ thread_local! {
     /// The random generator's state; `None` on a thread that does not simulate.
     static RNG_STATE: Cell<Option<u64>> = const { Cell::new(None) };
     static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-    static LEAP_MS: Cell<i64> = const { Cell::new(0) };
+    static CLOCK_JUMP_MS: Cell<i64> = const { Cell::new(0) };
 }
 
 /// Makes this thread's time and randomness simulated for the rest of its life.
@@ -28,8 +28,8 @@ pub fn set_now(now: Duration) {
 }
 
 /// Sets the offset of the wall clocks.
-pub fn set_leap_ms(leap: i64) {
-    LEAP_MS.set(leap);
+pub fn set_clock_jump_ms(clock_jump: i64) {
+    CLOCK_JUMP_MS.set(clock_jump);
 }
 
 /// The next eight bytes, SplitMix64; `None` on a thread that simulates nothing.
@@ -46,8 +46,8 @@ fn now(clock: c_int) -> Option<Duration> {
     match clock {
         libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => {
             let wall = WALL_CLOCK_OFFSET + NOW.get();
-            let leap = Duration::from_millis(LEAP_MS.get().unsigned_abs());
-            Some(if LEAP_MS.get() < 0 { wall - leap } else { wall + leap })
+            let clock_jump = Duration::from_millis(CLOCK_JUMP_MS.get().unsigned_abs());
+            Some(if CLOCK_JUMP_MS.get() < 0 { wall - clock_jump } else { wall + clock_jump })
         }
         libc::CLOCK_MONOTONIC | libc::CLOCK_MONOTONIC_RAW | libc::CLOCK_MONOTONIC_COARSE | libc::CLOCK_BOOTTIME => {
             Some(MONOTONIC_OFFSET + NOW.get())

@@ -12,7 +12,7 @@ pub const OWNED_NODE_USED: &str = "a job started in a partition that only its te
 pub const USER_LIMIT_REACHED: &str = "a user reached a limit per user";
 pub const PEER_LOST: &str = "a rank lost a peer to a fault";
 pub const RESUMED: &str = "an attempt resumed from a checkpoint";
-pub const SNAPSHOT_RESTORED: &str = "a node restored a managed checkpoint";
+pub const VERSION_RESTORED: &str = "a node restored a managed checkpoint";
 pub const DIRECTORY_RESTORED: &str = "an attempt found its persistent directory as the last one left it";
 pub const INPUT_MOVED: &str = "a node was retired after an input had moved off it";
 pub const CLIENT_STARTED: &str = "a client started once its server was ready";
@@ -52,7 +52,7 @@ pub const REQUIRED: &[&str] = &[
     USER_LIMIT_REACHED,
     PEER_LOST,
     RESUMED,
-    SNAPSHOT_RESTORED,
+    VERSION_RESTORED,
     DIRECTORY_RESTORED,
     CLIENT_STARTED,
     COLD_START,

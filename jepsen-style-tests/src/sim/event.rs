@@ -43,7 +43,7 @@ pub enum Rpc {
     Report(v1::ReportRequest),
     Health(v1::ReportHealthRequest),
     Fetch(Vec<u64>),
-    SyncSnapshots(Box<v1::SyncCheckpointsRequest>, MachineKey),
+    SyncVersions(Box<v1::SyncCheckpointsRequest>, MachineKey),
     /// `then`: the call that waits for it.
     Checkpoint {
         token: u64,
@@ -53,7 +53,7 @@ pub enum Rpc {
     /// Opens an agent's stream; `hello` is its first message.
     Session {
         agent: usize,
-        life: u64,
+        process_epoch: u64,
         session: u64,
         hello: v1::AgentMessage,
     },
@@ -91,7 +91,7 @@ pub enum RpcResponse {
 #[derive(Debug)]
 pub enum Check {
     Beats(Vec<Beat>),
-    SyncSnapshots(super::model::leader::Waiter),
+    SyncVersions(super::model::leader::Waiter),
     Read { from: Endpoint, call: u64, attempt: u32, job: JobId },
     KeepAlive { from: Endpoint, call: u64, attempt: u32, session: SessionId, received_ms: u64 },
 }
@@ -143,7 +143,7 @@ pub enum Event {
     Commit,
     Apply {
         replica: usize,
-        life: u64,
+        process_epoch: u64,
     },
     Pack {
         replica: usize,
@@ -156,7 +156,7 @@ pub enum Event {
     },
     ToAgent {
         agent: usize,
-        life: u64,
+        process_epoch: u64,
         session: u64,
         word: StreamMessage,
     },
@@ -191,18 +191,18 @@ pub enum Event {
     },
     AgentTick {
         agent: usize,
-        life: u64,
+        process_epoch: u64,
         at: u64,
     },
     Agent {
         agent: usize,
-        life: u64,
+        process_epoch: u64,
         event: Box<core::Event>,
     },
-    Snapshot {
+    CheckpointVersion {
         agent: usize,
-        life: u64,
-        event: Box<super::model::snapshots::SnapshotEvent>,
+        process_epoch: u64,
+        event: Box<super::model::versions::VersionEvent>,
     },
     /// The next step of a clean reboot or a retirement.
     Maintenance {
@@ -213,13 +213,13 @@ pub enum Event {
     },
     Fence {
         agent: usize,
-        life: u64,
+        process_epoch: u64,
         set: (u32, u64),
         launches: Vec<Launch>,
     },
     Spawn {
         agent: usize,
-        life: u64,
+        process_epoch: u64,
         launches: Vec<Launch>,
     },
     Shim {
@@ -234,7 +234,7 @@ pub enum Event {
         key: (u64, u32),
         what: Process,
     },
-    /// A process that survived its machine's sleep, or a late SIGKILL, must be gone by now.
+    /// A process that survived its node's sleep, or a late SIGKILL, must be gone by now.
     Judge {
         agent: usize,
         key: (u64, u32),
@@ -260,7 +260,7 @@ pub enum Process {
     Ends { code: i32 },
     /// It ends after a SIGTERM, or because it lost a peer.
     Aborts { code: i32 },
-    /// It ends because its machine shuts down.
+    /// It ends because its node shuts down.
     GivesWay { code: i32 },
     /// SIGKILL takes effect.
     Killed,
@@ -283,7 +283,7 @@ impl Event {
             Event::ToAgent { agent, .. }
             | Event::AgentTick { agent, .. }
             | Event::Agent { agent, .. }
-            | Event::Snapshot { agent, .. }
+            | Event::CheckpointVersion { agent, .. }
             | Event::StartAgent { agent }
             | Event::Maintenance { agent }
             | Event::Fence { agent, .. }
@@ -293,7 +293,7 @@ impl Event {
         }
     }
 
-    /// The machine whose suspension delays this event.
+    /// The node whose suspension delays this event.
     pub fn machine(&self) -> Option<usize> {
         match self {
             Event::Shim { agent, .. } | Event::Process { agent, .. } => Some(*agent),
@@ -328,7 +328,7 @@ impl Event {
             Event::AgentTick { agent, at, .. } => ("agent tick", *agent as u64, *at),
             Event::Agent { agent, .. } => ("agent", *agent as u64, 0),
             Event::Maintenance { agent } => ("maintenance", *agent as u64, 0),
-            Event::Snapshot { agent, .. } => ("snapshot", *agent as u64, 0),
+            Event::CheckpointVersion { agent, .. } => ("snapshot", *agent as u64, 0),
             Event::StartAgent { agent } => ("agent starts", *agent as u64, 0),
             Event::Fence { agent, launches, .. } => ("fence", *agent as u64, launches.len() as u64),
             Event::Spawn { agent, launches, .. } => ("spawn", *agent as u64, launches.len() as u64),

@@ -1,5 +1,5 @@
 //! The core tier of the simulation: a whole cluster in one thread and in virtual time, driven by a seed. Replicas apply with the real
-//! state machine under a Raft oracle; planner, keeper, agents, shims and client retries are the real pure code. What is simulated is
+//! state machine under a Raft oracle; planner, lease tracker, agents, shims and client retries are the real pure code. What is simulated is
 //! what surrounds them: network, clocks, disks, kernels, and which process runs where.
 
 pub mod audit;

@@ -16,8 +16,8 @@ use super::faults::restore::Backup;
 use super::faults::schedule::Timed;
 use super::features::Feature;
 use super::model::checkpoints::Checkpoints;
-use super::model::machine::SimMachine;
 use super::model::net::{Clock, Net};
+use super::model::node::SimNode;
 use super::model::raft::{Raft, Replica};
 use super::model::security::Secure;
 use super::model::services::Services;
@@ -46,7 +46,7 @@ pub struct Failure {
     pub at_ms: u64,
 }
 
-/// Link bandwidths depend only on the machine class, so all seeds in a process share them.
+/// Link bandwidths depend only on the node class, so all seeds in a process share them.
 static TABLES: LazyLock<BandwidthCache> = LazyLock::new(BandwidthCache::default);
 
 pub(super) fn planner_cache() -> Cache {
@@ -62,7 +62,7 @@ pub struct World {
     pub net: Net,
     pub raft: Raft,
     pub replicas: Vec<Replica>,
-    pub machines: Vec<SimMachine>,
+    pub nodes: Vec<SimNode>,
     pub calls: BTreeMap<u64, Call>,
     pub users: Users,
     pub audit: Audit,
@@ -104,7 +104,7 @@ impl World {
         let state = State::new([7; 16], settings);
         let replicas =
             (0..setup.replicas).map(|_| Replica::new(state.clone(), Clock::new(&mut rng, setup.drift_ppm))).collect();
-        let machines = (0..setup.agents).map(|at| machine(at, &setup, &mut rng)).collect();
+        let nodes = (0..setup.agents).map(|at| machine(at, &setup, &mut rng)).collect();
         let net = Net { way_us: setup.way_us, ..Net::default() };
         let secure = Secure::new(&setup, faults);
         let mut world = Self {
@@ -115,7 +115,7 @@ impl World {
             net,
             raft: Raft::default(),
             replicas,
-            machines,
+            nodes,
             calls: BTreeMap::new(),
             users: Users::default(),
             audit: Audit::default(),
@@ -178,10 +178,10 @@ impl World {
     }
 
     fn deferred_until(&self, event: &Event) -> Option<u64> {
-        let asleep = event.machine().map_or(0, |agent| self.machines[agent].asleep_until);
+        let asleep = event.machine().map_or(0, |agent| self.nodes[agent].asleep_until);
         let paused = match event.site() {
             Some(Endpoint::Replica(at)) => self.replicas[at].paused_until,
-            Some(Endpoint::Agent(at)) => self.machines[at].agent_paused_until,
+            Some(Endpoint::Agent(at)) => self.nodes[at].agent_paused_until,
             _ => 0,
         };
         // A process that was paused goes on when the faults are over, and does at once what was due.
@@ -205,14 +205,16 @@ impl World {
                 self.look_for_the_end();
             }
             Event::Commit => self.commit(),
-            Event::Apply { replica, life } => {
-                if self.replicas[replica].life == life && self.replicas[replica].up {
+            Event::Apply { replica, process_epoch } => {
+                if self.replicas[replica].process_epoch == process_epoch && self.replicas[replica].up {
                     self.apply(replica);
                 }
             }
             Event::Pack { replica, leadership } => self.pack(replica, leadership),
             Event::FromAgent { replica, conn, message } => self.from_agent(replica, conn, message),
-            Event::ToAgent { agent, life, session, word } => self.to_agent(agent, life, session, word),
+            Event::ToAgent { agent, process_epoch, session, word } => {
+                self.to_agent(agent, process_epoch, session, word)
+            }
             Event::Gather { replica, leadership } => self.gather(replica, leadership),
             Event::Checked { replica, leadership, began_index, check } => {
                 self.checked(replica, leadership, began_index, check)
@@ -221,17 +223,19 @@ impl World {
             Event::Links { replica, leadership } => self.links(replica, leadership),
             Event::Plan { replica, leadership, serial } => self.plan(replica, leadership, serial),
             Event::Planned { replica, leadership, plans } => self.planned(replica, leadership, plans),
-            Event::AgentTick { agent, life, at } => self.agent_tick(agent, life, at),
-            Event::Agent { agent, life, event } => self.agent_event(agent, life, *event),
-            Event::Snapshot { agent, life, event } => self.snapshot_event(agent, life, *event),
+            Event::AgentTick { agent, process_epoch, at } => self.agent_tick(agent, process_epoch, at),
+            Event::Agent { agent, process_epoch, event } => self.agent_event(agent, process_epoch, *event),
+            Event::CheckpointVersion { agent, process_epoch, event } => {
+                self.version_event(agent, process_epoch, *event)
+            }
             Event::Maintenance { agent } => self.continue_maintenance(agent),
             Event::StartAgent { agent } => self.start_agent(agent),
-            Event::Fence { agent, life, set, launches } => self.fence(agent, life, set, launches),
-            Event::Spawn { agent, life, launches } => self.spawn(agent, life, launches),
+            Event::Fence { agent, process_epoch, set, launches } => self.fence(agent, process_epoch, set, launches),
+            Event::Spawn { agent, process_epoch, launches } => self.spawn(agent, process_epoch, launches),
             Event::Shim { agent, boot, key, serial } => self.shim_wakes(agent, boot, key, serial),
             Event::Process { agent, boot, key, what } => self.process(agent, boot, key, what),
             Event::Judge { agent, key } => self.judge_again(agent, key),
-            Event::Wake { agent, slept_us } => self.wake_machine(agent, slept_us),
+            Event::Wake { agent, slept_us } => self.wake_node(agent, slept_us),
             Event::User(wish) => self.user(wish),
             Event::Service(event) => self.service_event(*event),
             Event::Rotation => self.rotate(),
@@ -253,7 +257,7 @@ impl World {
             if let Some(state) = self.leader_state().filter(|_| self.has_contest) {
                 self.judge_contest(&state);
             }
-            (0..self.machines.len()).for_each(|agent| self.let_back_in(agent));
+            (0..self.nodes.len()).for_each(|agent| self.let_back_in(agent));
             self.leader_state().iter().for_each(|state| self.repeat_health_reports(state));
         }
         let wanted = self.users.jobs.iter().any(|job| !job.submit_sent || job.job.is_none() && !job.gives_up);
@@ -286,7 +290,7 @@ impl World {
 
     pub fn machine_of(&self, state: &State, node: NodeId) -> Option<usize> {
         let name = state.node_name(node);
-        self.machines.iter().position(|machine| machine.name == name)
+        self.nodes.iter().position(|sim_node| sim_node.name == name)
     }
 
     // --------------------------------------------------------------------------------------------------- helpers
@@ -319,25 +323,25 @@ fn describe_live_jobs(state: &State) -> String {
     leases.chain(pending.take(4)).collect()
 }
 
-/// How often a machine has a sliced GPU, and its number of slices.
+/// How often a node has a sliced GPU, and its number of slices.
 const CUT_MACHINES: usize = 5;
 const SLICES: usize = 4;
 
-fn machine(at: usize, setup: &Setup, rng: &mut Rng) -> SimMachine {
-    // Beside the GPUs that every machine has, some have another one in slices.
+fn machine(at: usize, setup: &Setup, rng: &mut Rng) -> SimNode {
+    // Beside the GPUs that every node has, some have another one in slices.
     let slices = if at.is_multiple_of(CUT_MACHINES) { SLICES } else { 0 };
     let gpu = |slot: usize| {
         let kind = if slot < setup.gpus { "GPU" } else { "MIG" };
         format!("{kind}-{at:08x}-0000-0000-0000-{slot:012x}")
     };
-    SimMachine {
+    SimNode {
         name: format!("n{at}"),
         clock: Clock::new(rng, setup.drift_ppm),
         boot: 1,
         up: true,
         asleep_until: 0,
         agent_paused_until: 0,
-        life: 0,
+        process_epoch: 0,
         agent: None,
         disk: Default::default(),
         shims: BTreeMap::new(),
@@ -352,7 +356,7 @@ fn machine(at: usize, setup: &Setup, rng: &mut Rng) -> SimMachine {
         isolated_until: 0,
         is_dead: false,
         maintenance: None,
-        disk_shards: super::model::snapshots::DISK_SHARDS,
+        disk_shards: super::model::versions::DISK_SHARDS,
         unobserved_until: 0,
         unseen_ecc: None,
     }

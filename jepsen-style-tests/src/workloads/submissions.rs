@@ -17,7 +17,7 @@ pub struct Ack {
     pub at: Instant,
 }
 
-/// Clients that submit jobs for a GPU type that no machine has, until they are stopped.
+/// Clients that submit jobs for a GPU type that no node has, until they are stopped.
 pub struct Load {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<Mutex<Vec<Ack>>>,

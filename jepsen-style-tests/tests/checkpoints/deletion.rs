@@ -1,6 +1,6 @@
 //! Copies are deleted on instruction, and disk use is bounded.
 
-use gpu_agent::agent::checkpoints::surplus::MAX_SNAPSHOTS_PER_JOB;
+use gpu_agent::agent::checkpoints::surplus::MAX_VERSIONS_PER_JOB;
 use raft_node::leader::checkpoints::sync;
 use statemachine::Command;
 
@@ -72,7 +72,7 @@ fn disk_use_is_bounded_if_the_leader_never_marks_copies_obsolete() {
         site.save();
         site.settle();
     }
-    assert_eq!((site.saved(), site.copies_on_disks()), (vec![(21, 2)], 2 * (1 + MAX_SNAPSHOTS_PER_JOB)));
+    assert_eq!((site.saved(), site.copies_on_disks()), (vec![(21, 2)], 2 * (1 + MAX_VERSIONS_PER_JOB)));
 }
 
 #[test]

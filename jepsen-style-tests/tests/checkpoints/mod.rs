@@ -61,8 +61,8 @@ fn a_durable_checkpoint_is_consistent_and_survives_the_loss_of_any_node() {
                 _ => _ = site.exchange(at),
             }
             let set = site.set();
-            assert!(set.saved().all(|snapshot| snapshot.bytes() == (width as u64) << 20), "seed {seed}: torn {set:#?}");
-            assert!(set.snapshots.len() <= 6, "seed {seed}: {set:#?}");
+            assert!(set.saved().all(|version| version.bytes() == (width as u64) << 20), "seed {seed}: torn {set:#?}");
+            assert!(set.versions.len() <= 6, "seed {seed}: {set:#?}");
             assert!((0..3).all(|lost| survives_the_loss_of(&site, lost)), "seed {seed}: {set:#?}");
         }
         for at in 0..3 {
@@ -98,7 +98,7 @@ fn frequent_saves_do_not_starve_a_transfer_and_a_fallback_is_reported() {
 }
 
 #[test]
-fn failed_restores_fall_back_to_the_durable_snapshot() {
+fn failed_restores_fall_back_to_the_durable_version() {
     for (why, step) in [("cannot restore the checkpoint: no route", 1), ("no cgroup", 2)] {
         let mut site = with_durable(2, &[0]);
         site.save();
@@ -114,7 +114,7 @@ fn failed_restores_fall_back_to_the_durable_snapshot() {
         assert_eq!((site.start(&[1]), site.saved()), (Some(step), vec![(2, 1), (1, 2)]));
         assert_eq!(site.set().restore.unwrap().notice.is_empty(), step == 2);
 
-        // A skipped snapshot that cannot be fetched does not keep the next one from being copied.
+        // A skipped version that cannot be fetched does not keep the next one from being copied.
         site.agents[0].disk.retain(|_, copy| copy.step <= step);
         site.save();
         site.settle_on(&[1]);
@@ -125,7 +125,7 @@ fn failed_restores_fall_back_to_the_durable_snapshot() {
 }
 
 #[test]
-fn each_node_of_a_gang_replicates_until_its_snapshot_is_durable_or_stalled() {
+fn each_node_of_a_gang_replicates_until_its_version_is_durable_or_stalled() {
     for is_full in [false, true] {
         let mut site = with_durable(3, &[0, 1]);
         let replicating = |site: &Site| [0, 1, 2].map(|at| site.delays_shutdown(at));
@@ -141,7 +141,7 @@ fn each_node_of_a_gang_replicates_until_its_snapshot_is_durable_or_stalled() {
 }
 
 #[test]
-fn a_preempted_job_waits_for_its_last_snapshot() {
+fn a_preempted_job_waits_for_its_last_version() {
     let mut site = with_durable(2, &[0]);
     site.save();
     while site.response().is_none() {
@@ -255,7 +255,7 @@ fn corrupt_and_lost_copies_are_replaced() {
 }
 
 #[test]
-fn saves_during_an_outage_keep_only_the_newest_local_snapshot() {
+fn saves_during_an_outage_keep_only_the_newest_local_version() {
     let mut site = with_durable(1, &[0]);
     site.agents[0].offline_ms = 60_000;
     for _ in 0..9 {
@@ -269,7 +269,7 @@ fn saves_during_an_outage_keep_only_the_newest_local_snapshot() {
 }
 
 #[test]
-fn a_lost_reply_costs_no_copy_of_the_durable_snapshot() {
+fn a_lost_reply_costs_no_copy_of_the_durable_version() {
     let mut site = with_durable(2, &[0]);
     site.agents[0].offline_ms = 60_000;
     site.save();
@@ -285,7 +285,7 @@ fn a_lost_reply_costs_no_copy_of_the_durable_snapshot() {
 }
 
 #[test]
-fn a_restored_cluster_adopts_newer_snapshots() {
+fn a_restored_cluster_adopts_newer_versions() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
         let mut site = with_durable(3, &[0, 1]);
         let backup = site.world.state.clone();
@@ -323,7 +323,7 @@ fn a_resubmitted_job_keeps_the_copies_after_the_original_expires() {
     site.preempt();
     let mut again = world::one_gpu();
     again.spec.terms.get_or_insert_default().again_of = site.job;
-    again.spec.shape.machines.get_or_insert_default().checkpoints = true;
+    again.spec.shape.node_selector.get_or_insert_default().checkpoints = true;
     for (job, sets) in [(site.job, 1), (site.world.submit(again), 0)] {
         site.run(Command::Cancel { job });
         site.settle();
@@ -334,9 +334,9 @@ fn a_resubmitted_job_keeps_the_copies_after_the_original_expires() {
 }
 
 #[test]
-fn old_agents_neither_store_nor_restore_snapshots() {
+fn old_agents_neither_store_nor_restore_versions() {
     let mut site = with_durable(1, &[0]);
-    site.world.register(RegisterNode { version: "0.3.0".into(), ..world::machine("n2", 2, 1) });
+    site.world.register(RegisterNode { version: "0.3.0".into(), ..world::new_node("n2", 2, 1) });
     site.preempt();
     assert_eq!((site.world.state.checkpoints_due(), site.start(&[1])), (None, None));
     site.job = site.world.submit(world::job(world::on_nodes(2).gpus(1)));
@@ -362,7 +362,7 @@ fn a_delayed_report_neither_removes_nor_revives_a_copy() {
 
     site.agents[0].core.request_sync();
     let with_copy = site.agents[0].core.begin_sync().unwrap();
-    let holders = site.set().snapshots[0].shards[0].holders.clone();
+    let holders = site.set().versions[0].shards[0].holders.clone();
     let outsider = (0..4).map(node).find(|node| !holders.contains(node)).unwrap();
     let surplus = sync::commands(&site.world.state, outsider, &with_copy).remove(0);
     site.run(surplus.clone());
@@ -373,7 +373,7 @@ fn a_delayed_report_neither_removes_nor_revives_a_copy() {
 
     site.set_down(0, true);
     site.run(surplus);
-    assert_eq!(site.set().snapshots[0].shards[0].holders, holders);
+    assert_eq!(site.set().versions[0].shards[0].holders, holders);
 }
 
 #[test]
@@ -384,18 +384,18 @@ fn an_unexpected_copy_is_kept_until_its_digest_is_known() {
     site.agents[0].disk.clear();
     site.restart(0);
     while site.exchange(0) {}
-    let shard = site.set().snapshots[0].shards[0].clone();
+    let shard = site.set().versions[0].shards[0].clone();
     let other = (1..4).find(|at| !shard.holders.contains(&node(*at)) && shard.target != Some(node(*at))).unwrap();
     site.agents[other].disk.insert(key, copy);
     site.restart(other);
     site.settle_on(&[other]);
-    assert!(site.set().snapshots[0].shards[0].holders.contains(&node(other)));
+    assert!(site.set().versions[0].shards[0].holders.contains(&node(other)));
 }
 
 #[test]
 fn a_restored_cluster_deletes_no_copy_because_of_the_holders_in_its_backup() {
     let mut site = with_durable(3, &[0]);
-    let (backup, holders) = (site.world.state.clone(), site.set().snapshots[0].shards[0].holders.clone());
+    let (backup, holders) = (site.world.state.clone(), site.set().versions[0].shards[0].holders.clone());
     let successor = (0..3).find(|at| !holders.contains(&node(*at))).unwrap();
     site.set_down(0, true);
     site.world.wait(400_000);
@@ -410,7 +410,7 @@ fn a_restored_cluster_deletes_no_copy_because_of_the_holders_in_its_backup() {
 }
 
 #[test]
-fn a_restored_cluster_keeps_a_copy_that_is_reported_after_a_newer_snapshot() {
+fn a_restored_cluster_keeps_a_copy_that_is_reported_after_a_newer_version() {
     for is_in_backup in [false, true] {
         let mut site = Site::new(2, &[0]);
         let earlier = site.world.state.clone();
@@ -432,7 +432,7 @@ fn a_restored_cluster_keeps_a_copy_that_is_reported_after_a_newer_snapshot() {
 }
 
 #[test]
-fn a_restored_cluster_recovers_a_snapshot_whose_caller_has_lost_its_copy() {
+fn a_restored_cluster_recovers_a_version_whose_caller_has_lost_its_copy() {
     let mut site = with_durable(2, &[0]);
     let backup = site.world.state.clone();
     site.save();
@@ -469,7 +469,7 @@ fn copies_survive_a_backup_from_before_the_upgrade() {
 }
 
 #[test]
-fn a_report_that_changes_no_snapshot_notifies_no_node() {
+fn a_report_that_changes_no_version_notifies_no_node() {
     let site = with_durable(2, &[0]);
     let (before, mut set) = (&site.world.state.checkpoints, site.set());
     set.reports.insert(node(0), u64::MAX);

@@ -57,7 +57,7 @@ impl Site {
     pub fn with_job(nodes: u8, gang: &[usize], change: impl FnOnce(&mut SubmitJob)) -> Self {
         let mut world = World::new();
         for n in 1..=nodes {
-            world.register(RegisterNode { version: "0.5.0".into(), ..world::machine(&format!("n{n}"), n, 1) });
+            world.register(RegisterNode { version: "0.5.0".into(), ..world::new_node(&format!("n{n}"), n, 1) });
         }
         let mut submit = world::job(world::on_nodes(gang.len() as u16).gpus(1));
         change(&mut submit);
@@ -82,9 +82,9 @@ impl Site {
         self.world.state.checkpoints.get(&self.job).cloned().unwrap_or_default()
     }
 
-    /// The steps and copies of the saved snapshots, newest first.
+    /// The steps and copies of the saved versions, newest first.
     pub fn saved(&self) -> Vec<(u64, usize)> {
-        self.set().saved().map(|snapshot| (snapshot.step, self.world.state.reachable_copies(snapshot))).collect()
+        self.set().saved().map(|version| (version.step, self.world.state.reachable_copies(version))).collect()
     }
 
     pub fn run(&mut self, command: Command) {
@@ -99,7 +99,7 @@ impl Site {
     pub fn start(&mut self, gang: &[usize]) -> Option<u64> {
         self.token = self.world.place(self.job, &gang.iter().copied().map(node).collect::<Vec<_>>()).ok()?;
         self.gang = gang.to_vec();
-        let Some(restore) = self.world.state.snapshot_restore(self.job, self.token) else { return Some(0) };
+        let Some(restore) = self.world.state.version_restore(self.job, self.token) else { return Some(0) };
         for at in gang {
             let directory = v1::CheckpointDirectory {
                 token: self.token.0,
@@ -111,7 +111,7 @@ impl Site {
             self.agents[*at].core.track(directory);
             self.agents[*at].core.request_sync();
         }
-        Some(restore.snapshot.sequence)
+        Some(restore.version.sequence)
     }
 
     pub fn preempt(&mut self) {
@@ -256,7 +256,7 @@ impl Site {
         self.run(Command::NodeAdmin { node: node(at), out });
     }
 
-    /// The agents that hold the first shard of the newest snapshot.
+    /// The agents that hold the first shard of the newest version.
     pub fn holders(&self) -> Vec<usize> {
         self.set().saved().next().unwrap().shards[0].holders.iter().map(|node| node.0 as usize - 1).collect()
     }

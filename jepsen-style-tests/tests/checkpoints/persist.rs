@@ -1,4 +1,4 @@
-//! The snapshot after an exit, and how long a finished job keeps it.
+//! The checkpoint version after an exit, and how long a finished job keeps it.
 
 use raft_node::leader::node_needs::Kind;
 use statemachine::Command;
@@ -7,14 +7,14 @@ use statemachine::command::{PartReport, RegisterNode};
 use super::model::{Site, node};
 use super::world;
 
-/// The sequence number of the snapshot after an exit.
+/// The sequence number of the version after an exit.
 const AFTER_EXIT: u64 = u64::MAX;
 const DAY_MS: u64 = 24 * 3_600_000;
 
 fn persisting(nodes: u8) -> Site {
     Site::with_job(nodes, &[0], |job| {
         job.body.persist = "out".into();
-        job.spec.shape.machines.get_or_insert_default().persist = true;
+        job.spec.shape.node_selector.get_or_insert_default().persist = true;
     })
 }
 
@@ -36,7 +36,7 @@ fn a_preempted_job_waits_without_a_lease_until_its_directory_is_synced() {
 }
 
 #[test]
-fn a_node_that_is_lost_or_full_after_the_exit_leaves_the_earlier_snapshot() {
+fn a_node_that_is_lost_or_full_after_the_exit_leaves_the_earlier_version() {
     for is_lost in [true, false] {
         let mut site = persisting(2);
         site.save();
@@ -65,7 +65,7 @@ fn a_checkpoint_on_shared_storage_does_not_discard_the_directory() {
 #[test]
 fn an_older_agent_gets_no_copy() {
     let mut site = persisting(2);
-    site.world.register(RegisterNode { version: "0.4.0".into(), ..world::machine("n2", 2, 1) });
+    site.world.register(RegisterNode { version: "0.4.0".into(), ..world::new_node("n2", 2, 1) });
     finish(&mut site);
     assert_eq!(site.holders(), [0]);
 }

@@ -9,7 +9,7 @@ use super::model::{Site, node};
 use super::with_durable;
 
 fn saved_with(nodes: u8, selector: Selector) -> Site {
-    let mut site = Site::with_job(nodes, &[0], |job| job.spec.shape.machines = Some(selector.into()));
+    let mut site = Site::with_job(nodes, &[0], |job| job.spec.shape.node_selector = Some(selector.into()));
     site.save();
     site.settle();
     site
@@ -44,7 +44,7 @@ fn a_job_that_excludes_all_other_nodes_keeps_one_copy_and_is_warned() {
 fn apply_ignores_an_excluded_target_and_the_release_of_a_needed_copy() {
     let mut site = saved_with(3, excluding(&["n3"]));
     let (before, target, released) = (site.set(), Some(node(2)), vec![node(0)]);
-    let placement = CopyPlacement { job: site.job, snapshot: before.snapshots[0].id, index: 0, target, released };
+    let placement = CopyPlacement { job: site.job, version: before.versions[0].id, index: 0, target, released };
     site.run(Command::PlaceCopies { placements: vec![placement] });
     assert_eq!(site.set(), before);
 }

@@ -17,7 +17,7 @@ use super::requests::FieldErrors;
 use crate::auth::authenticate::Person;
 use crate::auth::node_certificates::CallingMachine;
 use crate::leader::checkpoints::inputs::tree_name;
-use crate::leader::checkpoints::persist::snapshot_with_input;
+use crate::leader::checkpoints::persist::version_with_input;
 use crate::leader::checkpoints::sync::readable_shards;
 
 const FIELD: &str = "inputs";
@@ -69,11 +69,11 @@ impl v1::inputs_server::Inputs for Api {
         let named = state
             .body(id)
             .and_then(|body| body.inputs.iter().find(|it| (it.job.0, &it.path) == (input.job_id, &input.path)));
-        let snapshot = named.and_then(|named| snapshot_with_input(&state, named, attempt.token));
-        let snapshot = snapshot.filter(|_| state.nodes.get(&node).is_some_and(|it| !it.value.has_agent_before_0_5()));
+        let version = named.and_then(|named| version_with_input(&state, named, attempt.token));
+        let version = version.filter(|_| state.nodes.get(&node).is_some_and(|it| !it.value.has_agent_before_0_5()));
         let source_of = |tree, holder| self.tree_source(&state, tree, holder, node).ok();
         let persisted =
-            snapshot.map(|(set, it)| readable_shards(&state, node, (JobId(input.job_id), set, it), &source_of));
+            version.map(|(set, it)| readable_shards(&state, node, (JobId(input.job_id), set, it), &source_of));
         let tree = v1::Tree { token: attempt.token.0, path: input.path, name: String::new() };
         let source = match self.tree_source(&state, tree, *holder, node) {
             _ if persisted.is_some() && !state.serves_checkpoints(*holder) => None,
@@ -96,7 +96,7 @@ impl Api {
     pub(super) async fn check_inputs(&self, person: Option<&Person>, inputs: &[JobInput]) -> Result<(), Status> {
         for id in inputs.iter().map(|input| input.job) {
             let state = self.replica.state();
-            let array = state.unbegun_task(id).map(|(array, _)| array);
+            let array = state.unstarted_task(id).map(|(array, _)| array);
             let (job, body) = self.read_with_repair(|| ready(self.records(&state, array.unwrap_or(id)))).await?;
             self.check_reader(person, id).await?;
             let mut fields = FieldErrors::default();
@@ -149,7 +149,7 @@ impl Api {
 
     /// A task's array and index, or else the job itself.
     pub(super) fn array_position(&self, state: &State, id: JobId) -> Result<(JobId, Option<u32>), HistoryReadError> {
-        let task = match state.unbegun_task(id) {
+        let task = match state.unstarted_task(id) {
             None => self.records(state, id)?.0.element().map(|element| (element.array, element.index)),
             task => task,
         };

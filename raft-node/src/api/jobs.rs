@@ -189,11 +189,11 @@ impl v1::jobs_server::Jobs for Api {
         let (person, request) = requests::split_caller(request);
         let state = self.read(request.read).await?;
         let id = JobId(request.job_id);
-        if state.is_held_unbegun(id) {
+        if state.is_held_unstarted(id) {
             return Ok(Response::new(explain::of_held_task(&state, id)));
         }
         // Any other unstarted task waits for the same reason as its array.
-        let array = state.unbegun_task(id).filter(|_| !state.is_cancelled_unbegun(id)).map(|(array, _)| array);
+        let array = state.unstarted_task(id).filter(|_| !state.is_cancelled_unstarted(id)).map(|(array, _)| array);
         let waits = array.unwrap_or(id);
         if state.jobs.get(&waits).is_some_and(|job| job.value.ended.is_none()) {
             return self.why(state, person, waits).await.map(Response::new);
@@ -332,11 +332,11 @@ impl Api {
         person: Option<Person>,
         request_id: &[u8],
         job: JobId,
-        claimed_user: &str,
+        stated_user: &str,
     ) -> Result<(RequestId, String), Status> {
         let id = requests::request_id(request_id)?;
         self.check_owner(person.as_ref(), job)?;
-        Ok((id, requests::user(person.as_ref(), claimed_user)?))
+        Ok((id, requests::user(person.as_ref(), stated_user)?))
     }
 
     async fn steer(
@@ -381,9 +381,9 @@ impl Api {
         id: JobId,
         outlook: &Arc<Forecast>,
     ) -> Result<v1::Job, HistoryReadError> {
-        let (unheard, mut cache) = (self.silent_nodes(state), Cache::with(&self.tables));
-        let present = self.planning_state(state, &unheard);
-        let mut reasons = Explainer::new(&present, &mut cache, &unheard).with(outlook.clone());
+        let (silent_nodes, mut cache) = (self.silent_nodes(state), Cache::with(&self.tables));
+        let present = self.planning_state(state, &silent_nodes);
+        let mut reasons = Explainer::new(&present, &mut cache, &silent_nodes).with(outlook.clone());
         if let Some(job) = view::live(state, reader, id, &mut reasons, &self.tables) {
             return Ok(job);
         }
@@ -396,7 +396,7 @@ impl Api {
         }
         let was_given = id.0 < state.meta.next_job;
         let array = if was_given { array_around(state, &image, id)? } else { None };
-        let task = array.and_then(|row| view::unbegun_archived(state, reader, id, &row));
+        let task = array.and_then(|row| view::archived_unstarted_task(state, reader, id, &row));
         task.ok_or_else(|| error::refusal(reason::NOT_FOUND, format!("there is no job {id}")).into())
     }
 

@@ -108,11 +108,11 @@ impl Api {
         let received_ms = context.now_ms();
         context.check_quorum().await.map_err(|error| errors::not_read(self, error))?;
         let state = self.replica.state();
-        let mut keeper = context.lease_tracker();
-        if !keeper.session_alive(&state, session) {
+        let mut lease_tracker = context.lease_tracker();
+        if !lease_tracker.session_alive(&state, session) {
             return Err(error::refusal(reason::SESSION_UNKNOWN, format!("session {session} has ended")));
         }
-        keeper.hear_session(session, received_ms);
+        lease_tracker.hear_session(session, received_ms);
         Ok(state.sessions.get(&session).map(|session| session.ttl_ms).unwrap_or_default())
     }
 

@@ -113,8 +113,8 @@ impl Api {
     fn stalled(&self, state: &State, reader: &Person) -> v1::JobsGlance {
         let leases = state.leases.iter().map(|(_, lease)| &lease.value);
         let stalled: Vec<_> = leases.filter(|it| it.stalled_since_wall_ms != 0 && it.verdict.is_none()).collect();
-        let (unheard, mut cache) = (BTreeSet::new(), Cache::with(&self.tables));
-        let mut reasons = Explainer::new(state, &mut cache, &unheard);
+        let (silent_nodes, mut cache) = (BTreeSet::new(), Cache::with(&self.tables));
+        let mut reasons = Explainer::new(state, &mut cache, &silent_nodes);
         let first = stalled.iter().take(MAX_LISTED_JOBS).filter_map(|lease| {
             view::live_with(state, Some(reader), (lease.task.job, None), &mut reasons, &self.tables)
         });
@@ -126,9 +126,9 @@ impl Api {
         let list = ListQuery { state, reader: Some(&stranger), filter: Default::default(), ended: false, brief: true };
         let [running, waiting] = self.heads(&list, MAX_LISTED_JOBS, outlook);
         let now = point(state);
-        let (mut machines, users) = machines(state, &self.silent_nodes(state));
+        let (mut nodes, users) = machines(state, &self.silent_nodes(state));
         let idle = self.idle_parts(state);
-        idle_gpus::mark(&mut machines, &idle);
+        idle_gpus::mark(&mut nodes, &idle);
         let idle = idle_gpus::jobs(state, &idle);
         v1::Overview {
             stamp: proto::request_id(),
@@ -137,7 +137,7 @@ impl Api {
             idle_count: idle.len() as u64,
             idle: idle.into_iter().take(MAX_LISTED_JOBS).collect(),
             cut_off: !self.is_in_touch(),
-            machines,
+            machines: nodes,
             users,
             running: Some(glance(state.leases.len() as u64, running)),
             stalled: Some(self.stalled(state, &stranger)),
@@ -167,7 +167,7 @@ pub(super) fn point(state: &State) -> v1::TrendPoint {
     }
 }
 
-/// The state of each slot of a machine.
+/// The state of each slot of a node.
 pub(super) fn gpu_states(state: &State, id: NodeId, node: &Node, is_silent: bool) -> impl Iterator<Item = GpuState> {
     let free = state.allocs.get(&id).map_or(u128::MAX, |alloc| alloc.free_gpus);
     let is_set_aside = state.reserved_on(id).any(|(_, window)| window.begun.is_some());
@@ -182,13 +182,14 @@ pub(super) fn gpu_states(state: &State, id: NodeId, node: &Node, is_silent: bool
     })
 }
 
-fn machines(state: &State, unheard: &BTreeSet<NodeId>) -> (Vec<v1::MachineGlance>, Vec<v1::UserGlance>) {
-    let hidden = hidden_nodes(state, unheard);
+fn machines(state: &State, silent_nodes: &BTreeSet<NodeId>) -> (Vec<v1::MachineGlance>, Vec<v1::UserGlance>) {
+    let hidden = hidden_nodes(state, silent_nodes);
     let shown = state.nodes.iter().filter(|(id, _)| !hidden.contains(id));
-    let mut machines: Vec<_> = shown.map(|(id, node)| machine(state, *id, &node.value, unheard.contains(id))).collect();
-    let users = note_holders(state, &mut machines);
-    machines.sort_by(|one, other| natural(&one.rack, &other.rack).then_with(|| natural(&one.name, &other.name)));
-    (machines, users)
+    let mut nodes: Vec<_> =
+        shown.map(|(id, node)| machine(state, *id, &node.value, silent_nodes.contains(id))).collect();
+    let users = note_holders(state, &mut nodes);
+    nodes.sort_by(|one, other| natural(&one.rack, &other.rack).then_with(|| natural(&one.name, &other.name)));
+    (nodes, users)
 }
 
 fn machine(state: &State, id: NodeId, node: &Node, silent: bool) -> v1::MachineGlance {
@@ -228,27 +229,27 @@ struct Holdings {
     shares: Vec<(usize, usize)>,
 }
 
-/// Writes the job and the user of each held GPU into the machines, which are in the order of their ids. Returns the users.
-fn note_holders(state: &State, machines: &mut [v1::MachineGlance]) -> Vec<v1::UserGlance> {
+/// Writes the job and the user of each held GPU into the nodes, which are in the order of their ids. Returns the users.
+fn note_holders(state: &State, nodes: &mut [v1::MachineGlance]) -> Vec<v1::UserGlance> {
     let mut held: BTreeMap<UserId, Holdings> = BTreeMap::new();
     for (_, lease) in state.leases.iter() {
         let id = lease.value.task.job;
         let Some(user) = state.jobs.get(&id).map(|job| job.value.user) else { continue };
         for part in lease.value.parts.iter().filter(|part| part.state != PartState::Released) {
-            let Ok(at) = machines.binary_search_by_key(&part.node.0, |machine| machine.id) else { continue };
-            let (machine, slots) = (&mut machines[at], part.gpu_order.iter().map(|slot| usize::from(*slot)));
-            for slot in slots.filter(|slot| machine.gpus.get(*slot) == Some(&GpuState::Held.into())) {
-                machine.jobs.resize(machine.gpus.len(), 0);
-                machine.users.resize(machine.gpus.len(), 0);
+            let Ok(at) = nodes.binary_search_by_key(&part.node.0, |node| node.id) else { continue };
+            let (node, slots) = (&mut nodes[at], part.gpu_order.iter().map(|slot| usize::from(*slot)));
+            for slot in slots.filter(|slot| node.gpus.get(*slot) == Some(&GpuState::Held.into())) {
+                node.jobs.resize(node.gpus.len(), 0);
+                node.users.resize(node.gpus.len(), 0);
                 let own = held.entry(user).or_default();
                 own.milli += part.share.map_or(u64::from(MILLI_PER_GPU), |share| share.milli.into());
-                if machine.jobs[slot] == 0 {
-                    machine.jobs[slot] = id.0;
+                if node.jobs[slot] == 0 {
+                    node.jobs[slot] = id.0;
                     own.slots.push((at, slot));
                 }
                 if let Some(share) = part.share {
-                    own.shares.push((at, machine.shares.len()));
-                    machine.shares.push(v1::ShareGlance {
+                    own.shares.push((at, node.shares.len()));
+                    node.shares.push(v1::ShareGlance {
                         slot: slot as u32,
                         job_id: id.0,
                         user: 0,
@@ -261,8 +262,8 @@ fn note_holders(state: &State, machines: &mut [v1::MachineGlance]) -> Vec<v1::Us
     let mut held: Vec<_> = held.into_iter().collect();
     held.sort_by_key(|(_, own)| Reverse(own.milli));
     let glance = |(index, (user, own)): (u32, (UserId, Holdings))| {
-        own.shares.iter().for_each(|(at, share)| machines[*at].shares[*share].user = index);
-        own.slots.iter().for_each(|(at, slot)| machines[*at].users[*slot] = index);
+        own.shares.iter().for_each(|(at, share)| nodes[*at].shares[*share].user = index);
+        own.slots.iter().for_each(|(at, slot)| nodes[*at].users[*slot] = index);
         v1::UserGlance {
             name: state.user_name(user).to_owned(),
             gpus: own.milli.div_ceil(MILLI_PER_GPU.into()),

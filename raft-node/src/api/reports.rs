@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 use super::Api;
 use super::requests::split_caller;
 use crate::auth::authenticate::Person;
-use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadSnapshot};
+use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadReadings};
 use crate::runtime::blocking;
 
 /// Maximum rows in a usage report, which then takes a few megabytes.
@@ -35,7 +35,7 @@ impl v1::reports_server::Reports for Api {
         let (person, query) = split_caller(request);
         let context = self.context()?;
         let state = self.read(v1::ReadMode::default().into()).await?;
-        let loads = context.loads.snapshot(&context.silent_nodes(&state));
+        let loads = context.loads.readings(&context.silent_nodes(&state));
         build_report(move || idle(&state, &loads, person.as_ref().map(Person::reader), &query)).await
     }
 
@@ -184,7 +184,7 @@ fn shown(spent: &ResourceTime) -> v1::Usage {
 
 fn idle(
     state: &State,
-    loads: &LoadSnapshot,
+    loads: &LoadReadings,
     reader: Option<Reader<'_>>,
     query: &v1::GetIdleRequest,
 ) -> Result<v1::IdleReport, Status> {

@@ -97,7 +97,7 @@ impl ArrivalContext {
     }
 }
 
-/// Whether a machine may have this name.
+/// Whether a node may have this name.
 pub fn is_node_name(name: &str) -> bool {
     let is_wrong = |letter: char| matches!(letter, '/' | ' ') || letter.is_control();
     (1..=MAX_NODE_NAME_BYTES).contains(&name.len()) && !name.contains(is_wrong)

@@ -57,7 +57,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         stall_timeout_ms,
         stall_startup_ms,
         devices,
-        abroad,
+        abroad: policy,
         explicit_options: _,
     } = job;
     if !image.is_empty() && level < 2 {
@@ -121,7 +121,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         licenses: Counts::new(),
         // Set only by a resubmission.
         again_of: JobId(0),
-        abroad: abroad.map(read_abroad),
+        abroad: policy.map(read_federation_policy),
     };
     let name = if name.is_empty() { default_name(&argv) } else { name };
     let mut spec = JobSpec {
@@ -138,7 +138,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     let warning = warning.unwrap_or_default();
     let signal = fields.narrow("warning.signal", warning.signal, MAX_SIGNAL.into());
     if let Some(size) = gpu_share(&shape, level, &mut fields) {
-        spec.shape.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
+        spec.shape.node_selector.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
     }
     let gpu_types = shape.gpu_types;
     if gpu_types.len() > MAX_GPU_TYPES {
@@ -161,23 +161,23 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     let inputs = inputs::from_proto(inputs, &cwd, &mut fields);
     if !inputs.is_empty() {
         spec.await_inputs(&inputs);
-        let machines = spec.shape.machines.get_or_insert_default();
-        machines.inputs = true;
-        machines.task_inputs = inputs.iter().any(|input| input.task.is_some());
+        let nodes = spec.shape.node_selector.get_or_insert_default();
+        nodes.inputs = true;
+        nodes.task_inputs = inputs.iter().any(|input| input.task.is_some());
     }
     let persist = read_persist(&persist, &cwd, &mut fields);
     if !persist.is_empty() {
-        spec.shape.machines.get_or_insert_default().persist = true;
+        spec.shape.node_selector.get_or_insert_default().persist = true;
     }
     if upload.is_some() {
-        spec.shape.machines.get_or_insert_default().uploads = true;
+        spec.shape.node_selector.get_or_insert_default().uploads = true;
     }
     if spec.stall().has_timeout() {
-        spec.shape.machines.get_or_insert_default().activity_reports = true;
+        spec.shape.node_selector.get_or_insert_default().activity_reports = true;
     }
     let progress = read_progress(stall_pattern, stall_file, &mut fields);
     if progress.is_some() {
-        spec.shape.machines.get_or_insert_default().stated_progress = true;
+        spec.shape.node_selector.get_or_insert_default().stated_progress = true;
     }
     fields.done(SubmitJob {
         tenant: non_empty(tenant, "default"),
@@ -224,8 +224,8 @@ fn gpu_share(shape: &v1::Shape, level: u16, fields: &mut FieldErrors) -> Option<
     size.map_err(|error| fields.refuse(field, error)).ok()
 }
 
-fn read_abroad(abroad: v1::Abroad) -> Box<FederationPolicy> {
-    let v1::Abroad { clusters, region, max_price, data, return_after_ms } = abroad;
+fn read_federation_policy(policy: v1::Abroad) -> Box<FederationPolicy> {
+    let v1::Abroad { clusters, region, max_price, data, return_after_ms } = policy;
     let (clusters, data) = (clusters.into_iter().collect(), data.into_iter().collect());
     Box::new(FederationPolicy { clusters, region, max_price, data, return_after_ms })
 }
@@ -307,7 +307,7 @@ fn read_shape(shape: &v1::Shape, devices: &HashMap<String, u32>, has_image: bool
         mem_mib_per_rank: shape.mem_mib_per_rank,
         min_bandwidth_mbps: shape.min_bandwidth_mbps,
         topology: topology(&shape.topology, fields),
-        machines: machines(shape, devices, has_image, fields),
+        node_selector: machines(shape, devices, has_image, fields),
     }
 }
 
@@ -462,13 +462,13 @@ pub(super) fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>
             min_bandwidth_mbps: shape.min_bandwidth_mbps,
             mix_types: shape.mix_types,
             topology: shape.topology.map(|topology| topology.to_string()).unwrap_or_default(),
-            constraint: shape.machines.as_ref().map(|it| it.constraint.to_string()).unwrap_or_default(),
-            nodelist: shape.machines.iter().flat_map(|it| it.only.iter().cloned()).collect(),
+            constraint: shape.node_selector.as_ref().map(|it| it.constraint.to_string()).unwrap_or_default(),
+            nodelist: shape.node_selector.iter().flat_map(|it| it.only.iter().cloned()).collect(),
             most_gpus_per_rank: most_gpus_per_rank(spec),
             min_gpu_mem_mib: shape.min_gpu_mem_mib(),
             gpu_share_milli: if let Some(ShareSize::Milli(milli)) = shape.gpu_share() { milli.into() } else { 0 },
             gpu_share_mib: if let Some(ShareSize::MemMib(mib)) = shape.gpu_share() { mib.into() } else { 0 },
-            exclude: shape.machines.iter().flat_map(|it| it.without.iter().cloned()).collect(),
+            exclude: shape.node_selector.iter().flat_map(|it| it.without.iter().cloned()).collect(),
         }),
         limit_ms: spec.limit_ms,
         lease_ttl_ms: spec.lease_ttl_ms,
@@ -483,7 +483,7 @@ pub(super) fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>
         labels: spec.labels.clone().into_iter().collect(),
         tenant: String::new(),
         queue: String::new(),
-        abroad: spec.abroad().cloned().map(
+        abroad: spec.federation_policy().cloned().map(
             |FederationPolicy { clusters, region, max_price, data, return_after_ms }| {
                 let (clusters, data) = (clusters.into_iter().collect(), data.into_iter().collect());
                 v1::Abroad { clusters, region, max_price, data, return_after_ms }
@@ -579,7 +579,7 @@ fn read_persist(given: &str, cwd: &str, fields: &mut FieldErrors) -> String {
     }
     let parts: Vec<&str> = given.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     let path = if parts.is_empty() { ".".to_owned() } else { parts.join("/") };
-    if given.starts_with(['/', '~']) || !vocabulary::checkpoint::is_snapshot_path(&path) {
+    if given.starts_with(['/', '~']) || !vocabulary::checkpoint::is_checkpoint_path(&path) {
         fields.refuse(
             "body.persist",
             "must be a relative path without .., since it names a part of the job's own directory",
@@ -673,7 +673,7 @@ mod tests {
             .collect();
         let requested = v1::JobSpec { queue: "night".into(), after, ..sample::spec() };
         let (mut open, mut fixed) = (requested.clone(), requested);
-        // Only a job whose number of machines is open may take more GPUs or fewer.
+        // Only a job whose number of nodes is open may take more GPUs or fewer.
         if let (Some(open), Some(fixed)) = (&mut open.shape, &mut fixed.shape) {
             (open.nodes, fixed.most_gpus_per_rank) = (0, 0);
         }

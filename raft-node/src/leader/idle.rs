@@ -49,13 +49,13 @@ pub(super) async fn run(context: Arc<LeaderContext>, mailer: Option<Mailer>) {
 }
 
 fn decide(context: &LeaderContext, state: &State, Reclaimer { monitor, next_search }: &mut Reclaimer) -> Vec<Command> {
-    let loads = context.loads.snapshot(&context.silent_nodes(state));
+    let loads = context.loads.readings(&context.silent_nodes(state));
     let warnings = monitor.observe(state, |node, slot| loads.get(node, slot.into())?.busy_pct);
     let began = Instant::now();
     if next_search.is_some_and(|due| began < due) {
         return warnings;
     }
-    let limits = Limits { memory: context.planner_memory().unwrap_or_default(), ..Limits::for_leader() };
+    let limits = Limits { carryover: context.planner_carryover().unwrap_or_default(), ..Limits::for_leader() };
     let unusable = context.unusable(state);
     let reclaim = monitor.reclaim(state, &limits, &unusable).map(Command::ReclaimIdle);
     let notes = monitor.dry_run(state, &limits, &unusable).map(|preempt| audit_notes(state, &preempt));

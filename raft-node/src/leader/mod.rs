@@ -29,7 +29,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use planted::{Bug, planted};
-use scheduling::plan::{Cache, Memory};
+use scheduling::plan::{Cache, Carryover};
 use statemachine::record::LeaseExtension;
 use statemachine::{NodeId, State};
 use tokio::sync::{Notify, watch};
@@ -66,7 +66,7 @@ pub fn of_silence(monotonic: impl FnOnce() -> u64, wall: impl FnOnce() -> u64) -
 pub struct LeaderContext {
     pub leadership: Leadership,
     pub replica: Replica,
-    pub keeper: Mutex<LeaseTracker>,
+    pub lease_tracker: Mutex<LeaseTracker>,
     pub links: AgentStreams,
     pub rivals: DuplicateAgents,
     pub remarks: NodeWarnings,
@@ -89,7 +89,7 @@ pub struct LeaderContext {
     /// Notified when an unresponsive node becomes usable again.
     heard: Notify,
     /// What the planner remembers of its last cycle; `None` before the first one.
-    planned: Mutex<Option<Arc<Memory>>>,
+    planned: Mutex<Option<Arc<Carryover>>>,
     closed: watch::Sender<bool>,
     opened: Instant,
     opened_wall_ms: i64,
@@ -98,11 +98,11 @@ pub struct LeaderContext {
 impl LeaderContext {
     fn new(leadership: Leadership, replica: Replica, webhook: Option<notices::Webhook>) -> Self {
         let state = replica.state();
-        let keeper = LeaseTracker::new(&state, 0);
+        let lease_tracker = LeaseTracker::new(&state, 0);
         Self {
             leadership,
             replica,
-            keeper: Mutex::new(keeper),
+            lease_tracker: Mutex::new(lease_tracker),
             links: AgentStreams::default(),
             rivals: DuplicateAgents::default(),
             remarks: NodeWarnings::default(),
@@ -139,7 +139,7 @@ impl LeaderContext {
     }
 
     pub fn lease_tracker(&self) -> MutexGuard<'_, LeaseTracker> {
-        self.keeper.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.lease_tracker.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
     /// Whether new work must wait until more leases are renewed.
@@ -157,12 +157,12 @@ impl LeaderContext {
     }
 
     /// What the planner's next cycle knows of the last one; `None` before the first one.
-    pub fn planner_memory(&self) -> Option<Arc<Memory>> {
+    pub fn planner_carryover(&self) -> Option<Arc<Carryover>> {
         self.planned.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }
 
-    fn set_planned(&self, memory: Arc<Memory>) {
-        *self.planned.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(memory);
+    fn set_planned(&self, carryover: Arc<Carryover>) {
+        *self.planned.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(carryover);
     }
 
     /// Nodes that the planner must not use at present.
@@ -183,7 +183,7 @@ impl LeaderContext {
     }
 
     /// A quorum check by this replica itself, begun after the call; afterwards its state holds every change
-    /// acknowledged before. Another leader's read index won't do: this replica's keeper could extend a lease that the
+    /// acknowledged before. Another leader's read index won't do: this replica's lease tracker could extend a lease that the
     /// other leader is about to end.
     pub async fn check_quorum(&self) -> Result<(), ReadError> {
         let index = self.replica.reads().leader_index().await?;
@@ -192,11 +192,12 @@ impl LeaderContext {
 
     /// Queues a heartbeat, to be answered after the next quorum check.
     pub fn receive(&self, beat: ReceivedHeartbeat) {
-        let mut keeper = self.lease_tracker();
-        if self.replica.with_state(|state| keeper.record_heartbeat(state, beat.node, beat.epoch, self.now_ms())) {
+        let mut lease_tracker = self.lease_tracker();
+        if self.replica.with_state(|state| lease_tracker.record_heartbeat(state, beat.node, beat.epoch, self.now_ms()))
+        {
             self.heard.notify_one();
         }
-        drop(keeper);
+        drop(lease_tracker);
         self.beats.put(beat);
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use proto::v1;
 use statemachine::collections::table::Table;
-use statemachine::record::{CheckpointSet, Part, PartState, Shard, Snapshot};
+use statemachine::record::{CheckpointSet, CheckpointVersion, Part, PartState, Shard};
 use statemachine::{JobId, NodeId, State};
 
 use super::checkpoints::inputs::{InputCopies, InputNeed};
@@ -44,12 +44,12 @@ impl Inventory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Lease,
-    /// The node's part has ended, but a snapshot by another node of the gang would need its files.
+    /// The node's part has ended, but a checkpoint version by another node of the gang would need its files.
     SavingPeer,
-    /// The node takes part in a snapshot that is not complete.
+    /// The node takes part in a checkpoint version that is not complete.
     Capture,
     UnsyncedResults,
-    /// The node has the only usable copy of a shard, or part of a snapshot that is not durable yet.
+    /// The node has the only usable copy of a shard, or part of a checkpoint version that is not durable yet.
     Checkpoint,
     /// The node has the only usable copy of an input.
     Input,
@@ -125,7 +125,7 @@ fn of_files(state: &State, inventory: &Inventory, node: NodeId) -> Vec<Need> {
     let mut needs = Vec::new();
     for (job, set) in state.checkpoints_on(node) {
         let takes_part = |shard: &Shard| shard.target == Some(node) || shard.holders.contains(&node);
-        if set.snapshots.iter().any(|snapshot| snapshot.is_in_progress() && snapshot.shards.iter().any(takes_part)) {
+        if set.versions.iter().any(|version| version.is_in_progress() && version.shards.iter().any(takes_part)) {
             needs.push(Need { delays_shutdown: true, ..Need::new(Kind::Capture, job) });
         }
         needs.extend(of_checkpoint(state, job, set, node));
@@ -161,28 +161,28 @@ fn of_leases(state: &State) -> BTreeMap<NodeId, Vec<Need>> {
 }
 
 fn of_checkpoint(state: &State, job: JobId, set: &CheckpointSet, node: NodeId) -> Option<Need> {
-    let durable = set.durable().map(|snapshot| snapshot.id);
+    let durable = set.durable().map(|version| version.id);
     let is_stored = |shard: &Shard| shard.holders.iter().any(|holder| state.nodes.contains(holder));
-    let may_be_restored = |snapshot: &&Snapshot| {
-        Some(snapshot.id) >= durable && !set.was_skipped(snapshot.id) && snapshot.nonempty_shards().all(is_stored)
+    let may_be_restored = |version: &&CheckpointVersion| {
+        Some(version.id) >= durable && !set.was_skipped(version.id) && version.nonempty_shards().all(is_stored)
     };
     let is_in_use = state.may_still_run(job) || !set.persist.is_empty() && state.is_pinned_input(job);
     let (mut need, mut is_needed) = (Need::new(Kind::Checkpoint, job), false);
-    for snapshot in set.saved().filter(may_be_restored) {
-        for shard in snapshot.nonempty_shards().filter(|shard| shard.holders.contains(&node)) {
+    for version in set.saved().filter(may_be_restored) {
+        for shard in version.nonempty_shards().filter(|shard| shard.holders.contains(&node)) {
             let is_copied = !shard.content.is_sealed()
                 || shard.target.is_some()
-                || next_target(state, set, snapshot, shard).is_some();
+                || next_target(state, set, version, shard).is_some();
             let mut others = shard.holders.iter().filter(|other| **other != node && state.nodes.contains(other));
             // A copy on another drained node is enough only if there is no better place.
             let is_enough =
                 |other: &NodeId| state.serves_checkpoints(*other) && (is_in_service(state, *other) || !is_copied);
-            // Until the snapshot is durable, a restart could fall back to an older one while its holders reboot.
-            if snapshot.was_durable && others.clone().any(is_enough) {
+            // Until the checkpoint version is durable, a restart could fall back to an older one while its holders reboot.
+            if version.was_durable && others.clone().any(is_enough) {
                 continue;
             }
             is_needed = true;
-            need.delays_shutdown |= (is_copied || !snapshot.was_durable) && state.has_reachable_shards(snapshot);
+            need.delays_shutdown |= (is_copied || !version.was_durable) && state.has_reachable_shards(version);
             need.is_last_copy |= others.next().is_none() && is_in_use;
         }
     }

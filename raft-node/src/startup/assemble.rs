@@ -75,8 +75,8 @@ pub(crate) async fn assemble(
     let clocks = acquaintance.clocks().clone();
     let proposer = core.start_proposer(leadership.clone(), clocks, disk_full.clone(), &callers);
     tokio::spawn(reads.clone().serve(core.raft.clone(), core.pool.clone()));
-    let mender = HistoryRepairer::new(core.shared.clone(), core.pool.clone(), core.raft.metrics());
-    repairer_slot.set(mender.clone());
+    let repairer = HistoryRepairer::new(core.shared.clone(), core.pool.clone(), core.raft.metrics());
+    repairer_slot.set(repairer.clone());
     core.start_maintenance(&inputs, &disk_full);
     let uploads = Uploads::new(&inputs.options.dir, core.raft.clone(), core.pool.clone(), core.shared.clone());
     #[cfg(not(feature = "simulated"))]
@@ -117,7 +117,7 @@ pub(crate) async fn assemble(
         reads,
         changes,
         acquaintance,
-        mender,
+        repairer,
         uploads,
         leadership,
         disk_full,
@@ -137,7 +137,7 @@ struct Core {
 
 impl Core {
     /// Recovers the directory's data, and starts Raft with it.
-    async fn recover(inputs: &ReplicaInputs, mender: RepairerSlot) -> Result<Self, StartError> {
+    async fn recover(inputs: &ReplicaInputs, repairer: RepairerSlot) -> Result<Self, StartError> {
         let ReplicaInputs { options, home, identity, keys, peer } = inputs;
         let tls = keys.as_ref().map(|keys| keys.tls.clone());
         let cluster = identity.cluster.to_string();
@@ -156,7 +156,7 @@ impl Core {
         config.enable_elect = origin != DirOrigin::Copy;
         let network = Network::new(pool.clone());
         let store = LogStore::new(log.clone()).with_election_pacer(pool.ballot.clone());
-        let machine = StateMachine::new(shared.clone(), mender);
+        let machine = StateMachine::new(shared.clone(), repairer);
         let raft = Raft::new(identity.replica, Arc::new(config), network, store, machine)
             .await
             .map_err(|err| internal("start Raft")(err.to_string()))?;

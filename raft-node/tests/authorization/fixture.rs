@@ -82,10 +82,10 @@ impl Site {
         let pass = Pass::sign(self.ca, &gate, &Holder::Account { name: name.into(), ends_unix_ms }).unwrap();
         self.add_bearer(Kind::LoginPass, name, Role::User, &pass);
 
-        let machine = certificate(&self.running, false).await;
-        let tls = Tls::for_machine(self.ca, &machine).unwrap();
+        let node = certificate(&self.running, false).await;
+        let tls = Tls::for_machine(self.ca, &node).unwrap();
         self.start_job(name, tls.clone()).await;
-        let pass = Pass::sign(self.ca, &machine.key, &Holder::Attempt(self.token)).unwrap();
+        let pass = Pass::sign(self.ca, &node.key, &Holder::Attempt(self.token)).unwrap();
         self.add_bearer(Kind::JobPass, name, Role::User, &pass);
         self.credentials.push(Credential { kind: Kind::Agent, name, role: Role::None, tls, header: None });
     }

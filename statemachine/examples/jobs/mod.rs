@@ -27,7 +27,7 @@ pub fn submission(number: u64, body: Body) -> Cmd {
         mem_mib_per_rank: 0,
         min_bandwidth_mbps: 0,
         topology: None,
-        machines: None,
+        node_selector: None,
     };
     let spec = JobSpec {
         name: "bench".into(),

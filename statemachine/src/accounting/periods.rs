@@ -1,6 +1,6 @@
 //! Tables of accounts by day, whose oldest days become months.
 //!
-//! What is kept depends on the number of days and months that have rows, not on a clock: a wall clock that leaps ahead
+//! What is kept depends on the number of days and months that have rows, not on a clock: a wall clock that jumps ahead
 //! by years drops nothing.
 
 use crate::collections::table::Table;

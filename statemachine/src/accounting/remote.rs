@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::periods::{DAY_MS, book, day_of, midnight_ms};
 use super::usage::MAX_BOOKED_DURATION_MS;
 use crate::id::{JobId, TaskKey};
-use crate::jobs::view::remote_machine_name;
+use crate::jobs::view::remote_node_name;
 use crate::record::*;
 use crate::state::State;
 
@@ -54,7 +54,7 @@ impl Task {
 
 /// The GPU type under which a partner's GPUs are booked.
 fn gpu_type(loan: &Loan) -> String {
-    remote_machine_name(&loan.cluster, "gpu")
+    remote_node_name(&loan.cluster, "gpu")
 }
 
 impl State {

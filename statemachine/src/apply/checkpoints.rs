@@ -7,7 +7,7 @@ use crate::checkpoints::{CopyPlacement, JobReport, MAX_JOBS_PER_COMMAND};
 use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Rejection, Reply};
 use crate::id::{JobId, NodeId, TaskKey};
-use crate::record::{Checkpoint, CheckpointSet, Snapshot, StoredReply};
+use crate::record::{Checkpoint, CheckpointSet, CheckpointVersion, StoredReply};
 use crate::state::State;
 
 pub(super) fn report(
@@ -23,7 +23,7 @@ pub(super) fn report(
         if let Some(set) = &set
             && let Some(newest) = set.saved().next().filter(|newest| Some(newest.id) > previous)
         {
-            // Ares cannot know whether an automatic snapshot has a new checkpoint.
+            // Ares cannot know whether an automatic version has a new checkpoint.
             if !newest.is_automatic() {
                 record_progress(state, report.job, newest);
             }
@@ -57,10 +57,10 @@ pub(super) fn place(state: &mut State, ctx: &mut Ctx<'_>, placements: &[CopyPlac
 }
 
 /// Preemption, stall detection and accounting read the task's checkpoint.
-fn record_progress(state: &mut State, job: JobId, snapshot: &Snapshot) {
-    let Snapshot { attempt, step, .. } = *snapshot;
+fn record_progress(state: &mut State, job: JobId, version: &CheckpointVersion) {
+    let CheckpointVersion { attempt, step, .. } = *version;
     let checkpoint =
-        Checkpoint { path: snapshot.path.clone(), attempt, clock_ms: state.meta.real_ms(), step, is_managed: true };
+        Checkpoint { path: version.path.clone(), attempt, clock_ms: state.meta.real_ms(), step, is_managed: true };
     state.tasks.update(&TaskKey::only(job), |task| task.value.checkpoint = Some(checkpoint.into()));
 }
 
@@ -70,25 +70,25 @@ fn evict_ended(state: &mut State, ctx: &mut Ctx<'_>, user: &str, job: JobId, byt
     let mut total = others.iter().map(|(_, bytes)| *bytes).fold(bytes, u64::saturating_add);
     for (other, bytes) in others {
         if total > state.meta.settings.planning.checkpoints.quota_bytes() && !state.may_still_run(other) {
-            state.discard_snapshots(ctx, other, "the checkpoint was deleted to stay within the user's quota");
+            state.discard_versions(ctx, other, "the checkpoint was deleted to stay within the user's quota");
             total = total.saturating_sub(bytes);
         }
     }
 }
 
-/// Gives a resubmitted job the snapshots of the original. The two share the copies on the nodes.
+/// Gives a resubmitted job the checkpoint versions of the original. The two share the copies on the nodes.
 pub(super) fn inherit(state: &mut State, ctx: &mut Ctx<'_>, submitted: &Reply) {
     let Reply::Stored(StoredReply::Job(id)) = *submitted else { return };
     let Some(job) = state.jobs.get_recent(&id).map(|job| &job.value) else { return };
     // The resubmission sets this, unless it starts afresh.
-    if !job.spec.shape.machines.as_ref().is_some_and(|selector| selector.checkpoints) {
+    if !job.spec.shape.node_selector.as_ref().is_some_and(|selector| selector.checkpoints) {
         return;
     }
     let heir = |index: u32| job.spec.array().map_or(Some(id), |array| Some(id.nth_task(array.nth_of(index)?)));
     let inherited = |old: &CheckpointSet| {
-        let snapshots = old.saved().rev().chain(old.pending_exit()).cloned().collect();
+        let versions = old.saved().rev().chain(old.pending_exit()).cloned().collect();
         let (user, task) = (old.user.clone(), (id, old.task.1));
-        Some((heir(task.1)?, CheckpointSet { user, task, snapshots, watermark: old.watermark, ..Default::default() }))
+        Some((heir(task.1)?, CheckpointSet { user, task, versions, watermark: old.watermark, ..Default::default() }))
     };
     let own = state.resumable_checkpoints(job.spec.again_of()).filter(|old| old.user == ctx.actor);
     for (heir, set) in own.filter_map(inherited).collect::<Vec<_>>() {

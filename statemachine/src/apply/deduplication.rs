@@ -5,14 +5,14 @@
 //!
 //! Ids carry the time of the clock that made them. If the clocks of clients and leader jump ahead together and come
 //! back, the forgotten ids of that time must not raise the horizon: it would lie ahead of all new ids, and refuse them.
-//! They are kept as a span of their own (`Leap`) instead.
+//! They are kept as a span of their own (`ClockJump`) instead.
 
 use planted::{Bug, planted};
 use vocabulary::Cause;
 
 use crate::command::{Cmd, Code, Command, Rejection};
 use crate::id::RequestId;
-use crate::record::{Leap, Request, StoredReply};
+use crate::record::{ClockJump, Request, StoredReply};
 use crate::settings::LEVEL_1_LEASE_TTL_MS;
 use crate::state::State;
 use crate::storage::codec::digest;
@@ -23,9 +23,9 @@ const EARLY_DROPS: u32 = 4;
 /// A clock has jumped only if it is further than this from where cluster time says it should be.
 const MAX_CLOCK_DRIFT_MS: i64 = 15 * 60_000;
 /// Spans that are kept apart; beyond this number the two nearest are joined.
-const MAX_LEAPS: usize = 32;
+const MAX_CLOCK_JUMPS: usize = 32;
 /// Cluster time after which a span that is still in the future is dropped.
-const LEAP_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
+const CLOCK_JUMP_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
 pub(super) enum Admitted {
     /// New, with the digest of its body; `None` for a command without a request id.
@@ -72,9 +72,9 @@ fn refuse_new(state: &State, id: RequestId) -> Option<Rejection> {
             let cause = Cause::RequestExpired { created_ms: own_ms, horizon_ms: horizon };
             return Some(Rejection::new(Code::RequestExpired, detail).with_cause(cause));
         }
-        let forgotten = |leap: &&Leap| (leap.from_wall_ms..=leap.to_wall_ms).contains(&own_ms);
-        if let Some(leap) = state.meta.leaps.iter().find(forgotten) {
-            let (from, to) = (leap.from_wall_ms, leap.to_wall_ms);
+        let forgotten = |clock_jump: &&ClockJump| (clock_jump.from_wall_ms..=clock_jump.to_wall_ms).contains(&own_ms);
+        if let Some(clock_jump) = state.meta.leaps.iter().find(forgotten) {
+            let (from, to) = (clock_jump.from_wall_ms, clock_jump.to_wall_ms);
             let detail = format!("request_id was made at {own_ms} ms, ids from {from} to {to} ms were forgotten");
             let cause = Cause::RequestExpired { created_ms: own_ms, horizon_ms: to };
             return Some(Rejection::new(Code::RequestExpired, detail).with_cause(cause));
@@ -196,33 +196,35 @@ fn forgotten(state: &mut State, own_ms: i64, ahead: bool) {
         state.meta.request_horizon_wall_ms = state.meta.request_horizon_wall_ms.max(own_ms);
         return;
     }
-    let leaps = &mut state.meta.leaps;
-    leaps.retain(|leap| !is_to_come(leap.from_wall_ms) || now_ms.saturating_sub(leap.at_ms) <= LEAP_RETENTION_MS);
-    let near = |leap: &&mut Leap| {
-        own_ms >= leap.from_wall_ms.saturating_sub(MAX_CLOCK_DRIFT_MS)
-            && own_ms <= leap.to_wall_ms.saturating_add(MAX_CLOCK_DRIFT_MS)
+    let clock_jumps = &mut state.meta.leaps;
+    clock_jumps.retain(|clock_jump| {
+        !is_to_come(clock_jump.from_wall_ms) || now_ms.saturating_sub(clock_jump.at_ms) <= CLOCK_JUMP_RETENTION_MS
+    });
+    let near = |clock_jump: &&mut ClockJump| {
+        own_ms >= clock_jump.from_wall_ms.saturating_sub(MAX_CLOCK_DRIFT_MS)
+            && own_ms <= clock_jump.to_wall_ms.saturating_add(MAX_CLOCK_DRIFT_MS)
     };
-    match leaps.iter_mut().find(near) {
-        Some(leap) => {
-            leap.from_wall_ms = leap.from_wall_ms.min(own_ms);
-            leap.to_wall_ms = leap.to_wall_ms.max(own_ms);
-            leap.at_ms = now_ms;
+    match clock_jumps.iter_mut().find(near) {
+        Some(clock_jump) => {
+            clock_jump.from_wall_ms = clock_jump.from_wall_ms.min(own_ms);
+            clock_jump.to_wall_ms = clock_jump.to_wall_ms.max(own_ms);
+            clock_jump.at_ms = now_ms;
         }
-        None => leaps.push(Leap { from_wall_ms: own_ms, to_wall_ms: own_ms, at_ms: now_ms }),
+        None => clock_jumps.push(ClockJump { from_wall_ms: own_ms, to_wall_ms: own_ms, at_ms: now_ms }),
     }
-    if leaps.len() > MAX_LEAPS {
-        join_nearest(leaps);
+    if clock_jumps.len() > MAX_CLOCK_JUMPS {
+        join_nearest(clock_jumps);
     }
 }
 
 /// Joins the two nearest spans. Ids between them are refused from then on, which is better than a second effect.
-fn join_nearest(leaps: &mut Vec<Leap>) {
-    leaps.sort_unstable_by_key(|leap| leap.from_wall_ms);
-    let gap = |at: &usize| leaps[at + 1].from_wall_ms.saturating_sub(leaps[*at].to_wall_ms);
-    let Some(at) = (0..leaps.len().saturating_sub(1)).min_by_key(gap) else { return };
-    let next = leaps.remove(at + 1);
-    leaps[at].to_wall_ms = leaps[at].to_wall_ms.max(next.to_wall_ms);
-    leaps[at].at_ms = leaps[at].at_ms.max(next.at_ms);
+fn join_nearest(clock_jumps: &mut Vec<ClockJump>) {
+    clock_jumps.sort_unstable_by_key(|clock_jump| clock_jump.from_wall_ms);
+    let gap = |at: &usize| clock_jumps[at + 1].from_wall_ms.saturating_sub(clock_jumps[*at].to_wall_ms);
+    let Some(at) = (0..clock_jumps.len().saturating_sub(1)).min_by_key(gap) else { return };
+    let next = clock_jumps.remove(at + 1);
+    clock_jumps[at].to_wall_ms = clock_jumps[at].to_wall_ms.max(next.to_wall_ms);
+    clock_jumps[at].at_ms = clock_jumps[at].at_ms.max(next.at_ms);
 }
 
 fn end_ms(bucket: u32) -> u64 {

@@ -1,4 +1,4 @@
-//! Names and ids of users, GPU types, removed machines and removed tenants.
+//! Names and ids of users, GPU types, removed nodes and removed tenants.
 //!
 //! From level 2 on, the day of each name's last use is kept. A name is forgotten once all jobs in history are younger
 //! than that and nothing in memory uses it; a GPU type's number is then free for another type. So the tables of names
@@ -18,7 +18,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 const MAX_NAMES_PER_SWEEP: usize = 10_000;
 /// Jobs in memory to search for uses of a name. If more are old enough to use it, no name is forgotten this time.
 const MAX_JOBS_SCANNED: usize = 100_000;
-/// GPU types reserved for machines: submissions can't use up the ids, so new machines can always join.
+/// GPU types reserved for nodes: submissions can't use up the ids, so new nodes can always join.
 pub(super) const GPU_TYPES_RESERVED_FOR_NODES: u16 = 1_024;
 pub(super) const MAX_GPU_TYPE_BYTES: usize = 64;
 
@@ -153,9 +153,9 @@ impl State {
     }
 }
 
-/// Machines in the cluster.
+/// Nodes in the cluster.
 const MAX_NODES: u32 = 32_768;
-/// Machines in one gang.
+/// Nodes in one gang.
 pub const MAX_GANG_NODES: u32 = 4_096;
 
 impl Settings {

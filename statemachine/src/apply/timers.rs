@@ -91,7 +91,7 @@ fn archive(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
         state.index.body_bytes = state.index.body_bytes.saturating_sub(bytes);
         let bucket = history_retention::archive_bucket(state.meta.clock_ms);
         let newest_wall_ms = state.meta.wall_ms;
-        note_unbegun(state, id, &job.value, bucket);
+        note_unstarted(state, id, &job.value, bucket);
         let row = HistoryRow { id, job, body, task, bucket };
         let mut sum = state.buckets.get(&bucket).copied().unwrap_or_default();
         sum.add(&row, newest_wall_ms, state.meta.level);
@@ -105,9 +105,9 @@ fn archive(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
 }
 
 /// Keeps the outcomes of those tasks of an array that have no rows of their own.
-fn note_unbegun(state: &mut State, id: JobId, job: &Job, bucket: u32) {
+fn note_unstarted(state: &mut State, id: JobId, job: &Job, bucket: u32) {
     let Some((array, progress)) = job.array().filter(|_| state.meta.level >= 2) else { return };
-    for (first, last) in progress.cancelled.iter().copied().chain(progress.unbegun(array)) {
+    for (first, last) in progress.cancelled.iter().copied().chain(progress.unstarted(array)) {
         let Some((outcome, _)) = progress.end_of(first) else { continue };
         let (chunk, place) = ended_place(id.nth_task(first));
         let mut ended = state.ended.get(&chunk).cloned().unwrap_or_default();
@@ -155,7 +155,7 @@ impl State {
     }
 
     /// Like `ended_job`, for an unstarted task of an archived array.
-    pub(crate) fn ended_unbegun(&self, task: JobId) -> Option<(TaskOutcome, u32)> {
+    pub(crate) fn ended_unstarted(&self, task: JobId) -> Option<(TaskOutcome, u32)> {
         let (chunk, place) = ended_place(task);
         // No chunk lies wholly among such tasks, so they begin in this one or in the one before it.
         let (first, found) = self.ended.range(..=chunk).rev().take(2).find_map(|(at, ended)| {

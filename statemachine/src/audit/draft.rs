@@ -230,24 +230,24 @@ fn service(out: Option<&NodeOut>) -> String {
     format!("out of service (\"{}\"){}", out.reason, evicts.unwrap_or_default())
 }
 
-/// The machines of a partition, and its limits.
+/// The nodes of a partition, and its limits.
 fn selected(partition: &Partition) -> String {
     let Partition { constraint, default_limit_ms, max_limit_ms, is_default, tenants } = partition;
-    let machines = if constraint.is_empty() { "all machines".to_owned() } else { format!("machines {constraint}") };
+    let nodes = if constraint.is_empty() { "all machines".to_owned() } else { format!("machines {constraint}") };
     let limit = |what: &str, ms| if ms == 0 { String::new() } else { format!(", {what} {}", span(ms)) };
     let limits = [limit("default limit", *default_limit_ms), limit("longest limit", *max_limit_ms)].concat();
     let access = if tenants.is_empty() { String::new() } else { format!(", for tenants {}", tenants.join(",")) };
-    format!("{machines}{limits}{access}{}", if *is_default { ", the default" } else { "" })
+    format!("{nodes}{limits}{access}{}", if *is_default { ", the default" } else { "" })
 }
 
-/// The user or the machine for which a token stands.
+/// The user or the node for which a token stands.
 fn holder(user: &str) -> &str {
     if user == ACCOUNTS { "the accounts of its machine" } else { user }
 }
 
 /// The job as a subject; `None` if it is the actor's own.
 fn job_of_other(state: &State, actor: &str, id: JobId) -> Option<String> {
-    let array = || state.jobs.get(&state.unbegun_task(id)?.0);
+    let array = || state.jobs.get(&state.unstarted_task(id)?.0);
     let owner = state.user_name(state.jobs.get(&id).or_else(array)?.value.user);
     (owner != actor && !actor.is_empty()).then(|| format!("job {id} of {owner}"))
 }

@@ -1,7 +1,7 @@
 //! Invariants of managed checkpoints.
 
-use super::MAX_SNAPSHOTS;
-use crate::record::{Shard, ShardContent, Snapshot};
+use super::MAX_VERSIONS;
+use crate::record::{CheckpointVersion, Shard, ShardContent};
 use crate::state::State;
 use crate::state::violation::{Violation, must};
 
@@ -9,15 +9,15 @@ impl State {
     pub(crate) fn check_checkpoints(&self) -> Result<(), Violation> {
         for (job, set) in self.checkpoints.iter() {
             let describe = || format!("job {job} has {set:?}");
-            let is_ordered = set.snapshots.is_sorted_by(|older, newer| older.id < newer.id);
-            must(is_ordered && set.snapshots.len() <= MAX_SNAPSHOTS, "checkpoints_bounded", describe)?;
-            must(set.snapshots.iter().all(is_consistent), "checkpoints_consistent", describe)?;
+            let is_ordered = set.versions.is_sorted_by(|older, newer| older.id < newer.id);
+            must(is_ordered && set.versions.len() <= MAX_VERSIONS, "checkpoints_bounded", describe)?;
+            must(set.versions.iter().all(is_consistent), "checkpoints_consistent", describe)?;
             // An attempt from before a restore may have been adopted, without a grant.
             let Some(token) = self.lease_of(*job).filter(|token| !self.is_before_restore(*token)) else { continue };
             let has_earlier = set.saved().any(|it| it.id.token < token && !self.is_before_restore(it.id.token));
-            let restore = self.snapshot_restore(*job, token);
+            let restore = self.version_restore(*job, token);
             must(restore.is_some() || !has_earlier, "checkpoint_restored", describe)?;
-            let is_pinned = restore.is_none_or(|it| set.watermark.token >= token || set.get(it.snapshot).is_some());
+            let is_pinned = restore.is_none_or(|it| set.watermark.token >= token || set.get(it.version).is_some());
             must(is_pinned, "checkpoint_restored", describe)?;
         }
         for (id, _) in self.jobs.iter().filter(|(_, job)| job.value.holds.checkpoint) {
@@ -31,11 +31,11 @@ impl State {
     }
 }
 
-fn is_consistent(snapshot: &Snapshot) -> bool {
+fn is_consistent(version: &CheckpointVersion) -> bool {
     let is_valid = |shard: &Shard| {
         shard.target.is_none_or(|target| !shard.holders.contains(&target))
             && (shard.content != ShardContent::Pending || shard.holders.is_empty())
     };
-    let is_complete = snapshot.caller.is_none() && snapshot.nonempty_shards().all(|shard| shard.content.is_sealed());
-    snapshot.shards.iter().all(is_valid) && (is_complete || !snapshot.was_durable)
+    let is_complete = version.caller.is_none() && version.nonempty_shards().all(|shard| shard.content.is_sealed());
+    version.shards.iter().all(is_valid) && (is_complete || !version.was_durable)
 }

@@ -13,19 +13,19 @@ pub use report::{JobReport, ShardReport};
 
 use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId, Token};
-use crate::record::{CheckpointSet, Node, Snapshot, SnapshotId};
+use crate::record::{CheckpointSet, CheckpointVersion, Node, VersionId};
 use crate::state::{Index, State};
 
-/// Copies of each shard of a durable snapshot.
+/// Copies of each shard of a durable version.
 pub const COPIES: usize = 2;
 /// Bounds the work of one command.
 pub const MAX_JOBS_PER_COMMAND: usize = 256;
 /// Retention keeps at most six, but a restored cluster may know parts of more.
-const MAX_SNAPSHOTS: usize = 16;
+const MAX_VERSIONS: usize = 16;
 
 impl Node {
     fn stores_checkpoints(&self) -> bool {
-        !self.has_agent_before_0_4() && !self.admin.is_shut_out()
+        !self.has_agent_before_0_4() && !self.admin.is_revoked()
     }
 
     pub(crate) fn unreachable_since_ms(&self) -> Option<u64> {
@@ -41,8 +41,8 @@ impl State {
             .is_some_and(|node| node.value.stores_checkpoints() && node.value.unreachable_since_ms().is_none())
     }
 
-    pub fn reachable_copies(&self, snapshot: &Snapshot) -> usize {
-        snapshot.copies(|node| self.serves_checkpoints(node))
+    pub fn reachable_copies(&self, version: &CheckpointVersion) -> usize {
+        version.copies(|node| self.serves_checkpoints(node))
     }
 
     /// [`COPIES`], or 1 if no second node may store the set's files.
@@ -77,7 +77,7 @@ impl State {
             && nodes.iter().filter_map(|node| self.nodes.get(node)).all(|node| !node.value.has_agent_before_0_4())
     }
 
-    /// The user's jobs with a saved snapshot, and the size of the newest.
+    /// The user's jobs with a saved version, and the size of the newest.
     pub(crate) fn checkpoint_usage(&self, user: &str) -> impl Iterator<Item = (JobId, u64)> {
         let jobs = (user.to_owned(), JobId(0))..=(user.to_owned(), JobId(u64::MAX));
         self.index.checkpoint_bytes.range(jobs).map(|((_, job), bytes)| (*job, *bytes))
@@ -87,7 +87,7 @@ impl State {
     pub fn may_still_run(&self, id: JobId) -> bool {
         match self.jobs.get(&id) {
             Some(job) => job.value.ended.is_none(),
-            None => self.unbegun_task(id).is_some() && self.end_of_unbegun(id).is_none(),
+            None => self.unstarted_task(id).is_some() && self.end_of_unstarted(id).is_none(),
         }
     }
 
@@ -104,20 +104,20 @@ impl State {
         });
     }
 
-    /// Marks the backup's snapshots as recovered. The nodes report an unconfirmed one again if it was completed.
+    /// Marks the backup's versions as recovered. The nodes report an unconfirmed one again if it was completed.
     pub(crate) fn distrust_checkpoints(&mut self, ctx: &mut Ctx<'_>) {
         for (job, set) in self.checkpoints.clone().iter() {
-            let mut set = CheckpointSet { first_since_restore: SnapshotId::default(), ..set.clone() };
-            if let Some(Snapshot { id, .. }) = set.snapshots.pop_if(|last| last.is_in_progress()) {
-                set.watermark = SnapshotId { sequence: id.sequence.saturating_sub(1), ..id };
+            let mut set = CheckpointSet { first_since_restore: VersionId::default(), ..set.clone() };
+            if let Some(CheckpointVersion { id, .. }) = set.versions.pop_if(|last| last.is_in_progress()) {
+                set.watermark = VersionId { sequence: id.sequence.saturating_sub(1), ..id };
             }
-            set.snapshots.iter_mut().for_each(|snapshot| snapshot.is_recovered = true);
+            set.versions.iter_mut().for_each(|version| version.is_recovered = true);
             set.reports.clear();
             self.store_checkpoints(ctx, *job, Some(set));
         }
     }
 
-    pub(crate) fn discard_snapshots(&mut self, ctx: &mut Ctx<'_>, job: JobId, warning: &str) {
+    pub(crate) fn discard_versions(&mut self, ctx: &mut Ctx<'_>, job: JobId, warning: &str) {
         let Some(mut set) = self.checkpoints.get(&job).cloned() else { return };
         set.clear();
         warning.clone_into(&mut set.warning);
@@ -127,16 +127,16 @@ impl State {
 
 impl CheckpointSet {
     fn clear(&mut self) {
-        self.watermark = self.snapshots.drain(..).map(|snapshot| snapshot.id).fold(self.watermark, Ord::max);
+        self.watermark = self.versions.drain(..).map(|version| version.id).fold(self.watermark, Ord::max);
         (self.discarded, self.restore) = (self.watermark, None);
     }
 
-    /// Drops the snapshots for which `error` returns a reason.
-    fn reject(&mut self, error: impl Fn(&Snapshot) -> Option<String>) {
-        self.snapshots.retain(|snapshot| {
-            let Some(reason) = error(snapshot) else { return true };
-            self.warning = format!("{} was not saved: {reason}", snapshot.name());
-            self.watermark = self.watermark.max(snapshot.id);
+    /// Drops the versions for which `error` returns a reason.
+    fn reject(&mut self, error: impl Fn(&CheckpointVersion) -> Option<String>) {
+        self.versions.retain(|version| {
+            let Some(reason) = error(version) else { return true };
+            self.warning = format!("{} was not saved: {reason}", version.name());
+            self.watermark = self.watermark.max(version.id);
             false
         });
     }

@@ -1,23 +1,25 @@
-//! The snapshot that follows each attempt of a job with `--persist`.
+//! The checkpoint version that follows each attempt of a job with `--persist`.
 //!
 //! It is entered when the lease closes, with a pending shard for each node. The job is then held, without GPUs, until
-//! the nodes have captured their shards. If one cannot, the snapshot is dropped, and the job resumes from an earlier one.
+//! the nodes have captured their shards. If one cannot, the checkpoint version is dropped, and the job resumes from an earlier one.
 
 use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId, Token};
 use crate::record::VerdictKind::{LaunchJob, LaunchNode};
-use crate::record::{CheckpointSet, Lease, LeasePhase, PersistTrigger, Shard, ShardContent, Snapshot, SnapshotId};
+use crate::record::{
+    CheckpointSet, CheckpointVersion, Lease, LeasePhase, PersistTrigger, Shard, ShardContent, VersionId,
+};
 use crate::state::State;
 
-impl SnapshotId {
-    /// It follows all of the attempt's other snapshots.
+impl VersionId {
+    /// It follows all of the attempt's other versions.
     pub fn after_exit(token: Token) -> Self {
         Self { token, sequence: u64::MAX }
     }
 }
 
 impl CheckpointSet {
-    /// The path and step of the job's latest recorded checkpoint, which the next automatic snapshot carries on.
+    /// The path and step of the job's latest recorded checkpoint, which the next automatic version carries on.
     pub(super) fn recorded(&self) -> (String, u64) {
         self.saved().next().map(|newest| (newest.path.clone(), newest.step)).unwrap_or_default()
     }
@@ -29,19 +31,19 @@ impl State {
     }
 
     /// Call this before the task moves on, so that the job is never schedulable in between.
-    pub(crate) fn request_exit_snapshot(&mut self, ctx: &mut Ctx<'_>, token: Token, lease: &Lease) {
+    pub(crate) fn request_exit_version(&mut self, ctx: &mut Ctx<'_>, token: Token, lease: &Lease) {
         let job = lease.task.job;
         if !self.persists(job) || !has_run(lease) {
             return;
         }
         let set = self.checkpoints.get(&job).cloned().or_else(|| self.empty_checkpoint_set(job));
         let Some(mut set) = set.and_then(|set| self.reconciled_checkpoints(job, set)) else { return };
-        let ((path, step), id) = (set.recorded(), SnapshotId::after_exit(token));
+        let ((path, step), id) = (set.recorded(), VersionId::after_exit(token));
         if id <= set.watermark || set.get(id).is_some() {
             return;
         }
         set.watermark = id;
-        set.snapshots.push(Snapshot {
+        set.versions.push(CheckpointVersion {
             id,
             attempt: lease.attempt,
             path,
@@ -49,17 +51,17 @@ impl State {
             wall_ms: self.meta.wall_ms,
             shards: lease.parts.iter().map(|part| Shard { target: Some(part.node), ..Shard::default() }).collect(),
             persist: Some(PersistTrigger::Exit),
-            ..Snapshot::default()
+            ..CheckpointVersion::default()
         });
         self.store_checkpoints(ctx, job, Some(set));
     }
 
-    /// Why a pending snapshot after an exit cannot be completed.
-    pub(super) fn exit_interruption(&self, job: JobId, snapshot: &Snapshot) -> Option<String> {
-        if snapshot.id.token < self.newest_token(job) {
+    /// Why a pending version after an exit cannot be completed.
+    pub(super) fn exit_interruption(&self, job: JobId, version: &CheckpointVersion) -> Option<String> {
+        if version.id.token < self.newest_token(job) {
             return Some("a newer attempt has started".to_owned());
         }
-        let pending = snapshot.shards.iter().filter(|shard| shard.content == ShardContent::Pending);
+        let pending = version.shards.iter().filter(|shard| shard.content == ShardContent::Pending);
         let lost = pending.filter_map(|shard| shard.target).find(|node| !self.can_capture(*node))?;
         Some(format!("{} is unreachable", self.node_name(lost)))
     }

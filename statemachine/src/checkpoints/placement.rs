@@ -4,14 +4,14 @@ use serde::{Deserialize, Serialize};
 
 use super::COPIES;
 use crate::id::{JobId, NodeId};
-use crate::record::{CheckpointSet, NodeFilter, Shard, SnapshotId};
+use crate::record::{CheckpointSet, NodeFilter, Shard, VersionId};
 use crate::state::State;
 
 /// The leader's decision about the copies of one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyPlacement {
     pub job: JobId,
-    pub snapshot: SnapshotId,
+    pub version: VersionId,
     pub index: u32,
     /// The node that is to make the next copy; `None` = no copy is to be made.
     pub target: Option<NodeId>,
@@ -22,8 +22,8 @@ pub struct CopyPlacement {
 impl State {
     /// `None` if neither the job nor its array is in memory.
     pub fn node_filter(&self, job: JobId) -> Option<NodeFilter> {
-        let record = self.jobs.get(&job).or_else(|| self.jobs.get(&self.unbegun_task(job)?.0))?;
-        let Some(selector) = record.value.spec.shape.machines.as_ref() else { return Some(NodeFilter::default()) };
+        let record = self.jobs.get(&job).or_else(|| self.jobs.get(&self.unstarted_task(job)?.0))?;
+        let Some(selector) = record.value.spec.shape.node_selector.as_ref() else { return Some(NodeFilter::default()) };
         let (only, without) = (selector.only.clone(), selector.without.clone());
         let (constraint, partitions) = (selector.constraint.clone(), selector.partitions.clone());
         Some(NodeFilter { constraint, only, without, persist: selector.persist, partitions })
@@ -52,11 +52,11 @@ impl State {
 
     /// Enters a decision into the set. Reconciling the set afterwards drops a target that is not valid.
     pub(crate) fn place_copy(&self, set: &mut CheckpointSet, placement: &CopyPlacement) {
-        let Some(snapshot) = set.snapshots.iter_mut().find(|snapshot| snapshot.id == placement.snapshot) else {
+        let Some(version) = set.versions.iter_mut().find(|version| version.id == placement.version) else {
             return;
         };
-        let may_release = snapshot.was_durable && !snapshot.is_recovered;
-        let Some(shard) = snapshot.shards.get_mut(placement.index as usize).filter(|it| it.content.is_sealed()) else {
+        let may_release = version.was_durable && !version.is_recovered;
+        let Some(shard) = version.shards.get_mut(placement.index as usize).filter(|it| it.content.is_sealed()) else {
             return;
         };
         shard.target = placement.target;

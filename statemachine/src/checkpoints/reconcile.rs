@@ -1,15 +1,15 @@
-//! Decides which snapshots are kept. At level 4 it also chooses the nodes that copy their shards.
+//! Decides which checkpoint versions are kept. At level 4 it also chooses the nodes that copy their shards.
 
 use super::{COPIES, MAX_JOBS_PER_COMMAND};
 use crate::command::Command;
 use crate::id::{JobId, NodeId};
 use crate::nodes::network_domain::Level;
-use crate::record::{CheckpointSet, NodeAdmin, Shard, ShardContent, Snapshot, SnapshotId, TaskOutcome};
+use crate::record::{CheckpointSet, CheckpointVersion, NodeAdmin, Shard, ShardContent, TaskOutcome, VersionId};
 use crate::state::State;
 
 /// How long the checkpoints of an unsuccessful job are kept for a resubmission.
 const KEEP_MS: u64 = 7 * 24 * 3_600_000;
-/// A durable snapshot's copy on an unreachable node is replaced after this long, so that a reboot moves no data.
+/// A durable version's copy on an unreachable node is replaced after this long, so that a reboot moves no data.
 const REPLACE_AFTER_MS: u64 = 300_000;
 /// Nodes that are compared for one copy.
 const MAX_CANDIDATES: usize = 128;
@@ -28,7 +28,7 @@ impl State {
 
     /// Idempotent. `None` = the set is to be removed.
     pub(crate) fn reconciled_checkpoints(&self, job: JobId, mut set: CheckpointSet) -> Option<CheckpointSet> {
-        set.reject(|snapshot| self.interruption(job, snapshot));
+        set.reject(|version| self.interruption(job, version));
         if self.meta.level >= 5 {
             set.allowed_nodes = self.node_filter(job).or(set.allowed_nodes.take());
             if let Some(body) = self.body(job) {
@@ -41,28 +41,28 @@ impl State {
                 set.clear();
             }
             // The watermark is needed while the job has a record.
-            if set.snapshots.is_empty() && !self.jobs.contains(&set.task.0) {
+            if set.versions.is_empty() && !self.jobs.contains(&set.task.0) {
                 return None;
             }
         }
-        // Finding it may scan all nodes, and most sets have only a durable snapshot.
-        let required = if set.snapshots.iter().all(|it| it.was_durable) { COPIES } else { self.required_copies(&set) };
-        for snapshot in &mut set.snapshots {
-            snapshot.shards.iter_mut().for_each(|shard| self.trim_shard(shard, snapshot.is_recovered));
+        // Finding it may scan all nodes, and most sets have only a durable version.
+        let required = if set.versions.iter().all(|it| it.was_durable) { COPIES } else { self.required_copies(&set) };
+        for version in &mut set.versions {
+            version.shards.iter_mut().for_each(|shard| self.trim_shard(shard, version.is_recovered));
             // A holder that is known only from a backup may have deleted its copy.
             let is_confirmed = |node| self.serves_checkpoints(node) && set.reports.contains_key(&node);
-            snapshot.was_durable =
-                snapshot.was_durable || snapshot.caller.is_none() && snapshot.copies(is_confirmed) >= required;
+            version.was_durable =
+                version.was_durable || version.caller.is_none() && version.copies(is_confirmed) >= required;
         }
         let replicated = self.apply_retention(job, &mut set);
-        for snapshot in &mut set.snapshots {
+        for version in &mut set.versions {
             let is_allowed = |node| self.may_store(set.allowed_nodes.as_ref(), &set.user, node);
-            for shard in snapshot.shards.iter_mut().filter(|shard| shard.content.is_sealed()) {
-                shard.target = if !replicated.contains(&Some(snapshot.id)) {
+            for shard in version.shards.iter_mut().filter(|shard| shard.content.is_sealed()) {
+                shard.target = if !replicated.contains(&Some(version.id)) {
                     None
                 } else if self.meta.level >= 5 {
                     shard.target.filter(|node| self.can_pull(shard, *node) && is_allowed(*node))
-                } else if self.counted_holders(shard, snapshot.was_durable).count() < COPIES {
+                } else if self.counted_holders(shard, version.was_durable).count() < COPIES {
                     self.choose_target(job, &set.user, shard)
                 } else {
                     None
@@ -72,7 +72,7 @@ impl State {
         Some(set)
     }
 
-    /// Whether the snapshots of an ended job are to be deleted. A persistent directory is a result, so its holders say
+    /// Whether the versions of an ended job are to be deleted. A persistent directory is a result, so its holders say
     /// when it has expired.
     fn has_outlived_job(&self, job: JobId, set: &CheckpointSet, ended_ago_ms: u64) -> bool {
         if set.persist.is_empty() {
@@ -82,17 +82,17 @@ impl State {
         }
     }
 
-    /// Why a snapshot in progress cannot be completed.
-    fn interruption(&self, job: JobId, snapshot: &Snapshot) -> Option<String> {
-        if snapshot.is_pending_exit() {
-            return self.exit_interruption(job, snapshot);
+    /// Why a version in progress cannot be completed.
+    fn interruption(&self, job: JobId, version: &CheckpointVersion) -> Option<String> {
+        if version.is_pending_exit() {
+            return self.exit_interruption(job, version);
         }
-        snapshot.caller?;
-        if !self.leases.contains(&snapshot.id.token) {
+        version.caller?;
+        if !self.leases.contains(&version.id.token) {
             return Some("the attempt ended during the snapshot".to_owned());
         }
-        let pending = snapshot.shards.iter().filter(|shard| shard.content == ShardContent::Pending);
-        let mut peers = pending.filter_map(|shard| shard.target).filter(|node| Some(*node) != snapshot.caller);
+        let pending = version.shards.iter().filter(|shard| shard.content == ShardContent::Pending);
+        let mut peers = pending.filter_map(|shard| shard.target).filter(|node| Some(*node) != version.caller);
         peers
             .find(|node| !self.serves_checkpoints(*node))
             .map(|node| format!("{} is unreachable", self.node_name(node)))
@@ -110,43 +110,43 @@ impl State {
         }
     }
 
-    /// Drops superseded snapshots. Returns those to replicate: the last durable one, and the one in transfer.
-    fn apply_retention(&self, job: JobId, set: &mut CheckpointSet) -> [Option<SnapshotId>; 2] {
-        let id = |snapshot: &Snapshot| snapshot.id;
+    /// Drops superseded versions. Returns those to replicate: the last durable one, and the one in transfer.
+    fn apply_retention(&self, job: JobId, set: &mut CheckpointSet) -> [Option<VersionId>; 2] {
+        let id = |version: &CheckpointVersion| version.id;
         let durable = set.durable().map(id);
-        let newer = || set.saved().filter(|snapshot| Some(snapshot.id) > durable);
-        let in_transfer = self.snapshot_in_transfer(set).map(id);
-        // An attempt that has requested a snapshot is past its restore.
+        let newer = || set.saved().filter(|version| Some(version.id) > durable);
+        let in_transfer = self.version_in_transfer(set).map(id);
+        // An attempt that has requested a version is past its restore.
         let restore =
             set.restore.as_ref().filter(|it| self.lease_of(job) == Some(it.token) && set.watermark.token < it.token);
         let kept = [
             durable,
             in_transfer,
-            newer().find(|snapshot| snapshot.copies(|_| true) > 0).map(id),
-            newer().find(|snapshot| snapshot.is_captured()).map(id),
-            set.snapshots.last().map(id),
-            restore.map(|restore| restore.snapshot),
+            newer().find(|version| version.copies(|_| true) > 0).map(id),
+            newer().find(|version| version.is_captured()).map(id),
+            set.versions.last().map(id),
+            restore.map(|restore| restore.version),
         ];
-        // Holders that the backup does not list may yet report, and cannot add a snapshot below the watermark again.
+        // Holders that the backup does not list may yet report, and cannot add a version below the watermark again.
         let watermark = set.watermark;
-        let may_have_been_durable = |it: &Snapshot| {
+        let may_have_been_durable = |it: &CheckpointVersion| {
             let has_holder = it.shards.iter().any(|shard| !shard.holders.is_empty());
             it.is_recovered && Some(it.id) > durable && (has_holder || it.id <= watermark)
         };
-        set.snapshots.retain(|snapshot| kept.contains(&Some(snapshot.id)) || may_have_been_durable(snapshot));
+        set.versions.retain(|version| kept.contains(&Some(version.id)) || may_have_been_durable(version));
         [durable, in_transfer]
     }
 
-    /// The oldest snapshot after the durable one, or frequent saves would keep any transfer from finishing. One that
+    /// The oldest version after the durable one, or frequent saves would keep any transfer from finishing. One that
     /// the restore skipped comes last, because its holders may be unable to send it.
-    pub fn snapshot_in_transfer<'a>(&self, set: &'a CheckpointSet) -> Option<&'a Snapshot> {
-        let newer = set.saved().take_while(|snapshot| !snapshot.was_durable);
-        newer.filter(|snapshot| self.has_reachable_shards(snapshot)).min_by_key(|it| (set.was_skipped(it.id), it.id))
+    pub fn version_in_transfer<'a>(&self, set: &'a CheckpointSet) -> Option<&'a CheckpointVersion> {
+        let newer = set.saved().take_while(|version| !version.was_durable);
+        newer.filter(|version| self.has_reachable_shards(version)).min_by_key(|it| (set.was_skipped(it.id), it.id))
     }
 
-    /// Whether the snapshot can be restored, at least once it is sealed.
-    pub fn has_reachable_shards(&self, snapshot: &Snapshot) -> bool {
-        snapshot.nonempty_shards().all(|shard| shard.holders.iter().any(|node| self.serves_checkpoints(*node)))
+    /// Whether the version can be restored, at least once it is sealed.
+    pub fn has_reachable_shards(&self, version: &CheckpointVersion) -> bool {
+        version.nonempty_shards().all(|shard| shard.holders.iter().any(|node| self.serves_checkpoints(*node)))
     }
 
     /// The holders whose copies need no replacement.

@@ -1,31 +1,31 @@
-//! Decides which snapshot an attempt starts from, and holds a job that has none to start from.
+//! Decides which checkpoint version an attempt starts from, and holds a job that has none to start from.
 
 use vocabulary::checkpoint::RESTORE_FAILED;
 
 use crate::command::context::Ctx;
 use crate::id::{JobId, TaskKey, Token};
-use crate::record::{CheckpointSet, Job, Snapshot, SnapshotRestore, TaskOutcome};
+use crate::record::{CheckpointSet, CheckpointVersion, Job, TaskOutcome, VersionRestore};
 use crate::state::State;
 
-/// After this many failed restores in a row, a job falls back to its durable snapshot.
+/// After this many failed restores in a row, a job falls back to its durable version.
 const MAX_FAILED_RESTORES: usize = 3;
 
 impl State {
-    /// The newest snapshot whose shards are all on reachable nodes.
-    fn restore_candidate<'a>(&self, set: &'a CheckpointSet) -> Option<&'a Snapshot> {
-        set.saved().find(|snapshot| self.has_reachable_shards(snapshot))
+    /// The newest version whose shards are all on reachable nodes.
+    fn restore_candidate<'a>(&self, set: &'a CheckpointSet) -> Option<&'a CheckpointVersion> {
+        set.saved().find(|version| self.has_reachable_shards(version))
     }
 
-    /// A holder may send heartbeats although other nodes cannot reach it. Skips no snapshot that may have been durable.
-    fn fallback<'a>(&self, job: JobId, set: &'a CheckpointSet) -> Option<&'a Snapshot> {
+    /// A holder may send heartbeats although other nodes cannot reach it. Skips no version that may have been durable.
+    fn fallback<'a>(&self, job: JobId, set: &'a CheckpointSet) -> Option<&'a CheckpointVersion> {
         let attempts = self.tasks.get(&TaskKey::only(job))?.value.attempts.iter().rev();
         let failures = attempts.take_while(|row| row.text.starts_with(RESTORE_FAILED)).count();
-        let durable = set.saved().find(|snapshot| snapshot.was_durable || snapshot.is_recovered)?;
+        let durable = set.saved().find(|version| version.was_durable || version.is_recovered)?;
         (failures >= MAX_FAILED_RESTORES && self.reachable_copies(durable) > 0).then_some(durable)
     }
 
-    /// The job's newest snapshot, if neither it nor an older one can be restored.
-    pub fn unavailable_checkpoint(&self, job: JobId) -> Option<&Snapshot> {
+    /// The job's newest version, if neither it nor an older one can be restored.
+    pub fn unavailable_checkpoint(&self, job: JobId) -> Option<&CheckpointVersion> {
         let set = self.checkpoints.get(&job).filter(|set| set.pending_exit().is_none())?;
         set.saved().next().filter(|_| self.restore_candidate(set).is_none())
     }
@@ -33,7 +33,7 @@ impl State {
     pub(super) fn awaits_checkpoint(&self, job: JobId, set: &CheckpointSet) -> bool {
         let lacks_copy = || {
             set.saved().next().is_some()
-                && self.restore_candidate(set).is_none_or(|snapshot| self.reachable_copies(snapshot) == 0)
+                && self.restore_candidate(set).is_none_or(|version| self.reachable_copies(version) == 0)
         };
         self.may_still_run(job) && self.lease_of(job).is_none() && (set.pending_exit().is_some() || lacks_copy())
     }
@@ -44,12 +44,12 @@ impl State {
         let Some(job) = self.jobs.get(&id).map(|job| &job.value) else { return };
         let is_held = self.awaits_checkpoint(id, set);
         let is_first =
-            set.saved().next().is_some() && !job.spec.shape.machines.as_ref().is_some_and(|it| it.checkpoints);
+            set.saved().next().is_some() && !job.spec.shape.node_selector.as_ref().is_some_and(|it| it.checkpoints);
         if job.holds.checkpoint != is_held {
             self.jobs.update(&id, |job| job.value.holds.checkpoint = is_held);
         }
         if is_first {
-            self.jobs.update(&id, |job| job.value.spec.shape.machines.get_or_insert_default().checkpoints = true);
+            self.jobs.update(&id, |job| job.value.spec.shape.node_selector.get_or_insert_default().checkpoints = true);
         }
     }
 
@@ -68,16 +68,16 @@ impl State {
                     chosen.path, newest.path
                 ),
             };
-            SnapshotRestore { token, snapshot: chosen.id, path: chosen.path.clone(), notice }
+            VersionRestore { token, version: chosen.id, path: chosen.path.clone(), notice }
         });
         self.checkpoints.update(&job, |set| set.restore = restore);
     }
 
-    pub fn snapshot_restore(&self, job: JobId, token: Token) -> Option<&SnapshotRestore> {
+    pub fn version_restore(&self, job: JobId, token: Token) -> Option<&VersionRestore> {
         self.checkpoints.get(&job)?.restore.as_ref().filter(|restore| restore.token == token)
     }
 
-    /// Gives up the job's snapshots if none can be restored.
+    /// Gives up the job's versions if none can be restored.
     pub(crate) fn start_over(&mut self, ctx: &mut Ctx<'_>, job: JobId) {
         let Some(lost) = self.unavailable_checkpoint(job) else { return };
         let warning = format!("{} was unavailable, and {} released the job to start over", lost.name(), ctx.actor);
@@ -85,7 +85,7 @@ impl State {
         let persists = self.persists(job);
         self.tasks
             .update(&TaskKey::only(job), |task| drop(task.value.checkpoint.take_if(|it| it.is_managed || !persists)));
-        self.discard_snapshots(ctx, job, &warning);
+        self.discard_versions(ctx, job, &warning);
     }
 
     /// The sets from which a resubmission of this job or array resumes.
@@ -97,8 +97,8 @@ impl State {
         // The IDs of an array's tasks follow its own.
         let sets = self.checkpoints.range(original..).take_while(move |(_, set)| set.task.0 == original);
         let is_resumable = move |id: JobId, set: &CheckpointSet| {
-            let has_snapshot = set.saved().next().or(set.pending_exit()).is_some();
-            has_snapshot && (!set.persist.is_empty() || outcome(id) != Some(TaskOutcome::Succeeded))
+            let has_version = set.saved().next().or(set.pending_exit()).is_some();
+            has_version && (!set.persist.is_empty() || outcome(id) != Some(TaskOutcome::Succeeded))
         };
         sets.filter(move |(id, set)| is_resumable(**id, set)).map(|(_, set)| set)
     }

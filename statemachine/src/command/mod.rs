@@ -354,12 +354,12 @@ impl Command {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateReservation {
     pub name: String,
-    /// No job may use the machines.
+    /// No job may use the nodes.
     pub maintenance: bool,
     /// Tenants and users that may use it, unless it is for maintenance; both empty = all.
     pub tenants: Vec<String>,
     pub users: Vec<String>,
-    pub machines: Machines,
+    pub nodes: NodeSelection,
     /// 0 = at once.
     pub start_wall_ms: i64,
     pub duration_ms: u64,
@@ -367,14 +367,14 @@ pub struct CreateReservation {
     pub reason: String,
 }
 
-/// The machines of a reservation: by name, or all that match the other fields.
+/// The nodes of a reservation: by name, or all that match the other fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machines {
+pub struct NodeSelection {
     pub names: Vec<String>,
     /// GPU type; empty = any. Names and the fields from here on exclude each other.
     pub gpu_type: String,
     pub labels: BTreeMap<String, String>,
-    /// How many of the matching machines to take, free ones first; 0 = all of them.
+    /// How many of the matching nodes to take, free ones first; 0 = all of them.
     pub count: u32,
 }
 
@@ -469,7 +469,7 @@ pub struct NodeOut {
     pub evict_in_ms: Option<u64>,
 }
 
-/// A machine whose access to the cluster is revoked.
+/// A node whose access to the cluster is revoked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShutOut {
     Node(NodeId),
@@ -684,9 +684,9 @@ pub enum PartReport {
         #[serde(with = "Extension::<11>")]
         in_vain: bool,
     },
-    /// The machine fetches the job's image. The next report on the part ends that.
+    /// The node fetches the job's image. The next report on the part ends that.
     Fetching,
-    /// The machine lacks something that the job needs.
+    /// The node lacks something that the job needs.
     Lacks {
         /// The agent's name for the missing prerequisite; empty if other nodes are not known to have it.
         what: String,
@@ -877,7 +877,7 @@ pub struct Invite {
     pub lasts_ms: u64,
 }
 
-/// A machine redeems an invitation by presenting its secret.
+/// A node redeems an invitation by presenting its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accept {
     pub secret: [u8; 32],

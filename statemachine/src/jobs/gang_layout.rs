@@ -23,7 +23,7 @@ pub struct NearestLayouts {
     pub more: Option<GangLayout>,
 }
 
-/// A number of machines with the same number of GPUs each.
+/// A number of nodes with the same number of GPUs each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GangLayout {
     pub nodes: u32,
@@ -36,7 +36,7 @@ impl GangLayout {
     }
 }
 
-/// "12 as 2 x 6", "8 on one machine".
+/// "12 as 2 x 6", "8 on one node".
 impl std::fmt::Display for GangLayout {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.nodes {
@@ -71,7 +71,7 @@ impl Shape {
         Some(Self { gpus_per_rank: u16::try_from(each).ok()?, ..self.clone() })
     }
 
-    /// Why an open shape can't be split, whatever machines the cluster has within these limits.
+    /// Why an open shape can't be split, whatever nodes the cluster has within these limits.
     pub(crate) fn layout_error(&self, settings: &Settings) -> Option<String> {
         if !self.is_open() {
             return None;
@@ -112,15 +112,15 @@ impl JobSpec {
     }
 }
 
-/// Machines that one attempt may use.
+/// Nodes that one attempt may use.
 fn max_gang_nodes(shape: &Shape, settings: &Settings) -> u32 {
     let by_ranks = settings.ranks_per_lease / u32::from(shape.ranks_per_node.max(1));
     settings.parts_per_lease.min(by_ranks)
 }
 
 impl State {
-    /// An open shape in its smallest size, split over the fewest present machines. If it can't be split: as one
-    /// machine, which can never hold it. Any other shape is returned as it is.
+    /// An open shape in its smallest size, split over the fewest present nodes. If it can't be split: as one
+    /// node, which can never hold it. Any other shape is returned as it is.
     pub fn smallest_layout<'a>(&self, spec: &'a JobSpec) -> Cow<'a, Shape> {
         if !spec.shape.is_open() {
             return Cow::Borrowed(&spec.shape);
@@ -140,23 +140,23 @@ impl State {
     pub fn layouts_over_kinds<'a>(&self, spec: &JobSpec, kinds: impl Iterator<Item = (&'a Node, u32)>) -> Vec<Shape> {
         let most = max_gang_nodes(&spec.shape, &self.meta.settings);
         let mut groups: BTreeMap<Option<GpuTypeId>, GpuCountHistogram> = BTreeMap::new();
-        for (node, machines) in kinds {
+        for (node, nodes) in kinds {
             for (gpu_type, gpus) in counts_on(node, &spec.shape) {
-                groups.entry(gpu_type).or_default().add(gpus, machines);
+                groups.entry(gpu_type).or_default().add(gpus, nodes);
             }
         }
         let groups: Vec<(u32, GpuCountHistogram)> = groups.into_values().map(|having| (most, having)).collect();
         layouts_over(&groups, spec)
     }
 
-    /// The fewest machines over which an open shape can be split; `None` if it can't.
+    /// The fewest nodes over which an open shape can be split; `None` if it can't.
     pub fn fewest_nodes(&self, spec: &JobSpec) -> Option<u32> {
-        if self.fits_one_machine(spec) { Some(1) } else { fewest(&self.groups(spec), &spec.shape) }
+        if self.fits_one_node(spec) { Some(1) } else { fewest(&self.groups(spec), &spec.shape) }
     }
 
-    /// Whether a present machine can hold an open shape in its smallest size. Each submission asks this, so the search
-    /// ends at the first such machine, and does not begin if no class of machines has so many GPUs.
-    pub(crate) fn fits_one_machine(&self, spec: &JobSpec) -> bool {
+    /// Whether a present node can hold an open shape in its smallest size. Each submission asks this, so the search
+    /// ends at the first such node, and does not begin if no class of nodes has so many GPUs.
+    pub(crate) fn fits_one_node(&self, spec: &JobSpec) -> bool {
         let shape = &spec.shape;
         let holds = |gpus: usize| {
             let mut one = GpuCountHistogram::default();
@@ -168,7 +168,7 @@ impl State {
             && self.allowed_nodes(spec).any(|node| counts_on(node, shape).iter().any(|(_, gpus)| is_large(*gpus)))
     }
 
-    /// The machines that the job's reservation and its selection allow.
+    /// The nodes that the job's reservation and its selection allow.
     fn allowed_nodes(&self, spec: &JobSpec) -> impl Iterator<Item = &Node> {
         let window = self.reservation(spec.reservation()).map(|(_, window)| &window.nodes);
         let within = self.nodes.iter().filter(move |(id, _)| window.is_none_or(|nodes| nodes.contains(id)));
@@ -186,8 +186,8 @@ impl State {
         }
     }
 
-    /// Groups of machines that may form a gang: with one GPU type unless the shape may mix them, and in one domain if
-    /// it requires that. Each group comes with the most machines that the gang may have.
+    /// Groups of nodes that may form a gang: with one GPU type unless the shape may mix them, and in one domain if
+    /// it requires that. Each group comes with the most nodes that the gang may have.
     fn groups(&self, spec: &JobSpec) -> Vec<(u32, GpuCountHistogram)> {
         let shape = &spec.shape;
         let most = max_gang_nodes(shape, &self.meta.settings);
@@ -199,7 +199,7 @@ impl State {
                 groups.entry((domain, gpu_type)).or_default().add(gpus, 1);
             }
         }
-        // A machine outside all domains can only hold the whole job.
+        // A node outside all domains can only hold the whole job.
         let may_have = |domain: Option<Path<'_>>| if level.is_some() && domain.is_none() { 1 } else { most };
         groups.into_iter().map(|((domain, _), having)| (may_have(domain), having)).collect()
     }
@@ -214,12 +214,12 @@ fn layouts_over(groups: &[(u32, GpuCountHistogram)], spec: &JobSpec) -> Vec<Shap
     cuts
 }
 
-/// The fewest machines of any one group over which the shape can be split.
+/// The fewest nodes of any one group over which the shape can be split.
 fn fewest(groups: &[(u32, GpuCountHistogram)], shape: &Shape) -> Option<u32> {
     groups.iter().filter_map(|(most, having)| having.fewest(shape, *most)).min()
 }
 
-/// The machine's number of GPUs of each acceptable type. If types may be mixed, only the highest of these numbers.
+/// The node's number of GPUs of each acceptable type. If types may be mixed, only the highest of these numbers.
 fn counts_on(node: &Node, shape: &Shape) -> Vec<(Option<GpuTypeId>, usize)> {
     let accepted = |gpu: &&Gpu| shape.accepts(gpu.gpu_type);
     let mut counts: BTreeMap<GpuTypeId, usize> = BTreeMap::new();
@@ -232,7 +232,7 @@ fn counts_on(node: &Node, shape: &Shape) -> Vec<(Option<GpuTypeId>, usize)> {
     counts.into_iter().map(|(gpu_type, count)| (Some(gpu_type), count)).collect()
 }
 
-/// At index n: the number of machines with n or more GPUs.
+/// At index n: the number of nodes with n or more GPUs.
 struct GpuCountHistogram([u32; MAX_GPUS + 1]);
 
 impl Default for GpuCountHistogram {
@@ -242,18 +242,18 @@ impl Default for GpuCountHistogram {
 }
 
 impl GpuCountHistogram {
-    fn add(&mut self, gpus: usize, machines: u32) {
-        self.0.iter_mut().take(gpus.saturating_add(1)).for_each(|count| *count = count.saturating_add(machines));
+    fn add(&mut self, gpus: usize, nodes: u32) {
+        self.0.iter_mut().take(gpus.saturating_add(1)).for_each(|count| *count = count.saturating_add(nodes));
     }
 
-    /// The GPUs per machine that the ranks can share evenly, from `most` down, each with the number of machines that
+    /// The GPUs per node that the ranks can share evenly, from `most` down, each with the number of nodes that
     /// have them.
     fn parts(&self, shape: &Shape, most: u32) -> impl Iterator<Item = (u32, u32)> + use<'_> {
         let ranks = u32::from(shape.ranks_per_node.max(1));
         (1..=most.min(MAX_GPUS as u32) / ranks).rev().map(move |each| (each * ranks, self.0[(each * ranks) as usize]))
     }
 
-    /// The fewest machines, up to `most`, over which the shape can be split in equal parts.
+    /// The fewest nodes, up to `most`, over which the shape can be split in equal parts.
     fn fewest(&self, shape: &Shape, most: u32) -> Option<u32> {
         let gpus = shape.gpus();
         // Each part divides 0.
@@ -262,7 +262,7 @@ impl GpuCountHistogram {
         equal.find_map(|(part, machines)| Some(gpus / part).filter(|nodes| *nodes <= machines.min(most)))
     }
 
-    /// The nearest numbers of GPUs that can be split, each on the fewest machines.
+    /// The nearest numbers of GPUs that can be split, each on the fewest nodes.
     fn nearest(&self, shape: &Shape, most: u32) -> NearestLayouts {
         let gpus = shape.gpus();
         let fewer = self.parts(shape, u32::MAX).filter_map(|(gpus_each, machines)| {

@@ -50,8 +50,8 @@ impl Ruling {
         Self { preemptor: Some(job), for_turn, ..self }
     }
 
-    pub(crate) fn in_vain(self, in_vain: bool) -> Self {
-        Self { in_vain, ..self }
+    pub(crate) fn permanent(self, is_permanent: bool) -> Self {
+        Self { in_vain: is_permanent, ..self }
     }
 
     pub(crate) fn with_exit(self, exit: Exit) -> Self {
@@ -60,7 +60,7 @@ impl Ruling {
 }
 
 impl State {
-    /// Gives the lease its verdict. The first one in log order stands, except that a machine fault replaces FAILED.
+    /// Gives the lease its verdict. The first one in log order stands, except that a node fault replaces FAILED.
     pub(crate) fn decide(&mut self, ctx: &Ctx<'_>, token: Token, ruling: Ruling) -> Result<(), Rejection> {
         let lease = &self.leases.get(&token).ok_or_else(|| stale(token))?.value;
         let clock_ms = match &lease.verdict {
@@ -209,7 +209,7 @@ impl State {
         let Some(next) = transition::next(phase, Trigger::Close { verdict: verdict.kind, facts }) else { return };
         let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
         self.book_attempt(lease, verdict.kind, outcome);
-        self.request_exit_snapshot(ctx, token, lease);
+        self.request_exit_version(ctx, token, lease);
         let cause = self.write_attempt(token, lease, &verdict, evidence, &next);
         self.record_gpu_time(lease);
         if next.burns != Some(AttemptCounter::Refused) {

@@ -438,7 +438,7 @@ impl State {
         })
     }
 
-    /// A machine with `held` leases may get one more for this task. Claims of other tasks count, since they become
+    /// A node with `held` leases may get one more for this task. Claims of other tasks count, since they become
     /// leases.
     pub fn takes_lease(&self, node: NodeId, held: usize, task: TaskKey) -> bool {
         held + self.claimed(node, task).count() < self.meta.settings.leases_per_node as usize

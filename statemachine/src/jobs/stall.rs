@@ -42,7 +42,7 @@ impl State {
         let job = &self.jobs.get(&id)?.value;
         let (own, site) = (job.spec.stall(), self.meta.settings.planning.stall);
         // These cannot opt out, since partners may not know the option.
-        let is_federated = job.origin().is_some() || job.spec.abroad().is_some();
+        let is_federated = job.origin().is_some() || job.spec.federation_policy().is_some();
         let timeout_ms = match own.timeout_ms {
             StallLimits::OFF => return None,
             _ if job.service().is_some() => return None,

@@ -44,7 +44,7 @@ pub(crate) enum AttemptCounter {
     Retry,
     Lost,
     Launch,
-    /// The machine lacks what the job needs: neither is at fault.
+    /// The node lacks what the job needs: neither is at fault.
     Refused,
     GpuFault,
     Preempted,

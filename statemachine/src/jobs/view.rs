@@ -29,8 +29,8 @@ pub struct JobView {
     pub verdict_text: String,
 }
 
-/// A partner's machine. No name of this cluster's own has a slash.
-pub fn remote_machine_name(cluster: &str, name: &str) -> String {
+/// A partner's node. No name of this cluster's own has a slash.
+pub fn remote_node_name(cluster: &str, name: &str) -> String {
     format!("{cluster}/{name}")
 }
 
@@ -145,15 +145,15 @@ impl State {
     }
 
     /// The nodes that have this machine id, in the order of their own ids.
-    pub fn nodes_of_machine(&self, machine: [u8; 16]) -> impl Iterator<Item = (NodeId, &Node)> {
-        let ids = self.index.nodes_of_machine.range((machine, NodeId(0))..=(machine, NodeId(u32::MAX)));
+    pub fn nodes_of_machine(&self, node: [u8; 16]) -> impl Iterator<Item = (NodeId, &Node)> {
+        let ids = self.index.nodes_of_machine.range((node, NodeId(0))..=(node, NodeId(u32::MAX)));
         ids.filter_map(|(_, id)| Some((*id, &self.nodes.get(id)?.value)))
     }
 
-    /// The names of an attempt's machines, by rank.
+    /// The names of an attempt's nodes, by rank.
     pub fn machines_of(&self, row: &AttemptRow) -> Vec<String> {
         match &row.stay {
-            Some(stay) => stay.machines.iter().map(|name| remote_machine_name(&stay.cluster, name)).collect(),
+            Some(stay) => stay.nodes.iter().map(|name| remote_node_name(&stay.cluster, name)).collect(),
             None => row.nodes.iter().map(|node| self.node_name(*node).to_owned()).collect(),
         }
     }
@@ -169,13 +169,13 @@ impl State {
             _ => None,
         });
         let last = task.and_then(|task| task.attempts.back());
-        let abroad = job.loan().and_then(|loan| Some((&loan.cluster, loan.live.as_ref()?)));
-        let (nodes, started_ms) = match (lease, abroad, last) {
+        let policy = job.loan().and_then(|loan| Some((&loan.cluster, loan.live.as_ref()?)));
+        let (nodes, started_ms) = match (lease, policy, last) {
             (Some(lease), ..) => {
                 (lease.parts.iter().map(|part| self.node_name(part.node).to_owned()).collect(), lease.began_ms())
             }
             (None, Some((cluster, live)), _) => {
-                (live.machines.iter().map(|(name, _)| remote_machine_name(cluster, name)).collect(), live.started_ms)
+                (live.nodes.iter().map(|(name, _)| remote_node_name(cluster, name)).collect(), live.started_ms)
             }
             (None, None, Some(row)) => (self.machines_of(row), row.started_ms),
             (None, None, None) => (Vec::new(), None),

@@ -22,7 +22,7 @@ pub struct Kv {
 
 impl Kv {
     pub(crate) fn from_user_key(key: String, record: &Versioned<UserKey>) -> Self {
-        let (create_rev, mod_rev, version) = life_of(record);
+        let (create_rev, mod_rev, version) = revisions_of(record);
         let UserKey { value, session } = record.value.clone();
         Self { key, value, create_rev, mod_rev, version, session }
     }
@@ -31,6 +31,6 @@ impl Kv {
 /// Create revision, last revision, version.
 pub(super) type KeyRevisions = (Revision, Revision, u32);
 
-pub(super) fn life_of<T>(record: &Versioned<T>) -> KeyRevisions {
+pub(super) fn revisions_of<T>(record: &Versioned<T>) -> KeyRevisions {
     (record.create_rev, record.mod_rev, record.version)
 }

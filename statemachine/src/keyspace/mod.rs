@@ -37,7 +37,7 @@ pub use key::Key;
 use key::{Collection, numbers_with_prefix};
 pub use key_range::KeyRange;
 pub use kv::Kv;
-use kv::{KeyRevisions, life_of};
+use kv::{KeyRevisions, revisions_of};
 pub use revisions::KeyChange;
 
 use crate::auth::redaction::Reader;
@@ -204,20 +204,20 @@ impl<'a> Keyspace<'a> {
 
     fn kv(&self, key: &Key) -> Option<Kv> {
         let state = self.state;
-        let (value, life) = match key {
+        let (value, key_revisions) = match key {
             Key::Job(id) => {
                 let found = self.find(*id)?;
                 let job = found.job();
                 let changed = |it: SpecChange| (job.create_rev, it.rev, it.times.saturating_add(1));
-                let life = job.value.changed().map_or(once(job.create_rev), changed);
-                (self.job_value(*id, &found)?, life)
+                let key_revisions = job.value.changed().map_or(once(job.create_rev), changed);
+                (self.job_value(*id, &found)?, key_revisions)
             }
             Key::State(id) => {
                 let found = self.find(*id)?;
                 let task = found.task();
                 let view = task_view(state, &found.job().value, task.map(|task| &task.value));
-                let life = task.map_or_else(|| life_of(found.job()), life_of);
-                (value::state(*id, &view), life)
+                let key_revisions = task.map_or_else(|| revisions_of(found.job()), revisions_of);
+                (value::state(*id, &view), key_revisions)
             }
             Key::Result(id) => {
                 let found = self.find(*id)?;
@@ -227,7 +227,7 @@ impl<'a> Keyspace<'a> {
             Key::JobFence(id) => {
                 let found = self.find(*id)?;
                 let fence = found.task()?.value.fence.as_ref()?;
-                (value::job_fence(*id, fence.value), life_of(fence))
+                (value::job_fence(*id, fence.value), revisions_of(fence))
             }
             Key::Retry(id) => {
                 let task = state.tasks.get(&TaskKey::only(*id))?;
@@ -238,27 +238,27 @@ impl<'a> Keyspace<'a> {
             Key::Queue { tenant, priority, seq, job } => self.queued(tenant, *priority, *seq, *job)?,
             Key::Lease(token) => {
                 let lease = state.leases.get(token)?;
-                (value::lease(state, *token, &state.lease_view(&lease.value)), life_of(lease))
+                (value::lease(state, *token, &state.lease_view(&lease.value)), revisions_of(lease))
             }
             Key::GpuFence(gpu) => {
                 let fence = state.gpu_tokens.get(gpu)?;
-                (value::gpu_fence(*gpu, fence.value), life_of(fence))
+                (value::gpu_fence(*gpu, fence.value), revisions_of(fence))
             }
             Key::Node(name) => {
                 let id = state.index.node_by_name.get(name)?;
                 let node = state.nodes.get(id)?;
-                (value::node(state, *id, &node.value), life_of(node))
+                (value::node(state, *id, &node.value), revisions_of(node))
             }
             Key::Lock(name) => {
                 let lock = state.locks.get(name)?;
-                (value::lock(name, lock.value.holder, lock.value.waiters.len()), life_of(lock))
+                (value::lock(name, lock.value.holder, lock.value.waiters.len()), revisions_of(lock))
             }
             Key::User(_) => {
                 let key = key.to_string();
                 return state.user_keys.get(&key).map(|record| Kv::from_user_key(key, record));
             }
         };
-        let (create_rev, mod_rev, version) = life;
+        let (create_rev, mod_rev, version) = key_revisions;
         let (key, value, session) = (key.to_string(), value.into(), SessionId(0));
         Some(Kv { key, value, create_rev, mod_rev, version, session })
     }
@@ -416,7 +416,7 @@ fn once(rev: Revision) -> KeyRevisions {
 impl State {
     /// Create revision and version of the keys that a change writes, as [`Keyspace::get`] then shows them; empty: they
     /// are new.
-    pub(crate) fn lives(&self, what: &Change) -> Vec<(Revision, u32)> {
+    pub(crate) fn key_revisions(&self, what: &Change) -> Vec<(Revision, u32)> {
         fn of<T>(record: &Versioned<T>) -> (Revision, u32) {
             (record.create_rev, record.version)
         }
@@ -424,7 +424,7 @@ impl State {
             let times = job.value.changed()?.times;
             Some((job.create_rev, times.saturating_add(1)))
         };
-        let life = match what {
+        let key_revisions = match what {
             Change::JobSubmitted { job } => self.jobs.get(job).and_then(changed),
             Change::TaskState { task, .. } => self.tasks.get(task).map(of).or_else(|| self.jobs.get(&task.job).map(of)),
             Change::JobFenced { task, .. } => self.tasks.get(task).and_then(|task| task.value.fence.as_ref()).map(of),
@@ -433,12 +433,12 @@ impl State {
             Change::LockShown { name, .. } => self.locks.get(name).map(of),
             Change::GpusFenced { gpus, .. } => {
                 let new = (self.meta.rev, 1);
-                let lives: Vec<_> = gpus.iter().map(|gpu| self.gpu_tokens.get(gpu).map_or(new, of)).collect();
-                return if lives.iter().all(|(_, version)| *version == 1) { Vec::new() } else { lives };
+                let all_revisions: Vec<_> = gpus.iter().map(|gpu| self.gpu_tokens.get(gpu).map_or(new, of)).collect();
+                return if all_revisions.iter().all(|(_, version)| *version == 1) { Vec::new() } else { all_revisions };
             }
             _ => None,
         };
-        life.filter(|(_, version)| *version > 1).into_iter().collect()
+        key_revisions.filter(|(_, version)| *version > 1).into_iter().collect()
     }
 }
 

@@ -44,7 +44,7 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
         stall: _,
         licenses,
         again_of,
-        abroad,
+        abroad: policy,
     } = terms.as_deref().unwrap_or(&no_terms);
     // Only an open shape can be doubled.
     let doublings = job.spec.doublings();
@@ -85,7 +85,7 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
         "deadline_wall_ms": (*deadline_wall_ms != 0).then_some(deadline_wall_ms),
         "after": after(parents),
         "again_of": (again_of.0 != 0).then_some(again_of.0),
-        "abroad": abroad.as_ref().map(|abroad| json!({ "clusters": abroad.clusters, "region": abroad.region })),
+        "abroad": policy.as_ref().map(|policy| json!({ "clusters": policy.clusters, "region": policy.region })),
         "reservation": (!reservation.is_empty()).then_some(reservation),
         "array": array.as_ref().map(|array| json!({ "ranges": array.ranges, "throttle": array.throttle })),
         "array_job_id": job.element().map(|element| element.array.0),
@@ -126,10 +126,10 @@ fn container(container: &Container) -> Value {
     })
 }
 
-/// The machines that the job may use.
+/// The nodes that the job may use.
 fn machines(shape: &Shape) -> Value {
     let requested =
-        shape.machines.as_ref().map(|selector| Selector { devices: Counts::new(), ..selector.user_specified() });
+        shape.node_selector.as_ref().map(|selector| Selector { devices: Counts::new(), ..selector.user_specified() });
     requested.filter(|selector| !selector.is_empty()).map_or(Value::Null, |selector| {
         let mut value = json!({
         "constraint": selector.constraint.to_string(),

@@ -1,11 +1,11 @@
-//! Whether a part fits on a machine. The planner uses it to make a plan, and `apply` to check the plan again.
+//! Whether a part fits on a node. The planner uses it to make a plan, and `apply` to check the plan again.
 //!
 //! Covers GPUs (type, health, free), other devices, cores by NUMA domain, and memory. The planner chooses among the
 //! GPUs that fit.
 
 use std::cmp::Reverse;
 
-pub use vocabulary::compat::{LIVES, RENAMED, is_unfit};
+pub use vocabulary::compat::{HOST_IS_ALIVE, RENAMED, is_unfit};
 
 use crate::id::{GpuTypeId, Token};
 use crate::record::{
@@ -15,7 +15,7 @@ use crate::spec::{Shape, accepts};
 
 /// Memory in MiB of a rank that asks for none and uses no GPU.
 pub const DEFAULT_MEM_MIB: u64 = 1_024;
-/// GPUs of one machine: the bits of a `u128`.
+/// GPUs of one node: the bits of a `u128`.
 pub const MAX_GPUS: usize = 128;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum NoFit {
     Memory { needs: u64, free: u64 },
 }
 
-/// All resources of a machine. A shape that names no cores or no memory gets a share of them.
+/// All resources of a node. A shape that names no cores or no memory gets a share of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeCapacity {
     pub gpus: u32,
@@ -55,8 +55,8 @@ impl NodeCapacity {
         Self { gpus, cores: cores_of(&node.cores_by_numa), mem_mib: node.mem_mib, gpu_mem_mib }
     }
 
-    /// Cores and memory (MiB) that one part of `shape` takes on such a machine, for all its ranks. If the shape names
-    /// none: with GPUs a share of the machine in proportion to the GPUs taken (at least one core), without GPUs one
+    /// Cores and memory (MiB) that one part of `shape` takes on such a node, for all its ranks. If the shape names
+    /// none: with GPUs a share of the node in proportion to the GPUs taken (at least one core), without GPUs one
     /// core and 1 GiB per rank.
     pub fn request(&self, shape: &Shape) -> (u32, u64) {
         let ranks = u32::from(shape.ranks_per_node);
@@ -81,7 +81,7 @@ impl NodeCapacity {
     }
 }
 
-/// [`NodeCapacity::request`] on this machine.
+/// [`NodeCapacity::request`] on this node.
 pub fn request_on(node: &Node, shape: &Shape) -> (u32, u64) {
     NodeCapacity::from_node(node).request(shape)
 }
@@ -166,7 +166,7 @@ pub fn room_beside_gpus(node: &Node, alloc: &Alloc, shape: &Shape) -> Result<(),
     Ok(())
 }
 
-/// The GPU types to try on this machine, best first: the shape's, or else all types of whole GPUs on the machine, by
+/// The GPU types to try on this node, best first: the shape's, or else all types of whole GPUs on the node, by
 /// slot.
 pub fn acceptable_types(node: &Node, shape: &Shape) -> Vec<GpuTypeId> {
     if !shape.gpu_types.is_empty() {
@@ -211,7 +211,7 @@ fn ready(node: &Node) -> Result<(), NoFit> {
 }
 
 fn allowed(node: &Node, shape: &Shape) -> Result<(), NoFit> {
-    let refusal = shape.machines.as_ref().and_then(|selector| selector.refusal(node));
+    let refusal = shape.node_selector.as_ref().and_then(|selector| selector.refusal(node));
     refusal.map_or(Ok(()), |why| Err(NoFit::NotAllowed(why)))
 }
 
@@ -269,7 +269,7 @@ pub fn enough_devices(free: &Devices, shape: &Shape) -> Result<(), NoFit> {
     Ok(())
 }
 
-/// The devices of a new part, of those that are free on the machine. `None` if there are too few.
+/// The devices of a new part, of those that are free on the node. `None` if there are too few.
 pub fn take_devices(node: &Node, free: &Devices, shape: &Shape) -> Option<Devices> {
     let requested = shape.devices().into_iter().flatten();
     requested
@@ -341,7 +341,7 @@ pub fn cores_of(by_numa: &[u16]) -> u32 {
     by_numa.iter().fold(0u32, |sum, cores| sum.saturating_add(u32::from(*cores)))
 }
 
-/// What is free on a machine, given its parts. Never below zero: a machine may register with less than its running
+/// What is free on a node, given its parts. Never below zero: a node may register with less than its running
 /// parts hold.
 pub(crate) fn alloc_of<'a>(
     node: &Node,
@@ -467,7 +467,7 @@ mod tests {
 
     fn with_devices(counts: &[(&str, u32)]) -> Shape {
         let devices = counts.iter().map(|(of, count)| ((*of).to_owned(), *count)).collect();
-        Shape { machines: Some(Box::new(Selector { devices, ..Selector::default() })), ..gpus(0) }
+        Shape { node_selector: Some(Box::new(Selector { devices, ..Selector::default() })), ..gpus(0) }
     }
 
     #[test]

@@ -51,7 +51,7 @@ impl Node {
 impl Shape {
     /// 0 = no minimum.
     pub fn min_gpu_mem_mib(&self) -> u64 {
-        self.machines.as_ref().map_or(0, |selector| selector.gpu_memory.min_mib)
+        self.node_selector.as_ref().map_or(0, |selector| selector.gpu_memory.min_mib)
     }
 
     /// Replaces the accepted types, in order of preference. Each may have a nominal size in GB.
@@ -67,10 +67,10 @@ impl Shape {
         }
         self.gpu_types = types.into();
         if !memory.is_unrestricted() {
-            self.machines.get_or_insert_default().gpu_memory = memory;
-        } else if let Some(selector) = self.machines.as_mut().filter(|it| it.gpu_memory != GpuMemory::default()) {
+            self.node_selector.get_or_insert_default().gpu_memory = memory;
+        } else if let Some(selector) = self.node_selector.as_mut().filter(|it| it.gpu_memory != GpuMemory::default()) {
             selector.gpu_memory = GpuMemory::default();
-            self.machines.take_if(|selector| selector.is_empty());
+            self.node_selector.take_if(|selector| selector.is_empty());
         }
     }
 }
@@ -96,7 +96,7 @@ impl State {
     pub fn requested_gpu_types(&self, shape: &Shape) -> Vec<String> {
         let names = |id: &GpuTypeId| {
             let name = self.gpu_type_name(*id);
-            match shape.machines.as_ref().and_then(|selector| selector.gpu_memory.sizes.get(id)) {
+            match shape.node_selector.as_ref().and_then(|selector| selector.gpu_memory.sizes.get(id)) {
                 Some(sizes) if !sizes.is_empty() => sizes.iter().map(|gb| format!("{name}-{gb}gb")).collect(),
                 _ => vec![name.to_owned()],
             }

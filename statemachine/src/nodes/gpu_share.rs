@@ -37,7 +37,7 @@ impl ShareRequest {
 impl Shape {
     #[inline]
     pub fn share_request(&self) -> Option<ShareRequest> {
-        self.machines.as_ref()?.gpu_share
+        self.node_selector.as_ref()?.gpu_share
     }
 
     pub fn gpu_share(&self) -> Option<ShareSize> {
@@ -122,7 +122,7 @@ impl Alloc {
 impl Job {
     /// Applies the site's setting to the job's future attempts.
     pub(crate) fn set_gpu_sharing(&mut self, sharing: GpuSharing) {
-        let Some(request) = self.spec.shape.machines.as_mut().and_then(|it| it.gpu_share.as_mut()) else { return };
+        let Some(request) = self.spec.shape.node_selector.as_mut().and_then(|it| it.gpu_share.as_mut()) else { return };
         request.neighbours = match sharing {
             GpuSharing::Anyone => Neighbours::Anyone,
             GpuSharing::SameUser => Neighbours::User(self.user),
@@ -181,7 +181,7 @@ impl State {
             }
             _ if spec.shape.min_bandwidth_mbps > 0 => "a GPU share cannot have a minimum bandwidth",
             _ if gpu_types.iter().any(|name| is_slice_name(name)) => "a MIG slice cannot be shared",
-            _ if spec.abroad().is_some() => "a job with a GPU share cannot run in another cluster",
+            _ if spec.federation_policy().is_some() => "a job with a GPU share cannot run in another cluster",
             _ => return None,
         };
         Some(error.to_owned())

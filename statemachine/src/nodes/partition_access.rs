@@ -36,9 +36,9 @@ impl PartitionAccess {
 
 impl Shape {
     pub fn set_partition_access(&mut self, access: PartitionAccess) {
-        if self.machines.is_some() || !access.is_unrestricted() {
-            self.machines.get_or_insert_default().partitions = access;
-            self.machines.take_if(|selector| selector.is_empty());
+        if self.node_selector.is_some() || !access.is_unrestricted() {
+            self.node_selector.get_or_insert_default().partitions = access;
+            self.node_selector.take_if(|selector| selector.is_empty());
         }
     }
 }
@@ -90,7 +90,7 @@ impl State {
         let mut outdated: Vec<(JobId, TenantId)> = Vec::new();
         let unrestricted = PartitionAccess::default();
         for (id, job) in self.jobs.iter().filter(|(_, job)| job.value.ended.is_none()) {
-            let (tenant, selector) = (job.value.tenant, job.value.spec.shape.machines.as_ref());
+            let (tenant, selector) = (job.value.tenant, job.value.spec.shape.node_selector.as_ref());
             let current = by_tenant.entry(tenant).or_insert_with(|| self.partition_access(tenant));
             if selector.map_or(&unrestricted, |selector| &selector.partitions) != current {
                 outdated.push((*id, tenant));

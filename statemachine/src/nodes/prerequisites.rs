@@ -19,13 +19,13 @@ const MAX_MISSING_PER_NODE: usize = 1_000;
 /// Maximum missing prerequisites recorded per job.
 const MAX_MISSING_PER_JOB: usize = 32;
 
-/// Keeps a job of this user off machines that lack its account.
+/// Keeps a job of this user off nodes that lack its account.
 pub(crate) fn require_account(shape: &mut Shape, user: &str) {
-    user.clone_into(&mut shape.machines.get_or_insert_default().account);
+    user.clone_into(&mut shape.node_selector.get_or_insert_default().account);
 }
 
 fn require(shape: &mut Shape, prerequisite: &str) {
-    let things = &mut shape.machines.get_or_insert_default().things;
+    let things = &mut shape.node_selector.get_or_insert_default().things;
     if things.len() < MAX_MISSING_PER_JOB {
         things.insert(prerequisite.to_owned());
     }
@@ -58,11 +58,11 @@ impl State {
         if self.is_of_account(&verdict.text) {
             return lacks.contains(self.user_name(job.user));
         }
-        let selector = job.spec.shape.machines.as_ref();
+        let selector = job.spec.shape.node_selector.as_ref();
         selector.is_some_and(|selector| selector.things.iter().any(|prerequisite| lacks.contains(prerequisite)))
     }
 
-    /// The machine refused the lease's job for its user's account.
+    /// The node refused the lease's job for its user's account.
     pub(crate) fn note_no_account(&mut self, token: Token, node: NodeId) {
         let job = self.leases.get(&token).and_then(|lease| self.jobs.get(&lease.value.task.job));
         let Some(user) = job.map(|job| self.user_name(job.value.user).to_owned()) else { return };
@@ -83,7 +83,7 @@ impl State {
         }
     }
 
-    /// Forgets what the machine lacks, before its record is replaced or removed.
+    /// Forgets what the node lacks, before its record is replaced or removed.
     pub(crate) fn forget_lacks(&mut self, node: NodeId) {
         let lacks = self.nodes.get(&node).map(|node| node.value.lacks.clone()).unwrap_or_default();
         for what in lacks {
@@ -91,7 +91,7 @@ impl State {
         }
     }
 
-    /// Keeps the job, and the tasks of its array that are to come, off machines that lack its user's account.
+    /// Keeps the job, and the tasks of its array that are to come, off nodes that lack its user's account.
     pub(crate) fn keep_to_account(&mut self, job: JobId) {
         let Some(user) = self.jobs.get(&job).map(|job| self.user_name(job.value.user).to_owned()) else { return };
         self.restrict(job, |shape| require_account(shape, &user));
@@ -108,7 +108,7 @@ impl State {
         }
     }
 
-    /// Keeps a new job off machines that lack the directory that it starts in.
+    /// Keeps a new job off nodes that lack the directory that it starts in.
     pub(crate) fn keep_to_directory(&self, shape: &mut Shape, body: &Body) {
         if body.cwd.is_empty() || self.index.lacks.is_empty() {
             return;

@@ -18,13 +18,13 @@ impl Reservation {
         self.whom == ReservationPurpose::Maintenance
     }
 
-    /// Both reservations have a machine in common at the same time.
+    /// Both reservations have a node in common at the same time.
     pub fn overlaps(&self, other: &Reservation) -> bool {
         let at_one_time = self.start_wall_ms < other.end_wall_ms && other.start_wall_ms < self.end_wall_ms;
         at_one_time && !self.nodes.is_disjoint(&other.nodes)
     }
 
-    /// Whether a job that starts now and holds its machines for `length_ms` (`None` = without end) may run into the
+    /// Whether a job that starts now and holds its nodes for `length_ms` (`None` = without end) may run into the
     /// window.
     pub fn is_reached_by(&self, length_ms: Option<u64>, wall_ms: i64) -> bool {
         self.begun.is_some()
@@ -46,14 +46,14 @@ impl State {
         Some((id, self.reservations.get(&id)?))
     }
 
-    /// The present and future reservations of a machine.
+    /// The present and future reservations of a node.
     pub fn reserved_on(&self, node: NodeId) -> impl Iterator<Item = (ReservationId, &Reservation)> {
         let from = self.index.reserved.range((node, ReservationId(0))..);
         let here = from.take_while(move |(of, _)| *of == node);
         here.filter_map(|(_, id)| Some((*id, self.reservations.get(id)?)))
     }
 
-    /// Refuses a job that a reservation keeps from starting on this machine now (RESERVED).
+    /// Refuses a job that a reservation keeps from starting on this node now (RESERVED).
     pub fn may_use(&self, spec: &JobSpec, node: NodeId) -> Result<(), Rejection> {
         let refused = |detail: String| Err(Rejection::new(Code::Reserved, detail));
         let own = spec.reservation();

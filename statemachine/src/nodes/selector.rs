@@ -1,6 +1,6 @@
-//! Which machines a job may use, by their labels, names and devices.
+//! Which nodes a job may use, by their labels, names and devices.
 //!
-//! The labels and devices count that a machine has when the job is placed. Later changes don't affect running jobs.
+//! The labels and devices count that a node has when the job is placed. Later changes don't affect running jobs.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,15 +15,15 @@ pub use crate::record::nodes::selector::{Constraint, GpuMemory, PartitionAccess,
 const MAX_CONSTRAINT_BYTES: usize = 1_024;
 /// Maximum number of terms of a constraint, in all its alternatives.
 const MAX_TERMS: usize = 16;
-/// Maximum number of machine names in both lists together.
+/// Maximum number of node names in both lists together.
 const MAX_NODE_NAMES: usize = 128;
 /// Types of devices that a job may ask for, licenses included.
 const MAX_DEVICE_TYPES: usize = 16;
-/// The label of machines that run containers, which their agents set. Its value names the program.
+/// The label of nodes that run containers, which their agents set. Its value names the program.
 const CONTAINERS: &str = "containers";
-/// Keeps out a machine that the job's user has no account on.
+/// Keeps out a node that the job's user has no account on.
 pub(crate) const NO_ACCOUNT: &str = "its user has no account there that may run jobs";
-/// Keeps out a machine that lacks the job's directory, environment or program.
+/// Keeps out a node that lacks the job's directory, environment or program.
 pub(crate) const LACKING: &str = "it lacks what the job needs";
 /// Keeps out a node of a partition that the job's tenant may not use.
 pub(crate) const CLOSED_PARTITION: &str = "its partition is closed to the job's tenant";
@@ -76,7 +76,7 @@ impl Constraint {
         if bytes > MAX_CONSTRAINT_BYTES {
             return Some(format!("{bytes} bytes, the limit is {MAX_CONSTRAINT_BYTES}"));
         }
-        // An empty alternative would allow every machine.
+        // An empty alternative would allow every node.
         self.0.iter().any(Vec::is_empty).then(|| "an alternative has no term".to_owned())
     }
 }
@@ -265,9 +265,9 @@ impl Node {
 }
 
 impl Shape {
-    /// The job may use this machine.
+    /// The job may use this node.
     pub fn allows(&self, node: &Node) -> bool {
-        self.machines.as_ref().is_none_or(|selector| selector.allows(node))
+        self.node_selector.as_ref().is_none_or(|selector| selector.allows(node))
     }
 }
 

@@ -16,15 +16,15 @@ pub struct CheckpointSet {
     /// The job's array and its index there, or the job itself and 0.
     pub task: (JobId, u32),
     /// Oldest first.
-    pub snapshots: Vec<Snapshot>,
-    /// Snapshots up to this one are never added again, so that a node's report cannot revive a deleted one.
-    pub watermark: SnapshotId,
-    /// The watermark when all snapshots were last discarded.
-    pub discarded: SnapshotId,
-    /// An adopted attempt's first request after a restore from a backup. The nodes may still report older snapshots.
-    pub first_since_restore: SnapshotId,
-    pub restore: Option<SnapshotRestore>,
-    /// Why the newest snapshot was dropped; empty = it was not.
+    pub versions: Vec<CheckpointVersion>,
+    /// Versions up to this one are never added again, so that a node's report cannot revive a deleted one.
+    pub watermark: VersionId,
+    /// The watermark when all versions were last discarded.
+    pub discarded: VersionId,
+    /// An adopted attempt's first request after a restore from a backup. The nodes may still report older versions.
+    pub first_since_restore: VersionId,
+    pub restore: Option<VersionRestore>,
+    /// Why the newest version was dropped; empty = it was not.
     pub warning: String,
     /// Cluster time at which the job was found to have ended.
     pub ended_ms: Option<u64>,
@@ -52,27 +52,31 @@ pub struct NodeFilter {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SnapshotId {
+pub struct VersionId {
     pub token: Token,
     pub sequence: u64,
 }
 
+/// One saved version of a checkpoint.
+pub type CheckpointVersion = Snapshot;
+
+/// Use [`CheckpointVersion`]. This is the name under which the table of extension fields lists the struct.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    pub id: SnapshotId,
+    pub id: VersionId,
     pub attempt: u32,
-    /// The recorded checkpoint, relative to the work directory. A snapshot that Ares took by itself has that of its
+    /// The recorded checkpoint, relative to the work directory. A version that Ares took by itself has that of its
     /// predecessor, or none.
     pub path: String,
     pub step: u64,
     pub wall_ms: i64,
-    /// The node on which the job waits for the snapshot. `None` once that node has confirmed that the job waited until
+    /// The node on which the job waits for the version. `None` once that node has confirmed that the job waited until
     /// every shard was captured.
     pub caller: Option<NodeId>,
-    /// Every shard has had enough copies at some time, so older snapshots are obsolete.
+    /// Every shard has had enough copies at some time, so older versions are obsolete.
     pub was_durable: bool,
     /// It predates a restore from a backup, so it may have been durable, and its holders may be wrong. No copy of it is
-    /// deleted until a newer snapshot is durable.
+    /// deleted until a newer version is durable.
     pub is_recovered: bool,
     /// By node rank.
     pub shards: Vec<Shard>,
@@ -92,7 +96,7 @@ pub enum PersistTrigger {
     Exit,
 }
 
-/// One node's files in a snapshot.
+/// One node's files in a version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
     pub content: ShardContent,
@@ -120,21 +124,21 @@ pub enum ShardContent {
     Sealed { bytes: u64, digest: [u8; 32] },
 }
 
-/// The snapshot that the job's latest attempt starts from.
+/// The version that the job's latest attempt starts from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotRestore {
+pub struct VersionRestore {
     pub token: Token,
-    pub snapshot: SnapshotId,
+    pub version: VersionId,
     pub path: String,
-    /// Describes a fallback; empty = this was the newest snapshot.
+    /// Describes a fallback; empty = this was the newest version.
     pub notice: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointLimits {
-    /// Of one snapshot, with all its shards.
+    /// Of one version, with all its shards.
     pub max_mib: u64,
-    /// Of the newest snapshots of all of a user's jobs.
+    /// Of the newest versions of all of a user's jobs.
     pub quota_mib: u64,
 }
 
@@ -170,28 +174,28 @@ impl CheckpointLimits {
 }
 
 impl CheckpointSet {
-    /// The confirmed snapshots, newest first.
-    pub fn saved(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
-        self.snapshots.iter().rev().filter(|snapshot| !snapshot.is_in_progress())
+    /// The confirmed versions, newest first.
+    pub fn saved(&self) -> impl DoubleEndedIterator<Item = &CheckpointVersion> {
+        self.versions.iter().rev().filter(|version| !version.is_in_progress())
     }
 
-    /// The snapshot after an attempt's exit, while a node has yet to capture its shard.
-    pub fn pending_exit(&self) -> Option<&Snapshot> {
-        self.snapshots.iter().find(|snapshot| snapshot.is_pending_exit())
+    /// The version after an attempt's exit, while a node has yet to capture its shard.
+    pub fn pending_exit(&self) -> Option<&CheckpointVersion> {
+        self.versions.iter().find(|version| version.is_pending_exit())
     }
 
-    /// The newest snapshot that has had enough copies.
-    pub fn durable(&self) -> Option<&Snapshot> {
-        self.saved().find(|snapshot| snapshot.was_durable)
+    /// The newest version that has had enough copies.
+    pub fn durable(&self) -> Option<&CheckpointVersion> {
+        self.saved().find(|version| version.was_durable)
     }
 
-    /// Whether the latest attempt started from an older snapshot than this one of an earlier attempt.
-    pub fn was_skipped(&self, id: SnapshotId) -> bool {
-        self.restore.as_ref().is_some_and(|restore| restore.snapshot < id && id.token < restore.token)
+    /// Whether the latest attempt started from an older version than this one of an earlier attempt.
+    pub fn was_skipped(&self, id: VersionId) -> bool {
+        self.restore.as_ref().is_some_and(|restore| restore.version < id && id.token < restore.token)
     }
 
-    pub fn get(&self, id: SnapshotId) -> Option<&Snapshot> {
-        self.snapshots.iter().find(|snapshot| snapshot.id == id)
+    pub fn get(&self, id: VersionId) -> Option<&CheckpointVersion> {
+        self.versions.iter().find(|version| version.id == id)
     }
 
     /// Whether this report of the node, or a newer one, has been merged.
@@ -201,12 +205,12 @@ impl CheckpointSet {
 
     /// Holders and targets, with repetitions.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        let shards = self.snapshots.iter().flat_map(|snapshot| &snapshot.shards);
+        let shards = self.versions.iter().flat_map(|version| &version.shards);
         shards.flat_map(|shard| shard.holders.iter().copied().chain(shard.target))
     }
 }
 
-impl Snapshot {
+impl CheckpointVersion {
     /// Whether the job did not ask for it.
     pub fn is_automatic(&self) -> bool {
         matches!(self.persist, Some(PersistTrigger::Interval | PersistTrigger::Exit))

@@ -57,8 +57,8 @@ pub struct Loan {
     pub partner: [u8; 16],
     /// The partner's name.
     pub cluster: String,
-    /// The partner's `Federation::life` when the loan was made. After a restore, the partner does not accept the loan.
-    pub to_life: Token,
+    /// The partner's `Federation::generation` when the loan was made. After a restore, the partner does not accept the loan.
+    pub to_generation: Token,
     /// The partner accepts the job only if it can start within this time; `None` = no deadline.
     pub within_ms: Option<u64>,
     pub lent_wall_ms: i64,
@@ -118,7 +118,7 @@ pub struct RemoteAttempt {
     /// Its lease in the partner.
     pub lease: Token,
     /// Node names, with the GPU slots while the attempt holds them.
-    pub machines: Vec<(String, Vec<u8>)>,
+    pub nodes: Vec<(String, Vec<u8>)>,
     pub granted_ms: u64,
     pub started_ms: Option<u64>,
     pub ended_ms: u64,
@@ -138,7 +138,7 @@ pub struct GuestLocation {
     pub cluster: String,
     pub guest: JobId,
     pub lease: Token,
-    pub machines: Vec<String>,
+    pub nodes: Vec<String>,
 }
 
 /// The details that a guest receives from its home.

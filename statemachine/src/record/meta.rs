@@ -60,7 +60,7 @@ pub struct Meta {
     /// Forgotten request ids of clocks that had jumped ahead. Kept apart, so that they don't move the horizon ahead of
     /// true time.
     #[serde(with = "Extension::<6>")]
-    pub leaps: Vec<Leap>,
+    pub leaps: Vec<ClockJump>,
     #[serde(with = "Extension::<25>")]
     pub invitations: Vec<Invitation>,
     /// Total wall time for which cluster time was paused, between one leader's last entry and the next leader's start.
@@ -162,7 +162,7 @@ pub struct JobDefaults {
 
 /// A range of forgotten request ids, by the time within the ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leap {
+pub struct ClockJump {
     pub from_wall_ms: i64,
     pub to_wall_ms: i64,
     /// Cluster time at which the last of them was forgotten.

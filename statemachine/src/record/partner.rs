@@ -16,10 +16,10 @@ pub struct Federation {
     pub invitations: Vec<PartnerInvitation>,
     /// The price that partners pay per GPU hour, in hundredths, by GPU type.
     pub prices: BTreeMap<String, u32>,
-    /// Names of the data sets that its machines have.
+    /// Names of the data sets that its nodes have.
     pub data: BTreeSet<String>,
     /// The token counter at its last restore from a backup: it grows with each one.
-    pub life: Token,
+    pub generation: Token,
     /// Clusters that have not reported, since the restore, which of this cluster's jobs they hold.
     pub asking: BTreeSet<String>,
     /// The longest lease of those jobs.
@@ -48,8 +48,8 @@ pub struct Partner {
     pub hosting: Option<Hosting>,
     /// Nothing new is lent either way, and it is removed once no loan is open.
     pub is_leaving: bool,
-    /// The highest `Federation::life` received from the partner.
-    pub life: Token,
+    /// The highest `Federation::generation` received from the partner.
+    pub generation: Token,
     /// The partner's loans up to this ID can no longer create a guest.
     pub refused: Token,
     /// The names of its own partners, kept for the case that it is restored.
@@ -60,8 +60,19 @@ pub struct Partner {
 
 impl Partner {
     pub fn new(cluster: [u8; 16], key: PairKey, given: Vec<String>, place: PartnerEndpoints) -> Self {
-        let (life, refused, partners, partners_upto) = Default::default();
-        Self { cluster, key, given, place, hosting: None, is_leaving: false, life, refused, partners, partners_upto }
+        let (generation, refused, partners, partners_upto) = Default::default();
+        Self {
+            cluster,
+            key,
+            given,
+            place,
+            hosting: None,
+            is_leaving: false,
+            generation,
+            refused,
+            partners,
+            partners_upto,
+        }
     }
 
     /// How a new job of the named partner would run here, or the reason for rejecting it.

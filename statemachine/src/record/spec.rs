@@ -43,7 +43,7 @@ pub struct JobOptions {
     pub class: String,
     /// The signal that tells a preempted attempt to save its work; 0 = SIGTERM.
     pub checkpoint_signal: u8,
-    /// The job runs only on the machines of this reservation, during its window; empty = on machines that are not
+    /// The job runs only on the nodes of this reservation, during its window; empty = on nodes that are not
     /// reserved.
     pub reservation: String,
     /// The tasks that the job stands for, if it is an array.
@@ -221,7 +221,7 @@ impl JobSpec {
         }
     }
 
-    /// The longest time for which an attempt may hold its machines: time limit and grace. `None` = no limit.
+    /// The longest time for which an attempt may hold its nodes: time limit and grace. `None` = no limit.
     pub fn length_ms(&self) -> Option<u64> {
         (self.limit_ms > 0).then(|| self.limit_ms.saturating_add(self.kill_grace_ms))
     }
@@ -233,48 +233,48 @@ impl JobSpec {
     }
 
     /// `None`: the job stays in its own cluster.
-    pub fn abroad(&self) -> Option<&FederationPolicy> {
+    pub fn federation_policy(&self) -> Option<&FederationPolicy> {
         self.terms.as_ref()?.abroad.as_deref()
     }
 }
 
-/// What the ranks of a gang need. All machines of a gang have the same number of ranks.
+/// What the ranks of a gang need. All nodes of a gang have the same number of ranks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Shape {
-    /// Number of machines. 0 = open: as few as can hold the GPUs in equal parts (`gang_layout`); only for jobs with GPUs.
+    /// Number of nodes. 0 = open: as few as can hold the GPUs in equal parts (`gang_layout`); only for jobs with GPUs.
     pub nodes: u16,
-    /// Processes on each machine, at least 1.
+    /// Processes on each node, at least 1.
     pub ranks_per_node: u16,
-    /// GPUs of each process; 0 = none. For an open shape, as if it ran on one machine.
+    /// GPUs of each process; 0 = none. For an open shape, as if it ran on one node.
     pub gpus_per_rank: u16,
     /// Acceptable GPU types in order of preference, at most 4; empty = any type of whole GPUs.
     pub gpu_types: Box<[GpuTypeId]>,
-    /// Whether the machines of a gang may have GPUs of different types.
+    /// Whether the nodes of a gang may have GPUs of different types.
     pub mix_types: bool,
-    /// Cores of each process; 0 = the default (with GPUs the machine's share, without GPUs 1).
+    /// Cores of each process; 0 = the default (with GPUs the node's share, without GPUs 1).
     pub cores_per_rank: u16,
-    /// Memory of each process in MiB; 0 = the default (with GPUs the machine's share, without GPUs 1 GiB).
+    /// Memory of each process in MiB; 0 = the default (with GPUs the node's share, without GPUs 1 GiB).
     pub mem_mib_per_rank: u64,
-    /// The lowest acceptable predicted collective bandwidth inside a machine, in MB/s; 0 = any.
+    /// The lowest acceptable predicted collective bandwidth inside a node, in MB/s; 0 = any.
     pub min_bandwidth_mbps: u32,
-    /// How close together the machines must or should be; absent = as close as there is room.
+    /// How close together the nodes must or should be; absent = as close as there is room.
     pub topology: Option<Topology>,
-    /// The machines that the job may use; absent = any.
-    pub machines: Option<Box<Selector>>,
+    /// The nodes that the job may use; absent = any.
+    pub node_selector: Option<Box<Selector>>,
 }
 
 impl Shape {
-    /// The shape has a number of GPUs, written as if for one machine, and leaves the number of machines open.
+    /// The shape has a number of GPUs, written as if for one node, and leaves the number of nodes open.
     pub fn is_open(&self) -> bool {
         self.nodes == 0
     }
 
-    /// GPUs of all machines together.
+    /// GPUs of all nodes together.
     pub fn gpus(&self) -> u32 {
         u32::from(self.nodes.max(1)).saturating_mul(self.gpus_per_node())
     }
 
-    /// Number of ranks; for an open shape, as if it ran on one machine.
+    /// Number of ranks; for an open shape, as if it ran on one node.
     pub fn ranks(&self) -> u32 {
         u32::from(self.nodes.max(1)) * u32::from(self.ranks_per_node)
     }
@@ -283,9 +283,9 @@ impl Shape {
         u32::from(self.ranks_per_node) * u32::from(self.gpus_per_rank)
     }
 
-    /// Devices that each machine gives to the job; `None` = it needs none.
+    /// Devices that each node gives to the job; `None` = it needs none.
     pub fn devices(&self) -> Option<&Counts> {
-        self.machines.as_ref().map(|machines| &machines.devices).filter(|devices| !devices.is_empty())
+        self.node_selector.as_ref().map(|nodes| &nodes.devices).filter(|devices| !devices.is_empty())
     }
 
     /// The job may have GPUs of this type.
@@ -320,7 +320,7 @@ pub struct Body {
     pub env: BTreeMap<String, String>,
     /// Working directory; empty = the job's work directory on the agent.
     pub cwd: String,
-    /// Inode of `cwd` on the machine of the submission. Where no machine has this directory, a rank starts in the
+    /// Inode of `cwd` on the node of the submission. Where no node has this directory, a rank starts in the
     /// attempt's own one. 0 = no such check: if `cwd` can't be entered, the job does not start.
     #[serde(with = "Extension::<7>")]
     pub cwd_inode: u64,

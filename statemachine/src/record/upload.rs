@@ -1,8 +1,8 @@
-//! Uploads: snapshots of users' directories. The state lists their archives, whose bytes are stored beside the log.
+//! Uploads: archives of users' directories. The state lists their archives, whose bytes are stored beside the log.
 
 use serde::{Deserialize, Serialize};
 
-/// The snapshot that a job runs in.
+/// The archive that a job runs in.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upload {
     /// SHA-256 of the archive, in lowercase hex.
@@ -39,7 +39,7 @@ impl StoredUpload {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadLimits {
-    /// Maximum uncompressed size of one snapshot.
+    /// Maximum uncompressed size of one archive.
     pub max_mib: u64,
     pub max_files: u64,
     /// Maximum total size of one user's archives.

@@ -375,7 +375,7 @@ fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::setting
         standing.deadline = Some(Calendar { due_wall_ms, what: CalendarKind::Deadline(id) });
     }
     standing.bound = job.origin().filter(|origin| origin.return_after_ms > 0).map(|_| id);
-    if job.spec.abroad().is_some() {
+    if job.spec.federation_policy().is_some() {
         standing.loan = job.loan().map(|loan| ((loan.partner, loan.id), id));
         let is_free = !job.holds.anywhere() && !job.holds.away && job.stop().is_none();
         let has_task = array.is_none_or(|(array, progress)| progress.room(array, settings) > 0);
@@ -427,7 +427,7 @@ impl Index {
         self.dependants.range((parent, JobId(0))..).next().is_some_and(|pair| pair.0 == parent)
     }
 
-    fn move_abroad(&mut self, old: &IndexEntries, new: &IndexEntries) {
+    fn move_federation_entries(&mut self, old: &IndexEntries, new: &IndexEntries) {
         if let Some(leaver) = old.leaver {
             self.leavers.remove(&leaver);
         }
@@ -450,7 +450,7 @@ impl Index {
             old.owner.into_iter().for_each(|owner| count(&mut self.live, owner, false));
             new.owner.into_iter().for_each(|owner| count(&mut self.live, owner, true));
         }
-        self.move_abroad(old, new);
+        self.move_federation_entries(old, new);
         if let Some(waiter) = old.queue {
             self.dequeue(&waiter);
         }

@@ -28,7 +28,7 @@ impl State {
         self.check_strays()?;
         self.check_names()?;
         self.check_shared_bodies()?;
-        self.check_unbegun()?;
+        self.check_unstarted()?;
         self.check_open_tasks()?;
         self.check_tenants()?;
         self.check_claims()?;
@@ -125,7 +125,7 @@ impl State {
         let Some(element) = job.element() else { return Ok(()) };
         let array = self.jobs.get(&element.array).and_then(|array| array.value.array());
         let nth = array.and_then(|(array, _)| array.nth_of(element.index));
-        let begun = nth.zip(array).is_some_and(|(nth, (_, progress))| !progress.is_unbegun(nth));
+        let begun = nth.zip(array).is_some_and(|(nth, (_, progress))| !progress.is_unstarted(nth));
         must(begun && nth.map(|nth| element.array.nth_task(nth)) == Some(id), "array_counts", || {
             format!("job {id} is not task {} of array {}", element.index, element.array)
         })
@@ -207,7 +207,7 @@ impl State {
         must(lease.parts.iter().all(|part| (part.share_milli() > 0) == wants_share), "gang_whole", || {
             format!("lease {token} and its job differ on sharing a GPU")
         })?;
-        // The machine may have registered with other labels since the grant.
+        // The node may have registered with other labels since the grant.
         let stands = |part: &Part| {
             let node = self.nodes.get(&part.node);
             node.is_some_and(|node| node.value.registered_clock_ms < lease.granted_ms)
@@ -219,14 +219,17 @@ impl State {
         })?;
         // A missing prerequisite may have been discovered after the grant, or a partition closed.
         let allows = |part: &&Part| {
-            let selector = shape.and_then(|shape| shape.machines.as_ref());
+            let selector = shape.and_then(|shape| shape.node_selector.as_ref());
             let refusal = selector.zip(self.nodes.get(&part.node)).and_then(|(it, node)| it.refusal(&node.value));
             refusal.is_none_or(|why| [NO_ACCOUNT, LACKING, CLOSED_PARTITION].contains(&why))
         };
         let barred = lease.parts.iter().filter(|part| stands(part)).find(|part| !allows(part));
         must(barred.is_none(), "machine_allowed", || {
             let node = barred.map(|part| self.node_name(part.node));
-            format!("lease {token} is on node {node:?}, which its job keeps out: {:?}", shape.map(|it| &it.machines))
+            format!(
+                "lease {token} is on node {node:?}, which its job keeps out: {:?}",
+                shape.map(|it| &it.node_selector)
+            )
         })?;
         let open = lease.parts.iter().any(|part| part.state != PartState::Released);
         must(open, "lease_iff_running", || format!("lease {token} has no part left and is not closed"))?;
@@ -380,16 +383,16 @@ impl State {
     }
 
     /// Tasks that never became jobs are noted once, and no job has the id of one.
-    fn check_unbegun(&self) -> Result<(), Violation> {
+    fn check_unstarted(&self) -> Result<(), Violation> {
         let mut free = 0;
         for (chunk, ended) in self.ended.iter() {
-            for (place, unbegun) in &ended.unbegun {
+            for (place, unstarted) in &ended.unbegun {
                 let first = (chunk << 8) | u64::from(*place);
-                let end = first + u64::from(unbegun.tasks);
+                let end = first + u64::from(unstarted.tasks);
                 let is_job = self.jobs.range(JobId(first)..JobId(end)).next().is_some()
                     || self.ended_before(JobId(end)).is_some_and(|job| job.0 >= first);
                 must(free <= first && first < end && !is_job, "array_counts", || {
-                    format!("the ids from {first} on are noted as {unbegun:?}, but some have another end")
+                    format!("the ids from {first} on are noted as {unstarted:?}, but some have another end")
                 })?;
                 free = end;
             }
@@ -481,7 +484,7 @@ impl State {
         Ok(())
     }
 
-    /// No two reservations of a machine overlap, and only a window's own jobs have started there since it began.
+    /// No two reservations of a node overlap, and only a window's own jobs have started there since it began.
     fn check_reservations(&self) -> Result<(), Violation> {
         for (id, reservation) in self.reservations.iter() {
             for node in &reservation.nodes {

@@ -55,7 +55,7 @@ pub struct State {
     pub people: Table<String, Person>,
     /// Access tokens by name.
     pub access: Table<String, AccessToken>,
-    /// Machines whose access to a secure cluster is revoked.
+    /// Nodes whose access to a secure cluster is revoked.
     pub removed_machines: Table<MachineKey, RemovedMachine>,
     /// The audit log in pages, by the number of their first record; empty below level 2.
     pub audit: Table<u64, AuditPage>,
@@ -126,16 +126,16 @@ pub struct Index {
     pub class_by_facts: OrdMap<Class, ClassId>,
     /// Requests by bucket, the order in which they are forgotten.
     pub requests: OrdSet<(u32, RequestId)>,
-    /// The machine that last registered each GPU, unless the GPU vanished from it.
+    /// The node that last registered each GPU, unless the GPU vanished from it.
     pub gpus: OrdMap<GpuUuid, NodeId>,
     /// Attempts that run without a live lease; each keeps its job on hold.
     pub orphans: OrdSet<(JobId, NodeId, Token)>,
     /// Names of access tokens, by the hash of their secret.
     pub access: OrdMap<[u8; 32], String>,
-    /// Machines on which a claim keeps resources for a task.
+    /// Nodes on which a claim keeps resources for a task.
     pub claims: OrdSet<(NodeId, TaskKey)>,
     pub reservation_by_name: OrdMap<String, ReservationId>,
-    /// Machines that each reservation sets aside.
+    /// Nodes that each reservation sets aside.
     pub reserved: OrdSet<(NodeId, ReservationId)>,
     /// Jobs with the `restore` hold, by the time after the restore (ms) at which the hold ends.
     pub restoring: OrdSet<(u64, JobId)>,

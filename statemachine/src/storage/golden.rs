@@ -90,10 +90,10 @@ fn record_encodings_match_the_golden_file() {
     let mut golden = Golden::open("records");
     golden.record("head", &Head { meta: meta(), digest: 1 << 127 | 1 });
     golden.record("meta", &meta());
-    let leap = Leap { from_wall_ms: 1, to_wall_ms: -2, at_ms: 300 };
+    let clock_jump = ClockJump { from_wall_ms: 1, to_wall_ms: -2, at_ms: 300 };
     let invitation = Invitation { secret: [1; 32], replica: true, ends_ms: 7, machine: Some([2; 32]) };
     golden.record("meta.invitations", &Meta { level: 2, invitations: vec![invitation], ..meta() });
-    golden.record("meta.leaps", &Meta { level: 2, wall_ahead_ms: -301, leaps: vec![leap], ..meta() });
+    golden.record("meta.leaps", &Meta { level: 2, wall_ahead_ms: -301, leaps: vec![clock_jump], ..meta() });
     let site =
         Planning { default_class: "normal".into(), max_priority: Some(-3), lease_ms: 600_000, ..Planning::default() };
     let settings = Settings { planning: site, ..Settings::default() };
@@ -136,13 +136,13 @@ fn record_encodings_match_the_golden_file() {
         Some(SpecChange { rev: Revision(301), times: 2, former_limit_ms: 300 });
     golden.record("job.changed", &versioned(changed));
     let mut kept_out = job();
-    kept_out.spec.shape.machines.get_or_insert_default().account = "ann".into();
+    kept_out.spec.shape.node_selector.get_or_insert_default().account = "ann".into();
     golden.record("job.account", &versioned(kept_out));
     let mut choosy = job();
-    choosy.spec.shape.machines.get_or_insert_default().things = ["program train".into()].into();
+    choosy.spec.shape.node_selector.get_or_insert_default().things = ["program train".into()].into();
     golden.record("job.things", &versioned(choosy));
     let mut contained = job();
-    contained.spec.shape.machines.get_or_insert_default().containers = true;
+    contained.spec.shape.node_selector.get_or_insert_default().containers = true;
     golden.record("job.containers", &versioned(contained));
     let some = Progress { cancelled: vec![(301, 302), (400, 70_000)], stopping: vec![(7, 7)], ..progress() };
     golden.record("job.some_cancelled", &versioned(Job { rare: Some(rare(ArrayRole::Whole(some))), ..job() }));
@@ -154,7 +154,7 @@ fn record_encodings_match_the_golden_file() {
     let extras = JobExtras { gpu_faults_ms: vec![1_000, 70_000], ..JobExtras::default() };
     golden.record("job.gpu_faults", &versioned(Job { rare: Some(extras.into()), ..job() }));
     let mut sized = job();
-    sized.spec.shape.machines.get_or_insert_default().gpu_memory.min_mib = 71_680;
+    sized.spec.shape.node_selector.get_or_insert_default().gpu_memory.min_mib = 71_680;
     sized.spec.shape.set_gpu_types(&[(GpuTypeId(1), Some(80)), (GpuTypeId(300), None)]);
     golden.record("job.gpu_memory", &versioned(sized));
     let late = TaskResult { cause: Some(EndCause::Deadline), ..result(TaskOutcome::Cancelled) };
@@ -173,9 +173,9 @@ fn record_encodings_match_the_golden_file() {
     for phase in [LeasePhase::Prepare, LeasePhase::Go, LeasePhase::Running] {
         golden.record(&format!("lease.{phase:?}"), &versioned(lease(phase)));
     }
-    let mut vain = lease(LeasePhase::Running);
-    vain.verdict.iter_mut().for_each(|verdict| verdict.in_vain = true);
-    golden.record("lease.in_vain", &versioned(vain));
+    let mut permanent = lease(LeasePhase::Running);
+    permanent.verdict.iter_mut().for_each(|verdict| verdict.in_vain = true);
+    golden.record("lease.in_vain", &versioned(permanent));
     let timed = Lease { paused_ms: 300, told_start_ms: 70_000, ..lease(LeasePhase::Running) };
     golden.record("lease.timed", &versioned(timed));
     let consumed = Consumption { peak_mib: 4_096, cpu_ms: 70_000, starved: Some(3), ..Consumption::default() };
@@ -301,8 +301,8 @@ fn record_encodings_match_the_golden_file() {
     golden.record("request.ahead", &Request { body: 1 << 99, reply: StoredReply::Done, bucket: 4, ahead: true });
     let jobs = OUTCOMES.iter().zip(250u8..).map(|(out, job)| (job, (*out, 9))).collect();
     golden.record("ended", &Ended { jobs, ..Ended::default() });
-    let unbegun = [(250, UnstartedTasks { tasks: 70_000, outcome: TaskOutcome::Skipped, bucket: 9 })].into();
-    golden.record("ended.unbegun", &Ended { unbegun, ..Ended::default() });
+    let unstarted = [(250, UnstartedTasks { tasks: 70_000, outcome: TaskOutcome::Skipped, bucket: 9 })].into();
+    golden.record("ended.unbegun", &Ended { unbegun: unstarted, ..Ended::default() });
     golden.record(
         "bucket",
         &Bucket {
@@ -456,8 +456,8 @@ fn log_entry_encodings_match_the_golden_file() {
     let cmds = commands().into_iter().filter_map(|mut body| {
         let Command::Report(report) = &mut body else { return None };
         for item in &mut report.items {
-            if let PartReport::LaunchFailed { in_vain, .. } = &mut item.what {
-                *in_vain = true;
+            if let PartReport::LaunchFailed { in_vain: is_permanent, .. } = &mut item.what {
+                *is_permanent = true;
             }
         }
         Some(Cmd { request: None, actor: "node 1".into(), body })

@@ -54,7 +54,7 @@ fn no_grant_overdraws_a_budget_and_capacity_follows_the_nodes() {
     let mut runner = TestRunner::deterministic();
     let (mut granted, mut blocked) = (0, 0);
     for round in 0..100u64 {
-        let register = |machine| Op::Register { machine, boot: 0, gpus: 4, fate: 0, fence_new: false, max_token: 0 };
+        let register = |node| Op::Register { machine: node, boot: 0, gpus: 4, fate: 0, fence_new: false, max_token: 0 };
         let mut all = vec![register(0), register(1), Op::Cut];
         for (nth, chunk) in (0u8..).zip(ops().new_tree(&mut runner).unwrap().current().chunks(20)) {
             all.push(Op::Budget { tenant: nth % 3, gpu_ms: (round + u64::from(nth)) % 8 * 100_000 });

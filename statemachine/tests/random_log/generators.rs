@@ -131,8 +131,8 @@ pub fn some_consumption(fate: u8) -> Consumption {
     }
 }
 
-/// Machines by their rack, or without one of them.
-pub fn some_machines(kind: u8) -> Option<Box<Selector>> {
+/// Nodes by their rack, or without one of them.
+pub fn some_nodes(kind: u8) -> Option<Box<Selector>> {
     let selector = match kind {
         1 => Selector { constraint: "rack=r0".parse().expect("a constraint"), ..Selector::default() },
         2 => Selector { constraint: "rack!=r0&rack|cold".parse().expect("a constraint"), ..Selector::default() },
@@ -159,13 +159,13 @@ pub fn registration(
     fence_new: bool,
     max_token: u64,
 ) -> RegisterNode {
-    let mut register = machine(&format!("n{n}"), n + 1, gpus);
+    let mut register = new_node(&format!("n{n}"), n + 1, gpus);
     register.boot_id = [boot; 16];
     if fate % 8 != 7 {
         register.version = if fate % 8 == 6 { "0.3.0" } else { "0.4.0" }.into();
     }
     register.fence_new = fence_new;
-    // Two of three machines stand in one rack, until one is carried away.
+    // Two of three nodes stand in one rack, until one is carried away.
     let rack = if fate.is_multiple_of(5) { 2 } else { n / 2 };
     register.labels = [("rack".to_owned(), format!("r{rack}"))].into();
     register.max_token = Token(max_token);
@@ -175,16 +175,16 @@ pub fn registration(
     }
     let fpgas = [0b111, 0b011, 0b100, 0][usize::from(fate / 4 % 4)];
     register.devices = [("fpga".to_owned(), fpgas), ("tpu".to_owned(), u64::from(n))].into_iter().collect();
-    // Now and then with a device that the machine lacks, which is refused.
+    // Now and then with a device that the node lacks, which is refused.
     let is_linked = fpgas == 0b111 || fate % 32 == 4;
     register.linked = is_linked.then(|| ("fpga".to_owned(), 0b101)).into_iter().collect();
     register.kill = if n == 1 { KillStrength::Weak } else { KillStrength::Cgroup };
     if fate % 5 == 4 {
-        // A GPU of another machine.
+        // A GPU of another node.
         register.gpus.truncate(1);
         if let Some(gpu) = register.gpus.first_mut() {
             gpu.uuid.0[0] = (n + 1) % 3 + 1;
-            register.class = machine("x", 0, 1).class;
+            register.class = new_node("x", 0, 1).class;
         }
     }
     // Some machines get a certificate, and are refused once they were removed. Sometimes another one comes in their name.

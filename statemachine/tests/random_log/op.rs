@@ -146,7 +146,7 @@ pub enum Op {
         name: u8,
         remove: bool,
     },
-    /// Of a machine that is gone for good.
+    /// Of a node that is gone for good.
     Remove {
         node: u8,
     },

@@ -53,8 +53,8 @@ pub fn entry(state: &mut State, random: &mut Random) {
         state.meta.rev.0 += 1;
         change(state, random);
         let what = Change::JobSubmitted { job: JobId(state.meta.next_job) };
-        let (clock_ms, lives) = (state.meta.clock_ms, Vec::new());
-        let event = Event { rev: state.meta.rev, sub: 0, clock_ms, wall_ms: -5, what, lives };
+        let (clock_ms, key_revisions) = (state.meta.clock_ms, Vec::new());
+        let event = Event { rev: state.meta.rev, sub: 0, clock_ms, wall_ms: -5, what, lives: key_revisions };
         state.events.push_back(event);
         if state.events.len() > 200 {
             state.events.drop_front(1);
@@ -232,7 +232,7 @@ fn job(random: &mut Random, request: RequestId) -> Job {
         mix_types: false,
         min_bandwidth_mbps: 0,
         topology: None,
-        machines: None,
+        node_selector: None,
     };
     let retry = Retry { max: 3, initial_ms: 1_000, mult_milli: 2_000, max_ms: 9, on_exit: [1, 137].into() };
     let labels = [("team".to_string(), random.text(9))].into();
@@ -331,7 +331,7 @@ fn alloc(random: &mut Random) -> Alloc {
     }
 }
 
-/// Most machines have none.
+/// Most nodes have none.
 fn devices(random: &mut Random) -> Devices {
     (0..random.below(40) / 37).map(|_| (random.text(9), random.next())).collect()
 }

@@ -15,11 +15,11 @@ const DAY: u64 = 24 * HOUR;
 const ALL: Days = Days { first: 0, end: u32::MAX };
 const BY_DAY: Grouping = Grouping { day: true, month: false, tenant: false, user: false, gpu_type: false };
 
-/// A machine of 8 GPUs, the tenant lab and vision below it, at 2027-01-15T22:00Z.
+/// A node of 8 GPUs, the tenant lab and vision below it, at 2027-01-15T22:00Z.
 fn site() -> (World, NodeId) {
     let mut world = World::new();
     world.clock_ms = 14 * HOUR;
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     for (name, parent) in [("lab", ""), ("vision", "lab")] {
         let create = SetTenant { name: name.into(), create: true, parent: Some(parent.into()), ..Default::default() };
         assert_eq!(set(&mut world, create), None);
@@ -126,7 +126,7 @@ fn a_long_jobs_usage_is_stored_as_monthly_and_daily_rows() {
 #[test]
 fn no_usage_is_recorded_below_feature_level_2() {
     let mut world = World { level: 1, ..World::new() };
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let job = world.submit(SubmitJob { hold: true, ..one_gpu() });
     world.run(Command::Release { job });
     let token = start(&mut world, job, node);
@@ -292,7 +292,7 @@ fn efficiency_splits_held_time_by_load_and_checkpoint() {
 #[test]
 fn efficiency_tracks_nodes_that_join_drain_fail_and_leave() {
     let (mut world, first) = site();
-    let (second, _) = world.register(machine("n2", 2, 4));
+    let (second, _) = world.register(new_node("n2", 2, 4));
     let job = world.submit(one_gpu());
     let token = start(&mut world, job, second);
     world.run(Command::NodeAdmin { node: second, out: Some(NodeOut { reason: "fans".into(), evict_in_ms: None }) });
@@ -304,11 +304,11 @@ fn efficiency_tracks_nodes_that_join_drain_fail_and_leave() {
     assert_eq!(efficiency(&world), [1, 1, 0, 0, 8, 15, 24]);
     world.run(Command::RecordReachability { unreachable: vec![], reachable: vec![first] });
     assert_eq!(World::code(&world.run(Command::RemoveNode { node: second })), None);
-    let machines = Machines { names: ["n1".to_owned()].into(), ..Machines::default() };
+    let nodes = NodeSelection { names: ["n1".to_owned()].into(), ..NodeSelection::default() };
     let window = CreateReservation {
         name: "firmware".into(),
         maintenance: true,
-        machines,
+        nodes,
         duration_ms: HOUR,
         ..Default::default()
     };
@@ -323,7 +323,7 @@ fn efficiency_tracks_nodes_that_join_drain_fail_and_leave() {
 fn efficiency_is_recorded_from_level_3_on() {
     let mut world = World::new();
     world.level = 2;
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let job = world.submit(one_gpu());
     start(&mut world, job, node);
     assert!(world.state.meta.capacity.is_none() && world.state.node_capacity.is_empty());

@@ -37,7 +37,7 @@ fn shown(world: &World, key: &str) -> Option<String> {
 /// Ended tasks of an array with 200 KB of environment, all in history; bytes of that, and the first task's key before and after.
 fn history_of(tasks: u32, level: u16) -> (u64, [Option<String>; 2]) {
     let mut world = World { level, ..World::new() };
-    let (node, _) = world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
     let mut submit = array(&[(0, tasks - 1)], 0);
     submit.body.env = [("DATA".to_owned(), "x".repeat(200_000))].into();
     let id = world.submit(submit);
@@ -67,7 +67,7 @@ fn an_archived_tasks_command_is_read_from_its_arrays_row() {
     let dir = tempfile::tempdir().expect("a directory");
     let image = storage::open(dir.path(), LogBounds::default()).expect("an empty directory").image;
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
     let id = world.submit(array(&[(0, 69)], 0));
     for _ in 0..70 {
         let (_, token) = start(&mut world, id, node);
@@ -87,7 +87,7 @@ fn an_archived_tasks_command_is_read_from_its_arrays_row() {
 #[test]
 fn ten_million_tasks_are_one_record_until_they_start() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
     let id = world.submit(array(&[(5, 10_000_004)], 0));
     assert_eq!((world.state.jobs.len(), world.state.index.queue.len(), world.shown(id)), (1, 1, "PENDING".into()));
     let next = world.submit(one_gpu());
@@ -110,7 +110,7 @@ fn ten_million_tasks_are_one_record_until_they_start() {
 #[test]
 fn array_tasks_start_in_order_and_within_the_concurrency_limit() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(1, 2), (7, 9)], 2));
     let mut ahead = world.placement(id, &[node]);
     ahead.task.index = 2;
@@ -128,7 +128,7 @@ fn array_tasks_start_in_order_and_within_the_concurrency_limit() {
 #[test]
 fn an_array_ends_with_its_last_task_and_takes_the_worst_outcome() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 1)], 0));
     let (first, token) = start(&mut world, id, node);
     end(&mut world, node, token, 3);
@@ -153,7 +153,7 @@ fn an_array_ends_with_its_last_task_and_takes_the_worst_outcome() {
 #[test]
 fn a_retried_task_is_queued_before_tasks_that_have_not_started() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let (before, id) = (world.submit(one_gpu()), world.submit(array(&[(0, 99)], 0)));
     let (first, token) = start(&mut world, id, node);
     end(&mut world, node, token, 1);
@@ -165,7 +165,7 @@ fn a_retried_task_is_queued_before_tasks_that_have_not_started() {
 #[test]
 fn cancelling_an_array_blocks_starts_at_once_and_stops_tasks_in_batches() {
     let mut world = World::with(Settings { chore_steps: 2, ..Settings::default() });
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 9_999_999)], 0));
     let tokens: Vec<(JobId, Token)> = (0..5).map(|_| start(&mut world, id, node)).collect();
     end(&mut world, node, tokens[0].1, 1);
@@ -193,7 +193,7 @@ fn cancelling_an_array_blocks_starts_at_once_and_stops_tasks_in_batches() {
 #[test]
 fn a_held_array_neither_starts_nor_retries_tasks() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 3)], 0));
     let (first, token) = start(&mut world, id, node);
     world.run(Command::Hold { job: id });
@@ -211,7 +211,7 @@ fn a_held_array_neither_starts_nor_retries_tasks() {
 #[test]
 fn a_deadline_cancels_unstarted_tasks_and_skips_a_dependent_array() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let mut job = array(&[(0, 9)], 0);
     job.spec.terms.as_mut().unwrap().deadline_wall_ms = WALL0 + 60_000;
     let id = world.submit(job);
@@ -243,7 +243,7 @@ fn an_oversized_array_is_rejected_with_its_size_and_the_limit() {
 #[test]
 fn an_arrays_launch_failures_count_once_against_a_node_at_level_3() {
     let mut world = World { level: 3, ..World::new() };
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 9)], 0));
     for _ in 0..4 {
         let (_, token) = start(&mut world, id, node);
@@ -271,7 +271,7 @@ fn plain(ranges: &[(u32, u32)]) -> SubmitJob {
 #[test]
 fn aftercorr_starts_a_task_if_its_parent_task_succeeded_and_else_skips_it() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let parent = world.submit(plain(&[(0, 3)]));
     let child = world.submit(behind(&[parent], &[(0, 3)]));
     assert_eq!((world.shown(child), world.state.index.queue.len()), ("PENDING".into(), 1));
@@ -310,7 +310,7 @@ fn aftercorr_starts_a_task_if_its_parent_task_succeeded_and_else_skips_it() {
 #[test]
 fn aftercorr_honours_parents_that_were_archived_while_the_child_was_held() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let parents = [(); 2].map(|()| world.submit(plain(&[(5, 6)])));
     let tokens = parents.map(|parent| [(); 2].map(|()| start(&mut world, parent, node).1));
     let child = world.submit(SubmitJob { hold: true, ..behind(&parents, &[(5, 6)]) });
@@ -337,7 +337,7 @@ fn aftercorr_honours_parents_that_were_archived_while_the_child_was_held() {
 #[test]
 fn aftercorr_on_an_archived_partly_failed_array_is_rejected() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let [good, bad] = [0, 1].map(|exit| {
         let parent = world.submit(plain(&[(0, 1)]));
         let tokens = [(); 2].map(|()| start(&mut world, parent, node).1);
@@ -358,7 +358,7 @@ fn aftercorr_on_an_archived_partly_failed_array_is_rejected() {
 #[test]
 fn aftercorr_requires_equal_indexes_and_does_not_skip_a_cancelled_child() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let parent = world.submit(plain(&[(0, 1)]));
     let outcome = world.run(Command::SubmitJob(Box::new(behind(&[parent], &[(0, 2)]))));
     let detail = format!("after[0] names array {parent} of 2 tasks, must have the same indexes as this one of 3");
@@ -404,7 +404,7 @@ fn each_array_task_gets_the_item_at_its_index() {
 fn successive_gpu_faults_hold_a_job_or_its_array() {
     for (submit, concurrent) in [(one_gpu(), 1), (array(&[(0, 99)], 0), 3)] {
         let mut world = World::new();
-        let (node, epoch) = world.register(machine("n1", 1, 4));
+        let (node, epoch) = world.register(new_node("n1", 1, 4));
         let id = world.submit(submit);
         // The first fault is too old to count.
         for (is_held, pause_ms) in [(false, 86_400_000), (false, 60_000), (false, 60_000), (true, 60_000)] {

@@ -70,8 +70,8 @@ fn a_change_is_recorded_with_old_and_new_values() {
 #[test]
 fn node_joins_and_removals_are_recorded_but_not_restarts() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 4));
-    world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
+    world.register(new_node("n1", 1, 4));
     let out = |reason: &str| Some(NodeOut { reason: reason.into(), evict_in_ms: None });
     accepted(&mut world, "oscar", Command::NodeAdmin { node, out: out("fans") });
     // Its agent takes it out and back in by itself.

@@ -60,7 +60,7 @@ fn changing_a_pending_jobs_priority_reorders_the_queue() {
 #[test]
 fn only_an_operator_extends_a_running_jobs_time_limit_in_a_secure_cluster() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let most = SetTenant { name: "default".into(), max_limit_ms: Some(HOUR_MS), ..SetTenant::default() };
     world.run(Command::SetTenant(Box::new(most)));
     for (name, role) in [("root", Role::Admin), ("oscar", Role::Operator)] {
@@ -86,7 +86,7 @@ fn only_an_operator_extends_a_running_jobs_time_limit_in_a_secure_cluster() {
 #[test]
 fn an_array_lists_its_failed_tasks_even_after_it_is_archived() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let mut job = one_gpu();
     job.spec.retry.max = 0;
     let array = Some(Array { ranges: vec![(0, 3), (7, 8)], throttle: 0 });

@@ -44,7 +44,7 @@ pub fn end(world: &mut World, node: NodeId, token: Token, code: i32) {
 #[test]
 fn cancelled_tasks_never_start_and_the_others_continue() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(10, 19)], &[]));
     let (first, second) = (start(&mut world, id, node), start(&mut world, id, node));
     assert_eq!(cancel(&mut world, id, &[(18, 30), (11, 13), (16, 16)]), Ok(()));
@@ -119,7 +119,7 @@ fn an_unstarted_tasks_outcome_is_kept_as_long_as_its_array() {
 #[test]
 fn the_array_ends_when_no_task_is_left() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 9_999_999)], &[]));
     let (_, token) = start(&mut world, id, node);
     assert_eq!(cancel(&mut world, id, &[(1, u32::MAX)]), Ok(()));
@@ -190,7 +190,7 @@ fn cancelling_an_unstarted_task_by_id_needs_feature_level_2() {
 #[test]
 fn an_array_records_who_cancelled_its_tasks() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 9)], &[]));
     let (first, _) = start(&mut world, id, node);
     for (name, role) in [("root", Role::Admin), ("oscar", Role::Operator)] {
@@ -213,7 +213,7 @@ fn an_array_records_who_cancelled_its_tasks() {
 #[test]
 fn running_tasks_are_cancelled_in_batches() {
     let mut world = World::with(Settings { chore_steps: 2, ..Settings::default() });
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 99)], &[]));
     let tasks: Vec<(JobId, Token)> = (0..6).map(|_| start(&mut world, id, node)).collect();
     assert_eq!(cancel(&mut world, id, &[(0, 4), (50, 59)]), Ok(()));
@@ -235,7 +235,7 @@ fn running_tasks_are_cancelled_in_batches() {
 #[test]
 fn a_task_that_fails_during_a_batched_cancel_is_not_retried() {
     let mut world = World::with(Settings { chore_steps: 1, ..Settings::default() });
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 99)], &[]));
     let tasks: Vec<(JobId, Token)> = (0..3).map(|_| start(&mut world, id, node)).collect();
     assert_eq!(cancel(&mut world, id, &[(0, 2)]), Ok(()));
@@ -247,7 +247,7 @@ fn a_task_that_fails_during_a_batched_cancel_is_not_retried() {
 #[test]
 fn a_cancelled_task_counts_as_a_parent_that_did_not_succeed() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let parent = world.submit(array(&[(0, 3)], &[]));
     let child = world.submit(array(&[(0, 3)], &[(AfterKind::Corr, parent)]));
     assert_eq!(cancel(&mut world, parent, &[(1, 2)]), Ok(()));
@@ -279,7 +279,7 @@ fn a_cancelled_task_counts_as_a_parent_that_did_not_succeed() {
 #[test]
 fn cancelled_tasks_of_a_dependent_array_do_not_block_later_tasks() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let parent = world.submit(array(&[(0, 5)], &[]));
     let child = world.submit(array(&[(0, 5)], &[(AfterKind::Corr, parent)]));
     assert_eq!(cancel(&mut world, child, &[(0, 1), (3, 4)]), Ok(()));

@@ -38,7 +38,7 @@ fn assert_charged(world: &World, job: JobId, gpu_ms: u64) {
 /// A gang of 2 x 4 GPUs, whose first node has finished after ten seconds.
 fn half_finished_gang(level: u16) -> (World, JobId, Token, NodeId) {
     let mut world = World { level, ..World::new() };
-    let nodes = [world.register(machine("n1", 1, 4)).0, world.register(machine("n2", 2, 4)).0];
+    let nodes = [world.register(new_node("n1", 1, 4)).0, world.register(new_node("n2", 2, 4)).0];
     set_budget(&mut world, 1_000 * SECOND);
     let mut submit = job(on_nodes(2).gpus(4));
     submit.spec.limit_ms = 100 * SECOND;
@@ -96,7 +96,7 @@ fn a_part_released_before_a_clock_jump_keeps_its_charge() {
 #[test]
 fn a_gpu_share_by_memory_is_charged_its_granted_fraction_including_startup() {
     let mut world = World::new();
-    let (node, _) = world.register(RegisterNode { version: "0.3.0".into(), ..machine("n1", 1, 1) });
+    let (node, _) = world.register(RegisterNode { version: "0.3.0".into(), ..new_node("n1", 1, 1) });
     set_budget(&mut world, 1_000 * SECOND);
     let mut submit = job(share(ShareSize::MemMib(10_000)));
     submit.spec.limit_ms = 100 * SECOND;

@@ -85,19 +85,19 @@ fn a_jump_of_all_clocks_neither_rejects_new_request_ids_nor_readmits_old_ones() 
     world.run(Command::Cancel { job: JobId(1) });
     world.wait(3_600_000);
     world.wall_ahead_ms = YEAR;
-    let in_leap = request_at(now(&world) + YEAR, 2);
-    assert!(matches!(submit(&mut world, in_leap), Outcome::Done(_)));
+    let in_clock_jump = request_at(now(&world) + YEAR, 2);
+    assert!(matches!(submit(&mut world, in_clock_jump), Outcome::Done(_)));
     world.run(Command::Cancel { job: JobId(2) });
     world.wait(30 * 3_600_000);
     assert_eq!(world.state.requests.len(), 0);
-    assert_eq!(World::code(&submit(&mut world, in_leap)), Some(Code::RequestExpired));
+    assert_eq!(World::code(&submit(&mut world, in_clock_jump)), Some(Code::RequestExpired));
     let other = request_at(now(&world) + YEAR, 3);
     assert!(matches!(submit(&mut world, other), Outcome::Done(_)), "during the leap");
 
     world.wall_ahead_ms = 0;
     let fresh = request_at(now(&world), 4);
     assert!(matches!(submit(&mut world, fresh), Outcome::Done(_)), "after it");
-    for old in [id, in_leap] {
+    for old in [id, in_clock_jump] {
         assert!(matches!(submit(&mut world, old), Outcome::Rejected(_)));
     }
 }

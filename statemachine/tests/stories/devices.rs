@@ -1,4 +1,4 @@
-//! Devices of machines beside their GPUs, and licenses: what jobs get of them, and never more than there is.
+//! Devices of nodes beside their GPUs, and licenses: what jobs get of them, and never more than there is.
 
 use crate::world::*;
 use statemachine::command::*;
@@ -10,12 +10,12 @@ use statemachine::*;
 fn wants(nodes: u16, devices: &[(&str, u32)]) -> SubmitJob {
     let devices = devices.iter().map(|(of, count)| ((*of).to_owned(), *count)).collect();
     let machines = Some(Box::new(Selector { devices, ..Selector::default() }));
-    job(Shape { machines, ..on_nodes(nodes).gpus(0) })
+    job(Shape { node_selector: machines, ..on_nodes(nodes).gpus(0) })
 }
 
-/// A machine with these numbers of FPGAs.
+/// A node with these numbers of FPGAs.
 fn with_fpgas(name: &str, seed: u8, bits: u64) -> RegisterNode {
-    RegisterNode { devices: [("fpga".to_owned(), bits)].into_iter().collect(), ..machine(name, seed, 1) }
+    RegisterNode { devices: [("fpga".to_owned(), bits)].into_iter().collect(), ..new_node(name, seed, 1) }
 }
 
 fn fpgas(world: &World, token: Token) -> Vec<u64> {

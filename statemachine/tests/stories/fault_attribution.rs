@@ -18,7 +18,7 @@ struct Gang {
 impl Gang {
     fn prepared(level: u16) -> Self {
         let mut world = World { level, ..World::new() };
-        let nodes = [world.register(machine("n1", 1, 2)).0, world.register(machine("n2", 2, 2)).0];
+        let nodes = [world.register(new_node("n1", 1, 2)).0, world.register(new_node("n2", 2, 2)).0];
         let mut submit = job(on_nodes(2).ranks(2).gpus(1));
         submit.spec.retry.max = 0;
         let job = world.submit(submit);
@@ -51,7 +51,7 @@ impl Gang {
     }
 
     fn reboot(&mut self) {
-        self.world.register(RegisterNode { boot_id: [9; 16], ..machine("n2", 2, 2) });
+        self.world.register(RegisterNode { boot_id: [9; 16], ..new_node("n2", 2, 2) });
     }
 
     fn lose_gpu(&mut self) {
@@ -80,7 +80,7 @@ const FAULTS: [fn(&mut Gang); 6] = [
     Gang::lose_gpu,
     |gang| gang.exit(ExitCause::LeaseEnd),
     |gang| gang.exit(ExitCause::GpuFault),
-    |gang| _ = gang.world.register(RegisterNode { dead: vec![gang.token], ..machine("n2", 2, 2) }),
+    |gang| _ = gang.world.register(RegisterNode { dead: vec![gang.token], ..new_node("n2", 2, 2) }),
 ];
 
 #[test]
@@ -158,7 +158,7 @@ fn probation_lasts_a_week_from_the_nodes_return() {
 fn a_requeue_loop_backs_off_until_an_attempt_runs_for_a_minute() {
     for (level, expected_s) in [(2, [0; 6]), (LEVEL, [0, 0, 1, 2, 0, 0])] {
         let mut world = World { level, ..World::new() };
-        let (node, _) = world.register(machine("n1", 1, 1));
+        let (node, _) = world.register(new_node("n1", 1, 1));
         let job = world.submit(one_gpu());
         let backoffs_s = [10, 10, 10, 10, 60_000, 10].map(|run_ms| {
             world.wait(10_000);
@@ -262,7 +262,7 @@ fn a_recent_outage_excuses_only_the_attempt_that_it_hit() {
 #[test]
 fn failed_launches_move_the_job_and_leave_the_node_in_service() {
     let mut world = World::new();
-    let (node, _) = world.register(RegisterNode { version: "0.4.0".into(), ..machine("n1", 1, 1) });
+    let (node, _) = world.register(RegisterNode { version: "0.4.0".into(), ..new_node("n1", 1, 1) });
     for _ in 0..5 {
         let id = world.submit(one_gpu());
         let token = world.place(id, &[node]).unwrap();

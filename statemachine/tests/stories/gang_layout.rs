@@ -1,4 +1,4 @@
-//! Jobs that say how many GPUs they want and not on how many machines: what is settled at submission, and which placements
+//! Jobs that say how many GPUs they want and not on how many nodes: what is settled at submission, and which placements
 //! are taken.
 
 use crate::world::*;
@@ -23,7 +23,7 @@ fn a_gpu_count_that_fits_one_node_is_stored_as_a_single_node_job() {
     let mut world = World::new();
     let early = world.submit(job(any_nodes().gpus(8)));
     assert_eq!(stored(&world, early), (0, 1, 8), "no machine is there");
-    world.register(machine("n1", 1, 8));
+    world.register(new_node("n1", 1, 8));
     for (gpus, nodes) in [(1, 1), (2, 1), (8, 1), (9, 0), (16, 0)] {
         let job = world.submit(job(any_nodes().gpus(gpus)));
         assert_eq!(stored(&world, job), (nodes, 1, gpus));
@@ -38,7 +38,7 @@ fn a_gpu_count_that_fits_one_node_is_stored_as_a_single_node_job() {
 #[test]
 fn any_even_split_of_a_jobs_gpus_is_accepted() {
     let mut world = World::new();
-    let nodes: Vec<NodeId> = (1u8..=4).map(|nth| world.register(machine(&format!("n{nth}"), nth, 8)).0).collect();
+    let nodes: Vec<NodeId> = (1u8..=4).map(|nth| world.register(new_node(&format!("n{nth}"), nth, 8)).0).collect();
     for (count, each) in [(2, 6), (3, 4), (4, 3)] {
         let job = world.submit(job(any_nodes().gpus(12)));
         let token = world.place(job, &nodes[..count]).expect("equal parts");
@@ -56,12 +56,12 @@ fn any_even_split_of_a_jobs_gpus_is_accepted() {
 #[test]
 fn an_uneven_split_of_a_jobs_gpus_is_rejected() {
     let mut world = World::new();
-    let nodes: Vec<NodeId> = (1u8..=5).map(|nth| world.register(machine(&format!("n{nth}"), nth, 8)).0).collect();
+    let nodes: Vec<NodeId> = (1u8..=5).map(|nth| world.register(new_node(&format!("n{nth}"), nth, 8)).0).collect();
     let twelve = world.submit(job(any_nodes().ranks(2).gpus(6)));
     let refused = world.place(twelve, &nodes).expect_err("five parts of twelve");
     let wanted = "the placement has 40 GPUs in 5 parts, must have 12 in equal ones";
     assert_eq!((refused.code, refused.detail.as_str()), (Code::NoFit, wanted));
-    // With one GPU less on one machine and one more on another, the parts are not equal.
+    // With one GPU less on one node and one more on another, the parts are not equal.
     let mut place = world.placement(twelve, &nodes[..2]);
     let moved = place.parts[0].gpu_order.pop().expect("six");
     place.parts[1].gpu_order.push(7);
@@ -75,7 +75,7 @@ fn an_uneven_split_of_a_jobs_gpus_is_rejected() {
 #[test]
 fn an_elastic_job_is_granted_only_one_of_its_allowed_sizes() {
     let mut world = World::new();
-    let nodes: Vec<NodeId> = (1u8..=4).map(|nth| world.register(machine(&format!("n{nth}"), nth, 8)).0).collect();
+    let nodes: Vec<NodeId> = (1u8..=4).map(|nth| world.register(new_node(&format!("n{nth}"), nth, 8)).0).collect();
     let elastic = |each: u16, doublings: u8| {
         let mut submit = job(any_nodes().gpus(each));
         submit.spec.terms = Some(Box::new(JobOptions { doublings, ..JobOptions::default() }));

@@ -1,4 +1,4 @@
-//! What jobs on several machines go through, as stories: each name is a sentence that must stay true.
+//! What jobs on several nodes go through, as stories: each name is a sentence that must stay true.
 
 use super::nodes::code;
 use crate::world::*;
@@ -11,8 +11,8 @@ use statemachine::*;
 #[test]
 fn gang_is_leased_whole_or_not_at_all() {
     let mut world = World::new();
-    let (a, _) = world.register(machine("a", 1, 2));
-    let (b, _) = world.register(machine("b", 2, 2));
+    let (a, _) = world.register(new_node("a", 1, 2));
+    let (b, _) = world.register(new_node("b", 2, 2));
     let small = world.submit(one_gpu());
     world.place(small, &[b]).unwrap();
     let gang = world.submit(job(on_nodes(2).ranks(2).gpus(1)));
@@ -29,9 +29,9 @@ fn gang_is_leased_whole_or_not_at_all() {
 #[test]
 fn a_gang_gets_one_gpu_type_unless_it_may_mix() {
     let mut world = World::new();
-    let mut other = machine("b", 2, 1);
+    let mut other = new_node("b", 2, 1);
     other.gpus[0].gpu_type = "a100".into();
-    let nodes = [world.register(machine("a", 1, 1)).0, world.register(other).0];
+    let nodes = [world.register(new_node("a", 1, 1)).0, world.register(other).0];
     let pure = world.submit(job(on_nodes(2).gpus(1)));
     assert_eq!(code(world.place(pure, &nodes)), Some(Code::NoFit));
     let mixed = world.submit(job(Shape { mix_types: true, ..on_nodes(2).gpus(1) }));
@@ -46,7 +46,7 @@ fn a_gang_that_requires_a_rack_cannot_be_placed_across_racks() {
         .zip(racks)
         .map(|(nth, rack)| {
             let labels = rack.map(|rack| ("rack".to_owned(), rack.to_owned())).into_iter().collect();
-            world.register(RegisterNode { labels, ..machine(&format!("n{nth}"), nth, 1) }).0
+            world.register(RegisterNode { labels, ..new_node(&format!("n{nth}"), nth, 1) }).0
         })
         .collect();
     let wants = |required| Some(Topology { level: Level::Rack, required });
@@ -59,9 +59,9 @@ fn a_gang_that_requires_a_rack_cannot_be_placed_across_racks() {
     }
     world.wait(1_000);
     let token = world.place(gang, &[nodes[1], nodes[0]]).expect("in one rack");
-    // It runs on where its machine is carried to another rack; what starts next knows.
+    // It runs on where its node is carried to another rack; what starts next knows.
     let labels = [("rack".to_owned(), "r2".to_owned())].into();
-    let second = machine("n2", 2, 1);
+    let second = new_node("n2", 2, 1);
     let running = vec![RunningPart {
         token,
         job: gang,
@@ -81,13 +81,13 @@ fn a_gang_that_requires_a_rack_cannot_be_placed_across_racks() {
 #[test]
 fn a_rejected_placement_does_not_reject_the_rest_of_its_plan() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let (first, second) = (world.submit(one_gpu()), world.submit(one_gpu()));
     let cpu = world.submit(job(gpus(0)));
     let places = [first, second, cpu].map(|id| world.placement(id, &[node])).to_vec();
     let answers = world.plan(places);
     assert!(answers[0].is_ok());
-    // Both counted on the same GPU; the first one has it, and its share of the machine: all of it.
+    // Both counted on the same GPU; the first one has it, and its share of the node: all of it.
     assert_eq!(code(answers[1].clone()), Some(Code::GpuTaken));
     assert_eq!(code(answers[2].clone()), Some(Code::NoFit));
 }
@@ -95,7 +95,7 @@ fn a_rejected_placement_does_not_reject_the_rest_of_its_plan() {
 #[test]
 fn gang_waits_at_its_barrier_until_the_last_part_is_prepared() {
     let mut world = World::new();
-    let nodes = [world.register(machine("a", 1, 2)).0, world.register(machine("b", 2, 2)).0];
+    let nodes = [world.register(new_node("a", 1, 2)).0, world.register(new_node("b", 2, 2)).0];
     let id = world.submit(job(on_nodes(2).ranks(2).gpus(1)));
     let token = world.place(id, &nodes).unwrap();
     assert_eq!(code(world.report(nodes[0], token, PartReport::Started { port: 0 })), Some(Code::NotDue));
@@ -121,7 +121,7 @@ fn gang_waits_at_its_barrier_until_the_last_part_is_prepared() {
 #[test]
 fn a_failed_rank_ends_its_gang_and_gpus_are_freed_node_by_node() {
     let mut world = World::new();
-    let nodes = [world.register(machine("a", 1, 2)).0, world.register(machine("b", 2, 2)).0];
+    let nodes = [world.register(new_node("a", 1, 2)).0, world.register(new_node("b", 2, 2)).0];
     let id = world.submit(job(on_nodes(2).ranks(2).gpus(1)));
     let token = world.place(id, &nodes).unwrap();
     for node in nodes {
@@ -146,7 +146,7 @@ fn a_failed_rank_ends_its_gang_and_gpus_are_freed_node_by_node() {
 #[test]
 fn an_exit_report_for_a_rank_outside_the_nodes_part_is_rejected() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     assert_eq!(code(world.report(node, token, ended(1, 1, 0))), Some(Code::InvalidSpec));

@@ -1,4 +1,4 @@
-//! GPUs that an operator takes out of service: one of them, not the machine.
+//! GPUs that an operator takes out of service: one of them, not the node.
 
 use crate::world::*;
 use statemachine::command::*;
@@ -24,7 +24,7 @@ fn health(world: &mut World, node: NodeId, slot: u8, health: GpuHealth) {
 #[test]
 fn a_gpu_drained_by_an_operator_stays_out_until_an_operator_releases_it() {
     let mut world = World::new();
-    let facts = machine("n1", 1, 2);
+    let facts = new_node("n1", 1, 2);
     let (node, _) = world.register(facts.clone());
     let gpu = facts.gpus[0].uuid;
     let running = world.submit(one_gpu());
@@ -36,7 +36,7 @@ fn a_gpu_drained_by_an_operator_stays_out_until_an_operator_releases_it() {
     assert_eq!((gpu_health(&world, node)[0].clone(), world.shown(running).as_str()), (out.clone(), "RUNNING"));
     world.report(node, token, ended(0, 1, 0)).unwrap();
 
-    // What the machine tells, its agent's restart and its boot change nothing.
+    // What the node tells, its agent's restart and its boot change nothing.
     health(&mut world, node, 0, GpuHealth::DrainWhenIdle);
     health(&mut world, node, 0, GpuHealth::Ok);
     world.register(facts.clone());
@@ -60,11 +60,11 @@ fn a_gpu_drained_by_an_operator_stays_out_until_an_operator_releases_it() {
 #[test]
 fn releasing_one_quarantined_gpu_leaves_the_others_out_of_service() {
     let mut world = World::new();
-    let facts = machine("n1", 1, 3);
+    let facts = new_node("n1", 1, 3);
     let (node, _) = world.register(facts.clone());
     health(&mut world, node, 0, GpuHealth::Quarantined);
     health(&mut world, node, 1, GpuHealth::Quarantined);
-    // Its machine ends this one by itself.
+    // Its node ends this one by itself.
     health(&mut world, node, 2, GpuHealth::Dirty);
     for gpu in [1, 2] {
         assert_eq!(World::code(&world.run(admin(node, facts.gpus[gpu].uuid, ""))), None);
@@ -77,13 +77,13 @@ fn releasing_one_quarantined_gpu_leaves_the_others_out_of_service() {
     }
 }
 
-/// Over the years a machine gets hundreds of new GPUs, each after the old one was taken out.
+/// Over the years a node gets hundreds of new GPUs, each after the old one was taken out.
 #[test]
 fn drain_records_of_replaced_gpus_are_pruned() {
     let mut world = World::new();
     let (mut node, mut last) = (NodeId(0), GpuUuid::default());
     for nth in 0..=MAX_GPUS {
-        let mut facts = machine("n1", 1, 1);
+        let mut facts = new_node("n1", 1, 1);
         facts.gpus[0].uuid.0[2] = u8::try_from(nth).unwrap();
         (node, last) = (world.register(facts.clone()).0, facts.gpus[0].uuid);
         assert_eq!(World::code(&world.run(admin(node, last, "worn"))), None);
@@ -95,7 +95,7 @@ fn drain_records_of_replaced_gpus_are_pruned() {
 #[test]
 fn draining_and_releasing_a_gpu_are_audited() {
     let mut world = World::new();
-    let facts = machine("n1", 1, 2);
+    let facts = new_node("n1", 1, 2);
     let (node, _) = world.register(facts.clone());
     for reason in ["odd results", ""] {
         world.run_as("oscar", None, admin(node, facts.gpus[1].uuid, reason));
@@ -107,7 +107,7 @@ fn draining_and_releasing_a_gpu_are_audited() {
 
 #[test]
 fn an_operator_clears_an_xid_that_came_with_the_registration() {
-    let (mut world, mut facts) = (World::new(), machine("n1", 1, 1));
+    let (mut world, mut facts) = (World::new(), new_node("n1", 1, 1));
     (facts.gpus[0].health, facts.gpus[0].reason) = (GpuHealth::DrainWhenIdle, "XID 92: corrected errors".into());
     let gpu = facts.gpus[0].uuid;
     let (node, _) = world.register(facts);

@@ -12,7 +12,7 @@ const NODE: NodeId = NodeId(1);
 
 /// A node with one GPU, on which these attempts run.
 fn node(running: &[(JobId, Token)]) -> RegisterNode {
-    let node = machine("n1", 1, 1);
+    let node = new_node("n1", 1, 1);
     let part = |&(job, token)| RunningPart {
         token,
         job,
@@ -62,7 +62,7 @@ fn shares_sum_to_at_most_one_and_exclude_whole_gpus() {
 #[test]
 fn invalid_gpu_shares_and_shares_on_old_agents_are_rejected() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 1));
+    world.register(new_node("n1", 1, 1));
     assert_eq!(start(&mut world, share(Milli(500))), Err(Code::NoFit));
     for shape in [share(Milli(0)), share(Milli(1_000)), share(MemMib(0)), Shape { nodes: 2, ..share(Milli(500)) }] {
         assert_eq!(World::code(&world.run(Command::SubmitJob(Box::new(job(shape))))), Some(Code::InvalidSpec));

@@ -34,7 +34,7 @@ fn run_all(world: &mut World, id: JobId, node: NodeId) -> Vec<u32> {
 
 fn with_machine() -> (World, NodeId) {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     (world, node)
 }
 
@@ -48,7 +48,7 @@ fn held_tasks_wait_and_the_others_go_on() {
     end(&mut world, node, first, 0);
     assert_eq!(run_all(&mut world, id, node), [15, 17, 18]);
     assert_eq!((world.shown(id).as_str(), world.state.index.queue.len()), ("PENDING", 0));
-    assert_eq!([3, 5].map(|nth| world.state.is_held_unbegun(id.nth_task(nth))), [true, false]);
+    assert_eq!([3, 5].map(|nth| world.state.is_held_unstarted(id.nth_task(nth))), [true, false]);
 
     assert_eq!(answer(world.run(Command::Requeue { job: id.nth_task(3) })), Ok(()), "it keeps its hold");
     assert_eq!(answer(world.run(Command::Release { job: id.nth_task(2) })), Ok(()));

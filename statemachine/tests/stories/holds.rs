@@ -10,9 +10,9 @@ fn exited(cause: ExitCause, code: i32) -> PartReport {
     PartReport::Exited { exits: exits(0, 1, code, cause), released: true }
 }
 
-/// A machine, a job that runs there, and its token.
+/// A node, a job that runs there, and its token.
 fn running(world: &mut World) -> (NodeId, JobId, Token) {
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = world.register(new_node("n1", 1, 2));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).expect("it fits");
     world.report(node, token, PartReport::Started { port: 29_500 }).expect("a live part");
@@ -22,7 +22,7 @@ fn running(world: &mut World) -> (NodeId, JobId, Token) {
 #[test]
 fn a_job_submitted_on_hold_starts_once_it_is_released() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = world.register(new_node("n1", 1, 2));
     let id = world.submit(SubmitJob { hold: true, ..one_gpu() });
     assert_eq!((world.state.index.queue.len(), world.state.index.waiting.len()), (0, 1));
     assert_eq!(world.place(id, &[node]).map_err(|no| no.code), Err(Code::TaskGone));

@@ -15,7 +15,7 @@ fn code<T>(answer: Result<T, Rejection>) -> Option<Code> {
 #[test]
 fn a_job_waits_runs_and_commits_one_result_with_its_token() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = world.register(new_node("n1", 1, 2));
     let id = world.submit(one_gpu());
     assert_eq!(world.shown(id), "PENDING");
     let token = world.place(id, &[node]).unwrap();
@@ -34,7 +34,7 @@ fn a_job_waits_runs_and_commits_one_result_with_its_token() {
 #[test]
 fn run_times_of_ended_jobs_are_kept_by_user_and_limit() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let mut run = |limit_ms: u64, ran_ms: u64, end: Option<VerdictKind>| {
         let mut submission = one_gpu();
         submission.spec.limit_ms = limit_ms;
@@ -71,7 +71,7 @@ fn a_late_exit_report_records_the_actual_end_time() {
         PartReport::Exited { exits, released: true }
     };
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 29_500 }).unwrap();
@@ -103,7 +103,7 @@ fn a_late_exit_report_records_the_actual_end_time() {
 #[test]
 fn a_gang_ends_with_its_last_rank_whichever_agent_reports_first() {
     let mut world = World::new();
-    let nodes = [world.register(machine("n1", 1, 1)).0, world.register(machine("n2", 2, 1)).0];
+    let nodes = [world.register(new_node("n1", 1, 1)).0, world.register(new_node("n2", 2, 1)).0];
     let id = world.submit(job(on_nodes(2).gpus(1)));
     let token = world.place(id, &nodes).unwrap();
     for what in [PartReport::Prepared { port: 29_500 }, PartReport::Started { port: 29_500 }] {
@@ -121,7 +121,7 @@ fn a_gang_ends_with_its_last_rank_whichever_agent_reports_first() {
 #[test]
 fn a_run_once_gang_ends_when_its_first_rank_exits() {
     let mut world = World::new();
-    let nodes = [world.register(machine("n1", 1, 1)).0, world.register(machine("n2", 2, 1)).0];
+    let nodes = [world.register(new_node("n1", 1, 1)).0, world.register(new_node("n2", 2, 1)).0];
     let mut submission = job(on_nodes(2).gpus(1));
     submission.body.attached = Some(Box::new(Attachments { once: true, ..Attachments::default() }));
     let id = world.submit(submission);
@@ -141,7 +141,7 @@ fn a_run_once_gang_ends_when_its_first_rank_exits() {
 #[test]
 fn an_oom_killed_job_is_retried_only_after_a_checkpoint_or_on_request() {
     let mut world = World::new();
-    let nodes = [world.register(machine("n1", 1, 1)).0, world.register(machine("n2", 2, 1)).0];
+    let nodes = [world.register(new_node("n1", 1, 1)).0, world.register(new_node("n2", 2, 1)).0];
     let mut fail = |on_exit: &[u8], saves: bool| {
         let mut submission = job(on_nodes(2).gpus(1));
         (submission.spec.shape.mem_mib_per_rank, submission.spec.retry.max) = (4_096, 3);
@@ -190,7 +190,7 @@ fn an_oom_killed_job_is_retried_only_after_a_checkpoint_or_on_request() {
 #[test]
 fn an_ended_job_is_archived_after_the_linger_time_and_stays_queryable() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, ended(0, 1, 0)).unwrap();
@@ -226,7 +226,7 @@ fn dropped_history_is_hidden_at_once_and_deleted_in_the_background() {
 #[test]
 fn the_first_verdict_wins_a_race_between_cancel_and_success() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = world.register(new_node("n1", 1, 2));
     let (cancelled, succeeded) = (world.submit(one_gpu()), world.submit(one_gpu()));
     let first = world.place(cancelled, &[node]).unwrap();
     let second = world.place(succeeded, &[node]).unwrap();
@@ -246,7 +246,7 @@ fn the_first_verdict_wins_a_race_between_cancel_and_success() {
 #[test]
 fn a_cancel_after_a_failure_prevents_the_retry() {
     let mut world = World::new();
-    let (node, epoch) = world.register(machine("n1", 1, 2));
+    let (node, epoch) = world.register(new_node("n1", 1, 2));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     let failed = PartReport::Exited { exits: exits(0, 1, 1, ExitCause::Own), released: false };
@@ -260,7 +260,7 @@ fn a_cancel_after_a_failure_prevents_the_retry() {
 #[test]
 fn a_pending_or_retrying_job_is_cancelled_at_once_and_only_once() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let (waiting, retrying) = (world.submit(one_gpu()), world.submit(one_gpu()));
     let token = world.place(retrying, &[node]).unwrap();
     world.report(node, token, ended(0, 1, 1)).unwrap();
@@ -287,7 +287,7 @@ fn another_user_cannot_cancel_a_job() {
 #[test]
 fn failures_are_retried_with_growing_backoff_until_retries_run_out() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     for least in [750, 1_500, 3_000] {
         let token = world.place(id, &[node]).unwrap();
@@ -309,7 +309,7 @@ fn failures_are_retried_with_growing_backoff_until_retries_run_out() {
 #[test]
 fn only_the_listed_exit_codes_are_retried() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     for (exit, state) in [(75, "RETRYING"), (1, "FAILED")] {
         let mut picky = one_gpu();
         picky.spec.retry.on_exit = [75].into();
@@ -323,7 +323,7 @@ fn only_the_listed_exit_codes_are_retried() {
 #[test]
 fn a_lost_node_does_not_consume_a_retry() {
     let mut world = World::new();
-    let (node, epoch) = world.register(machine("n1", 1, 1));
+    let (node, epoch) = world.register(new_node("n1", 1, 1));
     let mut once = one_gpu();
     once.spec.retry.max = 0;
     let id = world.submit(once);
@@ -343,7 +343,7 @@ fn a_lost_node_does_not_consume_a_retry() {
 #[test]
 fn too_many_excused_attempts_put_the_job_on_hold() {
     let mut world = World::with(Settings { excused_in_row: 2, ..Settings::default() });
-    let (node, epoch) = world.register(machine("n1", 1, 1));
+    let (node, epoch) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     for _ in 0..2 {
         let token = world.place(id, &[node]).unwrap();
@@ -361,7 +361,7 @@ fn too_many_excused_attempts_put_the_job_on_hold() {
 #[test]
 fn a_missing_command_fails_the_job_without_a_retry_or_blaming_the_node() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     let failed =
@@ -376,7 +376,7 @@ fn a_missing_command_fails_the_job_without_a_retry_or_blaming_the_node() {
 #[test]
 fn a_stale_working_directory_consumes_a_retry() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     let why = "directory /data: Stale file handle".into();
@@ -389,7 +389,7 @@ fn a_stale_working_directory_consumes_a_retry() {
 #[test]
 fn three_jobs_failing_to_launch_suspend_a_node_temporarily_at_level_3() {
     let mut world = World { level: 3, ..World::new() };
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let fail = |world: &mut World, id| {
         let token = world.place(id, &[node]).unwrap();
         let failed = PartReport::LaunchFailed { fault: LaunchFault::Node, why: "no space left".into(), in_vain: false };
@@ -506,7 +506,7 @@ fn the_state_machine_enforces_the_apis_numeric_limits_after_level_1() {
 #[test]
 fn a_job_for_gpus_that_no_node_has_waits() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let mut wish = one_gpu();
     wish.gpu_types = vec!["b200".into()];
     let id = world.submit(wish);
@@ -561,7 +561,7 @@ fn a_watch_from_a_compacted_revision_is_rejected() {
 #[test]
 fn rebuilt_indexes_equal_the_incrementally_maintained_ones() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = world.register(new_node("n1", 1, 2));
     let ids: Vec<JobId> = (0..3).map(|_| world.submit(one_gpu())).collect();
     let token = world.place(ids[0], &[node]).unwrap();
     world.report(node, token, ended(0, 1, 1)).unwrap();

@@ -13,7 +13,7 @@ fn is_killed(world: &World, token: Token) -> bool {
 #[test]
 fn a_kill_during_the_grace_period_keeps_the_verdict_and_ends_the_job() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = world.register(new_node("n1", 1, 2));
     let job = world.submit(one_gpu());
     let token = world.place(job, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
@@ -32,7 +32,7 @@ fn a_kill_during_the_grace_period_keeps_the_verdict_and_ends_the_job() {
 #[test]
 fn a_kill_reaches_only_the_selected_tasks() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let job = world.submit(array(&[(10, 19)], &[]));
     let tokens = [(); 3].map(|()| start(&mut world, job, node).1);
     for (command, killed) in [

@@ -57,7 +57,7 @@ fn update(job: JobId, limit_ms: u64) -> Command {
 #[test]
 fn the_pending_job_limit_applies_per_user() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let two = SetTenant { name: "default".into(), max_pending_per_user: Some(2), ..SetTenant::default() };
     tenant(&mut world, two).unwrap();
     let first = world.submit(one_gpu());
@@ -209,7 +209,7 @@ fn a_retried_submission_is_deduplicated_across_a_feature_level_upgrade() {
 #[test]
 fn the_time_limit_of_a_pending_or_running_job_can_be_changed() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(one_gpu());
     let before = world.state.meta.rev;
     answer(world.run(update(id, 60_000))).unwrap();
@@ -238,7 +238,7 @@ fn the_time_limit_of_a_pending_or_running_job_can_be_changed() {
 #[test]
 fn a_job_that_an_old_agent_stops_at_its_former_time_limit_is_retried_for_free() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let mut job = one_gpu();
     job.spec.limit_ms = 60_000;
     let id = world.submit(job);
@@ -274,7 +274,7 @@ fn a_time_limit_update_is_validated_like_a_submission() {
     assert_eq!(code("ada", update(id, 20_000)), None);
     world.wait(30_000);
     assert_eq!(World::code(&world.run(update(id, 41_000))), Some(Code::DeadlineTooSoon));
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     world.place(id, &[node]).unwrap();
     assert_eq!(World::code(&world.run(update(id, 30_000))), None);
     assert_eq!(World::code(&world.run(update(id, 41_000))), Some(Code::DeadlineTooSoon));
@@ -283,7 +283,7 @@ fn a_time_limit_update_is_validated_like_a_submission() {
 #[test]
 fn updating_an_arrays_time_limit_affects_only_tasks_that_start_later() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let mut job = one_gpu();
     let array = Some(Array { ranges: vec![(0, 2)], throttle: 0 });
     job.spec.terms = Some(Box::new(JobOptions { array, ..JobOptions::default() }));

@@ -8,7 +8,7 @@ use statemachine::federation::loans::{Ledger, Lend, TOKENS_PER_LOAN};
 use statemachine::record::*;
 use statemachine::{JobId, NodeId, TaskKey, Token};
 
-/// munich, and berlin with one machine.
+/// munich, and berlin with one node.
 struct Pair {
     home: World,
     there: World,
@@ -36,7 +36,7 @@ impl Pair {
         let mut there = cluster("berlin", 2, ("munich", 1));
         let hosting = Some(Hosting { account: "guest".into(), tenant: "guests".into() });
         there.run(Federate::Host { name: "munich".into(), hosting }.into());
-        let (node, _) = there.register(machine("b1", 1, 8));
+        let (node, _) = there.register(new_node("b1", 1, 8));
         Self { home: cluster("munich", 1, ("berlin", 2)), there, node }
     }
 
@@ -225,15 +225,15 @@ fn a_result_from_a_written_off_partner_is_ignored() {
 fn invalid_spillover_options_are_rejected() {
     let mut world = cluster("munich", 1, ("berlin", 2));
     let mut code = |change: fn(&mut SubmitJob, &mut FederationPolicy)| {
-        let (mut job, mut abroad) = (one_gpu(), FederationPolicy::default());
-        change(&mut job, &mut abroad);
-        job.spec.terms.get_or_insert_default().abroad = Some(Box::new(abroad));
+        let (mut job, mut policy) = (one_gpu(), FederationPolicy::default());
+        change(&mut job, &mut policy);
+        job.spec.terms.get_or_insert_default().abroad = Some(Box::new(policy));
         World::code(&world.run(Command::SubmitJob(Box::new(job))))
     };
-    assert_eq!(code(|_, abroad| abroad.clusters = ["berlin".into(), "munich".into()].into()), None);
-    assert_eq!(code(|_, abroad| abroad.clusters = ["bonn".into()].into()), Some(Code::NotFound));
-    assert_eq!(code(|_, abroad| abroad.region = "E U".into()), Some(Code::InvalidSpec));
-    assert_eq!(code(|_, abroad| abroad.return_after_ms = 29_999), Some(Code::InvalidSpec));
+    assert_eq!(code(|_, policy| policy.clusters = ["berlin".into(), "munich".into()].into()), None);
+    assert_eq!(code(|_, policy| policy.clusters = ["bonn".into()].into()), Some(Code::NotFound));
+    assert_eq!(code(|_, policy| policy.region = "E U".into()), Some(Code::InvalidSpec));
+    assert_eq!(code(|_, policy| policy.return_after_ms = 29_999), Some(Code::InvalidSpec));
     assert_eq!(code(|job, _| job.body.terminal = true), Some(Code::InvalidSpec));
 }
 
@@ -266,7 +266,7 @@ fn a_pre_restore_result_is_dropped_if_a_partner_lost_its_history() {
         ("written off", true, "SUCCEEDED"),
     ] {
         let mut pair = Pair::new();
-        let mut register = machine("m1", 2, 1);
+        let mut register = new_node("m1", 2, 1);
         let (node, _) = pair.home.register(register.clone());
         let job = pair.home.submit(anywhere());
         let token = pair.home.place(job, &[node]).expect("placed");
@@ -311,7 +311,7 @@ fn a_cancel_does_not_overwrite_a_result_pending_at_a_restored_partner() {
     pair.home.run(Command::Cancel { job });
     pair.settle();
 
-    let mut register = machine("b1", 1, 8);
+    let mut register = new_node("b1", 1, 8);
     register.finished.push(FinishedPart {
         token,
         exits: exits(0, 1, 0, ExitCause::Own),

@@ -22,7 +22,7 @@ fn mails(world: &World) -> Vec<(JobId, Option<TaskOutcome>)> {
 #[test]
 fn a_retried_job_sends_one_begin_mail_and_one_end_mail() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let mut submission = with(one_gpu(), &MailType::ALL, "ada@example.org");
     submission.spec.retry.max = 1;
     let id = world.submit(submission);
@@ -37,7 +37,7 @@ fn a_retried_job_sends_one_begin_mail_and_one_end_mail() {
 #[test]
 fn an_array_sends_mail_once_rather_than_per_task() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(with(array(&[(0, 2)], &[]), &MailType::ALL, ""));
     for _ in 0..3 {
         let (_, token) = start(&mut world, id, node);

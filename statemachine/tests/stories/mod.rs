@@ -1,4 +1,4 @@
-//! What jobs, machines and tenants go through, as stories: each name is a sentence that must stay true.
+//! What jobs, nodes and tenants go through, as stories: each name is a sentence that must stay true.
 
 mod accounting;
 mod arrays;

@@ -36,7 +36,7 @@ fn tenant(name: &str) -> Command {
 #[test]
 fn an_unused_gpu_type_name_expires_with_the_history_of_its_jobs() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 4));
+    world.register(new_node("n1", 1, 4));
     let typo = SubmitJob { gpu_types: vec!["h1000".into()], ..one_gpu() };
     let job = world.submit(typo);
     let number = world.state.jobs.get(&job).unwrap().value.spec.shape.gpu_types[0];
@@ -54,7 +54,7 @@ fn an_unused_gpu_type_name_expires_with_the_history_of_its_jobs() {
 fn expired_gpu_type_ids_are_reused() {
     let settings = Settings { history_keep_ms: DAY_MS, ..Settings::default() };
     let mut world = World::with(settings);
-    let (node, _) = world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
     let types = |round: u16| (0..8_000).map(|nth| (format!("t{round}-{nth}"), 1)).collect();
     for round in 0..6 {
         let set = SetTenant { name: "default".into(), guaranteed: Some(types(round)), ..SetTenant::default() };
@@ -75,13 +75,13 @@ fn jobs_cannot_use_up_the_gpu_type_ids_that_nodes_need() {
     world.run(Command::SetTenant(Box::new(set(32_000))));
     let asks = SubmitJob { gpu_types: vec!["h1000".into()], ..one_gpu() };
     assert_eq!(World::code(&world.run(Command::SubmitJob(Box::new(asks)))), Some(Code::Limit));
-    world.register(machine("n1", 1, 4));
+    world.register(new_node("n1", 1, 4));
 }
 
 #[test]
 fn removed_tenants_do_not_count_against_the_limit_and_expire_with_history() {
     let mut world = World::with(Settings { tenants: 3, ..Settings::default() });
-    let (node, _) = world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
     world.run(tenant("t0"));
     let job = run_one(&mut world, SubmitJob { tenant: "t0".into(), ..one_gpu() }, node);
     for nth in 0..20 {
@@ -110,8 +110,8 @@ fn removed_tenants_count_against_the_limit_at_level_1() {
 #[test]
 fn a_removed_node_frees_its_capacity_and_rejoins_out_of_service() {
     let mut world = World::with(Settings { nodes: 2, ..Settings::default() });
-    let (first, _) = world.register(machine("n1", 1, 4));
-    world.register(machine("n2", 2, 4));
+    let (first, _) = world.register(new_node("n1", 1, 4));
+    world.register(new_node("n2", 2, 4));
     let job = world.submit(one_gpu());
     let token = world.place(job, &[first]).expect("it fits");
     let remove = |node| Command::RemoveNode { node };
@@ -125,19 +125,19 @@ fn a_removed_node_frees_its_capacity_and_rejoins_out_of_service() {
     assert!(gone.iter().all(|key| keyspace::get(&world.state, key).is_none()));
     assert_eq!(world.state.job_view(job).expect("it ended").nodes, ["n1"], "history names it");
 
-    let (third, _) = world.register(machine("n3", 3, 4));
+    let (third, _) = world.register(new_node("n3", 3, 4));
     assert_eq!(World::code(&world.run(remove(third))), None);
-    let (back, _) = world.register(machine("n1", 1, 4));
+    let (back, _) = world.register(new_node("n1", 1, 4));
     let admin = |world: &World, node| world.state.nodes.get(&node).unwrap().value.admin.clone();
     assert_eq!(admin(&world, back), NodeAdmin::Out { reason: REMOVED.into(), evict_ms: None, back_ms: 0 });
     world.run(Command::NodeAdmin { node: back, out: None });
-    world.register(machine("n1", 1, 4));
+    world.register(new_node("n1", 1, 4));
     assert_eq!(admin(&world, back), NodeAdmin::Ready);
 
     world.run(remove(back));
     days(&mut world, 95);
     assert!(world.state.index.removed_nodes.is_empty(), "nothing names them any more");
-    let (new, _) = world.register(machine("n1", 1, 4));
+    let (new, _) = world.register(new_node("n1", 1, 4));
     assert_eq!(admin(&world, new), NodeAdmin::Ready);
 }
 
@@ -150,16 +150,16 @@ fn apply(state: &mut State, body: Vec<Command>) -> Vec<Outcome> {
 
 #[test]
 fn a_gang_of_4096_nodes_runs_on_a_25_000_node_cluster() {
-    const MACHINES: u32 = 25_000;
+    const NODES: u32 = 25_000;
     const GANG: u16 = 4_096;
     let mut world = World::new();
     let register = |nth: u32| {
-        let mut register = machine(&format!("gpu-node-{nth:05}"), 1, 8);
+        let mut register = new_node(&format!("gpu-node-{nth:05}"), 1, 8);
         register.machine_id[..4].copy_from_slice(&nth.to_be_bytes());
         register.gpus.iter_mut().for_each(|gpu| gpu.uuid.0[4..8].copy_from_slice(&nth.to_be_bytes()));
         Command::RegisterNode(Box::new(register))
     };
-    for outcome in apply(&mut world.state, (0..MACHINES).map(register).collect()) {
+    for outcome in apply(&mut world.state, (0..NODES).map(register).collect()) {
         assert_eq!(World::code(&outcome), None);
     }
     let too_wide = apply(&mut world.state, vec![Command::SubmitJob(Box::new(job(on_nodes(GANG).gpus(64))))]);

@@ -1,4 +1,4 @@
-//! Which machines a job may be on: what is refused at its submission and at its placement.
+//! Which nodes a job may be on: what is refused at its submission and at its placement.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use statemachine::spec::Shape;
 use statemachine::*;
 
 fn refusal(world: &mut World, nodes: u16, machines: Selector) -> String {
-    let submit = job(Shape { machines: Some(Box::new(machines)), ..on_nodes(nodes).gpus(1) });
+    let submit = job(Shape { node_selector: Some(Box::new(machines)), ..on_nodes(nodes).gpus(1) });
     match world.run(Command::SubmitJob(Box::new(submit))) {
         Outcome::Rejected(refused) => refused.detail,
         other => panic!("{other:?}"),
@@ -25,16 +25,17 @@ fn a_placement_that_violates_the_node_selector_is_rejected() {
     let nodes: Vec<NodeId> = (1u8..)
         .zip(["r1", "r1", "r2"])
         .map(|(nth, rack)| {
-            world.register(RegisterNode { labels: label(rack), ..machine(&format!("n{nth}"), nth, 8) }).0
+            world.register(RegisterNode { labels: label(rack), ..new_node(&format!("n{nth}"), nth, 8) }).0
         })
         .collect();
     let named = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     let by_labels = |text: &str| Selector { constraint: text.parse().expect("a constraint"), ..Selector::default() };
-    let wants =
-        |nodes: u16, machines: Selector| job(Shape { machines: Some(Box::new(machines)), ..on_nodes(nodes).gpus(1) });
+    let wants = |nodes: u16, machines: Selector| {
+        job(Shape { node_selector: Some(Box::new(machines)), ..on_nodes(nodes).gpus(1) })
+    };
     let only = Selector { only: named(&["n1", "n2"]), ..Selector::default() };
     let without = Selector { without: named(&["n1"]), ..Selector::default() };
-    // Each with a machine that it may not have, the reason, and one that it may.
+    // Each with a node that it may not have, the reason, and one that it may.
     let stories = [
         (by_labels("rack=r2"), 0, "node n1: the job's constraint does not hold", 2),
         (by_labels("rack!=r1"), 1, "node n2: the job's constraint does not hold", 2),
@@ -56,7 +57,7 @@ fn a_placement_that_violates_the_node_selector_is_rejected() {
     let job = world.submit(wants(1, by_labels("rack=r2")));
     world.wait(1_000);
     let token = world.place(job, &[nodes[2]]).expect("a machine in r2");
-    let third = machine("n3", 3, 8);
+    let third = new_node("n3", 3, 8);
     let running =
         vec![RunningPart { token, job, gpus: vec![third.gpus[6].uuid], started: false, devices: Default::default() }];
     world.wait(1_000);
@@ -68,7 +69,7 @@ fn a_placement_that_violates_the_node_selector_is_rejected() {
 #[test]
 fn invalid_nodelist_and_exclude_options_are_rejected() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 1));
+    world.register(new_node("n1", 1, 1));
     let many: BTreeSet<String> = (0..129).map(|nth| format!("m{nth}")).collect();
     let named = |name: &str| BTreeSet::from([name.to_owned()]);
     let refusals = [
@@ -93,7 +94,7 @@ fn invalid_nodelist_and_exclude_options_are_rejected() {
 
 /// Two whole GPUs, and one in two slices.
 fn sliced() -> RegisterNode {
-    let mut node = machine("n1", 1, 4);
+    let mut node = new_node("n1", 1, 4);
     node.gpus[2..].iter_mut().for_each(|gpu| gpu.gpu_type = "a100-1g.5gb".into());
     node
 }
@@ -134,9 +135,9 @@ fn unused_node_topology_classes_are_pruned() {
     let settings = Settings { classes: 3, ..Settings::default() };
     let mut world = World::with(settings);
     let with_card = |seed: u8, name: &str| {
-        let mut machine = machine(&format!("n{seed}"), seed, 2);
-        machine.class.nics = vec![Nic { name: name.to_owned(), mbps: 1, class_to_gpu: vec![PciClass::Sys; 2] }];
-        machine
+        let mut node = new_node(&format!("n{seed}"), seed, 2);
+        node.class.nics = vec![Nic { name: name.to_owned(), mbps: 1, class_to_gpu: vec![PciClass::Sys; 2] }];
+        node
     };
     world.register(with_card(1, "eth0"));
     world.register(with_card(2, "eth0"));
@@ -152,7 +153,7 @@ fn gpu_memory_selects_nodes() {
     let mut world = World::new();
     let models = [[("a100", 40_442); 2], [("a100", 81_051); 2], [("h100", 81_079), ("t4", 14_912)]];
     for (nth, gpus) in (1..).zip(models) {
-        let mut node = machine(&format!("n{nth}"), nth, 2);
+        let mut node = new_node(&format!("n{nth}"), nth, 2);
         for (gpu, (name, mib)) in node.gpus.iter_mut().zip(gpus) {
             (gpu.gpu_type, gpu.mem_mib) = (name.into(), mib);
         }
@@ -166,8 +167,8 @@ fn gpu_memory_selects_nodes() {
         ("a100-40gb a100-80gb h100-94gb", 0, [true, true, false]),
     ] {
         let mut submit = SubmitJob { gpu_types: types.split_whitespace().map(str::to_owned).collect(), ..one_gpu() };
-        submit.spec.shape.machines.get_or_insert_default().gpu_memory.min_mib = min_mib;
-        submit.spec.shape.machines.take_if(|selector| selector.is_empty());
+        submit.spec.shape.node_selector.get_or_insert_default().gpu_memory.min_mib = min_mib;
+        submit.spec.shape.node_selector.take_if(|selector| selector.is_empty());
         let id = world.submit(submit);
         let shape = &world.state.jobs.get(&id).unwrap().value.spec.shape;
         let found: Vec<bool> = world.state.nodes.iter().map(|(_, node)| shape.allows(&node.value)).collect();

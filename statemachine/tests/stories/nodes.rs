@@ -1,4 +1,4 @@
-//! What leases and machines go through, as stories: each name is a sentence that must stay true.
+//! What leases and nodes go through, as stories: each name is a sentence that must stay true.
 
 use crate::world::*;
 use statemachine::command::*;
@@ -14,7 +14,7 @@ pub(super) fn code<T>(answer: Result<T, Rejection>) -> Option<Code> {
 #[test]
 fn report_of_an_older_token_is_refused() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let first = world.place(id, &[node]).unwrap();
     world.report(node, first, ended(0, 1, 1)).unwrap();
@@ -28,7 +28,7 @@ fn report_of_an_older_token_is_refused() {
 #[test]
 fn lease_expires_then_late_report_is_refused() {
     let mut world = World::new();
-    let (node, epoch) = world.register(machine("n1", 1, 1));
+    let (node, epoch) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
@@ -41,10 +41,10 @@ fn lease_expires_then_late_report_is_refused() {
 #[test]
 fn a_message_of_an_older_epoch_changes_nothing() {
     let mut world = World::new();
-    let (node, old) = world.register(machine("n1", 1, 1));
+    let (node, old) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
-    let mut again = machine("n1", 1, 1);
+    let mut again = new_node("n1", 1, 1);
     again.running = vec![RunningPart {
         token,
         job: id,
@@ -63,7 +63,7 @@ fn a_message_of_an_older_epoch_changes_nothing() {
 #[test]
 fn the_token_counter_is_raised_above_the_highest_token_an_agent_reports() {
     let mut world = World::new();
-    let mut seen = machine("n1", 1, 1);
+    let mut seen = new_node("n1", 1, 1);
     seen.max_token = Token(500);
     let (node, _) = world.register(seen);
     let id = world.submit(one_gpu());
@@ -75,7 +75,7 @@ fn the_token_counter_is_raised_above_the_highest_token_an_agent_reports() {
 #[test]
 fn start_timeout_and_time_limit_are_due_in_cluster_time_only() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let mut limited = one_gpu();
     limited.spec.limit_ms = 5_000;
     let id = world.submit(limited);
@@ -100,7 +100,7 @@ fn start_timeout_and_time_limit_are_due_in_cluster_time_only() {
 #[test]
 fn the_start_timeout_begins_once_all_nodes_have_pulled_the_image() {
     let mut world = World::new();
-    let nodes = [world.register(machine("a", 1, 1)).0, world.register(machine("b", 2, 1)).0];
+    let nodes = [world.register(new_node("a", 1, 1)).0, world.register(new_node("b", 2, 1)).0];
     let id = world.submit(job(on_nodes(2).gpus(1)));
     let token = world.place(id, &nodes).unwrap();
     let due = |world: &mut World| World::code(&world.run(Command::LeaseDue { token, cause: DueCause::StartTimeout }));
@@ -121,7 +121,7 @@ fn the_start_timeout_begins_once_all_nodes_have_pulled_the_image() {
 #[test]
 fn a_gangs_start_timeout_names_the_nodes_that_were_not_ready() {
     let mut world = World::new();
-    let nodes = [world.register(machine("a", 1, 1)).0, world.register(machine("b", 2, 1)).0];
+    let nodes = [world.register(new_node("a", 1, 1)).0, world.register(new_node("b", 2, 1)).0];
     let id = world.submit(job(on_nodes(2).gpus(1)));
     let token = world.place(id, &nodes).unwrap();
     world.report(nodes[0], token, PartReport::Prepared { port: 1 }).unwrap();
@@ -158,11 +158,11 @@ fn an_entry_of_a_newer_feature_level_is_not_applied() {
 #[test]
 fn a_node_reboot_releases_its_leases_at_once() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
-    let mut booted = machine("n1", 1, 1);
+    let mut booted = new_node("n1", 1, 1);
     booted.boot_id = [2; 16];
     world.register(booted);
     assert_eq!((world.shown(id).as_str(), world.task(id).used.lost), ("RETRYING", 1));
@@ -172,13 +172,13 @@ fn a_node_reboot_releases_its_leases_at_once() {
 #[test]
 fn re_registration_reconciles_running_finished_and_dead_attempts() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
     let ids: Vec<JobId> = (0..4).map(|_| world.submit(one_gpu())).collect();
     let tokens: Vec<Token> = ids.iter().map(|id| world.place(*id, &[node]).unwrap()).collect();
     for token in &tokens[..3] {
         world.report(node, *token, PartReport::Started { port: 1 }).unwrap();
     }
-    let mut back = machine("n1", 1, 4);
+    let mut back = new_node("n1", 1, 4);
     back.running = vec![RunningPart {
         token: tokens[0],
         job: ids[0],
@@ -203,11 +203,11 @@ fn re_registration_reconciles_running_finished_and_dead_attempts() {
 #[test]
 fn an_attempt_unknown_to_its_agent_is_lost_but_holds_gpus_until_lease_expiry() {
     let mut world = World::new();
-    let (node, old) = world.register(machine("n1", 1, 1));
+    let (node, old) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
-    let (_, new) = world.register(machine("n1", 1, 1));
+    let (_, new) = world.register(new_node("n1", 1, 1));
     assert_eq!(world.shown(id), "LOST");
     assert_eq!(world.state.allocs.get(&node).unwrap().free_gpus, 0);
     // The part stays in its old epoch, so no heartbeat extends it.
@@ -220,10 +220,10 @@ fn an_attempt_unknown_to_its_agent_is_lost_but_holds_gpus_until_lease_expiry() {
 #[test]
 fn a_new_fence_file_marks_even_unstarted_attempts_as_lost() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     world.place(id, &[node]).unwrap();
-    let mut amnesic = machine("n1", 1, 1);
+    let mut amnesic = new_node("n1", 1, 1);
     amnesic.fence_new = true;
     world.register(amnesic);
     assert_eq!(world.shown(id), "LOST");
@@ -236,12 +236,12 @@ fn a_lost_part_keeps_its_old_epoch_when_its_node_registers_again() {
     for (level, epoch) in [(1, 3), (2, 1)] {
         let mut world = World::new();
         world.level = level;
-        let (node, _) = world.register(machine("n1", 1, 1));
+        let (node, _) = world.register(new_node("n1", 1, 1));
         let id = world.submit(one_gpu());
         let token = world.place(id, &[node]).unwrap();
-        world.register(RegisterNode { fence_new: true, ..machine("n1", 1, 1) });
+        world.register(RegisterNode { fence_new: true, ..new_node("n1", 1, 1) });
         assert_eq!(code(world.report(node, token, PartReport::Released)), Some(Code::TokenStale));
-        world.register(machine("n1", 1, 1));
+        world.register(new_node("n1", 1, 1));
         assert_eq!(world.state.leases.get(&token).unwrap().value.parts[0].epoch, epoch, "level {level}");
     }
 }
@@ -254,7 +254,7 @@ fn a_silent_node_without_a_pid_namespace_needs_an_operators_confirmation() {
 
 fn stuck_until_confirmed(kill: KillStrength) {
     let mut world = World::new();
-    let mut weak = machine("n1", 1, 1);
+    let mut weak = new_node("n1", 1, 1);
     weak.kill = kill;
     let (node, epoch) = world.register(weak);
     let id = world.submit(one_gpu());
@@ -275,7 +275,7 @@ fn stuck_until_confirmed(kill: KillStrength) {
 fn below_level_2_a_silent_nodes_cgroup_is_assumed_killed() {
     let mut world = World::new();
     world.level = 1;
-    let (node, epoch) = world.register(RegisterNode { kill: KillStrength::Cgroup, ..machine("n1", 1, 1) });
+    let (node, epoch) = world.register(RegisterNode { kill: KillStrength::Cgroup, ..new_node("n1", 1, 1) });
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
@@ -286,11 +286,11 @@ fn below_level_2_a_silent_nodes_cgroup_is_assumed_killed() {
 #[test]
 fn confirming_an_orphan_dead_frees_its_gpus_and_job() {
     let mut world = World::new();
-    let (node, epoch) = world.register(machine("n1", 1, 2));
+    let (node, epoch) = world.register(new_node("n1", 1, 2));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.run(Command::NodeSilent { node, epoch, tokens: vec![token] });
-    let mut back = machine("n1", 1, 2);
+    let mut back = new_node("n1", 1, 2);
     back.running =
         vec![RunningPart { token, job: id, gpus: vec![back.gpus[0].uuid], started: true, devices: Default::default() }];
     world.register(back);
@@ -303,13 +303,13 @@ fn confirming_an_orphan_dead_frees_its_gpus_and_job() {
 #[test]
 fn an_orphan_keeps_its_gpus_and_holds_its_job_until_it_is_gone() {
     let mut world = World::new();
-    let (node, epoch) = world.register(machine("n1", 1, 2));
+    let (node, epoch) = world.register(new_node("n1", 1, 2));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
     world.run(Command::NodeSilent { node, epoch, tokens: vec![token] });
     world.wait(1);
-    let mut back = machine("n1", 1, 2);
+    let mut back = new_node("n1", 1, 2);
     back.running =
         vec![RunningPart { token, job: id, gpus: vec![back.gpus[0].uuid], started: true, devices: Default::default() }];
     world.register(back);
@@ -321,13 +321,13 @@ fn an_orphan_keeps_its_gpus_and_holds_its_job_until_it_is_gone() {
     assert!(world.place(id, &[node]).is_ok());
 }
 
-/// A registration that was held up on its way while the machine booted: it says of a boot that is over that nothing runs.
+/// A registration that was held up on its way while the node booted: it says of a boot that is over that nothing runs.
 #[test]
 fn a_stale_registration_is_rejected() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 1));
-    let late = RegisterNode { after_epoch: 1, ..machine("n1", 1, 1) };
-    let booted = RegisterNode { boot_id: [2; 16], ..machine("n1", 1, 1) };
+    world.register(new_node("n1", 1, 1));
+    let late = RegisterNode { after_epoch: 1, ..new_node("n1", 1, 1) };
+    let booted = RegisterNode { boot_id: [2; 16], ..new_node("n1", 1, 1) };
     let (node, epoch) = world.register(booted);
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
@@ -341,10 +341,10 @@ fn a_stale_registration_is_rejected() {
 #[test]
 fn a_different_host_cannot_take_a_node_name_that_has_leases() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
-    let other = machine("n1", 2, 1);
+    let other = new_node("n1", 2, 1);
     let refused = world.run(Command::RegisterNode(Box::new(other.clone())));
     assert_eq!(World::code(&refused), Some(Code::IdentityConflict));
     world.report(node, token, ended(0, 1, 0)).unwrap();
@@ -354,11 +354,11 @@ fn a_different_host_cannot_take_a_node_name_that_has_leases() {
 #[test]
 fn a_gpu_in_use_on_one_node_can_not_be_registered_by_another() {
     let mut world = World::new();
-    let (a, _) = world.register(machine("a", 1, 1));
+    let (a, _) = world.register(new_node("a", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[a]).unwrap();
-    let mut thief = machine("b", 2, 1);
-    thief.gpus[0].uuid = machine("a", 1, 1).gpus[0].uuid;
+    let mut thief = new_node("b", 2, 1);
+    thief.gpus[0].uuid = new_node("a", 1, 1).gpus[0].uuid;
     let refused = world.run(Command::RegisterNode(Box::new(thief.clone())));
     assert_eq!(World::code(&refused), Some(Code::IdentityConflict));
     world.report(a, token, ended(0, 1, 0)).unwrap();
@@ -371,13 +371,13 @@ fn a_gpu_in_use_on_one_node_can_not_be_registered_by_another() {
 #[test]
 fn gpu_slots_are_not_renumbered_while_the_node_has_leases() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 3));
+    let (node, _) = world.register(new_node("n1", 1, 3));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
-    let mut fewer = machine("n1", 1, 3);
+    let mut fewer = new_node("n1", 1, 3);
     fewer.gpus.swap(0, 2);
     fewer.gpus.remove(1);
-    fewer.class = machine("n1", 1, 2).class;
+    fewer.class = new_node("n1", 1, 2).class;
     fewer.running = vec![RunningPart {
         token,
         job: id,
@@ -401,7 +401,7 @@ fn gpu_slots_are_not_renumbered_while_the_node_has_leases() {
 #[test]
 fn a_gpu_fault_requeues_its_job_without_consuming_a_retry() {
     let mut world = World::new();
-    let (node, epoch) = world.register(machine("n1", 1, 2));
+    let (node, epoch) = world.register(new_node("n1", 1, 2));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     let change = GpuHealthChange {
@@ -424,7 +424,7 @@ fn a_gpu_fault_requeues_its_job_without_consuming_a_retry() {
     place.parts[0].gpu_order = vec![0];
     assert_eq!(code(world.plan(vec![place]).remove(0)), Some(Code::GpuUnhealthy));
     // The agent's restart does not make the GPU good.
-    world.register(machine("n1", 1, 2));
+    world.register(new_node("n1", 1, 2));
     assert_eq!(world.state.nodes.get(&node).unwrap().value.gpus[0].health, GpuHealth::Quarantined);
     // An operator's word does, though the agent goes on telling of the fault that it saw.
     let epoch = world.epoch(node);
@@ -438,7 +438,7 @@ fn a_gpu_fault_requeues_its_job_without_consuming_a_retry() {
         end_lease: false,
     };
     world.run(Command::GpuHealth(sound));
-    let mut again = machine("n1", 1, 2);
+    let mut again = new_node("n1", 1, 2);
     again.gpus[0].health = GpuHealth::Quarantined;
     world.register(again);
     assert_eq!(world.state.nodes.get(&node).unwrap().value.gpus[0].health, GpuHealth::Ok);
@@ -447,7 +447,7 @@ fn a_gpu_fault_requeues_its_job_without_consuming_a_retry() {
 #[test]
 fn a_lost_gpu_stays_out_of_service_until_the_node_reboots() {
     let mut world = World::new();
-    let (node, epoch) = world.register(machine("n1", 1, 3));
+    let (node, epoch) = world.register(new_node("n1", 1, 3));
     for (slot, health, xid) in
         [(0, GpuHealth::Gone, 0), (1, GpuHealth::DrainWhenIdle, 63), (2, GpuHealth::DrainWhenIdle, 0)]
     {
@@ -457,9 +457,9 @@ fn a_lost_gpu_stays_out_of_service_until_the_node_reboots() {
     let health = |world: &World| -> Vec<GpuHealth> {
         world.state.nodes.get(&node).unwrap().value.gpus.iter().map(|gpu| gpu.health).collect()
     };
-    world.register(machine("n1", 1, 3));
+    world.register(new_node("n1", 1, 3));
     assert_eq!(health(&world), [GpuHealth::Quarantined, GpuHealth::DrainWhenIdle, GpuHealth::Ok]);
-    let mut booted = machine("n1", 1, 3);
+    let mut booted = new_node("n1", 1, 3);
     booted.boot_id = [9; 16];
     world.register(booted);
     assert_eq!(health(&world), [GpuHealth::Ok; 3]);
@@ -468,10 +468,10 @@ fn a_lost_gpu_stays_out_of_service_until_the_node_reboots() {
 #[test]
 fn a_plan_made_before_a_registration_is_refused() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let place = world.placement(id, &[node]);
-    world.register(machine("n1", 1, 1));
+    world.register(new_node("n1", 1, 1));
     assert_eq!(code(world.plan(vec![place.clone()]).remove(0)), Some(Code::EpochMoved));
     let mut wrong = world.placement(id, &[node]);
     wrong.attempt = 2;
@@ -481,11 +481,11 @@ fn a_plan_made_before_a_registration_is_refused() {
 #[test]
 fn an_agent_can_not_free_a_part_that_its_registration_did_not_name() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
-    let (_, epoch) = world.register(machine("n1", 1, 1));
+    let (_, epoch) = world.register(new_node("n1", 1, 1));
     for what in [PartReport::Released, ended(0, 1, 0)] {
         assert_eq!(code(world.report(node, token, what)), Some(Code::TokenStale));
     }

@@ -6,7 +6,7 @@ use statemachine::command::*;
 use statemachine::record::*;
 use statemachine::*;
 
-/// Two priorities: `high` ends what is `low`; one that is neither; and a machine of four GPUs.
+/// Two priorities: `high` ends what is `low`; one that is neither; and a node of four GPUs.
 fn site() -> (World, NodeId) {
     let mut world = World::new();
     for (name, value, preempts, preemptible) in
@@ -15,7 +15,7 @@ fn site() -> (World, NodeId) {
         let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible };
         assert!(matches!(world.run(Command::SetPriority(set)), Outcome::Done(_)));
     }
-    let (node, _) = world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
     (world, node)
 }
 
@@ -150,7 +150,7 @@ fn a_claim_ends_on_timeout_cancel_or_hold() {
 #[test]
 fn a_gang_is_preempted_whole_but_only_the_needed_node_is_claimed() {
     let (mut world, first) = site();
-    let (second, _) = world.register(machine("n2", 2, 4));
+    let (second, _) = world.register(new_node("n2", 2, 4));
     let gang = world.submit(SubmitJob { priority_class: "low".into(), ..job(on_nodes(2).gpus(4)) });
     let token = world.place(gang, &[first, second]).unwrap();
     let urgent = world.submit(job_in_class("high", 4));
@@ -318,7 +318,7 @@ fn preempting_within_a_tenant_frees_quota_and_claims_it() {
     let set = SetTenant { name: "lab".into(), create: true, limit_gpus, ..SetTenant::default() };
     assert!(matches!(world.run(Command::SetTenant(Box::new(set))), Outcome::Done(_)));
     let of = |tenant: &str, class: &str, gpus| SubmitJob { tenant: tenant.into(), ..job_in_class(class, gpus) };
-    let (empty, _) = world.register(machine("n2", 2, 1));
+    let (empty, _) = world.register(new_node("n2", 2, 1));
     let (_, others) = start(&mut world, node, of("default", "low", 1));
     let (_, first) = start(&mut world, node, of("lab", "low", 1));
     let (_, second) = start(&mut world, node, of("lab", "low", 1));

@@ -1,4 +1,4 @@
-//! What happens to a job on a machine that lacks its user's account, or something else that others have.
+//! What happens to a job on a node that lacks its user's account, or something else that others have.
 
 use crate::world::*;
 use statemachine::command::*;
@@ -20,7 +20,7 @@ fn refuse_account(world: &mut World, node: NodeId, token: Token) {
 #[test]
 fn a_job_moves_to_another_node_if_its_users_account_is_missing() {
     let mut world = World::new();
-    let nodes = [world.register(machine("a", 1, 2)).0, world.register(machine("b", 2, 2)).0];
+    let nodes = [world.register(new_node("a", 1, 2)).0, world.register(new_node("b", 2, 2)).0];
     let id = world.submit(one_gpu());
     let token = world.place(id, &nodes[..1]).unwrap();
     refuse_account(&mut world, nodes[0], token);
@@ -41,18 +41,18 @@ fn a_job_moves_to_another_node_if_its_users_account_is_missing() {
     let running = vec![RunningPart {
         token: world.state.allocs.get(&nodes[0]).unwrap().leases[0],
         job: of_bob,
-        gpus: vec![machine("a", 1, 2).gpus[0].uuid],
+        gpus: vec![new_node("a", 1, 2).gpus[0].uuid],
         started: true,
         devices: Default::default(),
     }];
-    world.register(RegisterNode { running, ..machine("a", 1, 2) });
+    world.register(RegisterNode { running, ..new_node("a", 1, 2) });
     world.place(later, &nodes[..1]).unwrap();
 }
 
 #[test]
 fn a_job_backs_off_if_the_nodes_missing_account_list_is_full() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("a", 1, 1));
+    let (node, _) = world.register(new_node("a", 1, 1));
     let others = (0..1_000).map(|nth| format!("user{nth}"));
     world.state.nodes.update(&node, |node| node.value.lacks = others.collect());
     world.state.rebuild_indexes();
@@ -68,11 +68,11 @@ fn a_job_backs_off_if_the_nodes_missing_account_list_is_full() {
 #[test]
 fn a_stale_missing_account_report_does_not_exclude_the_node() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("a", 1, 1));
+    let (node, _) = world.register(new_node("a", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.wait(1_000);
-    let again = machine("a", 1, 1);
+    let again = new_node("a", 1, 1);
     let running = vec![RunningPart {
         token,
         job: id,
@@ -104,7 +104,7 @@ fn in_dir(cwd: &str) -> SubmitJob {
 #[test]
 fn a_job_moves_to_another_node_if_its_directory_is_missing() {
     let mut world = World::new();
-    let nodes = [world.register(machine("a", 1, 2)).0, world.register(machine("b", 2, 2)).0];
+    let nodes = [world.register(new_node("a", 1, 2)).0, world.register(new_node("b", 2, 2)).0];
     let id = world.submit(in_dir("/home/ada"));
     let token = world.place(id, &nodes[..1]).unwrap();
     give_back(&mut world, nodes[0], token, lacking("directory /home/ada (inode 7)"));
@@ -120,14 +120,14 @@ fn a_job_moves_to_another_node_if_its_directory_is_missing() {
     let token = world.place(elsewhere, &nodes[..1]).unwrap();
     world.report(nodes[0], token, ended(0, 1, 0)).unwrap();
     // Its agent has found the directory.
-    world.register(machine("a", 1, 2));
+    world.register(new_node("a", 1, 2));
     world.place(later, &nodes[..1]).unwrap();
 }
 
 #[test]
 fn array_tasks_avoid_a_node_that_lacks_their_program() {
     let mut world = World::new();
-    let nodes = [world.register(machine("a", 1, 2)).0, world.register(machine("b", 2, 2)).0];
+    let nodes = [world.register(new_node("a", 1, 2)).0, world.register(new_node("b", 2, 2)).0];
     let mut tasks = one_gpu();
     let array = Some(Array { ranges: vec![(0, 9)], throttle: 0 });
     tasks.spec.terms = Some(Box::new(JobOptions { array, ..JobOptions::default() }));
@@ -141,7 +141,7 @@ fn array_tasks_avoid_a_node_that_lacks_their_program() {
 #[test]
 fn an_unnamed_missing_prerequisite_causes_a_backoff_without_excluding_the_node() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("a", 1, 1));
+    let (node, _) = world.register(new_node("a", 1, 1));
     let id = world.submit(in_dir("/home/ada"));
     let token = world.place(id, &[node]).unwrap();
     give_back(&mut world, node, token, lacking(""));
@@ -154,7 +154,7 @@ fn an_unnamed_missing_prerequisite_causes_a_backoff_without_excluding_the_node()
 #[test]
 fn a_gang_whose_nodes_cannot_connect_avoids_one_of_them() {
     let mut world = World::new();
-    let nodes = [world.register(machine("a", 1, 1)).0, world.register(machine("b", 2, 1)).0];
+    let nodes = [world.register(new_node("a", 1, 1)).0, world.register(new_node("b", 2, 1)).0];
     let id = world.submit(job(on_nodes(2).gpus(1)));
     let token = world.place(id, &nodes).unwrap();
     let why = "at 10.0.0.1:29500: timed out".into();

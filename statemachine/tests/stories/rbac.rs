@@ -176,7 +176,7 @@ fn tenant_members_and_owners_can_be_added_and_removed_individually() {
 fn unrelated_users_cannot_see_a_jobs_command_or_error_text() {
     let mut world = with_teams();
     assert_eq!(World::code(&world.run(owned("vision", &["olga"]))), None);
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let mut job = job_of("robots");
     job.spec.labels = ["topic", "partition", "tasks"].map(|name| (name.into(), "hush".into())).into();
     job.body = Body {
@@ -283,13 +283,13 @@ fn a_revoked_login_node_cannot_reuse_its_invitation() {
 fn converting_to_an_open_cluster_drops_roles_tokens_and_node_keys() {
     let mut world = secure();
     assert!(world.state.is_secure());
-    let (node, _) = world.register(RegisterNode { key: MachineKey([1; 32]), ..machine("n1", 1, 1) });
+    let (node, _) = world.register(RegisterNode { key: MachineKey([1; 32]), ..new_node("n1", 1, 1) });
     assert_eq!(World::code(&world.run_as("alice", None, token("grafana", "alice", Role::Viewer))), None);
     let job = world.submit(one_gpu());
     assert_eq!(World::code(&world.run_as("oscar", None, Command::Hold { job })), None, "an operator may");
     world.state.open();
     assert!(!world.state.is_secure() && world.state.token_of(&[7; 32]).is_none());
     assert_eq!(World::code(&world.run_as("oscar", None, Command::Cancel { job })), Some(Code::NotOwner));
-    assert_eq!(world.register(machine("n1", 1, 1)).0, node, "without a key, since an open cluster proves none");
+    assert_eq!(world.register(new_node("n1", 1, 1)).0, node, "without a key, since an open cluster proves none");
     world.state.check().expect("all invariants hold");
 }

@@ -9,7 +9,7 @@ use statemachine::spec::{After, AfterKind};
 use statemachine::*;
 
 fn agent(name: &str, seed: u8) -> RegisterNode {
-    RegisterNode { version: "0.4.0".into(), ..machine(name, seed, 8) }
+    RegisterNode { version: "0.4.0".into(), ..new_node(name, seed, 8) }
 }
 
 fn serving(mut job: SubmitJob) -> SubmitJob {
@@ -180,7 +180,7 @@ fn each_task_of_a_server_array_has_its_own_readiness() {
 #[test]
 fn old_agents_get_neither_servers_nor_clients() {
     let (mut world, [n1, _], server) = cluster(Settings::default());
-    let (old, _) = world.register(RegisterNode { version: "0.3.0".into(), ..machine("old", 3, 8) });
+    let (old, _) = world.register(RegisterNode { version: "0.3.0".into(), ..new_node("old", 3, 8) });
     assert_eq!(refusal(&mut world, server, old), Some(Code::NoFit));
     serve(&mut world, server, n1, "");
     let job = world.submit(one_gpu());

@@ -10,7 +10,7 @@ use crate::world::*;
 const HOUR_MS: u64 = 3_600_000;
 
 fn node(number: u8) -> RegisterNode {
-    machine(&format!("n{number}"), number, 2)
+    new_node(&format!("n{number}"), number, 2)
 }
 
 /// Two nodes and one job.

@@ -1,4 +1,4 @@
-//! Machines set aside for a window of wall time, as stories: which jobs may start there when, and what begin and end do.
+//! Nodes set aside for a window of wall time, as stories: which jobs may start there when, and what begin and end do.
 
 use crate::world::*;
 use statemachine::command::*;
@@ -8,16 +8,16 @@ use statemachine::*;
 
 const MIN: u64 = 60_000;
 
-fn machines(names: &[&str]) -> Machines {
-    Machines { names: names.iter().map(|name| (*name).to_owned()).collect(), ..Machines::default() }
+fn machines(names: &[&str]) -> NodeSelection {
+    NodeSelection { names: names.iter().map(|name| (*name).to_owned()).collect(), ..NodeSelection::default() }
 }
 
-/// A maintenance of these machines, from so many minutes after the start of the story, for ten minutes.
+/// A maintenance of these nodes, from so many minutes after the start of the story, for ten minutes.
 fn maintenance(name: &str, nodes: &[&str], from_min: i64) -> CreateReservation {
     CreateReservation {
         name: name.into(),
         maintenance: true,
-        machines: machines(nodes),
+        nodes: machines(nodes),
         start_wall_ms: WALL0 + from_min * MIN as i64,
         duration_ms: 10 * MIN,
         ..CreateReservation::default()
@@ -55,8 +55,8 @@ fn code<T>(answer: Result<T, Rejection>) -> Option<Code> {
 #[test]
 fn jobs_that_could_overlap_maintenance_are_blocked_until_it_ends() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 4));
-    let (other, _) = world.register(machine("n2", 2, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
+    let (other, _) = world.register(new_node("n2", 2, 4));
     create(&mut world, maintenance("spring", &["n1"], 60)).unwrap();
     let (long, endless, short) = (world.submit(limited(60)), world.submit(one_gpu()), world.submit(limited(59)));
     assert_eq!(code(world.place(long, &[node])), Some(Code::Reserved));
@@ -88,8 +88,8 @@ fn jobs_that_could_overlap_maintenance_are_blocked_until_it_ends() {
 #[test]
 fn only_permitted_jobs_that_name_a_reservation_can_use_it() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 4));
-    let (other, _) = world.register(machine("n2", 2, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
+    let (other, _) = world.register(new_node("n2", 2, 4));
     for (name, parent) in [("vision", ""), ("speech", "vision"), ("other", "")] {
         let set = SetTenant { name: name.into(), create: true, parent: Some(parent.into()), ..SetTenant::default() };
         assert!(matches!(world.run(Command::SetTenant(Box::new(set))), Outcome::Done(_)));
@@ -143,7 +143,7 @@ fn only_permitted_jobs_that_name_a_reservation_can_use_it() {
 #[test]
 fn a_reservation_with_requeue_preempts_running_jobs_when_it_begins() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
     let job = world.submit(one_gpu());
     let token = world.place(job, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 7_000 }).unwrap();
@@ -164,8 +164,8 @@ fn a_reservation_with_requeue_preempts_running_jobs_when_it_begins() {
 #[test]
 fn overlapping_reservations_of_a_node_are_rejected() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 4));
-    world.register(machine("n2", 2, 4));
+    world.register(new_node("n1", 1, 4));
+    world.register(new_node("n2", 2, 4));
     create(&mut world, maintenance("a", &["n1"], 10)).unwrap();
     let (conflict, detail) = create(&mut world, maintenance("b", &["n2", "n1"], 19)).unwrap_err();
     assert_eq!(conflict, Code::Conflict);
@@ -180,7 +180,7 @@ fn a_reservation_selects_nodes_by_label_gpu_type_and_count() {
     let mut world = World::new();
     let ids: Vec<NodeId> = (1..=4u8)
         .map(|nth| {
-            let mut node = machine(&format!("n{nth}"), nth, 2);
+            let mut node = new_node(&format!("n{nth}"), nth, 2);
             node.labels.insert("rack".into(), if nth < 4 { "r1" } else { "r2" }.into());
             world.register(node).0
         })
@@ -189,9 +189,9 @@ fn a_reservation_selects_nodes_by_label_gpu_type_and_count() {
     world.place(job, &[ids[0]]).unwrap();
     create(&mut world, maintenance("taken", &["n2"], 1)).unwrap();
     let labels = [("rack".to_owned(), "r1".to_owned())];
-    let of = |count: u32| Machines { labels: labels.clone().into(), count, ..Machines::default() };
-    let mut with = |name: &str, machines: Machines| {
-        create(&mut world, CreateReservation { machines, ..reservation(name, &[], 1) }).map(|()| {
+    let of = |count: u32| NodeSelection { labels: labels.clone().into(), count, ..NodeSelection::default() };
+    let mut with = |name: &str, machines: NodeSelection| {
+        create(&mut world, CreateReservation { nodes: machines, ..reservation(name, &[], 1) }).map(|()| {
             let nodes = world.state.reservation(name).unwrap().1.nodes.clone();
             world.run(Command::EndReservation { name: name.into() });
             nodes
@@ -201,23 +201,23 @@ fn a_reservation_selects_nodes_by_label_gpu_type_and_count() {
     assert_eq!(with("two", of(2)), Ok([ids[0], ids[2]].into()));
     assert_eq!(with("three", of(3)).unwrap_err().0, Code::Conflict);
     assert_eq!(with("four", of(4)).unwrap_err(), (Code::NoFit, "3 machines match, the reservation needs 4".into()));
-    let unknown = Machines { gpu_type: "b200".into(), ..Machines::default() };
+    let unknown = NodeSelection { gpu_type: "b200".into(), ..NodeSelection::default() };
     assert_eq!(with("none", unknown).unwrap_err().0, Code::NoFit);
-    assert_eq!(with("all", Machines::default()).unwrap_err().0, Code::Conflict);
+    assert_eq!(with("all", NodeSelection::default()).unwrap_err().0, Code::Conflict);
     assert_eq!(with("nobody", machines(&["n9"])).unwrap_err(), (Code::NotFound, "there is no node \"n9\"".into()));
 }
 
 #[test]
 fn reservation_errors_name_the_field_value_and_limit() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 2));
+    world.register(new_node("n1", 1, 2));
     let wrong = CreateReservation {
         name: "No!".into(),
         tenants: vec!["t".into()],
         users: vec![String::new()],
         duration_ms: 999,
         start_wall_ms: WALL0 - 2_000,
-        machines: Machines { count: 1, ..machines(&["n1"]) },
+        nodes: NodeSelection { count: 1, ..machines(&["n1"]) },
         ..maintenance("x", &[], 0)
     };
     let (code, detail) = create(&mut world, wrong).unwrap_err();
@@ -242,7 +242,7 @@ fn reservation_errors_name_the_field_value_and_limit() {
 #[test]
 fn a_reservation_blocks_preemption_and_drops_claims_on_its_nodes() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     for (name, value) in [("high", 9), ("low", 1)] {
         let (preempts, preemptible) = (value == 9, value == 1);
         let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible };
@@ -264,9 +264,9 @@ fn a_reservation_blocks_preemption_and_drops_claims_on_its_nodes() {
 #[test]
 fn a_renamed_node_keeps_its_reservations() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 2));
+    world.register(new_node("n1", 1, 2));
     create(&mut world, maintenance("fans", &["n1"], 0)).unwrap();
-    let (renamed, _) = world.register(machine("gpu01", 1, 2));
+    let (renamed, _) = world.register(new_node("gpu01", 1, 2));
     let job = world.submit(one_gpu());
     assert_eq!(world.place(job, &[renamed]).map_err(|no| no.code), Err(Code::Reserved));
     assert_eq!(world.state.reservation("fans").unwrap().1.nodes, [renamed].into());

@@ -1,4 +1,4 @@
-//! What a restore from a backup does to jobs, machines, tokens and locks, as stories.
+//! What a restore from a backup does to jobs, nodes, tokens and locks, as stories.
 
 use crate::world::*;
 use statemachine::command::*;
@@ -33,7 +33,7 @@ fn running_part(token: Token, job: JobId, node: &RegisterNode) -> RunningPart {
 #[test]
 fn tokens_job_ids_and_revisions_are_not_reused_after_a_restore() {
     let mut world = World::new();
-    let (node, _) = rejoin(&mut world, machine("n1", 1, 2));
+    let (node, _) = rejoin(&mut world, new_node("n1", 1, 2));
     let first = world.submit(one_gpu());
     let old = world.place(first, &[node]).expect("it fits");
     let rev = world.state.meta.rev;
@@ -43,7 +43,7 @@ fn tokens_job_ids_and_revisions_are_not_reused_after_a_restore() {
     assert!(world.state.events_since(rev).is_err(), "a watch of the old generation is told so");
     let second = world.submit(one_gpu());
     assert!(second.0 > first.0 + 1_000_000);
-    let epoch = rejoin(&mut world, machine("n1", 1, 2)).1;
+    let epoch = rejoin(&mut world, new_node("n1", 1, 2)).1;
     assert!(epoch > 1_000_000);
     let new = world.place(second, &[node]).expect("a new job waits for nothing");
     assert_eq!((new.generation(), new.counter()), (77, 1));
@@ -54,11 +54,11 @@ fn tokens_job_ids_and_revisions_are_not_reused_after_a_restore() {
 fn two_restores_in_one_minute_issue_distinct_tokens_and_job_ids() {
     let restored = |within_ms: u16, entries: usize| {
         let mut world = World::new();
-        let (node, _) = rejoin(&mut world, machine("n1", 1, 2));
+        let (node, _) = rejoin(&mut world, new_node("n1", 1, 2));
         // The salt of an entry is drawn; here it counts the entries.
         (0..entries).for_each(|_| world.wait(1));
         assert!(is_done(&world.run(Command::Restore { generation: 77, within_ms })));
-        rejoin(&mut world, machine("n1", 1, 2));
+        rejoin(&mut world, new_node("n1", 1, 2));
         let job = world.submit(one_gpu());
         (world.place(job, &[node]).expect("a new job waits for nothing"), job)
     };
@@ -81,7 +81,7 @@ fn a_restore_with_a_stale_generation_is_rejected() {
     assert_eq!(no.code, Code::Limit);
     assert_eq!(world.state.digest_from_scratch(), before);
     // An agent that saw a later generation lifts the counter: that one counts too.
-    rejoin(&mut world, RegisterNode { max_token: Token::first_of(9), ..machine("n1", 1, 2) });
+    rejoin(&mut world, RegisterNode { max_token: Token::first_of(9), ..new_node("n1", 1, 2) });
     assert!(matches!(restore(&mut world, 9), Outcome::Rejected(_)));
     assert!(is_done(&restore(&mut world, 10)));
 }
@@ -89,11 +89,11 @@ fn a_restore_with_a_stale_generation_is_rejected() {
 #[test]
 fn a_restored_job_is_held_until_any_old_attempt_must_have_ended() {
     let mut world = World::new();
-    rejoin(&mut world, machine("n1", 1, 2));
+    rejoin(&mut world, new_node("n1", 1, 2));
     let id = world.submit(one_gpu());
     let span_ms = span_ms(&world, id);
     restore(&mut world, 1);
-    let (node, _) = rejoin(&mut world, machine("n1", 1, 2));
+    let (node, _) = rejoin(&mut world, new_node("n1", 1, 2));
     assert_eq!(world.state.job_view(id).unwrap().task.holds.names(), ["RESTORE"]);
     world.wait(span_ms - 1);
     assert_eq!(world.place(id, &[node]).map_err(|no| no.code), Err(Code::TaskGone));
@@ -105,10 +105,10 @@ fn a_restored_job_is_held_until_any_old_attempt_must_have_ended() {
 #[test]
 fn releasing_a_job_lifts_its_restore_hold() {
     let mut world = World::new();
-    rejoin(&mut world, machine("n1", 1, 2));
+    rejoin(&mut world, new_node("n1", 1, 2));
     let id = world.submit(one_gpu());
     restore(&mut world, 1);
-    let (node, _) = rejoin(&mut world, machine("n1", 1, 2));
+    let (node, _) = rejoin(&mut world, new_node("n1", 1, 2));
     world.run(Command::Release { job: id });
     assert!(world.place(id, &[node]).is_ok());
 }
@@ -117,11 +117,11 @@ fn releasing_a_job_lifts_its_restore_hold() {
 #[test]
 fn releasing_a_user_hold_from_the_backup_keeps_the_restore_hold() {
     let mut world = World::new();
-    rejoin(&mut world, machine("n1", 1, 2));
+    rejoin(&mut world, new_node("n1", 1, 2));
     let id = world.submit(one_gpu());
     world.run(Command::Hold { job: id });
     restore(&mut world, 1);
-    let (node, _) = rejoin(&mut world, machine("n1", 1, 2));
+    let (node, _) = rejoin(&mut world, new_node("n1", 1, 2));
     world.run(Command::Release { job: id });
     assert_eq!(world.state.job_view(id).unwrap().task.holds.names(), ["RESTORE"]);
     world.run(Command::Release { job: id });
@@ -141,23 +141,23 @@ fn holding_and_releasing_a_restored_job_keeps_the_restore_hold() {
 #[test]
 fn after_a_restore_a_node_takes_jobs_only_once_registered_and_not_drained() {
     let mut world = World::new();
-    rejoin(&mut world, machine("n1", 1, 2));
-    let (drained, _) = rejoin(&mut world, machine("n2", 2, 2));
+    rejoin(&mut world, new_node("n1", 1, 2));
+    let (drained, _) = rejoin(&mut world, new_node("n2", 2, 2));
     let out = NodeOut { reason: "fans".into(), evict_in_ms: None };
     world.run(Command::NodeAdmin { node: drained, out: Some(out) });
     restore(&mut world, 1);
     let id = world.submit(one_gpu());
     assert_eq!(world.place(id, &[NodeId(1)]).map_err(|no| no.code), Err(Code::NodeNotReady));
-    rejoin(&mut world, machine("n2", 2, 2));
+    rejoin(&mut world, new_node("n2", 2, 2));
     assert_eq!(world.place(id, &[drained]).map_err(|no| no.code), Err(Code::NodeNotReady));
-    rejoin(&mut world, machine("n1", 1, 2));
+    rejoin(&mut world, new_node("n1", 1, 2));
     assert!(world.place(id, &[NodeId(1)]).is_ok());
 }
 
 #[test]
 fn a_restore_keeps_running_jobs_commits_finished_ones_and_retries_dead_ones() {
     let mut world = World::new();
-    let n1 = machine("n1", 1, 4);
+    let n1 = new_node("n1", 1, 4);
     let (node, _) = rejoin(&mut world, n1.clone());
     let jobs: Vec<JobId> = (0..3).map(|_| world.submit(one_gpu())).collect();
     let tokens: Vec<Token> = jobs.iter().map(|id| world.place(*id, &[node]).expect("it fits")).collect();
@@ -194,7 +194,7 @@ fn a_restore_keeps_running_jobs_commits_finished_ones_and_retries_dead_ones() {
 #[test]
 fn an_attempt_unknown_to_the_backup_must_end_before_its_job_runs_again() {
     let mut world = World::new();
-    let (n1, n2) = (machine("n1", 1, 2), machine("n2", 2, 2));
+    let (n1, n2) = (new_node("n1", 1, 2), new_node("n2", 2, 2));
     let (first, _) = rejoin(&mut world, n1.clone());
     let id = world.submit(one_gpu());
     let old = world.place(id, &[first]).expect("it fits");
@@ -212,11 +212,11 @@ fn an_attempt_unknown_to_the_backup_must_end_before_its_job_runs_again() {
     assert!(again > later);
 }
 
-/// The old cluster may have given the attempt up, and run a later one on another machine.
+/// The old cluster may have given the attempt up, and run a later one on another node.
 #[test]
 fn an_attempt_unstarted_in_the_backup_is_adopted_if_running_and_else_requeued() {
     let mut world = World::new();
-    let n1 = machine("n1", 1, 2);
+    let n1 = new_node("n1", 1, 2);
     let (node, _) = rejoin(&mut world, n1.clone());
     let (runs, never_began) = (world.submit(one_gpu()), world.submit(one_gpu()));
     let tokens = [runs, never_began].map(|id| world.place(id, &[node]).expect("it fits"));
@@ -234,7 +234,7 @@ fn an_attempt_unstarted_in_the_backup_is_adopted_if_running_and_else_requeued() 
 #[test]
 fn a_restore_preempts_an_attempt_that_is_still_pulling_its_image() {
     let mut world = World::new();
-    let n1 = machine("n1", 1, 2);
+    let n1 = new_node("n1", 1, 2);
     let (node, _) = rejoin(&mut world, n1.clone());
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).expect("it fits");
@@ -269,5 +269,5 @@ fn a_restore_clears_locks_and_new_ones_get_higher_tokens() {
 fn a_node_id_from_after_the_backup_is_not_reused() {
     let (mut lost, mut restored) = (World::new(), World::new());
     restore(&mut restored, 77);
-    assert_ne!(lost.register(machine("n1", 1, 2)).0, restored.register(machine("n2", 2, 2)).0);
+    assert_ne!(lost.register(new_node("n1", 1, 2)).0, restored.register(new_node("n2", 2, 2)).0);
 }

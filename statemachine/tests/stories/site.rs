@@ -81,8 +81,8 @@ fn audit_lines(world: &World) -> usize {
 fn an_unchanged_or_rejected_site_file_changes_nothing() {
     let mut world = world_with_lab();
     world.submit(SubmitJob { tenant: "a".into(), ..one_gpu() });
-    let snapshot = |world: &World| (world.state.site(), world.state.meta.clone(), audit_lines(world));
-    let before = snapshot(&world);
+    let observe = |world: &World| (world.state.site(), world.state.meta.clone(), audit_lines(world));
+    let before = observe(&world);
     let changed = Site { policy: Some(SetPolicy::default()), ..lab() };
     for (site, code) in [
         (lab(), None),
@@ -95,7 +95,7 @@ fn an_unchanged_or_rejected_site_file_changes_nothing() {
         (Site::default(), Some(Code::NotEmpty)),
     ] {
         assert_eq!(apply(&mut world, site, true), code);
-        assert_eq!(snapshot(&world), before);
+        assert_eq!(observe(&world), before);
     }
 }
 

@@ -25,7 +25,7 @@ fn waits(world: &World, id: JobId) -> String {
 #[test]
 fn a_child_may_start_once_its_parent_has_started_or_was_cancelled() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let (parent, other) = (world.submit(one_gpu()), world.submit(one_gpu()));
     let children = [vec![], vec![(AT_ONCE, other)], vec![(AfterKind::Ok, parent)]];
     let children = children.map(|more| world.submit(behind(&[vec![(AT_ONCE, parent)], more].concat())));
@@ -41,7 +41,7 @@ fn a_child_may_start_once_its_parent_has_started_or_was_cancelled() {
 #[test]
 fn a_dependency_delay_counts_from_the_parents_start() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let parent = world.submit(one_gpu());
     let early = world.submit(behind(&[(LATER, parent)]));
     world.wait(100_000);
@@ -66,7 +66,7 @@ fn a_dependency_delay_counts_from_the_parents_start() {
 #[test]
 fn a_dependency_delay_counts_from_now_if_the_parents_end_is_in_the_future() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 8));
+    world.register(new_node("n1", 1, 8));
     let parent = world.submit(one_gpu());
     world.wall_ahead_ms = 3_600_000;
     world.run(Command::Cancel { job: parent });
@@ -81,7 +81,7 @@ fn a_dependency_delay_counts_from_now_if_the_parents_end_is_in_the_future() {
 #[test]
 fn setting_the_clock_back_at_most_restarts_a_dependency_delay() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     world.wall_ahead_ms = 3_600_000;
     let parent = world.submit(one_gpu());
     start(&mut world, parent, node);
@@ -97,7 +97,7 @@ fn setting_the_clock_back_at_most_restarts_a_dependency_delay() {
 #[test]
 fn an_array_counts_as_started_once_all_tasks_started_or_were_cancelled() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 3)], &[]));
     let task = |nth| id.nth_task(nth);
     let parents = [

@@ -34,7 +34,7 @@ fn tenant_record<'a>(world: &'a World, name: &str) -> &'a Tenant {
 #[test]
 fn a_parent_tenants_quota_limits_its_subtenants() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     set(&mut world, SetTenant { limit_gpus: Some(Some(4)), ..tenant("lab", "") }).unwrap();
     set(&mut world, tenant("vision", "lab")).unwrap();
     set(&mut world, tenant("speech", "lab")).unwrap();
@@ -53,8 +53,8 @@ fn a_parent_tenants_quota_limits_its_subtenants() {
 #[test]
 fn two_placements_of_one_plan_share_a_quota() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
-    let (other, _) = world.register(machine("n2", 2, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
+    let (other, _) = world.register(new_node("n2", 2, 8));
     set(&mut world, SetTenant { limit_by_type: Some([("h100".into(), 5)].into()), ..tenant("lab", "") }).unwrap();
     let jobs = [world.submit(job_of("lab", 3)), world.submit(job_of("lab", 3))];
     let places = vec![world.placement(jobs[0], &[node]), world.placement(jobs[1], &[other])];
@@ -66,7 +66,7 @@ fn two_placements_of_one_plan_share_a_quota() {
 #[test]
 fn lowering_a_quota_below_usage_blocks_new_jobs_but_stops_none() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     set(&mut world, tenant("lab", "")).unwrap();
     let first = world.submit(job_of("lab", 4));
     world.place(first, &[node]).unwrap();
@@ -82,7 +82,7 @@ fn lowering_a_quota_below_usage_blocks_new_jobs_but_stops_none() {
 #[test]
 fn a_tenant_that_may_not_borrow_stays_within_its_guarantee() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let guaranteed = Some([("h100".into(), 2)].into());
     set(&mut world, SetTenant { guaranteed, may_borrow: Some(false), ..tenant("guest", "") }).unwrap();
     let jobs = [world.submit(job_of("guest", 2)), world.submit(job_of("guest", 1))];
@@ -134,7 +134,7 @@ fn a_time_limit_cannot_exceed_the_maximum_of_any_ancestor_tenant() {
 #[test]
 fn submissions_are_rejected_at_the_tenants_pending_job_limit() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     set(&mut world, SetTenant { max_pending: Some(1), ..tenant("lab", "") }).unwrap();
     let first = world.submit(job_of("lab", 1));
     let again = Command::SubmitJob(Box::new(job_of("lab", 1)));
@@ -148,7 +148,7 @@ fn submissions_are_rejected_at_the_tenants_pending_job_limit() {
 fn usage_accrues_at_each_tenant_level_and_decays() {
     let half = 1_000_000;
     let mut world = World::with(Settings { usage_half_life_ms: half, ..Settings::default() });
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     set(&mut world, tenant("lab", "")).unwrap();
     set(&mut world, tenant("vision", "lab")).unwrap();
     let id = world.submit(job_of("vision", 4));
@@ -203,7 +203,7 @@ fn only_an_empty_tenant_can_be_removed_and_its_old_jobs_keep_its_name() {
 #[test]
 fn a_tenant_with_running_jobs_cannot_change_its_parent() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     set(&mut world, tenant("lab", "")).unwrap();
     set(&mut world, tenant("vision", "")).unwrap();
     let id = world.submit(job_of("vision", 1));

@@ -8,7 +8,7 @@ use statemachine::*;
 
 const SECOND: u64 = 1_000;
 
-/// Jobs of `low` and `higher` make room; a turn is 100 GPU seconds and at least 10 s; a machine of four GPUs.
+/// Jobs of `low` and `higher` make room; a turn is 100 GPU seconds and at least 10 s; a node of four GPUs.
 fn site() -> (World, NodeId) {
     let mut world = World::new();
     for (name, value, preemptible) in [("low", 0, true), ("kept", 0, false), ("higher", 1, true)] {
@@ -17,7 +17,7 @@ fn site() -> (World, NodeId) {
     }
     let turns = SetPolicy { turn_gpu_ms: Some(100 * SECOND), turn_run_ms: Some(10 * SECOND), ..SetPolicy::default() };
     policy(&mut world, turns);
-    let (node, _) = world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
     (world, node)
 }
 

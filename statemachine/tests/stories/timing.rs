@@ -46,7 +46,7 @@ fn cause(world: &World, job: JobId) -> Option<EndCause> {
 #[test]
 fn a_job_becomes_eligible_when_the_wall_clock_reaches_its_begin_time() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let begin_wall_ms = WALL0 + 61_000;
     let id = world.submit(with(JobOptions { begin_wall_ms, ..JobOptions::default() }));
     assert_eq!(world.place(id, &[node]).map_err(|no| no.code), Err(Code::TaskGone));
@@ -100,7 +100,7 @@ fn a_pending_job_is_cancelled_once_it_cannot_meet_its_deadline() {
 #[test]
 fn a_running_attempt_may_pass_its_deadline_but_is_not_retried() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(with(JobOptions { deadline_wall_ms: WALL0 + 60_000, ..JobOptions::default() }));
     let token = world.place(id, &[node]).unwrap();
     world.wait(90_000);
@@ -115,7 +115,7 @@ fn a_running_attempt_may_pass_its_deadline_but_is_not_retried() {
 #[test]
 fn a_job_starts_once_all_its_dependencies_are_satisfied() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let (first, second) = (world.submit(once()), world.submit(once()));
     let child = world.submit(after(&[(AfterKind::Ok, first), (AfterKind::NotOk, second)]));
     end(&mut world, node, first, 0);
@@ -130,7 +130,7 @@ fn a_job_starts_once_all_its_dependencies_are_satisfied() {
 #[test]
 fn an_unsatisfiable_dependency_skips_the_job_and_its_dependents() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let parent = world.submit(once());
     let child = world.submit(after(&[(AfterKind::Ok, parent)]));
     let grandchild = world.submit(after(&[(AfterKind::Corr, child)]));
@@ -147,7 +147,7 @@ fn an_unsatisfiable_dependency_skips_the_job_and_its_dependents() {
 #[test]
 fn dependencies_on_ended_or_archived_jobs_are_resolved_at_submission() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let parent = world.submit(once());
     end(&mut world, node, parent, 0);
     for _ in 0..2 {
@@ -213,7 +213,7 @@ fn start(world: &mut World, node: NodeId, job: SubmitJob) -> (JobId, Token) {
 #[test]
 fn run_times_use_real_time_and_time_limits_use_cluster_time() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = world.register(new_node("n1", 1, 2));
     let began_ms = world.state.meta.real_ms();
     let (job, token) = start(&mut world, node, one_gpu());
     let mut limited = one_gpu();
@@ -245,8 +245,8 @@ fn a_wall_clock_jump_under_a_leader_does_not_count_as_an_outage() {
     let mut world = World::new();
     world.wait(1_000);
     let began_ms = world.state.meta.real_ms();
-    for leap_ms in [3_600_000, -7_200_000] {
-        world.wall_ahead_ms += leap_ms;
+    for clock_jump_ms in [3_600_000, -7_200_000] {
+        world.wall_ahead_ms += clock_jump_ms;
         world.wait(1_000);
     }
     without_a_leader(&mut world, 30_000);
@@ -257,7 +257,7 @@ fn a_wall_clock_jump_under_a_leader_does_not_count_as_an_outage() {
 #[test]
 fn a_start_during_a_leader_outage_keeps_the_agents_start_time() {
     let mut world = World::new();
-    let (node, epoch) = world.register(machine("n1", 1, 1));
+    let (node, epoch) = world.register(new_node("n1", 1, 1));
     let job = world.submit(one_gpu());
     let token = world.place(job, &[node]).expect("it fits");
     let granted_ms = world.state.meta.real_ms();
@@ -275,7 +275,7 @@ fn a_start_during_a_leader_outage_keeps_the_agents_start_time() {
 #[test]
 fn a_start_reported_after_a_cancel_is_still_recorded() {
     let mut world = World::new();
-    let (node, epoch) = world.register(machine("n1", 1, 2));
+    let (node, epoch) = world.register(new_node("n1", 1, 2));
     let [ran, declined] = [(); 2].map(|()| world.submit(one_gpu()));
     let [token, other] = [ran, declined].map(|job| world.place(job, &[node]).expect("it fits"));
     let began_ms = world.state.meta.real_ms() + 20;
@@ -294,7 +294,7 @@ fn a_start_reported_after_a_cancel_is_still_recorded() {
 #[test]
 fn a_start_first_reported_at_registration_keeps_its_actual_time() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 3));
+    let (node, _) = world.register(new_node("n1", 1, 3));
     let jobs = [(); 3].map(|()| world.submit(one_gpu()));
     let [runs, done, reported] = jobs.map(|job| world.place(job, &[node]).expect("it fits"));
     let granted_ms = world.state.meta.real_ms();
@@ -309,7 +309,7 @@ fn a_start_first_reported_at_registration_keeps_its_actual_time() {
             consumed: Default::default(),
         }],
         began_ms: [runs, done, reported].map(|token| (token, granted_ms + 20)).into(),
-        ..machine("n1", 1, 3)
+        ..new_node("n1", 1, 3)
     });
     let began_ms = |token| world.state.leases.get(&token).expect("it runs").value.began_ms();
     assert_eq!((began_ms(runs), began_ms(reported)), (Some(granted_ms + 20), Some(granted_ms)));
@@ -323,7 +323,7 @@ fn only_an_outage_that_the_agent_measured_is_charged() {
         [(3_456_000_000, 13_000, 13_000), (600_000, 613_000, 613_000), (600_000, 0, 613_000)]
     {
         let mut world = World::new();
-        let (node, epoch) = world.register(machine("n1", 1, 1));
+        let (node, epoch) = world.register(new_node("n1", 1, 1));
         let (job, token) = start(&mut world, node, one_gpu());
         world.wait(5_000);
         without_a_leader(&mut world, outage_ms);

@@ -1,4 +1,4 @@
-//! A job that waits gets other GPUs, memory, machines and parents, as stories.
+//! A job that waits gets other GPUs, memory, nodes and parents, as stories.
 
 use super::cancel_tasks::{array, end, start};
 use crate::world::*;
@@ -32,7 +32,7 @@ fn holds(world: &World, id: JobId) -> String {
 #[test]
 fn changing_a_pending_jobs_resources_keeps_its_queue_position() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let (id, _) = (world.submit(job(gpus(8))), world.submit(one_gpu()));
     let queue = |world: &World| world.state.index.queue.keys().copied().collect::<Vec<_>>();
     let (before, stale) = (queue(&world), world.placement(id, &[node]));
@@ -93,7 +93,7 @@ fn changing_a_jobs_resources_drops_its_preemption_claim() {
         let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible };
         world.run(Command::SetPriority(set));
     }
-    let (node, _) = world.register(machine("n1", 1, 4));
+    let (node, _) = world.register(new_node("n1", 1, 4));
     let of = |class: &str| SubmitJob { priority_class: class.into(), ..job(gpus(4)) };
     let (victim, urgent) = (world.submit(of("low")), world.submit(of("high")));
     let token = world.place(victim, &[node]).unwrap();
@@ -108,7 +108,7 @@ fn changing_a_jobs_resources_drops_its_preemption_claim() {
 #[test]
 fn a_dependency_update_replaces_the_parents_and_rejects_cycles() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let [a, b, c, d] = [(); 4].map(|()| world.submit(one_gpu()));
     behind(&mut world, a, &[(AfterKind::Ok, b)]).unwrap();
     behind(&mut world, b, &[(AfterKind::Any, c)]).unwrap();
@@ -129,7 +129,7 @@ fn a_dependency_update_replaces_the_parents_and_rejects_cycles() {
 #[test]
 fn updating_an_array_affects_only_tasks_that_have_not_started() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 8));
+    let (node, _) = world.register(new_node("n1", 1, 8));
     let (first, second) = (world.submit(array(&[(0, 2)], &[])), world.submit(array(&[(0, 2)], &[])));
     assert_eq!(behind(&mut world, first, &[(AfterKind::Ok, first.nth_task(1))]), Err(Code::Conflict));
     behind(&mut world, first, &[(AfterKind::Corr, second)]).unwrap();

@@ -47,16 +47,16 @@ fn a_keys_version_counts_writes_and_resets_after_deletion() {
     let reply = run(&mut world, vec![put("a", "1"), put("b", "1"), KeyOp::Get(KeyRange::below(USER_PREFIX))]).unwrap();
     assert_eq!((reply.succeeded, reply.rev, format_kvs(&reply.found[2])), (true, Revision(1), "a=1 b=1".into()));
     assert_eq!(format_kvs(&run(&mut world, vec![put("a", "2")]).unwrap().found[0]), "a=1");
-    let lives = |world: &World| -> Vec<_> {
+    let key_revisions = |world: &World| -> Vec<_> {
         all(world).into_iter().map(|kv| (kv.create_rev.0, kv.mod_rev.0, kv.version)).collect()
     };
-    assert_eq!(lives(&world), [(1, 2, 2), (1, 1, 1)]);
+    assert_eq!(key_revisions(&world), [(1, 2, 2), (1, 1, 1)]);
     let gone = run(&mut world, vec![KeyOp::Delete(KeyRange::below(USER_PREFIX))]).unwrap();
     assert_eq!((format_kvs(&gone.found[0]), gone.rev), ("a=2 b=1".into(), Revision(3)));
     let nothing = run(&mut world, vec![KeyOp::Delete(KeyRange::below(USER_PREFIX))]).unwrap();
     assert_eq!((nothing.found[0].len(), nothing.rev), (0, Revision(3)), "nothing changed");
     run(&mut world, vec![put("a", "3")]).unwrap();
-    assert_eq!(lives(&world), [(4, 4, 1)]);
+    assert_eq!(key_revisions(&world), [(4, 4, 1)]);
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn past_revisions_are_readable_until_their_events_are_compacted() {
 #[test]
 fn watch_events_carry_a_job_keys_historical_revisions() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();

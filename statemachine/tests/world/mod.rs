@@ -20,7 +20,7 @@ pub use shapes::{any_nodes, gpus, on_nodes};
 pub struct World {
     pub state: State,
     pub clock_ms: u64,
-    /// How far the leader's wall clock has leapt.
+    /// How far the leader's wall clock has jumped.
     pub wall_ahead_ms: i64,
     /// The feature level of its entries.
     pub level: u16,
@@ -228,7 +228,7 @@ pub fn job(shape: Shape) -> SubmitJob {
 
 pub fn share(size: ShareSize) -> Shape {
     let mut shape = gpus(1);
-    shape.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
+    shape.node_selector.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
     shape
 }
 
@@ -236,8 +236,8 @@ pub fn one_gpu() -> SubmitJob {
     job(gpus(1))
 }
 
-/// A machine with GPUs `seed * 100 ..`, 8 cores a NUMA domain, 64 GiB.
-pub fn machine(name: &str, seed: u8, gpus: u8) -> RegisterNode {
+/// A node with GPUs `seed * 100 ..`, 8 cores a NUMA domain, 64 GiB.
+pub fn new_node(name: &str, seed: u8, gpus: u8) -> RegisterNode {
     let count = usize::from(gpus);
     RegisterNode {
         name: name.into(),

@@ -15,7 +15,7 @@ pub fn deployment(min_instances: u32, max_instances: u32) -> DeployService {
 
 /// A node whose agent can probe servers.
 pub fn serving_node(name: &str, seed: u8, gpus: u8) -> RegisterNode {
-    RegisterNode { version: "0.4.0".into(), ..super::machine(name, seed, gpus) }
+    RegisterNode { version: "0.4.0".into(), ..super::new_node(name, seed, gpus) }
 }
 
 impl World {

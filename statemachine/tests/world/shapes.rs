@@ -18,13 +18,13 @@ pub fn on_nodes(nodes: u16) -> Ranks {
     Ranks { nodes, on_each: 1 }
 }
 
-/// An open shape: as few machines as can hold its GPUs.
+/// An open shape: as few nodes as can hold its GPUs.
 pub fn any_nodes() -> Ranks {
     on_nodes(0)
 }
 
 impl Ranks {
-    /// So many processes on each machine.
+    /// So many processes on each node.
     pub fn ranks(self, on_each: u16) -> Self {
         Self { on_each, ..self }
     }
@@ -41,7 +41,7 @@ impl Ranks {
             mix_types: false,
             min_bandwidth_mbps: 0,
             topology: None,
-            machines: None,
+            node_selector: None,
         }
     }
 }

@@ -42,7 +42,7 @@ fn spawn_agent(cluster: &mut Cluster, node: &Recording) {
     let mut agent = ares(&["agent", "--name", "n1", "--allow-root-jobs", "--containers", "off"]);
     agent.args(["--join-token", &cluster.token, "--server", &cluster.servers[0]]);
     agent.arg("--dir").arg(cluster.path("n1")).env("LD_LIBRARY_PATH", node.root());
-    cluster.machine("n1", agent);
+    cluster.run_agent("n1", agent);
 }
 
 /// Kills the agent, breaks the node, and waits until another agent has registered.

@@ -179,22 +179,22 @@ pub fn persisted_copy(job: &v1::Job, rank: u32) -> Option<&v1::PersistedCopy> {
 }
 
 impl CheckpointSnapshot {
-    pub fn new(snapshot: &v1::CheckpointSnapshot) -> Self {
-        let v1::CheckpointSnapshot { path, attempt, step, saved_unix_ms, bytes, copies, nodes } = snapshot.clone();
+    pub fn new(version: &v1::CheckpointSnapshot) -> Self {
+        let v1::CheckpointSnapshot { path, attempt, step, saved_unix_ms, bytes, copies, nodes } = version.clone();
         Self { path, attempt, step, saved: Timestamp::new(saved_unix_ms), bytes, copies, nodes }
     }
 }
 
 /// The size, age and copies of a managed checkpoint in prose.
-pub fn describe_snapshot(snapshot: &v1::CheckpointSnapshot, now_unix_ms: i64) -> String {
-    let age = vocabulary::text::span(u64::try_from(now_unix_ms - snapshot.saved_unix_ms).unwrap_or(0));
-    let copies = match snapshot.copies {
+pub fn describe_checkpoint(version: &v1::CheckpointSnapshot, now_unix_ms: i64) -> String {
+    let age = vocabulary::text::span(u64::try_from(now_unix_ms - version.saved_unix_ms).unwrap_or(0));
+    let copies = match version.copies {
         0 => "no synced, reachable copy".to_owned(),
         1 => "1 copy".to_owned(),
         count => format!("{count} copies"),
     };
-    let nodes = if snapshot.nodes.is_empty() { String::new() } else { format!(" ({})", snapshot.nodes.join(", ")) };
-    format!("{}, saved {age} ago, {copies}{nodes}", vocabulary::text::memory(snapshot.bytes.div_ceil(1 << 20)))
+    let nodes = if version.nodes.is_empty() { String::new() } else { format!(" ({})", version.nodes.join(", ")) };
+    format!("{}, saved {age} ago, {copies}{nodes}", vocabulary::text::memory(version.bytes.div_ceil(1 << 20)))
 }
 
 /// The GPUs of a part in prose: `1 GPU (#0)`, `0.25 GPU (#1)`, `2 GPUs (#0, #3)`. `None` if it has none.

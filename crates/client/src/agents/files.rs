@@ -72,7 +72,7 @@ pub fn refused(source: &Source, status: Status) -> Failure {
     }
 }
 
-/// The hint of `ares run` about files in a fresh directory, if there are any and their machine answers in time.
+/// The hint of `ares run` about files in a fresh directory, if there are any and their node answers in time.
 pub async fn artifacts_hint(follower: &Follower, job: &v1::Job) -> Option<String> {
     let is_fresh = job.spec.as_ref()?.body.as_ref()?.cwd.is_empty();
     if !is_fresh {

@@ -46,7 +46,7 @@ pub async fn copy(
         offset = offset.max(which.from_byte);
     }
     let mut pull = Progress::new();
-    let mut unheard_since = tokio::time::Instant::now();
+    let mut silent_since = tokio::time::Instant::now();
     let mut has_looked = false;
     loop {
         let request = v1::ReadLogRequest {
@@ -85,20 +85,20 @@ pub async fn copy(
         }
         if failure.is_none() || offset > start {
             has_warned = false;
-            unheard_since = tokio::time::Instant::now();
+            silent_since = tokio::time::Instant::now();
         }
         if source.permit.is_some() && failure.as_ref().is_none_or(is_refusal) {
             // The permit has expired.
             source.permit = fetch_job(follower, job_id).await?.permit;
         }
-        let unheard = unheard_since.elapsed();
-        if unheard > LIVENESS_CHECK_DELAY && which.follow && !ended {
+        let silence = silent_since.elapsed();
+        if silence > LIVENESS_CHECK_DELAY && which.follow && !ended {
             let job = fetch_job(follower, job_id).await?;
             // An attempt that could not start is over soon, and the next one may have ended by now.
             let newest = job.result.as_ref().map_or(job.token, |result| result.token);
             if job.result.is_some() && newest == source.token {
                 ended = true;
-                unheard_since = tokio::time::Instant::now();
+                silent_since = tokio::time::Instant::now();
             } else if newest != source.token {
                 let over = job.attempts.iter().find(|attempt| attempt.token == source.token);
                 match over.and_then(could_not_start) {
@@ -111,7 +111,7 @@ pub async fn copy(
                 return Ok(true);
             } else if job.reason_code == PULLING {
                 if !which.is_own || which.say_where {
-                    pull.update(&format!("Job {job_id}: {}, for {} s", job.reason, unheard.as_secs()));
+                    pull.update(&format!("Job {job_id}: {}, for {} s", job.reason, silence.as_secs()));
                 }
             } else if !has_warned {
                 has_warned = true;
@@ -124,7 +124,7 @@ pub async fn copy(
                 source = now;
             }
             tokio::time::sleep(Duration::from_millis(400)).await;
-        } else if unheard >= agent_timeout(&follower.client) {
+        } else if silence >= agent_timeout(&follower.client) {
             let starts = !ended && is_live(follower, job_id, &source).await;
             return Err(if starts { absent(job_id, &source, failure) } else { gone(&source, failure) });
         }
@@ -229,7 +229,7 @@ async fn read(
     // A followed job may be silent for days.
     let hasty = if request.follow { None } else { Some(client) };
     let chunks = in_time(client, agent.read_log(request)).await?.into_inner();
-    // The machine may have pulled an image until now.
+    // The node may have pulled an image until now.
     output::clear();
     pass_on(chunks, hasty, offset, |chunk| printer.print_chunk(chunk)).await
 }

@@ -1,5 +1,5 @@
 //! Output that went to a file of the job's user. The log names the file in its first lines; it is read on the caller's
-//! machine, with the caller's rights.
+//! node, with the caller's rights.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -142,7 +142,7 @@ pub async fn copy_with_file(
     // Lines in a shared file cannot be attributed to a writer.
     let letters = pattern_letters(&files.stdout);
     let task_of_file = which.task.filter(|_| letters.contains(['j', 'J', 'a']));
-    // No file takes the output of several machines.
+    // No file takes the output of several nodes.
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
     let is_of_one_rank = letters.contains('t') || shape.is_some_and(|shape| shape.ranks_per_node <= 1);
     let labels = OutputSelector { task: task_of_file, all_ranks: which.all_ranks && is_of_one_rank, ..which };

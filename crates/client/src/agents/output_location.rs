@@ -13,13 +13,13 @@ use crate::connect::shown_user;
 use crate::output;
 use crate::output::humanize::moment;
 
-/// `ares show` does not wait longer for a silent machine.
+/// `ares show` does not wait longer for a silent node.
 pub const AGENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the newest attempt's output lies, and how long it is kept.
 pub struct OutputLocation {
     pub node: String,
-    /// `None` if the machine does not answer.
+    /// `None` if the node does not answer.
     pub directory: Option<String>,
     /// Retention after the job's end, if the agent reported it.
     pub keep_ms: Option<i64>,
@@ -68,7 +68,7 @@ impl fmt::Display for OutputLocation {
     }
 }
 
-/// `None` if there is no output, or if the attempt's machine is no longer known.
+/// `None` if there is no output, or if the attempt's node is no longer known.
 pub async fn locate_output(client: &Client, job: &v1::Job) -> Option<OutputLocation> {
     let last = job.attempts.last().filter(|_| job.token == 0);
     let (node, address, token) = match (job.parts.first(), last) {

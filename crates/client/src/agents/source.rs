@@ -29,7 +29,7 @@ pub struct OutputSelector {
     pub all_ranks: bool,
     /// The array task whose name prefixes each line, when several are printed.
     pub task: Option<JobRef>,
-    /// The output begins with lines of its machine, which name the files that take it.
+    /// The output begins with lines of its node, which name the files that take it.
     pub names_files: bool,
     /// Prefixes each line with the time at which it was written.
     pub timestamps: bool,
@@ -84,7 +84,7 @@ pub fn check_rank(job: &v1::Job, rank: u32) -> Result<(), Failure> {
 /// How many processes the job has.
 pub fn ranks(job: &v1::Job) -> u32 {
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.clone()).unwrap_or_default();
-    // If the cluster chose the machines, their number is that of an attempt.
+    // If the cluster chose the nodes, their number is that of an attempt.
     let held = job.attempts.iter().map(|attempt| attempt.nodes.len()).chain([job.parts.len()]).max().unwrap_or(0);
     let nodes = if shape.nodes == 0 { held.max(1) as u32 } else { shape.nodes };
     nodes * shape.ranks_per_node.max(1)
@@ -145,7 +145,7 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: OutputSelector) -
     Ok(Some(of(past.token, &machine.name, machine.address)))
 }
 
-/// The machine that has this name, or had it when an attempt ran there.
+/// The node that has this name, or had it when an attempt ran there.
 pub fn find_node(nodes: Vec<v1::Node>, name: &str) -> Option<v1::Node> {
     nodes.into_iter().find(|node| node.name == name || node.former_names.iter().any(|former| former == name))
 }

@@ -24,7 +24,7 @@ const SILENT: &str = "its agent did not respond in time";
 const NO_LOAD: &str =
     "no utilisation samples yet: the agent samples every 10 s, and simulated GPUs report none by default";
 
-/// One machine of a running job.
+/// One node of a running job.
 pub struct NodeUsage {
     pub node: String,
     /// The job's GPUs there: their numbers and UUIDs.
@@ -83,15 +83,15 @@ impl NodeUsage {
 
 /// The lines of `ares show`, each behind its head.
 pub fn lines(all: &[NodeUsage]) -> Vec<(String, String)> {
-    let are_few = all.iter().map(|machine| machine.gpus.len()).sum::<usize>() <= MAX_LISTED_GPUS;
+    let are_few = all.iter().map(|node| node.gpus.len()).sum::<usize>() <= MAX_LISTED_GPUS;
     let mut lines = Vec::new();
-    for machine in all {
-        let uses = machine
+    for node in all {
+        let uses = node
             .response
             .as_ref()
             .map_or_else(|why| format!("unknown, because {why}"), |response| of_ranks(&response.ranks));
-        lines.push(("Uses".to_owned(), format!("on {}: {uses}", machine.node)));
-        let Some(response) = machine.response.as_ref().ok().filter(|_| !machine.gpus.is_empty()) else { continue };
+        lines.push(("Uses".to_owned(), format!("on {}: {uses}", node.node)));
+        let Some(response) = node.response.as_ref().ok().filter(|_| !node.gpus.is_empty()) else { continue };
         if response.gpus.is_empty() {
             lines.push(("  GPUs".to_owned(), NO_LOAD.to_owned()));
         } else if are_few {
@@ -101,7 +101,7 @@ pub fn lines(all: &[NodeUsage]) -> Vec<(String, String)> {
                     seen.map_or("not measured".to_owned(), |seen| of_gpus(std::slice::from_ref(seen))),
                 )
             };
-            lines.extend(machine.each_gpu().map(line));
+            lines.extend(node.each_gpu().map(line));
         } else {
             lines.push(("  GPUs".to_owned(), of_gpus(&response.gpus)));
         }

@@ -66,7 +66,7 @@ impl JobArgs {
     /// The simulated machine that `--gpus sim:NAME` asks for.
     pub fn machine(&self) -> Option<String> {
         self.request.gpus.iter().find_map(|gpus| match gpus {
-            Gpus::Machine(machine) => Some(machine.clone()),
+            Gpus::Machine(node) => Some(node.clone()),
             Gpus::Count(_) | Gpus::Types(..) | Gpus::Share(..) => None,
         })
     }
@@ -122,7 +122,7 @@ impl JobArgs {
         mail::ignored_types_warning(&self.request)
     }
 
-    /// The spec for a cluster, which can't simulate a machine for the job.
+    /// The spec for a cluster, which can't simulate a node for the job.
     pub fn cluster_spec(&self, retries: u32) -> Result<v1::JobSpec, Failure> {
         self.reject_simulated_gpus()?;
         self.spec(retries, None)
@@ -130,8 +130,8 @@ impl JobArgs {
 
     /// Only `ares dev` takes `--gpus sim:NAME`.
     pub fn reject_simulated_gpus(&self) -> Result<(), Failure> {
-        if let Some(machine) = self.machine() {
-            return Err(Failure::usage(format!("--gpus {machine:?} is not a number of GPUs"))
+        if let Some(node) = self.machine() {
+            return Err(Failure::usage(format!("--gpus {node:?} is not a number of GPUs"))
                 .advise("to simulate a node, use `ares agent --gpus` or `ares dev --gpus`"));
         }
         Ok(())
@@ -169,7 +169,7 @@ impl JobArgs {
         self.request.upload.as_deref().filter(|dir| !dir.is_empty())
     }
 
-    /// Sends the directory of `--upload`, if any, and names its snapshot in the spec.
+    /// Sends the directory of `--upload`, if any, and names its archive in the spec.
     pub async fn send_upload(&self, client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
         let of_project = self.context.project.iter().flat_map(|project| &project.env_files);
         let env_files: Vec<PathBuf> =

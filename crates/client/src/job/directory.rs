@@ -19,7 +19,7 @@ const IMPLICIT_FILES: [(&str, &[&str]); 6] = [
     ("pixi", &["pixi.toml", "pyproject.toml"]),
 ];
 
-/// The directory in which a job starts, and its inode. With an inode, a machine on which the path is another directory
+/// The directory in which a job starts, and its inode. With an inode, a node on which the path is another directory
 /// may start the job in a fresh one; 0 = the user named the directory.
 pub fn resolve(named: &str, command: &[String], rule: Option<Start>) -> Result<(String, u64), Failure> {
     if !named.is_empty() {
@@ -35,7 +35,7 @@ pub fn resolve(named: &str, command: &[String], rule: Option<Start>) -> Result<(
     Ok(place.filter(|(path, _)| wanted(path)).unwrap_or_default())
 }
 
-/// The directory that `--chdir` names. A relative path is resolved here, since the machines don't know the current
+/// The directory that `--chdir` names. A relative path is resolved here, since the nodes don't know the current
 /// directory.
 fn resolve_chdir(named: &str) -> Result<String, Failure> {
     if named.starts_with('/') {
@@ -49,7 +49,7 @@ fn resolve_chdir(named: &str) -> Result<String, Failure> {
     Ok(path.to_owned())
 }
 
-/// The current directory, by the shell's name for it: if that is a link to shared storage, other machines may know only
+/// The current directory, by the shell's name for it: if that is a link to shared storage, other nodes may know only
 /// the link.
 pub fn current() -> Result<PathBuf, Failure> {
     let real = std::env::current_dir()

@@ -11,7 +11,7 @@ use crate::exit::Failure;
 use crate::settings::{self, Key};
 use crate::values::pairs;
 
-/// Directories that the agent puts before PATH, if the machine has them.
+/// Directories that the agent puts before PATH, if the node has them.
 const PATH_PREPEND: &str = "ARES_PATH_PREPEND";
 /// Variables that hold the root of an activated environment.
 pub const VIRTUAL_ENV_ROOTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];

@@ -31,7 +31,7 @@ pub async fn adapt_to_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(
     if level < 2 {
         let body = spec.body.get_or_insert_default();
         if body.cwd_inode != 0 {
-            // Without the inode a machine can't tell whether it has the same directory.
+            // Without the inode a node can't tell whether it has the same directory.
             (body.cwd, body.cwd_inode) = (String::new(), 0);
         }
         body.input = false;

@@ -1,5 +1,5 @@
-//! Finds mistakes in a job's command before it is submitted. Only a command that fails on every machine is refused,
-//! since a machine may have what is missing here.
+//! Finds mistakes in a job's command before it is submitted. Only a command that fails on every node is refused,
+//! since a node may have what is missing here.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -22,7 +22,7 @@ const INTERPRETERS: [&str; 7] = ["python", "bash", "sh", "zsh", "perl", "ruby", 
 const SCRIPTS: [&str; 6] = [".py", ".sh", ".bash", ".pl", ".R", ".jl"];
 /// Bytes of a script that are looked at.
 const MAX_SCANNED_BYTES: u64 = 1 << 18;
-/// Directories of programs that every machine has.
+/// Directories of programs that every node has.
 const USUAL: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 /// Where the user typed the command.
@@ -31,18 +31,18 @@ pub struct SubmitContext<'a> {
     pub here: &'a Path,
     /// The user's PATH.
     pub path: &'a OsStr,
-    /// Names of the user's variables, without those that each machine sets for its jobs.
+    /// Names of the user's variables, without those that each node sets for its jobs.
     pub own: &'a BTreeSet<String>,
     /// The options before the command.
     pub options: &'a [String],
 }
 
-/// Refuses a first word that no machine can execute.
+/// Refuses a first word that no node can execute.
 pub fn check_program(body: &v1::Body, place: &SubmitContext, starts_now: bool) -> Result<(), Failure> {
     let Some(program) = body.argv.first().filter(|_| attached_script(body).is_none()) else { return Ok(()) };
     let is_line =
         program.split_once(' ').is_some_and(|(first, _)| !first.contains('/') && found(first, place.path).is_some());
-    // With --chdir, "test runs/go.sh" may be a path on the machines.
+    // With --chdir, "test runs/go.sh" may be a path on the nodes.
     let may_be_there = program.contains('/') && !body.cwd.is_empty() && body.cwd_inode == 0;
     let why = match is_line && !may_be_there && !place.here.join(program).exists() {
         true => of_program(body, program, place),
@@ -56,7 +56,7 @@ pub fn check_program(body: &v1::Body, place: &SubmitContext, starts_now: bool) -
     why.map_or(Ok(()), |why| Err(Failure::usage("the command cannot start, so nothing was submitted").advise(why)))
 }
 
-/// Warnings about the command; an error if it can't work on any machine.
+/// Warnings about the command; an error if it can't work on any node.
 pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String>, Failure> {
     let Some(program) = body.argv.first() else { return Ok(Vec::new()) };
     if let Some(text) = attached_script(body) {

@@ -7,7 +7,7 @@ use job_runtime::variables::{RANK_VARIABLES, RESERVED_VARIABLES};
 
 use crate::input::shell_script::{code, is_part};
 
-/// The hint about a script. `own`: variables of the user that no machine sets by itself; `env`: those of the job.
+/// The hint about a script. `own`: variables of the user that no node sets by itself; `env`: those of the job.
 pub fn missing_variables_hint(
     name: &str,
     text: &str,

@@ -27,7 +27,7 @@ use crate::submit::command_line::Line;
 const OF_THE_SESSION: [&str; 7] =
     ["DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY", "XDG_RUNTIME_DIR", "SSH_CLIENT", "SSH_CONNECTION", "SSH_TTY"];
 
-/// Warnings about the command before it is submitted; an error if it fails on every machine.
+/// Warnings about the command before it is submitted; an error if it fails on every node.
 pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     spec.body.iter().filter(|_| spec.array.is_some()).try_for_each(slurm_usage::check_index)?;
     let mut options: Vec<String> = std::env::args().take_while(|word| word != "--").collect();

@@ -21,7 +21,7 @@ pub fn status(job_id: u64, why: Option<&v1::Why>) -> String {
     }
 }
 
-/// The warning for a job that was accepted, and that no machine of the cluster can run. `stop`: what ends its wait.
+/// The warning for a job that was accepted, and that no node of the cluster can run. `stop`: what ends its wait.
 pub fn infeasible_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: &str) -> Option<String> {
     /// A typical wait for a node to return.
     const SUGGESTED_DEADLINE_MS: u64 = 600_000;
@@ -50,7 +50,7 @@ pub fn unlimited(spec: &v1::JobSpec) -> Option<&'static str> {
         .then_some("--signal is sent before the time limit, but this job has none. Set one with --time-limit.")
 }
 
-/// The hint for a job of several processes on a machine, of which each would start several more.
+/// The hint for a job of several processes on a node, of which each would start several more.
 pub fn launched_twice(spec: &v1::JobSpec) -> Option<String> {
     const LAUNCHERS: [&str; 6] =
         ["torchrun", "torch.distributed.run", "torch.distributed.launch", "mpirun", "mpiexec", "horovodrun"];

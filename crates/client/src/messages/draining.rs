@@ -1,11 +1,11 @@
-//! Jobs on machines that are being drained: the state RUNNING alone would hide that they go back to the queue.
+//! Jobs on nodes that are being drained: the state RUNNING alone would hide that they go back to the queue.
 
 use proto::{Client, v1};
 
 use crate::connect::calls::machines_of;
 use crate::output::humanize::to_come;
 
-/// When the job goes back to the queue, if one of its machines is being drained.
+/// When the job goes back to the queue, if one of its nodes is being drained.
 pub async fn drain_notice(client: &Client, job: &v1::Job) -> Option<String> {
     let nodes = machines_of(client, std::slice::from_ref(job)).await;
     leaves(job, &nodes, jiff::Timestamp::now().as_millisecond())

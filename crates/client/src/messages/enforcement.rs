@@ -1,4 +1,4 @@
-//! What holds a job to its share of its machines: `ares why` tells it of a job that runs.
+//! What holds a job to its share of its nodes: `ares why` tells it of a job that runs.
 
 use proto::{Client, v1};
 
@@ -6,7 +6,7 @@ use crate::connect::calls::machines_of;
 
 const RESOURCES: [&str; 3] = ["memory", "cores", "devices"];
 
-/// A text for each machine of the job.
+/// A text for each node of the job.
 pub async fn describe_limits(client: &Client, job: &v1::Job) -> Vec<String> {
     let nodes = machines_of(client, std::slice::from_ref(job)).await;
     let is_its = |node: &&v1::Node| job.parts.iter().any(|part| part.node == node.name);

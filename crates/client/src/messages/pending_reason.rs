@@ -32,7 +32,7 @@ pub fn line(job: &v1::Job) -> Option<String> {
     })
 }
 
-/// The cluster's reason. If no machine satisfies a constraint, the reason holds only counts, so the text explains the
+/// The cluster's reason. If no node satisfies a constraint, the reason holds only counts, so the text explains the
 /// constraint instead.
 pub fn plain(reason: &str) -> String {
     let Some(constraint) = compat::unsatisfied_constraint(reason) else { return reason.to_owned() };

@@ -1,4 +1,4 @@
-//! Jobs on silent machines: it is not known whether they still run, which the state RUNNING alone would hide.
+//! Jobs on silent nodes: it is not known whether they still run, which the state RUNNING alone would hide.
 
 use proto::{Client, v1};
 
@@ -16,8 +16,8 @@ pub async fn machines(client: &Client, jobs: &[v1::Job]) -> SilentNodes {
 }
 
 fn of_partners(jobs: &[v1::Job], partners: &SilentNodes) -> SilentNodes {
-    let unheard = jobs.iter().filter_map(|job| Some((job, *partners.get(&job.lent.as_ref()?.cluster)?)));
-    unheard.flat_map(|(job, heard_ms)| job.parts.iter().map(move |part| (part.node.clone(), heard_ms))).collect()
+    let silent = jobs.iter().filter_map(|job| Some((job, *partners.get(&job.lent.as_ref()?.cluster)?)));
+    silent.flat_map(|(job, heard_ms)| job.parts.iter().map(move |part| (part.node.clone(), heard_ms))).collect()
 }
 
 fn silent(nodes: &[v1::Node]) -> SilentNodes {
@@ -25,7 +25,7 @@ fn silent(nodes: &[v1::Node]) -> SilentNodes {
     silent.map(|node| (node.name.clone(), node.heard_ms_ago)).collect()
 }
 
-/// Lines of `ares show`: the job's silent machines, and the remarks of its machines' agents.
+/// Lines of `ares show`: the job's silent nodes, and the remarks of its nodes' agents.
 pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(&'static str, String)> {
     let nodes = machines_of(client, std::slice::from_ref(job)).await;
     let is_its = |node: &&v1::Node| job.parts.iter().any(|part| part.node == node.name);
@@ -34,7 +34,7 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(&'static str, String)
     silence_warnings(job, &silent(&nodes)).into_iter().map(|warning| ("Silent", warning)).chain(remarks).collect()
 }
 
-/// The machines of a job as `ares queue` lists them.
+/// The nodes of a job as `ares queue` lists them.
 pub fn marked(job: &v1::Job, silent: &SilentNodes) -> String {
     let name = |part: &v1::PlacedPart| match silent.contains_key(&part.node) {
         true => format!("{} (silent)", part.node),
@@ -43,7 +43,7 @@ pub fn marked(job: &v1::Job, silent: &SilentNodes) -> String {
     job.parts.iter().map(name).collect::<Vec<_>>().join(",")
 }
 
-/// Warnings about the job's silent machines, a line each.
+/// Warnings about the job's silent nodes, a line each.
 fn silence_warnings(job: &v1::Job, silent: &SilentNodes) -> Vec<String> {
     let line = |part: &v1::PlacedPart| {
         // A leader knows nothing of the time before its term.

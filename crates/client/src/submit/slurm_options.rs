@@ -1,7 +1,7 @@
 //! Options of Slurm in the terms of Ares.
 //!
 //! In Slurm a job's script runs once, and its tasks are what `srun` starts. So the script gets the cores, memory and GPUs
-//! of all tasks on its machine, in one process. Ares starts that process on each machine.
+//! of all tasks on its node, in one process. Ares starts that process on each node.
 
 use std::ops::Range;
 
@@ -158,12 +158,12 @@ pub enum Translation {
 struct RequestContext {
     names_nodes: bool,
     nodes: u32,
-    /// Tasks, and their GPUs, on each machine.
+    /// Tasks, and their GPUs, on each node.
     tasks: u32,
     gpus: u32,
     cpus: Option<u32>,
     cpus_of_gpu: Option<u32>,
-    /// Processes that share what a machine's tasks ask for.
+    /// Processes that share what a node's tasks ask for.
     ranks: u32,
 }
 
@@ -277,7 +277,7 @@ pub fn in_their_words(text: &str) -> String {
     text.split(' ').map(word).collect::<Vec<_>>().join(" ")
 }
 
-/// The tasks that a script wants on each machine.
+/// The tasks that a script wants on each node.
 pub fn tasks(options: &[SlurmOption]) -> u32 {
     RequestContext::of(options, &[]).tasks
 }
@@ -311,8 +311,8 @@ fn effective(options: Vec<SlurmOption>) -> Vec<SlurmOption> {
     (0..options.len()).filter(counts).map(|at| options[at].clone()).collect()
 }
 
-/// Translates one option. Slurm counts some resources for the whole job; Ares counts them per machine if the job names
-/// machines, and cores and memory per process.
+/// Translates one option. Slurm counts some resources for the whole job; Ares counts them per node if the job names
+/// nodes, and cores and memory per process.
 fn translate(theirs: &str, ours: &str, value: &str, context: &RequestContext) -> Vec<String> {
     let one = |value: &str| vec![format!("{ours}={value}")];
     let number = || value.parse::<u32>().unwrap_or(1);
@@ -336,7 +336,7 @@ fn translate(theirs: &str, ours: &str, value: &str, context: &RequestContext) ->
         }
         "--cpus-per-task" => cores(number().saturating_mul(context.tasks)),
         "--cpus-per-gpu" => cores(number().saturating_mul(context.gpus.max(1))),
-        // `--mem 0` is Slurm's form for all memory of the machine.
+        // `--mem 0` is Slurm's form for all memory of the node.
         "--mem" if value == "0" => Vec::new(),
         "--mem" => one(&times(value, 1, context.ranks)),
         "--mem-per-cpu" => {
@@ -406,7 +406,7 @@ pub fn gpus(value: &str) -> (Option<&str>, u32) {
     (kind, count.parse().unwrap_or(1))
 }
 
-/// `2-4`, `2,4`: the least number of machines.
+/// `2-4`, `2,4`: the least number of nodes.
 fn least(value: &str) -> &str {
     value.split(['-', ',']).next().unwrap_or(value)
 }

@@ -1,4 +1,4 @@
-//! Warns about what works in the directory but will not in its snapshot. What `.aresignore` excludes is intended.
+//! Warns about what works in the directory but will not in its archive. What `.aresignore` excludes is intended.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -32,7 +32,7 @@ struct Job<'a> {
     words: Vec<String>,
 }
 
-/// `start`: the job's working directory within the snapshot.
+/// `start`: the job's working directory within the archive.
 pub fn warnings(listing: &Listing, start: &Path, body: &v1::Body) -> Vec<String> {
     let job = Job::new(listing, start, body);
     let findings = [

@@ -161,7 +161,7 @@ impl Listing {
         is_dotenv(path) && !(is_template() && self.is_tracked(path))
     }
 
-    /// Where the snapshot has its copy of what an absolute path leads to.
+    /// Where the archive has its copy of what an absolute path leads to.
     pub fn locate(&self, path: &Path) -> Option<PathBuf> {
         let relative = path.canonicalize().ok()?.strip_prefix(&self.root).ok()?.to_owned();
         (relative.as_os_str().is_empty() || self.entries.contains_key(&relative)).then_some(relative)

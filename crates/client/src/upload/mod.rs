@@ -1,4 +1,4 @@
-//! `--upload`: takes a snapshot of a directory and sends it to the replicas.
+//! `--upload`: makes an archive of a directory and sends it to the replicas.
 
 mod archive;
 mod differences;
@@ -24,7 +24,7 @@ use listing::{Listing, MAX_NAMES_SHOWN};
 
 const MAX_NAMES_IN_PREVIEW: usize = 50;
 
-/// Returns once the snapshot of `dir` is durable, and names it in the spec.
+/// Returns once the archive of `dir` is durable, and names it in the spec.
 pub async fn send(
     client: &Client,
     dir: impl AsRef<Path>,
@@ -68,7 +68,7 @@ pub async fn preview(
     Ok(())
 }
 
-/// Also returns where the job starts within the snapshot, which replaces the spec's working directory.
+/// Also returns where the job starts within the archive, which replaces the spec's working directory.
 async fn prepare(
     client: &Client,
     dir: &Path,
@@ -97,7 +97,7 @@ async fn prepare(
     Ok((listing, directory.to_owned()))
 }
 
-/// The place of `--chdir` in the snapshot, or that of the current directory, or else the top.
+/// The place of `--chdir` in the archive, or that of the current directory, or else the top.
 fn start_directory(listing: &Listing, chdir: &str) -> Result<PathBuf, Failure> {
     let start = if chdir.is_empty() { directory::current()? } else { chdir.into() };
     match start.canonicalize().unwrap_or_default().strip_prefix(&listing.root) {

@@ -1,4 +1,4 @@
-//! Refuses a command that names a file which its snapshot lacks.
+//! Refuses a command that names a file which its archive lacks.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -13,7 +13,7 @@ const INTERPRETERS: [&str; 5] = ["python", "python3", "torchrun", "bash", "sh"];
 const OUTPUT_WORDS: [&str; 6] = ["out", "outfile", "output", "save", "log", "logfile"];
 const COPY_ADVICE: &str = "copy the file to an uploaded directory, or use its absolute path on the nodes";
 
-/// `start`: the job's working directory within the snapshot.
+/// `start`: the job's working directory within the archive.
 pub fn check(listing: &Listing, start: &Path, body: &v1::Body) -> Result<(), Failure> {
     let here = listing.root.join(start);
     if let Some(file) = entry_point(&body.argv).filter(|file| script(body).is_empty() && !here.join(file).exists()) {
@@ -86,7 +86,7 @@ fn entry_point(argv: &[String]) -> Option<&str> {
     Path::new(file).is_relative().then_some(file)
 }
 
-/// What to do if the snapshot lacks a path that exists here. An absolute link may lead to shared storage.
+/// What to do if the archive lacks a path that exists here. An absolute link may lead to shared storage.
 pub fn advice_if_missing(listing: &Listing, path: &Path) -> Option<String> {
     let (mut at, mut rest) = (PathBuf::new(), path.components());
     while let Some(part) = rest.next() {

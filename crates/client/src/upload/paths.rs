@@ -1,4 +1,4 @@
-//! Lexical operations on paths within a snapshot.
+//! Lexical operations on paths within an archive.
 
 use std::ffi::OsStr;
 use std::path::{Component, Path, PathBuf};

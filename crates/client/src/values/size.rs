@@ -14,7 +14,7 @@ pub fn size_mib(option: &str, text: &str) -> Result<u64, Failure> {
     };
     let value = shift.and_then(|shift| in_units(digits.trim(), 1 << shift));
     value.filter(|mib| *mib > 0).ok_or_else(|| {
-        // Slurm's form for all memory of the machine.
+        // Slurm's form for all memory of the node.
         let advice = match (option, value) {
             ("--mem", Some(0)) => "omit it to get a share of the node's memory in proportion to the job's GPUs",
             _ => "for example, 512MiB or 16GiB",

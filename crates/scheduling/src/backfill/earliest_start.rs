@@ -15,7 +15,7 @@ use super::gpu_availability::GpuAvailability;
 use super::guaranteed_demand::CompetingTenants;
 use crate::placement::allocations::{self, Allocation, ENDLESS_MS, ReservedPart};
 use crate::placement::candidates::candidates_on;
-use crate::placement::free_resources::Machines;
+use crate::placement::free_resources::PlanNodes;
 use crate::placement::node_filter::AllowedNodes;
 use crate::plan::cache::Cache;
 use crate::topology::network_domains::{Candidate, Path, domain_for, rank_order_key};
@@ -123,7 +123,7 @@ type SelectedNodes = Vec<(NodeId, Option<GpuTypeId>)>;
 /// The earliest start of a gang that runs for `length_ms` (`None` = indefinitely). Returns `None` if the nodes are
 /// reserved indefinitely, or if `rivals` never leave enough. Adds the cost to `steps`.
 pub(crate) fn earliest(
-    machines: &Machines<'_>,
+    nodes: &PlanNodes<'_>,
     (cache, availability): (&mut Cache, &mut GpuAvailability),
     (shape, length_ms): (&Shape, Option<u64>),
     rivals: Option<&CompetingTenants<'_>>,
@@ -131,28 +131,28 @@ pub(crate) fn earliest(
 ) -> Option<FutureStart> {
     // A gang that ends before a reservation begins need not wait for the end of that.
     let gang_ms = length_ms.filter(|_| shape.nodes > 1);
-    for horizon_ms in machines.windows_ahead().take(gang_ms.map_or(0, |_| MAX_HORIZONS)) {
+    for horizon_ms in nodes.windows_ahead().take(gang_ms.map_or(0, |_| MAX_HORIZONS)) {
         let query = (shape, length_ms, Some(horizon_ms));
-        let start = earliest_before(machines, (cache, availability), query, rivals, steps);
+        let start = earliest_before(nodes, (cache, availability), query, rivals, steps);
         let ends = |start: &FutureStart| start.at_ms.saturating_add(gang_ms.unwrap_or(u64::MAX)) <= horizon_ms;
         if let Some(start) = start.filter(ends) {
             return Some(start);
         }
     }
     let is_known = |start: &FutureStart| start.at_ms < ENDLESS_MS;
-    let start = earliest_before(machines, (cache, availability), (shape, length_ms, Some(u64::MAX)), rivals, steps);
-    if start.as_ref().is_some_and(is_known) || gang_ms.is_none() || !machines.has_future_reservations() {
+    let start = earliest_before(nodes, (cache, availability), (shape, length_ms, Some(u64::MAX)), rivals, steps);
+    if start.as_ref().is_some_and(is_known) || gang_ms.is_none() || !nodes.has_future_reservations() {
         return start;
     }
     // A node may be reserved for a job without a time limit that starts after this gang has ended.
-    let before = earliest_before(machines, (cache, availability), (shape, length_ms, None), rivals, steps);
+    let before = earliest_before(nodes, (cache, availability), (shape, length_ms, None), rivals, steps);
     before.filter(is_known).or(start)
 }
 
 /// The earliest start at which a gang's nodes stay free up to its horizon, and a single node for as long as the
 /// job may run.
 fn earliest_before(
-    machines: &Machines<'_>,
+    plan_nodes: &PlanNodes<'_>,
     (cache, availability): (&mut Cache, &mut GpuAvailability),
     query: StartQuery<'_>,
     rivals: Option<&CompetingTenants<'_>>,
@@ -162,39 +162,39 @@ fn earliest_before(
     let mut soonest = StartSearch { rivals, ..StartSearch::default() };
     let chosen = cache.fleet.chosen_by(shape);
     for (time, id) in
-        &*availability.for_shape(machines, shape, chosen.as_ref().and_then(AllowedNodes::allow_list), steps)
+        &*availability.for_shape(plan_nodes, shape, chosen.as_ref().and_then(AllowedNodes::allow_list), steps)
     {
         if soonest.is_late(shape, *time) {
             break;
         }
         *steps += 1;
-        let Some(node) = machines.state.nodes.get(id) else { continue };
-        let usable = machines.is_open(*id) && shape.allows(&node.value);
+        let Some(node) = plan_nodes.state.nodes.get(id) else { continue };
+        let usable = plan_nodes.is_open(*id) && shape.allows(&node.value);
         if let Some(domain) = domain_for(&node.value, shape).filter(|_| usable) {
-            examine_node(machines, cache, query, (*id, &node.value, domain), &mut soonest, steps);
+            examine_node(plan_nodes, cache, query, (*id, &node.value, domain), &mut soonest, steps);
         }
     }
     let (at_ms, mut nodes) = pick(shape, &soonest)?;
-    nodes.sort_by_cached_key(|(id, _)| rank_order_key(machines.state, *id));
+    nodes.sort_by_cached_key(|(id, _)| rank_order_key(plan_nodes.state, *id));
     let until_ms = room_until(query, at_ms);
     let part = |(id, gpu_type): (NodeId, Option<GpuTypeId>)| {
-        let (node, alloc) = machines.node(id)?;
-        let free = machines.free_during((id, node, alloc), at_ms, until_ms, u64::MAX);
+        let (node, alloc) = plan_nodes.node(id)?;
+        let free = plan_nodes.free_during((id, node, alloc), at_ms, until_ms, u64::MAX);
         let stay = rivals.zip(gpu_type).map_or(0, |(rivals, gpu_type)| {
             let slots = fit::healthy_gpus(node, &[gpu_type]) & free.free_gpus;
             let most = slots.count_ones().saturating_sub(shape.gpus_per_node());
-            rivals.stay(gpu_type, machines.holdings(id), slots, most)
+            rivals.stay(gpu_type, plan_nodes.holdings(id), slots, most)
         });
         if stay != 0 {
             // Avoid reserving GPUs that competing tenants keep using: a backfilled job could take them and delay this
             // one.
             let beside = Alloc { free_gpus: free.free_gpus & !stay, ..free.clone() };
-            let part = machines.part(&mut cache.choices, (id, node, &beside), shape, gpu_type);
+            let part = plan_nodes.part(&mut cache.choices, (id, node, &beside), shape, gpu_type);
             if part.is_some() {
                 return part;
             }
         }
-        machines.part(&mut cache.choices, (id, node, &free), shape, gpu_type)
+        plan_nodes.part(&mut cache.choices, (id, node, &free), shape, gpu_type)
     };
     let parts: Option<Vec<PlacementPart>> = nodes.into_iter().map(part).collect();
     parts.map(|parts| FutureStart { at_ms, parts })
@@ -210,7 +210,7 @@ fn room_until((shape, length_ms, horizon_ms): StartQuery<'_>, at_ms: u64) -> u64
 
 /// Records when the node first has room, for each type, unless enough others have room sooner.
 fn examine_node<'a>(
-    machines: &Machines<'_>,
+    nodes: &PlanNodes<'_>,
     cache: &mut Cache,
     query: StartQuery<'_>,
     (id, node, domain): (NodeId, &Node, Path<'a>),
@@ -218,15 +218,15 @@ fn examine_node<'a>(
     steps: &mut u64,
 ) {
     let (shape, ..) = query;
-    let Some(alloc) = machines.alloc(id) else { return };
-    let limit = machines.state.meta.settings.leases_per_node as usize;
-    let mut holdings = machines.holdings(id);
+    let Some(alloc) = nodes.alloc(id) else { return };
+    let limit = nodes.state.meta.settings.leases_per_node as usize;
+    let mut holdings = nodes.holdings(id);
     holdings.sort_by_key(|(end, _)| *end);
-    let kept: SmallVec<[&ReservedPart; 4]> = machines.reserved_on(id).collect();
+    let kept: SmallVec<[&ReservedPart; 4]> = nodes.reserved_on(id).collect();
     let ends = holdings.iter().map(|(end, _)| *end).chain(kept.iter().map(|kept| kept.until_ms));
     let mut times: SmallVec<[u64; 8]> = ends.filter(|end| *end != u64::MAX).collect();
-    times.push(machines.state.meta.clock_ms);
-    if let Some((from_ms, until_ms)) = machines.start_bounds() {
+    times.push(nodes.state.meta.clock_ms);
+    if let Some((from_ms, until_ms)) = nodes.start_bounds() {
         times.push(from_ms);
         times.retain(|time| (from_ms..until_ms).contains(time));
     }
@@ -251,9 +251,9 @@ fn examine_node<'a>(
         *steps += 1 + kept.len() as u64;
         let during = match kept.is_empty() {
             true => Cow::Borrowed(&free),
-            false => Cow::Owned(machines.free_during((id, node, alloc), time, room_until(query, time), u64::MAX)),
+            false => Cow::Owned(nodes.free_during((id, node, alloc), time, room_until(query, time), u64::MAX)),
         };
-        for (gpu_type, candidate) in candidates_on(machines, cache, shape, (id, node, &during)) {
+        for (gpu_type, candidate) in candidates_on(nodes, cache, shape, (id, node, &during)) {
             let (of, machine) = ((domain, gpu_type), (node, alloc, &*during));
             if !found.contains(&gpu_type) && soonest.leaves_enough(shape, of, machine, &holdings[..ended]) {
                 found.push(gpu_type);

@@ -84,11 +84,11 @@ fn to_placement_part(part: &Part) -> PlacementPart {
 impl Cycle<'_> {
     /// Reserves guarantee headroom for tasks requeued after a node failure, whichever job of their tenant is first.
     pub(crate) fn reserve_for_requeued(&mut self) {
-        let state = self.machines.state;
-        if self.machines.optimistic || self.starts_per_pool == 0 {
+        let state = self.nodes.state;
+        if self.nodes.optimistic || self.starts_per_pool == 0 {
             return;
         }
-        let mut tasks: BTreeSet<TaskKey> = self.memory.planned.iter().copied().map(TaskKey::only).collect_compact();
+        let mut tasks: BTreeSet<TaskKey> = self.carryover.planned.iter().copied().map(TaskKey::only).collect_compact();
         // A new leader has no memory. A requeued job has already run, so it is among the oldest.
         for (tenant, _) in state.tenants.iter().filter(|(_, tenant)| !tenant.policy.guaranteed.is_empty()) {
             let keys = state.index.queue.range(QueueKey::first_of(*tenant)..).map(|(key, ())| key);
@@ -104,7 +104,7 @@ impl Cycle<'_> {
             }
             let shape = self.shape_of(task.job, job);
             let first = HeadJob::staying(state, (task, job, shape), None, &BTreeMap::new());
-            if let Some(first) = first.filter(|_| self.machines.can_be_overtaken(shape) && job.array().is_none()) {
+            if let Some(first) = first.filter(|_| self.nodes.can_be_overtaken(shape) && job.array().is_none()) {
                 self.reserve_headroom(job.tenant, HeadroomCause::Returned, first);
             }
         }
@@ -112,29 +112,28 @@ impl Cycle<'_> {
 
     /// For each task that is being requeued, reserves a part on the nodes that it has released, where one fits.
     pub(crate) fn reserve_for_requeuing(&mut self) {
-        for RequeuedTask { task, job, back_ms, nodes, held, counts } in returning(self.machines.state, &self.cache.held)
-        {
-            let (state, gpu_milli) = (self.machines.state, job.spec.shape.gpu_milli().into());
+        for RequeuedTask { task, job, back_ms, nodes, held, counts } in returning(self.nodes.state, &self.cache.held) {
+            let (state, gpu_milli) = (self.nodes.state, job.spec.shape.gpu_milli().into());
             if self.budgets.shortfall_beyond(state, job, gpu_milli, counts.all_milli()).is_some() {
                 continue;
             }
             self.plan.has_returning = true;
             self.steps += nodes.len() as u64;
-            self.machines.set_job(&job.spec);
+            self.nodes.set_job(&job.spec);
             let shape = self.shape_of(task.job, job);
             let (of_job, coming) = ((task.job, job, shape), self.promised.by_tenant());
-            let first = HeadJob::returning(self.machines.state, of_job, (back_ms, &counts), coming);
-            if let Some(first) = first.filter(|_| self.machines.can_be_overtaken(shape)) {
+            let first = HeadJob::returning(self.nodes.state, of_job, (back_ms, &counts), coming);
+            if let Some(first) = first.filter(|_| self.nodes.can_be_overtaken(shape)) {
                 self.reserve_headroom(job.tenant, HeadroomCause::Returning, first);
             }
             let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| back_ms.saturating_add(length));
-            let (types, bar) = (types_of(&self.cache.fleet, shape), self.machines.bar(until_ms));
+            let (types, bar) = (types_of(&self.cache.fleet, shape), self.nodes.bar(until_ms));
             let part = |id: NodeId| {
-                let (node, free) = self.machines.beside(id, bar).filter(|_| self.machines.takes_leases(id))?;
-                types.iter().find_map(|of| self.machines.part(&mut self.cache.choices, (id, node, &free), shape, *of))
+                let (node, free) = self.nodes.beside(id, bar).filter(|_| self.nodes.takes_leases(id))?;
+                types.iter().find_map(|of| self.nodes.part(&mut self.cache.choices, (id, node, &free), shape, *of))
             };
             let parts: Vec<_> = nodes.into_iter().filter_map(part).chain(held).take(shape.nodes.into()).collect();
-            parts.iter().for_each(|part| self.machines.keep(back_ms, until_ms, part.clone()));
+            parts.iter().for_each(|part| self.nodes.keep(back_ms, until_ms, part.clone()));
             if !parts.is_empty() {
                 self.plan.planned_starts.push(PlannedStart { task, start_ms: back_ms, parts, victims: Vec::new() });
             }

@@ -29,13 +29,13 @@ pub(super) const BACKFILL_HORIZON_MS: u64 = 24 * 3_600_000;
 impl<'a> Cycle<'a> {
     /// Plans the start of a blocked task. If it is its tenant's first and gets no start, reserves guarantee headroom.
     pub(crate) fn reserve_start_or_headroom(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) {
-        let (state, before) = (self.machines.state, self.plan.planned_starts.len());
+        let (state, before) = (self.nodes.state, self.plan.planned_starts.len());
         if self.may_plan_start(job, shape) {
             self.plan_start(task, job, shape, 0);
         }
         // The smallest request cannot be overtaken, and an optimistic estimate ends all running jobs at once.
-        if !self.machines.can_be_overtaken(shape)
-            || self.machines.optimistic
+        if !self.nodes.can_be_overtaken(shape)
+            || self.nodes.optimistic
             || job.array().is_some()
             || !self.guarantee_headroom.is_first(job.tenant)
         {
@@ -64,7 +64,7 @@ impl<'a> Cycle<'a> {
 
     /// The head job of its tenant whose guarantee headroom this job would take.
     pub(crate) fn blocking_head_job(&self, job: &Job, shape: &Shape) -> Option<HeadJob> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let job_of = |first: &HeadJob| state.jobs.get(&first.job).map(|first| &first.value);
         // An urgent job does not wait for the grace of another one's victims.
         let stands_before = |first: &HeadJob| {
@@ -72,7 +72,7 @@ impl<'a> Cycle<'a> {
         };
         let is_kept_from = |first: &HeadJob| {
             let is_itself = || job_of(first).is_some_and(|first| first.seq == job.seq);
-            shape.gpu_milli() > first.spare && !is_itself() && self.machines.room_until(&job.spec) > first.within_ms
+            shape.gpu_milli() > first.spare && !is_itself() && self.nodes.room_until(&job.spec) > first.within_ms
         };
         let before = self
             .guarantee_headroom
@@ -83,7 +83,7 @@ impl<'a> Cycle<'a> {
 
     /// Whether the job's pool allows another planned start. One within a guarantee does not use up another tenant's.
     pub(crate) fn may_plan_start(&mut self, job: &Job, shape: &Shape) -> bool {
-        let tries = self.pools.entry(pool_of(self.machines.inside(), &job.spec.shape)).or_default();
+        let tries = self.pools.entry(pool_of(self.nodes.inside(), &job.spec.shape)).or_default();
         let is_beside = tries.owed.is_some_and(|first| first != job.tenant);
         let most = self.starts_per_pool.saturating_add(u32::from(is_beside));
         let made = tries.made;
@@ -93,7 +93,7 @@ impl<'a> Cycle<'a> {
 
     /// Jobs of a lower priority and without a time limit wait in the job's tenant.
     fn is_above_endless(&mut self, job: &Job) -> bool {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let known = self.above_endless.entry((job.tenant, job.spec.priority));
         *known.or_insert_with(|| has_endless_below(state, job))
     }
@@ -101,7 +101,7 @@ impl<'a> Cycle<'a> {
     /// Plans the task's start from `from_ms` on and reserves the nodes, if `should_reserve` allows it or the job was
     /// overtaken. Returns whether it did.
     pub(crate) fn plan_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, from_ms: u64) -> bool {
-        let (state, pool) = (self.machines.state, pool_of(self.machines.inside(), &job.spec.shape));
+        let (state, pool) = (self.nodes.state, pool_of(self.nodes.inside(), &job.spec.shape));
         let tries = self.pools.entry(pool.clone()).or_default();
         let may_protect =
             self.must_plan_start || tries.overtaken < self.starts_per_pool && !tries.has_failed_for(shape);
@@ -161,21 +161,21 @@ impl<'a> Cycle<'a> {
             return None;
         }
         self.await_nodes(job, &start.parts);
-        if !has_idle(self.machines.state, &start.parts) {
+        if !has_idle(self.nodes.state, &start.parts) {
             return None;
         }
         self.reserve_after(turnover, (task.job, job), &start);
-        let from_ms = start.at_ms.min(horizon_ms(self.machines.state));
-        self.licenses.keep(&self.machines, (task.job, &job.spec), (from_ms, false));
+        let from_ms = start.at_ms.min(horizon_ms(self.nodes.state));
+        self.licenses.keep(&self.nodes, (task.job, &job.spec), (from_ms, false));
         Some(PlannedStart { task, start_ms: start.at_ms, parts: start.parts, victims: Vec::new() })
     }
 
     /// Renews a planned start while backfilled jobs hold its quota or licenses until `from_ms`. Otherwise the job
     /// could lose these and its nodes in turn, forever.
     fn renew_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, from_ms: u64) -> bool {
-        let was_planned = self.memory.planned.contains(&task.job) && job.array().is_none();
+        let was_planned = self.carryover.planned.contains(&task.job) && job.array().is_none();
         was_planned
-            && is_near(self.machines.state, from_ms)
+            && is_near(self.nodes.state, from_ms)
             && self.may_plan_start(job, shape)
             && self.plan_start(task, job, shape, from_ms)
     }
@@ -183,15 +183,15 @@ impl<'a> Cycle<'a> {
     /// Reserves quota for a job that its tenant's limit blocks, from the time at which it can start.
     pub(crate) fn reserve_quota(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, hit: &QuotaHit) {
         // The smallest request cannot be overtaken, and an optimistic estimate ends all running jobs at once.
-        let least = if self.machines.has_shares() { 0 } else { hit.what.unit() };
+        let least = if self.nodes.has_shares() { 0 } else { hit.what.unit() };
         if hit.asks <= least
             || is_permanent_limit(hit)
-            || self.machines.optimistic
+            || self.nodes.optimistic
             || !self.quota_headroom.is_first(hit.tenant)
         {
             return;
         }
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let Some(start) = self.find_start((task.job, job), (shape, 0), true) else { return };
         let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
         let of_job = (job.tenant, &takes);
@@ -219,20 +219,20 @@ impl<'a> Cycle<'a> {
         if !job.spec.licenses().is_some_and(|licenses| self.licenses.is_first(licenses)) {
             return;
         }
-        let Some(at_ms) = self.licenses.free_from(&self.machines, &job.spec, &mut self.steps) else { return };
+        let Some(at_ms) = self.licenses.free_from(&self.nodes, &job.spec, &mut self.steps) else { return };
         if self.renew_start(task, job, shape, at_ms) {
             return;
         }
-        let state = self.machines.state;
+        let state = self.nodes.state;
         if !is_near(state, at_ms)
             && let Some(turnover) = self.turnover(task.job, job)
             && turnover.frees_licenses(state, job)
             && self.start_after(turnover, (task.job, job), shape, 0).is_some()
         {
-            self.licenses.keep(&self.machines, (task.job, &job.spec), (horizon_ms(state), true));
+            self.licenses.keep(&self.nodes, (task.job, &job.spec), (horizon_ms(state), true));
             self.plan.overtaken.push(task.job);
         } else if should_reserve(state, job, &FutureStart { at_ms, parts: Vec::new() }) {
-            self.licenses.keep(&self.machines, (task.job, &job.spec), (at_ms, true));
+            self.licenses.keep(&self.nodes, (task.job, &job.spec), (at_ms, true));
             self.keep_position(task.job, job);
         }
     }
@@ -256,7 +256,7 @@ impl<'a> Cycle<'a> {
         (shape, from_ms): (&Shape, u64),
         is_planned: bool,
     ) -> Result<PlannedStart, Option<u64>> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let by_limits = self.find_start((task.job, job), (shape, from_ms), is_planned);
         let by_ms = by_limits.as_ref().map_or(u64::MAX, |start| start.at_ms);
         let sooner = is_planned.then(|| self.start_by_deferred_preemption((task, job), shape, by_ms)).flatten();
@@ -265,12 +265,12 @@ impl<'a> Cycle<'a> {
         if is_planned && (!should_reserve(state, job, &start) || self.over_budget(job, &start.parts).is_some()) {
             return Err(Some(start.at_ms));
         }
-        let (length_ms, _) = self.machines.length_of(&job.spec);
+        let (length_ms, _) = self.nodes.length_of(&job.spec);
         let until_ms = length_ms.map_or(u64::MAX, |length| start.at_ms.saturating_add(length));
         for part in &start.parts {
-            self.machines.keep(start.at_ms, until_ms, part.clone());
+            self.nodes.keep(start.at_ms, until_ms, part.clone());
         }
-        self.licenses.keep(&self.machines, (task.job, &job.spec), (start.at_ms, false));
+        self.licenses.keep(&self.nodes, (task.job, &job.spec), (start.at_ms, false));
         Ok(PlannedStart { task, start_ms: start.at_ms, parts: start.parts, victims })
     }
 
@@ -281,26 +281,26 @@ impl<'a> Cycle<'a> {
         (shape, from_ms): (&Shape, u64),
         is_planned: bool,
     ) -> Option<FutureStart> {
-        let (state, spec) = (self.machines.state, &job.spec);
-        let from_ms = from_ms.max(self.licenses.free_from(&self.machines, spec, &mut self.steps)?);
+        let (state, spec) = (self.nodes.state, &job.spec);
+        let from_ms = from_ms.max(self.licenses.free_from(&self.nodes, spec, &mut self.steps)?);
         let from_ms = self.blocking_head_job(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));
-        self.machines.set_job(spec);
-        self.machines.set_earliest_start(from_ms);
-        let room_ms = self.machines.room_ms(spec);
+        self.nodes.set_job(spec);
+        self.nodes.set_earliest_start(from_ms);
+        let room_ms = self.nodes.room_ms(spec);
         let owed = self.owed.get_or_insert_with(|| GuaranteedDemand::new(state));
         owed.follow(&self.plan);
         // An optimistic estimate ends all running jobs at once, so no tenant competes.
-        let is_optimistic = self.machines.optimistic;
-        let is_promised = self.memory.is_promised(id);
+        let is_optimistic = self.nodes.optimistic;
+        let is_promised = self.carryover.is_promised(id);
         let mut rivals =
             owed.rivals(state, (job.tenant, shape), self.planned.by_tenant(), is_promised).filter(|_| !is_optimistic);
         if let Some(rivals) = rivals.as_mut().filter(|_| is_planned) {
             // Estimates skip this: they run after the cycle, which has already given those tenants the free GPUs.
-            self.cache.fleet.follow(&self.machines);
-            rivals.free = self.cache.fleet.free(&self.machines);
+            self.cache.fleet.follow(&self.nodes);
+            rivals.free = self.cache.fleet.free(&self.nodes);
         }
         let known = (&mut *self.cache, &mut self.availability);
-        earliest(&self.machines, known, (shape, room_ms), rivals.as_ref(), &mut self.steps)
+        earliest(&self.nodes, known, (shape, room_ms), rivals.as_ref(), &mut self.steps)
     }
 }
 
@@ -337,6 +337,6 @@ fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {
         partitions: it.partitions.clone(),
         ..it.user_specified()
     };
-    let machines = shape.machines.as_deref().map(relevant).filter(|selector| *selector != Selector::default());
-    (inside, shape.gpus_per_node() == 0, types, machines)
+    let nodes = shape.node_selector.as_deref().map(relevant).filter(|selector| *selector != Selector::default());
+    (inside, shape.gpus_per_node() == 0, types, nodes)
 }

@@ -106,11 +106,11 @@ impl Cycle<'_> {
     }
 
     fn turnover_within(&mut self, id: JobId, job: &Job, within_ms: u64) -> Option<Turnover> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let (now_ms, is_aged) = (state.meta.clock_ms, is_aged(state, TaskKey::only(id)));
         // Time slicing serves a larger job without idling GPUs, but not behind a sweep whose tasks are shorter than a turn.
         let awaits_turn = state.takes_turns(job) && job.spec.shape.gpus() > 1 && !is_aged;
-        if self.machines.optimistic {
+        if self.nodes.optimistic {
             return None;
         }
         let turnover = Turnover {
@@ -140,10 +140,10 @@ impl Cycle<'_> {
         from_ms: u64,
     ) -> Option<FutureStart> {
         // The cached lower bounds serve all searches, so they must come from the true ends.
-        self.availability.for_shape(&self.machines, shape, None, &mut self.steps);
-        self.machines.turnover = Some(turnover);
+        self.availability.for_shape(&self.nodes, shape, None, &mut self.steps);
+        self.nodes.turnover = Some(turnover);
         let start = self.find_start(job, (shape, from_ms), true);
-        self.machines.turnover = None;
+        self.nodes.turnover = None;
         start
     }
 
@@ -155,12 +155,12 @@ impl Cycle<'_> {
         job: &Job,
         shape: &Shape,
     ) -> Option<(Turnover, FutureStart)> {
-        if !self.machines.has_shares() || shape.gpus() != 1 || shape.share_request().is_some() {
+        if !self.nodes.has_shares() || shape.gpus() != 1 || shape.share_request().is_some() {
             return None;
         }
         let turnover = self.turnover_within(id, job, 0)?;
         let start = self.start_after(turnover, (id, job), shape, 0)?;
-        has_idle(self.machines.state, &start.parts).then_some((turnover, start))
+        has_idle(self.nodes.state, &start.parts).then_some((turnover, start))
     }
 
     /// Keeps an overtaken job's queue position, as idle GPUs do. Its reservation drains the sweep, and an array without
@@ -173,7 +173,7 @@ impl Cycle<'_> {
 
     /// Whether a time slice would refill a node for which another tenant's overtaken or aged job waits.
     pub(crate) fn turn_overtakes(&self, job: &Job, preempt: &Preempt) -> bool {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let mut victims = preempt.victims.iter().filter_map(|it| state.jobs.get(&state.leases.get(it)?.value.task.job));
         victims.any(|victim| victim.value.tenant == job.tenant && victim.value.spec.priority == job.spec.priority)
             && self
@@ -191,11 +191,11 @@ impl Cycle<'_> {
         let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| start.at_ms.saturating_add(length));
         for part in &start.parts {
             // Backfill must not count on the attempts that this start does not count on.
-            let ended = self.machines.holdings(part.node).into_iter().filter(|(end_ms, _)| *end_ms <= start.at_ms);
+            let ended = self.nodes.holdings(part.node).into_iter().filter(|(end_ms, _)| *end_ms <= start.at_ms);
             let staying = ended.filter(|(_, held)| !turnover.expects(held.end()));
             let mut kept: Vec<PlacementPart> = staying.map(|(_, held)| held.cores_and_memory(part)).collect();
             kept.push(part.clone());
-            kept.into_iter().for_each(|part| self.machines.keep(start.at_ms, until_ms, part));
+            kept.into_iter().for_each(|part| self.nodes.keep(start.at_ms, until_ms, part));
         }
         self.plan.overtaken.push(id);
     }

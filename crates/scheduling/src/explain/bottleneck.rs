@@ -10,27 +10,28 @@ use super::node_survey::{FittingNodes, Step, Survey, SurveyQuery, Tally, name_of
 use super::reason::{ClosestNode, Reason, Requirements, Shortfall, UnavailableNodes};
 use super::requirements::{describe_selector, removed_nodes, type_names};
 use crate::compact::CompactSort;
-use crate::placement::free_resources::Machines;
+use crate::placement::free_resources::PlanNodes;
 use crate::placement::node_filter::AllowedNodes;
 use crate::placement::node_groups::{EquivalentNodes, Fleet};
 use crate::plan::cache::{Cache, FeasibleShapes};
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 
-/// Maximum number of domains, or machines, that a reason names.
+/// Maximum number of domains, or nodes, that a reason names.
 const MAX_LISTED_NAMES: usize = 4;
 
-/// The first thing that a shape lacks on these machines; `Reason::Soon` if it lacks nothing.
+/// The first thing that a shape lacks on these nodes; `Reason::Soon` if it lacks nothing.
 ///
 /// A gang gets GPUs of one type. So each accepted type is examined by itself, and the one that comes closest to a start
 /// gives the reason. Types that may be mixed are examined together.
-pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> Reason {
-    let state = machines.state;
+pub(crate) fn bottleneck(nodes: &PlanNodes<'_>, cache: &mut Cache, shape: &Shape) -> Reason {
+    let state = nodes.state;
     if state.nodes.is_empty() {
         return Reason::NoNodes;
     }
-    cache.fleet.follow(machines);
+    cache.fleet.follow(nodes);
     let (chosen, allowed) = (cache.fleet.chosen_by(shape), cache.fleet.allowed(shape));
-    let own = shape.machines.as_ref().filter(|selector| !selector.account.is_empty() || !selector.things.is_empty());
+    let own =
+        shape.node_selector.as_ref().filter(|selector| !selector.account.is_empty() || !selector.things.is_empty());
     let own = own.map(|selector| Selector {
         containers: selector.containers,
         activity_reports: selector.activity_reports,
@@ -49,7 +50,7 @@ pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
     let own = own.filter(|own| !own.is_empty()).map(|own| cache.fleet.chosen(&own));
     let Cache { choices, fleet, able, .. } = cache;
     let fleet = &*fleet;
-    let open = fleet.in_window(machines, chosen.as_ref());
+    let open = fleet.in_window(nodes, chosen.as_ref());
     let present: Vec<GpuTypeId> = fleet.present().collect();
     let question = BottleneckQuery {
         state,
@@ -59,7 +60,7 @@ pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
         open: open.as_ref().map(|open| fleet.alike(Some(open))),
         own: own.as_ref(),
         allowed,
-        inside: machines.window_name(),
+        inside: nodes.window_name(),
     };
     if shape.gpus_per_node() == 0 {
         return question.answer(choices, able, &[]).1;
@@ -87,13 +88,13 @@ struct BottleneckQuery<'a> {
     state: &'a State,
     fleet: &'a Fleet,
     shape: &'a Shape,
-    /// The machines that the job's own selection allows.
+    /// The nodes that the job's own selection allows.
     idle: Vec<EquivalentNodes<'a>>,
     /// Those of them in the job's reservation, if it names one.
     open: Option<Vec<EquivalentNodes<'a>>>,
-    /// If some machine lacks the user's account or a thing, the machines that the user selected; `None` = all.
+    /// If some node lacks the user's account or a thing, the nodes that the user selected; `None` = all.
     own: Option<&'a AllowedNodes>,
-    /// How many machines the job's selection allows, and how many there are.
+    /// How many nodes the job's selection allows, and how many there are.
     allowed: Option<(u32, u32)>,
     /// The job's reservation; empty = none.
     inside: &'a str,
@@ -134,7 +135,7 @@ impl BottleneckQuery<'_> {
         }
     }
 
-    /// What would keep the shape waiting even if all machines were idle. `usable`: those in its reservation, or all.
+    /// What would keep the shape waiting even if all nodes were idle. `usable`: those in its reservation, or all.
     fn bound_if_idle(
         &self,
         choices: &mut GpuSelectionCache,
@@ -166,7 +167,7 @@ impl BottleneckQuery<'_> {
         Some(((false, false, Step::Together, able, 0), Reason::Never { needs: self.needs(None), lack }))
     }
 
-    /// The job's own selection of machines is the obstacle: it leaves too few, or too few that could run the job
+    /// The job's own selection of nodes is the obstacle: it leaves too few, or too few that could run the job
     /// although the cluster has enough.
     fn kept_out(
         &self,
@@ -174,11 +175,11 @@ impl BottleneckQuery<'_> {
         query: SurveyQuery<'_>,
         idle: &Survey<'_>,
     ) -> Option<(u32, Reason)> {
-        let ((allowed, machines), needed) = (self.allowed?, u32::from(self.shape.nodes));
+        let ((allowed, nodes), needed) = (self.allowed?, u32::from(self.shape.nodes));
         let is_short = |idle: &Survey<'_>| {
             idle.short_step(needed).is_some() || idle.short_domain(needed, |room| room.able).is_some()
         };
-        if allowed == machines || !is_short(idle) {
+        if allowed == nodes || !is_short(idle) {
             return None;
         }
         if let Some(reason) = self.no_device(needed) {
@@ -192,13 +193,14 @@ impl BottleneckQuery<'_> {
             return None;
         }
         let (able, others) = (idle.all.able, all.all.able.saturating_sub(idle.all.able));
-        if self.shape.machines.as_ref().is_some_and(|selector| {
+        if self.shape.node_selector.as_ref().is_some_and(|selector| {
             selector.containers && selector.partitions.is_unrestricted() && selector.user_specified().is_empty()
         }) {
             return Some((able, Reason::Containers { needs: self.needs(None), able, others }));
         }
-        let text = self.shape.machines.as_ref().map_or_else(String::new, |selector| describe_selector(selector));
-        let gone = self.shape.machines.as_ref().map_or_else(Vec::new, |selector| removed_nodes(self.state, selector));
+        let text = self.shape.node_selector.as_ref().map_or_else(String::new, |selector| describe_selector(selector));
+        let gone =
+            self.shape.node_selector.as_ref().map_or_else(Vec::new, |selector| removed_nodes(self.state, selector));
         Some((
             able,
             Reason::Constraint {
@@ -230,7 +232,7 @@ impl BottleneckQuery<'_> {
         }
     }
 
-    /// Too few machines have enough of a device.
+    /// Too few nodes have enough of a device.
     fn no_device(&self, needed: u32) -> Option<Reason> {
         let able = |of: &str, count: u32| {
             let nodes = self.state.nodes.iter().filter(|(_, node)| node.value.devices.count(of) >= count);
@@ -251,7 +253,7 @@ impl BottleneckQuery<'_> {
         is_short: impl Fn(&Survey<'_>) -> bool,
         away: UnavailableNodes,
     ) -> Option<Reason> {
-        let selector = self.shape.machines.as_ref()?;
+        let selector = self.shape.node_selector.as_ref()?;
         let wanted = [&selector.account].into_iter().filter(|account| !account.is_empty()).chain(&selector.things);
         let mut lacked = wanted.map(|what| (what, self.without(what)));
         let (what, mut names) = lacked.find(|(_, names)| !names.is_empty())?;
@@ -280,7 +282,7 @@ impl BottleneckQuery<'_> {
         lacking.filter_map(|id| Some(self.state.nodes.get(id)?.value.name.clone())).collect()
     }
 
-    /// Too few of the machines that could run it are in service, in all or in each domain.
+    /// Too few of the nodes that could run it are in service, in all or in each domain.
     fn nodes_out(&self, idle: &Survey<'_>, needed: u32) -> Option<Reason> {
         let reason_for = |room: FittingNodes, domain: String| {
             let FittingNodes { able, out, silent, sick } = room;
@@ -294,7 +296,7 @@ impl BottleneckQuery<'_> {
         fullest.map(|(domain, room)| reason_for(*room, name_of(domain)))
     }
 
-    /// Names the domains where the most machines have room.
+    /// Names the domains where the most nodes have room.
     fn apart(&self, now: &Survey<'_>, away: UnavailableNodes) -> Reason {
         let mut rooms: Vec<(String, u32)> =
             now.rooms.iter().map(|(domain, room)| (name_of(domain), room.able)).collect();
@@ -306,7 +308,7 @@ impl BottleneckQuery<'_> {
 
     fn never(&self, step: Step, tally: &Tally) -> Reason {
         let lack = match step {
-            // None is nearest if the job's selection leaves no machine of its reservation.
+            // None is nearest if the job's selection leaves no node of its reservation.
             _ if tally.passed > 0 || tally.nearest().is_none() => Shortfall::Machines { able: tally.passed },
             Step::Gpus => Shortfall::Gpus(tally.best(self.state)),
             Step::Cores => Shortfall::Cores(tally.best(self.state)),

@@ -21,7 +21,7 @@ use statemachine::tenants::budget::Budgets;
 use statemachine::{NodeId, State, TaskKey, TenantId};
 
 use crate::placement::forbidden_nodes::without_forbidden;
-use crate::placement::free_resources::Machines;
+use crate::placement::free_resources::PlanNodes;
 use crate::placement::gang_layout::with_nearest_layouts;
 use crate::placement::reservations;
 use crate::plan::cache::Cache;
@@ -38,10 +38,10 @@ use start_estimate::Start;
 /// Why a task waits, from any replica's state; `None` if it does not wait.
 ///
 /// Plans a whole cycle. For many tasks use one `Explainer`.
-pub fn reason_for(state: &State, task: TaskKey, unheard: &BTreeSet<NodeId>) -> Option<Reason> {
+pub fn reason_for(state: &State, task: TaskKey, silent_nodes: &BTreeSet<NodeId>) -> Option<Reason> {
     let mut cache = Cache::default();
-    let forecast = Arc::new(Forecast::new(state, &mut cache, unheard, 0));
-    let reason = Explainer::new(state, &mut cache, unheard).with(forecast).reason_for(task)?;
+    let forecast = Arc::new(Forecast::new(state, &mut cache, silent_nodes, 0));
+    let reason = Explainer::new(state, &mut cache, silent_nodes).with(forecast).reason_for(task)?;
     Some(Reason::clone(&reason))
 }
 
@@ -50,14 +50,14 @@ pub(crate) fn reason_with(
     state: &State,
     cache: &mut Cache,
     task: TaskKey,
-    unheard: &BTreeSet<NodeId>,
+    silent_nodes: &BTreeSet<NodeId>,
 ) -> Option<Reason> {
-    Explainer::new(state, cache, unheard).reason_for(task).map(|reason| Reason::clone(&reason))
+    Explainer::new(state, cache, silent_nodes).reason_for(task).map(|reason| Reason::clone(&reason))
 }
 
 /// Clones only what `infeasibility` reads. Submitting and starting jobs barely touches these tables, so those entries
 /// avoid the copy-on-write that a full clone would cause.
-pub fn feasibility_snapshot(state: &State) -> State {
+pub fn feasibility_view(state: &State) -> State {
     let Index { node_by_name, reservation_by_name, lacks, .. } = &state.index;
     let (node_by_name, reservation_by_name) = (node_by_name.clone(), reservation_by_name.clone());
     State {
@@ -74,25 +74,25 @@ pub fn feasibility_snapshot(state: &State) -> State {
 
 /// Why the job could not run even if all nodes were idle and in service. `None` if it could, or if there are no nodes.
 pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reason> {
-    let (unheard, shape) = (BTreeSet::new(), state.smallest_layout(&job.spec));
-    cache.begin(state, &unheard);
+    let (silent_nodes, shape) = (BTreeSet::new(), state.smallest_layout(&job.spec));
+    cache.begin(state, &silent_nodes);
     let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, &shape).filter(Reason::is_infeasible);
     let of_budget = Budgets::default().shortfall(state, job, shape.gpu_milli().into()).map(Reason::Budget);
     let of_user = user_limits::permanent_hit(state, job, shape.gpu_milli().into());
     let of_tenant = of_tenant.or(of_user).or(of_budget.filter(Reason::is_infeasible));
     let of_license = || current_shortage(state, &job.spec).filter(Reason::is_infeasible);
     of_tenant.or_else(|| never_with_any_type(state, job.tenant, &shape)).or_else(of_license).or_else(|| {
-        let mut machines = Machines::new(state, cache.held.clone(), &unheard);
-        machines.set_job(&job.spec);
-        Some(with_nearest_layouts(state, &job.spec, &bottleneck(&machines, cache, &shape)))
+        let mut nodes = PlanNodes::new(state, cache.held.clone(), &silent_nodes);
+        nodes.set_job(&job.spec);
+        Some(with_nearest_layouts(state, &job.spec, &bottleneck(&nodes, cache, &shape)))
             .filter(Reason::is_infeasible)
-            .or_else(|| without_forbidden(&machines, cache, job, &shape)?.err())
+            .or_else(|| without_forbidden(&nodes, cache, job, &shape)?.err())
     })
 }
 
 /// Explains many tasks of one state. Equal shapes are examined once.
 pub struct Explainer<'a> {
-    machines: Machines<'a>,
+    nodes: PlanNodes<'a>,
     cache: &'a mut Cache,
     by_shape: BTreeMap<&'a Shape, Arc<Reason>>,
     budgets: Budgets,
@@ -104,11 +104,11 @@ pub struct Explainer<'a> {
 }
 
 impl<'a> Explainer<'a> {
-    /// `unheard` as the leader knows it. Elsewhere it is empty: silent machines then count as busy or free.
-    pub fn new(state: &'a State, cache: &'a mut Cache, unheard: &'a BTreeSet<NodeId>) -> Self {
-        cache.begin(state, unheard);
+    /// `silent_nodes` as the leader knows it. Elsewhere it is empty: silent nodes then count as busy or free.
+    pub fn new(state: &'a State, cache: &'a mut Cache, silent_nodes: &'a BTreeSet<NodeId>) -> Self {
+        cache.begin(state, silent_nodes);
         Self {
-            machines: Machines::new(state, cache.held.clone(), unheard),
+            nodes: PlanNodes::new(state, cache.held.clone(), silent_nodes),
             cache,
             by_shape: BTreeMap::new(),
             budgets: Budgets::default(),
@@ -125,7 +125,7 @@ impl<'a> Explainer<'a> {
 
     /// Why a task waits; `None` if it does not.
     pub fn reason_for(&mut self, key: TaskKey) -> Option<Arc<Reason>> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let job = &state.jobs.get(&key.job)?.value;
         let task = state.tasks.get(&key).map(|task| &task.value);
         if let Some(Phase::Retrying { not_before_ms }) = task.map(|task| &task.phase) {
@@ -152,7 +152,7 @@ impl<'a> Explainer<'a> {
         }
         let spec = &waiting_task(state, key)?.0.spec;
         if let Some(reason) = reservations::pending_reason(state, spec) {
-            // The forecast knows if the machines of its reservation could never run it.
+            // The forecast knows if the nodes of its reservation could never run it.
             let known = self.forecast.as_ref().and_then(|forecast| forecast.reason(key));
             let never = known.filter(|known| known.is_infeasible()).cloned();
             return Some(never.unwrap_or_else(|| Arc::new(reason)));
@@ -183,19 +183,18 @@ impl<'a> Explainer<'a> {
             // `by_shape` covers all nodes, but this job may use only those of its reservation.
             let known = self.forecast.as_ref().and_then(|forecast| forecast.reason(key)).cloned();
             return known.or_else(|| {
-                self.machines.set_job(spec);
-                Some(Arc::new(bottleneck(&self.machines, self.cache, &state.smallest_layout(spec))))
+                self.nodes.set_job(spec);
+                Some(Arc::new(bottleneck(&self.nodes, self.cache, &state.smallest_layout(spec))))
             });
         }
-        self.machines.set_job(spec);
+        self.nodes.set_job(spec);
         let explained = || {
-            let reason = bottleneck(&self.machines, self.cache, &state.smallest_layout(spec));
+            let reason = bottleneck(&self.nodes, self.cache, &state.smallest_layout(spec));
             Arc::new(with_nearest_layouts(state, spec, &reason))
         };
         let reason = self.by_shape.entry(shape).or_insert_with(explained).clone();
-        let hit = || {
-            PlannedUsage::default().hit_on_all_machines(state, job.tenant, &state.smallest_layout(spec)).map(Arc::new)
-        };
+        let hit =
+            || PlannedUsage::default().hit_on_all_nodes(state, job.tenant, &state.smallest_layout(spec)).map(Arc::new);
         if reason.ends_with_time()
             && let Some(limit) = self.limits.entry((job.tenant, shape)).or_insert_with(hit)
         {
@@ -244,9 +243,9 @@ fn lent(state: &State, job: &Job, loan: &Loan, budgets: &mut Budgets) -> Reason 
 }
 
 fn elsewhere(job: &Job) -> Reason {
-    let abroad = job.spec.abroad().cloned().unwrap_or_default();
-    let names = abroad.clusters.into_iter().collect::<Vec<_>>().join(" or ");
-    let which = if names.is_empty() { format!("a cluster in region {}", abroad.region) } else { names };
+    let policy = job.spec.federation_policy().cloned().unwrap_or_default();
+    let names = policy.clusters.into_iter().collect::<Vec<_>>().join(" or ");
+    let which = if names.is_empty() { format!("a cluster in region {}", policy.region) } else { names };
     let remark = job.lending().map(|lending| lending.remark.as_str()).filter(|remark| !remark.is_empty());
     let remark = remark.map(|remark| format!("; {remark}")).unwrap_or_default();
     Reason::Elsewhere { text: format!("waits for {which} to accept it{remark}") }

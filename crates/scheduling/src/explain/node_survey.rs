@@ -61,10 +61,10 @@ pub(crate) struct FittingNodes {
 }
 
 impl FittingNodes {
-    fn new(service: ServiceState, is_sick: bool, machines: u32) -> Self {
-        let if_it_is = |what| if service == what { machines } else { 0 };
+    fn new(service: ServiceState, is_sick: bool, nodes: u32) -> Self {
+        let if_it_is = |what| if service == what { nodes } else { 0 };
         let sick = if is_sick { if_it_is(ServiceState::In) } else { 0 };
-        Self { able: machines, out: if_it_is(ServiceState::Out), silent: if_it_is(ServiceState::Silent), sick }
+        Self { able: nodes, out: if_it_is(ServiceState::Out), silent: if_it_is(ServiceState::Silent), sick }
     }
 
     fn add(&mut self, more: FittingNodes) {
@@ -126,12 +126,12 @@ impl SurveyQuery<'_> {
         &self,
         state: &'a State,
         choices: &mut GpuSelectionCache,
-        machines: &[EquivalentNodes<'_>],
+        nodes: &[EquivalentNodes<'_>],
     ) -> Survey<'a> {
         let mut survey = self.new_survey();
         // Many groups differ only in what is free.
         let mut known: Option<(Mask, &NodeSignature, (Step, u64))> = None;
-        for alike in machines {
+        for alike in nodes {
             let signature = alike.signature;
             let gpus = self.most(|gpu_type| {
                 signature.kind(gpu_type).filter(|kind| self.is_large_enough(kind)).map_or(0, |kind| kind.present)
@@ -158,10 +158,10 @@ impl SurveyQuery<'_> {
         &self,
         state: &'a State,
         choices: &mut GpuSelectionCache,
-        machines: &[EquivalentNodes<'_>],
+        nodes: &[EquivalentNodes<'_>],
     ) -> Survey<'a> {
         let mut survey = self.new_survey();
-        for alike in machines.iter().filter(|alike| alike.signature.service == ServiceState::In) {
+        for alike in nodes.iter().filter(|alike| alike.signature.service == ServiceState::In) {
             let signature = alike.signature;
             let gpus = self.most(|gpu_type| signature.kind(gpu_type).map_or(0, |kind| self.with_room(signature, kind)));
             let lack = match signature.short_device(self.shape) {
@@ -250,13 +250,13 @@ fn count_of(alike: &EquivalentNodes<'_>) -> u32 {
 impl<'a> Survey<'a> {
     /// Counts nodes at the first step that they fail. Returns true if they fail none.
     fn count(&mut self, alike: &EquivalentNodes<'_>, (lacks, has): (Step, u64)) -> bool {
-        let machines = count_of(alike);
+        let nodes = count_of(alike);
         for (step, tally) in STEPS.into_iter().zip(&mut self.tallies) {
             if step == lacks {
                 tally.nearest = tally.nearest.max(alike.nodes.first().map(|first| (has, Reverse(first))));
                 return false;
             }
-            tally.passed += machines;
+            tally.passed += nodes;
         }
         true
     }

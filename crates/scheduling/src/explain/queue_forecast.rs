@@ -14,9 +14,9 @@ use crate::placement::gang_layout::ShapeArena;
 use crate::plan::cache::Cache;
 use crate::plan::cycle::{Cycle, Limits};
 use crate::plan::outcome::Plan;
-use crate::plan::recover_memory::{may_differ_from_leader, recall_after};
+use crate::plan::recover_carryover::{may_differ_from_leader, recall_after};
 use crate::queue::fair_share::walk;
-use crate::queue::tenant_queue::Memory;
+use crate::queue::tenant_queue::Carryover;
 
 /// Maximum number of tasks that get an individual forecast.
 const MAX_SINGLE_FORECASTS: usize = 8;
@@ -29,43 +29,43 @@ pub struct Forecast {
     starts: BTreeMap<TaskKey, u64>,
     placed: BTreeSet<TaskKey>,
     /// The memory that the cycle was planned with.
-    memory: Arc<Memory>,
+    carryover: Arc<Carryover>,
     /// The first tasks that may preempt, if some running jobs are still protected.
     awaiting_expiry: Vec<TaskKey>,
 }
 
 impl Forecast {
     /// Estimates starts within a budget of `steps`. Later starts stay unknown.
-    pub fn new(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>, steps: u64) -> Self {
-        Self::after(state, cache, unheard, steps, None)
+    pub fn new(state: &State, cache: &mut Cache, silent_nodes: &BTreeSet<NodeId>, steps: u64) -> Self {
+        Self::after(state, cache, silent_nodes, steps, None)
     }
 
     /// Like `new`, with the leader's memory of its last cycle if that is known.
     pub fn after(
         state: &State,
         cache: &mut Cache,
-        unheard: &BTreeSet<NodeId>,
+        silent_nodes: &BTreeSet<NodeId>,
         steps: u64,
-        last: Option<Arc<Memory>>,
+        last: Option<Arc<Carryover>>,
     ) -> Self {
         let is_known = last.is_some();
-        let mut limits = Limits { memory: last.unwrap_or_default(), ..Limits::default() };
+        let mut limits = Limits { carryover: last.unwrap_or_default(), ..Limits::default() };
         let arena = ShapeArena::default();
-        let mut first = Cycle::new(state, cache, &arena, &limits, unheard).run(&limits, None);
-        let mut memory = if is_known { limits.memory.clone() } else { first.plan.memory(state) };
-        let is_unsure = !is_known && (memory.matters(state) || may_differ_from_leader(&first.plan, state));
+        let mut first = Cycle::new(state, cache, &arena, &limits, silent_nodes).run(&limits, None);
+        let mut carryover = if is_known { limits.carryover.clone() } else { first.plan.carryover(state) };
+        let is_unsure = !is_known && (carryover.matters(state) || may_differ_from_leader(&first.plan, state));
         let (mut forecast, overtaken) = if is_unsure {
             let plan = std::mem::take(&mut first.plan);
             drop(first);
             // The leader remembers its planned starts, so plan again with the reconstructed memory.
-            memory = recall_after(&plan, state, cache, unheard);
-            limits.memory = memory.clone();
-            Self::compute(Cycle::new(state, cache, &arena, &limits, unheard).run(&limits, None), steps)
+            carryover = recall_after(&plan, state, cache, silent_nodes);
+            limits.carryover = carryover.clone();
+            Self::compute(Cycle::new(state, cache, &arena, &limits, silent_nodes).run(&limits, None), steps)
         } else {
             Self::compute(first, steps)
         };
         for task in overtaken.into_iter().take(if steps > 0 { MAX_SINGLE_FORECASTS } else { 0 }) {
-            let known = ForecastContext { unheard, memory: &memory };
+            let known = ForecastContext { silent_nodes, carryover: &carryover };
             match TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, false)).start {
                 Some(start) => forecast.starts.insert(task, start.start_ms),
                 None => forecast.starts.remove(&task),
@@ -73,8 +73,13 @@ impl Forecast {
         }
         for task in std::mem::take(&mut forecast.awaiting_expiry).into_iter().filter(|_| steps > 0) {
             let by_ms = forecast.starts.get(&task).copied().unwrap_or(ENDLESS_MS);
-            let expiry =
-                ProtectionExpiry::find(state, cache, ForecastContext { unheard, memory: &memory }, task, by_ms);
+            let expiry = ProtectionExpiry::find(
+                state,
+                cache,
+                ForecastContext { silent_nodes, carryover: &carryover },
+                task,
+                by_ms,
+            );
             forecast.starts.extend(expiry.map(|expiry| (task, expiry.start.start_ms)));
         }
         forecast
@@ -83,9 +88,9 @@ impl Forecast {
     /// The waiting jobs of this state, or of a slightly newer one, in the order in which they would start if each had
     /// room in its turn. What the cycle knows counts: a job for which GPUs idle goes first.
     pub fn queue(self: Arc<Self>, state: &State) -> impl Iterator<Item = JobId> + '_ {
-        let memory = self.memory.clone();
+        let carryover = self.carryover.clone();
         let starts = move |job| self.placed.range(TaskKey::only(job)..=TaskKey { job, index: u32::MAX }).count().max(1);
-        walk(state, memory, starts).map(|key| key.task.job)
+        walk(state, carryover, starts).map(|key| key.task.job)
     }
 
     /// Also returns the tasks that got no planned start while later ones were placed or got one. Their starts are
@@ -95,7 +100,7 @@ impl Forecast {
         let promises = cycle.plan.promises();
         let overtaken =
             cycle.unplanned.iter().filter(|(_, before)| *before < promises).map(|(task, _)| *task).collect_compact();
-        let (state, memory) = (cycle.machines.state, cycle.memory.clone());
+        let (state, carryover) = (cycle.nodes.state, cycle.carryover.clone());
         let Plan { places, mut reasons, preempts_from, .. } = cycle.plan;
         let may_end = |task: &TaskKey| state.jobs.get(&task.job).is_some_and(|job| state.may_preempt(&job.value));
         let waits = reasons.iter().filter(|(_, reason)| reason.ends_with_time()).map(|(task, _)| *task);
@@ -105,7 +110,7 @@ impl Forecast {
             waiting: reasons,
             starts: starts.into_iter().map(|(task, start)| (task, start.start_ms)).collect_compact(),
             placed: places.into_iter().map(|place| place.task).collect_compact(),
-            memory,
+            carryover,
             awaiting_expiry,
         };
         (forecast, overtaken)

@@ -18,8 +18,8 @@ const MAX_SELECTOR_TEXT_BYTES: usize = 200;
 pub(crate) fn requirements_of(state: &State, shape: &Shape, allowed: Option<(u32, u32)>) -> Requirements {
     let (cores, mem_mib) = (shape.cores_per_rank.into(), shape.mem_mib_per_rank);
     let (types, within) = (type_names(state, &shape.gpu_types), shape.required_level());
-    let (machines, gpus, inside) = (shape.nodes.into(), shape.gpus_per_node(), String::new());
-    Requirements { machines, gpus, share: shape.share_request(), types, cores, mem_mib, within, allowed, inside }
+    let (nodes, gpus, inside) = (shape.nodes.into(), shape.gpus_per_node(), String::new());
+    Requirements { machines: nodes, gpus, share: shape.share_request(), types, cores, mem_mib, within, allowed, inside }
 }
 
 pub(crate) fn type_names<'a>(state: &State, types: impl IntoIterator<Item = &'a GpuTypeId>) -> Vec<String> {
@@ -43,7 +43,7 @@ pub(crate) fn removed_nodes(state: &State, selector: &Selector) -> Vec<String> {
 
 /// Relaxed selectors: one without each option, then one without any. The job keeps its devices and its image.
 pub(crate) fn relaxed_selectors(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
-    let Some(selector) = shape.machines.as_ref() else { return Vec::new() };
+    let Some(selector) = shape.node_selector.as_ref() else { return Vec::new() };
     let least = Selector {
         account: selector.account.clone(),
         devices: selector.devices.clone(),

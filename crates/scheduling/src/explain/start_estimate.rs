@@ -21,7 +21,7 @@ use crate::plan::cache::Cache;
 use crate::plan::cycle::{Cycle, Limits};
 use crate::plan::outcome::{Plan, PlannedStart};
 use crate::queue::fair_share::{is_aged, waiting_task};
-use crate::queue::tenant_queue::{Memory, standing};
+use crate::queue::tenant_queue::{Carryover, standing};
 
 /// The default budget for one task's forecast. Each step takes a few hundred nanoseconds.
 pub(crate) const DEFAULT_BUDGET: StepBudget = StepBudget { turn: 1_000_000, starts: 200_000 };
@@ -70,9 +70,9 @@ pub(crate) struct TaskForecast {
 /// The inputs that all forecasts of one state share.
 #[derive(Clone, Copy)]
 pub(crate) struct ForecastContext<'a> {
-    pub unheard: &'a BTreeSet<NodeId>,
+    pub silent_nodes: &'a BTreeSet<NodeId>,
     /// The planner's memory.
-    pub memory: &'a Arc<Memory>,
+    pub carryover: &'a Arc<Carryover>,
 }
 
 /// Bounds of the forecast of one task, in steps.
@@ -93,14 +93,14 @@ impl TaskForecast {
     pub(crate) fn at(
         state: &State,
         cache: &mut Cache,
-        ForecastContext { unheard, memory }: ForecastContext<'_>,
+        ForecastContext { silent_nodes, carryover }: ForecastContext<'_>,
         task: TaskKey,
         (steps, optimistic): (StepBudget, bool),
     ) -> Self {
-        let limits = Limits { steps: steps.turn, memory: memory.clone(), ..Limits::default() };
+        let limits = Limits { steps: steps.turn, carryover: carryover.clone(), ..Limits::default() };
         let arena = ShapeArena::default();
-        let mut cycle = Cycle::new(state, cache, &arena, &limits, unheard);
-        cycle.machines.optimistic = optimistic;
+        let mut cycle = Cycle::new(state, cache, &arena, &limits, silent_nodes);
+        cycle.nodes.optimistic = optimistic;
         let mut cycle = cycle.run(&limits, Some(task));
         let (mut starts, cut_short) = cycle.estimate(steps.starts, Some(task));
         let steps = cycle.steps;
@@ -168,7 +168,7 @@ impl<'a> Cycle<'a> {
     /// Estimates the starts of the tasks left pending, in order, and returns whether the budget of `steps` ran out.
     /// With a `target`, only tasks that may compete with it are examined.
     pub(super) fn estimate(&mut self, steps: u64, target: Option<TaskKey>) -> (BTreeMap<TaskKey, PlannedStart>, bool) {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         self.licenses.give_back();
         let reasons = std::mem::take(&mut self.plan.reasons);
         let mut starts: BTreeMap<TaskKey, PlannedStart> =
@@ -207,7 +207,7 @@ impl<'a> Cycle<'a> {
         starts: &mut BTreeMap<TaskKey, PlannedStart>,
         budget: u64,
     ) -> bool {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         // If a task finds no start, an equal later one won't either: reservations only grow.
         let mut hopeless = BTreeSet::new();
         let mut rests: Vec<ArrayRemainder<'a>> = Vec::new();
@@ -251,16 +251,16 @@ impl<'a> Cycle<'a> {
 
     /// When the parts are free of these victims: by the end of their grace period. Unknown if a node is silent.
     fn freed_ms(&self, parts: &[PlacementPart], victims: &[Token]) -> u64 {
-        let (state, unheard) = (self.machines.state, self.machines.unheard);
+        let (state, silent_nodes) = (self.nodes.state, self.nodes.silent_nodes);
         let now_ms = state.meta.clock_ms;
-        if self.machines.optimistic {
+        if self.nodes.optimistic {
             return now_ms;
         }
-        if parts.iter().any(|part| unheard.contains(&part.node)) {
+        if parts.iter().any(|part| silent_nodes.contains(&part.node)) {
             return ENDLESS_MS;
         }
         let end_ms = |lease: &Lease| match &lease.verdict {
-            Some(_) if reported_end_ms(state, unheard, lease).is_none() => ENDLESS_MS,
+            Some(_) if reported_end_ms(state, silent_nodes, lease).is_none() => ENDLESS_MS,
             _ => state.preempted_end_ms(lease),
         };
         let leases = victims.iter().filter_map(|token| state.leases.get(token));

@@ -19,7 +19,7 @@ use crate::backfill::guaranteed_demand::fits_guarantee;
 use crate::compact::CompactSort;
 use crate::placement::allocations::ENDLESS_MS;
 use crate::placement::candidates::{Candidates, has_enough};
-use crate::placement::free_resources::Machines;
+use crate::placement::free_resources::PlanNodes;
 use crate::placement::reservations::Window;
 use crate::plan::cycle::{Cycle, PlacementKey};
 use crate::plan::outcome::PlannedStart;
@@ -29,7 +29,7 @@ use crate::topology::network_domains::{Path, domain_for};
 impl<'a> Cycle<'a> {
     /// Whether a lack of candidates for this shape may be cached between cycles.
     pub(crate) fn is_cacheable(&self, shape: &Shape) -> bool {
-        self.machines.inside().is_none() && shape.required_level().is_none()
+        self.nodes.inside().is_none() && shape.required_level().is_none()
     }
 
     /// The steps charged for first examining a shape with too few candidates, equal for a cache hit and a miss. A gang
@@ -50,7 +50,7 @@ impl<'a> Cycle<'a> {
         let cost = self.explanation_cost(shape);
         self.steps += cost;
         let reason = self.no_room(request, bar, full_from);
-        self.failed.insert(PlacementKey::new(self.machines.inside(), shape), (bar, reason.clone()));
+        self.failed.insert(PlacementKey::new(self.nodes.inside(), shape), (bar, reason.clone()));
         reason
     }
 
@@ -63,9 +63,9 @@ impl<'a> Cycle<'a> {
         // The shape is known to be feasible, so the job waits for busy or reserved nodes.
         let would_do = brief.is_some() && is_cacheable && cache.able.is_known(shape);
         let reason = match would_do {
-            true if full_from == Some(0) || !has_enough(&self.machines, cache, shape) => None,
+            true if full_from == Some(0) || !has_enough(&self.nodes, cache, shape) => None,
             true => Some(Reason::Soon),
-            false => Some(bottleneck(&self.machines, cache, shape)),
+            false => Some(bottleneck(&self.nodes, cache, shape)),
         };
         let fits = reason == Some(Reason::Soon);
         if !fits && is_cacheable {
@@ -83,10 +83,10 @@ impl<'a> Cycle<'a> {
 
     /// The reason for a job behind its tenant's head job. It names the head job only if this one would otherwise fit.
     pub(crate) fn behind_head_job(&mut self, (spec, shape): (&'a JobSpec, &'a Shape), first: HeadJob) -> Arc<Reason> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         if self.brief.is_none() {
-            let look = || Arc::new(bottleneck(&self.machines, self.cache, shape));
-            let lack = self.lacks.entry(PlacementKey::new(self.machines.inside(), shape)).or_insert_with(look).clone();
+            let look = || Arc::new(bottleneck(&self.nodes, self.cache, shape));
+            let lack = self.lacks.entry(PlacementKey::new(self.nodes.inside(), shape)).or_insert_with(look).clone();
             if *lack != Reason::Soon {
                 return self.layouts.reason_as_requested(state, spec, lack);
             }
@@ -105,25 +105,25 @@ impl<'a> Cycle<'a> {
 
     /// Why the nodes of the job's reservation could never run it, if that has not begun.
     pub(crate) fn infeasibility_in_reservation(&mut self, spec: &'a JobSpec, shape: &'a Shape) -> Option<Arc<Reason>> {
-        let nodes = self.machines.window_nodes()?;
-        let ask = PlacementKey::new(self.machines.inside(), shape);
+        let nodes = self.nodes.window_nodes()?;
+        let ask = PlacementKey::new(self.nodes.inside(), shape);
         let reason = match self.failed.get(&ask) {
             Some((_, reason)) => reason.clone(),
             None => {
                 self.steps += nodes.len() as u64;
-                let reason = Arc::new(bottleneck(&self.machines, self.cache, shape));
+                let reason = Arc::new(bottleneck(&self.nodes, self.cache, shape));
                 self.failed.insert(ask, (0, reason.clone()));
                 reason
             }
         };
-        reason.is_infeasible().then(|| self.layouts.reason_as_requested(self.machines.state, spec, reason))
+        reason.is_infeasible().then(|| self.layouts.reason_as_requested(self.nodes.state, spec, reason))
     }
 
     /// The cost of an explanation: per group of nodes, or per node if the shape needs one domain or a reservation.
     fn explanation_cost(&mut self, shape: &Shape) -> u64 {
-        let by_machine = shape.required_level().is_some() || self.machines.inside().is_some();
+        let by_node = shape.required_level().is_some() || self.nodes.inside().is_some();
         let fleet = &mut self.cache.fleet;
-        if by_machine { fleet.machines() as u64 } else { fleet.scan_cost(shape) }
+        if by_node { fleet.machines() as u64 } else { fleet.scan_cost(shape) }
     }
 
     /// The planned starts at this bar or earlier.
@@ -139,8 +139,8 @@ impl<'a> Cycle<'a> {
         bar: u64,
         allowed: Option<(u32, u32)>,
     ) -> Arc<Reason> {
-        let (state, is_kept) = (self.machines.state, self.barred(bar).next().is_some());
-        let aside = set_aside(&self.machines, (spec, shape));
+        let (state, is_kept) = (self.nodes.state, self.barred(bar).next().is_some());
+        let aside = set_aside(&self.nodes, (spec, shape));
         let aside = aside.filter(|(_, others_have_room)| !is_kept || !others_have_room).map(|(window, _)| window);
         if let Some(brief) = self.brief.as_ref().filter(|_| is_kept && aside.is_none()) {
             return brief.kept.clone();
@@ -160,7 +160,7 @@ impl<'a> Cycle<'a> {
             });
         }
         let has_room = |part: &PlacementPart| {
-            let machine = self.machines.node(part.node);
+            let machine = self.nodes.node(part.node);
             machine.is_some_and(|(node, alloc)| fit::room_for(node, alloc, shape).is_ok())
         };
         let first = self.barred(bar).find(|kept| kept.parts.iter().any(has_room)).or_else(|| self.barred(bar).next());
@@ -179,10 +179,10 @@ impl<'a> Cycle<'a> {
     /// For a shape without room at this bar, the time by which it must end in order to start now. That is the start of
     /// a reserved part. `None` if any known end will do, or none.
     fn ends_by(&mut self, shape: &'a Shape, bar: u64) -> Option<u64> {
-        let times = self.machines.bars(bar.min(ENDLESS_MS - 1));
+        let times = self.nodes.bars(bar.min(ENDLESS_MS - 1));
         // Nothing is reserved before the first time, and free resources shrink at each, so a binary search works.
         let later = times.get(1..)?.partition_point(|until_ms| {
-            let (mut candidates, _) = Candidates::new(&self.machines, self.cache, shape, self.machines.bar(*until_ms));
+            let (mut candidates, _) = Candidates::new(&self.nodes, self.cache, shape, self.nodes.bar(*until_ms));
             candidates.pick(&self.cache.fleet, &VecDeque::new()).is_some()
         });
         times.get(later).copied()
@@ -220,20 +220,20 @@ fn may_end(state: &State, first: &Job, other: &Job) -> bool {
 
 /// The reservation that keeps the job from nodes with room, if one does, and whether enough other nodes have
 /// room.
-fn set_aside<'a>(machines: &Machines<'a>, (spec, shape): (&JobSpec, &Shape)) -> Option<(Window<'a>, bool)> {
-    let until_ms = machines.room_until(spec);
-    if !machines.has_windows_before(until_ms) {
+fn set_aside<'a>(nodes: &PlanNodes<'a>, (spec, shape): (&JobSpec, &Shape)) -> Option<(Window<'a>, bool)> {
+    let until_ms = nodes.room_until(spec);
+    if !nodes.has_windows_before(until_ms) {
         return None;
     }
     let has_room = |id: &NodeId| {
-        let machine = machines.node(*id).filter(|_| machines.is_open(*id) && machines.takes_leases(*id));
+        let machine = nodes.node(*id).filter(|_| nodes.is_open(*id) && nodes.takes_leases(*id));
         machine.is_some_and(|(node, alloc)| fit::room_for(node, alloc, shape).is_ok())
     };
     let needed = usize::from(shape.nodes);
     let mut by_domain: BTreeMap<Path<'_>, Vec<Option<Window<'a>>>> = BTreeMap::new();
-    for (id, node) in machines.state.nodes.iter().filter(|(id, _)| has_room(id)) {
+    for (id, node) in nodes.state.nodes.iter().filter(|(id, _)| has_room(id)) {
         if let Some(domain) = domain_for(&node.value, shape) {
-            by_domain.entry(domain).or_default().push(machines.window_on(*id, until_ms));
+            by_domain.entry(domain).or_default().push(nodes.window_on(*id, until_ms));
         }
     }
     // The domain that comes nearest, if the gang must be in one.

@@ -17,7 +17,7 @@ pub const YIELD_TIMEOUT_MS: u64 = 30_000;
 impl Cycle<'_> {
     /// Whether idle instances have all that the task lacks, so that it need not preempt.
     pub(crate) fn starts_by_reclaim(&mut self, task: TaskKey, job: &Job) -> bool {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         if state.meta.clock_ms >= job.submitted_clock_ms.saturating_add(YIELD_TIMEOUT_MS) {
             return false;
         }
@@ -34,8 +34,8 @@ impl Cycle<'_> {
             let instances = state.services.iter().flat_map(|(_, service)| service.instances.keys());
             let spare = instances.filter(|id| state.jobs.get(id).is_some_and(|job| state.has_idle_sibling(&job.value)));
             let skipped: Vec<JobId> = spare.chain(&self.skipped).copied().collect();
-            let limits = Limits { memory: self.memory.clone(), ..Limits::for_leader() };
-            let plan = plan_without(state, &mut self.cache.clone(), &limits, self.machines.unheard, &idle, &skipped);
+            let limits = Limits { carryover: self.carryover.clone(), ..Limits::for_leader() };
+            let plan = plan_without(state, &mut self.cache.clone(), &limits, self.nodes.silent_nodes, &idle, &skipped);
             plan.places.iter().map(|place| place.task).collect()
         });
         reclaimers.contains(&task)
@@ -48,7 +48,7 @@ pub fn instances_to_reclaim(
     state: &State,
     cache: &mut Cache,
     limits: &Limits,
-    unheard: &BTreeSet<NodeId>,
+    silent_nodes: &BTreeSet<NodeId>,
     candidates: &[Token],
     (skipped, only): (&[JobId], Option<TaskKey>),
 ) -> Vec<Token> {
@@ -64,7 +64,7 @@ pub fn instances_to_reclaim(
         .collect();
     let mut starts_without = |leases: &[Token]| -> Vec<TaskKey> {
         let leases = [&stopping[..], leases].concat();
-        let plan = plan_without(state, cache, limits, unheard, &leases, skipped);
+        let plan = plan_without(state, cache, limits, silent_nodes, &leases, skipped);
         // A job may need an idle instance's resources in addition to those that it can preempt.
         plan.places.iter().map(|place| place.task).chain(plan.preempts.iter().map(|preempt| preempt.task)).collect()
     };

@@ -76,18 +76,19 @@ impl IdleMonitor {
     }
 
     /// The preemption for the first waiting job that would start on overdue idle GPUs. Call it right after `observe`.
-    pub fn reclaim(&mut self, state: &State, limits: &Limits, unheard: &BTreeSet<NodeId>) -> Option<Preempt> {
+    pub fn reclaim(&mut self, state: &State, limits: &Limits, silent_nodes: &BTreeSet<NodeId>) -> Option<Preempt> {
         let candidates = self.overdue(state, IdleMode::Preempt);
-        let mut search = Search { state, cache: &mut self.cache, limits, unheard, freed: &[], candidates: &candidates };
+        let mut search =
+            Search { state, cache: &mut self.cache, limits, silent_nodes, freed: &[], candidates: &candidates };
         search.run(|preempt| reclaim::is_accepted(state, preempt))
     }
 
     /// What `reclaim` would return for the attempts in dry-run mode. Each is reported once, and then counts as gone.
-    pub fn dry_run(&mut self, state: &State, limits: &Limits, unheard: &BTreeSet<NodeId>) -> Option<Preempt> {
+    pub fn dry_run(&mut self, state: &State, limits: &Limits, silent_nodes: &BTreeSet<NodeId>) -> Option<Preempt> {
         let overdue = self.overdue(state, IdleMode::DryRun).into_iter();
         let (freed, candidates): (Vec<_>, Vec<_>) = overdue.partition(|token| self.attempts[token].is_reported);
         let mut search =
-            Search { state, cache: &mut self.cache, limits, unheard, freed: &freed, candidates: &candidates };
+            Search { state, cache: &mut self.cache, limits, silent_nodes, freed: &freed, candidates: &candidates };
         let preempt = search.run(|_| true)?;
         for token in &preempt.victims {
             self.attempts.entry(*token).and_modify(|attempt| attempt.is_reported = true);

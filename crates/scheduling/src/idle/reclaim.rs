@@ -22,7 +22,7 @@ pub(super) struct Search<'a> {
     pub state: &'a State,
     pub cache: &'a mut Cache,
     pub limits: &'a Limits,
-    pub unheard: &'a BTreeSet<NodeId>,
+    pub silent_nodes: &'a BTreeSet<NodeId>,
     /// Leases that count as gone already.
     pub freed: &'a [Token],
     /// Leases that may be preempted.
@@ -73,7 +73,8 @@ impl Search<'_> {
         let state = self.state;
         let idle = self.candidates.iter().chain(self.freed).filter_map(|token| state.leases.get(token));
         let skipped: Vec<JobId> = idle.map(|lease| state.body_id(lease.value.task.job)).collect();
-        let plan = plan_without(state, self.cache, self.limits, self.unheard, &[self.freed, leases].concat(), &skipped);
+        let plan =
+            plan_without(state, self.cache, self.limits, self.silent_nodes, &[self.freed, leases].concat(), &skipped);
         let leases: BTreeSet<&Token> = leases.iter().collect_compact();
         let with_victims = |TaskPlacement { task, parts, .. }| {
             let on_nodes = parts.iter().filter_map(|part| state.allocs.get(&part.node)).flat_map(|alloc| &alloc.leases);
@@ -92,12 +93,12 @@ pub(super) fn plan_without(
     state: &State,
     cache: &mut Cache,
     limits: &Limits,
-    unheard: &BTreeSet<NodeId>,
+    silent_nodes: &BTreeSet<NodeId>,
     leases: &[Token],
     skipped: &[JobId],
 ) -> Plan {
     let (freed, shapes) = (state.with_leases_freed(leases), ShapeArena::default());
-    let mut cycle = Cycle::new(&freed, cache, &shapes, limits, unheard);
+    let mut cycle = Cycle::new(&freed, cache, &shapes, limits, silent_nodes);
     cycle.skipped.extend(skipped);
     cycle.run(limits, None).plan
 }

@@ -65,7 +65,7 @@ pub(crate) struct ReservedPart {
     pub from_ms: u64,
     pub until_ms: u64,
     pub part: PlacementPart,
-    /// The index in `Machines::windows` of the reservation that holds it.
+    /// The index in `PlanNodes::windows` of the reservation that holds it.
     pub window: Option<usize>,
 }
 
@@ -263,8 +263,8 @@ pub(crate) fn lease_end_ms(state: &State, lease: &Lease) -> Option<u64> {
 
 /// Like `lease_end_ms`, but the end of a decided lease on a silent node is unknown: its processes may run until their
 /// own deadline.
-pub(crate) fn reported_end_ms(state: &State, unheard: &BTreeSet<NodeId>, lease: &Lease) -> Option<u64> {
-    let is_silent = |part: &Part| part.state != PartState::Released && unheard.contains(&part.node);
+pub(crate) fn reported_end_ms(state: &State, silent_nodes: &BTreeSet<NodeId>, lease: &Lease) -> Option<u64> {
+    let is_silent = |part: &Part| part.state != PartState::Released && silent_nodes.contains(&part.node);
     let may_live_on = lease.verdict.is_some() && lease.parts.iter().any(is_silent);
     if may_live_on { None } else { lease_end_ms(state, lease) }
 }

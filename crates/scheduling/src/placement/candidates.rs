@@ -16,7 +16,7 @@ use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId, State};
 
 use super::fragmentation::Loss;
-use super::free_resources::{Machines, gpu_request};
+use super::free_resources::{PlanNodes, gpu_request};
 use super::node_filter::AllowedNodes;
 use super::node_groups::{Fleet, Group};
 use super::node_signature::{self, NodeSignature};
@@ -58,14 +58,14 @@ struct RankedNodes<'a> {
     of_node: BTreeMap<NodeId, FitScores>,
     /// The same as `by_type`, for gangs.
     domains: BTreeMap<Option<GpuTypeId>, Domains<'a>>,
-    /// How far `Machines::touched` was read.
+    /// How far `PlanNodes::touched` was read.
     read: usize,
 }
 
 impl<'a> Candidates<'a> {
     /// Scores each group of nodes once, and returns the cost in steps. Call `Fleet::follow` first.
-    pub(crate) fn new(machines: &Machines<'a>, cache: &mut Cache, shape: &'a Shape, bar: u64) -> (Self, u64) {
-        let among = among(machines, &mut cache.fleet, shape);
+    pub(crate) fn new(nodes: &PlanNodes<'a>, cache: &mut Cache, shape: &'a Shape, bar: u64) -> (Self, u64) {
+        let among = among(nodes, &mut cache.fleet, shape);
         let (choices, fleet) = (&mut cache.choices, &cache.fleet);
         let is_ranked = shape.nodes == 1 && among.as_ref().is_none_or(|among| among.is_deny_list);
         // Rank all groups: one without an allowed node now may gain one later.
@@ -76,16 +76,14 @@ impl<'a> Candidates<'a> {
                 read: fleet.populated().len(),
                 ..RankedGroups::default()
             }),
-            false => Kind::Listed(RankedNodes {
-                among: among.clone(),
-                read: machines.touched.len(),
-                ..RankedNodes::default()
-            }),
+            false => {
+                Kind::Listed(RankedNodes { among: among.clone(), read: nodes.touched.len(), ..RankedNodes::default() })
+            }
         };
-        let mut candidates = Self { shape, bar, state: machines.state, kind };
+        let mut candidates = Self { shape, bar, state: nodes.state, kind };
         let mut cost = groups.len() as u64;
         for alike in &groups {
-            let offers = offers_of(machines, choices, fleet.group(alike.number), (shape, bar));
+            let offers = offers_of(nodes, choices, fleet.group(alike.number), (shape, bar));
             match &mut candidates.kind {
                 Kind::Ranked(ranking) => ranking.enter(alike.number, &offers),
                 Kind::Listed(listing) if !offers.is_empty() => {
@@ -93,7 +91,7 @@ impl<'a> Candidates<'a> {
                     alike
                         .nodes
                         .iter()
-                        .for_each(|node| listing.enter(path_for(machines.state, shape, node), node, &offers));
+                        .for_each(|node| listing.enter(path_for(nodes.state, shape, node), node, &offers));
                 }
                 Kind::Listed(_) => {}
             }
@@ -102,7 +100,7 @@ impl<'a> Candidates<'a> {
     }
 
     /// Rescores what has changed, and returns the cost in steps. Call `Fleet::follow` first.
-    pub(crate) fn refresh(&mut self, machines: &Machines<'a>, cache: &mut Cache) -> u64 {
+    pub(crate) fn refresh(&mut self, nodes: &PlanNodes<'a>, cache: &mut Cache) -> u64 {
         let (choices, fleet) = (&mut cache.choices, &cache.fleet);
         let request = (self.shape, self.bar);
         match &mut self.kind {
@@ -110,19 +108,19 @@ impl<'a> Candidates<'a> {
                 let populated = &fleet.populated()[ranking.read..];
                 ranking.read += populated.len();
                 for number in populated {
-                    ranking.enter(*number, &offers_of(machines, choices, fleet.group(*number), request));
+                    ranking.enter(*number, &offers_of(nodes, choices, fleet.group(*number), request));
                 }
                 populated.len() as u64
             }
             Kind::Listed(listing) => {
-                let touched: BTreeSet<NodeId> = machines.touched[listing.read..].iter().copied().collect();
-                listing.read = machines.touched.len();
+                let touched: BTreeSet<NodeId> = nodes.touched[listing.read..].iter().copied().collect();
+                listing.read = nodes.touched.len();
                 for node in &touched {
                     let path = path_for(self.state, self.shape, *node);
                     listing.leave(path, *node);
                     if listing.among.as_ref().is_none_or(|among| among.allows(*node)) {
                         let group = fleet.group_of(*node).map(|number| fleet.group(number));
-                        let offers = group.map(|group| offers_of(machines, choices, group, request));
+                        let offers = group.map(|group| offers_of(nodes, choices, group, request));
                         listing.enter(path, *node, &offers.unwrap_or_default());
                     }
                 }
@@ -339,12 +337,12 @@ impl<'a> RankedNodes<'a> {
 }
 
 /// Whether the shape has enough candidates, ignoring what is reserved for other tasks. Call `Fleet::follow` first.
-pub(crate) fn has_enough(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> bool {
-    let among = among(machines, &mut cache.fleet, shape);
+pub(crate) fn has_enough(nodes: &PlanNodes<'_>, cache: &mut Cache, shape: &Shape) -> bool {
+    let among = among(nodes, &mut cache.fleet, shape);
     let (choices, fleet) = (&mut cache.choices, &cache.fleet);
     let mut counts: BTreeMap<Option<GpuTypeId>, usize> = BTreeMap::new();
     fleet.alike(among.as_ref()).iter().any(|alike| {
-        let offers = offers_of(machines, choices, fleet.group(alike.number), (shape, 0));
+        let offers = offers_of(nodes, choices, fleet.group(alike.number), (shape, 0));
         // If types may be mixed, each node counts once.
         let kinds = offers.iter().map(|(gpu_type, _)| gpu_type.filter(|_| !shape.mix_types));
         let most = if shape.mix_types { 1 } else { offers.len() };
@@ -357,11 +355,11 @@ pub(crate) fn has_enough(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
 }
 
 /// Whether the shape had too few candidates and no node has become one since. Call `Fleet::follow` first.
-pub(crate) fn is_still_unplaceable(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> bool {
+pub(crate) fn is_still_unplaceable(nodes: &PlanNodes<'_>, cache: &mut Cache, shape: &Shape) -> bool {
     let Cache { choices, fleet, unplaceable, .. } = cache;
     let entered = unplaceable.since(shape).and_then(|moves| fleet.entered_since(moves));
     let is_unplaceable = entered.is_some_and(|groups| {
-        groups.into_iter().all(|number| offers_of(machines, choices, fleet.group(number), (shape, 0)).is_empty())
+        groups.into_iter().all(|number| offers_of(nodes, choices, fleet.group(number), (shape, 0)).is_empty())
     });
     if is_unplaceable {
         unplaceable.note(shape, fleet.moves());
@@ -370,9 +368,9 @@ pub(crate) fn is_still_unplaceable(machines: &Machines<'_>, cache: &mut Cache, s
 }
 
 /// The nodes that a job may use, if its own selection or its reservation restricts them.
-fn among(machines: &Machines<'_>, fleet: &mut Fleet, shape: &Shape) -> Option<AllowedNodes> {
+fn among(nodes: &PlanNodes<'_>, fleet: &mut Fleet, shape: &Shape) -> Option<AllowedNodes> {
     let chosen = fleet.chosen_by(shape);
-    fleet.in_window(machines, chosen.as_ref()).or(chosen)
+    fleet.in_window(nodes, chosen.as_ref()).or(chosen)
 }
 
 /// The domains of the node, for a gang.
@@ -394,7 +392,7 @@ fn fit_of(candidates: &[Candidate]) -> (Option<Loss>, u32, Reverse<u32>, Option<
 
 /// Scores the nodes of a group for the shape at this bar.
 fn offers_of(
-    machines: &Machines<'_>,
+    nodes: &PlanNodes<'_>,
     choices: &mut GpuSelectionCache,
     group: &Group,
     (shape, bar): (&Shape, u64),
@@ -404,13 +402,13 @@ fn offers_of(
     if !signature.has_room() || signature.kinds.iter().all(|kind| kind.usable == 0) && shape.whole_gpus_per_node() > 0 {
         return FitScores::new();
     }
-    let Some(id) = group.reserved.filter(|_| bar > 0) else { return offers(machines, choices, signature, shape) };
-    machines.signature_at_bar(id, bar).map_or_else(FitScores::new, |beside| offers(machines, choices, &beside, shape))
+    let Some(id) = group.reserved.filter(|_| bar > 0) else { return offers(nodes, choices, signature, shape) };
+    nodes.signature_at_bar(id, bar).map_or_else(FitScores::new, |beside| offers(nodes, choices, &beside, shape))
 }
 
 /// Scores a node with this signature for the shape, assuming that the job may use the node.
 fn offers(
-    machines: &Machines<'_>,
+    nodes: &PlanNodes<'_>,
     choices: &mut GpuSelectionCache,
     signature: &NodeSignature,
     shape: &Shape,
@@ -438,7 +436,7 @@ fn offers(
         // The loss covers cores; packing them as well would strand GPUs.
         cores_free: if loss.is_some() { 0 } else { signature.cores_free },
     };
-    let mix = (shape.nodes == 1 && machines.has_shares()).then(|| machines.mix());
+    let mix = (shape.nodes == 1 && nodes.has_shares()).then(|| nodes.mix());
     let loss = |kind: &node_signature::GpusOfType, gpus| mix.map(|mix| mix.loss_of_whole(signature, kind, gpus, cores));
     let Some(want) = gpu_request(shape) else {
         // Jobs without GPUs go where the fewest GPUs are free: those may need the cores.
@@ -449,13 +447,13 @@ fn offers(
     let offer = |kind: &node_signature::GpusOfType| {
         let gpus_free = kind.usable.count_ones();
         if let Some(request) = shape.share_request() {
-            let (loss, _) = machines.mix().best_gpu(signature, kind, request.on_gpu(kind.mem_mib)?, cores)?;
+            let (loss, _) = nodes.mix().best_gpu(signature, kind, request.on_gpu(kind.mem_mib)?, cores)?;
             return Some((Some(kind.gpu_type), offer_of(Some(loss), gpus_free, Reverse(0))));
         }
         if gpus_free < want.gpus {
             return None;
         }
-        let choice = choices.choose(machines.state, signature.class, kind.usable, want).as_ref().ok()?;
+        let choice = choices.choose(nodes.state, signature.class, kind.usable, want).as_ref().ok()?;
         let gbps = Reverse(choice.mbps / 1_000);
         Some((Some(kind.gpu_type), offer_of(loss(kind, want.gpus), gpus_free, gbps)))
     };
@@ -468,7 +466,7 @@ fn offers(
 
 /// Like `offers`, for one node with the given free resources.
 fn offers_on(
-    machines: &Machines<'_>,
+    nodes: &PlanNodes<'_>,
     choices: &mut GpuSelectionCache,
     shape: &Shape,
     (node, alloc): (&Node, &Alloc),
@@ -476,23 +474,23 @@ fn offers_on(
     if node.admin != NodeAdmin::Ready || !shape.allows(node) {
         return FitScores::new();
     }
-    offers(machines, choices, &NodeSignature::with_free(machines.state, node, alloc), shape)
+    offers(nodes, choices, &NodeSignature::with_free(nodes.state, node, alloc), shape)
 }
 
 /// The candidates on a node with the given free resources, by GPU type.
 pub(crate) fn candidates_on(
-    machines: &Machines<'_>,
+    nodes: &PlanNodes<'_>,
     cache: &mut Cache,
     shape: &Shape,
     (id, node, alloc): (NodeId, &Node, &Alloc),
 ) -> impl Iterator<Item = (Option<GpuTypeId>, Candidate)> + use<> {
-    let offers = offers_on(machines, &mut cache.choices, shape, (node, alloc));
+    let offers = offers_on(nodes, &mut cache.choices, shape, (node, alloc));
     offers.into_iter().map(move |(gpu_type, offer)| (gpu_type, Candidate { offer, node: id }))
 }
 
 /// Whether a node with the given free resources fits the shape, using this GPU type if it needs GPUs.
 pub(crate) fn is_candidate(
-    machines: &Machines<'_>,
+    nodes: &PlanNodes<'_>,
     cache: &mut Cache,
     (shape, gpu_type): (&Shape, Option<GpuTypeId>),
     (node, alloc): (&Node, &Alloc),
@@ -502,5 +500,5 @@ pub(crate) fn is_candidate(
     }
     let (Some(want), Some(gpu_type)) = (gpu_request(shape), gpu_type) else { return true };
     let usable = fit::gpus_for(node, alloc, shape, gpu_type);
-    usable.count_ones() >= want.gpus && cache.choices.choose(machines.state, node.class, usable, want).is_ok()
+    usable.count_ones() >= want.gpus && cache.choices.choose(nodes.state, node.class, usable, want).is_ok()
 }

@@ -8,7 +8,7 @@ use statemachine::record::Job;
 use statemachine::spec::Shape;
 use statemachine::tenants::budget::Budgets;
 
-use super::free_resources::Machines;
+use super::free_resources::PlanNodes;
 use crate::explain::bottleneck::bottleneck;
 use crate::explain::reason::Reason;
 use crate::plan::cache::Cache;
@@ -18,28 +18,28 @@ use crate::queue::quota::{GangDemand, PlannedUsage, demands_on, is_bounded};
 /// The shape without the forbidden nodes, or the limit that leaves too few others. `None` if no node is forbidden.
 /// `machines` must be set to the job.
 pub(crate) fn without_forbidden(
-    machines: &Machines<'_>,
+    nodes: &PlanNodes<'_>,
     cache: &mut Cache,
     job: &Job,
     shape: &Shape,
 ) -> Option<Result<Shape, Reason>> {
-    let (state, mut budgets) = (machines.state, Budgets::default());
+    let (state, mut budgets) = (nodes.state, Budgets::default());
     if !is_bounded(state, job.tenant) && shape.gpu_share().is_none() {
         return None;
     }
     // With mixed types, only a node's own part is certain.
     let part = Shape { nodes: if shape.mix_types { 1 } else { shape.nodes }, ..shape.clone() };
     let (mut limits, mut narrowed) = (BTreeMap::new(), shape.clone());
-    for (_, node) in state.nodes.iter().filter(|(id, node)| machines.is_open(**id) && shape.allows(&node.value)) {
+    for (_, node) in state.nodes.iter().filter(|(id, node)| nodes.is_open(**id) && shape.allows(&node.value)) {
         let is_over =
             |demand| limits.entry(demand).or_insert_with(|| exceeded(state, &mut budgets, job, demand)).is_some();
         let mut demands = demands_on(&node.value, &part).peekable();
         if demands.peek().is_some() && demands.all(is_over) {
-            narrowed.machines.get_or_insert_default().without.insert(node.value.name.clone());
+            narrowed.node_selector.get_or_insert_default().without.insert(node.value.name.clone());
         }
     }
     let limit = limits.into_values().flatten().next().filter(|_| narrowed != *shape)?;
-    Some(if bottleneck(machines, cache, &narrowed).is_infeasible() { Err(limit) } else { Ok(narrowed) })
+    Some(if bottleneck(nodes, cache, &narrowed).is_infeasible() { Err(limit) } else { Ok(narrowed) })
 }
 
 fn exceeded(state: &State, budgets: &mut Budgets, job: &Job, demand: GangDemand) -> Option<Reason> {
@@ -52,15 +52,16 @@ fn exceeded(state: &State, budgets: &mut Budgets, job: &Job, demand: GangDemand)
 impl<'a> Cycle<'a> {
     /// `sizes` without the forbidden nodes, if there are any and the others suffice.
     pub(crate) fn permitted_sizes(&mut self, job: &'a Job, sizes: &'a [Shape]) -> Option<&'a [Shape]> {
-        let key = (self.machines.inside(), job.tenant, job.spec.limit_ms, sizes, Default::default());
+        let key = (self.nodes.inside(), job.tenant, job.spec.limit_ms, sizes, Default::default());
         let narrowed = match self.narrowed.get(&key) {
             Some(known) => *known,
             None => {
-                self.steps += self.machines.state.nodes.len() as u64;
-                let smallest = without_forbidden(&self.machines, self.cache, job, sizes.last()?).and_then(Result::ok);
-                let narrowed = smallest.map_or(sizes, |Shape { machines, .. }| {
-                    self.layouts
-                        .store(sizes.iter().map(|size| Shape { machines: machines.clone(), ..size.clone() }).collect())
+                self.steps += self.nodes.state.nodes.len() as u64;
+                let smallest = without_forbidden(&self.nodes, self.cache, job, sizes.last()?).and_then(Result::ok);
+                let narrowed = smallest.map_or(sizes, |Shape { node_selector: nodes, .. }| {
+                    self.layouts.store(
+                        sizes.iter().map(|size| Shape { node_selector: nodes.clone(), ..size.clone() }).collect(),
+                    )
                 });
                 *self.narrowed.entry(key).or_insert(narrowed)
             }

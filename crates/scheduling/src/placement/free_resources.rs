@@ -33,9 +33,9 @@ pub(crate) fn gpu_request(shape: &Shape) -> Option<GpuRequest> {
 }
 
 /// The state's nodes, less what the plan has taken.
-pub(crate) struct Machines<'a> {
+pub(crate) struct PlanNodes<'a> {
     pub(crate) state: &'a State,
-    pub(crate) unheard: &'a BTreeSet<NodeId>,
+    pub(crate) silent_nodes: &'a BTreeSet<NodeId>,
     /// Optimistic estimate: running jobs end at once, and new ones use `1 / OPTIMISTIC_SPEEDUP` of their limits.
     pub(crate) optimistic: bool,
     /// Leases that count as ending at once, since the current job may preempt them.
@@ -74,12 +74,12 @@ struct RemainingResources {
     claimed: usize,
 }
 
-impl<'a> Machines<'a> {
+impl<'a> PlanNodes<'a> {
     /// `held` must be up to date with `state`.
-    pub(crate) fn new(state: &'a State, held: Arc<AllocationIndex>, unheard: &'a BTreeSet<NodeId>) -> Self {
-        let mut machines = Self {
+    pub(crate) fn new(state: &'a State, held: Arc<AllocationIndex>, silent_nodes: &'a BTreeSet<NodeId>) -> Self {
+        let mut nodes = Self {
             state,
-            unheard,
+            silent_nodes,
             optimistic: false,
             cleared: BTreeSet::new(),
             turnover: None,
@@ -96,8 +96,8 @@ impl<'a> Machines<'a> {
             signatures: RefCell::default(),
             mix: OnceCell::new(),
         };
-        machines.set_aside();
-        machines
+        nodes.set_aside();
+        nodes
     }
 
     /// Some running job holds a share of a GPU.
@@ -210,7 +210,7 @@ impl<'a> Machines<'a> {
 
     /// Whether the node is responsive and may take a lease of this task.
     pub(crate) fn takes_lease_of(&self, id: NodeId, task: TaskKey) -> bool {
-        !self.unheard.contains(&id) && self.has_lease_left(id, task)
+        !self.silent_nodes.contains(&id) && self.has_lease_left(id, task)
     }
 
     /// The node may take one more lease, silent or not.

@@ -14,19 +14,19 @@ use crate::queue::quota::PlannedUsage;
 impl<'a> Cycle<'a> {
     /// The shapes that are tried for a job, the largest first.
     pub(crate) fn sizes_of(&mut self, id: JobId, job: &'a Job) -> &'a [Shape] {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let known = (state, &mut self.cache.layout_cache, &mut self.cache.fleet);
         let sizes = self.layouts.sizes_of(known, &job.spec, &mut self.steps);
         let exclusions = state.exclusions(id, job);
         if exclusions.is_empty() {
             return sizes;
         }
-        self.machines.set_job(&job.spec);
+        self.nodes.set_job(&job.spec);
         let end_ms = match job.spec.limit_ms {
             0 => u64::MAX,
             limit_ms => state.meta.clock_ms.saturating_add(limit_ms).saturating_add(job.spec.kill_grace_ms),
         };
-        let key = (self.machines.inside(), job.tenant, end_ms, sizes, exclusions.clone());
+        let key = (self.nodes.inside(), job.tenant, end_ms, sizes, exclusions.clone());
         if let Some(narrowed) = self.narrowed.get(&key) {
             return narrowed;
         }
@@ -42,19 +42,19 @@ impl<'a> Cycle<'a> {
     /// The shapes without these nodes, if the smallest could run on others once they are free. Those that are
     /// reserved before `end_ms` don't count: the job might wait for months.
     fn without(&mut self, tenant: TenantId, end_ms: u64, sizes: &[Shape], nodes: &[NodeId]) -> Option<&'a [Shape]> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let mut sizes = sizes.to_vec();
         for shape in &mut sizes {
             let names = nodes.iter().map(|node| state.node_name(*node).to_owned());
-            shape.machines.get_or_insert_default().without.extend(names);
+            shape.node_selector.get_or_insert_default().without.extend(names);
         }
         let mut smallest = sizes.last()?.clone();
-        let reserved = self.machines.reserved_by(end_ms).map(|node| state.node_name(node).to_owned());
-        smallest.machines.get_or_insert_default().without.extend(reserved);
+        let reserved = self.nodes.reserved_by(end_ms).map(|node| state.node_name(node).to_owned());
+        smallest.node_selector.get_or_insert_default().without.extend(reserved);
         let smallest = &smallest;
-        let reason = bottleneck(&self.machines, self.cache, smallest);
+        let reason = bottleneck(&self.nodes, self.cache, smallest);
         self.steps += self.cache.fleet.scan_cost(smallest);
-        let quota = || PlannedUsage::default().hit_on_all_machines(state, tenant, smallest);
+        let quota = || PlannedUsage::default().hit_on_all_nodes(state, tenant, smallest);
         let could_run =
             (reason == Reason::Soon || reason.ends_with_time()) && quota().is_none_or(|hit| !hit.is_infeasible());
         could_run.then(|| self.layouts.store(sizes.into()))

@@ -9,7 +9,7 @@ use statemachine::nodes::selector::Selector;
 use statemachine::record::{Counts, Node, Versioned};
 use statemachine::{GpuTypeId, NodeId};
 
-/// Machines by the number of their group.
+/// Nodes by the number of their group.
 pub(crate) type NodesByGroup = BTreeMap<usize, Vec<NodeId>>;
 
 /// The nodes that a job may use, as an allow list or a deny list.
@@ -21,7 +21,7 @@ pub(crate) struct AllowedNodes {
     pub is_deny_list: bool,
     /// The listed nodes by group. Valid until any node changes its group.
     pub grouped: Arc<NodesByGroup>,
-    /// How many machines the job may use.
+    /// How many nodes the job may use.
     pub count: usize,
 }
 
@@ -36,11 +36,11 @@ impl AllowedNodes {
     }
 }
 
-/// What selectors ask of a machine beside its name: its labels, the accounts and things that it lacks, its devices,
+/// What selectors ask of a node beside its name: its labels, the accounts and things that it lacks, its devices,
 /// its GPU sizes and whether its agent is old.
 type NodeAttributes = (BTreeMap<String, String>, BTreeSet<String>, Counts, BTreeSet<(GpuTypeId, u32)>, [bool; 3]);
 
-/// All machines indexed by the attributes that selectors test.
+/// All nodes indexed by the attributes that selectors test.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AttributeIndex {
     by_attributes: BTreeMap<NodeAttributes, BTreeSet<NodeId>>,
@@ -66,7 +66,7 @@ impl AttributeIndex {
                 alike.remove();
             }
         }
-        // Another machine may have the name by now.
+        // Another node may have the name by now.
         if self.by_name.get(&node.name) == Some(&id) {
             self.by_name.remove(&node.name);
         }

@@ -16,7 +16,7 @@ use statemachine::spec::Shape;
 use statemachine::tenants::quota::Amounts;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey};
 
-use super::free_resources::Machines;
+use super::free_resources::PlanNodes;
 use super::node_filter::{AllowedNodes, AttributeIndex, NodesByGroup};
 use super::node_map::NodeMap;
 use super::node_signature::{NodeSignature, ServiceState};
@@ -99,7 +99,7 @@ pub(crate) struct Fleet {
     nodes: Table<NodeId, Versioned<Node>>,
     allocs: Table<NodeId, Alloc>,
     claimed: BTreeSet<NodeId>,
-    unheard: BTreeSet<NodeId>,
+    silent_nodes: BTreeSet<NodeId>,
     leases_per_node: u32,
     clock_ms: u64,
     /// The nodes by the end of their probation, at which their signatures change.
@@ -117,7 +117,7 @@ pub(crate) struct Fleet {
     racks: Racks,
     /// Undo log: each node that the plan has regrouped, with its previous group.
     planned: Vec<(NodeId, usize)>,
-    /// How far `Machines::touched` was read.
+    /// How far `PlanNodes::touched` was read.
     read: usize,
     /// Groups that got their first node during this plan, in order.
     populated: Vec<usize>,
@@ -138,12 +138,12 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     /// Brings the groups up to date with a state, before planning.
-    pub fn begin(&mut self, state: &State, unheard: &BTreeSet<NodeId>) {
+    pub fn begin(&mut self, state: &State, silent_nodes: &BTreeSet<NodeId>) {
         while let Some((id, before)) = self.planned.pop() {
             self.put(id, Some(before));
         }
         self.spare.append(&mut self.reserved);
-        let mut changed: BTreeSet<NodeId> = self.unheard.symmetric_difference(unheard).copied().collect();
+        let mut changed: BTreeSet<NodeId> = self.silent_nodes.symmetric_difference(silent_nodes).copied().collect();
         changed.extend(state.allocs.changed_since(&self.allocs).copied());
         let claimed: BTreeSet<NodeId> = state.index.claims.iter().map(|(node, _)| *node).collect();
         changed.extend(self.claimed.iter().chain(&claimed).copied());
@@ -165,7 +165,7 @@ impl Fleet {
             self.put(*id, None);
             self.racks.enter(*id, now.and_then(|node| node.domain(Level::Rack)));
         }
-        if !registered.is_empty() || self.unheard != *unheard {
+        if !registered.is_empty() || self.silent_nodes != *silent_nodes {
             self.facts += 1;
         }
         let attributes_changed = |id: &NodeId| match (self.nodes.get(id), state.nodes.get(id)) {
@@ -189,9 +189,9 @@ impl Fleet {
         }
         self.leases_per_node = state.meta.settings.leases_per_node;
         (self.nodes, self.allocs) = (state.nodes.clone(), state.allocs.clone());
-        (self.claimed, self.unheard) = (claimed, unheard.clone());
+        (self.claimed, self.silent_nodes) = (claimed, silent_nodes.clone());
         for id in changed {
-            let signature = state.nodes.get(&id).map(|node| signature_of(state, unheard, id, &node.value));
+            let signature = state.nodes.get(&id).map(|node| signature_of(state, silent_nodes, id, &node.value));
             let number = signature.map(|signature| self.group_with(signature));
             self.put(id, number);
         }
@@ -201,19 +201,19 @@ impl Fleet {
     }
 
     /// Regroups the nodes that the plan has touched since the last call.
-    pub fn follow(&mut self, machines: &Machines<'_>) {
-        let mut touched = machines.touched[self.read..].to_vec();
+    pub fn follow(&mut self, nodes: &PlanNodes<'_>) {
+        let mut touched = nodes.touched[self.read..].to_vec();
         touched.sort_unstable();
         touched.dedup();
-        self.read = machines.touched.len();
+        self.read = nodes.touched.len();
         for id in touched {
-            // A feasibility snapshot has no allocations.
-            let (Some(before), Some((node, alloc))) = (self.group_of(id), machines.node(id)) else { continue };
+            // A feasibility view has no allocations.
+            let (Some(before), Some((node, alloc))) = (self.group_of(id), nodes.node(id)) else { continue };
             let signature = || {
-                let is_full = !machines.has_lease_left(id, TaskKey::only(JobId(0)));
-                NodeSignature::new(machines.state, node, alloc, service_of(node, machines.unheard, id), is_full)
+                let is_full = !nodes.has_lease_left(id, TaskKey::only(JobId(0)));
+                NodeSignature::new(nodes.state, node, alloc, service_of(node, nodes.silent_nodes, id), is_full)
             };
-            let number = match machines.changes_on(id) {
+            let number = match nodes.changes_on(id) {
                 (_, 0) => self.group_with(signature()),
                 (0, _) => self.new_group(self.groups[before].signature.clone(), Some(id)),
                 _ => self.new_group(Arc::new(signature()), Some(id)),
@@ -305,7 +305,7 @@ impl Fleet {
                 *left -= 1;
             }
         }
-        self.present.retain(|_, machines| *machines > 0);
+        self.present.retain(|_, nodes| *nodes > 0);
     }
 
     /// A version that changes with the nodes, but not with the jobs running on them.
@@ -319,11 +319,11 @@ impl Fleet {
     }
 
     /// Thousandths of healthy GPUs in service that are free and not reserved. The fleet must have followed the plan.
-    pub fn free(&self, machines: &Machines<'_>) -> BTreeMap<GpuTypeId, u32> {
-        let bar = machines.bar_of_tasks(u64::MAX);
+    pub fn free(&self, nodes: &PlanNodes<'_>) -> BTreeMap<GpuTypeId, u32> {
+        let bar = nodes.bar_of_tasks(u64::MAX);
         let mut sums: BTreeMap<GpuTypeId, u32> = BTreeMap::new();
         for (_, group) in self.groups().filter(|(_, group)| group.signature.service == ServiceState::In) {
-            let beside = group.reserved.and_then(|id| machines.signature_at_bar(id, bar));
+            let beside = group.reserved.and_then(|id| nodes.signature_at_bar(id, bar));
             let signature = beside.as_ref().unwrap_or(&group.signature);
             for kind in &signature.kinds {
                 let shared: u32 = signature.remainders(kind).map(|rest| u32::from(rest.milli)).sum();
@@ -420,12 +420,12 @@ impl Fleet {
 
     /// The nodes that the shape selects; `None` if it selects none.
     pub fn chosen_by(&mut self, shape: &Shape) -> Option<AllowedNodes> {
-        shape.machines.as_ref().map(|selector| self.chosen(selector))
+        shape.node_selector.as_ref().map(|selector| self.chosen(selector))
     }
 
     /// How many nodes the shape's selection allows, and how many there are; `None` without a selection.
     pub fn allowed(&mut self, shape: &Shape) -> Option<(u32, u32)> {
-        let count = |machines: usize| u32::try_from(machines).unwrap_or(u32::MAX);
+        let count = |nodes: usize| u32::try_from(nodes).unwrap_or(u32::MAX);
         let allowed = self.chosen_by(shape)?.count;
         Some((count(allowed), count(self.machines())))
     }
@@ -439,8 +439,8 @@ impl Fleet {
     }
 
     /// The nodes of the job's reservation that its own selection allows; `None` if it names no reservation.
-    pub fn in_window(&self, machines: &Machines<'_>, chosen: Option<&AllowedNodes>) -> Option<AllowedNodes> {
-        let nodes = machines.window_nodes()?.iter().copied();
+    pub fn in_window(&self, plan_nodes: &PlanNodes<'_>, chosen: Option<&AllowedNodes>) -> Option<AllowedNodes> {
+        let nodes = plan_nodes.window_nodes()?.iter().copied();
         let listed: Vec<NodeId> = nodes.filter(|id| chosen.is_none_or(|chosen| chosen.allows(*id))).collect();
         let (count, grouped) = (listed.len(), Arc::new(self.grouped(&listed)));
         Some(AllowedNodes { listed: Arc::new(listed), is_deny_list: false, grouped, count })
@@ -475,18 +475,18 @@ impl Fleet {
     }
 }
 
-fn service_of(node: &Node, unheard: &BTreeSet<NodeId>, id: NodeId) -> ServiceState {
+fn service_of(node: &Node, silent_nodes: &BTreeSet<NodeId>, id: NodeId) -> ServiceState {
     match node.admin {
         NodeAdmin::Out { .. } => ServiceState::Out,
-        NodeAdmin::Ready if unheard.contains(&id) => ServiceState::Silent,
+        NodeAdmin::Ready if silent_nodes.contains(&id) => ServiceState::Silent,
         NodeAdmin::Ready => ServiceState::In,
     }
 }
 
 /// A node's signature in the state, before any planning.
-fn signature_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &Node) -> NodeSignature {
+fn signature_of(state: &State, silent_nodes: &BTreeSet<NodeId>, id: NodeId, node: &Node) -> NodeSignature {
     let nothing = Alloc::default();
     let alloc = state.allocs.get(&id).unwrap_or(&nothing);
     let is_full = !state.takes_lease(id, alloc.leases.len(), TaskKey::only(JobId(0)));
-    NodeSignature::new(state, node, alloc, service_of(node, unheard, id), is_full)
+    NodeSignature::new(state, node, alloc, service_of(node, silent_nodes, id), is_full)
 }

@@ -51,12 +51,12 @@ impl Cache {
         self.begin(state, &BTreeSet::new());
     }
 
-    /// Brings the cache up to this state before a plan. `unheard` are the silent nodes.
-    pub(crate) fn begin(&mut self, state: &State, unheard: &BTreeSet<NodeId>) {
+    /// Brings the cache up to this state before a plan. `silent_nodes` are the silent nodes.
+    pub(crate) fn begin(&mut self, state: &State, silent_nodes: &BTreeSet<NodeId>) {
         if !self.choices.revalidate(state) || self.unplaceable.since.len() >= MAX_CACHED_SHAPES {
             self.unplaceable = UnplaceableShapes::default();
         }
-        self.fleet.begin(state, unheard);
+        self.fleet.begin(state, silent_nodes);
         self.able.begin(self.fleet.facts());
         self.layout_cache.begin(self.fleet.facts(), &state.meta.settings);
         Arc::make_mut(&mut self.held).begin(state);

@@ -17,13 +17,13 @@ use crate::backfill::guaranteed_demand::GuaranteedDemand;
 use crate::backfill::quota_headroom::QuotaHeadroom;
 use crate::explain::reason::{ClosestNode, Reason, Requirements, UnavailableNodes};
 use crate::placement::candidates::Candidates;
-use crate::placement::free_resources::Machines;
+use crate::placement::free_resources::PlanNodes;
 use crate::placement::gang_layout::{CycleLayouts, ShapeArena};
 use crate::preemption::victims::PreemptibleLeases;
 use crate::queue::fair_share::{ArrayStarts, Position, waiting_task};
 use crate::queue::licenses::Licenses;
 use crate::queue::quota::PlannedUsage;
-use crate::queue::tenant_queue::Memory;
+use crate::queue::tenant_queue::Carryover;
 use crate::queue::user_limits::UserLimits;
 
 /// The limits and the starting point of a cycle.
@@ -39,7 +39,7 @@ pub struct Limits {
     /// Continue where an earlier cycle over the same state stopped. `None` = from the front.
     pub after: Option<Position>,
     /// `Plan::memory` of the last cycle.
-    pub memory: Arc<Memory>,
+    pub carryover: Arc<Carryover>,
     /// Omit the details from reasons that waiting resolves. The plan is otherwise the same.
     pub in_brief: bool,
 }
@@ -52,7 +52,7 @@ impl Limits {
 
     /// Limits for a cycle that stops after `passed` blocked tasks. Up to there it plans exactly like a full cycle.
     pub fn for_queue_front(&self, passed: usize) -> Self {
-        Self { passed, after: None, memory: self.memory.clone(), ..*self }
+        Self { passed, after: None, carryover: self.carryover.clone(), ..*self }
     }
 }
 
@@ -64,7 +64,7 @@ impl Default for Limits {
             passed: usize::MAX,
             planned_starts: None,
             after: None,
-            memory: Arc::default(),
+            carryover: Arc::default(),
             in_brief: false,
         }
     }
@@ -78,11 +78,11 @@ const MAX_FAILED_TRIES_ENDLESS: u32 = 8;
 
 /// A planning cycle in progress.
 pub(crate) struct Cycle<'a> {
-    pub machines: Machines<'a>,
+    pub nodes: PlanNodes<'a>,
     pub layouts: CycleLayouts<'a>,
     pub narrowed: Narrowed<'a>,
     pub cache: &'a mut Cache,
-    /// Candidate nodes by reservation, shape and bar (see `Machines::bar`).
+    /// Candidate nodes by reservation, shape and bar (see `PlanNodes::bar`).
     pub candidates: BTreeMap<(ReservationScope, &'a Shape, u64), Candidates<'a>>,
     /// Shapes that had no room, with their bar. Resources only shrink within a cycle, and a higher bar leaves less: so
     /// a shape also fails at this bar and at higher ones.
@@ -98,7 +98,7 @@ pub(crate) struct Cycle<'a> {
     /// A job that this cycle has not reached yet, and the nodes held idle for it.
     pub idling: Option<(JobId, VecDeque<NodeId>)>,
     /// Carried over from the previous cycle.
-    pub memory: Arc<Memory>,
+    pub carryover: Arc<Carryover>,
     pub licenses: Licenses,
     /// The balances after this plan's placements, preemptions and planned starts.
     pub budgets: Budgets,
@@ -138,7 +138,7 @@ pub(crate) struct Cycle<'a> {
     pub plan: Plan,
 }
 
-/// The reservation that a task names, as in `Machines::inside`.
+/// The reservation that a task names, as in `PlanNodes::inside`.
 pub(crate) type ReservationScope = Option<usize>;
 
 /// Identifies tasks with the same request. The numbers come first because they settle most comparisons without
@@ -211,7 +211,7 @@ fn needs_at_least(shape: &Shape, than: &Shape) -> bool {
         && is_more(mem_mib(shape), mem_mib(than))
         && (than.min_bandwidth_mbps == 0 || shape == than)
         && (than.topology.as_ref().is_none_or(|near| !near.required) || shape.topology == than.topology)
-        && (shape.mix_types, &shape.machines) == (than.mix_types, &than.machines)
+        && (shape.mix_types, &shape.node_selector) == (than.mix_types, &than.node_selector)
 }
 
 impl<'a> Cycle<'a> {
@@ -220,11 +220,11 @@ impl<'a> Cycle<'a> {
         cache: &'a mut Cache,
         arena: &'a ShapeArena,
         limits: &Limits,
-        unheard: &'a BTreeSet<NodeId>,
+        silent_nodes: &'a BTreeSet<NodeId>,
     ) -> Cycle<'a> {
-        cache.begin(state, unheard);
+        cache.begin(state, silent_nodes);
         Cycle {
-            machines: Machines::new(state, cache.held.clone(), unheard),
+            nodes: PlanNodes::new(state, cache.held.clone(), silent_nodes),
             layouts: CycleLayouts::on(arena),
             narrowed: Narrowed::new(),
             cache,
@@ -235,8 +235,12 @@ impl<'a> Cycle<'a> {
             promised: PlannedUsage::default(),
             quota_headroom: QuotaHeadroom::default(),
             guarantee_headroom: GuaranteeHeadroom::default(),
-            idling: limits.memory.idling.clone().filter(|(job, _)| waiting_task(state, TaskKey::only(*job)).is_some()),
-            memory: limits.memory.clone(),
+            idling: limits
+                .carryover
+                .idling
+                .clone()
+                .filter(|(job, _)| waiting_task(state, TaskKey::only(*job)).is_some()),
+            carryover: limits.carryover.clone(),
             licenses: Licenses::default(),
             budgets: Budgets::default(),
             user_limits: UserLimits::default(),

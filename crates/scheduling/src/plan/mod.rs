@@ -26,7 +26,7 @@
 pub(crate) mod cache;
 pub(crate) mod cycle;
 pub(crate) mod outcome;
-pub(crate) mod recover_memory;
+pub(crate) mod recover_carryover;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -52,7 +52,7 @@ use crate::placement::gang_layout::ShapeArena;
 use crate::placement::reservations;
 use crate::preemption::victims::{self, EarlierDecisions, PreemptibleLeases};
 use crate::queue::fair_share::{Order, OrderContext, waiting_task};
-pub use crate::queue::tenant_queue::Memory;
+pub use crate::queue::tenant_queue::Carryover;
 pub use cache::Cache;
 pub use cycle::Limits;
 use cycle::{Cycle, PlacementKey};
@@ -61,18 +61,18 @@ pub use outcome::{Plan, PlannedStart};
 /// Maximum number of tasks for which one cycle preempts. The next cycle sees the effect.
 const MAX_PREEMPTORS_PER_CYCLE: usize = 16;
 
-/// Plans one cycle. The nodes in `unheard` have been silent for too long and get nothing new.
+/// Plans one cycle. The nodes in `silent_nodes` have been silent for too long and get nothing new.
 ///
 /// The same arguments give the same plan, whatever the cache holds.
-pub fn plan(state: &State, cache: &mut Cache, limits: &Limits, unheard: &BTreeSet<NodeId>) -> Plan {
+pub fn plan(state: &State, cache: &mut Cache, limits: &Limits, silent_nodes: &BTreeSet<NodeId>) -> Plan {
     let arena = ShapeArena::default();
-    Cycle::new(state, cache, &arena, limits, unheard).run(limits, None).plan
+    Cycle::new(state, cache, &arena, limits, silent_nodes).run(limits, None).plan
 }
 
 impl<'a> Cycle<'a> {
     /// Examines the tasks in queue order, stopping after `last` if it is reached.
     pub(crate) fn run(mut self, limits: &Limits, last: Option<TaskKey>) -> Self {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         if state.is_restore_unconfirmed() {
             return self;
         }
@@ -82,12 +82,12 @@ impl<'a> Cycle<'a> {
         let mut known: BTreeMap<&Shape, bool> = BTreeMap::new();
         let mut could_run = |spec: &'a JobSpec| {
             let look = || {
-                let reason = bottleneck(&self.machines, self.cache, &state.smallest_layout(spec));
+                let reason = bottleneck(&self.nodes, self.cache, &state.smallest_layout(spec));
                 reason == Reason::Soon || reason.ends_with_time()
             };
             *known.entry(&spec.shape).or_insert_with(look)
         };
-        let known = OrderContext { capacity, could_run: &mut could_run, memory: limits.memory.clone() };
+        let known = OrderContext { capacity, could_run: &mut could_run, carryover: limits.carryover.clone() };
         let mut order = Order::with_context(state, from.clone(), known);
         self.reserve_for_requeued();
         self.serve_claims(&mut order);
@@ -139,19 +139,19 @@ impl<'a> Cycle<'a> {
     /// Starts the task if it has room, and returns what it takes. Every task in the order waits, so its own record is
     /// read only when it could be placed.
     fn try_start(&mut self, task: TaskKey, job: &'a Job) -> Option<Amounts> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         if !self.skipped.is_empty() && self.skipped.contains(&state.body_id(task.job)) {
             return None;
         }
         self.idling.take_if(|(first, _)| *first == task.job);
         let claimant = self.claimant(task, job)?;
-        self.machines.set_job(&job.spec);
+        self.nodes.set_job(&job.spec);
         let sizes = self.sizes_of(task.job, job);
         self.try_sizes(task, claimant, job, sizes)
     }
 
     fn try_sizes(&mut self, task: TaskKey, claimant: TaskKey, job: &'a Job, sizes: &'a [Shape]) -> Option<Amounts> {
-        let (state, tenant, spec) = (self.machines.state, job.tenant, &job.spec);
+        let (state, tenant, spec) = (self.nodes.state, job.tenant, &job.spec);
         // The largest shape that fits starts. Without room the job waits for the smallest.
         let (shape, larger) = sizes.split_last()?;
         // Checked first: nothing is reserved or preempted for a job that its budget blocks.
@@ -167,8 +167,8 @@ impl<'a> Cycle<'a> {
             self.plan.reasons.push((task, reason));
             return None;
         }
-        let (_, end) = self.machines.length_of(spec);
-        let until_ms = self.machines.room_until(spec);
+        let (_, end) = self.nodes.length_of(spec);
+        let until_ms = self.nodes.room_until(spec);
         // No nodes are reserved and nothing is preempted for a job that its user's limit blocks.
         if let Some(reason) = self.user_limits.hit(state, job, shape.gpu_milli().into(), until_ms) {
             if let Reason::Quota { hit, .. } = &reason {
@@ -177,7 +177,7 @@ impl<'a> Cycle<'a> {
             self.plan.reasons.push((task, Arc::new(reason)));
             return None;
         }
-        if let Some(reason) = self.licenses.lack(&self.machines, spec) {
+        if let Some(reason) = self.licenses.lack(&self.nodes, spec) {
             self.reserve_licenses(task, job, shape);
             self.plan.reasons.push((task, Arc::new(reason)));
             return None;
@@ -187,7 +187,7 @@ impl<'a> Cycle<'a> {
             self.plan.reasons.push((task, reason));
             return None;
         }
-        let bar = self.machines.bar(until_ms);
+        let bar = self.nodes.bar(until_ms);
         // Set if the job is blocked by quota reserved for a planned start, rather than by current usage.
         let mut leaves_too_little = false;
         let mut is_forbidden_there = false;
@@ -196,7 +196,7 @@ impl<'a> Cycle<'a> {
             if let Some(reason) = self.planned.hit_by_shape(state, tenant, size).or_else(of_types) {
                 return Some(Err(Arc::new(reason)));
             }
-            let failed = self.failed.get(&PlacementKey::new(self.machines.inside(), size));
+            let failed = self.failed.get(&PlacementKey::new(self.nodes.inside(), size));
             if let Some((_, reason)) = failed.filter(|(failed, _)| *failed <= bar) {
                 return Some(Err(reason.clone()));
             }
@@ -225,10 +225,10 @@ impl<'a> Cycle<'a> {
                 self.promised.add(state, tenant, &place.parts);
                 self.coming.add(state, tenant, &place.parts);
                 self.quota_headroom.add(state, tenant, &takes, until_ms);
-                self.licenses.take(&self.machines, spec);
+                self.licenses.take(&self.nodes, spec);
                 self.guarantee_headroom.take(tenant, takes.gpu_milli.values().sum(), until_ms);
                 for part in &place.parts {
-                    self.machines.take(part, end, tenant);
+                    self.nodes.take(part, end, tenant);
                 }
                 if job.array().is_some() {
                     self.arrays.entry(task.job).or_default().placed += 1;
@@ -263,7 +263,7 @@ impl<'a> Cycle<'a> {
 
     /// A placement can cost more than the job's smallest shape: the job may be elastic, or request a share by memory.
     pub(crate) fn over_budget(&mut self, job: &Job, parts: &[PlacementPart]) -> Option<Reason> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         self.budgets.lowest(state, job.tenant)?;
         let takes = state.amounts_of(parts.iter().map(PlacementPart::takes));
         self.budgets.shortfall(state, job, takes.all_milli()).map(Reason::Budget)
@@ -271,18 +271,18 @@ impl<'a> Cycle<'a> {
 
     /// Like `over_budget`, for the limits per user.
     fn over_user_limit(&mut self, job: &Job, parts: &[PlacementPart]) -> Option<Reason> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         state.user_limiting_tenants(job.tenant).next()?;
         let takes = state.amounts_of(parts.iter().map(PlacementPart::takes));
-        self.user_limits.hit(state, job, takes.all_milli(), self.machines.room_until(&job.spec))
+        self.user_limits.hit(state, job, takes.all_milli(), self.nodes.room_until(&job.spec))
     }
 
     /// The task to preempt for; `None` if it already has a claim. For an array, the first task without one.
     fn claimant(&self, task: TaskKey, job: &Job) -> Option<TaskKey> {
-        if job.array().is_none() || !self.machines.state.has_many_claims(task.job) {
-            return (!self.machines.state.claims.contains(&task)).then_some(task);
+        if job.array().is_none() || !self.nodes.state.has_many_claims(task.job) {
+            return (!self.nodes.state.claims.contains(&task)).then_some(task);
         }
-        self.machines.state.task_to_start(task.job, self.array_starts(task.job).all())
+        self.nodes.state.task_to_start(task.job, self.array_starts(task.job).all())
     }
 
     fn place(
@@ -292,21 +292,21 @@ impl<'a> Cycle<'a> {
         record: Option<&Task>,
         bar: u64,
     ) -> Result<TaskPlacement, Arc<Reason>> {
-        let inside = self.machines.inside();
-        self.cache.fleet.follow(&self.machines);
+        let inside = self.nodes.inside();
+        self.cache.fleet.follow(&self.nodes);
         let is_cacheable = self.is_cacheable(shape);
         let (candidates, cost, is_new) = match self.candidates.entry((inside, shape, bar)) {
             Entry::Occupied(known) => {
                 let candidates = known.into_mut();
-                let cost = candidates.refresh(&self.machines, self.cache);
+                let cost = candidates.refresh(&self.nodes, self.cache);
                 (candidates, cost, false)
             }
-            Entry::Vacant(_) if is_cacheable && is_still_unplaceable(&self.machines, self.cache, shape) => {
+            Entry::Vacant(_) if is_cacheable && is_still_unplaceable(&self.nodes, self.cache, shape) => {
                 self.steps += self.unplaceable_cost(shape);
                 return Err(self.mark_unplaceable((spec, shape), bar, Some(0)));
             }
             Entry::Vacant(new) => {
-                let (candidates, cost) = Candidates::new(&self.machines, self.cache, shape, bar);
+                let (candidates, cost) = Candidates::new(&self.nodes, self.cache, shape, bar);
                 (new.insert(candidates), cost, true)
             }
         };
@@ -316,8 +316,8 @@ impl<'a> Cycle<'a> {
         let picked = candidates.pick(&self.cache.fleet, avoid.unwrap_or(&none));
         self.steps += if is_cacheable && is_new && picked.is_none() { self.unplaceable_cost(shape) } else { cost };
         let part = |(id, gpu_type): (NodeId, Option<GpuTypeId>)| {
-            let (node, alloc) = self.machines.beside(id, bar)?;
-            self.machines.part(&mut self.cache.choices, (id, node, &alloc), shape, gpu_type)
+            let (node, alloc) = self.nodes.beside(id, bar)?;
+            self.nodes.part(&mut self.cache.choices, (id, node, &alloc), shape, gpu_type)
         };
         let full_from = picked.is_none().then_some(bar);
         let parts: Option<Vec<PlacementPart>> = picked.and_then(|nodes| nodes.into_iter().map(part).collect());
@@ -329,7 +329,7 @@ impl<'a> Cycle<'a> {
 
     /// Starts each task whose claim is entirely free, and reserves the resources of the other claims.
     fn serve_claims(&mut self, order: &mut Order<'_>) {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         for (task, claim) in state.claims.iter() {
             self.steps += 1 + claim.parts.len() as u64;
             let Some((job, record)) = waiting_task(state, *task) else { continue };
@@ -340,15 +340,15 @@ impl<'a> Cycle<'a> {
             let parts =
                 parts.filter(|_| self.budgets.claim_shortfall(state, job, claimed_milli, claimed_milli).is_none());
             let parts = parts.filter(|_| self.user_limits.served_claims.hit(state, job, claimed_milli).is_none());
-            let parts = parts.filter(|_| self.licenses.lack(&self.machines, spec).is_none());
+            let parts = parts.filter(|_| self.licenses.lack(&self.nodes, spec).is_none());
             match parts.filter(|parts| self.planned.hit_by(state, tenant, parts).is_none()) {
                 Some(parts) => {
-                    let (_, end) = self.machines.length_of(spec);
+                    let (_, end) = self.nodes.length_of(spec);
                     order.placed(tenant, &self.planned.add(state, tenant, &parts));
                     self.promised.add(state, tenant, &parts);
                     self.user_limits.served_claims.add(state, job, claimed_milli);
-                    self.licenses.take(&self.machines, spec);
-                    parts.iter().for_each(|part| self.machines.take_claimed(part, end, tenant));
+                    self.licenses.take(&self.nodes, spec);
+                    parts.iter().for_each(|part| self.nodes.take_claimed(part, end, tenant));
                     let mut task = *task;
                     if is_array {
                         // Array tasks start in order, on whichever claim is free first.
@@ -363,7 +363,7 @@ impl<'a> Cycle<'a> {
                         self.arrays.entry(task.job).or_default().claimed += 1;
                     }
                     let until_ms = self.room_until_ms(job);
-                    claim.parts.iter().for_each(|part| self.machines.reserve_claim(part, until_ms, false));
+                    claim.parts.iter().for_each(|part| self.nodes.reserve_claim(part, until_ms, false));
                     let gpus = claim.parts.iter().map(|part| part.gpu_order.len()).sum();
                     let (shape, before) = (spec.shape_of(claim.parts.len(), gpus), self.promised.by_tenant());
                     let first = shape
@@ -376,7 +376,7 @@ impl<'a> Cycle<'a> {
                     }
                     self.promised.add(state, tenant, &claim.parts);
                     let (start_ms, parts) = (state.meta.clock_ms, claim.parts.clone());
-                    self.licenses.keep(&self.machines, (task.job, spec), (start_ms, false));
+                    self.licenses.keep(&self.nodes, (task.job, spec), (start_ms, false));
                     self.plan.planned_starts.push(PlannedStart { task: *task, start_ms, parts, victims: Vec::new() });
                 }
             }
@@ -385,14 +385,14 @@ impl<'a> Cycle<'a> {
 
     /// The parts of a claim, if all of them are free.
     fn free_parts(&self, task: TaskKey, claim: &Claim, spec: &JobSpec) -> Option<Vec<PlacementPart>> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let gpus = claim.parts.iter().map(|part| part.gpu_order.len()).sum();
         let shape = spec.shape_of(claim.parts.len(), gpus)?;
         let part = |part: &PlacementPart| {
             let node = &state.nodes.get(&part.node)?.value;
             let free = state.free_beside_claims(part.node, state.allocs.get(&part.node)?, task);
             let part = PlacementPart { epoch: node.epoch, ..part.clone() };
-            let may = self.machines.takes_lease_of(part.node, task) && state.may_use(spec, part.node).is_ok();
+            let may = self.nodes.takes_lease_of(part.node, task) && state.may_use(spec, part.node).is_ok();
             let fits = may && fit::fit(node, &free, &shape, &part).is_ok();
             fits.then_some(part)
         };
@@ -404,7 +404,7 @@ impl<'a> Cycle<'a> {
 
     /// Preempts for the task, if that is allowed and sufficient, and returns its new pending reason.
     fn try_preempt(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) -> Option<Reason> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let (tenant, spec) = (job.tenant, &job.spec);
         let claimed = self.array_starts(task.job).claimed;
         if !state.may_preempt(job)
@@ -415,7 +415,7 @@ impl<'a> Cycle<'a> {
         }
         let length_ms = if state.reservations.is_empty() { None } else { spec.length_ms() };
         let turn_at = state.may_take_turn(task, job).then_some(spec.priority);
-        let key = (self.machines.inside(), shape, length_ms, tenant, state.preempts_by_class(job), turn_at);
+        let key = (self.nodes.inside(), shape, length_ms, tenant, state.preempts_by_class(job), turn_at);
         if self.hopeless.get(&key).is_some_and(|highest| spec.priority <= *highest) {
             return None;
         }
@@ -423,7 +423,7 @@ impl<'a> Cycle<'a> {
         self.plan.preempts_from = open.next_ms;
         let before = EarlierDecisions { victims: &self.victims, coming: self.coming.by_tenant() };
         let request = (task, spec, shape);
-        let preempt = victims::choose_victims(&self.machines, self.cache, (open, before), request, &mut self.steps);
+        let preempt = victims::choose_victims(&self.nodes, self.cache, (open, before), request, &mut self.steps);
         let Some(preempt) = preempt else {
             // A deadline rules out victims that other jobs can wait for. Instances and clients spare their own servers.
             if spec.latest_start_wall_ms().is_none() && job.service().is_none() && !spec.is_client() {
@@ -447,9 +447,9 @@ impl<'a> Cycle<'a> {
         let takes = self.coming.add(state, tenant, &preempt.parts);
         self.budgets.commit(state, job, takes.all_milli());
         self.user_limits.take(state, job, takes.all_milli(), u64::MAX);
-        self.licenses.keep(&self.machines, (task.job, spec), (state.meta.clock_ms, false));
+        self.licenses.keep(&self.nodes, (task.job, spec), (state.meta.clock_ms, false));
         let until_ms = self.room_until_ms(job);
-        preempt.parts.iter().for_each(|part| self.machines.reserve_claim(part, until_ms, true));
+        preempt.parts.iter().for_each(|part| self.nodes.reserve_claim(part, until_ms, true));
         let victims = u32::try_from(preempt.victims.len()).unwrap_or(u32::MAX);
         self.plan.preempts.push(preempt);
         if state.has_many_claims(task.job) {
@@ -461,7 +461,7 @@ impl<'a> Cycle<'a> {
     /// When the resources that this job preempts for are free again. Urgent jobs get no end, since others follow them.
     /// A job that reclaims its tenant's guarantee is assumed to start and then end by its time limit.
     fn room_until_ms(&self, job: &Job) -> u64 {
-        let (state, (length_ms, _)) = (self.machines.state, self.machines.length_of(&job.spec));
+        let (state, (length_ms, _)) = (self.nodes.state, self.nodes.length_of(&job.spec));
         let is_guaranteed = state.tenant_chain(job.tenant).any(|(_, above)| !above.policy.guaranteed.is_empty());
         let starts_ms = state.meta.clock_ms.saturating_add(state.meta.settings.planning.claim_ms);
         length_ms.filter(|_| is_guaranteed).map_or(u64::MAX, |length| starts_ms.saturating_add(length))

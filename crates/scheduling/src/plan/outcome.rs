@@ -10,7 +10,7 @@ use crate::compact::CompactCollect;
 use crate::explain::reason::Reason;
 use crate::placement::allocations::{ENDLESS_MS, idle_gpus};
 use crate::queue::fair_share::Position;
-use crate::queue::tenant_queue::Memory;
+use crate::queue::tenant_queue::Carryover;
 
 /// Maximum number of placements of one `Plan` command, as `apply` accepts it.
 pub(crate) const MAX_PLACEMENTS_PER_COMMAND: usize = 4_096;
@@ -75,24 +75,24 @@ impl Plan {
         self.places.len() + self.planned_starts.len()
     }
 
-    /// The memory to pass to the next cycle. `state` is the state that this plan was made for.
-    pub fn memory(&self, state: &State) -> Arc<Memory> {
+    /// The carryover to pass to the next cycle. `state` is the state that this plan was made for.
+    pub fn carryover(&self, state: &State) -> Arc<Carryover> {
         if self.planned_starts.is_empty() && self.firsts.is_empty() && self.overtaken.is_empty() {
             return Arc::default();
         }
-        let is_firm = |start: &&PlannedStart| {
+        let is_protected = |start: &&PlannedStart| {
             let needed: usize = start.parts.iter().map(|part| part.gpu_order.len()).sum();
             let idle: usize = start.parts.iter().map(|part| idle_gpus(state, part)).sum();
             let has_several = start.parts.iter().any(|part| part.gpu_order.len() > 1);
             let is_known_multi_gpu = has_several && start.known_start_ms().is_some();
             if is_known_multi_gpu { idle > 0 } else { needed > 0 && idle * 5 >= needed * 4 }
         };
-        let firm = self.planned_starts.iter().filter(is_firm).map(|start| start.task.job);
-        let firm = firm.chain(self.overtaken.iter().copied()).collect_compact();
+        let protected = self.planned_starts.iter().filter(is_protected).map(|start| start.task.job);
+        let protected = protected.chain(self.overtaken.iter().copied()).collect_compact();
         let planned =
             self.planned_starts.iter().map(|start| start.task.job).chain(self.firsts.iter().copied()).collect();
-        let machines = |start: &PlannedStart| start.parts.iter().map(|part| part.node).take(MAX_SPARED_NODES).collect();
-        let idling = self.planned_starts.iter().find(is_firm).map(|start| (start.task.job, machines(start)));
+        let nodes = |start: &PlannedStart| start.parts.iter().map(|part| part.node).take(MAX_SPARED_NODES).collect();
+        let idling = self.planned_starts.iter().find(is_protected).map(|start| (start.task.job, nodes(start)));
         let is_array = |job: JobId| state.jobs.get(&job).is_some_and(|job| job.value.array().is_some());
         let known = self.planned_starts.iter().filter(|start| start.known_start_ms().is_some()).map(|start| start.task);
         let known = known.chain(self.firsts.iter().chain(&self.overtaken).copied().map(TaskKey::only));
@@ -101,7 +101,7 @@ impl Plan {
         let mut parts = self.planned_starts.iter().flat_map(|start| &start.parts);
         let on_several = parts.any(|part| part.gpu_order.len() > 1);
         let holders = if on_several { state.index.holders.clone() } else { Holders::default() };
-        Arc::new(Memory { planned, known_starts, firm, idling, holders, endless_last: false })
+        Arc::new(Carryover { planned, known_starts, protected, idling, holders, endless_last: false })
     }
 
     /// The placements as commands that `apply` accepts, in order.

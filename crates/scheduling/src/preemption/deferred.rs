@@ -24,10 +24,10 @@ impl<'a> Cycle<'a> {
         shape: &Shape,
         by_ms: u64,
     ) -> Option<(FutureStart, Vec<Token>)> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         // An earlier start of its tenant may use up the guarantee.
         let is_own = |task: TaskKey| state.jobs.get(&task.job).is_some_and(|other| other.value.tenant == job.tenant);
-        if self.machines.optimistic
+        if self.nodes.optimistic
             || !state.may_preempt(job)
             || self.plan.planned_starts.iter().any(|start| is_own(start.task))
         {
@@ -44,7 +44,7 @@ impl<'a> Cycle<'a> {
         shape: &Shape,
         gpu_type: GpuTypeId,
     ) -> Option<(FutureStart, Vec<Token>)> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let filled = without_backfill(state, (job, shape), gpu_type);
         let (from_ms, then) = filled.as_ref().map_or((0, state), |(within_ms, then)| (*within_ms, then));
         let mut rights =
@@ -63,11 +63,11 @@ impl<'a> Cycle<'a> {
             return None;
         }
 
-        self.machines.cleared = cleared;
+        self.nodes.cleared = cleared;
         let availability = std::mem::take(&mut self.availability);
         let start = self.find_start((task.job, job), (shape, from_ms), true);
         self.availability = availability;
-        let cleared = std::mem::take(&mut self.machines.cleared);
+        let cleared = std::mem::take(&mut self.nodes.cleared);
         let start = start?;
 
         let has_ended = |lease: &Lease| lease_end_ms(state, lease).is_some_and(|end_ms| end_ms <= start.at_ms);

@@ -24,7 +24,7 @@ use statemachine::{GpuTypeId, NodeId, State, TaskKey, TenantId, Token};
 
 use super::timing::{is_in_time, latest_start_ms};
 use crate::placement::candidates::is_candidate;
-use crate::placement::free_resources::Machines;
+use crate::placement::free_resources::PlanNodes;
 use crate::placement::node_filter::AllowedNodes;
 use crate::placement::node_groups::Fleet;
 use crate::plan::cache::Cache;
@@ -151,7 +151,7 @@ pub(crate) struct EarlierDecisions<'a> {
 
 /// The search for one task, with GPUs of one type.
 struct VictimSearch<'a, 'b> {
-    machines: &'a Machines<'b>,
+    nodes: &'a PlanNodes<'b>,
     preemptible: &'a PreemptibleLeases,
     /// Victims for earlier tasks of this cycle.
     earlier_victims: &'a BTreeSet<Token>,
@@ -178,13 +178,13 @@ struct VictimSet {
 /// The cheapest victims for a task without room, and the parts that it gets. `None` if no lease may be ended, no set is
 /// enough, or draining leases make room already.
 pub(crate) fn choose_victims(
-    machines: &Machines<'_>,
+    nodes: &PlanNodes<'_>,
     cache: &mut Cache,
     (preemptible, before): (&PreemptibleLeases, EarlierDecisions<'_>),
     (task, spec, shape): (TaskKey, &JobSpec, &Shape),
     steps: &mut u64,
 ) -> Option<Preempt> {
-    let state = machines.state;
+    let state = nodes.state;
     let job = &state.jobs.get(&task.job)?.value;
     let (by_class, by_turn) = (state.preempts_by_class(job), state.may_take_turn(task, job));
     if state.claims.contains(&task) || !preemptible.may_have_victims(by_class, by_turn, spec.priority) {
@@ -198,9 +198,9 @@ pub(crate) fn choose_victims(
         let (spared, cost) = (BTreeSet::new(), BTreeMap::new());
         let leaving = before.victims.iter().copied();
         let headroom = Headroom::new(state, task, before.coming, leaving);
-        let until_ms = machines.room_until(spec);
+        let until_ms = nodes.room_until(spec);
         let mut search = VictimSearch {
-            machines,
+            nodes,
             preemptible,
             earlier_victims: before.victims,
             task,
@@ -301,7 +301,7 @@ impl VictimSearch<'_, '_> {
 
     /// Takes nodes one by one, each with the least added loss, and then spares needless victims.
     fn gang(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Vec<NodeId>, Vec<Token>)> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let nodes = self.nodes(&mut cache.fleet, steps);
         if nodes.len() < usize::from(self.shape.nodes) {
             return None;
@@ -340,7 +340,7 @@ impl VictimSearch<'_, '_> {
             nodes.push(found.node);
             victims.extend(found.victims);
         }
-        nodes.sort_by_cached_key(|id| rank_order_key(self.machines.state, *id));
+        nodes.sort_by_cached_key(|id| rank_order_key(self.nodes.state, *id));
         let mut kept: Vec<Token> = victims.into_iter().collect();
         kept.sort_by_key(|token| std::cmp::Reverse((self.cost[token], *token)));
         for token in kept.clone() {
@@ -355,13 +355,13 @@ impl VictimSearch<'_, '_> {
 
     /// Nodes in service that the task may use and that could have its GPUs.
     fn nodes(&self, fleet: &mut Fleet, steps: &mut u64) -> Vec<NodeId> {
-        let nodes = &self.machines.state.nodes;
+        let nodes = &self.nodes.state.nodes;
         let is_usable = |id: NodeId, node: &Node| {
             node.admin == NodeAdmin::Ready
-                && !self.machines.unheard.contains(&id)
-                && self.machines.is_open(id)
+                && !self.nodes.silent_nodes.contains(&id)
+                && self.nodes.is_open(id)
                 && self.could_have_gpus(id, node)
-                && self.machines.window_on(id, self.until_ms).is_none()
+                && self.nodes.window_on(id, self.until_ms).is_none()
                 && self.shape.allows(node)
         };
         let chosen = fleet.chosen_by(self.shape);
@@ -407,13 +407,13 @@ impl VictimSearch<'_, '_> {
     fn could_have_gpus(&self, id: NodeId, node: &Node) -> bool {
         let Some(gpu_type) = self.gpu_type else { return true };
         let mut most = self.preemptible.most.borrow_mut();
-        let most = *most.entry(id).or_insert_with(|| self.preemptible.most_gpus(self.machines.state, id, self.task));
+        let most = *most.entry(id).or_insert_with(|| self.preemptible.most_gpus(self.nodes.state, id, self.task));
         (most & fit::healthy_gpus(node, &[gpu_type])).count_ones() >= self.shape.whole_gpus_per_node()
     }
 
     /// The leases on a node that this task may preempt. Records their costs.
     fn eligible_on(&mut self, node: NodeId, steps: &mut u64) -> Vec<Token> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let preemptible = self.preemptible.by_node.get(&node).map(Vec::as_slice).unwrap_or_default();
         *steps += preemptible.len() as u64;
         let by_ms = latest_start_ms(state, self.spec, node);
@@ -484,8 +484,7 @@ impl VictimSearch<'_, '_> {
     fn fits(&self, cache: &mut Cache, node: NodeId, victims: &[Token]) -> bool {
         self.is_within_limits(node, victims)
             && self.room(node, victims).is_some_and(|alloc| {
-                self.machines.takes_lease_beside(node, alloc.leases.len(), self.task)
-                    && self.fits_in(cache, node, &alloc)
+                self.nodes.takes_lease_beside(node, alloc.leases.len(), self.task) && self.fits_in(cache, node, &alloc)
             })
     }
 
@@ -493,20 +492,20 @@ impl VictimSearch<'_, '_> {
         if self.shape.nodes > 1 || !self.headroom.is_bounded() {
             return true;
         }
-        let Some(node) = self.machines.state.nodes.get(&node) else { return true };
+        let Some(node) = self.nodes.state.nodes.get(&node) else { return true };
         let (cores, mem_mib) = fit::request_on(&node.value, self.shape);
         let gpu_milli = self.gpu_type.map(|of| (of, self.shape.gpu_milli_on(&node.value, of))).into_iter().collect();
         self.headroom.hit(&Amounts { gpu_milli, cores, mem_mib }, victims).is_none()
     }
 
     fn fits_in(&self, cache: &mut Cache, id: NodeId, alloc: &Alloc) -> bool {
-        let Some(node) = self.machines.state.nodes.get(&id) else { return false };
-        is_candidate(self.machines, cache, (self.shape, self.gpu_type), (&node.value, alloc))
+        let Some(node) = self.nodes.state.nodes.get(&id) else { return false };
+        is_candidate(self.nodes, cache, (self.shape, self.gpu_type), (&node.value, alloc))
     }
 
     /// The node's free resources once the victims are gone, minus this cycle's grants. `None` if too few GPUs remain.
     fn room(&self, node: NodeId, victims: &[Token]) -> Option<Alloc> {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         let leaving = victims.iter().chain(self.earlier_victims).copied();
         let here: Vec<Token> = leaving.filter(|token| is_on(state, *token, node)).collect();
         let enough = |alloc: &Alloc| alloc.free_gpus.count_ones() >= self.shape.whole_gpus_per_node();
@@ -515,7 +514,7 @@ impl VictimSearch<'_, '_> {
         } else {
             state.free_after(node, &here, self.task).filter(enough)?
         };
-        self.machines.take_planned(node, &mut alloc);
+        self.nodes.take_planned(node, &mut alloc);
         Some(alloc)
     }
 
@@ -534,19 +533,19 @@ impl VictimSearch<'_, '_> {
             return None;
         }
         let part = |id: &NodeId| -> Option<PlacementPart> {
-            let node = &self.machines.state.nodes.get(id)?.value;
+            let node = &self.nodes.state.nodes.get(id)?.value;
             let alloc = self.room(*id, &victims)?;
-            self.machines.part(&mut cache.choices, (*id, node, &alloc), self.shape, self.gpu_type)
+            self.nodes.part(&mut cache.choices, (*id, node, &alloc), self.shape, self.gpu_type)
         };
         let parts: Option<Vec<PlacementPart>> = nodes.iter().map(part).collect();
         let cost = self.cost_of(&victims);
         let parts = parts?;
-        let amounts = self.machines.state.amounts_of(parts.iter().map(PlacementPart::takes));
+        let amounts = self.nodes.state.amounts_of(parts.iter().map(PlacementPart::takes));
         if self.headroom.hit(&amounts, &victims).is_some() {
             return None;
         }
         let preempt = Preempt { task: self.task, victims, parts };
-        is_in_time(self.machines.state, &preempt).then_some((cost, preempt))
+        is_in_time(self.nodes.state, &preempt).then_some((cost, preempt))
     }
 }
 

@@ -27,7 +27,7 @@ use statemachine::tenants::quota::{Amounts, Usage};
 use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 
 use super::quota::has_guarantees;
-use super::tenant_queue::{self, Memory, QueueCursor, TenantQueue};
+use super::tenant_queue::{self, Carryover, QueueCursor, TenantQueue};
 
 /// Fixed-point scale of shares.
 const SHARE_SCALE: u128 = 1_000_000_000_000;
@@ -60,7 +60,7 @@ pub struct Order<'a> {
     within: BTreeMap<TenantId, VecDeque<QueueKey>>,
     /// Some tenant has a guarantee, and several tenants have tasks waiting.
     has_rivals: bool,
-    memory: Arc<Memory>,
+    carryover: Arc<Carryover>,
 }
 
 /// What a planning cycle knows of the nodes, and of the last cycle.
@@ -68,7 +68,7 @@ pub(crate) struct OrderContext<'b, 'a> {
     pub capacity: Amounts,
     /// Whether some node could run such a job.
     pub could_run: &'b mut dyn FnMut(&'a JobSpec) -> bool,
-    pub memory: Arc<Memory>,
+    pub carryover: Arc<Carryover>,
 }
 
 /// Counts the tasks of one array that a planning cycle admits.
@@ -142,16 +142,16 @@ impl<'a> Order<'a> {
         Self::with_context(
             state,
             passed,
-            OrderContext { capacity: capacity(state), could_run: &mut |_| true, memory: Arc::default() },
+            OrderContext { capacity: capacity(state), could_run: &mut |_| true, carryover: Arc::default() },
         )
     }
 
     pub(crate) fn with_context(state: &'a State, passed: Position, known: OrderContext<'_, 'a>) -> Self {
-        let OrderContext { capacity, could_run, memory } = known;
+        let OrderContext { capacity, could_run, carryover } = known;
         let (tree, queues, aged, within) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
         let has_rivals = is_fair && has_guarantees(state) && waiting_tenants(state).nth(1).is_some();
-        let mut order = Self { state, capacity, tree, passed, queues, aged, within, has_rivals, memory };
+        let mut order = Self { state, capacity, tree, passed, queues, aged, within, has_rivals, carryover };
         order.tree.insert(TreeNode::Root, TreeNodeState::default());
         let below = sums_below(state);
         for tenant in waiting_tenants(state) {
@@ -162,7 +162,7 @@ impl<'a> Order<'a> {
             let passed = order.passed.passed.get(&tenant).cloned();
             order
                 .queues
-                .insert(tenant, TenantQueue::new(state, tenant, passed, &order.passed.early, order.memory.clone()));
+                .insert(tenant, TenantQueue::new(state, tenant, passed, &order.passed.early, order.carryover.clone()));
             order.rank(tenant);
         }
         order
@@ -271,7 +271,7 @@ impl<'a> Order<'a> {
         }
         let mut others = below.iter().rev().skip(1).take(MAX_CHILDREN_SCANNED).filter_map(of);
         let Some(within) = others.find(|(guarantee, _)| *guarantee == Guarantee::Within) else { return Some(first) };
-        let stays = self.memory.planned.contains(&first.1.task.job);
+        let stays = self.carryover.planned.contains(&first.1.task.job);
         Some(if stays { (Guarantee::Before, first.1) } else { within })
     }
 
@@ -284,7 +284,7 @@ impl<'a> Order<'a> {
             let rank = match order {
                 OrderBy::Fair => Rank {
                     guarantee,
-                    can_wait: !self.memory.is_promised(key.task.job),
+                    can_wait: !self.carryover.is_promised(key.task.job),
                     share: standing.share,
                     seq: key.seq,
                 },
@@ -313,7 +313,7 @@ impl<'a> Order<'a> {
     fn next_of(&mut self, tenant: TenantId) -> Option<QueueKey> {
         let aged = self.first_aged(tenant);
         let first = aged.or_else(|| self.queues.get(&tenant)?.first())?;
-        let stays = aged.is_some() || self.memory.planned.contains(&first.task.job);
+        let stays = aged.is_some() || self.carryover.planned.contains(&first.task.job);
         let within = self.first_within(tenant, first);
         Some(within.filter(|_| !stays).unwrap_or(first))
     }
@@ -410,10 +410,10 @@ pub fn queue(state: &State) -> impl Iterator<Item = QueueKey> + '_ {
 /// All pending tasks in the order of a cycle with this memory that starts `starts(job)` tasks of each job.
 pub(crate) fn walk<'a>(
     state: &'a State,
-    memory: Arc<Memory>,
+    carryover: Arc<Carryover>,
     starts: impl Fn(JobId) -> usize + 'a,
 ) -> impl Iterator<Item = QueueKey> + 'a {
-    let known = OrderContext { capacity: capacity(state), could_run: &mut |_| true, memory };
+    let known = OrderContext { capacity: capacity(state), could_run: &mut |_| true, carryover };
     let mut order = Order::with_context(state, Position::default(), known);
     let most = order.capacity.gpu_milli.iter().max_by_key(|(_, count)| **count).map(|(gpu_type, _)| *gpu_type);
     std::iter::from_fn(move || {

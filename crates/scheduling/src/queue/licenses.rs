@@ -11,7 +11,7 @@ use statemachine::{JobId, State};
 
 use crate::explain::reason::Reason;
 use crate::placement::allocations::{ENDLESS_MS, lease_end_ms};
-use crate::placement::free_resources::Machines;
+use crate::placement::free_resources::PlanNodes;
 
 /// Timelines of the licenses that this plan's jobs need, by name.
 #[derive(Default)]
@@ -40,13 +40,13 @@ pub(crate) fn current_shortage(state: &State, spec: &JobSpec) -> Option<Reason> 
 
 impl Licenses {
     /// The first license that keeps the job from starting now.
-    pub fn lack(&mut self, machines: &Machines<'_>, spec: &JobSpec) -> Option<Reason> {
-        let now_ms = machines.state.meta.clock_ms;
+    pub fn lack(&mut self, nodes: &PlanNodes<'_>, spec: &JobSpec) -> Option<Reason> {
+        let now_ms = nodes.state.meta.clock_ms;
         for (name, needs) in spec.licenses()? {
-            let timeline = self.timeline(machines, name);
+            let timeline = self.timeline(nodes, name);
             let kept_for = match *needs > timeline.free {
                 true => None,
-                false if timeline.free_from(*needs, now_ms, machines.length_of(spec).0) == Some(now_ms) => continue,
+                false if timeline.free_from(*needs, now_ms, nodes.length_of(spec).0) == Some(now_ms) => continue,
                 false => timeline.kept.iter().min().map(|(_, job)| *job),
             };
             let (name, needs, free, all) = (name.clone(), *needs, timeline.free, timeline.all);
@@ -56,26 +56,26 @@ impl Licenses {
     }
 
     /// Counts a job that starts now.
-    pub fn take(&mut self, machines: &Machines<'_>, spec: &JobSpec) {
-        let now_ms = machines.state.meta.clock_ms;
+    pub fn take(&mut self, nodes: &PlanNodes<'_>, spec: &JobSpec) {
+        let now_ms = nodes.state.meta.clock_ms;
         for (name, count) in spec.licenses().into_iter().flatten() {
-            let timeline = self.timeline(machines, name);
+            let timeline = self.timeline(nodes, name);
             timeline.free = timeline.free.saturating_sub(*count);
-            timeline.add_usage(now_ms, end_of(machines, spec, now_ms), (*count).into());
+            timeline.add_usage(now_ms, end_of(nodes, spec, now_ms), (*count).into());
         }
     }
 
     /// When all licenses of the job are free, for as long as it runs; `None` = never. From `ENDLESS_MS` on the time is
     /// unknown. Adds the cost to `steps`.
-    pub fn free_from(&mut self, machines: &Machines<'_>, spec: &JobSpec, steps: &mut u64) -> Option<u64> {
-        let mut from_ms = machines.state.meta.clock_ms;
+    pub fn free_from(&mut self, nodes: &PlanNodes<'_>, spec: &JobSpec, steps: &mut u64) -> Option<u64> {
+        let mut from_ms = nodes.state.meta.clock_ms;
         let Some(licenses) = spec.licenses() else { return Some(from_ms) };
         loop {
             let before_ms = from_ms;
             for (name, needs) in licenses {
-                let timeline = self.timeline(machines, name);
+                let timeline = self.timeline(nodes, name);
                 *steps += 1 + timeline.changes.len() as u64 / 8;
-                from_ms = timeline.free_from(*needs, from_ms, machines.length_of(spec).0)?;
+                from_ms = timeline.free_from(*needs, from_ms, nodes.length_of(spec).0)?;
             }
             if from_ms == before_ms {
                 return Some(from_ms);
@@ -84,15 +84,10 @@ impl Licenses {
     }
 
     /// Reserves the job's licenses from its start. `is_lacking` means that it waits for them rather than for nodes.
-    pub fn keep(
-        &mut self,
-        machines: &Machines<'_>,
-        (job, spec): (JobId, &JobSpec),
-        (from_ms, is_lacking): (u64, bool),
-    ) {
+    pub fn keep(&mut self, nodes: &PlanNodes<'_>, (job, spec): (JobId, &JobSpec), (from_ms, is_lacking): (u64, bool)) {
         for (name, count) in spec.licenses().into_iter().flatten() {
-            let until_ms = end_of(machines, spec, from_ms);
-            let timeline = self.timeline(machines, name);
+            let until_ms = end_of(nodes, spec, from_ms);
+            let timeline = self.timeline(nodes, name);
             timeline.add_usage(from_ms, until_ms, (*count).into());
             timeline.kept.push((from_ms, job));
             if is_lacking {
@@ -121,25 +116,25 @@ impl Licenses {
         }
     }
 
-    fn timeline(&mut self, machines: &Machines<'_>, name: &str) -> &mut LicenseTimeline {
-        self.0.entry(name.to_owned()).or_insert_with(|| LicenseTimeline::new(machines, name))
+    fn timeline(&mut self, nodes: &PlanNodes<'_>, name: &str) -> &mut LicenseTimeline {
+        self.0.entry(name.to_owned()).or_insert_with(|| LicenseTimeline::new(nodes, name))
     }
 }
 
 /// When the job ends if it starts then; for one without a time limit `ENDLESS_MS`.
-fn end_of(machines: &Machines<'_>, spec: &JobSpec, from_ms: u64) -> u64 {
-    let end_ms = machines.length_of(spec).0.map_or(ENDLESS_MS, |length| from_ms.saturating_add(length));
+fn end_of(nodes: &PlanNodes<'_>, spec: &JobSpec, from_ms: u64) -> u64 {
+    let end_ms = nodes.length_of(spec).0.map_or(ENDLESS_MS, |length| from_ms.saturating_add(length));
     end_ms.max(from_ms.saturating_add(1))
 }
 
 impl LicenseTimeline {
-    fn new(machines: &Machines<'_>, name: &str) -> Self {
-        let (state, all) = (machines.state, machines.state.licenses_of(name));
+    fn new(nodes: &PlanNodes<'_>, name: &str) -> Self {
+        let (state, all) = (nodes.state, nodes.state.licenses_of(name));
         let now_ms = state.meta.clock_ms;
         let mut timeline = Self { all, free: all, ..Self::default() };
         for (token, count) in state.license_holders(name) {
             let end_ms = state.leases.get(&token).and_then(|lease| lease_end_ms(state, &lease.value));
-            let end_ms = if machines.optimistic { 0 } else { end_ms.unwrap_or(ENDLESS_MS) };
+            let end_ms = if nodes.optimistic { 0 } else { end_ms.unwrap_or(ENDLESS_MS) };
             timeline.free = timeline.free.saturating_sub(count);
             timeline.add_usage(now_ms, end_ms.max(now_ms.saturating_add(1)), count.into());
         }

@@ -76,7 +76,7 @@ impl PlannedUsage {
 
     /// The limit that the gang exceeds on each of the nodes that have its GPUs, with the cores and memory that it
     /// gets there.
-    pub fn hit_on_all_machines(&self, state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
+    pub fn hit_on_all_nodes(&self, state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
         if shape.mix_types || !is_bounded(state, tenant) {
             return None;
         }

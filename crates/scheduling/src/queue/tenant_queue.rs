@@ -38,7 +38,7 @@ const MIN_RUNTIME_ESTIMATE_MS: u64 = 10_000;
 
 /// State carried from one cycle to the next, so that a job keeps its position while nodes are held idle for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Memory {
+pub struct Carryover {
     /// The jobs with a planned start, or with reserved room within a guarantee.
     pub(crate) planned: BTreeSet<JobId>,
     /// The jobs whose start is known or whose room is reserved, except arrays. No job without a time limit should
@@ -47,26 +47,26 @@ pub struct Memory {
     /// The jobs for which GPUs are held idle. No job of the same priority should overtake them, or small jobs would
     /// keep a few GPUs of each node busy and waste the rest. A job with one GPU per node qualifies once four fifths of
     /// its GPUs are idle: on published traces, which have such nodes, earlier protection costs more than it gains.
-    pub(crate) firm: BTreeSet<JobId>,
-    /// The first firm job and its nodes. Jobs ahead of it use other nodes if they can.
+    pub(crate) protected: BTreeSet<JobId>,
+    /// The first protected job and its nodes. Jobs ahead of it use other nodes if they can.
     pub(crate) idling: Option<(JobId, VecDeque<NodeId>)>,
     /// Each user's running count, recorded if a start is planned with several GPUs on a node. Otherwise a user whose
-    /// jobs all end at once would rank as a light user and take the nodes before the job is firm. One small job blocks
+    /// jobs all end at once would rank as a light user and take the nodes before the job is protected. One small job blocks
     /// a whole node.
     pub(crate) holders: Holders,
     /// Ranks jobs without a time limit last within their priority, to find the jobs that they may have overtaken.
     pub(crate) endless_last: bool,
 }
 
-impl Memory {
-    /// Whether this memory can change the outcome of a cycle.
+impl Carryover {
+    /// Whether this carryover can change the outcome of a cycle.
     pub(crate) fn matters(&self, state: &State) -> bool {
-        !self.firm.is_empty() || !self.planned.is_empty() && has_guarantees(state)
+        !self.protected.is_empty() || !self.planned.is_empty() && has_guarantees(state)
     }
 
     /// GPUs idle for the job, so that no other of its priority overtakes it.
-    pub(crate) fn is_firm(&self, job: JobId) -> bool {
-        self.firm.contains(&job)
+    pub(crate) fn is_protected(&self, job: JobId) -> bool {
+        self.protected.contains(&job)
     }
 
     /// The job's start is known, so that none without a time limit overtakes it.
@@ -74,27 +74,27 @@ impl Memory {
         self.known_starts.iter().any(|first| first.job == job)
     }
 
-    /// Whether the job is firm and has a known start. Other tenants then cannot take its nodes by fair share either.
+    /// Whether the job is protected and has a known start. Other tenants then cannot take its nodes by fair share either.
     pub(crate) fn is_promised(&self, job: JobId) -> bool {
-        self.is_firm(job) && self.has_known_start(job)
+        self.is_protected(job) && self.has_known_start(job)
     }
 
     /// The summary that the leader shares with other replicas.
-    pub fn kept_for(&self) -> MemorySummary {
-        MemorySummary {
+    pub fn kept_for(&self) -> CarryoverSummary {
+        CarryoverSummary {
             planned: self.planned.iter().copied().collect(),
             known_starts: self.known_starts.iter().map(|first| first.job).collect(),
-            firm: self.firm.iter().copied().collect(),
+            protected: self.protected.iter().copied().collect(),
         }
     }
 }
 
-/// The part of a leader's `Memory` that other replicas receive. The rest is valid for only one cycle.
+/// The part of a leader's `Carryover` that other replicas receive. The rest is valid for only one cycle.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MemorySummary {
+pub struct CarryoverSummary {
     pub planned: Vec<JobId>,
     pub known_starts: Vec<JobId>,
-    pub firm: Vec<JobId>,
+    pub protected: Vec<JobId>,
 }
 
 /// A job's sort key within its tenant. Lower goes first.
@@ -123,7 +123,7 @@ impl Rank {
         let aged = aged_after_ms > 0 && waited_ms >= aged_after_ms;
         let ratio = u128::from(waited_ms) * RATIO_SCALE / u128::from(guess_ms.max(MIN_RUNTIME_ESTIMATE_MS));
         let ratio = u64::try_from(ratio).unwrap_or(u64::MAX);
-        // The highest number stands for aged jobs, the second highest for firm ones.
+        // The highest number stands for aged jobs, the second highest for protected ones.
         let ratio = Reverse(if aged { u64::MAX } else { ratio.min(u64::MAX - 2) });
         Self { behind: true, nice: 0, held: false, late: false, user_load: 0, sweep: 0, ratio, seq }
     }
@@ -147,7 +147,7 @@ impl Rank {
     }
 
     /// The rank of a job for which nodes idle.
-    pub fn firm(self) -> Self {
+    pub fn protected(self) -> Self {
         Self { late: false, ratio: self.ratio.min(Reverse(u64::MAX - 1)), ..self }
     }
 
@@ -175,7 +175,7 @@ pub(crate) struct TenantQueue<'a> {
     of_users: BTreeSet<(UserId, usize)>,
     /// Tasks that this walk has started, by user.
     started: BTreeMap<UserId, u32>,
-    memory: Arc<Memory>,
+    carryover: Arc<Carryover>,
     /// The unvisited jobs of this level that have a planned start.
     known_starts: BTreeSet<Waiter>,
     /// The last visited job held back jobs without a time limit, only by its planned start.
@@ -241,7 +241,7 @@ impl<'a> TenantQueue<'a> {
         tenant: TenantId,
         passed: Option<QueueCursor>,
         skip: &BTreeSet<QueueKey>,
-        memory: Arc<Memory>,
+        carryover: Arc<Carryover>,
     ) -> Self {
         let level = SchedulingClass::first_of(tenant);
         let passed = passed.unwrap_or(QueueCursor { level, last: BTreeMap::new() });
@@ -252,7 +252,7 @@ impl<'a> TenantQueue<'a> {
             heads: BTreeSet::new(),
             of_users: BTreeSet::new(),
             started: BTreeMap::new(),
-            memory,
+            carryover,
             known_starts: BTreeSet::new(),
             released_held_jobs: false,
             has_array: false,
@@ -358,7 +358,7 @@ impl<'a> TenantQueue<'a> {
 
     fn class_rank(&self, kin: SchedulingClass) -> ClassRank {
         let running = |holders: &Holders| holders.get(&(kin.tenant, kin.user)).copied().unwrap_or(0);
-        let (running, previously_running) = (running(&self.state.index.holders), running(&self.memory.holders));
+        let (running, previously_running) = (running(&self.state.index.holders), running(&self.carryover.holders));
         ClassRank { guess_ms: self.state.guess_ms(kin.user, kin.limit_ms), running, previously_running }
     }
 
@@ -375,7 +375,7 @@ impl<'a> TenantQueue<'a> {
         let rank = Rank { behind, ..rank(self.state, waiter, job, guess_ms) };
         let is_array = job.is_some_and(|job| job.array().is_some());
         match self.state.meta.settings.planning.order {
-            OrderBy::Fair if !is_array && self.memory.is_firm(waiter.job) => rank.firm(),
+            OrderBy::Fair if !is_array && self.carryover.is_protected(waiter.job) => rank.protected(),
             OrderBy::Fair => {
                 let under_way = job.is_some_and(is_running_array) || again;
                 let rank = rank.beside(running.saturating_add(started), previously_running, under_way);
@@ -392,7 +392,7 @@ impl<'a> TenantQueue<'a> {
         let is_behind = || {
             self.known_starts.iter().any(|first| place(first) == place(waiter)) && !self.known_starts.contains(waiter)
         };
-        waiter.kin.limit_ms == 0 && (self.memory.endless_last || is_behind())
+        waiter.kin.limit_ms == 0 && (self.carryover.endless_last || is_behind())
     }
 
     /// Removes a task that was taken out of order. `skip` must contain it.
@@ -498,8 +498,11 @@ impl<'a> TenantQueue<'a> {
     /// The jobs of this level with planned starts that still wait and were not passed.
     fn known_starts_here(&self, skip: &BTreeSet<QueueKey>) -> BTreeSet<Waiter> {
         let QueueCursor { level, last } = &self.passed;
-        let here =
-            self.memory.known_starts.range(Waiter::first_of(*level)..).take_while(|first| first.kin.level() == *level);
+        let here = self
+            .carryover
+            .known_starts
+            .range(Waiter::first_of(*level)..)
+            .take_while(|first| first.kin.level() == *level);
         let is_passed = |first: &Waiter| last.get(&first.kin).is_some_and(|last| (first.seq, first.job) <= *last);
         let stands = |first: &&Waiter| {
             self.state.index.kins.contains(first) && !is_passed(first) && !skip.contains(&first.key())

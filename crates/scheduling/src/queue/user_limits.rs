@@ -144,10 +144,10 @@ impl Cycle<'_> {
     /// Reserves its user's limit for the first job that this limit blocks: from its start if that is within a day, or
     /// else from a day ahead, once only jobs that have overtaken it are in its way.
     pub(crate) fn reserve_user_limit(&mut self, job: &Job, shape: &Shape, hit: &QuotaHit) {
-        let state = self.machines.state;
+        let state = self.nodes.state;
         // A job of one GPU takes the first that its user frees, so it cannot be overtaken.
         let can_be_overtaken = matches!(hit.what, Resource::UserGpus(_)) && hit.asks > MILLI_PER_GPU.into();
-        if !can_be_overtaken || is_permanent_limit(hit) || self.machines.optimistic {
+        if !can_be_overtaken || is_permanent_limit(hit) || self.nodes.optimistic {
             return;
         }
         let Some(tenant) = state.tenants.get(&hit.tenant) else { return };
@@ -160,7 +160,7 @@ impl Cycle<'_> {
         let when_overtaken = || fits(usage_before(state, hit.tenant, job)).then(|| horizon_ms(state));
         let Some(start_ms) = near_ms.or_else(when_overtaken) else { return };
         // A job that no nodes can run must not hold back the others.
-        if !bottleneck(&self.machines, self.cache, shape).outlasts_jobs() {
+        if !bottleneck(&self.nodes, self.cache, shape).outlasts_jobs() {
             self.user_limits.reserve(state, job, hit.asks, start_ms);
         }
     }

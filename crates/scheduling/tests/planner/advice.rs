@@ -7,9 +7,9 @@ use proptest::collection::vec;
 use proptest::option::weighted;
 use proptest::prelude::*;
 use proptest::sample::select;
-use scheduling::explain::{feasibility_snapshot, infeasibility};
+use scheduling::explain::{feasibility_view, infeasibility};
 use scheduling::{Cache, Limits, Plan, Reason, Start, Why, plan, recall, why};
-use statemachine::command::{CreateReservation, Machines, SetTenant};
+use statemachine::command::{CreateReservation, NodeSelection, SetTenant};
 use statemachine::record::{ShareRequest, ShareSize, StoredReply};
 use statemachine::{Command, JobId, Outcome, Reply, TaskKey};
 
@@ -149,7 +149,7 @@ impl Scenario {
         if !reserved.is_empty() {
             let create = CreateReservation {
                 name: "demo".into(),
-                machines: Machines { names: reserved.into_iter().collect(), ..Machines::default() },
+                nodes: NodeSelection { names: reserved.into_iter().collect(), ..NodeSelection::default() },
                 start_wall_ms: site.state.meta.wall_ms + i64::from(self.is_reservation_ahead) * 30 * MINUTE as i64,
                 duration_ms: 600 * MINUTE,
                 ..CreateReservation::default()
@@ -171,13 +171,13 @@ impl Request {
     fn submit(&self, site: &mut Site) -> Option<JobId> {
         let mut shape = on_nodes(self.nodes).gpus(self.gpus);
         (shape.cores_per_rank, shape.mem_mib_per_rank, shape.mix_types) = (self.cores, self.mem_mib, self.mix_types);
-        let selector = shape.machines.get_or_insert_default();
+        let selector = shape.node_selector.get_or_insert_default();
         selector.gpu_share = self.share.map(ShareRequest::new);
         selector.devices.extend(self.device.map(|(name, count)| (name.to_owned(), count)));
         if let Some(partition) = self.partition {
             selector.constraint = format!("partition={partition}").parse().unwrap();
         }
-        shape.machines.take_if(|selector| selector.is_empty());
+        shape.node_selector.take_if(|selector| selector.is_empty());
         let mut submit = job_request(&self.tenant, shape, 0, self.gpu_type.as_deref().as_slice(), self.limit_ms);
         if self.in_reservation && !site.state.reservations.is_empty() {
             submit.spec.terms.get_or_insert_default().reservation = "demo".into();
@@ -240,8 +240,8 @@ fn raise_quota(site: &mut Site, tenant: &str, flag: &str, value: &str) {
 }
 
 fn next_plan(site: &Site) -> Plan {
-    let memory = recall(&site.state, &mut Cache::default(), &site.unheard);
-    plan(&site.state, &mut Cache::default(), &Limits { memory, ..Limits::default() }, &site.unheard)
+    let carryover = recall(&site.state, &mut Cache::default(), &site.silent_nodes);
+    plan(&site.state, &mut Cache::default(), &Limits { carryover, ..Limits::default() }, &site.silent_nodes)
 }
 
 fn starts_now(site: &Site, job: JobId) -> bool {
@@ -249,7 +249,7 @@ fn starts_now(site: &Site, job: JobId) -> bool {
 }
 
 fn explain(site: &Site, job: JobId) -> Why {
-    why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap()
+    why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes).unwrap()
 }
 
 /// Whether the job starts on the otherwise empty cluster: before, during or after the reservation.
@@ -270,7 +270,7 @@ proptest! {
         let mut site = scenario.site();
         let Some(job) = scenario.request.submit(&mut site) else { return Ok(()) };
         let record = &site.state.jobs.get(&job).unwrap().value;
-        let warning = infeasibility(&feasibility_snapshot(&site.state), &mut Cache::default(), record);
+        let warning = infeasibility(&feasibility_view(&site.state), &mut Cache::default(), record);
         prop_assert_eq!(warning.is_none(), ever_starts(&scenario, true), "{:?}; {}", warning, site.reason(job));
     }
 

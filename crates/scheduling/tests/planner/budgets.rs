@@ -128,7 +128,7 @@ fn subtenants_spend_their_parents_budget_even_after_their_removal() {
 fn a_gpu_share_is_charged_its_fraction_of_a_gpu() {
     let mut site = site(3);
     let mut quarter = gpus(1);
-    quarter.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(ShareSize::Milli(250)));
+    quarter.node_selector.get_or_insert_default().gpu_share = Some(ShareRequest::new(ShareSize::Milli(250)));
     site.submit_array_by("alice", "", quarter, 9, 4 * HOUR);
     assert_eq!((site.start().len(), charged(&site)), (3, [0, 3]));
     site.out(statemachine::NodeId(1));

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::site::{MachineModel, Site, cpu_only, hgx, mock_v100, on_nodes};
+use crate::site::{NodeModel, Site, cpu_only, hgx, mock_v100, on_nodes};
 use proptest::prelude::*;
 use scheduling::explain::reason::Reason;
 use scheduling::plan::{Cache, Limits, Plan, plan};
 use scheduling::{Explainer, Forecast};
-use statemachine::command::{CreateReservation, Machines, SetPriority, UpdateJob};
+use statemachine::command::{CreateReservation, NodeSelection, SetPriority, UpdateJob};
 use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::nodes::selector::Selector;
 use statemachine::spec::Shape;
@@ -18,7 +18,7 @@ const MINUTE: u64 = 60_000;
 
 #[derive(Clone, Debug)]
 enum Step {
-    Join(MachineModel, u8),
+    Join(NodeModel, u8),
     Submit {
         shape: Shape,
         class: &'static str,
@@ -46,13 +46,13 @@ enum Step {
     Limit(usize, u64),
 }
 
-fn machine() -> impl Strategy<Value = MachineModel> {
+fn machine() -> impl Strategy<Value = NodeModel> {
     prop_oneof![
         1 => Just(mock_v100()),
         3 => Just(hgx("h100")),
         1 => Just(hgx("a100")),
         1 => Just(cpu_only()),
-        1 => Just(MachineModel { cores_by_numa: vec![3, 1], mem_mib: 6_000, ..mock_v100() }),
+        1 => Just(NodeModel { cores_by_numa: vec![3, 1], mem_mib: 6_000, ..mock_v100() }),
     ]
 }
 
@@ -87,7 +87,7 @@ fn shapes() -> impl Strategy<Value = Shape> {
                 mem_mib_per_rank,
                 min_bandwidth_mbps,
                 topology: topology.filter(|_| nodes > 1),
-                machines,
+                node_selector: machines,
                 mix_types: mixes && nodes > 1 && gpus > 0,
                 ..on_nodes(nodes).ranks(ranks).gpus(gpus)
             }
@@ -128,18 +128,18 @@ struct History {
 }
 
 impl History {
-    fn new(machines: Vec<(MachineModel, u8)>) -> Self {
+    fn new(nodes: Vec<(NodeModel, u8)>) -> Self {
         let mut history = Self { site: Site::default(), nodes: Vec::new(), running: Vec::new() };
         for (name, value, preempts, preemptible) in [("low", 0, false, true), ("high", 50, true, false)] {
             let set =
                 SetPriority { name: name.into(), create: true, value, tenants: Vec::new(), preempts, preemptible };
             history.site.command(Command::SetPriority(set));
         }
-        machines.into_iter().for_each(|(machine, rack)| history.join(machine, rack));
+        nodes.into_iter().for_each(|(node, rack)| history.join(node, rack));
         history
     }
 
-    fn join(&mut self, machine: MachineModel, rack: u8) {
+    fn join(&mut self, machine: NodeModel, rack: u8) {
         let gpus = machine.class.gpus;
         let (name, rack) = (format!("n{}", self.nodes.len()), format!("r{rack}"));
         // One without labels, too.
@@ -200,16 +200,16 @@ impl History {
                 }
             }
             Step::Silent(nth) => {
-                self.site.unheard.insert(self.node(nth).0);
+                self.site.silent_nodes.insert(self.node(nth).0);
             }
-            Step::Heard => self.site.unheard.clear(),
+            Step::Heard => self.site.silent_nodes.clear(),
             Step::Wait(ms) => self.site.wait_ms(ms),
             Step::SetAside { node, in_ms, maintenance } => {
                 let name = self.site.name(self.node(node).0);
                 let create = CreateReservation {
                     name: if maintenance { format!("m{}", self.site.state.reservations.len()) } else { "demo".into() },
                     maintenance,
-                    machines: Machines { names: vec![name], ..Machines::default() },
+                    nodes: NodeSelection { names: vec![name], ..NodeSelection::default() },
                     start_wall_ms: self.site.state.meta.wall_ms.saturating_add_unsigned(in_ms),
                     duration_ms: 10 * MINUTE,
                     ..CreateReservation::default()
@@ -239,14 +239,14 @@ impl History {
 }
 
 fn agrees(site: &Site, warm: &mut Cache) -> Result<(), TestCaseError> {
-    let Site { state, unheard, .. } = site;
+    let Site { state, silent_nodes, .. } = site;
     for limits in [Limits::default(), Limits { steps: 30, ..Limits::default() }, Limits::for_leader()] {
         let mut at = limits;
         // Resume partial cycles until the end of the queue.
         for _ in 0..20 {
-            let fresh = plan(state, &mut Cache::default(), &at, unheard);
-            prop_assert_eq!(&plan(state, warm, &at, unheard), &fresh);
-            says_less(&plan(state, warm, &Limits { in_brief: true, ..at.clone() }, unheard), &fresh)?;
+            let fresh = plan(state, &mut Cache::default(), &at, silent_nodes);
+            prop_assert_eq!(&plan(state, warm, &at, silent_nodes), &fresh);
+            says_less(&plan(state, warm, &Limits { in_brief: true, ..at.clone() }, silent_nodes), &fresh)?;
             if !fresh.unfinished || fresh.reached == at.after {
                 break;
             }
@@ -254,12 +254,12 @@ fn agrees(site: &Site, warm: &mut Cache) -> Result<(), TestCaseError> {
         }
     }
     let waiting: BTreeSet<_> = state.index.queue.iter().map(|(key, ())| key.task).collect();
-    let fresh = Forecast::new(state, &mut Cache::default(), unheard, 10_000);
-    let kept = Forecast::new(state, warm, unheard, 10_000);
+    let fresh = Forecast::new(state, &mut Cache::default(), silent_nodes, 10_000);
+    let kept = Forecast::new(state, warm, silent_nodes, 10_000);
     for task in waiting {
         prop_assert_eq!((kept.start(task), kept.reason(task)), (fresh.start(task), fresh.reason(task)));
-        let alone = Explainer::new(state, &mut Cache::default(), unheard).reason_for(task);
-        prop_assert_eq!(Explainer::new(state, warm, unheard).reason_for(task), alone);
+        let alone = Explainer::new(state, &mut Cache::default(), silent_nodes).reason_for(task);
+        prop_assert_eq!(Explainer::new(state, warm, silent_nodes).reason_for(task), alone);
     }
     Ok(())
 }
@@ -282,10 +282,10 @@ proptest! {
 
     #[test]
     fn a_warm_cache_gives_the_same_results_as_an_empty_one(
-        machines in prop::collection::vec((machine(), 0u8..4), 1..7),
+        nodes in prop::collection::vec((machine(), 0u8..4), 1..7),
         steps in prop::collection::vec(step(), 1..50),
     ) {
-        let mut history = History::new(machines);
+        let mut history = History::new(nodes);
         let mut warm = Cache::default();
         for step in steps {
             history.play(step);

@@ -1,4 +1,4 @@
-//! Devices of machines beside their GPUs, and licenses of the cluster.
+//! Devices of nodes beside their GPUs, and licenses of the cluster.
 
 use scheduling::explain::infeasibility;
 use scheduling::plan::Cache;
@@ -32,7 +32,7 @@ fn why_names_the_holder_of_a_busy_device() {
     let token = site.start()[0];
     let second = submit(&mut site, wants("fpga", 1), 0, HOUR_MS);
     assert!(placed(&site).is_empty());
-    let report = why(&site.state, &mut Cache::default(), TaskKey::only(second), &site.unheard).expect("it waits");
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(second), &site.silent_nodes).expect("it waits");
     let reason = "needs 1 fpga on one node (1 of 2 nodes eligible); the best candidate, n2, has 0 fpga free";
     assert_eq!((report.reason.code(), report.reason.to_string().as_str()), ("DEVICES_BUSY", reason));
     let holders: Vec<(JobId, &Counts)> = report.holders.iter().map(|holder| (holder.job, &holder.devices)).collect();
@@ -80,7 +80,7 @@ fn licenses_are_reserved_for_the_first_job_that_waits_for_them() {
     assert_eq!(site.reason(large).to_string(), "needs 3 of license solver; 1 of 3 are free");
     let kept = format!("needs 1 of license solver; 1 of 3 are free, but reserved for job {large}");
     assert_eq!(site.reason(long).to_string(), kept);
-    let report = why(&site.state, &mut Cache::default(), TaskKey::only(large), &site.unheard).expect("it waits");
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(large), &site.silent_nodes).expect("it waits");
     assert_eq!(report.holders[0].devices, Counts::from([("solver".to_owned(), 2)]));
     assert!(matches!(report.latest, Start::At(_)), "{:?}", report.latest);
     site.finish(token);

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use scheduling::explain::why::why;
 use scheduling::plan::Cache;
 use scheduling::{Forecast, Start};
-use statemachine::command::{CreateReservation, Machines, Preempt};
+use statemachine::command::{CreateReservation, NodeSelection, Preempt};
 use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::spec::Shape;
 use statemachine::{Command, JobId, Outcome, TaskKey};
@@ -326,7 +326,7 @@ fn a_gang_that_requires_a_rack_waits_and_reports_each_racks_free_nodes() {
     let reason = site.reason(job);
     assert_eq!(reason.code(), "TOPOLOGY");
     assert_eq!(reason.to_string(), "needs 3 nodes with 8 GPUs each in one rack; r1 has 2, r0 has 1 now");
-    let why = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+    let why = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes).unwrap();
     let asks: Vec<(&str, Start)> = why.changes.iter().map(|change| (&*change.ask, change.start)).collect();
     assert_eq!(asks[0], ("--topology rack:prefer", Start::Now));
     assert!(asks.contains(&("--nodes 2 --gpus-per-node 8", Start::Now)), "{asks:?}");
@@ -367,7 +367,8 @@ fn a_planned_start_waits_for_room_in_one_rack() {
     let kept = plan.planned_starts.iter().find(|kept| kept.task.job == job).expect("a planned start");
     let names: Vec<String> = kept.parts.iter().map(|part| site.name(part.node)).collect();
     assert_eq!(names, ["n2", "n3"]);
-    let start = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 100_000).start(TaskKey::only(job));
+    let start =
+        Forecast::new(&site.state, &mut Cache::default(), &site.silent_nodes, 100_000).start(TaskKey::only(job));
     let in_s = |start: Start| match start {
         Start::At(at) => (at - site.state.meta.clock_ms) / 1_000,
         _ => 0,
@@ -419,7 +420,7 @@ fn a_gang_waits_for_maintenance_in_the_only_rack_that_fits() {
     let window = CreateReservation {
         name: "spring".into(),
         maintenance: true,
-        machines: Machines { names: vec!["n0".into()], ..Machines::default() },
+        nodes: NodeSelection { names: vec!["n0".into()], ..NodeSelection::default() },
         start_wall_ms: site.state.meta.wall_ms + 600_000,
         duration_ms: 300_000,
         ..CreateReservation::default()
@@ -428,7 +429,8 @@ fn a_gang_waits_for_maintenance_in_the_only_rack_that_fits() {
     let job = site.submit_limited("default", gang(2, in_one(Level::Rack)), 0, &[], 3_600_000);
     assert!(site.plan().places.is_empty());
     assert_eq!(site.reason(job).code(), "MAINTENANCE");
-    let start = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 100_000).start(TaskKey::only(job));
+    let start =
+        Forecast::new(&site.state, &mut Cache::default(), &site.silent_nodes, 100_000).start(TaskKey::only(job));
     assert!(matches!(start, Start::At(at) if at >= site.state.meta.clock_ms + 899_000), "{start:?}");
 }
 

@@ -1,7 +1,7 @@
 //! Placement after failures: of a job, of an array's tasks, and of a node.
 
 use scheduling::{Cache, Limits, plan};
-use statemachine::command::{CreateReservation, Machines};
+use statemachine::command::{CreateReservation, NodeSelection};
 use statemachine::{Command, JobId, NodeId, Token};
 
 use crate::site::{Site, gpus, hgx, on_nodes};
@@ -56,7 +56,7 @@ fn a_retry_returns_to_its_node_if_maintenance_blocks_the_other() {
     site.command(Command::CreateReservation(Box::new(CreateReservation {
         name: "spring".into(),
         maintenance: true,
-        machines: Machines { names: vec!["n0".into()], ..Machines::default() },
+        nodes: NodeSelection { names: vec!["n0".into()], ..NodeSelection::default() },
         start_wall_ms: site.state.meta.wall_ms + 3_600_000,
         duration_ms: 600_000,
         ..CreateReservation::default()
@@ -117,7 +117,7 @@ fn a_node_on_probation_is_preferred_for_small_jobs_and_avoided_for_gangs() {
     let mut cache = Cache::default();
     let mut nodes_for = |site: &mut Site, shape| {
         let job = site.submit(shape, 0, &[]);
-        let plan = plan(&site.state, &mut cache, &Limits::default(), &site.unheard);
+        let plan = plan(&site.state, &mut cache, &Limits::default(), &site.silent_nodes);
         site.cancel(job);
         plan.places[0].parts.iter().map(|part| part.node).collect::<Vec<_>>()
     };

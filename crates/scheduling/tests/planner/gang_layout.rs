@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::site::{MachineModel, Site, any_nodes, gpus, hgx, mock_v100, on_nodes};
+use crate::site::{NodeModel, Site, any_nodes, gpus, hgx, mock_v100, on_nodes};
 use proptest::prelude::*;
 use scheduling::plan::Cache;
 use scheduling::why;
@@ -11,15 +11,15 @@ use statemachine::nodes::network_domain::{Level, Topology};
 use statemachine::spec::Shape;
 use statemachine::{JobId, TaskKey};
 
-/// GPUs on each machine that the plan gives the job, by name; empty = none.
+/// GPUs on each node that the plan gives the job, by name; empty = none.
 fn parts(site: &Site, job: JobId) -> Vec<(String, usize)> {
     let placed = site.placed(&site.plan(), job).unwrap_or_default();
     placed.into_iter().map(|(name, gpus)| (name, gpus.len())).collect()
 }
 
-fn join(site: &mut Site, names: &[&str], machine: MachineModel) {
+fn join(site: &mut Site, names: &[&str], node: NodeModel) {
     names.iter().for_each(|name| {
-        site.join(name, machine.clone());
+        site.join(name, node.clone());
     });
 }
 
@@ -36,7 +36,7 @@ fn a_gpu_count_is_split_evenly_across_the_fewest_nodes() {
         assert_eq!(parts(&site, job), named(names, each));
         site.cancel(job);
     }
-    // Two processes share what a machine has.
+    // Two processes share what a node has.
     let two = site.submit(any_nodes().ranks(2).gpus(6), 0, &[]);
     assert_eq!(parts(&site, two), named(&["a", "b"], 6));
     let token = site.start()[0];
@@ -101,8 +101,8 @@ fn an_unsplittable_gpu_count_reports_the_nearest_valid_ones() {
 fn a_split_job_stays_within_its_required_rack() {
     let mut site = Site::default();
     for (name, rack) in [("a", "r1"), ("b", "r2"), ("v", "r3"), ("w", "r3"), ("x", "r3"), ("y", "r3")] {
-        let machine = if rack == "r3" { mock_v100() } else { hgx("h100") };
-        site.join_with(name, machine, &[("rack", rack)]);
+        let node = if rack == "r3" { mock_v100() } else { hgx("h100") };
+        site.join_with(name, node, &[("rack", rack)]);
     }
     let in_a_rack = Some(Topology { level: Level::Rack, required: true });
     let job = site.submit(Shape { topology: in_a_rack, ..any_nodes().gpus(16) }, 0, &[]);
@@ -115,12 +115,12 @@ fn a_split_job_stays_within_its_required_rack() {
 fn an_elastic_job_takes_the_largest_size_that_fits() {
     let mut site = Site::default();
     join(&mut site, &["a", "b", "c"], hgx("h100"));
-    // 32 can't be had on three machines of eight.
+    // 32 can't be had on three nodes of eight.
     let job = site.submit_elastic("default", any_nodes().gpus(8), 2, 0);
     assert_eq!(parts(&site, job), named(&["a", "b"], 8));
     let token = site.start()[0];
     assert_eq!(site.state.check(), Ok(()));
-    // Its next attempt finds a machine taken.
+    // Its next attempt finds a node taken.
     site.submit_limited("default", gpus(8), 1, &[], 60_000);
     site.submit_limited("default", gpus(1), 1, &[], 60_000);
     assert_eq!(site.start().len(), 1);
@@ -169,7 +169,7 @@ fn an_elastic_job_respects_the_quota_and_is_charged_its_granted_size() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// Against every number of machines: the fewest of which there are enough.
+    /// Against every number of nodes: the fewest of which there are enough.
     #[test]
     fn the_layout_matches_brute_force(large in 0usize..4, small in 0usize..5, ranks in 1u16..=3, each in 1u16..=24) {
         let mut site = Site::default();

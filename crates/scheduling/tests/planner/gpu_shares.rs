@@ -8,19 +8,19 @@ use statemachine::record::{GpuSharing, ShareRequest, ShareSize};
 use statemachine::spec::Shape;
 use statemachine::{Command, Outcome};
 
-use crate::site::{MachineModel, Site, gpus, job_request, mock_v100, pairs};
+use crate::site::{NodeModel, Site, gpus, job_request, mock_v100, pairs};
 
 const HOUR_MS: u64 = 3_600_000;
 
 pub fn share(size: ShareSize) -> Shape {
     let mut shape = gpus(1);
-    shape.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
+    shape.node_selector.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
     shape
 }
 
 fn site(gpus: u8) -> Site {
     let mut site = Site::default();
-    site.join("n", MachineModel { class: pairs(gpus, 2, 20_000), ..mock_v100() });
+    site.join("n", NodeModel { class: pairs(gpus, 2, 20_000), ..mock_v100() });
     site.urgent_and_low();
     site
 }
@@ -128,7 +128,7 @@ proptest! {
         steps in prop::collection::vec((shapes(), any::<[u8; 5]>()), 20..50),
     ) {
         let (mut site, mut cache) = (site(2), Cache::default());
-        site.join("m", MachineModel { class: pairs(1, 0, 0), ..mock_v100() });
+        site.join("m", NodeModel { class: pairs(1, 0, 0), ..mock_v100() });
         let (guaranteed, limit_gpus) = (Some([("v100".into(), 1)].into()), Some(Some(2)));
         site.tenant(SetTenant { name: "lab".into(), guaranteed, limit_gpus, ..SetTenant::default() });
         for (shape, [kind, hours, ending, sharing, batch]) in steps {
@@ -145,7 +145,7 @@ proptest! {
             if batch % 3 == 0 {
                 continue;
             }
-            let plan = plan(&site.state, &mut cache, &Limits::default(), &site.unheard);
+            let plan = plan(&site.state, &mut cache, &Limits::default(), &site.silent_nodes);
             prop_assert_eq!(&plan, &site.plan());
             prop_assert!(plan.reasons.iter().all(|(_, reason)| !reason.is_infeasible()), "{:?}", plan.reasons);
             site.grant(&plan).into_iter().for_each(|token| site.started(token));

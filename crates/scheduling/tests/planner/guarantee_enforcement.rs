@@ -13,7 +13,7 @@ use statemachine::spec::Shape;
 use statemachine::tenants::borrowing::Borrowed;
 use statemachine::{Command, JobId, Outcome, TaskKey, Token};
 
-use crate::site::{MachineModel, Site, cpu_only, gpus, hgx, mock_v100, on_nodes};
+use crate::site::{NodeModel, Site, cpu_only, gpus, hgx, mock_v100, on_nodes};
 
 const MINUTE: u64 = 60_000;
 const GROUPS: [&str; 3] = ["vision", "speech", "nlp"];
@@ -25,9 +25,9 @@ struct Groups {
 }
 
 impl Groups {
-    fn new(machines: usize, guarantees: [u32; 3]) -> Self {
+    fn new(nodes: usize, guarantees: [u32; 3]) -> Self {
         let mut site = Site::default();
-        (1..=machines).for_each(|n| _ = site.join(&format!("n{n}"), hgx("h100")));
+        (1..=nodes).for_each(|n| _ = site.join(&format!("n{n}"), hgx("h100")));
         for (name, most) in GROUPS.into_iter().zip(guarantees) {
             let guaranteed = (most > 0).then(|| [("h100".to_owned(), most)].into());
             site.tenant(SetTenant { name: name.into(), guaranteed, ..SetTenant::default() });
@@ -35,15 +35,15 @@ impl Groups {
         Self { site, limits: Limits::default() }
     }
 
-    /// Six machines, two for each group.
+    /// Six nodes, two for each group.
     fn equal() -> Self {
         Self::new(6, [16; 3])
     }
 
     /// One cycle, all of which `apply` must accept.
     fn cycle(&mut self) -> Plan {
-        let plan = plan(&self.site.state, &mut Cache::default(), &self.limits, &self.site.unheard);
-        self.limits.memory = plan.memory(&self.site.state);
+        let plan = plan(&self.site.state, &mut Cache::default(), &self.limits, &self.site.silent_nodes);
+        self.limits.carryover = plan.carryover(&self.site.state);
         self.site.grant(&plan).into_iter().for_each(|token| self.site.started(token));
         for made in &plan.preempts {
             let outcome = self.site.command(Command::Preempt(made.clone()));
@@ -82,13 +82,13 @@ impl Groups {
     }
 
     fn why(&self, job: JobId) -> Why {
-        let (Site { state, unheard, .. }, memory) = (&self.site, Some(self.limits.memory.clone()));
-        why_after(state, &mut Cache::default(), TaskKey::only(job), unheard, memory).expect("it waits")
+        let (Site { state, silent_nodes, .. }, carryover) = (&self.site, Some(self.limits.carryover.clone()));
+        why_after(state, &mut Cache::default(), TaskKey::only(job), silent_nodes, carryover).expect("it waits")
     }
 
     fn outlook(&self) -> Arc<Forecast> {
-        let (Site { state, unheard, .. }, memory) = (&self.site, Some(self.limits.memory.clone()));
-        Arc::new(Forecast::after(state, &mut Cache::default(), unheard, 100_000, memory))
+        let (Site { state, silent_nodes, .. }, carryover) = (&self.site, Some(self.limits.carryover.clone()));
+        Arc::new(Forecast::after(state, &mut Cache::default(), silent_nodes, 100_000, carryover))
     }
 
     #[track_caller]
@@ -98,12 +98,12 @@ impl Groups {
     }
 }
 
-fn whole(machines: u16) -> Shape {
-    on_nodes(machines).gpus(8)
+fn whole(nodes: u16) -> Shape {
+    on_nodes(nodes).gpus(8)
 }
 
 fn on(node: &str, shape: Shape) -> Shape {
-    Shape { machines: Some(Box::new(Selector { only: [node.to_owned()].into(), ..Selector::default() })), ..shape }
+    Shape { node_selector: Some(Box::new(Selector { only: [node.to_owned()].into(), ..Selector::default() })), ..shape }
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn a_job_larger_than_its_tenants_guarantee_can_be_preempted() {
     }
 }
 
-/// Five machines: of vision a long job and one of a minute, of nlp a gang and a job that borrows.
+/// Five nodes: of vision a long job and one of a minute, of nlp a gang and a job that borrows.
 fn with_a_borrower() -> (Groups, JobId, JobId) {
     let mut groups = Groups::new(5, [16; 3]);
     groups.submit("vision", gpus(8), 60);
@@ -161,7 +161,7 @@ fn a_start_estimate_assumes_that_borrowers_will_be_preempted() {
 fn a_later_job_cannot_take_the_guarantee_headroom_of_a_planned_start() {
     let (mut groups, short, _) = with_a_borrower();
     let gang = groups.submit("speech", whole(2), 60);
-    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    groups.site.join("late", NodeModel { gpu_type: "h100", ..mock_v100() });
     let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
     groups.settle();
     assert!(!groups.runs(notebook));
@@ -179,7 +179,7 @@ fn guarantee_headroom_is_kept_while_the_last_holder_ends() {
     for step in ["overdue", "ending", "preemption refused", "new leader"] {
         let (mut groups, short, _) = with_a_borrower();
         let gang = groups.submit("speech", whole(2), 600);
-        groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+        groups.site.join("late", NodeModel { gpu_type: "h100", ..mock_v100() });
         let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
         groups.settle();
         let token = groups.lease(short).unwrap();
@@ -189,14 +189,14 @@ fn guarantee_headroom_is_kept_while_the_last_holder_ends() {
             _ => groups.site.finish(token),
         }
         for _ in 0..3 {
-            let (state, unheard) = (&groups.site.state, &groups.site.unheard);
+            let (state, silent_nodes) = (&groups.site.state, &groups.site.silent_nodes);
             if step == "new leader" {
-                groups.limits.memory = recall(state, &mut Cache::default(), unheard);
+                groups.limits.carryover = recall(state, &mut Cache::default(), silent_nodes);
             }
-            let plan = plan(state, &mut Cache::default(), &groups.limits, unheard);
-            groups.limits.memory = plan.memory(state);
+            let plan = plan(state, &mut Cache::default(), &groups.limits, silent_nodes);
+            groups.limits.carryover = plan.carryover(state);
             assert_eq!(plan.places, [], "{step}");
-            assert!(groups.limits.memory.kept_for().known_starts.contains(&gang), "{step}");
+            assert!(groups.limits.carryover.kept_for().known_starts.contains(&gang), "{step}");
         }
         if groups.runs(short) {
             groups.site.finish(token);
@@ -210,7 +210,7 @@ fn guarantee_headroom_is_kept_while_the_last_holder_ends() {
 fn guarantee_headroom_is_kept_while_victims_stop() {
     let (mut groups, short, borrower) = with_a_borrower();
     let gang = groups.submit("speech", whole(2), 60);
-    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    groups.site.join("late", NodeModel { gpu_type: "h100", ..mock_v100() });
     let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
     groups.site.finish(groups.lease(short).unwrap());
     for _ in 0..3 {
@@ -239,7 +239,7 @@ fn guarantee_headroom_is_kept_behind_a_backfilled_job() {
         gang,
         &format!("17 of 16 guaranteed h100; it would be within the guarantee without job {short}, submitted later"),
     );
-    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    groups.site.join("late", NodeModel { gpu_type: "h100", ..mock_v100() });
     let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
     for ends in [short, holder] {
         groups.settle();
@@ -250,12 +250,12 @@ fn guarantee_headroom_is_kept_behind_a_backfilled_job() {
     assert!(groups.runs(gang) && groups.lease(gang) < groups.lease(notebook));
 }
 
-/// A gang of nlp has lost a machine, which is still away; the others have what is guaranteed to them. A notebook of nlp follows.
-fn with_a_machine_away() -> (Groups, JobId, JobId) {
+/// A gang of nlp has lost a node, which is still away; the others have what is guaranteed to them. A notebook of nlp follows.
+fn with_a_node_away() -> (Groups, JobId, JobId) {
     let mut groups = Groups::equal();
     let [gang, ..] = ["nlp", "vision", "speech"].map(|tenant| groups.submit(tenant, whole(2), 480));
     let token = groups.lease(gang).unwrap();
-    groups.site.unheard.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
+    groups.site.silent_nodes.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
     groups.site.lose(token);
     groups.site.drain(token);
     let notebook = groups.submit("nlp", gpus(1), 0);
@@ -265,15 +265,15 @@ fn with_a_machine_away() -> (Groups, JobId, JobId) {
 
 #[test]
 fn a_gang_keeps_its_guarantee_headroom_while_its_node_reboots() {
-    let (mut groups, gang, _) = with_a_machine_away();
+    let (mut groups, gang, _) = with_a_node_away();
     assert_eq!(
-        groups.limits.memory.kept_for().known_starts,
+        groups.limits.carryover.kept_for().known_starts,
         [gang],
         "so that the notebook does not come to stand before it"
     );
     groups.site.wait_ms(10 * MINUTE);
     groups.settle();
-    groups.site.unheard.clear();
+    groups.site.silent_nodes.clear();
     groups.settle();
     assert!(groups.runs(gang));
 }
@@ -283,9 +283,9 @@ fn a_gang_keeps_its_guarantee_headroom_while_it_is_requeued() {
     let mut groups = Groups::equal();
     let [gang, ..] = ["nlp", "vision", "speech"].map(|tenant| groups.submit(tenant, whole(2), 480));
     let (token, notebook) = (groups.lease(gang).unwrap(), groups.submit("nlp", gpus(1), 0));
-    groups.site.unheard.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
+    groups.site.silent_nodes.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
     groups.site.lose(token);
-    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    groups.site.join("late", NodeModel { gpu_type: "h100", ..mock_v100() });
     assert_eq!(groups.cycle().places, [], "while its other machine lets it go");
     groups.site.drain(token);
     assert_eq!(groups.cycle().places, [], "in its backoff");
@@ -304,7 +304,7 @@ fn a_requeued_gang_keeps_its_headroom_behind_a_short_job() {
         let [notebook, short] = [(1, 0), (4, 5)].map(|(count, minutes)| groups.submit("nlp", gpus(count), minutes));
         groups.site.wait_ms(MINUTE);
         let token = groups.lease(gang).unwrap();
-        groups.site.unheard.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
+        groups.site.silent_nodes.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
         groups.site.lose(token);
         groups.site.drain(token);
         if !has_seen_backoff {
@@ -314,7 +314,7 @@ fn a_requeued_gang_keeps_its_headroom_behind_a_short_job() {
         groups.site.wait_ms(MINUTE);
         groups.settle();
         assert!(groups.runs(short) && !groups.runs(notebook), "{has_seen_backoff}");
-        groups.site.unheard.clear();
+        groups.site.silent_nodes.clear();
         groups.settle();
         groups.site.finish(groups.lease(short).unwrap());
         groups.settle();
@@ -341,7 +341,7 @@ fn why_names_both_an_overtaking_job_and_a_future_preemption_victim() {
 
 #[test]
 fn after_a_long_outage_why_names_the_job_that_took_the_headroom() {
-    let (mut groups, gang, notebook) = with_a_machine_away();
+    let (mut groups, gang, notebook) = with_a_node_away();
     groups.site.wait_ms(31 * MINUTE);
     groups.settle();
     assert!(groups.runs(notebook));
@@ -458,16 +458,16 @@ fn preemption_prefers_victims_that_leave_their_tenant_its_guarantee() {
 
 #[test]
 fn a_borrowing_job_does_not_delay_a_gangs_planned_start() {
-    for (machines, minutes) in [(6, 0), (6, 30), (4, 0)] {
+    for (nodes, minutes) in [(6, 0), (6, 30), (4, 0)] {
         let mut groups = Groups::equal();
         for (tenant, size) in [("vision", 1), ("nlp", 2), ("speech", 2)] {
             groups.submit(tenant, whole(size), 10);
         }
-        let gang = groups.submit("vision", whole(machines), 5);
+        let gang = groups.submit("vision", whole(nodes), 5);
         let before = groups.why(gang).latest;
         let notebook = groups.submit("speech", gpus(1), minutes);
-        assert!(matches!(before, Start::At(_)) && groups.why(gang).latest == before, "{machines} {minutes}");
-        assert!(machines < 6 || groups.why(notebook).reason.code() == "RESERVED");
+        assert!(matches!(before, Start::At(_)) && groups.why(gang).latest == before, "{nodes} {minutes}");
+        assert!(nodes < 6 || groups.why(notebook).reason.code() == "RESERVED");
     }
 }
 
@@ -570,12 +570,12 @@ proptest! {
     /// cause; none waits for a node that only borrowers hold.
     #[test]
     fn a_job_within_its_guarantee_starts_or_reports_why_not(
-        machines in 1..=4usize,
+        nodes in 1..=4usize,
         guarantees in proptest::array::uniform3(prop_oneof![Just(0u32), Just(4), Just(8), Just(16)]),
         (preemptions, min_run, level) in (0..4u32, 0..4u64, 0..6u8),
         jobs in proptest::collection::vec((0..4usize, 0..7usize, 0..3u64, 0..8u8), 4..20),
     ) {
-        let mut groups = Groups::new(machines, guarantees);
+        let mut groups = Groups::new(nodes, guarantees);
         let min_run_ms = if min_run == 0 { 10 * MINUTE } else { 0 };
         groups.site.policy(SetPolicy { preemptions: Some(preemptions), min_run_ms: Some(min_run_ms), ..SetPolicy::default() });
         if level == 0 {

@@ -70,10 +70,10 @@ impl Lab {
         let mut victims = Vec::new();
         for _ in 0..minutes {
             self.site.wait_ms(MINUTE);
-            let (state, limits, unheard) = (&self.site.state, Limits::default(), BTreeSet::new());
+            let (state, limits, silent_nodes) = (&self.site.state, Limits::default(), BTreeSet::new());
             let warnings = self.monitor.observe(state, &load);
-            let reclaim = self.monitor.reclaim(state, &limits, &unheard);
-            self.dry_runs.extend(self.monitor.dry_run(state, &limits, &unheard));
+            let reclaim = self.monitor.reclaim(state, &limits, &silent_nodes);
+            self.dry_runs.extend(self.monitor.dry_run(state, &limits, &silent_nodes));
             victims.extend(reclaim.iter().flat_map(|preempt| &preempt.victims));
             for command in reclaim.map(Command::ReclaimIdle).into_iter().chain(warnings) {
                 assert!(matches!(self.site.command(command), Outcome::Done(_)));
@@ -187,7 +187,7 @@ fn a_brief_load_spike_defers_a_reclaim_but_keeps_the_idle_warning() {
 fn only_the_necessary_shares_of_an_idle_gpu_are_reclaimed() {
     let share = |milli| {
         let mut shape = gpus(1);
-        shape.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(ShareSize::Milli(milli)));
+        shape.node_selector.get_or_insert_default().gpu_share = Some(ShareRequest::new(ShareSize::Milli(milli)));
         shape
     };
     let mut lab = Lab::new(IdleMode::Preempt);

@@ -1,4 +1,4 @@
-//! Jobs that select their machines: the planner keeps to that wherever it looks at machines, against brute force over
+//! Jobs that select their nodes: the planner keeps to that wherever it looks at nodes, against brute force over
 //! random clusters, and tells a waiting job of it.
 
 use std::collections::BTreeSet;
@@ -13,10 +13,10 @@ use statemachine::nodes::selector::Selector;
 use statemachine::spec::Shape;
 use statemachine::{Command, JobId, Outcome, TaskKey};
 
-/// Machines n0, n1 ... of these racks; some have an SSD.
-fn cluster(machines: &[(u8, bool)]) -> Site {
+/// Nodes n0, n1 ... of these racks; some have an SSD.
+fn cluster(nodes: &[(u8, bool)]) -> Site {
     let mut site = Site::default();
-    for (nth, (rack, ssd)) in machines.iter().enumerate() {
+    for (nth, (rack, ssd)) in nodes.iter().enumerate() {
         let rack = format!("r{rack}");
         let labels = [("rack", rack.as_str()), ("ssd", "2TB")];
         site.join_with(&format!("n{nth}"), hgx("h100"), &labels[..1 + usize::from(*ssd)]);
@@ -32,14 +32,14 @@ fn by_labels(text: &str) -> Selector {
     Selector { constraint: text.parse().unwrap(), ..Selector::default() }
 }
 
-fn on(machines: Selector, shape: Shape) -> Shape {
-    Shape { machines: Some(Box::new(machines)), ..shape }
+fn on(nodes: Selector, shape: Shape) -> Shape {
+    Shape { node_selector: Some(Box::new(nodes)), ..shape }
 }
 
-/// A machine's name, its rack and whether it has an SSD: the job may be on it.
+/// A node's name, its rack and whether it has an SSD: the job may be on it.
 type Is = fn(&str, u8, bool) -> bool;
 
-/// What a job says, and a word on each machine by the test's own reading.
+/// What a job says, and a word on each node by the test's own reading.
 fn selector() -> impl Strategy<Value = (Selector, Is)> {
     let only = Selector { only: named(&["n0", "n1", "n2"]), ..Selector::default() };
     let both = Selector { without: named(&["n0"]), ..by_labels("rack=r0|rack=r1") };
@@ -59,8 +59,8 @@ fn selector() -> impl Strategy<Value = (Selector, Is)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Whole machines: each job that starts is where it may be, apply takes it, and one that does not start has too few
-    /// machines left of its own. Urgent ones then end others on machines of their own alone.
+    /// Whole nodes: each job that starts is where it may be, apply takes it, and one that does not start has too few
+    /// nodes left of its own. Urgent ones then end others on nodes of their own alone.
     #[test]
     fn the_planner_respects_selectors(
         machines in prop::collection::vec((0u8..3, any::<bool>()), 3..9),
@@ -78,13 +78,13 @@ proptest! {
             if own.as_ref().is_some_and(|it| !it.only.is_empty() && it.only.len() < usize::from(nodes)) {
                 return None;
             }
-            Some(site.submit_of(class, "default", Shape { machines: own, ..on_nodes(nodes).gpus(8) }))
+            Some(site.submit_of(class, "default", Shape { node_selector: own, ..on_nodes(nodes).gpus(8) }))
         };
         let ids: Vec<Option<JobId>> =
             jobs.iter().map(|((selector, _), nodes)| submit(&mut site, "low", (selector, *nodes))).collect();
         // Without planned starts every job that fits starts.
         let limits = Limits { planned_starts: Some(0), ..Limits::default() };
-        let plan = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+        let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
         let tokens = site.grant(&plan);
         let placed = |id: JobId| site.placed(&plan, id).map(|parts| parts.into_iter().map(|(name, _)| name).collect::<Vec<_>>());
         let taken: BTreeSet<String> = ids.iter().flatten().filter_map(|id| placed(*id)).flatten().collect();
@@ -129,18 +129,18 @@ fn a_too_narrow_selector_is_reported_with_suggestions() {
     let text = "needs 8 GPUs on one node among 0 of 3 nodes allowed by --constraint rack=r7; \
          0 of these could run it, and 3 of the excluded nodes";
     assert_eq!(reason.to_string(), text);
-    let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes).unwrap();
     let asks: Vec<(&str, Start)> = report.changes.iter().map(|change| (&*change.ask, change.start)).collect();
     assert_eq!(asks, [("no --constraint rack=r7", Start::Now)]);
 
     // Dropping either option would start the job; the first is suggested.
     let both = Selector { without: named(&["n1"]), ..by_labels("ssd") };
     let job = site.submit(on(both, gpus(8)), 0, &[]);
-    let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes).unwrap();
     assert_eq!(report.reason.code(), "CONSTRAINT");
     assert_eq!((report.changes[0].ask.as_str(), report.changes[0].start), ("no --constraint", Start::Now));
 
-    // No machine could run it.
+    // No node could run it.
     let large = site.submit(on(by_labels("rack=r0"), gpus(9)), 0, &[]);
     let reason = site.reason(large);
     assert_eq!(reason.code(), "NEVER");
@@ -167,7 +167,7 @@ fn a_missing_account_is_reported_and_blocks_no_other_user() {
         format!("needs 8 GPUs on one node ({among} eligible); alice has no account that may run jobs on {names}")
     };
     for (job, wanted) in [(job, text("0 of 2 nodes", "n0, n1")), (later, text("0 of 2 nodes", "n1"))] {
-        let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+        let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes).unwrap();
         assert_eq!((report.reason.code(), report.reason.to_string()), ("ACCOUNT", wanted));
         assert!(report.changes.is_empty(), "nothing that alice asks for would help: {:?}", report.changes);
     }
@@ -196,7 +196,7 @@ fn a_job_waits_for_a_node_that_has_its_working_directory() {
     assert_eq!((site.reason(next).code(), site.reason(next).to_string().as_str()), ("LACKING", wanted));
 }
 
-/// One machine reaches no other.
+/// One node reaches no other.
 #[test]
 fn a_gang_eventually_avoids_a_node_that_its_peers_cannot_reach() {
     for apart in ["n0", "n1", "n2"] {
@@ -216,23 +216,23 @@ fn a_gang_eventually_avoids_a_node_that_its_peers_cannot_reach() {
     }
 }
 
-/// The account is sooner made than the machine repaired.
+/// The account is sooner made than the node repaired.
 #[test]
 fn a_missing_account_is_reported_though_another_node_is_silent() {
     let mut site = cluster(&[(0, false), (1, false), (2, false)]);
     let silent = *site.state.index.node_by_name.get("n2").unwrap();
-    site.unheard.insert(silent);
+    site.silent_nodes.insert(silent);
     let job = site.submit(gpus(8), 0, &[]);
     for _ in 0..2 {
         let tokens = site.start();
         site.fail_launch_by(tokens[0], "ACCOUNT: there is no account alice here");
     }
-    let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes).unwrap();
     let wanted = "needs 8 GPUs on one node (1 of 3 nodes eligible); alice has no account that may run jobs on n0, n1; 1 \
          node out of service or silent";
     assert_eq!((report.reason.code(), report.reason.to_string().as_str()), ("ACCOUNT", wanted));
     assert!(report.assumes.contains(&"n2 is not responding".to_owned()), "{:?}", report.assumes);
-    site.unheard.clear();
+    site.silent_nodes.clear();
     assert_eq!(site.start().len(), 1, "the machine that has the account is back");
 }
 
@@ -256,7 +256,7 @@ fn selectors_are_checked_once_per_group_of_equivalent_nodes() {
     assert!(again.steps < 2 * plan.steps + 20 * JOBS as u64, "{} steps", again.steps);
 }
 
-/// Otherwise one machine without accounts would give each of its users a start for which machines idle.
+/// Otherwise one node without accounts would give each of its users a start for which nodes idle.
 #[test]
 fn users_with_a_missing_account_on_a_node_share_one_planned_start() {
     const HOUR: u64 = 3_600_000;
@@ -290,11 +290,12 @@ fn a_planned_start_uses_the_selected_nodes() {
     );
     let plan = site.plan();
     assert_eq!(site.name(plan.planned_starts[0].parts[0].node), "n1");
-    let start = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 100_000).start(TaskKey::only(job));
+    let start =
+        Forecast::new(&site.state, &mut Cache::default(), &site.silent_nodes, 100_000).start(TaskKey::only(job));
     assert!(matches!(start, Start::At(at) if at > site.state.meta.clock_ms + 19 * 60_000), "{start:?}");
 }
 
-/// The one that loses least is on a machine that the urgent job keeps out, and apply would refuse it there.
+/// The one that loses least is on a node that the urgent job keeps out, and apply would refuse it there.
 #[test]
 fn victims_are_chosen_on_the_selected_nodes() {
     let mut site = cluster(&[(0, false), (1, false)]);
@@ -324,7 +325,8 @@ fn a_job_with_an_image_needs_a_node_with_a_container_runtime() {
     site.join("n0", hgx("h100"));
     let image = |shape| on(Selector { containers: true, ..Selector::default() }, shape);
     let job = site.submit(image(gpus(8)), 0, &[]);
-    let ask = |site: &Site, job| why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+    let ask =
+        |site: &Site, job| why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes).unwrap();
     let report = ask(&site, job);
     assert_eq!(report.reason.code(), "NO_CONTAINERS");
     assert_eq!(report.reason.to_string(), "needs a container runtime for its image; no node has one");

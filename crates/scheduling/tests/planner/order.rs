@@ -23,9 +23,9 @@ fn guaranteed(set: SetTenant, gpus: u32) -> SetTenant {
     SetTenant { guaranteed: Some([("h100".to_owned(), gpus)].into()), ..set }
 }
 
-fn site(machines: usize) -> Site {
+fn site(nodes: usize) -> Site {
     let mut site = Site::default();
-    for n in 0..machines {
+    for n in 0..nodes {
         site.join(&format!("n{n:02}"), hgx("h100"));
     }
     site
@@ -101,9 +101,9 @@ fn a_smaller_guaranteed_job_does_not_delay_its_tenants_planned_start() {
     let large = site.submit_limited("lab", gpus(8), 0, &[], HOUR);
     let small = site.submit_limited("lab", gpus(4), -1, &[], 5 * HOUR);
     site.submit_limited("rich", gpus(4), 0, &["a100"], 5 * HOUR);
-    let limits = Limits { memory: site.plan().memory(&site.state), ..Limits::default() };
+    let limits = Limits { carryover: site.plan().carryover(&site.state), ..Limits::default() };
     site.finish(first);
-    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
     assert_eq!((plan.places, plan.planned_starts[0].task.job), (vec![], large), "{small} would delay it");
 }
 
@@ -123,10 +123,10 @@ fn another_tenants_guaranteed_job_overtakes_a_borrowers_planned_start() {
     site.submit_limited("lab", gpus(4), -1, &[], 5 * HOUR);
     let before = site.plan();
     assert_eq!(before.planned_starts[0].task.job, large);
-    let limits = Limits { memory: before.memory(&site.state), ..Limits::default() };
+    let limits = Limits { carryover: before.carryover(&site.state), ..Limits::default() };
     let owed = site.submit_limited("other", gpus(4), 0, &[], 5 * HOUR);
     site.finish(first);
-    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
     assert_eq!(plan.places.iter().map(|place| place.task.job).collect::<Vec<_>>(), [owed]);
 }
 
@@ -338,7 +338,7 @@ fn reference_order(site: &Site) -> Vec<JobId> {
 
 #[derive(Clone, Debug)]
 struct Cluster {
-    machines: usize,
+    nodes: usize,
     /// Weight, guarantee, parent among the earlier ones.
     tenants: Vec<(u32, u32, Option<usize>)>,
     /// Tenant, GPUs, priority.
@@ -349,13 +349,13 @@ fn clusters() -> impl Strategy<Value = Cluster> {
     let tenant = (1u32..=4, 0u32..=6, prop::option::of(any::<prop::sample::Index>()));
     let job = (any::<prop::sample::Index>(), 1u16..=4, -1i32..=1);
     (1usize..=3, prop::collection::vec(tenant, 1..6), prop::collection::vec(job, 1..40)).prop_map(
-        |(machines, tenants, jobs)| {
+        |(nodes, tenants, jobs)| {
             let count = tenants.len();
             let tenants = tenants.into_iter().enumerate().map(|(n, (weight, guarantee, parent))| {
                 (weight, guarantee, parent.filter(|_| n > 0).map(|parent| parent.index(n)))
             });
             let jobs = jobs.into_iter().map(|(tenant, gpus, priority)| (tenant.index(count), gpus, priority));
-            Cluster { machines, tenants: tenants.collect(), jobs: jobs.collect() }
+            Cluster { nodes, tenants: tenants.collect(), jobs: jobs.collect() }
         },
     )
 }
@@ -365,7 +365,7 @@ fn name(tenant: usize) -> String {
 }
 
 fn built(cluster: &Cluster) -> Site {
-    let mut site = site(cluster.machines);
+    let mut site = site(cluster.nodes);
     for (n, (weight, guarantee, parent)) in cluster.tenants.iter().enumerate() {
         let parent = parent.map(name).unwrap_or_default();
         site.tenant(guaranteed(below(&name(n), &parent, *weight), *guarantee));
@@ -444,7 +444,7 @@ proptest! {
     fn single_gpus_are_shared_fairly(cluster in clusters()) {
         let single: Vec<_> = cluster.jobs.iter().map(|(tenant, _, _)| (*tenant, 1, 0)).collect();
         let tenants: Vec<_> = cluster.tenants.iter().map(|(weight, guarantee, _)| (*weight, *guarantee, None)).collect();
-        let cluster = Cluster { tenants, jobs: single, machines: 1 };
+        let cluster = Cluster { tenants, jobs: single, nodes: 1 };
         let mut site = built(&cluster);
         let wants = |tenant: usize| cluster.jobs.iter().filter(|job| job.0 == tenant).count() as u64;
         site.start();
@@ -470,7 +470,7 @@ proptest! {
     #[test]
     fn a_job_never_overtakes_a_higher_priority_job_of_the_same_size_and_tenant(cluster in clusters()) {
         let site = built(&cluster);
-        let made = plan(&site.state, &mut Cache::default(), &Limits::default(), &site.unheard);
+        let made = plan(&site.state, &mut Cache::default(), &Limits::default(), &site.silent_nodes);
         let started: BTreeSet<JobId> = made.places.iter().map(|place| place.task.job).collect();
         let mut waits = BTreeSet::new();
         for key in site.state.index.queue.keys() {

@@ -65,8 +65,8 @@ impl Resource {
 
 /// Plans with the leader's memory, and applies the plan.
 fn cycle(site: &mut Site, limits: &mut Limits) -> Vec<(JobId, Token)> {
-    let plan = plan(&site.state, &mut Cache::default(), limits, &site.unheard);
-    limits.memory = plan.memory(&site.state);
+    let plan = plan(&site.state, &mut Cache::default(), limits, &site.silent_nodes);
+    limits.carryover = plan.carryover(&site.state);
     plan.places.iter().map(|place| place.task.job).zip(site.grant(&plan)).collect()
 }
 

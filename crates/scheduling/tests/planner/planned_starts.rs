@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::site::{MachineModel, Site, gpus, hgx, mock_v100, on_nodes, pairs};
+use crate::site::{NodeModel, Site, gpus, hgx, mock_v100, on_nodes, pairs};
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseResult;
 use scheduling::plan::{Cache, Limits, plan};
@@ -80,7 +80,7 @@ fn a_job_that_avoids_reserved_resources_starts_whatever_its_length() {
 #[test]
 fn nodes_that_are_free_early_are_left_to_longer_jobs() {
     let mut site = Site::default();
-    let one_gpu = || MachineModel { class: pairs(1, 0, 0), cores_by_numa: vec![1, 1], ..mock_v100() };
+    let one_gpu = || NodeModel { class: pairs(1, 0, 0), cores_by_numa: vec![1, 1], ..mock_v100() };
     for name in ["n0", "n1", "n2"] {
         site.join(name, one_gpu());
     }
@@ -156,7 +156,7 @@ fn each_pool_has_its_own_planned_start() {
         .map(|(gpus, gpu_type)| site.submit_limited("default", on_nodes(1).gpus(gpus), 0, &[gpu_type], MINUTE));
     let kept = |planned_starts: u32| -> Vec<JobId> {
         let limits = Limits { planned_starts: Some(planned_starts), ..Limits::default() };
-        let plan = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+        let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
         plan.planned_starts.iter().map(|kept| kept.task.job).collect()
     };
     assert_eq!(kept(0), []);
@@ -194,7 +194,7 @@ fn a_resumed_cycle_keeps_earlier_planned_starts() {
     }
     let mut limits = Limits { steps: 3, ..Limits::default() };
     for _ in 0..100 {
-        let plan = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+        let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
         assert_eq!(plan.places, []);
         assert_eq!(plan.planned_starts[0].task.job, gang);
         if !plan.unfinished {
@@ -339,10 +339,10 @@ fn pass_and_withdraw(running: &mut Running, ms: u64, promised: &mut BTreeMap<Job
 }
 
 /// The first pending task starts by its planned time, as long as only later tasks arrive and the order is unchanged.
-fn starts_as_promised(machines: usize, asks: Vec<JobRequest>) -> TestCaseResult {
+fn starts_as_promised(nodes: usize, asks: Vec<JobRequest>) -> TestCaseResult {
     let mut running = Running { site: Site::default(), ends: BTreeMap::new(), started: BTreeMap::new() };
     running.site.policy(SetPolicy { order: Some(OrderBy::Fifo), ..SetPolicy::default() });
-    for n in 0..machines {
+    for n in 0..nodes {
         // Two racks, of two and of one.
         running.site.join_with(&format!("n{n}"), mock_v100(), &[("rack", ["r0", "r1", "r0"][n])]);
     }
@@ -381,8 +381,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn the_first_pending_job_never_starts_later_than_planned(machines in 1usize..4, asks in asks()) {
-        starts_as_promised(machines, asks)?;
+    fn the_first_pending_job_never_starts_later_than_planned(nodes in 1usize..4, asks in asks()) {
+        starts_as_promised(nodes, asks)?;
     }
 }
 
@@ -428,9 +428,9 @@ fn a_planned_start_does_not_rely_on_a_long_overdue_job() {
 }
 
 /// Nodes, and the tenants `v` (with `guaranteed` GPUs), `o` and `b`.
-pub fn with_guarantee(machines: usize, guaranteed: u32) -> Site {
+pub fn with_guarantee(nodes: usize, guaranteed: u32) -> Site {
     let mut site = Site::default();
-    (0..machines).for_each(|n| _ = site.join(&format!("n{n}"), hgx("h100")));
+    (0..nodes).for_each(|n| _ = site.join(&format!("n{n}"), hgx("h100")));
     let guaranteed = |name: &str| (name == "v").then(|| [("h100".to_owned(), guaranteed)].into());
     for name in ["v", "o", "b"] {
         let (parent, guaranteed) = (Some(String::new()), guaranteed(name));

@@ -199,16 +199,16 @@ fn no_node_is_scanned_if_nothing_is_preemptible() {
         }
         let mut cache = Cache::default();
         let unlimited = Limits { planned_starts: Some(0), ..Limits::default() };
-        let planned = plan(&site.state, &mut cache, &unlimited, &site.unheard);
+        let planned = plan(&site.state, &mut cache, &unlimited, &site.silent_nodes);
         (planned.steps, planned.preempts.len())
     };
     let (plain, none) = steps("", "");
-    let (in_vain, ended) = steps("high", "");
+    let (fruitless, ended) = steps("high", "");
     assert_eq!((none, ended), (0, 0));
     // A preempting class costs one step per lease and cycle, not per lease and task.
-    assert!(in_vain <= plain + 50 + 8, "{in_vain} steps, {plain} without a right to end any job");
+    assert!(fruitless <= plain + 50 + 8, "{fruitless} steps, {plain} without a right to end any job");
     let (some, made) = steps("high", "low");
-    assert!(made > 0 && some > in_vain);
+    assert!(made > 0 && some > fruitless);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::site::{MachineModel, Site, cpu_only, hgx, mock_v100, on_nodes, pairs, with_device};
+use crate::site::{NodeModel, Site, cpu_only, hgx, mock_v100, on_nodes, pairs, with_device};
 use proptest::prelude::*;
 use scheduling::Reason;
 use scheduling::plan::{Cache, Limits, plan};
@@ -33,14 +33,14 @@ enum Step {
 /// A type of slices of GPUs.
 const SLICE: &str = "a100-1g.5gb";
 
-fn machine() -> impl Strategy<Value = MachineModel> {
+fn machine() -> impl Strategy<Value = NodeModel> {
     prop_oneof![
         Just(mock_v100()),
         Just(hgx("h100")),
         Just(hgx("a100")),
-        Just(MachineModel { gpu_type: SLICE, class: pairs(7, 0, 0), ..mock_v100() }),
+        Just(NodeModel { gpu_type: SLICE, class: pairs(7, 0, 0), ..mock_v100() }),
         Just(cpu_only()),
-        Just(MachineModel { cores_by_numa: vec![3, 1], mem_mib: 6_000, ..mock_v100() }),
+        Just(NodeModel { cores_by_numa: vec![3, 1], mem_mib: 6_000, ..mock_v100() }),
     ]
 }
 
@@ -81,7 +81,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// A site after the steps, with some jobs waiting.
-fn play(machines: Vec<MachineModel>, steps: Vec<Step>) -> Site {
+fn play(machines: Vec<NodeModel>, steps: Vec<Step>) -> Site {
     let mut site = Site::default();
     let mut nodes: Vec<(NodeId, u8)> = Vec::new();
     for (n, machine) in machines.into_iter().enumerate() {
@@ -118,7 +118,7 @@ fn play(machines: Vec<MachineModel>, steps: Vec<Step>) -> Site {
                 }
             }
             Step::Silent(n) => {
-                site.unheard.insert(nodes[n % nodes.len()].0);
+                site.silent_nodes.insert(nodes[n % nodes.len()].0);
             }
             Step::Wait => site.wait_ms(60_000),
             Step::Finish(_) | Step::FailLaunch(_) => {}
@@ -128,14 +128,14 @@ fn play(machines: Vec<MachineModel>, steps: Vec<Step>) -> Site {
 }
 
 fn sites() -> impl Strategy<Value = Site> {
-    let machines = prop::collection::vec(machine(), 1..6);
-    (machines, prop::collection::vec(step(), 1..40)).prop_map(|(machines, steps)| play(machines, steps)).no_shrink()
+    let nodes = prop::collection::vec(machine(), 1..6);
+    (nodes, prop::collection::vec(step(), 1..40)).prop_map(|(nodes, steps)| play(nodes, steps)).no_shrink()
 }
 
 impl std::fmt::Debug for Site {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let jobs: Vec<_> = self.state.jobs.iter().map(|(id, job)| (id, &job.value.spec.shape)).collect();
-        f.debug_struct("Site").field("jobs", &jobs).field("unheard", &self.unheard).finish()
+        f.debug_struct("Site").field("jobs", &jobs).field("unheard", &self.silent_nodes).finish()
     }
 }
 
@@ -166,7 +166,7 @@ proptest! {
             let shape = spec.shape_of(place.parts.len(), gpus).expect("equal parts");
             prop_assert_eq!(place.parts.len(), usize::from(shape.nodes));
             for part in &place.parts {
-                prop_assert!(!site.unheard.contains(&part.node));
+                prop_assert!(!site.silent_nodes.contains(&part.node));
             }
         }
     }
@@ -174,8 +174,8 @@ proptest! {
     /// This lets the leader propose a short cycle's plan between two full cycles.
     #[test]
     fn a_cycle_over_the_queue_front_plans_a_prefix_of_the_full_plan(site in sites(), passed in 1..4usize) {
-        let cycle = |limits: &Limits| plan(&site.state, &mut Cache::default(), limits, &site.unheard);
-        let limits = Limits { memory: cycle(&Limits::for_leader()).memory(&site.state), ..Limits::for_leader() };
+        let cycle = |limits: &Limits| plan(&site.state, &mut Cache::default(), limits, &site.silent_nodes);
+        let limits = Limits { carryover: cycle(&Limits::for_leader()).carryover(&site.state), ..Limits::for_leader() };
         let (whole, front) = (cycle(&limits), cycle(&limits.for_queue_front(passed)));
         prop_assert!(whole.places.starts_with(&front.places) && whole.preempts.starts_with(&front.preempts));
         prop_assert!(front.unfinished || front.places == whole.places);
@@ -254,7 +254,7 @@ proptest! {
             let roomy = site.state.nodes.iter().filter(|(id, node)| {
                 let alloc = site.state.allocs.get(id).unwrap();
                 let is_excluded = excluded_node(&site, key.task.job) == Some(**id);
-                !is_excluded && !site.unheard.contains(id) && fit::room_for(&node.value, alloc, &shape).is_ok()
+                !is_excluded && !site.silent_nodes.contains(id) && fit::room_for(&node.value, alloc, &shape).is_ok()
             });
             let kept = matches!(site.reason(key.task.job), Reason::Reserved { .. });
             if shape.min_bandwidth_mbps == 0 && shape.nodes == 1 && !kept {
@@ -270,7 +270,7 @@ proptest! {
     fn a_cache_filled_from_other_states_does_not_change_the_plan(sites in prop::collection::vec(sites(), 2..4)) {
         let mut warm = Cache::default();
         for site in sites.iter().chain(&sites) {
-            let again = plan(&site.state, &mut warm, &Limits::default(), &site.unheard);
+            let again = plan(&site.state, &mut warm, &Limits::default(), &site.silent_nodes);
             prop_assert_eq!(again, site.plan());
         }
     }

@@ -11,9 +11,9 @@ use crate::site::{Site, gpus, hgx, on_nodes};
 
 const HOUR: u64 = 3_600_000;
 
-fn site(machines: usize) -> Site {
+fn site(nodes: usize) -> Site {
     let mut site = Site::default();
-    (1..=machines).for_each(|n| _ = site.join(&format!("n{n}"), hgx("h100")));
+    (1..=nodes).for_each(|n| _ = site.join(&format!("n{n}"), hgx("h100")));
     site
 }
 
@@ -60,7 +60,8 @@ fn draining_gang() -> (Site, (JobId, Token), JobId) {
 fn a_requeued_gangs_nodes_stay_reserved_until_its_last_rank_stops() {
     let (mut site, (gang, token), notebook) = draining_gang();
     assert_eq!(starting(&site), []);
-    let report = why(&site.state, &mut Cache::default(), TaskKey::only(notebook), &site.unheard).expect("it waits");
+    let report =
+        why(&site.state, &mut Cache::default(), TaskKey::only(notebook), &site.silent_nodes).expect("it waits");
     assert!(report.latest > Start::At(site.state.meta.clock_ms + HOUR), "{report:#?}");
     site.drain(token);
     assert_eq!(starting(&site), []);
@@ -96,7 +97,7 @@ fn a_failed_gang_frees_its_reachable_nodes_while_one_is_silent() {
     let token = run(&mut site)[0];
     let next = site.submit(gpus(8), 0, &[]);
     let parts = site.state.leases.get(&token).unwrap().value.parts.clone();
-    site.unheard.insert(parts[1].node);
+    site.silent_nodes.insert(parts[1].node);
     let exits = vec![RankExit { rank: 0, exit: Exit { code: 1, signal: 0 }, cause: ExitCause::Own, ended_ms: 0 }];
     let item = ReportItem {
         token,

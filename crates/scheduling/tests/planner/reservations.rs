@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use scheduling::explain::{infeasibility, why};
 use scheduling::plan::{Cache, Plan};
 use scheduling::{Forecast, Reason, Start, Why};
-use statemachine::command::{CreateReservation, Machines, SetTenant};
+use statemachine::command::{CreateReservation, NodeSelection, SetTenant};
 use statemachine::nodes::selector::Selector;
 use statemachine::spec::Shape;
 use statemachine::{Code, Command, JobId, NodeId, Outcome, ReservationId, TaskKey, Token};
@@ -17,12 +17,12 @@ const MINUTE: u64 = 60_000;
 /// SIGTERM to SIGKILL of the site's jobs.
 const GRACE: u64 = 10_000;
 
-/// A maintenance of these machines that begins in `from_ms`; all machines where none are named.
+/// A maintenance of these nodes that begins in `from_ms`; all nodes where none are named.
 pub fn maintenance(site: &Site, name: &str, nodes: &[&str], (from_ms, duration_ms): (u64, u64)) -> CreateReservation {
     CreateReservation {
         name: name.into(),
         maintenance: true,
-        machines: Machines { names: nodes.iter().map(|name| (*name).into()).collect(), ..Machines::default() },
+        nodes: NodeSelection { names: nodes.iter().map(|name| (*name).into()).collect(), ..NodeSelection::default() },
         start_wall_ms: site.state.meta.wall_ms.saturating_add_unsigned(from_ms),
         duration_ms,
         ..CreateReservation::default()
@@ -33,9 +33,9 @@ fn create(site: &mut Site, create: CreateReservation) -> bool {
     matches!(site.command(Command::CreateReservation(Box::new(create))), Outcome::Done(_))
 }
 
-fn site_of(machines: u8) -> Site {
+fn site_of(nodes: u8) -> Site {
     let mut site = Site::default();
-    for nth in 1..=machines {
+    for nth in 1..=nodes {
         site.join(&format!("n{nth}"), mock_v100());
     }
     site
@@ -50,10 +50,10 @@ fn placed(plan: &Plan) -> Vec<JobId> {
 }
 
 fn ask(site: &Site, job: JobId) -> Why {
-    why::why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).expect("it waits")
+    why::why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes).expect("it waits")
 }
 
-/// Sets machines aside for the jobs that name the reservation.
+/// Sets nodes aside for the jobs that name the reservation.
 fn reserve(site: &mut Site, name: &str, nodes: &[&str], times: (u64, u64)) {
     let window = maintenance(site, name, nodes, times);
     assert!(create(site, CreateReservation { maintenance: false, ..window }));
@@ -65,7 +65,7 @@ fn tenant(site: &mut Site, name: &str) {
 
 /// In how many ms a waiting job starts at the latest.
 fn starts_in(site: &Site, job: JobId) -> Option<u64> {
-    match Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 1_000_000).start(TaskKey::only(job)) {
+    match Forecast::new(&site.state, &mut Cache::default(), &site.silent_nodes, 1_000_000).start(TaskKey::only(job)) {
         Start::At(at) => Some(at - site.state.meta.clock_ms),
         Start::Now | Start::Unknown => None,
     }
@@ -88,7 +88,7 @@ fn a_job_that_would_overlap_a_maintenance_waits_and_gets_a_suggestion() {
         let text = reason.to_string();
         assert!(text.contains("held for maintenance spring, which begins in 10 min and ends in 15 min"), "{text}");
         assert!(text.contains("with a time limit of 9 min 49 s or less"), "{text}");
-        let answer = why::why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard).unwrap();
+        let answer = why::why(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes).unwrap();
         assert!(matches!(answer.soonest, Start::At(at) if at >= now_ms + 15 * MINUTE - 100), "{:?}", answer.soonest);
         assert!(answer.changes.iter().any(|change| change.ask == "--time-limit 9m" && change.start == Start::Now));
     }
@@ -124,7 +124,7 @@ fn a_reservations_jobs_run_only_on_its_nodes_and_other_jobs_stay_off() {
     assert_eq!(placed(&plan), [own]);
     assert_eq!(site.placed(&plan, own).unwrap()[0].0, "n2");
     site.start();
-    // A second one of its own finds its machine busy, whatever else is free.
+    // A second one of its own finds its node busy, whatever else is free.
     let again = site.submit_inside("demo", gpus(1), MINUTE);
     assert_eq!(placed(&site.plan()), []);
     assert_eq!(site.reason(again).code(), "GPUS_BUSY");
@@ -148,7 +148,7 @@ fn a_gangs_start_estimate_precedes_a_reservation_only_if_it_ends_in_time() {
     assert!((40 * MINUTE - 100..=40 * MINUTE).contains(&at), "{at}");
 }
 
-/// Half of the machine is free. A job waits for all of it and starts before the reservation.
+/// Half of the node is free. A job waits for all of it and starts before the reservation.
 #[test]
 fn the_suggested_time_limit_fits_before_the_next_job_and_the_reservation() {
     for (maintains, limit_ms, code) in
@@ -212,7 +212,7 @@ fn why_does_not_blame_a_job_that_waits_for_other_reserved_nodes() {
     let mut site = site_of(3);
     tenant(&mut site, "other");
     let first = Selector { only: ["n1".to_owned()].into(), ..Selector::default() };
-    let on_first = Shape { machines: Some(Box::new(first)), ..gpus(4) };
+    let on_first = Shape { node_selector: Some(Box::new(first)), ..gpus(4) };
     site.submit_limited("other", on_first.clone(), 0, &[], 10 * MINUTE);
     assert_eq!(site.start().len(), 1);
     reserve(&mut site, "demo", &["n2", "n3"], (MINUTE, 5 * MINUTE));
@@ -378,7 +378,7 @@ impl Story {
         self.site.wait_ms(until_ms.saturating_sub(self.site.state.meta.clock_ms));
     }
 
-    /// No job without right is inside a window on its machines, unless it was there before the window was made.
+    /// No job without right is inside a window on its nodes, unless it was there before the window was made.
     fn check(&self) -> Result<(), TestCaseError> {
         let state = &self.site.state;
         state.check().map_err(|broken| TestCaseError::fail(broken.to_string()))?;

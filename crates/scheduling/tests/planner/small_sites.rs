@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::site::{MachineModel, Site, gpus, hgx, on_nodes, pairs};
+use crate::site::{NodeModel, Site, gpus, hgx, on_nodes, pairs};
 use scheduling::plan::{Cache, Limits, Plan, plan};
 use scheduling::{Forecast, Reason, Start, why};
 use statemachine::command::{SetPolicy, SetTenant};
@@ -251,8 +251,8 @@ pub struct Afternoon {
 }
 
 impl Afternoon {
-    pub fn new(machines_of_eight: usize) -> Self {
-        Self { site: machines(machines_of_eight), limits: Limits::default(), ends: BTreeMap::new(), now_ms: 0 }
+    pub fn new(nodes_of_eight: usize) -> Self {
+        Self { site: machines(nodes_of_eight), limits: Limits::default(), ends: BTreeMap::new(), now_ms: 0 }
     }
 
     /// One second, with a cycle at its end. Each job lasts 5 to 12 s.
@@ -265,8 +265,8 @@ impl Afternoon {
             self.ends.remove(&token);
             self.site.finish(token);
         }
-        let plan = plan(&self.site.state, &mut Cache::default(), &self.limits, &self.site.unheard);
-        self.limits.memory = plan.memory(&self.site.state);
+        let plan = plan(&self.site.state, &mut Cache::default(), &self.limits, &self.site.silent_nodes);
+        self.limits.carryover = plan.carryover(&self.site.state);
         for token in self.site.grant(&plan) {
             self.site.started(token);
             self.ends.insert(token, self.now_ms + 5_000 + token.0 * 7_919 % 8 * 1_000);
@@ -330,9 +330,9 @@ fn starts_when_many_end(mut site: Site, gang: Shape) -> usize {
     running.iter().for_each(|token| site.started(*token));
     site.wait_ms(60_000);
     let gang = site.submit_by("bob", gang, 0, 3_600_000);
-    let limits = Limits { memory: site.plan().memory(&site.state), ..Limits::default() };
+    let limits = Limits { carryover: site.plan().carryover(&site.state), ..Limits::default() };
     running[..14].iter().for_each(|token| site.finish(*token));
-    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
     assert_eq!(plan.planned_starts[0].task.job, gang);
     plan.places.len()
 }
@@ -341,7 +341,7 @@ fn starts_when_many_end(mut site: Site, gang: Shape) -> usize {
 fn single_gpus(count: usize) -> Site {
     let mut site = Site::default();
     for n in 0..count {
-        let one = MachineModel { class: pairs(1, 0, 0), cores_by_numa: vec![1, 1], ..hgx("h100") };
+        let one = NodeModel { class: pairs(1, 0, 0), cores_by_numa: vec![1, 1], ..hgx("h100") };
         site.join(&format!("n{n}"), one);
     }
     site
@@ -360,7 +360,7 @@ fn before_a_gang(mut site: Site, of: fn(u16) -> Shape) -> (Site, JobId, Limits) 
     site.start();
     let gang = site.submit_by("bob", of(16), 0, 120_000);
     (0..2).for_each(|_| site.ran("cem", 20_000, 100));
-    let limits = Limits { memory: site.plan().memory(&site.state), ..Limits::default() };
+    let limits = Limits { carryover: site.plan().carryover(&site.state), ..Limits::default() };
     (site, gang, limits)
 }
 
@@ -370,13 +370,13 @@ fn an_unlimited_job_does_not_overtake_a_gang_with_a_known_start() {
     let notebook = site.submit_by("cem", gpus(4), 0, 0);
     site.wait_ms(12_000);
     assert!(starts(&site, notebook), "it has the higher ratio by now");
-    let Site { state, unheard, .. } = &site;
-    let plan = plan(state, &mut Cache::default(), &limits, unheard);
+    let Site { state, silent_nodes, .. } = &site;
+    let plan = plan(state, &mut Cache::default(), &limits, silent_nodes);
     assert_eq!((plan.places, plan.planned_starts[0].task.job), (vec![], gang));
     // All replicas answer as the leader plans, without its memory.
-    let explain = |job: JobId| why(state, &mut Cache::default(), TaskKey::only(job), unheard).expect("it waits");
+    let explain = |job: JobId| why(state, &mut Cache::default(), TaskKey::only(job), silent_nodes).expect("it waits");
     assert_eq!((explain(notebook).reason.code(), explain(notebook).holders[0].job), ("RESERVED", gang));
-    let outlook = Forecast::new(state, &mut Cache::default(), unheard, 10_000);
+    let outlook = Forecast::new(state, &mut Cache::default(), silent_nodes, 10_000);
     assert_eq!(outlook.start(TaskKey::only(gang)), explain(gang).latest);
     assert!(matches!(explain(gang).latest, Start::At(_)));
 }
@@ -390,7 +390,7 @@ fn an_unlimited_job_stays_behind_a_gang_that_a_shorter_job_overtook() {
     let short = site.submit_by("cem", on_nodes(8).gpus(1), 0, 100_000);
     site.submit_by("cem", on_nodes(4).gpus(1), 0, 0);
     site.wait_ms(12_000);
-    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
     let kept: Vec<JobId> = plan.planned_starts.iter().map(|start| start.task.job).collect();
     assert_eq!((plan.places, kept), (vec![], vec![short, gang]));
 }
@@ -401,7 +401,7 @@ fn no_nodes_are_reserved_for_a_gang_that_needs_an_unresponsive_node() {
     const HOUR_MS: u64 = 3_600_000;
     let mut site = machines(6);
     let silent = *site.state.index.node_by_name.get("n5").expect("it has joined");
-    site.unheard.insert(silent);
+    site.silent_nodes.insert(silent);
     for (name, guaranteed) in [("vision", 16), ("robotics", 8)] {
         let guaranteed = Some([("h100".to_owned(), guaranteed)].into());
         site.tenant(SetTenant { name: name.into(), guaranteed, ..SetTenant::default() });
@@ -455,8 +455,8 @@ const OUTRANKED: &str =
 
 /// Full nodes: one tenant's unlimited notebook holds `notebook` GPUs, and another's sweep the rest, `guaranteed` of
 /// them by guarantee. Then a third tenant submits a job for `wants` GPUs.
-fn beside_a_sweep((machines, notebook, guaranteed, wants): (usize, u16, u32, u16)) -> (Afternoon, JobId) {
-    let mut noon = Afternoon::new(machines);
+fn beside_a_sweep((nodes, notebook, guaranteed, wants): (usize, u16, u32, u16)) -> (Afternoon, JobId) {
+    let mut noon = Afternoon::new(nodes);
     let set = |name: &str| SetTenant { name: name.into(), parent: Some(String::new()), ..SetTenant::default() };
     let guaranteed = Some([("h100".to_owned(), guaranteed)].into());
     noon.site.tenant(set("a"));
@@ -482,9 +482,9 @@ fn no_gpus_are_reserved_for_a_job_that_needs_an_arrays_guaranteed_gpus() {
             assert_eq!(noon.busy_gpus(), case.0 as u32 * 8, "{case:?} after {second} s");
         }
         assert!(!noon.has_started(job), "{case:?}");
-        let Site { state, unheard, .. } = &noon.site;
-        let report = why(state, &mut Cache::default(), TaskKey::only(job), unheard).expect("it waits");
-        let outlook = Forecast::new(state, &mut Cache::default(), unheard, 10_000);
+        let Site { state, silent_nodes, .. } = &noon.site;
+        let report = why(state, &mut Cache::default(), TaskKey::only(job), silent_nodes).expect("it waits");
+        let outlook = Forecast::new(state, &mut Cache::default(), silent_nodes, 10_000);
         assert_eq!((report.latest, outlook.start(TaskKey::only(job))), (Start::Unknown, Start::Unknown), "{case:?}");
         assert!(report.assumes.contains(&format!("{OUTRANKED}: v")), "{case:?}: {:?}", report.assumes);
     }

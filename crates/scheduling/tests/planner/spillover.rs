@@ -19,10 +19,10 @@ fn full_for(limit_ms: u64) -> Site {
     site
 }
 
-fn submit(site: &mut Site, abroad: FederationPolicy, tasks: u32) {
+fn submit(site: &mut Site, policy: FederationPolicy, tasks: u32) {
     let mut job = job_request("default", gpus(8), 0, &[], 4 * MIN);
     let terms = job.spec.terms.get_or_insert_default();
-    terms.abroad = Some(Box::new(abroad));
+    terms.abroad = Some(Box::new(policy));
     terms.array = (tasks > 1).then(|| Array { ranges: vec![(0, tasks - 1)], throttle: 0 });
     site.command(Command::SubmitJob(Box::new(job)));
 }
@@ -38,9 +38,9 @@ fn partner(name: &str, free: u64, price: u32) -> CandidatePartner {
 }
 
 /// Where a job goes if it would wait `wait_ms` here. `starts` has each partner's wait in minutes.
-fn choice(wait_ms: u64, abroad: FederationPolicy, starts: &[(CandidatePartner, u64)]) -> Option<SpilloverChoice> {
+fn choice(wait_ms: u64, policy: FederationPolicy, starts: &[(CandidatePartner, u64)]) -> Option<SpilloverChoice> {
     let mut site = full_for(wait_ms);
-    submit(&mut site, abroad, 1);
+    submit(&mut site, policy, 1);
     let (party, partners): (_, Vec<CandidatePartner>) =
         (parties(&site).pop()?, starts.iter().map(|it| it.0.clone()).collect());
     let estimate = |queried: &CandidatePartner| {
@@ -73,8 +73,8 @@ fn a_job_that_can_start_at_home_does_not_spill_over() {
 
 #[test]
 fn partners_are_ranked_by_start_time_including_data_transfer_then_by_price() {
-    let goes_to = |abroad: FederationPolicy, starts: &[(CandidatePartner, u64)]| {
-        choice(120 * MIN, abroad, starts).map(|it| it.partner)
+    let goes_to = |policy: FederationPolicy, starts: &[(CandidatePartner, u64)]| {
+        choice(120 * MIN, policy, starts).map(|it| it.partner)
     };
     let (dear, cheap) = (partner("dear", 8, 300), partner("cheap", 8, 200));
     assert_eq!(

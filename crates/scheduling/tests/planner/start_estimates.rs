@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::site::{Site, gpus, hgx, on_nodes};
 use scheduling::explain::why::{Why, why, why_after};
-use scheduling::plan::{Cache, Limits, Memory, Plan, plan};
-use scheduling::{Forecast, Start, memory_of};
+use scheduling::plan::{Cache, Carryover, Limits, Plan, plan};
+use scheduling::{Forecast, Start, carryover_of};
 use statemachine::command::SetTenant;
 use statemachine::{JobId, TaskKey, Token};
 
@@ -24,17 +24,18 @@ fn beside_short_jobs(running: usize) -> Site {
 }
 
 /// What the leader plans after a cycle that it remembers.
-fn next(site: &Site, memory: &Arc<Memory>) -> Plan {
-    let limits = Limits { memory: memory.clone(), ..Limits::default() };
-    plan(&site.state, &mut Cache::default(), &limits, &site.unheard)
+fn next(site: &Site, carryover: &Arc<Carryover>) -> Plan {
+    let limits = Limits { carryover: carryover.clone(), ..Limits::default() };
+    plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes)
 }
 
 fn kept(plan: &Plan) -> Vec<JobId> {
     plan.planned_starts.iter().map(|start| start.task.job).collect()
 }
 
-fn why_with_memory(site: &Site, job: JobId, memory: &Arc<Memory>) -> Why {
-    let answer = why_after(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard, Some(memory.clone()));
+fn why_with_carryover(site: &Site, job: JobId, carryover: &Arc<Carryover>) -> Why {
+    let answer =
+        why_after(&site.state, &mut Cache::default(), TaskKey::only(job), &site.silent_nodes, Some(carryover.clone()));
     answer.expect("it waits")
 }
 
@@ -42,20 +43,20 @@ fn why_with_memory(site: &Site, job: JobId, memory: &Arc<Memory>) -> Why {
 fn a_small_job_does_not_overtake_a_planned_start_of_its_tenant() {
     let mut site = beside_short_jobs(3);
     let whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
-    let memory = site.plan().memory(&site.state);
+    let carryover = site.plan().carryover(&site.state);
     let small = site.submit_by("cem", gpus(1), 0, 10 * MINUTE);
     site.wait_ms(MINUTE);
     assert!(site.placed(&site.plan(), small).is_some(), "it has the higher ratio by now");
-    let plan = next(&site, &memory);
+    let plan = next(&site, &carryover);
     assert_eq!((plan.places.len(), kept(&plan)), (0, vec![whole]));
     // All replicas answer so, with the leader's memory or without it.
-    let alone = why(&site.state, &mut Cache::default(), TaskKey::only(small), &site.unheard).expect("it waits");
-    for answer in [alone, why_with_memory(&site, small, &memory)] {
+    let alone = why(&site.state, &mut Cache::default(), TaskKey::only(small), &site.silent_nodes).expect("it waits");
+    for answer in [alone, why_with_carryover(&site, small, &carryover)] {
         assert_eq!((answer.reason.code(), answer.holders[0].job), ("RESERVED", whole));
     }
     // With a limit that ends before that start it uses what idles.
     let short = site.submit_by("cem", gpus(1), 0, 5 * MINUTE);
-    assert_eq!(next(&site, &memory).places.iter().map(|place| place.task.job).collect::<Vec<_>>(), [short]);
+    assert_eq!(next(&site, &carryover).places.iter().map(|place| place.task.job).collect::<Vec<_>>(), [short]);
 }
 
 /// A shell loop submits them, with limits far above the half to whole minute that each takes.
@@ -64,7 +65,7 @@ fn a_whole_node_job_starts_despite_a_backlog_of_small_jobs() {
     let mut site = Site::default();
     site.join("n0", hgx("h100"));
     (0..200).for_each(|_| _ = site.submit_by("ann", gpus(1), 0, 60 * MINUTE));
-    let (mut memory, mut ends, mut whole) = (Arc::default(), BTreeMap::<Token, u64>::new(), JobId::default());
+    let (mut carryover, mut ends, mut whole) = (Arc::default(), BTreeMap::<Token, u64>::new(), JobId::default());
     for second in 0..160 {
         site.wait_ms(1_000);
         let over: Vec<Token> = ends.iter().filter(|(_, end)| **end <= second).map(|(token, _)| *token).collect();
@@ -75,8 +76,8 @@ fn a_whole_node_job_starts_despite_a_backlog_of_small_jobs() {
         if second == 90 {
             whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
         }
-        let plan = next(&site, &memory);
-        memory = plan.memory(&site.state);
+        let plan = next(&site, &carryover);
+        carryover = plan.carryover(&site.state);
         for token in site.grant(&plan) {
             site.started(token);
             ends.insert(token, second + 30 + token.0 * 7_919 % 31);
@@ -91,20 +92,20 @@ fn a_whole_node_job_starts_despite_a_backlog_of_small_jobs() {
 fn why_names_the_overtaking_job_and_the_cause() {
     let mut site = beside_short_jobs(8);
     let long = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
-    let memory = site.plan().memory(&site.state);
+    let carryover = site.plan().carryover(&site.state);
     let short = site.submit_by("cem", gpus(8), 0, 10 * MINUTE);
     site.wait_ms(MINUTE);
-    assert_eq!(kept(&next(&site, &memory)), [long], "cem has more running");
-    let lines = why_with_memory(&site, long, &memory).assumes;
+    assert_eq!(kept(&next(&site, &carryover)), [long], "cem has more running");
+    let lines = why_with_carryover(&site, long, &carryover).assumes;
     assert!(lines.iter().all(|line| !line.contains("submitted later")), "{lines:?}");
 
     let shorter = site.submit_by("dan", gpus(8), 0, MINUTE);
     site.wait_ms(5 * MINUTE);
-    assert_eq!(kept(&next(&site, &memory)), [shorter]);
-    let lines = why_with_memory(&site, long, &memory).assumes;
+    assert_eq!(kept(&next(&site, &carryover)), [shorter]);
+    let lines = why_with_carryover(&site, long, &carryover).assumes;
     let why = "shorter jobs move up faster";
     assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: {why}")), "{lines:?}");
-    let lines = why_with_memory(&site, short, &memory).assumes;
+    let lines = why_with_carryover(&site, short, &carryover).assumes;
     assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: its user has fewer jobs running")));
 }
 
@@ -115,11 +116,11 @@ fn why_names_a_running_job_that_overtook_by_fair_share() {
     let mut site = beside_short_jobs(2);
     site.tenant(SetTenant { name: "other".into(), parent: Some(String::new()), ..SetTenant::default() });
     let whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
-    let memory = site.plan().memory(&site.state);
-    assert!(matches!(why_with_memory(&site, whole, &memory).latest, Start::At(_)));
+    let carryover = site.plan().carryover(&site.state);
+    assert!(matches!(why_with_carryover(&site, whole, &carryover).latest, Start::At(_)));
     let notebook = site.submit_for("other", gpus(1), 0, &[]);
-    assert!(next(&site, &memory).places.is_empty());
-    let lines = why_with_memory(&site, notebook, &memory).assumes;
+    assert!(next(&site, &carryover).places.is_empty());
+    let lines = why_with_carryover(&site, notebook, &carryover).assumes;
     assert!(
         lines.iter().any(|line| line == "tenant default goes first: idle GPUs are already reserved for its job"),
         "{lines:?}"
@@ -127,7 +128,7 @@ fn why_names_a_running_job_that_overtook_by_fair_share() {
     let plan = next(&site, &Arc::default());
     assert!(site.placed(&plan, notebook).is_some());
     site.grant(&plan);
-    let answer = why_with_memory(&site, whole, &plan.memory(&site.state));
+    let answer = why_with_carryover(&site, whole, &plan.carryover(&site.state));
     let line = format!("job {notebook}, submitted later, went first, probably since fair share favoured its tenant");
     assert_eq!(answer.latest, Start::Unknown);
     assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);
@@ -176,15 +177,15 @@ fn why_names_a_running_short_job_that_delayed_the_start() {
     (0..8).for_each(|_| _ = site.submit_by("cem", gpus(1), 0, 10 * MINUTE));
     let running = site.start();
     let whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
-    let memory = site.plan().memory(&site.state);
-    let before = why_with_memory(&site, whole, &memory).latest;
+    let carryover = site.plan().carryover(&site.state);
+    let before = why_with_carryover(&site, whole, &carryover).latest;
     let quick = site.submit_by("dan", gpus(1), 0, 30 * MINUTE);
     site.wait_ms(MINUTE);
     site.finish(running[0]);
-    let plan = next(&site, &memory);
+    let plan = next(&site, &carryover);
     assert!(site.placed(&plan, quick).is_some());
     site.grant(&plan);
-    let answer = why_with_memory(&site, whole, &plan.memory(&site.state));
+    let answer = why_with_carryover(&site, whole, &plan.carryover(&site.state));
     let why = "it is smaller, and used resources that were not reserved for this job";
     let line = format!("job {quick}, submitted later, went first, probably since {why}");
     assert!(answer.latest > before && answer.latest != Start::Unknown);
@@ -196,16 +197,17 @@ fn why_names_a_running_short_job_that_delayed_the_start() {
 fn with_the_leaders_memory_a_replica_reports_the_leaders_planned_start() {
     let mut site = beside_short_jobs(2);
     let first = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
-    let leader = site.plan().memory(&site.state);
+    let leader = site.plan().carryover(&site.state);
     let short = site.submit_by("dan", gpus(8), 0, MINUTE);
     site.wait_ms(MINUTE);
     assert_eq!(kept(&site.plan()), [short]);
     let planned = next(&site, &leader).planned_starts;
     // Rebuild the memory as another replica would.
-    let memory = memory_of(&site.state, leader.kept_for());
+    let carryover = carryover_of(&site.state, leader.kept_for());
     let start = Start::At(planned[0].start_ms);
-    assert_eq!((planned[0].task.job, why_with_memory(&site, first, &memory).latest), (first, start));
-    let outlook = Forecast::after(&site.state, &mut Cache::default(), &site.unheard, 10_000, Some(memory.clone()));
+    assert_eq!((planned[0].task.job, why_with_carryover(&site, first, &carryover).latest), (first, start));
+    let outlook =
+        Forecast::after(&site.state, &mut Cache::default(), &site.silent_nodes, 10_000, Some(carryover.clone()));
     assert_eq!(outlook.start(TaskKey::only(first)), start);
-    assert_eq!(outlook.start(TaskKey::only(short)), why_with_memory(&site, short, &memory).latest);
+    assert_eq!(outlook.start(TaskKey::only(short)), why_with_carryover(&site, short, &carryover).latest);
 }

@@ -72,9 +72,9 @@ fn a_small_guaranteed_job_avoids_the_nodes_reserved_for_a_gang() {
     site.submit_on("n1", gpus(4), 240_000);
     site.start();
     let gang = site.submit_for("a", on_nodes(5).gpus(8), 0, &[]);
-    limits.memory = site.plan().memory(&site.state);
+    limits.carryover = site.plan().carryover(&site.state);
     let notebook = site.submit_limited("c", gpus(1), 0, &[], 3_000_000);
-    let next = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+    let next = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
     assert_eq!(site.placed(&next, notebook).expect("it is guaranteed")[0].0, "n0");
     assert_eq!(next.planned_starts[0].task.job, gang);
 }

@@ -1,6 +1,6 @@
 //! The planner's decisions as stories, each named by what must hold.
 
-use crate::site::{MachineModel, Site, cpu_only, gpus, hgx, mock_v100, on_nodes, pairs};
+use crate::site::{NodeModel, Site, cpu_only, gpus, hgx, mock_v100, on_nodes, pairs};
 use scheduling::plan::{Cache, Limits, Plan, plan};
 use scheduling::topology::describe::predict;
 use scheduling::topology::links::Mask;
@@ -219,7 +219,7 @@ fn no_job_is_placed_on_an_unresponsive_node() {
     let mut site = Site::default();
     let silent = site.join("n01", mock_v100());
     let job = site.submit(gpus(1), 0, &[]);
-    site.unheard.insert(silent);
+    site.silent_nodes.insert(silent);
     assert!(site.plan().places.is_empty());
     assert_eq!(site.reason(job).to_string(), "needs 1 GPU on one node; 1 could run it, but it is silent");
 }
@@ -254,7 +254,7 @@ fn min_bandwidth_excludes_nodes_with_slower_gpu_links() {
     );
     let mut bridged = pairs(4, 12, 20_000);
     bridged.pcie_mbps = 24_000;
-    site.join("n02", MachineModel { class: bridged, ..mock_v100() });
+    site.join("n02", NodeModel { class: bridged, ..mock_v100() });
     assert_eq!(site.placed(&site.plan(), never), Some(vec![("n02".into(), vec![0, 1])]));
 }
 
@@ -322,7 +322,7 @@ fn a_running_job_has_no_pending_reason() {
     site.join("n02", mock_v100());
     let job = site.submit(on_nodes(2).gpus(2), 0, &[]);
     let token = site.start()[0];
-    assert_eq!(scheduling::reason_for(&site.state, TaskKey::only(job), &site.unheard), None);
+    assert_eq!(scheduling::reason_for(&site.state, TaskKey::only(job), &site.silent_nodes), None);
     assert_eq!(site.state.leases.get(&token).unwrap().value.parts.len(), 2);
 }
 
@@ -336,12 +336,12 @@ fn planning_identical_jobs_takes_linearly_many_steps() {
         site.submit(gpus(2), 0, &[]);
     }
     let limits = Limits::default();
-    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
     assert_eq!(plan.places.len(), 200);
     assert_eq!(plan.reasons.len(), 9_800);
     assert!(!plan.unfinished);
-    // Each task once, each machine once for the shape and once for the reason, and again after each placement on it; for
-    // the starts of four, for none of which a machine is kept, each machine now and when its first job will have ended.
+    // Each task once, each node once for the shape and once for the reason, and again after each placement on it; for
+    // the starts of four, for none of which a node is kept, each node now and when its first job will have ended.
     let looks = 10_000 + 100 + 100 + 200 + 3 * 4 * 100;
     assert!(is_whole(&site, &plan, looks + 1), "it took more than {looks} looks");
 }
@@ -366,7 +366,7 @@ fn infeasible_jobs_cost_one_planning_step_each_and_reserve_nothing() {
 /// So many steps suffice for this plan.
 fn is_whole(site: &Site, expected: &Plan, steps: u64) -> bool {
     let limits = Limits { steps, ..Limits::default() };
-    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+    let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
     !plan.unfinished && plan == *expected
 }
 
@@ -381,7 +381,7 @@ fn a_cycle_that_runs_out_of_steps_resumes_where_it_stopped() {
     let mut limits = Limits { steps: 4, ..Limits::default() };
     let mut cycles = 0;
     let plan = loop {
-        let plan = plan(&site.state, &mut Cache::default(), &limits, &site.unheard);
+        let plan = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
         cycles += 1;
         if !plan.unfinished {
             break plan;
@@ -397,7 +397,7 @@ fn a_cycle_that_runs_out_of_steps_resumes_where_it_stopped() {
 fn a_large_plan_is_split_into_commands_of_bounded_size() {
     let mut site = Site::default();
     for n in 0..100 {
-        site.join(&format!("c{n:03}"), MachineModel { cores_by_numa: vec![512, 512], mem_mib: 1 << 24, ..cpu_only() });
+        site.join(&format!("c{n:03}"), NodeModel { cores_by_numa: vec![512, 512], mem_mib: 1 << 24, ..cpu_only() });
     }
     for _ in 0..40 {
         site.submit(on_nodes(100).gpus(0), 0, &[]);
@@ -421,7 +421,7 @@ fn a_large_plan_is_split_into_commands_of_bounded_size() {
 #[test]
 fn mig_slices_go_only_to_jobs_that_name_them() {
     let mut site = Site::default();
-    let slices = MachineModel { gpu_type: "a100-1g.5gb", class: pairs(4, 0, 0), ..mock_v100() };
+    let slices = NodeModel { gpu_type: "a100-1g.5gb", class: pairs(4, 0, 0), ..mock_v100() };
     site.join("n01", slices);
     let any = site.submit(gpus(1), 0, &[]);
     let two = site.submit(on_nodes(1).ranks(2).gpus(1), 0, &["a100-1g.5gb"]);

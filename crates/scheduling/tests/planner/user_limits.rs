@@ -1,6 +1,6 @@
 //! Limits on each user's GPUs and running jobs, in the planner and in `apply`.
 
-use scheduling::explain::{feasibility_snapshot, infeasibility};
+use scheduling::explain::{feasibility_view, infeasibility};
 use scheduling::{Cache, why};
 use statemachine::command::{Code, SetTenant};
 use statemachine::{Command, JobId, Outcome, Reply};
@@ -79,7 +79,7 @@ fn a_gang_above_the_limit_is_infeasible() {
     let mut site = site(Some(8), None);
     let gang = site.submit_by("ann", on_nodes(2).gpus(8), 0, HOUR);
     let job = &site.state.jobs.get(&gang).unwrap().value;
-    let reason = infeasibility(&feasibility_snapshot(&site.state), &mut Cache::default(), job).unwrap();
+    let reason = infeasibility(&feasibility_view(&site.state), &mut Cache::default(), job).unwrap();
     assert_eq!(reason.code(), "QUOTA");
     assert_eq!(site.reason(gang), reason);
 }
@@ -170,7 +170,7 @@ fn why_names_only_the_users_own_jobs_and_the_limit_to_raise() {
     site.submit_by("bob", gpus(4), 0, HOUR);
     site.start();
     let blocked = site.submit_by("ann", gpus(2), 0, HOUR);
-    let answer = why(&site.state, &mut Cache::default(), site.state.front_task(blocked), &site.unheard).unwrap();
+    let answer = why(&site.state, &mut Cache::default(), site.state.front_task(blocked), &site.silent_nodes).unwrap();
     assert_eq!(answer.holders.iter().map(|holder| holder.job).collect::<Vec<_>>(), [own]);
     assert!(format!("{answer:?}").contains("ares tenant set default --limit-gpus-per-user 6"), "{answer:?}");
 }

@@ -1,9 +1,9 @@
 //! The answer to "why does my job wait": the reason, the holders, the interval of the start, and changes that hold what
 //! they promise.
 
-use crate::site::{MachineModel, Site, gpus, hgx, mock_v100, on_nodes};
+use crate::site::{NodeModel, Site, gpus, hgx, mock_v100, on_nodes};
 use scheduling::explain::why::why;
-use scheduling::explain::{feasibility_snapshot, infeasibility};
+use scheduling::explain::{feasibility_view, infeasibility};
 use scheduling::plan::{Cache, Limits, plan};
 use scheduling::queue::fair_share::queue;
 use scheduling::{Forecast, Start, Why};
@@ -20,7 +20,7 @@ fn submit(site: &mut Site, shape: Shape, limit_ms: u64) -> JobId {
 }
 
 fn ask(site: &Site, job: JobId) -> Why {
-    why(&site.state, &mut Cache::default(), site.state.front_task(job), &site.unheard).expect("it waits")
+    why(&site.state, &mut Cache::default(), site.state.front_task(job), &site.silent_nodes).expect("it waits")
 }
 
 /// From now, in ms.
@@ -54,7 +54,7 @@ fn why_reports_nothing_for_an_array_whose_tasks_all_run() {
     let array = site.submit_array("default", gpus(1), 2, 0);
     assert_eq!(site.start().len(), 2);
     let task = site.state.front_task(array);
-    assert!(why(&site.state, &mut Cache::default(), task, &site.unheard).is_none());
+    assert!(why(&site.state, &mut Cache::default(), task, &site.silent_nodes).is_none());
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn the_start_estimate_accounts_for_jobs_ahead_in_the_queue() {
     }
     let why = ask(&site, second);
     assert!(why.assumes.iter().any(|text| text.starts_with("1 job is ahead of it")), "{:?}", why.assumes);
-    let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
+    let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.silent_nodes, 10_000);
     assert_eq!(outlook.start(TaskKey::only(second)), why.latest, "ares queue says the same");
 }
 
@@ -110,12 +110,12 @@ fn the_start_estimate_accounts_for_all_tasks_of_an_array_ahead() {
         let latest = wait(&site, why.latest).expect("all have limits");
         assert!(latest.abs_diff(4 * (10 * MINUTE + GRACE)) <= 10, "{order:?}: {latest} ms");
         assert!(why.assumes.iter().any(|text| text.starts_with("3 jobs are ahead of it")), "{:?}", why.assumes);
-        let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
+        let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.silent_nodes, 10_000);
         assert_eq!(outlook.start(TaskKey::only(job)), why.latest, "ares queue says the same");
     }
 }
 
-/// The planner remembers that machines idle for the gang. Without that the shorter job would go before it.
+/// The planner remembers that nodes idle for the gang. Without that the shorter job would go before it.
 #[test]
 fn no_start_is_reported_that_the_planner_would_not_make() {
     let mut site = Site::default();
@@ -124,14 +124,14 @@ fn no_start_is_reported_that_the_planner_would_not_make() {
     submit(&mut site, gpus(2), 10 * MINUTE);
     site.start();
     let gang = site.submit_by("bob", on_nodes(2).gpus(8), 0, 60 * MINUTE);
-    let memory = site.plan().memory(&site.state);
+    let carryover = site.plan().carryover(&site.state);
     let short = site.submit_by("cem", gpus(1), 0, 20 * MINUTE);
     site.wait_ms(MINUTE);
-    let limits = Limits { memory, ..Limits::default() };
-    assert_eq!(plan(&site.state, &mut Cache::default(), &limits, &site.unheard).places, []);
+    let limits = Limits { carryover, ..Limits::default() };
+    assert_eq!(plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes).places, []);
     let why = ask(&site, short);
     assert_eq!((why.reason.code(), why.holders[0].job), ("RESERVED", gang));
-    let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
+    let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.silent_nodes, 10_000);
     assert_eq!(outlook.start(TaskKey::only(short)), why.latest);
 }
 
@@ -167,12 +167,12 @@ fn unhealthy_gpus_are_reported_with_repair_advice() {
     let expected = "n01 has too few healthy GPUs: GPUs 1, 3 QUARANTINED: fell off the bus; reboot the node, or run ares \
          node resume n01 --gpus once the GPUs are repaired";
     assert!(why.assumes.iter().any(|text| text == expected), "{:?}", why.assumes);
-    // The same if no other machine could run it.
+    // The same if no other node could run it.
     let all = submit(&mut site, on_nodes(2).gpus(4), 0);
     let why = ask(&site, all);
     assert_eq!(why.reason.code(), "NODES_OUT");
     assert!(why.assumes.iter().any(|text| text == expected), "{:?}", why.assumes);
-    // For a job that the sound GPUs can hold, the machine is as good as others.
+    // For a job that the sound GPUs can hold, the node is as good as others.
     let small = submit(&mut site, gpus(2), 0);
     assert!(site.why_notes(small).iter().all(|text| !text.contains("healthy")));
 }
@@ -183,7 +183,7 @@ fn infeasibility_is_reported_before_any_other_reason() {
     let hopeless = |site: &Site, job: JobId| {
         let job = &site.state.jobs.get(&job).expect("it is there").value;
         let of = |state: &State| infeasibility(state, &mut Cache::default(), job);
-        assert_eq!(of(&feasibility_snapshot(&site.state)), of(&site.state));
+        assert_eq!(of(&feasibility_view(&site.state)), of(&site.state));
         of(&site.state).map(|reason| reason.code())
     };
     let early = submit(&mut site, gpus(9), 0);
@@ -200,7 +200,7 @@ fn infeasibility_is_reported_before_any_other_reason() {
     let fans = statemachine::command::CreateReservation {
         name: "fans".into(),
         maintenance: true,
-        machines: statemachine::command::Machines { names: vec!["n01".into()], ..Default::default() },
+        nodes: statemachine::command::NodeSelection { names: vec!["n01".into()], ..Default::default() },
         duration_ms: 600_000,
         ..Default::default()
     };
@@ -224,7 +224,7 @@ fn a_preempting_job_starts_after_the_grace_period_and_reports_a_silent_node() {
     let starts_in = |site: &Site| {
         let why = ask(site, urgent);
         assert_eq!((why.reason.code(), wait(site, why.soonest)), ("PREEMPTING", Some(0)));
-        let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
+        let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.silent_nodes, 10_000);
         assert_eq!(outlook.start(TaskKey::only(urgent)), why.latest, "ares queue says the same");
         wait(site, why.latest)
     };
@@ -234,7 +234,7 @@ fn a_preempting_job_starts_after_the_grace_period_and_reports_a_silent_node() {
     assert_eq!(starts_in(&site), Some(GRACE));
     site.wait_ms(GRACE / 2);
     assert!(starts_in(&site).is_some_and(|ms| (1..=GRACE / 2).contains(&ms)));
-    site.unheard.insert(node);
+    site.silent_nodes.insert(node);
     assert_eq!(starts_in(&site), None);
     let why = ask(&site, urgent);
     assert_eq!(why.holders.iter().map(|holder| (holder.job, holder.ends_ms)).collect::<Vec<_>>(), [(low, None)]);
@@ -331,7 +331,7 @@ fn an_urgent_job_reports_that_nothing_is_preemptible() {
     );
 }
 
-/// No machine is kept for the first job, since its start is two days away, and a later one takes half of it for longer.
+/// No node is kept for the first job, since its start is two days away, and a later one takes half of it for longer.
 #[test]
 fn queue_and_why_agree_on_the_start_if_a_later_job_has_a_planned_start() {
     const DAY: u64 = 24 * 60 * MINUTE;
@@ -347,7 +347,7 @@ fn queue_and_why_agree_on_the_start_if_a_later_job_has_a_planned_start() {
     assert_eq!(kept, [half]);
     let latest = ask(&site, whole).latest;
     assert!(wait(&site, latest).is_some_and(|ms| ms.abs_diff(2 * DAY + GRACE) <= 10), "{latest:?}");
-    let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
+    let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.silent_nodes, 10_000);
     assert_eq!(outlook.start(TaskKey::only(whole)), latest);
 }
 
@@ -413,7 +413,7 @@ fn the_start_estimate_counts_leaderless_time_against_a_running_jobs_limit() {
     let task = site.state.front_task(waits);
     let mut cache = Cache::default();
     let mut starts_in = |site: &Site| {
-        let why = why(&site.state, &mut cache, task, &site.unheard).expect("it waits");
+        let why = why(&site.state, &mut cache, task, &site.silent_nodes).expect("it waits");
         wait(site, why.latest).expect("the other job has a limit")
     };
     let before = starts_in(&site);
@@ -475,7 +475,7 @@ fn why_suggests_another_gpu_type_more_nodes_or_resuming_a_node() {
 #[test]
 fn an_infeasible_job_gets_a_suggestion_that_fits() {
     let mut site = Site::default();
-    site.join("n01", MachineModel { cores_by_numa: vec![4, 4], ..mock_v100() });
+    site.join("n01", NodeModel { cores_by_numa: vec![4, 4], ..mock_v100() });
     let job = submit(&mut site, Shape { cores_per_rank: 20, ..gpus(1) }, 0);
     let why = ask(&site, job);
     assert_eq!((why.reason.code(), why.latest, asks(&why)), ("NEVER", Start::Unknown, vec![("--cores 8", true)]));
@@ -519,7 +519,7 @@ fn why_does_not_suggest_a_tenant_that_the_user_has_no_jobs_in() {
     assert!(asks(&ask(&site, job)).iter().all(|(ask, _)| !ask.starts_with("--tenant")));
 }
 
-/// A job without GPUs took a core and a GiB of a machine, all of whose GPUs are free.
+/// A job without GPUs took a core and a GiB of a node, all of whose GPUs are free.
 #[test]
 fn a_job_for_all_gpus_is_offered_the_remaining_cores_and_memory() {
     let mut site = Site::default();
@@ -600,8 +600,7 @@ fn a_job_above_a_per_type_quota_is_infeasible_even_while_gpus_are_busy() {
     let job = site.submit_for("infra", gpus(5), 0, &[]);
     let warning = |site: &Site| {
         let record = &site.state.jobs.get(&job).expect("it waits").value;
-        infeasibility(&feasibility_snapshot(&site.state), &mut Cache::default(), record)
-            .map(|reason| reason.to_string())
+        infeasibility(&feasibility_view(&site.state), &mut Cache::default(), record).map(|reason| reason.to_string())
     };
     let wanted = "tenant \"infra\" may never use more than 4 h100 GPUs, and this job needs 5: it cannot start";
     assert_eq!((ask(&site, job).reason.to_string().as_str(), warning(&site).as_deref()), (wanted, Some(wanted)));
@@ -648,7 +647,9 @@ fn a_held_job_has_a_reason_but_no_start_estimate() {
     let why = ask(&site, job);
     assert_eq!((why.reason.code(), why.soonest, why.latest), ("HELD", Start::Unknown, Start::Unknown));
     assert!(!why.reason.advice().is_empty());
-    assert!(scheduling::why(&site.state, &mut Cache::default(), TaskKey::only(JobId(99)), &site.unheard).is_none());
+    assert!(
+        scheduling::why(&site.state, &mut Cache::default(), TaskKey::only(JobId(99)), &site.silent_nodes).is_none()
+    );
 }
 
 #[test]

@@ -61,8 +61,8 @@ fn no_time_limit_is_suggested_if_the_blocking_job_may_preempt_this_one() {
     site.start();
     let urgent = site.submit_of_limited("high", gpus(8), MINUTE);
     let [low, plain] = ["low", ""].map(|class| site.submit_of(class, "default", gpus(2)));
-    let in_vain = |job| format!("a time limit does not help, since job {job} may preempt this one");
-    assert!(site.reason(low).to_string().ends_with(&in_vain(urgent)), "{}", site.reason(low));
+    let no_help = |job| format!("a time limit does not help, since job {job} may preempt this one");
+    assert!(site.reason(low).to_string().ends_with(&no_help(urgent)), "{}", site.reason(low));
     assert!(site.reason(plain).to_string().ends_with(" or less"), "{}", site.reason(plain));
 
     // For what is guaranteed to its tenant, as soon as the first job has run for a minute.
@@ -72,7 +72,7 @@ fn no_time_limit_is_suggested_if_the_blocking_job_may_preempt_this_one() {
     site.start();
     let owed = site.submit_limited("v", gpus(8), 0, &[], MINUTE);
     let borrows = site.submit_for("o", gpus(2), 0, &[]);
-    assert!(site.reason(borrows).to_string().ends_with(&in_vain(owed)), "{}", site.reason(borrows));
+    assert!(site.reason(borrows).to_string().ends_with(&no_help(owed)), "{}", site.reason(borrows));
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_job_blocked_by_guarantees_lists_the_jobs_it_would_otherwise_wait_for() {
     site.start();
     site.submit_limited("v", gpus(1), 0, &[], 60 * MINUTE);
     let gang = site.submit_limited("b", on_nodes(2).gpus(8), 0, &[], MINUTE);
-    let report = why(&site.state, &mut Cache::default(), TaskKey::only(gang), &site.unheard).expect("it waits");
+    let report = why(&site.state, &mut Cache::default(), TaskKey::only(gang), &site.silent_nodes).expect("it waits");
     assert!(
         report.assumes[0].ends_with("the GPUs that it needs are guaranteed to tenants with pending jobs: v"),
         "{:?}",

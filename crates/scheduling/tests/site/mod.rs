@@ -1,4 +1,4 @@
-//! A small cluster for the planner's tests: machines and jobs made by the same commands as in the real one.
+//! A small cluster for the planner's tests: nodes and jobs made by the same commands as in the real one.
 #![allow(dead_code, reason = "tests of several crates use their part")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,35 +23,35 @@ pub use shapes::{any_nodes, gpus, on_nodes};
 
 pub struct Site {
     pub state: State,
-    pub unheard: BTreeSet<NodeId>,
+    pub silent_nodes: BTreeSet<NodeId>,
     /// Cluster time that passes from one command to the next.
     pub tick_ms: u64,
 }
 
-/// A machine to register: cores in two NUMA domains, GPUs of one type.
+/// A node to register: cores in two NUMA domains, GPUs of one type.
 #[derive(Clone, Debug)]
-pub struct MachineModel {
+pub struct NodeModel {
     pub gpu_type: &'static str,
     pub class: Class,
     pub cores_by_numa: Vec<u16>,
     pub mem_mib: u64,
 }
 
-/// The original's mock machine: 4 V100, NVLink pairs 0-1 and 2-3, one socket a pair.
-pub fn mock_v100() -> MachineModel {
-    MachineModel { gpu_type: "v100", class: pairs(4, 2, 20_000), cores_by_numa: vec![16, 16], mem_mib: 131_072 }
+/// The original's mock node: 4 V100, NVLink pairs 0-1 and 2-3, one socket a pair.
+pub fn mock_v100() -> NodeModel {
+    NodeModel { gpu_type: "v100", class: pairs(4, 2, 20_000), cores_by_numa: vec![16, 16], mem_mib: 131_072 }
 }
 
 /// Eight GPUs behind one NVSwitch.
-pub fn hgx(gpu_type: &'static str) -> MachineModel {
+pub fn hgx(gpu_type: &'static str) -> NodeModel {
     let mut class = pairs(8, 18, 20_600);
     class.nvlinks = (0..64).map(|cell| if cell / 8 == cell % 8 { 0 } else { 18 }).collect();
     class.nvswitch = true;
-    MachineModel { gpu_type, class, cores_by_numa: vec![48, 48], mem_mib: 1 << 20 }
+    NodeModel { gpu_type, class, cores_by_numa: vec![48, 48], mem_mib: 1 << 20 }
 }
 
-pub fn cpu_only() -> MachineModel {
-    MachineModel { gpu_type: "", class: Class::default(), cores_by_numa: vec![8, 8], mem_mib: 32_768 }
+pub fn cpu_only() -> NodeModel {
+    NodeModel { gpu_type: "", class: Class::default(), cores_by_numa: vec![8, 8], mem_mib: 32_768 }
 }
 
 /// NVLink pairs (0-1, 2-3 ...); the lower half of the GPUs on one socket, the upper on the other.
@@ -83,7 +83,7 @@ impl Default for Site {
     fn default() -> Self {
         let mut state = State::new([7; 16], Settings::default());
         state.meta.level = statemachine::LEVEL;
-        Self { state, unheard: BTreeSet::new(), tick_ms: 1 }
+        Self { state, silent_nodes: BTreeSet::new(), tick_ms: 1 }
     }
 }
 
@@ -111,32 +111,32 @@ impl Site {
         }
     }
 
-    pub fn join(&mut self, name: &str, machine: MachineModel) -> NodeId {
-        self.join_with(name, machine, &[])
+    pub fn join(&mut self, name: &str, node: NodeModel) -> NodeId {
+        self.join_with(name, node, &[])
     }
 
     /// Registers a node with labels.
-    pub fn join_with(&mut self, name: &str, machine: MachineModel, labels: &[(&str, &str)]) -> NodeId {
-        let register = self.registration(name, machine, labels);
+    pub fn join_with(&mut self, name: &str, node: NodeModel, labels: &[(&str, &str)]) -> NodeId {
+        let register = self.registration(name, node, labels);
         self.registered(register)
     }
 
     /// Registers a node with devices, given as a bit mask per type.
-    pub fn join_having(&mut self, name: &str, machine: MachineModel, devices: &[(&str, u64)]) -> NodeId {
+    pub fn join_having(&mut self, name: &str, node: NodeModel, devices: &[(&str, u64)]) -> NodeId {
         let devices = devices.iter().map(|(of, bits)| ((*of).to_owned(), *bits)).collect();
-        let register = RegisterNode { devices, ..self.registration(name, machine, &[]) };
+        let register = RegisterNode { devices, ..self.registration(name, node, &[]) };
         self.registered(register)
     }
 
     /// Registers a node with FPGAs and their linked groups, as bit masks.
-    pub fn join_linked(&mut self, name: &str, machine: MachineModel, fpgas: u64, groups: &[u64]) -> NodeId {
+    pub fn join_linked(&mut self, name: &str, node: NodeModel, fpgas: u64, groups: &[u64]) -> NodeId {
         let of_type = |bits: &u64| ("fpga".to_owned(), *bits);
         let (devices, linked) = ([of_type(&fpgas)].into_iter().collect(), groups.iter().map(of_type).collect());
-        let register = RegisterNode { devices, linked, ..self.registration(name, machine, &[]) };
+        let register = RegisterNode { devices, linked, ..self.registration(name, node, &[]) };
         self.registered(register)
     }
 
-    pub fn registration(&self, name: &str, machine: MachineModel, labels: &[(&str, &str)]) -> RegisterNode {
+    pub fn registration(&self, name: &str, machine: NodeModel, labels: &[(&str, &str)]) -> RegisterNode {
         let id = self.state.nodes.len() as u8 + 1;
         let gpus = (0..machine.class.gpus).map(|slot| GpuFacts {
             uuid: GpuUuid([id, slot, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, (self.state.nodes.len() >> 8) as u8]),
@@ -234,8 +234,8 @@ impl Site {
 
     /// Submits a job pinned to this node.
     pub fn submit_on(&mut self, node: &str, shape: Shape, limit_ms: u64) -> JobId {
-        let machines = Selector { only: [node.to_owned()].into(), ..Selector::default() };
-        self.submit_limited("default", Shape { machines: Some(Box::new(machines)), ..shape }, 0, &[], limit_ms)
+        let nodes = Selector { only: [node.to_owned()].into(), ..Selector::default() };
+        self.submit_limited("default", Shape { node_selector: Some(Box::new(nodes)), ..shape }, 0, &[], limit_ms)
     }
 
     /// Submits a job as this user, in the default tenant.
@@ -312,7 +312,7 @@ impl Site {
 
     /// Plans with an empty cache.
     pub fn plan(&self) -> Plan {
-        plan(&self.state, &mut Cache::default(), &Limits::default(), &self.unheard)
+        plan(&self.state, &mut Cache::default(), &Limits::default(), &self.silent_nodes)
     }
 
     /// Plans and applies: every placement must be accepted. The tokens, in order.
@@ -335,12 +335,12 @@ impl Site {
     }
 
     pub fn reason(&self, job: JobId) -> Reason {
-        reason_for(&self.state, self.state.front_task(job), &self.unheard).expect("a waiting job")
+        reason_for(&self.state, self.state.front_task(job), &self.silent_nodes).expect("a waiting job")
     }
 
     /// The notes that `why` adds to a job's reason.
     pub fn why_notes(&self, job: JobId) -> Vec<String> {
-        let answer = why(&self.state, &mut Cache::default(), self.state.front_task(job), &self.unheard);
+        let answer = why(&self.state, &mut Cache::default(), self.state.front_task(job), &self.silent_nodes);
         answer.expect("a waiting job").assumes
     }
 
@@ -460,10 +460,10 @@ impl Site {
     }
 }
 
-/// The shape with so many of a device on each machine, or of a license.
+/// The shape with so many of a device on each node, or of a license.
 pub fn with_device(shape: Shape, of: &str, count: u32) -> Shape {
     let devices = [(of.to_owned(), count)].into();
-    Shape { machines: Some(Box::new(Selector { devices, ..Selector::default() })), ..shape }
+    Shape { node_selector: Some(Box::new(Selector { devices, ..Selector::default() })), ..shape }
 }
 
 fn array_request(tenant: &str, shape: Shape, tasks: u32, throttle: u32) -> SubmitJob {

@@ -26,8 +26,8 @@ use crate::options::getopt::{Line, Opt, Program, opt};
 use crate::options::input_variables;
 use crate::options::submit_options::{ALIASES, SHARED};
 use crate::steps::allocation::{granted, until};
-use crate::steps::claims::STEPS_DIR;
 use crate::steps::inheritance::site_variables;
+use crate::steps::locks::STEPS_DIR;
 use crate::submit::request::{self, described, refused};
 
 const OPTIONS: &[Opt] = &[
@@ -67,7 +67,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         }
     };
     let kill_signal = kill_signal(&line)?;
-    // The job only holds its machines.
+    // The job only holds its nodes.
     let holder = ["sleep", "infinity"].map(str::to_owned).to_vec();
     let holder = request::Program { command: holder, script: String::new(), words: Vec::new() };
     runtime()?.block_on(async {
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_here_finds_the_machines_of_its_job() {
+    fn a_command_here_finds_the_nodes_of_its_job() {
         let part = |node: &str| v1::PlacedPart { node: node.into(), cores: 8, ..Default::default() };
         let job = v1::Job { id: 17, parts: vec![part("n1"), part("n2")], ..Default::default() };
         let env = [("SLURM_NTASKS".to_owned(), "4".to_owned()), ("LR".to_owned(), "1".to_owned())].into();

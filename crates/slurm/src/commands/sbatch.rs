@@ -1,4 +1,4 @@
-//! `sbatch`: submits a batch script, which runs on the first machine of its job.
+//! `sbatch`: submits a batch script, which runs on the first node of its job.
 
 use std::collections::BTreeSet;
 use std::path::Path;

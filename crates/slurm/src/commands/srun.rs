@@ -36,12 +36,12 @@ use crate::options::submit_options::{ALIASES, SHARED};
 use crate::options::values::{GpuOptions, node_counts, propagated_limits};
 use crate::query::states::State;
 use crate::steps::allocation::{HOLDS, Holder, granted, running_job, until};
-use crate::steps::claims::{Claims, STEPS_DIR};
 use crate::steps::distribution::Distribution;
 use crate::steps::environment::task_environment;
 use crate::steps::gpu_binding::GpuBinding;
 use crate::steps::inheritance::{inherit, site_variables};
 use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
+use crate::steps::locks::{LockDir, STEPS_DIR};
 use crate::steps::signal::forward_to_tasks;
 use crate::steps::tasks::{Sink, Step};
 use crate::submit::environment::{REQUESTED_GPUS, rendezvous_options};
@@ -273,7 +273,7 @@ fn gpus() -> Vec<String> {
     listed.split(',').filter(|gpu| !gpu.is_empty()).map(str::to_owned).collect()
 }
 
-/// `own`: the machine of the job that srun runs on.
+/// `own`: the node of the job that srun runs on.
 fn places_of(job: &v1::Job, own: Option<&str>) -> Vec<AllocatedNode> {
     let place = |part: &v1::PlacedPart| {
         let is_here = own == Some(part.node.as_str());
@@ -300,18 +300,18 @@ fn with_default_gpus(
     places
 }
 
-/// Waits for free cores and GPUs. Without a `number`, the step takes the next one beside its claims.
+/// Waits for free cores and GPUs. Without a `number`, the step takes the next one beside its locks.
 fn step(
     line: &Line,
     wanted: LayoutRequest,
     (job_id, number): (u64, Option<u32>),
     places: &[AllocatedNode],
 ) -> Result<Step, SlurmError> {
-    let claims = Claims::here()?;
+    let locks = LockDir::here()?;
     let (mut has_warned, patience, since) = (false, patience(line)?, Instant::now());
     let (number, parts) = loop {
-        let counter = claims.lock()?;
-        if let Some(parts) = wanted.place(places, &claims)? {
+        let counter = locks.lock()?;
+        if let Some(parts) = wanted.place(places, &locks)? {
             break (number.map_or_else(|| counter.take_number(), Ok)?, parts);
         }
         drop(counter);

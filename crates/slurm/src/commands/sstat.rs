@@ -133,14 +133,14 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         for seen in lookup::named(&client, &jobs, false).await?.iter().filter(|seen| seen.job.token != 0) {
             let job = readable(&client, seen.job.id).await?;
             let mut row = Row { id: seen.id(), nodes: seen.node_list(), unit, ranks: Vec::new(), gpus: Vec::new() };
-            for machine in measure(&client, &job, agent_timeout(&client)).await {
-                match machine.response {
+            for node in measure(&client, &job, agent_timeout(&client)).await {
+                match node.response {
                     Ok(measured) => {
-                        row.ranks.extend(measured.ranks.into_iter().map(|rank| (machine.node.clone(), rank)));
+                        row.ranks.extend(measured.ranks.into_iter().map(|rank| (node.node.clone(), rank)));
                         row.gpus.extend(measured.gpus);
                     }
                     Err(why) => {
-                        faults.push(format!("no usage data for job {} on {}, because {why}", row.id, machine.node))
+                        faults.push(format!("no usage data for job {} on {}, because {why}", row.id, node.node))
                     }
                 }
             }

@@ -33,8 +33,8 @@ fn login(netrc: &str, registry: &str) -> io::Result<Option<String>> {
     let is_hub = |host: &str| host == "docker.io" || host.ends_with(".docker.io");
     for line in netrc.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
-        let ["machine", machine, "login", user, "password", password, ..] = words[..] else { continue };
-        if machine == host || is_hub(machine) && is_hub(host) {
+        let ["machine", node, "login", user, "password", password, ..] = words[..] else { continue };
+        if node == host || is_hub(node) && is_hub(host) {
             let password = if password.starts_with('$') { expand(&words[5..].join(" "))? } else { password.to_owned() };
             return Ok(Some(format!("{user}:{password}")));
         }

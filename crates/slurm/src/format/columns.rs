@@ -9,7 +9,7 @@ pub struct Field<T: 'static> {
     pub name: &'static str,
     pub letter: Option<char>,
     pub head: &'static str,
-    /// A right-aligned value that is too long is cut. Times and lists of machines are not.
+    /// A right-aligned value that is too long is cut. Times and lists of nodes are not.
     pub is_cut: bool,
     pub of: fn(&T) -> String,
 }

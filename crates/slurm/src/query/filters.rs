@@ -6,7 +6,7 @@ use super::job_view::SlurmJob;
 use crate::error::SlurmError;
 use crate::options::getopt::Line;
 
-/// Most machines of `--nodelist`.
+/// Most nodes of `--nodelist`.
 const MAX_HOSTLIST_NODES: usize = 100_000;
 
 /// The accepted values, and the job field to match. An empty list accepts all.
@@ -26,14 +26,14 @@ pub fn users(line: &Line) -> Vec<String> {
     line.list("user").into_iter().chain(line.list("uid")).map(by_name).collect()
 }
 
-/// The machines of `--nodelist`.
+/// The nodes of `--nodelist`.
 pub fn nodes(line: &Line) -> Result<Vec<String>, SlurmError> {
     let named = line.value("nodelist").unwrap_or_default();
     vocabulary::hostlist::expand(named, MAX_HOSTLIST_NODES)
         .ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --nodelist")))
 }
 
-/// Whether a job is, or was, on one of these machines; none = any.
+/// Whether a job is, or was, on one of these nodes; none = any.
 pub fn is_on(seen: &SlurmJob, nodes: &[String]) -> bool {
     nodes.is_empty() || seen.nodes().iter().any(|its| nodes.iter().any(|named| named == its))
 }

@@ -293,7 +293,7 @@ impl SlurmJob {
         labels::comment(&self.spec.labels)
     }
 
-    /// The machines of the attempt that runs, or ran last.
+    /// The nodes of the attempt that runs, or ran last.
     pub fn nodes(&self) -> Vec<&str> {
         let last = self.job.attempts.last().filter(|_| self.job.result.is_some());
         match last {
@@ -306,7 +306,7 @@ impl SlurmJob {
         hostlist(self.nodes())
     }
 
-    /// The machines that the job has or had, else those that it asks for.
+    /// The nodes that the job has or had, else those that it asks for.
     pub fn node_count(&self) -> u32 {
         match self.nodes().len() {
             0 => self.shape.nodes.max(1),
@@ -328,16 +328,16 @@ impl SlurmJob {
     }
 
     /// Computes those shares from the nodes' current sizes.
-    pub fn find_shares(&mut self, machines: &HashMap<String, v1::Node>) {
-        self.attempts_had = self.job.attempts.iter().map(|attempt| self.share_of(attempt, machines)).collect();
+    pub fn find_shares(&mut self, nodes: &HashMap<String, v1::Node>) {
+        self.attempts_had = self.job.attempts.iter().map(|attempt| self.share_of(attempt, nodes)).collect();
         self.had = self.attempts_had.last().copied().flatten().filter(|_| self.job.result.is_some());
     }
 
-    fn share_of(&self, attempt: &v1::Attempt, machines: &HashMap<String, v1::Node>) -> Option<(u32, u64)> {
+    fn share_of(&self, attempt: &v1::Attempt, nodes: &HashMap<String, v1::Node>) -> Option<(u32, u64)> {
         let milli = [attempt.gpu_milli, self.shape.gpu_share_milli].into_iter().find(|milli| *milli > 0);
         let milli = milli.unwrap_or(self.gpus * MILLI_PER_GPU).checked_div(attempt.nodes.len() as u32)?;
         attempt.nodes.iter().try_fold((0, 0), |(cores, mem_mib), name| {
-            let node = machines.get(name)?;
+            let node = nodes.get(name)?;
             let all = u32::try_from(node.gpus.len()).ok().filter(|all| *all > 0)? * MILLI_PER_GPU;
             Some((
                 cores + (node.cores * milli / all).max(1),
@@ -350,7 +350,7 @@ impl SlurmJob {
         self.shape.ranks_per_node.max(1)
     }
 
-    /// Memory on each machine; 0 = not known before the job starts.
+    /// Memory on each node; 0 = not known before the job starts.
     pub fn node_mem_mib(&self) -> u64 {
         let has = self.job.parts.first().map_or(0, |part| part.mem_mib);
         let each = if self.gpus == 0 && self.shape.mem_mib_per_rank == 0 {
@@ -375,7 +375,7 @@ impl SlurmJob {
         (self.shape.cores_per_rank * self.ranks() * self.node_count() / self.ntasks().max(1)).max(1)
     }
 
-    /// Memory on all machines.
+    /// Memory on all nodes.
     pub fn mem_mib(&self) -> u64 {
         self.node_mem_mib() * u64::from(self.node_count())
     }

@@ -111,7 +111,7 @@ struct Rows<'a, T> {
     client: &'a Client,
     /// Fetched on demand, like the next field.
     clock: Option<Option<Clock>>,
-    machines: Option<HashMap<String, v1::Node>>,
+    nodes: Option<HashMap<String, v1::Node>>,
     now_ms: i64,
     rows: Vec<T>,
     /// The arrays, by the ids of their last tasks.
@@ -121,7 +121,7 @@ struct Rows<'a, T> {
 impl<'a, T> Rows<'a, T> {
     fn new(client: &'a Client) -> Self {
         let now_ms = jiff::Timestamp::now().as_millisecond();
-        Self { client, clock: None, machines: None, now_ms, rows: Vec::new(), arrays: HashMap::new() }
+        Self { client, clock: None, nodes: None, now_ms, rows: Vec::new(), arrays: HashMap::new() }
     }
 
     async fn add(&mut self, job: v1::Job, of: &impl Fn(SlurmJob) -> T) {
@@ -134,11 +134,11 @@ impl<'a, T> Rows<'a, T> {
         for mut seen in SlurmJob::rows(job, ran, self.now_ms) {
             seen.clock = seen.clock.or(self.clock.flatten());
             if seen.had_a_share() {
-                if self.machines.is_none() {
+                if self.nodes.is_none() {
                     let all = nodes::all(self.client).await.unwrap_or_default();
-                    self.machines = Some(all.into_iter().map(|node| (node.name.clone(), node)).collect());
+                    self.nodes = Some(all.into_iter().map(|node| (node.name.clone(), node)).collect());
                 }
-                self.machines.iter().for_each(|machines| seen.find_shares(machines));
+                self.nodes.iter().for_each(|nodes| seen.find_shares(nodes));
             }
             self.rows.push(of(seen));
         }

@@ -1,11 +1,11 @@
-//! Machines as sinfo and scontrol show them.
+//! Nodes as sinfo and scontrol show them.
 
 use std::collections::{BTreeMap, HashMap};
 
 use client::connect::calls::read_mode;
 use proto::{Client, Error, v1};
 
-/// The state of a machine by its short and its full name, in the order of sinfo.
+/// The state of a node by its short and its full name, in the order of sinfo.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
     Mixed,
@@ -83,7 +83,7 @@ impl State {
     }
 }
 
-/// All machines, by name.
+/// All nodes, by name.
 pub async fn all(client: &Client) -> Result<Vec<v1::Node>, Error> {
     const PAGE_SIZE: u32 = 500;
     let (mut nodes, mut page) = (Vec::new(), String::new());
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_has_one_state() {
+    fn a_node_has_one_state() {
         let gpu = |token| v1::Gpu { r#type: "h100".into(), token, ..Default::default() };
         let node = |state: &str, leases, gpus: &[u64]| v1::Node {
             state: state.into(),

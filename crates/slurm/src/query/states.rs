@@ -76,7 +76,7 @@ const REASONS: [(&str, &str); 17] = [
     ("RESERVATION_GONE", "Reservation"),
     ("ACCOUNT", "BadConstraints"),
 ];
-/// Those of jobs that no machine could run.
+/// Those of jobs that no node could run.
 pub const INFEASIBLE: [&str; 5] = ["NO_NODES", "NO_SUCH_GPU_TYPE", "NEVER", "CONSTRAINT", "NO_CONTAINERS"];
 
 impl State {

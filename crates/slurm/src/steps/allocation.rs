@@ -1,4 +1,4 @@
-//! A job that only holds machines, for the steps that salloc and srun start from outside.
+//! A job that only holds nodes, for the steps that salloc and srun start from outside.
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -63,7 +63,7 @@ pub fn running_job(job_id: u64, global: &Global) -> Result<v1::Job, SlurmError> 
     job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it is not running")))
 }
 
-/// Waits until the job has its machines. Calls `on_delay` if it does not start promptly.
+/// Waits until the job has its nodes. Calls `on_delay` if it does not start promptly.
 pub async fn granted(follower: &Follower, job_id: u64, on_delay: impl FnOnce()) -> Result<v1::Job, SlurmError> {
     let mut started = std::pin::pin!(until(follower, job_id, |job| job.state == "RUNNING"));
     let job = match tokio::time::timeout(Duration::from_secs(2), &mut started).await {

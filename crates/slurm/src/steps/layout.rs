@@ -1,19 +1,19 @@
-//! How srun spreads the tasks of a step over the machines of its job.
+//! How srun spreads the tasks of a step over the nodes of its job.
 
-use job_runtime::gpu_claims::Claim;
+use job_runtime::gpu_locks::ResourceLock;
 use job_runtime::slurm_env::spread;
 
-use super::claims::Claims;
+use super::locks::LockDir;
 use crate::error::SlurmError;
 
-/// A machine of the job.
+/// A node of the job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllocatedNode {
     pub name: String,
     /// The job's first process there.
     pub rank: u32,
     pub cores: u32,
-    /// GPU names from the job's environment. On remote nodes, placeholders used only for claims.
+    /// GPU names from the job's environment. On remote nodes, placeholders used only for locks.
     pub gpus: Vec<String>,
     /// srun runs there, too.
     pub is_here: bool,
@@ -24,10 +24,10 @@ impl AllocatedNode {
         (0..self.cores).map(|core| format!("{}.core{core}", self.name)).collect()
     }
 
-    /// Cores are claimed in order, so this estimates the node's load.
-    fn first_free_core(&self, claims: &Claims) -> Option<usize> {
+    /// Cores are locked in order, so this estimates the node's load.
+    fn first_free_core(&self, locks: &LockDir) -> Option<usize> {
         let cores = self.core_names();
-        let free = claims.take(&cores, 1).ok()??;
+        let free = locks.take(&cores, 1).ok()??;
         cores.iter().position(|core| free.gpus.contains(core))
     }
 }
@@ -56,7 +56,7 @@ pub struct LayoutRequest {
     pub per_gpu: Option<u32>,
     pub cpus: u32,
     pub gpus: Gpus,
-    /// Only these machines; empty = all.
+    /// Only these nodes; empty = all.
     pub named: Vec<String>,
     pub without: Vec<String>,
     /// How many leading nodes to skip.
@@ -65,21 +65,21 @@ pub struct LayoutRequest {
     pub overlaps: bool,
 }
 
-/// The tasks on one machine.
+/// The tasks on one node.
 #[derive(Debug)]
 pub struct NodeTasks {
     pub place: AllocatedNode,
     pub tasks: u32,
     /// The GPUs of all its tasks; empty = all.
     pub gpus: Vec<String>,
-    pub(super) claims: Vec<Claim>,
+    pub(super) locks: Vec<ResourceLock>,
 }
 
-/// The chosen GPUs, and the claims on them and on the tasks' cores.
-type Held = (Vec<String>, Vec<Claim>);
+/// The chosen GPUs, and the locks on them and on the tasks' cores.
+type Held = (Vec<String>, Vec<ResourceLock>);
 
 impl LayoutRequest {
-    /// The job's machines that the step may use, and how many tasks are on each of those that it gets.
+    /// The job's nodes that the step may use, and how many tasks are on each of those that it gets.
     fn shape(&self, places: &[AllocatedNode]) -> Result<(Vec<AllocatedNode>, Vec<u32>), SlurmError> {
         let has = |list: &[String], place: &AllocatedNode| list.contains(&place.name);
         let able = places.iter().skip(self.skipped.unwrap_or(0)).filter(|place| !has(&self.without, place));
@@ -105,17 +105,17 @@ impl LayoutRequest {
         let by_gpus =
             self.per_gpu.map(|each| each.saturating_mul(gpus)).filter(|tasks| *tasks > 0 && self.on_node.is_none());
         let tasks = self.tasks.or(by_gpus).unwrap_or(nodes.saturating_mul(self.on_node.unwrap_or(1)));
-        // With fewer tasks some machines would have none.
+        // With fewer tasks some nodes would have none.
         let nodes = nodes.min(tasks.max(1));
         Ok((able, spread(tasks, nodes)))
     }
 
     /// Places the step; `None` if other steps hold too many resources.
-    pub fn place(&self, places: &[AllocatedNode], claims: &Claims) -> Result<Option<Vec<NodeTasks>>, SlurmError> {
+    pub fn place(&self, places: &[AllocatedNode], locks: &LockDir) -> Result<Option<Vec<NodeTasks>>, SlurmError> {
         let (mut able, counts) = self.shape(places)?;
-        // Steps that claim no GPUs would otherwise all share those of the first node.
+        // Steps that lock no GPUs would otherwise all share those of the first node.
         if self.gpus == Gpus::Any && counts.len() < able.len() && self.skipped.is_none() && !self.overlaps {
-            able.sort_by_cached_key(|place| place.first_free_core(claims).unwrap_or(usize::MAX));
+            able.sort_by_cached_key(|place| place.first_free_core(locks).unwrap_or(usize::MAX));
         }
         let total = if let Gpus::Total(total) = self.gpus { total } else { 0 };
         let shares = spread(total, counts.len() as u32);
@@ -131,9 +131,9 @@ impl LayoutRequest {
         for place in able {
             let Some(tasks) = counts.peek().copied() else { break };
             left -= 1;
-            if let Some((gpus, claims)) = self.claim(&place, tasks, shares[parts.len()], claims)? {
+            if let Some((gpus, locks)) = self.lock_resources(&place, tasks, shares[parts.len()], locks)? {
                 counts.next();
-                parts.push(NodeTasks { place, tasks, gpus, claims });
+                parts.push(NodeTasks { place, tasks, gpus, locks });
             } else if left < counts.len() {
                 return Ok(None);
             }
@@ -142,13 +142,13 @@ impl LayoutRequest {
         Ok(counts.peek().is_none().then_some(parts))
     }
 
-    /// Claims GPUs and cores on one node; `None` if too few are free. `share`: the node's part of [`Gpus::Total`].
-    fn claim(
+    /// Locks GPUs and cores on one node; `None` if too few are free. `share`: the node's part of [`Gpus::Total`].
+    fn lock_resources(
         &self,
         place: &AllocatedNode,
         tasks: u32,
         share: u32,
-        claims: &Claims,
+        locks: &LockDir,
     ) -> Result<Option<Held>, SlurmError> {
         let gpus = match self.gpus {
             Gpus::Total(_) => share,
@@ -168,8 +168,8 @@ impl LayoutRequest {
         let cores = place.core_names();
         // More tasks than cores share them.
         let wanted = tasks.saturating_mul(self.cpus.max(1)).min(place.cores);
-        let Some(cores) = claims.take(&cores, wanted)? else { return Ok(None) };
-        let Some(gpus) = claims.take(&place.gpus, gpus)? else { return Ok(None) };
+        let Some(cores) = locks.take(&cores, wanted)? else { return Ok(None) };
+        let Some(gpus) = locks.take(&place.gpus, gpus)? else { return Ok(None) };
         Ok(Some((gpus.gpus.clone(), vec![cores, gpus])))
     }
 }
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn steps_run_side_by_side_where_there_is_room() {
-        let claims = Claims::alone().expect("a directory");
+        let locks = LockDir::alone().expect("a directory");
         let step = |tasks, gpus| LayoutRequest {
             nodes: Some(1),
             tasks: Some(tasks),
@@ -227,7 +227,7 @@ mod tests {
             gpus,
             ..LayoutRequest::default()
         };
-        let place = |wanted: &LayoutRequest| wanted.place(&places(), &claims).expect("its files");
+        let place = |wanted: &LayoutRequest| wanted.place(&places(), &locks).expect("its files");
         let on = |parts: &Option<Vec<NodeTasks>>| {
             parts.as_ref().map(|parts| (parts[0].place.name.clone(), parts[0].gpus.clone()))
         };

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use client::agents::steps::exec_command;
 use client::process::terminal::is_in_front;
-use job_runtime::gpu_claims::Claim;
+use job_runtime::gpu_locks::ResourceLock;
 use job_runtime::inherited::{self, ProcessState};
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::output_pattern::expand_pattern;
@@ -28,15 +28,15 @@ use job_runtime::task_setup::SHARED_GPUS;
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Pid, User, getuid};
 
-use super::claims::Claims;
 use super::distribution::Distribution;
 use super::gpu_binding::GpuBinding;
 use super::layout::{Gpus, NodeTasks};
+use super::locks::LockDir;
 use super::signal::send_events_to;
 use super::supervision::{self, Event, Handle, RunningTask};
 use crate::error::SlurmError;
 
-/// Variables of one machine or process, which must not follow a task to another one.
+/// Variables of one node or process, which must not follow a task to another one.
 const OF_MACHINE: [&str; 11] = [
     "CUDA_VISIBLE_DEVICES",
     "ROCR_VISIBLE_DEVICES",
@@ -260,8 +260,8 @@ impl Step {
         let mut files = vec![stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
         // SAFETY: srun inherited these, and never closes them.
         files.extend(descriptors.iter().map(|number| unsafe { BorrowedFd::borrow_raw(*number) }));
-        // The claim on the GPUs is the last, and matters most.
-        files.extend(task.part.claims.iter().rev().flat_map(Claim::files));
+        // The lock on the GPUs is the last, and matters most.
+        files.extend(task.part.locks.iter().rev().flat_map(ResourceLock::files));
         files.truncate(MAX_DESCRIPTORS);
         let request = TaskRequest {
             argv: self.argv(task).into_iter().cloned().collect(),
@@ -309,7 +309,7 @@ impl Step {
         let places = task.part.place.gpus.iter().enumerate().filter(|(_, gpu)| gpus.contains(gpu));
         let places: Vec<String> = places.map(|(place, _)| place.to_string()).collect();
         command.arg("--chdir").arg(&self.dir);
-        // The agent lets only one task claim a GPU.
+        // The agent lets only one task lock a GPU.
         let is_shared = || {
             (0..task.part.tasks).any(|other| {
                 other != task.local && self.task_gpus(task.part, other).iter().any(|gpu| gpus.contains(gpu))
@@ -438,7 +438,7 @@ impl Step {
         path.parent().map_or(Ok(()), create_dir_all)?;
         let mut earlier = tasks.iter().filter(|other| other.rank < task.rank);
         let is_first = !earlier.any(|other| self.name(pattern, other).is_ok_and(|its| its == name));
-        if !appends && is_first && !(self.keeps_earlier_attempts && Claims::here()?.note_output(&path)) {
+        if !appends && is_first && !(self.keeps_earlier_attempts && LockDir::here()?.note_output(&path)) {
             File::create(&path)?;
         }
         // All append, so that tasks that share a file don't overwrite each other's lines.
@@ -520,7 +520,7 @@ fn start_proxy(
     Ok(pid)
 }
 
-/// Whether a variable follows a task to another machine.
+/// Whether a variable follows a task to another node.
 pub fn travels(name: &str) -> bool {
     !name.starts_with("ARES_") && !OF_MACHINE.contains(&name)
 }
@@ -543,8 +543,8 @@ mod tests {
     fn step(dir: &std::path::Path) -> Step {
         let place = AllocatedNode { name: "n1".into(), cores: 4, is_here: true, ..AllocatedNode::default() };
         let wanted = LayoutRequest { tasks: Some(2), overlaps: true, ..LayoutRequest::default() };
-        let claims = Claims::alone().expect("a directory");
-        let parts = wanted.place(&[place], &claims).expect("its files").expect("room");
+        let locks = LockDir::alone().expect("a directory");
+        let parts = wanted.place(&[place], &locks).expect("its files").expect("room");
         let env = [("PATH", "/usr/bin:/bin"), ("CUDA_VISIBLE_DEVICES", "GPU-a,GPU-b")];
         Step {
             job_id: 17,

@@ -1,5 +1,5 @@
-//! `--exclusive`: a job has a machine to itself by all its cores and GPUs. A job asks for the same of each machine, so one size of
-//! machines is chosen.
+//! `--exclusive`: a job has a node to itself by all its cores and GPUs. A job asks for the same of each node, so one size of
+//! nodes is chosen.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node], gpu_limit: u32)
     let value = |option: &str| words.iter().rev().find_map(|word| word.strip_prefix(option));
     let number = |option: &str| value(option).and_then(|value| value.parse::<u32>().ok());
     let lists = |option: &str, name: &str| value(option).map(|list| list.split(',').any(|one| one == name));
-    // Where the cluster chooses the number of machines, any with a GPU may do.
+    // Where the cluster chooses the number of nodes, any with a GPU may do.
     let gpus = number("--gpus-per-node=").or_else(|| number("--gpus=").map(|all| all.min(1)));
     let gpus = gpus.or(words.iter().any(|word| word.starts_with("--gpus=0.")).then_some(1));
     let usable =
@@ -81,7 +81,7 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node], gpu_limit: u32)
     true
 }
 
-/// Whether the machine's labels are as `ssd&rack!=r1|big` says.
+/// Whether the node's labels are as `ssd&rack!=r1|big` says.
 fn meets(node: &v1::Node, constraint: &str) -> bool {
     let is = |key: &str, value: &str| node.labels.get(key.trim()).is_some_and(|its| its == value.trim());
     let holds = |term: &str| match (term.split_once("!="), term.split_once('=')) {
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_fills_machines_that_could_run_it() {
+    fn a_job_fills_nodes_that_could_run_it() {
         let node = |name: &str, cores, gpus| v1::Node {
             name: name.into(),
             cores,

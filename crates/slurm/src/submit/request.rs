@@ -102,7 +102,7 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
     }
     after_namesakes(client, &mut words).await?;
     words.extend(labels::options(line.value("comment"), size.tasks));
-    // Where the cluster chooses the number of machines, there may be several.
+    // Where the cluster chooses the number of nodes, there may be several.
     words.extend((!words.iter().any(|word| word == "--nodes=1")).then(|| "--once".to_owned()));
     within(&mut words, &chosen, accounts.max_limit_ms(&account))?;
     warn_in_time(&mut words)?;

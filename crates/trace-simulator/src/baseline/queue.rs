@@ -57,7 +57,7 @@ struct RatioState {
 /// reached frees its GPUs with the first event of its second.
 pub(crate) fn simulate(trace: &Trace, pool: &Pool, queue: Queue, score: Score, seed: u64) -> Schedule {
     let kinds = WorkloadMix::of(pool.jobs.iter().map(|job| &trace.jobs[*job].request));
-    let allocator = Allocator::new(pool.machines.clone(), score, kinds, seed);
+    let allocator = Allocator::new(pool.nodes.clone(), score, kinds, seed);
     let jobs: Vec<&TraceJob> = pool.jobs.iter().map(|job| &trace.jobs[*job]).collect();
     let mut run = Simulation {
         queue,
@@ -263,7 +263,7 @@ impl Simulation<'_> {
         self.learned.waiting.retain(|(at, _)| started[*at].is_none());
     }
 
-    /// Starts the job if it delays no planned start and the machines have room for it.
+    /// Starts the job if it delays no planned start and the nodes have room for it.
     fn try_start(&mut self, now: u64, at: usize, planned: &mut Reservations) -> bool {
         let (milli, limit_s) = (self.milli(at), self.limit_s(at));
         if milli > self.profile.free_at(now) || planned.longest_s(milli).is_none_or(|longest_s| limit_s > longest_s) {

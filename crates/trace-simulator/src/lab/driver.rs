@@ -54,8 +54,8 @@ struct Driver<'a> {
 
 pub fn simulate(jobs: &[Job], features: &[Feature], minutes: u64) -> Result<Report, SimulationError> {
     let node = Capacity { gpus: GPUS_PER_NODE, gpu_type: 0, cpus: 128_000, mem_mib: 1 << 20 };
-    let mut site = Workload { machines: vec![node; NODES], ..Workload::default() };
-    site.intern_machine_set((0..NODES as u32).collect());
+    let mut site = Workload { nodes: vec![node; NODES], ..Workload::default() };
+    site.intern_node_set((0..NODES as u32).collect());
     let mut driver = Driver {
         cluster: Cluster::new(&site)?,
         features,
@@ -111,7 +111,7 @@ impl Driver<'_> {
         let submission = Submission {
             submit_s: 60 * job.submit,
             user: job.team as u32,
-            gang: Gang { machines: job.nodes, per_machine, machine_set: 0 },
+            gang: Gang { nodes: job.nodes, per_machine, node_set: 0 },
             limit_s: Some(60 * job.limit),
             preemptible: false,
             array: None,
@@ -178,7 +178,7 @@ impl Driver<'_> {
 
     fn start_jobs(&mut self) -> Result<(), SimulationError> {
         let plan = plan(&self.cluster.state, &mut self.cache, &self.limits, &BTreeSet::new());
-        self.limits.memory = plan.memory(&self.cluster.state);
+        self.limits.carryover = plan.carryover(&self.cluster.state);
         let mut tokens = Vec::new();
         for command in plan.commands() {
             tokens.extend(self.cluster.launch(command)?);

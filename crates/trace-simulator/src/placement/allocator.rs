@@ -1,5 +1,5 @@
-//! The machines of one pool while jobs come and go. Finds room for a whole gang or for none of it. `score` chooses the
-//! machines.
+//! The nodes of one pool while jobs come and go. Finds room for a whole gang or for none of it. `score` chooses the
+//! nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use crate::placement::score::{NodeScorer, Score};
 use crate::resources::{Capacity, NodePool, Request};
 use crate::rng::Rng;
 
-/// What a job holds on one machine.
+/// What a job holds on one node.
 struct Allocation {
     node: usize,
     part: Request,
@@ -16,7 +16,7 @@ struct Allocation {
     share: Option<u16>,
 }
 
-/// A gang goes on one machine if its GPUs fit on the largest accepted one. A larger gang takes whole machines of that
+/// A gang goes on one node if its GPUs fit on the largest accepted one. A larger gang takes whole nodes of that
 /// size, and a part of one more for the rest.
 pub struct Allocator {
     world: NodePool,
@@ -28,21 +28,21 @@ pub struct Allocator {
 }
 
 impl Allocator {
-    pub fn new(machines: Vec<Capacity>, score: Score, kinds: WorkloadMix, seed: u64) -> Self {
-        let scorer = NodeScorer::new(score, kinds, machines.len());
-        let world = NodePool::new(machines);
+    pub fn new(nodes: Vec<Capacity>, score: Score, kinds: WorkloadMix, seed: u64) -> Self {
+        let scorer = NodeScorer::new(score, kinds, nodes.len());
+        let world = NodePool::new(nodes);
         Self { world, scorer, rng: Rng::new(seed), held: BTreeMap::new(), refused: BTreeSet::new() }
     }
 
-    /// GPU thousandths of all machines.
+    /// GPU thousandths of all nodes.
     pub fn milli(&self) -> u64 {
         self.world.gpus() * u64::from(crate::resources::MILLI_PER_GPU)
     }
 
-    /// The job would have room if all machines were empty.
+    /// The job would have room if all nodes were empty.
     pub fn could_ever_hold(&self, request: &Request) -> bool {
-        let mut empty = NodePool::new(self.world.machines.clone());
-        let mut first = NodeScorer::new(Score::First, WorkloadMix::default(), empty.machines.len());
+        let mut empty = NodePool::new(self.world.nodes.clone());
+        let mut first = NodeScorer::new(Score::First, WorkloadMix::default(), empty.nodes.len());
         self.parts(request).iter().all(|part| {
             let found = first.choose(&empty, part, &mut |_| 0);
             if let Some((node, slot)) = found {
@@ -91,10 +91,10 @@ impl Allocator {
         self.scorer.left(held.node, &held.part);
     }
 
-    /// The parts of a job, each for one machine.
+    /// The parts of a job, each for one node.
     fn parts(&self, request: &Request) -> Vec<Request> {
-        let acceptable = self.world.machines.iter().filter(|machine| request.accepts(machine.gpu_type));
-        let largest = acceptable.map(|machine| machine.gpus).max().unwrap_or(0).max(1);
+        let acceptable = self.world.nodes.iter().filter(|node| request.accepts(node.gpu_type));
+        let largest = acceptable.map(|node| node.gpus).max().unwrap_or(0).max(1);
         if request.gpus <= largest {
             return vec![*request];
         }

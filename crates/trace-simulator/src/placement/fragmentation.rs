@@ -1,4 +1,4 @@
-//! The fragmentation measure of Weng et al. (ATC '23), with its published coarse points: how much of a machine's idle
+//! The fragmentation measure of Weng et al. (ATC '23), with its published coarse points: how much of a node's idle
 //! GPUs the usual jobs cannot use. All values are integers, with counts of jobs as weights.
 
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ impl WorkloadMix {
     }
 
     /// Idle GPU thousandths that the kinds can't use, summed over the kinds by their counts.
-    pub fn fragments(&self, machine: &Capacity, free: &Free) -> i64 {
+    pub fn fragments(&self, node: &Capacity, free: &Free) -> i64 {
         let idle = i64::from(free.milli());
         if idle == 0 {
             return 0;
@@ -59,7 +59,7 @@ impl WorkloadMix {
             if request.gpus == 0 {
                 return 0;
             }
-            let fits = request.accepts(machine.gpu_type) && free.fits(request);
+            let fits = request.accepts(node.gpu_type) && free.fits(request);
             let wasted = if fits {
                 free.shared
                     .iter()
@@ -75,8 +75,8 @@ impl WorkloadMix {
     }
 
     /// floor(100 * sigmoid(decrease / 1000)) of the fragmentation that a placement takes away.
-    pub fn points(&self, machine: &Capacity, before: &Free, after: &Free) -> i64 {
-        let decrease = self.fragments(machine, before) - self.fragments(machine, after);
+    pub fn points(&self, node: &Capacity, before: &Free, after: &Free) -> i64 {
+        let decrease = self.fragments(node, before) - self.fragments(node, after);
         let millionths = decrease * 1_000_000 / self.total;
         self.thresholds.partition_point(|least| *least <= millionths) as i64
     }

@@ -20,7 +20,7 @@ pub struct Saturation {
 }
 
 /// Runs the experiment once. The published one has `arrive_percent` = 130. `shuffle_nodes` draws the order of the
-/// machines, too.
+/// nodes, too.
 pub fn saturate(
     trace: &Trace,
     policy: &Policy,
@@ -29,19 +29,19 @@ pub fn saturate(
     shuffle_nodes: bool,
 ) -> Result<Saturation, SimulationError> {
     let mut rng = Rng::new(seed);
-    let mut machines = trace.machines.clone();
-    machines.retain(|machine| machine.gpus > 0);
+    let mut nodes = trace.nodes.clone();
+    nodes.retain(|machine| machine.gpus > 0);
     if shuffle_nodes {
-        rng.shuffle(&mut machines);
+        rng.shuffle(&mut nodes);
     }
     let requests: Vec<Request> = trace.jobs.iter().map(|job| job.request).collect();
-    let mut world = NodePool::new(machines);
+    let mut world = NodePool::new(nodes);
     let capacity = world.gpus() * u64::from(MILLI_PER_GPU);
     let arrivals = draw(&requests, capacity * arrive_percent / 100, &mut rng);
     let placed = match policy.scheduler {
-        Scheduler::Planner => fill(world.machines, &arrivals)?,
+        Scheduler::Planner => fill(world.nodes, &arrivals)?,
         Scheduler::Baseline(_, score) => {
-            let mut scorer = NodeScorer::new(score, WorkloadMix::of(requests.iter()), world.machines.len());
+            let mut scorer = NodeScorer::new(score, WorkloadMix::of(requests.iter()), world.nodes.len());
             let place = |request| {
                 let Some((node, slot)) = scorer.choose(&world, request, &mut |n| rng.below(n)) else { return false };
                 world.take(node, request, slot);

@@ -1,21 +1,21 @@
-//! Chooses a machine for a single job by a named score. The lowest cost wins, and the first machine of equal ones.
-//! Scores are cached until the machine changes.
+//! Chooses a node for a single job by a named score. The lowest cost wins, and the first node of equal ones.
+//! Scores are cached until the node changes.
 
 use std::collections::BTreeMap;
 
 use crate::placement::fragmentation::WorkloadMix;
 use crate::resources::{Capacity, Free, MILLI_PER_GPU, NodePool, Request, Slot};
 
-/// A named way to choose a machine.
+/// A named way to choose a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Score {
-    /// The first machine with room.
+    /// The first node with room.
     First,
-    /// Any machine with room, drawn by the caller.
+    /// Any node with room, drawn by the caller.
     Random,
-    /// Least cores and GPUs left, each as a share of the largest machine's, in whole percent.
+    /// Least cores and GPUs left, each as a share of the largest node's, in whole percent.
     BestFit,
-    /// Shared GPUs first, then used machines, then empty ones.
+    /// Shared GPUs first, then used nodes, then empty ones.
     GpuPacking,
     /// Jobs of one size together.
     GpuClustering,
@@ -25,39 +25,39 @@ pub enum Score {
     FgdExact,
 }
 
-/// Cores of the largest machine, thousandths, and GPUs: the published norms of `BestFit`.
+/// Cores of the largest node, thousandths, and GPUs: the published norms of `BestFit`.
 const LARGEST_CPUS: i64 = 128_000;
 const LARGEST_MILLI: i64 = 8_000;
 
-/// The machine's version when it was scored, and the cost and slot; `None` if it has no room.
+/// The node's version when it was scored, and the cost and slot; `None` if it has no room.
 type CachedScore = (u32, Option<(i64, Slot)>);
 
-/// Chooses machines, and caches the answer for each (request, machine) until the machine changes.
+/// Chooses nodes, and caches the answer for each (request, node) until the node changes.
 #[derive(Clone, Debug)]
 pub struct NodeScorer {
     score: Score,
     kinds: WorkloadMix,
     shapes: BTreeMap<Request, usize>,
-    /// By shape and machine.
+    /// By shape and node.
     memo: Vec<Vec<CachedScore>>,
     version: Vec<u32>,
-    /// The sizes of the jobs on each machine, for `GpuClustering`.
+    /// The sizes of the jobs on each node, for `GpuClustering`.
     sizes: Vec<BTreeMap<u32, u32>>,
 }
 
 impl NodeScorer {
-    pub fn new(score: Score, kinds: WorkloadMix, machines: usize) -> Self {
-        let sizes = vec![BTreeMap::new(); machines];
-        Self { score, kinds, shapes: BTreeMap::new(), memo: Vec::new(), version: vec![1; machines], sizes }
+    pub fn new(score: Score, kinds: WorkloadMix, nodes: usize) -> Self {
+        let sizes = vec![BTreeMap::new(); nodes];
+        Self { score, kinds, shapes: BTreeMap::new(), memo: Vec::new(), version: vec![1; nodes], sizes }
     }
 
-    /// Records a placement on the machine, which invalidates its cached scores.
+    /// Records a placement on the node, which invalidates its cached scores.
     pub fn touched(&mut self, node: usize, request: &Request) {
         self.version[node] += 1;
         *self.sizes[node].entry(size_of(request)).or_default() += 1;
     }
 
-    /// A job has left the machine.
+    /// A job has left the node.
     pub fn left(&mut self, node: usize, request: &Request) {
         self.version[node] += 1;
         let size = size_of(request);
@@ -69,7 +69,7 @@ impl NodeScorer {
         }
     }
 
-    /// The best machine for a request that one can hold, and the GPU for a share. `draw` picks one of n for `Random`.
+    /// The best node for a request that one can hold, and the GPU for a share. `draw` picks one of n for `Random`.
     pub fn choose(
         &mut self,
         world: &NodePool,
@@ -77,14 +77,14 @@ impl NodeScorer {
         draw: &mut dyn FnMut(usize) -> usize,
     ) -> Option<(usize, Slot)> {
         if self.score == Score::Random {
-            let fitting: Vec<usize> = (0..world.machines.len()).filter(|node| world.fits(*node, request)).collect();
+            let fitting: Vec<usize> = (0..world.nodes.len()).filter(|node| world.fits(*node, request)).collect();
             let node = *fitting.get(if fitting.is_empty() { 0 } else { draw(fitting.len()) })?;
             let slots = world.free[node].gpus_for(request);
             return Some((node, slots[draw(slots.len())]));
         }
-        let shape = self.shape(request, world.machines.len());
+        let shape = self.shape(request, world.nodes.len());
         let mut best: Option<(i64, usize, Slot)> = None;
-        for node in 0..world.machines.len() {
+        for node in 0..world.nodes.len() {
             if self.memo[shape][node].0 != self.version[node] {
                 let answer = world.fits(node, request).then(|| self.cost(world, node, request));
                 self.memo[shape][node] = (self.version[node], answer);
@@ -100,17 +100,17 @@ impl NodeScorer {
         best.map(|(_, node, slot)| (node, slot))
     }
 
-    fn shape(&mut self, request: &Request, machines: usize) -> usize {
+    fn shape(&mut self, request: &Request, nodes: usize) -> usize {
         let next = self.shapes.len();
         let shape = *self.shapes.entry(*request).or_insert(next);
         if shape == next {
-            self.memo.push(vec![(0, None); machines]);
+            self.memo.push(vec![(0, None); nodes]);
         }
         shape
     }
 
     fn cost(&self, world: &NodePool, node: usize, request: &Request) -> (i64, Slot) {
-        let (machine, free) = (&world.machines[node], &world.free[node]);
+        let (machine, free) = (&world.nodes[node], &world.free[node]);
         let tightest = free.slots(request)[0];
         match self.score {
             Score::First | Score::Random => (0, tightest),
@@ -153,12 +153,12 @@ fn best_fit(free: &Free, request: &Request) -> i64 {
     100 * (denominator - cpus * LARGEST_MILLI - milli * LARGEST_CPUS) / denominator
 }
 
-fn gpu_packing(machine: &Capacity, free: &Free, request: &Request) -> i64 {
+fn gpu_packing(node: &Capacity, free: &Free, request: &Request) -> i64 {
     if request.gpus == 0 {
         return 0;
     }
     let whole = i64::from(free.whole);
-    if free.whole == machine.gpus {
+    if free.whole == node.gpus {
         return (100 / 3 - whole).max(whole);
     }
     let shared =

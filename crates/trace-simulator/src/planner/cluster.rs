@@ -29,7 +29,7 @@ const MEMORY_SCALE: u64 = 1_024;
 /// The longest time limit that a cluster accepts.
 const MAX_LIMIT_S: u64 = 10 * 365 * 86_400;
 
-/// Types are expressed as machine sets, so that guarantees hold across them.
+/// Types are expressed as node sets, so that guarantees hold across them.
 const GPU_TYPE: &str = "gpu";
 const PREEMPTIBLE_CLASS: &str = "preemptible";
 const DEFAULT_TENANT: &str = "default";
@@ -51,7 +51,7 @@ pub struct Cluster<'a> {
     workload: &'a Workload,
     /// The nodes of each machine.
     nodes: Vec<Vec<NodeId>>,
-    /// `None` for a gang that the idle machines could not hold.
+    /// `None` for a gang that the idle nodes could not hold.
     shapes: BTreeMap<Gang, Option<Shape>>,
 }
 
@@ -64,21 +64,21 @@ impl<'a> Cluster<'a> {
         let class =
             SetPriority { name: PREEMPTIBLE_CLASS.into(), create: true, preemptible: true, ..SetPriority::default() };
         cluster.execute(Command::SetPriority(class))?;
-        cluster.register_machines()?;
-        cluster.label_machine_sets();
+        cluster.register_nodes()?;
+        cluster.label_node_sets();
         cluster.create_tenants()?;
         Ok(cluster)
     }
 
-    fn register_machines(&mut self) -> Result<(), SimulationError> {
-        let count: u64 = self.workload.machines.iter().map(|machine| u64::from(node_count(machine))).sum();
+    fn register_nodes(&mut self) -> Result<(), SimulationError> {
+        let count: u64 = self.workload.nodes.iter().map(|machine| u64::from(node_count(machine))).sum();
         let limit = self.state.meta.settings.nodes;
         if count > u64::from(limit) {
             return Err(SimulationError(format!(
                 "it has {count} nodes, the limit is {limit}; a machine with over {MAX_NODE_GPUS} GPUs counts as one node per GPU"
             )));
         }
-        for machine in &self.workload.machines {
+        for machine in &self.workload.nodes {
             let mut nodes = Vec::new();
             for _ in 0..node_count(machine) {
                 let mut request = registration(self.state.nodes.len(), machine);
@@ -95,10 +95,10 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Writes the labels directly, because a machine can be in more sets than a registration may have labels.
-    fn label_machine_sets(&mut self) {
-        for (set, machines) in self.workload.machine_sets.iter().enumerate() {
-            for node in machines.iter().flat_map(|machine| &self.nodes[*machine as usize]) {
+    /// Writes the labels directly, because a node can be in more sets than a registration may have labels.
+    fn label_node_sets(&mut self) {
+        for (set, nodes) in self.workload.node_sets.iter().enumerate() {
+            for node in nodes.iter().flat_map(|machine| &self.nodes[*machine as usize]) {
                 self.state.nodes.update(node, |node| node.value.labels.insert(set_label(set), String::new()));
             }
         }
@@ -129,7 +129,7 @@ impl<'a> Cluster<'a> {
     /// Submits a job, or an array of `tasks` such jobs. Returns `None` if it can never run.
     pub fn submit(&mut self, job: &Job, tasks: usize) -> Result<Option<JobId>, SimulationError> {
         self.submit_with(job.submission, tasks, |request| {
-            // A running job goes first if it cannot be pinned to its machines.
+            // A running job goes first if it cannot be pinned to its nodes.
             request.spec.priority = job.running_on.is_some().into();
         })
     }
@@ -146,7 +146,7 @@ impl<'a> Cluster<'a> {
         let array = submission.array.map(|_| Array { ranges: vec![(0, tasks as u32 - 1)], throttle: 0 });
         let user = user_name(submission.user);
         let is_tenant = workload.guarantees.get(submission.user as usize).is_some_and(|gpus| *gpus > 0);
-        // A list of types would state a preference, which traces lack. The machine set restricts such a job.
+        // A list of types would state a preference, which traces lack. The node set restricts such a job.
         let types = submission.gang.per_machine.types;
         let names_type = workload.has_gpu_types && types.is_power_of_two() && shape.gpus() > 0;
         let mut request = SubmitJob {
@@ -185,8 +185,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// A plan that puts a job on the given machines; `None` if it does not fit there.
-    pub fn pin(&self, job: JobId, machines: &[u32]) -> Option<Plan> {
+    /// A plan that puts a job on the given nodes; `None` if it does not fit there.
+    pub fn pin(&self, job: JobId, nodes: &[u32]) -> Option<Plan> {
         let shape = &self.state.jobs.get(&job)?.value.spec.shape;
         let part = |machine: &u32| {
             let id = *self.nodes[*machine as usize].first()?;
@@ -204,7 +204,7 @@ impl<'a> Cluster<'a> {
                 share: None,
             })
         };
-        let parts = machines.iter().map(part).collect::<Option<_>>()?;
+        let parts = nodes.iter().map(part).collect::<Option<_>>()?;
         let place = TaskPlacement { task: self.state.front_task(job), attempt: 1, parts };
         Some(Plan { base_index: self.state.meta.applied.index, places: vec![place] })
     }
@@ -288,12 +288,12 @@ fn set_label(set: usize) -> String {
     format!("set{set}")
 }
 
-fn is_split(machine: &Capacity) -> bool {
-    machine.gpus > MAX_NODE_GPUS
+fn is_split(node: &Capacity) -> bool {
+    node.gpus > MAX_NODE_GPUS
 }
 
-fn node_count(machine: &Capacity) -> u32 {
-    if is_split(machine) { machine.gpus } else { u32::from(machine.gpus > 0 || machine.cpus > 0) }
+fn node_count(node: &Capacity) -> u32 {
+    if is_split(node) { node.gpus } else { u32::from(node.gpus > 0 || node.cpus > 0) }
 }
 
 /// Rounds thousandths of a core up to at least one whole core.
@@ -301,23 +301,23 @@ fn whole_cores(milli: u32) -> u16 {
     u16::try_from(milli.div_ceil(1_000).max(1)).unwrap_or(u16::MAX)
 }
 
-/// `None` if the idle machines could not hold the gang.
+/// `None` if the idle nodes could not hold the gang.
 fn shape(workload: &Workload, gang: Gang) -> Option<Shape> {
     if !workload.is_feasible(gang) {
         return None;
     }
     let request = gang.per_machine;
-    let unsplit = workload.candidates(gang).filter(|machine| !is_split(machine)).count();
-    let nodes_per_machine = if unsplit < gang.machines as usize { request.gpus.max(1) } else { 1 };
-    let is_restricted = workload.machine_sets[gang.machine_set].len() < workload.machines.len();
+    let unsplit = workload.candidates(gang).filter(|node| !is_split(node)).count();
+    let nodes_per_machine = if unsplit < gang.nodes as usize { request.gpus.max(1) } else { 1 };
+    let is_restricted = workload.node_sets[gang.node_set].len() < workload.nodes.len();
     let selector = Selector {
-        constraint: if is_restricted { set_label(gang.machine_set).parse().ok()? } else { Default::default() },
-        gpu_share: (request.is_share() && gang.machines == 1)
+        constraint: if is_restricted { set_label(gang.node_set).parse().ok()? } else { Default::default() },
+        gpu_share: (request.is_share() && gang.nodes == 1)
             .then(|| ShareRequest::new(ShareSize::Milli(request.milli.max(1) as u16))),
         ..Selector::default()
     };
     Some(Shape {
-        nodes: gang.machines.checked_mul(nodes_per_machine)?.try_into().ok()?,
+        nodes: gang.nodes.checked_mul(nodes_per_machine)?.try_into().ok()?,
         ranks_per_node: 1,
         gpus_per_rank: (request.gpus / nodes_per_machine).try_into().ok()?,
         gpu_types: Box::default(),
@@ -326,7 +326,7 @@ fn shape(workload: &Workload, gang: Gang) -> Option<Shape> {
         mem_mib_per_rank: (u64::from(request.mem_mib / nodes_per_machine) * MEMORY_SCALE).max(1),
         min_bandwidth_mbps: 0,
         topology: None,
-        machines: (!selector.is_empty()).then(|| Box::new(selector)),
+        node_selector: (!selector.is_empty()).then(|| Box::new(selector)),
     })
 }
 

@@ -100,7 +100,7 @@ impl Driver<'_> {
     fn submit(&mut self, index: usize, tasks: &[Job]) -> Result<(), SimulationError> {
         let Some(id) = self.cluster.submit(&tasks[0], tasks.len())? else { return Ok(()) };
         self.indexes.insert(id, index);
-        if let Some(plan) = tasks[0].running_on.as_ref().and_then(|machines| self.cluster.pin(id, machines)) {
+        if let Some(plan) = tasks[0].running_on.as_ref().and_then(|nodes| self.cluster.pin(id, nodes)) {
             self.launch(plan)?;
         }
         Ok(())
@@ -110,7 +110,7 @@ impl Driver<'_> {
     fn run_cycles(&mut self) -> Result<Option<u64>, SimulationError> {
         while !self.cluster.state.index.queue.is_empty() {
             let plan = plan(&self.cluster.state, &mut self.cache, &self.limits, &BTreeSet::new());
-            self.limits.memory = plan.memory(&self.cluster.state);
+            self.limits.carryover = plan.carryover(&self.cluster.state);
             for command in plan.commands() {
                 if !self.launch(command)? {
                     return Err(SimulationError("the state machine rejected a placement of the planner".to_owned()));
@@ -131,7 +131,7 @@ impl Driver<'_> {
                 return Ok(at_ms.map(|at_ms| self.now_s + delay_s(at_ms).max(1)));
             }
         }
-        self.limits.memory = Default::default();
+        self.limits.carryover = Default::default();
         Ok(None)
     }
 

@@ -17,12 +17,12 @@ const JOBS_PER_CYCLE: usize = 32;
 const USER: u32 = 0;
 
 /// Returns whether each arrival was placed.
-pub fn fill(mut machines: Vec<Capacity>, arrivals: &[Request]) -> Result<Vec<bool>, SimulationError> {
+pub fn fill(mut nodes: Vec<Capacity>, arrivals: &[Request]) -> Result<Vec<bool>, SimulationError> {
     // The baselines allocate fractions of cores, so each core is registered as many as a node can have.
-    let most_cores = machines.iter().map(|machine| machine.cpus.div_ceil(1_000)).max().unwrap_or(0);
+    let most_cores = nodes.iter().map(|node| node.cpus.div_ceil(1_000)).max().unwrap_or(0);
     let scale = (u32::from(u16::MAX) / most_cores.max(1)).max(1);
-    machines.iter_mut().for_each(|machine| machine.cpus *= scale);
-    let mut workload = Workload { machines, has_gpu_types: true, ..Workload::default() };
+    nodes.iter_mut().for_each(|node| node.cpus *= scale);
+    let mut workload = Workload { nodes, has_gpu_types: true, ..Workload::default() };
     let mut gangs = BTreeMap::new();
     for request in arrivals {
         let request = Request { cpus: request.cpus.saturating_mul(scale), ..*request };

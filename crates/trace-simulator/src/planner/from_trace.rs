@@ -10,7 +10,7 @@ use crate::trace::pools::Pool;
 /// `shares` are guaranteed GPU thousandths by tenant. Jobs without a time limit are preemptible, so they are time-sliced.
 pub fn workload(trace: &Trace, pool: &Pool, shares: &[u64]) -> Workload {
     let guarantees = shares.iter().map(|milli| (milli / u64::from(MILLI_PER_GPU)) as u32).collect();
-    let mut workload = Workload { machines: pool.machines.clone(), guarantees, ..Workload::default() };
+    let mut workload = Workload { nodes: pool.nodes.clone(), guarantees, ..Workload::default() };
     let mut gangs: BTreeMap<Request, Gang> = BTreeMap::new();
     for job in pool.jobs.iter().map(|job| &trace.jobs[*job]) {
         let submission = Submission {
@@ -27,15 +27,15 @@ pub fn workload(trace: &Trace, pool: &Pool, shares: &[u64]) -> Workload {
     workload
 }
 
-/// One machine if any has enough GPUs. Otherwise the fewest that can hold the request in equal parts, rounded up.
+/// One node if any has enough GPUs. Otherwise the fewest that can hold the request in equal parts, rounded up.
 pub(super) fn gang(workload: &mut Workload, request: Request) -> Gang {
-    let machines = (0u32..).zip(&workload.machines);
-    let accepted = machines.filter(|(_, machine)| request.gpus == 0 || request.accepts(machine.gpu_type));
-    let largest = accepted.clone().map(|(_, machine)| machine.gpus).max().unwrap_or(0);
-    let machine_set = workload.intern_machine_set(accepted.map(|(index, _)| index).collect());
-    let over = |machines: u32| {
-        let [gpus, cpus, mem_mib] = [request.gpus, request.cpus, request.mem_mib].map(|all| all.div_ceil(machines));
-        Gang { machines, per_machine: Request { gpus, cpus, mem_mib, ..request }, machine_set }
+    let nodes = (0u32..).zip(&workload.nodes);
+    let accepted = nodes.filter(|(_, node)| request.gpus == 0 || request.accepts(node.gpu_type));
+    let largest = accepted.clone().map(|(_, node)| node.gpus).max().unwrap_or(0);
+    let node_set = workload.intern_node_set(accepted.map(|(index, _)| index).collect());
+    let over = |nodes: u32| {
+        let [gpus, cpus, mem_mib] = [request.gpus, request.cpus, request.mem_mib].map(|all| all.div_ceil(nodes));
+        Gang { nodes, per_machine: Request { gpus, cpus, mem_mib, ..request }, node_set }
     };
     if request.gpus <= largest {
         return over(1);

@@ -3,21 +3,21 @@ use super::workload::{Gang, Job, Submission, Workload};
 use crate::resources::{Capacity, MILLI_PER_GPU, Request};
 use crate::rng::Rng;
 
-/// (user, arrival, GPUs on each machine, machines, run time, time limit) of a job that accepts all machines.
+/// (user, arrival, GPUs on each node, nodes, run time, time limit) of a job that accepts all nodes.
 type Row = (u32, u64, u32, u32, u64, u64);
 
-fn workload(machines: &[u32], rows: &[Row]) -> Workload {
+fn workload(nodes: &[u32], rows: &[Row]) -> Workload {
     let capacity = |gpus: &u32| Capacity { gpus: *gpus, gpu_type: 0, cpus: 64_000, mem_mib: 1_000 };
-    let job = |&(user, submit_s, gpus, machines, runtime_s, limit_s): &Row| {
+    let job = |&(user, submit_s, gpus, nodes, runtime_s, limit_s): &Row| {
         let per_machine = Request { gpus, milli: MILLI_PER_GPU, cpus: 1_000, mem_mib: 1, types: 0 };
-        let gang = Gang { machines, per_machine, machine_set: 0 };
+        let gang = Gang { nodes, per_machine, node_set: 0 };
         let limit_s = (limit_s > 0).then_some(limit_s);
         let submission = Submission { submit_s, user, gang, limit_s, preemptible: false, array: None };
         Job { submission, runtime_s, fails: false, running_on: None }
     };
     Workload {
-        machines: machines.iter().map(capacity).collect(),
-        machine_sets: vec![(0..machines.len() as u32).collect()],
+        nodes: nodes.iter().map(capacity).collect(),
+        node_sets: vec![(0..nodes.len() as u32).collect()],
         jobs: rows.iter().map(job).collect(),
         ..Workload::default()
     }
@@ -30,13 +30,13 @@ fn start_times(workload: &Workload) -> Vec<Option<u64>> {
     schedule.outcomes.iter().map(|outcome| outcome.map(|outcome| outcome.start_s)).collect()
 }
 
-fn starts(machines: &[u32], rows: &[Row]) -> Vec<Option<u64>> {
-    start_times(&workload(machines, rows))
+fn starts(nodes: &[u32], rows: &[Row]) -> Vec<Option<u64>> {
+    start_times(&workload(nodes, rows))
 }
 
 #[test]
 fn a_job_running_at_the_start_keeps_its_node_and_earlier_submissions_wait() {
-    // Best fit would put the second job on the small machine.
+    // Best fit would put the second job on the small node.
     let mut workload = workload(&[8, 2], &[(0, 0, 8, 1, 10, 10), (1, 50, 2, 1, 100, 100)]);
     workload.first_cycle_s = 50;
     workload.jobs[1].running_on = Some(vec![0]);
@@ -46,7 +46,7 @@ fn a_job_running_at_the_start_keeps_its_node_and_earlier_submissions_wait() {
 #[test]
 fn array_tasks_keep_their_run_times_and_their_node_set() {
     let mut workload = workload(&[1, 1], &[10, 20, 30].map(|runtime_s| (0, 0, 1, 1, runtime_s, 60)));
-    workload.machine_sets = vec![vec![1]];
+    workload.node_sets = vec![vec![1]];
     workload.jobs.iter_mut().for_each(|job| job.submission.array = Some(7));
     assert_eq!(start_times(&workload), [0, 10, 30].map(Some));
 }
@@ -93,7 +93,7 @@ fn the_user_with_less_running_work_is_scheduled_first() {
     assert_eq!(starts(&[8], &rows)[5..], [Some(110), Some(100)]);
 }
 
-/// Random jobs: each that fits starts once, and never do machines give out more than they have.
+/// Random jobs: each that fits starts once, and never do nodes give out more than they have.
 #[test]
 fn every_job_starts_and_gpu_capacity_is_never_exceeded() {
     for seed in 0..30 {

@@ -1,4 +1,4 @@
-//! The input of a simulation with the planner: machines, tenants and jobs.
+//! The input of a simulation with the planner: nodes, tenants and jobs.
 
 use std::fmt;
 
@@ -6,9 +6,9 @@ use crate::resources::{Capacity, Free, Request};
 
 #[derive(Clone, Debug, Default)]
 pub struct Workload {
-    pub machines: Vec<Capacity>,
-    /// The distinct sets of machines that jobs accept, as ascending indexes into `machines`.
-    pub machine_sets: Vec<Vec<u32>>,
+    pub nodes: Vec<Capacity>,
+    /// The distinct sets of nodes that jobs accept, as ascending indexes into `machines`.
+    pub node_sets: Vec<Vec<u32>>,
     /// Guaranteed GPUs by user. A user with a guarantee is a tenant; all others share the default tenant.
     pub guarantees: Vec<u32>,
     /// In order of submission.
@@ -26,7 +26,7 @@ pub struct Job {
     pub runtime_s: u64,
     /// The cluster learns no run time from a job that fails.
     pub fails: bool,
-    /// The machines on which the job is already running when it is submitted.
+    /// The nodes on which the job is already running when it is submitted.
     pub running_on: Option<Vec<u32>>,
 }
 
@@ -42,32 +42,32 @@ pub struct Submission {
     pub array: Option<u64>,
 }
 
-/// The same resources on each of several machines.
+/// The same resources on each of several nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Gang {
-    pub machines: u32,
+    pub nodes: u32,
     pub per_machine: Request,
-    /// Index into `Workload::machine_sets`.
-    pub machine_set: usize,
+    /// Index into `Workload::node_sets`.
+    pub node_set: usize,
 }
 
 impl Workload {
     /// Returns the index of the set, which is added if it is new.
-    pub fn intern_machine_set(&mut self, set: Vec<u32>) -> usize {
-        self.machine_sets.iter().position(|known| *known == set).unwrap_or_else(|| {
-            self.machine_sets.push(set);
-            self.machine_sets.len() - 1
+    pub fn intern_node_set(&mut self, set: Vec<u32>) -> usize {
+        self.node_sets.iter().position(|known| *known == set).unwrap_or_else(|| {
+            self.node_sets.push(set);
+            self.node_sets.len() - 1
         })
     }
 
-    /// The machines that could hold a part of the gang if they were idle.
+    /// The nodes that could hold a part of the gang if they were idle.
     pub fn candidates(&self, gang: Gang) -> impl Iterator<Item = &Capacity> {
-        let accepted = self.machine_sets[gang.machine_set].iter().map(|machine| &self.machines[*machine as usize]);
-        accepted.filter(move |machine| Free::of(machine).fits(&gang.per_machine))
+        let accepted = self.node_sets[gang.node_set].iter().map(|node| &self.nodes[*node as usize]);
+        accepted.filter(move |node| Free::of(node).fits(&gang.per_machine))
     }
 
     pub fn is_feasible(&self, gang: Gang) -> bool {
-        self.candidates(gang).count() >= gang.machines as usize
+        self.candidates(gang).count() >= gang.nodes as usize
     }
 }
 

@@ -1,4 +1,4 @@
-//! Replays a log's jobs on its machines, and compares their waits with the logged ones: by user, by size and overall.
+//! Replays a log's jobs on its nodes, and compares their waits with the logged ones: by user, by size and overall.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -101,7 +101,7 @@ pub struct Comparison {
     /// The time that is compared, in seconds on the log's clock.
     pub from_s: u64,
     pub until_s: u64,
-    pub machines: u64,
+    pub nodes: u64,
     pub gpus: u64,
     pub cpus: u64,
     /// The machines come from a node list, not only from the jobs in the log.
@@ -141,17 +141,17 @@ impl Comparison {
         let (from_s, until_s) = window(&log);
         let mut records = std::mem::take(&mut log.jobs);
         records.sort_by_key(|record| (submit_s(record, from_s), record.since_s, record.id));
-        let mut workload = Workload { machines: inventory.capacities(), first_cycle_s: from_s, ..Workload::default() };
-        let mut machine_sets = BTreeMap::new();
+        let mut workload = Workload { nodes: inventory.capacities(), first_cycle_s: from_s, ..Workload::default() };
+        let mut node_sets = BTreeMap::new();
         for record in &records {
             let key = (record.partition, record.requested_type, record.constraint);
-            let (machine_set, is_relaxed) = *machine_sets.entry(key).or_insert_with(|| {
-                let (machines, is_relaxed) = inventory.eligible_machines(&log, record);
-                (workload.intern_machine_set(machines), is_relaxed)
+            let (node_set, is_relaxed) = *node_sets.entry(key).or_insert_with(|| {
+                let (machines, is_relaxed) = inventory.eligible_nodes(&log, record);
+                (workload.intern_node_set(machines), is_relaxed)
             });
             log.caveats.add(Caveat::Features, u64::from(is_relaxed));
             log.caveats.add(Caveat::Begun, u64::from(record.start_s < from_s));
-            workload.jobs.push(simulated_job(&log, record, machine_set, (from_s, until_s)));
+            workload.jobs.push(simulated_job(&log, record, node_set, (from_s, until_s)));
         }
         let schedule = simulate(&workload, &mut || ())?;
         let no_machine = schedule.outcomes.iter().filter(|outcome| outcome.is_none()).count();
@@ -159,12 +159,12 @@ impl Comparison {
         let overtakes = count_overtakes(&workload, &schedule, log.users.names.len());
         let both = records.iter().zip(&workload.jobs).zip(schedule.outcomes);
         let both = both.filter_map(|((record, job), outcome)| Some(compared(record, job, outcome?.start_s, from_s)));
-        let capacities = &workload.machines;
+        let capacities = &workload.nodes;
         let sum = |of: fn(&Capacity) -> u32| capacities.iter().map(|capacity| u64::from(of(capacity))).sum::<u64>();
         Ok(Self {
             from_s,
             until_s,
-            machines: capacities.iter().filter(|capacity| capacity.cpus > 0 || capacity.gpus > 0).count() as u64,
+            nodes: capacities.iter().filter(|capacity| capacity.cpus > 0 || capacity.gpus > 0).count() as u64,
             gpus: sum(|capacity| capacity.gpus),
             cpus: sum(|capacity| capacity.cpus / 1_000),
             is_listed: nodes.is_some(),
@@ -287,27 +287,27 @@ fn submit_s(job: &JobRecord, from_s: u64) -> u64 {
     }
 }
 
-fn simulated_job(log: &Log, job: &JobRecord, machine_set: usize, (from_s, until_s): (u64, u64)) -> Job {
+fn simulated_job(log: &Log, job: &JobRecord, node_set: usize, (from_s, until_s): (u64, u64)) -> Job {
     // How long it had run when the log begins.
     let ran_s = from_s.saturating_sub(job.start_s);
     let limit_s = job.limit_s.map(|limit_s| limit_s.saturating_sub(ran_s).max(1));
     let known_s = job.end_s.map(|end_s| end_s - job.start_s);
     let runs_s = known_s.unwrap_or_else(|| until_s.saturating_sub(job.start_s).max(job.limit_s.unwrap_or(0)));
     let runs_s = runs_s.saturating_sub(ran_s);
-    // Rounded down to whole cores, so that jobs that shared a machine under Slurm still can.
+    // Rounded down to whole cores, so that jobs that shared a node under Slurm still can.
     let per_machine = Request { cpus: job.part.cpus / 1_000 * 1_000, ..job.part };
     let array = (matches!(job.id.part, Part::Task(_)) && ran_s == 0).then_some(job.id.job);
     Job {
         submission: Submission {
             submit_s: submit_s(job, from_s),
             user: job.user,
-            gang: Gang { machines: job.nodes, per_machine, machine_set },
+            gang: Gang { nodes: job.nodes, per_machine, node_set },
             limit_s,
             preemptible: false,
             array,
         },
         runtime_s: runs_s.min(limit_s.unwrap_or(u64::MAX)),
-        // An array would exclude the machines on which its tasks fail, although they are not the cause here.
+        // An array would exclude the nodes on which its tasks fail, although they are not the cause here.
         fails: array.is_none() && (!job.predicts_runtime || ran_s > 0),
         running_on: (ran_s > 0).then(|| log.lists[job.list as usize].clone()),
     }
@@ -379,7 +379,7 @@ mod tests {
     use super::super::compare;
     use super::*;
 
-    /// Four GPUs are busy until ten o'clock. Then Slurm starts the two that wait one after the other. On another machine
+    /// Four GPUs are busy until ten o'clock. Then Slurm starts the two that wait one after the other. On another node
     /// a job of the day before ends.
     const LOG: &str = "JobID|User|State|Submit|Start|End|Timelimit|AllocTRES|NodeList
 0|dan|COMPLETED|2026-11-02T20:00:00|2026-11-02T20:00:00|2026-11-03T09:00:00|1-00:00:00|cpu=1,gres/gpu=1,node=1|n2
@@ -391,7 +391,7 @@ mod tests {
     #[test]
     fn comparison_reports_waits_and_gpu_hours_for_slurm_and_ares() {
         let found = compare(("month.txt", LOG), None).expect("a log");
-        assert_eq!((found.machines, found.gpus, found.until_s - found.from_s), (2, 5, 37_200));
+        assert_eq!((found.nodes, found.gpus, found.until_s - found.from_s), (2, 5, 37_200));
         assert_eq!(found.caveats.all().collect::<Vec<_>>(), [(Caveat::Begun, 1)]);
         let users = found.groups(GroupBy::User);
         let summarize = |group: &Group| (group.name.clone(), group.slurm.median_s, group.ares.median_s, group.change);
@@ -408,7 +408,7 @@ mod tests {
         assert_eq!([minutes(slurm.idle_hours), minutes(ares.idle_hours)], [80.0, 60.0]);
     }
 
-    /// The list has a machine more, and a partition for each.
+    /// The list has a node more, and a partition for each.
     #[test]
     fn partitions_in_the_node_list_restrict_where_jobs_run() {
         let node = |name: &str, partition: &str| {
@@ -421,7 +421,7 @@ mod tests {
             compare(("month.txt", &rows.collect::<String>()), Some(("nodes.txt", &nodes))).expect("a log")
         };
         let free = with("a", LOG);
-        assert_eq!((free.machines, free.gpus, free.is_listed), (3, 12, true));
+        assert_eq!((free.nodes, free.gpus, free.is_listed), (3, 12, true));
         assert_eq!(free.groups(GroupBy::All)[0].ares.p90_s, 0);
         assert_eq!(with("gone", LOG).caveats.all().collect::<Vec<_>>(), [(Caveat::Begun, 1)], "it had these machines");
         let none = with("gone", &LOG.replace("|n1\n", "|\n").replace("|n2\n", "|\n"));

@@ -1,6 +1,6 @@
 //! Limits on the input, and the error for a file that cannot be compared.
 
-/// The maximum numbers of jobs and machines in a log.
+/// The maximum numbers of jobs and nodes in a log.
 pub const MAX_JOBS: usize = 2_000_000;
 pub const MAX_MACHINES: usize = 20_000;
 

@@ -1,4 +1,4 @@
-//! The machines of a site, and which of them a job may use: by the list of `scontrol`, and by what ran on them.
+//! The nodes of a site, and which of them a job may use: by the list of `scontrol`, and by what ran on them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
@@ -9,7 +9,7 @@ use crate::resources::{Capacity, Request, UNBOUNDED};
 
 /// Names are numbers in the lists of `Log`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct LoggedMachine {
+struct LoggedNode {
     gpus: u64,
     /// In thousandths.
     cpus: u64,
@@ -24,10 +24,10 @@ struct LoggedMachine {
 
 pub(super) struct Inventory {
     /// By their numbers in `Log::machines`.
-    machines: Vec<LoggedMachine>,
+    nodes: Vec<LoggedNode>,
 }
 
-/// The resources in use on one machine during the scan of the log.
+/// The resources in use on one node during the scan of the log.
 #[derive(Clone, Default)]
 struct Load {
     gpus: u64,
@@ -37,11 +37,11 @@ struct Load {
 }
 
 impl Inventory {
-    /// Every machine that is listed or ran a job. Its capacity is at least its peak usage, since some sites
+    /// Every node that is listed or ran a job. Its capacity is at least its peak usage, since some sites
     /// oversubscribe and others record all memory for each job.
     pub fn of(log: &mut Log, nodes: &[Node<'_>]) -> Self {
-        let listed: Vec<(u32, LoggedMachine)> = nodes.iter().map(|node| listed(log, node)).collect();
-        let mut machines = vec![LoggedMachine::default(); log.machines.names.len()];
+        let listed: Vec<(u32, LoggedNode)> = nodes.iter().map(|node| listed(log, node)).collect();
+        let mut machines = vec![LoggedNode::default(); log.nodes.names.len()];
         for (number, machine) in listed {
             machines[number as usize] = machine;
         }
@@ -59,31 +59,31 @@ impl Inventory {
                 machine.gpu_types.insert(job.got_type);
             }
         }
-        Self { machines }
+        Self { nodes: machines }
     }
 
-    /// A machine that ran nothing and is out of service has no capacity.
+    /// A node that ran nothing and is out of service has no capacity.
     pub fn capacities(&self) -> Vec<Capacity> {
-        let of = |machine: &LoggedMachine| {
-            let is_there = machine.has_run || !machine.is_out;
+        let of = |node: &LoggedNode| {
+            let is_there = node.has_run || !node.is_out;
             let most = |value: u64| if is_there { value.min(u64::from(UNBOUNDED)) as u32 } else { 0 };
-            let (gpus, cpus, mem_mib) = (most(machine.gpus), most(machine.cpus), most(machine.mem_mib));
+            let (gpus, cpus, mem_mib) = (most(node.gpus), most(node.cpus), most(node.mem_mib));
             Capacity { gpus, gpu_type: 0, cpus, mem_mib }
         };
-        self.machines.iter().map(of).collect()
+        self.nodes.iter().map(of).collect()
     }
 
-    /// The machines that a job may use, and whether its GPU type and its constraint had to be ignored.
-    pub fn eligible_machines(&self, log: &Log, job: &JobRecord) -> (Vec<u32>, bool) {
+    /// The nodes that a job may use, and whether its GPU type and its constraint had to be ignored.
+    pub fn eligible_nodes(&self, log: &Log, job: &JobRecord) -> (Vec<u32>, bool) {
         let is_any = log.partitions.name(job.partition).is_empty();
         let any_type = log.gpu_types.name(job.requested_type).is_empty();
-        let serves = |machine: &LoggedMachine| is_any || machine.partitions.contains(&job.partition);
-        let suits = |machine: &LoggedMachine| {
-            (any_type || machine.gpu_types.contains(&job.requested_type)) && machine.meets(log, job.constraint)
+        let serves = |node: &LoggedNode| is_any || node.partitions.contains(&job.partition);
+        let suits = |node: &LoggedNode| {
+            (any_type || node.gpu_types.contains(&job.requested_type)) && node.meets(log, job.constraint)
         };
-        let numbers = |suits: &dyn Fn(&LoggedMachine) -> bool| -> Vec<u32> {
-            let all = (0u32..).zip(&self.machines);
-            all.filter(|(_, machine)| serves(machine) && suits(machine)).map(|(number, _)| number).collect()
+        let numbers = |suits: &dyn Fn(&LoggedNode) -> bool| -> Vec<u32> {
+            let all = (0u32..).zip(&self.nodes);
+            all.filter(|(_, node)| serves(node) && suits(node)).map(|(number, _)| number).collect()
         };
         let exact = numbers(&suits);
         let any = if exact.is_empty() { numbers(&|_| true) } else { Vec::new() };
@@ -92,9 +92,9 @@ impl Inventory {
     }
 }
 
-/// The number and the record of a machine that `scontrol` lists.
-fn listed(log: &mut Log, node: &Node<'_>) -> (u32, LoggedMachine) {
-    let machine = LoggedMachine {
+/// The number and the record of a node that `scontrol` lists.
+fn listed(log: &mut Log, node: &Node<'_>) -> (u32, LoggedNode) {
+    let machine = LoggedNode {
         gpus: node.gpus,
         cpus: node.cpus * 1_000,
         mem_mib: node.mem_mib,
@@ -104,12 +104,12 @@ fn listed(log: &mut Log, node: &Node<'_>) -> (u32, LoggedMachine) {
         is_out: node.is_out,
         has_run: false,
     };
-    (log.machines.intern(node.name), machine)
+    (log.nodes.intern(node.name), machine)
 }
 
 impl Load {
-    /// A job begins on the machine.
-    fn begin(&mut self, job: &JobRecord, machine: &mut LoggedMachine) {
+    /// A job begins on the node.
+    fn begin(&mut self, job: &JobRecord, node: &mut LoggedNode) {
         let has_ended = |Reverse((end_s, _)): &Reverse<(u64, Request)>| *end_s <= job.start_s;
         while let Some(Reverse((_, part))) = self.ends.peek().copied().filter(has_ended) {
             self.ends.pop();
@@ -121,14 +121,14 @@ impl Load {
         self.cpus += u64::from(job.part.cpus);
         self.mem_mib += u64::from(job.part.mem_mib);
         self.ends.push(Reverse((job.end_s.unwrap_or(u64::MAX), job.part)));
-        machine.gpus = machine.gpus.max(self.gpus);
-        machine.cpus = machine.cpus.max(self.cpus);
-        machine.mem_mib = machine.mem_mib.max(self.mem_mib);
+        node.gpus = node.gpus.max(self.gpus);
+        node.cpus = node.cpus.max(self.cpus);
+        node.mem_mib = node.mem_mib.max(self.mem_mib);
     }
 }
 
-impl LoggedMachine {
-    /// Evaluates features joined by `&` or by `|`. Any other constraint matches the machines where such a job ran.
+impl LoggedNode {
+    /// Evaluates features joined by `&` or by `|`. Any other constraint matches the nodes where such a job ran.
     fn meets(&self, log: &Log, constraint: u32) -> bool {
         let text = log.constraints.name(constraint);
         if text.is_empty() || self.features.contains(&constraint) {

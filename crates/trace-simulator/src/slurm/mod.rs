@@ -23,14 +23,14 @@ pub fn sacct_command(from: &str, until: &str) -> String {
     format!("sacct -a -D -X -P -S {from} -E {until} -o {} > month.txt", columns.join(","))
 }
 
-/// Compares a log, and a list of machines if there is one. The first text of each pair names the file in errors.
+/// Compares a log, and a list of nodes if there is one. The first text of each pair names the file in errors.
 pub fn compare(log: (&str, &str), nodes: Option<(&str, &str)>) -> Result<Comparison, InputError> {
     let nodes = nodes.map(|(file, text)| scontrol::read(file, text)).transpose()?;
     let read = sacct::read(log.0, log.1)?;
     if read.jobs.iter().all(|job| job.part.cpus == 0 && job.part.gpus == 0) {
         return Err(InputError::in_log(format!("{} lists no CPUs or GPUs for any job in column AllocTRES", log.0)));
     }
-    if nodes.is_none() && read.machines.names.is_empty() {
+    if nodes.is_none() && read.nodes.names.is_empty() {
         return Err(InputError::in_log(format!(
             "{} has no column NodeList, which is needed when no node list is given",
             log.0

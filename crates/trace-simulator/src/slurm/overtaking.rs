@@ -43,14 +43,14 @@ enum Event {
 pub(super) fn count_overtakes(workload: &Workload, schedule: &Schedule, users: usize) -> Vec<Overtakes> {
     let mut overtakes = vec![Overtakes::default(); users];
     let mut running = vec![0u32; users];
-    // By user and machine set, oldest first.
+    // By user and node set, oldest first.
     let mut waiting: BTreeMap<(usize, usize), BTreeSet<usize>> = BTreeMap::new();
     let mut overlaps: BTreeMap<(usize, usize), bool> = BTreeMap::new();
-    let sets = &workload.machine_sets;
-    let overlap = |a: usize, b: usize| sets[a].iter().any(|machine| sets[b].binary_search(machine).is_ok());
+    let sets = &workload.node_sets;
+    let overlap = |a: usize, b: usize| sets[a].iter().any(|node| sets[b].binary_search(node).is_ok());
     for (_, event, index) in events(workload, schedule) {
         let job = &workload.jobs[index];
-        let (user, set) = (job.submission.user as usize, job.submission.gang.machine_set);
+        let (user, set) = (job.submission.user as usize, job.submission.gang.node_set);
         match event {
             Event::Enqueue => _ = waiting.entry((user, set)).or_default().insert(index),
             Event::Dequeue => {
@@ -100,7 +100,7 @@ fn events(workload: &Workload, schedule: &Schedule) -> Vec<(u64, Event, usize)> 
 fn cause(job: &Job, overtaken: &Job, running: &[u32]) -> Option<Cause> {
     let size = |job: &Job| {
         let gang = job.submission.gang;
-        [gang.per_machine.gpus, gang.per_machine.cpus].map(|each| u64::from(each) * u64::from(gang.machines))
+        [gang.per_machine.gpus, gang.per_machine.cpus].map(|each| u64::from(each) * u64::from(gang.nodes))
     };
     let usage = |job: &Job| running[job.submission.user as usize];
     if size(job) < size(overtaken) {

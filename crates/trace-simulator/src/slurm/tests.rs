@@ -161,8 +161,8 @@ const HEAD: &str = "JobID|User|State|Submit|Eligible|Start|End|Timelimit|AllocTR
 
 fn row(id: &str, state: &str, times: [&str; 4], reason: &str) -> String {
     let times = times.map(|time| if time.len() == 5 { format!("2026-11-03T{time}:00") } else { time.to_owned() });
-    let machine = if times[2] == "Unknown" { ["", "None assigned"] } else { ["cpu=4,gres/gpu=1,node=1", "n1"] };
-    format!("{id}|ann|{state}|{}|01:00:00|{}|{reason}\n", times.join("|"), machine.join("|"))
+    let node = if times[2] == "Unknown" { ["", "None assigned"] } else { ["cpu=4,gres/gpu=1,node=1", "n1"] };
+    format!("{id}|ann|{state}|{}|01:00:00|{}|{reason}\n", times.join("|"), node.join("|"))
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Job traces: reading the tables of jobs and machines, and dividing them into pools.
+//! Job traces: reading the tables of jobs and nodes, and dividing them into pools.
 
 pub(crate) mod pools;
 mod reader;

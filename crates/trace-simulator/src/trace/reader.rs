@@ -1,4 +1,4 @@
-//! Reads lists of jobs and machines: tables with a header, where an empty field is unknown. Errors name the file,
+//! Reads lists of jobs and nodes: tables with a header, where an empty field is unknown. Errors name the file,
 //! the line and the column. The caller opens, unpacks and decodes the files.
 
 use super::table::{Row, Table, TraceError};
@@ -21,7 +21,7 @@ pub struct TraceJob {
 pub struct Trace {
     pub jobs: Vec<TraceJob>,
     pub tenants: Vec<String>,
-    pub machines: Vec<Capacity>,
+    pub nodes: Vec<Capacity>,
     pub types: Vec<String>,
 }
 
@@ -42,7 +42,7 @@ const NODE_COLUMNS: &[&str] = &["name", "gpus", "gpu_type", "cpus", "mem_mib"];
 fn lists(jobs: (&str, &str), nodes: (&str, &str), timed: bool) -> Result<Trace, TraceError> {
     let mut types: Vec<String> = Vec::new();
     let table = Table::find(nodes.0, nodes.1, NODE_COLUMNS, 2)?;
-    let machines = table.rows()?.iter().map(|row| read_machine(row, &mut types)).collect::<Result<Vec<_>, _>>()?;
+    let machines = table.rows()?.iter().map(|row| read_node(row, &mut types)).collect::<Result<Vec<_>, _>>()?;
     if machines.is_empty() {
         let what = "there is no node below the header; list one per line".to_owned();
         return Err(TraceError { file: nodes.0.to_owned(), line: 2, column: "name".to_owned(), what });
@@ -55,10 +55,10 @@ fn lists(jobs: (&str, &str), nodes: (&str, &str), timed: bool) -> Result<Trace, 
     };
     let jobs = table.rows()?.iter().map(read).collect::<Result<Vec<_>, _>>()?;
     let tenants = tenants.names;
-    Ok(Trace { jobs, tenants, machines, types })
+    Ok(Trace { jobs, tenants, nodes: machines, types })
 }
 
-fn read_machine(row: &Row<'_>, types: &mut Vec<String>) -> Result<Capacity, TraceError> {
+fn read_node(row: &Row<'_>, types: &mut Vec<String>) -> Result<Capacity, TraceError> {
     let name = row.text("gpu_type");
     let at = types.iter().position(|known| known == name).unwrap_or_else(|| {
         types.push(name.to_owned());
@@ -95,7 +95,7 @@ fn read_job(row: &Row<'_>, types: &[String], timed: bool) -> Result<TraceJob, Tr
     }
     let milli = if gpus == 0 || milli == 0 { MILLI_PER_GPU } else { milli as u32 };
     let mask = row.text("gpu_type").split('|').filter(|name| !name.is_empty()).fold(0u64, |mask, name| {
-        // The highest bit stands for all types that no machine has: it never fits.
+        // The highest bit stands for all types that no node has: it never fits.
         mask | types.iter().position(|known| known == name).map_or(1 << 63, |at| 1 << at)
     });
     let requested = row.number("requested_s")?;

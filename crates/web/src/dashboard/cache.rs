@@ -24,13 +24,13 @@ const MAX_REFRESH_DELAY: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct PageCache {
     /// Locked during a call, so that a new overview is fetched once.
-    newest: tokio::sync::Mutex<Option<Arc<Snapshot>>>,
+    newest: tokio::sync::Mutex<Option<Arc<CachedOverview>>>,
     next_turn: Mutex<Option<Instant>>,
     pub(super) errors: super::my_jobs::ErrorCache,
 }
 
 /// An overview, and the pages that were made of it.
-pub(super) struct Snapshot {
+pub(super) struct CachedOverview {
     pub overview: v1::Overview,
     pages: Mutex<BTreeMap<String, Arc<OnceCell<Arc<Page>>>>>,
 }
@@ -41,7 +41,7 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl PageCache {
     /// Every viewer makes the call, so that each is authorized. The response is usually "unchanged".
-    pub(super) async fn shared(&self, visit: &PageRequest<'_>) -> Result<Arc<Snapshot>, Problem> {
+    pub(super) async fn shared(&self, visit: &PageRequest<'_>) -> Result<Arc<CachedOverview>, Problem> {
         let call = |rpc: RpcClient| async move {
             let mut newest = self.newest.lock().await;
             let known = newest.as_ref().map(|shared| shared.overview.stamp.clone()).unwrap_or_default();
@@ -49,7 +49,7 @@ impl PageCache {
             let answer = overviews.get_overview(v1::GetOverviewRequest { known }).await?;
             Ok(answer.map(|overview| {
                 newest.take_if(|shared| shared.overview.stamp != overview.stamp);
-                newest.get_or_insert_with(|| Arc::new(Snapshot { overview, pages: Mutex::default() })).clone()
+                newest.get_or_insert_with(|| Arc::new(CachedOverview { overview, pages: Mutex::default() })).clone()
             }))
         };
         visit.rpc.read(call).await
@@ -90,7 +90,7 @@ impl PageCache {
     }
 }
 
-impl Snapshot {
+impl CachedOverview {
     /// A cached page that depends only on the overview.
     pub(super) async fn page(
         self: Arc<Self>,
@@ -124,7 +124,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_cached_page_is_rendered_once_for_all_readers() {
-        let shared = Arc::new(Snapshot { overview: v1::Overview::default(), pages: Mutex::default() });
+        let shared = Arc::new(CachedOverview { overview: v1::Overview::default(), pages: Mutex::default() });
         let made = AtomicU32::new(0);
         for address in ["/", "/map"].repeat(50) {
             let view = |_: &v1::Overview| {

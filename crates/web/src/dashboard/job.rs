@@ -21,7 +21,7 @@ use crate::rpc::RpcClient;
 /// How much of the log's tail the page loads first.
 const LOG_TAIL_BYTES: u32 = 65_536;
 const DOUBLE_CLICK_MS: i64 = 30_000;
-/// Most machines of a gang that are listed.
+/// Most nodes of a gang that are listed.
 const MAX_LISTED_NODES: usize = 64;
 /// Maximum linked array tasks per outcome.
 const MAX_LINKED_TASKS: usize = 100;
@@ -343,8 +343,8 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
         (
             "Snapshots",
             html! {
-                @for snapshot in &job.checkpoint_snapshots {
-                    div { (code(&snapshot.path)) " " (view::describe_snapshot(snapshot, format::now())) }
+                @for version in &job.checkpoint_snapshots {
+                    div { (code(&version.path)) " " (view::describe_checkpoint(version, format::now())) }
                 }
                 @for warning in &job.checkpoint_warnings { div { strong { "Warning: " } (warning) } }
             },

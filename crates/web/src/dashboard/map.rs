@@ -1,4 +1,4 @@
-//! The machines by rack: a cell for each GPU, or in a large cluster for each machine. Cells differ by shape as by colour.
+//! The nodes by rack: a cell for each GPU, or in a large cluster for each node. Cells differ by shape as by colour.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -51,18 +51,18 @@ pub(super) fn class(mark: Mark) -> &'static str {
 pub(super) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Problem> {
     let (at, by_user) = (query.get("at"), query.get("by") == "user");
     let parts = summary::parts(&overview.machines);
-    let chosen = parts.iter().find(|part| part.machines.iter().any(|machine| machine.name == at));
+    let chosen = parts.iter().find(|part| part.machines.iter().any(|node| node.name == at));
     if chosen.is_none() && !at.is_empty() {
         return Err(Problem::not_found(format!("no node is named {at:?}")));
     }
-    let machines = chosen.map_or(&overview.machines[..], |part| part.machines);
-    let (gpus, in_detail) = (Tally::of_gpus(machines), machines.len() <= IN_DETAIL);
+    let nodes = chosen.map_or(&overview.machines[..], |part| part.machines);
+    let (gpus, in_detail) = (Tally::of_gpus(nodes), nodes.len() <= IN_DETAIL);
     let main = html! {
         div.head {
             div {
                 h1 { "Map" @if let Some(part) = chosen { " of " bdi { (part.name) } } }
                 p.soft {
-                    (counted(machines.len() as u64, "node")) " with " (counted(gpus.all(), "GPU")) ". "
+                    (counted(nodes.len() as u64, "node")) " with " (counted(gpus.all(), "GPU")) ". "
                     @if chosen.is_some() { a href="/map" { "All nodes" } }
                     @else if !in_detail { "Choose a rack to see its GPUs." }
                 }
@@ -74,20 +74,20 @@ pub(super) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Probl
                 }
             }
         }
-        section.card aria-label="Nodes" { (picture(overview, machines, by_user)) }
-        @if gpus.all() > 0 { section.card { h2 { "GPUs by type" } (types(machines)) } }
+        section.card aria-label="Nodes" { (picture(overview, nodes, by_user)) }
+        @if gpus.all() > 0 { section.card { h2 { "GPUs by type" } (types(nodes)) } }
         @if !overview.users.is_empty() { section.card { h2 { "GPUs by user" } (users(overview)) } }
     };
     Ok(View { title: "Map".into(), tab: Tab::Map, command: "ares nodes".into(), unix_ms: overview.now_unix_ms, main })
 }
 
-/// The map of these machines, with its legend and its table. Keyboards and screen readers go by the table.
-pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], by_user: bool) -> Markup {
-    let parts = summary::parts(machines);
+/// The map of these nodes, with its legend and its table. Keyboards and screen readers go by the table.
+pub(super) fn picture(overview: &v1::Overview, nodes: &[v1::MachineGlance], by_user: bool) -> Markup {
+    let parts = summary::parts(nodes);
     html! {
-        @if machines.is_empty() {
+        @if nodes.is_empty() {
             p.soft { "No nodes have joined. Run " code { "ares agent" } " to add one." }
-        } @else if machines.len() <= IN_DETAIL {
+        } @else if nodes.len() <= IN_DETAIL {
             div.racks aria-hidden="true" { @for part in &parts { (rack(overview, part, by_user)) } }
             p.legend {
                 "Each cell is a GPU: "
@@ -97,12 +97,12 @@ pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], b
                     }
                     @if overview.users.len() > LETTERS.len() { span { (lettered(LETTERS.len())) "other users" } }
                 }
-                @for (mark, _) in Tally::of_gpus(machines).present().filter(|(mark, _)| !by_user || !mark.is_held()) {
+                @for (mark, _) in Tally::of_gpus(nodes).present().filter(|(mark, _)| !by_user || !mark.is_held()) {
                     span { (cell(mark)) (mark.word()) }
                 }
             }
             (beneath("The map", &["Node", "Rack", "GPU type", "State", "#Held", "#Idle", "#Free", "#Unhealthy", "Jobs"], html! {
-                @for machine in machines { (row_of_machine(overview, machine)) }
+                @for node in nodes { (row_of_node(overview, node)) }
             }))
         } @else {
             svg.patterns aria-hidden="true" { defs {
@@ -115,7 +115,7 @@ pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], b
             div.tiles aria-hidden="true" { @for part in &parts { (tile(part)) } }
             p.legend {
                 "Each cell is a node: "
-                @for (mark, count) in Tally::of_machines(machines).present() {
+                @for (mark, count) in Tally::of_machines(nodes).present() {
                     span {
                         svg viewBox="0 0 10 10" aria-hidden="true" { (filled(mark, "M0 0h10v10H0z")) }
                         (grouped(count)) " " (mark.word())
@@ -160,14 +160,14 @@ impl Holder<'_> {
     }
 }
 
-pub(super) fn holders<'a>(overview: &'a v1::Overview, machine: &v1::MachineGlance, slot: usize) -> Vec<Holder<'a>> {
+pub(super) fn holders<'a>(overview: &'a v1::Overview, node: &v1::MachineGlance, slot: usize) -> Vec<Holder<'a>> {
     let holder = |job: u64, user: u32, share_milli| {
         let user_index = user as usize;
         Some(Holder { job, user_index, user: &overview.users.get(user_index)?.name, share_milli })
     };
-    let shares = machine.shares.iter().filter(|share| share.slot as usize == slot);
+    let shares = node.shares.iter().filter(|share| share.slot as usize == slot);
     let shares: Vec<_> = shares.filter_map(|share| holder(share.job_id, share.user, Some(share.milli))).collect();
-    let whole = || holder(*machine.jobs.get(slot).filter(|job| **job != 0)?, *machine.users.get(slot)?, None);
+    let whole = || holder(*node.jobs.get(slot).filter(|job| **job != 0)?, *node.users.get(slot)?, None);
     if shares.is_empty() { Vec::from_iter(whole()) } else { shares }
 }
 
@@ -180,9 +180,9 @@ pub(super) fn holder_links(holders: &[Holder<'_>]) -> Markup {
 }
 
 /// A shared GPU fills from the bottom, with one band per job.
-fn gpu(overview: &v1::Overview, machine: &v1::MachineGlance, slot: usize, mark: Mark, by_user: bool) -> Markup {
-    let holders = holders(overview, machine, slot);
-    let mut title = format!("GPU #{slot}, {}: {}", summary::gpu_type(machine, slot), mark.word());
+fn gpu(overview: &v1::Overview, node: &v1::MachineGlance, slot: usize, mark: Mark, by_user: bool) -> Markup {
+    let holders = holders(overview, node, slot);
+    let mut title = format!("GPU #{slot}, {}: {}", summary::gpu_type(node, slot), mark.word());
     title.extend(holders.iter().map(|holder| format!("\njob {}{}", holder.job, holder.detail())));
     match holders.as_slice() {
         [] => html! { span class={ "cell " (class(mark)) } title=(title) {} },
@@ -200,7 +200,7 @@ fn gpu(overview: &v1::Overview, machine: &v1::MachineGlance, slot: usize, mark: 
             });
             html! {
                 a class={ "cell bands " (if by_user { "grey" } else { class(mark) }) }
-                    href=(query::of_machine(&machine.name)) tabindex="-1" title=(title) {
+                    href=(query::of_machine(&node.name)) tabindex="-1" title=(title) {
                     svg viewBox={ "0 0 1 " (MILLI_PER_GPU) } preserveAspectRatio="none" { @for (top, holder) in bands {
                         rect class=[by_user.then(|| letter(holder.user_index).0)] y=(top) width="1" height=[holder.share_milli] {}
                     } }
@@ -214,16 +214,16 @@ fn rack(overview: &v1::Overview, part: &Part<'_>, by_user: bool) -> Markup {
     html! {
         div.rack {
             @if !part.machines[0].rack.is_empty() { b { (part.name) } }
-            div.machines { @for machine in part.machines {
+            div.machines { @for node in part.machines {
                 div.machine {
-                    a.name href=(query::of_machine(&machine.name)) tabindex="-1" {
-                        span { (machine.name) } " " small { (type_names(std::slice::from_ref(machine))) }
+                    a.name href=(query::of_machine(&node.name)) tabindex="-1" {
+                        span { (node.name) } " " small { (type_names(std::slice::from_ref(node))) }
                     }
                     span.gpus {
-                        @for (slot, mark) in Mark::of_gpus(machine).enumerate() { (gpu(overview, machine, slot, mark, by_user)) }
-                        @if machine.gpus.is_empty() { small { "no GPUs" } }
-                        @let mark = Mark::of_machine(machine);
-                        @if mark >= Mark::Sick && !Mark::of_gpus(machine).any(|gpu| gpu >= Mark::Sick) {
+                        @for (slot, mark) in Mark::of_gpus(node).enumerate() { (gpu(overview, node, slot, mark, by_user)) }
+                        @if node.gpus.is_empty() { small { "no GPUs" } }
+                        @let mark = Mark::of_machine(node);
+                        @if mark >= Mark::Sick && !Mark::of_gpus(node).any(|gpu| gpu >= Mark::Sick) {
                             small { (mark.word()) }
                         }
                     }
@@ -241,7 +241,7 @@ fn address(part: &Part<'_>) -> String {
     query::address("/map", [("at", part.machines[0].name.as_str())])
 }
 
-/// One shape for each mark, so that ten thousand machines are a few thousand elements.
+/// One shape for each mark, so that ten thousand nodes are a few thousand elements.
 fn tile(part: &Part<'_>) -> Markup {
     let marks: Vec<Mark> = part.machines.iter().map(Mark::of_machine).collect();
     let mut outlines: [String; Mark::ALL.len()] = Default::default();
@@ -273,31 +273,31 @@ fn counts(gpus: &Tally) -> Markup {
     }
 }
 
-fn type_names(machines: &[v1::MachineGlance]) -> String {
-    let names: BTreeSet<&str> = machines.iter().flat_map(|machine| &machine.gpu_types).map(String::as_str).collect();
+fn type_names(nodes: &[v1::MachineGlance]) -> String {
+    let names: BTreeSet<&str> = nodes.iter().flat_map(|node| &node.gpu_types).map(String::as_str).collect();
     Vec::from_iter(names).join(", ")
 }
 
-fn types(machines: &[v1::MachineGlance]) -> Markup {
+fn types(nodes: &[v1::MachineGlance]) -> Markup {
     let rows = html! {
-        @for (name, gpus) in Tally::by_gpu_type(machines) {
+        @for (name, gpus) in Tally::by_gpu_type(nodes) {
             tr { th scope="row" { (name) } td.n { (grouped(gpus.all())) } (counts(&gpus)) }
         }
     };
     table("GPUs by type", &["Type", "#GPUs", "#Held", "#Held but idle", "#Free", "#Unhealthy"], rows)
 }
 
-fn row_of_machine(overview: &v1::Overview, machine: &v1::MachineGlance) -> Markup {
-    let mut jobs: Vec<_> = (0..machine.jobs.len()).flat_map(|slot| holders(overview, machine, slot)).collect();
+fn row_of_node(overview: &v1::Overview, node: &v1::MachineGlance) -> Markup {
+    let mut jobs: Vec<_> = (0..node.jobs.len()).flat_map(|slot| holders(overview, node, slot)).collect();
     jobs.sort_unstable();
     jobs.dedup();
     html! {
         tr {
-            th scope="row" { (format::machine(&machine.name)) }
-            td { (machine.rack) }
-            td { (type_names(std::slice::from_ref(machine))) }
-            td { (Mark::of_machine(machine).word()) }
-            (counts(&Tally::of_gpus(std::slice::from_ref(machine))))
+            th scope="row" { (format::machine(&node.name)) }
+            td { (node.rack) }
+            td { (type_names(std::slice::from_ref(node))) }
+            td { (Mark::of_machine(node).word()) }
+            (counts(&Tally::of_gpus(std::slice::from_ref(node))))
             td.text { (holder_links(&jobs)) }
         }
     }

@@ -178,7 +178,7 @@ fn own(view: View) -> Arc<Page> {
     Arc::new(Page::of(&view))
 }
 
-/// The address of the job or task with this id, or else of the machine with this name.
+/// The address of the job or task with this id, or else of the node with this name.
 fn found(typed: &str) -> String {
     match Route::of_job(typed) {
         _ if typed.is_empty() => "/".to_owned(),

@@ -1,4 +1,4 @@
-//! One machine: its GPUs with what holds them, and the links between them.
+//! One node: its GPUs with what holds them, and the links between them.
 
 use std::f64::consts::TAU;
 
@@ -72,8 +72,8 @@ fn described(node: &v1::Node) -> Markup {
     ])
 }
 
-fn mark(machine: &v1::MachineGlance, slot: usize) -> Mark {
-    Mark::of_gpus(machine).nth(slot).unwrap_or(Mark::Gone)
+fn mark(node: &v1::MachineGlance, slot: usize) -> Mark {
+    Mark::of_gpus(node).nth(slot).unwrap_or(Mark::Gone)
 }
 
 fn gpus(overview: &v1::Overview, machine: &v1::MachineGlance, node: &v1::Node) -> Markup {
@@ -103,7 +103,7 @@ fn link(links: &v1::MachineLinks, one: usize, other: usize) -> String {
 }
 
 /// The GPUs in a circle, with a line for their NVLinks.
-fn linked(machine: &v1::MachineGlance, links: &v1::MachineLinks) -> Markup {
+fn linked(node: &v1::MachineGlance, links: &v1::MachineLinks) -> Markup {
     let gpus = links.gpus as usize;
     let place = |slot: usize| {
         let (sin, cos) = (TAU * (slot as f64 + 0.5) / gpus as f64).sin_cos();
@@ -136,7 +136,7 @@ fn linked(machine: &v1::MachineGlance, links: &v1::MachineLinks) -> Markup {
             }
             @for slot in 0..gpus {
                 @let (x, y) = place(slot);
-                circle class=(map::class(mark(machine, slot))) cx=(x) cy=(y) r="18" {}
+                circle class=(map::class(mark(node, slot))) cx=(x) cy=(y) r="18" {}
                 text x=(x) y=(y) { (slot) }
             }
         }

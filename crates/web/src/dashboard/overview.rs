@@ -114,7 +114,7 @@ mod tests {
 
     const HOSTILE: &str = "\"'><img/src=x>";
 
-    fn cluster(machines: usize) -> v1::Overview {
+    fn cluster(nodes: usize) -> v1::Overview {
         let machine = |nth: usize| v1::MachineGlance {
             rack: format!("{HOSTILE}{}", nth / 32),
             trouble: if nth.is_multiple_of(7) { HOSTILE.to_owned() } else { String::new() },
@@ -127,7 +127,7 @@ mod tests {
         let point = |minute: i64| v1::TrendPoint { unix_ms: 1_800_000_000_000 + minute * 60_000, ..Default::default() };
         v1::Overview {
             now_unix_ms: 1_800_000_000_000,
-            machines: (0..machines).map(machine).collect(),
+            machines: (0..nodes).map(machine).collect(),
             users: vec![v1::UserGlance { name: HOSTILE.into(), gpus: 1, gpus_milli: 1_000 }],
             waiting: Some(v1::JobsGlance { count: 1, first: vec![job], next_page: HOSTILE.into() }),
             trend: (0..1_441).map(point).collect(),

@@ -15,7 +15,7 @@ const MAX_GROUP_NODES: usize = 32;
 /// With more racks, the map is not grouped by rack.
 const MAX_RACKS: usize = 512;
 
-/// What a cell of the map shows, for a GPU or for a whole machine.
+/// What a cell of the map shows, for a GPU or for a whole node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mark {
     Held,
@@ -48,10 +48,10 @@ impl Mark {
     ];
 
     /// By slot.
-    pub fn of_gpus(machine: &v1::MachineGlance) -> impl Iterator<Item = Self> {
-        (0..).zip(machine.gpus()).map(|(slot, state)| match state {
-            GpuState::Held if machine.idle_slots.contains(&slot) => Mark::Idle,
-            GpuState::Held if machine.shares.iter().any(|share| share.slot == slot) => Mark::Shared,
+    pub fn of_gpus(node: &v1::MachineGlance) -> impl Iterator<Item = Self> {
+        (0..).zip(node.gpus()).map(|(slot, state)| match state {
+            GpuState::Held if node.idle_slots.contains(&slot) => Mark::Idle,
+            GpuState::Held if node.shares.iter().any(|share| share.slot == slot) => Mark::Shared,
             GpuState::Held => Mark::Held,
             GpuState::Free => Mark::Free,
             GpuState::SetAside => Mark::SetAside,
@@ -67,13 +67,13 @@ impl Mark {
     }
 
     /// Problems take precedence over usage.
-    pub fn of_machine(machine: &v1::MachineGlance) -> Self {
-        let has = |state| machine.gpus().any(|its| its == state);
-        match machine.leases > 0 || has(GpuState::Held) {
-            _ if machine.silent => Mark::Silent,
-            _ if machine.out => Mark::Out,
-            _ if !machine.trouble.is_empty() => Mark::Sick,
-            _ if !machine.idle_slots.is_empty() => Mark::Idle,
+    pub fn of_machine(node: &v1::MachineGlance) -> Self {
+        let has = |state| node.gpus().any(|its| its == state);
+        match node.leases > 0 || has(GpuState::Held) {
+            _ if node.silent => Mark::Silent,
+            _ if node.out => Mark::Out,
+            _ if !node.trouble.is_empty() => Mark::Sick,
+            _ if !node.idle_slots.is_empty() => Mark::Idle,
             true if has(GpuState::Free) || has(GpuState::SetAside) => Mark::Partly,
             true => Mark::Held,
             false if has(GpuState::SetAside) => Mark::SetAside,
@@ -97,24 +97,24 @@ impl Mark {
     }
 }
 
-/// GPUs or machines by their marks.
+/// GPUs or nodes by their marks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally([u64; Mark::ALL.len()]);
 
 impl Tally {
-    pub fn of_gpus(machines: &[v1::MachineGlance]) -> Self {
-        Self::of(machines.iter().flat_map(Mark::of_gpus))
+    pub fn of_gpus(nodes: &[v1::MachineGlance]) -> Self {
+        Self::of(nodes.iter().flat_map(Mark::of_gpus))
     }
 
-    pub fn of_machines(machines: &[v1::MachineGlance]) -> Self {
-        Self::of(machines.iter().map(Mark::of_machine))
+    pub fn of_machines(nodes: &[v1::MachineGlance]) -> Self {
+        Self::of(nodes.iter().map(Mark::of_machine))
     }
 
-    pub(super) fn by_gpu_type(machines: &[v1::MachineGlance]) -> BTreeMap<&str, Self> {
+    pub(super) fn by_gpu_type(nodes: &[v1::MachineGlance]) -> BTreeMap<&str, Self> {
         let mut types: BTreeMap<&str, Self> = BTreeMap::new();
-        for machine in machines {
-            for (slot, mark) in Mark::of_gpus(machine).enumerate() {
-                types.entry(gpu_type(machine, slot)).or_default().0[mark as usize] += 1;
+        for node in nodes {
+            for (slot, mark) in Mark::of_gpus(node).enumerate() {
+                types.entry(gpu_type(node, slot)).or_default().0[mark as usize] += 1;
             }
         }
         types
@@ -146,8 +146,8 @@ impl Tally {
     }
 }
 
-pub(super) fn gpu_type(machine: &v1::MachineGlance, slot: usize) -> &str {
-    machine.gpu_types.get(slot).or(machine.gpu_types.last()).map_or("", String::as_str)
+pub(super) fn gpu_type(node: &v1::MachineGlance, slot: usize) -> &str {
+    node.gpu_types.get(slot).or(node.gpu_types.last()).map_or("", String::as_str)
 }
 
 /// `1 node`, `1,200 nodes`.
@@ -166,8 +166,8 @@ fn are(count: u64) -> &'static str {
 
 /// The cluster in one sentence. Its numbers of GPUs add up to all of them.
 pub fn sentence(overview: &v1::Overview) -> String {
-    let machines = &overview.machines;
-    let silent = machines.iter().filter(|machine| machine.silent).count() as u64;
+    let nodes = &overview.machines;
+    let silent = nodes.iter().filter(|node| node.silent).count() as u64;
     let silent = (silent > 0).then(|| format!("{} {} unreachable", counted(silent, "node"), are(silent)));
     let clauses: Vec<String> =
         [Some(of_gpus(overview)), silent, Some(of_queue(overview))].into_iter().flatten().collect();
@@ -176,16 +176,16 @@ pub fn sentence(overview: &v1::Overview) -> String {
 }
 
 fn of_gpus(overview: &v1::Overview) -> String {
-    let (machines, gpus) = (&overview.machines, Tally::of_gpus(&overview.machines));
-    if machines.is_empty() {
+    let (nodes, gpus) = (&overview.machines, Tally::of_gpus(&overview.machines));
+    if nodes.is_empty() {
         return "No nodes have joined".to_owned();
     }
     if gpus.all() == 0 {
         let running = overview.running.as_ref().map_or(0, |running| running.count);
         let (jobs, run) = (counted(running, "job"), if running == 1 { "is running" } else { "are running" });
-        return format!("{jobs} {run} on {} without GPUs", counted(machines.len() as u64, "node"));
+        return format!("{jobs} {run} on {} without GPUs", counted(nodes.len() as u64, "node"));
     }
-    let sick_on = machines.iter().filter(|machine| machine.gpus().any(|gpu| gpu == GpuState::Sick)).count();
+    let sick_on = nodes.iter().filter(|node| node.gpus().any(|gpu| gpu == GpuState::Sick)).count();
     let sick = match gpus.count(Mark::Sick) {
         1 => "unhealthy".to_owned(),
         _ => format!("unhealthy on {}", counted(sick_on as u64, "node")),
@@ -236,19 +236,19 @@ pub(super) fn minutes(minutes: u64) -> String {
     }
 }
 
-/// Machines that stand together on the map.
+/// Nodes that stand together on the map.
 pub struct Part<'a> {
     /// The rack's name, or those of the first and last node.
     pub name: String,
     pub machines: &'a [v1::MachineGlance],
 }
 
-/// The racks; large ones, and machines without one, in several parts.
-pub fn parts(machines: &[v1::MachineGlance]) -> Vec<Part<'_>> {
-    let racks = || machines.chunk_by(|one, next| one.rack == next.rack);
-    let run = |machines| Part { name: span_of(machines), machines };
+/// The racks; large ones, and nodes without one, in several parts.
+pub fn parts(nodes: &[v1::MachineGlance]) -> Vec<Part<'_>> {
+    let racks = || nodes.chunk_by(|one, next| one.rack == next.rack);
+    let run = |nodes| Part { name: span_of(nodes), machines: nodes };
     if racks().count() > MAX_RACKS {
-        return machines.chunks(MAX_GROUP_NODES).map(run).collect();
+        return nodes.chunks(MAX_GROUP_NODES).map(run).collect();
     }
     let mut parts = Vec::new();
     for rack in racks() {
@@ -257,34 +257,35 @@ pub fn parts(machines: &[v1::MachineGlance]) -> Vec<Part<'_>> {
             name if rack.len() <= MAX_RACK_NODES => parts.push(Part { name: name.to_owned(), machines: rack }),
             name => {
                 let numbered = (1..).zip(rack.chunks(MAX_RACK_NODES));
-                parts.extend(numbered.map(|(nth, machines)| Part { name: format!("{name}, part {nth}"), machines }));
+                parts
+                    .extend(numbered.map(|(nth, nodes)| Part { name: format!("{name}, part {nth}"), machines: nodes }));
             }
         }
     }
     parts
 }
 
-fn span_of(machines: &[v1::MachineGlance]) -> String {
-    match machines {
+fn span_of(nodes: &[v1::MachineGlance]) -> String {
+    match nodes {
         [first, .., last] => format!("{} to {}", first.name, last.name),
         few => few.iter().map(|only| only.name.as_str()).collect(),
     }
 }
 
 /// Nodes that need attention: silent, then faulty, then out of service.
-pub fn troubled(machines: &[v1::MachineGlance]) -> Vec<&v1::MachineGlance> {
-    let mut found: Vec<_> = machines.iter().filter(|machine| machine.silent || !machine.trouble.is_empty()).collect();
-    found.sort_by_key(|machine| (machine.out, !machine.silent));
+pub fn troubled(nodes: &[v1::MachineGlance]) -> Vec<&v1::MachineGlance> {
+    let mut found: Vec<_> = nodes.iter().filter(|node| node.silent || !node.trouble.is_empty()).collect();
+    found.sort_by_key(|node| (node.out, !node.silent));
     found
 }
 
-/// What is wrong with a machine; empty if all is well.
-pub fn trouble(machine: &v1::MachineGlance) -> String {
-    let silence = match machine.leases {
+/// What is wrong with a node; empty if all is well.
+pub fn trouble(node: &v1::MachineGlance) -> String {
+    let silence = match node.leases {
         0 => "its agent is not responding".to_owned(),
         leases => format!("its agent is not responding, which affects {}", counted(leases.into(), "job")),
     };
-    let parts = [machine.silent.then_some(&*silence), Some(&*machine.trouble).filter(|text| !text.is_empty())];
+    let parts = [node.silent.then_some(&*silence), Some(&*node.trouble).filter(|text| !text.is_empty())];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
@@ -300,12 +301,12 @@ pub(super) mod tests {
         v1::MachineGlance { name: name.to_owned(), gpus, silent, out, ..Default::default() }
     }
 
-    fn sentence_for(machines: &[&[GpuState]], count: u64, starts_in_ms: &[i64]) -> String {
+    fn sentence_for(nodes: &[&[GpuState]], count: u64, starts_in_ms: &[i64]) -> String {
         const NOW: i64 = 1_800_000_000_000;
         let job = |ms: &i64| v1::Job { latest_start_unix_ms: if *ms < 0 { 0 } else { NOW + ms }, ..Default::default() };
         let waiting = v1::JobsGlance { count, first: starts_in_ms.iter().map(job).collect(), ..Default::default() };
-        let machines = machines.iter().map(|gpus| machine("n", gpus)).collect();
-        sentence(&v1::Overview { now_unix_ms: NOW, machines, waiting: Some(waiting), ..Default::default() })
+        let nodes = nodes.iter().map(|gpus| machine("n", gpus)).collect();
+        sentence(&v1::Overview { now_unix_ms: NOW, machines: nodes, waiting: Some(waiting), ..Default::default() })
     }
 
     #[test]
@@ -346,10 +347,10 @@ pub(super) mod tests {
                 rack: nth.checked_div(in_rack).map(|rack| format!("r{rack}")).unwrap_or_default(),
                 ..machine(&format!("n{nth}"), &[])
             };
-            let machines: Vec<_> = (0..10_000).map(racked).collect();
-            let parts = parts(&machines);
+            let nodes: Vec<_> = (0..10_000).map(racked).collect();
+            let parts = parts(&nodes);
             assert_eq!((parts.len(), parts[0].name.as_str()), (count, first));
-            assert!(parts.iter().flat_map(|part| part.machines).eq(&machines));
+            assert!(parts.iter().flat_map(|part| part.machines).eq(&nodes));
         }
     }
 }

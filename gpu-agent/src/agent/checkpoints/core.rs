@@ -14,7 +14,7 @@ use super::surplus::{self, Conditions, Expiry, SurplusCopy};
 
 /// After this long without the leader, a job on one node saves without it.
 const LOCAL_SAVE_DELAY_MS: u64 = 2_000;
-/// After this long without the leader, a gang continues without a snapshot.
+/// After this long without the leader, a gang continues without a version.
 const GANG_TIMEOUT_MS: u64 = 10_000;
 const MAX_CONCURRENT_PULLS: usize = 4;
 pub const SEAL_RETRY_INTERVAL_MS: u64 = 5_000;
@@ -197,7 +197,7 @@ impl Core {
         }
     }
 
-    /// The attempts whose end must not be reported before a sync, or the next attempt could miss their last snapshot.
+    /// The attempts whose end must not be reported before a sync, or the next attempt could miss their last version.
     pub fn unreported(&self) -> BTreeSet<u64> {
         let has_synced = self.max_bytes.is_some();
         self.copies
@@ -207,7 +207,7 @@ impl Core {
             .collect()
     }
 
-    /// Whether the attempt is paused for a snapshot.
+    /// Whether the attempt is paused for a version.
     pub fn is_waiting(&self, token: u64) -> bool {
         let is_awaited =
             |request: &Request| request.response.is_none() && request.shard.persist() != PersistTrigger::Interval;
@@ -371,7 +371,7 @@ impl Core {
     }
 
     /// Call this after each event. `open` has the newest checkpoint of each attempt, with its response, if that
-    /// [`is_open`]. It must be read after the event: a snapshot is consistent only if the job was still waiting when the
+    /// [`is_open`]. It must be read after the event: a version is consistent only if the job was still waiting when the
     /// last shard was captured. `offline_ms` is how long syncs have been without a reply.
     pub fn step(&mut self, open: Vec<(v1::Shard, Option<Response>)>, offline_ms: u64) -> Vec<Action> {
         let mut previous = std::mem::take(&mut self.requests);
@@ -470,7 +470,7 @@ impl Core {
 
     fn start_operations(&mut self) {
         let unsealed = self.copies.values().filter(|copy| copy.shard.digest.is_empty());
-        // Slow retries must not starve a new snapshot.
+        // Slow retries must not starve a new version.
         let untried = unsealed.clone().filter(|copy| copy.retry.is_none());
         let due = untried.chain(unsealed.filter(|copy| copy.retry.is_some_and(|retry| retry.is_due)));
         for shard in due.map(|copy| copy.shard.clone()).collect::<Vec<_>>() {

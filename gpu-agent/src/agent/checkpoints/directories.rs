@@ -1,6 +1,6 @@
 //! Tracks the checkpoint files in attempts' work directories, so that they can be deleted once they are superseded.
 //!
-//! Each such attempt has a list, `checkpoint-files/TOKEN-JOB`, of the files that its last snapshot copied. The list is
+//! Each such attempt has a list, `checkpoint-files/TOKEN-JOB`, of the files that its last version copied. The list is
 //! empty if a checkpoint was only restored there; the attempt's manifest names those files. Lists are not synced, since
 //! a lost one only keeps files for longer.
 //!

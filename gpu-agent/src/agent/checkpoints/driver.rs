@@ -10,7 +10,7 @@ use proto::{Client, Error, v1};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, block_in_place};
 use tonic::Code;
-use vocabulary::checkpoint::is_snapshot_path;
+use vocabulary::checkpoint::is_checkpoint_path;
 
 use super::core::{Action, Core, Key, OperationError, SEAL_RETRY_INTERVAL_MS, is_open, key_of};
 use super::input_copies::{InputAction, InputCopies};
@@ -247,7 +247,7 @@ impl Driver {
 
     /// `None` if the request is invalid, or an agent of 0.2.0 or earlier started the attempt.
     fn shard(&self, token: u64, checkpoint: &Checkpoint) -> Option<v1::Shard> {
-        let request = checkpoint.snapshot.as_ref().filter(|request| is_snapshot_path(&request.path))?;
+        let request = checkpoint.snapshot.as_ref().filter(|request| is_checkpoint_path(&request.path))?;
         let persists = self.attempts.path_to_capture(token).is_some();
         let persist = if persists { v1::PersistTrigger::Request } else { v1::PersistTrigger::None }.into();
         Some(v1::Shard {

@@ -1,6 +1,6 @@
-//! Managed checkpoints: captures the snapshots that jobs request, keeps the copies that the leader assigns, and restores
+//! Managed checkpoints: captures the versions that jobs request, keeps the copies that the leader assigns, and restores
 //! them. [`core`] decides, `driver` runs its loop, and `store` has the files. The same loop keeps `input_copies`.
-//! For a job with `--persist`, `watcher` requests the snapshots.
+//! For a job with `--persist`, `watcher` requests the versions.
 
 pub mod core;
 mod directories;
@@ -70,7 +70,7 @@ impl Checkpoints {
         Ok(Self { events, summary, store, attempts, runtime: runtime.clone() })
     }
 
-    /// Starts taking snapshots, if the attempt has a persistent directory. Blocks on the disk.
+    /// Starts taking versions, if the attempt has a persistent directory. Blocks on the disk.
     pub fn watch(&self, token: u64) -> io::Result<()> {
         if self.attempts.path_to_capture(token).is_none() {
             return Ok(());
@@ -89,7 +89,7 @@ impl Checkpoints {
         self.runtime.spawn(async move { directories.has_unsaved_files(token).await }).await.unwrap_or(false)
     }
 
-    /// The attempt's log has an open request for a snapshot.
+    /// The attempt's log has an open request for a version.
     pub fn poll(&self, token: u64) {
         let _ = self.events.send(Event::Poll(token));
     }
@@ -105,7 +105,7 @@ impl Checkpoints {
         }
     }
 
-    /// Whether a reboot would lose a snapshot.
+    /// Whether a reboot would lose a version.
     pub fn is_sealing(&self) -> bool {
         self.summary.borrow().is_sealing
     }
@@ -115,7 +115,7 @@ impl Checkpoints {
         self.summary.borrow().has_surplus
     }
 
-    /// Whether one of these attempts has saved a snapshot that the cluster may not know.
+    /// Whether one of these attempts has saved a version that the cluster may not know.
     pub fn has_unreported(&self, tokens: &[u64]) -> bool {
         tokens.iter().any(|token| self.summary.borrow().unreported.contains(token))
     }
@@ -141,7 +141,7 @@ impl Checkpoints {
         }
     }
 
-    /// Merges all shards of the attempt's snapshot into its staged work directory. The lowest rank that wrote a file
+    /// Merges all shards of the attempt's version into its staged work directory. The lowest rank that wrote a file
     /// wins a name conflict.
     pub async fn restore(
         &self,

@@ -212,7 +212,7 @@ impl Store {
 
     /// Calls `suspect` if another node's copy seems corrupt.
     pub async fn run(&self, operation: Operation, suspect: impl Fn()) -> Result<v1::Shard, OperationError> {
-        // A periodic snapshot has missed its moment by then, and the next one follows soon.
+        // A periodic version has missed its moment by then, and the next one follows soon.
         let is_periodic =
             matches!(&operation, Operation::Capture { shard, .. } if shard.persist() == PersistTrigger::Interval);
         let mut tries = if is_periodic { MAX_TRIES } else { 1 };
@@ -240,7 +240,7 @@ impl Store {
             Operation::Capture { shard, max_bytes } => {
                 let key = key_of(shard);
                 let saved = block_in_place(|| self.directories.track(key.0, shard.job_id)).ok();
-                return match self.trees.snapshot(key.0, &shard.path, &name_of(key), *max_bytes, saved).await {
+                return match self.trees.save_version(key.0, &shard.path, &name_of(key), *max_bytes, saved).await {
                     Err(TreeError::NotFound(_)) => Ok(v1::Shard { is_empty: true, ..shard.clone() }),
                     bytes => Ok(v1::Shard { bytes: bytes?, ..shard.clone() }),
                 };

@@ -13,7 +13,7 @@ use crate::agent::data_dir::retention::DAY_MS;
 /// As long as the checkpoint of an unsuccessful job is kept.
 pub(super) const KEEP_MS: u64 = 7 * 24 * 3_600_000;
 /// As many as the cluster keeps of one job. A leader of release 0.4.0 calls nothing obsolete, so each save adds one.
-pub const MAX_SNAPSHOTS_PER_JOB: usize = 6;
+pub const MAX_VERSIONS_PER_JOB: usize = 6;
 
 const EVICTION_INTERVAL_MS: u64 = 10_000;
 
@@ -35,17 +35,17 @@ pub(super) struct SurplusCopy {
 
 /// The copies to delete. `copies` are oldest first, and `needed_bytes` is the space to keep for the next checkpoint.
 pub(super) fn select_evictions(copies: &[SurplusCopy], needed_bytes: u64, conditions: Conditions) -> Vec<Key> {
-    let mut snapshots_of_job = BTreeMap::<u64, BTreeSet<(u64, u64)>>::new();
+    let mut versions_of_job = BTreeMap::<u64, BTreeSet<(u64, u64)>>::new();
     for copy in copies {
-        snapshots_of_job.entry(copy.job_id).or_default().insert((copy.key.0, copy.key.1));
+        versions_of_job.entry(copy.job_id).or_default().insert((copy.key.0, copy.key.1));
     }
     let (mut spare_bytes, mut evicted) = (conditions.spare_bytes, Vec::new());
     for copy in copies {
-        let this_and_newer = snapshots_of_job[&copy.job_id].range((copy.key.0, copy.key.1)..).count();
+        let this_and_newer = versions_of_job[&copy.job_id].range((copy.key.0, copy.key.1)..).count();
         let has_expired = conditions.now_ms >= copy.since_ms.saturating_add(KEEP_MS);
         // A job's newest copy may be its last, so it goes only for space that is missing now.
         let wanted_bytes = if this_and_newer == 1 { 0 } else { needed_bytes };
-        if has_expired || this_and_newer > MAX_SNAPSHOTS_PER_JOB || spare_bytes <= wanted_bytes {
+        if has_expired || this_and_newer > MAX_VERSIONS_PER_JOB || spare_bytes <= wanted_bytes {
             spare_bytes = spare_bytes.saturating_add(copy.bytes);
             evicted.push(copy.key);
         }

@@ -1,7 +1,7 @@
 //! Decides when a running attempt's persistent directory is captured.
 //!
-//! A task for each attempt probes the directory at intervals, and requests a snapshot when it has changed and is quiet.
-//! The longer no snapshot succeeds, the more writing counts as quiet. Any node of a gang may ask; the others then capture
+//! A task for each attempt probes the directory at intervals, and requests a checkpoint version when it has changed and is quiet.
+//! The longer no checkpoint version succeeds, the more writing counts as quiet. Any node of a gang may ask; the others then capture
 //! their shards at once or refuse, and the caller confirms that its own files have not changed meanwhile.
 
 use std::collections::BTreeMap;
@@ -19,13 +19,13 @@ use super::driver::Event;
 use crate::agent::data_dir::attempts::Attempts;
 use crate::worker::transfer::{Activity, Moment, Probe, Tolerance};
 
-/// The interval starts short, since a young attempt has no snapshot yet, and grows with its age.
+/// The interval starts short, since a young attempt has no version yet, and grows with its age.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_INTERVAL: Duration = Duration::from_secs(45);
-/// After a probe that found the directory busy, or a snapshot that failed.
+/// After a probe that found the directory busy, or a version that failed.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(3);
 const SMALL_FILES_AFTER: Duration = Duration::from_secs(30);
-/// Longer than nearly any save, because a snapshot in the middle of one has an incomplete checkpoint.
+/// Longer than nearly any save, because a version in the middle of one has an incomplete checkpoint.
 const ANYTHING_AFTER: Duration = Duration::from_secs(600);
 /// In the attempt's directory.
 const SURVEY_FILE: &str = "survey";
@@ -34,7 +34,7 @@ const SURVEY_FILE: &str = "survey";
 struct Pace {
     /// The end of the last capture, whoever asked for it.
     captured: Option<Instant>,
-    /// Since when a snapshot has been due.
+    /// Since when a version has been due.
     due_since: Option<Instant>,
     /// The sequence number of this node's last request.
     requested: u64,
@@ -75,7 +75,7 @@ impl Watchers {
         self.attempts.dir(token).join(SURVEY_FILE)
     }
 
-    /// The condition for capturing this shard of a periodic snapshot.
+    /// The condition for capturing this shard of a periodic version.
     pub fn moment(&self, (token, sequence, _): Key) -> Moment {
         let is_caller = self.with_pace(token, |pace| pace.requested == sequence);
         Moment::Quiet { tolerance: self.tolerance(token), survey: is_caller.then(|| self.survey_file(token)) }
@@ -146,7 +146,7 @@ impl Watchers {
         }
     }
 
-    /// Returns whether the snapshot was taken.
+    /// Returns whether the version was taken.
     async fn request(&self, token: u64, events: &mpsc::WeakUnboundedSender<Event>) -> bool {
         // As with `ares checkpoint done`, the clock orders the requests of different nodes.
         let now_us = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;

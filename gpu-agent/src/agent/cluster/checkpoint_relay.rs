@@ -1,5 +1,5 @@
 //! Relays the checkpoints in each attempt's [`CheckpointLog`] to the cluster: in the background, and always before the
-//! attempt's end is reported. Requests for snapshots are passed to [`Checkpoints`].
+//! attempt's end is reported. Requests for versions are passed to [`Checkpoints`].
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

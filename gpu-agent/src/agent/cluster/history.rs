@@ -177,7 +177,7 @@ impl History {
             None => (self.settled(&lease)?, wall_ms()),
         };
         let newest = CheckpointLog::in_dir(&self.attempts.dir(token)).newest().unwrap_or_default();
-        // Snapshots are reported with the node's copies.
+        // Checkpoint versions are reported with the node's copies.
         let newest = newest.filter(|(it, response)| {
             it.snapshot.is_none() || matches!(response, Some(Response::Unmanaged | Response::Replicated))
         });

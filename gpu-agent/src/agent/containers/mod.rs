@@ -214,7 +214,7 @@ impl Containers {
         }
     }
 
-    /// Call this after a start that failed through the machine's fault.
+    /// Call this after a start that failed through the node's fault.
     pub fn request_recheck(&self, token: u64) {
         if self.wants(token) {
             self.0.doubted.notify_one();
@@ -357,7 +357,7 @@ impl Containers {
     fn made(&self, token: u64, image: &str, body: &v1::JobBody) -> Result<ContainerRoot, Failure> {
         // A replica of an earlier release may have accepted it.
         if let Some(why) = proto::image::fault(&body.image) {
-            return Err(Failure { node_fault: false, in_vain: true, why: format!("image: {why}") });
+            return Err(Failure { node_fault: false, is_permanent: true, why: format!("image: {why}") });
         }
         self.await_first_probe(token);
         let program = self.state().program.clone();
@@ -366,12 +366,12 @@ impl Containers {
         let held = self.hold(&*program, token, image, &self.shown(body)).and_then(root);
         held.map_err(|stderr| {
             self.end(token);
-            let is_machines = self.try_out(&*program).is_err();
-            if is_machines {
+            let is_node_fault = self.try_out(&*program).is_err();
+            if is_node_fault {
                 self.0.doubted.notify_one();
             }
             let why = format!("{} failed to create a container from image {image}: {stderr}", program.kind().as_str());
-            Failure { node_fault: is_machines, in_vain: false, why }
+            Failure { node_fault: is_node_fault, is_permanent: false, why }
         })
     }
 
@@ -422,7 +422,7 @@ impl Containers {
         loop {
             let Err(stderr) = program.fetch(image, &is_wanted) else { return Ok(()) };
             let failure = pull_errors::classify(image, &stderr);
-            let is_over = failure.node_fault || failure.in_vain || !is_wanted();
+            let is_over = failure.node_fault || failure.is_permanent || !is_wanted();
             let Some(wait_s) = waits.next().filter(|_| !is_over) else { return Err(failure) };
             tracing::warn!(image, wait_s, "{}; retrying the pull", failure.why);
             std::thread::sleep(Duration::from_secs(wait_s));

@@ -34,9 +34,9 @@ const MAX_MESSAGE_CHARS: usize = 300;
 pub fn classify(image: &str, stderr: &str) -> Failure {
     let words = stderr.to_lowercase();
     let has = |signs: &[&str]| signs.iter().any(|sign| words.contains(sign));
-    let in_vain = has(&JOB_ERRORS) && !has(&NETWORK_ERRORS);
-    let node_fault = has(&NODE_ERRORS) && !in_vain;
-    Failure { node_fault, in_vain, why: format!("image {image} can't be pulled: {}", last(stderr)) }
+    let is_permanent = has(&JOB_ERRORS) && !has(&NETWORK_ERRORS);
+    let node_fault = has(&NODE_ERRORS) && !is_permanent;
+    Failure { node_fault, is_permanent, why: format!("image {image} can't be pulled: {}", last(stderr)) }
 }
 
 /// The tail of an error message, on one line. Runtimes put the cause last.
@@ -55,8 +55,8 @@ mod tests {
     #[test]
     fn pull_errors_are_classified_as_permanent_transient_or_node_faults() {
         let judge = |stderr: &str| {
-            let Failure { node_fault, in_vain, .. } = classify("debian:99", stderr);
-            (node_fault, in_vain)
+            let Failure { node_fault, is_permanent, .. } = classify("debian:99", stderr);
+            (node_fault, is_permanent)
         };
         for stderr in [
             "Error: initializing source docker://debian:99: reading manifest 99 in docker.io/library/debian: manifest unknown",

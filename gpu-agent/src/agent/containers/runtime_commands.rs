@@ -42,7 +42,7 @@ impl RuntimeKind {
         }
     }
 
-    /// Whether this machine has the program.
+    /// Whether this node has the program.
     pub fn is_installed(self) -> bool {
         let path = std::env::var_os("PATH").unwrap_or_default();
         std::env::split_paths(&path).any(|dir| dir.join(self.as_str()).is_file())

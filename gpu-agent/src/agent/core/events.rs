@@ -8,7 +8,7 @@ use super::readiness::ProbeOutcome;
 use crate::agent::containers::RuntimeKind;
 use crate::preflight::requirements::UnmetRequirement;
 
-/// What a registration reports of this machine's attempts.
+/// What a registration reports of this node's attempts.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AttemptListing {
     pub running: Vec<v1::RunningPart>,
@@ -82,12 +82,12 @@ pub enum Event {
         local: u32,
         rank: RankState,
     },
-    /// The attempt does not start here, since this machine lacks what it needs.
+    /// The attempt does not start here, since this node lacks what it needs.
     Lacks {
         token: u64,
         lack: UnmetRequirement,
     },
-    /// Ranks that wait at the barrier can't reach the machine of rank 0.
+    /// Ranks that wait at the barrier can't reach the node of rank 0.
     Apart {
         token: u64,
         why: String,

@@ -121,92 +121,92 @@ mod tests {
 
     use super::*;
 
-    fn keeper() -> LeaseTracker {
-        let mut keeper = LeaseTracker::default();
-        let first = keeper.beat(1_000);
-        keeper.acked(first, &[], 1_000);
-        keeper
+    fn lease_tracker() -> LeaseTracker {
+        let mut lease_tracker = LeaseTracker::default();
+        let first = lease_tracker.beat(1_000);
+        lease_tracker.acked(first, &[], 1_000);
+        lease_tracker
     }
 
     #[test]
     fn an_ack_does_not_extend_an_expired_deadline() {
         for (now, moved) in [(10_999, vec![(7, 13_000)]), (11_000, vec![]), (400_000, vec![])] {
-            let mut keeper = keeper();
-            keeper.hold(7, 10_000, 0, 1_000);
-            let number = keeper.beat(3_000);
-            assert_eq!(keeper.acked(number, &[7], now), moved, "at {now}");
+            let mut lease_tracker = lease_tracker();
+            lease_tracker.hold(7, 10_000, 0, 1_000);
+            let number = lease_tracker.beat(3_000);
+            assert_eq!(lease_tracker.acked(number, &[7], now), moved, "at {now}");
         }
     }
 
     #[test]
     fn ack_extends_only_named_tokens() {
-        let mut keeper = keeper();
-        keeper.hold(7, 10_000, 0, 1_000);
-        keeper.hold(8, 10_000, 0, 1_000);
-        let number = keeper.beat(3_000);
-        assert_eq!(keeper.acked(number, &[7], 0), vec![(7, 13_000)]);
-        assert_eq!(keeper.deadline(8), Some(11_000));
+        let mut lease_tracker = lease_tracker();
+        lease_tracker.hold(7, 10_000, 0, 1_000);
+        lease_tracker.hold(8, 10_000, 0, 1_000);
+        let number = lease_tracker.beat(3_000);
+        assert_eq!(lease_tracker.acked(number, &[7], 0), vec![(7, 13_000)]);
+        assert_eq!(lease_tracker.deadline(8), Some(11_000));
     }
 
     #[test]
     fn deadline_counts_from_send_not_from_ack() {
-        let mut keeper = keeper();
-        keeper.hold(7, 10_000, 0, 1_000);
-        let number = keeper.beat(3_000);
+        let mut lease_tracker = lease_tracker();
+        lease_tracker.hold(7, 10_000, 0, 1_000);
+        let number = lease_tracker.beat(3_000);
         // The acknowledgement arrives five seconds later, which must not move the deadline.
-        assert_eq!(keeper.acked(number, &[7], 0), vec![(7, 13_000)]);
-        assert_eq!(keeper.hold(9, 10_000, 0, 8_000), Some(13_000));
+        assert_eq!(lease_tracker.acked(number, &[7], 0), vec![(7, 13_000)]);
+        assert_eq!(lease_tracker.hold(9, 10_000, 0, 8_000), Some(13_000));
     }
 
     #[test]
     fn first_deadline_is_the_last_acked_heartbeat_plus_ttl() {
-        let mut keeper = keeper();
-        keeper.beat(3_000);
-        assert_eq!(keeper.hold(7, 10_000, 0, 3_500), Some(11_000));
+        let mut lease_tracker = lease_tracker();
+        lease_tracker.beat(3_000);
+        assert_eq!(lease_tracker.hold(7, 10_000, 0, 3_500), Some(11_000));
     }
 
     #[test]
     fn a_start_with_less_than_the_grace_left_waits_for_a_heartbeat() {
-        let mut keeper = keeper();
-        assert_eq!(keeper.hold(7, 10_000, 2_500, 8_500), None);
-        let number = keeper.beat(8_600);
-        keeper.acked(number, &[], 0);
-        assert_eq!(keeper.hold(7, 10_000, 2_500, 8_700), Some(18_600));
+        let mut lease_tracker = lease_tracker();
+        assert_eq!(lease_tracker.hold(7, 10_000, 2_500, 8_500), None);
+        let number = lease_tracker.beat(8_600);
+        lease_tracker.acked(number, &[], 0);
+        assert_eq!(lease_tracker.hold(7, 10_000, 2_500, 8_700), Some(18_600));
     }
 
     #[test]
     fn nothing_starts_before_the_first_ack_of_an_epoch() {
-        let mut keeper = keeper();
-        keeper.new_epoch();
-        assert_eq!(keeper.hold(7, 10_000, 0, 1_500), None);
+        let mut lease_tracker = lease_tracker();
+        lease_tracker.new_epoch();
+        assert_eq!(lease_tracker.hold(7, 10_000, 0, 1_500), None);
     }
 
     #[test]
     fn a_heartbeat_of_an_older_epoch_extends_nothing() {
-        let mut keeper = keeper();
-        keeper.hold(7, 10_000, 0, 1_000);
-        let old = keeper.beat(3_000);
-        keeper.new_epoch();
-        assert_eq!(keeper.acked(old, &[7], 0), vec![]);
-        assert_eq!(keeper.deadline(7), Some(11_000));
+        let mut lease_tracker = lease_tracker();
+        lease_tracker.hold(7, 10_000, 0, 1_000);
+        let old = lease_tracker.beat(3_000);
+        lease_tracker.new_epoch();
+        assert_eq!(lease_tracker.acked(old, &[7], 0), vec![]);
+        assert_eq!(lease_tracker.deadline(7), Some(11_000));
     }
 
     #[test]
     fn reordered_acks_never_move_a_deadline_back() {
-        let mut keeper = keeper();
-        keeper.hold(7, 10_000, 0, 1_000);
-        let early = keeper.beat(3_000);
-        let late = keeper.beat(5_000);
-        assert_eq!(keeper.acked(late, &[7], 0), vec![(7, 15_000)]);
-        assert_eq!(keeper.acked(early, &[7], 0), vec![]);
-        assert_eq!(keeper.deadline(7), Some(15_000));
+        let mut lease_tracker = lease_tracker();
+        lease_tracker.hold(7, 10_000, 0, 1_000);
+        let early = lease_tracker.beat(3_000);
+        let late = lease_tracker.beat(5_000);
+        assert_eq!(lease_tracker.acked(late, &[7], 0), vec![(7, 15_000)]);
+        assert_eq!(lease_tracker.acked(early, &[7], 0), vec![]);
+        assert_eq!(lease_tracker.deadline(7), Some(15_000));
     }
 
     #[test]
     fn an_ack_of_an_unknown_heartbeat_extends_nothing() {
-        let mut keeper = keeper();
-        keeper.hold(7, 10_000, 0, 1_000);
-        assert_eq!(keeper.acked(99, &[7], 0), vec![]);
+        let mut lease_tracker = lease_tracker();
+        lease_tracker.hold(7, 10_000, 0, 1_000);
+        assert_eq!(lease_tracker.acked(99, &[7], 0), vec![]);
     }
 
     proptest! {
@@ -217,20 +217,20 @@ mod tests {
         fn a_deadline_is_the_send_time_of_its_last_acked_heartbeat_plus_ttl(
             steps in proptest::collection::vec((1u64..3_000, any::<bool>(), 0usize..6, any::<bool>()), 1..80)
         ) {
-            let mut keeper = keeper();
+            let mut lease_tracker = lease_tracker();
             let mut now = 1_000;
-            keeper.hold(7, 10_000, 0, now);
+            lease_tracker.hold(7, 10_000, 0, now);
             let mut allowed = 11_000;
             let mut beats: Vec<(u64, u64)> = Vec::new();
             for (wait, beat, which, named) in steps {
                 now += wait;
                 if beat {
-                    beats.push((keeper.beat(now), now));
+                    beats.push((lease_tracker.beat(now), now));
                 } else if let Some((number, sent)) = beats.iter().rev().nth(which).copied() {
-                    keeper.acked(number, if named { &[7] } else { &[] }, 0);
+                    lease_tracker.acked(number, if named { &[7] } else { &[] }, 0);
                     if named { allowed = allowed.max(sent + 10_000); }
                 }
-                prop_assert_eq!(keeper.deadline(7), Some(allowed));
+                prop_assert_eq!(lease_tracker.deadline(7), Some(allowed));
             }
         }
     }

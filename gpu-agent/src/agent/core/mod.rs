@@ -33,7 +33,7 @@ use unresolved::UnresolvedAttempts;
 pub const HEARTBEAT_MS: u64 = 2_000;
 /// After this many intervals without an acknowledgement the agent looks for another leader.
 const MAX_MISSED_HEARTBEATS: u64 = 2;
-/// The same limit as a share of the shortest lease on this machine: the rest of the lease must suffice to find the next
+/// The same limit as a share of the shortest lease on this node: the rest of the lease must suffice to find the next
 /// leader. It doubles with each consecutive timeout, since the leader may be slow and not dead.
 const ACK_TIMEOUT_LEASE_DIVISOR: u64 = 8;
 /// With more launches than this in progress, reports are delayed by 1 ms per launch, up to a limit.
@@ -88,7 +88,7 @@ pub struct Core {
     /// The cluster's size, from the last acknowledgement.
     nodes: u32,
     heartbeat_ms: u64,
-    keeper: LeaseTracker,
+    lease_tracker: LeaseTracker,
     connected: bool,
     next_beat: u64,
     last_beat: u64,
@@ -132,7 +132,7 @@ impl Core {
             cluster_id: String::new(),
             nodes: 0,
             heartbeat_ms: HEARTBEAT_MS,
-            keeper: LeaseTracker::default(),
+            lease_tracker: LeaseTracker::default(),
             connected: false,
             next_beat: 0,
             last_beat: 0,
@@ -161,7 +161,7 @@ impl Core {
         if settled {
             self.finish(token, Finished::from_part(&part, now));
         } else {
-            self.keeper.adopt(token, part.ttl_ms, deadline);
+            self.lease_tracker.adopt(token, part.ttl_ms, deadline);
             self.parts.insert(token, part);
         }
     }
@@ -209,7 +209,7 @@ impl Core {
     pub fn unsettled(&self, now: u64) -> BTreeMap<u64, Part> {
         let mut parts = self.parts.clone();
         for (token, part) in &mut parts {
-            part.ttl_ms = part.ttl_ms.max(self.keeper.deadline(*token).unwrap_or(0).saturating_sub(now));
+            part.ttl_ms = part.ttl_ms.max(self.lease_tracker.deadline(*token).unwrap_or(0).saturating_sub(now));
         }
         parts
     }
@@ -252,14 +252,14 @@ impl Core {
     /// session it counts as still desired.
     pub fn delayed_launch_deadline(&self, token: u64) -> Option<u64> {
         let is_wanted = |set: &Vec<v1::DesiredLease>| set.iter().any(|it| it.token == token && it.stop.is_empty());
-        self.desired.as_ref().is_none_or(is_wanted).then(|| self.keeper.deadline(token)).flatten()
+        self.desired.as_ref().is_none_or(is_wanted).then(|| self.lease_tracker.deadline(token)).flatten()
     }
 
     pub fn job_of(&self, token: u64) -> Option<u64> {
         self.parts.get(&token).map(|part| part.job_id)
     }
 
-    /// Whether the machine may take another address: it is registered, and no job's process runs here, or may run.
+    /// Whether the node may take another address: it is registered, and no job's process runs here, or may run.
     pub fn may_change_address(&self) -> bool {
         self.registration == Registration::Done && !self.has_processes()
     }
@@ -485,7 +485,7 @@ impl Core {
         (self.newest_epoch, self.overtaken) = (reply.epoch, 0);
         self.cluster_id = reply.cluster_id;
         self.heartbeat_ms = if reply.heartbeat_ms == 0 { HEARTBEAT_MS } else { reply.heartbeat_ms };
-        self.keeper.new_epoch();
+        self.lease_tracker.new_epoch();
         for part in self.parts.values_mut() {
             part.server.iter_mut().for_each(ServerMonitor::begin_epoch);
         }
@@ -507,7 +507,7 @@ impl Core {
             }
         }
         for token in &settled {
-            self.keeper.release(*token);
+            self.lease_tracker.release(*token);
         }
         actions.push(Action::Forget(settled));
         self.connected = false;
@@ -518,12 +518,12 @@ impl Core {
         use v1::leader_message::What;
         match message.what {
             Some(What::Ack(ack)) if ack.epoch == self.epoch && ack.incarnation >= self.seen.0 => {
-                let is_newest = ack.heartbeat >= self.keeper.number();
+                let is_newest = ack.heartbeat >= self.lease_tracker.number();
                 self.unacked_since = (!is_newest).then_some(now);
                 self.ack_timeouts = 0;
                 self.nodes = ack.nodes;
                 self.beat_first = false;
-                let moved = self.keeper.acked(ack.heartbeat, &ack.tokens, now);
+                let moved = self.lease_tracker.acked(ack.heartbeat, &ack.tokens, now);
                 actions.extend(moved.into_iter().map(|(token, deadline)| Action::Extend { token, deadline }));
             }
             Some(What::Desired(set)) => self.desired(set, now),
@@ -566,8 +566,8 @@ impl Core {
         let Some(part) = self.parts.get_mut(&lease.token).filter(|part| part.ttl_ms < lease.ttl_ms) else { return };
         part.ttl_ms = lease.ttl_ms;
         part.grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
-        if let Some(deadline) = self.keeper.deadline(lease.token) {
-            self.keeper.adopt(lease.token, lease.ttl_ms, deadline);
+        if let Some(deadline) = self.lease_tracker.deadline(lease.token) {
+            self.lease_tracker.adopt(lease.token, lease.ttl_ms, deadline);
             // The replicas may be about to stop.
             self.beat_first = true;
         }
@@ -608,7 +608,7 @@ impl Core {
             if let Some(part) = self.parts.remove(token) {
                 self.finish(*token, Finished::from_part(&part, now));
             }
-            self.keeper.release(*token);
+            self.lease_tracker.release(*token);
         }
         if !settled.is_empty() {
             actions.push(Action::Forget(settled));
@@ -755,7 +755,7 @@ impl Core {
         }
         let root = known.and_then(|part| part.root.clone());
         let mut part = Part::new(lease, RankState::Launching);
-        let Some(deadline) = self.keeper.hold(token, lease.ttl_ms, part.grace_ms, now) else {
+        let Some(deadline) = self.lease_tracker.hold(token, lease.ttl_ms, part.grace_ms, now) else {
             self.beat_first = true;
             return None;
         };
@@ -795,7 +795,7 @@ impl Core {
             self.last_beat = now;
             self.unacked_since.get_or_insert(now);
             let tokens = self.parts.iter().filter(|(_, part)| part.is_alive()).map(|(token, _)| *token).collect();
-            actions.push(Action::Heartbeat { number: self.keeper.beat(now), tokens });
+            actions.push(Action::Heartbeat { number: self.lease_tracker.beat(now), tokens });
         }
     }
 
@@ -807,8 +807,8 @@ impl Core {
     /// The time until the first attempt gets SIGTERM, unless its lease is renewed.
     pub fn time_to_renew(&self, now: u64) -> Option<Duration> {
         let alive = self.parts.iter().filter(|(_, part)| part.is_alive());
-        let left =
-            alive.filter_map(|(token, part)| Some(self.keeper.deadline(*token)?.saturating_sub(now + part.grace_ms)));
+        let left = alive
+            .filter_map(|(token, part)| Some(self.lease_tracker.deadline(*token)?.saturating_sub(now + part.grace_ms)));
         left.min().map(Duration::from_millis)
     }
 

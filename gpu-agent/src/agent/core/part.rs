@@ -127,7 +127,7 @@ pub enum ReportKind {
     Started { port: u32 },
     Exited { ranks: Vec<u32>, released: bool },
     Released,
-    LaunchFailed { node_fault: bool, in_vain: bool, why: String },
+    LaunchFailed { node_fault: bool, is_permanent: bool, why: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -167,7 +167,7 @@ pub struct Part {
     pub root: Option<ContainerRoot>,
     /// Its upload and its container are ready.
     pub is_prepared: bool,
-    /// Why it can't reach the machine of rank 0.
+    /// Why it can't reach the node of rank 0.
     pub apart: Option<String>,
     /// The prerequisite that this node lacks; may be empty.
     lacks: Option<String>,
@@ -239,8 +239,8 @@ impl Part {
             Container::Fetching => self.fetches = true,
             Container::Made(root) => (self.root, self.is_prepared) = (Some(root), true),
             Container::Unneeded => self.is_prepared = true,
-            Container::Failed(Failure { node_fault, in_vain, why }) => {
-                self.ranks.fill(RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain, why }));
+            Container::Failed(Failure { node_fault, is_permanent, why }) => {
+                self.ranks.fill(RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain: is_permanent, why }));
             }
         }
     }
@@ -286,7 +286,9 @@ impl Part {
             RankState::Ended(Outcome::Exited { exit, cause: Cause::Own, .. }) => exit.code != 0 || exit.signal != 0,
             // It may have waited for rank 0, whose crash the leader has not passed on yet.
             RankState::Ended(Outcome::Exited { cause: Cause::TimeLimit, .. }) => self.first_rank > 0,
-            RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain, .. }) => !node_fault && !in_vain,
+            RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain: is_permanent, .. }) => {
+                !node_fault && !is_permanent
+            }
             _ => false,
         });
         self.inspection.advance(has_failed, self.is_alive(), now)
@@ -330,13 +332,19 @@ impl Part {
     /// The failed launch to report, if there is one.
     pub fn failure(&self) -> Option<ReportKind> {
         if let Some(why) = &self.apart {
-            return Some(ReportKind::LaunchFailed { node_fault: true, in_vain: false, why: why.clone() });
+            return Some(ReportKind::LaunchFailed { node_fault: true, is_permanent: false, why: why.clone() });
         }
         self.ranks.iter().find_map(|rank| match rank {
-            RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain, why }) => {
-                Some(ReportKind::LaunchFailed { node_fault: *node_fault, in_vain: *in_vain, why: why.clone() })
+            RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain: is_permanent, why }) => {
+                Some(ReportKind::LaunchFailed {
+                    node_fault: *node_fault,
+                    is_permanent: *is_permanent,
+                    why: why.clone(),
+                })
             }
-            RankState::Hung => Some(ReportKind::LaunchFailed { node_fault: false, in_vain: false, why: HUNG.into() }),
+            RankState::Hung => {
+                Some(ReportKind::LaunchFailed { node_fault: false, is_permanent: false, why: HUNG.into() })
+            }
             _ => None,
         })
     }
@@ -496,9 +504,9 @@ impl Part {
                 What::Exited(v1::Exited { exits: self.exits_of(ranks, now), released: *released, consumed })
             }
             ReportKind::Released => What::Released(v1::Released { consumed: Some(self.consumed()) }),
-            ReportKind::LaunchFailed { node_fault, in_vain, why } => What::LaunchFailed(v1::LaunchFailed {
+            ReportKind::LaunchFailed { node_fault, is_permanent, why } => What::LaunchFailed(v1::LaunchFailed {
                 node_fault: *node_fault,
-                in_vain: *in_vain,
+                in_vain: *is_permanent,
                 why: shortened(why),
                 lacks: self.lacks.clone(),
                 unreached: self.apart.is_some(),
@@ -596,7 +604,7 @@ mod tests {
         part.ranks = vec![failed, RankState::Started];
         assert_eq!(
             part.due(),
-            vec![ReportKind::LaunchFailed { node_fault: false, in_vain: true, why: "no such command".into() }]
+            vec![ReportKind::LaunchFailed { node_fault: false, is_permanent: true, why: "no such command".into() }]
         );
         part.acknowledge(&part.due()[0].clone());
         part.ranks[1] = RankState::Ended(Outcome::NeverStarted);

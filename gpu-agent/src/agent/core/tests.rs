@@ -167,7 +167,7 @@ fn an_attempt_with_an_image_starts_once_its_container_is_created() {
     assert_eq!((launches[0].root.as_ref(), launches[0].deadline), (Some(&root), 70_000));
 
     let mut core = contained();
-    let failure = Failure { node_fault: false, in_vain: true, why: "no such image".into() };
+    let failure = Failure { node_fault: false, is_permanent: true, why: "no such image".into() };
     let reports = items(&core.step(event(Container::Failed(failure)), 1_100));
     assert!(matches!(reports[0].what, Some(report_item::What::LaunchFailed(_))), "{reports:?}");
     assert!(matches!(reports[1].what, Some(report_item::What::Released(_))), "{reports:?}");

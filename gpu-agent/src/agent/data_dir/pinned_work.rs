@@ -17,7 +17,7 @@ use crate::sys::dir_tree;
 
 const DIR: &str = "persist";
 const OWNER_EXTENSION: &str = "attempt";
-/// In the attempt's directory, until the snapshot after its exit has been taken or given up. It has the persistent path.
+/// In the attempt's directory, until the checkpoint version after its exit has been taken or given up. It has the persistent path.
 const AWAITS_CAPTURE: &str = "awaits-capture";
 
 impl Attempts {

@@ -2,7 +2,7 @@
 //!
 //! Output stays until it reaches its age. It goes earlier only if the disk is short, and never within a day after its
 //! job's end. The output of a job's earlier attempts stays for as long as the job runs here, since it may hold a
-//! checkpoint. Nothing is removed by a clock that may have leapt: see [`ClockStability`].
+//! checkpoint. Nothing is removed by a clock that may have jumped: see [`ClockStability`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::sys::dir_tree::Usage;
 
 /// The output of an ended job stays for at least this long, even on a short disk.
 pub const DAY_MS: u64 = 24 * 3_600 * 1_000;
-/// A wall clock that differs by more than this from the machine's own count of time has leapt.
+/// A wall clock that differs by more than this from the machine's own count of time has jumped.
 const MAX_CLOCK_JUMP_MS: u64 = 3_600 * 1_000;
 /// Longest time between two boots over which the wall clock is trusted.
 const MAX_DOWNTIME_MS: u64 = 7 * DAY_MS;
@@ -70,7 +70,7 @@ pub fn select_evictions(mut candidates: Vec<u64>, mut missing: Usage, size: impl
     candidates
 }
 
-/// How long the wall clock has agreed with the machine's own count of time. If it leaps, through an empty battery or a
+/// How long the wall clock has agreed with the machine's own count of time. If it jumps, through an empty battery or a
 /// wrong time server, all output seems old at once. So nothing is removed until the clock has been steady for as long
 /// as output is safe.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(steady.observe("a", 1_000 + DAY_MS, began + DAY_MS), DAY_MS);
         // The agent was away for a day, and the machine was rebooted.
         assert_eq!(steady.observe("b", 5, began + 2 * DAY_MS), 2 * DAY_MS);
-        // The clock leaps a year ahead and back.
+        // The clock jumps a year ahead and back.
         assert_eq!(steady.observe("b", 10, began + 365 * DAY_MS), 0);
         assert_eq!(steady.observe("b", 20, began + 2 * DAY_MS), 0);
         assert_eq!(steady.observe("c", 20, began + 365 * DAY_MS), 0);

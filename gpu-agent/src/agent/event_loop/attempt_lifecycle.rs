@@ -24,7 +24,7 @@ pub struct DelayedLaunch {
     refusal: Option<Refusal>,
 }
 
-/// Why the machine does not take an attempt.
+/// Why the node does not take an attempt.
 enum Refusal {
     /// It is not ready.
     Unready(String),
@@ -32,7 +32,7 @@ enum Refusal {
 }
 
 impl Agent {
-    /// Starts attempts, each as soon as this machine is found to be ready for it.
+    /// Starts attempts, each as soon as this node is found to be ready for it.
     pub(super) fn launch(&mut self, set: (u32, u64), launches: Vec<Launch>) {
         let newest = launches.iter().map(|launch| launch.lease.token).max();
         self.max_token = self.max_token.max(newest.unwrap_or(0));
@@ -69,7 +69,7 @@ impl Agent {
         }
     }
 
-    /// Continues a delayed launch, once the machine has accepted or refused it.
+    /// Continues a delayed launch, once the node has accepted or refused it.
     pub(super) fn admitted(&self, held_up: DelayedLaunch) -> Result<Option<Event>, Error> {
         let DelayedLaunch { set, launch, refusal } = held_up;
         let (token, ranks) = (launch.lease.token, launch.lease.ranks as usize);
@@ -84,7 +84,7 @@ impl Agent {
         Ok(Some(Event::Launched { token, port: 0, ranks: vec![RankState::Ended(outcome); ranks] }))
     }
 
-    /// Lets the ranks of a gang start, once the other machines have reached that of rank 0.
+    /// Lets the ranks of a gang start, once the other nodes have reached that of rank 0.
     pub(super) fn open(&self, token: u64, nodes: u32, master: (&str, u32), waits: bool, server_port: u32) {
         let port = self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take(token);
         let is_first = self.core.part(token).is_none_or(|part| part.first_rank == 0);

@@ -253,7 +253,7 @@ struct Agent {
     server: NodeServer,
     health: HealthReports,
     /// The unreported faults that are persisted for the next agent.
-    unheard_kept: Vec<v1::GpuHealthFact>,
+    persisted_faults: Vec<v1::GpuHealthFact>,
     looks: Vec<JoinHandle<()>>,
     home: AdvertisedAddress,
     launch_check: LaunchCheck,

@@ -1,4 +1,4 @@
-//! Reports the machine's state to the leader: failing GPUs, and why the machine can take no new work.
+//! Reports the node's state to the leader: failing GPUs, and why the node can take no new work.
 
 use std::time::Duration;
 
@@ -131,7 +131,7 @@ impl Agent {
 
     /// Takes over the faults that the agent before this one could not report.
     pub(super) fn load_unreported_faults(&mut self, mut faults: Vec<v1::GpuHealthFact>) {
-        self.unheard_kept.clone_from(&faults);
+        self.persisted_faults.clone_from(&faults);
         // Another GPU may have the slot of one that has vanished.
         faults.retain(|fault| self.facts.gpus.iter().any(|gpu| gpu.uuid == fault.gpu_uuid));
         for back in faults.iter_mut().filter(|fault| fault.health == "GONE") {
@@ -144,9 +144,9 @@ impl Agent {
     /// The report under way has ended; `None` = it must be repeated.
     pub(super) fn health_reported(&mut self, reply: Option<v1::ReportHealthReply>) {
         self.health.ended(reply.is_some());
-        if reply.is_none() && !self.unheard_kept.is_empty() {
+        if reply.is_none() && !self.persisted_faults.is_empty() {
             // Persist the faults again, in case the last write failed.
-            let _ = self.orders.send(LauncherRequest::Unheard(self.unheard_kept.clone()));
+            let _ = self.orders.send(LauncherRequest::UnreportedFaults(self.persisted_faults.clone()));
         }
         let without_fault = reply.unwrap_or_default().without_fault;
         let has_new_fault = |gpu: &String| self.health.unreported_faults().any(|fault| fault.gpu_uuid == *gpu);
@@ -154,7 +154,7 @@ impl Agent {
         self.take_health();
     }
 
-    /// Tells the cluster and later jobs that the machine has another address.
+    /// Tells the cluster and later jobs that the node has another address.
     pub(super) fn follow_address(&mut self) {
         let Some(ip) = self.core.may_change_address().then(|| self.home.moved(&self.options)).flatten() else { return };
         let (host, port) =
@@ -204,7 +204,7 @@ impl Agent {
         self.home.is_gone().then(|| ("ADDRESS_GONE", self.home.lost_address_message().to_owned()))
     }
 
-    /// Warnings for operators about a machine that still takes jobs.
+    /// Warnings for operators about a node that still takes jobs.
     pub(super) fn remark(&self) -> String {
         let leader = self.session.as_ref().and_then(|session| session.stream.as_ref()?.leader.as_ref());
         let hidden = leader.and_then(|leader| warnings::unreachable(&self.options, leader));
@@ -216,12 +216,12 @@ impl Agent {
         warnings.into_iter().flatten().chain(self.containers.warning()).chain(shares).collect::<Vec<_>>().join("; ")
     }
 
-    /// Reports what has changed of the GPUs, and of whether the machine can take new work. Nothing goes out beside a registration: that
+    /// Reports what has changed of the GPUs, and of whether the node can take new work. Nothing goes out beside a registration: that
     /// carries the GPUs' state from its own beginning, and could take effect after a newer report.
     pub(super) fn report_health(&mut self) {
-        if !self.health.unreported_faults().eq(&self.unheard_kept) {
-            self.unheard_kept = self.health.unreported_faults().cloned().collect();
-            let _ = self.orders.send(LauncherRequest::Unheard(self.unheard_kept.clone()));
+        if !self.health.unreported_faults().eq(&self.persisted_faults) {
+            self.persisted_faults = self.health.unreported_faults().cloned().collect();
+            let _ = self.orders.send(LauncherRequest::UnreportedFaults(self.persisted_faults.clone()));
         }
         let (node_id, epoch) = (self.core.node_id(), self.core.epoch());
         if epoch == 0 {

@@ -1,4 +1,4 @@
-//! Starts an agent: finds its machine, takes over the attempts of the agent before it, and starts its threads and watches.
+//! Starts an agent: finds its node, takes over the attempts of the agent before it, and starts its threads and watches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -257,7 +257,7 @@ impl Agent {
             lane,
             server,
             health: HealthReports::default(),
-            unheard_kept: Vec::new(),
+            persisted_faults: Vec::new(),
             looks: Vec::new(),
             home: AdvertisedAddress::new(&options, &facts.host),
             launch_check: LaunchCheck::default(),
@@ -387,7 +387,7 @@ impl Agent {
         in_thread("launcher", move || launcher.run(queue))
     }
 
-    /// Starts the tasks that look after this machine.
+    /// Starts the tasks that look after this node.
     fn watches(&self, containment: Containment, hardware: Hardware, known: KnownGpus) -> Vec<JoinHandle<()>> {
         if matches!(containment, Containment::PidNamespace { .. }) && !crate::shim::isolation::pid_range::is_supported()
         {
@@ -547,7 +547,7 @@ impl DataDir {
     }
 }
 
-/// What the machine has, and how jobs run on it.
+/// What the node has, and how jobs run on it.
 struct NodeSetup {
     name: String,
     hardware: Hardware,

@@ -33,7 +33,7 @@ impl DriverMonitor {
         Self { omissions: omissions.to_vec(), ..Self::default() }
     }
 
-    /// Why the machine lacks GPUs although it has a driver, as a clause without a full stop.
+    /// Why the node lacks GPUs although it has a driver, as a clause without a full stop.
     pub fn warning(&self) -> Option<String> {
         let why = self.omissions.first()?;
         Some(match why.starts_with(NOT_STARTED) {

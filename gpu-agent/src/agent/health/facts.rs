@@ -79,7 +79,7 @@ const AGENT_REASONS: [&str; 12] = [
     NO_FABRIC,
     DIRTY,
 ];
-/// Reasons for which the whole machine gets no new work.
+/// Reasons for which the whole node gets no new work.
 pub const CHECK_FAILED: &str = "CHECK_FAILED";
 pub const DIR_CLOSED: &str = "DIR_CLOSED";
 /// Characters of a reason that the leader keeps.
@@ -115,7 +115,7 @@ fn has_fault(gpu: &v1::GpuFacts) -> bool {
     gpu.health != "OK" && !is_ours(&gpu.reason)
 }
 
-/// Facts that follow from the machine's state. `why` returns the reason for which a healthy GPU gets no new work.
+/// Facts that follow from the node's state. `why` returns the reason for which a healthy GPU gets no new work.
 /// Running jobs go on.
 pub fn from_node_state(gpus: &[v1::GpuFacts], why: impl Fn(&v1::GpuFacts) -> Option<String>) -> Vec<v1::GpuHealthFact> {
     let news = |(slot, gpu): (usize, &v1::GpuFacts)| {
@@ -139,7 +139,7 @@ pub fn forget(gpus: &mut [v1::GpuFacts], is_ended: impl Fn(&String) -> bool) {
     }
 }
 
-/// Updates the machine's record: a later registration must not report a sick GPU as healthy.
+/// Updates the node's record: a later registration must not report a sick GPU as healthy.
 pub fn remember(gpus: &mut [v1::GpuFacts], facts: &[v1::GpuHealthFact]) {
     for fact in facts {
         if let Some(gpu) = gpus.iter_mut().find(|gpu| gpu.uuid == fact.gpu_uuid) {

@@ -13,7 +13,7 @@ impl FailureStreak {
         self.0.clear();
     }
 
-    /// Returns true if the machine must be tested, and then resets the streak.
+    /// Returns true if the node must be tested, and then resets the streak.
     pub fn failed(&mut self, user: &str) -> bool {
         if !self.0.iter().any(|known| known == user) {
             self.0.push(user.to_owned());

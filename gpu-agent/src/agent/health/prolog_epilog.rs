@@ -143,7 +143,7 @@ impl PrologEpilog {
         }
     }
 
-    /// Waits until the machine is ready for the attempt. An error says why it can't take it.
+    /// Waits until the node is ready for the attempt. An error says why it can't take it.
     pub async fn run_prolog(&self, lease: &DesiredLease, user: &str) -> Result<(), String> {
         let gpus = loop {
             while self.lock().is_busy(&lease.gpu_uuids) {
@@ -339,7 +339,7 @@ impl PrologEpilog {
         }
     }
 
-    /// Tests the machine itself, and the GPUs that no job uses.
+    /// Tests the node itself, and the GPUs that no job uses.
     async fn test(&self, idle: Vec<String>) {
         tracing::warn!("jobs of several users failed in a row: testing this node before it accepts more");
         let (backend, shim) = (self.backend.clone(), self.shim.clone());
@@ -403,7 +403,7 @@ impl PrologEpilog {
         self.lock().left_on(&[gpu.to_owned()])
     }
 
-    /// Why the machine gets no new job.
+    /// Why the node gets no new job.
     pub fn refusal(&self) -> Option<String> {
         let state = self.lock();
         let why = &state.failure.as_ref()?.why;

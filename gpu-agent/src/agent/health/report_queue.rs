@@ -9,7 +9,7 @@ use super::facts::is_transient;
 /// service.
 const RESEND_INTERVAL_MS: u64 = 5_000;
 
-/// Why a machine can take no new work: a fixed word, and an explanation. `None` = it can.
+/// Why a node can take no new work: a fixed word, and an explanation. `None` = it can.
 pub type UnfitReason = Option<(&'static str, String)>;
 
 /// The node's current transient conditions.

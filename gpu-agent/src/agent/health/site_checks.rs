@@ -3,9 +3,9 @@
 //!
 //! | exit code | what follows |
 //! |---|---|
-//! | 0 | the machine is fine |
-//! | 10 | the GPUs of the job are set aside; of a job without GPUs the machine |
-//! | any other, a signal, no end in time | the machine is set aside |
+//! | 0 | the node is fine |
+//! | 10 | the GPUs of the job are set aside; of a job without GPUs the node |
+//! | any other, a signal, no end in time | the node is set aside |
 //!
 //! The last line that a program prints is the reason.
 
@@ -68,7 +68,7 @@ pub struct Failure {
     pub when: CheckPhase,
     pub program: PathBuf,
     pub why: String,
-    /// The GPUs of the job are at fault, and not the machine.
+    /// The GPUs of the job are at fault, and not the node.
     pub is_of_gpus: bool,
 }
 

@@ -53,7 +53,7 @@ enum Rule {
 /// What decides whether a submitter's account may run jobs here.
 #[derive(Clone, Debug)]
 struct AccountPolicy {
-    /// This machine's name.
+    /// This node's name.
     node: String,
     /// The agent's own account, if it is not root: it can't take another one's rights.
     own: Option<String>,

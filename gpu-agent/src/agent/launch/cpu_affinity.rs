@@ -13,7 +13,7 @@ const SYSFS: &str = "/sys/devices/system/cpu";
 /// The hyperthreads of one physical core.
 type Core = Vec<u32>;
 
-/// The CPUs of this machine by NUMA domain (in the order of the registration), and the attempts that use them.
+/// The CPUs of this node by NUMA domain (in the order of the registration), and the attempts that use them.
 #[derive(Clone, Debug, Default)]
 pub struct CpuAllocator {
     by_numa: Vec<Vec<Core>>,
@@ -49,7 +49,7 @@ impl CpuAllocator {
         let all: Vec<u32> = free.iter().flatten().copied().collect();
         let short = all.len() < wanted.iter().map(|count| *count as usize).sum();
         if all.is_empty() || short {
-            // The leader's counts do not match this machine. Unpinned ranks are only slower; a wrong pin takes another
+            // The leader's counts do not match this node. Unpinned ranks are only slower; a wrong pin takes another
             // job's CPUs.
             return vec![Vec::new(); ranks];
         }

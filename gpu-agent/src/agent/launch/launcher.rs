@@ -49,7 +49,7 @@ use crate::sys::descriptors;
 use crate::sys::disk_space::DiskSpace;
 
 /// Idle time before ended attempts are pruned from the fence file. If the agent is killed before that, they appear
-/// unreported, and the machine keeps its name for them.
+/// unreported, and the node keeps its name for them.
 const FENCE_PRUNE_DELAY: Duration = Duration::from_secs(1);
 
 pub enum LauncherRequest {
@@ -72,12 +72,12 @@ pub enum LauncherRequest {
         floor: u64,
         done: mpsc::Sender<bool>,
     },
-    /// Records the cluster that the machine joined. The registration takes effect once that is on disk.
+    /// Records the cluster that the node joined. The registration takes effect once that is on disk.
     Join(Joined, v1::RegisterReply),
     /// Records the cluster's replicas for the next start.
     Replicas(Members),
     /// Replaces the GPU faults that are persisted for the next agent.
-    Unheard(Vec<v1::GpuHealthFact>),
+    UnreportedFaults(Vec<v1::GpuHealthFact>),
     /// The node's advertised host has changed.
     Move(String),
     /// The agent must end with this error.
@@ -86,7 +86,7 @@ pub enum LauncherRequest {
     Finish(mpsc::Sender<()>),
 }
 
-/// How ranks run on this machine.
+/// How ranks run on this node.
 pub struct Setup {
     pub node_name: String,
     pub host: String,
@@ -99,7 +99,7 @@ pub struct Setup {
     pub key: Option<Arc<Key>>,
     pub boot: String,
     pub accounts: Accounts,
-    /// Why no job may start on this machine; `None` = jobs may start.
+    /// Why no job may start on this node; `None` = jobs may start.
     pub refusal: Option<String>,
     /// Whether jobs can reach their directories, which may change at any time.
     pub access: DirAccess,
@@ -198,7 +198,7 @@ impl Launcher {
                     }
                     self.membership.save_replicas(&members);
                 }
-                LauncherRequest::Unheard(faults) => {
+                LauncherRequest::UnreportedFaults(faults) => {
                     let _under_way = self.files.begin("recording GPU faults", &self.fence.dir);
                     if let Err(error) = unreported_faults::write(&self.fence.dir, &self.setup.boot, faults) {
                         tracing::warn!(%error, "failed to persist the list of unreported GPU faults");
@@ -289,7 +289,7 @@ impl Launcher {
 
     /// Saves the fence file if attempts were added since `before`, and rolls them back on error.
     fn keep_notes(&mut self, set: (u32, u64), before: FenceState) -> io::Result<()> {
-        // Attempts that waited for the machine come after those of newer sets.
+        // Attempts that waited for the node come after those of newer sets.
         let newest = set.max((self.fence.content.generation, self.fence.content.index));
         (self.fence.content.generation, self.fence.content.index) = newest;
         if self.fence.content.live.len() == before.live.len() {
@@ -409,8 +409,8 @@ impl Launcher {
         made.map(|path| path.display().to_string()).map_err(Fault::node("attempt's pass"))
     }
 
-    /// The attempt's MASTER_PORT; 0 = not known before the barrier opens. Rank 0's machine chooses it: at the start, or
-    /// for several machines before it reports Prepared.
+    /// The attempt's MASTER_PORT; 0 = not known before the barrier opens. Rank 0's node chooses it: at the start, or
+    /// for several nodes before it reports Prepared.
     fn port(&self, launch: &Launch) -> Result<u32, Fault> {
         let lease = &launch.lease;
         if lease.first_rank != 0 {

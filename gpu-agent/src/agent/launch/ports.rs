@@ -1,4 +1,4 @@
-//! Chooses MASTER_PORT and PORT from a range below the ephemeral ports. For a gang over several machines the former
+//! Chooses MASTER_PORT and PORT from a range below the ephemeral ports. For a gang over several nodes the former
 //! stays bound from Prepared until the barrier opens.
 
 use std::collections::BTreeMap;

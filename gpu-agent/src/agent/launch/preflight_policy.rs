@@ -114,7 +114,7 @@ impl Preflight {
         }
     }
 
-    /// Whether this machine has all that the job needs, its user's account too.
+    /// Whether this node has all that the job needs, its user's account too.
     pub async fn meets_requirements(&self, body: &v1::JobBody) -> bool {
         match self.user_of(body).await {
             Some(user) => self.look(user, body, Instant::now()).await.is_ok(),

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use proto::names;
 use tokio::net::TcpListener;
 
-/// How long a machine tries to reach that of rank 0.
+/// How long a node tries to reach that of rank 0.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two tries.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long rank 0's agent waits for its peers before releasing the port. Older agents never connect.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long operators see a warning about an unreachable machine.
+/// How long operators see a warning about an unreachable node.
 const WARNING_TTL: Duration = Duration::from_secs(600);
 
 /// Waits for `others` connections, then releases the port.
@@ -69,7 +69,7 @@ pub async fn connect_to_master(master: &str, waits: bool) -> Result<(), String> 
     }
 }
 
-/// The connection failed, but the machine was reached.
+/// The connection failed, but the node was reached.
 fn has_answered(error: &io::Error, waits: bool) -> bool {
     match error.kind() {
         // `accept_peers` resets every connection that it accepts.
@@ -88,12 +88,12 @@ fn keeps_apart(error: &io::Error) -> bool {
     )
 }
 
-/// The last machine that was not reached. Clones share it.
+/// The last node that was not reached. Clones share it.
 #[derive(Clone, Default)]
 pub struct UnreachablePeer(Arc<Mutex<Option<(Instant, String)>>>);
 
 impl UnreachablePeer {
-    /// `why`: as [`connect_to_master`] says it; `None` = a machine was reached.
+    /// `why`: as [`connect_to_master`] says it; `None` = a node was reached.
     pub fn note(&self, why: Option<String>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = why.map(|why| (Instant::now(), why));
     }

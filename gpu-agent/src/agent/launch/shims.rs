@@ -1,4 +1,4 @@
-//! The agent's handles on the machine's shims: control page, pidfd, and a task that reports when a shim is gone. An
+//! The agent's handles on the node's shims: control page, pidfd, and a task that reports when a shim is gone. An
 //! idle shim costs almost nothing, since the kernel does the waiting.
 
 use std::collections::BTreeMap;
@@ -308,7 +308,7 @@ impl Shims {
                     atomic_file::write_private(&shim.dir.join(record::GO), text.as_bytes(), Durability::Unsynced)
                 {
                     // Without this file the rank would not find its gang, so it stays at the barrier; the start timeout
-                    // then names this machine.
+                    // then names this node.
                     tracing::error!(token, rank = key.1, %error, "failed to release the start barrier");
                     return;
                 }

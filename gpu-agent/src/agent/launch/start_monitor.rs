@@ -91,7 +91,7 @@ fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment)
     }
 }
 
-/// Runs `work` on a thread of the runtime. A machine that is out of memory or processes may have none to give, and the
+/// Runs `work` on a thread of the runtime. A node that is out of memory or processes may have none to give, and the
 /// runtime panics: then `work` runs here.
 pub fn in_background(runtime: &Handle, work: impl FnOnce() + Send + 'static) {
     let work = Arc::new(Mutex::new(Some(work)));

@@ -26,7 +26,7 @@ const CAPS: &str = "nvidia-caps";
 /// Capabilities that an operator grants through the modes of their files, so the cgroup leaves them open.
 const PROFILING_CAPS: [&str; 3] = ["profiler-device", "profiler-context", "trace-device"];
 
-/// A limit that is only tried out: more than a machine has.
+/// A limit that is only tried out: more than a node has.
 const PROBE_LIMIT_MIB: u64 = 1 << 30;
 
 /// A cgroup under which the agent can create children that limit a resource.

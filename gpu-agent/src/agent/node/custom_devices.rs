@@ -1,4 +1,4 @@
-//! Devices that a site declares for its machines, such as FPGAs and capture cards. The agent counts them, tells each job
+//! Devices that a site declares for its nodes, such as FPGAs and capture cards. The agent counts them, tells each job
 //! in a variable which ones it has, and keeps it from the others.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -123,7 +123,7 @@ impl Device {
     }
 }
 
-/// The declared devices of this machine.
+/// The declared devices of this node.
 #[derive(Clone, Debug, Default)]
 pub struct Devices(Vec<Device>);
 

@@ -1,4 +1,4 @@
-//! What this machine registers: the facts of discovery in the wire format, and what the agent needs of them (CPUs by
+//! What this node registers: the facts of discovery in the wire format, and what the agent needs of them (CPUs by
 //! NUMA domain, the domain of each GPU).
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use crate::job::environment;
 const FABRIC_TIMEOUT_MS: u64 = 600_000;
 const FABRIC_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What this machine has, as the agent registers and uses it.
+/// What this node has, as the agent registers and uses it.
 #[derive(Clone, Debug, Default)]
 pub struct Hardware {
     pub gpus: Vec<v1::GpuFacts>,
@@ -97,7 +97,7 @@ pub async fn discover(
     Ok((Hardware { omissions, ..Hardware::from_survey(&survey) }, opened.backend))
 }
 
-/// Blocks while the GPUs join their fabric: on an NVSwitch machine that may take minutes after a boot. Later than that
+/// Blocks while the GPUs join their fabric: on an NVSwitch node that may take minutes after a boot. Later than that
 /// the agent does without them.
 fn survey_once_joined(backend: &dyn GpuBackend, since_boot_ms: impl Fn() -> u64) -> Result<Survey, BackendError> {
     let mut is_logged = false;

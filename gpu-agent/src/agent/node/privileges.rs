@@ -17,7 +17,7 @@ use crate::shim::PROBE_FLAG;
 use crate::shim::isolation::containment::may_kill_in;
 use crate::sys::kernel_text;
 
-/// Why no job may start on this machine until its agent is started with other options.
+/// Why no job may start on this node until its agent is started with other options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobsDisabled {
     /// The reason code in the node's state.
@@ -25,7 +25,7 @@ pub struct JobsDisabled {
     pub why: String,
 }
 
-/// Refuses a machine on which no agent can see its jobs end.
+/// Refuses a node on which no agent can see its jobs end.
 fn check_kernel() -> Result<(), Error> {
     match pidfd_open(getpid(), PidfdFlags::empty()) {
         Err(error @ (Errno::NOSYS | Errno::PERM)) => Err(Error::Rights(format!(
@@ -130,12 +130,12 @@ fn find(name: &str) -> Result<User, Error> {
 }
 
 /// The containment that the user chose, or the strongest that works here; a shim tries it out. `base`: where control groups
-/// (v2) of this machine may be; `name`: the beginning of their names, unique among its agents.
+/// (v2) of this node may be; `name`: the beginning of their names, unique among its agents.
 pub fn containment(options: &Options, base: Option<&Path>, name: &str) -> Result<Containment, Error> {
     if let Some(chosen) = &options.containment {
         return Ok(chosen.clone());
     }
-    // Otherwise the machine would seem to have no namespaces.
+    // Otherwise the node would seem to have no namespaces.
     null_device(Path::new(NULL)).map_err(Error::Rights)?;
     let namespace = || {
         let user_namespace = !geteuid().is_root();

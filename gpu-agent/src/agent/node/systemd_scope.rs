@@ -13,7 +13,7 @@ use crate::shim::isolation::cgroups;
 
 const PROCS: &str = "cgroup.procs";
 /// Below the scope: the group of the process that holds it open.
-const KEEPER: &str = "keeper";
+const HOLDER_GROUP: &str = "keeper";
 /// How long systemd may take to make the scope.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -46,7 +46,7 @@ fn beside(service: &Path, name: &str) -> Option<PathBuf> {
         return None;
     }
     let scope = slice.join(format!("{name}.scope"));
-    if processes(&scope.join(KEEPER)).is_empty() {
+    if processes(&scope.join(HOLDER_GROUP)).is_empty() {
         open(&scope, name, slice_name)?;
     }
     Some(scope)
@@ -67,22 +67,22 @@ fn open(scope: &Path, name: &str, slice: &str) -> Option<()> {
     // The agent's variables may be secrets, and the process stays.
     command.args(["sleep", "infinity"]).env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH"));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut keeper = command.spawn().ok()?;
-    let made = enters(&mut keeper, scope) && keep(scope, &keeper);
+    let mut holder = command.spawn().ok()?;
+    let made = enters(&mut holder, scope) && keep(scope, &holder);
     if !made {
         tracing::warn!("failed to create a systemd scope for job cgroups; enforcing memory limits by polling");
-        let _ = keeper.kill();
+        let _ = holder.kill();
     }
     // Reaps it, whenever it ends.
-    std::thread::Builder::new().name("scope".into()).spawn(move || keeper.wait()).ok()?;
+    std::thread::Builder::new().name("scope".into()).spawn(move || holder.wait()).ok()?;
     made.then_some(())
 }
 
 /// Waits until the process is in the scope.
-fn enters(keeper: &mut Child, scope: &Path) -> bool {
+fn enters(holder: &mut Child, scope: &Path) -> bool {
     let began = Instant::now();
-    while !processes(scope).contains(&keeper.id()) {
-        if began.elapsed() > CREATE_TIMEOUT || !matches!(keeper.try_wait(), Ok(None)) {
+    while !processes(scope).contains(&holder.id()) {
+        if began.elapsed() > CREATE_TIMEOUT || !matches!(holder.try_wait(), Ok(None)) {
             return false;
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -91,9 +91,9 @@ fn enters(keeper: &mut Child, scope: &Path) -> bool {
 }
 
 /// Moves the process down, since the scope itself must be empty.
-fn keep(scope: &Path, keeper: &Child) -> bool {
-    let group = scope.join(KEEPER);
-    cgroups::create(&group).is_ok() && fs::write(group.join(PROCS), keeper.id().to_string()).is_ok()
+fn keep(scope: &Path, holder: &Child) -> bool {
+    let group = scope.join(HOLDER_GROUP);
+    cgroups::create(&group).is_ok() && fs::write(group.join(PROCS), holder.id().to_string()).is_ok()
 }
 
 fn processes(group: &Path) -> Vec<u32> {

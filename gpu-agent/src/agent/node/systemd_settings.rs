@@ -13,14 +13,14 @@ use crate::sys::{cpu_time, kernel_text};
 /// The variable that systemd sets for the processes of a unit.
 const INVOCATION: &str = "INVOCATION_ID";
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Fewer processes and threads than this are soon used up by the loaders of a machine's jobs.
+/// Fewer processes and threads than this are soon used up by the loaders of a node's jobs.
 const MIN_TASKS: u64 = 16_384;
 /// The shared memory mount, which in containers has only 64 MiB by default.
 const SHM_DIR: &str = "/dev/shm";
 pub const MIN_SHM_BYTES: u64 = 1 << 30;
 const RDMA: &str = "/sys/class/infiniband";
 
-/// A setting of a service that can harm the machine's jobs.
+/// A setting of a service that can harm the node's jobs.
 pub struct Setting {
     pub name: &'static str,
     is_bad: fn(&str) -> bool,
@@ -68,7 +68,7 @@ static SETTINGS: [Setting; 6] = [
     },
 ];
 
-/// Warns of limits and settings that harm the machine's jobs. `cpu_seconds`: the CPU time that each of their processes may
+/// Warns of limits and settings that harm the node's jobs. `cpu_seconds`: the CPU time that each of their processes may
 /// use, where it is limited.
 pub async fn warn_about_settings(cpu_seconds: Option<u64>) {
     if let Some(seconds) = cpu_seconds {

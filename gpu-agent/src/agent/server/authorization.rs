@@ -89,8 +89,8 @@ impl Authorizer {
         permit: &v1::Permit,
         covers: impl FnOnce(&v1::PermitTerms) -> bool,
     ) -> Result<Duration, Status> {
-        let unheard = || Status::unavailable("this machine has not heard from the cluster since its agent started");
-        let now_ms = self.time.now_ms().ok_or_else(unheard)?;
+        let no_contact = || Status::unavailable("this machine has not heard from the cluster since its agent started");
+        let now_ms = self.time.now_ms().ok_or_else(no_contact)?;
         let refused = |why: &str| error::refusal(reason::NOT_OWNER, why);
         if trust::signer(&permit.certificates).is_some_and(|replica| tls.is_revoked(&replica)) {
             return Err(refused("the permit was issued by a replica that was removed from the cluster"));

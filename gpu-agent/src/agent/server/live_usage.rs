@@ -13,7 +13,7 @@ use crate::clock::boot_ms;
 use crate::discovery::telemetry::Load;
 use crate::ipc::control_page::{ControlPage, Phase};
 use crate::ipc::record::{CONTROL, ExitRecord, Outcome};
-use crate::sys::processes::ProcessSnapshot;
+use crate::sys::processes::ProcessTable;
 
 /// Process scans take at most 1/N of the time, however often clients ask.
 const DUTY_CYCLE_DIVISOR: u32 = 20;
@@ -100,13 +100,13 @@ impl UsageMeter {
         if tokens.is_empty() {
             return;
         }
-        let processes = ProcessSnapshot::now();
+        let processes = ProcessTable::now();
         for token in tokens {
             self.look(token, &processes, lock(&self.ranks).entry(token).or_default());
         }
     }
 
-    fn look(&self, token: u64, processes: &ProcessSnapshot, known: &mut Ranks) {
+    fn look(&self, token: u64, processes: &ProcessTable, known: &mut Ranks) {
         let Ok(kept) = self.attempts.read_record(token) else { return };
         for rank in kept.live.first_rank..kept.live.first_rank + kept.live.ranks {
             let dir = self.attempts.rank_dir(token, rank);
@@ -131,7 +131,7 @@ impl UsageMeter {
         let mut all = lock(&self.ranks);
         let (known, began) = (all.entry(token).or_default(), Instant::now());
         if known.good_until.is_none_or(|until| until <= began) {
-            self.look(token, &ProcessSnapshot::now(), known);
+            self.look(token, &ProcessTable::now(), known);
             known.good_until = Some(began + (began.elapsed() * DUTY_CYCLE_DIVISOR).min(POLL_INTERVAL));
         }
         let ranks = known.each.values().copied().collect();

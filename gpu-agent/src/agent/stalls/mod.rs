@@ -18,7 +18,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use super::data_dir::attempts::Attempts;
 use super::launch::shims::Shims;
 use crate::clock::boot_ms;
-use crate::sys::processes::ProcessSnapshot;
+use crate::sys::processes::ProcessTable;
 use tracker::ProgressTracker;
 
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -86,7 +86,7 @@ impl ActivityMonitor {
     }
 
     fn sample(&self, shims: &Shims, mut before: Trackers) -> Trackers {
-        let (now, processes, mut trackers) = (boot_ms(), LazyCell::new(ProcessSnapshot::now), Trackers::new());
+        let (now, processes, mut trackers) = (boot_ms(), LazyCell::new(ProcessTable::now), Trackers::new());
         let (mut ranks, mut parts, mut sources) = (shims.tracked_ranks(), Vec::new(), BTreeMap::new());
         for ranks in ranks.chunk_by_mut(|one, next| one.token == next.token) {
             let token = ranks[0].token;

@@ -11,7 +11,7 @@ use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::launch::shims::TrackedRank;
 use crate::clock::boot_ms;
 use crate::ipc::control_page::ControlPage;
-use crate::sys::processes::ProcessSnapshot;
+use crate::sys::processes::ProcessTable;
 
 /// A write that is sampled sooner after output may have been that output.
 const MIN_WRITE_LEAD_MS: u64 = 15_000;
@@ -39,12 +39,12 @@ impl ProgressTracker {
     pub fn sample(
         &mut self,
         ranks: &mut [TrackedRank],
-        snapshot: &ProcessSnapshot,
+        process_table: &ProcessTable,
         attempts: &Attempts,
         now: u64,
     ) -> Option<PartActivity> {
         for rank in ranks.iter_mut() {
-            self.sample_rank(rank, snapshot)?;
+            self.sample_rank(rank, process_table)?;
         }
         let busiest = ranks.iter().max_by_key(|rank| rank.activity.seconds)?;
         let output_at = ranks.iter().map(|rank| rank.activity.at).max()?;
@@ -67,7 +67,7 @@ impl ProgressTracker {
         })
     }
 
-    fn sample_rank(&mut self, rank: &mut TrackedRank, snapshot: &ProcessSnapshot) -> Option<()> {
+    fn sample_rank(&mut self, rank: &mut TrackedRank, process_table: &ProcessTable) -> Option<()> {
         let state = match self.ranks.entry(rank.rank) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
@@ -78,7 +78,7 @@ impl ProgressTracker {
         if state.output_at != rank.activity.at {
             self.relayed_at = self.relayed_at.max(rank.activity.at);
         }
-        let processes = writes::working_processes(snapshot, rank.shim_pid);
+        let processes = writes::working_processes(process_table, rank.shim_pid);
         let counters = writes::counters(&processes);
         if let Some(write) = counters.difference(&state.counters).find(|counter| counter.value > 0) {
             state.last_write = Some((boot_ms(), write.clone()));

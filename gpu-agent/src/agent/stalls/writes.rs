@@ -9,7 +9,7 @@ use rustix::fs::OFlags;
 use crate::ipc::record::PROC;
 use crate::shim::steps::process_name::{self, UNTRACKED_STEP};
 use crate::sys::kernel_text;
-use crate::sys::processes::ProcessSnapshot;
+use crate::sys::processes::ProcessTable;
 
 /// Per process. Writes to further descriptors still show in its total.
 const MAX_DESCRIPTORS: usize = 256;
@@ -43,12 +43,12 @@ pub(super) struct Process {
 }
 
 /// The processes that do a rank's work, parents first: no supervisors, and nothing under `ares exec`.
-pub(super) fn working_processes(snapshot: &ProcessSnapshot, shim: i32) -> Vec<Process> {
+pub(super) fn working_processes(process_table: &ProcessTable, shim: i32) -> Vec<Process> {
     let (mut processes, mut untracked) = (Vec::new(), BTreeSet::new());
-    for pid in snapshot.below(shim) {
+    for pid in process_table.below(shim) {
         let name = read(pid, "comm").trim_end().to_owned();
         if name.as_bytes() == UNTRACKED_STEP.to_bytes() {
-            untracked.extend(snapshot.below(pid));
+            untracked.extend(process_table.below(pid));
         } else if !process_name::is_supervisor(&name) && !untracked.contains(&pid) {
             let entries = fs::read_dir(format!("{PROC}/{pid}/fd")).into_iter().flatten().flatten();
             let link =

@@ -33,7 +33,7 @@ use crate::sys::credentials::Credentials;
 use crate::worker::manifest;
 use crate::worker::seal::Seal;
 pub use crate::worker::transfer::Summary;
-use crate::worker::transfer::{Checksum, Digest, Merge, Purpose, Receive, Snapshot, Source, Strategy};
+use crate::worker::transfer::{Checksum, Digest, Merge, Purpose, Receive, SaveVersion, Source, Strategy};
 pub use error::TreeError;
 pub use persisted::CaptureOrder;
 
@@ -155,8 +155,8 @@ impl Trees {
         lookup.await.unwrap_or_else(|error| Err(error.to_string())).map_err(Failure::node_fault)
     }
 
-    /// Stores a path of an attempt's work directory, without syncing it. Returns its size. See [`Snapshot::saved`].
-    pub async fn snapshot(
+    /// Stores a path of an attempt's work directory, without syncing it. Returns its size. See [`SaveVersion::saved`].
+    pub async fn save_version(
         &self,
         token: u64,
         path: &str,
@@ -169,8 +169,8 @@ impl Trees {
         let tree = block_in_place(|| self.temporary(&owner))?;
         let (source, alias) = block_in_place(|| self.recorded(token, path));
         let has_ended = block_in_place(|| !self.attempts().may_run(token));
-        let snapshot = Snapshot { source, alias, target: tree.dir.clone(), max_bytes, saved, has_ended };
-        let bytes = self.attempts().workers().run(&owner, snapshot).await?;
+        let save_version = SaveVersion { source, alias, target: tree.dir.clone(), max_bytes, saved, has_ended };
+        let bytes = self.attempts().workers().run(&owner, save_version).await?;
         block_in_place(|| self.publish(&tree, name))?;
         Ok(bytes)
     }

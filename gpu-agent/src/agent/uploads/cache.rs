@@ -70,7 +70,7 @@ impl Cache {
                 Ok(()) => return block_in_place(|| touch(&path)).map_err(|error| download_failure(error, false)),
                 Err(failure) => failure,
             };
-            if failure.node_fault || failure.in_vain || refusals > MAX_REFUSALS {
+            if failure.node_fault || failure.is_permanent || refusals > MAX_REFUSALS {
                 return Err(failure);
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -124,8 +124,8 @@ impl Cache {
     }
 }
 
-pub(super) fn download_failure(error: impl std::fmt::Display, in_vain: bool) -> Failure {
-    Failure { node_fault: false, in_vain, why: format!("cannot download the upload: {error}") }
+pub(super) fn download_failure(error: impl std::fmt::Display, is_permanent: bool) -> Failure {
+    Failure { node_fault: false, is_permanent, why: format!("cannot download the upload: {error}") }
 }
 
 /// Marks the archive as recently used.

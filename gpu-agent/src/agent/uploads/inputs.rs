@@ -44,7 +44,7 @@ impl Inputs<'_> {
         self.install(input, into, manifest).await.map_err(|error| Failure {
             // The job keeps its retries and moves on. A failed launch does not take the node out of service.
             node_fault: error == TreeError::DiskFull,
-            in_vain: matches!(error, TreeError::NotFound(_) | TreeError::Failed(_)),
+            is_permanent: matches!(error, TreeError::NotFound(_) | TreeError::Failed(_)),
             why: format!("cannot copy the input {}:{}: {error}", input.job_id, input.path),
         })
     }

@@ -107,7 +107,7 @@ fn unpack_failure(error: io::Error) -> Failure {
         || error.raw_os_error() == Some(nix::libc::EIO);
     Failure {
         node_fault,
-        in_vain: error.kind() == io::ErrorKind::Other,
+        is_permanent: error.kind() == io::ErrorKind::Other,
         why: format!("cannot unpack the upload: {error}"),
     }
 }

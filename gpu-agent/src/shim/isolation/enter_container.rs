@@ -154,7 +154,7 @@ impl Container {
         settle().map_err(EnterError::of_machine)
     }
 
-    /// Enters the container's file system, in a copy of its mounts. The working directory is the machine's /proc, until the rank
+    /// Enters the container's file system, in a copy of its mounts. The working directory is the node's /proc, until the rank
     /// has one of its own.
     fn join(&self) -> io::Result<()> {
         let proc = File::open(PROC)?;
@@ -210,7 +210,7 @@ fn of_job(spec: &Spec, inside: &ContainerSpec) -> Result<(Vec<BindMount>, Option
     let mut cwd_problem = None;
     if !spec.own_cwd && !is_image_dir(&spec.cwd) {
         let is_there = match spec.cwd_inode {
-            // The image may have a directory that the machine lacks.
+            // The image may have a directory that the node lacks.
             0 => chdir(&spec.cwd).is_ok(),
             _ => {
                 cwd_problem = working_dir::enter(spec);
@@ -259,7 +259,7 @@ impl BindMount {
 
     fn attach(&self, user: Option<&User>) -> io::Result<()> {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
-        // Root resolves the mount point only within the image. Beyond another mount are files of the machine.
+        // Root resolves the mount point only within the image. Beyond another mount are files of the node.
         let place = match openat2(CWD, &self.at, flags, Mode::empty(), ResolveFlags::NO_XDEV) {
             Ok(place) => place,
             Err(_) => {

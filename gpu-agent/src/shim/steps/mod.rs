@@ -41,7 +41,7 @@ use super::bootstrap::{take_stdin, take_stdout};
 use super::deadline_watchdog::Deadline;
 use super::isolation::enter_container::Container;
 use crate::ipc::record::{Exit, Spec};
-use crate::sys::processes::ProcessSnapshot;
+use crate::sys::processes::ProcessTable;
 
 /// The arguments of the two kinds of supervisor, before the rank's directory.
 pub const STEP_FLAG: &str = "--step";
@@ -145,8 +145,8 @@ impl Steps {
 
     /// The processes of all steps.
     pub fn processes(&self) -> BTreeSet<i32> {
-        let snapshot = LazyCell::new(ProcessSnapshot::now);
-        let below = self.supervisors.iter().flat_map(|supervisor| snapshot.below(*supervisor));
+        let process_table = LazyCell::new(ProcessTable::now);
+        let below = self.supervisors.iter().flat_map(|supervisor| process_table.below(*supervisor));
         below.chain(self.supervisors.iter().copied()).collect()
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Instant;
 use std::{fs, io};
 
-use job_runtime::gpu_claims::{Claim, claim};
+use job_runtime::gpu_locks::{ResourceLock, try_lock};
 use job_runtime::rocm;
 use job_runtime::steps::{DEVICES, DURABLE_ID, KEEP_BACKGROUND, PREFERRED, gpu_variables, retry_on_disk_fault};
 use job_runtime::task_log::{self, Recorder};
@@ -77,8 +77,8 @@ pub fn refuse(caller: &OwnedFd, failure: String) -> io::Result<()> {
     socket::try_send(caller, &FromStep { number: 1, end, ..Default::default() }).map(drop)
 }
 
-/// Waits for the requested GPUs and claims them. Returns `None` if the client leaves first.
-fn claim_gpus(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<Claim>> {
+/// Waits for the requested GPUs and locks them. Returns `None` if the client leaves first.
+fn lock_gpus(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<ResourceLock>> {
     // For AMD GPUs, the indices in `DEVICES` start at 0 for each rank, so use the ROCm variable.
     let listed = if spec.has_amd_gpus { rocm::VISIBLE_DEVICES } else { DEVICES };
     let devices = spec.env.iter().rev().find(|(name, _)| name == listed).map_or("", |(_, value)| value.as_str());
@@ -93,8 +93,8 @@ fn claim_gpus(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> i
     }
     let mut is_wait_reported = false;
     loop {
-        if let Some(claim) = retry_on_disk_fault(|| claim(dir.parent().unwrap_or(dir), &all, count))? {
-            return Ok(Some(claim));
+        if let Some(gpu_lock) = retry_on_disk_fault(|| try_lock(dir.parent().unwrap_or(dir), &all, count))? {
+            return Ok(Some(gpu_lock));
         }
         if !is_wait_reported {
             is_wait_reported = socket::try_send(caller, &FromStep { waits: true, ..Default::default() })?;
@@ -108,7 +108,7 @@ fn claim_gpus(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> i
 }
 
 /// Derives the step's spec from the rank's.
-fn step_spec(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
+fn step_spec(mut spec: Spec, start: &StepStart, gpu_lock: &ResourceLock) -> Spec {
     spec.argv.clone_from(&start.argv);
     super::task_setup::drop_replaced(&mut spec.env, start);
     let named = start
@@ -116,8 +116,8 @@ fn step_spec(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
         .iter()
         .filter(|(name, _)| ![PREFERRED, KEEP_BACKGROUND, DURABLE_ID, task_log::VARIABLE].contains(&name.as_str()));
     spec.env.extend(named.map(|(name, value)| (name.clone(), value.clone())));
-    if !claim.gpus.is_empty() {
-        spec.env.extend(gpu_variables(&claim.gpus, spec.has_amd_gpus));
+    if !gpu_lock.gpus.is_empty() {
+        spec.env.extend(gpu_variables(&gpu_lock.gpus, spec.has_amd_gpus));
     }
     match &mut spec.inside {
         _ if start.cwd.is_empty() => {}
@@ -132,7 +132,7 @@ fn step_spec(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
 /// All that a step needs before its command starts.
 struct Step {
     spec: Spec,
-    claim: Claim,
+    gpu_lock: ResourceLock,
     kind: Kind,
     signals: SupervisorSignals,
     number: u32,
@@ -151,8 +151,8 @@ impl Step {
         caller: &OwnedFd,
         durable: Option<DurableSocket<'_>>,
     ) -> io::Result<Option<Self>> {
-        let Some(claim) = claim_gpus(dir, &spec, start, caller)? else { return Ok(None) };
-        let spec = step_spec(spec, start, &claim);
+        let Some(gpu_lock) = lock_gpus(dir, &spec, start, caller)? else { return Ok(None) };
+        let spec = step_spec(spec, start, &gpu_lock);
         let kind = if srun_step(start).is_some() { Kind::RemoteTask } else { Kind::Command };
         let signals = SupervisorSignals::open()?;
         let (number, listener) = retry_on_disk_fault(|| listen(dir, durable.as_ref()))?;
@@ -170,13 +170,13 @@ impl Step {
         }
         let task = start.env.get(task_log::VARIABLE).and_then(|json| serde_json::from_str::<task_log::Task>(json).ok());
         session.recorder = task.and_then(|task| Recorder::start(dir, &task).ok());
-        // Claimed GPUs are released with the step, so no process may stay on them.
+        // Locked GPUs are released with the step, so no process may stay on them.
         let keeps_background = start.env.contains_key(KEEP_BACKGROUND) && start.gpus == 0;
-        Ok(Some(Self { spec, claim, kind, signals, number, session, ends, keeps_background }))
+        Ok(Some(Self { spec, gpu_lock, kind, signals, number, session, ends, keeps_background }))
     }
 
     fn run(self, dir: &Path, caller: OwnedFd, container: Option<&Container>) -> io::Result<()> {
-        let Self { spec, claim, kind, signals, number, session, ends, keeps_background } = self;
+        let Self { spec, gpu_lock, kind, signals, number, session, ends, keeps_background } = self;
         let mut session = session.with(caller);
         let mut ends_with_job = false;
         let end = match exec::start_on(ends, &spec, &spec.limits.groups, Vec::new(), container, None) {
@@ -188,7 +188,7 @@ impl Step {
             }
             Err(Failure { why, .. }) => StepEnd { exit: None, failure: why },
         };
-        drop(claim);
+        drop(gpu_lock);
         session.end(end);
         let ended = Instant::now();
         while !session.is_acknowledged()

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::accounting::{in_use, kib, peak_bytes};
 use crate::ipc::record::{self, Group, PROC, Pid, Resource, TICK_MS};
 use crate::sys::kernel_text;
-use crate::sys::processes::{self, ProcessSnapshot, Stat};
+use crate::sys::processes::{self, ProcessTable, Stat};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UsageSample {
@@ -16,7 +16,7 @@ pub struct UsageSample {
     pub cpu_ms: u64,
 }
 
-impl ProcessSnapshot {
+impl ProcessTable {
     /// `None`: the rank has no shim, or no process yet.
     pub fn sample_rank(&self, dir: &Path) -> Option<UsageSample> {
         let shim = Pid::read(dir).ok().filter(Pid::is_alive)?.number;
@@ -67,7 +67,7 @@ mod tests {
     fn a_ranks_memory_comes_from_its_cgroup() {
         let dir = tempfile::tempdir().unwrap();
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        let processes = ProcessSnapshot::now();
+        let processes = ProcessTable::now();
         let unstarted = processes.sample_rank(dir.path());
         Pid::current(Path::new(PROC)).unwrap().write(dir.path(), &["/nowhere".into(), dir.path().into()]).unwrap();
         fs::write(dir.path().join("memory.current"), "9000\n").unwrap();

@@ -9,8 +9,8 @@ mod prune;
 mod receive;
 mod restore;
 mod results;
+mod save_version;
 mod selection;
-mod snapshot;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -31,7 +31,7 @@ pub use persist::{
 };
 pub use prune::{FindUnsaved, Prune};
 pub use receive::{Purpose, Receive};
-pub use snapshot::Snapshot;
+pub use save_version::SaveVersion;
 pub use source::Source;
 
 const CHUNK_BYTES: usize = super::MAX_FRAME_BYTES;

@@ -17,7 +17,7 @@ use crate::worker::{Channel, Class, Operation};
 #[derive(Serialize, Deserialize)]
 pub struct Prune {
     pub work: Source,
-    /// See [`super::Snapshot::saved`].
+    /// See [`super::SaveVersion::saved`].
     pub saved: PathBuf,
     /// Also deletes the saves before the attempt's last one.
     pub includes_earlier: bool,

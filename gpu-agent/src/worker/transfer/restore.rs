@@ -55,7 +55,7 @@ pub(super) fn confine_index(index: &mut Index, checkpoint: OwnedFd) -> io::Resul
     Ok(())
 }
 
-/// Also adds the entries to the manifest, against which the next snapshot finds what has changed. `staged` is
+/// Also adds the entries to the manifest, against which the next checkpoint version finds what has changed. `staged` is
 /// `None` for an input, whose entries all count as staged.
 pub(super) fn apply_index(index: &Index, work: OwnedFd, staged: Option<&Manifest>, manifest: File) -> io::Result<()> {
     let (work, staged_paths) = (WorkDir::everything(work), staged.map(Manifest::paths_and_parents).unwrap_or_default());

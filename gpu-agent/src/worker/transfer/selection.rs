@@ -1,4 +1,4 @@
-//! Decides which entries of a work directory belong to a snapshot: a recorded path, a persistent directory, and whatever
+//! Decides which entries of a work directory belong to a checkpoint version: a recorded path, a persistent directory, and whatever
 //! their links lead to within the work directory.
 //!
 //! Unchanged files of the upload and inputs are left out, since the next attempt gets them anyway. Each entry is marked
@@ -81,7 +81,7 @@ pub(super) fn select(work: &WorkDir, manifest: &Manifest, scope: &Scope<'_>, sin
     selector.record_unseen(prefix.as_deref())
 }
 
-/// Whether a walk of a snapshot's directory stays out of this subdirectory. Caches are not among "all results", which
+/// Whether a walk of a checkpoint version's directory stays out of this subdirectory. Caches are not among "all results", which
 /// the persistent directory `.` stands for.
 pub(super) fn is_disposable(dir: &OwnedFd, path: &Path, persistent: Option<&Path>) -> bool {
     match disposable::classify(dir, path) {
@@ -271,7 +271,7 @@ impl Selector<'_> {
         has_content || self.manifest.was_directory(path) || self.scope.persistent.is_none()
     }
 
-    /// Records what is gone from the snapshot. Staged files outside it keep their times, or make would find them
+    /// Records what is gone from the checkpoint version. Staged files outside it keep their times, or make would find them
     /// newer than the restored ones.
     fn record_unseen(&mut self, prefix: Option<&Path>) -> io::Result<()> {
         let restored = if self.scope.may_be_pruned { self.manifest.restored_paths() } else { BTreeSet::new() };

@@ -27,10 +27,10 @@ fn archive(root: &TempDir, path: &str) -> Vec<u8> {
 
 const MANIFEST: &str = "manifest";
 
-fn snapshot(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDir> {
+fn save_version(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDir> {
     let source = Source { root: root.path().into(), path: path.into(), manifest: Some(root.path().join(MANIFEST)) };
     let (handles, target) = (source.open()?, tempdir()?);
-    Snapshot { source, alias: None, target: target.path().into(), max_bytes, saved: None, has_ended: false }
+    SaveVersion { source, alias: None, target: target.path().into(), max_bytes, saved: None, has_ended: false }
         .copy(handles, None)
         .map(|_| target)
 }
@@ -74,14 +74,14 @@ fn a_copy_of_a_tree_has_its_content_and_digest() {
 }
 
 #[test]
-fn a_snapshot_is_bounded_and_stays_in_the_work_directory() {
+fn a_version_is_bounded_and_stays_in_the_work_directory() {
     const LIMIT: u64 = 3 * MIN_ENTRY_BYTES;
     let (work, other) = (tempdir().unwrap(), tempdir().unwrap());
     write(&work, "model", "12345");
     write(&work, "large", [0; LIMIT as usize]);
     fs::create_dir_all(work.path().join("a/b/c")).unwrap();
     symlink(other.path(), work.path().join("link")).unwrap();
-    let error = |path, max_bytes| snapshot(&work, path, max_bytes).err().map(|error| error.kind());
+    let error = |path, max_bytes| save_version(&work, path, max_bytes).err().map(|error| error.kind());
     assert_eq!(error("model", LIMIT), None);
     assert_eq!(["large", "a"].map(|path| error(path, LIMIT)), [Some(io::ErrorKind::FileTooLarge); 2]);
     assert_eq!(["none", "model/none"].map(|path| error(path, LIMIT)), [Some(io::ErrorKind::NotFound); 2]);
@@ -134,28 +134,28 @@ fn a_link_to_a_parent_adds_nothing_to_an_input() {
 }
 
 #[test]
-fn a_missing_snapshot_path_is_treated_as_a_file_name_prefix() {
+fn a_missing_version_path_is_treated_as_a_file_name_prefix() {
     let (work, paths) = (tempdir().unwrap(), ["out/m-7.index", "out/m-7-data/0", "out/m-70.index"]);
     paths.iter().for_each(|path| write(&work, path, ""));
-    let copy = snapshot(&work, "out/m-7", u64::MAX).unwrap();
+    let copy = save_version(&work, "out/m-7", u64::MAX).unwrap();
     assert_eq!(paths.map(|path| copy.path().join(path).exists()), [true, true, false]);
 }
 
 #[test]
-fn a_snapshot_omits_what_the_next_attempt_recreates() {
+fn a_version_omits_what_the_next_attempt_recreates() {
     let work = tempdir().unwrap();
     let (omitted, kept) = (["train.py", "env/pyvenv.cfg", ".ares-steps/image"], ["state", ".cache/state"]);
     omitted.iter().chain(&kept).for_each(|path| write(&work, path, ""));
     let uploaded = work.path().join("train.py").metadata().unwrap();
     write(&work, MANIFEST, manifest::entry(Path::new("train.py"), &uploaded));
     symlink("env/pyvenv.cfg", work.path().join("link")).unwrap();
-    let copy = snapshot(&work, ".", u64::MAX).unwrap();
+    let copy = save_version(&work, ".", u64::MAX).unwrap();
     let exists = |path: &str| copy.path().join(path).exists();
     assert_eq!((omitted.map(exists), kept.map(exists)), ([false; 3], [true; 2]));
 }
 
 #[test]
-fn a_snapshot_copies_the_staged_files_that_the_job_names_or_links_to() {
+fn a_version_copies_the_staged_files_that_the_job_names_or_links_to() {
     let (work, staged) = (tempdir().unwrap(), ["base.pt", "train.py", "main.py"]);
     staged[..2].iter().for_each(|path| write(&work, path, ""));
     symlink("train.py", work.path().join("main.py")).unwrap();
@@ -163,7 +163,7 @@ fn a_snapshot_copies_the_staged_files_that_the_job_names_or_links_to() {
     write(&work, MANIFEST, staged.map(entry).concat());
     symlink("base.pt", work.path().join("best")).unwrap();
     for named in ["base.pt", "base", "best", "."] {
-        let copy = snapshot(&work, named, u64::MAX).unwrap();
+        let copy = save_version(&work, named, u64::MAX).unwrap();
         assert_eq!(staged.map(|path| copy.path().join(path).exists()), [true, false, false], "{named}");
     }
 }
@@ -187,7 +187,7 @@ fn a_copy_follows_no_link_out_of_the_work_directory() {
     }
     let input = tempdir().unwrap();
     receive::receive(archive(&work, ".").as_slice(), input.path(), None, Purpose::Input).unwrap();
-    for copy in [input, snapshot(&work, ".", u64::MAX).unwrap()] {
+    for copy in [input, save_version(&work, ".", u64::MAX).unwrap()] {
         let index = restore::take_index(&File::open(copy.path()).unwrap().into()).unwrap();
         assert_eq!(index.records.keys().collect::<Vec<_>>(), ["absolute", "loop", "relative"].map(Path::new));
     }

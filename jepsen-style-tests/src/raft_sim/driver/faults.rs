@@ -114,9 +114,9 @@ impl Driver {
             Kind::OldDisk | Kind::ForgottenVote if !self.may_go_back() => {}
             Kind::OldDisk => self.go_back_after(target, 2 * BOOT_DELAY + for_time)?,
             Kind::ForgottenVote => self.forget_vote(&fault)?,
-            Kind::Leap => {
+            Kind::ClockJump => {
                 let hour = 3_600_000;
-                libc_overrides::set_leap_ms((fault.chance % (2 * hour)) as i64 - hour as i64);
+                libc_overrides::set_clock_jump_ms((fault.chance % (2 * hour)) as i64 - hour as i64);
                 self.at(for_time, DeferredAction::Clock);
                 self.took(fault.kind);
             }

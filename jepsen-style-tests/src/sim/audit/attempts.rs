@@ -20,7 +20,7 @@ pub struct Truth {
     /// What else made ranks crash.
     pub crashed_by: BTreeSet<&'static str>,
     pub crashed_us: Option<u64>,
-    /// The lifetime of the longest rank on each machine, in us.
+    /// The lifetime of the longest rank on each node, in us.
     pub ran_us: BTreeMap<usize, u64>,
 }
 

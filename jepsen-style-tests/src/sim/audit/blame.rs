@@ -20,7 +20,7 @@ impl World {
             || format!("token {} of job {job} is {:?} ({}), but {truth:?}", row.token, row.verdict, row.text);
         // A restore may have undone a shorter limit. Clocks drift by up to 1 %.
         let reached_limit = state.is_before_restore(row.token)
-            || (0..self.machines.len()).any(|agent| self.audit.runs(agent, row.token.0))
+            || (0..self.nodes.len()).any(|agent| self.audit.runs(agent, row.token.0))
             || truth.ran_us.values().any(|us| us / 990 >= attempt.limit_ms);
         match row.verdict {
             VerdictKind::Failed | VerdictKind::LaunchJob
@@ -55,15 +55,15 @@ impl World {
 
     /// A cut link or an ECC error is known only if an agent is there to probe for it.
     fn left_no_evidence(&self, token: Token, truth: &Truth) -> bool {
-        let machines = || truth.ran_us.keys().map(|agent| &self.machines[*agent]);
+        let nodes = || truth.ran_us.keys().map(|agent| &self.nodes[*agent]);
         truth.has_hardware_fault()
-            && machines().any(|machine| Some(machine.unobserved_until.max(machine.asleep_until)) > truth.crashed_us)
-            && machines().all(|machine| machine.disk.attempts.get(&token.0).is_none_or(|dir| dir.finding.is_none()))
+            && nodes().any(|node| Some(node.unobserved_until.max(node.asleep_until)) > truth.crashed_us)
+            && nodes().all(|node| node.disk.attempts.get(&token.0).is_none_or(|dir| dir.finding.is_none()))
     }
 
     /// Hung storage shows only in the silence of other jobs that used to write, on nodes that the leader hears.
     pub(super) fn note_stall(&mut self, state: &State, token: Token) {
-        let shims = self.machines.iter().flat_map(|machine| &machine.shims);
+        let shims = self.nodes.iter().flat_map(|node| &node.shims);
         let witnesses = shims.filter_map(|((other, _), shim)| {
             let lease = &state.leases.get(&Token(*other))?.value;
             let silent_ms = (self.now - shim.silent_since(self.now)?) / 1_000;
@@ -90,7 +90,7 @@ impl World {
             self.audit.log.nodes_out.remove(&id);
             return;
         };
-        if self.audit.log.nodes_out.insert(id) && self.is_calm_at(self.now) && !node.admin.is_shut_out() {
+        if self.audit.log.nodes_out.insert(id) && self.is_calm_at(self.now) && !node.admin.is_revoked() {
             self.violate("nodes_stay_in", format!("{} is healthy, but went out of service: {reason}", node.name));
         }
     }

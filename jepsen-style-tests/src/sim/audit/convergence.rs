@@ -65,9 +65,9 @@ impl World {
         let leases = state.leases.iter().map(|(token, lease)| (token, &lease.value));
         let running = leases.filter(|(_, lease)| lease.phase == LeasePhase::Running && lease.verdict.is_none());
         let stale = running.filter_map(|(token, lease)| {
-            let machine = &self.machines[self.machine_of(state, lease.parts.first()?.node)?];
-            let truth = machine.server_status(token.0, self.now);
-            (machine.up && matches!(truth, ProbeOutcome::Ready(_)) != lease.ready_server().is_some())
+            let node = &self.nodes[self.machine_of(state, lease.parts.first()?.node)?];
+            let truth = node.server_status(token.0, self.now);
+            (node.up && matches!(truth, ProbeOutcome::Ready(_)) != lease.ready_server().is_some())
                 .then(|| ("ready_is_true", format!("token {token} is {truth:?}, but has {:?}", lease.server)))
         });
         stale.collect()
@@ -95,7 +95,7 @@ impl World {
         if state.index.queue.is_empty() || instances.any(|job| state.lease_of(*job).is_none()) {
             return Vec::new();
         }
-        let is_off = |node: &NodeId| self.machine_of(state, *node).is_none_or(|agent| !self.machines[agent].up);
+        let is_off = |node: &NodeId| self.machine_of(state, *node).is_none_or(|agent| !self.nodes[agent].up);
         let off: BTreeSet<NodeId> = state.nodes.iter().map(|(node, _)| *node).filter(is_off).collect();
         let starts_without = |leases: &[Token]| -> BTreeSet<JobId> {
             let planned = plan(&state.with_leases_freed(leases), &mut planner_cache(), &Limits::for_leader(), &off);

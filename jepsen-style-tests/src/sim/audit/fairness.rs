@@ -13,7 +13,7 @@ use statemachine::{Command, JobId, State, TaskKey, TenantId};
 
 use crate::sim::coverage::CONTEST_WON;
 use crate::sim::model::agent::DEVICE;
-use crate::sim::model::machine::Script;
+use crate::sim::model::node::Script;
 use crate::sim::model::site::LICENSE;
 use crate::sim::model::users::UserAction;
 use crate::sim::world::World;
@@ -60,7 +60,7 @@ impl World {
     /// Returns false if the cluster or its policy allows no contest.
     pub(crate) fn begin_contest(&mut self, state: &State) -> bool {
         let mut healthy = state.nodes.iter().filter(|(id, node)| {
-            let is_up = self.machine_of(state, **id).is_some_and(|agent| self.machines[agent].up);
+            let is_up = self.machine_of(state, **id).is_some_and(|agent| self.nodes[agent].up);
             is_up
                 && node.value.admin == NodeAdmin::Ready
                 && state.partition_access(TenantId(0)).allows(&node.value)
@@ -80,14 +80,14 @@ impl World {
         let licenses = state.meta.licenses.get(LICENSE).map_or(0, |license| license.count);
         match self.rng.below(7) {
             0 | 1 if policy.gpu_sharing != GpuSharing::Off => {
-                small.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(ShareSize::Milli(500)));
+                small.node_selector.get_or_insert_default().gpu_share = Some(ShareRequest::new(ShareSize::Milli(500)));
             }
             2 => (small.gpus_per_rank, small.cores_per_rank, large.cores_per_rank) = (0, 16, 48),
             3 => (small.mem_mib_per_rank, large.mem_mib_per_rank) = (200 << 10, 400 << 10),
             nth @ (4 | 5) if licenses > 0 => {
                 let (name, all) = if nth == 4 { (DEVICE, 2) } else { (LICENSE, licenses) };
-                small.machines.get_or_insert_default().devices = [(name.to_owned(), 1)].into();
-                large.machines.get_or_insert_default().devices = [(name.to_owned(), all)].into();
+                small.node_selector.get_or_insert_default().devices = [(name.to_owned(), 1)].into();
+                large.node_selector.get_or_insert_default().devices = [(name.to_owned(), all)].into();
             }
             _ => large.gpus_per_rank = self.setup.gpus as u16,
         }
@@ -129,7 +129,7 @@ pub(super) fn contestant(name: &str, node: &str) -> SubmitJob {
         mem_mib_per_rank: 0,
         min_bandwidth_mbps: 0,
         topology: None,
-        machines: Some(Box::new(Selector { only: [node.to_owned()].into(), ..Selector::default() })),
+        node_selector: Some(Box::new(Selector { only: [node.to_owned()].into(), ..Selector::default() })),
     };
     let script = Script { run_ms: MAX_TASK_MS / 2, spread_ms: MAX_TASK_MS / 2, ..Script::default() };
     SubmitJob {

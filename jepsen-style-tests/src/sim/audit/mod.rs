@@ -8,7 +8,7 @@ mod blame;
 mod convergence;
 mod fairness;
 mod services;
-mod snapshots;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -26,10 +26,10 @@ use statemachine::{Command, Entry, JobId, NodeId, RequestId, Revision, SessionId
 use super::coverage::{DEVICE_GIVEN, GPU_SHARED};
 use super::event::Event;
 use super::model::agent::AGENTS_PER_RACK;
-use super::model::machine::Key;
+use super::model::node::Key;
 use super::world::{TURN_RUN_MS, World};
 
-/// How long a process may survive after its machine resumes: the shim's timer must fire and SIGKILL take effect.
+/// How long a process may survive after its node resumes: the shim's timer must fire and SIGKILL take effect.
 const WAKING_US: u64 = 2_500_000;
 
 /// The ground truth about one rank's process.
@@ -103,10 +103,10 @@ pub struct Audit {
     alive: BTreeSet<Id>,
     /// Exits by token and number of the rank in its gang.
     exits: BTreeMap<(u64, u32), Exit>,
-    /// Attempts that lost a rank to a machine shutdown.
+    /// Attempts that lost a rank to a node shutdown.
     pub gave_way: BTreeSet<u64>,
     pub truth: BTreeMap<u64, attempts::Truth>,
-    pub snapshots: snapshots::SnapshotLedger,
+    pub versions: versions::VersionLedger,
     services: services::ServiceLedger,
     convergence: convergence::Convergence,
     pub started: u64,
@@ -115,7 +115,7 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Whether a process of this attempt is alive on this machine.
+    /// Whether a process of this attempt is alive on this node.
     pub fn runs(&self, agent: usize, token: u64) -> bool {
         self.alive.range((agent, token, 0)..=(agent, token, u32::MAX)).next().is_some()
     }
@@ -140,7 +140,7 @@ impl World {
         self.audit_services(state, entry, outcomes);
         self.audit_attempts(state);
         self.audit_claims(state);
-        self.audit_snapshots(state);
+        self.audit_versions(state);
         let Ok(events) = state.events_since(seen) else { return };
         for event in events {
             self.audit_change(at, state, &event.what);
@@ -255,7 +255,7 @@ impl World {
                 self.audit_task_of_array(at, task.job);
                 self.audit_windows(at, task.job, *token);
                 self.audit_racks(at, task.job, *token);
-                self.audit_machines(at, task.job, *token);
+                self.audit_sim_nodes(at, task.job, *token);
                 let ranks = self.audit_gang(at, task.job, *token);
                 let attached = state.body(task.job).and_then(|body| body.attached.as_ref());
                 self.audit.leases.insert(*token, if attached.is_some_and(|it| it.once) { 1 } else { ranks });
@@ -277,7 +277,7 @@ impl World {
                     self.sometimes.hit("a job that a window sent away came to its end");
                 }
                 self.audit.log.jobs.insert(task.job, true);
-                self.audit.snapshots.abandon(task.job);
+                self.audit.versions.abandon(task.job);
                 let token = result.token.unwrap_or_default();
                 if self.audit.log.results.insert(task.job, token).is_some() {
                     return self.violate("result_once", format!("job {} has two results", task.job));
@@ -357,8 +357,8 @@ impl World {
         // The task may never have run because its dependency failed.
         let tasks = (0..progress.begun).map(|nth| id.nth_task(nth)).filter(|task| !begun.contains(task));
         let skipped = tasks.filter(|task| outcome_of(state, *task) == Some(TaskOutcome::Skipped)).count();
-        let cancelled = (0..progress.begun).filter(|nth| progress.is_unbegun(*nth)).count();
-        let anyway = begun.iter().any(|job| progress.is_unbegun((job.0 - id.0 - 1) as u32));
+        let cancelled = (0..progress.begun).filter(|nth| progress.is_unstarted(*nth)).count();
+        let anyway = begun.iter().any(|job| progress.is_unstarted((job.0 - id.0 - 1) as u32));
         // After a restore, the tasks before a reported one become jobs without an attempt.
         let adds_up = begun.len() + skipped + cancelled == progress.begun as usize || self.restores > 0;
         if !adds_up || open.is_some() || anyway {
@@ -402,7 +402,7 @@ impl World {
         let Some(lease) = state.leases.get(&token).filter(|lease| lease.value.parts.len() > 1) else { return };
         let stands = |part: &Part| {
             let name = &state.nodes.get(&part.node)?.value.name;
-            self.machines.iter().position(|machine| machine.name == *name).map(|agent| agent / AGENTS_PER_RACK)
+            self.nodes.iter().position(|node| node.name == *name).map(|agent| agent / AGENTS_PER_RACK)
         };
         let racks: BTreeSet<Option<usize>> = lease.value.parts.iter().map(stands).collect();
         if topology.is_none_or(|topology| !topology.required) {
@@ -415,13 +415,13 @@ impl World {
     }
 
     /// A job never runs on a node that it excludes by name or by location.
-    fn audit_machines(&mut self, at: usize, job: JobId, token: Token) {
+    fn audit_sim_nodes(&mut self, at: usize, job: JobId, token: Token) {
         let state = &self.replicas[at].state;
-        let selector = state.jobs.get(&job).and_then(|job| job.value.spec.shape.machines.as_ref());
+        let selector = state.jobs.get(&job).and_then(|job| job.value.spec.shape.node_selector.as_ref());
         let Some((selector, lease)) = selector.zip(state.leases.get(&token)) else { return };
         let constraint = selector.constraint.to_string();
         let may = |name: &str| {
-            let agent = self.machines.iter().position(|machine| machine.name == name);
+            let agent = self.nodes.iter().position(|node| node.name == name);
             let rack = agent.map_or_else(String::new, |agent| format!("r{}", agent / AGENTS_PER_RACK));
             let holds = |term: &str| match term.split_once("!=") {
                 Some((_, other)) => other != rack,
@@ -449,9 +449,9 @@ impl World {
         let (shape, doublings) = (&spec.shape, spec.terms.as_ref().map_or(0, |terms| terms.doublings));
         let (parts, each) = (&lease.value.parts, u32::from(shape.ranks_per_node));
         let gpus: Vec<u32> = parts.iter().map(|part| part.gpus.count_ones()).collect();
-        let machines: BTreeSet<NodeId> = parts.iter().map(|part| part.node).collect();
+        let nodes: BTreeSet<NodeId> = parts.iter().map(|part| part.node).collect();
         let requested_gpus = u32::from(shape.nodes.max(1)) * each * u32::from(shape.gpus_per_rank);
-        let apart = machines.len() == parts.len() && (shape.nodes == 0 || machines.len() == usize::from(shape.nodes));
+        let apart = nodes.len() == parts.len() && (shape.nodes == 0 || nodes.len() == usize::from(shape.nodes));
         let equal = gpus.iter().all(|count| *count == gpus[0] && count.is_multiple_of(each));
         let has = gpus.iter().sum::<u32>();
         let shares_match = parts.iter().all(|part| part.share.is_some() == shape.gpu_share().is_some());
@@ -589,7 +589,7 @@ impl World {
         }
     }
 
-    /// The process was suspended with its machine, so nothing can stop it until its shim reads the clock.
+    /// The process was suspended with its node, so nothing can stop it until its shim reads the clock.
     pub fn rank_woke(&mut self, agent: usize, key: Key) {
         if !self.audit.alive.contains(&(agent, key.0, key.1)) {
             return;
@@ -646,7 +646,7 @@ impl World {
     }
 
     fn counts(&self, id: Id, rank: &Rank) -> bool {
-        rank.excused_until <= self.now && self.machines[id.0].asleep_until <= self.now
+        rank.excused_until <= self.now && self.nodes[id.0].asleep_until <= self.now
     }
 
     /// Final check: no acknowledged write is missing, and every state is consistent.

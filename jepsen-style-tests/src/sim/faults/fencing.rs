@@ -22,7 +22,7 @@ impl World {
         let is_due = self.setup.has(Feature::Fencing);
         let alive = (0..self.replicas.len()).filter(|other| self.answers(at, *other, self.raft.term));
         let boot_ids = |replica: usize| match self.has_replica(replica) {
-            true => (1..=self.machines[replica].boot).map(|boot| boot_id(replica, boot)).collect(),
+            true => (1..=self.nodes[replica].boot).map(|boot| boot_id(replica, boot)).collect(),
             false => vec![[0xff; 16]],
         };
         let quorum = Quorum {
@@ -34,15 +34,15 @@ impl World {
         let replica = &mut self.replicas[at];
         let Some(leader) = replica.leadership.as_deref_mut().filter(|_| is_due) else { return };
         let (state, term) = (replica.state.clone(), leader.term);
-        for node in leader.fencing.decide(&state, &leader.keeper, &quorum, FENCE_AFTER_MS, now_ms).fence {
+        for node in leader.fencing.decide(&state, &leader.lease_tracker, &quorum, FENCE_AFTER_MS, now_ms).fence {
             let agent = self.machine_of(&state, node);
             let Some(agent) = agent.filter(|_| self.has_quorum(at, term)) else { continue };
             self.inject(Fault::Reboot { agent, for_ms: 3_000 });
             if 2 * self.replicas.iter().filter(|replica| replica.up).count() <= self.replicas.len() {
                 self.violate("fencing_keeps_quorum", format!("n{agent} was fenced: {}", self.group()));
             }
-            // The program fails for a suspended machine.
-            if !self.machines[agent].up {
+            // The program fails for a suspended node.
+            if !self.nodes[agent].up {
                 self.sometimes.hit(FENCED);
                 let record =
                     state.nodes.get(&node).filter(|_| state.meta.level >= 4).map(|known| Command::RecordFencing {
@@ -63,7 +63,7 @@ impl World {
         let Some(leader) = replica.leadership.as_deref_mut() else { return };
         let (ttl_ms, mut tokens) = if let Some((ttl_ms, _)) = leader.extension.take_if(|(_, due_ms)| *due_ms <= now_ms)
         {
-            let silent = leader.keeper.unusable(&replica.state, now_ms);
+            let silent = leader.lease_tracker.unusable(&replica.state, now_ms);
             let leases = replica.state.leases.iter();
             let heard = leases.filter(|(_, lease)| !lease.value.parts.iter().any(|part| silent.contains(&part.node)));
             (ttl_ms, heard.map(|(token, _)| *token).collect::<Vec<_>>())
@@ -76,7 +76,7 @@ impl World {
         };
         let state = &self.replicas[at].state;
         let witness = state.nodes.iter().map(|(id, _)| *id).find(|id| {
-            let disk = self.machine_of(state, *id).map(|agent| &self.machines[agent].disk);
+            let disk = self.machine_of(state, *id).map(|agent| &self.nodes[agent].disk);
             let stored = disk.and_then(|disk| disk.extensions.get(&state.meta.generation));
             stored.is_some_and(|it| it.ttl_ms >= ttl_ms && it.next_node_id >= state.meta.next_node)
         });

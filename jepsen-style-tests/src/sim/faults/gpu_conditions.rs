@@ -91,12 +91,12 @@ impl World {
     /// An operator must clear a fault. The agent itself reports the end of transient conditions, for all its GPUs.
     pub(super) fn end_trouble(&mut self, agent: usize, slot: u64, trouble: GpuCondition) {
         if matches!(trouble, GpuCondition::Ecc | GpuCondition::Worn | GpuCondition::Weak) {
-            "OK".clone_into(&mut self.machines[agent].gpu_health[slot as usize % self.setup.gpus]);
+            "OK".clone_into(&mut self.nodes[agent].gpu_health[slot as usize % self.setup.gpus]);
             self.judge_gpu(agent, slot, None);
             return;
         }
         let mut gpus = self.facts(agent).gpus;
-        for (gpu, reason) in gpus.iter_mut().zip(&self.machines[agent].gpu_reasons) {
+        for (gpu, reason) in gpus.iter_mut().zip(&self.nodes[agent].gpu_reasons) {
             if gpu.health != "OK" {
                 gpu.reason.clone_from(reason);
             }
@@ -108,13 +108,13 @@ impl World {
     pub(crate) fn repeat_health_reports(&mut self, state: &State) {
         for (id, node) in state.nodes.iter() {
             let Some(agent) = self.machine_of(state, *id) else { continue };
-            let slots = (0..).zip(node.value.gpus.iter().zip(&self.machines[agent].gpu_health));
+            let slots = (0..).zip(node.value.gpus.iter().zip(&self.nodes[agent].gpu_health));
             let stale =
                 slots.filter(|(_, (gpu, own))| (gpu.health == GpuHealth::Ok) != (*own == "OK") && !gpu.is_faulty());
-            let machine = &self.machines[agent];
+            let sim_node = &self.nodes[agent];
             let fact = |slot: u32| {
                 let [gpu_uuid, health, reason] =
-                    [&machine.gpus, &machine.gpu_health, &machine.gpu_reasons].map(|all| all[slot as usize].clone());
+                    [&sim_node.gpus, &sim_node.gpu_health, &sim_node.gpu_reasons].map(|all| all[slot as usize].clone());
                 v1::GpuHealthFact { slot, gpu_uuid, health, reason, ..Default::default() }
             };
             let facts: Vec<_> = stale.map(|(slot, _)| fact(slot)).collect();

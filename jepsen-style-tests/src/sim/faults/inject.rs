@@ -4,10 +4,10 @@
 use super::schedule::Fault;
 use crate::sim::event::Event;
 use crate::sim::features::Feature;
-use crate::sim::model::machine::SimMachine;
 use crate::sim::model::net::NetworkPartition;
-use crate::sim::model::snapshots::DISK_SHARDS;
+use crate::sim::model::node::SimNode;
 use crate::sim::model::users::UserAction;
+use crate::sim::model::versions::DISK_SHARDS;
 use crate::sim::world::World;
 use raft_node::api::enum_names::parse_gpu_uuid;
 use statemachine::command::NodeOut;
@@ -40,9 +40,8 @@ impl World {
     /// A delayed message matters to an agent that would start an attempt because of it.
     fn aimed(&self, fault: Fault) -> Fault {
         let Fault::LateWord { agent, by_ms, for_ms } = fault else { return fault };
-        let starts_soon =
-            |machine: &SimMachine| machine.agent.as_ref().is_some_and(|process| process.core.starts_soon());
-        Fault::LateWord { agent: self.machines.iter().position(starts_soon).unwrap_or(agent), by_ms, for_ms }
+        let starts_soon = |node: &SimNode| node.agent.as_ref().is_some_and(|process| process.core.starts_soon());
+        Fault::LateWord { agent: self.nodes.iter().position(starts_soon).unwrap_or(agent), by_ms, for_ms }
     }
 
     pub(crate) fn lasting(&self) -> Option<usize> {
@@ -123,27 +122,28 @@ impl World {
             }
             Fault::WallLeap { replica, by_ms } => self.replicas[replica].clock.wall_offset_ms += by_ms,
             Fault::CrashAgent { agent, .. } => {
-                if self.machines[agent].agent.is_none() {
+                if self.nodes[agent].agent.is_none() {
                     return false;
                 }
                 self.kill_agent(agent);
             }
             Fault::PauseAgent { agent, for_ms } => {
                 let until = now + for_ms * 1_000;
-                let machine = &mut self.machines[agent];
-                (machine.agent_paused_until, machine.unobserved_until) = (until, machine.unobserved_until.max(until));
-                return self.machines[agent].agent.is_some();
+                let sim_node = &mut self.nodes[agent];
+                (sim_node.agent_paused_until, sim_node.unobserved_until) =
+                    (until, sim_node.unobserved_until.max(until));
+                return self.nodes[agent].agent.is_some();
             }
             Fault::Suspend { agent, for_ms } => {
-                if !self.machines[agent].up || self.machines[agent].asleep_until > now {
+                if !self.nodes[agent].up || self.nodes[agent].asleep_until > now {
                     return false;
                 }
                 let slept_us = for_ms * 1_000;
-                self.machines[agent].asleep_until = now + slept_us;
+                self.nodes[agent].asleep_until = now + slept_us;
                 self.after(slept_us, Event::Wake { agent, slept_us });
             }
             Fault::Reboot { agent, .. } => {
-                if !self.machines[agent].up || self.machines[agent].asleep_until > now {
+                if !self.nodes[agent].up || self.nodes[agent].asleep_until > now {
                     return false;
                 }
                 self.cut_power(agent);
@@ -156,53 +156,53 @@ impl World {
                     return false;
                 }
                 self.cut_power(agent);
-                self.machines[agent].is_dead = true;
+                self.nodes[agent].is_dead = true;
             }
             Fault::CleanReboot { agent, down_ms } => return self.reboot_cleanly(agent, down_ms),
             Fault::Retire { agent, evict_ms } => return self.retire(agent, evict_ms),
-            Fault::SmallDisk { agent, shards, .. } => self.machines[agent].disk_shards = shards,
+            Fault::SmallDisk { agent, shards, .. } => self.nodes[agent].disk_shards = shards,
             Fault::Restore { .. } => return self.take_backup(),
             Fault::CutLinks { agent, from_replicas, for_ms } => self.cut_links(agent, from_replicas, for_ms),
             Fault::LateEcc { agent, slot, .. } => return self.corrupt_gpu(agent, slot),
             Fault::HungStorage { for_ms } => return self.hang_storage(for_ms),
             Fault::Shutdown { agent, .. } => {
-                if self.machines[agent].agent.is_none() || self.machines[agent].asleep_until > now {
+                if self.nodes[agent].agent.is_none() || self.nodes[agent].asleep_until > now {
                     return false;
                 }
                 self.shut_down(agent);
             }
             Fault::KillShim { agent, nth } => {
-                let count = self.machines[agent].shims.len() as u64;
-                let key = self.machines[agent].shims.keys().nth((nth % count.max(1)) as usize).copied();
-                return key.is_some_and(|key| self.machines[agent].asleep_until <= now && self.kill_shim(agent, key));
+                let count = self.nodes[agent].shims.len() as u64;
+                let key = self.nodes[agent].shims.keys().nth((nth % count.max(1)) as usize).copied();
+                return key.is_some_and(|key| self.nodes[agent].asleep_until <= now && self.kill_shim(agent, key));
             }
             Fault::KillAll { agent, .. } => {
-                if self.machines[agent].agent.is_none() || self.machines[agent].asleep_until > now {
+                if self.nodes[agent].agent.is_none() || self.nodes[agent].asleep_until > now {
                     return false;
                 }
                 self.kill_agent_and_shims(agent);
             }
             Fault::Stubborn { agent, by_ms, for_ms } => {
-                self.machines[agent].stubborn_until = now + for_ms * 1_000;
-                self.machines[agent].kill_us = by_ms * 1_000;
+                self.nodes[agent].stubborn_until = now + for_ms * 1_000;
+                self.nodes[agent].kill_us = by_ms * 1_000;
             }
             Fault::LoseFence { agent } => {
-                if self.machines[agent].agent.is_none() || self.machines[agent].asleep_until > now {
+                if self.nodes[agent].agent.is_none() || self.nodes[agent].asleep_until > now {
                     return false;
                 }
                 self.kill_agent(agent);
-                self.machines[agent].disk.fence_lost = true;
+                self.nodes[agent].disk.fence_lost = true;
                 self.after(1_000_000, Event::StartAgent { agent });
             }
             Fault::PutBack { agent } => {
-                if self.machines[agent].agent.is_none() || self.machines[agent].asleep_until > now {
+                if self.nodes[agent].agent.is_none() || self.nodes[agent].asleep_until > now {
                     return false;
                 }
                 self.kill_agent_and_shims(agent);
-                let machine = &mut self.machines[agent];
-                machine.disk = machine.backup.clone();
-                machine.disk.snapshots.fail_unanswered_requests();
-                machine.disk.fence.has_gaps = true;
+                let sim_node = &mut self.nodes[agent];
+                sim_node.disk = sim_node.backup.clone();
+                sim_node.disk.versions.fail_unanswered_requests();
+                sim_node.disk.fence.has_gaps = true;
                 if self.restores > 0 {
                     self.kill_unrecorded(agent);
                 }
@@ -211,14 +211,14 @@ impl World {
             Fault::LoseGpu { agent, slot } => {
                 let slot = slot as usize % self.setup.gpus;
                 let lost = self.took.get("lose_gpu").copied().unwrap_or(0);
-                if lost >= MAX_LOST_GPUS || self.machines[agent].gpu_health[slot] != "OK" {
+                if lost >= MAX_LOST_GPUS || self.nodes[agent].gpu_health[slot] != "OK" {
                     return false;
                 }
                 self.report_gpu(agent, slot, OFF_THE_BUS);
             }
             Fault::SickGpu { agent, slot, code, .. } => {
                 let slot = slot as usize % self.setup.gpus;
-                if self.machines[agent].gpu_health[slot] != "OK" {
+                if self.nodes[agent].gpu_health[slot] != "OK" {
                     return false;
                 }
                 self.report_gpu(agent, slot, code);
@@ -229,7 +229,7 @@ impl World {
             Fault::LoseKey { agent, with_disk, .. } => return self.lose_key(agent, with_disk),
             Fault::OldDisk { agent, rekeyed, .. } => return self.copy_disk(agent, rekeyed),
             Fault::Rotate { deaths_permille } => return self.begin_rotation(deaths_permille),
-            Fault::BadMachine { agent, for_ms } => self.machines[agent].bad_until = now + for_ms * 1_000,
+            Fault::BadMachine { agent, for_ms } => self.nodes[agent].bad_until = now + for_ms * 1_000,
             Fault::WrongPlanner { for_ms } => self.planner_wrong_until = now + for_ms * 1_000,
             Fault::Drain { agent, evict_ms, .. } => {
                 let Some(node) = self.node_of(agent) else { return false };
@@ -244,9 +244,9 @@ impl World {
         self.setup.has(Feature::ReplicasOnNodes) && agent < self.replicas.len()
     }
 
-    /// Whether the cluster can do without this machine for good.
+    /// Whether the cluster can do without this node for good.
     pub(super) fn may_lose(&self, agent: usize) -> bool {
-        !self.has_replica(agent) && self.machines.iter().filter(|machine| machine.is_dead).count() < 2
+        !self.has_replica(agent) && self.nodes.iter().filter(|node| node.is_dead).count() < 2
     }
 
     fn pause_replica(&mut self, replica: usize, for_ms: u64) -> bool {
@@ -279,7 +279,7 @@ impl World {
             Fault::SlowWords { agent, .. } => {
                 self.net.slow_words_us.remove(&agent);
             }
-            Fault::SmallDisk { agent, .. } => self.machines[agent].disk_shards = DISK_SHARDS,
+            Fault::SmallDisk { agent, .. } => self.nodes[agent].disk_shards = DISK_SHARDS,
             Fault::LateEcc { agent, .. } => self.poll_gpus(agent),
             Fault::Restore { down_ms, .. } => self.restore(down_ms),
             Fault::LateWord { agent, .. } | Fault::CutLinks { agent, from_replicas: true, .. } => {
@@ -296,27 +296,27 @@ impl World {
             Fault::SlowDisk { .. } => self.replicas.iter_mut().for_each(|replica| replica.disk_us = 0),
             Fault::CrashAgent { agent, .. } | Fault::KillAll { agent, .. } => self.start_agent(agent),
             Fault::Reboot { agent, .. } => {
-                self.machines[agent].up = !self.machines[agent].is_dead;
+                self.nodes[agent].up = !self.nodes[agent].is_dead;
                 self.start_agent(agent);
                 if self.has_replica(agent) {
                     self.restart_replica(agent);
                 }
             }
             Fault::Shutdown { agent, reboots, .. } => {
-                if reboots && self.machines[agent].up && self.machines[agent].asleep_until <= self.now {
+                if reboots && self.nodes[agent].up && self.nodes[agent].asleep_until <= self.now {
                     self.cut_power(agent);
-                    self.machines[agent].up = true;
+                    self.nodes[agent].up = true;
                 }
                 self.start_agent(agent);
             }
             Fault::Drain { agent, .. } => {
                 // An operator cannot resume a node that is shutting down, and its maintenance ends with a resume anyway.
-                if let Some(node) = self.node_of(agent).filter(|_| self.machines[agent].maintenance.is_none()) {
+                if let Some(node) = self.node_of(agent).filter(|_| self.nodes[agent].maintenance.is_none()) {
                     self.wish_after(1, UserAction::Operate(Box::new(Command::NodeAdmin { node, out: None })));
                 }
             }
             Fault::SickGpu { agent, slot, .. } => {
-                "OK".clone_into(&mut self.machines[agent].gpu_health[slot as usize % self.setup.gpus]);
+                "OK".clone_into(&mut self.nodes[agent].gpu_health[slot as usize % self.setup.gpus]);
                 self.judge_gpu(agent, slot, None);
             }
             Fault::WithholdGpu { agent, slot, .. } => {
@@ -332,13 +332,13 @@ impl World {
 
     /// The machine's node, if its agent runs and is registered.
     pub(super) fn node_of(&self, agent: usize) -> Option<NodeId> {
-        let node = self.machines[agent].agent.as_ref()?.core.node_id();
+        let node = self.nodes[agent].agent.as_ref()?.core.node_id();
         (node > 0).then_some(NodeId(node))
     }
 
     /// An operator takes a GPU out of service, or declares it healthy.
     pub(super) fn judge_gpu(&mut self, agent: usize, slot: u64, out: Option<&str>) -> bool {
-        let uuid = parse_gpu_uuid(&self.machines[agent].gpus[slot as usize % self.setup.gpus]);
+        let uuid = parse_gpu_uuid(&self.nodes[agent].gpus[slot as usize % self.setup.gpus]);
         let Some((node, gpu)) = self.node_of(agent).zip(uuid) else { return false };
         let command = Command::GpuAdmin { node, gpu, out: out.map(str::to_owned) };
         self.wish_after(1, UserAction::Operate(Box::new(command)));
@@ -358,7 +358,7 @@ impl World {
         self.net.cuts.clear();
         self.net.slow_words_us.clear();
         (self.net.loss_permille, self.net.duplicate_permille, self.net.extra_ms) = (0, 0, 0);
-        self.machines.iter_mut().for_each(|machine| machine.up = !machine.is_dead);
+        self.nodes.iter_mut().for_each(|node| node.up = !node.is_dead);
         let away = self.setup.stays_broken.then_some(self.setup.seed as usize % self.replicas.len());
         for at in 0..self.replicas.len() {
             self.replicas[at].paused_until = self.replicas[at].paused_until.min(self.now);
@@ -371,14 +371,14 @@ impl World {
                 self.restart_replica(at);
             }
         }
-        for agent in 0..self.machines.len() {
-            let machine = &mut self.machines[agent];
-            machine.agent_paused_until = 0;
-            machine.bad_until = 0;
-            machine.disk_shards = DISK_SHARDS;
-            machine.stubborn_until = 0;
-            // A machine that sleeps wakes by itself.
-            let wait = machine.asleep_until.saturating_sub(self.now) + 1;
+        for agent in 0..self.nodes.len() {
+            let node = &mut self.nodes[agent];
+            node.agent_paused_until = 0;
+            node.bad_until = 0;
+            node.disk_shards = DISK_SHARDS;
+            node.stubborn_until = 0;
+            // A node that sleeps wakes by itself.
+            let wait = node.asleep_until.saturating_sub(self.now) + 1;
             self.after(wait, Event::StartAgent { agent });
         }
         self.trace.say(self.now, || "the faults are over".to_owned());

@@ -12,8 +12,8 @@ use statemachine::record::NodeAdmin;
 use statemachine::{Command, NodeId, State};
 
 use crate::sim::event::Event;
-use crate::sim::model::machine::Key;
-use crate::sim::model::snapshots::{AfterSync, SnapshotEvent};
+use crate::sim::model::node::Key;
+use crate::sim::model::versions::{AfterSync, VersionEvent};
 use crate::sim::world::World;
 
 /// The kinds of fault that must cost no job a checkpoint or a result.
@@ -29,7 +29,7 @@ enum Step {
     ShuttingDown {
         shutdown: Shutdown,
         /// The agent process that is shutting down.
-        life: u64,
+        process_epoch: u64,
         signalled: BTreeSet<Key>,
         /// A sync has said that the node is no longer needed.
         is_released: bool,
@@ -57,34 +57,35 @@ fn is_out(state: &State, node: NodeId) -> bool {
 impl World {
     /// Returns whether the reboot has begun.
     pub(super) fn reboot_cleanly(&mut self, agent: usize, down_ms: u64) -> bool {
-        let machine = &self.machines[agent];
-        let grace_ms = machine.shims.keys().filter_map(|(token, _)| machine.disk.attempts.get(token));
+        let node = &self.nodes[agent];
+        let grace_ms = node.shims.keys().filter_map(|(token, _)| node.disk.attempts.get(token));
         let grace_ms = grace_ms.map(|attempt| attempt.lease.kill_grace_ms).max().unwrap_or(0);
-        let (shutdown, life) = (Shutdown::new(grace_ms, self.now / 1_000), machine.life);
-        let step = Step::ShuttingDown { shutdown, life, signalled: BTreeSet::new(), is_released: false, down_ms };
+        let (shutdown, process_epoch) = (Shutdown::new(grace_ms, self.now / 1_000), node.process_epoch);
+        let step =
+            Step::ShuttingDown { shutdown, process_epoch, signalled: BTreeSet::new(), is_released: false, down_ms };
         self.begin_maintenance(agent, None, step)
     }
 
     /// Returns whether the retirement has begun. An operator retires one node at a time.
     pub(super) fn retire(&mut self, agent: usize, evict_ms: u64) -> bool {
-        let mut steps = self.machines.iter().filter_map(|machine| Some(&machine.maintenance.as_ref()?.step));
+        let mut steps = self.nodes.iter().filter_map(|node| Some(&node.maintenance.as_ref()?.step));
         let is_busy = steps.any(|step| matches!(step, Step::Draining | Step::Removing));
         !is_busy && self.may_lose(agent) && self.begin_maintenance(agent, Some(evict_ms), Step::Draining)
     }
 
     fn begin_maintenance(&mut self, agent: usize, evict_in_ms: Option<u64>, step: Step) -> bool {
-        let Some(node) = self.node_of(agent).filter(|_| self.machines[agent].maintenance.is_none()) else {
+        let Some(node) = self.node_of(agent).filter(|_| self.nodes[agent].maintenance.is_none()) else {
             return false;
         };
         // A real agent that shuts down takes its node out of service through a health report.
         self.operate(Command::NodeAdmin { node, out: Some(NodeOut { reason: "maintenance".into(), evict_in_ms }) });
-        self.machines[agent].maintenance = Some(Maintenance { node, step });
+        self.nodes[agent].maintenance = Some(Maintenance { node, step });
         self.after(POLL_INTERVAL_US, Event::Maintenance { agent });
         true
     }
 
     pub(crate) fn continue_maintenance(&mut self, agent: usize) {
-        let Some(Maintenance { node, step }) = self.machines[agent].maintenance.take() else { return };
+        let Some(Maintenance { node, step }) = self.nodes[agent].maintenance.take() else { return };
         let state = self.lasting().and_then(|leader| self.present_state(leader));
         let next = match step {
             // Nothing is switched off after the faults, when the checks expect a calm cluster.
@@ -96,12 +97,12 @@ impl World {
         };
         match next {
             Some(step) => {
-                self.machines[agent].maintenance = Some(Maintenance { node, step });
+                self.nodes[agent].maintenance = Some(Maintenance { node, step });
                 self.after(POLL_INTERVAL_US, Event::Maintenance { agent });
             }
-            None if self.machines[agent].is_dead => {}
+            None if self.nodes[agent].is_dead => {}
             None => {
-                self.machines[agent].up = true;
+                self.nodes[agent].up = true;
                 self.after(0, Event::StartAgent { agent });
                 self.operate(Command::NodeAdmin { node, out: None });
             }
@@ -110,21 +111,22 @@ impl World {
 
     /// Mirrors the agent's `advance_shutdown`. `None` if another fault has ended the agent.
     fn continue_shutdown(&mut self, agent: usize, mut step: Step, is_out: bool) -> Option<Step> {
-        let Step::ShuttingDown { shutdown, life, signalled, is_released, down_ms } = &mut step else { return None };
-        let machine = &self.machines[agent];
-        let process = machine.agent.as_deref().filter(|_| machine.life == *life)?;
+        let Step::ShuttingDown { shutdown, process_epoch, signalled, is_released, down_ms } = &mut step else {
+            return None;
+        };
+        let node = &self.nodes[agent];
+        let process = node.agent.as_deref().filter(|_| node.process_epoch == *process_epoch)?;
         let is_complete = match shutdown.stage {
             Stage::Draining => is_out,
             Stage::Stopping => {
-                let is_stopped = machine.shims.is_empty() && !process.snapshots.is_sealing();
-                let unsignalled: Vec<Key> =
-                    machine.shims.keys().copied().filter(|key| signalled.insert(*key)).collect();
+                let is_stopped = node.shims.is_empty() && !process.versions.is_sealing();
+                let unsignalled: Vec<Key> = node.shims.keys().copied().filter(|key| signalled.insert(*key)).collect();
                 unsignalled.into_iter().for_each(|key| self.signal_shutdown(agent, key));
                 is_stopped
             }
-            Stage::Reporting | Stage::Done => process.core.unsettled(machine.clock.deadline_ms(self.now)).is_empty(),
+            Stage::Reporting | Stage::Done => process.core.unsettled(node.clock.deadline_ms(self.now)).is_empty(),
             Stage::Replicating => {
-                self.snapshot_after(0, agent, SnapshotEvent::Sync(Some(AfterSync::Shutdown)));
+                self.version_after(0, agent, VersionEvent::Sync(Some(AfterSync::Shutdown)));
                 *is_released && !self.is_syncing_results(agent)
             }
         };
@@ -149,7 +151,7 @@ impl World {
         self.audit_results(agent, Some(&state));
         self.note_moved_inputs(&state, node);
         self.cut_power(agent);
-        self.machines[agent].is_dead = true;
+        self.nodes[agent].is_dead = true;
         self.operate(Command::RemoveNode { node });
         Some(Step::Removing)
     }

@@ -11,16 +11,11 @@ impl World {
         self.truth(token).crashed_by.insert(cause);
         self.audit.truth.entry(token).or_default().crashed_us.get_or_insert(self.now);
         let mut crashes = Vec::new();
-        for (agent, machine) in self.machines.iter().enumerate() {
+        for (agent, node) in self.nodes.iter().enumerate() {
             for (key, _) in
-                machine.shims.range((token, 0)..=(token, u32::MAX)).filter(|(_, shim)| !shim.script.is_holder())
+                node.shims.range((token, 0)..=(token, u32::MAX)).filter(|(_, shim)| !shim.script.is_holder())
             {
-                crashes.push(Event::Process {
-                    agent,
-                    boot: machine.boot,
-                    key: *key,
-                    what: Process::Aborts { code: 1 },
-                });
+                crashes.push(Event::Process { agent, boot: node.boot, key: *key, what: Process::Aborts { code: 1 } });
             }
         }
         for crash in crashes {

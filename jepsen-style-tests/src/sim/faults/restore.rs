@@ -44,13 +44,13 @@ impl World {
         let Some(Backup { state, model }) = self.backup.take().filter(|_| self.healed_at.is_none()) else { return };
         self.restores += 1;
         // Unsupported: neither the cluster nor their node would have any record of these processes.
-        (0..self.machines.len()).for_each(|agent| self.kill_unrecorded(agent));
+        (0..self.nodes.len()).for_each(|agent| self.kill_unrecorded(agent));
         for replica in 0..self.replicas.len() {
             self.crash_replica(replica);
             self.after(down_ms * 1_000, Event::FaultOver(Fault::CrashReplica { replica, for_ms: down_ms }));
         }
         // Nobody gives the new address to nodes that the backup lacks.
-        let added = self.machines.iter().enumerate().filter(|(_, it)| !state.index.node_by_name.contains_key(&it.name));
+        let added = self.nodes.iter().enumerate().filter(|(_, it)| !state.index.node_by_name.contains_key(&it.name));
         for (agent, _) in added {
             self.net.cuts.push(NetworkPartition::Parted(agent));
             self.checkpoints.forget_agent(agent);
@@ -60,7 +60,7 @@ impl World {
         if self.setup.has(Feature::RestoreHold) {
             level = LEVEL;
             cmds.push(cmd_of("operator", Command::HoldRestore));
-            self.machines.iter_mut().for_each(|machine| machine.disk.extensions.clear());
+            self.nodes.iter_mut().for_each(|node| node.disk.extensions.clear());
         }
         let entry = Entry {
             level,
@@ -81,9 +81,9 @@ impl World {
 
     /// `unsettled`: the agent's parts at the time of its registration.
     pub(crate) fn history(&self, agent: usize, unsettled: &BTreeMap<u64, Part>) -> Vec<v1::PastPart> {
-        let machine = &self.machines[agent];
-        let now_ms = machine.clock.deadline_ms(self.now);
-        let parts = machine.disk.attempts.iter().map(|(&token, dir)| {
+        let node = &self.nodes[agent];
+        let now_ms = node.clock.deadline_ms(self.now);
+        let parts = node.disk.attempts.iter().map(|(&token, dir)| {
             let part = unsettled.get(&token).cloned().unwrap_or_else(|| {
                 let mut part = Part::new(&dir.lease, RankState::Vanished);
                 part.inspection = Inspection::resumed(dir.finding, None);

@@ -111,33 +111,33 @@ pub enum Fault {
         agent: usize,
         for_ms: u64,
     },
-    /// The machine is suspended: nothing runs, but its boot clock advances.
+    /// The node is suspended: nothing runs, but its boot clock advances.
     Suspend {
         agent: usize,
         for_ms: u64,
     },
-    /// The machine's power fails, and comes back.
+    /// The node's power fails, and comes back.
     Reboot {
         agent: usize,
         for_ms: u64,
     },
-    /// The machine or its service shuts down cleanly, signalling every process.
+    /// The node or its service shuts down cleanly, signalling every process.
     Shutdown {
         agent: usize,
         reboots: bool,
         for_ms: u64,
     },
-    /// A shim of the machine is killed.
+    /// A shim of the node is killed.
     KillShim {
         agent: usize,
         nth: u64,
     },
-    /// Agent and shims of the machine are killed together.
+    /// Agent and shims of the node are killed together.
     KillAll {
         agent: usize,
         for_ms: u64,
     },
-    /// Delays the effect of SIGKILL on this machine.
+    /// Delays the effect of SIGKILL on this node.
     Stubborn {
         agent: usize,
         by_ms: u64,
@@ -156,12 +156,12 @@ pub enum Fault {
         agent: usize,
         slot: u64,
     },
-    /// Launches on this machine fail by its own fault.
+    /// Launches on this node fail by its own fault.
     BadMachine {
         agent: usize,
         for_ms: u64,
     },
-    /// The leaders' planner is wrong: it puts gangs on machines drawn at random.
+    /// The leaders' planner is wrong: it puts gangs on nodes drawn at random.
     WrongPlanner {
         for_ms: u64,
     },

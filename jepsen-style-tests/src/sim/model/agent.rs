@@ -16,9 +16,9 @@ use gpu_agent::ipc::record::Outcome;
 use gpu_agent::shim::state_machine::ShimCore;
 use proto::v1;
 
-use super::machine::{AttemptDir, Script, Shim};
-use super::snapshots::{SnapshotDriver, SnapshotEvent};
+use super::node::{AttemptDir, Script, Shim};
 use super::users::Owner;
+use super::versions::{VersionDriver, VersionEvent};
 use crate::sim::event::{Endpoint, Event, Rpc, RpcResponse, StreamMessage};
 use crate::sim::features::Feature;
 use crate::sim::world::World;
@@ -27,14 +27,14 @@ use crate::sim::world::World;
 const CALL_TIMEOUT_MS: u64 = 15_000;
 const TRY_TIMEOUT_MS: u64 = 2_000;
 pub const AGENTS_PER_RACK: usize = 4;
-/// The type of the slices that some machines have.
+/// The type of the slices that some nodes have.
 pub const SLICE: &str = "a100-1g.5gb";
-/// Each machine has two of them.
+/// Each node has two of them.
 pub const DEVICE: &str = "fpga";
 
 pub struct AgentProcess {
     pub core: Core,
-    pub snapshots: SnapshotDriver,
+    pub versions: VersionDriver,
     session: u64,
     /// The open stream's replica and ID.
     conn: Option<(usize, u64)>,
@@ -49,29 +49,29 @@ impl World {
     /// Starts the agent, which recovers its predecessor's state.
     pub fn start_agent(&mut self, agent: usize) {
         let now = self.now;
-        let machine = &mut self.machines[agent];
-        if machine.agent.is_some() || !machine.up || machine.is_dead {
+        let node = &mut self.nodes[agent];
+        if node.agent.is_some() || !node.up || node.is_dead {
             return;
         }
-        machine.life += 1;
-        if std::mem::take(&mut machine.disk.fence_lost) {
-            machine.disk.fence = FenceState { has_gaps: true, ..FenceState::default() };
+        node.process_epoch += 1;
+        if std::mem::take(&mut node.disk.fence_lost) {
+            node.disk.fence = FenceState { has_gaps: true, ..FenceState::default() };
         }
-        machine.unobserved_until = now;
-        machine.backup = machine.disk.clone();
-        let fence_new = machine.disk.fence.has_gaps;
-        let (boot, now_ms) = (machine.boot, machine.clock.deadline_ms(now));
-        let mut core = Core::new((machine.disk.fence.generation, machine.disk.fence.index));
-        let mut tokens: Vec<u64> = machine.disk.attempts.keys().copied().collect();
-        tokens.extend(machine.disk.fence.live.keys());
+        node.unobserved_until = now;
+        node.backup = node.disk.clone();
+        let fence_new = node.disk.fence.has_gaps;
+        let (boot, now_ms) = (node.boot, node.clock.deadline_ms(now));
+        let mut core = Core::new((node.disk.fence.generation, node.disk.fence.index));
+        let mut tokens: Vec<u64> = node.disk.attempts.keys().copied().collect();
+        tokens.extend(node.disk.fence.live.keys());
         tokens.sort_unstable();
         tokens.dedup();
         let mut swept = Vec::new();
         let mut attached = 0;
         for token in tokens {
-            let settled = !fence_new && !machine.disk.fence.live.contains_key(&token);
-            let kept = machine.disk.attempts.get(&token).cloned().or_else(|| {
-                let live = machine.disk.fence.live.get(&token)?;
+            let settled = !fence_new && !node.disk.fence.live.contains_key(&token);
+            let kept = node.disk.attempts.get(&token).cloned().or_else(|| {
+                let live = node.disk.fence.live.get(&token)?;
                 let lease = live.to_lease(token);
                 Some(AttemptDir {
                     lease,
@@ -87,7 +87,7 @@ impl World {
             let Some(kept) = kept else { continue };
             let mut part = Part::new(&kept.lease, RankState::Vanished);
             for local in 0..kept.lease.ranks {
-                let shim = machine.shims.get(&(token, local)).filter(|_| kept.boot == boot);
+                let shim = node.shims.get(&(token, local)).filter(|_| kept.boot == boot);
                 part.ranks[local as usize] = match (kept.exits.get(&local), shim) {
                     (Some(outcome), _) if kept.boot != boot => RankState::Ended(outcome.clone()).undated(),
                     (Some(outcome), _) => RankState::Ended(outcome.clone()),
@@ -95,26 +95,26 @@ impl World {
                     (None, Some(_)) => RankState::Waiting,
                     (None, None) => RankState::Vanished,
                 };
-                if machine.strays.remove(&(token, local)).is_some() {
+                if node.strays.remove(&(token, local)).is_some() {
                     swept.push((token, local));
                 }
             }
             part.inspection = Inspection::resumed(kept.finding, kept.peer.clone());
             part.port = kept.port;
             part.open = kept.open || part.ranks.contains(&RankState::Started);
-            part.server = machine.resume_monitor(&kept.lease, part.open);
+            part.server = node.resume_monitor(&kept.lease, part.open);
             attached += u64::from(part.is_alive());
             if !settled {
-                machine.disk.fence.add(token, FenceEntry::from_lease(&kept.lease));
+                node.disk.fence.add(token, FenceEntry::from_lease(&kept.lease));
             }
-            let deadline = (0..kept.lease.ranks).filter_map(|local| machine.shims.get(&(token, local)));
+            let deadline = (0..kept.lease.ranks).filter_map(|local| node.shims.get(&(token, local)));
             let deadline = deadline.map(|shim| shim.deadline).min().unwrap_or(0);
             core.adopt(token, part, deadline, settled, now_ms);
         }
-        let max_token = machine.disk.fence.max_token;
-        machine.agent = Some(Box::new(AgentProcess {
+        let max_token = node.disk.fence.max_token;
+        node.agent = Some(Box::new(AgentProcess {
             core,
-            snapshots: SnapshotDriver::default(),
+            versions: VersionDriver::default(),
             session: 0,
             conn: None,
             sent_until: 0,
@@ -122,7 +122,7 @@ impl World {
             tick_at: u64::MAX,
             unsettled: BTreeMap::new(),
         }));
-        self.start_snapshot_driver(agent);
+        self.start_version_driver(agent);
         for key in swept {
             self.rank_gone(agent, key);
         }
@@ -133,10 +133,10 @@ impl World {
     }
 
     pub fn kill_agent(&mut self, agent: usize) {
-        let machine = &mut self.machines[agent];
-        machine.life += 1;
-        (machine.agent_paused_until, machine.unobserved_until) = (0, u64::MAX);
-        if let Some((replica, conn)) = machine.agent.take().and_then(|process| process.conn) {
+        let node = &mut self.nodes[agent];
+        node.process_epoch += 1;
+        (node.agent_paused_until, node.unobserved_until) = (0, u64::MAX);
+        if let Some((replica, conn)) = node.agent.take().and_then(|process| process.conn) {
             self.hang_up(replica, conn);
         }
     }
@@ -150,23 +150,23 @@ impl World {
         }
     }
 
-    pub fn agent_tick(&mut self, agent: usize, life: u64, at: u64) {
-        let machine = &self.machines[agent];
-        if machine.life == life && machine.agent.as_ref().is_some_and(|process| process.tick_at == at) {
+    pub fn agent_tick(&mut self, agent: usize, process_epoch: u64, at: u64) {
+        let node = &self.nodes[agent];
+        if node.process_epoch == process_epoch && node.agent.as_ref().is_some_and(|process| process.tick_at == at) {
             self.agent_step(agent, CoreEvent::Tick);
         }
     }
 
-    pub fn agent_event(&mut self, agent: usize, life: u64, event: CoreEvent) {
-        if self.machines[agent].life == life {
+    pub fn agent_event(&mut self, agent: usize, process_epoch: u64, event: CoreEvent) {
+        if self.nodes[agent].process_epoch == process_epoch {
             self.agent_step(agent, event);
         }
     }
 
-    pub fn to_agent(&mut self, agent: usize, life: u64, session: u64, word: StreamMessage) {
-        let machine = &mut self.machines[agent];
-        let Some(process) = machine.agent.as_deref_mut() else { return };
-        if machine.life != life || process.session != session {
+    pub fn to_agent(&mut self, agent: usize, process_epoch: u64, session: u64, word: StreamMessage) {
+        let node = &mut self.nodes[agent];
+        let Some(process) = node.agent.as_deref_mut() else { return };
+        if node.process_epoch != process_epoch || process.session != session {
             return;
         }
         match word {
@@ -176,11 +176,11 @@ impl World {
                 _,
                 v1::LeaderMessage { what: Some(v1::leader_message::What::CheckpointsChanged(_)) },
             ) => {
-                self.snapshot_event(agent, life, SnapshotEvent::Sync(None));
+                self.version_event(agent, process_epoch, VersionEvent::Sync(None));
             }
             StreamMessage::Message(_, message) => {
                 if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
-                    machine.disk.extensions.extend(ack.lease_extension.map(|it| (it.generation, it)));
+                    node.disk.extensions.extend(ack.lease_extension.map(|it| (it.generation, it)));
                 }
                 self.agent_step(agent, CoreEvent::FromLeader(message));
             }
@@ -193,27 +193,27 @@ impl World {
 
     pub fn agent_step(&mut self, agent: usize, event: CoreEvent) {
         let now = self.now;
-        let machine = &mut self.machines[agent];
-        let now_ms = machine.clock.deadline_ms(now);
-        let Some(process) = machine.agent.as_deref_mut() else { return };
+        let node = &mut self.nodes[agent];
+        let now_ms = node.clock.deadline_ms(now);
+        let Some(process) = node.agent.as_deref_mut() else { return };
         let probed = if let CoreEvent::Probed { token, .. } = event { Some(token) } else { None };
         if let Some((part, dir)) =
-            event.started_token().and_then(|token| process.core.part(token).zip(machine.disk.attempts.get_mut(&token)))
+            event.started_token().and_then(|token| process.core.part(token).zip(node.disk.attempts.get_mut(&token)))
         {
             dir.peer = part.inspection.peer();
         }
         let actions = process.core.step(event, now_ms);
         if let Some((part, dir)) =
-            probed.and_then(|token| process.core.part(token).zip(machine.disk.attempts.get_mut(&token)))
+            probed.and_then(|token| process.core.part(token).zip(node.disk.attempts.get_mut(&token)))
         {
             dir.finding = part.inspection.finding();
         }
         let wake_ms = process.core.next_wake(now_ms);
-        let at = machine.clock.when_deadline(wake_ms).max(now + 1_000);
+        let at = node.clock.when_deadline(wake_ms).max(now + 1_000);
         if at < process.tick_at || process.tick_at <= now {
             process.tick_at = at;
-            let life = machine.life;
-            self.after(at - now, Event::AgentTick { agent, life, at });
+            let process_epoch = node.process_epoch;
+            self.after(at - now, Event::AgentTick { agent, process_epoch, at });
         }
         for action in actions {
             self.act(agent, action);
@@ -221,12 +221,12 @@ impl World {
     }
 
     fn act(&mut self, agent: usize, action: Action) {
-        let life = self.machines[agent].life;
-        let machine = &mut self.machines[agent];
-        let Some(process) = machine.agent.as_deref_mut() else { return };
+        let process_epoch = self.nodes[agent].process_epoch;
+        let node = &mut self.nodes[agent];
+        let Some(process) = node.agent.as_deref_mut() else { return };
         match action {
             Action::Register(listing) => {
-                process.unsettled = process.core.unsettled(machine.clock.deadline_ms(self.now));
+                process.unsettled = process.core.unsettled(node.clock.deadline_ms(self.now));
                 self.register(agent, listing);
             }
             // As if another leader responded at once. Its calls choose their replicas by themselves.
@@ -240,16 +240,16 @@ impl World {
                 if let Some((replica, conn)) = old {
                     self.hang_up(replica, conn);
                 }
-                self.agent_call(agent, Rpc::Session { agent, life, session, hello });
-                if !self.machines[agent].disk.results.inputs.is_empty() {
-                    self.snapshot_after(0, agent, SnapshotEvent::Sync(None));
+                self.agent_call(agent, Rpc::Session { agent, process_epoch, session, hello });
+                if !self.nodes[agent].disk.results.inputs.is_empty() {
+                    self.version_after(0, agent, VersionEvent::Sync(None));
                 }
             }
             Action::Heartbeat { number, tokens } => {
                 let Some((replica, conn)) = process.conn else { return };
                 let mut message = message(process, number, tokens);
-                message.is_syncing_results |= machine.disk.results.synced_us > self.now;
-                message.activity = self.setup.has(Feature::Stalls).then(|| machine.activity(self.now));
+                message.is_syncing_results |= node.disk.results.synced_us > self.now;
+                message.activity = self.setup.has(Feature::Stalls).then(|| node.activity(self.now));
                 self.send_beat(agent, replica, conn, message);
             }
             Action::Fetch(jobs) => self.agent_call(agent, Rpc::Fetch(jobs)),
@@ -257,30 +257,30 @@ impl World {
                 let newest = launches.iter().map(|launch| launch.lease.token).max().unwrap_or(0);
                 process.max_token = process.max_token.max(newest);
                 let wait = self.rng.tail(3_000);
-                self.after(wait, Event::Fence { agent, life, set, launches });
+                self.after(wait, Event::Fence { agent, process_epoch, set, launches });
             }
             Action::Extend { token, deadline } => {
-                for (_, shim) in machine.shims.range_mut((token, 0)..=(token, u32::MAX)) {
+                for (_, shim) in node.shims.range_mut((token, 0)..=(token, u32::MAX)) {
                     // This can race: a lease is extended while its rank is being stopped.
                     shim.deadline = shim.deadline.max(deadline);
                 }
             }
             Action::Open { token, .. } => {
-                let keys: Vec<_> = machine.shims.range((token, 0)..=(token, u32::MAX)).map(|(key, _)| *key).collect();
-                if let Some(kept) = machine.disk.attempts.get_mut(&token) {
+                let keys: Vec<_> = node.shims.range((token, 0)..=(token, u32::MAX)).map(|(key, _)| *key).collect();
+                if let Some(kept) = node.disk.attempts.get_mut(&token) {
                     kept.open = true;
                 }
                 for key in keys {
-                    if let Some(shim) = self.machines[agent].shims.get_mut(&key) {
+                    if let Some(shim) = self.nodes[agent].shims.get_mut(&key) {
                         shim.open = true;
                     }
                     self.shim_looks(agent, key);
                 }
             }
             Action::Stop { token, signal, grace_ms } => {
-                let keys: Vec<_> = machine.shims.range((token, 0)..=(token, u32::MAX)).map(|(key, _)| *key).collect();
+                let keys: Vec<_> = node.shims.range((token, 0)..=(token, u32::MAX)).map(|(key, _)| *key).collect();
                 for key in keys {
-                    if let Some(shim) = self.machines[agent].shims.get_mut(&key) {
+                    if let Some(shim) = self.nodes[agent].shims.get_mut(&key) {
                         if grace_ms == 0 && shim.watch.is_in_grace() {
                             self.sometimes.hit(crate::sim::coverage::GRACE_CUT);
                         }
@@ -292,13 +292,13 @@ impl World {
             Action::Notice { .. } => {}
             Action::Probe { token, probe } => {
                 let event = Box::new(CoreEvent::Probed { token, finding: self.probe(agent, token, &probe) });
-                self.after(1_000, Event::Agent { agent, life, event });
+                self.after(1_000, Event::Agent { agent, process_epoch, event });
             }
             Action::ProbeServer { token } => self.probe_server(agent, token),
             Action::Limit { token, limit_ms } => {
-                let keys: Vec<_> = machine.shims.range((token, 0)..=(token, u32::MAX)).map(|(key, _)| *key).collect();
+                let keys: Vec<_> = node.shims.range((token, 0)..=(token, u32::MAX)).map(|(key, _)| *key).collect();
                 for key in keys {
-                    if let Some(shim) = self.machines[agent].shims.get_mut(&key) {
+                    if let Some(shim) = self.nodes[agent].shims.get_mut(&key) {
                         shim.watch.limit(limit_ms);
                     }
                     self.shim_looks(agent, key);
@@ -309,10 +309,10 @@ impl World {
                 self.agent_call(agent, Rpc::Report(v1::ReportRequest { node_id, epoch, items }));
             }
             Action::Forget(tokens) => {
-                machine.disk.fence.has_gaps = false;
+                node.disk.fence.has_gaps = false;
                 for token in tokens {
-                    machine.disk.fence.forget(token);
-                    machine.disk.results.begin_sync(token, self.now);
+                    node.disk.fence.forget(token);
+                    node.disk.results.begin_sync(token, self.now);
                 }
             }
             Action::Leave(_) => {
@@ -332,19 +332,19 @@ impl World {
         if !self.net.reaches(Endpoint::Agent(agent), Endpoint::Replica(replica)) {
             return;
         }
-        let Some(process) = self.machines[agent].agent.as_deref_mut() else { return };
+        let Some(process) = self.nodes[agent].agent.as_deref_mut() else { return };
         let arrives = (now + way).max(process.sent_until + 1);
         process.sent_until = arrives;
         self.after(arrives - now, Event::FromAgent { replica, conn, message });
     }
 
     fn register(&mut self, agent: usize, listing: AttemptListing) {
-        let machine = &self.machines[agent];
-        let Some(process) = machine.agent.as_deref() else { return };
+        let node = &self.nodes[agent];
+        let Some(process) = node.agent.as_deref() else { return };
         let request = v1::RegisterRequest {
             machine: Some(self.facts(agent)),
             max_token: process.max_token,
-            fence_new: machine.disk.fence.has_gaps,
+            fence_new: node.disk.fence.has_gaps,
             running: listing.running,
             finished: listing.finished,
             dead: listing.dead,
@@ -357,21 +357,21 @@ impl World {
     }
 
     fn agent_call(&mut self, agent: usize, rpc: Rpc) {
-        if let Some(rpc) = self.after_snapshots(agent, rpc) {
+        if let Some(rpc) = self.after_versions(agent, rpc) {
             self.send_call(agent, rpc);
         }
     }
 
     pub(super) fn send_call(&mut self, agent: usize, rpc: Rpc) {
-        let (life, rpc) = (self.machines[agent].life, self.after_checkpoints(agent, rpc));
-        self.call(Owner::Agent { agent, life }, rpc, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
+        let (process_epoch, rpc) = (self.nodes[agent].process_epoch, self.after_checkpoints(agent, rpc));
+        self.call(Owner::Agent { agent, process_epoch }, rpc, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
     }
 
     /// Handles the response to an agent's call, or its absence.
-    pub fn agent_answered(&mut self, agent: usize, life: u64, rpc: &Arc<Rpc>, answer: Option<RpcResponse>) {
-        let machine = &mut self.machines[agent];
-        let Some(process) = machine.agent.as_deref_mut() else { return };
-        if machine.life != life {
+    pub fn agent_answered(&mut self, agent: usize, process_epoch: u64, rpc: &Arc<Rpc>, answer: Option<RpcResponse>) {
+        let node = &mut self.nodes[agent];
+        let Some(process) = node.agent.as_deref_mut() else { return };
+        if node.process_epoch != process_epoch {
             return;
         }
         let event = match (&**rpc, answer) {
@@ -381,7 +381,7 @@ impl World {
             }
             (Rpc::Register(..), Some(RpcResponse::Registered(reply))) if reply.wants_history => {
                 let unsettled = std::mem::take(&mut process.unsettled);
-                let extensions = machine.disk.extensions.values().copied().collect();
+                let extensions = node.disk.extensions.values().copied().collect();
                 return self
                     .agent_call(agent, Rpc::History { parts: self.history(agent, &unsettled), extensions, reply });
             }
@@ -400,7 +400,7 @@ impl World {
             (Rpc::Checkpoint { token, serial, then }, answer) => {
                 return self.relayed(agent, (*token, *serial), then, answer);
             }
-            (Rpc::SyncSnapshots(request, _), response) => return self.end_sync(agent, request, response),
+            (Rpc::SyncVersions(request, _), response) => return self.end_sync(agent, request, response),
             (Rpc::Fetch(_), _) => CoreEvent::BodiesFailed,
             (Rpc::Session { session, .. }, answer) => {
                 if *session != process.session {
@@ -415,7 +415,7 @@ impl World {
                     _ => {
                         let session = *session;
                         let word = StreamMessage::Closed;
-                        return self.after(200_000, Event::ToAgent { agent, life, session, word });
+                        return self.after(200_000, Event::ToAgent { agent, process_epoch, session, word });
                     }
                 }
             }
@@ -427,66 +427,66 @@ impl World {
     // ------------------------------------------------------------------------------------------------- launcher
 
     /// First launch step: writes the fence file, with one sync for the batch.
-    pub fn fence(&mut self, agent: usize, life: u64, set: (u32, u64), launches: Vec<Launch>) {
+    pub fn fence(&mut self, agent: usize, process_epoch: u64, set: (u32, u64), launches: Vec<Launch>) {
         let now = self.now;
-        let machine = &mut self.machines[agent];
-        if machine.life != life {
+        let node = &mut self.nodes[agent];
+        if node.process_epoch != process_epoch {
             return;
         }
-        let bad = machine.bad_until > now;
+        let bad = node.bad_until > now;
         let mut taken = Vec::new();
         let mut failed = Vec::new();
         for launch in launches {
             let lease = &launch.lease;
-            let fine = !machine.disk.attempts.contains_key(&lease.token)
-                && machine.disk.fence.check(lease.token, &FenceEntry::from_lease(lease)).is_ok();
+            let fine = !node.disk.attempts.contains_key(&lease.token)
+                && node.disk.fence.check(lease.token, &FenceEntry::from_lease(lease)).is_ok();
             if fine && !bad {
-                machine.disk.fence.add(lease.token, FenceEntry::from_lease(lease));
+                node.disk.fence.add(lease.token, FenceEntry::from_lease(lease));
                 taken.push(launch);
             } else {
                 failed.push((launch, true));
             }
         }
-        (machine.disk.fence.generation, machine.disk.fence.index) = set;
+        (node.disk.fence.generation, node.disk.fence.index) = set;
         for (launch, node_fault) in failed {
             let why = "the simulated machine refuses".to_owned();
             let rank = RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain: false, why });
-            self.launched(agent, life, &launch, 0, vec![rank; launch.lease.ranks as usize]);
+            self.launched(agent, process_epoch, &launch, 0, vec![rank; launch.lease.ranks as usize]);
         }
         if !taken.is_empty() {
             let wait = self.rng.tail(2_000);
-            self.after(wait, Event::Spawn { agent, life, launches: taken });
+            self.after(wait, Event::Spawn { agent, process_epoch, launches: taken });
         }
     }
 
-    fn launched(&mut self, agent: usize, life: u64, launch: &Launch, port: u32, ranks: Vec<RankState>) {
+    fn launched(&mut self, agent: usize, process_epoch: u64, launch: &Launch, port: u32, ranks: Vec<RankState>) {
         let wait = self.rng.range(300, 5_000);
         let event = Box::new(CoreEvent::Launched { token: launch.lease.token, port, ranks });
-        self.after(wait, Event::Agent { agent, life, event });
+        self.after(wait, Event::Agent { agent, process_epoch, event });
     }
 
     /// Second launch step: creates the directories and starts the shims.
-    pub fn spawn(&mut self, agent: usize, life: u64, launches: Vec<Launch>) {
-        if self.machines[agent].life != life {
+    pub fn spawn(&mut self, agent: usize, process_epoch: u64, launches: Vec<Launch>) {
+        if self.nodes[agent].process_epoch != process_epoch {
             return;
         }
         for launch in launches {
             let lease = launch.lease.clone();
             self.audit_resume(&lease);
-            let machine = &mut self.machines[agent];
+            let node = &mut self.nodes[agent];
             let port =
                 if launch.open && lease.nodes > 1 { lease.master_port } else { 20_000 + (lease.token % 10_000) as u32 };
             let kept = AttemptDir {
                 lease: lease.clone(),
                 open: launch.open,
                 port,
-                boot: machine.boot,
+                boot: node.boot,
                 exits: Default::default(),
                 checkpoint: None,
                 finding: None,
                 peer: None,
             };
-            machine.disk.attempts.insert(lease.token, kept);
+            node.disk.attempts.insert(lease.token, kept);
             if !launch.body.ready.is_empty() && lease.first_rank == 0 {
                 self.choose_server_port(agent, lease.token);
             }
@@ -499,27 +499,27 @@ impl World {
                 let node_fault = script.is_some() && lease.attempt <= 2;
                 let rank = RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain: false, why });
                 let ranks = vec![rank; lease.ranks as usize];
-                self.launched(agent, life, &launch, port, ranks);
+                self.launched(agent, process_epoch, &launch, port, ranks);
                 continue;
             };
             for local in 0..lease.ranks {
                 let watch = ShimCore::new(grace_ms, lease.limit_ms);
                 let shim = Shim::new(watch, launch.deadline, launch.open, script);
-                self.machines[agent].shims.insert((lease.token, local), shim);
+                self.nodes[agent].shims.insert((lease.token, local), shim);
                 self.rank_taken_up(agent, (lease.token, local), &lease);
             }
             for local in 0..lease.ranks {
                 self.shim_looks(agent, (lease.token, local));
             }
             let rank = if launch.open { RankState::Started } else { RankState::Waiting };
-            self.launched(agent, life, &launch, port, vec![rank; lease.ranks as usize]);
+            self.launched(agent, process_epoch, &launch, port, vec![rank; lease.ranks as usize]);
         }
     }
 
     /// Agent and shims die together. Processes that they leave behind run on until the agent is back.
     pub fn kill_agent_and_shims(&mut self, agent: usize) {
         self.kill_agent(agent);
-        let keys: Vec<_> = self.machines[agent].shims.keys().copied().collect();
+        let keys: Vec<_> = self.nodes[agent].shims.keys().copied().collect();
         for key in keys {
             self.kill_shim(agent, key);
         }
@@ -532,7 +532,7 @@ impl World {
         // A new judge has no history, so the time does not matter.
         let (_, judgement) = Judge::default().decide("", code, evidence, std::time::Instant::now());
         let event = HealthEvent {
-            gpu_uuid: self.machines[agent].gpus[slot].clone(),
+            gpu_uuid: self.nodes[agent].gpus[slot].clone(),
             slot: slot as u32,
             what: Fault::Xid { code, pid: None },
             judgement,
@@ -541,14 +541,14 @@ impl World {
         self.report_health(agent, vec![fact]);
     }
 
-    /// Stores these facts on the machine, and has its agent report them.
+    /// Stores these facts on the node, and has its agent report them.
     pub(crate) fn report_health(&mut self, agent: usize, facts: Vec<v1::GpuHealthFact>) {
-        let machine = &mut self.machines[agent];
+        let node = &mut self.nodes[agent];
         for fact in &facts {
-            machine.gpu_health[fact.slot as usize].clone_from(&fact.health);
-            machine.gpu_reasons[fact.slot as usize].clone_from(&fact.reason);
+            node.gpu_health[fact.slot as usize].clone_from(&fact.health);
+            node.gpu_reasons[fact.slot as usize].clone_from(&fact.reason);
         }
-        let Some(process) = machine.agent.as_deref() else { return };
+        let Some(process) = node.agent.as_deref() else { return };
         let request = v1::ReportHealthRequest {
             node_id: process.core.node_id(),
             epoch: process.core.epoch(),
@@ -559,7 +559,7 @@ impl World {
     }
 
     pub(crate) fn facts(&self, agent: usize) -> v1::MachineFacts {
-        let machine = &self.machines[agent];
+        let machine = &self.nodes[agent];
         let count = machine.gpus.len();
         let gpu = |(slot, uuid): (usize, &String)| v1::GpuFacts {
             uuid: uuid.clone(),

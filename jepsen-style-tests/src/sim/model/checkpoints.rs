@@ -7,7 +7,7 @@ use proto::v1;
 use statemachine::apply::RELAY_ACTOR;
 use statemachine::{Cmd, Command, Outcome, RequestId, Token};
 
-use super::machine::Key;
+use super::node::Key;
 use crate::sim::coverage::RESUMED;
 use crate::sim::event::{Event, Process, Rpc, RpcResponse};
 use crate::sim::world::World;
@@ -40,19 +40,19 @@ pub(super) fn command(token: u64, serial: u64) -> Cmd {
 impl World {
     /// Rank 0 saves when it starts and just before it exits. Managed checkpoints are also saved in between.
     pub(super) fn record_checkpoint(&mut self, agent: usize, (token, local): Key) {
-        let Some(lease) = self.machines[agent].disk.attempts.get(&token).map(|kept| &kept.lease) else { return };
+        let Some(lease) = self.nodes[agent].disk.attempts.get(&token).map(|kept| &kept.lease) else { return };
         let job = lease.job_id;
         if lease.first_rank + local > 0 {
             return;
         }
-        let (key, boot) = ((token, local), self.machines[agent].boot);
-        if let Some(interval_ms @ 1..) = self.machines[agent].shims.get(&key).map(|shim| shim.script.save_interval_ms) {
-            if self.request_snapshot(agent, token) {
+        let (key, boot) = ((token, local), self.nodes[agent].boot);
+        if let Some(interval_ms @ 1..) = self.nodes[agent].shims.get(&key).map(|shim| shim.script.save_interval_ms) {
+            if self.request_version(agent, token) {
                 self.after(interval_ms * 1_000, Event::Process { agent, boot, key, what: Process::Saves });
             }
         } else if job.is_multiple_of(ONE_IN) {
             let serial = self.fresh();
-            self.machines[agent].disk.attempts.entry(token).and_modify(|dir| dir.checkpoint = Some(serial));
+            self.nodes[agent].disk.attempts.entry(token).and_modify(|dir| dir.checkpoint = Some(serial));
             self.checkpoints.pending.entry((agent, token)).or_insert((job, VecDeque::new())).1.push_back(serial);
         }
     }
@@ -76,7 +76,7 @@ impl World {
         answer: Option<RpcResponse>,
     ) {
         let Some(RpcResponse::Outcome(outcome, _)) = answer else {
-            return self.agent_answered(agent, self.machines[agent].life, then, None);
+            return self.agent_answered(agent, self.nodes[agent].process_epoch, then, None);
         };
         if let Some((job, serials)) = self.checkpoints.pending.get_mut(&(agent, token))
             && serials.pop_front_if(|first| *first == serial).is_some()

@@ -6,7 +6,7 @@ use statemachine::record::ServiceSettings;
 use statemachine::spec::JobOptions;
 use statemachine::{Command, State};
 
-use super::machine::Script;
+use super::node::Script;
 use super::servers::Server;
 use super::services::ServiceEvent;
 use super::site::USERS;

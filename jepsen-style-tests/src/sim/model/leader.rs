@@ -44,7 +44,7 @@ pub enum Waiter {
 #[derive(Clone, Debug)]
 pub struct Conn {
     pub agent: usize,
-    pub life: u64,
+    pub process_epoch: u64,
     pub session: u64,
     pub node: Option<u32>,
     offered: DesiredDelta,
@@ -62,7 +62,7 @@ pub struct Leadership {
     opened_ms: u64,
     opened_wall_ms: i64,
     clock_at_start_ms: u64,
-    pub keeper: LeaseTracker,
+    pub lease_tracker: LeaseTracker,
     pub fencing: fencing::policy::Policy,
     /// The TTL of an extension that is announced, and when it takes effect.
     pub extension: Option<(u64, u64)>,
@@ -118,7 +118,7 @@ impl World {
             opened_ms,
             opened_wall_ms,
             clock_at_start_ms: replica.state.meta.clock_ms,
-            keeper: LeaseTracker::new(&replica.state, 0),
+            lease_tracker: LeaseTracker::new(&replica.state, 0),
             fencing: Default::default(),
             extension: None,
             stalls: StallDetector::default(),
@@ -236,7 +236,7 @@ impl World {
                 }
                 Err(status) => return self.violate("agents_speak", format!("health facts were refused: {status}")),
             },
-            Rpc::SyncSnapshots(..) => return self.check_quorum(at, Check::SyncSnapshots(waiter)),
+            Rpc::SyncVersions(..) => return self.check_quorum(at, Check::SyncVersions(waiter)),
             Rpc::Fetch(jobs) => {
                 let bodies = self.bodies(at, jobs);
                 return self.answer(at, &waiter, RpcResponse::Bodies(bodies));
@@ -248,8 +248,8 @@ impl World {
                 let check = Check::KeepAlive { from, call, attempt, session: *session, received_ms };
                 return self.check_quorum(at, check);
             }
-            Rpc::Session { agent, life, session, hello } => {
-                return self.open_session(at, *agent, *life, *session, hello.clone(), &waiter);
+            Rpc::Session { agent, process_epoch, session, hello } => {
+                return self.open_session(at, *agent, *process_epoch, *session, hello.clone(), &waiter);
             }
         };
         self.enter(at, cmd_of("agent", command), waiter);
@@ -330,12 +330,12 @@ impl World {
         let now = self.now;
         let replica = &mut self.replicas[at];
         match (rpc, outcome) {
-            (Rpc::SyncSnapshots(request, _), Outcome::Done(_)) => self.sync_reply(at, request),
+            (Rpc::SyncVersions(request, _), Outcome::Done(_)) => self.sync_reply(at, request),
             (Rpc::Register(..), Outcome::Done(Reply::Registered { node, epoch })) => {
                 RpcResponse::Registered(requests::register_reply(&replica.state, node, epoch))
             }
             (Rpc::Register(request, _), Outcome::Rejected(no)) if no.code == Code::EpochStale => {
-                let name = request.machine.as_ref().map_or("", |machine| machine.name.as_str());
+                let name = request.machine.as_ref().map_or("", |facts| facts.name.as_str());
                 let epoch = replica.state.node_epoch(name);
                 RpcResponse::Registered(requests::register_reply(&replica.state, NodeId(0), epoch))
             }
@@ -361,7 +361,7 @@ impl World {
                     (&outcome, replica.leadership.as_deref_mut())
                 {
                     let now_ms = leadership.now_ms(&replica.clock, now);
-                    leadership.keeper.hear_session(*session, now_ms);
+                    leadership.lease_tracker.hear_session(*session, now_ms);
                 }
                 RpcResponse::Outcome(outcome, replica.state.meta.rev.0)
             }
@@ -417,7 +417,7 @@ impl World {
             return self.after(1_000, Event::Checked { replica: at, leadership: id, began_index: index, check });
         }
         match check {
-            Check::SyncSnapshots(waiter) => self.serve_sync(at, &waiter),
+            Check::SyncVersions(waiter) => self.serve_sync(at, &waiter),
             Check::Beats(beats) => self.acknowledge(at, id, beats),
             Check::Read { from, call, attempt, job } => {
                 self.replay_skipped(at);
@@ -433,9 +433,9 @@ impl World {
                 else {
                     return;
                 };
-                let alive = leadership.keeper.session_alive(&replica.state, session);
+                let alive = leadership.lease_tracker.session_alive(&replica.state, session);
                 if alive {
-                    leadership.keeper.hear_session(session, received_ms);
+                    leadership.lease_tracker.hear_session(session, received_ms);
                 }
                 let rpc = Arc::new(Rpc::KeepAlive { session });
                 self.answer(at, &Waiter::Call { from, call, attempt, rpc }, RpcResponse::Alive(alive));
@@ -449,7 +449,7 @@ impl World {
         &mut self,
         at: usize,
         agent: usize,
-        life: u64,
+        process_epoch: u64,
         session: u64,
         hello: v1::AgentMessage,
         waiter: &Waiter,
@@ -460,7 +460,7 @@ impl World {
         let Some(leadership) = self.replicas[at].leadership.as_deref_mut() else { return };
         let conn = Conn {
             agent,
-            life,
+            process_epoch,
             session,
             node: None,
             offered: DesiredDelta::default(),
@@ -474,9 +474,9 @@ impl World {
 
     pub fn close(&mut self, at: usize, conn: &Conn) {
         if self.net.reaches(Endpoint::Replica(at), Endpoint::Agent(conn.agent)) {
-            let (agent, life, session) = (conn.agent, conn.life, conn.session);
+            let (agent, process_epoch, session) = (conn.agent, conn.process_epoch, conn.session);
             let way = self.net.way(&mut self.rng) + 200_000;
-            self.after(way, Event::ToAgent { agent, life, session, word: StreamMessage::Closed });
+            self.after(way, Event::ToAgent { agent, process_epoch, session, word: StreamMessage::Closed });
         }
     }
 
@@ -493,7 +493,7 @@ impl World {
             leadership.links.insert(node, id);
         }
         let now_ms = leadership.now_ms(&replica.clock, now);
-        let heard = leadership.keeper.record_heartbeat(&replica.state, NodeId(node), message.epoch, now_ms);
+        let heard = leadership.lease_tracker.record_heartbeat(&replica.state, NodeId(node), message.epoch, now_ms);
         leadership.inventory.record_results(NodeId(node), &message);
         leadership.stalls.record(NodeId(node), message.activity, now_ms);
         leadership.beats.push(Beat { conn: id, node, epoch: message.epoch, number: message.heartbeat, known_epoch });
@@ -522,15 +522,20 @@ impl World {
 
     fn acknowledge(&mut self, at: usize, id: u64, beats: Vec<Beat>) {
         let Some(leadership) = self.leadership(at, id) else { return };
-        let ending = leadership.keeper.ending_nodes();
+        let ending = leadership.lease_tracker.ending_nodes();
         if !ending.is_empty() {
             self.offer(at, Some(&ending));
         }
         for beat in beats {
             let replica = &self.replicas[at];
             let Some(leadership) = replica.leadership.as_deref() else { return };
-            let what =
-                heartbeats::answer_to(&leadership.keeper, &replica.state, NodeId(beat.node), beat.epoch, beat.number);
+            let what = heartbeats::answer_to(
+                &leadership.lease_tracker,
+                &replica.state,
+                NodeId(beat.node),
+                beat.epoch,
+                beat.number,
+            );
             let acks = matches!(what, v1::leader_message::What::Ack(_));
             if acks && beat.epoch < beat.known_epoch {
                 let (node, epoch, known) = (beat.node, beat.epoch, beat.known_epoch);
@@ -553,7 +558,7 @@ impl World {
         else {
             return;
         };
-        let (agent, life, session) = (conn.agent, conn.life, conn.session);
+        let (agent, process_epoch, session) = (conn.agent, conn.process_epoch, conn.session);
         if lost && !late {
             let conn = conn.clone();
             if let Some(leadership) = self.replicas[at].leadership.as_deref_mut() {
@@ -571,7 +576,7 @@ impl World {
         conn.sent_until = arrives + backlog.len() as u64 - 1;
         for (nth, what) in backlog.into_iter().enumerate() {
             let word = StreamMessage::Message(id, v1::LeaderMessage { what: Some(what) });
-            self.after(arrives - now + nth as u64, Event::ToAgent { agent, life, session, word });
+            self.after(arrives - now + nth as u64, Event::ToAgent { agent, process_epoch, session, word });
         }
     }
 
@@ -585,9 +590,10 @@ impl World {
         let Some(leadership) = replica.leadership.as_deref_mut() else { return };
         let mut news = Vec::new();
         for (node, id) in &leadership.links {
-            let (node, keeper) = (NodeId(*node), &leadership.keeper);
+            let (node, lease_tracker) = (NodeId(*node), &leadership.lease_tracker);
             let Some((affected, conn)) = affected(node).zip(leadership.conns.get_mut(id)) else { continue };
-            conn.offered.follow(&replica.state, node, affected, |token| keeper.withholds(&replica.state, token, node));
+            conn.offered
+                .follow(&replica.state, node, affected, |token| lease_tracker.withholds(&replica.state, token, node));
             if let Some(what) = conn.offered.take(true) {
                 news.push((*id, conn.mirror.whole(what).expect("no change is left out")));
             }
@@ -638,12 +644,13 @@ impl World {
         };
         let now_ms = leadership.now_ms(&replica.clock, now);
         let cluster_ms = leadership.cluster_ms(&replica.clock, now);
-        let mut commands = timer::due(&replica.state, &mut leadership.keeper, leadership.round, now_ms, cluster_ms);
+        let mut commands =
+            timer::due(&replica.state, &mut leadership.lease_tracker, leadership.round, now_ms, cluster_ms);
         leadership.round += 1;
         let round = leadership.round;
         commands.extend(timer::calendar_due(&replica.state, replica.clock.wall_ms(now)));
         if round >= 100 && round.is_multiple_of(10) {
-            let silent = leadership.keeper.silent_nodes(&replica.state, now_ms);
+            let silent = leadership.lease_tracker.silent_nodes(&replica.state, now_ms);
             commands.extend(timer::reachability_changes(&replica.state, &silent));
         }
         if round.is_multiple_of(10) && !replica.state.checkpoints.is_empty() {

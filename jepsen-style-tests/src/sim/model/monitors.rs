@@ -5,11 +5,11 @@ use scheduling::Limits;
 use statemachine::{Command, NodeId};
 
 use super::leader::{Waiter, cmd_of};
-use super::machine::SimMachine;
+use super::node::SimNode;
 use crate::sim::features::Feature;
 use crate::sim::world::World;
 
-impl SimMachine {
+impl SimNode {
     /// A rank writes output all the time, unless it hangs.
     pub(super) fn activity(&self, now: u64) -> ActivityReport {
         let mut parts: Vec<PartActivity> = Vec::new();
@@ -46,10 +46,10 @@ impl World {
         let stalls = leader.stalls.due(&state, now_ms).into_iter();
         let mut commands: Vec<_> = stalls.map(|(token, change)| Command::Stall { token, change }).collect();
         if self.setup.has(Feature::IdleReclaim) {
-            let silent = leader.keeper.unusable(&state, now_ms);
+            let silent = leader.lease_tracker.unusable(&state, now_ms);
             let warnings = leader.idle.observe(&state, |node: NodeId, slot| {
                 let name = Some(state.node_name(node)).filter(|_| !silent.contains(&node))?;
-                Some(self.machines.iter().find(|machine| machine.name == name)?.busy_pct(slot))
+                Some(self.nodes.iter().find(|sim_node| sim_node.name == name)?.busy_pct(slot))
             });
             commands.extend(leader.idle.reclaim(&state, &Limits::for_leader(), &silent).map(Command::ReclaimIdle));
             commands.extend(warnings);

@@ -91,7 +91,7 @@ impl Net {
     }
 }
 
-/// A machine's clocks, with their own rate and offset.
+/// A node's clocks, with their own rate and offset.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// Millionths of true time.

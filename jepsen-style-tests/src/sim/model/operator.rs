@@ -8,7 +8,7 @@ use statemachine::command::SetTenant;
 use statemachine::record::{Job, Node, NodeAdmin, PartState};
 use statemachine::{Command, GpuUuid, JobId, NodeId, State};
 
-use super::machine::Script;
+use super::node::Script;
 use super::users::UserAction;
 use crate::sim::world::World;
 
@@ -20,11 +20,11 @@ impl World {
         let Some(at) = self.lasting() else { return };
         let (Some(state), replica) = (self.present_state(at), &self.replicas[at]) else { return };
         let Some(leader) = replica.leadership.as_deref() else { return };
-        let silent = leader.keeper.unusable(&state, leader.now_ms(&replica.clock, self.now));
+        let silent = leader.lease_tracker.unusable(&state, leader.now_ms(&replica.clock, self.now));
         let mut cache = crate::sim::world::planner_cache();
         let forecast = Forecast::new(&state, &mut cache, &silent, 0);
         let mut explainer = Explainer::new(&state, &mut cache, &silent).with(forecast.into());
-        (0..self.machines.len()).for_each(|agent| self.kill_unrecorded(agent));
+        (0..self.nodes.len()).for_each(|agent| self.kill_unrecorded(agent));
 
         // The operator confirms a restore unprompted, as the manual says.
         let mut commands = self.confirm_restore(&state);
@@ -131,7 +131,7 @@ impl World {
 
     /// `ares node confirm-dead`.
     fn confirm_if_off(&self, state: &State, node: NodeId) -> Vec<Command> {
-        if self.machine_of(state, node).is_none_or(|agent| self.machines[agent].up) {
+        if self.machine_of(state, node).is_none_or(|agent| self.nodes[agent].up) {
             return Vec::new();
         }
         let mut commands = raft_node::leader::fencing::confirmations(state, node);
@@ -141,21 +141,21 @@ impl World {
 
     /// Removes a dead node. Otherwise replaces its broken GPUs, and resumes it.
     fn repair(&mut self, state: &State, id: NodeId, node: &Node) -> Vec<Command> {
-        let Some(machine) = self.machine_of(state, id).map(|agent| &mut self.machines[agent]) else { return vec![] };
-        if !machine.up {
+        let Some(sim_node) = self.machine_of(state, id).map(|agent| &mut self.nodes[agent]) else { return vec![] };
+        if !sim_node.up {
             return vec![Command::RemoveNode { node: id }];
         }
-        machine.gpu_health.fill("OK".to_owned());
+        sim_node.gpu_health.fill("OK".to_owned());
         let is_out = |gpu: &GpuUuid| node.gpus.iter().any(|known| known.uuid == *gpu && known.is_faulty());
-        let gpus = machine.gpus.iter().filter_map(|uuid| parse_gpu_uuid(uuid)).filter(is_out);
+        let gpus = sim_node.gpus.iter().filter_map(|uuid| parse_gpu_uuid(uuid)).filter(is_out);
         let resume = (node.admin != NodeAdmin::Ready).then_some(Command::NodeAdmin { node: id, out: None });
         gpus.map(|gpu| Command::GpuAdmin { node: id, gpu, out: None }).chain(resume).collect()
     }
 
     fn nothing_runs(&self, agent: usize, token: u64) -> bool {
-        let machine = &self.machines[agent];
-        let shims = machine.shims.range((token, 0)..=(token, u32::MAX)).next();
-        machine.asleep_until <= self.now && shims.is_none() && !self.audit.runs(agent, token)
+        let node = &self.nodes[agent];
+        let shims = node.shims.range((token, 0)..=(token, u32::MAX)).next();
+        node.asleep_until <= self.now && shims.is_none() && !self.audit.runs(agent, token)
     }
 }
 

@@ -6,8 +6,8 @@ use statemachine::record::{Array, Upload};
 use statemachine::settings::UNLIMITED_LEASE_TTL_MS;
 use statemachine::spec::{After, AfterKind, JobInput, JobOptions, JobSpec, StallLimits};
 
-use super::machine::Script;
 use super::net::EPOCH_MS;
+use super::node::Script;
 use super::site::{LICENSE, TEAMS, USERS};
 use crate::sim::features::Feature;
 use crate::sim::random::Rng;
@@ -85,16 +85,16 @@ fn add_feature(feature: Feature, rng: &mut Rng, (job, script): (&mut SubmitJob, 
         Feature::Stalls => {
             let timeout_ms = rng.pick(&[0, 5_000, 5_000, 10_000, StallLimits::OFF]);
             options(spec).stall = StallLimits { timeout_ms, startup_ms: rng.pick(&[0, 0, 15_000]) };
-            spec.shape.machines.get_or_insert_default().activity_reports = true;
+            spec.shape.node_selector.get_or_insert_default().activity_reports = true;
             script.hangs = rng.chance(150) && spec.kill_grace_ms < 60_000;
         }
         Feature::IdleReclaim => (script.is_idle, script.run_ms) = (true, script.run_ms.max(45_000)),
         Feature::Uploads => {
             body.upload = Some(Box::new(Upload { digest: format!("{:064x}", rng.below(3)), ..Upload::default() }));
-            spec.shape.machines.get_or_insert_default().uploads = true;
+            spec.shape.node_selector.get_or_insert_default().uploads = true;
         }
         Feature::Licenses => {
-            spec.shape.machines.get_or_insert_default().devices.insert(LICENSE.to_owned(), rng.pick(&[1, 1, 3]));
+            spec.shape.node_selector.get_or_insert_default().devices.insert(LICENSE.to_owned(), rng.pick(&[1, 1, 3]));
         }
         Feature::Calendar => {
             let wall_ms = EPOCH_MS + (at_ms + rng.range(1, 30_000)) as i64;
@@ -108,13 +108,13 @@ fn add_feature(feature: Feature, rng: &mut Rng, (job, script): (&mut SubmitJob, 
             options(spec).after = vec![After { kind, job: JobId(rng.below(n as u64)) }];
             if kind == AfterKind::Ok && n.is_multiple_of(2) {
                 body.inputs = vec![JobInput { job: JobId(0), path: "out".to_owned(), task: None }];
-                spec.shape.machines.get_or_insert_default().inputs = true;
+                spec.shape.node_selector.get_or_insert_default().inputs = true;
             }
         }
         Feature::Inputs => {
             options(spec).after = vec![After { kind: AfterKind::Ok, job: JobId(rng.below(n as u64)) }];
             body.inputs = vec![JobInput { job: JobId(0), path: "out".to_owned(), task: None }];
-            spec.shape.machines.get_or_insert_default().inputs = true;
+            spec.shape.node_selector.get_or_insert_default().inputs = true;
             script.run_ms = script.run_ms.max(if spec.array().is_some() { 0 } else { 20_000 });
         }
         Feature::Resources => {
@@ -124,7 +124,7 @@ fn add_feature(feature: Feature, rng: &mut Rng, (job, script): (&mut SubmitJob, 
             shape.mix_types = rng.chance(300);
             shape.min_bandwidth_mbps = if shape.gpus() > 1 { rng.pick(&[0, 0, 1_000]) } else { 0 };
             if shape.gpus() > 1 && job.gpu_types.is_empty() && rng.chance(300) {
-                shape.machines.get_or_insert_default().gpu_memory.min_mib = rng.pick(&[1, 20_000, 80_000]);
+                shape.node_selector.get_or_insert_default().gpu_memory.min_mib = rng.pick(&[1, 20_000, 80_000]);
             }
         }
         Feature::RetryOptions => {
@@ -137,7 +137,7 @@ fn add_feature(feature: Feature, rng: &mut Rng, (job, script): (&mut SubmitJob, 
         Feature::Snapshots => script.save_interval_ms = rng.pick(&[100, 700, 3_000]),
         Feature::Persist => {
             (body.persist, script.persists) = (".".to_owned(), true);
-            spec.shape.machines.get_or_insert_default().persist = true;
+            spec.shape.node_selector.get_or_insert_default().persist = true;
         }
         Feature::UnevenGangs => script.node_apart_ms = 6_000,
         Feature::BatchScripts if spec.shape.ranks_per_node == 1 => {

@@ -83,29 +83,29 @@ impl World {
         if replica.state.index.queue.is_empty() {
             return leadership.planner.cycles.queue_is_empty();
         }
-        let unheard = leadership.keeper.unusable(&replica.state, leadership.now_ms(&replica.clock, now));
+        let silent_nodes = leadership.lease_tracker.unusable(&replica.state, leadership.now_ms(&replica.clock, now));
         let clock_ms = leadership.cluster_ms(&replica.clock, now);
         let planner = &mut leadership.planner;
         if planner
             .settled
             .as_mut()
-            .is_some_and(|it| it.is_valid_at(clock_ms) && it.still_holds(&replica.state, &unheard))
+            .is_some_and(|it| it.is_valid_at(clock_ms) && it.still_holds(&replica.state, &silent_nodes))
         {
             let wait = planner.idle_us(now);
             return self.plan_after(at, wait);
         }
         let (limits, mut state) = (planner.cycles.limits(), replica.state.clone());
         state.meta.move_on(clock_ms, replica.clock.wall_ms(now));
-        let made = plan(&state, &mut planner.cache, &limits, &unheard);
+        let made = plan(&state, &mut planner.cache, &limits, &silent_nodes);
         let apart = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::Topology { .. }));
         let set_aside = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::SetAside { .. }));
-        planner.settled = SettledPlan::after(&made, &limits, &state, unheard);
+        planner.settled = SettledPlan::after(&made, &limits, &state, silent_nodes);
         if planner.cycles.ends_at_front(&made) && !made.places.is_empty() {
             self.sometimes.hit("a short cycle started a job between two long ones");
         }
         let is_long = serial.is_multiple_of(LONG);
         let cost = Cost { took: if is_long { LONG_CYCLE_DURATION } else { Duration::ZERO }, is_long };
-        planner.cycles.planned(&made, made.memory(&state), cost, Duration::from_micros(now));
+        planner.cycles.planned(&made, made.carryover(&state), cost, Duration::from_micros(now));
         planner.busy = true;
         planner.woken = false;
         for gang in made.places.iter().filter(|place| place.parts.len() > 1) {
@@ -147,7 +147,7 @@ impl World {
         self.after(wait, Event::Planned { replica: at, leadership: id, plans });
     }
 
-    /// The fault of a wrong planner: sends half of the gangs to random machines.
+    /// The fault of a wrong planner: sends half of the gangs to random nodes.
     fn misplace(&mut self, at: usize, place: &mut TaskPlacement) {
         if self.rng.chance(500) {
             return;

@@ -66,7 +66,7 @@ impl Raft {
 }
 
 pub struct Replica {
-    pub life: u64,
+    pub process_epoch: u64,
     pub up: bool,
     pub paused_until: u64,
     pub clock: Clock,
@@ -87,7 +87,7 @@ pub struct Replica {
 impl Replica {
     pub fn new(state: State, clock: Clock) -> Self {
         Self {
-            life: 0,
+            process_epoch: 0,
             up: true,
             paused_until: 0,
             clock,
@@ -219,8 +219,8 @@ impl World {
         self.replicas[replica].apply_due = true;
         let leads = self.replicas[replica].leader == Some(replica);
         let wait = if leads { self.rng.range(50, 1_500) } else { self.rng.tail(20_000) };
-        let life = self.replicas[replica].life;
-        self.after(wait, Event::Apply { replica, life });
+        let process_epoch = self.replicas[replica].process_epoch;
+        self.after(wait, Event::Apply { replica, process_epoch });
     }
 
     /// A replica with all committed entries and a majority becomes leader: `prefer`, if it can.
@@ -488,7 +488,7 @@ impl World {
     pub fn crash_replica(&mut self, at: usize) {
         let replica = &mut self.replicas[at];
         replica.up = false;
-        replica.life += 1;
+        replica.process_epoch += 1;
         replica.elected = None;
         // It may be back before any replica missed it, but not as the leader of that term.
         self.raft.leader = self.raft.leader.filter(|leader| *leader != at);
@@ -519,7 +519,7 @@ impl World {
     /// Starts a replica from its snapshot and its log: these must give the state that it had.
     pub fn restart_replica(&mut self, at: usize) {
         let replica = &mut self.replicas[at];
-        if replica.up || self.setup.has(Feature::ReplicasOnNodes) && !self.machines[at].up {
+        if replica.up || self.setup.has(Feature::ReplicasOnNodes) && !self.nodes[at].up {
             return;
         }
         replica.up = true;

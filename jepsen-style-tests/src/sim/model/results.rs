@@ -8,7 +8,7 @@ use proto::v1;
 use raft_node::leader::checkpoints::inputs::{find_origin, tree_name};
 use statemachine::{JobId, NodeId, State};
 
-use super::snapshots::SnapshotEvent;
+use super::versions::VersionEvent;
 use crate::sim::coverage::INPUT_MOVED;
 use crate::sim::faults::maintenance::ORDERLY;
 use crate::sim::random::Rng;
@@ -32,7 +32,7 @@ impl ResultDisk {
 
 impl World {
     pub(crate) fn is_syncing_results(&self, agent: usize) -> bool {
-        self.machines[agent].disk.results.synced_us > self.now
+        self.nodes[agent].disk.results.synced_us > self.now
     }
 
     /// The leader's periodic plan. Returns the nodes to notify.
@@ -49,9 +49,9 @@ impl World {
         match action {
             InputAction::Pull(assignment) => {
                 let duration_us = self.rng.pick(&[2_000, 300_000, 3_000_000]);
-                self.snapshot_after(duration_us, agent, SnapshotEvent::InputPulled(Box::new(assignment)));
+                self.version_after(duration_us, agent, VersionEvent::InputPulled(Box::new(assignment)));
             }
-            InputAction::Delete(name) => _ = self.machines[agent].disk.results.inputs.remove(&name),
+            InputAction::Delete(name) => _ = self.nodes[agent].disk.results.inputs.remove(&name),
         }
     }
 
@@ -59,38 +59,37 @@ impl World {
     pub(super) fn pull_input(&mut self, agent: usize, assignment: &v1::InputAssignment) -> bool {
         let source = JobId(assignment.input.as_ref().map_or(0, |input| input.job_id));
         let state = self.raft.leader.map(|leader| &self.replicas[leader].state);
-        let is_running = |other: usize| self.machines[other].agent.is_some();
-        let is_stored = self.machines[agent].bad_until <= self.now
+        let is_running = |other: usize| self.nodes[other].agent.is_some();
+        let is_stored = self.nodes[agent].bad_until <= self.now
             && state.is_some_and(|state| self.can_read(state, source, &assignment.name, is_running));
         if is_stored {
-            self.machines[agent].disk.results.inputs.insert(assignment.name.clone());
+            self.nodes[agent].disk.results.inputs.insert(assignment.name.clone());
         }
         is_stored
     }
 
-    /// Whether these machines have all of the job's own results, or the named copy.
+    /// Whether these nodes have all of the job's own results, or the named copy.
     fn can_read(&self, state: &State, source: JobId, name: &str, counts: impl Fn(usize) -> bool) -> bool {
-        let machines = || self.machines.iter().enumerate().filter(|(agent, _)| counts(*agent)).map(|(_, it)| it);
-        let is_present = |node: &NodeId| machines().any(|machine| machine.name == state.node_name(*node));
+        let nodes = || self.nodes.iter().enumerate().filter(|(agent, _)| counts(*agent)).map(|(_, it)| it);
+        let is_present = |node: &NodeId| nodes().any(|sim_node| sim_node.name == state.node_name(*node));
         let origin = find_origin(state, None, source).flatten();
         origin.is_some_and(|origin| origin.nodes.iter().all(is_present))
-            || machines().any(|machine| machine.disk.results.inputs.contains(name))
+            || nodes().any(|sim_node| sim_node.disk.results.inputs.contains(name))
     }
 
-    /// The machine is about to be switched off in an orderly way. `retired` is the leader's state if that is for good.
+    /// The node is about to be switched off in an orderly way. `retired` is the leader's state if that is for good.
     pub(crate) fn audit_results(&mut self, agent: usize, retired: Option<&State>) {
         if !self.took.keys().all(|kind| ORDERLY.contains(kind)) {
             return;
         }
-        if self.is_syncing_results(agent) && self.machines[agent].agent.is_some() {
+        if self.is_syncing_results(agent) && self.nodes[agent].agent.is_some() {
             self.violate("orderly_keeps_results", format!("n{agent} is switched off before its results are synced"));
         }
         let Some(state) = retired else { return };
         for &(source, reader) in state.index.inputs.iter().filter(|(_, reader)| state.may_still_run(*reader)) {
             let Some(Some(origin)) = find_origin(state, None, source) else { continue };
             for input in state.body(reader).into_iter().flat_map(|body| &body.inputs) {
-                let (name, exists) =
-                    (tree_name(origin.token, &input.path), |other: usize| !self.machines[other].is_dead);
+                let (name, exists) = (tree_name(origin.token, &input.path), |other: usize| !self.nodes[other].is_dead);
                 let is_readable = self.can_read(state, source, &name, exists);
                 if is_readable && !self.can_read(state, source, &name, |other| other != agent && exists(other)) {
                     let detail =

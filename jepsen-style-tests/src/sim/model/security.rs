@@ -10,7 +10,7 @@ use statemachine::command::{Code, Outcome, Reply, ShutOut};
 use statemachine::record::Role;
 use statemachine::{Cmd, Command, MachineKey, NodeId};
 
-use super::machine::Disk;
+use super::node::Disk;
 use super::users::UserAction;
 use crate::sim::coverage::{KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED};
 use crate::sim::event::{Endpoint, Event};
@@ -100,7 +100,7 @@ impl World {
     // ----------------------------------------------------------------------------------------- keys of machines
 
     fn is_at_hand(&self, agent: usize) -> bool {
-        self.machines[agent].up && self.machines[agent].asleep_until <= self.now
+        self.nodes[agent].up && self.nodes[agent].asleep_until <= self.now
     }
 
     /// The agent starts again with another key. Without its disk the machine was installed anew.
@@ -119,13 +119,13 @@ impl World {
 
     fn boot_from(&mut self, agent: usize, disk: Disk) {
         self.cut_power(agent);
-        (self.machines[agent].disk, self.machines[agent].up) = (disk, true);
+        (self.nodes[agent].disk, self.nodes[agent].up) = (disk, true);
     }
 
     /// What an operator does for a machine that is refused: frees its name, or invites it again.
     pub(crate) fn let_back_in(&mut self, agent: usize) {
         let (Some(leader), Some(own)) = (self.raft.leader, self.secure.keys.get(agent)) else { return };
-        let (state, name) = (&self.replicas[leader].state, &self.machines[agent].name);
+        let (state, name) = (&self.replicas[leader].state, &self.nodes[agent].name);
         if state.removed_machines.contains(own) {
             self.lose_key(agent, false);
         } else if ![MachineKey::NONE, *own].contains(&state.key_of(name))
@@ -139,7 +139,7 @@ impl World {
         if self.secure.copies.contains_key(&agent) {
             return false;
         }
-        self.secure.copies.insert(agent, (self.machines[agent].disk.clone(), self.secure.key_of(agent)));
+        self.secure.copies.insert(agent, (self.nodes[agent].disk.clone(), self.secure.key_of(agent)));
         if rekeyed {
             self.after(1, Event::Fault(Fault::LoseKey { agent, with_disk: false, for_ms: 500 }));
         }

@@ -10,7 +10,7 @@ use statemachine::JobId;
 use statemachine::command::SubmitJob;
 use statemachine::spec::{After, AfterKind};
 
-use super::machine::{Script, SimMachine};
+use super::node::{Script, SimNode};
 use crate::sim::event::Event;
 use crate::sim::random::Rng;
 use crate::sim::world::World;
@@ -43,7 +43,7 @@ pub fn port_of(token: u64) -> u16 {
     30_000 + (token % 30_000) as u16
 }
 
-impl SimMachine {
+impl SimNode {
     /// What a probe would find now.
     pub fn server_status(&self, token: u64, now: u64) -> ProbeOutcome {
         let shim = self.shims.get(&(token, 0)).filter(|shim| shim.running);
@@ -87,14 +87,14 @@ impl World {
 
     pub(super) fn choose_server_port(&mut self, agent: usize, token: u64) {
         let event = Box::new(AgentEvent::ServerPortChosen { token, port: port_of(token) });
-        self.after(1, Event::Agent { agent, life: self.machines[agent].life, event });
+        self.after(1, Event::Agent { agent, process_epoch: self.nodes[agent].process_epoch, event });
     }
 
     pub(super) fn probe_server(&mut self, agent: usize, token: u64) {
-        let outcome = self.machines[agent].server_status(token, self.now);
+        let outcome = self.nodes[agent].server_status(token, self.now);
         self.truth(token).passed_probe |= matches!(outcome, ProbeOutcome::Ready(_));
         let wait_us = if outcome == ProbeOutcome::Unresponsive { PROBE_TIMEOUT_US } else { 1_000 };
         let event = Box::new(AgentEvent::ServerProbed { token, outcome });
-        self.after(wait_us, Event::Agent { agent, life: self.machines[agent].life, event });
+        self.after(wait_us, Event::Agent { agent, process_epoch: self.nodes[agent].process_epoch, event });
     }
 }

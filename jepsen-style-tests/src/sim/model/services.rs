@@ -56,7 +56,7 @@ pub struct Backend {
 #[derive(Default)]
 pub struct Proxy {
     /// The replica's, since a crash drops all requests.
-    life: u64,
+    process_epoch: u64,
     pub requests: Vec<Request>,
     /// Since the last report.
     peaks: BTreeMap<String, u32>,
@@ -144,9 +144,9 @@ impl World {
 
     /// Drops the requests that are complete, have timed out, or have lost their proxy or server.
     pub fn end_requests(&mut self, at: usize) {
-        let (proxy, life) = (&mut self.services.proxies[at], self.replicas[at].life);
-        if proxy.life != life {
-            *proxy = Proxy { life, next_report_us: proxy.next_report_us, ..Proxy::default() };
+        let (proxy, process_epoch) = (&mut self.services.proxies[at], self.replicas[at].process_epoch);
+        if proxy.process_epoch != process_epoch {
+            *proxy = Proxy { process_epoch, next_report_us: proxy.next_report_us, ..Proxy::default() };
         }
         proxy.requests.retain(|request| match request.backend {
             Some(it) => self.now < request.since_us + request.duration_us && self.audit.runs(it.agent, it.token.0),
@@ -166,10 +166,10 @@ impl World {
         }
         requests.retain(|request| request.backend.is_some() || routes.contains_key(request.service));
         let accepts = |backend: &Backend| {
-            let machine = &self.machines[backend.agent];
-            machine.agent.is_some()
+            let node = &self.nodes[backend.agent];
+            node.agent.is_some()
                 && self.net.linked(Endpoint::Replica(at), Endpoint::Agent(backend.agent))
-                && machine.server_status(backend.token.0, now) != ProbeOutcome::Closed
+                && node.server_status(backend.token.0, now) != ProbeOutcome::Closed
         };
         let held: Vec<usize> = (0..requests.len()).filter(|nth| requests[*nth].backend.is_none()).collect();
         for nth in held {
@@ -211,7 +211,8 @@ impl World {
             return;
         }
         let now_ms = leader.now_ms(&clock, self.now);
-        let (silent, unusable) = (leader.keeper.silent_nodes(&state, now_ms), leader.keeper.unusable(&state, now_ms));
+        let (silent, unusable) =
+            (leader.lease_tracker.silent_nodes(&state, now_ms), leader.lease_tracker.unusable(&state, now_ms));
         let ServiceLeader { controller, demand, reported_us } = &mut leader.services;
         demand.expect(0..count as u64, now_ms);
         let ages_us: Vec<u64> = (0..count).map(|it| self.now - *reported_us.entry(it).or_insert(self.now)).collect();

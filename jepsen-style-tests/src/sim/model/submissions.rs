@@ -7,7 +7,7 @@ use statemachine::record::{Array, ShareRequest, ShareSize};
 use statemachine::spec::{Body, JobOptions, JobSpec, Retry, Shape};
 
 use super::agent::{AGENTS_PER_RACK, DEVICE, SLICE};
-use super::machine::Script;
+use super::node::Script;
 use crate::sim::features::Feature;
 use crate::sim::random::Rng;
 use crate::sim::setup::Setup;
@@ -34,7 +34,7 @@ pub fn priority_of(name: &str) -> SetPriority {
 
 /// Draws optional node constraints, which always leave a gang some racks and a single-node job some nodes. The named
 /// nodes need not have joined.
-fn draw_machines(rng: &mut Rng, setup: &Setup, nodes: u16) -> Option<Box<Selector>> {
+fn draw_nodes(rng: &mut Rng, setup: &Setup, nodes: u16) -> Option<Box<Selector>> {
     if !rng.chance(200) || setup.agents <= 2 * AGENTS_PER_RACK {
         return None;
     }
@@ -107,7 +107,7 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
             min_bandwidth_mbps: 0,
             topology: (nodes > 1 && rng.chance(600))
                 .then(|| Topology { level: Level::Rack, required: rng.chance(700) }),
-            machines: if n < FIRST { None } else { draw_machines(rng, setup, nodes) },
+            node_selector: if n < FIRST { None } else { draw_nodes(rng, setup, nodes) },
         },
         limit_ms: if rng.chance(250) { rng.range(1_000, 12_000) } else { 0 },
         lease_ttl_ms: ttl_ms,
@@ -124,10 +124,10 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
     };
     let body = Body { argv, env: Default::default(), cwd: String::new(), ..Body::default() };
     // Some unconstrained jobs with one GPU per rank request slices.
-    let free = nodes == 1 && !is_open && !inside && spec.shape.machines.is_none();
+    let free = nodes == 1 && !is_open && !inside && spec.shape.node_selector.is_none();
     let sliced = free && gpus_per_rank == 1 && rng.chance(200);
     if free && !sliced && n >= FIRST && n % 16 == 5 {
-        spec.shape.machines.get_or_insert_default().devices = [(DEVICE.to_owned(), 1)].into();
+        spec.shape.node_selector.get_or_insert_default().devices = [(DEVICE.to_owned(), 1)].into();
     }
     if setup.has(Feature::Shares) && !sliced && spec.shape.gpus() == 1 && rng.chance(700) {
         let size = if rng.chance(250) {
@@ -135,7 +135,7 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
         } else {
             ShareSize::Milli(rng.pick(&[100, 250, 500, 500, 750]))
         };
-        spec.shape.machines.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
+        spec.shape.node_selector.get_or_insert_default().gpu_share = Some(ShareRequest::new(size));
     }
     let command = SubmitJob {
         tenant: "default".into(),

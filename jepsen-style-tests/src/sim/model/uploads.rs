@@ -5,8 +5,8 @@ use gpu_agent::ipc::record::Failure;
 use statemachine::Command;
 use statemachine::record::StoredUpload;
 
-use super::snapshots::{AfterSync, SnapshotEvent};
 use super::users::UserAction;
+use super::versions::{AfterSync, VersionEvent};
 use crate::sim::event::Event;
 use crate::sim::world::World;
 
@@ -23,21 +23,22 @@ impl World {
 
     /// Some downloads outlast the start timeout and the lease.
     pub(super) fn download(&mut self, agent: usize, token: u64, restores: bool) {
-        let (life, duration_us) = (self.machines[agent].life, self.rng.pick(&[5_000, 5_000, 800_000, 20_000_000]));
-        let result = match self.machines[agent].bad_until > self.now {
+        let (process_epoch, duration_us) =
+            (self.nodes[agent].process_epoch, self.rng.pick(&[5_000, 5_000, 800_000, 20_000_000]));
+        let result = match self.nodes[agent].bad_until > self.now {
             true => Container::Failed(Failure::node_fault("the disk is full".to_owned())),
             false => Container::Unneeded,
         };
         for (wait, container) in [(1_000, Container::Fetching), (duration_us, result)] {
             if restores && matches!(container, Container::Unneeded) {
-                return self.snapshot_after(
+                return self.version_after(
                     wait,
                     agent,
-                    SnapshotEvent::Sync(Some(AfterSync::Restore { token, tries: 1 })),
+                    VersionEvent::Sync(Some(AfterSync::Restore { token, tries: 1 })),
                 );
             }
             let event = Box::new(gpu_agent::agent::core::Event::Container { token, container });
-            self.after(wait, Event::Agent { agent, life, event });
+            self.after(wait, Event::Agent { agent, process_epoch, event });
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use proto::retry::{Action, Event as Tried, Retry};
 use statemachine::command::{
-    Code, CreateReservation, Machines, Outcome, Reply, RequirementsUpdate, SubmitJob, UpdateJob,
+    Code, CreateReservation, NodeSelection, Outcome, Reply, RequirementsUpdate, SubmitJob, UpdateJob,
 };
 use statemachine::record::StoredReply;
 use statemachine::spec::{After, AfterKind};
@@ -66,7 +66,7 @@ impl UserAction {
 /// The agent or user that makes a call.
 #[derive(Clone, Debug)]
 pub enum Owner {
-    Agent { agent: usize, life: u64 },
+    Agent { agent: usize, process_epoch: u64 },
     User { wish: UserAction, floor: u64 },
 }
 
@@ -193,7 +193,7 @@ impl World {
     fn call_over(&mut self, id: u64, answer: Option<RpcResponse>) {
         let Some(call) = self.calls.remove(&id) else { return };
         match call.owner {
-            Owner::Agent { agent, life } => self.agent_answered(agent, life, &call.rpc, answer),
+            Owner::Agent { agent, process_epoch } => self.agent_answered(agent, process_epoch, &call.rpc, answer),
             Owner::User { wish, floor } => self.user_answered(wish, floor, answer),
         }
     }
@@ -231,13 +231,13 @@ impl World {
     /// A reservation of one or two nodes, starting now or soon, for maintenance or for jobs. It may harmlessly be
     /// rejected because it overlaps another or its nodes have not joined.
     fn draw_window(&self, rng: &mut Rng, nth: u64, at_ms: u64) -> CreateReservation {
-        let count = rng.range(1, 2).min(self.machines.len() as u64);
-        let first = rng.below(self.machines.len() as u64);
-        let name_of = |at: u64| self.machines[(at % self.machines.len() as u64) as usize].name.clone();
+        let count = rng.range(1, 2).min(self.nodes.len() as u64);
+        let first = rng.below(self.nodes.len() as u64);
+        let name_of = |at: u64| self.nodes[(at % self.nodes.len() as u64) as usize].name.clone();
         CreateReservation {
             name: window_name(nth),
             maintenance: nth.is_multiple_of(2),
-            machines: Machines { names: (first..first + count).map(name_of).collect(), ..Machines::default() },
+            nodes: NodeSelection { names: (first..first + count).map(name_of).collect(), ..NodeSelection::default() },
             start_wall_ms: if rng.chance(300) { 0 } else { EPOCH_MS + (at_ms + rng.range(0, 15_000)) as i64 },
             duration_ms: rng.range(1_000, 15_000),
             requeue: rng.chance(500),
@@ -521,14 +521,16 @@ impl World {
                 }
             }
             // It was refused or lost for so long that the array whose tasks it follows has left memory.
-            Outcome::Rejected(no) if no.code == Code::DependencyUnknown && self.users.jobs[n].follows_in_vain() => {
+            Outcome::Rejected(no)
+                if no.code == Code::DependencyUnknown && self.users.jobs[n].follows_unconfirmed_tasks() =>
+            {
                 self.users.jobs[n].gives_up = true;
             }
             Outcome::Rejected(no) if self.is_expected_refusal(n, no.code) => {
                 self.sometimes.hit_code("a submission was refused", no.code.name());
                 self.users.jobs[n].gives_up = true;
             }
-            // No machine with its device has joined yet, or its upload is not complete.
+            // No node with its device has joined yet, or its upload is not complete.
             Outcome::Rejected(no) if no.code == Code::NotFound => {
                 self.users.jobs[n].gives_up |= self.healed_at.is_some() && self.rng.chance(100);
                 if self.users.jobs[n].job.is_none() && !self.users.jobs[n].gives_up {
@@ -620,7 +622,7 @@ impl Users {
 
 impl Submission {
     /// Whether it follows an array task by task, and is not known to be a job.
-    fn follows_in_vain(&self) -> bool {
+    fn follows_unconfirmed_tasks(&self) -> bool {
         self.job.is_none() && self.command.spec.after().iter().any(|after| after.kind == AfterKind::Corr)
     }
 
@@ -633,7 +635,7 @@ impl Submission {
     }
 }
 
-/// A UUIDv7 of this time: the users' clocks are right, the replicas' may have leapt.
+/// A UUIDv7 of this time: the users' clocks are right, the replicas' may have jumped.
 fn request_id(rng: &mut Rng, at_ms: u64) -> RequestId {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&((EPOCH_MS as u64 + at_ms) << 16).to_be_bytes());

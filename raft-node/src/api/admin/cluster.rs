@@ -1,4 +1,4 @@
-//! The operators' service for the Raft group and the machines.
+//! The operators' service for the Raft group and the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -209,7 +209,7 @@ impl v1::cluster_server::Cluster for Api {
             idle: self.idle_parts(&self.state_now()),
             node_ids,
             fencing_suspended: self.fencing_suspensions().into_iter().map(|(node, why)| (node.0, why)).collect(),
-            kept: context.planner_memory().map(|memory| planned_starts::to_proto(&memory)),
+            kept: context.planner_carryover().map(|carryover| planned_starts::to_proto(&carryover)),
         }))
     }
 
@@ -333,7 +333,7 @@ impl v1::cluster_server::Cluster for Api {
     }
 }
 
-/// Why the machine can take no work, if its agent took it out of service.
+/// Why the node can take no work, if its agent took it out of service.
 fn still_unfit(state: &State, id: NodeId) -> Option<String> {
     match &state.nodes.get(&id)?.value.admin {
         NodeAdmin::Out { reason, .. } if is_unfit(reason) => Some(reason.clone()),
@@ -341,7 +341,7 @@ fn still_unfit(state: &State, id: NodeId) -> Option<String> {
     }
 }
 
-/// The changes that return the machine's failed GPUs to service.
+/// The changes that return the node's failed GPUs to service.
 fn gpu_recoveries(state: &State, id: NodeId) -> Vec<GpuHealthChange> {
     let Some(node) = state.nodes.get(&id).map(|node| &node.value) else { return Vec::new() };
     let is_failed = |gpu: &Gpu| gpu.is_faulty() && !node.withheld.contains_key(&gpu.uuid);
@@ -381,14 +381,14 @@ impl Api {
         Some(crate::api::errors::with_cause(reason::NOT_STUCK, Cause::RecentHeartbeat { retry_in_s: left_s }, &what))
     }
 
-    /// Immediately ends the attempts on a silent or shut-out node. The operator has confirmed that it is dead, so the
+    /// Immediately ends the attempts on a silent or revoked node. The operator has confirmed that it is dead, so the
     /// leases need not expire. Returns whether there were any.
     async fn end_silent(&self, node: NodeId, token: Option<Token>) -> Result<bool, Status> {
         let (context, state) = (self.context()?, self.replica.state());
         let (Some(alloc), Some(known)) = (state.allocs.get(&node), state.nodes.get(&node)) else { return Ok(false) };
         let named = |held: &Token| token.is_none_or(|token| token == *held);
 
-        let is_away = known.value.admin.is_shut_out() || context.silent_nodes(&state).contains(&node);
+        let is_away = known.value.admin.is_revoked() || context.silent_nodes(&state).contains(&node);
         // The agent registered without this part, so only silence would end it, and an unlimited lease never.
         let is_unlisted = |held: &Token| {
             let mut parts = state.leases.get(held).into_iter().flat_map(|lease| &lease.value.parts);
@@ -408,7 +408,7 @@ impl Api {
         self.replica.members().iter().any(|member| member.id == replica)
     }
 
-    /// Refuses to remove a machine whose agent answers, or where jobs may still run.
+    /// Refuses to remove a node whose agent answers, or where jobs may still run.
     fn may_be_removed(&self, id: NodeId, name: &str) -> Result<(), Status> {
         let (context, state) = (self.context()?, self.replica.state());
         let runs = state.allocs.get(&id).is_some_and(|alloc| !alloc.leases.is_empty() || !alloc.orphans.is_empty());
@@ -581,10 +581,10 @@ pub(crate) fn renamed_nodes(state: &State, hidden: &BTreeSet<NodeId>) -> BTreeMa
 }
 
 fn was_removed(node: &Node) -> bool {
-    node.admin.is_shut_out() || matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason == REMOVED)
+    node.admin.is_revoked() || matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason == REMOVED)
 }
 
-/// Machines that an operator removed, even if they came back since.
+/// Nodes that an operator removed, even if they came back since.
 pub(crate) fn removed_nodes(state: &State) -> BTreeSet<NodeId> {
     state.nodes.iter().filter(|(_, node)| was_removed(&node.value)).map(|(id, _)| *id).collect()
 }
@@ -670,15 +670,15 @@ mod tests {
     use statemachine::command::{Command, NodeOut, RegisterNode};
 
     use super::*;
-    use crate::leader::world::{World, machine};
+    use crate::leader::world::{World, new_node};
 
     #[test]
     fn a_renamed_nodes_old_entry_stays_hidden_after_a_reboot() {
         let mut world = World::new();
-        let (old, _) = world.register(machine("old", 1, 0));
+        let (old, _) = world.register(new_node("old", 1, 0));
         let out = NodeOut { reason: "RENAMED: it is called new now".into(), evict_in_ms: None };
         world.run(Command::NodeAdmin { node: old, out: Some(out) });
-        world.register(RegisterNode { boot_id: [2; 16], ..machine("new", 1, 0) });
+        world.register(RegisterNode { boot_id: [2; 16], ..new_node("new", 1, 0) });
         assert_eq!(hidden_nodes(&world.state, &[old].into()), [old].into());
     }
 }

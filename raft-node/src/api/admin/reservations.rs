@@ -1,9 +1,9 @@
-//! The operators' service for reservations of machines.
+//! The operators' service for reservations of nodes.
 
 use std::collections::BTreeSet;
 
 use proto::v1;
-use statemachine::command::{Command, CreateReservation, Machines};
+use statemachine::command::{Command, CreateReservation, NodeSelection};
 use statemachine::record::{Reservation, ReservationPurpose};
 use statemachine::{State, Token};
 use tonic::{Request, Response, Status};
@@ -26,7 +26,7 @@ impl v1::reservations_server::Reservations for Api {
             maintenance: request.maintenance,
             tenants: request.tenants,
             users: request.users,
-            machines: Machines {
+            nodes: NodeSelection {
                 names: request.nodes,
                 gpu_type: request.gpu_type,
                 labels: request.labels.into_iter().collect(),

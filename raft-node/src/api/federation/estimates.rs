@@ -19,7 +19,7 @@ const MAX_QUERIED_PARTNERS: usize = 5;
 
 /// The job that waits in the queue for `id`: its array, for an unstarted task.
 fn waiter(state: &State, id: JobId) -> Option<(JobId, &Job)> {
-    let id = state.unbegun_task(id).map_or(id, |(array, _)| array);
+    let id = state.unstarted_task(id).map_or(id, |(array, _)| array);
     Some((id, &state.jobs.get(&id)?.value))
 }
 
@@ -32,8 +32,8 @@ pub(super) fn needs(state: &State, id: JobId) -> Option<v1::EstimateRequest> {
     let waits = is_pending && job.ended.is_none() && !job.holds.anywhere() && !job.holds.away;
     let v1::JobSpec { shape, limit_ms, devices, .. } = spec::shown(state, job, None);
     let shape = v1::Shape { exclude: Vec::new(), ..shape? };
-    let needs_container = job.spec.shape.machines.as_ref().is_some_and(|machines| machines.containers);
-    let needs_upload = job.spec.shape.machines.as_ref().is_some_and(|machines| machines.uploads);
+    let needs_container = job.spec.shape.node_selector.as_ref().is_some_and(|nodes| nodes.containers);
+    let needs_upload = job.spec.shape.node_selector.as_ref().is_some_and(|nodes| nodes.uploads);
     let is_local = shape.is_gpu_share()
         || !shape.nodelist.is_empty()
         || !job.spec.reservation().is_empty()
@@ -73,7 +73,7 @@ impl Api {
     /// Why no existing node, here or in an eligible partner, can run the job; empty if one can, or if that is unknown.
     pub(in crate::api) fn hopeless(&self, made: &SubmittedJob) -> String {
         let (here, job) = (self.hopeless.infeasible_reason(&self.replica, made), made.job());
-        let Some(abroad) = job.spec.abroad() else { return here };
+        let Some(policy) = job.spec.federation_policy() else { return here };
         let (shape, must_leave) = (&job.spec.shape, job.holds.elsewhere);
         if here.is_empty() && !must_leave {
             return here;
@@ -81,14 +81,14 @@ impl Api {
         let types: Vec<String> = self
             .replica
             .with_state(|state| shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect());
-        let named = self.links().into_iter().filter(|link| abroad.names(&link.name));
+        let named = self.links().into_iter().filter(|link| policy.names(&link.name));
         let barred = |link: PartnerLink| {
-            let bar = link.lending_obstacle(abroad, shape.gpus().into(), &types).filter(|_| !link.is_silent())?;
+            let bar = link.lending_obstacle(policy, shape.gpus().into(), &types).filter(|_| !link.is_silent())?;
             Some(format!("{}: {bar}", link.name))
         };
         let Some(bars) = named.map(barred).collect::<Option<Vec<_>>>() else { return String::new() };
         let here = match must_leave {
-            true if abroad.clusters.is_empty() => Some(format!("this cluster is not in region {}", abroad.region)),
+            true if policy.clusters.is_empty() => Some(format!("this cluster is not in region {}", policy.region)),
             true => None,
             false => Some(here),
         };
@@ -99,8 +99,8 @@ impl Api {
     pub(super) async fn starts_elsewhere(&self, id: JobId) -> Result<v1::AskElsewhereReply, Status> {
         let state = self.state_now();
         let Some((_, job)) = waiter(&state, id) else { return Ok(v1::AskElsewhereReply::default()) };
-        let abroad = job.spec.abroad();
-        let reply = |starts| v1::AskElsewhereReply { starts, may_leave: abroad.is_some(), is_lent: job.holds.away };
+        let policy = job.spec.federation_policy();
+        let reply = |starts| v1::AskElsewhereReply { starts, may_leave: policy.is_some(), is_lent: job.holds.away };
         if let Some(loan) = job.loan().filter(|loan| loan.seen.is_some()) {
             let mut links = self.tried_links().await?.into_iter();
             let Some(link) = links.find(|link| link.name == loan.cluster) else { return Ok(reply(Vec::new())) };
@@ -110,9 +110,9 @@ impl Api {
         }
         let Some(needs) = needs(&state, id) else { return Ok(reply(Vec::new())) };
         let types = &Vec::from_iter(job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()));
-        let bar = |link: &PartnerLink| link.lending_obstacle(abroad?, u64::from(job.spec.shape.gpus()), types);
+        let bar = |link: &PartnerLink| link.lending_obstacle(policy?, u64::from(job.spec.shape.gpus()), types);
         let mut links = self.tried_links().await?;
-        links.retain(|link| abroad.is_none_or(|abroad| abroad.names(&link.name)));
+        links.retain(|link| policy.is_none_or(|policy| policy.names(&link.name)));
         links.sort_by_cached_key(|link| (link.is_silent(), bar(link), Reverse(link.prospect().free_gpus(types))));
         links.truncate(MAX_QUERIED_PARTNERS);
         let bars: Vec<Option<String>> = links.iter().map(|link| bar(link).filter(|_| !link.is_silent())).collect();
@@ -124,7 +124,7 @@ impl Api {
             }
         }
         let is_gone = |name: &&String| **name != state.meta.federation.name && !state.partners.contains(name);
-        starts.extend(abroad.iter().flat_map(|abroad| &abroad.clusters).filter(is_gone).map(|name| {
+        starts.extend(policy.iter().flat_map(|policy| &policy.clusters).filter(is_gone).map(|name| {
             let trouble = "it is no longer a partner: join it again, or cancel the job".to_owned();
             v1::StartElsewhere { cluster: name.clone(), trouble, ..Default::default() }
         }));
@@ -150,7 +150,7 @@ impl Api {
         let job = stand_in(v1::JobSpec { shape, limit_ms, devices, image, ..Default::default() });
         let mut submit = spec::submit(job, self.replica.level())?;
         if needs_upload {
-            submit.spec.shape.machines.get_or_insert_default().uploads = true;
+            submit.spec.shape.node_selector.get_or_insert_default().uploads = true;
         }
         let types: Vec<&str> =
             submit.gpu_types.iter().map(|name| split_size(name).map_or(&**name, |(base, _)| base)).collect();

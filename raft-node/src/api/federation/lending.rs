@@ -147,10 +147,10 @@ impl Api {
         // A new leader does not know yet which nodes are alive.
         let knows_machines = context.now_ms() > HEARTBEAT_TIMEOUT_MS || context.unusable(state).is_empty();
         if knows_machines && spillover::needs_forecast(state) {
-            let (state, unheard, mut cache) =
+            let (state, silent_nodes, mut cache) =
                 (state.clone(), self.silent_nodes(state), std::mem::take(&mut rounds.cache));
             let planned =
-                tokio::task::spawn_blocking(move || (spillover::outlook(&state, &mut cache, &unheard), cache));
+                tokio::task::spawn_blocking(move || (spillover::outlook(&state, &mut cache, &silent_nodes), cache));
             if let Ok((made, cache)) = planned.await {
                 (outlook, rounds.cache) = (Some(made), cache);
             }

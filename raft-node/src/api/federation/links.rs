@@ -134,7 +134,7 @@ impl PartnerLink {
     }
 
     /// Why a job with `gpus` GPUs cannot be lent to this partner, judging by its summary.
-    pub fn lending_obstacle(&self, abroad: &FederationPolicy, gpus: u64, types: &[String]) -> Option<String> {
+    pub fn lending_obstacle(&self, policy: &FederationPolicy, gpus: u64, types: &[String]) -> Option<String> {
         if self.partner.is_leaving {
             return Some("the partnership is ending".to_owned());
         }
@@ -142,7 +142,7 @@ impl PartnerLink {
         let fitting = stock.iter().filter(|stock| types.is_empty() || types.contains(&stock.gpu_type));
         let all = fitting.fold(0u64, |sum, stock| sum.saturating_add(stock.all));
         let lacks = || (all < gpus).then(|| format!("it has {all} such GPUs, the job needs {gpus}"));
-        self.prospect().unmet_condition(abroad, (gpus > 0).then_some(types)).or_else(lacks)
+        self.prospect().unmet_condition(policy, (gpus > 0).then_some(types)).or_else(lacks)
     }
 
     pub fn prospect(&self) -> CandidatePartner {

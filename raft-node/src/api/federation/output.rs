@@ -74,8 +74,8 @@ impl Api {
         let (cluster, guest, lease) =
             live.or(past).ok_or_else(|| missing("the job had no such attempt in a partner cluster"))?;
         let link = self.link(cluster).ok_or_else(|| missing(format!("{cluster} is no longer a partner")))?;
-        let machine = v1::GuestMachine { proof: link.proof.clone(), guest_id: guest.0, job_id, nth };
-        Ok((link, Some(machine), lease.0))
+        let node = v1::GuestMachine { proof: link.proof.clone(), guest_id: guest.0, job_id, nth };
+        Ok((link, Some(node), lease.0))
     }
 
     pub(crate) async fn lent_log(
@@ -83,9 +83,9 @@ impl Api {
         request: Request<v1::ReadLogRequest>,
     ) -> Result<Streaming<v1::LogChunk>, Status> {
         let message = request.get_ref();
-        let (link, machine, token) = self.lent(&request, message.token, message.permit.as_ref()).await?;
+        let (link, node, token) = self.lent(&request, message.token, message.permit.as_ref()).await?;
         let read = Some(v1::ReadLogRequest { token, permit: None, ..request.into_inner() });
-        let stream = link.output_client().read_guest_log(v1::ReadGuestLogRequest { machine, read }).await;
+        let stream = link.output_client().read_guest_log(v1::ReadGuestLogRequest { machine: node, read }).await;
         stream.map_err(|error| passed_on(&link, error))
     }
 
@@ -94,9 +94,9 @@ impl Api {
         request: Request<v1::FetchFilesRequest>,
     ) -> Result<Streaming<v1::FilePiece>, Status> {
         let message = request.get_ref();
-        let (link, machine, token) = self.lent(&request, message.token, message.permit.as_ref()).await?;
+        let (link, node, token) = self.lent(&request, message.token, message.permit.as_ref()).await?;
         let fetch = Some(v1::FetchFilesRequest { token, permit: None, ..request.into_inner() });
-        let stream = link.output_client().fetch_guest_files(v1::FetchGuestFilesRequest { machine, fetch }).await;
+        let stream = link.output_client().fetch_guest_files(v1::FetchGuestFilesRequest { machine: node, fetch }).await;
         stream.map_err(|error| passed_on(&link, error))
     }
 

@@ -69,7 +69,7 @@ impl Api {
         let state = self.state_now();
         let older = "it has seen a newer generation of this cluster, restored from a backup: this one must be stopped";
         let statement = state.statement(&link.name, &ledger).ok_or_else(|| error::refusal(reason::CONFLICT, older))?;
-        let (leader, now_ms) = ((state.meta.federation.life, context.leadership.term), context.now_ms());
+        let (leader, now_ms) = ((state.meta.federation.generation, context.leadership.term), context.now_ms());
         if let Some(answer) = answers.filter(|answer| answer.leader == leader) {
             context.lease_tracker().rights.grant(&state, link.partner.cluster, &ledger, answer.at_ms, now_ms);
         }
@@ -83,9 +83,9 @@ impl Api {
         name: String,
         mut intake: Intake,
     ) -> Result<Intake, Status> {
-        let (unheard, mut cache) = (self.silent_nodes(&state), std::mem::take(kept));
+        let (silent_nodes, mut cache) = (self.silent_nodes(&state), std::mem::take(kept));
         let planned = tokio::task::spawn_blocking(move || {
-            spillover::admit(&state, &mut cache, &unheard, &name, &mut intake);
+            spillover::admit(&state, &mut cache, &silent_nodes, &name, &mut intake);
             (intake, cache)
         });
         (intake, *kept) = planned.await.map_err(|_| Status::internal("the planner panicked; see the log"))?;

@@ -46,11 +46,11 @@ impl Api {
     }
 
     pub(super) fn stock(&self, state: &State) -> Vec<v1::GpuStock> {
-        let unheard = self.silent_nodes(state);
-        let hidden = hidden_nodes(state, &unheard);
+        let silent_nodes = self.silent_nodes(state);
+        let hidden = hidden_nodes(state, &silent_nodes);
         let mut types: BTreeMap<GpuTypeId, v1::GpuStock> = BTreeMap::new();
         for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
-            let gpus = node.value.gpus.iter().zip(gpu_states(state, *id, &node.value, unheard.contains(id)));
+            let gpus = node.value.gpus.iter().zip(gpu_states(state, *id, &node.value, silent_nodes.contains(id)));
             for (gpu, is) in gpus.filter(|(_, is)| *is != GpuState::Gone) {
                 let stock = types.entry(gpu.gpu_type).or_default();
                 stock.all += 1;

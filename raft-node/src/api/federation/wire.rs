@@ -38,8 +38,8 @@ fn names(names: &[String]) -> Vec<String> {
     names.iter().take(2 * MAX_PARTNERS).map(|name| sanitize(name)).collect()
 }
 
-fn question(LoanChallenge { leader: (life, term), at_ms }: LoanChallenge) -> v1::Question {
-    v1::Question { life: life.0, term, at_ms }
+fn question(LoanChallenge { leader: (generation, term), at_ms }: LoanChallenge) -> v1::Question {
+    v1::Question { life: generation.0, term, at_ms }
 }
 
 fn read_question(v1::Question { life, term, at_ms }: v1::Question) -> LoanChallenge {
@@ -59,14 +59,14 @@ fn read_exit(exit: v1::Exit) -> Exit {
 }
 
 pub(super) fn ledger(ledger: Ledger, answers: Option<LoanChallenge>) -> v1::Ledger {
-    let open = |LedgerEntry { loan, to_life, wish, seen }| v1::OpenLoan {
+    let open = |LedgerEntry { loan, to_generation, wish, seen }| v1::OpenLoan {
         loan: loan.0,
-        to_life: to_life.0,
+        to_life: to_generation.0,
         wish: wish as i32,
         seen: seen.map(stamp),
     };
     v1::Ledger {
-        life: ledger.life.0,
+        life: ledger.generation.0,
         upto: ledger.upto.0,
         partners: ledger.partners,
         is_asking: ledger.is_asking,
@@ -89,10 +89,10 @@ pub(super) fn read_ledger(ledger: v1::Ledger, level: u16) -> Result<(Ledger, Opt
     let open = |open: v1::OpenLoan| {
         let wish = numbered(&WISHES, open.wish, "ledger: unknown desired state")?;
         let seen = open.seen.map(read_stamp).transpose()?;
-        Ok(LedgerEntry { loan: Token(open.loan), to_life: Token(open.to_life), wish, seen })
+        Ok(LedgerEntry { loan: Token(open.loan), to_generation: Token(open.to_life), wish, seen })
     };
     let read = Ledger {
-        life: Token(ledger.life),
+        generation: Token(ledger.life),
         upto: Token(ledger.upto),
         partners: names(&ledger.partners),
         is_asking: ledger.is_asking,
@@ -103,11 +103,11 @@ pub(super) fn read_ledger(ledger: v1::Ledger, level: u16) -> Result<(Ledger, Opt
     Ok((read, ledger.answers.map(read_question)))
 }
 
-fn offer(Offer { origin, to_life, within_ms, submit, checkpoint, declined: _ }: Offer) -> v1::Offer {
+fn offer(Offer { origin, to_generation, within_ms, submit, checkpoint, declined: _ }: Offer) -> v1::Offer {
     let (array, array_index, item) = origin.task.unwrap_or_default();
     v1::Offer {
         loan: origin.loan.0,
-        to_life: to_life.0,
+        to_life: to_generation.0,
         job_id: origin.job.0,
         attempts: origin.attempts_before,
         job: Some(spec::whole(submit)),
@@ -138,7 +138,7 @@ fn read_offer(offer: v1::Offer, level: u16) -> Result<Offer, Status> {
         ..Origin::default()
     };
     let checkpoint = offer.checkpoint.map(|checkpoint| (sanitize(&checkpoint.path), checkpoint.step));
-    Ok(Offer { origin, to_life: Token(offer.to_life), within_ms: offer.within_ms, submit, checkpoint, declined })
+    Ok(Offer { origin, to_generation: Token(offer.to_life), within_ms: offer.within_ms, submit, checkpoint, declined })
 }
 
 pub(super) fn statement(statement: Statement, asks: LoanChallenge) -> v1::Statement {
@@ -147,8 +147,8 @@ pub(super) fn statement(statement: Statement, asks: LoanChallenge) -> v1::Statem
         partners: holdings.partners,
     };
     v1::Statement {
-        life: statement.life.0,
-        to_life: statement.to_life.0,
+        life: statement.generation.0,
+        to_life: statement.to_generation.0,
         now_ms: statement.now_ms,
         news: statement.news.into_iter().map(news).collect(),
         holdings: statement.holdings.map(holdings),
@@ -163,8 +163,8 @@ pub(super) fn read_statement(statement: v1::Statement) -> Result<(Statement, Opt
         Holdings { guests, has_more: false, partners: names(&holdings.partners) }
     };
     let read = Statement {
-        life: Token(statement.life),
-        to_life: Token(statement.to_life),
+        generation: Token(statement.life),
+        to_generation: Token(statement.to_life),
         now_ms: statement.now_ms,
         news: statement.news.into_iter().map(read_news).collect::<Result<_, _>>()?,
         holdings: statement.holdings.map(holdings),
@@ -219,7 +219,7 @@ fn read_news(news: v1::GuestNews) -> Result<GuestStatus, Status> {
 }
 
 fn tried(tried: RemoteAttempt) -> v1::GuestAttempt {
-    let (nodes, gpus): (Vec<String>, Vec<Vec<u8>>) = tried.machines.into_iter().unzip();
+    let (nodes, gpus): (Vec<String>, Vec<Vec<u8>>) = tried.nodes.into_iter().unzip();
     let Consumption { peak_mib, cpu_ms, starved, gpus: used, oom_killed, .. } = tried.consumed;
     let attempt = v1::Attempt {
         attempt: tried.attempt,
@@ -266,7 +266,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAtt
     RemoteAttempt {
         attempt: attempt.attempt,
         lease: Token(attempt.token),
-        machines: attempt
+        nodes: attempt
             .nodes
             .iter()
             .map(|name| sanitize(name))

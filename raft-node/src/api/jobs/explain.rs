@@ -52,13 +52,13 @@ impl Api {
     pub(crate) async fn why(&self, state: State, reader: Option<Person>, job: JobId) -> Result<v1::Why, Status> {
         self.ask_for_silence().await;
         let cached = self.outlooks.0.clone().lock_owned().await;
-        let (unheard, last) = (self.silent_nodes(&state), self.planner_memory(&state));
+        let (silent_nodes, last) = (self.silent_nodes(&state), self.planner_carryover(&state));
         let suspended = self.fencing_suspensions();
-        let present = self.planning_state(&state, &unheard).into_owned();
+        let present = self.planning_state(&state, &silent_nodes).into_owned();
         blocking(cached, move |cached| {
-            let why = why_after(&present, &mut cached.cache, state.front_task(job), &unheard, last);
+            let why = why_after(&present, &mut cached.cache, state.front_task(job), &silent_nodes, last);
             let mut why = answer(&state, reader.as_ref(), why, job);
-            why.assumes.extend(fencing::advice::for_job(&state, job, &unheard, &suspended));
+            why.assumes.extend(fencing::advice::for_job(&state, job, &silent_nodes, &suspended));
             why
         })
         .await
@@ -85,12 +85,12 @@ impl Api {
         if let Some(made) = cached.newest.as_ref().filter(fresh) {
             return Ok(made.outlook.clone());
         }
-        let (unheard, last) = (self.silent_nodes(state), self.planner_memory(state));
-        let state = self.planning_state(state, &unheard).into_owned();
+        let (silent_nodes, last) = (self.silent_nodes(state), self.planner_carryover(state));
+        let state = self.planning_state(state, &silent_nodes).into_owned();
         blocking(cached, move |cached| {
             // The first forecast also builds the tables that later ones use, so its time does not count.
             let (first, began) = (cached.newest.is_none(), Instant::now());
-            let outlook = Arc::new(Forecast::after(&state, &mut cached.cache, &unheard, MAX_ESTIMATE_STEPS, last));
+            let outlook = Arc::new(Forecast::after(&state, &mut cached.cache, &silent_nodes, MAX_ESTIMATE_STEPS, last));
             let took = if first { Duration::ZERO } else { began.elapsed() };
             cached.newest = Some(CachedEstimate { outlook: outlook.clone(), index, at: Instant::now(), took });
             outlook

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use scheduling::explain::{feasibility_snapshot, infeasibility};
+use scheduling::explain::{feasibility_view, infeasibility};
 use scheduling::plan::Cache;
 use statemachine::TenantId;
 use statemachine::record::{Counts, Job};
@@ -52,8 +52,7 @@ impl FeasibilityCache {
         }
         // Skip the check if another is running: a warning is not worth the wait.
         let Ok(mut cache) = self.cache.try_lock() else { return String::new() };
-        let seen =
-            replica.with_state(|state| Some((state.jobs.get(&made.id)?.value.clone(), feasibility_snapshot(state))));
+        let seen = replica.with_state(|state| Some((state.jobs.get(&made.id)?.value.clone(), feasibility_view(state))));
         let Some((job, state)) = seen else { return String::new() };
         let reason = infeasibility(&state, &mut cache, &job).map_or_else(String::new, |reason| reason.to_string());
         self.keep(FeasibilityInputs::from_state(&state), key, reason.clone());

@@ -28,19 +28,20 @@ impl Api {
         if !state.meta.allows_lease(ttl_ms) {
             return Err(error::invalid_fields(&[("lease".into(), "must be 10 s to 24 h, or unlimited".into())]));
         }
-        let mut unheard = context.silent_nodes(&state);
+        let mut silent_nodes = context.silent_nodes(&state);
         let grows = |lease: &Lease| lease.ttl_ms < ttl_ms && state.is_extendable(lease);
         let (can_announce, mut witness) = (state.meta.level >= 4, None);
         if can_announce && state.leases.iter().any(|(_, lease)| grows(&lease.value)) {
             // Agents learn of the extension before it takes effect, so that they can report it after a restore.
             self.commit(None, author.actor(), Command::ExtendLeases { tokens: Vec::new(), ttl_ms }).await?;
-            let responding = state.nodes.iter().map(|(id, _)| *id).filter(|id| !unheard.contains(id)).collect();
-            unheard.extend(await_heartbeats(&context, responding).await);
-            let oldest = state.nodes.iter().find(|(id, node)| !unheard.contains(id) && !node.value.has_old_agent());
+            let responding = state.nodes.iter().map(|(id, _)| *id).filter(|id| !silent_nodes.contains(id)).collect();
+            silent_nodes.extend(await_heartbeats(&context, responding).await);
+            let oldest =
+                state.nodes.iter().find(|(id, node)| !silent_nodes.contains(id) && !node.value.has_old_agent());
             witness = await_witness(&context, &state, ttl_ms, oldest.map(|(id, _)| *id)).await;
         }
         let ignores =
-            |id: &NodeId| unheard.contains(id) || state.nodes.get(id).is_none_or(|it| it.value.has_old_agent());
+            |id: &NodeId| silent_nodes.contains(id) || state.nodes.get(id).is_none_or(|it| it.value.has_old_agent());
         let (mut tokens, mut skipped) = (Vec::new(), BTreeSet::new());
         for (token, lease) in state.leases.iter().filter(|(_, lease)| state.is_extendable(&lease.value)) {
             let missing = state.missing_witness(&lease.value, witness);
@@ -62,7 +63,7 @@ impl Api {
         let nodes_of =
             |token: &Token| state.leases.get(token).into_iter().flat_map(|it| &it.value.parts).map(|part| part.node);
         let (mut silent, responding): (BTreeSet<_>, _) =
-            tokens.iter().flat_map(nodes_of).partition(|node| unheard.contains(node));
+            tokens.iter().flat_map(nodes_of).partition(|node| silent_nodes.contains(node));
         silent.extend(await_heartbeats(&context, responding).await);
         tokens.retain(|token| nodes_of(token).all(|node| !silent.contains(&node)));
         skipped.extend(silent.into_iter().map(|node| state.node_name(node).to_owned()));

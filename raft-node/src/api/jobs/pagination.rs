@@ -45,12 +45,12 @@ impl Api {
     ) -> Result<(Vec<v1::Job>, Cursor), HistoryReadError> {
         let mut cache = Cache::with(&self.tables);
         // Ended jobs need no pending reasons, which would require a scan of all nodes.
-        let unheard = if from.past_live() { BTreeSet::new() } else { self.silent_nodes(list.state) };
+        let silent_nodes = if from.past_live() { BTreeSet::new() } else { self.silent_nodes(list.state) };
         let present = match from.past_live() {
             true => Cow::Owned(State::default()),
-            false => self.planning_state(list.state, &unheard),
+            false => self.planning_state(list.state, &silent_nodes),
         };
-        let mut reasons = Explainer::new(&present, &mut cache, &unheard).with(outlook.clone());
+        let mut reasons = Explainer::new(&present, &mut cache, &silent_nodes).with(outlook.clone());
         let began = Instant::now();
         let order = self.orders.take(list.state, outlook, from);
         let mut queue = order
@@ -418,7 +418,7 @@ mod tests {
             mix_types: false,
             min_bandwidth_mbps: 0,
             topology: None,
-            machines: None,
+            node_selector: None,
         };
         let spec = JobSpec {
             name: "job".into(),

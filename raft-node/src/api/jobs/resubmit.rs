@@ -67,7 +67,7 @@ impl Api {
         for set in sets {
             let Some(newest) = set.pending_exit().or(set.saved().next()) else { continue };
             managed.insert(set.task.1, displayed_path(set, newest));
-            has_directory |= set.snapshots.iter().any(|snapshot| snapshot.persist.is_some());
+            has_directory |= set.versions.iter().any(|version| version.persist.is_some());
         }
         let original = checkpoints::OriginalJob { id, job, indexes, inherited, managed: managed.clone() };
         let mut found = self.checkpoints(state, original).await?;
@@ -75,9 +75,9 @@ impl Api {
             submit.body.env.insert(restore::VARIABLE.to_owned(), checkpoints::encode_list(&found)?);
         }
         if !managed.is_empty() {
-            // This also makes `apply` pass the snapshots on.
-            submit.spec.shape.machines.get_or_insert_default().checkpoints = true;
-            submit.spec.shape.machines.get_or_insert_default().persist |= has_directory;
+            // This also makes `apply` pass the checkpoint versions on.
+            submit.spec.shape.node_selector.get_or_insert_default().checkpoints = true;
+            submit.spec.shape.node_selector.get_or_insert_default().persist |= has_directory;
             found.extend(managed);
         }
         Ok((submit, found))

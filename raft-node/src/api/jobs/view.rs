@@ -10,7 +10,7 @@ use scheduling::explain::reason::{PULLING, Reason};
 use scheduling::topology::bandwidth::BandwidthCache;
 use scheduling::topology::describe::{gbps, network_mbps, predict};
 use statemachine::auth::rbac::abbreviate_names;
-use statemachine::jobs::view::{ShownState, remote_machine_name};
+use statemachine::jobs::view::{ShownState, remote_node_name};
 use statemachine::record::*;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, UserId};
 
@@ -78,16 +78,16 @@ pub fn live_with(
     } else if let Some((loan, live)) = job.value.loan().and_then(|loan| Some((loan, loan.live.as_ref()?))) {
         shown.token = loan.token(live.attempt).0;
         shown.started_clock_ms = live.started_ms.unwrap_or_default();
-        shown.parts = parts_abroad((id, &job.value), &loan.cluster, live);
+        shown.parts = remote_parts((id, &job.value), &loan.cluster, live);
     }
     Some(shown)
 }
 
-fn parts_abroad((id, job): (JobId, &Job), cluster: &str, live: &RemoteAttempt) -> Vec<v1::PlacedPart> {
+fn remote_parts((id, job): (JobId, &Job), cluster: &str, live: &RemoteAttempt) -> Vec<v1::PlacedPart> {
     let ranks = u32::from(job.spec.shape.ranks_per_node);
     let state = if live.started_ms.is_some() { PartState::Started } else { PartState::Held };
     let part = |(nth, (name, slots)): (usize, &(String, Vec<u8>))| v1::PlacedPart {
-        node: remote_machine_name(cluster, name),
+        node: remote_node_name(cluster, name),
         address: proto::abroad::address(id.0, nth),
         gpu_slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
         gpu_share_milli: job.spec.shape.gpu_share().map_or(0, |_| live.granted_milli(&job.spec)),
@@ -96,7 +96,7 @@ fn parts_abroad((id, job): (JobId, &Job), cluster: &str, live: &RemoteAttempt) -
         state: enum_names::part_state(state).to_owned(),
         ..Default::default()
     };
-    live.machines.iter().enumerate().map(part).collect()
+    live.nodes.iter().enumerate().map(part).collect()
 }
 
 /// A guest's name at its home, such as `munich/4711`.
@@ -104,7 +104,7 @@ pub fn home(origin: &Origin) -> String {
     format!("{}/{}", origin.cluster, origin.job)
 }
 
-/// "pulling debian:12 on n1", while machines fetch the image of the attempt's job. `image`: empty if the reader may not know it.
+/// "pulling debian:12 on n1", while nodes fetch the image of the attempt's job. `image`: empty if the reader may not know it.
 pub fn pulling(state: &State, lease: &Lease, image: &str) -> Option<String> {
     let nodes = abbreviate_names(lease.fetch.nodes.iter().map(|node| state.node_name(*node)));
     let body = state.body(lease.task.job);
@@ -127,12 +127,12 @@ pub fn unstarted_task(
     reasons: &mut Explainer<'_>,
     tables: &BandwidthCache,
 ) -> Option<v1::Job> {
-    let (array, index) = state.unbegun_task(id)?;
+    let (array, index) = state.unstarted_task(id)?;
     let of = &state.jobs.get(&array)?.value;
     let number = of.array().and_then(|(tasks, _)| tasks.nth_of(index));
-    let result = number.and_then(|number| unbegun_result(state, of, number));
+    let result = number.and_then(|number| unstarted_result(state, of, number));
     let mut task = set_aside(live(state, reader, array, reasons, tables)?, id, index, result);
-    if state.is_held_unbegun(id) {
+    if state.is_held_unstarted(id) {
         let reason = Reason::held_by_user();
         (task.reason, task.reason_code, task.latest_start_unix_ms) = (reason.to_string(), reason.code().to_owned(), 0);
         task.spec.iter_mut().for_each(|spec| spec.hold = true);
@@ -141,15 +141,15 @@ pub fn unstarted_task(
 }
 
 /// Like [`unstarted_task`], for an array that is only in history.
-pub fn unbegun_archived(state: &State, reader: Option<&Person>, id: JobId, row: &HistoryRow) -> Option<v1::Job> {
+pub fn archived_unstarted_task(state: &State, reader: Option<&Person>, id: JobId, row: &HistoryRow) -> Option<v1::Job> {
     let (array, _) = row.job.value.array()?;
     let number = u32::try_from(id.0.checked_sub(row.id.nth_task(0).0)?).ok()?;
-    let (index, result) = (array.index_of(number)?, unbegun_result(state, &row.job.value, number)?);
+    let (index, result) = (array.index_of(number)?, unstarted_result(state, &row.job.value, number)?);
     Some(set_aside(archived(state, reader, row, &row.body), id, index, Some(result)))
 }
 
 /// The result of an array task that never became a job; `None` while it may still start.
-fn unbegun_result(state: &State, array: &Job, number: u32) -> Option<v1::Result> {
+fn unstarted_result(state: &State, array: &Job, number: u32) -> Option<v1::Result> {
     let (_, progress) = array.array()?;
     let (outcome, cause) = progress.end_of(number)?;
     let users = match (outcome, cause) {
@@ -238,7 +238,7 @@ fn shown(
         create_revision: job.create_rev.0,
         mod_revision: mod_revision.0,
         checkpoint: task.and_then(|task| task.checkpoint.as_deref()).map(checkpoint),
-        checkpoint_snapshots: managed.map(|set| checkpoints::view::snapshots(state, set)).unwrap_or_default(),
+        checkpoint_snapshots: managed.map(|set| checkpoints::view::versions(state, set)).unwrap_or_default(),
         checkpoint_warnings: warnings,
         persisted_copies: persisted_copies.unwrap_or_default(),
         made_room: task.map(|task| u32::from(task.displaced) + u32::from(task.had.given)).unwrap_or_default(),
@@ -249,7 +249,7 @@ fn shown(
             cluster: loan.cluster.clone(),
             job_id: loan.guest.0,
             since_unix_ms: loan.lent_wall_ms,
-            is_unsure: state.partners.get(&loan.cluster).is_some_and(|partner| partner.life > loan.to_life),
+            is_unsure: state.partners.get(&loan.cluster).is_some_and(|partner| partner.generation > loan.to_generation),
         }),
         loan_remark: record.lending().map(|lending| lending.remark.clone()).unwrap_or_default(),
         home: record.origin().map(home).unwrap_or_default(),
@@ -260,7 +260,7 @@ fn shown(
         held_indexes: indexes(|_, progress| if progress.rest.is_none() { progress.held.clone() } else { Vec::new() }),
         unstarted_indexes: indexes(|array, progress| match progress.held.is_empty() && progress.released.is_empty() {
             true => Vec::new(),
-            false => progress.unbegun(array),
+            false => progress.unstarted(array),
         }),
         details_for: if seen.is_partial {
             abbreviate_names(state.owners_of_job(record.user, record.tenant))

@@ -23,9 +23,9 @@ const DISK_FAULTS: [&str; 3] = ["DISK_FULL", "DISK_HANGS", "READ_ONLY"];
 
 type Counts<K> = BTreeMap<K, u64>;
 
-pub(super) fn write_metrics(page: &mut Page, state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>) {
+pub(super) fn write_metrics(page: &mut Page, state: &State, cache: &mut Cache, silent_nodes: &BTreeSet<NodeId>) {
     use Kind::Gauge;
-    let (nodes, gpus) = machines(state, unheard);
+    let (nodes, gpus) = machines(state, silent_nodes);
     let word = |(word, count): (&str, u64)| ([word.to_owned()], count as f64);
     page.labeled(
         Gauge,
@@ -67,13 +67,16 @@ pub(super) fn tell_reasons(page: &mut Page, state: &State, outlook: &Forecast) {
     page.labeled(Kind::Gauge, "ares_pending_jobs", help, ["reason"], counts);
 }
 
-/// Machines by state, and their GPUs by type and state.
-fn machines(state: &State, unheard: &BTreeSet<NodeId>) -> (Counts<&'static str>, Counts<(GpuTypeId, &'static str)>) {
+/// Nodes by state, and their GPUs by type and state.
+fn machines(
+    state: &State,
+    silent_nodes: &BTreeSet<NodeId>,
+) -> (Counts<&'static str>, Counts<(GpuTypeId, &'static str)>) {
     // Export the usual series even at 0.
     let mut nodes = BTreeMap::from(["ready", "out", "silent"].map(|word| (word, 0)));
-    let (mut gpus, hidden): (Counts<_>, _) = (BTreeMap::new(), hidden_nodes(state, unheard));
+    let (mut gpus, hidden): (Counts<_>, _) = (BTreeMap::new(), hidden_nodes(state, silent_nodes));
     for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
-        let (node, is_silent) = (&node.value, unheard.contains(id));
+        let (node, is_silent) = (&node.value, silent_nodes.contains(id));
         let word = match &node.admin {
             _ if is_silent => "silent",
             NodeAdmin::Out { .. } => "out",

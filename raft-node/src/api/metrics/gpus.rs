@@ -8,7 +8,7 @@ use statemachine::{GpuTypeId, NodeId, State};
 
 use super::text_format::{Kind, Page};
 use crate::api::{MAX_REPLY_BYTES, enum_names};
-use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadSnapshot};
+use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadReadings};
 
 const MIB: f64 = 1_048_576.0;
 
@@ -20,7 +20,7 @@ struct Sums {
     held_idle_milli: u64,
 }
 
-pub(super) fn write_metrics(page: &mut Page, state: &State, loads: &LoadSnapshot) {
+pub(super) fn write_metrics(page: &mut Page, state: &State, loads: &LoadReadings) {
     let mut sums: BTreeMap<GpuTypeId, Sums> = BTreeMap::new();
     for (id, node) in state.nodes.iter() {
         for (slot, gpu) in node.value.gpus.iter().enumerate().filter(|(_, gpu)| gpu.is_present()) {
@@ -74,11 +74,11 @@ const GPU_METRICS: [GpuMetric; 7] = [
 ];
 
 /// One page of per-GPU metrics. `from` has the metric's index in its upper 32 bits, and the first node ID in the lower.
-pub(super) fn per_gpu_metrics(state: &State, loads: &LoadSnapshot, from: u64) -> v1::ScrapeReply {
+pub(super) fn per_gpu_metrics(state: &State, loads: &LoadReadings, from: u64) -> v1::ScrapeReply {
     each_within(state, loads, from, MAX_REPLY_BYTES)
 }
 
-fn each_within(state: &State, loads: &LoadSnapshot, from: u64, bytes: usize) -> v1::ScrapeReply {
+fn each_within(state: &State, loads: &LoadReadings, from: u64, bytes: usize) -> v1::ScrapeReply {
     let (mut page, mut first) = (Page::default(), NodeId(from as u32));
     for (place, (name, help, value)) in (0u64..).zip(GPU_METRICS).skip_while(|(place, _)| *place < from >> 32) {
         // No node has ID 0, so it marks the start of a metric.
@@ -106,13 +106,13 @@ fn each_within(state: &State, loads: &LoadSnapshot, from: u64, bytes: usize) -> 
 mod tests {
     use super::*;
     use crate::leader::agents::gpu_utilization::GpuLoads;
-    use crate::leader::world::{World, machine};
+    use crate::leader::world::{World, new_node};
 
     #[test]
     fn gpu_metrics_pages_concatenate_to_the_unpaged_text() {
         let mut world = World::new();
-        (1..=5).for_each(|seed| _ = world.register(machine(&format!("n{seed}"), seed, 2)));
-        let loads = GpuLoads::default().snapshot(&Default::default());
+        (1..=5).for_each(|seed| _ = world.register(new_node(&format!("n{seed}"), seed, 2)));
+        let loads = GpuLoads::default().readings(&Default::default());
         let whole = per_gpu_metrics(&world.state, &loads, 0);
         assert_eq!((whole.text.matches("\nares_gpu_held{").count(), whole.next_page), (10, 0));
         let pages = std::iter::successors(Some(each_within(&world.state, &loads, 0, 300)), |page| {

@@ -138,15 +138,15 @@ impl Api {
         let written_ms = self.replica.with_state(|state| state.meta.real_ms());
         let state = self.state_now();
         let held_until_ms = written_ms.max(state.meta.real_ms().saturating_sub(OPEN_LEASE_LAG_MS));
-        let unheard = context.silent_nodes(&state);
-        let loads = context.loads.snapshot(&unheard);
+        let silent_nodes = context.silent_nodes(&state);
+        let loads = context.loads.readings(&silent_nodes);
         let mut page = Page::default();
         self.write_peer_metrics(&mut page);
         let mut cache = scheduling::Cache::with(&self.tables);
         let began = Instant::now();
         // Use a blocking thread, since there may be 100,000 jobs.
         let rendered = tokio::task::spawn_blocking(move || {
-            cluster::write_metrics(&mut page, &state, &mut cache, &unheard);
+            cluster::write_metrics(&mut page, &state, &mut cache, &silent_nodes);
             accounts::write_metrics(&mut page, &state, held_until_ms);
             gpus::write_metrics(&mut page, &state, &loads);
             page.text()
@@ -160,7 +160,7 @@ impl Api {
     async fn gpu_metrics(&self, page: u64) -> Result<v1::ScrapeReply, Status> {
         let Some(context) = self.board.context() else { return Ok(v1::ScrapeReply::default()) };
         let state = self.replica.state();
-        let loads = context.loads.snapshot(&context.silent_nodes(&state));
+        let loads = context.loads.readings(&context.silent_nodes(&state));
         let rendered = blocking(move || gpus::per_gpu_metrics(&state, &loads, page)).await;
         rendered.map_err(|error| Status::internal(format!("failed to collect metrics: {error}")))
     }

@@ -242,7 +242,7 @@ impl v1::agents_server::Agents for Api {
     }
 }
 
-/// What the machines of a job need to start it.
+/// What the nodes of a job need to start it.
 fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
     let job = &state.jobs.get(&id)?.value;
     let body = state.body(id)?;

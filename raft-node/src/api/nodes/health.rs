@@ -18,12 +18,12 @@ use crate::api::requests::{FieldErrors, health};
 /// Longest reason of a GPU, in characters.
 const MAX_REASON_CHARS: usize = 256;
 
-/// The report's machine, unless its agent has registered again.
+/// The report's node, unless its agent has registered again.
 fn machine<'a>(state: &'a State, report: &v1::ReportHealthRequest) -> Option<&'a Node> {
     state.nodes.get(&NodeId(report.node_id)).map(|node| &node.value).filter(|node| node.epoch == report.epoch)
 }
 
-/// Takes a machine out of service while its agent reports that it can take no new work, and returns it afterwards. An
+/// Takes a node out of service while its agent reports that it can take no new work, and returns it afterwards. An
 /// operator's decision stands; a timed break after failed launches does not, since the agent knows better.
 pub fn fitness(state: &State, report: &v1::ReportHealthRequest) -> Option<Command> {
     fitness_after(&machine(state, report)?.admin, report)
@@ -105,7 +105,7 @@ fn append_masked_faults(node: &Node, report: &v1::ReportHealthRequest, facts: &[
     (0..).zip(&node.gpus).filter_map(added).collect()
 }
 
-/// UUIDs of the machine's GPUs that have no fault.
+/// UUIDs of the node's GPUs that have no fault.
 pub(super) fn without_fault(state: &State, report: &v1::ReportHealthRequest) -> Vec<String> {
     let gpus = machine(state, report).into_iter().flat_map(|node| &node.gpus);
     gpus.filter(|gpu| severity(gpu) == Severity::NoFault).map(enum_names::gpu_uuid).collect()

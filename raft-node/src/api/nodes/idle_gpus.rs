@@ -7,11 +7,11 @@ use proto::v1;
 use statemachine::record::{IdleMode, PartState};
 use statemachine::{JobId, State};
 
-use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadSnapshot};
+use crate::leader::agents::gpu_utilization::{IDLE_THRESHOLD_MS, LoadReadings};
 
 /// The parts with GPUs that have been idle for `IDLE_THRESHOLD_MS` of their attempt, grouped by job. All GPUs of
 /// a job that the idle policy has warned count too.
-pub(super) fn find(state: &State, loads: &LoadSnapshot) -> Vec<v1::IdlePart> {
+pub(super) fn find(state: &State, loads: &LoadReadings) -> Vec<v1::IdlePart> {
     let mut found = Vec::new();
     for lease in state.leases.iter().map(|(_, lease)| &lease.value) {
         let run_ms = lease.began_ms().map_or(0, |began_ms| state.meta.real_ms().saturating_sub(began_ms));
@@ -65,19 +65,19 @@ mod tests {
 
     use super::*;
     use crate::leader::agents::gpu_utilization::GpuLoads;
-    use crate::leader::world::{World, gpus, job, machine};
+    use crate::leader::world::{World, gpus, job, new_node};
 
     #[test]
     fn only_idle_time_within_the_attempt_counts() {
         let mut world = World::new();
-        let (node, _) = world.register(machine("n1", 1, 4));
+        let (node, _) = world.register(new_node("n1", 1, 4));
         let id = world.submit(job(gpus(3)));
         let token = world.place(id, &[node]).expect("it fits");
         world.report(node, token, PartReport::Started { port: 1 }).expect("a live part");
         let load = |(slot, idle_ms)| v1::GpuLoad { slot, idle_ms, ..Default::default() };
         let loads = GpuLoads::default();
         loads.record(node, &[(0, None), (1, Some(u64::MAX)), (2, Some(5_000)), (3, Some(u64::MAX))].map(load));
-        let loads = loads.snapshot(&Default::default());
+        let loads = loads.readings(&Default::default());
         assert_eq!(find(&world.state, &loads), []);
 
         world.wait(IDLE_THRESHOLD_MS);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use proto::client::Client;
 use proto::v1::cluster_client::ClusterClient;
 use proto::{Identity, v1};
-use scheduling::plan::Memory;
+use scheduling::plan::Carryover;
 use statemachine::{NodeId, State};
 
 use super::idle_gpus;
@@ -26,7 +26,7 @@ const STALE_VIEW_TTL: Duration = Duration::from_secs(15);
 /// A leader without a response from a majority for this long may have been replaced.
 const QUORUM_TIMEOUT_MS: u64 = 5_000;
 
-/// A follower's knowledge of silent machines and planned starts.
+/// A follower's knowledge of silent nodes and planned starts.
 #[derive(Clone, Default)]
 pub struct LeaderView {
     /// Locked while one call asks the leader; other calls wait for its answer.
@@ -39,7 +39,7 @@ struct CachedView {
     requested_at: Option<Instant>,
     received_at: Option<Instant>,
     idle: Vec<v1::IdlePart>,
-    unheard: BTreeSet<NodeId>,
+    silent_nodes: BTreeSet<NodeId>,
     fencing_suspended: BTreeMap<NodeId, String>,
     kept: Option<v1::KeptStarts>,
 }
@@ -82,16 +82,16 @@ impl Api {
             let v1::ListUnheardReply { node_ids, kept, fencing_suspended, idle } = reply.into_inner();
             known.received_at = known.requested_at;
             known.idle = idle;
-            known.unheard = node_ids.into_iter().map(NodeId).collect();
+            known.silent_nodes = node_ids.into_iter().map(NodeId).collect();
             known.kept = kept;
             known.fencing_suspended = fencing_suspended.into_iter().map(|(id, why)| (NodeId(id), why)).collect();
         }
     }
 
     /// The state as the planner should see it: without nodes that were removed, or whose machine has another name now.
-    pub(crate) fn planning_state<'a>(&self, state: &'a State, unheard: &BTreeSet<NodeId>) -> Cow<'a, State> {
+    pub(crate) fn planning_state<'a>(&self, state: &'a State, silent_nodes: &BTreeSet<NodeId>) -> Cow<'a, State> {
         let mut present = Cow::Borrowed(state);
-        for id in hidden_nodes(state, unheard) {
+        for id in hidden_nodes(state, silent_nodes) {
             let present = present.to_mut();
             present.nodes.remove(&id);
             present.allocs.remove(&id);
@@ -106,7 +106,7 @@ impl Api {
             return context.silent_nodes(state);
         }
         let known = self.silence.known();
-        if known.holds() { known.unheard.clone() } else { removed_nodes(state) }
+        if known.holds() { known.silent_nodes.clone() } else { removed_nodes(state) }
     }
 
     /// Why the leader does not fence the nodes that need it.
@@ -121,7 +121,7 @@ impl Api {
     /// The held GPUs that the leader finds idle.
     pub(crate) fn idle_parts(&self, state: &State) -> Vec<v1::IdlePart> {
         if let Some(context) = self.board.context() {
-            return idle_gpus::find(state, &context.loads.snapshot(&context.silent_nodes(state)));
+            return idle_gpus::find(state, &context.loads.readings(&context.silent_nodes(state)));
         }
         let known = self.silence.known();
         if known.holds() { known.idle.clone() } else { Vec::new() }
@@ -137,9 +137,9 @@ impl Api {
     }
 
     /// What the leader's planner remembers of its last cycle, if this replica knows it.
-    pub(crate) fn planner_memory(&self, state: &State) -> Option<Arc<Memory>> {
+    pub(crate) fn planner_carryover(&self, state: &State) -> Option<Arc<Carryover>> {
         if let Some(context) = self.board.context() {
-            return context.planner_memory();
+            return context.planner_carryover();
         }
         let known = self.silence.known();
         let kept = known.kept.clone().filter(|_| known.holds());

@@ -172,7 +172,7 @@ impl Api {
 
     /// The user and the tenant of a job. `None` for a task of an ended array that never started: it has no output.
     fn ownership(&self, state: &State, id: JobId) -> Result<Option<(UserId, TenantId)>, HistoryReadError> {
-        let of_array = state.unbegun_task(id).map_or(id, |(array, _)| array);
+        let of_array = state.unstarted_task(id).map_or(id, |(array, _)| array);
         if let Some(job) = state.jobs.get(&of_array) {
             return Ok(Some((job.value.user, job.value.tenant)));
         }

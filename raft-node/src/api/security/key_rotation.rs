@@ -244,12 +244,12 @@ impl Api {
             context.certificates.set_target(ca, in_use);
         }
         let state = self.replica.state();
-        let unheard = context.silent_nodes(&state);
-        let hidden = hidden_nodes(&state, &unheard);
+        let silent_nodes = context.silent_nodes(&state);
+        let hidden = hidden_nodes(&state, &silent_nodes);
         let mut lacking = Vec::new();
         for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(*id)) {
             let (name, version) = (&node.value.name, &node.value.version);
-            if unheard.contains(id) {
+            if silent_nodes.contains(id) {
                 lacking.push(format!("{name} (silent)"));
             } else if !context.certificates.has(*id, ca, in_use) {
                 lacking.push(format!("{name} (ares {version})"));

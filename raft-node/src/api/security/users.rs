@@ -105,7 +105,7 @@ impl Api {
         let Some(person) = person.filter(|person| person.role < Role::Operator) else { return Ok(()) };
         self.context()?;
         self.replica.with_state(|state| {
-            let of_array = state.unbegun_task(job).map_or(job, |(array, _)| array);
+            let of_array = state.unstarted_task(job).map_or(job, |(array, _)| array);
             let Some(found) = state.jobs.get(&of_array) else {
                 let is_to_come = job.0 >= state.meta.next_job;
                 let unknown = || error::refusal(reason::NOT_FOUND, format!("there is no job {job}"));

@@ -153,10 +153,10 @@ impl Api {
         &self,
         person: Option<&Person>,
         request_id: &[u8],
-        claimed_user: &str,
+        stated_user: &str,
         body: Command,
     ) -> Result<(), Status> {
-        let (id, actor) = (requests::request_id(request_id)?, requests::user(person, claimed_user)?);
+        let (id, actor) = (requests::request_id(request_id)?, requests::user(person, stated_user)?);
         let cmd = self.restricted(person, Cmd { request: Some(id), actor, body })?;
         self.check_files(person, &cmd).await?;
         self.committed(self.replica.propose(cmd).await).map(drop).map_err(|refusal| explain_rejection(refusal, person))

@@ -57,12 +57,12 @@ pub(super) fn desired_lease(
     let (array, task_index) = job.element().map(|it| (it.array, it.index)).or(at_home).unwrap_or_default();
     let stop = stop(lease, part);
     let kill = lease.killed && !stop.is_empty();
-    let snapshot = state.snapshot_restore(lease.task.job, token);
-    let fallback = snapshot.map(|restore| restore.notice.clone());
-    // Snapshots of a persistent directory outlive a checkpoint that the job has recorded elsewhere since.
+    let version = state.version_restore(lease.task.job, token);
+    let fallback = version.map(|restore| restore.notice.clone());
+    // Versions of a persistent directory outlive a checkpoint that the job has recorded elsewhere since.
     let recorded = restore_from(state, lease);
     let is_superseded = !recorded.is_empty() && state.persists(lease.task.job);
-    let managed = snapshot.filter(|restore| !restore.path.is_empty() && !is_superseded);
+    let managed = version.filter(|restore| !restore.path.is_empty() && !is_superseded);
     Some(v1::DesiredLease {
         token: token.0,
         job_id: lease.task.job.0,
@@ -98,7 +98,7 @@ pub(super) fn desired_lease(
         checkpoint_signal: u32::from(spec.checkpoint_signal()),
         restore_from: managed.map_or(recorded, |restore| restore.path.clone()),
         restores_snapshot: managed.is_some(),
-        restores_directory: snapshot.is_some() && managed.is_none(),
+        restores_directory: version.is_some() && managed.is_none(),
         start_notice: if at == 0 { start_notice(state, lease, token) } else { String::new() },
         devices: part.devices.iter().map(|(of, bits)| (of.to_owned(), bits)).collect(),
         notice: lease.idle_notice().or(fallback.filter(|_| at == 0)).unwrap_or_default(),
@@ -156,7 +156,7 @@ fn master(state: &State, lease: &Lease, node: &Node) -> (String, u32) {
     }
 }
 
-/// Whether rank 0's agent keeps its port until the other machines have tried it.
+/// Whether rank 0's agent keeps its port until the other nodes have tried it.
 fn master_waits(state: &State, lease: &Lease) -> bool {
     let node = lease.master.as_ref().and_then(|master| state.nodes.get(&master.node));
     lease.parts.len() > 1 && node.is_some_and(|node| node.value.version != FREES_AT_ONCE)

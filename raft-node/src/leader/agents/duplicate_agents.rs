@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, Identity, error, names, reason, v1};
 use statemachine::command::{Command, LaunchFault, NodeOut, PartReport, RegisterNode, Report, ReportItem};
-use statemachine::nodes::fit::{LIVES, RENAMED};
+use statemachine::nodes::fit::{HOST_IS_ALIVE, RENAMED};
 use statemachine::record::{Gpu, Node, NodeAdmin, PartState};
 use statemachine::{GpuUuid, NodeId, State, Token};
 use tonic::{Code, Status};
@@ -137,7 +137,9 @@ impl DuplicateAgents {
         map.retain(|_, rival| rival.tried.elapsed() < LOG_INTERVAL);
         match map.get(&node.name).filter(|rival| rival.tried.elapsed() < CONFLICT_TTL) {
             Some(DuplicateAgent { address, waits_there: true, .. }) => {
-                format!("{LIVES}: an agent with another directory, at {address}, is waiting for this one's jobs to end")
+                format!(
+                    "{HOST_IS_ALIVE}: an agent with another directory, at {address}, is waiting for this one's jobs to end"
+                )
             }
             Some(DuplicateAgent { address, .. }) if *address != node.address => {
                 format!("two agents have this name: this one at {}, and a rejected one at {address}", node.address)
@@ -255,14 +257,14 @@ pub fn check_own(state: &State, newer: &RegisterNode) -> Result<(), Status> {
 }
 
 /// Rejects a GPU that is registered to another responsive node. If that node is silent, the GPU may really have moved.
-fn check_gpus(state: &State, newer: &RegisterNode, unheard: impl Fn() -> BTreeSet<NodeId>) -> Result<(), Status> {
+fn check_gpus(state: &State, newer: &RegisterNode, silent_nodes: impl Fn() -> BTreeSet<NodeId>) -> Result<(), Status> {
     let owners = newer.gpus.iter().filter_map(|gpu| state.index.gpus.get(&gpu.uuid));
     let is_other = |id: &&NodeId| {
         let owner = state.nodes.get(id).map(|node| &node.value);
         owner.is_some_and(|owner| owner.key != newer.key && owner.name != newer.name)
     };
     let others: BTreeSet<NodeId> = owners.filter(is_other).copied().collect();
-    let silent = if others.is_empty() { BTreeSet::new() } else { unheard() };
+    let silent = if others.is_empty() { BTreeSet::new() } else { silent_nodes() };
     let Some(owner) = others.difference(&silent).next() else { return Ok(()) };
     let text = format!("{} has registered one of this node's GPUs, and its agent is running", state.node_name(*owner));
     Err(error::retry_later(reason::BUSY, text, RETRY_DELAY))
@@ -351,7 +353,7 @@ mod tests {
     use statemachine::{MachineKey, Outcome};
 
     use super::*;
-    use crate::leader::world::{World, machine, one_gpu};
+    use crate::leader::world::{World, new_node, one_gpu};
 
     fn agent(node: &RegisterNode, instance: u8) -> ProbeResult {
         ProbeResult::Agent {
@@ -365,7 +367,7 @@ mod tests {
     fn a_new_agent_replaces_the_old_one_only_once_it_is_gone() {
         use RegistrationDecision::{Refused, Takes, Waits};
         let mut world = World::new();
-        let first = RegisterNode { address: "10.0.0.1:7500".into(), version: "0.2.0".into(), ..machine("n1", 1, 0) };
+        let first = RegisterNode { address: "10.0.0.1:7500".into(), version: "0.2.0".into(), ..new_node("n1", 1, 0) };
         let (id, _) = world.register(first.clone());
         let older = world.state.nodes.get(&id).unwrap().value.clone();
         let rule = |newer: &RegisterNode, found: ProbeResult| judge(&older, newer, &[2; 16], &found);
@@ -397,14 +399,14 @@ mod tests {
     #[test]
     fn a_node_that_reboots_with_different_gpus_must_wait_to_register() {
         let mut world = World::new();
-        let first = machine("n1", 1, 2);
+        let first = new_node("n1", 1, 2);
         let (id, _) = world.register(first.clone());
         let older = world.state.nodes.get(&id).unwrap().value.clone();
         let rule = |boot_id, gpus: &[_]| {
             let newer = RegisterNode { boot_id, gpus: gpus.to_vec(), ..first.clone() };
             judge(&older, &newer, &[2; 16], &ProbeResult::Closed)
         };
-        let others = machine("n1", 2, 2).gpus;
+        let others = new_node("n1", 2, 2).gpus;
         assert_eq!(rule([9; 16], &others), RegistrationDecision::Waits);
         assert_eq!(rule([9; 16], &[]), RegistrationDecision::Waits);
         assert_eq!(rule([9; 16], &first.gpus[1..]), RegistrationDecision::Takes, "one GPU was taken out");
@@ -414,7 +416,7 @@ mod tests {
     #[test]
     fn a_deferred_registration_reports_its_wait_and_the_conflict() {
         let mut world = World::new();
-        let first = machine("n1", 1, 0);
+        let first = new_node("n1", 1, 0);
         let (id, _) = world.register(first.clone());
         let older = world.state.nodes.get(&id).unwrap().value.clone();
         let message = wait_message(&older, "10.0.0.1:9", 1, 15_001);
@@ -425,7 +427,7 @@ mod tests {
         // The agent's directory was moved, and its port is the same.
         let moved = RegisterNode { machine_id: [9; 16], ..first.clone() };
         assert!(rivals.note(&older, &moved, true) && !rivals.note(&older, &moved, true), "the log has it once");
-        assert!(rivals.conflict_message(&older).starts_with(LIVES), "{}", rivals.conflict_message(&older));
+        assert!(rivals.conflict_message(&older).starts_with(HOST_IS_ALIVE), "{}", rivals.conflict_message(&older));
         let clone = RegisterNode { boot_id: [9; 16], address: "10.0.0.2:9".into(), ..first };
         for waits in [true, false] {
             rivals.note(&older, &clone, waits);
@@ -442,7 +444,7 @@ mod tests {
     #[test]
     fn a_node_cannot_reclaim_a_name_that_was_replaced_or_removed() {
         let mut world = World::new();
-        let first = machine("n1", 1, 0);
+        let first = new_node("n1", 1, 0);
         world.register(first.clone());
         assert!(check_own(&world.state, &first).is_ok());
         let rebooted = RegisterNode { boot_id: [9; 16], ..first.clone() };
@@ -457,7 +459,7 @@ mod tests {
     #[test]
     fn two_nodes_can_swap_their_names() {
         let mut world = World::new();
-        let of = |name: &str, seed| RegisterNode { boot_id: [seed; 16], ..machine(name, seed, 0) };
+        let of = |name: &str, seed| RegisterNode { boot_id: [seed; 16], ..new_node(name, seed, 0) };
         world.register(of("n1", 1));
         world.register(of("n2", 2));
         let message = name_swap_hint(&world.state, &of("n1", 2)).unwrap();
@@ -478,21 +480,21 @@ mod tests {
     fn a_node_cannot_register_a_gpu_of_another_live_node() {
         let mut world = World::new();
         let keys = [1, 2].map(|byte| MachineKey([byte; 32]));
-        let (id, _) = world.register(RegisterNode { key: keys[0], ..machine("n1", 1, 1) });
+        let (id, _) = world.register(RegisterNode { key: keys[0], ..new_node("n1", 1, 1) });
         let check = |newer: RegisterNode, silent: &[NodeId]| {
             check_gpus(&world.state, &newer, || silent.iter().copied().collect()).is_ok()
         };
-        let thief = RegisterNode { key: keys[1], ..machine("n2", 1, 1) };
+        let thief = RegisterNode { key: keys[1], ..new_node("n2", 1, 1) };
         assert!(!check(thief.clone(), &[]));
         assert!(check(thief, &[id]), "the GPU was carried over");
-        assert!(check(RegisterNode { key: keys[0], ..machine("n2", 1, 1) }, &[]), "the machine has a new name");
-        assert!(check(RegisterNode { key: keys[1], ..machine("n2", 2, 1) }, &[]));
+        assert!(check(RegisterNode { key: keys[0], ..new_node("n2", 1, 1) }, &[]), "the machine has a new name");
+        assert!(check(RegisterNode { key: keys[1], ..new_node("n2", 2, 1) }, &[]));
     }
 
     #[test]
     fn renaming_a_node_releases_the_leases_under_its_old_name() {
         let mut world = World::new();
-        let first = machine("gpu07", 1, 2);
+        let first = new_node("gpu07", 1, 2);
         let (id, _) = world.register(first.clone());
         let job = world.submit(one_gpu());
         let token = world.place(job, &[id]).unwrap();

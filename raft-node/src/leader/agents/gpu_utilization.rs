@@ -28,10 +28,10 @@ impl GpuLoads {
     }
 
     /// The latest utilization of all nodes except the `silent` ones.
-    pub fn snapshot(&self, silent: &BTreeSet<NodeId>) -> LoadSnapshot {
+    pub fn readings(&self, silent: &BTreeSet<NodeId>) -> LoadReadings {
         let mut map = self.map().clone();
         map.retain(|node, _| !silent.contains(node));
-        LoadSnapshot(map)
+        LoadReadings(map)
     }
 
     fn map(&self) -> MutexGuard<'_, ByNode> {
@@ -39,7 +39,7 @@ impl GpuLoads {
     }
 }
 
-pub struct LoadSnapshot(ByNode);
+pub struct LoadReadings(ByNode);
 
 /// Counts of an attempt's GPUs by activity.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub struct Idleness {
     pub nodes: Vec<NodeId>,
 }
 
-impl LoadSnapshot {
+impl LoadReadings {
     pub fn get(&self, node: NodeId, slot: usize) -> Option<&GpuLoad> {
         let loads = self.0.get(&node)?;
         let is_its = |load: &&GpuLoad| load.slot as usize == slot;
@@ -88,12 +88,12 @@ mod tests {
     use statemachine::command::PartReport;
 
     use super::*;
-    use crate::leader::world::{World, gpus, job, machine};
+    use crate::leader::world::{World, gpus, job, new_node};
 
     #[test]
     fn gpu_idleness_counts_only_during_the_attempt_on_a_responsive_node() {
         let mut world = World::new();
-        let (node, _) = world.register(machine("n1", 1, 4));
+        let (node, _) = world.register(new_node("n1", 1, 4));
         let id = world.submit(job(gpus(3)));
         let token = world.place(id, &[node]).expect("it fits");
         world.report(node, token, PartReport::Started { port: 1 }).expect("a live part");
@@ -103,7 +103,7 @@ mod tests {
         loads.record(node, &[load(0, Some(0), Some(IDLE_THRESHOLD_MS)), load(1, Some(90), None), load(2, None, None)]);
         let lease = &world.state.leases.get(&token).expect("open").value;
         let idleness = |silent: &[NodeId], for_ms| {
-            loads.snapshot(&silent.iter().copied().collect()).idleness(&world.state, lease, for_ms)
+            loads.readings(&silent.iter().copied().collect()).idleness(&world.state, lease, for_ms)
         };
         assert_eq!(
             idleness(&[], 60_000),

@@ -22,7 +22,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_millis(1_200);
 const MAX_CONCURRENT_QUERIES: usize = 64;
 /// How long a failed search is cached for jobs with the same requirement.
 const NEGATIVE_CACHE_TTL: Duration = Duration::from_secs(10);
-/// A machine that has been silent for longer is not waited for.
+/// A node that has been silent for longer is not waited for.
 const MAX_SILENCE_MS: u64 = 600_000;
 /// Maximum consecutive requeues of a job while a candidate node is unresponsive: about two minutes at the usual
 /// backoff.
@@ -47,7 +47,7 @@ impl NegativeCache {
     }
 }
 
-/// The machines to ask for an attempt.
+/// The nodes to ask for an attempt.
 struct Search {
     shape: Shape,
     /// Number of nodes that must have the prerequisite.
@@ -85,11 +85,11 @@ impl LeaderContext {
         }
         let gpus = lease.parts.iter().map(|part| part.gpu_order.len()).sum();
         let shape = state.jobs.get(&lease.task.job)?.value.spec.shape_of(lease.parts.len(), gpus)?.into_owned();
-        let (unheard, now_ms) = (self.silent_nodes(state), self.now_ms());
+        let (silent_nodes, now_ms) = (self.silent_nodes(state), self.now_ms());
         let others = state.nodes.iter().filter(|(id, node)| **id != requester && could_run(&node.value, &shape));
-        let (silent, heard): (Vec<_>, Vec<_>) = others.partition(|(id, _)| unheard.contains(*id));
-        let keeper = self.lease_tracker();
-        let may_return = |id: &NodeId| keeper.heard_ms_ago(*id, now_ms).unwrap_or(now_ms) < MAX_SILENCE_MS;
+        let (silent, heard): (Vec<_>, Vec<_>) = others.partition(|(id, _)| silent_nodes.contains(*id));
+        let lease_tracker = self.lease_tracker();
+        let may_return = |id: &NodeId| lease_tracker.heard_ms_ago(*id, now_ms).unwrap_or(now_ms) < MAX_SILENCE_MS;
         Some(Search {
             needed: lease.parts.len(),
             addresses: heard.into_iter().map(|(_, node)| node.value.address.clone()).collect(),
@@ -100,7 +100,7 @@ impl LeaderContext {
     }
 }
 
-/// Whether the machine could hold a part of the job, were it idle.
+/// Whether the node could hold a part of the job, were it idle.
 fn could_run(node: &Node, shape: &Shape) -> bool {
     let (cores, mem_mib) = fit::request_on(node, shape);
     let has_room = fit::cores_of(&node.cores_by_numa) >= cores && node.mem_mib >= mem_mib;
@@ -132,7 +132,7 @@ impl Search {
     }
 }
 
-/// Whether the machine has all that the job needs; `None` = its agent does not answer, or is of an earlier release.
+/// Whether the node has all that the job needs; `None` = its agent does not answer, or is of an earlier release.
 async fn ask(address: String, body: v1::JobBody, tls: Option<Tls>) -> Option<bool> {
     let client = Client::new(Vec::new(), Identity::default().trusting(tls));
     let mut agent = AgentFilesClient::new(client.transport_to_agent(&address).ok()?);

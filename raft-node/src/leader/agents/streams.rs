@@ -156,12 +156,12 @@ impl LeaderContext {
     /// The state is read under the lock, so that an older set never replaces a newer one.
     fn offer_changes(&self, affected: &BTreeMap<NodeId, Affected>) {
         let map = self.links.map();
-        let keeper = self.lease_tracker();
+        let lease_tracker = self.lease_tracker();
         let state = self.replica.state();
         for (node, affected) in affected {
             if let Some(link) = map.get(node) {
                 link.offer(|offered| {
-                    offered.follow(&state, *node, affected, |token| keeper.withholds(&state, token, *node))
+                    offered.follow(&state, *node, affected, |token| lease_tracker.withholds(&state, token, *node))
                 });
             }
         }

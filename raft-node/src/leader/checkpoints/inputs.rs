@@ -15,7 +15,7 @@ use statemachine::storage::StateImage;
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 use vocabulary::checkpoint::INPUT_PREFIX;
 
-use super::persist::snapshot_with_input;
+use super::persist::version_with_input;
 use super::placement::{is_in_service, spread};
 
 /// How long a node that failed to store an input is passed over. A try may have filled its disk.
@@ -208,7 +208,7 @@ impl InputCopies {
         }
     }
 
-    /// Adds the node's part in copying inputs to the reply. A snapshot is not called durable before its job's inputs are.
+    /// Adds the node's part in copying inputs to the reply. A version is not called durable before its job's inputs are.
     pub fn complete_reply(
         &mut self,
         state: &State,
@@ -264,7 +264,7 @@ impl InputCopies {
             let origin = self.origins.get(&input.job).cloned().or_else(|| find_origin(state, None, input.job));
             let Some(Some(origin)) = &origin else { continue };
             // The copies of a persistent directory are needs of their own.
-            if snapshot_with_input(state, input, origin.token).is_some() {
+            if version_with_input(state, input, origin.token).is_some() {
                 continue;
             }
             let read = Read { reader, input, origin };

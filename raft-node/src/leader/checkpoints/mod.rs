@@ -35,7 +35,7 @@ type Sets = Table<JobId, CheckpointSet>;
 pub fn affected_nodes(before: &Sets, after: &Sets) -> BTreeSet<NodeId> {
     // A copy that only one of two jobs needs is reported again and again, so a report alone must not cause the next.
     let is_visible = |[old, new]: &[Option<&CheckpointSet>; 2]| {
-        old.map(|set| (&set.snapshots, &set.restore)) != new.map(|set| (&set.snapshots, &set.restore))
+        old.map(|set| (&set.versions, &set.restore)) != new.map(|set| (&set.versions, &set.restore))
     };
     let changed = after.changed_since(before).map(|job| [before.get(job), after.get(job)]).filter(is_visible);
     changed.flatten().flatten().flat_map(CheckpointSet::nodes).collect()

@@ -1,27 +1,27 @@
 //! Decides which of a node's files are obsolete.
 //!
 //! An agent deletes a copy because the leader says so. Each rule here therefore needs a recorded fact, such as a newer
-//! durable snapshot. A leader that knows less, as after a restore from a backup, deletes less.
+//! durable checkpoint version. A leader that knows less, as after a restore from a backup, deletes less.
 
 use proto::v1;
-use statemachine::record::{ShardContent, SnapshotId, TaskOutcome};
+use statemachine::record::{ShardContent, TaskOutcome, VersionId};
 use statemachine::{JobId, State, Token};
 
 /// Whether the job can never restore this copy of a shard.
-pub(super) fn is_obsolete(state: &State, job: JobId, (id, index): (SnapshotId, u32), content: ShardContent) -> bool {
+pub(super) fn is_obsolete(state: &State, job: JobId, (id, index): (VersionId, u32), content: ShardContent) -> bool {
     // The log has every event of an attempt that was granted since the last restore.
     let knows_history = !state.is_before_restore(id.token);
     let has_succeeded = matches!(state.ended_job(job), Some((TaskOutcome::Succeeded, _)));
     let Some(set) = state.checkpoints.get(&job) else {
         return has_succeeded || knows_history && !state.may_still_run(job);
     };
-    if let Some(snapshot) = set.get(id) {
-        let expected = snapshot.shards.get(index as usize).map(|shard| shard.content);
+    if let Some(version) = set.get(id) {
+        let expected = version.shards.get(index as usize).map(|shard| shard.content);
         return expected.is_some_and(|expected| expected.is_sealed() && content.is_sealed() && expected != content);
     }
     let is_superseded = set.durable().is_some_and(|durable| id < durable.id);
     let was_dropped = id <= set.discarded || knows_history && id <= set.watermark;
-    let has_expired = set.ended_ms.is_some() && set.snapshots.is_empty();
+    let has_expired = set.ended_ms.is_some() && set.versions.is_empty();
     is_superseded || was_dropped || has_expired
 }
 

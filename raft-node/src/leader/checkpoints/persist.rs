@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use proto::v1;
-use statemachine::record::{AttemptRow, CheckpointSet, PersistTrigger, ShardContent, Snapshot, SnapshotId};
+use statemachine::record::{AttemptRow, CheckpointSet, CheckpointVersion, PersistTrigger, ShardContent, VersionId};
 use statemachine::spec::JobInput;
 use statemachine::text::utc;
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
@@ -31,7 +31,7 @@ pub(super) fn awaits_capture(state: &State, directory: &v1::CheckpointDirectory)
     let token = Token(directory.token);
     let pending = state.checkpoints.get(&JobId(directory.job_id)).and_then(CheckpointSet::pending_exit);
     state.leases.contains(&token)
-        || pending.is_some_and(|snapshot| snapshot.id.token == token)
+        || pending.is_some_and(|version| version.id.token == token)
         || state.awaits_adoption(token)
 }
 
@@ -47,18 +47,18 @@ pub(super) fn finished_jobs(state: &State, node: NodeId) -> Vec<v1::FinishedJob>
     jobs
 }
 
-/// The snapshot that has all of the input, as the attempt with this token left it.
-pub fn snapshot_with_input<'a>(
+/// The version that has all of the input, as the attempt with this token left it.
+pub fn version_with_input<'a>(
     state: &'a State,
     input: &JobInput,
     token: Token,
-) -> Option<(&'a CheckpointSet, &'a Snapshot)> {
+) -> Option<(&'a CheckpointSet, &'a CheckpointVersion)> {
     let set = state.checkpoints.get(&input.job).filter(|set| !set.persist.is_empty())?;
     let path = Path::new(&input.path);
     let is_within = set.persist == "." || path.strip_prefix(".").unwrap_or(path).starts_with(&set.persist);
-    let snapshot = set.saved().find(|snapshot| snapshot.id == SnapshotId::after_exit(token))?;
-    let is_stored = snapshot.nonempty_shards().all(|shard| !shard.holders.is_empty());
-    (is_within && is_stored).then_some((set, snapshot))
+    let version = set.saved().find(|version| version.id == VersionId::after_exit(token))?;
+    let is_stored = version.nonempty_shards().all(|shard| !shard.holders.is_empty());
+    (is_within && is_stored).then_some((set, version))
 }
 
 /// Where `ares fetch` reads the directory, for each node of the last attempt that does not have it.
@@ -69,18 +69,18 @@ pub fn copies_to_fetch(
     attempts: &[&AttemptRow],
 ) -> Vec<v1::PersistedCopy> {
     let is_settled = state.lease_of(job).is_none() && set.pending_exit().is_none();
-    let snapshot = set.saved().find(|snapshot| snapshot.persist.is_some() && state.has_reachable_shards(snapshot));
-    let Some((snapshot, last)) = snapshot.zip(attempts.last()).filter(|_| is_settled) else { return Vec::new() };
+    let version = set.saved().find(|version| version.persist.is_some() && state.has_reachable_shards(version));
+    let Some((version, last)) = version.zip(attempts.last()).filter(|_| is_settled) else { return Vec::new() };
     // A permit covers the job's own attempts, and not those of the job that it was resubmitted from.
-    if attempts.iter().all(|attempt| attempt.token != snapshot.id.token) {
+    if attempts.iter().all(|attempt| attempt.token != version.id.token) {
         return Vec::new();
     }
     let mut copies = Vec::new();
-    for (index, shard) in (0..).zip(&snapshot.shards) {
+    for (index, shard) in (0..).zip(&version.shards) {
         let mut holders = shard.holders.iter().copied().filter(|node| state.serves_checkpoints(*node));
         let origin = last.nodes.get(index as usize).filter(|_| last.started_ms.is_some());
-        // If the snapshot after the exit was refused, the node's own files are newer than any copy.
-        let has_origin = match snapshot.id == SnapshotId::after_exit(last.token) {
+        // If the version after the exit was refused, the node's own files are newer than any copy.
+        let has_origin = match version.id == VersionId::after_exit(last.token) {
             true => holders.clone().any(|holder| Some(&holder) == origin),
             false => origin.is_some_and(|node| state.serves_checkpoints(*node)),
         };
@@ -89,11 +89,11 @@ pub fn copies_to_fetch(
         }
         let Some(node) = holders.next().and_then(|holder| state.nodes.get(&holder)) else { continue };
         copies.push(v1::PersistedCopy {
-            shard: Some(v1::ShardId { token: snapshot.id.token.0, sequence: snapshot.id.sequence, index }),
+            shard: Some(v1::ShardId { token: version.id.token.0, sequence: version.id.sequence, index }),
             node: node.value.name.clone(),
             address: node.value.address.clone(),
-            attempt: snapshot.attempt,
-            saved_unix_ms: snapshot.wall_ms,
+            attempt: version.attempt,
+            saved_unix_ms: version.wall_ms,
         });
     }
     copies
@@ -109,15 +109,15 @@ fn previous_attempt(state: &State, job: JobId, attempt: u32) -> Option<&AttemptR
 pub fn resume_notice(state: &State, job: JobId, token: Token, attempt: u32) -> Option<String> {
     let set = state.checkpoints.get(&job)?;
     let reason = if set.warning.is_empty() { String::new() } else { format!(" ({})", set.warning) };
-    let Some(restore) = state.snapshot_restore(job, token) else {
+    let Some(restore) = state.version_restore(job, token) else {
         let has_lost_files =
             !set.persist.is_empty() && !reason.is_empty() && previous_attempt(state, job, attempt).is_some();
         return has_lost_files
             .then(|| format!("attempt {attempt} starts without the files of earlier attempts{reason}"));
     };
-    let snapshot = set.get(restore.snapshot)?;
-    let (instant, saver) = (utc(snapshot.wall_ms), snapshot.attempt);
-    Some(match snapshot.persist? {
+    let version = set.get(restore.version)?;
+    let (instant, saver) = (utc(version.wall_ms), version.attempt);
+    Some(match version.persist? {
         PersistTrigger::Exit => format!("the persistent directory is as attempt {saver} left it at {instant}{reason}"),
         PersistTrigger::Request | PersistTrigger::Interval => {
             format!(

@@ -5,7 +5,7 @@
 
 use statemachine::checkpoints::{COPIES, CopyPlacement, MAX_JOBS_PER_COMMAND};
 use statemachine::nodes::network_domain::Level;
-use statemachine::record::{CheckpointSet, NodeAdmin, Shard, Snapshot};
+use statemachine::record::{CheckpointSet, CheckpointVersion, NodeAdmin, Shard};
 use statemachine::{Command, JobId, NodeId, State};
 
 /// Nodes that are compared for one copy.
@@ -28,11 +28,11 @@ pub fn all_due(state: &State) -> Option<Command> {
 
 fn changes(state: &State, job: JobId, set: &CheckpointSet) -> Vec<CopyPlacement> {
     let mut placements = Vec::new();
-    for snapshot in [set.durable(), state.snapshot_in_transfer(set)].into_iter().flatten() {
-        for (index, shard) in (0..).zip(&snapshot.shards).filter(|(_, shard)| shard.content.is_sealed()) {
-            let (target, released) = (next_target(state, set, snapshot, shard), surplus(state, set, snapshot, shard));
+    for version in [set.durable(), state.version_in_transfer(set)].into_iter().flatten() {
+        for (index, shard) in (0..).zip(&version.shards).filter(|(_, shard)| shard.content.is_sealed()) {
+            let (target, released) = (next_target(state, set, version, shard), surplus(state, set, version, shard));
             if target != shard.target || !released.is_empty() {
-                placements.push(CopyPlacement { job, snapshot: snapshot.id, index, target, released });
+                placements.push(CopyPlacement { job, version: version.id, index, target, released });
             }
         }
     }
@@ -53,8 +53,8 @@ fn is_lasting(state: &State, set: &CheckpointSet, node: NodeId) -> bool {
 }
 
 /// The node that should make the shard's next copy; `None` if it needs none, or no node can take one.
-pub fn next_target(state: &State, set: &CheckpointSet, snapshot: &Snapshot, shard: &Shard) -> Option<NodeId> {
-    let holders: Vec<NodeId> = state.counted_holders(shard, snapshot.was_durable).collect();
+pub fn next_target(state: &State, set: &CheckpointSet, version: &CheckpointVersion, shard: &Shard) -> Option<NodeId> {
+    let holders: Vec<NodeId> = state.counted_holders(shard, version.was_durable).collect();
     if holders.iter().filter(|node| is_lasting(state, set, **node)).count() >= COPIES {
         return None;
     }
@@ -69,8 +69,8 @@ pub fn next_target(state: &State, set: &CheckpointSet, snapshot: &Snapshot, shar
     let source = *shard.holders.iter().find(|node| state.serves_checkpoints(**node))?;
     let rack = state.nodes.get(&source)?.value.domain(Level::Rack);
     // A node with an earlier copy of a persistent directory needs only the files that have changed.
-    let earlier = set.durable().filter(|durable| durable.persist.is_some() && snapshot.persist.is_some());
-    let position = snapshot.shards.iter().position(|other| std::ptr::eq(other, shard));
+    let earlier = set.durable().filter(|durable| durable.persist.is_some() && version.persist.is_some());
+    let position = version.shards.iter().position(|other| std::ptr::eq(other, shard));
     let earlier = earlier.zip(position).and_then(|(durable, position)| durable.shards.get(position));
     let is_good = |node: &NodeId| is_usable(*node) && is_in_service(state, *node);
     if let Some(holder) = earlier.and_then(|shard| shard.holders.iter().copied().find(is_good)) {
@@ -80,7 +80,7 @@ pub fn next_target(state: &State, set: &CheckpointSet, snapshot: &Snapshot, shar
     let best = nodes.filter(|(id, _)| is_usable(**id)).take(MAX_CANDIDATES).min_by_key(|(id, node)| {
         let is_reserved = state.reserved_on(**id).any(|(_, reservation)| reservation.begun.is_some());
         let is_in_same_rack = node.value.domain(Level::Rack) == rack;
-        (!is_in_service(state, **id), is_reserved, is_in_same_rack, spread(snapshot.id.token.0, source, **id))
+        (!is_in_service(state, **id), is_reserved, is_in_same_rack, spread(version.id.token.0, source, **id))
     });
     best.map(|(id, _)| *id)
 }
@@ -91,9 +91,9 @@ pub(super) fn spread(token: u64, source: NodeId, target: NodeId) -> u64 {
 }
 
 /// The holders that the shard no longer needs.
-fn surplus(state: &State, set: &CheckpointSet, snapshot: &Snapshot, shard: &Shard) -> Vec<NodeId> {
+fn surplus(state: &State, set: &CheckpointSet, version: &CheckpointVersion, shard: &Shard) -> Vec<NodeId> {
     // The holders in a backup may be wrong.
-    if !snapshot.was_durable || snapshot.is_recovered || shard.holders.len() <= COPIES {
+    if !version.was_durable || version.is_recovered || shard.holders.len() <= COPIES {
         return Vec::new();
     }
     let is_good = |node: &NodeId| state.serves_checkpoints(*node) && is_lasting(state, set, *node);
@@ -101,11 +101,11 @@ fn surplus(state: &State, set: &CheckpointSet, snapshot: &Snapshot, shard: &Shar
     shard.holders.iter().copied().filter(|node| kept.len() == COPIES && !kept.contains(node)).collect()
 }
 
-/// The shard that keeps the job's newer snapshots from becoming durable, because no node can take a copy of it.
+/// The shard that keeps the job's newer versions from becoming durable, because no node can take a copy of it.
 pub fn stalled_shard<'a>(state: &State, set: &'a CheckpointSet) -> Option<&'a Shard> {
-    let snapshot = state.snapshot_in_transfer(set)?;
-    snapshot.shards.iter().find(|shard| {
+    let version = state.version_in_transfer(set)?;
+    version.shards.iter().find(|shard| {
         let lacks_copy = shard.content.is_sealed() && state.counted_holders(shard, false).count() < COPIES;
-        lacks_copy && shard.target.is_none() && next_target(state, set, snapshot, shard).is_none()
+        lacks_copy && shard.target.is_none() && next_target(state, set, version, shard).is_none()
     })
 }

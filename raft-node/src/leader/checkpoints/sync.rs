@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::{self, SnapshotPhase};
 use statemachine::checkpoints::{JobReport, MAX_JOBS_PER_COMMAND, ShardReport};
-use statemachine::record::{CheckpointSet, PartState, Shard, ShardContent, Snapshot, SnapshotId};
+use statemachine::record::{CheckpointSet, CheckpointVersion, PartState, Shard, ShardContent, VersionId};
 use statemachine::{Command, JobId, NodeId, State, Token, clip};
-use vocabulary::checkpoint::{is_snapshot_path, tree_name};
+use vocabulary::checkpoint::{is_checkpoint_path, tree_name};
 
 use super::obsolete::{is_obsolete, is_superseded};
 use super::persist::{awaits_capture, finished_jobs, trigger_of, trigger_to_proto};
@@ -18,9 +18,9 @@ use crate::leader::node_needs::{Inventory, needs};
 /// Pulls in one reply, since each costs a signature.
 const MAX_PULLS: usize = 8;
 
-fn split(id: Option<v1::ShardId>) -> (SnapshotId, u32) {
+fn split(id: Option<v1::ShardId>) -> (VersionId, u32) {
     let v1::ShardId { token, sequence, index } = id.unwrap_or_default();
-    (SnapshotId { token: Token(token), sequence }, index)
+    (VersionId { token: Token(token), sequence }, index)
 }
 
 fn content_of(copy: &v1::Shard) -> ShardContent {
@@ -44,38 +44,38 @@ pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsReques
     if state.meta.level < 4 {
         return Vec::new();
     }
-    // A resubmitted job shares snapshots with its original.
-    let mut jobs_of = BTreeMap::<SnapshotId, BTreeSet<JobId>>::new();
+    // A resubmitted job shares versions with its original.
+    let mut jobs_of = BTreeMap::<VersionId, BTreeSet<JobId>>::new();
     for (job, set) in state.checkpoints_on(node).chain(restoring(state, node).map(|(_, job, set, _)| (job, set))) {
-        set.snapshots.iter().for_each(|snapshot| jobs_of.entry(snapshot.id).or_default().extend([job]));
+        set.versions.iter().for_each(|version| jobs_of.entry(version.id).or_default().extend([job]));
     }
     let copies = request.copies.iter().map(|copy| (copy, content_of(copy)));
-    // After a restore, an answered request would start its snapshot anew, and displace the copies on other nodes.
+    // After a restore, an answered request would start its version anew, and displace the copies on other nodes.
     let waiting = request.requests.iter().filter(|it| !request.answered.contains(&it.id.unwrap_or_default()));
     let mut shards: Vec<_> = waiting.map(|it| (it, ShardContent::Pending)).chain(copies).collect();
     shards.retain(|(shard, _)| match trigger_of(shard) {
-        None => is_snapshot_path(&shard.path),
-        Some(_) => state.meta.level >= 5 && (shard.path.is_empty() || is_snapshot_path(&shard.path)),
+        None => is_checkpoint_path(&shard.path),
+        Some(_) => state.meta.level >= 5 && (shard.path.is_empty() || is_checkpoint_path(&shard.path)),
     });
     shards.sort_by_key(|(shard, content)| (split(shard.id), *content == ShardContent::Pending));
     shards.iter().for_each(|(shard, _)| jobs_of.entry(split(shard.id).0).or_default().extend([JobId(shard.job_id)]));
 
     let empty = |job: &JobId| (*job, JobReport { job: *job, sequence: request.sequence, ..JobReport::default() });
     let mut reports: BTreeMap<JobId, JobReport> = jobs_of.values().flatten().map(empty).collect();
-    let mut add = |snapshot: SnapshotId, change: &dyn Fn(&mut JobReport)| {
-        jobs_of.get(&snapshot).into_iter().flatten().for_each(|job| change(reports.entry(*job).or_default()));
+    let mut add = |version: VersionId, change: &dyn Fn(&mut JobReport)| {
+        jobs_of.get(&version).into_iter().flatten().for_each(|job| change(reports.entry(*job).or_default()));
     };
     for (shard, content) in shards {
-        let ((snapshot, index), &v1::Shard { count, attempt, step, .. }) = (split(shard.id), shard);
-        let is_needed = state.is_before_restore(snapshot.token);
+        let ((version, index), &v1::Shard { count, attempt, step, .. }) = (split(shard.id), shard);
+        let is_needed = state.is_before_restore(version.token);
         let empty_shards = if is_needed { shard.empty_shards.clone() } else { Vec::new() };
         let (path, persist) = (shard.path.clone(), trigger_of(shard));
-        let shard = ShardReport { snapshot, index, count, attempt, path, step, content, empty_shards, persist };
-        add(snapshot, &|report| report.shards.push(shard.clone()));
+        let shard = ShardReport { version, index, count, attempt, path, step, content, empty_shards, persist };
+        add(version, &|report| report.shards.push(shard.clone()));
     }
     for failure in &request.failures {
-        let (snapshot, index) = split(failure.id);
-        add(snapshot, &|report| report.failures.push((snapshot, index, clip(&failure.message))));
+        let (version, index) = split(failure.id);
+        add(version, &|report| report.failures.push((version, index, clip(&failure.message))));
     }
     for suspect in request.suspects.iter().map(|id| split(Some(*id))) {
         add(suspect.0, &|report| report.suspects.push(suspect));
@@ -92,12 +92,12 @@ pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsReques
         .collect()
 }
 
-/// The attempts on the node that start from a snapshot.
-fn restoring(state: &State, node: NodeId) -> impl Iterator<Item = (Token, JobId, &CheckpointSet, &Snapshot)> {
+/// The attempts on the node that start from a version.
+fn restoring(state: &State, node: NodeId) -> impl Iterator<Item = (Token, JobId, &CheckpointSet, &CheckpointVersion)> {
     state.allocs.get(&node).into_iter().flat_map(|alloc| &alloc.leases).filter_map(|token| {
         let job = state.leases.get(token)?.value.task.job;
         let set = state.checkpoints.get(&job)?;
-        Some((*token, job, set, set.get(state.snapshot_restore(job, *token)?.snapshot)?))
+        Some((*token, job, set, set.get(state.version_restore(job, *token)?.version)?))
     })
 }
 
@@ -109,26 +109,25 @@ pub fn reply(
     request: &v1::SyncCheckpointsRequest,
     source: impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
 ) -> v1::SyncCheckpointsReply {
-    let sources = |id: SnapshotId, index: u32, shard: &Shard| sources(state, node, (id, index), shard, &source);
+    let sources = |id: VersionId, index: u32, shard: &Shard| sources(state, node, (id, index), shard, &source);
     let sets = state.checkpoints_on(node);
-    let mut snapshots: Vec<_> =
-        sets.flat_map(|(job, set)| set.snapshots.iter().map(move |it| (job, set, it))).collect();
-    snapshots.sort_by_key(|(.., snapshot)| snapshot.wall_ms);
+    let mut versions: Vec<_> = sets.flat_map(|(job, set)| set.versions.iter().map(move |it| (job, set, it))).collect();
+    versions.sort_by_key(|(.., version)| version.wall_ms);
     let (mut assignments, mut pulls) = (BTreeMap::new(), 0);
-    for (job, set, snapshot) in snapshots {
-        for (index, shard) in (0..).zip(&snapshot.shards) {
+    for (job, set, version) in versions {
+        for (index, shard) in (0..).zip(&version.shards) {
             let is_target = shard.target == Some(node);
             if !is_target && !shard.holders.contains(&node) {
                 continue;
             }
             let assigned =
-                assignments.entry((snapshot.id, index)).or_insert_with(|| assignment(job, set, snapshot, index));
+                assignments.entry((version.id, index)).or_insert_with(|| assignment(job, set, version, index));
             assigned.audits = assigned.audits.wrapping_add(shard.audits);
             // A caller captures its shard for its own request.
-            let is_ordered = snapshot.is_in_progress() && snapshot.caller != Some(node);
+            let is_ordered = version.is_in_progress() && version.caller != Some(node);
             assigned.capture |= is_target && shard.content == ShardContent::Pending && is_ordered;
             if is_target && shard.content.is_sealed() && pulls < MAX_PULLS {
-                assigned.sources = sources(snapshot.id, index, shard);
+                assigned.sources = sources(version.id, index, shard);
                 pulls += 1;
             }
         }
@@ -152,10 +151,9 @@ pub fn reply(
         let mut parts = state.leases.get(&token).into_iter().flat_map(|lease| &lease.value.parts);
         parts.any(|part| part.node == node && part.state == PartState::Held)
     };
-    let restores =
-        restoring(state, node).filter(|(token, ..)| is_staging(*token)).map(|(token, job, set, snapshot)| {
-            v1::SnapshotRestore { token: token.0, shards: readable_shards(state, node, (job, set, snapshot), &source) }
-        });
+    let restores = restoring(state, node).filter(|(token, ..)| is_staging(*token)).map(|(token, job, set, version)| {
+        v1::SnapshotRestore { token: token.0, shards: readable_shards(state, node, (job, set, version), &source) }
+    });
     let statuses = request.requests.iter().map(|request| status(state, request));
     let named =
         request.copies.iter().chain(&request.requests).filter_map(|it| state.checkpoints.get(&JobId(it.job_id)));
@@ -182,7 +180,7 @@ pub fn reply(
 fn sources(
     state: &State,
     node: NodeId,
-    (id, index): (SnapshotId, u32),
+    (id, index): (VersionId, u32),
     shard: &Shard,
     source: &impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
 ) -> Vec<v1::TreeSource> {
@@ -193,31 +191,31 @@ fn sources(
     holders.into_iter().filter_map(|holder| source(tree.clone(), holder)).collect()
 }
 
-/// What the node needs to read a whole snapshot: its shards that are not empty, by index.
+/// What the node needs to read a whole version: its shards that are not empty, by index.
 pub fn readable_shards(
     state: &State,
     node: NodeId,
-    (job, set, snapshot): (JobId, &CheckpointSet, &Snapshot),
+    (job, set, version): (JobId, &CheckpointSet, &CheckpointVersion),
     source: &impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
 ) -> Vec<v1::ShardAssignment> {
-    let shards = (0..).zip(&snapshot.shards).filter(|(_, shard)| shard.content != ShardContent::Empty);
+    let shards = (0..).zip(&version.shards).filter(|(_, shard)| shard.content != ShardContent::Empty);
     let readable = |(index, shard)| v1::ShardAssignment {
-        sources: sources(state, node, (snapshot.id, index), shard, source),
-        ..assignment(job, set, snapshot, index)
+        sources: sources(state, node, (version.id, index), shard, source),
+        ..assignment(job, set, version, index)
     };
     shards.map(readable).collect()
 }
 
-fn assignment(job: JobId, set: &CheckpointSet, snapshot: &Snapshot, index: u32) -> v1::ShardAssignment {
-    let content = snapshot.shards[index as usize].content;
-    let empty = (0..).zip(&snapshot.shards).filter(|(_, it)| it.content == ShardContent::Empty).map(|(index, _)| index);
+fn assignment(job: JobId, set: &CheckpointSet, version: &CheckpointVersion, index: u32) -> v1::ShardAssignment {
+    let content = version.shards[index as usize].content;
+    let empty = (0..).zip(&version.shards).filter(|(_, it)| it.content == ShardContent::Empty).map(|(index, _)| index);
     let shard = v1::Shard {
-        id: Some(v1::ShardId { token: snapshot.id.token.0, sequence: snapshot.id.sequence, index }),
+        id: Some(v1::ShardId { token: version.id.token.0, sequence: version.id.sequence, index }),
         job_id: job.0,
-        attempt: snapshot.attempt,
-        count: snapshot.shards.len() as u32,
-        path: snapshot.path.clone(),
-        step: snapshot.step,
+        attempt: version.attempt,
+        count: version.shards.len() as u32,
+        path: version.path.clone(),
+        step: version.step,
         bytes: content.bytes(),
         digest: if let ShardContent::Sealed { digest, .. } = content {
             digest.to_vec().into()
@@ -225,8 +223,8 @@ fn assignment(job: JobId, set: &CheckpointSet, snapshot: &Snapshot, index: u32) 
             Default::default()
         },
         is_empty: content == ShardContent::Empty,
-        empty_shards: if content.is_sealed() && snapshot.is_captured() { empty.collect() } else { Vec::new() },
-        persist: trigger_to_proto(snapshot.persist).into(),
+        empty_shards: if content.is_sealed() && version.is_captured() { empty.collect() } else { Vec::new() },
+        persist: trigger_to_proto(version.persist).into(),
     };
     v1::ShardAssignment { shard: Some(shard), user: set.user.clone(), ..Default::default() }
 }
@@ -241,15 +239,15 @@ fn status(state: &State, request: &v1::Shard) -> (SnapshotPhase, String) {
     let none = CheckpointSet::default();
     let set = state.checkpoints.get(&job).unwrap_or(&none);
     // If several nodes request the same path, the last request serves them all.
-    let serves = |it: &&Snapshot| match request.persist() {
+    let serves = |it: &&CheckpointVersion| match request.persist() {
         v1::PersistTrigger::Interval => it.id == id,
         _ => it.id >= id && it.id.token == id.token && it.path == request.path,
     };
-    // An automatic snapshot in progress stands in for nothing, since it may be given up.
-    let serves = |it: &&Snapshot| serves(it) && (it.id == id || !it.is_automatic() || !it.is_in_progress());
-    let Some(snapshot) = set.snapshots.iter().find(serves) else {
+    // An automatic version in progress stands in for nothing, since it may be given up.
+    let serves = |it: &&CheckpointVersion| serves(it) && (it.id == id || !it.is_automatic() || !it.is_in_progress());
+    let Some(version) = set.versions.iter().find(serves) else {
         return match attempt {
-            // The next report has the copy, which is then recovered. A gang's snapshot needs the lease.
+            // The next report has the copy, which is then recovered. A gang's version needs the lease.
             None if request.count == 1
                 && id.token > set.watermark.token
                 && state.awaits_adoption(id.token)
@@ -265,16 +263,15 @@ fn status(state: &State, request: &v1::Shard) -> (SnapshotPhase, String) {
             Some(_) => (SnapshotPhase::Failed, set.warning.clone()),
         };
     };
-    let has_peers =
-        (0..).zip(&snapshot.shards).all(|(other, it)| other == index || it.content != ShardContent::Pending);
-    let phase = match snapshot.caller {
-        Some(_) if snapshot.id == id && has_peers => SnapshotPhase::AwaitsCaller,
+    let has_peers = (0..).zip(&version.shards).all(|(other, it)| other == index || it.content != ShardContent::Pending);
+    let phase = match version.caller {
+        Some(_) if version.id == id && has_peers => SnapshotPhase::AwaitsCaller,
         Some(_) => SnapshotPhase::Capturing,
-        None if snapshot.was_durable => SnapshotPhase::Durable,
-        None if snapshot.shards.get(index as usize).is_some_and(|own| own.content == ShardContent::Pending) => {
+        None if version.was_durable => SnapshotPhase::Durable,
+        None if version.shards.get(index as usize).is_some_and(|own| own.content == ShardContent::Pending) => {
             return failed("the cluster was restored from a backup meanwhile");
         }
-        None if snapshot.is_captured() && snapshot.nonempty_shards().any(|it| it.holders.is_empty()) => {
+        None if version.is_captured() && version.nonempty_shards().any(|it| it.holders.is_empty()) => {
             return failed("its only copy was lost");
         }
         None if stalled_shard(state, set).is_some_and(|shard| !shard.failed.is_empty()) => SnapshotPhase::Degraded,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proto::v1;
 use statemachine::checkpoints::COPIES;
-use statemachine::record::{CheckpointSet, Snapshot};
+use statemachine::record::{CheckpointSet, CheckpointVersion};
 use statemachine::{JobId, State, TaskKey};
 
 use super::placement::stalled_shard;
@@ -12,22 +12,22 @@ use super::placement::stalled_shard;
 const NO_CHECKPOINT: &str = "the job has no checkpoint to resume from";
 
 /// The recorded checkpoint, or else the persistent directory.
-pub fn displayed_path(set: &CheckpointSet, snapshot: &Snapshot) -> String {
-    let is_directory = snapshot.is_automatic() && !set.persist.is_empty() || snapshot.path.is_empty();
-    if is_directory { set.persist.clone() } else { snapshot.path.clone() }
+pub fn displayed_path(set: &CheckpointSet, version: &CheckpointVersion) -> String {
+    let is_directory = version.is_automatic() && !set.persist.is_empty() || version.path.is_empty();
+    if is_directory { set.persist.clone() } else { version.path.clone() }
 }
 
-pub fn snapshots(state: &State, set: &CheckpointSet) -> Vec<v1::CheckpointSnapshot> {
-    let view = |snapshot: &Snapshot| {
-        let holders = snapshot.nonempty_shards().flat_map(|shard| &shard.holders);
+pub fn versions(state: &State, set: &CheckpointSet) -> Vec<v1::CheckpointSnapshot> {
+    let view = |version: &CheckpointVersion| {
+        let holders = version.nonempty_shards().flat_map(|shard| &shard.holders);
         let nodes: BTreeSet<&str> = holders.map(|node| state.node_name(*node)).collect();
         v1::CheckpointSnapshot {
-            path: displayed_path(set, snapshot),
-            attempt: snapshot.attempt,
-            step: snapshot.step,
-            saved_unix_ms: snapshot.wall_ms,
-            bytes: snapshot.bytes(),
-            copies: state.reachable_copies(snapshot) as u32,
+            path: displayed_path(set, version),
+            attempt: version.attempt,
+            step: version.step,
+            saved_unix_ms: version.wall_ms,
+            bytes: version.bytes(),
+            copies: state.reachable_copies(version) as u32,
             nodes: nodes.into_iter().map(str::to_owned).collect(),
         }
     };

@@ -66,37 +66,37 @@ impl Policy {
     pub fn decide(
         &mut self,
         state: &State,
-        keeper: &LeaseTracker,
+        lease_tracker: &LeaseTracker,
         quorum: &Quorum,
         after_ms: u64,
         now_ms: u64,
     ) -> Decision {
         let after_ms = after_ms.saturating_add(jitter_allowance_ms(state));
         self.last_call_ms.retain(|_, at_ms| now_ms < *at_ms + WINDOW_MS);
-        let unheard = keeper.silent_nodes(state, now_ms);
-        let silence_ms = |node: &NodeId| keeper.heard_ms_ago(*node, now_ms);
+        let silent_nodes = lease_tracker.silent_nodes(state, now_ms);
+        let silence_ms = |node: &NodeId| lease_tracker.heard_ms_ago(*node, now_ms);
         // An idle node holds up no job. After a restore, an agent may just not know the new address.
         let is_busy = |node: &NodeId| {
             has_attempts(state, *node) && state.nodes.get(node).is_some_and(|node| node.value.has_registered())
         };
         let is_recent =
             |node: &NodeId| silence_ms(node).is_some_and(|ms| ms < WINDOW_MS) && !self.last_call_ms.contains_key(node);
-        let failed = unheard.iter().filter(|node| is_busy(node) || is_recent(node)).count();
+        let failed = silent_nodes.iter().filter(|node| is_busy(node) || is_recent(node)).count();
         let limit = (state.nodes.len() / LIMIT_DIVISOR).max(MIN_LIMIT);
-        let is_isolated = failed > limit.min(state.nodes.len() - unheard.len());
+        let is_isolated = failed > limit.min(state.nodes.len() - silent_nodes.len());
         if now_ms - std::mem::replace(&mut self.last_round_ms, now_ms) > HEARTBEAT_TIMEOUT_MS || is_isolated {
             self.trusted_since_ms = now_ms;
         }
         let stranded = state.allocs.iter().filter(|(node, alloc)| {
-            !unheard.contains(node) && alloc.leases.iter().any(|token| is_stranded(state, *token, **node))
+            !silent_nodes.contains(node) && alloc.leases.iter().any(|token| is_stranded(state, *token, **node))
         });
         self.stranded_since_ms =
             stranded.map(|(node, _)| (*node, self.stranded_since_ms.get(node).copied().unwrap_or(now_ms))).collect();
-        let silent = unheard.iter().filter(|node| is_busy(node) && silence_ms(node).unwrap_or(now_ms) >= after_ms);
+        let silent = silent_nodes.iter().filter(|node| is_busy(node) && silence_ms(node).unwrap_or(now_ms) >= after_ms);
         let stranded = self.stranded_since_ms.iter().filter(|(_, since_ms)| now_ms - **since_ms >= after_ms);
         let due: Vec<NodeId> = silent.chain(stranded.map(|(node, _)| node)).copied().collect();
 
-        let mut decision = Decision { fence: Vec::new(), survivors: survivors(state, keeper, quorum, now_ms) };
+        let mut decision = Decision { fence: Vec::new(), survivors: survivors(state, lease_tracker, quorum, now_ms) };
         let recorded = state.nodes.iter().find(|(_, node)| node.value.fence_status == FenceStatus::Survived);
         let survivor = recorded.map(|(id, _)| id).or(decision.survivors.first()).copied();
         self.suspended.clear();
@@ -106,7 +106,7 @@ impl Policy {
                 Some(survivor) => Err(Refusal::Untrusted(state.node_name(survivor).to_owned())),
                 None if is_isolated => Err(Refusal::MassSilence),
                 None if last_ms.is_none() && self.last_call_ms.len() >= limit => Err(Refusal::RateLimit),
-                None if !unheard.contains(&node) && !has_only_unlisted(state, node) => Err(Refusal::InUse),
+                None if !silent_nodes.contains(&node) && !has_only_unlisted(state, node) => Err(Refusal::InUse),
                 None => self.check_call(state, quorum, node, now_ms),
             };
             if let Err(refusal) = allowed {
@@ -130,12 +130,12 @@ impl Policy {
     pub fn begin_test(
         &mut self,
         state: &State,
-        keeper: &LeaseTracker,
+        lease_tracker: &LeaseTracker,
         quorum: &Quorum,
         id: NodeId,
         now_ms: u64,
     ) -> Result<(), Refusal> {
-        let responding = state.nodes.get(&id).filter(|_| !keeper.unusable(state, now_ms).contains(&id));
+        let responding = state.nodes.get(&id).filter(|_| !lease_tracker.unusable(state, now_ms).contains(&id));
         let node = &responding.ok_or(Refusal::AlreadySilent)?.value;
         if node.admin == NodeAdmin::Ready || has_attempts(state, id) {
             return Err(Refusal::InUse);
@@ -169,8 +169,8 @@ fn is_safe_argument(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))
 }
 
-fn survivors(state: &State, keeper: &LeaseTracker, quorum: &Quorum, now_ms: u64) -> Vec<NodeId> {
-    let unheard = keeper.unusable(state, now_ms);
+fn survivors(state: &State, lease_tracker: &LeaseTracker, quorum: &Quorum, now_ms: u64) -> Vec<NodeId> {
+    let silent_nodes = lease_tracker.unusable(state, now_ms);
     let should_be_off = |node: &Node| match node.fence_status {
         FenceStatus::Fenced { epoch } => epoch == node.epoch || !quorum.is_single_host(state),
         FenceStatus::Unfenced | FenceStatus::Survived => false,
@@ -178,7 +178,7 @@ fn survivors(state: &State, keeper: &LeaseTracker, quorum: &Quorum, now_ms: u64)
     state
         .nodes
         .iter()
-        .filter(|(id, node)| should_be_off(&node.value) && !unheard.contains(id))
+        .filter(|(id, node)| should_be_off(&node.value) && !silent_nodes.contains(id))
         .map(|(id, _)| *id)
         .collect()
 }

@@ -5,22 +5,23 @@ use statemachine::{Command, JobId};
 
 use super::*;
 use crate::leader::fencing::{advice, confirmations};
-use crate::leader::world::{World, machine, one_gpu};
+use crate::leader::world::{World, new_node, one_gpu};
 
 /// The seconds and nodes of all calls. Nodes 1 to 5 are busy, and 6 is idle.
 fn calls(seconds: impl Iterator<Item = u64>, succeeds: bool, is_silent: impl Fn(u64, u32) -> bool) -> Vec<(u64, u32)> {
     let mut world = World::new();
     for n in 1..=6 {
-        let (node, _) = world.register(machine(&format!("n{n}"), n, 1));
+        let (node, _) = world.register(new_node(&format!("n{n}"), n, 1));
         let job = world.submit(one_gpu());
         assert!(n == 6 || world.place(job, &[node]).is_ok());
     }
-    let (mut keeper, mut policy, mut calls) = (LeaseTracker::new(&world.state, 0), Policy::default(), Vec::new());
+    let (mut lease_tracker, mut policy, mut calls) =
+        (LeaseTracker::new(&world.state, 0), Policy::default(), Vec::new());
     for second in seconds {
         for node in (1..=6).filter(|node| !is_silent(second, *node)) {
-            keeper.record_heartbeat(&world.state, NodeId(node), 1, second * 1_000);
+            lease_tracker.record_heartbeat(&world.state, NodeId(node), 1, second * 1_000);
         }
-        for node in policy.decide(&world.state, &keeper, &Quorum::default(), 45_000, second * 1_000).fence {
+        for node in policy.decide(&world.state, &lease_tracker, &Quorum::default(), 45_000, second * 1_000).fence {
             calls.push((second, node.0));
             if succeeds {
                 let tokens = world.state.allocs.get(&node).unwrap().leases.clone();
@@ -48,7 +49,7 @@ fn a_leader_that_was_isolated_or_frozen_waits_for_stragglers() {
 #[test]
 fn a_large_cluster_allows_for_the_jitter_of_its_agents() {
     let mut world = World::new();
-    let (silent, _) = world.register(machine("n1", 1, 1));
+    let (silent, _) = world.register(new_node("n1", 1, 1));
     let job = world.submit(one_gpu());
     world.place(job, &[silent]).unwrap();
     let (mut state, others) = (world.state.clone(), (2..=2_000).map(NodeId));
@@ -82,7 +83,7 @@ struct Site {
 }
 
 fn host(n: u8) -> RegisterNode {
-    RegisterNode { boot_id: [n; 16], ..machine(&format!("n{n}"), n, 2) }
+    RegisterNode { boot_id: [n; 16], ..new_node(&format!("n{n}"), n, 2) }
 }
 
 impl Site {

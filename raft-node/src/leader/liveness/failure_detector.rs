@@ -35,7 +35,7 @@ struct SilenceCache {
     until_ms: u64,
     /// Nodes to re-evaluate.
     stale: BTreeSet<NodeId>,
-    unheard: BTreeSet<NodeId>,
+    silent_nodes: BTreeSet<NodeId>,
     unusable: BTreeSet<NodeId>,
 }
 
@@ -76,12 +76,12 @@ impl FailureDetector {
     }
 
     #[cfg(test)]
-    fn is_unheard(&self, node: NodeId, epoch: u64, now_ms: u64) -> bool {
+    fn is_silent(&self, node: NodeId, epoch: u64, now_ms: u64) -> bool {
         !self.last.get(&node).is_some_and(|last| last.holds(epoch, now_ms))
     }
 
     pub(super) fn silent_nodes(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
-        self.silence(state, now_ms).unheard.clone()
+        self.silence(state, now_ms).silent_nodes.clone()
     }
 
     pub(super) fn unusable(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
@@ -104,12 +104,12 @@ impl FailureDetector {
 
 impl SilenceCache {
     fn of_no_machines() -> Self {
-        let (stale, unheard, unusable) = Default::default();
-        Self { nodes: Table::default(), from_ms: 0, until_ms: u64::MAX, stale, unheard, unusable }
+        let (stale, silent_nodes, unusable) = Default::default();
+        Self { nodes: Table::default(), from_ms: 0, until_ms: u64::MAX, stale, silent_nodes, unusable }
     }
 
     fn judge(&mut self, node: NodeId, last: Option<&LastHeartbeat>, now_ms: u64) {
-        self.unheard.remove(&node);
+        self.silent_nodes.remove(&node);
         self.unusable.remove(&node);
         let Some(record) = self.nodes.get(&node) else { return };
         let heard = last.filter(|last| last.holds(record.value.epoch, now_ms));
@@ -117,7 +117,7 @@ impl SilenceCache {
             self.until_ms = self.until_ms.min(last.holds_until_ms());
         } else {
             self.from_ms = now_ms;
-            self.unheard.insert(node);
+            self.silent_nodes.insert(node);
         }
         if !heard.is_some_and(|last| last.is_received) {
             self.unusable.insert(node);
@@ -131,14 +131,14 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::leader::world::{World, machine};
+    use crate::leader::world::{World, new_node};
 
     fn walked(detector: &FailureDetector, state: &State, now_ms: u64) -> [BTreeSet<NodeId>; 2] {
         let nodes = || state.nodes.iter().map(|(id, node)| (*id, node.value.epoch));
-        let is_unheard = |(id, epoch): &(NodeId, u64)| detector.is_unheard(*id, *epoch, now_ms);
-        let is_unusable = |node: &(NodeId, u64)| is_unheard(node) || !detector.last[&node.0].is_received;
+        let is_silent = |(id, epoch): &(NodeId, u64)| detector.is_silent(*id, *epoch, now_ms);
+        let is_unusable = |node: &(NodeId, u64)| is_silent(node) || !detector.last[&node.0].is_received;
         [
-            nodes().filter(is_unheard).map(|node| node.0).collect(),
+            nodes().filter(is_silent).map(|node| node.0).collect(),
             nodes().filter(is_unusable).map(|node| node.0).collect(),
         ]
     }
@@ -152,10 +152,10 @@ mod tests {
             let (mut known, mut states) = (Vec::new(), vec![world.state.clone()]);
             for _ in 0..400 {
                 match random.random_range(0..20) {
-                    _ if known.is_empty() => known.push(world.register(machine("n1", 1, 1))),
+                    _ if known.is_empty() => known.push(world.register(new_node("n1", 1, 1))),
                     0 => {
                         let number = random.random_range(1..6);
-                        known.push(world.register(machine(&format!("n{number}"), number, 1)));
+                        known.push(world.register(new_node(&format!("n{number}"), number, 1)));
                         states.push(world.state.clone());
                     }
                     1 => now_ms = now_ms.saturating_sub(HEARTBEAT_TIMEOUT_MS / 4),
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn nodes_are_not_rescanned_before_the_earliest_possible_timeout() {
         let (mut world, mut detector) = (World::new(), FailureDetector::default());
-        let (node, epoch) = world.register(machine("n1", 1, 1));
+        let (node, epoch) = world.register(new_node("n1", 1, 1));
         detector.record_heartbeat(node, epoch, 5);
         assert_eq!(detector.silent_nodes(&world.state, 5), BTreeSet::new());
         // Only a re-evaluation would notice this change.

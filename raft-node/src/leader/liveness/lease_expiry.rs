@@ -252,7 +252,7 @@ impl LeaseTracker {
 
     fn overdue(&mut self, state: &State, now_ms: u64, cluster_now_ms: u64) -> Vec<Command> {
         let start_timeout_ms = state.meta.settings.start_timeout_ms;
-        let unheard = std::cell::LazyCell::new(|| self.detector.unusable(state, now_ms));
+        let silent_nodes = std::cell::LazyCell::new(|| self.detector.unusable(state, now_ms));
         let mut commands = Vec::new();
         for (token, lease) in state.leases.iter().filter(|(_, lease)| lease.value.verdict.is_none()) {
             let lease = &lease.value;
@@ -270,9 +270,9 @@ impl LeaseTracker {
                     if spec.limit_ms == 0 || cluster_now_ms <= end_ms {
                         continue;
                     }
-                    // A machine that fell silent may have died before the limit: then the attempt is lost, not timed out.
-                    // If the machine lives, its shim ends the attempt in time and reports that.
-                    if lease.parts.iter().any(|part| unheard.contains(&part.node)) {
+                    // A node that fell silent may have died before the limit: then the attempt is lost, not timed out.
+                    // If the node lives, its shim ends the attempt in time and reports that.
+                    if lease.parts.iter().any(|part| silent_nodes.contains(&part.node)) {
                         continue;
                     }
                     DueCause::TimeLimit

@@ -6,7 +6,7 @@ use statemachine::record::{ExitCause, KillStrength, Session};
 use super::*;
 use crate::leader::agents::desired_set::desired;
 
-use crate::leader::world::{self, World, ended, job, machine, on_nodes, one_gpu};
+use crate::leader::world::{self, World, ended, job, new_node, on_nodes, one_gpu};
 
 /// TTL of the jobs in these tests.
 const TTL_MS: u64 = 10_000;
@@ -24,7 +24,7 @@ struct Site {
 
 impl Site {
     fn new() -> Self {
-        Self::on(machine("n1", 1, 1))
+        Self::on(new_node("n1", 1, 1))
     }
 
     fn on(machine: statemachine::command::RegisterNode) -> Self {
@@ -115,8 +115,8 @@ fn a_proposed_end_is_proposed_again_until_it_is_applied() {
 #[test]
 fn expiry_of_one_part_stops_extensions_for_the_whole_gang() {
     let mut world = World::new();
-    let (one, _) = world.register(machine("n1", 1, 1));
-    let (two, epoch) = world.register(machine("n2", 2, 1));
+    let (one, _) = world.register(new_node("n1", 1, 1));
+    let (two, epoch) = world.register(new_node("n2", 2, 1));
     let gang = world.submit(job(on_nodes(2).gpus(1)));
     world.place(gang, &[one, two]).unwrap();
     let mut tracker = LeaseTracker::new(&world.state, 0);
@@ -128,7 +128,7 @@ fn expiry_of_one_part_stops_extensions_for_the_whole_gang() {
 #[test]
 fn an_ack_extends_only_leases_that_are_live_on_the_node() {
     let mut site = Site::new();
-    let (other, epoch) = site.world.register(machine("n2", 2, 1));
+    let (other, epoch) = site.world.register(new_node("n2", 2, 1));
     assert_eq!(site.tracker.answer(&site.world.state, other, epoch), HeartbeatResponse::Extend(vec![]));
     assert_eq!(site.extended(), vec![site.token]);
     site.start();
@@ -198,7 +198,7 @@ fn after_a_restore_an_agent_is_superseded_only_if_another_has_registered() {
     let answer = |site: &Site| site.tracker.answer(&site.world.state, site.node, site.epoch);
     // No newer agent has registered: the epoch is from before the restore.
     assert!(matches!(answer(&site), HeartbeatResponse::Reregister { superseded: false, .. }), "{:?}", answer(&site));
-    let machine = world::machine("n1", 1, 4);
+    let machine = world::new_node("n1", 1, 4);
     let (node, _) = site.world.register(machine);
     assert_eq!(node, site.node);
     assert!(matches!(answer(&site), HeartbeatResponse::Reregister { superseded: true, .. }), "{:?}", answer(&site));
@@ -208,7 +208,7 @@ fn after_a_restore_an_agent_is_superseded_only_if_another_has_registered() {
 fn a_part_missing_from_a_registration_expires_after_its_ttl() {
     let mut site = Site::new();
     site.start();
-    let (_, epoch) = site.world.register(machine("n1", 1, 1));
+    let (_, epoch) = site.world.register(new_node("n1", 1, 1));
     site.epoch = epoch;
     assert_eq!(site.due(20_000), vec![]);
     for now_ms in [20_001, 30_000, 20_000 + MAX_SILENCE_MS] {
@@ -221,7 +221,7 @@ fn a_part_missing_from_a_registration_expires_after_its_ttl() {
 
 #[test]
 fn a_stuck_part_is_neither_extended_nor_proposed_again() {
-    let mut weak = machine("n1", 1, 1);
+    let mut weak = new_node("n1", 1, 1);
     weak.kill = KillStrength::Weak;
     let mut site = Site::on(weak);
     site.start();
@@ -271,7 +271,7 @@ fn fetching_an_image_suspends_the_start_timeout() {
 #[test]
 fn the_leader_enforces_a_time_limit_only_when_the_shim_is_late() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     let mut limited = one_gpu();
     limited.spec.limit_ms = 30_000;
     let grace_ms = limited.spec.kill_grace_ms;
@@ -308,10 +308,10 @@ fn a_session_expires_a_ttl_after_its_newest_keepalive() {
 #[test]
 fn a_node_is_schedulable_only_while_it_sends_heartbeats() {
     let mut site = Site::new();
-    let (idle, epoch) = site.world.register(machine("n2", 2, 1));
-    let unheard = |site: &Site, now_ms| site.tracker.silent_nodes(&site.world.state, now_ms);
-    assert_eq!(unheard(&site, HEARTBEAT_TIMEOUT_MS), BTreeSet::from([idle]), "never heard in this term");
-    assert_eq!(unheard(&site, HEARTBEAT_TIMEOUT_MS + 1), BTreeSet::from([site.node, idle]));
+    let (idle, epoch) = site.world.register(new_node("n2", 2, 1));
+    let silent_nodes = |site: &Site, now_ms| site.tracker.silent_nodes(&site.world.state, now_ms);
+    assert_eq!(silent_nodes(&site, HEARTBEAT_TIMEOUT_MS), BTreeSet::from([idle]), "never heard in this term");
+    assert_eq!(silent_nodes(&site, HEARTBEAT_TIMEOUT_MS + 1), BTreeSet::from([site.node, idle]));
     let unusable = site.tracker.unusable(&site.world.state, 1);
     assert_eq!(
         unusable,
@@ -320,5 +320,5 @@ fn a_node_is_schedulable_only_while_it_sends_heartbeats() {
     );
     assert!(site.tracker.record_heartbeat(&site.world.state, idle, epoch, HEARTBEAT_TIMEOUT_MS + 1));
     assert!(!site.tracker.record_heartbeat(&site.world.state, idle, epoch, HEARTBEAT_TIMEOUT_MS + 2));
-    assert_eq!(unheard(&site, HEARTBEAT_TIMEOUT_MS + 2), BTreeSet::from([site.node]));
+    assert_eq!(silent_nodes(&site, HEARTBEAT_TIMEOUT_MS + 2), BTreeSet::from([site.node]));
 }

@@ -71,7 +71,8 @@ impl Lender {
             let heard_ms = self.heard.get(&partner.cluster).map_or(0, |(_, at_ms)| *at_ms);
             let mut loans = Vec::new();
             for (_, job, loan) in state.loans_to(partner.cluster) {
-                let Some(bound_ms) = job.spec.abroad().map(|it| it.return_after_ms).filter(|ms| *ms > 0) else {
+                let Some(bound_ms) = job.spec.federation_policy().map(|it| it.return_after_ms).filter(|ms| *ms > 0)
+                else {
                     continue;
                 };
                 let since_ms = known.get(&loan.id).copied().unwrap_or(now_ms);

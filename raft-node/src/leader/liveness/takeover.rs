@@ -34,13 +34,13 @@ impl Takeover {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::leader::world::{World, machine, one_gpu};
+    use crate::leader::world::{World, new_node, one_gpu};
 
     #[test]
     fn a_takeover_lasts_while_many_short_leases_await_renewal() {
         let mut world = World::new();
         let [short, _long] = [(1, MAX_URGENT_TTL_MS), (2, MAX_URGENT_TTL_MS + 1)].map(|(number, ttl_ms)| {
-            let (node, _) = world.register(machine(&format!("n{number}"), number, 1));
+            let (node, _) = world.register(new_node(&format!("n{number}"), number, 1));
             let mut submit = one_gpu();
             submit.spec.lease_ttl_ms = ttl_ms;
             let job = world.submit(submit);

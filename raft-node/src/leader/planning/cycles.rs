@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use scheduling::plan::{Limits, Memory, Plan};
+use scheduling::plan::{Carryover, Limits, Plan};
 use scheduling::queue::fair_share::Position;
 
 use crate::leader::rate_limiter::RateLimiter;
@@ -50,7 +50,7 @@ pub struct Cycles {
 /// How the last cycle ended.
 enum LastCycle {
     Complete,
-    /// It scanned only the front of the queue, so it left the planner's memory and scan position unchanged.
+    /// It scanned only the front of the queue, so it left the planner's carryover and scan position unchanged.
     Front,
     /// It reached a step or placement limit.
     Unfinished {
@@ -86,14 +86,14 @@ impl Cycles {
         if self.cooldown_until.is_some() { self.limits.for_queue_front(self.front) } else { self.limits.clone() }
     }
 
-    /// The planner's memory from the last cycle that was not front-only.
-    pub fn memory(&self) -> Arc<Memory> {
-        self.limits.memory.clone()
+    /// The planner's carryover from the last cycle that was not front-only.
+    pub fn carryover(&self) -> Arc<Carryover> {
+        self.limits.carryover.clone()
     }
 
-    /// Clears the planner's memory, since the usage that it records will be stale when the next job arrives.
+    /// Clears the planner's carryover, since the usage that it records will be stale when the next job arrives.
     pub fn queue_is_empty(&mut self) {
-        self.limits.memory = Arc::default();
+        self.limits.carryover = Arc::default();
     }
 
     /// Whether the last cycle scanned the whole queue quickly.
@@ -107,7 +107,7 @@ impl Cycles {
     }
 
     /// Records a cycle that ended at `now`, with its plan's `memory`.
-    pub fn planned(&mut self, plan: &Plan, memory: Arc<Memory>, cost: Cost, now: Duration) {
+    pub fn planned(&mut self, plan: &Plan, carryover: Arc<Carryover>, cost: Cost, now: Duration) {
         // A cycle during a cooldown can be long too: on many nodes, a few jobs cost many steps.
         if self.cooldown_until.is_some() || !cost.is_long {
             self.pace.add_delay(cost.took * PAUSE_FACTOR, now);
@@ -118,7 +118,7 @@ impl Cycles {
         }
         self.cooldown_until = cost.is_long.then(|| now + cost.took * PAUSE_FACTOR);
         self.is_quick = !cost.is_long && !plan.unfinished;
-        self.limits.memory = memory;
+        self.limits.carryover = carryover;
         self.last = match plan.unfinished {
             true => LastCycle::Unfinished {
                 reached: plan.reached.clone(),

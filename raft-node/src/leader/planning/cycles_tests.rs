@@ -57,7 +57,7 @@ fn the_front_of_a_long_queue_is_planned_between_full_cycles() {
 #[test]
 fn the_planner_takes_at_most_half_a_core() {
     for whole in [100, MAX_QUICK_STEPS, MAX_QUICK_STEPS + 1, 40_000, 400_000] {
-        // Few jobs on many machines: the front is the whole queue.
+        // Few jobs on many nodes: the front is the whole queue.
         let fronts = [1, whole / 100, whole / 2, whole].map(unfinished).into_iter().chain([complete(whole)]);
         for front in fronts {
             let seen = under_load(&front, &complete(whole));
@@ -96,11 +96,11 @@ fn an_unfinished_cycle_is_continued_unless_its_placements_ended_it() {
 
 #[test]
 fn a_front_only_cycle_keeps_the_planners_memory() {
-    let (mut cycles, memory) = (Cycles::new(MAX_FRONT_JOBS), Arc::<Memory>::default());
+    let (mut cycles, carryover) = (Cycles::new(MAX_FRONT_JOBS), Arc::<Carryover>::default());
     let whole = complete(400_000);
-    cycles.planned(&whole, memory.clone(), Cost::from_plan(&whole, took(&whole)), Duration::ZERO);
+    cycles.planned(&whole, carryover.clone(), Cost::from_plan(&whole, took(&whole)), Duration::ZERO);
     end(&mut cycles, &unfinished(2_000), 0, MS);
-    assert!(Arc::ptr_eq(&cycles.limits().memory, &memory));
+    assert!(Arc::ptr_eq(&cycles.limits().carryover, &carryover));
     cycles.queue_is_empty();
-    assert!(!Arc::ptr_eq(&cycles.memory(), &memory));
+    assert!(!Arc::ptr_eq(&cycles.carryover(), &carryover));
 }

@@ -1,4 +1,4 @@
-//! The planning loop: wakes when a change could let a job start, plans on an O(1) snapshot, and proposes the plan.
+//! The planning loop: wakes when a change could let a job start, plans on an O(1) clone, and proposes the plan.
 //! Policy never runs inside apply, so a slow plan can't stall the log; apply checks every placement again.
 //!
 //! While few jobs wait, it also plans on the preview of an entry, and the plan then travels in that entry.
@@ -58,7 +58,7 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
                 match next_action(&context, &mut settled) {
                     NextAction::Empty => {
                         cycles.queue_is_empty();
-                        context.set_planned(cycles.memory());
+                        context.set_planned(cycles.carryover());
                         continue;
                     }
                     NextAction::Settled => continue,
@@ -66,22 +66,22 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
                 }
             }
         };
-        let unheard = context.unusable(&state);
+        let silent_nodes = context.unusable(&state);
         let began = Instant::now();
         let mut within = cycles.limits();
         let begins = std::mem::take(&mut is_new);
         let planned = tokio::task::spawn_blocking(move || {
             if begins {
-                within.memory = recall(&state, &mut cache, &unheard);
+                within.carryover = recall(&state, &mut cache, &silent_nodes);
             }
-            let plan = plan(&state, &mut cache, &within, &unheard);
-            let memory = plan.memory(&state);
-            let settled = SettledPlan::after(&plan, &within, &state, unheard);
-            (plan, cache, settled, memory)
+            let plan = plan(&state, &mut cache, &within, &silent_nodes);
+            let carryover = plan.carryover(&state);
+            let settled = SettledPlan::after(&plan, &within, &state, silent_nodes);
+            (plan, cache, settled, carryover)
         })
         .await;
         let took = began.elapsed();
-        let Ok((plan, kept, nothing_more, memory)) = planned else {
+        let Ok((plan, kept, nothing_more, carryover)) = planned else {
             tracing::error!("the planner panicked; restarting it with an empty cache");
             (cache, waits) = (Cache::default(), false);
             cycles.failed();
@@ -92,8 +92,8 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
         cache = kept;
         // The real entry may have other revisions than its preview.
         settled = nothing_more.filter(|_| preview.is_none());
-        cycles.planned(&plan, memory, Cost::from_plan(&plan, took), clock.elapsed());
-        context.set_planned(cycles.memory());
+        cycles.planned(&plan, carryover, Cost::from_plan(&plan, took), clock.elapsed());
+        context.set_planned(cycles.carryover());
         // Placements go first: preemptions were planned on top of them.
         let accepted = propose(&context, plan.commands()).await + preempt(&context, plan.preempts).await;
         waits = cycles.applied(accepted);

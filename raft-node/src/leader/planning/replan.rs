@@ -21,7 +21,7 @@ pub struct SettledPlan {
     claims: Table<TaskKey, Claim>,
     /// The expected free capacity of nodes with new placements, until those are applied.
     left: BTreeMap<NodeId, FreeCapacity>,
-    unheard: BTreeSet<NodeId>,
+    silent_nodes: BTreeSet<NodeId>,
     /// Shapes that fit nowhere.
     waiting: BTreeSet<Shape>,
     /// For shapes that fit only on resources held for another task: each tenant's first blocked job.
@@ -52,7 +52,7 @@ impl FirstBlocked {
     }
 }
 
-/// What is free on a machine, and how many leases it holds.
+/// What is free on a node, and how many leases it holds.
 #[derive(PartialEq, Eq)]
 struct FreeCapacity {
     gpus: u128,
@@ -91,7 +91,7 @@ impl FreeCapacity {
 
 impl SettledPlan {
     /// `None` when the cycle was not complete, preempts jobs, or keeps room for tasks that are not in the queue.
-    pub fn after(plan: &Plan, limits: &Limits, state: &State, unheard: BTreeSet<NodeId>) -> Option<Self> {
+    pub fn after(plan: &Plan, limits: &Limits, state: &State, silent_nodes: BTreeSet<NodeId>) -> Option<Self> {
         if plan.unfinished || limits.after.is_some() || !plan.preempts.is_empty() || plan.has_returning {
             return None;
         }
@@ -125,7 +125,7 @@ impl SettledPlan {
             allocs: state.allocs.clone(),
             claims: state.claims.clone(),
             left,
-            unheard,
+            silent_nodes,
             waiting,
             until_ms: expires_ms.min(plan.preempts_from.unwrap_or(u64::MAX)),
             barred,
@@ -139,11 +139,11 @@ impl SettledPlan {
         clock_ms < self.until_ms
     }
 
-    /// False as soon as a machine changed, a shape waits that the cycle did not look at, or the order may have changed.
-    pub fn still_holds(&mut self, state: &State, unheard: &BTreeSet<NodeId>) -> bool {
+    /// False as soon as a node changed, a shape waits that the cycle did not look at, or the order may have changed.
+    pub fn still_holds(&mut self, state: &State, silent_nodes: &BTreeSet<NodeId>) -> bool {
         if state.meta.policy != self.policy
             || !self.is_valid_at(state.meta.clock_ms)
-            || *unheard != self.unheard
+            || *silent_nodes != self.silent_nodes
             || !state.nodes.is_same(&self.nodes)
             || !state.claims.is_same(&self.claims)
             || !self.has_left(&state.allocs)
@@ -166,7 +166,7 @@ impl SettledPlan {
         !may_start
     }
 
-    /// Whether the machines hold exactly what they held before plus what the cycle placed.
+    /// Whether the nodes hold exactly what they held before plus what the cycle placed.
     fn has_left(&mut self, now: &Table<NodeId, Alloc>) -> bool {
         if now.is_same(&self.allocs) {
             return self.left.is_empty();

@@ -5,16 +5,16 @@ use scheduling::plan::{Cache, plan};
 use statemachine::command::{PartReport, SetPolicy, SetPriority, SubmitJob, TaskPlacement, UpdateJob};
 use statemachine::{Command, JobId};
 
-use crate::leader::world::{World, ended, gpus, job, machine, one_gpu};
+use crate::leader::world::{World, ended, gpus, job, new_node, one_gpu};
 
 fn limited(submit: SubmitJob, priority: i32, limit_ms: u64) -> SubmitJob {
     SubmitJob { spec: JobSpec { limit_ms, priority, ..submit.spec.clone() }, ..submit }
 }
 
-/// Half of a machine is taken. One job waits for the whole machine, and another for the half that is kept for it.
+/// Half of a node is taken. One job waits for the whole node, and another for the half that is kept for it.
 fn world() -> (World, JobId) {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = world.register(new_node("n1", 1, 2));
     let first = world.submit(limited(one_gpu(), 0, 60_000));
     world.place(first, &[node]).expect("it fits");
     let whole = world.submit(limited(job(gpus(2)), 0, 60_000));
@@ -23,10 +23,10 @@ fn world() -> (World, JobId) {
 }
 
 fn settle(world: &World) -> SettledPlan {
-    let unheard = BTreeSet::new();
-    let plan = plan(&world.state, &mut Cache::default(), &Limits::default(), &unheard);
+    let silent_nodes = BTreeSet::new();
+    let plan = plan(&world.state, &mut Cache::default(), &Limits::default(), &silent_nodes);
     assert_eq!((plan.places.len(), plan.planned_starts.len()), (0, 1));
-    SettledPlan::after(&plan, &Limits::default(), &world.state, unheard).expect("a complete cycle")
+    SettledPlan::after(&plan, &Limits::default(), &world.state, silent_nodes).expect("a complete cycle")
 }
 
 fn holds(settled: &mut SettledPlan, world: &World) -> bool {
@@ -82,10 +82,10 @@ fn a_plan_with_a_planned_start_expires_after_its_ttl() {
     assert!(!holds(&mut settled, &world), "the waiting jobs may stand in another order");
 }
 
-/// Three jobs of one GPU each, and a machine with two.
+/// Three jobs of one GPU each, and a node with two.
 fn full() -> (World, SettledPlan, Vec<TaskPlacement>) {
     let mut world = World::new();
-    world.register(machine("n1", 1, 2));
+    world.register(new_node("n1", 1, 2));
     for _ in 0..3 {
         world.submit(one_gpu());
     }
@@ -119,11 +119,11 @@ fn a_rejected_placement_or_a_new_node_triggers_a_replan() {
 
     let (mut world, mut settled, places) = full();
     world.plan(places);
-    world.register(machine("n2", 2, 2));
+    world.register(new_node("n2", 2, 2));
     assert!(!holds(&mut settled, &world), "a machine came");
 }
 
-/// A machine runs a job that may be preempted after `min_run_ms`, and an urgent job waits for it.
+/// A node runs a job that may be preempted after `min_run_ms`, and an urgent job waits for it.
 fn urgent(min_run_ms: u64) -> World {
     let mut world = World::new();
     world.run(Command::SetPolicy(Box::new(SetPolicy { min_run_ms: Some(min_run_ms), ..SetPolicy::default() })));
@@ -132,7 +132,7 @@ fn urgent(min_run_ms: u64) -> World {
             SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible: !preempts };
         world.run(Command::SetPriority(set));
     }
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = world.register(new_node("n1", 1, 2));
     let of = |class: &str| SubmitJob { priority_class: class.into(), ..job(gpus(2)) };
     let low = world.submit(of("low"));
     world.place(low, &[node]).expect("it fits");
@@ -182,7 +182,7 @@ fn the_planner_sleeps_during_a_preemption_and_wakes_after_it() {
 fn a_retry_that_avoids_a_node_does_not_block_other_jobs_of_its_shape() {
     let mut world = World::new();
     let [_, (node, token)] = [("n1", 1), ("n2", 2)].map(|(name, seed)| {
-        let (node, _) = world.register(machine(name, seed, 1));
+        let (node, _) = world.register(new_node(name, seed, 1));
         let job = world.submit(limited(one_gpu(), 0, 60_000));
         (node, world.place(job, &[node]).expect("it fits"))
     });
@@ -196,7 +196,7 @@ fn a_retry_that_avoids_a_node_does_not_block_other_jobs_of_its_shape() {
 #[test]
 fn a_change_without_an_event_is_planned_when_the_result_expires() {
     let (mut world, mut sweep) = (World::new(), one_gpu());
-    let (node, _) = world.register(machine("n1", 1, 1));
+    let (node, _) = world.register(new_node("n1", 1, 1));
     sweep.spec.terms.get_or_insert_default().array =
         Some(statemachine::record::Array { ranges: vec![(0, 0)], throttle: 0 });
     sweep.spec.retry.max = 1;

@@ -181,7 +181,7 @@ impl<'a> Gaps<'a> {
         let state = state.with_leases_freed(&tokens.collect::<Vec<_>>());
 
         let Inputs { limits, silent, .. } = *self.inputs;
-        let forecast = Forecast::after(&state, self.cache, silent, MAX_FORECAST_STEPS, Some(limits.memory.clone()));
+        let forecast = Forecast::after(&state, self.cache, silent, MAX_FORECAST_STEPS, Some(limits.carryover.clone()));
         let is_delayed = |job: &JobId| match forecast.start(TaskKey::only(*job)) {
             Start::Now => false,
             Start::At(start_ms) => start_ms > state.meta.clock_ms + HOLD_MS,

@@ -57,7 +57,7 @@ fn decide(context: &LeaderContext, controller: &mut Controller) -> Vec<Command> 
     context.demand().expect(replicas, now_ms);
     let demand = context.demand().clone();
     let (silent, unusable) = (context.silent_nodes(&state), context.unusable(&state));
-    let limits = Limits { memory: context.planner_memory().unwrap_or_default(), ..Limits::for_leader() };
+    let limits = Limits { carryover: context.planner_carryover().unwrap_or_default(), ..Limits::for_leader() };
     controller
         .decide(&state, &Inputs { now_ms, demand: &demand, silent: &silent, unusable: &unusable, limits: &limits })
 }

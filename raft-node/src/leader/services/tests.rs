@@ -143,7 +143,7 @@ impl Lab {
             }
         }
         let plan = scheduling::plan(&world.state, &mut self.cache, limits, unusable);
-        (self.limits.memory, self.planned_starts) = (plan.memory(&world.state), plan.planned_starts);
+        (self.limits.carryover, self.planned_starts) = (plan.carryover(&world.state), plan.planned_starts);
         for place in plan.places {
             let nodes: Vec<NodeId> = place.parts.iter().map(|part| part.node).collect();
             let token = world.plan(vec![place]).remove(0).unwrap();

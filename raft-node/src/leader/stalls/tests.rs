@@ -36,7 +36,7 @@ impl Gang {
     fn start(site_ms: u64, submit: SubmitJob) -> Self {
         let mut world = World::new();
         assert_eq!(World::code(&world.run(site_default(site_ms))), None);
-        let nodes = [("a", 1), ("b", 2)].map(|(name, seed)| world.register(machine(name, seed, 1)).0);
+        let nodes = [("a", 1), ("b", 2)].map(|(name, seed)| world.register(new_node(name, seed, 1)).0);
         let job = world.submit(submit);
         let token = world.place(job, &nodes).unwrap();
         for report in [PartReport::Prepared { port: 1 }, PartReport::Started { port: 1 }] {
@@ -156,7 +156,7 @@ fn the_stall_flag_adapts_to_the_jobs_pauses_and_survives_an_election() {
 fn jobs_that_fall_silent_together_get_more_time_and_a_free_restart() {
     let (mut world, mut detector) = (World::new(), StallDetector::default());
     world.run(site_default(MINUTE));
-    let (node, _) = world.register(machine("a", 1, 2));
+    let (node, _) = world.register(new_node("a", 1, 2));
     let jobs = [(); 2].map(|()| world.submit(one_gpu()));
     let tokens = jobs.map(|job| world.place(job, &[node]).unwrap());
     tokens.iter().for_each(|token| world.report(node, *token, PartReport::Started { port: 1 }).unwrap());

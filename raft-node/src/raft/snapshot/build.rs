@@ -21,12 +21,12 @@ const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Writes a snapshot of the state at the moment when the writing begins.
 pub struct Builder {
     shared: Arc<Shared>,
-    mender: RepairerSlot,
+    repairer: RepairerSlot,
 }
 
 impl Builder {
-    pub fn new(shared: Arc<Shared>, mender: RepairerSlot) -> Self {
-        Self { shared, mender }
+    pub fn new(shared: Arc<Shared>, repairer: RepairerSlot) -> Self {
+        Self { shared, repairer }
     }
 }
 
@@ -43,7 +43,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             };
             let Some(bucket) = error.damaged_bucket() else { return Err(io::Error::other(error)) };
             tracing::warn!(%error, "a snapshot is waiting for the repair of damaged history");
-            if let Err(why) = self.mender.repair(bucket).await {
+            if let Err(why) = self.repairer.repair(bucket).await {
                 tracing::error!(%error, %why, "snapshots and log compaction are paused until this history is repaired");
                 tokio::time::sleep(REPAIR_RETRY_DELAY).await;
             }

@@ -18,12 +18,12 @@ use crate::runtime::blocking;
 
 pub struct StateMachine {
     shared: Arc<Shared>,
-    mender: RepairerSlot,
+    repairer: RepairerSlot,
 }
 
 impl StateMachine {
-    pub fn new(shared: Arc<Shared>, mender: RepairerSlot) -> Self {
-        Self { shared, mender }
+    pub fn new(shared: Arc<Shared>, repairer: RepairerSlot) -> Self {
+        Self { shared, repairer }
     }
 }
 
@@ -55,7 +55,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder::new(self.shared.clone(), self.mender.clone())
+        Builder::new(self.shared.clone(), self.repairer.clone())
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFiles) -> io::Result<()> {

@@ -39,15 +39,15 @@ pub enum RepairError {
 pub struct RepairerSlot(Arc<OnceLock<HistoryRepairer>>);
 
 impl RepairerSlot {
-    pub fn set(&self, mender: HistoryRepairer) {
+    pub fn set(&self, repairer: HistoryRepairer) {
         // A replica sets its repairer only once.
-        let _ = self.0.set(mender);
+        let _ = self.0.set(repairer);
     }
 
     /// See [`HistoryRepairer::repair`].
     pub async fn repair(&self, bucket: u32) -> Result<(), RepairError> {
         match self.0.get() {
-            Some(mender) => mender.repair(bucket).await,
+            Some(repairer) => repairer.repair(bucket).await,
             None => Err(RepairError::Internal("the replica is starting".to_owned())),
         }
     }

@@ -30,8 +30,8 @@ pub enum Verdict {
 }
 
 /// Judges a claim of `process` to be a replica, by what answers at that replica's known address and at the claimed one.
-pub fn evaluate_claim(at_noted: ProbeResult, at_claimed: ProbeResult, process: u64) -> Verdict {
-    match (at_noted, at_claimed) {
+pub fn evaluate_announcement(at_noted: ProbeResult, at_announced: ProbeResult, process: u64) -> Verdict {
+    match (at_noted, at_announced) {
         (ProbeResult::Replica(other), _) if other != process => Verdict::Taken,
         (_, ProbeResult::Replica(there)) if there == process => Verdict::Moves,
         _ => Verdict::Stays,
@@ -136,17 +136,17 @@ mod tests {
     #[test]
     fn a_replicas_address_changes_only_if_no_other_process_has_its_id() {
         let (mine, other) = (ProbeResult::Replica(7), ProbeResult::Replica(8));
-        assert_eq!(evaluate_claim(ProbeResult::Nothing, mine, 7), Verdict::Moves);
-        assert_eq!(evaluate_claim(mine, mine, 7), Verdict::Moves, "one process at two addresses");
-        assert_eq!(evaluate_claim(other, mine, 7), Verdict::Taken, "a copy beside its original");
-        assert_eq!(evaluate_claim(ProbeResult::Replica(0), mine, 7), Verdict::Taken, "... of an older program");
+        assert_eq!(evaluate_announcement(ProbeResult::Nothing, mine, 7), Verdict::Moves);
+        assert_eq!(evaluate_announcement(mine, mine, 7), Verdict::Moves, "one process at two addresses");
+        assert_eq!(evaluate_announcement(other, mine, 7), Verdict::Taken, "a copy beside its original");
+        assert_eq!(evaluate_announcement(ProbeResult::Replica(0), mine, 7), Verdict::Taken, "... of an older program");
         assert_eq!(
-            evaluate_claim(ProbeResult::Nothing, ProbeResult::Nothing, 7),
+            evaluate_announcement(ProbeResult::Nothing, ProbeResult::Nothing, 7),
             Verdict::Stays,
             "it can't be reached where it says"
         );
-        assert_eq!(evaluate_claim(ProbeResult::Nothing, other, 7), Verdict::Stays, "another one is there");
-        assert_eq!(evaluate_claim(mine, ProbeResult::Nothing, 7), Verdict::Stays);
+        assert_eq!(evaluate_announcement(ProbeResult::Nothing, other, 7), Verdict::Stays, "another one is there");
+        assert_eq!(evaluate_announcement(mine, ProbeResult::Nothing, 7), Verdict::Stays);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::address_book::{ProbeResult, Verdict, evaluate_claim, names_a_place};
+use super::address_book::{ProbeResult, Verdict, evaluate_announcement, names_a_place};
 use super::client_port_probe::PortProbes;
 use super::pool::Pool;
 use crate::data_dir::identity::{DataDir, IdentityError};
@@ -179,12 +179,12 @@ impl PeerDiscovery {
         if process.is_some_and(|process| self.pool.with_book(|book| book.is_settled(id, process, claimed))) {
             return IntroductionReply { reached: true, ..Default::default() };
         }
-        let (at_noted, at_claimed) = self.look(id, &noted, claimed).await;
-        let process = process.unwrap_or(match at_claimed {
+        let (at_noted, at_announced) = self.look(id, &noted, claimed).await;
+        let process = process.unwrap_or(match at_announced {
             ProbeResult::Replica(process) => process,
             ProbeResult::Nothing => 0,
         });
-        let verdict = evaluate_claim(at_noted, at_claimed, process);
+        let verdict = evaluate_announcement(at_noted, at_announced, process);
         if verdict == Verdict::Taken {
             tracing::error!(
                 replica = id,
@@ -248,11 +248,11 @@ impl PeerDiscovery {
             let found = at_noted.await;
             return (found, found);
         }
-        let at_claimed = async {
+        let at_announced = async {
             let named = names_a_place(&claimed.peer_addr) && names_a_place(&claimed.api_addr);
             if named { probe(&self.pool, id, &claimed.peer_addr).await } else { ProbeResult::Nothing }
         };
-        tokio::join!(at_noted, at_claimed)
+        tokio::join!(at_noted, at_announced)
     }
 
     /// Index of the committed membership, if the replica is not in it, nor in a newer one.

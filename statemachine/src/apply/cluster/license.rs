@@ -49,18 +49,18 @@ fn is_device(state: &State, name: &str) -> bool {
 
 /// Separates licenses from node devices, which a submission lists together. Refuses NOT_FOUND for any other name.
 pub(crate) fn split_licenses_from_devices(state: &State, spec: &mut JobSpec) -> Result<(), Rejection> {
-    let Some(machines) = spec.shape.machines.as_mut().filter(|machines| !machines.devices.is_empty()) else {
+    let Some(nodes) = spec.shape.node_selector.as_mut().filter(|nodes| !nodes.devices.is_empty()) else {
         return Ok(());
     };
-    let requested = std::mem::take(&mut machines.devices);
+    let requested = std::mem::take(&mut nodes.devices);
     let is_license = |(name, _): &(String, u32)| state.meta.licenses.contains_key(name);
     let (licenses, devices): (Counts, Counts) = requested.into_iter().partition(is_license);
     if let Some(name) = devices.keys().find(|name| !is_device(state, name)) {
         return Err(unknown(state, name));
     }
-    machines.devices = devices;
-    if machines.is_empty() {
-        spec.shape.machines = None;
+    nodes.devices = devices;
+    if nodes.is_empty() {
+        spec.shape.node_selector = None;
     }
     if !licenses.is_empty() {
         spec.terms.get_or_insert_default().licenses = licenses;

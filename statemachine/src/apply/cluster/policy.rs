@@ -11,7 +11,7 @@ use crate::settings::{Planning, UNLIMITED_LEASE_TTL_MS};
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::State;
 
-/// Planned starts per pool; each costs the planner a look at every machine.
+/// Planned starts per pool; each costs the planner a look at every node.
 pub(crate) const MAX_PLANNED_STARTS: u32 = 64;
 /// The shortest waiting time after which a task may be raised, in ms.
 pub(crate) const MIN_AGING_DELAY_MS: u64 = 60_000;

@@ -20,8 +20,8 @@ use crate::text::clip;
 const MAX_FILED_RESULTS: usize = 20_000;
 
 pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intake: &Intake) {
-    let Some(home) = state.home_in(name, intake.life).map(|home| home.cluster) else { return };
-    hear_life(state, ctx, name, intake.life);
+    let Some(home) = state.home_in(name, intake.generation).map(|home| home.cluster) else { return };
+    note_home_generation(state, ctx, name, intake.generation);
     for offer in &intake.offers {
         take(state, ctx, name, offer);
     }
@@ -47,9 +47,12 @@ pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intak
 
 /// After home was restored, its earlier guests start no more attempts: the job may have had a later attempt that the
 /// restored home does not know.
-pub(super) fn hear_life(state: &mut State, ctx: &mut Ctx<'_>, name: &String, life: Token) {
-    let Some(home) = state.partners.get(name).filter(|home| life > home.life).map(|home| home.cluster) else { return };
-    state.partners.update(name, |home| home.life = life);
+pub(super) fn note_home_generation(state: &mut State, ctx: &mut Ctx<'_>, name: &String, generation: Token) {
+    let Some(home) = state.partners.get(name).filter(|home| generation > home.generation).map(|home| home.cluster)
+    else {
+        return;
+    };
+    state.partners.update(name, |home| home.generation = generation);
     state.lose_partner_history(name);
     for loan in under_way(state, home) {
         let_go(state, ctx, (home, loan), Wish::Return, &format!("{name} was restored from a copy"));
@@ -64,7 +67,7 @@ fn take(state: &mut State, ctx: &mut Ctx<'_>, name: &String, offer: &Offer) {
     let loan = offer.origin.loan;
     let Some(home) = state.partners.get(name).filter(|home| loan > home.refused).cloned() else { return };
     state.partners.update(name, |home| home.refused = loan);
-    if !state.is_for_me(offer.to_life) {
+    if !state.is_for_me(offer.to_generation) {
         return;
     }
     let mut guest = Guest {

@@ -14,37 +14,37 @@ use crate::text::clip;
 const MAX_DATA_SETS: usize = 16;
 
 pub(crate) fn check(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
-    let Some(abroad) = submit.spec.abroad() else { return Ok(()) };
+    let Some(policy) = submit.spec.federation_policy() else { return Ok(()) };
     let own = &state.meta.federation.name;
-    if let Some(name) = abroad.clusters.iter().find(|name| *name != own && !state.partners.contains(name)) {
+    if let Some(name) = policy.clusters.iter().find(|name| *name != own && !state.partners.contains(name)) {
         let known: Vec<&str> = state.partners.iter().map(|(name, _)| name.as_str()).collect();
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
         let detail = format!("abroad.clusters names {:?}, there is no such partner; known: {known}", clip(name));
         return Err(Rejection::new(Code::NotFound, detail));
     }
-    wrong(abroad, submit).map_or(Ok(()), |detail| Err(Rejection::new(Code::InvalidSpec, detail)))
+    wrong(policy, submit).map_or(Ok(()), |detail| Err(Rejection::new(Code::InvalidSpec, detail)))
 }
 
-fn wrong(abroad: &FederationPolicy, submit: &SubmitJob) -> Option<String> {
+fn wrong(policy: &FederationPolicy, submit: &SubmitJob) -> Option<String> {
     const SLUG: &str = "must be 1 to 64 of a-z 0-9 . _ -";
-    if !abroad.region.is_empty() && !is_slug(&abroad.region) {
-        return Some(format!("abroad.region is {:?}, {SLUG}", clip(&abroad.region)));
+    if !policy.region.is_empty() && !is_slug(&policy.region) {
+        return Some(format!("abroad.region is {:?}, {SLUG}", clip(&policy.region)));
     }
-    if let Some(name) = abroad.data.keys().find(|name| !is_slug(name)) {
+    if let Some(name) = policy.data.keys().find(|name| !is_slug(name)) {
         return Some(format!("abroad.data names {:?}, {SLUG}", clip(name)));
     }
-    if abroad.data.len() > MAX_DATA_SETS {
-        return Some(format!("abroad.data names {} data sets, the limit is {MAX_DATA_SETS}", abroad.data.len()));
+    if policy.data.len() > MAX_DATA_SETS {
+        return Some(format!("abroad.data names {} data sets, the limit is {MAX_DATA_SETS}", policy.data.len()));
     }
-    let bound_ms = abroad.return_after_ms;
+    let bound_ms = policy.return_after_ms;
     if bound_ms != 0 && !(MIN_RETURN_TIMEOUT_MS..=MAX_LIMIT_MS).contains(&bound_ms) {
         return Some(format!(
             "abroad.return_after_ms is {bound_ms}, must be {MIN_RETURN_TIMEOUT_MS} to {MAX_LIMIT_MS}"
         ));
     }
-    let names_machines = submit.spec.shape.machines.as_ref().is_some_and(|machines| !machines.only.is_empty());
+    let names_nodes = submit.spec.shape.node_selector.as_ref().is_some_and(|nodes| !nodes.only.is_empty());
     let local = [
-        (names_machines, "shape.nodelist"),
+        (names_nodes, "shape.nodelist"),
         (!submit.spec.reservation().is_empty(), "a reservation"),
         (submit.spec.no_requeue(), "no_requeue"),
         (submit.spec.stall() != Default::default() || submit.body.progress.is_some(), "a stall setting"),

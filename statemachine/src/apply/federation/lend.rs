@@ -24,7 +24,7 @@ pub(super) fn lend(state: &mut State, ctx: &mut Ctx<'_>, lends: &[Lend]) {
     }
     let mut budgets = Budgets::default();
     for lend in lends.iter().take(MAX_OFFERS) {
-        let Some((partner, to_life)) = borrower(state, lend) else { continue };
+        let Some((partner, to_generation)) = borrower(state, lend) else { continue };
         if !state.jobs.get(&lend.job).is_some_and(|job| budgets.admit_loan(state, &job.value)) {
             continue;
         }
@@ -39,12 +39,12 @@ pub(super) fn lend(state: &mut State, ctx: &mut Ctx<'_>, lends: &[Lend]) {
             false => Some(lend.job),
         };
         if let Some(job) = job {
-            open(state, ctx, job, (partner, &lend.partner), (id, to_life), lend.within_ms);
+            open(state, ctx, job, (partner, &lend.partner), (id, to_generation), lend.within_ms);
         }
     }
 }
 
-/// The id and the life of the partner, if the job may go there now.
+/// The id and the generation of the partner, if the job may go there now.
 fn borrower(state: &State, lend: &Lend) -> Option<([u8; 16], Token)> {
     let partner = state.partners.get(&lend.partner).filter(|partner| !partner.is_leaving)?;
     let job = &state.jobs.get(&lend.job)?.value;
@@ -53,14 +53,15 @@ fn borrower(state: &State, lend: &Lend) -> Option<([u8; 16], Token)> {
         let jobs = u64::try_from(state.jobs.len()).unwrap_or(u64::MAX);
         jobs < state.meta.settings.live_jobs && !state.has_orphan(lend.job.nth_task(progress.next_number()))
     });
-    let may = job.spec.abroad()?.names(&lend.partner) && !state.meta.federation.asking.contains(&lend.partner);
+    let may =
+        job.spec.federation_policy()?.names(&lend.partner) && !state.meta.federation.asking.contains(&lend.partner);
     let is_below_limit = state.index.loans.len() < MAX_LOANS || state.loans_to(partner.cluster).count() < MAX_LOANS;
-    (waits && has_room && may && is_below_limit).then_some((partner.cluster, partner.life))
+    (waits && has_room && may && is_below_limit).then_some((partner.cluster, partner.generation))
 }
 
 /// If `id` is a task that has not begun, the next task of its array becomes a job. Tasks begin in order.
 pub(crate) fn begin_towards(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Option<JobId> {
-    let (array, _) = state.unbegun_task(id)?;
+    let (array, _) = state.unstarted_task(id)?;
     let number = u32::try_from(id.0 - array.nth_task(0).0).unwrap_or(u32::MAX);
     state.change_job(ctx, array, |state, _| {
         state.jobs.update(&array, |job| job.value.progress_mut().map(|it| it.release(&[(number, number)])))
@@ -95,14 +96,14 @@ fn open(
     ctx: &mut Ctx<'_>,
     job: JobId,
     (partner, name): ([u8; 16], &str),
-    (id, to_life): (Token, Token),
+    (id, to_generation): (Token, Token),
     within_ms: Option<u64>,
 ) {
     let loan = Loan {
         id,
         partner,
         cluster: name.to_owned(),
-        to_life,
+        to_generation,
         within_ms,
         lent_wall_ms: state.meta.wall_ms,
         waits_since_ms: state.meta.clock_ms,
@@ -128,9 +129,9 @@ pub(super) fn learn(state: &mut State, ctx: &mut Ctx<'_>, name: &String, stateme
     let Some(partner) = state.partners.get(name).filter(|partner| state.believes(partner, statement)).cloned() else {
         return;
     };
-    host::hear_life(state, ctx, name, statement.life);
+    host::note_home_generation(state, ctx, name, statement.generation);
     if let Some(holdings) = statement.holdings.as_ref().filter(|_| state.meta.federation.asking.contains(name)) {
-        adopt(state, ctx, (partner.cluster, name), statement.life, holdings);
+        adopt(state, ctx, (partner.cluster, name), statement.generation, holdings);
     }
     for news in &statement.news {
         let Some(id) = state.is_moved_by(&partner, news) else { continue };
@@ -153,7 +154,7 @@ pub(super) fn learn(state: &mut State, ctx: &mut Ctx<'_>, name: &String, stateme
 }
 
 /// Adopts the loans that are missing from a restored home's backup.
-fn adopt(state: &mut State, ctx: &mut Ctx<'_>, partner: ([u8; 16], &str), life: Token, holdings: &Holdings) {
+fn adopt(state: &mut State, ctx: &mut Ctx<'_>, partner: ([u8; 16], &str), generation: Token, holdings: &Holdings) {
     for (loan, id) in holdings.guests.iter().copied() {
         if !state.may_adopt(id, loan) {
             continue;
@@ -166,7 +167,7 @@ fn adopt(state: &mut State, ctx: &mut Ctx<'_>, partner: ([u8; 16], &str), life: 
             // An earlier verdict stands.
             let _ = state.change_job(ctx, id, |state, ctx| state.decide(ctx, token, ruling));
         }
-        open(state, ctx, id, partner, (loan, life), None);
+        open(state, ctx, id, partner, (loan, generation), None);
     }
     if holdings.has_more {
         return;
@@ -247,7 +248,7 @@ fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &GuestStatus, n
 }
 
 fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &RemoteAttempt, verdict: VerdictKind) {
-    let machines = tried.machines.iter().map(|(name, _)| name.clone()).collect();
+    let nodes = tried.nodes.iter().map(|(name, _)| name.clone()).collect();
     let job = state.jobs.get(&id).filter(|_| state.meta.level >= 4);
     let row = AttemptRow {
         attempt: loan.attempts_before.saturating_add(tried.attempt),
@@ -267,7 +268,7 @@ fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &RemoteAttemp
             cluster: loan.cluster.clone(),
             guest: loan.guest,
             lease: tried.lease,
-            machines,
+            nodes,
         })),
     };
     state.tasks.update(&TaskKey::only(id), |task| {
@@ -359,7 +360,8 @@ pub(super) fn take_back(state: &mut State, ctx: &mut Ctx<'_>, partner: [u8; 16],
 /// Starts querying partners after a restore, since any eligible job may have been lent after the backup.
 pub(crate) fn begin_asking(state: &mut State, ctx: &mut Ctx<'_>) {
     let names: Vec<String> = state.partners.iter().map(|(name, _)| name.clone()).collect();
-    let may_leave = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none() && job.value.spec.abroad().is_some());
+    let may_leave =
+        state.jobs.iter().filter(|(_, job)| job.value.ended.is_none() && job.value.spec.federation_policy().is_some());
     let jobs: Vec<(JobId, u64)> = may_leave.map(|(id, job)| (*id, job.value.spec.lease_ttl_ms)).collect();
     let own = &mut state.meta.federation;
     if jobs.is_empty() || planted(Bug::HomeAsksNoPartner) {

@@ -182,7 +182,7 @@ impl State {
         // The task never became a job, or its history was dropped.
         match self.jobs.get(&array).and_then(|job| job.value.array()) {
             Some((_, progress)) if progress.is_cancelled(nth) => Some(TaskOutcome::Cancelled),
-            Some((_, progress)) if progress.rest.is_none() && progress.is_unbegun(nth) => None,
+            Some((_, progress)) if progress.rest.is_none() && progress.is_unstarted(nth) => None,
             Some((_, Progress { rest: Some((outcome, _)), .. })) => Some(*outcome),
             _ => Some(TaskOutcome::Skipped),
         }

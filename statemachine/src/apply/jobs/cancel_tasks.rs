@@ -37,16 +37,16 @@ pub(crate) fn apply(
     let begun = between(&named, 0, progress.begun);
     let open = state.open_among(id, &begun);
     // After a cancel of the whole array, a deadline or a failed parent nothing is left that could begin.
-    let unbegun = if progress.rest.is_some() { Vec::new() } else { common(&progress.unbegun(array), &named) };
-    if unbegun.is_empty() && open != Some(OpenTasks::Runs) {
+    let unstarted = if progress.rest.is_some() { Vec::new() } else { common(&progress.unstarted(array), &named) };
+    if unstarted.is_empty() && open != Some(OpenTasks::Runs) {
         return if open.is_some() { DONE } else { Err(ended(state, id, array, &named)) };
     }
-    if job.holds.is_unsettled() && !unbegun.is_empty() {
+    if job.holds.is_unsettled() && !unstarted.is_empty() {
         let detail = format!("a partner may run tasks of array {id} that this restored cluster does not know of yet");
         return Err(Rejection::new(Code::Conflict, detail));
     }
     let mut progress = progress.clone();
-    progress.cancel(&unbegun);
+    progress.cancel(&unstarted);
     if open == Some(OpenTasks::Runs) {
         progress.stopping = joined(&progress.stopping, &begun);
     }

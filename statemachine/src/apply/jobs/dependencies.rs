@@ -108,8 +108,8 @@ fn parent_status(state: &State, after: &After) -> Option<ParentStatus> {
     let outcome = match state.jobs.get(&after.job) {
         Some(job) => job.value.ended.as_ref().map(|end| end.outcome),
         None => {
-            let unbegun = state.end_of_unbegun(after.job).filter(|_| state.meta.level >= 2);
-            Some(unbegun.or_else(|| Some(state.ended_job(after.job)?.0))?)
+            let unstarted = state.end_of_unstarted(after.job).filter(|_| state.meta.level >= 2);
+            Some(unstarted.or_else(|| Some(state.ended_job(after.job)?.0))?)
         }
     };
     Some(if is_met(after.kind, outcome == Some(TaskOutcome::Succeeded)) {
@@ -140,7 +140,7 @@ fn delay_end_ms(state: &State, after: &After) -> i64 {
 fn started_wall_ms(state: &State, id: JobId) -> i64 {
     let now_ms = state.meta.wall_ms;
     let Some(job) = state.jobs.get(&id) else {
-        let ended = state.ended_job(id).or_else(|| state.ended_unbegun(id));
+        let ended = state.ended_job(id).or_else(|| state.ended_unstarted(id));
         let bucket = ended.and_then(|(_, bucket)| state.buckets.get(&bucket));
         return bucket.map_or(now_ms, |bucket| bucket.newest_wall_ms.min(now_ms));
     };
@@ -229,7 +229,7 @@ fn notify_child(state: &mut State, ctx: &mut Ctx<'_>, parent: Awaited, child: Jo
 impl State {
     /// The job that holds the dependencies of this id: for a task that has not begun, its array.
     fn waiter_of(&self, id: JobId) -> JobId {
-        self.unbegun_task(id).filter(|_| self.end_of_unbegun(id).is_none()).map_or(id, |(array, _)| array)
+        self.unstarted_task(id).filter(|_| self.end_of_unstarted(id).is_none()).map_or(id, |(array, _)| array)
     }
 
     /// The jobs and arrays that a job still waits for.
@@ -243,7 +243,7 @@ impl State {
     /// task, and each with its end.
     pub(crate) fn has_reached(&self, Awaited { job: id, is_end }: Awaited) -> bool {
         let Some(job) = self.jobs.get(&id).map(|job| &job.value) else {
-            return self.unbegun_task(id).is_none() || self.end_of_unbegun(id).is_some();
+            return self.unstarted_task(id).is_none() || self.end_of_unstarted(id).is_some();
         };
         let has_started = || match job.array() {
             Some((array, progress)) => progress.left(array) == 0,

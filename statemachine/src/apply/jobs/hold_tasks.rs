@@ -24,7 +24,7 @@ pub(crate) fn apply(
     let Some((array, before)) = job.array() else {
         return Err(Rejection::new(Code::InvalidSpec, format!("array_job_id is {id}, which is not an array")));
     };
-    let (named, left) = (cancel_tasks::numbers(id, array, ranges)?, before.unbegun(array));
+    let (named, left) = (cancel_tasks::numbers(id, array, ranges)?, before.unstarted(array));
     let tasks = common(&left, &named);
     if tasks.is_empty() || before.rest.is_some() {
         let has_jobs = !without(&without(&named, &left), &before.cancelled).is_empty();

@@ -11,7 +11,7 @@ use crate::state::State;
 
 /// The array and index of a task that is no job and may still start. Below level 2 it can't be named.
 pub(super) fn waiting_task(state: &State, id: JobId) -> Option<(JobId, u32)> {
-    state.unbegun_task(id).filter(|_| state.meta.level >= 2 && state.end_of_unbegun(id).is_none())
+    state.unstarted_task(id).filter(|_| state.meta.level >= 2 && state.end_of_unstarted(id).is_none())
 }
 
 pub(crate) fn live_job<'a>(state: &'a State, ctx: &Ctx<'_>, id: JobId) -> Result<&'a Job, Rejection> {
@@ -22,10 +22,10 @@ pub(crate) fn live_job<'a>(state: &'a State, ctx: &Ctx<'_>, id: JobId) -> Result
     let job = match state.jobs.get(&id) {
         Some(job) => &job.value,
         None => {
-            if let Some(outcome) = state.end_of_unbegun(id).filter(|_| state.meta.level >= 2) {
+            if let Some(outcome) = state.end_of_unstarted(id).filter(|_| state.meta.level >= 2) {
                 return Err(ended(outcome));
             }
-            if let Some((array, index)) = state.unbegun_task(id) {
+            if let Some((array, index)) = state.unstarted_task(id) {
                 let detail =
                     format!("task {index} of array {array} has not started: only the whole array can be changed");
                 return Err(Rejection::new(Code::Conflict, detail));

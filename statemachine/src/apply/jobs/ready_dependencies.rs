@@ -27,8 +27,8 @@ enum Update {
 /// Refuses dependencies on jobs that can never be ready.
 pub(super) fn check(state: &State, spec: &JobSpec) -> Result<(), Rejection> {
     for id in spec.servers() {
-        let body = state.body(state.unbegun_task(id).map_or(id, |(array, _)| array));
-        let detail = if spec.abroad().is_some() {
+        let body = state.body(state.unstarted_task(id).map_or(id, |(array, _)| array));
+        let detail = if spec.federation_policy().is_some() {
             "a job that waits for a server runs in its own cluster alone".to_owned()
         } else if body.is_some_and(|body| body.ready.is_empty()) {
             format!("job {id} is not a server: it was submitted without --ready")
@@ -45,10 +45,10 @@ pub(super) fn check(state: &State, spec: &JobSpec) -> Result<(), Rejection> {
 /// Keeps servers and clients off agents that would start them without their variables.
 pub(super) fn reset_selector(spec: &mut JobSpec, is_server: bool) {
     let is_needed = is_server || spec.is_client();
-    if is_needed || spec.shape.machines.as_ref().is_some_and(|selector| selector.readiness) {
-        let selector = spec.shape.machines.get_or_insert_default();
+    if is_needed || spec.shape.node_selector.as_ref().is_some_and(|selector| selector.readiness) {
+        let selector = spec.shape.node_selector.get_or_insert_default();
         (selector.readiness, selector.server_nodes) = (is_needed, BTreeSet::new());
-        spec.shape.machines.take_if(|selector| selector.is_empty());
+        spec.shape.node_selector.take_if(|selector| selector.is_empty());
     }
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn update_clients(state: &mut State, salt: u64, steps: u32) -> u32 {
                 }
                 state.jobs.update(&id, |job| {
                     (job.value.unmet, job.value.holds.after) = (unmet, unmet != 0);
-                    job.value.spec.shape.machines.get_or_insert_default().server_nodes = server_nodes;
+                    job.value.spec.shape.node_selector.get_or_insert_default().server_nodes = server_nodes;
                 });
             }
             Some(Update::Requeue(token)) => {
@@ -105,7 +105,7 @@ fn pending_update(state: &State, id: JobId) -> Option<Update> {
             None => unmet |= 1 << bit,
         }
     }
-    let has_nodes = job.spec.shape.machines.as_ref().is_some_and(|selector| selector.server_nodes == server_nodes);
+    let has_nodes = job.spec.shape.node_selector.as_ref().is_some_and(|selector| selector.server_nodes == server_nodes);
     (unmet != job.unmet || !has_nodes).then_some(Update::Record { unmet, server_nodes })
 }
 

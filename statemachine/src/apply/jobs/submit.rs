@@ -1,8 +1,8 @@
 //! SubmitJob: creates the job and puts it in its queue.
 //!
 //! Refuses TENANT_UNKNOWN, TENANT_DENIED, QUEUE_UNKNOWN, DEPENDENCY_UNKNOWN, DEADLINE_TOO_SOON, QUOTA_PENDING,
-//! PRIORITY_UNKNOWN, PRIORITY_DENIED, RESERVATION_UNKNOWN and RESERVATION_DENIED; NOT_FOUND (a machine, a device or a
-//! license); INVALID_SPEC with all wrong fields at once; NEVER_FITS if no machine within the limits could hold the job
+//! PRIORITY_UNKNOWN, PRIORITY_DENIED, RESERVATION_UNKNOWN and RESERVATION_DENIED; NOT_FOUND (a node, a device or a
+//! license); INVALID_SPEC with all wrong fields at once; NEVER_FITS if no node within the limits could hold the job
 //! (whether or not a present one can); STATE_FULL. Emits JobSubmitted and the job's first state.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ const MAX_BODY_STRINGS: usize = 4_096;
 const MAX_MOUNTS: usize = 64;
 /// Ids from 2^48 on are reserved for jobs of other clusters.
 const MAX_JOB: u64 = 1 << 48;
-/// Processes of a job on one machine.
+/// Processes of a job on one node.
 pub const MAX_RANKS_PER_NODE: u16 = 1_024;
 /// Retries of a job after failures of its own.
 pub const MAX_RETRIES: u16 = 1_000;
@@ -83,7 +83,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     let paced = (parents.paced != 0).then_some(DependencyProgress { parents: parents.paced, freed: 0, due: true });
     let progress = Progress { paced, ..Progress::default() };
     let own = &state.meta.federation;
-    let is_elsewhere = spec.abroad().is_some_and(|abroad| !abroad.allows(&own.name, &own.region));
+    let is_elsewhere = spec.federation_policy().is_some_and(|policy| !policy.allows(&own.name, &own.region));
     let is_early = spec.begin_wall_ms() > state.meta.wall_ms;
     let mut job = Job {
         spec,
@@ -94,7 +94,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
         submitted_clock_ms: state.meta.clock_ms,
         submitted_wall_ms: state.meta.wall_ms,
         seq: ctx.rev.0,
-        // After a restore from a backup, machines may still run an attempt with this job id.
+        // After a restore from a backup, nodes may still run an attempt with this job id.
         holds: Holds {
             launch: false,
             orphan: state.has_orphan(id),
@@ -163,16 +163,16 @@ pub fn would_accept(state: &State, job: &Job) -> bool {
         && calendar::check_deadline(state, spec).is_ok()
 }
 
-/// An open shape (a number of GPUs on any number of machines) is fixed to one machine if a present machine could hold
+/// An open shape (a number of GPUs on any number of nodes) is fixed to one node if a present node could hold
 /// it or it can't be split. Otherwise it stays open, and each plan splits it.
 pub(super) fn nodes_for_good(state: &State, spec: &JobSpec) -> u16 {
-    let is_whole = || spec.shape.gpus_per_rank == 1 || state.fits_one_machine(spec);
+    let is_whole = || spec.shape.gpus_per_rank == 1 || state.fits_one_node(spec);
     if spec.shape.is_open() && spec.doublings() == 0 && is_whole() { 1 } else { spec.shape.nodes }
 }
 
-/// The machines that the job names must be known.
+/// The nodes that the job names must be known.
 fn check_machines(state: &State, shape: &Shape) -> Result<(), Rejection> {
-    let Some(selector) = &shape.machines else { return Ok(()) };
+    let Some(selector) = &shape.node_selector else { return Ok(()) };
     let names = selector.only.iter().map(|name| ("nodelist", name));
     let mut names = names.chain(selector.without.iter().map(|name| ("exclude", name)));
     names.find(|(_, name)| !state.index.node_by_name.contains_key(*name)).map_or(Ok(()), |(field, name)| {
@@ -314,10 +314,10 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     if spec.licenses().is_some() {
         wrong.push("licenses is filled by the state machine, must be empty: devices names both".into());
     }
-    if let Some(machines) =
-        spec.shape.machines.as_ref().and_then(|selector| selector.validation_error(spec.shape.nodes))
+    if let Some(nodes) =
+        spec.shape.node_selector.as_ref().and_then(|selector| selector.validation_error(spec.shape.nodes))
     {
-        wrong.push(machines);
+        wrong.push(nodes);
     }
     let (least, most) = (settings.lease_ttl_min_ms, settings.lease_ttl_max_ms);
     if !state.meta.allows_lease(lease_ttl_ms) {
@@ -355,7 +355,7 @@ pub(super) fn check_needs(state: &State, spec: &JobSpec, gpu_types: &[String]) -
     check_sizes(&mut wrong, spec);
     wrong
         .messages
-        .extend(spec.shape.machines.as_ref().and_then(|selector| selector.validation_error(spec.shape.nodes)));
+        .extend(spec.shape.node_selector.as_ref().and_then(|selector| selector.validation_error(spec.shape.nodes)));
     wrong.done()?;
     check_shape(&spec.shape, &state.meta.settings)?;
     state.gpu_types_left(gpu_types.iter().map(String::as_str), interning::GPU_TYPES_RESERVED_FOR_NODES)
@@ -513,7 +513,7 @@ fn check_body(wrong: &mut FieldErrors, body: &Body, settings: &Settings) {
         }
     }
     wrong.messages.extend(probe_path_error(&body.ready));
-    if !body.persist.is_empty() && !vocabulary::checkpoint::is_snapshot_path(&body.persistent_path()) {
+    if !body.persist.is_empty() && !vocabulary::checkpoint::is_checkpoint_path(&body.persistent_path()) {
         wrong.push("persist must be a relative path within the job's directory".to_owned());
     }
     let mounts = body.container.mounts.len();

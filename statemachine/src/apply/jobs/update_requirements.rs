@@ -1,4 +1,4 @@
-//! The part of UpdateJob that changes what a waiting job needs: GPUs, cores, memory, machines and parents. The job
+//! The part of UpdateJob that changes what a waiting job needs: GPUs, cores, memory, nodes and parents. The job
 //! keeps its id and its place. An array changes for the tasks that have not started.
 //!
 //! Refuses whatever a submission of the updated job would. Also CONFLICT if the job is running, for new parents of a
@@ -86,7 +86,7 @@ pub(super) fn validate(
 fn reshape(state: &State, id: JobId, needs: &RequirementsUpdate, spec: &mut JobSpec) -> Result<Vec<String>, Rejection> {
     let wrong = |detail: String| Err(Rejection::new(Code::InvalidSpec, detail));
     let (nodes, doublings) = (spec.shape.nodes, spec.doublings());
-    // A batch script for one machine would run on each of several.
+    // A batch script for one node would run on each of several.
     let attached = state.body(id).and_then(|body| body.attached.as_ref());
     let is_for_one = nodes == 1 && attached.is_some_and(|attached| attached.slurm && !attached.once);
     let (nodes, gpus, doublings) = match needs.gpus {
@@ -111,12 +111,12 @@ fn reshape(state: &State, id: JobId, needs: &RequirementsUpdate, spec: &mut JobS
     shape.cores_per_rank = needs.cores_per_rank.unwrap_or(shape.cores_per_rank);
     shape.mem_mib_per_rank = needs.mem_mib_per_rank.unwrap_or(shape.mem_mib_per_rank);
     if needs.gpus.is_some() && shape.gpu_share().is_some() {
-        shape.machines.get_or_insert_default().gpu_share = None;
-        shape.machines.take_if(|machines| machines.is_empty());
+        shape.node_selector.get_or_insert_default().gpu_share = None;
+        shape.node_selector.take_if(|machines| machines.is_empty());
     }
     if let Some(constraint) = &needs.constraint {
-        shape.machines.get_or_insert_default().constraint = constraint.clone();
-        shape.machines.take_if(|machines| machines.is_empty());
+        shape.node_selector.get_or_insert_default().constraint = constraint.clone();
+        shape.node_selector.take_if(|machines| machines.is_empty());
     }
     let former = state.requested_gpu_types(shape);
     shape.set_gpu_types(&[]);

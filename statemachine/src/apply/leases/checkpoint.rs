@@ -27,7 +27,7 @@ pub(crate) fn apply(
         Checkpoint { path: path.to_owned(), attempt, clock_ms: state.meta.real_ms(), step, is_managed: false };
     state.tasks.update(&task, |task| task.value.checkpoint = Some(checkpoint.into()));
     if !state.persists(task.job) {
-        state.discard_snapshots(ctx, task.job, "");
+        state.discard_versions(ctx, task.job, "");
     }
     DONE
 }

@@ -88,8 +88,8 @@ fn apply_item(
                 state.release_reported(ctx, token, node);
                 Ok(())
             }
-            PartReport::LaunchFailed { fault, why, in_vain } => {
-                launch_failed(state, ctx, (token, node), (*fault, *in_vain), why)
+            PartReport::LaunchFailed { fault, why, in_vain: is_permanent } => {
+                launch_failed(state, ctx, (token, node), (*fault, *is_permanent), why)
             }
             PartReport::Fetching => {
                 state.leases.update(&token, |lease| lease.value.fetch.nodes.insert(node));

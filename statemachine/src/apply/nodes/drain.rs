@@ -1,7 +1,7 @@
 //! NodeAdmin: takes a node out of scheduling, with a reason, or back in. Running jobs run on, unless the command sets a
 //! time: then each lease that still has a part there ends as PREEMPTED and its job returns to the queue.
 //!
-//! Refuses NOT_FOUND; INVALID_SPEC (a time beyond the limit); CONFLICT (the machine was shut out). Emits the node.
+//! Refuses NOT_FOUND; INVALID_SPEC (a time beyond the limit); CONFLICT (the machine was revoked). Emits the node.
 
 use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Code, NodeOut, Rejection, Reply};
@@ -27,7 +27,7 @@ pub(crate) fn apply(
             format!("evict_in_ms is {ms}, the limit is {MAX_EVICTION_DELAY_MS}"),
         ));
     }
-    if state.meta.level >= 2 && node.admin.is_shut_out() {
+    if state.meta.level >= 2 && node.admin.is_revoked() {
         let detail = format!(
             "{} was shut out, and its certificate is revoked: run ares invite on a replica's host, then run the \
              command that it prints on the node",
@@ -71,7 +71,7 @@ pub(crate) fn evict(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) {
     state.show_node(ctx, id);
 }
 
-/// Returns a machine to service after failed launches. One more failure takes it out again.
+/// Returns a node to service after failed launches. One more failure takes it out again.
 pub(crate) fn try_again(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) {
     let kept = usize::from(state.meta.settings.node_launch_fails).saturating_sub(1);
     state.set_admin(id, NodeAdmin::Ready);

@@ -33,9 +33,9 @@ use crate::nodes::fit::{MAX_GPUS, cores_of};
 use crate::record::*;
 use crate::state::State;
 
-/// NUMA domains of one machine.
+/// NUMA domains of one node.
 pub const MAX_NUMA_DOMAINS: usize = 64;
-/// The longest name of a machine.
+/// The longest name of a node.
 pub const MAX_NODE_NAME_BYTES: usize = 128;
 const MAX_NICS: usize = 64;
 /// Attempts in each list of a registration.
@@ -43,7 +43,7 @@ const MAX_LISTED_ATTEMPTS: usize = 4_096;
 const MAX_ADDRESS_BYTES: usize = 256;
 const MAX_LABELS: usize = 32;
 const MAX_LABEL_BYTES: usize = 128;
-/// Types of devices on one machine.
+/// Types of devices on one node.
 const MAX_DEVICE_TYPES: usize = 16;
 /// Bounds on a node's report of how it enforces limits: the number of resources, and bytes per string.
 const MAX_ENFORCED_RESOURCES: usize = 8;
@@ -140,7 +140,7 @@ fn check_fields(register: &RegisterNode) -> Result<(), Rejection> {
     check_class(&register.class, register.gpus.len())
 }
 
-/// Whether a machine may have these labels.
+/// Whether a node may have these labels.
 pub fn are_valid_labels(labels: &BTreeMap<String, String>) -> bool {
     let is_short = |(key, value): (&String, &String)| key.len().max(value.len()) <= MAX_LABEL_BYTES;
     labels.len() <= MAX_LABELS && labels.iter().all(is_short)
@@ -193,7 +193,7 @@ fn check_identity(state: &State, register: &RegisterNode, known: Option<NodeId>)
     Ok(())
 }
 
-/// A GPU may move to another machine, but not while a lease holds it on the old one.
+/// A GPU may move to another node, but not while a lease holds it on the old one.
 fn check_gpus_elsewhere(state: &State, register: &RegisterNode, known: Option<NodeId>) -> Result<(), Rejection> {
     for (place, gpu) in register.gpus.iter().enumerate() {
         let Some((other, slot)) = elsewhere(state, gpu.uuid, known) else { continue };
@@ -240,14 +240,14 @@ fn check_limits(state: &State, register: &RegisterNode, known: Option<NodeId>, c
 
 // ---------------------------------------------------------------------------------------------------------- slots
 
-/// The slot of each GPU. While a lease has a part on the machine, known GPUs keep their slots, a vanished GPU stays as
+/// The slot of each GPU. While a lease has a part on the node, known GPUs keep their slots, a vanished GPU stays as
 /// Gone, and new GPUs come last. Otherwise the slots follow the order of the registration.
 struct Slots {
     gpus: Vec<SlotGpu>,
 }
 
-/// The registration lists other GPUs than before, while a lease that drains on other machines still names this
-/// machine's slots.
+/// The registration lists other GPUs than before, while a lease that drains on other nodes still names this
+/// node's slots.
 fn renames_a_lease(state: &State, id: NodeId, register: &RegisterNode) -> bool {
     let old = state.nodes.get(&id).map(|node| node.value.gpus.as_slice()).unwrap_or_default();
     let kept = old.iter().map(|gpu| gpu.uuid).eq(register.gpus.iter().take(old.len()).map(|gpu| gpu.uuid));
@@ -263,7 +263,7 @@ fn kept(state: &State, gpu: &Gpu, facts: &GpuFacts) -> Option<Gpu> {
         GpuHealth::Quarantined => Some(gpu.clone()),
         // An error of the GPU itself. For other causes, such as a full disk, the agent's report counts.
         GpuHealth::DrainWhenIdle if is_known && gpu.is_faulty_at(state.meta.level) => Some(gpu.clone()),
-        // The GPU fell off the bus and answers again: it stays out of use until the machine boots.
+        // The GPU fell off the bus and answers again: it stays out of use until the node boots.
         GpuHealth::Gone if is_known && !moved => Some(Gpu { health: GpuHealth::Quarantined, ..gpu.clone() }),
         // An operator returned the GPU to service despite a fault that the agent still reports.
         GpuHealth::Ok if is_known && gpu.reason == RELEASED && facts.health != GpuHealth::Ok => Some(gpu.clone()),
@@ -381,7 +381,7 @@ impl Slots {
 
 // --------------------------------------------------------------------------------------------------------- changes
 
-/// Marks GPUs that this machine registers as Gone on the machines that had them.
+/// Marks GPUs that this node registers as Gone on the nodes that had them.
 fn take_gpus_over(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNode, known: Option<NodeId>) {
     let mut left = BTreeSet::new();
     for gpu in &register.gpus {
@@ -416,7 +416,7 @@ fn intern_class(state: &mut State, class: Class) -> ClassId {
 fn admin_of(state: &State, register: &RegisterNode, old: Option<&Node>) -> NodeAdmin {
     let removed = NodeAdmin::Out { reason: REMOVED.to_owned(), evict_ms: None, back_ms: 0 };
     let admin = match old {
-        Some(old) if old.admin.is_shut_out() => removed.clone(),
+        Some(old) if old.admin.is_revoked() => removed.clone(),
         Some(old) => restore::heard(old.admin.clone()),
         None if state.was_removed(&register.name) => removed.clone(),
         None => NodeAdmin::Ready,

@@ -15,7 +15,7 @@ use crate::state::State;
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) -> Result<Reply, Rejection> {
     let node = state.nodes.get(&id).ok_or_else(|| unknown_node(id))?.value.clone();
     let has_orphans = state.allocs.get(&id).is_some_and(|alloc| !alloc.orphans.is_empty());
-    // Also leases whose part here was released while another machine's was not.
+    // Also leases whose part here was released while another node's was not.
     let lease = state.leases.iter().find(|(_, lease)| lease.value.parts.iter().any(|part| part.node == id));
     if has_orphans || lease.is_some() {
         let job = lease.map_or_else(String::new, |(_, lease)| format!(" {}", lease.value.task.job));
@@ -49,7 +49,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) -> Result<
     DONE
 }
 
-/// Removes a class that no machine has any more. Each failed link or renamed network card makes a new class, so the
+/// Removes a class that no node has any more. Each failed link or renamed network card makes a new class, so the
 /// limit on classes would be reached otherwise.
 pub(super) fn forget_class(state: &mut State, id: ClassId) {
     if state.meta.level < 2 || state.nodes.iter().any(|(_, node)| node.value.class == id) {
@@ -60,7 +60,7 @@ pub(super) fn forget_class(state: &mut State, id: ClassId) {
     }
 }
 
-/// Forgets the fences of GPUs that are in no other machine, and returns these GPUs.
+/// Forgets the fences of GPUs that are in no other node, and returns these GPUs.
 fn forget_gpus(state: &mut State, id: NodeId, gpus: &[Gpu]) -> Vec<GpuUuid> {
     let mut gone = Vec::new();
     for gpu in gpus {
@@ -75,7 +75,7 @@ fn forget_gpus(state: &mut State, id: NodeId, gpus: &[Gpu]) -> Vec<GpuUuid> {
     gone
 }
 
-/// Takes the machine out of its reservations; a reservation without machines ends.
+/// Takes the node out of its reservations; a reservation without nodes ends.
 fn leave_reservations(state: &mut State, id: NodeId) {
     let windows: Vec<ReservationId> = state.reserved_on(id).map(|(window, _)| window).collect();
     for of in windows {
@@ -91,7 +91,7 @@ fn leave_reservations(state: &mut State, id: NodeId) {
 }
 
 impl State {
-    /// A machine of this name was removed, and history may still name it.
+    /// A node of this name was removed, and history may still name it.
     pub(super) fn was_removed(&self, name: &str) -> bool {
         let first = (name.to_owned(), NodeId(0));
         self.index.removed_nodes.range(first..).next().is_some_and(|(removed, _)| removed == name)

@@ -21,7 +21,7 @@ pub(crate) fn former(state: &State, register: &RegisterNode, known: Option<NodeI
 pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
     let admin = restore::heard(former.admin.clone());
     // The agent reports problems that it detects itself again, so those are not carried over.
-    if matches!(&admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason)) && !admin.is_shut_out() {
+    if matches!(&admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason)) && !admin.is_revoked() {
         state.set_admin(id, admin);
     }
     if let Some(old) = state.index.node_by_name.get(&former.name).copied() {

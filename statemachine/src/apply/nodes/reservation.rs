@@ -11,7 +11,7 @@ use vocabulary::Cause;
 use crate::apply::cluster::tenant;
 use crate::apply::interning;
 use crate::command::context::{Ctx, DONE};
-use crate::command::{Code, CreateReservation, Machines, Rejection, Reply};
+use crate::command::{Code, CreateReservation, NodeSelection, Rejection, Reply};
 use crate::id::*;
 use crate::jobs::lease::Ruling;
 use crate::record::*;
@@ -50,7 +50,7 @@ pub(crate) fn create(state: &mut State, ctx: &mut Ctx<'_>, create: &CreateReserv
         reason: clip(&create.reason),
         begun: None,
     };
-    window.nodes = choose(state, &create.machines, &window)?;
+    window.nodes = choose(state, &create.nodes, &window)?;
     check_apart(state, &window)?;
 
     if !create.maintenance {
@@ -156,34 +156,34 @@ fn check_fields(state: &State, create: &CreateReservation) -> Result<(), Rejecti
     if let Some(user) = create.users.iter().find(fits) {
         wrong.push(format!("a user's name has {} bytes, must have 1 to {MAX_USER_BYTES}", user.len()));
     }
-    let machines = &create.machines;
-    let matches = !machines.gpu_type.is_empty() || !machines.labels.is_empty() || machines.count > 0;
-    if !machines.names.is_empty() && matches {
+    let nodes = &create.nodes;
+    let matches = !nodes.gpu_type.is_empty() || !nodes.labels.is_empty() || nodes.count > 0;
+    if !nodes.names.is_empty() && matches {
         wrong.push("machines are named: gpu_type, labels and count must be empty".into());
     }
     let most = MAX_NAMED_NODES.max(state.meta.settings.nodes as usize);
-    if machines.names.len() > most {
-        wrong.push(format!("machines names {}, the limit is {most}", machines.names.len()));
+    if nodes.names.len() > most {
+        wrong.push(format!("machines names {}, the limit is {most}", nodes.names.len()));
     }
     if wrong.is_empty() { Ok(()) } else { Err(Rejection::new(Code::InvalidSpec, wrong.join("; "))) }
 }
 
-/// Chooses among the machines that the cluster has: a machine that joins later is not in the reservation.
-fn choose(state: &State, machines: &Machines, window: &Reservation) -> Result<BTreeSet<NodeId>, Rejection> {
-    if !machines.names.is_empty() {
+/// Chooses among the nodes that the cluster has: a node that joins later is not in the reservation.
+fn choose(state: &State, nodes: &NodeSelection, window: &Reservation) -> Result<BTreeSet<NodeId>, Rejection> {
+    if !nodes.names.is_empty() {
         let of_name = |name: &String| {
             let known = state.index.node_by_name.get(name).copied();
             known.ok_or_else(|| Rejection::new(Code::NotFound, format!("there is no node {:?}", clip(name))))
         };
-        return machines.names.iter().map(of_name).collect();
+        return nodes.names.iter().map(of_name).collect();
     }
-    let gpu_type = state.gpu_type(&machines.gpu_type);
+    let gpu_type = state.gpu_type(&nodes.gpu_type);
     let has_type =
-        |node: &Node| machines.gpu_type.is_empty() || node.gpus.iter().any(|gpu| Some(gpu.gpu_type) == gpu_type);
-    let has_labels = |node: &Node| machines.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value));
+        |node: &Node| nodes.gpu_type.is_empty() || node.gpus.iter().any(|gpu| Some(gpu.gpu_type) == gpu_type);
+    let has_labels = |node: &Node| nodes.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value));
     let all = state.nodes.iter().filter(|(_, node)| has_type(&node.value) && has_labels(&node.value));
     let mut matching: Vec<NodeId> = all.map(|(id, _)| *id).collect();
-    let wanted = machines.count as usize;
+    let wanted = nodes.count as usize;
     if matching.is_empty() || matching.len() < wanted {
         let detail = format!("{} machines match, the reservation needs {}", matching.len(), wanted.max(1));
         let cause = Cause::TooFewNodes { matching: matching.len(), needed: wanted.max(1) };
@@ -200,7 +200,7 @@ fn choose(state: &State, machines: &Machines, window: &Reservation) -> Result<BT
     Ok(matching.into_iter().collect())
 }
 
-/// Leases on the machine that may run into the window.
+/// Leases on the node that may run into the window.
 fn leases_in_the_way(state: &State, id: NodeId, window: &Reservation) -> usize {
     let leases = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
     let in_the_way = |token: &&Token| {
@@ -254,7 +254,7 @@ fn preempt_others(state: &mut State, ctx: &mut Ctx<'_>, window: &Reservation) {
     }
 }
 
-/// Drops claims on these machines for tasks that may not start there any more.
+/// Drops claims on these nodes for tasks that may not start there any more.
 fn drop_claims(state: &mut State, id: ReservationId) {
     let Some(window) = state.reservations.get(&id) else { return };
     let is_barred = |task: &TaskKey| {

@@ -58,7 +58,7 @@ impl State {
     /// `None` if the lease may be extended, given the oldest node that has stored the announcement. Otherwise a node that
     /// would suffice as a witness.
     pub fn missing_witness(&self, lease: &Lease, witness: Option<NodeId>) -> Option<NodeId> {
-        let (oldest_id, oldest) = self.nodes.iter().find(|(_, node)| !node.value.admin.is_shut_out())?;
+        let (oldest_id, oldest) = self.nodes.iter().find(|(_, node)| !node.value.admin.is_revoked())?;
         let job = self.jobs.get(&lease.task.job)?;
         let submitted = job.value.element().and_then(|element| self.jobs.get(&element.array)).unwrap_or(job).create_rev;
         // If the job is older than all nodes, a backup that has any of them has the oldest.

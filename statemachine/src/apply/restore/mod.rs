@@ -38,7 +38,7 @@ pub(super) mod confirmation;
 mod extensions;
 pub(super) mod reconcile;
 
-use vocabulary::compat::UNHEARD;
+use vocabulary::compat::NOT_REGISTERED_SINCE_RESTORE;
 
 use super::federation::{host, lend};
 use super::kv::session;
@@ -86,13 +86,13 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, withi
     hold_live_jobs(state, ctx);
     state.distrust_checkpoints(ctx);
     if !state.meta.federation.name.is_empty() {
-        state.meta.federation.life = state.meta.token;
+        state.meta.federation.generation = state.meta.token;
         lend::begin_asking(state, ctx);
         host::stop_guests(state, ctx);
     }
     distrust_nodes(state, ctx);
     if state.meta.level >= 3 {
-        let awaited = state.nodes.iter().filter(|(_, node)| !node.value.admin.is_shut_out()).map(|(id, _)| *id);
+        let awaited = state.nodes.iter().filter(|(_, node)| !node.value.admin.is_revoked()).map(|(id, _)| *id);
         state.meta.reconciliation = Some(Reconciliation { awaited: awaited.collect() });
     }
     end_sessions(state, ctx)?;
@@ -149,9 +149,12 @@ fn hold_live_jobs(state: &mut State, ctx: &mut Ctx<'_>) {
 fn distrust_nodes(state: &mut State, ctx: &mut Ctx<'_>) {
     let nodes: Vec<NodeId> = state.nodes.iter().map(|(id, _)| *id).collect();
     for id in nodes {
-        state.nodes.update(&id, |node| node.value.begin_life());
+        state.nodes.update(&id, |node| node.value.begin_generation());
         if state.nodes.get(&id).is_some_and(|node| node.value.admin == NodeAdmin::Ready) {
-            state.set_admin(id, NodeAdmin::Out { reason: UNHEARD.into(), evict_ms: None, back_ms: 0 });
+            state.set_admin(
+                id,
+                NodeAdmin::Out { reason: NOT_REGISTERED_SINCE_RESTORE.into(), evict_ms: None, back_ms: 0 },
+            );
         }
         state.show_node(ctx, id);
     }
@@ -176,7 +179,7 @@ fn end_watches(state: &mut State, ctx: &mut Ctx<'_>) {
 /// A node's admin state after its agent registers: ready again if only the restore had taken it out of service.
 pub(super) fn heard(admin: NodeAdmin) -> NodeAdmin {
     match admin {
-        NodeAdmin::Out { reason, evict_ms: None, .. } if reason == UNHEARD => NodeAdmin::Ready,
+        NodeAdmin::Out { reason, evict_ms: None, .. } if reason == NOT_REGISTERED_SINCE_RESTORE => NodeAdmin::Ready,
         other => other,
     }
 }

@@ -136,7 +136,7 @@ fn learn_checkpoint(state: &mut State, ctx: &mut Ctx<'_>, part: &PastPart) {
     });
     let newest = state.tasks.get(&TaskKey::only(part.job)).and_then(|task| task.value.checkpoint.as_ref());
     if newest.is_some_and(|checkpoint| !checkpoint.is_managed) {
-        state.discard_snapshots(ctx, part.job, "");
+        state.discard_versions(ctx, part.job, "");
     }
 }
 
@@ -182,7 +182,7 @@ impl State {
 
     /// Whether the job may have such an attempt.
     pub fn may_have_unadopted_attempt(&self, id: JobId) -> bool {
-        let job = self.jobs.get(&self.unbegun_task(id).map_or(id, |(array, _)| array)).map(|job| &job.value);
+        let job = self.jobs.get(&self.unstarted_task(id).map_or(id, |(array, _)| array)).map(|job| &job.value);
         self.wants_history() && job.is_some_and(|job| job.ended.is_none() && job.holds.restore && !job.holds.away)
     }
 
@@ -196,7 +196,7 @@ impl State {
     /// Whether the part belongs to an array task that is not a job yet but can become one.
     pub fn needs_task_for(&self, part: &PastPart) -> bool {
         let has_room = u64::try_from(self.jobs.len()).is_ok_and(|jobs| jobs < self.meta.settings.live_jobs);
-        let waits = self.unbegun_task(part.job).is_some() && self.end_of_unbegun(part.job).is_none();
+        let waits = self.unstarted_task(part.job).is_some() && self.end_of_unstarted(part.job).is_none();
         has_room && waits && self.is_before_restore(part.token)
     }
 
@@ -252,7 +252,7 @@ impl State {
 
     /// Whether an attempt that nobody can report may have followed the deferred result.
     fn may_have_unreported_attempt(&self, id: JobId) -> bool {
-        let policy = self.jobs.get(&id).and_then(|job| job.value.spec.abroad());
+        let policy = self.jobs.get(&id).and_then(|job| job.value.spec.federation_policy());
         matches!(self.recovered(id), Some(Recovered::Result(_)))
             && policy.is_some_and(|policy| self.meta.partners_without_history.iter().any(|name| policy.names(name)))
     }

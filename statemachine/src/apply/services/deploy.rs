@@ -172,7 +172,7 @@ fn check_fields(name: &str, template: &SubmitJob, settings: &ServiceSettings) ->
         (!spec.after().is_empty(), "have dependencies"),
         (template.hold, "start on hold"),
         (spec.begin_wall_ms() != 0 || spec.deadline_wall_ms() != 0, "have a begin time or a deadline"),
-        (spec.abroad().is_some(), "run in other clusters"),
+        (spec.federation_policy().is_some(), "run in other clusters"),
         (body.terminal || body.input, "have a terminal or standard input"),
     ];
     errors.extend(unsupported.iter().filter(|(is_set, _)| *is_set).map(|(_, what)| format!("a service cannot {what}")));

@@ -34,7 +34,7 @@ impl State {
     /// Its array may keep a job from starting, and a partner could not restore a managed checkpoint.
     pub(crate) fn is_kept_back(&self, job: &Job) -> bool {
         self.is_stopped(job)
-            || job.spec.shape.machines.as_ref().is_some_and(|it| it.checkpoints)
+            || job.spec.shape.node_selector.as_ref().is_some_and(|it| it.checkpoints)
             || self.array_of(job).is_some_and(|array| array.holds.user || array.holds.launch)
     }
 
@@ -44,7 +44,7 @@ impl State {
         let unknown = own.asking.iter().filter(|name| !self.partners.contains(name));
         let is_asking = own.asking.contains(name);
         let mut ledger = Ledger {
-            life: own.life,
+            generation: own.generation,
             upto: self.meta.token,
             partners: self.partners.iter().map(|(name, _)| name).chain(unknown).cloned().collect(),
             is_asking,
@@ -55,8 +55,8 @@ impl State {
         for (id, job, loan) in self.loans_to(partner.cluster) {
             let wish = self.wish(job, loan, &mut budgets);
             ledger.lease_ms = ledger.lease_ms.max(self.meta.finite_lease_ms(job.spec.lease_ttl_ms));
-            ledger.loans.push(LedgerEntry { loan: loan.id, to_life: loan.to_life, wish, seen: loan.seen });
-            let is_due = loan.seen.is_none() && wish == Wish::Keep && loan.id > own.life;
+            ledger.loans.push(LedgerEntry { loan: loan.id, to_generation: loan.to_generation, wish, seen: loan.seen });
+            let is_due = loan.seen.is_none() && wish == Wish::Keep && loan.id > own.generation;
             if is_due && ledger.offers.len() < MAX_OFFERS && bytes <= MAX_OFFER_BYTES {
                 let offer = self.offer(id, job, loan);
                 bytes += offer.submit.body.size();
@@ -92,11 +92,18 @@ impl State {
             loan: loan.id,
             attempts_before: loan.attempts_before,
             task: job.element().map(|element| (element.array, element.index, item(element.index))),
-            return_after_ms: job.spec.abroad().map_or(0, |abroad| abroad.return_after_ms),
+            return_after_ms: job.spec.federation_policy().map_or(0, |policy| policy.return_after_ms),
             ..Origin::default()
         };
         let checkpoint = task.and_then(|task| task.checkpoint.as_deref()).map(|it| (it.path.clone(), it.step));
-        Offer { origin, to_life: loan.to_life, within_ms: loan.within_ms, submit, checkpoint, declined: None }
+        Offer {
+            origin,
+            to_generation: loan.to_generation,
+            within_ms: loan.within_ms,
+            submit,
+            checkpoint,
+            declined: None,
+        }
     }
 
     /// The job as sent to a partner, without its cluster-local fields.
@@ -104,12 +111,12 @@ impl State {
         let mut spec = job.spec.clone();
         let gpu_types = self.requested_gpu_types(&spec.shape);
         spec.shape.set_gpu_types(&[]);
-        let mut machines = spec.shape.machines.take().unwrap_or_default();
-        (machines.without, machines.account, machines.things, machines.partitions) = Default::default();
-        machines.devices.extend(spec.licenses().cloned().unwrap_or_default());
-        spec.shape.machines = (!machines.is_empty()).then_some(machines);
+        let mut nodes = spec.shape.node_selector.take().unwrap_or_default();
+        (nodes.without, nodes.account, nodes.things, nodes.partitions) = Default::default();
+        nodes.devices.extend(spec.licenses().cloned().unwrap_or_default());
+        spec.shape.node_selector = (!nodes.is_empty()).then_some(nodes);
         spec.lease_ttl_ms = self.meta.finite_lease_ms(spec.lease_ttl_ms);
-        if let Some(bound_ms) = spec.abroad().map(|abroad| abroad.return_after_ms).filter(|ms| *ms > 0) {
+        if let Some(bound_ms) = spec.federation_policy().map(|policy| policy.return_after_ms).filter(|ms| *ms > 0) {
             spec.lease_ttl_ms = spec.lease_ttl_ms.min(bound_ms / 2);
             spec.kill_grace_ms = spec.kill_grace_ms.min(spec.lease_ttl_ms / 4);
         }
@@ -135,13 +142,15 @@ impl State {
             *has_more = guests.len() > MAX_ADOPTED_LOANS;
             guests.truncate(MAX_ADOPTED_LOANS);
         }
-        let is_new = !statement.news.is_empty() || statement.holdings.is_some() || statement.life > partner.life;
+        let is_new =
+            !statement.news.is_empty() || statement.holdings.is_some() || statement.generation > partner.generation;
         is_new.then_some(statement)
     }
 
     pub(crate) fn believes(&self, partner: &Partner, statement: &Statement) -> bool {
-        let is_for_this_life = statement.to_life == self.meta.federation.life || planted(Bug::AnswersToAnyLife);
-        is_for_this_life && statement.life >= partner.life
+        let is_for_this_life =
+            statement.to_generation == self.meta.federation.generation || planted(Bug::AnswersToAnyLife);
+        is_for_this_life && statement.generation >= partner.generation
     }
 
     /// The job that this status is about, if the status can be applied now.
@@ -163,11 +172,11 @@ impl State {
 
     /// Whether the loan is of a job that a restored home has, and newer than all that it knows of that job.
     pub(crate) fn may_adopt(&self, id: JobId, loan: Token) -> bool {
-        if loan >= self.meta.federation.life {
+        if loan >= self.meta.federation.generation {
             return false;
         }
         let Some(job) = self.jobs.get(&id).map(|job| &job.value) else {
-            let array = self.unbegun_task(id).filter(|_| self.end_of_unbegun(id).is_none());
+            let array = self.unstarted_task(id).filter(|_| self.end_of_unstarted(id).is_none());
             return array.and_then(|(array, _)| self.jobs.get(&array)).is_some_and(|array| array.value.holds.partners);
         };
         let fence = self.tasks.get(&TaskKey::only(id)).and_then(|task| task.value.fence.as_ref());

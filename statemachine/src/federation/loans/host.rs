@@ -40,22 +40,25 @@ impl State {
         }
     }
 
-    /// The named partner, unless it has been restored since `life`.
-    pub(crate) fn home_in(&self, name: &str, life: Token) -> Option<&Partner> {
-        self.partners.get(&name.to_owned()).filter(|home| life >= home.life || planted(Bug::OldHomeHeard))
+    /// The named partner, unless it has been restored since `generation`.
+    pub(crate) fn home_in(&self, name: &str, generation: Token) -> Option<&Partner> {
+        self.partners.get(&name.to_owned()).filter(|home| generation >= home.generation || planted(Bug::OldHomeHeard))
     }
 
     /// `None` if the ledger changes nothing.
     pub fn intake(&self, name: &str, ledger: &Ledger) -> Option<Intake> {
-        let home = self.home_in(name, ledger.life)?;
+        let home = self.home_in(name, ledger.generation)?;
         let is_new = |loan: Token| loan > home.refused && self.guest(home.cluster, loan).is_none();
         let is_wanted = |open: &LedgerEntry| {
-            open.wish == Wish::Keep && open.seen.is_none() && open.loan > ledger.life && self.is_for_me(open.to_life)
+            open.wish == Wish::Keep
+                && open.seen.is_none()
+                && open.loan > ledger.generation
+                && self.is_for_me(open.to_generation)
         };
         let unwanted = ledger.loans.iter().filter(|open| is_new(open.loan) && !is_wanted(open));
         let refuses = unwanted.map(|open| open.loan).max().filter(|_| !planted(Bug::UnknownIsBack));
         let mut intake = Intake {
-            life: ledger.life,
+            generation: ledger.generation,
             partners: partners_after(home, ledger)
                 .filter(|names| *names != home.partners)
                 .map(|names| (names, ledger.upto)),
@@ -75,27 +78,34 @@ impl State {
                 _ => {}
             }
         }
-        (ledger.life > home.life || intake != Intake { life: ledger.life, ..Intake::default() }).then_some(intake)
+        (ledger.generation > home.generation || intake != Intake { generation: ledger.generation, ..Intake::default() })
+            .then_some(intake)
     }
 
-    pub(crate) fn is_for_me(&self, to_life: Token) -> bool {
-        to_life == self.meta.federation.life || planted(Bug::OfferToAnyLife)
+    pub(crate) fn is_for_me(&self, to_generation: Token) -> bool {
+        to_generation == self.meta.federation.generation || planted(Bug::OfferToAnyLife)
     }
 
     /// The response to a ledger whose intake was applied; `None` if the ledger predates a restore of home.
     pub fn statement(&self, name: &str, ledger: &Ledger) -> Option<Statement> {
-        let home = self.home_in(name, ledger.life).filter(|home| home.life >= ledger.life)?;
-        let life = self.meta.federation.life;
+        let home = self.home_in(name, ledger.generation).filter(|home| home.generation >= ledger.generation)?;
+        let generation = self.meta.federation.generation;
         let dead_ms = self.meta.restored_ms.map(|at_ms| at_ms.saturating_add(restore::lease_span_ms(ledger.lease_ms)));
         let may_be_alive = self.is_restore_unconfirmed() || dead_ms.is_some_and(|ms| self.meta.clock_ms < ms);
         let is_unsure = may_be_alive && !planted(Bug::NoSpan);
-        let mut statement = Statement { life, to_life: ledger.life, now_ms: self.meta.real_ms(), ..Default::default() };
+        let mut statement = Statement {
+            generation,
+            to_generation: ledger.generation,
+            now_ms: self.meta.real_ms(),
+            ..Default::default()
+        };
         let mut bytes = 0;
         for open in &ledger.loans {
             let Some(mut news) = self.news_of(home, open) else { continue };
             // A result that an attempt produced rules out a later attempt.
             let is_sure = |end: &End| end.outcome.is_some_and(|outcome| outcome != TaskOutcome::Cancelled);
-            let is_withheld = news.end.take_if(|end| is_unsure && open.to_life != life && !is_sure(end)).is_some();
+            let is_withheld =
+                news.end.take_if(|end| is_unsure && open.to_generation != generation && !is_sure(end)).is_some();
             if is_withheld || news.end.is_none() && Some(news.stamp) <= open.seen {
                 continue;
             }
@@ -121,7 +131,7 @@ impl State {
     /// The status of a loan's guest; `None` if its offer has not arrived yet.
     fn news_of(&self, home: &Partner, open: &LedgerEntry) -> Option<GuestStatus> {
         let Some((_, guest)) = self.guest(home.cluster, open.loan) else {
-            let why = match self.is_for_me(open.to_life) {
+            let why = match self.is_for_me(open.to_generation) {
                 true => "it did not take the job",
                 false => "it was restored from a copy without the job",
             };
@@ -161,7 +171,7 @@ impl State {
             RemoteAttempt {
                 attempt: row.attempt,
                 lease: row.token,
-                machines: row.nodes.iter().take(named).map(|id| (self.node_name(*id).to_owned(), Vec::new())).collect(),
+                nodes: row.nodes.iter().take(named).map(|id| (self.node_name(*id).to_owned(), Vec::new())).collect(),
                 granted_ms: row.granted_ms,
                 started_ms: row.started_ms,
                 ended_ms: row.ended_ms,
@@ -178,7 +188,7 @@ impl State {
             Some(RemoteAttempt {
                 attempt: lease.attempt,
                 lease: token,
-                machines: lease.parts.iter().map(machine).collect(),
+                nodes: lease.parts.iter().map(machine).collect(),
                 granted_ms: lease.taken_ms(),
                 started_ms: lease.began_ms(),
                 gpu_milli: if self.meta.level >= 4 { lease.parts.iter().map(Part::gpu_milli).sum() } else { 0 },
@@ -208,9 +218,9 @@ impl Guest {
 }
 
 fn size_of_news(news: &GuestStatus) -> usize {
-    let machines =
-        |tried: &RemoteAttempt| tried.machines.iter().map(|(name, gpus)| name.len() + gpus.len() + 4).sum::<usize>();
-    let tried: usize = news.tried.iter().map(|tried| 128 + tried.text.len() + machines(tried)).sum();
+    let nodes =
+        |tried: &RemoteAttempt| tried.nodes.iter().map(|(name, gpus)| name.len() + gpus.len() + 4).sum::<usize>();
+    let tried: usize = news.tried.iter().map(|tried| 128 + tried.text.len() + nodes(tried)).sum();
     let why = news.end.as_ref().map_or(0, |end| end.why.len());
     128 + tried + why + news.checkpoint.as_ref().map_or(0, |(path, ..)| path.len())
 }

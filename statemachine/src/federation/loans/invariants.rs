@@ -13,7 +13,8 @@ impl State {
         let is_hold_justified = !job.holds.partners || job.ended.is_some() || !self.meta.federation.asking.is_empty();
         must(is_hold_justified, "loan_iff_away", || format!("job {id} waits for partners, and none is asked"))?;
         if let Some(loan) = job.loan() {
-            let is_open = job.ended.is_none() && job.spec.abroad().is_some() && self.partner(&loan.partner).is_some();
+            let is_open =
+                job.ended.is_none() && job.spec.federation_policy().is_some() && self.partner(&loan.partner).is_some();
             must(is_open, "loan_iff_away", || format!("job {id} can't have {loan:?}"))?;
             let is_minted = loan.id.0.saturating_add(TOKENS_PER_LOAN - 1) <= self.meta.token.0
                 && loan.attempts() <= MAX_GUEST_ATTEMPTS;
@@ -27,9 +28,9 @@ impl State {
     pub(crate) fn check_guests(&self) -> Result<(), Violation> {
         for (key, guest) in self.guests.iter() {
             let job = self.jobs.get(&guest.job).map(|job| &job.value).filter(|job| job.ended.is_none());
-            let lives =
+            let key_revisions =
                 job.and_then(Job::origin).is_some_and(|origin| (origin.home, origin.loan) == (key.home, key.loan));
-            let is_kept = lives == guest.last.is_none() && self.partner(&key.home).is_some();
+            let is_kept = key_revisions == guest.last.is_none() && self.partner(&key.home).is_some();
             must(is_kept, "guest_kept", || format!("{key:?} is {guest:?}"))?;
         }
         Ok(())

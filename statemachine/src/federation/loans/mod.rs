@@ -5,7 +5,7 @@
 //! 1. A loan ends by its guest's [`End`](crate::record::End), by its time bound, or by a person's word.
 //! 2. An answer follows the commit that keeps it true: before a partner says that a loan has no guest, it refuses that loan
 //!    and all older ones for good.
-//! 3. Messages name the *lives* of both clusters, which grow with each restore. Words from or to an older life change nothing.
+//! 3. Messages name the *generations* of both clusters, which grow with each restore. Words from or to an older generation change nothing.
 //! 4. A guest's fencing tokens are home's: the loan's id and the 255 behind it.
 //! 5. A restored partner gives nothing back until attempts that it can't know are dead. Its guests run on, and start no more.
 //! 6. In a restored home, jobs that may leave neither start nor end until each partner reports what it holds, and which
@@ -39,7 +39,7 @@ pub const MIN_RETURN_TIMEOUT_MS: u64 = 30_000;
 /// All of home's open loans to one partner. Unlisted loans up to `upto` are over, unless `is_asking` is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ledger {
-    pub life: Token,
+    pub generation: Token,
     /// Home's newest token.
     pub upto: Token,
     /// The names of all of home's partners.
@@ -57,7 +57,7 @@ pub struct Ledger {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LedgerEntry {
     pub loan: Token,
-    pub to_life: Token,
+    pub to_generation: Token,
     pub wish: Wish,
     pub seen: Option<GuestVersion>,
 }
@@ -66,7 +66,7 @@ pub struct LedgerEntry {
 pub struct Offer {
     /// The partner fills in `home`, `cluster` and `promised_ms`.
     pub origin: Origin,
-    pub to_life: Token,
+    pub to_generation: Token,
     pub within_ms: Option<u64>,
     /// The partner sets tenant and priority.
     pub submit: SubmitJob,
@@ -79,7 +79,7 @@ pub struct Offer {
 /// What a ledger changes in the partner.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intake {
-    pub life: Token,
+    pub generation: Token,
     /// With the ledger's `upto`; `None` = as before.
     pub partners: Option<(Vec<String>, Token)>,
     pub offers: Vec<Offer>,
@@ -92,9 +92,9 @@ pub struct Intake {
 /// A partner's answer to a ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Statement {
-    pub life: Token,
-    /// The `life` of the ledger that this answers.
-    pub to_life: Token,
+    pub generation: Token,
+    /// The `generation` of the ledger that this answers.
+    pub to_generation: Token,
     /// The partner's real time.
     pub now_ms: u64,
     pub news: Vec<GuestStatus>,

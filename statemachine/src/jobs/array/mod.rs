@@ -127,37 +127,37 @@ impl State {
     }
 
     /// For an id reserved for an array's task that has not started: the array, and the task's index.
-    pub fn unbegun_task(&self, id: JobId) -> Option<(JobId, u32)> {
+    pub fn unstarted_task(&self, id: JobId) -> Option<(JobId, u32)> {
         let (last, found) = self.jobs.range(..=id).next_back()?;
         let array_id = found.value.element().map_or(*last, |element| element.array);
         let (array, progress) = self.jobs.get(&array_id)?.value.array()?;
         let nth = u32::try_from(id.0.checked_sub(array_id.0.saturating_add(1))?).ok()?;
         let index = array.index_of(nth)?;
-        progress.is_unbegun(nth).then_some((array_id, index))
+        progress.is_unstarted(nth).then_some((array_id, index))
     }
 
     /// For the id of an unstarted task: the array's progress and the task's number.
-    fn among_unbegun(&self, id: JobId) -> Option<(&Progress, u32)> {
-        let (array, index) = self.unbegun_task(id)?;
+    fn among_unstarted(&self, id: JobId) -> Option<(&Progress, u32)> {
+        let (array, index) = self.unstarted_task(id)?;
         let (array, progress) = self.jobs.get(&array)?.value.array()?;
         Some((progress, array.nth_of(index)?))
     }
 
     /// Whether the id was set aside for the task of an array that was cancelled before it began.
-    pub fn is_cancelled_unbegun(&self, id: JobId) -> bool {
-        self.among_unbegun(id).is_some_and(|(progress, number)| progress.is_cancelled(number))
+    pub fn is_cancelled_unstarted(&self, id: JobId) -> bool {
+        self.among_unstarted(id).is_some_and(|(progress, number)| progress.is_cancelled(number))
     }
 
     /// Whether the ID belongs to an unstarted array task that is held individually.
-    pub fn is_held_unbegun(&self, id: JobId) -> bool {
-        self.among_unbegun(id).is_some_and(|(progress, number)| progress.is_held(number))
+    pub fn is_held_unstarted(&self, id: JobId) -> bool {
+        self.among_unstarted(id).is_some_and(|(progress, number)| progress.is_held(number))
     }
 
     /// The outcome of the array task with this ID, if it ended without starting.
-    pub(crate) fn end_of_unbegun(&self, id: JobId) -> Option<TaskOutcome> {
-        match self.among_unbegun(id) {
+    pub(crate) fn end_of_unstarted(&self, id: JobId) -> Option<TaskOutcome> {
+        match self.among_unstarted(id) {
             Some((progress, number)) => Some(progress.end_of(number)?.0),
-            None => Some(self.ended_unbegun(id)?.0),
+            None => Some(self.ended_unstarted(id)?.0),
         }
     }
 
@@ -172,7 +172,7 @@ impl State {
         for (number, index) in (0..).zip(array.ranges.iter().flat_map(|(first, last)| *first..=*last)) {
             let outcome = match progress.end_of(number) {
                 Some((outcome, _)) => Some(outcome),
-                None if progress.is_unbegun(number) => None,
+                None if progress.is_unstarted(number) => None,
                 None => outcome_of(id.nth_task(number)),
             };
             if outcome.is_none_or(|outcome| !wanted.contains(&outcome)) {

@@ -39,12 +39,12 @@ impl Progress {
     }
 
     /// The task of this number has not become a job.
-    pub fn is_unbegun(&self, number: u32) -> bool {
+    pub fn is_unstarted(&self, number: u32) -> bool {
         number >= self.begun || self.is_cancelled(number) || has(&self.held, number) || has(&self.released, number)
     }
 
     /// The tasks that have not become jobs, without those that were cancelled one by one.
-    pub fn unbegun(&self, array: &Array) -> Vec<TaskNumberRange> {
+    pub fn unstarted(&self, array: &Array) -> Vec<TaskNumberRange> {
         let ahead = without(&between(&[(0, u32::MAX)], self.begun, array.tasks()), &self.cancelled);
         merged([ahead.as_slice(), &self.held, &self.released].concat())
     }
@@ -59,7 +59,7 @@ impl Progress {
         if self.is_cancelled(number) {
             return Some((TaskOutcome::Cancelled, None));
         }
-        self.rest.filter(|_| self.is_unbegun(number))
+        self.rest.filter(|_| self.is_unstarted(number))
     }
 
     /// The cancelled and held ranges, which `begun` skips.

@@ -11,14 +11,14 @@ use crate::record::{NodeAdmin, VerdictKind};
 use crate::state::State;
 use crate::text::clip;
 
-/// How long a machine gets no work after launches failed on it.
+/// How long a node gets no work after launches failed on it.
 const LAUNCH_FAILURE_COOLDOWN_MS: u64 = 600_000;
 
 pub(crate) fn launch_failed(
     state: &mut State,
     ctx: &mut Ctx<'_>,
     (token, node): (Token, NodeId),
-    (fault, in_vain): (LaunchFault, bool),
+    (fault, is_permanent): (LaunchFault, bool),
     why: &str,
 ) -> Result<(), Rejection> {
     let kind = match fault {
@@ -29,7 +29,7 @@ pub(crate) fn launch_failed(
     if no_account {
         state.note_no_account(token, node);
     }
-    state.decide(ctx, token, Ruling::new(kind, why).on(node).in_vain(in_vain))?;
+    state.decide(ctx, token, Ruling::new(kind, why).on(node).permanent(is_permanent))?;
     if fault == LaunchFault::Node && !no_account {
         state.blame_launch(ctx, token, node, why);
     }
@@ -74,7 +74,7 @@ impl State {
         if self.meta.level >= 4 && self.nodes.get(&node).is_none_or(|node| !node.value.has_agent_before_0_4()) {
             return;
         }
-        // An array counts as one job: its tasks alone can't take a machine out.
+        // An array counts as one job: its tasks alone can't take a node out.
         let Some(job) = self.leases.get(&token).map(|lease| self.body_id(lease.value.task.job)) else { return };
         let limit = usize::from(self.meta.settings.node_launch_fails);
         let out = self.nodes.update(&node, |node| {

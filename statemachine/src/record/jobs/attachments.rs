@@ -9,7 +9,7 @@ use crate::encoding::extension::Extension;
 /// Rarely used parts of a [`Body`](crate::record::Body), kept apart so that most bodies stay small.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachments {
-    /// A script whose path on the machine replaces the first word of the command, which is its name; empty = none.
+    /// A script whose path on the node replaces the first word of the command, which is its name; empty = none.
     pub script: String,
     /// Inputs of an array's tasks: one line per index, from 0; empty = none.
     pub items: String,
@@ -22,7 +22,7 @@ pub struct Attachments {
     pub appends: bool,
     /// The name that the job's processes find in their environment; empty = the job's name.
     pub known_as: String,
-    /// The command runs as rank 0 alone, and the job ends with it; the other ranks hold their machines for its steps.
+    /// The command runs as rank 0 alone, and the job ends with it; the other ranks hold their nodes for its steps.
     pub once: bool,
     /// Also sets Slurm's environment variables.
     pub slurm: bool,

@@ -69,7 +69,7 @@ impl HistoryRow {
 pub enum NameKey {
     User(UserId),
     GpuType(GpuTypeId),
-    /// A removed machine.
+    /// A removed node.
     Node(NodeId),
     /// A removed tenant; its record has the name.
     Tenant(TenantId),

@@ -139,7 +139,7 @@ impl Job {
 pub struct Holds {
     /// Too many excused attempts in a row.
     pub launch: bool,
-    /// A machine reported a running attempt of this job that has no live lease.
+    /// A node reported a running attempt of this job that has no live lease.
     pub orphan: bool,
     /// Set by a user or operator, until it is released.
     pub user: bool,

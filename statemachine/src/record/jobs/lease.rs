@@ -327,7 +327,7 @@ pub enum ExitCause {
 /// Resources kept for a waiting task after preemption, until the task starts, stops waiting, or `until_ms` has come.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// One part per machine; its resources are free already, or held by leases that drain.
+    /// One part per node; its resources are free already, or held by leases that drain.
     pub parts: Vec<PlacementPart>,
     /// The preempted leases.
     pub victims: Vec<Token>,

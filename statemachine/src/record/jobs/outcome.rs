@@ -75,7 +75,7 @@ pub enum VerdictKind {
 }
 
 impl VerdictKind {
-    /// A machine or one of its GPUs failed under the attempt.
+    /// A node or one of its GPUs failed under the attempt.
     pub fn is_of_machine(self) -> bool {
         matches!(self, VerdictKind::Lost | VerdictKind::GpuFault)
     }

@@ -59,7 +59,7 @@ pub struct Checkpoint {
     pub clock_ms: u64,
     /// The job's own step count; 0 = not given.
     pub step: u64,
-    /// The path is that of a [`Snapshot`](crate::record::Snapshot).
+    /// The path is that of a [`CheckpointVersion`](crate::record::Snapshot).
     #[serde(with = "Extension::<168>")]
     pub is_managed: bool,
 }
@@ -81,7 +81,7 @@ pub struct AttemptCounts {
     pub gpu_fault: u16,
     pub preempted: u16,
     pub timeout: u16,
-    /// Refused by a machine that lacks what the job needs, such as its user's account. These count against no limit.
+    /// Refused by a node that lacks what the job needs, such as its user's account. These count against no limit.
     #[serde(with = "Extension::<33>")]
     pub refused: u32,
 }

@@ -1,4 +1,4 @@
-//! Devices of machines beside their GPUs, such as FPGAs, and the licenses of the whole cluster.
+//! Devices of nodes beside their GPUs, such as FPGAs, and the licenses of the whole cluster.
 
 use std::collections::BTreeMap;
 

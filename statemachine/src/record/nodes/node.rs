@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-pub use vocabulary::compat::SHUT_OUT;
+pub use vocabulary::compat::ACCESS_REVOKED;
 
 use crate::encoding::extension::Extension;
 use crate::id::*;
 use crate::record::{DeviceLinks, Devices, GpuShare};
 
-/// What registration and health reports change about a machine. Grants rewrite `Alloc` only, which is smaller.
+/// What registration and health reports change about a node. Grants rewrite `Alloc` only, which is smaller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub name: String,
@@ -17,7 +17,7 @@ pub struct Node {
     pub address: String,
     /// Host name or IP at which ranks on other machines reach a rank here.
     pub host: String,
-    /// A random id in the agent's directory: an agent with another directory counts as another machine.
+    /// A random id in the agent's directory: an agent with another directory counts as another node.
     pub machine_id: [u8; 16],
     pub boot_id: [u8; 16],
     /// Grows with each registration; a message of an older epoch changes nothing. The high 32 bits count restores from
@@ -117,16 +117,16 @@ pub enum KillStrength {
 
 impl Node {
     /// Epochs between two restores from a backup.
-    const LIFE: u64 = 1 << 32;
+    const EPOCHS_PER_GENERATION: u64 = 1 << 32;
 
     /// The cluster was restored from a backup: all earlier epochs are over, and no agent has registered yet.
-    pub(crate) fn begin_life(&mut self) {
-        self.epoch = (self.epoch / Self::LIFE + 1).saturating_mul(Self::LIFE);
+    pub(crate) fn begin_generation(&mut self) {
+        self.epoch = (self.epoch / Self::EPOCHS_PER_GENERATION + 1).saturating_mul(Self::EPOCHS_PER_GENERATION);
     }
 
     /// An agent has registered since the last restore.
     pub fn has_registered(&self) -> bool {
-        !self.epoch.is_multiple_of(Self::LIFE)
+        !self.epoch.is_multiple_of(Self::EPOCHS_PER_GENERATION)
     }
 
     /// Overrides reported GPU health with the operators' drains. Call this after every change to the GPUs.
@@ -157,8 +157,8 @@ pub enum NodeAdmin {
 
 impl NodeAdmin {
     /// Whether the machine's certificate is revoked, so that resuming the node is not enough to bring it back.
-    pub fn is_shut_out(&self) -> bool {
-        matches!(self, NodeAdmin::Out { reason, .. } if reason == SHUT_OUT)
+    pub fn is_revoked(&self) -> bool {
+        matches!(self, NodeAdmin::Out { reason, .. } if reason == ACCESS_REVOKED)
     }
 }
 
@@ -175,7 +175,7 @@ pub struct Gpu {
 }
 
 impl Gpu {
-    /// The GPU is in the machine, whatever its health.
+    /// The GPU is in the node, whatever its health.
     pub fn is_present(&self) -> bool {
         self.health != GpuHealth::Gone
     }
@@ -200,7 +200,7 @@ pub enum GpuHealth {
     Quarantined,
     Dirty,
     Unresponsive,
-    /// The UUID vanished. The slot stays until the machine registers again without leases on it.
+    /// The UUID vanished. The slot stays until the node registers again without leases on it.
     Gone,
 }
 
@@ -233,7 +233,7 @@ pub struct Orphan {
     pub devices: Devices,
 }
 
-/// How the GPUs and NICs of a machine are linked; equal machines share one record. Bandwidths are in MB/s (10^6
+/// How the GPUs and NICs of a node are linked; equal nodes share one record. Bandwidths are in MB/s (10^6
 /// bytes/s), one direction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Class {

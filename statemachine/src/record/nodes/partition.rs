@@ -8,7 +8,7 @@ use crate::encoding::extension::Extension;
 /// A node constraint and time limits, which clients apply to jobs that they submit to the partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Partition {
-    /// Empty = all machines.
+    /// Empty = all nodes.
     pub constraint: Constraint,
     /// Time limit of jobs that name none; 0 = none.
     pub default_limit_ms: u64,

@@ -1,4 +1,4 @@
-//! Reservations of machines. `reservation` has the rules.
+//! Reservations of nodes. `reservation` has the rules.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::*;
 
-/// Machines set aside for a window of wall time. Other jobs start there only if they end before the window begins.
+/// Nodes set aside for a window of wall time. Other jobs start there only if they end before the window begins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
     /// A slug, unique among reservations that have not ended.
@@ -29,7 +29,7 @@ pub struct Reservation {
 /// What a reservation is for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReservationPurpose {
-    /// No job may use the machines.
+    /// No job may use the nodes.
     Maintenance,
     /// Jobs that name the reservation and belong to one of these tenants (or to a tenant below) or users. Both empty =
     /// all jobs that name it.

@@ -1,4 +1,4 @@
-//! Which machines a job may use. `selector` reads and checks it.
+//! Which nodes a job may use. `selector` reads and checks it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +12,9 @@ use crate::record::{Counts, ShareRequest};
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Selector {
     pub constraint: Constraint,
-    /// Only these machines, by name; empty = all.
+    /// Only these nodes, by name; empty = all.
     pub only: BTreeSet<String>,
-    /// None of these machines.
+    /// None of these nodes.
     pub without: BTreeSet<String>,
     /// Excludes nodes that lack this user account. `prerequisites` sets it once such a node is known; empty = no
     /// condition.
@@ -23,7 +23,7 @@ pub struct Selector {
     /// Devices required on each node, shared by the job's processes there.
     #[serde(with = "Extension::<53>")]
     pub devices: Counts,
-    /// Only machines that run containers, for a job with an image.
+    /// Only nodes that run containers, for a job with an image.
     #[serde(with = "Extension::<63>")]
     pub containers: bool,
     /// Excludes nodes reported to lack any of these. Filled in by `prerequisites`.
@@ -91,9 +91,9 @@ pub struct Constraint(pub(crate) Vec<Vec<Term>>);
 /// A condition on one label.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Term {
-    /// The machine has the label, with any value.
+    /// The node has the label, with any value.
     Has(String),
     Is(String, String),
-    /// The label has another value, or the machine lacks it.
+    /// The label has another value, or the node lacks it.
     IsNot(String, String),
 }

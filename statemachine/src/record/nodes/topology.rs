@@ -1,4 +1,4 @@
-//! How close together a job wants its machines. `network_domain` has the rules.
+//! How close together a job wants its nodes. `network_domain` has the rules.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,7 +16,7 @@ impl Level {
     /// Outermost first.
     pub const ALL: [Level; 3] = [Level::Block, Level::Rack, Level::Switch];
 
-    /// The label that names a machine's domain.
+    /// The label that names a node's domain.
     pub fn name(self) -> &'static str {
         match self {
             Level::Block => "block",
@@ -26,7 +26,7 @@ impl Level {
     }
 }
 
-/// How close together a job wants its machines.
+/// How close together a job wants its nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Topology {
     pub level: Level,

@@ -10,12 +10,12 @@ use crate::settings::Planning;
 
 use crate::record::{Body, Consumption, PersistTrigger};
 
-const ID: SnapshotId = SnapshotId { token: Token(7), sequence: 70_000 };
+const ID: VersionId = VersionId { token: Token(7), sequence: 70_000 };
 const SEALED: ShardContent = ShardContent::Sealed { bytes: 300, digest: [9; 32] };
 
 pub(super) fn report() -> Command {
     let shard = ShardReport {
-        snapshot: ID,
+        version: ID,
         index: 1,
         count: 2,
         attempt: 3,
@@ -39,7 +39,7 @@ pub(super) fn report() -> Command {
 pub(super) fn place() -> Command {
     let (target, released) = (Some(NodeId(2)), vec![NodeId(3)]);
     Command::PlaceCopies {
-        placements: vec![CopyPlacement { job: JobId(300), snapshot: ID, index: 1, target, released }],
+        placements: vec![CopyPlacement { job: JobId(300), version: ID, index: 1, target, released }],
     }
 }
 
@@ -55,7 +55,7 @@ pub(super) fn records(golden: &mut Golden) {
     };
     let shards =
         [ShardContent::Pending, ShardContent::Empty, ShardContent::Captured { bytes: 6 }, SEALED].map(shard).into();
-    let snapshot = Snapshot {
+    let version = CheckpointVersion {
         id: ID,
         attempt: 1,
         path: "c".into(),
@@ -68,8 +68,10 @@ pub(super) fn records(golden: &mut Golden) {
         persist: None,
     };
     for trigger in [PersistTrigger::Request, PersistTrigger::Interval, PersistTrigger::Exit] {
-        golden
-            .record(&format!("snapshot.persist.{trigger:?}"), &Snapshot { persist: Some(trigger), ..snapshot.clone() });
+        golden.record(
+            &format!("snapshot.persist.{trigger:?}"),
+            &CheckpointVersion { persist: Some(trigger), ..version.clone() },
+        );
     }
     let shards = vec![ShardReport { persist: Some(PersistTrigger::Exit), ..ShardReport::default() }];
     golden.record("job_report.persist", &JobReport { shards, has_expired: true, ..JobReport::default() });
@@ -80,11 +82,11 @@ pub(super) fn records(golden: &mut Golden) {
     let set = CheckpointSet {
         user: "ann".into(),
         task: (JobId(300), 1),
-        snapshots: vec![snapshot],
+        versions: vec![version],
         watermark: ID,
-        discarded: SnapshotId { sequence: 1, ..ID },
-        first_since_restore: SnapshotId { sequence: 2, ..ID },
-        restore: Some(SnapshotRestore { token: Token(8), snapshot: ID, path: "c".into(), notice: "older".into() }),
+        discarded: VersionId { sequence: 1, ..ID },
+        first_since_restore: VersionId { sequence: 2, ..ID },
+        restore: Some(VersionRestore { token: Token(8), version: ID, path: "c".into(), notice: "older".into() }),
         warning: "large".into(),
         ended_ms: Some(9),
         reports: [(NodeId(1), 10)].into(),

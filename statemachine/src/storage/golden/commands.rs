@@ -263,7 +263,7 @@ pub(super) fn commands() -> Vec<Command> {
             maintenance: false,
             tenants: vec!["a".into()],
             users: vec!["u".into()],
-            machines: Machines {
+            nodes: NodeSelection {
                 names: vec!["n".into()],
                 gpu_type: "h100".into(),
                 labels: [("rack".into(), "r1".into())].into(),

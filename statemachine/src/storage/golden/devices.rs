@@ -1,4 +1,4 @@
-//! Samples with devices of machines, with licenses, and with partitions.
+//! Samples with devices of nodes, with licenses, and with partitions.
 
 use super::commands::partition;
 use super::*;
@@ -13,7 +13,7 @@ fn linked() -> DeviceLinks {
 
 pub(super) fn records(golden: &mut Golden) {
     let mut asks = job();
-    asks.spec.shape.machines.get_or_insert_default().devices = [("fpga".to_owned(), 2)].into();
+    asks.spec.shape.node_selector.get_or_insert_default().devices = [("fpga".to_owned(), 2)].into();
     asks.spec.terms.get_or_insert_default().licenses = [("solver".to_owned(), 300)].into();
     golden.record("job.devices", &versioned(asks));
     let mut holds = lease(LeasePhase::Running);

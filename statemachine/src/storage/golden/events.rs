@@ -102,8 +102,8 @@ fn changes() -> Vec<Change> {
     changes
 }
 
-fn event(what: Change, lives: Vec<(Revision, u32)>) -> Event {
-    Event { rev: Revision(1 << 20), sub: 2, clock_ms: 3, wall_ms: -4, what, lives }
+fn event(what: Change, key_revisions: Vec<(Revision, u32)>) -> Event {
+    Event { rev: Revision(1 << 20), sub: 2, clock_ms: 3, wall_ms: -4, what, lives: key_revisions }
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn event_encodings_match_the_golden_file() {
         let sample = format!("{}.{count}", change_name(&what));
         golden.record(&sample, &event(what, Vec::new()));
     }
-    let lives = vec![(Revision(300), 2), (Revision(1 << 20), 1)];
-    golden.record("lives", &event(Change::LockFree { name: "l".into() }, lives));
+    let key_revisions = vec![(Revision(300), 2), (Revision(1 << 20), 1)];
+    golden.record("lives", &event(Change::LockFree { name: "l".into() }, key_revisions));
     golden.check();
 }

@@ -7,9 +7,9 @@ use crate::federation::loans::{Holdings, Intake, Lend, Offer, Statement};
 fn partner() -> Partner {
     let place = PartnerEndpoints { addresses: vec!["b1:7401".into(), "b2:7401".into()], ca: "c0".repeat(16) };
     let hosting = Some(Hosting { account: "guest".into(), tenant: "guests".into() });
-    let (life, refused, partners) = (Token(1 << 40), Token(300), vec!["tokyo".into()]);
+    let (generation, refused, partners) = (Token(1 << 40), Token(300), vec!["tokyo".into()]);
     let new = Partner::new([2; 16], PairKey([3; 16]), vec!["berlin:7401".into()], place);
-    Partner { hosting, is_leaving: true, life, refused, partners, partners_upto: Token(400), ..new }
+    Partner { hosting, is_leaving: true, generation, refused, partners, partners_upto: Token(400), ..new }
 }
 
 pub(super) fn records(golden: &mut Golden) {
@@ -21,7 +21,7 @@ pub(super) fn records(golden: &mut Golden) {
         invitations,
         prices: [("h100".into(), 210)].into(),
         data: ["imagenet".into()].into(),
-        life: Token(1 << 40),
+        generation: Token(1 << 40),
         asking: ["berlin".into()].into(),
         asking_lease_ms: 900_000,
     };
@@ -39,7 +39,7 @@ pub(super) fn records(golden: &mut Golden) {
         id: Token(300),
         partner: [2; 16],
         cluster: "berlin".into(),
-        to_life: Token(1 << 40),
+        to_generation: Token(1 << 40),
         within_ms: Some(70_000),
         lent_wall_ms: 1_800_000_000_000,
         waits_since_ms: 400,
@@ -57,8 +57,7 @@ pub(super) fn records(golden: &mut Golden) {
     let mut guest = job();
     guest.rare.get_or_insert_default().origin = Some(Box::new(origin()));
     golden.record("job.guest", &versioned(guest));
-    let stay =
-        GuestLocation { cluster: "berlin".into(), guest: JobId(7), lease: Token(9), machines: vec!["b1".into()] };
+    let stay = GuestLocation { cluster: "berlin".into(), guest: JobId(7), lease: Token(9), nodes: vec!["b1".into()] };
     golden.record("attempt.stay", &AttemptRow { stay: Some(Box::new(stay)), ..attempt(VerdictKind::Failed) });
     let (home_job, job, why, last) = (JobId(300), JobId(7), "why".into(), Some(news()));
     golden.record("guest", &Guest { home_job, job, wish: Wish::Requeue, why, last, at_ms: 70_000 });
@@ -83,7 +82,7 @@ fn news() -> GuestStatus {
     let tried = RemoteAttempt {
         attempt: 1,
         lease: Token(9),
-        machines: vec![("b1".into(), vec![0, 7])],
+        nodes: vec![("b1".into(), vec![0, 7])],
         granted_ms: 10,
         started_ms: Some(20),
         ended_ms: 30,
@@ -112,7 +111,7 @@ pub(super) fn loans() -> Vec<Cmd> {
     let name = || "berlin".to_owned();
     let holdings = Some(Holdings { guests: vec![(Token(300), JobId(400))], has_more: true, partners: vec![name()] });
     let news = vec![news(), GuestStatus::default()];
-    let statement = Statement { life: Token(1), to_life: Token(2), now_ms: 300, news, holdings };
+    let statement = Statement { generation: Token(1), to_generation: Token(2), now_ms: 300, news, holdings };
     let (tenant, queue, gpu_types, priority_class) = Default::default();
     let submit = SubmitJob {
         tenant,
@@ -126,9 +125,16 @@ pub(super) fn loans() -> Vec<Cmd> {
     };
     let (checkpoint, declined) = (Some(("s3://runs/7".into(), 600)), Some("why".into()));
     let intake = Intake {
-        life: Token(1),
+        generation: Token(1),
         partners: Some((vec![name()], Token(400))),
-        offers: vec![Offer { origin: origin(), to_life: Token(2), within_ms: Some(300), submit, checkpoint, declined }],
+        offers: vec![Offer {
+            origin: origin(),
+            to_generation: Token(2),
+            within_ms: Some(300),
+            submit,
+            checkpoint,
+            declined,
+        }],
         refuses: Token(400),
         wishes: [Wish::Keep, Wish::Return, Wish::Requeue, Wish::Cancel].map(|wish| (Token(5), wish)).into(),
         over: vec![Token(6)],

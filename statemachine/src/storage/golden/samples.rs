@@ -22,7 +22,7 @@ pub(super) fn spec() -> JobSpec {
         mix_types: false,
         min_bandwidth_mbps: 20_000,
         topology: Some(Topology { level: Level::Rack, required: true }),
-        machines: Some(Box::new(Selector {
+        node_selector: Some(Box::new(Selector {
             constraint: "rack=r1&ssd|rack!=r2".parse().expect("a constraint"),
             only: ["n1".into(), "n2".into()].into(),
             without: ["n3".into()].into(),

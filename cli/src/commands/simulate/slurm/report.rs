@@ -33,7 +33,7 @@ pub(super) fn document(found: &Comparison) -> Value {
     json!({
         "from": clock(found.from_s).to_string(),
         "until": clock(found.until_s).to_string(),
-        "machines": found.machines,
+        "machines": found.nodes,
         "gpus": found.gpus,
         "cpus": found.cpus,
         "machines_from": if found.is_listed { "scontrol" } else { "sacct" },
@@ -95,9 +95,9 @@ pub(super) fn unit(found: &Comparison) -> &'static str {
 /// What is compared.
 pub(super) fn about(found: &Comparison) -> String {
     let (from, until) = (clock(found.from_s).date(), clock(found.until_s - 1).date());
-    let machines = if found.is_listed { "Nodes" } else { "Nodes on which jobs ran" };
-    let [jobs, count, gpus, cpus] = [found.jobs.len() as u64, found.machines, found.gpus, found.cpus].map(grouped);
-    format!("{from} to {until}. Jobs: {jobs}. {machines}: {count}. GPUs: {gpus}. CPUs: {cpus}")
+    let nodes = if found.is_listed { "Nodes" } else { "Nodes on which jobs ran" };
+    let [jobs, count, gpus, cpus] = [found.jobs.len() as u64, found.nodes, found.gpus, found.cpus].map(grouped);
+    format!("{from} to {until}. Jobs: {jobs}. {nodes}: {count}. GPUs: {gpus}. CPUs: {cpus}")
 }
 
 /// A caveat's text, which follows its job count.

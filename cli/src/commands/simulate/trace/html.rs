@@ -12,9 +12,9 @@ use crate::commands::simulate::plots::{days, distribution, longest, means, perce
 
 pub(super) fn page(experiment: &Experiment) -> String {
     let trace = &experiment.trace;
-    let gpus: u64 = trace.machines.iter().map(|machine| u64::from(machine.gpus)).sum();
-    let (machines, jobs) = (grouped(trace.machines.len() as u64), grouped(trace.jobs.len() as u64));
-    let about = format!("Jobs: {jobs}. Nodes: {machines}, GPUs: {}. Seed: {}.", grouped(gpus), experiment.seed);
+    let gpus: u64 = trace.nodes.iter().map(|node| u64::from(node.gpus)).sum();
+    let (nodes, jobs) = (grouped(trace.nodes.len() as u64), grouped(trace.jobs.len() as u64));
+    let about = format!("Jobs: {jobs}. Nodes: {nodes}, GPUs: {}. Seed: {}.", grouped(gpus), experiment.seed);
     let runs: Vec<(&str, &Schedule, &Metrics)> = experiment
         .results
         .iter()

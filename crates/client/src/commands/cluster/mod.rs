@@ -334,7 +334,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
 type StatusReplies = [(String, Result<v1::StatusReply, proto::Error>)];
 
-/// Whether the cluster went on as another group without this replica: restored from a snapshot, or recovered from a
+/// Whether the cluster went on as another group without this replica: restored from a backup, or recovered from a
 /// survivor.
 fn is_from_before(status: &v1::StatusReply, found: &StatusReplies) -> bool {
     let replies = found.iter().filter_map(|(_, reply)| reply.as_ref().ok());

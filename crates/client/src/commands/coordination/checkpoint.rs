@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
-use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response, SnapshotRequest};
+use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response, VersionRequest};
 use job_runtime::variables::ATTEMPT_DIR;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use proto::{reason, v1};
@@ -19,7 +19,7 @@ use crate::global::Global;
 
 /// How long a job waits for replication before it goes on: its GPUs may be idle meanwhile.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a job waits for a snapshot without a heartbeat from its agent.
+/// How long a job waits for a checkpoint version without a heartbeat from its agent.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -76,7 +76,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     // The work directory of a job with --persist lies outside the attempt's, which has a link to it.
     let within = own.as_ref().and_then(|own| real.strip_prefix(resolve(&own.join("work"))).ok());
     let is_own = !no_copy && (within.is_some() || own.as_ref().is_some_and(|own| real.starts_with(resolve(own))));
-    // By the next attempt a link may point to an unfinished save, or be gone. A snapshot keeps the link itself.
+    // By the next attempt a link may point to an unfinished save, or be gone. A checkpoint version keeps the link itself.
     let is_linked = !is_own && has_own_link(Path::new(&path));
     let path = real.to_str().filter(|_| is_linked).map_or(path, str::to_owned);
     check_path(&path).map_err(|detail| refused(proto::reason::INVALID_SPEC.name, detail))?;
@@ -88,16 +88,16 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let is_missing = if relative.is_some() {
         !is_there(&real, is_finished_file)
     } else {
-        !no_copy && !is_remote(&path) && !is_there(&real, |_, _| true) && own.as_deref().is_some_and(has_snapshot)
+        !no_copy && !is_remote(&path) && !is_there(&real, |_, _| true) && own.as_deref().is_some_and(has_version)
     };
     if is_missing {
         return Err(not_found(&real));
     }
-    // A snapshot makes its own comparison, which ends when the job may change the files.
+    // A checkpoint version makes its own comparison, which ends when the job may change the files.
     let listing = (relative.is_none() && real.is_absolute()).then(|| Listing::of(&real)).flatten();
     match (log, relative) {
         (Some(log), Some(relative)) => {
-            match snapshot(&log, checkpoint, (relative, &real), wait.then(|| limit.unwrap_or(Duration::MAX)))? {
+            match request_version(&log, checkpoint, (relative, &real), wait.then(|| limit.unwrap_or(Duration::MAX)))? {
                 Response::Failed { message } | Response::Degraded { warning: message } if wait => {
                     return Err(Failure::new(FAILURE, message).advise("any previous checkpoint is kept"));
                 }
@@ -132,7 +132,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 }
 
 /// Whether the attempt's latest checkpoint is managed, as far as this node knows.
-fn has_snapshot(attempt_dir: &Path) -> bool {
+fn has_version(attempt_dir: &Path) -> bool {
     match CheckpointLog::in_dir(attempt_dir).newest() {
         Ok(Some((_, Some(Response::Unmanaged | Response::Replicated)))) => false,
         Ok(Some((checkpoint, _))) => checkpoint.snapshot.is_some(),
@@ -181,9 +181,9 @@ impl Drop for DeferredSignals {
     }
 }
 
-/// Has the agent snapshot a path within the work directory. With `wait`, waits that long for it to become durable. A newer
+/// Has the agent version a path within the work directory. With `wait`, waits that long for it to become durable. A newer
 /// checkpoint of the attempt stands in for this one.
-fn snapshot(
+fn request_version(
     log: &CheckpointLog,
     checkpoint: Checkpoint,
     (path, real): (&str, &Path),
@@ -195,8 +195,8 @@ fn snapshot(
     let previous = log.newest().ok().flatten().and_then(|(newest, _)| newest.snapshot).map_or(0, |it| it.sequence);
     let sequence =
         (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64).max(previous.saturating_add(1));
-    let mut newest = Checkpoint { snapshot: Some(SnapshotRequest { path: path.to_owned(), sequence }), ..checkpoint };
-    // The job's stop signal would release the lock, and so cancel the snapshot of a finished save.
+    let mut newest = Checkpoint { snapshot: Some(VersionRequest { path: path.to_owned(), sequence }), ..checkpoint };
+    // The job's stop signal would release the lock, and so cancel the checkpoint version of a finished save.
     let mut deferred = DeferredSignals::new();
     let mut listing = Listing::of(real);
     let _lock = match log.request(&newest) {

@@ -174,7 +174,7 @@ fn show(path: &Path, format: Format) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The advice if access was denied to what belongs to another user than `own`, as when an earlier attempt made it on a machine
+/// The advice if access was denied to what belongs to another user than `own`, as when an earlier attempt made it on a node
 /// where the same account has another id.
 fn of_another_user(error: &Error, own: u32) -> Option<String> {
     let Error::Io { path, source } = error else { return None };

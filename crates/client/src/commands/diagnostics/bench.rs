@@ -69,7 +69,7 @@ const CLIENTS_PER_CONNECTION: usize = 32;
 /// The user of the jobs. Each client of the load submits as its own user, since the waiting jobs of one user are
 /// limited.
 const USER: &str = "bench";
-/// No machine has this GPU type: the jobs wait forever, and the planner still has to consider them.
+/// No node has this GPU type: the jobs wait forever, and the planner still has to consider them.
 const NO_SUCH_GPU: &str = "bench-none";
 /// The name of the jobs.
 const NAME: &str = "bench";

@@ -101,7 +101,7 @@ async fn running(client: &Client, target: Target) -> Result<Vec<v1::Job>, Failur
     Ok(jobs)
 }
 
-/// Sends the signal on each machine of the job, and returns its id.
+/// Sends the signal on each node of the job, and returns its id.
 async fn send(follower: &Follower, job: &v1::Job, (number, signal): (u32, &str)) -> Result<u64, Failure> {
     let (name, mut processes) = (label(job), 0);
     for part in &job.parts {

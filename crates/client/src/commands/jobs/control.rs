@@ -305,7 +305,7 @@ async fn name(client: &Client, job: JobRef) -> String {
     task.map_or_else(|| job.to_string(), |task| format!("{job} ({task})"))
 }
 
-/// After a restore, an attempt that the snapshot doesn't know may still run on a machine whose agent has not come back.
+/// After a restore, an attempt that the backup doesn't know may still run on a node whose agent has not come back.
 fn warn_after_restore(job: JobRef, reason: &str) {
     if compat::is_restore_hold(reason) {
         eprintln!(

@@ -259,7 +259,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     let class = if priority_class.is_empty() { String::new() } else { format!(" ({priority_class})") };
     let nice = if nice == 0 { String::new() } else { format!(", nice {nice}") };
     line("Priority", &format!("{priority}{class}{nice}"));
-    print_machines(&shape);
+    print_nodes(&shape);
     line("Clusters", &crate::job::flags::to_words(abroad.map(Flags::from_federation).unwrap_or_default()).join(" "));
     line("Devices", &numbered(&devices).join(", "));
     line("Labels", &labelled(&labels).join(", "));
@@ -319,8 +319,8 @@ fn print_attached(job: &v1::Job, attached: Option<v1::Attached>) {
     }
 }
 
-/// Which machines the job may get.
-fn print_machines(shape: &v1::Shape) {
+/// Which nodes the job may get.
+fn print_nodes(shape: &v1::Shape) {
     let v1::Shape {
         // In `wished`.
         nodes: _,
@@ -384,9 +384,9 @@ fn print_attempts(job: &v1::Job) {
         let step = if checkpoint.step == 0 { String::new() } else { format!(", step {}", checkpoint.step) };
         line("Checkpoint", &format!("{} by attempt {}{step}", checkpoint.path, checkpoint.attempt));
     }
-    for snapshot in &job.checkpoint_snapshots {
-        let details = view::describe_snapshot(snapshot, jiff::Timestamp::now().as_millisecond());
-        line("Snapshot", &format!("{}: {details}", snapshot.path));
+    for version in &job.checkpoint_snapshots {
+        let details = view::describe_checkpoint(version, jiff::Timestamp::now().as_millisecond());
+        line("Snapshot", &format!("{}: {details}", version.path));
     }
     job.checkpoint_warnings.iter().for_each(|warning| line("Warning", warning));
     if job.made_room > 0 {
@@ -447,7 +447,7 @@ fn line(name: &str, value: &str) {
 }
 
 /// `at most 612 MiB of memory in a rank, 90 s of CPU time; GPUs busy 87 % of the time, at most 39 GiB of memory on a GPU`;
-/// empty if its machines did not tell. `limit_mib`: the memory that a rank may have; 0 = any.
+/// empty if its nodes did not tell. `limit_mib`: the memory that a rank may have; 0 = any.
 fn used(attempt: &v1::Attempt, limit_mib: u64) -> String {
     let cpu = span(i64::try_from(attempt.cpu_ms).unwrap_or(i64::MAX));
     let memory = |mib: u64, of: &str| (mib > 0).then(|| format!("at most {} of memory {of}", memory(mib)));

@@ -7,7 +7,7 @@ use api_model::view;
 use proto::error::{DetailedError, detailed};
 use proto::{Client, reason, v1};
 use vocabulary::Cause;
-use vocabulary::compat::{self, LIVES};
+use vocabulary::compat::{self, HOST_IS_ALIVE};
 use vocabulary::text::gpu_repair_advice;
 use vocabulary::text::memory_available;
 
@@ -96,7 +96,7 @@ fn row(node: &v1::Node, format: Format) -> Row {
             node.kill.clone(),
             reason.collect::<Vec<_>>().join("; "),
         ],
-        // With thousands of machines it would take a third of the time of a table.
+        // With thousands of nodes it would take a third of the time of a table.
         json: if matches!(format, Format::Json | Format::Jsonl) {
             view::to_json(view::Node::new(node))
         } else {
@@ -127,7 +127,7 @@ fn left_behind(node: &v1::Node) -> Option<String> {
     let is_silent = node.state == "SILENT" || node.reason.contains(compat::AGENT_SILENT);
     let jobs = counted(Some(node.leases).filter(|left| *left > 0 && is_silent)?, "job");
     let name = &node.name;
-    Some(match node.reason.contains(LIVES) {
+    Some(match node.reason.contains(HOST_IS_ALIVE) {
         true => {
             format!("once no job process is left there, run ares node confirm-dead {name} to let its {jobs} restart")
         }
@@ -135,14 +135,14 @@ fn left_behind(node: &v1::Node) -> Option<String> {
     })
 }
 
-/// How many jobs are left on a machine that is out of service, and when they go back to the queue.
+/// How many jobs are left on a node that is out of service, and when they go back to the queue.
 fn draining(node: &v1::Node) -> Option<String> {
     let left = Some(node.leases).filter(|left| *left > 0 && node.state == "OUT")?;
     let then = node.evict_in_ms.map(|in_ms| format!(", to be requeued at {}", coming(in_ms)));
     Some(format!("draining: {} left{}", counted(left, "job"), then.unwrap_or_default()))
 }
 
-/// What brings a machine back that is out of service; `None` if it comes back by itself, or its reason says how.
+/// What brings a node back that is out of service; `None` if it comes back by itself, or its reason says how.
 fn way_back(node: &v1::Node) -> Option<String> {
     (node.state == "OUT" && !compat::explains_recovery(&node.reason))
         .then(|| format!("ares node resume {} returns it to service", node.name))
@@ -246,7 +246,7 @@ fn not_stuck(error: DetailedError, node: &str) -> Failure {
     }
 }
 
-/// Why a resumed machine still can't take all jobs, and what to do.
+/// Why a resumed node still can't take all jobs, and what to do.
 fn still_out(node: &v1::Node) -> Option<String> {
     if node.state == "SILENT" {
         return Some(
@@ -279,7 +279,7 @@ fn remedy(node: &v1::Node) -> Option<String> {
     is_gone.then(|| "reboot to recover a lost GPU; if it was removed or repartitioned, restart the agent".to_owned())
 }
 
-/// The faults of the machine's GPUs that are out of service; GPUs with the same fault share an entry.
+/// The faults of the node's GPUs that are out of service; GPUs with the same fault share an entry.
 fn sickness(node: &v1::Node) -> Vec<String> {
     let mut faults: Vec<(&str, &str, Vec<String>)> = Vec::new();
     for gpu in node.gpus.iter().filter(|gpu| gpu.health != "OK") {
@@ -295,7 +295,7 @@ fn sickness(node: &v1::Node) -> Vec<String> {
     faults.into_iter().map(describe).collect()
 }
 
-/// What was done to a machine, in words.
+/// What was done to a node, in words.
 struct NodeChange {
     node: String,
     what: String,
@@ -330,7 +330,7 @@ impl Verb {
                 drain(client, node, evict_after.as_deref(), reason.clone()).await
             }
             Verb::Resume { gpus, .. } => resume(client, node, *gpus).await,
-            Verb::Remove { shut_out, .. } => remove(client, node, *shut_out).await,
+            Verb::Remove { shut_out: revoke_access, .. } => remove(client, node, *revoke_access).await,
             Verb::ConfirmDead { token, .. } => confirm_dead(client, node, *token).await,
             Verb::TestFencing { .. } => test_fencing(client.clone(), node).await,
         }
@@ -410,14 +410,14 @@ async fn resume(client: &Client, node: String, release_gpus: bool) -> Result<Nod
     Ok(NodeChange { node, what, also })
 }
 
-async fn remove(client: &Client, node: String, shut_out: bool) -> Result<NodeChange, Failure> {
+async fn remove(client: &Client, node: String, revoke_access: bool) -> Result<NodeChange, Failure> {
     let admin = v1::SetNodeAdminRequest {
         request_id: proto::request_id(),
         node: node.clone(),
         // A leader of release 0.1.0 ignores `remove`, and takes an empty reason for "back in service".
         out_reason: compat::REMOVED.to_owned(),
         remove: true,
-        shut_out,
+        shut_out: revoke_access,
         ..Default::default()
     };
     let before = reservations(client).await;
@@ -431,13 +431,13 @@ async fn remove(client: &Client, node: String, shut_out: bool) -> Result<NodeCha
             counted(jobs_with_results, "job")
         )
     }));
-    also.extend(shut_out.then(|| {
+    also.extend(revoke_access.then(|| {
         format!(
             "Its jobs restart elsewhere when their leases expire, if its KILL mode is pidns. If you are sure that \
              it is off, run ares node confirm-dead {node} to end the leases now."
         )
     }));
-    let what = if shut_out { "is barred from the cluster" } else { "is no longer listed" }.to_owned();
+    let what = if revoke_access { "is barred from the cluster" } else { "is no longer listed" }.to_owned();
     Ok(NodeChange { node, what, also: (!also.is_empty()).then(|| also.join("\n")) })
 }
 
@@ -446,7 +446,7 @@ async fn reservations(client: &Client) -> Option<Vec<v1::Reservation>> {
     Some(client.list_reservations(v1::ListReservationsRequest::default()).await.ok()?.reservations)
 }
 
-/// A sentence for each reservation that had the machine `before` it was removed, and has it no more.
+/// A sentence for each reservation that had the node `before` it was removed, and has it no more.
 async fn left_reservations(client: &Client, node: &str, before: Option<Vec<v1::Reservation>>) -> Vec<String> {
     let has_it = |reservation: &v1::Reservation| reservation.nodes.iter().any(|name| name == node);
     let had: Vec<_> = before.into_iter().flatten().filter(has_it).collect();
@@ -510,15 +510,18 @@ mod tests {
             let remark = behind(state, reason, 1).unwrap_or_default();
             assert!(remark.contains("ares node confirm-dead n7 lets its 1 job start elsewhere"), "{remark}");
         }
-        let remark = behind("SILENT", &format!("not heard; {LIVES}: an agent waits there"), 1).unwrap_or_default();
+        let remark =
+            behind("SILENT", &format!("not heard; {HOST_IS_ALIVE}: an agent waits there"), 1).unwrap_or_default();
         assert!(remark.contains("confirm-dead n7") && !remark.contains("dead,"), "{remark}");
         let back = |state: &str, reason: &str| way_back(&out_of_service(state, reason, 0));
         assert_eq!(
             back("OUT", "new fans; its agent is silent").as_deref(),
             Some("ares node resume n7 returns it to service")
         );
-        let shut_out = "shut out by an operator; ares invite lets it join again";
-        for reason in ["DISK_FULL: no room", compat::REMOVED, shut_out, "jobs 1 failed; it is tried again by itself"] {
+        let revoke_access = "shut out by an operator; ares invite lets it join again";
+        for reason in
+            ["DISK_FULL: no room", compat::REMOVED, revoke_access, "jobs 1 failed; it is tried again by itself"]
+        {
             assert_eq!((back("OUT", reason), back("READY", "")), (None, None), "{reason}");
         }
         let remark = node("OUT", 1, Some(1_200_000)).unwrap_or_default();

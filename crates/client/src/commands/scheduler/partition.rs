@@ -1,4 +1,4 @@
-//! `ares partition`: names for selections of machines, as `sbatch` and `sinfo` know them.
+//! `ares partition`: names for selections of nodes, as `sbatch` and `sinfo` know them.
 
 use std::process::ExitCode;
 
@@ -134,7 +134,7 @@ fn list(global: &Global) -> Outcome {
     let request = v1::ListPartitionsRequest { read: read_mode(false), nodes: true };
     let reply = runtime()?.block_on(client(global)?.list_partitions(request))?;
     let limit = |ms| limited(ms).unwrap_or_else(|| "-".to_owned());
-    let machines = |partition: &v1::Partition| {
+    let nodes = |partition: &v1::Partition| {
         let count = u32::try_from(partition.nodes.len()).unwrap_or(u32::MAX);
         let which = if partition.constraint.is_empty() { "all" } else { partition.constraint.as_str() };
         format!("{}: {which}", counted(count, "node"))
@@ -146,7 +146,7 @@ fn list(global: &Global) -> Outcome {
             if partition.is_default { "yes" } else { "-" }.to_owned(),
             limit(partition.default_limit_ms),
             limit(partition.max_limit_ms),
-            machines(partition),
+            nodes(partition),
             allowed_tenants(partition),
         ],
         json: view::to_json(view::Partition::new(partition)),

@@ -1,4 +1,4 @@
-//! `ares reservation`: machines set aside for a window of time, for maintenance or for the jobs of certain tenants and
+//! `ares reservation`: nodes set aside for a window of time, for maintenance or for the jobs of certain tenants and
 //! users.
 
 use std::process::ExitCode;
@@ -250,7 +250,7 @@ fn admitted(window: &v1::Reservation) -> String {
     if named.is_empty() { "all jobs".to_owned() } else { named.join(",") }
 }
 
-/// The names of up to four machines, or the number of machines.
+/// The names of up to four nodes, or the number of nodes.
 fn nodes_of(window: &v1::Reservation) -> String {
     if window.nodes.len() > 4 { format!("{} machines", window.nodes.len()) } else { window.nodes.join(",") }
 }

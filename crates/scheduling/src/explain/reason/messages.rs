@@ -188,7 +188,7 @@ pub(crate) fn describe_window(name: &str, maintenance: bool, (starts_in_ms, ends
     format!("{what} {name}, which {begins}ends in {}", coming(ends_in_ms))
 }
 
-/// Why the machines that could run a job take none, with their numbers: "but it is silent", "1 of them out of service,
+/// Why the nodes that could run a job take none, with their numbers: "but it is silent", "1 of them out of service,
 /// 2 silent".
 fn describe_unavailable(able: u32, away: &[(u32, &str)]) -> String {
     let away: Vec<&(u32, &str)> = away.iter().filter(|(count, _)| *count > 0).collect();
@@ -294,7 +294,7 @@ impl fmt::Display for Requirements {
 }
 
 impl Requirements {
-    /// The same with something else that it needs on each machine: "8 GPUs and 64 cores on one machine".
+    /// The same with something else that it needs on each node: "8 GPUs and 64 cores on one node".
     fn and(&self, more: &str) -> String {
         let count = match self.share.map(|request| request.size) {
             None => self.gpus.to_string(),
@@ -315,8 +315,8 @@ impl Requirements {
             (0, _) => format!("{gpus} split evenly across nodes, with {more} on each node"),
             (1, "") => "one node".to_owned(),
             (1, each) => format!("{each} on one node"),
-            (machines, "") => format!("{machines} nodes"),
-            (machines, each) => format!("{machines} nodes with {each} each"),
+            (nodes, "") => format!("{nodes} nodes"),
+            (nodes, each) => format!("{nodes} nodes with {each} each"),
         };
         text.extend(self.within.map(|level| format!(" in one {}", level.name())));
         let allowed = self.allowed.filter(|(allowed, all)| self.share.is_none() || allowed < all);

@@ -33,9 +33,9 @@ pub enum Reason {
         text: String,
         able: u32,
         others: u32,
-        /// Machines of its --nodelist that were removed since it was submitted.
+        /// Nodes of its --nodelist that were removed since it was submitted.
         gone: Vec<String>,
-        /// What the selected machines are too small for, in words; empty if they are only too few.
+        /// What the selected nodes are too small for, in words; empty if they are only too few.
         short: Box<str>,
     },
     /// The job has an image: `able` nodes with a container runtime could run it, and `others` without.
@@ -44,7 +44,7 @@ pub enum Reason {
         able: u32,
         others: u32,
     },
-    /// These machines could run it, and `more` others, but not as its user.
+    /// These nodes could run it, and `more` others, but not as its user.
     Account {
         needs: Requirements,
         user: String,
@@ -69,7 +69,7 @@ pub enum Reason {
         silent: u32,
         /// In service, with too few healthy GPUs.
         sick: u32,
-        /// The domain of these machines if the gang must be in one; else empty.
+        /// The domain of these nodes if the gang must be in one; else empty.
         domain: String,
     },
     GpusBusy {
@@ -112,7 +112,7 @@ pub enum Reason {
         best: ClosestNode,
         wanted_mbps: u32,
     },
-    /// Enough machines have room, but not in one domain. `rooms` names the domains with the most, and `more` counts the
+    /// Enough nodes have room, but not in one domain. `rooms` names the domains with the most, and `more` counts the
     /// others.
     Topology {
         needs: Requirements,
@@ -133,7 +133,7 @@ pub enum Reason {
         in_guarantee: bool,
     },
     /// What is free is set aside by a reservation. With a time limit of `fits_ms` or less, the job would start now: it
-    /// ends before the reservation begins, and before machines are kept for another job.
+    /// ends before the reservation begins, and before nodes are kept for another job.
     SetAside {
         needs: Requirements,
         name: String,
@@ -235,12 +235,12 @@ pub struct Requirements {
     pub share: Option<ShareRequest>,
     /// Accepted types; empty = any.
     pub types: Vec<String>,
-    /// Cores and MiB on the machine that `best` names.
+    /// Cores and MiB on the node that `best` names.
     pub cores: u32,
     pub mem_mib: u64,
-    /// All machines must be in one domain of this level.
+    /// All nodes must be in one domain of this level.
     pub within: Option<Level>,
-    /// The number of machines that the job's selection allows, and of all machines.
+    /// The number of nodes that the job's selection allows, and of all nodes.
     pub allowed: Option<(u32, u32)>,
     /// The reservation to which the job is restricted; empty = none.
     pub inside: String,
@@ -262,7 +262,7 @@ pub struct UnavailableNodes {
     pub sick: u32,
 }
 
-/// What the machines lack even when idle.
+/// What the nodes lack even when idle.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shortfall {
     Gpus(ClosestNode),
@@ -281,7 +281,7 @@ pub enum Shortfall {
     Machines {
         able: u32,
     },
-    /// The domain with the most machines that could hold a part, and how many. Empty if none of them names its domain.
+    /// The domain with the most nodes that could hold a part, and how many. Empty if none of them names its domain.
     Domain {
         domain: String,
         able: u32,
@@ -393,7 +393,7 @@ impl Reason {
     }
 
     /// Whether some suitable nodes, or their GPUs, are out of service.
-    pub(crate) fn lacks_machines(&self) -> bool {
+    pub(crate) fn lacks_nodes(&self) -> bool {
         match self {
             Reason::NodesOut { out, sick, .. } => out + sick > 0,
             Reason::Account { away, .. }

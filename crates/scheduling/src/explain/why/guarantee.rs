@@ -26,7 +26,7 @@ const MAX_LISTED_NODES: usize = 3;
 /// A job that the planner has left waiting.
 pub(crate) struct PendingJob<'a> {
     pub state: &'a State,
-    pub unheard: &'a BTreeSet<NodeId>,
+    pub silent_nodes: &'a BTreeSet<NodeId>,
     pub task: TaskKey,
     pub job: &'a Job,
     pub shape: &'a Shape,
@@ -150,16 +150,16 @@ impl<'a> PendingJob<'a> {
             _ if state.meta.settings.planning.preemptions == 0 => {
                 "preemption is off; an operator can turn it on: ares policy set --preemptions 3".to_owned()
             }
-            _ => self.by_machines(Reach::Any),
+            _ => self.by_nodes(Reach::Any),
         }
     }
 
     /// Why preemption does not free the nodes that could run the job.
-    fn by_machines(&self, reach: Reach) -> String {
-        let machines = self.machines(reach);
+    fn by_nodes(&self, reach: Reach) -> String {
+        let nodes = self.machines(reach);
         let needed = usize::from(self.shape.nodes);
-        let free = machines.iter().filter(|(_, effect)| matches!(effect, PreemptionEffect::Free)).count();
-        let cleared = free + machines.iter().filter(|(_, effect)| matches!(effect, PreemptionEffect::Possible)).count();
+        let free = nodes.iter().filter(|(_, effect)| matches!(effect, PreemptionEffect::Free)).count();
+        let cleared = free + nodes.iter().filter(|(_, effect)| matches!(effect, PreemptionEffect::Possible)).count();
         if cleared >= needed {
             return match self.shape.required_level() {
                 Some(level) => format!("no {} has enough nodes that preemption can free", level.name()),
@@ -167,23 +167,23 @@ impl<'a> PendingJob<'a> {
                     "no more preemption is needed: it waits for jobs that are stopping or ahead in the queue".to_owned()
                 }
                 // Jobs that borrow can always end together, so one that does not is in the way.
-                None if reach == Reach::Any && self.state.meta.level >= 2 => self.by_machines(Reach::Borrowed),
+                None if reach == Reach::Any && self.state.meta.level >= 2 => self.by_nodes(Reach::Borrowed),
                 None => "its nodes cannot all be freed at once: other tenants would lose more than they borrow, or \
                      other jobs preempt first"
                     .to_owned(),
             };
         }
         let borrowed = Borrowed::without(self.state, &BTreeSet::new());
-        let node_obstacle = || machines.iter().filter_map(|(node, effect)| self.node_obstacle(node, effect, &borrowed));
+        let node_obstacle = || nodes.iter().filter_map(|(node, effect)| self.node_obstacle(node, effect, &borrowed));
         let mut obstacles: Vec<String> = node_obstacle().take(MAX_LISTED_NODES).collect();
-        match (machines.len() - cleared).saturating_sub(MAX_LISTED_NODES) {
+        match (nodes.len() - cleared).saturating_sub(MAX_LISTED_NODES) {
             _ if obstacles.is_empty() => {
                 obstacles.push("too few nodes in service have the guaranteed GPU type".to_owned())
             }
             0 => {}
             more => obstacles.push(format!("{more} more cannot be freed either")),
         }
-        let stays = machines.iter().any(|(_, effect)| matches!(effect, PreemptionEffect::Stays(..)));
+        let stays = nodes.iter().any(|(_, effect)| matches!(effect, PreemptionEffect::Stays(..)));
         obstacles.extend(stays.then(|| "an operator can preempt such a job with ares requeue".to_owned()));
         match cleared {
             0 => format!("no node can be freed for it: {}", obstacles.join("; ")),
@@ -232,7 +232,8 @@ impl<'a> PendingJob<'a> {
         let within = self.guarantees().filter(|guarantee| self.is_within(*guarantee));
         let rights: Vec<(GpuTypeId, PreemptionRights<'_>)> = within.filter_map(of_type).collect();
         let effect = |(id, node): (NodeId, &'a Node)| {
-            let is_usable = node.admin == NodeAdmin::Ready && !self.unheard.contains(&id) && self.shape.allows(node);
+            let is_usable =
+                node.admin == NodeAdmin::Ready && !self.silent_nodes.contains(&id) && self.shape.allows(node);
             let has = |of: GpuTypeId| fit::healthy_gpus(node, &[of]).count_ones() >= self.shape.gpus_per_node();
             let (_, rights) = rights.iter().find(|(gpu_type, _)| is_usable && has(*gpu_type))?;
             Some((node, self.effect((id, node), rights, &victims)?))

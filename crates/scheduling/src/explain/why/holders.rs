@@ -40,7 +40,7 @@ pub struct Holder {
 /// The parts that must end before the task's start. If that is unknown, those on the node that comes nearest, or
 /// those of the tenant whose limit binds.
 pub(super) fn holders(
-    (state, unheard): (&State, &BTreeSet<NodeId>),
+    (state, silent_nodes): (&State, &BTreeSet<NodeId>),
     (task, job): (TaskKey, &Job),
     forecast: &TaskForecast,
     reason: &Reason,
@@ -50,8 +50,8 @@ pub(super) fn holders(
     }
     let mut holders: Vec<Holder> = match (reason, nearest(reason)) {
         (Reason::Quota { hit, .. }, _) if is_permanent_limit(hit) => Vec::new(),
-        (Reason::Quota { hit, .. }, _) => of_tenant((state, unheard), hit),
-        (Reason::LicensesBusy { name, .. }, _) => of_license((state, unheard), name),
+        (Reason::Quota { hit, .. }, _) => of_tenant((state, silent_nodes), hit),
+        (Reason::LicensesBusy { name, .. }, _) => of_license((state, silent_nodes), name),
         (_, nearest) => {
             let named = nearest.and_then(|best| state.index.node_by_name.get(&best.node)).copied();
             let of_start: Vec<NodeId> = forecast.parts().iter().map(|part| part.node).collect();
@@ -59,7 +59,7 @@ pub(super) fn holders(
             let start_ms = forecast.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
             let shape = state.smallest_layout(&job.spec);
             let running =
-                nodes.iter().flat_map(|node| on_node((state, unheard), *node, start_ms, (task, &shape, forecast)));
+                nodes.iter().flat_map(|node| on_node((state, silent_nodes), *node, start_ms, (task, &shape, forecast)));
             let mut found: Vec<Holder> = running.collect();
             found.extend(forecast.before.iter().flat_map(starting).filter(|holder| nodes.contains(&holder.node)));
             found.extend(ahead(state, forecast, reason, &nodes));
@@ -104,14 +104,14 @@ fn nearest(reason: &Reason) -> Option<&ClosestNode> {
 /// parts are dropped, unknown and latest ends first. If the task lacks something other than GPUs, cores or memory, all
 /// are returned.
 fn on_node(
-    (state, unheard): (&State, &BTreeSet<NodeId>),
+    (state, silent_nodes): (&State, &BTreeSet<NodeId>),
     id: NodeId,
     start_ms: u64,
     (task, shape, forecast): (TaskKey, &Shape, &TaskForecast),
 ) -> Vec<Holder> {
     let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
     let lease = |token: &Token| Some((*token, &state.leases.get(token)?.value));
-    let end_ms = |lease: &Lease| reported_end_ms(state, unheard, lease);
+    let end_ms = |lease: &Lease| reported_end_ms(state, silent_nodes, lease);
     let by_then = |lease: &Lease| end_ms(lease).is_none_or(|end| end <= start_ms);
     let mut ending: Vec<(Token, &Lease)> =
         tokens.iter().filter_map(lease).filter(|(_, lease)| by_then(lease)).collect();
@@ -136,11 +136,11 @@ fn on_node(
         }
     }
     let needed = ending.into_iter().filter(|(token, _)| needed.contains(token));
-    needed.flat_map(|(_, lease)| of_lease((state, unheard), lease)).filter(|holder| holder.node == id).collect()
+    needed.flat_map(|(_, lease)| of_lease((state, silent_nodes), lease)).filter(|holder| holder.node == id).collect()
 }
 
-pub(super) fn of_lease((state, unheard): (&State, &BTreeSet<NodeId>), lease: &Lease) -> Vec<Holder> {
-    let ends_ms = reported_end_ms(state, unheard, lease);
+pub(super) fn of_lease((state, silent_nodes): (&State, &BTreeSet<NodeId>), lease: &Lease) -> Vec<Holder> {
+    let ends_ms = reported_end_ms(state, silent_nodes, lease);
     let part = |part: &Part| Holder {
         job: lease.task.job,
         node: part.node,
@@ -208,7 +208,7 @@ pub(super) fn length_ms(state: &State, job: JobId) -> Option<u64> {
     state.jobs.get(&job)?.value.spec.length_ms()
 }
 
-fn of_tenant((state, unheard): (&State, &BTreeSet<NodeId>), hit: &QuotaHit) -> Vec<Holder> {
+fn of_tenant((state, silent_nodes): (&State, &BTreeSet<NodeId>), hit: &QuotaHit) -> Vec<Holder> {
     let belongs = |job: JobId| {
         let Some(job) = state.jobs.get(&job).map(|job| &job.value) else { return false };
         state.is_within(job.tenant, hit.tenant) && hit.what.user().is_none_or(|user| user == job.user)
@@ -219,13 +219,13 @@ fn of_tenant((state, unheard): (&State, &BTreeSet<NodeId>), hit: &QuotaHit) -> V
         Resource::Cores | Resource::MemMib | Resource::UserJobs(_) => true,
     };
     let leases = state.leases.iter().filter(|(_, lease)| counts(&lease.value) && belongs(lease.value.task.job));
-    leases.flat_map(|(_, lease)| of_lease((state, unheard), &lease.value)).collect()
+    leases.flat_map(|(_, lease)| of_lease((state, silent_nodes), &lease.value)).collect()
 }
 
 /// The jobs that hold the license, each with how many.
-fn of_license((state, unheard): (&State, &BTreeSet<NodeId>), name: &str) -> Vec<Holder> {
+fn of_license((state, silent_nodes): (&State, &BTreeSet<NodeId>), name: &str) -> Vec<Holder> {
     let holder = |(token, count): (Token, u32)| {
-        let first = of_lease((state, unheard), &state.leases.get(&token)?.value).into_iter().next()?;
+        let first = of_lease((state, silent_nodes), &state.leases.get(&token)?.value).into_iter().next()?;
         Some(Holder { devices: [(name.to_owned(), count)].into(), ..first })
     };
     state.license_holders(name).filter_map(holder).collect()

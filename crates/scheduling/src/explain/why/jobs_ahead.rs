@@ -13,7 +13,7 @@ use crate::compact::CompactCollect;
 use crate::explain::reason::span;
 use crate::explain::start_estimate::{TaskForecast, is_wholly_before, may_compete};
 use crate::queue::fair_share::uses_less_now;
-use crate::queue::tenant_queue::{Memory, has_lower_user_load, is_running_array, standing};
+use crate::queue::tenant_queue::{Carryover, has_lower_user_load, is_running_array, standing};
 
 /// Decides which jobs compete for a job's nodes. Those of another reservation don't, since reservations are exclusive.
 struct CompetitorFilter<'a> {
@@ -32,7 +32,9 @@ impl<'a> CompetitorFilter<'a> {
         if other.reservation() != self.spec.reservation() || !may_compete(&other.shape, &self.spec.shape) {
             return false;
         }
-        let (Some(own), Some(theirs)) = (self.spec.shape.machines.as_deref(), other.shape.machines.as_deref()) else {
+        let (Some(own), Some(theirs)) =
+            (self.spec.shape.node_selector.as_deref(), other.shape.node_selector.as_deref())
+        else {
             return true;
         };
         let state = self.state;
@@ -95,7 +97,7 @@ impl<'a> JobsAhead<'a> {
     }
 
     /// Names the tenant that goes before the job's own, if the first job in the order is that tenant's.
-    pub fn other_tenant(&self, state: &State, memory: &Memory, job: &Job) -> Option<String> {
+    pub fn other_tenant(&self, state: &State, carryover: &Carryover, job: &Job) -> Option<String> {
         if state.meta.settings.planning.order == OrderBy::Fifo {
             return None;
         }
@@ -106,7 +108,7 @@ impl<'a> JobsAhead<'a> {
         let rival = state.tenant_chain(job.tenant).take_while(|(id, _)| !of_first.contains(id)).last();
         let why = match rival {
             _ if is_within(state, first) && !is_within(state, job) => "it uses less than it is guaranteed",
-            _ if memory.is_promised(id) => "idle GPUs are already reserved for its job",
+            _ if carryover.is_promised(id) => "idle GPUs are already reserved for its job",
             Some((_, rival)) if uses_less_now(state, tenant, rival) => {
                 "its current usage is lower relative to its weight, which counts more than past usage"
             }
@@ -141,16 +143,16 @@ impl<'a> JobsAhead<'a> {
     }
 
     /// Names the tenant's first job that was submitted later but goes first, and why. Such a job moves the estimate.
-    pub fn overtaking(&self, state: &State, memory: &Memory, (task, job): (TaskKey, &Job)) -> Option<String> {
+    pub fn overtaking(&self, state: &State, carryover: &Carryover, (task, job): (TaskKey, &Job)) -> Option<String> {
         let (id, first) = self.all().find(|(_, first)| first.tenant == job.tenant && first.seq > job.seq)?;
         let (_, _, is_late) = standing(state, task.job, job);
         let why = match () {
             () if first.spec.priority > job.spec.priority => "its priority is higher",
             () if first.spec.nice() < job.spec.nice() => "its --nice is lower",
             () if is_late || state.meta.settings.planning.order == OrderBy::Fifo => return None,
-            () if memory.is_firm(id) => "idle GPUs are already reserved for it",
+            () if carryover.is_protected(id) => "idle GPUs are already reserved for it",
             () if is_within(state, first) && !is_within(state, job) => "it is within a guarantee",
-            () if job.spec.limit_ms == 0 && memory.has_known_start(id) => {
+            () if job.spec.limit_ms == 0 && carryover.has_known_start(id) => {
                 "its start is planned, and this job has no time limit"
             }
             () if is_running_array(job) => {

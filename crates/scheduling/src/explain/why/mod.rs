@@ -31,10 +31,10 @@ use crate::compact::CompactCollect;
 use crate::explain::{infeasibility, reason_with};
 use crate::placement::allocations::ENDLESS_MS;
 use crate::plan::cache::Cache;
-use crate::plan::recover_memory::recall;
+use crate::plan::recover_carryover::recall;
 use crate::queue::fair_share::{is_aged, waiting_task};
 use crate::queue::quota::PlannedUsage;
-use crate::queue::tenant_queue::Memory;
+use crate::queue::tenant_queue::Carryover;
 use guarantee::PendingJob;
 pub use holders::Holder;
 use holders::{MAX_LISTED_HOLDERS, holders, last_to_end, length_ms, of_lease};
@@ -67,9 +67,9 @@ pub struct Why {
     pub changes: Vec<Suggestion>,
 }
 
-/// The answer for a task that waits; `None` for one that runs, has ended or is unknown. `unheard` is as for `plan`.
-pub fn why(state: &State, cache: &mut Cache, task: TaskKey, unheard: &BTreeSet<NodeId>) -> Option<Why> {
-    why_after(state, cache, task, unheard, None)
+/// The answer for a task that waits; `None` for one that runs, has ended or is unknown. `silent_nodes` is as for `plan`.
+pub fn why(state: &State, cache: &mut Cache, task: TaskKey, silent_nodes: &BTreeSet<NodeId>) -> Option<Why> {
+    why_after(state, cache, task, silent_nodes, None)
 }
 
 /// Like `why`, with the leader's memory of its last cycle if that is known.
@@ -77,16 +77,16 @@ pub fn why_after(
     state: &State,
     cache: &mut Cache,
     task: TaskKey,
-    unheard: &BTreeSet<NodeId>,
-    last: Option<Arc<Memory>>,
+    silent_nodes: &BTreeSet<NodeId>,
+    last: Option<Arc<Carryover>>,
 ) -> Option<Why> {
     let Some((job, _)) = waiting_task(state, task) else {
-        let reason = Arc::new(reason_with(state, cache, task, unheard)?);
+        let reason = Arc::new(reason_with(state, cache, task, silent_nodes)?);
         return Some(Why::from_reason(state, reason));
     };
     // The leader remembers its planned starts, and they affect the order.
-    let memory = last.unwrap_or_else(|| recall(state, cache, unheard));
-    let known = ForecastContext { unheard, memory: &memory };
+    let carryover = last.unwrap_or_else(|| recall(state, cache, silent_nodes));
+    let known = ForecastContext { silent_nodes, carryover: &carryover };
     let (mut forecast, shape) =
         (TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, false)), state.smallest_layout(&job.spec));
     let reason = match (&forecast.placed, forecast.reason.clone()) {
@@ -94,14 +94,13 @@ pub fn why_after(
         (None, Some(reason)) => {
             // The planner learns of some limits only once it has found room.
             let busy = reason.ends_with_time();
-            let on_all =
-                || busy.then(|| PlannedUsage::default().hit_on_all_machines(state, job.tenant, &shape)).flatten();
+            let on_all = || busy.then(|| PlannedUsage::default().hit_on_all_nodes(state, job.tenant, &shape)).flatten();
             let limit = (!reason.is_infeasible()).then(|| infeasibility(state, cache, job)).flatten().or_else(on_all);
             forecast.start.take_if(|_| limit.is_some());
             limit.map_or(reason, Arc::new)
         }
         // The step budget ran out before the task was reached.
-        (None, None) => Arc::new(reason_with(state, cache, task, unheard)?),
+        (None, None) => Arc::new(reason_with(state, cache, task, silent_nodes)?),
     };
     let by_ms = forecast.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms);
     let expiry =
@@ -122,12 +121,12 @@ pub fn why_after(
     let mut holders = match &expiry {
         Some(expiry) => {
             let victims = expiry.victims.iter().filter_map(|token| state.leases.get(token));
-            victims.flat_map(|lease| of_lease((state, unheard), &lease.value)).collect()
+            victims.flat_map(|lease| of_lease((state, silent_nodes), &lease.value)).collect()
         }
-        None => holders((state, unheard), (task, job), alone.unwrap_or(&forecast), &reason),
+        None => holders((state, silent_nodes), (task, job), alone.unwrap_or(&forecast), &reason),
     };
     let kept = match state.claims.get(&task) {
-        Some(claim) => silent_node_note(state, unheard, claim),
+        Some(claim) => silent_node_note(state, silent_nodes, claim),
         None if outranked.is_some() => None,
         None => no_reservation_note(state, (task.job, job), &forecast),
     };
@@ -140,7 +139,7 @@ pub fn why_after(
     };
     let earlier = JobsAhead::new(state, (task, job), &forecast);
     let is_outranked = outranked.is_some();
-    let waiting = PendingJob { state, unheard, task, job, shape: &shape, forecast: &forecast };
+    let waiting = PendingJob { state, silent_nodes, task, job, shape: &shape, forecast: &forecast };
     let mut assumes: Vec<String> = outranked.into_iter().map(|(note, _)| note).collect();
     assumes.extend(waiting.guarantee_note(&reason, expiry.as_ref()));
     assumes.extend(expiry.iter().flat_map(|expiry| expiry.notes(state)));
@@ -160,9 +159,9 @@ pub fn why_after(
     let unknown_note = || (ends_with_time && !is_outranked).then(|| unknown_start_note(&forecast)).flatten();
     assumes.extend(behind(state, &forecast, &holders).or_else(unknown_note));
     if ends_with_time {
-        assumes.extend(earlier.other_tenant(state, &memory, job));
+        assumes.extend(earlier.other_tenant(state, &carryover, job));
         assumes.extend(earlier.after_turn(state, (task, job)));
-        assumes.extend(earlier.overtaking(state, &memory, (task, job)));
+        assumes.extend(earlier.overtaking(state, &carryover, (task, job)));
         let last = last_to_end(state, &forecast, &holders).filter(|_| !is_outranked);
         assumes.extend(waiting.overtaken_by(last));
         let last = last.filter(|_| expiry.is_none());
@@ -176,7 +175,7 @@ pub fn why_after(
         assumes.extend(forecast.behind.map(|first| format!("job {first} {room}")));
         assumes.extend(waiting.short_of_more(&reason));
     }
-    assumes.extend(out_of_service((state, unheard), job, &reason, &changes));
+    assumes.extend(out_of_service((state, silent_nodes), job, &reason, &changes));
     holders.truncate(MAX_LISTED_HOLDERS);
     assumes.extend(kept);
     assumes.extend(with_containers(state, job));
@@ -288,7 +287,7 @@ fn outranked(
         return None;
     }
     let within = guarantee_headroom::within(state, job, &state.smallest_layout(&job.spec), &mut 0);
-    if let Some((within_ms, _)) = within.filter(|_| known.memory.planned.contains(&task.job)) {
+    if let Some((within_ms, _)) = within.filter(|_| known.carryover.planned.contains(&task.job)) {
         let note = format!(
             "its tenant's later jobs wait until it fits within the guarantee, in {} at the latest; borrowing jobs \
              are then preempted",
@@ -332,7 +331,7 @@ fn no_reservation_note(state: &State, (task, job): (JobId, &Job), forecast: &Tas
 
 /// Names the nodes that run containers, for a job with an image.
 fn with_containers(state: &State, job: &Job) -> Option<String> {
-    job.spec.shape.machines.as_ref().filter(|selector| selector.containers)?;
+    job.spec.shape.node_selector.as_ref().filter(|selector| selector.containers)?;
     let able = state.nodes.iter().filter(|(_, node)| node.value.runs_containers());
     let names = abbreviate_names(able.map(|(_, node)| node.value.name.as_str()));
     (!names.is_empty()).then(|| format!("only nodes with a container runtime can run it: {names}"))
@@ -340,17 +339,17 @@ fn with_containers(state: &State, job: &Job) -> Option<String> {
 
 /// Explains why nodes are unavailable: those whose return would start the job sooner, then other suitable ones.
 fn out_of_service(
-    (state, unheard): (&State, &BTreeSet<NodeId>),
+    (state, silent_nodes): (&State, &BTreeSet<NodeId>),
     job: &Job,
     reason: &Reason,
     changes: &[Suggestion],
 ) -> Vec<String> {
     let shape = state.smallest_layout(&job.spec);
     let could_run = |id: &NodeId, node: &Node| {
-        let is_in_service = node.admin == NodeAdmin::Ready && !unheard.contains(id);
+        let is_in_service = node.admin == NodeAdmin::Ready && !silent_nodes.contains(id);
         let gpus = if is_in_service { fit::present_gpus } else { fit::healthy_gpus };
         let has_enough = gpus(node, &shape.gpu_types).count_ones() >= shape.gpus_per_node();
-        reason.lacks_machines() && shape.allows(node) && has_enough
+        reason.lacks_nodes() && shape.allows(node) && has_enough
     };
     let returns = changes.iter().filter_map(|change| change.ask.strip_prefix(suggestions::RESUME_COMMAND));
     let returns: Vec<NodeId> = returns.filter_map(|name| state.index.node_by_name.get(name).copied()).collect();
@@ -360,7 +359,7 @@ fn out_of_service(
         let node = &state.nodes.get(&id)?.value;
         match &node.admin {
             NodeAdmin::Out { reason, .. } => Some(format!("{} is out of service: {reason}", node.name)),
-            NodeAdmin::Ready if unheard.contains(&id) => Some(format!("{} is not responding", node.name)),
+            NodeAdmin::Ready if silent_nodes.contains(&id) => Some(format!("{} is not responding", node.name)),
             NodeAdmin::Ready => unhealthy_gpus_note(node, &shape),
         }
     });
@@ -389,8 +388,8 @@ fn unhealthy_gpus_note(node: &Node, shape: &Shape) -> Option<String> {
 }
 
 /// Names a silent node in the job's claim.
-fn silent_node_note(state: &State, unheard: &BTreeSet<NodeId>, claim: &Claim) -> Option<String> {
-    let node = claim.parts.iter().map(|part| part.node).find(|node| unheard.contains(node))?;
+fn silent_node_note(state: &State, silent_nodes: &BTreeSet<NodeId>, claim: &Claim) -> Option<String> {
+    let node = claim.parts.iter().map(|part| part.node).find(|node| silent_nodes.contains(node))?;
     let name = &state.nodes.get(&node)?.value.name;
     Some(format!("{name} is not responding: unless it returns soon, jobs on another node will be preempted"))
 }

@@ -14,11 +14,11 @@ use super::guarantee::PendingJob;
 use crate::explain::reason::{Reason, id_of};
 use crate::preemption::victims::asks;
 
-/// Maximum number of machines that are named.
+/// Maximum number of nodes that are named.
 const MAX_LISTED_NODES: usize = 3;
 
 impl PendingJob<'_> {
-    /// Names the machines that have the GPUs free for a job that lacks GPUs, and too few cores or too little memory.
+    /// Names the nodes that have the GPUs free for a job that lacks GPUs, and too few cores or too little memory.
     pub fn short_of_more(&self, reason: &Reason) -> Vec<String> {
         let state = self.state;
         if !matches!(reason, Reason::GpusBusy { ready: 1.., .. }) {
@@ -26,7 +26,7 @@ impl PendingJob<'_> {
         }
         let short = |(id, node, alloc): (NodeId, &Node, &Alloc)| {
             let free = fit::usable_gpus(node, alloc, &self.shape.gpu_types).count_ones();
-            if free < self.shape.gpus_per_node() || self.unheard.contains(&id) {
+            if free < self.shape.gpus_per_node() || self.silent_nodes.contains(&id) {
                 return None;
             }
             let lack = match fit::room_beside_gpus(node, alloc, self.shape).err()? {
@@ -42,8 +42,8 @@ impl PendingJob<'_> {
                 node.name
             ))
         };
-        let machines = state.nodes.iter().filter_map(|(id, node)| Some((*id, &node.value, state.allocs.get(id)?)));
-        machines.filter_map(short).take(MAX_LISTED_NODES).collect()
+        let nodes = state.nodes.iter().filter_map(|(id, node)| Some((*id, &node.value, state.allocs.get(id)?)));
+        nodes.filter_map(short).take(MAX_LISTED_NODES).collect()
     }
 
     /// Names the jobs that the planned start will preempt.

@@ -35,7 +35,7 @@ impl PendingJob<'_> {
             let holds =
                 || last == Some(lease.task.job) || lease.parts.iter().any(|part| self.blocks_node(token, part.node));
             let blocks_node = lease.taken_ms() >= waits_since_ms && holds();
-            let end_ms = reported_end_ms(state, self.unheard, lease).unwrap_or(u64::MAX);
+            let end_ms = reported_end_ms(state, self.silent_nodes, lease).unwrap_or(u64::MAX);
             blocks_node.then_some((Reverse(end_ms), lease.task.job, token, first))
         };
         let leases = state.leases.iter().map(|(token, lease)| (*token, &lease.value));
@@ -63,7 +63,9 @@ impl PendingJob<'_> {
         let start_ms = self.forecast.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms.min(ENDLESS_MS));
         let lease = |token: &Token| state.leases.get(token).map(|lease| &lease.value);
         let ends_sooner = |token: &Token| {
-            lease(token).and_then(|lease| reported_end_ms(state, self.unheard, lease)).is_some_and(|end| end < start_ms)
+            lease(token)
+                .and_then(|lease| reported_end_ms(state, self.silent_nodes, lease))
+                .is_some_and(|end| end < start_ms)
         };
         let is_later = |token: &Token| {
             let other = lease(token).and_then(|lease| state.jobs.get(&lease.task.job));

@@ -170,8 +170,8 @@ fn alternatives(
         let ask = format!("--topology {preferred}");
         with(SuggestionKind::Topology, ask, &move |spec| spec.shape.topology = Some(preferred));
     }
-    for (ask, machines) in relaxed_selectors(shape) {
-        with(SuggestionKind::Allowed, ask, &move |spec| spec.shape.machines = machines.clone());
+    for (ask, nodes) in relaxed_selectors(shape) {
+        with(SuggestionKind::Allowed, ask, &move |spec| spec.shape.node_selector = nodes.clone());
     }
     for (ask, smaller) in smaller_requests(state, shape, reason) {
         with(SuggestionKind::Request, ask, &move |spec| spec.shape = smaller.clone());
@@ -315,8 +315,8 @@ fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKin
         below.into_iter().rev()
     };
     let counts = fewer(&[ready.into(), machines / 2, machines / 4, 1], machines);
-    let fewer_machines = counts.filter_map(|nodes| Some(Shape { nodes: u16::try_from(nodes).ok()?, ..shape.clone() }));
-    shapes.extend(fewer_machines.map(|shape| (SuggestionKind::Machines, shape)));
+    let fewer_nodes = counts.filter_map(|nodes| Some(Shape { nodes: u16::try_from(nodes).ok()?, ..shape.clone() }));
+    shapes.extend(fewer_nodes.map(|shape| (SuggestionKind::Machines, shape)));
     let all = u64::from(gpus);
     let counts = fewer(&[room, owed / machines.max(1), all / 2, all / 4, 1], all);
     let fewer_gpus = counts.filter_map(|count| with_gpus(shape, u32::try_from(count).ok()?));
@@ -377,7 +377,7 @@ fn flags(before: &Shape, shape: &Shape) -> String {
 fn returns(state: &State) -> impl Iterator<Item = Alternative> + '_ {
     let out = |node: &Node| {
         let is_out = matches!(&node.admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason));
-        is_out && !node.admin.is_shut_out()
+        is_out && !node.admin.is_revoked()
     };
     let nodes = state.nodes.iter().filter(move |(_, node)| out(&node.value)).take(MAX_RESUMES_TRIED);
     nodes.map(|(id, node)| {

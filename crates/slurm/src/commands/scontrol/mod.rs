@@ -61,7 +61,7 @@ write batch_script JOB [FILE], ping and version.",
     runs_a_command: false,
 };
 
-/// Most names in a list of machines.
+/// Most names in a list of nodes.
 const MAX_HOSTLIST_NODES: usize = 1_000_000;
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
@@ -169,7 +169,7 @@ fn render<T>(
     Ok(items.iter().map(|item| show::format_record(&as_text(item), line.has("oneliner"))).collect())
 }
 
-/// The names of a list, or of the job's machines.
+/// The names of a list, or of the job's nodes.
 fn hosts(list: &str) -> Result<Vec<String>, SlurmError> {
     let own = || std::env::var("SLURM_JOB_NODELIST").unwrap_or_default();
     let list = if list.is_empty() { own() } else { list.to_owned() };

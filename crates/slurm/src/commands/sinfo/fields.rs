@@ -9,12 +9,12 @@ use crate::format::times::short_span;
 use crate::query::job_view::{NULL, or};
 use crate::query::nodes::{State, gres, reservation, used_cores, used_mem_mib};
 
-/// Columns that count or list the machines of a row.
+/// Columns that count or list the nodes of a row.
 pub const COUNTS: [&str; 7] = ["AllocNodes", "Cluster", "CPUsState", "NodeAI", "NodeAIOT", "NodeList", "Nodes"];
-/// Columns that show the least value where machines differ.
+/// Columns that show the least value where nodes differ.
 pub const RANGES: [&str; 8] = ["AllocMem", "Cores", "CPUs", "Disk", "FreeMem", "Memory", "SocketCoreThread", "Weight"];
 
-/// Machines of one row. A partition without machines has a row, too.
+/// Nodes of one row. A partition without nodes has a row, too.
 #[derive(Clone, Debug, Default)]
 pub struct Group {
     pub partition: v1::Partition,
@@ -26,7 +26,7 @@ impl Group {
         self.nodes.first().map_or_else(|| "n/a".to_owned(), of)
     }
 
-    /// `64`, or `64+` if some machines have more.
+    /// `64`, or `64+` if some nodes have more.
     fn least(&self, of: impl Fn(&v1::Node) -> u64) -> String {
         let least = self.nodes.iter().map(&of).min().unwrap_or(0);
         let more = if self.nodes.iter().any(|node| of(node) > least) { "+" } else { "" };

@@ -1,4 +1,4 @@
-//! `sinfo`: partitions and machines.
+//! `sinfo`: partitions and nodes.
 
 mod fields;
 pub mod json;
@@ -82,7 +82,7 @@ struct SinfoQuery {
     dead: bool,
     responding: bool,
     with_heads: bool,
-    /// A row for each machine.
+    /// A row for each node.
     is_by_node: bool,
     exact: bool,
     is_json: bool,
@@ -148,7 +148,7 @@ impl SinfoQuery {
         heads.into_iter().chain(rows.iter().map(|row| printed(pieces, Some(row)))).collect()
     }
 
-    /// The rows: machines that have the same in all columns but those that count or list them.
+    /// The rows: nodes that have the same in all columns but those that count or list them.
     fn groups(&self, pieces: &[Piece<Group>], partitions: &[v1::Partition], nodes: &[v1::Node]) -> Vec<Group> {
         let is_common = |name: &str| !COUNTS.contains(&name) && (self.exact || !RANGES.contains(&name));
         let key = |group: &Group| -> Vec<String> {
@@ -175,7 +175,7 @@ impl SinfoQuery {
             for node in own {
                 let one = Group { partition: partition.clone(), nodes: vec![node.clone()] };
                 let at = *places.entry(key(&one)).or_insert(groups.len());
-                // Partitions may share machines.
+                // Partitions may share nodes.
                 match (counted.insert((at, &node.name)), groups.get_mut(at)) {
                     (false, _) => {}
                     (true, Some(group)) => group.nodes.extend(one.nodes),

@@ -80,7 +80,7 @@ pub(crate) fn limit(text: &str) -> Option<Limit> {
     (seconds <= CENTURY_S).then_some(Limit::Seconds(seconds))
 }
 
-/// What a job or a machine has of each resource.
+/// What a job or a node has of each resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tres<'a> {
     pub cpus: u64,

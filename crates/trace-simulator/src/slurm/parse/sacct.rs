@@ -12,7 +12,7 @@ use crate::slurm::error::{InputError, MAX_JOBS, MAX_MACHINES};
 /// Maximum number of lines searched for the header, since other text may precede it.
 const MAX_PREAMBLE_LINES: usize = 50;
 
-/// Prefixes of the Slurm reasons that block a job even though machines are free.
+/// Prefixes of the Slurm reasons that block a job even though nodes are free.
 const BLOCKING_REASONS: [&str; 8] =
     ["Assoc", "QOS", "JobArrayTaskLimit", "Partition", "Licenses", "Reservation", "ReqNodeNotAvail", "BurstBuffer"];
 
@@ -24,7 +24,7 @@ pub(crate) struct JobRecord {
     pub account: u32,
     pub partition: u32,
     pub qos: u32,
-    /// From then on Slurm would have started it on free machines.
+    /// From then on Slurm would have started it on free nodes.
     pub since_s: u64,
     pub start_s: u64,
     /// `None`: it still ran when the log was made.
@@ -32,14 +32,14 @@ pub(crate) struct JobRecord {
     /// `None`: there is none, or it is unknown.
     pub limit_s: Option<u64>,
     pub gpus: u32,
-    /// What it had on each of its machines.
+    /// What it had on each of its nodes.
     pub part: Request,
     pub nodes: u32,
     /// The requested and the allocated GPU type.
     pub requested_type: u32,
     pub got_type: u32,
     pub constraint: u32,
-    /// The place of its machines in `Log::lists`.
+    /// The place of its nodes in `Log::lists`.
     pub list: u32,
     /// What blocked the job other than busy machines, as an index into `Log::reasons`.
     pub kept_back: Option<u32>,
@@ -60,8 +60,8 @@ pub(crate) struct Log {
     pub qos: Interner,
     pub gpu_types: Interner,
     pub constraints: Interner,
-    pub machines: Interner,
-    /// The jobs' machine lists, deduplicated.
+    pub nodes: Interner,
+    /// The jobs' node lists, deduplicated.
     pub lists: Vec<Vec<u32>>,
     pub caveats: Caveats,
     /// The last submission, and the latest time in the log.
@@ -121,7 +121,7 @@ pub(crate) fn read(file: &str, text: &str) -> Result<Log, InputError> {
 
 impl Log {
     fn check(&self, file: &str) -> Result<(), InputError> {
-        if self.machines.names.len() > MAX_MACHINES {
+        if self.nodes.names.len() > MAX_MACHINES {
             return Err(InputError::in_log(format!("{file} names more than {MAX_MACHINES} machines")));
         }
         match self.caveats.unread() {
@@ -215,7 +215,7 @@ impl Log {
         Ok(u64::try_from(seconds).ok())
     }
 
-    /// The place of these machines in `lists`.
+    /// The place of these nodes in `lists`.
     fn list(&mut self, text: &str) -> Result<u32, String> {
         if let Some(known) = self.list_of.get(text) {
             return Ok(*known);
@@ -224,7 +224,7 @@ impl Log {
             if text == "None assigned" { Some(Vec::new()) } else { vocabulary::hostlist::expand(text, MAX_MACHINES) };
         let names = names.ok_or_else(|| format!("NodeList is {text:?}"))?;
         let place = self.lists.len() as u32;
-        self.lists.push(names.iter().map(|name| self.machines.intern(name)).collect());
+        self.lists.push(names.iter().map(|name| self.nodes.intern(name)).collect());
         self.list_of.insert(text.to_owned(), place);
         Ok(place)
     }
@@ -276,17 +276,17 @@ fn is_one_of(state: &str, words: &[&str]) -> bool {
     words.iter().any(|word| state.starts_with(word))
 }
 
-/// What kept the job waiting while machines may have been free.
+/// What kept the job waiting while nodes may have been free.
 fn kept_back_by<'a>(row: &Row<'_, 'a>) -> Option<&'a str> {
     let reason = row.get(Column::Reason);
     match is_one_of(reason, &BLOCKING_REASONS) {
-        // Slurm lists machines behind a comma.
+        // Slurm lists nodes behind a comma.
         true => reason.split(',').next(),
         false => Some("Reservation").filter(|_| !row.get(Column::Reservation).is_empty()),
     }
 }
 
-/// An equal part for each machine, rounded up.
+/// An equal part for each node, rounded up.
 fn part_of(has: &Tres<'_>, nodes: u64) -> Request {
     let each = |value: u64| value.div_ceil(nodes).min(u64::from(UNBOUNDED)) as u32;
     Request {

@@ -3,7 +3,7 @@
 use super::fields::{digits, tres};
 use crate::slurm::error::{InputError, MAX_MACHINES};
 
-/// A machine as Slurm knows it.
+/// A node as Slurm knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Node<'a> {
     pub name: &'a str,

@@ -146,7 +146,7 @@ impl Capture {
         let changes = self.changes_since(&work, &before)?;
 
         let has_changed = listing.entries.iter().any(|entry| entry.state != State::Unchanged as u32);
-        // A restored snapshot may have consisted only of new modes for uploaded files.
+        // A restored checkpoint version may have consisted only of new modes for uploaded files.
         let was_restored = manifest.has_restored() || manifest.restored_tree().is_some();
         if !(has_changed || self.is_first_node && was_restored) {
             return Ok(None);
@@ -265,7 +265,7 @@ struct Writer<'a> {
     request: &'a Capture,
     work: &'a WorkDir,
     pool: Pool,
-    /// The digests of files that earlier snapshots have read, by their fingerprints.
+    /// The digests of files that earlier checkpoint versions have read, by their fingerprints.
     known: HashMap<Bytes, Bytes>,
     /// By path, the size, mtime and digest of each file that the attempt's restore took from the first node's shard.
     restored: HashMap<Bytes, (u64, (i64, i64), Bytes)>,

@@ -1,4 +1,4 @@
-//! Snapshots of a persistent directory (`--persist`). They are taken often and mostly repeat the last one, so a file that
+//! Checkpoint versions of a persistent directory (`--persist`). They are taken often and mostly repeat the last one, so a file that
 //! has not changed is neither copied, hashed nor sent again.
 //!
 //! Such a shard is a stored tree like any other, but in place of an index it has a [`catalog`] with the digest of each

@@ -1,7 +1,7 @@
-//! Keeps an automatic snapshot from replacing a recorded checkpoint with a later, perhaps unfinished, state of its files.
+//! Keeps an automatic version from replacing a recorded checkpoint with a later, perhaps unfinished, state of its files.
 //!
 //! A job that calls `ares checkpoint done` may overwrite or delete the files at once, and relies on getting them back as
-//! they were. While they differ, no automatic snapshot is taken, so the one that has them stays the newest.
+//! they were. While they differ, no automatic version is taken, so the one that has them stays the newest.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read};

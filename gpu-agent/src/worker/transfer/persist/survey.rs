@@ -31,7 +31,7 @@ const MAX_QUIET_BYTES: u64 = 1 << 20;
 const RECENT_S: i64 = 300;
 const SAMPLE_BYTES: u64 = 4096;
 
-/// How much may be written during a snapshot. It rises while no snapshot succeeds.
+/// How much may be written during a checkpoint version. It rises while no checkpoint version succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Tolerance {
     Appends,
@@ -212,12 +212,12 @@ pub(super) fn too_many_files() -> io::Error {
     io::Error::other(format!("it has more than {MAX_ENTRIES} files"))
 }
 
-/// Tells whether a snapshot is due.
+/// Tells whether a checkpoint version is due.
 #[derive(Serialize, Deserialize)]
 pub struct Probe {
     pub work: PathBuf,
     pub directory: PathBuf,
-    /// As in [`Activity::Quiet`], at the last snapshot.
+    /// As in [`Activity::Quiet`], at the last checkpoint version.
     pub saved_state: Option<u64>,
     pub tolerance: Tolerance,
     /// Receives the survey of a quiet directory, which the capture must find unchanged.

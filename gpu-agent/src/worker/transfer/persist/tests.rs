@@ -195,9 +195,9 @@ enum Step {
         name: usize,
         operation: FileOperation,
     },
-    Snapshot,
+    SaveVersion,
     Exit,
-    /// The job goes back to its last snapshot.
+    /// The job goes back to its last checkpoint version.
     LoseNode,
 }
 
@@ -218,7 +218,7 @@ fn steps() -> impl proptest::strategy::Strategy<Value = Vec<Step>> {
     let change = (0..2usize, name(), operation);
     let step = prop_oneof![
         20 => change.prop_map(|(directory, name, operation)| Step::Change { directory, name, operation }),
-        2 => Just(Step::Snapshot),
+        2 => Just(Step::SaveVersion),
         2 => Just(Step::Exit),
         1 => Just(Step::LoseNode),
     ];
@@ -231,8 +231,8 @@ struct Job {
     /// By rank: the shard on its own node, and its second copy.
     shards: Vec<Option<(TempDir, TempDir)>>,
     shared: TempDir,
-    /// The shared directory at the last snapshot.
-    shared_at_snapshot: TempDir,
+    /// The shared directory at the last checkpoint version.
+    shared_at_version: TempDir,
 }
 
 fn copy_of(dir: &TempDir) -> TempDir {
@@ -242,7 +242,7 @@ fn copy_of(dir: &TempDir) -> TempDir {
 }
 
 impl Job {
-    fn snapshot(&mut self, moment: fn() -> Moment) {
+    fn save_version(&mut self, moment: fn() -> Moment) {
         for (node, shard) in self.nodes.iter().zip(&mut self.shards) {
             let (own, second): (Vec<&Path>, Vec<&Path>) = shard.iter().map(|it| (it.0.path(), it.1.path())).unzip();
             *shard = node.capture(moment(), &own).unwrap().map(|tree| {
@@ -251,7 +251,7 @@ impl Job {
                 (tree, copy)
             });
         }
-        self.shared_at_snapshot = copy_of(&self.shared);
+        self.shared_at_version = copy_of(&self.shared);
     }
 
     /// The first node reads its own copies, and the other the second ones.
@@ -270,8 +270,8 @@ proptest! {
     #[test]
     fn a_restored_directory_matches_what_shared_storage_would_hold(count in 1..=2usize, steps in steps()) {
         let nodes = (0..count).map(|rank| Node::start(1, rank == 0, &[])).collect();
-        let (shared, shared_at_snapshot) = (tempdir().unwrap(), tempdir().unwrap());
-        let mut job = Job { nodes, shards: (0..count).map(|_| None).collect(), shared, shared_at_snapshot };
+        let (shared, shared_at_version) = (tempdir().unwrap(), tempdir().unwrap());
+        let mut job = Job { nodes, shards: (0..count).map(|_| None).collect(), shared, shared_at_version };
         for step in steps.into_iter().chain([Step::Exit]) {
             match step {
                 Step::Change { directory, name, operation } => {
@@ -283,16 +283,16 @@ proptest! {
                     });
                     prop_assert_eq!(own, shared);
                 }
-                Step::Snapshot => {
+                Step::SaveVersion => {
                     std::thread::sleep(TICK);
-                    job.snapshot(|| Moment::Now);
+                    job.save_version(|| Moment::Now);
                 }
                 Step::Exit => {
-                    job.snapshot(|| Moment::AfterExit);
+                    job.save_version(|| Moment::AfterExit);
                     job.restart();
                 }
                 Step::LoseNode => {
-                    job.shared = copy_of(&job.shared_at_snapshot);
+                    job.shared = copy_of(&job.shared_at_version);
                     job.restart();
                 }
             }
@@ -344,7 +344,7 @@ fn unchanged_files_are_shared_and_only_new_ones_are_sent() {
     assert_eq!(transfer(second.path(), &[second.path()], layout).unwrap().1, 0);
 }
 
-/// The base's catalog is changed to claim other content, which the next snapshot repeats only if it reads nothing.
+/// The base's catalog is changed to claim other content, which the next checkpoint version repeats only if it reads nothing.
 #[test]
 fn an_unchanged_file_is_not_read_again_even_after_a_restart() {
     let node = Node::start(1, true, &[]);
@@ -397,7 +397,7 @@ fn while_writing<T>(write: impl Fn(u64) + Sync, work: impl FnOnce() -> T) -> T {
 }
 
 #[test]
-fn a_growing_log_does_not_prevent_a_snapshot() {
+fn a_growing_log_does_not_prevent_a_version() {
     let node = Node::start(1, true, &[]);
     node.write("out/log", "");
     let log = node.work().join("out/log");
@@ -429,7 +429,7 @@ fn a_constantly_rewritten_file_needs_the_small_files_tolerance() {
 }
 
 #[test]
-fn a_save_after_the_probe_fails_the_snapshot() {
+fn a_save_after_the_probe_fails_the_version() {
     // The second is a rewrite that only looks like an append.
     for (path, content) in [("out/step-2", "2"), ("out/last", "longer")] {
         let node = Node::start(1, true, &[]);

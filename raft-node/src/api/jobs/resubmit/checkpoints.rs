@@ -105,7 +105,7 @@ impl OriginalJob {
         let Some((array, progress)) = self.job.array() else { return Box::new(std::iter::once((own, self.id))) };
         let all = (0..progress.begun).zip(array.ranges.iter().flat_map(|(first, last)| *first..=*last));
         let started = all.filter(move |(number, index)| {
-            self.has(*index) && progress.end_of(*number).is_none() && !progress.is_unbegun(*number)
+            self.has(*index) && progress.end_of(*number).is_none() && !progress.is_unstarted(*number)
         });
         Box::new(started.map(move |(number, index)| (index, self.id.nth_task(number))))
     }

@@ -177,7 +177,7 @@ impl Week {
         let is_lent = |part: &PlacementPart| self.lab.world.state.borrowed_gpus(part.node) & mask_of(part) != 0;
         let start = self.lab.planned_starts.iter().find(|start| start.task.job == job);
         start.is_some_and(|start| start.parts.iter().any(is_lent))
-            && !self.lab.limits.memory.kept_for().firm.contains(&job)
+            && !self.lab.limits.carryover.kept_for().protected.contains(&job)
     }
 
     /// The planner promises only its first start, and only while a GPU idles for it. So a promise lapses if ordinary
@@ -185,12 +185,12 @@ impl Week {
     fn check_promises(&mut self) {
         let has_idle = |part: &PlacementPart| part.gpu_order.len() > 1 && self.idle_gpus(part) > 0;
         let first = self.lab.planned_starts.first().filter(|start| start.known_start_ms().is_some());
-        let firm = first.filter(|start| start.parts.iter().any(has_idle)).cloned();
+        let protected = first.filter(|start| start.parts.iter().any(has_idle)).cloned();
         for (job, promise) in std::mem::take(&mut self.promises) {
             match self.started_ms(job) {
                 Some(started_ms) if started_ms <= promise.start_ms => self.totals.kept_promises += 1,
                 Some(_) => self.totals.slipped.push(job),
-                None if firm.as_ref().is_some_and(|it| it.task.job == job) || self.has_borrower(&promise) => {
+                None if protected.as_ref().is_some_and(|it| it.task.job == job) || self.has_borrower(&promise) => {
                     if promise.parts.iter().all(|part| self.idle_gpus(part) == 0) && self.has_borrower(&promise) {
                         self.totals.fully_lent.insert(job);
                         self.totals.unprotected.extend(self.is_unprotected(job).then_some(job));
@@ -200,7 +200,7 @@ impl Week {
                 None => {}
             }
         }
-        if let Some(start) = firm {
+        if let Some(start) = protected {
             self.promises.entry(start.task.job).or_insert(start);
         }
     }

@@ -109,9 +109,9 @@ impl Overrides {
 
     /// The old job with the overrides. Its environment has only the new variables: the cluster adds the old ones.
     pub async fn apply(&self, client: &Client, mut old: v1::JobSpec, is_dry_run: bool) -> Result<v1::JobSpec, Failure> {
-        // As a flag, the old snapshot would become a new upload of the current directory.
-        let snapshot = old.body.as_mut().and_then(|body| body.upload.take()).filter(|_| !self.has("upload"));
-        if snapshot.is_some() && self.has("chdir") {
+        // As a flag, the old archive would become a new upload of the current directory.
+        let old_upload = old.body.as_mut().and_then(|body| body.upload.take()).filter(|_| !self.has("upload"));
+        if old_upload.is_some() && self.has("chdir") {
             return Err(Failure::usage("--chdir cannot be combined with the job's old upload")
                 .advise("add --upload for a new one, or --upload= for none"));
         }
@@ -121,8 +121,8 @@ impl Overrides {
         let mut spec = job.spec(RETRIES, Some(Start::Fresh))?;
         self.restore(old, &mut spec);
         job.resolve_with_cluster(client, &mut spec).await?;
-        if snapshot.is_some() {
-            spec.body.get_or_insert_default().upload = snapshot;
+        if old_upload.is_some() {
+            spec.body.get_or_insert_default().upload = old_upload;
         }
         Ok(spec)
     }

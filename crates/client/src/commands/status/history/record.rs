@@ -31,7 +31,7 @@ pub struct Record {
     gpus: Option<u32>,
     /// `None` if it is not known, and for an array, whose tasks have their own.
     pub gpu_ms: Option<i64>,
-    /// Where its last attempt ran, with spaces between the machines.
+    /// Where its last attempt ran, with spaces between the nodes.
     ran_on: String,
     again_of: Option<u64>,
     /// These five are of its last attempt; `None` = not measured.

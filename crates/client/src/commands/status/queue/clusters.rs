@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use futures::future::join_all;
 use proto::{Client, v1};
 
-use super::{QueueQuery, QueueSnapshot};
+use super::{QueueListing, QueueQuery};
 use crate::exit::{Failure, Outcome};
 use crate::messages::partners::SilentNodes;
 use crate::output::{self, Format, Row};
@@ -47,7 +47,7 @@ fn name(known: &v1::KnownCluster) -> &str {
         .unwrap_or("this cluster")
 }
 
-async fn ask(client: &Client, list: &QueueQuery, known: &v1::KnownCluster) -> Result<QueueSnapshot, String> {
+async fn ask(client: &Client, list: &QueueQuery, known: &v1::KnownCluster) -> Result<QueueListing, String> {
     let page = async |page: &v1::ListJobsRequest| {
         let request = v1::ListJobsElsewhereRequest { cluster: name(known).to_owned(), list: Some(page.clone()) };
         client.list_jobs_elsewhere(request).await
@@ -55,7 +55,7 @@ async fn ask(client: &Client, list: &QueueQuery, known: &v1::KnownCluster) -> Re
     let shown = match known.state.as_str() {
         "HERE" => list.ask(client).await,
         "SILENT" => return Err("it is not responding".to_owned()),
-        _ => list.jobs(page).await.map(|(jobs, more)| QueueSnapshot {
+        _ => list.jobs(page).await.map(|(jobs, more)| QueueListing {
             jobs,
             more,
             silent: SilentNodes::new(),

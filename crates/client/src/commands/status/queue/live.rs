@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use proto::Client;
 
-use super::{QueueQuery, QueueSnapshot};
+use super::{QueueListing, QueueQuery};
 use crate::exit::{Failure, Outcome};
 use crate::messages::status_line;
 use crate::output;
@@ -18,7 +18,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Most arrays whose progress stands above the list.
 const MAX_ARRAYS: usize = 3;
 
-pub(super) async fn show(client: &Client, list: QueueQuery, mut shown: QueueSnapshot, screen: Screen) -> Outcome {
+pub(super) async fn show(client: &Client, list: QueueQuery, mut shown: QueueListing, screen: Screen) -> Outcome {
     let mut signals = Signals::listen()?;
     let mut client = client.clone();
     // These callbacks would print into the list.
@@ -42,7 +42,7 @@ pub(super) async fn show(client: &Client, list: QueueQuery, mut shown: QueueSnap
     }
 }
 
-fn lines(list: &QueueQuery, shown: &QueueSnapshot, trouble: Option<String>) -> Vec<String> {
+fn lines(list: &QueueQuery, shown: &QueueListing, trouble: Option<String>) -> Vec<String> {
     let now = Timestamp::now().as_millisecond();
     let arrays = shown.jobs.iter().filter(|job| job.array.is_some() && job.result.is_none()).take(MAX_ARRAYS);
     let rows = shown.rows(list).into_iter().map(|row| row.cells);

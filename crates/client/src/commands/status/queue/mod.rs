@@ -121,7 +121,7 @@ struct QueueQuery {
 }
 
 /// The jobs at one moment, and what is known of them besides.
-struct QueueSnapshot {
+struct QueueListing {
     jobs: Vec<v1::Job>,
     /// Whether the list is truncated.
     more: bool,
@@ -171,7 +171,7 @@ impl QueueQuery {
         Ok((jobs, more))
     }
 
-    async fn ask(&self, client: &Client) -> Result<QueueSnapshot, proto::Error> {
+    async fn ask(&self, client: &Client) -> Result<QueueListing, proto::Error> {
         let (jobs, more) = self.jobs(async |page| client.list_jobs(page).await).await?;
         let silent = match self.format {
             Format::Table => unreachable_nodes::machines(client, &jobs).await,
@@ -179,7 +179,7 @@ impl QueueQuery {
         };
         let is_timed = self.format != Format::Name && jobs.iter().any(|job| job.result.is_none());
         let clock = if is_timed { Clock::ask(client).await } else { None };
-        Ok(QueueSnapshot { jobs, more, silent, clock })
+        Ok(QueueListing { jobs, more, silent, clock })
     }
 
     fn heads(&self) -> &'static [&'static str] {
@@ -197,7 +197,7 @@ impl QueueQuery {
     }
 }
 
-impl QueueSnapshot {
+impl QueueListing {
     fn ran(&self, job: &v1::Job) -> Option<Ran> {
         match (&job.result, self.clock) {
             (None, Some(clock)) => clock.ran(job),

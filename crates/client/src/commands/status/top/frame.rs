@@ -119,9 +119,9 @@ impl<'a> Frame<'a> {
 
     fn troubles(&self, most: usize) -> Vec<String> {
         let troubled = summary::troubled(&self.overview.machines);
-        let line = |machine: &&v1::MachineGlance| {
-            let mark = Mark::of_machine(machine);
-            let description = format!("  {} is {}: {}", machine.name, mark.word(), summary::trouble(machine));
+        let line = |node: &&v1::MachineGlance| {
+            let mark = Mark::of_machine(node);
+            let description = format!("  {} is {}: {}", node.name, mark.word(), summary::trouble(node));
             format!("{}{}", self.cells(&[mark]), self.fitted(&description).strip_prefix(' ').unwrap_or_default())
         };
         let more = troubled.len().saturating_sub(most);
@@ -129,23 +129,23 @@ impl<'a> Frame<'a> {
         troubled.iter().take(most).map(line).chain(more).collect()
     }
 
-    /// The finest map that has at most so many lines: of GPUs, of machines, or of racks.
+    /// The finest map that has at most so many lines: of GPUs, of nodes, or of racks.
     fn map(&self, rows: usize) -> Vec<String> {
-        let (machines, parts) = (&self.overview.machines, summary::parts(&self.overview.machines));
+        let (nodes, parts) = (&self.overview.machines, summary::parts(&self.overview.machines));
         let fits = |lines: &Vec<String>| lines.len() <= rows;
         let of_gpus = || {
-            let gpus = |machine: &v1::MachineGlance| match machine.gpus.is_empty() {
-                true => vec![Mark::of_machine(machine)],
-                false => Mark::of_gpus(machine).collect(),
+            let gpus = |node: &v1::MachineGlance| match node.gpus.is_empty() {
+                true => vec![Mark::of_machine(node)],
+                false => Mark::of_gpus(node).collect(),
             };
-            self.grid("a GPU", machines.iter().map(|machine| (&*machine.name, gpus(machine))).collect())
+            self.grid("a GPU", nodes.iter().map(|node| (&*node.name, gpus(node))).collect())
         };
         let of_machines = || {
             let marks = |part: &summary::Part<'_>| part.machines.iter().map(Mark::of_machine).collect();
             self.grid("a node", parts.iter().map(|part| (&*part.name, marks(part))).collect())
         };
         let of_racks = || self.grid("a rack, shown as its worst node", vec![("", parts.iter().map(mark_of).collect())]);
-        let finest = (machines.len() <= summary::IN_DETAIL).then(of_gpus).filter(fits);
+        let finest = (nodes.len() <= summary::IN_DETAIL).then(of_gpus).filter(fits);
         finest.or_else(|| Some(of_machines()).filter(fits)).unwrap_or_else(of_racks)
     }
 
@@ -229,7 +229,7 @@ mod tests {
 
     const HOSTILE: &str = "\x1b[2J\u{9b}\r\n";
 
-    fn overview(machines: usize) -> v1::Overview {
+    fn overview(nodes: usize) -> v1::Overview {
         let machine = |nth: usize| v1::MachineGlance {
             name: format!("n{nth}"),
             rack: format!("{HOSTILE}{}", nth / 32),
@@ -240,13 +240,13 @@ mod tests {
         let spec = Some(v1::JobSpec { name: HOSTILE.repeat(9), ..Default::default() });
         let job = v1::Job { user: HOSTILE.into(), reason: HOSTILE.repeat(20), spec, ..Default::default() };
         let waiting = Some(v1::JobsGlance { count: 5_000, first: vec![job; 100], ..Default::default() });
-        v1::Overview { machines: (0..machines).map(machine).collect(), waiting, ..Default::default() }
+        v1::Overview { machines: (0..nodes).map(machine).collect(), waiting, ..Default::default() }
     }
 
     #[test]
     fn a_frame_fits_the_terminal_and_has_no_control_characters() {
-        for (machines, cell) in [(3, "a GPU"), (200, "a node"), (10_000, "a rack")] {
-            let overview = overview(machines);
+        for (nodes, cell) in [(3, "a GPU"), (200, "a node"), (10_000, "a rack")] {
+            let overview = overview(nodes);
             let frame = Frame::new(&overview, 100, false);
             let lines = frame.lines(Pane::Overview, 30);
             let text = lines.join("\n");

@@ -1,4 +1,4 @@
-//! Exclusive GPU claims among the steps of an attempt. A claim is a file lock in the attempt's directory, so the kernel
+//! Exclusive GPU locks among the steps of an attempt. Each is a file lock in the attempt's directory, so the kernel
 //! releases it however the step's supervisor exits.
 
 use std::fs::OpenOptions;
@@ -16,23 +16,23 @@ use crate::file_lock::FileLock;
 const SELECTION_LOCK: &str = "gpus";
 
 #[derive(Debug, Default)]
-pub struct Claim {
+pub struct ResourceLock {
     /// The GPUs, named as in the rank's device list.
     pub gpus: Vec<String>,
     locks: Vec<FileLock>,
 }
 
-impl Claim {
-    /// The locked files. Another process that gets them keeps the claim if this one is killed.
+impl ResourceLock {
+    /// The locked files. Another process that gets them keeps the lock if this one is killed.
     pub fn files(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.locks.iter().map(|FileLock(file)| file.as_fd())
     }
 }
 
-/// Claims `count` of the rank's `gpus`. Returns `None` if too few are free.
-pub fn claim(attempt: &Path, gpus: &[&str], count: usize) -> io::Result<Option<Claim>> {
+/// Locks `count` of the rank's `gpus`. Returns `None` if too few are free.
+pub fn try_lock(attempt: &Path, gpus: &[&str], count: usize) -> io::Result<Option<ResourceLock>> {
     if count == 0 {
-        return Ok(Some(Claim::default()));
+        return Ok(Some(ResourceLock::default()));
     }
     let _choice = lock(attempt, SELECTION_LOCK, FlockOperation::LockExclusive)?;
     let (mut names, mut locks) = (Vec::new(), Vec::new());
@@ -47,7 +47,7 @@ pub fn claim(attempt: &Path, gpus: &[&str], count: usize) -> io::Result<Option<C
             locks.push(lock);
         }
     }
-    Ok((names.len() == count).then_some(Claim { gpus: names, locks }))
+    Ok((names.len() == count).then_some(ResourceLock { gpus: names, locks }))
 }
 
 /// Returns `None` if another process holds the lock.
@@ -66,19 +66,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gpu_is_claimed_by_one_step_at_a_time() {
+    fn a_gpu_is_locked_by_one_step_at_a_time() {
         let attempt = tempfile::tempdir().unwrap();
-        let claim = |count| {
-            let claim = claim(attempt.path(), &["GPU-a", "GPU-b", "GPU-c"], count).unwrap();
-            claim.map(|claim| (claim.gpus.join(" "), claim))
+        let take = |count| {
+            let held = try_lock(attempt.path(), &["GPU-a", "GPU-b", "GPU-c"], count).unwrap();
+            held.map(|held| (held.gpus.join(" "), held))
         };
-        let (first, _held) = claim(2).unwrap();
+        let (first, _held) = take(2).unwrap();
         assert_eq!(first, "GPU-a GPU-b");
-        assert!(claim(2).is_none(), "one is left, and stays free");
-        let (second, third) = claim(1).unwrap();
+        assert!(take(2).is_none(), "one is left, and stays free");
+        let (second, third) = take(1).unwrap();
         assert_eq!(second, "GPU-c");
-        assert!(claim(1).is_none());
+        assert!(take(1).is_none());
         drop(third);
-        assert!(claim(1).is_some());
+        assert!(take(1).is_some());
     }
 }

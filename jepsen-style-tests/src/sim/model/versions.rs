@@ -37,7 +37,7 @@ const PERIODIC_INTERVAL_US: u64 = 3_000_000;
 const MAX_RESTORE_TRIES: u32 = 3;
 
 #[derive(Clone, Debug, Default)]
-pub struct SnapshotDisk {
+pub struct VersionDisk {
     /// With the boot in which each was written.
     pub copies: BTreeMap<Key, (v1::Shard, u64)>,
     /// By token, the work directories that hold checkpoint files. Each takes the space of one shard.
@@ -46,7 +46,7 @@ pub struct SnapshotDisk {
     requests: BTreeMap<u64, (v1::Shard, Option<Response>)>,
 }
 
-impl SnapshotDisk {
+impl VersionDisk {
     fn add_directory(&mut self, directory: v1::CheckpointDirectory) {
         let known = self.directories.entry(directory.token).or_insert(directory);
         known.has_saved |= directory.has_saved;
@@ -62,7 +62,7 @@ impl SnapshotDisk {
 }
 
 #[derive(Default)]
-pub struct SnapshotDriver {
+pub struct VersionDriver {
     core: Core,
     inputs: InputCopies,
     /// The periodic requests that have no response yet.
@@ -76,11 +76,11 @@ pub struct SnapshotDriver {
     retried_us: u64,
     /// Their files are deleted only when the operation ends.
     running: BTreeSet<Key>,
-    /// By job, the snapshot that was durable when the sync in flight began.
+    /// By job, the version that was durable when the sync in flight began.
     durable_at_sync: BTreeMap<u64, (u64, u64)>,
 }
 
-impl SnapshotDriver {
+impl VersionDriver {
     pub fn is_sealing(&self) -> bool {
         self.core.is_sealing()
     }
@@ -102,7 +102,7 @@ pub enum AfterSync {
 }
 
 #[derive(Debug)]
-pub enum SnapshotEvent {
+pub enum VersionEvent {
     Poll,
     Sync(Option<AfterSync>),
     Finished(Key, Box<Operation>),
@@ -112,68 +112,71 @@ pub enum SnapshotEvent {
 }
 
 impl World {
-    pub(super) fn start_snapshot_driver(&mut self, agent: usize) {
-        let machine = &mut self.machines[agent];
+    pub(super) fn start_version_driver(&mut self, agent: usize) {
+        let node = &mut self.nodes[agent];
         let has_files =
             [Feature::Snapshots, Feature::Inputs, Feature::Persist].into_iter().any(|it| self.setup.has(it));
-        let Some(process) = machine.agent.as_deref_mut().filter(|_| has_files) else { return };
-        process.snapshots.inputs = InputCopies::new(machine.disk.results.inputs.iter().cloned().collect());
-        let SnapshotDisk { copies, directories, requests } = &mut machine.disk.snapshots;
-        copies.retain(|_, (shard, boot)| !shard.digest.is_empty() || *boot == machine.boot);
-        requests.retain(|token, _| machine.disk.fence.live.contains_key(token));
-        process.snapshots.core = Core::new(copies.values().map(|(shard, _)| shard.clone()).collect(), self.now);
-        directories.values().for_each(|directory| process.snapshots.core.track(*directory));
-        self.snapshot_after(0, agent, SnapshotEvent::Poll);
+        let Some(process) = node.agent.as_deref_mut().filter(|_| has_files) else { return };
+        process.versions.inputs = InputCopies::new(node.disk.results.inputs.iter().cloned().collect());
+        let VersionDisk { copies, directories, requests } = &mut node.disk.versions;
+        copies.retain(|_, (shard, boot)| !shard.digest.is_empty() || *boot == node.boot);
+        requests.retain(|token, _| node.disk.fence.live.contains_key(token));
+        process.versions.core = Core::new(copies.values().map(|(shard, _)| shard.clone()).collect(), self.now);
+        directories.values().for_each(|directory| process.versions.core.track(*directory));
+        self.version_after(0, agent, VersionEvent::Poll);
     }
 
-    pub(crate) fn snapshot_after(&mut self, wait_us: u64, agent: usize, event: SnapshotEvent) {
-        self.after(wait_us, Event::Snapshot { agent, life: self.machines[agent].life, event: Box::new(event) });
+    pub(crate) fn version_after(&mut self, wait_us: u64, agent: usize, event: VersionEvent) {
+        self.after(
+            wait_us,
+            Event::CheckpointVersion { agent, process_epoch: self.nodes[agent].process_epoch, event: Box::new(event) },
+        );
     }
 
     /// `ares checkpoint done`, unless the last call has not returned. Returns whether the job saves again later.
-    pub(super) fn request_snapshot(&mut self, agent: usize, token: u64) -> bool {
-        let disk = &mut self.machines[agent].disk;
+    pub(super) fn request_version(&mut self, agent: usize, token: u64) -> bool {
+        let disk = &mut self.nodes[agent].disk;
         let Some(lease) = disk.attempts.get(&token).map(|dir| &dir.lease) else { return false };
-        let step = match disk.snapshots.requests.get(&token) {
+        let step = match disk.versions.requests.get(&token) {
             Some((_, None)) => return true,
             last => last.map_or(1, |(shard, _)| shard.step + 1),
         };
         let (job_id, attempt, count) = (lease.job_id, lease.attempt, lease.nodes);
-        let persists = disk.snapshots.directories.get(&token).is_some_and(|directory| directory.awaits_capture);
+        let persists = disk.versions.directories.get(&token).is_some_and(|directory| directory.awaits_capture);
         let persist = if persists { PersistTrigger::Request } else { PersistTrigger::None }.into();
         // The clock orders it among the periodic requests.
         let id = Some(v1::ShardId { token, sequence: if persists { self.now } else { step }, index: 0 });
         let path = format!("step-{step}");
         let shard = v1::Shard { id, job_id, attempt, count, path, step, persist, ..Default::default() };
-        disk.snapshots.requests.insert(token, (shard, None));
-        self.snapshot_after(1_000, agent, SnapshotEvent::Sync(None));
+        disk.versions.requests.insert(token, (shard, None));
+        self.version_after(1_000, agent, VersionEvent::Sync(None));
         step < MAX_SAVES
     }
 
     /// A rank is starting. If its job persists, the agent keeps the directory for the capture after the exit.
-    pub(super) fn watch_directory(&mut self, agent: usize, (token, local): super::machine::Key) {
-        let machine = &mut self.machines[agent];
-        let persists = local == 0 && machine.shims.get(&(token, local)).is_some_and(|shim| shim.script.persists);
-        let Some(job_id) = machine.disk.attempts.get(&token).map(|dir| dir.lease.job_id).filter(|_| persists) else {
+    pub(super) fn watch_directory(&mut self, agent: usize, (token, local): super::node::Key) {
+        let node = &mut self.nodes[agent];
+        let persists = local == 0 && node.shims.get(&(token, local)).is_some_and(|shim| shim.script.persists);
+        let Some(job_id) = node.disk.attempts.get(&token).map(|dir| dir.lease.job_id).filter(|_| persists) else {
             return;
         };
         let directory = v1::CheckpointDirectory { token, job_id, has_saved: false, awaits_capture: true };
-        machine.disk.snapshots.add_directory(directory);
+        node.disk.versions.add_directory(directory);
         self.driver(agent).into_iter().for_each(|driver| driver.core.track(directory));
-        self.audit.snapshots.note_start(job_id, token);
-        self.snapshot_after(PERIODIC_INTERVAL_US, agent, SnapshotEvent::Periodic(token));
+        self.audit.versions.note_start(job_id, token);
+        self.version_after(PERIODIC_INTERVAL_US, agent, VersionEvent::Periodic(token));
     }
 
     /// Any node of a gang may ask, a few times in each attempt.
     fn request_periodic(&mut self, agent: usize, token: u64) {
-        let machine = &self.machines[agent];
-        let Some((shim, dir)) = machine.shims.get(&(token, 0)).zip(machine.disk.attempts.get(&token)) else { return };
+        let node = &self.nodes[agent];
+        let Some((shim, dir)) = node.shims.get(&(token, 0)).zip(node.disk.attempts.get(&token)) else { return };
         let v1::DesiredLease { job_id, attempt, nodes: count, first_rank, ranks, .. } = dir.lease;
         let id = Some(v1::ShardId { token, sequence: self.now, index: first_rank / ranks });
         let persist = PersistTrigger::Interval.into();
         let shard = v1::Shard { id, job_id, attempt, count, persist, ..Default::default() };
         if self.now < shim.began_us.saturating_add(MAX_SAVES * PERIODIC_INTERVAL_US) {
-            self.snapshot_after(PERIODIC_INTERVAL_US, agent, SnapshotEvent::Periodic(token));
+            self.version_after(PERIODIC_INTERVAL_US, agent, VersionEvent::Periodic(token));
         }
         if let Some(driver) = self.driver(agent).filter(|driver| driver.periodic.keys().all(|key| key.0 != token)) {
             driver.periodic.insert(key_of(&shard), shard);
@@ -181,7 +184,7 @@ impl World {
     }
 
     /// Returns the call, unless it must wait for a report of the node's copies.
-    pub(super) fn after_snapshots(&mut self, agent: usize, rpc: Rpc) -> Option<Rpc> {
+    pub(super) fn after_versions(&mut self, agent: usize, rpc: Rpc) -> Option<Rpc> {
         let Some(driver) = self.driver(agent).filter(|driver| !driver.core.is_empty()) else { return Some(rpc) };
         let tokens: Vec<u64> = match &rpc {
             Rpc::Report(request) => request.items.iter().map(|item| item.token).collect(),
@@ -194,19 +197,19 @@ impl World {
         if !is_required && matches!(rpc, Rpc::Report(_)) {
             return Some(rpc);
         }
-        self.snapshot_after(0, agent, SnapshotEvent::Sync(Some(AfterSync::Call { rpc: Arc::new(rpc), is_required })));
+        self.version_after(0, agent, VersionEvent::Sync(Some(AfterSync::Call { rpc: Arc::new(rpc), is_required })));
         None
     }
 
-    fn driver(&mut self, agent: usize) -> Option<&mut SnapshotDriver> {
-        self.machines[agent].agent.as_deref_mut().map(|process| &mut process.snapshots)
+    fn driver(&mut self, agent: usize) -> Option<&mut VersionDriver> {
+        self.nodes[agent].agent.as_deref_mut().map(|process| &mut process.versions)
     }
 
-    pub(crate) fn snapshot_event(&mut self, agent: usize, life: u64, event: SnapshotEvent) {
-        let (now, is_current) = (self.now, self.machines[agent].life == life);
+    pub(crate) fn version_event(&mut self, agent: usize, process_epoch: u64, event: VersionEvent) {
+        let (now, is_current) = (self.now, self.nodes[agent].process_epoch == process_epoch);
         let Some(driver) = self.driver(agent).filter(|_| is_current) else { return };
         match event {
-            SnapshotEvent::Poll => {
+            VersionEvent::Poll => {
                 let has_files = !driver.core.is_empty() || !driver.inputs.is_empty();
                 if has_files && now >= driver.synced_us + SYNC_INTERVAL_US {
                     driver.core.request_sync();
@@ -215,21 +218,21 @@ impl World {
                     driver.retried_us = now;
                     driver.core.retry_seals();
                 }
-                self.snapshot_after(POLL_INTERVAL_US, agent, SnapshotEvent::Poll);
+                self.version_after(POLL_INTERVAL_US, agent, VersionEvent::Poll);
             }
-            SnapshotEvent::Sync(waiter) => {
+            VersionEvent::Sync(waiter) => {
                 driver.waiters.extend(waiter);
                 driver.core.request_sync();
             }
-            SnapshotEvent::Periodic(token) => self.request_periodic(agent, token),
-            SnapshotEvent::InputPulled(assignment) => {
+            VersionEvent::Periodic(token) => self.request_periodic(agent, token),
+            VersionEvent::InputPulled(assignment) => {
                 let is_stored = self.pull_input(agent, &assignment);
                 if let Some(driver) = self.driver(agent) {
                     driver.inputs.finish(assignment.name, is_stored);
                     driver.core.request_sync();
                 }
             }
-            SnapshotEvent::Finished(key, operation) => {
+            VersionEvent::Finished(key, operation) => {
                 driver.running.remove(&key);
                 let is_transient = !matches!(*operation, Operation::Verify(_));
                 let error =
@@ -238,7 +241,7 @@ impl World {
                     if let Operation::Capture { shard, .. } = &*operation { Some(shard.clone()) } else { None };
                 let result = self.run_operation(agent, key, *operation);
                 if let Some(shard) = captured {
-                    self.machines[agent].disk.snapshots.add_directory(directory_after_capture(&shard, result.as_ref()));
+                    self.nodes[agent].disk.versions.add_directory(directory_after_capture(&shard, result.as_ref()));
                 }
                 result.iter().filter(|shard| !shard.digest.is_empty()).for_each(|shard| self.store_shard(agent, shard));
                 if let Some(driver) = self.driver(agent) {
@@ -246,12 +249,12 @@ impl World {
                 }
             }
         }
-        self.step_snapshots(agent);
+        self.step_versions(agent);
         self.start_sync(agent);
     }
 
-    fn step_snapshots(&mut self, agent: usize) {
-        let requests = self.machines[agent].disk.snapshots.requests.values();
+    fn step_versions(&mut self, agent: usize) {
+        let requests = self.nodes[agent].disk.versions.requests.values();
         let (mut open, now): (Vec<_>, _) =
             (requests.filter(|(_, response)| is_open(response.as_ref())).cloned().collect(), self.now);
         let Some(driver) = self.driver(agent) else { return };
@@ -262,34 +265,29 @@ impl World {
                 Action::Start(key, operation) => {
                     self.driver(agent).into_iter().for_each(|driver| _ = driver.running.insert(key));
                     let duration_us = self.rng.pick(&[2_000, 2_000, 50_000, 300_000, 3_000_000]);
-                    self.snapshot_after(duration_us, agent, SnapshotEvent::Finished(key, operation.into()));
+                    self.version_after(duration_us, agent, VersionEvent::Finished(key, operation.into()));
                 }
                 Action::Persist(shard) => self.store_shard(agent, &shard),
                 Action::Delete(key) => {
-                    if let Some((shard, _)) = self.machines[agent].disk.snapshots.copies.remove(&key) {
-                        self.audit.snapshots.note_deletion(agent, &shard);
+                    if let Some((shard, _)) = self.nodes[agent].disk.versions.copies.remove(&key) {
+                        self.audit.versions.note_deletion(agent, &shard);
                     }
                 }
                 // The results of ended jobs are outside the model.
                 Action::Prune(directory) | Action::Untrack(directory) => {
-                    self.machines[agent].disk.snapshots.directories.remove(&directory.token);
+                    self.nodes[agent].disk.versions.directories.remove(&directory.token);
                 }
                 Action::Conclude(key, response) => {
                     if let Some(shard) = self.driver(agent).and_then(|driver| driver.periodic.remove(&key)) {
-                        self.audit.snapshots.note_response(&shard, &response);
+                        self.audit.versions.note_response(&shard, &response);
                     }
                 }
                 Action::EndCapture(token) => {
-                    self.machines[agent]
-                        .disk
-                        .snapshots
-                        .directories
-                        .entry(token)
-                        .and_modify(|it| it.awaits_capture = false);
+                    self.nodes[agent].disk.versions.directories.entry(token).and_modify(|it| it.awaits_capture = false);
                 }
                 Action::Respond(token, response) => {
-                    let Some(request) = self.machines[agent].disk.snapshots.requests.get_mut(&token) else { continue };
-                    self.audit.snapshots.note_response(&request.0, &response);
+                    let Some(request) = self.nodes[agent].disk.versions.requests.get_mut(&token) else { continue };
+                    self.audit.versions.note_response(&request.0, &response);
                     request.1 = Some(response);
                 }
             }
@@ -297,21 +295,21 @@ impl World {
     }
 
     fn store_shard(&mut self, agent: usize, shard: &v1::Shard) {
-        let machine = &mut self.machines[agent];
-        machine.disk.snapshots.copies.insert(key_of(shard), (shard.clone(), machine.boot));
-        self.audit.snapshots.note_copy(agent, shard);
+        let node = &mut self.nodes[agent];
+        node.disk.versions.copies.insert(key_of(shard), (shard.clone(), node.boot));
+        self.audit.versions.note_copy(agent, shard);
     }
 
     fn free_shards(&self, agent: usize) -> u64 {
-        let machine = &self.machines[agent];
-        let SnapshotDisk { copies, directories, .. } = &machine.disk.snapshots;
-        machine.disk_shards.saturating_sub((copies.len() + directories.len()) as u64)
+        let node = &self.nodes[agent];
+        let VersionDisk { copies, directories, .. } = &node.disk.versions;
+        node.disk_shards.saturating_sub((copies.len() + directories.len()) as u64)
     }
 
     fn run_operation(&mut self, agent: usize, key: Key, operation: Operation) -> Option<v1::Shard> {
         match operation {
-            Operation::Verify(shard) => self.machines[agent].disk.snapshots.copies.get(&key).map(|_| shard),
-            _ if self.machines[agent].bad_until > self.now => None,
+            Operation::Verify(shard) => self.nodes[agent].disk.versions.copies.get(&key).map(|_| shard),
+            _ if self.nodes[agent].bad_until > self.now => None,
             Operation::Capture { .. } | Operation::Pull(_) if self.free_shards(agent) == 0 => None,
             Operation::Capture { shard, .. }
                 if shard.persist() != PersistTrigger::None && !self.can_capture(agent, key.0) =>
@@ -326,7 +324,7 @@ impl World {
                 Some(v1::Shard { bytes: SHARD_BYTES, ..shard })
             }
             Operation::Capture { shard, .. } => {
-                let mut requests = self.machines.iter().filter_map(|it| it.disk.snapshots.requests.get(&key.0));
+                let mut requests = self.nodes.iter().filter_map(|it| it.disk.versions.requests.get(&key.0));
                 let is_torn = requests.any(|(request, response)| request.step > key.1 || response.is_some());
                 Some(v1::Shard { bytes: SHARD_BYTES + u64::from(is_torn), ..shard })
             }
@@ -337,20 +335,20 @@ impl World {
 
     /// Whether the persistent directory is still as the attempt left it.
     fn can_capture(&self, agent: usize, token: u64) -> bool {
-        let machine = &self.machines[agent];
-        machine.disk.snapshots.directories.get(&token).is_some_and(|directory| directory.awaits_capture)
-            && machine.disk.attempts.get(&token).is_some_and(|dir| dir.boot == machine.boot)
+        let node = &self.nodes[agent];
+        node.disk.versions.directories.get(&token).is_some_and(|directory| directory.awaits_capture)
+            && node.disk.attempts.get(&token).is_some_and(|dir| dir.boot == node.boot)
     }
 
     fn pull_shard(&mut self, agent: usize, assignment: &v1::ShardAssignment) -> Option<v1::Shard> {
         let shard = assignment.shard.as_ref()?;
         for source in &assignment.sources {
-            let (own, holder) = (&self.machines[agent], self.machines.iter().find(|it| it.name == source.node)?);
+            let (own, holder) = (&self.nodes[agent], self.nodes.iter().find(|it| it.name == source.node)?);
             let cut_until = if own.name == holder.name { 0 } else { own.isolated_until.max(holder.isolated_until) };
             if holder.agent.is_none() || cut_until.max(holder.asleep_until) > self.now {
                 continue;
             }
-            if holder.disk.snapshots.copies.get(&key_of(shard)).is_some_and(|(copy, _)| copy.digest == shard.digest) {
+            if holder.disk.versions.copies.get(&key_of(shard)).is_some_and(|(copy, _)| copy.digest == shard.digest) {
                 return Some(shard.clone());
             }
             self.driver(agent)?.core.suspect(key_of(shard));
@@ -359,19 +357,19 @@ impl World {
     }
 
     fn start_sync(&mut self, agent: usize) {
-        let (now, node) = (self.now, self.machines[agent].name.clone());
+        let (now, node) = (self.now, self.nodes[agent].name.clone());
         let Some(driver) = self.driver(agent).filter(|driver| driver.in_flight.is_none()) else { return };
         let Some(report) = driver.core.begin_sync() else { return };
         (driver.in_flight, driver.synced_us) = (Some(std::mem::take(&mut driver.waiters)), now);
         driver.offline_since_us.get_or_insert(now);
         let inputs = Some(driver.inputs.report());
         let jobs = report.copies.iter().map(|it| it.job_id).chain(report.directories.iter().map(|it| it.job_id));
-        let durable = jobs.filter_map(|job| Some((job, self.audit.snapshots.durable(job)?))).collect();
+        let durable = jobs.filter_map(|job| Some((job, self.audit.versions.durable(job)?))).collect();
         if let Some(driver) = self.driver(agent) {
             driver.durable_at_sync = durable;
         }
         let request = Box::new(v1::SyncCheckpointsRequest { node, inputs, ..report });
-        self.send_call(agent, Rpc::SyncSnapshots(request, self.secure.key_of(agent)));
+        self.send_call(agent, Rpc::SyncVersions(request, self.secure.key_of(agent)));
     }
 
     /// A failed sync is repeated at the next poll.
@@ -388,7 +386,7 @@ impl World {
                 let (inputs, needed_bytes) = (sent.inputs.clone().unwrap_or_default(), driver.core.needed_bytes());
                 let actions = is_answered.then(|| driver.inputs.end_sync(&inputs, reply, conditions, needed_bytes));
                 actions.into_iter().flatten().for_each(|action| self.act_on_input(agent, action));
-                self.step_snapshots(agent);
+                self.step_versions(agent);
                 if is_answered {
                     self.audit_disk_use(agent, sent, &durable, &running);
                 }
@@ -399,20 +397,20 @@ impl World {
         for waiter in waiters.into_iter().flatten() {
             match (waiter, reply) {
                 (AfterSync::Call { rpc, is_required: true }, _) if response.is_none() => {
-                    self.agent_answered(agent, self.machines[agent].life, &rpc, None);
+                    self.agent_answered(agent, self.nodes[agent].process_epoch, &rpc, None);
                 }
                 (AfterSync::Call { rpc, .. }, _) => self.send_call(agent, (*rpc).clone()),
-                (AfterSync::Restore { token, tries }, Some(reply)) => self.restore_snapshot(agent, token, tries, reply),
+                (AfterSync::Restore { token, tries }, Some(reply)) => self.restore_version(agent, token, tries, reply),
                 (AfterSync::Shutdown, reply) => {
                     let is_released = reply.is_some_and(|reply| !reply.is_replicating);
-                    self.machines[agent].maintenance.iter_mut().filter(|_| is_released).for_each(Maintenance::release);
+                    self.nodes[agent].maintenance.iter_mut().filter(|_| is_released).for_each(Maintenance::release);
                 }
-                (waiter, None) => self.snapshot_after(POLL_INTERVAL_US, agent, SnapshotEvent::Sync(Some(waiter))),
+                (waiter, None) => self.version_after(POLL_INTERVAL_US, agent, VersionEvent::Sync(Some(waiter))),
             }
         }
     }
 
-    fn restore_snapshot(&mut self, agent: usize, token: u64, tries: u32, reply: &v1::SyncCheckpointsReply) {
+    fn restore_version(&mut self, agent: usize, token: u64, tries: u32, reply: &v1::SyncCheckpointsReply) {
         let restore = reply.restores.iter().find(|restore| restore.token == token);
         let pulled: Option<Vec<_>> =
             restore.and_then(|restore| restore.shards.iter().map(|shard| self.pull_shard(agent, shard)).collect());
@@ -421,14 +419,14 @@ impl World {
                 self.audit_restored_shards(token, &shards);
                 if let Some(job_id) = shards.first().map(|shard| shard.job_id) {
                     let directory = v1::CheckpointDirectory { token, job_id, ..Default::default() };
-                    self.machines[agent].disk.snapshots.add_directory(directory);
+                    self.nodes[agent].disk.versions.add_directory(directory);
                     self.driver(agent).into_iter().for_each(|driver| driver.core.track(directory));
                 }
                 Container::Unneeded
             }
             None if restore.is_some() && tries < MAX_RESTORE_TRIES => {
                 let retry = AfterSync::Restore { token, tries: tries + 1 };
-                return self.snapshot_after(POLL_INTERVAL_US, agent, SnapshotEvent::Sync(Some(retry)));
+                return self.version_after(POLL_INTERVAL_US, agent, VersionEvent::Sync(Some(retry)));
             }
             None => Container::Failed(Failure::node_fault("cannot restore the checkpoint".to_owned())),
         };
@@ -438,7 +436,7 @@ impl World {
     /// The leader's side of a sync, after its linearizable read.
     pub(super) fn serve_sync(&mut self, at: usize, waiter: &Waiter) {
         let Waiter::Call { rpc, .. } = waiter else { return };
-        let (Rpc::SyncSnapshots(request, key), state) = (&**rpc, &self.replicas[at].state) else { return };
+        let (Rpc::SyncVersions(request, key), state) = (&**rpc, &self.replicas[at].state) else { return };
         let Some(node) = state.index.node_by_name.get(&request.node).filter(|_| state.key_of(&request.node) == *key)
         else {
             return self.answer(at, waiter, RpcResponse::Refused);

@@ -1,4 +1,4 @@
-//! The GPU machines: their disks, shims and processes. Shims run the real [`ShimCore`]; this module models the kernel
+//! The GPU nodes: their disks, shims and processes. Shims run the real [`ShimCore`]; this module models the kernel
 //! and the disk, and reports to the auditor which process runs where.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ const SLOW_KILLS_PERMILLE: u64 = 150;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Script {
     pub run_ms: u64,
-    /// The extra run time of each successive rank on a machine.
+    /// The extra run time of each successive rank on a node.
     pub apart_ms: u64,
     pub code: i32,
     /// The delay from SIGTERM to exit, and the exit code. `None` ignores SIGTERM.
@@ -97,7 +97,7 @@ pub struct AttemptDir {
     pub open: bool,
     pub port: u32,
     pub boot: u64,
-    /// Ranks by their number on the machine.
+    /// Ranks by their number on the node.
     pub exits: BTreeMap<u32, Outcome>,
     /// The serial number of the newest checkpoint.
     pub checkpoint: Option<u64>,
@@ -112,7 +112,7 @@ pub struct Disk {
     /// By generation.
     pub extensions: BTreeMap<u32, proto::v1::LeaseExtension>,
     pub attempts: BTreeMap<u64, AttemptDir>,
-    pub snapshots: super::snapshots::SnapshotDisk,
+    pub versions: super::versions::VersionDisk,
     pub results: super::results::ResultDisk,
 }
 
@@ -164,7 +164,7 @@ impl Shim {
     }
 }
 
-pub struct SimMachine {
+pub struct SimNode {
     pub name: String,
     pub clock: Clock,
     pub boot: u64,
@@ -172,13 +172,13 @@ pub struct SimMachine {
     pub asleep_until: u64,
     pub agent_paused_until: u64,
     /// Incremented for each agent process.
-    pub life: u64,
+    pub process_epoch: u64,
     pub agent: Option<Box<AgentProcess>>,
     pub disk: Disk,
     /// The disk as it was when an agent started last.
     pub backup: Disk,
     pub shims: BTreeMap<Key, Shim>,
-    /// Ranks whose shim died and left processes behind, on a machine where nothing else kills them.
+    /// Ranks whose shim died and left processes behind, on a node where nothing else kills them.
     pub strays: BTreeMap<Key, ()>,
     pub gpus: Vec<String>,
     /// As reported by the driver.
@@ -205,8 +205,8 @@ pub struct SimMachine {
 impl World {
     /// Passes an event to the shim and performs the resulting actions.
     pub fn shim_step(&mut self, agent: usize, key: Key, seen: ShimEvent) {
-        let now_ms = self.machines[agent].clock.deadline_ms(self.now);
-        let Some(shim) = self.machines[agent].shims.get_mut(&key) else { return };
+        let now_ms = self.nodes[agent].clock.deadline_ms(self.now);
+        let Some(shim) = self.nodes[agent].shims.get_mut(&key) else { return };
         for what in shim.watch.step(seen, now_ms) {
             match what {
                 ShimAction::Start => self.start_rank(agent, key),
@@ -222,35 +222,35 @@ impl World {
 
     /// Rereads the control page after the timer fired or the agent woke the shim.
     pub fn shim_looks(&mut self, agent: usize, key: Key) {
-        let Some(shim) = self.machines[agent].shims.get(&key) else { return };
+        let Some(shim) = self.nodes[agent].shims.get(&key) else { return };
         let seen = ShimEvent::Page { deadline: shim.deadline, stop: shim.stop, open: shim.open };
         self.shim_step(agent, key, seen);
     }
 
     fn shim_sleeps(&mut self, agent: usize, key: Key) {
         let now = self.now;
-        let machine = &mut self.machines[agent];
-        let boot = machine.boot;
-        let Some(shim) = machine.shims.get_mut(&key) else { return };
+        let node = &mut self.nodes[agent];
+        let boot = node.boot;
+        let Some(shim) = node.shims.get_mut(&key) else { return };
         let Some(wake) = shim.watch.next_wake() else { return };
         shim.serial += 1;
         let serial = shim.serial;
-        let at = machine.clock.when_deadline(wake).max(now + 500);
+        let at = node.clock.when_deadline(wake).max(now + 500);
         let late = self.rng.range(10, 3_000);
         self.after(at - now + late, Event::Shim { agent, boot, key, serial });
     }
 
     pub fn shim_wakes(&mut self, agent: usize, boot: u64, key: Key, serial: u64) {
-        let machine = &self.machines[agent];
-        let due = machine.boot == boot && machine.shims.get(&key).is_some_and(|shim| shim.serial == serial);
+        let node = &self.nodes[agent];
+        let due = node.boot == boot && node.shims.get(&key).is_some_and(|shim| shim.serial == serial);
         if due {
             self.shim_looks(agent, key);
         }
     }
 
     fn start_rank(&mut self, agent: usize, key: Key) {
-        let boot = self.machines[agent].boot;
-        let Some(shim) = self.machines[agent].shims.get_mut(&key) else { return };
+        let boot = self.nodes[agent].boot;
+        let Some(shim) = self.nodes[agent].shims.get_mut(&key) else { return };
         (shim.running, shim.began_us) = (true, self.now);
         shim.descendants = shim.script.forks;
         shim.blocked = self.now..self.storage_hung_until;
@@ -261,8 +261,8 @@ impl World {
     }
 
     fn terminate(&mut self, agent: usize, key: Key) {
-        let boot = self.machines[agent].boot;
-        let Some(shim) = self.machines[agent].shims.get(&key) else { return };
+        let boot = self.nodes[agent].boot;
+        let Some(shim) = self.nodes[agent].shims.get(&key) else { return };
         if let Some((wait_ms, code)) = shim.script.on_term {
             self.after(wait_ms * 1_000 + 200, Event::Process { agent, boot, key, what: Process::Aborts { code } });
         }
@@ -270,11 +270,11 @@ impl World {
 
     fn kill_rank(&mut self, agent: usize, key: Key) {
         let now = self.now;
-        let machine = &mut self.machines[agent];
-        let boot = machine.boot;
-        let stubborn = machine.stubborn_until > now;
-        let kill_us = machine.kill_us;
-        let Some(shim) = machine.shims.get_mut(&key) else { return };
+        let node = &mut self.nodes[agent];
+        let boot = node.boot;
+        let stubborn = node.stubborn_until > now;
+        let kill_us = node.kill_us;
+        let Some(shim) = node.shims.get_mut(&key) else { return };
         if std::mem::replace(&mut shim.killing, true) {
             return;
         }
@@ -287,7 +287,7 @@ impl World {
         };
         if stubborn && alive && wait > 2_000_000 {
             // The agent hears of a crash only when the rank's last process is gone.
-            machine.unobserved_until = machine.unobserved_until.max(now + wait);
+            node.unobserved_until = node.unobserved_until.max(now + wait);
             // Exceeding the margin breaks the timing assumption, which leaves only the fencing token as protection.
             self.excuse(agent, key, u64::MAX);
             self.sometimes.hit("a process outlived its SIGKILL by more than the margin");
@@ -296,10 +296,10 @@ impl World {
     }
 
     pub fn process(&mut self, agent: usize, boot: u64, key: Key, what: Process) {
-        if self.machines[agent].boot != boot {
+        if self.nodes[agent].boot != boot {
             return;
         }
-        if let Some(shim) = self.machines[agent].shims.get_mut(&key) {
+        if let Some(shim) = self.nodes[agent].shims.get_mut(&key) {
             match what {
                 Process::Runs if shim.running => {
                     shim.started = true;
@@ -355,7 +355,7 @@ impl World {
                 }
                 _ => {}
             }
-        } else if what == Process::Killed && self.machines[agent].strays.remove(&key).is_some() {
+        } else if what == Process::Killed && self.nodes[agent].strays.remove(&key).is_some() {
             self.rank_gone(agent, key);
             self.tell_rank(agent, key, RankState::Vanished);
         }
@@ -368,15 +368,15 @@ impl World {
 
     /// Syncs the exit record and ends the shim.
     fn record(&mut self, agent: usize, key: Key, mut outcome: Outcome) {
-        let machine = &mut self.machines[agent];
-        let started_at = machine.shims.remove(&key).and_then(|shim| shim.watch.started_at());
+        let node = &mut self.nodes[agent];
+        let started_at = node.shims.remove(&key).and_then(|shim| shim.watch.started_at());
         if let (Outcome::Exited { at, used, .. }, Some(started_at)) = (&mut outcome, started_at) {
             used.run_ms = at.saturating_sub(started_at);
         }
-        if let Some(kept) = machine.disk.attempts.get_mut(&key.0) {
+        if let Some(kept) = node.disk.attempts.get_mut(&key.0) {
             kept.exits.insert(key.1, outcome.clone());
         }
-        if machine.agent.is_none() {
+        if node.agent.is_none() {
             self.sometimes.hit("a shim ended its rank after the agent had died");
         }
         if let Outcome::Exited { cause: cause @ (Cause::LeaseEnd | Cause::Interrupted | Cause::TimeLimit), .. } =
@@ -389,20 +389,20 @@ impl World {
 
     /// Schedules the watcher's notification to the agent.
     fn tell_rank(&mut self, agent: usize, key: Key, rank: RankState) {
-        let machine = &self.machines[agent];
-        if machine.agent.is_none() {
+        let node = &self.nodes[agent];
+        if node.agent.is_none() {
             return;
         }
-        let life = machine.life;
+        let process_epoch = node.process_epoch;
         let event = Box::new(gpu_agent::agent::core::Event::Rank { token: key.0, local: key.1, rank });
         let wait = self.rng.range(50, 4_000);
-        self.after(wait, Event::Agent { agent, life, event });
+        self.after(wait, Event::Agent { agent, process_epoch, event });
     }
 
     /// The shim dies without a record. Where its death kills the ranks, they are gone with it; else they are left behind.
     pub fn kill_shim(&mut self, agent: usize, key: Key) -> bool {
-        let boot = self.machines[agent].boot;
-        let Some(shim) = self.machines[agent].shims.remove(&key) else { return false };
+        let boot = self.nodes[agent].boot;
+        let Some(shim) = self.nodes[agent].shims.remove(&key) else { return false };
         if shim.running {
             self.crash_peers(key.0, "a killed shim");
         }
@@ -411,8 +411,8 @@ impl World {
             self.rank_gone(agent, key);
             self.tell_rank(agent, key, RankState::Vanished);
         } else if self.setup.weak {
-            self.machines[agent].strays.insert(key, ());
-            if self.machines[agent].agent.is_some() {
+            self.nodes[agent].strays.insert(key, ());
+            if self.nodes[agent].agent.is_some() {
                 // The watcher sweeps until nothing is found.
                 self.after(25_000, Event::Process { agent, boot, key, what: Process::Killed });
             }
@@ -429,7 +429,7 @@ impl World {
     /// An operator kills the orphans that the agent's restored directory does not record. The agent must kill the
     /// others.
     pub fn kill_unrecorded(&mut self, agent: usize) {
-        let SimMachine { strays, disk, .. } = &mut self.machines[agent];
+        let SimNode { strays, disk, .. } = &mut self.nodes[agent];
         let is_known = |token: &u64| disk.attempts.contains_key(token) || disk.fence.live.contains_key(token);
         let unrecorded: Vec<Key> = strays.keys().copied().filter(|(token, _)| !is_known(token)).collect();
         strays.retain(|key, ()| !unrecorded.contains(key));
@@ -442,15 +442,15 @@ impl World {
     /// Signals the agent, shims and ranks to terminate, all at once.
     pub fn shut_down(&mut self, agent: usize) {
         self.kill_agent(agent);
-        let keys: Vec<Key> = self.machines[agent].shims.keys().copied().collect();
+        let keys: Vec<Key> = self.nodes[agent].shims.keys().copied().collect();
         keys.into_iter().for_each(|key| self.signal_shutdown(agent, key));
     }
 
-    /// Signals a shim and its rank that the machine shuts down.
+    /// Signals a shim and its rank that the node shuts down.
     pub fn signal_shutdown(&mut self, agent: usize, key: Key) {
-        let machine = &self.machines[agent];
-        if let Some((wait_ms, code)) = machine.shims.get(&key).and_then(|shim| shim.script.on_term) {
-            let (boot, what) = (machine.boot, Process::GivesWay { code });
+        let node = &self.nodes[agent];
+        if let Some((wait_ms, code)) = node.shims.get(&key).and_then(|shim| shim.script.on_term) {
+            let (boot, what) = (node.boot, Process::GivesWay { code });
             self.after(wait_ms * 1_000 + 200, Event::Process { agent, boot, key, what });
         }
         self.shim_step(agent, key, ShimEvent::Signalled);
@@ -459,12 +459,12 @@ impl World {
     /// The power fails: nothing runs any more; the disk keeps what was synced.
     pub fn cut_power(&mut self, agent: usize) {
         self.kill_agent(agent);
-        let machine = &mut self.machines[agent];
-        machine.boot += 1;
-        machine.up = false;
-        let running: Vec<u64> = machine.shims.iter().filter(|(_, shim)| shim.running).map(|(key, _)| key.0).collect();
-        let mut keys: Vec<Key> = std::mem::take(&mut machine.shims).into_keys().collect();
-        keys.extend(std::mem::take(&mut machine.strays).into_keys());
+        let node = &mut self.nodes[agent];
+        node.boot += 1;
+        node.up = false;
+        let running: Vec<u64> = node.shims.iter().filter(|(_, shim)| shim.running).map(|(key, _)| key.0).collect();
+        let mut keys: Vec<Key> = std::mem::take(&mut node.shims).into_keys().collect();
+        keys.extend(std::mem::take(&mut node.strays).into_keys());
         for key in keys {
             self.rank_gone(agent, key);
         }
@@ -473,10 +473,10 @@ impl World {
         }
     }
 
-    /// The machine slept: its boot clock counted the time, its monotonic clock did not. Processes that ran go on.
-    pub fn wake_machine(&mut self, agent: usize, slept_us: u64) {
-        self.machines[agent].clock.slept_us += slept_us;
-        let keys: Vec<Key> = self.machines[agent].shims.keys().copied().collect();
+    /// The node slept: its boot clock counted the time, its monotonic clock did not. Processes that ran go on.
+    pub fn wake_node(&mut self, agent: usize, slept_us: u64) {
+        self.nodes[agent].clock.slept_us += slept_us;
+        let keys: Vec<Key> = self.nodes[agent].shims.keys().copied().collect();
         for key in keys {
             // The kernel's timers fire late rather than never: what is planned meanwhile is run through now.
             self.shim_sleeps(agent, key);

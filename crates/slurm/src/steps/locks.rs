@@ -5,24 +5,24 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use job_runtime::gpu_claims::{Claim, claim};
+use job_runtime::gpu_locks::{ResourceLock, try_lock};
 use job_runtime::step_counter::{self, StepCounter};
 use job_runtime::steps::retry_on_disk_fault;
 use job_runtime::variables::ATTEMPT_DIR;
 use tempfile::TempDir;
 
-/// Names the claims directory of a salloc job.
+/// Names the lock directory of a salloc job.
 pub const STEPS_DIR: &str = "ARES_STEPS_DIR";
 
-/// The claims directory that a job's steps share.
-pub struct Claims {
+/// The lock directory that a job's steps share.
+pub struct LockDir {
     dir: PathBuf,
     /// A private directory, deleted on drop.
     _own: Option<TempDir>,
 }
 
-impl Claims {
-    /// The claims of the enclosing job or salloc shell.
+impl LockDir {
+    /// The locks of the enclosing job or salloc shell.
     pub fn here() -> io::Result<Self> {
         let named = |name| std::env::var_os(name).map(PathBuf::from);
         let Some(dir) = named(STEPS_DIR).or_else(|| Some(step_counter::dir(&named(ATTEMPT_DIR)?))) else {
@@ -32,13 +32,13 @@ impl Claims {
         Ok(Self { dir, _own: None })
     }
 
-    /// Private claims, shared with no other step.
+    /// Private locks, shared with no other step.
     pub fn alone() -> io::Result<Self> {
         let own = tempfile::tempdir()?;
         Ok(Self { dir: own.path().to_owned(), _own: Some(own) })
     }
 
-    /// Hold this while taking claims.
+    /// Hold this while taking locks.
     pub fn lock(&self) -> io::Result<StepCounter> {
         StepCounter::lock(&self.dir)
     }
@@ -50,9 +50,9 @@ impl Claims {
         !created.is_err_and(|error| error.kind() == io::ErrorKind::AlreadyExists)
     }
 
-    /// Claims `count` of these cores or GPUs; `None` if too few are free.
-    pub fn take(&self, all: &[String], count: u32) -> io::Result<Option<Claim>> {
-        retry_on_disk_fault(|| claim(&self.dir, &all.iter().map(String::as_str).collect::<Vec<_>>(), count as usize))
+    /// Locks `count` of these cores or GPUs; `None` if too few are free.
+    pub fn take(&self, all: &[String], count: u32) -> io::Result<Option<ResourceLock>> {
+        retry_on_disk_fault(|| try_lock(&self.dir, &all.iter().map(String::as_str).collect::<Vec<_>>(), count as usize))
     }
 }
 
@@ -62,12 +62,12 @@ mod tests {
 
     #[test]
     fn a_step_has_what_no_other_one_has() {
-        let claims = Claims::alone().expect("a directory");
+        let locks = LockDir::alone().expect("a directory");
         let cores = ["a", "b", "c"].map(str::to_owned);
-        let first = claims.take(&cores, 2).expect("its files").expect("all are free");
+        let first = locks.take(&cores, 2).expect("its files").expect("all are free");
         assert_eq!(first.gpus, ["a", "b"]);
-        assert!(claims.take(&cores, 2).expect("its files").is_none(), "one is left");
+        assert!(locks.take(&cores, 2).expect("its files").is_none(), "one is left");
         drop(first);
-        assert!(claims.take(&cores, 3).expect("its files").is_some());
+        assert!(locks.take(&cores, 3).expect("its files").is_some());
     }
 }

@@ -24,20 +24,20 @@ use crate::worker::{Channel, Class, Operation};
 
 /// Returns the size of the copy, or fails with `EFBIG` above `max_bytes`.
 #[derive(Serialize, Deserialize)]
-pub struct Snapshot {
+pub struct SaveVersion {
     /// These two are as in [`Scope`].
     pub source: Source,
     pub alias: Option<PathBuf>,
     /// An empty directory.
     pub target: PathBuf,
     pub max_bytes: u64,
-    /// Lists the files of the work directory that the attempt's snapshots copied, in the format of a manifest.
+    /// Lists the files of the work directory that the attempt's checkpoint versions copied, in the format of a manifest.
     pub saved: Option<PathBuf>,
     /// The attempt has ended on this node.
     pub has_ended: bool,
 }
 
-impl Operation for Snapshot {
+impl Operation for SaveVersion {
     const NAME: &'static str = "snapshot";
     const CLASS: Class = Class::Launch;
     type Handles = (Handles, OwnedFd, Option<File>);
@@ -54,7 +54,7 @@ impl Operation for Snapshot {
     }
 }
 
-impl Snapshot {
+impl SaveVersion {
     pub(super) fn copy(&self, (root, manifest): Handles, saved: Option<File>) -> io::Result<u64> {
         let (work, manifest) = (WorkDir::everything(root), manifest.map(Manifest::read).unwrap_or_default());
         let mut copier = Copier {
@@ -82,7 +82,7 @@ impl Snapshot {
 }
 
 struct Copier<'a> {
-    request: &'a Snapshot,
+    request: &'a SaveVersion,
     work: &'a WorkDir,
     /// The files and links that were copied.
     copied: Manifest,

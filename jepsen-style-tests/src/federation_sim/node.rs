@@ -1,4 +1,4 @@
-//! A machine with one GPU, as its agent and shims behave: a process starts on an acknowledgement, and is dead at its lease's end.
+//! A node with one GPU, as its agent and shims behave: a process starts on an acknowledgement, and is dead at its lease's end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ pub struct Process {
 }
 
 #[derive(Default)]
-pub struct Machine {
+pub struct SimNode {
     number: u8,
     known_as: Option<(NodeId, u64)>,
     pub cut_until_ms: u64,
@@ -35,7 +35,7 @@ pub struct Machine {
     history: BTreeMap<Token, PastPart>,
 }
 
-impl Machine {
+impl SimNode {
     pub fn new(number: usize) -> Self {
         Self { number: number as u8, ..Self::default() }
     }
@@ -105,47 +105,47 @@ const KILLED: Exit = Exit { code: 0, signal: 9 };
 impl World {
     /// Processes end by themselves, or at their deadlines.
     pub fn run_processes(&mut self, at: usize) {
-        for machine in &mut self.sites[at].machines {
+        for node in &mut self.sites[at].nodes {
             let is_due = |process: &Process| process.ends_ms.min(process.deadline_ms) <= self.now_ms;
-            let due: Vec<Token> =
-                machine.processes.iter().filter(|(_, it)| is_due(it)).map(|(token, _)| *token).collect();
+            let due: Vec<Token> = node.processes.iter().filter(|(_, it)| is_due(it)).map(|(token, _)| *token).collect();
             for token in due {
-                let process = &machine.processes[&token];
+                let process = &node.processes[&token];
                 if process.ends_ms > process.deadline_ms {
-                    machine.end(token, KILLED, ExitCause::LeaseEnd);
+                    node.end(token, KILLED, ExitCause::LeaseEnd);
                     continue;
                 }
                 self.audit.done.extend((process.code == 0).then_some((process.key, process.fence)));
-                machine.end(token, Exit { code: process.code, signal: 0 }, ExitCause::Own);
+                node.end(token, Exit { code: process.code, signal: 0 }, ExitCause::Own);
             }
         }
     }
 
-    /// One heartbeat with its acknowledgement, as `leader::beats` answers it, and all that follows on the machine.
+    /// One heartbeat with its acknowledgement, as `leader::beats` answers it, and all that follows on the node.
     pub fn beat(&mut self, at: usize, nth: usize) {
         let (now_ms, site) = (self.now_ms, &mut self.sites[at]);
         let own_ms = site.leader.own_ms(now_ms);
-        let keeper = &mut site.leader.keeper;
-        let answer = site.machines[nth].known_as.map(|(node, epoch)| {
-            keeper.record_heartbeat(&site.state, node, epoch, own_ms);
-            keeper.rights.review(&site.state, own_ms);
-            (node, keeper.answer(&site.state, node, epoch))
+        let lease_tracker = &mut site.leader.lease_tracker;
+        let answer = site.nodes[nth].known_as.map(|(node, epoch)| {
+            lease_tracker.record_heartbeat(&site.state, node, epoch, own_ms);
+            lease_tracker.rights.review(&site.state, own_ms);
+            (node, lease_tracker.answer(&site.state, node, epoch))
         });
         let Some((node, HeartbeatResponse::Extend(tokens))) = answer else { return self.register(at, nth) };
-        let set = desired(&site.state, node, |token| keeper.withholds(&site.state, token, node)).unwrap_or_default();
-        let machine = &mut site.machines[nth];
+        let set =
+            desired(&site.state, node, |token| lease_tracker.withholds(&site.state, token, node)).unwrap_or_default();
+        let sim_node = &mut site.nodes[nth];
         let is_desired = |token: &Token| set.leases.iter().any(|lease| lease.token == token.0 && lease.stop.is_empty());
-        let stopped: Vec<Token> = machine.processes.keys().copied().filter(|token| !is_desired(token)).collect();
-        stopped.into_iter().for_each(|token| machine.end(token, KILLED, ExitCause::Stopped));
-        let exits = std::mem::take(&mut machine.exits).into_iter();
+        let stopped: Vec<Token> = sim_node.processes.keys().copied().filter(|token| !is_desired(token)).collect();
+        stopped.into_iter().for_each(|token| sim_node.end(token, KILLED, ExitCause::Stopped));
+        let exits = std::mem::take(&mut sim_node.exits).into_iter();
         let mut reports: BTreeMap<Token, PartReport> =
             exits.map(|(token, exit)| (token, PartReport::Exited { exits: vec![exit], released: true })).collect();
         for lease in &set.leases {
-            let (token, machine) = (Token(lease.token), &mut self.sites[at].machines[nth]);
-            match machine.processes.get_mut(&token) {
+            let (token, sim_node) = (Token(lease.token), &mut self.sites[at].nodes[nth]);
+            match sim_node.processes.get_mut(&token) {
                 Some(process) if tokens.contains(&token) => process.deadline_ms = now_ms + lease.ttl_ms,
                 Some(_) => {}
-                None if lease.stop.is_empty() && machine.begun.insert(token) => {
+                None if lease.stop.is_empty() && sim_node.begun.insert(token) => {
                     self.start(at, nth, lease);
                     reports.insert(token, PartReport::Started { port: 1 });
                 }
@@ -161,13 +161,13 @@ impl World {
 
     fn register(&mut self, at: usize, nth: usize) {
         let site = &mut self.sites[at];
-        let register = site.machines[nth].registration(|name| site.state.node_epoch(name));
+        let register = site.nodes[nth].registration(|name| site.state.node_epoch(name));
         match self.commit(at, Command::RegisterNode(Box::new(register))) {
             Outcome::Done(Reply::Registered { node, epoch }) => {
                 let site = &mut self.sites[at];
-                site.machines[nth].known_as = Some((node, epoch));
+                site.nodes[nth].known_as = Some((node, epoch));
                 if site.state.wants_history() {
-                    let parts = site.machines[nth]
+                    let parts = site.nodes[nth]
                         .history
                         .values()
                         .filter(|part| site.state.is_interested_in(part))
@@ -191,10 +191,10 @@ impl World {
         let (run_ms, code) = self.course();
         let (deadline_ms, ends_ms) = (self.now_ms + lease.ttl_ms, self.now_ms + run_ms);
         let process = Process { key, fence, job, deadline_ms, ends_ms, code };
-        let (token, machine) = (Token(lease.token), &mut self.sites[at].machines[nth]);
-        machine.processes.insert(token, process);
+        let (token, node) = (Token(lease.token), &mut self.sites[at].nodes[nth]);
+        node.processes.insert(token, process);
         let v1::DesiredLease { attempt, mem_mib, ttl_ms, .. } = *lease;
-        let (gpus, cores_by_numa) = (vec![machine.gpu()], vec![8]);
+        let (gpus, cores_by_numa) = (vec![node.gpu()], vec![8]);
         let part = PastPart {
             token,
             job,
@@ -208,6 +208,6 @@ impl World {
             is_running: true,
             ..PastPart::default()
         };
-        machine.history.insert(token, part);
+        node.history.insert(token, part);
     }
 }

@@ -9,16 +9,16 @@ use job_runtime::checkpoint_log::Response;
 use proto::v1;
 use statemachine::{JobId, State, Token};
 
-use crate::sim::coverage::{DIRECTORY_RESTORED, SNAPSHOT_RESTORED};
+use crate::sim::coverage::{DIRECTORY_RESTORED, VERSION_RESTORED};
 use crate::sim::faults::maintenance::ORDERLY;
-use crate::sim::model::snapshots::SHARD_BYTES;
+use crate::sim::model::versions::SHARD_BYTES;
 use crate::sim::world::World;
 
-/// A snapshot's token and sequence number.
+/// A version's token and sequence number.
 type Id = (u64, u64);
 
 #[derive(Default)]
-pub struct SnapshotLedger {
+pub struct VersionLedger {
     jobs: BTreeMap<u64, JobLedger>,
     /// Jobs to check at the next entry.
     changed: BTreeSet<u64>,
@@ -27,11 +27,11 @@ pub struct SnapshotLedger {
 #[derive(Debug, Default)]
 struct JobLedger {
     durable: Option<Id>,
-    /// The newest snapshot that the job was told is saved.
+    /// The newest version that the job was told is saved.
     saved: Option<Id>,
-    /// The number of shards of each snapshot.
+    /// The number of shards of each version.
     counts: BTreeMap<Id, u32>,
-    /// The machines that sealed a copy and did not delete it. Copies that a fault destroyed still count.
+    /// The nodes that sealed a copy and did not delete it. Copies that a fault destroyed still count.
     holders: BTreeMap<Key, BTreeSet<usize>>,
     empty: BTreeSet<Key>,
     /// The job ended or was released to start over, which a restore from a backup cannot undo on the nodes.
@@ -39,8 +39,8 @@ struct JobLedger {
 }
 
 impl JobLedger {
-    /// Whether the durable snapshot or a newer one has only shards that pass the test.
-    fn has_snapshot(&self, test: impl Fn(&Key) -> bool) -> bool {
+    /// Whether the durable version or a newer one has only shards that pass the test.
+    fn has_version(&self, test: impl Fn(&Key) -> bool) -> bool {
         let mut recent = self.counts.iter().filter(|(id, _)| Some(**id) >= self.durable);
         recent.any(|(id, count)| {
             (0..*count).map(|index| (id.0, id.1, index)).all(|key| self.empty.contains(&key) || test(&key))
@@ -48,7 +48,7 @@ impl JobLedger {
     }
 }
 
-impl SnapshotLedger {
+impl VersionLedger {
     fn change(&mut self, job: u64) -> &mut JobLedger {
         self.changed.insert(job);
         self.jobs.entry(job).or_default()
@@ -96,11 +96,11 @@ impl SnapshotLedger {
 }
 
 impl World {
-    pub(super) fn audit_snapshots(&mut self, state: &State) {
-        for job in std::mem::take(&mut self.audit.snapshots.changed) {
-            if let Some(ledger) = self.audit.snapshots.promised(job)
+    pub(super) fn audit_versions(&mut self, state: &State) {
+        for job in std::mem::take(&mut self.audit.versions.changed) {
+            if let Some(ledger) = self.audit.versions.promised(job)
                 && state.jobs.get(&JobId(job)).is_some_and(|job| job.value.ended.is_none())
-                && !ledger.has_snapshot(|key| {
+                && !ledger.has_version(|key| {
                     ledger.holders.get(key).is_some_and(|holders| self.count_copies(key, holders) >= 2)
                 })
             {
@@ -112,25 +112,25 @@ impl World {
     /// A disk that is put back may bring a deleted copy back.
     fn count_copies(&self, key: &Key, holders: &BTreeSet<usize>) -> usize {
         let is_sealed = |agent: &usize| {
-            self.machines[*agent].disk.snapshots.copies.get(key).is_some_and(|(copy, _)| !copy.digest.is_empty())
+            self.nodes[*agent].disk.versions.copies.get(key).is_some_and(|(copy, _)| !copy.digest.is_empty())
         };
-        (0..self.machines.len()).filter(|agent| holders.contains(agent) || is_sealed(agent)).count()
+        (0..self.nodes.len()).filter(|agent| holders.contains(agent) || is_sealed(agent)).count()
     }
 
     /// `token` was just granted to the job.
     pub(super) fn audit_restore_choice(&mut self, state: &State, job: JobId, token: Token) {
-        let chosen = state.snapshot_restore(job, token).map(|it| (it.snapshot.token.0, it.snapshot.sequence));
+        let chosen = state.version_restore(job, token).map(|it| (it.version.token.0, it.version.sequence));
         if chosen.is_some_and(|(_, sequence)| sequence == u64::MAX) {
             self.sometimes.hit(DIRECTORY_RESTORED);
         }
-        let saved = self.audit.snapshots.jobs.get(&job.0).and_then(|ledger| ledger.saved);
+        let saved = self.audit.versions.jobs.get(&job.0).and_then(|ledger| ledger.saved);
         if chosen < saved && self.took.keys().all(|kind| ORDERLY.contains(kind)) {
             self.violate(
                 "orderly_keeps_newest",
                 format!("token {token} of job {job} restores {chosen:?}, not {saved:?}"),
             );
         }
-        let Some(ledger) = self.audit.snapshots.promised(job.0) else { return };
+        let Some(ledger) = self.audit.versions.promised(job.0) else { return };
         if chosen < ledger.durable && !(self.restores > 0 && self.has_lost_records()) {
             self.violate("resumes_from_newest", format!("token {token} of job {job} restores {chosen:?}: {ledger:?}"));
         }
@@ -149,7 +149,7 @@ impl World {
         if self.restores > 0 {
             return;
         }
-        let disk = &self.machines[agent].disk.snapshots;
+        let disk = &self.nodes[agent].disk.versions;
         let superseded_copy = sent.copies.iter().find(|copy| {
             let key = key_of(copy);
             durable.get(&copy.job_id).is_some_and(|durable| (key.0, key.1) < *durable)
@@ -160,7 +160,7 @@ impl World {
         let superseded_directory = sent.directories.iter().find(|directory| {
             durable.get(&directory.job_id).is_some_and(|durable| directory.token < durable.0)
                 && !directory.awaits_capture
-                && self.audit.snapshots.promised(directory.job_id).is_some()
+                && self.audit.versions.promised(directory.job_id).is_some()
                 && disk.directories.get(&directory.token) == Some(directory)
         });
         if superseded_copy.is_some() || superseded_directory.is_some() {
@@ -173,11 +173,11 @@ impl World {
     /// An attempt that fell back to an older checkpoint may still be reading it when the newer one becomes durable.
     fn is_chosen_for_restore(&self, job: JobId, id: Id) -> bool {
         let mut restores = self.replicas.iter().filter_map(|it| it.state.checkpoints.get(&job)?.restore.as_ref());
-        restores.any(|restore| (restore.snapshot.token.0, restore.snapshot.sequence) == id)
+        restores.any(|restore| (restore.version.token.0, restore.version.sequence) == id)
     }
 
     pub(crate) fn audit_restored_shards(&mut self, token: u64, shards: &[v1::Shard]) {
-        self.sometimes.hit(SNAPSHOT_RESTORED);
+        self.sometimes.hit(VERSION_RESTORED);
         if shards.is_empty() || shards.iter().any(|shard| shard.bytes != SHARD_BYTES) {
             self.violate("checkpoint_survives", format!("token {token} restores a torn snapshot: {shards:?}"));
         }
@@ -185,8 +185,8 @@ impl World {
 
     /// After the faults, `why` says that the job has no checkpoint left.
     pub(crate) fn audit_unavailable(&mut self, job: JobId) {
-        let exists = |key: &Key| self.machines.iter().any(|it| it.up && it.disk.snapshots.copies.contains_key(key));
-        if let Some(ledger) = self.audit.snapshots.promised(job.0).filter(|ledger| ledger.has_snapshot(exists)) {
+        let exists = |key: &Key| self.nodes.iter().any(|it| it.up && it.disk.versions.copies.contains_key(key));
+        if let Some(ledger) = self.audit.versions.promised(job.0).filter(|ledger| ledger.has_version(exists)) {
             self.violate("checkpoint_survives", format!("job {job} cannot resume, but has {ledger:?}"));
         }
     }
@@ -194,6 +194,6 @@ impl World {
     /// A user has released the job or array, which starts over if it has no reachable checkpoint.
     pub(super) fn note_release(&mut self, state: &State, released: JobId) {
         let sets = state.checkpoints.iter().filter(|(job, set)| [**job, set.task.0].contains(&released));
-        sets.filter(|(_, set)| set.snapshots.is_empty()).for_each(|(job, _)| self.audit.snapshots.abandon(*job));
+        sets.filter(|(_, set)| set.versions.is_empty()).for_each(|(job, _)| self.audit.versions.abandon(*job));
     }
 }
