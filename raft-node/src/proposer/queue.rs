@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_lane_delays_neither_agents_nor_other_users() {
+    fn a_users_full_proposal_queue_delays_neither_agents_nor_other_users() {
         let (sender, mut receiver) = channel();
         let send = |lane: Lane, items: Vec<u8>| sender.send_all(&lane, items, |_| MAX_QUEUED_PER_USER / 4 * SLOT_BYTES);
         let user = |name: &str| Lane::User(name.into());

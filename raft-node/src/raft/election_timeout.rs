@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slowest_heartbeat_beats_the_shortest_election_timeout() {
+    fn the_longest_heartbeat_interval_is_below_the_shortest_election_timeout() {
         let (min, max) = ElectionTimeout::RANGE_MS.into_inner();
         let (follower, leader) = (ElectionTimeout(min), ElectionTimeout(max));
         assert!(leader.heartbeat_interval_ms() < follower.as_millis() + follower.min_campaign_delay_ms());

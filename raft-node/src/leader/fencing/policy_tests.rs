@@ -47,7 +47,7 @@ fn a_leader_that_was_isolated_or_frozen_waits_for_stragglers() {
 }
 
 #[test]
-fn a_large_cluster_allows_for_the_jitter_of_its_agents() {
+fn fencing_in_a_large_cluster_waits_longer_to_allow_for_agent_jitter() {
     let mut world = World::new();
     let (silent, _) = world.register(new_node("n1", 1, 1));
     let job = world.submit(one_gpu());

@@ -212,7 +212,7 @@ fn fifty_cold_requests_start_one_instance_even_across_a_failover() {
 }
 
 #[test]
-fn instances_follow_demand_and_stay_warm() {
+fn the_instance_count_follows_demand_with_a_delayed_scale_down() {
     let mut lab = Lab::new(&[3], deployment(1, 4));
     assert_eq!(lab.request(8), [Starting]);
     assert_eq!(lab.request(9), [Starting; 2]);
@@ -283,7 +283,7 @@ fn a_new_leader_completes_a_drain_only_after_all_replicas_have_reported() {
 }
 
 #[test]
-fn a_broken_generation_replaces_nothing_and_backs_off() {
+fn a_broken_generation_backs_off_without_replacing_working_instances() {
     let mut lab = Lab::warm(&[2], deployment(1, 1));
     lab.world.deploy(deployment(1, 1));
     for (id, backoff_ms) in [(2, 2_000), (3, 4_000)] {
@@ -311,7 +311,7 @@ fn a_rollout_without_spare_capacity_waits_unless_it_recreates() {
 }
 
 #[test]
-fn instances_fail_independently() {
+fn a_failed_instance_does_not_affect_the_other_instances() {
     let mut lab = Lab::warm(&[2], deployment(2, 2));
     lab.world.exit_instance(SECOND, 1);
     assert_eq!(lab.after(2_000), [Ready, Starting]);
@@ -371,7 +371,7 @@ fn two_services_and_a_job_take_turns_on_one_gpu() {
 }
 
 #[test]
-fn reclaim_takes_only_what_a_job_needs_and_never_the_minimum() {
+fn reclaim_stops_only_the_instances_that_a_job_needs_above_the_minimum() {
     let mut lab = Lab::warm(&[4], deployment(1, 4));
     let large = lab.world.submit(job(gpus(4)));
     assert_eq!(lab.after(IDLE_MS), [Ready; 4]);
@@ -382,7 +382,7 @@ fn reclaim_takes_only_what_a_job_needs_and_never_the_minimum() {
 }
 
 #[test]
-fn quotas_limit_instances_and_an_idle_one_yields_its_quota() {
+fn an_idle_instance_yields_its_tenants_quota_to_a_job() {
     let mut lab = Lab::new(&[4], deployment(0, 2));
     let tenant = SetTenant { name: "default".into(), limit_gpus: Some(Some(1)), ..SetTenant::default() };
     lab.world.run(Command::SetTenant(tenant.into()));
@@ -443,7 +443,7 @@ fn a_victim_that_stops_slowly_causes_no_second_reclaim() {
 }
 
 #[test]
-fn a_server_that_a_request_blocks_finishes_it() {
+fn an_unresponsive_instance_finishes_its_active_request_before_it_stops() {
     let mut lab = Lab::warm(&[2], deployment(1, 1));
     lab.report.active.insert(FIRST, 1);
     lab.world.probe_instance(FIRST, Readiness::Unresponsive);
@@ -454,7 +454,7 @@ fn a_server_that_a_request_blocks_finishes_it() {
 }
 
 #[test]
-fn a_successor_does_not_preempt_its_predecessor_but_another_job_may() {
+fn a_new_instance_does_not_preempt_the_one_it_replaces_but_a_job_may() {
     let mut deploy = deployment(1, 1);
     deploy.template.priority_class = "low".into();
     let mut lab = Lab::warm(&[1], deploy.clone());
@@ -491,7 +491,7 @@ fn an_idle_instance_yields_before_a_job_is_preempted_unless_it_drains_slowly() {
 }
 
 #[test]
-fn a_successor_preempts_only_on_demand() {
+fn a_replacement_instance_preempts_jobs_only_if_there_are_requests() {
     let (mut lab, trainer) = Lab::idle_beside_trainer();
     lab.world.deploy(DeployService { template: in_class("high", deployment(0, 1).template), ..deployment(0, 1) });
     assert_eq!(lab.after(0), [Ready, Pending]);
@@ -502,7 +502,7 @@ fn a_successor_preempts_only_on_demand() {
 }
 
 #[test]
-fn a_client_neither_preempts_nor_reclaims_its_server() {
+fn a_client_job_neither_preempts_nor_reclaims_its_server() {
     let template = in_class("low", deployment(0, 1).template);
     let mut lab = Lab::warm(&[1], DeployService { template, ..deployment(0, 1) });
     lab.world.submit(in_class("high", client_of(FIRST)));
@@ -513,7 +513,7 @@ fn a_client_neither_preempts_nor_reclaims_its_server() {
 }
 
 #[test]
-fn idle_reclaim_for_a_client_spares_its_server() {
+fn idle_reclaim_for_a_client_job_spares_its_server() {
     for server in [FIRST, SECOND] {
         let mut lab = Lab::new(&[2], deployment(0, 1));
         let set = IdlePolicy { mode: Some(IdleMode::Preempt), ..IdlePolicy::default() };
@@ -551,7 +551,7 @@ fn an_urgent_job_does_not_wait_for_the_long_grace_of_an_idle_instance() {
 }
 
 #[test]
-fn a_held_client_does_not_keep_an_idle_instance() {
+fn a_held_client_job_does_not_protect_an_idle_instance_from_reclaim() {
     let (mut lab, _) = Lab::idle_beside_trainer();
     lab.world.submit(SubmitJob { hold: true, ..client_of(FIRST) });
     lab.world.submit(one_gpu());

@@ -23,7 +23,7 @@ impl Lab {
 }
 
 #[test]
-fn a_cold_request_gets_the_previous_generation_and_a_retry_never_takes_its_only_gpu() {
+fn retrying_a_failed_generation_never_takes_the_only_gpu_from_the_fallback() {
     let mut lab = Lab::redeployed(&[1], deployment(0, 1));
     assert_eq!((lab.request(1), lab.generations()), (vec![Starting], vec![2]));
     lab.world.exit_instance(SECOND, 1);
@@ -64,7 +64,7 @@ fn a_failed_recreation_brings_the_previous_generation_back() {
 }
 
 #[test]
-fn the_previous_generation_stands_in_for_one_that_hangs_or_cannot_be_placed() {
+fn the_previous_generation_starts_if_the_new_one_hangs_or_cannot_be_placed() {
     let mut lab = Lab::redeployed(&[2], deployment(0, 1));
     lab.request(1);
     assert_eq!(lab.after(HEAD_START_MS - 1), [Starting]);
@@ -80,7 +80,7 @@ fn the_previous_generation_stands_in_for_one_that_hangs_or_cannot_be_placed() {
 }
 
 #[test]
-fn a_generation_is_retried_alone_if_the_previous_one_fails_too() {
+fn a_generation_is_still_retried_if_the_previous_one_fails_too() {
     let mut lab = Lab::redeployed(&[2], deployment(0, 1));
     lab.request(1);
     for _ in 0..2 {
@@ -106,7 +106,7 @@ fn an_awaited_deployment_starts_one_instance_until_it_is_ready_or_has_failed() {
 }
 
 #[test]
-fn a_generation_that_hangs_gives_up_the_only_gpu() {
+fn a_hung_generation_yields_the_only_gpu_to_the_previous_one() {
     let mut lab = Lab::redeployed(&[1], deployment(0, 1));
     lab.request(1);
     lab.after(HOLD_MS);
@@ -117,7 +117,7 @@ fn a_generation_that_hangs_gives_up_the_only_gpu() {
 }
 
 #[test]
-fn a_queued_generation_keeps_its_turn() {
+fn no_fallback_starts_while_the_new_generation_waits_for_the_only_gpu() {
     let mut lab = Lab::redeployed(&[1], deployment(0, 1));
     lab.start(one_gpu());
     lab.request(1);
@@ -125,7 +125,7 @@ fn a_queued_generation_keeps_its_turn() {
 }
 
 #[test]
-fn a_generation_that_hangs_until_the_service_is_idle_has_failed() {
+fn a_generation_that_hangs_until_scale_down_counts_as_failed() {
     for (keep_warm_ms, has_failed) in [(2 * HOLD_MS, true), (2 * HEAD_START_MS, false)] {
         let mut deploy = deployment(0, 1);
         deploy.settings.keep_warm_ms = keep_warm_ms;

@@ -23,7 +23,7 @@ impl Lab {
 }
 
 #[test]
-fn an_instance_fills_a_gap_and_hands_over_without_delaying_the_planned_start() {
+fn an_instance_borrows_reserved_gpus_without_delaying_the_planned_start() {
     let mut lab = Lab::with_gap(World::new(), 6 * HOUR_MS);
     let promised = lab.planned_starts.clone();
     assert_eq!(lab.request(1), [Starting]);
@@ -38,13 +38,13 @@ fn an_instance_fills_a_gap_and_hands_over_without_delaying_the_planned_start() {
 }
 
 #[test]
-fn below_level_5_an_instance_waits_for_its_turn() {
+fn below_level_5_an_instance_does_not_borrow_reserved_gpus() {
     let mut lab = Lab::with_gap(World { level: 4, ..World::new() }, 6 * HOUR_MS);
     assert_eq!((lab.request(1), lab.refuses()), (vec![Pending], false));
 }
 
 #[test]
-fn a_busy_borrower_is_recalled_when_the_job_could_start_early() {
+fn a_busy_instance_returns_borrowed_gpus_when_the_job_could_start_early() {
     let mut lab = Lab::with_gap(World::new(), 6 * HOUR_MS);
     lab.request(1);
     lab.ready(INSTANCE);
@@ -61,10 +61,13 @@ fn a_busy_borrower_is_recalled_when_the_job_could_start_early() {
 }
 
 #[test]
-fn a_gap_that_is_too_short_is_left_alone_and_one_that_closes_restores_the_limit() {
+fn an_instance_does_not_borrow_gpus_if_the_planned_start_is_too_soon() {
     let mut lab = Lab::with_gap(World::new(), MIN_LIMIT_MS);
     assert_eq!((lab.request(1), lab.limit_ms(INSTANCE), lab.refuses()), (vec![Pending], 0, true));
+}
 
+#[test]
+fn a_requeued_instance_regains_its_time_limit_if_it_can_no_longer_borrow() {
     let mut lab = Lab::with_gap(World::new(), HOUR_MS);
     lab.request(1);
     lab.world.wait(HOUR_MS - MIN_LIMIT_MS);
@@ -73,7 +76,7 @@ fn a_gap_that_is_too_short_is_left_alone_and_one_that_closes_restores_the_limit(
 }
 
 #[test]
-fn an_instance_takes_the_place_of_an_idle_one_in_a_gap() {
+fn an_idle_instance_yields_borrowed_gpus_to_another_service() {
     let mut lab = Lab::with_gap(World::new(), 6 * HOUR_MS);
     lab.request(1);
     lab.ready(INSTANCE);
@@ -86,7 +89,7 @@ fn an_instance_takes_the_place_of_an_idle_one_in_a_gap() {
 }
 
 #[test]
-fn a_job_is_not_overtaken_while_an_instance_has_its_last_idle_gpu() {
+fn a_job_keeps_its_planned_start_while_an_instance_borrows_its_last_idle_gpu() {
     let mut lab = Lab::with_gap(World::new(), 6 * HOUR_MS);
     let filler = lab.start(lasting(gpus(2), 5 * HOUR_MS));
     let promised = lab.planned_starts[0].clone();
@@ -114,7 +117,7 @@ fn an_instance_on_gpus_that_are_not_reserved_stays_until_it_is_idle() {
 }
 
 #[test]
-fn a_borrower_is_recalled_for_an_aged_job_whose_start_was_unknown() {
+fn an_instance_returns_borrowed_gpus_to_an_aged_job_with_an_unknown_start() {
     let mut lab = Lab::with_gap(World::new(), 0);
     lab.world.state.meta.settings.planning.aged_after_ms = HOUR_MS;
     lab.after(HOUR_MS);

@@ -235,7 +235,7 @@ impl Week {
 
 /// `ARES_TEST_SEED` selects another week.
 #[test]
-fn no_request_waits_beside_usable_gpus_and_no_planned_start_slips() {
+fn a_simulated_week_has_no_needless_waits_or_delayed_planned_starts() {
     let seed = std::env::var("ARES_TEST_SEED").map_or(1, |seed| seed.parse().expect("a number"));
     let totals = Week::run(seed, statemachine::LEVEL, 7 * DAY_MS);
     let Totals { demand_ms, served_ms, kept_promises, borrowers, fallbacks, fully_lent, .. } = &totals;
@@ -247,7 +247,7 @@ fn no_request_waits_beside_usable_gpus_and_no_planned_start_slips() {
 }
 
 #[test]
-fn the_same_check_finds_the_waits_of_feature_level_4() {
+fn the_simulation_detects_needless_waits_at_feature_level_4() {
     let totals = Week::run(1, 4, 2 * DAY_MS);
     println!("{totals:?}");
     assert!(totals.needless_wait_ms > HOUR_MS, "{totals:?}");
