@@ -90,14 +90,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_limit_is_not_reported_as_an_outage() {
+    fn a_quota_error_is_not_reported_as_an_outage() {
         let text =
             |reason: &str| SlurmError::from(Failure { reason: reason.into(), ..Failure::new(UNAVAILABLE, "why") }).text;
         assert_eq!(["QUOTA", "QUOTA_PENDING", "NO_QUORUM"].map(text), ["why", "why", NO_CONTACT]);
     }
 
     #[test]
-    fn clients_find_the_words_that_they_look_for() {
+    fn errors_use_slurms_wording() {
         let away = || SlurmError::from(proto::Error::Unreachable("h:1".into()));
         let message = away().of_call("slurm_load_jobs").lines("squeue");
         let first =

@@ -15,7 +15,7 @@ pub fn random_texts(pieces: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn host_lists_are_bounded() {
+fn expanded_host_lists_are_bounded_in_size() {
     let long = "n".repeat(130);
     for text in random_texts(&["n", &long, "[1-9]", "[01,7]", "[0-999999999999]", "[", "]", ",", "é"]) {
         let names = hostlist::expand(&text, 100).unwrap_or_default();
@@ -27,7 +27,7 @@ fn host_lists_are_bounded() {
 }
 
 #[test]
-fn output_patterns_are_bounded() {
+fn expanded_output_patterns_are_bounded_in_length() {
     for text in random_texts(&["%x", "%999999999x", "%", "%%", "é"]) {
         let path = expand_pattern(&text, |_| Some("é".repeat(1_000))).unwrap_or_default();
         assert!(path.len() < 4_100, "{text}");
@@ -35,7 +35,7 @@ fn output_patterns_are_bounded() {
 }
 
 #[test]
-fn arrays_are_bounded_and_round_trip() {
+fn random_array_specs_round_trip_within_the_range_limit() {
     for text in random_texts(&["1", "7", "-4294967295", ":2", ",", "-", "%3"]) {
         let Ok(array) = client::array::read(&text, 8) else { continue };
         assert!(array.ranges.len() <= 8, "{text}");
@@ -45,7 +45,7 @@ fn arrays_are_bounded_and_round_trip() {
 }
 
 #[test]
-fn sweep_items_do_not_grow() {
+fn a_parsed_sweep_item_is_no_longer_than_its_input() {
     for text in random_texts(&["[", "]", "{\"a\":", "}", "1e999", "\"", "'", "\\", " ", "é"]) {
         for is_json in [false, true] {
             assert!(sweep_item::Item::read(&text, is_json).words.concat().len() <= text.len(), "{text}");

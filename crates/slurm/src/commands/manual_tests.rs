@@ -18,7 +18,7 @@ fn support(program: &Program, name: &str) -> Support {
 }
 
 #[test]
-fn every_option_works_or_is_refused_or_has_a_reason_to_be_ignored() {
+fn each_option_in_the_slurm_manual_has_its_expected_support_level() {
     for (spellings, program, treatment) in entries().filter(|(name, ..)| name.starts_with('-')) {
         let (long, short) = spellings.split_once(' ').unwrap_or((spellings, ""));
         let name = long.trim_matches(['-', '[', '=', ']']);
@@ -43,7 +43,7 @@ fn every_option_works_or_is_refused_or_has_a_reason_to_be_ignored() {
 }
 
 #[test]
-fn every_variable_is_treated_like_its_option() {
+fn each_variable_in_the_slurm_manual_is_treated_like_its_option() {
     for (variable, program, treatment) in entries().filter(|(name, ..)| !name.starts_with('-')) {
         let environment = |name: &str| (name == variable).then(|| "gpu:1".to_owned());
         let option = treatment.strip_prefix("--");

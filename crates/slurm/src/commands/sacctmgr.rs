@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_stand_alone_or_behind_their_option() {
+    fn sacctmgr_accepts_names_with_or_without_a_key() {
         let words = ["ana", "format=account%256", "accounts=lab,old"].map(str::to_owned);
         let words = Words(&words);
         assert_eq!((words.format(), words.names("user", true)), (Some("account%256"), vec!["ana".to_owned()]));

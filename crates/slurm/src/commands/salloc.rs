@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_here_finds_the_nodes_of_its_job() {
+    fn the_salloc_command_gets_the_slurm_variables_of_its_allocation() {
         let part = |node: &str| v1::PlacedPart { node: node.into(), cores: 8, ..Default::default() };
         let job = v1::Job { id: 17, parts: vec![part("n1"), part("n2")], ..Default::default() };
         let env = [("SLURM_NTASKS".to_owned(), "4".to_owned()), ("LR".to_owned(), "1".to_owned())].into();

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_script_comes_from_a_file_or_an_option() {
+    fn sbatch_takes_its_script_from_a_file_or_the_wrap_option() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("job.sh");
         let path = file.display().to_string();
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn only_literal_srun_options_cause_a_warning() {
+    fn only_literal_unsupported_srun_options_in_a_script_cause_a_warning() {
         for (script, warnings) in [
             ("srun -n $N \\\n  --multi-prog x", 1),
             ("ARGS=\" --wait=60 --frob\"\nA=1 time srun $ARGS x", 1),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn arrays_have_a_file_for_each_task() {
+    fn each_array_task_gets_its_own_output_file_by_default() {
         let words = |options: &[&str]| program(&read(options), Source::default()).words.join(" ");
         assert_eq!(words(&["-a", "0-9"]), "--stdout=slurm-%A_%a.out");
         let own = words(&["-o", "%x", "-e", "%x.err", "--open-mode=append"]);

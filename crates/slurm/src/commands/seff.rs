@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_used_is_compared_with_what_there_was() {
+    fn seff_reports_cpu_and_memory_use_as_a_share_of_the_allocation() {
         let shape = v1::Shape { nodes: 1, cores_per_rank: 4, mem_mib_per_rank: 2_048, ..Default::default() };
         let job = v1::Job {
             id: 17,

@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_is_described_by_its_options() {
+    fn srun_options_translate_to_a_layout_request() {
         let any = LayoutRequest { cpus: 1, ..LayoutRequest::default() };
         for (words, expected) in [
             ("hostname", any.clone()),
@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_get_the_variables_that_are_named() {
+    fn tasks_get_variables_named_in_export_even_with_export_none() {
         let env = task_environment(&read("--export=NONE,A=1 -c 2 x")).unwrap();
         assert_eq!((env["A"].as_str(), env["SLURM_CPUS_PER_TASK"].as_str()), ("1", "2"));
         assert!(env.contains_key("PATH") && task_environment(&read("x")).unwrap().len() >= env.len() - 2);

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chown_succeeds_without_an_effect() {
+    fn chown_under_fake_root_succeeds_without_changing_the_owner() {
         let filtered = std::thread::spawn(|| -> io::Result<()> {
             nix::sys::prctl::set_no_new_privs()?;
             Filter::build().install()?;

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn random_values_are_read_literally() {
+    fn quoted_values_of_image_variables_are_read_literally() {
         for value in crate::fuzz_tests::random_texts(&["=", "\"", "'", "$A", " ", "#", "é"]) {
             assert_eq!(variable(&format!("A=\"{value}\"")), Some(("A", value.as_str())));
             assert_eq!(variable(&format!("#{value}")), None);

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_defaults_for_a_container() {
+    fn pyxis_variables_are_defaults_for_container_options() {
         let typed = [("container-image", "a"), ("no-container-remap-root", "")];
         for (options, variables, expected) in [
             (&[][..], "ENV=A IMAGE=a MOUNTS=/a NAME=n SAVE=s WORKDIR=/", Some("env image mounts name save workdir")),

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn links_do_not_lead_out_of_the_image() -> io::Result<()> {
+    fn symlinks_cannot_make_a_layer_write_outside_the_image() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let (root, outside) = (dir.path().join("root"), dir.path().join("file"));
         fs::create_dir(&root)?;
@@ -209,14 +209,14 @@ mod tests {
     }
 
     #[test]
-    fn an_error_includes_the_systems_cause() -> io::Result<()> {
+    fn a_layer_extraction_error_includes_the_os_error() -> io::Result<()> {
         let error = add(tempfile::tempdir()?.path(), &["a/b", "a"]).unwrap_err();
         assert!(error.to_string().contains("os error"), "{error}");
         Ok(())
     }
 
     #[test]
-    fn headers_and_implied_directories_are_bounded() -> io::Result<()> {
+    fn layers_with_oversized_headers_or_too_many_paths_are_rejected() -> io::Result<()> {
         let fits = |files: &[(&str, &str)]| build(files).map(|layer| check_limits(io::Cursor::new(layer), 4).is_ok());
         let large = "x".repeat(MAX_HEADER_BYTES + 1);
         assert!(fits(&[("a/b/c", &large), ("a/b/d", "")])?);

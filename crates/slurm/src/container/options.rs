@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_have_the_spellings_of_pyxis() {
+    fn image_references_are_parsed_in_pyxis_syntax() {
         for text in ["nvcr.io#nvidia/nemo:24", "nvcr.io/nvidia/nemo:24", "docker://$oauthtoken@nvcr.io#nvidia/nemo:24"]
         {
             assert_eq!(Image::parse(text), Ok(Image::Registry("nvcr.io/nvidia/nemo:24".into())));
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn random_values_are_refused_or_well_formed() {
+    fn random_mounts_and_images_are_rejected_or_well_formed() {
         for text in crate::fuzz_tests::random_texts(&["/a", ":", ":/b", ":ro", "+rw", "#", "@", "-", "é", "c"]) {
             if let Ok(mount) = parse_mount(&text) {
                 assert!(mount.target.is_absolute() && (!mount.read_only || text.contains(":ro")), "{text}");

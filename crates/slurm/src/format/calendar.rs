@@ -113,7 +113,7 @@ mod tests {
     const NOW: DateTime = jiff::civil::datetime(2026, 3, 18, 15, 0, 0, 0);
 
     #[test]
-    fn what_is_left_out_depends_on_the_direction() {
+    fn a_partial_date_resolves_to_the_past_or_future_as_requested() {
         for (text, past, future) in [
             ("16:00", "2026-03-18T16:00:00", "2026-03-18T16:00:00"),
             ("8:30 am", "2026-03-18T08:30:00", "2026-03-19T08:30:00"),
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn random_text_is_parsed_or_refused() {
+    fn the_date_parser_does_not_panic_on_random_text() {
         let pieces = ["12", "0", "99999", "2026-03-01", ":", "/", ".", "-", "t", " ", "pm", "noon", "today", "é"];
         let results = random_texts(&pieces).into_iter().map(|text| parse(&text, NOW, false).is_some());
         assert!((1..1_000).contains(&results.filter(|is_parsed| *is_parsed).count()));

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_as_wide_as_the_format_says() {
+    fn percent_formats_set_column_width_and_alignment() {
         for (format, wanted) in [
             ("%.5i %4j|", "    7 xxxx|"),
             ("%i|%j", "7|xxxxxxx"),
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_format_has_widths_or_texts_behind_the_values() {
+    fn named_field_formats_accept_a_width_or_a_suffix() {
         for (format, wanted) in [
             ("jobid", "7                   "),
             ("JOBID:3,name:|,jobid:\u{1f}", "7  xxxxxxx|7\u{1f}"),

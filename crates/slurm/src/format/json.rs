@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_document_is_json_with_any_number_of_records() {
+    fn json_output_is_valid_for_any_number_of_records() {
         let record = |_| {
             let mut record = Record::default();
             record.fill("time/start time/end", 0).set("time/end", 7).set("name", "a\n\"b\x1b");

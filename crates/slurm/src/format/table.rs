@@ -115,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_cut_unless_a_width_is_given() {
+    fn long_values_are_truncated_unless_the_column_is_widened() {
         assert_eq!(rendered_lines("jobid,State", &[]), ["JobID   State ", "------ ------ ", "1002   CANCE+ "]);
         assert_eq!(rendered_lines("jobid,state%12", &[("noheader", "")]), ["1002      CANCELLED "]);
         assert_eq!(rendered_lines("job%-8,Nodes", &[]), ["sacct: error: Invalid field requested: \"Nodes\""]);
     }
 
     #[test]
-    fn programs_read_rows_with_a_delimiter() {
+    fn parsable_output_separates_fields_with_the_delimiter() {
         assert_eq!(rendered_lines("JobID,State", &[("parsable2", "")]), ["JobID|State", "1002|CANCELLED"]);
         let own = [("parsable", ""), ("noheader", ""), ("delimiter", "^|^")];
         assert_eq!(rendered_lines("JobID,State", &own), ["1002^|^CANCELLED^|^"]);

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_have_the_forms_of_each_program() {
+    fn durations_are_printed_in_slurms_short_full_and_cpu_time_formats() {
         let render = |seconds| (short_span(seconds), full_span(seconds));
         let pair = |short: &str, full: &str| (short.to_owned(), full.to_owned());
         assert_eq!(render(65), pair("1:05", "00:01:05"));
@@ -124,13 +124,13 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_limit_is_minutes() {
+    fn a_time_limit_without_a_unit_is_in_minutes() {
         let parse = |text: &str| limit_ms("--time", text).ok();
         assert_eq!(["30", "1-12", "unlimited", "x"].map(parse), [Some(1_800_000), Some(129_600_000), Some(0), None]);
     }
 
     #[test]
-    fn a_moment_follows_the_pattern() {
+    fn timestamps_are_printed_with_the_given_pattern() {
         let render = |pattern: &str, at| printed(at, pattern, TimeZone::UTC);
         assert_eq!(render(STANDARD, 1_797_606_000_000).as_deref(), Some("2026-12-18T15:00:00"));
         assert_eq!(render("%s", 1_797_606_000_000).as_deref(), Some("1797606000"));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read_as_slurm_does() {
+    fn absolute_and_relative_times_are_parsed_as_in_slurm() {
         let now = "2026-12-18T15:00:00Z".parse::<Timestamp>().unwrap().to_zoned_datetime(TimeZone::UTC);
         for (text, past, wanted) in [
             ("now", true, "2026-12-18T15:00:00"),

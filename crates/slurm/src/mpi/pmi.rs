@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mapping_describes_uneven_and_cyclic_layouts() {
+    fn pmi_process_mapping_describes_uneven_and_cyclic_layouts() {
         let mapping = |ranks: &[&[u32]]| process_mapping(&World::with_ranks(ranks)).expect("it fits");
         assert_eq!(mapping(&[&[0, 1], &[2, 3], &[4]]), "(vector,(0,2,2),(2,1,1))");
         assert_eq!(mapping(&[&[0, 2], &[1, 3]]), "(vector,(0,2,1),(0,2,1))");

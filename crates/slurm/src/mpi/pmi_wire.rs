@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn random_values_round_trip_and_truncated_messages_fail() {
+    fn random_pmi_messages_round_trip_unless_truncated() {
         for value in crate::fuzz_tests::random_texts(&[";", "=", " ", "a", "é", "7", " value="]) {
             for version in [Version::One, Version::Two] {
                 let message = encode(version, &[("cmd", "put"), ("value", &value)]).into_bytes();

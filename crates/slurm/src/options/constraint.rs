@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_forms_are_refused() {
+    fn unsupported_constraint_syntax_is_rejected() {
         assert_eq!(expand("[a|b],c", true).as_deref(), Ok("a&c|b&c"));
         for text in ["[a|b]", "a*2", "a)", "a&", &"(".repeat(100_000), &["(a|b)"; 30].join("&")] {
             assert!(expand(text, false).is_err(), "{text}");

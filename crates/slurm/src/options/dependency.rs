@@ -33,7 +33,7 @@ mod tests {
     use crate::fuzz_tests::random_texts;
 
     #[test]
-    fn each_job_gets_a_type_and_names_keep_their_case() {
+    fn normalized_dependencies_have_a_lowercase_type_for_each_job() {
         assert_eq!(normalize("AfterOK:Train:7_*,8,Singleton").as_deref(), Ok("afterok:Train:7,afterany:8,singleton"));
         for text in random_texts(&["afterok", ":", ",", "?", "7", "0", "_*", "é"]) {
             assert_eq!(normalize(&text).is_err(), text.contains('?'), "{text}");

@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_read_as_getopt_does() {
+    fn command_lines_are_parsed_like_getopt() {
         for (words, wanted) in [
             ("-nro %i x", "noheader array format=%i | x"),
             ("x -n --form=%i --job 5", "noheader format=%i jobs | x 5"),
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_says_options_behind_the_command_line() {
+    fn command_line_options_override_environment_variables() {
         let set = |name: &str| (name != "SX_NODE").then(|| "%i".to_owned());
         let line = PROGRAM.read(["-o".to_owned(), "%j".to_owned()]).unwrap_or_default();
         let line = line.over(PROGRAM.options_from_env(set));

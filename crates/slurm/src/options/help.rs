@@ -63,7 +63,7 @@ mod tests {
     use crate::options::getopt::{Arity, opt};
 
     #[test]
-    fn the_help_says_what_becomes_of_each_option() {
+    fn help_groups_options_by_support_level() {
         const OPTIONS: &[Opt] = &[
             opt("wait", 'W', Arity::Nothing, Support::But("it waits")),
             opt("all", 'a', Arity::Nothing, Support::Yes),

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn each_option_counts_from_its_strongest_place_alone() {
+    fn the_command_line_overrides_the_environment_which_overrides_the_script() {
         for option in SHARED {
             let at = |place: &str| Line {
                 options: vec![ParsedOption { name: option.long, value: Some(place.to_owned()) }],
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn an_option_replaces_those_that_say_the_same_in_another_way() {
+    fn a_command_line_option_overrides_conflicting_script_options() {
         for (typed, script, left) in [
             ("gpus=1", "gres=gpu:8 time=5", "time=5"),
             ("gpus=1", "gres=gpu:a100:8,fpga:1", "gres=fpga:1"),

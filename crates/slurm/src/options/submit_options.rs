@@ -193,7 +193,7 @@ mod tests {
 
     /// These commands and `#SBATCH` lines under `ares submit` must accept the same options.
     #[test]
-    fn each_option_has_a_counterpart_or_changes_nothing() {
+    fn only_supported_options_translate_to_ares_options() {
         for option in SHARED.iter().filter(|option| !OWN.contains(&option.long)) {
             let theirs = SlurmOption { name: format!("--{}", option.long), value: "1".to_owned(), at: 0..0 };
             let fate = translated(vec![theirs], &[]).pop().map(|(_, fate)| fate);

@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_for_output_has_its_name() {
+    fn output_file_patterns_are_expanded_for_display() {
         let attached = v1::Attached { stdout: "/o/%x-%A_%a".into(), ..Default::default() };
         let job = v1::Job { id: 19, array_job_id: 17, array_index: 1, ..Default::default() };
         let spec = v1::JobSpec { name: "a".into(), ..Default::default() };

@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_comment_comes_back_whole() {
+    fn a_long_comment_round_trips_through_labels() {
         let text = "a=b 训练 ".repeat(30);
         let pair = |word: &String| {
             let (name, value) = word.strip_prefix("--label=")?.split_once('=')?;

@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_are_named_in_lists() {
+    fn job_lists_parse_with_task_ranges_and_steps() {
         let parse = |list: &str| {
             let one = |named: SlurmJobRef| {
                 let ranges = named.indexes.iter().map(|range| format!("_{}-{}", range.first, range.last));
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_of_tasks_is_cut_to_those_that_are_named() {
+    fn an_array_row_is_narrowed_to_the_requested_tasks() {
         let range = |first, last| v1::IndexRange { first, last };
         let row = SlurmJob { tasks: vec![range(0, 9), range(20, 29)], ..SlurmJob::default() };
         let left = |list: &str| {

@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_one_state() {
+    fn node_states_map_to_slurm_states() {
         let gpu = |token| v1::Gpu { r#type: "h100".into(), token, ..Default::default() };
         let node = |state: &str, leases, gpus: &[u64]| v1::Node {
             state: state.into(),

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_have_the_states_that_clients_wait_for() {
+    fn job_states_map_to_slurm_states() {
         for (job, live, recorded) in [
             (job("PENDING", ""), "PENDING", "PENDING"),
             (job("RETRYING", ""), "PENDING", "PENDING"),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn states_are_chosen_by_either_name() {
+    fn state_filters_accept_short_and_long_names() {
         let of = |names: &str| read(&names.split(',').map(str::to_owned).collect::<Vec<_>>());
         assert_eq!(of("pd,RUNNING,S"), Ok(Some(vec![State::Pending, State::Running])));
         assert_eq!(of("all"), Ok(None));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn each_code_has_a_reason() {
+    fn pending_codes_map_to_slurm_reasons() {
         let reasons = ["GPUS_BUSY", "HELD", "NEVER", ""].map(|code| reason(State::Pending, code));
         assert_eq!(reasons, ["Resources", "JobHeldUser", "BadConstraints", "None"]);
         let known = |code: &str| vocabulary::pending::CODES.iter().any(|(ours, ..)| *ours == code);

@@ -63,7 +63,7 @@ mod tests {
     use crate::fuzz_tests::random_texts;
 
     #[test]
-    fn the_script_reads_the_file_or_fails() {
+    fn a_batch_script_gets_its_input_file_on_stdin_or_fails_if_it_is_missing() {
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("it's $HOME %.007.a b"), "data\n").expect("a file");
         for shell in ["sh", "bash"] {
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn random_patterns_are_translated_or_refused() {
+    fn only_input_patterns_with_a_percent_sign_can_be_rejected() {
         for text in random_texts(&["%", "%a", "99999999999999999999", "3", "'", "é"]) {
             assert!(shell_word(&text).is_ok() || text.contains('%'), "{text}");
         }

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_scripts_that_load_the_profile_are_edited() {
+    fn path_is_restored_only_in_scripts_that_load_the_login_profile() {
         // The text between < and > is what the edit adds.
         for case in [
             "#!/bin/bash -l\n#SBATCH -N1\n\n<PATH='/a b':$PATH; >srun a\nsrun b\n",

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_enclosing_job_does_not_leak() {
+    fn a_nested_submission_drops_the_variables_of_the_enclosing_job() {
         let names = ["SLURM_JOB_ID", "SLURM_NTASKS", "MASTER_ADDR", "LR"].into_iter().chain(RANK_VARIABLES);
         let mut env = names.map(|name| (name.to_owned(), "1".to_owned())).collect();
         keep_submitters(&mut env, &["--env=SLURM_NTASKS=1".to_owned()], true);

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_fills_nodes_that_could_run_it() {
+    fn an_exclusive_job_requests_all_resources_of_eligible_nodes() {
         let node = |name: &str, cores, gpus| v1::Node {
             name: name.into(),
             cores,

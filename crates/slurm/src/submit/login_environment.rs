@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_profile_fills_in_what_is_not_exported() {
+    fn the_login_profile_supplies_variables_that_are_not_exported() {
         let home = tempfile::tempdir().unwrap();
         let profile = "echo noise; export A=login B='b c' SLURM_JOB_ID=0; module() { echo loaded; }; export -f module";
         let profile = format!("while test -d ~; do sleep 1; done &\n{profile}");

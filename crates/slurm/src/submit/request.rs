@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_warning_comes_within_the_time_limit() {
+    fn the_warning_signal_is_moved_to_fit_a_short_time_limit() {
         for (signal, wanted) in [("USR2@90", "USR2@30s"), ("USR1", "USR1@30s"), ("10@20", "10@20s")] {
             let mut words = vec![format!("--signal={signal}"), "--time-limit=1m".to_owned()];
             warn_in_time(&mut words).expect("durations");
@@ -455,19 +455,27 @@ mod tests {
     }
 
     #[test]
-    fn options_become_those_of_ares() {
+    fn sbatch_options_translate_to_ares_options() {
         let translate = |options: &[(&'static str, &str)]| translation(theirs(&line(options)));
         let words = translate(&[("time", "5"), ("gres", "gpu:2"), ("hint", "nomultithread"), ("nodes", "1")]);
         assert_eq!(words.map(|words| words.join(" ")).as_deref(), Ok("--time-limit=5m --gpus-per-node=2 --nodes=1"));
         assert!(translate(&[("gres", "mps:50")]).is_err());
+    }
+
+    #[test]
+    fn an_export_list_translates_to_export_and_env_options() {
         assert_eq!(exported("ALL,A=1"), ["--export=all", "--env=A=1"]);
         assert_eq!(exported("All,A='1,2',B=it's,C="), ["--export=all", "--env=A='1,2'", "--env=B=it's", "--env=C="]);
         assert_eq!(exported("A=1"), ["--export=none", "--env=A=1"]);
+    }
+
+    #[test]
+    fn a_relative_time_translates_to_seconds_from_now() {
         assert!(point("now+1hour").is_ok_and(|text| text == "now+3600s" || text == "now+3599s"));
     }
 
     #[test]
-    fn a_batch_script_finds_what_it_was_submitted_with() {
+    fn a_batch_scripts_slurm_variables_reflect_its_submit_options() {
         let options = [("nodes", "2"), ("cpus-per-task", "4"), ("array", "1-9:4")];
         let words = ["--tenant=lab", "--label=partition=gpu"].map(str::to_owned);
         let set: HashMap<String, String> = variables(&line(&options), None, &words).into_iter().collect();
@@ -481,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_bounds_the_job() {
+    fn a_partition_adds_its_constraint_and_default_time_limit_to_a_job() {
         let mut words = ["--constraint=ssd", "--nodes=1"].map(str::to_owned).to_vec();
         let gpu = v1::Partition {
             name: "gpu".into(),

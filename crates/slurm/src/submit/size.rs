@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_follow_from_other_options() {
+    fn node_and_task_counts_are_derived_from_other_options() {
         let node = v1::Node { cores: 32, gpus: vec![v1::Gpu::default(); 8], ..Default::default() };
         for (options, expected) in [
             ("nodes=2-4 ntasks-per-node=8", Some((2, 16))),

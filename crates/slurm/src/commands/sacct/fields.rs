@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_has_slurms_columns() {
+    fn sacct_prints_slurms_default_columns() {
         let lines = rendered_lines("jobid,jobname,partition,account,alloccpus,state,exitcode", &["-X"], "CANCELLED");
         assert_eq!(
             lines,
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_get_what_they_ask_for() {
+    fn sacct_prints_the_requested_fields_in_the_requested_format() {
         assert_eq!(
             rendered_lines("JobID,State,NodeList", &["--parsable2"], "SUCCEEDED"),
             ["JobID|State|NodeList", "1002|COMPLETED|n01", "1002.batch|COMPLETED|n01"]

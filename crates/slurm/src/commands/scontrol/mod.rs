@@ -418,10 +418,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_expanded_and_limits_changed() {
+    fn scontrol_expands_host_lists() {
         let names = hosts("n[01-02],head").unwrap_or_default();
         assert_eq!(names, ["n01", "n02", "head"]);
+    }
+
+    #[test]
+    fn a_keyword_may_be_abbreviated_down_to_its_minimum_length() {
         assert!(begins("hostname", "hostnames", 5) && !begins("host", "hostnames", 5));
+    }
+
+    #[test]
+    fn a_time_limit_update_may_be_absolute_relative_or_unlimited() {
         let limit = |text: &str| changed(text, 3_600_000).ok();
         assert_eq!(
             [limit("240"), limit("+30"), limit("-30"), limit("UNLIMITED")],

@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_words_with_values() {
+    fn show_job_prints_slurms_key_value_pairs() {
         let job = v1::Job { id: 17, state: "PENDING".into(), reason_code: "HELD".into(), ..Default::default() };
         let seen = SlurmJob::rows(job, None, 0).remove(0);
         let lines = format_record(&super::job(&seen, false), false);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_find_what_they_ask_for() {
+    fn show_prints_slurms_keys_for_the_config_nodes_and_partitions() {
         assert!(config().contains("MinJobAge               = 300 sec\n") && config().contains("= 1001\n"));
         let gpu = |token| v1::Gpu { r#type: "h100".into(), token, ..Default::default() };
         let node = v1::Node {

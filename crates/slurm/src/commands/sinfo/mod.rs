@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_has_slurms_columns() {
+    fn sinfo_prints_slurms_default_columns() {
         assert_eq!(
             rendered_lines(&[]),
             [
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_get_what_they_ask_for() {
+    fn sinfo_applies_format_and_filter_options() {
         assert_eq!(rendered_lines(&["-o", "%P"]), ["PARTITION", "main*"]);
         assert_eq!(rendered_lines(&["-aho", "%F/%C"]), ["1/3/0/4/1/31/0/32"]);
         assert_eq!(rendered_lines(&["-ho", "%c %n %f", "-n", "n01"]), ["8 n01 (null)"]);

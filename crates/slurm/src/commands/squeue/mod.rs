@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_has_slurms_columns() {
+    fn squeue_prints_slurms_default_columns() {
         assert_eq!(
             printed(&[]),
             [
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_get_what_they_ask_for() {
+    fn squeue_applies_format_filter_and_sort_options() {
         for (words, wanted) in [
             (["--noheader", "-o", "%i %t", "-t", "all", "-u", "ana"].as_slice(), "1003 PD;1002 R"),
             (&["-h", "-t", "R", "-o", "%T %B"], "RUNNING n01"),
