@@ -95,7 +95,7 @@ fn kills_end_grace_periods_under_faults() {
 }
 
 #[test]
-fn services_wake_and_drain_under_faults() {
+fn services_cold_start_and_drain_under_faults() {
     assert!((1..=5).any(|seed| {
         let setup = Setup { jobs: 30, ..Setup::with_features(seed, Some(60), [Feature::Services].into()) };
         let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);

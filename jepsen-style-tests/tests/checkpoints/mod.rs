@@ -269,7 +269,7 @@ fn saves_during_an_outage_keep_only_the_newest_local_version() {
 }
 
 #[test]
-fn a_lost_reply_costs_no_copy_of_the_durable_version() {
+fn a_lost_reply_does_not_delete_a_copy_of_the_durable_version() {
     let mut site = with_durable(2, &[0]);
     site.agents[0].offline_ms = 60_000;
     site.save();
@@ -432,7 +432,7 @@ fn a_restored_cluster_keeps_a_copy_that_is_reported_after_a_newer_version() {
 }
 
 #[test]
-fn a_restored_cluster_recovers_a_version_whose_caller_has_lost_its_copy() {
+fn a_restored_cluster_recovers_a_version_that_the_saving_node_has_lost() {
     let mut site = with_durable(2, &[0]);
     let backup = site.world.state.clone();
     site.save();
