@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn place_of_sorts_numbers_lexicographically() {
+    fn the_sort_key_orders_numbers_like_their_decimal_text() {
         let mut numbers = [0, 1, 2, 9, 10, 11, 19, 100, 101, 110, 999, 1_000, u64::MAX, u64::MAX / 10];
         numbers.sort_unstable_by_key(|number| place_of(*number));
         assert!(numbers.map(|number| number.to_string()).is_sorted(), "{numbers:?}");

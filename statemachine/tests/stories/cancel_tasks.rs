@@ -117,7 +117,7 @@ fn an_unstarted_tasks_outcome_is_kept_as_long_as_its_array() {
 }
 
 #[test]
-fn the_array_ends_when_no_task_is_left() {
+fn an_array_ends_when_its_remaining_tasks_are_cancelled() {
     let mut world = World::new();
     let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 9_999_999)], &[]));

@@ -39,7 +39,7 @@ fn with_machine() -> (World, NodeId) {
 }
 
 #[test]
-fn held_tasks_wait_and_the_others_go_on() {
+fn holding_some_array_tasks_does_not_block_the_others() {
     let (mut world, node) = with_machine();
     let id = world.submit(array(&[(10, 19)], &[]));
     let (_, first) = start(&mut world, id, node);

@@ -149,7 +149,7 @@ fn unused_node_topology_classes_are_pruned() {
 }
 
 #[test]
-fn gpu_memory_selects_nodes() {
+fn a_gpu_memory_requirement_excludes_nodes_with_smaller_gpus() {
     let mut world = World::new();
     let models = [[("a100", 40_442); 2], [("a100", 81_051); 2], [("h100", 81_079), ("t4", 14_912)]];
     for (nth, gpus) in (1..).zip(models) {

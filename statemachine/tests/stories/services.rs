@@ -265,7 +265,7 @@ fn a_service_is_scaling_up_only_while_adding_to_ready_instances() {
 }
 
 #[test]
-fn a_site_file_cannot_prune_the_class_of_a_service() {
+fn a_site_file_cannot_prune_a_priority_class_that_a_service_uses() {
     let mut world = deployed();
     let site = world.state.site();
     let class = SetPriority { name: "serve".into(), create: true, ..SetPriority::default() };
@@ -280,7 +280,7 @@ fn a_site_file_cannot_prune_the_class_of_a_service() {
 }
 
 #[test]
-fn a_deployment_is_validated_like_a_job_and_bounded() {
+fn invalid_or_excess_service_deployments_are_rejected() {
     type Edit = fn(&mut DeployService);
     let cases: [(Edit, Code); 11] = [
         (|it| it.name = "7b".into(), Code::InvalidSpec),

@@ -52,7 +52,7 @@ fn an_upload_expires_a_week_after_its_job_and_gets_a_new_serial_if_resent() {
 }
 
 #[test]
-fn the_quota_evicts_only_idle_uploads() {
+fn the_upload_quota_evicts_only_idle_uploads() {
     let mut world = World::new();
     let uploads = Some(UploadLimits { quota_mib: 30, ..UploadLimits::default() });
     world.run(Command::SetPolicy(Box::new(SetPolicy { uploads, ..SetPolicy::default() })));

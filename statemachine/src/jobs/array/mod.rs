@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn index_of_and_nth_of_are_inverses() {
+    fn task_positions_and_array_indexes_convert_both_ways() {
         let array = array(&[(3, 5), (9, 9), (4_294_967_290, u32::MAX)]);
         assert_eq!((array.tasks(), array.validation_error()), (10, None));
         for nth in 0..array.tasks() {
