@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metadata_takes_precedence_over_the_message() {
+    fn error_metadata_takes_precedence_over_the_message_text() {
         let cause = Cause::TooFewNodes { matching: 1, needed: 2 };
         let (mut metadata, message) = (cause.metadata(), "this cluster has no name yet");
         assert_eq!(Cause::from_refusal(&metadata, "CONFLICT", message), Some(cause));

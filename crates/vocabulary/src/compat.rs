@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn recognizes_stored_text() {
+    fn node_and_gpu_reasons_are_recognized_from_their_stored_text() {
         assert!(
             [REMOVED, ACCESS_REVOKED, NOT_REGISTERED_SINCE_RESTORE, RETRIED, RENAMED]
                 .into_iter()
