@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_piece_can_be_resent_beyond_the_replay_limit() {
+    async fn the_last_input_chunk_can_be_resent_beyond_the_replay_limit() {
         let (reader, mut writer) = std::io::pipe().unwrap();
         let mut input = Input { lost: true, ..Input::new(reader.into()) };
         for (at, piece) in [(0, b"one"), (3, b"two")] {

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn one_task_in_brackets_is_a_list() {
+    fn a_single_task_index_in_brackets_is_parsed_as_a_task_list() {
         let is_list = |text| matches!(split(text), Ok((JobSelector::Tasks(_), _)));
         assert_eq!(["17_3:a", "17_[3]:a", "17_3-4:a:b"].map(is_list), [false, true, true]);
     }

@@ -17,7 +17,7 @@ fn read(text: &str) -> Result<Vec<export::Object>, Failure> {
 
 /// A new option must be added to the lab, which the CLI tests also send through a cluster.
 #[test]
-fn every_option_is_exported() {
+fn every_site_file_option_is_exported() {
     let objects = read(LAB).unwrap();
     assert_eq!(export::to_toml(&objects), LAB);
     assert_eq!(export::to_json(&objects), toml::from_str::<Value>(LAB).unwrap());
@@ -31,7 +31,7 @@ fn every_option_is_exported() {
 }
 
 #[test]
-fn an_error_names_its_line() {
+fn a_site_file_error_names_its_line() {
     for (text, line) in [
         ("[policy]\norder = fair", 2),
         ("\n[tenant.a]", 2),

@@ -37,7 +37,7 @@ fn lost(output: &Value) -> Vec<String> {
 }
 
 #[test]
-fn slurms_time_formats_are_read() {
+fn slurm_time_formats_are_parsed() {
     for (time, expected) in [
         ("90", json!("1h30m")),
         ("90:01", json!("1h31m")),
@@ -57,7 +57,7 @@ fn slurms_time_formats_are_read() {
 }
 
 #[test]
-fn an_error_names_its_file_and_line() {
+fn an_import_error_names_its_file_and_line() {
     for (name, text, line) in [
         ("slurm.conf", "ClusterName=a\nNodeName=n[1-2] idle", 2),
         ("slurm.conf", "ClusterName=a\n\nNodeName=n[1-", 3),
@@ -95,7 +95,7 @@ fn included_files_are_read_in_order() {
 }
 
 #[test]
-fn replaced_names_stay_distinct() {
+fn names_stay_distinct_after_invalid_characters_are_replaced() {
     let assigned = names::assign(&["a b", "a-b", "a+b", "a b"], names::object_name);
     assert_eq!(json!(assigned), json!({ "a b": "a-b-2", "a-b": "a-b", "a+b": "a-b-3" }));
     let output = with_accounts("User - ann\nAccount - default\nParent - default\nUser - bob", "Name");
@@ -103,7 +103,7 @@ fn replaced_names_stay_distinct() {
 }
 
 #[test]
-fn a_tenant_gets_the_highest_limit_and_the_lower_ones_are_lost() {
+fn a_tenant_gets_the_highest_limit_and_lower_ones_are_reported_as_lost() {
     let dump = "Account - a:MaxJobs=4:QOS=normal,long\nParent - a\nUser - ann\nUser - bob:MaxJobs=6";
     let output = with_accounts(dump, "Name|MaxWall|MaxTRESPU\nnormal|1:00:00|gres/gpu=2\nlong|2-00:00:00|");
     let tenant = &output["site"]["tenants"]["a"];
@@ -113,7 +113,7 @@ fn a_tenant_gets_the_highest_limit_and_the_lower_ones_are_lost() {
 }
 
 #[test]
-fn a_partition_of_all_nodes_still_opens_those_of_a_restricted_one() {
+fn a_partition_of_all_nodes_gets_a_constraint_if_another_is_restricted() {
     let conf = "NodeName=n[1-2]\nPartitionName=all Nodes=ALL\nPartitionName=own Nodes=n1";
     for (access, constraint) in [("", Value::Null), (" AllowAccounts=a", json!("partition-all"))] {
         let (_, output) = import(&[("slurm.conf", &format!("{conf}{access}"))]).unwrap();
@@ -122,7 +122,7 @@ fn a_partition_of_all_nodes_still_opens_those_of_a_restricted_one() {
 }
 
 #[test]
-fn an_administrators_partition_opens_no_restricted_nodes() {
+fn a_root_only_partition_does_not_open_restricted_nodes() {
     let conf = "NodeName=n[1-2]\nPartitionName=all Nodes=ALL RootOnly=YES\nPartitionName=own Nodes=n1 AllowAccounts=a";
     let (_, output) = import(&[("slurm.conf", conf)]).unwrap();
     assert_eq!(output["site"]["partitions"]["all"]["constraint"], Value::Null);
@@ -138,11 +138,14 @@ fn a_qos_limit_that_spans_a_users_accounts_is_reported() {
 }
 
 #[test]
-fn wider_access_and_preemption_are_reported() {
+fn a_qos_that_the_import_opens_to_more_users_is_reported() {
     let output = with_accounts("Account - a\nParent - a\nUser - ann:QOS+=high\nUser - bob", "Name\nhigh");
     assert_eq!(output["site"]["priorities"]["high"]["tenants"], json!(["a"]));
     assert_eq!(lost(&output), ["QOS=+high"]);
+}
 
+#[test]
+fn preemption_that_the_import_widens_is_reported() {
     let qos = "Name|Priority|Preempt\nlow|1|\nnormal|2|low\nhigh|3|normal";
     let (_, output) = import(&[("slurm.conf", "PreemptType=preempt/qos"), ("qos.txt", qos)]).unwrap();
     assert_eq!(output["site"]["priorities"]["normal"], json!({ "value": 2, "preempts": true, "preemptible": true }));
@@ -150,7 +153,7 @@ fn wider_access_and_preemption_are_reported() {
 }
 
 #[test]
-fn a_deep_tree_is_flattened() {
+fn a_deep_account_tree_is_flattened() {
     let dump: String = (1..=9).map(|n| format!("Account - a{n}\nParent - a{n}\n")).collect();
     let output = with_accounts(&dump, "Name");
     assert_eq!(output["site"]["tenants"]["a9"]["parent"], "a7");
