@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queried_node_learns_no_secret() {
+    fn a_prerequisite_query_to_a_node_contains_no_job_secrets() {
         let words = ["train", "--key=secret"].map(str::to_owned).to_vec();
         let env = [("PATH", "/bin"), ("TOKEN", "secret")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let attached = Some(v1::Attached { script: "#!/bin/sh\necho secret\n".into(), ..Default::default() });

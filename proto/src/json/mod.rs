@@ -72,7 +72,7 @@ mod tests {
     use crate::v1;
 
     #[test]
-    fn messages_keep_their_released_keys() {
+    fn job_node_and_tenant_json_keeps_its_released_keys() {
         let job = job(&v1::Job { id: 17, token: 1 << 60, ..Default::default() });
         assert_eq!(job["id"], 17);
         assert_eq!(job["token"], "1152921504606846976");
