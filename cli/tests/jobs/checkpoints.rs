@@ -137,7 +137,7 @@ fn a_killed_checkpoint_command_keeps_the_previous_checkpoint() {
 }
 
 #[test]
-fn a_stop_signal_does_not_cancel_a_snapshot() {
+fn a_stop_signal_does_not_cancel_a_checkpoint_save() {
     resumes_after_signal("TERM", ":", "newer");
 }
 
@@ -165,7 +165,7 @@ fn a_checkpoint_neither_backdates_nor_deletes_files_of_another_upload() {
 }
 
 #[test]
-fn a_snapshot_from_an_outage_survives_an_agent_restart_and_a_resubmission() {
+fn a_checkpoint_from_an_outage_survives_an_agent_restart_and_a_resubmission() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     let saved = cluster.path("saved");

@@ -74,7 +74,7 @@ fn a_save_during_the_grace_period_of_a_gang_reaches_all_nodes() {
 
 /// A log grows all the time on both nodes.
 #[test]
-fn a_gang_resumes_from_a_periodic_snapshot_after_the_loss_of_a_node() {
+fn a_gang_resumes_from_a_periodic_checkpoint_after_the_loss_of_a_node() {
     const SCRIPT: &str = r#"mkdir -p out; [ $ARES_ATTEMPT = 1 ] || exec echo has $(cat out/state-*)
         echo $NODE_RANK >out/state-$NODE_RANK; while sleep 0.05; do echo step >>out/log-$NODE_RANK; done"#;
     let mut cluster = cluster_of(&["n1", "n2", "n3"]);

@@ -57,7 +57,7 @@ fn forward(cluster: &mut Cluster, name: &str) -> String {
 }
 
 #[test]
-fn a_cold_request_waits_for_readiness_and_only_a_working_deployment_replaces_the_instance() {
+fn a_service_keeps_its_instance_until_a_new_deployment_is_ready() {
     let cluster = Cluster::with_gpu_node();
     let (address, loading) = (listener(&cluster), cluster.path("loading"));
     let call = || get(&address, "/chat/v1/models?limit=1", &[]);
@@ -98,7 +98,7 @@ fn a_cold_request_waits_for_readiness_and_only_a_working_deployment_replaces_the
 }
 
 #[test]
-fn a_broken_deployment_is_reported_while_the_previous_one_serves_from_zero() {
+fn the_previous_deployment_serves_cold_requests_if_the_new_one_is_broken() {
     let cluster = Cluster::with_gpu_node();
     let call = || received(get(&listener(&cluster), "/chat/", &[]));
     let deploy_and_wait = |program: &str| {
@@ -137,7 +137,7 @@ fn a_broken_deployment_is_reported_while_the_previous_one_serves_from_zero() {
 }
 
 #[test]
-fn an_instance_borrows_reserved_gpus_and_a_request_without_a_chance_is_refused() {
+fn an_instance_borrows_reserved_gpus_until_the_waiting_job_can_start() {
     let cluster = Cluster::with_gpu_node();
     let call = || get(&listener(&cluster), "/chat/", &[]);
     deploy(&cluster, "chat", &["--gpus=1"], BACKEND);
@@ -158,7 +158,7 @@ fn an_instance_borrows_reserved_gpus_and_a_request_without_a_chance_is_refused()
 }
 
 #[test]
-fn only_admitted_callers_wake_a_service_and_its_backend_sees_no_credential() {
+fn a_secure_service_admits_only_authorized_callers() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.agent("node", &[]);
     cluster.until_ready(1);

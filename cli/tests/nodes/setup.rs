@@ -211,7 +211,7 @@ fn the_backup_service_keeps_the_newest_verified_backups() {
 }
 
 #[test]
-fn a_bundle_has_no_secrets_and_needs_no_cluster() {
+fn a_support_bundle_has_no_secrets_whether_the_cluster_is_up_or_down() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.agent("n1", &["--env", "NODE_KEY=PLANTED-node"]);
     // The first value is left only in the audit log.

@@ -19,7 +19,7 @@ fn export(cluster: &Cluster) -> String {
 }
 
 #[test]
-fn a_three_team_lab_is_rebuilt_from_its_export() {
+fn an_exported_site_file_recreates_the_configuration() {
     let collector = TcpListener::bind("127.0.0.1:0").unwrap();
     let lab = include_str!("lab.toml").replace("collector.invalid", &collector.local_addr().unwrap().to_string());
     let [old, new] = [(); 2].map(|()| Cluster::founded(&["--bootstrap", "--secure"]));
@@ -99,7 +99,7 @@ fn job_defaults_reach_every_client_at_the_lowest_precedence() {
 }
 
 #[test]
-fn only_an_admin_changes_the_defaults_that_reach_into_jobs() {
+fn only_an_admin_changes_defaults_that_affect_what_jobs_run() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.ares(&["user", "set", "oscar", "operator"]).ok();
     let token = cluster.ares(&["token", "create", "--user=oscar", "--expires=1h"]).ok().out;
@@ -122,7 +122,7 @@ fn only_an_admin_changes_the_defaults_that_reach_into_jobs() {
 }
 
 #[test]
-fn the_file_and_the_single_commands_refuse_the_same() {
+fn a_site_file_is_rejected_for_the_same_changes_as_the_admin_commands() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     let base = "[tenants.lab]\n[tenants.team]\nparent = 'lab'\n[tenants.busy]\n[priorities.rush]\nvalue = 5\n";
     site(&cluster, &["apply"], base).ok();
@@ -190,7 +190,7 @@ fn settings_that_fit_no_node_get_a_warning() {
 }
 
 #[test]
-fn offboarding_notices_a_typo_and_outlasts_an_old_file() {
+fn an_old_site_file_cannot_readmit_a_removed_user() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     let old = "default-role = 'viewer'\nroles.leaver = 'operator'";
     site(&cluster, &["apply"], old).ok();

@@ -34,7 +34,7 @@ fn shell(cluster: &Cluster, script: &str) -> String {
 }
 
 #[test]
-fn the_manual_leads_from_slurm_conf_to_the_first_job() {
+fn the_manuals_slurm_import_example_runs_as_written() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     for name in ["slurm.conf", "accounts.cfg", "qos.txt", "agent.toml"] {
         fs::write(cluster.path(name), blocks(name)[0]).unwrap();

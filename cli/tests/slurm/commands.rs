@@ -77,7 +77,7 @@ pub fn read(here: &Path, name: &str) -> String {
 }
 
 #[test]
-fn a_batch_job_goes_through_slurms_programs() {
+fn a_batch_job_can_be_managed_with_slurm_commands() {
     let site = Site::new();
     let lines = "#SBATCH -J train --time=5 # minutes\ntrap '' TERM\n\
                  echo $SLURM_JOB_NAME $SLURM_JOB_NODELIST $SLURM_NTASKS\nuntil [ -e go ]; do sleep 0.1; done";
@@ -116,7 +116,7 @@ fn a_batch_job_goes_through_slurms_programs() {
 }
 
 #[test]
-fn steps_run_side_by_side_within_a_job() {
+fn srun_runs_steps_within_a_batch_job() {
     let site = Site::new();
     let step = "srun -n2 --label sh -c 'echo $SLURM_PROCID/$SLURM_NTASKS on $SLURMD_NODENAME; exit $SLURM_PROCID'";
     site.script(
@@ -137,7 +137,7 @@ fn steps_run_side_by_side_within_a_job() {
 }
 
 #[test]
-fn partitions_bound_jobs() {
+fn a_partition_sets_the_default_and_maximum_time_limit_of_its_jobs() {
     let site = Site::new();
     assert_eq!(site.out(&["sinfo", "-h", "-o", "%P %D %t"]), "main* 2 idle");
     site.cluster.ares(&["partition", "set", "short", "--default", "--default-limit", "10m", "--max-limit", "1h"]).ok();
@@ -154,7 +154,7 @@ fn partitions_bound_jobs() {
 }
 
 #[test]
-fn clients_get_the_answers_that_they_rely_on() {
+fn slurm_commands_give_the_output_that_workflow_tools_rely_on() {
     let mut site = Site::new();
     submissions(&site);
     arrays(&site);

@@ -18,7 +18,7 @@ const TASK: &str = "trap 'echo usr1' USR1\ntrap 'sleep 0.3; echo saved; exit 0' 
                     while :; do sleep 0.1; done 2>/dev/null";
 
 #[test]
-fn tasks_on_other_nodes_get_signals_as_those_here_do() {
+fn remote_tasks_get_the_same_signals_as_local_tasks() {
     let site = Site::new();
     site.script("task.sh", TASK);
     signals(&site);
@@ -29,7 +29,7 @@ fn tasks_on_other_nodes_get_signals_as_those_here_do() {
 }
 
 #[test]
-fn srun_and_salloc_make_jobs_of_their_own() {
+fn srun_and_salloc_create_a_job_when_run_outside_one() {
     let site = Site::new();
     site.script("task.sh", TASK);
     streams_stay_apart(&site);
@@ -79,7 +79,7 @@ fn a_trap_can_end_tasks_that_have_no_handler() {
 }
 
 #[test]
-fn steps_keep_their_lines_nodes_and_variables_apart() {
+fn multi_node_steps_keep_lines_whole_and_use_separate_nodes() {
     let site = Site::new();
     site.script("meet.sh", "echo $SLURMD_NODENAME >>$1\nuntil [ $(wc -l <$1) = 2 ]; do sleep 0.1; done");
     site.script(
@@ -94,7 +94,7 @@ fn steps_keep_their_lines_nodes_and_variables_apart() {
 }
 
 #[test]
-fn a_terminated_step_ends_the_program_below_its_shell() {
+fn terminating_a_step_signals_the_children_of_its_shell() {
     let site = Site::new();
     site.script("task.sh", TASK);
     site.script(

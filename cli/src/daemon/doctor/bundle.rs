@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_services_file_is_shown_without_its_secrets() {
+    fn a_daemons_config_file_is_shown_without_its_secrets() {
         let dir = tempfile::tempdir().unwrap();
         let (file, hook) = (dir.path().join("agent.toml"), dir.path().join("hook"));
         fs::write(&hook, "https://PLANTED.example\n").unwrap();

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_go_and_their_context_stays() {
+    fn redaction_removes_secrets_and_keeps_the_surrounding_text() {
         let secrets = ["hunter22\n", "hunter22-and-more", "ib0"].map(str::to_owned);
         for (text, expected) in [
             ("hunter22-and-more hunter22 on ib0", "[redacted] [redacted] on ib0"),
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn no_text_panics_or_keeps_a_secret() {
+    fn redaction_removes_secrets_from_arbitrary_text() {
         const PIECES: [&str; 10] = ["://", "ares-p-", "@", "/", "é", "\u{a0}", "\"", " ", "?", "hunter22"];
         for number in 0..10_000 {
             let text: String = [1, 10, 100, 1_000].map(|digit| PIECES[number / digit % 10]).concat();

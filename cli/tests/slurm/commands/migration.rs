@@ -29,7 +29,7 @@ fn compare(site: &Site, script: &str, options: &[&str]) {
 }
 
 #[test]
-fn a_site_keeps_its_names_settings_and_restart_rules() {
+fn site_names_settings_and_requeue_rules_apply_to_slurm_commands() {
     let site = Site::new();
     names(&site);
     settings(&site);

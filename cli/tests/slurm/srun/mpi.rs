@@ -14,7 +14,7 @@ const TRANSPORTS: &str = "export OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,tcp OMPI_MCA
                           OMPI_MCA_mpi_yield_when_idle=1 UCX_TLS=self,tcp UCX_NET_DEVICES=lo";
 
 #[test]
-fn mpi_programs_form_one_world() {
+fn mpi_ranks_on_several_nodes_share_one_communicator() {
     let site = Site::new();
     fs::write(site.here.join("allreduce.c"), include_str!("allreduce.c")).expect("a file");
     site.run(&["srun", "--mpi=cray", "true"]).code(1).says(&["none, pmi2 or pmix"]);

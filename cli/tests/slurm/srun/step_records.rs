@@ -53,7 +53,7 @@ fn steps_are_listed_while_they_run_and_afterwards() {
 }
 
 #[test]
-fn srun_with_a_job_id_uses_all_nodes_whatever_its_variables() {
+fn srun_with_a_job_id_can_use_all_job_nodes_from_a_one_node_step() {
     let site = Site::new();
     site.script(
         "driver.sh",

@@ -11,7 +11,7 @@ fn run_script(site: &Site, script: &str) -> String {
 }
 
 #[test]
-fn a_local_task_is_no_child_of_srun_but_inherits_from_it() {
+fn a_local_task_inherits_sruns_process_settings_without_being_its_child() {
     let site = Site::new();
     let parent = run_script(&site, "srun -n1 sh -c 'cat /proc/$PPID/comm'");
     assert_eq!(parent, "step:0\n");
@@ -66,7 +66,7 @@ fn a_wrapped_program_is_stopped_when_srun_is_killed() {
 }
 
 #[test]
-fn a_task_gets_one_sigterm_from_its_script_and_its_job_together() {
+fn a_task_gets_one_sigterm_when_both_its_script_and_scancel_send_one() {
     let site = Site::new();
     let task = "trap 'echo term' TERM; echo ready; until [ -e finish ]; do sleep 0.1; done 2>/dev/null; echo saved";
     site.script("task.sh", task);
@@ -85,7 +85,7 @@ fn a_task_gets_one_sigterm_from_its_script_and_its_job_together() {
 }
 
 #[test]
-fn the_signal_scope_holds_for_tasks_on_every_node() {
+fn the_signal_scope_applies_to_tasks_on_every_node() {
     let site = Site::new();
     site.script("inner.sh", "trap 'echo inner >>order$1; exit' TERM; echo ready; while :; do sleep 0.1; done");
     site.script(
@@ -137,7 +137,7 @@ fn a_restart_appends_to_the_output_of_its_steps() {
 }
 
 #[test]
-fn an_interrupted_task_can_save_and_a_suspended_one_stands_still() {
+fn srun_forwards_suspend_resume_and_interrupt_signals_to_its_task() {
     let site = Site::new();
     site.script("task.sh", "trap 'sleep 0.5; echo saved; exit' INT; echo $$ >pid; while :; do sleep 0.1; done");
     // With job control, a command in the background does not ignore SIGINT.
