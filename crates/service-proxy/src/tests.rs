@@ -162,7 +162,7 @@ async fn assert_refused(client: &mut DuplexStream, status: u16, code: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unauthenticated_client_wakes_nothing_and_loses_its_connection() {
+async fn an_unauthenticated_request_is_rejected_without_waking_the_service() {
     let fixture = Fixture::new(&[]);
     let mut client = fixture.send(&POST.replace("good", "bad")).await;
     assert_refused(&mut client, 401, "LOGIN_NEEDED").await;
@@ -192,7 +192,7 @@ async fn a_request_during_a_drain_is_held_for_the_next_instance() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn held_requests_are_shared_with_the_instances_that_are_still_starting() {
+async fn some_held_requests_are_kept_for_instances_that_are_still_starting() {
     let mut fixture = Fixture::new(&[]);
     let _clients = futures::future::join_all((0..13).map(|_| fixture.send(POST))).await;
     assert_eq!(fixture.demand().await, (13, 13, vec![]));
@@ -207,7 +207,7 @@ async fn held_requests_are_shared_with_the_instances_that_are_still_starting() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sharing_ends_a_minute_after_a_cold_start_or_before_a_request_would_time_out() {
+async fn the_cold_start_request_limit_ends_after_a_minute_or_before_a_timeout() {
     for (cold_seconds, sharing_seconds) in [(1, 60), (260, 10)] {
         let fixture = Fixture::new(&[]);
         let _clients = (fixture.send(POST).await, fixture.send(POST).await);
@@ -221,7 +221,7 @@ async fn sharing_ends_a_minute_after_a_cold_start_or_before_a_request_would_time
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_warm_instance_has_no_limit_while_another_one_loads() {
+async fn a_warm_instance_has_no_request_limit_while_another_one_starts() {
     let fixture = Fixture::new(&[]);
     *lock(&fixture.mock.routes) = limited(&[1], Some(1));
     let _clients = futures::future::join_all((0..3).map(|_| fixture.send(POST))).await;
@@ -229,7 +229,7 @@ async fn a_warm_instance_has_no_limit_while_another_one_loads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_held_request_with_a_streamed_body_is_dropped_with_its_client_or_delivered_whole() {
+async fn a_held_streamed_body_is_delivered_whole_unless_its_client_disconnects() {
     let data = format!("{}ping", "x".repeat(1 << 20));
     let sized = format!("content-length: {}\r\n\r\n{data}", data.len());
     let chunked = "transfer-encoding: chunked\r\n\r\n4\r\nping\r\n";
@@ -257,7 +257,7 @@ async fn a_held_request_with_a_streamed_body_is_dropped_with_its_client_or_deliv
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_held_request_ends_with_a_reason() {
+async fn a_held_request_that_cannot_be_served_gets_a_specific_error_code() {
     type Event = fn(&Fixture);
     let cases: [(Event, _, _, _); 6] = [
         (|_| {}, 503, "QUOTA", 300),
@@ -290,7 +290,7 @@ async fn a_new_connection_gets_a_refusal_from_a_stopping_proxy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disconnect_at_any_stage_reaches_the_instance_and_the_counts() {
+async fn a_client_disconnect_closes_the_upstream_and_ends_the_request_count() {
     for response in [None, Some(""), Some(STREAM)] {
         let mut fixture = Fixture::new(response.map(|_| 1).as_slice());
         let client = fixture.send(POST).await;
@@ -318,7 +318,7 @@ async fn requests_go_to_the_least_busy_reachable_instance() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_stream_is_unbuffered_and_aborted_by_a_crash_or_a_revocation() {
+async fn a_long_response_streams_unbuffered_until_a_crash_or_a_revocation() {
     for crashes in [true, false] {
         let mut fixture = Fixture::new(&[1]);
         let (mut client, mut server) = (fixture.send(POST).await, fixture.reply(1, STREAM).await);
@@ -405,7 +405,7 @@ async fn an_http2_body_is_complete_only_with_end_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pooled_connection_that_closes_under_a_request_does_not_lose_it() {
+async fn a_request_is_resent_if_its_pooled_connection_closes_before_reading_it() {
     let mut fixture = Fixture::new(&[1]);
     let (mut client, upstream) = (fixture.send(POST).await, fixture.accept().await);
     let (outgoing, mut server) = (upstream.outgoing.clone(), upstream.in_memory());
@@ -450,7 +450,7 @@ async fn a_large_or_chunked_body_is_streamed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limits_apply_per_owner_and_in_total() {
+async fn request_and_byte_limits_apply_per_owner_and_in_total() {
     for limits in [
         Limits { requests: Budget::new("", 2, 1), ..Limits::default() },
         Limits { bytes: Budget::new("", 11, 7), ..Limits::default() },
@@ -473,7 +473,7 @@ async fn limits_apply_per_owner_and_in_total() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn credentials_and_host_scoped_headers_pass_in_neither_direction() {
+async fn credentials_and_host_scoped_headers_are_stripped_in_both_directions() {
     let with = |message: &str, names: &str| {
         let lines: String = names.split(' ').map(|name| format!("{name}: secret\r\n")).collect();
         message.replacen("\r\n", &format!("\r\n{lines}Connection: X-Hop\r\nx-hop: secret\r\nx-kept: 1\r\n"), 1)
