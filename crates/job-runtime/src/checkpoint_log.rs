@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn only_the_pending_snapshot_request_is_awaited() {
+    fn only_the_pending_checkpoint_request_is_awaited() {
         let dir = tempfile::tempdir().unwrap();
         let log = CheckpointLog::in_dir(dir.path());
         log.create(dir.path()).unwrap();
