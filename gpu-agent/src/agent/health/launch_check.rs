@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_check_fails_until_the_node_is_repaired() {
+    async fn the_launch_check_fails_until_the_node_is_repaired() {
         let dir = tempfile::tempdir().unwrap();
         let needed = dir.path().join("needed");
         let test = format!("test -e {}", needed.display());

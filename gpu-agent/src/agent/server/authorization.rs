@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permit_to_read_another_users_job_sends_no_input() {
+    fn a_read_permit_for_another_users_job_does_not_allow_input() {
         let replica = Authority::generate().unwrap().issue(Role::Replica).unwrap();
         for (role, tenant, may_send) in [("user", "", true), ("user", "vision", false), ("operator", "", false)] {
             let grant = v1::Grant { role: role.into(), tenant: tenant.into(), ..Default::default() };
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permit_for_one_tree_authorizes_nothing_else() {
+    fn a_permit_for_one_directory_authorizes_nothing_else() {
         let authority = Authority::generate().unwrap();
         let tree = |token, path: &str| v1::Tree { token, path: path.into(), name: String::new() };
         let terms = v1::PermitTerms { tree: Some(tree(7, "out")), given_unix_ms: NOW, ..Default::default() };
