@@ -56,7 +56,7 @@ fn a_node_is_closed_unless_an_allowed_partition_selects_it() {
 }
 
 #[test]
-fn jobs_of_one_shape_get_the_nodes_of_their_own_tenants() {
+fn jobs_with_equal_requests_get_only_nodes_open_to_their_tenants() {
     let mut site = site();
     set_partition(&mut site, "vision", "owner=vision", &["vision"]);
     let array = site.submit_array("default", gpus(8), 2, 0);

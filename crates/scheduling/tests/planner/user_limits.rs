@@ -31,7 +31,7 @@ fn started_jobs(site: &mut Site) -> Vec<JobId> {
 }
 
 #[test]
-fn an_array_stops_at_its_users_gpu_limit_and_other_users_go_on() {
+fn an_array_stops_at_its_users_gpu_limit_without_blocking_other_users() {
     let mut site = site(Some(3), None);
     let array = site.submit_array_by("ann", "", gpus(1), 100, HOUR);
     let tokens = site.start();
@@ -51,7 +51,7 @@ fn the_job_limit_counts_jobs_without_gpus() {
 }
 
 #[test]
-fn a_limit_covers_all_descendants_together() {
+fn a_user_limit_counts_jobs_in_all_descendant_tenants() {
     let mut site = site(Some(4), None);
     for name in ["a", "b"] {
         site.tenant(SetTenant { name: name.into(), parent: Some("default".into()), ..SetTenant::default() });
