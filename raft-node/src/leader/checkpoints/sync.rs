@@ -1,4 +1,17 @@
-//! Answers an agent's `SyncCheckpoints`, without I/O: first [`commands`] are committed, and then [`reply`] is rendered.
+//! Answers an agent's `SyncCheckpoints`, without I/O.
+//!
+//! A checkpoint *version* has one *shard* for each node of its attempt. In a sync, an agent reports its copies of
+//! shards and its jobs' requests for new versions. The RPC handler answers in two steps:
+//!
+//! 1. It commits the [`commands`], which record what the report changes.
+//! 2. It builds the [`reply`] from the resulting state: what the node should capture, pull, keep and delete, and how
+//!    far each request has got.
+//!
+//! Each report lists all of the node's copies, and each reply all of its assignments. So the next sync makes up for a
+//! lost one, also under a new leader.
+//!
+//! The reply accounts for every reported copy, as assigned, obsolete or surplus, because agents up to 0.4.0 delete a
+//! copy that it omits.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +31,10 @@ use crate::leader::node_needs::{Inventory, needs};
 /// Pulls in one reply, since each costs a signature.
 const MAX_PULLS: usize = 8;
 
-fn split(id: Option<v1::ShardId>) -> (VersionId, u32) {
+/// A shard's version, and its index in that version.
+type ShardKey = (VersionId, u32);
+
+fn split(id: Option<v1::ShardId>) -> ShardKey {
     let v1::ShardId { token, sequence, index } = id.unwrap_or_default();
     (VersionId { token: Token(token), sequence }, index)
 }
@@ -39,57 +55,117 @@ pub fn proves_upgrade(state: &State, request: &v1::SyncCheckpointsRequest) -> bo
         && request.copies.iter().any(|copy| state.is_before_restore(split(copy.id).0.token))
 }
 
-/// The parts of the node's report that change the state.
+/// The commands that record the node's report. Jobs for which it changes nothing are left out, so an idle sync adds
+/// nothing to the log.
 pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsRequest) -> Vec<Command> {
     if state.meta.level < 4 {
         return Vec::new();
     }
-    // A resubmitted job shares versions with its original.
-    let mut jobs_of = BTreeMap::<VersionId, BTreeSet<JobId>>::new();
-    for (job, set) in state.checkpoints_on(node).chain(restoring(state, node).map(|(_, job, set, _)| (job, set))) {
-        set.versions.iter().for_each(|version| jobs_of.entry(version.id).or_default().extend([job]));
-    }
-    let copies = request.copies.iter().map(|copy| (copy, content_of(copy)));
-    // After a restore, an answered request would start its version anew, and displace the copies on other nodes.
-    let waiting = request.requests.iter().filter(|it| !request.answered.contains(&it.id.unwrap_or_default()));
-    let mut shards: Vec<_> = waiting.map(|it| (it, ShardContent::Pending)).chain(copies).collect();
-    shards.retain(|(shard, _)| match trigger_of(shard) {
-        None => is_checkpoint_path(&shard.path),
-        Some(_) => state.meta.level >= 5 && (shard.path.is_empty() || is_checkpoint_path(&shard.path)),
-    });
-    shards.sort_by_key(|(shard, content)| (split(shard.id), *content == ShardContent::Pending));
-    shards.iter().for_each(|(shard, _)| jobs_of.entry(split(shard.id).0).or_default().extend([JobId(shard.job_id)]));
-
-    let empty = |job: &JobId| (*job, JobReport { job: *job, sequence: request.sequence, ..JobReport::default() });
-    let mut reports: BTreeMap<JobId, JobReport> = jobs_of.values().flatten().map(empty).collect();
-    let mut add = |version: VersionId, change: &dyn Fn(&mut JobReport)| {
-        jobs_of.get(&version).into_iter().flatten().for_each(|job| change(reports.entry(*job).or_default()));
-    };
-    for (shard, content) in shards {
-        let ((version, index), &v1::Shard { count, attempt, step, .. }) = (split(shard.id), shard);
-        let is_needed = state.is_before_restore(version.token);
-        let empty_shards = if is_needed { shard.empty_shards.clone() } else { Vec::new() };
-        let (path, persist) = (shard.path.clone(), trigger_of(shard));
-        let shard = ShardReport { version, index, count, attempt, path, step, content, empty_shards, persist };
-        add(version, &|report| report.shards.push(shard.clone()));
-    }
-    for failure in &request.failures {
-        let (version, index) = split(failure.id);
-        add(version, &|report| report.failures.push((version, index, clip(&failure.message))));
-    }
-    for suspect in request.suspects.iter().map(|id| split(Some(*id))) {
-        add(suspect.0, &|report| report.suspects.push(suspect));
-    }
-    for job in request.expired_jobs.iter().filter(|_| state.meta.level >= 5) {
-        reports.entry(JobId(*job)).and_modify(|report| report.has_expired = true);
-    }
-    let is_change =
-        |report: &JobReport| state.checkpoints_after(node, report).as_ref() != state.checkpoints.get(&report.job);
-    let reports: Vec<JobReport> = reports.into_values().filter(is_change).collect();
+    let mut reports = job_reports(state, node, request);
+    reports.retain(|report| state.checkpoints_after(node, report).as_ref() != state.checkpoints.get(&report.job));
     reports
         .chunks(MAX_JOBS_PER_COMMAND)
         .map(|reports| Command::ReportCheckpoints { node, reports: reports.to_vec() })
         .collect()
+}
+
+/// Divides the node's report by job.
+fn job_reports(state: &State, node: NodeId, request: &v1::SyncCheckpointsRequest) -> Vec<JobReport> {
+    let shards = reported_shards(state, request);
+    let jobs = jobs_by_version(state, node, &shards);
+    let jobs_of = |version: VersionId| jobs.get(&version).into_iter().flatten();
+
+    // An empty report is needed too: it says that the node no longer has the job's copies.
+    let mut reports = BTreeMap::<JobId, JobReport>::new();
+    for &job in jobs.values().flatten() {
+        reports.insert(job, JobReport { job, sequence: request.sequence, ..JobReport::default() });
+    }
+    for (shard, content) in shards {
+        let shard = shard_report(state, shard, content);
+        for job in jobs_of(shard.version) {
+            reports.entry(*job).or_default().shards.push(shard.clone());
+        }
+    }
+    for failure in &request.failures {
+        let (version, index) = split(failure.id);
+        for job in jobs_of(version) {
+            reports.entry(*job).or_default().failures.push((version, index, clip(&failure.message)));
+        }
+    }
+    for suspect in &request.suspects {
+        let (version, index) = split(Some(*suspect));
+        for job in jobs_of(version) {
+            reports.entry(*job).or_default().suspects.push((version, index));
+        }
+    }
+    if state.meta.level >= 5 {
+        for job in &request.expired_jobs {
+            reports.entry(JobId(*job)).and_modify(|report| report.has_expired = true);
+        }
+    }
+    reports.into_values().collect()
+}
+
+/// The node's copies, and its requests as pending shards. Oldest first, and a copy before the request for it.
+fn reported_shards<'a>(state: &State, request: &'a v1::SyncCheckpointsRequest) -> Vec<(&'a v1::Shard, ShardContent)> {
+    let mut shards = Vec::new();
+    for shard in &request.requests {
+        // After a restore, an answered request would start its version anew, and displace the copies on other nodes.
+        if !request.answered.contains(&shard.id.unwrap_or_default()) {
+            shards.push((shard, ShardContent::Pending));
+        }
+    }
+    for copy in &request.copies {
+        shards.push((copy, content_of(copy)));
+    }
+    shards.retain(|(shard, _)| is_recordable(state, shard));
+    shards.sort_by_key(|(shard, content)| (split(shard.id), *content == ShardContent::Pending));
+    shards
+}
+
+/// A shard needs a valid checkpoint path. That of a persistent directory may have none, but needs level 5.
+fn is_recordable(state: &State, shard: &v1::Shard) -> bool {
+    match trigger_of(shard) {
+        None => is_checkpoint_path(&shard.path),
+        Some(_) => state.meta.level >= 5 && (shard.path.is_empty() || is_checkpoint_path(&shard.path)),
+    }
+}
+
+/// The jobs that use each version that concerns the node. A resubmitted job shares versions with its original.
+fn jobs_by_version(
+    state: &State,
+    node: NodeId,
+    shards: &[(&v1::Shard, ShardContent)],
+) -> BTreeMap<VersionId, BTreeSet<JobId>> {
+    let mut jobs = BTreeMap::<VersionId, BTreeSet<JobId>>::new();
+    let restored_sets = restoring(state, node).map(|(_, job, set, _)| (job, set));
+    for (job, set) in state.checkpoints_on(node).chain(restored_sets) {
+        for version in &set.versions {
+            jobs.entry(version.id).or_default().insert(job);
+        }
+    }
+    for (shard, _) in shards {
+        let (version, _) = split(shard.id);
+        jobs.entry(version).or_default().insert(JobId(shard.job_id));
+    }
+    jobs
+}
+
+fn shard_report(state: &State, shard: &v1::Shard, content: ShardContent) -> ShardReport {
+    let (version, index) = split(shard.id);
+    // Only a version that a backup may lack has to be rebuilt from the nodes' reports.
+    let empty_shards = if state.is_before_restore(version.token) { shard.empty_shards.clone() } else { Vec::new() };
+    ShardReport {
+        version,
+        index,
+        count: shard.count,
+        attempt: shard.attempt,
+        path: shard.path.clone(),
+        step: shard.step,
+        content,
+        empty_shards,
+        persist: trigger_of(shard),
+    }
 }
 
 /// The attempts on the node that start from a version.
@@ -101,7 +177,7 @@ fn restoring(state: &State, node: NodeId) -> impl Iterator<Item = (Token, JobId,
     })
 }
 
-/// `source` describes how the node reads a tree from a holder.
+/// The reply to a report whose [`commands`] are in `state`. `source` describes how the node reads a tree from a holder.
 pub fn reply(
     state: &State,
     inventory: &Inventory,
@@ -109,29 +185,8 @@ pub fn reply(
     request: &v1::SyncCheckpointsRequest,
     source: impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
 ) -> v1::SyncCheckpointsReply {
-    let sources = |id: VersionId, index: u32, shard: &Shard| sources(state, node, (id, index), shard, &source);
-    let sets = state.checkpoints_on(node);
-    let mut versions: Vec<_> = sets.flat_map(|(job, set)| set.versions.iter().map(move |it| (job, set, it))).collect();
-    versions.sort_by_key(|(.., version)| version.wall_ms);
-    let (mut assignments, mut pulls) = (BTreeMap::new(), 0);
-    for (job, set, version) in versions {
-        for (index, shard) in (0..).zip(&version.shards) {
-            let is_target = shard.target == Some(node);
-            if !is_target && !shard.holders.contains(&node) {
-                continue;
-            }
-            let assigned =
-                assignments.entry((version.id, index)).or_insert_with(|| assignment(job, set, version, index));
-            assigned.audits = assigned.audits.wrapping_add(shard.audits);
-            // A caller captures its shard for its own request.
-            let is_ordered = version.is_in_progress() && version.caller != Some(node);
-            assigned.capture |= is_target && shard.content == ShardContent::Pending && is_ordered;
-            if is_target && shard.content.is_sealed() && pulls < MAX_PULLS {
-                assigned.sources = sources(version.id, index, shard);
-                pulls += 1;
-            }
-        }
-    }
+    let mut assignments = assigned_shards(state, node, &source);
+    // A copy that is not assigned is deleted only if it is known to be obsolete. Otherwise it stays as surplus.
     let mut obsolete = Vec::new();
     for copy in &request.copies {
         let Entry::Vacant(unlisted) = assignments.entry(split(copy.id)) else { continue };
@@ -141,34 +196,19 @@ pub fn reply(
             unlisted.insert(v1::ShardAssignment { shard: Some(copy.clone()), is_surplus: true, ..Default::default() });
         }
     }
-    let (awaiting, settled): (Vec<&v1::CheckpointDirectory>, Vec<&v1::CheckpointDirectory>) =
-        request.directories.iter().partition(|directory| directory.awaits_capture);
-    let captured = awaiting.into_iter().filter(|directory| !awaits_capture(state, directory));
-    let (superseded, kept): (Vec<&v1::CheckpointDirectory>, Vec<_>) =
-        settled.into_iter().partition(|it| is_superseded(state, it));
-    let of_ended_jobs = kept.into_iter().filter(|directory| !state.may_still_run(JobId(directory.job_id)));
-    let is_staging = |token: Token| {
-        let mut parts = state.leases.get(&token).into_iter().flat_map(|lease| &lease.value.parts);
-        parts.any(|part| part.node == node && part.state == PartState::Held)
-    };
-    let restores = restoring(state, node).filter(|(token, ..)| is_staging(*token)).map(|(token, job, set, version)| {
-        v1::SnapshotRestore { token: token.0, shards: readable_shards(state, node, (job, set, version), &source) }
-    });
+    let directories = classify_directories(state, &request.directories);
     let statuses = request.requests.iter().map(|request| status(state, request));
-    let named =
-        request.copies.iter().chain(&request.requests).filter_map(|it| state.checkpoints.get(&JobId(it.job_id)));
-    let merged = named.chain(state.checkpoints_on(node).map(|(_, set)| set)).filter_map(|set| set.reports.get(&node));
     v1::SyncCheckpointsReply {
-        sequence: merged.copied().max().unwrap_or(0),
+        sequence: newest_sequence(state, node, request),
         assignments: assignments.into_values().collect(),
         statuses: statuses.map(|(phase, message)| v1::SnapshotStatus { phase: phase.into(), message }).collect(),
-        restores: restores.collect(),
+        restores: pending_restores(state, node, &source),
         max_bytes: state.meta.settings.planning.checkpoints.max_bytes(),
         is_replicating: needs(state, inventory, node).iter().any(|need| need.delays_shutdown),
         obsolete,
-        superseded_directories: superseded.iter().map(|directory| directory.token).collect(),
-        final_directories: of_ended_jobs.map(|directory| directory.token).collect(),
-        captured_directories: captured.map(|directory| directory.token).collect(),
+        superseded_directories: directories.superseded,
+        final_directories: directories.of_ended_jobs,
+        captured_directories: directories.captured,
         finished_jobs: finished_jobs(state, node),
         // `InputCopies::complete_reply` fills these in.
         input_assignments: Vec::new(),
@@ -176,11 +216,97 @@ pub fn reply(
     }
 }
 
+/// The shards that the node holds, or is to capture or pull. The oldest versions get the reply's [`MAX_PULLS`].
+fn assigned_shards(
+    state: &State,
+    node: NodeId,
+    source: &impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
+) -> BTreeMap<ShardKey, v1::ShardAssignment> {
+    let sets = state.checkpoints_on(node);
+    let mut versions: Vec<_> = sets.flat_map(|(job, set)| set.versions.iter().map(move |it| (job, set, it))).collect();
+    versions.sort_by_key(|(.., version)| version.wall_ms);
+
+    let mut assignments = BTreeMap::<ShardKey, v1::ShardAssignment>::new();
+    let mut pulls = 0;
+    for (job, set, version) in versions {
+        for (index, shard) in (0..).zip(&version.shards) {
+            let is_target = shard.target == Some(node);
+            if !is_target && !shard.holders.contains(&node) {
+                continue;
+            }
+            // Jobs that share a version share its assignment.
+            let assigned =
+                assignments.entry((version.id, index)).or_insert_with(|| assignment(job, set, version, index));
+            assigned.audits = assigned.audits.wrapping_add(shard.audits);
+            // A caller captures its shard for its own request.
+            let is_ordered = version.is_in_progress() && version.caller != Some(node);
+            assigned.capture |= is_target && shard.content == ShardContent::Pending && is_ordered;
+            if is_target && shard.content.is_sealed() && pulls < MAX_PULLS {
+                assigned.sources = sources(state, node, (version.id, index), shard, source);
+                pulls += 1;
+            }
+        }
+    }
+    assignments
+}
+
+/// The work directories about which the leader has decided, by token. The agent reports the others again.
+#[derive(Default)]
+struct Directories {
+    /// These no longer await the capture after their attempt's exit.
+    captured: Vec<u64>,
+    /// Their checkpoint files have a durable successor, and are deleted.
+    superseded: Vec<u64>,
+    /// Their checkpoint files become ordinary results.
+    of_ended_jobs: Vec<u64>,
+}
+
+fn classify_directories(state: &State, reported: &[v1::CheckpointDirectory]) -> Directories {
+    let mut directories = Directories::default();
+    for directory in reported {
+        if directory.awaits_capture {
+            if !awaits_capture(state, directory) {
+                directories.captured.push(directory.token);
+            }
+        } else if is_superseded(state, directory) {
+            directories.superseded.push(directory.token);
+        } else if !state.may_still_run(JobId(directory.job_id)) {
+            directories.of_ended_jobs.push(directory.token);
+        }
+    }
+    directories
+}
+
+/// What the node must read for attempts that start from a version, and have not started there yet.
+fn pending_restores(
+    state: &State,
+    node: NodeId,
+    source: &impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
+) -> Vec<v1::SnapshotRestore> {
+    let mut restores = Vec::new();
+    for (token, job, set, version) in restoring(state, node) {
+        let Some(lease) = state.leases.get(&token) else { continue };
+        if lease.value.parts.iter().any(|part| part.node == node && part.state == PartState::Held) {
+            let shards = readable_shards(state, node, (job, set, version), source);
+            restores.push(v1::SnapshotRestore { token: token.0, shards });
+        }
+    }
+    restores
+}
+
+/// The number of the node's newest recorded report. An agent whose numbers are lower continues from it.
+fn newest_sequence(state: &State, node: NodeId, request: &v1::SyncCheckpointsRequest) -> u64 {
+    let shards = request.copies.iter().chain(&request.requests);
+    let reported_sets = shards.filter_map(|shard| state.checkpoints.get(&JobId(shard.job_id)));
+    let recorded_sets = state.checkpoints_on(node).map(|(_, set)| set);
+    reported_sets.chain(recorded_sets).filter_map(|set| set.reports.get(&node)).copied().max().unwrap_or(0)
+}
+
 /// The holders from which the node can read a shard. Its own copy comes first, and a gang's reads are spread out.
 fn sources(
     state: &State,
     node: NodeId,
-    (id, index): (VersionId, u32),
+    (id, index): ShardKey,
     shard: &Shard,
     source: &impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
 ) -> Vec<v1::TreeSource> {
@@ -206,6 +332,7 @@ pub fn readable_shards(
     shards.map(readable).collect()
 }
 
+/// An assignment that only describes the shard. The caller adds what the node is to do.
 fn assignment(job: JobId, set: &CheckpointSet, version: &CheckpointVersion, index: u32) -> v1::ShardAssignment {
     let content = version.shards[index as usize].content;
     let empty = (0..).zip(&version.shards).filter(|(_, it)| it.content == ShardContent::Empty).map(|(index, _)| index);
@@ -229,53 +356,80 @@ fn assignment(job: JobId, set: &CheckpointSet, version: &CheckpointVersion, inde
     v1::ShardAssignment { shard: Some(shard), user: set.user.clone(), ..Default::default() }
 }
 
+/// How far a job's request for a version has got, with a warning or the reason for its failure.
 fn status(state: &State, request: &v1::Shard) -> (SnapshotPhase, String) {
-    let (job, (id, index)) = (JobId(request.job_id), split(request.id));
-    let failed = |reason: &str| (SnapshotPhase::Failed, format!("{} was not saved: {reason}", request.path));
+    let job = JobId(request.job_id);
+    let (id, _) = split(request.id);
     let attempt = state.latest_attempt(job, id.token);
     if state.meta.level < 4 || attempt.as_ref().is_some_and(|(_, nodes)| !state.manages_checkpoints(job, nodes)) {
         return (SnapshotPhase::Unmanaged, String::new());
     }
-    let none = CheckpointSet::default();
-    let set = state.checkpoints.get(&job).unwrap_or(&none);
-    // If several nodes request the same path, the last request serves them all.
-    let serves = |it: &&CheckpointVersion| match request.persist() {
-        v1::PersistTrigger::Interval => it.id == id,
-        _ => it.id >= id && it.id.token == id.token && it.path == request.path,
-    };
+    let empty = CheckpointSet::default();
+    let set = state.checkpoints.get(&job).unwrap_or(&empty);
+    match set.versions.iter().find(|version| serves(version, request)) {
+        Some(version) => status_of_version(state, set, version, request),
+        None if attempt.is_none() => status_without_attempt(state, set, request),
+        None if set.warning.is_empty() => not_saved(request, "another checkpoint has superseded it"),
+        None => (SnapshotPhase::Failed, set.warning.clone()),
+    }
+}
+
+/// Whether the version answers the request. If several nodes request the same path, the last request serves them all.
+fn serves(version: &CheckpointVersion, request: &v1::Shard) -> bool {
+    let (id, _) = split(request.id);
+    if request.persist() == v1::PersistTrigger::Interval {
+        return version.id == id;
+    }
+    let saves_path = version.id >= id && version.id.token == id.token && version.path == request.path;
     // An automatic version in progress stands in for nothing, since it may be given up.
-    let serves = |it: &&CheckpointVersion| serves(it) && (it.id == id || !it.is_automatic() || !it.is_in_progress());
-    let Some(version) = set.versions.iter().find(serves) else {
-        return match attempt {
-            // The next report has the copy, which is then recovered. A gang's version needs the lease.
-            None if request.count == 1
-                && id.token > set.watermark.token
-                && state.awaits_adoption(id.token)
-                && state.may_have_unadopted_attempt(job) =>
-            {
-                (SnapshotPhase::Capturing, String::new())
-            }
-            None if state.is_before_restore(id.token) && state.wants_history() => {
-                failed("the restored cluster has not adopted this attempt yet")
-            }
-            None => (SnapshotPhase::Stale, format!("token {} names no live lease: the attempt is over", id.token)),
-            Some(_) if set.warning.is_empty() => failed("another checkpoint has superseded it"),
-            Some(_) => (SnapshotPhase::Failed, set.warning.clone()),
-        };
-    };
-    let has_peers = (0..).zip(&version.shards).all(|(other, it)| other == index || it.content != ShardContent::Pending);
+    saves_path && (version.id == id || !version.is_automatic() || !version.is_in_progress())
+}
+
+/// The status of a request that this version serves.
+fn status_of_version(
+    state: &State,
+    set: &CheckpointSet,
+    version: &CheckpointVersion,
+    request: &v1::Shard,
+) -> (SnapshotPhase, String) {
+    let (id, index) = split(request.id);
+    let are_peers_captured =
+        (0..).zip(&version.shards).all(|(other, shard)| other == index || shard.content != ShardContent::Pending);
     let phase = match version.caller {
-        Some(_) if version.id == id && has_peers => SnapshotPhase::AwaitsCaller,
+        Some(_) if version.id == id && are_peers_captured => SnapshotPhase::AwaitsCaller,
         Some(_) => SnapshotPhase::Capturing,
         None if version.was_durable => SnapshotPhase::Durable,
         None if version.shards.get(index as usize).is_some_and(|own| own.content == ShardContent::Pending) => {
-            return failed("the cluster was restored from a backup meanwhile");
+            return not_saved(request, "the cluster was restored from a backup meanwhile");
         }
         None if version.is_captured() && version.nonempty_shards().any(|it| it.holders.is_empty()) => {
-            return failed("its only copy was lost");
+            return not_saved(request, "its only copy was lost");
         }
         None if stalled_shard(state, set).is_some_and(|shard| !shard.failed.is_empty()) => SnapshotPhase::Degraded,
         None => SnapshotPhase::Saved,
     };
     (phase, replication_warning(state, set).unwrap_or_default())
+}
+
+/// The status of a request without a version, from an attempt that is not known as its job's latest. The attempt is
+/// over, or a restored cluster has yet to adopt it.
+fn status_without_attempt(state: &State, set: &CheckpointSet, request: &v1::Shard) -> (SnapshotPhase, String) {
+    let job = JobId(request.job_id);
+    let (id, _) = split(request.id);
+    // The next report has the copy, which is then recovered. A gang's version needs the lease.
+    if request.count == 1
+        && id.token > set.watermark.token
+        && state.awaits_adoption(id.token)
+        && state.may_have_unadopted_attempt(job)
+    {
+        return (SnapshotPhase::Capturing, String::new());
+    }
+    if state.is_before_restore(id.token) && state.wants_history() {
+        return not_saved(request, "the restored cluster has not adopted this attempt yet");
+    }
+    (SnapshotPhase::Stale, format!("token {} names no live lease: the attempt is over", id.token))
+}
+
+fn not_saved(request: &v1::Shard, reason: &str) -> (SnapshotPhase, String) {
+    (SnapshotPhase::Failed, format!("{} was not saved: {reason}", request.path))
 }
