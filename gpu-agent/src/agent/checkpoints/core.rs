@@ -1,5 +1,15 @@
 //! The agent's decisions about managed checkpoints, without I/O or clocks.
 //!
+//! A checkpoint version has one *shard* for each node of its attempt. A node gets a *copy* of a shard in two ways:
+//!
+//! - It *captures* the shard out of a work directory, and then *seals* it: hashes it and syncs it to disk. The job may
+//!   continue after the capture, so it does not wait for the slow part.
+//! - It *pulls* a sealed copy from another node, when the leader assigns that.
+//!
+//! In a gang, the node on which the job requests the version is the *caller*. It withholds its capture until the other
+//! nodes have theirs, and then reports it only if the job is still waiting. That confirms that all shards show the same
+//! moment.
+//!
 //! At most one sync is in flight. A copy is deleted if the leader calls it obsolete, if it was superseded before the
 //! leader heard of it, or if it is damaged or cannot be sealed. A copy that a reply merely omits is [`surplus`].
 
@@ -33,7 +43,7 @@ fn id_of((token, sequence, index): Key) -> v1::ShardId {
     v1::ShardId { token, sequence, index }
 }
 
-/// Each ends with a call of [`Core::finish`].
+/// Slow work on one shard, which the driver runs in the background. Each ends with a call of [`Core::finish`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Operation {
     /// Copies the path out of the work directory, and fills in `bytes` and `is_empty`.
@@ -55,6 +65,7 @@ pub struct OperationError {
     pub is_transient: bool,
 }
 
+/// What the driver must do after a [`Core::step`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     Start(Key, Operation),
@@ -106,13 +117,19 @@ impl LocalCopy {
         Self { shard, standing, audits: 0, retry: None }
     }
 
-    /// An unreported copy may yet be dropped. It is reported as unsealed, so it cannot become durable if the reply is lost.
+    fn is_sealed(&self) -> bool {
+        !self.shard.digest.is_empty()
+    }
+
+    /// An unreported copy may yet be dropped. It is reported as unsealed, so it cannot become durable if the reply is
+    /// lost.
     fn report(&self) -> v1::Shard {
         let digest = if self.standing == Standing::Unreported { Default::default() } else { self.shard.digest.clone() };
         v1::Shard { digest, ..self.shard.clone() }
     }
 }
 
+/// A request of a job on this node for a new version.
 #[derive(Clone, Debug, Default)]
 struct Request {
     shard: v1::Shard,
@@ -123,16 +140,28 @@ struct Request {
     response: Option<Response>,
 }
 
+/// The node's copies, its jobs' requests, and the leader's assignments. The driver feeds it events:
+///
+/// - [`Self::begin_sync`] makes a report for the leader, and [`Self::end_sync`] takes the reply.
+/// - [`Self::finish`] takes the result of an [`Operation`].
+/// - [`Self::step`] follows each event, and returns the [`Action`]s that are due.
+///
+/// At most one operation runs for each shard. Since the type has no I/O, the simulation runs the same decisions as
+/// the agent.
 #[derive(Clone, Debug, Default)]
 pub struct Core {
     copies: BTreeMap<Key, LocalCopy>,
     /// By token.
     directories: BTreeMap<u64, v1::CheckpointDirectory>,
     requests: BTreeMap<Key, Request>,
+    /// The shards that the leader's last reply wants on this node.
     assignments: BTreeMap<Key, v1::ShardAssignment>,
     running: BTreeMap<Key, Operation>,
+    /// Errors that the leader has yet to hear of.
     failures: BTreeMap<Key, String>,
+    /// Shards that arrived with the wrong digest, until the leader has heard of them.
     suspects: BTreeSet<Key>,
+    /// The size limit of a capture; `None` until the first reply.
     max_bytes: Option<u64>,
     pub expiry: Expiry,
     /// Returned by the next step.
@@ -152,6 +181,20 @@ pub fn directory_after_capture(shard: &v1::Shard, captured: Option<&v1::Shard>) 
 /// Whether further responses follow this one.
 pub fn is_open(response: Option<&Response>) -> bool {
     matches!(response, None | Some(Response::Saved { .. } | Response::Degraded { .. }))
+}
+
+/// The response to a job for the leader's status; `None` while the version is being captured.
+fn response_to(status: &v1::SnapshotStatus) -> Option<Response> {
+    let message = status.message.clone();
+    match status.phase() {
+        SnapshotPhase::Unmanaged => Some(Response::Unmanaged),
+        SnapshotPhase::Saved => Some(Response::Saved { warning: message }),
+        SnapshotPhase::Degraded => Some(Response::Degraded { warning: message }),
+        SnapshotPhase::Durable => Some(Response::Durable { warning: message }),
+        SnapshotPhase::Failed => Some(Response::Failed { message }),
+        SnapshotPhase::Stale => Some(Response::Refused { reason: TOKEN_STALE.name.into(), message }),
+        SnapshotPhase::Capturing | SnapshotPhase::AwaitsCaller => None,
+    }
 }
 
 impl Core {
@@ -183,7 +226,7 @@ impl Core {
 
     /// Ignores retries, so that a failing disk does not use up the time for a shutdown.
     pub fn is_sealing(&self) -> bool {
-        self.copies.values().any(|copy| copy.shard.digest.is_empty() && copy.retry.is_none())
+        self.copies.values().any(|copy| !copy.is_sealed() && copy.retry.is_none())
     }
 
     pub fn has_failed_seals(&self) -> bool {
@@ -225,11 +268,15 @@ impl Core {
 
     /// The next report, if one is due, without the node's identity. If it fails, call [`Self::request_sync`].
     pub fn begin_sync(&mut self) -> Option<v1::SyncCheckpointsRequest> {
+        if !self.needs_sync {
+            return None;
+        }
+        self.needs_sync = false;
+        self.sequence += 1;
         let failure =
             |(key, message): (&Key, &String)| v1::ShardFailure { id: Some(id_of(*key)), message: message.clone() };
         let open = self.requests.values().filter(|request| is_open(request.response.as_ref()));
-        self.sequence += u64::from(self.needs_sync);
-        std::mem::take(&mut self.needs_sync).then(|| v1::SyncCheckpointsRequest {
+        Some(v1::SyncCheckpointsRequest {
             sequence: self.sequence,
             copies: self.copies.values().map(LocalCopy::report).collect(),
             answered: open.clone().filter(|it| it.response.is_some()).filter_map(|it| it.shard.id).collect(),
@@ -242,7 +289,8 @@ impl Core {
         })
     }
 
-    /// Returns false if the report was ignored, because the clock has been set back. Another one is then due.
+    /// Applies the reply to the report `sent`. Returns false if the report was ignored, because the clock has been set
+    /// back. Another one is then due.
     pub fn end_sync(
         &mut self,
         sent: &v1::SyncCheckpointsRequest,
@@ -339,6 +387,7 @@ impl Core {
         }
     }
 
+    /// Takes the result of the shard's running operation.
     pub fn finish(&mut self, key: Key, result: Result<v1::Shard, OperationError>) {
         let Some(operation) = self.running.remove(&key) else { return };
         if let Operation::Capture { shard, .. } = &operation {
@@ -346,28 +395,37 @@ impl Core {
         }
         let is_peer = self.assignments.get(&key).is_some_and(|it| it.capture);
         match (operation, result) {
+            // A caller's capture waits in its request, until `advance` confirms it.
             (Operation::Capture { .. }, result) if !is_peer => match self.requests.get_mut(&key) {
                 Some(request) => request.captured = Some(result.map_err(|error| error.message)),
                 None => self.delete(key),
             },
-            (operation, Err(error)) => match (operation, self.copies.get_mut(&key).filter(|_| error.is_transient)) {
-                (Operation::Verify(_), Some(_)) => {}
-                (Operation::Seal(_), Some(copy))
-                    if copy.retry.is_none_or(|it| it.elapsed_ms < SEAL_RETRY_TIMEOUT_MS) =>
-                {
-                    copy.retry.get_or_insert_default().is_due = false;
-                }
-                _ => {
-                    self.delete(key);
-                    self.fail(key, error.message);
-                }
-            },
+            (operation, Err(error)) => self.handle_error(key, &operation, error),
             (Operation::Capture { .. } | Operation::Pull(_), Ok(shard)) => self.add(shard, Standing::Listed),
             (Operation::Seal(_) | Operation::Verify(_), Ok(shard)) => match self.copies.get_mut(&key) {
                 Some(copy) => (copy.shard, copy.retry, self.needs_sync) = (shard, None, true),
                 None => self.delete(key),
             },
         }
+    }
+
+    /// Deletes the copy and reports the error, unless a transient error leaves the copy worth keeping.
+    fn handle_error(&mut self, key: Key, operation: &Operation, error: OperationError) {
+        if error.is_transient
+            && let Some(copy) = self.copies.get_mut(&key)
+        {
+            let may_retry = copy.retry.is_none_or(|retry| retry.elapsed_ms < SEAL_RETRY_TIMEOUT_MS);
+            match operation {
+                Operation::Verify(_) => return,
+                Operation::Seal(_) if may_retry => {
+                    copy.retry.get_or_insert_default().is_due = false;
+                    return;
+                }
+                _ => {}
+            }
+        }
+        self.delete(key);
+        self.fail(key, error.message);
     }
 
     /// Call this after each event. `open` has the newest checkpoint of each attempt, with its response, if that
@@ -398,23 +456,19 @@ impl Core {
             }
         }
         self.drop_superseded();
-        self.start_operations();
+        self.start_seals();
+        self.start_assigned_operations();
         std::mem::take(&mut self.actions)
     }
 
+    /// Takes a request one step further, and returns the job's response if there is one yet.
     fn advance(&mut self, key: Key, request: &mut Request, offline_ms: u64) -> Option<Response> {
-        let phase = request.status.as_ref().map(v1::SnapshotStatus::phase);
-        let message = request.status.as_ref().map(|status| status.message.clone()).unwrap_or_default();
-        match phase {
-            Some(SnapshotPhase::Unmanaged) => return Some(Response::Unmanaged),
-            Some(SnapshotPhase::Saved) => return Some(Response::Saved { warning: message }),
-            Some(SnapshotPhase::Degraded) => return Some(Response::Degraded { warning: message }),
-            Some(SnapshotPhase::Durable) => return Some(Response::Durable { warning: message }),
-            Some(SnapshotPhase::Failed) => return Some(Response::Failed { message }),
-            Some(SnapshotPhase::Stale) => return Some(Response::Refused { reason: TOKEN_STALE.name.into(), message }),
-            Some(SnapshotPhase::Capturing | SnapshotPhase::AwaitsCaller) | None => {}
+        if let Some(response) = request.status.as_ref().and_then(response_to) {
+            return Some(response);
         }
+        let phase = request.status.as_ref().map(v1::SnapshotStatus::phase);
         let (is_alone, is_offline) = (request.shard.count == 1, offline_ms >= LOCAL_SAVE_DELAY_MS);
+        // The capture becomes a copy once no other node's shard is missing.
         let may_confirm = is_alone || phase == Some(SnapshotPhase::AwaitsCaller);
         if let Some(Ok(shard)) = request.captured.take_if(|captured| may_confirm && captured.is_ok()) {
             self.add(shard, Standing::Unreported);
@@ -423,6 +477,7 @@ impl Core {
             let warning = "the checkpoint is saved on this node, and will be copied when the cluster responds";
             return (is_offline && request.response.is_none()).then(|| Response::Saved { warning: warning.into() });
         }
+        // There is no copy yet: start the capture, keep waiting, or give up.
         let is_periodic = request.shard.persist() == PersistTrigger::Interval;
         let error = match &request.captured {
             Some(Err(message)) => message.clone(),
@@ -451,39 +506,52 @@ impl Core {
 
     /// Bounds the copies that an attempt accumulates during an outage: the newest sealed one stays, and the newest.
     fn drop_superseded(&mut self) {
-        let is_superseded = |key: Key, copy: &LocalCopy| {
-            let mut newer =
-                self.copies.range(key..).take_while(|(other, _)| other.0 == key.0).filter(|(other, _)| other.1 > key.1);
-            copy.shard.count == 1
-                && newer.any(|(_, newer)| copy.shard.digest.is_empty() || !newer.shard.digest.is_empty())
-        };
-        let unreported = self
-            .copies
-            .iter()
-            .filter(|(key, copy)| copy.standing == Standing::Unreported && !self.running.contains_key(key));
-        for key in unreported.filter(|(key, copy)| is_superseded(**key, copy)).map(|(key, _)| *key).collect::<Vec<_>>()
-        {
+        let mut superseded = Vec::new();
+        for (key, copy) in &self.copies {
+            let may_drop = copy.standing == Standing::Unreported && !self.running.contains_key(key);
+            if may_drop && self.is_superseded(*key, copy) {
+                superseded.push(*key);
+            }
+        }
+        for key in superseded {
             self.delete(key);
             self.needs_sync = true;
         }
     }
 
-    fn start_operations(&mut self) {
-        let unsealed = self.copies.values().filter(|copy| copy.shard.digest.is_empty());
+    /// Whether a single-node attempt has a newer copy. Only a sealed copy supersedes a sealed one.
+    fn is_superseded(&self, key: Key, copy: &LocalCopy) -> bool {
+        let (token, sequence, _) = key;
+        let of_attempt = self.copies.range(key..).take_while(|(other, _)| other.0 == token);
+        let mut newer = of_attempt.filter(|(other, _)| other.1 > sequence);
+        copy.shard.count == 1 && newer.any(|(_, newer)| !copy.is_sealed() || newer.is_sealed())
+    }
+
+    /// Seals one copy per attempt at a time, so that frequent saves are superseded before they cost a sync.
+    fn start_seals(&mut self) {
+        let (mut untried, mut retries) = (Vec::new(), Vec::new());
+        for copy in self.copies.values().filter(|copy| !copy.is_sealed()) {
+            match copy.retry {
+                None => untried.push(copy.shard.clone()),
+                Some(retry) if retry.is_due => retries.push(copy.shard.clone()),
+                Some(_) => {}
+            }
+        }
         // Slow retries must not starve a new version.
-        let untried = unsealed.clone().filter(|copy| copy.retry.is_none());
-        let due = untried.chain(unsealed.filter(|copy| copy.retry.is_some_and(|retry| retry.is_due)));
-        for shard in due.map(|copy| copy.shard.clone()).collect::<Vec<_>>() {
-            // One per attempt at a time, so that frequent saves are superseded before they cost a sync.
+        for shard in untried.into_iter().chain(retries) {
             let key = key_of(&shard);
-            if !self
-                .running
-                .iter()
-                .any(|(other, operation)| other.0 == key.0 && matches!(operation, Operation::Seal(_)))
-            {
+            if !self.is_seal_running(key.0) {
                 self.start(key, Operation::Seal(shard));
             }
         }
+    }
+
+    fn is_seal_running(&self, token: u64) -> bool {
+        self.running.iter().any(|(key, operation)| key.0 == token && matches!(operation, Operation::Seal(_)))
+    }
+
+    /// Verifies, captures and pulls what the leader has assigned. A shard that failed waits until the leader has heard.
+    fn start_assigned_operations(&mut self) {
         let assignments = std::mem::take(&mut self.assignments);
         for (key, assignment) in &assignments {
             if self.running.contains_key(key) || self.failures.contains_key(key) {
@@ -491,7 +559,7 @@ impl Core {
             }
             let pulls = self.running.values().filter(|operation| matches!(operation, Operation::Pull(_)));
             let operation = match (self.copies.get_mut(key), &assignment.shard) {
-                (Some(copy), _) if copy.audits != assignment.audits && !copy.shard.digest.is_empty() => {
+                (Some(copy), _) if copy.audits != assignment.audits && copy.is_sealed() => {
                     copy.audits = assignment.audits;
                     Operation::Verify(copy.shard.clone())
                 }

@@ -1,6 +1,16 @@
-//! Tells a cluster that was restored from a backup what ran on this node, from the records of its attempts.
+//! Tells the cluster what ran on this node, from the records of its attempts.
+//!
+//! A cluster that was restored from a backup knows nothing of later attempts, and would run their jobs again. It
+//! therefore asks each agent that registers for its *history*: every attempt that still has a record on the node.
+//! `statemachine::apply::restore` describes what it does with the answers.
+//!
+//! An attempt is *unsettled* while the agent's core has it as a part, and its state is then taken from there. The state
+//! of a *settled* attempt is rebuilt from the files that its shims left.
+//!
+//! The history also has the lease extensions that the node has heard of, since they tell a restored cluster how long an
+//! attempt on an unreachable node may live.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,7 +36,8 @@ const MAX_PAGE_RANKS: u32 = 4_096;
 /// The core's parts at the time of a registration, by token.
 pub type Unsettled = BTreeMap<u64, Part>;
 
-/// Clones share their state.
+/// The node's history. The event loop registers through [`Self::register`], and passes heartbeat acknowledgements to
+/// [`Self::record_extension`]. Clones share their state, so that those calls can continue in other tasks.
 #[derive(Clone)]
 pub(crate) struct History {
     attempts: Attempts,
@@ -73,7 +84,7 @@ impl History {
         });
     }
 
-    /// Registers, and reports the history if the cluster asks for it. Also returns the attempts that are still undecided.
+    /// Registers, and reports the history if the cluster asks for it. Also returns the undecided attempts.
     pub async fn register(
         &self,
         client: &Client,
@@ -86,21 +97,11 @@ impl History {
         let reported_epoch = self.reported_epoch.swap(0, Ordering::Relaxed);
         let is_repeat = reported_epoch != 0 && reported_epoch == request.after_epoch;
         let mut reply = reports::register(client, checkpoints, request.clone(), made).await?;
+        // The cluster has leases here that the request does not list. Their records may show how they ended.
         if !reply.unlisted.is_empty() {
-            let settled = move |history: &Self| {
-                let tokens = reply.unlisted.into_iter().filter(|token| !history.attempts.may_run(*token));
-                tokens.filter_map(|token| history.read(token, None).transpose()).collect::<io::Result<Vec<_>>>()
-            };
-            // Without all exits, processes that can't be killed may be left.
-            let has_ended = |part: &v1::PastPart| {
-                part.lease
-                    .as_ref()
-                    .zip(part.progress.as_ref())
-                    .is_some_and(|(lease, it)| it.exits.len() == lease.ranks as usize)
-            };
-            request
-                .finished
-                .extend(self.on_disk(settled).await?.into_iter().filter(has_ended).filter_map(|it| it.progress));
+            let unlisted = std::mem::take(&mut reply.unlisted);
+            let ended = self.on_disk(move |history| history.read_ended(unlisted)).await?;
+            request.finished.extend(ended.into_iter().filter_map(|part| part.progress));
             request.looked_up = true;
             reply = reports::register(client, checkpoints, request, made).await?;
         }
@@ -109,6 +110,21 @@ impl History {
         Ok((reply, undecided))
     }
 
+    /// Those of these attempts that are known to have ended. Blocks on the disk.
+    fn read_ended(&self, tokens: Vec<u64>) -> io::Result<Vec<v1::PastPart>> {
+        let mut ended = Vec::new();
+        for token in tokens {
+            if self.attempts.may_run(token) {
+                continue;
+            }
+            // Without all exits, processes that can't be killed may be left.
+            ended.extend(self.read(token, None)?.filter(has_all_exits));
+        }
+        Ok(ended)
+    }
+
+    /// Sends the history page by page, and returns the attempts that the cluster has not decided about.
+    /// `is_repeat`: this cluster already has the settled attempts.
     async fn report(
         &self,
         client: &Client,
@@ -116,39 +132,45 @@ impl History {
         unsettled: Unsettled,
         is_repeat: bool,
     ) -> Result<Vec<u64>, Error> {
-        let mut tokens = match is_repeat {
-            true => unsettled.keys().copied().collect(),
-            false => self.on_disk(|history| history.attempts.tokens()).await?,
-        }
-        .into_iter();
+        let tokens: Vec<u64> = if is_repeat {
+            unsettled.keys().copied().collect()
+        } else {
+            self.on_disk(|history| history.attempts.tokens()).await?
+        };
+        let mut unread = VecDeque::from(tokens);
         let unsettled = Arc::new(unsettled);
         loop {
             let unsettled = unsettled.clone();
-            let mut page = v1::ReportHistoryRequest { node_id: to.node_id, epoch: to.epoch, ..Default::default() };
-            let fill = move |history: &Self| {
-                let ranks =
-                    |parts: &[v1::PastPart]| parts.iter().flat_map(|it| &it.lease).map(|it| it.ranks).sum::<u32>();
-                while page.parts.len() < MAX_PAGE_PARTS
-                    && ranks(&page.parts) < MAX_PAGE_RANKS
-                    && let Some(token) = tokens.next()
-                {
-                    page.parts.extend(history.read(token, unsettled.get(&token))?);
-                }
-                page.is_last = tokens.len() == 0;
-                if page.is_last {
-                    page.lease_extensions = history.extensions.all();
-                }
-                Ok((page, tokens))
-            };
-            (page, tokens) = self.on_disk(fill).await?;
+            let read_page = move |history: &Self| history.read_page(unread, &unsettled);
+            let (page, rest) = self.on_disk(read_page).await?;
+            unread = rest;
+            let page = v1::ReportHistoryRequest { node_id: to.node_id, epoch: to.epoch, ..page };
             let undecided = client.report_history(page).await?.undecided;
-            if tokens.len() == 0 {
+            if unread.is_empty() {
                 self.reported_epoch.store(to.epoch, Ordering::Relaxed);
                 return Ok(undecided);
             }
         }
     }
 
+    /// Reads attempts until a page is full, and returns it with the tokens that remain. Blocks on the disk.
+    fn read_page(
+        &self,
+        mut unread: VecDeque<u64>,
+        unsettled: &Unsettled,
+    ) -> io::Result<(v1::ReportHistoryRequest, VecDeque<u64>)> {
+        let mut parts = Vec::new();
+        while !is_page_full(&parts)
+            && let Some(token) = unread.pop_front()
+        {
+            parts.extend(self.read(token, unsettled.get(&token))?);
+        }
+        let is_last = unread.is_empty();
+        let lease_extensions = if is_last { self.extensions.all() } else { Vec::new() };
+        Ok((v1::ReportHistoryRequest { parts, is_last, lease_extensions, ..Default::default() }, unread))
+    }
+
+    /// Runs a file operation where it can't block the agent's other tasks.
     async fn on_disk<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
@@ -158,7 +180,7 @@ impl History {
         result.map_err(|error| Error::Unknown(format!("failed to access the node's history: {error}")))
     }
 
-    /// `None` if the attempt has no record.
+    /// Describes one attempt; `None` if it has no record. `unsettled` is its part in the core, if it has one.
     fn read(&self, token: u64, unsettled: Option<&Part>) -> io::Result<Option<v1::PastPart>> {
         let Some(AttemptRecord { live, grant, ttl_ms, .. }) = if_intact(self.attempts.read_record(token))? else {
             return Ok(None);
@@ -176,36 +198,50 @@ impl History {
             Some(part) => (part.clone(), boot_ms()),
             None => (self.settled(&lease)?, wall_ms()),
         };
-        let newest = CheckpointLog::in_dir(&self.attempts.dir(token)).newest().unwrap_or_default();
-        // Checkpoint versions are reported with the node's copies.
-        let newest = newest.filter(|(it, response)| {
-            it.snapshot.is_none() || matches!(response, Some(Response::Unmanaged | Response::Replicated))
-        });
-        let (checkpoint, checkpoint_step) = newest.map(|(it, _)| (it.path, it.step)).unwrap_or_default();
-        let (progress, is_running) =
-            (Some(Finished::from_part(&part, now).to_proto(token, now)), part.is_alive() && part.has_started());
+        let (checkpoint, checkpoint_step) = self.unmanaged_checkpoint(token).unwrap_or_default();
+        let progress = Some(Finished::from_part(&part, now).to_proto(token, now));
+        let is_running = part.is_alive() && part.has_started();
         Ok(Some(v1::PastPart { lease: Some(lease), progress, is_running, checkpoint, checkpoint_step }))
     }
 
-    /// Its times are wall times, since it may have run in an earlier boot.
+    /// The path and step of the attempt's newest checkpoint, unless it is a checkpoint version. Those are reported with
+    /// the node's copies.
+    fn unmanaged_checkpoint(&self, token: u64) -> Option<(String, u64)> {
+        let (checkpoint, response) = CheckpointLog::in_dir(&self.attempts.dir(token)).newest().unwrap_or_default()?;
+        let is_unmanaged =
+            checkpoint.snapshot.is_none() || matches!(response, Some(Response::Unmanaged | Response::Replicated));
+        is_unmanaged.then_some((checkpoint.path, checkpoint.step))
+    }
+
+    /// Rebuilds a settled attempt's part from its exit records. Its times are wall times, since it may have run in an
+    /// earlier boot.
     fn settled(&self, lease: &v1::DesiredLease) -> io::Result<Part> {
         let mut part = Part::new(lease, RankState::Vanished);
         part.inspection = self.attempts.inspection(lease.token);
         for (number, rank) in (lease.first_rank..).zip(&mut part.ranks) {
-            if let Some(mut ended) =
-                if_intact(ExitRecord::read(&self.attempts.rank_dir(lease.token, number)))?.flatten()
-            {
-                if let Outcome::Exited { at, .. } = &mut ended.outcome {
-                    *at = ended.wall_ms;
-                }
-                *rank = RankState::Ended(ended.outcome);
+            let rank_dir = self.attempts.rank_dir(lease.token, number);
+            let Some(mut ended) = if_intact(ExitRecord::read(&rank_dir))?.flatten() else { continue };
+            if let Outcome::Exited { at, .. } = &mut ended.outcome {
+                *at = ended.wall_ms;
             }
+            *rank = RankState::Ended(ended.outcome);
         }
         part.date_start(part.ranks.iter().filter_map(RankState::started_at).max().unwrap_or(0));
         Ok(part)
     }
 }
 
+fn has_all_exits(part: &v1::PastPart) -> bool {
+    let (Some(lease), Some(progress)) = (&part.lease, &part.progress) else { return false };
+    progress.exits.len() == lease.ranks as usize
+}
+
+fn is_page_full(parts: &[v1::PastPart]) -> bool {
+    let ranks: u32 = parts.iter().flat_map(|part| &part.lease).map(|lease| lease.ranks).sum();
+    parts.len() >= MAX_PAGE_PARTS || ranks >= MAX_PAGE_RANKS
+}
+
+/// Treats a record that is gone or damaged as absent, since reading it again would not help.
 fn if_intact<T>(read: io::Result<T>) -> io::Result<Option<T>> {
     match read {
         Err(error) if is_gone(&error) || is_damaged(&error) => Ok(None),

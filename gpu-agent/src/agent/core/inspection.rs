@@ -1,5 +1,7 @@
-//! Collects evidence of infrastructure faults for one part. If the attempt fails, the part's release waits for fresh
-//! probes and carries the finding; the state machine decides what it excuses. Pure.
+//! Collects evidence of infrastructure faults for one part, without I/O or clocks.
+//!
+//! A rank's crash looks the same whether the job has a bug or its GPU, disk or network failed. So if an attempt fails,
+//! each part's release waits for fresh probes and carries their *finding*. The state machine decides what that excuses.
 
 use proto::v1::{DesiredLease, Finding};
 
@@ -12,6 +14,7 @@ const WATCH_INTERVAL_MS: u64 = 2_000;
 const UNUSED_PORT: u32 = 65_535;
 const FAILED: &str = "FAILED";
 
+/// A check for the agent to run. Its result returns through [`Inspection::record_probe`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Probe {
     /// Does the node of rank 0 still answer?
@@ -20,6 +23,14 @@ pub enum Probe {
     Node,
 }
 
+/// The evidence about one part. The core passes on what it learns through [`Self::update`] and [`Self::observe`], and
+/// calls [`Self::advance`] at each step. An inspection has three stages:
+///
+/// 1. While the attempt runs, it remembers a recent condition, which may be gone by the time the job crashes.
+/// 2. When the attempt fails, it probes the node of rank 0.
+/// 3. When no rank is left, it probes this node. The release waits while [`Self::is_pending`], up to a timeout.
+///
+/// Only the best finding is kept: the first in the order of [`Finding`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inspection {
     /// Whether the leader takes findings into account; `None` until a restarted agent has heard from it.
@@ -28,8 +39,10 @@ pub struct Inspection {
     is_adopted: bool,
     /// The attempt has failed, here or on another node.
     has_failed: bool,
+    /// The host and port of rank 0, if it is on another node.
     peer: Option<(String, u32)>,
     is_peer_probed: bool,
+    /// The earliest time of the next probe by [`Self::watch_peer`].
     next_watch: u64,
     pending_probes: u8,
     /// Set once no rank is left and the node is probed.
@@ -55,6 +68,7 @@ impl Inspection {
         self.peer.clone()
     }
 
+    /// Takes the leader's latest description of the lease.
     pub fn update(&mut self, lease: &DesiredLease) {
         self.is_enabled = Some(lease.inspect);
         self.is_adopted &= self.is_pending();
@@ -79,26 +93,37 @@ impl Inspection {
 
     /// Returns the probes to start. The peer is probed at once, since a partition may heal during the grace period.
     pub fn advance(&mut self, has_failed: bool, is_alive: bool, now: u64) -> Vec<Probe> {
-        let mut probes = Vec::new();
         if !self.has_failed {
             self.finding.take_if(|(_, seen)| now.saturating_sub(*seen) > CONDITION_TTL_MS);
         }
         self.has_failed |= has_failed;
         self.is_adopted |= is_alive && self.is_enabled.is_none();
-        if !(self.has_failed && (self.is_adopted || self.is_enabled == Some(true))) {
-            return probes;
+        let may_probe = self.is_adopted || self.is_enabled == Some(true);
+        if !self.has_failed || !may_probe {
+            return Vec::new();
         }
-        if !std::mem::replace(&mut self.is_peer_probed, true) {
-            probes.extend(self.peer.clone().map(|(host, port)| Probe::Peer { host, port }));
+        let probes = self.start_probes(is_alive, now);
+        // A probe that hangs must not hold the part's resources forever.
+        if self.deadline.is_some_and(|deadline| now >= deadline) {
+            self.pending_probes = 0;
+        }
+        probes
+    }
+
+    /// The probes that are due after a failure. Each starts only once.
+    fn start_probes(&mut self, is_alive: bool, now: u64) -> Vec<Probe> {
+        let mut probes = Vec::new();
+        if !self.is_peer_probed {
+            self.is_peer_probed = true;
+            if let Some((host, port)) = self.peer.clone() {
+                probes.push(Probe::Peer { host, port });
+            }
         }
         if !is_alive && self.deadline.is_none() {
             self.deadline = Some(now + PROBE_TIMEOUT_MS);
             probes.push(Probe::Node);
         }
         self.pending_probes += probes.len() as u8;
-        if self.deadline.is_some_and(|deadline| now >= deadline) {
-            self.pending_probes = 0;
-        }
         probes
     }
 
@@ -108,17 +133,23 @@ impl Inspection {
         (is_needed && !self.is_pending()).then_some(self.next_watch)
     }
 
-    /// Without the leader, the part would not hear of a crash on another node until the partition has healed.
+    /// Probes the node of rank 0 at intervals while the leader is unreachable. Without the leader, the part would not
+    /// hear of a crash on another node until the partition has healed.
     pub fn watch_peer(&mut self, now: u64) -> Option<Probe> {
-        self.watch_at().filter(|at| *at <= now)?;
-        (self.pending_probes, self.next_watch) = (1, now + WATCH_INTERVAL_MS);
+        if now < self.watch_at()? {
+            return None;
+        }
+        self.pending_probes = 1;
+        self.next_watch = now + WATCH_INTERVAL_MS;
         self.peer.clone().map(|(host, _)| Probe::Peer { host, port: UNUSED_PORT })
     }
 
+    /// Whether a probe's result is awaited.
     pub fn is_pending(&self) -> bool {
         self.pending_probes > 0
     }
 
+    /// The finding to report; `None` unless the attempt has failed.
     pub fn finding(&self) -> Option<Finding> {
         self.finding.filter(|_| self.has_failed).map(|(finding, _)| finding)
     }
