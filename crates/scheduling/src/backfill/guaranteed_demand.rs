@@ -1,6 +1,12 @@
 //! Predicts which GPUs stay unavailable to a job after their leases end, because other tenants use them within their
 //! guarantees and have more jobs pending, which go first. Neither planned starts nor estimates rely on those GPUs.
 //!
+//! For example, a gang waits for a node whose job ends in an hour. If that job's tenant is within its guarantee and has
+//! more jobs pending, the next of them gets the node, so the gang's start must be planned elsewhere.
+//!
+//! [`GuaranteedDemand`] adds up those pending jobs once per cycle. For each job that needs a start, it yields the
+//! [`CompetingTenants`], which the search asks whether a node can be taken without leaving them short.
+//!
 //! Short pending jobs are ignored, since they delay a start by only minutes. Without a planned start, a job with no
 //! time limit could take a node forever.
 //!
@@ -43,7 +49,8 @@ pub(crate) fn fits_guarantee(
     state.tenant_chain(tenant).any(|(id, above)| is_within_guarantee(above, &used(planned, id, above), shape))
 }
 
-/// The tenants with a guarantee that have jobs waiting.
+/// The tenants with a guarantee that have jobs waiting, and how much those jobs need. Call [`Self::follow`] before
+/// [`Self::rivals`], since the plan serves some of the jobs during the cycle.
 #[derive(Default)]
 pub(crate) struct GuaranteedDemand<'a> {
     /// For each tenant with pending jobs, the topmost tenant in its chain with a guarantee, which covers those below.
@@ -62,42 +69,32 @@ pub(crate) struct GuaranteedDemand<'a> {
 
 impl<'a> GuaranteedDemand<'a> {
     pub fn new(state: &'a State) -> Self {
-        let mut owed = Self::default();
+        let mut demand = Self::default();
         if !has_guarantees(state) {
-            return owed;
+            return demand;
         }
         let mut budgets = Budgets::default();
         for waiting in waiting_tenants(state) {
             let guaranteed = state.tenant_chain(waiting).filter(|(_, above)| !above.policy.guaranteed.is_empty());
             if let Some((id, tenant)) = guaranteed.last() {
-                owed.tenants.insert(id, tenant);
-                owed.add_work(state, &mut budgets, waiting, id);
+                demand.tenants.insert(id, tenant);
+                demand.add_work(state, &mut budgets, waiting, id);
             }
         }
-        let above = |(id, _): (&TenantId, &Tenant)| {
-            let (above, _) = state.tenant_chain(*id).find(|(above, _)| owed.tenants.contains_key(above))?;
-            Some((*id, above))
-        };
-        owed.above = state.tenants.iter().filter_map(above).collect();
-        owed
+        for (id, _) in state.tenants.iter() {
+            let covering = state.tenant_chain(*id).find(|(above, _)| demand.tenants.contains_key(above));
+            if let Some((above, _)) = covering {
+                demand.above.insert(*id, above);
+            }
+        }
+        demand
     }
 
     /// Adds the pending jobs of tenant `waiting` to the demand of tenant `guaranteed`.
     fn add_work(&mut self, state: &State, budgets: &mut Budgets, waiting: TenantId, guaranteed: TenantId) {
-        let all = state.index.queue.range(QueueKey::first_of(waiting)..).map(|(key, ())| key);
-        let mut jobs: Vec<JobId> =
-            all.take_while(|key| key.tenant == waiting).take(MAX_JOBS_SCANNED + 1).map(|key| key.task.job).collect();
+        let mut jobs = first_pending_jobs(state, waiting, MAX_JOBS_SCANNED + 1);
         let has_more = jobs.len() > MAX_JOBS_SCANNED;
-        // A job that its budget or its user's limit blocks cannot take the GPUs that others free.
-        let mut by_user = GrantedByUser::default();
-        let mut is_affordable = |job: &Job| {
-            let gpu_milli = job.spec.shape.gpu_milli().into();
-            budgets.shortfall(state, job, gpu_milli).is_none() && by_user.hit(state, job, gpu_milli).is_none()
-        };
-        jobs.retain(|id| {
-            state.claims.contains(&state.front_task(*id))
-                || state.jobs.get(id).is_some_and(|job| is_affordable(&job.value))
-        });
+        remove_blocked_jobs(state, budgets, &mut jobs);
         let (mut work, mut wants) = if has_more && !jobs.is_empty() { (UNBOUNDED_GPU_MS, u32::MAX) } else { (0, 0) };
         for id in jobs {
             let Some(job) = state.jobs.get(&id).map(|job| &job.value) else { continue };
@@ -142,6 +139,7 @@ impl<'a> GuaranteedDemand<'a> {
         others.filter(|(id, other, used)| self.lasts(*id, other, used)).collect()
     }
 
+    /// Whether the tenant's pending jobs keep what it uses of its guarantee busy for over `MIN_DEMAND_DURATION_MS`.
     fn lasts(&self, id: TenantId, tenant: &Tenant, used: &Amounts) -> bool {
         let guaranteed = tenant.policy.guarantees_milli();
         let due: u64 = guaranteed.map(|(gpu_type, most)| u64::from(used.milli_of(gpu_type).min(most))).sum();
@@ -174,6 +172,25 @@ impl<'a> GuaranteedDemand<'a> {
     }
 }
 
+/// The jobs of the tenant's first `limit` entries in the queue.
+fn first_pending_jobs(state: &State, tenant: TenantId, limit: usize) -> Vec<JobId> {
+    let keys = state.index.queue.range(QueueKey::first_of(tenant)..).map(|(key, ())| key);
+    keys.take_while(|key| key.tenant == tenant).take(limit).map(|key| key.task.job).collect()
+}
+
+/// A job that its budget or its user's limit blocks cannot take the GPUs that others free, unless it has a claim.
+fn remove_blocked_jobs(state: &State, budgets: &mut Budgets, jobs: &mut Vec<JobId>) {
+    let mut by_user = GrantedByUser::default();
+    jobs.retain(|id| {
+        if state.claims.contains(&state.front_task(*id)) {
+            return true;
+        }
+        let Some(job) = state.jobs.get(id).map(|job| &job.value) else { return false };
+        let gpu_milli = job.spec.shape.gpu_milli().into();
+        budgets.shortfall(state, job, gpu_milli).is_none() && by_user.hit(state, job, gpu_milli).is_none()
+    });
+}
+
 /// One task's GPU time in ms. A long task counts as endless, since it can't be spread over more GPUs.
 fn gpu_ms(job: &Job) -> u128 {
     let length_ms = job.spec.length_ms().filter(|length| *length <= MIN_DEMAND_DURATION_MS).unwrap_or(ENDLESS_MS);
@@ -184,12 +201,22 @@ fn gpu_ms(job: &Job) -> u128 {
 #[derive(Clone, Copy)]
 struct GuaranteeUse {
     gpus: u32,
+    /// The part of `gpus` that its guarantee covered before the job displaced any.
     due: u32,
     /// The GPUs that its pending jobs request.
     wants: u32,
 }
 
-/// The tenants whose guaranteed jobs go before a given job, and the GPUs that it leaves them.
+impl GuaranteeUse {
+    /// The GPUs that the tenant needs elsewhere if it can't reuse `lost` of its own.
+    fn shortfall(&self, lost: u32) -> u32 {
+        let kept = self.gpus.saturating_sub(lost);
+        self.due.saturating_sub(kept).min(self.wants)
+    }
+}
+
+/// The tenants whose guaranteed jobs go before a given job, and the GPUs that it leaves them. For each part of
+/// the job, the search tries nodes with [`Self::beside`], and commits its choice with [`Self::take`].
 #[derive(Clone)]
 pub(crate) struct CompetingTenants<'o> {
     above: &'o BTreeMap<TenantId, TenantId>,
@@ -224,13 +251,13 @@ impl CompetingTenants<'_> {
             }
         }
         let free = self.free.get(&gpu_type).copied().unwrap_or(0).saturating_sub(now).saturating_add(then);
-        let of_type = self.uses.iter().filter(|((_, other), _)| *other == gpu_type);
-        let lacks = of_type.map(|((tenant, _), uses)| {
-            let lost = lost.get(tenant).copied().unwrap_or(0);
-            uses.due.saturating_sub(uses.gpus.saturating_sub(lost)).min(uses.wants)
-        });
-        let lacks = lacks.fold(0, u32::saturating_add);
-        (lacks <= free).then_some(DisplacedGpus { gpu_type, lost, free })
+        let mut shortfall: u32 = 0;
+        for ((tenant, of_type), uses) in &self.uses {
+            if *of_type == gpu_type {
+                shortfall = shortfall.saturating_add(uses.shortfall(lost.get(tenant).copied().unwrap_or(0)));
+            }
+        }
+        (shortfall <= free).then_some(DisplacedGpus { gpu_type, lost, free })
     }
 
     /// Commits one part, before the search for the job's next one.

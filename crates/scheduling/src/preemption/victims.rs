@@ -1,6 +1,10 @@
 //! Chooses the running jobs to preempt for a pending task, minimizing lost work. `statemachine::jobs::preemption`
 //! defines which jobs are eligible.
 //!
+//! The planner collects the [`PreemptibleLeases`] once per cycle, and calls [`choose_victims`] for a task that finds no
+//! room. That runs one [`VictimSearch`] for each GPU type that the task accepts, and keeps the cheapest result. Work is
+//! counted in `steps`, not in time, so that the same state gives the same plan.
+//!
 //! A single-node task that is blocked only by its own tenant's limit preempts other jobs of that tenant.
 //!
 //! A guarantee first reclaims what other tenants use beyond theirs. Only if that is not enough does it preempt a
@@ -127,6 +131,7 @@ impl PreemptibleLeases {
         })
     }
 
+    /// The GPUs that the node would have free if all preemptible leases ended.
     fn most_gpus(&self, state: &State, node: NodeId, task: TaskKey) -> u128 {
         let free = self.drained(state, node, task).as_ref().map_or(0, |alloc| alloc.free_gpus);
         let leases = self.by_node.get(&node).into_iter().flatten().filter_map(|token| state.leases.get(token));
@@ -150,6 +155,9 @@ pub(crate) struct EarlierDecisions<'a> {
 }
 
 /// The search for one task, with GPUs of one type.
+///
+/// Nodes are searched for leases that the task may preempt one by one. Together, those may still take a tenant below
+/// its guarantee. The search then spares the victim that crosses the line and starts over, up to `MAX_TRIES` times.
 struct VictimSearch<'a, 'b> {
     nodes: &'a PlanNodes<'b>,
     preemptible: &'a PreemptibleLeases,
@@ -165,6 +173,7 @@ struct VictimSearch<'a, 'b> {
     headroom: Headroom<'a>,
     /// Leases excluded from the search, in addition to the protected ones.
     spared: BTreeSet<Token>,
+    /// The cost of each lease that `eligible_on` has returned.
     cost: BTreeMap<Token, Cost>,
 }
 
@@ -194,8 +203,9 @@ pub(crate) fn choose_victims(
     for gpu_type in types_of(&cache.fleet, shape) {
         let asks = asks(state, shape, gpu_type);
         let Some(mut rights) = PreemptionRights::new(state, task, &asks, before.coming) else { continue };
-        before.victims.iter().for_each(|token| rights.count(*token));
-        let (spared, cost) = (BTreeSet::new(), BTreeMap::new());
+        for token in before.victims {
+            rights.count(*token);
+        }
         let leaving = before.victims.iter().copied();
         let headroom = Headroom::new(state, task, before.coming, leaving);
         let until_ms = nodes.room_until(spec);
@@ -210,8 +220,8 @@ pub(crate) fn choose_victims(
             until_ms,
             rights,
             headroom,
-            spared,
-            cost,
+            spared: BTreeSet::new(),
+            cost: BTreeMap::new(),
         };
         let Some((cost, preempt)) = search.run(cache, steps) else { continue };
         // On a tie, keep the type that the job prefers.
@@ -248,6 +258,7 @@ pub(crate) fn asks(state: &State, shape: &Shape, gpu_type: Option<GpuTypeId>) ->
 }
 
 impl VictimSearch<'_, '_> {
+    /// Tries other tenants' surplus first, and reaches further only if that is not enough.
     fn run(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
         let found = self.search_with_reach(Reach::Surplus, cache, steps);
         if found.is_some() || !self.rights.takes_borrowed() {
@@ -261,6 +272,7 @@ impl VictimSearch<'_, '_> {
         self.search_with_reach(Reach::Borrowed, cache, steps)
     }
 
+    /// The cheapest victims within this reach that may be preempted together.
     fn search_with_reach(&mut self, reach: Reach, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
         self.rights.set_reach(reach);
         self.spared.clear();
@@ -299,7 +311,7 @@ impl VictimSearch<'_, '_> {
         best.map(|found| (vec![found.node], found.victims))
     }
 
-    /// Takes nodes one by one, each with the least added loss, and then spares needless victims.
+    /// Finds the domain in which the gang's victims are cheapest.
     fn gang(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Vec<NodeId>, Vec<Token>)> {
         let state = self.nodes.state;
         let nodes = self.nodes(&mut cache.fleet, steps);
@@ -322,6 +334,7 @@ impl VictimSearch<'_, '_> {
         victims.iter().fold(Cost::default(), |sum, token| sum.plus(self.cost[token]))
     }
 
+    /// Takes nodes one by one from `left`, each with the least added loss: a victim may free several nodes.
     fn gang_among(
         &self,
         cache: &mut Cache,
@@ -341,6 +354,18 @@ impl VictimSearch<'_, '_> {
             victims.extend(found.victims);
         }
         nodes.sort_by_cached_key(|id| rank_order_key(self.nodes.state, *id));
+        let victims = self.spare_needless(cache, &nodes, victims, steps);
+        Some((nodes, victims))
+    }
+
+    /// Spares each victim without which the gang still fits, the costliest first.
+    fn spare_needless(
+        &self,
+        cache: &mut Cache,
+        nodes: &[NodeId],
+        victims: BTreeSet<Token>,
+        steps: &mut u64,
+    ) -> Vec<Token> {
         let mut kept: Vec<Token> = victims.into_iter().collect();
         kept.sort_by_key(|token| std::cmp::Reverse((self.cost[token], *token)));
         for token in kept.clone() {
@@ -350,7 +375,7 @@ impl VictimSearch<'_, '_> {
                 kept = others;
             }
         }
-        Some((nodes, kept))
+        kept
     }
 
     /// Nodes in service that the task may use and that could have its GPUs.
@@ -392,15 +417,18 @@ impl VictimSearch<'_, '_> {
             return None;
         }
         let mut examined = 0;
-        let mut best = self.greedy(cache, node, &eligible, &mut examined);
-        let mut cost = self.cost_of(&best);
-        let mut walk = BranchAndBound { eligible: &eligible, costs: &costs, chosen: Vec::new(), examined };
-        if cost > bound {
-            (cost, best) = (bound, Vec::new());
-        }
-        self.walk(cache, node, &mut walk, 0, Cost::default(), (&mut cost, &mut best));
+        let greedy = self.greedy(cache, node, &eligible, &mut examined);
+        let greedy_cost = self.cost_of(&greedy);
+        // The exact search only has to beat the greedy set, or the bound if that is lower.
+        let (best, best_cost) = if greedy_cost > bound { (Vec::new(), bound) } else { (greedy, greedy_cost) };
+        let mut walk =
+            BranchAndBound { eligible: &eligible, costs: &costs, chosen: Vec::new(), best, best_cost, examined };
+        self.walk(cache, node, &mut walk, 0, Cost::default());
         *steps += u64::from(walk.examined);
-        (!best.is_empty() && cost < bound).then_some(VictimSet { node, victims: best, cost })
+        if walk.best.is_empty() || walk.best_cost >= bound {
+            return None;
+        }
+        Some(VictimSet { node, victims: walk.best, cost: walk.best_cost })
     }
 
     /// Whether the node would have enough healthy GPUs of the type if every preemptible lease ended.
@@ -451,29 +479,21 @@ impl VictimSearch<'_, '_> {
         chosen
     }
 
-    /// Branch and bound over the candidates from `at` on, the cheapest first.
-    fn walk(
-        &self,
-        cache: &mut Cache,
-        node: NodeId,
-        walk: &mut BranchAndBound<'_>,
-        at: usize,
-        cost: Cost,
-        best: (&mut Cost, &mut Vec<Token>),
-    ) {
+    /// Tries each way to extend `walk.chosen`, which costs `cost`, by the candidates from `at` on, the cheapest first.
+    fn walk(&self, cache: &mut Cache, node: NodeId, walk: &mut BranchAndBound<'_>, at: usize, cost: Cost) {
         for next in at..walk.eligible.len() {
             let more = cost.plus(walk.costs[next]);
             // Candidates are sorted by cost, so no later one can do better.
-            if more >= *best.0 || walk.examined >= MAX_VICTIM_SETS {
+            if more >= walk.best_cost || walk.examined >= MAX_VICTIM_SETS {
                 return;
             }
             walk.examined += 1;
             walk.chosen.push(walk.eligible[next]);
             if self.fits(cache, node, &walk.chosen) {
-                *best.0 = more;
-                *best.1 = walk.chosen.clone();
+                walk.best_cost = more;
+                walk.best.clone_from(&walk.chosen);
             } else {
-                self.walk(cache, node, walk, next + 1, more, (&mut *best.0, &mut *best.1));
+                self.walk(cache, node, walk, next + 1, more);
             }
             walk.chosen.pop();
         }
@@ -528,18 +548,18 @@ impl VictimSearch<'_, '_> {
         })
     }
 
+    /// Chooses the task's parts. `None` if the victims are too many, or it would exceed a limit or start too late.
     fn build_result(&self, cache: &mut Cache, (nodes, victims): (Vec<NodeId>, Vec<Token>)) -> Option<(Cost, Preempt)> {
         if victims.len() > MAX_VICTIMS {
             return None;
         }
-        let part = |id: &NodeId| -> Option<PlacementPart> {
-            let node = &self.nodes.state.nodes.get(id)?.value;
-            let alloc = self.room(*id, &victims)?;
-            self.nodes.part(&mut cache.choices, (*id, node, &alloc), self.shape, self.gpu_type)
-        };
-        let parts: Option<Vec<PlacementPart>> = nodes.iter().map(part).collect();
+        let mut parts: Vec<PlacementPart> = Vec::new();
+        for id in nodes {
+            let node = &self.nodes.state.nodes.get(&id)?.value;
+            let alloc = self.room(id, &victims)?;
+            parts.push(self.nodes.part(&mut cache.choices, (id, node, &alloc), self.shape, self.gpu_type)?);
+        }
         let cost = self.cost_of(&victims);
-        let parts = parts?;
         let amounts = self.nodes.state.amounts_of(parts.iter().map(PlacementPart::takes));
         if self.headroom.hit(&amounts, &victims).is_some() {
             return None;
@@ -549,10 +569,19 @@ impl VictimSearch<'_, '_> {
     }
 }
 
+/// The state of the exact search for the cheapest victims on one node.
 struct BranchAndBound<'a> {
+    /// The candidates, the cheapest first.
     eligible: &'a [Token],
+    /// The cost of each candidate.
     costs: &'a [Cost],
+    /// The set that is being extended.
     chosen: Vec<Token>,
+    /// The cheapest set so far that makes room; empty = none is within the bound.
+    best: Vec<Token>,
+    /// The cost that a set must beat.
+    best_cost: Cost,
+    /// The number of sets tried, which `MAX_VICTIM_SETS` limits.
     examined: u32,
 }
 
