@@ -1,7 +1,7 @@
 //! Thousands of nodes for a cluster of tests, without their agents: this program registers them, sends their heartbeats,
 //! and says that their jobs have started. Nothing runs, and no job ends. It also submits the jobs.
 //!
-//! `scene NodeS USED WAITING`, with `ARES_SERVER` and `ARES_JOIN_TOKEN` of an open cluster. It prints `ready`, and goes on
+//! `scene MACHINES USED WAITING`, with `ARES_SERVER` and `ARES_JOIN_TOKEN` of an open cluster. It prints `ready`, and goes on
 //! until it is killed. Nodes have 8 GPUs and stand in racks of 32. A job runs for each of the first USED ones. These have
 //! H100s, which their jobs fill and for which WAITING more wait; but each eighth rack has A100s and small jobs. All other
 //! nodes have A100s, too. `gpu-00005` and each 250th behind it has a sick GPU, and the last node is silent.

@@ -13,8 +13,8 @@ pub fn dir(attempt_dir: &Path) -> PathBuf {
     attempt_dir.join("work").join(DIR)
 }
 
-/// Holds the lock under which a step takes its resource locks and its number. It keeps two steps from deadlocking on partial
-/// locks.
+/// Holds the lock under which a step takes its resource locks and its number. Without it, two steps could each get
+/// some of their resources, and deadlock.
 pub struct StepCounter {
     path: PathBuf,
     _lock: File,

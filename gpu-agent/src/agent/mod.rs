@@ -91,7 +91,7 @@ pub struct Options {
     pub shim: Vec<OsString>,
     /// `None` = chosen by `hold`.
     pub containment: Option<Containment>,
-    /// The leader runs on this node: leases count only the time in which it is awake, here and in the shims.
+    /// The leader runs on this machine: leases count only the time in which it is awake, here and in the shims.
     pub awake: bool,
     /// `None` = the strongest containment that works here.
     pub hold: Option<ContainmentChoice>,

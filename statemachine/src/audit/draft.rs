@@ -240,7 +240,7 @@ fn selected(partition: &Partition) -> String {
     format!("{nodes}{limits}{access}{}", if *is_default { ", the default" } else { "" })
 }
 
-/// The user or the node for which a token stands.
+/// The user or the machine for which a token stands.
 fn holder(user: &str) -> &str {
     if user == ACCOUNTS { "the accounts of its machine" } else { user }
 }

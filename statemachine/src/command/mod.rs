@@ -877,7 +877,7 @@ pub struct Invite {
     pub lasts_ms: u64,
 }
 
-/// A node redeems an invitation by presenting its secret.
+/// A machine redeems an invitation by presenting its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accept {
     pub secret: [u8; 32],

@@ -320,7 +320,7 @@ pub struct Body {
     pub env: BTreeMap<String, String>,
     /// Working directory; empty = the job's work directory on the agent.
     pub cwd: String,
-    /// Inode of `cwd` on the node of the submission. Where no node has this directory, a rank starts in the
+    /// Inode of `cwd` on the machine of the submission. Where no node has this directory, a rank starts in the
     /// attempt's own one. 0 = no such check: if `cwd` can't be entered, the job does not start.
     #[serde(with = "Extension::<7>")]
     pub cwd_inode: u64,

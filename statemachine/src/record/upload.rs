@@ -1,4 +1,4 @@
-//! Uploads: archives of users' directories. The state lists their archives, whose bytes are stored beside the log.
+//! Uploads: copies of users' directories. The state lists their archives, whose bytes are stored beside the log.
 
 use serde::{Deserialize, Serialize};
 

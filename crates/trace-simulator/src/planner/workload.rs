@@ -7,7 +7,7 @@ use crate::resources::{Capacity, Free, Request};
 #[derive(Clone, Debug, Default)]
 pub struct Workload {
     pub nodes: Vec<Capacity>,
-    /// The distinct sets of nodes that jobs accept, as ascending indexes into `machines`.
+    /// The distinct sets of nodes that jobs accept, as ascending indexes into `nodes`.
     pub node_sets: Vec<Vec<u32>>,
     /// Guaranteed GPUs by user. A user with a guarantee is a tenant; all others share the default tenant.
     pub guarantees: Vec<u32>,

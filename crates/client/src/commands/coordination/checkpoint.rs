@@ -181,8 +181,8 @@ impl Drop for DeferredSignals {
     }
 }
 
-/// Has the agent version a path within the work directory. With `wait`, waits that long for it to become durable. A newer
-/// checkpoint of the attempt stands in for this one.
+/// Asks the agent for a checkpoint version of a path within the work directory. With `wait`, waits that long for it to
+/// become durable. A newer checkpoint of the attempt stands in for this one.
 fn request_version(
     log: &CheckpointLog,
     checkpoint: Checkpoint,
