@@ -1,6 +1,7 @@
 //! Reads a rank's process tree from /proc, to decide which process gets a signal when. No read blocks on a process that
 //! hangs in the kernel.
 
+use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::iter::successors;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::steps::process_name;
-use crate::sys::processes::{self, descendants};
+use crate::sys::processes::{self, Stat, descendants};
 
 const SHELLS: [&str; 12] =
     ["sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "yash", "fish", "busybox", "csh", "tcsh"];
@@ -44,7 +45,6 @@ pub struct Process {
     /// `None` if it is hidden, as for another user's process.
     executable: Option<PathBuf>,
     is_fork: bool,
-    is_stopped: bool,
     is_traced: bool,
     threads: i64,
 }
@@ -52,7 +52,7 @@ pub struct Process {
 impl Process {
     /// `None` = the process is gone, or is a zombie.
     pub fn read(pid: i32) -> Option<Self> {
-        let stat = processes::stat(pid).ok().filter(|stat| !matches!(stat.state, 'Z' | 'X'))?;
+        let stat = live_stat(pid)?;
         let executable = processes::executable(pid);
         Some(Self {
             pid,
@@ -69,7 +69,6 @@ impl Process {
             blocked: stat.blocked,
             executable,
             is_fork: processes::is_fork(&stat),
-            is_stopped: matches!(stat.state, 'T' | 't'),
             is_traced: processes::is_traced(pid),
             threads: stat.num_threads,
             name: stat.comm,
@@ -78,7 +77,7 @@ impl Process {
 
     /// Whether the process is alive. The start time guards against PID reuse.
     pub fn is_alive(&self) -> bool {
-        Self::read(self.pid).is_some_and(|now| now.started == self.started)
+        live_stat(self.pid).is_some_and(|now| now.starttime == self.started)
     }
 
     pub fn catches(&self, signal: Signal) -> bool {
@@ -87,7 +86,7 @@ impl Process {
 
     /// Whether it is alive and not stopped.
     pub fn is_running(&self) -> bool {
-        Self::read(self.pid).is_some_and(|now| now.started == self.started && !now.is_stopped)
+        live_stat(self.pid).is_some_and(|now| now.starttime == self.started && !matches!(now.state, 'T' | 't'))
     }
 
     /// Whether it is in its session's first group. If another group has a stopped process, a shell with job control
@@ -140,6 +139,14 @@ impl Process {
     }
 }
 
+fn live_stat(pid: i32) -> Option<Stat> {
+    processes::stat(pid).ok().filter(|stat| !matches!(stat.state, 'Z' | 'X'))
+}
+
+pub fn pids<'a>(processes: impl IntoIterator<Item = &'a Process>) -> HashSet<i32> {
+    processes.into_iter().map(|process| process.pid).collect()
+}
+
 /// Prefers the executable, because a directly executed script gives the process its own name. Falls back to the name,
 /// because another user's executable may be hidden.
 fn is_shell(executable: Option<&Path>, name: &str) -> bool {
@@ -155,7 +162,25 @@ fn bit(signal: Signal) -> u64 {
 
 /// A listing of processes. Parents come before their children.
 #[derive(Clone, Debug, Default)]
-pub struct ProcessTree(pub Vec<Process>);
+pub struct ProcessTree {
+    processes: Vec<Process>,
+    /// Positions in `processes`, by PID.
+    by_pid: HashMap<i32, usize>,
+    /// The same by the parent's PID.
+    by_parent: HashMap<i32, Vec<usize>>,
+}
+
+impl FromIterator<Process> for ProcessTree {
+    fn from_iter<I: IntoIterator<Item = Process>>(processes: I) -> Self {
+        let mut tree = Self::default();
+        for (position, process) in processes.into_iter().enumerate() {
+            tree.by_pid.insert(process.pid, position);
+            tree.by_parent.entry(process.parent).or_default().push(position);
+            tree.processes.push(process);
+        }
+        tree
+    }
+}
 
 impl ProcessTree {
     /// The descendants of the calling process.
@@ -164,19 +189,19 @@ impl ProcessTree {
     }
 
     pub fn below(ancestor: i32) -> Self {
-        Self(descendants(ancestor).into_iter().filter_map(Process::read).collect())
+        descendants(ancestor).into_iter().filter_map(Process::read).collect()
     }
 
     /// The processes of a rank or a step. `first` is the ID of its first process, its group and its session.
     pub fn of(first: i32) -> Self {
         let all = Self::here();
         let belongs = |it: &Process| it.pid == first || it.group == first || it.has_terminal && it.session == first;
-        Self(all.0.iter().filter(|it| belongs(it) || all.ancestors(it).any(belongs)).cloned().collect())
+        all.iter().filter(|it| belongs(it) || all.ancestors(it).any(belongs)).cloned().collect()
     }
 
     /// The same tree, in which only the processes that `counts` accepts have signal handlers.
     pub fn with_handlers(&self, counts: impl Fn(&Process) -> bool) -> Self {
-        Self(self.0.iter().map(|it| Process { caught: if counts(it) { it.caught } else { 0 }, ..it.clone() }).collect())
+        self.iter().map(|it| Process { caught: if counts(it) { it.caught } else { 0 }, ..it.clone() }).collect()
     }
 
     /// Processes outside this tree that daemonised and were adopted by this process. Step supervisors don't count.
@@ -186,13 +211,17 @@ impl ProcessTree {
         }
         let (all, own) = (Self::here(), fs::read_link(SELF_EXE).ok());
         let is_supervisor = |it: &Process| it.executable == own || process_name::is_supervisor(&it.name);
-        let adopted = all.0.iter().filter(|it| all.parent(it).is_none() && it.pid != first && !is_supervisor(it));
-        let is_other = |process: &&Process| self.0.iter().all(|known| known.pid != process.pid);
+        let adopted = all.iter().filter(|it| all.parent(it).is_none() && it.pid != first && !is_supervisor(it));
+        let is_other = |process: &&Process| self.get(process.pid).is_none();
         all.with_descendants(adopted.collect()).into_iter().filter(is_other).cloned().collect()
     }
 
+    pub fn iter(&self) -> std::slice::Iter<'_, Process> {
+        self.processes.iter()
+    }
+
     pub fn get(&self, pid: i32) -> Option<&Process> {
-        self.0.iter().find(|process| process.pid == pid)
+        self.by_pid.get(&pid).map(|position| &self.processes[*position])
     }
 
     pub fn is_below(&self, process: &Process, ancestor: &Process) -> bool {
@@ -213,11 +242,28 @@ impl ProcessTree {
         successors(self.parent(process), move |above| self.parent(above))
     }
 
+    /// The PIDs of all that have one of these processes below them.
+    pub fn pids_above<'a>(&self, processes: impl IntoIterator<Item = &'a Process>) -> HashSet<i32> {
+        let mut above = HashSet::new();
+        for process in processes {
+            above.extend(self.ancestors(process).map(|ancestor| ancestor.pid));
+        }
+        above
+    }
+
+    fn children(&self, pid: i32) -> impl Iterator<Item = &Process> {
+        self.by_parent.get(&pid).into_iter().flatten().map(move |position| &self.processes[*position])
+    }
+
+    pub fn descendants_of(&self, process: &Process) -> Vec<&Process> {
+        self.with_descendants(self.children(process.pid).collect())
+    }
+
     fn with_descendants<'a>(&'a self, mut found: Vec<&'a Process>) -> Vec<&'a Process> {
         let mut at = 0;
         while at < found.len() {
             let above = found[at].pid;
-            found.extend(self.0.iter().filter(|process| process.parent == above));
+            found.extend(self.children(above));
             at += 1;
         }
         found
@@ -226,13 +272,12 @@ impl ProcessTree {
     /// The savers' ancestors that only wait for a child, so that freezing them holds up nothing. A debugger also waits,
     /// but its child needs it. A process that ignores the signal is meant to continue.
     pub fn waiting_ancestors(&self, savers: &[Process], signal: Signal) -> Vec<Process> {
-        let is_traced = self.0.iter().any(|process| process.is_traced);
+        let is_traced = self.iter().any(|process| process.is_traced);
         let waits = |it: &&Process| it.is_shell || !is_traced && it.threads == 1 && it.waits_for_child();
-        let others = self
-            .0
-            .iter()
-            .filter(|it| !savers.contains(it) && it.ignored & bit(signal) == 0 && !self.is_under_job_control(it));
-        others.filter(|it| savers.iter().any(|saver| self.is_below(saver, it))).filter(waits).cloned().collect()
+        let (above, savers) = (self.pids_above(savers), pids(savers));
+        let ancestors = self.iter().filter(|it| above.contains(&it.pid) && !savers.contains(&it.pid));
+        let stoppable = ancestors.filter(|it| it.ignored & bit(signal) == 0 && !self.is_under_job_control(it));
+        stoppable.filter(waits).cloned().collect()
     }
 
     /// Whether this is DeepSpeed's node launcher. Its interpreter, handlers and startup time are those of a trainer,
@@ -242,7 +287,7 @@ impl ProcessTree {
     }
 
     pub fn has_library_worker(&self, process: &Process) -> bool {
-        self.0.iter().any(|child| child.parent == process.pid && self.is_library_worker(child))
+        self.children(process.pid).any(|child| self.is_library_worker(child))
     }
 
     /// Whether this belongs to a PyTorch DataLoader or a vLLM engine. It has nothing to save, and its program fails
@@ -260,8 +305,7 @@ impl ProcessTree {
     /// The descendants that `by` may be waiting for, except library workers. A shell runs no `trap` until its
     /// foreground commands exit. Readers of its output, as in `exec > >(tee log)`, outlive it and are excluded.
     pub fn awaited(&self, by: &Process) -> Vec<Process> {
-        let children =
-            self.0.iter().filter(|child| child.parent == by.pid && !(by.is_shell && child.is_background_job_of(by)));
+        let children = self.children(by.pid).filter(|child| !(by.is_shell && child.is_background_job_of(by)));
         let written = if by.is_shell { processes::written_pipes(by.pid) } else { Vec::new() };
         let reads_it =
             |child: &&Process| processes::stdin_pipe(child.pid).is_some_and(|input| written.contains(&input));
@@ -310,7 +354,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_process_tree_separates_savers_waiting_shells_and_data_loaders() {
-        let all = ProcessTree(vec![
+        let all = ProcessTree::from_iter([
             process(2, 1, "bash", &[Signal::SIGCHLD]),
             process(3, 2, "python3", &[TERM]),
             process(4, 2, "tee", &[]),
@@ -320,21 +364,21 @@ pub(super) mod tests {
             process(8, 2, "timeout", &[TERM]),
         ]);
         let savers: Vec<Process> =
-            all.0.iter().filter(|it| it.catches(TERM) && !all.is_library_worker(it)).cloned().collect();
+            all.iter().filter(|it| it.catches(TERM) && !all.is_library_worker(it)).cloned().collect();
         assert_eq!(numbers(&savers), [3, 7]);
         assert_eq!(numbers(&all.waiting_ancestors(&savers, TERM)), [2]);
-        assert_eq!(numbers(&all.awaited(&all.0[1])), [7]);
+        assert_eq!(numbers(&all.awaited(&all.processes[1])), [7]);
     }
 
     #[test]
     fn a_shell_waits_only_for_its_foreground_children() {
         let keyboard = bit(Signal::SIGINT) | bit(Signal::SIGQUIT);
-        let all = ProcessTree(vec![
+        let all = ProcessTree::from_iter([
             Process { ignored: bit(Signal::SIGQUIT), ..process(2, 1, "bash", &[TERM]) },
             process(3, 2, "python3", &[]),
             Process { ignored: keyboard, ..process(4, 2, "rclone", &[]) },
             process(5, 3, "nvcc", &[]),
         ]);
-        assert_eq!(numbers(&all.awaited(&all.0[0])), [3, 5]);
+        assert_eq!(numbers(&all.awaited(&all.processes[0])), [3, 5]);
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
-use crate::shim::process_tree::{Process, ProcessTree};
+use crate::shim::process_tree::{Process, ProcessTree, pids};
 
 /// How long each ancestor has to forward the signal.
 const FORWARD_WINDOW: Duration = Duration::from_secs(1);
@@ -28,7 +28,8 @@ impl Delivery {
         signal: Signal,
         max_delay: Duration,
     ) -> Self {
-        let depth = |target| tree.ancestors(target).filter(|ancestor| targets.contains(ancestor)).count() as u32;
+        let (target_pids, frozen) = (pids(targets), pids(frozen));
+        let depth = |target| tree.ancestors(target).filter(|it| target_pids.contains(&it.pid)).count() as u32;
         let window = FORWARD_WINDOW.min(max_delay / targets.iter().map(depth).fold(1, u32::max));
         let (held, outermost): (Vec<_>, Vec<_>) =
             targets.iter().partition(|it| !(window * depth(it)).is_zero() && it.can_be_paused());
@@ -43,7 +44,7 @@ impl Delivery {
         let mut schedule = Vec::new();
         for process in held {
             // su and sudo stop themselves when their child stops.
-            let stopped = tree.ancestors(process).filter(|it| !frozen.contains(it)).chain([process]);
+            let stopped = tree.ancestors(process).filter(|it| !frozen.contains(&it.pid)).chain([process]);
             schedule.extend(stopped.map(|it| (it.clone(), Instant::now() + window * depth(process))));
         }
         Self { paused: schedule, target_count: targets.len() }

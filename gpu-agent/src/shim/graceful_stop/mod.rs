@@ -19,7 +19,8 @@ mod roles;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, killpg};
@@ -28,8 +29,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::delivery::Delivery;
 use self::roles::Roles;
-use super::process_tree::{Process, ProcessTree};
-use crate::sys::processes::descendants;
+use super::process_tree::{Process, ProcessTree, pids};
+use crate::sys::processes::ProcessTable;
 
 /// Interval between calls of [`GracefulStop::advance`] or [`Delivery::advance`].
 pub const POLL_INTERVAL_MS: u64 = 50;
@@ -69,7 +70,7 @@ pub struct GracefulStop {
     waits: Vec<Wait>,
     last_quarter: Instant,
     /// Processes without a handler that have the signal.
-    terminated: Vec<i32>,
+    terminated: HashSet<i32>,
 }
 
 /// A saver that may be blocked on its children.
@@ -80,12 +81,12 @@ struct Wait {
     deadline: Instant,
 }
 
-impl Wait {
-    fn is_blocked(&self, tree: &ProcessTree) -> bool {
-        // A child that started after the signal is part of the save.
-        self.saver.is_shell
-            || self.saver.waits_for_child() && descendants(self.saver.pid).iter().all(|pid| tree.get(*pid).is_some())
-    }
+/// Keeps the waits whose savers are blocked. `tree`: the processes before the signal.
+fn retain_blocked(waits: &mut Vec<Wait>, tree: &ProcessTree) {
+    waits.retain(|wait| wait.saver.is_shell || wait.saver.waits_for_child());
+    // A child that started after the signal is part of the save. This scan comes second, so that it has those children.
+    let table = LazyCell::new(ProcessTable::now);
+    waits.retain(|wait| wait.saver.is_shell || table.below(wait.saver.pid).iter().all(|pid| tree.get(*pid).is_some()));
 }
 
 impl GracefulStop {
@@ -106,16 +107,17 @@ impl GracefulStop {
         if savers.is_empty() {
             terminate(daemons.iter(), signal);
             // This also reaches processes that started after the scan. The ID of an empty group may have been reused.
-            let has_group = tree.0.iter().any(|it| it.group == group);
+            let has_group = tree.iter().any(|it| it.group == group);
             let signal_group = |signal| has_group && killpg(first, signal).is_ok();
             signal_group(signal);
-            terminate(tree.0.iter().filter(|it| it.group != group || it.ends_with_terminal(signal)), signal);
+            terminate(tree.iter().filter(|it| it.group != group || it.ends_with_terminal(signal)), signal);
             signal_group(Signal::SIGCONT);
             return None;
         }
         let frozen = tree.waiting_ancestors(&savers, signal);
-        for process in tree.0.iter().filter(|it| !savers.contains(it)) {
-            process.send(if frozen.contains(process) { Signal::SIGSTOP } else { Signal::SIGCONT });
+        let (saver_pids, frozen_pids) = (pids(&savers), pids(&frozen));
+        for process in tree.iter().filter(|it| !saver_pids.contains(&it.pid)) {
+            process.send(if frozen_pids.contains(&process.pid) { Signal::SIGSTOP } else { Signal::SIGCONT });
         }
         let deadline = |launcher: Process| {
             let limit = if roles::only_launches(&tree, &launcher) { IDLE_LAUNCHER_GRACE } else { MAX_LAUNCHER_GRACE };
@@ -126,7 +128,7 @@ impl GracefulStop {
         let waits = savers.iter().filter(|_| scope == SignalScope::Auto);
         let waits = waits.map(|saver| wait_of(&tree, saver, last_quarter)).collect();
         let delivery = Delivery::begin(&tree, &savers, &frozen, signal, grace / 4);
-        let terminated = Vec::new();
+        let terminated = HashSet::new();
         Some(Self {
             signal,
             first: group,
@@ -163,8 +165,8 @@ impl GracefulStop {
         }
         let current = ProcessTree::of(self.first);
         let detached =
-            self.tree.0.iter().chain(&self.daemons).filter(|it| current.get(it.pid).is_none() && it.is_alive());
-        terminate(current.0.iter().chain(detached).filter(|it| !self.terminated.contains(&it.pid)), self.signal);
+            self.tree.iter().chain(&self.daemons).filter(|it| current.get(it.pid).is_none() && it.is_alive());
+        terminate(current.iter().chain(detached).filter(|it| !self.terminated.contains(&it.pid)), self.signal);
         false
     }
 
@@ -172,13 +174,10 @@ impl GracefulStop {
         self.savers.iter().chain(self.launchers.iter().map(|(launcher, _)| launcher))
     }
 
-    fn has_handler_below(&self, process: &Process) -> bool {
-        self.handlers().any(|handler| self.tree.is_below(handler, process))
-    }
-
     fn signal_due_launchers(&mut self) {
-        let now = Instant::now();
-        let is_due = |(launcher, deadline): &(Process, Instant)| now >= *deadline || !self.has_handler_below(launcher);
+        let (now, above_handlers) = (Instant::now(), self.tree.pids_above(self.handlers()));
+        let is_due =
+            |(launcher, deadline): &(Process, Instant)| now >= *deadline || !above_handlers.contains(&launcher.pid);
         let (due, later): (Vec<_>, Vec<_>) = self.launchers.iter().cloned().partition(is_due);
         self.launchers = later;
         for (launcher, _) in due {
@@ -193,16 +192,19 @@ impl GracefulStop {
     fn unblock_handlers(&mut self) {
         let now = Instant::now();
         let waits = std::mem::take(&mut self.waits);
-        let is_due = |wait: &Wait| now >= wait.deadline && !self.handlers().any(|it| wait.children.contains(it));
-        let (due, later): (Vec<Wait>, Vec<Wait>) = waits.into_iter().partition(is_due);
+        let (savers, handlers) = (pids(&self.savers), pids(self.handlers()));
+        let is_due = |wait: &Wait| now >= wait.deadline && !wait.children.iter().any(|it| handlers.contains(&it.pid));
+        let (mut due, later): (Vec<Wait>, Vec<Wait>) = waits.into_iter().partition(is_due);
         self.waits = later;
-        let blocked = due.iter().filter(|wait| self.savers.contains(&wait.saver) && wait.is_blocked(&self.tree));
+        due.retain(|wait| savers.contains(&wait.saver.pid));
+        retain_blocked(&mut due, &self.tree);
+        let above_handlers = self.tree.pids_above(self.handlers());
         let thawed = self.frozen.iter().filter(|frozen| {
-            !self.has_handler_below(frozen) && self.savers.iter().any(|saver| self.tree.is_below(frozen, saver))
+            !above_handlers.contains(&frozen.pid) && self.tree.ancestors(frozen).any(|it| savers.contains(&it.pid))
         });
-        let candidates: Vec<i32> = blocked.flat_map(|wait| &wait.children).chain(thawed).map(|it| it.pid).collect();
+        let candidates = pids(due.iter().flat_map(|wait| &wait.children).chain(thawed));
         let is_target = |it: &&Process| candidates.contains(&it.pid) && !self.terminated.contains(&it.pid);
-        let targets: Vec<&Process> = self.tree.0.iter().filter(is_target).collect();
+        let targets: Vec<&Process> = self.tree.iter().filter(is_target).collect();
         terminate(targets.iter().copied().filter(|it| it.is_alive()), self.signal);
         self.terminated.extend(targets.iter().map(|it| it.pid));
     }
@@ -235,7 +237,8 @@ pub fn warn(tree: &ProcessTree, first: Pid, signal: Signal, scope: SignalScope) 
     let automatic = || {
         // No process exits after a warning, so a launcher that may have work of its own can't wait for its turn.
         let Roles { savers, mut launchers } = Roles::of(tree, signal);
-        launchers.retain(|it| !roles::only_launches(tree, it) && !roles::would_duplicate(tree, it, &savers));
+        let saver_pids = pids(&savers);
+        launchers.retain(|it| !roles::only_launches(tree, it) && !roles::would_duplicate(tree, it, &saver_pids));
         savers.into_iter().chain(launchers)
     };
     let targets: Vec<Process> = match scope {
@@ -244,14 +247,14 @@ pub fn warn(tree: &ProcessTree, first: Pid, signal: Signal, scope: SignalScope) 
             first if first.catches(signal) || first.is_srun_that_forwards(signal) => vec![first.clone()],
             // Forward it on the script's behalf.
             first => {
-                let sruns = tree.0.iter().filter(|it| it.is_srun_that_forwards(signal)).cloned();
+                let sruns = tree.iter().filter(|it| it.is_srun_that_forwards(signal)).cloned();
                 let is_direct = |it: &Process| {
                     tree.is_below(it, first) && !tree.ancestors(it).any(|it| it.is_srun_that_forwards(signal))
                 };
                 automatic().chain(sruns).filter(is_direct).collect()
             }
         },
-        SignalScope::All => tree.0.iter().filter(|it| it.catches(signal)).cloned().collect(),
+        SignalScope::All => tree.iter().filter(|it| it.catches(signal)).cloned().collect(),
     };
     let max_delay = if scope == SignalScope::All { Duration::ZERO } else { Duration::MAX };
     (!targets.is_empty()).then(|| Delivery::begin(tree, &targets, &[], signal, max_delay))

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Delivery, POLL_INTERVAL_MS, SignalScope, warn};
 use crate::ipc::record;
-use crate::shim::process_tree::{Process, ProcessTree};
+use crate::shim::process_tree::{Process, ProcessTree, pids};
 use crate::shim::steps::process_name;
 use crate::sys::processes;
 
@@ -39,7 +39,8 @@ pub fn main(json: &OsString) -> io::Result<()> {
         let tree = ProcessTree::below(shim.number);
         let chosen = choose(&tree, shim.number, target, order.srun_step, signal);
         if target == Target::Handlers {
-            let tree = tree.with_handlers(|it| chosen.contains(&it));
+            let chosen = pids(chosen);
+            let tree = tree.with_handlers(|it| chosen.contains(&it.pid));
             deliveries.extend(warn(&tree, Pid::this(), signal, SignalScope::Auto));
         } else {
             chosen.iter().for_each(|process| process.send(signal));
@@ -60,7 +61,7 @@ pub fn main(json: &OsString) -> io::Result<()> {
 /// signal to tasks that have it.
 fn choose(tree: &ProcessTree, shim: i32, target: Target, srun_step: Option<u32>, signal: Signal) -> Vec<&Process> {
     let is_supervisor = |it: &Process| it.parent == shim && process_name::is_supervisor(&it.name);
-    let candidates = tree.0.iter().filter(|it| !is_supervisor(it) && (!it.is_srun() || signal == Signal::SIGKILL));
+    let candidates = tree.iter().filter(|it| !is_supervisor(it) && (!it.is_srun() || signal == Signal::SIGKILL));
     if target == Target::First {
         // The shim's other children are orphans that it has adopted since.
         return candidates.filter(|it| it.parent == shim).min_by_key(|it| (it.started, it.pid)).into_iter().collect();

@@ -3,11 +3,12 @@
 //! A handler with no other one below it is a saver. One above a saver is a launcher, unless it takes part in the work:
 //! it is the same kind of program as that saver, it computes, or it is the script that runs the saver.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 
-use crate::shim::process_tree::{Process, ProcessTree};
+use crate::shim::process_tree::{Process, ProcessTree, pids};
 
 /// More CPU time than a launcher needs to start, even if it imports PyTorch.
 const STARTUP_CPU_TIME: Duration = Duration::from_secs(30);
@@ -24,17 +25,27 @@ pub(super) struct Roles {
 
 impl Roles {
     pub(super) fn of(tree: &ProcessTree, signal: Signal) -> Self {
-        let mut roles = Self::default();
+        let handlers = || tree.iter().filter(|it| it.catches(signal));
+        let computing = pids(handlers().filter(|it| computes(tree, it)));
+        let (mut roles, mut saver_pids, mut launcher_pids) =
+            (Self::default(), HashSet::<i32>::new(), HashSet::<i32>::new());
         // Children come before their parents.
-        for process in tree.0.iter().rev().filter(|it| it.catches(signal) && !is_helper(tree, it, signal)) {
-            let below: Vec<&Process> = roles.savers.iter().filter(|saver| tree.is_below(saver, process)).collect();
+        for process in handlers().rev().filter(|it| !is_helper(tree, it, &computing)) {
+            let descendants = tree.descendants_of(process);
+            let below: Vec<&Process> = descendants.iter().copied().filter(|it| saver_pids.contains(&it.pid)).collect();
             let saves = below.is_empty()
                 || !tree.is_deepspeed_launcher(process)
-                    && (below.iter().any(|saver| is_peer(process, saver)) || computes(tree, process))
+                    && (below.iter().any(|saver| is_peer(process, saver)) || computing.contains(&process.pid))
                 || process.is_shell
-                    && !roles.launchers.iter().any(|launcher| tree.is_below(launcher, process))
+                    && !descendants.iter().any(|it| launcher_pids.contains(&it.pid))
                     && !would_clean_up_early(tree, process, &below);
-            if saves { &mut roles.savers } else { &mut roles.launchers }.push(process.clone());
+            if saves {
+                saver_pids.insert(process.pid);
+                roles.savers.push(process.clone());
+            } else {
+                launcher_pids.insert(process.pid);
+                roles.launchers.push(process.clone());
+            }
         }
         roles
     }
@@ -46,10 +57,10 @@ pub(super) fn only_launches(tree: &ProcessTree, launcher: &Process) -> bool {
 }
 
 /// Whether the launcher would forward a copy that can't be merged, as mpirun does to its ranks' process groups.
-pub(super) fn would_duplicate(tree: &ProcessTree, launcher: &Process, savers: &[Process]) -> bool {
+pub(super) fn would_duplicate(tree: &ProcessTree, launcher: &Process, savers: &HashSet<i32>) -> bool {
     !launcher.is_shell
         && launcher.handles_terminal_signals()
-        && savers.iter().any(|saver| tree.is_below(saver, launcher) && !saver.can_be_paused())
+        && tree.descendants_of(launcher).iter().any(|it| savers.contains(&it.pid) && !it.can_be_paused())
 }
 
 /// torchrun also shares its interpreter with its workers, but it handles more signals than they do.
@@ -66,27 +77,26 @@ fn computes(tree: &ProcessTree, process: &Process) -> bool {
 }
 
 fn busiest_descendant(tree: &ProcessTree, process: &Process) -> Duration {
-    tree.0.iter().filter(|it| tree.is_below(it, process)).map(|it| it.cpu_time).max().unwrap_or_default()
+    tree.descendants_of(process).iter().map(|it| it.cpu_time).max().unwrap_or_default()
 }
 
 /// Whether a saver needs this handler alive: a library's worker, or a service that it shields from signals in a
-/// separate process group, such as a metrics uploader.
-fn is_helper(tree: &ProcessTree, process: &Process, signal: Signal) -> bool {
+/// separate process group, such as a metrics uploader. `computing`: the handlers that compute.
+fn is_helper(tree: &ProcessTree, process: &Process, computing: &HashSet<i32>) -> bool {
     tree.is_library_worker(process)
         || tree.ancestors(process).any(|owner| {
-            owner.catches(signal)
+            computing.contains(&owner.pid)
                 && owner.group != process.group
                 && owner.cpu_time > process.cpu_time * 2
                 && !process.is_fork_of(owner)
-                && computes(tree, owner)
         })
 }
 
 /// With an EXIT trap, bash catches every fatal signal, and runs the trap without waiting for its foreground command.
 fn would_clean_up_early(tree: &ProcessTree, shell: &Process, savers: &[&Process]) -> bool {
     shell.catches(Signal::SIGSEGV) && {
-        let foreground = tree.awaited(shell);
-        savers.iter().all(|saver| foreground.contains(saver))
+        let foreground = pids(&tree.awaited(shell));
+        savers.iter().all(|saver| foreground.contains(&saver.pid))
     }
 }
 
@@ -105,7 +115,7 @@ mod tests {
             (process.cpu_time, process.group) = (Duration::from_secs(cpu_s), group);
             process
         };
-        numbers(&Roles::of(&ProcessTree((1..).zip(chain).map(link).collect()), TERM).savers)
+        numbers(&Roles::of(&(1..).zip(chain).map(link).collect::<ProcessTree>(), TERM).savers)
     }
 
     /// A chain of Python processes, numbered from 1. Each has a name, CPU seconds and handlers.
@@ -115,7 +125,7 @@ mod tests {
             process.cpu_time = Duration::from_secs(cpu_s);
             process
         };
-        ProcessTree((1..).zip(chain).map(link).collect())
+        (1..).zip(chain).map(link).collect()
     }
 
     #[test]
@@ -147,14 +157,24 @@ mod tests {
 
     #[test]
     fn the_parent_of_a_vllm_engine_saves_instead_of_the_engine() {
-        let mut tree = python_chain(&[
+        let tree = python_chain(&[
             ("python3", 9, &[TERM]),
             ("VLLM::EngineCor", 900, &[TERM]),
             ("VLLM::Worker_TP", 900, &[TERM]),
         ]);
         assert_eq!(numbers(&Roles::of(&tree, TERM).savers), [1]);
-        tree.0.push(process(4, 1, "simulator", &[TERM]));
+        let tree: ProcessTree = tree.iter().cloned().chain([process(4, 1, "simulator", &[TERM])]).collect();
         assert_eq!(numbers(&Roles::of(&tree, TERM).savers), [4, 1]);
+    }
+
+    #[test]
+    fn a_thousand_processes_get_their_roles() {
+        let runners = (2..502).map(|number| process(number, 1, "runner", &[TERM]));
+        let trainers = (502..1_002).map(|number| process(number, number - 500, "trainer", &[TERM]));
+        let tree: ProcessTree = std::iter::once(process(1, 0, "make", &[])).chain(runners).chain(trainers).collect();
+        let roles = Roles::of(&tree, TERM);
+        assert_eq!(numbers(&roles.savers), (502..1_002).rev().collect::<Vec<i32>>());
+        assert_eq!(numbers(&roles.launchers), (2..502).rev().collect::<Vec<i32>>());
     }
 
     #[test]

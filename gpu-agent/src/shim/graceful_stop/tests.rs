@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::*;
+use crate::sys::processes::descendants;
 use crate::testing::{command_with_default_signals, wait_until};
 
 const GRACE: Duration = Duration::from_secs(8);
@@ -175,7 +176,7 @@ impl Chain {
         let first = command.args(["bash", "-c", &script]).current_dir(&dir).spawn().unwrap();
         wait_until("the innermost process is ready", || dir.path().join("ready").exists());
         let tree = ProcessTree::of(first.id() as i32);
-        wait_until("all processes wait", || tree.0.iter().all(|process| is_asleep(process.pid)));
+        wait_until("all processes wait", || tree.iter().all(|process| is_asleep(process.pid)));
         Self { dir, first, tree }
     }
 
@@ -192,7 +193,7 @@ impl Chain {
         let mut stop = GracefulStop::begin(self.pid(), TERM, Duration::from_secs(3_600), scope);
         wait_until("the stop completes", || {
             stop.take_if(|stop| !stop.advance());
-            self.first.try_wait().unwrap().is_some() && !self.tree.0.iter().any(Process::is_alive)
+            self.first.try_wait().unwrap().is_some() && !self.tree.iter().any(Process::is_alive)
         });
         self.events()
     }
@@ -200,7 +201,7 @@ impl Chain {
 
 impl Drop for Chain {
     fn drop(&mut self) {
-        self.tree.0.iter().filter(|it| it.is_alive()).for_each(|process| process.send(Signal::SIGKILL));
+        self.tree.iter().filter(|it| it.is_alive()).for_each(|process| process.send(Signal::SIGKILL));
         let _ = self.first.wait();
     }
 }
