@@ -11,6 +11,9 @@ use std::path::Path;
 use proto::v1;
 use rustix::fs::OFlags;
 
+use super::work_dir::WorkDir;
+use crate::sys::dir_tree;
+
 /// In the attempt's directory.
 pub const FILE: &str = "upload-manifest";
 /// Its name once the attempt is sealed. It is kept only if it has restored entries.
@@ -176,10 +179,11 @@ impl Manifest {
     /// Also removes the directories that this leaves empty.
     fn remove_files(&self, work: &Path, matches: fn(&Self, &Path, &Metadata) -> bool) -> io::Result<()> {
         let work = work.canonicalize()?;
+        let root = WorkDir::everything(dir_tree::open_dir(&work)?);
         for path in self.paths() {
             let file = work.join(path);
             // The job may have moved a directory elsewhere, and left a link in its place.
-            let is_in_place = file.parent().is_some_and(|dir| dir.canonicalize().is_ok_and(|real| real == dir));
+            let is_in_place = path.parent().is_some_and(|dir| root.plain_directory(dir).is_ok());
             if is_in_place && file.symlink_metadata().is_ok_and(|meta| !meta.is_dir() && matches(self, path, &meta)) {
                 fs::remove_file(&file)?;
                 let _ = file.ancestors().skip(1).take_while(|dir| *dir != work).try_for_each(fs::remove_dir);

@@ -122,7 +122,7 @@ pub(super) fn unpack(
 ) -> io::Result<()> {
     let allowance = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(Limited(archive, &allowance));
-    let (modified, mut parent) = (SystemTime::now() - BACKDATE, PathBuf::new());
+    let (modified, mut last_dir) = (SystemTime::now() - BACKDATE, PathBuf::new());
     let (mut bytes, mut path_bytes) = (0u64, 0);
     let Limits { max_mib, max_files } = limits;
     let too_large = || io::Error::other(format!("it exceeds the limit of {max_mib} MiB or {max_files} files"));
@@ -138,9 +138,8 @@ pub(super) fn unpack(
         if !path.components().all(|part| matches!(part, Component::Normal(_))) {
             return Err(io::Error::other(format!("{path:?} is outside its directory")));
         }
-        if let Some(other) = path.parent().filter(|other| *other != parent) {
-            create_dirs(root, other, &mut count_inode)?;
-            parent = other.to_owned();
+        if let Some(parent) = path.parent().filter(|parent| *parent != last_dir) {
+            create_dirs(root, parent, &mut last_dir, &mut count_inode)?;
         }
         let target = root.join(&path);
         match entry.header().entry_type() {
@@ -171,7 +170,7 @@ pub(super) fn unpack(
                 created(&path, &target.symlink_metadata()?)?;
             }
             EntryType::Directory => {
-                create_dirs(root, &path, &mut count_inode)?;
+                create_dirs(root, &path, &mut last_dir, &mut count_inode)?;
                 created(&path, &target.symlink_metadata()?)?;
             }
             // From `git archive`.
@@ -199,9 +198,17 @@ fn while_syncing<T>(file: &File, write: impl FnOnce() -> io::Result<T>) -> io::R
     })
 }
 
-fn create_dirs(root: &Path, path: &Path, count_inode: &mut impl FnMut() -> io::Result<()>) -> io::Result<()> {
+/// `last` is the path of the previous call. No entry is ever replaced, so what the two share needs no second check.
+fn create_dirs(
+    root: &Path,
+    path: &Path,
+    last: &mut PathBuf,
+    count_inode: &mut impl FnMut() -> io::Result<()>,
+) -> io::Result<()> {
+    let shared = path.iter().zip(last.iter()).take_while(|(new, old)| new == old).count();
     let mut dir = root.to_owned();
-    for name in path {
+    dir.extend(path.iter().take(shared));
+    for name in path.iter().skip(shared) {
         dir.push(name);
         match dir.symlink_metadata() {
             Ok(meta) if meta.is_dir() => {}
@@ -209,6 +216,7 @@ fn create_dirs(root: &Path, path: &Path, count_inode: &mut impl FnMut() -> io::R
             Err(_) => count_inode().and_then(|()| fs::create_dir(&dir))?,
         }
     }
+    *last = path.to_owned();
     Ok(())
 }
 
@@ -255,6 +263,18 @@ mod tests {
         result.unwrap();
         assert_eq!(fs::read_to_string(dir.path().join("in/c")).unwrap(), "text");
         assert_eq!(dir.path().join("in/a/b").metadata().unwrap().mode() & 0o7777, 0o700);
+    }
+
+    #[test]
+    fn a_deep_path_is_checked_from_where_it_leaves_the_previous_one() {
+        let (root, deep) = (tempfile::tempdir().unwrap(), PathBuf::from("d/".repeat(200)));
+        let mut last = PathBuf::new();
+        let mut create = |path: &Path| create_dirs(root.path(), path, &mut last, &mut || Ok(()));
+        create(&deep.join("a/b")).unwrap();
+        symlink("a", root.path().join(&deep).join("link")).unwrap();
+        assert!(create(&deep.join("link/b")).is_err());
+        create(&deep.join("c/b")).unwrap();
+        assert!(root.path().join(&deep).join("c/b").is_dir());
     }
 
     #[test]

@@ -139,6 +139,19 @@ impl WorkDir {
         Ok(renameat(&self.root, name, CWD, new)?)
     }
 
+    /// A handle of a directory that is reached without links or `..`.
+    pub(super) fn plain_directory(&self, path: &Path) -> io::Result<File> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        // This saves two system calls for each level. Errors come from the slow way, so they are alike on all kernels.
+        if path.components().all(|part| matches!(part, Component::Normal(_)))
+            && let Ok(directory) = openat2(&self.root, path, flags, Mode::empty(), resolve)
+        {
+            return Ok(directory.into());
+        }
+        self.by_components(path, flags)
+    }
+
     /// Follows no links, and needs no openat2.
     pub(super) fn by_components(&self, path: &Path, flags: OFlags) -> io::Result<File> {
         let mut at: OwnedFd = self.root.try_clone()?.into();

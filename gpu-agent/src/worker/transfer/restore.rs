@@ -1,5 +1,5 @@
-//! Applies a tree's index to its merged files. The index is untrusted, so its paths are opened one component at a
-//! time, without following links or `..`.
+//! Applies a tree's index to its merged files. The index is untrusted, so its paths are opened without following
+//! links or `..`.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -92,7 +92,7 @@ fn ignore_conflict(result: io::Result<()>) -> io::Result<()> {
 
 fn open_parent<'a>(work: &WorkDir, path: &'a Path) -> io::Result<(File, &'a Path)> {
     let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
-    Ok((work.by_components(parent, OFlags::PATH | OFlags::DIRECTORY)?, Path::new(name)))
+    Ok((work.plain_directory(parent)?, Path::new(name)))
 }
 
 fn delete(work: &WorkDir, path: &Path) -> io::Result<()> {
