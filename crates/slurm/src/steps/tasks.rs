@@ -1,7 +1,7 @@
 //! Starts the tasks of a step. srun forks none of them: on its own node it asks the shim, and on the others it runs
 //! `ares exec` as a proxy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{File, OpenOptions, create_dir_all};
 use std::io::{self, PipeWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
@@ -143,6 +143,26 @@ struct Task<'a> {
     local: u32,
 }
 
+/// What is the same for all tasks of a step. It takes time in proportion to their number, so it is computed once.
+struct Shared {
+    task_count: usize,
+    gpu_count: usize,
+    node_list: String,
+    tasks_per_node: String,
+    ranks_by_node: Vec<Vec<u32>>,
+    /// Those of srun that a task on its node inherits.
+    descriptors: Vec<RawFd>,
+}
+
+/// What the tasks that have started leave for the next.
+#[derive(Default)]
+struct Opened {
+    /// The pipes of the tasks that share srun's input.
+    inputs: Vec<PipeWriter>,
+    /// The names of the output files.
+    outputs: HashSet<String>,
+}
+
 /// The streams of a task.
 struct Streams {
     stdin: OwnedFd,
@@ -155,17 +175,18 @@ struct Streams {
 impl Step {
     /// Runs the tasks, and returns the highest exit code.
     pub fn run(&self) -> Result<u8, SlurmError> {
-        let tasks = self.tasks();
+        let shared = self.shared();
         let (sender, events) = mpsc::channel();
         send_events_to(sender.clone());
-        let (mut running, mut inputs) = (BTreeMap::<u32, RunningTask<'_>>::new(), Vec::new());
-        for task in &tasks {
-            let handle = self.start(task, &tasks, &mut inputs, sender.clone()).map_err(|fault| {
+        let (mut running, mut opened) = (BTreeMap::<u32, RunningTask<'_>>::new(), Opened::default());
+        for task in self.tasks() {
+            let handle = self.start(&task, &shared, &mut opened, sender.clone()).map_err(|fault| {
                 running.values().for_each(|task| task.handle.terminate());
                 fault.with_context(&format!("task {}: {}", task.rank, self.command[0]))
             })?;
             running.insert(task.rank, RunningTask { node: &task.part.place.name, handle });
         }
+        let inputs = opened.inputs;
         if !inputs.is_empty() {
             thread::spawn(move || hand_out(io::stdin(), inputs));
         }
@@ -196,42 +217,54 @@ impl Step {
         ranks
     }
 
+    fn shared(&self) -> Shared {
+        let counts: Vec<u32> = self.parts.iter().map(|part| part.tasks).collect();
+        Shared {
+            task_count: counts.iter().sum::<u32>() as usize,
+            gpu_count: self.parts.iter().map(|part| self.node_gpus(part).len()).sum(),
+            node_list: hostlist(self.parts.iter().map(|part| part.place.name.as_str())),
+            tasks_per_node: compress_counts(&counts),
+            ranks_by_node: self.ranks_by_node(),
+            descriptors: inherited::descriptors().into_iter().take(MAX_INHERITED_DESCRIPTORS).collect(),
+        }
+    }
+
     fn argv(&self, task: &Task<'_>) -> Vec<&String> {
         self.wrappers.get(task.node).into_iter().flatten().chain(&self.command).collect()
     }
 
-    /// `inputs` collects the pipes of the tasks that share srun's input. The task's exit is sent to `events`.
+    /// The task's exit is sent to `events`.
     fn start(
         &self,
         task: &Task<'_>,
-        tasks: &[Task<'_>],
-        inputs: &mut Vec<PipeWriter>,
+        shared: &Shared,
+        opened: &mut Opened,
         events: Sender<Event>,
     ) -> Result<Handle, SlurmError> {
         self.warn_if_unbound(task);
-        let stdin = self.input(task, inputs)?;
-        let stdout = self.sink(&self.stdout, task, tasks, io::stdout())?;
+        let stdin = self.input(task, &mut opened.inputs)?;
+        let stdout = self.sink(&self.stdout, task, opened, io::stdout())?;
         let stderr = match (&self.stderr, &self.stdout) {
             (None, Sink::File(_) | Sink::OfTask(_)) => stdout.try_clone()?,
-            (sink, stdout) => self.sink(sink.as_ref().unwrap_or(stdout), task, tasks, io::stderr())?,
+            (sink, stdout) => self.sink(sink.as_ref().unwrap_or(stdout), task, opened, io::stderr())?,
         };
-        let width = tasks.len().saturating_sub(1).to_string().len();
+        let width = shared.task_count.saturating_sub(1).to_string().len();
         let streams =
             Streams { stdin, stdout, stderr, label: self.labelled.then(|| format!("{:>width$}: ", task.rank)) };
         let rank = task.rank;
         let report = move |exit| drop(events.send(Event::TaskExit { rank, exit }));
         Ok(match self.shim_of(task.part) {
             Some(shim) => {
-                let connection = self.start_here(shim, task, tasks, streams)?;
+                let connection = self.start_here(shim, task, shared, streams)?;
                 let handle = Handle::Local(connection.signal_sender()?);
                 thread::spawn(move || report(wait_for_local_task(connection, rank)));
                 handle
             }
-            None => Handle::Proxy(start_proxy(self.proxy(task, tasks)?, streams, report)?),
+            None => Handle::Proxy(start_proxy(self.proxy(task, shared)?, streams, report)?),
         })
     }
 
-    fn record(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> task_log::Task {
+    fn record(&self, task: &Task<'_>, shared: &Shared) -> task_log::Task {
         let path = |sink: &Sink| match sink {
             Sink::File(pattern) => Some(self.dir.join(self.name(pattern, task).ok()?).display().to_string()),
             _ => None,
@@ -239,12 +272,12 @@ impl Step {
         let mut files: Vec<_> = [&self.stdout].into_iter().chain(&self.stderr).filter_map(path).collect();
         files.dedup();
         let (name, is_visitor) = (self.name.chars().take(MAX_NAME_CHARS).collect(), self.is_visitor);
-        task_log::Task { step: self.number, task: task.rank, files, name, tasks: tasks.len() as u32, is_visitor }
+        task_log::Task { step: self.number, task: task.rank, files, name, tasks: shared.task_count as u32, is_visitor }
     }
 
     /// The argument of `ares exec` that makes a node record the task.
-    fn record_argument(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> io::Result<Option<String>> {
-        let json = serde_json::to_string(&self.record(task, tasks))?;
+    fn record_argument(&self, task: &Task<'_>, shared: &Shared) -> io::Result<Option<String>> {
+        let json = serde_json::to_string(&self.record(task, shared))?;
         Ok(self.is_recorded.then(|| format!("--env={}={json}", task_log::VARIABLE)))
     }
 
@@ -253,10 +286,10 @@ impl Step {
         &self,
         shim: &ShimSocket,
         task: &Task<'_>,
-        tasks: &[Task<'_>],
+        shared: &Shared,
         Streams { stdin, stdout, stderr, label }: Streams,
     ) -> io::Result<Connection> {
-        let descriptors: Vec<RawFd> = inherited::descriptors().into_iter().take(MAX_INHERITED_DESCRIPTORS).collect();
+        let descriptors = shared.descriptors.clone();
         let mut files = vec![stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
         // SAFETY: srun inherited these, and never closes them.
         files.extend(descriptors.iter().map(|number| unsafe { BorrowedFd::borrow_raw(*number) }));
@@ -265,20 +298,20 @@ impl Step {
         files.truncate(MAX_DESCRIPTORS);
         let request = TaskRequest {
             argv: self.argv(task).into_iter().cloned().collect(),
-            env: self.local_environment(task, tasks),
+            env: self.local_environment(task, shared),
             dir: self.dir.clone().into(),
             process: self.process.clone(),
             descriptors,
             label,
             buffers_lines: self.buffers_lines,
-            record: self.record(task, tasks),
+            record: self.record(task, shared),
         };
         shim.start(request, &files)
     }
 
-    fn local_environment(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> BTreeMap<String, String> {
+    fn local_environment(&self, task: &Task<'_>, shared: &Shared) -> BTreeMap<String, String> {
         let mut env = self.env.clone();
-        env.extend(self.variables(task, tasks).into_iter().chain(self.visible(task)));
+        env.extend(self.variables(task, shared).into_iter().chain(self.visible(task)));
         // The shell's name for the same directory may lead through links.
         if !env.get("PWD").is_some_and(|named| std::fs::canonicalize(named).is_ok_and(|dir| dir == self.dir)) {
             env.insert("PWD".to_owned(), self.dir.display().to_string());
@@ -291,19 +324,19 @@ impl Step {
 
     /// The `ares exec` that gives this terminal to the step's only task.
     pub fn terminal_command(&self) -> io::Result<Command> {
-        let tasks = self.tasks();
+        let (tasks, shared) = (self.tasks(), self.shared());
         let task = tasks.first().ok_or_else(|| io::Error::other("the step has no task"))?;
         let mut command = exec_command(self.job_id, task.part.place.rank);
         if task.part.place.is_here {
             command.arg("--chdir").arg(&self.dir).envs(&self.env);
             command.args(self.env.keys().filter(|name| travels(name)).flat_map(|name| ["--env", name]));
         }
-        command.args(self.variables(task, &tasks).into_iter().map(|(name, value)| format!("--env={name}={value}")));
-        command.args(self.record_argument(task, &tasks)?).args(["--pty", "--"]).args(&self.command);
+        command.args(self.variables(task, &shared).into_iter().map(|(name, value)| format!("--env={name}={value}")));
+        command.args(self.record_argument(task, &shared)?).args(["--pty", "--"]).args(&self.command);
         Ok(command)
     }
 
-    fn proxy(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> io::Result<Command> {
+    fn proxy(&self, task: &Task<'_>, shared: &Shared) -> io::Result<Command> {
         let mut command = exec_command(self.job_id, task.part.place.rank);
         let gpus = self.task_gpus(task.part, task.local);
         let places = task.part.place.gpus.iter().enumerate().filter(|(_, gpu)| gpus.contains(gpu));
@@ -321,8 +354,8 @@ impl Step {
             command.args([format!("--gpus={}", gpus.len()), format!("--env={PREFERRED}={}", places.join(","))]);
         }
         command.args(self.remote_setup.iter().map(|(name, value)| format!("--env={name}={value}")));
-        command.args(self.record_argument(task, tasks)?);
-        let own: BTreeMap<String, String> = self.variables(task, tasks).into_iter().collect();
+        command.args(self.record_argument(task, shared)?);
+        let own: BTreeMap<String, String> = self.variables(task, shared).into_iter().collect();
         for name in self.portable_variables().filter(|name| travels(name)).chain(own.keys()) {
             command.args(["--env", name]);
         }
@@ -360,20 +393,17 @@ impl Step {
         gpu_variables(&self.task_gpus(task.part, task.local), self.env.contains_key(VISIBLE_DEVICES))
     }
 
-    fn variables(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> Vec<(String, String)> {
-        let counts: Vec<u32> = self.parts.iter().map(|part| part.tasks).collect();
-        let all: u32 = counts.iter().sum();
-        let nodes = hostlist(self.parts.iter().map(|part| part.place.name.as_str()));
+    fn variables(&self, task: &Task<'_>, shared: &Shared) -> Vec<(String, String)> {
+        let all = shared.task_count;
         let number = self.number.to_string();
-        let beside: Vec<String> =
-            tasks.iter().filter(|other| other.node == task.node).map(|other| other.rank.to_string()).collect();
+        let beside: Vec<String> = shared.ranks_by_node[task.node].iter().map(u32::to_string).collect();
         let cores = self.cpus_per_task.map_or(u32::MAX, |each| each.saturating_mul(task.part.tasks));
         let node_rank = self.env.get("NODE_RANK").filter(|_| self.keeps_node_rank).cloned();
-        let gpus = |part| self.node_gpus(part).len();
+        let gpus = self.node_gpus(task.part).len();
         let values = [
             ("NODE_RANK", node_rank.unwrap_or_else(|| task.node.to_string())),
             ("ARES_NODES", self.parts.len().to_string()),
-            ("ARES_GPUS", self.parts.iter().map(gpus).sum::<usize>().to_string()),
+            ("ARES_GPUS", shared.gpu_count.to_string()),
             ("SLURM_JOB_ID", self.job_id.to_string()),
             ("SLURM_JOBID", self.job_id.to_string()),
             ("SLURM_STEP_ID", number.clone()),
@@ -386,12 +416,12 @@ impl Step {
             ("SLURM_NTASKS", all.to_string()),
             ("SLURM_NPROCS", all.to_string()),
             ("SLURM_NNODES", self.parts.len().to_string()),
-            ("SLURM_TASKS_PER_NODE", compress_counts(&counts)),
+            ("SLURM_TASKS_PER_NODE", shared.tasks_per_node.clone()),
             ("SLURM_CPUS_ON_NODE", cores.min(task.part.place.cores).to_string()),
-            ("SLURM_STEP_NODELIST", nodes),
+            ("SLURM_STEP_NODELIST", shared.node_list.clone()),
             ("SLURM_STEP_NUM_NODES", self.parts.len().to_string()),
             ("SLURM_STEP_NUM_TASKS", all.to_string()),
-            ("SLURM_STEP_TASKS_PER_NODE", compress_counts(&counts)),
+            ("SLURM_STEP_TASKS_PER_NODE", shared.tasks_per_node.clone()),
         ];
         let address =
             ["SLURM_SRUN_COMM_HOST", FIRST_NODE_ADDRESS, "MASTER_ADDR"].into_iter().find_map(|name| self.env.get(name));
@@ -403,7 +433,7 @@ impl Step {
                 || self.preserves_counts && COUNTS.contains(&name) && self.env.contains_key(name)
         };
         let values = values.into_iter().filter(|(name, _)| !stays_as_in_job(name));
-        let on_node = (!task.part.place.gpus.is_empty()).then(|| ("SLURM_GPUS_ON_NODE", gpus(task.part).to_string()));
+        let on_node = (!task.part.place.gpus.is_empty()).then(|| ("SLURM_GPUS_ON_NODE", gpus.to_string()));
         values.chain(launcher).chain(on_node).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
@@ -423,21 +453,20 @@ impl Step {
     }
 
     /// `own`: the same stream of srun.
-    fn sink(&self, sink: &Sink, task: &Task<'_>, tasks: &[Task<'_>], own: impl AsFd) -> Result<File, SlurmError> {
+    fn sink(&self, sink: &Sink, task: &Task<'_>, opened: &mut Opened, own: impl AsFd) -> Result<File, SlurmError> {
         Ok(match sink {
-            Sink::File(pattern) => self.file(pattern, task, tasks, self.appends)?,
+            Sink::File(pattern) => self.file(pattern, task, opened, self.appends)?,
             _ if [Sink::Own, Sink::OfTask(task.rank)].contains(sink) => own.as_fd().try_clone_to_owned()?.into(),
             _ => OpenOptions::new().write(true).open("/dev/null")?,
         })
     }
 
     /// The file of a task. Unless it `appends`, the first task of those that share a file replaces it.
-    fn file(&self, pattern: &str, task: &Task<'_>, tasks: &[Task<'_>], appends: bool) -> Result<File, SlurmError> {
+    fn file(&self, pattern: &str, task: &Task<'_>, opened: &mut Opened, appends: bool) -> Result<File, SlurmError> {
         let name = self.name(pattern, task)?;
         let path = self.dir.join(&name);
         path.parent().map_or(Ok(()), create_dir_all)?;
-        let mut earlier = tasks.iter().filter(|other| other.rank < task.rank);
-        let is_first = !earlier.any(|other| self.name(pattern, other).is_ok_and(|its| its == name));
+        let is_first = opened.outputs.insert(name);
         if !appends && is_first && !(self.keeps_earlier_attempts && LockDir::here()?.note_output(&path)) {
             File::create(&path)?;
         }
@@ -583,9 +612,9 @@ mod tests {
 
     /// The values of these variables for each task on srun's node.
     fn values(step: &Step, names: &[&str]) -> Vec<String> {
-        let tasks = step.tasks();
+        let (tasks, shared) = (step.tasks(), step.shared());
         let of_task = |task| {
-            let env = step.local_environment(task, &tasks);
+            let env = step.local_environment(task, &shared);
             names.iter().map(|name| env.get(*name).map_or("unset", String::as_str)).collect::<Vec<_>>().join(" ")
         };
         tasks.iter().map(of_task).collect()
@@ -607,6 +636,19 @@ mod tests {
     }
 
     #[test]
+    fn the_last_of_8000_tasks_finds_its_place() {
+        let node = |rank: u32| AllocatedNode { name: format!("n{rank}"), rank, cores: 8, ..AllocatedNode::default() };
+        let nodes: Vec<AllocatedNode> = (0..1_000).map(node).collect();
+        let wanted = LayoutRequest { on_node: Some(8), overlaps: true, ..LayoutRequest::default() };
+        let parts = wanted.place(&nodes, &LockDir::alone().expect("a directory")).expect("its files").expect("room");
+        let step = Step { parts, ..step("/".as_ref()) };
+        let env = step.local_environment(&step.tasks()[7_999], &step.shared());
+        let names = ["SLURM_NTASKS", "SLURM_STEP_NODELIST", "SLURM_TASKS_PER_NODE", "SLURM_GTIDS"];
+        let expected = ["8000", "n[0-999]", "8(x1000)", "7992,7993,7994,7995,7996,7997,7998,7999"];
+        assert_eq!(names.map(|name| env[name].as_str()), expected);
+    }
+
+    #[test]
     fn a_file_is_named_after_the_user_without_the_variable() {
         let step = step("/".as_ref());
         let account = User::from_uid(getuid()).ok().flatten();
@@ -618,9 +660,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         for appends in [false, true, false] {
             let step = Step { appends, ..step(dir.path()) };
-            let tasks = step.tasks();
-            for task in &tasks {
-                let mut file = step.sink(&Sink::File("new/%J".into()), task, &tasks, io::stdout()).expect("opened");
+            let mut opened = Opened::default();
+            for task in &step.tasks() {
+                let mut file =
+                    step.sink(&Sink::File("new/%J".into()), task, &mut opened, io::stdout()).expect("opened");
                 file.write_all(b"line\n").expect("written");
             }
             let lines = std::fs::read_to_string(dir.path().join("new/17.3")).unwrap_or_default().lines().count();
