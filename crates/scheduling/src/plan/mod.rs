@@ -69,6 +69,15 @@ pub fn plan(state: &State, cache: &mut Cache, limits: &Limits, silent_nodes: &BT
     Cycle::new(state, cache, &arena, limits, silent_nodes).run(limits, None).plan
 }
 
+/// Why placements that had room were refused, for any size of one task.
+#[derive(Default)]
+struct Refusals {
+    /// The chosen nodes exceed a limit that no waiting lifts, so other nodes may be worth a try.
+    is_forbidden_there: bool,
+    /// The quota is free now, but reserved for an earlier job's planned start.
+    is_quota_reserved: bool,
+}
+
 impl<'a> Cycle<'a> {
     /// Examines the tasks in queue order, stopping after `last` if it is reached.
     pub(crate) fn run(mut self, limits: &Limits, last: Option<TaskKey>) -> Self {
@@ -150,115 +159,140 @@ impl<'a> Cycle<'a> {
         self.try_sizes(task, claimant, job, sizes)
     }
 
+    /// Starts the largest of the job's `sizes` that fits. Otherwise records why the task waits for the smallest, and
+    /// preempts or reserves for that one.
     fn try_sizes(&mut self, task: TaskKey, claimant: TaskKey, job: &'a Job, sizes: &'a [Shape]) -> Option<Amounts> {
-        let (state, tenant, spec) = (self.nodes.state, job.tenant, &job.spec);
-        // The largest shape that fits starts. Without room the job waits for the smallest.
-        let (shape, larger) = sizes.split_last()?;
+        let (smallest, larger) = sizes.split_last()?;
+        if let Some(reason) = self.blocked_before_placement(task, job, smallest) {
+            self.plan.reasons.push((task, reason));
+            return None;
+        }
+        let mut refusals = Refusals::default();
+        for size in larger {
+            if let Some(Ok(place)) = self.place_within_limits(task, job, size, &mut refusals) {
+                return Some(self.record_start(job, place));
+            }
+        }
+        let reason = match self.place_within_limits(task, job, smallest, &mut refusals)? {
+            Ok(place) => return Some(self.record_start(job, place)),
+            Err(reason) => reason,
+        };
+        if refusals.is_forbidden_there
+            && let Some(permitted) = self.permitted_sizes(job, sizes)
+        {
+            return self.try_sizes(task, claimant, job, permitted);
+        }
+        if reason.preemption_may_help()
+            && let Some(preempting) = self.try_preempt(claimant, job, smallest)
+        {
+            self.plan.reasons.push((task, Arc::new(preempting)));
+            return None;
+        }
+        if reason.ends_with_time() {
+            self.reserve_start_or_headroom(task, job, smallest);
+        } else if let Reason::Quota { hit, .. } = &*reason
+            && !refusals.is_quota_reserved
+            && hit.what.user().is_none()
+        {
+            self.reserve_quota(task, job, smallest, hit);
+        }
+        let state = self.nodes.state;
+        let reason = reason_for_job(state, job, self.layouts.reason_as_requested(state, &job.spec, reason));
+        self.plan.reasons.push((task, reason));
+        None
+    }
+
+    /// The first obstacle that no choice of nodes could avoid. Reserves what that obstacle allows.
+    fn blocked_before_placement(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) -> Option<Arc<Reason>> {
+        let (state, spec) = (self.nodes.state, &job.spec);
         // Checked first: nothing is reserved or preempted for a job that its budget blocks.
         if let Some(shortfall) = self.budgets.shortfall(state, job, shape.gpu_milli().into()) {
-            self.plan.reasons.push((task, Arc::new(Reason::Budget(shortfall))));
-            return None;
+            return Some(Arc::new(Reason::Budget(shortfall)));
         }
         if let Some(reason) = reservations::pending_reason(state, spec) {
             let reason = self.infeasibility_in_reservation(spec, shape).unwrap_or_else(|| Arc::new(reason));
             if reason.ends_with_time() && self.may_plan_start(job, shape) {
                 self.plan_start(task, job, shape, 0);
             }
-            self.plan.reasons.push((task, reason));
-            return None;
+            return Some(reason);
         }
-        let (_, end) = self.nodes.length_of(spec);
-        let until_ms = self.nodes.room_until(spec);
         // No nodes are reserved and nothing is preempted for a job that its user's limit blocks.
-        if let Some(reason) = self.user_limits.hit(state, job, shape.gpu_milli().into(), until_ms) {
+        if let Some(reason) = self.user_limits.hit(state, job, shape.gpu_milli().into(), self.nodes.room_until(spec)) {
             if let Reason::Quota { hit, .. } = &reason {
                 self.reserve_user_limit(job, shape, hit);
             }
-            self.plan.reasons.push((task, Arc::new(reason)));
-            return None;
+            return Some(Arc::new(reason));
         }
         if let Some(reason) = self.licenses.lack(&self.nodes, spec) {
             self.reserve_licenses(task, job, shape);
-            self.plan.reasons.push((task, Arc::new(reason)));
-            return None;
+            return Some(Arc::new(reason));
         }
-        if let Some(first) = self.blocking_head_job(job, shape) {
-            let reason = self.behind_head_job((spec, shape), first);
-            self.plan.reasons.push((task, reason));
-            return None;
+        let head_job = self.blocking_head_job(job, shape)?;
+        Some(self.behind_head_job((spec, shape), head_job))
+    }
+
+    /// Finds nodes for one size of the job. Limits are checked before, to save the search, and after, because the nodes
+    /// decide what the job takes. `None` if the task no longer waits.
+    fn place_within_limits(
+        &mut self,
+        task: TaskKey,
+        job: &'a Job,
+        size: &'a Shape,
+        refusals: &mut Refusals,
+    ) -> Option<Result<TaskPlacement, Arc<Reason>>> {
+        let (state, tenant) = (self.nodes.state, job.tenant);
+        let over_type_quota = || self.planned.hit_by_types(state, tenant, size, self.cache.fleet.capacity());
+        if let Some(reason) = self.planned.hit_by_shape(state, tenant, size).or_else(over_type_quota) {
+            return Some(Err(Arc::new(reason)));
         }
+        let until_ms = self.nodes.room_until(&job.spec);
         let bar = self.nodes.bar(until_ms);
-        // Set if the job is blocked by quota reserved for a planned start, rather than by current usage.
-        let mut leaves_too_little = false;
-        let mut is_forbidden_there = false;
-        let mut placed_as = |size: &'a Shape| {
-            let of_types = || self.planned.hit_by_types(state, tenant, size, self.cache.fleet.capacity());
-            if let Some(reason) = self.planned.hit_by_shape(state, tenant, size).or_else(of_types) {
-                return Some(Err(Arc::new(reason)));
-            }
-            let failed = self.failed.get(&PlacementKey::new(self.nodes.inside(), size));
-            if let Some((_, reason)) = failed.filter(|(failed, _)| *failed <= bar) {
-                return Some(Err(reason.clone()));
-            }
-            let record = waiting_task(state, task)?.1;
-            Some(self.place(task, (spec, size), record, bar).and_then(|place| {
-                let now = self
-                    .over_budget(job, &place.parts)
-                    .or_else(|| self.over_user_limit(job, &place.parts))
-                    .or_else(|| self.promised.hit_by(state, tenant, &place.parts));
-                is_forbidden_there |= now.as_ref().is_some_and(Reason::is_infeasible);
-                let hit = now.or_else(|| {
-                    let then = self.quota_headroom.hit_by(state, tenant, &place.parts, until_ms);
-                    leaves_too_little |= then.is_some();
-                    then
-                });
-                hit.map_or(Ok(place), |reason| Err(Arc::new(reason)))
-            }))
-        };
-        let grown = larger.iter().find_map(|size| placed_as(size)?.ok());
-        let placed = grown.map_or_else(|| placed_as(shape), |place| Some(Ok(place)))?;
-        match placed {
-            Ok(place) => {
-                let takes = self.planned.add(state, tenant, &place.parts);
-                self.budgets.commit(state, job, takes.all_milli());
-                self.user_limits.take(state, job, takes.all_milli(), until_ms);
-                self.promised.add(state, tenant, &place.parts);
-                self.coming.add(state, tenant, &place.parts);
-                self.quota_headroom.add(state, tenant, &takes, until_ms);
-                self.licenses.take(&self.nodes, spec);
-                self.guarantee_headroom.take(tenant, takes.gpu_milli.values().sum(), until_ms);
-                for part in &place.parts {
-                    self.nodes.take(part, end, tenant);
-                }
-                if job.array().is_some() {
-                    self.arrays.entry(task.job).or_default().placed += 1;
-                }
-                self.plan.places.push(place);
-                Some(takes)
-            }
-            Err(reason) => {
-                if is_forbidden_there && let Some(permitted) = self.permitted_sizes(job, sizes) {
-                    return self.try_sizes(task, claimant, job, permitted);
-                }
-                let making = reason.preemption_may_help().then(|| self.try_preempt(claimant, job, shape)).flatten();
-                let reason = match making {
-                    Some(made) => Arc::new(made),
-                    None => {
-                        if reason.ends_with_time() {
-                            self.reserve_start_or_headroom(task, job, shape);
-                        } else if let Reason::Quota { hit, .. } = &*reason
-                            && !leaves_too_little
-                            && hit.what.user().is_none()
-                        {
-                            self.reserve_quota(task, job, shape, hit);
-                        }
-                        reason_for_job(state, job, self.layouts.reason_as_requested(state, spec, reason))
-                    }
-                };
-                self.plan.reasons.push((task, reason));
-                None
-            }
+        if let Some((failed_bar, reason)) = self.failed.get(&PlacementKey::new(self.nodes.inside(), size))
+            && *failed_bar <= bar
+        {
+            return Some(Err(reason.clone()));
         }
+        let (_, record) = waiting_task(state, task)?;
+        let place = match self.place(task, (&job.spec, size), record, bar) {
+            Ok(place) => place,
+            Err(no_room) => return Some(Err(no_room)),
+        };
+        let over_limit = self
+            .over_budget(job, &place.parts)
+            .or_else(|| self.over_user_limit(job, &place.parts))
+            .or_else(|| self.promised.hit_by(state, tenant, &place.parts));
+        if let Some(reason) = over_limit {
+            refusals.is_forbidden_there |= reason.is_infeasible();
+            return Some(Err(Arc::new(reason)));
+        }
+        if let Some(reason) = self.quota_headroom.hit_by(state, tenant, &place.parts, until_ms) {
+            refusals.is_quota_reserved = true;
+            return Some(Err(Arc::new(reason)));
+        }
+        Some(Ok(place))
+    }
+
+    /// Adds the placement to the plan and to every total that later tasks are checked against. Returns what it takes.
+    fn record_start(&mut self, job: &Job, place: TaskPlacement) -> Amounts {
+        let (state, tenant, spec) = (self.nodes.state, job.tenant, &job.spec);
+        let (_, end) = self.nodes.length_of(spec);
+        let until_ms = self.nodes.room_until(spec);
+        let takes = self.planned.add(state, tenant, &place.parts);
+        self.budgets.commit(state, job, takes.all_milli());
+        self.user_limits.take(state, job, takes.all_milli(), until_ms);
+        self.promised.add(state, tenant, &place.parts);
+        self.coming.add(state, tenant, &place.parts);
+        self.quota_headroom.add(state, tenant, &takes, until_ms);
+        self.licenses.take(&self.nodes, spec);
+        self.guarantee_headroom.take(tenant, takes.gpu_milli.values().sum(), until_ms);
+        for part in &place.parts {
+            self.nodes.take(part, end, tenant);
+        }
+        if job.array().is_some() {
+            self.arrays.entry(place.task.job).or_default().placed += 1;
+        }
+        self.plan.places.push(place);
+        takes
     }
 
     /// A placement can cost more than the job's smallest shape: the job may be elastic, or request a share by memory.
