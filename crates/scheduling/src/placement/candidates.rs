@@ -70,33 +70,34 @@ impl<'a> Candidates<'a> {
         let is_ranked = shape.nodes == 1 && among.as_ref().is_none_or(|among| among.is_deny_list);
         // Rank all groups: one without an allowed node now may gain one later.
         let groups = fleet.alike(among.as_ref().filter(|_| !is_ranked));
-        let kind = match is_ranked {
-            true => Kind::Ranked(RankedGroups {
-                among: among.clone(),
-                read: fleet.populated().len(),
-                ..RankedGroups::default()
-            }),
-            false => {
-                Kind::Listed(RankedNodes { among: among.clone(), read: nodes.touched.len(), ..RankedNodes::default() })
-            }
-        };
-        let mut candidates = Self { shape, bar, state: nodes.state, kind };
         let mut cost = groups.len() as u64;
+        let mut with_room = Vec::new();
         for alike in &groups {
             let offers = offers_of(nodes, choices, fleet.group(alike.number), (shape, bar));
-            match &mut candidates.kind {
-                Kind::Ranked(ranking) => ranking.enter(alike.number, &offers),
-                Kind::Listed(listing) if !offers.is_empty() => {
-                    cost += alike.nodes.len() as u64;
-                    alike
-                        .nodes
-                        .iter()
-                        .for_each(|node| listing.enter(path_for(nodes.state, shape, node), node, &offers));
-                }
-                Kind::Listed(_) => {}
+            if !offers.is_empty() {
+                with_room.push((alike, offers));
             }
         }
-        (candidates, cost)
+        if is_ranked {
+            let read = fleet.populated().len();
+            let mut ranking = RankedGroups { among: among.clone(), read, ..RankedGroups::default() };
+            for (alike, offers) in &with_room {
+                ranking.enter(alike.number, offers);
+            }
+            return (Self { shape, bar, state: nodes.state, kind: Kind::Ranked(ranking) }, cost);
+        }
+        let mut listing = RankedNodes { among: among.clone(), read: nodes.touched.len(), ..RankedNodes::default() };
+        let count: usize = with_room.iter().map(|(alike, _)| alike.nodes.len()).sum();
+        cost += count as u64;
+        // Resources only shrink within a cycle, so there is no point in sorting too few nodes.
+        if count >= usize::from(shape.nodes) {
+            for (alike, offers) in &with_room {
+                for node in alike.nodes.iter() {
+                    listing.enter(path_for(nodes.state, shape, node), node, offers);
+                }
+            }
+        }
+        (Self { shape, bar, state: nodes.state, kind: Kind::Listed(listing) }, cost)
     }
 
     /// Rescores what has changed, and returns the cost in steps. Call `Fleet::follow` first.

@@ -34,14 +34,16 @@ pub(crate) struct Group {
     /// The only node of this group, if it has reserved parts.
     pub reserved: Option<NodeId>,
     pub nodes: BTreeSet<NodeId>,
-    /// The same nodes by rack.
+    /// The same nodes by rack. Empty for a node with reserved parts: each cycle makes those groups anew.
     by_rack: BTreeMap<Option<usize>, BTreeSet<NodeId>>,
 }
 
 impl Group {
     fn enter(&mut self, rack: Option<usize>, id: NodeId) {
         self.nodes.insert(id);
-        self.by_rack.entry(rack).or_default().insert(id);
+        if self.reserved.is_none() {
+            self.by_rack.entry(rack).or_default().insert(id);
+        }
     }
 
     fn leave(&mut self, rack: Option<usize>, id: NodeId) {
@@ -360,7 +362,12 @@ impl Fleet {
     /// Picks a node of the group that satisfies `may_be`, in the rack with the fewest idle nodes. Also returns that
     /// count.
     pub fn first_of(&self, number: usize, may_be: &dyn Fn(&NodeId) -> bool) -> Option<(usize, NodeId)> {
-        let racks = self.groups[number].by_rack.iter();
+        let group = &self.groups[number];
+        if group.reserved.is_some() {
+            let node = group.nodes.first().filter(|node| may_be(node))?;
+            return Some((self.racks.idle(self.racks.rack_of(*node)), *node));
+        }
+        let racks = group.by_rack.iter();
         let first = |(rack, nodes): (&Option<usize>, &BTreeSet<NodeId>)| {
             nodes.iter().find(|node| may_be(node)).map(|node| (self.racks.idle(*rack), *node))
         };
