@@ -33,6 +33,12 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install
+      # Keeps compiled dependencies only, so Ares itself is always built from its source.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.group }}
+          cache-bin: false
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - name: Download past releases and public traces
         if: ${{ vars.ARES_TEST_DATA_URL != '' }}
         env:
@@ -54,3 +60,5 @@ jobs:
       - name: Check security advisories
         if: ${{ !cancelled() && matrix.group == 'release' }}
         run: sudo --preserve-env env "PATH=$PATH" .ci/dependencies --fetch
+      - name: Let the cache read what root has built
+        run: sudo chown -R "$(id -u)" target "$HOME/.cargo"
