@@ -1,5 +1,5 @@
 //! How long half a million jobs take through the queue, and how long a month of Slurm's log with a million rows takes:
-//! `cargo run --release -p trace-simulator --example speed`.
+//! `cargo bench -p trace-simulator --bench speed`.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, clippy::print_stdout)]
 
 use std::fmt::Write;

@@ -1,7 +1,7 @@
 //! How many new jobs a second the image keeps up with: replicas in one process, each with a thread that changes its
 //! state as apply would at a submission, and one that writes cuts. Prints JSON.
 //!
-//! `cargo run --release -p statemachine --example image_rate -- [--replicas 3] [--seconds 20] [--rate 0] [--dir DIR]
+//! `cargo bench -p statemachine --bench image_rate -- [--replicas 3] [--seconds 20] [--rate 0] [--dir DIR]
 //! [--churn] [--noise]`: rate 0 is as fast as it goes; with churn, jobs also end and leave memory when 50,000 are alive;
 //! with noise, their commands don't compress.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a measurement needs the clock")]
@@ -291,7 +291,7 @@ impl Options {
     fn parse() -> Self {
         let temporary = std::env::temp_dir().join(format!("image-rate-{}", std::process::id()));
         let mut options = Self { replicas: 3, seconds: 20, rate: 0, churn: false, noise: false, dir: temporary };
-        let mut words = std::env::args().skip(1);
+        let mut words = std::env::args().skip(1).filter(|word| word != "--bench");
         while let Some(word) = words.next() {
             let mut number = || words.next().and_then(|text| text.parse().ok()).expect("a number after the flag");
             match word.as_str() {

@@ -1,4 +1,4 @@
-//! Simulated machines: our models, files of the user, the mock machine; and what makes them fail.
+//! Simulated nodes: our models, files of the user, the mock node; and what makes them fail.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -100,7 +100,7 @@ fn mig_slices_are_listed_as_separate_devices() {
 fn a_model_with_an_invalid_mig_table_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("box.toml");
-    let whole = include_str!("../machines/a100-mig.toml").split("[[mig]]").next().unwrap();
+    let whole = include_str!("../../machines/a100-mig.toml").split("[[mig]]").next().unwrap();
     let refusal = |tables: &str| {
         std::fs::write(&path, format!("{whole}{tables}")).unwrap();
         Model::file(&path).map(|model| model.slices.len()).map_err(|error| error.to_string())

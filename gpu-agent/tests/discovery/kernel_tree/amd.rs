@@ -9,7 +9,7 @@ use gpu_agent::discovery::{Fault, GpuBackend};
 
 use super::lay;
 
-const TREE: &str = include_str!("../fixtures/two-mi300x.tree");
+const TREE: &str = include_str!("../../fixtures/two-mi300x.tree");
 const SECOND: &str = "GPU-00000000-0000-0000-0000-0000000000fe";
 
 fn open(root: &Path) -> AmdBackend {

@@ -1,10 +1,9 @@
 //! Traces in virtual time: the published EASY schedules of two real logs, job by job; time slicing by the planner;
 //! and that nothing depends on a run time that has not passed. The logs are in $ARES_TEST_DATA/traces.
 
-mod traces;
-
 use std::collections::BTreeMap;
 
+use crate::traces::unpacked;
 use trace_simulator::baseline::profile::Profile;
 use trace_simulator::placement::score::Score;
 use trace_simulator::policy::{Policy, Queue, Scheduler};
@@ -12,7 +11,6 @@ use trace_simulator::rng::Rng;
 use trace_simulator::schedule::Schedule;
 use trace_simulator::trace::{Trace, TraceJob, read};
 use trace_simulator::{Options, shares};
-use traces::unpacked;
 
 /// The log and its published waits by job.
 fn log(name: &str) -> (Trace, BTreeMap<String, u64>) {

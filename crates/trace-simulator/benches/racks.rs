@@ -1,7 +1,7 @@
 //! Gangs on 1,250 machines in racks, planned and applied as in a cluster, under virtual time: best fit that knows no racks,
 //! domains as a preference, gangs that require their rack, and the same where it does not cost most. First with run times that are the
 //! same wherever a gang is, then with parts of them spent in collectives, which take as long as the bandwidth lets them.
-//! `cargo run --release -p trace-simulator --example racks [SEED..]`.
+//! `cargo bench -p trace-simulator --bench racks -- [SEED..]`.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, clippy::print_stdout)]
 
 #[path = "../../scheduling/tests/site/mod.rs"]
@@ -293,7 +293,8 @@ impl Metrics {
 }
 
 fn main() {
-    let seeds: Vec<u64> = std::env::args().skip(1).map(|seed| seed.parse().expect("a number")).collect();
+    let seeds: Vec<u64> =
+        std::env::args().skip(1).filter(|word| word != "--bench").map(|seed| seed.parse().expect("a number")).collect();
     let seeds = if seeds.is_empty() { vec![1] } else { seeds };
     println!("a seed: {JOBS} jobs on {NODES} machines of {GPUS} GPUs, {RACK} a rack, {BLOCK} a block");
     for most in COLLECTIVES {

@@ -1,6 +1,6 @@
 //! What one more waiting job takes in memory, exact: submissions as the replicas apply them, under an allocator that counts.
 //!
-//!     cargo run --release -p statemachine --example pending_memory
+//!     cargo bench -p statemachine --bench pending_memory
 //!
 //! Each job has a 300-byte command, which is part of what is counted. An allocator rounds up to its size classes and leaves holes; resident
 //! memory of real replicas is what `jepsen-style-tests/figures memory` measures.

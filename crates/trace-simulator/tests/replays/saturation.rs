@@ -1,13 +1,11 @@
 //! The published filling experiment, on the real lists: how much of the cluster each named score fills. Needs the traces
 //! in $ARES_TEST_DATA/traces and gzip.
 
-mod traces;
-
+use crate::traces::unpacked;
 use trace_simulator::placement::saturation::saturate;
 use trace_simulator::policy::Policy;
 use trace_simulator::resources::{Capacity, Free, Request, Slot};
 use trace_simulator::trace::{Trace, read, read_untimed};
-use traces::unpacked;
 
 fn list(name: &str) -> Trace {
     let (jobs, nodes) = (unpacked(&format!("openb-{name}.jobs.csv.gz")), unpacked("openb.nodes.csv.gz"));

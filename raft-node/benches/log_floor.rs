@@ -1,7 +1,7 @@
 //! Compares the log's appends with bare write + fdatasync, for batches of 1, 32 and 1,000 entries of 300 bytes. The two
 //! alternate in one run, with one batch in flight. Prints one line of JSON.
 //!
-//! `cargo run --release -p raft-node --example log_floor -- [DIR] [SECONDS PER CELL]`; DIR must be on the disk in
+//! `cargo bench -p raft-node --bench log_floor -- [DIR] [SECONDS PER CELL]`; DIR must be on the disk in
 //! question.
 
 use std::fs::File;
@@ -17,7 +17,7 @@ const ENTRY_BYTES: usize = 300;
 const BATCHES: [usize; 3] = [1, 32, 1000];
 
 fn main() {
-    let mut args = std::env::args().skip(1);
+    let mut args = std::env::args().skip(1).filter(|word| word != "--bench");
     let base = args.next().unwrap_or_else(|| ".".to_owned());
     let seconds: f64 = args.next().map_or(1.0, |text| text.parse().expect("SECONDS PER CELL: a number"));
     let dir = tempfile::tempdir_in(&base).expect("a directory to measure in");

@@ -1,6 +1,6 @@
 //! The CPU time of one submission on each replica: to read and apply it, and to write it to the image. Prints JSON.
 //!
-//! `cargo run --release -p statemachine --example submission_cost`: the jobs of `ares bench submit`, and jobs as `ares submit`
+//! `cargo bench -p statemachine --bench submission_cost`: the jobs of `ares bench submit`, and jobs as `ares submit`
 //! sends them from a shell.
 
 mod jobs;

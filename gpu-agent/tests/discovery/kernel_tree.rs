@@ -7,12 +7,10 @@ use gpu_agent::discovery::host::{self, Cpu};
 use gpu_agent::discovery::machine::PcieClass::{Node, Own, Phb, Pix, Pxb, Sys};
 use gpu_agent::discovery::pci::{self, Device};
 
-#[path = "kernel_tree/amd.rs"]
 mod amd;
-#[path = "kernel_tree/amd_recorded.rs"]
 mod amd_recorded;
 
-const TREE: &str = include_str!("fixtures/two-socket-box.tree");
+const TREE: &str = include_str!("../fixtures/two-socket-box.tree");
 
 /// Lays the tree out in a directory.
 fn lay(tree: &str) -> tempfile::TempDir {
