@@ -59,6 +59,7 @@ release    upgrades         cluster 2400  with_data jepsen-style-tests/released
 release    mixed-nemesis    cluster 3600  with_data as_root jepsen-style-tests/mixed-nemesis
 release    packages         cluster 1200  packaging/try
 release    pgo-training     cluster  900  jepsen-style-tests/figures training
+release    instructions     cluster 1800  with_data count_instructions
 release    cargo-install    cluster 5400  try_cargo_install
 release    vm               cluster 7200  as_root try_vm
 gate       leftovers        last      60  no_process_left
@@ -255,6 +256,22 @@ check_aarch64() {
   built=$(sed -n 's|.*"out_dir":"\([^"]*/gpu-agent-[^"]*\)".*|\1|p' <<<"$built")
   : >"$WORK/holder.lock"
   timeout 60 qemu-aarch64 "$built/holder" probe "$WORK/holder.lock"
+}
+
+# Debian 12's valgrind lacks pidfd_open, which the agent needs.
+count_instructions() {
+  local last_release=b946533f
+  PATH=$TARGET/valgrind/bin:$PATH
+  if [[ $ARES_BIN != */release/ares ]]; then
+    echo "SKIPPED: the instruction counts, which need --release"
+  elif [[ -x $TARGET/valgrind/bin/valgrind ]] ||
+    timeout 240 micromamba create --quiet --yes --prefix "$TARGET/valgrind" --channel conda-forge valgrind=3.27; then
+    xz --decompress --stdout "$ARES_TEST_DATA/released/$last_release/ares-x86_64-linux.xz" >"$WORK/last-release"
+    chmod +x "$WORK/last-release"
+    python3 jepsen-style-tests/instructions.py "$WORK/last-release" "$ARES_BIN"
+  else
+    echo "SKIPPED: the instruction counts, which need micromamba for valgrind"
+  fi
 }
 
 try_cargo_install() {

@@ -1,0 +1,164 @@
+"""Counts the instructions of a submission, a task and a planning cycle with callgrind, for two optimised binaries.
+
+Fails if the new binary needs over 10% more for any of them. Unlike times, the counts hardly depend on the machine's
+load. They leave out the kernel, and the shims, which valgrind cannot run.
+"""
+
+import argparse
+import json
+import os
+import random
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+MAX_RATIO = 1.1
+SUBMISSIONS = 2_000
+TASKS = 200
+TRACE_JOBS = 2_000
+TRACE_GPUS = 128
+TIMEOUT_SECONDS = 600
+
+Environment = dict[str, str]
+
+
+def under_callgrind(profile: Path, *command: str | Path) -> list[str | Path]:
+    return ["valgrind", "--tool=callgrind", "--quiet", f"--callgrind-out-file={profile}.%p", *command]
+
+
+def read_count(profile: Path) -> int:
+    found = re.search(r"^totals: (\d+)", profile.read_text(errors="replace"), re.MULTILINE)
+    if found is None:
+        sys.exit(f"{profile} has no total")
+    return int(found[1])
+
+
+def run(env: Environment, *command: str | Path) -> str:
+    return subprocess.run(
+        command, env=env, check=True, stdout=subprocess.PIPE, text=True, timeout=TIMEOUT_SECONDS
+    ).stdout
+
+
+def wait_until(condition: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not condition():
+        if time.monotonic() > deadline:
+            sys.exit(f"timed out waiting for {what}")
+        time.sleep(0.2)
+
+
+class Daemon:
+    """A replica or an agent under callgrind."""
+
+    def __init__(self, profile: Path, pid: int) -> None:
+        self.pid = str(pid)
+        self.profile = f"{profile}.{pid}"
+        self.dumps = 0
+
+    def control(self, option: str) -> None:
+        subprocess.run(["callgrind_control", option, self.pid], check=True, capture_output=True)
+
+    def count_since_last(self) -> int:
+        """A dump resets callgrind's counters."""
+        self.control("--dump")
+        self.dumps += 1
+        return read_count(Path(f"{self.profile}.{self.dumps}"))
+
+
+@contextmanager
+def daemon(env: Environment, directory: Path, binary: Path, *arguments: str) -> Iterator[Daemon]:
+    profile = directory.with_suffix(".profile")
+    command = under_callgrind(profile, "--instr-atstart=no", binary, *arguments, "--dir", directory)
+    with directory.with_suffix(".log").open("w") as log:
+        process = subprocess.Popen(command, env=env, stdout=log, stderr=log)
+    try:
+        yield Daemon(profile, process.pid)
+    finally:
+        process.terminate()
+        process.wait()
+
+
+def count_per_operation(daemons: list[Daemon], work: Callable[[int], object], operations: int) -> int:
+    """Subtracts what the daemons execute while idle for as long, so that a slow machine gives the same count."""
+
+    def count() -> int:
+        return sum(each.count_since_last() for each in daemons)
+
+    for each in daemons:
+        each.control("--instr=on")
+    work(operations // 10)
+    count()
+    began = time.monotonic()
+    work(operations)
+    elapsed = time.monotonic() - began
+    busy = count()
+    time.sleep(elapsed)
+    return (busy - count()) // operations
+
+
+def count_in_cluster(binary: Path, work: Path) -> dict[str, int]:
+    env = {name: value for name, value in os.environ.items() if not name.startswith("ARES_")}
+    listen = ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"]
+
+    def run_tasks(count: int) -> None:
+        array = run(env, binary, "submit", "--array", f"1-{count}%1", "--", "true")
+        run(env, binary, "wait", "--quiet", array.strip())
+
+    def submit(count: int) -> None:
+        limits = ["--clients", "1", "--jobs", str(count), "--seconds", str(TIMEOUT_SECONDS)]
+        run(env, binary, "bench", "submit", "--no-check", *limits)
+
+    with daemon(env, work / "replica", binary, "server", "--bootstrap", *listen) as replica:
+        variables = work / "replica/env"
+        wait_until(variables.exists, "the replica")
+        for line in variables.read_text().splitlines():
+            name, value = line.removeprefix("export ").split("=", 1)
+            env[name] = value
+        with daemon(env, work / "agent", binary, "agent", "--gpus", "sim:hgx-h100", "--allow-root-jobs") as agent:
+            wait_until(lambda: bool(json.loads(run(env, binary, "nodes", "-o", "json"))), "the agent")
+            task = count_per_operation([replica, agent], run_tasks, TASKS)
+            return {"task": task, "submission": count_per_operation([replica], submit, SUBMISSIONS)}
+
+
+def count_per_cycle(binary: Path, work: Path) -> int:
+    """Replays a seeded trace that keeps a queue. The planner runs once for each arrival and each end."""
+    generator = random.Random(1)
+    rows, submitted = ["id,submit_s,duration_s,gpus,tenant,requested_s"], 0
+    for number in range(TRACE_JOBS):
+        submitted += generator.randint(1, 300)
+        duration, gpus = generator.randint(10, 3_600), generator.choice([1, 1, 1, 2, 4, 8, 16, 32])
+        rows.append(f"{number},{submitted},{duration},{gpus},team{generator.randrange(8)},{duration * 2}")
+    (work / "jobs.csv").write_text("\n".join(rows) + "\n")
+    nodes = [f"node{number},8,H100" for number in range(TRACE_GPUS // 8)]
+    (work / "nodes.csv").write_text("\n".join(["name,gpus,gpu_type", *nodes]) + "\n")
+    files: list[str | Path] = ["--jobs", work / "jobs.csv", "--nodes", work / "nodes.csv"]
+    run(dict(os.environ), *under_callgrind(work / "simulate", binary, "simulate", *files, "--policy", "default"))
+    return sum(map(read_count, work.glob("simulate.*"))) // (2 * TRACE_JOBS)
+
+
+def count_all(binary: Path) -> dict[str, int]:
+    with tempfile.TemporaryDirectory() as name:
+        work = Path(name)
+        return count_in_cluster(binary, work) | {"planning cycle": count_per_cycle(binary, work)}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("release", type=Path, help="the last release's binary")
+    parser.add_argument("new", type=Path, help="the binary to check")
+    options = parser.parse_args()
+    release, new = count_all(options.release.resolve()), count_all(options.new.resolve())
+    print(f"{'instructions per':<16} {'release':>10} {'new':>10}  ratio")
+    for operation, before in release.items():
+        print(f"{operation:<16} {before:>10,} {new[operation]:>10,}  {new[operation] / before:.2f}")
+    if slower := [operation for operation, before in release.items() if new[operation] > before * MAX_RATIO]:
+        sys.exit(f"over {MAX_RATIO} times the release's instructions: {', '.join(slower)}")
+
+
+if __name__ == "__main__":
+    main()
