@@ -42,7 +42,7 @@ impl Leadership {
 
 /// Follows openraft and publishes this replica's leadership, until openraft stops.
 pub async fn announce(raft: Raft, shared: std::sync::Arc<Shared>, leadership: watch::Sender<Option<Leadership>>) {
-    // `metrics` would wake this task for each entry.
+    // `metrics` would wake this task for each entry, on the leader too.
     let mut metrics = raft.server_metrics();
     let mut applied = shared.applied();
     loop {

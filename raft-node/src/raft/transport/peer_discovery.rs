@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::metrics::RaftServerMetrics;
 use proto::v1::{IdentifyReplicaReply, Introduction, IntroductionReply};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -22,7 +23,7 @@ use crate::data_dir::identity::{DataDir, IdentityError};
 use crate::data_dir::members_file;
 use crate::raft::Raft;
 use crate::raft::state::machine::Shared;
-use crate::raft::types::{Peer, StoredMembership};
+use crate::raft::types::{Peer, StoredMembership, TypeConfig};
 use crate::runtime::blocking;
 use crate::startup::options::{StartError, duplicate_replica, removed};
 use crate::wall_clock::PeerClocks;
@@ -281,10 +282,8 @@ impl PeerDiscovery {
         let mut changes = self.raft.server_metrics();
         let mut isolation = IsolationWarning::default();
         loop {
-            let (committed, newest) = {
-                let metrics = changes.borrow_and_update();
-                (metrics.committed_membership_config.clone(), metrics.membership_config.clone())
-            };
+            let seen = changes.borrow_and_update().clone();
+            let (committed, newest) = (seen.committed_membership_config.clone(), seen.membership_config.clone());
             if newest.log_id().is_none() {
                 if isolation.is_due(true, Instant::now()) {
                     log_unreachable(&self.pool.own().peer_addr);
@@ -330,12 +329,18 @@ impl PeerDiscovery {
             }
             tokio::time::sleep(MIN_ROUND_INTERVAL).await;
             tokio::select! {
-                changed = changes.changed() => if changed.is_err() { return StopReason::Stopped },
+                changed = changes.wait_until(|now| has_group_changed(&seen, now)) => if changed.is_err() { return StopReason::Stopped },
                 () = self.pool.discovery_needed().notified() => {}
                 () = tokio::time::sleep(if lost.is_empty() { INTRODUCE_INTERVAL } else { RETRY_INTERVAL }) => {}
             }
         }
     }
+}
+
+/// Whether the leader, this replica's role or the membership differs. The metrics also change with every heartbeat and
+/// append from the leader, which must not start a round of introductions.
+fn has_group_changed(seen: &RaftServerMetrics<TypeConfig>, now: &RaftServerMetrics<TypeConfig>) -> bool {
+    *now != RaftServerMetrics { last_leader_contact: now.last_leader_contact, ..seen.clone() }
 }
 
 fn log_unreachable(address: &str) {
@@ -440,13 +445,34 @@ fn members_of(config: &StoredMembership) -> BTreeMap<u64, Peer> {
 mod tests {
     use std::collections::BTreeSet;
 
+    use openraft::ServerState;
+    use openraft::type_config::TypeConfigExt;
+
     use super::*;
-    use crate::raft::types::{Membership, log_id};
+    use crate::raft::types::{Membership, Vote, log_id};
 
     fn config(index: u64, ids: &[u64]) -> StoredMembership {
         let nodes: BTreeMap<u64, Peer> = ids.iter().map(|id| (*id, Peer::default())).collect();
         let voters: BTreeSet<u64> = ids.iter().copied().collect();
         StoredMembership::new(Some(log_id(1, 1, index)), Membership::new(vec![voters], nodes).expect("valid"))
+    }
+
+    #[tokio::test]
+    async fn a_heartbeat_from_the_leader_is_no_change_of_the_group() {
+        let members = Arc::new(config(5, &[1, 2]));
+        let seen = RaftServerMetrics::<TypeConfig> {
+            id: 2,
+            vote: Vote::new_committed(1, 1),
+            state: ServerState::Follower,
+            current_leader: Some(1),
+            last_leader_contact: None,
+            membership_config: members.clone(),
+            committed_membership_config: members,
+        };
+        let heard = RaftServerMetrics { last_leader_contact: Some(TypeConfig::now().into()), ..seen.clone() };
+        assert!(!has_group_changed(&seen, &heard));
+        assert!(has_group_changed(&seen, &RaftServerMetrics { current_leader: None, ..heard.clone() }));
+        assert!(has_group_changed(&seen, &RaftServerMetrics { membership_config: Arc::new(config(9, &[1])), ..heard }));
     }
 
     #[test]
