@@ -20,8 +20,9 @@ use crate::job::ares_on_path::bin_dir;
 use crate::job::working_dir;
 use crate::sys::credentials::Credentials;
 
-/// How long a helper waits for another request. The cost of a fork matters only if tasks arrive faster than this.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a helper waits for another request. A new helper delays a task by a few milliseconds, which matters only
+/// for tasks shorter than this.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the file system of the job's directory is mounted, or the first thing that is missing.
 pub type PreflightResult = Result<Option<PathBuf>, UnmetRequirement>;

@@ -53,7 +53,7 @@ async fn jobs_survive_a_killed_or_stopped_zygote() {
     signal(second, "STOP");
     // A shell's `wait` needs SIGCHLD, which the forker ignores.
     succeeds(&leader, 963, &["sh", "-c", "! grep -q '^SigIgn:.*[13579bdf]....$' /proc/self/status"]).await;
-    succeeds(&leader, 965, &["sh", "-c", "test -z \"$LD_BIND_NOW\""]).await;
+    succeeds(&leader, 965, &["sh", "-c", "test -z \"$LD_BIND_NOW$MALLOC_ARENA_MAX\""]).await;
 
     signal(second, "STOP");
     site.kill_agent();

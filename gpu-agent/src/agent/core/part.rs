@@ -105,8 +105,9 @@ impl RankState {
     }
 }
 
-/// How long an array task's start report waits for the exit report, so that one Raft entry covers both.
-const START_REPORT_DELAY_MS: u64 = 10;
+/// How long an array task's start report waits for the exit report, so that one Raft entry covers both. The
+/// report says how long ago the task started, so its recorded times do not change.
+const START_REPORT_DELAY_MS: u64 = 250;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Acknowledged {

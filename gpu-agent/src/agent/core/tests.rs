@@ -609,6 +609,6 @@ fn an_array_tasks_start_report_is_delayed_to_batch_it_with_its_exit() {
     assert!(matches!(reports[..], [report_item::What::Started(_), report_item::What::Exited(_)]), "{reports:?}");
 
     let (mut long, _) = started(5);
-    assert_eq!(long.next_wake(1_200), 1_210);
-    assert_eq!([1_209, 1_210].map(|now| items(&long.step(Event::Tick, now)).len()), [0, 1]);
+    assert_eq!(long.next_wake(1_200), 1_450);
+    assert_eq!([1_449, 1_450].map(|now| items(&long.step(Event::Tick, now)).len()), [0, 1]);
 }

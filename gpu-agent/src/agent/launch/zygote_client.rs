@@ -107,8 +107,9 @@ impl Zygote {
             .stdin(theirs)
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        // Otherwise the C library of each fork looks up the same functions anew. Jobs don't inherit it.
-        let child = command.env("LD_BIND_NOW", "1").spawn()?;
+        // Otherwise the C library of each fork looks up the same functions anew, and maps a heap for each thread. Jobs
+        // inherit neither variable.
+        let child = command.env("LD_BIND_NOW", "1").env("MALLOC_ARENA_MAX", "1").spawn()?;
         drop(command);
         if matches!(recv(&socket, &mut [0; 8], RecvFlags::empty()), Ok((1.., _))) {
             return Ok(Running { socket, child });
