@@ -10,6 +10,7 @@ pub mod file_size;
 pub(crate) mod hidepid;
 pub(crate) mod kernel_text;
 pub mod oom;
+pub(crate) mod private_dir;
 pub(crate) mod process_title;
 pub mod processes;
 

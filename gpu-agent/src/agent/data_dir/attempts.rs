@@ -5,6 +5,7 @@
 //! `attempts/cas` tells older jobs of the cluster's present CA. An attempt that left nothing becomes one packed file.
 //!
 //! Only the agent can change these directories, but for `work` and all below it: there a job may put links anywhere.
+//! No account but the job's can enter its attempt's directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -33,7 +34,7 @@ use crate::agent::workers::Workers;
 use crate::ipc::record::{self, Containment, ExitRecord, PackedExits, User, is_damaged, is_gone};
 use crate::ipc::{step_record, task_record};
 use crate::sys::credentials::Credentials;
-use crate::sys::dir_tree;
+use crate::sys::{dir_tree, private_dir};
 
 const ATTEMPTS: &str = "attempts";
 pub(super) const PART: &str = "part";
@@ -179,10 +180,11 @@ impl Attempts {
     /// Makes a new attempt's directory, with a work directory that belongs to `user`.
     pub fn make(&self, token: u64, kept: &AttemptRecord, user: Option<&User>) -> io::Result<()> {
         let dir = self.dir(token);
-        make_dir(&dir, 0o711)?;
+        make_dir(&dir, 0o700)?;
         let work = self.work(token);
         make_dir(&work, 0o700)?;
         if let Some(user) = user {
+            private_dir::admit_only(&dir, user.uid, user.gid)?;
             chown(&work, Some(user.uid), Some(user.gid))?;
         }
         if !matches!(kept.containment, Containment::PidNamespace { .. }) {

@@ -1,8 +1,8 @@
 //! Gives the work directory of a job with `--persist` the same path in every attempt. Frameworks store absolute paths
 //! and resolve links, so the directory itself must be there.
 //!
-//! It is `attempts/persist/JOB`, and the attempt's `work` is a link to it. `JOB.attempt` beside it names that attempt. When
-//! the job's next attempt starts on this node, the directory moves to where the link was.
+//! It is `attempts/persist/JOB/work`, and the attempt's `work` is a link to it. The file `attempt` beside it names that
+//! attempt. When the job's next attempt starts on this node, the directory moves to where the link was.
 
 use std::fs;
 use std::io;
@@ -12,11 +12,12 @@ use std::path::{Path, PathBuf};
 use job_runtime::atomic_file::{self, Durability};
 
 use super::attempts::{Attempts, WORK, make_dir};
+use crate::agent::workers::Owner;
 use crate::ipc::record::is_gone;
-use crate::sys::dir_tree;
+use crate::sys::{dir_tree, private_dir};
 
 const DIR: &str = "persist";
-const OWNER_EXTENSION: &str = "attempt";
+const OWNER_FILE: &str = "attempt";
 /// In the attempt's directory, until the checkpoint version after its exit has been taken or given up. It has the persistent path.
 const AWAITS_CAPTURE: &str = "awaits-capture";
 
@@ -24,11 +25,15 @@ impl Attempts {
     /// Where the attempt's `work` leads, if it is a link.
     pub(super) fn pinned_work(&self, token: u64) -> Option<PathBuf> {
         let target = fs::read_link(self.dir(token).join(WORK)).ok()?;
-        let job: u64 = target.strip_prefix(Path::new("..").join(DIR)).ok()?.to_str()?.parse().ok()?;
+        let job: u64 = target.strip_prefix(Path::new("..").join(DIR)).ok()?.parent()?.to_str()?.parse().ok()?;
         Some(self.pinned_path(job))
     }
 
     pub fn pinned_path(&self, job: u64) -> PathBuf {
+        self.job_dir(job).join(WORK)
+    }
+
+    fn job_dir(&self, job: u64) -> PathBuf {
         self.root().join(DIR).join(job.to_string())
     }
 
@@ -37,14 +42,12 @@ impl Attempts {
         let (link, pinned) = (self.dir(token).join(WORK), self.pinned_path(job));
         make_dir(&self.root().join(DIR), 0o711)?;
         self.vacate(&pinned)?;
+        make_parent_for(&self.job_dir(job), &link)?;
         // Synced, or a power cut could leave a directory that belongs to no attempt.
-        atomic_file::write_private(
-            &pinned.with_extension(OWNER_EXTENSION),
-            token.to_string().as_bytes(),
-            Durability::Full,
-        )?;
+        atomic_file::write_private(&pinned.with_file_name(OWNER_FILE), token.to_string().as_bytes(), Durability::Full)?;
+        atomic_file::sync_dir(&self.root().join(DIR))?;
         fs::rename(&link, &pinned)?;
-        symlink(Path::new("..").join(DIR).join(job.to_string()), link)?;
+        symlink(Path::new("..").join(DIR).join(job.to_string()).join(WORK), link)?;
         atomic_file::write_private(
             &self.dir(token).join(AWAITS_CAPTURE),
             persistent_path.as_bytes(),
@@ -57,16 +60,17 @@ impl Attempts {
         if !pinned.try_exists()? {
             return Ok(());
         }
-        let token = fs::read_to_string(pinned.with_extension(OWNER_EXTENSION))?.parse().map_err(io::Error::other)?;
-        make_dir(&self.dir(token), 0o711)?;
+        let token = fs::read_to_string(pinned.with_file_name(OWNER_FILE))?.parse().map_err(io::Error::other)?;
+        make_parent_for(&self.dir(token), pinned)?;
         dir_tree::remove(&self.dir(token).join(WORK))?;
         fs::rename(pinned, self.dir(token).join(WORK))
     }
 
     /// The attempt's work directory is gone, and its link is about to go.
     pub(super) fn unpin_work(&self, token: u64) {
-        let Some(owner) = self.pinned_work(token).map(|pinned| pinned.with_extension(OWNER_EXTENSION)) else { return };
-        let _ = fs::remove_file(owner);
+        let Some(pinned) = self.pinned_work(token) else { return };
+        let _ = fs::remove_file(pinned.with_file_name(OWNER_FILE));
+        let _ = pinned.parent().map(fs::remove_dir);
     }
 
     /// The attempt's persistent path, while its work directory must stay as it is.
@@ -79,5 +83,64 @@ impl Attempts {
     pub fn end_capture(&self, token: u64) -> io::Result<()> {
         fs::remove_file(self.dir(token).join(AWAITS_CAPTURE))
             .or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })
+    }
+}
+
+/// Makes a directory that only the owner of `work` can enter.
+fn make_parent_for(parent: &Path, work: &Path) -> io::Result<()> {
+    make_dir(parent, 0o700)?;
+    let owner = Owner::of_dir(work)?.credentials;
+    if owner.uid == rustix::process::geteuid().as_raw() {
+        return Ok(());
+    }
+    private_dir::admit_only(parent, owner.uid, owner.gid)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::process::CommandExt;
+    use std::process::Command;
+
+    use proto::v1::DesiredLease;
+
+    use super::*;
+    use crate::agent::data_dir::attempts::AttemptRecord;
+    use crate::ipc::record::{Containment, User};
+
+    fn can_enter(uid: u32, dir: &Path) -> bool {
+        Command::new("test").arg("-x").arg(dir).uid(uid).gid(uid).status().unwrap().success()
+    }
+
+    #[test]
+    fn a_work_directory_stays_private_when_its_job_opens_its_mode() {
+        if !rustix::process::geteuid().is_root() {
+            return eprintln!("SKIPPED: the privacy of work directories, which needs root");
+        }
+        let (owner, other) = (61_001, 61_002);
+        let user = User {
+            name: "ann".into(),
+            uid: owner,
+            gid: owner,
+            groups: Vec::new(),
+            home: "/".into(),
+            shell: "/".into(),
+        };
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o711)).unwrap();
+        let attempts = Attempts::open(dir.path()).unwrap();
+        let record = AttemptRecord::new(&DesiredLease::default(), 0, true, "boot", Containment::Weak);
+        // Attempt 3 moves the directory of attempt 2 back to that attempt.
+        for (token, persists) in [(1, false), (2, true), (3, true)] {
+            attempts.make(token, &record, Some(&user)).unwrap();
+            if persists {
+                attempts.pin_work(token, 7, ".").unwrap();
+            }
+            fs::set_permissions(attempts.work(token), PermissionsExt::from_mode(0o755)).unwrap();
+        }
+        assert_eq!(attempts.work(3), attempts.pinned_path(7));
+        for work in [1, 2, 3].map(|token| attempts.work(token)) {
+            assert_eq!([owner, other].map(|uid| can_enter(uid, &work)), [true, false], "{work:?}");
+        }
     }
 }
