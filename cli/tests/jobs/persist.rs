@@ -150,6 +150,8 @@ fn the_persist_directory_of_a_finished_job_outlives_its_node() {
     until_copies(&cluster, &job, 2);
     let node = cluster.job(&job).attempts[0].nodes[0].clone();
     destroy(&mut cluster, &node);
+    // Both before and after the cluster notices the loss.
+    assert_eq!(listed(&cluster, &["fetch", &job]), ["out/model"]);
     until_copies(&cluster, &job, 1);
 
     assert_eq!(listed(&cluster, &["fetch", &job]), ["out/model"]);

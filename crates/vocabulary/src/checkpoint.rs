@@ -28,6 +28,9 @@ pub fn size_limit_message(max_bytes: u64) -> String {
 /// Starts the reason of a launch that failed during its restore.
 pub const RESTORE_FAILED: &str = "cannot restore the checkpoint";
 
+/// The sequence number of the version that is taken after an attempt's exit.
+pub const SEQUENCE_AFTER_EXIT: u64 = u64::MAX;
+
 /// Starts the name of each stored tree that holds a shard.
 pub const TREE_PREFIX: &str = "ckpt-";
 

@@ -7,8 +7,10 @@ use std::time::Duration;
 use proto::v1::agent_files_client::AgentFilesClient;
 use proto::{Client, v1};
 use tonic::{Code, Status, Streaming};
+use vocabulary::checkpoint::SEQUENCE_AFTER_EXIT;
 
-use super::source::{OutputSelector, Source, gone, is_refusal, readable, source};
+use super::source::{OutputSelector, Source, agent_timeout, gone, is_refusal, readable, source};
+use crate::connect::calls::named;
 use crate::connect::follow::Follower;
 use crate::exit::{FAILURE, Failure, NOT_FOUND, UNAVAILABLE};
 
@@ -24,16 +26,55 @@ pub async fn source_of_files(
     which: OutputSelector,
 ) -> Result<Option<(Source, Option<String>)>, Failure> {
     let Some(copy) = api_model::view::persisted_copy(job, which.rank).filter(|_| which.attempt.is_none()) else {
-        return Ok(source(follower, job, which).await?.map(|source| (source, None)));
+        let Some(own) = source(follower, job, which).await? else { return Ok(None) };
+        return Ok(Some(match stand_in(&follower.client, job, which, &own).await {
+            Some((copy, remark)) => (copy, Some(remark)),
+            None => (own, None),
+        }));
     };
     let (node, address, shard) = (copy.node.clone(), copy.address.clone(), copy.shard);
-    let remark = format!(
-        "Reading the copy of the persistent directory on {node}, from attempt {} at {}.",
-        copy.attempt,
-        crate::output::humanize::moment(copy.saved_unix_ms)
-    );
+    let remark = remark_on_copy(&node, copy.attempt, copy.saved_unix_ms);
     let token = shard.unwrap_or_default().token;
     Ok(Some((Source { job_id: job.id, token, node, address, permit: job.permit.clone(), shard }, Some(remark))))
+}
+
+fn remark_on_copy(node: &str, attempt: u32, saved_unix_ms: i64) -> String {
+    let moment = crate::output::humanize::moment(saved_unix_ms);
+    format!("Reading the copy of the persistent directory on {node}, from attempt {attempt} at {moment}.")
+}
+
+/// A copy and its remark, if the attempt's own node does not respond. The cluster names a copy only once it has noticed
+/// that. Only the version after the exit will do, since the node's own files are newer than any other.
+async fn stand_in(client: &Client, job: &v1::Job, which: OutputSelector, own: &Source) -> Option<(Source, String)> {
+    let spec = job.spec.as_ref()?;
+    let (last, newest) = (job.attempts.last()?, job.checkpoint_snapshots.first()?);
+    let is_of_last_attempt = which.attempt.is_none() && last.token == own.token && newest.attempt == last.attempt;
+    let others: Vec<&String> = newest.nodes.iter().filter(|node| **node != own.node).collect();
+    if spec.body.as_ref()?.persist.is_empty() || !is_of_last_attempt || others.is_empty() {
+        return None;
+    }
+    if probe(client, own).await != Err(UNAVAILABLE) {
+        return None;
+    }
+    let index = which.rank / spec.shape.as_ref()?.ranks_per_node.max(1);
+    let shard = Some(v1::ShardId { token: own.token, sequence: SEQUENCE_AFTER_EXIT, index });
+    for node in client.list_nodes(named(others)).await.ok()?.nodes {
+        let copy = Source { node: node.name, address: node.address, shard, ..own.clone() };
+        if probe(client, &copy).await.is_ok() {
+            let remark = remark_on_copy(&copy.node, newest.attempt, newest.saved_unix_ms);
+            return Some((copy, remark));
+        }
+    }
+    None
+}
+
+/// Asks for the start of a listing. The error is an exit code.
+async fn probe(client: &Client, source: &Source) -> Result<(), u8> {
+    let first_piece = async {
+        let mut pieces = open(client, source, Path::new(""), true).await.map_err(|failure| failure.code)?;
+        pieces.message().await.map(drop).map_err(|status| refused(source, status).code)
+    };
+    tokio::time::timeout(agent_timeout(client), first_piece).await.unwrap_or(Err(UNAVAILABLE))
 }
 
 /// The files below a path, or with `list` only their names.
