@@ -14,6 +14,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use proto::v1::CheckpointDirectory;
+use rustix::fs::{FallocateFlags, fallocate};
 use tokio::task::block_in_place;
 
 use crate::agent::data_dir::attempts::Attempts;
@@ -23,6 +24,10 @@ use crate::worker::manifest;
 use crate::worker::transfer::{FindUnsaved, Prune, Source};
 
 const EARLIER: &str = "earlier";
+/// A file beside the lists that holds space for a capture after an exit.
+const RESERVE: &str = "reserve";
+/// Such a capture links the job's files, and writes only directories and lists. This holds those of about 10,000 files.
+const RESERVE_BYTES: u64 = 4 << 20;
 
 #[derive(Clone)]
 pub(super) struct Directories {
@@ -61,6 +66,31 @@ impl Directories {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.lists)?;
         File::options().append(true).create(true).mode(0o600).open(&list)?;
         Ok(list)
+    }
+
+    /// Sets space aside, so that a job that fills the disk can still be captured. Call this after [`Self::track`].
+    pub fn reserve_space(&self) -> io::Result<()> {
+        if self.spare_bytes() < RESERVE_BYTES {
+            return Ok(());
+        }
+        let file =
+            File::options().write(true).create(true).truncate(false).mode(0o600).open(self.lists.join(RESERVE))?;
+        Ok(fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)?)
+    }
+
+    /// Returns whether there was a reserve.
+    pub fn release_reserve(&self) -> bool {
+        fs::remove_file(self.lists.join(RESERVE)).is_ok()
+    }
+
+    /// The index of the attempt's shard on this node, if it has been captured and its files are still in its directory.
+    pub fn captured_shard(&self, token: u64, job_id: u64) -> Option<u32> {
+        let has_saved = fs::metadata(self.list(token, job_id)).is_ok_and(|list| list.len() > 0);
+        if !has_saved || self.attempts.path_to_capture(token).is_some() {
+            return None;
+        }
+        let live = self.attempts.read_record(token).ok()?.live;
+        live.first_rank.checked_div(live.ranks)
     }
 
     /// Whether the attempt has written files that its successor would lack. Any error counts as no.

@@ -77,6 +77,9 @@ impl Checkpoints {
         }
         let live = self.attempts.read_record(token)?.live;
         self.store.directories.track(token, live.job_id)?;
+        if let Err(error) = self.store.directories.reserve_space() {
+            tracing::debug!(%error, "failed to reserve disk space for the capture after an exit");
+        }
         let directory = v1::CheckpointDirectory { token, job_id: live.job_id, has_saved: false, awaits_capture: true };
         let _ = self.events.send(Event::Track(directory));
         self.runtime.spawn(self.store.watchers.clone().watch(token, live.first_rank == 0, self.events.downgrade()));
@@ -162,6 +165,9 @@ impl Checkpoints {
                 let key = assignment.shard.as_ref().map(key_of).unwrap_or_default();
                 let suspect = || drop(self.events.send(Event::Suspect(key)));
                 let pulled = self.store.unpack(owner, assignment, &self.attempts.pinned_path(job_id), &suspect).await;
+                if matches!(pulled, Err(TreeError::DiskFull)) {
+                    self.store.prune_duplicates(job_id, token).await;
+                }
                 match (pulled, &merged) {
                     (Ok(tree), Some(merged)) => trees.merge(owner, tree, merged.dir(), Strategy::Shards).await?,
                     (Ok(tree), None) => merged = Some(tree),

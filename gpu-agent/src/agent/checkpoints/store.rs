@@ -12,7 +12,7 @@ use job_runtime::atomic_file::{self, Durability};
 use proto::v1::PersistTrigger;
 use proto::{Client, Message, v1};
 use tokio::task::block_in_place;
-use vocabulary::checkpoint::{INPUT_PREFIX, TREE_PREFIX, size_limit_message, tree_name};
+use vocabulary::checkpoint::{INPUT_PREFIX, SEQUENCE_AFTER_EXIT, TREE_PREFIX, size_limit_message, tree_name};
 
 use super::core::{Key, Operation, OperationError, key_of};
 use super::directories::Directories;
@@ -26,6 +26,11 @@ use crate::worker::transfer::{Layout, Moment, Purpose};
 /// Networks fail briefly, and an epilog may kill all of a user's processes.
 pub(super) const MAX_TRIES: u32 = 3;
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A capture after an exit waits 10 minutes for disk space. The job is held meanwhile, so the wait must end.
+const MAX_SPACE_WAITS: u32 = 20;
+/// Each try may read the whole directory.
+const SPACE_WAIT: Duration = Duration::from_secs(30);
 
 /// A worker holds the catalog of each in memory.
 const MAX_BASES: usize = 3;
@@ -49,6 +54,26 @@ pub(super) fn name_of((token, sequence, index): Key) -> String {
 pub(in crate::agent) fn summary_of(assignment: &v1::ShardAssignment) -> Summary {
     let shard = assignment.shard.clone().unwrap_or_default();
     Summary { bytes: shard.bytes, digest: shard.digest[..].try_into().unwrap_or_default() }
+}
+
+fn is_capture(operation: &Operation, trigger: PersistTrigger) -> bool {
+    matches!(operation, Operation::Capture { shard, .. } if shard.persist() == trigger)
+}
+
+/// Other operations have a successor. If the capture after an exit is given up, the next attempt lacks the files.
+fn waits_for_space(operation: &Operation, waits: u32) -> bool {
+    is_capture(operation, PersistTrigger::Exit) && waits < MAX_SPACE_WAITS
+}
+
+/// The copies that were taken after the exit of one of the job's attempts before `token`.
+fn earlier_exit_copies(persisted: &BTreeMap<Key, u64>, job_id: u64, token: u64) -> Vec<Key> {
+    let mut keys = Vec::new();
+    for (&key, &job) in persisted {
+        if job == job_id && key.0 < token && key.1 == SEQUENCE_AFTER_EXIT {
+            keys.push(key);
+        }
+    }
+    keys
 }
 
 impl Store {
@@ -210,16 +235,65 @@ impl Store {
         }
     }
 
+    /// Makes room for the attempt `token`. Deletes the files of the job's earlier attempts from their work directories,
+    /// if this node also has them in an intact copy. Returns whether it deleted any.
+    pub async fn prune_duplicates(&self, job_id: u64, token: u64) -> bool {
+        let keys = earlier_exit_copies(&self.persisted(), job_id, token);
+        let mut has_pruned = false;
+        for key in keys {
+            // In a gang, the copy may be of another node's directory.
+            let is_own = block_in_place(|| self.directories.captured_shard(key.0, job_id)) == Some(key.2);
+            if is_own && self.has_intact_copy(key).await {
+                tracing::info!(token = key.0, "deleting files that a checkpoint also has, because the disk is full");
+                let directory = v1::CheckpointDirectory { token: key.0, job_id, ..Default::default() };
+                has_pruned |= self.directories.prune(directory).await;
+            }
+        }
+        has_pruned
+    }
+
+    /// Whether the copy is sealed, and all of its files match their digests. Any error counts as no.
+    async fn has_intact_copy(&self, key: Key) -> bool {
+        let [sealed, _] = self.descriptors(&name_of(key));
+        let Ok(descriptor) = block_in_place(|| fs::read(sealed)) else { return false };
+        let Ok(shard) = v1::Shard::decode(&descriptor[..]) else { return false };
+        self.digest(&shard, true).await.is_ok_and(|summary| summary.digest == shard.digest[..])
+    }
+
+    /// Returns whether it freed any space for an operation that found the disk full.
+    async fn make_room(&self, operation: &Operation) -> bool {
+        let shard = match operation {
+            Operation::Capture { shard, .. } | Operation::Seal(shard) | Operation::Verify(shard) => shard,
+            Operation::Pull(v1::ShardAssignment { shard: Some(shard), .. }) => shard,
+            Operation::Pull(_) => return false,
+        };
+        let has_pruned = self.prune_duplicates(shard.job_id, key_of(shard).0).await;
+        let has_released =
+            is_capture(operation, PersistTrigger::Exit) && block_in_place(|| self.directories.release_reserve());
+        has_pruned || has_released
+    }
+
     /// Calls `suspect` if another node's copy seems corrupt.
     pub async fn run(&self, operation: Operation, suspect: impl Fn()) -> Result<v1::Shard, OperationError> {
         // A periodic version has missed its moment by then, and the next one follows soon.
-        let is_periodic =
-            matches!(&operation, Operation::Capture { shard, .. } if shard.persist() == PersistTrigger::Interval);
+        let is_periodic = is_capture(&operation, PersistTrigger::Interval);
+        let mut space_waits = 0;
         let mut tries = if is_periodic { MAX_TRIES } else { 1 };
         let error = loop {
             match self.try_run(&operation, &suspect).await {
                 Ok(shard) => return Ok(shard),
                 Err(TreeError::Unreachable(_) | TreeError::Failed(_)) if tries < MAX_TRIES => tries += 1,
+                Err(TreeError::DiskFull) => {
+                    if self.make_room(&operation).await && tries < MAX_TRIES {
+                        tries += 1;
+                    } else if waits_for_space(&operation, space_waits) {
+                        tracing::warn!("waiting for disk space to save the persistent directory of an ended attempt");
+                        space_waits += 1;
+                        tokio::time::sleep(SPACE_WAIT).await;
+                    } else {
+                        break TreeError::DiskFull;
+                    }
+                }
                 Err(error) => break error,
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -286,4 +360,30 @@ pub(in crate::agent) async fn try_sources<'a, T, F: Future<Output = Result<T, Tr
         }
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_capture_after_an_exit_waits_for_disk_space_and_not_for_ever() {
+        let capture = |trigger: PersistTrigger| Operation::Capture {
+            shard: v1::Shard { persist: trigger.into(), ..Default::default() },
+            max_bytes: 0,
+        };
+        assert!(waits_for_space(&capture(PersistTrigger::Exit), 0));
+        assert!(!waits_for_space(&capture(PersistTrigger::Exit), MAX_SPACE_WAITS));
+        for trigger in [PersistTrigger::None, PersistTrigger::Request, PersistTrigger::Interval] {
+            assert!(!waits_for_space(&capture(trigger), 0));
+        }
+    }
+
+    #[test]
+    fn only_the_exit_copy_of_an_earlier_attempt_can_replace_its_directory() {
+        let (job, other_job, exit) = (1, 2, SEQUENCE_AFTER_EXIT);
+        let persisted =
+            BTreeMap::from([((3, 1, 0), job), ((4, exit, 0), job), ((5, exit, 0), other_job), ((6, exit, 0), job)]);
+        assert_eq!(earlier_exit_copies(&persisted, job, 6), [(4, exit, 0)]);
+    }
 }

@@ -97,8 +97,12 @@ fn node_fault(error: impl std::fmt::Display) -> Failure {
 
 /// Repeated failures make the job fall back to an older checkpoint, which would not fit on a full disk either.
 fn restore_failure(error: TreeError) -> Failure {
-    let what = if error == TreeError::DiskFull { "cannot store the checkpoint" } else { RESTORE_FAILED };
-    Failure::node_fault(format!("{what}: {error}"))
+    Failure::node_fault(match error {
+        TreeError::DiskFull => format!(
+            "cannot store the checkpoint: {error}; a restore writes a full copy, so free that much in the agent's directory"
+        ),
+        _ => format!("{RESTORE_FAILED}: {error}"),
+    })
 }
 
 fn unpack_failure(error: io::Error) -> Failure {
