@@ -98,9 +98,9 @@ fn node_fault(error: impl std::fmt::Display) -> Failure {
 /// Repeated failures make the job fall back to an older checkpoint, which would not fit on a full disk either.
 fn restore_failure(error: TreeError) -> Failure {
     Failure::node_fault(match error {
-        TreeError::DiskFull => format!(
-            "cannot store the checkpoint: {error}; a restore writes a full copy, so free that much in the agent's directory"
-        ),
+        TreeError::DiskFull => {
+            format!("cannot store the checkpoint: {error}; free enough for a full copy in the agent's directory")
+        }
         _ => format!("{RESTORE_FAILED}: {error}"),
     })
 }
