@@ -1,4 +1,4 @@
-//! Partitions: those that `ares partition` has set, else one with all nodes.
+//! Partitions: those that `ares partition` has set, and one with all nodes if none of them can be the default.
 
 use proto::{Client, Error, v1};
 
@@ -7,7 +7,7 @@ use crate::exit::Failure;
 
 /// The label of a job that names its partition.
 pub const LABEL: &str = "partition";
-/// The partition of a site that has set none.
+/// The partition of a site that has set none, or only restricted ones.
 pub const MAIN: &str = "main";
 
 /// `with_nodes`: with the names of their nodes.
@@ -19,8 +19,22 @@ pub async fn all(client: &Client, with_nodes: bool) -> Result<Vec<v1::Partition>
         Err(Error::Refused { code: tonic::Code::Unimplemented, .. }) => Vec::new(),
         Err(error) => return Err(error),
     };
-    let main = || vec![v1::Partition { name: MAIN.to_owned(), is_default: true, ..Default::default() }];
-    Ok(if set.is_empty() { main() } else { set })
+    Ok(with_main(set))
+}
+
+/// Restricting some nodes to one tenant must not leave the other tenants without a partition.
+fn with_main(mut set: Vec<v1::Partition>) -> Vec<v1::Partition> {
+    if default_of(&set).is_none() {
+        set.push(v1::Partition { name: MAIN.to_owned(), is_default: true, ..Default::default() });
+    }
+    set
+}
+
+/// The partition that is marked as the default, else the first that all tenants may use, else the site's own `main`.
+fn default_of(all: &[v1::Partition]) -> Option<&v1::Partition> {
+    let marked = all.iter().find(|partition| partition.is_default);
+    let open = all.iter().find(|partition| partition.tenants.is_empty());
+    marked.or(open).or_else(|| all.iter().find(|partition| partition.name == MAIN))
 }
 
 pub fn has(partition: &v1::Partition, node: &str) -> bool {
@@ -30,7 +44,7 @@ pub fn has(partition: &v1::Partition, node: &str) -> bool {
 /// The partitions that a job names, or the default one.
 pub fn chosen<'a>(all: &'a [v1::Partition], named: &[String]) -> Result<Vec<&'a v1::Partition>, Failure> {
     if named.is_empty() {
-        return Ok(all.iter().find(|partition| partition.is_default).or(all.first()).into_iter().collect());
+        return Ok(default_of(all).into_iter().collect());
     }
     let one = |name: &String| {
         let found = all.iter().find(|partition| partition.name == *name);
@@ -183,5 +197,23 @@ mod tests {
             effective_bounds(&["x"], 0, ""),
             Err("invalid partition specified: x; the cluster has debug, gpu".to_owned())
         );
+    }
+
+    #[test]
+    fn a_restricted_partition_is_the_default_only_if_it_is_marked() {
+        let open = |name: &str| v1::Partition { name: name.into(), ..Default::default() };
+        let closed = |name: &str| v1::Partition { tenants: vec!["vision".into()], ..open(name) };
+        for (set, default, count) in [
+            (vec![], MAIN, 1),
+            (vec![open("a"), open("b")], "a", 2),
+            (vec![closed("a")], MAIN, 2),
+            (vec![closed("a"), open("b")], "b", 2),
+            (vec![open("a"), v1::Partition { is_default: true, ..closed("b") }], "b", 2),
+            (vec![closed("a"), closed(MAIN)], MAIN, 2),
+        ] {
+            let all = with_main(set);
+            let found = chosen(&all, &[]).expect("a default");
+            assert_eq!((found[0].name.as_str(), all.len()), (default, count), "{all:?}");
+        }
     }
 }
