@@ -9,21 +9,25 @@ use proto::v1;
 use super::environment::REQUESTED_GPUS;
 use crate::query::accounts::Accounts;
 
-/// A number of GPUs that the job's user may hold at once in its tenant, whatever their type.
-pub fn gpu_limit(accounts: &Accounts, account: &str) -> u32 {
+/// How many GPUs like those of this node the job's user may hold at once in its tenant.
+pub fn gpu_limit(accounts: &Accounts, account: &str, node: &v1::Node) -> u32 {
     let mut limits: Vec<u32> = Vec::new();
     for tenant in accounts.chain(account) {
         limits.extend(tenant.limit_gpus);
         limits.extend(tenant.limit_gpus_per_user);
-        limits.extend(tenant.limit_by_type.values());
-        limits.extend(tenant.guaranteed.values().filter(|_| !tenant.may_borrow));
+        for gpu in &node.gpus {
+            limits.extend(tenant.limit_by_type.get(&gpu.r#type));
+            if !tenant.may_borrow {
+                limits.push(tenant.guaranteed.get(&gpu.r#type).copied().unwrap_or(0));
+            }
+        }
     }
-    limits.into_iter().filter(|limit| *limit > 0).min().unwrap_or(u32::MAX)
+    limits.into_iter().min().unwrap_or(u32::MAX)
 }
 
 /// Changes the options of Ares so that the job fills machines of the most common size among those that could run it.
 /// Returns false if the job needs nodes of several sizes, and so cannot fill them all.
-pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node], gpu_limit: u32) -> bool {
+pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node], gpu_limit: impl Fn(&v1::Node) -> u32) -> bool {
     let value = |option: &str| words.iter().rev().find_map(|word| word.strip_prefix(option));
     let number = |option: &str| value(option).and_then(|value| value.parse::<u32>().ok());
     let lists = |option: &str, name: &str| value(option).map(|list| list.split(',').any(|one| one == name));
@@ -61,8 +65,11 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node], gpu_limit: u32)
     let whole_nodes = able.iter().filter(|node| node.cores == cores && usable(node) >= all_gpus && is_healthy(node));
     let node_count = total.map_or(nodes, |total| total.div_ceil(all_gpus.max(1) as u32));
     // GPUs that the job did not request must not keep it from starting. Its cores already keep other jobs out.
-    let can_hold_all =
-        whole_nodes.count() >= node_count as usize && node_count.saturating_mul(all_gpus as u32) <= gpu_limit;
+    let is_allowed = |node: &v1::Node| node_count.saturating_mul(all_gpus as u32) <= gpu_limit(node);
+    let can_hold_all = match common {
+        Some(_) => whole_nodes.filter(|node| is_allowed(node)).count() >= node_count as usize,
+        None => able.iter().any(|node| usable(node) >= all_gpus && is_allowed(node)),
+    };
     if let Some(requested) = requested.filter(|_| can_hold_all) {
         let nodes = requested.div_ceil(all_gpus as u32);
         words.retain(|word| !word.starts_with("--gpus"));
@@ -72,7 +79,7 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node], gpu_limit: u32)
     }
     words.retain(|word| !word.starts_with("--cores="));
     words.push(format!("--cores={}", cores.max(1)));
-    words.extend((gpus.is_none() && all_gpus > 0).then(|| format!("--gpus-per-node={all_gpus}")));
+    words.extend((gpus.is_none() && all_gpus > 0 && can_hold_all).then(|| format!("--gpus-per-node={all_gpus}")));
     if common.is_none() {
         return sizes.len() == 1;
     }
@@ -118,15 +125,34 @@ mod tests {
             ("--gpus=1 --gpu-type=a100", "--gpus=1 --gpu-type=a100"),
         ] {
             let mut words: Vec<String> = requested.split(' ').map(str::to_owned).collect();
-            take_all(&mut words, &nodes.each_ref(), u32::MAX);
+            take_all(&mut words, &nodes.each_ref(), |_| u32::MAX);
             assert_eq!(words.join(" "), wanted);
         }
         let mut degraded = node("d", 96, 8);
         degraded.gpus[0].health = "QUARANTINED".into();
         for (node, gpu_limit) in [(&nodes[2], 7), (&degraded, u32::MAX)] {
             let mut words = vec!["--gpus-per-node=2".to_owned()];
-            take_all(&mut words, &[node], gpu_limit);
+            take_all(&mut words, &[node], |_| gpu_limit);
             assert_eq!(words, ["--gpus-per-node=2", "--cores=96"]);
+            let mut words = Vec::new();
+            take_all(&mut words, &[node], |_| gpu_limit);
+            assert_eq!(words, ["--cores=96"], "without a request for GPUs");
+        }
+    }
+
+    #[test]
+    fn the_gpu_limit_is_the_lowest_that_applies_to_the_nodes_gpus() {
+        let gpus = vec![v1::Gpu { r#type: "h100".into(), ..Default::default() }];
+        let node = v1::Node { gpus, ..Default::default() };
+        let lab = || v1::Tenant { name: "lab".into(), may_borrow: true, ..Default::default() };
+        for (tenant, wanted) in [
+            (v1::Tenant { limit_gpus: Some(9), limit_gpus_per_user: Some(2), ..lab() }, 2),
+            (v1::Tenant { limit_gpus: Some(0), ..lab() }, 0),
+            (v1::Tenant { limit_by_type: [("a100".to_owned(), 1), ("h100".to_owned(), 8)].into(), ..lab() }, 8),
+            (v1::Tenant { may_borrow: false, ..lab() }, 0),
+            (lab(), u32::MAX),
+        ] {
+            assert_eq!(gpu_limit(&Accounts(vec![tenant]), "lab", &node), wanted);
         }
     }
 }

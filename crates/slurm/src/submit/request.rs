@@ -91,7 +91,7 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
         words.push("--topology=switch:require".to_owned());
     }
     let account = words.iter().rev().find_map(|word| word.strip_prefix("--tenant=")).unwrap_or(DEFAULT).to_owned();
-    if is_alone && !exclusive::take_all(&mut words, &machines, exclusive::gpu_limit(&accounts, &account)) {
+    if is_alone && !exclusive::take_all(&mut words, &machines, |node| exclusive::gpu_limit(&accounts, &account, node)) {
         eprintln!(
             "ares: warning: --exclusive: too few nodes have the same size, so other jobs can use the rest of the larger ones"
         );
