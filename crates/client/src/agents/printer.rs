@@ -106,8 +106,14 @@ impl Lines {
         let mut text = Vec::new();
         for piece in bytes.split_inclusive(is_end) {
             self.begun.extend_from_slice(piece);
-            if piece.last().is_some_and(is_end) || self.begun.len() >= MAX_LINE_BYTES {
+            if piece.last().is_some_and(is_end) {
                 text.extend(self.line());
+            } else if self.begun.len() >= MAX_LINE_BYTES {
+                // A character that has arrived only in part goes to the next line whole.
+                let partial = self.begun.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
+                let next = self.begun.split_off(self.begun.len() - partial);
+                text.extend(self.line());
+                self.begun = next;
             }
         }
         text
@@ -116,10 +122,19 @@ impl Lines {
     /// Adds at most one line. A line has the time of its first byte, or `-` if that is unknown.
     fn add_timed(&mut self, unix_ms: i64, bytes: &[u8]) -> Vec<u8> {
         if self.begun.is_empty() {
-            let time = jiff::Timestamp::from_millisecond(unix_ms).ok().filter(|_| unix_ms != 0);
-            self.timestamp = time.map_or("- ".to_owned(), |time| format!("{time:.3} "));
+            self.set_time(unix_ms);
         }
-        self.add(bytes)
+        let text = self.add(bytes);
+        // A long line was cut, and its next part has begun.
+        if !text.is_empty() && !self.begun.is_empty() {
+            self.set_time(unix_ms);
+        }
+        text
+    }
+
+    fn set_time(&mut self, unix_ms: i64) {
+        let time = jiff::Timestamp::from_millisecond(unix_ms).ok().filter(|_| unix_ms != 0);
+        self.timestamp = time.map_or("- ".to_owned(), |time| format!("{time:.3} "));
     }
 
     pub(super) fn rest(&mut self) -> Vec<u8> {
@@ -168,5 +183,18 @@ mod tests {
     fn a_progress_bar_is_redrawn_with_its_rank_prefix_on_a_terminal() {
         let shown = printed(&["one\r\n", "\r10%", "\r20%", "\r30%\n"], true).replace("\u{1b}[K", "|");
         assert_eq!(shown, "|3: one\r\n|3: 10%\r|3: 20%\r|3: 30%\n");
+    }
+
+    #[test]
+    fn a_long_line_is_cut_between_characters() {
+        let long = "x".repeat(MAX_LINE_BYTES - 1);
+        let line = format!("{long}\u{1f680}\n");
+        for cut in MAX_LINE_BYTES..MAX_LINE_BYTES + 3 {
+            let (first, second) = line.as_bytes().split_at(cut);
+            let mut lines = Lines::new("", false);
+            let text =
+                [lines.add_timed(0, &first[..1]), lines.add_timed(1_000, &first[1..]), lines.add_timed(2_000, second)];
+            assert_eq!(String::from_utf8(text.concat()), Ok(format!("- {long}\n1970-01-01T00:00:01.000Z \u{1f680}\n")));
+        }
     }
 }
