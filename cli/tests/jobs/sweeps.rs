@@ -96,6 +96,26 @@ fn error_hints_depend_on_how_the_job_was_submitted() {
 }
 
 #[test]
+fn history_finds_a_job_by_a_node_that_it_left() {
+    let mut cluster = Cluster::start();
+    ["n1", "n2"].iter().for_each(|node| cluster.agent(node, &[]));
+    cluster.until_ready(2);
+    let job = cluster.submit(&["--gpus", "1"], "exec sleep 600");
+    cluster.until_state(&job, "RUNNING");
+    let left = cluster.job(&job).parts[0].node.clone();
+    cluster.ares(&["node", "drain", &left]).ok();
+    cluster.ares(&["requeue", &job]).ok();
+    cluster.until("the second attempt runs", |cluster| {
+        let shown = cluster.job(&job);
+        shown.state == "RUNNING" && shown.attempt == 2
+    });
+    assert_eq!(cluster.ares(&["queue", "--node", &left, "-o", "name"]).ok().out.trim(), "");
+    cluster.ares(&["cancel", &job]).ok();
+    cluster.until_state(&job, "CANCELLED");
+    assert_eq!(cluster.ares(&["history", "--node", &left, "-o", "name"]).ok().out.trim(), job);
+}
+
+#[test]
 fn commands_accept_job_names_and_node_ranges_and_print_json_errors() {
     let mut cluster = Cluster::start();
     ["n1", "n2"].iter().for_each(|node| cluster.agent(node, &[]));

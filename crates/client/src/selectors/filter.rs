@@ -168,8 +168,9 @@ impl JobQuery {
 /// Whether a job fits the filter, for clusters that send all.
 pub fn has(filter: &v1::JobFilter, job: &v1::Job) -> bool {
     let (name, tenant) = job.spec.as_ref().map_or(("", ""), |spec| (spec.name.as_str(), spec.tenant.as_str()));
-    let last = job.attempts.last().filter(|_| job.token == 0);
-    let ran_on = last.into_iter().flat_map(|last| &last.nodes);
+    // Only an ended job matches all its attempts: `ares cancel --node` must spare a job that has moved away.
+    let counted = if job.ended_unix_ms > 0 { job.attempts.len() } else { usize::from(job.token == 0) };
+    let ran_on = job.attempts.iter().rev().take(counted).flat_map(|attempt| &attempt.nodes);
     filter.has(&Facts {
         id: job.id,
         array: job.array_job_id,
@@ -247,6 +248,16 @@ mod tests {
         assert!("all".parse::<State>().is_err_and(|hint| hint.starts_with("--all lists")));
         assert!("busy".parse::<State>().is_err_and(|hint| hint.contains("use pending, starting, running")));
         assert_eq!(ended().join(" "), "SUCCEEDED FAILED CANCELLED TIMED_OUT SKIPPED");
+    }
+
+    #[test]
+    fn only_an_ended_job_matches_the_nodes_of_its_earlier_attempts() {
+        let attempts = ["n1", "n2"].map(|node| v1::Attempt { nodes: vec![node.into()], ..Default::default() });
+        let pending = v1::Job { attempts: attempts.into(), ..Default::default() };
+        let running = v1::Job { token: 3, ..pending.clone() };
+        let finished = v1::Job { ended_unix_ms: 1, ..pending.clone() };
+        let matches = |job: &v1::Job| ["-w n1", "-w n2"].map(|line| chosen(line).has(job));
+        assert_eq!([&pending, &running, &finished].map(matches), [[false, true], [false, false], [true, true]]);
     }
 
     #[test]

@@ -3,9 +3,9 @@
 use proto::filter::Facts;
 use proto::v1;
 use statemachine::jobs::view::{JobView, ShownState};
-use statemachine::record::{HistoryRow, Job, TaskOutcome};
+use statemachine::record::{HistoryRow, Job, Task, TaskOutcome};
 use statemachine::storage::Window;
-use statemachine::{JobId, State};
+use statemachine::{JobId, State, TaskKey};
 
 use crate::api::enum_names;
 use crate::auth::authenticate::Person;
@@ -41,21 +41,27 @@ impl ListQuery<'_> {
 
     /// Whether a job in memory matches.
     pub fn has(&self, id: JobId) -> bool {
-        let fits = |job: &Job| self.state.job_view(id).is_some_and(|view| self.fits(job, &view));
+        let task = || self.state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
+        let fits = |job: &Job| self.state.job_view(id).is_some_and(|view| self.fits(job, task(), &view));
         self.takes_all() || self.state.jobs.get(&id).is_some_and(|job| fits(&job.value))
     }
 
     /// Whether a job in history matches.
     pub fn has_row(&self, row: &HistoryRow) -> bool {
-        self.takes_all() || self.fits(&row.job.value, &self.state.history_view(row))
+        let task = row.task.as_ref().map(|task| &task.value);
+        self.takes_all() || self.fits(&row.job.value, task, &self.state.history_view(row))
     }
 
-    fn fits(&self, job: &Job, view: &JobView) -> bool {
+    fn fits(&self, job: &Job, task: Option<&Task>, view: &JobView) -> bool {
         let state = view.ended.as_ref().map_or(view.task.state, |end| ShownState::from(end.outcome));
         // A label that is hidden from the reader can't be guessed by a search either.
         let seen = (!self.filter.labels.is_empty())
             .then(|| self.state.redacted(self.reader.map(Person::reader), job, None, None));
         let labels = seen.iter().flat_map(|seen| &seen.job.spec.labels);
+        // Only an ended job matches all its attempts: `ares cancel --node` must spare a job that has moved away.
+        let ended = task.filter(|_| view.ended.is_some() && !self.filter.nodes.is_empty());
+        let attempts = ended.into_iter().flat_map(|task| &task.attempts);
+        let ran_on: Vec<String> = attempts.flat_map(|row| self.state.machines_of(row)).collect();
         self.filter.has(&Facts {
             id: view.job.0,
             array: job.element().map_or(0, |element| element.array.0),
@@ -64,7 +70,7 @@ impl ListQuery<'_> {
             name: &view.name,
             state: state.name(),
             has_rest: job.array().is_some_and(|(array, progress)| progress.left(array) > 0),
-            nodes: view.nodes.iter().map(String::as_str).collect(),
+            nodes: view.nodes.iter().chain(&ran_on).map(String::as_str).collect(),
             ended_unix_ms: view.ended.as_ref().map_or(0, |end| end.wall_ms),
             labels: labels.map(|(key, value)| (key.as_str(), value.as_str())).collect(),
         })
