@@ -228,6 +228,7 @@ impl From<DetailedError> for Failure {
                     true => through_sudo("ARES_JOIN_TOKEN", advice),
                     false => advice.to_owned(),
                 };
+                let advice = service_advice(&message).unwrap_or(advice);
                 let cause = Cause::from_refusal(&metadata, &word, &message).map(Box::new);
                 let now_ms = jiff::Timestamp::now().as_millisecond();
                 let message = cause.as_ref().and_then(|cause| clock_skew(cause, now_ms)).unwrap_or(message);
@@ -235,6 +236,15 @@ impl From<DetailedError> for Failure {
             }
         }
     }
+}
+
+/// Waiting does not free what a service uses, and the generation that uses it may be one that no longer runs.
+fn service_advice(refusal: &str) -> Option<String> {
+    let service = vocabulary::compat::blocking_service(refusal)?;
+    Some(format!(
+        "the generation that service {service} keeps for rollback counts too: deploy it with another tenant or class, \
+         and once more when an instance is ready, or remove the service"
+    ))
 }
 
 /// Explains a refused request id by this machine's clock: the id holds its time, and is refused if that is wrong.
@@ -336,6 +346,19 @@ mod tests {
         expect_test::expect!["this machine's clock is more than 2 h behind the cluster's"]
             .assert_eq(&clock_skew(&expired, 1_000_500).unwrap());
         assert_eq!(clock_skew(&expired, 9_000_000), None, "an old id");
+    }
+
+    #[test]
+    fn a_removal_that_a_service_blocks_gets_advice_about_its_rollback_generation() {
+        for (code, message, is_service) in [
+            (reason::NOT_EMPTY, "tenant \"a\" has the service chat", true),
+            (reason::CONFLICT, "priority \"low\" is used by service chat", true),
+            (reason::NOT_EMPTY, "tenant \"a\" has 2 jobs that have not ended and 0 tenants below it", false),
+        ] {
+            let failure = Failure::from(DetailedError::from(proto::error::refusal(code, message)));
+            assert_eq!(failure.code, CONFLICT);
+            assert_eq!(failure.advice.contains("service chat keeps for rollback"), is_service, "{message}");
+        }
     }
 
     #[test]

@@ -161,6 +161,12 @@ pub fn unsatisfied_constraint(reason: &str) -> Option<&str> {
     reason.split_once("among 0 of ")?.1.split_once(" by --constraint ")?.1.split("; ").next()
 }
 
+/// The service for whose sake the removal of a tenant or a priority class was refused.
+pub fn blocking_service(refusal: &str) -> Option<&str> {
+    let found = refusal.split_once("\" has the service ").or_else(|| refusal.split_once("\" is used by service "));
+    found.map(|(_, service)| service)
+}
+
 /// Begins the lines of a job's log that say where its output goes.
 pub const OUTPUT_FILE_NOTICE: &str = "ares: its ";
 

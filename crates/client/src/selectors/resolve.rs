@@ -44,7 +44,7 @@ pub enum Target {
 #[derive(Clone, Debug, Default)]
 pub struct ResolvedJobs {
     pub targets: Vec<Target>,
-    /// The jobs that were not named one by one: by id, as `ares queue` shows them.
+    /// The jobs that were not named one by one: by id, as the summary names them.
     chosen: BTreeMap<u64, String>,
     /// The users of these jobs.
     users: BTreeMap<String, u32>,
@@ -110,6 +110,8 @@ impl ResolvedJobs {
         jobs.sort_by_key(|(job, _)| job.token != 0);
         for (job, target) in jobs {
             let name = match &target {
+                // An array's label has only its unstarted tasks.
+                Target::Job(_) if job.array.is_some() => format!("{} (whole array)", job.id),
                 Target::Job(_) => array::label(&job),
                 Target::Tasks(tasks) => tasks.to_string(),
             };
@@ -322,7 +324,7 @@ mod tests {
         assert_eq!((found.summary(), found.left_out()), (None, None));
         found.choose(sweep().into_iter().map(whole).collect());
         found.others = [("bob".to_owned(), 3)].into();
-        assert_eq!(found.summary().as_deref(), Some("4 jobs of ann: 17_[5-9], 17_3, 17_4, 40"));
+        assert_eq!(found.summary().as_deref(), Some("4 jobs of ann: 17 (whole array), 17_3, 17_4, 40"));
         assert!(found.left_out().is_some_and(|hint| hint.starts_with("Skipped 3 jobs of bob.")));
     }
 }

@@ -99,6 +99,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             let request = v1::DeleteReservationRequest { request_id: proto::request_id(), name: reservation.clone() };
             runtime()?.block_on(client(&global)?.delete_reservation(request))?;
             eprintln!("Reservation {reservation} is deleted; its nodes are available to all jobs again.");
+            eprintln!("Pending jobs that name it, if any, cannot start: cancel them, or create it again.");
             match global.output {
                 Format::Json | Format::Jsonl => output::json(&json!({ "name": reservation })),
                 Format::Name => println!("{reservation}"),

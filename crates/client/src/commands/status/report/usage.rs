@@ -128,9 +128,24 @@ fn figures(usage: &v1::Usage) -> Vec<String> {
 fn summary(report: &v1::UsageReport) -> String {
     let (days, total) = (from_to(report.since_unix_ms, report.until_unix_ms), report.total.unwrap_or_default());
     if report.rows.is_empty() {
-        return format!("{days} no matching job ran.");
+        let what = if report.partial { "there is no matching usage that you may see" } else { "no matching job ran" };
+        return format!("{days} {what}.");
     }
     let busy = busy(&total).map(|busy| format!("; {:.2} were measured, and {busy} busy", hours(total.measured_gpu_ms)));
     let (held, lost) = (hours(total.held_gpu_ms), hours(total.lost_gpu_ms));
     format!("{days}: {held:.2} GPU hours, of which {lost:.2} were lost{}.", busy.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_empty_partial_report_does_not_claim_that_no_job_ran() {
+        let claims = |partial| {
+            let report = v1::UsageReport { until_unix_ms: 86_400_000, partial, ..Default::default() };
+            summary(&report).contains("no matching job ran")
+        };
+        assert_eq!([false, true].map(claims), [true, false]);
+    }
 }
