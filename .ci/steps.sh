@@ -44,6 +44,7 @@ interfaces digits           cluster  900  env -C examples/digits python3 -m unit
 interfaces tour             cluster  400  cluster-scripts/tour
 interfaces tour-operations  cluster  800  cluster-scripts/tour docs/admin/operations.md
 interfaces tour-federation  cluster  400  cluster-scripts/tour docs/admin/federation.md
+interfaces journeys         cluster 1800  jepsen-style-tests/journeys/main.py
 interfaces python           cluster  900  check_python
 interfaces http-fuzz        cluster 1800  crates/web/fuzz
 interfaces slurm-programs   cluster 1800  packaging/try-slurm
