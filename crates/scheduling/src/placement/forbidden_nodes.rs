@@ -16,7 +16,7 @@ use crate::plan::cycle::Cycle;
 use crate::queue::quota::{GangDemand, PlannedUsage, demands_on, is_bounded};
 
 /// The shape without the forbidden nodes, or the limit that leaves too few others. `None` if no node is forbidden.
-/// `machines` must be set to the job.
+/// `nodes` must be set to the job.
 pub(crate) fn without_forbidden(
     nodes: &PlanNodes<'_>,
     cache: &mut Cache,
