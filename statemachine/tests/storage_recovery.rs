@@ -75,7 +75,7 @@ fn image_alone_and_snapshot_alone_give_the_same_digest() {
 }
 
 #[test]
-fn an_image_on_an_unmounted_disk_fails_to_open_and_is_not_replaced() {
+fn opening_storage_fails_if_its_state_directory_is_a_dangling_link() {
     let dir = tempfile::tempdir().unwrap();
     drop(replica(dir.path()));
     let (image, disk) = (dir.path().join("image"), dir.path().join("disk"));

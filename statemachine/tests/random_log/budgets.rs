@@ -50,7 +50,7 @@ fn gpus(state: &State) -> u64 {
 }
 
 #[test]
-fn no_grant_overdraws_a_budget_and_capacity_follows_the_nodes() {
+fn random_logs_never_start_a_job_beyond_its_tenants_budget() {
     let mut runner = TestRunner::deterministic();
     let (mut granted, mut blocked) = (0, 0);
     for round in 0..100u64 {

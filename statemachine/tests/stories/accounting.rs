@@ -273,7 +273,7 @@ fn efficiency(world: &World) -> [u64; 7] {
 }
 
 #[test]
-fn efficiency_splits_held_time_by_load_and_checkpoint() {
+fn the_efficiency_report_splits_gpu_time_into_busy_idle_and_lost() {
     let (mut world, node) = site();
     let job = world.submit(job_in_tenant("vision", 4));
     let token = start(&mut world, job, node);

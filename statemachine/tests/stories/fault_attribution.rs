@@ -97,7 +97,7 @@ fn a_node_fault_overrides_peer_rank_failures_in_either_order() {
 }
 
 #[test]
-fn a_node_that_dies_between_a_crash_and_its_release_excuses_the_crash() {
+fn a_crash_counts_as_a_lost_attempt_if_a_node_dies_before_releasing_its_gpus() {
     for (level, delay_ms, is_excused) in [(LEVEL, 0, true), (LEVEL, 600_000, false), (3, 0, false)] {
         let mut gang = Gang::running(level);
         gang.report(0, ended(0, 2, 1));
@@ -110,7 +110,7 @@ fn a_node_that_dies_between_a_crash_and_its_release_excuses_the_crash() {
 }
 
 #[test]
-fn at_level_2_the_first_exit_decides() {
+fn at_feature_level_2_a_rank_failure_is_not_excused_by_a_later_node_fault() {
     for fault in FAULTS {
         let mut gang = Gang::running(2);
         gang.report(0, ended(0, 2, 1));
@@ -139,7 +139,7 @@ fn a_rank_stopped_without_a_verdict_makes_the_attempt_lost() {
 }
 
 #[test]
-fn probation_lasts_a_week_from_the_nodes_return() {
+fn a_faulty_node_stays_on_probation_for_a_week_after_it_returns() {
     for fault in [Gang::silence, Gang::lose_gpu] {
         let mut gang = Gang::running(LEVEL);
         fault(&mut gang);
@@ -362,7 +362,7 @@ fn a_node_that_is_fenced_before_it_reports_its_evidence_excuses_the_crash() {
 }
 
 #[test]
-fn fencing_begins_a_new_outage_if_the_end_of_the_last_one_went_unrecorded() {
+fn fencing_a_node_excuses_a_crash_even_if_its_last_outage_was_never_closed() {
     let mut gang = Gang::running(LEVEL);
     let node = gang.nodes[1];
     gang.world.run(Command::RecordReachability { unreachable: vec![node], reachable: vec![] });

@@ -45,7 +45,7 @@ fn free_milli(world: &World) -> u16 {
 }
 
 #[test]
-fn shares_sum_to_at_most_one_and_exclude_whole_gpus() {
+fn a_gpu_is_never_allocated_beyond_its_capacity_by_shares_or_whole_jobs() {
     let mut world = site();
     let (_, older) = start(&mut world, share(MemMib(10_240))).unwrap();
     assert_eq!(free_milli(&world), 874);
@@ -81,7 +81,7 @@ fn a_quarter_of_a_gpu_is_charged_a_quarter() {
 }
 
 #[test]
-fn shares_survive_a_registration_and_all_end_with_a_gpu_fault() {
+fn a_gpu_fault_ends_every_job_that_shares_the_gpu() {
     let mut world = site();
     let running = [250, 500].map(|milli| start(&mut world, share(Milli(milli))).unwrap());
     let (node, epoch) = world.register(node(&running));

@@ -56,7 +56,7 @@ fn only_the_owner_can_hold_release_or_requeue_a_job() {
 }
 
 #[test]
-fn a_release_clears_the_excused_attempts_hold_and_its_counter() {
+fn releasing_a_job_clears_the_hold_caused_by_too_many_excused_attempts() {
     let mut world = World::with(Settings { excused_in_row: 1, ..Settings::default() });
     let (node, id, token) = running(&mut world);
     world.report(node, token, PartReport::Released).unwrap();

@@ -13,7 +13,7 @@ fn code<T>(answer: Result<T, Rejection>) -> Option<Code> {
 // -------------------------------------------------------------------------------------------------- one job, end to end
 
 #[test]
-fn a_job_waits_runs_and_commits_one_result_with_its_token() {
+fn a_successful_job_commits_one_result_with_its_attempts_token() {
     let mut world = World::new();
     let (node, _) = world.register(new_node("n1", 1, 2));
     let id = world.submit(one_gpu());

@@ -152,7 +152,7 @@ fn a_partner_takes_no_job_until_its_admin_has_named_an_account() {
 }
 
 #[test]
-fn a_guest_returns_home_with_its_retry_count_when_its_tokens_run_out() {
+fn a_lent_job_returns_to_its_home_cluster_when_its_fencing_tokens_run_out() {
     let mut pair = Pair::new();
     let (job, guest, lease) = pair.running(anywhere());
     pair.end(lease, 1);
@@ -238,7 +238,7 @@ fn invalid_spillover_options_are_rejected() {
 }
 
 #[test]
-fn a_stale_ledger_does_not_roll_back_the_list_of_homes_partners() {
+fn a_stale_ledger_does_not_roll_back_the_senders_partner_list() {
     let mut pair = Pair::new();
     let known = |pair: &Pair| pair.there.state.partners.get(&"munich".to_owned()).expect("munich").partners.join(" ");
     let oldest = pair.ledger();

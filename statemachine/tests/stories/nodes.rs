@@ -12,7 +12,7 @@ pub(super) fn code<T>(answer: Result<T, Rejection>) -> Option<Code> {
 // -------------------------------------------------------------------------------------------------------------- fencing
 
 #[test]
-fn report_of_an_older_token_is_refused() {
+fn a_report_with_an_earlier_attempts_token_is_refused() {
     let mut world = World::new();
     let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
@@ -26,7 +26,7 @@ fn report_of_an_older_token_is_refused() {
 }
 
 #[test]
-fn lease_expires_then_late_report_is_refused() {
+fn a_report_after_lease_expiry_is_refused() {
     let mut world = World::new();
     let (node, epoch) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
@@ -232,7 +232,7 @@ fn a_new_fence_file_marks_even_unstarted_attempts_as_lost() {
 
 /// The agent has declined the part meanwhile, in vain, and does not do so again. In the new epoch it would never end.
 #[test]
-fn a_lost_part_keeps_its_old_epoch_when_its_node_registers_again() {
+fn a_lost_lease_keeps_its_old_epoch_when_its_node_registers_again() {
     for (level, epoch) in [(1, 3), (2, 1)] {
         let mut world = World::new();
         world.level = level;
@@ -479,7 +479,7 @@ fn a_plan_made_before_a_registration_is_refused() {
 }
 
 #[test]
-fn an_agent_can_not_free_a_part_that_its_registration_did_not_name() {
+fn an_agent_cannot_release_a_lease_that_its_registration_omitted() {
     let mut world = World::new();
     let (node, _) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());

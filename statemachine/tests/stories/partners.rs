@@ -96,7 +96,7 @@ fn a_cluster_cannot_be_renamed_while_it_has_partners() {
 }
 
 #[test]
-fn partner_changes_in_any_order_keep_invariants_and_rejections_change_nothing() {
+fn partner_commands_keep_invariants_in_any_order() {
     let changes = [
         named("berlin"),
         Federate::Invite { secret: SECRET },

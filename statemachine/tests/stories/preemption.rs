@@ -41,7 +41,7 @@ fn drain(world: &mut World, node: NodeId, token: Token) {
 }
 
 #[test]
-fn preemption_claims_resources_and_the_victim_keeps_its_queue_position() {
+fn preemption_reserves_the_freed_gpus_for_the_preempting_job() {
     let (mut world, node) = site();
     let (victim, token) = start(&mut world, node, job_in_class("low", 4));
     let seq = world.state.jobs.get(&victim).unwrap().value.seq;
@@ -166,7 +166,7 @@ fn a_gang_is_preempted_whole_but_only_the_needed_node_is_claimed() {
 }
 
 #[test]
-fn a_checkpoint_reduces_lost_work_and_needs_a_current_token() {
+fn work_lost_to_preemption_counts_from_the_attempts_last_checkpoint() {
     let (mut world, node) = site();
     let (victim, token) = start(&mut world, node, job_in_class("low", 4));
     world.wait(100_000);
@@ -232,7 +232,7 @@ fn a_tenant_reclaims_its_guarantee_only_from_borrowed_gpus() {
 }
 
 #[test]
-fn a_guarantee_preempts_a_borrower_even_below_that_tenants_guarantee() {
+fn a_guaranteed_job_may_preempt_a_borrower_that_is_partly_within_its_guarantee() {
     let (mut world, node) = site();
     tenant(&mut world, "a", 2);
     tenant(&mut world, "b", 2);

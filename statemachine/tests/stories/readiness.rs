@@ -178,7 +178,7 @@ fn each_task_of_a_server_array_has_its_own_readiness() {
 }
 
 #[test]
-fn old_agents_get_neither_servers_nor_clients() {
+fn old_agents_get_neither_server_jobs_nor_their_client_jobs() {
     let (mut world, [n1, _], server) = cluster(Settings::default());
     let (old, _) = world.register(RegisterNode { version: "0.3.0".into(), ..new_node("old", 3, 8) });
     assert_eq!(refusal(&mut world, server, old), Some(Code::NoFit));
@@ -213,7 +213,7 @@ proptest::proptest! {
 
     /// `World` checks the invariants and indexes after each step.
     #[test]
-    fn readiness_updates_of_clients_finish_after_random_events(
+    fn no_client_job_keeps_stale_server_readiness_after_random_events(
         steps in proptest::collection::vec((0..16u8, 0..60usize), 120),
     ) {
         let (mut world, nodes, _) = cluster(Settings { chore_steps: 2, ..Settings::default() });

@@ -80,7 +80,7 @@ fn the_highest_token_wins_in_any_order_of_reports() {
 }
 
 #[test]
-fn an_attempt_is_adopted_on_the_gpus_of_one_that_a_power_cut_ended() {
+fn a_restore_adopts_a_running_attempt_on_gpus_that_the_backup_gave_to_a_dead_one() {
     for is_same_job in [true, false] {
         let (mut world, first) = site(one_gpu());
         let second = if is_same_job { first } else { world.submit(one_gpu()) };
@@ -206,7 +206,7 @@ fn the_restore_hold_covers_an_extended_lease_while_a_new_node_is_unreported() {
 }
 
 #[test]
-fn a_backup_from_before_the_upgrade_honours_later_extensions() {
+fn restoring_a_level_3_backup_honours_later_lease_extensions() {
     for (generation, nodes, is_held) in [(0, 2, false), (0, 3, true), (1, 2, false), (1, 3, true)] {
         let mut world = World { level: 3, ..World::new() };
         (1..=2).for_each(|number| _ = world.register(node(number)));
@@ -266,7 +266,7 @@ fn an_unlimited_lease_extension_holds_jobs_across_restores_until_released() {
 }
 
 #[test]
-fn a_second_restore_in_one_minute_recovers_what_the_first_one_ran() {
+fn a_second_restore_in_one_minute_adopts_attempts_started_after_the_first() {
     let [(mut first, job), (mut second, _)] = [1, 2].map(|within_ms| {
         let (mut world, job) = site(one_gpu());
         world.run(Command::Restore { generation: 1, within_ms });

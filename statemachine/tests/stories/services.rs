@@ -308,7 +308,7 @@ fn invalid_or_excess_service_deployments_are_rejected() {
 }
 
 #[test]
-fn only_the_owner_deploys_and_an_operator_may_remove() {
+fn an_operator_may_remove_another_users_service_but_not_redeploy_it() {
     let mut world = secure();
     let job = start(&mut world);
     for command in [Command::DeployService(deployment(0, 1).into()), token(1)] {

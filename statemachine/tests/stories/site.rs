@@ -100,7 +100,7 @@ fn an_unchanged_or_rejected_site_file_changes_nothing() {
 }
 
 #[test]
-fn omitted_keys_are_reset_and_only_pruning_removes_objects() {
+fn a_site_file_removes_omitted_objects_only_when_pruning() {
     let mut world = world_with_lab();
     let (before, audited) = (world.state.site(), audit_lines(&world));
     let swapped = vec![tenant("b", "a"), tenant("a", "")];

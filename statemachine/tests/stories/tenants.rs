@@ -145,7 +145,7 @@ fn submissions_are_rejected_at_the_tenants_pending_job_limit() {
 }
 
 #[test]
-fn usage_accrues_at_each_tenant_level_and_decays() {
+fn a_jobs_usage_is_charged_to_its_tenant_and_the_parent_tenant() {
     let half = 1_000_000;
     let mut world = World::with(Settings { usage_half_life_ms: half, ..Settings::default() });
     let (node, _) = world.register(new_node("n1", 1, 8));
@@ -186,7 +186,7 @@ fn the_tenant_tree_rejects_cycles_unknown_parents_and_excess_depth() {
 }
 
 #[test]
-fn only_an_empty_tenant_can_be_removed_and_its_old_jobs_keep_its_name() {
+fn a_tenant_can_be_removed_only_once_its_jobs_have_ended() {
     let mut world = World::new();
     set(&mut world, tenant("lab", "")).unwrap();
     let id = world.submit(job_of("lab", 1));

@@ -69,7 +69,7 @@ fn takes(world: &mut World, node: NodeId, by: JobId, from: Token) -> bool {
 }
 
 #[test]
-fn a_job_yields_after_its_time_slice_and_its_minimum_run_grows_each_time() {
+fn a_jobs_minimum_run_time_grows_with_each_time_slice_preemption() {
     let (mut world, node) = site();
     let (old, mut token) = start(&mut world, node, unlimited());
     for times in 1..=3u64 {

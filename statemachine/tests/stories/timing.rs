@@ -317,7 +317,7 @@ fn a_start_first_reported_at_registration_keeps_its_actual_time() {
 }
 
 #[test]
-fn only_an_outage_that_the_agent_measured_is_charged() {
+fn a_job_is_charged_the_agents_measured_run_time_across_a_leader_outage() {
     // A clock that is 40 days ahead, a real outage, and an agent that reports no run time.
     for (outage_ms, run_ms, charged_ms) in
         [(3_456_000_000, 13_000, 13_000), (600_000, 613_000, 613_000), (600_000, 0, 613_000)]

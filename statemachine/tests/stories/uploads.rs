@@ -27,7 +27,7 @@ fn kept(world: &World) -> Vec<&str> {
 }
 
 #[test]
-fn an_upload_expires_a_week_after_its_job_and_gets_a_new_serial_if_resent() {
+fn an_upload_expires_a_week_after_its_job_ends() {
     let mut world = World::new();
     assert_eq!(reserve(&mut world, "a", 1), None);
     assert_eq!(submit(&mut world, "ann", "a"), Some(Code::NotFound), "not durable yet");
