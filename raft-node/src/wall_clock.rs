@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_time_does_not_go_back() {
+    fn wall_time_does_not_go_back_if_no_majority_of_clocks_agrees() {
         assert_eq!(agreed(NOW - HOUR, &[NOW - HOUR, NOW + HOUR], Some(NOW)), NOW);
         assert_eq!(agreed(NOW, &[NOW - HOUR, NOW + HOUR], Some(NOW - 9 * HOUR)), NOW);
         assert_eq!(agreed(NOW - HOUR, &[], Some(NOW)), NOW - HOUR, "a replica alone has nothing but its clock");

@@ -443,7 +443,7 @@ async fn only_a_small_job_body_is_sent_with_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn agent_rpcs_need_the_join_token_and_clients_see_no_env_values() {
+async fn only_agents_with_the_join_token_can_read_a_jobs_environment_values() {
     let dir = tempfile::tempdir().expect("a directory");
     let running = cluster(&dir).await;
     let mut agent = Agent::register(&running).await;

@@ -20,7 +20,7 @@ fn is_done(outcome: &Outcome) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_replicas_commit_and_agree() {
+async fn committed_commands_give_three_replicas_the_same_state() {
     let group = Group::of(3).await;
     let leader = group.leader().await;
     let mut newest = 0;
@@ -104,7 +104,7 @@ async fn a_follower_redirects_callers_to_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_leader_hands_over_and_a_killed_one_loses_nothing() {
+async fn no_committed_command_is_lost_when_the_leader_is_stopped_or_killed() {
     let mut group = Group::of(3).await;
     for request in 0..20 {
         assert!(is_done(&group.open_session(request).await));
@@ -296,7 +296,7 @@ async fn a_replica_behind_a_purged_log_catches_up_by_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_joins_is_promoted_and_removed() {
+async fn a_replica_can_be_added_as_a_voter_and_removed_again() {
     let mut group = Group::of(3).await;
     for request in 0..10 {
         assert!(is_done(&group.open_session(request).await));

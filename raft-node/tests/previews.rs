@@ -43,7 +43,7 @@ async fn lease(replica: &Replica, job: JobId) -> (Token, u64) {
 
 /// Single-threaded, so that the subscriber's command arrives before the preview times out.
 #[tokio::test]
-async fn a_preview_has_no_effect_and_its_subscribers_command_joins_the_entry() {
+async fn a_command_proposed_during_a_preview_joins_the_previewed_log_entry() {
     let group = Group::of(1).await;
     group.leader().await;
     let replica = group.replica(0);
@@ -60,7 +60,7 @@ async fn a_preview_has_no_effect_and_its_subscribers_command_joins_the_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_startable_jobs_are_previewed_and_a_hung_subscriber_blocks_nothing() {
+async fn a_log_entry_is_previewed_only_if_it_makes_a_job_startable() {
     let group = Group::of(1).await;
     group.leader().await;
     let replica = group.replica(0);
@@ -75,7 +75,7 @@ async fn only_startable_jobs_are_previewed_and_a_hung_subscriber_blocks_nothing(
 
 /// On a busy machine a plan may miss its entry: it comes in the next one, and the test tries again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_is_placed_in_the_entry_that_submits_it_or_that_frees_its_gpu() {
+async fn a_job_is_placed_in_the_same_log_entry_that_makes_it_startable() {
     let group = Group::of(1).await;
     group.leader().await;
     let (replica, board) = (group.replica(0), LeaderHandle::default());

@@ -130,7 +130,7 @@ async fn replay_from_start(archive: &str, data: &str, backup: &str) {
 /// These replicas were killed while busy, and their logs continue past a backup.
 #[tokio::test]
 #[ignore = "needs ARES_TEST_DATA"]
-async fn logs_of_replicas_killed_under_load_replay_from_a_backup_to_their_images() {
+async fn replaying_a_released_log_onto_a_backup_reproduces_the_replicas_state() {
     for ((from, busy), (_, copy)) in unpacked("busy").into_iter().zip(unpacked("busy-copy")) {
         let copy = Snapshot::kept_at(&copy.path().join("copy")).expect("a copy");
         for name in ["r1/data", "r2/data", "r3/data"] {
@@ -148,7 +148,7 @@ async fn logs_of_replicas_killed_under_load_replay_from_a_backup_to_their_images
 /// file do.
 #[tokio::test]
 #[ignore = "needs ARES_TEST_DATA"]
-async fn each_levels_log_replays_from_its_backup_to_its_image() {
+async fn replaying_each_feature_levels_log_onto_a_backup_reproduces_the_state() {
     let archives = |level| unpacked(&format!("{level}/cluster")).into_iter().zip(unpacked(&format!("{level}/copy")));
     for ((from, cluster), (_, backup)) in ["level3", "new-in-level4"].into_iter().flat_map(archives) {
         let dir = cluster.path().join("r1/data");

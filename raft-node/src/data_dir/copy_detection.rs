@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_distinguished_from_the_original() {
+    fn a_copied_data_directory_is_detected_but_a_moved_one_is_not() {
         let dir = tempfile::tempdir().expect("a directory");
         let (first, copy, moved) = (dir.path().join("first"), dir.path().join("copy"), dir.path().join("moved"));
         fs::create_dir(&first).expect("made");
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn the_origin_record_is_compatible_with_earlier_releases() {
+    fn the_copy_detection_file_is_compatible_with_earlier_releases() {
         let note: OriginRecord = serde_json::from_str(r#"{"inode":7,"made":5}"#).expect("read");
         assert_eq!((note.mark, note.boot), (FileId { inode: 7, made: Some(5) }, None));
         let text = serde_json::to_string(&OriginRecord { mark: FileId { inode: 7, made: Some(5) }, boot: boot() })

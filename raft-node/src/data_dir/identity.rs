@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_or_foreign_identity_is_detected_by_the_logs_copy() {
+    fn a_lost_or_foreign_identity_file_is_detected_using_its_copy_in_the_log() {
         let dir = tempfile::tempdir().expect("a directory");
         let home = DataDir::lock(dir.path()).expect("locked");
         fs::create_dir(dir.path().join(LOG_DIR)).expect("made");

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_partial_entry_over_the_limit_waits_for_one_to_complete() {
+    async fn a_small_batch_waits_while_too_many_small_batches_are_in_flight() {
         let (window, mut slots) = (Window::default(), Vec::new());
         while slots.len() < MAX_PARTIAL_ENTRIES {
             let slot = window.enter().await;
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stuck_entries_block_others_only_once_the_window_is_full() {
+    async fn uncommitted_entries_block_proposals_only_at_the_in_flight_limit() {
         let (window, mut slots) = (Window::default(), Vec::new());
         while slots.len() < MAX_IN_FLIGHT {
             let slot = window.enter().await;

@@ -229,7 +229,7 @@ mod tests {
     use crate::data_dir::identity::{ClusterId, Identity};
 
     #[test]
-    fn services_are_advertised_under_the_apis_host_only_on_its_network() {
+    fn the_service_address_uses_the_api_hostname_only_if_it_listens_on_that_address() {
         for (listen, bound, host, expected) in [
             ("localhost:0", "127.0.0.1:7402", Some("head"), "127.0.0.1:7402"),
             ("0.0.0.0:7402", "0.0.0.0:7402", Some("head"), "head:7402"),

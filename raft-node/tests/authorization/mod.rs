@@ -212,7 +212,7 @@ async fn a_user_credential_of_an_admin_has_no_operator_privileges() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refused_checkpoints_write_no_entries() {
+async fn refused_checkpoint_requests_do_not_grow_the_raft_log() {
     let site = Site::start().await;
     let caller = Caller::all(&site).find(|caller| caller.credential.name == "mallory").unwrap();
     let index = || site.running.replica.with_state(|state| state.meta.applied.index);

@@ -41,7 +41,7 @@ fn fencing_a_silent_busy_node_is_retried_until_it_succeeds() {
 }
 
 #[test]
-fn a_leader_that_was_isolated_or_frozen_waits_for_stragglers() {
+fn a_leader_that_was_isolated_or_frozen_does_not_fence_nodes_that_reconnect_late() {
     assert_eq!(calls(0..300, true, |second, node| (10..100 + 8 * u64::from(node)).contains(&second)), []);
     assert_eq!(calls((0..10).chain(100..300), true, |second, node| node == 1 && (10..130).contains(&second)), []);
 }
@@ -154,7 +154,7 @@ fn fencing_never_breaks_the_raft_quorum() {
 }
 
 #[test]
-fn on_a_shared_host_fencing_requires_that_a_follower_can_be_lost() {
+fn a_node_on_a_replicas_host_is_fenced_only_if_the_quorum_can_spare_a_follower() {
     let mut site = Site::new(|n| RegisterNode { boot_id: [1; 16], ..host(n) }, &[4]);
     let third = site.quorum.alive.remove_entry(&3);
     assert!(site.run(&[4]).is_empty());
@@ -192,7 +192,7 @@ fn a_node_that_survives_fencing_suspends_it_until_a_test_passes() {
 }
 
 #[test]
-fn a_node_that_forgot_an_unlimited_lease_is_fenced_once_nothing_else_runs_there() {
+fn a_node_that_forgot_an_unlimited_lease_is_fenced_only_when_otherwise_idle() {
     let mut site = Site::new(host, &[5]);
     let tokens = vec![site.start_job(4)];
     site.world.run(Command::ExtendLeases { tokens, ttl_ms: UNLIMITED_LEASE_TTL_MS });

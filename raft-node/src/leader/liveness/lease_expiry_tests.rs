@@ -100,7 +100,7 @@ fn a_lease_whose_end_was_proposed_is_never_extended_again() {
 }
 
 #[test]
-fn a_proposed_end_is_proposed_again_until_it_is_applied() {
+fn a_lease_expiry_is_proposed_repeatedly_until_it_is_applied() {
     let mut site = Site::new();
     let first = MAX_SILENCE_MS + 1;
     assert_eq!(site.due(first), site.silent());
@@ -220,7 +220,7 @@ fn a_part_missing_from_a_registration_expires_after_its_ttl() {
 }
 
 #[test]
-fn a_stuck_part_is_neither_extended_nor_proposed_again() {
+fn an_expired_lease_on_a_node_with_weak_kill_is_not_extended_or_expired_again() {
     let mut weak = new_node("n1", 1, 1);
     weak.kill = KillStrength::Weak;
     let mut site = Site::on(weak);

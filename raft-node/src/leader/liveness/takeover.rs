@@ -37,7 +37,7 @@ mod tests {
     use crate::leader::world::{World, new_node, one_gpu};
 
     #[test]
-    fn a_takeover_lasts_while_many_short_leases_await_renewal() {
+    fn a_new_leaders_takeover_lasts_while_many_short_leases_await_renewal() {
         let mut world = World::new();
         let [short, _long] = [(1, MAX_URGENT_TTL_MS), (2, MAX_URGENT_TTL_MS + 1)].map(|(number, ttl_ms)| {
             let (node, _) = world.register(new_node(&format!("n{number}"), number, 1));

@@ -67,7 +67,7 @@ fn the_planner_takes_at_most_half_a_core() {
 }
 
 #[test]
-fn a_full_cycle_follows_a_partial_one_even_without_a_change() {
+fn a_full_planning_cycle_follows_a_partial_one_even_without_a_state_change() {
     let mut cycles = Cycles::new(MAX_FRONT_JOBS);
     assert!(end(&mut cycles, &complete(400_000), 0, 100 * MS));
     cycles.wake(150 * MS);
@@ -80,7 +80,7 @@ fn a_full_cycle_follows_a_partial_one_even_without_a_change() {
 }
 
 #[test]
-fn an_unfinished_cycle_is_continued_unless_its_placements_ended_it() {
+fn an_unfinished_planning_cycle_resumes_unless_it_stopped_early_to_place_jobs() {
     let most = Limits::for_leader().steps;
     for (steps, accepted, goes_on) in [(most, 0, true), (most, 5, true), (most / 2, 0, true), (most / 2, 5, false)] {
         let mut cycles = Cycles::new(MAX_FRONT_JOBS);

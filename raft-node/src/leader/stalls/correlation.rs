@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_needs_enough_different_jobs_with_the_same_onset() {
+    fn stalls_count_as_an_outage_only_if_enough_jobs_fall_silent_together() {
         assert!(is_outage([(1, 300), (2, 250)], 20));
         assert!(!is_outage([(1, 300), (2, 250)], 40), "a coincidence");
         assert!(!is_outage([(1, 300), (1, 300)], 0), "one array");

@@ -70,7 +70,7 @@ impl Gang {
 }
 
 #[test]
-fn a_silent_gang_is_retried_after_its_startup_allowance_and_a_stack_dump() {
+fn a_gang_without_progress_is_retried_once_its_startup_allowance_ends() {
     let mut gang = Gang::start(0, limited(MINUTE, 10 * MINUTE));
     gang.parts[1].stacks_dumped = false;
     assert_eq!((gang.pass(9, 2), gang.detector.overdue().len()), ("running", 0));
@@ -126,7 +126,7 @@ fn background_writes_do_not_prevent_the_stall_flag() {
 }
 
 #[test]
-fn the_site_default_spares_opted_out_interactive_and_earlier_jobs() {
+fn the_default_stall_timeout_spares_opted_out_interactive_and_earlier_jobs() {
     let mut allocation = limited(0, 0);
     allocation.body.argv = vec!["sleep".into(), "infinity".into()];
     for submit in [limited(StallLimits::OFF, 0), allocation] {
@@ -140,7 +140,7 @@ fn the_site_default_spares_opted_out_interactive_and_earlier_jobs() {
 }
 
 #[test]
-fn the_stall_flag_adapts_to_the_jobs_pauses_and_survives_an_election() {
+fn a_job_is_flagged_as_stalled_relative_to_its_longest_earlier_pause() {
     let mut gang = Gang::start(0, limited(0, 0));
     (gang.parts[0].longest_pause_ms, gang.parts[1].active_seconds) = (2 * MINUTE, 0);
     assert_eq!([gang.pass(9, 2), gang.pass(1, 2)], ["running", "flagged"]);

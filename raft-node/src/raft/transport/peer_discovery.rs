@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_heartbeat_from_the_leader_is_no_change_of_the_group() {
+    async fn a_leader_heartbeat_does_not_count_as_a_group_change() {
         let members = Arc::new(config(5, &[1, 2]));
         let seen = RaftServerMetrics::<TypeConfig> {
             id: 2,

@@ -92,7 +92,7 @@ fn a_generation_is_still_retried_if_the_previous_one_fails_too() {
 }
 
 #[test]
-fn an_awaited_deployment_starts_one_instance_until_it_is_ready_or_has_failed() {
+fn a_deployment_that_starts_now_gets_one_instance_without_any_request() {
     let awaited = || DeployService { starts_now: true, ..deployment(0, 4) };
     let mut lab = Lab::new(&[4], awaited());
     assert_eq!(lab.after(0), [Starting]);

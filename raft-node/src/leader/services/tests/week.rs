@@ -235,7 +235,7 @@ impl Week {
 
 /// `ARES_TEST_SEED` selects another week.
 #[test]
-fn a_simulated_week_has_no_needless_waits_or_delayed_planned_starts() {
+fn services_delay_no_job_in_a_simulated_week() {
     let seed = std::env::var("ARES_TEST_SEED").map_or(1, |seed| seed.parse().expect("a number"));
     let totals = Week::run(seed, statemachine::LEVEL, 7 * DAY_MS);
     let Totals { demand_ms, served_ms, kept_promises, borrowers, fallbacks, fully_lent, .. } = &totals;
