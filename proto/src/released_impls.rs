@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_distinguishes_messages_by_unhashed_fields() {
+    fn a_hash_set_keeps_messages_that_differ_only_in_unhashed_fields() {
         let gpus = [1, 2, 1].map(|slot| v1::Gpu { slot, ..Default::default() });
         assert_eq!(HashSet::from(gpus).len(), 2);
     }

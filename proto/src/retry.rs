@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_replica_costs_one_timeout_whichever_replicas_were_silent() {
+    fn a_frozen_replica_delays_a_call_by_at_most_one_timeout() {
         let servers = ["a", "b", "c", "d", "e"].map(String::from);
         for (frozen, leader) in (0..25).map(|n| (&servers[n / 5], &servers[n % 5])).filter(|(a, b)| a != b) {
             for (mask, start) in (0..32).flat_map(|mask| (0..5).map(move |start| (mask, start))) {

@@ -224,14 +224,14 @@ async fn a_permanent_refusal_is_returned_without_waiting_for_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_outlives_one_frozen_replica() {
+async fn a_call_succeeds_although_one_replica_is_frozen() {
     let client = client(1_000);
     let answer = |number| (number > 0).then(|| Status::ok(""));
     assert_eq!(call(&client, true, answer).await.unwrap(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_read_may_take_longer_than_an_attempt() {
+async fn a_slow_read_may_use_the_whole_call_deadline() {
     let client = client(15_000);
     let read = |seconds: u64, refusal: Option<reason::Reason>| {
         client.read_call(move |_| async move {

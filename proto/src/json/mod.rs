@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn times_and_durations_are_formatted() {
+    fn json_times_use_rfc_3339_and_durations_use_unit_suffixes() {
         assert_eq!([time(0), time(1_000)], ["", "1970-01-01T00:00:01Z"]);
         assert_eq!([spelled(5_400_000), or_never(0)], ["1h30m", "never"]);
     }

@@ -322,7 +322,7 @@ async fn sockets_do_not_use_vectored_writes() {
 
 /// A blocking wrapper around the client may create a runtime for each call.
 #[test]
-fn a_channel_is_created_outside_a_runtime_and_outlives_one() {
+fn a_channel_works_across_successive_tokio_runtimes() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let channel = Channel::lazy(&listener.local_addr().unwrap().to_string(), TEST_TIMEOUT, None).unwrap();

@@ -100,7 +100,7 @@ async fn unread_responses_and_requests_share_the_byte_limit() {
 }
 
 #[tokio::test]
-async fn aborted_and_excess_stalled_calls_end_without_being_polled() {
+async fn the_server_can_end_a_stalled_call_without_polling_it() {
     let calls = Calls::new(9, RECEIVE_WINDOW_BYTES);
     let open = || {
         let (call, (client, request), (handler, response)) =
