@@ -579,7 +579,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_jobs_gain_rank_faster_and_aged_jobs_go_first() {
+    fn jobs_rank_by_wait_relative_to_run_time_until_they_reach_the_age_limit() {
         let rank = |waited_s: u64, guess_s: u64, seq| Rank::new(waited_s * 1_000, guess_s * 1_000, 604_800_000, seq);
         assert!(rank(60, 60, 2) < rank(3_000, 3_600, 1), "one run of waiting goes before less than one");
         assert!(rank(60, 60, 1) < rank(60, 60, 2), "of equals the first comes first");

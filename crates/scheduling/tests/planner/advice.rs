@@ -266,7 +266,7 @@ fn ever_starts(scenario: &Scenario, resumes_nodes: bool) -> bool {
 
 proptest! {
     #[test]
-    fn a_submission_is_warned_exactly_if_it_can_never_start(scenario in scenarios()) {
+    fn a_submission_gets_a_warning_only_if_the_job_can_never_start(scenario in scenarios()) {
         let mut site = scenario.site();
         let Some(job) = scenario.request.submit(&mut site) else { return Ok(()) };
         let record = &site.state.jobs.get(&job).unwrap().value;

@@ -16,7 +16,7 @@ fn open(site: &Site, array: JobId) -> u32 {
 }
 
 #[test]
-fn an_array_fills_free_nodes_in_one_cycle_and_is_queued_once() {
+fn one_planning_cycle_fills_all_free_gpus_with_array_tasks() {
     let mut site = Site::default();
     site.join("n1", hgx("h100"));
     let (array, behind) = (site.submit_array("default", gpus(1), 1_000_000, 0), site.submit(gpus(1), 0, &[]));

@@ -41,7 +41,7 @@ fn is_over_budget(outcome: Outcome) -> bool {
 }
 
 #[test]
-fn array_tasks_commit_budget_for_their_time_limit_and_refund_the_rest() {
+fn array_tasks_refund_unused_budget_when_they_end_early() {
     let mut site = site(12);
     let array = site.submit_array_by("alice", "", gpus(1), 100, 4 * HOUR);
     let tokens = site.start();
@@ -159,7 +159,7 @@ fn a_planned_start_reserves_budget_as_well_as_nodes() {
 }
 
 #[test]
-fn only_a_job_within_its_budget_preempts_and_its_claim_commits_the_cost() {
+fn a_job_preempts_only_if_its_tenants_budget_covers_it() {
     let mut site = site(8);
     site.submit_of("low", "other", gpus(8));
     let victim = site.start()[0];
@@ -177,7 +177,7 @@ fn only_a_job_within_its_budget_preempts_and_its_claim_commits_the_cost() {
 }
 
 #[test]
-fn a_preemptor_starts_despite_an_overdrawn_budget_unless_its_limit_was_raised() {
+fn a_preempting_job_starts_over_budget_unless_its_time_limit_was_raised() {
     for (limit_ms, starts) in [(HOUR, 1), (2 * HOUR, 0)] {
         let mut site = site(16);
         site.submit_of_limited("low", gpus(8), HOUR);

@@ -30,7 +30,7 @@ fn waiting_retry() -> (Site, [NodeId; 2], JobId, Token) {
 }
 
 #[test]
-fn a_retry_waits_for_another_node_while_other_jobs_may_use_the_failed_one() {
+fn a_retry_avoids_the_node_where_the_job_failed() {
     let (mut site, nodes, job, running) = waiting_retry();
     assert_eq!(site.reason(job).code(), "GPUS_BUSY");
     let other = site.submit(gpus(8), 0, &[]);
@@ -40,7 +40,7 @@ fn a_retry_waits_for_another_node_while_other_jobs_may_use_the_failed_one() {
 }
 
 #[test]
-fn a_retry_returns_to_its_node_if_no_other_is_in_service_or_it_is_requeued() {
+fn a_retry_reuses_the_failed_node_if_requeued_or_no_other_is_in_service() {
     let (mut site, nodes, job, _) = waiting_retry();
     site.out(nodes[0]);
     assert_eq!(starts(&site), [(job, nodes[1])]);

@@ -171,7 +171,7 @@ proptest! {
 
     /// Against every number of nodes: the fewest of which there are enough.
     #[test]
-    fn the_layout_matches_brute_force(large in 0usize..4, small in 0usize..5, ranks in 1u16..=3, each in 1u16..=24) {
+    fn a_gang_uses_the_fewest_nodes_that_a_brute_force_search_finds(large in 0usize..4, small in 0usize..5, ranks in 1u16..=3, each in 1u16..=24) {
         let mut site = Site::default();
         let names: Vec<String> = (0..large).map(|nth| format!("h{nth}")).collect();
         join(&mut site, &names.iter().map(String::as_str).collect::<Vec<_>>(), hgx("h100"));

@@ -317,7 +317,7 @@ fn sixteen() -> Class {
 }
 
 #[test]
-fn gpu_choice_grows_from_the_best_pair_on_16_gpus_without_a_switch() {
+fn gpu_choice_keeps_nvlink_pairs_together_on_a_16_gpu_node_without_nvswitch() {
     let table = BandwidthTable::new(&sixteen());
     let pick = |free: Mask, gpus: u32| {
         let choice = choose(&table, free, GpuRequest { gpus, several_nodes: false, min_mbps: 0 }).unwrap();

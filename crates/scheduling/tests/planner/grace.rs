@@ -61,7 +61,7 @@ fn a_long_grace_period_counts_against_the_maximum_time_limit() {
 }
 
 #[test]
-fn a_long_grace_period_is_committed_from_the_budget() {
+fn a_long_grace_period_counts_against_the_tenants_budget() {
     let mut site = site(SetTenant { budget_gpu_ms: Some(Some(6 * HOUR)), ..SetTenant::default() });
     let [_, second] = [(); 2].map(|()| site.submitted(job(5 * MINUTE, HOUR)));
     assert_eq!(site.start().len(), 1);

@@ -175,7 +175,7 @@ fn a_later_job_cannot_take_the_guarantee_headroom_of_a_planned_start() {
 
 /// The last holder ends in steps, and the notebook would be first by its wait.
 #[test]
-fn guarantee_headroom_is_kept_while_the_last_holder_ends() {
+fn a_gang_keeps_its_guarantee_headroom_while_the_job_it_waits_for_ends() {
     for step in ["overdue", "ending", "preemption refused", "new leader"] {
         let (mut groups, short, _) = with_a_borrower();
         let gang = groups.submit("speech", whole(2), 600);
@@ -223,7 +223,7 @@ fn guarantee_headroom_is_kept_while_victims_stop() {
 }
 
 #[test]
-fn guarantee_headroom_is_kept_behind_a_backfilled_job() {
+fn a_gang_keeps_its_guarantee_headroom_when_a_short_job_is_backfilled() {
     let mut groups = Groups::new(5, [16; 3]);
     groups.submit("vision", gpus(8), 0);
     let holder = groups.submit("vision", gpus(4), 10);
@@ -340,7 +340,7 @@ fn why_names_both_an_overtaking_job_and_a_future_preemption_victim() {
 }
 
 #[test]
-fn after_a_long_outage_why_names_the_job_that_took_the_headroom() {
+fn why_names_the_later_job_that_uses_the_tenants_guarantee() {
     let (mut groups, gang, notebook) = with_a_node_away();
     groups.site.wait_ms(31 * MINUTE);
     groups.settle();

@@ -154,7 +154,7 @@ fn free_and_draining_gpus_are_used_before_idle_ones_are_reclaimed() {
 }
 
 #[test]
-fn gpu_load_missing_data_or_a_new_leader_or_policy_resets_the_idle_timers() {
+fn the_idle_timer_restarts_whenever_continuous_idleness_is_in_doubt() {
     let interruptions: [fn(&mut Lab); 5] = [
         |lab| assert_eq!(lab.pass(1, |_, _| Some(100)), []),
         |lab| assert_eq!(lab.pass(1, |_, slot| (slot > 0).then_some(0)), []),
@@ -233,7 +233,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn each_victim_was_idle_and_its_gpus_go_to_the_waiting_job(
+    fn idle_reclaim_preempts_only_idle_jobs_whose_gpus_a_waiting_job_then_gets(
         jobs in prop::collection::vec((1..3u16, 1..5u16, 1..3u32), 6..12),
         busy_slots in (any::<u8>(), any::<u8>()).prop_map(|(a, b)| a & b),
     ) {

@@ -149,7 +149,7 @@ fn a_too_narrow_selector_is_reported_with_suggestions() {
 }
 
 #[test]
-fn a_missing_account_is_reported_and_blocks_no_other_user() {
+fn a_job_reports_the_nodes_that_lack_its_users_account() {
     let mut site = cluster(&[(0, false), (1, false)]);
     let job = site.submit(gpus(8), 0, &[]);
     let refuse = |site: &mut Site| {

@@ -245,7 +245,7 @@ fn an_aged_job_goes_first_only_within_its_tenant() {
 }
 
 #[test]
-fn a_resumed_order_visits_each_aged_task_once() {
+fn a_resumed_queue_scan_visits_each_long_waiting_task_once() {
     let mut site = site(0);
     site.tenant(set("a", 1));
     policy(&mut site, OrderBy::Fair, 60_000);
@@ -398,7 +398,7 @@ proptest! {
 
     /// Comparing one job per scheduling class gives the reference order, and the traversal can stop anywhere.
     #[test]
-    fn ordering_by_class_matches_ordering_by_job(crowd in crowds(), aged_min in 0u64..2_000, stop in any::<prop::sample::Index>()) {
+    fn the_fair_share_queue_order_matches_a_reference_implementation(crowd in crowds(), aged_min in 0u64..2_000, stop in any::<prop::sample::Index>()) {
         let mut site = crowded(&crowd);
         policy(&mut site, OrderBy::Fair, aged_min * 60_000);
         let should = reference_order(&site);
@@ -428,7 +428,7 @@ proptest! {
 
     /// A traversal resumes from any position as if it had not stopped.
     #[test]
-    fn an_order_resumes_from_any_position(cluster in clusters(), stop in any::<prop::sample::Index>()) {
+    fn a_queue_scan_resumed_at_any_position_matches_an_uninterrupted_one(cluster in clusters(), stop in any::<prop::sample::Index>()) {
         let site = built(&cluster);
         let whole: Vec<_> = Order::new(&site.state, Position::default()).collect();
         let stop = stop.index(whole.len() + 1);
@@ -441,7 +441,7 @@ proptest! {
     /// With one-GPU jobs, each tenant gets the guaranteed GPUs that it demands. Among borrowing siblings that both want
     /// more, none is ahead by more than one job (envy-freeness up to one job).
     #[test]
-    fn single_gpus_are_shared_fairly(cluster in clusters()) {
+    fn single_gpu_jobs_are_shared_among_tenants_by_guarantee_and_weight(cluster in clusters()) {
         let single: Vec<_> = cluster.jobs.iter().map(|(tenant, _, _)| (*tenant, 1, 0)).collect();
         let tenants: Vec<_> = cluster.tenants.iter().map(|(weight, guarantee, _)| (*weight, *guarantee, None)).collect();
         let cluster = Cluster { tenants, jobs: single, nodes: 1 };

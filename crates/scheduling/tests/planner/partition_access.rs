@@ -34,7 +34,7 @@ fn can_start(site: &Site, job: JobId) -> bool {
 }
 
 #[test]
-fn a_node_is_closed_unless_an_allowed_partition_selects_it() {
+fn a_node_in_a_restricted_partition_takes_other_tenants_only_via_an_open_one() {
     const VISION: &[&str] = &["vision"];
     const ALL: &[&str] = &[];
     for (partitions, is_open) in [
@@ -68,7 +68,7 @@ fn jobs_with_equal_requests_get_only_nodes_open_to_their_tenants() {
 }
 
 #[test]
-fn waiting_jobs_follow_changes_of_the_partition_and_of_the_tenant_tree() {
+fn partition_access_of_a_pending_job_follows_partition_and_tenant_changes() {
     let mut site = site();
     let job = site.submit_for("faces", on_nodes(2).gpus(1), 0, &[]);
     set_partition(&mut site, "vision", "owner=vision", &["vision"]);

@@ -64,7 +64,7 @@ fn a_job_that_would_delay_a_planned_start_waits() {
 }
 
 #[test]
-fn a_job_that_avoids_reserved_resources_starts_whatever_its_length() {
+fn a_job_without_a_time_limit_is_backfilled_onto_unreserved_gpus() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     submit(&mut site, gpus(4), 0, 10 * MINUTE);
@@ -78,7 +78,7 @@ fn a_job_that_avoids_reserved_resources_starts_whatever_its_length() {
 }
 
 #[test]
-fn nodes_that_are_free_early_are_left_to_longer_jobs() {
+fn a_planned_start_does_not_reserve_an_idle_node_that_it_does_not_need() {
     let mut site = Site::default();
     let one_gpu = || NodeModel { class: pairs(1, 0, 0), cores_by_numa: vec![1, 1], ..mock_v100() };
     for name in ["n0", "n1", "n2"] {
@@ -165,7 +165,7 @@ fn each_pool_has_its_own_planned_start() {
 }
 
 #[test]
-fn a_planned_start_reserves_quota_too() {
+fn later_jobs_cannot_use_the_quota_that_a_planned_start_needs() {
     let mut site = Site::default();
     site.join("n01", mock_v100());
     site.join("n02", mock_v100());

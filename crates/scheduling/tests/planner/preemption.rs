@@ -242,7 +242,7 @@ fn a_job_at_its_tenants_quota_preempts_a_lower_priority_job_of_that_tenant() {
 }
 
 #[test]
-fn preemption_frees_and_claims_a_lease_on_a_node_at_its_lease_limit() {
+fn an_urgent_job_preempts_one_job_on_a_node_at_its_lease_limit() {
     let mut site = site();
     site.state.meta.settings.leases_per_node = 2;
     site.join("a", hgx("h100"));

@@ -173,7 +173,7 @@ proptest! {
 
     /// This lets the leader propose a short cycle's plan between two full cycles.
     #[test]
-    fn a_cycle_over_the_queue_front_plans_a_prefix_of_the_full_plan(site in sites(), passed in 1..4usize) {
+    fn planning_only_the_queue_front_gives_a_prefix_of_the_full_plan(site in sites(), passed in 1..4usize) {
         let cycle = |limits: &Limits| plan(&site.state, &mut Cache::default(), limits, &site.silent_nodes);
         let limits = Limits { carryover: cycle(&Limits::for_leader()).carryover(&site.state), ..Limits::for_leader() };
         let (whole, front) = (cycle(&limits), cycle(&limits.for_queue_front(passed)));

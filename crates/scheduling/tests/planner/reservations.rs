@@ -104,7 +104,7 @@ fn a_job_that_would_overlap_a_maintenance_waits_and_gets_a_suggestion() {
 }
 
 #[test]
-fn a_reservations_jobs_run_only_on_its_nodes_and_other_jobs_stay_off() {
+fn a_reservation_separates_its_jobs_from_all_other_jobs() {
     let mut site = site_of(2);
     let demo = maintenance(&site, "demo", &["n2"], (MINUTE, 5 * MINUTE));
     assert!(create(&mut site, CreateReservation { maintenance: false, ..demo }));

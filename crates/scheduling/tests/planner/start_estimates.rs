@@ -194,7 +194,7 @@ fn why_names_a_running_short_job_that_delayed_the_start() {
 
 /// A later one with a higher ratio waits for the node, too. By the state alone it would go first.
 #[test]
-fn with_the_leaders_memory_a_replica_reports_the_leaders_planned_start() {
+fn a_replica_given_the_planners_carryover_reports_the_leaders_start_time() {
     let mut site = beside_short_jobs(2);
     let first = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
     let leader = site.plan().carryover(&site.state);

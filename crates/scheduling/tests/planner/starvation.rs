@@ -46,7 +46,7 @@ fn waits(noon: &mut Afternoon, job: JobId) -> usize {
 }
 
 #[test]
-fn an_urgent_job_starts_though_its_tenants_array_fills_the_guarantee() {
+fn an_array_that_fills_the_guarantee_does_not_starve_a_larger_job() {
     for (priority, shape) in [(100, gpus(8)), (0, on_nodes(2).gpus(8))] {
         let mut noon = sweeping([24, 16, 8]);
         let job = noon.site.submit_limited("a", shape, priority, &[], 2 * LIMIT_MS);

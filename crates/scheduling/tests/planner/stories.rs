@@ -68,7 +68,7 @@ fn gang_of_two_nodes_takes_one_gpu_type() {
 }
 
 #[test]
-fn a_gang_that_may_mix_types_prefers_one_and_takes_several_where_it_must() {
+fn a_gang_that_may_mix_gpu_types_does_so_only_if_no_single_type_fits() {
     let mut site = Site::default();
     site.join("a1", hgx("a100"));
     site.join("h1", hgx("h100"));

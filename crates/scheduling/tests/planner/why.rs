@@ -213,7 +213,7 @@ fn infeasibility_is_reported_before_any_other_reason() {
 }
 
 #[test]
-fn a_preempting_job_starts_after_the_grace_period_and_reports_a_silent_node() {
+fn a_preempting_jobs_start_estimate_is_the_end_of_the_victims_grace_period() {
     let mut site = Site::default();
     site.urgent_and_low();
     let node = site.join("n01", mock_v100());
@@ -261,7 +261,7 @@ fn notes_after_time_slice(next: impl FnOnce(&mut Site) -> JobId) -> (JobId, Vec<
 }
 
 #[test]
-fn after_its_time_slice_a_job_reports_what_goes_first() {
+fn why_names_the_jobs_ahead_of_one_that_used_its_time_slice() {
     let (sweep, notes) = notes_after_time_slice(|site| site.submit_array_by("ann", "low", gpus(8), 50, 0));
     let first = format!("jobs that have not used theirs go first: job {sweep} with its 49 tasks");
     let then = "it goes first after a total wait of 2 d 16 h";
@@ -352,7 +352,7 @@ fn queue_and_why_agree_on_the_start_if_a_later_job_has_a_planned_start() {
 }
 
 #[test]
-fn the_tenant_that_goes_first_is_named() {
+fn why_names_the_tenant_that_is_scheduled_first() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     for name in ["lab", "other"] {
@@ -521,7 +521,7 @@ fn why_does_not_suggest_a_tenant_that_the_user_has_no_jobs_in() {
 
 /// A job without GPUs took a core and a GiB of a node, all of whose GPUs are free.
 #[test]
-fn a_job_for_all_gpus_is_offered_the_remaining_cores_and_memory() {
+fn why_suggests_requesting_only_the_free_cores_and_memory() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     submit(&mut site, gpus(0), 0);

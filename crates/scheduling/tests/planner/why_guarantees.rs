@@ -76,7 +76,7 @@ fn no_time_limit_is_suggested_if_the_blocking_job_may_preempt_this_one() {
 }
 
 #[test]
-fn overtaking_by_a_guarantee_is_reported() {
+fn why_names_a_later_job_that_started_first_within_its_guarantee() {
     let mut site = with_guarantee(1, 4);
     site.submit_limited("o", gpus(2), 0, &[], 10 * MINUTE);
     site.start();
