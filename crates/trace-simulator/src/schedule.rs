@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn shortfall_sums_unmet_demand_up_to_the_share_over_time() {
+    fn a_tenants_shortfall_is_its_unmet_demand_within_its_share_over_time() {
         // 4 of 6 are its share: it lacks 4 for 10 s while it demands 5, then 1 for 5 s.
         assert_eq!(lacked(vec![(10, 5, 0), (20, 0, 3), (25, 0, 2), (40, -5, -5)], 4), 45);
     }

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn gpu_shares_do_the_same_work_without_waits() {
+    fn sharing_gpus_removes_the_wait_of_jobs_that_need_a_quarter_gpu() {
         let reports = compare(&[Job { nodes: 1, gpus: 1, need_milli: 250, ..FULL }; 40], Feature::Shares);
         assert_eq!(reports.map(|report| (report.busy.round(), report.p90_wait_s())), [(20.0, 7_200), (20.0, 0)]);
     }

@@ -68,7 +68,7 @@ fn released_resources_are_free_again() {
 }
 
 #[test]
-fn errors_name_file_line_and_column() {
+fn a_trace_parse_error_names_the_file_line_and_column() {
     let nodes = "name,gpus,gpu_type,cpus,mem_mib\nn,4,a,,\n";
     let head = "id,submit_s,duration_s,gpus,gpu_milli,cpus";
     let error = |jobs: &str| read(("j.csv", &format!("{head}\n{jobs}")), ("n.csv", nodes)).unwrap_err().to_string();
