@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_stops_when_done_or_at_a_failure_without_keep_going() {
+    fn a_seed_search_stops_at_its_limits_or_by_default_at_the_first_failure() {
         let seen = |limits: Limits, until: u64| {
             let mut seen = Vec::new();
             run(limits, |nth| (nth < until).then_some(nth), |nth| *nth >= 3, |nth| seen.push(nth));

@@ -13,7 +13,7 @@ const GANG_SIZE: u32 = 10;
 
 #[test]
 #[ignore = "in the faults group"]
-fn a_fleet_keeps_its_leases_when_the_leader_is_killed() {
+fn simulated_agents_keep_their_leases_when_the_leader_is_killed() {
     block_on(async {
         // On a busy host, unoptimised replicas miss the default timeout, and every election disconnects the fleet again.
         let setup = Setup { flags: vec!["--election-timeout=1s".into()], ..Setup::with_replicas(3) };

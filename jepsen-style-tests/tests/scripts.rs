@@ -77,7 +77,7 @@ impl Drop for Scripts {
 }
 
 #[test]
-fn down_reports_podmans_pause_process_and_leaves_it_running() {
+fn the_down_script_leaves_podmans_pause_process_running() {
     let dir = tempfile::tempdir().expect("a directory");
     let at = |name: &str| dir.path().join(name);
     for name in ["cluster", "libpod/tmp"] {

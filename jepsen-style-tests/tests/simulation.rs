@@ -65,7 +65,7 @@ fn jobs_share_gpus_under_faults() {
 
 /// A seed's own faults nearly always include a crash, which turns `orderly_keeps_newest` off.
 #[test]
-fn orderly_operations_lose_no_checkpoint() {
+fn planned_maintenance_loses_no_checkpoint() {
     for seed in 1..=2 {
         let setup = Setup::with_features(seed, Some(60), [Feature::Snapshots].into());
         let report = sim::run(&setup, &sim::faults_of(&setup, &ORDERLY.map(str::to_owned)), false);
@@ -75,7 +75,7 @@ fn orderly_operations_lose_no_checkpoint() {
 }
 
 #[test]
-fn orderly_operations_lose_no_persistent_directory_and_no_result() {
+fn planned_maintenance_loses_no_job_files() {
     for seed in 1..=2 {
         let setup = Setup::with_features(seed, Some(60), [Feature::Persist, Feature::Inputs].into());
         let report = sim::run(&setup, &sim::faults_of(&setup, &ORDERLY.map(str::to_owned)), false);
@@ -85,7 +85,7 @@ fn orderly_operations_lose_no_persistent_directory_and_no_result() {
 }
 
 #[test]
-fn kills_end_grace_periods_under_faults() {
+fn killing_a_job_cuts_its_grace_period_short_under_faults() {
     assert!((1..=5).any(|seed| {
         let setup = Setup::with_features(seed, Some(60), [Feature::Kills].into());
         let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);
@@ -95,7 +95,7 @@ fn kills_end_grace_periods_under_faults() {
 }
 
 #[test]
-fn services_cold_start_and_drain_under_faults() {
+fn simulated_services_keep_invariants_under_faults() {
     assert!((1..=5).any(|seed| {
         let setup = Setup { jobs: 30, ..Setup::with_features(seed, Some(60), [Feature::Services].into()) };
         let report = sim::run(&setup, &sim::faults_of(&setup, &[]), false);
@@ -105,7 +105,7 @@ fn services_cold_start_and_drain_under_faults() {
 }
 
 #[test]
-fn a_secure_cluster_keeps_roles_and_keys_under_faults() {
+fn role_and_key_changes_keep_invariants_under_faults() {
     let kinds = ["crash_leader", "troubled_gpu", "change_role", "lose_key", "old_disk", "rotate"].map(str::to_owned);
     let mut missing = vec![ROLE_GAINED, ROLE_LOST, NAME_KEPT, NAME_FREED, KEY_REFUSED, ROTATED];
     let mut idle = kinds.to_vec();

@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_ledger_passes() {
+    fn a_ledger_without_violations_passes_the_checks() {
         let ledger = with_effects(&good());
         assert_eq!(ledger.attempts(), 3);
         ledger.one_attempt_alive().expect("apart");

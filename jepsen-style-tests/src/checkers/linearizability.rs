@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_histories_are_linearizable_and_one_wrong_read_is_detected() {
+    fn one_wrong_read_makes_a_valid_history_non_linearizable() {
         for seed in 0..20 {
             assert_eq!(order::<Register>(&good(seed, 300)), Order::Found, "seed {seed}");
             let mut history = good(seed, 40);

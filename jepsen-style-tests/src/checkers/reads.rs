@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_history_passes() {
+    fn a_history_without_stale_reads_passes_the_check() {
         assert_eq!(in_real_time(&good()), Ok(ReadStats { ok: 4, unknown: 1, reads: 3 }));
     }
 

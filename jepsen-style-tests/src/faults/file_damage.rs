@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_bit_flip_in_the_image_may_go_unnoticed() {
+    fn the_damage_checker_lets_only_a_bit_flip_in_the_image_go_undetected() {
         for damage in Damage::ALL {
             let refuses = damage.allows(&Outcome::Refused);
             assert_ne!(refuses, damage.allows(&Outcome::Rebuilt), "{damage:?}");

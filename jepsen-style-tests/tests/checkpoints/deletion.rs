@@ -20,7 +20,7 @@ fn with_surplus() -> Site {
 }
 
 #[test]
-fn an_empty_reply_deletes_nothing() {
+fn an_empty_reply_from_the_leader_deletes_no_checkpoint_copy() {
     let mut site = with_durable(2, &[0]);
     site.rewrite_reply = |reply| *reply = Default::default();
     site.sync_all();

@@ -84,7 +84,7 @@ fn a_durable_checkpoint_is_consistent_and_survives_the_loss_of_any_node() {
 }
 
 #[test]
-fn frequent_saves_do_not_starve_a_transfer_and_a_fallback_is_reported() {
+fn a_job_falls_back_to_the_durable_checkpoint_if_newer_ones_were_not_copied() {
     let mut site = with_durable(2, &[0]);
     for _ in 0..5 {
         site.save();
@@ -125,7 +125,7 @@ fn failed_restores_fall_back_to_the_durable_version() {
 }
 
 #[test]
-fn each_node_of_a_gang_replicates_until_its_version_is_durable_or_stalled() {
+fn a_gangs_nodes_delay_shutdown_until_checkpoint_replication_ends_or_stalls() {
     for is_full in [false, true] {
         let mut site = with_durable(3, &[0, 1]);
         let replicating = |site: &Site| [0, 1, 2].map(|at| site.delays_shutdown(at));
@@ -141,7 +141,7 @@ fn each_node_of_a_gang_replicates_until_its_version_is_durable_or_stalled() {
 }
 
 #[test]
-fn a_preempted_job_waits_for_its_last_version() {
+fn a_preempted_job_restarts_only_once_its_last_checkpoint_is_stored() {
     let mut site = with_durable(2, &[0]);
     site.save();
     while site.response().is_none() {
@@ -155,7 +155,7 @@ fn a_preempted_job_waits_for_its_last_version() {
 }
 
 #[test]
-fn a_failed_seal_is_retried_unless_the_copy_is_damaged_or_the_fault_lasts() {
+fn sealing_a_checkpoint_is_retried_a_limited_number_of_times_on_transient_errors() {
     for (is_transient, failures, step) in [(true, 100, 2), (true, 200, 1), (false, 1, 1)] {
         let mut site = with_durable(2, &[0]);
         site.save();
@@ -176,7 +176,7 @@ fn a_failed_seal_is_retried_unless_the_copy_is_damaged_or_the_fault_lasts() {
 }
 
 #[test]
-fn a_failed_seal_does_not_delay_the_next_one() {
+fn a_checkpoint_that_fails_to_seal_does_not_delay_the_next_checkpoint() {
     let mut site = with_durable(2, &[0]);
     for is_full in [true, false] {
         site.save();
@@ -212,7 +212,7 @@ fn a_job_without_a_reachable_copy_starts_over_only_when_released() {
 }
 
 #[test]
-fn limits_and_full_disks_keep_the_previous_checkpoint() {
+fn a_save_that_hits_a_limit_or_a_full_disk_keeps_the_previous_checkpoint() {
     let faults: [fn(&mut Site); 4] = [
         |site| site.run(Command::SetPolicy(Box::new(SetPolicy { checkpoint_size_mib: Some(1), ..Default::default() }))),
         |site| {
@@ -305,7 +305,7 @@ fn a_restored_cluster_adopts_newer_versions() {
 }
 
 #[test]
-fn an_attempt_saves_before_a_restored_cluster_adopts_it() {
+fn an_attempt_unknown_to_a_restored_cluster_can_still_save_a_checkpoint() {
     let mut site = with_durable(2, &[0]);
     let backup = site.world.state.clone();
     site.preempt();
@@ -334,7 +334,7 @@ fn a_resubmitted_job_keeps_the_copies_after_the_original_expires() {
 }
 
 #[test]
-fn old_agents_neither_store_nor_restore_versions() {
+fn old_agents_neither_store_nor_restore_checkpoints() {
     let mut site = with_durable(1, &[0]);
     site.world.register(RegisterNode { version: "0.3.0".into(), ..world::new_node("n2", 2, 1) });
     site.preempt();
@@ -393,7 +393,7 @@ fn an_unexpected_copy_is_kept_until_its_digest_is_known() {
 }
 
 #[test]
-fn a_restored_cluster_deletes_no_copy_because_of_the_holders_in_its_backup() {
+fn a_restored_cluster_keeps_a_checkpoint_copy_made_after_the_backup() {
     let mut site = with_durable(3, &[0]);
     let (backup, holders) = (site.world.state.clone(), site.set().versions[0].shards[0].holders.clone());
     let successor = (0..3).find(|at| !holders.contains(&node(*at))).unwrap();

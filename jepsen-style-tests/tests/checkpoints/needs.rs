@@ -12,7 +12,7 @@ fn kinds(site: &Site, at: usize) -> Vec<Kind> {
 }
 
 #[test]
-fn a_node_is_needed_from_its_peers_last_save_until_its_shard_is_copied() {
+fn a_gangs_node_delays_shutdown_until_its_checkpoint_shard_is_copied() {
     let mut site = with_durable(3, &[0, 1]);
     assert_eq!((kinds(&site, 1), site.delays_shutdown(1)), (vec![Kind::Lease], false));
     site.run(Command::Requeue { job: site.job });
@@ -32,7 +32,7 @@ fn a_node_is_needed_from_its_peers_last_save_until_its_shard_is_copied() {
 }
 
 #[test]
-fn the_last_copy_of_the_newest_save_counts_although_an_older_one_is_durable() {
+fn a_node_is_flagged_for_the_only_copy_of_the_newest_checkpoint() {
     let mut site = with_durable(2, &[0]);
     site.save();
     site.settle_on(&[0]);
@@ -44,7 +44,7 @@ fn the_last_copy_of_the_newest_save_counts_although_an_older_one_is_durable() {
 }
 
 #[test]
-fn two_drained_holders_are_needed_until_a_copy_has_moved() {
+fn drained_nodes_with_all_checkpoint_copies_are_needed_until_a_copy_moves() {
     let mut site = with_durable(3, &[0]);
     site.preempt();
     let holders = site.holders();

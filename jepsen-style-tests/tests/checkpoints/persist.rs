@@ -36,7 +36,7 @@ fn a_preempted_job_waits_without_a_lease_until_its_directory_is_synced() {
 }
 
 #[test]
-fn a_node_that_is_lost_or_full_after_the_exit_leaves_the_earlier_version() {
+fn a_failed_save_after_exit_resumes_from_the_previous_checkpoint() {
     for is_lost in [true, false] {
         let mut site = persisting(2);
         site.save();
@@ -63,7 +63,7 @@ fn a_checkpoint_on_shared_storage_does_not_discard_the_directory() {
 }
 
 #[test]
-fn an_older_agent_gets_no_copy() {
+fn an_old_agent_gets_no_copy_of_a_persistent_directory() {
     let mut site = persisting(2);
     site.world.register(RegisterNode { version: "0.4.0".into(), ..world::new_node("n2", 2, 1) });
     finish(&mut site);

@@ -41,7 +41,7 @@ fn a_job_that_excludes_all_other_nodes_keeps_one_copy_and_is_warned() {
 }
 
 #[test]
-fn apply_ignores_an_excluded_target_and_the_release_of_a_needed_copy() {
+fn a_command_that_moves_a_checkpoint_copy_to_an_excluded_node_is_ignored() {
     let mut site = saved_with(3, excluding(&["n3"]));
     let (before, target, released) = (site.set(), Some(node(2)), vec![node(0)]);
     let placement = CopyPlacement { job: site.job, version: before.versions[0].id, index: 0, target, released };
