@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_verified_backup_displaces_the_oldest_of_its_cluster() {
+    fn rotation_deletes_the_oldest_backup_only_after_the_new_one_is_verified() {
         let dir = tempfile::tempdir().unwrap();
         let rotation = Rotation { dir: dir.path(), cluster_id: "0123456789abcdef", keep: 2 };
         let [oldest, newer] = ["ares-01234567-20260101T000000Z", "ares-01234567-20260102T000000Z"];

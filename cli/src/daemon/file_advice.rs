@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn size_limits_and_file_attributes_get_advice() {
+    fn errors_caused_by_a_size_limit_or_file_attribute_suggest_a_fix() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(advice(dir.path(), "image: File too large (os error 27)").expect("advice").contains("LimitFSIZE"));
         let (log, refused) = (dir.path().join("1.log"), "1.log: cannot open: Operation not permitted (os error 1)");

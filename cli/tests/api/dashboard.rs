@@ -45,7 +45,7 @@ fn ask(at: &str, request: &str, headers: &[&str], form: &str) -> Response {
 }
 
 #[test]
-fn dashboard_and_top_show_cluster_state_and_forms_control_jobs() {
+fn the_dashboard_and_top_show_the_current_cluster_state() {
     let cluster = Cluster::with_nodes();
     let at = cluster.servers[0].as_str();
     let get = |path: &str| ask(at, &format!("GET {path}"), &[], "");

@@ -101,7 +101,7 @@ fn curl_reaches_a_secure_cluster_over_http1_and_http2() {
 }
 
 #[test]
-fn http_submit_rejects_invalid_fields_and_a_retry_returns_the_same_revision() {
+fn a_retried_http_submission_returns_the_original_revision() {
     let cluster = Cluster::start();
     for (field, value) in [("array", "[]"), ("directory", "\"data\"")] {
         let refusal = ask(&cluster, "POST /v1/jobs", &format!(r#"{{"command": ["true"], "{field}": {value}}}"#), 400);

@@ -33,7 +33,7 @@ fn commands_print_the_expected_text_and_json_output() {
 }
 
 #[test]
-fn fetch_keeps_modes_and_terminals_get_no_control_characters() {
+fn control_characters_in_job_file_names_are_escaped_on_a_terminal() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     let script = "mkdir -m 700 out; cd out; touch key tool \"$1\"; chmod 600 key; chmod 6750 tool";

@@ -5,7 +5,7 @@ use rustix::process::{Signal, kill_process};
 
 /// Short scheduling cycles cover only the front of such a queue; it takes a long one to reach its end.
 #[test]
-fn jobs_start_at_both_ends_of_a_long_queue() {
+fn the_highest_and_lowest_priority_jobs_of_a_long_queue_both_start() {
     let cluster = Cluster::with_nodes();
     cluster.ares(&["bench", "submit", "--no-check", "--clients", "2", "--batch", "500", "--jobs", "5000"]).ok();
     let first = cluster.submit(&["--priority", "1", "--array", "0-99999%2"], "true");

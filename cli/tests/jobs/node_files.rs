@@ -102,7 +102,7 @@ fn input_replication_does_not_use_the_reserved_disk_space() {
 }
 
 #[test]
-fn a_drained_node_counts_the_jobs_that_left_results() {
+fn a_drained_node_reports_how_many_jobs_have_result_files_on_it() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     for script in ["echo weights >model", "true"] {

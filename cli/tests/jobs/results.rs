@@ -69,7 +69,7 @@ fn inputs_are_copied_across_nodes_only_for_authorized_users() {
 }
 
 #[test]
-fn an_input_has_what_a_restarted_gang_last_wrote() {
+fn an_input_from_a_restarted_gang_contains_the_latest_version_of_each_file() {
     const SCRIPT: &str = "set -e
         case $ARES_ATTEMPT-$NODE_RANK in
         1-0) mkdir -p out/old; for name in best model old/w pruned shard; do echo $name >out/$name; done
@@ -102,7 +102,7 @@ fn an_input_has_what_a_restarted_gang_last_wrote() {
 }
 
 #[test]
-fn no_job_is_accepted_against_a_corrupt_upload() {
+fn a_corrupt_stored_upload_is_never_reused_for_a_new_job() {
     let cluster = Cluster::start();
     fs::create_dir(cluster.path("project")).unwrap();
     fs::write(cluster.path("project/file"), "text").unwrap();

@@ -22,7 +22,7 @@ fn column(rows: &Value, key: &str) -> Value {
 }
 
 #[test]
-fn a_sweep_yields_its_best_task_and_its_files() {
+fn sweep_tasks_can_be_sorted_by_result_to_fetch_the_best_ones_files() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     for node in ["n1", "n2"] {
         cluster.agent(node, &["--run-as", &account()]);
@@ -116,7 +116,7 @@ fn history_finds_a_job_by_a_node_that_it_left() {
 }
 
 #[test]
-fn commands_accept_job_names_and_node_ranges_and_print_json_errors() {
+fn commands_accept_job_names_in_place_of_ids() {
     let mut cluster = Cluster::start();
     ["n1", "n2"].iter().for_each(|node| cluster.agent(node, &[]));
     cluster.until_ready(2);

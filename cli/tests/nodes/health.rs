@@ -55,7 +55,7 @@ fn gpus_out_of_service(cluster: &Cluster) -> usize {
 }
 
 #[test]
-fn a_bad_peer_access_fails_its_job_and_drains_no_gpu() {
+fn xids_from_an_invalid_peer_memory_access_fail_the_job_without_draining_gpus() {
     let cluster = Cluster::with_gpu_node();
     let (job, finish) = cluster.submit_gated(&["--gpus", "8", "--retries", "0"], "exit 1");
     for gpu in 0..6 {

@@ -59,7 +59,7 @@ fn extending_leases_on_a_new_node_needs_an_older_node_to_store_the_extension() {
 
 #[test]
 #[ignore = "in the faults group"]
-fn a_fencing_test_waits_for_a_slow_program() {
+fn test_fencing_waits_for_a_slow_fence_program() {
     let dir = tempfile::tempdir().unwrap();
     let (program, calls) = (dir.path().join("fence"), dir.path().join("calls"));
     fs::write(&program, format!("#!/bin/sh\necho called >>'{}'\nsleep 47\n", calls.display())).unwrap();
@@ -78,7 +78,7 @@ fn a_fencing_test_waits_for_a_slow_program() {
 }
 
 #[test]
-fn a_fencing_test_exposes_a_program_that_does_nothing() {
+fn test_fencing_fails_if_the_fence_program_leaves_the_node_running() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--fence-program", "/bin/true"]);
     for node in ["n1", "n2"] {
         cluster.agent(node, &["--gpus", "sim:dgx1-v100"]);

@@ -27,7 +27,7 @@ fn as_service(cluster: &Cluster, args: &[&str]) -> Command {
 }
 
 #[test]
-fn a_shutdown_stops_jobs_once_with_or_without_their_agent() {
+fn a_node_shutdown_signals_each_job_once_whether_or_not_the_agent_is_running() {
     let mut cluster = Cluster::start();
     let (config, events) = (path(&cluster, "agent.toml"), path(&cluster, "events"));
     let settings = format!("dir = {:?}\nallow-root-jobs = true\ncontainers = 'off'", path(&cluster, "node"));

@@ -303,7 +303,7 @@ fn guests_run_as(user: &str) {
 }
 
 #[test]
-fn a_lent_task_cannot_cancel_the_job_that_has_the_id_of_its_array() {
+fn a_task_on_a_partner_cluster_cannot_modify_the_partners_job_with_the_same_id() {
     let (munich, berlin) = (Cluster::start(), Cluster::with_nodes());
     let unrelated = berlin.submit(&["--hold"], "true");
     join(&berlin, &invite(&munich, "munich"), "berlin").ok();

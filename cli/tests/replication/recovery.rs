@@ -95,7 +95,7 @@ fn a_copied_replica_directory_is_refused_while_the_original_runs() {
 }
 
 #[test]
-fn a_restored_cluster_adopts_what_ran_since_the_backup() {
+fn a_restored_cluster_does_not_rerun_jobs_that_started_after_the_backup() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     cluster.agent("n2", &[]);

@@ -38,7 +38,7 @@ fn status_check_fails_with_fewer_voters_than_expected() {
 }
 
 #[test]
-fn transfer_names_the_new_leader_and_its_crash_gets_no_firewall_hint() {
+fn status_shows_a_crashed_leader_as_down_without_blaming_a_firewall() {
     let mut cluster = Cluster::with_default_election_timeout(&["--bootstrap"]);
     cluster.join();
     cluster.join();

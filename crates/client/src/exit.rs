@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_ca_gets_advice() {
+    fn tls_connection_errors_get_advice_specific_to_their_cause() {
         let explain = |text: &str| {
             let failure = Failure::from(Error::Unreachable(format!("tls connect error: {text}")));
             (failure.code, failure.advice)

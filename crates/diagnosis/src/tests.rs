@@ -97,7 +97,7 @@ fn the_silent_worker_of_a_stopped_torchrun_is_inferred() {
 }
 
 #[test]
-fn a_survivor_under_deepspeed_is_not_blamed() {
+fn a_deepspeed_worker_that_only_lost_its_peer_is_not_blamed() {
     let (labelled, timeout) = (format!("[rank0]: {PEER}"), format!("[rank0]:{NCCL}"));
     for (workers, code, text, worker, cause) in [
         (2, -9, labelled.as_str(), Some(1), None),
@@ -263,7 +263,7 @@ fn a_failed_step_is_blamed_unless_the_script_survived_it() {
 }
 
 #[test]
-fn a_hung_task_is_compared_within_its_step() {
+fn a_hung_task_is_identified_by_comparing_tasks_of_the_same_step() {
     let running = |step, number, state: &str| Evidence {
         exit: None,
         silent_ms: Some(60_000),

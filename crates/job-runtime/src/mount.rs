@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_flags_are_kept_dropped_reported_or_rejected() {
+    fn mount_parsing_separates_supported_flags_from_unknown_ones() {
         for (text, option, kept, unknown) in [
             ("/a:/b:mkdir+x-create=dir+rbind+nosuid+ro", Some("/a:/b:ro"), "", ""),
             ("/a:/a:ro+rw+noexec+exec+", Some("/a"), "", ""),

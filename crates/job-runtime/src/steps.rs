@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_disk_fault_is_retried() {
+    fn retry_on_disk_fault_stops_at_the_first_unrelated_error() {
         let mut errors =
             [io::ErrorKind::StorageFull, io::ErrorKind::ReadOnlyFilesystem, io::ErrorKind::NotFound].into_iter();
         let result = retry_on_disk_fault(|| errors.next().map_or(Ok(()), |kind| Err(kind.into())));

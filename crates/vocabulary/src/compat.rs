@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_pattern_yields_its_cause() {
+    fn every_known_error_message_pattern_parses_to_its_cause() {
         for (name, pattern) in REFUSALS {
             let message = pattern.split(['{', '}']).step_by(2).collect::<Vec<_>>().join("7");
             let cause = parse_cause(&message).expect(pattern);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_wording_of_earlier_releases() {
+    fn error_messages_of_earlier_releases_parse_to_their_causes() {
         for (message, cause) in [
             ("job 7 runs: what a job needs can change only while it waits", Some(Cause::JobRunning)),
             (

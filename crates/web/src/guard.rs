@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_content_type_does_not_open_an_open_cluster_to_remote_http() {
+    fn a_grpc_content_type_does_not_exempt_http1_from_the_remote_write_check() {
         let mut request = parts(Method::POST, &[("host", "gpu-1"), ("content-type", "application/grpc")], "10.0.0.9");
         assert!(admit(&Replica { is_secure: false }, &Site::default(), &mut request).is_err());
         request.version = Version::HTTP_2;

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mappings_share_state_and_the_deadline_never_moves_back() {
+    fn agent_and_shim_see_each_others_writes_to_the_control_page() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("control");
         ControlPage::create(&path, 100, false).unwrap();
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_or_short_file_is_refused() {
+    fn opening_a_truncated_or_invalid_control_page_fails() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("control");
         std::fs::write(&path, b"short").unwrap();

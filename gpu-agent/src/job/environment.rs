@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn auto_omits_the_rank_variables_of_a_single_rank() {
+    fn auto_mode_omits_rank_variables_for_a_single_rank_job() {
         let auto = v1::JobBody { auto_rank_variables: true, ..body(&[]) };
         let single = v1::DesiredLease { ranks: 1, world_size: 1, ..Default::default() };
         for name in RANK_VARIABLES {

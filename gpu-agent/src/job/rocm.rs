@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_account_without_access_to_the_device_is_named() {
+    fn the_device_access_error_names_the_account_that_lacks_permission() {
         let device = tempfile::NamedTempFile::new_in("/tmp").unwrap();
         let user = User {
             name: "ann".into(),

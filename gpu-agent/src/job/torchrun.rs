@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_jobs_variables_take_precedence() {
+    fn a_jobs_own_variables_override_the_torchrun_defaults() {
         assert_eq!(variables("torchrun", &[("PET_NNODES", "1")]), "1");
         assert_eq!(variables("torchrun", &[("PET_MASTER_PORT", "9"), ("MASTER_ADDR", "::1")]), "2 1 [::1] 9");
     }

@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_marked_entries_of_search_paths_become_absolute() {
+    fn only_upload_relative_entries_of_search_paths_are_made_absolute() {
         let value = "././../src:./lib::/opt:././.";
         let mut env = BTreeMap::from(["PYTHONPATH", "OTHER"].map(|name| (name.to_owned(), value.to_owned())));
         apply(&mut env, &v1::Upload { directory: "examples".into(), ..Default::default() }, Path::new("/job"));

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn appended_text_must_match_and_other_changes_count_only_for_the_stall_file() {
+    fn appended_text_counts_as_progress_only_if_it_matches_the_stall_pattern() {
         let flood = "x".repeat(2 * CHUNK_BYTES);
         let contents = ["a\n", "a\nst", "a\nstep 1\n", "a\nstep 1\nb\n", "c\n", flood.as_str()];
         for (pattern, is_output, expected) in [

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sealing_deletes_environments_and_lists_caches_only_on_request() {
+    fn virtual_environments_and_caches_are_left_out_of_a_jobs_results() {
         let root = tempfile::tempdir().unwrap();
         let deleted = [".venv/pyvenv.cfg", "a/env/conda-meta/x", "a/__pycache__/x.pyc", ".ruff_cache/CACHEDIR.TAG"];
         let skipped = [".cache/model", "target/CACHEDIR.TAG"];

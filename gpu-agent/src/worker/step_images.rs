@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn size_age_and_a_low_disk_evict_unlocked_images() {
+    fn images_are_evicted_by_size_and_age() {
         const DAY: Duration = Duration::from_secs(86_400);
         let cache = tempfile::tempdir().unwrap();
         let images = [("large", 0, 1_000), ("a", 1, 100), ("b", 2, 100), ("c", 4, 100), ("d", 6, 100)];

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deep_path_is_checked_from_where_it_leaves_the_previous_one() {
+    fn creating_directories_rejects_a_symlink_below_an_already_checked_prefix() {
         let (root, deep) = (tempfile::tempdir().unwrap(), PathBuf::from("d/".repeat(200)));
         let mut last = PathBuf::new();
         let mut create = |path: &Path| create_dirs(root.path(), path, &mut last, &mut || Ok(()));

@@ -171,7 +171,7 @@ fn topology_parser_ignores_formatting() {
 }
 
 #[test]
-fn without_a_legend_a_numbered_nic_has_no_device() {
+fn a_nic_has_no_device_name_if_nvidia_smi_omits_the_legend() {
     let text = FOUR.split("NIC Legend").next().unwrap();
     let facts = json(&facts(text));
     assert_eq!(facts["nics"], serde_json::json!([{"column": "NIC0", "device": null}]));

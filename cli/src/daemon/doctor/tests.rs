@@ -18,7 +18,7 @@ fn assert_fix(finding: Finding, expected: &str) {
 }
 
 #[test]
-fn an_hgx_node_needs_its_driver_fabric_manager_and_device_files() {
+fn doctor_checks_the_driver_fabric_manager_and_device_files_of_an_hgx_node() {
     let (root, none) = (tempfile::tempdir().unwrap(), Inventory::default());
     let host = Host { root: root.path(), run: &|_| None };
     assert_eq!([gpus::driver(&host, &none).status, gpus::fabric_manager(&host, &none).status], [Status::Skipped; 2]);

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_saved_once_and_invalid_ones_change_nothing() {
+    fn the_config_file_is_rewritten_only_for_valid_options_that_change_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.toml");
         let device = "[[device]]\r\ntype = 'fpga'\r\n";

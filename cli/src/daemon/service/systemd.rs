@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn watched_work_completes_without_a_systemd_socket() {
+    async fn a_future_under_the_watchdog_completes_if_the_systemd_socket_is_missing() {
         let nowhere = Systemd::at(OsStr::new("/var/empty/none"), Some(Duration::from_secs(1)));
         nowhere.ready("up");
         assert_eq!(nowhere.watch(async { 5 }, || {}).await, 5);

@@ -81,7 +81,7 @@ impl Drop for Forward {
 }
 
 #[test]
-fn a_forward_follows_its_job_and_reaches_no_other_listener() {
+fn port_forwarding_reaches_only_the_jobs_own_listener() {
     let mut cluster = Cluster::start();
     cluster.agent("node", &[]);
     let job = cluster.submit(&["-e", &format!("PORT_FILE={}", cluster.path("port").display())], SERVER);

@@ -37,7 +37,7 @@ fn gpu(cluster: &Cluster, slot: &Value) -> Value {
 }
 
 #[test]
-fn the_idle_report_adds_up_shares() {
+fn the_idle_report_sums_fractional_gpu_shares() {
     let cluster = start();
     for share in ["0.25", "0.5"] {
         let (_, placement) = run(&cluster, &["--gpus", share]);
@@ -96,7 +96,7 @@ fn a_restarted_agent_kills_only_the_job_that_exceeds_its_share() {
 }
 
 #[test]
-fn a_gpu_fault_requeues_all_shares_and_the_history_verifies() {
+fn a_gpu_fault_requeues_every_job_that_shares_the_gpu() {
     let cluster = start();
     let jobs = [(); 2].map(|()| run(&cluster, &["--gpus", "0.5"]));
     say(&cluster, &json!({ "do": "xid", "gpu": jobs[0].1["gpus"][0], "code": 48 }).to_string());

@@ -49,7 +49,7 @@ pub fn build_image(site: &Site) {
 }
 
 #[test]
-fn steps_run_in_containers() {
+fn srun_container_options_run_steps_in_containers() {
     if !can_run_containers() {
         return;
     }

@@ -55,7 +55,7 @@ fn sweep_items_are_kept_verbatim_and_create_an_array() {
 }
 
 #[test]
-fn level_3_gets_substitutes_for_batch_signals_and_auto_rank_variables() {
+fn downgrading_a_spec_to_feature_level_3_replaces_newer_options() {
     for (nodes, gpus, is_auto, is_off) in
         [(1, 4, false, true), (0, 1, false, true), (2, 4, false, false), (0, 4, true, false)]
     {

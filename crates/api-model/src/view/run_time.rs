@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gpu_time_is_the_charge_plus_an_estimate_for_attempts_before_level_4() {
+    fn gpu_time_includes_an_estimate_for_attempts_without_a_recorded_gpu_share() {
         let attempt = v1::Attempt { started_clock_ms: 1_000, ended_clock_ms: 5_000, ..Default::default() };
         let job = |gpu_share_milli, gpu_share_mib, grants: &[u32]| v1::Job {
             spec: Some(v1::JobSpec {

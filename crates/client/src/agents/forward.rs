@@ -332,7 +332,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_is_bound_only_while_its_job_is_on_another_host() {
+    async fn a_forwarded_port_is_bound_only_while_the_job_runs_on_another_host() {
         let number = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
         let mapping = PortMapping { local: number, remote: number };
         let mut port = Forwards::bind(&[mapping], Location::Unplaced, None).await.unwrap().ports.remove(0);

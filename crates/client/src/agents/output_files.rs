@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_lines_are_found_from_the_end() {
+    fn last_lines_returns_the_offset_of_a_files_last_n_lines() {
         let long = format!("a\n{}\nc\n", "b".repeat(3 * CHUNK_BYTES));
         for (text, lines, offset) in
             [("a\nb\n", 1, 2), ("a\nb", 1, 2), ("a\nb\n", 2, 0), ("a\nb\n", 0, 4), ("", 3, 0), (&long, 2, 2)]

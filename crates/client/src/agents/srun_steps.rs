@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_step_is_shown_however_many_follow_it() {
+    fn a_truncated_step_list_still_shows_an_old_running_step() {
         let records = (0..30).map(|number| record(number, 1, i64::from(number), 0)).collect();
         let lines = SrunSteps::merge([(&"n1".to_owned(), Some(records))].into_iter()).lines(17, 100);
         let heads: Vec<&str> = lines.iter().map(|(head, _)| head.as_str()).collect();

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gate_refusal_applies_only_to_the_gates_own_servers() {
+    fn a_refusal_from_the_login_gate_is_ignored_for_other_servers() {
         let servers = |text: &str| text.split(',').map(str::to_owned).collect::<Vec<_>>();
         let response = "h1:7401,h2:7401 ! root is no person\n";
         assert_eq!(refusal(response, &servers("h1:7401,h2:7401")), Some("root is no person"));

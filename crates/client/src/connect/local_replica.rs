@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unreadable_directory_gets_advice() {
+    fn the_error_for_an_unreadable_replica_directory_suggests_a_fix() {
         let advice = |kind: ErrorKind| unread(Path::new("/r1/env"), &kind.into()).advice;
         assert!(advice(ErrorKind::PermissionDenied).contains("with sudo"));
         assert!(advice(ErrorKind::NotFound).starts_with("--dir must be a local replica's directory"));

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_without_metadata_get_hints() {
+    fn hints_are_derived_from_the_message_if_an_error_has_no_metadata() {
         let (_, advice) = message_and_advice(reason::CONFLICT, "tenant \"vision\" exists already");
         expect!["change it with ares tenant set vision"].assert_eq(&advice);
         let (_, advice) = message_and_advice(reason::CONFLICT, "reservation \"spring\" exists already");

@@ -361,7 +361,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn broken_commands_are_reported() {
+    fn job_commands_that_cannot_work_are_detected_before_submission() {
         let dir = tempfile::tempdir().unwrap();
         let here = dir.path();
         std::fs::write(here.join("job.sh"), "#!/bin/sh\n#SBATCH --gres=gpu:2\ntrue\n").unwrap();

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn leading_assignments_become_env_options() {
+    fn the_hint_suggests_env_options_for_leading_assignments() {
         let args = |line: &str| -> Vec<OsString> { shlex::split(line).unwrap().into_iter().map(Into::into).collect() };
         let line = with_dashes("LR=1", &args("ares run --gpus 1 LR=1 BS=2 python3 x"));
         assert_eq!(shlex::split(&line), shlex::split("ares run --gpus 1 -e LR=1 -e BS=2 -- python3 x"), "{line}");

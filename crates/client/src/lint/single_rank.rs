@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_plain_python_with_several_gpus_is_warned() {
+    fn the_unused_gpus_hint_appears_only_for_one_python_process_with_several_gpus() {
         for (command, gpus_per_rank, ranks_per_node, auto_rank_variables, warns) in [
             ("uv run finetune.py", 4, 1, false, true),
             ("venv/bin/python3 -m finetune", 4, 1, false, true),

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn possibly_identical_tasks_get_a_hint() {
+    fn an_array_command_that_ignores_the_task_index_gets_a_hint() {
         let alike = |line: &str, text: &str| {
             super::unused_index_hint(&shlex::split(line).unwrap_or_default(), "x.py", text).unwrap_or_default()
         };

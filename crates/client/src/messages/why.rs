@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gpu_holder_is_shown_with_the_contended_cores() {
+    fn why_shows_a_blocking_jobs_cores_or_memory_if_that_resource_is_short() {
         let holder = v1::Holder { job_id: 7, gpus: 8, cores: 96, mem_mib: 9, node: "n1".into(), ..Default::default() };
         for (code, wanted) in [
             ("CORES_BUSY", "8 GPUs with 96 cores on n1"),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_holder_is_shown_with_only_its_devices() {
+    fn why_shows_only_a_blocking_jobs_devices_if_devices_are_short() {
         let devices = [("solver".to_owned(), 1), ("fpga".to_owned(), 2)].into();
         let holder = v1::Holder { job_id: 7, gpus: 8, node: "n1".into(), devices, ..Default::default() };
         assert!(held_by(&holder, "DEVICES_BUSY", 0).contains("): fpga:2 solver:1 on n1; "));

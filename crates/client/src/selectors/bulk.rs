@@ -73,7 +73,7 @@ mod tests {
     use crate::selectors::{JobRef, Target};
 
     #[tokio::test]
-    async fn each_reason_is_reported_once_and_an_ended_job_is_not_a_failure() {
+    async fn a_bulk_change_does_not_fail_on_jobs_that_have_already_ended() {
         let targets = |ids: std::ops::Range<u64>| ids.map(|id| Target::Job(JobRef::from_id(id))).collect::<Vec<_>>();
         let refuse = |target: Target| {
             let reason =

@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn cancelled_task_ranges_are_merged_and_too_many_are_rejected() {
+    fn task_ranges_merge_across_cancelled_tasks() {
         let gaps = |waiting: &str, cancelled: &[v1::IndexRange]| {
             let tasks = Tasks { array: JobRef::from_id(17), ranges: Vec::new() };
             tasks

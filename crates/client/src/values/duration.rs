@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slurm_limit_is_converted_to_units() {
+    fn a_slurm_time_limit_is_converted_to_ares_duration_syntax() {
         for (theirs, ours) in [("90", "90m"), ("30:00", "30m"), ("1-12", "36h"), ("0-00:05", "5m")] {
             assert_eq!(of_slurm(theirs).as_deref(), Some(ours), "{theirs}");
         }

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn fences_of_a_group_complete_in_order_among_its_nodes() {
+    fn mpi_fences_complete_in_order_once_every_node_of_the_group_has_joined() {
         let (router, fence) = (&mut router(), |id| Message::Fence { id, group: Group::Ranks([1, 3].into()) });
         let response = |node, id, data: &str| (node, Message::Response { id, status: 0 }, Vec::from(data));
         assert_eq!(receive(router, 2, fence(7), "a"), []);

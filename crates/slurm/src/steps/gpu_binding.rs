@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn random_lists_are_bounded() {
+    fn random_map_gpu_lists_parse_to_a_bounded_number_of_masks() {
         let gpus = ["a".to_owned(), "b".to_owned()];
         for text in crate::fuzz_tests::random_texts(&["1", ",0", ",1*65535", "*", "0x"]) {
             let Some(binding) = GpuBinding::parse(&format!("map_gpu:0{text}")) else { continue };

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_literal_assignment_counts() {
+    fn only_a_literal_assignment_in_a_script_counts_as_setting_a_variable() {
         for (script, expected) in [
             ("export A=1 NODE_RANK=0; srun x", true),
             ("  NODE_RANK='0' srun x", true),

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_are_spread_in_blocks() {
+    fn step_tasks_are_distributed_over_nodes_in_even_blocks() {
         let any = LayoutRequest::default();
         for (wanted, expected) in [
             (any.clone(), "n0:1 n1:1 n2:1"),
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_run_side_by_side_where_there_is_room() {
+    fn concurrent_steps_are_placed_only_on_nodes_with_free_resources() {
         let locks = LockDir::alone().expect("a directory");
         let step = |tasks, gpus| LayoutRequest {
             nodes: Some(1),

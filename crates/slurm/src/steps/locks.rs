@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_has_what_no_other_one_has() {
+    fn resources_locked_by_one_step_are_unavailable_to_others_until_released() {
         let locks = LockDir::alone().expect("a directory");
         let cores = ["a", "b", "c"].map(str::to_owned);
         let first = locks.take(&cores, 2).expect("its files").expect("all are free");

@@ -621,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_find_their_place_and_their_gpus() {
+    fn each_tasks_environment_has_its_slurm_rank_and_gpus() {
         let mut step = step("/".as_ref());
         step.parts[0].gpus = ["GPU-a", "GPU-b"].map(str::to_owned).to_vec();
         let names = ["SLURM_PROCID", "SLURM_NTASKS", "SLURM_STEP_ID", "SLURM_TASKS_PER_NODE", "CUDA_VISIBLE_DEVICES"];
@@ -636,7 +636,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_8000_tasks_finds_its_place() {
+    fn the_last_of_8000_tasks_gets_correct_slurm_variables() {
         let node = |rank: u32| AllocatedNode { name: format!("n{rank}"), rank, cores: 8, ..AllocatedNode::default() };
         let nodes: Vec<AllocatedNode> = (0..1_000).map(node).collect();
         let wanted = LayoutRequest { on_node: Some(8), overlaps: true, ..LayoutRequest::default() };
@@ -649,14 +649,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_named_after_the_user_without_the_variable() {
+    fn the_user_placeholder_in_a_file_name_falls_back_to_the_account_name() {
         let step = step("/".as_ref());
         let account = User::from_uid(getuid()).ok().flatten();
         assert_eq!(step.name("%u", &step.tasks()[0]).ok(), account.map(|account| account.name));
     }
 
     #[test]
-    fn tasks_may_share_a_file() {
+    fn tasks_that_share_an_output_file_do_not_overwrite_each_other() {
         let dir = tempfile::tempdir().expect("a directory");
         for appends in [false, true, false] {
             let step = Step { appends, ..step(dir.path()) };

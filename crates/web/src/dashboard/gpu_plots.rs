@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_samples_leave_a_gap() {
+    fn missing_samples_leave_a_gap_in_the_gpu_plot() {
         let values = [Some(90), Some(90), Some(0), None, None, Some(250)];
         assert_eq!(steps(&values, false), "M0 10V10h2V100h1M5 0V0h1");
         assert_eq!(steps(&values, true), "M0 100V10h2V100h1V100zM5 100V0h1V100z");

@@ -310,7 +310,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_summary_counts_each_gpu_once_and_rounds_the_next_start_up() {
+    fn the_summary_sentence_describes_gpu_states_and_waiting_jobs() {
         assert_eq!(
             sentence_for(
                 &[&[Held, Held, Sick, Gone], &[Free, Sick, SetAside], &[Out], &[Silent, Held]],

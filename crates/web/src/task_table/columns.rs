@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_without_a_number_come_last_in_both_directions() {
+    fn tasks_without_a_numeric_value_sort_last_in_either_order() {
         let lines = ["loss=nan", "loss=10", "Error", "loss=9", "loss=inf", "loss=n/a", "loss=-1e-3"];
         let mut rows = rows(&lines.map(|line| ("", line)));
         let columns = columns(&rows);

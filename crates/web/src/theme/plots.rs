@@ -254,12 +254,16 @@ mod tests {
     }
 
     #[test]
-    fn an_axis_has_ticks_and_room_for_any_values() {
+    fn an_axis_covers_extreme_values_with_a_bounded_number_of_ticks() {
         for values in [[0.0, 0.0], [5.0, 5.0], [-3.0, 0.1], [1e-30, 2e-30], [1e-100, 1e100], [1e18, 1e18 + 128.0]] {
             let axis = Axis::around("", values.into_iter());
             assert!((2..=MAX_LOG_TICKS + 1).contains(&axis.ticks().len()), "{values:?}: {:?}", axis.ticks());
             assert!(values.iter().all(|value| (0.01..0.99).contains(&axis.part(*value))), "{values:?}");
         }
+    }
+
+    #[test]
+    fn tick_labels_use_the_compact_number_format() {
         assert_eq!([0.1 + 0.2, 1e-7, 2e9, 1_500.0].map(compact), ["0.3", "1e-7", "2e9", "1500"]);
     }
 }

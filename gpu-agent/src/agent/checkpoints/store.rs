@@ -367,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_capture_after_an_exit_waits_for_disk_space_and_not_for_ever() {
+    fn only_a_save_after_exit_waits_for_disk_space_up_to_a_retry_limit() {
         let capture = |trigger: PersistTrigger| Operation::Capture {
             shard: v1::Shard { persist: trigger.into(), ..Default::default() },
             max_bytes: 0,
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_exit_copy_of_an_earlier_attempt_can_replace_its_directory() {
+    fn earlier_exit_copies_lists_only_the_same_jobs_earlier_attempts() {
         let (job, other_job, exit) = (1, 2, SEQUENCE_AFTER_EXIT);
         let persisted =
             BTreeMap::from([((3, 1, 0), job), ((4, exit, 0), job), ((5, exit, 0), other_job), ((6, exit, 0), job)]);

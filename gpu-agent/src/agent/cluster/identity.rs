@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replicas_directory_is_refused_unless_an_agent_was_there_before() {
+    fn an_agent_refuses_a_replicas_directory_unless_it_already_has_a_node_id_there() {
         let dir = tempfile::tempdir().unwrap();
         for name in [REPLICA_IDENTITY_FILE, REPLICAS_LOCK] {
             fs::write(dir.path().join(name), "").unwrap();

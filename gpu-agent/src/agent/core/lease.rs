@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn ack_extends_only_named_tokens() {
+    fn an_ack_extends_only_the_leases_whose_tokens_it_lists() {
         let mut lease_tracker = lease_tracker();
         lease_tracker.hold(7, 10_000, 0, 1_000);
         lease_tracker.hold(8, 10_000, 0, 1_000);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn deadline_counts_from_send_not_from_ack() {
+    fn a_lease_deadline_counts_from_when_the_heartbeat_was_sent() {
         let mut lease_tracker = lease_tracker();
         lease_tracker.hold(7, 10_000, 0, 1_000);
         let number = lease_tracker.beat(3_000);

@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rank_exit_is_reported_at_once_and_the_last_releases_the_part() {
+    fn only_the_last_ranks_exit_report_releases_the_nodes_resources() {
         let mut part = part(2);
         part.open = true;
         part.ranks = vec![RankState::Started, exited(3)];
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_launch_is_followed_by_its_release_once_the_other_ranks_are_gone() {
+    fn a_failed_launch_releases_its_resources_once_the_other_ranks_have_ended() {
         let mut part = part(2);
         part.open = true;
         let failed =

@@ -263,7 +263,7 @@ fn an_older_generations_ack_extends_nothing() {
 }
 
 #[test]
-fn heartbeats_are_periodic_and_missing_acks_trigger_a_leader_search() {
+fn missing_acks_trigger_a_leader_search() {
     let mut core = core();
     assert_eq!(core.next_wake(1_000), 3_000);
     assert_eq!(core.step(Event::Tick, 2_999), vec![]);
@@ -277,7 +277,7 @@ fn heartbeats_are_periodic_and_missing_acks_trigger_a_leader_search() {
 }
 
 #[test]
-fn jitter_grows_with_the_cluster() {
+fn the_maximum_jitter_grows_with_the_number_of_nodes() {
     let mut core = core();
     for (nodes, jitter_ms) in [(0, 0), (2, 1), (1_000, 500), (20_000, 5_000)] {
         let ack = v1::HeartbeatAck { epoch: core.epoch(), incarnation: 1, nodes, ..Default::default() };
@@ -439,7 +439,7 @@ fn a_vanished_shim_triggers_a_registration_once_the_other_ranks_exit() {
 
 /// A registration may be recorded and its answer lost; the next attempt learns of it.
 #[test]
-fn an_overtaken_registration_is_retried_after_the_newer_epoch() {
+fn a_registration_with_a_stale_epoch_is_retried_with_the_newer_epoch() {
     let mut core = Core::new((0, 0));
     assert_eq!(registers(&core.step(Event::Tick, 0)).unwrap().after_epoch, 0);
     let listing = registers(&core.step(Event::Overtaken { epoch: 4 }, 10)).unwrap();
@@ -529,7 +529,7 @@ fn an_unreadable_attempt_is_kept_for_one_lease_ttl_while_desired() {
 }
 
 #[test]
-fn an_unresolved_attempt_is_reported_dead_once_confirmed() {
+fn an_attempt_of_unknown_state_is_reported_dead_once_its_shim_is_known_gone() {
     let mut core = Core::new((1, 0));
     core.mark_unresolved(7, None);
     core.step(Event::Tick, 0);

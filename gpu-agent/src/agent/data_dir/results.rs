@@ -103,7 +103,7 @@ mod tests {
     use crate::ipc::record::{Containment, EXIT};
 
     #[test]
-    fn only_unsynced_results_of_an_earlier_boot_are_suspect() {
+    fn results_count_as_possibly_incomplete_only_if_not_synced_before_a_reboot() {
         let dir = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(dir.path()).unwrap().with_boot("new");
         for (token, boot, syncs_results, code, empty_file, expected) in [

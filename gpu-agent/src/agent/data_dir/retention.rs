@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_low_disk_evicts_oldest_then_largest_output_and_spares_the_last_day() {
+    fn output_older_than_a_day_is_evicted_oldest_first_then_largest_first() {
         let all = BTreeMap::from([
             (1, old(1, 11, 900)),
             (2, old(2, 10, 5)),

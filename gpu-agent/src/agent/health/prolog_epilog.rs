@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_is_outside_use_only_on_a_gpu_without_an_attempt() {
+    async fn a_foreign_process_makes_a_gpu_unavailable_only_if_no_job_holds_the_gpu() {
         let site = Site::new();
         site.turnover.begins(1, "ann", &site.gpus[..1]);
         site.turnover.adopt(2, &site.gpus[1..2]);

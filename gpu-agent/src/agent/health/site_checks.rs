@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_run_by_name_and_the_first_failure_is_reported_by_its_last_line() {
+    fn site_checks_run_in_name_order_until_the_first_failure() {
         let dir = tempfile::tempdir().unwrap();
         let none = SiteChecks::new(dir.path(), "n1");
         assert!(!none.has_programs(CheckPhase::Before) && none.run(CheckPhase::Before, &about(&[])).is_ok());

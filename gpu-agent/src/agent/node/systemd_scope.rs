@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slice_is_found_only_for_a_service_inside_one() {
+    fn slice_of_returns_a_systemd_slice_only_for_a_service_cgroup_in_a_slice() {
         let slice =
             |path: &str| slice_of(Path::new(path)).map(|(dir, name)| (dir.display().to_string(), name.to_owned()));
         assert_eq!(

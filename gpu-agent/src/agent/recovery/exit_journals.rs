@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_and_empty_records_are_restored_but_removed_attempts_are_not() {
+    fn lost_exit_records_of_known_attempts_are_restored_from_the_journal() {
         let (_dir, attempts, _) = with_journal();
         let mut fence = FenceState::default();
         for token in [5, 7] {

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thousand_processes_get_their_roles() {
+    fn launchers_and_trainers_are_told_apart_in_a_tree_of_a_thousand_processes() {
         let runners = (2..502).map(|number| process(number, 1, "runner", &[TERM]));
         let trainers = (502..1_002).map(|number| process(number, number - 500, "trainer", &[TERM]));
         let tree: ProcessTree = std::iter::once(process(1, 0, "make", &[])).chain(runners).chain(trainers).collect();

@@ -215,7 +215,7 @@ fn a_launcher_gets_the_signal_after_its_worker_has_saved() {
 }
 
 #[test]
-fn forwarded_signals_are_merged() {
+fn each_process_handles_the_stop_signal_once_even_if_its_parent_forwards_it() {
     for script in [
         "exec run a:forwards run b:forwards run c:",
         "trap exit TERM; timeout 600 run a: run b: run c: & wait",
@@ -228,7 +228,7 @@ fn forwarded_signals_are_merged() {
 }
 
 #[test]
-fn no_wrapper_continues_or_cleans_up_during_the_save() {
+fn wrapper_scripts_do_not_proceed_while_their_child_saves_a_checkpoint() {
     for (script, expected) in [
         ("trap 'echo cleanup >>events' EXIT; run a: | cat; echo next >>events", "a-signal a-saved cleanup"),
         ("printf '%s\\n' 'run a:' 'echo next >>events' | xargs -I{} sh -c 'exec {}'", "a-signal a-saved"),
@@ -256,7 +256,7 @@ fn the_first_and_all_signal_scopes_ignore_process_roles() {
 }
 
 #[test]
-fn a_warning_reaches_each_handler_once() {
+fn a_warning_signal_reaches_each_signal_handler_once() {
     for scope in [SignalScope::Auto, SignalScope::First] {
         let chain = Chain::start("exec run a:other,forwards,stays run b:");
         let mut warning = warn(&chain.tree, chain.pid(), TERM, scope).unwrap();

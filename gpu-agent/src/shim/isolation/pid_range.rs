@@ -91,8 +91,12 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_is_tried_and_successive_jobs_start_at_different_pids() {
+    fn every_pid_range_slot_is_a_candidate() {
         assert!(candidates(12_345).collect::<BTreeSet<_>>().into_iter().eq(0..SLOTS));
+    }
+
+    #[test]
+    fn successive_jobs_start_at_different_pids() {
         let start = |seed| range_start(candidates(seed).next().unwrap(), seed, 4_194_304);
         assert_eq!((300..30_300).map(start).collect::<BTreeSet<_>>().len(), 30_000);
     }

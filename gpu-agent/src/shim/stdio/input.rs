@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_client_resumes_and_ends_the_input() {
+    fn only_the_first_client_can_write_to_or_close_a_jobs_stdin() {
         let dir = tempfile::tempdir().unwrap();
         let (mut input, reader) = Input::open(socket::open(dir.path(), "stdin").unwrap()).unwrap();
         for (id, data, resume_at) in
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_without_a_client_is_aborted_and_sees_no_end_of_file() {
+    fn a_job_that_reads_stdin_without_a_client_is_aborted_instead_of_getting_eof() {
         let dir = tempfile::tempdir().unwrap();
         let (input, reader) = Input::open(socket::open(dir.path(), "stdin").unwrap()).unwrap();
         let mut job = Command::new("sh").args(["-c", "read line"]).stdin(reader).spawn().unwrap();

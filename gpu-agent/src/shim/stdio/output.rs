@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn hard_linked_logs_are_separated_and_a_deleted_log_is_not_recreated() {
+    fn logs_that_were_hard_linked_together_keep_separate_contents() {
         let dir = tempfile::tempdir().unwrap();
         let paths = ["a", "b", "c"].map(|name| dir.path().join(name));
         let mut logs = paths.each_ref().map(|path| Log::open(path, 0).unwrap());

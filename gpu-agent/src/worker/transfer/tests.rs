@@ -74,7 +74,7 @@ fn a_copy_of_a_tree_has_its_content_and_digest() {
 }
 
 #[test]
-fn a_version_is_bounded_and_stays_in_the_work_directory() {
+fn saving_a_checkpoint_fails_if_it_is_too_large_or_outside_the_work_directory() {
     const LIMIT: u64 = 3 * MIN_ENTRY_BYTES;
     let (work, other) = (tempdir().unwrap(), tempdir().unwrap());
     write(&work, "model", "12345");
@@ -125,7 +125,7 @@ fn a_task_directory_replaces_a_symlink_of_the_same_name() {
 }
 
 #[test]
-fn a_link_to_a_parent_adds_nothing_to_an_input() {
+fn a_symlink_to_a_parent_directory_adds_no_files_to_a_job_input() {
     let (work, input) = (tempdir().unwrap(), tempdir().unwrap());
     ["out/model", "other"].iter().for_each(|path| write(&work, path, ""));
     symlink("..", work.path().join("out/up")).unwrap();
@@ -142,7 +142,7 @@ fn a_missing_version_path_is_treated_as_a_file_name_prefix() {
 }
 
 #[test]
-fn a_version_omits_what_the_next_attempt_recreates() {
+fn a_checkpoint_omits_uploaded_files_virtual_environments_and_step_images() {
     let work = tempdir().unwrap();
     let (omitted, kept) = (["train.py", "env/pyvenv.cfg", ".ares-steps/image"], ["state", ".cache/state"]);
     omitted.iter().chain(&kept).for_each(|path| write(&work, path, ""));
@@ -169,7 +169,7 @@ fn a_version_copies_the_staged_files_that_the_job_names_or_links_to() {
 }
 
 #[test]
-fn a_file_may_span_chunks() {
+fn a_file_larger_than_one_chunk_is_transferred_intact() {
     let (work, copy, content) = (tempdir().unwrap(), tempdir().unwrap(), "abc".repeat(CHUNK_BYTES));
     write(&work, "weights", &content);
     let bytes = archive(&work, "");
@@ -194,7 +194,7 @@ fn a_copy_follows_no_link_out_of_the_work_directory() {
 }
 
 #[test]
-fn an_index_changes_nothing_outside_the_work_directory() {
+fn restoring_a_malicious_file_index_changes_nothing_outside_the_work_directory() {
     let outside = tempdir().unwrap();
     write(&outside, "file", "");
     let file = outside.path().join("file");

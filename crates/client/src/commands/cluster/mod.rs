@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_from_before_a_recovery_differs_from_a_joining_one() {
+    fn only_a_replica_left_out_of_a_cluster_recovery_counts_as_outdated() {
         let status = |replica_id, incarnation, members: &[u64]| v1::StatusReply {
             replica_id,
             incarnation,

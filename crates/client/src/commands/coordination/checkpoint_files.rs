@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_empty_or_changing_tree_gets_a_warning() {
+    fn a_checkpoint_directory_causes_a_warning_only_if_empty_or_still_changing() {
         let dir = tempfile::tempdir().unwrap();
         let (list, file) = (|| Listing::of(dir.path()).unwrap(), dir.path().join("step/state"));
         fs::create_dir(dir.path().join("step")).unwrap();

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_tail_gets_a_hint_about_bytes() {
+    fn a_small_tail_value_gets_a_hint_that_tail_counts_bytes() {
         assert_eq!(in_lines(2).as_deref(), Some("--tail counts bytes; --lines 2 counts lines."));
         assert_eq!([0, 4_096].map(in_lines), [None, None]);
     }

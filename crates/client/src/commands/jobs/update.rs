@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn the_remaining_time_is_reported() {
+    fn the_time_limit_message_includes_a_running_jobs_remaining_time() {
         let name: JobRef = "7".parse().expect("an id");
         let job =
             |limit_ms| v1::Job { spec: Some(v1::JobSpec { limit_ms, ..Default::default() }), ..Default::default() };

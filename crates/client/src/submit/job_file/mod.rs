@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn advice_for_a_non_script_keeps_the_subcommand() {
+    fn the_command_suggested_for_a_file_without_a_shebang_keeps_the_subcommand() {
         for verb in ["submit", "run"] {
             let message =
                 line(&[("a.py", "print()\n")], &format!("{verb} --gpus 2 HERE/a.py x")).expect_err("no first line");

@@ -39,14 +39,14 @@ fn step(core: &mut Core, event: Event, now: u64) -> (Vec<Probe>, Option<Finding>
 }
 
 #[test]
-fn a_successful_part_is_released_at_once_without_probes() {
+fn a_successful_exit_is_reported_without_health_probes() {
     let mut core = inspected();
     core.observe(Finding::Node, None, 1_300);
     assert_eq!(step(&mut core, exit(0), 1_400), (vec![], Some(Finding::Unspecified)));
 }
 
 #[test]
-fn a_remote_failure_probes_the_peer_at_once_and_the_node_after_the_exit() {
+fn a_failure_on_another_node_triggers_a_peer_probe_then_a_local_node_probe() {
     let mut core = inspected();
     let probed = |finding| Event::Probed { token: 7, finding };
     let peer = Probe::Peer { host: "n1".into(), port: 9 };
@@ -57,7 +57,7 @@ fn a_remote_failure_probes_the_peer_at_once_and_the_node_after_the_exit() {
 }
 
 #[test]
-fn probes_time_out_and_only_recent_conditions_count() {
+fn after_a_probe_timeout_a_crash_is_blamed_only_on_a_recent_node_fault() {
     for (exit_at, finding) in [(600_000, Finding::Node), (1_000_000, Finding::Unspecified)] {
         let mut core = inspected();
         core.observe(Finding::Node, None, 1_300);
@@ -83,7 +83,7 @@ fn a_restarted_agent_probes_a_crash_before_it_has_heard_from_the_leader() {
 }
 
 #[test]
-fn a_partition_that_heals_before_the_crash_is_announced_is_still_blamed() {
+fn a_crash_is_blamed_on_a_network_partition_that_has_since_healed() {
     let mut core = inspected();
     let probed = |finding| Event::Probed { token: 7, finding };
     assert_eq!(step(&mut core, Event::Disconnected, 1_300).0, [Probe::Peer { host: "n1".into(), port: 65_535 }]);

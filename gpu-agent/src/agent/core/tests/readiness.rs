@@ -34,7 +34,7 @@ fn resumed() -> Core {
 }
 
 #[test]
-fn a_busy_server_stays_ready_and_a_closed_port_does_not() {
+fn a_server_becomes_unready_after_repeated_probe_failures_or_a_closed_port() {
     use ProbeOutcome::{Busy, Closed, Foreign, Rejected, Unresponsive};
     let mut core = resumed();
     for (outcome, expected) in [

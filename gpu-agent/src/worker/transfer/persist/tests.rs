@@ -397,7 +397,7 @@ fn while_writing<T>(write: impl Fn(u64) + Sync, work: impl FnOnce() -> T) -> T {
 }
 
 #[test]
-fn a_growing_log_does_not_prevent_a_version() {
+fn a_checkpoint_capture_succeeds_while_a_log_file_grows() {
     let node = Node::start(1, true, &[]);
     node.write("out/log", "");
     let log = node.work().join("out/log");
@@ -414,7 +414,7 @@ fn a_growing_log_does_not_prevent_a_version() {
 }
 
 #[test]
-fn a_constantly_rewritten_file_needs_the_small_files_tolerance() {
+fn a_constantly_rewritten_file_is_captured_only_if_small_files_may_change() {
     let node = Node::start(1, true, &[]);
     let rewrite = |round| {
         node.write("status.tmp", format!("{round:09}"));
@@ -429,7 +429,7 @@ fn a_constantly_rewritten_file_needs_the_small_files_tolerance() {
 }
 
 #[test]
-fn a_save_after_the_probe_fails_the_version() {
+fn a_checkpoint_capture_fails_if_files_change_after_the_activity_check() {
     // The second is a rewrite that only looks like an append.
     for (path, content) in [("out/step-2", "2"), ("out/last", "longer")] {
         let node = Node::start(1, true, &[]);
