@@ -113,7 +113,7 @@ fn a_crash_during_the_next_save_leaves_the_recorded_checkpoint() {
 
 #[test]
 fn a_persisted_chmod_does_not_hide_a_newly_uploaded_file() {
-    const SCRIPT: &str = "[ $ARES_ATTEMPT != 1 ] || chmod +x run.sh; ./run.sh && [ $ARES_ATTEMPT = 3 ]";
+    const SCRIPT: &str = "[ $ARES_ATTEMPT != 1 ] || chmod +x run.sh; ./run.sh | grep new && [ $ARES_ATTEMPT = 3 ]";
     let cluster = cluster_of(&["n1"]);
     let project = cluster.path("project");
     let in_project = |version: &str, args: &[&str]| {
@@ -124,10 +124,31 @@ fn a_persisted_chmod_does_not_hide_a_newly_uploaded_file() {
     };
     let options = ["submit", "--upload", "--persist", "--retries=2", "--retry-initial=1ms", "--", "sh", "-c", SCRIPT];
     let job = in_project("old", &options);
-    cluster.until_state(&job, "SUCCEEDED");
+    cluster.until_state(&job, "FAILED");
     let again = in_project("new", &["resubmit", &job, "--upload"]);
     cluster.until_state(&again, "SUCCEEDED");
     cluster.ares(&["logs", &again]).ok().shows(&["new code"]);
+}
+
+#[test]
+fn a_succeeded_job_that_is_resubmitted_with_other_work_starts_over() {
+    const SCRIPT: &str = "mkdir -p out; echo $SEED >>out/model; echo seeds $(cat out/model) end";
+    let cluster = cluster_of(&["n1"]);
+    let job = cluster.submit(&["--persist=out", "--env=SEED=1"], SCRIPT);
+    cluster.until_state(&job, "SUCCEEDED");
+    until_copies(&cluster, &job, 1);
+    let input = format!("--input={job}:out");
+    let cases: [(&[&str], &str); 4] = [
+        (&["--nice=1"], "seeds 1 1 end"),
+        (&["--env=SEED=2"], "seeds 2 end"),
+        (&["--", "sh", "-c", "test -e out/model || echo no model"], "no model"),
+        (&["--env=SEED=2", input.as_str()], "seeds 1 2 end"),
+    ];
+    for (changes, wanted) in cases {
+        let again = cluster.ares(&[&["resubmit", job.as_str()][..], changes].concat()).ok().out;
+        until_output(&cluster, again.trim(), wanted);
+    }
+    cluster.ares(&["service", "deploy", "web", "--ready=/", &input, "--", "true"]).code(2).says(&["--input"]);
 }
 
 #[test]

@@ -47,4 +47,15 @@ fn a_batch_script(site: &Site) {
     site.out(&["scontrol", "update", &named, "gres=gpu:2", "numcpus=1", "minmemorynode=200", "dependency="]);
     cluster.until_state(&job, "SUCCEEDED");
     assert_eq!(read(&site.here, "told"), "debug 1 200 2\n");
+
+    let job = site.batch(&["-H", "-p", "debug", "-N1", "--ntasks-per-node=2", "--gpus-per-task=1", "--wrap=true"]);
+    let resizing_is_refused = |command: &str| {
+        cluster.ares(&[command, &job, "--ranks-per-node", "2"]).refused(5, &["sbatch"]);
+        cluster.ares(&[command, &job, "--gpus", "3"]).refused(5, &["sbatch"]);
+    };
+    resizing_is_refused("update");
+    cluster.ares(&["update", &job, "--gpus", "4"]).ok();
+    cluster.ares(&["cancel", &job]).ok();
+    cluster.until_state(&job, "CANCELLED");
+    resizing_is_refused("resubmit");
 }

@@ -160,6 +160,11 @@ impl v1::jobs_server::Jobs for Api {
         let has_needs = needs.is_some();
         let nice = spec::new_nice(nice)?;
         let (id, user) = self.owner(person.clone(), &request_id, JobId(job_id), &user)?;
+        if let Some(needs) = needs.as_deref().filter(|needs| needs.gpus.is_some() || needs.ranks_per_node.is_some()) {
+            // Require the leader, since a follower may not know the job yet.
+            self.context()?;
+            self.replica.with_state(|state| resource_update::check_update(state, JobId(job_id), needs))?;
+        }
         let order = NewOrder { priority, class: priority_class, nice };
         let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs, name };
         let cmd = Cmd { request: Some(id), actor: user, body: Command::UpdateJob(update) };

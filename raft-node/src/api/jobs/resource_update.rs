@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
-use proto::v1;
-use statemachine::State;
+use proto::{error, reason, v1};
 use statemachine::apply::MAX_RANKS_PER_NODE;
 use statemachine::command::{NewGpus, RequirementsUpdate};
 use statemachine::record::{Body, Job};
 use statemachine::spec::JobSpec;
+use statemachine::{JobId, State};
 use tonic::Status;
 
 use crate::api::requests::FieldErrors;
@@ -52,6 +52,73 @@ fn gpus(needs: &v1::NewNeeds, fields: &mut FieldErrors) -> Option<NewGpus> {
     Some(NewGpus::InAll { count: fields.narrow(FIELD, least, u16::MAX.into()), doublings: doublings.unwrap_or(0) })
 }
 
+/// How a job is spread over nodes and processes.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Layout {
+    /// 0 = open.
+    nodes: u16,
+    ranks_per_node: u16,
+    /// For an open node count, all GPUs.
+    gpus_per_node: u32,
+}
+
+impl Layout {
+    pub(super) fn of(spec: &JobSpec) -> Self {
+        let shape = &spec.shape;
+        Self { nodes: shape.nodes, ranks_per_node: shape.ranks_per_node, gpus_per_node: shape.gpus_per_node() }
+    }
+}
+
+/// Whether a Slurm command submitted the job. Its one process starts the tasks, whose number is in its variables.
+fn is_batch(body: &Body) -> bool {
+    body.attached.as_ref().is_some_and(|attached| attached.slurm)
+        && body.no_rank_variables
+        && body.env.contains_key("SLURM_SUBMIT_HOST")
+}
+
+/// Whether the job is a batch script that would run on each node if it had several.
+pub(super) fn is_for_one_node(body: &Body) -> bool {
+    is_batch(body) && body.attached.as_ref().is_some_and(|attached| !attached.once)
+}
+
+/// Applies `check_resize` to an update.
+pub(super) fn check_update(state: &State, id: JobId, needs: &RequirementsUpdate) -> Result<(), Status> {
+    let (Some(job), Some(body)) = (state.jobs.get(&id), state.body(id)) else { return Ok(()) };
+    let old = Layout::of(&job.value.spec);
+    let (nodes, gpus_per_node) = match needs.gpus {
+        None => (old.nodes, old.gpus_per_node),
+        Some(NewGpus::InAll { count, .. }) => (u16::from(is_for_one_node(body)), u32::from(count)),
+        Some(NewGpus::OnEach(count)) => (old.nodes, u32::from(count)),
+    };
+    let ranks_per_node = needs.ranks_per_node.unwrap_or(old.ranks_per_node);
+    check_resize(id, body, old, Layout { nodes, ranks_per_node, gpus_per_node })
+}
+
+/// Refuses a layout in which a batch script would run several times, or its tasks would not get GPUs of their own.
+pub(super) fn check_resize(id: JobId, body: &Body, old: Layout, new: Layout) -> Result<(), Status> {
+    if !is_batch(body) || old == new {
+        return Ok(());
+    }
+    let number = |name: &str| body.env.get(name).and_then(|value| value.parse::<u32>().ok());
+    let per_node = number("SLURM_NTASKS_PER_NODE");
+    let tasks = per_node.or(number("SLURM_NTASKS").map(|all| all.div_ceil(u32::from(new.nodes.max(1)))));
+    let (tasks, gpus) = (tasks.unwrap_or(1).max(1), new.gpus_per_node);
+    let binds_gpus = gpus > 0 && body.env.contains_key("SLURM_GPUS_PER_TASK");
+    let (cause, option) = if new.ranks_per_node > old.ranks_per_node {
+        ("more ranks per node would not change its number of tasks".to_owned(), "--ntasks-per-node")
+    } else if new.nodes > old.nodes.max(1) && is_for_one_node(body) {
+        ("its script would run on each node".to_owned(), "--nodes")
+    } else if binds_gpus && new.nodes == 0 && per_node.is_some() {
+        ("its number of tasks depends on its nodes, which a total of GPUs leaves open".to_owned(), "--nodes")
+    } else if binds_gpus && !gpus.is_multiple_of(tasks) {
+        (format!("its {tasks} tasks cannot share {gpus} GPU(s) evenly"), "number of tasks")
+    } else {
+        return Ok(());
+    };
+    let what = format!("job {id} is a Slurm job, and {cause}: submit it again with sbatch and another {option}");
+    Err(error::refusal(reason::CONFLICT, what))
+}
+
 /// A job's environment. Variables in which `sbatch` recorded the resource request are refreshed after an update.
 pub(crate) fn variables(state: &State, job: &Job, body: &Body) -> HashMap<String, String> {
     let mut env: HashMap<String, String> = body.env.clone().into_iter().collect();
@@ -94,5 +161,32 @@ pub(super) fn renew(env: &mut HashMap<String, String>, spec: &JobSpec, types: &[
     }
     if let Some(value) = env.get_mut("SLURM_JOB_PARTITION") {
         spec.labels.get("partition").map_or("main", String::as_str).clone_into(value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use statemachine::record::Attachments;
+
+    use super::*;
+
+    #[test]
+    fn a_batch_job_is_resized_only_if_its_tasks_stay_as_they_are() {
+        let layout = |nodes, ranks_per_node, gpus_per_node| Layout { nodes, ranks_per_node, gpus_per_node };
+        let batch = |once, names: &[&str]| Body {
+            env: names.iter().map(|name| (format!("SLURM_{name}"), "4".to_owned())).collect(),
+            attached: Some(Box::new(Attachments { slurm: true, once, ..Default::default() })),
+            no_rank_variables: true,
+            ..Default::default()
+        };
+        let allows = |body: &Body, new| check_resize(JobId(1), body, layout(1, 1, 4), new).is_ok();
+        let names = ["SUBMIT_HOST", "NTASKS_PER_NODE", "GPUS_PER_TASK"];
+        let (bound, unbound, once) = (batch(false, &names), batch(false, &names[..2]), batch(true, &names));
+        assert!(allows(&bound, layout(1, 1, 8)) && allows(&bound, layout(1, 1, 0)));
+        assert!(!allows(&bound, layout(1, 1, 2)) && !allows(&bound, layout(1, 1, 6)));
+        assert!(allows(&unbound, layout(1, 1, 2)) && !allows(&unbound, layout(1, 2, 4)));
+        assert!(!allows(&bound, layout(2, 1, 4)) && allows(&once, layout(2, 1, 4)));
+        assert!(!allows(&once, layout(0, 1, 16)));
+        assert!(allows(&Body::default(), layout(2, 2, 2)));
     }
 }

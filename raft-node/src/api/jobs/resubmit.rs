@@ -15,6 +15,7 @@ use statemachine::{JobId, State};
 use tonic::Status;
 
 use super::history::HistoryReadError;
+use super::resource_update::{self, Layout};
 use crate::api::{Api, enum_names, spec};
 use crate::leader::checkpoints::view::displayed_path;
 
@@ -37,7 +38,7 @@ impl Api {
         }
         let (state, id) = (self.state_now(), JobId(request.job_id));
         let (job, mut body) = self.read_with_repair(|| ready(self.records(&state, id))).await?;
-        body.env = super::resource_update::variables(&state, &job, &body).into_iter().collect();
+        body.env = resource_update::variables(&state, &job, &body).into_iter().collect();
         let owner = state.user_name(job.user);
         if owner != user {
             let what =
@@ -53,6 +54,7 @@ impl Api {
             return Err(error::refusal(reason::CONFLICT, what));
         }
         let inherited = body.env.remove(restore::VARIABLE).map(|list| restore::read(&list)).unwrap_or_default();
+        let old_body = body.clone();
         let mut submit = submission(spec::shown(&state, &job, Some(&body)), &job, (id, body), request, level)?;
         self.redirect_inputs(&state, &mut submit, &request.after).await?;
         let new_body = request.job.as_ref().and_then(|job| job.body.as_ref());
@@ -62,7 +64,22 @@ impl Api {
         }
         let indexes = submit.spec.array().map(|array| array.ranges.clone()).unwrap_or_default();
         let is_rerun = |index: &u32| submit.spec.array().is_none_or(|array| array.nth_of(*index).is_some());
-        let sets = state.resumable_checkpoints(submit.spec.again_of()).filter(|set| is_rerun(&set.task.1));
+        let mut sets: Vec<_> =
+            state.resumable_checkpoints(submit.spec.again_of()).filter(|set| is_rerun(&set.task.1)).collect();
+        // Other work would find the finished run in a persistent directory, and pass its result off as its own.
+        if new_body.is_some_and(|given| is_other_work(&old_body, &submit.body, given)) {
+            let finished = sets.iter().filter(|set| has_succeeded(&state, (id, &job), set.task.1)).count();
+            if finished == sets.len() {
+                sets.clear();
+            } else if finished > 0 {
+                // The state machine passes on the directories of all tasks or of none.
+                let what = format!(
+                    "tasks of array {id} that succeeded would resume as finished and ignore the changes: \
+                     add --afresh to start all over, or --failed to resume the others"
+                );
+                return Err(error::refusal(reason::CONFLICT, what));
+            }
+        }
         let (mut managed, mut has_directory) = (Checkpoints::new(), false);
         for set in sets {
             let Some(newest) = set.pending_exit().or(set.saved().next()) else { continue };
@@ -108,6 +125,24 @@ impl Api {
         let ranges = spec::ranges(&found[..found.len().min(MAX_RANGES)]);
         Ok(v1::ListTasksReply { ranges, more: found.len() > MAX_RANGES })
     }
+}
+
+/// Whether a resubmission changes what the job computes. `given` has only the variables that the user has set, not
+/// those that follow the resources.
+fn is_other_work(old: &Body, new: &Body, given: &v1::Body) -> bool {
+    let digest = |body: &Body| body.upload.as_ref().map(|upload| upload.digest.clone());
+    old.argv != new.argv
+        || given.env.iter().any(|(name, value)| old.env.get(name) != Some(value))
+        || old.container.env != new.container.env
+        || old.inputs != new.inputs
+        || digest(old) != digest(new)
+}
+
+/// Whether the job succeeded or, for an array, its task with this index.
+fn has_succeeded(state: &State, (id, job): (JobId, &Job), index: u32) -> bool {
+    let id = job.array().and_then(|(array, _)| array.nth_of(index)).map_or(id, |nth| id.nth_task(nth));
+    let in_memory = state.jobs.get(&id).and_then(|job| job.value.ended.as_ref()).map(|end| end.outcome);
+    in_memory.or_else(|| state.ended_job(id).map(|(outcome, _)| outcome)) == Some(TaskOutcome::Succeeded)
 }
 
 /// Builds the new submission from `wanted`, the old job's spec as clients see it.
@@ -162,10 +197,17 @@ fn submission(
         array.ranges.clone_from(&request.ranges);
     }
     let mut submit = spec::submit(wanted, level)?;
+    if request.job.is_some() {
+        // As in an update, a new total of GPUs stays on the script's node.
+        if resource_update::is_for_one_node(&body) && job.spec.shape.nodes == 1 {
+            submit.spec.shape.nodes = submit.spec.shape.nodes.max(1);
+        }
+        resource_update::check_resize(id, &body, Layout::of(&job.spec), Layout::of(&submit.spec))?;
+    }
     let mut env: HashMap<_, _> = body.env.into_iter().collect();
     if request.job.is_some() && body.attached.is_some_and(|attached| attached.slurm) {
         let types: Vec<&str> = submit.gpu_types.iter().map(String::as_str).collect();
-        super::resource_update::renew(&mut env, &submit.spec, &types);
+        resource_update::renew(&mut env, &submit.spec, &types);
     }
     submit.body.env = env.into_iter().chain(submit.body.env).collect();
     if !submit.body.container.image.is_empty() {

@@ -53,6 +53,11 @@ impl v1::services_server::Services for Api {
             recreate,
         };
         let template = self.new_job(&requests::user(person, &user)?, job.unwrap_or_default())?;
+        // The state machine would name only the dependency that an input implies.
+        if !template.body.inputs.is_empty() {
+            let what = "a service cannot have --input: ares fetch the files to shared storage, or into its --upload";
+            return Err(error::refusal(reason::INVALID_SPEC, what));
+        }
         let deploy = DeployService { name: name.clone(), template, settings, starts_now };
         self.commit_as(person, &request_id, &user, Command::DeployService(Box::new(deploy))).await?;
         let state = self.state_now();

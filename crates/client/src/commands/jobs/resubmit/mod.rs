@@ -360,7 +360,7 @@ async fn submit(
     if parts.is_empty() {
         parts.push(&[]);
     }
-    let mut new = Vec::new();
+    let (mut new, mut resumes) = (Vec::new(), false);
     for (part, ranges) in parts.into_iter().enumerate() {
         let user = user();
         let request_id = match request_id {
@@ -388,6 +388,7 @@ async fn submit(
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
         goes_on(&reply, !ranges.is_empty()).iter().for_each(|message| eprintln!("{message}"));
+        resumes |= !reply.checkpoints.is_empty();
         if let Some(spec) = &job {
             let warning = infeasible_warning(&reply, spec, &format!("ares cancel {}", reply.job_id));
             warning.iter().for_each(|warning| eprintln!("{warning}"));
@@ -400,15 +401,21 @@ async fn submit(
         }
         new.push(ResubmittedJob { of: job_id, id: reply.job_id, tasks: ranges.to_vec() });
     }
-    if !overrides.has("upload") && has_upload(client, job_id).await {
+    let original = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await.unwrap_or_default();
+    let body = original.spec.and_then(|spec| spec.body).unwrap_or_default();
+    let has_succeeded = original.result.is_some_and(|result| result.outcome == "SUCCEEDED");
+    let starts_over = job.is_some() && has_succeeded && !body.persist.is_empty() && !resumes;
+    if starts_over && !afresh && !overrides.has("input") {
+        let more = match original.array {
+            Some(_) => String::new(),
+            None => format!("; --input {job_id}:{} continues from its files", output::visible(&body.persist)),
+        };
+        eprintln!("It starts from the beginning, since job {job_id} had finished its work{more}.");
+    }
+    if !overrides.has("upload") && body.upload.is_some() {
         eprintln!("It reuses the old snapshot of your files; --upload takes a new one.");
     }
     Ok(new)
-}
-
-async fn has_upload(client: &Client, job_id: u64) -> bool {
-    let job = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await;
-    job.ok().and_then(|job| job.spec?.body?.upload).is_some()
 }
 
 fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
