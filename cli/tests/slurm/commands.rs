@@ -214,6 +214,13 @@ fn arrays(site: &Site) {
     assert_eq!(read(&site.here, &format!("logs/{}/wrap-{array}_1", id(1))), "1\n");
     let steps = site.out(&["sacct", "-nP", "-j", &format!("{array}_0"), "-o", "JobID,NTasks,AdminComment"]);
     assert_eq!(steps, format!("{array}_0||\n{array}_0.batch|1|"));
+
+    let array = site.batch(&["--array=0-1%1", "-w", "cores", "-t10", "-o", "began", "--wrap=echo yes; sleep 600"]);
+    site.until_written("began", "yes", 1);
+    site.out(&["scontrol", "update", &format!("JobId={array}"), "TimeLimit=+5"]);
+    assert_eq!(site.out(&["squeue", "-h", "-j", &array, "-o", "%l"]), "15:00\n15:00", "the running task, too");
+    site.out(&["scancel", &array]);
+    site.cluster.until_state(&array, "CANCELLED");
 }
 
 /// A job that names no GPUs has all of its node; and what it had is known after its end.

@@ -2,6 +2,7 @@
 
 mod show;
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use client::array::all_indexes;
@@ -330,11 +331,17 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     runtime()?.block_on(async {
         needs_level(&client, &[(wanted.name.is_some(), "JobName", 3)]).await?;
         wanted.needs = needs.read(&client).await?;
+        let mut refusals: Vec<SlurmError> = Vec::new();
         for job_id in ids(&client, global, jobs, None).await? {
+            let mut started = None;
             let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..wanted.clone() };
             if let Some(limit) = &limit {
                 let now = lookup::job(&client, job_id).await?.and_then(|job| job.spec).unwrap_or_default();
-                request.limit_ms = Some(changed(limit, now.limit_ms)?);
+                let limit_ms = changed(limit, now.limit_ms)?;
+                request.limit_ms = Some(limit_ms);
+                if now.array.is_some() {
+                    started = Some((limit, limit_ms, task_limits(&client, job_id).await?));
+                }
             }
             if cpus.is_some() || needs.mem.is_some() {
                 let shape = lookup::job(&client, job_id).await?.and_then(|job| job.spec?.shape).unwrap_or_default();
@@ -350,9 +357,51 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             if !hopeless.is_empty() {
                 eprintln!("scontrol: job {job_id} cannot run on the current nodes and will wait: {hopeless}");
             }
+            if let Some((limit, limit_ms, before)) = started {
+                refusals.extend(limit_started_tasks(&client, job_id, (limit.as_str(), limit_ms), &before).await?);
+            }
         }
-        Ok(())
+        let what = format!("the time limit of {} started task(s) is unchanged", refusals.len());
+        refusals.into_iter().next().map_or(Ok(()), |first| Err(first.with_context(&what)))
     })
+}
+
+/// The time limits of an array's tasks that have started and not ended, by job ID.
+async fn task_limits(client: &Client, array: u64) -> Result<BTreeMap<u64, u64>, SlurmError> {
+    let rows = lookup::named(client, &[SlurmJobRef { id: array, indexes: Vec::new(), step: None }], false).await?;
+    let tasks = rows.iter().filter(|row| row.job.array_job_id == array && row.job.result.is_none());
+    Ok(tasks.map(|row| (row.job.id, row.spec.limit_ms)).collect())
+}
+
+/// As in Slurm, an array's new limit also applies to its started tasks, which have their own. `before` has theirs from
+/// before the array got `array_ms`. Returns the refusals.
+async fn limit_started_tasks(
+    client: &Client,
+    array: u64,
+    (limit, array_ms): (&str, u64),
+    before: &BTreeMap<u64, u64>,
+) -> Result<Vec<SlurmError>, SlurmError> {
+    let mut refusals = Vec::new();
+    for job_id in task_limits(client, array).await?.into_keys() {
+        // A task that has started since may have the new limit already, so `+30` must not count twice.
+        let limit_ms = Some(before.get(&job_id).map_or(Ok(array_ms), |present_ms| changed(limit, *present_ms))?);
+        let request = v1::UpdateJobRequest {
+            request_id: proto::request_id(),
+            job_id,
+            user: user(),
+            limit_ms,
+            ..Default::default()
+        };
+        match detailed(client.update_job(request)).await {
+            Ok(_) => {}
+            Err(failed) if failed.error.reason() == proto::reason::ALREADY_ENDED.name => {}
+            Err(failed) if matches!(failed.error, proto::Error::Refused { .. }) => {
+                refusals.push(crate::submit::request::refused(failed));
+            }
+            Err(failed) => return Err(crate::submit::request::refused(failed)),
+        }
+    }
+    Ok(refusals)
 }
 
 /// `gpu:2`, `gres/gpu:a100:2`, `gpu:a100`, `none`. As in Slurm it replaces the type, too.
