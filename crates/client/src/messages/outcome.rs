@@ -1,5 +1,6 @@
 //! How a job ended.
 
+use api_model::request::job_inputs::awaited_job;
 use proto::v1;
 use vocabulary::compat;
 
@@ -84,7 +85,15 @@ pub fn why_ended(job: &v1::Job, result: &v1::Result) -> Option<String> {
         "" if result.outcome == "CANCELLED" => cancelled(job, result),
         "DEADLINE" => Some("it could no longer meet its deadline".to_owned()),
         "PARENT" => {
-            let after = job.spec.iter().flat_map(|spec| &spec.after).find(|after| after.job_id == result.parent_id);
+            let on_parent = job.spec.iter().flat_map(|spec| &spec.after).filter(|it| it.job_id == result.parent_id);
+            // Any end satisfies these two, so another dependency on the same job is the cause.
+            let after = on_parent.min_by_key(|after| ["afterany", "after"].contains(&after.kind.as_str()));
+            let mut inputs = job.spec.iter().flat_map(|spec| &spec.body).flat_map(|body| &body.inputs);
+            if after.is_some_and(|after| after.kind == "afterok")
+                && inputs.any(|input| awaited_job(input) == result.parent_id)
+            {
+                return Some(format!("job {} did not succeed, which --input requires", result.parent_id));
+            }
             let kind = after.map(|after| after.kind.as_str()).or(is_skipped_alone(job).then_some("aftercorr"));
             let wish = kind.map_or_else(|| "it".to_owned(), |kind| format!("--after {kind}"));
             Some(format!("job {} did not satisfy the {wish} dependency", result.parent_id))
@@ -188,5 +197,18 @@ mod tests {
         assert_eq!(of_job(&job("OUT_OF_MEMORY")), 137);
         let (end, more) = ending(&job("")).unwrap_or_default();
         assert!(end.starts_with("FAILED (attempt 1") && more[0].contains("did not send that signal 9"), "{end}");
+    }
+
+    #[test]
+    fn a_skipped_job_names_the_dependency_that_failed() {
+        let why = |inputs: Vec<v1::JobInput>| {
+            let after = ["afterany", "afterok"].map(|kind| v1::After { kind: kind.into(), job_id: 7, delay_ms: 0 });
+            let body = Some(v1::Body { inputs, ..Default::default() });
+            let spec = Some(v1::JobSpec { after: after.to_vec(), body, ..Default::default() });
+            let result = v1::Result { cause: "PARENT".into(), parent_id: 7, ..Default::default() };
+            why_ended(&v1::Job { spec, ..Default::default() }, &result).unwrap_or_default()
+        };
+        assert!(why(Vec::new()).contains("--after afterok"));
+        assert!(why(vec![v1::JobInput { job_id: 7, ..Default::default() }]).contains("--input"));
     }
 }

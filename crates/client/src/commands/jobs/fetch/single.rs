@@ -37,7 +37,9 @@ pub(super) async fn run(fetch: &Fetch, job: &v1::Job) -> Outcome {
     match downloaded {
         Err(failure @ Failure { code: NOT_FOUND, .. }) if failure.advice.is_empty() => {
             let advice = elsewhere(fetch, job, &source).await;
-            Err(failure.advise(advice.unwrap_or_else(|| format!("ares fetch {} lists its files", label(job)))))
+            let has_upload = job.spec.iter().flat_map(|spec| &spec.body).any(|body| body.upload.is_some());
+            let note = if has_upload { "; uploaded files are not results unless the job changed them" } else { "" };
+            Err(failure.advise(advice.unwrap_or_else(|| format!("ares fetch {} lists its files{note}", label(job)))))
         }
         downloaded => downloaded.map(|()| ExitCode::SUCCESS),
     }
