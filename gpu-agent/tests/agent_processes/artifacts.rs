@@ -21,7 +21,7 @@ tests![
     fetch_handles_more_files_than_the_agents_descriptor_limit,
     fetch_reads_with_the_job_users_permissions,
     cleanup_keeps_other_users_files_and_mounts,
-    a_worker_is_confined_and_its_death_fails_the_download,
+    the_fetch_worker_runs_unprivileged_with_a_memory_limit,
     reading_a_jobs_file_is_size_limited_and_rejects_special_files
 ];
 
@@ -180,8 +180,8 @@ fn worker(site: &TestNode, operation: &str) -> Option<i32> {
     descendants(site.agent_pid()).into_iter().find(|pid| arguments(pid).ends_with(&format!("--worker\0{operation}\0")))
 }
 
-async fn a_worker_is_confined_and_its_death_fails_the_download() {
-    let test = "a_worker_is_confined_and_its_death_fails_the_download";
+async fn the_fetch_worker_runs_unprivileged_with_a_memory_limit() {
+    let test = "the_fetch_worker_runs_unprivileged_with_a_memory_limit";
     let Some((_leader, site, address)) = run_as_nobody(test, 706, "truncate -s 1G large").await else { return };
     let mut files = AgentFilesClient::connect(format!("http://{address}")).await.unwrap();
     let mut stream =

@@ -12,18 +12,18 @@ use crate::tests;
 tests![
     an_agent_given_one_replica_discovers_the_others,
     an_agent_on_a_copied_directory_registers_as_another_node,
-    a_node_follows_a_restored_cluster_and_never_an_older_generation,
+    an_agent_opens_no_session_with_a_leader_of_an_older_cluster_generation,
     a_one_rank_job_starts_ends_and_is_reported,
     ranks_on_one_node_get_their_rendezvous_variables,
     output_can_be_streamed_live_from_the_agent,
     a_job_cannot_truncate_its_log,
-    a_log_beyond_its_limit_is_read_with_a_gap,
+    a_log_over_its_size_limit_is_served_with_the_middle_omitted,
     launch_failures_are_attributed_to_the_job_or_the_node,
     root_jobs_are_refused_unless_allowed,
     a_job_runs_as_the_agents_configured_user,
     two_nodes_wait_at_the_barrier_and_start_together,
     a_gang_stopped_at_the_barrier_never_starts,
-    output_expires_by_age_and_a_removed_attempt_never_restarts,
+    expired_attempt_directories_are_removed_unless_still_in_use,
     many_attempts_granted_at_once_all_succeed,
     a_simulated_node_registers_its_model_and_reports_its_faults,
     ranks_are_pinned_to_their_cpus_on_real_hardware,
@@ -105,7 +105,7 @@ async fn a_job_cannot_truncate_its_log() {
     }
 }
 
-async fn a_log_beyond_its_limit_is_read_with_a_gap() {
+async fn a_log_over_its_size_limit_is_served_with_the_middle_omitted() {
     let leader = Leader::start().await;
     let mut site = TestNode::with("n1", &["root", "limit=262144"]);
     site.start(&leader.addr);
@@ -252,7 +252,7 @@ async fn a_gang_stopped_at_the_barrier_never_starts() {
     assert_eq!(a.log(42, 0), "");
 }
 
-async fn output_expires_by_age_and_a_removed_attempt_never_restarts() {
+async fn expired_attempt_directories_are_removed_unless_still_in_use() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     site.start(&leader.addr);
@@ -402,7 +402,7 @@ async fn an_agent_on_a_copied_directory_registers_as_another_node() {
     assert!(first.machine_id != second.machine_id && first.name != second.name);
 }
 
-async fn a_node_follows_a_restored_cluster_and_never_an_older_generation() {
+async fn an_agent_opens_no_session_with_a_leader_of_an_older_cluster_generation() {
     let leader = Leader::start().await;
     leader.state().generation = 5;
     let mut site = TestNode::new("n1");

@@ -19,7 +19,7 @@ tests![
     an_attached_script_runs_in_the_container_and_writes_output_on_the_node,
     a_missing_image_fails_the_job_but_a_flaky_pull_is_retried,
     an_image_pull_is_reported_and_cancelled_with_its_attempt,
-    a_failed_runtime_probe_is_retried_and_the_label_survives_a_restart,
+    a_node_gets_its_containers_label_once_a_broken_runtime_is_repaired,
     a_restarted_agent_removes_leftover_containers,
     a_container_stops_with_its_last_rank_even_without_an_agent,
     a_step_runs_in_its_ranks_container,
@@ -76,8 +76,8 @@ impl FakePodman {
     }
 }
 
-async fn a_failed_runtime_probe_is_retried_and_the_label_survives_a_restart() {
-    let Some(podman) = FakePodman::new("a_failed_runtime_probe_is_retried_and_the_label_survives_a_restart") else {
+async fn a_node_gets_its_containers_label_once_a_broken_runtime_is_repaired() {
+    let Some(podman) = FakePodman::new("a_node_gets_its_containers_label_once_a_broken_runtime_is_repaired") else {
         return;
     };
     let (leader, mut node) = (Leader::start().await, podman.site());

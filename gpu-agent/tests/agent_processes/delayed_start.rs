@@ -14,7 +14,7 @@ use crate::steps::{StepCaller, shell};
 use crate::test_node::{TestNode, until, with_argument, word};
 use crate::tests;
 
-tests![a_delayed_start_proceeds_only_within_its_lease, a_delayed_step_does_not_start_after_the_lease_expires,];
+tests![a_delayed_rank_starts_only_if_its_lease_has_not_expired, a_delayed_step_does_not_start_after_the_lease_expires,];
 
 const TTL_MS: u64 = 4_000;
 const TOO_LATE: &str = "its startup hung until its lease expired";
@@ -48,7 +48,7 @@ impl Hanging {
     }
 }
 
-async fn a_delayed_start_proceeds_only_within_its_lease() {
+async fn a_delayed_rank_starts_only_if_its_lease_has_not_expired() {
     let (leader, mut site) = (Leader::start().await, TestNode::new("n1"));
     site.start(&leader.addr);
     let marks = tempfile::tempdir().unwrap();

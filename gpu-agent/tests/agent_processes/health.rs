@@ -15,7 +15,7 @@ use crate::tests;
 tests![
     a_job_failure_after_an_ecc_error_is_attributed_to_the_gpu,
     a_gpu_returns_to_service_when_its_transient_condition_clears,
-    a_late_report_does_not_undo_a_newer_one,
+    a_delayed_gpu_health_report_does_not_overwrite_a_newer_one,
     a_gpu_with_a_leftover_process_takes_no_job,
     a_failing_site_check_blocks_jobs_until_it_passes,
     an_agent_restart_skips_no_site_check,
@@ -92,7 +92,7 @@ async fn a_gpu_returns_to_service_when_its_transient_condition_clears() {
 }
 
 /// The leader keeps the last report that it receives, and the agent reports only changes.
-async fn a_late_report_does_not_undo_a_newer_one() {
+async fn a_delayed_gpu_health_report_does_not_overwrite_a_newer_one() {
     let leader = Leader::start().await;
     let (site, _) = machine(&leader, &[]).await;
     leader.until("its first report", |state| (state.unfit == "OK").then_some(())).await;

@@ -16,11 +16,11 @@ tests![
     the_deadline_kills_the_job_although_the_agent_is_stopped,
     the_deadline_kills_the_job_although_the_agent_is_dead,
     a_job_gets_sigterm_a_grace_period_before_its_lease_deadline,
-    a_slow_session_renews_leases_until_another_can_be_opened,
-    a_replacement_stream_survives_the_end_of_the_old_one,
+    the_agent_renews_leases_over_a_slow_session_until_a_new_one_opens,
+    the_agent_keeps_opening_its_new_leader_stream_when_the_old_one_closes,
     a_stop_sends_sigterm_and_then_sigkill_after_the_grace_period,
     a_scripts_trap_runs_on_stop_although_it_waits_for_a_command,
-    a_saving_process_keeps_its_pipeline_alive_during_a_stop,
+    a_stop_spares_the_pipeline_of_a_process_that_is_saving_a_checkpoint,
     a_child_may_finish_saving_after_its_rank_dies_of_the_signal,
     daemons_and_processes_with_non_utf8_names_get_the_stop_signal,
     output_still_in_a_pipeline_is_logged_after_the_script_exits,
@@ -28,7 +28,7 @@ tests![
     a_job_interrupted_by_a_shutdown_does_not_count_as_successful,
     an_attempt_missing_from_the_desired_set_is_stopped,
     the_time_limit_ends_a_rank,
-    a_gpu_passes_to_the_next_attempt_only_when_the_last_is_gone,
+    an_attempt_starts_on_a_gpu_only_after_the_previous_attempt_has_exited,
     a_node_that_resumes_past_the_deadline_kills_the_job_at_once,
     in_dev_mode_a_job_survives_a_suspend_of_its_node,
     daemons_of_a_rank_die_with_it,
@@ -120,7 +120,7 @@ async fn a_job_gets_sigterm_a_grace_period_before_its_lease_deadline() {
     assert!(site.log(203, 0).ends_with("saved\n"), "{}", site.log(203, 0));
 }
 
-async fn a_slow_session_renews_leases_until_another_can_be_opened() {
+async fn the_agent_renews_leases_over_a_slow_session_until_a_new_one_opens() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     deaf(&mut site, &leader, lease(290)).await;
@@ -137,7 +137,7 @@ async fn a_slow_session_renews_leases_until_another_can_be_opened() {
     leader.until("a silent session is replaced", |state| (state.sessions > sessions).then_some(())).await;
 }
 
-async fn a_replacement_stream_survives_the_end_of_the_old_one() {
+async fn the_agent_keeps_opening_its_new_leader_stream_when_the_old_one_closes() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     deaf(&mut site, &leader, lease(291)).await;
@@ -230,7 +230,7 @@ async fn a_scripts_trap_runs_on_stop_although_it_waits_for_a_command() {
 }
 
 /// It writes through a `tee` that would die of the signal, and the shell above has a next command.
-async fn a_saving_process_keeps_its_pipeline_alive_during_a_stop() {
+async fn a_stop_spares_the_pipeline_of_a_process_that_is_saving_a_checkpoint() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     site.start(&leader.addr);
@@ -350,7 +350,7 @@ async fn the_time_limit_ends_a_rank() {
     assert!(began.elapsed() >= Duration::from_millis(500));
 }
 
-async fn a_gpu_passes_to_the_next_attempt_only_when_the_last_is_gone() {
+async fn an_attempt_starts_on_a_gpu_only_after_the_previous_attempt_has_exited() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     let on_gpu = |lease: DesiredLease| DesiredLease { gpu_uuids: vec!["GPU-a".into()], gpus_per_rank: 1, ..lease };

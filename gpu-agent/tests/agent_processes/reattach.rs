@@ -31,7 +31,7 @@ tests![
     an_old_attempts_corrupt_record_does_not_block_the_agents_start,
     an_agent_kills_only_its_own_leftover_processes,
     a_shim_that_dies_at_launch_is_reported_only_after_its_rank_is_dead,
-    a_shim_that_is_killed_is_reported_by_a_registration_and_its_gang_ends,
+    killing_one_ranks_shim_makes_the_agent_report_the_whole_attempt_dead,
     processes_outside_the_process_group_die_with_their_shim,
     a_damaged_fence_file_is_reported,
     a_shim_is_found_although_its_pid_file_is_corrupt,
@@ -425,7 +425,7 @@ async fn a_shim_that_dies_at_launch_is_reported_only_after_its_rank_is_dead() {
     assert!(site.dir.path().join("attempts/120/0/began").exists(), "there was a rank");
 }
 
-async fn a_shim_that_is_killed_is_reported_by_a_registration_and_its_gang_ends() {
+async fn killing_one_ranks_shim_makes_the_agent_report_the_whole_attempt_dead() {
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");
     let gang = DesiredLease { ranks: 2, world_size: 2, ..lease(106) };

@@ -18,7 +18,7 @@ tests![
     a_job_uses_the_submitters_virtual_environment_if_the_node_has_it,
     client_input_is_requested_only_when_the_job_reads_stdin,
     stdin_closes_when_a_client_that_cannot_resume_disconnects,
-    a_large_input_arrives_whole,
+    large_stdin_input_reaches_the_job_intact,
     ranks_on_one_node_share_a_pid_namespace,
     an_exiting_ranks_leftover_processes_are_killed_but_other_ranks_continue,
     killing_a_shim_kills_the_ranks_that_share_its_namespace,
@@ -198,7 +198,7 @@ async fn stdin_closes_when_a_client_that_cannot_resume_disconnects() {
     site.until_log(224, 0, |log| log == "over\n").await;
 }
 
-async fn a_large_input_arrives_whole() {
+async fn large_stdin_input_reaches_the_job_intact() {
     const PIECES: usize = 100;
     let leader = Leader::start().await;
     let mut site = TestNode::new("n1");

@@ -8,7 +8,7 @@ use crate::tests;
 
 tests![
     jobs_survive_a_killed_or_stopped_zygote,
-    a_job_too_large_for_the_zygote_still_starts,
+    a_job_with_an_environment_too_large_for_the_zygote_still_starts,
     preflight_checks_are_repeated_for_each_job
 ];
 
@@ -62,7 +62,7 @@ async fn jobs_survive_a_killed_or_stopped_zygote() {
     shim.kill();
 }
 
-async fn a_job_too_large_for_the_zygote_still_starts() {
+async fn a_job_with_an_environment_too_large_for_the_zygote_still_starts() {
     let (leader, mut site) = (Leader::start().await, TestNode::new("n1"));
     site.start(&leader.addr);
     leader.registered(1).await;
