@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_request_cancels_retries_but_keeps_final_outcomes() {
+    fn a_stop_request_cancels_a_task_only_if_it_would_be_retried() {
         use VerdictKind::*;
         let stop = CloseFacts { stop: true, ..FACTS };
         for verdict in [Failed, LaunchJob, LaunchNode, GpuFault, Lost, Preempted] {

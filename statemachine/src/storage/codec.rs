@@ -551,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_round_trips_and_truncated_or_padded_bytes_are_rejected() {
+    fn decoding_a_log_entry_accepts_only_its_exact_encoding() {
         let bytes = encode_entry(&entry());
         assert_eq!(decode_entry(&bytes), Ok(entry()));
         for len in 0..bytes.len() {

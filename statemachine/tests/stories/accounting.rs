@@ -171,7 +171,7 @@ fn wait_statistics_exclude_holds_and_count_overdue_pending_jobs_as_misses() {
 }
 
 #[test]
-fn an_array_counts_as_one_wait_and_each_task_adds_usage() {
+fn accounting_counts_an_array_as_one_job_with_the_usage_of_all_its_tasks() {
     let (mut world, node) = site();
     let mut submit = job_in_tenant("lab", 1);
     submit.spec.terms.get_or_insert_default().array = Some(Array { ranges: vec![(0, 2)], throttle: 1 });

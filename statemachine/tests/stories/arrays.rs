@@ -126,7 +126,7 @@ fn array_tasks_start_in_order_and_within_the_concurrency_limit() {
 }
 
 #[test]
-fn an_array_ends_with_its_last_task_and_takes_the_worst_outcome() {
+fn an_array_with_a_failed_task_fails_once_its_last_task_ends() {
     let mut world = World::new();
     let (node, _) = world.register(new_node("n1", 1, 8));
     let id = world.submit(array(&[(0, 1)], 0));
@@ -356,7 +356,7 @@ fn aftercorr_on_an_archived_partly_failed_array_is_rejected() {
 }
 
 #[test]
-fn aftercorr_requires_equal_indexes_and_does_not_skip_a_cancelled_child() {
+fn aftercorr_between_arrays_with_different_indexes_is_rejected() {
     let mut world = World::new();
     let (node, _) = world.register(new_node("n1", 1, 8));
     let parent = world.submit(plain(&[(0, 1)]));

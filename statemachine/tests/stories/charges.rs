@@ -82,7 +82,7 @@ fn time_between_an_exit_and_its_late_report_is_refunded() {
 }
 
 #[test]
-fn a_part_released_before_a_clock_jump_keeps_its_charge() {
+fn a_clock_jump_does_not_change_the_charge_for_a_gangs_finished_node() {
     let (mut world, job, token, node) = half_finished_gang(4);
     super::timing::without_a_leader(&mut world, 600_000);
     world.wait(5 * SECOND);

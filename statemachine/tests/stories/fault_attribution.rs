@@ -243,7 +243,7 @@ fn recurring_fault_evidence_excuses_only_a_few_failures_a_day() {
 }
 
 #[test]
-fn a_recent_outage_excuses_only_the_attempt_that_it_hit() {
+fn a_recent_node_outage_excuses_the_failure_of_only_one_attempt() {
     use VerdictKind::{Failed, Lost};
     for (level, minutes, verdict) in [(4, 10, Lost), (4, 16, Failed), (3, 0, Failed)] {
         let mut gang = Gang::running(level);

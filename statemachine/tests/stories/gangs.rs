@@ -119,7 +119,7 @@ fn gang_waits_at_its_barrier_until_the_last_part_is_prepared() {
 }
 
 #[test]
-fn a_failed_rank_ends_its_gang_and_gpus_are_freed_node_by_node() {
+fn a_failed_gang_frees_its_gpus_node_by_node_as_its_ranks_exit() {
     let mut world = World::new();
     let nodes = [world.register(new_node("a", 1, 2)).0, world.register(new_node("b", 2, 2)).0];
     let id = world.submit(job(on_nodes(2).ranks(2).gpus(1)));

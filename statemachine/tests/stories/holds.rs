@@ -66,7 +66,7 @@ fn releasing_a_job_clears_the_hold_caused_by_too_many_excused_attempts() {
 }
 
 #[test]
-fn a_requeued_job_counts_as_preempted_and_keeps_its_queue_position() {
+fn a_requeued_job_keeps_its_queue_position() {
     let mut world = World::new();
     let (node, id, token) = running(&mut world);
     let seq = world.state.jobs.get(&id).unwrap().value.seq;

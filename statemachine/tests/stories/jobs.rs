@@ -435,7 +435,7 @@ fn acquire(world: &mut World, session: SessionId) -> Option<Token> {
 }
 
 #[test]
-fn lock_goes_to_next_waiter_with_a_live_session() {
+fn a_released_lock_goes_to_the_next_waiter_with_a_live_session() {
     let mut world = World::new();
     let sessions = [open(&mut world), open(&mut world), open(&mut world)];
     let first = acquire(&mut world, sessions[0]).unwrap();
@@ -504,7 +504,7 @@ fn the_state_machine_enforces_the_apis_numeric_limits_after_level_1() {
 }
 
 #[test]
-fn a_job_for_gpus_that_no_node_has_waits() {
+fn a_job_that_requests_an_absent_gpu_type_stays_pending() {
     let mut world = World::new();
     let (node, _) = world.register(new_node("n1", 1, 1));
     let mut wish = one_gpu();

@@ -110,7 +110,7 @@ fn a_lent_job_runs_as_a_guest_and_reports_its_result_to_its_home_cluster() {
 }
 
 #[test]
-fn cancelling_a_lent_job_waits_for_the_partner_and_keeps_an_earlier_result() {
+fn the_partner_decides_the_outcome_of_a_lent_job_that_is_cancelled() {
     let mut pair = Pair::new();
     let (job, _, lease) = pair.running(anywhere());
     pair.home.run(Command::Cancel { job });
@@ -257,7 +257,7 @@ fn a_stale_ledger_does_not_roll_back_the_senders_partner_list() {
 }
 
 #[test]
-fn a_pre_restore_result_is_dropped_if_a_partner_lost_its_history() {
+fn a_result_from_before_a_restore_is_dropped_if_a_partner_lost_its_history() {
     for (partner, outlives_restore, expected) in [
         ("intact", false, "SUCCEEDED"),
         ("restored", false, "PENDING"),

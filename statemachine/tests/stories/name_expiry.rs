@@ -108,7 +108,7 @@ fn removed_tenants_count_against_the_limit_at_level_1() {
 }
 
 #[test]
-fn a_removed_node_frees_its_capacity_and_rejoins_out_of_service() {
+fn a_removed_node_that_registers_again_starts_out_of_service() {
     let mut world = World::with(Settings { nodes: 2, ..Settings::default() });
     let (first, _) = world.register(new_node("n1", 1, 4));
     world.register(new_node("n2", 2, 4));

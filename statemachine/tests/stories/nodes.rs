@@ -39,7 +39,7 @@ fn a_report_after_lease_expiry_is_refused() {
 }
 
 #[test]
-fn a_message_of_an_older_epoch_changes_nothing() {
+fn a_report_from_before_a_nodes_latest_registration_is_rejected() {
     let mut world = World::new();
     let (node, old) = world.register(new_node("n1", 1, 1));
     let id = world.submit(one_gpu());
@@ -301,7 +301,7 @@ fn confirming_an_orphan_dead_frees_its_gpus_and_job() {
 }
 
 #[test]
-fn an_orphan_keeps_its_gpus_and_holds_its_job_until_it_is_gone() {
+fn a_job_does_not_restart_while_its_orphaned_attempt_still_runs() {
     let mut world = World::new();
     let (node, epoch) = world.register(new_node("n1", 1, 2));
     let id = world.submit(one_gpu());

@@ -36,7 +36,7 @@ fn inviting() -> World {
 }
 
 #[test]
-fn an_invitation_admits_one_cluster_which_may_retry_until_first_contact() {
+fn an_invitation_admits_only_one_partner_cluster() {
     let mut world = inviting();
     assert_eq!(run(&mut world, admit("berlin", partner(101, 1))), None);
     assert_eq!(run(&mut world, admit("tokyo", partner(102, 1))), Some(Code::InvitationRefused));

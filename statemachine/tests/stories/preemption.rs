@@ -125,7 +125,7 @@ fn invalid_preemptions_are_rejected_and_create_no_claim() {
 }
 
 #[test]
-fn a_claim_ends_on_timeout_cancel_or_hold() {
+fn a_preemption_claim_ends_on_timeout_or_when_its_job_is_cancelled_or_held() {
     for end in 0..3 {
         let (mut world, node) = site();
         let (victim, token) = start(&mut world, node, job_in_class("low", 4));

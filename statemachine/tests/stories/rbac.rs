@@ -231,7 +231,7 @@ fn roles_and_tenant_membership_do_not_apply_in_an_open_cluster() {
 }
 
 #[test]
-fn a_token_is_created_by_its_user_or_an_admin_and_cannot_exceed_their_role() {
+fn only_an_admin_manages_api_tokens_beyond_a_users_own_name_and_role() {
     let mut world = secure();
     assert_eq!(World::code(&world.run_as("ada", None, token("a", "ada", Role::User))), None);
     assert_eq!(World::code(&world.run_as("ada", None, token("ab", "ada", Role::Operator))), Some(Code::RoleNeeded));

@@ -60,7 +60,7 @@ fn refusal(world: &mut World, job: JobId, node: NodeId) -> Option<Code> {
 }
 
 #[test]
-fn each_attempt_of_a_client_waits_for_the_server_and_gets_its_current_url() {
+fn each_attempt_of_a_client_job_gets_the_current_url_of_its_ready_server() {
     let (mut world, [n1, n2], server) = cluster(Settings::default());
     let sweep = world.submit(array(&[(0, 3)], &[(AfterKind::Ready, server)]));
     assert_eq!(refusal(&mut world, sweep, n2), Some(Code::TaskGone));

@@ -55,7 +55,7 @@ fn result(world: &World, job: JobId) -> Option<(TaskOutcome, u64)> {
 }
 
 #[test]
-fn the_highest_token_wins_in_any_order_of_reports() {
+fn after_a_restore_the_newest_attempt_decides_the_result_in_any_report_order() {
     for case in 0..8 {
         let (is_in_backup, still_runs, is_reversed) = (case & 1 != 0, case & 2 != 0, case & 4 != 0);
         let (mut world, id) = site(one_gpu());
@@ -372,7 +372,7 @@ fn confirming_a_restore_ends_the_wait_for_an_extended_lease() {
 }
 
 #[test]
-fn a_held_restore_defers_results_for_a_node_that_the_backup_lacks() {
+fn a_held_restore_commits_no_result_until_it_is_confirmed() {
     let (mut world, job) = site(one_gpu());
     restore_with_hold(&mut world, 1);
     rejoin(&mut world, 1, vec![attempt(job, 1, Some(0))]);

@@ -155,7 +155,7 @@ fn after_a_restore_a_node_takes_jobs_only_once_registered_and_not_drained() {
 }
 
 #[test]
-fn a_restore_keeps_running_jobs_commits_finished_ones_and_retries_dead_ones() {
+fn after_a_restore_each_job_takes_the_state_that_its_agent_reports() {
     let mut world = World::new();
     let n1 = new_node("n1", 1, 4);
     let (node, _) = rejoin(&mut world, n1.clone());

@@ -162,7 +162,7 @@ fn the_last_ready_generation_is_the_fallback_until_it_fails_too() {
 }
 
 #[test]
-fn a_rollback_deploys_the_previous_working_generation_and_adopts_its_instances() {
+fn a_service_rollback_deploys_the_previous_working_generation() {
     let mut world = secure();
     assert_eq!(code(&mut world, "ada", roll_back()), Some(Code::Conflict));
     let old = start(&mut world);
@@ -365,7 +365,7 @@ fn a_service_token_ends_on_revocation_expiry_or_its_owners_demotion() {
 }
 
 #[test]
-fn a_service_pins_its_newest_and_its_last_working_upload_while_scaled_to_zero() {
+fn a_service_scaled_to_zero_keeps_its_newest_and_its_last_working_upload() {
     let mut world = World::new();
     world.register(serving_node("n1", 1, 2));
     for (serial, digest, works) in [(0, "a", true), (1, "b", false), (2, "c", false)] {
