@@ -146,7 +146,7 @@ async fn a_copied_replica_leads_a_single_member_group() {
 
 /// The extra hard links stand for the files of another, stopped replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_written_through_a_hard_link() {
+async fn a_replica_does_not_modify_hard_linked_copies_of_its_files() {
     let mut group = Group::of(1).await;
     group.open_session(1).await;
     group.stop(0).await;

@@ -52,7 +52,7 @@ async fn forward_late(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) -> std::i
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn distant_replicas_write_read_and_fail_over() {
+async fn replicas_on_high_latency_links_fail_over_with_a_long_election_timeout() {
     let mut group = Group::of(0).await;
     group.election_timeout = longest();
     for n in 0..3 {

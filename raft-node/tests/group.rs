@@ -434,7 +434,7 @@ async fn a_partitioned_follower_rejoins_without_deposing_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_follower_makes_the_majority_when_the_other_one_dies() {
+async fn writes_commit_through_a_lagging_follower_when_the_other_follower_dies() {
     const CALLERS: u64 = 8;
     let mut group = Group::of(2).await;
     let slow = group.add_place().await;

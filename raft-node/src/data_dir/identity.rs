@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agents_directory_is_rejected_but_unrelated_files_are_tolerated() {
+    fn a_replica_rejects_an_agents_data_directory() {
         let dir = tempfile::tempdir().expect("a directory");
         let home = DataDir::lock(dir.path()).expect("locked");
         for before in ["env", "r1.log", "pid.pid", ".cache", "IDENTITY.new", "lock"] {

@@ -5,7 +5,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use super::*;
 
 #[test]
-fn a_new_log_is_empty_and_cannot_be_opened_twice() {
+fn a_new_log_cannot_be_opened_twice() {
     let dir = tempfile::tempdir().expect("a directory");
     let log = open(&dir.path().join("made/log"), &quiet());
     assert_eq!(log.reader().state(), Default::default());

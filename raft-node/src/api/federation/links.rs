@@ -295,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_summary_wins_in_any_order_until_the_link_times_out() {
+    fn a_partner_link_keeps_the_newest_summary_whatever_the_arrival_order() {
         let summary = |(generation, position)| v1::ClusterSummary { generation, position, ..Default::default() };
         let now = Instant::now();
         for order in [[(0, 9), (1, 2), (1, 3)], [(1, 3), (0, 9), (1, 2)], [(1, 2), (1, 3), (0, 9)]] {

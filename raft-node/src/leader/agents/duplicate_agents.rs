@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deferred_registration_reports_its_wait_and_the_conflict() {
+    fn a_deferred_registration_explains_the_conflict_with_the_existing_agent() {
         let mut world = World::new();
         let first = new_node("n1", 1, 0);
         let (id, _) = world.register(first.clone());

@@ -67,7 +67,7 @@ fn fencing_in_a_large_cluster_waits_longer_to_allow_for_agent_jitter() {
 }
 
 #[test]
-fn fencing_is_suppressed_for_mass_outages_and_rate_limited() {
+fn fencing_is_limited_when_many_nodes_fall_silent() {
     assert_eq!(calls(0..900, true, |second, node| second > 10 && node <= 3), []);
     let in_a_row = |second, node| node <= 3 && second > 100 * u64::from(node);
     assert_eq!(calls(0..900, true, in_a_row), [(145, 1), (245, 2), (745, 3)]);
@@ -173,7 +173,7 @@ fn a_node_name_that_looks_like_a_list_or_option_is_not_fenced() {
 }
 
 #[test]
-fn a_node_that_survives_fencing_suspends_it_until_a_test_passes() {
+fn fencing_is_suspended_if_a_fenced_node_keeps_running() {
     let untrusted = (vec![], Some(Refusal::Untrusted("n5".into())));
     let mut site = Site::new(host, &[4]);
     site.record(5, FenceStatus::Fenced { epoch: 1 });

@@ -137,7 +137,7 @@ fn an_ack_extends_only_leases_that_are_live_on_the_node() {
 }
 
 #[test]
-fn a_cancelled_attempt_is_extended_while_it_drains_and_a_lost_one_is_not() {
+fn a_stopping_attempts_lease_is_extended_only_if_the_attempt_was_not_lost() {
     let mut site = Site::new();
     site.start();
     site.world.run(Command::Cancel { job: statemachine::JobId(1) });
@@ -178,7 +178,7 @@ fn a_restored_lease_does_not_expire_until_its_job_is_released() {
 }
 
 #[test]
-fn a_restored_lease_is_given_the_longest_extended_ttl() {
+fn a_restored_lease_expires_only_after_its_extended_ttl() {
     let mut site = Site::new();
     site.start();
     site.world.run(Command::ExtendLeases { tokens: Vec::new(), ttl_ms: 100 * TTL_MS });
@@ -205,7 +205,7 @@ fn after_a_restore_an_agent_is_superseded_only_if_another_has_registered() {
 }
 
 #[test]
-fn a_part_missing_from_a_registration_expires_after_its_ttl() {
+fn a_lease_missing_from_an_agents_registration_expires_after_its_ttl() {
     let mut site = Site::new();
     site.start();
     let (_, epoch) = site.world.register(new_node("n1", 1, 1));

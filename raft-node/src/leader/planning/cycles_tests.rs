@@ -95,7 +95,7 @@ fn an_unfinished_planning_cycle_resumes_unless_it_stopped_early_to_place_jobs() 
 }
 
 #[test]
-fn a_front_only_cycle_keeps_the_planners_memory() {
+fn planning_only_the_queue_front_keeps_the_last_full_cycles_carryover() {
     let (mut cycles, carryover) = (Cycles::new(MAX_FRONT_JOBS), Arc::<Carryover>::default());
     let whole = complete(400_000);
     cycles.planned(&whole, carryover.clone(), Cost::from_plan(&whole, took(&whole)), Duration::ZERO);

@@ -394,7 +394,7 @@ fn an_idle_instance_yields_its_tenants_quota_to_a_job() {
 }
 
 #[test]
-fn a_cancelled_instance_is_replaced_and_a_held_one_is_not() {
+fn a_service_replaces_a_cancelled_instance_but_not_a_held_one() {
     let mut lab = Lab::warm(&[2], deployment(1, 1));
     lab.world.run(Command::Cancel { job: FIRST });
     assert_eq!(lab.after(0), [Starting]);
@@ -454,7 +454,7 @@ fn an_unresponsive_instance_finishes_its_active_request_before_it_stops() {
 }
 
 #[test]
-fn a_new_instance_does_not_preempt_the_one_it_replaces_but_a_job_may() {
+fn a_new_instance_does_not_preempt_the_instance_it_replaces() {
     let mut deploy = deployment(1, 1);
     deploy.template.priority_class = "low".into();
     let mut lab = Lab::warm(&[1], deploy.clone());
@@ -467,7 +467,7 @@ fn a_new_instance_does_not_preempt_the_one_it_replaces_but_a_job_may() {
 }
 
 #[test]
-fn a_job_may_need_both_a_reclaim_and_a_preemption() {
+fn an_urgent_job_gets_gpus_from_an_idle_instance_and_a_preempted_job_together() {
     let mut lab = Lab::warm(&[2], deployment(0, 1));
     lab.world.submit(SubmitJob { priority_class: "low".into(), ..one_gpu() });
     lab.after(0);

@@ -153,7 +153,7 @@ fn a_job_is_flagged_as_stalled_relative_to_its_longest_earlier_pause() {
 }
 
 #[test]
-fn jobs_that_fall_silent_together_get_more_time_and_a_free_restart() {
+fn jobs_that_stall_together_restart_later_without_consuming_a_retry() {
     let (mut world, mut detector) = (World::new(), StallDetector::default());
     world.run(site_default(MINUTE));
     let (node, _) = world.register(new_node("a", 1, 2));

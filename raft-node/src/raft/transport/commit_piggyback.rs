@@ -63,13 +63,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_empty_appends_after_a_large_one_are_coalesced() {
+    async fn empty_appends_are_coalesced_only_after_a_large_append() {
         let appends = [(1, BUSY_BYTES), (2, 0), (3, 0), (4, 1), (5, 0), (6, BUSY_BYTES), (7, BUSY_BYTES), (8, 0)];
         assert_eq!(commits(iter(appends)).collect::<Vec<_>>().await, [1, 4, 5, 6, 7, 8]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_newest_commit_is_sent_though_no_entries_follow() {
+    async fn the_newest_commit_index_is_sent_even_if_no_entries_follow() {
         let sent = commits(iter([(1, BUSY_BYTES), (2, 0), (3, 0)]).chain(pending()));
         assert_eq!(sent.take(2).collect::<Vec<_>>().await, [1, 3]);
     }

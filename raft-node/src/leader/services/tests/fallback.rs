@@ -38,7 +38,7 @@ fn retrying_a_failed_generation_never_takes_the_only_gpu_from_the_fallback() {
 }
 
 #[test]
-fn the_previous_generation_scales_until_a_retry_succeeds() {
+fn the_previous_generation_serves_demand_until_the_failed_one_becomes_ready() {
     let mut lab = Lab::redeployed(&[4], deployment(0, 2));
     lab.request(1);
     lab.world.exit_instance(SECOND, 1);
