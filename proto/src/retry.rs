@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_leader_is_forgotten() {
+    fn a_retry_tries_another_replica_if_the_cached_leader_is_unreachable() {
         let mut retry = Retry::new(vec!["a".into(), "b".into()], Some("x".into()), 0, 10_000, 1_000);
         assert_eq!(retry.step(Event::Ready, 0), call("x"));
         assert_eq!(retry.step(Event::Unreachable, 1), call("a"));

@@ -81,7 +81,7 @@ async fn a_leader_only_read_is_relayed_when_the_leader_is_unreachable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_was_slow_is_reached_although_a_follower_is_frozen() {
+async fn a_client_follows_a_hint_to_a_leader_that_timed_out_earlier() {
     let servers = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"];
     let timeouts = Patience { call: Duration::from_secs(60), attempt: Duration::from_millis(600) };
     let client = Client::new(servers.map(String::from).into(), Identity::default()).with_patience(timeouts);
@@ -201,7 +201,7 @@ async fn a_replica_without_tls_is_reported_though_others_are_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_of_another_ca_is_reported_though_the_last_attempt_had_no_answer() {
+async fn a_ca_mismatch_is_reported_even_if_later_attempts_time_out() {
     let client = client(300);
     let other = || Status::unavailable("tls connect error: its certificate is not of cluster CA 00");
     let error = call(&client, false, |number| (number == 0).then(other)).await.unwrap_err();

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pruning_forgets_only_idle_callers() {
+    fn pruning_the_quota_table_keeps_callers_that_hold_permits() {
         let quota = Quota::new(3);
         let held = quota.try_acquire("alice", 2).unwrap();
         assert!((0..1_000).all(|caller| quota.try_acquire(&caller.to_string(), 3).is_some()));
