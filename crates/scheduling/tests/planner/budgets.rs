@@ -65,7 +65,7 @@ fn applying_a_stale_plan_rechecks_the_budget_for_each_placement() {
 }
 
 #[test]
-fn a_budget_blocks_gpu_jobs_without_a_time_limit_but_stops_no_running_job() {
+fn a_budget_blocks_only_new_gpu_jobs_that_have_no_time_limit() {
     let mut site = site(100);
     let unlimited = submit(&mut site, 1, 0);
     submit(&mut site, 0, 0);

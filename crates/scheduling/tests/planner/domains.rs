@@ -304,7 +304,7 @@ fn single_node_jobs_go_to_the_rack_with_the_fewest_idle_nodes() {
 }
 
 #[test]
-fn a_gang_that_requires_a_rack_waits_and_reports_each_racks_free_nodes() {
+fn the_pending_reason_of_a_gang_explains_why_no_rack_fits() {
     let mut site = racks(&[3, 2]);
     let single = |site: &mut Site| site.submit_limited("default", gpus(8), 0, &[], 600_000);
     for _ in 0..2 {

@@ -83,7 +83,7 @@ fn fail_on(site: &mut Site, broken: &[NodeId]) -> usize {
 }
 
 #[test]
-fn an_array_excludes_failing_nodes_with_backoff_until_a_task_succeeds_there() {
+fn an_array_backs_off_from_nodes_where_its_tasks_keep_failing() {
     let (mut site, [_, broken @ ..]) = site::<3>();
     site.submit_array("default", gpus(8), 100, 0);
     assert_eq!(fail_on(&mut site, &broken), 10);

@@ -47,7 +47,7 @@ fn a_gpu_count_is_split_evenly_across_the_fewest_nodes() {
 }
 
 #[test]
-fn a_job_waits_for_its_layout_with_the_fewest_nodes_and_reserves_them() {
+fn a_job_waits_for_large_nodes_rather_than_spread_over_more_small_ones() {
     let mut site = Site::default();
     join(&mut site, &["a", "b"], hgx("h100"));
     join(&mut site, &["v", "w", "x", "y"], mock_v100());
@@ -150,7 +150,7 @@ fn a_blocked_elastic_job_waits_for_its_smallest_size() {
 }
 
 #[test]
-fn an_elastic_job_respects_the_quota_and_is_charged_its_granted_size() {
+fn an_elastic_job_grows_only_within_its_tenants_quota() {
     let mut site = Site::default();
     join(&mut site, &["a", "b"], hgx("h100"));
     site.tenant(SetTenant { name: "ai".into(), limit_gpus: Some(Some(9)), ..SetTenant::default() });

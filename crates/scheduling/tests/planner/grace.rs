@@ -90,7 +90,7 @@ fn preemption_caps_the_grace_period_even_of_a_job_that_is_already_stopping() {
 }
 
 #[test]
-fn a_claim_outlasts_every_grace_period_that_it_waits_for() {
+fn a_preemption_claim_lasts_until_the_longest_grace_period_has_ended() {
     let mut site = site(SetTenant::default());
     let ((slow, _), (_, quick)) = (run(&mut site, HOUR), run(&mut site, MINUTE));
     site.cancel(slow);

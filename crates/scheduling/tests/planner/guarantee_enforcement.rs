@@ -295,7 +295,7 @@ fn a_gang_keeps_its_guarantee_headroom_while_it_is_requeued() {
 }
 
 #[test]
-fn a_requeued_gang_keeps_its_headroom_behind_a_short_job() {
+fn a_requeued_gang_keeps_its_guarantee_headroom_while_a_short_job_runs() {
     for has_seen_backoff in [false, true] {
         let mut groups = Groups::equal();
         let [gang, ..] = ["nlp", "vision"].map(|tenant| groups.submit(tenant, whole(2), 480));

@@ -85,7 +85,7 @@ impl Lab {
 }
 
 #[test]
-fn an_idle_job_is_warned_then_preempted_and_held() {
+fn an_idle_job_is_preempted_into_a_hold_after_a_warning() {
     let mut lab = Lab::new(IdleMode::Preempt);
     let token = lab.run(gpus(8));
     let (job, waiting) = (lab.lease(token).task.job, lab.submit(gpus(2)));
@@ -174,7 +174,7 @@ fn the_idle_timer_restarts_whenever_continuous_idleness_is_in_doubt() {
 }
 
 #[test]
-fn a_brief_load_spike_defers_a_reclaim_but_keeps_the_idle_warning() {
+fn a_brief_load_spike_defers_idle_reclaim_without_restarting_the_timer() {
     let mut lab = Lab::new(IdleMode::Preempt);
     let token = lab.run(gpus(8));
     lab.pass(DUE, idle);

@@ -218,7 +218,7 @@ fn a_gang_eventually_avoids_a_node_that_its_peers_cannot_reach() {
 
 /// The account is sooner made than the node repaired.
 #[test]
-fn a_missing_account_is_reported_though_another_node_is_silent() {
+fn why_reports_a_missing_account_even_if_another_node_is_unresponsive() {
     let mut site = cluster(&[(0, false), (1, false), (2, false)]);
     let silent = *site.state.index.node_by_name.get("n2").unwrap();
     site.silent_nodes.insert(silent);

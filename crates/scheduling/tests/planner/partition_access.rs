@@ -81,7 +81,7 @@ fn partition_access_of_a_pending_job_follows_partition_and_tenant_changes() {
 }
 
 #[test]
-fn apply_refuses_a_placement_made_before_the_partition_closed() {
+fn a_placement_planned_before_a_partition_was_restricted_is_rejected() {
     let mut site = site();
     site.submit_on("owned", gpus(1), 0);
     let plan = site.plan().commands().into_iter().next().unwrap();

@@ -124,7 +124,7 @@ fn an_aged_job_reserves_the_node_with_the_fewest_unlimited_jobs() {
 }
 
 #[test]
-fn a_job_ahead_in_the_order_takes_reserved_nodes() {
+fn a_higher_priority_job_may_take_nodes_reserved_for_a_planned_start() {
     let (mut site, _) = half_full();
     let urgent = submit(&mut site, small(), 9, 0);
     assert_eq!(site.plan().places[0].task.job, urgent);
@@ -144,7 +144,7 @@ fn an_infeasible_job_reserves_nothing() {
 }
 
 #[test]
-fn each_pool_has_its_own_planned_start() {
+fn each_gpu_type_gets_its_own_planned_start() {
     let mut site = Site::default();
     site.join("v1", mock_v100());
     site.join("h1", hgx("h100"));
@@ -394,7 +394,7 @@ fn ask((nodes, gpus, cores_per_rank, together, limit_minutes, runs): (u16, u16, 
 
 /// The tenth job could start once the eighth ends, so the eleventh is not promised that time.
 #[test]
-fn start_estimates_hold_behind_gangs_without_a_known_start() {
+fn jobs_behind_gangs_with_unknown_starts_begin_no_later_than_estimated() {
     let asks = [
         (1, 3, 0, false, 3, 64),
         (3, 2, 0, false, 1, 23),

@@ -140,7 +140,7 @@ fn a_gang_preempts_one_whole_gang_rather_than_parts_of_two() {
 }
 
 #[test]
-fn draining_leases_are_awaited_instead_of_preempting() {
+fn no_job_is_preempted_if_stopping_jobs_will_free_enough_gpus() {
     let mut site = site();
     site.join("m", hgx("h100"));
     let (ends, _) = running(&mut site, "low", gpus(4));

@@ -72,7 +72,7 @@ fn starts_in(site: &Site, job: JobId) -> Option<u64> {
 }
 
 #[test]
-fn a_job_that_would_overlap_a_maintenance_waits_and_gets_a_suggestion() {
+fn a_job_that_would_overlap_maintenance_waits_until_it_is_over() {
     let mut site = site_of(1);
     let spring = maintenance(&site, "spring", &["n1"], (10 * MINUTE, 5 * MINUTE));
     assert!(create(&mut site, spring));

@@ -14,7 +14,7 @@ fn mask(slots: &[u8]) -> Mask {
 }
 
 #[test]
-fn a_two_gpu_job_gets_the_nvlink_pair_and_its_bandwidth_is_predicted() {
+fn a_two_gpu_job_gets_an_nvlink_pair() {
     let mut site = Site::default();
     site.join("n01", mock_v100());
     let job = site.submit(gpus(2), 0, &[]);
@@ -49,7 +49,7 @@ fn a_single_gpu_job_does_not_split_a_free_nvlink_pair() {
 }
 
 #[test]
-fn gang_of_two_nodes_takes_one_gpu_type() {
+fn a_gang_gets_nodes_of_a_single_gpu_type() {
     let mut site = Site::default();
     site.join("a1", hgx("a100"));
     site.join("h1", hgx("h100"));
@@ -347,7 +347,7 @@ fn planning_identical_jobs_takes_linearly_many_steps() {
 }
 
 #[test]
-fn infeasible_jobs_cost_one_planning_step_each_and_reserve_nothing() {
+fn infeasible_jobs_cost_only_one_planning_step_each() {
     let mut site = Site::default();
     for n in 0..100 {
         site.join(&format!("n{n:03}"), mock_v100());

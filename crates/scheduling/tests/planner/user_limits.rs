@@ -63,7 +63,7 @@ fn a_user_limit_counts_jobs_in_all_descendant_tenants() {
 }
 
 #[test]
-fn apply_refuses_a_plan_made_before_the_limit() {
+fn a_placement_that_exceeds_a_newly_set_user_limit_is_rejected() {
     let mut site = site(None, None);
     site.submit_by("ann", gpus(4), 0, HOUR);
     site.submit_by("ann", gpus(4), 0, HOUR);

@@ -58,7 +58,7 @@ fn why_reports_nothing_for_an_array_whose_tasks_all_run() {
 }
 
 #[test]
-fn a_busy_node_is_reported_with_its_holders_and_their_ends() {
+fn why_lists_the_running_jobs_that_must_end_on_a_busy_node() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     let long = submit(&mut site, gpus(4), 20 * MINUTE);
@@ -117,7 +117,7 @@ fn the_start_estimate_accounts_for_all_tasks_of_an_array_ahead() {
 
 /// The planner remembers that nodes idle for the gang. Without that the shorter job would go before it.
 #[test]
-fn no_start_is_reported_that_the_planner_would_not_make() {
+fn why_does_not_promise_gpus_that_the_planner_reserves_for_a_gang() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     site.join("n02", hgx("h100"));
@@ -544,7 +544,7 @@ fn a_job_without_gpus_reports_why_gpu_jobs_block_it() {
 }
 
 #[test]
-fn the_end_of_a_hold_after_a_restore_is_reported() {
+fn why_reports_when_a_jobs_restore_hold_ends() {
     let mut site = Site::default();
     site.join("n01", mock_v100());
     let job = submit(&mut site, gpus(1), 0);
@@ -666,7 +666,7 @@ fn the_earliest_start_of_a_job_in_backoff_is_the_end_of_the_backoff() {
 
 /// The tasks of the array started one after the other, so four GPUs are free a moment before eight.
 #[test]
-fn a_negligible_gain_is_not_suggested() {
+fn why_suggests_no_change_that_saves_only_a_negligible_wait() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
     site.submit_array_nice(gpus(4), 2, 2 * MINUTE, 0);

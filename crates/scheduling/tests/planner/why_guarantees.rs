@@ -10,7 +10,7 @@ use statemachine::{Command, TaskKey};
 const MINUTE: u64 = 60_000;
 
 #[test]
-fn a_guarantee_that_the_job_would_exceed_is_reported() {
+fn why_reports_that_a_job_cannot_preempt_because_it_would_exceed_the_guarantee() {
     let mut site = with_guarantee(2, 16);
     for (tenant, count) in [("v", 1), ("o", 7), ("o", 8)] {
         site.submit_for(tenant, gpus(count), 0, &[]);
@@ -25,7 +25,7 @@ fn a_guarantee_that_the_job_would_exceed_is_reported() {
 }
 
 #[test]
-fn a_temporarily_protected_victim_is_reported() {
+fn why_reports_how_long_a_preemption_victim_is_still_protected() {
     let mut site = with_guarantee(1, 8);
     site.policy(SetPolicy { preemptions: Some(1), ..SetPolicy::default() });
     let notebook = site.submit_for("o", gpus(8), 0, &[]);
@@ -91,7 +91,7 @@ fn why_names_a_later_job_that_started_first_within_its_guarantee() {
 
 /// The gang would start in an hour if `v` did not go on to use the second node. The third has a notebook.
 #[test]
-fn a_job_blocked_by_guarantees_lists_the_jobs_it_would_otherwise_wait_for() {
+fn why_lists_running_jobs_even_if_other_tenants_guarantees_block_the_job() {
     let mut site = with_guarantee(3, 8);
     let half_an_hour = site.submit_limited("o", gpus(8), 0, &[], 30 * MINUTE);
     site.start();

@@ -449,7 +449,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suggested_time_limit_is_rounded_down_and_leaves_time_to_react() {
+    fn a_suggested_time_limit_is_rounded_down_to_leave_the_user_time_to_react() {
         for (fits_s, wanted) in [
             (5, ""),
             (60, ""),
