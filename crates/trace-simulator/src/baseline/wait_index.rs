@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn next_returns_the_first_waiting_job_that_fits() {
+    fn the_wait_index_finds_the_first_waiting_job_that_fits() {
         let jobs = [(8, 10), (4, 100), (4, 50), (2, 50), (1, 5), (2, 7)].map(|(size, limit_s)| (gpus(size), limit_s));
         let mut waiting = WaitIndex::new(jobs.into_iter());
         let next = |waiting: &WaitIndex, from, most: u32, longest: u64| {

@@ -35,7 +35,7 @@ fn starts(nodes: &[u32], rows: &[Row]) -> Vec<Option<u64>> {
 }
 
 #[test]
-fn a_job_running_at_the_start_keeps_its_node_and_earlier_submissions_wait() {
+fn a_job_already_running_when_a_replay_begins_keeps_its_node() {
     // Best fit would put the second job on the small node.
     let mut workload = workload(&[8, 2], &[(0, 0, 8, 1, 10, 10), (1, 50, 2, 1, 100, 100)]);
     workload.first_cycle_s = 50;
@@ -81,7 +81,7 @@ fn backfill_does_not_delay_a_planned_start() {
 }
 
 #[test]
-fn a_gang_gets_its_nodes_and_an_oversized_job_never_starts() {
+fn a_replayed_gang_starts_once_all_its_nodes_are_free() {
     let rows = [(0, 0, 4, 1, 100, 100), (1, 1, 4, 2, 10, 10), (2, 2, 4, 1, 500, 500), (3, 3, 5, 1, 1, 1)];
     assert_eq!(starts(&[4, 4], &rows), [Some(0), Some(100), Some(110), None]);
 }

@@ -166,7 +166,7 @@ fn row(id: &str, state: &str, times: [&str; 4], reason: &str) -> String {
 }
 
 #[test]
-fn incomplete_rows_are_counted_as_caveats() {
+fn incomplete_sacct_rows_are_counted_as_caveats_of_the_comparison() {
     let unknown = "Unknown";
     let rows = [
         row("1", "COMPLETED", ["08:00", "08:00", "08:00", "08:30"], "None"),

@@ -114,7 +114,7 @@ fn easy_backfill_starts_a_small_job_only_if_it_delays_no_reservation() {
 /// The starts up to a given time don't depend on the durations of unfinished jobs. The test shuffles those durations,
 /// keeping the jobs unfinished.
 #[test]
-fn future_durations_do_not_affect_starts() {
+fn baseline_policies_do_not_use_run_times_that_are_not_yet_known() {
     let mut rng = Rng::new(7);
     let mut draw = |most: usize| rng.below(most) as u64;
     let rows: Vec<(u64, u64, u32, u64)> = (0..400)
