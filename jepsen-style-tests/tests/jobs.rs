@@ -119,7 +119,7 @@ fn a_job_restarts_with_a_higher_token_after_its_agent_and_shim_are_killed() {
 }
 
 #[test]
-fn an_agent_paused_past_its_lease_loses_its_job_and_its_late_report_is_refused() {
+fn a_job_moves_to_another_node_if_its_agent_is_paused_past_the_lease() {
     block_on(async {
         let mut cluster = Cluster::start(1).await;
         cluster.agent("n1", "").await;
@@ -152,7 +152,7 @@ fn an_agent_paused_past_its_lease_loses_its_job_and_its_late_report_is_refused()
 
 #[test]
 #[ignore = "in the faults group"]
-fn array_tasks_run_once_across_a_leader_kill_and_cancel_stops_them_all() {
+fn array_tasks_run_exactly_once_across_a_leader_kill() {
     block_on(async {
         let mut cluster = Cluster::start(3).await;
         cluster.agent("n1", "sim:hgx-h100").await;

@@ -98,7 +98,7 @@ fn the_last_replica_is_not_removed() {
 }
 
 #[test]
-fn a_replica_refuses_a_second_bootstrap_and_joining_another_cluster() {
+fn an_initialised_replica_refuses_to_bootstrap_or_join_another_cluster() {
     block_on(async {
         let mut cluster = Cluster::start(1).await;
         let other = Cluster::start(1).await;

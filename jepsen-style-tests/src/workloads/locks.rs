@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn sequential_critical_sections_pass() {
+    fn the_lock_checker_accepts_critical_sections_that_do_not_overlap() {
         let sums = judged("lasting-0", "begin 3\nend 3\nbegin 5\nend 5\n").expect("right");
         assert_eq!(sums, LockStats { sections: 2, overlaps: 0, refused: 0 });
     }
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn overlaps_of_brief_sessions_are_counted() {
+    fn the_lock_checker_only_counts_overlaps_of_short_lived_sessions() {
         let sums = judged("brief-0", "begin 3\nbegin 5\nend 5\nrefused 3\n").expect("measured");
         assert_eq!(sums, LockStats { sections: 2, overlaps: 1, refused: 1 });
     }

@@ -44,7 +44,7 @@ fn a_surplus_copy_is_deleted_when_superseded_or_old_or_when_the_disk_is_low() {
 }
 
 #[test]
-fn a_surplus_copy_replaces_a_lost_one() {
+fn a_surplus_checkpoint_copy_counts_again_when_the_other_copies_are_lost() {
     let mut site = with_surplus();
     (1..3).for_each(|at| site.set_down(at, true));
     site.sync_all();
@@ -53,7 +53,7 @@ fn a_surplus_copy_replaces_a_lost_one() {
 
 /// An agent of 0.4.0 deletes what `assignments` omits.
 #[test]
-fn a_reply_lists_every_copy_that_is_not_obsolete() {
+fn the_leaders_sync_reply_lists_surplus_checkpoint_copies_too() {
     let mut site = with_surplus();
     site.agents[0].core.request_sync();
     let request = site.agents[0].core.begin_sync().unwrap();
@@ -76,7 +76,7 @@ fn disk_use_is_bounded_if_the_leader_never_marks_copies_obsolete() {
 }
 
 #[test]
-fn only_the_latest_attempt_and_the_last_that_saved_keep_checkpoint_files() {
+fn checkpoint_files_are_kept_only_for_the_current_and_the_last_saving_attempt() {
     let mut site = with_durable(3, &[0]);
     let mut last_saved = site.token.0;
     for round in 1..=12 {

@@ -285,7 +285,7 @@ fn a_lost_reply_does_not_delete_a_copy_of_the_durable_version() {
 }
 
 #[test]
-fn a_restored_cluster_adopts_newer_versions() {
+fn a_restored_cluster_adopts_checkpoints_saved_after_the_backup() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
         let mut site = with_durable(3, &[0, 1]);
         let backup = site.world.state.clone();
@@ -347,7 +347,7 @@ fn old_agents_neither_store_nor_restore_checkpoints() {
 }
 
 #[test]
-fn a_copy_on_a_node_that_was_just_removed_does_not_count() {
+fn a_checkpoint_copy_on_a_removed_node_no_longer_counts_as_a_replica() {
     let mut site = with_durable(2, &[0]);
     site.preempt();
     assert!(!site.has_last_copy(0));
@@ -356,7 +356,7 @@ fn a_copy_on_a_node_that_was_just_removed_does_not_count() {
 }
 
 #[test]
-fn a_delayed_report_neither_removes_nor_revives_a_copy() {
+fn a_delayed_agent_report_does_not_change_which_nodes_hold_a_checkpoint() {
     let mut site = with_durable(4, &[0]);
     assert_eq!(sync::commands(&site.world.state, node(0), &Default::default()), []);
 
@@ -377,7 +377,7 @@ fn a_delayed_report_neither_removes_nor_revives_a_copy() {
 }
 
 #[test]
-fn an_unexpected_copy_is_kept_until_its_digest_is_known() {
+fn a_checkpoint_copy_found_on_an_unexpected_node_is_adopted() {
     let mut site = with_durable(4, &[0]);
     let (key, mut copy) = site.agents[0].disk.clone().pop_first().unwrap();
     copy.digest.clear();
@@ -469,7 +469,7 @@ fn copies_survive_a_backup_from_before_the_upgrade() {
 }
 
 #[test]
-fn a_report_that_changes_no_version_notifies_no_node() {
+fn a_report_that_changes_no_checkpoint_notifies_no_node() {
     let site = with_durable(2, &[0]);
     let (before, mut set) = (&site.world.state.checkpoints, site.set());
     set.reports.insert(node(0), u64::MAX);

@@ -34,7 +34,7 @@ fn copies_go_only_to_nodes_that_the_job_may_use() {
 }
 
 #[test]
-fn a_job_that_excludes_all_other_nodes_keeps_one_copy_and_is_warned() {
+fn a_job_that_excludes_all_other_nodes_is_warned_of_its_single_checkpoint_copy() {
     let site = saved_with(2, excluding(&["n2"]));
     assert!(matches!(site.response(), Some(Response::Durable { warning }) if !warning.is_empty()));
     assert_eq!(site.copies_on_disks(), 1);
@@ -50,7 +50,7 @@ fn a_command_that_moves_a_checkpoint_copy_to_an_excluded_node_is_ignored() {
 }
 
 #[test]
-fn a_drain_moves_copies_to_nodes_in_service() {
+fn draining_nodes_moves_their_checkpoint_copies_to_nodes_in_service() {
     let mut site = with_durable(4, &[0]);
     let drained = site.holders();
     drained.iter().for_each(|at| site.drain(*at));
