@@ -47,12 +47,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_matches_only_exactly_and_is_redacted_in_debug_output() {
+    fn a_secret_matches_only_its_exact_value() {
         let secret = Secret::from("abcd");
         assert!(secret.is(b"abcd"));
         for wrong in ["", "abc", "abce", "bbcd", "abcde"] {
             assert!(!secret.is(wrong.as_bytes()), "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_secret_is_redacted_in_debug_output() {
+        let secret = Secret::from("abcd");
         assert_eq!(format!("{secret:?}"), "Secret(..)");
     }
 }
