@@ -38,29 +38,11 @@ def test_jobs_and_tasks_run_in_a_snapshot(cluster: Cluster, tmp_path: Path, monk
     size = importlib.import_module("uploaded").size
     with Executor(cluster, upload=tmp_path) as pool:
         small = pool.submit(size, b"1")
-        (tmp_path / "weights").write_bytes(random.randbytes(1_400_000))
-        large = pool.submit(size, random.randbytes(320_000))
-        assert (small.result(SOON), large.result(SOON)) == (1_500_001, 1_720_000)
-
-
-def test_an_executor_packs_its_directory_again_only_after_a_change(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    config = tmp_path / "project/config"
-    config.parent.mkdir()
-    config.write_text("old")
-    monkeypatch.chdir(config.parent)
-    with Executor(cluster, upload=".") as pool:
-        old = pool.submit(Path("config").read_text)
-        config.write_text("new")
-        monkeypatch.chdir(tmp_path)
-        monkeypatch.setattr("ares._upload.RECENT_NS", -(10**9) * 3600)
-        new = pool.submit(Path("config").read_text)
-        snapshot = pool._take_snapshot(0)
-        assert pool._take_snapshot(0) is snapshot
-        config.write_text("newer")
-        newer = pool.submit(Path("config").read_text)
-        assert [it.result(SOON) for it in (old, new, newer)] == ["old", "new", "newer"]
+        (tmp_path / "uploaded.py").unlink()
+        monkeypatch.setattr("ares._upload.CHECK_INTERVAL_S", 0)
+        with pytest.warns(UserWarning, match="uploaded.py"):
+            large = pool.submit(size, random.randbytes(320_000))
+        assert (small.result(SOON), large.result(SOON)) == (1_500_001, 1_820_000)
 
 
 def test_an_archive_must_match_its_digest_and_belong_to_the_user(cluster: Cluster) -> None:

@@ -10,6 +10,7 @@ import json
 import queue
 import threading
 import time
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
@@ -78,7 +79,8 @@ class Executor(concurrent.futures.Executor):
     needed. That machine needs the same minor version of Python, and the modules that the function imports. `python`
     names its interpreter there; by default it is this one where the machine has it, or else `python3.N` of its PATH.
 
-    With `upload="."`, tasks run in a snapshot of that directory as of their submission, and import modules from it.
+    With `upload="."`, tasks run in a snapshot of that directory as of the first call, and import modules from it.
+    A later call warns if one of its files has changed.
 
     A task that raises is not tried again, unless `retries` says so. One whose machine is lost starts anew.
 
@@ -119,9 +121,6 @@ class Executor(concurrent.futures.Executor):
         self._keyed = threading.Lock()
         self._earlier: _keys.Earlier | None = None
         self._made: collections.Counter[str] = collections.Counter()
-        # Guards the newest snapshot.
-        self._packing = threading.Lock()
-        self._snapshot: Snapshot | None = None
         self._ends = Ends(self.cluster, self._on_end, self._on_break)
         # Futures by their jobs. The thread that takes one out settles it.
         self._pending: dict[int, JobFuture[Any]] = {}
@@ -243,13 +242,14 @@ class Executor(concurrent.futures.Executor):
             packed = [
                 (it.start, _calls.batches(fn, tasks[it.start : it.stop], self._python, room, fields)) for it in gaps
             ]
-            size = max((len(batch.calls) for _, batches in packed for batch in batches), default=0)
-            # One for all batches, so that the tasks of a map run the same files.
-            snapshot = self._take_snapshot(size) if size or (packed and "upload" in fields) else None
+            self._check_size(max((len(batch.calls) for _, batches in packed for batch in batches), default=0))
+            if packed and "upload" in fields and (changed := self._snapshot.newly_changed_file()):
+                advice = "its tasks still get the files as of its first call. Make a new Executor to use the new ones"
+                warnings.warn(f"{changed} has changed since this Executor uploaded it: {advice}", stacklevel=3)
             for first, batches in packed:
                 for batch in batches:
                     count = batch.tasks
-                    job = {**_job(fields, batch, snapshot), **({"array": [[0, count - 1]]} if is_array else {})}
+                    job = {**self._job(fields, batch), **({"array": [[0, count - 1]]} if is_array else {})}
                     if named is not None:
                         job["labels"] = {**fields.get("labels", {}), **_keys.labels(named, calls, first)}
                     with self._ends.submitting() as expect:
@@ -279,21 +279,26 @@ class Executor(concurrent.futures.Executor):
             self._count(-1)
         return [futures[place] for place in range(len(tasks))]
 
-    def _take_snapshot(self, size: int) -> Snapshot:
-        """The files as they are now, with room for calls of `size` bytes."""
-        with self._packing:
-            if self._snapshot:
-                snapshot = self._snapshot.renewed()
-            else:
-                snapshot = Snapshot(self.cluster._transport, self._fields, self._env_files)
-            self._snapshot = snapshot
-        if size > snapshot.room:
+    @functools.cached_property
+    def _snapshot(self) -> Snapshot:
+        return Snapshot(self.cluster._transport, self._fields, self._env_files)
+
+    def _check_size(self, size: int) -> None:
+        if size and size > self._snapshot.room:
             raise TooLarge(
                 f"the function and its arguments have {size / 2**20:.1f} MiB as a pickle, and an upload "
-                f"has room for {snapshot.room / 2**20:.1f} MiB: "
+                f"has room for {self._snapshot.room / 2**20:.1f} MiB: "
                 "let the function read large data from a file or a server"
             )
-        return snapshot
+
+    def _job(self, fields: dict[str, Any], batch: Batch) -> dict[str, Any]:
+        """The submission of a batch, after sending its upload if it has one."""
+        job = {**fields, "script": batch.script}
+        if batch.calls and "image" in job and "directory" in job and "upload" not in job:
+            job["mounts"] = [*job.get("mounts", []), {"source": job["directory"], "target": job["directory"]}]
+        if batch.calls or "upload" in job:
+            return self._snapshot.send(job, {CALLS: batch.calls} if batch.calls else {})
+        return job
 
     def _take_back(self, submission: Request) -> None:
         """Cancels the job of a submission that Ctrl-C has cut off. A repetition tells its id."""
@@ -390,16 +395,6 @@ class Executor(concurrent.futures.Executor):
                 if refusal.reason != AGENT_SILENT or time.monotonic() > since + self.cluster._timeout_s:
                     raise
                 time.sleep(0.5)
-
-
-def _job(fields: dict[str, Any], batch: Batch, snapshot: Snapshot | None) -> dict[str, Any]:
-    """The submission of a batch, after sending its upload if it has one."""
-    job = {**fields, "script": batch.script}
-    if batch.calls and "image" in job and "directory" in job and "upload" not in job:
-        job["mounts"] = [*job.get("mounts", []), {"source": job["directory"], "target": job["directory"]}]
-    if snapshot and (batch.calls or "upload" in job):
-        return snapshot.send(job, {CALLS: batch.calls} if batch.calls else {})
-    return job
 
 
 def _name(function: Callable[..., object]) -> str:

@@ -16,7 +16,6 @@ import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from stat import S_ISDIR
 from typing import Any
 
 from . import _differences, _git, _named_files
@@ -33,8 +32,8 @@ START_DIR_PREFIX = "././"
 BUILD_FILES = ("Makefile", "makefile", "GNUmakefile", "Snakefile", "mk", "smk", "ninja", "pyx")
 # Between consecutive archived times. Agents turn it into a microsecond.
 TIME_STEP_S = 1000
-# File times are coarse: a file that changed this recently may change again and keep its time.
-RECENT_NS = 2 * 10**9
+# A loop of submissions must not examine every file each time.
+CHECK_INTERVAL_S = 1.0
 
 
 class Snapshot:
@@ -54,9 +53,9 @@ class Snapshot:
         self.room: int = policy["upload_size_mib"] << 20
         self.root = Path(submission.get("upload", "")).resolve()
         listing = self._select(submission, env_files, policy["upload_files"]) if "upload" in submission else None
-        self._submission, self._env_files, self._max_files = submission, env_files, policy["upload_files"]
-        # Before the files are read, so that an edit in between counts as a change.
-        self._stamp = _stamp(listing) if listing else None
+        # Taken before the files are read, so that an edit in between counts as a change.
+        self._stamps = {path: _stamp(path) for path in listing.sizes if path.is_file()} if listing else {}
+        self._checked = time.monotonic()
         self._archive = tempfile.TemporaryFile()  # noqa: SIM115
         weakref.finalize(self, self._archive.close)
         with gzip.GzipFile("", "wb", 1, self._archive, mtime=0) as packed, tarfile.TarFile(None, "w", packed) as tar:
@@ -64,15 +63,15 @@ class Snapshot:
                 _pack(tar, listing)
         self._size = self._archive.tell()
 
-    def renewed(self) -> Snapshot:
-        """A snapshot of the same directory as it is now: this one, if no file has changed."""
-        if "upload" not in self._submission:
-            return self
-        if self._stamp is not None and self._stamp == _stamp(Listing(self.root, self._env_files, self._max_files + 1)):
-            return self
-        # The program may have changed its working directory since.
-        paths = {"upload": self.root, "upload_directory": self._fields["upload_directory"]}
-        return Snapshot(self._transport, {**self._submission, **paths}, self._env_files)
+    def newly_changed_file(self) -> Path | None:
+        """A packed file that has been changed or deleted since. Once one was returned, always None."""
+        if time.monotonic() - self._checked < CHECK_INTERVAL_S:
+            return None
+        changed = next((path for path, stamp in self._stamps.items() if _stamp(path) != stamp), None)
+        self._checked = time.monotonic()
+        if changed:
+            self._stamps = {}
+        return changed
 
     def _select(self, submission: Mapping[str, Any], env_files: Sequence[Path], max_files: int) -> Listing:
         if not self.root.is_dir():
@@ -153,18 +152,12 @@ def _relocate_search_paths(listing: Listing, start: Path, env: Mapping[str, Any]
     return {name: ":".join(map(relocate, str(env[name]).split(":"))) for name in SEARCH_PATHS & env.keys()}
 
 
-def _stamp(listing: Listing) -> dict[Path, object] | None:
-    """Differs after any change to the listed files, without reading them. None if they are too recent to tell."""
-    stamp: dict[Path, object] = {**dict.fromkeys(listing.sizes), **listing.links, **listing.generated}
-    recent = time.time_ns() - RECENT_NS
-    for path in listing.sizes.keys() - listing.links.keys() - listing.generated.keys():
+def _stamp(path: Path) -> tuple[int, int] | None:
+    try:
         stat = path.stat()
-        # A directory's time also changes with the files that are left out.
-        if not S_ISDIR(stat.st_mode):
-            if stat.st_ctime_ns > recent:
-                return None
-            stamp[path] = (stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
-    return stamp
+    except OSError:
+        return None
+    return stat.st_size, stat.st_mtime_ns
 
 
 def _ordered_times(listing: Listing) -> list[int]:
