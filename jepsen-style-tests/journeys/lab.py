@@ -240,11 +240,13 @@ class Lab:
         return text
 
     def add_accounts(self) -> None:
+        # A mount on /etc/passwd alone would vanish when the host replaces that file.
+        self.root.run("cp -a /etc /run/etc")
         for file, line in (("passwd", "{0}:x:{1}:{1}::{2}/{0}:/bin/bash\n"), ("group", "{0}:x:{1}:\n")):
             others = [it for it in Path("/etc", file).read_text().splitlines(True) if it.split(":")[0] not in USERS]
             ours = [line.format(user, uid, SHARED) for uid, user in enumerate(USERS, FIRST_UID)]
-            (ROOT / file).write_text("".join(others + ours))
-            subprocess.run(["mount", "--bind", ROOT / file, f"/etc/{file}"], check=True)
+            Path("/run/etc", file).write_text("".join(others + ours))
+        self.root.run("mount --bind /run/etc /etc")
         self.root.run(f"mkdir -p {DISK} {SHARED} logs; mkdir -m 777 {SHARED}/gpus")
         for user in USERS:
             self.root.run(f"install -d -o {user} -g {user} {SHARED / user} {LAPTOPS / user}")

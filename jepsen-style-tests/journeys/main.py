@@ -14,6 +14,7 @@ import tempfile
 import time
 import traceback
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "training"))
@@ -22,7 +23,7 @@ import researcher
 import service_owner
 import site_operator
 from lab import HERE, REPO, ROOT, TOOLS, Lab, Skipped, equal
-from testbed import require
+from testbed import Failure, require
 
 # The operator comes last, because she ends by restoring the cluster from a backup.
 JOURNEYS = {"researcher": researcher.JOURNEY, "service": service_owner.JOURNEY, "operator": site_operator.JOURNEY}
@@ -57,19 +58,23 @@ def check_background(lab: Lab) -> None:
 def run_steps(names: list[str]) -> int:
     lab = Lab()
 
-    def run(name: str) -> bool:
-        def action() -> None:
-            lab.await_full_queue()
-            try:
-                STEPS[name](lab)
-            finally:
-                lab.tidy()
-
-        return report(name, action)
+    def run(name: str) -> None:
+        try:
+            STEPS[name](lab)
+        finally:
+            lab.tidy()
 
     if not report("cluster/start", lab.start):
         return 1
-    failed = [name for name in names if not run(name)]
+    failed = []
+    for name in names:
+        try:
+            lab.await_full_queue()
+        except Failure as failure:
+            print(f"FAIL cluster/background: {failure}. The steps from {name} on were not run.")
+            return 1
+        if not report(name, partial(run, name)):
+            failed.append(name)
     if not report("cluster/background", lambda: check_background(lab)):
         failed.append("cluster/background")
     print(f"FAILED: {' '.join(failed)}" if failed else "No step failed.")
