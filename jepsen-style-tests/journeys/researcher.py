@@ -156,7 +156,7 @@ def mistyped_command_as_json(lab: Lab) -> None:
     ann = uploaded_project(lab, "mistyped-json")
     job = ann.submit("-- pythn fit.py")
     ann.await_end(job, "FAILED")
-    contains(json.dumps(ann.json(f"why {job}")), "pythn")
+    contains(ann.json(f"why {job}")["ended"], "pythn")
 
 
 @JOURNEY.step

@@ -54,12 +54,14 @@ struct Explanation {
     diagnosis: Option<view::Diagnosis>,
     service: Option<view::Service>,
     checkpoint_warnings: Vec<String>,
+    /// How the job ended. A failed launch has no output to diagnose, so this is its only explanation.
+    end: Option<String>,
     lines: Vec<String>,
 }
 
 pub fn run(Args { job, stale }: Args, global: Global) -> Outcome {
     let client = &client(&global)?;
-    let Explanation { why, remote_starts, diagnosis, service, checkpoint_warnings, lines } =
+    let Explanation { why, remote_starts, diagnosis, service, checkpoint_warnings, end, lines } =
         runtime()?.block_on(async {
             match job.resolve(client, stale).await? {
                 JobOrService::Job(job) => {
@@ -80,6 +82,9 @@ pub fn run(Args { job, stale }: Args, global: Global) -> Outcome {
             }
             if !checkpoint_warnings.is_empty() {
                 json["checkpoint_warnings"] = checkpoint_warnings.into();
+            }
+            if let Some(end) = end {
+                json["ended"] = end.into();
             }
             output::json(&json)
         }
@@ -153,8 +158,9 @@ async fn explain_job(client: &Client, job_id: u64, stale: bool, format: Format) 
     lines.extend(job.checkpoint_warnings.iter().map(|warning| row("Warning", warning)));
     lines.extend(more);
     lines.extend(found.iter().flatten().flat_map(diagnosis::tables));
+    let end = ending(&job).map(|(end, _)| end);
     let (diagnosis, checkpoint_warnings) = (found.unwrap_or_default(), job.checkpoint_warnings);
-    Ok(Explanation { why, remote_starts: estimates.starts, diagnosis, service: None, checkpoint_warnings, lines })
+    Ok(Explanation { why, remote_starts: estimates.starts, diagnosis, service: None, checkpoint_warnings, end, lines })
 }
 
 pub(super) async fn diagnose(client: &Client, job: &v1::Job) -> Result<Option<view::Diagnosis>, Failure> {
