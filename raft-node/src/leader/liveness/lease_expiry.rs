@@ -27,6 +27,8 @@ const REPROPOSE_DELAY_MS: u64 = 2_000;
 /// Agents' shims enforce time limits. The leader steps in when a job overruns its limit and kill grace by this much, in
 /// ms.
 const LIMIT_SLACK_MS: u64 = 10_000;
+/// How long a node that is heard again gets to report a start before the start times out, in ms.
+const START_REPORT_SLACK_MS: u64 = 15_000;
 
 /// The answer to a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +53,8 @@ pub struct LeaseTracker {
     ending_sessions: BTreeMap<SessionId, u64>,
     /// Leases past their start timeout or time limit, with the time of the last proposal.
     due: BTreeMap<Token, u64>,
+    /// Leases past their start timeout whose ranks may run unreported, with the last time that a node of theirs was silent.
+    unconfirmed_starts: BTreeMap<Token, u64>,
     /// Tracks the guests that may run only while their home cluster responds.
     pub rights: GuestRights,
 }
@@ -73,6 +77,7 @@ impl LeaseTracker {
             unlisted: BTreeMap::new(),
             ending_sessions: BTreeMap::new(),
             due: BTreeMap::new(),
+            unconfirmed_starts: BTreeMap::new(),
             rights: GuestRights::default(),
         }
     }
@@ -194,6 +199,7 @@ impl LeaseTracker {
         self.unlisted.retain(|(token, node), _| part_is_live(state, *token, *node));
         self.ending_sessions.retain(|session, _| state.sessions.contains(session));
         self.sessions.retain(|session, _| state.sessions.contains(session));
+        self.unconfirmed_starts.retain(|token, _| state.leases.contains(token));
         self.due.retain(|token, _| state.leases.get(token).is_some_and(|lease| lease.value.verdict.is_none()));
     }
 
@@ -256,11 +262,21 @@ impl LeaseTracker {
         let mut commands = Vec::new();
         for (token, lease) in state.leases.iter().filter(|(_, lease)| lease.value.verdict.is_none()) {
             let lease = &lease.value;
+            let has_silent_node = || lease.parts.iter().any(|part| silent_nodes.contains(&part.node));
             let cause = match (lease.phase, lease.started_ms) {
                 _ if awaits_history(state, lease) => continue,
                 (LeasePhase::Prepare | LeasePhase::Go, _)
                     if lease.starts_since_ms().is_some_and(|since_ms| cluster_now_ms > since_ms + start_timeout_ms) =>
                 {
+                    // A start timeout says that nothing ran, and restarts even a job that must not run twice. A silent
+                    // node may have started its ranks, so its report or the lease's expiry has to decide.
+                    if lease.phase == LeasePhase::Go && has_silent_node() {
+                        self.unconfirmed_starts.insert(*token, now_ms);
+                    }
+                    let silent_ms = self.unconfirmed_starts.get(token);
+                    if silent_ms.is_some_and(|silent_ms| now_ms < silent_ms + START_REPORT_SLACK_MS) {
+                        continue;
+                    }
                     DueCause::StartTimeout
                 }
                 (LeasePhase::Running, Some(started_ms)) => {
@@ -272,7 +288,7 @@ impl LeaseTracker {
                     }
                     // A node that fell silent may have died before the limit: then the attempt is lost, not timed out.
                     // If the node lives, its shim ends the attempt in time and reports that.
-                    if lease.parts.iter().any(|part| silent_nodes.contains(&part.node)) {
+                    if has_silent_node() {
                         continue;
                     }
                     DueCause::TimeLimit

@@ -247,8 +247,28 @@ fn an_expiring_lease_leaves_the_desired_set_only_if_it_has_not_started() {
 }
 
 #[test]
+fn a_start_does_not_time_out_while_its_node_may_have_run_it_unreported() {
+    let mut world = World::new();
+    let (node, epoch) = world.register(new_node("n1", 1, 1));
+    let mut submit = one_gpu();
+    submit.spec.lease_ttl_ms = 900_000;
+    let job = world.submit(submit);
+    let token = world.place(job, &[node]).unwrap();
+    let (state, mut tracker) = (&world.state, LeaseTracker::new(&world.state, 0));
+    let overdue_ms = state.leases.get(&token).unwrap().value.granted_ms + state.meta.settings.start_timeout_ms + 1;
+    let silent_ms = HEARTBEAT_TIMEOUT_MS + 1;
+    assert_eq!(tracker.due(state, silent_ms, overdue_ms), vec![]);
+    let timeout = Command::LeaseDue { token, cause: DueCause::StartTimeout };
+    for (since_ms, expected) in [(START_REPORT_SLACK_MS - 1, vec![]), (START_REPORT_SLACK_MS, vec![timeout])] {
+        tracker.record_heartbeat(state, node, epoch, silent_ms + since_ms);
+        assert_eq!(tracker.due(state, silent_ms + since_ms, overdue_ms), expected);
+    }
+}
+
+#[test]
 fn the_start_timeout_is_measured_in_cluster_time() {
     let mut site = Site::new();
+    site.hear(1);
     let lease = &site.world.state.leases.get(&site.token).unwrap().value;
     let at = lease.granted_ms + site.world.state.meta.settings.start_timeout_ms;
     let due = |site: &mut Site, cluster_ms| site.tracker.due(&site.world.state, 1, cluster_ms);
