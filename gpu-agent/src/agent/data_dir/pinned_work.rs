@@ -13,7 +13,7 @@ use job_runtime::atomic_file::{self, Durability};
 
 use super::attempts::{Attempts, WORK, make_dir};
 use crate::agent::workers::Owner;
-use crate::ipc::record::is_gone;
+use crate::ipc::record::{MISSING_CHECKPOINT, is_gone};
 use crate::sys::{dir_tree, private_dir};
 
 const DIR: &str = "persist";
@@ -63,13 +63,17 @@ impl Attempts {
         let token = fs::read_to_string(pinned.with_file_name(OWNER_FILE))?.parse().map_err(io::Error::other)?;
         make_parent_for(&self.dir(token), pinned)?;
         dir_tree::remove(&self.dir(token).join(WORK))?;
+        // A shim writes this beside the work directory.
+        let _ = fs::rename(pinned.with_file_name(MISSING_CHECKPOINT), self.dir(token).join(MISSING_CHECKPOINT));
         fs::rename(pinned, self.dir(token).join(WORK))
     }
 
     /// The attempt's work directory is gone, and its link is about to go.
     pub(super) fn unpin_work(&self, token: u64) {
         let Some(pinned) = self.pinned_work(token) else { return };
-        let _ = fs::remove_file(pinned.with_file_name(OWNER_FILE));
+        for name in [OWNER_FILE, MISSING_CHECKPOINT] {
+            let _ = fs::remove_file(pinned.with_file_name(name));
+        }
         let _ = pinned.parent().map(fs::remove_dir);
     }
 

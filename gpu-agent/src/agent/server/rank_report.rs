@@ -61,7 +61,8 @@ impl NodeService {
             report.ended_unix_ms = skew.correct(wall_ms);
             report.error_file = self.error_file(request.token, request.rank).unwrap_or_default().into();
         }
-        let missing = std::fs::read_to_string(self.attempts.dir(request.token).join(record::MISSING_CHECKPOINT));
+        let missing =
+            std::fs::read_to_string(self.attempts.work(request.token).with_file_name(record::MISSING_CHECKPOINT));
         report.missing_checkpoint = missing.unwrap_or_default();
         let mut live = report.exit.is_none().then(|| waits::sample(&dir));
         let mut waits_of = |dir: &Path| -> Vec<v1::ProcessWait> {
