@@ -265,13 +265,13 @@ count_instructions() {
   PATH=$TARGET/valgrind/bin:$PATH
   if [[ $ARES_BIN != */release/ares ]]; then
     echo "SKIPPED: the instruction counts, which need --release"
-  elif [[ -x $TARGET/valgrind/bin/valgrind ]] ||
-    timeout 240 micromamba create --quiet --yes --prefix "$TARGET/valgrind" --channel conda-forge valgrind=3.27; then
+  elif ! command -v micromamba >/dev/null; then
+    echo "SKIPPED: the instruction counts, which need micromamba for valgrind"
+  else
+    [[ -d $TARGET/valgrind ]] || micromamba create --quiet --yes --prefix "$TARGET/valgrind" --channel conda-forge valgrind=3.27
     xz --decompress --stdout "$ARES_TEST_DATA/released/$last_release/ares-x86_64-linux.xz" >"$WORK/last-release"
     chmod +x "$WORK/last-release"
     python3 jepsen-style-tests/instructions.py "$WORK/last-release" "$ARES_BIN"
-  else
-    echo "SKIPPED: the instruction counts, which need micromamba for valgrind"
   fi
 }
 

@@ -49,7 +49,7 @@ def own_cpu(pid: int) -> float:
 
 
 def cpu(pids: list[int]) -> float:
-    """Includes the children that have exited, such as an agent's workers."""
+    """Includes the children that have exited, such as an agent's workers, but not its shims."""
     ticks = sum(int(field) for pid in pids for field in stat(pid)[13:15])
     return sum(map(own_cpu, pids)) + ticks / os.sysconf("SC_CLK_TCK")
 
@@ -149,7 +149,6 @@ def checkpoint(cluster: Cluster, create: str) -> Figures:
     cluster.await_file("created")
     with cluster.measure(figures, "save"):
         cluster.ares("exec", job, "--", "sh", "-c", "cd $ARES_ATTEMPT_DIR/work; ares checkpoint done --wait ./saved")
-    # The first attempt's shim exits here, so this includes the creation of the files.
     with cluster.measure(figures, "restore"):
         cluster.ares("requeue", job)
         cluster.await_file("restored")

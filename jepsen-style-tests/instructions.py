@@ -1,7 +1,8 @@
 """Counts the instructions of a submission, a task and a planning cycle with callgrind, for two optimised binaries.
 
 Fails if the new binary needs over 10% more for any of them. Unlike times, the counts hardly depend on the machine's
-load. They leave out the kernel, and the shims, which valgrind cannot run.
+load. They leave out the kernel and the shims. There is one replica, and its idle work is subtracted, so they say
+nothing about replication or an idle cluster.
 """
 
 import argparse
