@@ -100,7 +100,7 @@ fn history_finds_a_job_by_a_node_that_it_left() {
     let mut cluster = Cluster::start();
     ["n1", "n2"].iter().for_each(|node| cluster.agent(node, &[]));
     cluster.until_ready(2);
-    let job = cluster.submit(&["--gpus", "1"], "exec sleep 600");
+    let job = cluster.submit(&[], "exec sleep 600");
     cluster.until_state(&job, "RUNNING");
     let left = cluster.job(&job).parts[0].node.clone();
     cluster.ares(&["node", "drain", &left]).ok();
