@@ -1,8 +1,8 @@
 """Counts the instructions of a submission, a task and a planning cycle with callgrind, for two optimised binaries.
 
 Fails if the new binary needs over 10% more for any of them. Unlike times, the counts hardly depend on the machine's
-load. They leave out the kernel and the shims. There is one replica, and its idle work is subtracted, so they say
-nothing about replication or an idle cluster.
+load. They are those of a single replica, without its idle work and the kernel's. The agent and its shims are left
+out: valgrind cannot run them, because they use the vDSO and execute /proc/self/exe.
 """
 
 import argparse
@@ -53,77 +53,68 @@ def wait_until(condition: Callable[[], bool], what: str) -> None:
         time.sleep(0.2)
 
 
-class Daemon:
-    """A replica or an agent under callgrind."""
+class Counter:
+    """Reads the counts of a running process."""
 
     def __init__(self, profile: Path, pid: int) -> None:
         self.pid = str(pid)
         self.profile = f"{profile}.{pid}"
         self.dumps = 0
 
-    def control(self, option: str) -> None:
-        subprocess.run(["callgrind_control", option, self.pid], check=True, capture_output=True)
-
-    def count_since_last(self) -> int:
+    def since_last(self) -> int:
         """A dump resets callgrind's counters."""
-        self.control("--dump")
+        subprocess.run(["callgrind_control", "--dump", self.pid], check=True, capture_output=True)
         self.dumps += 1
         return read_count(Path(f"{self.profile}.{self.dumps}"))
 
+    def per_operation(self, work: Callable[[int], None], operations: int) -> int:
+        """Subtracts what the process executes while idle for as long, so that a slow machine gives the same count."""
+        work(operations // 10)
+        self.since_last()
+        began = time.monotonic()
+        work(operations)
+        elapsed = time.monotonic() - began
+        busy = self.since_last()
+        time.sleep(elapsed)
+        return (busy - self.since_last()) // operations
+
 
 @contextmanager
-def daemon(env: Environment, directory: Path, binary: Path, *arguments: str) -> Iterator[Daemon]:
-    profile = directory.with_suffix(".profile")
-    command = under_callgrind(profile, "--instr-atstart=no", binary, *arguments, "--dir", directory)
-    with directory.with_suffix(".log").open("w") as log:
-        process = subprocess.Popen(command, env=env, stdout=log, stderr=log)
+def daemon(env: Environment, command: list[str | Path]) -> Iterator[int]:
+    process = subprocess.Popen(command, env=env)
     try:
-        yield Daemon(profile, process.pid)
+        yield process.pid
     finally:
         process.terminate()
         process.wait()
 
 
-def count_per_operation(daemons: list[Daemon], work: Callable[[int], object], operations: int) -> int:
-    """Subtracts what the daemons execute while idle for as long, so that a slow machine gives the same count."""
-
-    def count() -> int:
-        return sum(each.count_since_last() for each in daemons)
-
-    for each in daemons:
-        each.control("--instr=on")
-    work(operations // 10)
-    count()
-    began = time.monotonic()
-    work(operations)
-    elapsed = time.monotonic() - began
-    busy = count()
-    time.sleep(elapsed)
-    return (busy - count()) // operations
-
-
 def count_in_cluster(binary: Path, work: Path) -> dict[str, int]:
     env = {name: value for name, value in os.environ.items() if not name.startswith("ARES_")}
+    # Valgrind takes seconds to translate code that runs for the first time.
+    env |= {"ARES_TIMEOUT": str(TIMEOUT_SECONDS), "ARES_ELECTION_TIMEOUT": "2s"}
     listen = ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"]
 
     def run_tasks(count: int) -> None:
         array = run(env, binary, "submit", "--array", f"1-{count}%1", "--", "true")
-        run(env, binary, "wait", "--quiet", array.strip())
+        run(env, binary, "wait", array.strip())
 
     def submit(count: int) -> None:
         limits = ["--clients", "1", "--jobs", str(count), "--seconds", str(TIMEOUT_SECONDS)]
         run(env, binary, "bench", "submit", "--no-check", *limits)
 
-    with daemon(env, work / "replica", binary, "server", "--bootstrap", *listen) as replica:
-        variables = work / "replica/env"
+    profile, variables = work / "profile", work / "replica/env"
+    server = under_callgrind(profile, binary, "server", "--bootstrap", *listen)
+    with daemon(env, [*server, "--dir", variables.parent]) as pid:
         wait_until(variables.exists, "the replica")
         for line in variables.read_text().splitlines():
             name, value = line.removeprefix("export ").split("=", 1)
             env[name] = value
-        with daemon(env, work / "agent", binary, "agent", "--gpus", "sim:hgx-h100", "--allow-root-jobs") as agent:
+        with daemon(env, [binary, "agent", "--gpus", "sim:hgx-h100", "--allow-root-jobs", "--dir", work / "agent"]):
             wait_until(lambda: bool(json.loads(run(env, binary, "nodes", "-o", "json"))), "the agent")
-            task = count_per_operation([replica, agent], run_tasks, TASKS)
-            return {"task": task, "submission": count_per_operation([replica], submit, SUBMISSIONS)}
+            counter = Counter(profile, pid)
+            task = counter.per_operation(run_tasks, TASKS)
+            return {"task": task, "submission": counter.per_operation(submit, SUBMISSIONS)}
 
 
 def count_per_cycle(binary: Path, work: Path) -> int:
