@@ -115,7 +115,7 @@ fn a_split_job_stays_within_its_required_rack() {
 fn an_elastic_job_takes_the_largest_size_that_fits() {
     let mut site = Site::default();
     join(&mut site, &["a", "b", "c"], hgx("h100"));
-    // 32 can't be had on three nodes of eight.
+    // 32 GPUs do not fit on three nodes of eight.
     let job = site.submit_elastic("default", any_nodes().gpus(8), 2, 0);
     assert_eq!(parts(&site, job), named(&["a", "b"], 8));
     let token = site.start()[0];
