@@ -14,7 +14,7 @@ use crate::state::State;
 impl VersionId {
     /// It follows all of the attempt's other versions.
     pub fn after_exit(token: Token) -> Self {
-        Self { token, sequence: u64::MAX }
+        Self { token, sequence: vocabulary::checkpoint::SEQUENCE_AFTER_EXIT }
     }
 }
 
