@@ -14,7 +14,7 @@ pub struct Facts<'a> {
     pub state: &'a str,
     /// An array with tasks that have not started and still may.
     pub has_rest: bool,
-    /// Where it runs, or ran last.
+    /// Where it runs or ran last, and for a finished job also the nodes of its earlier attempts.
     pub nodes: Vec<&'a str>,
     /// 0 = it has not ended.
     pub ended_unix_ms: i64,
