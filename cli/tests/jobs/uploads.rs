@@ -84,6 +84,23 @@ fn upload_errors_name_the_offending_files() {
 }
 
 #[test]
+fn an_ignored_link_to_a_data_set_is_named_and_its_advice_works() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    write(&cluster, "../set/sample", "the sample");
+    write(&cluster, ".gitignore", "/data");
+    std::os::unix::fs::symlink(cluster.path("set"), cluster.path("project/data")).unwrap();
+    let preview = |rest: &[&str]| upload(&cluster, "submit", &[&["--dry-run", "--"], rest].concat());
+    preview(&["true"]).ok().says(&["the ignored link data."]);
+    preview(&["cat", "data/sample"]).refused(2, &["`!/data`"]);
+    assert!(!preview(&["ls", "data"]).err.contains("outside the upload"));
+
+    write(&cluster, ".aresignore", "!/data");
+    let ran = upload(&cluster, "run", &["--", "cat", "data/sample"]).ok().shows(&["the sample"]);
+    assert!(!ran.err.contains("ignored link"));
+}
+
+#[test]
 fn an_upload_survives_corruption_replica_replacement_and_a_restore() {
     let mut cluster = Cluster::start();
     write(&cluster, "file", "the first version");

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use proto::v1;
 
-use super::listing::{Kind, Listing, MAX_NAMES_SHOWN, is_dotenv, names};
+use super::listing::{Kind, Listing, MAX_NAMES_SHOWN, is_data_link, is_dotenv, names};
 use super::named_files::{advice_if_missing, inputs, script};
 use super::paths;
 use crate::job::environment::is_activated;
@@ -45,6 +45,11 @@ pub fn warnings(listing: &Listing, start: &Path, body: &v1::Body) -> Vec<String>
             "The upload lacks",
             job.omitted_inputs(),
             "List each in .aresignore: as !PATH to send it, or as PATH if the job does not need it",
+        ),
+        (
+            "The upload lacks the ignored link",
+            job.omitted_data_links(),
+            "List it in .aresignore: as !PATH to send the link without its data, or as PATH if the job does not need it",
         ),
         (
             "The job will not find",
@@ -144,6 +149,11 @@ impl<'a> Job<'a> {
         self.listing.omitted.iter().filter(is_needed).cloned().collect()
     }
 
+    /// Programs often name such a link only in their code, so each is reported.
+    fn omitted_data_links(&self) -> Vec<PathBuf> {
+        self.listing.omitted.iter().filter(|path| is_data_link(&self.listing.root.join(path))).cloned().collect()
+    }
+
     /// Those that git tracks, or that python-dotenv would load.
     fn omitted_dotenv(&self) -> Vec<PathBuf> {
         let is_needed = |path: &&PathBuf| {
@@ -167,7 +177,11 @@ impl<'a> Job<'a> {
     }
 
     fn outside_inputs(&self) -> Vec<PathBuf> {
-        let outside = self.missing().filter(|path| !path.starts_with(&self.listing.root));
+        let root = &self.listing.root;
+        let links = self.omitted_data_links();
+        let linked: Vec<PathBuf> = links.iter().filter_map(|link| root.join(link).canonicalize().ok()).collect();
+        let is_outside = |path: &PathBuf| !path.starts_with(root) && !linked.iter().any(|dir| path.starts_with(dir));
+        let outside = self.missing().filter(is_outside);
         sorted(outside.map(|path| paths::relative(&path, &self.here)))
     }
 

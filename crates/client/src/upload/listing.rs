@@ -75,6 +75,11 @@ pub fn is_always_excluded(path: &Path, is_dir: bool) -> bool {
         || is_dir && ENVIRONMENT_MARKERS.iter().any(|name| path.join(name).exists())
 }
 
+/// Whether this is an absolute link to a directory, such as `data -> /datasets/x`. Sent as a link, it works on the nodes.
+pub fn is_data_link(path: &Path) -> bool {
+    path.read_link().is_ok_and(|target| target.is_absolute()) && path.is_dir() && !is_always_excluded(path, true)
+}
+
 pub fn is_dotenv(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     (name == ".env" || name.starts_with(".env.")) && path.is_file()

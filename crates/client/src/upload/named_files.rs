@@ -4,7 +4,7 @@ use std::path::{Component, Path, PathBuf};
 
 use proto::v1;
 
-use super::listing::{Kind, Listing, is_always_excluded, is_dotenv};
+use super::listing::{Kind, Listing, is_always_excluded, is_data_link, is_dotenv};
 use crate::exit::Failure;
 use crate::input::shell_script;
 use crate::output::visible;
@@ -120,10 +120,14 @@ fn inclusion_advice(listing: &Listing, path: &Path) -> String {
             continue;
         }
         let local = listing.root.join(&at);
+        let name = visible(&at.to_string_lossy()).replace('[', "\\[").replace('{', "\\{").replace('}', "\\}");
+        if is_data_link(&local) {
+            lines.push(format!("`!/{name}`"));
+            break;
+        }
         if part == ".." || local.is_symlink() || is_always_excluded(&local, local.is_dir()) {
             return COPY_ADVICE.to_owned();
         }
-        let name = visible(&at.to_string_lossy()).replace('[', "\\[").replace('{', "\\{").replace('}', "\\}");
         lines.push(if local.is_dir() { format!("`!/{name}/`, `/{name}/*`") } else { format!("`!/{name}`") });
     }
     format!("append to the upload's .aresignore, one per line: {}", lines.join(", "))
