@@ -137,6 +137,19 @@ fn the_previous_deployment_serves_cold_requests_if_the_new_one_is_broken() {
 }
 
 #[test]
+fn an_unfinished_job_keeps_its_name_beside_another_users_service() {
+    let cluster = Cluster::start();
+    let job = cluster.submit(&["--hold", "--name", "llm"], "true");
+    let mut deploy = cluster.command(&["service", "deploy", "llm", "--ready=/", "--", "true"]);
+    deploy.env("USER", "bob");
+    run(deploy).ok();
+    let explains_job = || cluster.json(&["why", "llm"])["job"] == cluster.json(&["show", &job])["id"];
+    assert!(explains_job());
+    cluster.ares(&["cancel", &job]).ok();
+    assert!(!explains_job());
+}
+
+#[test]
 fn an_instance_borrows_reserved_gpus_until_the_waiting_job_can_start() {
     let cluster = Cluster::with_gpu_node();
     let call = || get(&listener(&cluster), "/chat/", &[]);

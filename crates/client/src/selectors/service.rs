@@ -6,8 +6,10 @@ use std::time::Duration;
 use proto::{Client, Error, v1};
 use tonic::Code;
 
+use super::pagination::each_page;
 use super::syntax::JobSelector;
 use crate::connect::calls::read_mode;
+use crate::connect::shown_user;
 use crate::exit::{Failure, NOT_FOUND, TIMED_OUT, UNAVAILABLE};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +34,8 @@ impl FromStr for JobOrService {
 }
 
 impl JobOrService {
-    /// A service takes precedence over the caller's job of the same name.
+    /// A service takes precedence over the caller's job of the same name. Another user's service yields to an unfinished
+    /// job, or anyone could divert the requests that are meant for that job.
     pub async fn resolve(self, client: &Client, stale: bool) -> Result<Self, Failure> {
         let Self::Service(name) = &self else { return Ok(self) };
         match (name.fetch(client, stale).await, name.0.parse::<JobSelector>()) {
@@ -44,9 +47,29 @@ impl JobOrService {
                 .advise("ares service list shows all services, and ares queue --me --all your jobs")),
                 job => job.map(Self::Job),
             },
+            (Ok(service), Ok(job)) if yields_to_job(client, &service).await? => {
+                job.resolve_alias(client).await.map(Self::Job)
+            }
             (service, _) => service.map(|_| self),
         }
     }
+}
+
+async fn yields_to_job(client: &Client, service: &v1::Service) -> Result<bool, Failure> {
+    let me = shown_user(client).await?;
+    if service.user == me {
+        return Ok(false);
+    }
+    let filter =
+        v1::JobFilter { users: vec![me], names: vec![service.name.clone()], whole: true, ..Default::default() };
+    let request = v1::ListJobsRequest { brief: true, filter: Some(filter.clone()), ..Default::default() };
+    let mut has_job = false;
+    each_page(client, request, |page| {
+        has_job = page.iter().any(|job| job.service.is_empty() && super::filter::has(&filter, job));
+        !has_job
+    })
+    .await?;
+    Ok(has_job)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,9 +9,10 @@ use crate::agents::forward::{Forwards, Location, PortMapping};
 use crate::agents::source::check_rank;
 use crate::agents::steps::{current, permit, running};
 use crate::connect::follow::{Follower, until_ended};
-use crate::connect::{client, runtime};
+use crate::connect::{client, runtime, shown_user};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
+use crate::output::visible;
 use crate::selectors::{JobOrService, JobRef, ServiceName};
 
 #[derive(Debug, clap::Args)]
@@ -86,6 +87,9 @@ async fn to_service(client: &Client, name: &ServiceName, args: Args) -> Outcome 
     // Report now what would make every connection fail.
     let owner = name.fetch(client, false).await?.user;
     drop(client.tunnel_to_service(&name.0, &owner).await?);
+    if owner != shown_user(client).await? {
+        eprintln!("Service {name} belongs to {}, who can see what you send it.", visible(&owner));
+    }
     let forwards = Forwards::bind(&mappings, Location::OtherHost, args.allow_accounts).await?;
     forwards.local_ports().for_each(|port| println!("Forwarding 127.0.0.1:{port} to service {name}."));
     let mut serving = Box::pin(forwards.serve_service(client, &name.0, &owner));
