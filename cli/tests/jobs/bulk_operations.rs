@@ -162,16 +162,16 @@ fn from_checkpoints(cluster: &Cluster) {
     };
     let from = |job: &str| cluster.ares(&["logs", job]).ok().out;
     let first = ended(cluster.submit(&["--retries", "0"], &script));
-    let second = again(&[&first], &["resumes from its checkpoint, with step-0 in ARES_RESTORE_FROM; --afresh"]);
+    let second = again(&[&first], &["resumes from its checkpoint (step-0); --afresh"]);
     let third = again(&[&second], &["step-0"]);
     let afresh = again(&["--afresh", &third], &[]);
     assert_eq!([from(&second), from(&third), from(&afresh)], ["from step-0\n", "from step-0\n", "from nothing\n"]);
 
     let sweep = ended(cluster.submit(&["--retries", "0", "--array", "2-3,7"], &script));
-    let all = again(&[&sweep], &["2 tasks resume from their checkpoints, such as task 2 with step-2"]);
+    let all = again(&[&sweep], &["2 tasks resume from their checkpoints, such as task 2 (step-2)"]);
     let tasks = [2, 3, 7].map(|index| from(&format!("{all}_{index}")));
     assert_eq!(tasks, ["from step-2\n", "from nothing\n", "from step-7\n"]);
-    again(&[&format!("{all}_7")], &["Task 7 resumes from its checkpoint, with step-7"]);
+    again(&[&format!("{all}_7")], &["Task 7 resumes from its checkpoint (step-7)"]);
 
     let late = cluster.submit(&["--retries", "0", "-t", "1s"], "sleep 600");
     let next = format!("ares resubmit {late} --time-limit 2s runs it again with more time.");
@@ -193,10 +193,17 @@ fn another_place(cluster: &Cluster) {
 }
 
 fn waited_for(cluster: &Cluster) {
-    let (good, bad) = (cluster.submit(&[], "true"), cluster.submit(&["--retries", "0"], "exit 3"));
+    let (good, bad) = (cluster.submit(&[], "true"), cluster.submit(&["--retries", "0", "--label", "run=b"], "exit 3"));
     let expected = [format!("Waiting for 2 jobs of {USER}: {good}-{bad}."), format!("Job {bad} FAILED")];
     cluster.ares(&["wait", &format!("{good}-{bad}")]).code(3).says(&[&expected[0], &expected[1]]);
     cluster.ares(&["wait", "--me"]).ok().says(&["No pending or running jobs match."]);
+    cluster.ares(&["wait", "--label", "run=b"]).ok().says(&[&format!("do not affect the exit code: {bad}.")]);
+    let [kept, cancelled] = ["run=c", "run=d"].map(|label| cluster.submit(&["--hold", "--label", label], "true"));
+    cluster.ares(&["cancel", "--label", "run=d"]).ok();
+    let listed = |options: &[&str]| cluster.ares(&[options, &["-o", "name"]].concat()).ok().out.trim().to_owned();
+    assert_eq!(listed(&["queue", "--label", "run"]), kept);
+    assert_eq!(listed(&["history", "--label", "run=d"]), cancelled);
+    cluster.ares(&["cancel", &kept]).ok();
     let array = cluster.ares(&["submit", "--array", "3-5", "--", "no-such-command"]).ok().out.trim_end().to_owned();
     let first = format!("The first task that failed is {array}_3: ");
     cluster.ares(&["wait", &array]).says(&[&first, "\"no-such-command\" not found"]);

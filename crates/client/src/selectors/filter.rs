@@ -30,12 +30,15 @@ pub struct Common {
     /// Filter by node, such as n1,n2 or gpu[01-04]
     #[arg(long, short = 'w', visible_alias = "nodelist", value_name = "NODE", value_delimiter = ',')]
     node: Vec<String>,
+    /// Filter by a label of `ares submit --label`; * is a wildcard in the value. Repeat it to require several
+    #[arg(long, value_name = "NAME[=VALUE]", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    label: Vec<String>,
 }
 
 impl Common {
     pub fn is_empty(&self) -> bool {
-        let Self { user, state, name, tenant, node } = self;
-        state.is_empty() && [user, name, tenant, node].iter().all(|wanted| wanted.is_empty())
+        let Self { user, state, name, tenant, node, label } = self;
+        state.is_empty() && [user, name, tenant, node, label].iter().all(|wanted| wanted.is_empty())
     }
 
     pub fn names_users(&self) -> bool {
@@ -44,10 +47,10 @@ impl Common {
 
     /// The same as a cluster takes it.
     pub fn filter(&self) -> Result<v1::JobFilter, Failure> {
-        let Self { user, state, name, tenant, node } = self.clone();
+        let Self { user, state, name, tenant, node, label: labels } = self.clone();
         let states = state.into_iter().map(|state| state.0.to_owned()).collect();
         let nodes = node_names("--node", &node)?;
-        Ok(v1::JobFilter { users: user, tenants: tenant, names: name, states, nodes, ..Default::default() })
+        Ok(v1::JobFilter { users: user, tenants: tenant, names: name, states, nodes, labels, ..Default::default() })
     }
 }
 

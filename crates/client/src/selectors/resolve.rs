@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::filter::PENDING;
 use proto::{Client, v1};
 
-use super::filter::{self, Common};
+use super::filter::{self, Common, JobQuery};
 use super::job::JobRef;
 use super::pagination::each_page;
 use super::syntax::JobSelector;
@@ -139,8 +139,30 @@ impl Jobs {
         }
     }
 
-    /// The unfinished jobs that match the options.
-    async fn choose(&self, client: &Client) -> Result<ResolvedJobs, Failure> {
+    /// The IDs of the jobs that match the options, but have failed since this time and so are not selected.
+    pub async fn failed_since(&self, client: &Client, since_unix_ms: i64) -> Result<Vec<u64>, Failure> {
+        if !self.me && self.by.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (filter, _) = self.filter(client).await?;
+        if !filter.states.is_empty() {
+            return Ok(Vec::new());
+        }
+        let states = ["FAILED", "TIMED_OUT", "SKIPPED"].map(str::to_owned).into();
+        let query = JobQuery::from(v1::JobFilter { states, since_unix_ms, whole: true, ..filter });
+        let filter = Some(query.filter.clone());
+        let request = v1::ListJobsRequest { ended: true, brief: true, filter, ..Default::default() };
+        let mut failed = BTreeSet::new();
+        each_page(client, request, |page| {
+            failed.extend(page.iter().filter(|job| query.has(job)).map(|job| job.id));
+            !query.ends_with(page.last())
+        })
+        .await?;
+        Ok(failed.into_iter().collect())
+    }
+
+    /// The filter that the options stand for, and the listed jobs with their names resolved.
+    async fn filter(&self, client: &Client) -> Result<(v1::JobFilter, Vec<JobSelector>), Failure> {
         if self.by.names_users() && self.words.iter().any(|word| word.name().is_some()) {
             return Err(Failure::usage("a name selects your own job").advise("with --user, use --name"));
         }
@@ -153,6 +175,12 @@ impl Jobs {
             filter.users = vec![shown_user(client).await?];
         }
         filter.ids = words.iter().map(JobSelector::ids).collect();
+        Ok((filter, words))
+    }
+
+    /// The unfinished jobs that match the options.
+    async fn choose(&self, client: &Client) -> Result<ResolvedJobs, Failure> {
+        let (filter, words) = self.filter(client).await?;
         let is_named = |job: &v1::Job| words.is_empty() || words.iter().any(|word| word.has(job));
         let mut jobs = Vec::new();
         let request = v1::ListJobsRequest { filter: Some(filter.clone()), ..Default::default() };

@@ -429,13 +429,14 @@ fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
 /// The message about checkpoints that the new job inherits.
 fn goes_on(reply: &v1::SubmitJobReply, is_array: bool) -> Option<String> {
     let (index, path) = reply.checkpoints.iter().min()?;
-    let path = output::visible(path);
+    // The path is `.` if the job persists its whole directory.
+    let path = if path == "." { "its whole directory".to_owned() } else { output::visible(path) };
     let what = match reply.checkpoints.len() {
-        _ if !is_array => format!("It resumes from its checkpoint, with {path}"),
-        1 => format!("Task {index} resumes from its checkpoint, with {path}"),
-        count => format!("{count} tasks resume from their checkpoints, such as task {index} with {path}"),
+        _ if !is_array => format!("It resumes from its checkpoint ({path})"),
+        1 => format!("Task {index} resumes from its checkpoint ({path})"),
+        count => format!("{count} tasks resume from their checkpoints, such as task {index} ({path})"),
     };
-    Some(format!("{what} in ARES_RESTORE_FROM; --afresh starts from the beginning."))
+    Some(format!("{what}; --afresh starts from the beginning."))
 }
 
 #[cfg(test)]
