@@ -40,7 +40,7 @@ impl Agent {
         let mut leases = Vec::new();
         for launch in launches {
             let (lease, body) = (&launch.lease, &launch.body);
-            let waits = self.turnover.begins(lease.token, &body.user, &lease.gpu_uuids);
+            let waits = self.turnover.begins(lease, &body.user);
             leases.extend((!waits).then(|| lease.clone()));
             let at = (self.core.node_id(), lease.token);
             let (turnover, sender) = (self.turnover.clone(), self.senders.held_up.clone());

@@ -1,6 +1,6 @@
 //! Checks between jobs: that the previous job has freed its GPUs, the [`site_checks`](super::site_checks) before and
 //! after each job, and a node test after jobs of several users fail in a row. A job waits only for checks that affect
-//! its own GPUs.
+//! its own GPUs, and for those of its previous attempt.
 //!
 //! Until the checks after an attempt have passed, its directory has the file `checking`. They read it as their input, and so hold
 //! its lock: an agent that starts meanwhile waits for them, and runs them again.
@@ -48,10 +48,17 @@ pub struct FinishedAttempt {
     pub succeeded: Option<bool>,
 }
 
+/// A running prolog or epilog.
+struct Work {
+    job_id: u64,
+    /// The GPUs that it blocks; `None` blocks the whole node.
+    gpus: Option<Vec<String>>,
+}
+
 #[derive(Default)]
 struct State {
-    /// Running prologs and epilogs by token, with the GPUs that they block; `None` blocks the whole node.
-    under_way: BTreeMap<u64, Option<Vec<String>>>,
+    /// By token.
+    under_way: BTreeMap<u64, Work>,
     /// Users of the attempts that this agent started.
     users: BTreeMap<u64, String>,
     ended: BTreeSet<u64>,
@@ -114,17 +121,18 @@ impl PrologEpilog {
     }
 
     /// Notes an attempt that is about to start, and returns whether it has to be [admitted](Self::run_prolog) first.
-    pub fn begins(&self, token: u64, user: &str, gpus: &[String]) -> bool {
+    pub fn begins(&self, lease: &DesiredLease, user: &str) -> bool {
+        let (token, gpus) = (lease.token, &lease.gpu_uuids);
         let mut state = self.lock();
         state.users.insert(token, user.to_owned());
         // A process may have taken a real GPU since the last poll.
         let needs_sample = !gpus.is_empty() && !self.is_shared && !self.backend.is_simulated();
         let waits = needs_sample
             || self.checks.has_programs(CheckPhase::Before)
-            || state.is_busy(gpus)
+            || state.must_wait(lease)
             || state.left_on(gpus).is_some();
         if !waits {
-            state.leased.insert(token, gpus.to_vec());
+            state.leased.insert(token, gpus.clone());
         }
         waits
     }
@@ -146,13 +154,13 @@ impl PrologEpilog {
     /// Waits until the node is ready for the attempt. An error says why it can't take it.
     pub async fn run_prolog(&self, lease: &DesiredLease, user: &str) -> Result<(), String> {
         let gpus = loop {
-            while self.lock().is_busy(&lease.gpu_uuids) {
+            while self.lock().must_wait(lease) {
                 tokio::time::sleep(GPU_POLL_INTERVAL / 10).await;
             }
             self.find_outside_use(&lease.gpu_uuids).await;
             let mut state = self.lock();
             // Another share of the GPU may have started or ended during the sample.
-            if !state.is_busy(&lease.gpu_uuids) {
+            if !state.must_wait(lease) {
                 break state.admit(lease)?;
             }
         };
@@ -186,7 +194,7 @@ impl PrologEpilog {
         if !is_odd && !is_cleaned && !self.checks.has_programs(CheckPhase::After) {
             return;
         }
-        state.under_way.insert(over.token, (!is_odd).then(|| over.gpus.clone()));
+        state.under_way.insert(over.token, Work { job_id: over.job_id, gpus: (!is_odd).then(|| over.gpus.clone()) });
         drop(state);
         let (turnover, idle) = (self.clone(), is_odd.then(idle));
         lane.spawn(async move {
@@ -427,7 +435,12 @@ impl State {
     /// Whether work is under way that an attempt on these GPUs has to wait for.
     fn is_busy(&self, gpus: &[String]) -> bool {
         let concerns = |of: &Option<Vec<String>>| of.as_ref().is_none_or(|of| of.iter().any(|gpu| gpus.contains(gpu)));
-        self.under_way.values().any(concerns)
+        self.under_way.values().any(|work| concerns(&work.gpus))
+    }
+
+    /// A site's epilog may delete what its prolog has made for the job ID, so the job's next attempt waits for it.
+    fn must_wait(&self, lease: &DesiredLease) -> bool {
+        self.is_busy(&lease.gpu_uuids) || self.under_way.values().any(|work| work.job_id == lease.job_id)
     }
 
     fn left_on(&self, gpus: &[String]) -> Option<String> {
@@ -445,7 +458,7 @@ impl State {
         if self.users.contains_key(&lease.token) {
             self.leased.insert(lease.token, lease.gpu_uuids.clone());
         }
-        self.under_way.insert(lease.token, Some(gpus.clone()));
+        self.under_way.insert(lease.token, Work { job_id: lease.job_id, gpus: Some(gpus.clone()) });
         Ok(gpus)
     }
 
@@ -524,16 +537,34 @@ mod tests {
         }
     }
 
+    fn without_gpus(token: u64) -> DesiredLease {
+        DesiredLease { token, job_id: token, ..Default::default() }
+    }
+
+    #[tokio::test]
+    async fn a_restarted_job_waits_for_its_own_epilog_on_other_gpus_too() {
+        let site = Site::new();
+        let (go, cleaned) = (site.dir.path().join("go"), site.dir.path().join("cleaned"));
+        site.check("after.d/scratch", &format!("until [ -e {go:?} ]; do sleep 0.01; done; touch {cleaned:?}"));
+        site.ends(1, 0, None);
+        assert!(!site.turnover.begins(&site.lease(2, 1), "ann"), "another job starts at once");
+        let restart = DesiredLease { job_id: 1, ..site.lease(3, 2) };
+        assert!(site.turnover.begins(&restart, "ann"));
+        std::fs::write(go, "").unwrap();
+        assert_eq!(site.turnover.run_prolog(&restart, "ann").await, Ok(()));
+        assert!(cleaned.exists());
+    }
+
     #[tokio::test]
     async fn a_gpu_with_leftover_memory_takes_no_job_until_it_is_freed() {
         let site = Site::new();
         site.turnover.take_stock().await;
         let turnover = &site.turnover;
-        assert!(!turnover.begins(1, "ann", &site.lease(1, 3).gpu_uuids), "nothing holds the first one up");
+        assert!(!turnover.begins(&site.lease(1, 3), "ann"), "nothing holds the first one up");
         site.sim.act(&Verb::Dirty { gpu: 3, mib: 900, pid: None }).unwrap();
         site.ends(1, 3, Some(true));
-        assert!(turnover.begins(2, "ann", &site.lease(2, 3).gpu_uuids), "the driver may free it yet");
-        assert!(!turnover.begins(3, "ann", &site.lease(3, 4).gpu_uuids), "other GPUs go on");
+        assert!(turnover.begins(&site.lease(2, 3), "ann"), "the driver may free it yet");
+        assert!(!turnover.begins(&site.lease(3, 4), "ann"), "other GPUs go on");
         site.sim.act(&Verb::Reset { gpu: 3 }).unwrap();
         assert_eq!(turnover.run_prolog(&site.lease(2, 3), "ann").await, Ok(()));
 
@@ -551,7 +582,7 @@ mod tests {
     #[tokio::test]
     async fn a_foreign_process_makes_a_gpu_unavailable_only_if_no_job_holds_the_gpu() {
         let site = Site::new();
-        site.turnover.begins(1, "ann", &site.gpus[..1]);
+        site.turnover.begins(&site.lease(1, 0), "ann");
         site.turnover.adopt(2, &site.gpus[1..2]);
         for gpu in 0..3 {
             site.sim.act(&Verb::Dirty { gpu, mib: 900, pid: Some(std::process::id()) }).unwrap();
@@ -585,7 +616,7 @@ mod tests {
     async fn a_failed_site_check_blocks_the_node_or_faults_its_gpus() {
         let site = Site::new();
         site.check("before.d/fans", "echo 'two fans stand still'; exit 1");
-        assert!(site.turnover.begins(1, "ann", &[]));
+        assert!(site.turnover.begins(&without_gpus(1), "ann"));
         let refused = site.turnover.run_prolog(&site.lease(1, 0), "ann").await;
         assert_eq!(refused, Err("fans (before.d): two fans stand still".to_owned()));
         assert!(site.turnover.refusal().is_some_and(|why| why.contains("two fans") && why.contains("by itself")));
@@ -602,14 +633,14 @@ mod tests {
         let site = Site::new();
         site.sim.act(&Verb::Weak { gpu: 5 }).unwrap();
         for (token, user) in (1..).zip(["ann", "ann", "bob"]) {
-            site.turnover.begins(token, user, &[]);
+            site.turnover.begins(&without_gpus(token), user);
             site.ends(token, 0, Some(false));
         }
         site.settled().await;
         assert!(site.turnover.take_faults().is_empty(), "two users may be wrong");
-        site.turnover.begins(4, "eve", &[]);
+        site.turnover.begins(&without_gpus(4), "eve");
         site.ends(4, 0, Some(false));
-        assert!(site.turnover.begins(5, "ann", &[]), "even a job without GPUs waits");
+        assert!(site.turnover.begins(&without_gpus(5), "ann"), "even a job without GPUs waits");
         assert_eq!(site.turnover.run_prolog(&site.lease(5, 1), "ann").await, Ok(()));
         let faults = site.turnover.take_faults();
         assert!(faults.len() == 1 && faults[0].0 == site.gpus[5], "{faults:?}");
