@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::disposable::Disposable;
 use super::manifest::Manifest;
-use super::transfer::INDEX_FILE;
+use super::transfer::{INDEX_FILE, is_reserved};
 use super::work_dir::{Entry, PERMISSIONS, WorkDir};
 use super::{Channel, Class, Operation};
 use crate::sys::dir_tree;
@@ -71,7 +71,10 @@ fn send(below: &WorkDir, requested: PathBuf, list: bool, pieces: Pieces<'_>) -> 
     // Of the directories above the current entry.
     let mut modes = Vec::new();
     let (mut first_failure, mut failures) = (None, 0);
-    for (path, depth, entry) in below.walk(&requested).filter(|(path, ..)| path != Path::new(INDEX_FILE)) {
+    // The files of `srun` are no results, so they are sent only if the request names them.
+    let names_reserved = requested.ancestors().any(is_reserved);
+    let is_hidden = |path: &Path| path == Path::new(INDEX_FILE) || !names_reserved && path.ancestors().any(is_reserved);
+    for (path, depth, entry) in below.walk(&requested).filter(|(path, ..)| !is_hidden(path)) {
         modes.truncate(depth);
         let is_requested = depth == 0;
         let invalid = |what: &str| FetchError::Invalid(format!("{} {what}", path.display()));
@@ -187,6 +190,17 @@ mod tests {
         let (files, left_out) = listed(&below);
         assert_eq!(files, ["newest", "out/model"]);
         assert_eq!(left_out, ["absolute", "loop", "up"], "links are not left out silently");
+    }
+
+    #[test]
+    fn the_files_of_srun_are_not_listed_as_results() {
+        let work = tempfile::tempdir().unwrap();
+        for path in [".srun/steps", ".ares-steps/1/script", "out/.srun/own"].map(|path| work.path().join(path)) {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+        }
+        let (files, _) = listed(&WorkDir::results(File::open(work.path()).unwrap(), None));
+        assert_eq!(files, ["out/.srun/own"]);
     }
 
     /// The files that a client is sent, and what it is told to be left out.

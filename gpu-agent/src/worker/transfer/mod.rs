@@ -32,6 +32,7 @@ pub use persist::{
 pub use prune::{FindUnsaved, Prune};
 pub use receive::{Purpose, Receive};
 pub use save_version::SaveVersion;
+pub(super) use selection::is_reserved;
 pub use source::Source;
 
 const CHUNK_BYTES: usize = super::MAX_FRAME_BYTES;
