@@ -48,6 +48,8 @@ def test_a_job_is_submitted_followed_and_fetched(cluster: Cluster, tmp_path: Pat
     with pytest.raises(Refused, match="there is no other"):
         job.fetch("other", tmp_path)
     assert [it.name for it in tmp_path.iterdir()] == ["a b"]
+    assert job.fetch("d/a b", f"{tmp_path}/new/results/") == tmp_path / "new/results/a b"
+    assert job.fetch("d/a b", tmp_path / "other" / "renamed").read_text() == "7\n"
     assert not job.cancel()
 
 

@@ -290,6 +290,8 @@ class Job:
     def fetch(self, path: str, to: str | os.PathLike[str] = ".", *, rank: int = 0, attempt: int | None = None) -> Path:
         """Copies one of these files to a file, which it replaces, or into a directory. Returns the copy's path.
 
+        Missing directories are created. End `to` with a slash to name a directory that does not exist yet.
+
         For an array, copies the file of each task to `to/INDEX/`, and returns `to`. All tasks are tried before the
         first error is raised.
         """
@@ -316,7 +318,9 @@ class Job:
         return {index: Job(self._transport, self.id + 1 + nth) for nth, index in enumerate(indexes)}
 
     def _fetch_file(self, path: str, to: str | os.PathLike[str], rank: int, attempt: int | None) -> Path:
-        target = Path(to, PurePosixPath(path).name) if os.path.isdir(to) else Path(to)
+        is_directory = os.path.isdir(to) or os.fspath(to).endswith(os.sep)
+        target = Path(to, PurePosixPath(path).name) if is_directory else Path(to)
+        target.parent.mkdir(parents=True, exist_ok=True)
         part = target.with_name(f".{target.name}.{os.getpid()}.part")
         try:
             with part.open("wb") as into:
