@@ -72,7 +72,10 @@ impl World {
     /// upgrade. The leader and the agents must never send one.
     pub(super) fn refuse_for_level(&mut self, at: usize, cmd: &Cmd, waiter: &Waiter) {
         let is_from_user = matches!(waiter, Waiter::Call { rpc, .. } if matches!(**rpc, Rpc::Propose { .. }));
-        if !is_from_user {
+        // A deposed leader may have missed the upgrade. The agent then repeats its call to another replica.
+        let newest_level = (0..self.replicas.len()).map(|replica| self.level_at(replica)).max().unwrap_or(0);
+        let is_misdirected = matches!(waiter, Waiter::Call { .. }) && fits_level(cmd, newest_level);
+        if !is_from_user && !is_misdirected {
             let (what, needs) = EncodedCmd::new(cmd).needs();
             self.violate(
                 "level_allows",
