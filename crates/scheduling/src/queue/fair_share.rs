@@ -470,6 +470,11 @@ pub(crate) fn waiting_task(state: &State, key: TaskKey) -> Option<(&Job, Option<
     may_start.then_some((job, task))
 }
 
+/// Whether the task is still pending, and neither held nor blocked by a dependency.
+pub fn is_waiting(state: &State, task: TaskKey) -> bool {
+    waiting_task(state, task).is_some()
+}
+
 /// Whether the task has been eligible for long enough to go before younger ones.
 pub fn is_aged(state: &State, task: TaskKey) -> bool {
     let aged_after_ms = state.meta.settings.planning.aged_after_ms;

@@ -83,9 +83,10 @@ impl World {
         if replica.state.index.queue.is_empty() {
             return leadership.planner.cycles.queue_is_empty();
         }
-        let silent_nodes = leadership.lease_tracker.unusable(&replica.state, leadership.now_ms(&replica.clock, now));
+        let unusable = leadership.lease_tracker.unusable(&replica.state, leadership.now_ms(&replica.clock, now));
         let clock_ms = leadership.cluster_ms(&replica.clock, now);
         let planner = &mut leadership.planner;
+        let silent_nodes = planner.cycles.excluded_nodes(&replica.state, unusable, Duration::from_micros(now));
         if planner
             .settled
             .as_mut()

@@ -1,14 +1,19 @@
-//! Decides when each planning cycle runs, and how much of the queue it scans. Pure: the caller passes the time.
+//! Decides when each planning cycle runs, how much of the queue it scans, and what it inherits from the last one.
+//! Pure: the caller passes the time.
 //!
 //! A long cycle is followed by a cooldown, in which only the front of the queue is planned
 //! (docs/decisions/0059-short-planning-cycles.md).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use scheduling::plan::{Carryover, Limits, Plan};
+use scheduling::plan::{Cache, Carryover, Limits, Plan, PlannedStart, plan};
 use scheduling::queue::fair_share::Position;
+use scheduling::recall;
+use statemachine::{NodeId, State};
 
+use super::held_nodes::HeldNodes;
 use crate::leader::rate_limiter::RateLimiter;
 
 /// Under sustained load, changes within this interval share one cycle.
@@ -36,6 +41,22 @@ impl Cost {
     }
 }
 
+/// What the previous leader's last cycle would have passed on.
+pub struct Takeover {
+    carryover: Arc<Carryover>,
+    planned_starts: Vec<PlannedStart>,
+}
+
+impl Takeover {
+    /// Plans as if all nodes were usable, because the new leader has not heard from many of them yet.
+    pub fn reconstruct(state: &State, cache: &mut Cache) -> Self {
+        let no_nodes = BTreeSet::new();
+        let limits = Limits { carryover: recall(state, cache, &no_nodes), ..Limits::for_leader() };
+        let planned_starts = plan(state, cache, &limits, &no_nodes).planned_starts;
+        Self { carryover: limits.carryover, planned_starts }
+    }
+}
+
 /// Paces planning cycles. All times are relative to an origin that the caller chooses.
 pub struct Cycles {
     /// Limits of the next cycle outside a cooldown.
@@ -45,6 +66,7 @@ pub struct Cycles {
     cooldown_until: Option<Duration>,
     is_quick: bool,
     last: LastCycle,
+    held: HeldNodes,
 }
 
 /// How the last cycle ended.
@@ -63,7 +85,19 @@ impl Cycles {
     /// During a cooldown, a cycle stops after `front` jobs that cannot start.
     pub fn new(front: usize) -> Self {
         let (limits, pace) = (Limits::for_leader(), RateLimiter::new(COALESCE_INTERVAL));
-        Self { limits, front, pace, cooldown_until: None, is_quick: false, last: LastCycle::Complete }
+        let held = HeldNodes::default();
+        Self { limits, front, pace, cooldown_until: None, is_quick: false, last: LastCycle::Complete, held }
+    }
+
+    /// Continues from the previous leader's planned starts. Call it before the first cycle.
+    pub fn take_over(&mut self, takeover: Takeover) {
+        self.limits.carryover = takeover.carryover;
+        self.held.record(&takeover.planned_starts);
+    }
+
+    /// The nodes that the next cycle must not use: the `unusable` ones, and those held until they are back.
+    pub fn excluded_nodes(&mut self, state: &State, unusable: BTreeSet<NodeId>, now: Duration) -> BTreeSet<NodeId> {
+        self.held.excluded(state, unusable, now)
     }
 
     /// The longest wait for a change.
@@ -94,6 +128,7 @@ impl Cycles {
     /// Clears the planner's carryover, since the usage that it records will be stale when the next job arrives.
     pub fn queue_is_empty(&mut self) {
         self.limits.carryover = Arc::default();
+        self.held = HeldNodes::default();
     }
 
     /// Whether the last cycle scanned the whole queue quickly.
@@ -118,7 +153,11 @@ impl Cycles {
         }
         self.cooldown_until = cost.is_long.then(|| now + cost.took * PAUSE_FACTOR);
         self.is_quick = !cost.is_long && !plan.unfinished;
-        self.limits.carryover = carryover;
+        // A plan without the held nodes lacks the job that they are held for, which would lose its position.
+        if !self.held.is_holding() {
+            self.limits.carryover = carryover;
+        }
+        self.held.record(&plan.planned_starts);
         self.last = match plan.unfinished {
             true => LastCycle::Unfinished {
                 reached: plan.reached.clone(),

@@ -8,13 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scheduling::plan::{Cache, plan};
-use scheduling::recall;
 use statemachine::command::Preempt;
 use statemachine::{Cmd, Command};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::cycles::{Cost, Cycles, IDLE_INTERVAL, MAX_FRONT_JOBS};
+use super::cycles::{Cost, Cycles, IDLE_INTERVAL, MAX_FRONT_JOBS, Takeover};
 use super::replan::SettledPlan;
 use crate::leader::histogram::DurationHistogram;
 use crate::leader::timer::{ACTOR, ROUND_INTERVAL};
@@ -34,8 +33,7 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
     let mut cache = tokio::task::spawn_blocking(take).await.unwrap_or_default();
     let (mut cycles, clock) = (Cycles::new(MAX_FRONT_JOBS), Instant::now());
     let mut settled: Option<SettledPlan> = None;
-    // The first cycle continues from the previous leader's planned starts.
-    let mut is_new = true;
+    cache = take_over(&context, &mut cycles, cache).await;
     // Whether nothing more can start until the state changes.
     let mut waits = false;
     loop {
@@ -55,7 +53,7 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
                 cycles.wake(clock.elapsed());
                 // Mark before reading the state, so that a later change wakes the loop again.
                 applied.mark_unchanged();
-                match next_action(&context, &mut settled) {
+                match next_action(&context, &mut cycles, &mut settled, clock.elapsed()) {
                     NextAction::Empty => {
                         cycles.queue_is_empty();
                         context.set_planned(cycles.carryover());
@@ -66,14 +64,10 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
                 }
             }
         };
-        let silent_nodes = context.unusable(&state);
+        let silent_nodes = cycles.excluded_nodes(&state, context.unusable(&state), clock.elapsed());
         let began = Instant::now();
-        let mut within = cycles.limits();
-        let begins = std::mem::take(&mut is_new);
+        let within = cycles.limits();
         let planned = tokio::task::spawn_blocking(move || {
-            if begins {
-                within.carryover = recall(&state, &mut cache, &silent_nodes);
-            }
             let plan = plan(&state, &mut cache, &within, &silent_nodes);
             let carryover = plan.carryover(&state);
             let settled = SettledPlan::after(&plan, &within, &state, silent_nodes);
@@ -100,6 +94,21 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
     }
 }
 
+/// Lets `cycles` continue from the previous leader's planned starts, and returns the cache.
+async fn take_over(context: &LeaderContext, cycles: &mut Cycles, mut cache: Cache) -> Cache {
+    let state = context.replica.state_now(Some(&context.leadership));
+    if state.index.queue.is_empty() {
+        return cache;
+    }
+    let reconstruct = move || (Takeover::reconstruct(&state, &mut cache), cache);
+    let Ok((takeover, cache)) = tokio::task::spawn_blocking(reconstruct).await else {
+        tracing::error!("the planner panicked; starting it without the previous leader's planned starts");
+        return Cache::default();
+    };
+    cycles.take_over(takeover);
+    cache
+}
+
 /// What the loop should do next.
 enum NextAction {
     /// No job waits.
@@ -111,16 +120,22 @@ enum NextAction {
 
 /// Reads the state in place: under a stream of submissions this runs after nearly every entry, and a clone would cost
 /// too much.
-fn next_action(context: &LeaderContext, settled: &mut Option<SettledPlan>) -> NextAction {
+fn next_action(
+    context: &LeaderContext,
+    cycles: &mut Cycles,
+    settled: &mut Option<SettledPlan>,
+    now: Duration,
+) -> NextAction {
     let (now_ms, clock_ms, tracker) = (context.now_ms(), context.leadership.clock_ms(), context.lease_tracker());
     context.replica.with_state(|state| {
         if state.index.queue.is_empty() {
             return NextAction::Empty;
         }
-        let holds = settled.as_mut().is_some_and(|settled| {
-            settled.is_valid_at(clock_ms) && settled.still_holds(state, &tracker.unusable(state, now_ms))
-        });
-        if holds { NextAction::Settled } else { NextAction::Plan }
+        let Some(settled) = settled.as_mut().filter(|settled| settled.is_valid_at(clock_ms)) else {
+            return NextAction::Plan;
+        };
+        let excluded = cycles.excluded_nodes(state, tracker.unusable(state, now_ms), now);
+        if settled.still_holds(state, &excluded) { NextAction::Settled } else { NextAction::Plan }
     })
 }
 
