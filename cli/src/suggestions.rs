@@ -398,7 +398,7 @@ fn nested(above: &str, theirs: &str) -> Option<&'static str> {
         ("node", "rename") => "to rename a node, restart its agent with --name while no job runs there",
         ("tenant", "update" | "modify" | "edit" | "change") => "did you mean ares tenant set?",
         ("priority", "update" | "modify" | "edit" | "change") => "did you mean ares priority set?",
-        ("service", "up" | "update" | "create" | "start") => "did you mean ares service deploy?",
+        ("service", "up" | "update" | "create" | "start" | "scale") => "did you mean ares service deploy?",
         ("service", "status") => "use ares service list, or ares service show NAME",
         ("service", "down" | "stop") => "did you mean ares service remove?",
         ("service", "logs") => "did you mean ares logs NAME?",

@@ -180,7 +180,8 @@ const LOOK_FOR_CLUSTER: &str = "set your cluster's address with ares config serv
 /// Advice for a replica whose TLS setup does not match the user's settings.
 fn tls_mismatch_advice(message: &str) -> &'static str {
     if message.contains(PLAINTEXT) {
-        "if this cluster is meant to be open, unset ARES_CA and clear the setting with ares config ca \"\""
+        "if this cluster is meant to be open, unset ARES_CA, ARES_TOKEN and ARES_TOKEN_FILE, and clear the setting with \
+         ares config ca \"\""
     } else if trust::is_ca_mismatch(message) {
         "if the CA has changed, run ares login NAME@HOST, where HOST runs a replica, or set ARES_CA or ares config \
          ca from a replica's DIR/env. If this is the wrong cluster, correct --server"

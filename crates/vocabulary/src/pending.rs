@@ -56,13 +56,13 @@ pub const CODES: &[(&str, &str, &str)] = &[
     ),
     (
         "MAINTENANCE",
-        "the job would not finish before maintenance begins on the free nodes",
-        "wait, or set a --time-limit that ends before the maintenance",
+        "the free nodes are under maintenance, or will be before the job would finish",
+        "wait; if the maintenance is still ahead, set a --time-limit that ends before it. ares reservation list gives its reason",
     ),
     (
         "SET_ASIDE",
-        "the job would not finish before someone else's reservation begins on the free nodes",
-        "wait, or set a --time-limit that ends before the reservation; see ares reservation list",
+        "the free nodes are in a reservation that the job does not name, or will be before it would finish",
+        "if ares reservation list shows that it is for you, submit with --reservation NAME. Otherwise wait, or set a --time-limit that ends before it begins",
     ),
     ("RESERVATION_AHEAD", "its reservation has not begun", "wait"),
     (

@@ -93,9 +93,12 @@ impl State {
             (0, 0) => return next,
             (0, 1) => (ServicePhase::Ready, "1 instance is ready".to_owned()),
             (0, count) => (ServicePhase::Ready, format!("{count} instances are ready")),
+            _ if service.settings.recreate => {
+                (ServicePhase::Updating, format!("earlier instances stop for generation {}", service.generation))
+            }
             _ => {
-                let hint =
-                    if next.waiting.is_some() { " (without spare capacity, deploy with --recreate)" } else { "" };
+                let advice = " (deploy --recreate stops them first, but a waiting job may then take their GPUs)";
+                let hint = if next.waiting.is_some() { advice } else { "" };
                 let reason = format!("earlier instances serve until generation {} is ready{hint}", service.generation);
                 (ServicePhase::Updating, reason)
             }

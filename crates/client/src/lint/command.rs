@@ -228,8 +228,8 @@ fn emptied(options: &[String]) -> Option<String> {
     // `-eLR=` gives a variable an empty value.
     let is_long = |name: &&str| name.starts_with("--") && is_option(name);
     let within = options.iter().filter_map(|word| word.strip_suffix('=')).filter(is_long);
-    // An empty `--upload` turns off the project's upload.
-    let names: Vec<&str> = behind.chain(within).filter(|name| *name != "--upload").collect();
+    // An empty `--upload` or `--persist` turns off the project's setting.
+    let names: Vec<&str> = behind.chain(within).filter(|name| !["--upload", "--persist"].contains(name)).collect();
     let (has, is) = if names.len() == 1 { ("has", "is") } else { ("have", "are") };
     (!names.is_empty()).then(|| {
         format!("{} {has} an empty value and {is} ignored. Check for an unset shell variable.", names.join(", "))

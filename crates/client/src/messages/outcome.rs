@@ -136,8 +136,8 @@ fn killed(result: &v1::Result) -> Option<String> {
     let signal = if exit.signal == 0 { exit.code - 128 } else { exit.signal as i32 };
     let hint = match signal {
         9 => {
-            "Ares did not send that signal 9. It may have come from the Linux out-of-memory killer: reserve more \
-             memory with --mem."
+            "Ares did not send that signal 9, unless someone cancelled a step. It may have come from the Linux \
+             out-of-memory killer: reserve more memory with --mem."
         }
         24 => {
             "Signal 24 means that the process exceeded its CPU time limit, set by ulimit -t in the job or inherited \

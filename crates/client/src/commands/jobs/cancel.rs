@@ -12,7 +12,7 @@ use crate::array::{label, nth_of};
 use crate::connect::calls::{known, read_mode};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
-use crate::exit::{CONFLICT, FAILURE, Failure, Outcome};
+use crate::exit::{CONFLICT, FAILURE, Failure, NOT_ALLOWED, Outcome};
 use crate::global::Global;
 use crate::output::humanize::{signal_name, signal_number};
 use crate::output::{self, Format};
@@ -106,10 +106,13 @@ async fn send(follower: &Follower, job: &v1::Job, (number, signal): (u32, &str))
     let (name, mut processes) = (label(job), 0);
     for part in &job.parts {
         let sent = signal::send(follower, job, part, signal::request(number, signal::Target::Handlers, None)).await;
-        processes += sent.map_err(|failure| Failure {
-            code: FAILURE,
-            message: format!("{signal} may not have reached job {name}: {}", failure.message),
-            ..failure
+        processes += sent.map_err(|failure| match failure.code {
+            NOT_ALLOWED => failure,
+            _ => Failure {
+                code: FAILURE,
+                message: format!("{signal} may not have reached job {name}: {}", failure.message),
+                ..failure
+            },
         })?;
     }
     if processes == 0 {

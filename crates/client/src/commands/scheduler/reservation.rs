@@ -174,8 +174,11 @@ fn create(options: Create, global: &Global) -> Outcome {
         );
     }
     if made.strangers > 0 {
-        let then =
-            if made.requeue { "any still running when it begins will be requeued" } else { "they will keep running" };
+        let then = if made.requeue {
+            "any still running when it begins will be requeued, or end if it has --no-requeue"
+        } else {
+            "they will keep running"
+        };
         eprintln!("{} there now outside the reservation; {then}.", counted(made.strangers, "attempt"));
     }
     match global.output {
