@@ -107,6 +107,7 @@ impl World {
         let is_long = serial.is_multiple_of(LONG);
         let cost = Cost { took: if is_long { LONG_CYCLE_DURATION } else { Duration::ZERO }, is_long };
         planner.cycles.planned(&made, made.carryover(&state), cost, Duration::from_micros(now));
+        let may_preempt = planner.cycles.may_preempt();
         planner.busy = true;
         planner.woken = false;
         for gang in made.places.iter().filter(|place| place.parts.len() > 1) {
@@ -135,7 +136,7 @@ impl World {
         if self.planner_wrong_until > now {
             placements.iter_mut().flat_map(|plan| &mut plan.places).for_each(|place| self.misplace(at, place));
         }
-        let preempts = made.preempts.into_iter().map(Command::Preempt);
+        let preempts = made.preempts.into_iter().filter(|_| may_preempt).map(Command::Preempt);
         let plans = placements.into_iter().map(Command::Plan).chain(preempts).collect();
         if apart {
             self.sometimes.hit("a gang waited for a rack");

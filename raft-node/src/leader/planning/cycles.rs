@@ -11,6 +11,7 @@ use std::time::Duration;
 use scheduling::plan::{Cache, Carryover, Limits, Plan, PlannedStart, plan};
 use scheduling::queue::fair_share::Position;
 use scheduling::recall;
+use statemachine::command::TaskPlacement;
 use statemachine::{NodeId, State};
 
 use super::held_nodes::HeldNodes;
@@ -42,17 +43,20 @@ impl Cost {
 }
 
 /// What the previous leader's last cycle would have passed on.
-pub struct Takeover {
+pub struct PreviousPlan {
     carryover: Arc<Carryover>,
     planned_starts: Vec<PlannedStart>,
 }
 
-impl Takeover {
-    /// Plans as if all nodes were usable, because the new leader has not heard from many of them yet.
-    pub fn reconstruct(state: &State, cache: &mut Cache) -> Self {
-        let no_nodes = BTreeSet::new();
-        let limits = Limits { carryover: recall(state, cache, &no_nodes), ..Limits::for_leader() };
-        let planned_starts = plan(state, cache, &limits, &no_nodes).planned_starts;
+impl PreviousPlan {
+    /// Plans as if all nodes but the `dead` ones were usable, because a new leader has yet to hear from most of them.
+    pub fn reconstruct(state: &State, cache: &mut Cache, dead: &BTreeSet<NodeId>) -> Self {
+        let limits = Limits { carryover: recall(state, cache, dead), ..Limits::for_leader() };
+        let Plan { mut planned_starts, places, .. } = plan(state, cache, &limits, dead);
+        // A gang that seems able to start now may rely on a dead node, and need its other nodes for a later start.
+        for TaskPlacement { task, parts, .. } in places.into_iter().filter(|place| place.parts.len() > 1) {
+            planned_starts.push(PlannedStart { task, start_ms: state.meta.clock_ms, parts, victims: Vec::new() });
+        }
         Self { carryover: limits.carryover, planned_starts }
     }
 }
@@ -89,10 +93,21 @@ impl Cycles {
         Self { limits, front, pace, cooldown_until: None, is_quick: false, last: LastCycle::Complete, held }
     }
 
-    /// Continues from the previous leader's planned starts. Call it before the first cycle.
-    pub fn take_over(&mut self, takeover: Takeover) {
-        self.limits.carryover = takeover.carryover;
-        self.held.record(&takeover.planned_starts);
+    /// Continues from the previous leader's planned starts.
+    pub fn take_over(&mut self, previous: PreviousPlan) {
+        self.limits.carryover = previous.carryover;
+        self.held = HeldNodes::default();
+        self.held.record(&previous.planned_starts);
+    }
+
+    /// Whether a planned start waits for an unusable node.
+    pub fn is_holding(&self) -> bool {
+        self.held.is_holding()
+    }
+
+    /// False while usable nodes are held: an urgent job might fit on them, and so would preempt others needlessly.
+    pub fn may_preempt(&self) -> bool {
+        !self.held.withholds_usable()
     }
 
     /// The nodes that the next cycle must not use: the `unusable` ones, and those held until they are back.

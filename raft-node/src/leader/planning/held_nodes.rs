@@ -19,6 +19,8 @@ pub(super) struct HeldNodes {
     starts: Vec<RecordedStart>,
     /// The last result of [`Self::excluded`].
     excluded: BTreeSet<NodeId>,
+    /// Whether some of those nodes are usable.
+    withholds_usable: bool,
 }
 
 struct RecordedStart {
@@ -51,11 +53,17 @@ impl HeldNodes {
             let held_since = *start.held_since.get_or_insert(now);
             now < held_since + MAX_HOLD && is_waiting(state, start.task)
         });
+        let unusable_count = unusable.len();
         self.excluded = unusable;
         for start in self.starts.iter().filter(|start| start.held_since.is_some()) {
             self.excluded.extend(&start.nodes);
         }
+        self.withholds_usable = self.excluded.len() > unusable_count;
         self.excluded.clone()
+    }
+
+    pub(super) fn withholds_usable(&self) -> bool {
+        self.withholds_usable
     }
 
     pub(super) fn is_holding(&self) -> bool {

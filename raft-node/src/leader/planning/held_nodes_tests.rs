@@ -6,7 +6,7 @@ use statemachine::spec::{JobSpec, Shape};
 use statemachine::{Command, JobId};
 
 use super::*;
-use crate::leader::planning::cycles::{Cost, Cycles, MAX_FRONT_JOBS, Takeover};
+use crate::leader::planning::cycles::{Cost, Cycles, MAX_FRONT_JOBS, PreviousPlan};
 use crate::leader::world::{World, gpus, job, new_node, one_gpu};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -30,6 +30,11 @@ impl Lab {
         let gang = world.submit(for_three_hours(Shape { nodes: 2, ..gpus(2) }));
         let small = world.submit(one_gpu());
         Self { world, cycles: Cycles::new(MAX_FRONT_JOBS), busy_node, gang, small }
+    }
+
+    fn take_over(&mut self, dead: &[NodeId]) {
+        let dead = dead.iter().copied().collect();
+        self.cycles.take_over(PreviousPlan::reconstruct(&self.world.state, &mut Cache::default(), &dead));
     }
 
     /// Runs a cycle at `now`, and returns the jobs that it would start.
@@ -83,7 +88,28 @@ fn cancelling_the_gang_frees_its_nodes_at_once() {
 #[test]
 fn a_new_leader_holds_a_gangs_nodes_until_it_has_heard_from_all_of_them() {
     let mut lab = Lab::new();
-    lab.cycles.take_over(Takeover::reconstruct(&lab.world.state, &mut Cache::default()));
+    lab.take_over(&[]);
     assert_eq!(lab.cycle(&[lab.busy_node], Duration::ZERO), []);
     assert_eq!(lab.cycle(&[], SECOND), []);
+}
+
+#[test]
+fn a_new_leader_holds_a_gangs_nodes_although_a_dead_node_looks_idle() {
+    let mut lab = Lab::new();
+    let (dead, _) = lab.world.register(new_node("n3", 0, 2));
+    lab.take_over(&[]);
+    assert_eq!(lab.cycle(&[lab.busy_node, dead], Duration::ZERO), []);
+    lab.take_over(&[dead]);
+    assert_eq!(lab.cycle(&[dead], SECOND), []);
+    assert!(!lab.cycles.is_holding());
+}
+
+#[test]
+fn preemptions_wait_only_while_usable_nodes_are_held() {
+    let mut lab = Lab::new();
+    let all: Vec<NodeId> = lab.world.state.nodes.iter().map(|(id, _)| *id).collect();
+    for (unusable, may_preempt) in [(&[][..], true), (&[lab.busy_node], false), (&all, true), (&[], true)] {
+        lab.cycle(unusable, SECOND);
+        assert_eq!(lab.cycles.may_preempt(), may_preempt, "{unusable:?}");
+    }
 }

@@ -4,18 +4,20 @@
 //! While few jobs wait, it also plans on the preview of an entry, and the plan then travels in that entry.
 //! [`Cycles`] decides when a cycle runs, and how far it looks.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use scheduling::plan::{Cache, plan};
 use statemachine::command::Preempt;
-use statemachine::{Cmd, Command};
+use statemachine::{Cmd, Command, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::cycles::{Cost, Cycles, IDLE_INTERVAL, MAX_FRONT_JOBS, Takeover};
+use super::cycles::{Cost, Cycles, IDLE_INTERVAL, MAX_FRONT_JOBS, PreviousPlan};
 use super::replan::SettledPlan;
 use crate::leader::histogram::DurationHistogram;
+use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
 use crate::leader::timer::{ACTOR, ROUND_INTERVAL};
 use crate::leader::{LeaderContext, PlannerCache, rate_limiter};
 use crate::proposer::Preview;
@@ -33,10 +35,17 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
     let mut cache = tokio::task::spawn_blocking(take).await.unwrap_or_default();
     let (mut cycles, clock) = (Cycles::new(MAX_FRONT_JOBS), Instant::now());
     let mut settled: Option<SettledPlan> = None;
-    cache = take_over(&context, &mut cycles, cache).await;
+    cache = take_over(&context, &mut cycles, cache, BTreeSet::new()).await;
+    // A node that has not reported by this time was probably dead before the election.
+    let mut reports_due = Some(Duration::from_millis(HEARTBEAT_TIMEOUT_MS));
     // Whether nothing more can start until the state changes.
     let mut waits = false;
     loop {
+        if reports_due.take_if(|due| *due <= clock.elapsed()).is_some() && cycles.is_holding() {
+            let dead = context.unusable(&context.replica.state());
+            cache = take_over(&context, &mut cycles, cache, dead).await;
+            (settled, waits) = (None, false);
+        }
         let takes_preview =
             cycles.is_quick() && context.replica.with_state(|state| state.index.queue.len() <= MAX_PREVIEW_JOBS);
         let idle = cycles.idle(clock.elapsed());
@@ -89,23 +98,26 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
         cycles.planned(&plan, carryover, Cost::from_plan(&plan, took), clock.elapsed());
         context.set_planned(cycles.carryover());
         // Placements go first: preemptions were planned on top of them.
-        let accepted = propose(&context, plan.commands()).await + preempt(&context, plan.preempts).await;
+        let mut accepted = propose(&context, plan.commands()).await;
+        if cycles.may_preempt() {
+            accepted += preempt(&context, plan.preempts).await;
+        }
         waits = cycles.applied(accepted);
     }
 }
 
 /// Lets `cycles` continue from the previous leader's planned starts, and returns the cache.
-async fn take_over(context: &LeaderContext, cycles: &mut Cycles, mut cache: Cache) -> Cache {
+async fn take_over(context: &LeaderContext, cycles: &mut Cycles, mut cache: Cache, dead: BTreeSet<NodeId>) -> Cache {
     let state = context.replica.state_now(Some(&context.leadership));
     if state.index.queue.is_empty() {
         return cache;
     }
-    let reconstruct = move || (Takeover::reconstruct(&state, &mut cache), cache);
-    let Ok((takeover, cache)) = tokio::task::spawn_blocking(reconstruct).await else {
+    let reconstruct = move || (PreviousPlan::reconstruct(&state, &mut cache, &dead), cache);
+    let Ok((previous, cache)) = tokio::task::spawn_blocking(reconstruct).await else {
         tracing::error!("the planner panicked; starting it without the previous leader's planned starts");
         return Cache::default();
     };
-    cycles.take_over(takeover);
+    cycles.take_over(previous);
     cache
 }
 
