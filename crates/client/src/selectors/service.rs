@@ -47,7 +47,7 @@ impl JobOrService {
                 .advise("ares service list shows all services, and ares queue --me --all your jobs")),
                 job => job.map(Self::Job),
             },
-            (Ok(service), Ok(job)) if yields_to_job(client, &service).await? => {
+            (Ok(service), Ok(job)) if yields_to_job(client, name, &service.user, stale).await? => {
                 job.resolve_alias(client).await.map(Self::Job)
             }
             (service, _) => service.map(|_| self),
@@ -55,14 +55,14 @@ impl JobOrService {
     }
 }
 
-async fn yields_to_job(client: &Client, service: &v1::Service) -> Result<bool, Failure> {
+async fn yields_to_job(client: &Client, name: &ServiceName, owner: &str, stale: bool) -> Result<bool, Failure> {
     let me = shown_user(client).await?;
-    if service.user == me {
+    if owner == me {
         return Ok(false);
     }
-    let filter =
-        v1::JobFilter { users: vec![me], names: vec![service.name.clone()], whole: true, ..Default::default() };
-    let request = v1::ListJobsRequest { brief: true, filter: Some(filter.clone()), ..Default::default() };
+    let filter = v1::JobFilter { users: vec![me], names: vec![name.0.clone()], whole: true, ..Default::default() };
+    let request =
+        v1::ListJobsRequest { read: read_mode(stale), brief: true, filter: Some(filter.clone()), ..Default::default() };
     let mut has_job = false;
     each_page(client, request, |page| {
         has_job = page.iter().any(|job| job.service.is_empty() && super::filter::has(&filter, job));
