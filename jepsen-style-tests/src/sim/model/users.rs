@@ -217,8 +217,14 @@ impl World {
         for (at_ms, priority) in [(350, PREEMPTIBLE), (400, URGENT)] {
             self.at_ms(at_ms, UserAction::Operate(Box::new(Command::SetPriority(priority_of(priority)))));
         }
+        let mut deletions = Rng::new(self.setup.seed, 97);
+        let deletes_early = deletions.chance(100);
         for nth in 0..WINDOWS {
             let at_ms = rng.range(300, until);
+            if deletes_early {
+                let delete = Command::EndReservation { name: window_name(nth) };
+                self.at_ms(at_ms + deletions.range(500, 5_000), UserAction::Operate(Box::new(delete)));
+            }
             let create = self.draw_window(&mut rng, nth, at_ms);
             self.at_ms(at_ms, UserAction::Operate(Box::new(Command::CreateReservation(Box::new(create)))));
         }
