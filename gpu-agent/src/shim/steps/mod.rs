@@ -5,7 +5,7 @@
 //! - from the agent, for `ares exec` and for the tasks of an srun on another node ([`supervisor`]);
 //! - from the job's user, for the tasks of an srun on this node ([`local_task`]).
 //!
-//! Both kinds of supervisor stop and reap their processes through [`running`].
+//! Both kinds of supervisor stop and reap their processes through `running`.
 
 pub mod local_task;
 pub mod process_name;

@@ -25,7 +25,7 @@ use crate::worker::{Channel, Class, Operation};
 /// Returns the size of the copy, or fails with `EFBIG` above `max_bytes`.
 #[derive(Serialize, Deserialize)]
 pub struct SaveVersion {
-    /// These two are as in [`Scope`].
+    /// These two are as in `Scope`.
     pub source: Source,
     pub alias: Option<PathBuf>,
     /// An empty directory.

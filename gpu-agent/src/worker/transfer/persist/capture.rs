@@ -51,10 +51,10 @@ pub enum Moment {
 /// Returns the size of the tree, or `None` if there is nothing to keep. Fails with `EFBIG` above `max_bytes`.
 #[derive(Serialize, Deserialize)]
 pub struct Capture {
-    /// These two name the job's recorded checkpoint, as in [`Scope`].
+    /// These two name the job's recorded checkpoint, as in `Scope`.
     pub source: Source,
     pub alias: Option<PathBuf>,
-    /// A file that remembers the state of that checkpoint; see [`Recorded`]. `None` = any state will do.
+    /// A file that remembers the state of that checkpoint; see `Recorded`. `None` = any state will do.
     pub baseline: Option<PathBuf>,
     pub directory: PathBuf,
     pub moment: Moment,
