@@ -25,6 +25,7 @@ impl_eq_and_hash! {
     Holder: job_id, node;
     ListJobsRequest: ended, limit, page;
     ListUnheardReply: node_ids;
+    LocateInputReply: shards;
     LogChunk: offset, data;
     MachineGlance: id;
     PlacedPart: node_id, first_rank, gpu_uuids;
