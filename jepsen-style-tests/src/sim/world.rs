@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use scheduling::plan::Cache;
 use scheduling::topology::bandwidth::BandwidthCache;
 use statemachine::settings::{Planning, Settings};
-use statemachine::{NodeId, State};
+use statemachine::{JobId, NodeId, State};
 
 use super::audit::Audit;
 use super::coverage::Coverage;
@@ -269,7 +269,9 @@ impl World {
             self.has_contest = state.is_some_and(|state| self.begin_contest(&state));
             self.audit.over = !self.has_contest;
         } else if self.now > healed.max(self.audit.progress_us) + LIVENESS_US + self.claim_us() {
-            let jobs = self.leader_state().map(|state| describe_live_jobs(&state)).unwrap_or_default();
+            let unfinished: Vec<_> =
+                self.audit.log.jobs.iter().filter(|(_, ended)| !**ended).map(|(id, _)| *id).collect();
+            let jobs = self.leader_state().map(|state| describe_live_jobs(&state, &unfinished)).unwrap_or_default();
             self.violate("liveness", format!("{running} jobs have not ended; unanswered submissions: {wanted}{jobs}"));
         }
     }
@@ -315,10 +317,14 @@ impl World {
     }
 }
 
-fn describe_live_jobs(state: &State) -> String {
+fn describe_live_jobs(state: &State, unfinished: &[JobId]) -> String {
     let leases = state.leases.iter().take(2).map(|(token, lease)| format!("\n  token {token}: {:?}", lease.value));
-    let pending = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).filter_map(|(id, _)| {
-        Some(format!("\n  job {id}: {:?}", scheduling::reason_for(state, state.front_task(*id), &Default::default())?))
+    let pending = unfinished.iter().map(|id| {
+        let task = state.front_task(*id);
+        match scheduling::reason_for(state, task, &Default::default()) {
+            Some(reason) => format!("\n  job {id}: {reason:?}"),
+            None => format!("\n  job {id} does not wait: {:?}, {:?}", state.jobs.get(id), state.tasks.get(&task)),
+        }
     });
     leases.chain(pending.take(4)).collect()
 }
