@@ -109,6 +109,8 @@ async fn fetch_reads_with_the_job_users_permissions() {
     leader.grant("gpu1", lease(703), &["sh", "-c", "umask 077; printf model > own"]);
     leader.exits(703).await;
     let attempt = site.dir.path().join("attempts/703");
+    // The sync follows the exit report. Before it, the empty record below would mean a power cut.
+    until("its results are synced", || attempt.join("synced").exists()).await;
     let foreign = attempt.join("work/foreign");
     fs::write(&foreign, "private").unwrap();
     chown(&foreign, Some(0), Some(0)).unwrap();
