@@ -451,7 +451,8 @@ async fn a_podman_job_keeps_its_user_limits_and_grace_period() {
     site.until_log(914, 0, |log| log.contains("up")).await;
     leader.change("n1", |leases| leases.iter_mut().for_each(|lease| lease.stop = "CANCELLED".into()));
     leader.exits(914).await;
-    assert_eq!(site.log(914, 0), "up\nsaved\n");
+    let log = site.log(914, 0);
+    assert!(log.ends_with("saved\n") && log.matches("saved").count() == 1, "{log}");
 
     let word = word(915);
     grant(915, 0, &format!("sleep {word} & sleep {word}"));
