@@ -45,13 +45,17 @@ pub fn marked(job: &v1::Job, silent: &SilentNodes) -> String {
 
 /// Warnings about the job's silent nodes, a line each.
 fn silence_warnings(job: &v1::Job, silent: &SilentNodes) -> Vec<String> {
+    let effect = match job.spec.as_ref().is_some_and(|spec| spec.no_requeue) {
+        true => "end the job now; with --no-requeue, it does not restart",
+        false => "let the job start elsewhere now",
+    };
     let line = |part: &v1::PlacedPart| {
         // A leader knows nothing of the time before its term.
         let since =
             silent.get(&part.node)?.map(|ms| format!(" for at least {}", span(i64::try_from(ms).unwrap_or(i64::MAX))));
         Some(format!(
             "{} has not responded{}: the job may or may not still be running there. If that node is dead, run ares \
-             node confirm-dead {} to let the job start elsewhere now.",
+             node confirm-dead {} to {effect}.",
             part.node,
             since.unwrap_or_default(),
             part.node
@@ -63,6 +67,19 @@ fn silence_warnings(job: &v1::Job, silent: &SilentNodes) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn confirm_dead_promises_no_restart_to_a_job_that_is_never_requeued() {
+        let promises_restart = |no_requeue| {
+            let job = v1::Job {
+                spec: Some(v1::JobSpec { no_requeue, ..Default::default() }),
+                parts: vec![v1::PlacedPart { node: "n1".to_owned(), ..Default::default() }],
+                ..Default::default()
+            };
+            silence_warnings(&job, &[("n1".to_owned(), None)].into())[0].contains("start elsewhere")
+        };
+        assert_eq!([false, true].map(promises_restart), [true, false]);
+    }
 
     #[test]
     fn only_nodes_of_an_unresponsive_partner_are_marked_silent() {
