@@ -121,10 +121,10 @@ def rollout(lab: Lab) -> None:
     service.deploy(3, "--wait --instances 2")
     service.await_instances(1, 1)
     with service.traffic() as weights:
-        service.deploy(5, "--instances 2")
+        service.deploy(5, "--wait --instances 2")
+        equal([service.weight() for _ in lab.replicas], [5] * len(lab.replicas), "the responses after --wait")
         service.await_instances(2, 2)
     equal(weights, {3, 5}, "the weights that responded")
-    equal([service.weight() for _ in lab.replicas], [5] * len(lab.replicas), "the responses afterwards")
 
 
 @JOURNEY.step

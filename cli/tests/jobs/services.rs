@@ -137,6 +137,33 @@ fn the_previous_deployment_serves_cold_requests_if_the_new_one_is_broken() {
 }
 
 #[test]
+fn deploy_wait_succeeds_only_once_no_earlier_instance_takes_requests() {
+    let cluster = Cluster::with_gpu_node();
+    // The first instance to create the directory `marker` loads at once. The others run `delay` first.
+    let deploy_and_wait = |marker: &str, delay: &str| {
+        let marker = cluster.path(marker);
+        let program = format!("import os, time\ntry: os.mkdir({marker:?})\nexcept FileExistsError: {delay}\n{BACKEND}");
+        let command = ["service", "deploy", "chat", "--wait", "--instances=2", "--gpus=1", "--ready=/health"];
+        cluster.ares(&[&command[..], &["--", "python3", "-c", &program]].concat())
+    };
+    let ready_generations = || {
+        let instances = show(&cluster, "chat")["instances"].as_array().expect("a list").clone();
+        let ready = instances.iter().filter(|instance| instance["state"] == "READY");
+        ready.map(|instance| instance["generation"].as_u64().expect("a number")).collect::<Vec<_>>()
+    };
+    deploy_and_wait("first", "pass").ok();
+    cluster.until("both instances are ready", |_| ready_generations() == [1, 1]);
+
+    deploy_and_wait("second", "time.sleep(4)").ok();
+    assert_eq!(ready_generations(), [2, 2]);
+
+    let failed = deploy_and_wait("third", "raise SystemExit('out of memory')").code(1);
+    failed.says(&["out of memory", "ares service rollback chat"]);
+    assert!(ready_generations().contains(&2));
+    cluster.ares(&["service", "rollback", "chat"]).ok();
+}
+
+#[test]
 fn an_unfinished_job_keeps_its_name_beside_another_users_service() {
     let cluster = Cluster::start();
     let job = cluster.submit(&["--hold", "--name", "llm"], "true");

@@ -119,7 +119,7 @@ EXAMPLES:
 pub struct DeployArgs {
     /// Service name, which is part of its URL
     pub service: ServiceName,
-    /// Start an instance and show its output. Exit with 0 once it is ready, or else with its error
+    /// Start an instance and show its output. Exit with 0 once only this deployment serves, or else with its error
     #[arg(long)]
     pub wait: bool,
     #[command(flatten)]

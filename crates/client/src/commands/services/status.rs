@@ -23,9 +23,10 @@ pub(super) fn failed_instance(service: &view::Service) -> Option<u64> {
     failed.filter(|_| !has_recovered)
 }
 
-/// The hint for a deployment that has not started, and had a predecessor.
+/// The hint for a deployment that has failed before it replaced its predecessor.
 pub(crate) fn way_back(service: &view::Service) -> Option<String> {
-    if let Some(earlier) = service.previous_generation.filter(|_| service.deployment_failed) {
+    let has_failed = service.deployment_failed || service.state == "UPDATING" && failed_instance(service).is_some();
+    if let Some(earlier) = service.previous_generation.filter(|_| has_failed) {
         return Some(format!("run ares service rollback {} to return to generation {earlier}", service.name));
     }
     failed_instance(service).filter(|_| service.generation > 1 && ["FAILED", "UPDATING"].contains(&&*service.state))?;

@@ -1,4 +1,4 @@
-//! `ares service deploy --wait`: shows the output of a new generation's first instance until one is ready or has failed.
+//! `ares service deploy --wait`: shows the output of a new generation's first instance until the rollout ends or fails.
 
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
@@ -40,6 +40,7 @@ pub(super) async fn until_ready(
         }
     };
     let (mut shown, mut output) = (None, pin!(Fuse::terminated()));
+    let mut has_reported_rollout = false;
     loop {
         let polled = tokio::select! {
             polled = name.poll(&follower.client) => polled?,
@@ -51,14 +52,16 @@ pub(super) async fn until_ready(
             let message = format!("generation {} of {name} has replaced this deployment", service.generation);
             return Err(Failure::new(CONFLICT, message));
         }
-        let failure = service.failure.as_ref().filter(|_| !service.has_worked);
+        // While the service is UPDATING, the caller's next request could still reach an earlier generation.
+        let is_rolled_out = service.has_worked && service.state != "UPDATING";
+        let failure = service.failure.as_ref().filter(|_| !is_rolled_out);
         let live = service.instances.iter().find(|instance| instance.generation == generation);
         // An instance can end, or be replaced, between two polls.
         let job = failure.and_then(|failure| failure.job).or(live.map(|instance| instance.job));
         if let Some(job) = job.filter(|job| shown.replace(*job) != Some(*job)) {
             output.set(show(job).fuse());
         }
-        if service.has_worked {
+        if is_rolled_out {
             let _ = timeout(READY_OUTPUT_TIMEOUT, &mut output).await;
             eprintln!("Generation {generation} is ready.");
             return Ok(service);
@@ -67,10 +70,15 @@ pub(super) async fn until_ready(
             if !output.is_terminated() {
                 let _ = timeout(OUTPUT_TIMEOUT, &mut output).await;
             }
-            let message = format!("generation {generation} did not start: {}", visible(&failure.message));
+            let what = if service.has_worked { "has not replaced all earlier instances" } else { "did not start" };
+            let message = format!("generation {generation} {what}: {}", visible(&failure.message));
             return Err(
                 Failure::new(FAILURE, message).advise(way_back(&service).unwrap_or(format!("see ares why {name}")))
             );
+        }
+        if service.has_worked && !has_reported_rollout {
+            has_reported_rollout = true;
+            eprintln!("An instance is ready. Waiting until no earlier one takes requests; see ares why {name}.");
         }
     }
 }
