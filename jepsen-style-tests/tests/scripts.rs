@@ -191,5 +191,7 @@ fn a_rolling_upgrade_restarts_agents_last_and_keeps_jobs_running() {
     assert_eq!(order.len(), 4, "{printed}");
     assert_eq!(order[3], "Agent m1", "agents come last: {printed}");
     assert!(scripts.ares(&format!("wait {}", job.trim())).0, "it succeeds");
-    assert!(scripts.ares(&format!("show {}", job.trim())).1.contains("by attempt 1 "), "in its first attempt");
+    let (_, shown) = scripts.ares(&format!("show {} -o json", job.trim()));
+    let shown: serde_json::Value = serde_json::from_str(&shown).expect("JSON");
+    assert_eq!(shown["result"]["attempt"], 1, "{shown}");
 }
