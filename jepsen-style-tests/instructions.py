@@ -29,7 +29,9 @@ Environment = dict[str, str]
 
 
 def under_callgrind(profile: Path, *command: str | Path) -> list[str | Path]:
-    return ["valgrind", "--tool=callgrind", "--quiet", f"--callgrind-out-file={profile}.%p", *command]
+    # Valgrind runs one thread at a time. By default, a thread that spins in sled can starve the one that it waits for.
+    options = ["--tool=callgrind", "--fair-sched=yes", "--quiet", f"--callgrind-out-file={profile}.%p"]
+    return ["valgrind", *options, *command]
 
 
 def read_count(profile: Path) -> int:
