@@ -14,7 +14,7 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::{ioctl_fionread, retry_on_intr};
 
 use crate::line_buffer::{MAX_LINE_BYTES, complete_lines};
-use crate::task_log::Recorder;
+use crate::steps::task_log::Recorder;
 
 const CHUNK_BYTES: usize = 64 << 10;
 /// How soon the exit of a task is noticed if its background processes keep the pipe open.
@@ -208,7 +208,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::task_log::{Event, SOCKET, Task, decode};
+    use crate::steps::task_log::{Event, SOCKET, Task, decode};
 
     #[test]
     fn a_carriage_return_ends_a_labelled_line() {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use job_runtime::atomic_file::{self, Durability};
-use job_runtime::task_log::TaskExit;
+use job_runtime::steps::task_log::TaskExit;
 use serde::{Deserialize, Serialize};
 
 pub const STEPS: &str = "srun-steps";

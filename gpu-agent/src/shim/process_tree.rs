@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use job_runtime::own_binary::SELF_EXE;
-use job_runtime::shim_socket::SRUN_PROCESS_NAME;
+use job_runtime::steps::shim_socket::SRUN_PROCESS_NAME;
 use nix::sys::prctl::get_child_subreaper;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

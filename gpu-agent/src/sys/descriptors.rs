@@ -15,7 +15,7 @@ static INHERITED: OnceLock<Vec<RawFd>> = OnceLock::new();
 
 /// Marks all inherited descriptors except the standard streams close-on-exec.
 pub fn set_cloexec_on_inherited() {
-    set_flags(INHERITED.get_or_init(job_runtime::inherited::descriptors), FD_CLOEXEC);
+    set_flags(INHERITED.get_or_init(job_runtime::steps::inherited::descriptors), FD_CLOEXEC);
 }
 
 /// Undoes [`set_cloexec_on_inherited`] and [`raise`] before the daemon re-executes itself.

@@ -1,7 +1,7 @@
 //! Finds a job's variables in the plain words of its command. No shell expands them there, so each task of an array
 //! would get the same words.
 
-use job_runtime::task_setup::OVERRIDE_PREFIX;
+use job_runtime::steps::task_setup::OVERRIDE_PREFIX;
 use job_runtime::variables::{PORT, RANK_VARIABLES, RESERVED_VARIABLES};
 
 use super::slurm_usage::ares_variable;

@@ -1,7 +1,7 @@
 //! Option values that jobs and steps share.
 
 use client::submit::slurm_options::gpus;
-use job_runtime::task_setup::RESOURCES;
+use job_runtime::steps::task_setup::RESOURCES;
 use rustix::process::getrlimit;
 
 use super::getopt::Line;
@@ -56,7 +56,7 @@ impl<'a> GpuOptions<'a> {
     }
 }
 
-/// This process's soft limits that `--propagate` names, in the format of [`job_runtime::task_setup::LIMITS`].
+/// This process's soft limits that `--propagate` names, in the format of [`job_runtime::steps::task_setup::LIMITS`].
 pub fn propagated_limits(names: &str) -> Result<String, SlurmError> {
     let mut limits = Vec::new();
     // Linux does not enforce RSS.

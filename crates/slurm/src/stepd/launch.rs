@@ -10,9 +10,9 @@ use std::thread;
 
 use client::agents::steps::exec_command;
 use job_runtime::own_binary;
-use job_runtime::shim_socket::ShimSocket;
 use job_runtime::slurm_env::hostlist;
 use job_runtime::steps::STANDS_IN;
+use job_runtime::steps::shim_socket::ShimSocket;
 
 use super::daemon::Setup;
 use super::router::Router;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 
 use client::submit::slurm_site::SiteSettings;
 use job_runtime::node_defaults::NodeDefaults;
-use job_runtime::task_setup::{LIMITS, OVERRIDE_PREFIX, TMPDIR, UNSET};
+use job_runtime::steps::task_setup::{LIMITS, OVERRIDE_PREFIX, TMPDIR, UNSET};
 use proto::v1;
 
 use super::tasks::{Step, travels};

@@ -1,7 +1,7 @@
 //! How srun spreads the tasks of a step over the nodes of its job.
 
-use job_runtime::gpu_locks::ResourceLock;
 use job_runtime::slurm_env::spread;
+use job_runtime::steps::gpu_locks::ResourceLock;
 
 use super::locks::LockDir;
 use crate::error::SlurmError;

@@ -5,9 +5,9 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use job_runtime::gpu_locks::{ResourceLock, try_lock};
-use job_runtime::step_counter::{self, StepCounter};
+use job_runtime::steps::gpu_locks::{ResourceLock, try_lock};
 use job_runtime::steps::retry_on_disk_fault;
+use job_runtime::steps::step_counter::{self, StepCounter};
 use job_runtime::variables::ATTEMPT_DIR;
 use tempfile::TempDir;
 

@@ -11,8 +11,8 @@ use client::exit::{Failure, TERMINATED};
 use client::global::Global;
 use client::output::humanize::signal_number;
 use futures::future::join_all;
-use job_runtime::inherited::is_ignored;
-use job_runtime::shim_socket::name_process_srun;
+use job_runtime::steps::inherited::is_ignored;
+use job_runtime::steps::shim_socket::name_process_srun;
 use nix::libc::c_int;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, raise, sigaction};
 

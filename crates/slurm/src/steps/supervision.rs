@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use client::array::{all_indexes, join};
 use client::exit::TERMINATED;
-use job_runtime::shim_socket::SignalSender;
-use job_runtime::task_log::TaskExit;
+use job_runtime::steps::shim_socket::SignalSender;
+use job_runtime::steps::task_log::TaskExit;
 use nix::sys::signal::{Signal, kill, raise};
 use nix::unistd::Pid;
 use proto::v1::IndexRange;

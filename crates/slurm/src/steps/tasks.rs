@@ -14,17 +14,17 @@ use std::time::Duration;
 
 use client::agents::steps::exec_command;
 use client::process::terminal::is_in_front;
-use job_runtime::gpu_locks::ResourceLock;
-use job_runtime::inherited::{self, ProcessState};
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::output_pattern::expand_pattern;
 use job_runtime::relay::Relay;
 use job_runtime::rocm::VISIBLE_DEVICES;
-use job_runtime::shim_socket::{Connection, MAX_DESCRIPTORS, Reply, ShimSocket, TaskRequest};
 use job_runtime::slurm_env::{FIRST_NODE_ADDRESS, compress_counts, hostlist};
+use job_runtime::steps::gpu_locks::ResourceLock;
+use job_runtime::steps::inherited::{self, ProcessState};
+use job_runtime::steps::shim_socket::{Connection, MAX_DESCRIPTORS, Reply, ShimSocket, TaskRequest};
+use job_runtime::steps::task_log::{self, TaskExit};
+use job_runtime::steps::task_setup::SHARED_GPUS;
 use job_runtime::steps::{LINE_BUFFERED, PREFERRED, STANDS_IN, gpu_variables};
-use job_runtime::task_log::{self, TaskExit};
-use job_runtime::task_setup::SHARED_GPUS;
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{Pid, User, getuid};
 
@@ -108,7 +108,7 @@ pub struct Step {
     pub is_shell: bool,
     /// It shares its GPUs with other steps.
     pub overlaps: bool,
-    /// Variables of [`job_runtime::task_setup`] for tasks on other nodes.
+    /// Variables of [`job_runtime::steps::task_setup`] for tasks on other nodes.
     pub remote_setup: Vec<(&'static str, String)>,
     /// The user has set NODE_RANK.
     pub keeps_node_rank: bool,

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use client::submit::slurm_options::export_items;
 use client::submit::slurm_site::{INHERITED, SiteSettings};
-use job_runtime::task_setup::{OVERRIDE_PREFIX, is_template};
+use job_runtime::steps::task_setup::{OVERRIDE_PREFIX, is_template};
 use job_runtime::variables::RANK_VARIABLES;
 
 use super::command_path::links_dir;

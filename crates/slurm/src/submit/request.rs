@@ -18,7 +18,7 @@ use client::submit::slurm_options::{self, SlurmOption, Translation, in_their_wor
 use client::submit::slurm_site::SiteSettings;
 use client::values::{optional_ms, size_mib};
 use job_runtime::slurm_env::TASK_SLOTS;
-use job_runtime::task_setup::LIMITS;
+use job_runtime::steps::task_setup::LIMITS;
 use proto::error::DetailedError;
 use proto::{Client, v1};
 

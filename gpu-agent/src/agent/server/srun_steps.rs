@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::process::Stdio;
 use std::time::Duration;
 
-use job_runtime::shim_socket::ShimSocket;
+use job_runtime::steps::shim_socket::ShimSocket;
 use nix::sys::signal::Signal;
 use proto::v1::signal_request::Target;
 use proto::v1::{self, SignalRequest};

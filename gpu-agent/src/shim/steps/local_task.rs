@@ -1,4 +1,4 @@
-//! Serves one connection to the [socket for srun](job_runtime::shim_socket), usually by supervising a task.
+//! Serves one connection to the [socket for srun](job_runtime::steps::shim_socket), usually by supervising a task.
 //!
 //! The request comes from the job's user. So this process first joins the rank's cgroups and container and becomes that
 //! user for good, and only then reads it. It is a child of the shim, not of srun: if srun is killed, it stops the task
@@ -16,10 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use job_runtime::relay::{Relay, RunningRelay};
-use job_runtime::shim_socket::{MAX_DESCRIPTORS, MAX_REQUEST_BYTES, Reply, Request, StopStatus, TaskRequest, reply};
-use job_runtime::step_counter::{self, StepCounter};
 use job_runtime::steps::retry_on_disk_fault;
-use job_runtime::task_log::{Recorder, TaskExit};
+use job_runtime::steps::shim_socket::{
+    MAX_DESCRIPTORS, MAX_REQUEST_BYTES, Reply, Request, StopStatus, TaskRequest, reply,
+};
+use job_runtime::steps::step_counter::{self, StepCounter};
+use job_runtime::steps::task_log::{Recorder, TaskExit};
 use nix::libc;
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};

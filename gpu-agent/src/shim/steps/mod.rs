@@ -29,8 +29,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use job_runtime::own_binary;
-use job_runtime::shim_socket::{self, Reply, StopStatus};
-use job_runtime::task_log;
+use job_runtime::steps::shim_socket::{self, Reply, StopStatus};
+use job_runtime::steps::task_log;
 use job_runtime::variables::ATTEMPT_DIR;
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use job_runtime::steps::RECONNECT_TIMEOUT;
-use job_runtime::task_log::{Recorder, TaskExit};
+use job_runtime::steps::task_log::{Recorder, TaskExit};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use proto::v1::{Exit, FromStep, StepEnd, ToStep};

@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
-use job_runtime::task_log::{SenderId, Task, TaskExit, is_same_process};
+use job_runtime::steps::task_log::{SenderId, Task, TaskExit, is_same_process};
 
 use super::MAX_STEPS;
 use crate::clock::wall_ms;

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::time::Instant;
 use std::{fs, io};
 
-use job_runtime::gpu_locks::{ResourceLock, try_lock};
 use job_runtime::rocm;
+use job_runtime::steps::gpu_locks::{ResourceLock, try_lock};
+use job_runtime::steps::task_log::{self, Recorder};
 use job_runtime::steps::{DEVICES, DURABLE_ID, KEEP_BACKGROUND, PREFERRED, gpu_variables, retry_on_disk_fault};
-use job_runtime::task_log::{self, Recorder};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use proto::v1::{self, FromStep, StepEnd, StepStart, ToStep, step_call};

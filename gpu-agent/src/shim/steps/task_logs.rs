@@ -1,4 +1,4 @@
-//! Stores what [`job_runtime::task_log`] sends. The job controls the datagrams, so all that they cause is bounded.
+//! Stores what [`job_runtime::steps::task_log`] sends. The job controls the datagrams, so all that they cause is bounded.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use job_runtime::task_log::{self, Event, MAX_DATAGRAM_BYTES, SOCKET, SenderId, Task, TaskExit};
+use job_runtime::steps::task_log::{self, Event, MAX_DATAGRAM_BYTES, SOCKET, SenderId, Task, TaskExit};
 use nix::sys::signal::Signal;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
@@ -168,7 +168,7 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use job_runtime::task_log::Recorder;
+    use job_runtime::steps::task_log::Recorder;
 
     use super::*;
     use crate::ipc::task_record::task_dir;

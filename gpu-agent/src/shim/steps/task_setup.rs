@@ -1,11 +1,11 @@
-//! Applies the variables of [`job_runtime::task_setup`].
+//! Applies the variables of [`job_runtime::steps::task_setup`].
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use job_runtime::rocm;
+use job_runtime::steps::task_setup::{LIMITS, OVERRIDE_PREFIX, RESOURCES, SHARED_GPUS, TMPDIR, UNSET, is_template};
 use job_runtime::steps::{DEVICES, gpu_variables};
-use job_runtime::task_setup::{LIMITS, OVERRIDE_PREFIX, RESOURCES, SHARED_GPUS, TMPDIR, UNSET, is_template};
 use proto::v1::StepStart;
 use rustix::fs::{Access, Mode, access, mkdir};
 use rustix::process::{Rlimit, getrlimit, setrlimit};

@@ -93,7 +93,7 @@ pub(super) fn is_disposable(dir: &OwnedFd, path: &Path, persistent: Option<&Path
 
 /// Whether this is one of Ares's own entries.
 pub(in crate::worker) fn is_reserved(path: &Path) -> bool {
-    [SCRATCH_DIR, index::FILE, job_runtime::step_counter::DIR].iter().any(|name| path.as_os_str() == *name)
+    [SCRATCH_DIR, index::FILE, job_runtime::steps::step_counter::DIR].iter().any(|name| path.as_os_str() == *name)
 }
 
 #[derive(Clone, PartialEq, Eq)]

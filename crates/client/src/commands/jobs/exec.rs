@@ -100,7 +100,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         let mut console = Console::new(pty, Some(Signals::unless_nohup()?));
         console.stands_in = stands_in;
         if console.stands_in {
-            job_runtime::shim_socket::name_process_srun();
+            job_runtime::steps::shim_socket::name_process_srun();
             // The task gets a checkpoint signal on its own node. With these handlers, which stay installed, this node waits
             // until the task has saved its work.
             for kind in [SignalKind::user_defined1(), SignalKind::user_defined2()] {

@@ -1,5 +1,12 @@
 //! What the agent and its clients agree on about steps: commands that run inside a running job.
 
+pub mod gpu_locks;
+pub mod inherited;
+pub mod shim_socket;
+pub mod step_counter;
+pub mod task_log;
+pub mod task_setup;
+
 use std::io;
 use std::time::Duration;
 

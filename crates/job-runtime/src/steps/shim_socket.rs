@@ -19,8 +19,8 @@ use nix::sys::signal::Signal;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use serde::{Deserialize, Serialize};
 
-use crate::inherited::ProcessState;
-use crate::task_log::{self, TaskExit, with_address};
+use crate::steps::inherited::ProcessState;
+use crate::steps::task_log::{self, TaskExit, with_address};
 
 /// In the rank's directory.
 pub const SOCKET: &str = "srun";
