@@ -232,6 +232,8 @@ pub const FIELDS: &[Field] = &[
     Field { number: 203, of: "SetTenant", name: "limit_jobs_per_user", level: 5 },
     Field { number: 204, of: "Partition", name: "tenants", level: 5 },
     Field { number: 205, of: "Selector", name: "partitions", level: 5 },
+    Field { number: 206, of: "Outage", name: "last_sign", level: 6 },
+    Field { number: 207, of: "CheckpointSet", name: "uncopied", level: 6 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

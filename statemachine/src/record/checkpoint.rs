@@ -37,6 +37,10 @@ pub struct CheckpointSet {
     /// The job's persistent directory, relative to its work directory; empty = it has none.
     #[serde(with = "Extension::<188>")]
     pub persist: String,
+    /// The nodes of the last attempt that ended, while no synced version has the persistent directory as that attempt
+    /// left it. Only their work directories have those files.
+    #[serde(with = "Extension::<207>")]
+    pub uncopied: BTreeSet<NodeId>,
 }
 
 /// A job's `--constraint`, `--nodelist` and `--exclude`, and the partitions that its tenant may use.
@@ -203,10 +207,17 @@ impl CheckpointSet {
         self.reports.get(&node).is_some_and(|newest| *newest >= sequence)
     }
 
-    /// Holders and targets, with repetitions.
+    /// Whether this version has the persistent directory as the last attempt that ran left it. The watermark records
+    /// that attempt's exit even if its version was given up.
+    pub fn is_final(&self, version: &CheckpointVersion) -> bool {
+        version.persist == Some(PersistTrigger::Exit) && version.id >= self.watermark
+    }
+
+    /// Holders, targets and the nodes with uncopied files, with repetitions.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
         let shards = self.versions.iter().flat_map(|version| &version.shards);
-        shards.flat_map(|shard| shard.holders.iter().copied().chain(shard.target))
+        let of_shards = shards.flat_map(|shard| shard.holders.iter().copied().chain(shard.target));
+        of_shards.chain(self.uncopied.iter().copied())
     }
 }
 

@@ -204,8 +204,14 @@ fn record_encodings_match_the_golden_file() {
     let lacks = ["ann".into(), "bob".into()].into();
     golden.record("node.lacks", &versioned(Node { lacks, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
     let probation = Probation { until_ms: 70_000, awaits_return: true };
-    let last_outage = Some(Outage { from_ms: 300, until_ms: Some(70_000), epoch: 2 });
-    golden.record("node.outage", &versioned(Node { last_outage, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
+    for (name, last_sign) in [
+        ("node.outage", LastSign::None),
+        ("node.outage.heard", LastSign::Heard { at_ms: 400 }),
+        ("node.outage.confirmed_dead", LastSign::ConfirmedDead),
+    ] {
+        let last_outage = Some(Outage { from_ms: 300, until_ms: Some(70_000), epoch: 2, last_sign });
+        golden.record(name, &versioned(Node { last_outage, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
+    }
     golden.record("node.probation", &versioned(Node { probation, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
     let key = MachineKey([7; 32]);
     golden.record("node.key", &versioned(Node { key, ..node(NodeAdmin::Ready, KillStrength::Weak) }));

@@ -70,6 +70,20 @@ pub struct Outage {
     pub until_ms: Option<u64>,
     /// The node's epoch when it began.
     pub epoch: u64,
+    #[serde(with = "Extension::<206>")]
+    pub last_sign: LastSign,
+}
+
+/// The latest that the cluster has learnt of a node during its outage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LastSign {
+    #[default]
+    None,
+    /// Its agent reported or registered at this cluster time. A node that returns does so before the leader records
+    /// the end of the outage.
+    Heard { at_ms: u64 },
+    /// An operator or the fence program has said that it is off.
+    ConfirmedDead,
 }
 
 /// What the fence program has claimed about a node.

@@ -92,7 +92,9 @@ pub(super) fn records(golden: &mut Golden) {
         reports: [(NodeId(1), 10)].into(),
         allowed_nodes: None,
         persist: String::new(),
+        uncopied: Default::default(),
     };
+    golden.record("checkpoint_set.uncopied", &CheckpointSet { uncopied: [NodeId(2)].into(), ..set.clone() });
     golden.record("checkpoint_set", &set);
     golden.record(
         "checkpoint.is_managed",
