@@ -5,6 +5,7 @@ use std::process::Command;
 
 use jepsen_style_tests::shrink;
 use jepsen_style_tests::sim;
+use jepsen_style_tests::sim::audit::versions::SHORT_OUTAGES;
 use jepsen_style_tests::sim::coverage::{
     BUSY_DRAIN, CLIENT_STARTED, COLD_START, DIRECTORY_RESTORED, GPU_SHARED, GRACE_CUT, KEY_REFUSED, NAME_FREED,
     NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED, VERSION_RESTORED,
@@ -79,6 +80,16 @@ fn planned_maintenance_loses_no_job_files() {
     for seed in 1..=2 {
         let setup = Setup::with_features(seed, Some(60), [Feature::Persist, Feature::Inputs].into());
         let report = sim::run(&setup, &sim::faults_of(&setup, &ORDERLY.map(str::to_owned)), false);
+        assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
+        assert!(report.sometimes.0.contains_key(DIRECTORY_RESTORED), "seed {seed}");
+    }
+}
+
+#[test]
+fn short_outages_of_agents_lose_no_save() {
+    for seed in 1..=3 {
+        let setup = Setup::with_features(seed, Some(60), [Feature::Persist, Feature::Snapshots].into());
+        let report = sim::run(&setup, &sim::faults_of(&setup, &SHORT_OUTAGES.map(str::to_owned)), false);
         assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
         assert!(report.sometimes.0.contains_key(DIRECTORY_RESTORED), "seed {seed}");
     }

@@ -17,6 +17,7 @@ pub(super) fn report(
     reports: &[JobReport],
 ) -> Result<Reply, Rejection> {
     state.nodes.get(&node).ok_or_else(|| unknown_node(node))?;
+    state.note_contact(node);
     for report in reports.iter().take(MAX_JOBS_PER_COMMAND) {
         let previous = state.checkpoints.get(&report.job).and_then(|set| set.saved().next()).map(|it| it.id);
         let set = state.checkpoints_after(node, report);

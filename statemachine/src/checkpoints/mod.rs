@@ -7,6 +7,7 @@ mod placement;
 mod reconcile;
 mod report;
 mod restore;
+mod silence;
 
 pub use placement::CopyPlacement;
 pub use report::{JobReport, ShardReport};
@@ -26,10 +27,6 @@ const MAX_VERSIONS: usize = 16;
 impl Node {
     fn stores_checkpoints(&self) -> bool {
         !self.has_agent_before_0_4() && !self.admin.is_revoked()
-    }
-
-    pub(crate) fn unreachable_since_ms(&self) -> Option<u64> {
-        self.last_outage.filter(|outage| outage.until_ms.is_none()).map(|outage| outage.from_ms)
     }
 }
 
@@ -52,7 +49,7 @@ impl State {
         nodes.take(COPIES).count().max(1)
     }
 
-    /// The jobs of whose checkpoints the node is a holder or a target.
+    /// The jobs of whose checkpoints the node is a holder or a target, or has uncopied files.
     pub fn checkpoints_on(&self, node: NodeId) -> impl Iterator<Item = (JobId, &CheckpointSet)> {
         let jobs = self.index.checkpoint_nodes.range((node, JobId(0))..=(node, JobId(u64::MAX)));
         jobs.filter_map(|(_, job)| Some((*job, self.checkpoints.get(job)?)))
@@ -129,6 +126,7 @@ impl CheckpointSet {
     fn clear(&mut self) {
         self.watermark = self.versions.drain(..).map(|version| version.id).fold(self.watermark, Ord::max);
         (self.discarded, self.restore) = (self.watermark, None);
+        self.uncopied.clear();
     }
 
     /// Drops the versions for which `error` returns a reason.

@@ -1,13 +1,14 @@
 //! The checkpoint version that follows each attempt of a job with `--persist`.
 //!
 //! It is entered when the lease closes, with a pending shard for each node. The job is then held, without GPUs, until
-//! the nodes have captured their shards. If one cannot, the checkpoint version is dropped, and the job resumes from an earlier one.
+//! the nodes have captured their shards. If one fails to, or is [lost](super::silence), the checkpoint version is
+//! dropped, and the job resumes from an earlier one.
 
 use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId, Token};
 use crate::record::VerdictKind::{LaunchJob, LaunchNode};
 use crate::record::{
-    CheckpointSet, CheckpointVersion, Lease, LeasePhase, PersistTrigger, Shard, ShardContent, VersionId,
+    CheckpointSet, CheckpointVersion, Lease, LeasePhase, Node, PersistTrigger, Shard, ShardContent, VersionId,
 };
 use crate::state::State;
 
@@ -43,6 +44,9 @@ impl State {
             return;
         }
         set.watermark = id;
+        if self.meta.level >= 6 {
+            set.uncopied = lease.parts.iter().map(|part| part.node).collect();
+        }
         set.versions.push(CheckpointVersion {
             id,
             attempt: lease.attempt,
@@ -66,12 +70,18 @@ impl State {
         Some(format!("{} is unreachable", self.node_name(lost)))
     }
 
-    /// An agent that reports an exit as it registers is back, although the end of its outage is recorded only later.
+    /// Whether the node can capture its shard, now or once it is back.
     fn can_capture(&self, id: NodeId) -> bool {
         let Some(node) = self.nodes.get(&id).map(|node| &node.value) else { return false };
-        let is_silent = node.last_outage.is_some_and(|outage| outage.until_ms.is_none() && outage.epoch == node.epoch);
-        node.stores_checkpoints() && !node.has_agent_before_0_5() && !is_silent
+        let has_files = if self.meta.level >= 6 { self.may_have_files(id) } else { has_files_at_level_5(node) };
+        has_files && !node.has_agent_before_0_5()
     }
+}
+
+/// The released rule, by which old log entries apply: any silence loses the files, until the agent registers again.
+fn has_files_at_level_5(node: &Node) -> bool {
+    let is_silent = node.last_outage.is_some_and(|outage| outage.until_ms.is_none() && outage.epoch == node.epoch);
+    node.stores_checkpoints() && !is_silent
 }
 
 /// Whether a rank may have started. A single node needs no barrier, and may end before its start is reported.

@@ -1,5 +1,6 @@
 //! Decides which checkpoint versions are kept. At level 4 it also chooses the nodes that copy their shards.
 
+use super::silence::SILENCE_TIMEOUT_MS;
 use super::{COPIES, MAX_JOBS_PER_COMMAND};
 use crate::command::Command;
 use crate::id::{JobId, NodeId};
@@ -9,8 +10,6 @@ use crate::state::State;
 
 /// How long the checkpoints of an unsuccessful job are kept for a resubmission.
 const KEEP_MS: u64 = 7 * 24 * 3_600_000;
-/// A durable version's copy on an unreachable node is replaced after this long, so that a reboot moves no data.
-const REPLACE_AFTER_MS: u64 = 300_000;
 /// Nodes that are compared for one copy.
 const MAX_CANDIDATES: usize = 128;
 
@@ -35,13 +34,17 @@ impl State {
                 set.persist = body.persistent_path();
             }
         }
+        if !set.uncopied.is_empty() {
+            let is_copied = set.saved().any(|version| set.is_final(version) && version.copies(|_| true) > 0);
+            set.uncopied.retain(|node| !is_copied && self.nodes.contains(node));
+        }
         if !self.may_still_run(job) {
             let ended_ms = *set.ended_ms.get_or_insert(self.meta.clock_ms);
             if self.has_outlived_job(job, &set, self.meta.clock_ms.saturating_sub(ended_ms)) {
                 set.clear();
             }
             // The watermark is needed while the job has a record.
-            if set.versions.is_empty() && !self.jobs.contains(&set.task.0) {
+            if set.versions.is_empty() && set.uncopied.is_empty() && !self.jobs.contains(&set.task.0) {
                 return None;
             }
         }
@@ -151,7 +154,7 @@ impl State {
 
     /// The holders whose copies need no replacement.
     pub fn counted_holders(&self, shard: &Shard, was_durable: bool) -> impl Iterator<Item = NodeId> {
-        let grace_ms = if was_durable { REPLACE_AFTER_MS } else { 0 };
+        let grace_ms = if was_durable { SILENCE_TIMEOUT_MS } else { 0 };
         let is_recent = move |since_ms: u64| self.meta.clock_ms < since_ms.saturating_add(grace_ms);
         shard.holders.iter().copied().filter(move |id| {
             let Some(node) = self.nodes.get(id) else { return false };

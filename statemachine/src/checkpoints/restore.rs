@@ -19,7 +19,10 @@ impl State {
     /// A holder may send heartbeats although other nodes cannot reach it. Skips no version that may have been durable.
     fn fallback<'a>(&self, job: JobId, set: &'a CheckpointSet) -> Option<&'a CheckpointVersion> {
         let attempts = self.tasks.get(&TaskKey::only(job))?.value.attempts.iter().rev();
-        let failures = attempts.take_while(|row| row.text.starts_with(RESTORE_FAILED)).count();
+        // An outage of a holder explains the failures before its end, and is no reason to skip the newest version.
+        let since_ms = if self.meta.level >= 6 { self.last_return_ms(set.saved().next()?) } else { 0 };
+        let failures =
+            attempts.take_while(|row| row.text.starts_with(RESTORE_FAILED) && row.granted_ms >= since_ms).count();
         let durable = set.saved().find(|version| version.was_durable || version.is_recovered)?;
         (failures >= MAX_FAILED_RESTORES && self.reachable_copies(durable) > 0).then_some(durable)
     }
@@ -35,7 +38,9 @@ impl State {
             set.saved().next().is_some()
                 && self.restore_candidate(set).is_none_or(|version| self.reachable_copies(version) == 0)
         };
-        self.may_still_run(job) && self.lease_of(job).is_none() && (set.pending_exit().is_some() || lacks_copy())
+        self.may_still_run(job)
+            && self.lease_of(job).is_none()
+            && (set.pending_exit().is_some() || self.awaited_version(set).is_some() || lacks_copy())
     }
 
     /// Derives the job's hold and its need for a new agent from its set. [`State::change_job`] calls it.
@@ -57,7 +62,8 @@ impl State {
     pub(crate) fn choose_restore(&mut self, job: JobId, token: Token, attempt: u32) {
         let Some(set) = self.checkpoints.get(&job) else { return };
         let restore = set.saved().next().map(|newest| {
-            let chosen = self.fallback(job, set).or_else(|| self.restore_candidate(set)).unwrap_or(newest);
+            let reachable = || self.fallback(job, set).or_else(|| self.restore_candidate(set));
+            let chosen = self.awaited_version(set).or_else(reachable).unwrap_or(newest);
             let notice = match chosen.id == newest.id {
                 true => String::new(),
                 false if chosen.persist.is_some() => format!(

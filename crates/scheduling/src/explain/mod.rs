@@ -251,6 +251,22 @@ fn elsewhere(job: &Job) -> Reason {
     Reason::Elsewhere { text: format!("waits for {which} to accept it{remark}") }
 }
 
+fn checkpoint_hold(state: &State, id: statemachine::JobId) -> Reason {
+    let names = |nodes: std::collections::BTreeSet<statemachine::NodeId>| {
+        statemachine::auth::rbac::abbreviate_names(nodes.into_iter().map(|node| state.node_name(node)))
+    };
+    if state.unavailable_checkpoint(id).is_some() {
+        let versions = state.checkpoints.get(&id).into_iter().flat_map(|set| &set.versions);
+        let holders = versions.flat_map(|version| &version.shards).flat_map(|shard| &shard.holders);
+        let absent = holders.copied().filter(|node| !state.serves_checkpoints(*node));
+        return Reason::CheckpointUnavailable { nodes: names(absent.collect()) };
+    }
+    match state.awaited_files(id) {
+        Some((nodes, ends_in_ms)) => Reason::CheckpointAwaited { nodes: names(nodes), ends_in_ms },
+        None => Reason::CheckpointSyncing,
+    }
+}
+
 /// The hold that applies first: a person's or a fault's, then other jobs, then the begin time.
 pub fn held(state: &State, id: statemachine::JobId, job: &Job) -> Reason {
     let mut holds = job.holds;
@@ -265,13 +281,7 @@ pub fn held(state: &State, id: statemachine::JobId, job: &Job) -> Reason {
         return Reason::Held { holds, ends_in_ms: state.restore_hold_ms(job).filter(|_| is_timed) };
     }
     if holds.checkpoint {
-        if state.unavailable_checkpoint(id).is_none() {
-            return Reason::CheckpointSyncing;
-        }
-        let holders = state.checkpoints.get(&id).into_iter().flat_map(|set| set.nodes());
-        let absent: std::collections::BTreeSet<_> = holders.filter(|node| !state.serves_checkpoints(*node)).collect();
-        let nodes = statemachine::auth::rbac::abbreviate_names(absent.into_iter().map(|node| state.node_name(node)));
-        return Reason::CheckpointUnavailable { nodes };
+        return checkpoint_hold(state, id);
     }
     let mut parents = job.waits_for();
     if let Some(first) = parents.next() {

@@ -8,7 +8,7 @@ mod blame;
 mod convergence;
 mod fairness;
 mod services;
-mod versions;
+pub mod versions;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

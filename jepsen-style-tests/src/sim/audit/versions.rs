@@ -1,6 +1,7 @@
 //! Once a job has heard that a checkpoint is durable, that one or a newer one survives the loss of any one node
 //! (`checkpoint_survives`), and the job resumes from it (`resumes_from_newest`). Drains, clean reboots and removals cost it
-//! no save at all (`orderly_keeps_newest`). Nodes keep nothing that a durable checkpoint has superseded (`disk_bounded`).
+//! no save at all (`orderly_keeps_newest`), and neither do short outages of agents (`outage_keeps_newest`). Nodes keep
+//! nothing that a durable checkpoint has superseded (`disk_bounded`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +14,9 @@ use crate::sim::coverage::{DIRECTORY_RESTORED, VERSION_RESTORED};
 use crate::sim::faults::maintenance::ORDERLY;
 use crate::sim::model::versions::SHARD_BYTES;
 use crate::sim::world::World;
+
+/// The kinds of fault that silence an agent for under a minute, and leave its disk as it is.
+pub const SHORT_OUTAGES: [&str; 4] = ["crash_agent", "pause_agent", "mute_agent", "deaf_agent"];
 
 /// A version's token and sequence number.
 type Id = (u64, u64);
@@ -124,11 +128,10 @@ impl World {
             self.sometimes.hit(DIRECTORY_RESTORED);
         }
         let saved = self.audit.versions.jobs.get(&job.0).and_then(|ledger| ledger.saved);
-        if chosen < saved && self.took.keys().all(|kind| ORDERLY.contains(kind)) {
-            self.violate(
-                "orderly_keeps_newest",
-                format!("token {token} of job {job} restores {chosen:?}, not {saved:?}"),
-            );
+        for (invariant, kinds) in [("orderly_keeps_newest", &ORDERLY[..]), ("outage_keeps_newest", &SHORT_OUTAGES)] {
+            if chosen < saved && self.took.keys().all(|kind| kinds.contains(kind)) {
+                self.violate(invariant, format!("token {token} of job {job} restores {chosen:?}, not {saved:?}"));
+            }
         }
         let Some(ledger) = self.audit.versions.promised(job.0) else { return };
         if chosen < ledger.durable && !(self.restores > 0 && self.has_lost_records()) {

@@ -68,6 +68,10 @@ impl World {
                 self.audit_unavailable(id);
                 Command::Release { job: id }
             }
+            Reason::CheckpointAwaited { .. } => {
+                let nodes = state.awaited_files(state.front_task(id).job).into_iter().flat_map(|(nodes, _)| nodes);
+                return nodes.flat_map(|node| self.confirm_if_off(state, node)).collect();
+            }
             Reason::Reconciling { .. } => {
                 return state.awaited_nodes().flat_map(|node| self.confirm_if_off(state, node)).collect();
             }

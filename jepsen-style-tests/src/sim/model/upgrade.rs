@@ -18,6 +18,7 @@ const RELEASED_BEHAVIOUR: &[(&str, u16, &str)] = &[
     ("accounts_exact", 4, "a job's history has no GPU time, and a gang pays for GPUs that it has released"),
     ("faults_are_free", 4, "a crash during a partition, GPU fault or storage outage uses a retry"),
     ("limits_hold", 4, "a long kill grace counts against no budget or maximum time limit"),
+    ("outage_keeps_newest", 6, "a job resumes from an older save as soon as the node with its newest is silent"),
 ];
 
 /// The level at which a cluster starts, and when an operator raises it to the newest.

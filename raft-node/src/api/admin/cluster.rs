@@ -242,6 +242,7 @@ impl v1::cluster_server::Cluster for Api {
         let id = requests::request_id(&request.request_id)?;
         let node = self.node_by_name(&request.node)?;
         let token = (request.token != 0).then_some(Token(request.token));
+        self.record_silence(node).await?;
         let ended = self.end_silent(node, token).await?;
         let done = self.commit(Some(id), author.actor(), Command::ConfirmDead { node, token }).await;
         let of = token.map_or_else(String::new, |token| format!(" of the attempt with token {token}"));
@@ -379,6 +380,16 @@ impl Api {
             "the agent of {name} sent a heartbeat {heard_s} s ago: if the node is off, try again in {left_s} s"
         );
         Some(crate::api::errors::with_cause(reason::NOT_STUCK, Cause::RecentHeartbeat { retry_in_s: left_s }, &what))
+    }
+
+    /// A confirmation of death is stored with the node's outage, which the timer may not have recorded yet.
+    async fn record_silence(&self, node: NodeId) -> Result<(), Status> {
+        let (context, state) = (self.context()?, self.replica.state());
+        if state.meta.level >= 6 && state.serves_checkpoints(node) && context.silent_nodes(&state).contains(&node) {
+            let silent = Command::RecordReachability { unreachable: vec![node], reachable: Vec::new() };
+            self.commit(None, crate::leader::timer::ACTOR.to_owned(), silent).await?;
+        }
+        Ok(())
     }
 
     /// Immediately ends the attempts on a silent or revoked node. The operator has confirmed that it is dead, so the

@@ -1,7 +1,8 @@
 //! ConfirmDead: an operator confirms that no process of a part is alive on a node, for one token or all of them.
 //!
 //! Releases parts that are Stuck or Held, and removes orphans, which keep their jobs on hold. Refuses NOT_FOUND (node),
-//! NOT_STUCK if there is neither. After a restore it also ends the wait for the node's history.
+//! NOT_STUCK if there is neither. Without a token, it also ends the waits for the node itself: for its history after a
+//! restore, and from level 6 on for its files.
 
 use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Code, Rejection, Reply};
@@ -27,7 +28,8 @@ pub(crate) fn apply(
     let named = |orphan: &Orphan| state.meta.level >= 2 && token.is_none_or(|token| token == orphan.token);
     let (gone, left): (Vec<Orphan>, Vec<Orphan>) = alloc.orphans.iter().cloned().partition(named);
     let was_awaited = token.is_none() && state.stop_awaiting(node);
-    if stuck.is_empty() && gone.is_empty() && !was_awaited {
+    let has_died = token.is_none() && state.note_death(node);
+    if stuck.is_empty() && gone.is_empty() && !was_awaited && !has_died {
         let detail = format!("node {} has no such stuck attempt", state.node_name(node));
         return Err(Rejection::new(Code::NotStuck, detail));
     }

@@ -29,6 +29,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, report: &Report) -> Re
             _ => Err(rejection),
         };
     }
+    state.note_contact(report.node);
     Ok(Reply::Report(report.items.iter().map(|item| apply_item(state, ctx, report.node, report.epoch, item)).collect()))
 }
 

@@ -14,6 +14,7 @@ pub(crate) fn apply(state: &mut State, id: NodeId, boot_id: [u8; 16], status: Fe
     // Its leases close next, and the outage is evidence for their verdicts.
     if matches!(status, FenceStatus::Fenced { epoch } if epoch == node.epoch) {
         super::reachability::apply(state, &[id], &[])?;
+        state.note_death(id);
     }
     state.nodes.update(&id, |node| node.value.fence_status = if has_rebooted { status.after_reboot() } else { status });
     DONE

@@ -5,7 +5,7 @@
 use crate::command::context::DONE;
 use crate::command::{Rejection, Reply};
 use crate::id::NodeId;
-use crate::record::Outage;
+use crate::record::{LastSign, Outage};
 use crate::state::State;
 
 pub(crate) fn apply(state: &mut State, unreachable: &[NodeId], reachable: &[NodeId]) -> Result<Reply, Rejection> {
@@ -22,10 +22,11 @@ fn record(state: &mut State, id: NodeId, is_unreachable: bool) {
     let now_ms = state.meta.clock_ms;
     state.nodes.update(&id, |node| {
         let node = &mut node.value;
+        let new_outage = Outage { from_ms: now_ms, until_ms: None, epoch: node.epoch, last_sign: LastSign::None };
         match (node.last_outage.as_mut().filter(|outage| outage.until_ms.is_none()), is_unreachable) {
-            (None, true) => node.last_outage = Some(Outage { from_ms: now_ms, until_ms: None, epoch: node.epoch }),
+            (None, true) => node.last_outage = Some(new_outage),
             // It has registered since, and leaders changed too often to record its return.
-            (Some(outage), true) if outage.epoch != node.epoch => (outage.from_ms, outage.epoch) = (now_ms, node.epoch),
+            (Some(outage), true) if outage.epoch != node.epoch => *outage = new_outage,
             (Some(outage), false) => outage.until_ms = Some(now_ms),
             _ => {}
         }

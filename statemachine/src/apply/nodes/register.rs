@@ -485,6 +485,7 @@ fn write_node(
     match old {
         Some(old) => {
             state.nodes.insert(id, Versioned { value: node, ..old });
+            state.note_contact(id);
             state.recount(id);
         }
         None => {

@@ -128,6 +128,11 @@ impl fmt::Display for Reason {
                 write!(f, "needs {needs}; {victims} {} being preempted for it", plural(*victims, "job is", "jobs are"))
             }
             Reason::CheckpointSyncing => f.write_str("on hold until its checkpoint is written to disk"),
+            Reason::CheckpointAwaited { nodes, ends_in_ms } => write!(
+                f,
+                "on hold: its newest save is on silent nodes ({nodes}); it goes on without that save in {}",
+                coming(*ends_in_ms)
+            ),
             Reason::CheckpointUnavailable { nodes } if nodes.is_empty() => {
                 f.write_str("on hold: no complete copy of its checkpoint is left")
             }

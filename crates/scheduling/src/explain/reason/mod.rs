@@ -169,6 +169,11 @@ pub enum Reason {
     RestoreUnconfirmed,
     /// The last attempt's managed checkpoint is still being written to disk.
     CheckpointSyncing,
+    /// The newest save is on silent nodes. The job goes on without it once the wait ends.
+    CheckpointAwaited {
+        nodes: String,
+        ends_in_ms: u64,
+    },
     /// No managed checkpoint has a complete copy on reachable nodes. `nodes` are the unreachable holders.
     CheckpointUnavailable {
         nodes: String,
@@ -316,7 +321,9 @@ impl Reason {
             Reason::ReservationGone { .. } => "RESERVATION_GONE",
             Reason::Preempting { .. } => "PREEMPTING",
             Reason::Held { .. } | Reason::Reconciling { .. } | Reason::RestoreUnconfirmed => "HELD",
-            Reason::CheckpointSyncing | Reason::CheckpointUnavailable { .. } => "HELD",
+            Reason::CheckpointSyncing | Reason::CheckpointAwaited { .. } | Reason::CheckpointUnavailable { .. } => {
+                "HELD"
+            }
             Reason::Quota { .. } => "QUOTA",
             Reason::Budget(_) => "BUDGET",
             Reason::LicensesBusy { .. } => "LICENSES_BUSY",
@@ -347,6 +354,9 @@ impl Reason {
                 return "its lease never expires: run ares release once every node that joined after the backup is back or off";
             }
             Reason::CheckpointSyncing => return "wait; it rejoins the queue by itself",
+            Reason::CheckpointAwaited { .. } => {
+                return "wait, or start their agents; for a node that is dead, an operator runs ares node confirm-dead NODE";
+            }
             Reason::CheckpointUnavailable { .. } => {
                 return "bring back a node with a copy, or run ares release to start over without the checkpoint";
             }
