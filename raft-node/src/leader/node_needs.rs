@@ -53,6 +53,8 @@ pub enum Kind {
     Checkpoint,
     /// The node has the only usable copy of an input.
     Input,
+    /// A finished job's persistent directory could not be captured, so only its work directories have the final files.
+    FinalFiles,
 }
 
 impl Kind {
@@ -65,6 +67,7 @@ impl Kind {
             Self::UnsyncedResults => "UNSYNCED_RESULTS",
             Self::Checkpoint => "CHECKPOINT",
             Self::Input => "INPUT",
+            Self::FinalFiles => "FINAL_FILES",
         }
     }
 }
@@ -129,6 +132,10 @@ fn of_files(state: &State, inventory: &Inventory, node: NodeId) -> Vec<Need> {
             needs.push(Need { delays_shutdown: true, ..Need::new(Kind::Capture, job) });
         }
         needs.extend(of_checkpoint(state, job, set, node));
+        let has_final_version = set.versions.last().is_some_and(|version| set.is_final(version));
+        if set.uncopied.contains(&node) && !has_final_version && !state.may_still_run(job) {
+            needs.push(Need::new(Kind::FinalFiles, job));
+        }
     }
     for InputNeed { reader, is_being_copied, is_last_copy } in inventory.inputs.needs(state, node) {
         needs.push(Need { kind: Kind::Input, job: reader, delays_shutdown: is_being_copied, is_last_copy });
@@ -187,5 +194,7 @@ fn of_checkpoint(state: &State, job: JobId, set: &CheckpointSet, node: NodeId) -
         }
     }
     need.delays_shutdown = need.delays_shutdown && stalled_shard(state, set).is_none();
-    (is_needed && (need.delays_shutdown || is_in_use)).then_some(need)
+    // A finished job's persistent directory is its result, which is promised a second copy.
+    let is_result = !set.persist.is_empty();
+    (is_needed && (need.delays_shutdown || is_in_use || is_result)).then_some(need)
 }

@@ -43,7 +43,7 @@ pub struct Node {
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
 pub struct NodeNeed {
-    /// LEASE, SAVING_PEER, CAPTURE, UNSYNCED_RESULTS, CHECKPOINT or INPUT.
+    /// LEASE, SAVING_PEER, CAPTURE, UNSYNCED_RESULTS, CHECKPOINT, INPUT or FINAL_FILES.
     pub kind: String,
     pub job: Option<u64>,
 }
@@ -54,6 +54,7 @@ pub fn describe_needs(node: &v1::Node) -> Option<String> {
     let kinds = [
         ("CHECKPOINT", "the only copy of the checkpoint of"),
         ("INPUT", "the only copy of an input of"),
+        ("FINAL_FILES", "the only final files of"),
         ("CAPTURE", "a checkpoint in progress of"),
         ("SAVING_PEER", "files that other nodes may still save for"),
     ];

@@ -100,7 +100,12 @@ fn job_reports(state: &State, node: NodeId, request: &v1::SyncCheckpointsRequest
     }
     if state.meta.level >= 5 {
         for job in &request.expired_jobs {
-            reports.entry(JobId(*job)).and_modify(|report| report.has_expired = true);
+            let job = JobId(*job);
+            // Files that were never copied have no version, and so no report yet.
+            if state.checkpoints.get(&job).is_some_and(|set| set.uncopied.contains(&node)) {
+                reports.entry(job).or_insert(JobReport { job, sequence: request.sequence, ..JobReport::default() });
+            }
+            reports.entry(job).and_modify(|report| report.has_expired = true);
         }
     }
     reports.into_values().collect()

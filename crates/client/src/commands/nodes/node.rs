@@ -421,9 +421,12 @@ async fn remove(client: &Client, node: String, revoke_access: bool) -> Result<No
         ..Default::default()
     };
     let before = reservations(client).await;
-    let jobs_with_results = found(client, &node).await.map_or(0, |node| node.jobs_with_results);
+    let listed = found(client, &node).await.unwrap_or_default();
+    let jobs_with_results = listed.jobs_with_results;
     client.set_node_admin(admin).await?;
     let mut also = left_reservations(client, &node, before).await;
+    let needs = api_model::view::describe_needs(&v1::Node { jobs_with_results: 0, ..listed });
+    also.extend(needs.filter(|_| !revoke_access).map(|needs| format!("It still had {needs}.")));
     also.extend((jobs_with_results > 0).then(|| {
         format!(
             "Its disk has the results of {}, under attempts/ in the agent's directory. Keep it if they are wanted: \
