@@ -274,20 +274,31 @@ class Job:
                 begun = []
             begun += [rest] if rest else []
 
-    def files(self, *, rank: int = 0, attempt: int | None = None) -> list[dict[str, Any]]:
+    def files(self, *, rank: int = 0, attempt: int | None = None, allow_stale: bool = False) -> list[dict[str, Any]]:
         """The files that it left in its fresh directory, each with `path`, `size` and `modified`.
 
         For an array, those of all its tasks, each with the task's `index`.
+
+        If the final files of a job with `persist` are unreachable, `allow_stale` reads a copy from before its end.
         """
+        query = _file_query(rank, attempt, allow_stale)
         tasks = self._array_tasks()
         if tasks is None:
-            return self._files(rank, attempt)
-        return [{**file, "index": index} for index, task in tasks.items() for file in task._files(rank, attempt)]
+            return self._files(query)
+        return [{**file, "index": index} for index, task in tasks.items() for file in task._files(query)]
 
-    def _files(self, rank: int, attempt: int | None) -> list[dict[str, Any]]:
-        return list(pages(self._transport, f"{self._path}/files", "files", {"rank": rank, "attempt": attempt}))
+    def _files(self, query: dict[str, Any]) -> list[dict[str, Any]]:
+        return list(pages(self._transport, f"{self._path}/files", "files", query))
 
-    def fetch(self, path: str, to: str | os.PathLike[str] = ".", *, rank: int = 0, attempt: int | None = None) -> Path:
+    def fetch(
+        self,
+        path: str,
+        to: str | os.PathLike[str] = ".",
+        *,
+        rank: int = 0,
+        attempt: int | None = None,
+        allow_stale: bool = False,
+    ) -> Path:
         """Copies one of these files to a file, which it replaces, or into a directory. Returns the copy's path.
 
         Missing directories are created. End `to` with a slash to name a directory that does not exist yet.
@@ -297,12 +308,12 @@ class Job:
         """
         tasks = self._array_tasks()
         if tasks is None:
-            return self._fetch_file(path, to, rank, attempt)
+            return self._fetch_file(path, to, rank, attempt, allow_stale)
 
         def fetch_task(index: int) -> None:
             directory = Path(to, str(index))
             directory.mkdir(parents=True, exist_ok=True)
-            tasks[index]._fetch_file(path, directory, rank, attempt)
+            tasks[index]._fetch_file(path, directory, rank, attempt, allow_stale)
 
         with ThreadPoolExecutor(PARALLEL_TASKS) as pool:
             for future in [pool.submit(fetch_task, index) for index in tasks]:
@@ -317,20 +328,24 @@ class Job:
         indexes = (index for first, last in array["indexes"] for index in range(first, last + 1))
         return {index: Job(self._transport, self.id + 1 + nth) for nth, index in enumerate(indexes)}
 
-    def _fetch_file(self, path: str, to: str | os.PathLike[str], rank: int, attempt: int | None) -> Path:
+    def _fetch_file(
+        self, path: str, to: str | os.PathLike[str], rank: int, attempt: int | None, allow_stale: bool
+    ) -> Path:
         is_directory = os.path.isdir(to) or os.fspath(to).endswith(os.sep)
         target = Path(to, PurePosixPath(path).name) if is_directory else Path(to)
         target.parent.mkdir(parents=True, exist_ok=True)
         part = target.with_name(f".{target.name}.{os.getpid()}.part")
         try:
             with part.open("wb") as into:
-                self.copy(path, into, rank=rank, attempt=attempt)
+                self.copy(path, into, rank=rank, attempt=attempt, allow_stale=allow_stale)
             part.replace(target)
         finally:
             part.unlink(missing_ok=True)
         return target
 
-    def copy(self, path: str, into: IO[bytes], *, rank: int = 0, attempt: int | None = None) -> None:
+    def copy(
+        self, path: str, into: IO[bytes], *, rank: int = 0, attempt: int | None = None, allow_stale: bool = False
+    ) -> None:
         """Writes one of these files into an open file that can seek, such as an `io.BytesIO`."""
         start = into.tell()
 
@@ -347,7 +362,12 @@ class Job:
             into.truncate()
             return None
 
-        query = {"rank": rank, "attempt": attempt}
+        query = _file_query(rank, attempt, allow_stale)
         request = Request("GET", f"{self._path}/files/{quote(path, safe='')}", query, answers_s=AGENT_ANSWERS_S)
         if error := self._transport.read(request, take):
             raise error
+
+
+def _file_query(rank: int, attempt: int | None, allow_stale: bool) -> dict[str, Any]:
+    # Replicas up to release 0.5.0 do not know `allow_stale`, so it is sent only if it is set.
+    return {"rank": rank, "attempt": attempt, "allow_stale": allow_stale or None}

@@ -17,7 +17,7 @@ use super::requests::FieldErrors;
 use crate::auth::authenticate::Person;
 use crate::auth::node_certificates::CallingMachine;
 use crate::leader::checkpoints::inputs::tree_name;
-use crate::leader::checkpoints::persist::version_with_input;
+use crate::leader::checkpoints::persist::{stale_input_error, version_with_input};
 use crate::leader::checkpoints::sync::readable_shards;
 
 const FIELD: &str = "inputs";
@@ -78,7 +78,11 @@ impl v1::inputs_server::Inputs for Api {
         let source = match self.tree_source(&state, tree, *holder, node) {
             _ if persisted.is_some() && !state.serves_checkpoints(*holder) => None,
             Err(_) if may_have_copies => None,
-            source => Some(source?),
+            Err(gone) => {
+                let stale = stale_input_error(&state, JobId(input.job_id));
+                return Err(stale.map_or(gone, |message| error::refusal(reason::NOT_FOUND, message)));
+            }
+            Ok(source) => Some(source),
         };
         let (shards, persisted) = (attempt.nodes.len() as u32, persisted.unwrap_or_default());
         Ok(Response::new(v1::LocateInputReply { source, shards, copies, persisted }))

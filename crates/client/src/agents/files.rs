@@ -4,6 +4,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
+use api_model::view::{is_stale_copy, persisted_copy};
 use proto::v1::agent_files_client::AgentFilesClient;
 use proto::{Client, v1};
 use tonic::{Code, Status, Streaming};
@@ -12,20 +13,27 @@ use vocabulary::checkpoint::SEQUENCE_AFTER_EXIT;
 use super::source::{OutputSelector, Source, agent_timeout, gone, is_refusal, readable, source};
 use crate::connect::calls::named;
 use crate::connect::follow::Follower;
-use crate::exit::{FAILURE, Failure, NOT_FOUND, UNAVAILABLE};
+use crate::exit::{CONFLICT, FAILURE, Failure, NOT_FOUND, UNAVAILABLE};
 
 /// Most files that are counted after a job's end, and the time limit for counting.
 const MAX_COUNTED_FILES: usize = 1_000;
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Like [`source`], but names a copy of the job's persistent directory if its own node cannot serve that. Also returns
-/// a remark on such a copy.
+/// a remark on such a copy. One from before the job's end is an error, unless `allows_stale` is set.
 pub async fn source_of_files(
     follower: &Follower,
     job: &v1::Job,
     which: OutputSelector,
+    allows_stale: bool,
 ) -> Result<Option<(Source, Option<String>)>, Failure> {
-    let Some(copy) = api_model::view::persisted_copy(job, which.rank).filter(|_| which.attempt.is_none()) else {
+    let copy = match which.attempt {
+        Some(_) => None,
+        None => persisted_copy(job, which.rank, allows_stale).map_err(|message| {
+            Failure::new(CONFLICT, message).advise("bring the node back, or add --allow-stale to read that copy")
+        })?,
+    };
+    let Some(copy) = copy else {
         let Some(own) = source(follower, job, which).await? else { return Ok(None) };
         return Ok(Some(match stand_in(&follower.client, job, which, &own).await {
             Some((copy, remark)) => (copy, Some(remark)),
@@ -33,7 +41,10 @@ pub async fn source_of_files(
         }));
     };
     let (node, address, shard) = (copy.node.clone(), copy.address.clone(), copy.shard);
-    let remark = remark_on_copy(&node, copy.attempt, copy.saved_unix_ms);
+    let mut remark = remark_on_copy(&node, copy.attempt, copy.saved_unix_ms);
+    if is_stale_copy(job, copy) {
+        remark.push_str(" It lacks what the job wrote afterwards.");
+    }
     let token = shard.unwrap_or_default().token;
     Ok(Some((Source { job_id: job.id, token, node, address, permit: job.permit.clone(), shard }, Some(remark))))
 }

@@ -127,11 +127,21 @@ impl RankAgent {
     }
 
     /// Like [`Self::find`], but names a copy of the persistent directory if the last attempt's node cannot serve that.
-    pub(crate) fn find_files(job: &v1::Job, attempt: Option<u32>, rank: u32) -> Result<Self, Problem> {
+    pub(crate) fn find_files(
+        job: &v1::Job,
+        attempt: Option<u32>,
+        rank: u32,
+        allows_stale: bool,
+    ) -> Result<Self, Problem> {
         let own = Self::find(job, attempt, rank)?;
-        let Some(copy) = api_model::view::persisted_copy(job, rank).filter(|_| attempt.is_none()) else {
+        if attempt.is_some() {
             return Ok(own);
-        };
+        }
+        let copy = api_model::view::persisted_copy(job, rank, allows_stale).map_err(|detail| {
+            let advice = "bring the node back, or read that copy with allow_stale=true or ares fetch --allow-stale";
+            Problem::new(StatusCode::CONFLICT, reason::CONFLICT, detail).with_advice(advice)
+        })?;
+        let Some(copy) = copy else { return Ok(own) };
         let (token, node) = (copy.shard.unwrap_or_default().token, copy.node.clone());
         Ok(Self { attempt: copy.attempt, token, agent: node.clone(), node, shard: copy.shard, ..own })
     }

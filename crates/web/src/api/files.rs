@@ -35,6 +35,8 @@ pub(super) struct FileParams {
     /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
     attempt: Option<u32>,
+    /// If the final files of a job with `persist` are unreachable, read a copy from before its end.
+    allow_stale: bool,
 }
 
 async fn open(cx: &Context, params: &FileParams, list: bool) -> Result<(RankAgent, Streaming<v1::FilePiece>), Problem> {
@@ -45,7 +47,7 @@ async fn open(cx: &Context, params: &FileParams, list: bool) -> Result<(RankAgen
         ));
     }
     let (job, _) = agent::watch_with_permit(&cx.rpc, params.id).await?;
-    let source = RankAgent::find_files(&job, params.attempt, params.rank)?;
+    let source = RankAgent::find_files(&job, params.attempt, params.rank, params.allow_stale)?;
     let pieces = request(&*cx.state.host, &source, &params.path, list).await?;
     Ok((source, pieces))
 }
@@ -73,6 +75,8 @@ pub(super) struct ListParams {
     /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
     attempt: Option<u32>,
+    /// If the final files of a job with `persist` are unreachable, read a copy from before its end.
+    allow_stale: bool,
     /// Only files under this directory.
     #[schemars(length(max = 4_096))]
     path: String,
@@ -104,11 +108,11 @@ pub(super) struct File {
 }
 
 pub(super) async fn list(cx: Context, Params(params): Params<ListParams>) -> Result<Json<Files>, Problem> {
-    let ListParams { id, rank, attempt, path, limit, page } = params;
+    let ListParams { id, rank, attempt, allow_stale, path, limit, page } = params;
     let _permit = cx.state.stream_permit()?;
     let wrong = |_| Problem::invalid_field("page", format!("{page:?}; expected the next_page value of a response"));
     let before: usize = if page.is_empty() { 0 } else { page.parse().map_err(wrong)? };
-    let (source, mut pieces) = open(&cx, &FileParams { id, path, rank, attempt }, true).await?;
+    let (source, mut pieces) = open(&cx, &FileParams { id, path, rank, attempt, allow_stale }, true).await?;
     let (mut files, mut seen, mut next_page) = (Vec::new(), 0, None);
     while let Some(piece) = source.call(pieces.message()).await? {
         let Some(file) = piece.file else { continue };

@@ -220,7 +220,7 @@ fn shown(
     let mut warnings = managed.map(|set| checkpoints::view::warnings(state, id, set)).unwrap_or_default();
     let restarted = task.filter(|task| task.attempt > 1 && !seen.is_partial);
     warnings.extend(restarted.and_then(|task| checkpoints::persist::left_files_notice(state, id, task.attempt)));
-    let persisted_copies = managed.zip(task).map(|(set, task)| {
+    let copies = managed.zip(task).map_or_else(Default::default, |(set, task)| {
         checkpoints::persist::copies_to_fetch(state, id, set, &task.attempts.iter().collect::<Vec<_>>())
     });
     v1::Job {
@@ -240,7 +240,8 @@ fn shown(
         checkpoint: task.and_then(|task| task.checkpoint.as_deref()).map(checkpoint),
         checkpoint_snapshots: managed.map(|set| checkpoints::view::versions(state, set)).unwrap_or_default(),
         checkpoint_warnings: warnings,
-        persisted_copies: persisted_copies.unwrap_or_default(),
+        persisted_copies: copies.current,
+        stale_copies: copies.stale,
         made_room: task.map(|task| u32::from(task.displaced) + u32::from(task.had.given)).unwrap_or_default(),
         request_id: record.request.map(|id| id.to_string()).unwrap_or_default(),
         service: record.service().unwrap_or_default().to_owned(),

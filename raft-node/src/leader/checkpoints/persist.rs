@@ -61,19 +61,22 @@ pub fn version_with_input<'a>(
     (is_within && is_stored).then_some((set, version))
 }
 
+/// The copies of a persistent directory that stand in for nodes of the job's last attempt.
+#[derive(Default)]
+pub struct CopiesToFetch {
+    pub current: Vec<v1::PersistedCopy>,
+    /// The job has ended, and these are from before its end.
+    pub stale: Vec<v1::PersistedCopy>,
+}
+
 /// Where `ares fetch` reads the directory, for each node of the last attempt that does not have it.
-pub fn copies_to_fetch(
-    state: &State,
-    job: JobId,
-    set: &CheckpointSet,
-    attempts: &[&AttemptRow],
-) -> Vec<v1::PersistedCopy> {
+pub fn copies_to_fetch(state: &State, job: JobId, set: &CheckpointSet, attempts: &[&AttemptRow]) -> CopiesToFetch {
     let is_settled = state.lease_of(job).is_none() && set.pending_exit().is_none();
     let version = set.saved().find(|version| version.persist.is_some() && state.has_reachable_shards(version));
-    let Some((version, last)) = version.zip(attempts.last()).filter(|_| is_settled) else { return Vec::new() };
+    let Some((version, last)) = version.zip(attempts.last()).filter(|_| is_settled) else { return Default::default() };
     // A permit covers the job's own attempts, and not those of the job that it was resubmitted from.
     if attempts.iter().all(|attempt| attempt.token != version.id.token) {
-        return Vec::new();
+        return Default::default();
     }
     let mut copies = Vec::new();
     for (index, shard) in (0..).zip(&version.shards) {
@@ -96,7 +99,22 @@ pub fn copies_to_fetch(
             saved_unix_ms: version.wall_ms,
         });
     }
-    copies
+    if state.may_still_run(job) || set.is_final(version) {
+        CopiesToFetch { current: copies, stale: Vec::new() }
+    } else {
+        CopiesToFetch { current: Vec::new(), stale: copies }
+    }
+}
+
+/// Why an input cannot be read once the node that produced it is gone, if its job has only an earlier copy.
+pub fn stale_input_error(state: &State, job: JobId) -> Option<String> {
+    let set = state.checkpoints.get(&job)?;
+    let newest = set.saved().next().filter(|newest| newest.persist.is_some() && !set.is_final(newest))?;
+    Some(format!(
+        "the node with the final files of job {job} is gone, and their only copy is from {}, before the job's end. \
+         To use that copy, download it with ares fetch {job} . --allow-stale, and upload it",
+        utc(newest.wall_ms)
+    ))
 }
 
 /// The last attempt before this one in which the job's command ran.

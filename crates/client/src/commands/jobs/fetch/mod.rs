@@ -44,6 +44,9 @@ pub struct Args {
     /// Fetch from this attempt [default: the latest]
     #[arg(long, value_name = "N")]
     attempt: Option<u32>,
+    /// If the final files of a --persist job are unreachable, read a copy from before its end
+    #[arg(long, conflicts_with = "attempt")]
+    allow_stale: bool,
 }
 
 pub const AFTER_HELP: &str = "\
@@ -65,6 +68,7 @@ struct Fetch {
     wanted: Vec<Wanted>,
     to: PathBuf,
     force: bool,
+    allows_stale: bool,
     which: OutputSelector,
     format: Format,
 }
@@ -75,6 +79,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         wanted: args.paths.iter().map(|path| Wanted::new(path)).collect(),
         to: args.to.unwrap_or_else(|| PathBuf::from(".")),
         force: args.force,
+        allows_stale: args.allow_stale,
         which: OutputSelector { rank: args.rank, attempt: args.attempt, ..Default::default() },
         format: global.output,
     };
@@ -103,7 +108,8 @@ impl Fetch {
     /// With a remark if that is only a copy.
     async fn source(&self, job: &v1::Job) -> Result<(Source, Option<String>), Failure> {
         check_rank(job, self.which.rank)?;
-        source_of_files(&self.follower, job, self.which).await?.ok_or_else(|| not_started(&label(job), &job.state))
+        let source = source_of_files(&self.follower, job, self.which, self.allows_stale).await?;
+        source.ok_or_else(|| not_started(&label(job), &job.state))
     }
 
     fn print_listing(&self, rows: Vec<Row>) {
