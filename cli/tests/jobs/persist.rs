@@ -184,6 +184,61 @@ fn the_persist_directory_of_a_finished_job_outlives_its_node() {
     until_output(&cluster, &again, "runs run run");
 }
 
+/// The agent is away while the job saves and fails, and for longer than its lease.
+#[test]
+fn a_job_waits_for_the_silent_node_that_has_its_last_save() {
+    const SCRIPT: &str = r#"mkdir -p out; [ $ARES_ATTEMPT = 1 ] || exec echo resumes from $(cat out/step)
+        trap 'echo 900 >out/step; exit 1' TERM; echo 1 >out/step; sleep 600 & wait"#;
+    let mut cluster = cluster_of(&["n1", "n2"]);
+    let job = cluster.submit(&["--persist=out", "--lease-ttl=20s"], SCRIPT);
+    until_copies(&cluster, &job, 2);
+    let part = cluster.job(&job).parts[0].clone();
+    cluster.kill_agent(&part.node);
+    cluster.until("the lease has ended", |cluster| {
+        // Without PID namespaces, only an operator knows that the processes are gone.
+        if cluster.job(&job).parts.iter().any(|part| part.state == "STUCK") {
+            let token = cluster.job(&job).token.to_string();
+            cluster.ares(&["node", "confirm-dead", &part.node, "--token", &token]).ok();
+        }
+        !cluster.job(&job).attempts.is_empty()
+    });
+    cluster.ares(&["why", &job]).ok().shows(&[&part.node, "confirm-dead"]);
+    cluster.agent(&part.node, &[]);
+    until_output(&cluster, &job, "resumes from 900");
+}
+
+/// The final files are over the size limit, so only the periodic checkpoint has copies.
+#[test]
+fn a_copy_from_before_the_end_of_a_job_is_read_only_on_request() {
+    const SCRIPT: &str = r#"mkdir out; echo mid-run >out/model; until [ -e "$MARK" ]; do sleep 0.1; done
+        yes | head -c 2000000 >out/model"#;
+    let mut cluster = cluster_of(&["n1", "n2"]);
+    cluster.ares(&["policy", "set", "--checkpoint-size=1MiB"]).ok();
+    let job = cluster.submit(&["--persist=out", &format!("--env=MARK={}", cluster.path("end").display())], SCRIPT);
+    until_copies(&cluster, &job, 2);
+    fs::write(cluster.path("end"), "").unwrap();
+    cluster.until_state(&job, "SUCCEEDED");
+    let node = cluster.job(&job).attempts[0].nodes[0].clone();
+    cluster.ares(&["node", "drain", &node]).ok();
+    cluster.until("the final files keep their node", |cluster| {
+        let needs = cluster.json(&["nodes", &node])[0]["needs"].clone();
+        needs.as_array().unwrap().iter().any(|need| need["kind"] == "FINAL_FILES")
+    });
+    destroy(&mut cluster, &node);
+    cluster.until("the node is removed", |cluster| {
+        cluster.command(&["node", "remove", &node]).output().unwrap().status.success()
+    });
+
+    let to = format!("--to={}", cluster.path("").display());
+    cluster.ares(&["fetch", &job, "out/model", &to]).refused(5, &["--allow-stale"]);
+    assert!(!cluster.path("model").exists());
+    cluster.ares(&["fetch", &job, "out/model", &to, "--allow-stale"]).ok();
+    assert_eq!(fs::read(cluster.path("model")).unwrap(), b"mid-run\n");
+    let reader = cluster.submit(&["--retries=0", "--input", &format!("{job}:out/model")], "true");
+    cluster.until_state(&reader, "FAILED");
+    cluster.ares(&["why", &reader]).ok().shows(&["--allow-stale"]);
+}
+
 #[test]
 fn each_array_task_has_its_own_persist_directory() {
     const SCRIPT: &str = r#"[ $ARES_ATTEMPT = 1 ] || exec grep -x $ARES_TASK_INDEX state

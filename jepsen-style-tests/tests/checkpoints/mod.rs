@@ -3,6 +3,7 @@
 mod deletion;
 mod model;
 mod needs;
+mod outages;
 mod persist;
 mod placement;
 #[path = "../../../statemachine/tests/world/mod.rs"]
@@ -93,6 +94,7 @@ fn a_job_falls_back_to_the_durable_checkpoint_if_newer_ones_were_not_copied() {
     assert_eq!(site.saved(), [(6, 1), (2, 1), (1, 2)]);
     site.set_down(0, true);
     site.preempt();
+    site.lose(0);
     assert_eq!(site.start(&[1]), Some(1));
     assert!(!site.set().restore.unwrap().notice.is_empty());
 }

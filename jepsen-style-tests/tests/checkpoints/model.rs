@@ -14,6 +14,9 @@ use statemachine::{Command, JobId, NodeId, Token};
 
 use super::world::{self, World};
 
+/// The manual's bound on the wait for a silent node's files.
+pub const SILENCE_TIMEOUT_MS: u64 = 5 * 60_000;
+
 #[derive(Default)]
 pub struct Agent {
     pub core: Core,
@@ -236,6 +239,13 @@ impl Site {
         self.agents[at].is_down = is_down;
         let (unreachable, reachable) = [node(at)].into_iter().partition(|_| is_down);
         self.run(Command::RecordReachability { unreachable, reachable });
+        self.reconcile();
+    }
+
+    /// The node stays silent for so long that no job waits for its files any more.
+    pub fn lose(&mut self, at: usize) {
+        self.set_down(at, true);
+        self.world.wait(SILENCE_TIMEOUT_MS);
         self.reconcile();
     }
 

@@ -37,7 +37,7 @@ fn a_node_is_flagged_for_the_only_copy_of_the_newest_checkpoint() {
     site.save();
     site.settle_on(&[0]);
     site.preempt();
-    site.set_down(0, true);
+    site.lose(0);
     assert!(site.has_last_copy(0));
     assert_eq!(site.start(&[1]), Some(1));
     assert!(!site.has_last_copy(0), "the job has moved on without it");

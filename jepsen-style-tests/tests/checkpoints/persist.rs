@@ -8,11 +8,15 @@ use super::model::{Site, node};
 use super::world;
 
 /// The sequence number of the version after an exit.
-const AFTER_EXIT: u64 = u64::MAX;
+pub const AFTER_EXIT: u64 = u64::MAX;
 const DAY_MS: u64 = 24 * 3_600_000;
 
 fn persisting(nodes: u8) -> Site {
-    Site::with_job(nodes, &[0], |job| {
+    persisting_gang(nodes, &[0])
+}
+
+pub fn persisting_gang(nodes: u8, gang: &[usize]) -> Site {
+    Site::with_job(nodes, gang, |job| {
         job.body.persist = "out".into();
         job.spec.shape.node_selector.get_or_insert_default().persist = true;
     })
@@ -43,7 +47,7 @@ fn a_failed_save_after_exit_resumes_from_the_previous_checkpoint() {
         site.settle();
         site.preempt();
         if is_lost {
-            site.set_down(0, true);
+            site.lose(0);
         } else {
             site.agents[0].is_full = true;
         }
