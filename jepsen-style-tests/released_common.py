@@ -26,6 +26,7 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 TIMEOUT_SECONDS = 180
 POLL_INTERVAL_SECONDS = 0.2
@@ -174,7 +175,7 @@ class Cluster:
     def wait_for_leader(self) -> None:
         self.eventually(lambda: self.run("nodes", "--timeout", "10"))
 
-    def start_agent(self, name: str) -> None:
+    def start_agent(self, name: str, *more_options: str) -> None:
         """Starts an agent, in its stored directory if there is one, and waits until it has registered."""
         data = self.directory / "agents" / name / "data"
         # The lock file records the original inodes. With it, the agent would detect a copy and move the attempts aside.
@@ -194,7 +195,7 @@ class Cluster:
 
         # By default, the agent would delete the stored output after 30 days. Ten years is the maximum.
         options = f"--name {name} --gpus sim:hgx-h100 --allow-root-jobs --containers off --keep-output 3650d"
-        self.start(name, "agent", "--dir", str(data), *options.split())
+        self.start(name, "agent", "--dir", str(data), *options.split(), *more_options)
         self.eventually(check_registered)
 
 
@@ -253,6 +254,34 @@ def check_http(cluster: Cluster, fixtures: Path, successors: dict[str, str] | No
         if path in ("/v1/report/usage", "/v1/report/efficiency"):
             path += f"?since={body['since'][:7]}-01"
         expect_keys(f"GET {path}", body, json.loads(cluster.http_get(path)))
+
+
+def check_site_files(cluster: Cluster, fixtures: Path) -> None:
+    """Both released files must still describe this cluster, and an export must keep every line."""
+    for name in ("site.toml", "site-export.toml"):
+        expect(f"changes of {name}", [], cluster.query("site", "diff", str(fixtures / name)))
+    recorded = set(read_fixture(fixtures / "site-export.toml").splitlines())
+    expect("lines missing in the export", set(), recorded - set(cluster.run("site", "export").splitlines()))
+
+
+def service_address(work: Path) -> str:
+    return urlsplit(read_fixture(work / "r1/data/service-url").strip()).netloc
+
+
+def check_service_token(cluster: Cluster, fixtures: Path, other_service: str) -> None:
+    """The token of the service `model` admits its holder to that service only."""
+    address = service_address(cluster.directory)
+    token = {"Authorization": f"Bearer {read_fixture(fixtures / 'service-token.txt').strip()}"}
+
+    def get(service: str, headers: dict[str, str]) -> tuple[int, str]:
+        with closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as connection:
+            connection.request("GET", f"/{service}/", headers=headers)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    expect("the service's response", (200, read_fixture(fixtures / "service-output.txt")), get("model", token))
+    expect("status without a token", 401, get("model", {})[0])
+    expect("status of another service", 401, get(other_service, token)[0])
 
 
 def openapi_contract(document: Any) -> dict[str, Any]:

@@ -2,15 +2,12 @@
 """Opens a release's new-in-level4/ fixtures with a new binary and compares its output with the recorded output."""
 
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
-from http.client import HTTPConnection
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from released_common import (
     TENANT_USAGE,
-    TIMEOUT_SECONDS,
     Cluster,
     check_audit_log,
     check_http,
@@ -18,12 +15,15 @@ from released_common import (
     check_keyspace,
     check_metrics,
     check_openapi,
+    check_service_token,
+    check_site_files,
     expect,
     expect_keys,
     json_documents,
     main,
     read_fixture,
     restore_backup,
+    service_address,
     without,
 )
 
@@ -56,14 +56,6 @@ def check_site(cluster: Cluster, fixtures: Path) -> None:
     expect("service tokens", [{"name": "chat"}], cluster.query("service", "token", "list", "model"))
 
 
-def check_site_files(cluster: Cluster, fixtures: Path) -> None:
-    """Both released files must still describe this cluster, and an export must keep every line."""
-    for name in ("site.toml", "site-export.toml"):
-        expect(f"changes of {name}", [], cluster.query("site", "diff", str(fixtures / name)))
-    recorded = set(read_fixture(fixtures / "site-export.toml").splitlines())
-    expect("lines missing in the export", set(), recorded - set(cluster.run("site", "export").splitlines()))
-
-
 def check_slurm(cluster: Cluster, fixtures: Path) -> None:
     output = cluster.run("-h", "-j", "4,11", "-o", "%i %j %T %P %a %l", program="squeue")
     output += cluster.run("-nPX", "-j", "2,5,6", "-o", "JobID,JobName,State", program="sacct")
@@ -81,26 +73,9 @@ def check_held_job(cluster: Cluster, job: str, output: str) -> None:
     expect(f"output of job {job}", output, cluster.run("logs", job))
 
 
-def check_service_token(cluster: Cluster, fixtures: Path) -> None:
-    """The token admits its holder to its own service only."""
-    address = urlsplit(read_fixture(cluster.directory / "r1/data/service-url").strip()).netloc
-    token = {"Authorization": f"Bearer {read_fixture(fixtures / 'service-token.txt').strip()}"}
-
-    def get(service: str, headers: dict[str, str]) -> tuple[int, str]:
-        with closing(HTTPConnection(address, timeout=TIMEOUT_SECONDS)) as connection:
-            connection.request("GET", f"/{service}/", headers=headers)
-            response = connection.getresponse()
-            return response.status, response.read().decode()
-
-    expect("the service's response", (200, read_fixture(fixtures / "service-output.txt")), get("model", token))
-    expect("status without a token", 401, get("model", {})[0])
-    expect("status of another service", 401, get("asleep", token)[0])
-
-
 def check_cluster(binary: Path, fixtures: Path, work: Path) -> None:
     with ExitStack() as cleanup:
-        listen = urlsplit(read_fixture(work / "r1/data/service-url").strip()).netloc
-        cluster = Cluster(binary, work, cleanup, server_options=[f"--service-listen={listen}"])
+        cluster = Cluster(binary, work, cleanup, server_options=[f"--service-listen={service_address(work)}"])
         cluster.wait_for_leader()
         # Before an agent registers, which changes its node's record.
         check_keyspace(cluster, fixtures / "cluster-keyspace.jsonl.xz", skipped=UNSTABLE_KEYS)
@@ -118,7 +93,7 @@ def check_cluster(binary: Path, fixtures: Path, work: Path) -> None:
         cluster.start_agent("n3")
         restarted = {"attempt": 2, "server": {"ready": True}}
         cluster.eventually(lambda: expect("restarted server", restarted, cluster.query("show", SERVER)))
-        check_service_token(cluster, fixtures)
+        check_service_token(cluster, fixtures, other_service="asleep")
         for check in (check_site, check_http_with_instance, check_metrics):
             cluster.eventually(partial(check, cluster, fixtures))
         cluster.run("cluster", "level", str(cluster.query("version")["known_level"]))
