@@ -261,7 +261,7 @@ check_aarch64() {
 
 # Debian 12's valgrind lacks pidfd_open, which the agent needs.
 count_instructions() {
-  local last_release=b946533f
+  local last_release=bdb5e078
   PATH=$TARGET/valgrind/bin:$PATH
   if [[ $ARES_BIN != */release/ares ]]; then
     echo "SKIPPED: the instruction counts, which need --release"

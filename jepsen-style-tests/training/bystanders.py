@@ -99,11 +99,11 @@ class LoadedService:
         seen = self.outcomes.count("ok")
         until("the service responds", lambda: self.outcomes.count("ok") >= seen + CLIENTS, timeout=120)
 
-    def check(self, *tolerated: str) -> None:
+    def check(self) -> None:
         """No request has failed since the last check."""
         self.await_responses()
         outcomes, self.outcomes = self.outcomes, []
-        require(set(outcomes) <= {"ok", *tolerated}, f"requests to the service failed: {dict(Counter(outcomes))}")
+        require(set(outcomes) <= {"ok"}, f"requests to the service failed: {dict(Counter(outcomes))}")
 
     def stop(self) -> None:
         self.is_stopping.set()

@@ -13,8 +13,6 @@ from released_testbed import ReleasedTestbed
 from testbed import NODES, Cluster, Failure, Testbed, require, until
 
 BRIEF_CUT_SECONDS = 20
-# How requests fail when a release's daemons stop: its agent aborts responses, and its replica resets new connections.
-RELEASED_FAILURES = {"0.4.0": ("INSTANCE_FAILED", "ConnectionResetError", "RemoteDisconnected", "BrokenPipeError")}
 
 
 @dataclass
@@ -223,7 +221,7 @@ def upgrade(column: Column) -> None:
         checkpoint = CheckpointInTransit(bed)
         bed.restart_agents([checkpoint.SOURCE], while_stopped=checkpoint.require_incomplete)
         ride_out(column, 0, lambda: bed.restart_agents(NODES[1:]))
-        service.check(*RELEASED_FAILURES.get(bed.release.version, ()))
+        service.check()
         checkpoint.finish()
         bed.raise_level()
         # The next upgrade will stop this version.

@@ -65,11 +65,6 @@ class ReleasedTestbed(Testbed):
         return [(self.dir / name / "service-url").read_text().strip() for name in REPLICAS]
 
     def replace_binary(self) -> None:
-        if self.release.version == "0.4.0":
-            # The manual's remedy for a waiting srun of this release.
-            link = Path(f"{self.binary} (deleted)")
-            link.unlink(missing_ok=True)
-            link.symlink_to(self.binary)
         self.release.install(self.successor)
 
     def stop_daemon(self, name: str) -> None:
