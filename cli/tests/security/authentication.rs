@@ -524,6 +524,29 @@ fn only_members_submit_to_a_tenant_and_others_see_its_jobs_redacted() {
 }
 
 #[test]
+fn a_value_in_place_of_the_program_is_hidden_from_other_users() {
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    cluster.agent("node", &["--run-as", &account()]);
+    cluster.until_ready(1);
+    let [alice, bob] = ["alice", "bob"].map(|user| token(&cluster, user));
+    by(&alice, &cluster, &["submit", "--", "KEY=hush", "true"]).refused(2, &["--env KEY="]);
+    let job = by(&alice, &cluster, &["submit", "--retries=0", "--", "--key=hush", "true"]).ok().out;
+    let job = job.trim_end();
+    cluster.until_state(job, "FAILED");
+    let mut srun = cluster.command(&["KEY=a/hush", "true"]);
+    srun.arg0("srun").env("ARES_TOKEN", &alice);
+    run(srun);
+
+    let queue = ["queue", "--all", "-o", "json"];
+    assert_eq!(by(&bob, &cluster, &queue).json().as_array().map(Vec::len), Some(2));
+    by(&alice, &cluster, &["show", job]).ok().shows(&["hush"]);
+    for view in [&queue[..], &["show", job], &["why", job], &["nodes", "-o", "json"], &["get", "/", "--prefix"]] {
+        let seen = by(&bob, &cluster, view).ok();
+        assert!(!seen.out.contains("hush"), "{seen:?}");
+    }
+}
+
+#[test]
 fn slurm_commands_handle_another_users_job() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.agent("node", &["--run-as", &account(), "--gpus", "sim:dgx1-v100"]);

@@ -1,5 +1,6 @@
 //! The fields of a job between the wire and the domain: `submit` reads them, `shown` writes them.
 
+use api_model::job_name;
 use std::collections::{BTreeMap, HashMap};
 
 use job_runtime::output_pattern::{PATTERN_LETTERS, expand_pattern};
@@ -123,7 +124,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         again_of: JobId(0),
         abroad: policy.map(read_federation_policy),
     };
-    let name = if name.is_empty() { default_name(&argv) } else { name };
+    let name = name_or_default(name, &argv, attached.as_ref().is_some_and(|it| !it.script.is_empty()));
     let mut spec = JobSpec {
         name: name.into(),
         priority,
@@ -406,16 +407,15 @@ fn check_environment(field: &str, env: &HashMap<String, String>, fields: &mut Fi
     }
 }
 
-/// The command's file name, as the name of a job without one.
-fn default_name(argv: &[String]) -> String {
-    let command = argv.first().map(String::as_str).unwrap_or_default();
-    let name = command.rsplit('/').next().unwrap_or_default();
-    let mut end = name.len().min(64);
-    while !name.is_char_boundary(end) {
-        end -= 1;
+/// A job without a name gets the file name of its script or program.
+fn name_or_default(name: String, argv: &[String], has_script: bool) -> String {
+    let program = argv.first().map(String::as_str).unwrap_or_default();
+    if has_script {
+        return if name.is_empty() { job_name::of_file(program) } else { name };
     }
-    // Strip control characters, or validation would reject a field that the client never sent.
-    non_empty(name[..end].replace(char::is_control, ""), "job")
+    // An `srun` up to release 0.5.0 sends the end of its first word as the name, even if that is a value.
+    let is_default = name.is_empty() || name == job_name::of_file(program);
+    if is_default { job_name::of_program(program) } else { name }
 }
 
 fn or_default(value: u64, default: u64) -> u64 {
@@ -633,6 +633,22 @@ mod tests {
     use statemachine::{GpuTypeId, LEVEL, QueueId, TenantId, UserId};
 
     use super::*;
+
+    #[test]
+    fn a_default_name_holds_no_value_whichever_client_derived_it() {
+        let name = |given: &str, program: &str, script: &str| {
+            let attached = Some(v1::Attached { script: script.into(), ..Default::default() });
+            let body = v1::Body { argv: vec![program.into()], attached, ..Default::default() };
+            let job = v1::JobSpec { name: given.into(), body: Some(body), ..Default::default() };
+            submit(job, LEVEL).expect("valid fields").spec.name.to_string()
+        };
+        for (given, program) in [("", "A=x"), ("A=x", "A=x"), ("", "A=x/y"), ("y", "A=x/y"), ("", "train --key x")] {
+            assert_eq!(name(given, program, ""), "job", "{given}, {program}");
+        }
+        assert_eq!(name("", "/bin/train", ""), "train");
+        assert_eq!(name("lr=0.1", "train", ""), "lr=0.1");
+        assert_eq!(name("", "jobs/my run.sh", "#!/bin/sh"), "my run.sh");
+    }
 
     /// The job as the cluster shows it once it is stored. Names get ids here, as `apply` gives them.
     fn stored(requested: v1::JobSpec) -> v1::JobSpec {

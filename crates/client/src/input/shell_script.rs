@@ -1,5 +1,6 @@
 //! Finds the files that a shell's script needs before it starts, and the programs that it calls, without running it.
 
+use api_model::job_name::file_name;
 use job_runtime::script::is_shell_builtin;
 
 /// Shells that take a script after `-c`.
@@ -136,7 +137,7 @@ pub fn arguments_of(script: &str, program: &str) -> Vec<Vec<String>> {
 }
 
 /// The words and operators of a script, and of the scripts in it: those behind `sh -c` and `eval`.
-fn words(script: &str) -> Vec<String> {
+pub fn words(script: &str) -> Vec<String> {
     let text = apart(&START.iter().fold(script.to_owned(), |text, name| text.replace(name, ".")));
     // Without its closing quote a text can't be split as a shell does.
     let typed = shlex::split(&text).unwrap_or_else(|| text.split_whitespace().map(str::to_owned).collect());
@@ -207,7 +208,8 @@ fn calls(script: &str) -> Vec<String> {
         let word = std::mem::take(word);
         if !word.is_empty() && !*is_named && !BEFORE.contains(&word.as_str()) && !is_variable(&word) {
             *is_named = true;
-            found.extend(word.rsplit('/').next().map(str::to_owned));
+            // A word that may hold a value stays whole, so that its end does not pass for a program.
+            found.push(file_name(&word).unwrap_or(&word).to_owned());
         }
     };
     while let Some(c) = chars.next() {

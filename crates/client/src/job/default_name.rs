@@ -1,6 +1,7 @@
-//! Derives a default job name from the script, or the command's first meaningful word.
+//! Derives a default job name from the script, or the command's first meaningful word. All viewers see the name,
+//! so it is a file name, a module or a program, and never part of a value.
 
-use std::path::Path;
+use api_model::job_name::{self, file_name};
 
 use crate::input::shell_script;
 
@@ -36,8 +37,8 @@ const LAUNCHERS: [&str; 27] = [
 ];
 /// Extensions of the scripts that launchers run.
 const SCRIPT_EXTENSIONS: [&str; 8] = [".py", ".sh", ".bash", ".pl", ".R", ".jl", ".rb", ".js"];
-/// Programs that run a module behind `-m`.
-const MODULE_LAUNCHERS: [&str; 3] = ["python", "torchrun", "accelerate"];
+/// Programs beside Python that run a module after `-m`.
+const MODULE_LAUNCHERS: [&str; 2] = ["torchrun", "accelerate"];
 /// Programs of a script that say nothing about its work.
 const SETUP_COMMANDS: [&str; 42] = [
     ".", ":", "[", "case", "cat", "cd", "conda", "cp", "date", "declare", "done", "echo", "esac", "eval", "exit",
@@ -45,12 +46,9 @@ const SETUP_COMMANDS: [&str; 42] = [
     "readonly", "rm", "set", "shift", "sleep", "source", "test", "touch", "trap", "true", "typeset", "unset", "wait",
 ];
 
-/// Longest name that is taken from a command.
-const MAX_NAME_BYTES: usize = 64;
-
 /// `None` if the program's name is just as informative.
 pub fn from_command(command: &[String]) -> Option<String> {
-    let program = file_name(command.first()?);
+    let program = file_name(command.first()?)?;
     let is_runner = LAUNCHERS.contains(&program.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
         || LAUNCHERS.contains(&program);
     if !is_runner {
@@ -65,40 +63,46 @@ pub fn from_command(command: &[String]) -> Option<String> {
 
 /// The name that the cluster gives to a job without one.
 pub fn from_program(command: &[String]) -> String {
-    let name = command.first().map(|word| word.rsplit('/').next().unwrap_or_default()).unwrap_or_default();
-    if name.is_empty() { "job".to_owned() } else { name[..name.floor_char_boundary(MAX_NAME_BYTES)].to_owned() }
+    job_name::of_program(command.first().map_or("", String::as_str))
 }
 
 /// What a shell's script is about.
 pub fn from_script(text: &str) -> Option<String> {
-    let plain = |word: &str| word.trim_matches(['"', '\'', ';', '(', ')']).to_owned();
-    let words: Vec<String> =
-        text.lines().flat_map(|line| shell_script::code(line).split_whitespace().map(plain)).collect();
-    from_words(&words).or_else(|| {
+    let text = before_here_document(text);
+    from_words(&shell_script::words(&text)).or_else(|| {
         let is_work = |name: &String| !SETUP_COMMANDS.contains(&name.as_str()) && !LAUNCHERS.contains(&name.as_str());
-        shell_script::programs(text).into_iter().find(is_work).and_then(|name| valid_name(&name))
+        shell_script::programs(&text).into_iter().find(is_work).and_then(|name| valid_name(&name))
     })
+}
+
+/// The script without comments, up to its first here-document, whose lines are data that would pass for commands.
+fn before_here_document(text: &str) -> String {
+    let lines: Vec<&str> = text.lines().map(shell_script::code).collect();
+    let end = lines.iter().position(|line| line.contains("<<")).map_or(lines.len(), |at| at + 1);
+    lines[..end].join("\n")
 }
 
 /// The file that is run, or the module of Python.
 fn from_words(words: &[String]) -> Option<String> {
-    let is_value = |word: &str| word.starts_with('-') || shell_script::is_variable(word);
-    let is_file = |word: &&String| !is_value(word) && SCRIPT_EXTENSIONS.iter().any(|end| word.ends_with(end));
-    let is_python = |word: &String| MODULE_LAUNCHERS.iter().any(|program| file_name(word).starts_with(program));
-    let option = words.iter().position(|word| word == "-m").filter(|at| words[..*at].iter().any(is_python));
-    let module = option.and_then(|at| words.get(at + 1));
-    words.iter().find(is_file).or(module).and_then(|word| valid_name(file_name(word)))
+    let is_script = |name: &&str| SCRIPT_EXTENSIONS.iter().any(|end| name.ends_with(end));
+    let script = words.iter().filter_map(|word| file_name(word)).find(is_script);
+    script.or_else(|| module(words)).and_then(valid_name)
 }
 
-fn file_name(word: &str) -> &str {
-    Path::new(word).file_name().and_then(|name| name.to_str()).unwrap_or(word)
+/// The word after `-m`, if that is an option of a launcher and not of the program that it runs.
+fn module(words: &[String]) -> Option<&str> {
+    let option = words.iter().position(|word| word == "-m")?;
+    let command = words[..option].rsplit(|word| [";", "&", "|"].contains(&word.as_str())).next()?;
+    let is_program = |word: &String, program: &str| file_name(word).is_some_and(|name| name.starts_with(program));
+    let is_of_python = command.iter().rfind(|word| !word.starts_with('-')).is_some_and(|it| is_program(it, "python"));
+    let is_of_launcher = command.iter().any(|word| MODULE_LAUNCHERS.iter().any(|program| is_program(word, program)));
+    words.get(option + 1).map(String::as_str).filter(|_| is_of_python || is_of_launcher)
 }
 
 /// Applies the cluster's rules for names.
-fn valid_name(name: &str) -> Option<String> {
-    let is_plain = |c: char| c.is_alphanumeric() || "._-+@".contains(c);
-    (!name.is_empty() && name.chars().all(is_plain))
-        .then(|| name[..name.floor_char_boundary(MAX_NAME_BYTES)].to_owned())
+fn valid_name(word: &str) -> Option<String> {
+    let is_plain = |c: char| c.is_alphanumeric() || "._-+".contains(c);
+    file_name(word).filter(|name| !name.is_empty() && name.chars().all(is_plain)).map(job_name::of_file)
 }
 
 #[cfg(test)]
@@ -108,6 +112,8 @@ mod tests {
         for (line, wanted) in [
             ("python3 -u src/train.py --config a.py", Some("train.py")),
             ("python3.12 -m pkg.train", Some("pkg.train")),
+            ("torchrun --nproc_per_node 8 -m pkg.train", Some("pkg.train")),
+            ("sh -c 'cd src; python3 -u -m pkg.train'", Some("pkg.train")),
             ("torchrun --nproc_per_node 8 train.py", Some("train.py")),
             ("bash run.sh data/", Some("run.sh")),
             ("sh -c 'cd src && python3 train.py $ARES_TASK_INDEX'", Some("train.py")),
@@ -131,5 +137,28 @@ mod tests {
             assert_eq!(super::from_command(&shlex::split(line).expect("whole quotes")).as_deref(), wanted, "{line}");
         }
         assert_eq!(super::from_script("#!/bin/sh\n# x.py\nexec python3 \"eval.py\"\n").as_deref(), Some("eval.py"));
+    }
+
+    #[test]
+    fn no_default_name_contains_a_value() {
+        let values = ["hush", "a/hush", "a/hush.py", "'a hush.py'", "'a/b hush'", "a/python3", "https://h/hush.sh"];
+        let places =
+            ["A=@ run", "a.b=@ run", "A+=@ run", "--key=@ run", "env A=@ run", "env a.b=@ run", "python3 run +k=@"];
+        let in_places = values.iter().flat_map(|value| places.map(|place| place.replace('@', value)));
+        let others = [
+            "python3 run -m hush",
+            "python3 -V; login -m hush",
+            "python3 -m pkg --mail hush@example.pl",
+            "python3 -m pkg --from https://example.org/hush.js",
+            "export A='b hush.py'; run",
+            "cat >key <<END\nhush\nEND\nrun",
+        ];
+        for line in in_places.chain(others.map(str::to_owned)) {
+            let in_shell = ["sh", "-c", &line].map(str::to_owned).to_vec();
+            for command in [shlex::split(&line).expect("whole quotes"), vec![line.clone()], in_shell] {
+                let name = super::from_command(&command).unwrap_or_else(|| super::from_program(&command));
+                assert!(!name.contains("hush"), "{command:?} is named {name}");
+            }
+        }
     }
 }

@@ -44,7 +44,8 @@ pub fn check_program(body: &v1::Body, place: &SubmitContext, starts_now: bool) -
         program.split_once(' ').is_some_and(|(first, _)| !first.contains('/') && found(first, place.path).is_some());
     // With --chdir, "test runs/go.sh" may be a path on the nodes.
     let may_be_there = program.contains('/') && !body.cwd.is_empty() && body.cwd_inode == 0;
-    let why = match is_line && !may_be_there && !place.here.join(program).exists() {
+    let is_no_program = is_line || is_assignment(program, place.here);
+    let why = match is_no_program && !may_be_there && !place.here.join(program).exists() {
         true => of_program(body, program, place),
         // With an inode the job starts in this very directory.
         false if starts_now && body.cwd_inode != 0 && program.contains('/') && Path::new(program).is_relative() => {
@@ -264,6 +265,10 @@ fn of_program(body: &v1::Body, program: &str, place: &SubmitContext) -> Option<S
     if program == "--" {
         return Some("-- appears twice, so the second one is treated as the program. Remove one.".to_owned());
     }
+    // The hint leaves the value out, since it may be a secret.
+    if let Some((name, _)) = program.split_once('=').filter(|_| is_assignment(program, here)) {
+        return Some(format!("{name}=... is treated as a program. To set {name}, put --env {name}=... before --."));
+    }
     if program.contains(' ') && !here.join(program).exists() {
         let shell = if rest().is_empty() { format!(", or use sh -c {}", quoted([program])) } else { String::new() };
         return Some(format!("{program:?} is treated as a single program name. Remove the quotes{shell}"));
@@ -276,12 +281,6 @@ fn of_program(body: &v1::Body, program: &str, place: &SubmitContext) -> Option<S
     }
     if program.contains('/') {
         return None;
-    }
-    if let Some((name, _)) = program.split_once('=').filter(|(name, _)| !name.is_empty()) {
-        return Some(format!(
-            "{program} is treated as a program. To set {name}, put --env {} before --.",
-            quoted([program])
-        ));
     }
     match (program, body.argv.len()) {
         ("cd", 2) => {
@@ -298,6 +297,11 @@ fn of_program(body: &v1::Body, program: &str, place: &SubmitContext) -> Option<S
         let line = script_startup::command_of(program, here).unwrap_or_else(|| format!("./{program}"));
         format!("{program} will be looked up in the node's PATH. To run the file in this directory, use {line}")
     })
+}
+
+/// Whether the first word sets a variable, as it would in a shell. `lr=0.1/run.sh` may also be a file.
+fn is_assignment(program: &str, here: &Path) -> bool {
+    shell_script::is_variable(program) && !here.join(program).exists()
 }
 
 /// The program as the user's own shell finds it.
@@ -375,6 +379,10 @@ mod tests {
         std::fs::write(tools.join("mytool"), "").unwrap();
         let own = ["DATA".to_owned()].into();
         let place = SubmitContext { here, path: tools.as_os_str(), own: &own, options: &[] };
+        for line in ["KEY=hush python3 train.py", "KEY=a/hush python3 train.py", "'KEY=hush python3 train.py'"] {
+            let refusal = check_program(&body(line), &place, false).expect_err(line);
+            assert!(refusal.advice.contains("--env KEY=") && !refusal.advice.contains("hush"), "{}", refusal.advice);
+        }
         let spaced = body("'mytool runs/go.sh'");
         assert!(check_program(&spaced, &place, true).is_err());
         assert!(check_program(&v1::Body { cwd: "/on/machines".into(), ..spaced }, &place, true).is_ok());
@@ -410,7 +418,7 @@ mod tests {
             ),
             ("sh -c 'echo $SLURM_JOB_ID'", "The command reads Slurm variables"),
             ("python3 train.py '$SLURM_ARRAY_TASK_ID'", "use sh -c 'python3 train.py $ARES_TASK_INDEX'"),
-            ("X=1 python3 train.py", "To set X, put --env 'X=1' before --"),
+            ("X=1 python3 train.py", "To set X, put --env X=... before --"),
             ("-- python3 train.py", "-- appears twice"),
             ("sh -c 'srun true'", "The job calls srun"),
         ] {

@@ -16,9 +16,9 @@ pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
     let mut spec = job.spec.clone()?;
     let v1::Body { argv, attached, .. } = spec.body.clone().filter(|body| !body.input && !body.terminal)?;
     let v1::Attached { script, items, json_items, known_as, .. } = attached.unwrap_or_default();
-    let program = argv.first()?.rsplit('/').next().unwrap_or_default();
+    let program = api_model::job_name::of_program(argv.first()?);
     // A script that comes from a pipe has no name.
-    let is_default = script.is_empty() && default_name::from_command(&argv).as_deref().unwrap_or(program) == spec.name;
+    let is_default = script.is_empty() && default_name::from_command(&argv).unwrap_or(program) == spec.name;
     if is_default || !known_as.is_empty() {
         spec.name.clear();
     }

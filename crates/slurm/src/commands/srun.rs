@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use api_model::job_name;
 use client::agents::step_requests::next_srun_step;
 use client::connect::calls::cancel;
 use client::connect::follow::Follower;
@@ -437,7 +438,7 @@ fn shell_layout(line: &Line, places: &[AllocatedNode]) -> Result<LayoutRequest, 
 
 /// The name of the job for this command.
 fn job_name(line: &Line) -> &str {
-    line.operands[0].rsplit('/').next().unwrap_or_default()
+    job_name::file_name(&line.operands[0]).unwrap_or(job_name::FALLBACK)
 }
 
 /// Runs the tasks as the one step of a job of their own, which ends with them and with srun.
