@@ -4,29 +4,66 @@
 use std::collections::BTreeMap;
 
 use job_runtime::sweep_item::words;
-use serde_json::{Number, Value};
+use serde_json::{Map, Number, Value};
+
+/// The memory that the values of one item or line may take, apart from the text of its strings. Flattening repeats an
+/// object's name for each of its members, so 8 KiB of text could otherwise take megabytes.
+const MAX_VALUES_BYTES: usize = 64 << 10;
+/// The estimated memory of a named value, without its name.
+const ENTRY_BYTES: usize = 96;
+/// The estimated memory of an object in a list, without its entries.
+const OBJECT_BYTES: usize = 640;
 
 pub(super) type Values = BTreeMap<String, Value>;
 
 /// A JSON object, or words such as `--lr 0.1 --batch=32 --amp seed=7`.
 pub(super) fn of_item(item: &str, is_json: bool) -> Values {
-    if is_json { of_object(item) } else { of_arguments(item) }.unwrap_or_default()
+    if is_json { of_object(item) } else { of_arguments(item).filter(fits) }.unwrap_or_default()
 }
 
 /// A JSON object, or pairs such as `loss=0.1 accuracy=0.9`, which commas or semicolons may separate.
 pub(super) fn of_line(line: &str) -> Values {
-    of_object(line).or_else(|| of_pairs(line)).unwrap_or_default()
+    of_object(line).or_else(|| of_pairs(line).filter(fits)).unwrap_or_default()
 }
 
 fn of_object(text: &str) -> Option<Values> {
-    let object = serde_json::from_str(&quote_non_finite(text)).ok()?;
+    let object: Map<String, Value> = serde_json::from_str(&quote_non_finite(text)).ok()?;
+    if flattened_bytes(0, object.iter()) > MAX_VALUES_BYTES {
+        return None;
+    }
     let mut values = Values::new();
     flatten("", object, &mut values);
     Some(values)
 }
 
+fn fits(values: &Values) -> bool {
+    flattened_bytes(0, values.iter()) <= MAX_VALUES_BYTES
+}
+
+/// The memory that these entries would take once their names have a prefix of this length.
+fn flattened_bytes<'a>(prefix_bytes: usize, entries: impl Iterator<Item = (&'a String, &'a Value)>) -> usize {
+    let bytes = |(name, value): (&String, &Value)| {
+        let name_bytes = prefix_bytes + name.len();
+        let content = match value {
+            Value::Object(inner) => flattened_bytes(name_bytes + 1, inner.iter()),
+            value => content_bytes(value),
+        };
+        ENTRY_BYTES + name_bytes + content
+    };
+    entries.map(bytes).sum()
+}
+
+/// The memory of what a value contains. A list is not flattened.
+fn content_bytes(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => items.iter().map(|item| size_of::<Value>() + content_bytes(item)).sum(),
+        Value::Object(entries) => OBJECT_BYTES + flattened_bytes(0, entries.iter()),
+        _ => 0,
+    }
+}
+
 /// `{"eval": {"loss": 1}}` has the value `eval.loss`.
-fn flatten(prefix: &str, object: serde_json::Map<String, Value>, values: &mut Values) {
+fn flatten(prefix: &str, object: Map<String, Value>, values: &mut Values) {
     for (name, value) in object {
         match value {
             Value::Object(inner) => flatten(&format!("{prefix}{name}."), inner, values),
@@ -158,6 +195,28 @@ mod tests {
         }
         assert_eq!(json!(of_item(r#"{"lr": 1e-4}"#, true)), json!({"lr": 0.0001}));
         assert_eq!(json!(of_item(r#""lr=1""#, true)), json!({}));
+    }
+
+    #[test]
+    fn text_that_would_take_far_more_memory_than_its_length_yields_no_values() {
+        let members = |count: usize| (0..count).map(|n| (format!("m{n}"), json!(1))).collect::<Map<_, _>>();
+        let deep = (0..100).fold(json!(members(300)), |inner, _| json!({ "k".repeat(40): inner }));
+        let empty_objects: Map<_, _> = (0..400).map(|n| (n.to_string(), json!({}))).chain(members(1)).collect();
+        for object in [
+            json!({ "k".repeat(4_000): members(400) }),
+            json!({ "k".repeat(4_000): empty_objects }),
+            json!({ "list": vec![json!({"a": 0}); 900] }),
+            deep,
+        ] {
+            let text = object.to_string();
+            assert_eq!((of_line(&text).len(), of_item(&text, true).len()), (0, 0), "{text:.60}");
+        }
+        let pairs = |count: usize| (0..count).map(|n| format!("m{n}=1 ")).collect::<String>();
+        assert_eq!((of_line(&pairs(1_000)).len(), of_item(&pairs(1_000), false).len()), (0, 0));
+
+        assert_eq!(of_line(&pairs(500)).len(), 500);
+        assert_eq!(of_line(&json!({ "eval": members(500) }).to_string()).len(), 500);
+        assert_eq!(of_line(&json!({ "loss": 1, "curve": vec![0.125; 800] }).to_string()).len(), 2);
     }
 
     #[test]
