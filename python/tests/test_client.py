@@ -122,6 +122,15 @@ def test_a_sweep_yields_its_best_task_and_its_files(cluster: Cluster, tmp_path: 
     assert (sweep.fetch("model", tmp_path / "all") / "2" / "model").read_text() == "2\n"
 
 
+def test_the_files_of_a_huge_array_are_refused(cluster: Cluster, tmp_path: Path) -> None:
+    array = cluster.submit(["true"], hold=True, array=range(10_000_000))
+    with pytest.raises(TooLarge):
+        array.files()
+    with pytest.raises(TooLarge):
+        array.fetch("model", tmp_path)
+    array.cancel()
+
+
 def test_items_reach_their_tasks_and_come_back_as_they_are(cluster: Cluster) -> None:
     items = [{"lr": 1.8851465981286194e-05, "seed": 2**127 + 1, "name": "grün"}, None, "7"]
     job = cluster.submit(["sh", "-c", "printenv ARES_TASK_ITEM"], items=items)

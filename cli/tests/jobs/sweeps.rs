@@ -22,6 +22,18 @@ fn column(rows: &Value, key: &str) -> Value {
 }
 
 #[test]
+fn commands_that_visit_every_task_refuse_a_huge_array_and_accept_a_part_of_it() {
+    let cluster = Cluster::founded(&["--bootstrap"]);
+    let array = cluster.submit(&["--hold", "--array=5-10000004"], "true");
+    let part = format!("{array}_5-100004");
+    cluster.ares(&["show", &array, "--tasks"]).refused(2, &[&part]);
+    cluster.ares(&["fetch", &array]).refused(2, &[&part]);
+    cluster.ares(&["fetch", &array, "out"]).refused(2, &[&part]);
+    let rows = cluster.json(&["show", &format!("{array}_7-8"), "--tasks"]);
+    assert_eq!(column(&rows, "index"), json!([7, 8]));
+}
+
+#[test]
 fn sweep_tasks_can_be_sorted_by_result_to_fetch_the_best_ones_files() {
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     for node in ["n1", "n2"] {

@@ -1,5 +1,6 @@
 //! Arrays: `--array 0-99%8`, and their tasks as they are shown.
 
+use api_model::tasks;
 pub use api_model::tasks::{nth_of, unstarted, without};
 use proto::v1;
 
@@ -10,6 +11,20 @@ use crate::output::humanize::counted;
 pub const MAX_RANGES: usize = 64;
 /// The limit before adjacent ranges are merged.
 const MAX_EXPANDED_RANGES: usize = 1 << 20;
+/// The most tasks of a command that keeps a row or a result for each in memory.
+const MAX_VISITED_TASKS: usize = 100_000;
+
+/// Refuses a selection of tasks that is too large to visit one by one.
+pub fn check_task_count(array: &v1::Job, selected: &[v1::IndexRange]) -> Result<(), Failure> {
+    let mut indexes = tasks::selected(array, selected).map(|task| task.index);
+    let (Some(first), Some(last), Some(_)) = (indexes.next(), indexes.nth(MAX_VISITED_TASKS - 2), indexes.next())
+    else {
+        return Ok(());
+    };
+    let id = array.id;
+    Err(Failure::usage(format!("this command takes at most {MAX_VISITED_TASKS} tasks of array {id} at a time"))
+        .advise(format!("select a part, such as {id}_{first}-{last}")))
+}
 
 /// The value of `--array`.
 pub fn parse(text: &str) -> Result<v1::Array, Failure> {

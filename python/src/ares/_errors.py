@@ -41,7 +41,7 @@ class Unreachable(AresError):
 
 
 class TooLarge(AresError):
-    """A call or a request is larger than a job may be. Nothing was submitted."""
+    """A call, a request or an array is larger than the limit. Nothing was done."""
 
 
 class JobFailed(AresError):

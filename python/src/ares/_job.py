@@ -34,6 +34,8 @@ IN_MEMORY = 16 << 20
 TAIL_BYTES = 2_000
 # Tasks of an array whose files are copied at a time.
 PARALLEL_TASKS = 8
+# The largest array whose files are listed or copied in one call.
+MAX_VISITED_TASKS = 100_000
 
 
 def pages(transport: Transport, path: str, name: str, query: dict[str, object]) -> Iterator[dict[str, Any]]:
@@ -325,6 +327,8 @@ class Job:
         array = self.show()["array"] or {}
         if "indexes" not in array:
             return None
+        if sum(last - first + 1 for first, last in array["indexes"]) > MAX_VISITED_TASKS:
+            raise TooLarge(f"array {self.id} has more than {MAX_VISITED_TASKS} tasks: use task(index) for each one")
         indexes = (index for first, last in array["indexes"] for index in range(first, last + 1))
         return {index: Job(self._transport, self.id + 1 + nth) for nth, index in enumerate(indexes)}
 

@@ -25,8 +25,10 @@ pub(super) async fn print(client: &Client, word: JobSelector, sort: Option<&str>
     let request = v1::GetJobRequest { job_id, read: read_mode(false) };
     let array = client.get_job(request).await.map_err(|error| known(error, job_id))?;
     check(&array)?;
+    let selected = selected.as_deref().unwrap_or(tasks::ranges(&array));
+    array::check_task_count(&array, selected)?;
     failed_tasks::warn_if_split(client, &array).await;
-    let mut rows = read(client, &array, selected.as_deref().unwrap_or(tasks::ranges(&array))).await?;
+    let mut rows = read(client, &array, selected).await?;
     let columns = task_table::columns(&rows);
     let unread = unread(job_id, &rows);
     if let Some(sort) = sort {

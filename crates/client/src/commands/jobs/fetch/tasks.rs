@@ -11,7 +11,7 @@ use proto::v1;
 
 use super::download::{self, Event};
 use super::{Copies, Fetch, listed, not_started, visible, working_directory};
-use crate::array::{indexes, join, nth_of, unstarted};
+use crate::array::{check_task_count, indexes, join, nth_of, unstarted};
 use crate::exit::{Failure, NOT_FOUND, Outcome, UNAVAILABLE, reports_json, sentence};
 use crate::messages::failed_tasks;
 use crate::output::Row;
@@ -29,6 +29,7 @@ struct Fetched {
 
 /// Every task is tried. The exit code is that of the failure with the highest one.
 pub(super) async fn run(fetch: &Fetch, array: &v1::Job, selected: &[v1::IndexRange]) -> Outcome {
+    check_task_count(array, selected)?;
     failed_tasks::warn_if_split(&fetch.follower.client, array).await;
     let all: Vec<Task> = tasks::selected(array, selected).collect();
     let (unstarted, unreachable) = (&unstarted(array), &RefCell::default());
