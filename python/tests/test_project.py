@@ -68,6 +68,17 @@ def test_each_key_is_supported_or_documented_as_unsupported() -> None:
     assert missing <= set(re.findall("`(.*?)`", section))
 
 
+@pytest.mark.parametrize("key", ["upload", "persist"])
+@pytest.mark.parametrize("word", ["true", "false", "True"])
+def test_a_quoted_boolean_is_no_directory(file: Path, key: str, word: str) -> None:
+    file.write_text(f'{key} = "{word}"')
+    with pytest.raises(ValueError, match=f"{key} = {word.lower()} without quotes"):
+        _project.find()
+    with pytest.raises(ValueError, match=f"./{word}"):
+        _options.fields({key: word})
+    assert _options.fields({key: f"./{word}"})[key].endswith(f"/{word}")
+
+
 def test_inputs() -> None:
     expected = {"inputs": [{"job": 17, "path": "a:b"}]}
     assert _job_file.translate("input", "17:a:b", Path()) == expected

@@ -25,6 +25,8 @@ def translate(key: str, value: Any, root: Path) -> dict[str, Any]:
             return _rank_variables(value)
         case "chdir":
             return {"directory": path(value, root)}
+        case "upload" | "persist" if _options.is_boolean_word(value):
+            raise ValueError(f'write {key} = {value.lower()} without quotes, or "./{value}" for a directory')
         case "upload":
             return {"upload": path("." if value is True else value, root)} if value else {}
         case "persist":

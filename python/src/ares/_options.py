@@ -93,6 +93,11 @@ def moment(time: str | datetime | timedelta | None) -> str | None:
     return told
 
 
+def is_boolean_word(value: object) -> bool:
+    """Whether a string in place of a directory is a boolean that was quoted by mistake."""
+    return isinstance(value, str) and value.lower() in ("true", "false")
+
+
 def fields(options: Mapping[str, Any]) -> dict[str, Any]:
     """The options as JSON. The cluster judges them."""
     found = {name: value for name, value in options.items() if value is not None}
@@ -112,6 +117,10 @@ def fields(options: Mapping[str, Any]) -> dict[str, Any]:
         found["after"] = [_parent(it) for it in (found["after"] if is_list else [found["after"]])]
     if "inputs" in found:
         found["inputs"] = [job_input(it) for it in found["inputs"]]
+    if is_boolean_word(word := found.get("persist")):
+        raise ValueError(f'persist={word!r}: write {str(word).title()} without quotes, or "./{word}" for a directory')
+    if is_boolean_word(word := found.get("upload")):
+        raise ValueError(f'upload={word!r}: write "." for this directory, None for no upload, or "./{word}"')
     if isinstance(persist := found.get("persist"), bool):
         found["persist"] = "." if persist else ""
     elif persist is not None:

@@ -26,5 +26,6 @@ pub use job::JobRequest;
 pub use service::{InstanceRange, ServiceOptions};
 pub use spec::{FIELD_FLAGS, FlagValue, Flags, LevelRequirement, downgrade, field_key, level_requirements};
 pub use values::{
-    Dependency, Items, JobInput, Mount, RankVariables, Warning, format_mount, format_price, item_line, parse_price,
+    Dependency, Items, JobInput, Mount, RankVariables, Warning, format_mount, format_price, is_boolean_word, item_line,
+    parse_price,
 };

@@ -201,6 +201,11 @@ pub fn format_price(hundredths: u32) -> String {
     format!("{}.{:02}", hundredths / 100, hundredths % 100)
 }
 
+/// Whether text in place of a directory is a boolean that was quoted by mistake.
+pub fn is_boolean_word(text: &str) -> bool {
+    text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

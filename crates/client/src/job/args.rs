@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use api_model::request::{Gpus, Input, JobRequest, Warning};
+use api_model::request::{Gpus, Input, JobRequest, Warning, is_boolean_word};
 use proto::{Client, v1};
 
 use super::explicit::ExplicitOptions;
@@ -208,6 +208,7 @@ impl JobArgs {
     /// The spec as it is sent; `retries` and `start` apply where the options name none.
     pub fn spec(&self, retries: u32, start: Option<Start>) -> Result<v1::JobSpec, Failure> {
         self.check_types()?;
+        self.check_directories()?;
         self.check_command()?;
         self.check_numbers()?;
         let mut request = self.resolve(start)?;
@@ -292,6 +293,18 @@ impl JobArgs {
     fn check_types(&self) -> Result<(), Failure> {
         if self.request.total_gpus().is_some_and(|(_, types)| !types.is_empty()) && !self.request.gpu_type.is_empty() {
             return Err(Failure::usage("--gpus and --gpu-type both specify GPU types").advise("omit --gpu-type"));
+        }
+        Ok(())
+    }
+
+    /// `--persist=false` would turn the option on, for a directory of that name.
+    fn check_directories(&self) -> Result<(), Failure> {
+        for (flag, dir) in [("--upload", &self.request.upload), ("--persist", &self.request.persist)] {
+            if let Some(dir) = dir.as_deref().filter(|dir| is_boolean_word(dir)) {
+                return Err(Failure::usage(format!("{flag} takes a directory, not {dir}")).advise(format!(
+                    "write {flag} alone to turn it on, {flag}= to turn it off, or {flag}=./{dir} for a directory of that name"
+                )));
+            }
         }
         Ok(())
     }

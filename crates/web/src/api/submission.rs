@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use api_model::request::{
-    Input, Items, JobRequest, LevelRequirement, downgrade, field_key, job_inputs, level_requirements,
+    Input, Items, JobRequest, LevelRequirement, downgrade, field_key, is_boolean_word, job_inputs, level_requirements,
 };
 use proto::{error, reason, v1};
 use serde::Deserialize;
@@ -85,6 +85,10 @@ fn validate(request: &JobRequest) -> Result<(), Problem> {
     check_array(request)?;
     if request.upload.is_none() && !(request.upload_directory.is_empty() && request.git_commit.is_empty()) {
         return Err(Problem::invalid_field("upload", "required with upload_directory or git_commit"));
+    }
+    if let Some(word) = request.persist.as_deref().filter(|dir| is_boolean_word(dir)) {
+        let what = format!("{word:?}; expected a directory: \".\" for all results, \"\" for none, or \"./{word}\"");
+        return Err(Problem::invalid_field("persist", what));
     }
     let directory = &request.chdir;
     if !directory.is_empty() && !directory.starts_with('/') {
@@ -229,6 +233,14 @@ mod tests {
         let refusal = check_level(level_requirements(&job), 1).expect_err("level 1 lacks them");
         assert_eq!(refusal.detail, "script, nice, anywhere needs feature level 2, the cluster uses 1");
         assert!(check_level(level_requirements(&job), 2).is_ok());
+    }
+
+    #[test]
+    fn a_boolean_in_quotes_is_no_persistent_directory() {
+        for word in ["true", "false", "True"] {
+            assert_eq!(spec(json!({ "persist": word })).expect_err(word).fields[0].0, "persist");
+        }
+        assert!(spec(json!({ "persist": "./true" })).is_ok());
     }
 
     #[test]

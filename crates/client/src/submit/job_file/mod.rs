@@ -292,6 +292,12 @@ mod tests {
             ("a.sh", "true\n", "HERE/a.sh does not start with an interpreter line, such as #!/bin/bash"),
             ("a.toml", "gpu = 2\n", "HERE/a.toml, line 1, column 1: unknown key \"gpu\". did you mean gpus?"),
             ("a.toml", "\ngpus = 2x\n", "HERE/a.toml, line 2, column "),
+            ("a.sh", "#!/bin/sh\n#ARES --persist true\n", "line 2, column 7: --persist takes a directory"),
+            ("a.sh", "#!/bin/sh\n#ARES --upload=false\n", "line 2, column 7: --upload takes a directory"),
+            ("a.toml", "persist = \"true\"\n", "line 1, column 1: write persist = true without quotes"),
+            ("a.toml", "persist = 'False'\n", "line 1, column 1: write persist = false without quotes"),
+            ("a.toml", "upload = \"true\"\n", "line 1, column 1: write upload = true without quotes"),
+            ("a.toml", "upload = \"false\"\n", "line 1, column 1: write upload = false without quotes"),
             ("a.toml", "nodes = [1]\n", "line 1, column 1: nodes must be a single value"),
             ("a.toml", "time-limit = \"soon\"\n", "line 1, column 1: --time-limit \"soon\" is not a valid duration"),
         ] {

@@ -1,5 +1,6 @@
 //! A job file: each option that describes a job is a key there, and `command` or `script` names what it runs.
 
+use api_model::request::is_boolean_word;
 use clap::Arg;
 
 use crate::config::{self, Entry, Value, scalar, scalars};
@@ -67,6 +68,10 @@ pub fn directive(source: &Source, definitions: &clap::Command, entry: &Entry<'_>
         }
         Value::Boolean(is_on) if name == "upload" => Ok(is_on.then(|| "--upload=.".to_owned()).into_iter().collect()),
         Value::Boolean(is_on) if name == "persist" => Ok(vec![format!("--persist={}", if *is_on { "." } else { "" })]),
+        Value::String(text) if ["upload", "persist"].contains(&name.as_str()) && is_boolean_word(text) => {
+            let boolean = text.to_lowercase();
+            Err(format!("write {name} = {boolean} without quotes, or \"./{text}\" for a directory of that name"))
+        }
         value => config::flags(option, value),
     };
     let words = words.map_err(|message| source.error_at(&entry.span(), message))?;
