@@ -196,7 +196,8 @@ async fn start_replica(
 }
 
 impl Running {
-    /// One line that tells the user which replica runs, and where it is reached.
+    /// One line that tells the user which replica runs, and where it is reached. Scripts wait for it, whichever
+    /// release they start, so its first words are fixed.
     pub fn greeting(&self) -> String {
         format!(
             "replica {} of cluster {}: clients and agents at {}, replicas at {}{}",

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use statemachine::State;
+use vocabulary::log_event::WRONG_CLOCK;
 
 use crate::leadership::Leadership;
 
@@ -101,6 +102,7 @@ impl PeerClocks {
         } else {
             let (off_s, which) = (correction.abs() / 1_000, if correction > 0 { "behind" } else { "ahead of" });
             tracing::error!(
+                event = WRONG_CLOCK,
                 "this machine's clock is {off_s} s {which} the group's: correct it and enable NTP. Until then \
                  this leader uses the group's time"
             );

@@ -8,6 +8,7 @@ pub mod checkpoint;
 pub mod compat;
 pub mod grace;
 pub mod hostlist;
+pub mod log_event;
 pub mod pending;
 pub mod site;
 pub mod text;

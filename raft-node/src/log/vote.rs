@@ -12,6 +12,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use vocabulary::log_event::DAMAGED_FILE;
+
 use super::durable_offset::DurableOffset;
 use super::{LogError, Vote};
 use crate::data_dir::handle::OpenDir;
@@ -55,7 +57,9 @@ impl VoteFiles {
             match decode(&bytes) {
                 Some((VERSION, vote, known)) => good.push((vote, known)),
                 Some((found, ..)) => return Err(LogError::Format { path, found, known: VERSION }),
-                None => tracing::warn!(path = %path.display(), "one of the two Raft vote files is unreadable"),
+                None => {
+                    tracing::warn!(event = DAMAGED_FILE, path = %path.display(), "one of the two Raft vote files is unreadable");
+                }
             }
         }
         Ok(match good.into_iter().max() {

@@ -6,6 +6,8 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use vocabulary::log_event::DAMAGED_FILE;
+
 use super::codec::CodecError;
 use super::error::{Cause, ErrorContext, StorageError};
 use super::history_format::HistoryKey;
@@ -115,7 +117,7 @@ pub fn set_snapshots_aside(dir: &Path) -> Result<(), StorageError> {
     }
     remove_dir(&aside)?;
     fs::rename(&path, &aside).at(&path, "move aside")?;
-    tracing::warn!(kept_as = %aside.display(), "no snapshot is usable: they were moved aside");
+    tracing::warn!(event = DAMAGED_FILE, kept_as = %aside.display(), "no snapshot is usable: they were moved aside");
     Ok(())
 }
 
@@ -207,7 +209,9 @@ fn from_snapshot(dir: &Path, log: LogBounds) -> Result<Option<(State, StateImage
             Err(error) if is_newer(&error) || error.is_system_error() => return Err(error),
             // The snapshot is intact, but the new image can't be written.
             Err(error) if error.is_disk_error() && error.file.starts_with(dir.join(IMAGE)) => return Err(error),
-            Err(error) => tracing::warn!(%error, snapshot = %id, "snapshot is damaged, trying an older one"),
+            Err(error) => {
+                tracing::warn!(event = DAMAGED_FILE, %error, snapshot = %id, "snapshot is damaged, trying an older one");
+            }
         }
     }
     Ok(None)
@@ -241,7 +245,7 @@ fn move_aside(path: &Path, why: &dyn fmt::Display) -> Result<(), StorageError> {
     let aside = path.with_file_name(DAMAGED);
     remove_dir(&aside)?;
     fs::rename(path, &aside).at(path, "move aside")?;
-    tracing::warn!(error = %why, kept_as = %aside.display(), "the database is unusable and was moved aside");
+    tracing::warn!(event = DAMAGED_FILE, error = %why, kept_as = %aside.display(), "the database is unusable and was moved aside");
     Ok(())
 }
 
@@ -249,6 +253,7 @@ fn move_aside(path: &Path, why: &dyn fmt::Display) -> Result<(), StorageError> {
 /// replaces an image kept earlier.
 fn set_unfinished_aside(path: &Path) -> Result<(), StorageError> {
     if path.with_file_name(DAMAGED).exists() {
+        tracing::warn!(event = DAMAGED_FILE, path = %path.display(), "deleting a database that holds no complete state");
         return remove_dir(path);
     }
     move_aside(path, &"it holds no complete state")
