@@ -7,9 +7,14 @@ use std::time::Duration;
 
 use jepsen_style_tests::checkers::replica_checks::{self, Digests};
 use jepsen_style_tests::cluster::disk::Disk;
+use jepsen_style_tests::cluster::log_events::has_event;
 use jepsen_style_tests::cluster::{Cluster, Setup, WAIT_TIMEOUT, block_on};
+use jepsen_style_tests::faults::file_damage::Damage;
 use jepsen_style_tests::workloads::submissions::Load;
 use proto::{Patience, v1};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use vocabulary::log_event::DAMAGED_FILE;
 
 /// Largest file below a directory.
 fn largest(dir: &Path) -> PathBuf {
@@ -77,12 +82,33 @@ fn a_corrupt_image_is_moved_aside_and_rebuilt() {
         let names: Vec<String> = names.map(|name| name.to_string_lossy().into_owned()).collect();
         let aside = names.iter().any(|name| name.starts_with("image") && name != "image");
         assert!(aside, "the damaged image is kept for an operator to look at: {names:?}");
-        assert!(cluster.replica_log(0).contains("aside"), "{}", cluster.replica_log(0));
-        // The new image is good: it is what the next start loads.
         assert_eq!(cluster.stop_replica(0).expect("it ends"), 0);
+        let log = cluster.replica_log(0);
+        assert!(has_event(&log, DAMAGED_FILE), "{log}");
+        // The new image is good: it is what the next start loads.
         cluster.restart_replica(0);
         cluster.wait_for_leader().await;
         replica_checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
+    });
+}
+
+/// `run corrupt` depends on these reports. The image is damaged twice, because the first one is still kept then.
+#[test]
+fn a_replica_logs_each_damage_that_it_survives() {
+    block_on(async {
+        let mut cluster = Cluster::start(1).await;
+        let mut rng = StdRng::seed_from_u64(1);
+        assert_eq!(cluster.stop_replica(0).expect("it ends"), 0);
+        assert!(!has_event(&cluster.replica_log(0), DAMAGED_FILE));
+        for damage in [Damage::OneVote, Damage::Image, Damage::Image] {
+            let before = cluster.replica_log(0).len();
+            damage.inject(&cluster.replica_dir(0), &mut rng).expect("there is something to damage");
+            cluster.restart_replica(0);
+            cluster.wait_for_leader().await;
+            assert_eq!(cluster.stop_replica(0).expect("it ends"), 0);
+            let log = &cluster.replica_log(0)[before..];
+            assert!(has_event(log, DAMAGED_FILE), "{damage:?}: {log}");
+        }
     });
 }
 

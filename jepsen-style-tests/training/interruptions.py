@@ -139,7 +139,7 @@ def failover(column: Column, node: str) -> Iterator[None]:
     bed = column.bed
 
     def fence_records() -> int:
-        return sum(f"node {node}" in line and "fenced" in line for line in bed.ares("audit").splitlines())
+        return sum((it["subject"], it["change"]) == (f"node {node}", "fenced") for it in bed.json("audit"))
 
     def check_blame(job: Job) -> None:
         job.await_progress(job.token)

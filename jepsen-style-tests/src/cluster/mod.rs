@@ -23,6 +23,7 @@ mod agents;
 mod copies;
 pub mod disk;
 mod keys;
+pub mod log_events;
 pub mod network;
 pub mod process;
 
@@ -30,6 +31,8 @@ pub mod process;
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// Long enough for a slow link.
 const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
+/// How late a line may reach a replica's log on a busy machine.
+const LOG_DELAY: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Clusters that run at once in one test program: more would starve each other.
 const MAX_CONCURRENT_CLUSTERS: usize = 2;
@@ -287,6 +290,18 @@ impl Cluster {
 
     pub fn replica_log(&self, at: usize) -> String {
         std::fs::read_to_string(self.log(&format!("r{at}"))).unwrap_or_default()
+    }
+
+    /// Whether the replica logs this event after the first `offset` bytes. A thread of its own writes its log, so the
+    /// line may appear after the replica has acted on it.
+    pub async fn logs_event(&self, at: usize, offset: usize, event: &str) -> bool {
+        let is_logged = async |cluster: &Self| log_events::reports(&cluster.replica_log(at)[offset..], event);
+        self.try_until(event, LOG_DELAY, is_logged).await.is_ok()
+    }
+
+    /// Whether the replica has recorded in its directory that it was removed from its group.
+    pub fn knows_its_removal(&self, at: usize) -> bool {
+        self.replica_dir(at).join("removed").exists()
     }
 
     pub fn disk(&self, at: usize) -> &Disk {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rand::RngExt;
 use rand::rngs::StdRng;
+use vocabulary::log_event::DAMAGED_FILE;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
 
@@ -159,11 +160,8 @@ pub async fn start_and_observe(
             }
             Outcome::Refused
         }
-        None => {
-            let log = cluster.replica_log(at)[before..].to_owned();
-            let words = ["aside", "not readable", "is damaged", "does not verify"];
-            if words.iter().any(|word| log.contains(word)) { Outcome::Rebuilt } else { Outcome::Unnoticed }
-        }
+        None if cluster.logs_event(at, before, DAMAGED_FILE).await => Outcome::Rebuilt,
+        None => Outcome::Unnoticed,
     };
     if damage.allows(&outcome) {
         return Ok(outcome);

@@ -362,9 +362,9 @@ async fn replace_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Inje
         cluster.kill_replica(at);
     }
     // It must stay out when its service manager restarts it.
-    let (_, log) = cluster.restart_and_end(at)?;
-    if !log.contains("removed") {
-        return Err(format!("replica {at} was removed, and does not say so when it is started again:\n{log}"));
+    let (code, log) = cluster.restart_and_end(at)?;
+    if code == 0 || !cluster.knows_its_removal(at) {
+        return Err(format!("replica {at} was removed, but ends with {code} for another reason:\n{log}"));
     }
     cluster.rejoin_replica(at).await?;
     let new = cluster.member(at).await.map(|member| member.replica_id);

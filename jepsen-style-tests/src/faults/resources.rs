@@ -10,6 +10,7 @@ use proto::v1;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use vocabulary::log_event::WRONG_CLOCK;
 
 use super::REPLICAS;
 use crate::cluster::{Cluster, USER, WAIT_TIMEOUT, shell_job};
@@ -156,10 +157,12 @@ fn limit_descriptors(pid: Pid, current: Option<u64>) -> Result<Option<u64>, Stri
 
 // -------------------------------------------------------------------------------------------------------------- clocks
 
-/// The library that makes a process see other clocks, where it is installed.
+/// The library that makes a process see other clocks, where ARES_TRY_FAKETIME names it or it is installed.
 fn faketime() -> Result<PathBuf, String> {
     let dirs = fs::read_dir("/usr/lib").map_err(|error| error.to_string())?.flatten().map(|entry| entry.path());
-    let found = dirs.map(|dir| dir.join("faketime/libfaketimeMT.so.1")).find(|path| path.is_file());
+    let installed = dirs.map(|dir| dir.join("faketime/libfaketimeMT.so.1"));
+    let named = std::env::var_os("ARES_TRY_FAKETIME").map(PathBuf::from);
+    let found = named.into_iter().chain(installed).find(|path| path.is_file());
     found.ok_or_else(|| "libfaketime is not installed".to_owned())
 }
 
@@ -211,7 +214,7 @@ async fn wall_clock_is_off(cluster: &Cluster, at: usize, log_offset: usize) -> R
     if off.abs() > RIGHT_MS {
         return Err(format!("job {id} was submitted {off} ms from now, says a leader whose clock is wrong"));
     }
-    Ok(cluster.replica_log(at)[log_offset..].contains("this machine's clock is"))
+    Ok(cluster.logs_event(at, log_offset, WRONG_CLOCK).await)
 }
 
 /// All clocks of the leader run by 0.9 % too fast or too slow: within the assumption.
