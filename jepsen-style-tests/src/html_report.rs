@@ -97,7 +97,7 @@ fn text(event: &Value, field: &str) -> String {
 }
 
 fn page(title: &str, verdict: &Verdict, story: &Timeline) -> String {
-    let (word, class) = if verdict.is_valid() { ("VALID", "good") } else { ("INVALID", "bad") };
+    let (word, class) = (verdict.conclusion(), if verdict.is_valid() { "good" } else { "bad" });
     let mut out = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{word}: {0}</title><style>{STYLE}</style>\
          <h1><span class=\"{class}\">{word}</span> {0}</h1>",
@@ -396,7 +396,7 @@ mod tests {
         assert_eq!((story.calls.len(), story.strikes.len(), story.calls[1].lane), (2, 1, 3));
         assert_eq!(marks(&verdict, &story), [6.0]);
         for shown in [
-            "INVALID</span> nemesis &amp; co",
+            "INVALID: a guarantee was broken</span> nemesis &amp; co",
             "1 &lt; 2",
             "kill-leader of r1 &lt;b&gt;, 1.0 to 5.0 s",
             "<td>kill-leader<td>1<td>1<td>4.0",

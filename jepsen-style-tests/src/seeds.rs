@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::verdict::Conclusion;
+
 /// Even with `keep_going`, a run stops after this many failures.
 const MAX_FAILURES: usize = 20;
 
@@ -84,7 +86,8 @@ pub fn spread(of: impl Iterator<Item = u64>) -> String {
     )
 }
 
-/// Finishes a verdict with the coverage reached and missed, the failed seeds and the hash. Returns whether it passed.
+/// Finishes a verdict with the coverage reached and missed, the failed seeds, the hash and the conclusion. Returns
+/// whether it passed. A run that passed ends with its hash, which scripts compare; any other with its conclusion.
 pub fn conclude(
     text: &mut String,
     sometimes: &BTreeMap<String, u64>,
@@ -96,18 +99,21 @@ pub fn conclude(
     for (what, hits) in sometimes {
         let _ = writeln!(text, "  {hits:>9}  {what}");
     }
-    let mut valid = failed.is_empty() && seeds > 0;
+    let mut lacks_evidence = seeds == 0;
     for what in required.unwrap_or_default().iter().filter(|what| !sometimes.contains_key(**what)) {
-        valid = false;
+        lacks_evidence = true;
         let _ = writeln!(text, "NEVER REACHED: {what}");
     }
     if !failed.is_empty() {
         let failed: Vec<String> = failed.iter().map(u64::to_string).collect();
         let _ = writeln!(text, "seeds that failed: {}", failed.join(" "));
     }
-    let _ = writeln!(text, "{}", if valid { "VALID" } else { "INVALID" });
-    let _ = write!(text, "hash {hash:016x}");
-    valid
+    let conclusion = Conclusion::of(!failed.is_empty(), lacks_evidence);
+    let _ = match conclusion {
+        Conclusion::Valid => write!(text, "{conclusion}\nhash {hash:016x}"),
+        _ => write!(text, "hash {hash:016x}\n{conclusion}"),
+    };
+    conclusion == Conclusion::Valid
 }
 
 #[cfg(test)]
@@ -126,6 +132,18 @@ mod tests {
         assert!(!valid(&["b"], Some(&["a"]), &[], 9));
         assert!(!valid(&["a"], Some(&["a"]), &[3], 9));
         assert!(!valid(&[], None, &[], 0));
+    }
+
+    #[test]
+    fn the_last_line_tells_a_failed_seed_from_missing_coverage() {
+        let last_line = |required: &[&str], failed: &[u64]| {
+            let mut text = String::new();
+            conclude(&mut text, &BTreeMap::new(), Some(required), failed, (9, 1));
+            text.lines().last().unwrap_or_default().to_owned()
+        };
+        assert_eq!(last_line(&[], &[]), "hash 0000000000000001");
+        assert_eq!(last_line(&["a"], &[]), Conclusion::ProvesNothing.to_string());
+        assert_eq!(last_line(&["a"], &[3]), Conclusion::Broken.to_string());
     }
 
     #[test]

@@ -13,6 +13,7 @@ import signal
 import sys
 import tempfile
 import time
+import traceback
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -22,9 +23,11 @@ from interruptions import COMPLETION, MATRIX, RECOVERY, UPGRADE, Column, Interru
 from job import Job
 from launchers import LAUNCHERS, LOCAL_IMAGE, Launcher, Workload
 from released_testbed import Release, ReleasedTestbed
-from testbed import ABORTED, Cluster, Failure, Testbed, require
+from testbed import ABORTED, Cluster, Failure, NoEvidence, Testbed, require
 
 MIN_GRACE = 16
+# The result of a cell. UNTESTED means that the job failed before its interruption, or that the interruption missed it.
+OK, FAIL, UNTESTED = "ok", "FAIL", "UNTESTED"
 PYTHON_PROBE = """
 import importlib.util, json, sys
 print(json.dumps([sys.executable, sys.prefix, sys.base_prefix, bool(importlib.util.find_spec("torch"))]))
@@ -32,14 +35,20 @@ print(json.dumps([sys.executable, sys.prefix, sys.base_prefix, bool(importlib.ut
 
 
 class Table:
-    def __init__(self, launchers: Sequence[Launcher], interruptions: Sequence[Interruption], outage: int) -> None:
+    def __init__(
+        self, launchers: Sequence[Launcher], interruptions: Sequence[Interruption], outage: int, results: list[str]
+    ) -> None:
         self.launchers, self.interruptions, self.outage = launchers, [*interruptions, COMPLETION], outage
         self.cells: dict[tuple[Launcher, Interruption], str] = {}
+        # Shared by all tables, so that a failed cell still counts if the run ends early.
+        self.results = results
 
-    def record(self, launcher: Launcher, interruption: Interruption, failure: str | None) -> None:
-        self.cells[launcher, interruption] = "FAIL" if failure else "ok"
+    def record(self, launcher: Launcher, interruption: Interruption, failure: Failure | None, where: str = "") -> None:
+        result = OK if failure is None else UNTESTED if isinstance(failure, NoEvidence) else FAIL
+        self.cells[launcher, interruption] = result
+        self.results.append(result)
         if failure:
-            print(f"FAIL: {launcher.name}, {interruption.name}: {failure}", flush=True)
+            print(f"{result}: {launcher.name}, {interruption.name}: {failure}{where}", flush=True)
 
     def run(self, cluster: Cluster, workload: Workload, launchers: Sequence[Launcher]) -> None:
         """Takes one job per launcher through all columns, since starting is costly. A job that fails is replaced."""
@@ -55,7 +64,7 @@ class Table:
                     try:
                         jobs[launcher] = Job(cluster, workload, launcher, retries)
                     except Failure as failure:
-                        self.record(launcher, interruption, str(failure))
+                        self.record(launcher, interruption, NoEvidence(failure))
                 if new and isinstance(cluster, Testbed):
                     shutil.rmtree(cluster.dir / "backup", ignore_errors=True)
                     cluster.ares("cluster", "snapshot", "save", str(cluster.dir / "backup"))
@@ -70,19 +79,27 @@ class Table:
 
     def run_column(self, column: Column, interruption: Interruption) -> None:
         column.each(lambda job: job.begin_cell(interruption.expected))
+        column.failures = {job: NoEvidence(failure) for job, failure in column.failures.items()}
         start = time.time()
         try:
             if len(column.failures) < len(column.jobs):
                 interruption.inject(column)
         except Failure as failure:
-            column.failures = dict.fromkeys(column.jobs, str(failure)) | column.failures
+            column.failures = dict.fromkeys(column.jobs, failure) | column.failures
         column.each(lambda job: job.check(interruption.expected))
         for job in column.jobs:
-            problem = column.failures.get(job)
-            self.record(job.launcher, interruption, problem and f"{problem} [{job.dir.name}]")
+            self.record(job.launcher, interruption, column.failures.get(job), f" [{job.dir.name}]")
         losses = [job.seconds_lost(start) for job in column.jobs if job not in column.failures]
         summary = f"{interruption.name}: {len(losses)} of {len(column.jobs)} passed in {time.time() - start:.0f} s"
         print(f"{summary}, delayed by up to {max(losses):.0f} s" if losses else summary, flush=True)
+
+    def verify(self, bed: Testbed) -> None:
+        """Checks the cluster's own history."""
+        try:
+            bed.ares("verify")
+        except Failure:
+            self.results.append(FAIL)
+            raise
 
     def __str__(self) -> str:
         rows = [["launcher", *(interruption.name for interruption in self.interruptions)]]
@@ -189,7 +206,6 @@ def open_cluster(
             bed.import_image(workload.dir / "rootfs.tar", LOCAL_IMAGE)
         bed.start()
         yield bed
-        bed.ares("verify")
     finally:
         bed.stop()
 
@@ -206,26 +222,26 @@ def run_table(args: argparse.Namespace, workload: Workload, table: Table, releas
             batch = available[start : start + args.parallel]
             with open_cluster(args, workload, batch, release) as cluster:
                 table.run(cluster, workload, batch)
+                if isinstance(cluster, Testbed):
+                    table.verify(cluster)
     finally:
         print(f"\n{table}\n", flush=True)
 
 
-def run_upgrade(args: argparse.Namespace, root: Path, launchers: Sequence[Launcher]) -> list[str]:
+def run_upgrade(args: argparse.Namespace, root: Path, launchers: Sequence[Launcher], results: list[str]) -> None:
     release = Release(Path(args.test_data), root / "ares") if args.test_data else None
     if not release or not release.archive.exists():
         print(f"SKIPPED: {UPGRADE.name}, which needs the last release's binary in ARES_TEST_DATA")
-        return []
+        return
     release.install()
     if any(launcher.persists for launcher in launchers) and not release.has_option("--persist"):
         print(f"SKIPPED: {UPGRADE.name} with --persist, which {release.version} lacks")
         launchers = [launcher for launcher in launchers if not launcher.persists]
-    table = Table(launchers, [UPGRADE], args.outage)
+    table = Table(launchers, [UPGRADE], args.outage, results)
     run_table(args, create_workload(args, root / "upgraded-jobs", release), table, release)
-    return list(table.cells.values())
 
 
-def run(args: argparse.Namespace, root: Path) -> None:
-    results: list[str] = []
+def run(args: argparse.Namespace, root: Path, results: list[str]) -> None:
     if args.existing_cluster:
         # Beside the root, which is deleted after a success.
         results += gpu_checks.run(Cluster(), args.submit_option, root.with_name(f"{root.name}-gpus"))
@@ -234,19 +250,17 @@ def run(args: argparse.Namespace, root: Path) -> None:
     with_gpus = dataclasses.replace(workload, gpus=True)
     for rows, columns, variant in ((launchers, MATRIX, workload), (launchers[:1], RECOVERY, with_gpus)):
         if selected := [column for column in columns if column.name in args.interruptions]:
-            table = Table(rows, selected, args.outage)
-            run_table(args, variant, table)
-            results += table.cells.values()
+            run_table(args, variant, Table(rows, selected, args.outage, results))
     if UPGRADE.name in args.interruptions:
-        results += run_upgrade(args, root, launchers)
+        run_upgrade(args, root, launchers, results)
     require(results, "no cell ran")
-    require("FAIL" not in results, f"{results.count('FAIL')} of {len(results)} cells failed")
+    require(set(results) == {OK}, f"{len(results) - results.count(OK)} of {len(results)} cells did not pass")
     print(f"VALID: {len(results)} cells over {workload.backend}")
 
 
 def abort(*_: object) -> None:
     ABORTED.set()
-    sys.exit("INVALID: interrupted")
+    raise KeyboardInterrupt
 
 
 def main() -> None:
@@ -257,11 +271,22 @@ def main() -> None:
         for name in [name for name in os.environ if name.startswith("ARES_") and name != "ARES_BIN"]:
             del os.environ[name]
     root = Path(tempfile.mkdtemp(prefix="ares-training-", dir=args.existing_cluster)).resolve()
+    results: list[str] = []
     try:
-        run(args, root)
+        run(args, root, results)
     except Failure as failure:
-        sys.exit(f"INVALID: {failure}. Logs are in {root}")
-    shutil.rmtree(root)
+        problem = str(failure)
+    except KeyboardInterrupt:
+        problem = "interrupted"
+    except Exception:
+        traceback.print_exc()
+        problem = "the test itself failed"
+    else:
+        shutil.rmtree(root)
+        return
+    print(f"Failed: {problem}. Logs are in {root}", file=sys.stderr, flush=True)
+    print("INVALID: a guarantee was broken" if FAIL in results else "INVALID: this run proves nothing")
+    sys.exit(1)
 
 
 if __name__ == "__main__":

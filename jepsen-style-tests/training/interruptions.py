@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from bystanders import CheckpointInTransit, LoadedService, WaitingSteps
 from job import SIGNAL_DELAY, WARNING_SECONDS, Expected, Job
 from released_testbed import ReleasedTestbed
-from testbed import NODES, Cluster, Failure, Testbed, require, until
+from testbed import NODES, Cluster, Failure, NoEvidence, Testbed, require, until
 
 BRIEF_CUT_SECONDS = 20
 
@@ -20,7 +20,7 @@ class Column:
     cluster: Cluster
     jobs: list[Job]
     outage_seconds: int
-    failures: dict[Job, str] = field(default_factory=dict)
+    failures: dict[Job, Failure] = field(default_factory=dict)
 
     @property
     def bed(self) -> Testbed:
@@ -34,16 +34,15 @@ class Column:
             try:
                 action(job)
             except Failure as failure:
-                self.failures[job] = str(failure)
+                self.failures[job] = failure
 
         with ThreadPoolExecutor(len(self.jobs) or 1) as pool:
             list(pool.map(run, [job for job in self.jobs if job not in self.failures]))
 
     def require_ranks_on(self, node: str) -> None:
         def check(job: Job) -> None:
-            require(
-                any(rank["node"] == node for rank in job.before["placement"]), f"the fault on {node} missed the job"
-            )
+            if not any(rank["node"] == node for rank in job.before["placement"]):
+                raise NoEvidence(f"the fault on {node} missed the job")
 
         self.each(check)
 

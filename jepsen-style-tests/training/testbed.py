@@ -28,6 +28,10 @@ class Failure(Exception):
     """A check did not hold, or a command failed."""
 
 
+class NoEvidence(Failure):
+    """The test could not do its part, so the failure says nothing about Ares's guarantees."""
+
+
 def require(condition: object, message: str) -> None:
     if not condition:
         raise Failure(message)

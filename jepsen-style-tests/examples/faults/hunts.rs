@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use jepsen_style_tests::scenarios::planted_bugs;
+use jepsen_style_tests::verdict::Conclusion;
 
 use crate::fault_runs;
 
@@ -83,7 +84,7 @@ pub fn hunt(options: &Planted) -> ExitCode {
             println!("{:<22} not looked for: {why}", bug.name());
         }
     }
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    conclude(good)
 }
 
 #[cfg(not(feature = "planted"))]
@@ -117,7 +118,12 @@ pub fn hunt_in_real_runs(only: &[String]) -> ExitCode {
             first_words(&caught.others)
         );
     }
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    conclude(good)
+}
+
+/// A bug that is not caught says nothing against Ares, but against the checks.
+fn conclude(all_caught: bool) -> ExitCode {
+    if all_caught { Conclusion::Valid } else { Conclusion::ProvesNothing }.report()
 }
 
 fn first_words(messages: &[String]) -> String {

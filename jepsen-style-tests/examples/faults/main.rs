@@ -1,7 +1,6 @@
 //! `faults`: the long runs. Started by the script `run`, which builds what they need.
 
 mod hunts;
-mod nightly;
 mod simulations;
 
 use std::path::{Path, PathBuf};
@@ -14,11 +13,10 @@ use jepsen_style_tests::cluster::disk::Disk;
 use jepsen_style_tests::cluster::network::Network;
 use jepsen_style_tests::faults::{Fault, Prerequisite};
 use jepsen_style_tests::scenarios::{corruption, duplicate_requests, nemesis, noisy_neighbour, powercut, soak};
-use jepsen_style_tests::verdict::Verdict;
+use jepsen_style_tests::verdict::{Conclusion, Verdict};
 use jepsen_style_tests::{cluster, html_report};
 
 use hunts::{Planted, planted_bug};
-use nightly::Nightly;
 #[cfg(feature = "simulated")]
 use simulations::RaftSeed;
 use simulations::Sim;
@@ -29,8 +27,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Fault-injection runs against real `ares` processes
 ///
-/// Exit code 0: everything that must hold held. 1: something did not, or the run shows nothing (a fault never took
-/// effect, too little load). 2: usage.
+/// Exit code 0: every guarantee held. 1: the last line says whether a guarantee was broken, or the run proves nothing (a
+/// fault never took effect, too little load). 2: usage.
 #[derive(Debug, Parser)]
 #[command(name = "run", bin_name = "jepsen-style-tests/run", max_term_width = 100)]
 struct Cli {
@@ -68,7 +66,7 @@ enum Run {
     /// Simulate whole clusters in virtual time: real decisions, simulated network, clocks, disks and processes
     ///
     /// Each seed is a cluster of 3 to 5 replicas and 20 agents with 200 jobs under its own faults for 60 s or more, and then
-    /// without faults until everything has ended. The last line is the hash of all traces: the same seeds give the same hash.
+    /// without faults until everything has ended. A run that passes ends with the hash of all traces: the same seeds give the same hash.
     ///
     /// With --tier raft each seed is a group of 3 to 7 real replicas with the real openraft, log and snapshots on a simulated
     /// network and simulated disks, under its own faults for 20 s.
@@ -142,11 +140,6 @@ enum Run {
         #[arg(long, default_value_t = 1)]
         seed: u64,
     },
-    /// Everything that is too long for each change, within a time: planted bugs, simulations of both tiers, a soak (root)
-    ///
-    /// At the end it names the runs that failed, and the command that repeats each failure. Simulated ones are shrunk to the
-    /// fewest faults that still fail.
-    Nightly(Nightly),
     /// Judge the history and the ledger of an earlier run anew
     Recheck { dir: PathBuf },
     /// Print the history of an earlier run as EDN, as Knossos and Elle read it
@@ -158,13 +151,23 @@ enum Run {
     },
 }
 
+/// Rust's exit code after a panic.
+const PANICKED: u8 = 101;
+
 fn main() -> ExitCode {
     let run = Cli::parse().run;
+    std::panic::catch_unwind(|| start(run)).unwrap_or_else(|_| {
+        println!("{}", Conclusion::ProvesNothing);
+        ExitCode::from(PANICKED)
+    })
+}
+
+fn start(run: Run) -> ExitCode {
     let runs = match run {
         Run::Powercut { cuts, replicas, seed, planted } => {
             if let Err(why) = Disk::available() {
                 eprintln!("Power can't be cut on this machine: {why}");
-                return ExitCode::FAILURE;
+                return Conclusion::ProvesNothing.report();
             }
             vec![power_cuts(cuts, replicas.into(), seed, planted)]
         }
@@ -176,7 +179,7 @@ fn main() -> ExitCode {
         Run::Planted(options) => return hunts::hunt(&options),
         Run::Nemesis { minutes, seed, faults, pairs, allow_skip, planted, out } => {
             let faults = if faults.is_empty() { Fault::all() } else { faults };
-            let Some(faults) = possible(faults, &allow_skip, pairs) else { return ExitCode::FAILURE };
+            let Some(faults) = possible(faults, &allow_skip, pairs) else { return Conclusion::ProvesNothing.report() };
             let out = out.unwrap_or_else(|| directory_of(seed));
             let duration = Duration::from_secs(60 * minutes);
             vec![under_faults(nemesis::Plan { duration, seed, faults, pairs, planted, network: None, out })]
@@ -189,7 +192,6 @@ fn main() -> ExitCode {
             vec![replayed(duplicate_requests::Plan { ids, times, seed, planted: None })]
         }
         Run::Soak { hours, dir, seed } => return soaked(hours, dir, seed),
-        Run::Nightly(options) => return nightly::run(&options),
         Run::Recheck { dir } => vec![rechecked(&dir)],
         Run::Edn { dir } => match reads::load(&dir.join("history.jsonl")) {
             Ok(events) => {
@@ -207,7 +209,11 @@ fn main() -> ExitCode {
         }
         Run::Short { seed } => short(seed),
     };
-    if runs.iter().all(Verdict::is_valid) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let conclusion = runs.iter().map(Verdict::conclusion).max().unwrap_or(Conclusion::Valid);
+    if runs.len() > 1 {
+        println!("all runs together\n{conclusion}");
+    }
+    conclusion.exit_code()
 }
 
 fn short(seed: u64) -> Vec<Verdict> {
@@ -283,7 +289,7 @@ fn soaked(hours: f64, dir: Option<PathBuf>, seed: u64) -> ExitCode {
     };
     if let Err(why) = Prerequisite::Network.available().and_then(|()| Disk::available()) {
         eprintln!("No soak on this machine: {why}");
-        return ExitCode::FAILURE;
+        return Conclusion::ProvesNothing.report();
     }
     let dir = dir.unwrap_or_else(|| fault_runs().join("soak"));
     let round = |kind, seed, out: &Path| match kind {
@@ -304,13 +310,13 @@ fn soaked(hours: f64, dir: Option<PathBuf>, seed: u64) -> ExitCode {
         }
     };
     match soak::run(&soak::Plan { duration, dir: dir.clone(), seed }, round) {
-        Ok((page, valid)) => {
+        Ok((page, conclusion)) => {
             println!("{page}\nIn {}", dir.display());
-            if valid { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            conclusion.report()
         }
         Err(error) => {
             eprintln!("{error}");
-            ExitCode::FAILURE
+            Conclusion::ProvesNothing.report()
         }
     }
 }

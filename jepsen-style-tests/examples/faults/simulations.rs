@@ -8,6 +8,7 @@ use std::time::Duration;
 use jepsen_style_tests::sim::campaign;
 use jepsen_style_tests::sim::faults::schedule;
 use jepsen_style_tests::sim::shrink::Corpus;
+use jepsen_style_tests::verdict::Conclusion;
 use jepsen_style_tests::{seeds, shrink};
 use serde::de::DeserializeOwned;
 
@@ -134,7 +135,7 @@ fn simulate_federation(options: &Sim) -> ExitCode {
     counts.iter().for_each(|(what, times)| println!("{times:>8}  {what}"));
     let missed: Vec<_> = REQUIRED.iter().filter(|what| ran >= 100 && !counts.contains_key(**what)).collect();
     missed.iter().for_each(|what| println!("never happened: {what}"));
-    if failed == 0 && missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    Conclusion::of(failed > 0, ran == 0 || !missed.is_empty()).report()
 }
 
 /// Checks that the tier supports the requested fault kinds.
@@ -170,20 +171,20 @@ fn replay<C: DeserializeOwned>(dir: &Path, run: impl Fn(&C) -> Option<(String, S
         found => {
             let why = found.err().map_or_else(|| "nothing was kept there".to_owned(), |error| error.to_string());
             eprintln!("--replay {}: {why}", dir.display());
-            return ExitCode::FAILURE;
+            return Conclusion::ProvesNothing.report();
         }
     };
-    let mut code = ExitCode::SUCCESS;
+    let mut conclusion = Conclusion::Valid;
     for (path, schedule) in &kept {
         match run(schedule) {
             None => println!("{}: holds", path.display()),
             Some((invariant, detail)) => {
                 println!("{}: {invariant} is broken: {detail}", path.display());
-                code = ExitCode::FAILURE;
+                conclusion = Conclusion::Broken;
             }
         }
     }
-    code
+    conclusion.report()
 }
 
 #[cfg(feature = "simulated")]

@@ -6,35 +6,36 @@ use std::collections::BTreeMap;
 use proto::{Client, v1};
 
 use crate::cluster::Cluster;
+use crate::verdict::Finding::{self, Violation};
 use crate::workloads::submissions::Ack;
 
 /// `nothing_lost`: every acknowledged job is found by a linearizable read at every running replica.
-pub async fn nothing_lost(cluster: &Cluster, acks: &[Ack]) -> Result<(), String> {
+pub async fn nothing_lost(cluster: &Cluster, acks: &[Ack]) -> Result<(), Finding> {
     for at in cluster.running_replicas() {
         let found = keys(&cluster.client_at(at), "/jobs/", true, v1::ReadMode::Linearizable).await?;
         let missing: Vec<u64> =
             acks.iter().map(|ack| ack.job_id).filter(|id| !found.pairs.contains_key(&format!("/jobs/{id}"))).collect();
         if let Some(first) = missing.first() {
-            return Err(format!(
+            return Err(Violation(format!(
                 "nothing_lost: replica {at} lacks {} of {} acknowledged jobs, the first is {first}",
                 missing.len(),
                 acks.len()
-            ));
+            )));
         }
     }
     Ok(())
 }
 
 /// `request_once`: each of these submissions, sent again, answers with the same job.
-pub async fn request_once(client: &Client, acks: &[Ack]) -> Result<(), String> {
+pub async fn request_once(client: &Client, acks: &[Ack]) -> Result<(), Finding> {
     for ack in acks {
         let again = client.submit_job(ack.request.clone()).await;
         let again = again.map_err(|error| format!("a submission that is sent again is not answered: {error}"))?;
         if again.job_id != ack.job_id || !again.replayed {
-            return Err(format!(
+            return Err(Violation(format!(
                 "request_once: a request id that was acknowledged as job {} is job {} when it is sent again",
                 ack.job_id, again.job_id
-            ));
+            )));
         }
     }
     Ok(())
@@ -42,9 +43,9 @@ pub async fn request_once(client: &Client, acks: &[Ack]) -> Result<(), String> {
 
 /// `replicas_equal`: once they have applied the same index, all running replicas show the same keyspace, byte for byte,
 /// and digests that were published at one index are one.
-pub async fn replicas_equal(cluster: &Cluster, digests: &mut Digests) -> Result<(), String> {
+pub async fn replicas_equal(cluster: &Cluster, digests: &mut Digests) -> Result<(), Finding> {
     let mut first: Option<(usize, Keys)> = None;
-    cluster.try_settle().await?;
+    cluster.try_settle().await.map_err(Violation)?;
     for at in cluster.running_replicas() {
         digests.observe(cluster, at).await?;
         let found = keys(&cluster.client_at(at), "/", false, v1::ReadMode::Stale).await?;
@@ -56,15 +57,16 @@ pub async fn replicas_equal(cluster: &Cluster, digests: &mut Digests) -> Result<
             return Err(format!(
                 "the replicas have not settled: {other} is at revision {}, {at} at {}",
                 known.revision, found.revision
-            ));
+            )
+            .into());
         }
         if let Some(key) = first_difference(&known.pairs, &found.pairs) {
-            return Err(format!(
+            return Err(Violation(format!(
                 "replicas_equal: {key} differs at revision {}: replica {other} has {:?}, replica {at} has {:?}",
                 found.revision,
                 known.pairs.get(&key),
                 found.pairs.get(&key)
-            ));
+            )));
         }
     }
     Ok(())
@@ -84,12 +86,12 @@ pub struct Digests {
 
 impl Digests {
     /// Records a replica's digest. Fails if another digest was published at that index.
-    pub async fn observe(&mut self, cluster: &Cluster, at: usize) -> Result<(), String> {
+    pub async fn observe(&mut self, cluster: &Cluster, at: usize) -> Result<(), Finding> {
         let status = cluster.status(at).await.map_err(|error| format!("replica {at} does not answer: {error}"))?;
         if status.digest.is_empty() {
             return Ok(());
         }
-        self.add(at, status.digest_index, status.digest)
+        self.add(at, status.digest_index, status.digest).map_err(Violation)
     }
 
     fn add(&mut self, at: usize, index: u64, digest: String) -> Result<(), String> {

@@ -15,6 +15,7 @@ use test_cluster::process::kill_leftovers;
 pub use test_cluster::process::processes;
 
 use crate::checkers::ledger::FenceLeft;
+use crate::verdict::Finding;
 use disk::Disk;
 use network::Network;
 use process::{Process, ProcessContext};
@@ -225,17 +226,15 @@ impl Cluster {
     }
 
     /// Transfers leadership to this replica, and waits until it leads.
-    pub async fn transfer_leadership(&mut self, at: usize) -> Result<(), String> {
+    pub async fn transfer_leadership(&mut self, at: usize) -> Result<(), Finding> {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             if self.find_leader(0, WAIT_TIMEOUT).await?.0 == at {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                return Err(format!(
-                    "replica {at} does not take the lead; its log ends with\n{}",
-                    tail(&self.replica_log(at))
-                ));
+                let log = tail(&self.replica_log(at));
+                return Err(format!("replica {at} does not take the lead; its log ends with\n{log}").into());
             }
             // Retry: the request is refused while the replica lags, and can be lost with the leader.
             if let Some(member) = self.member(at).await {
@@ -372,14 +371,15 @@ impl Cluster {
         self.find_leader(0, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Waits for a leader of a higher term than `above`; an error also when a replica ends by itself meanwhile.
-    pub async fn find_leader(&mut self, above: u64, within: Duration) -> Result<(usize, u64), String> {
+    /// Waits for a leader of a higher term than `above`; a replica that ends by itself meanwhile is a violation.
+    pub async fn find_leader(&mut self, above: u64, within: Duration) -> Result<(usize, u64), Finding> {
         let deadline = Instant::now() + within;
         loop {
             if let Some((at, process)) =
                 self.replicas.iter_mut().find_map(|(at, process)| (!process.is_running()).then_some((at, process)))
             {
-                return Err(format!("replica {at} ended by itself; its log ends with:\n{}", tail(&process.log_text())));
+                let log = tail(&process.log_text());
+                return Err(Finding::Violation(format!("replica {at} ended by itself; its log ends with:\n{log}")));
             }
             if let Some(leader) = self.leader().await.filter(|(_, term)| *term > above) {
                 return Ok(leader);
@@ -388,7 +388,9 @@ impl Cluster {
                 let logs =
                     self.replicas.iter().map(|(at, process)| format!("replica {at}:\n{}", tail(&process.log_text())));
                 let logs = logs.collect::<Vec<_>>().join("\n");
-                return Err(format!("no leader of a term above {above} within {within:?}; the logs end with\n{logs}"));
+                return Err(
+                    format!("no leader of a term above {above} within {within:?}; the logs end with\n{logs}").into()
+                );
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

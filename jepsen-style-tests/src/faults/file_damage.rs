@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 use vocabulary::log_event::DAMAGED_FILE;
 
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
+use crate::verdict::Finding::{self, Violation};
 
 /// The distance between corrupted bytes when a whole file is damaged.
 const SPREAD: u64 = 512;
@@ -148,7 +149,7 @@ pub async fn start_and_observe(
     at: usize,
     damage: Damage,
     struck: &[PathBuf],
-) -> Result<Outcome, String> {
+) -> Result<Outcome, Finding> {
     let before = cluster.replica_log(at).len();
     cluster.restart_replica(at);
     let outcome = match cluster.serves_or_ends(at, WAIT_TIMEOUT).await? {
@@ -156,7 +157,10 @@ pub async fn start_and_observe(
             let log = cluster.replica_log(at)[before..].to_owned();
             let named = struck.iter().filter_map(|path| path.file_name()?.to_str()).any(|name| log.contains(name));
             if code != 1 || !named {
-                return Err(format!("replica {at} ended with {code} over {} and named no file:\n{log}", damage.name()));
+                return Err(Violation(format!(
+                    "replica {at} ended with {code} over {} and named no file:\n{log}",
+                    damage.name()
+                )));
             }
             Outcome::Refused
         }
@@ -167,7 +171,7 @@ pub async fn start_and_observe(
         return Ok(outcome);
     }
     let log = cluster.replica_log(at)[before..].to_owned();
-    Err(format!("{}, {}: replica {at} may not make of it {outcome:?}:\n{log}", damage.name(), shown(struck)))
+    Err(Violation(format!("{}, {}: replica {at} may not make of it {outcome:?}:\n{log}", damage.name(), shown(struck))))
 }
 
 fn shown(files: &[PathBuf]) -> String {

@@ -18,6 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::cluster::disk::Disk;
 use crate::cluster::network::{CLIENTS, Link, Network};
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
+use crate::verdict::Finding::{self, Violation};
 use file_damage::{Damage, Outcome};
 
 pub(crate) const REPLICAS: usize = 3;
@@ -219,7 +220,7 @@ pub struct Injection {
 }
 
 /// Injects one fault and heals it. Fails if it could not be injected, or the cluster did not recover.
-pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Result<Injection, Finding> {
     let away = Duration::from_millis(rng.random_range(0..2_500));
     let node = NODES[rng.random_range(0..NODES.len())];
     match fault {
@@ -314,7 +315,10 @@ pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng)
             let tracer = Tracer::attach(cluster.replica(at).pid(), "error=EIO")?;
             let ended = cluster.replica_ended(at);
             let failed = tracer.detach()?;
-            ended.map_err(|error| format!("a replica whose fsync failed goes on: {error}"))?;
+            ended.map_err(|error| match failed {
+                0 => format!("strace made no fsync fail: {error}").into(),
+                _ => Violation(format!("a replica whose fsync failed goes on: {error}")),
+            })?;
             tokio::time::sleep(away).await;
             cluster.restart_replica(at);
             Ok(Injection { target: format!("r{at}"), took_effect: failed > 0 })
@@ -348,7 +352,7 @@ pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng)
 }
 
 /// Removes a replica, either dead or left running for a while, and joins a new one in its place.
-async fn replace_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+async fn replace_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let at = rng.random_range(0..REPLICAS);
     let old = cluster.known_member(at).await?.replica_id;
     let dead = rng.random_bool(0.5);
@@ -364,7 +368,7 @@ async fn replace_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Inje
     // It must stay out when its service manager restarts it.
     let (code, log) = cluster.restart_and_end(at)?;
     if code == 0 || !cluster.knows_its_removal(at) {
-        return Err(format!("replica {at} was removed, but ends with {code} for another reason:\n{log}"));
+        return Err(Violation(format!("replica {at} was removed, but ends with {code} for another reason:\n{log}")));
     }
     cluster.rejoin_replica(at).await?;
     let new = cluster.member(at).await.map(|member| member.replica_id);
@@ -372,7 +376,7 @@ async fn replace_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Inje
     Ok(Injection { target: format!("r{at}, {how}"), took_effect: new.is_some_and(|new| new != old) })
 }
 
-async fn damage_files(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+async fn damage_files(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let at = rng.random_range(0..REPLICAS);
     let damage = Damage::ALL[rng.random_range(0..Damage::ALL.len())];
     let outcome = damage_and_repair(cluster, at, damage, rng).await?;
@@ -387,7 +391,7 @@ pub async fn damage_and_repair(
     at: usize,
     damage: Damage,
     rng: &mut StdRng,
-) -> Result<Option<Outcome>, String> {
+) -> Result<Option<Outcome>, Finding> {
     cluster.kill_replica(at);
     let dir = cluster.replica_dir(at);
     let Ok(struck) = damage.inject(&dir, rng) else {
@@ -428,7 +432,7 @@ pub async fn comes_back(cluster: &Cluster, node: &str, epoch: u64) -> Result<boo
 }
 
 /// Breaks links for a while, and heals them.
-async fn strike_links(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Result<Injection, String> {
+async fn strike_links(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Result<Injection, Finding> {
     let (leader, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     let other = (leader + rng.random_range(1..REPLICAS)) % REPLICAS;
     let names: Vec<String> = (0..REPLICAS).map(|at| format!("r{at}")).collect();
@@ -475,7 +479,7 @@ async fn strike_links(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> 
     // A leader that is partitioned from all other replicas must have been replaced.
     let next = match fault {
         Fault::IsolateLeader | Fault::ClientsSeeOldLeader => cluster.find_leader(term, WAIT_TIMEOUT).await.map(|_| ()),
-        Fault::SmallPackets => operational::submit_large(cluster).await,
+        Fault::SmallPackets => operational::submit_large(cluster).await.map_err(Finding::from),
         _ => Ok(()),
     };
     let struck = cluster.network().map_or(0, Network::heal);

@@ -12,13 +12,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{GPUS, REPLICAS};
 use crate::cluster::{Cluster, USER, WAIT_TIMEOUT, processes, shell_job};
 use crate::faults::{Injection, busy, comes_back, epoch};
+use crate::verdict::Finding::{self, Violation};
 
 /// For how long a copied agent tries to take the place of its original.
 const TAKEOVER_DURATION: Duration = Duration::from_secs(5);
 const DISKS_FULL_DURATION: Duration = Duration::from_secs(3);
 
 /// Picks a random follower.
-async fn follower(cluster: &mut Cluster, rng: &mut StdRng) -> Result<usize, String> {
+async fn follower(cluster: &mut Cluster, rng: &mut StdRng) -> Result<usize, Finding> {
     let (leader, _) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     Ok((leader + rng.random_range(1..REPLICAS)) % REPLICAS)
 }
@@ -30,13 +31,13 @@ pub async fn caught_up(cluster: &Cluster, at: usize, index: u64) -> Result<(), S
     has_all.await.map_err(|error| format!("replica {at}: {error}; its log:\n{}", cluster.replica_log(at)))
 }
 
-pub async fn applied(cluster: &mut Cluster) -> Result<u64, String> {
+pub async fn applied(cluster: &mut Cluster) -> Result<u64, Finding> {
     let (leader, _) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
-    cluster.status(leader).await.map(|status| status.applied_index).map_err(|error| error.to_string())
+    cluster.status(leader).await.map(|status| status.applied_index).map_err(|error| error.to_string().into())
 }
 
 /// Copies a follower's directory and restarts it. Returns the follower and the copy's path.
-pub async fn copied_follower(cluster: &mut Cluster, rng: &mut StdRng, name: &str) -> Result<(usize, PathBuf), String> {
+pub async fn copied_follower(cluster: &mut Cluster, rng: &mut StdRng, name: &str) -> Result<(usize, PathBuf), Finding> {
     let at = follower(cluster, rng).await?;
     cluster.kill_replica(at);
     let copy = cluster.copy_of(&format!("r{at}"), name)?;
@@ -49,7 +50,7 @@ pub async fn clear_logs(
     cluster: &mut Cluster,
     clear: impl Fn(&Path) -> std::io::Result<()>,
     is_mended: impl Fn(&Path) -> bool,
-) -> Result<Injection, String> {
+) -> Result<Injection, Finding> {
     let (_, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     let mut deleted = Vec::new();
     for at in 0..REPLICAS {
@@ -75,7 +76,7 @@ pub async fn clear_logs(
 }
 
 /// A follower's directory is put back to a copy of some seconds before, while the others have everything.
-pub async fn put_back_disk(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn put_back_disk(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let (at, old) = copied_follower(cluster, rng, "old").await?;
     let copied_at = applied(cluster).await?;
     tokio::time::sleep(Duration::from_millis(rng.random_range(500..4_000))).await;
@@ -89,20 +90,20 @@ pub async fn put_back_disk(cluster: &mut Cluster, rng: &mut StdRng) -> Result<In
 }
 
 /// A copy of a follower's directory starts beside it: it must end, and the original goes on.
-pub async fn clone_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn clone_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let (at, dir) = copied_follower(cluster, rng, "clone").await?;
     let index = applied(cluster).await?;
     caught_up(cluster, at, index).await?;
     let code = cluster
         .replica_beside(at, &dir)
         .ended(WAIT_TIMEOUT)
-        .map_err(|error| format!("a copy of replica {at} runs on: {error}"))?;
+        .map_err(|error| Violation(format!("a copy of replica {at} runs on: {error}")))?;
     Ok(Injection { target: format!("r{at}"), took_effect: code != 0 && cluster.replica_runs(at) })
 }
 
 /// Restarts a follower at another address, where it must count for the quorum while the other is down. Then moves it
 /// back.
-pub async fn move_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn move_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let at = follower(cluster, rng).await?;
     cluster.kill_replica(at);
     let home = cluster.restart_elsewhere(at, None).await?;
@@ -123,7 +124,7 @@ pub async fn move_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Inj
 }
 
 /// A copy of an agent's directory starts under its name while the original runs.
-pub async fn clone_agent(cluster: &mut Cluster, name: &'static str) -> Result<Injection, String> {
+pub async fn clone_agent(cluster: &mut Cluster, name: &'static str) -> Result<Injection, Finding> {
     let node = busy(cluster, name).await;
     let before = epoch(cluster, node).await?;
     let dir = cluster.copy_of(node, &format!("{node}-clone"))?;
@@ -136,13 +137,13 @@ pub async fn clone_agent(cluster: &mut Cluster, name: &'static str) -> Result<In
         let _ = kill_process(pid, Signal::KILL);
     }
     if epoch(cluster, node).await? != before {
-        return Err(format!("a copy of {node} took its place:\n{log}"));
+        return Err(Violation(format!("a copy of {node} took its place:\n{log}")));
     }
     Ok(Injection { target: node.to_owned(), took_effect: true })
 }
 
 /// Sends SIGTERM to a node's agent, shims and jobs at once, as a shutdown or a service manager does.
-pub async fn shut_down(cluster: &mut Cluster, name: &'static str, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn shut_down(cluster: &mut Cluster, name: &'static str, rng: &mut StdRng) -> Result<Injection, Finding> {
     let node = busy(cluster, name).await;
     let epoch = epoch(cluster, node).await?;
     let shims = cluster.shims(node);
@@ -181,7 +182,7 @@ fn descendants(of: &[Pid]) -> Vec<Pid> {
 }
 
 /// Fills every replica's disk. Nothing may be acknowledged, and the cluster must resume once there is space.
-pub async fn fill_all_disks(cluster: &mut Cluster) -> Result<Injection, String> {
+pub async fn fill_all_disks(cluster: &mut Cluster) -> Result<Injection, Finding> {
     std::thread::scope(|scope| {
         let disks = (0..REPLICAS).map(|at| cluster.disk(at));
         let fills: Vec<_> = disks.map(|disk| scope.spawn(|| disk.fill())).collect();
@@ -211,7 +212,7 @@ pub async fn fill_all_disks(cluster: &mut Cluster) -> Result<Injection, String> 
 }
 
 /// The kernel turns the leader's file system read-only, as after an error of the disk: the replica says so and stops, another one leads.
-pub async fn turn_disk_read_only(cluster: &mut Cluster) -> Result<Injection, String> {
+pub async fn turn_disk_read_only(cluster: &mut Cluster) -> Result<Injection, Finding> {
     /// The exit code after a Rust panic.
     const PANICKED: i32 = 101;
     let (at, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
@@ -222,7 +223,7 @@ pub async fn turn_disk_read_only(cluster: &mut Cluster) -> Result<Injection, Str
     repaired?;
     let (code, log) = (ended?, cluster.replica_log(at));
     if code == PANICKED || code == 0 {
-        return Err(format!("replica {at} ended with {code} on a read-only disk:\n{log}"));
+        return Err(Violation(format!("replica {at} ended with {code} on a read-only disk:\n{log}")));
     }
     next?;
     cluster.restart_replica(at);

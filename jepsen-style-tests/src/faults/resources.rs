@@ -15,6 +15,7 @@ use vocabulary::log_event::WRONG_CLOCK;
 use super::REPLICAS;
 use crate::cluster::{Cluster, USER, WAIT_TIMEOUT, shell_job};
 use crate::faults::Injection;
+use crate::verdict::Finding::{self, Violation};
 
 /// How long to wait for a replica to hit its limit.
 const EXHAUSTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,7 +104,7 @@ pub fn memory_available() -> Result<(), String> {
 }
 
 /// Takes a replica's memory away until the kernel kills it or it has met its limit for a while.
-pub async fn squeeze_memory(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn squeeze_memory(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let at = rng.random_range(0..REPLICAS);
     let group = MemoryGroup::make()?;
     cluster.kill_replica(at);
@@ -130,7 +131,7 @@ pub async fn squeeze_memory(cluster: &mut Cluster, rng: &mut StdRng) -> Result<I
 // --------------------------------------------------------------------------------------------------------- descriptors
 
 /// Exhausts a replica's file descriptors for a while. It must keep running, or exit with the reason.
-pub async fn exhaust_descriptors(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn exhaust_descriptors(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let at = rng.random_range(0..REPLICAS);
     let pid = cluster.replica(at).pid();
     let had = limit_descriptors(pid, Some(8))?;
@@ -185,7 +186,7 @@ fn other_clocks(file: &Path, all: bool) -> Result<Vec<(String, String)>, String>
 }
 
 /// The wall clock of the leader jumps by an hour, forth or back, and returns.
-pub async fn jump_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn jump_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let at = rng.random_range(0..REPLICAS);
     let clock_jump = CLOCK_JUMPS_MS[rng.random_range(0..CLOCK_JUMPS_MS.len())];
     let file = cluster.path().join("wall-clock");
@@ -204,7 +205,7 @@ pub async fn jump_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<
 }
 
 /// Whether the leader has noticed it. A job that is submitted now is accepted, and has the time that the other replicas have.
-async fn wall_clock_is_off(cluster: &Cluster, at: usize, log_offset: usize) -> Result<bool, String> {
+async fn wall_clock_is_off(cluster: &Cluster, at: usize, log_offset: usize) -> Result<bool, Finding> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_err(|error| error.to_string())?;
     let submit = v1::SubmitJobRequest::new(shell_job("true"), USER);
     let id = cluster.client().submit_job(submit).await.map_err(|error| format!("no job is accepted: {error}"))?.job_id;
@@ -212,13 +213,13 @@ async fn wall_clock_is_off(cluster: &Cluster, at: usize, log_offset: usize) -> R
     let job = job.map_err(|error| format!("job {id} can't be read: {error}"))?;
     let off = job.submitted_unix_ms - now.as_millis() as i64;
     if off.abs() > RIGHT_MS {
-        return Err(format!("job {id} was submitted {off} ms from now, says a leader whose clock is wrong"));
+        return Err(Violation(format!("job {id} was submitted {off} ms from now, says a leader whose clock is wrong")));
     }
     Ok(cluster.logs_event(at, log_offset, WRONG_CLOCK).await)
 }
 
 /// All clocks of the leader run by 0.9 % too fast or too slow: within the assumption.
-pub async fn skew_clock_rate(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn skew_clock_rate(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let at = rng.random_range(0..REPLICAS);
     let rate = if rng.random_bool(0.5) { 1.0 + RATE_OFF } else { 1.0 - RATE_OFF };
     let file = cluster.path().join("clock-rate");
@@ -265,7 +266,13 @@ impl ClockSample {
     }
 }
 
-async fn lead_with_clocks(cluster: &mut Cluster, at: usize, file: &Path, clock: &str, all: bool) -> Result<(), String> {
+async fn lead_with_clocks(
+    cluster: &mut Cluster,
+    at: usize,
+    file: &Path,
+    clock: &str,
+    all: bool,
+) -> Result<(), Finding> {
     write(file, clock)?;
     cluster.stop_replica(at)?;
     cluster.restart_replica_with(at, &other_clocks(file, all)?);
@@ -281,7 +288,7 @@ fn write(file: &Path, text: &str) -> Result<(), String> {
 // ---------------------------------------------------------------------------------------------------------- disk space
 
 /// Fills the leader's disk, which it must report before it transfers leadership. Then frees the space.
-pub async fn fill_disk(cluster: &mut Cluster) -> Result<Injection, String> {
+pub async fn fill_disk(cluster: &mut Cluster) -> Result<Injection, Finding> {
     let (at, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     cluster.disk(at).fill()?;
     let moved = cluster.try_until("the full replica leads no more", WAIT_TIMEOUT, async |cluster| {

@@ -13,6 +13,7 @@ use super::operational::{applied, caught_up, copied_follower};
 use super::{GPUS, REPLICAS};
 use crate::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::faults::{Injection, busy, comes_back, epoch};
+use crate::verdict::Finding::{self, Violation};
 
 /// How long a rotation may take: each replica starts twice, and each agent once.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(180);
@@ -29,7 +30,7 @@ fn stringify(error: impl ToString) -> String {
     error.to_string()
 }
 
-async fn kill_leader(cluster: &mut Cluster) -> Result<(), String> {
+async fn kill_leader(cluster: &mut Cluster) -> Result<(), Finding> {
     let (at, _) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     cluster.kill_replica(at);
     cluster.restart_replica(at);
@@ -38,7 +39,7 @@ async fn kill_leader(cluster: &mut Cluster) -> Result<(), String> {
 
 // ------------------------------------------------------------------------------------------------------------- lost keys
 
-pub async fn lose_ca_key(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn lose_ca_key(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let at = rng.random_range(0..REPLICAS);
     let file = cluster.replica_dir(at).join("ca.key");
     let key = std::fs::read(&file).map_err(stringify)?;
@@ -46,18 +47,18 @@ pub async fn lose_ca_key(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Inje
     std::fs::remove_file(&file).map_err(stringify)?;
     let (code, log) = cluster.restart_and_end(at)?;
     if code == 0 || !log.contains("ca.key") {
-        return Err(format!("replica {at} has lost the CA's key, and ends with {code}:\n{log}"));
+        return Err(Violation(format!("replica {at} has lost the CA's key, and ends with {code}:\n{log}")));
     }
     let index = applied(cluster).await?;
     cluster.restart_asking(at);
     caught_up(cluster, at, index).await?;
     if std::fs::read(&file).map_err(stringify)? != key {
-        return Err(format!("replica {at} has another key of the CA than before"));
+        return Err(Violation(format!("replica {at} has another key of the CA than before")));
     }
     Ok(Injection { target: format!("r{at}"), took_effect: true })
 }
 
-pub async fn lose_agent_key(cluster: &mut Cluster, name: &'static str) -> Result<Injection, String> {
+pub async fn lose_agent_key(cluster: &mut Cluster, name: &'static str) -> Result<Injection, Finding> {
     let node = busy(cluster, name).await;
     let (epoch, file) = (epoch(cluster, node).await?, cluster.path().join(node).join("certificate.json"));
     let before = std::fs::read(&file).map_err(stringify)?;
@@ -103,7 +104,7 @@ async fn set_role(admin: Client, role: &str) -> Result<(), String> {
 }
 
 /// `role_kept`: an acknowledged permission change applies to every later call, whichever replica leads.
-pub async fn change_roles(cluster: &mut Cluster) -> Result<Injection, String> {
+pub async fn change_roles(cluster: &mut Cluster) -> Result<Injection, Finding> {
     set_role(cluster.client(), "operator").await?;
     let (olga, token) = cluster.client_as(OLGA, "operator").await?;
     let job = cluster.submit("true", |job| job.hold = true).await;
@@ -144,10 +145,13 @@ pub async fn change_roles(cluster: &mut Cluster) -> Result<Injection, String> {
     for Settled { from, until, refusal } in times {
         let mut within = calls.iter().filter(|call| from <= call.began && call.ended <= until && !call.unknown);
         if within.clone().next().is_none() {
-            return Err(format!("role_kept: no call of {OLGA} was answered while {refusal:?} was due"));
+            return Err(format!("role_kept: no call of {OLGA} was answered while {refusal:?} was due").into());
         }
         if let Some(wrong) = within.find(|call| call.refusal != refusal) {
-            return Err(format!("role_kept: {OLGA} was answered {:?} where {refusal:?} was due", wrong.refusal));
+            return Err(Violation(format!(
+                "role_kept: {OLGA} was answered {:?} where {refusal:?} was due",
+                wrong.refusal
+            )));
         }
     }
     Ok(Injection { target: format!("{OLGA}, {} calls", calls.len()), took_effect: true })
@@ -156,7 +160,7 @@ pub async fn change_roles(cluster: &mut Cluster) -> Result<Injection, String> {
 // ------------------------------------------------------------------------------------------------------------- rotations
 
 /// Rotates the CA while killing up to `deaths` leaders, and returns how many. Old tokens must fail afterwards.
-async fn rotate(cluster: &mut Cluster, deaths: usize, rng: &mut StdRng) -> Result<usize, String> {
+async fn rotate(cluster: &mut Cluster, deaths: usize, rng: &mut StdRng) -> Result<usize, Finding> {
     let (former, _) = cluster.client_as(OLGA, "viewer").await?;
     let mut command = cluster.begin_rotation(rng.random_range(0..REPLICAS));
     let (began, mut killed) = (Instant::now(), 0);
@@ -169,17 +173,17 @@ async fn rotate(cluster: &mut Cluster, deaths: usize, rng: &mut StdRng) -> Resul
     }
     let code = command.ended(Duration::ZERO).map_err(|error| format!("ares cluster rotate: {error}"))?;
     if code != 0 {
-        return Err(format!("ares cluster rotate ended with {code}:\n{}", command.log_text()));
+        return Err(Violation(format!("ares cluster rotate ended with {code}:\n{}", command.log_text())));
     }
     cluster.take_rotated_keys().await?;
     let former = former.with_patience(proto::Patience { call: REJOIN_DURATION, attempt: REJOIN_DURATION });
     match former.list_nodes(v1::ListNodesRequest::default()).await {
-        Ok(_) => Err("a token from before a rotation still opens the cluster".to_owned()),
+        Ok(_) => Err(Violation("a token from before a rotation still opens the cluster".to_owned())),
         Err(_) => Ok(killed),
     }
 }
 
-pub async fn rotate_while_leaders_die(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
+pub async fn rotate_while_leaders_die(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, Finding> {
     let killed = rotate(cluster, DEATHS, rng).await?;
     Ok(Injection { target: format!("all machines, {killed} leaders killed"), took_effect: killed > 0 })
 }
@@ -189,7 +193,7 @@ pub async fn put_back_old_keys(
     cluster: &mut Cluster,
     node: &'static str,
     rng: &mut StdRng,
-) -> Result<Injection, String> {
+) -> Result<Injection, Finding> {
     let before = epoch(cluster, node).await?;
     cluster.kill_agent_and_shims(node);
     let agents_copy = cluster.copy_of(node, "old agent")?;
@@ -215,7 +219,7 @@ pub async fn put_back_old_keys(
         let has = cluster.status(at).await.map_or(0, |status| status.applied_index);
         cluster.kill_replica(at);
         if has >= rotated_at {
-            return Err(format!("replica {at} has the former CA's key, and got entry {has}"));
+            return Err(Violation(format!("replica {at} has the former CA's key, and got entry {has}")));
         }
     }
     cluster.find_leader(0, WAIT_TIMEOUT).await?;

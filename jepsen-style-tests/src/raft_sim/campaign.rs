@@ -206,7 +206,7 @@ fn report_failure(plan: &Plan, report: &Report) {
     }
 }
 
-/// Returns the verdict's text, whose last line is the hash, and whether all checks passed.
+/// Returns the verdict's text, and whether all checks passed.
 pub fn conclude(plan: &Plan, sum: &Summary) -> (String, bool) {
     let mut text = String::new();
     let rate = sum.simulated_ms as f64 / sum.cpu_ms.max(1) as f64;

@@ -12,6 +12,7 @@ use crate::checkers::replica_checks::{self, Digests};
 use crate::cluster::{Cluster, Setup, WAIT_TIMEOUT};
 use crate::faults::damage_and_repair;
 use crate::faults::file_damage::{Damage, Outcome};
+use crate::verdict::Finding::{self, Violation};
 use crate::verdict::Verdict;
 use crate::workloads::submissions::{Ack, Load};
 
@@ -52,14 +53,13 @@ pub async fn run(plan: &Plan) -> Verdict {
                 }
                 let damage = Damage::ALL[nth % Damage::ALL.len()];
                 match run_round(&mut cluster, damage, &mut acks, &mut rng).await {
-                    Err(error) => verdict.violations.push(format!("time {}: {error}", nth + 1)),
+                    Err(finding) => verdict.record(Err(finding.during(&format!("time {}", nth + 1)))),
                     Ok(outcome) => {
                         took += usize::from(!matches!(outcome, None | Some(Outcome::Unnoticed)));
                         *seen.entry(damage).or_default().entry(word(&outcome)).or_default() += 1;
                         let held = check_invariants(&cluster, &acks, &mut token, &mut digests).await;
-                        verdict.check(
-                            held.map_err(|error| format!("after {} (time {}): {error}", damage.name(), nth + 1)),
-                        );
+                        let occasion = format!("after {} (time {})", damage.name(), nth + 1);
+                        verdict.record(held.map_err(|finding| finding.during(&occasion)));
                     }
                 }
             }
@@ -94,7 +94,7 @@ async fn run_round(
     damage: Damage,
     acks: &mut Vec<Ack>,
     rng: &mut StdRng,
-) -> Result<Option<Outcome>, String> {
+) -> Result<Option<Outcome>, Finding> {
     let load = Load::start(&cluster.client(), CLIENTS);
     load.more(ACKS_BETWEEN, Duration::from_secs(60)).await?;
     let mended = damage_and_repair(cluster, rng.random_range(0..REPLICAS), damage, rng).await;
@@ -107,15 +107,15 @@ async fn check_invariants(
     acks: &[Ack],
     token: &mut u64,
     digests: &mut Digests,
-) -> Result<(), String> {
+) -> Result<(), Finding> {
     cluster.try_until("a replica leads", WAIT_TIMEOUT, async |cluster| cluster.leader().await.is_some()).await?;
     // A replica that was just mended may be behind for a while.
-    cluster.try_settle().await?;
+    cluster.try_settle().await.map_err(Violation)?;
     replica_checks::nothing_lost(cluster, acks).await?;
     replica_checks::request_once(&cluster.client(), &acks[acks.len().saturating_sub(RESENT_SUBMISSIONS)..]).await?;
     let minted = replica_checks::mint_token(&cluster.client()).await.map_err(|error| error.to_string())?;
     if minted <= *token {
-        return Err(format!("token_grows: token {minted} was given after {token} had been"));
+        return Err(Violation(format!("token_grows: token {minted} was given after {token} had been")));
     }
     *token = minted;
     replica_checks::replicas_equal(cluster, digests).await

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::checkers::replica_checks;
 use crate::cluster::{Cluster, Setup, WAIT_TIMEOUT};
+use crate::verdict::Finding::{self, Violation};
 use crate::verdict::Verdict;
 use crate::workloads::submissions::submission;
 
@@ -63,14 +64,14 @@ pub async fn run(plan: &Plan) -> Verdict {
                 verdict.empty.push(format!("{kills} leaders were killed meanwhile: send more"));
             }
         }
-        Err(error) => verdict.empty.push(error),
+        Err(finding) => verdict.record(Err(finding)),
     }
     let expected = plan.ids * plan.times;
     if answers.len() < expected {
         verdict.empty.push(format!("{} of {expected} submissions were answered", answers.len()));
     }
     verdict.check(one_job_an_id(plan, &answers));
-    verdict.check(as_many_jobs_as_ids(&cluster, plan).await);
+    verdict.record(as_many_jobs_as_ids(&cluster, plan, &answers).await);
     verdict.figure("request ids", plan.ids);
     verdict.figure("submissions answered", answers.len());
     verdict.figure("answered as a repetition", answers.iter().filter(|answer| answer.replayed).count());
@@ -141,7 +142,7 @@ async fn send(client: &Client, id: usize, request: &v1::SubmitJobRequest) -> Opt
 }
 
 /// Keeps killing and restarting the leader until everything was sent. Returns the number of kills.
-async fn kill_leaders(cluster: &mut Cluster, load: &Senders, rng: &mut StdRng) -> Result<usize, String> {
+async fn kill_leaders(cluster: &mut Cluster, load: &Senders, rng: &mut StdRng) -> Result<usize, Finding> {
     let mut kills = 0;
     let mut above = 0;
     while !load.are_done() {
@@ -181,12 +182,13 @@ fn one_job_an_id(plan: &Plan, answers: &[SubmitResponse]) -> Result<(), String> 
     Ok(())
 }
 
-/// Checks that no replica has a job beyond those in the responses.
-async fn as_many_jobs_as_ids(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
+/// Checks that each replica has one job for each id. An id that got no response may have none.
+async fn as_many_jobs_as_ids(cluster: &Cluster, plan: &Plan, answers: &[SubmitResponse]) -> Result<(), Finding> {
+    let answered_ids = answers.iter().map(|answer| answer.id).collect::<BTreeSet<_>>().len();
     for at in cluster.running_replicas() {
         let jobs = replica_checks::count_jobs(&cluster.client_at(at)).await?;
-        if jobs != plan.ids {
-            return Err(format!("request_once: replica {at} has {jobs} jobs of {} requests", plan.ids));
+        if !(answered_ids..=plan.ids).contains(&jobs) {
+            return Err(Violation(format!("request_once: replica {at} has {jobs} jobs of {} requests", plan.ids)));
         }
     }
     Ok(())

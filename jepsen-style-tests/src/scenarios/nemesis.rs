@@ -20,6 +20,7 @@ use crate::cluster::network::{Link, Network};
 use crate::cluster::{Cluster, Setup, WAIT_TIMEOUT};
 use crate::faults::{Fault, GPUS, NODES, Prerequisite, REPLICAS, inject_fault};
 use crate::history::History;
+use crate::verdict::Finding::{self, Violation};
 use crate::verdict::Verdict;
 use crate::workloads::jobs::{self, Accepted, JobWorkload, READERS, SUBMITTERS};
 use crate::workloads::locks::{self, Lockers};
@@ -60,13 +61,12 @@ pub fn machines() -> Vec<&'static str> {
 
 pub async fn run(plan: &Plan) -> Verdict {
     let mut verdict = Verdict::default();
-    if let Err(error) = try_run(plan, &mut verdict).await {
-        verdict.empty.push(error);
-    }
+    let outcome = try_run(plan, &mut verdict).await;
+    verdict.record(outcome);
     verdict
 }
 
-async fn try_run(plan: &Plan, verdict: &mut Verdict) -> Result<(), String> {
+async fn try_run(plan: &Plan, verdict: &mut Verdict) -> Result<(), Finding> {
     std::fs::create_dir_all(&plan.out).map_err(|error| format!("{}: {error}", plan.out.display()))?;
     let sink = Sink::empty(&plan.out)?;
     let history = Arc::new(History::create(&plan.out.join("history.jsonl"))?);
@@ -75,7 +75,7 @@ async fn try_run(plan: &Plan, verdict: &mut Verdict) -> Result<(), String> {
     let flags = ["--snapshot-entries", SNAPSHOT_ENTRIES].map(str::to_owned).to_vec();
     let secure = plan.faults.iter().any(|fault| fault.needs_secure_cluster());
     if secure && plan.network.is_some() {
-        return Err("a secure cluster is on loopback: leave out --pairs and the faults of the network".to_owned());
+        return Err("a secure cluster is on loopback: leave out --pairs and the faults of the network".into());
     }
     let setup = Setup { env, flags, disk_mib, network: plan.network.clone(), secure, ..Setup::with_replicas(REPLICAS) };
     let mut cluster = Cluster::with(setup).await?;
@@ -133,7 +133,7 @@ const MAX_STRIKES_WITHOUT_EFFECT: u32 = 5;
 /// Total and effective injections, by kind.
 type Effects = BTreeMap<Fault, (u32, u32)>;
 
-async fn strike_in_turns(plan: &Plan, cluster: &mut Cluster, history: &History) -> Result<Effects, String> {
+async fn strike_in_turns(plan: &Plan, cluster: &mut Cluster, history: &History) -> Result<Effects, Finding> {
     let mut rng = StdRng::seed_from_u64(plan.seed);
     let mut effects = Effects::new();
     let end = Instant::now() + plan.duration;
@@ -167,14 +167,14 @@ async fn strike_in_turns(plan: &Plan, cluster: &mut Cluster, history: &History) 
             // The remaining checks need healthy links.
             network.heal();
         }
-        let struck = struck.map_err(|error| format!("{name}: {error}"))?;
+        let struck = struck.map_err(|finding| finding.during(&name))?;
         history.add("nemesis", "info", &name, &struck.target, json!({ "took_effect": struck.took_effect }));
         eprintln!("{name} of {}{}", struck.target, if struck.took_effect { "" } else { ": without effect" });
         let (strikes, took) = effects.entry(fault).or_default();
         *strikes += 1;
         *took += u32::from(struck.took_effect);
         // Faults come one at a time: the group is whole again before the next.
-        cluster.find_leader(0, WAIT_TIMEOUT).await.map_err(|error| format!("after {name}: {error}"))?;
+        cluster.find_leader(0, WAIT_TIMEOUT).await.map_err(|finding| finding.during(&format!("after {name}")))?;
         if let Some(network) = cluster.network() {
             network.heal();
         }
@@ -190,10 +190,10 @@ async fn judge(cluster: &Cluster, sink: &Sink, jobs: &[Accepted], verdict: &mut 
     let tasks: Vec<Accepted> = jobs.iter().flat_map(Accepted::each_task).collect();
     let jobs = [jobs, &tasks].concat();
     let ended = all_end(cluster, &jobs, verdict).await;
-    verdict.check(replica_checks::nothing_lost(cluster, &acks).await);
-    verdict.check(replica_checks::request_once(&cluster.client(), &acks).await);
-    verdict.check(result_once(cluster).await);
-    verdict.check(replica_checks::replicas_equal(cluster, &mut Digests::default()).await);
+    verdict.record(replica_checks::nothing_lost(cluster, &acks).await);
+    verdict.record(replica_checks::request_once(&cluster.client(), &acks).await);
+    verdict.record(result_once(cluster).await);
+    verdict.record(replica_checks::replicas_equal(cluster, &mut Digests::default()).await);
     match sink.read() {
         Err(error) => verdict.empty.push(error),
         Ok(ledger) => {
@@ -312,12 +312,12 @@ fn ended_once(ledger: &Ledger, job: &v1::Job, accepted: &Accepted) -> Result<(),
 }
 
 /// `result_once`: each result was written once and never changed: its key has one version.
-async fn result_once(cluster: &Cluster) -> Result<(), String> {
+async fn result_once(cluster: &Cluster) -> Result<(), Finding> {
     let found = replica_checks::keys(&cluster.client(), "/results/", false, v1::ReadMode::Linearizable).await?;
     for (key, shown) in &found.pairs {
         let mut revisions = shown.split(' ');
         if revisions.next() != revisions.next() {
-            return Err(format!("result_once: {key} was written more than once: {shown}"));
+            return Err(Violation(format!("result_once: {key} was written more than once: {shown}")));
         }
     }
     Ok(())
@@ -326,7 +326,7 @@ async fn result_once(cluster: &Cluster) -> Result<(), String> {
 /// Decides whether the run was conclusive.
 fn check_conclusive(
     plan: &Plan,
-    effects: &Result<Effects, String>,
+    effects: &Result<Effects, Finding>,
     jobs: &[Accepted],
     ended: &[v1::Job],
     verdict: &mut Verdict,

@@ -67,12 +67,13 @@ impl Hunt {
         while caught.by.is_none() && began.elapsed() < DETECTION_TIMEOUT {
             caught.runs += 1;
             let verdict = self.once(caught.runs, out);
-            for finding in verdict.violations.iter().chain(&verdict.empty).chain(&verdict.idle) {
+            for finding in &verdict.violations {
                 match self.breaks.iter().find(|name| names(finding, name)) {
                     Some(name) if caught.by.is_none() => caught.by = Some((*name).to_owned()),
                     _ => caught.others.push(finding.clone()),
                 }
             }
+            caught.others.extend(verdict.empty.into_iter().chain(verdict.idle));
         }
         caught.took = began.elapsed();
         caught

@@ -9,6 +9,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::checkers::replica_checks::{self, Digests};
 use crate::cluster::{Cluster, Setup, WAIT_TIMEOUT};
+use crate::verdict::Finding::{self, Violation};
 use crate::verdict::Verdict;
 use crate::workloads::submissions::{Ack, Load};
 
@@ -50,13 +51,13 @@ pub async fn run(plan: &Plan) -> Verdict {
         Ok(mut cluster) => {
             let mut rng = StdRng::seed_from_u64(plan.seed);
             while cuts < plan.cuts && verdict.is_valid() {
-                if let Err(error) = one_cut(&mut cluster, &mut promised, &mut rng).await {
-                    verdict.empty.push(format!("cut {}: {error}", cuts + 1));
+                if let Err(finding) = one_cut(&mut cluster, &mut promised, &mut rng).await {
+                    verdict.record(Err(finding.during(&format!("cut {}", cuts + 1))));
                     break;
                 }
                 cuts += 1;
                 let after = after_power_on(&mut cluster, &mut promised).await;
-                verdict.check(after.map_err(|error| format!("after cut {cuts}: {error}")));
+                verdict.record(after.map_err(|finding| finding.during(&format!("after cut {cuts}"))));
             }
         }
     }
@@ -74,8 +75,8 @@ async fn start(plan: &Plan) -> Result<Cluster, String> {
     Cluster::with(Setup { env, disk_mib: Some(DISK_MIB), ..Setup::with_replicas(plan.replicas) }).await
 }
 
-/// Cuts all power under load. An error means that this cut is inconclusive.
-async fn one_cut(cluster: &mut Cluster, promised: &mut Promised, rng: &mut StdRng) -> Result<(), String> {
+/// Cuts all power under load.
+async fn one_cut(cluster: &mut Cluster, promised: &mut Promised, rng: &mut StdRng) -> Result<(), Finding> {
     let (_, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     promised.term = promised.term.max(term);
     let token = replica_checks::mint_token(&cluster.client()).await.map_err(|error| error.to_string())?;
@@ -98,11 +99,11 @@ async fn one_cut(cluster: &mut Cluster, promised: &mut Promised, rng: &mut StdRn
     let acks = load.abandon().await;
     enough?;
     if *last - *first > MAX_CUT_SKEW {
-        return Err(format!("the replicas were cut {:?} apart, not within {MAX_CUT_SKEW:?}", *last - *first));
+        return Err(format!("the replicas were cut {:?} apart, not within {MAX_CUT_SKEW:?}", *last - *first).into());
     }
     let before = acks.into_iter().filter(|ack| ack.at < *first).collect::<Vec<_>>();
     if before.len() < ACKS_BEFORE_A_CUT {
-        return Err(format!("only {} acknowledgements came before it", before.len()));
+        return Err(format!("only {} acknowledgements came before it", before.len()).into());
     }
     promised.acks.extend(before);
     for at in &replicas {
@@ -112,21 +113,21 @@ async fn one_cut(cluster: &mut Cluster, promised: &mut Promised, rng: &mut StdRn
 }
 
 /// Restarts all replicas and checks the invariants.
-async fn after_power_on(cluster: &mut Cluster, promised: &mut Promised) -> Result<(), String> {
+async fn after_power_on(cluster: &mut Cluster, promised: &mut Promised) -> Result<(), Finding> {
     for at in 0..cluster.addresses.len() {
         cluster.restart_replica(at);
     }
     // No replica votes twice in a term, so if votes are durable the new leader's term exceeds all earlier ones. A
     // replica that refuses its own files has lost data too.
     let leads = cluster.find_leader(promised.term, WAIT_TIMEOUT).await;
-    let (_, term) = leads.map_err(|error| format!("nothing_lost: the group does not come back: {error}"))?;
+    let (_, term) = leads.map_err(|error| Violation(format!("nothing_lost: the group does not come back: {error}")))?;
     promised.term = term;
     replica_checks::nothing_lost(cluster, &promised.acks).await?;
     let newest = promised.acks.len().saturating_sub(RESENT_SUBMISSIONS);
     replica_checks::request_once(&cluster.client(), &promised.acks[newest..]).await?;
     let token = replica_checks::mint_token(&cluster.client()).await.map_err(|error| error.to_string())?;
     if token <= promised.token {
-        return Err(format!("token_grows: token {token} was given after {} had been", promised.token));
+        return Err(Violation(format!("token_grows: token {token} was given after {} had been", promised.token)));
     }
     promised.token = token;
     replica_checks::replicas_equal(cluster, &mut promised.digests).await

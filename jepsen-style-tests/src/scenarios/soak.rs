@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::verdict::Verdict;
+use crate::verdict::{Conclusion, Verdict};
 
 /// The rounds that ended, a line of JSON each.
 const ROUNDS: &str = "rounds.jsonl";
@@ -45,6 +45,9 @@ struct Round {
     figures: BTreeMap<String, String>,
     /// Violations, and reasons why the round was inconclusive.
     wrong: Vec<String>,
+    /// Whether `wrong` includes a violation.
+    #[serde(default)]
+    has_violation: bool,
     /// Kinds of faults that had no effect in it, and may have in another round.
     idle: BTreeSet<String>,
 }
@@ -57,19 +60,16 @@ pub struct Plan {
     pub seed: u64,
 }
 
-/// Runs rounds until the duration is reached or one fails. Returns the summary, and whether all rounds passed and each
-/// kind of fault took effect in some round.
+/// Runs rounds until the duration is reached or one fails. Returns the summary and the conclusion, which is valid if
+/// all rounds passed and each kind of fault took effect in some round.
 ///
-/// Fails if the directory is inaccessible, or holds a failed round, which should be investigated first.
-pub fn run(plan: &Plan, mut round: impl FnMut(Kind, u64, &Path) -> Verdict) -> Result<(String, bool), String> {
+/// A directory that holds a failed round gets no further one: it should be investigated first.
+pub fn run(plan: &Plan, mut round: impl FnMut(Kind, u64, &Path) -> Verdict) -> Result<(String, Conclusion), String> {
     fs::create_dir_all(&plan.dir).map_err(|error| format!("{}: {error}", plan.dir.display()))?;
     let mut rounds = read(&plan.dir.join(ROUNDS))?;
     if let Some(bad) = rounds.iter().find(|round| !round.wrong.is_empty()) {
-        return Err(format!(
-            "round {} in {} is wrong: look at it, then soak in another directory",
-            bad.round,
-            plan.dir.display()
-        ));
+        let advice = format!("Round {} is wrong: look at it, then soak in another directory", bad.round);
+        return Ok((format!("{}\n{advice}", page(&rounds)), conclusion(&rounds)));
     }
     while run_ms(&rounds) < plan.duration.as_millis() as u64 {
         let number = rounds.last().map_or(plan.seed, |last| last.round + 1);
@@ -80,18 +80,23 @@ pub fn run(plan: &Plan, mut round: impl FnMut(Kind, u64, &Path) -> Verdict) -> R
             kind,
             ms: began.elapsed().as_millis() as u64,
             figures: verdict.figures.into_iter().collect(),
+            has_violation: !verdict.violations.is_empty(),
             wrong: verdict.violations.into_iter().chain(verdict.empty).collect(),
             idle: verdict.idle.into_iter().collect(),
         };
         append(&plan.dir.join(ROUNDS), &ended)?;
         rounds.push(ended);
-        let page = page(&rounds);
-        fs::write(plan.dir.join(PAGE), &page).map_err(|error| format!("{PAGE}: {error}"))?;
+        fs::write(plan.dir.join(PAGE), page(&rounds)).map_err(|error| format!("{PAGE}: {error}"))?;
         if rounds.last().is_some_and(|last| !last.wrong.is_empty()) {
-            return Ok((page, false));
+            break;
         }
     }
-    Ok((page(&rounds), never_struck(&rounds).is_empty()))
+    Ok((page(&rounds), conclusion(&rounds)))
+}
+
+fn conclusion(rounds: &[Round]) -> Conclusion {
+    let lacks_evidence = rounds.iter().any(|round| !round.wrong.is_empty()) || !never_struck(rounds).is_empty();
+    Conclusion::of(rounds.iter().any(|round| round.has_violation), lacks_evidence)
 }
 
 /// Faults that had an effect in no round of the kind.
@@ -208,6 +213,7 @@ mod tests {
             ms: 1,
             figures: BTreeMap::new(),
             wrong: Vec::new(),
+            has_violation: false,
             idle: idle.iter().map(|what| (*what).to_owned()).collect(),
         };
         let mut rounds = vec![round(Kind::Nemesis, &["full-disk", "loss"]), round(Kind::Pairs, &[])];
@@ -222,23 +228,35 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let plan = |ms| Plan { duration: Duration::from_millis(ms), dir: dir.path().to_owned(), seed: 4 };
         let mut seen = Vec::new();
-        let (_, valid) = run(&plan(10), |kind, number, _| {
+        let (_, conclusion) = run(&plan(10), |kind, number, _| {
             seen.push((number, kind));
             verdict(7)
         })
         .expect("it runs");
-        assert!(valid);
-        let (page, valid) = run(&plan(60_000), |kind, number, _| {
+        assert_eq!(conclusion, Conclusion::Valid);
+        let (page, conclusion) = run(&plan(60_000), |kind, number, _| {
             seen.push((number, kind));
             // An inconclusive round fails like one with a violation.
             Verdict { empty: (number == 6).then(|| "lost".to_owned()).into_iter().collect(), ..verdict(7) }
         })
         .expect("it goes on");
+        assert_eq!(conclusion, Conclusion::ProvesNothing);
         assert!(
-            !valid && page.contains("| PowerCuts | acknowledged | 7 |") && page.contains("Round 6 (Nemesis): lost"),
+            page.contains("| PowerCuts | acknowledged | 7 |") && page.contains("Round 6 (Nemesis): lost"),
             "{page}"
         );
         assert_eq!(seen, [(4, Kind::Pairs), (5, Kind::PowerCuts), (6, Kind::Nemesis)]);
-        assert!(run(&plan(90_000), |_, _, _| verdict(7)).expect_err("a bad round stays").contains("round 6"));
+        let resumed = run(&plan(90_000), |_, _, _| panic!("no round follows a failed one"));
+        assert_eq!(resumed.expect("it is read").1, Conclusion::ProvesNothing);
+    }
+
+    #[test]
+    fn a_soak_remembers_that_a_guarantee_was_broken() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let plan = Plan { duration: Duration::from_secs(60), dir: dir.path().to_owned(), seed: 1 };
+        for _ in 0..2 {
+            let ended = run(&plan, |_, _, _| Verdict { violations: vec!["lost".to_owned()], ..verdict(7) });
+            assert_eq!(ended.expect("it runs").1, Conclusion::Broken);
+        }
     }
 }

@@ -165,7 +165,7 @@ fn tell(plan: &Plan, report: &Report) {
     }
 }
 
-/// Prints a run's verdict, with the hash on the last line. Returns whether all invariants held.
+/// Prints a run's verdict. Returns whether all invariants held.
 pub fn conclude(plan: &Plan, sum: &Summary) -> (String, bool) {
     let mut text = String::new();
     let simulated_ms: u64 = sum.spent.values().map(|(simulated_ms, _)| simulated_ms).sum();
