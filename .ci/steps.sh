@@ -33,12 +33,19 @@ simulation planted          compute 3600  jepsen-style-tests/run planted
 simulation clippy-simulated compute 2400  lint_simulated
 simulation estimates        compute 3600  with_data try_estimates
 faults     slow-tests       cluster 3600  run_ignored_tests 'in the faults group'
+faults     nemesis          cluster 3600  as_root try_nemesis
+faults     secure           cluster 1800  jepsen-style-tests/run secure --minutes 0
+faults     corrupt          cluster 1200  jepsen-style-tests/run corrupt
+faults     replays          cluster 1800  jepsen-style-tests/run replays
+faults     powercut         cluster  600  as_root jepsen-style-tests/run powercut --cuts 10
+faults     soak             cluster 3600  as_root try_soak
+faults     planted-real     cluster 5400  as_root jepsen-style-tests/run planted --real
 faults     federation       cluster  800  cluster-scripts/federation check --jobs 30 --restore munich --restore berlin
 faults     training         cluster 3600  try_training
 faults     disk-loss        cluster 3600  try_disk_loss
 faults     serving          cluster 3600  try_serving
 faults     noisy-neighbour  cluster  600  jepsen-style-tests/run noisy
-faults     laptop           cluster 1800  as_root python3 jepsen-style-tests/laptop.py
+faults     laptop           cluster 1800  as_root try_laptop
 faults     diagnosis        cluster 3600  try_diagnosis
 interfaces digits           cluster  900  env -C examples/digits python3 -m unittest test_digits
 interfaces tour             cluster  400  cluster-scripts/tour
@@ -51,14 +58,17 @@ interfaces slurm-programs   cluster 1800  packaging/try-slurm
 interfaces browser          cluster 1800  crates/web/browser/try
 interfaces examples         cluster 3600  examples/try
 interfaces frameworks       cluster 3600  as_root jepsen-style-tests/frameworks/guide.py
+interfaces framework-ranks  cluster 3600  as_root try_framework_ranks
+interfaces tests-with-tools cluster 3600  as_root run_tests_with_tools
 interfaces slurm-comparison cluster 3600  as_root jepsen-style-tests/slurm/nightly
 interfaces clippy-client    compute 1200  cargo clippy --workspace --bin ares --no-default-features --locked -- -D warnings
 interfaces rustdoc          compute 2400  document
 release    proto-api        compute 2400  .ci/proto-api
 release    aarch64          compute 3600  check_aarch64
 release    upgrades         cluster 2400  with_data jepsen-style-tests/released
-release    mixed-nemesis    cluster 3600  with_data as_root jepsen-style-tests/mixed-nemesis
+release    mixed-nemesis    cluster 3600  with_data as_root try_mixed_nemesis
 release    packages         cluster 1200  packaging/try
+release    systemd          cluster  600  as_root packaging/try-systemd
 release    pgo-training     cluster  900  jepsen-style-tests/figures training
 release    instructions     cluster 1800  with_data count_instructions
 release    cargo-install    cluster 5400  try_cargo_install
@@ -135,6 +145,16 @@ run_tests() {
   (($(count_tests passed "$WORK/tests.log") > 0))
 }
 
+# The gate's tests skip what needs a missing program. Here none may be missing, and the output is not captured, so that
+# the summary lists whatever else was skipped.
+run_tests_with_tools() {
+  install_packages busybox-static curl e2fsprogs etcd-client fish git iptables make openssl podman runc zsh
+  # fetch_packages provides these, but does not fail without them.
+  hash haproxy ip keyctl mksquashfs mpicc.mpich mpicc.openmpi nginx prometheus promtool skopeo ssh sshd
+  faketime_library
+  ARES_BIN=$TARGET/debug/ares RUST_TEST_NOCAPTURE=1 cargo test --workspace --locked --no-fail-fast
+}
+
 # Runs the tests that are ignored for this reason.
 run_ignored_tests() {
   local -a names
@@ -206,6 +226,35 @@ has() {
   return 1
 }
 
+# With no time to fill, each kind of fault is injected until it takes effect. The run fails if one never does.
+try_nemesis() {
+  local out=$TARGET/fault-runs/nemesis
+  install_packages e2fsprogs strace
+  jepsen-style-tests/run nemesis --minutes 0 --seed "$(date +%s)" --out "$out"
+  jepsen-style-tests/run recheck "$out"
+  jepsen-style-tests/run edn "$out" >"$out/history.edn"
+  [[ -s $out/history.edn ]]
+  jepsen-style-tests/run nemesis --minutes 0 --pairs --faults kill-leader,restart-leader,kill-agent
+}
+
+try_mixed_nemesis() {
+  install_packages e2fsprogs strace
+  jepsen-style-tests/mixed-nemesis
+}
+
+# One round, whose kind depends on the seed.
+try_soak() {
+  local seed
+  seed=$(date +%s)
+  install_packages e2fsprogs strace
+  jepsen-style-tests/run soak --hours 0.001 --seed "$seed" --dir "$TARGET/fault-runs/soak-$seed"
+}
+
+try_laptop() {
+  install_packages curl rsync
+  python3 jepsen-style-tests/laptop.py
+}
+
 try_short_training() {
   jepsen-style-tests/run training --backend ring --grace 24 --outage 20 \
     --launchers tee make srun mpirun --interruptions replica-outage preemption crashed-rank
@@ -213,7 +262,7 @@ try_short_training() {
 
 # The run prints SKIPPED for whatever could not be installed.
 try_training() {
-  install_podman || true
+  install_packages make podman runc || true
   if [[ -z ${ARES_TRAINING_ENV:-} ]] && install_torch "$TARGET/training"; then
     export ARES_TRAINING_ENV=$TARGET/training
   fi
@@ -229,6 +278,12 @@ try_disk_loss() {
   fi
   "$WORK/frameworks/bin/pip" install --quiet accelerate deepspeed lightning transformers
   "$WORK/frameworks/bin/python" -B jepsen-style-tests/training/disk_loss.py
+}
+
+try_framework_ranks() {
+  python3 -m venv "$WORK/ranks"
+  DS_BUILD_OPS=0 "$WORK/ranks/bin/pip" install --quiet accelerate deepspeed 'jax[cpu]' lightning mpi4py mpich ray torch
+  ARES_FRAMEWORKS=$WORK/ranks cargo test --package gpu-agent --test agent_processes --locked frameworks
 }
 
 # Unlike the real server, the stub drops its requests on SIGTERM, so it shows whether Ares drained it first.
@@ -248,7 +303,8 @@ try_diagnosis() {
 # Type-checks the workspace, and runs the container holder, which has assembly code, under emulation.
 check_aarch64() {
   local target=aarch64-unknown-linux-gnu built
-  if [[ ! -d $(rustc --print target-libdir --target "$target") ]] || ! hash aarch64-linux-gnu-gcc qemu-aarch64; then
+  if [[ ! -d $(rustc --print target-libdir --target "$target") ]] ||
+    ! { hash aarch64-linux-gnu-gcc qemu-aarch64 || install_packages gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user; }; then
     echo "SKIPPED: aarch64, which needs rustup target add $target, gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user"
     return
   fi

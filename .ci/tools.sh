@@ -47,17 +47,28 @@ fetch_packages() {
   if ! "$package" -V 2>/dev/null || [[ -e $TARGET/debian/usr/lib/openssh/sshd-session ]]; then rm -f -- "$package"; fi
 }
 
-install_podman() {
-  command -v podman >/dev/null && return
-  ((EUID == 0)) && timeout 90 apt-get -qq update &&
-    DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends podman runc >/dev/null
-}
+# Usage: install_packages PACKAGE... Installs those that are missing, which needs root. Other distributions than Debian's
+# relatives must bring the programs themselves.
+install_packages() (
+  command -v apt-get >/dev/null || return 0
+  local -a missing=()
+  local package
+  for package; do
+    [[ $(dpkg-query --show --showformat '${db:Status-Status}' "$package" 2>/dev/null) == installed ]] || missing+=("$package")
+  done
+  ((${#missing[@]} > 0)) || return 0
+  # Lanes run concurrently, and apt does not wait for its own lock.
+  exec 9>"$WORK/apt.lock"
+  ((EUID == 0)) && flock 9 && timeout 90 apt-get -qq update &&
+    DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends "${missing[@]}" >/dev/null
+)
 
-# Usage: install_torch DIR. conda-forge has a build without CUDA's libraries.
+# Usage: install_torch DIR. Installs torch and its launchers. conda-forge has a build without CUDA's libraries.
 install_torch() {
   local -a packages=(python=3.12 pytorch-cpu=2.13 accelerate=1.13 uv=0.12 'libblas=*=*openblas')
-  [[ -e $1/installed && $(<"$1/installed") == "${packages[*]}" ]] && return
+  [[ -e $1/installed && $(<"$1/installed") == "${packages[*]} deepspeed" ]] && return
   rm -rf -- "$1"
   timeout 900 micromamba create --quiet --yes --no-pyc --prefix "$1" --channel conda-forge "${packages[@]}" &&
-    "$1/bin/python3" -c 'import accelerate, torch' && echo "${packages[*]}" >"$1/installed"
+    DS_BUILD_OPS=0 "$1/bin/python3" -m pip install --quiet --no-compile deepspeed &&
+    "$1/bin/python3" -c 'import accelerate, torch' && echo "${packages[*]} deepspeed" >"$1/installed"
 }

@@ -33,6 +33,8 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install
+      - if: ${{ matrix.group == 'release' }}
+        run: rustup target add aarch64-unknown-linux-gnu
       # Keeps compiled dependencies only, so Ares itself is always built from its source.
       - uses: Swatinem/rust-cache@v2
         with:

@@ -7,5 +7,6 @@ mod fleet;
 mod jobs;
 mod membership;
 mod replicas;
+mod schedule;
 mod scripts;
 mod simulation;
