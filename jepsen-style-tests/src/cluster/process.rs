@@ -33,10 +33,8 @@ fn build() -> PathBuf {
             cargo.env_remove(name);
         }
     }
-    // Select both packages, as `run` does, so that dependencies get the same features as in the tests' build.
-    cargo
-        .args(["build", "--package", "cli", "--package", "jepsen-style-tests", "--bin", "ares"])
-        .current_dir(env!("CARGO_MANIFEST_DIR"));
+    // Select the workspace, as `run` does, so that dependencies get the same features as in the tests' build.
+    cargo.args(["build", "--workspace", "--bin", "ares"]).current_dir(env!("CARGO_MANIFEST_DIR"));
     cargo.arg("--target-dir").arg(profile.parent().expect("a target directory"));
     if profile.ends_with("release") {
         cargo.arg("--release");
