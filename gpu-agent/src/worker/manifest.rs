@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufWriter, Read, Seek, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use proto::v1;
@@ -185,10 +185,22 @@ impl Manifest {
             // The job may have moved a directory elsewhere, and left a link in its place.
             let is_in_place = path.parent().is_some_and(|dir| root.plain_directory(dir).is_ok());
             if is_in_place && file.symlink_metadata().is_ok_and(|meta| !meta.is_dir() && matches(self, path, &meta)) {
-                fs::remove_file(&file)?;
+                remove_file(&file)?;
                 let _ = file.ancestors().skip(1).take_while(|dir| *dir != work).try_for_each(fs::remove_dir);
             }
         }
         Ok(())
+    }
+}
+
+/// Also from a directory that the job has made read-only.
+fn remove_file(file: &Path) -> io::Result<()> {
+    match (fs::remove_file(file), file.parent()) {
+        (Err(error), Some(dir)) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let permissions = dir.metadata()?.permissions();
+            fs::set_permissions(dir, Permissions::from_mode(permissions.mode() | 0o200))?;
+            fs::remove_file(file).and(fs::set_permissions(dir, permissions))
+        }
+        (result, _) => result,
     }
 }

@@ -7,6 +7,7 @@
 pub mod access;
 mod disposable;
 pub mod fetch;
+mod file_map;
 pub mod manifest;
 pub mod progress;
 pub mod read;

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -15,8 +15,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tar::EntryType;
 
+use super::file_map::FileMap;
 use super::{Channel, Class, Operation, manifest};
 
+/// The type of an entry that has an encoded [`FileMap`], and then the data. The tar crate would read the holes of GNU's
+/// sparse entries as zeros.
+pub(super) const SPARSE_ENTRY: u8 = b'H';
 /// Of one entry. The tar crate reads long names into memory.
 const MAX_HEADER_BYTES: u64 = 64 << 10;
 /// Of all paths together, which bounds the manifest.
@@ -142,19 +146,19 @@ pub(super) fn unpack(
             create_dirs(root, parent, &mut last_dir, &mut count_inode)?;
         }
         let target = root.join(&path);
+        let is_sparse = origin != Origin::Upload && entry.header().entry_type().as_byte() == SPARSE_ENTRY;
         match entry.header().entry_type() {
-            EntryType::Regular => {
+            kind if kind == EntryType::Regular || is_sparse => {
                 count_inode()?;
                 let mode = entry.header().mode()? & 0o755 | 0o600;
                 let file = File::options().write(true).create_new(true).mode(mode).open(target)?;
                 allowance.set(entry.size());
-                let mut writer = BufWriter::with_capacity(entry.size().min(WRITE_BUFFER_BYTES) as usize, &file);
+                let map = if is_sparse { FileMap::decode(&mut entry)? } else { FileMap::dense(entry.size()) };
                 if origin == (Origin::Node { is_durable: true }) && entry.size() >= MIN_EARLY_SYNC_BYTES {
-                    while_syncing(&file, || io::copy(&mut entry, &mut writer))?;
+                    while_syncing(&file, || write_data(&mut entry, &map, &file))?;
                 } else {
-                    io::copy(&mut entry, &mut writer)?;
+                    write_data(&mut entry, &map, &file)?;
                 }
-                writer.flush()?;
                 let mtime = entry.header().mtime().unwrap_or(0).min(u32::MAX.into());
                 if origin != Origin::Upload {
                     file.set_permissions(Permissions::from_mode(copied_mode(entry.header().mode()?)))?;
@@ -180,6 +184,20 @@ pub(super) fn unpack(
         allowance.set(MAX_HEADER_BYTES);
     }
     Ok(())
+}
+
+fn write_data(mut data: impl Read, map: &FileMap, file: &File) -> io::Result<()> {
+    let mut writer = BufWriter::with_capacity(map.data_bytes().min(WRITE_BUFFER_BYTES) as usize, file);
+    if map.is_sparse() {
+        file.set_len(map.length())?;
+    }
+    for range in map.data() {
+        if range.start > 0 {
+            writer.seek(SeekFrom::Start(range.start))?;
+        }
+        io::copy(&mut data.by_ref().take(range.end - range.start), &mut writer)?;
+    }
+    writer.flush()
 }
 
 /// Keeps the disk busy during `write`. A failed sync is an error, since a later one would not report it again.
@@ -263,6 +281,12 @@ mod tests {
         result.unwrap();
         assert_eq!(fs::read_to_string(dir.path().join("in/c")).unwrap(), "text");
         assert_eq!(dir.path().join("in/a/b").metadata().unwrap().mode() & 0o7777, 0o700);
+    }
+
+    #[test]
+    fn an_upload_has_no_sparse_entries_which_would_evade_its_size_limit() {
+        let map = String::from_utf8(FileMap::from_bounds(9, &[0, 9]).unwrap().encode()).unwrap();
+        assert!(unpacked(&[(EntryType::new(SPARSE_ENTRY), "a", &map)]).1.is_err());
     }
 
     #[test]

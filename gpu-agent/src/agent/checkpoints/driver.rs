@@ -179,6 +179,7 @@ impl Driver {
                 match &result {
                     Ok(reply) => {
                         self.offline_since = None;
+                        self.store.trees.allow_holes(reply.allows_holes);
                         let conditions = block_in_place(|| self.conditions());
                         if !self.core.end_sync(&request, reply, conditions) {
                             self.waiters.extend(self.in_flight.take().into_iter().flatten());

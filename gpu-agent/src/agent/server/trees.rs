@@ -13,9 +13,8 @@ impl AgentTrees for NodeService {
 
     async fn read(&self, request: Request<ReadTreeRequest>) -> Result<Response<Chunks>, Status> {
         self.check_cluster(&request)?;
-        let ReadTreeRequest { tree, permit, wanted_files } = request.into_inner();
-        let tree = tree.unwrap_or_default();
-        self.readers.authorize_tree(&tree, permit.as_ref())?;
-        reader::read(&self.attempts, tree, wanted_files.map(Vec::from)).await.map(Response::new)
+        let request = request.into_inner();
+        self.readers.authorize_tree(&request.tree.clone().unwrap_or_default(), request.permit.as_ref())?;
+        reader::read(&self.attempts, request).await.map(Response::new)
     }
 }

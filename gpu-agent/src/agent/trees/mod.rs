@@ -10,6 +10,7 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, chown};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -33,7 +34,7 @@ use crate::sys::credentials::Credentials;
 use crate::worker::manifest;
 use crate::worker::seal::Seal;
 pub use crate::worker::transfer::Summary;
-use crate::worker::transfer::{Checksum, Digest, Merge, Purpose, Receive, SaveVersion, Source, Strategy};
+use crate::worker::transfer::{Checksum, Digest, Merge, Purpose, Receive, SaveVersion, Source, Strategy, Wanted};
 pub use error::TreeError;
 pub use persisted::CaptureOrder;
 
@@ -50,6 +51,8 @@ pub struct Trees {
     client: Client,
     accounts: Accounts,
     deletions: Arc<Mutex<Vec<JoinHandle<()>>>>,
+    /// As in `SyncCheckpointsReply`. It is assumed until the first reply, since a sparse file may not fit otherwise.
+    allows_holes: Arc<AtomicBool>,
 }
 
 /// A tree without a name, which is deleted on drop.
@@ -85,11 +88,21 @@ pub fn stored_dir(attempts: &Attempts, name: &str) -> Option<PathBuf> {
 impl Trees {
     /// Discards the unfinished trees of an earlier agent.
     pub fn new(attempts: Attempts, client: Client, accounts: Accounts, runtime: Handle) -> Self {
-        let trees = Self { trash: Trash { attempts, runtime }, client, accounts, deletions: Arc::default() };
+        let (trash, allows_holes) = (Trash { attempts, runtime }, Arc::new(AtomicBool::new(true)));
+        let trees = Self { trash, client, accounts, deletions: Arc::default(), allows_holes };
         for name in trees.entries().unwrap_or_default().iter().filter(|name| !is_name(name)) {
             let _ = trees.remove(name);
         }
         trees
+    }
+
+    /// Applies to the checkpoint versions that are taken from now on.
+    pub fn allow_holes(&self, is_allowed: bool) {
+        self.allows_holes.store(is_allowed, Ordering::Relaxed);
+    }
+
+    fn allows_holes(&self) -> bool {
+        self.allows_holes.load(Ordering::Relaxed)
     }
 
     fn attempts(&self) -> &Attempts {
@@ -169,7 +182,8 @@ impl Trees {
         let tree = block_in_place(|| self.temporary(&owner))?;
         let (source, alias) = block_in_place(|| self.recorded(token, path));
         let has_ended = block_in_place(|| !self.attempts().may_run(token));
-        let save_version = SaveVersion { source, alias, target: tree.dir.clone(), max_bytes, saved, has_ended };
+        let (target, allows_holes) = (tree.dir.clone(), self.allows_holes());
+        let save_version = SaveVersion { source, alias, target, max_bytes, saved, has_ended, allows_holes };
         let bytes = self.attempts().workers().run(&owner, save_version).await?;
         block_in_place(|| self.publish(&tree, name))?;
         Ok(bytes)
@@ -243,7 +257,7 @@ impl Trees {
         &self,
         owner: &Owner,
         source: &v1::TreeSource,
-        wanted_files: Option<Vec<u8>>,
+        wanted: Option<Wanted>,
         expected_bytes: Option<u64>,
         purpose: Purpose,
     ) -> Result<(Temporary, Digest, Bytes), TreeError> {
@@ -252,7 +266,7 @@ impl Trees {
         let receive = Receive { target: tree.dir.clone(), expected_bytes, purpose };
         // First, so that a sender never waits in this node's queue.
         let mut worker = self.attempts().workers().start(owner, receive).await.map_err(TreeError::local)?;
-        let mut chunks = from_source(source, self.open(source, wanted_files)).await?;
+        let mut chunks = from_source(source, self.open(source, wanted)).await?;
         let mut last = v1::TreeChunk::default();
         while let Some(chunk) = from_source(source, chunks.try_next()).await? {
             // The worker's result says why it stopped reading.
@@ -270,17 +284,20 @@ impl Trees {
         }
     }
 
-    async fn open(&self, source: &v1::TreeSource, wanted_files: Option<Vec<u8>>) -> Result<reader::Chunks, Status> {
-        if source.address.is_empty() {
-            return reader::read(self.attempts(), source.tree.clone().unwrap_or_default(), wanted_files).await;
-        }
-        let transport = self.client.bulk_transport_to_agent(&source.address);
-        let mut agent = AgentTreesClient::new(transport.map_err(|error| Status::unavailable(error.to_string()))?);
+    async fn open(&self, source: &v1::TreeSource, wanted: Option<Wanted>) -> Result<reader::Chunks, Status> {
+        let tails = wanted.iter().flat_map(|wanted| &wanted.tails);
         let request = v1::ReadTreeRequest {
             tree: source.tree.clone(),
             permit: source.permit.clone(),
-            wanted_files: wanted_files.map(Bytes::from),
+            accepts_holes: true,
+            wanted_tails: tails.flat_map(|(position, offset)| [*position, *offset]).collect(),
+            wanted_files: wanted.map(|wanted| wanted.files.into()),
         };
+        if source.address.is_empty() {
+            return reader::read(self.attempts(), request).await;
+        }
+        let transport = self.client.bulk_transport_to_agent(&source.address);
+        let mut agent = AgentTreesClient::new(transport.map_err(|error| Status::unavailable(error.to_string()))?);
         Ok(agent.read(request).await?.into_inner().boxed())
     }
 

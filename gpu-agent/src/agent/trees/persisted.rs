@@ -8,7 +8,7 @@ use tokio::task::block_in_place;
 use super::{Summary, Temporary, TreeError, Trees};
 use crate::agent::workers::Owner;
 use crate::worker::transfer::{
-    Assemble, Assembly, BackgroundCapture, Capture, CatalogChecksum, FindMissing, Layout, Moment, Purpose,
+    Assemble, Assembly, BackgroundCapture, Capture, CatalogChecksum, FindMissing, Layout, Moment, Purpose, Wanted,
 };
 
 /// In the attempt's directory. See [`Capture::baseline`].
@@ -60,6 +60,7 @@ impl Trees {
             bases,
             target,
             max_bytes,
+            allows_holes: self.allows_holes(),
             saved,
         };
         let workers = self.attempts().workers();
@@ -80,7 +81,7 @@ impl Trees {
         Ok(self.attempts().workers().run(&owner, CatalogChecksum { root, reads_files }).await?)
     }
 
-    /// Like [`Self::pull`], but transfers only the files that the trees named in `bases` lack.
+    /// Like [`Self::pull`], but transfers only what the trees named in `bases` lack.
     pub async fn pull_persisted(
         &self,
         owner: &Owner,
@@ -105,7 +106,7 @@ impl Trees {
         layout: &Layout,
     ) -> Result<Temporary, TreeError> {
         let purpose = if matches!(layout, Layout::Stored) { Purpose::Store } else { Purpose::Restore };
-        let (catalog, ..) = self.receive(owner, source, Some(Vec::new()), None, purpose).await?;
+        let (catalog, ..) = self.receive(owner, source, Some(Wanted::default()), None, purpose).await?;
         let tree = block_in_place(|| self.temporary(owner)).map_err(TreeError::local)?;
         let assembly = Assembly {
             catalog: catalog.dir.clone(),
@@ -116,7 +117,7 @@ impl Trees {
         };
         let workers = self.attempts().workers();
         let wanted = workers.run(owner, FindMissing(assembly.clone())).await.map_err(TreeError::local)?;
-        let files = match wanted.is_empty() {
+        let files = match wanted.files.is_empty() {
             true => None,
             false => Some(self.receive(owner, source, Some(wanted), None, purpose).await?.0),
         };

@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 
 use futures::stream::{self, BoxStream, StreamExt};
-use proto::v1::{Tree, TreeChunk};
+use proto::v1::{ReadTreeRequest, Tree, TreeChunk};
 use rustix::io::Errno;
 use tokio::task::block_in_place;
 use tonic::Status;
@@ -14,29 +14,37 @@ use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::data_dir::results::UNSYNCED;
 use crate::agent::workers::{Frame, Owner, Worker};
 use crate::worker::manifest;
-use crate::worker::transfer::{Pack, Packed, Source};
+use crate::worker::transfer::{Holes, Pack, Packed, Source, Wanted};
 
 pub type Chunks = BoxStream<'static, Result<TreeChunk, Status>>;
 
 /// Reads from the worker only as fast as the caller does. Dropping the stream kills the worker.
-pub async fn read(attempts: &Attempts, tree: Tree, wanted_files: Option<Vec<u8>>) -> Result<Chunks, Status> {
+pub async fn read(attempts: &Attempts, request: ReadTreeRequest) -> Result<Chunks, Status> {
+    let tree = request.tree.unwrap_or_default();
     // A work directory has no catalog that could be trusted.
-    if wanted_files.is_some() && tree.name.is_empty() {
+    if request.wanted_files.is_some() && tree.name.is_empty() {
         return Err(Status::invalid_argument("only a stored tree has a catalog"));
     }
-    let (owner, pack) = block_in_place(|| prepare(attempts, tree))?;
-    let pack = Pack { wanted_files, ..pack };
+    // The cluster knows the digests of checkpoints.
+    let with_digest = tree.name.is_empty() || tree.name.starts_with(INPUT_PREFIX);
+    let holes = match (request.accepts_holes, with_digest) {
+        (false, _) => Holes::Unsupported,
+        (true, false) => Holes::Recorded,
+        (true, true) => Holes::Any,
+    };
+    let tails = request.wanted_tails.as_chunks().0.iter().map(|&[position, offset]| (position, offset)).collect();
+    let wanted = request.wanted_files.map(|files| Wanted { files: files.into(), tails });
+    let (owner, source) = block_in_place(|| prepare(attempts, tree))?;
+    let pack = Pack { source, with_digest, holes, wanted };
     let worker = attempts.workers().start(&owner, pack).await.map_err(status)?;
     Ok(stream::try_unfold(Some(worker), next_chunk).boxed())
 }
 
-fn prepare(attempts: &Attempts, Tree { name, token, path }: Tree) -> Result<(Owner, Pack), Status> {
+fn prepare(attempts: &Attempts, Tree { name, token, path }: Tree) -> Result<(Owner, Source), Status> {
     if !name.is_empty() {
         let root = stored_dir(attempts, &name).ok_or_else(|| Status::invalid_argument("invalid tree name"))?;
         let owner = Owner::of_dir(&root).map_err(status)?;
-        // The cluster knows the digests of checkpoints.
-        let with_digest = name.starts_with(INPUT_PREFIX);
-        return Ok((owner, Pack { source: Source { root, ..Source::default() }, with_digest, wanted_files: None }));
+        return Ok((owner, Source { root, ..Source::default() }));
     }
     let root = attempts.work(token);
     if !root.try_exists().map_err(status)? && !attempts.is_packed(token) {
@@ -47,7 +55,7 @@ fn prepare(attempts: &Attempts, Tree { name, token, path }: Tree) -> Result<(Own
     }
     let manifest = Some(attempts.dir(token).join(manifest::FILE));
     let source = Source { root, path: path.into(), manifest };
-    Ok((attempts.owner(token).map_err(status)?, Pack { source, with_digest: true, wanted_files: None }))
+    Ok((attempts.owner(token).map_err(status)?, source))
 }
 
 async fn next_chunk(worker: Option<Worker<Pack>>) -> Result<Option<(TreeChunk, Option<Worker<Pack>>)>, Status> {

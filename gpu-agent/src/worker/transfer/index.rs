@@ -1,7 +1,9 @@
 //! Records what a shard of a checkpoint or an input cannot hold in its tree: deletions, exact times, and which entries
 //! the attempt wrote. A record is `STATE MODE SECONDS NANOSECONDS PATH` and a NUL. The manifest's origin comes first.
+//!
+//! A stored sparse file also has `holes:BOUND,BOUND,... PATH` and a NUL, with the bounds of its `FileMap`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::io::{self, BufRead, BufReader};
@@ -9,10 +11,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use crate::worker::file_map::FileMap;
 use crate::worker::manifest::ORIGIN_PREFIX;
 
 /// At the top of the shard.
 pub const FILE: &str = ".ares-checkpoint";
+const HOLES_PREFIX: &[u8] = b"holes:";
 
 /// Relative to the start of the attempt. If nodes disagree, the greatest wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,6 +70,9 @@ pub(super) fn read(file: File) -> io::Result<Index> {
             index.origin = [bytes.as_slice(), b"\0"].concat();
             continue;
         }
+        if bytes.starts_with(HOLES_PREFIX) {
+            continue;
+        }
         let (path, new) = Record::decode(&bytes).ok_or_else(|| io::Error::other("its index is malformed"))?;
         let old = index.records.entry(path).or_insert(new);
         if new.state == State::Written || (new.state, new.modified) > (old.state, old.modified) {
@@ -73,4 +80,23 @@ pub(super) fn read(file: File) -> io::Result<Index> {
         }
     }
     Ok(index)
+}
+
+pub(super) fn encode_holes(path: &Path, map: &FileMap) -> Vec<u8> {
+    let bounds: Vec<String> = map.bounds().iter().map(u64::to_string).collect();
+    [HOLES_PREFIX, bounds.join(",").as_bytes(), b" ", path.as_os_str().as_bytes(), b"\0"].concat()
+}
+
+/// The bounds of the holes of each sparse file. A damaged record is left out, since the tree's digest reveals it.
+pub(super) fn read_holes(file: File) -> io::Result<HashMap<PathBuf, Vec<u64>>> {
+    let decode = |record: &[u8]| {
+        let mut fields = record.strip_prefix(HOLES_PREFIX)?.splitn(2, |byte| *byte == b' ');
+        let bounds: Option<_> = str::from_utf8(fields.next()?).ok()?.split(',').map(|it| it.parse().ok()).collect();
+        Some((PathBuf::from(OsStr::from_bytes(fields.next()?)), bounds?))
+    };
+    let mut holes = HashMap::new();
+    for record in BufReader::new(file).split(0) {
+        holes.extend(decode(&record?));
+    }
+    Ok(holes)
 }

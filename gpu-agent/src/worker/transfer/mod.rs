@@ -1,6 +1,7 @@
 //! Copies directory trees, for [`crate::agent::trees`]. A tree travels as an uncompressed tar archive. The archive is
 //! deterministic, so a copy has the digest of its original. Stored digests depend on its exact bytes.
 
+mod file_time;
 mod index;
 mod merge;
 mod pack;
@@ -24,10 +25,10 @@ use serde::{Deserialize, Serialize};
 use crate::sys::disk_space::{DiskSpace, Shortage};
 pub(super) use index::FILE as INDEX_FILE;
 pub use merge::{Merge, Strategy};
-pub use pack::{Checksum, Pack, Packed};
+pub use pack::{Checksum, Holes, Pack, Packed};
 pub use persist::{
     Activity, Assemble, Assembly, BackgroundCapture, Capture, CatalogChecksum, FindMissing, Layout, Moment, Probe,
-    Tolerance,
+    Tolerance, Wanted,
 };
 pub use prune::{FindUnsaved, Prune};
 pub use receive::{Purpose, Receive};

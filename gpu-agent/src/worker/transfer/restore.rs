@@ -13,6 +13,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::file_time;
 use super::index::{self, Index, Record, State};
 use crate::worker::manifest::{self, Manifest};
 use crate::worker::work_dir::{PERMISSIONS, READ, WorkDir};
@@ -21,6 +22,8 @@ use crate::worker::work_dir::{PERMISSIONS, READ, WorkDir};
 /// newest distinct seconds are one tick of the kernel's clock apart.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 const MAX_TICKS: usize = 100;
+/// Unlike a file's, a directory's setgid and sticky bits grant nothing.
+const DIRECTORY_MODE: u32 = PERMISSIONS | 0o3000;
 
 fn open_index(shard: &OwnedFd, flags: OFlags) -> io::Result<File> {
     Ok(openat(shard, index::FILE, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
@@ -79,7 +82,13 @@ pub(super) fn apply_index(index: &Index, work: OwnedFd, staged: Option<&Manifest
             ignore_conflict(set_metadata(&work, staged, path, record).and_then(|entry| entries.write_all(&entry)))?;
         }
     }
-    entries.flush()
+    entries.flush()?;
+    if staged.is_some() {
+        // Or the job's first write might leave a restored file with the time that it has now.
+        let written = entries.get_ref().metadata()?;
+        file_time::wait_until_passed((written.mtime(), written.mtime_nsec()));
+    }
+    Ok(())
 }
 
 /// The entry is gone already, or another node has replaced its parent or written into it.
@@ -109,10 +118,12 @@ fn set_metadata(work: &WorkDir, staged: Option<&Manifest>, path: &Path, record: 
     let handle = File::from(openat(&parent, name, OFlags::PATH | OFlags::NOFOLLOW, Mode::empty())?);
     let before = handle.metadata()?;
     if before.is_dir() {
-        fchmod(
-            openat(&handle, ".", READ, Mode::empty())?,
-            Mode::from_raw_mode(record.mode & PERMISSIONS) | Mode::RWXU,
-        )?;
+        // Further inputs and a checkpoint are merged into the directories of an input.
+        let mode = match staged {
+            Some(_) => Mode::from_raw_mode(record.mode & DIRECTORY_MODE) | Mode::RUSR | Mode::XUSR,
+            None => Mode::from_raw_mode(record.mode & PERMISSIONS) | Mode::RWXU,
+        };
+        fchmod(openat(&handle, ".", READ, Mode::empty())?, mode)?;
     }
     let is_staged = staged.is_none_or(|staged| staged.is_unchanged(path, &before));
     let has_new_mode = before.is_file() && (before.mode() ^ record.mode) & PERMISSIONS != 0;

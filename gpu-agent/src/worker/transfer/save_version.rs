@@ -2,7 +2,7 @@
 //! links would not do, because jobs overwrite files in place.
 
 use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -15,8 +15,9 @@ use serde::{Deserialize, Serialize};
 use super::index::{self, Record, State};
 use super::selection::{Kind, Scope, Sink, select};
 use super::source::{EntryCount, Handles, Source, truncated, unreadable};
-use super::{MIN_ENTRY_BYTES, check_space};
+use super::{MIN_ENTRY_BYTES, check_space, file_time};
 use crate::sys::dir_tree;
+use crate::worker::file_map::FileMap;
 use crate::worker::manifest::Manifest;
 use crate::worker::unpack::copied_mode;
 use crate::worker::work_dir::WorkDir;
@@ -35,6 +36,8 @@ pub struct SaveVersion {
     pub saved: Option<PathBuf>,
     /// The attempt has ended on this node.
     pub has_ended: bool,
+    /// Otherwise holes are stored as data.
+    pub allows_holes: bool,
 }
 
 impl Operation for SaveVersion {
@@ -64,6 +67,7 @@ impl SaveVersion {
             index: BufWriter::new(File::create_new(self.target.join(index::FILE))?),
             count: EntryCount::default(),
             bytes: MIN_ENTRY_BYTES,
+            last_change: (0, 0),
         };
         ["", index::FILE].iter().try_for_each(|path| copier.count.add(Path::new(path)))?;
         copier.append_to_index(manifest.origin())?;
@@ -77,6 +81,8 @@ impl SaveVersion {
         copier.index.flush()?;
         // An incomplete list only keeps files for longer.
         let _ = saved.map(|saved| copier.update_saved(saved));
+        // Or a file that the job rewrites at once would be pruned as saved.
+        file_time::wait_until_passed(copier.last_change);
         Ok(copier.bytes)
     }
 }
@@ -89,6 +95,8 @@ struct Copier<'a> {
     index: BufWriter<File>,
     count: EntryCount,
     bytes: u64,
+    /// The newest ctime of a copied file.
+    last_change: (i64, i64),
 }
 
 impl Sink for Copier<'_> {
@@ -103,12 +111,7 @@ impl Sink for Copier<'_> {
             Kind::File => {
                 let opened = self.work.open_regular(path).map_err(|error| unreadable(path, &error))?;
                 let Some((file, meta)) = opened else { return Ok(false) };
-                self.reserve(path, meta.len())?;
-                let mut copy = File::create_new(copy)?;
-                if io::copy(&mut file.take(meta.len()), &mut copy)? < meta.len() {
-                    return Err(truncated(path));
-                }
-                copy.set_permissions(Permissions::from_mode(copied_mode(meta.mode())))?;
+                self.copy_file(path, &file, &meta)?;
             }
         }
         if !meta.is_dir() {
@@ -123,6 +126,21 @@ impl Sink for Copier<'_> {
 }
 
 impl Copier<'_> {
+    fn copy_file(&mut self, path: &Path, file: &File, meta: &Metadata) -> io::Result<()> {
+        let map = if self.request.allows_holes { FileMap::find(file, meta.len()) } else { FileMap::dense(meta.len()) };
+        self.reserve(path, map.data_bytes())?;
+        let copy = File::create_new(self.request.target.join(path))?;
+        if map.copy(file, &copy)? != map {
+            return Err(truncated(path));
+        }
+        if map.is_sparse() {
+            copy.set_len(map.length())?;
+            self.append_to_index(&index::encode_holes(path, &map))?;
+        }
+        self.last_change = self.last_change.max((meta.ctime(), meta.ctime_nsec()));
+        copy.set_permissions(Permissions::from_mode(copied_mode(meta.mode())))
+    }
+
     /// Lists the copied files. Those of earlier saves that the job has kept stay in the list, marked as such.
     fn update_saved(&mut self, saved: File) -> io::Result<()> {
         let (mut list, earlier) = (std::mem::take(&mut self.copied), Manifest::read(saved.try_clone()?));

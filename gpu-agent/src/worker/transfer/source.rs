@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::{MAX_ENTRIES, results};
+use super::{MAX_ENTRIES, index, results};
 use crate::sys::dir_tree;
+use crate::worker::file_map::FileMap;
 use crate::worker::manifest::{Manifest, SEALED_FILE};
 use crate::worker::unpack::MAX_PATH_BYTES;
 use crate::worker::work_dir::{Entry, WorkDir};
@@ -28,7 +29,8 @@ pub(super) type Visitor<'a> = &'a mut dyn FnMut(&Path, Item) -> io::Result<()>;
 
 pub(super) enum Item {
     Directory,
-    File(File, Metadata),
+    /// With its map, if its stored tree has recorded one.
+    File(File, Metadata, Option<FileMap>),
     Link(PathBuf),
     /// The content of a generated file.
     Bytes(Vec<u8>),
@@ -47,10 +49,16 @@ impl Source {
             return results::for_each(self, handles, visit);
         }
         let tree = WorkDir::everything(handles.0);
+        let index = tree.open_regular(Path::new(index::FILE))?;
+        let holes = index.map(|(file, _)| index::read_holes(file)).transpose()?.unwrap_or_default();
         for (path, depth, entry) in tree.walk(Path::new("")) {
             match entry.map_err(|error| unreadable(&path, &error))? {
                 Entry::Directory { .. } if depth > 0 => visit(&path, Item::Directory)?,
-                Entry::File(_) => visit(&path, open_file(&tree, &path)?)?,
+                Entry::File(_) => {
+                    let (file, meta) = open_regular(&tree, &path)?;
+                    let map = holes.get(&path).and_then(|bounds| FileMap::from_bounds(meta.len(), bounds));
+                    visit(&path, Item::File(file, meta, map))?;
+                }
                 Entry::Link(target) => visit(&path, Item::Link(target))?,
                 _ => {}
             }
@@ -84,9 +92,13 @@ impl EntryCount {
 }
 
 pub(super) fn open_file(work: &WorkDir, path: &Path) -> io::Result<Item> {
+    open_regular(work, path).map(|(file, meta)| Item::File(file, meta, None))
+}
+
+fn open_regular(work: &WorkDir, path: &Path) -> io::Result<(File, Metadata)> {
     let opened = work.open_regular(path).map_err(|error| unreadable(path, &error))?;
     // The receiver retries after this error.
-    opened.map(|(file, meta)| Item::File(file, meta)).ok_or_else(|| Errno::STALE.into())
+    opened.ok_or_else(|| Errno::STALE.into())
 }
 
 pub(super) fn truncated(path: &Path) -> io::Error {

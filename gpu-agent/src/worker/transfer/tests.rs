@@ -1,7 +1,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::time::{Duration, UNIX_EPOCH};
 
 use tempfile::{TempDir, tempdir};
@@ -20,8 +20,9 @@ fn write(root: &TempDir, path: impl AsRef<Path>, content: impl AsRef<[u8]>) {
 /// Of the results at `path`, or of a stored tree if that is empty.
 fn archive(root: &TempDir, path: &str) -> Vec<u8> {
     let manifest = (!path.is_empty()).then(|| root.path().join(MANIFEST));
+    let holes = if manifest.is_some() { Holes::Any } else { Holes::Recorded };
     let (source, mut bytes) = (Source { root: root.path().into(), path: path.into(), manifest }, Vec::new());
-    pack::pack(&source, source.open().unwrap(), &mut |chunk| io::Write::write_all(&mut bytes, chunk)).unwrap();
+    pack::pack(&source, source.open().unwrap(), holes, &mut |chunk| io::Write::write_all(&mut bytes, chunk)).unwrap();
     bytes
 }
 
@@ -30,9 +31,17 @@ const MANIFEST: &str = "manifest";
 fn save_version(root: &TempDir, path: &str, max_bytes: u64) -> io::Result<TempDir> {
     let source = Source { root: root.path().into(), path: path.into(), manifest: Some(root.path().join(MANIFEST)) };
     let (handles, target) = (source.open()?, tempdir()?);
-    SaveVersion { source, alias: None, target: target.path().into(), max_bytes, saved: None, has_ended: false }
-        .copy(handles, None)
-        .map(|_| target)
+    SaveVersion {
+        source,
+        alias: None,
+        target: target.path().into(),
+        max_bytes,
+        saved: None,
+        has_ended: false,
+        allows_holes: true,
+    }
+    .copy(handles, None)
+    .map(|_| target)
 }
 
 fn merge(from: &TempDir, into: &TempDir, strategy: Strategy) -> io::Result<()> {
@@ -86,6 +95,49 @@ fn saving_a_checkpoint_fails_if_it_is_too_large_or_outside_the_work_directory() 
     assert_eq!(["large", "a"].map(|path| error(path, LIMIT)), [Some(io::ErrorKind::FileTooLarge); 2]);
     assert_eq!(["none", "model/none"].map(|path| error(path, LIMIT)), [Some(io::ErrorKind::NotFound); 2]);
     assert_eq!(["link", "..", "/"].map(|path| error(path, LIMIT)), [Some(io::ErrorKind::Other); 3]);
+}
+
+#[test]
+fn a_sparse_file_stays_sparse_in_an_input_and_in_a_checkpoint() {
+    const LENGTH: u64 = 1 << 40;
+    let work = tempdir().unwrap();
+    let file = File::create(work.path().join("data")).unwrap();
+    file.write_all_at(b"middle", LENGTH / 2).and_then(|()| file.set_len(LENGTH)).unwrap();
+    let version = save_version(&work, "data", 1 << 20).unwrap();
+    for bytes in [archive(&work, "data"), archive(&version, "")] {
+        let (copy, restored) = (tempdir().unwrap(), tempdir().unwrap());
+        receive::receive(bytes.as_slice(), copy.path(), Some(0), Purpose::Store).unwrap();
+        write(&restored, MANIFEST, "");
+        fs::set_permissions(restored.path().join(MANIFEST), Permissions::from_mode(0o600)).unwrap();
+        merge(&copy, &restored, Strategy::Restore(restored.path().join(MANIFEST))).unwrap();
+        let file = File::open(restored.path().join("data")).unwrap();
+        let (meta, mut middle) = (file.metadata().unwrap(), [0; 6]);
+        file.read_exact_at(&mut middle, LENGTH / 2).unwrap();
+        assert_eq!((meta.len(), &middle), (LENGTH, b"middle"));
+        assert!(meta.blocks() * 512 < 1 << 20);
+    }
+
+    let source = Source { root: version.path().into(), ..Source::default() };
+    assert!(pack::pack(&source, source.open().unwrap(), Holes::Unsupported, &mut |_| Ok(())).is_err());
+}
+
+#[test]
+fn the_digest_of_a_checkpoint_does_not_depend_on_the_holes_that_its_file_system_keeps() {
+    let work = tempdir().unwrap();
+    write(&work, "zeros", vec![0; 2 << 20]);
+    File::create(work.path().join("hole")).unwrap().set_len(2 << 20).unwrap();
+    let version = save_version(&work, ".", u64::MAX).unwrap();
+    let before = archive(&version, "");
+    for name in ["zeros", "hole"] {
+        let mut file = File::options().write(true).open(version.path().join(name)).unwrap();
+        let modified = file.metadata().unwrap().modified().unwrap();
+        match name {
+            "zeros" => file.set_len(0).and_then(|()| file.set_len(2 << 20)).unwrap(),
+            _ => io::Write::write_all(&mut file, &vec![0; 2 << 20]).unwrap(),
+        }
+        file.set_modified(modified).unwrap();
+    }
+    assert!(archive(&version, "") == before);
 }
 
 #[test]

@@ -215,6 +215,7 @@ pub fn reply(
         final_directories: directories.of_ended_jobs,
         captured_directories: directories.captured,
         finished_jobs: finished_jobs(state, node),
+        allows_holes: state.meta.level >= 6,
         // `InputCopies::complete_reply` fills these in.
         input_assignments: Vec::new(),
         surplus_inputs: Vec::new(),

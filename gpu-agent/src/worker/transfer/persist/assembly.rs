@@ -1,9 +1,11 @@
 //! Makes a tree from another node's catalog. The receiver asks for the catalog, then for the files that its own trees
 //! lack, and takes all others from those trees.
 //!
-//! The second request has a bit for each entry of the catalog. The reply names each file by its entry's position.
+//! The second request has a bit for each entry of the catalog. The reply names each file by its entry's position. If
+//! the receiver has an earlier version with which a file begins, it asks only for the tail. The file's digest verifies the
+//! joined result.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufWriter, Write};
 use std::os::fd::OwnedFd;
@@ -12,28 +14,57 @@ use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use proto::v1::{Catalog, CatalogEntry, CatalogKind};
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::fchdir;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{self, as_path, corrupt};
-use super::pool::{Pool, hash_into, open_bases, set_metadata};
+use super::content::{set_metadata, verify};
+use super::pool::{Pool, open_bases};
 use crate::sys::dir_tree;
+use crate::worker::file_map::FileMap;
 use crate::worker::transfer::source::{Item, Source, Visitor, open_file};
-use crate::worker::transfer::{Digest, index};
+use crate::worker::transfer::{Digest, check_space, index};
 use crate::worker::work_dir::{PERMISSIONS, WorkDir};
 use crate::worker::{Channel, Class, Operation};
 
-/// Visits what a receiver has asked for: the files whose bits are set, or the catalog if there are no bits.
-pub(in crate::worker::transfer) fn for_each_wanted(root: OwnedFd, wanted: &[u8], visit: Visitor<'_>) -> io::Result<()> {
+/// Keeps [`Wanted`] within a frame. Further files that have grown are sent whole.
+const MAX_TAILS: usize = 10_000;
+
+/// What a receiver asks for. The default is the catalog.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Wanted {
+    /// A bit for each entry of the catalog.
+    pub files: Vec<u8>,
+    /// By position, the offset up to which the receiver has a wanted file.
+    pub tails: BTreeMap<u64, u64>,
+}
+
+/// The name of a file that is sent from an offset on. It has a hole up to there.
+fn tail_name(position: usize, offset: u64) -> PathBuf {
+    format!("{position}-{offset}").into()
+}
+
+/// Visits what a receiver has asked for.
+pub(in crate::worker::transfer) fn for_each_wanted(
+    root: OwnedFd,
+    wanted: &Wanted,
+    visit: Visitor<'_>,
+) -> io::Result<()> {
     let tree = WorkDir::everything(root);
-    if wanted.is_empty() {
+    if wanted.files.is_empty() {
         return visit(Path::new(index::FILE), open_file(&tree, Path::new(index::FILE))?);
     }
     for (position, entry) in catalog::read(&tree)?.0.entries.iter().enumerate() {
-        if wanted.get(position / 8).is_some_and(|byte| byte >> (position % 8) & 1 == 1) {
+        if wanted.files.get(position / 8).is_some_and(|byte| byte >> (position % 8) & 1 == 1) {
             let (file, meta) = tree.open_regular(as_path(&entry.path))?.ok_or(Errno::NOENT)?;
-            visit(Path::new(&position.to_string()), Item::File(file, meta))?;
+            let (name, map) = match wanted.tails.get(&(position as u64)) {
+                Some(&offset) => (tail_name(position, offset), FileMap::from_bounds(meta.len(), &[0, offset])),
+                None => (position.to_string().into(), FileMap::from_bounds(meta.len(), &entry.holes)),
+            };
+            // A file that is too short for its map is damaged, which the receiver reports.
+            visit(&name, Item::File(file, meta, map))?;
         }
     }
     Ok(())
@@ -97,14 +128,17 @@ impl Assembly {
         Ok(Plan { catalog, positions, pool })
     }
 
-    pub(super) fn find_missing(&self, opened: Opened) -> io::Result<Vec<u8>> {
+    pub(super) fn find_missing(&self, opened: Opened) -> io::Result<Wanted> {
         let Plan { catalog, positions, pool } = self.plan(opened)?;
-        let (mut wanted, mut asked) = (Vec::new(), HashSet::new());
+        let (mut wanted, mut asked) = (Wanted::default(), HashSet::new());
         for position in positions {
             let entry = &catalog.entries[position];
             if entry.kind() == CatalogKind::File && !pool.contains(&entry.digest) && asked.insert(&entry.digest) {
-                wanted.resize(position / 8 + 1, 0);
-                wanted[position / 8] |= 1 << (position % 8);
+                wanted.files.resize(position / 8 + 1, 0);
+                wanted.files[position / 8] |= 1 << (position % 8);
+                if let Some((_, offset)) = pool.prefixes_of(entry).next().filter(|_| wanted.tails.len() < MAX_TAILS) {
+                    wanted.tails.insert(position as u64, offset);
+                }
             }
         }
         Ok(wanted)
@@ -145,13 +179,24 @@ impl Assembly {
     }
 
     fn create_file(&self, entry: &CatalogEntry, sent: (&WorkDir, usize), pool: &Pool, new: &Path) -> io::Result<()> {
-        let (received, name) = (sent.0, PathBuf::from(sent.1.to_string()));
-        if let Some((file, meta)) = received.open_regular(&name)? {
-            if hash_into(&file, meta.len(), io::sink())? != entry.digest[..] {
-                return Err(corrupt());
-            }
+        let (received, position) = sent;
+        // A sender of release 0.5.0 ignores the request for a tail.
+        let whole = PathBuf::from(position.to_string());
+        if let Some((file, _)) = received.open_regular(&whole)? {
+            verify(&file, entry)?;
             set_metadata(&file, entry)?;
-            return received.move_out(&name, new);
+            return received.move_out(&whole, new);
+        }
+        for (prefix, offset) in pool.prefixes_of(entry) {
+            let name = tail_name(position, offset);
+            if received.open_regular(&name)?.is_some() {
+                check_space(&self.target, offset)?;
+                let file = received.file(&name, OFlags::RDWR | OFlags::NOFOLLOW)?;
+                FileMap::dense(offset).copy(&pool.open(prefix)?, &file)?;
+                verify(&file, entry)?;
+                set_metadata(&file, entry)?;
+                return received.move_out(&name, new);
+            }
         }
         if matches!(self.layout, Layout::Stored) && pool.link(entry, new) { Ok(()) } else { pool.copy(entry, new) }
     }
@@ -214,7 +259,7 @@ fn normalized(path: &Path) -> Option<PathBuf> {
     Some(normal)
 }
 
-/// Returns the bits of the files to ask for; empty if the node has them all. `EBADMSG` means a wrong catalog.
+/// Returns the files to ask for; none if the node has them all. `EBADMSG` means a wrong catalog.
 #[derive(Serialize, Deserialize)]
 pub struct FindMissing(pub Assembly);
 
@@ -222,7 +267,7 @@ impl Operation for FindMissing {
     const NAME: &'static str = "find-missing";
     const CLASS: Class = Class::Transfer;
     type Handles = Opened;
-    type Output = Vec<u8>;
+    type Output = Wanted;
 
     fn open(&self) -> io::Result<Self::Handles> {
         self.0.open()

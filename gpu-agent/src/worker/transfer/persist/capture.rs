@@ -1,12 +1,11 @@
 //! Makes a stored tree from a persistent directory, in two steps: it lists the entries at one instant, and then stores
 //! the files of that list.
 
-use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -17,25 +16,20 @@ use rustix::io::Errno;
 use rustix::process::fchdir;
 use serde::{Deserialize, Serialize};
 
-use super::catalog::{self, MAX_ENTRIES, as_bytes, as_path};
-use super::pool::{Pool, hash_into, open_bases, write_file};
+use super::catalog::{self, MAX_ENTRIES, as_bytes};
+use super::pool::open_bases;
 use super::recorded::Recorded;
 use super::survey::{Changes, QUIET_PERIOD, Stamp, Survey, Tolerance, too_many_files};
-use crate::clock::wall_ms;
+use super::writer::Writer;
 use crate::sys::dir_tree;
+use crate::worker::file_map::FileMap;
 use crate::worker::manifest::Manifest;
+use crate::worker::transfer::file_time;
 use crate::worker::transfer::index::{self, Record, State};
 use crate::worker::transfer::selection::{Kind, Persistent, Scope, Sink, select};
-use crate::worker::transfer::source::{Handles, Source, unreadable};
+use crate::worker::transfer::source::{Handles, Source};
 use crate::worker::work_dir::WorkDir;
 use crate::worker::{Channel, Class, Operation};
-
-/// Smaller files are stored first, since jobs rewrite those most often.
-const SMALL_FILE_BYTES: u64 = 1 << 20;
-/// File times are coarse, so a second write within this long may leave them as they were.
-const CLOCK_RESOLUTION_MS: i64 = 20;
-/// Bounds the time for [`Writer::expose_mapped_writes`].
-const MAX_SYNCED_FILES: usize = 1_000;
 
 /// Which state of the directory is captured.
 #[derive(Serialize, Deserialize)]
@@ -46,6 +40,15 @@ pub enum Moment {
     Now,
     /// Fails unless the directory is quiet. With a probe's survey, it must have been quiet ever since.
     Quiet { tolerance: Tolerance, survey: Option<PathBuf> },
+}
+
+impl Moment {
+    pub(super) fn tolerance(&self) -> Tolerance {
+        match self {
+            Self::AfterExit | Self::Now => Tolerance::Anything,
+            Self::Quiet { tolerance, .. } => *tolerance,
+        }
+    }
 }
 
 /// Returns the size of the tree, or `None` if there is nothing to keep. Fails with `EFBIG` above `max_bytes`.
@@ -67,6 +70,8 @@ pub struct Capture {
     /// An empty directory.
     pub target: PathBuf,
     pub max_bytes: u64,
+    /// Otherwise holes are stored as data.
+    pub allows_holes: bool,
     /// Receives the list of the captured files, in the format of a manifest.
     pub saved: Option<PathBuf>,
 }
@@ -125,7 +130,7 @@ impl Operation for BackgroundCapture {
     }
 }
 
-fn keeps_changing(what: &str) -> io::Error {
+pub(super) fn keeps_changing(what: &str) -> io::Error {
     io::Error::other(format!("{what} changed during the snapshot, which is tried again"))
 }
 
@@ -136,7 +141,7 @@ impl Capture {
         let manifest = manifest.map(Manifest::read).unwrap_or_default();
 
         let before = self.first_survey(&work, opened.survey)?;
-        let mut listing = Listing::new(self, opened.saved.is_some());
+        let mut listing = Listing::new(self, &work, opened.saved.is_some());
         let persistent = Some(Persistent { directory: &self.directory, staged_at: staged_at.unwrap_or_default() });
         let scope = Scope { source: &self.source, alias: self.alias.as_deref(), may_be_pruned: false, persistent };
         select(&work, &manifest, &scope, &mut listing)?;
@@ -157,15 +162,21 @@ impl Capture {
         let (origin, restored_tree) = (Bytes::copy_from_slice(manifest.origin()), manifest.restored_tree());
         drop(manifest);
 
-        let pool = Pool::new(&self.target)?;
-        let (known, restored) = Default::default();
-        let mut writer = Writer { request: self, work: &work, pool, known, restored, before, changes, synced_files: 0 };
+        let mut writer = Writer::new(self, &work, before, changes)?;
         for (path, root) in opened.bases {
             writer.add_base(root, path.file_name() == restored_tree.as_deref());
         }
         writer.write(&mut listing)?;
         let catalog = Catalog { origin, root: as_bytes(&self.source.root), entries: listing.entries };
+        if catalog.encoded_len() as u64 > catalog::MAX_BYTES {
+            return Err(io::Error::other("the list of its files and their holes is too long"));
+        }
         fs::write(self.target.join(index::FILE), catalog.encode_to_vec())?;
+        if matches!(self.moment, Moment::Now) {
+            // The job may overwrite its recorded checkpoint at once, and that must show.
+            let last_change = listing.files.iter().map(|(_, stamp)| stamp.changed).max();
+            file_time::wait_until_passed(last_change.unwrap_or_default());
+        }
         // An incomplete list only keeps files for longer.
         let _ = listing.saved.zip(opened.saved).map(|(list, file)| list.overwrite(file));
         Ok(Some(catalog::size(&catalog.entries)))
@@ -183,44 +194,47 @@ impl Capture {
     }
 
     fn first_survey(&self, work: &WorkDir, of_probe: Option<File>) -> io::Result<Survey> {
+        let take = || Survey::take(work, &self.directory, self.moment.tolerance());
         match (&self.moment, of_probe) {
             (Moment::AfterExit, _) => Ok(Survey::default()),
             (_, Some(file)) => Survey::load(file),
-            (Moment::Now, None) => Survey::take(work, &self.directory),
-            (Moment::Quiet { .. }, None) => {
-                Survey::take(work, &self.directory).inspect(|_| std::thread::sleep(QUIET_PERIOD))
-            }
+            (Moment::Now, None) => take(),
+            (Moment::Quiet { .. }, None) => take().inspect(|_| std::thread::sleep(QUIET_PERIOD)),
         }
     }
 
     /// The listing was made between the two surveys, so it shows one instant if they agree.
     fn changes_since(&self, work: &WorkDir, before: &Survey) -> io::Result<Changes> {
-        let tolerance = match self.moment {
-            Moment::AfterExit => return Ok(Changes::default()),
-            Moment::Now => Tolerance::Anything,
-            Moment::Quiet { tolerance, .. } => tolerance,
-        };
+        if matches!(self.moment, Moment::AfterExit) {
+            return Ok(Changes::default());
+        }
         let (_, changes) = before.repeat(work, &self.directory)?;
-        if changes.are_within(tolerance) { Ok(changes) } else { Err(keeps_changing("its files")) }
+        if changes.are_within(self.moment.tolerance()) { Ok(changes) } else { Err(keeps_changing("its files")) }
+    }
+
+    /// Of the file's first `length` bytes.
+    pub(super) fn map_of(&self, file: &File, length: u64) -> FileMap {
+        if self.allows_holes { FileMap::find(file, length) } else { FileMap::dense(length) }
     }
 }
 
 /// The catalog, before the files have digests.
-struct Listing {
-    is_first_node: bool,
-    entries: Vec<CatalogEntry>,
+pub(super) struct Listing<'a> {
+    request: &'a Capture,
+    work: &'a WorkDir,
+    pub entries: Vec<CatalogEntry>,
     /// The positions of the files in `entries`.
-    files: Vec<(usize, Stamp)>,
+    pub files: Vec<(usize, Stamp)>,
     /// By inode, the first path of each file with several hard links.
     first_names: HashMap<u64, Bytes>,
     saved: Option<Manifest>,
 }
 
-impl Listing {
-    fn new(request: &Capture, lists_saved: bool) -> Self {
+impl<'a> Listing<'a> {
+    fn new(request: &'a Capture, work: &'a WorkDir, lists_saved: bool) -> Self {
         let (entries, files, first_names) = Default::default();
         let saved = lists_saved.then(Manifest::default);
-        Self { is_first_node: request.is_first_node, entries, files, first_names, saved }
+        Self { request, work, entries, files, first_names, saved }
     }
 
     fn push(&mut self, entry: CatalogEntry) -> io::Result<()> {
@@ -229,9 +243,9 @@ impl Listing {
     }
 }
 
-impl Sink for Listing {
+impl Sink for Listing<'_> {
     fn entry(&mut self, path: &Path, meta: &Metadata, kind: Kind, state: State) -> io::Result<bool> {
-        if !meta.is_dir() && state == State::Unchanged && !self.is_first_node {
+        if !meta.is_dir() && state == State::Unchanged && !self.request.is_first_node {
             return Ok(true);
         }
         let new = |kind| catalog::entry(path, kind, Record::new(state, meta));
@@ -240,6 +254,12 @@ impl Sink for Listing {
             Kind::Link(target) => CatalogEntry { target: as_bytes(&target), ..new(CatalogKind::Link) },
             Kind::File => {
                 let mut entry = CatalogEntry { size: meta.len(), ..new(CatalogKind::File) };
+                // The size limit is checked before anything is copied.
+                if FileMap::may_have_holes(meta)
+                    && let Ok(Some((file, _))) = self.work.open_regular(path)
+                {
+                    entry.holes = self.request.map_of(&file, meta.len()).bounds();
+                }
                 if meta.nlink() > 1 {
                     entry.target = self.first_names.entry(meta.ino()).or_insert_with(|| entry.path.clone()).clone();
                 }
@@ -254,137 +274,9 @@ impl Sink for Listing {
     }
 
     fn record(&mut self, path: &Path, record: Record) -> io::Result<()> {
-        if record.state == State::Unchanged && !self.is_first_node {
+        if record.state == State::Unchanged && !self.request.is_first_node {
             return Ok(());
         }
         self.push(catalog::entry(path, CatalogKind::Record, record))
-    }
-}
-
-struct Writer<'a> {
-    request: &'a Capture,
-    work: &'a WorkDir,
-    pool: Pool,
-    /// The digests of files that earlier checkpoint versions have read, by their fingerprints.
-    known: HashMap<Bytes, Bytes>,
-    /// By path, the size, mtime and digest of each file that the attempt's restore took from the first node's shard.
-    restored: HashMap<Bytes, (u64, (i64, i64), Bytes)>,
-    before: Survey,
-    changes: Changes,
-    synced_files: usize,
-}
-
-impl Writer<'_> {
-    fn add_base(&mut self, root: OwnedFd, is_restored: bool) {
-        let entries = self.pool.add_base(root).into_iter().flat_map(|catalog| catalog.entries);
-        for entry in entries.filter(|entry| entry.kind() == CatalogKind::File) {
-            if is_restored {
-                self.restored
-                    .insert(entry.path, (entry.size, (entry.modified_s, entry.modified_ns), entry.digest.clone()));
-            }
-            if !entry.fingerprint.is_empty() {
-                self.known.insert(entry.fingerprint, entry.digest);
-            }
-        }
-    }
-
-    fn write(&mut self, listing: &mut Listing) -> io::Result<()> {
-        let Capture { source, target, .. } = self.request;
-        for entry in &listing.entries {
-            let path = as_path(&entry.path);
-            match entry.kind() {
-                CatalogKind::Directory => fs::create_dir(target.join(path))?,
-                CatalogKind::Link => {
-                    symlink(source.portable_target(path, as_path(&entry.target).to_owned()), target.join(path))?;
-                }
-                CatalogKind::File | CatalogKind::Record => {}
-            }
-        }
-        // What the job is most likely to change next is stored first.
-        listing.files.sort_by_key(|(_, stamp)| (stamp.size > SMALL_FILE_BYTES, Reverse(stamp.changed)));
-        for &(position, stamp) in &listing.files {
-            let entry = &mut listing.entries[position];
-            let copy = target.join(as_path(&entry.path));
-            if self.reuse(entry, stamp, &copy) || self.read(entry, stamp, &copy)? {
-                self.pool.add(entry);
-            } else {
-                *entry = catalog::entry(as_path(&entry.path), CatalogKind::Record, Record::DELETED);
-            }
-        }
-        Ok(())
-    }
-
-    fn fingerprint(&self, stamp: Stamp) -> Bytes {
-        let hash = blake3::hash(format!("{} {stamp:?}", self.request.token).as_bytes());
-        Bytes::copy_from_slice(&hash.as_bytes()[..16])
-    }
-
-    /// Links the file from an earlier tree, if its content is known without reading it.
-    fn reuse(&self, entry: &mut CatalogEntry, stamp: Stamp, copy: &Path) -> bool {
-        entry.fingerprint = self.fingerprint(stamp);
-        let restored = self.restored.get(&entry.path).filter(|(size, modified, _)| {
-            entry.state == State::Unchanged as u32 && (*size, *modified) == (stamp.size, stamp.modified)
-        });
-        let Some(digest) = self.known.get(&entry.fingerprint).or(restored.map(|(.., digest)| digest)) else {
-            return false;
-        };
-        entry.digest = digest.clone();
-        self.pool.link(entry, copy)
-    }
-
-    /// Stores the file as it was listed, and fills in its digest. Returns false if it was temporary, and is gone.
-    fn read(&mut self, entry: &mut CatalogEntry, listed: Stamp, copy: &Path) -> io::Result<bool> {
-        let path = as_path(&entry.path).to_owned();
-        // The tolerance has admitted that this file does not hold still, so any state of it will do.
-        let is_volatile = self.changes.include(&path);
-        let Some((file, meta)) = self.work.open_regular(&path).map_err(|error| unreadable(&path, &error))? else {
-            return if is_volatile { Ok(false) } else { Err(keeps_changing(&format!("{path:?}"))) };
-        };
-        if is_volatile {
-            entry.size = meta.len();
-        }
-        let has_ended = matches!(self.request.moment, Moment::AfterExit);
-        let age_ms = wall_ms().cast_signed() - (listed.changed.0 * 1_000 + listed.changed.1 / 1_000_000);
-        // A link changes the ctime, so a second try would take an unchanged file for a written one.
-        let digest = if has_ended && entry.state == State::Written as u32 && self.work.link(&path, copy).is_ok() {
-            hash_into(&file, entry.size, io::sink())?
-        } else {
-            if !has_ended {
-                self.expose_mapped_writes(&file);
-            }
-            write_file(&file, entry, copy)?
-        };
-        entry.digest = Bytes::copy_from_slice(&digest);
-
-        let now = Stamp::of(&file.metadata()?);
-        let is_as_listed = has_ended || now == listed;
-        let is_log = now.size >= listed.size && self.before.has_grown(&path, &file, now);
-        if !is_as_listed && !is_log && !is_volatile {
-            return Err(keeps_changing(&format!("{path:?}")));
-        }
-        if now != listed || age_ms < CLOCK_RESOLUTION_MS {
-            entry.fingerprint.clear();
-            entry.size = copy.metadata()?.len();
-        }
-        self.share(entry, copy).map(|()| true)
-    }
-
-    /// A write through a memory map changes a file's times only if the page was clean.
-    fn expose_mapped_writes(&mut self, file: &File) {
-        if self.synced_files < MAX_SYNCED_FILES {
-            self.synced_files += 1;
-            let _ = file.sync_data();
-        }
-    }
-
-    /// Replaces the copy by a link if the node has its content already, as after a rename.
-    fn share(&self, entry: &CatalogEntry, copy: &Path) -> io::Result<()> {
-        // The catalog is written last, so its name is free.
-        let temporary = self.request.target.join(index::FILE);
-        if self.pool.link(entry, &temporary) {
-            fs::remove_file(copy)?;
-            fs::rename(temporary, copy)?;
-        }
-        Ok(())
     }
 }

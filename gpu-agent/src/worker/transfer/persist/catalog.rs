@@ -13,8 +13,9 @@ use proto::v1::{Catalog, CatalogEntry, CatalogKind};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::pool::hash_into;
+use super::content::verify;
 use crate::sys::dir_tree;
+use crate::worker::file_map::FileMap;
 use crate::worker::transfer::index::{self, Record, State};
 use crate::worker::transfer::{Digest, MIN_ENTRY_BYTES, Summary};
 use crate::worker::work_dir::{READ, WorkDir};
@@ -22,7 +23,7 @@ use crate::worker::{Channel, Class, Operation};
 
 /// Files, directories and links of a persistent directory on one node. A worker keeps several lists of them in memory.
 pub(super) const MAX_ENTRIES: usize = 250_000;
-const MAX_BYTES: u64 = 128 << 20;
+pub(super) const MAX_BYTES: u64 = 128 << 20;
 
 /// A catalog or a file does not match its digest.
 pub(super) fn corrupt() -> io::Error {
@@ -62,7 +63,10 @@ pub(super) fn record_of(entry: &CatalogEntry) -> Record {
 /// What counts against the size limits.
 pub(super) fn size(entries: &[CatalogEntry]) -> u64 {
     let stored = entries.iter().filter(|entry| entry.kind() != CatalogKind::Record);
-    stored.map(|entry| entry.size.max(MIN_ENTRY_BYTES)).fold(MIN_ENTRY_BYTES, u64::saturating_add)
+    let data_bytes = |entry: &CatalogEntry| {
+        FileMap::from_bounds(entry.size, &entry.holes).map_or(entry.size, |map| map.data_bytes())
+    };
+    stored.map(|entry| data_bytes(entry).max(MIN_ENTRY_BYTES)).fold(MIN_ENTRY_BYTES, u64::saturating_add)
 }
 
 /// Returns the tree's catalog and its digest.
@@ -121,10 +125,8 @@ impl CatalogChecksum {
         let tree = WorkDir::everything(root);
         let (catalog, digest) = read(&tree)?;
         for entry in catalog.entries.iter().filter(|entry| self.reads_files && entry.kind() == CatalogKind::File) {
-            let (file, meta) = tree.open_regular(as_path(&entry.path))?.ok_or_else(corrupt)?;
-            if hash_into(&file, meta.len(), io::sink())? != entry.digest[..] {
-                return Err(corrupt());
-            }
+            let (file, _) = tree.open_regular(as_path(&entry.path))?.ok_or_else(corrupt)?;
+            verify(&file, entry)?;
         }
         Ok(Summary { bytes: size(&catalog.entries), digest })
     }

@@ -1,5 +1,5 @@
 //! Checkpoint versions of a persistent directory (`--persist`). They are taken often and mostly repeat the last one, so a file that
-//! has not changed is neither copied, hashed nor sent again.
+//! has not changed is neither copied, hashed nor sent again. Of a file that has only grown, only the rest is sent.
 //!
 //! Such a shard is a stored tree like any other, but in place of an index it has a [`catalog`] with the digest of each
 //! file. The shard's digest is that of its catalog. Trees on one node share equal files through hard links, so deleting
@@ -12,14 +12,17 @@
 mod assembly;
 mod capture;
 mod catalog;
+mod content;
+mod pages;
 mod pool;
 mod recorded;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod writer;
 
 pub(super) use assembly::for_each_wanted;
-pub use assembly::{Assemble, Assembly, FindMissing, Layout};
+pub use assembly::{Assemble, Assembly, FindMissing, Layout, Wanted};
 pub use capture::{BackgroundCapture, Capture, Moment};
 pub use catalog::CatalogChecksum;
 pub use survey::{Activity, Probe, Tolerance};

@@ -1,20 +1,17 @@
 //! Finds a file by its content among the trees that a node already has.
 
 use std::collections::HashMap;
-use std::fs::{File, Permissions};
-use std::io::{self, Read, Write};
+use std::fs::File;
+use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use proto::v1::{Catalog, CatalogEntry, CatalogKind};
-use rustix::fs::{Timespec, Timestamps, UTIME_OMIT, futimens};
 
 use super::catalog::{self, as_path, corrupt};
+use super::content::{set_metadata, stored_map, verify, write_file};
 use crate::sys::dir_tree;
-use crate::worker::transfer::{CHUNK_BYTES, Digest, check_space};
-use crate::worker::unpack::copied_mode;
 use crate::worker::work_dir::WorkDir;
 
 /// Opens earlier trees with the agent's rights. One that is being deleted is left out.
@@ -26,6 +23,13 @@ struct Location {
     tree: usize,
     path: Bytes,
     mode: u32,
+    size: u64,
+}
+
+impl Location {
+    fn new(tree: usize, entry: &CatalogEntry) -> Self {
+        Self { tree, path: entry.path.clone(), mode: entry.mode, size: entry.size }
+    }
 }
 
 pub(super) struct Pool {
@@ -45,7 +49,7 @@ impl Pool {
         let tree = WorkDir::everything(root);
         let (catalog, _) = catalog::read(&tree).ok()?;
         for entry in catalog.entries.iter().filter(|entry| entry.kind() == CatalogKind::File) {
-            let location = Location { tree: self.trees.len(), path: entry.path.clone(), mode: entry.mode };
+            let location = Location::new(self.trees.len(), entry);
             self.files.entry(entry.digest.clone()).or_insert(location);
         }
         self.trees.push(tree);
@@ -54,7 +58,7 @@ impl Pool {
 
     /// The entry has been written to the new tree.
     pub fn add(&mut self, entry: &CatalogEntry) {
-        self.files.insert(entry.digest.clone(), Location { tree: 0, path: entry.path.clone(), mode: entry.mode });
+        self.files.insert(entry.digest.clone(), Location::new(0, entry));
     }
 
     pub fn contains(&self, digest: &[u8]) -> bool {
@@ -70,37 +74,21 @@ impl Pool {
 
     /// Copies a file with the entry's content, and verifies it.
     pub fn copy(&self, entry: &CatalogEntry, to: &Path) -> io::Result<()> {
-        let found = self.files.get(&entry.digest).ok_or_else(corrupt)?;
-        let (file, _) = self.trees[found.tree].open_regular(as_path(&found.path)).ok().flatten().ok_or_else(corrupt)?;
-        if write_file(&file, entry, to)? == entry.digest[..] { Ok(()) } else { Err(corrupt()) }
+        let file = self.open(&entry.digest)?;
+        let (copy, _) = write_file(&file, &stored_map(&file, entry)?, to)?;
+        verify(&copy, entry)?;
+        set_metadata(&copy, entry)
     }
-}
 
-/// Copies up to the entry's size into a new file, and returns the digest of what was read.
-pub(super) fn write_file(from: impl Read, entry: &CatalogEntry, to: &Path) -> io::Result<Digest> {
-    check_space(to.parent().unwrap_or(to), entry.size)?;
-    let copy = File::create_new(to)?;
-    let digest = hash_into(from, entry.size, &copy)?;
-    set_metadata(&copy, entry).map(|()| digest)
-}
+    /// The digest and size of each file here with which the entry's begins, longest first.
+    pub fn prefixes_of<'a>(&'a self, entry: &'a CatalogEntry) -> impl Iterator<Item = (&'a Bytes, u64)> {
+        entry.prefixes.iter().filter_map(|digest| Some((digest, self.files.get(digest)?.size)))
+    }
 
-/// `ares fetch` shows the mode and time of a stored file. Its owner must be able to read it.
-pub(super) fn set_metadata(file: &File, entry: &CatalogEntry) -> io::Result<()> {
-    file.set_permissions(Permissions::from_mode(copied_mode(entry.mode)))?;
-    let last_access = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
-    let last_modification = Timespec { tv_sec: entry.modified_s, tv_nsec: entry.modified_ns };
-    Ok(futimens(file, &Timestamps { last_access, last_modification })?)
-}
-
-pub(super) fn hash_into(from: impl Read, size: u64, mut to: impl Write) -> io::Result<Digest> {
-    let (mut from, mut hasher) = (from.take(size), blake3::Hasher::new());
-    let mut buffer = vec![0; usize::try_from(size).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES)];
-    loop {
-        let count = from.read(&mut buffer)?;
-        if count == 0 {
-            return Ok(hasher.finalize().into());
-        }
-        hasher.update(&buffer[..count]);
-        to.write_all(&buffer[..count])?;
+    /// Its content is not verified.
+    pub fn open(&self, digest: &[u8]) -> io::Result<File> {
+        let found = self.files.get(digest).ok_or_else(corrupt)?;
+        let (file, _) = self.trees[found.tree].open_regular(as_path(&found.path)).ok().flatten().ok_or_else(corrupt)?;
+        Ok(file)
     }
 }

@@ -2,8 +2,12 @@
 //!
 //! A survey lists the size and times of every entry. If two surveys agree, the directory had that state at each instant
 //! between them. A file that is only appended to, such as a log, does not spoil this: its earlier content is still there.
+//! Where some writing is tolerated, a file that is written in place, such as a database, counts by its changed [`pages`].
+//!
+//! [`pages`]: super::pages
 
-use std::collections::{HashMap, HashSet};
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::fs::{File, Metadata};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::io::{self, BufReader, BufWriter, Write};
@@ -16,6 +20,7 @@ use rustix::fs::{AtFlags, FileType, OFlags, statat};
 use serde::{Deserialize, Serialize};
 
 use super::catalog::MAX_ENTRIES;
+use super::pages::PageSample;
 use crate::clock::wall_ms;
 use crate::sys::dir_tree;
 use crate::worker::transfer::MIN_ENTRY_BYTES;
@@ -26,16 +31,19 @@ use crate::worker::{Channel, Class, Operation};
 /// The time between two surveys that show a quiet directory.
 pub(super) const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// More than this in a second is a save, and not a log.
-const MAX_QUIET_BYTES: u64 = 1 << 20;
-/// Only a file that has changed this recently can be recognised as a log.
+pub(super) const MAX_QUIET_BYTES: u64 = 1 << 20;
+/// Only a file that has changed this recently can be recognised as a log or a database.
 const RECENT_S: i64 = 300;
 const SAMPLE_BYTES: u64 = 4096;
+/// The files whose pages are compared: those that changed last, from this size on. Any other counts by its size.
+const MAX_PAGED_FILES: usize = 8;
+const MIN_PAGED_BYTES: u64 = 64 << 10;
 
 /// How much may be written during a checkpoint version. It rises while no checkpoint version succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Tolerance {
     Appends,
-    /// Also a few small files that are created, rewritten or deleted.
+    /// Also a few small files that are created, rewritten or deleted, and a few pages of larger ones.
     SmallFiles,
     Anything,
 }
@@ -59,7 +67,7 @@ impl Stamp {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Seen {
     stamp: Stamp,
-    /// The hash of a recent file's last bytes. A file that grew by being rewritten has others at that place.
+    /// The hash of a recent file's first and last bytes. A file that grew by being rewritten has others there.
     sample: Option<u64>,
 }
 
@@ -68,6 +76,9 @@ pub(super) struct Survey {
     wall_ms: u64,
     /// By the hash of the path.
     entries: HashMap<u64, Seen>,
+    /// Likewise. A repeated survey keeps those of the first, so that no write falls between two comparisons.
+    #[serde(default)]
+    pages: HashMap<u64, PageSample>,
 }
 
 /// The difference between two surveys.
@@ -85,8 +96,11 @@ pub(super) fn hash(value: impl Hash) -> u64 {
 }
 
 fn sample(file: &File, size: u64) -> Option<u64> {
-    let mut tail = vec![0; size.min(SAMPLE_BYTES) as usize];
-    file.read_exact_at(&mut tail, size.saturating_sub(SAMPLE_BYTES)).ok().map(|()| hash(tail))
+    let read = |offset| {
+        let mut bytes = vec![0; size.min(SAMPLE_BYTES) as usize];
+        file.read_exact_at(&mut bytes, offset).ok().map(|()| bytes)
+    };
+    Some(hash((read(0)?, read(size.saturating_sub(SAMPLE_BYTES))?)))
 }
 
 impl Changes {
@@ -110,26 +124,48 @@ impl Changes {
 }
 
 impl Survey {
-    pub fn take(work: &WorkDir, directory: &Path) -> io::Result<Self> {
-        Self::default().repeat(work, directory).map(|(survey, _)| survey)
+    pub fn take(work: &WorkDir, directory: &Path, tolerance: Tolerance) -> io::Result<Self> {
+        let (mut survey, mut last_changed) = (Self { wall_ms: wall_ms(), ..Self::default() }, BinaryHeap::new());
+        walk(work, directory, &mut |path, stamp, is_file| {
+            let file = survey.add(work, path, stamp, is_file);
+            if file.is_some() && stamp.size >= MIN_PAGED_BYTES && tolerance != Tolerance::Appends {
+                last_changed.push(Reverse((stamp.changed, path.to_owned())));
+            }
+            if last_changed.len() > MAX_PAGED_FILES {
+                last_changed.pop();
+            }
+        })?;
+        for Reverse((_, path)) in last_changed {
+            if let Ok(Some((file, meta))) = work.open_regular(&path) {
+                survey.pages.insert(hash(path.as_os_str()), PageSample::take(&file, Stamp::of(&meta)));
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Returns the entry if it is a file that has changed recently.
+    fn add(&mut self, work: &WorkDir, path: &Path, stamp: Stamp, is_file: bool) -> Option<File> {
+        let is_recent = stamp.changed.0 >= (self.wall_ms / 1_000).cast_signed() - RECENT_S;
+        let file = (is_file && is_recent).then(|| work.file(path, READ).ok()).flatten();
+        let sample = file.as_ref().and_then(|file| sample(file, stamp.size));
+        self.entries.insert(hash(path.as_os_str()), Seen { stamp, sample });
+        file
     }
 
     /// Takes another survey, and compares it with this one.
     pub fn repeat(&self, work: &WorkDir, directory: &Path) -> io::Result<(Self, Changes)> {
-        let mut next = Self { wall_ms: wall_ms(), entries: HashMap::with_capacity(self.entries.len()) };
+        let entries = HashMap::with_capacity(self.entries.len());
+        let mut next = Self { wall_ms: wall_ms(), entries, pages: self.pages.clone() };
         let mut changes = Changes { elapsed_ms: next.wall_ms.saturating_sub(self.wall_ms), ..Changes::default() };
-        let recent_s = (next.wall_ms / 1_000).cast_signed() - RECENT_S;
         walk(work, directory, &mut |path, stamp, is_file| {
             let key = hash(path.as_os_str());
-            let file = (is_file && stamp.changed.0 >= recent_s).then(|| work.file(path, READ).ok()).flatten();
-            next.entries.insert(key, Seen { stamp, sample: file.as_ref().and_then(|file| sample(file, stamp.size)) });
-            match self.entries.get(&key) {
-                Some(earlier) if earlier.stamp == stamp => {}
-                Some(earlier) if file.is_some_and(|file| earlier.has_grown_to(&file, stamp)) => {
+            match (self.entries.get(&key), next.add(work, path, stamp, is_file)) {
+                (Some(earlier), _) if earlier.stamp == stamp => {}
+                (Some(earlier), Some(file)) if self.has_grown(path, &file, stamp) => {
                     changes.appended_bytes += stamp.size - earlier.stamp.size;
                 }
-                _ if self.wall_ms == 0 => {}
-                _ => changes.add(key, stamp.size),
+                (_, Some(file)) => changes.add(key, self.changed_bytes(path, &file, stamp).unwrap_or(stamp.size)),
+                (_, None) => changes.add(key, stamp.size),
             }
         })?;
         self.entries.keys().filter(|key| !next.entries.contains_key(key)).for_each(|key| changes.add(*key, 0));
@@ -138,7 +174,14 @@ impl Survey {
 
     /// Whether the file, which now has this stamp, has only been appended to since the survey.
     pub fn has_grown(&self, path: &Path, file: &File, stamp: Stamp) -> bool {
-        self.entries.get(&hash(path.as_os_str())).is_some_and(|seen| seen.has_grown_to(file, stamp))
+        let key = hash(path.as_os_str());
+        self.entries.get(&key).is_some_and(|seen| seen.has_grown_to(file, stamp))
+            && self.pages.get(&key).is_none_or(|pages| pages.rewritten_bytes(file) == 0)
+    }
+
+    /// An estimate of what has changed in the file, if the survey has its pages.
+    pub fn changed_bytes(&self, path: &Path, file: &File, stamp: Stamp) -> Option<u64> {
+        self.pages.get(&hash(path.as_os_str())).map(|pages| pages.changed_bytes(file, stamp))
     }
 
     pub fn load(file: File) -> io::Result<Self> {
@@ -256,7 +299,7 @@ impl Probe {
         if self.saved_state == Some(state) {
             return Ok(Activity::Unchanged);
         }
-        let first = Survey::take(&work, &self.directory)?;
+        let first = Survey::take(&work, &self.directory, self.tolerance)?;
         std::thread::sleep(QUIET_PERIOD);
         let (second, changes) = first.repeat(&work, &self.directory)?;
         if !changes.are_within(self.tolerance) {

@@ -1,11 +1,12 @@
 //! Runs the workers' operations in this process, as the agent chains them.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -13,16 +14,65 @@ use proptest::prelude::{Just, ProptestConfig, prop, prop_assert_eq, prop_oneof, 
 use proptest::strategy::Strategy as _;
 use proto::Message;
 use proto::v1::{Catalog, CatalogKind};
-use tempfile::{TempDir, tempdir};
+use rustix::fs::{FallocateFlags, fallocate};
+use tempfile::TempDir;
 
 use super::*;
 use crate::sys::dir_tree::open_dir;
 use crate::worker::transfer::index::{self, Record};
-use crate::worker::transfer::{Merge, Purpose, Source, Strategy, pack, receive};
+use crate::worker::transfer::source::Visitor;
+use crate::worker::transfer::{Holes, Merge, Purpose, Source, Strategy, pack, receive};
 use crate::worker::{Operation, manifest};
 
 /// Longer than a tick of the clock that dates files.
 const TICK: Duration = Duration::from_millis(25);
+const MIB: u64 = 1 << 20;
+
+thread_local! {
+    /// Where the current test keeps its files.
+    static SCRATCH: RefCell<PathBuf> = RefCell::new(std::env::temp_dir());
+}
+
+fn tempdir() -> io::Result<TempDir> {
+    SCRATCH.with_borrow(|dir| tempfile::tempdir_in(dir))
+}
+
+/// Moves the current test's files to a file system that stores whole seconds: ext4 with 128-byte inodes. It is mounted in
+/// the namespace of a process, and so vanishes with it.
+struct CoarseFileSystem {
+    holder: Child,
+    _image: TempDir,
+}
+
+impl CoarseFileSystem {
+    /// Needs root.
+    fn mount() -> Option<Self> {
+        const SCRIPT: &str = "truncate -s 1G image; mkfs.ext4 -q -I 128 image >&2; mkdir root; mount -o loop image root
+            echo; exec cat";
+        let image = tempdir().unwrap();
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-ec", SCRIPT]).current_dir(image.path());
+        let mut holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+        let is_mounted = holder.stdout.take()?.read_exact(&mut [0]).is_ok();
+        SCRATCH.set(format!("/proc/{}/cwd/root", holder.id()).into());
+        is_mounted.then_some(Self { holder, _image: image })
+    }
+}
+
+impl Drop for CoarseFileSystem {
+    fn drop(&mut self) {
+        SCRATCH.set(std::env::temp_dir());
+        // This closes its input first.
+        let _ = self.holder.wait();
+    }
+}
+
+/// Bytes that do not repeat.
+fn noise(seed: u64, length: u64) -> Vec<u8> {
+    let mut bytes = vec![0; length as usize];
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut bytes);
+    bytes
+}
 
 /// One node's part of an attempt.
 struct Node {
@@ -72,6 +122,7 @@ impl Node {
             bases: bases.iter().map(PathBuf::from).collect(),
             target: target.path().into(),
             max_bytes: u64::MAX,
+            allows_holes: true,
             saved: None,
         };
         Ok(capture.capture(capture.open()?)?.map(|_| target))
@@ -102,25 +153,38 @@ fn merge(from: &Path, into: &Path, strategy: Strategy) {
     merge.apply(merge.open().unwrap()).unwrap();
 }
 
-fn send(tree: &Path, wanted: &[u8]) -> io::Result<TempDir> {
+/// Also returns the size of the archive.
+fn send(tree: &Path, wanted: &Wanted) -> io::Result<(TempDir, u64)> {
     let (mut archive, received, root) = (Vec::new(), tempdir()?, open_dir(tree)?);
-    pack::archive(|visit| for_each_wanted(root, wanted, visit).map(|()| false), &mut |chunk| archive.write_all(chunk))?;
-    receive::receive(archive.as_slice(), received.path(), None, Purpose::Restore).map(|_| received)
+    let visit_all = |visit: Visitor<'_>| for_each_wanted(root, wanted, visit).map(|()| false);
+    pack::archive(visit_all, Holes::Recorded, &mut |chunk| archive.write_all(chunk))?;
+    receive::receive(archive.as_slice(), received.path(), None, Purpose::Restore)?;
+    Ok((received, archive.len() as u64))
 }
 
 fn checksum(tree: &Path, reads_files: bool) -> io::Result<[u8; 32]> {
     Ok(CatalogChecksum { root: tree.into(), reads_files }.compute(open_dir(tree)?)?.digest)
 }
 
-/// Returns the new tree, and the number of files that were sent.
-fn transfer(tree: &Path, bases: &[&Path], layout: Layout) -> io::Result<(TempDir, u32)> {
-    let (catalog, target, digest) = (send(tree, &[])?, tempdir()?, checksum(tree, false)?);
+struct Sent {
+    files: u32,
+    bytes: u64,
+}
+
+fn transfer(tree: &Path, bases: &[&Path], layout: Layout) -> io::Result<(TempDir, Sent)> {
+    transfer_with(tree, bases, layout, |_| ())
+}
+
+/// `alter` changes the request for files on its way.
+fn transfer_with(tree: &Path, bases: &[&Path], layout: Layout, alter: fn(&mut Wanted)) -> io::Result<(TempDir, Sent)> {
+    let ((catalog, _), target, digest) = (send(tree, &Wanted::default())?, tempdir()?, checksum(tree, false)?);
     let bases = bases.iter().map(PathBuf::from).collect();
     let assembly = Assembly { catalog: catalog.path().into(), digest, bases, target: target.path().into(), layout };
-    let wanted = assembly.find_missing(assembly.open()?)?;
-    let files = if wanted.is_empty() { tempdir()? } else { send(tree, &wanted)? };
+    let mut wanted = assembly.find_missing(assembly.open()?)?;
+    alter(&mut wanted);
+    let (files, bytes) = if wanted.files.is_empty() { (tempdir()?, 0) } else { send(tree, &wanted)? };
     assembly.assemble(assembly.open()?, open_dir(files.path())?)?;
-    Ok((target, wanted.iter().map(|byte| byte.count_ones()).sum()))
+    Ok((target, Sent { files: wanted.files.iter().map(|byte| byte.count_ones()).sum(), bytes }))
 }
 
 /// What a job can see of a directory, apart from times. A file also names the first of its hard links.
@@ -137,14 +201,19 @@ fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
         let first_name = found.iter().find(|(_, other)| other.ino() == meta.ino()).map(|(name, _)| name);
         let content = match fs::read_link(root.join(path)) {
             Ok(target) => format!("{target:?}"),
-            Err(_) => format!("{:?}", fs::read_to_string(root.join(path)).ok()),
+            Err(_) => format!("{:?}", fs::read(root.join(path)).ok().map(|it| (it.len(), blake3::hash(&it)))),
         };
-        (path.clone(), format!("{:o} {content} {first_name:?}", meta.mode()))
+        // No test writes that much data to a file, so it would be a hole that was filled.
+        let fills_disk = meta.blocks() * 512 >= HOLE_BYTES;
+        (path.clone(), format!("{:o} {content} {first_name:?} {fills_disk}", meta.mode()))
     };
     found.iter().map(describe).collect()
 }
 
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "d/a", "d/b"];
+const HOLE_BYTES: u64 = 2 * MIB;
+/// Large enough that only the rest of a file that begins with it is sent.
+const BLOCK_BYTES: u64 = 70_001;
 
 #[derive(Clone, Copy, Debug)]
 enum FileOperation {
@@ -152,6 +221,12 @@ enum FileOperation {
     /// Keeps the size and the mtime.
     WriteInPlace(u8),
     Append(u8),
+    AppendBlock(u8),
+    /// Looks like an append from the file's length, and from both of its earlier ends.
+    WriteInPlaceAndAppend(u8),
+    AppendHole,
+    PunchHole,
+    Truncate,
     MakeDirectory,
     Rename(usize),
     Delete,
@@ -168,14 +243,25 @@ impl FileOperation {
         if dir.join("d").is_symlink() && name > 3 {
             return Ok(());
         }
+        let open = || File::options().write(true).open(&path);
+        let length = path.metadata().map_or(0, |meta| meta.len());
         match self {
             Self::Create(byte) if !path.is_symlink() => fs::write(path, [byte; 3]),
             Self::WriteInPlace(byte) if is_file => {
-                let file = File::options().write(true).open(path)?;
+                let file = open()?;
                 let modified = file.metadata()?.modified()?;
                 file.write_all_at(&[byte], 0).and_then(|()| file.set_modified(modified))
             }
             Self::Append(byte) if is_file => append(&path, &[byte]),
+            Self::AppendBlock(byte) if is_file => append(&path, &noise(byte.into(), BLOCK_BYTES)),
+            Self::WriteInPlaceAndAppend(byte) if is_file => {
+                open()?.write_all_at(&[byte], length / 2).and_then(|()| append(&path, &[byte]))
+            }
+            Self::AppendHole if is_file => open()?.set_len(length + HOLE_BYTES),
+            Self::PunchHole if is_file => {
+                Ok(fallocate(open()?, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 1, BLOCK_BYTES)?)
+            }
+            Self::Truncate if is_file => open()?.set_len((length / 2).min(BLOCK_BYTES)),
             Self::MakeDirectory => fs::create_dir(path),
             Self::Rename(to) => fs::rename(path, dir.join(NAMES[to])),
             Self::Delete => fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)),
@@ -205,9 +291,14 @@ fn steps() -> impl proptest::strategy::Strategy<Value = Vec<Step>> {
     use FileOperation::*;
     let (byte, name) = (|| b'a'..b'e', || 0..NAMES.len());
     let operation = prop_oneof![
-        4 => byte().prop_map(Create),
+        8 => byte().prop_map(Create),
         2 => byte().prop_map(WriteInPlace),
         2 => byte().prop_map(Append),
+        4 => byte().prop_map(AppendBlock),
+        2 => byte().prop_map(WriteInPlaceAndAppend),
+        2 => Just(AppendHole),
+        1 => Just(PunchHole),
+        1 => Just(Truncate),
         2 => Just(MakeDirectory),
         2 => name().prop_map(Rename),
         2 => Just(Delete),
@@ -215,7 +306,8 @@ fn steps() -> impl proptest::strategy::Strategy<Value = Vec<Step>> {
         1 => name().prop_map(SymbolicLink),
         2 => prop::sample::select(&[0o444, 0o600, 0o755][..]).prop_map(Chmod),
     ];
-    let change = (0..2usize, name(), operation);
+    // One name gets most changes, so that a file goes through several between the versions.
+    let change = (0..2usize, prop_oneof![Just(0), name()], operation);
     let step = prop_oneof![
         20 => change.prop_map(|(directory, name, operation)| Step::Change { directory, name, operation }),
         2 => Just(Step::SaveVersion),
@@ -264,39 +356,58 @@ impl Job {
     }
 }
 
+/// Runs a job on `count` nodes.
+fn compare_with_shared_storage(count: usize, steps: Vec<Step>) {
+    let nodes = (0..count).map(|rank| Node::start(1, rank == 0, &[])).collect();
+    let (shared, shared_at_version) = (tempdir().unwrap(), tempdir().unwrap());
+    let mut job = Job { nodes, shards: (0..count).map(|_| None).collect(), shared, shared_at_version };
+    for step in steps.into_iter().chain([Step::Exit]) {
+        match step {
+            Step::Change { directory, name, operation } => {
+                // The nodes swap their directories at each restart.
+                let node = &job.nodes[(directory + job.nodes[0].token as usize) % count];
+                let [own, shared] = [node.work(), job.shared.path().into()].map(|root| {
+                    let dir = root.join("out").join(directory.to_string());
+                    fs::create_dir_all(&dir).and_then(|()| operation.apply(&dir, name)).is_ok()
+                });
+                assert_eq!(own, shared);
+            }
+            Step::SaveVersion => {
+                std::thread::sleep(TICK);
+                job.save_version(|| Moment::Now);
+            }
+            Step::Exit => {
+                job.save_version(|| Moment::AfterExit);
+                job.restart();
+            }
+            Step::LoseNode => {
+                job.shared = copy_of(&job.shared_at_version);
+                job.restart();
+            }
+        }
+    }
+}
+
+#[test]
+fn a_file_that_is_rewritten_within_one_tick_of_a_coarse_clock_is_restored_as_rewritten() {
+    let Some(_mount) = CoarseFileSystem::mount() else {
+        return eprintln!("SKIPPED: a file system with coarse times, which needs root");
+    };
+    let write = |byte| Step::Change { directory: 0, name: 0, operation: FileOperation::Create(byte) };
+    // After a version, and after a restore.
+    for between in [Step::SaveVersion, Step::Exit] {
+        // Early in a second, so that both writes would fall into it.
+        std::thread::sleep(Duration::from_millis(1_030 - crate::clock::wall_ms() % 1_000));
+        compare_with_shared_storage(1, vec![write(b'a'), between, write(b'b')]);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
     fn a_restored_directory_matches_what_shared_storage_would_hold(count in 1..=2usize, steps in steps()) {
-        let nodes = (0..count).map(|rank| Node::start(1, rank == 0, &[])).collect();
-        let (shared, shared_at_version) = (tempdir().unwrap(), tempdir().unwrap());
-        let mut job = Job { nodes, shards: (0..count).map(|_| None).collect(), shared, shared_at_version };
-        for step in steps.into_iter().chain([Step::Exit]) {
-            match step {
-                Step::Change { directory, name, operation } => {
-                    // The nodes swap their directories at each restart.
-                    let node = &job.nodes[(directory + job.nodes[0].token as usize) % count];
-                    let [own, shared] = [node.work(), job.shared.path().into()].map(|root| {
-                        let dir = root.join("out").join(directory.to_string());
-                        fs::create_dir_all(&dir).and_then(|()| operation.apply(&dir, name)).is_ok()
-                    });
-                    prop_assert_eq!(own, shared);
-                }
-                Step::SaveVersion => {
-                    std::thread::sleep(TICK);
-                    job.save_version(|| Moment::Now);
-                }
-                Step::Exit => {
-                    job.save_version(|| Moment::AfterExit);
-                    job.restart();
-                }
-                Step::LoseNode => {
-                    job.shared = copy_of(&job.shared_at_version);
-                    job.restart();
-                }
-            }
-        }
+        compare_with_shared_storage(count, steps);
     }
 
     #[test]
@@ -329,19 +440,19 @@ fn unchanged_files_are_shared_and_only_new_ones_are_sent() {
     std::thread::sleep(TICK);
     let first = node.capture(Moment::Now, &[]).unwrap().unwrap();
     let (first_copy, sent) = transfer(first.path(), &[], Layout::Stored).unwrap();
-    assert_eq!(sent, 2);
+    assert_eq!(sent.files, 2);
 
     node.write("out/new", "new");
     fs::rename(node.work().join("out/moved"), node.work().join("out/renamed")).unwrap();
     let second = node.capture(Moment::AfterExit, &[first.path()]).unwrap().unwrap();
     let (second_copy, sent) = transfer(second.path(), &[first_copy.path()], Layout::Stored).unwrap();
-    assert_eq!(sent, 1);
+    assert_eq!(sent.files, 1);
     for (before, after) in [(&first, &second), (&first_copy, &second_copy)] {
         assert_eq!(inode(before, "out/old"), inode(after, "out/old"));
         assert_eq!(inode(before, "out/moved"), inode(after, "out/renamed"));
     }
     let layout = Layout::Unpacked { root: node.work(), only: None };
-    assert_eq!(transfer(second.path(), &[second.path()], layout).unwrap().1, 0);
+    assert_eq!(transfer(second.path(), &[second.path()], layout).unwrap().1.files, 0);
 }
 
 /// The base's catalog is changed to claim other content, which the next checkpoint version repeats only if it reads nothing.
@@ -390,9 +501,10 @@ fn while_writing<T>(write: impl Fn(u64) + Sync, work: impl FnOnce() -> T) -> T {
                 std::thread::sleep(Duration::from_millis(1));
             }
         });
-        let result = work();
+        // The scope would wait for the writer forever after a failed assertion.
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
         is_done.store(true, Ordering::Relaxed);
-        result
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
@@ -451,6 +563,120 @@ fn a_partial_transfer_includes_the_targets_of_its_symlinks() {
     let layout = Layout::Unpacked { root: PathBuf::new(), only: Some("./out/best/weights".into()) };
     let (part, sent) = transfer(tree.path(), &[], layout).unwrap();
     drop(node);
-    assert_eq!(sent, 1);
+    assert_eq!(sent.files, 1);
     assert_eq!(fs::read(part.path().join("out/best/weights")).unwrap(), b"out/step-1/weights");
+}
+
+#[test]
+fn a_sparse_file_costs_only_its_data() {
+    const LENGTH: u64 = 1 << 40;
+    let node = Node::start(1, true, &[]);
+    node.write("out/data.mdb", "head");
+    let file = File::options().write(true).open(node.work().join("out/data.mdb")).unwrap();
+    file.write_all_at(b"middle", LENGTH / 2).and_then(|()| file.set_len(LENGTH)).unwrap();
+    for moment in [Moment::Now, Moment::AfterExit] {
+        let tree = node.capture(moment, &[]).unwrap().unwrap();
+        let (copy, _) = transfer(tree.path(), &[], Layout::Stored).unwrap();
+        let checksum = CatalogChecksum { root: copy.path().into(), reads_files: true };
+        assert!(checksum.compute(open_dir(copy.path()).unwrap()).unwrap().bytes < MIB);
+
+        let restored = File::open(Node::start(2, true, &[copy.path()]).work().join("out/data.mdb")).unwrap();
+        let (meta, mut middle) = (restored.metadata().unwrap(), [0; 6]);
+        restored.read_exact_at(&mut middle, LENGTH / 2).unwrap();
+        assert_eq!((meta.len(), &middle), (LENGTH, b"middle"));
+        assert!(meta.blocks() * 512 < MIB);
+    }
+}
+
+#[test]
+fn only_the_tail_of_a_file_is_sent_if_the_receiver_has_its_beginning() {
+    let node = Node::start(1, true, &[]);
+    node.write("out/log", noise(0, MIB));
+    let log = node.work().join("out/log");
+    let mut tree = node.capture(Moment::Now, &[]).unwrap().unwrap();
+    let (first_copy, _) = transfer(tree.path(), &[], Layout::Stored).unwrap();
+    let replicate = |tree: &TempDir, alter: fn(&mut Wanted)| {
+        let (copy, sent) = transfer_with(tree.path(), &[first_copy.path()], Layout::Stored, alter)?;
+        assert!(fs::read(copy.path().join("out/log"))? == fs::read(&log)?);
+        io::Result::Ok(sent.bytes)
+    };
+    // The receiver stays at the first version, also through one that does not change the log.
+    for appended in [4_000, 0, 4_000] {
+        append(&log, &noise(1, appended)).unwrap();
+        tree = node.capture(Moment::Now, &[tree.path()]).unwrap().unwrap();
+        assert!(replicate(&tree, |_| ()).unwrap() < 16_000);
+    }
+    let like_older_sender = |wanted: &mut Wanted| wanted.tails.clear();
+    assert!(replicate(&tree, like_older_sender).unwrap() > MIB);
+
+    let overwrite = |path: &Path| File::options().write(true).open(path).unwrap().write_all_at(b"other", MIB / 2);
+    overwrite(&first_copy.path().join("out/log")).unwrap();
+    assert_eq!(replicate(&tree, |_| ()).unwrap_err().raw_os_error(), catalog::corrupt().raw_os_error());
+
+    overwrite(&log).and_then(|()| append(&log, b"more")).unwrap();
+    tree = node.capture(Moment::AfterExit, &[tree.path()]).unwrap().unwrap();
+    assert!(replicate(&tree, |_| ()).unwrap() > MIB);
+}
+
+/// Whether a periodic version is taken of a large file that `change` writes to between the probe and the capture.
+fn is_captured_despite(length: u64, change: impl Fn(&File)) -> bool {
+    let node = Node::start(1, true, &[]);
+    node.write("out/large", noise(0, 8 * MIB));
+    let file = File::options().write(true).open(node.work().join("out/large")).unwrap();
+    file.set_len(length).unwrap();
+    assert!(matches!(node.probe(None, Tolerance::SmallFiles), Activity::Quiet(_)));
+    change(&file);
+    node.capture(Moment::Quiet { tolerance: Tolerance::SmallFiles, survey: Some(node.survey()) }, &[]).is_ok()
+}
+
+#[test]
+fn a_large_file_counts_by_the_bytes_that_change_in_it() {
+    let write = |offset, bytes| move |file: &File| file.write_all_at(&noise(1, bytes), offset).unwrap();
+    let start_over = |file: &File| file.set_len(0).and_then(|()| file.write_all_at(&noise(0, 7 * MIB), 0)).unwrap();
+    let (dense, sparse) = (8 * MIB, 64 * MIB);
+    std::thread::scope(|scope| {
+        let cases = [
+            ("a page", true, scope.spawn(|| is_captured_despite(dense, write(MIB, 4096)))),
+            ("a page in a hole", true, scope.spawn(|| is_captured_despite(sparse, write(9 * MIB, 4096)))),
+            ("a save in place", false, scope.spawn(|| is_captured_despite(dense, write(MIB, 2 * MIB)))),
+            ("a save into a hole", false, scope.spawn(|| is_captured_despite(sparse, write(9 * MIB, 2 * MIB)))),
+            ("a save that starts over", false, scope.spawn(|| is_captured_despite(dense, start_over))),
+        ];
+        for (change, is_tolerated, outcome) in cases {
+            assert_eq!(outcome.join().unwrap(), is_tolerated, "{change}");
+        }
+    });
+}
+
+#[test]
+fn a_database_that_always_changes_allows_periodic_versions() {
+    let node = Node::start(1, true, &[]);
+    node.write("out/metrics.db", noise(0, 3 * MIB));
+    let file = File::options().write(true).open(node.work().join("out/metrics.db")).unwrap();
+    let commit = |round: u64| {
+        file.write_all_at(&round.to_le_bytes(), 24).unwrap();
+        file.write_all_at(&round.to_le_bytes(), 3 * MIB + round * 8).unwrap();
+    };
+    while_writing(commit, || {
+        assert_eq!(node.probe(None, Tolerance::Appends), Activity::Busy, "it is no log, although it grows");
+        assert!(matches!(node.probe(None, Tolerance::SmallFiles), Activity::Quiet(_)));
+        let moment = Moment::Quiet { tolerance: Tolerance::SmallFiles, survey: Some(node.survey()) };
+        checksum(node.capture(moment, &[]).unwrap().unwrap().path(), true).unwrap();
+    });
+}
+
+#[test]
+fn a_restored_directory_keeps_its_mode() {
+    let node = Node::start(1, true, &[]);
+    let modes = [("out/frozen", 0o555), ("out/group", 0o2770), ("out/tmp", 0o1777)];
+    for (path, mode) in modes {
+        node.write(&format!("{path}/file"), "");
+        fs::set_permissions(node.work().join(path), Permissions::from_mode(mode)).unwrap();
+    }
+    let tree = node.capture(Moment::AfterExit, &[]).unwrap().unwrap();
+    let restarted = Node::start(2, true, &[tree.path()]);
+    assert_eq!(describe(&restarted.work()), describe(&node.work()));
+    manifest::Manifest::read(File::open(restarted.manifest()).unwrap()).prune_restored(&restarted.work()).unwrap();
+    assert!(!restarted.work().join("out/frozen/file").exists());
+    crate::sys::dir_tree::remove(&node.work()).unwrap();
 }
