@@ -1,6 +1,7 @@
 //! `--persist`: every attempt finds its directory as the last one left it. No script here calls Ares to save.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 
 use serde_json::Value;
 
@@ -99,6 +100,27 @@ fn a_checkpoint_outside_the_persist_directory_is_restored_with_it() {
     let job = cluster.submit(&["--persist=out", "--retries=2", "--retry-initial=1ms"], SCRIPT);
     cluster.until_state(&job, "SUCCEEDED");
     cluster.ares(&["logs", &job]).ok().shows(&["has recorded 1 2"]);
+}
+
+#[test]
+fn a_sparse_file_survives_a_restart_and_is_sparse_as_an_input_and_a_download() {
+    const CHECK: &str = "[ $(stat -c %s out/db) = 1099511627776 ] && [ $(stat -c %b out/db) -lt 2048 ] &&
+        [ $(head -c 4 out/db) = data ]";
+    let script = format!(
+        "[ $ARES_ATTEMPT = 1 ] || {{ {CHECK}; exit; }}
+        mkdir out; echo data >out/db; truncate -s 1T out/db; ares checkpoint done --wait ./out && exit 1"
+    );
+    let cluster = cluster_of(&["n1", "n2"]);
+    let restart = ["--retries=1", "--retry-initial=1ms"];
+    let managed = cluster.submit(&restart, &script);
+    let persisted = cluster.submit(&[&["--persist=out"][..], &restart].concat(), &script);
+    let reader = cluster.submit(&["--input", &format!("{persisted}:out")], CHECK);
+    [&managed, &persisted, &reader].iter().for_each(|job| cluster.until_state(job, "SUCCEEDED"));
+
+    let to = cluster.path("fetched");
+    cluster.ares(&["fetch", &persisted, "out/db", "--to", to.to_str().unwrap()]).ok();
+    let meta = to.join("db").metadata().unwrap();
+    assert_eq!((meta.len(), meta.blocks() < 2048), (1 << 40, true));
 }
 
 #[test]

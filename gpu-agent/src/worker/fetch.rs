@@ -2,10 +2,10 @@
 
 use std::ffi::OsString;
 use std::fs::{File, Metadata};
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::disposable::Disposable;
+use super::file_map::FileMap;
 use super::manifest::Manifest;
 use super::transfer::{INDEX_FILE, is_reserved};
 use super::work_dir::{Entry, PERMISSIONS, WorkDir};
@@ -36,6 +37,8 @@ pub struct Fetch {
     /// Relative to `work`.
     pub path: OsString,
     pub list: bool,
+    /// As in `FetchFilesRequest`.
+    pub accepts_holes: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,7 +60,9 @@ impl Operation for Fetch {
 
     fn run(self, (root, manifest): Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
         let below = WorkDir::results(root, manifest);
-        Ok(send(&below, self.path.into(), self.list, &mut |piece| channel.send(&piece.encode_to_vec())))
+        Ok(send(&below, self.path.into(), self.list, self.accepts_holes, &mut |piece| {
+            channel.send(&piece.encode_to_vec())
+        }))
     }
 }
 
@@ -67,7 +72,13 @@ pub fn not_found(path: &Path) -> FetchError {
 
 /// Sends a file, or a directory with all below it, with one file open at a time. Entries that can't be read don't keep
 /// the others from being sent, and make the result an error.
-fn send(below: &WorkDir, requested: PathBuf, list: bool, pieces: Pieces<'_>) -> Result<(), FetchError> {
+fn send(
+    below: &WorkDir,
+    requested: PathBuf,
+    list: bool,
+    accepts_holes: bool,
+    pieces: Pieces<'_>,
+) -> Result<(), FetchError> {
     // Of the directories above the current entry.
     let mut modes = Vec::new();
     let (mut first_failure, mut failures) = (None, 0);
@@ -84,7 +95,7 @@ fn send(below: &WorkDir, requested: PathBuf, list: bool, pieces: Pieces<'_>) -> 
                 modes.push(mode);
                 continue;
             }
-            Ok((Entry::File(meta), file)) => send_file(header(&path, &meta, &modes), file, pieces),
+            Ok((Entry::File(meta), file)) => send_file(header(&path, &meta, &modes), file, accepts_holes, pieces),
             Ok(_) if is_requested => return Err(invalid("is not a regular file")),
             Ok((Entry::Link(_), _)) => pieces(FilePiece { left_out: name(), ..Default::default() }),
             Ok((Entry::Disposable(Disposable::Skip), _)) => {
@@ -143,18 +154,27 @@ fn header(path: &Path, meta: &Metadata, directory_modes: &[u32]) -> LeftFile {
 }
 
 /// Sends the file up to the size in its header, since a job may still append. Fails also if the client is gone.
-fn send_file(header: LeftFile, file: Option<File>, send: Pieces<'_>) -> io::Result<()> {
-    let mut left = header.size;
+fn send_file(header: LeftFile, file: Option<File>, accepts_holes: bool, send: Pieces<'_>) -> io::Result<()> {
+    let length = header.size;
     send(FilePiece { file: Some(header), end: file.is_none(), ..Default::default() })?;
     let Some(file) = file else { return Ok(()) };
-    while left > 0 {
-        let mut data = Vec::new();
-        (&file).take(left.min(MAX_CHUNK_BYTES as u64)).read_to_end(&mut data)?;
-        if data.is_empty() {
-            return Err(io::Error::other("it was truncated while being read: try again"));
+    let map = if accepts_holes { FileMap::find(&file, length) } else { FileMap::dense(length) };
+    let mut offset = 0;
+    // The empty range ends a hole at the end of the file.
+    for range in map.data().chain(std::iter::once(length..length)) {
+        if offset < range.start {
+            send(FilePiece { hole_bytes: range.start - offset, ..Default::default() })?;
+            offset = range.start;
         }
-        left -= data.len() as u64;
-        send(FilePiece { data: data.into(), ..Default::default() })?;
+        while offset < range.end {
+            let mut data = vec![0; (range.end - offset).min(MAX_CHUNK_BYTES as u64) as usize];
+            file.read_exact_at(&mut data, offset).map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => io::Error::other("it was truncated while being read: try again"),
+                _ => error,
+            })?;
+            offset += data.len() as u64;
+            send(FilePiece { data: data.into(), ..Default::default() })?;
+        }
     }
     send(FilePiece { end: true, ..Default::default() })
 }
@@ -203,6 +223,27 @@ mod tests {
         assert_eq!(files, ["out/.srun/own"]);
     }
 
+    #[test]
+    fn holes_are_sent_as_zeros_only_to_a_client_that_knows_none() {
+        const LENGTH: u64 = 4 << 20;
+        let work = tempfile::tempdir().unwrap();
+        let file = File::create(work.path().join("sparse")).unwrap();
+        file.write_all_at(b"data", LENGTH / 2).and_then(|()| file.set_len(LENGTH)).unwrap();
+        let below = WorkDir::results(File::open(work.path()).unwrap(), None);
+        for accepts_holes in [false, true] {
+            let (mut content, mut sent) = (Vec::new(), 0);
+            let mut collect = |piece: FilePiece| {
+                content.extend_from_slice(&vec![0; piece.hole_bytes as usize]);
+                content.extend_from_slice(&piece.data);
+                sent += piece.data.len() as u64;
+                Ok(())
+            };
+            send(&below, PathBuf::new(), false, accepts_holes, &mut collect).unwrap();
+            assert!(content == std::fs::read(work.path().join("sparse")).unwrap());
+            assert_eq!(sent < LENGTH, accepts_holes);
+        }
+    }
+
     /// The files that a client is sent, and what it is told to be left out.
     fn listed(below: &WorkDir) -> (Vec<Bytes>, Vec<Bytes>) {
         let (mut files, mut left_out) = (Vec::new(), Vec::new());
@@ -211,7 +252,7 @@ mod tests {
             left_out.extend(Some(piece.left_out).filter(|link| !link.is_empty()));
             Ok(())
         };
-        send(below, PathBuf::new(), true, &mut collect).unwrap();
+        send(below, PathBuf::new(), true, false, &mut collect).unwrap();
         files.sort_unstable();
         left_out.sort_unstable();
         (files, left_out)

@@ -32,7 +32,7 @@ pub async fn fetch(
     list: bool,
 ) -> Result<BTreeMap<String, Vec<u8>>, tonic::Status> {
     let mut files = AgentFilesClient::connect(format!("http://{address}")).await.unwrap();
-    let request = FetchFilesRequest { token, path: path.as_bytes().to_vec().into(), list, shard: None, permit: None };
+    let request = FetchFilesRequest { token, path: path.as_bytes().to_vec().into(), list, ..Default::default() };
     let mut stream = files.fetch_files(request).await?.into_inner();
     let mut all = BTreeMap::new();
     let mut name = String::new();

@@ -97,8 +97,14 @@ pub async fn open(
 ) -> Result<Streaming<v1::FilePiece>, Failure> {
     let transport = client.transport_to_agent(&source.address)?;
     let path = path.as_os_str().as_bytes().to_vec().into();
-    let mut request =
-        v1::FetchFilesRequest { token: source.token, path, list, permit: source.permit.clone(), shard: source.shard };
+    let mut request = v1::FetchFilesRequest {
+        token: source.token,
+        path,
+        list,
+        permit: source.permit.clone(),
+        shard: source.shard,
+        accepts_holes: true,
+    };
     let mut files = AgentFilesClient::new(transport).max_decoding_message_size(proto::client::MAX_MESSAGE);
     let mut answer = files.fetch_files(request.clone()).await;
     if source.permit.is_some() && answer.as_ref().is_err_and(is_refusal) {

@@ -60,7 +60,8 @@ pub(crate) async fn request(
     list: bool,
 ) -> Result<Streaming<v1::FilePiece>, Problem> {
     let (path, permit) = (path.to_owned().into(), source.permit.clone());
-    let request = v1::FetchFilesRequest { token: source.token, path, list, permit, shard: source.shard };
+    let request =
+        v1::FetchFilesRequest { token: source.token, path, list, permit, shard: source.shard, accepts_holes: false };
     let mut agent = AgentFilesClient::new(source.agent(host)?);
     Ok(source.call(agent.fetch_files(request)).await?.into_inner())
 }

@@ -64,18 +64,19 @@ fn prepare(attempts: &Attempts, request: &FetchFilesRequest) -> Result<Option<(O
     // The job may have printed an absolute path.
     let path = path.strip_prefix(&work).unwrap_or(path);
     let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
+    let (list, accepts_holes) = (request.list, request.accepts_holes);
     if let Some(shard) = request.shard {
         // The permit is for the attempt, so the shard must be one of its own.
         let tree = stored_dir(attempts, &tree_name(token, shard.sequence, shard.index)).unwrap_or_default();
         let gone = |_| error::refusal(reason::NOT_FOUND, "its copy of the persistent directory has been deleted");
         let (owner, manifest) = (Owner::of_dir(&tree).map_err(gone)?, PathBuf::new());
-        return Ok(Some((owner, Fetch { work: tree, manifest, path: path.into(), list: request.list })));
+        return Ok(Some((owner, Fetch { work: tree, manifest, path: path.into(), list, accepts_holes })));
     }
     match attempts.has_files(token) {
         Ok(true) => {
             let manifest = attempts.dir(token).join(manifest::FILE);
             let owner = attempts.owner(token).map_err(failed)?;
-            Ok(Some((owner, Fetch { work, manifest, path: path.into(), list: request.list })))
+            Ok(Some((owner, Fetch { work, manifest, path: path.into(), list, accepts_holes })))
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(error)),
         Err(_) if !attempts.is_packed(token) => {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, Permissions};
-use std::io::{self, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
@@ -159,8 +159,7 @@ async fn copy(
             coming = Some(PartialFile::begin(file, above, to, force)?);
         }
         let Some(file) = &mut coming else { continue };
-        file.temporary.write_all(&piece.data).map_err(|error| unwritten(&file.path, &error))?;
-        file.bytes += piece.data.len() as u64;
+        file.append(piece.hole_bytes, &piece.data).map_err(|error| unwritten(&file.path, &error))?;
         report(Event::Progress(&|| file.so_far()));
         if piece.end
             && let Some(file) = coming.take()
@@ -185,7 +184,7 @@ struct PartialFile {
     path: PathBuf,
     temporary: NamedTempFile,
     left: v1::LeftFile,
-    /// Bytes received so far.
+    /// Bytes received so far, with holes.
     bytes: u64,
 }
 
@@ -203,6 +202,16 @@ impl PartialFile {
             .and_then(|()| NamedTempFile::with_prefix_in(".ares-fetch-", dir));
         let temporary = made.map_err(|error| unwritten(&path, &error))?;
         Ok(Self { path, temporary, left, bytes: 0 })
+    }
+
+    fn append(&mut self, hole_bytes: u64, data: &[u8]) -> io::Result<()> {
+        if hole_bytes > 0 {
+            self.bytes = self.bytes.saturating_add(hole_bytes);
+            self.temporary.as_file().set_len(self.bytes)?;
+            self.temporary.seek(SeekFrom::End(0))?;
+        }
+        self.bytes += data.len() as u64;
+        self.temporary.write_all(data)
     }
 
     fn so_far(&self) -> String {
@@ -266,7 +275,7 @@ mod tests {
 
     use super::*;
 
-    /// Has two files, and breaks off the transfer of `half`.
+    /// Has a few files, and breaks off the transfer of `half`.
     struct Agent;
 
     #[tonic::async_trait]
@@ -281,11 +290,13 @@ mod tests {
             let head = |path: &'static str| v1::LeftFile { path: path.into(), size: 4, ..Default::default() };
             let begin = |path| v1::FilePiece { file: Some(head(path)), ..Default::default() };
             let data = |data: &'static str| v1::FilePiece { data: data.into(), ..Default::default() };
+            let hole = |hole_bytes| v1::FilePiece { hole_bytes, ..Default::default() };
             let end = || v1::FilePiece { end: true, ..Default::default() };
             let pieces = match &request.path[..] {
                 b"out/ckpt" => {
                     vec![begin("out/ckpt/a"), data("mo"), data("re"), end(), begin("out/ckpt/3/empty"), end()]
                 }
+                b"sparse" if request.accepts_holes => vec![begin("sparse"), hole(2), data("x"), hole(1), end()],
                 b"half" => vec![begin("half"), data("ha")],
                 _ => return Err(error::refusal(reason::NOT_FOUND, "there is no such file")),
             };
@@ -320,6 +331,8 @@ mod tests {
         assert_eq!(fetch(&source, "none").await.unwrap_err().code, NOT_FOUND);
         assert_eq!(fetch(&source, "half").await.unwrap_err().code, UNAVAILABLE);
         assert_eq!(fs::read_dir(to.path()).unwrap().count(), 1, "nothing is left of half a file");
+        fetch(&source, "sparse").await.unwrap();
+        assert_eq!(fs::read(to.path().join("sparse")).unwrap(), b"\0\0x\0");
         assert!(fetch(&older, "a").await.unwrap_err().advice.contains("upgrade and restart the agent"));
     }
 
