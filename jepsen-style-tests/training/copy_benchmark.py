@@ -2,6 +2,7 @@
 """Compares a managed checkpoint's pause with cp, and its copy with an rsync daemon between the same nodes.
 
 With --persist, it measures a persistent directory instead: an addition beside rsync, a restart, and many idle files.
+With --log, it measures what each copy of a growing log sends and writes.
 Run it as root, with ARES_BIN set to an optimised build. Nothing is encrypted, and all nodes use one disk.
 """
 
@@ -196,6 +197,33 @@ class PersistBenchmark(IdleJob):
         print(f"with {files} unchanged files, the agent used {share:.2%} of a core (target: under 1%)", flush=True)
 
 
+class LogBenchmark(PersistBenchmark):
+    APPENDED_BYTES = 4000
+
+    def __init__(self, bed: Testbed, mib: int) -> None:
+        IdleJob.__init__(self, bed, "--persist=out")
+        self.shell(f"head -c {mib}M /dev/urandom >log; mkdir out; mv log out")
+        self.save()
+
+    def written(self, node: str) -> int:
+        """The bytes that the node's agent and its exited workers have written to the disk."""
+        counters = Path(f"/proc/{self.bed.processes[node].pid}/io").read_text()
+        return int(counters.partition("\nwrite_bytes:")[2].split()[0])
+
+    def append(self) -> None:
+        traffic, written = self.traffic(), {node: self.written(node) for node in (SOURCE, TARGET)}
+        self.shell(f"head -c {self.APPENDED_BYTES} /dev/urandom >>out/log")
+        self.save()
+        sent = (self.traffic() - traffic) / 1e6
+        writes = ", ".join(
+            f"{(self.written(node) - before) / 1e6:.1f} MB on {node}" for node, before in written.items()
+        )
+        print(
+            f"appending {self.APPENDED_BYTES} bytes sent {sent:.3f} MB (target: under 2), and wrote {writes}",
+            flush=True,
+        )
+
+
 def report(rounds: list[dict[str, float]], *targets: tuple[str, str, float]) -> None:
     medians = {name: statistics.median(seconds[name] for seconds in rounds) for name in rounds[0]}
     for name, median in medians.items():
@@ -211,10 +239,11 @@ def report_memory(peaks_kib: dict[str, int]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
-    add("--mib", type=int, help="size of the checkpoint (default: 2048, or 10240 with --persist)")
+    add("--mib", type=int, help="size of the checkpoint (default: 2048, 10240 with --persist, or 200 with --log)")
     add("--rounds", type=int, default=5, help="default: %(default)s")
     add = parser.add_argument_group("persistent directory").add_argument
     add("--persist", action="store_true", help="needs disk space for four times the directory's final size")
+    add("--log", action="store_true", help="appends 4 kB to one file in each round")
     add("--added-mib", type=int, default=1024, help="in each round (default: %(default)s)")
     add("--files", type=int, default=100_000, help="default: %(default)s")
     add("--idle-seconds", type=int, default=900, help="time to watch those files (default: %(default)s)")
@@ -223,7 +252,11 @@ def main() -> None:
     with open_testbed() as bed:
         agents = [bed.processes[node].pid for node in (SOURCE, TARGET)]
         threading.Thread(target=sample_memory, args=(agents, peaks_kib), daemon=True).start()
-        if args.persist:
+        if args.log:
+            log = LogBenchmark(bed, args.mib or 200)
+            for _ in range(args.rounds):
+                log.append()
+        elif args.persist:
             persist = PersistBenchmark(bed, args.mib or 10240)
             rounds = [persist.round(args.added_mib) for _ in range(args.rounds)]
             report(rounds, ("durable", "rsync", 1.5), ("durable", "rsync --fsync", 1.5))
