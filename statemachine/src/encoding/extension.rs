@@ -234,6 +234,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 205, of: "Selector", name: "partitions", level: 5 },
     Field { number: 206, of: "Outage", name: "last_sign", level: 6 },
     Field { number: 207, of: "CheckpointSet", name: "uncopied", level: 6 },
+    Field { number: 208, of: "JobExtras", name: "node_losses", level: 6 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -153,6 +153,8 @@ fn record_encodings_match_the_golden_file() {
     golden.record("job.suspects", &versioned(Job { rare: Some(rare(ArrayRole::Whole(failing))), ..job() }));
     let extras = JobExtras { gpu_faults_ms: vec![1_000, 70_000], ..JobExtras::default() };
     golden.record("job.gpu_faults", &versioned(Job { rare: Some(extras.into()), ..job() }));
+    let node_losses = vec![NodeLoss { job: JobId(300), node: NodeId(4), at_ms: 70_000 }];
+    golden.record("job_extras.node_losses", &JobExtras { node_losses, ..JobExtras::default() });
     let mut sized = job();
     sized.spec.shape.node_selector.get_or_insert_default().gpu_memory.min_mib = 71_680;
     sized.spec.shape.set_gpu_types(&[(GpuTypeId(1), Some(80)), (GpuTypeId(300), None)]);

@@ -60,6 +60,18 @@ pub struct JobExtras {
     pub gpu_faults_ms: Vec<u64>,
     #[serde(with = "Extension::<178>")]
     pub service: Option<Box<str>>,
+    /// The nodes that have lately failed under this job, oldest first. For an array, those of the task that got it held.
+    #[serde(with = "Extension::<208>")]
+    pub node_losses: Vec<NodeLoss>,
+}
+
+/// A node that failed by itself while it ran a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeLoss {
+    pub job: JobId,
+    pub node: NodeId,
+    /// Cluster time.
+    pub at_ms: u64,
 }
 
 impl Job {
@@ -137,7 +149,7 @@ impl Job {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Holds {
-    /// Too many excused attempts in a row.
+    /// Too many excused attempts in a row, or faults that the job may have caused.
     pub launch: bool,
     /// A node reported a running attempt of this job that has no live lease.
     pub orphan: bool,
