@@ -203,8 +203,8 @@ impl State {
             self.count_attempt(tenant, lease, recorded, verdict.kind);
             self.discharge(tenant, lease, recorded);
         }
-        let breaks_gpus = self.count_gpu_fault(ctx, lease, verdict.kind);
-        let Some(facts) = self.close_facts(ctx, lease, &verdict, breaks_gpus) else { return };
+        let causes_faults = self.count_fault(ctx, lease, &verdict);
+        let Some(facts) = self.close_facts(ctx, lease, &verdict, causes_faults) else { return };
         let Some(phase) = self.tasks.get(&lease.task).map(|task| &task.value.phase) else { return };
         let Some(next) = transition::next(phase, Trigger::Close { verdict: verdict.kind, facts }) else { return };
         let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
@@ -244,7 +244,7 @@ impl State {
         }
     }
 
-    fn close_facts(&self, ctx: &Ctx<'_>, lease: &Lease, verdict: &Verdict, breaks_gpus: bool) -> Option<CloseFacts> {
+    fn close_facts(&self, ctx: &Ctx<'_>, lease: &Lease, verdict: &Verdict, causes_faults: bool) -> Option<CloseFacts> {
         let job = &self.jobs.get(&lease.task.job)?.value;
         let task = &self.tasks.get(&lease.task)?.value;
         let (spec, settings) = (&job.spec.retry, &self.meta.settings);
@@ -264,7 +264,7 @@ impl State {
             (None, 0) => 0,
             (None, nth) => retry::backoff_ms(spec, nth, ctx.salt, lease.task, lease.attempt),
         };
-        let excused_out = breaks_gpus
+        let excused_out = causes_faults
             || task.excused_in_row.saturating_add(1) >= settings.excused_in_row
             || task.used.excused().saturating_add(1) >= settings.excused_in_sum;
         let is_excused = verdict.kind.is_of_machine() || verdict.kind == VerdictKind::LaunchNode;

@@ -1,9 +1,12 @@
 //! Nodes that a job avoids because it failed there: a retry avoids the node of its last attempt, and an array the nodes
-//! that keep failing its tasks. No other job is affected.
+//! that keep failing its tasks. A suspect of `repeated_faults` avoids the nodes that it lost, and those that run another
+//! suspect. No other job is affected.
 //!
 //! `apply` only keeps the record. The planner enforces an exclusion, as long as another node could run the job.
 //!
 //! Only attempts on one node count: the first rank of a gang to fail need not be on the broken node.
+
+use std::collections::BTreeSet;
 
 use crate::id::*;
 use crate::record::*;
@@ -25,20 +28,40 @@ pub struct Exclusions {
     /// The node on which its last attempt failed.
     pub of_retry: Option<NodeId>,
     pub of_array: Vec<NodeId>,
+    /// For a suspect, the nodes that it lost.
+    pub of_losses: Vec<NodeId>,
+    /// For a suspect, the nodes on which another one runs, or is about to.
+    pub of_suspects: Vec<NodeId>,
 }
 
 impl Exclusions {
     pub fn is_empty(&self) -> bool {
-        self.of_retry.is_none() && self.of_array.is_empty()
+        self.of_retry.is_none() && self.of_array.is_empty() && self.of_losses.is_empty()
     }
 }
 
 impl State {
     pub fn exclusions(&self, id: JobId, job: &Job) -> Exclusions {
+        let of_losses = self.lost_by_suspect(job);
+        let of_suspects = if of_losses.is_empty() { Vec::new() } else { self.nodes_of_other_suspects(id) };
         Exclusions {
+            of_losses,
+            of_suspects,
             of_retry: self.failed_on(id),
             of_array: self.excluded_by_array(job).map(|(node, _)| node).collect(),
         }
+    }
+
+    fn nodes_of_other_suspects(&self, id: JobId) -> Vec<NodeId> {
+        let is_other_suspect = |task: TaskKey| task.job != id && self.is_suspect(task.job);
+        let mut nodes = BTreeSet::new();
+        for (_, lease) in self.leases.iter().filter(|(_, lease)| is_other_suspect(lease.value.task)) {
+            nodes.extend(lease.value.parts.iter().map(|part| part.node));
+        }
+        for (_, claim) in self.claims.iter().filter(|(task, _)| is_other_suspect(**task)) {
+            nodes.extend(claim.parts.iter().map(|part| part.node));
+        }
+        nodes.into_iter().collect()
     }
 
     /// The nodes that an array, or the array of a task, excludes at present.

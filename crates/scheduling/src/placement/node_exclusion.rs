@@ -1,7 +1,8 @@
-//! Keeps a job off the nodes on which it or its array failed, as if it named them in `--exclude`. An exclusion is
-//! ignored while no other node in service could run the job. `statemachine::jobs::node_exclusion` decides which nodes
-//! these are.
+//! Keeps a job off the nodes on which it or its array failed, and jobs that may crash nodes apart, as if they named the
+//! nodes in `--exclude`. An exclusion is ignored while no other node in service could run the job.
+//! `statemachine::jobs::node_exclusion` decides which nodes these are.
 
+use statemachine::jobs::node_exclusion::Exclusions;
 use statemachine::record::Job;
 use statemachine::spec::Shape;
 use statemachine::{JobId, NodeId, TenantId};
@@ -17,9 +18,13 @@ impl<'a> Cycle<'a> {
         let state = self.nodes.state;
         let known = (state, &mut self.cache.layout_cache, &mut self.cache.fleet);
         let sizes = self.layouts.sizes_of(known, &job.spec, &mut self.steps);
-        let exclusions = state.exclusions(id, job);
+        let mut exclusions = state.exclusions(id, job);
         if exclusions.is_empty() {
             return sizes;
+        }
+        if !exclusions.of_losses.is_empty() {
+            self.steps += (state.leases.len() + self.plan.places.len()) as u64;
+            exclusions.of_suspects.extend(self.nodes_given_to_other_suspects(id));
         }
         self.nodes.set_job(&job.spec);
         let end_ms = match job.spec.limit_ms {
@@ -30,13 +35,27 @@ impl<'a> Cycle<'a> {
         if let Some(narrowed) = self.narrowed.get(&key) {
             return narrowed;
         }
-        let (of_array, of_retry) = (exclusions.of_array.as_slice(), exclusions.of_retry.as_slice());
-        let both = [of_array, of_retry].concat();
-        let either = [of_array, of_retry].into_iter().filter(|nodes| (1..both.len()).contains(&nodes.len()));
-        let mut choices = [both.as_slice()].into_iter().chain(either);
-        let narrowed = choices.find_map(|nodes| self.without(job.tenant, end_ms, sizes, nodes)).unwrap_or(sizes);
+        // Each kind of exclusion applies if it leaves a node beside the more important ones before it.
+        let Exclusions { of_suspects, of_losses, of_array, of_retry } = &exclusions;
+        let (mut narrowed, mut excluded) = (sizes, Vec::<NodeId>::new());
+        for kind in
+            [of_suspects.as_slice(), of_losses, of_array, of_retry.as_slice()].into_iter().filter(|it| !it.is_empty())
+        {
+            let more = [excluded.as_slice(), kind].concat();
+            if let Some(fewer) = self.without(job.tenant, end_ms, sizes, &more) {
+                (narrowed, excluded) = (fewer, more);
+            }
+        }
         self.narrowed.insert(key, narrowed);
         narrowed
+    }
+
+    /// The nodes on which this plan starts another suspect, or preempts for one.
+    fn nodes_given_to_other_suspects(&self, id: JobId) -> Vec<NodeId> {
+        let placed = self.plan.places.iter().map(|place| (place.task.job, &place.parts));
+        let claimed = self.plan.preempts.iter().map(|preempt| (preempt.task.job, &preempt.parts));
+        let of_suspects = placed.chain(claimed).filter(|(job, _)| *job != id && self.nodes.state.is_suspect(*job));
+        of_suspects.flat_map(|(_, parts)| parts).map(|part| part.node).collect()
     }
 
     /// The shapes without these nodes, if the smallest could run on others once they are free. Those that are

@@ -4,7 +4,7 @@
 //! Hold: a running job goes on, and is held when it returns to the queue. A held array starts no task, and none of its
 //! tasks starts again. The task of an array that has not begun is held and released as by `hold_tasks`.
 //!
-//! Release ends the user's hold, the hold after too many excused attempts (their count starts anew), and the hold of a
+//! Release ends the user's hold, the hold after too many excused attempts or lost nodes (their count starts anew), and the hold of a
 //! restore (the user thereby confirms that no old attempt runs). From level 2 on that one stays while there is another
 //! to end: the user may only repeat a release that the restore forgot. Under `restore --hold` it stays too. The hold for an orphan ends by itself. Of an
 //! array it also releases the tasks that were held before they began, and from level 4 on those held afterwards, as by
@@ -69,6 +69,9 @@ fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
     let Some(job) = state.jobs.get(&id).map(|job| &job.value).filter(|job| job.ended.is_none()) else { return };
     let (holds, has_other) = (job.holds, has_other_than_restore(job));
     let restore = holds.restore && (has_other && state.meta.level >= 2 || state.is_restore_unconfirmed());
+    if holds.launch {
+        state.forget_node_losses(id);
+    }
     if has_other || holds.restore {
         state.change_job(ctx, id, |state, ctx| {
             state.jobs.update(&id, |job| {

@@ -17,7 +17,7 @@ use crate::record::*;
 use crate::state::State;
 use crate::text::clip;
 
-/// Failures of a task that evidence excuses within the period. GPU faults have their own limit, in `gpu_faults`.
+/// Failures of a task that evidence excuses within the period. GPU faults have their own limit, in `repeated_faults`.
 pub const MAX_EXCUSES: usize = 5;
 /// Fewer, because the job may be what fills one disk after another.
 pub const MAX_DISK_FULL_EXCUSES: usize = 2;
