@@ -23,6 +23,7 @@ impl_eq_and_hash! {
     DesiredLease: token, first_rank;
     Gpu: uuid;
     Holder: job_id, node;
+    KeptStarts: planned;
     ListJobsRequest: ended, limit, page;
     ListUnheardReply: node_ids;
     LocateInputReply: shards;

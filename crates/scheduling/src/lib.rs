@@ -21,13 +21,14 @@ pub mod queue;
 pub mod spillover;
 pub mod topology;
 
+pub use backfill::held_starts::{MAX_HOLD_MS, RecordedStart};
 pub use explain::queue_forecast::Forecast;
 pub use explain::reason::Reason;
 pub use explain::start_estimate::Start;
 pub use explain::why::{Why, why};
 pub use explain::{Explainer, reason_for};
 pub use placement::allocations::ENDLESS_MS;
-pub use plan::recover_carryover::{carryover_of, recall};
+pub use plan::recover_carryover::{carryover_of, recall, recall_with_starts};
 pub use plan::{Cache, Limits, Plan, PlannedStart, plan};
 /// A node's link topology, for callers that have no state.
 pub use statemachine::record::{Class, Nic, PciClass};

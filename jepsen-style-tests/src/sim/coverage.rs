@@ -21,6 +21,9 @@ pub const BUSY_DRAIN: &str = "an instance with requests began to drain";
 pub const BROKEN_ROLLOUT: &str = "an old instance served while its successor failed";
 pub const FALLBACK_STARTED: &str = "an earlier generation started in place of the newest";
 pub const INSTANCE_STOPPED: &str = "a drained instance was stopped";
+pub const START_HELD: &str = "a gang's nodes were held while one of them was silent";
+pub const PREEMPTED_DURING_HOLD: &str = "a job preempted others while a planned start was held";
+pub const CRASHER_HELD: &str = "a job that crashed three nodes was held";
 pub const FENCED: &str = "a silent node was fenced";
 pub const ROLE_GAINED: &str = "an operator changed another user's job";
 pub const ROLE_LOST: &str = "a command was refused, for its author was an operator no more";
@@ -63,6 +66,8 @@ pub const REQUIRED: &[&str] = &[
     "a drained instance was stopped: unneeded",
     "a drained instance was stopped: reclaimed",
     "a drained instance was stopped: silent node",
+    START_HELD,
+    CRASHER_HELD,
     FENCED,
     ROLE_GAINED,
     ROLE_LOST,

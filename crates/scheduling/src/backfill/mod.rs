@@ -5,6 +5,7 @@ pub(crate) mod earliest_start;
 pub(crate) mod gpu_availability;
 pub(crate) mod guarantee_headroom;
 pub(crate) mod guaranteed_demand;
+pub(crate) mod held_starts;
 pub(crate) mod quota_headroom;
 mod requeued_jobs;
 pub(crate) mod reserve;

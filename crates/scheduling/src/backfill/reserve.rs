@@ -101,6 +101,9 @@ impl<'a> Cycle<'a> {
     /// Plans the task's start from `from_ms` on and reserves the nodes, if `should_reserve` allows it or the job was
     /// overtaken. Returns whether it did.
     pub(crate) fn plan_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape, from_ms: u64) -> bool {
+        if self.is_start_held(task.job) {
+            return false;
+        }
         let (state, pool) = (self.nodes.state, pool_of(self.nodes.inside(), &job.spec.shape));
         let tries = self.pools.entry(pool.clone()).or_default();
         let may_protect =
@@ -133,13 +136,8 @@ impl<'a> Cycle<'a> {
                 if tries.owed.is_none() && fits_guarantee(state, (job.tenant, shape), self.planned.by_tenant()) {
                     tries.owed = Some(job.tenant);
                 }
-                let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
-                let of_job = (job.tenant, &takes);
                 let quota_ms = if is_regular { start.start_ms } else { start.start_ms.min(horizon_ms(state)) };
-                self.quota_headroom.keep(state, of_job, quota_ms, &self.planned, &mut self.steps);
-                self.user_limits.reserve(state, job, takes.all_milli(), quota_ms);
-                // Otherwise later jobs could spend the balance, and the nodes would have idled for nothing.
-                self.budgets.commit(state, job, takes.all_milli());
+                self.reserve_limits(job, &start.parts, quota_ms);
                 self.plan.planned_starts.push(start);
                 true
             }
@@ -152,6 +150,16 @@ impl<'a> Cycle<'a> {
                 false
             }
         }
+    }
+
+    /// Reserves what these parts take of the job's quota and limits from `from_ms` on, and of its budget.
+    pub(super) fn reserve_limits(&mut self, job: &Job, parts: &[PlacementPart], from_ms: u64) {
+        let state = self.nodes.state;
+        let takes = state.amounts_of(parts.iter().map(PlacementPart::takes));
+        self.quota_headroom.keep(state, (job.tenant, &takes), from_ms, &self.planned, &mut self.steps);
+        self.user_limits.reserve(state, job, takes.all_milli(), from_ms);
+        // Otherwise later jobs could spend the balance, and the nodes would have idled for nothing.
+        self.budgets.commit(state, job, takes.all_milli());
     }
 
     fn reserve_for_overtaken(&mut self, task: TaskKey, job: &Job, shape: &Shape, from_ms: u64) -> Option<PlannedStart> {
@@ -328,7 +336,7 @@ pub(crate) fn horizon_ms(state: &State) -> u64 {
     state.meta.clock_ms.saturating_add(BACKFILL_HORIZON_MS)
 }
 
-fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {
+pub(super) fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {
     let mut types = shape.gpu_types.to_vec();
     types.sort_unstable();
     // Ignore the nodes that lack the user's account, or every such user would get a separate pool.

@@ -186,6 +186,9 @@ impl<'a> Cycle<'a> {
             let grace_ms = self.freed_ms(&start.parts, &start.victims).saturating_sub(state.meta.clock_ms);
             start.start_ms = start.start_ms.saturating_add(grace_ms);
         }
+        for start in starts.values_mut().filter(|start| self.is_start_held(start.task.job)) {
+            start.start_ms = ENDLESS_MS;
+        }
         for (task, claim) in state.claims.iter() {
             if let Some(start) = starts.get_mut(task) {
                 start.start_ms = self.freed_ms(&claim.parts, &claim.victims);

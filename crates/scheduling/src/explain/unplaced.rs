@@ -165,7 +165,8 @@ impl<'a> Cycle<'a> {
         };
         let first = self.barred(bar).find(|kept| kept.parts.iter().any(has_room)).or_else(|| self.barred(bar).next());
         let Some(first) = first else { return Arc::new(Reason::Soon) };
-        let starts_in_ms = first.known_start_ms().map(|start| start.saturating_sub(now_ms));
+        let start_ms = first.known_start_ms().filter(|_| !self.is_start_held(first.task.job));
+        let starts_in_ms = start_ms.map(|start| start.saturating_sub(now_ms));
         Arc::new(Reason::Reserved {
             needs,
             job: first.task.job,

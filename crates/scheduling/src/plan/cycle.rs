@@ -14,6 +14,7 @@ use super::outcome::{MAX_PLACEMENTS_PER_COMMAND, Plan};
 use crate::backfill::gpu_availability::GpuAvailability;
 use crate::backfill::guarantee_headroom::GuaranteeHeadroom;
 use crate::backfill::guaranteed_demand::GuaranteedDemand;
+use crate::backfill::held_starts::RecordedStart;
 use crate::backfill::quota_headroom::QuotaHeadroom;
 use crate::explain::reason::{ClosestNode, Reason, Requirements, UnavailableNodes};
 use crate::placement::candidates::Candidates;
@@ -99,6 +100,8 @@ pub(crate) struct Cycle<'a> {
     pub idling: Option<(JobId, VecDeque<NodeId>)>,
     /// Carried over from the previous cycle.
     pub carryover: Arc<Carryover>,
+    /// The held starts whose nodes this cycle has yet to reserve.
+    pub unreserved: Vec<RecordedStart>,
     pub licenses: Licenses,
     /// The balances after this plan's placements, preemptions and planned starts.
     pub budgets: Budgets,
@@ -223,6 +226,11 @@ impl<'a> Cycle<'a> {
         silent_nodes: &'a BTreeSet<NodeId>,
     ) -> Cycle<'a> {
         cache.begin(state, silent_nodes);
+        let (mut unreserved, mut held_until_ms) = (Vec::new(), BTreeMap::new());
+        for (start, until_ms) in limits.carryover.held_starts(state, silent_nodes) {
+            unreserved.push(start.clone());
+            held_until_ms.insert(start.job, until_ms);
+        }
         Cycle {
             nodes: PlanNodes::new(state, cache.held.clone(), silent_nodes),
             layouts: CycleLayouts::on(arena),
@@ -241,6 +249,7 @@ impl<'a> Cycle<'a> {
                 .clone()
                 .filter(|(job, _)| waiting_task(state, TaskKey::only(*job)).is_some()),
             carryover: limits.carryover.clone(),
+            unreserved,
             licenses: Licenses::default(),
             budgets: Budgets::default(),
             user_limits: UserLimits::default(),
@@ -261,7 +270,7 @@ impl<'a> Cycle<'a> {
             arrays: BTreeMap::new(),
             skipped: BTreeSet::new(),
             steps: 0,
-            plan: Plan { base_index: state.meta.applied.index, ..Plan::default() },
+            plan: Plan { base_index: state.meta.applied.index, held_until_ms, ..Plan::default() },
         }
     }
 

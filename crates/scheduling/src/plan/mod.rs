@@ -21,7 +21,8 @@
 //! starts once all of them are free. If preemption is not enough yet, its planned start assumes a later one
 //! (`preemption::deferred`).
 //!
-//! After a node failure, the resources that a task releases are reserved until it is requeued (`requeued_jobs`).
+//! After a node failure, the resources that a task releases are reserved until it is requeued (`requeued_jobs`). A
+//! planned start whose node falls silent is not recomputed, but held for a short time (`held_starts`).
 
 pub(crate) mod cache;
 pub(crate) mod cycle;
@@ -121,10 +122,19 @@ impl<'a> Cycle<'a> {
                 let placed = self.array_starts(key.task.job).placed;
                 key.task = state.task_to_start(key.task.job, placed).unwrap_or(key.task);
             }
+            if let Some(job) = job {
+                self.reserve_held_starts_before(key.task.job, job);
+            }
             let (kept, claimed) = (self.plan.planned_starts.len(), self.array_starts(key.task.job).claimed);
             self.must_plan_start = is_again || order.released_held_jobs(key.tenant);
             self.steps += 1;
             let takes = job.and_then(|job| self.try_start(key.task, job));
+            if let Some(job) = job.filter(|_| self.is_start_held(key.task.job)) {
+                match takes {
+                    Some(_) => drop(self.take_unreserved(key.task.job)),
+                    None => self.renew_held_start(key.task.job, job),
+                }
+            }
             let coming = self.array_starts(key.task.job);
             if let Some(job) = job.filter(|_| takes.is_some() || coming.claimed > claimed) {
                 order.started(key, job, coming);
@@ -138,6 +148,7 @@ impl<'a> Cycle<'a> {
                 break;
             }
         }
+        self.reserve_held_starts();
         self.plan.steps = self.steps;
         let mut reached = order.position();
         reached.planned = planned;
@@ -182,13 +193,15 @@ impl<'a> Cycle<'a> {
         {
             return self.try_sizes(task, claimant, job, permitted);
         }
+        let is_held = self.is_start_held(task.job);
         if reason.preemption_may_help()
+            && !is_held
             && let Some(preempting) = self.try_preempt(claimant, job, smallest)
         {
             self.plan.reasons.push((task, Arc::new(preempting)));
             return None;
         }
-        if reason.ends_with_time() {
+        if reason.ends_with_time() && !is_held {
             self.reserve_start_or_headroom(task, job, smallest);
         } else if let Reason::Quota { hit, .. } = &*reason
             && !refusals.is_quota_reserved

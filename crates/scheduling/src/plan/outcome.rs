@@ -1,15 +1,17 @@
 //! The result of a planning cycle, and its conversion to commands.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use statemachine::command::{self, PlacementPart, TaskPlacement};
 use statemachine::state::{Holders, SchedulingClass, Waiter};
 use statemachine::{JobId, State, TaskKey, Token};
 
+use crate::backfill::held_starts::RecordedStart;
 use crate::compact::CompactCollect;
 use crate::explain::reason::Reason;
 use crate::placement::allocations::{ENDLESS_MS, idle_gpus};
-use crate::queue::fair_share::Position;
+use crate::queue::fair_share::{Position, is_waiting};
 use crate::queue::tenant_queue::Carryover;
 
 /// Maximum number of placements of one `Plan` command, as `apply` accepts it.
@@ -33,6 +35,8 @@ pub struct Plan {
     pub reasons: Vec<(TaskKey, Arc<Reason>)>,
     /// The future starts for which nodes are reserved, in queue order.
     pub planned_starts: Vec<PlannedStart>,
+    /// The jobs whose planned start is held for a silent node, each with the cluster time at which that ends.
+    pub held_until_ms: BTreeMap<JobId, u64>,
     /// The jobs for which part of their tenant's guarantee is reserved.
     pub firsts: Vec<JobId>,
     /// The jobs for which resources are reserved because they were overtaken. Time alone can end that.
@@ -101,7 +105,21 @@ impl Plan {
         let mut parts = self.planned_starts.iter().flat_map(|start| &start.parts);
         let on_several = parts.any(|part| part.gpu_order.len() > 1);
         let holders = if on_several { state.index.holders.clone() } else { Holders::default() };
-        Arc::new(Carryover { planned, known_starts, protected, idling, holders, endless_last: false })
+        let starts = self.recorded_starts(state);
+        Arc::new(Carryover { planned, starts, known_starts, protected, idling, holders, endless_last: false })
+    }
+
+    /// The planned starts that a later cycle may have to hold. Those of claims and of tasks that are being requeued
+    /// follow from the state.
+    pub(crate) fn recorded_starts(&self, state: &State) -> Vec<RecordedStart> {
+        let is_queued = |start: &&PlannedStart| is_waiting(state, start.task) && !state.claims.contains(&start.task);
+        let record = |start: &PlannedStart| RecordedStart {
+            job: start.task.job,
+            start_ms: start.start_ms,
+            parts: start.parts.clone(),
+            held_until_ms: self.held_until_ms.get(&start.task.job).copied(),
+        };
+        self.planned_starts.iter().filter(is_queued).map(record).collect()
     }
 
     /// The placements as commands that `apply` accepts, in order.

@@ -10,23 +10,39 @@ use statemachine::{NodeId, State, TaskKey};
 
 use super::cache::Cache;
 use super::outcome::{Plan, waiter_of};
+use crate::backfill::held_starts::RecordedStart;
 use crate::plan::{Limits, plan};
 use crate::queue::tenant_queue::{Carryover, CarryoverSummary};
 
 /// Rebuilds the leader's carryover from its summary and this replica's state.
 pub fn carryover_of(
     state: &State,
-    CarryoverSummary { planned, known_starts, protected }: CarryoverSummary,
+    CarryoverSummary { planned, starts, known_starts, protected }: CarryoverSummary,
 ) -> Arc<Carryover> {
     let known_starts = known_starts.into_iter().filter_map(|job| waiter_of(state, TaskKey::only(job))).collect();
     let (planned, protected) = (planned.into_iter().collect(), protected.into_iter().collect());
-    Arc::new(Carryover { planned, known_starts, protected, ..Carryover::default() })
+    Arc::new(Carryover { planned, starts, known_starts, protected, ..Carryover::default() })
 }
 
 /// Reconstructs the carryover that a leader would have after planning this state.
 pub fn recall(state: &State, cache: &mut Cache, silent_nodes: &BTreeSet<NodeId>) -> Arc<Carryover> {
     let first = plan(state, cache, &Limits::for_leader(), silent_nodes);
     recall_after(&first, state, cache, silent_nodes)
+}
+
+/// Like `recall`, for a new leader that has yet to hear from most nodes. It plans as if all but the `dead` ones were
+/// usable, and records the starts to hold until they have reported.
+pub fn recall_with_starts(state: &State, cache: &mut Cache, dead: &BTreeSet<NodeId>) -> Arc<Carryover> {
+    let limits = Limits { carryover: recall(state, cache, dead), ..Limits::for_leader() };
+    let next = plan(state, cache, &limits, dead);
+    let mut carryover = Arc::unwrap_or_clone(limits.carryover);
+    carryover.starts = next.recorded_starts(state);
+    // A gang that seems able to start now may rely on a dead node, and need its other nodes for a later start.
+    for place in next.places.into_iter().filter(|place| place.parts.len() > 1 && !state.claims.contains(&place.task)) {
+        let (job, start_ms) = (place.task.job, state.meta.clock_ms);
+        carryover.starts.push(RecordedStart { job, start_ms, parts: place.parts, held_until_ms: None });
+    }
+    Arc::new(carryover)
 }
 
 /// Like `recall`, given a first plan that was made without carryover.

@@ -25,6 +25,7 @@ use statemachine::state::{Holders, QueueKey, SchedulingClass, Waiter};
 use statemachine::{JobId, NodeId, State, TaskKey, TenantId, UserId};
 
 use super::quota::has_guarantees;
+use crate::backfill::held_starts::RecordedStart;
 
 /// Maximum number of classes, and of jobs per class, that `TenantQueue::first_matching` scans.
 const MAX_CLASSES_SCANNED: usize = 16;
@@ -41,6 +42,8 @@ const MIN_RUNTIME_ESTIMATE_MS: u64 = 10_000;
 pub struct Carryover {
     /// The jobs with a planned start, or with reserved room within a guarantee.
     pub(crate) planned: BTreeSet<JobId>,
+    /// The planned starts of pending jobs, for `held_starts`.
+    pub(crate) starts: Vec<RecordedStart>,
     /// The jobs whose start is known or whose room is reserved, except arrays. No job without a time limit should
     /// overtake them.
     pub(crate) known_starts: BTreeSet<Waiter>,
@@ -83,6 +86,7 @@ impl Carryover {
     pub fn kept_for(&self) -> CarryoverSummary {
         CarryoverSummary {
             planned: self.planned.iter().copied().collect(),
+            starts: self.starts.clone(),
             known_starts: self.known_starts.iter().map(|first| first.job).collect(),
             protected: self.protected.iter().copied().collect(),
         }
@@ -93,6 +97,7 @@ impl Carryover {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CarryoverSummary {
     pub planned: Vec<JobId>,
+    pub starts: Vec<RecordedStart>,
     pub known_starts: Vec<JobId>,
     pub protected: Vec<JobId>,
 }

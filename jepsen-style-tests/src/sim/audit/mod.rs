@@ -7,6 +7,7 @@ mod attempts;
 mod blame;
 mod convergence;
 mod fairness;
+pub mod planned_starts;
 mod services;
 pub mod versions;
 

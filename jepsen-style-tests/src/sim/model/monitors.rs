@@ -1,7 +1,6 @@
 //! Stall detection and idle reclaim: the agents' samples, and the leader's real monitors.
 
 use proto::v1::{ActivityReport, PartActivity};
-use scheduling::Limits;
 use statemachine::{Command, NodeId};
 
 use super::leader::{Waiter, cmd_of};
@@ -51,7 +50,7 @@ impl World {
                 let name = Some(state.node_name(node)).filter(|_| !silent.contains(&node))?;
                 Some(self.nodes.iter().find(|sim_node| sim_node.name == name)?.busy_pct(slot))
             });
-            commands.extend(leader.idle.reclaim(&state, &Limits::for_leader(), &silent).map(Command::ReclaimIdle));
+            commands.extend(leader.idle.reclaim(&state, &leader.planner.limits(), &silent).map(Command::ReclaimIdle));
             commands.extend(warnings);
         }
         for command in commands {

@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_node::leader::planning::cycles::{Cost, Cycles};
+use raft_node::leader::planning::cycles::{Cost, Cycles, PreviousPlan};
 use raft_node::leader::planning::replan::SettledPlan;
 use raft_node::leader::timer;
 use scheduling::Reason;
-use scheduling::plan::{Cache, plan};
+use scheduling::plan::{Cache, Limits, plan};
 use statemachine::command::{PlacementPart, TaskPlacement};
 use statemachine::state::SchedulingClass;
-use statemachine::{Command, NodeId, Outcome, Reply};
+use statemachine::{Command, NodeId, Outcome, Reply, State};
 
 use super::leader::{Waiter, cmd_of};
+use crate::sim::audit::planned_starts::StartLedger;
 use crate::sim::event::Event;
 use crate::sim::world::World;
 
@@ -26,6 +27,8 @@ const FRONT: usize = 3;
 pub struct Planner {
     pub cache: Cache,
     cycles: Cycles,
+    has_taken_over: bool,
+    starts: StartLedger,
     settled: Option<SettledPlan>,
     /// Plans that wait for their outcome; 0 = none.
     proposed: usize,
@@ -41,7 +44,35 @@ pub struct Planner {
 impl Planner {
     pub fn new(cache: Cache) -> Self {
         let cycles = Cycles::new(FRONT);
-        Self { cache, cycles, settled: None, proposed: 0, placed: 0, serial: 0, due: false, busy: false, woken: false }
+        Self {
+            cache,
+            cycles,
+            has_taken_over: false,
+            starts: StartLedger::default(),
+            settled: None,
+            proposed: 0,
+            placed: 0,
+            serial: 0,
+            due: false,
+            busy: false,
+            woken: false,
+        }
+    }
+
+    /// The limits with which the leader's other loops plan.
+    pub fn limits(&self) -> Limits {
+        Limits { carryover: self.cycles.carryover(), ..Limits::for_leader() }
+    }
+
+    /// Continues from the previous leader's planned starts, at the same points as the real planning loop.
+    fn take_over_if_due(&mut self, state: &State, unusable: &BTreeSet<NodeId>, since_election: Duration) {
+        let is_first = !std::mem::replace(&mut self.has_taken_over, true);
+        if (is_first || self.cycles.must_take_over_again(since_election)) && !state.index.queue.is_empty() {
+            let dead = if is_first { &BTreeSet::new() } else { unusable };
+            self.cycles.take_over(PreviousPlan::reconstruct(state, &mut self.cache, dead));
+            self.settled = None;
+            self.starts = StartLedger::default();
+        }
     }
 
     /// The time until the next cycle, if nothing changes.
@@ -80,13 +111,16 @@ impl World {
         }
         leadership.planner.due = false;
         leadership.planner.cycles.wake(Duration::from_micros(now));
-        if replica.state.index.queue.is_empty() {
-            return leadership.planner.cycles.queue_is_empty();
-        }
-        let unusable = leadership.lease_tracker.unusable(&replica.state, leadership.now_ms(&replica.clock, now));
-        let clock_ms = leadership.cluster_ms(&replica.clock, now);
+        let (now_ms, clock_ms) = (leadership.now_ms(&replica.clock, now), leadership.cluster_ms(&replica.clock, now));
+        let silent_nodes = leadership.lease_tracker.unusable(&replica.state, now_ms);
+        let mut state = replica.state.clone();
+        state.meta.move_on(clock_ms, replica.clock.wall_ms(now));
         let planner = &mut leadership.planner;
-        let silent_nodes = planner.cycles.excluded_nodes(&replica.state, unusable, Duration::from_micros(now));
+        planner.take_over_if_due(&state, &silent_nodes, Duration::from_millis(now_ms));
+        if state.index.queue.is_empty() {
+            planner.starts = StartLedger::default();
+            return planner.cycles.queue_is_empty();
+        }
         if planner
             .settled
             .as_mut()
@@ -95,19 +129,19 @@ impl World {
             let wait = planner.idle_us(now);
             return self.plan_after(at, wait);
         }
-        let (limits, mut state) = (planner.cycles.limits(), replica.state.clone());
-        state.meta.move_on(clock_ms, replica.clock.wall_ms(now));
+        let limits = planner.cycles.limits();
         let made = plan(&state, &mut planner.cache, &limits, &silent_nodes);
         let apart = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::Topology { .. }));
         let set_aside = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::SetAside { .. }));
-        planner.settled = SettledPlan::after(&made, &limits, &state, silent_nodes);
-        if planner.cycles.ends_at_front(&made) && !made.places.is_empty() {
+        planner.settled = SettledPlan::after(&made, &limits, &state, silent_nodes.clone());
+        let is_front = planner.cycles.ends_at_front(&made);
+        let verdict = planner.starts.audit(&state, &silent_nodes, &made, is_front, &mut self.sometimes);
+        if is_front && !made.places.is_empty() {
             self.sometimes.hit("a short cycle started a job between two long ones");
         }
         let is_long = serial.is_multiple_of(LONG);
         let cost = Cost { took: if is_long { LONG_CYCLE_DURATION } else { Duration::ZERO }, is_long };
         planner.cycles.planned(&made, made.carryover(&state), cost, Duration::from_micros(now));
-        let may_preempt = planner.cycles.may_preempt();
         planner.busy = true;
         planner.woken = false;
         for gang in made.places.iter().filter(|place| place.parts.len() > 1) {
@@ -132,11 +166,14 @@ impl World {
         if overtakes {
             self.sometimes.hit("a younger job stood before an older one by its ratio");
         }
+        if let Err(detail) = verdict {
+            self.violate("planned_start_held", detail);
+        }
         let mut placements = made.commands();
         if self.planner_wrong_until > now {
             placements.iter_mut().flat_map(|plan| &mut plan.places).for_each(|place| self.misplace(at, place));
         }
-        let preempts = made.preempts.into_iter().filter(|_| may_preempt).map(Command::Preempt);
+        let preempts = made.preempts.into_iter().map(Command::Preempt);
         let plans = placements.into_iter().map(Command::Plan).chain(preempts).collect();
         if apart {
             self.sometimes.hit("a gang waited for a rack");

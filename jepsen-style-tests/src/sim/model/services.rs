@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use gpu_agent::agent::core::readiness::ProbeOutcome;
 use raft_node::leader::services::{Controller, Demand, DemandReport, Inputs, REPORT_INTERVAL};
 use raft_node::leader::timer;
-use scheduling::Limits;
 use statemachine::{Command, JobId, State, Token};
 
 use super::leader::{Waiter, cmd_of};
@@ -216,7 +215,7 @@ impl World {
         let ServiceLeader { controller, demand, reported_us } = &mut leader.services;
         demand.expect(0..count as u64, now_ms);
         let ages_us: Vec<u64> = (0..count).map(|it| self.now - *reported_us.entry(it).or_insert(self.now)).collect();
-        let (demand, limits) = (demand.clone(), Limits::for_leader());
+        let (demand, limits) = (demand.clone(), leader.planner.limits());
         let inputs = Inputs { now_ms, demand: &demand, silent: &silent, unusable: &unusable, limits: &limits };
         let commands = controller.decide(&state, &inputs);
         self.audit_decisions(&state, &inputs, &commands, &ages_us);

@@ -8,13 +8,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use scheduling::plan::{Cache, Carryover, Limits, Plan, PlannedStart, plan};
+use scheduling::plan::{Cache, Carryover, Limits, Plan};
 use scheduling::queue::fair_share::Position;
-use scheduling::recall;
-use statemachine::command::TaskPlacement;
+use scheduling::recall_with_starts;
 use statemachine::{NodeId, State};
 
-use super::held_nodes::HeldNodes;
+use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
 use crate::leader::rate_limiter::RateLimiter;
 
 /// Under sustained load, changes within this interval share one cycle.
@@ -43,21 +42,12 @@ impl Cost {
 }
 
 /// What the previous leader's last cycle would have passed on.
-pub struct PreviousPlan {
-    carryover: Arc<Carryover>,
-    planned_starts: Vec<PlannedStart>,
-}
+pub struct PreviousPlan(Arc<Carryover>);
 
 impl PreviousPlan {
     /// Plans as if all nodes but the `dead` ones were usable, because a new leader has yet to hear from most of them.
     pub fn reconstruct(state: &State, cache: &mut Cache, dead: &BTreeSet<NodeId>) -> Self {
-        let limits = Limits { carryover: recall(state, cache, dead), ..Limits::for_leader() };
-        let Plan { mut planned_starts, places, .. } = plan(state, cache, &limits, dead);
-        // A gang that seems able to start now may rely on a dead node, and need its other nodes for a later start.
-        for TaskPlacement { task, parts, .. } in places.into_iter().filter(|place| place.parts.len() > 1) {
-            planned_starts.push(PlannedStart { task, start_ms: state.meta.clock_ms, parts, victims: Vec::new() });
-        }
-        Self { carryover: limits.carryover, planned_starts }
+        Self(recall_with_starts(state, cache, dead))
     }
 }
 
@@ -70,7 +60,8 @@ pub struct Cycles {
     cooldown_until: Option<Duration>,
     is_quick: bool,
     last: LastCycle,
-    held: HeldNodes,
+    /// Whether the time by which all live nodes have reported to this leader has passed.
+    are_reports_in: bool,
 }
 
 /// How the last cycle ended.
@@ -89,30 +80,28 @@ impl Cycles {
     /// During a cooldown, a cycle stops after `front` jobs that cannot start.
     pub fn new(front: usize) -> Self {
         let (limits, pace) = (Limits::for_leader(), RateLimiter::new(COALESCE_INTERVAL));
-        let held = HeldNodes::default();
-        Self { limits, front, pace, cooldown_until: None, is_quick: false, last: LastCycle::Complete, held }
+        Self {
+            limits,
+            front,
+            pace,
+            cooldown_until: None,
+            is_quick: false,
+            last: LastCycle::Complete,
+            are_reports_in: false,
+        }
     }
 
     /// Continues from the previous leader's planned starts.
     pub fn take_over(&mut self, previous: PreviousPlan) {
-        self.limits.carryover = previous.carryover;
-        self.held = HeldNodes::default();
-        self.held.record(&previous.planned_starts);
+        self.limits.carryover = previous.0;
     }
 
-    /// Whether a planned start waits for an unusable node.
-    pub fn is_holding(&self) -> bool {
-        self.held.is_holding()
-    }
-
-    /// False while usable nodes are held: an urgent job might fit on them, and so would preempt others needlessly.
-    pub fn may_preempt(&self) -> bool {
-        !self.held.withholds_usable()
-    }
-
-    /// The nodes that the next cycle must not use: the `unusable` ones, and those held until they are back.
-    pub fn excluded_nodes(&mut self, state: &State, unusable: BTreeSet<NodeId>, now: Duration) -> BTreeSet<NodeId> {
-        self.held.excluded(state, unusable, now)
+    /// Whether to take over once more, counting the unusable nodes as dead. That is due once, if a start is still held
+    /// for a node that has not reported since the election: the node was probably dead before.
+    pub fn must_take_over_again(&mut self, since_election: Duration) -> bool {
+        let is_due = !self.are_reports_in && since_election >= Duration::from_millis(HEARTBEAT_TIMEOUT_MS);
+        self.are_reports_in |= is_due;
+        is_due && self.limits.carryover.is_holding()
     }
 
     /// The longest wait for a change.
@@ -143,7 +132,6 @@ impl Cycles {
     /// Clears the planner's carryover, since the usage that it records will be stale when the next job arrives.
     pub fn queue_is_empty(&mut self) {
         self.limits.carryover = Arc::default();
-        self.held = HeldNodes::default();
     }
 
     /// Whether the last cycle scanned the whole queue quickly.
@@ -168,11 +156,7 @@ impl Cycles {
         }
         self.cooldown_until = cost.is_long.then(|| now + cost.took * PAUSE_FACTOR);
         self.is_quick = !cost.is_long && !plan.unfinished;
-        // A plan without the held nodes lacks the job that they are held for, which would lose its position.
-        if !self.held.is_holding() {
-            self.limits.carryover = carryover;
-        }
-        self.held.record(&plan.planned_starts);
+        self.limits.carryover = carryover;
         self.last = match plan.unfinished {
             true => LastCycle::Unfinished {
                 reached: plan.reached.clone(),

@@ -1,4 +1,8 @@
+use scheduling::plan::plan;
+use statemachine::spec::Shape;
+
 use super::*;
+use crate::leader::world::{World, gpus, job, new_node};
 
 const MS: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -103,4 +107,19 @@ fn planning_only_the_queue_front_keeps_the_last_full_cycles_carryover() {
     assert!(Arc::ptr_eq(&cycles.limits().carryover, &carryover));
     cycles.queue_is_empty();
     assert!(!Arc::ptr_eq(&cycles.carryover(), &carryover));
+}
+
+#[test]
+fn a_new_leader_takes_over_again_once_if_a_node_of_a_planned_start_has_not_reported() {
+    let mut world = World::new();
+    let nodes = [("n1", 1), ("n2", 2)].map(|(name, seed)| world.register(new_node(name, seed, 2)).0);
+    world.submit(job(Shape { nodes: 2, ..gpus(2) }));
+    let (state, timeout) = (&world.state, Duration::from_millis(HEARTBEAT_TIMEOUT_MS));
+    for (unusable, is_due) in [(&nodes[..1], true), (&[], false)] {
+        let mut cycles = Cycles::new(MAX_FRONT_JOBS);
+        cycles.take_over(PreviousPlan::reconstruct(state, &mut Cache::default(), &BTreeSet::new()));
+        let made = plan(state, &mut Cache::default(), &cycles.limits(), &unusable.iter().copied().collect());
+        cycles.planned(&made, made.carryover(state), Cost::from_plan(&made, MS), Duration::ZERO);
+        assert_eq!([timeout - MS, timeout, timeout].map(|at| cycles.must_take_over_again(at)), [false, is_due, false]);
+    }
 }

@@ -1,6 +1,5 @@
 //! Runs the scheduler on the leader, and decides when a planning cycle is needed.
 
 pub mod cycles;
-mod held_nodes;
 pub(super) mod planner;
 pub mod replan;

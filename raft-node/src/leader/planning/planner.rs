@@ -17,7 +17,6 @@ use tokio::time::Instant;
 use super::cycles::{Cost, Cycles, IDLE_INTERVAL, MAX_FRONT_JOBS, PreviousPlan};
 use super::replan::SettledPlan;
 use crate::leader::histogram::DurationHistogram;
-use crate::leader::liveness::HEARTBEAT_TIMEOUT_MS;
 use crate::leader::timer::{ACTOR, ROUND_INTERVAL};
 use crate::leader::{LeaderContext, PlannerCache, rate_limiter};
 use crate::proposer::Preview;
@@ -36,12 +35,10 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
     let (mut cycles, clock) = (Cycles::new(MAX_FRONT_JOBS), Instant::now());
     let mut settled: Option<SettledPlan> = None;
     cache = take_over(&context, &mut cycles, cache, BTreeSet::new()).await;
-    // A node that has not reported by this time was probably dead before the election.
-    let mut reports_due = Some(Duration::from_millis(HEARTBEAT_TIMEOUT_MS));
     // Whether nothing more can start until the state changes.
     let mut waits = false;
     loop {
-        if reports_due.take_if(|due| *due <= clock.elapsed()).is_some() && cycles.is_holding() {
+        if cycles.must_take_over_again(clock.elapsed()) {
             let dead = context.unusable(&context.replica.state());
             cache = take_over(&context, &mut cycles, cache, dead).await;
             (settled, waits) = (None, false);
@@ -62,7 +59,7 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
                 cycles.wake(clock.elapsed());
                 // Mark before reading the state, so that a later change wakes the loop again.
                 applied.mark_unchanged();
-                match next_action(&context, &mut cycles, &mut settled, clock.elapsed()) {
+                match next_action(&context, &mut settled) {
                     NextAction::Empty => {
                         cycles.queue_is_empty();
                         context.set_planned(cycles.carryover());
@@ -73,7 +70,7 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
                 }
             }
         };
-        let silent_nodes = cycles.excluded_nodes(&state, context.unusable(&state), clock.elapsed());
+        let silent_nodes = context.unusable(&state);
         let began = Instant::now();
         let within = cycles.limits();
         let planned = tokio::task::spawn_blocking(move || {
@@ -98,11 +95,9 @@ pub(crate) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: 
         cycles.planned(&plan, carryover, Cost::from_plan(&plan, took), clock.elapsed());
         context.set_planned(cycles.carryover());
         // Placements go first: preemptions were planned on top of them.
-        let mut accepted = propose(&context, plan.commands()).await;
-        if cycles.may_preempt() {
-            accepted += preempt(&context, plan.preempts).await;
-        }
-        waits = cycles.applied(accepted);
+        let placed = propose(&context, plan.commands()).await;
+        let preempted = preempt(&context, plan.preempts).await;
+        waits = cycles.applied(placed + preempted);
     }
 }
 
@@ -132,12 +127,7 @@ enum NextAction {
 
 /// Reads the state in place: under a stream of submissions this runs after nearly every entry, and a clone would cost
 /// too much.
-fn next_action(
-    context: &LeaderContext,
-    cycles: &mut Cycles,
-    settled: &mut Option<SettledPlan>,
-    now: Duration,
-) -> NextAction {
+fn next_action(context: &LeaderContext, settled: &mut Option<SettledPlan>) -> NextAction {
     let (now_ms, clock_ms, tracker) = (context.now_ms(), context.leadership.clock_ms(), context.lease_tracker());
     context.replica.with_state(|state| {
         if state.index.queue.is_empty() {
@@ -146,8 +136,8 @@ fn next_action(
         let Some(settled) = settled.as_mut().filter(|settled| settled.is_valid_at(clock_ms)) else {
             return NextAction::Plan;
         };
-        let excluded = cycles.excluded_nodes(state, tracker.unusable(state, now_ms), now);
-        if settled.still_holds(state, &excluded) { NextAction::Settled } else { NextAction::Plan }
+        let unusable = tracker.unusable(state, now_ms);
+        if settled.still_holds(state, &unusable) { NextAction::Settled } else { NextAction::Plan }
     })
 }
 

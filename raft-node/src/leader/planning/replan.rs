@@ -120,6 +120,7 @@ impl SettledPlan {
             }
         }
         let expires_ms = state.meta.clock_ms.saturating_add(plan.steps.clamp(TTL_MS.0, TTL_MS.1));
+        let changes_ms = plan.preempts_from.iter().chain(plan.held_until_ms.values()).copied();
         Some(Self {
             nodes: state.nodes.clone(),
             allocs: state.allocs.clone(),
@@ -127,7 +128,7 @@ impl SettledPlan {
             left,
             silent_nodes,
             waiting,
-            until_ms: expires_ms.min(plan.preempts_from.unwrap_or(u64::MAX)),
+            until_ms: changes_ms.fold(expires_ms, u64::min),
             barred,
             seen: state.meta.rev,
             policy: state.meta.policy,

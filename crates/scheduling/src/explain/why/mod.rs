@@ -178,6 +178,7 @@ pub fn why_after(
     assumes.extend(out_of_service((state, silent_nodes), job, &reason, &changes));
     holders.truncate(MAX_LISTED_HOLDERS);
     assumes.extend(kept);
+    assumes.extend(held_start_note(state, known, task.job, &reason));
     assumes.extend(with_containers(state, job));
     let shows_balance = matches!(&*reason, Reason::Budget(shortfall) if !shortfall.is_permanent());
     if shape.gpus() > 0 && !shows_balance {
@@ -392,4 +393,20 @@ fn silent_node_note(state: &State, silent_nodes: &BTreeSet<NodeId>, claim: &Clai
     let node = claim.parts.iter().map(|part| part.node).find(|node| silent_nodes.contains(node))?;
     let name = &state.nodes.get(&node)?.value.name;
     Some(format!("{name} is not responding: unless it returns soon, jobs on another node will be preempted"))
+}
+
+/// Names the silent nodes for which the job's planned start is held, or that of the job for which it waits.
+fn held_start_note(state: &State, known: ForecastContext<'_>, job: JobId, reason: &Reason) -> Option<String> {
+    let ForecastContext { silent_nodes, carryover } = known;
+    let held_for = |job: JobId| carryover.held_starts(state, silent_nodes).find(|(start, _)| start.job == job);
+    let (start, until_ms) = match reason {
+        Reason::Reserved { job: first, .. } => held_for(job).or_else(|| held_for(*first)),
+        _ => held_for(job),
+    }?;
+    let silent = start.parts.iter().map(|part| part.node).filter(|node| silent_nodes.contains(node));
+    let names = abbreviate_names(silent.map(|node| state.node_name(node)));
+    let whose =
+        if start.job == job { "its planned start".to_owned() } else { format!("the start of job {}", start.job) };
+    let left = span(until_ms.saturating_sub(state.meta.clock_ms).next_multiple_of(1_000));
+    Some(format!("{whose} needs {names}: without a response within {left}, it is planned on other nodes"))
 }
