@@ -116,6 +116,7 @@ fn job() -> v1::Job {
         }],
         persisted_copies: Vec::new(),
         stale_copies: Vec::new(),
+        lost_nodes: Vec::new(),
         checkpoint_warnings: vec!["c/8 was not saved".into()],
         made_room: 1,
         array_job_id: 0,

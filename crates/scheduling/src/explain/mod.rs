@@ -31,7 +31,7 @@ use crate::queue::quota::{PlannedUsage, never_with_any_type};
 use crate::queue::user_limits::{self, UserLimits};
 use bottleneck::bottleneck;
 use queue_forecast::Forecast;
-use reason::Reason;
+use reason::{Reason, id_of};
 use requirements::requirements_of;
 use start_estimate::Start;
 
@@ -215,8 +215,8 @@ impl<'a> Explainer<'a> {
 
 /// Why an array holds this task back: a person's hold, another array, or its own limit.
 fn of_array(state: &State, job: &Job) -> Option<Reason> {
-    if let Some(holds) = state.array_of(job).map(|array| array.holds).filter(|holds| holds.user || holds.launch) {
-        return Some(Reason::Held { holds, ends_in_ms: None });
+    if let Some(array) = state.array_of(job).filter(|array| array.holds.user || array.holds.launch) {
+        return lost_nodes(state, array).or(Some(Reason::Held { holds: array.holds, ends_in_ms: None }));
     }
     let (array, progress) = job.array()?;
     if progress.has_only_held(array) {
@@ -229,6 +229,13 @@ fn of_array(state: &State, job: &Job) -> Option<Reason> {
     let full = progress.left(array) > 0 && progress.room(array, &state.meta.settings) == 0;
     let limit = array.max_open(&state.meta.settings);
     full.then_some(Reason::ArrayLimit { open: progress.open, limit })
+}
+
+/// The reason of a job or array that is held because nodes failed under it.
+fn lost_nodes(state: &State, job: &Job) -> Option<Reason> {
+    let (loser, nodes) = job.held_for_nodes()?;
+    let task = job.array().map(|_| id_of(state, loser));
+    Some(Reason::LostNodes { task, nodes: nodes.iter().map(|node| state.node_name(*node).to_owned()).collect() })
 }
 
 fn lent(state: &State, job: &Job, loan: &Loan, budgets: &mut Budgets) -> Reason {
@@ -275,6 +282,9 @@ pub fn held(state: &State, id: statemachine::JobId, job: &Job) -> Reason {
     if holds.restore && !holds.user && state.awaited_nodes().next().is_some() {
         let nodes = statemachine::auth::rbac::abbreviate_names(state.awaited_nodes().map(|node| state.node_name(node)));
         return Reason::Reconciling { nodes };
+    }
+    if let Some(reason) = lost_nodes(state, job).filter(|_| !holds.restore) {
+        return reason;
     }
     if holds.user || holds.launch || holds.orphan || holds.restore || holds.partners {
         let is_timed = !(holds.user || holds.launch || holds.orphan || holds.partners);

@@ -140,7 +140,25 @@ impl SlurmJob {
 
     pub fn reason(&self) -> &'static str {
         let has_failed_parent = self.job.result.as_ref().is_some_and(|result| result.cause == "PARENT");
-        if has_failed_parent { "Dependency" } else { reason(self.state(), &self.job.reason_code) }
+        match self.state() {
+            _ if has_failed_parent => "Dependency",
+            State::Pending if !self.job.lost_nodes.is_empty() => "JobHoldMaxRequeue",
+            state => reason(state, &self.job.reason_code),
+        }
+    }
+
+    /// The details of the reason, as in Slurm's `UnavailableNodes:n1`; empty if it has none.
+    pub fn reason_details(&self) -> String {
+        let nodes = &self.job.lost_nodes;
+        if nodes.is_empty() { String::new() } else { format!("LostNodes:{}", nodes.join(",")) }
+    }
+
+    /// The reason with its details, in one word for the scripts that split `scontrol`'s output.
+    pub fn full_reason(&self) -> String {
+        match self.reason_details().as_str() {
+            "" => self.reason().to_owned(),
+            details => format!("{},{details}", self.reason()),
+        }
     }
 
     pub fn is_held(&self) -> bool {

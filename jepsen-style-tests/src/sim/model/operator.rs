@@ -56,6 +56,7 @@ impl World {
         let release = Command::Release { job: job.element().map_or(id, |element| element.array) };
         let command = match reason {
             Reason::Held { holds, .. } if holds.user || holds.launch => release,
+            Reason::LostNodes { .. } => release,
             // By then, every node is back or off.
             Reason::Held { holds, .. }
                 if holds.restore

@@ -9,10 +9,11 @@ use scheduling::explain::reason::{PULLING, Reason, advice_on};
 use scheduling::explain::why::{Holder, Suggestion, Why, why_after};
 use scheduling::plan::Cache;
 use scheduling::{Forecast, Start};
+use statemachine::auth::rbac::abbreviate_names;
 use statemachine::command::{Command, PlacementPart, SubmitJob};
 use statemachine::jobs::idle::RECLAIMED;
 use statemachine::record::{AttemptRow, Job, Phase, StoredReply, VerdictKind};
-use statemachine::{Cmd, Entry, JobId, Outcome, Reply, State, TaskKey};
+use statemachine::{Cmd, Entry, JobId, NodeId, Outcome, Reply, State, TaskKey};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tonic::Status;
 
@@ -174,14 +175,27 @@ fn exclusions(state: &State, reader: Option<&Person>, id: JobId, waits: bool) ->
             "{failures} attempts in a row failed on {name}: the array excludes it if another machine can run its tasks"
         )
     });
-    let of_retry = state.exclusions(id, job).of_retry.map(|node| {
+    let excluded = state.exclusions(id, job);
+    let names = |nodes: &[NodeId]| abbreviate_names(nodes.iter().map(|node| state.node_name(*node)));
+    let of_losses = (!excluded.of_losses.is_empty() && !state.is_barred(job)).then(|| {
+        let beside = match excluded.of_suspects.as_slice() {
+            [] => String::new(),
+            nodes => format!(", and {}, where another such job runs", names(nodes)),
+        };
+        format!(
+            "it has lost more than one attempt to a node failure within a day: if other nodes can run it, it avoids \
+             those that failed ({}){beside}",
+            names(&excluded.of_losses)
+        )
+    });
+    let of_retry = excluded.of_retry.map(|node| {
         let name = state.node_name(node);
         format!(
             "its last attempt failed on {name}: it waits for another node if one can run it. After the backoff, \
              ares requeue {id} allows that node again"
         )
     });
-    of_array.chain(of_retry).collect()
+    of_array.chain(of_losses).chain(of_retry).collect()
 }
 
 /// Explains an individually held array task that is not a job yet.

@@ -59,6 +59,9 @@ pub fn live_with(
         let reason = reasons.reason_for(front);
         shown.reason = reason.as_ref().map(|reason| reason.to_string()).unwrap_or_default();
         shown.reason_code = reason.as_ref().map(|reason| reason.code().to_owned()).unwrap_or_default();
+        if let Some(Reason::LostNodes { nodes, .. }) = reason.as_deref() {
+            shown.lost_nodes.clone_from(nodes);
+        }
         shown.latest_start_unix_ms = start_unix_ms(state, reasons.start_of(front));
     }
     if let Some((token, lease)) = task.and_then(|task| live_lease(state, task)) {
@@ -185,6 +188,7 @@ fn set_aside(array: v1::Job, id: JobId, index: u32, result: Option<v1::Result>) 
     if task.result.is_some() {
         // The array's reason and start are about the tasks that still wait.
         (task.reason, task.reason_code, task.latest_start_unix_ms) = Default::default();
+        task.lost_nodes.clear();
     }
     task
 }

@@ -150,6 +150,10 @@ impl fmt::Display for Reason {
                 f.write_str(held(*holds))?;
                 ends_in_ms.map_or(Ok(()), |ms| write!(f, "; the hold ends in {} at the latest", coming(ms)))
             }
+            Reason::LostNodes { task, nodes } => {
+                let job = task.as_ref().map_or("it".to_owned(), |task| format!("task {task} of the array"));
+                write!(f, "on hold: {} went down while running {job}, so it may be crashing them", nodes.join(", "))
+            }
             Reason::Budget(shortfall) => write!(f, "{shortfall}"),
             Reason::Quota { text, .. } | Reason::Elsewhere { text } | Reason::Lent { text } => f.write_str(text),
             Reason::LicensesBusy { name, needs, all, .. } if needs > all => {

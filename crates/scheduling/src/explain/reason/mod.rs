@@ -161,6 +161,11 @@ pub enum Reason {
         /// The time after which the hold ends by itself, if that is known.
         ends_in_ms: Option<u64>,
     },
+    /// On hold because these nodes failed under the job, or under `task` of its array.
+    LostNodes {
+        task: Option<String>,
+        nodes: Vec<String>,
+    },
     /// On hold after a restore, until these nodes report what they ran.
     Reconciling {
         nodes: String,
@@ -324,6 +329,7 @@ impl Reason {
             Reason::CheckpointSyncing | Reason::CheckpointAwaited { .. } | Reason::CheckpointUnavailable { .. } => {
                 "HELD"
             }
+            Reason::LostNodes { .. } => "HELD",
             Reason::Quota { .. } => "QUOTA",
             Reason::Budget(_) => "BUDGET",
             Reason::LicensesBusy { .. } => "LICENSES_BUSY",
@@ -352,6 +358,10 @@ impl Reason {
             }
             Reason::Held { holds, ends_in_ms: None } if holds.restore && !holds.orphan => {
                 return "its lease never expires: run ares release once every node that joined after the backup is back or off";
+            }
+            Reason::LostNodes { .. } => {
+                return "look for the cause in its output and those nodes' kernel logs, such as exhausted memory; then \
+                     run ares release, or ares cancel";
             }
             Reason::CheckpointSyncing => return "wait; it rejoins the queue by itself",
             Reason::CheckpointAwaited { .. } => {

@@ -69,7 +69,7 @@ pub fn job(seen: &SlurmJob, details: bool) -> Record {
         ],
         vec![
             ("JobState", state.name().to_owned()),
-            ("Reason", seen.reason().to_owned()),
+            ("Reason", seen.full_reason()),
             ("Dependency", or(&seen.dependency(), NULL)),
         ],
         vec![

@@ -27,7 +27,7 @@ fn zero(_: &SlurmJob) -> String {
 fn reason_list(seen: &SlurmJob) -> String {
     match seen.state() {
         State::Completed | State::Cancelled | State::NodeFail => seen.node_list(),
-        state if state == State::Pending || state.has_ended() => format!("({})", seen.reason()),
+        state if state == State::Pending || state.has_ended() => format!("({})", seen.full_reason()),
         _ => seen.node_list(),
     }
 }
@@ -124,7 +124,7 @@ pub const FIELDS: &[Field<SlurmJob>] = &[
     field("PriorityLong", 'Q', "PRIORITY", |seen| seen.spec.priority.to_string()),
     field("Profile", ' ', "PROFILE", |_| "NotSet".to_owned()),
     field("QOS", 'q', "QOS", SlurmJob::qos),
-    field("Reason", 'r', "REASON", |seen| seen.reason().to_owned()),
+    field("Reason", 'r', "REASON", |seen| seen.full_reason()),
     field("ReasonList", 'R', "NODELIST(REASON)", reason_list).whole(),
     field("Reboot", ' ', "REBOOT", zero),
     field("ReqNodes", 'n', "REQ_NODES", |seen| hostlist(seen.shape.nodelist.iter().map(String::as_str))),

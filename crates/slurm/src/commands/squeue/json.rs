@@ -15,7 +15,7 @@ const NOBODY: u32 = 65_534;
 const EMPTY_TEXTS: &str = "admin_comment allocating_node batch_features burst_buffer burst_buffer_state \
     cluster_features container_id cpus_per_tres cron extra failed_node federation_origin federation_siblings_active \
     federation_siblings_viable het_job_id_set mcs_label memory_per_tres network prefer scheduled_nodes selinux_context \
-    state_description system_comment tres_bind tres_freq tres_per_job tres_per_socket tres_per_task wckey";
+    system_comment tres_bind tres_freq tres_per_job tres_per_socket tres_per_task wckey";
 const ZEROS: &str = "association_id core_spec last_sched_evaluation maximum_switch_wait_time minimum_switches \
     pre_sus_time preempt_time preemptable_time resize_time sockets_per_board suspend_time thread_spec";
 const UNSET_NUMBERS: &str = "cores_per_socket cpu_frequency_governor cpu_frequency_maximum cpu_frequency_minimum \
@@ -68,6 +68,7 @@ fn add_progress(record: &mut Record, seen: &SlurmJob) {
     record
         .set("job_state", state.name())
         .set("state_reason", seen.reason())
+        .set("state_description", seen.reason_details())
         .set("hold", seen.is_held())
         .set("dependency", seen.dependency())
         .set("priority", number(seen.spec.priority))
