@@ -76,6 +76,8 @@ features! {
     Persist,
     /// Default tenants, limits per user, and a partition that only one tenant may use.
     AccessRules,
+    /// A job takes down each node that it runs on.
+    NodeCrasher,
 }
 
 pub fn draw(seed: u64) -> BTreeSet<Feature> {

@@ -252,6 +252,7 @@ impl World {
             let text = format!("no leader {} s after the faults: {}", LEADER_US / 1_000_000, self.group());
             return self.violate("liveness", text);
         }
+        self.follow_node_crasher();
         if since % 10_000_000 < 100_000 {
             self.follow_advice();
             if let Some(state) = self.leader_state().filter(|_| self.has_contest) {
@@ -266,8 +267,10 @@ impl World {
         let settled = self.replicas.iter().all(|replica| !replica.up || replica.applied == self.raft.log.len() as u64);
         if running == 0 && !wanted && settled && since > LEADER_US && self.calls.is_empty() {
             let state = self.leader_state().filter(|_| self.setup.has(Feature::Contest) && !self.has_contest);
-            self.has_contest = state.is_some_and(|state| self.begin_contest(&state));
-            self.audit.over = !self.has_contest;
+            let begins_contest = state.is_some_and(|state| self.begin_contest(&state));
+            self.has_contest |= begins_contest;
+            let state = self.leader_state().filter(|_| self.setup.has(Feature::NodeCrasher) && !begins_contest);
+            self.audit.over = !begins_contest && !state.is_some_and(|state| self.begin_node_crasher(&state));
         } else if self.now > healed.max(self.audit.progress_us) + LIVENESS_US + self.claim_us() {
             let unfinished: Vec<_> =
                 self.audit.log.jobs.iter().filter(|(_, ended)| !**ended).map(|(id, _)| *id).collect();

@@ -7,6 +7,7 @@ mod attempts;
 mod blame;
 mod convergence;
 mod fairness;
+mod node_crasher;
 pub mod planned_starts;
 mod services;
 pub mod versions;
@@ -110,6 +111,7 @@ pub struct Audit {
     pub versions: versions::VersionLedger,
     services: services::ServiceLedger,
     convergence: convergence::Convergence,
+    crasher: node_crasher::NodeCrasher,
     pub started: u64,
     /// The run is over.
     pub over: bool,

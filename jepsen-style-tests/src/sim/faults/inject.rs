@@ -240,7 +240,7 @@ impl World {
         true
     }
 
-    pub(super) fn has_replica(&self, agent: usize) -> bool {
+    pub(crate) fn has_replica(&self, agent: usize) -> bool {
         self.setup.has(Feature::ReplicasOnNodes) && agent < self.replicas.len()
     }
 
