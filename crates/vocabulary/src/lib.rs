@@ -6,6 +6,7 @@
 mod cause;
 pub mod checkpoint;
 pub mod compat;
+pub mod enforcement;
 pub mod grace;
 pub mod hostlist;
 pub mod log_event;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use proto::v1;
+use vocabulary::enforcement::{DEFAULT_MEMORY, LIMITED, NOT_LIMITED};
 
 use super::hardware::{GpuFiles, Hardware};
 use super::systemd_scope;
@@ -95,8 +96,12 @@ impl CgroupSupport {
     pub fn mechanisms(&self) -> impl Iterator<Item = (String, String)> {
         let word = |base: &Option<ParentCgroup>, without| base.as_ref().map_or(without, ParentCgroup::word);
         let cores = word(&self.cores, if self.binds { "pinned" } else { "open" });
-        let all =
-            [("memory", word(&self.memory, "watched")), ("cores", cores), ("devices", word(&self.devices, "open"))];
+        let all = [
+            ("memory", word(&self.memory, "watched")),
+            ("cores", cores),
+            ("devices", word(&self.devices, "open")),
+            (DEFAULT_MEMORY, if self.limits_shares { LIMITED } else { NOT_LIMITED }),
+        ];
         all.into_iter().map(|(resource, means)| (resource.to_owned(), means.to_owned()))
     }
 
@@ -239,9 +244,10 @@ mod tests {
         let mechanisms: Vec<(String, String)> = enforced().mechanisms().collect();
         let mechanisms: Vec<String> =
             mechanisms.into_iter().map(|(resource, means)| format!("{resource} {means}")).collect();
-        assert_eq!(mechanisms, ["memory cgroup1", "cores pinned", "devices cgroup2"]);
-        let without: Vec<String> = CgroupSupport::default().mechanisms().map(|(_, means)| means).collect();
-        assert_eq!(without, ["watched", "open", "open"]);
+        assert_eq!(mechanisms, ["memory cgroup1", "cores pinned", "devices cgroup2", "default_memory open"]);
+        let without = CgroupSupport { limits_shares: true, ..CgroupSupport::default() };
+        let without: Vec<String> = without.mechanisms().map(|(_, means)| means).collect();
+        assert_eq!(without, ["watched", "open", "open", "limited"]);
     }
 
     #[test]
