@@ -210,6 +210,7 @@ fn job(id: JobId, request: RequestId, state: &State) -> Job {
         mem_mib_per_rank: 0,
         mix_types: false,
         min_bandwidth_mbps: 0,
+        host: Default::default(),
         topology: None,
         node_selector: None,
     };

@@ -155,6 +155,7 @@ fn submission(number: u64) -> Cmd {
         cores_per_rank: 1,
         mem_mib_per_rank: 1_024,
         min_bandwidth_mbps: 0,
+        host: Default::default(),
         topology: None,
         node_selector: None,
     };

@@ -158,6 +158,7 @@ impl World {
             cores_per_rank: 0,
             mem_mib_per_rank: 0,
             min_bandwidth_mbps: 0,
+            host: Default::default(),
             topology: None,
             node_selector: None,
         };

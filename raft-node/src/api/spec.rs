@@ -309,6 +309,7 @@ fn read_shape(shape: &v1::Shape, devices: &HashMap<String, u32>, has_image: bool
         min_bandwidth_mbps: shape.min_bandwidth_mbps,
         topology: topology(&shape.topology, fields),
         node_selector: machines(shape, devices, has_image, fields),
+        host: Default::default(),
     }
 }
 

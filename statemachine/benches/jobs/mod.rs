@@ -26,6 +26,7 @@ pub fn submission(number: u64, body: Body) -> Cmd {
         cores_per_rank: 0,
         mem_mib_per_rank: 0,
         min_bandwidth_mbps: 0,
+        host: Default::default(),
         topology: None,
         node_selector: None,
     };

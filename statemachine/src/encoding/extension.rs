@@ -234,7 +234,9 @@ pub const FIELDS: &[Field] = &[
     Field { number: 205, of: "Selector", name: "partitions", level: 5 },
     Field { number: 206, of: "Outage", name: "last_sign", level: 6 },
     Field { number: 207, of: "CheckpointSet", name: "uncopied", level: 6 },
-    Field { number: 208, of: "JobExtras", name: "node_losses", level: 6 },
+    Field { number: 208, of: "Shape", name: "host", level: 6 },
+    Field { number: 209, of: "AttemptRow", name: "cores_and_mem_mib", level: 6 },
+    Field { number: 210, of: "JobExtras", name: "node_losses", level: 6 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use crate::nodes::fit::MAX_GPUS;
 use crate::nodes::network_domain::Path;
 use crate::record::{Gpu, Node};
 use crate::settings::Settings;
-use crate::spec::{JobSpec, Shape};
+use crate::spec::{HostResources, JobSpec, Shape};
 use crate::state::State;
 
 /// For a number of GPUs that can't be split: the nearest numbers that can.
@@ -71,6 +71,14 @@ impl Shape {
         Some(Self { gpus_per_rank: u16::try_from(each).ok()?, ..self.clone() })
     }
 
+    /// The shape with `gpus` on all nodes together, if those are more and its ranks can share them evenly.
+    fn enlarged(&self, gpus: usize) -> Option<Self> {
+        let ranks = self.ranks() as usize;
+        let each = u16::try_from(gpus.checked_div(ranks)?).ok().filter(|_| gpus.is_multiple_of(ranks))?;
+        (each > self.gpus_per_rank && self.share_request().is_none())
+            .then(|| Self { gpus_per_rank: each, ..self.clone() })
+    }
+
     /// Why an open shape can't be split, whatever nodes the cluster has within these limits.
     pub(crate) fn layout_error(&self, settings: &Settings) -> Option<String> {
         if !self.is_open() {
@@ -95,8 +103,16 @@ impl Shape {
 
 impl JobSpec {
     /// The shape of a placement with this number of parts and GPUs: the job's own, or for an open shape the layout that
-    /// fits.
+    /// fits. On whole nodes it may have more GPUs than requested.
     pub fn shape_of(&self, parts: usize, gpus: usize) -> Option<Cow<'_, Shape>> {
+        if self.shape.host == HostResources::Whole {
+            let requested = self.layout_of(parts, self.shape.gpus() as usize)?;
+            return Some(requested.enlarged(gpus).map_or(requested, Cow::Owned));
+        }
+        self.layout_of(parts, gpus)
+    }
+
+    fn layout_of(&self, parts: usize, gpus: usize) -> Option<Cow<'_, Shape>> {
         if !self.shape.is_open() {
             return Some(Cow::Borrowed(&self.shape));
         }

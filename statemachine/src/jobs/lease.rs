@@ -15,6 +15,7 @@ use crate::command::{Rejection, decided, default_retry, stale};
 use crate::id::*;
 use crate::nodes::fit;
 use crate::record::*;
+use crate::spec::HostResources;
 use crate::state::State;
 use crate::text::clip;
 
@@ -295,6 +296,8 @@ impl State {
     ) -> Option<EndCause> {
         let preempted = verdict.kind == VerdictKind::Preempted;
         let loss = if preempted { self.loss(lease) } else { Loss::default() };
+        let job = self.jobs.get(&lease.task.job);
+        let is_exact = job.is_none_or(|job| job.value.spec.shape.host == HostResources::Exact);
         let mut row = AttemptRow {
             attempt: lease.attempt,
             token,
@@ -310,6 +313,7 @@ impl State {
             consumed: Consumption { evidence, ..lease.consumed },
             stay: None,
             gpu_milli: 0,
+            cores_and_mem_mib: if is_exact { (0, 0) } else { (lease.amounts.cores, lease.amounts.mem_mib) },
         };
         let cause = row.cause();
         if let Some(rank) = lease.consumed.starved.filter(|_| cause == Some(EndCause::OutOfMemory)) {

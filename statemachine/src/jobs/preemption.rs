@@ -21,6 +21,7 @@ use crate::command::{Code, PlacementPart, Rejection, TaskPlacement, decided, sta
 use crate::id::*;
 use crate::nodes::fit::{self, cores_of};
 use crate::record::*;
+use crate::spec::HostResources;
 use crate::state::{State, Timer, TimerKind};
 use crate::tenants::borrowing::Borrowed;
 use crate::tenants::quota::QuotaHit;
@@ -544,8 +545,11 @@ impl State {
         if !self.has_many_claims(place.task.job) {
             return vec![place.task];
         }
+        // A task that takes whole nodes may start with more GPUs than it claimed.
+        let job = self.jobs.get(&place.task.job);
+        let is_whole = job.is_some_and(|job| job.value.spec.shape.host == HostResources::Whole);
         let is_same = |kept: &PlacementPart, part: &PlacementPart| {
-            kept.node == part.node && mask_of(kept) == mask_of(part) && kept.devices == part.devices
+            kept.node == part.node && (is_whole || mask_of(kept) == mask_of(part)) && kept.devices == part.devices
         };
         let is_used = |claim: &Claim| {
             claim.parts.len() == place.parts.len() && claim.parts.iter().zip(&place.parts).all(|(a, b)| is_same(a, b))

@@ -7,7 +7,7 @@ use crate::id::*;
 use crate::jobs::view::{LeaseView, TaskView};
 use crate::nodes::selector::Selector;
 use crate::record::*;
-use crate::spec::{After, Container, JobOptions, JobSpec, Mount, Shape};
+use crate::spec::{After, Container, HostResources, JobOptions, JobSpec, Mount, Shape};
 use crate::state::State;
 
 /// Leaves out fields that are null.
@@ -103,6 +103,9 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
     }
     if let Some(body) = body.filter(|body| !body.ready.is_empty()) {
         value["ready"] = body.ready.as_str().into();
+    }
+    if shape.host == HostResources::Whole {
+        value["whole_nodes"] = true.into();
     }
     match shape.gpu_share() {
         None => {}

@@ -4,13 +4,14 @@
 //! GPUs that fit.
 
 use std::cmp::Reverse;
+use std::fmt::Display;
+use std::ops::RangeInclusive;
 
 pub use vocabulary::compat::{HOST_IS_ALIVE, RENAMED, is_unfit};
 
+pub use super::capacity::{FreeResources, HostRange, NodeCapacity, range_on, request_on, share_on};
 use crate::id::{GpuTypeId, Token};
-use crate::record::{
-    Alloc, Devices, Gpu, GpuHealth, GpuShare, MILLI_PER_GPU, Node, NodeAdmin, Part, PartState, PlacementPart,
-};
+use crate::record::{Alloc, Devices, Gpu, GpuHealth, Node, NodeAdmin, Part, PartState, PlacementPart};
 use crate::spec::{Shape, accepts};
 
 /// Memory in MiB of a rank that asks for none and uses no GPU.
@@ -36,54 +37,6 @@ pub enum NoFit {
     Cores { needs: u32, free: u32 },
     #[error("needs {needs} MiB of memory, {free} are free")]
     Memory { needs: u64, free: u64 },
-}
-
-/// All resources of a node. A shape that names no cores or no memory gets a share of them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NodeCapacity {
-    pub gpus: u32,
-    pub cores: u32,
-    pub mem_mib: u64,
-    /// Memory of the largest GPU.
-    pub gpu_mem_mib: u32,
-}
-
-impl NodeCapacity {
-    pub fn from_node(node: &Node) -> Self {
-        let gpus = u32::try_from(node.gpus.len()).unwrap_or(u32::MAX);
-        let gpu_mem_mib = node.gpus.iter().map(|gpu| gpu.mem_mib).max().unwrap_or(0);
-        Self { gpus, cores: cores_of(&node.cores_by_numa), mem_mib: node.mem_mib, gpu_mem_mib }
-    }
-
-    /// Cores and memory (MiB) that one part of `shape` takes on such a node, for all its ranks. If the shape names
-    /// none: with GPUs a share of the node in proportion to the GPUs taken (at least one core), without GPUs one
-    /// core and 1 GiB per rank.
-    pub fn request(&self, shape: &Shape) -> (u32, u64) {
-        let ranks = u32::from(shape.ranks_per_node);
-        let gpus = shape.gpus_per_node();
-        let portion = |total: u64| {
-            let of_gpus = total.saturating_mul(u64::from(gpus)) / u64::from(self.gpus).max(1);
-            let Some(request) = shape.share_request() else { return of_gpus };
-            let milli = GpuShare::milli_or_full(request.on_gpu(self.gpu_mem_mib));
-            of_gpus.saturating_mul(milli.into()) / u64::from(MILLI_PER_GPU)
-        };
-        let cores = match (shape.cores_per_rank, gpus) {
-            (0, 0) => ranks,
-            (0, _) => u32::try_from(portion(self.cores.into())).unwrap_or(u32::MAX).max(1),
-            (each, _) => u32::from(each).saturating_mul(ranks),
-        };
-        let mem_mib = match (shape.mem_mib_per_rank, gpus) {
-            (0, 0) => DEFAULT_MEM_MIB.saturating_mul(u64::from(ranks)),
-            (0, _) => portion(self.mem_mib),
-            (each, _) => each.saturating_mul(u64::from(ranks)),
-        };
-        (cores, mem_mib)
-    }
-}
-
-/// [`NodeCapacity::request`] on this node.
-pub fn request_on(node: &Node, shape: &Shape) -> (u32, u64) {
-    NodeCapacity::from_node(node).request(shape)
 }
 
 /// GPUs that a new lease may take: free, healthy, and of an accepted type.
@@ -192,13 +145,13 @@ pub fn fit(
     allowed(node, shape)?;
     let (mask, gpu_type) = fit_gpus(node, alloc, shape, part)?;
     fit_devices(alloc, shape, &part.devices)?;
-    fit_cores(node, alloc, shape, &part.cores_by_numa)?;
-    let (_, mem_mib) = request_on(node, shape);
-    if part.mem_mib != mem_mib {
-        return Err(NoFit::Shape(format!("mem_mib is {}, must be {mem_mib}", part.mem_mib)));
+    let range = range_on(node, shape);
+    fit_cores(alloc, &range.cores, &part.cores_by_numa)?;
+    if !range.mem_mib.contains(&part.mem_mib) {
+        return Err(NoFit::Shape(format!("mem_mib is {}, must be {}", part.mem_mib, describe(&range.mem_mib))));
     }
-    if alloc.mem_free_mib < mem_mib {
-        return Err(NoFit::Memory { needs: mem_mib, free: alloc.mem_free_mib });
+    if alloc.mem_free_mib < part.mem_mib {
+        return Err(NoFit::Memory { needs: part.mem_mib, free: alloc.mem_free_mib });
     }
     Ok((mask, gpu_type))
 }
@@ -322,11 +275,16 @@ fn fit_devices(alloc: &Alloc, shape: &Shape, chosen: &Devices) -> Result<(), NoF
     Err(NoFit::Shape(format!("devices names {named}, must name {needs}")))
 }
 
-fn fit_cores(node: &Node, alloc: &Alloc, shape: &Shape, by_numa: &[u16]) -> Result<(), NoFit> {
-    let (needs, _) = request_on(node, shape);
+/// `8` or `4 to 8`.
+fn describe<T: Display + PartialEq>(range: &RangeInclusive<T>) -> String {
+    let (least, most) = (range.start(), range.end());
+    if least == most { least.to_string() } else { format!("{least} to {most}") }
+}
+
+fn fit_cores(alloc: &Alloc, range: &RangeInclusive<u32>, by_numa: &[u16]) -> Result<(), NoFit> {
     let chosen = cores_of(by_numa);
-    if chosen != needs {
-        return Err(NoFit::Shape(format!("cores_by_numa sums up to {chosen}, must be {needs}")));
+    if !range.contains(&chosen) {
+        return Err(NoFit::Shape(format!("cores_by_numa sums up to {chosen}, must be {}", describe(range))));
     }
     for (numa, cores) in by_numa.iter().enumerate() {
         let free = alloc.cores_free.get(numa).copied().unwrap_or(0);

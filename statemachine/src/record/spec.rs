@@ -261,6 +261,20 @@ pub struct Shape {
     pub topology: Option<Topology>,
     /// The nodes that the job may use; absent = any.
     pub node_selector: Option<Box<Selector>>,
+    #[serde(with = "Extension::<208>")]
+    pub host: HostResources,
+}
+
+/// How much a part gets of the cores and memory that its job did not request. `nodes::capacity` has the rules.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum HostResources {
+    /// Exactly the default.
+    #[default]
+    Exact,
+    /// Up to its GPUs' share of the node, and at least half of that. Filled in by `apply`.
+    UpTo,
+    /// The node, which runs no other job meanwhile. The part may also hold more GPUs than requested.
+    Whole,
 }
 
 impl Shape {

@@ -34,6 +34,7 @@ mod devices;
 mod events;
 mod federation;
 mod gpu_shares;
+mod host_resources;
 mod idle;
 mod samples;
 mod servers;
@@ -344,6 +345,7 @@ fn record_encodings_match_the_golden_file() {
     access_rules::records(&mut golden);
     idle::records(&mut golden);
     gpu_shares::records(&mut golden);
+    host_resources::records(&mut golden);
     stalls::records(&mut golden);
     servers::records(&mut golden);
     let grace_cap = Some(GraceCap { from_ms: 70_000, grace_ms: 300 });

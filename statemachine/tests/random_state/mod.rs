@@ -231,6 +231,7 @@ fn job(random: &mut Random, request: RequestId) -> Job {
         mem_mib_per_rank: random.next(),
         mix_types: false,
         min_bandwidth_mbps: 0,
+        host: Default::default(),
         topology: None,
         node_selector: None,
     };

@@ -15,6 +15,7 @@ mod gpu_drain;
 mod gpu_shares;
 mod hold_tasks;
 mod holds;
+mod host_resources;
 mod jobs;
 mod kill;
 mod limits;

@@ -123,7 +123,7 @@ impl World {
 
     fn part_of(&self, id: NodeId, alloc: &Alloc, shape: &Shape) -> PlacementPart {
         let node = &self.state.nodes.get(&id).unwrap().value;
-        let (cores, mem_mib) = fit::request_on(node, shape);
+        let (cores, mem_mib) = fit::share_on(node, alloc, shape);
         let share = shape.share_request().and_then(|request| request.on_gpu(node.gpus.first()?.mem_mib));
         let usable = fit::healthy_gpus(node, &shape.gpu_types)
             & share.map_or(alloc.free_gpus, |share| alloc.gpus_with_room(share));
@@ -276,7 +276,7 @@ pub fn new_node(name: &str, seed: u8, gpus: u8) -> RegisterNode {
         after_epoch: 0,
         key: Default::default(),
         has_join_token: false,
-        enforced: Default::default(),
+        enforced: [("default_memory".into(), "open".into())].into(),
         devices: Default::default(),
         linked: Default::default(),
         began_ms: Default::default(),

@@ -40,6 +40,7 @@ impl Ranks {
             mem_mib_per_rank: 0,
             mix_types: false,
             min_bandwidth_mbps: 0,
+            host: Default::default(),
             topology: None,
             node_selector: None,
         }

@@ -325,6 +325,7 @@ fn shape(workload: &Workload, gang: Gang) -> Option<Shape> {
         cores_per_rank: whole_cores(request.cpus / nodes_per_machine),
         mem_mib_per_rank: (u64::from(request.mem_mib / nodes_per_machine) * MEMORY_SCALE).max(1),
         min_bandwidth_mbps: 0,
+        host: Default::default(),
         topology: None,
         node_selector: (!selector.is_empty()).then(|| Box::new(selector)),
     })

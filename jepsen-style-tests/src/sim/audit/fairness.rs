@@ -128,6 +128,7 @@ pub(super) fn contestant(name: &str, node: &str) -> SubmitJob {
         cores_per_rank: 0,
         mem_mib_per_rank: 0,
         min_bandwidth_mbps: 0,
+        host: Default::default(),
         topology: None,
         node_selector: Some(Box::new(Selector { only: [node.to_owned()].into(), ..Selector::default() })),
     };

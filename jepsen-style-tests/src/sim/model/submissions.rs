@@ -105,6 +105,7 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
             cores_per_rank: 0,
             mem_mib_per_rank: 0,
             min_bandwidth_mbps: 0,
+            host: Default::default(),
             topology: (nodes > 1 && rng.chance(600))
                 .then(|| Topology { level: Level::Rack, required: rng.chance(700) }),
             node_selector: if n < FIRST { None } else { draw_nodes(rng, setup, nodes) },

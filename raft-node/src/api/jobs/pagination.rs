@@ -417,6 +417,7 @@ mod tests {
             mem_mib_per_rank: 0,
             mix_types: false,
             min_bandwidth_mbps: 0,
+            host: Default::default(),
             topology: None,
             node_selector: None,
         };

@@ -6,7 +6,7 @@ use crate::apply::interning::is_slug;
 use crate::command::{Code, Rejection, SubmitJob};
 use crate::federation::loans::MIN_RETURN_TIMEOUT_MS;
 use crate::record::FederationPolicy;
-use crate::spec::MAX_LIMIT_MS;
+use crate::spec::{HostResources, MAX_LIMIT_MS};
 use crate::state::State;
 use crate::text::clip;
 
@@ -45,6 +45,7 @@ fn wrong(policy: &FederationPolicy, submit: &SubmitJob) -> Option<String> {
     let names_nodes = submit.spec.shape.node_selector.as_ref().is_some_and(|nodes| !nodes.only.is_empty());
     let local = [
         (names_nodes, "shape.nodelist"),
+        (submit.spec.shape.host == HostResources::Whole, "whole nodes"),
         (!submit.spec.reservation().is_empty(), "a reservation"),
         (submit.spec.no_requeue(), "no_requeue"),
         (submit.spec.stall() != Default::default() || submit.body.progress.is_some(), "a stall setting"),

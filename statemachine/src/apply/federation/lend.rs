@@ -263,6 +263,7 @@ fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &RemoteAttemp
         preemptor: None,
         lost_gpu_ms: 0,
         gpu_milli: job.map_or(0, |job| tried.granted_milli(&job.value.spec)),
+        cores_and_mem_mib: (0, 0),
         consumed: tried.consumed,
         stay: Some(Box::new(GuestLocation {
             cluster: loan.cluster.clone(),

@@ -25,7 +25,7 @@ use crate::nodes::fit::MAX_GPUS;
 use crate::nodes::prerequisites::require_account;
 use crate::record::*;
 use crate::settings::Settings;
-use crate::spec::{After, MAX_LIMIT_MS, MAX_NICE, Retry, Shape};
+use crate::spec::{After, HostResources, MAX_LIMIT_MS, MAX_NICE, Retry, Shape};
 use crate::state::State;
 
 /// GPU types that a job may name, in order of preference.
@@ -225,7 +225,18 @@ fn complete_spec(state: &State, mut spec: JobSpec, class: &str, tenant: TenantId
     spec.limit_ms = time_limit(state, spec.limit_ms, &spec, tenant)?;
     spec.lease_ttl_ms = lease_ttl_ms(state, &spec);
     set_priority(state, class, tenant, &mut spec)?;
+    spec.shape.host = host_resources(state, &spec.shape);
     Ok(spec)
+}
+
+/// From level 6, a GPU job can start with less than its share of the cores or memory that it did not request.
+pub(super) fn host_resources(state: &State, shape: &Shape) -> HostResources {
+    let takes_a_share = shape.gpus_per_rank > 0 && (shape.cores_per_rank == 0 || shape.mem_mib_per_rank == 0);
+    match shape.host {
+        HostResources::Whole => HostResources::Whole,
+        _ if takes_a_share && state.meta.level >= 6 => HostResources::UpTo,
+        _ => HostResources::Exact,
+    }
 }
 
 /// Fills in the priority and its class. `own`: the class that the user named; empty = none.
@@ -444,7 +455,9 @@ fn check_sizes(wrong: &mut FieldErrors, spec: &JobSpec) {
     if doublings == 0 {
         return;
     }
-    if !spec.shape.is_open() {
+    if spec.shape.host == HostResources::Whole {
+        wrong.push("a job that takes whole nodes cannot have a range of GPUs".into());
+    } else if !spec.shape.is_open() {
         let nodes = spec.shape.nodes;
         wrong.push(format!("doublings is {doublings}, must be 0 where shape.nodes is not 0, it is {nodes}"));
     } else if spec.sizes().count() <= usize::from(doublings) {

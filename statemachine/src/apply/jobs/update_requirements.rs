@@ -135,6 +135,7 @@ impl ValidatedUpdate {
         let Some(names) = &self.gpu_types else { return };
         state.resolve_gpu_types(&mut spec.shape, names);
         spec.shape.nodes = submit::nodes_for_good(state, spec);
+        spec.shape.host = submit::host_resources(state, &spec.shape);
     }
 
     /// Lets the job, which has its new spec, wait for its new parents.

@@ -111,6 +111,8 @@ impl State {
         let mut spec = job.spec.clone();
         let gpu_types = self.requested_gpu_types(&spec.shape);
         spec.shape.set_gpu_types(&[]);
+        // The partner fills this in by its own feature level.
+        spec.shape.host = Default::default();
         let mut nodes = spec.shape.node_selector.take().unwrap_or_default();
         (nodes.without, nodes.account, nodes.things, nodes.partitions) = Default::default();
         nodes.devices.extend(spec.licenses().cloned().unwrap_or_default());

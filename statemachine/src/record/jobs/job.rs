@@ -61,7 +61,7 @@ pub struct JobExtras {
     #[serde(with = "Extension::<178>")]
     pub service: Option<Box<str>>,
     /// The nodes that have lately failed under this job, oldest first. For an array, those of the task that got it held.
-    #[serde(with = "Extension::<208>")]
+    #[serde(with = "Extension::<210>")]
     pub node_losses: Vec<NodeLoss>,
 }
 

@@ -131,6 +131,9 @@ pub struct AttemptRow {
     /// Thousandths of GPUs that it was granted; 0 if it ended below feature level 4.
     #[serde(with = "Extension::<150>")]
     pub gpu_milli: u32,
+    /// What it was granted on all nodes together. Zero for `HostResources::Exact`, where the request determines it.
+    #[serde(with = "Extension::<209>")]
+    pub cores_and_mem_mib: (u32, u64),
 }
 
 impl AttemptRow {

@@ -21,6 +21,7 @@ pub(super) fn spec() -> JobSpec {
         mem_mib_per_rank: 65_536,
         mix_types: false,
         min_bandwidth_mbps: 20_000,
+        host: Default::default(),
         topology: Some(Topology { level: Level::Rack, required: true }),
         node_selector: Some(Box::new(Selector {
             constraint: "rack=r1&ssd|rack!=r2".parse().expect("a constraint"),
@@ -135,6 +136,7 @@ pub(super) fn attempt(verdict: VerdictKind) -> AttemptRow {
         consumed: Consumption::default(),
         stay: None,
         gpu_milli: 0,
+        cores_and_mem_mib: (0, 0),
     }
 }
 
