@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::command::PlacementPart;
-use statemachine::tenants::quota::{Amounts, Tenant};
+use statemachine::tenants::quota::{Amounts, QuotaHit, Tenant};
 use statemachine::{State, TenantId, Token};
 
 use crate::explain::reason::Reason;
@@ -100,14 +100,17 @@ impl QuotaHeadroom {
 
     /// The limit by which these parts, which end at `until_ms`, would keep another job from its start.
     pub fn hit_by(&self, state: &State, tenant: TenantId, parts: &[PlacementPart], until_ms: u64) -> Option<Reason> {
-        let mut kept = self.kept.iter().filter(|kept| kept.from_ms < until_ms).peekable();
-        kept.peek()?;
+        self.kept.iter().find(|kept| kept.from_ms < until_ms)?;
         let asks = state.amounts_of(parts.iter().map(PlacementPart::takes));
-        let hit = kept.find_map(|kept| {
+        self.hit(state, tenant, &asks, until_ms).map(|hit| reason(state, hit))
+    }
+
+    /// Like `hit_by`, for the amounts of the parts.
+    pub fn hit(&self, state: &State, tenant: TenantId, asks: &Amounts, until_ms: u64) -> Option<QuotaHit> {
+        self.kept.iter().filter(|kept| kept.from_ms < until_ms).find_map(|kept| {
             let (id, bounded) = bounded(state, tenant).find(|(id, _)| *id == kept.tenant)?;
-            bounded.hit(id, &kept.used, &asks)
-        });
-        hit.map(|hit| reason(state, hit))
+            bounded.hit(id, &kept.used, asks)
+        })
     }
 
     /// Records a placement that holds `takes` until `until_ms`.

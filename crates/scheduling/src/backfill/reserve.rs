@@ -14,6 +14,7 @@ use crate::backfill::guaranteed_demand::{GuaranteedDemand, fits_guarantee};
 use crate::backfill::starvation::has_idle;
 use crate::explain::reason::is_permanent_limit;
 use crate::placement::allocations::{ENDLESS_MS, runs_indefinitely};
+use crate::placement::unrequested::least_amounts;
 use crate::plan::cycle::{Cycle, Pool, ReservationScope};
 use crate::plan::outcome::PlannedStart;
 use crate::queue::fair_share::is_aged;
@@ -155,7 +156,7 @@ impl<'a> Cycle<'a> {
     /// Reserves what these parts take of the job's quota and limits from `from_ms` on, and of its budget.
     pub(super) fn reserve_limits(&mut self, job: &Job, parts: &[PlacementPart], from_ms: u64) {
         let state = self.nodes.state;
-        let takes = state.amounts_of(parts.iter().map(PlacementPart::takes));
+        let takes = least_amounts(state, &job.spec.shape, parts);
         self.quota_headroom.keep(state, (job.tenant, &takes), from_ms, &self.planned, &mut self.steps);
         self.user_limits.reserve(state, job, takes.all_milli(), from_ms);
         // Otherwise later jobs could spend the balance, and the nodes would have idled for nothing.
@@ -201,7 +202,7 @@ impl<'a> Cycle<'a> {
         }
         let state = self.nodes.state;
         let Some(start) = self.find_start((task.job, job), (shape, 0), true) else { return };
-        let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
+        let takes = least_amounts(state, shape, &start.parts);
         let of_job = (job.tenant, &takes);
         let within_ms = self.quota_headroom.within_ms(state, of_job, &self.planned, &mut self.steps);
         let Some(within_ms) = within_ms else { return };

@@ -2,7 +2,7 @@
 
 use statemachine::nodes::fit;
 use statemachine::nodes::selector::Selector;
-use statemachine::spec::Shape;
+use statemachine::spec::{HostResources, Shape};
 use statemachine::{GpuTypeId, NodeId, State};
 use vocabulary::text::{memory_available, memory_needed};
 
@@ -351,6 +351,7 @@ impl BottleneckQuery<'_> {
             types: type_names(self.state, &self.shape.gpu_types),
             cores,
             mem_mib,
+            whole_nodes: self.shape.host == HostResources::Whole,
             within: self.shape.required_level(),
             allowed: self.allowed,
             inside: self.inside.to_owned(),

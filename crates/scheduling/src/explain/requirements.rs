@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use statemachine::nodes::selector::{Constraint, Selector};
 use statemachine::record::Counts;
-use statemachine::spec::Shape;
+use statemachine::spec::{HostResources, Shape};
 use statemachine::{GpuTypeId, State};
 
 use super::reason::Requirements;
@@ -19,7 +19,8 @@ pub(crate) fn requirements_of(state: &State, shape: &Shape, allowed: Option<(u32
     let (cores, mem_mib) = (shape.cores_per_rank.into(), shape.mem_mib_per_rank);
     let (types, within) = (type_names(state, &shape.gpu_types), shape.required_level());
     let (nodes, gpus, inside) = (shape.nodes.into(), shape.gpus_per_node(), String::new());
-    Requirements { machines: nodes, gpus, share: shape.share_request(), types, cores, mem_mib, within, allowed, inside }
+    let (share, whole_nodes) = (shape.share_request(), shape.host == HostResources::Whole);
+    Requirements { machines: nodes, gpus, share, types, cores, mem_mib, whole_nodes, within, allowed, inside }
 }
 
 pub(crate) fn type_names<'a>(state: &State, types: impl IntoIterator<Item = &'a GpuTypeId>) -> Vec<String> {

@@ -12,7 +12,7 @@ use smallvec::{SmallVec, smallvec};
 use statemachine::nodes::fit;
 use statemachine::nodes::network_domain::Level;
 use statemachine::record::{Alloc, Node, NodeAdmin};
-use statemachine::spec::Shape;
+use statemachine::spec::{HostResources, Shape};
 use statemachine::{GpuTypeId, NodeId, State};
 
 use super::fragmentation::Loss;
@@ -421,6 +421,10 @@ fn offers(
     if signature.short_device(shape).is_some() {
         return FitScores::new();
     }
+    let (cores, missing_percent) = match shape.host {
+        HostResources::UpTo => signature.share_for(shape),
+        HostResources::Exact | HostResources::Whole => (cores, 0),
+    };
     let splits_devices = signature.splits_devices(shape);
     let devices_free: u32 = signature.devices_free.values().sum();
     let gpus_present = || signature.kinds.iter().map(|kind| kind.present.count_ones()).sum::<u32>();
@@ -434,6 +438,7 @@ fn offers(
         gpus_free,
         gbps,
         is_reliable,
+        missing_percent,
         // The loss covers cores; packing them as well would strand GPUs.
         cores_free: if loss.is_some() { 0 } else { signature.cores_free },
     };

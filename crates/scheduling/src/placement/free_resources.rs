@@ -385,7 +385,7 @@ impl<'a> PlanNodes<'a> {
         shape: &Shape,
         gpu_type: Option<GpuTypeId>,
     ) -> Option<PlacementPart> {
-        let (cores, mem_mib) = fit::request_on(node, shape);
+        let (cores, mem_mib) = fit::share_on(node, alloc, shape);
         let share = match shape.share_request() {
             Some(request) => Some(request.on_node(node, gpu_type?)?),
             None => None,

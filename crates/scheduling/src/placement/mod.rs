@@ -12,3 +12,4 @@ pub(crate) mod node_groups;
 pub(crate) mod node_map;
 pub(crate) mod node_signature;
 pub(crate) mod reservations;
+pub(crate) mod unrequested;

@@ -1,8 +1,8 @@
 //! The attributes of a node that matter for placement. Nodes with equal signatures are interchangeable.
 
 use smallvec::SmallVec;
-use statemachine::nodes::fit::{MAX_GPUS, NodeCapacity, cores_of};
-use statemachine::record::{Alloc, Counts, GpuHealth, GpuShare, Node};
+use statemachine::nodes::fit::{FreeResources, MAX_GPUS, NodeCapacity, cores_of};
+use statemachine::record::{Alloc, Counts, GpuHealth, GpuShare, Node, to_milli};
 use statemachine::spec::Shape;
 use statemachine::{ClassId, GpuTypeId, State, UserId};
 
@@ -120,6 +120,20 @@ impl NodeSignature {
     /// In service, and may take one more lease.
     pub fn has_room(&self) -> bool {
         self.service == ServiceState::In && !self.is_full
+    }
+
+    /// The cores that a part of the shape would get, and by how many percent its cores or memory would fall short of
+    /// its full share.
+    pub fn share_for(&self, shape: &Shape) -> (u32, u8) {
+        let whole: u32 = self.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
+        let gpu_milli = to_milli(whole) + self.shared.iter().map(|(_, rest)| u32::from(rest.milli)).sum::<u32>();
+        let range = self.total.range(shape);
+        let (cores, mem_mib) =
+            range.share_of(FreeResources { cores: self.cores_free, mem_mib: self.mem_free_mib, gpu_milli });
+        let missing =
+            |got: u64, most: u64| if got < most { (most - got).saturating_mul(100).div_ceil(most) } else { 0 };
+        let percent = missing(cores.into(), (*range.cores.end()).into()).max(missing(mem_mib, *range.mem_mib.end()));
+        (cores, percent as u8)
     }
 
     /// The first device of which the shape needs more than are free, and how many are.

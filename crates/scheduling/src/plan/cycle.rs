@@ -214,7 +214,7 @@ fn needs_at_least(shape: &Shape, than: &Shape) -> bool {
         && is_more(mem_mib(shape), mem_mib(than))
         && (than.min_bandwidth_mbps == 0 || shape == than)
         && (than.topology.as_ref().is_none_or(|near| !near.required) || shape.topology == than.topology)
-        && (shape.mix_types, &shape.node_selector) == (than.mix_types, &than.node_selector)
+        && (shape.mix_types, shape.host, &shape.node_selector) == (than.mix_types, than.host, &than.node_selector)
 }
 
 impl<'a> Cycle<'a> {

@@ -266,10 +266,11 @@ impl<'a> Cycle<'a> {
             return Some(Err(reason.clone()));
         }
         let (_, record) = waiting_task(state, task)?;
-        let place = match self.place(task, (&job.spec, size), record, bar) {
+        let mut place = match self.place(task, (&job.spec, size), record, bar) {
             Ok(place) => place,
             Err(no_room) => return Some(Err(no_room)),
         };
+        self.adjust_unrequested(job, size, &mut place.parts, until_ms);
         let over_limit = self
             .over_budget(job, &place.parts)
             .or_else(|| self.over_user_limit(job, &place.parts))
@@ -317,7 +318,7 @@ impl<'a> Cycle<'a> {
     }
 
     /// Like `over_budget`, for the limits per user.
-    fn over_user_limit(&mut self, job: &Job, parts: &[PlacementPart]) -> Option<Reason> {
+    pub(crate) fn over_user_limit(&mut self, job: &Job, parts: &[PlacementPart]) -> Option<Reason> {
         let state = self.nodes.state;
         state.user_limiting_tenants(job.tenant).next()?;
         let takes = state.amounts_of(parts.iter().map(PlacementPart::takes));
@@ -389,11 +390,13 @@ impl<'a> Cycle<'a> {
             let parts = parts.filter(|_| self.user_limits.served_claims.hit(state, job, claimed_milli).is_none());
             let parts = parts.filter(|_| self.licenses.lack(&self.nodes, spec).is_none());
             match parts.filter(|parts| self.planned.hit_by(state, tenant, parts).is_none()) {
-                Some(parts) => {
+                Some(mut parts) => {
+                    self.fill_claimed_nodes(*task, job, &mut parts);
                     let (_, end) = self.nodes.length_of(spec);
-                    order.placed(tenant, &self.planned.add(state, tenant, &parts));
+                    let takes = self.planned.add(state, tenant, &parts);
+                    order.placed(tenant, &takes);
                     self.promised.add(state, tenant, &parts);
-                    self.user_limits.served_claims.add(state, job, claimed_milli);
+                    self.user_limits.served_claims.add(state, job, takes.all_milli());
                     self.licenses.take(&self.nodes, spec);
                     parts.iter().for_each(|part| self.nodes.take_claimed(part, end, tenant));
                     let mut task = *task;

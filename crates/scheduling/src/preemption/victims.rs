@@ -31,6 +31,7 @@ use crate::placement::candidates::is_candidate;
 use crate::placement::free_resources::PlanNodes;
 use crate::placement::node_filter::AllowedNodes;
 use crate::placement::node_groups::Fleet;
+use crate::placement::unrequested;
 use crate::plan::cache::Cache;
 use crate::queue::quota::has_guarantees;
 use crate::topology::network_domains::{Path, domain_for, rank_order_key};
@@ -560,8 +561,11 @@ impl VictimSearch<'_, '_> {
             parts.push(self.nodes.part(&mut cache.choices, (id, node, &alloc), self.shape, self.gpu_type)?);
         }
         let cost = self.cost_of(&victims);
-        let amounts = self.nodes.state.amounts_of(parts.iter().map(PlacementPart::takes));
-        if self.headroom.hit(&amounts, &victims).is_some() {
+        let exceeded = |parts: &[PlacementPart]| {
+            self.headroom.hit(&self.nodes.state.amounts_of(parts.iter().map(PlacementPart::takes)), &victims)
+        };
+        unrequested::trim(self.nodes.state, self.shape, &mut parts, exceeded);
+        if exceeded(&parts).is_some() {
             return None;
         }
         let preempt = Preempt { task: self.task, victims, parts };

@@ -115,6 +115,20 @@ impl UserLimits {
         }
     }
 
+    /// Counts more GPUs for a job that is counted already, if the limits allow it. Returns whether they do.
+    pub fn add_gpus(&mut self, state: &State, job: &Job, gpu_milli: u64) -> bool {
+        for (id, tenant) in state.user_limiting_tenants(job.tenant) {
+            let used = UserUsage { jobs: 0, ..self.account(state, id, job.user).committed };
+            if tenant.user_hit((id, job.user), used, gpu_milli).is_some() {
+                return false;
+            }
+        }
+        for (id, _) in state.user_limiting_tenants(job.tenant) {
+            self.account(state, id, job.user).take(UserUsage { gpu_milli, jobs: 0 }, u64::MAX);
+        }
+        true
+    }
+
     /// Keeps room for the job from `start_ms` on.
     pub fn reserve(&mut self, state: &State, job: &Job, gpu_milli: u64, start_ms: u64) {
         for (id, _) in state.user_limiting_tenants(job.tenant) {

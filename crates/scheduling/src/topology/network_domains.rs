@@ -23,7 +23,7 @@ pub(crate) struct Candidate {
 }
 
 /// How well a node fits: linked devices beside the GPUs, the fewest free such devices, the fewest free GPUs, the
-/// highest bandwidth in GB/s among those, the fewest free cores.
+/// highest bandwidth in GB/s among those, the fullest share of cores and memory, the fewest free cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FitScore {
     pub splits_devices: bool,
@@ -36,6 +36,8 @@ pub(crate) struct FitScore {
     pub gbps: Reverse<u32>,
     /// Of nodes that fit a small job equally well, those on probation come first.
     pub is_reliable: bool,
+    /// How much the job would lack of its full share of cores or memory.
+    pub missing_percent: u8,
     pub cores_free: u32,
 }
 

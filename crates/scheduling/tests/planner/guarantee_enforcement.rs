@@ -392,13 +392,13 @@ fn a_later_job_may_use_only_the_unreserved_part_of_the_guarantee() {
 }
 
 #[test]
-fn why_names_a_one_core_job_that_blocks_a_node_for_a_gang() {
+fn why_names_a_job_that_holds_most_cores_of_a_node_that_a_gang_needs() {
     let mut groups = Groups::new(3, [16; 3]);
-    let small = groups.submit("speech", on("n2", on_nodes(1).gpus(0)), 0);
+    let holder = groups.submit("speech", on("n2", Shape { cores_per_rank: 49, ..gpus(0) }), 0);
     groups.submit("nlp", whole(2), 60);
     let gang = groups.submit("speech", whole(2), 60);
     groups.tells(gang, "n2 has enough free GPUs, but only");
-    groups.tells(gang, &format!("cores that the job needs, because of job {small}"));
+    groups.tells(gang, &format!("cores that the job needs, because of job {holder}"));
 }
 
 #[test]

@@ -13,6 +13,7 @@ mod gpu_shares;
 mod grace;
 mod guarantee_enforcement;
 mod held_starts;
+mod host_resources;
 mod idle;
 mod matrices;
 mod node_losses;

@@ -519,16 +519,16 @@ fn why_does_not_suggest_a_tenant_that_the_user_has_no_jobs_in() {
     assert!(asks(&ask(&site, job)).iter().all(|(ask, _)| !ask.starts_with("--tenant")));
 }
 
-/// A job without GPUs took a core and a GiB of a node, all of whose GPUs are free.
+/// A job without GPUs took most cores and memory of a node, all of whose GPUs are free.
 #[test]
 fn why_suggests_requesting_only_the_free_cores_and_memory() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
-    submit(&mut site, gpus(0), 0);
+    submit(&mut site, Shape { cores_per_rank: 60, mem_mib_per_rank: 600 << 10, ..gpus(0) }, 0);
     site.start();
     let job = submit(&mut site, gpus(8), 0);
     let why = ask(&site, job);
-    assert_eq!((why.reason.code(), asks(&why)[0]), ("CORES_BUSY", ("--cores 95 --mem 1047552MiB", true)));
+    assert_eq!((why.reason.code(), asks(&why)[0]), ("CORES_BUSY", ("--cores 36 --mem 434176MiB", true)));
 }
 
 #[test]

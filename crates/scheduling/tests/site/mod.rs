@@ -168,7 +168,7 @@ impl Site {
             after_epoch: 0,
             key: Default::default(),
             has_join_token: false,
-            enforced: Default::default(),
+            enforced: [("default_memory".into(), "open".into())].into(),
             devices: Default::default(),
             linked: Default::default(),
             began_ms: Default::default(),

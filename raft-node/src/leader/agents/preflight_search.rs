@@ -9,7 +9,7 @@ use proto::v1::agent_files_client::AgentFilesClient;
 use proto::{Client, Identity, v1};
 use statemachine::nodes::fit;
 use statemachine::record::Node;
-use statemachine::spec::Shape;
+use statemachine::spec::{HostResources, Shape};
 use statemachine::{NodeId, State, Token};
 use tokio::task::JoinSet;
 use trust::Tls;
@@ -84,7 +84,10 @@ impl LeaderContext {
             return None;
         }
         let gpus = lease.parts.iter().map(|part| part.gpu_order.len()).sum();
-        let shape = state.jobs.get(&lease.task.job)?.value.spec.shape_of(lease.parts.len(), gpus)?.into_owned();
+        let spec = &state.jobs.get(&lease.task.job)?.value.spec;
+        // Other nodes need not have the GPUs that came with whole nodes.
+        let gpus = if spec.shape.host == HostResources::Whole { spec.shape.gpus() as usize } else { gpus };
+        let shape = spec.shape_of(lease.parts.len(), gpus)?.into_owned();
         let (silent_nodes, now_ms) = (self.silent_nodes(state), self.now_ms());
         let others = state.nodes.iter().filter(|(id, node)| **id != requester && could_run(&node.value, &shape));
         let (silent, heard): (Vec<_>, Vec<_>) = others.partition(|(id, _)| silent_nodes.contains(*id));

@@ -319,13 +319,14 @@ impl Requirements {
             (_, "") => gpus.clone(),
             _ => format!("{gpus} and {more}"),
         };
+        let node = if self.whole_nodes { "whole node" } else { "node" };
         let mut text = match (self.machines, each.as_str()) {
-            (0, _) if more.is_empty() => format!("{gpus} split evenly across nodes"),
-            (0, _) => format!("{gpus} split evenly across nodes, with {more} on each node"),
-            (1, "") => "one node".to_owned(),
-            (1, each) => format!("{each} on one node"),
-            (nodes, "") => format!("{nodes} nodes"),
-            (nodes, each) => format!("{nodes} nodes with {each} each"),
+            (0, _) if more.is_empty() => format!("{gpus} split evenly across {node}s"),
+            (0, _) => format!("{gpus} split evenly across {node}s, with {more} on each node"),
+            (1, "") => format!("one {node}"),
+            (1, each) => format!("{each} on one {node}"),
+            (nodes, "") => format!("{nodes} {node}s"),
+            (nodes, each) => format!("{nodes} {node}s with {each} each"),
         };
         text.extend(self.within.map(|level| format!(" in one {}", level.name())));
         let allowed = self.allowed.filter(|(allowed, all)| self.share.is_none() || allowed < all);

@@ -248,6 +248,8 @@ pub struct Requirements {
     /// Cores and MiB on the node that `best` names.
     pub cores: u32,
     pub mem_mib: u64,
+    /// It shares its nodes with no other job.
+    pub whole_nodes: bool,
     /// All nodes must be in one domain of this level.
     pub within: Option<Level>,
     /// The number of nodes that the job's selection allows, and of all nodes.

@@ -6,7 +6,7 @@ use statemachine::apply::would_accept;
 use statemachine::nodes::fit::{is_unfit, request_on};
 use statemachine::nodes::network_domain::Topology;
 use statemachine::record::{Job, MILLI_PER_GPU, Node, NodeAdmin};
-use statemachine::spec::{JobSpec, Shape};
+use statemachine::spec::{HostResources, JobSpec, Shape};
 use statemachine::tenants::quota::Resource;
 use statemachine::{GpuTypeId, State, TaskKey, TenantId};
 
@@ -240,7 +240,7 @@ fn other_types(state: &State, shape: &Shape) -> Vec<(GpuTypeId, String)> {
     others.take(4).map(|gpu_type| (gpu_type, state.gpu_type_name(gpu_type).to_owned())).collect()
 }
 
-/// Fewer cores, less memory or slower links: as much as the nearest node has.
+/// Shared nodes in place of whole ones. Fewer cores, less memory or slower links: as much as the nearest node has.
 fn smaller_requests(state: &State, shape: &Shape, reason: &Reason) -> Vec<(String, Shape)> {
     let ranks = u64::from(shape.ranks_per_node.max(1));
     let (cores, mem_mib, mbps) = match reason {
@@ -250,7 +250,11 @@ fn smaller_requests(state: &State, shape: &Shape, reason: &Reason) -> Vec<(Strin
         _ => (0, 0, 0),
     };
     let mut smaller = Vec::new();
-    if cores > 0 {
+    if shape.host == HostResources::Whole {
+        smaller.push(("no --exclusive".to_owned(), Shape { host: HostResources::UpTo, ..shape.clone() }));
+    }
+    // A job that takes whole nodes waits for all their cores, whatever it requests.
+    if cores > 0 && (shape.host != HostResources::Whole || reason.is_infeasible()) {
         let each = u16::try_from(cores).unwrap_or(u16::MAX);
         let fewer = Shape { cores_per_rank: each, ..shape.clone() };
         // The jobs that hold the node's cores hold memory too, so a job for all its GPUs must request less of both.
