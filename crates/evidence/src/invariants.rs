@@ -286,7 +286,8 @@ impl Model {
             0 => (1, size),
             named => (named, job.gpus_per_rank),
         };
-        let gpus_fit = lease.parts.iter().all(|part| part.gpus.len() as u64 == part.ranks.saturating_mul(each));
+        let granted_each = gpus.checked_div(rank).filter(|_| job.whole_nodes).map_or(each, |has| has.max(each));
+        let gpus_fit = lease.parts.iter().all(|part| part.gpus.len() as u64 == part.ranks.saturating_mul(granted_each));
         let wanted = machines.saturating_mul(job.ranks_per_node);
         if rank == wanted && nodes.len() as u64 == machines && gpus_fit {
             return Ok(());

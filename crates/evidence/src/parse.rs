@@ -84,6 +84,9 @@ pub(crate) struct Job {
     /// For a job without a fixed number of nodes: how many times its GPUs may be doubled.
     #[serde(default)]
     pub doublings: Option<u32>,
+    /// It may be granted more GPUs than it requested.
+    #[serde(default)]
+    pub whole_nodes: bool,
     /// Set if it may run in a partner cluster.
     pub abroad: Option<serde_json::Value>,
 }

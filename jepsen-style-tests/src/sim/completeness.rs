@@ -85,7 +85,8 @@ mod tests {
         let (text, mut types) = (format!("{value:#?}"), Vec::new());
         for line in text.lines().map(str::trim) {
             if let Some((field, value)) = line.split_once(": ").filter(|_| !line.starts_with('"')) {
-                let is_default = ["0,", "false,", "None,", "\"\",", "[],", "{},", "Auto,", "JobId("].contains(&value);
+                let is_default =
+                    ["0,", "false,", "None,", "\"\",", "[],", "{},", "Auto,", "Exact,", "JobId("].contains(&value);
                 *is_used.entry(format!("{}.{field}", types.last().unwrap())).or_default() |= !is_default;
             }
             if line.ends_with('{') {

@@ -6,6 +6,8 @@ pub const LEVEL_RAISED: &str = "the feature level was raised during the faults";
 pub const ADOPTED: &str = "a restored cluster learnt of a later attempt";
 pub const CONTEST_WON: &str = "a large job started in spite of a sweep";
 pub const DEVICE_GIVEN: &str = "a job started with a device";
+pub const LESS_THAN_ITS_SHARE: &str = "a job started with less than its share of cores or memory";
+pub const WHOLE_NODE_GIVEN: &str = "a job took a whole node";
 pub const GPU_SHARED: &str = "two jobs ran on one GPU";
 pub const GRACE_CUT: &str = "a kill ended a grace period";
 pub const OWNED_NODE_USED: &str = "a job started in a partition that only its tenant may use";
@@ -50,6 +52,8 @@ pub const REQUIRED: &[&str] = &[
     CONTEST_WON,
     DEVICE_GIVEN,
     GPU_SHARED,
+    LESS_THAN_ITS_SHARE,
+    WHOLE_NODE_GIVEN,
     LEVEL_RAISED,
     OWNED_NODE_USED,
     USER_LIMIT_REACHED,

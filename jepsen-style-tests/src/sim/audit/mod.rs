@@ -7,6 +7,7 @@ mod attempts;
 mod blame;
 mod convergence;
 mod fairness;
+mod host_resources;
 mod node_crasher;
 pub mod planned_starts;
 mod services;
@@ -22,7 +23,7 @@ use raft_node::leader::agents::desired_set::gpu_uuids;
 use statemachine::command::{Code, Outcome, Reply, StallChange};
 use statemachine::event::Change;
 use statemachine::record::{AttemptRow, Element, Part, PartState, StoredReply, TaskOutcome, VerdictKind};
-use statemachine::spec::AfterKind;
+use statemachine::spec::{AfterKind, HostResources};
 use statemachine::{Command, Entry, JobId, NodeId, RequestId, Revision, SessionId, State, TaskKey, Token};
 
 use super::coverage::{DEVICE_GIVEN, GPU_SHARED};
@@ -263,6 +264,7 @@ impl World {
                 self.audit_windows(at, task.job, *token);
                 self.audit_racks(at, task.job, *token);
                 self.audit_sim_nodes(at, task.job, *token);
+                self.audit_host_resources(at, task.job, *token);
                 let ranks = self.audit_gang(at, task.job, *token);
                 let attached = state.body(task.job).and_then(|body| body.attached.as_ref());
                 self.audit.leases.insert(*token, if attached.is_some_and(|it| it.once) { 1 } else { ranks });
@@ -448,7 +450,7 @@ impl World {
     }
 
     /// Checks that the whole request is granted at once, in equal parts: the node count or, if that is flexible, the
-    /// GPU count or a doubling of it. Returns the ranks.
+    /// GPU count or a doubling of it. Whole nodes may come with more GPUs. Returns the ranks.
     fn audit_gang(&mut self, at: usize, id: JobId, token: Token) -> u32 {
         let state = &self.replicas[at].state;
         let job = state.jobs.get(&id).map(|job| &job.value.spec);
@@ -462,7 +464,9 @@ impl World {
         let equal = gpus.iter().all(|count| *count == gpus[0] && count.is_multiple_of(each));
         let has = gpus.iter().sum::<u32>();
         let shares_match = parts.iter().all(|part| part.share.is_some() == shape.gpu_share().is_some());
-        let whole = apart && equal && shares_match && (0..=doublings).any(|times| has == requested_gpus << times);
+        let is_requested_size = (0..=doublings).any(|times| has == requested_gpus << times);
+        let fills_nodes = shape.host == HostResources::Whole && has > requested_gpus;
+        let whole = apart && equal && shares_match && (is_requested_size || fills_nodes);
         let (wish, ranks) = (shape.clone(), parts.len() as u32 * each);
         let uuids = parts.iter().filter_map(|part| Some((part, &state.nodes.get(&part.node)?.value)));
         let uuids = uuids.flat_map(|(part, node)| gpu_uuids(node, part));

@@ -591,7 +591,9 @@ impl World {
             simulated: true,
             kill: if !self.setup.weak { "pidns" } else { ["weak", "cgroup"][agent % 2] }.into(),
             labels: [("rack".to_owned(), format!("r{}", agent / AGENTS_PER_RACK))].into(),
-            enforced: [("memory".to_owned(), "cgroup2".to_owned())].into(),
+            enforced: [("memory", "cgroup2"), ("default_memory", if agent % 3 == 2 { "limited" } else { "open" })]
+                .map(|(resource, means)| (resource.to_owned(), means.to_owned()))
+                .into(),
             devices: [(DEVICE.to_owned(), 0b11)].into(),
             linked_devices: vec![v1::DeviceGroup { device_type: DEVICE.to_owned(), devices: 0b11 }; agent % 2],
         }

@@ -4,7 +4,7 @@ use statemachine::JobId;
 use statemachine::command::SubmitJob;
 use statemachine::record::{Array, Upload};
 use statemachine::settings::UNLIMITED_LEASE_TTL_MS;
-use statemachine::spec::{After, AfterKind, JobInput, JobOptions, JobSpec, StallLimits};
+use statemachine::spec::{After, AfterKind, HostResources, JobInput, JobOptions, JobSpec, StallLimits};
 
 use super::net::EPOCH_MS;
 use super::node::Script;
@@ -52,6 +52,10 @@ pub fn add(setup: &Setup, job: &mut SubmitJob, n: usize, at_ms: u64) -> &'static
         if rng.chance(permille) && setup.has(feature) && is_supported {
             add_feature(feature, rng, (job, &mut script), n, at_ms);
         }
+    }
+    let is_batch_script = job.body.attached.as_ref().is_some_and(|attached| attached.slurm);
+    if is_batch_script && n.is_multiple_of(5) && job.spec.doublings() == 0 && !setup.has(Feature::Upgrade) {
+        job.spec.shape.host = HostResources::Whole;
     }
     // Only a job that outlives a restore and its original lease can run twice at once.
     if setup.has(Feature::RestoreHold) && n.is_multiple_of(4) && job.spec.array().is_none() {
