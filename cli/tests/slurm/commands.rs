@@ -234,7 +234,25 @@ fn whole_nodes(site: &Site) {
     let job = site.batch(&["--wait", "--gres=gpu:4", "-o", "half", "--wrap=echo $SLURM_CPUS_ON_NODE"]);
     let cores = read(&site.here, "half");
     assert_eq!(site.recorded(&job, "AllocCPUS"), cores.trim_end());
+    unrequested_resources(site, 2 * cores.trim_end().parse::<u32>().expect("a number"));
     site.run(&["seff", &job]).ok().shows(&["State: COMPLETED (exit code 0)", &format!("Cores per node: {cores}")]);
+}
+
+/// Beside a one-core job, a plain job gets the other cores. An exclusive one waits, and then gets everything.
+fn unrequested_resources(site: &Site, node_cores: u32) {
+    let small = site.batch(&["-w", "gpus", "-o", "/dev/null", "--wrap=sleep 600"]);
+    site.cluster.until_state(&small, "RUNNING");
+    let plain = site.batch(&["--wait", "--gres=gpu:8", "-o", "plain", "--wrap=echo $SLURM_CPUS_ON_NODE"]);
+    let others = (node_cores - 1).to_string();
+    assert_eq!((read(&site.here, "plain").trim_end(), site.recorded(&plain, "AllocCPUS")), (&*others, others.clone()));
+
+    let script = "--wrap=echo $SLURM_GPUS_ON_NODE $SLURM_TASKS_PER_NODE; srun -n1 printenv SLURM_GPUS_ON_NODE";
+    let exclusive = site.batch(&["--exclusive", "--gres=gpu:2", "-o", "exclusive", script]);
+    assert_eq!(site.out(&["squeue", "-h", "-j", &exclusive, "-o", "%T"]), "PENDING");
+    site.out(&["scancel", &small]);
+    site.cluster.until_state(&exclusive, "SUCCEEDED");
+    assert_eq!(read(&site.here, "exclusive"), format!("8 {node_cores}\n2\n"));
+    assert_eq!(site.recorded(&exclusive, "AllocCPUS"), node_cores.to_string());
 }
 
 fn accounts(site: &Site) {

@@ -7,6 +7,8 @@ pub const CLUSTER: &str = "ares";
 
 /// How many tasks fit on each node of a job without a task count. mpirun starts that many ranks.
 pub const TASK_SLOTS: &str = "ARES_TASK_SLOTS";
+/// The value of `TASK_SLOTS` for a job with whole nodes, whose sizes are not known at submission.
+pub const SLOTS_BY_CORES: &str = "cores";
 
 /// The MASTER_ADDR that the agent chose, which a script may since have replaced.
 pub const FIRST_NODE_ADDRESS: &str = "ARES_FIRST_NODE_ADDRESS";
@@ -142,8 +144,13 @@ fn tasks(lease: &v1::DesiredLease, body: &v1::JobBody, are_ranks: bool) -> Vec<u
     let requested = |name: &str| body.env.get(name).and_then(|value| value.parse::<u32>().ok());
     let per_node = requested("SLURM_NTASKS_PER_NODE").or(requested(TASK_SLOTS));
     let each = if are_ranks { Some(lease.ranks.max(1)) } else { per_node };
+    let is_by_cores = body.env.get(TASK_SLOTS).is_some_and(|slots| slots == SLOTS_BY_CORES);
     match each {
         Some(each) => vec![each; nodes as usize],
+        None if is_by_cores && !lease.peers.is_empty() => {
+            let cores_per_task = requested("SLURM_CPUS_PER_TASK").unwrap_or(1).max(1);
+            lease.peers.iter().map(|peer| (peer.cores / cores_per_task).max(1)).collect()
+        }
         None => spread(requested("SLURM_NTASKS").unwrap_or(nodes), nodes),
     }
 }
@@ -232,6 +239,8 @@ mod tests {
         assert_eq!(tasks(&[]), "1(x2)");
         assert_eq!(tasks(&[("SLURM_NTASKS", "3")]), "2,1");
         assert_eq!(tasks(&[("SLURM_NTASKS", "8"), ("SLURM_NTASKS_PER_NODE", "4")]), "4(x2)");
+        assert_eq!(tasks(&[(TASK_SLOTS, SLOTS_BY_CORES)]), "8(x2)");
+        assert_eq!(tasks(&[(TASK_SLOTS, SLOTS_BY_CORES), ("SLURM_CPUS_PER_TASK", "3")]), "2(x2)");
         assert!(!rank_variables(&first, true, &[]).contains_key("SLURM_NTASKS"), "it was not asked for");
     }
 }

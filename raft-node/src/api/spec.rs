@@ -13,8 +13,8 @@ use statemachine::nodes::selector::{GpuMemory, Selector};
 use statemachine::record::{Array, Counts, FederationPolicy, Job, ShareRequest, ShareSize};
 use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
 use statemachine::spec::{
-    After, AfterKind, Body, Container, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, SignalScope, StallLimits,
-    StatedProgress, Warning,
+    After, AfterKind, Body, Container, HostResources, JobOptions, JobSpec, MAX_NICE, Mount, Retry, Shape, SignalScope,
+    StallLimits, StatedProgress, Warning,
 };
 use statemachine::{JobId, State};
 use tonic::Status;
@@ -152,6 +152,9 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         fields.refuse("shape.min_gpu_mem_mib", "needs feature level 3: see ares cluster level");
     } else if shape.min_gpu_mem_mib > 0 && spec.shape.gpus_per_rank == 0 {
         fields.refuse("shape.min_gpu_mem_mib", "set without GPUs; ask for at least one GPU");
+    }
+    if shape.whole_nodes && level < 6 {
+        fields.refuse("shape.whole_nodes", "needs feature level 6: see ares cluster level");
     }
     let signal_scope = read_signal_scope(&signal_scope, &mut fields);
     if auto_rank_variables && no_rank_variables {
@@ -309,7 +312,7 @@ fn read_shape(shape: &v1::Shape, devices: &HashMap<String, u32>, has_image: bool
         min_bandwidth_mbps: shape.min_bandwidth_mbps,
         topology: topology(&shape.topology, fields),
         node_selector: machines(shape, devices, has_image, fields),
-        host: Default::default(),
+        host: if shape.whole_nodes { HostResources::Whole } else { HostResources::Exact },
     }
 }
 
@@ -462,6 +465,7 @@ pub(super) fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>
             mem_mib_per_rank: shape.mem_mib_per_rank,
             min_bandwidth_mbps: shape.min_bandwidth_mbps,
             mix_types: shape.mix_types,
+            whole_nodes: shape.host == HostResources::Whole,
             topology: shape.topology.map(|topology| topology.to_string()).unwrap_or_default(),
             constraint: shape.node_selector.as_ref().map(|it| it.constraint.to_string()).unwrap_or_default(),
             nodelist: shape.node_selector.iter().flat_map(|it| it.only.iter().cloned()).collect(),
@@ -693,6 +697,7 @@ mod tests {
         // Only a job whose number of nodes is open may take more GPUs or fewer.
         if let (Some(open), Some(fixed)) = (&mut open.shape, &mut fixed.shape) {
             (open.nodes, fixed.most_gpus_per_rank) = (0, 0);
+            fixed.whole_nodes = true;
         }
         // An upload, inputs and a persistent directory exclude a working directory.
         open.body.get_or_insert_default().persist.clear();

@@ -86,15 +86,15 @@ pub struct JobRequest {
     /// Allow the job's nodes to have different GPU types
     #[arg(long, help_heading = MACHINES)]
     pub mix_types: bool,
-    /// CPU cores per process, pinned if the node supports it [default: proportional to its GPUs, or 1 without GPUs]
+    /// CPU cores per process, pinned if the node supports it [default: up to its GPUs' share, or 1 without GPUs]
     #[arg(long, short = 'c', default_value_t = 0, hide_default_value = true, value_name = "N", value_parser = at_least(0))]
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
     #[serde(rename = "cores_per_rank")]
     #[schemars(range(max = 4_096))]
-    #[schemars(description = "Cores per rank; by default proportional to its GPUs, or 1")]
+    #[schemars(description = "Cores per rank; by default up to its GPUs' share of the node, or 1")]
     pub cores: u32,
     /// Memory to reserve per process, including its children, such as 512MiB or 16GiB; if they exceed it, the largest
-    /// is killed [default: no limit; reserves a share proportional to its GPUs, or 1GiB without GPUs]
+    /// is killed [default: no limit; reserves up to its GPUs' share, or 1GiB without GPUs]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIZE", help_heading = MACHINES)]
     #[serde(rename = "mem_mib_per_rank")]
     #[schemars(description = "Memory per rank, including child processes; above it, the largest process is killed")]
@@ -641,6 +641,7 @@ impl JobRequest {
             constraint,
             nodelist,
             exclude,
+            whole_nodes: false,
         };
 
         let items = items.unwrap_or_default();

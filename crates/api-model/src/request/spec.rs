@@ -75,6 +75,8 @@ impl Flags {
             constraint,
             nodelist,
             exclude,
+            // `ares submit` has no flag for it.
+            whole_nodes: _,
         } = shape.unwrap_or_default();
         let v1::Body {
             argv: _,
@@ -239,6 +241,7 @@ pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
     let v1::Abroad { clusters, region, .. } = spec.abroad.as_ref().unwrap_or(&empty.2);
     let federated = "a job in another cluster";
     [
+        (6, "--exclusive", "whole_nodes", spec.shape.as_ref().is_some_and(|shape| shape.whole_nodes)),
         (5, "--input with an array", "inputs", body.inputs.iter().any(|input| input.task.is_some())),
         (5, "--persist", "persist", !body.persist.is_empty()),
         (4, "--stall-pattern", "stall_pattern", !body.stall_pattern.is_empty()),

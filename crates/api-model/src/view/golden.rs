@@ -91,6 +91,8 @@ fn job() -> v1::Job {
             preemptor_id: 18,
             lost_gpu_ms: 480_000,
             gpu_milli: 0,
+            cores: 0,
+            mem_mib: 0,
             peak_mem_mib: 4_096,
             cpu_ms: 70_000,
             cause: "OUT_OF_MEMORY".into(),

@@ -154,9 +154,11 @@ pub struct Job {
     pub mix_types: bool,
     /// Minimum bandwidth between the job's GPUs on a node.
     pub min_bandwidth_mbps: Option<u32>,
-    /// Cores per rank; null means proportional to its GPUs, or 1.
+    /// Whether the job shares its nodes with no other, as after sbatch --exclusive.
+    pub whole_nodes: bool,
+    /// Cores per rank; null means up to its GPUs' share of the node, or 1.
     pub cores_per_rank: Option<u32>,
-    /// Memory per rank; null means proportional to its GPUs, or 1024.
+    /// Memory per rank; null means up to its GPUs' share of the node, or 1024.
     pub mem_mib_per_rank: Option<u64>,
     /// How close together the nodes must be, such as rack:require.
     pub topology: Option<String>,
@@ -299,6 +301,7 @@ impl Job {
             min_gpu_mem_mib,
             gpu_share_milli,
             gpu_share_mib,
+            whole_nodes,
         } = shape.unwrap_or_default();
         let v1::Body {
             argv,
@@ -389,6 +392,7 @@ impl Job {
             gpu_types,
             mix_types,
             min_bandwidth_mbps: non_zero(min_bandwidth_mbps),
+            whole_nodes,
             cores_per_rank: non_zero(cores_per_rank),
             mem_mib_per_rank: non_zero(mem_mib_per_rank),
             topology: non_empty(&topology),

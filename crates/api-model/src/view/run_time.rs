@@ -36,7 +36,7 @@ pub fn run_ms(attempt: &v1::Attempt) -> i64 {
     i64::try_from(run_ms).unwrap_or(i64::MAX)
 }
 
-/// GPUs per attempt; `None` for a GPU range.
+/// The requested GPUs per attempt; `None` for a GPU range.
 fn gpus_of_each(job: &v1::Job) -> Option<u32> {
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.clone()).unwrap_or_default();
     let is_fixed = shape.ranks_per_node * shape.most_gpus_per_rank == 0;
@@ -55,7 +55,12 @@ pub fn granted_milli(job: &v1::Job) -> Option<u32> {
 
 /// The GPUs that the job has, had or will get. `None` for a range of GPUs whose grant is unknown.
 pub fn gpus(job: &v1::Job) -> Option<u32> {
-    gpus_of_each(job).or_else(|| Some(granted_milli(job)?.div_ceil(MILLI_PER_GPU)))
+    let granted = || Some(granted_milli(job)?.div_ceil(MILLI_PER_GPU));
+    let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
+    match shape.is_some_and(|shape| shape.whole_nodes) {
+        true => granted().or(gpus_of_each(job)),
+        false => gpus_of_each(job).or_else(granted),
+    }
 }
 
 /// The job's share of a GPU: `0.25`, or `10G` while a share by memory is not placed. `None` for whole GPUs.

@@ -27,6 +27,8 @@ pub fn spec() -> v1::JobSpec {
             // A gang cannot have a share.
             gpu_share_milli: 0,
             gpu_share_mib: 0,
+            // Only the Slurm commands request them.
+            whole_nodes: false,
         }),
         limit_ms: 3_600_000,
         lease_ttl_ms: 40_000,

@@ -82,6 +82,12 @@ pub fn parents(job: &v1::Job) -> Option<String> {
         .then(|| format!("--after {}, which the job had: the new job has no dependencies", typed.join(",")))
 }
 
+/// Slurm's `--exclusive`, for which `ares submit` has no flag.
+pub fn whole_nodes(job: &v1::Job) -> Option<String> {
+    let has_them = job.spec.as_ref()?.shape.as_ref()?.whole_nodes;
+    has_them.then(|| format!("--exclusive, which the job had: ares resubmit {} runs it again with that", job.id))
+}
+
 /// What to do before the line is typed, if the job had an activated environment: the line takes the one that is active there.
 pub fn environment(job: &v1::Job) -> Option<String> {
     let env = &job.spec.as_ref()?.body.as_ref()?.env;

@@ -63,6 +63,9 @@ pub struct RunArgs {
     pub forward: Vec<PortMapping>,
     #[command(flatten)]
     pub job: JobArgs,
+    /// Internal: srun passes this for --exclusive when it hands its job to this command
+    #[arg(long, hide = true)]
+    pub srun_exclusive: bool,
 }
 
 #[derive(Debug, clap::Args)]

@@ -190,7 +190,7 @@ fn in_job(line: &Line, job_id: u64, global: &Global) -> Result<ExitCode, SlurmEr
                 eprintln!("srun: Warning: can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}");
             }
             let job_variable = |name: &str| variable(name).filter(|_| is_this_job("SLURM_JOB_ID"));
-            let places = with_default_gpus(places, &layout, job_variable);
+            let places = with_default_gpus(places, &layout, job.as_ref(), job_variable);
             (line, layout, places)
         }
     };
@@ -289,16 +289,23 @@ fn places_of(job: &v1::Job, own: Option<&str>) -> Vec<AllocatedNode> {
 fn with_default_gpus(
     mut places: Vec<AllocatedNode>,
     layout: &LayoutRequest,
+    job: Option<&v1::Job>,
     job_variable: impl Fn(&str) -> Option<String>,
 ) -> Vec<AllocatedNode> {
     // Some scripts use these names for a list of indexes.
     let request = |name: &str| job_variable(name).filter(|value| !value.contains(','));
     let count = |name: &str| request(name).map(|value| slurm_options::gpus(&value).1 as usize);
-    let per_node = count("SLURM_GPUS_PER_NODE").or(count(REQUESTED_GPUS));
+    let per_node = count("SLURM_GPUS_PER_NODE").or(count(REQUESTED_GPUS)).or_else(|| part_of_total(job?));
     if let Some(count) = per_node.or(count("SLURM_GPUS")).filter(|_| layout.gpus == Gpus::Any) {
         places.iter_mut().for_each(|place| place.gpus.truncate(count));
     }
     places
+}
+
+/// For an exclusive job that requested a total of GPUs, how many of those are on each node.
+fn part_of_total(job: &v1::Job) -> Option<usize> {
+    let shape = job.spec.as_ref()?.shape.as_ref().filter(|shape| shape.whole_nodes && shape.nodes == 0)?;
+    (shape.gpus_per_rank as usize).checked_div(job.parts.len())
 }
 
 /// Waits for free cores and GPUs. Without a `number`, the step takes the next one beside its locks.
@@ -508,7 +515,7 @@ async fn run_within(
     submitted.insert("SLURM_JOB_NAME".to_owned(), spec.name.clone());
     let line = of_step(line, &submitted);
     let layout = wanted(&line, job.parts.len())?;
-    let places = with_default_gpus(places_of(&job, None), &layout, |name| submitted.get(name).cloned());
+    let places = with_default_gpus(places_of(&job, None), &layout, Some(&job), |name| submitted.get(name).cloned());
     let mut step = step(&line, layout, (job_id, next_srun_step(follower, &job).await), &places)?;
     step.name.clone_from(&spec.name);
     step.env.extend(submitted);

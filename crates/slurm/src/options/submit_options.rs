@@ -47,7 +47,7 @@ pub const SHARED: &[Opt] = &[
     opt("dependency", 'd', Value, But("after, afterok, afterany, afternotok, aftercorr, singleton; all must hold")),
     opt("distribution", 'm', Value, But("block, cyclic or plane, across nodes only")),
     opt("exclude", 'x', Value, Yes),
-    opt("exclusive", '\0', Perhaps, But("all cores and GPUs, on nodes of the most common size that fits")),
+    opt("exclusive", '\0', Perhaps, But("whole nodes with all their cores and GPUs, whatever its value")),
     opt("extra", '\0', Value, Idle),
     opt("extra-node-info", 'B', Value, Idle),
     opt("gpu-bind", '\0', Value, But("closest shows all GPUs of the step; maps and masks count within the step")),

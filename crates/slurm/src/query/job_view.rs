@@ -47,7 +47,7 @@ pub struct SlurmJob {
     /// For an earlier attempt's row, that attempt's final state.
     pub was: Option<State>,
     pub unit: Unit,
-    /// The cores and MiB that a finished job got in proportion to its GPUs, which its record lacks.
+    /// The cores and MiB that a finished job was granted, if its request leaves them open.
     pub had: Option<(u32, u64)>,
     /// The same for each attempt that is over.
     pub attempts_had: Vec<Option<(u32, u64)>>,
@@ -121,7 +121,11 @@ impl SlurmJob {
         let mut spec = job.spec.take().unwrap_or_default();
         let (shape, body) = (spec.shape.take().unwrap_or_default(), spec.body.take());
         let clock = Clock::at_end(&job);
-        Self { job, spec, shape, body, gpus, ran, clock, now_ms, ..Self::default() }
+        let mut row = Self { job, spec, shape, body, gpus, ran, clock, now_ms, ..Self::default() };
+        if row.job.attempts.iter().any(|attempt| attempt.cores > 0) {
+            row.find_shares(&HashMap::new());
+        }
+        row
     }
 
     pub fn state(&self) -> State {
@@ -335,19 +339,24 @@ impl SlurmJob {
     pub fn cpus(&self) -> u32 {
         let has: u32 = self.job.parts.iter().map(|part| part.cores).sum();
         let requested = self.shape.cores_per_rank.max(1) * self.ranks() * self.node_count();
-        let had = self.had.filter(|_| self.shape.cores_per_rank == 0).map(|(cores, _)| cores);
+        let had = self.had.filter(|_| self.shape.cores_per_rank == 0 || self.shape.whole_nodes).map(|(cores, _)| cores);
         if has > 0 { has } else { had.unwrap_or(requested) }
     }
 
-    /// Whether a finished attempt got cores or memory in proportion to its GPUs.
+    /// Whether a finished attempt got cores or memory in proportion to its GPUs, and its record lacks the amounts. That
+    /// is so for jobs submitted below feature level 6.
     pub fn had_a_share(&self) -> bool {
         let is_open = self.shape.cores_per_rank == 0 || self.shape.mem_mib_per_rank == 0;
-        !self.job.attempts.is_empty() && self.gpus > 0 && is_open
+        self.job.attempts.iter().any(|attempt| attempt.cores == 0) && self.gpus > 0 && is_open
     }
 
-    /// Computes those shares from the nodes' current sizes.
+    /// Reads what each attempt was granted. Computes unrecorded shares from the nodes' current sizes.
     pub fn find_shares(&mut self, nodes: &HashMap<String, v1::Node>) {
-        self.attempts_had = self.job.attempts.iter().map(|attempt| self.share_of(attempt, nodes)).collect();
+        let granted = |attempt: &v1::Attempt| match attempt.cores {
+            0 => self.share_of(attempt, nodes),
+            cores => Some((cores, attempt.mem_mib)),
+        };
+        self.attempts_had = self.job.attempts.iter().map(granted).collect();
         self.had = self.attempts_had.last().copied().flatten().filter(|_| self.job.result.is_some());
     }
 
@@ -371,7 +380,7 @@ impl SlurmJob {
     /// Memory on each node; 0 = not known before the job starts.
     pub fn node_mem_mib(&self) -> u64 {
         let has = self.job.parts.first().map_or(0, |part| part.mem_mib);
-        let each = if self.gpus == 0 && self.shape.mem_mib_per_rank == 0 {
+        let each = if self.gpus == 0 && self.shape.mem_mib_per_rank == 0 && !self.shape.whole_nodes {
             DEFAULT_MEM_MIB
         } else {
             self.shape.mem_mib_per_rank
@@ -395,7 +404,9 @@ impl SlurmJob {
 
     /// Memory on all nodes.
     pub fn mem_mib(&self) -> u64 {
-        self.node_mem_mib() * u64::from(self.node_count())
+        // The nodes of a gang may have different amounts.
+        let has: u64 = self.job.parts.iter().map(|part| part.mem_mib).sum();
+        if has > 0 { has } else { self.node_mem_mib() * u64::from(self.node_count()) }
     }
 
     /// `cpu=8,mem=64G,node=1,billing=8,gres/gpu=2`.
@@ -596,6 +607,12 @@ mod tests {
         let node = v1::Node { cores: 64, mem_mib: 8_192, gpus: vec![v1::Gpu::default(); 8], ..Default::default() };
         ended.find_shares(&["n01", "n02"].map(|name| (name.to_owned(), node.clone())).into());
         assert_eq!((ended.had_a_share(), ended.tres().as_str()), (true, "cpu=64,mem=8G,node=2,billing=64,gres/gpu=8"));
+
+        let mut job = v1::Job { spec: Some(ended.spec), ..ended.job };
+        job.spec.get_or_insert_default().shape = Some(ended.shape);
+        (job.attempts[0].cores, job.attempts[0].mem_mib) = (40, 6_144);
+        let recorded = row(&job, None);
+        assert_eq!((recorded.had_a_share(), recorded.cpus(), recorded.mem_mib()), (false, 40, 6_144));
     }
 
     #[test]

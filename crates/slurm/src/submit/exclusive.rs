@@ -1,5 +1,5 @@
-//! `--exclusive`: a job has a node to itself by all its cores and GPUs. A job asks for the same of each node, so one size of
-//! nodes is chosen.
+//! `--exclusive` below feature level 6, where the cluster knows no whole nodes. The job requests all cores and GPUs of a
+//! node instead. It must ask for the same of each node, so one size of nodes is chosen.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -17,7 +17,7 @@ use client::submit::directives::{merged, translated_directive};
 use client::submit::slurm_options::{self, SlurmOption, Translation, in_their_words, translated};
 use client::submit::slurm_site::SiteSettings;
 use client::values::{optional_ms, size_mib};
-use job_runtime::slurm_env::TASK_SLOTS;
+use job_runtime::slurm_env::{SLOTS_BY_CORES, TASK_SLOTS};
 use job_runtime::steps::task_setup::LIMITS;
 use proto::error::DetailedError;
 use proto::{Client, v1};
@@ -36,6 +36,9 @@ use crate::query::{labels, nodes};
 use crate::steps::distribution::Distribution;
 use crate::steps::gpu_binding::GpuBinding;
 
+/// Stands for `--exclusive` among the Ares options. Of the commands, only `ares run` knows it.
+const WHOLE_NODES: &str = "--srun-exclusive";
+
 /// What runs in the job.
 pub struct Program {
     pub command: Vec<String>,
@@ -47,8 +50,9 @@ pub struct Program {
 
 /// The Ares options for a job. `name` is the default job name.
 pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, SlurmError> {
-    let is_alone = line.has("exclusive");
-    let needs_nodes = is_alone || line.has("segment") || Size::depends_on_cluster(line)?;
+    let has_whole_nodes = line.has("exclusive") && level(client).await? >= 6;
+    let emulates_exclusive = line.has("exclusive") && !has_whole_nodes;
+    let needs_nodes = emulates_exclusive || line.has("segment") || Size::depends_on_cluster(line)?;
     let partitions = partitions::all(client, needs_nodes).await?;
     // The last `--partition` wins, and may be a list.
     let named = line.value("partition").unwrap_or_default().split(',').map(str::trim);
@@ -91,11 +95,14 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
         words.push("--topology=switch:require".to_owned());
     }
     let account = words.iter().rev().find_map(|word| word.strip_prefix("--tenant=")).unwrap_or(DEFAULT).to_owned();
-    if is_alone && !exclusive::take_all(&mut words, &machines, |node| exclusive::gpu_limit(&accounts, &account, node)) {
+    if emulates_exclusive
+        && !exclusive::take_all(&mut words, &machines, |node| exclusive::gpu_limit(&accounts, &account, node))
+    {
         eprintln!(
             "ares: warning: --exclusive: too few nodes have the same size, so other jobs can use the rest of the larger ones"
         );
     }
+    words.extend(has_whole_nodes.then(|| WHOLE_NODES.to_owned()));
     words.extend(preemption_options(line, &site)?);
     for option in ["ready", "stall-timeout", "stall-startup", "stall-pattern", "stall-file"] {
         words.extend(line.value(option).map(|value| format!("--{option}={value}")));
@@ -238,12 +245,13 @@ pub async fn described(client: &Client, line: &Line, name: &str, program: Progra
 
 async fn smallest_spec(client: &Client, line: &Line, name: &str, program: &Program) -> Result<v1::JobSpec, SlurmError> {
     let options = [options(client, line, name).await?, program.words.clone()].concat();
-    let words = options.iter().map(String::as_str).chain(["--"]);
+    let words = options.iter().map(String::as_str).filter(|word| *word != WHOLE_NODES).chain(["--"]);
     let read = job::parse(words.chain(program.command.iter().map(String::as_str)));
     let mut job = read.map_err(|error| in_theirs(Failure::usage(in_one_line(&error))))?;
     job.attach(program.script.clone())?;
     job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
     let mut spec = job.spec(0, Some(Start::Here)).map_err(in_theirs)?;
+    spec.shape.get_or_insert_default().whole_nodes = options.iter().any(|word| word == WHOLE_NODES);
     job.resolve_with_cluster(client, &mut spec).await?;
     // `--mem=0` and `--time=0` translate to no flag, but override the site's defaults.
     for (option, key) in [("mem", "mem"), ("time", "time-limit")] {
@@ -378,7 +386,12 @@ fn variables(line: &Line, tasks: Option<u32>, words: &[String]) -> Vec<(String, 
     let mib = |option: &str| Some(size_mib("--mem", line.value(option)?).ok()?.to_string());
     let here = directory::current().map(|here| here.display().to_string()).ok();
     let partition = format!("--label={}=", partitions::LABEL);
+    let has_whole_nodes = words.iter().any(|word| word == WHOLE_NODES);
+    let requested_gpus = ours("--gpus-per-node=", "0").filter(|count| has_whole_nodes && count != "0");
     let slots = || {
+        if has_whole_nodes {
+            return Some(SLOTS_BY_CORES.to_owned());
+        }
         let cores: u32 = ours("--cores=", "")?.parse().ok()?;
         number(cores.checked_div(line.number("cpus-per-task").ok()?.unwrap_or(1)).filter(|slots| *slots > 1))
     };
@@ -389,6 +402,7 @@ fn variables(line: &Line, tasks: Option<u32>, words: &[String]) -> Vec<(String, 
         ("SLURM_CPUS_PER_TASK", given("cpus-per-task")),
         ("SLURM_GPUS", given("gpus")),
         ("SLURM_GPUS_PER_NODE", given("gpus-per-node")),
+        (environment::REQUESTED_GPUS, requested_gpus),
         ("SLURM_GPUS_PER_TASK", given("gpus-per-task")),
         ("SLURM_GPU_BIND", given("gpu-bind")),
         ("SLURM_NTASKS_PER_GPU", given("ntasks-per-gpu")),

@@ -6,7 +6,7 @@ use proto::{error, reason, v1};
 use statemachine::apply::MAX_RANKS_PER_NODE;
 use statemachine::command::{NewGpus, RequirementsUpdate};
 use statemachine::record::{Body, Job};
-use statemachine::spec::JobSpec;
+use statemachine::spec::{HostResources, JobSpec};
 use statemachine::{JobId, State};
 use tonic::Status;
 
@@ -147,7 +147,9 @@ pub(super) fn renew(env: &mut HashMap<String, String>, spec: &JobSpec, types: &[
         ("SLURM_GPUS_PER_NODE", gpus),
         ("SLURM_GPUS_PER_TASK", gpus / tasks),
     ];
-    for (name, amount) in amounts {
+    // In an exclusive job that the client rewrote, the shape holds the node's GPUs instead of the requested ones.
+    let requested_gpus = (shape.host == HostResources::Whole).then_some(("SLURM_REQUESTED_GPUS_PER_NODE", gpus));
+    for (name, amount) in amounts.into_iter().chain(requested_gpus) {
         let Some(value) = env.get_mut(name) else { continue };
         // Keep a GPU type prefix, as in `a100:2`, if it still applies.
         let kind = value

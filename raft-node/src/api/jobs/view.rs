@@ -336,6 +336,8 @@ fn attempt(state: &State, row: &AttemptRow) -> v1::Attempt {
         preemptor_id: row.preemptor.unwrap_or_default().0,
         lost_gpu_ms: row.lost_gpu_ms,
         gpu_milli: row.gpu_milli,
+        cores: row.cores_and_mem_mib.0,
+        mem_mib: row.cores_and_mem_mib.1,
         peak_mem_mib: row.consumed.peak_mib,
         cpu_ms: row.consumed.cpu_ms,
         cause: row.cause().map(|cause| cause.name().to_owned()).unwrap_or_default(),

@@ -21,7 +21,7 @@ use crate::messages::outcome::why_ended;
 use crate::messages::pending_reason::reason;
 use crate::messages::resources::{describe_shape, each_rank};
 use crate::messages::{draining, failed_tasks, out_of_memory, partners, resubmit, unreachable_nodes};
-use crate::output::humanize::{labelled, moment, numbered, quoted, signal_name, span};
+use crate::output::humanize::{counted, labelled, moment, numbered, quoted, signal_name, span};
 use crate::output::{self, Format};
 use crate::selectors::JobSelector;
 
@@ -99,6 +99,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                     more.push(("Again", line));
                     more.extend(resubmit::without(&job).map(|names| ("  without", names)));
                     more.extend(resubmit::parents(&job).map(|after| ("  without", after)));
+                    more.extend(resubmit::whole_nodes(&job).map(|option| ("  without", option)));
                     more.extend(resubmit::environment(&job).map(|detail| ("  activate", detail)));
                 }
             }
@@ -333,6 +334,7 @@ fn print_nodes(shape: &v1::Shape) {
         // In `each_rank`.
         cores_per_rank: _,
         mem_mib_per_rank: _,
+        whole_nodes,
         min_bandwidth_mbps,
         min_gpu_mem_mib,
         mix_types,
@@ -342,6 +344,7 @@ fn print_nodes(shape: &v1::Shape) {
         exclude,
     } = shape;
     line("Shape", &describe_shape(shape));
+    line("Exclusive", if *whole_nodes { "shares its nodes with no other job" } else { "" });
     line("GPU types", if *mix_types { "may differ between its nodes" } else { "" });
     if *min_gpu_mem_mib > 0 {
         line("GPU memory", &format!("at least {} each", memory(*min_gpu_mem_mib)));
@@ -396,6 +399,9 @@ fn print_attempts(job: &v1::Job) {
     let limit_mib = shape.map_or(0, |shape| shape.mem_mib_per_rank);
     for attempt in &job.attempts {
         line("Tried", &tried(attempt));
+        if attempt.cores > 0 {
+            line("  granted", &format!("{}, {}", counted(attempt.cores, "core"), memory(attempt.mem_mib)));
+        }
         line("  used", &used(attempt, limit_mib));
         line("  warning", &out_of_memory::killed(attempt).unwrap_or_default());
     }

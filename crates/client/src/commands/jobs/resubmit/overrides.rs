@@ -162,6 +162,7 @@ impl Overrides {
             json_items,
             ..body.attached.take().unwrap_or_default()
         };
+        spec.shape.get_or_insert_default().whole_nodes = old.shape.as_ref().is_some_and(|shape| shape.whole_nodes);
         // A batch script for one node could not use GPUs on others.
         if attached.once && self.has("gpus") && old.shape.is_some_and(|shape| shape.nodes == 1) {
             spec.shape.get_or_insert_default().nodes = 1;
