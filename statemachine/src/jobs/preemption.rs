@@ -4,6 +4,7 @@
 //! There are three grounds:
 //!
 //! - A higher priority ends a lower one if the classes of both allow it, also to get under a limit of its own tenant.
+//!   A user's own number counts only up to the value of the class ([`State::preemption_priority`]).
 //! - A tenant within its guarantee ends jobs of tenants that borrow.
 //! - A job whose turn it is ends jobs that have had theirs (`time_slicing`).
 //!
@@ -153,7 +154,7 @@ impl<'a> PreemptionRights<'a> {
         let chain = state.tenant_chain(job.tenant).map(|(id, _)| id).collect();
         let rows = state.tasks.get(&task).into_iter().flat_map(|task| &task.value.attempts);
         let made_room_for = rows.filter_map(|row| row.preemptor).collect();
-        let (priority, leaving) = (job.spec.priority, BTreeMap::new());
+        let (priority, leaving) = (state.preemption_priority(job), BTreeMap::new());
         let (counted, borrowed, reach) = (BTreeSet::new(), OnceCell::new(), Reach::Any);
         let mut rights = Self {
             state,
@@ -191,13 +192,13 @@ impl<'a> PreemptionRights<'a> {
         let below = || state.tenant_chain(job.tenant).take_while(|(id, _)| !self.chain.contains(id));
         let guaranteed = |gpu_type| below().any(|(_, tenant)| tenant.policy.guaranteed.contains_key(gpu_type));
         let borrows = || lease.amounts.gpu_milli.keys().any(guaranteed);
-        let equal = || job.spec.priority == self.priority && (self.chain.first() == Some(&job.tenant) || borrows());
-        let by_turn = self.by_turn && equal() && state.gives_turn(lease);
+        let is_peer = || state.takes_turns_with(self.job, job) && (self.job.tenant == job.tenant || borrows());
+        let by_turn = self.by_turn && is_peer() && state.gives_turn(lease);
         if !by_turn {
             state.may_be_preempted(lease)?;
         }
         let is_above = |id: TenantId| state.tenant_chain(job.tenant).any(|(other, _)| other == id);
-        let by_class = self.by_class && job.spec.priority < self.priority && state.is_preemptible(job);
+        let by_class = self.by_class && state.is_preemptible(job) && state.preemption_priority(job) < self.priority;
         let ground = match self.reclaims_for {
             // A successor may be broken.
             _ if job.service().is_some() && job.service() == self.job.service() => return Err(Protection::NoGround),
@@ -345,6 +346,17 @@ impl State {
     /// Whether a job of higher priority may preempt this one.
     pub fn is_preemptible(&self, job: &Job) -> bool {
         self.class_of(job).is_some_and(|class| class.preemptible)
+    }
+
+    /// The priority by which the job preempts and is preempted. From level 6, its user's own number can lower that but
+    /// not raise it above the value of its class, since any user could otherwise outrank every class.
+    pub fn preemption_priority(&self, job: &Job) -> i32 {
+        if self.meta.level < 6 { job.spec.priority } else { job.spec.priority.min(self.class_value(job)) }
+    }
+
+    /// The value of the job's priority class; 0 if it has none.
+    pub fn class_value(&self, job: &Job) -> i32 {
+        self.class_of(job).map_or(0, |class| class.value)
     }
 
     fn class_of(&self, job: &Job) -> Option<&Priority> {

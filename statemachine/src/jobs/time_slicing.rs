@@ -35,6 +35,16 @@ impl State {
         self.takes_turns(job) && self.tasks.get(&task).is_none_or(|task| !task.value.had.turn)
     }
 
+    /// Whether the priorities of the two jobs let `job` take its turn from `other`. From level 6 their classes decide, so
+    /// that a user's own number neither exempts a job from time slicing nor lets it take turns from another class.
+    pub fn takes_turns_with(&self, job: &Job, other: &Job) -> bool {
+        if self.meta.level < 6 {
+            return job.spec.priority == other.spec.priority;
+        }
+        self.class_value(job) == self.class_value(other)
+            && self.preemption_priority(other) <= self.preemption_priority(job)
+    }
+
     /// Time since the job's submission, or since its requested begin time.
     pub fn in_line_ms(&self, job: &Job) -> u64 {
         let since_ms = self.meta.clock_ms.saturating_sub(job.submitted_clock_ms);

@@ -175,7 +175,7 @@ impl Cycle<'_> {
     pub(crate) fn turn_overtakes(&self, job: &Job, preempt: &Preempt) -> bool {
         let state = self.nodes.state;
         let mut victims = preempt.victims.iter().filter_map(|it| state.jobs.get(&state.leases.get(it)?.value.task.job));
-        victims.any(|victim| victim.value.tenant == job.tenant && victim.value.spec.priority == job.spec.priority)
+        victims.any(|victim| victim.value.tenant == job.tenant && state.takes_turns_with(job, &victim.value))
             && self
                 .awaited_nodes
                 .iter()

@@ -210,13 +210,14 @@ pub(crate) fn reason_for_job(state: &State, job: &Job, reason: Arc<Reason>) -> A
 
 /// Whether `first` may preempt `other` once that runs, by priority or by its tenant's guarantee.
 fn may_end(state: &State, first: &Job, other: &Job) -> bool {
-    let by_class = state.preempts_by_class(first) && state.is_preemptible(other);
+    let by_class = state.preempts_by_class(first)
+        && state.is_preemptible(other)
+        && state.preemption_priority(other) < state.preemption_priority(first);
     let is_within = |(_, above): &(TenantId, &Tenant)| is_within_guarantee(above, &above.used, &first.spec.shape);
     let guaranteed = state.tenant_chain(first.tenant).find(is_within).map(|(id, _)| id);
     let is_other = |id: TenantId| state.tenant_chain(other.tenant).all(|(above, _)| above != id);
     let borrows = || !fits_guarantee(state, (other.tenant, &other.spec.shape), &BTreeMap::new());
-    state.may_preempt(first)
-        && (by_class && other.spec.priority < first.spec.priority || guaranteed.is_some_and(is_other) && borrows())
+    state.may_preempt(first) && (by_class || guaranteed.is_some_and(is_other) && borrows())
 }
 
 /// The reservation that keeps the job from nodes with room, if one does, and whether enough other nodes have

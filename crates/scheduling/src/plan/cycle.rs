@@ -162,8 +162,8 @@ impl<'a> PlacementKey<'a> {
 }
 
 /// Identifies tasks that would choose the same victims: reservation, shape, time limit (if there are reservations),
-/// tenant, whether its class preempts, and the priority if it may take a time slice.
-pub(crate) type PreemptionKey<'a> = (ReservationScope, &'a Shape, Option<u64>, TenantId, bool, Option<i32>);
+/// tenant, whether its class preempts, and its class's value and its priority if it may take a time slice.
+pub(crate) type PreemptionKey<'a> = (ReservationScope, &'a Shape, Option<u64>, TenantId, bool, Option<(i32, i32)>);
 
 /// Tasks that wait for the same nodes: reservation, whether they need no GPUs, accepted types, the nodes that the
 /// user selected, if any.

@@ -464,9 +464,10 @@ impl<'a> Cycle<'a> {
             return None;
         }
         let length_ms = if state.reservations.is_empty() { None } else { spec.length_ms() };
-        let turn_at = state.may_take_turn(task, job).then_some(spec.priority);
+        let priority = state.preemption_priority(job);
+        let turn_at = state.may_take_turn(task, job).then(|| (state.class_value(job), priority));
         let key = (self.nodes.inside(), shape, length_ms, tenant, state.preempts_by_class(job), turn_at);
-        if self.hopeless.get(&key).is_some_and(|highest| spec.priority <= *highest) {
+        if self.hopeless.get(&key).is_some_and(|highest| priority <= *highest) {
             return None;
         }
         let open = self.open.get_or_insert_with(|| PreemptibleLeases::new(state, &mut self.steps));
@@ -477,7 +478,7 @@ impl<'a> Cycle<'a> {
         let Some(preempt) = preempt else {
             // A deadline rules out victims that other jobs can wait for. Instances and clients spare their own servers.
             if spec.latest_start_wall_ms().is_none() && job.service().is_none() && !spec.is_client() {
-                self.hopeless.insert(key, spec.priority);
+                self.hopeless.insert(key, priority);
             }
             return None;
         };

@@ -110,7 +110,7 @@ impl PreemptibleLeases {
                 continue;
             }
             if by_class && makes_room {
-                let priority = job.value.spec.priority;
+                let priority = state.preemption_priority(&job.value);
                 preemptible.lowest = Some(preemptible.lowest.map_or(priority, |lowest| lowest.min(priority)));
             }
             preemptible.all.push(*token);
@@ -197,7 +197,8 @@ pub(crate) fn choose_victims(
     let state = nodes.state;
     let job = &state.jobs.get(&task.job)?.value;
     let (by_class, by_turn) = (state.preempts_by_class(job), state.may_take_turn(task, job));
-    if state.claims.contains(&task) || !preemptible.may_have_victims(by_class, by_turn, spec.priority) {
+    if state.claims.contains(&task) || !preemptible.may_have_victims(by_class, by_turn, state.preemption_priority(job))
+    {
         return None;
     }
     let mut best: Option<(Cost, Preempt)> = None;

@@ -253,7 +253,7 @@ pub(super) fn set_priority(state: &State, own: &str, tenant: TenantId, spec: &mu
     let class = if named { own } else { tenant::default_class(state, tenant) };
     if !class.is_empty() {
         let value = tenant::priority_of(state, class, tenant)?;
-        // The job's own priority number stands; the class decides on preemption.
+        // The job's own number orders the queue; `State::preemption_priority` caps it at the class's value.
         spec.priority = if spec.priority == 0 { value } else { spec.priority };
         spec.terms.get_or_insert_default().class = class.to_owned();
     }

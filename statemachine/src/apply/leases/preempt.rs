@@ -49,10 +49,11 @@ pub(crate) fn apply(
     let shape = grant::shape_for_parts(&job.spec, &preempt.parts)?;
     check_need(state, preempt, &shape, |leaving| headroom.hit(&amounts, leaving).is_none())?;
 
-    let (priority, tenant) = (job.spec.priority, state.tenants.get(&job.tenant).map_or("", |tenant| &tenant.name));
+    let priority = state.preemption_priority(job);
+    let tenant = state.tenants.get(&job.tenant).map_or("", |tenant| &tenant.name);
     let verdict_text = |ground: Ground, victim: &Job| match ground {
         Ground::Priority => {
-            format!("made room for job {}, of priority {priority} over {}", task.job, victim.spec.priority)
+            format!("made room for job {}, of priority {priority} over {}", task.job, state.preemption_priority(victim))
         }
         Ground::Reclaim => format!("made room for job {}: tenant {tenant:?} takes what is guaranteed to it", task.job),
         Ground::Idle => format!("{RECLAIMED} for job {}", task.job),

@@ -70,7 +70,8 @@ impl PendingJob<'_> {
         }
         let rights = PreemptionRights::new(state, self.task, &asks(state, self.shape, None), &self.forecast.coming)?;
         let mut tenants = BTreeSet::new();
-        for (token, other) in running.into_iter().filter(|(_, other)| other.spec.priority < job.spec.priority) {
+        let is_lower = |other: &Job| state.preemption_priority(other) < state.preemption_priority(job);
+        for (token, other) in running.into_iter().filter(|(_, other)| is_lower(other)) {
             if rights.against(token) != Err(Protection::Guarantee) {
                 return None;
             }
