@@ -115,8 +115,8 @@ pub struct PreemptionRights<'a> {
     by_turn: bool,
     /// The task's tenant and those above it.
     chain: Vec<TenantId>,
-    /// The tenant in `chain` that stays within its guarantee with what the task asks for.
-    reclaims_for: Option<TenantId>,
+    /// The tenants in `chain` that stay within their guarantees with what the task asks for. It reclaims for the first.
+    guarantors: Vec<TenantId>,
     /// Jobs for which the task's last attempts were preempted.
     made_room_for: Vec<JobId>,
     job: &'a Job,
@@ -147,8 +147,8 @@ impl<'a> PreemptionRights<'a> {
             };
             !asks.gpu_milli.is_empty() && asks.gpu_milli.iter().all(fits)
         };
-        let reclaims_for = state.tenant_chain(job.tenant).find(within).map(|(id, _)| id);
-        if !by_class && !by_turn && reclaims_for.is_none() {
+        let guarantors: Vec<TenantId> = state.tenant_chain(job.tenant).filter(within).map(|(id, _)| id).collect();
+        if !by_class && !by_turn && guarantors.is_empty() {
             return None;
         }
         let chain = state.tenant_chain(job.tenant).map(|(id, _)| id).collect();
@@ -162,7 +162,7 @@ impl<'a> PreemptionRights<'a> {
             by_class,
             by_turn,
             chain,
-            reclaims_for,
+            guarantors,
             made_room_for,
             job,
             leaving,
@@ -177,7 +177,12 @@ impl<'a> PreemptionRights<'a> {
 
     /// Whether the task may preempt borrowing jobs, even if their tenants then fall below their guarantees.
     pub fn takes_borrowed(&self) -> bool {
-        self.reclaims_for.is_some() && self.state.meta.level >= 2
+        !self.guarantors.is_empty() && self.state.meta.level >= 2
+    }
+
+    /// How many of the guarantees that have room for the task are also those of this job's tenants.
+    pub fn guarantees_shared_with(&self, job: &Job) -> usize {
+        self.state.tenant_chain(job.tenant).filter(|(id, _)| self.guarantors.contains(id)).count()
     }
 
     pub fn set_reach(&mut self, reach: Reach) {
@@ -186,6 +191,16 @@ impl<'a> PreemptionRights<'a> {
 
     /// The ground on which the task may preempt this lease, in addition to the victims counted so far.
     pub fn against(&self, token: Token) -> Result<Ground, Protection> {
+        self.against_within(token, self.reach)
+    }
+
+    /// Whether the task may preempt this lease however many others of its tenant end. Such victims are counted first:
+    /// any other needs a surplus that remains without them, or its tenant would lose a job that fits its guarantee.
+    pub fn needs_no_surplus(&self, token: Token) -> bool {
+        self.against_within(token, Reach::Borrowed).is_ok()
+    }
+
+    fn against_within(&self, token: Token, reach: Reach) -> Result<Ground, Protection> {
         let state = self.state;
         let lease = &state.leases.get(&token).ok_or(Protection::Gone)?.value;
         let job = &state.jobs.get(&lease.task.job).ok_or(Protection::Gone)?.value;
@@ -199,7 +214,8 @@ impl<'a> PreemptionRights<'a> {
         }
         let is_above = |id: TenantId| state.tenant_chain(job.tenant).any(|(other, _)| other == id);
         let by_class = self.by_class && state.is_preemptible(job) && state.preemption_priority(job) < self.priority;
-        let ground = match self.reclaims_for {
+        let reclaims_for = self.guarantors.first().copied();
+        let ground = match reclaims_for {
             // A successor may be broken.
             _ if job.service().is_some() && job.service() == self.job.service() => return Err(Protection::NoGround),
             _ if self.job.spec.servers().any(|server| server == lease.task.job) => return Err(Protection::NoGround),
@@ -217,13 +233,13 @@ impl<'a> PreemptionRights<'a> {
             let Some(guaranteed) = tenant.policy.guaranteed_milli(gpu_type) else { return true };
             let leaving = self.leaving.get(&id).map_or(0, |amounts| amounts.milli_of(gpu_type));
             let left = tenant.used.milli_of(gpu_type).saturating_sub(leaving);
-            self.reach != Reach::Borrowed && left >= guaranteed.saturating_add(count)
+            reach != Reach::Borrowed && left >= guaranteed.saturating_add(count)
         };
         if loses().all(keeps) {
             return Ok(ground);
         }
-        let reclaims = self.takes_borrowed() && self.reclaims_for.is_some_and(|tenant| !is_above(tenant));
-        if !reclaims || self.reach == Reach::Surplus {
+        let reclaims = self.takes_borrowed() && reclaims_for.is_some_and(|tenant| !is_above(tenant));
+        if !reclaims || reach == Reach::Surplus {
             return Err(Protection::Guarantee);
         }
         // Time slicing does not justify this, so it does not lift the preemption limit either.

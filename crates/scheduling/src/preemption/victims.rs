@@ -1,5 +1,5 @@
-//! Chooses the running jobs to preempt for a pending task, minimizing lost work. `statemachine::jobs::preemption`
-//! defines which jobs are eligible.
+//! Chooses the running jobs to preempt for a pending task: borrowers first, then the lowest class, then the least lost
+//! work (`cost`). `statemachine::jobs::preemption` defines which jobs are eligible.
 //!
 //! The planner collects the [`PreemptibleLeases`] once per cycle, and calls [`choose_victims`] for a task that finds no
 //! room. That runs one [`VictimSearch`] for each GPU type that the task accepts, and keeps the cheapest result. Work is
@@ -8,25 +8,27 @@
 //! A single-node task that is blocked only by its own tenant's limit preempts other jobs of that tenant.
 //!
 //! A guarantee first reclaims what other tenants use beyond theirs. Only if that is not enough does it preempt a
-//! borrowing job whose tenant then falls below its own guarantee.
+//! borrowing job whose tenant then falls below its own guarantee. Jobs within the task's own guarantee come last.
 //!
-//! A task on one node gets the set of victims that loses least on any node: by branch and bound, for up to
-//! `MAX_VICTIM_SETS` sets a node, then any set without a needless victim. A gang takes nodes one by one, each
-//! with the least added loss, and then spares needless victims, the costliest first. A gang that must be in one domain
-//! is tried in each, and takes the cheapest.
+//! A task on one node gets the cheapest set of victims on any node: by branch and bound, for up to `MAX_VICTIM_SETS`
+//! sets a node, then any set without a needless victim. A gang takes nodes one by one, each with the least added cost,
+//! and then spares needless victims, the costliest first. A gang that must be in one domain is tried in each, and takes
+//! the cheapest.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::command::{PlacementPart, Preempt};
-use statemachine::jobs::preemption::{Headroom, Loss, PreemptionRights, Reach};
+use statemachine::jobs::preemption::{Headroom, PreemptionRights, Reach};
 use statemachine::nodes::fit;
-use statemachine::record::{Alloc, GpuShare, Lease, Node, NodeAdmin, PartState, ShareRequest, ShareSize};
+use statemachine::record::{Alloc, GpuShare, Node, NodeAdmin, PartState, ShareRequest, ShareSize};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::tenants::quota::Amounts;
 use statemachine::{GpuTypeId, NodeId, State, TaskKey, TenantId, Token};
 
+use super::cost::Cost;
 use super::timing::{is_in_time, latest_start_ms};
+use crate::compact::{CompactCollect, CompactSort};
 use crate::placement::candidates::is_candidate;
 use crate::placement::free_resources::PlanNodes;
 use crate::placement::node_filter::AllowedNodes;
@@ -39,34 +41,11 @@ use crate::topology::network_domains::{Path, domain_for, rank_order_key};
 /// Maximum number of sets of victims that are tried on a node.
 const MAX_VICTIM_SETS: u32 = 2_048;
 /// Maximum number of tries with other victims, if those found would together take a tenant below its guarantee.
-const MAX_TRIES: usize = 4;
+const MAX_TRIES: usize = 6;
+/// After each of the first tries only one victim is spared, which rules out the fewest sets.
+const TRIES_THAT_SPARE_ONE: usize = 3;
 /// Maximum number of victims of one task; `apply` accepts a few more.
 const MAX_VICTIMS: usize = 1_000;
-
-/// The work lost by preempting a set of leases; less is better.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Cost {
-    gpu_ms: u64,
-    core_ms: u64,
-    leases: u64,
-}
-
-impl Cost {
-    const MAX: Cost = Cost { gpu_ms: u64::MAX, core_ms: u64::MAX, leases: u64::MAX };
-
-    fn for_lease(state: &State, lease: &Lease) -> Self {
-        let loss = if lease.verdict.is_some() { Loss::default() } else { state.loss(lease) };
-        Self { gpu_ms: loss.gpu_ms, core_ms: loss.core_ms, leases: 1 }
-    }
-
-    fn plus(self, other: Self) -> Self {
-        Self {
-            gpu_ms: self.gpu_ms.saturating_add(other.gpu_ms),
-            core_ms: self.core_ms.saturating_add(other.core_ms),
-            leases: self.leases.saturating_add(other.leases),
-        }
-    }
-}
 
 /// The leases that some task may preempt, computed once per cycle.
 #[derive(Debug, Default)]
@@ -157,7 +136,7 @@ pub(crate) struct EarlierDecisions<'a> {
 
 /// The search for one task, with GPUs of one type.
 ///
-/// Nodes are searched for leases that the task may preempt one by one. Together, those may still take a tenant below
+/// Nodes are searched one by one for leases that the task may preempt. Together, those may still take a tenant below
 /// its guarantee. The search then spares the victim that crosses the line and starts over, up to `MAX_TRIES` times.
 struct VictimSearch<'a, 'b> {
     nodes: &'a PlanNodes<'b>,
@@ -171,6 +150,7 @@ struct VictimSearch<'a, 'b> {
     /// When the task would end if it started now. No reservation may begin on its node before.
     until_ms: u64,
     rights: PreemptionRights<'a>,
+    reach: Reach,
     headroom: Headroom<'a>,
     /// Leases excluded from the search, in addition to the protected ones.
     spared: BTreeSet<Token>,
@@ -221,6 +201,7 @@ pub(crate) fn choose_victims(
             gpu_type,
             until_ms,
             rights,
+            reach: Reach::Surplus,
             headroom,
             spared: BTreeSet::new(),
             cost: BTreeMap::new(),
@@ -259,34 +240,48 @@ pub(crate) fn asks(state: &State, shape: &Shape, gpu_type: Option<GpuTypeId>) ->
     Amounts { gpu_milli: gpu_type.map(|of| (of, milli(of))).into_iter().collect(), ..Amounts::default() }
 }
 
-impl VictimSearch<'_, '_> {
-    /// Tries other tenants' surplus first, and reaches further only if that is not enough.
+impl<'a> VictimSearch<'a, '_> {
+    /// Tries other tenants' surplus first. Reaches further only if that is not enough, or if it spares jobs within the
+    /// task's own guarantee, which would reclaim the same borrowers at once.
     fn run(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
-        let found = self.search_with_reach(Reach::Surplus, cache, steps);
-        if found.is_some() || !self.rights.takes_borrowed() {
-            return found;
+        let surplus = self.search_with_reach(Reach::Surplus, cache, steps);
+        let stops_only_borrowers =
+            surplus.as_ref().is_some_and(|(cost, _)| cost.within_guarantees() == Cost::default());
+        if stops_only_borrowers || !self.rights.takes_borrowed() {
+            return surplus;
         }
-        let found = self.search_with_reach(Reach::Any, cache, steps);
-        if found.is_some() || self.spared.is_empty() {
-            return found;
-        }
-        // The cheapest sets could not be preempted together. Borrowing leases always can.
-        self.search_with_reach(Reach::Borrowed, cache, steps)
+        let any = self.search_with_reach(Reach::Any, cache, steps);
+        // If the cheapest sets could not be preempted together, borrowing leases always can.
+        let borrowed =
+            if self.spared.is_empty() { None } else { self.search_with_reach(Reach::Borrowed, cache, steps) };
+        let further = any.into_iter().chain(borrowed).min_by(|(a, _), (b, _)| a.cmp(b));
+        surplus.into_iter().chain(further).min_by_key(|(cost, _)| cost.within_guarantees())
     }
 
     /// The cheapest victims within this reach that may be preempted together.
     fn search_with_reach(&mut self, reach: Reach, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
+        self.reach = reach;
         self.rights.set_reach(reach);
         self.spared.clear();
         if !self.may_end_any(steps) {
             return None;
         }
-        for _ in 0..MAX_TRIES {
-            let found = if self.shape.nodes == 1 { self.single_node(cache, steps) } else { self.gang(cache, steps) }?;
-            match self.protected_among(&found) {
-                Some(victim) => self.spared.insert(victim),
-                None => return self.build_result(cache, found),
+        for tries in 0..MAX_TRIES {
+            let (nodes, mut victims) =
+                if self.shape.nodes == 1 { self.single_node(cache, steps) } else { self.gang(cache, steps) }?;
+            if reach == Reach::Any {
+                victims.sort_compact(|token| !self.rights.needs_no_surplus(*token));
+            }
+            let Some((protected, rights)) = self.first_protected(&victims) else {
+                return self.build_result(cache, (nodes, victims));
             };
+            self.spared.insert(victims[protected]);
+            if tries >= TRIES_THAT_SPARE_ONE {
+                // The tenant may have many more such leases than there are tries.
+                *steps += self.preemptible.all.len() as u64;
+                let others = self.preemptible.all.iter().filter(|token| !victims[..protected].contains(token));
+                self.spared.extend(others.filter(|token| rights.against(**token).is_err()));
+            }
         }
         None
     }
@@ -303,9 +298,9 @@ impl VictimSearch<'_, '_> {
 
     /// Finds the node with the cheapest victims.
     fn single_node(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Vec<NodeId>, Vec<Token>)> {
-        let mut best: Option<VictimSet> = None;
+        let (mut best, unbounded): (Option<VictimSet>, _) = (None, Cost::unbounded());
         for node in self.nodes(&mut cache.fleet, steps) {
-            let bound = best.as_ref().map_or(Cost::MAX, |found| found.cost);
+            let bound = best.as_ref().map_or(&unbounded, |found| &found.cost);
             if let Some(found) = self.on_node(cache, node, bound, steps) {
                 best = Some(found);
             }
@@ -324,7 +319,7 @@ impl VictimSearch<'_, '_> {
         for id in nodes {
             let domain = state.nodes.get(&id).and_then(|node| domain_for(&node.value, self.shape));
             let Some(domain) = domain else { continue };
-            if let Some(found) = self.on_node(cache, id, Cost::MAX, steps) {
+            if let Some(found) = self.on_node(cache, id, &Cost::unbounded(), steps) {
                 by_domain.entry(domain).or_default().push(found);
             }
         }
@@ -332,11 +327,11 @@ impl VictimSearch<'_, '_> {
         gangs.min_by_key(|(_, victims)| self.cost_of(victims))
     }
 
-    fn cost_of(&self, victims: &[Token]) -> Cost {
-        victims.iter().fold(Cost::default(), |sum, token| sum.plus(self.cost[token]))
+    fn cost_of<'t>(&self, victims: impl IntoIterator<Item = &'t Token>) -> Cost {
+        victims.into_iter().fold(Cost::default(), |sum, token| sum.plus(&self.cost[token]))
     }
 
-    /// Takes nodes one by one from `left`, each with the least added loss: a victim may free several nodes.
+    /// Takes nodes one by one from `left`, each with the least added cost: a victim may free several nodes.
     fn gang_among(
         &self,
         cache: &mut Cache,
@@ -345,39 +340,40 @@ impl VictimSearch<'_, '_> {
     ) -> Option<(Vec<NodeId>, Vec<Token>)> {
         let (mut nodes, mut victims) = (Vec::new(), BTreeSet::new());
         while nodes.len() < usize::from(self.shape.nodes) {
-            let added = |found: &VictimSet| {
-                let more = found.victims.iter().filter(|token| !victims.contains(*token));
-                more.fold(Cost::default(), |sum, token| sum.plus(self.cost[token]))
-            };
+            let added =
+                |found: &VictimSet| self.cost_of(found.victims.iter().filter(|token| !victims.contains(*token)));
             *steps += left.len() as u64 / 8;
             let (at, _) = left.iter().enumerate().min_by_key(|(_, found)| (added(found), found.node))?;
             let found = left.swap_remove(at);
             nodes.push(found.node);
             victims.extend(found.victims);
         }
+        let mut victims: Vec<Token> = victims.into_iter().collect();
+        victims.sort_compact(|token| (&self.cost[token], *token));
+        // A victim that was taken for the last node may free further ones, which can replace those taken before.
+        let leases = victims.iter().filter_map(|token| self.nodes.state.leases.get(token));
+        let vacated: BTreeSet<NodeId> =
+            leases.flat_map(|lease| &lease.value.parts).map(|part| part.node).collect_compact();
+        let further = left.iter().map(|found| found.node).filter(|node| vacated.contains(node));
+        nodes.extend(further.filter(|node| self.fits(cache, *node, &victims)));
+        self.spare_needless(cache, &mut nodes, &mut victims, steps);
+        nodes.truncate(usize::from(self.shape.nodes));
         nodes.sort_by_cached_key(|id| rank_order_key(self.nodes.state, *id));
-        let victims = self.spare_needless(cache, &nodes, victims, steps);
         Some((nodes, victims))
     }
 
-    /// Spares each victim without which the gang still fits, the costliest first.
-    fn spare_needless(
-        &self,
-        cache: &mut Cache,
-        nodes: &[NodeId],
-        victims: BTreeSet<Token>,
-        steps: &mut u64,
-    ) -> Vec<Token> {
-        let mut kept: Vec<Token> = victims.into_iter().collect();
-        kept.sort_by_key(|token| std::cmp::Reverse((self.cost[token], *token)));
-        for token in kept.clone() {
-            let others: Vec<Token> = kept.iter().copied().filter(|other| *other != token).collect();
+    /// Spares each victim without which enough of the nodes have room for the gang, and drops the nodes that then have
+    /// none. The victims are sorted by cost, and the costliest is tried first.
+    fn spare_needless(&self, cache: &mut Cache, nodes: &mut Vec<NodeId>, victims: &mut Vec<Token>, steps: &mut u64) {
+        for token in victims.clone().into_iter().rev() {
+            let others: Vec<Token> = victims.iter().copied().filter(|other| *other != token).collect();
             *steps += nodes.len() as u64;
-            if nodes.iter().all(|node| self.fits(cache, *node, &others)) {
-                kept = others;
+            let keeps_room = |node: &NodeId| !is_on(self.nodes.state, token, *node) || self.fits(cache, *node, &others);
+            let with_room: Vec<NodeId> = nodes.iter().copied().filter(keeps_room).collect();
+            if with_room.len() >= usize::from(self.shape.nodes) {
+                (*nodes, *victims) = (with_room, others);
             }
         }
-        kept
     }
 
     /// Nodes in service that the task may use and that could have its GPUs.
@@ -402,35 +398,49 @@ impl VictimSearch<'_, '_> {
     }
 
     /// The cheapest set of victims there, if it costs less than `bound`.
-    fn on_node(&mut self, cache: &mut Cache, node: NodeId, bound: Cost, steps: &mut u64) -> Option<VictimSet> {
+    fn on_node(&mut self, cache: &mut Cache, node: NodeId, bound: &Cost, steps: &mut u64) -> Option<VictimSet> {
         *steps += 1;
         if self.fits(cache, node, &[]) {
-            return (Cost::default() < bound).then_some(VictimSet { node, victims: Vec::new(), cost: Cost::default() });
+            return (Cost::default() < *bound).then(|| VictimSet { node, victims: Vec::new(), cost: Cost::default() });
         }
         let mut eligible = self.eligible_on(node, steps);
         if eligible.is_empty() {
             return None;
         }
-        eligible.sort_unstable_by_key(|token| (self.cost[token], *token));
-        let costs: Vec<Cost> = eligible.iter().map(|token| self.cost[token]).collect();
+        eligible.sort_unstable_by_key(|token| (&self.cost[token], *token));
+        let costs: Vec<&Cost> = eligible.iter().map(|token| &self.cost[token]).collect();
         // Any set costs at least as much as the cheapest lease.
         *steps += 1;
         if costs[0] >= bound || !self.fits(cache, node, &eligible) {
             return None;
         }
-        let mut examined = 0;
-        let greedy = self.greedy(cache, node, &eligible, &mut examined);
-        let greedy_cost = self.cost_of(&greedy);
+        // Under the other reaches each check could scan all leases, so `search_with_reach` checks only the result.
+        let exceeds_surplus =
+            self.reach == Reach::Surplus && self.preemptible.guarantees && self.first_protected(&eligible).is_some();
+        let mut walk = BranchAndBound {
+            eligible: &eligible,
+            costs: &costs,
+            exceeds_surplus,
+            chosen: Vec::new(),
+            best: Vec::new(),
+            best_cost: bound.clone(),
+            examined: 0,
+        };
         // The exact search only has to beat the greedy set, or the bound if that is lower.
-        let (best, best_cost) = if greedy_cost > bound { (Vec::new(), bound) } else { (greedy, greedy_cost) };
-        let mut walk =
-            BranchAndBound { eligible: &eligible, costs: &costs, chosen: Vec::new(), best, best_cost, examined };
-        self.walk(cache, node, &mut walk, 0, Cost::default());
-        *steps += u64::from(walk.examined);
-        if walk.best.is_empty() || walk.best_cost >= bound {
-            return None;
+        if let Some(greedy) = self.greedy(cache, node, &mut walk) {
+            let cost = self.cost_of(&greedy);
+            if cost < *bound {
+                (walk.best, walk.best_cost) = (greedy, cost);
+            }
         }
-        Some(VictimSet { node, victims: walk.best, cost: walk.best_cost })
+        self.walk(cache, node, &mut walk, 0, &Cost::default());
+        let BranchAndBound { best: mut victims, mut examined, .. } = walk;
+        // A search that was cut short may have left a needless victim, which `apply` would refuse.
+        if examined >= MAX_VICTIM_SETS {
+            victims = self.spare_on(cache, node, victims, &mut examined);
+        }
+        *steps += u64::from(examined);
+        (!victims.is_empty()).then(|| VictimSet { node, cost: self.cost_of(&victims), victims })
     }
 
     /// Whether the node would have enough healthy GPUs of the type if every preemptible lease ended.
@@ -454,48 +464,62 @@ impl VictimSearch<'_, '_> {
         let eligible: Vec<Token> =
             preemptible.iter().copied().filter(|token| self.may_end(*token) && leaves_in_time(token)).collect();
         for token in &eligible {
-            if let Some(lease) = state.leases.get(token) {
-                self.cost.entry(*token).or_insert_with(|| Cost::for_lease(state, &lease.value));
+            if let Some(lease) = state.leases.get(token)
+                && let Some(job) = state.jobs.get(&lease.value.task.job)
+            {
+                self.cost
+                    .entry(*token)
+                    .or_insert_with(|| Cost::for_lease(state, &self.rights, &job.value, &lease.value));
             }
         }
         eligible
     }
 
-    /// Adds the cheapest leases until the task fits, then spares needless ones, the costliest first.
-    fn greedy(&self, cache: &mut Cache, node: NodeId, eligible: &[Token], examined: &mut u32) -> Vec<Token> {
-        let mut chosen: Vec<Token> = Vec::new();
-        for token in eligible {
-            chosen.push(*token);
-            *examined += 1;
-            if self.fits(cache, node, &chosen) {
+    /// Adds the cheapest leases until the task fits, then spares needless ones, the costliest first. `None` if the cheap
+    /// ones use up a surplus that the task needs for others.
+    fn greedy(&self, cache: &mut Cache, node: NodeId, walk: &mut BranchAndBound<'_>) -> Option<Vec<Token>> {
+        let (mut chosen, mut candidates) = (Vec::new(), walk.eligible.iter());
+        loop {
+            chosen.push(*candidates.next()?);
+            walk.examined += 1;
+            if walk.exceeds_surplus && self.first_protected(&chosen).is_some() {
+                chosen.pop();
+            } else if self.fits(cache, node, &chosen) {
                 break;
             }
         }
-        for token in chosen.clone().into_iter().rev() {
-            let others: Vec<Token> = chosen.iter().copied().filter(|other| *other != token).collect();
+        Some(self.spare_on(cache, node, chosen, &mut walk.examined))
+    }
+
+    /// Spares each victim without which the task still fits on the node. They are sorted by cost, and the costliest is
+    /// tried first.
+    fn spare_on(&self, cache: &mut Cache, node: NodeId, mut victims: Vec<Token>, examined: &mut u32) -> Vec<Token> {
+        for token in victims.clone().into_iter().rev() {
+            let others: Vec<Token> = victims.iter().copied().filter(|other| *other != token).collect();
             *examined += 1;
             if self.fits(cache, node, &others) {
-                chosen = others;
+                victims = others;
             }
         }
-        chosen
+        victims
     }
 
     /// Tries each way to extend `walk.chosen`, which costs `cost`, by the candidates from `at` on, the cheapest first.
-    fn walk(&self, cache: &mut Cache, node: NodeId, walk: &mut BranchAndBound<'_>, at: usize, cost: Cost) {
+    fn walk(&self, cache: &mut Cache, node: NodeId, walk: &mut BranchAndBound<'_>, at: usize, cost: &Cost) {
         for next in at..walk.eligible.len() {
-            let more = cost.plus(walk.costs[next]);
+            let more = cost.clone().plus(walk.costs[next]);
             // Candidates are sorted by cost, so no later one can do better.
             if more >= walk.best_cost || walk.examined >= MAX_VICTIM_SETS {
                 return;
             }
             walk.examined += 1;
             walk.chosen.push(walk.eligible[next]);
-            if self.fits(cache, node, &walk.chosen) {
+            let is_allowed = !walk.exceeds_surplus || self.first_protected(&walk.chosen).is_none();
+            if is_allowed && self.fits(cache, node, &walk.chosen) {
                 walk.best_cost = more;
                 walk.best.clone_from(&walk.chosen);
-            } else {
-                self.walk(cache, node, walk, next + 1, more);
+            } else if is_allowed {
+                self.walk(cache, node, walk, next + 1, &more);
             }
             walk.chosen.pop();
         }
@@ -540,14 +564,16 @@ impl VictimSearch<'_, '_> {
         Some(alloc)
     }
 
-    /// The first victim that is protected once those before it have ended.
-    fn protected_among(&self, (_, victims): &(Vec<NodeId>, Vec<Token>)) -> Option<Token> {
+    /// The position of the first victim that is protected once those before it have ended, and the rights at that point.
+    fn first_protected(&self, victims: &[Token]) -> Option<(usize, PreemptionRights<'a>)> {
         let mut rights = self.rights.clone();
-        victims.iter().copied().find(|token| {
-            let refused = rights.against(*token).is_err();
+        for (at, token) in victims.iter().enumerate() {
+            if rights.against(*token).is_err() {
+                return Some((at, rights));
+            }
             rights.count(*token);
-            refused
-        })
+        }
+        None
     }
 
     /// Chooses the task's parts. `None` if the victims are too many, or it would exceed a limit or start too late.
@@ -579,7 +605,9 @@ struct BranchAndBound<'a> {
     /// The candidates, the cheapest first.
     eligible: &'a [Token],
     /// The cost of each candidate.
-    costs: &'a [Cost],
+    costs: &'a [&'a Cost],
+    /// All candidates together would take a tenant below its guarantee, so each set must be checked.
+    exceeds_surplus: bool,
     /// The set that is being extended.
     chosen: Vec<Token>,
     /// The cheapest set so far that makes room; empty = none is within the bound.

@@ -273,8 +273,8 @@ impl<'a> PendingJob<'a> {
         if fits(&leaving) {
             return Some(PreemptionEffect::Free);
         }
-        // The youngest first: those are the ones that borrow.
-        others.sort_compact(|token| Reverse(*token));
+        // Borrowing leases first, as the planner counts them, and then the youngest.
+        others.sort_compact(|token| (!rights.needs_no_surplus(*token), Reverse(*token)));
         let mut stay: Vec<(Token, Protection)> = Vec::new();
         // Query before cloning, so that the clone inherits the cached set of borrowing leases.
         let alone: Vec<_> = others.iter().map(|token| rights.against(*token)).collect();
