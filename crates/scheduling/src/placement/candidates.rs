@@ -19,7 +19,7 @@ use super::fragmentation::Loss;
 use super::free_resources::{PlanNodes, gpu_request};
 use super::node_filter::AllowedNodes;
 use super::node_groups::{Fleet, Group};
-use super::node_signature::{self, NodeSignature};
+use super::node_signature::{self, NodeSignature, Vacancy};
 use crate::plan::cache::Cache;
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 use crate::topology::network_domains::{Candidate, Domains, FitScore, NO_COMMON_DOMAIN, Path, path_of, rank_order_key};
@@ -382,13 +382,13 @@ fn path_for<'a>(state: &'a State, shape: &Shape, node: NodeId) -> Option<Path<'a
     state.nodes.get(&node).map(|node| path_of(&node.value))
 }
 
-/// How well the candidates of a gang fit, less is better: fragmentation, free GPUs, then the lowest bandwidth.
-fn fit_of(candidates: &[Candidate]) -> (Option<Loss>, u32, Reverse<u32>, Option<NodeId>) {
+/// How well the candidates of a gang fit, less is better: vacancy, fragmentation, free GPUs, then the lowest bandwidth.
+fn fit_of(candidates: &[Candidate]) -> (Option<Vacancy>, Option<Loss>, u32, Reverse<u32>, Option<NodeId>) {
     let free = candidates.iter().map(|candidate| candidate.offer.gpus_free).sum();
     let slowest = candidates.iter().map(|candidate| candidate.offer.gbps.0).min().unwrap_or(0);
     // Equal losses go by node, because using up one GPU type first packs worse.
     let (loss, node) = candidates.first().and_then(|candidate| Some((candidate.offer.loss?, candidate.node))).unzip();
-    (loss, free, Reverse(slowest), node)
+    (candidates.first().and_then(|candidate| candidate.offer.vacancy), loss, free, Reverse(slowest), node)
 }
 
 /// Scores the nodes of a group for the shape at this bar.
@@ -430,10 +430,12 @@ fn offers(
     let gpus_present = || signature.kinds.iter().map(|kind| kind.present.count_ones()).sum::<u32>();
     let is_risky = signature.is_on_probation && (shape.nodes > 1 || shape.gpus_per_node() > gpus_present() / 2);
     let is_reliable = !signature.is_on_probation;
+    let vacancy = shape.share_request().map(|_| signature.vacancy());
     let offer_of = |loss: Option<Loss>, gpus_free, gbps| FitScore {
         splits_devices,
         is_risky,
         devices_free,
+        vacancy,
         loss,
         gpus_free,
         gbps,

@@ -37,6 +37,15 @@ pub(crate) enum ServiceState {
     Silent,
 }
 
+/// How much of a node is unused, the least first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Vacancy {
+    GpusInUse,
+    /// Only jobs without GPUs run there, so it can still take a job that needs all its GPUs.
+    AllGpusFree,
+    Empty,
+}
+
 /// A node's GPUs of one type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct GpusOfType {
@@ -115,6 +124,16 @@ impl NodeSignature {
     pub fn is_idle(&self) -> bool {
         let has_all = |kind: &GpusOfType| kind.usable == kind.present;
         self.service == ServiceState::In && self.cores_free == self.total.cores && self.kinds.iter().all(has_all)
+    }
+
+    pub fn vacancy(&self) -> Vacancy {
+        if self.kinds.iter().any(|kind| kind.usable.count_ones() < kind.healthy()) {
+            Vacancy::GpusInUse
+        } else if self.cores_free < self.total.cores {
+            Vacancy::AllGpusFree
+        } else {
+            Vacancy::Empty
+        }
     }
 
     /// In service, and may take one more lease.
