@@ -34,5 +34,6 @@ mod start_estimates;
 mod starvation;
 mod stories;
 mod user_limits;
+mod victims;
 mod why;
 mod why_guarantees;
