@@ -5,15 +5,16 @@
 //! room. That runs one [`VictimSearch`] for each GPU type that the task accepts, and keeps the cheapest result. Work is
 //! counted in `steps`, not in time, so that the same state gives the same plan.
 //!
-//! A single-node task that is blocked only by its own tenant's limit preempts other jobs of that tenant.
+//! A single-node task that its own tenant's limit blocks preempts other jobs of that tenant, on any nodes.
 //!
 //! A guarantee first reclaims what other tenants use beyond theirs. Only if that is not enough does it preempt a
 //! borrowing job whose tenant then falls below its own guarantee. Jobs within the task's own guarantee come last.
 //!
-//! A task on one node gets the cheapest set of victims on any node: by branch and bound, for up to `MAX_VICTIM_SETS`
-//! sets a node, then any set without a needless victim. A gang takes nodes one by one, each with the least added cost,
-//! and then spares needless victims, the costliest first. A gang that must be in one domain is tried in each, and takes
-//! the cheapest.
+//! A task on one node gets the cheapest set of victims for any node (`on_node`). A gang takes nodes one by one, each
+//! with the least added cost, and then spares needless victims, the costliest first. A gang that must be in one domain
+//! is tried in each, and takes the cheapest.
+
+mod on_node;
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,11 +24,11 @@ use statemachine::jobs::preemption::{Headroom, PreemptionRights, Reach};
 use statemachine::nodes::fit;
 use statemachine::record::{Alloc, GpuShare, Node, NodeAdmin, PartState, ShareRequest, ShareSize};
 use statemachine::spec::{JobSpec, Shape};
-use statemachine::tenants::quota::Amounts;
+use statemachine::tenants::quota::{Amounts, QuotaHit};
 use statemachine::{GpuTypeId, NodeId, State, TaskKey, TenantId, Token};
 
 use super::cost::Cost;
-use super::timing::{is_in_time, latest_start_ms};
+use super::timing::is_in_time;
 use crate::compact::{CompactCollect, CompactSort};
 use crate::placement::candidates::is_candidate;
 use crate::placement::free_resources::PlanNodes;
@@ -38,8 +39,6 @@ use crate::plan::cache::Cache;
 use crate::queue::quota::has_guarantees;
 use crate::topology::network_domains::{Path, domain_for, rank_order_key};
 
-/// Maximum number of sets of victims that are tried on a node.
-const MAX_VICTIM_SETS: u32 = 2_048;
 /// Maximum number of tries with other victims, if those found would together take a tenant below its guarantee.
 const MAX_TRIES: usize = 6;
 /// After each of the first tries only one victim is spared, which rules out the fewest sets.
@@ -154,7 +153,9 @@ struct VictimSearch<'a, 'b> {
     headroom: Headroom<'a>,
     /// Leases excluded from the search, in addition to the protected ones.
     spared: BTreeSet<Token>,
-    /// The cost of each lease that `eligible_on` has returned.
+    /// Leases on any node whose end helps the task get under its limits; computed on first use in each try.
+    under_limits: Option<Vec<Token>>,
+    /// The cost of each lease that has been a candidate.
     cost: BTreeMap<Token, Cost>,
 }
 
@@ -204,6 +205,7 @@ pub(crate) fn choose_victims(
             reach: Reach::Surplus,
             headroom,
             spared: BTreeSet::new(),
+            under_limits: None,
             cost: BTreeMap::new(),
         };
         let Some((cost, preempt)) = search.run(cache, steps) else { continue };
@@ -298,6 +300,7 @@ impl<'a> VictimSearch<'a, '_> {
 
     /// Finds the node with the cheapest victims.
     fn single_node(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Vec<NodeId>, Vec<Token>)> {
+        self.under_limits = None;
         let (mut best, unbounded): (Option<VictimSet>, _) = (None, Cost::unbounded());
         for node in self.nodes(&mut cache.fleet, steps) {
             let bound = best.as_ref().map_or(&unbounded, |found| &found.cost);
@@ -397,52 +400,6 @@ impl<'a> VictimSearch<'a, '_> {
         few.iter().filter(may_be).copied().collect()
     }
 
-    /// The cheapest set of victims there, if it costs less than `bound`.
-    fn on_node(&mut self, cache: &mut Cache, node: NodeId, bound: &Cost, steps: &mut u64) -> Option<VictimSet> {
-        *steps += 1;
-        if self.fits(cache, node, &[]) {
-            return (Cost::default() < *bound).then(|| VictimSet { node, victims: Vec::new(), cost: Cost::default() });
-        }
-        let mut eligible = self.eligible_on(node, steps);
-        if eligible.is_empty() {
-            return None;
-        }
-        eligible.sort_unstable_by_key(|token| (&self.cost[token], *token));
-        let costs: Vec<&Cost> = eligible.iter().map(|token| &self.cost[token]).collect();
-        // Any set costs at least as much as the cheapest lease.
-        *steps += 1;
-        if costs[0] >= bound || !self.fits(cache, node, &eligible) {
-            return None;
-        }
-        // Under the other reaches each check could scan all leases, so `search_with_reach` checks only the result.
-        let exceeds_surplus =
-            self.reach == Reach::Surplus && self.preemptible.guarantees && self.first_protected(&eligible).is_some();
-        let mut walk = BranchAndBound {
-            eligible: &eligible,
-            costs: &costs,
-            exceeds_surplus,
-            chosen: Vec::new(),
-            best: Vec::new(),
-            best_cost: bound.clone(),
-            examined: 0,
-        };
-        // The exact search only has to beat the greedy set, or the bound if that is lower.
-        if let Some(greedy) = self.greedy(cache, node, &mut walk) {
-            let cost = self.cost_of(&greedy);
-            if cost < *bound {
-                (walk.best, walk.best_cost) = (greedy, cost);
-            }
-        }
-        self.walk(cache, node, &mut walk, 0, &Cost::default());
-        let BranchAndBound { best: mut victims, mut examined, .. } = walk;
-        // A search that was cut short may have left a needless victim, which `apply` would refuse.
-        if examined >= MAX_VICTIM_SETS {
-            victims = self.spare_on(cache, node, victims, &mut examined);
-        }
-        *steps += u64::from(examined);
-        (!victims.is_empty()).then(|| VictimSet { node, cost: self.cost_of(&victims), victims })
-    }
-
     /// Whether the node would have enough healthy GPUs of the type if every preemptible lease ended.
     fn could_have_gpus(&self, id: NodeId, node: &Node) -> bool {
         let Some(gpu_type) = self.gpu_type else { return true };
@@ -451,97 +408,24 @@ impl<'a> VictimSearch<'a, '_> {
         (most & fit::healthy_gpus(node, &[gpu_type])).count_ones() >= self.shape.whole_gpus_per_node()
     }
 
-    /// The leases on a node that this task may preempt. Records their costs.
-    fn eligible_on(&mut self, node: NodeId, steps: &mut u64) -> Vec<Token> {
-        let state = self.nodes.state;
-        let preemptible = self.preemptible.by_node.get(&node).map(Vec::as_slice).unwrap_or_default();
-        *steps += preemptible.len() as u64;
-        let by_ms = latest_start_ms(state, self.spec, node);
-        let leaves_in_time = |token: &Token| {
-            by_ms == u64::MAX
-                || state.leases.get(token).is_some_and(|lease| state.preempted_end_ms(&lease.value) <= by_ms)
-        };
-        let eligible: Vec<Token> =
-            preemptible.iter().copied().filter(|token| self.may_end(*token) && leaves_in_time(token)).collect();
-        for token in &eligible {
-            if let Some(lease) = state.leases.get(token)
-                && let Some(job) = state.jobs.get(&lease.value.task.job)
-            {
-                self.cost
-                    .entry(*token)
-                    .or_insert_with(|| Cost::for_lease(state, &self.rights, &job.value, &lease.value));
-            }
-        }
-        eligible
-    }
-
-    /// Adds the cheapest leases until the task fits, then spares needless ones, the costliest first. `None` if the cheap
-    /// ones use up a surplus that the task needs for others.
-    fn greedy(&self, cache: &mut Cache, node: NodeId, walk: &mut BranchAndBound<'_>) -> Option<Vec<Token>> {
-        let (mut chosen, mut candidates) = (Vec::new(), walk.eligible.iter());
-        loop {
-            chosen.push(*candidates.next()?);
-            walk.examined += 1;
-            if walk.exceeds_surplus && self.first_protected(&chosen).is_some() {
-                chosen.pop();
-            } else if self.fits(cache, node, &chosen) {
-                break;
-            }
-        }
-        Some(self.spare_on(cache, node, chosen, &mut walk.examined))
-    }
-
-    /// Spares each victim without which the task still fits on the node. They are sorted by cost, and the costliest is
-    /// tried first.
-    fn spare_on(&self, cache: &mut Cache, node: NodeId, mut victims: Vec<Token>, examined: &mut u32) -> Vec<Token> {
-        for token in victims.clone().into_iter().rev() {
-            let others: Vec<Token> = victims.iter().copied().filter(|other| *other != token).collect();
-            *examined += 1;
-            if self.fits(cache, node, &others) {
-                victims = others;
-            }
-        }
-        victims
-    }
-
-    /// Tries each way to extend `walk.chosen`, which costs `cost`, by the candidates from `at` on, the cheapest first.
-    fn walk(&self, cache: &mut Cache, node: NodeId, walk: &mut BranchAndBound<'_>, at: usize, cost: &Cost) {
-        for next in at..walk.eligible.len() {
-            let more = cost.clone().plus(walk.costs[next]);
-            // Candidates are sorted by cost, so no later one can do better.
-            if more >= walk.best_cost || walk.examined >= MAX_VICTIM_SETS {
-                return;
-            }
-            walk.examined += 1;
-            walk.chosen.push(walk.eligible[next]);
-            let is_allowed = !walk.exceeds_surplus || self.first_protected(&walk.chosen).is_none();
-            if is_allowed && self.fits(cache, node, &walk.chosen) {
-                walk.best_cost = more;
-                walk.best.clone_from(&walk.chosen);
-            } else if is_allowed {
-                self.walk(cache, node, walk, next + 1, &more);
-            }
-            walk.chosen.pop();
-        }
-    }
-
     /// A part of the shape fits on the node once these victims and all earlier ones are gone. A task on one node
     /// must also be within its tenants' limits then.
     fn fits(&self, cache: &mut Cache, node: NodeId, victims: &[Token]) -> bool {
-        self.is_within_limits(node, victims)
+        self.limit_hit(node, victims).is_none()
             && self.room(node, victims).is_some_and(|alloc| {
                 self.nodes.takes_lease_beside(node, alloc.leases.len(), self.task) && self.fits_in(cache, node, &alloc)
             })
     }
 
-    fn is_within_limits(&self, node: NodeId, victims: &[Token]) -> bool {
+    /// The limit that a single-node task would exceed on this node once the victims are gone.
+    fn limit_hit(&self, node: NodeId, victims: &[Token]) -> Option<QuotaHit> {
         if self.shape.nodes > 1 || !self.headroom.is_bounded() {
-            return true;
+            return None;
         }
-        let Some(node) = self.nodes.state.nodes.get(&node) else { return true };
+        let node = self.nodes.state.nodes.get(&node)?;
         let (cores, mem_mib) = fit::request_on(&node.value, self.shape);
         let gpu_milli = self.gpu_type.map(|of| (of, self.shape.gpu_milli_on(&node.value, of))).into_iter().collect();
-        self.headroom.hit(&Amounts { gpu_milli, cores, mem_mib }, victims).is_none()
+        self.headroom.hit(&Amounts { gpu_milli, cores, mem_mib }, victims)
     }
 
     fn fits_in(&self, cache: &mut Cache, id: NodeId, alloc: &Alloc) -> bool {
@@ -598,24 +482,6 @@ impl<'a> VictimSearch<'a, '_> {
         let preempt = Preempt { task: self.task, victims, parts };
         is_in_time(self.nodes.state, &preempt).then_some((cost, preempt))
     }
-}
-
-/// The state of the exact search for the cheapest victims on one node.
-struct BranchAndBound<'a> {
-    /// The candidates, the cheapest first.
-    eligible: &'a [Token],
-    /// The cost of each candidate.
-    costs: &'a [&'a Cost],
-    /// All candidates together would take a tenant below its guarantee, so each set must be checked.
-    exceeds_surplus: bool,
-    /// The set that is being extended.
-    chosen: Vec<Token>,
-    /// The cheapest set so far that makes room; empty = none is within the bound.
-    best: Vec<Token>,
-    /// The cost that a set must beat.
-    best_cost: Cost,
-    /// The number of sets tried, which `MAX_VICTIM_SETS` limits.
-    examined: u32,
 }
 
 fn is_on(state: &State, token: Token, node: NodeId) -> bool {

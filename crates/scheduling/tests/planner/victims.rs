@@ -101,3 +101,20 @@ fn a_users_own_number_does_not_exempt_a_job_from_time_slicing() {
         assert_eq!(preempt(&mut site).len(), usize::from(yields), "{running} runs, {waiting} waits");
     }
 }
+
+#[test]
+fn a_job_at_its_tenants_limit_stops_jobs_on_several_nodes() {
+    let mut site = site(3, &[]);
+    site.tenant(SetTenant { name: "lab".into(), limit_gpus: Some(Some(10)), ..SetTenant::default() });
+    let holders = [(); 2].map(|()| run(&mut site, "lab", gpus(5), 0, 1));
+    for _ in 0..20 {
+        run(&mut site, "lab", gpus(0), 0, 1);
+    }
+    let urgent = site.submit_of("high", "lab", gpus(8));
+    assert_eq!(preempt(&mut site), holders);
+    for job in holders {
+        assert_eq!(site.start(), []);
+        site.drain(site.state.lease_of(job).unwrap());
+    }
+    assert!(site.placed(&site.plan(), urgent).is_some());
+}
