@@ -4,6 +4,7 @@ mod advice;
 mod arrays;
 mod budgets;
 mod cache;
+mod checker;
 mod devices;
 mod domains;
 mod failures;
