@@ -237,6 +237,7 @@ fn an_exclusive_job_takes_the_smallest_idle_node_that_fits_whatever_the_others_a
 
     let waiting = run(&mut site, "default", whole(gpus(2)));
     assert!(matches!(site.reason(waiting), Reason::CoresBusy { needs, .. } if needs.whole_nodes));
+    assert!(!site.reason(waiting).advice().contains("--cores"));
     let answer = why(&site.state, &mut Cache::default(), site.state.front_task(waiting), &site.silent_nodes);
     let asks: Vec<String> = answer.expect("it waits").changes.into_iter().map(|it| it.ask).collect();
     assert_eq!(asks, ["no --exclusive"]);
