@@ -356,3 +356,16 @@ fn check_conclusive(
         verdict.empty.push(format!("only {} jobs were accepted", jobs.len()));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::verdict::Conclusion;
+
+    #[test]
+    fn a_recheck_without_the_runs_files_proves_nothing() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let verdict = recheck(dir.path());
+        assert_eq!(verdict.conclusion(), Conclusion::ProvesNothing, "{verdict}");
+    }
+}

@@ -259,7 +259,11 @@ pub struct LockStats {
 
 /// Judges the files that the clients of locks left.
 pub fn judge(dir: &Path, verdict: &mut Verdict) {
-    match read(dir).and_then(|files| sums(&files)) {
+    let files = match read(dir) {
+        Ok(files) => files,
+        Err(error) => return verdict.empty.push(error),
+    };
+    match sums(&files) {
         Err(violation) => verdict.violations.push(violation),
         Ok(sums) => {
             let LockStats { sections, overlaps, refused } = sums;
