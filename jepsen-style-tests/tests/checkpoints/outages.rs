@@ -172,11 +172,11 @@ fn final_files_without_a_copy_keep_their_node_and_make_earlier_copies_stale() {
         site.agents[0].is_full = true;
         site.sync_all();
         assert!(has_need(&site, 0, Kind::FinalFiles) && !has_need(&site, 1, Kind::FinalFiles));
-        assert_eq!(offered_copies(&site), [vec![], vec![]], "the node itself serves them");
+        assert!(offered_copies(&site).iter().all(Vec::is_empty), "the node itself serves them");
 
         site.run(Command::RemoveNode { node: node(0) });
         site.sync_all();
-        assert_eq!(offered_copies(&site), [vec![], Vec::from_iter(has_earlier_save.then_some(1))]);
+        assert_eq!(offered_copies(&site), [vec![], Vec::<u64>::from_iter(has_earlier_save.then_some(1))]);
     }
 }
 
