@@ -129,7 +129,10 @@ impl Site {
         self.step += 1;
         let id = Some(v1::ShardId { token: self.token.0, sequence: self.step, index: 0 });
         let (job_id, count, step) = (self.job.0, self.gang.len() as u32, self.step);
-        let shard = v1::Shard { id, job_id, attempt: 1, count, path: step.to_string(), step, ..Default::default() };
+        let mut shard = v1::Shard { id, job_id, attempt: 1, count, path: step.to_string(), step, ..Default::default() };
+        if self.world.state.persists(self.job) {
+            shard.set_persist(v1::PersistTrigger::Request);
+        }
         self.agents[self.gang[0]].request = Some((shard, None));
         self.poll(self.gang[0]);
     }

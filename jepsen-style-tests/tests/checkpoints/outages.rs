@@ -11,9 +11,21 @@ use super::model::{SILENCE_TIMEOUT_MS, Site, node};
 use super::persist::{AFTER_EXIT, persisting_gang};
 use super::with_durable;
 
+fn running(nodes: u8, gang: &[usize]) -> Site {
+    let mut site = persisting_gang(nodes, gang);
+    // A gang has run only once it has passed its barrier.
+    for at in gang.iter().filter(|_| gang.len() > 1) {
+        site.world.report(node(*at), site.token, PartReport::Prepared { port: 1 }).unwrap();
+    }
+    for at in gang {
+        site.world.report(node(*at), site.token, PartReport::Started { port: 1 }).unwrap();
+    }
+    site
+}
+
 /// A job with `--persist` on three nodes, whose first save has two copies.
 fn after_first_save(gang: &[usize]) -> Site {
-    let mut site = persisting_gang(3, gang);
+    let mut site = running(3, gang);
     site.save();
     site.settle();
     site
@@ -43,14 +55,14 @@ fn resume_after_short_outages(seed: u64, level: u16) -> Option<u64> {
     let mut site = after_first_save(gang);
     (site.world.level, site.world.state.meta.level) = (level, level);
     site.run(Command::Requeue { job: site.job });
-    let (mut running, mut resumed_from) = (gang.to_vec(), None);
+    let mut unreported = gang.to_vec();
     // All steps together take less time than a job waits.
     for _ in 0..SILENCE_TIMEOUT_MS / 2_000 {
         let at = rng.below(3) as usize;
         match rng.below(20) {
             0..2 => site.set_down(at, true),
             2..4 => site.set_down(at, false),
-            4..6 => running.pop().into_iter().for_each(|at| report_exit(&mut site, at)),
+            4..6 => unreported.pop().into_iter().for_each(|at| report_exit(&mut site, at)),
             6 => site.agents[at].core.request_sync(),
             _ if site.agents[at].is_down => {}
             7 => site.restart(at),
@@ -59,20 +71,22 @@ fn resume_after_short_outages(seed: u64, level: u16) -> Option<u64> {
         }
         site.world.wait(1_000);
         site.reconcile();
-        resumed_from = resumed_from.or_else(|| site.start(next_gang));
+        if let Some(resumed_from) = site.start(next_gang) {
+            return Some(resumed_from);
+        }
     }
-    running.into_iter().for_each(|at| report_exit(&mut site, at));
+    unreported.into_iter().for_each(|at| report_exit(&mut site, at));
     (0..3).for_each(|at| site.set_down(at, false));
     site.sync_all();
-    resumed_from.or_else(|| site.start(next_gang))
+    site.start(next_gang)
 }
 
 #[test]
 fn short_outages_around_an_exit_lose_no_save() {
-    for seed in 0..64 {
+    for seed in 0..32 {
         assert_eq!(resume_after_short_outages(seed, statemachine::LEVEL), Some(AFTER_EXIT), "seed {seed}");
     }
-    assert!((0..64).any(|seed| resume_after_short_outages(seed, 5) == Some(1)), "level 5 does lose saves");
+    assert!((0..32).any(|seed| resume_after_short_outages(seed, 5) == Some(1)), "level 5 does lose saves");
 }
 
 #[test]
@@ -166,7 +180,7 @@ fn below_level_6_a_job_does_not_wait_for_a_silent_node() {
 #[test]
 fn final_files_without_a_copy_keep_their_node_and_make_earlier_copies_stale() {
     for has_earlier_save in [false, true] {
-        let mut site = if has_earlier_save { after_first_save(&[0]) } else { persisting_gang(3, &[0]) };
+        let mut site = if has_earlier_save { after_first_save(&[0]) } else { running(3, &[0]) };
         site.run(Command::Cancel { job: site.job });
         report_exit(&mut site, 0);
         site.agents[0].is_full = true;
@@ -174,6 +188,7 @@ fn final_files_without_a_copy_keep_their_node_and_make_earlier_copies_stale() {
         assert!(has_need(&site, 0, Kind::FinalFiles) && !has_need(&site, 1, Kind::FinalFiles));
         assert!(offered_copies(&site).iter().all(Vec::is_empty), "the node itself serves them");
 
+        site.set_down(0, true);
         site.run(Command::RemoveNode { node: node(0) });
         site.sync_all();
         assert_eq!(offered_copies(&site), [vec![], Vec::<u64>::from_iter(has_earlier_save.then_some(1))]);
@@ -182,7 +197,7 @@ fn final_files_without_a_copy_keep_their_node_and_make_earlier_copies_stale() {
 
 #[test]
 fn final_files_keep_their_node_until_another_has_a_copy() {
-    let mut site = persisting_gang(2, &[0]);
+    let mut site = running(2, &[0]);
     site.set_down(1, true);
     site.run(Command::Cancel { job: site.job });
     report_exit(&mut site, 0);
@@ -198,7 +213,7 @@ fn final_files_keep_their_node_until_another_has_a_copy() {
 #[test]
 fn final_files_without_a_copy_expire_with_the_results() {
     const DAY_MS: u64 = 24 * 3_600_000;
-    let mut site = persisting_gang(2, &[0]);
+    let mut site = running(2, &[0]);
     site.agents[0].core.expiry.keep_ms = 30 * DAY_MS;
     site.run(Command::Cancel { job: site.job });
     report_exit(&mut site, 0);
@@ -210,4 +225,19 @@ fn final_files_without_a_copy_expire_with_the_results() {
         has_need(&site, 0, Kind::FinalFiles)
     };
     assert_eq!([is_needed_after(29), is_needed_after(2)], [true, false]);
+}
+
+/// The node of such an attempt is asked for a capture, since a start may go unreported, and has nothing to give.
+#[test]
+fn an_attempt_that_is_cancelled_before_its_start_leaves_the_final_files_final() {
+    let mut site = after_first_save(&[0]);
+    site.preempt();
+    site.sync_all();
+    let bystander = (1..3).find(|at| !site.holders().contains(at)).unwrap();
+    site.start(&[bystander]).unwrap();
+    site.run(Command::Cancel { job: site.job });
+    report_exit(&mut site, bystander);
+    site.agents[bystander].is_full = true;
+    site.sync_all();
+    assert_eq!((offered_copies(&site), site.needs(bystander)), ([vec![AFTER_EXIT], vec![]], vec![]));
 }

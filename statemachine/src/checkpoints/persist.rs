@@ -8,7 +8,7 @@ use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId, Token};
 use crate::record::VerdictKind::{LaunchJob, LaunchNode};
 use crate::record::{
-    CheckpointSet, CheckpointVersion, Lease, LeasePhase, Node, PersistTrigger, Shard, ShardContent, VersionId,
+    CheckpointSet, CheckpointVersion, Lease, LeasePhase, Node, Part, PersistTrigger, Shard, ShardContent, VersionId,
 };
 use crate::state::State;
 
@@ -44,7 +44,9 @@ impl State {
             return;
         }
         set.watermark = id;
-        if self.meta.level >= 6 {
+        // An attempt that is stopped during its launch has no files of its own.
+        let has_files = lease.started_ms.is_some() || lease.parts.iter().any(Part::all_exited);
+        if self.meta.level >= 6 && has_files {
             set.uncopied = lease.parts.iter().map(|part| part.node).collect();
         }
         set.versions.push(CheckpointVersion {

@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use proto::v1;
-use statemachine::record::{AttemptRow, CheckpointSet, CheckpointVersion, PersistTrigger, ShardContent, VersionId};
+use statemachine::record::{
+    AttemptRow, CheckpointSet, CheckpointVersion, PersistTrigger, ShardContent, VerdictKind, VersionId,
+};
 use statemachine::spec::JobInput;
 use statemachine::text::utc;
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
@@ -99,11 +101,18 @@ pub fn copies_to_fetch(state: &State, job: JobId, set: &CheckpointSet, attempts:
             saved_unix_ms: version.wall_ms,
         });
     }
-    if state.may_still_run(job) || set.is_final(version) {
+    let last_run = attempts.iter().rfind(|attempt| may_have_written(attempt));
+    let is_final = last_run.is_some_and(|attempt| version.id >= VersionId::after_exit(attempt.token));
+    if state.may_still_run(job) || is_final {
         CopiesToFetch { current: copies, stale: Vec::new() }
     } else {
         CopiesToFetch { current: Vec::new(), stale: copies }
     }
+}
+
+/// A short attempt may end, and a lost one may have run, without a report of its start.
+fn may_have_written(attempt: &AttemptRow) -> bool {
+    attempt.started_ms.is_some() || attempt.exit.is_some() || attempt.verdict == VerdictKind::Lost
 }
 
 /// Why an input cannot be read once the node that produced it is gone, if its job has only an earlier copy.
