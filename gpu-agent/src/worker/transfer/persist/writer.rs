@@ -166,9 +166,13 @@ impl<'a> Writer<'a> {
             if !self.tolerates(path, file, listed, Stamp { size: at_end.size.min(map.length()), ..at_end }) {
                 return Err(keeps_changing(&format!("{path:?}")));
             }
-            // A state between two writes is more likely to be usable than a mix of two states.
-            if at_end == at_start || tries == MAX_COPY_TRIES || map.data_bytes() > MAX_RECOPIED_BYTES {
+            if at_end == at_start {
                 return Ok((copy, map));
+            }
+            // A mix of two states is a corrupt database, so it is accepted only if the checkpoint cannot wait.
+            if tries == MAX_COPY_TRIES || map.data_bytes() > MAX_RECOPIED_BYTES {
+                let can_wait = self.request.moment.tolerance() != Tolerance::Anything;
+                return if can_wait { Err(keeps_changing(&format!("{path:?}"))) } else { Ok((copy, map)) };
             }
             fs::remove_file(to)?;
             tries += 1;
