@@ -52,7 +52,7 @@ impl State {
         }
     }
 
-    fn nodes_of_other_suspects(&self, id: JobId) -> Vec<NodeId> {
+    pub(super) fn nodes_of_other_suspects(&self, id: JobId) -> Vec<NodeId> {
         let is_other_suspect = |task: TaskKey| task.job != id && self.is_suspect(task.job);
         let mut nodes = BTreeSet::new();
         for (_, lease) in self.leases.iter().filter(|(_, lease)| is_other_suspect(lease.value.task)) {

@@ -6,6 +6,7 @@
 //!
 //! A lost node does not show which of its jobs is guilty. So a job that has lost two is a *suspect*, which
 //! `node_exclusion` keeps apart from other suspects, and off those nodes. The next loss then hits only one of them.
+//! With more suspects than nodes, some must share one. Its loss proves nothing about any of them, and holds none.
 
 use crate::command::context::Ctx;
 use crate::id::{JobId, NodeId};
@@ -29,7 +30,7 @@ impl Job {
     pub fn held_for_nodes(&self) -> Option<(JobId, Vec<NodeId>)> {
         let losses = self.node_losses();
         let (job, nodes) = (losses.first()?.job, distinct_nodes(losses));
-        (self.holds.launch && nodes.len() >= MAX_FAULTS).then_some((job, nodes))
+        (self.holds.launch && is_too_many(losses)).then_some((job, nodes))
     }
 }
 
@@ -41,7 +42,7 @@ impl State {
         let is_at_limit = match verdict.kind {
             VerdictKind::GpuFault if self.meta.level >= 3 => self.count_gpu_fault(body, lease),
             VerdictKind::Lost if self.meta.level >= 6 => {
-                self.lost_node(lease, verdict).is_some_and(|node| self.count_node_loss(job, body, node))
+                self.lost_node(lease, verdict).is_some_and(|node| self.count_node_loss(lease, body, node))
             }
             _ => false,
         };
@@ -70,21 +71,29 @@ impl State {
         self.update_extras(body, count) == Some(true)
     }
 
-    /// Different nodes must fail, since one that fails again and again is more likely broken itself.
-    fn count_node_loss(&mut self, job: JobId, body: JobId, node: NodeId) -> bool {
-        let now_ms = self.meta.clock_ms;
+    fn count_node_loss(&mut self, lease: &Lease, body: JobId, node: NodeId) -> bool {
+        let (job, now_ms) = (lease.task.job, self.meta.clock_ms);
         let count = |extras: &mut JobExtras| {
             extras.node_losses.retain(|loss| is_recent(loss.at_ms, now_ms));
             extras.node_losses.push(NodeLoss { job, node, at_ms: now_ms });
             extras.node_losses.clone()
         };
         let losses = self.update_extras(job, count).unwrap_or_default();
-        let is_at_limit = distinct_nodes(&losses).len() >= MAX_FAULTS;
+        let is_at_limit = is_too_many(&losses) && !self.ran_beside_suspect(lease, node);
         if is_at_limit {
             // An array keeps the task's record as the reason for its hold.
             self.update_extras(body, |extras| extras.node_losses = losses);
         }
         is_at_limit
+    }
+
+    /// Whether the node's loss also hit another suspect, whose lease may have closed already.
+    fn ran_beside_suspect(&self, lease: &Lease, node: NodeId) -> bool {
+        let job = lease.task.job;
+        let is_same_loss = |loss: &NodeLoss| loss.job != job && loss.node == node && loss.at_ms > lease.granted_ms;
+        let was_suspect = |other: &Job| other.node_losses().iter().skip(SUSPECT_LOSSES).any(is_same_loss);
+        self.nodes_of_other_suspects(job).contains(&node)
+            || self.jobs.iter().any(|(_, other)| was_suspect(&other.value))
     }
 
     fn update_extras<T>(&mut self, id: JobId, update: impl FnOnce(&mut JobExtras) -> T) -> Option<T> {
@@ -132,6 +141,13 @@ impl State {
             self.update_extras(id, |extras| extras.node_losses.clear());
         }
     }
+}
+
+/// Different nodes must fail, since one that fails again and again is more likely broken itself. A suspect returns to a
+/// node that it has lost if other suspects have the rest, so two nodes are enough after a further loss.
+fn is_too_many(losses: &[NodeLoss]) -> bool {
+    let nodes = distinct_nodes(losses).len();
+    nodes >= MAX_FAULTS || nodes > 1 && losses.len() > MAX_FAULTS
 }
 
 fn is_recent(at_ms: u64, now_ms: u64) -> bool {

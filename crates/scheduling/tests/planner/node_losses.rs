@@ -117,12 +117,23 @@ fn a_release_gives_the_job_a_fresh_start() {
 
 #[test]
 fn suspects_stay_apart_on_two_nodes_and_share_the_only_one() {
-    for (nodes, neighbours_losses) in [(2, 2), (1, 6)] {
+    for (nodes, crashes, neighbours_losses) in [(2, 4, 2), (1, 6, 6)] {
         let mut lab = Lab::new(nodes);
         let [neighbour, crasher] = [(); 2].map(|()| lab.site.submit(gpus(1), 0, &[]));
-        assert_eq!(lab.crash_under(crasher, 6).len(), 6);
+        assert_eq!(lab.crash_under(crasher, 6).len(), crashes);
         assert_eq!(lab.lost_attempts(neighbour), neighbours_losses);
         assert!(lab.node_of(neighbour).is_some());
+    }
+}
+
+#[test]
+fn no_neighbour_is_held_if_there_are_more_suspects_than_nodes() {
+    for position in [0, 3, 6] {
+        let mut lab = Lab::new(4);
+        let mut neighbours = Vec::from([(); 7].map(|()| lab.site.submit(gpus(1), 0, &[])));
+        let crasher = neighbours.remove(position);
+        assert!(lab.crash_under(crasher, 8).len() >= 3);
+        assert!(neighbours.iter().all(|job| lab.node_of(*job).is_some()), "the crasher is job {position}");
     }
 }
 
