@@ -22,7 +22,7 @@ use crate::command::{Code, PlacementPart, Rejection, TaskPlacement, decided, sta
 use crate::id::*;
 use crate::nodes::fit::{self, cores_of};
 use crate::record::*;
-use crate::spec::HostResources;
+use crate::spec::{HostResources, Shape};
 use crate::state::{State, Timer, TimerKind};
 use crate::tenants::borrowing::Borrowed;
 use crate::tenants::quota::QuotaHit;
@@ -129,6 +129,19 @@ pub struct PreemptionRights<'a> {
     reach: Reach,
 }
 
+impl State {
+    /// The GPU thousandths for which a guarantee must have room, if a job that requests `milli` is to reclaim. A job
+    /// that takes whole nodes clears them of all their jobs, so it needs room for the largest nodes of that type.
+    pub fn milli_to_guarantee(&self, shape: &Shape, gpu_type: GpuTypeId, milli: u32) -> u32 {
+        if shape.host != HostResources::Whole {
+            return milli;
+        }
+        let sizes = self.nodes.iter().map(|(_, node)| fit::present_gpus(&node.value, &[gpu_type]).count_ones());
+        let gpus = sizes.max().unwrap_or(0).saturating_mul(u32::from(shape.nodes.max(1)));
+        milli.max(to_milli(gpus))
+    }
+}
+
 impl<'a> PreemptionRights<'a> {
     /// `None` if the task may preempt nothing. `asks` is the task's resource request; `planned` is what tenants and
     /// their ancestors get in addition to the state.
@@ -143,7 +156,8 @@ impl<'a> PreemptionRights<'a> {
             let fits = |(gpu_type, count): (&GpuTypeId, &u32)| {
                 let used = tenant.used.milli_of(*gpu_type).saturating_add(coming(*gpu_type));
                 let guaranteed = tenant.policy.guaranteed_milli(*gpu_type).unwrap_or(0);
-                used.saturating_add(*count) <= guaranteed
+                let has_room = |milli: u32| used.saturating_add(milli) <= guaranteed;
+                has_room(*count) && has_room(state.milli_to_guarantee(&job.spec.shape, *gpu_type, *count))
             };
             !asks.gpu_milli.is_empty() && asks.gpu_milli.iter().all(fits)
         };

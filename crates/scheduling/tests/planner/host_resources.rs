@@ -293,6 +293,19 @@ fn gpus_that_an_exclusive_job_did_not_request_yield_to_every_limit() {
 }
 
 #[test]
+fn an_exclusive_job_reclaims_only_if_its_guarantee_covers_the_node() {
+    for (guaranteed_gpus, victims) in [(1, 0), (7, 0), (8, 8)] {
+        let mut site = site(1);
+        let guaranteed = Some([("h100".into(), guaranteed_gpus)].into());
+        lab(&mut site, SetTenant { guaranteed, ..SetTenant::default() });
+        (0..8).for_each(|_| _ = run(&mut site, "default", gpus(1)));
+        site.wait_ms(HOUR_MS / 2);
+        site.submit_for("lab", whole(gpus(1)), 0, &[]);
+        assert_eq!(preempt(&mut site), victims, "with a guarantee of {guaranteed_gpus}");
+    }
+}
+
+#[test]
 fn the_tasks_of_an_exclusive_array_get_all_gpus_of_the_nodes_that_they_claimed() {
     let mut site = site(2);
     site.urgent_and_low();

@@ -73,7 +73,8 @@ impl<'a> PendingJob<'a> {
     /// The GPU thousandths that the tenant would use with this job.
     fn milli_with_job(&self, tenant: &Tenant, gpu_type: GpuTypeId) -> u32 {
         let asks = victims::asks(self.state, self.shape, Some(gpu_type));
-        tenant.used.milli_of(gpu_type).saturating_add(asks.milli_of(gpu_type))
+        let milli = self.state.milli_to_guarantee(self.shape, gpu_type, asks.milli_of(gpu_type));
+        tenant.used.milli_of(gpu_type).saturating_add(milli)
     }
 
     fn is_within(&self, (tenant, gpu_type, most): (&Tenant, GpuTypeId, u32)) -> bool {

@@ -124,10 +124,19 @@ impl Cluster {
         self.running.iter().filter(|job| self.is_in(job, tenant)).map(Job::held_milli).sum()
     }
 
-    /// The tenants whose guarantees have room for this waiting job.
+    /// The tenants whose guarantees have room for this waiting job. An exclusive one counts as the largest nodes.
     pub fn guarantors<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = &'a Tenant> {
-        let has_room =
-            |tenant: &&Tenant| tenant.guaranteed_gpus.is_some_and(|gpus| self.stays_within(tenant, job, gpus));
+        let largest_gpus = self.nodes.iter().map(|node| node.gpus).max().unwrap_or(0);
+        let milli = if job.request.is_exclusive {
+            largest_gpus * GPU * job.request.nodes as u32
+        } else {
+            job.requested_milli()
+        };
+        let has_room = move |tenant: &&Tenant| {
+            tenant
+                .guaranteed_gpus
+                .is_some_and(|gpus| self.used_milli(tenant) + milli.max(job.requested_milli()) <= gpus * GPU)
+        };
         self.tenants_of(job).filter(has_room).filter(|_| job.requested_milli() > 0)
     }
 
