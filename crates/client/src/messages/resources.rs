@@ -35,12 +35,12 @@ pub fn each_rank(shape: &v1::Shape) -> String {
     let has_gpus = shape.gpus_per_rank > 0;
     let cores = match shape.cores_per_rank {
         _ if shape.whole_nodes => "all cores of its node".to_owned(),
-        0 if has_gpus => "the cores local to its GPUs".to_owned(),
+        0 if has_gpus => "up to the cores local to its GPUs".to_owned(),
         cores => counted(cores.max(1), "core"),
     };
     let mem = match shape.mem_mib_per_rank {
         0 if shape.whole_nodes => "all its memory".to_owned(),
-        0 if has_gpus => "its GPUs' share of memory".to_owned(),
+        0 if has_gpus => "up to its GPUs' share of memory".to_owned(),
         0 => "1 GiB".to_owned(),
         mem => memory(mem),
     };

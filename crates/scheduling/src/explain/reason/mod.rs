@@ -398,7 +398,9 @@ impl Reason {
             Reason::Constraint { short, .. } if !short.is_empty() => {
                 return "request fewer resources, or choose other nodes";
             }
-            Reason::CoresBusy { needs, .. } | Reason::MemBusy { needs, .. } if needs.whole_nodes => {
+            Reason::GpusBusy { needs, .. } | Reason::CoresBusy { needs, .. } | Reason::MemBusy { needs, .. }
+                if needs.whole_nodes =>
+            {
                 return "wait for an idle node, or submit it without --exclusive";
             }
             Reason::CoresBusy { needs, .. } if needs.gpus == 0 => {
