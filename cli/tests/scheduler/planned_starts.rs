@@ -57,7 +57,7 @@ fn a_follower_explains_a_held_start_while_an_urgent_job_preempts_elsewhere() {
     cluster.until_reason(&endless, "RESERVED");
 
     cluster.kill_agent("busy");
-    cluster.until_node(0, "SILENT");
+    cluster.until("the node is silent", |cluster| cluster.json(&["nodes", "busy"])[0]["state"] == "SILENT");
     let urgent = cluster.submit(&["--nodelist", "other", "--gpus", "8", "--priority-class", "high"], "exec sleep 600");
     cluster.until_state(&urgent, "RUNNING");
     for server in &cluster.servers {

@@ -69,10 +69,15 @@ impl Cycle<'_> {
     /// Reserves the held starts before this job's turn, unless it could take their nodes at any other time too. The
     /// queue order alone would not protect them: a job ahead may need those nodes only because others are silent.
     pub(crate) fn reserve_held_starts_before(&mut self, id: JobId, job: &Job) {
+        if self.unreserved.is_empty() || self.nodes.state.may_preempt(job) {
+            return;
+        }
         // Planned starts keep their order, so that gangs that share a node get it one after the other.
-        let had_start = || self.carryover.starts.iter().any(|start| start.job == id);
-        if !self.unreserved.is_empty() && !had_start() && !self.nodes.state.may_preempt(job) {
-            self.reserve_held_starts();
+        let carryover = self.carryover.clone();
+        for earlier in carryover.starts.iter().take_while(|start| start.job != id) {
+            if let Some(start) = self.take_unreserved(earlier.job) {
+                self.reserve_held_nodes(start);
+            }
         }
     }
 

@@ -149,9 +149,13 @@ fn a_job_ahead_in_the_queue_does_not_take_held_nodes_unless_it_is_urgent() {
     let mut lab = Lab::planned();
     assert_eq!(lab.starts(&[lab.busy]), []);
     lab.site.tenant(SetTenant { name: "light".into(), ..SetTenant::default() });
-    lab.site.submit_for("light", gpus(1), 0, &[]);
+    let of_light_tenant = lab.site.submit_for("light", gpus(1), 0, &[]);
     lab.site.submit(gpus(1), 5, &[]);
-    assert_eq!(lab.starts(&[lab.busy]), []);
+    // From the second cycle on, these jobs have planned starts of their own.
+    for _ in 0..3 {
+        assert_eq!(lab.starts(&[lab.busy]), []);
+    }
+    lab.site.cancel(of_light_tenant);
     let urgent = lab.site.submit_of("high", "default", gpus(8));
     assert_eq!(lab.starts(&[lab.busy]), [urgent]);
 }
