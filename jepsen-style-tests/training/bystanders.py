@@ -1,7 +1,10 @@
 """Other work that an upgrade must not disturb. Each class starts its work, and `finish` checks it."""
 
+import contextlib
 import filecmp
 import json
+import os
+import signal
 import sys
 import threading
 import time
@@ -12,7 +15,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from released_testbed import ReleasedTestbed
-from testbed import NODES, require, until
+from testbed import NODES, Failure, NoEvidence, require, until
 
 STEPS = 6
 # Each step needs a node's only GPU, so two run and the others wait. MPI adds step daemons of the agent's version.
@@ -117,31 +120,54 @@ class LoadedService:
         self.bed.ares("service", "remove", "chat")
 
 
+def processes_using(file: Path) -> set[int]:
+    pids = set()
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if any(descriptor.readlink() == file for descriptor in (process / "fd").iterdir()):
+                pids.add(int(process.name))
+    return pids
+
+
 class CheckpointInTransit:
     """A large managed checkpoint, of which another node has received only a part."""
-
-    SOURCE = NODES[0]
 
     def __init__(self, bed: ReleasedTestbed) -> None:
         self.bed = bed
         save = f"cd $ARES_ATTEMPT_DIR/work; head -c {CHECKPOINT_MIB}M /dev/urandom >large; ares checkpoint done large"
-        self.job = bed.ares(
-            "submit", "--no-project", f"--nodelist={self.SOURCE}", "--", "sh", "-ec", f"{save}; sleep 1d"
-        )
-        until("the copy starts", lambda: self.copies("*.partial"), interval=0.01, timeout=120)
+        # Without --nodelist, which would also leave no node for the second copy.
+        self.job = bed.ares("submit", "--no-project", "--", "sh", "-ec", f"{save}; sleep 1d")
+        until("the job starts", lambda: bed.json("show", self.job)["placement"], interval=0.1, timeout=120)
+        self.source: str = bed.json("show", self.job)["placement"][0]["node"]
+        self.other_nodes = [node for node in NODES if node != self.source]
+        try:
+            until("the copy starts", lambda: self.copies("*.partial"), interval=0.01, timeout=120)
+        except Failure as failure:
+            raise NoEvidence(failure) from None
+        # A stopping agent first waits for its services' responses, which can take longer than the copy.
+        self.receivers = [pid for partial in self.copies("*.partial") for pid in processes_using(partial)]
+        for pid in self.receivers:
+            os.kill(pid, signal.SIGSTOP)
 
     def copies(self, tree: str) -> list[Path]:
-        return [path for node in NODES[1:] for path in (self.bed.dir / node).glob(f"attempts/trees/{tree}/large")]
+        pattern = f"attempts/trees/{tree}/large"
+        return [path for node in self.other_nodes for path in (self.bed.dir / node).glob(pattern)]
 
     def require_incomplete(self) -> None:
-        require(not self.copies("ckpt-*"), "the restart missed the checkpoint's transfer")
+        """Call it once the source's agent has stopped."""
+        is_complete = bool(self.copies("ckpt-*"))
+        for pid in self.receivers:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+        if is_complete:
+            raise NoEvidence("the restart missed the checkpoint's transfer")
 
     def finish(self) -> None:
         def count() -> int:
             return sum(snapshot["copies"] for snapshot in self.bed.json("show", self.job)["checkpoint_snapshots"])
 
         until("the checkpoint has two copies", lambda: count() == 2, timeout=120)
-        (original,), (copy,) = (self.bed.dir / self.SOURCE).glob("attempts/*/work/large"), self.copies("ckpt-*")
+        (original,), (copy,) = (self.bed.dir / self.source).glob("attempts/*/work/large"), self.copies("ckpt-*")
         require(filecmp.cmp(original, copy, shallow=False), "the checkpoint's copy differs")
         require(not self.copies("*.partial"), "the interrupted copy was not removed")
         require(self.bed.json("show", self.job)["attempt"] == 1, "the checkpoint's job was restarted")
