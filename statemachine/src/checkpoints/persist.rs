@@ -34,7 +34,9 @@ impl State {
     /// Call this before the task moves on, so that the job is never schedulable in between.
     pub(crate) fn request_exit_version(&mut self, ctx: &mut Ctx<'_>, token: Token, lease: &Lease) {
         let job = lease.task.job;
-        if !self.persists(job) || !has_run(lease) {
+        // A start that is reported after its timeout leaves the verdict of a failed launch, although the job ran.
+        let is_known_to_have_run = self.meta.level >= 6 && has_reported_run(lease);
+        if !self.persists(job) || !(is_known_to_have_run || may_have_run(lease)) {
             return;
         }
         let set = self.checkpoints.get(&job).cloned().or_else(|| self.empty_checkpoint_set(job));
@@ -45,8 +47,7 @@ impl State {
         }
         set.watermark = id;
         // An attempt that is stopped during its launch has no files of its own.
-        let has_files = lease.started_ms.is_some() || lease.parts.iter().any(Part::all_exited);
-        if self.meta.level >= 6 && has_files {
+        if is_known_to_have_run {
             set.uncopied = lease.parts.iter().map(|part| part.node).collect();
         }
         set.versions.push(CheckpointVersion {
@@ -86,8 +87,12 @@ fn has_files_at_level_5(node: &Node) -> bool {
     node.stores_checkpoints() && !is_silent
 }
 
+fn has_reported_run(lease: &Lease) -> bool {
+    lease.phase != LeasePhase::Prepare && (lease.started_ms.is_some() || lease.parts.iter().any(Part::all_exited))
+}
+
 /// Whether a rank may have started. A single node needs no barrier, and may end before its start is reported.
-fn has_run(lease: &Lease) -> bool {
+fn may_have_run(lease: &Lease) -> bool {
     let has_failed_to_launch =
         lease.verdict.as_ref().is_some_and(|verdict| matches!(verdict.kind, LaunchJob | LaunchNode));
     lease.phase != LeasePhase::Prepare && (lease.parts.len() > 1 || !has_failed_to_launch)

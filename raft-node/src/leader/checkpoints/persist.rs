@@ -102,7 +102,8 @@ pub fn copies_to_fetch(state: &State, job: JobId, set: &CheckpointSet, attempts:
         });
     }
     let last_run = attempts.iter().rfind(|attempt| may_have_written(attempt));
-    let is_final = last_run.is_some_and(|attempt| version.id >= VersionId::after_exit(attempt.token));
+    let is_final = version.persist == Some(PersistTrigger::Exit)
+        && last_run.is_none_or(|attempt| version.id.token >= attempt.token);
     if state.may_still_run(job) || is_final {
         CopiesToFetch { current: copies, stale: Vec::new() }
     } else {
