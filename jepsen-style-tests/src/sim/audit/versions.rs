@@ -99,6 +99,15 @@ impl VersionLedger {
     }
 }
 
+/// Whether a short outage must not cost this save. One that exceeds a limit is refused anyway. And the cluster cannot wait
+/// for a checkpoint that a node recorded while it was cut off, if the lease ended before the node could report it.
+fn outlasts_outage(state: &State, job: JobId, saved: Id) -> bool {
+    let limits = state.meta.settings.planning.checkpoints;
+    let has_small_limit = limits.max_bytes().min(limits.quota_bytes()) < 100 * SHARD_BYTES;
+    let newest_known = state.checkpoints.get(&job).map(|set| (set.watermark.token.0, set.watermark.sequence));
+    !has_small_limit && (saved.1 == u64::MAX || Some(saved) <= newest_known)
+}
+
 impl World {
     pub(super) fn audit_versions(&mut self, state: &State) {
         for job in std::mem::take(&mut self.audit.versions.changed) {
@@ -128,9 +137,14 @@ impl World {
             self.sometimes.hit(DIRECTORY_RESTORED);
         }
         let saved = self.audit.versions.jobs.get(&job.0).and_then(|ledger| ledger.saved);
-        for (invariant, kinds) in [("orderly_keeps_newest", &ORDERLY[..]), ("outage_keeps_newest", &SHORT_OUTAGES)] {
-            if chosen < saved && self.took.keys().all(|kind| kinds.contains(kind)) {
-                self.violate(invariant, format!("token {token} of job {job} restores {chosen:?}, not {saved:?}"));
+        let has_only = |kinds: &[&str]| self.took.keys().all(|kind| kinds.contains(kind));
+        let (is_orderly, has_only_outages) = (has_only(&ORDERLY), has_only(&SHORT_OUTAGES));
+        if let Some(saved) = saved.filter(|saved| chosen < Some(*saved)) {
+            let detail = format!("token {token} of job {job} restores {chosen:?}, not {saved:?}");
+            if is_orderly {
+                self.violate("orderly_keeps_newest", detail);
+            } else if has_only_outages && outlasts_outage(state, job, saved) {
+                self.violate("outage_keeps_newest", detail);
             }
         }
         let Some(ledger) = self.audit.versions.promised(job.0) else { return };
