@@ -33,6 +33,8 @@ struct JobLedger {
     durable: Option<Id>,
     /// The newest version that the job was told is saved.
     saved: Option<Id>,
+    /// Like `saved`, without what a node saved while it was cut off. The replicas cannot wait for such a version.
+    acknowledged: Option<Id>,
     /// The number of shards of each version.
     counts: BTreeMap<Id, u32>,
     /// The nodes that sealed a copy and did not delete it. Copies that a fault destroyed still count.
@@ -77,10 +79,11 @@ impl VersionLedger {
         self.change(shard.job_id).holders.entry(key_of(shard)).or_default().remove(&agent);
     }
 
-    pub fn note_response(&mut self, request: &v1::Shard, response: &Response) {
+    pub fn note_response(&mut self, request: &v1::Shard, response: &Response, is_connected: bool) {
         if matches!(response, Response::Saved { .. } | Response::Degraded { .. } | Response::Durable { .. }) {
             let (ledger, (token, sequence, _)) = (self.jobs.entry(request.job_id).or_default(), key_of(request));
             ledger.saved = ledger.saved.max(Some((token, sequence)));
+            ledger.acknowledged = ledger.acknowledged.max(is_connected.then_some((token, sequence)));
         }
         if matches!(response, Response::Durable { warning } if warning.is_empty()) {
             let (ledger, (token, sequence, _)) = (self.change(request.job_id), key_of(request));
@@ -92,6 +95,7 @@ impl VersionLedger {
     pub fn note_start(&mut self, job: u64, token: u64) {
         let ledger = self.jobs.entry(job).or_default();
         ledger.saved = ledger.saved.max(Some((token, u64::MAX)));
+        ledger.acknowledged = ledger.acknowledged.max(Some((token, u64::MAX)));
     }
 
     pub fn abandon(&mut self, job: JobId) {
@@ -99,13 +103,10 @@ impl VersionLedger {
     }
 }
 
-/// Whether a short outage must not cost this save. One that exceeds a limit is refused anyway. And the cluster cannot wait
-/// for a checkpoint that a node recorded while it was cut off, if the lease ended before the node could report it.
-fn outlasts_outage(state: &State, job: JobId, saved: Id) -> bool {
+/// Whether the site's limits may refuse the save after an exit, whatever the faults.
+fn has_small_limit(state: &State) -> bool {
     let limits = state.meta.settings.planning.checkpoints;
-    let has_small_limit = limits.max_bytes().min(limits.quota_bytes()) < 100 * SHARD_BYTES;
-    let newest_known = state.checkpoints.get(&job).map(|set| (set.watermark.token.0, set.watermark.sequence));
-    !has_small_limit && (saved.1 == u64::MAX || Some(saved) <= newest_known)
+    limits.max_bytes().min(limits.quota_bytes()) < 100 * SHARD_BYTES
 }
 
 impl World {
@@ -136,16 +137,15 @@ impl World {
         if chosen.is_some_and(|(_, sequence)| sequence == u64::MAX) {
             self.sometimes.hit(DIRECTORY_RESTORED);
         }
-        let saved = self.audit.versions.jobs.get(&job.0).and_then(|ledger| ledger.saved);
+        let ledger = self.audit.versions.jobs.get(&job.0);
+        let (saved, acknowledged) = ledger.map_or((None, None), |ledger| (ledger.saved, ledger.acknowledged));
         let has_only = |kinds: &[&str]| self.took.keys().all(|kind| kinds.contains(kind));
         let (is_orderly, has_only_outages) = (has_only(&ORDERLY), has_only(&SHORT_OUTAGES));
-        if let Some(saved) = saved.filter(|saved| chosen < Some(*saved)) {
-            let detail = format!("token {token} of job {job} restores {chosen:?}, not {saved:?}");
-            if is_orderly {
-                self.violate("orderly_keeps_newest", detail);
-            } else if has_only_outages && outlasts_outage(state, job, saved) {
-                self.violate("outage_keeps_newest", detail);
-            }
+        let detail = |newest| format!("token {token} of job {job} restores {chosen:?}, not {newest:?}");
+        if chosen < saved && is_orderly {
+            self.violate("orderly_keeps_newest", detail(saved));
+        } else if chosen < acknowledged && has_only_outages && !has_small_limit(state) {
+            self.violate("outage_keeps_newest", detail(acknowledged));
         }
         let Some(ledger) = self.audit.versions.promised(job.0) else { return };
         if chosen < ledger.durable && !(self.restores > 0 && self.has_lost_records()) {

@@ -259,6 +259,7 @@ impl World {
             (requests.filter(|(_, response)| is_open(response.as_ref())).cloned().collect(), self.now);
         let Some(driver) = self.driver(agent) else { return };
         open.extend(driver.periodic.values().map(|shard| (shard.clone(), None)));
+        let is_connected = driver.offline_since_us.is_none();
         for action in driver.core.step(open, driver.offline_since_us.map_or(0, |since| (now - since) / 1_000)) {
             self.trace.say(now, || format!("n{agent}: {action:?}"));
             match action {
@@ -279,7 +280,7 @@ impl World {
                 }
                 Action::Conclude(key, response) => {
                     if let Some(shard) = self.driver(agent).and_then(|driver| driver.periodic.remove(&key)) {
-                        self.audit.versions.note_response(&shard, &response);
+                        self.audit.versions.note_response(&shard, &response, is_connected);
                     }
                 }
                 Action::EndCapture(token) => {
@@ -287,7 +288,7 @@ impl World {
                 }
                 Action::Respond(token, response) => {
                     let Some(request) = self.nodes[agent].disk.versions.requests.get_mut(&token) else { continue };
-                    self.audit.versions.note_response(&request.0, &response);
+                    self.audit.versions.note_response(&request.0, &response, is_connected);
                     request.1 = Some(response);
                 }
             }
