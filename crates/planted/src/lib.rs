@@ -149,6 +149,11 @@ mod chosen {
         MEMORY.fetch_add(1, Ordering::Relaxed) + 1
     }
 
+    /// A number that also differs between processes, whose counters advance alike while they apply the same log.
+    pub fn unrepeatable() -> u64 {
+        process_memory() ^ (u64::from(std::process::id()) << 32)
+    }
+
     /// Whether this bug was chosen.
     pub fn planted(bug: Bug) -> bool {
         CHOSEN.load(Ordering::Relaxed) == bug as u8
@@ -156,11 +161,17 @@ mod chosen {
 }
 
 #[cfg(feature = "on")]
-pub use chosen::{choose, planted, process_memory};
+pub use chosen::{choose, planted, process_memory, unrepeatable};
 
 /// Without planted bugs always 0.
 #[cfg(not(feature = "on"))]
 pub const fn process_memory() -> u64 {
+    0
+}
+
+/// Without planted bugs always 0.
+#[cfg(not(feature = "on"))]
+pub const fn unrepeatable() -> u64 {
     0
 }
 

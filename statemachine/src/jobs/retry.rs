@@ -49,7 +49,7 @@ fn base_ms(retry: &Retry, nth: u32) -> u64 {
 /// A pseudorandom number that is the same on every replica.
 pub(crate) fn jitter(salt: u64, task: TaskKey, attempt: u32) -> u64 {
     let mut bytes = [0u8; 24];
-    let salt = if planted(Bug::RandomInApply) { planted::process_memory() } else { salt };
+    let salt = if planted(Bug::RandomInApply) { planted::unrepeatable() } else { salt };
     bytes[..8].copy_from_slice(&salt.to_le_bytes());
     bytes[8..16].copy_from_slice(&task.job.0.to_le_bytes());
     bytes[16..20].copy_from_slice(&task.index.to_le_bytes());
