@@ -46,6 +46,11 @@ pub async fn request_once(client: &Client, acks: &[Ack]) -> Result<(), Finding> 
 pub async fn replicas_equal(cluster: &Cluster, digests: &mut Digests) -> Result<(), Finding> {
     let mut first: Option<(usize, Keys)> = None;
     cluster.try_settle().await.map_err(Violation)?;
+    let mut indexes = Vec::new();
+    for at in cluster.running_replicas() {
+        indexes.push(applied_index(cluster, at).await);
+    }
+    let settled_index = indexes.first().copied().flatten().filter(|first| indexes.iter().all(|it| *it == Some(*first)));
     for at in cluster.running_replicas() {
         digests.observe(cluster, at).await?;
         let found = keys(&cluster.client_at(at), "/", false, v1::ReadMode::Stale).await?;
@@ -54,6 +59,16 @@ pub async fn replicas_equal(cluster: &Cluster, digests: &mut Digests) -> Result<
             continue;
         };
         if found.revision != known.revision {
+            // If neither has applied anything since they met, they have made different changes from the same entries.
+            if settled_index.is_some()
+                && applied_index(cluster, *other).await == settled_index
+                && applied_index(cluster, at).await == settled_index
+            {
+                return Err(Violation(format!(
+                    "replicas_equal: after the same entries, replica {other} is at revision {}, and {at} at {}",
+                    known.revision, found.revision
+                )));
+            }
             return Err(format!(
                 "the replicas have not settled: {other} is at revision {}, {at} at {}",
                 known.revision, found.revision
@@ -70,6 +85,10 @@ pub async fn replicas_equal(cluster: &Cluster, digests: &mut Digests) -> Result<
         }
     }
     Ok(())
+}
+
+async fn applied_index(cluster: &Cluster, at: usize) -> Option<u64> {
+    cluster.status(at).await.ok().map(|status| status.applied_index)
 }
 
 fn first_difference(one: &BTreeMap<String, String>, other: &BTreeMap<String, String>) -> Option<String> {
