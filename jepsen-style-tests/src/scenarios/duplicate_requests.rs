@@ -56,6 +56,10 @@ pub async fn run(plan: &Plan) -> Verdict {
     let (sendings, requests) = (sendings(plan, &mut rng), (0..plan.ids).map(|_| submission()).collect::<Vec<_>>());
     let mut load = Senders::start(&cluster, sendings, requests);
     let kills = kill_leaders(&mut cluster, &load, &mut rng).await;
+    if kills.is_err() {
+        // Without a leader, each of the remaining requests would wait for its timeouts.
+        load.stop();
+    }
     let answers = load.finish().await;
     match kills {
         Ok(kills) => {
@@ -120,6 +124,11 @@ impl Senders {
 
     fn are_done(&self) -> bool {
         self.next.load(Ordering::Relaxed) >= self.count
+    }
+
+    /// Sends no further request.
+    fn stop(&self) {
+        self.next.store(self.count, Ordering::Relaxed);
     }
 
     async fn finish(&mut self) -> Vec<SubmitResponse> {

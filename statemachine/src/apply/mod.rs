@@ -124,8 +124,11 @@ impl State {
         interning::forget_unused(self, before_ms);
         uploads::expire(self, before_ms);
         self.update_capacity(&capacity_inputs);
+        // The check would stop the replicas at this planted bug, before a client could see it.
         #[cfg(debug_assertions)]
-        self.check_now_and_then();
+        if !planted(Bug::DedupInLeader) {
+            self.check_now_and_then();
+        }
         Ok(outcomes)
     }
 
