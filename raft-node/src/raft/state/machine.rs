@@ -478,6 +478,11 @@ impl Shared {
         Ok(ApplyReply { outcomes, revision: live.state.meta.rev.0, made: Vec::new() })
     }
 
+    pub(super) fn has_unpublished_level(&self) -> bool {
+        let level = self.live().state.meta.level;
+        level != self.applied.borrow().level
+    }
+
     /// Publishes the state's progress after a batch, and wakes the image's thread if it has enough to write. Logs new
     /// records of the audit log, for copies outside the cluster.
     pub(super) fn publish(&self, bytes: u64) {

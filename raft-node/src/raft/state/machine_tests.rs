@@ -45,6 +45,21 @@ fn an_entry_of_a_newer_feature_level_fails_without_changing_the_state() {
     assert_eq!(shared.state().meta.applied.index, 1);
 }
 
+/// Each entry is answered before its batch ends, and a command that needs the new level can follow the answer.
+#[test]
+fn a_new_feature_level_is_published_before_its_batch_ends() {
+    use futures::{FutureExt, StreamExt, stream};
+    use openraft::storage::RaftStateMachine;
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let shared = shared(dir.path());
+    let mut machine = crate::raft::state::adapter::StateMachine::new(shared.clone(), Default::default());
+    let endless_batch =
+        stream::iter([first(), entry(1, LEVEL)].map(|entry| Ok((entry, None)))).chain(stream::pending());
+    assert!(machine.apply(endless_batch).now_or_never().is_none());
+    assert_eq!(shared.applied.borrow().level, LEVEL);
+}
+
 #[test]
 fn the_image_is_written_only_after_the_log_is_durable() {
     let dir = tempfile::tempdir().expect("a directory");
