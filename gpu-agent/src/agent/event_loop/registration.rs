@@ -15,13 +15,21 @@ use crate::agent::{Error, ExitReason};
 /// A registration with more labels is refused.
 const MAX_LABELS: usize = 32;
 
-/// The operator's labels, and the NVLink domain: as `nvlink` for constraints, and as the innermost topology level.
-pub(super) fn labels(configured: &BTreeMap<String, String>, nvlink_domain: Option<&str>) -> BTreeMap<String, String> {
+/// The operator's labels, and those that describe the hardware unless the operator has set them. The NVLink domain is
+/// `nvlink` for constraints, and `switch` as the innermost topology level. Each GPU type is a label, so that a
+/// constraint or a partition can select it.
+pub(super) fn labels(
+    configured: &BTreeMap<String, String>,
+    nvlink_domain: Option<&str>,
+    gpus: &[v1::GpuFacts],
+) -> BTreeMap<String, String> {
+    let of_domain = nvlink_domain.into_iter().flat_map(|domain| [("switch", domain), ("nvlink", domain)]);
+    let of_types = gpus.iter().map(|gpu| (gpu.r#type.as_str(), "yes"));
     let mut labels = configured.clone();
-    for key in ["switch", "nvlink"] {
+    for (key, value) in of_domain.chain(of_types) {
         // One place stays free for the container label.
-        if let Some(domain) = nvlink_domain.filter(|_| labels.len() + 1 < MAX_LABELS) {
-            labels.entry(key.to_owned()).or_insert_with(|| domain.to_owned());
+        if labels.len() + 1 < MAX_LABELS {
+            labels.entry(key.to_owned()).or_insert_with(|| value.to_owned());
         }
     }
     labels
@@ -153,6 +161,16 @@ fn older_generation_message(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn gpu_types_are_labels_that_yield_to_those_of_the_operator() {
+        let gpus = ["h100", "h100", "l4"].map(|name| v1::GpuFacts { r#type: name.into(), ..Default::default() });
+        let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+        let expected = BTreeMap::from([pair("h100", "yes"), pair("l4", "display")]);
+        assert_eq!(labels(&[pair("l4", "display")].into(), None, &gpus), expected);
+        let full: BTreeMap<String, String> = (1..MAX_LABELS).map(|n| pair(&n.to_string(), "x")).collect();
+        assert_eq!(labels(&full, Some("domain"), &gpus), full);
+    }
 
     #[test]
     fn the_older_generation_error_explains_both_remedies() {

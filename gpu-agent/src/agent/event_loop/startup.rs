@@ -608,7 +608,9 @@ impl NodeSetup {
             mem_mib: hardware.mem_mib,
             simulated: hardware.simulated,
             kill: self.containment.as_str().to_owned(),
-            labels: registration::labels(&options.labels, hardware.nvlink_domain.as_deref()).into_iter().collect(),
+            labels: registration::labels(&options.labels, hardware.nvlink_domain.as_deref(), &hardware.gpus)
+                .into_iter()
+                .collect(),
             enforced: self.enforced.mechanisms().collect(),
             devices: self.devices.facts(),
             linked_devices: self.devices.linked(),
