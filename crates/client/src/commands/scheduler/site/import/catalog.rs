@@ -24,9 +24,15 @@ const OFF: &[&str] = &["0", "no", "false", "off", "none", "unlimited", "infinite
 const NO_LIMIT: &[&str] = &["unlimited", "infinite", "-1"];
 const HARMLESS: &str = "They are off, or ask for what Ares does anyway.";
 const UNUSED: &str = "They have no effect here, or another line overrides them.";
+const EXACT_MEMORY: &str = "A job's memory limit is exactly its --mem, without swap.";
 const DISCOVERED: &str = "The agent discovers the hardware.";
 const DESCRIPTIVE: &str = "They only describe an object.";
 const DRAIN: &str = "A node takes jobs as soon as its agent joins. Use `ares node drain`.";
+pub(super) const DEFAULT_MEMORY_NOTE: &str = "A job that requests no memory reserves its GPUs' share of the node's, or \
+    down to half on a busy node. Without GPUs it reserves 1 GiB per process. For a fixed amount per job, set mem in \
+    [defaults].";
+pub(super) const CONFINED_NOTE: &str =
+    "An agent that runs as root confines every job to its cores and GPUs, and kills one that exceeds its --mem.";
 
 const CLUSTER: &[Rule] = &[
     irrelevant("PriorityType DefMemPerNode KillWait PreemptExemptTime Licenses AccountingStorageEnforce", UNUSED),
@@ -163,12 +169,8 @@ const CLUSTER: &[Rule] = &[
 
 /// Set for the cluster, or for a partition.
 const CLUSTER_OR_PARTITION: &[Rule] = &[
-    lost(
-        "DefMemPerCPU DefMemPerGPU DefMemPerNode DefCpuPerGPU",
-        OFF,
-        "A GPU job gets cores and memory in proportion to its GPUs, and another job 1 GiB per process. To change that \
-         for all jobs, set cores or mem in [defaults].",
-    ),
+    irrelevant("DefCpuPerGPU", UNUSED),
+    lost("DefMemPerCPU DefMemPerGPU DefMemPerNode", OFF, DEFAULT_MEMORY_NOTE),
     lost(
         "MaxMemPerCPU MaxMemPerNode MaxCPUsPerNode MaxCPUsPerSocket MaxNodes",
         OFF,
@@ -239,6 +241,19 @@ const GRES: &[Rule] = &[irrelevant(
     "NodeName Name Type File Files MultipleFiles Count Cores CPUs Links Flags AutoDetect",
     "The agent discovers GPUs and their links. Other devices are imported from the nodes' Gres.",
 )];
+
+const CGROUP: &[Rule] = &[
+    irrelevant("ConstrainCores ConstrainDevices ConstrainRAMSpace", UNUSED),
+    irrelevant(
+        "CgroupAutomount CgroupMountpoint CgroupPlugin CgroupReleaseAgentDir CgroupSlice IgnoreSystemd \
+         IgnoreSystemdOnFailure EnableControllers EnableExtraControllers SystemdTimeout SignalChildrenProcesses \
+         TaskAffinity AllowedDevicesFile MinRAMSpace MinKmemSpace",
+        "The agent starts and confines jobs itself.",
+    ),
+    lost("AllowedRAMSpace MaxRAMPercent MaxSwapPercent MaxKmemPercent", &["100"], EXACT_MEMORY),
+    lost("AllowedSwapSpace MemorySwappiness ConstrainKmemSpace AllowedKmemSpace", OFF, EXACT_MEMORY),
+    lost("ConstrainSwapSpace", &["yes"], EXACT_MEMORY),
+];
 
 const ACCOUNT: &[Rule] = &[
     irrelevant("Name Fairshare", UNUSED),
@@ -321,11 +336,12 @@ fn find_rule(kind: Kind, setting: &Setting) -> Option<&'static Rule> {
     let tables: &[&'static [Rule]] = match kind {
         Kind::Cluster => &[CLUSTER, CLUSTER_OR_PARTITION, PREEMPTION],
         Kind::Node => &[NODE],
-        Kind::NodeSet => &[],
+        Kind::NodeSet | Kind::Implied => &[],
         Kind::DownNodes => &[DOWN_NODES],
         Kind::Frontend => &[FRONTEND],
         Kind::Partition => &[PARTITION, CLUSTER_OR_PARTITION, PREEMPTION],
         Kind::Gres => &[GRES],
+        Kind::Cgroup => &[CGROUP],
         Kind::Account => &[ACCOUNT, ACCOUNTING],
         Kind::User => &[USER, ACCOUNTING],
         Kind::Qos => &[QOS, PREEMPTION, ACCOUNTING],

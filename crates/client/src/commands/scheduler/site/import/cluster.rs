@@ -6,7 +6,7 @@ use vocabulary::site::{DEFAULTS, LICENSES, POLICY};
 
 use super::accounts::Accounts;
 use super::record::{Kind, Record, Setting, effective, of_kind};
-use super::{names, values};
+use super::{catalog, implied, names, values};
 use crate::values::spelled_mib;
 
 /// A quarter of the default lease.
@@ -40,7 +40,40 @@ impl<'a> Cluster<'a> {
         self.get("preempttype").is_some_and(|setting| setting.is(&["preempt/qos"]))
     }
 
+    /// Without this plugin, Slurm ignores the constraints in cgroup.conf.
+    pub fn cgroup_plugin(&self) -> Option<&'a Setting> {
+        self.get("taskplugin").filter(|setting| setting.value.to_ascii_lowercase().contains("cgroup"))
+    }
+
+    /// Reports the default cores of a job, and how jobs are confined.
+    pub fn report_job_resources(&self, records: &[Record]) {
+        let default_cores = records.iter().filter(|record| record.kind != Kind::Implied);
+        for setting in default_cores.filter_map(|record| record.get("defcpupergpu")) {
+            setting.lost(implied::default_cores_note(records));
+        }
+        let cgroup: Vec<&Record> = of_kind(records, Kind::Cgroup).collect();
+        if let Some(plugin) = self.cgroup_plugin().filter(|_| cgroup.is_empty()) {
+            plugin.lost("The limits that this plugin enforces are in cgroup.conf. Copy that beside slurm.conf.");
+        }
+        let has_default_memory = self.get("defmempernode").is_some_and(|setting| !setting.is(&["0"]));
+        for id in ["constraincores", "constraindevices", "constrainramspace"] {
+            let Some(setting) = effective(&cgroup, id) else { continue };
+            if self.cgroup_plugin().is_none() || !setting.is(&["yes", "true", "1"]) {
+                setting.lost(catalog::CONFINED_NOTE);
+            } else if id == "constrainramspace" && !has_default_memory {
+                setting.lost(
+                    "A job without --mem has no memory limit. To limit it to the memory that was reserved for it, set \
+                     limit-memory = true in agent.toml.",
+                );
+            } else {
+                setting.translated("what an agent that runs as root enforces");
+            }
+        }
+    }
+
     pub fn translate(&self, accounts: &Accounts, site: &mut Value) {
+        // As in Slurm, users get a higher priority only through a QOS.
+        site[POLICY]["max-priority"] = json!(0);
         self.queue_order(site);
         self.job_defaults(site);
         self.min_run(site);

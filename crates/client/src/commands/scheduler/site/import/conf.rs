@@ -1,4 +1,4 @@
-//! Reads slurm.conf and gres.conf, with the files that they include.
+//! Reads slurm.conf, gres.conf and cgroup.conf, with the files that they include.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use crate::exit::{Failure, NOT_FOUND};
 use crate::input::excerpt::Source;
 
 pub(super) fn read_slurm_conf(path: &Path) -> Result<Vec<Record>, Failure> {
-    let records = Reader::new(path, false, &[]).read_all(path)?;
+    let records = Reader::new(path, None, &[]).read_all(path)?;
     if !records.iter().any(|record| record.kind == Kind::Partition || catalog::knows_cluster_setting(record)) {
         return Err(Failure::usage(format!("{} has none of the settings of a slurm.conf", path.display()))
             .advise("name slurm.conf itself, and the other files with --gres, --accounts and --qos"));
@@ -18,14 +18,16 @@ pub(super) fn read_slurm_conf(path: &Path) -> Result<Vec<Record>, Failure> {
     Ok(records)
 }
 
-pub(super) fn read_gres_conf(path: &Path, slurm_conf: &[Record]) -> Result<Vec<Record>, Failure> {
-    Reader::new(path, true, slurm_conf).read_all(path)
+/// A file whose lines are all of one kind.
+pub(super) fn read_other_conf(path: &Path, kind: Kind, slurm_conf: &[Record]) -> Result<Vec<Record>, Failure> {
+    Reader::new(path, Some(kind), slurm_conf).read_all(path)
 }
 
 struct Reader<'a> {
     /// Of the main file. Slurm resolves every relative include against it.
     directory: PathBuf,
-    is_gres: bool,
+    /// `None` for slurm.conf, where the first key of a line gives its kind.
+    kind: Option<Kind>,
     slurm_conf: &'a [Record],
     records: Vec<Record>,
     /// The files that are being read, to detect a cycle.
@@ -33,9 +35,9 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn new(main: &Path, is_gres: bool, slurm_conf: &'a [Record]) -> Self {
+    fn new(main: &Path, kind: Option<Kind>, slurm_conf: &'a [Record]) -> Self {
         let directory = main.parent().unwrap_or(main).to_owned();
-        Self { directory, is_gres, slurm_conf, records: Vec::new(), open: Vec::new() }
+        Self { directory, kind, slurm_conf, records: Vec::new(), open: Vec::new() }
     }
 
     fn read_all(mut self, path: &Path) -> Result<Vec<Record>, Failure> {
@@ -64,7 +66,7 @@ impl<'a> Reader<'a> {
             }
             let settings = settings(&text).map_err(error)?;
             let Some(first) = settings.first() else { continue };
-            let kind = if self.is_gres { Kind::Gres } else { kind_of(first) };
+            let kind = self.kind.unwrap_or_else(|| kind_of(first));
             self.records.push(Record { kind, file: source.name.clone(), line, parent: String::new(), settings });
         }
         self.open.pop();

@@ -14,12 +14,14 @@ use super::{names, nodes, values};
 use crate::values::spelled_mib;
 
 const MAX_BUDGET_HOURS: u64 = 1_000_000_000;
+const UNLIMITED: u64 = u64::MAX;
 
 /// A limit on each user or job. In Slurm, that of the job's QOS overrides the user's, which overrides the account's.
+/// A user's group limit applies in addition.
 struct UserLimit {
     key: &'static str,
     of_qos: &'static str,
-    /// Only on a user's line; on an account's, it limits the sum over all users.
+    /// The group limit. Only on a user's line; on an account's, it limits the sum over all users.
     of_user: Option<&'static str>,
     inherited: Option<&'static str>,
     read: fn(&Setting) -> Option<u64>,
@@ -124,7 +126,6 @@ impl UserLimit {
     /// A tenant has one value for all its users, classes and subtenants. It gets the highest, so that every job that
     /// Slurm ran still runs, and the lower ones are reported.
     fn translate(&self, accounts: &Accounts, qos: &QosTable, site: &mut Value) {
-        const UNLIMITED: u64 = u64::MAX;
         let mut highest = vec![0; accounts.list.len()];
         let mut applied = Vec::new();
         for association in &accounts.associations {
@@ -177,10 +178,20 @@ impl UserLimit {
     fn settings<'a>(&self, association: &Association<'a>, qos: &QosTable<'a>) -> Vec<Option<&'a Setting>> {
         let of_user = self.of_user.and_then(|id| association.user?.get(id));
         let inherited = self.inherited.and_then(|id| effective(&association.layers, id));
-        let own = of_user.or(inherited);
         if association.qos.is_empty() {
-            return vec![own];
+            return vec![self.lower(inherited, of_user)];
         }
-        association.qos.iter().map(|name| qos.get(name, self.of_qos).or(own)).collect()
+        association.qos.iter().map(|name| self.lower(qos.get(name, self.of_qos).or(inherited), of_user)).collect()
+    }
+
+    /// Slurm enforces both, so only the lower one has an effect.
+    fn lower<'a>(&self, one: Option<&'a Setting>, other: Option<&'a Setting>) -> Option<&'a Setting> {
+        let (Some(one), Some(other)) = (one, other) else { return one.or(other) };
+        let value = |setting: &Setting| (self.read)(setting).unwrap_or(UNLIMITED);
+        let (lower, higher) = if value(one) <= value(other) { (one, other) } else { (other, one) };
+        if value(higher) != UNLIMITED {
+            higher.translated(format!("{}, where no lower limit applies", describe(self.key)));
+        }
+        Some(lower)
     }
 }

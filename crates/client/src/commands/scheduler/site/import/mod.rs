@@ -7,6 +7,7 @@ mod accounts;
 mod catalog;
 mod cluster;
 mod conf;
+mod implied;
 mod limits;
 mod names;
 mod nodes;
@@ -35,7 +36,7 @@ use accounts::Accounts;
 use cluster::Cluster;
 use nodes::Nodes;
 use priorities::QosTable;
-use record::Record;
+use record::{Kind, Record};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -46,7 +47,7 @@ EXAMPLES:
   ares site import /etc/slurm/slurm.conf >site.toml
   ares site import slurm.conf --accounts accounts.cfg --qos qos.txt >site.toml")]
 pub(super) struct Args {
-    /// Slurm's configuration file; the files that it includes are read too
+    /// Slurm's configuration file; the files that it includes, and cgroup.conf beside it, are read too
     #[arg(value_name = "SLURM_CONF")]
     slurm_conf: PathBuf,
     /// Slurm's generic resources [default: gres.conf beside SLURM_CONF, if it exists]
@@ -79,10 +80,13 @@ pub(super) fn run(args: &Args, format: Format) -> Outcome {
 
 fn read(args: &Args) -> Result<Vec<Record>, Failure> {
     let mut records = conf::read_slurm_conf(&args.slurm_conf)?;
-    let beside = Some(args.slurm_conf.with_file_name("gres.conf")).filter(|path| path.exists());
-    if let Some(path) = args.gres.as_ref().or(beside.as_ref()) {
-        let gres = conf::read_gres_conf(path, &records)?;
-        records.extend(gres);
+    let beside = |name: &str| Some(args.slurm_conf.with_file_name(name)).filter(|path| path.exists());
+    let others = [(Kind::Gres, args.gres.clone().or(beside("gres.conf"))), (Kind::Cgroup, beside("cgroup.conf"))];
+    for (kind, path) in others {
+        if let Some(path) = path {
+            let read = conf::read_other_conf(&path, kind, &records)?;
+            records.extend(read);
+        }
     }
     if let Some(path) = &args.accounts {
         records.extend(sacctmgr::parse_dump(&read_source(path)?)?);
@@ -90,6 +94,7 @@ fn read(args: &Args) -> Result<Vec<Record>, Failure> {
     if let Some(path) = &args.qos {
         records.extend(sacctmgr::parse_qos(&read_source(path)?)?);
     }
+    records.push(implied::record(args.slurm_conf.display().to_string(), &records));
     Ok(records)
 }
 
@@ -110,6 +115,7 @@ fn translate(records: &[Record]) -> Result<Import, Failure> {
     priorities::translate(&accounts, &qos, &cluster, &mut site);
     partitions::translate(records, &accounts, &qos, &mut nodes, &mut site)?;
     nodes.add_features_and_devices(records)?;
+    cluster.report_job_resources(records);
     records.iter().for_each(catalog::judge_remaining);
     Ok(Import { objects: objects(&site), nodes })
 }
@@ -124,10 +130,6 @@ fn objects(site: &Value) -> Vec<export::Object> {
             POLICY | DEFAULTS => objects.push(object("", &site[section])),
             _ => objects.extend(table.iter().map(|(name, value)| object(name, value))),
         }
-    }
-    // `apply` refuses a file without objects.
-    if objects.is_empty() {
-        objects.push(export::Object { section: POLICY, name: String::new(), value: json!({}) });
     }
     objects
 }

@@ -23,7 +23,7 @@ pub(super) fn resource_name(name: &str) -> String {
 /// A leading sign would edit a list of users instead of replacing it.
 pub(super) fn is_user_name(name: &str) -> bool {
     let is_plain = name.chars().all(|c| !c.is_control() && !c.is_whitespace() && c != ',');
-    is_plain && name.len() <= MAX_NAME_BYTES && !name.starts_with(['+', '-'])
+    is_plain && name.len() <= MAX_NAME_BYTES && !name.starts_with(['+', '-', '@'])
 }
 
 /// A distinct name in Ares for each name in Slurm. Those that Ares accepts are kept.

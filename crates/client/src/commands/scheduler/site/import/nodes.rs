@@ -36,7 +36,7 @@ pub(super) struct Node {
 }
 
 /// The `NodeName` lines, each after the `NodeName=DEFAULT` lines that apply to it.
-fn definitions(records: &[Record]) -> Vec<(&Record, Vec<&Record>)> {
+pub(super) fn definitions(records: &[Record]) -> Vec<(&Record, Vec<&Record>)> {
     let (mut defaults, mut definitions) = (Vec::new(), Vec::new());
     for record in of_kind(records, Kind::Node) {
         if record.is_default() {
@@ -164,26 +164,40 @@ pub(super) fn check_gpu_type(gpu_type: &str, setting: &Setting) {
     }
 }
 
-/// The resources in `Gres=gpu:a100:4,fpga:2` that become devices, with their counts.
-fn counted_devices(setting: &Setting) -> BTreeMap<String, u64> {
-    let mut devices = BTreeMap::new();
+/// The items of `Gres=gpu:a100:4,fpga:2`: each one's name in lower case, its further parts, and its count.
+fn resources(setting: &Setting) -> Vec<(String, Vec<String>, u64)> {
+    let mut resources = Vec::new();
     // A socket list such as `(S:0,1)` has both separators in it.
     let plain: String = setting.value.split('(').map(|part| part.rsplit(')').next().unwrap_or(part)).collect();
     for item in plain.split(',').map(str::trim).filter(|item| !item.is_empty()) {
         let mut parts: Vec<&str> = item.split(':').collect();
         let count = parts[1..].last().and_then(|last| values::parse_count(last));
         parts.truncate(parts.len() - usize::from(count.is_some()));
-        let (gres, count) = (parts[0].to_ascii_lowercase(), count.unwrap_or(1));
+        let further = parts[1..].iter().map(|part| (*part).to_owned()).collect();
+        resources.push((parts[0].to_ascii_lowercase(), further, count.unwrap_or(1)));
+    }
+    resources
+}
+
+pub(super) fn gpu_count(setting: &Setting) -> u64 {
+    let gpus = resources(setting).into_iter().filter(|(gres, _, _)| gres == "gpu");
+    gpus.fold(0, |sum, (_, _, count)| count.saturating_add(sum))
+}
+
+/// The resources that become devices, with their counts.
+fn counted_devices(setting: &Setting) -> BTreeMap<String, u64> {
+    let mut devices = BTreeMap::new();
+    for (gres, parts, count) in resources(setting) {
         match gres.as_str() {
             _ if count == 0 => {}
-            _ if parts.contains(&"no_consume") => setting.lost(format!("{gres} is not consumed. Use a label for it.")),
-            "gpu" => parts[1..].iter().for_each(|gpu_type| check_gpu_type(gpu_type, setting)),
+            _ if parts.iter().any(|part| part == "no_consume") => setting.lost(format!("{gres} is not consumed. Use a label for it.")),
+            "gpu" => parts.iter().for_each(|gpu_type| check_gpu_type(gpu_type, setting)),
             "mps" | "shard" => setting.lost(
                 "Any GPU can be shared, with --gpus 0.25 or --gres=shard:N. Set shards-per-gpu in /etc/ares/slurm.toml.",
             ),
             _ if count > MAX_DEVICES => setting.lost(format!("{gres} is too large a count for a device. Use a label.")),
             _ => {
-                if parts.len() > 1 {
+                if !parts.is_empty() {
                     setting.lost(format!("Devices have no subtypes. Jobs request {gres} without one."));
                 }
                 *devices.entry(gres).or_default() += count;

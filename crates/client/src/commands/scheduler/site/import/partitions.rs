@@ -2,7 +2,7 @@
 
 use api_model::view::spelled;
 use serde_json::{Value, json};
-use vocabulary::site::PARTITIONS;
+use vocabulary::site::{PARTITIONS, TENANTS};
 
 use super::accounts::Accounts;
 use super::nodes::Nodes;
@@ -10,6 +10,7 @@ use super::priorities::QosTable;
 use super::record::{Kind, Record, Setting, effective, of_kind};
 use super::{names, values};
 use crate::exit::Failure;
+use crate::values::duration_ms;
 
 const MAX_PARTITIONS: usize = 64;
 
@@ -50,13 +51,13 @@ pub(super) fn translate(
     let assigned = names::assign(&Vec::from_iter(partitions.iter().map(|it| it.record.name())), names::object_name);
     // In Ares, a partition without a constraint does not open the nodes that a restricted one selects. In Slurm it does.
     let labels_all_nodes = partitions.iter().any(|it| !it.has_all_nodes() && it.allowed_tenants(accounts).is_some());
-    let mut default = None;
+    let (mut default, mut maxima) = (None, Vec::new());
     for partition in &partitions {
         let (record, name) = (partition.record, &assigned[partition.record.name()]);
         names::note(record.head(), PARTITIONS, record.name(), name);
         let mut table = json!({});
         partition.select_nodes(name, labels_all_nodes, nodes, &mut table)?;
-        partition.limit_time(qos, &mut table);
+        maxima.push(partition.limit_time(qos, &mut table));
         if let Some(tenants) = partition.allowed_tenants(accounts) {
             table["tenants"] = json!(tenants);
         }
@@ -70,7 +71,27 @@ pub(super) fn translate(
         site[PARTITIONS][name]["default"] = json!(true);
         setting.translated("default of the partition");
     }
+    limit_native_jobs(&maxima, accounts, site);
     Ok(())
+}
+
+/// A partition's time limit binds only the Slurm commands, so the top-level tenants get the highest of them. Each
+/// lower one is reported. `maxima` has the limit of each partition, if it has one.
+fn limit_native_jobs(maxima: &[Option<(u64, &Setting)>], accounts: &Accounts, site: &mut Value) {
+    let limits_ms: Option<Vec<u64>> = maxima.iter().map(|maximum| maximum.map(|(ms, _)| ms)).collect();
+    let highest_ms = limits_ms.into_iter().flatten().max();
+    for (_, setting) in maxima.iter().flatten().filter(|(ms, _)| Some(*ms) != highest_ms) {
+        setting.lost(
+            "This limit binds sbatch, srun and salloc. Jobs from ares submit, Python and HTTP can run as long as the \
+             longest partition allows. Set max-limit of a tenant to bound all its jobs.",
+        );
+    }
+    let Some(highest_ms) = highest_ms else { return };
+    for account in accounts.list.iter().filter(|account| account.parent.is_none()) {
+        let limit = &mut site[TENANTS][&account.tenant]["max-limit"];
+        let own_ms = limit.as_str().and_then(|text| duration_ms("", text).ok());
+        *limit = json!(spelled(own_ms.map_or(highest_ms, |ms| ms.min(highest_ms))));
+    }
 }
 
 impl<'a> Partition<'a> {
@@ -116,7 +137,8 @@ impl<'a> Partition<'a> {
         Ok(())
     }
 
-    fn limit_time(&self, qos: &QosTable, table: &mut Value) {
+    /// Returns the maximum, and the setting that it comes from.
+    fn limit_time(&self, qos: &QosTable<'a>, table: &mut Value) -> Option<(u64, &'a Setting)> {
         let read = |setting: &Setting, key: &str| {
             let ms = values::above_zero(setting, values::time_ms(setting))?;
             setting.translated(format!("{key} of the partition"));
@@ -124,7 +146,9 @@ impl<'a> Partition<'a> {
         };
         let own_qos = self.get("qos").filter(|setting| !setting.is(&["", "n/a"]));
         let max_wall = own_qos.and_then(|setting| qos.get(&setting.value.to_lowercase(), "maxwall"));
-        let max_ms = [self.get("maxtime"), max_wall].into_iter().filter_map(|it| read(it?, "max-limit")).min();
+        let maxima = [self.get("maxtime"), max_wall].into_iter().flatten();
+        let maximum = maxima.filter_map(|it| Some((read(it, "max-limit")?, it))).min_by_key(|(ms, _)| *ms);
+        let max_ms = maximum.map(|(ms, _)| ms);
         if let Some(ms) = max_ms {
             table["max-limit"] = json!(spelled(ms));
         }
@@ -133,6 +157,7 @@ impl<'a> Partition<'a> {
         if default_ms.is_some() {
             table["default-limit"] = json!(implied_ms.map(spelled));
         }
+        maximum
     }
 
     /// `None` if the partition is open to all. Slurm ignores DenyAccounts beside AllowAccounts.

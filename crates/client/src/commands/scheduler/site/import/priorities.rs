@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use vocabulary::site::{POLICY, PRIORITIES, TENANTS};
+use vocabulary::site::{PRIORITIES, TENANTS};
 
 use super::accounts::{Accounts, Association};
 use super::cluster::Cluster;
@@ -87,8 +87,6 @@ pub(super) fn translate(accounts: &Accounts, qos: &QosTable, cluster: &Cluster, 
         }
         site[PRIORITIES][&class.name] = table;
     }
-    // As in Slurm, users get a higher priority only through a QOS.
-    site[POLICY]["max-priority"] = json!(0);
     default_classes(accounts, &classes, site);
 }
 

@@ -16,9 +16,12 @@ pub(super) enum Kind {
     Frontend,
     Partition,
     Gres,
+    Cgroup,
     Account,
     User,
     Qos,
+    /// Not a line: the defaults that the files leave in effect.
+    Implied,
 }
 
 /// Ordered by how much attention a setting needs.

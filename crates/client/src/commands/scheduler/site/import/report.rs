@@ -6,7 +6,7 @@ use job_runtime::slurm_env::hostlist;
 use serde_json::{Value, json};
 
 use super::nodes::Node;
-use super::record::{Record, Setting, Verdict};
+use super::record::{Kind, Record, Setting, Verdict};
 use super::{Import, export};
 use crate::config::format_value;
 use crate::output::{visible, wrapped};
@@ -125,7 +125,8 @@ fn places(members: &[(&Record, &Setting)], verdict: Verdict) -> Vec<String> {
     let mut places: BTreeMap<(&str, String), Vec<String>> = BTreeMap::new();
     for (record, setting) in members {
         let value = shown_value(setting, verdict).map(|value| format!("={value}")).unwrap_or_default();
-        places.entry((&record.file, format!("{}{value}", setting.key))).or_default().push(record.line.to_string());
+        let line = if record.kind == Kind::Implied { "by default".to_owned() } else { record.line.to_string() };
+        places.entry((&record.file, format!("{}{value}", setting.key))).or_default().push(line);
     }
     places.iter().map(|((file, setting), lines)| format!("{setting} ({file}: {})", lines.join(", "))).collect()
 }

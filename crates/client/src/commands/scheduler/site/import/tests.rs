@@ -28,8 +28,14 @@ fn with_accounts(dump: &str, qos: &str) -> Value {
     import(&[("slurm.conf", MINIMAL), ("accounts.cfg", dump), ("qos.txt", qos)]).unwrap().1
 }
 
+/// The lost settings that a line of the files has.
 fn lost(output: &Value) -> Vec<String> {
+    lost_where(output, |line| line > 0)
+}
+
+fn lost_where(output: &Value, is_wanted_line: fn(u64) -> bool) -> Vec<String> {
     let findings = output["settings"].as_array().unwrap().iter().filter(|it| it["verdict"] == json!(Verdict::Lost));
+    let findings = findings.filter(|it| is_wanted_line(it["line"].as_u64().unwrap()));
     let mut lost: Vec<String> =
         findings.map(|it| format!("{}={}", it["key"].as_str().unwrap(), it["value"].as_str().unwrap())).collect();
     lost.dedup();
@@ -113,6 +119,56 @@ fn a_tenant_gets_the_highest_limit_and_lower_ones_are_reported_as_lost() {
 }
 
 #[test]
+fn a_user_gets_the_lower_of_two_limits_that_slurm_enforces_together() {
+    for (key, of_user, of_qos) in [
+        ("limit-gpus-per-user", "GrpTRES=gres/gpu=", "Name|MaxTRESPU\nnormal|gres/gpu="),
+        ("limit-jobs-per-user", "GrpJobs=", "Name|MaxJobsPU\nnormal|"),
+        ("max-pending-per-user", "GrpSubmitJobs=", "Name|MaxSubmitPU\nnormal|"),
+    ] {
+        for (one, other) in [(2, 8), (8, 2)] {
+            let dump = format!("Account - a\nParent - a\nUser - ann:{of_user}{one}");
+            let output = with_accounts(&dump, &format!("{of_qos}{other}"));
+            assert_eq!((&output["site"]["tenants"]["a"][key], lost(&output)), (&json!(2), vec![]), "{dump}");
+        }
+    }
+    let output = with_accounts("Account - a\nParent - a\nUser - ann:MaxJobs=2:GrpJobs=10", "Name");
+    assert_eq!((&output["site"]["tenants"]["a"]["limit-jobs-per-user"], lost(&output)), (&json!(2), vec![]));
+}
+
+#[test]
+fn the_longest_partition_bounds_native_jobs_and_shorter_ones_are_reported() {
+    let dump = "Account - a:MaxWall=60\nAccount - b\nParent - b\nAccount - c";
+    for (longest, limits) in [("2-0", json!(["2d", "1h", "2d", null])), ("INFINITE", json!([null, "1h", null, null]))] {
+        let conf = format!("{MINIMAL}PartitionName=short MaxTime=30\nPartitionName=long MaxTime={longest}");
+        let (_, output) = import(&[("slurm.conf", &conf), ("accounts.cfg", dump)]).unwrap();
+        let tenants = ["default", "a", "b", "c"].map(|name| &output["site"]["tenants"][name]["max-limit"]);
+        assert_eq!((json!(tenants), lost(&output)), (limits, vec!["MaxTime=30".to_owned()]));
+    }
+}
+
+#[test]
+fn defaults_of_slurm_that_do_not_carry_over_are_reported() {
+    let node = "ClusterName=a\nNodeName=n1 Sockets=2 CoresPerSocket=24 Gres=gpu:a100:4(S:0,1)\n";
+    let (text, output) = import(&[("slurm.conf", node)]).unwrap();
+    assert_eq!(output["site"]["policy"]["max-priority"], 0);
+    let keys: Vec<String> =
+        lost_where(&output, |line| line == 0).iter().map(|it| it.split('=').next().unwrap().to_owned()).collect();
+    let confinement = ["ConstrainCores", "ConstrainDevices", "ConstrainRAMSpace"];
+    assert_eq!(keys, [["DefCpuPerGPU", "DefMemPerNode", "PriorityType"], confinement].concat());
+    assert!(text.contains("12 per GPU"), "{text}");
+
+    let explicit = "DefCpuPerGPU=4 DefMemPerGPU=100 PriorityType=priority/basic TaskPlugin=task/affinity,task/cgroup";
+    let conf = format!("{node}{explicit}");
+    let (_, output) = import(&[("slurm.conf", &conf)]).unwrap();
+    let expected = ["DefCpuPerGPU=4", "DefMemPerGPU=100", "TaskPlugin=task/affinity,task/cgroup"];
+    assert_eq!(lost_where(&output, |_| true), expected);
+    let cgroup = "ConstrainCores=yes\nConstrainDevices=no\nConstrainRAMSpace=yes\nAllowedRAMSpace=100";
+    let (text, output) = import(&[("slurm.conf", &conf), ("cgroup.conf", cgroup)]).unwrap();
+    assert_eq!(lost_where(&output, |_| true)[2..], ["ConstrainDevices=no", "ConstrainRAMSpace=yes"]);
+    assert!(text.contains("limit-memory"), "{text}");
+}
+
+#[test]
 fn a_partition_of_all_nodes_gets_a_constraint_if_another_is_restricted() {
     let conf = "NodeName=n[1-2]\nPartitionName=all Nodes=ALL\nPartitionName=own Nodes=n1";
     for (access, constraint) in [("", Value::Null), (" AllowAccounts=a", json!("partition-all"))] {
@@ -163,7 +219,8 @@ fn a_deep_account_tree_is_flattened() {
 /// Each damaged file is refused, or yields valid TOML whose comments add nothing to it.
 #[test]
 fn damaged_files_never_cause_a_panic() {
-    const NAMES: [&str; 5] = ["slurm.conf", "conf.d/campus-nodes.conf", "gres.conf", "accounts.cfg", "qos.txt"];
+    const NAMES: [&str; 6] =
+        ["slurm.conf", "conf.d/campus-nodes.conf", "gres.conf", "cgroup.conf", "accounts.cfg", "qos.txt"];
     const PIECES: [&str; 20] = [
         "'",
         "\"",
