@@ -25,6 +25,9 @@ pub(crate) fn set(state: &mut State, ctx: &Ctx<'_>, name: &str, role: Role) -> R
         return Err(Rejection::new(Code::RoleNeeded, detail));
     }
     check_name("name", name, true)?;
+    if !state.people.contains(&name.to_owned()) {
+        check_not_group(state, "name", name)?;
+    }
     if name == ROOT && role != Role::Admin {
         let detail = "root is always an admin: it can read the CA's key on a replica's machine";
         return Err(Rejection::new(Code::InvalidSpec, detail));
@@ -96,6 +99,17 @@ pub(crate) fn check_name(field: &str, name: &str, may_be_empty: bool) -> Result<
     }
     let detail =
         format!("{field} has {} bytes; 1 to {MAX_NAME_BYTES} without blanks and control characters", name.len());
+    Err(Rejection::new(Code::InvalidSpec, detail))
+}
+
+/// Refuses `@GROUP` in a list of users. Replicas cannot see the groups of other hosts, so it would match nobody.
+pub(crate) fn check_not_group(state: &State, field: &str, name: &str) -> Result<(), Rejection> {
+    let Some(group) = name.strip_prefix('@').filter(|_| state.meta.level >= 6) else { return Ok(()) };
+    let group = crate::text::clip(group);
+    let detail = format!(
+        "{field} takes users, not the group {group:?}: list its users, which `getent group GROUP | cut -d: -f4` \
+         prints, and repeat that when the group changes"
+    );
     Err(Rejection::new(Code::InvalidSpec, detail))
 }
 

@@ -57,14 +57,14 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     let new = Policy::default();
     let present = known.and_then(|id| state.tenants.get(&id)).map_or(&new, |tenant| &tenant.policy);
     let promise = promised(present.promise, set)?;
-    let owners = listed("owners", &present.owners, set.owners.as_deref(), MAX_OWNERS)?;
-    let members = listed("members", &present.members, set.members.as_deref(), MAX_MEMBERS)?;
+    let owners = listed(state, "owners", &present.owners, set.owners.as_deref(), MAX_OWNERS)?;
+    let members = listed(state, "members", &present.members, set.members.as_deref(), MAX_MEMBERS)?;
     let is_emptied = |names: &Vec<String>| !names.is_empty() && members.as_ref().is_some_and(Vec::is_empty);
     if set.members.as_ref().is_some_and(is_emptied) {
         let detail = "no member would be left, so all users could submit: pass an empty list if you mean that";
         return Err(conflict(detail.into()));
     }
-    let default_for = listed("default_for", &present.default_for, set.default_for.as_deref(), MAX_MEMBERS)?;
+    let default_for = listed(state, "default_for", &present.default_for, set.default_for.as_deref(), MAX_MEMBERS)?;
     check_room(state, known)?;
 
     let is_moved = known.and_then(|id| state.tenants.get(&id)).is_some_and(|tenant| tenant.parent != parent);
@@ -267,6 +267,7 @@ fn check_name(state: &State, what: &str, name: &str) -> Result<(), Rejection> {
 
 /// The updated list. If every name begins with + or -, they edit the current list; otherwise they replace it.
 fn listed(
+    state: &State,
     field: &str,
     present: &[String],
     names: Option<&[String]>,
@@ -293,6 +294,9 @@ fn listed(
         return Err(invalid(format!("{field} names {}, the limit is {most}", list.len())));
     }
     list.iter().try_for_each(|name| roles_and_tokens::check_name(field, name, false))?;
+    for added in list.iter().filter(|name| !present.contains(name)) {
+        roles_and_tokens::check_not_group(state, field, added)?;
+    }
     Ok(Some(list))
 }
 
