@@ -1,4 +1,5 @@
-//! `ares user remove`: takes away a user's role, tokens, services and jobs. It can be repeated after an interruption.
+//! `ares user remove`: takes away a user's role, tokens, services, jobs and places in tenants.
+//! It can be repeated after an interruption.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +16,7 @@ use crate::output::{self, Format};
 use crate::selectors::{BULK_PAGE_SIZE, bulk, each_page};
 
 pub(crate) const NO_ROLE: &str = "none";
+const ROOT: &str = "root";
 
 pub(super) fn remove(global: &Global, name: &str) -> Outcome {
     // These stand for the default role and for login nodes.
@@ -41,13 +43,18 @@ pub(super) fn remove(global: &Global, name: &str) -> Outcome {
         };
         let (mut jobs, code) = bulk::change(active_jobs(client, name).await?, cancel).await;
         jobs.sort_unstable();
+        let tenants = leave_tenants(client, name).await?;
         eprintln!(
             "Removed the role of {name}, revoked {}, removed {} and cancelled {}. Their shells end within a minute.",
             counted(tokens.len() as u32, "token"),
             counted(services.len() as u32, "service"),
             counted(jobs.len() as u32, "job")
         );
-        let had_anything = had_role || !tokens.is_empty() || !services.is_empty() || !jobs.is_empty();
+        if !tenants.is_empty() {
+            eprintln!("Removed {name} from the lists of {}. Update your site file too.", tenants.join(", "));
+        }
+        let had_anything =
+            had_role || !tenants.is_empty() || !tokens.is_empty() || !services.is_empty() || !jobs.is_empty();
         // The name is blocked all the same, since it may be an account on other hosts that has not used the cluster yet.
         if !had_anything && !is_known(client, name).await? {
             eprintln!(
@@ -59,6 +66,7 @@ pub(super) fn remove(global: &Global, name: &str) -> Outcome {
             Format::Json | Format::Jsonl => {
                 output::json(&json!({
                     "name": name, "role": NO_ROLE, "revoked": tokens, "removed_services": services, "cancelled": jobs,
+                    "left_tenants": tenants,
                 }));
             }
             Format::Name => println!("{name}"),
@@ -68,11 +76,34 @@ pub(super) fn remove(global: &Global, name: &str) -> Outcome {
     })
 }
 
-/// Whether the name has a local account, is listed in a tenant, or has a job in the history.
+/// Takes the user off every list of every tenant, so that a later holder of the name inherits nothing. Returns the
+/// tenants that listed them.
+async fn leave_tenants(client: &Client, user: &str) -> Result<Vec<String>, proto::Error> {
+    let mut left = Vec::new();
+    for tenant in client.list_tenants(v1::ListTenantsRequest::default()).await?.tenants {
+        let removal = |list: &[String]| {
+            list.iter().any(|name| name == user).then(|| v1::Names { names: vec![format!("-{user}")] })
+        };
+        let (owners, mut members) = (removal(&tenant.owners), removal(&tenant.members));
+        let default_for = removal(&tenant.default_for);
+        if owners.is_none() && members.is_none() && default_for.is_none() {
+            continue;
+        }
+        // An empty list would admit everyone. Root may submit to any tenant anyway.
+        if let Some(change) = members.as_mut().filter(|_| tenant.members.iter().all(|name| name == user)) {
+            change.names = vec![ROOT.to_owned()];
+        }
+        let (request_id, name) = (proto::request_id(), tenant.name.clone());
+        let request = v1::SetTenantRequest { request_id, name, owners, members, default_for, ..Default::default() };
+        client.set_tenant(request).await?;
+        left.push(tenant.name);
+    }
+    Ok(left)
+}
+
+/// Whether the name has a local account, or a job in the history.
 async fn is_known(client: &Client, user: &str) -> Result<bool, proto::Error> {
-    let tenants = client.list_tenants(v1::ListTenantsRequest::default()).await?.tenants;
-    let mut listed = tenants.iter().flat_map(|tenant| tenant.owners.iter().chain(&tenant.members));
-    if accounts::exists(user).unwrap_or(false) || listed.any(|name| name == user) {
+    if accounts::exists(user).unwrap_or(false) {
         return Ok(true);
     }
     let filter = Some(v1::JobFilter { users: vec![user.to_owned()], ..Default::default() });
