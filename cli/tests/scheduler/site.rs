@@ -189,6 +189,77 @@ fn settings_that_fit_no_node_get_a_warning() {
     site(&cluster, &["apply"], "tenants.a.guarantee.v100 = 9").ok().says(&["WARNING"]);
 }
 
+/// Each row is a command, the same setting in a file, and a word of the warning.
+#[test]
+fn a_setting_that_cannot_work_warns_alike_in_its_command_and_in_a_file() {
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    cluster.agent("n1", &["--gpus", "sim:dgx1-v100", "--label", "rack=r1"]);
+    cluster.until_ready(1);
+    let base = "tenants.lab = { members = ['root', 'nobody'], limit-gpus = 4, max-limit = '1h' }\n";
+    let warnings = |err: &str| -> Vec<String> {
+        err.lines().filter(|line| line.starts_with("WARNING")).map(str::to_owned).collect()
+    };
+    for (command, table, word) in [
+        ("partition set p --constraint a100|h100", "partitions.p.constraint = 'a100|h100'", "a100 or h100"),
+        ("partition set p --constraint v100&rack!=r1", "partitions.p.constraint = 'v100&rack!=r1'", "v100&rack!=r1"),
+        ("partition set p --constraint v100&rack", "partitions.p.constraint = 'v100&rack'", ""),
+        ("tenant create a --limit-types v10:1", "tenants.a.limit-types.v10 = 1", "v10"),
+        ("tenant create a --guarantee v100:9", "tenants.a.guarantee.v100 = 9", "9 v100"),
+        ("tenant create a --may-borrow false", "tenants.a.may-borrow = false", "borrow"),
+        (
+            "tenant create a --parent lab --guarantee v100:5",
+            "tenants.a = { parent = 'lab', guarantee.v100 = 5 }",
+            "lab",
+        ),
+        ("tenant create a --parent lab --guarantee v100:4", "tenants.a = { parent = 'lab', guarantee.v100 = 4 }", ""),
+        (
+            "tenant create a --parent lab --default-limit 2h",
+            "tenants.a = { parent = 'lab', default-limit = '2h' }",
+            "1h",
+        ),
+        (
+            "tenant create a --parent lab --members daemon",
+            "tenants.a = { parent = 'lab', members = 'daemon' }",
+            "+daemon",
+        ),
+        ("tenant create a --parent lab --members nobody", "tenants.a = { parent = 'lab', members = 'nobody' }", ""),
+        (
+            "tenant create a --members nobody --default-for daemon",
+            "tenants.a = { members = 'nobody', default-for = 'daemon' }",
+            "+daemon",
+        ),
+        ("priority create c --value 5 --preempts", "priorities.c = { value = 5, preempts = true }", "preemptible"),
+    ] {
+        site(&cluster, &["apply", "--prune"], base).ok();
+        let of_file = warnings(&site(&cluster, &["diff"], &format!("{base}{table}")).code(1).err);
+        let of_command = warnings(&cluster.ares(&Vec::from_iter(command.split(' '))).ok().err);
+        assert_eq!(of_command, of_file, "{command}");
+        assert_eq!(of_command.len(), usize::from(!word.is_empty()), "{command}: {of_command:?}");
+        assert!(of_command.iter().all(|warning| warning.contains(word)), "{command}: {of_command:?}");
+    }
+    cluster.ares(&["partition", "set", "p", "--constraint", "a100|v100"]).ok();
+    assert_eq!(cluster.json(&["partition", "list"])[0]["nodes"], json!(["n1"]));
+}
+
+#[test]
+fn no_list_of_users_takes_a_group_or_keeps_a_removed_user() {
+    let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    cluster.ares(&["tenant", "create", "a"]).ok();
+    cluster.ares(&["tenant", "create", "b", "--members", "leaver,nobody"]).ok();
+    for list in ["owners", "members", "default-for"] {
+        let option = format!("--{list}");
+        cluster.ares(&["tenant", "set", "a", &option, "+@vision"]).refused(2, &["getent"]);
+        site(&cluster, &["apply"], &format!("tenants.a.{list} = ['@vision']")).code(2).says(&["getent"]);
+        cluster.ares(&["tenant", "set", "a", &option, "leaver"]).ok();
+    }
+    cluster.ares(&["user", "set", "@vision", "operator"]).refused(2, &["getent"]);
+
+    assert_eq!(cluster.json(&["user", "remove", "leaver"])["left_tenants"], json!(["a", "b"]));
+    let tenants = cluster.json(&["site", "export"])["tenants"].take();
+    assert_eq!(tenants["a"], json!({ "members": ["root"], "weight": 1 }));
+    assert_eq!(tenants["b"]["members"], json!(["nobody"]));
+}
+
 #[test]
 fn an_old_site_file_cannot_readmit_a_removed_user() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);

@@ -54,6 +54,17 @@ pub fn chosen<'a>(all: &'a [v1::Partition], named: &[String]) -> Result<Vec<&'a 
     named.iter().map(one).collect()
 }
 
+/// Whether the node's labels are as `ssd&rack!=r1|big` says.
+pub fn meets_constraint(node: &v1::Node, constraint: &str) -> bool {
+    let is = |key: &str, value: &str| node.labels.get(key.trim()).is_some_and(|its| its == value.trim());
+    let holds = |term: &str| match (term.split_once("!="), term.split_once('=')) {
+        (Some((key, value)), _) => !is(key, value),
+        (None, Some((key, value))) => is(key, value),
+        (None, None) => node.labels.contains_key(term.trim()),
+    };
+    constraint.split('|').any(|terms| terms.split('&').all(holds))
+}
+
 /// A job's own constraint and time limit in ms (0 = none) within these partitions. A long grace period counts
 /// against their maximum.
 pub fn bounded(

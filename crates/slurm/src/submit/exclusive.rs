@@ -41,7 +41,7 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node], gpu_limit: impl
             && node.cores >= number("--cores=").unwrap_or(0)
             && lists("--nodelist=", &node.name).unwrap_or(true)
             && !lists("--exclude=", &node.name).unwrap_or(false)
-            && value("--constraint=").is_none_or(|constraint| meets(node, constraint))
+            && value("--constraint=").is_none_or(|constraint| client::partitions::meets_constraint(node, constraint))
     };
     let able: Vec<&v1::Node> = machines.iter().copied().filter(is_able).collect();
     let mut sizes: BTreeMap<(u32, usize), u32> = BTreeMap::new();
@@ -86,17 +86,6 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node], gpu_limit: impl
     // On a larger node, other jobs would fit beside this one.
     words.extend(able.iter().filter(|node| node.cores > cores).map(|node| format!("--exclude={}", node.name)));
     true
-}
-
-/// Whether the node's labels are as `ssd&rack!=r1|big` says.
-fn meets(node: &v1::Node, constraint: &str) -> bool {
-    let is = |key: &str, value: &str| node.labels.get(key.trim()).is_some_and(|its| its == value.trim());
-    let holds = |term: &str| match (term.split_once("!="), term.split_once('=')) {
-        (Some((key, value)), _) => !is(key, value),
-        (None, Some((key, value))) => is(key, value),
-        (None, None) => node.labels.contains_key(term.trim()),
-    };
-    constraint.split('|').any(|terms| terms.split('&').all(holds))
 }
 
 #[cfg(test)]

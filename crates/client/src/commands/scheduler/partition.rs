@@ -7,6 +7,7 @@ use proto::error::{DetailedError, detailed};
 use proto::v1;
 use serde_json::json;
 
+use super::site::warnings::with_warnings;
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::needs_level;
 use crate::connect::refusal::by_options;
@@ -107,7 +108,7 @@ fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(),
             .await?;
         let partition = Some(partition);
         let request = v1::SetPartitionRequest { request_id: proto::request_id(), partition, remove };
-        detailed(client.set_partition(request)).await.map_err(refused)?;
+        with_warnings(&client, async { detailed(client.set_partition(request)).await.map_err(refused) }).await?;
         Ok(())
     })
 }

@@ -7,6 +7,7 @@ use proto::error::detailed;
 use proto::v1;
 use serde_json::json;
 
+use super::site::warnings::with_warnings;
 use crate::connect::calls::read_mode;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
@@ -67,7 +68,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::List => list(&global),
         Verb::Remove { priority } => {
             let request = v1::RemovePriorityRequest { request_id: proto::request_id(), name: priority.clone() };
-            runtime()?.block_on(client(&global)?.remove_priority(request))?;
+            let client = client(&global)?;
+            runtime()?.block_on(with_warnings(&client, async { Ok(client.remove_priority(request).await?) }))?;
             done(&global, &priority, "is deleted")
         }
     }
@@ -90,7 +92,8 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     let before = runtime.block_on(client.list_priorities(v1::ListPrioritiesRequest { read: read_mode(false) }))?;
     let dropped = before.priorities.iter().find(|old| old.name == name).map(|old| dropped_settings(old, &priority));
     let request = v1::SetPriorityRequest { request_id: proto::request_id(), create, priority: Some(priority) };
-    runtime.block_on(detailed(client.set_priority(request))).map_err(by_options)?;
+    let change = async { detailed(client.set_priority(request)).await.map_err(by_options) };
+    runtime.block_on(with_warnings(&client, change))?;
     for (effect, option) in dropped.unwrap_or_default() {
         eprintln!("WARNING: priority {name} {effect}. To undo that, repeat the command with {option}.");
     }

@@ -1,6 +1,6 @@
 //! `ares tenant` and `ares share`: tenants with their shares and limits, and what each has used and is owed.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::process::ExitCode;
 
 use api_model::view;
@@ -10,10 +10,11 @@ use serde_json::json;
 use vocabulary::text::memory;
 
 use super::idle_policy::{self, IdleArgs};
+use super::site::warnings::with_warnings;
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::needs_level;
 use crate::connect::refusal::by_options;
-use crate::connect::{client, runtime, unknown_users};
+use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
 use crate::output::humanize::counted;
@@ -163,14 +164,6 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
         (false, false) => "is changed",
     };
     let client = client(global)?;
-    let lists: Vec<&v1::Names> =
-        [&request.owners, &request.members, &request.default_for].into_iter().flatten().collect();
-    let (has_people, named) = (!lists.is_empty(), added(&lists));
-    let types: Vec<String> = [&request.guaranteed, &request.limit_by_type]
-        .into_iter()
-        .flatten()
-        .flat_map(|types| types.counts.keys().cloned())
-        .collect();
     let newer = [
         (request.budget_gpu_ms.is_some(), "--budget", 3),
         (request.max_pending_per_user.is_some(), "--max-pending-per-user", 2),
@@ -184,22 +177,16 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
         (request.limit_gpus_per_user.is_some(), "--limit-gpus-per-user", 5),
         (request.limit_jobs_per_user.is_some(), "--limit-jobs-per-user", 5),
     ];
-    let (whose, warnings) = runtime()?.block_on(async {
+    let has_people = request.owners.is_some() || request.members.is_some() || request.default_for.is_some();
+    let whose = runtime()?.block_on(async {
         needs_level(&client, &newer).await?;
-        detailed(client.set_tenant(request)).await.map_err(by_options)?;
-        if types.is_empty() && !has_people {
-            return Ok::<_, Failure>((None, [None, None]));
+        with_warnings(&client, async { detailed(client.set_tenant(request)).await.map_err(by_options) }).await?;
+        if !has_people {
+            return Ok::<_, Failure>(None);
         }
         let tenants = client.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }).await?.tenants;
-        let whose = tenants.iter().find(|tenant| tenant.name == name).filter(|_| has_people).map(whose);
-        if types.is_empty() {
-            return Ok((whose, [None, None]));
-        }
-        let nodes = client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
-        Ok((whose, [more_than_there_is(&tenants, &nodes), of_no_machine(types, &nodes)]))
+        Ok(tenants.iter().find(|tenant| tenant.name == name).map(whose))
     })?;
-    let remark = unknown_users::remark(&client, named);
-    warnings.iter().flatten().chain(&remark).for_each(|warning| eprintln!("{warning}"));
     done(global, &name, &format!("{done_what}{}", whose.unwrap_or_default()))
 }
 
@@ -213,48 +200,8 @@ fn whose(tenant: &v1::Tenant) -> String {
     format!(" (owners: {owners}; members: {members}{default_for})")
 }
 
-/// The users that these lists add.
-fn added(lists: &[&v1::Names]) -> Vec<String> {
-    let names = lists.iter().flat_map(|list| &list.names).filter(|name| !name.starts_with('-'));
-    names.map(|name| name.trim_start_matches('+').to_owned()).collect()
-}
-
 fn people(names: &[String], none: &str) -> String {
     if names.is_empty() { none.to_owned() } else { names.join(", ") }
-}
-
-/// The warning about GPU types that no node has, whose limits have no effect.
-pub(super) fn of_no_machine(mut types: Vec<String>, nodes: &[v1::Node]) -> Option<String> {
-    let has =
-        |name: &String| nodes.iter().flat_map(|node| &node.gpus).any(|gpu| gpu.r#type == name.to_ascii_lowercase());
-    types.retain(|name| !has(name));
-    types.sort();
-    types.dedup();
-    (!types.is_empty()).then(|| format!("No node has GPUs of type {}: ares nodes lists the types.", types.join(", ")))
-}
-
-/// GPU types of which more is guaranteed than the cluster has, so that not all guarantees can be kept at once.
-pub(super) fn more_than_there_is(tenants: &[v1::Tenant], nodes: &[v1::Node]) -> Option<String> {
-    /// The GPUs guaranteed below `parent`. A tenant counts with its own guarantee, or with that of its children if it
-    /// is higher.
-    fn below(tenants: &[v1::Tenant], parent: &str, slug: &str) -> u64 {
-        let each = tenants.iter().filter(|tenant| tenant.parent == parent && tenant.name != parent);
-        let own = |tenant: &v1::Tenant| u64::from(tenant.guaranteed.get(slug).copied().unwrap_or_default());
-        each.map(|tenant| own(tenant).max(below(tenants, &tenant.name, slug))).sum()
-    }
-    let slugs: BTreeSet<&String> = tenants.iter().flat_map(|tenant| tenant.guaranteed.keys()).collect();
-    let over = slugs.into_iter().filter_map(|slug| {
-        let there = nodes.iter().flat_map(|node| &node.gpus).filter(|gpu| gpu.r#type == *slug).count();
-        let guaranteed = below(tenants, "", slug);
-        (guaranteed > there as u64).then(|| format!("{guaranteed} {slug}, of which the cluster has {there}"))
-    });
-    let over: Vec<String> = over.collect();
-    (!over.is_empty()).then(|| {
-        format!(
-            "Tenants are guaranteed more GPUs than exist: {}. The guarantees cannot all be met at once.",
-            over.join("; ")
-        )
-    })
 }
 
 pub(super) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
@@ -508,25 +455,6 @@ fn owed(tenant: &v1::Tenant) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn guarantees_above_capacity_get_a_warning() {
-        let tenant = |name: &str, parent: &str, count: u32| v1::Tenant {
-            name: name.into(),
-            parent: parent.into(),
-            guaranteed: HashMap::from([("h100".to_owned(), count)]),
-            ..Default::default()
-        };
-        let gpu = v1::Gpu { r#type: "h100".into(), ..Default::default() };
-        let nodes = [v1::Node { gpus: vec![gpu; 8], ..Default::default() }];
-        let typed = |name: &str| of_no_machine(vec![name.to_owned()], &nodes);
-        assert_eq!((typed("H100"), typed("h10").is_some_and(|message| message.contains("type h10:"))), (None, true));
-        let within = [tenant("a", "", 4), tenant("a1", "a", 3), tenant("b", "", 4)];
-        assert_eq!(more_than_there_is(&within, &nodes), None);
-        let above = [tenant("a", "", 4), tenant("a1", "a", 5), tenant("b", "", 4)];
-        let message = more_than_there_is(&above, &nodes).unwrap_or_default();
-        assert!(message.contains("9 h100, of which the cluster has 8"), "{message}");
-    }
 
     #[test]
     fn gpu_counts_by_type_are_parsed_and_formatted() {

@@ -10,9 +10,10 @@ mod file;
 mod import;
 mod request;
 mod schema;
+mod tenant_warnings;
 #[cfg(test)]
 mod tests;
-mod warnings;
+pub(crate) mod warnings;
 
 use std::process::ExitCode;
 
@@ -123,7 +124,7 @@ fn apply(args: &FileArgs, dry_run: bool, global: &Global) -> Outcome {
     };
     let reply =
         send(&objects, dry_run).map_err(|failure| locate(&source, &objects, failure, &|it| send(it, true).err()))?;
-    let warnings = runtime.block_on(warnings::collect(&client, &reply));
+    let warnings = runtime.block_on(warnings::about_file(&client, &reply));
     let [before, after] = [reply.before, reply.after].map(|site| export::objects(site.unwrap_or_default()));
     let changes = diff::changes(&before, &after);
     diff::print(&changes, global.output);

@@ -1,46 +1,70 @@
-//! Warns about settings that are valid but probably mistakes, since they do not fit the cluster's nodes or accounts.
+//! Warns about settings that are valid but cannot work, since they fit neither the nodes nor the other settings.
+//!
+//! `site diff` and `site apply` print all warnings about the new configuration. A command for one object prints those
+//! that its change has added, which may concern another object.
 
 use std::collections::BTreeSet;
 
 use proto::{Client, Message, v1};
-use vocabulary::site::{DEFAULTS, PARTITIONS};
+use vocabulary::site::{DEFAULTS, PARTITIONS, PRIORITIES};
 
 use super::file::path;
+use super::tenant_warnings;
 use crate::commands::access::offboard::NO_ROLE;
-use crate::commands::scheduler::tenant::{more_than_there_is, of_no_machine};
+use crate::connect::calls::read_mode;
+use crate::connect::feature_level::level;
 use crate::connect::unknown_users;
+use crate::exit::Failure;
+use crate::partitions::meets_constraint;
+
+/// From this feature level, a cluster returns its configuration.
+const SITE_LEVEL: u32 = 4;
 
 /// A failure is only a warning too, because the file may already be applied.
-pub(super) async fn collect(client: &Client, reply: &v1::ApplySiteReply) -> Vec<String> {
+pub(super) async fn about_file(client: &Client, reply: &v1::ApplySiteReply) -> Vec<String> {
     let Some((before, after)) = reply.before.as_ref().zip(reply.after.as_ref()) else { return Vec::new() };
     let mut warnings = match client.list_nodes(v1::ListNodesRequest::default()).await {
-        Ok(listed) => about_nodes(after, &listed.nodes),
-        Err(error) => vec![format!("GPU types and labels are not checked: {error}.")],
+        Ok(listed) => about_site(after, &listed.nodes),
+        Err(error) => vec![format!("The settings are not checked against the nodes: {error}.")],
     };
-    let new_users = users(after).difference(&users(before)).cloned().collect();
-    warnings.extend(unknown_users::remark(client, new_users));
+    warnings.extend(about_new_users(client, before, after));
     warnings
 }
 
-fn about_nodes(site: &v1::Site, nodes: &[v1::Node]) -> Vec<String> {
+/// Makes a change to one object, and prints the warnings that it adds. Failing to read them does not fail the change.
+pub(crate) async fn with_warnings<T>(
+    client: &Client,
+    change: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let read_site = async || client.get_site(v1::GetSiteRequest { read: read_mode(false) }).await.ok();
+    let before = if level(client).await? >= SITE_LEVEL { read_site().await } else { None };
+    let result = change.await?;
+    if let Some(before) = before
+        && let Some(after) = read_site().await
+        && let Ok(listed) = client.list_nodes(v1::ListNodesRequest::default()).await
+    {
+        let earlier = about_site(&before, &listed.nodes);
+        let added = about_site(&after, &listed.nodes).into_iter().filter(|warning| !earlier.contains(warning));
+        added.chain(about_new_users(client, &before, &after)).for_each(|warning| eprintln!("WARNING: {warning}"));
+    }
+    Ok(result)
+}
+
+fn about_site(site: &v1::Site, nodes: &[v1::Node]) -> Vec<String> {
     let defaults = site.job_defaults.as_ref().and_then(|defaults| v1::JobSpec::decode(&defaults.spec[..]).ok());
     let default_shape = defaults.and_then(|spec| spec.shape).unwrap_or_default();
 
-    let mut types: Vec<String> = default_shape.gpu_types.iter().map(|name| without_size(name).to_owned()).collect();
-    let mut tenants = Vec::new();
-    for tenant in &site.tenants {
-        let [guaranteed, limits] =
-            [&tenant.guaranteed, &tenant.limit_by_type].map(|types| types.clone().unwrap_or_default().counts);
-        types.extend(guaranteed.keys().chain(limits.keys()).cloned());
-        let (name, parent) = (tenant.name.clone(), tenant.parent.clone().unwrap_or_default());
-        tenants.push(v1::Tenant { name, parent, guaranteed, ..Default::default() });
-    }
-    let mut warnings = Vec::from_iter(of_no_machine(types, nodes));
-    warnings.extend(more_than_there_is(&tenants, nodes));
+    let mut types: BTreeSet<String> = default_shape.gpu_types.iter().map(|name| without_size(name).into()).collect();
+    let by_type = site.tenants.iter().flat_map(|tenant| [&tenant.guaranteed, &tenant.limit_by_type]).flatten();
+    types.extend(by_type.flat_map(|types| types.counts.keys().cloned()));
+    let mut warnings = Vec::from_iter(types.iter().filter_map(|name| about_gpu_type(name, nodes)));
+
+    warnings.extend(tenant_warnings::collect(site, nodes));
     warnings.extend(about_constraint(DEFAULTS, &default_shape.constraint, nodes));
     for partition in &site.partitions {
         warnings.extend(about_constraint(&path(PARTITIONS, &partition.name), &partition.constraint, nodes));
     }
+    warnings.extend(site.priorities.iter().filter_map(|class| about_class(class, &site.priorities)));
     warnings
 }
 
@@ -50,17 +74,31 @@ fn without_size(gpu_type: &str) -> &str {
     gpu_type.rsplit_once('-').filter(|(_, suffix)| is_size(suffix)).map_or(gpu_type, |(model, _)| model)
 }
 
+fn about_gpu_type(name: &str, nodes: &[v1::Node]) -> Option<String> {
+    let exists = nodes.iter().flat_map(|node| &node.gpus).any(|gpu| gpu.r#type.eq_ignore_ascii_case(name));
+    (!exists).then(|| format!("No node has GPUs of type {name}: ares nodes lists the types."))
+}
+
 /// Checks each term by itself, so that a typo is also found in an alternative or in `KEY!=VALUE`.
 fn about_constraint(object: &str, constraint: &str, nodes: &[v1::Node]) -> Option<String> {
-    let exists = |label: &str| {
-        nodes.iter().any(|node| match label.split_once('=') {
-            Some((key, value)) => node.labels.get(key.trim()).is_some_and(|own| own == value.trim()),
-            None => node.labels.contains_key(label),
-        })
-    };
+    let is_met = |text: &str| nodes.iter().any(|node| meets_constraint(node, text));
     let labels = constraint.split(['&', '|']).map(|term| term.trim().replace("!=", "="));
-    let missing: Vec<String> = labels.filter(|label| !label.is_empty() && !exists(label)).collect();
-    (!missing.is_empty()).then(|| format!("No node has the label {}, which {object} names.", missing.join(" or ")))
+    let missing: Vec<String> = labels.filter(|label| !label.is_empty() && !is_met(label)).collect();
+    if !missing.is_empty() {
+        return Some(format!("No node has the label {}, which {object} names.", missing.join(" or ")));
+    }
+    let selects_nothing = !constraint.is_empty() && !is_met(constraint);
+    selects_nothing.then(|| format!("No node meets the constraint {constraint} of {object}."))
+}
+
+fn about_class(class: &v1::Priority, all: &[v1::Priority]) -> Option<String> {
+    let has_victims = all.iter().any(|other| other.preemptible && other.value < class.value);
+    let name = path(PRIORITIES, &class.name);
+    (class.preempts && !has_victims).then(|| format!("{name} preempts, but no lower class is preemptible."))
+}
+
+fn about_new_users(client: &Client, before: &v1::Site, after: &v1::Site) -> Option<String> {
+    unknown_users::remark(client, users(after).difference(&users(before)).cloned().collect())
 }
 
 /// Everyone who has a role or is listed in a tenant.
