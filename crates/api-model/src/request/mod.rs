@@ -1,8 +1,8 @@
 //! The job request. [`JobRequest`] is its only definition: the flags of `submit`, `run` and `dev`, the keys of job
 //! files, the HTTP body, its OpenAPI schema and the Python package's options all derive from it.
 //!
-//! A new field goes into `job.rs` (definition, request to gRPC) and `spec.rs` (gRPC to flags, feature level). Both
-//! destructure exhaustively, so the build fails until the field is converted in each direction.
+//! A new field goes into `job.rs` (definition, request to gRPC), `spec.rs` (gRPC to flags) and `levels.rs`. They
+//! destructure exhaustively, so the build fails until the field is in each.
 
 pub mod defaults;
 mod gpus;
@@ -10,6 +10,7 @@ mod input;
 mod job;
 pub mod job_inputs;
 mod json;
+mod levels;
 pub mod mail;
 #[cfg(test)]
 mod python;
@@ -23,8 +24,9 @@ mod values;
 pub use gpus::{GpuCount, Gpus};
 pub use input::Input;
 pub use job::JobRequest;
+pub use levels::{LevelRequirement, NeedsLevel};
 pub use service::{InstanceRange, ServiceOptions};
-pub use spec::{FIELD_FLAGS, FlagValue, Flags, LevelRequirement, downgrade, field_key, level_requirements};
+pub use spec::{FIELD_FLAGS, FlagValue, Flags, downgrade, field_key};
 pub use values::{
     Dependency, Items, JobInput, Mount, RankVariables, Warning, format_mount, format_price, is_boolean_word, item_line,
     parse_price,

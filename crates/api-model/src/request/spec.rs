@@ -1,4 +1,4 @@
-//! From a `JobSpec` back to the request: the flags that reproduce it, the feature levels that it needs, and the
+//! From a `JobSpec` back to the request: the flags that reproduce it, its form at lower feature levels, and the
 //! user's names for the fields in a refusal.
 
 use std::collections::HashMap;
@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use crate::view::{format_gpus, spelled};
 use proto::v1;
 
-use super::{Dependency, GpuCount, defaults, format_mount, format_price, job_inputs};
+use super::{GpuCount, defaults, format_mount, format_price, job_inputs};
 
 /// The value of a flag. Sizes, signals and indexes are formatted by the client, which also parses them.
 #[derive(Debug)]
@@ -221,66 +221,6 @@ fn sorted_pairs(map: HashMap<String, impl std::fmt::Display>, separator: char) -
     let mut pairs: Vec<String> = map.into_iter().map(|(name, value)| format!("{name}{separator}{value}")).collect();
     pairs.sort_unstable();
     pairs
-}
-
-/// A field that replicas below a feature level would drop silently, so that clients must refuse it there.
-#[derive(Clone, Copy, Debug)]
-pub struct LevelRequirement {
-    pub level: u32,
-    /// The field's name on the command line.
-    pub flag: &'static str,
-    /// The field's name over HTTP.
-    pub key: &'static str,
-}
-
-/// The fields set in `spec` that need more than feature level 1.
-pub fn level_requirements(spec: &v1::JobSpec) -> Vec<LevelRequirement> {
-    let empty = <(v1::Body, v1::Attached, v1::Abroad)>::default();
-    let body = spec.body.as_ref().unwrap_or(&empty.0);
-    let attached = body.attached.as_ref().unwrap_or(&empty.1);
-    let v1::Abroad { clusters, region, .. } = spec.abroad.as_ref().unwrap_or(&empty.2);
-    let federated = "a job in another cluster";
-    [
-        (6, "--exclusive", "whole_nodes", spec.shape.as_ref().is_some_and(|shape| shape.whole_nodes)),
-        (5, "--input with an array", "inputs", body.inputs.iter().any(|input| input.task.is_some())),
-        (5, "--persist", "persist", !body.persist.is_empty()),
-        (4, "--stall-pattern", "stall_pattern", !body.stall_pattern.is_empty()),
-        (4, "--stall-file", "stall_file", !body.stall_file.is_empty()),
-        (4, "--ready", "ready", !body.ready.is_empty()),
-        (4, "--after ready:ID", "after", spec.after.iter().any(|after| after.kind == Dependency::READY)),
-        (4, "--input", "inputs", !body.inputs.is_empty()),
-        (4, "--signal-scope", "signal_scope", !body.signal_scope.is_empty()),
-        (4, "--signal B:", "warning", body.batch_signal),
-        (4, "--rank-variables auto", "auto_rank_variables", body.auto_rank_variables),
-        (3, "--no-requeue", "no_requeue", spec.no_requeue),
-        (3, "--stall-timeout", "stall_timeout_ms", spec.stall_timeout_ms > 0),
-        (3, "--stall-startup", "stall_startup_ms", spec.stall_startup_ms > 0),
-        (2, "--nice", "nice", spec.nice != 0),
-        (2, "--after after:ID", "after", spec.after.iter().any(|after| after.kind == "after")),
-        (2, "--device", "devices", !spec.devices.is_empty()),
-        (3, "a share of a GPU", "gpu_share", spec.shape.as_ref().is_some_and(|shape| shape.gpu_share_milli > 0)),
-        (3, "--gpu-mem", "gpu_mem_mib", spec.shape.as_ref().is_some_and(|shape| shape.gpu_share_mib > 0)),
-        (2, "--gpu-ids", "gpu_ids", body.gpu_indexes),
-        (2, "--rank-variables", "rank_variables", body.no_rank_variables),
-        (2, "--image", "image", !spec.image.is_empty()),
-        (3, "--upload", "upload", body.upload.is_some()),
-        (2, federated, "anywhere", spec.abroad.is_some() && clusters.is_empty() && region.is_empty()),
-        (2, federated, "clusters", !clusters.is_empty()),
-        (2, federated, "region", !region.is_empty()),
-        (2, "--pty", "terminal", body.terminal),
-        (2, "--signal", "warning", body.warning.is_some()),
-        (2, "a script that travels with its job", "script", !attached.script.is_empty()),
-        (2, "a task for each line or element", "items", !attached.items.is_empty()),
-        (2, "--stdout", "stdout", !attached.stdout.is_empty()),
-        (2, "--stderr", "stderr", !attached.stderr.is_empty()),
-        (2, "--once", "once", attached.once),
-        (2, "--compat", "compat", attached.slurm),
-        (2, "--mail-type", "mail_types", !attached.mail_types.is_empty()),
-        (3, "--min-gpu-mem", "min_gpu_mem_mib", spec.shape.as_ref().is_some_and(|shape| shape.min_gpu_mem_mib > 0)),
-    ]
-    .into_iter()
-    .filter_map(|(level, flag, key, is_set)| is_set.then_some(LevelRequirement { level, flag, key }))
-    .collect()
 }
 
 /// Rewrites the fields that have a substitute at a lower feature level. `B:` was always accepted and ignored there, and

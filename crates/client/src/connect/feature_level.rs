@@ -1,5 +1,6 @@
 //! The cluster's feature level: replicas of an earlier release silently ignore what they don't know.
 
+use api_model::request::NeedsLevel;
 use proto::{Client, v1};
 
 use crate::exit::{CONFLICT, Failure};
@@ -11,6 +12,15 @@ pub type GatedOption = (bool, &'static str, u32);
 /// Refuses given options that the cluster would silently ignore.
 pub async fn needs_level(client: &Client, newer: &[GatedOption]) -> Result<(), Failure> {
     if newer.iter().any(|(is_given, ..)| *is_given) { check_level(level(client).await?, newer) } else { Ok(()) }
+}
+
+/// Refuses a request with fields that the cluster would silently ignore.
+pub async fn require_level_of(client: &Client, request: &impl NeedsLevel) -> Result<(), Failure> {
+    needs_level(client, &gated_options(request)).await
+}
+
+pub fn gated_options(request: &impl NeedsLevel) -> Vec<GatedOption> {
+    request.level_requirements().iter().map(|field| (true, field.flag, field.level)).collect()
 }
 
 /// The cluster's feature level.

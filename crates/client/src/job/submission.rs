@@ -1,10 +1,10 @@
 //! Adapts a job spec to the cluster's feature level, and explains refusals.
 
-use api_model::request::{FIELD_FLAGS, downgrade, level_requirements};
+use api_model::request::{FIELD_FLAGS, NeedsLevel, downgrade};
 use proto::error::DetailedError;
 use proto::{Client, trace, umask, v1};
 
-use crate::connect::feature_level::{check_level, level};
+use crate::connect::feature_level::{check_level, gated_options, level};
 use crate::connect::refusal::{describe, hint};
 use crate::exit::{Failure, USAGE};
 
@@ -17,7 +17,7 @@ pub async fn adapt_to_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(
     let [parent, state] = [trace::PARENT, trace::STATE].map(|name| std::env::var(name).ok());
     let traced = trace::variables(parent.as_deref(), state.as_deref());
     let is_plain = body.cwd_inode == 0 && !body.input && body.attached.is_none() && traced.is_empty();
-    if is_plain && level_requirements(spec).is_empty() {
+    if is_plain && spec.level_requirements().is_empty() {
         return Ok(());
     }
     let level = level(client).await?;
@@ -26,8 +26,7 @@ pub async fn adapt_to_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(
     if level < 4 && std::mem::take(&mut spec.body.get_or_insert_default().auto_rank_variables) {
         eprintln!("--rank-variables auto needs feature level 4, so this job uses on. For a single process, pass off.");
     }
-    let newer: Vec<_> = level_requirements(spec).iter().map(|field| (true, field.flag, field.level)).collect();
-    check_level(level, &newer)?;
+    check_level(level, &gated_options(&*spec))?;
     if level < 2 {
         let body = spec.body.get_or_insert_default();
         if body.cwd_inode != 0 {

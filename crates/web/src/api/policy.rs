@@ -140,25 +140,6 @@ pub(super) async fn set(
     JsonBody(change, raw): JsonBody<PolicyChange>,
 ) -> Result<Json<view::Policy>, Problem> {
     check_read_only(&cx, &change, &raw.json).await?;
-    if change.preempt_grace_ms.is_some_and(|ms| ms > 0) {
-        cx.rpc.require_level(4, &["preempt_grace_ms"]).await?;
-    }
-    if change.checkpoint_size_mib.or(change.checkpoint_quota_mib).is_some() {
-        cx.rpc.require_level(4, &["checkpoint_size_mib", "checkpoint_quota_mib"]).await?;
-    }
-    if change.idle.is_some() {
-        cx.rpc.require_level(3, &["idle"]).await?;
-    }
-    let newer = [
-        ("default_priority_class", change.default_priority_class.0.is_some()),
-        ("max_priority", change.max_priority.0.is_some()),
-        ("lease_ms", change.lease_ms.is_some()),
-    ];
-    let newer: Vec<_> = newer.into_iter().filter_map(|(field, is_set)| is_set.then_some(field)).collect();
-    cx.rpc.require_level_2(&newer).await?;
-    if change.stall_timeout_ms.or(change.stall_startup_ms).is_some() {
-        cx.rpc.require_level(3, &["a stall setting"]).await?;
-    }
     let uploads = v1::UploadLimits {
         max_mib: change.upload_size_mib.unwrap_or(0),
         max_files: change.upload_files.unwrap_or(0),
@@ -166,12 +147,6 @@ pub(super) async fn set(
         keep_ms: change.upload_keep_ms.unwrap_or(0),
     };
     let uploads = (uploads != v1::UploadLimits::default()).then_some(uploads);
-    if uploads.is_some() {
-        cx.rpc.require_level(3, &["an upload limit"]).await?;
-    }
-    if change.gpu_sharing.is_some() {
-        cx.rpc.require_level(3, &["gpu_sharing"]).await?;
-    }
     let request = v1::SetPolicyRequest {
         request_id: cx.request_id()?,
         order: change.order,
@@ -196,6 +171,7 @@ pub(super) async fn set(
         trace_collector: None,
         uploads,
     };
+    cx.rpc.require_level_of(&request).await?;
     cx.rpc.change(call!(tenants, set_policy, request)).await.map_err(|problem| problem.with_fields_of(&raw.json))?;
     show(cx).await
 }

@@ -93,6 +93,7 @@ impl Resource for view::Reservation {
                 return Ok(());
             }
         }
+        cx.rpc.require_level_of(&request).await?;
         let made = cx.rpc.change(call!(reservations, create_reservation, request)).await;
         made.map(drop).map_err(|problem| {
             let detail =

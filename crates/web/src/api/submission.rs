@@ -2,15 +2,13 @@
 
 use std::sync::LazyLock;
 
-use api_model::request::{
-    Input, Items, JobRequest, LevelRequirement, downgrade, field_key, is_boolean_word, job_inputs, level_requirements,
-};
-use proto::{error, reason, v1};
+use api_model::request::{Input, Items, JobRequest, NeedsLevel, downgrade, field_key, is_boolean_word, job_inputs};
+use proto::{reason, v1};
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::problem::{FieldError, Problem};
-use crate::rpc::RpcClient;
+use crate::rpc::{RpcClient, check_level};
 
 /// Converts a request that has passed schema validation. `body_text` is the body as it was sent.
 pub(crate) async fn job_spec(
@@ -24,10 +22,10 @@ pub(crate) async fn job_spec(
     if let Some(body) = spec.body.as_mut() {
         body.inputs = expand_arrays(rpc, std::mem::take(&mut body.inputs)).await;
     }
-    if !level_requirements(&spec).is_empty() {
+    if !spec.level_requirements().is_empty() {
         let level = rpc.status().await?.level.max(1);
         downgrade(&mut spec, level);
-        check_level(level_requirements(&spec), level)?;
+        check_level(spec.level_requirements(), level)?;
     }
     validation.map(|()| spec)
 }
@@ -54,30 +52,6 @@ fn verbatim_items(body_text: &str) -> Result<Option<Items>, Problem> {
     let Sweep { items } =
         serde_json::from_str(body_text).map_err(|error| Problem::invalid_field("items", error.to_string()))?;
     Ok(items)
-}
-
-fn check_level(mut fields: Vec<LevelRequirement>, level: u32) -> Result<(), Problem> {
-    /// The order in the released message; other fields follow.
-    const ORDER: [&str; 12] = [
-        "script",
-        "items",
-        "nice",
-        "after",
-        "devices",
-        "stdout",
-        "stderr",
-        "mail_types",
-        "image",
-        "gpu_ids",
-        "rank_variables",
-        "warning",
-    ];
-    fields.retain(|field| field.level > level);
-    let Some(needed) = fields.iter().map(|field| field.level).max() else { return Ok(()) };
-    let mut keys: Vec<&str> = fields.iter().map(|field| field.key).collect();
-    keys.sort_by_key(|key| ORDER.iter().position(|known| known == key).unwrap_or(ORDER.len()));
-    let what = format!("{} needs feature level {needed}, the cluster uses {level}", keys.join(", "));
-    Err(error::refusal(reason::LEVEL_TOO_OLD, what).into())
 }
 
 fn validate(request: &JobRequest) -> Result<(), Problem> {
@@ -218,6 +192,7 @@ pub(super) fn is_request_field(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use proto::error;
     use serde_json::json;
 
     use super::*;
@@ -230,9 +205,9 @@ mod tests {
     #[test]
     fn fields_are_refused_below_their_feature_level() {
         let job = spec(json!({ "anywhere": true, "nice": 1, "script": "true", "priority": 1 })).expect("it fits");
-        let refusal = check_level(level_requirements(&job), 1).expect_err("level 1 lacks them");
+        let refusal = check_level(job.level_requirements(), 1).expect_err("level 1 lacks them");
         assert_eq!(refusal.detail, "script, nice, anywhere needs feature level 2, the cluster uses 1");
-        assert!(check_level(level_requirements(&job), 2).is_ok());
+        assert!(check_level(job.level_requirements(), 2).is_ok());
     }
 
     #[test]

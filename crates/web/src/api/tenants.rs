@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use api_model::request::NeedsLevel;
 use api_model::view;
 use axum::response::NoContent;
 use proto::v1;
@@ -14,7 +15,7 @@ use super::resource::{NamePath, Resource, accept_fields_of};
 use crate::extract::{Context, Nullable, Params};
 use crate::problem::Problem;
 use crate::response::Json;
-use crate::rpc::{RpcClient, call};
+use crate::rpc::{RpcClient, call, check_level};
 
 /// Omitted fields are unchanged, or take their defaults in a new tenant.
 #[derive(Clone, Default, Deserialize, JsonSchema)]
@@ -70,24 +71,12 @@ pub(super) struct TenantChange {
     start_share_ppm: Nullable<u32>,
 }
 
-impl TenantChange {
-    /// Programs send back what GET returned. So below level 5, its fields are dropped if they are empty, and refused
-    /// otherwise.
-    async fn for_level_of(self, cx: &Context) -> Result<Self, Problem> {
-        let (gpus, jobs) = (self.limit_gpus_per_user.0, self.limit_jobs_per_user.0);
-        let is_any_given = self.default_for.is_some() || gpus.is_some() || jobs.is_some();
-        if !is_any_given || cx.rpc.status().await?.level >= 5 {
-            return Ok(self);
-        }
-        let fields = [
-            ("default_for", self.default_for.as_ref().is_some_and(|users| !users.is_empty())),
-            ("limit_gpus_per_user", gpus.flatten().is_some()),
-            ("limit_jobs_per_user", jobs.flatten().is_some()),
-        ];
-        let with_values: Vec<_> = fields.into_iter().filter_map(|(field, is_set)| is_set.then_some(field)).collect();
-        cx.rpc.require_level(5, &with_values).await?;
-        let absent = Nullable::default;
-        Ok(Self { default_for: None, limit_gpus_per_user: absent(), limit_jobs_per_user: absent(), ..self })
+/// Programs send back what GET returned. So a field above the cluster's level is left out if it is empty.
+fn drop_empty_fields(request: &mut v1::SetTenantRequest, level: u32) {
+    if level < 5 {
+        request.default_for.take_if(|users| users.names.is_empty());
+        request.limit_gpus_per_user.take_if(|limit| limit.value.is_none());
+        request.limit_jobs_per_user.take_if(|limit| limit.value.is_none());
     }
 }
 
@@ -106,22 +95,7 @@ impl Resource for view::Tenant {
     }
 
     async fn set(cx: &Context, name: String, change: TenantChange, create: bool) -> Result<(), Problem> {
-        if change.idle.is_some() {
-            cx.rpc.require_level(3, &["idle"]).await?;
-        }
-        cx.rpc.require_level(3, change.budget_gpu_ms.0.map(|_| "budget_gpu_ms").as_slice()).await?;
-        let newer = [
-            ("max_pending_per_user", change.max_pending_per_user.is_some()),
-            ("default_priority_class", change.default_priority_class.0.is_some()),
-            ("owners", change.owners.is_some()),
-            ("members", change.members.is_some()),
-            ("start_within_ms", change.start_within_ms.0.is_some()),
-            ("start_share_ppm", change.start_share_ppm.0.is_some()),
-        ];
-        let newer: Vec<_> = newer.into_iter().filter_map(|(field, is_set)| is_set.then_some(field)).collect();
-        cx.rpc.require_level_2(&newer).await?;
-        let change = change.for_level_of(cx).await?;
-        let request = v1::SetTenantRequest {
+        let mut request = v1::SetTenantRequest {
             request_id: cx.request_id()?,
             name,
             create,
@@ -148,6 +122,9 @@ impl Resource for view::Tenant {
             start_within_ms: change.start_within_ms.0.map(Option::unwrap_or_default),
             start_share_ppm: change.start_share_ppm.0.flatten(),
         };
+        let level = cx.rpc.status().await?.level.max(1);
+        drop_empty_fields(&mut request, level);
+        check_level(request.level_requirements(), level)?;
         cx.rpc.change(call!(tenants, set_tenant, request)).await.map(drop)
     }
 }

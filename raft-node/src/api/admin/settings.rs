@@ -132,7 +132,44 @@ fn gpu_sharing(name: &str) -> Result<GpuSharing, Status> {
 
 #[cfg(test)]
 mod tests {
+    use api_model::request::NeedsLevel;
+    use proto::Message;
+    use statemachine::storage::codec::EncodedCmd;
+    use statemachine::{Cmd, Command};
+
     use super::*;
+
+    /// For each field number, the message in which only that field is set: to 1, or to an empty message or text.
+    fn with_one_field<M: Message + Default + PartialEq>() -> impl Iterator<Item = M> {
+        let encoded = |tag: u16, value: u8| [(tag & 0x7f) as u8 | 0x80, (tag >> 7) as u8, value];
+        let fields = (1..128).flat_map(move |number| [encoded(number << 3, 1), encoded((number << 3) | 2, 0)]);
+        fields.filter_map(|bytes| M::decode(&bytes[..]).ok()).filter(|message| *message != M::default())
+    }
+
+    fn assert_same_level(request: &(impl NeedsLevel + std::fmt::Debug), body: Command) {
+        let (_, stored) = EncodedCmd::new(&Cmd { request: None, actor: String::new(), body }).needs();
+        let checked = request.level_requirements().iter().map(|field| field.level).max().unwrap_or(1);
+        assert_eq!(checked, u32::from(stored), "{request:?}");
+    }
+
+    #[test]
+    fn clients_require_the_level_at_which_each_setting_is_stored() {
+        let mut count = 0;
+        for request in with_one_field::<v1::SetTenantRequest>() {
+            assert_same_level(&request, Command::SetTenant(Box::new(set_tenant(request.clone()).unwrap())));
+            count += 1;
+        }
+        // The conversion refuses an empty word where it expects one of a few.
+        for request in with_one_field::<v1::SetPolicyRequest>() {
+            let order = request.order.as_ref().map(|_| "fifo".to_owned());
+            let gpu_sharing = request.gpu_sharing.as_ref().map(|_| "off".to_owned());
+            let request = v1::SetPolicyRequest { order, gpu_sharing, ..request };
+            let set = set_policy(request.clone(), statemachine::LEVEL).unwrap();
+            assert_same_level(&request, Command::SetPolicy(Box::new(set)));
+            count += 1;
+        }
+        assert!(count >= 44, "only {count} fields were tried");
+    }
 
     #[test]
     fn an_https_collector_needs_feature_level_4() {

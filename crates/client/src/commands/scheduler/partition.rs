@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::site::warnings::with_warnings;
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::needs_level;
+use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
@@ -104,8 +104,7 @@ fn allowed_tenants(partition: &v1::Partition) -> String {
 fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(), Failure> {
     let client = client(global)?;
     runtime()?.block_on(async {
-        needs_level(&client, &[(true, "ares partition set", 2), (!partition.tenants.is_empty(), "--tenants", 5)])
-            .await?;
+        require_level_of(&client, &partition).await?;
         let partition = Some(partition);
         let request = v1::SetPartitionRequest { request_id: proto::request_id(), partition, remove };
         with_warnings(&client, async { detailed(client.set_partition(request)).await.map_err(refused) }).await?;

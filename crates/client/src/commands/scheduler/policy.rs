@@ -9,7 +9,7 @@ use vocabulary::text::memory;
 
 use super::idle_policy::{self, IdleArgs};
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::needs_level;
+use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};
@@ -123,27 +123,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Show => show(&global),
         Verb::Set(set) => {
             let (request, client) = (request(*set)?, client(&global)?);
-            let newer = [
-                (request.idle.is_some(), "an idle policy", 3),
-                (request.default_priority_class.is_some(), "--default-priority-class", 2),
-                (request.max_priority.is_some(), "--max-priority", 2),
-                (request.gpu_sharing.is_some(), "--gpu-sharing", 3),
-                (request.lease_ms.is_some(), "--lease", 2),
-                (request.lease_ms == Some(proto::lease::UNLIMITED_MS), "--lease unlimited", 3),
-                (request.stall_timeout_ms.is_some(), "--stall-timeout", 3),
-                (request.stall_startup_ms.is_some(), "--stall-startup", 3),
-                (request.trace_collector.is_some(), "--trace-collector", 2),
-                (
-                    request.trace_collector.as_ref().is_some_and(|url| url.starts_with("https:")),
-                    "an HTTPS collector",
-                    4,
-                ),
-                (request.uploads.is_some(), "an upload limit", 3),
-                (request.preempt_grace_ms.is_some(), "--preempt-grace", 4),
-                (request.checkpoint_size_mib.or(request.checkpoint_quota_mib).is_some(), "a checkpoint limit", 4),
-            ];
             runtime()?.block_on(async {
-                needs_level(&client, &newer).await?;
+                require_level_of(&client, &request).await?;
                 detailed(client.set_policy(request)).await.map_err(by_options)
             })?;
             eprintln!("The policy is changed.");

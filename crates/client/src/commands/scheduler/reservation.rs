@@ -9,6 +9,7 @@ use proto::v1;
 use serde_json::json;
 
 use crate::connect::calls::{ahead_ms, read_mode};
+use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{self, Failure, Outcome};
@@ -159,6 +160,7 @@ fn create(options: Create, global: &Global) -> Outcome {
         if request.start_unix_ms > 0 {
             request.start_unix_ms += ahead_ms(&client, &options.start).await?;
         }
+        require_level_of(&client, &request).await?;
         detailed(client.create_reservation(request)).await.map_err(by_options)
     })?;
     let made = reply.reservation.unwrap_or_default();

@@ -12,7 +12,7 @@ use vocabulary::text::memory;
 use super::idle_policy::{self, IdleArgs};
 use super::site::warnings::with_warnings;
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::needs_level;
+use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
@@ -164,22 +164,9 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
         (false, false) => "is changed",
     };
     let client = client(global)?;
-    let newer = [
-        (request.budget_gpu_ms.is_some(), "--budget", 3),
-        (request.max_pending_per_user.is_some(), "--max-pending-per-user", 2),
-        (request.idle.is_some(), "an idle policy", 3),
-        (request.default_priority_class.is_some(), "--default-priority-class", 2),
-        (request.owners.is_some(), "--owners", 2),
-        (request.members.is_some(), "--members", 2),
-        (request.start_within_ms.is_some(), "--start-within", 2),
-        (request.start_share_ppm.is_some(), "--start-share", 2),
-        (request.default_for.is_some(), "--default-for", 5),
-        (request.limit_gpus_per_user.is_some(), "--limit-gpus-per-user", 5),
-        (request.limit_jobs_per_user.is_some(), "--limit-jobs-per-user", 5),
-    ];
     let has_people = request.owners.is_some() || request.members.is_some() || request.default_for.is_some();
     let whose = runtime()?.block_on(async {
-        needs_level(&client, &newer).await?;
+        require_level_of(&client, &request).await?;
         with_warnings(&client, async { detailed(client.set_tenant(request)).await.map_err(by_options) }).await?;
         if !has_people {
             return Ok::<_, Failure>(None);

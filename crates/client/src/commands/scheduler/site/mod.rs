@@ -18,12 +18,12 @@ pub(crate) mod warnings;
 use std::process::ExitCode;
 
 use proto::error::detailed;
-use proto::{Client, v1};
+use proto::v1;
 use vocabulary::Cause;
-use vocabulary::site::{PARTITIONS, TENANTS};
+use vocabulary::site::TENANTS;
 
 use crate::connect::calls::read_mode;
-use crate::connect::feature_level::needs_level;
+use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::describe;
 use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
@@ -79,7 +79,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Schema => println!("{:#}", schema::schema()),
         Verb::Export => {
             let (client, runtime) = (client(&global)?, runtime()?);
-            runtime.block_on(require_level(&client))?;
+            runtime.block_on(require_level_of(&client, &v1::Site::default()))?;
             let site = runtime.block_on(client.get_site(v1::GetSiteRequest { read: read_mode(false) }))?;
             let objects = export::objects(site);
             match global.output {
@@ -92,31 +92,13 @@ pub fn run(args: Args, global: Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn require_level(client: &Client) -> Result<(), Failure> {
-    needs_level(client, &[(true, "ares site", 4)]).await
-}
-
-/// The keys that need a level above the site file's own. An older replica would silently ignore them.
-fn newer_keys(objects: &[Object]) -> [(bool, &'static str, u32); 4] {
-    let needs = |section: &str, key: &'static str| {
-        let mut settings = objects.iter().filter(|it| it.section == section).flat_map(|it| &it.settings);
-        (settings.any(|setting| setting.option == key), key, 5)
-    };
-    [
-        needs(TENANTS, "default-for"),
-        needs(TENANTS, "limit-gpus-per-user"),
-        needs(TENANTS, "limit-jobs-per-user"),
-        needs(PARTITIONS, "tenants"),
-    ]
-}
-
 fn apply(args: &FileArgs, dry_run: bool, global: &Global) -> Outcome {
     let source = Source::read(&args.file)?;
     let objects = file::parse(&source)?;
-    request::build(&objects).map_err(|failure| locate(&source, &objects, failure, &|it| request::build(it).err()))?;
+    let site = request::build(&objects)
+        .map_err(|failure| locate(&source, &objects, failure, &|it| request::build(it).err()))?;
     let (client, runtime) = (client(global)?, runtime()?);
-    runtime.block_on(require_level(&client))?;
-    runtime.block_on(needs_level(&client, &newer_keys(&objects)))?;
+    runtime.block_on(require_level_of(&client, &site))?;
     let send = |objects: &[Object], dry_run: bool| -> Result<v1::ApplySiteReply, Failure> {
         let site = Some(request::build(objects)?);
         let request = v1::ApplySiteRequest { request_id: proto::request_id(), site, prune: args.prune, dry_run };
