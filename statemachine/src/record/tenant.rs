@@ -47,7 +47,7 @@ pub struct Policy {
     /// Longest time limit of jobs in this tenant and those below it, in ms; also applies to jobs without a limit. 0 =
     /// none.
     pub max_limit_ms: u64,
-    /// Waiting jobs; 0 = no limit.
+    /// Waiting jobs, from level 6 with those of its descendants; 0 = no limit.
     pub max_pending: u64,
     #[serde(with = "Extension::<120>")]
     pub idle: IdlePolicy,

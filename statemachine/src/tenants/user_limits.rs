@@ -60,6 +60,11 @@ impl State {
         self.tenant_chain(tenant).any(|(id, _)| id == top)
     }
 
+    /// The tenant and its descendants.
+    pub fn subtree(&self, top: TenantId) -> Vec<TenantId> {
+        self.index.tenant_by_name.values().copied().filter(|id| self.is_within(*id, top)).collect()
+    }
+
     /// The user's open leases in the tenant and its descendants.
     pub fn leases_of_user(&self, top: TenantId, user: UserId) -> impl Iterator<Item = &Lease> {
         let from_first = self.index.user_leases.range((user, TenantId(0), Token(0))..);

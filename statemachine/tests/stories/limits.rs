@@ -74,6 +74,31 @@ fn the_pending_job_limit_applies_per_user() {
 }
 
 #[test]
+fn pending_limits_cover_subtenants_from_level_6_on() {
+    let in_all = SetTenant { max_pending: Some(2), ..SetTenant::default() };
+    let per_user = SetTenant { max_pending_per_user: Some(2), ..SetTenant::default() };
+    for (limit, others_are_refused) in [(in_all, true), (per_user, false)] {
+        for level in [5, 6] {
+            let mut world = World::new();
+            world.level = level;
+            tenant(&mut world, SetTenant { name: "lab".into(), create: true, ..limit.clone() }).unwrap();
+            for name in ["vision", "speech"] {
+                let parent = Some("lab".into());
+                tenant(&mut world, SetTenant { name: name.into(), create: true, parent, ..SetTenant::default() })
+                    .unwrap();
+            }
+            let mut refusal = |user: &str, tenant: &str| {
+                submit(&mut world, user, SubmitJob { tenant: tenant.into(), ..one_gpu() }).err().map(|(code, _)| code)
+            };
+            assert_eq!([refusal("ada", "vision"), refusal("ada", "speech"), refusal("ada", "default")], [None; 3]);
+            let full = (level >= 6).then_some(Code::QuotaPending);
+            assert_eq!([refusal("ada", "vision"), refusal("ada", "lab")], [full; 2], "level {level}");
+            assert_eq!(refusal("bob", "speech"), full.filter(|_| others_are_refused), "level {level}");
+        }
+    }
+}
+
+#[test]
 fn an_ended_job_does_not_count_as_pending() {
     let mut world = World::new();
     let id = world.submit(one_gpu());

@@ -47,7 +47,7 @@ pub(super) struct TenantChange {
     /// 0 means none.
     #[schemars(range(max = MAX_DURATION_MS))]
     max_limit_ms: Option<u64>,
-    /// Maximum number of waiting jobs; 0 means no limit.
+    /// Maximum number of waiting jobs, including subtenants; 0 means no limit.
     max_pending: Option<u64>,
     max_pending_per_user: Option<u64>,
     idle: Option<IdlePolicyChange>,

@@ -189,27 +189,45 @@ fn find_queue(state: &State, name: &str) -> Result<QueueId, Rejection> {
     })
 }
 
-/// Limits the waiting jobs of the tenant, and of each of its users.
+/// Limits the waiting jobs of the tenant and of those above it, and of each of their users.
 fn check_pending(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
-    for (id, tenant) in state.tenant_chain(tenant).take(1) {
-        let pending = tenant.live_jobs.saturating_sub(tenant.leases);
-        let limit = tenant.policy.max_pending;
-        if limit > 0 && pending >= limit {
-            let detail = format!("tenant {:?} has {pending} jobs that wait, its limit is {limit}", tenant.name);
-            return Err(Rejection::new(Code::QuotaPending, detail));
+    let covers_subtrees = state.meta.level >= 6;
+    for (id, above) in state.tenant_chain(tenant).take_while(|(id, _)| covers_subtrees || *id == tenant) {
+        let counted = || if covers_subtrees { state.subtree(id) } else { vec![id] };
+        if above.policy.max_pending > 0 {
+            check_pending_in(state, above, &counted())?;
         }
-        check_pending_of(state, user, id, tenant)?;
+        match above.policy.max_pending_per_user {
+            Some(0) => {}
+            Some(_) => check_pending_of(state, user, above, &counted())?,
+            // The built-in limit guards the table of jobs, and counts only the tenant's own.
+            None if id == tenant => check_pending_of(state, user, above, &[id])?,
+            None => {}
+        }
     }
     Ok(())
 }
 
-/// Without this limit one user's loop could fill the table of jobs for all.
-fn check_pending_of(state: &State, user: &str, id: TenantId, tenant: &Tenant) -> Result<(), Rejection> {
-    let limit = state.max_pending_per_user(tenant);
-    if limit == 0 || tenant.live_jobs < limit {
+/// `counted`: the tenants whose jobs count against the limit.
+fn check_pending_in(state: &State, tenant: &Tenant, counted: &[TenantId]) -> Result<(), Rejection> {
+    let records = counted.iter().filter_map(|id| state.tenants.get(id));
+    let pending: u64 = records.map(|it| it.live_jobs.saturating_sub(it.leases)).sum();
+    let limit = tenant.policy.max_pending;
+    if pending < limit {
         return Ok(());
     }
-    let pending = state.index.user_by_name.get(user).map_or(0, |user| state.pending_of(id, *user));
+    let detail = format!("tenant {:?} has {pending} jobs that wait, its limit is {limit}", tenant.name);
+    Err(Rejection::new(Code::QuotaPending, detail))
+}
+
+/// Without this limit one user's loop could fill the table of jobs for all.
+fn check_pending_of(state: &State, user: &str, tenant: &Tenant, counted: &[TenantId]) -> Result<(), Rejection> {
+    let limit = state.max_pending_per_user(tenant);
+    if limit == 0 || matches!(counted, [_] if tenant.live_jobs < limit) {
+        return Ok(());
+    }
+    let user_id = state.index.user_by_name.get(user);
+    let pending: u64 = user_id.map_or(0, |user| counted.iter().map(|id| state.pending_of(*id, *user)).sum());
     if pending < limit {
         return Ok(());
     }

@@ -98,10 +98,10 @@ pub(super) struct Set {
     /// Maximum time limit for jobs of the tenant and its subtenants, or `none`; also applied to jobs without a limit
     #[arg(long, value_name = "TIME")]
     max_limit: Option<String>,
-    /// Maximum number of pending jobs; 0 for no limit
+    /// Maximum number of pending jobs in the tenant and its subtenants; 0 for no limit
     #[arg(long, value_name = "N")]
     max_pending: Option<u64>,
-    /// Maximum number of pending jobs per user; 0 for no limit [default: 100000]
+    /// Maximum number of pending jobs of each user in the tenant and its subtenants; 0 for no limit [default: 100000]
     #[arg(long, value_name = "N")]
     max_pending_per_user: Option<u64>,
     /// Priority class for jobs that do not set one; "" inherits it from the parent or from `ares policy`
