@@ -304,6 +304,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 default_limit_ms: Some(u64::from(limit / 32) * 10_000),
                 owners: (limit % 3 == 0).then(|| vec!["bob".into()]),
                 members: (limit % 3 == 1).then(|| vec!["ada".into(), "bob".into()]),
+                direct_members: (limit % 4 < 2).then(|| (limit % 4 == 1).then(|| vec!["ada".into()])),
                 start_within_ms: (limit % 3 == 2).then(|| u64::from(limit % 2) * 60_000),
                 ..SetTenant::default()
             }))

@@ -177,6 +177,7 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
         default_for,
         limit_gpus_per_user,
         limit_jobs_per_user,
+        direct_members,
     } = &tenant.policy;
     let parent = tenant.parent.and_then(|id| state.tenants.get(&id));
     let mut values = vec![
@@ -206,6 +207,9 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
         values.push(("default-for", text(&default_for.join(","))));
         values.push(("limit-gpus-per-user", or_none(*limit_gpus_per_user)));
         values.push(("limit-jobs-per-user", or_none(*limit_jobs_per_user)));
+    }
+    if state.meta.level >= 6 {
+        values.push(("direct-members", direct_members.as_ref().map_or("*".to_owned(), |names| text(&names.join(",")))));
     }
     values
 }

@@ -529,6 +529,9 @@ pub struct SetTenant {
     pub limit_gpus_per_user: Option<Option<u32>>,
     #[serde(with = "Extension::<203>")]
     pub limit_jobs_per_user: Option<Option<u32>>,
+    /// Replaced or edited like `owners`. An empty list admits nobody; the inner `None` admits all members.
+    #[serde(with = "Extension::<212>")]
+    pub direct_members: Option<Option<Vec<String>>>,
 }
 
 /// Creates or replaces a named priority.

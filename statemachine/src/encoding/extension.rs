@@ -237,6 +237,8 @@ pub const FIELDS: &[Field] = &[
     Field { number: 208, of: "Shape", name: "host", level: 6 },
     Field { number: 209, of: "AttemptRow", name: "cores_and_mem_mib", level: 6 },
     Field { number: 210, of: "JobExtras", name: "node_losses", level: 6 },
+    Field { number: 211, of: "Policy", name: "direct_members", level: 6 },
+    Field { number: 212, of: "SetTenant", name: "direct_members", level: 6 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -79,6 +79,9 @@ pub struct Policy {
     /// Jobs that each user may run there at once.
     #[serde(with = "Extension::<200>")]
     pub limit_jobs_per_user: Option<u32>,
+    /// The only members who may submit to this tenant itself, where its descendants' limits don't apply; absent = all.
+    #[serde(with = "Extension::<211>")]
+    pub direct_members: Option<Vec<String>>,
 }
 
 impl Default for Policy {
@@ -101,6 +104,7 @@ impl Default for Policy {
             default_for: Vec::new(),
             limit_gpus_per_user: None,
             limit_jobs_per_user: None,
+            direct_members: None,
         }
     }
 }

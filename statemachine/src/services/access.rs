@@ -1,6 +1,6 @@
 //! Who may call and manage a service in a secure cluster.
 
-use crate::apply::check_member_as_user;
+use crate::apply::check_member_lists;
 use crate::auth::redaction::Reader;
 use crate::record::{Role, Service};
 use crate::state::State;
@@ -10,7 +10,7 @@ impl State {
     pub fn may_call(&self, service: &Service, Reader { name, role }: Reader<'_>) -> bool {
         let is_member = || {
             let tenant = self.index.tenant_by_name.get(&service.settings.allowed_tenant);
-            tenant.is_some_and(|tenant| check_member_as_user(self, name, *tenant).is_ok())
+            tenant.is_some_and(|tenant| check_member_lists(self, name, *tenant).is_ok())
         };
         role.min(self.role_of(name)) >= Role::User && (name == service.owner || is_member())
     }

@@ -148,6 +148,42 @@ fn only_members_can_submit_to_a_restricted_tenant_and_its_subtenants() {
 }
 
 #[test]
+fn only_direct_members_submit_to_a_tenant_that_lists_them() {
+    let mut world = with_teams();
+    let direct = |list: Option<Vec<String>>| {
+        let set = SetTenant { name: "vision".into(), direct_members: Some(list), ..Default::default() };
+        Command::SetTenant(Box::new(set))
+    };
+    let admitted = |world: &mut World, tenant: &str| {
+        let users = ["alice", "bob", "eve", "olga", "oscar"].into_iter();
+        users
+            .filter(|user| World::code(&world.run_as(user, None, submit(tenant))).is_none())
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
+    assert_eq!(World::code(&world.run(owned("vision", &["olga"]))), None);
+    assert_eq!(World::code(&world.run(closed("vision", &["alice", "bob"]))), None);
+    for (list, expected) in [
+        (names(&[]), "olga oscar"),
+        // A direct member must also be a member.
+        (names(&["+bob", "+eve"]), "bob olga oscar"),
+        (names(&["-bob", "-eve"]), "olga oscar"),
+        (None, "alice bob olga oscar"),
+    ] {
+        assert_eq!(World::code(&world.run(direct(list.clone()))), None);
+        assert_eq!(admitted(&mut world, "vision"), expected, "{list:?}");
+        assert_eq!(admitted(&mut world, "robots"), "alice bob olga oscar", "{list:?}");
+    }
+
+    assert_eq!(World::code(&world.run(closed("vision", &[]))), None);
+    assert_eq!(World::code(&world.run(direct(names(&[])))), None);
+    let Outcome::Rejected(no) = world.run_as("alice", None, submit("vision")) else { panic!("alice is not listed") };
+    assert_eq!(no.detail, "alice is not a direct member of tenant \"vision\"; use one of its subtenants: robots");
+    let mut with_users_token = Cmd { request: None, actor: "oscar".into(), body: submit("vision") };
+    assert_eq!(world.state.restrict_to(Role::User, &mut with_users_token).unwrap_err().code, Code::TenantDenied);
+}
+
+#[test]
 fn tenant_members_and_owners_can_be_added_and_removed_individually() {
     let mut world = with_teams();
     let listed = |world: &World, of: fn(&Tenant) -> &Vec<String>| {

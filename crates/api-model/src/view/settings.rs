@@ -30,6 +30,8 @@ pub struct Tenant {
     pub default_priority_class: Option<String>,
     pub owners: Vec<String>,
     pub members: Vec<String>,
+    /// The only members who may submit to the tenant itself; null means all.
+    pub direct_members: Option<Vec<String>>,
     /// Users whose jobs belong to it if they name no tenant.
     pub default_for: Vec<String>,
     pub limit_gpus_per_user: Option<u32>,
@@ -71,6 +73,7 @@ impl Tenant {
             default_priority_class: non_empty(&tenant.default_priority_class),
             owners: tenant.owners.clone(),
             members: tenant.members.clone(),
+            direct_members: tenant.direct_members.as_ref().map(|list| list.names.clone()),
             default_for: tenant.default_for.clone(),
             limit_gpus_per_user: tenant.limit_gpus_per_user,
             limit_jobs_per_user: tenant.limit_jobs_per_user,

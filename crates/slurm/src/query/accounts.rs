@@ -36,14 +36,17 @@ impl Accounts {
     /// Whether the member lists of the account and those above it admit the user. Owners need not be members.
     pub fn admits(&self, account: &str, user: &str) -> bool {
         let lists = |names: &[String]| names.iter().any(|name| name == user);
+        let direct_members = self.chain(account).next().and_then(|tenant| tenant.direct_members.as_ref());
         self.chain(account).any(|tenant| lists(&tenant.owners))
-            || self.chain(account).all(|tenant| tenant.members.is_empty() || lists(&tenant.members))
+            || direct_members.is_none_or(|list| lists(&list.names))
+                && self.chain(account).all(|tenant| tenant.members.is_empty() || lists(&tenant.members))
     }
 
     /// The users that any account names, sorted.
     pub fn named_users(&self) -> Vec<String> {
         let lists = self.0.iter().flat_map(|tenant| [&tenant.owners, &tenant.members, &tenant.default_for]);
-        let users: std::collections::BTreeSet<&String> = lists.flatten().collect();
+        let direct = self.0.iter().filter_map(|tenant| Some(&tenant.direct_members.as_ref()?.names));
+        let users: std::collections::BTreeSet<&String> = lists.chain(direct).flatten().collect();
         users.into_iter().cloned().collect()
     }
 

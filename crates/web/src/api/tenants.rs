@@ -56,6 +56,8 @@ pub(super) struct TenantChange {
     owners: Option<Vec<String>>,
     /// Users who may submit to it; empty allows everyone.
     members: Option<Vec<String>>,
+    /// The only members who may submit to the tenant itself, beside its owners; empty allows nobody, null all members.
+    direct_members: Nullable<Vec<String>>,
     /// Users whose jobs belong to it if they name no tenant.
     default_for: Option<Vec<String>>,
     /// Maximum GPUs of each user, including subtenants; null means none.
@@ -73,6 +75,9 @@ pub(super) struct TenantChange {
 
 /// Programs send back what GET returned. So a field above the cluster's level is left out if it is empty.
 fn drop_empty_fields(request: &mut v1::SetTenantRequest, level: u32) {
+    if level < 6 {
+        request.direct_members.take_if(|users| users.list.is_none());
+    }
     if level < 5 {
         request.default_for.take_if(|users| users.names.is_empty());
         request.limit_gpus_per_user.take_if(|limit| limit.value.is_none());
@@ -116,6 +121,10 @@ impl Resource for view::Tenant {
             default_priority_class: change.default_priority_class.null_as_empty(),
             owners: change.owners.map(|names| v1::Names { names }),
             members: change.members.map(|names| v1::Names { names }),
+            direct_members: change
+                .direct_members
+                .0
+                .map(|list| v1::OptionalNames { list: list.map(|names| v1::Names { names }) }),
             default_for: change.default_for.map(|names| v1::Names { names }),
             limit_gpus_per_user: change.limit_gpus_per_user.0.map(|value| v1::Bound { value }),
             limit_jobs_per_user: change.limit_jobs_per_user.0.map(|value| v1::Bound { value }),

@@ -65,11 +65,18 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
         return Err(conflict(detail.into()));
     }
     let default_for = listed(state, "default_for", &present.default_for, set.default_for.as_deref(), MAX_MEMBERS)?;
+    let direct_members = match &set.direct_members {
+        None => present.direct_members.clone(),
+        Some(names) => {
+            let present = present.direct_members.as_deref().unwrap_or_default();
+            listed(state, "direct_members", present, names.as_deref(), MAX_MEMBERS)?
+        }
+    };
     check_room(state, known)?;
 
     let is_moved = known.and_then(|id| state.tenants.get(&id)).is_some_and(|tenant| tenant.parent != parent);
     let id = known.unwrap_or_else(|| new_tenant(state, &set.name));
-    let policy = Policy { promise, ..changed(state, id, set, (owners, members)) };
+    let policy = Policy { promise, direct_members, ..changed(state, id, set, (owners, members)) };
     state.tenants.update(&id, |tenant| {
         tenant.parent = parent;
         tenant.policy = policy;
@@ -189,7 +196,7 @@ pub(crate) fn find_all(state: &State, names: &[String]) -> Result<Vec<TenantId>,
     names.iter().map(|name| find(state, name)).collect()
 }
 
-/// In a secure cluster, refuses a user whom the members of the tenant, or of one above it, do not include.
+/// In a secure cluster, refuses a user who may not put a job into the tenant.
 pub(crate) fn check_member(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
     if state.people.is_empty() || state.manages(user, tenant) {
         return Ok(());
@@ -198,6 +205,23 @@ pub(crate) fn check_member(state: &State, user: &str, tenant: TenantId) -> Resul
 }
 
 pub(crate) fn check_member_as_user(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
+    check_member_lists(state, user, tenant)?;
+    let Some(Tenant { name, policy, .. }) = state.tenants.get(&tenant) else { return Ok(()) };
+    let admits = |policy: &Policy| policy.direct_members.as_ref().is_none_or(|names| names.iter().any(|it| it == user));
+    if admits(policy) || state.owners_of(tenant).any(|owner| owner == user) {
+        return Ok(());
+    }
+    let below = state.subtree(tenant).into_iter().filter(|id| *id != tenant);
+    let open = below.filter(|id| check_member_lists(state, user, *id).is_ok()).filter_map(|id| state.tenants.get(&id));
+    let way = match abbreviate_names(open.filter(|it| admits(&it.policy)).map(|it| it.name.as_str())) {
+        names if names.is_empty() => format!("{} can add {user} with --direct-members +{user}", state.an_admin()),
+        names => format!("use one of its subtenants: {names}"),
+    };
+    Err(Rejection::new(Code::TenantDenied, format!("{user} is not a direct member of tenant {name:?}; {way}")))
+}
+
+/// Refuses a user whom the members of the tenant, or of one above it, do not include.
+pub(crate) fn check_member_lists(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
     let takes = |policy: &Policy| policy.members.is_empty() || policy.members.iter().any(|member| member == user);
     let refuses = state.tenant_chain(tenant).find(|(_, above)| !takes(&above.policy));
     let Some((id, closed)) = refuses.filter(|_| state.owners_of(tenant).all(|owner| owner != user)) else {

@@ -22,6 +22,9 @@ pub(super) fn records(golden: &mut Golden) {
         ..SetTenant::default()
     };
     golden.record("set_tenant.users", &set);
+    golden.record("policy.direct_members", &Policy { direct_members: Some(vec!["ann".into()]), ..Policy::default() });
+    let changes = [None, Some(Vec::new())].map(|list| SetTenant { direct_members: Some(list), ..SetTenant::default() });
+    golden.record("set_tenant.direct_members", &changes);
     golden.record("partition.tenants", &Partition { tenants: vec!["vision".into()], ..Partition::default() });
     golden.record("selector.partitions", &Selector { partitions: partition_access(), ..Selector::default() });
 }

@@ -86,7 +86,9 @@ async fn leave_tenants(client: &Client, user: &str) -> Result<Vec<String>, proto
         };
         let (owners, mut members) = (removal(&tenant.owners), removal(&tenant.members));
         let default_for = removal(&tenant.default_for);
-        if owners.is_none() && members.is_none() && default_for.is_none() {
+        let direct_members = tenant.direct_members.as_ref().and_then(|list| removal(&list.names));
+        let direct_members = direct_members.map(|change| v1::OptionalNames { list: Some(change) });
+        if owners.is_none() && members.is_none() && default_for.is_none() && direct_members.is_none() {
             continue;
         }
         // An empty list would admit everyone. Root may submit to any tenant anyway.
@@ -94,7 +96,15 @@ async fn leave_tenants(client: &Client, user: &str) -> Result<Vec<String>, proto
             change.names = vec![ROOT.to_owned()];
         }
         let (request_id, name) = (proto::request_id(), tenant.name.clone());
-        let request = v1::SetTenantRequest { request_id, name, owners, members, default_for, ..Default::default() };
+        let request = v1::SetTenantRequest {
+            request_id,
+            name,
+            owners,
+            members,
+            direct_members,
+            default_for,
+            ..Default::default()
+        };
         client.set_tenant(request).await?;
         left.push(tenant.name);
     }

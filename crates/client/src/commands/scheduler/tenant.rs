@@ -21,6 +21,9 @@ use crate::output::humanize::counted;
 use crate::output::{self, Format, Row};
 use crate::values::{self, duration_ms, share_ppm, size_mib};
 
+/// The value of `--direct-members` that removes the list.
+const ALL_MEMBERS: &str = "*";
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 EXAMPLES:
@@ -117,6 +120,10 @@ pub(super) struct Set {
     /// "" allows everyone
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
     members: Option<String>,
+    /// The only members who can submit to the tenant itself, where its subtenants' limits do not apply; +NAME adds
+    /// one, -NAME removes one, "" allows nobody, "*" allows all members [default: *]
+    #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
+    direct_members: Option<String>,
     /// Users whose jobs belong to this tenant if they name none; +NAME adds one, -NAME removes one, "" clears the list
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
     default_for: Option<String>,
@@ -164,7 +171,8 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
         (false, false) => "is changed",
     };
     let client = client(global)?;
-    let has_people = request.owners.is_some() || request.members.is_some() || request.default_for.is_some();
+    let lists = [&request.owners, &request.members, &request.default_for];
+    let has_people = lists.iter().any(|list| list.is_some()) || request.direct_members.is_some();
     let whose = runtime()?.block_on(async {
         require_level_of(&client, &request).await?;
         with_warnings(&client, async { detailed(client.set_tenant(request)).await.map_err(by_options) }).await?;
@@ -184,7 +192,9 @@ fn whose(tenant: &v1::Tenant) -> String {
         [] => String::new(),
         users => format!("; default for: {}", users.join(", ")),
     };
-    format!(" (owners: {owners}; members: {members}{default_for})")
+    let direct =
+        tenant.direct_members.as_ref().map(|list| format!("; direct members: {}", people(&list.names, "none")));
+    format!(" (owners: {owners}; members: {members}{}{default_for})", direct.unwrap_or_default())
 }
 
 fn people(names: &[String], none: &str) -> String {
@@ -228,6 +238,9 @@ pub(super) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Fa
         default_priority_class: set.default_priority_class,
         owners: set.owners.map(|names| v1::Names { names: listed(&names) }),
         members: set.members.map(|names| v1::Names { names: listed(&names) }),
+        direct_members: set.direct_members.map(|names| v1::OptionalNames {
+            list: (names.trim() != ALL_MEMBERS).then(|| v1::Names { names: listed(&names) }),
+        }),
         default_for: set.default_for.map(|names| v1::Names { names: listed(&names) }),
         start_within_ms: limit_ms("--start-within", set.start_within.as_deref())?,
         start_share_ppm: set.start_share.map(|text| share_ppm("--start-share", &text)).transpose()?,
@@ -317,6 +330,13 @@ fn show(name: &str, global: &Global) -> Outcome {
                 class => class,
             };
             let parent = if tenant.parent.is_empty() { "none" } else { &tenant.parent };
+            let direct = match &tenant.direct_members {
+                Some(list) => format!(
+                    "from its owners{}",
+                    list.names.iter().flat_map(|name| [", ", name.as_str()]).collect::<String>()
+                ),
+                None => "from all members".to_owned(),
+            };
             for (head, text) in [
                 ("Tenant", tenant.name.as_str()),
                 ("Parent", parent),
@@ -333,6 +353,7 @@ fn show(name: &str, global: &Global) -> Outcome {
                 ("Idle GPUs", &idle_policy::describe(tenant.idle.as_ref())),
                 ("Owners", &people(&tenant.owners, "none")),
                 ("Members", &people(&tenant.members, "all users")),
+                ("Own jobs", &direct),
                 ("Default of", &people(&tenant.default_for, "no user")),
                 ("Used", &hours(tenant.usage_gpu_ms)),
                 ("Owed", &owed(tenant)),

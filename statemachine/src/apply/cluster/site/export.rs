@@ -112,6 +112,7 @@ fn tenant(state: &State, tenant: &Tenant) -> SetTenant {
         default_for,
         limit_gpus_per_user,
         limit_jobs_per_user,
+        direct_members,
     } = tenant.policy.clone();
     let by_name = |counts: BTreeMap<GpuTypeId, u32>| -> BTreeMap<String, u32> {
         counts.into_iter().map(|(id, count)| (state.gpu_type_name(id).to_owned(), count)).collect()
@@ -142,6 +143,7 @@ fn tenant(state: &State, tenant: &Tenant) -> SetTenant {
         default_for: non_default(default_for),
         limit_gpus_per_user: limit_gpus_per_user.map(Some),
         limit_jobs_per_user: limit_jobs_per_user.map(Some),
+        direct_members: direct_members.map(Some),
     }
 }
 

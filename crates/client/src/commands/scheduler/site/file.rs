@@ -18,7 +18,8 @@ const SECTIONS: [&str; 7] = [POLICY, DEFAULTS, TENANTS, PRIORITIES, PARTITIONS, 
 /// The top-level key for the role with the empty name.
 pub(super) const DEFAULT_ROLE: &str = "default-role";
 /// Comma-separated options that the file has as lists, and as tables of counts.
-pub(super) const LIST_KEYS: [&str; 5] = ["owners", "members", "default-for", "tenants", "idle-exempt"];
+pub(super) const LIST_KEYS: [&str; 6] =
+    ["owners", "members", "direct-members", "default-for", "tenants", "idle-exempt"];
 pub(super) const COUNT_KEYS: [&str; 2] = ["guarantee", "limit-types"];
 
 #[derive(Clone, Debug, Default)]

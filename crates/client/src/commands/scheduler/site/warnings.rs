@@ -105,5 +105,6 @@ fn about_new_users(client: &Client, before: &v1::Site, after: &v1::Site) -> Opti
 fn users(site: &v1::Site) -> BTreeSet<String> {
     let with_roles = site.roles.iter().filter(|(name, role)| !name.is_empty() && *role != NO_ROLE);
     let lists = site.tenants.iter().flat_map(|tenant| [&tenant.owners, &tenant.members, &tenant.default_for]).flatten();
+    let lists = lists.chain(site.tenants.iter().filter_map(|tenant| tenant.direct_members.as_ref()?.list.as_ref()));
     with_roles.map(|(name, _)| name).chain(lists.flat_map(|list| &list.names)).cloned().collect()
 }
