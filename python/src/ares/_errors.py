@@ -87,6 +87,8 @@ class CannotRunWarning(UserWarning):
 
 def warn_if_hopeless(answer: dict[str, Any], depth: int = 1) -> None:
     """`depth`: so many functions of this package stand between this one and the user's line."""
+    if answer.get("warning"):
+        warnings.warn(answer["warning"], stacklevel=depth + 2)
     if answer["hopeless"]:
         told = f"job {answer['id']} can't run now: {answer['hopeless']}. It waits until that changes"
         warnings.warn(told, CannotRunWarning, stacklevel=depth + 2)

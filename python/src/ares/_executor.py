@@ -262,7 +262,7 @@ class Executor(concurrent.futures.Executor):
                             submitted.append(futures[place])
                         unanswered = None
                         expect(whole, ids)
-                    first, hopeless = first + count, answer if answer["hopeless"] else hopeless
+                    first, hopeless = first + count, answer if answer["hopeless"] or "warning" in answer else hopeless
             if hopeless:
                 warn_if_hopeless(hopeless, depth=2)
         except BaseException as error:

@@ -79,9 +79,10 @@ impl v1::jobs_server::Jobs for Api {
         let id = requests::request_id(&request.request_id)?;
         let user = requests::user(person.as_ref(), &request.user)?;
         let (submit, checkpoints) = self.resubmission(&request, &user).await?;
+        let warning = self.nice_warning(person.as_ref(), submit.spec.nice().into());
         let submission = self.restricted(person.as_ref(), submissions::command(id, user, submit))?;
         let reply = self.submit(person.as_ref(), submission).await?;
-        Ok(Response::new(v1::SubmitJobReply { checkpoints: checkpoints.into_iter().collect(), ..reply }))
+        Ok(Response::new(v1::SubmitJobReply { checkpoints: checkpoints.into_iter().collect(), warning, ..reply }))
     }
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> Result<Response<v1::CancelJobReply>, Status> {
@@ -158,6 +159,7 @@ impl v1::jobs_server::Jobs for Api {
         } = request;
         let needs = needs.map(resource_update::read).transpose()?;
         let has_needs = needs.is_some();
+        let warning = self.nice_warning(person.as_ref(), nice.unwrap_or(0));
         let nice = spec::new_nice(nice)?;
         let (id, user) = self.owner(person.clone(), &request_id, JobId(job_id), &user)?;
         if let Some(needs) = needs.as_deref().filter(|needs| needs.gpus.is_some() || needs.ranks_per_node.is_some()) {
@@ -173,7 +175,7 @@ impl v1::jobs_server::Jobs for Api {
             .then(|| self.replica.with_state(|state| SubmittedJob::from_state(state, JobId(job_id))))
             .flatten();
         let hopeless = changed.map(|job| self.hopeless(&job)).unwrap_or_default();
-        Ok(Response::new(v1::UpdateJobReply { hopeless }))
+        Ok(Response::new(v1::UpdateJobReply { hopeless, warning }))
     }
 
     async fn record_checkpoint(

@@ -12,6 +12,7 @@ pub(crate) mod lease;
 pub mod mail;
 pub mod node_exclusion;
 pub mod preemption;
+mod priority_cap;
 mod repeated_faults;
 pub(crate) mod retry;
 pub mod runtime_estimate;

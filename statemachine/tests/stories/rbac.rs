@@ -183,6 +183,60 @@ fn only_direct_members_submit_to_a_tenant_that_lists_them() {
     assert_eq!(world.state.restrict_to(Role::User, &mut with_users_token).unwrap_err().code, Code::TenantDenied);
 }
 
+/// The priority and nice value that a job gets when this user submits it with them, and when they update it to them.
+fn order_given(world: &World, (user, role): (&str, Role), priority: i32, nice: i16) -> [Result<(i32, i16), Code>; 2] {
+    let mut job = one_gpu();
+    job.spec.priority = priority;
+    job.spec.terms.get_or_insert_default().nice = nice;
+    let id = JobId(world.state.meta.next_job);
+    let order = NewOrder { priority: Some(priority), nice: Some(nice), ..NewOrder::default() };
+    let update = Command::UpdateJob(UpdateJob { job: id, order, ..UpdateJob::default() });
+    [vec![Command::SubmitJob(Box::new(job))], vec![submit("default"), update]].map(|commands| {
+        let mut state = world.state.clone();
+        for body in commands {
+            let mut cmd = Cmd { request: None, actor: user.into(), body };
+            state.restrict_to(role, &mut cmd).map_err(|no| no.code)?;
+            let (clock_ms, wall_ms) = (state.meta.clock_ms + 1, state.meta.wall_ms + 1);
+            let entry = Entry { level: world.level, clock_ms, wall_ms, salt: 1, cmds: vec![cmd] };
+            World::code(&state.apply(&entry).unwrap()[0]).map_or(Ok(()), Err)?;
+        }
+        let spec = &state.jobs.get(&id).unwrap().value.spec;
+        Ok((spec.priority, spec.nice()))
+    })
+}
+
+#[test]
+fn under_a_cap_only_operators_move_a_job_ahead() {
+    let capped = |level: u16, cap: Option<i32>| {
+        let mut world = World::new();
+        world.level = level;
+        assert_eq!(World::code(&world.run_as("root", None, set("root", Role::Admin))), None);
+        assert_eq!(World::code(&world.run_as("root", None, set("oscar", Role::Operator))), None);
+        let policy = SetPolicy { max_priority: Some(cap), ..SetPolicy::default() };
+        assert_eq!(World::code(&world.run(Command::SetPolicy(Box::new(policy)))), None);
+        world
+    };
+    let (user, operator, users_token) = (("ada", Role::User), ("oscar", Role::Operator), ("oscar", Role::User));
+    let denied = Err(Code::PriorityDenied);
+    for (level, cap, caller, (priority, nice), expected) in [
+        (6, None, user, (9, -5), Ok((9, -5))),
+        (6, Some(0), user, (0, -5), Ok((0, 0))),
+        (6, Some(0), user, (-1, 5), Ok((-1, 5))),
+        (6, Some(0), user, (9, 5), denied),
+        (6, Some(0), operator, (9, -5), Ok((9, -5))),
+        (6, Some(0), users_token, (0, -5), Ok((0, 0))),
+        (6, Some(0), users_token, (9, 5), denied),
+        (6, Some(-3), user, (0, 5), Ok((0, 5))),
+        (6, Some(-3), user, (-2, 5), denied),
+        (5, Some(0), user, (0, -5), Ok((0, -5))),
+        (5, Some(0), operator, (9, 5), denied),
+        (5, Some(-3), user, (0, 5), denied),
+    ] {
+        let given = order_given(&capped(level, cap), caller, priority, nice);
+        assert_eq!(given, [expected; 2], "level {level}, cap {cap:?}, {caller:?} asks for {priority} and {nice}");
+    }
+}
+
 #[test]
 fn tenant_members_and_owners_can_be_added_and_removed_individually() {
     let mut world = with_teams();

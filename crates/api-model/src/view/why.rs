@@ -110,6 +110,9 @@ pub struct Submitted {
     pub directory: Option<String>,
     /// Why no current node can run the job; it waits for new nodes.
     pub hopeless: Option<String>,
+    /// What the cluster did not grant as requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     /// Present with why=true.
     pub why: Option<Why>,
 }
@@ -124,6 +127,7 @@ impl Submitted {
             request_id: proto::request_text(request_id),
             directory: non_empty(directory),
             hopeless: non_empty(&reply.hopeless),
+            warning: non_empty(&reply.warning),
             why: why.map(Why::new),
         }
     }

@@ -21,6 +21,13 @@ pub fn status(job_id: u64, why: Option<&v1::Why>) -> String {
     }
 }
 
+/// Prints the `warning` of the cluster's reply, if it has one. `prefix` is such as "WARNING" or "sbatch".
+pub fn print_warning(prefix: &str, warning: &str) {
+    if !warning.is_empty() {
+        eprintln!("{prefix}: {warning}.");
+    }
+}
+
 /// The warning for a job that was accepted, and that no node of the cluster can run. `stop`: what ends its wait.
 pub fn infeasible_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: &str) -> Option<String> {
     /// A typical wait for a node to return.

@@ -1,6 +1,6 @@
 //! What commands tell about a job: why it waits, where it runs, how it ended, and the line that submits it again.
 
-pub(crate) mod accepted;
+pub mod accepted;
 pub(crate) mod attempts;
 pub(crate) mod diagnosis;
 pub(crate) mod draining;

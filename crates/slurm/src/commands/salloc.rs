@@ -77,6 +77,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);
         let reply =
             signals.outlast(detailed(client.submit_job(request))).await?.map_err(|error| failed(refused(error)))?;
+        client::messages::accepted::print_warning("salloc", &reply.warning);
         client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));
         let job_id = reply.job_id;
         let follower = Follower::new(&client, global).answered();

@@ -114,6 +114,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         if !reply.hopeless.is_empty() {
             eprintln!("sbatch: job {} cannot run on the current nodes and will wait: {}", reply.job_id, reply.hopeless);
         }
+        client::messages::accepted::print_warning("sbatch", &reply.warning);
         client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("sbatch: {warning}"));
         if !is_waited_for {
             return Ok(ExitCode::SUCCESS);

@@ -48,7 +48,7 @@ pub(super) struct PolicyChange {
     /// The default for jobs; 0: none.
     stall_startup_ms: Option<u64>,
     default_priority_class: Nullable<String>,
-    /// Applies to jobs without a priority class; null means no limit.
+    /// Applies to jobs without a priority class, and makes a negative nice value count as 0; null means no limit.
     max_priority: Nullable<i32>,
     /// Limit per upload, uncompressed.
     #[schemars(range(min = 1))]

@@ -101,6 +101,9 @@ pub(super) struct Updated {
     id: u64,
     /// Why no node in the cluster can run the updated job.
     hopeless: Option<String>,
+    /// What the cluster did not grant as requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
 }
 
 pub(super) async fn update(
@@ -112,7 +115,7 @@ pub(super) async fn update(
     cx.rpc.require_level_2(&["update"]).await?;
     let request = v1::UpdateJobRequest { request_id: cx.request_id()?, job_id: id, user: cx.user.clone(), ..changes };
     let reply = cx.rpc.change(call!(jobs, update_job, request)).await.map_err(|problem| as_sent(problem, &raw.json))?;
-    Ok(Json(Updated { id, hopeless: non_empty(&reply.hopeless) }))
+    Ok(Json(Updated { id, hopeless: non_empty(&reply.hopeless), warning: non_empty(&reply.warning) }))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proto::{Failure, error, reason, umask, v1};
 use statemachine::command::{Command, SubmitJob};
-use statemachine::record::{Body, StoredReply};
+use statemachine::record::{Body, Role, StoredReply};
 use statemachine::{Cmd, RequestId};
 use tonic::Status;
 
@@ -38,13 +38,24 @@ impl Api {
         request: v1::SubmitJobRequest,
     ) -> Result<v1::SubmitJobReply, Status> {
         let submission = self.submission(person, request.clone())?;
-        match self.submit(person, submission).await {
+        let warning = self.nice_warning(person, requested_nice(&request));
+        let reply = match self.submit(person, submission).await {
             Err(refusal) if Failure::from(refusal.clone()).reason == reason::REQUEST_MISMATCH.name => {
                 let repeated = self.with_original_umask(request).await.ok_or(refusal)?;
                 self.submit(person, self.submission(person, repeated)?).await
             }
             answer => answer,
+        };
+        Ok(v1::SubmitJobReply { warning, ..reply? })
+    }
+
+    /// The warning for a caller whose nice value counts as 0; empty if it counts in full.
+    pub(in crate::api) fn nice_warning(&self, person: Option<&Person>, nice: i32) -> String {
+        let is_operator = person.is_some_and(|person| person.role >= Role::Operator);
+        if nice >= 0 || !self.replica.with_state(|state| state.ignores_negative_nice(is_operator)) {
+            return String::new();
         }
+        format!("nice {nice} counts as 0, because this cluster sets max-priority")
     }
 
     /// The submission with the umask of the job that has its request id, if that differs. The umask does not identify a
@@ -114,6 +125,7 @@ impl Api {
             return Err(error::invalid_fields(&[("jobs".to_owned(), what)]));
         }
         self.check_takeover()?;
+        let warnings: Vec<String> = requests.iter().map(|it| self.nice_warning(person, requested_nice(it))).collect();
         let mut submissions = Vec::with_capacity(requests.len());
         let mut refusals = Vec::with_capacity(requests.len());
         for request in requests {
@@ -138,14 +150,14 @@ impl Api {
             return Err(errors::not_proposed(self, error));
         }
         let mut answers = answers.into_iter().zip(self.hopeless_each(&made));
-        let answer = |refusal: Option<Status>| match refusal {
+        let answer = |(refusal, warning): (Option<Status>, String)| match refusal {
             Some(refusal) => Err(refusal),
             None => {
                 let (answer, hopeless) = answers.next().unwrap_or((Err(ProposeError::Unknown), String::new()));
-                self.submitted(person, answer).map(|reply| v1::SubmitJobReply { hopeless, ..reply })
+                self.submitted(person, answer).map(|reply| v1::SubmitJobReply { hopeless, warning, ..reply })
             }
         };
-        Ok(refusals.into_iter().map(answer).map(to_submit_answer).collect())
+        Ok(refusals.into_iter().zip(warnings).map(answer).map(to_submit_answer).collect())
     }
 
     /// Checks each job's feasibility. A batch's jobs mostly differ only in their commands, so each run of similar jobs
@@ -174,6 +186,10 @@ impl Api {
             other => Err(Status::internal(format!("unexpected response to a submission: {other:?}"))),
         }
     }
+}
+
+fn requested_nice(request: &v1::SubmitJobRequest) -> i32 {
+    request.job.as_ref().map_or(0, |job| job.nice)
 }
 
 /// Whether retrying the same command may succeed.

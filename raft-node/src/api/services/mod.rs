@@ -58,6 +58,7 @@ impl v1::services_server::Services for Api {
             let what = "a service cannot have --input: ares fetch the files to shared storage, or into its --upload";
             return Err(error::refusal(reason::INVALID_SPEC, what));
         }
+        let warning = self.nice_warning(person, template.spec.nice().into());
         let deploy = DeployService { name: name.clone(), template, settings, starts_now };
         self.commit_as(person, &request_id, &user, Command::DeployService(Box::new(deploy))).await?;
         let state = self.state_now();
@@ -67,6 +68,7 @@ impl v1::services_server::Services for Api {
             service: Some(self.service_view(&state, person, (&name, service), true)),
             infeasible: infeasible.map(|reason| reason.to_string()).unwrap_or_default(),
             sends_mail: self.board.mailer.is_some(),
+            warning,
         }))
     }
 

@@ -16,9 +16,29 @@ impl State {
         if role >= Role::Operator || !self.is_at_least(Role::Operator, &cmd.actor) {
             return Ok(());
         }
-        let checked = self.check_as_user(cmd);
+        let checked = self.cap_as_user(&mut cmd.body).and(self.check_as_user(cmd));
         // A retry gets its stored response.
         if cmd.request.is_some_and(|id| self.requests.contains(&id)) { Ok(()) } else { checked }
+    }
+
+    /// Applies the site's cap on priorities, from which the actor's own role is exempt.
+    fn cap_as_user(&self, command: &mut Command) -> Result<(), Rejection> {
+        let priority = match command {
+            Command::SubmitJob(job) => {
+                self.cap_nice(false, &mut job.spec);
+                job.spec.priority
+            }
+            Command::DeployService(deploy) => {
+                self.cap_nice(false, &mut deploy.template.spec);
+                deploy.template.spec.priority
+            }
+            Command::UpdateJob(change) => {
+                change.order.nice = change.order.nice.map(|nice| self.allowed_nice(false, nice));
+                change.order.priority.unwrap_or(0)
+            }
+            _ => 0,
+        };
+        if priority == 0 { Ok(()) } else { self.check_own_priority(false, priority) }
     }
 
     fn check_as_user(&self, cmd: &mut Cmd) -> Result<(), Rejection> {

@@ -61,7 +61,8 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     state.gpu_types_left(submit.gpu_types.iter().map(String::as_str), interning::GPU_TYPES_RESERVED_FOR_NODES)?;
     check_room(state, &submit)?;
     check_pending(state, ctx.actor, tenant)?;
-    let mut spec = complete_spec(state, submit.spec, &submit.priority_class, tenant)?;
+    let is_operator = state.is_at_least(Role::Operator, ctx.actor);
+    let mut spec = complete_spec(state, is_operator, submit.spec, &submit.priority_class, tenant)?;
     reservation::check_submission(state, ctx.actor, tenant, &spec)?;
     calendar::check_deadline(state, &spec)?;
     let parents = dependencies::check_parents(state, &spec)?;
@@ -238,11 +239,18 @@ fn check_pending_of(state: &State, user: &str, tenant: &Tenant, counted: &[Tenan
 }
 
 /// Fills in the tenant's time limit, the site's lease and the priority class where the submission names none.
-fn complete_spec(state: &State, mut spec: JobSpec, class: &str, tenant: TenantId) -> Result<JobSpec, Rejection> {
+fn complete_spec(
+    state: &State,
+    is_operator: bool,
+    mut spec: JobSpec,
+    class: &str,
+    tenant: TenantId,
+) -> Result<JobSpec, Rejection> {
     license::split_licenses_from_devices(state, &mut spec)?;
     spec.limit_ms = time_limit(state, spec.limit_ms, &spec, tenant)?;
     spec.lease_ttl_ms = lease_ttl_ms(state, &spec);
-    set_priority(state, class, tenant, &mut spec)?;
+    set_priority(state, is_operator, class, tenant, &mut spec)?;
+    state.cap_nice(is_operator, &mut spec);
     spec.shape.host = host_resources(state, &spec.shape);
     Ok(spec)
 }
@@ -258,15 +266,20 @@ pub(super) fn host_resources(state: &State, shape: &Shape) -> HostResources {
 }
 
 /// Fills in the priority and its class. `own`: the class that the user named; empty = none.
-pub(super) fn set_priority(state: &State, own: &str, tenant: TenantId, spec: &mut JobSpec) -> Result<(), Rejection> {
+pub(super) fn set_priority(
+    state: &State,
+    is_operator: bool,
+    own: &str,
+    tenant: TenantId,
+    spec: &mut JobSpec,
+) -> Result<(), Rejection> {
     let named = !own.is_empty();
     if named && spec.priority != 0 {
         let detail = format!("priority is {}, must be 0 beside priority_class", spec.priority);
         return Err(Rejection::new(Code::InvalidSpec, detail));
     }
-    if let Some(most) = state.meta.settings.planning.max_priority.filter(|most| !named && spec.priority > *most) {
-        let detail = format!("priority is {}, the limit without a priority class is {most}", spec.priority);
-        return Err(Rejection::new(Code::PriorityDenied, detail));
+    if !named {
+        state.check_own_priority(is_operator, spec.priority)?;
     }
     let class = if named { own } else { tenant::default_class(state, tenant) };
     if !class.is_empty() {

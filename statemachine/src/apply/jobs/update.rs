@@ -39,7 +39,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
     let judged =
         update.needs.as_ref().map(|new| update_requirements::validate(state, (id, job), new, &mut spec)).transpose()?;
     let judged = judged.unwrap_or_default();
-    reorder(state, job.tenant, &update.order, &mut spec)?;
+    reorder(state, state.is_at_least(Role::Operator, ctx.actor), job.tenant, &update.order, &mut spec)?;
     if let Some(name) = &update.name {
         submit::check_name(state, name)?;
         spec.name = name.as_str().into();
@@ -135,20 +135,26 @@ pub(crate) fn another_limit(
 }
 
 /// Updates the fields that determine the job's queue position.
-fn reorder(state: &State, tenant: TenantId, order: &NewOrder, spec: &mut JobSpec) -> Result<(), Rejection> {
+fn reorder(
+    state: &State,
+    is_operator: bool,
+    tenant: TenantId,
+    order: &NewOrder,
+    spec: &mut JobSpec,
+) -> Result<(), Rejection> {
     if order.priority.is_some() || order.class.is_some() {
         spec.priority = order.priority.unwrap_or(0);
         if let Some(terms) = &mut spec.terms {
             terms.class.clear();
         }
-        submit::set_priority(state, order.class.as_deref().unwrap_or_default(), tenant, spec)?;
+        submit::set_priority(state, is_operator, order.class.as_deref().unwrap_or_default(), tenant, spec)?;
     }
     if let Some(nice) = order.nice {
         if nice.unsigned_abs() > MAX_NICE.unsigned_abs() {
             let detail = format!("nice is {nice}, must be -{MAX_NICE} to {MAX_NICE}");
             return Err(Rejection::new(Code::InvalidSpec, detail));
         }
-        spec.terms.get_or_insert_default().nice = nice;
+        spec.terms.get_or_insert_default().nice = state.allowed_nice(is_operator, nice);
     }
     spec.terms.take_if(|terms| **terms == JobOptions::default());
     Ok(())

@@ -21,7 +21,7 @@ use crate::job::directory;
 use crate::job::submission::{adapt_to_level, explain_refusal};
 use crate::lint;
 use crate::lint::single_rank::unused_gpus_hint;
-use crate::messages::accepted::{infeasible_warning, launched_twice, unlimited};
+use crate::messages::accepted::{infeasible_warning, launched_twice, print_warning, unlimited};
 use crate::messages::attempts::could_not_start;
 use crate::messages::out_of_memory;
 use crate::messages::outcome::{failed_rank, report_job_end};
@@ -127,6 +127,7 @@ pub async fn submit_and_stream(
         };
         eprintln!("Job {job_id} submitted{limit}. {directory_note}{keys}");
     }
+    print_warning("WARNING", &reply.warning);
     infeasible_warning(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
     crate::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
     if !has_input && is_waiting() {

@@ -16,7 +16,7 @@ use crate::global::Global;
 use crate::job::notices::{self, Accepted};
 use crate::job::submission::{adapt_to_level, explain_refusal};
 use crate::job::{JobArgs, request_id, sweep};
-use crate::messages::accepted::{infeasible_warning, is_blocked, status};
+use crate::messages::accepted::{infeasible_warning, is_blocked, print_warning, status};
 use crate::messages::outcome;
 use crate::messages::why::lines;
 use crate::output::{self, Format};
@@ -186,6 +186,7 @@ impl Submission<'_> {
         }
         let warning = infeasible_warning(reply, &self.spec, &format!("ares cancel {job_id}"));
         warning.iter().for_each(|warning| eprintln!("{warning}"));
+        print_warning("WARNING", &reply.warning);
         accepted.print_warnings(self.client).await;
         Ok(ExitCode::SUCCESS)
     }

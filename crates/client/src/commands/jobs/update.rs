@@ -14,6 +14,7 @@ use crate::connect::{client, run_time, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
 use crate::job::submission::explain_refusal;
+use crate::messages::accepted::print_warning;
 use crate::messages::resources::{describe_shape, each_rank};
 use crate::output::humanize::{counted, limited, span, spelled};
 use crate::output::{self, Format};
@@ -231,6 +232,7 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
     };
     to.needs.bound(client, &mut request).await?;
     let reply = detailed(client.update_job(request)).await.map_err(|error| refusal(job, job_id, error))?;
+    print_warning("WARNING", &reply.warning);
     if !reply.hopeless.is_empty() {
         eprintln!("WARNING: job {job} cannot run now: {}. It waits until that changes.", reply.hopeless);
     }

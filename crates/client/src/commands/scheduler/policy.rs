@@ -80,8 +80,8 @@ pub(super) struct Set {
     default_priority_class: Option<String>,
     #[command(flatten)]
     idle: IdleArgs,
-    /// Highest --priority allowed without a priority class, or `any`. In an open cluster this only prevents mistakes,
-    /// since any user can change it
+    /// Highest --priority allowed without a priority class, or `any`. With a cap, a negative --nice counts as 0.
+    /// Operators are exempt. In an open cluster it applies to all and only prevents mistakes, since any user can change it
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     max_priority: Option<String>,
     /// Default lease: how long jobs keep running while the replicas are unreachable, and also how long they wait to

@@ -11,6 +11,7 @@ use crate::connect::user;
 use crate::exit::{FAILURE, Failure};
 use crate::job::notices::{self, Accepted};
 use crate::job::submission::{adapt_to_level, explain_refusal};
+use crate::messages::accepted::print_warning;
 use crate::messages::pending_reason::plain;
 use crate::output::{self, Format};
 use crate::submit::args::DeployArgs;
@@ -49,6 +50,7 @@ pub(super) async fn run(follower: &Follower, args: DeployArgs, format: Format) -
         // Instances start at any later time.
         accepted.print_summary(true, true);
     }
+    print_warning("WARNING", &reply.warning);
     accepted.print_warnings(client).await;
     if !reply.infeasible.is_empty() {
         let message = format!("no instance can start: {}", plain(&reply.infeasible));

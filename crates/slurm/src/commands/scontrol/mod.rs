@@ -352,8 +352,9 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
                 request.needs.get_or_insert_default().labels.extend(labels::replace_comment(&now.labels, comment));
             }
             needs.bound(&client, &mut request).await?;
-            let hopeless =
-                detailed(client.update_job(request)).await.map_err(crate::submit::request::refused)?.hopeless;
+            let v1::UpdateJobReply { hopeless, warning, .. } =
+                detailed(client.update_job(request)).await.map_err(crate::submit::request::refused)?;
+            client::messages::accepted::print_warning("scontrol", &warning);
             if !hopeless.is_empty() {
                 eprintln!("scontrol: job {job_id} cannot run on the current nodes and will wait: {hopeless}");
             }

@@ -19,7 +19,7 @@ use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
 use crate::job::request_id::RequestId;
 use crate::job::submission::explain_refusal;
-use crate::messages::accepted::infeasible_warning;
+use crate::messages::accepted::{infeasible_warning, print_warning};
 use crate::messages::failed_tasks::{FailureKind, later};
 use crate::output::humanize::counted;
 use crate::output::{self, Format};
@@ -388,6 +388,7 @@ async fn submit(
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
         goes_on(&reply, !ranges.is_empty()).iter().for_each(|message| eprintln!("{message}"));
+        print_warning("WARNING", &reply.warning);
         resumes |= !reply.checkpoints.is_empty();
         if let Some(spec) = &job {
             let warning = infeasible_warning(&reply, spec, &format!("ares cancel {}", reply.job_id));
