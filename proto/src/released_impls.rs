@@ -31,6 +31,9 @@ impl_eq_and_hash! {
     MachineGlance: id;
     PlacedPart: node_id, first_rank, gpu_uuids;
     RunningPart: token;
+    SetPartitionReply: exceeding;
+    SetPolicyReply: exceeding;
+    SetTenantReply: exceeding;
     SubmitJobReply: job_id;
 }
 

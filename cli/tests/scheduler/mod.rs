@@ -2,6 +2,7 @@
 
 mod devices;
 mod gpu_layouts;
+mod limits;
 mod planned_starts;
 mod preemption;
 mod racks;

@@ -17,7 +17,7 @@ impl JobSpec {
         if self.limit_ms == 0 { 0 } else { self.limit_ms.saturating_add(self.counted_grace_ms(level)) }
     }
 
-    pub(crate) fn counted_grace_ms(&self, level: u16) -> u64 {
+    pub fn counted_grace_ms(&self, level: u16) -> u64 {
         if level < 4 { 0 } else { vocabulary::grace::counted_ms(self.kill_grace_ms) }
     }
 }

@@ -94,6 +94,25 @@ impl Tenant {
     }
 }
 
+/// Waiting jobs that exceed a maximum because of a change of settings. They are left as they are.
+#[derive(Serialize, JsonSchema)]
+pub struct ExceedingJobs {
+    /// The maximum, as a key of the site file; limit-gpus stands for all limits on GPUs.
+    pub setting: String,
+    pub count: u64,
+    /// The first 1,000.
+    pub job_ids: Vec<u64>,
+    /// The command that makes these jobs fit, or cancels them if none can.
+    pub command: String,
+}
+
+impl ExceedingJobs {
+    pub fn new(jobs: v1::ExceedingJobs) -> Self {
+        let v1::ExceedingJobs { setting, count, job_ids, command } = jobs;
+        Self { setting, count, job_ids, command }
+    }
+}
+
 /// A priority class, as in `ares priority list -o json`.
 #[derive(Serialize, JsonSchema)]
 pub struct Priority {

@@ -174,7 +174,7 @@ fn admin_operations() -> Vec<Operation> {
         Operation::new(Method::GET, "/v1/tenants", "listTenants", tenants::list).summary("List tenants, parents first"),
         Operation::new(Method::GET, "/v1/tenants/{name}", "showTenant", resource::show::<view::Tenant>)
             .summary("Get a tenant"),
-        Operation::new(Method::PUT, "/v1/tenants/{name}", "putTenant", resource::put::<view::Tenant>)
+        Operation::new(Method::PUT, "/v1/tenants/{name}", "putTenant", tenants::put)
             .summary("Create a tenant, or update the given fields")
             .idempotent(),
         Operation::new(Method::DELETE, "/v1/tenants/{name}", "deleteTenant", tenants::delete)

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::resource::accept_fields_of;
+use super::resource::{Changed, accept_fields_of};
 use crate::extract::{Context, JsonBody, Nullable};
 use crate::problem::Problem;
 use crate::response::Json;
@@ -20,7 +20,7 @@ pub(super) async fn show(cx: Context) -> Result<Json<view::Policy>, Problem> {
 /// Omitted fields are unchanged.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
-#[schemars(transform = accept_fields_of::<view::Policy>)]
+#[schemars(transform = accept_fields_of::<Changed<view::Policy>>)]
 pub(super) struct PolicyChange {
     #[schemars(extend("enum" = ["fair", "fifo"]))]
     order: Option<String>,
@@ -138,7 +138,7 @@ async fn check_read_only(cx: &Context, change: &PolicyChange, body: &Value) -> R
 pub(super) async fn set(
     cx: Context,
     JsonBody(change, raw): JsonBody<PolicyChange>,
-) -> Result<Json<view::Policy>, Problem> {
+) -> Result<Json<Changed<view::Policy>>, Problem> {
     check_read_only(&cx, &change, &raw.json).await?;
     let uploads = v1::UploadLimits {
         max_mib: change.upload_size_mib.unwrap_or(0),
@@ -172,6 +172,10 @@ pub(super) async fn set(
         uploads,
     };
     cx.rpc.require_level_of(&request).await?;
-    cx.rpc.change(call!(tenants, set_policy, request)).await.map_err(|problem| problem.with_fields_of(&raw.json))?;
-    show(cx).await
+    let reply = cx
+        .rpc
+        .change(call!(tenants, set_policy, request))
+        .await
+        .map_err(|problem| problem.with_fields_of(&raw.json))?;
+    Ok(Json(Changed::new(show(cx).await?.0, reply.exceeding)))
 }

@@ -32,6 +32,7 @@ impl Resource for view::Priority {
     const SINGULAR: &str = "priority";
     const PLURAL: &str = "priorities";
     type Change = PriorityChange;
+    type Reply = ();
 
     fn name(&self) -> &str {
         &self.name

@@ -53,6 +53,7 @@ pub(super) struct NewReservation {
 impl Resource for view::Reservation {
     const SINGULAR: &str = "reservation";
     const PLURAL: &str = "reservations";
+    type Reply = ();
     type Change = NewReservation;
 
     fn name(&self) -> &str {

@@ -1,8 +1,9 @@
 //! GET and PUT of the resources that operators name: tenants, priorities and reservations.
 
-use proto::reason;
+use api_model::view;
+use proto::{reason, v1};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::extract::{Context, JsonBody, Params};
@@ -22,12 +23,31 @@ pub(super) trait Resource: Sized {
     const PLURAL: &str;
     /// The body of a PUT.
     type Change: Clone;
+    /// What the cluster reports about a change.
+    type Reply;
 
     fn name(&self) -> &str;
 
     async fn list(rpc: &RpcClient) -> Result<Vec<Self>, Problem>;
 
-    async fn set(cx: &Context, name: String, change: Self::Change, create: bool) -> Result<(), Problem>;
+    async fn set(cx: &Context, name: String, change: Self::Change, create: bool) -> Result<Self::Reply, Problem>;
+}
+
+/// Settings after a change that can lower a maximum.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "Changed{T}")]
+pub(super) struct Changed<T> {
+    #[serde(flatten)]
+    settings: T,
+    /// Present if the change leaves waiting jobs above a maximum.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    exceeding_jobs: Vec<view::ExceedingJobs>,
+}
+
+impl<T> Changed<T> {
+    pub(super) fn new(settings: T, exceeding: Vec<v1::ExceedingJobs>) -> Self {
+        Self { settings, exceeding_jobs: exceeding.into_iter().map(view::ExceedingJobs::new).collect() }
+    }
 }
 
 /// Makes a PUT body accept what GET returns: the other fields of `View` are ignored, and validation refuses the rest.
@@ -59,9 +79,18 @@ pub(super) async fn show<R: Resource>(
 
 pub(super) async fn put<R: Resource>(
     cx: Context,
+    path: Params<NamePath>,
+    body: JsonBody<R::Change>,
+) -> Result<Created<R>, Problem> {
+    store(cx, path, body).await.map(|(created, _)| created)
+}
+
+/// Like `put`, and also returns the cluster's reply.
+pub(super) async fn store<R: Resource>(
+    cx: Context,
     Params(NamePath { name }): Params<NamePath>,
     JsonBody(change, raw): JsonBody<R::Change>,
-) -> Result<Created<R>, Problem> {
+) -> Result<(Created<R>, R::Reply), Problem> {
     if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte)) {
         return Err(Problem::invalid_field(
             "name",
@@ -74,6 +103,6 @@ pub(super) async fn put<R: Resource>(
         // The first request with this key may have made it.
         done = R::set(&cx, name.clone(), change, !is_new).await;
     }
-    done.map_err(|problem| problem.with_fields_of(&raw.json))?;
-    Ok(Created { is_new, location: None, body: fetch(&cx.rpc, &name).await? })
+    let reply = done.map_err(|problem| problem.with_fields_of(&raw.json))?;
+    Ok((Created { is_new, location: None, body: fetch(&cx.rpc, &name).await? }, reply))
 }

@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 
 use super::params::MAX_DURATION_MS;
 use super::policy::IdlePolicyChange;
-use super::resource::{NamePath, Resource, accept_fields_of};
-use crate::extract::{Context, Nullable, Params};
+use super::resource::{Changed, NamePath, Resource, accept_fields_of, store};
+use crate::extract::{Context, JsonBody, Nullable, Params};
 use crate::problem::Problem;
-use crate::response::Json;
+use crate::response::{Created, Json};
 use crate::rpc::{RpcClient, call, check_level};
 
 /// Omitted fields are unchanged, or take their defaults in a new tenant.
 #[derive(Clone, Default, Deserialize, JsonSchema)]
 #[serde(default)]
-#[schemars(transform = accept_fields_of::<view::Tenant>)]
+#[schemars(transform = accept_fields_of::<Changed<view::Tenant>>)]
 pub(super) struct TenantChange {
     /// null makes it a top-level tenant.
     parent: Nullable<String>,
@@ -89,6 +89,7 @@ impl Resource for view::Tenant {
     const SINGULAR: &str = "tenant";
     const PLURAL: &str = "tenants";
     type Change = TenantChange;
+    type Reply = v1::SetTenantReply;
 
     fn name(&self) -> &str {
         &self.name
@@ -99,7 +100,7 @@ impl Resource for view::Tenant {
         Ok(reply.tenants.iter().map(Self::new).collect())
     }
 
-    async fn set(cx: &Context, name: String, change: TenantChange, create: bool) -> Result<(), Problem> {
+    async fn set(cx: &Context, name: String, change: TenantChange, create: bool) -> Result<Self::Reply, Problem> {
         let mut request = v1::SetTenantRequest {
             request_id: cx.request_id()?,
             name,
@@ -134,7 +135,7 @@ impl Resource for view::Tenant {
         let level = cx.rpc.status().await?.level.max(1);
         drop_empty_fields(&mut request, level);
         check_level(request.level_requirements(), level)?;
-        cx.rpc.change(call!(tenants, set_tenant, request)).await.map(drop)
+        cx.rpc.change(call!(tenants, set_tenant, request)).await
     }
 }
 
@@ -145,6 +146,15 @@ pub(super) struct Tenants {
 
 pub(super) async fn list(cx: Context) -> Result<Json<Tenants>, Problem> {
     Ok(Json(Tenants { tenants: view::Tenant::list(&cx.rpc).await? }))
+}
+
+pub(super) async fn put(
+    cx: Context,
+    path: Params<NamePath>,
+    body: JsonBody<TenantChange>,
+) -> Result<Created<Changed<view::Tenant>>, Problem> {
+    let (Created { is_new, location, body }, reply) = store::<view::Tenant>(cx, path, body).await?;
+    Ok(Created { is_new, location, body: Changed::new(body, reply.exceeding) })
 }
 
 pub(super) async fn delete(cx: Context, Params(NamePath { name }): Params<NamePath>) -> Result<NoContent, Problem> {

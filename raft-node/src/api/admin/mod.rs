@@ -2,6 +2,7 @@
 
 pub(super) mod change_log;
 pub(super) mod cluster;
+mod exceeding_jobs;
 mod idle_policy;
 mod reservations;
 mod restore_hold;

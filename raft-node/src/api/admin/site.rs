@@ -11,7 +11,7 @@ use vocabulary::Cause;
 use vocabulary::site::{DEFAULTS, PARTITIONS, POLICY, ROLES, TENANTS};
 
 use super::change_log::Author;
-use super::settings;
+use super::{exceeding_jobs, settings};
 use crate::api::jobs::site_defaults;
 use crate::api::security::users;
 use crate::api::{Api, errors, requests, uploads};
@@ -44,7 +44,8 @@ pub(super) async fn apply(api: &Api, request: Request<v1::ApplySiteRequest>) -> 
         api.commit_operator_change(&author, id, command).await?;
         author.log("site file: applied");
     }
-    Ok(v1::ApplySiteReply { before: Some(to_proto(before)), after: Some(to_proto(after)) })
+    let exceeding = exceeding_jobs::after_change(state, next).await;
+    Ok(v1::ApplySiteReply { before: Some(to_proto(before)), after: Some(to_proto(after)), exceeding })
 }
 
 /// A file that gives an offboarded user a role was probably exported before they left.

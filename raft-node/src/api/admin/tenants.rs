@@ -7,12 +7,12 @@ use statemachine::command::Command;
 use statemachine::record::{License, Partition};
 use statemachine::tenants::budget::Balance;
 use statemachine::tenants::quota::{Share, Tenant};
-use statemachine::{GpuTypeId, State, TenantId};
+use statemachine::{GpuTypeId, RequestId, State, TenantId};
 use tonic::{Request, Response, Status};
 
 use super::change_log::Author;
 use super::settings::{partition, set_policy, set_priority, set_tenant};
-use super::{idle_policy, site};
+use super::{exceeding_jobs, idle_policy, site};
 use crate::api::jobs::view;
 use crate::api::requests::request_id;
 use crate::api::{Api, uploads};
@@ -23,8 +23,8 @@ impl v1::tenants_server::Tenants for Api {
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
         let set = set_tenant(request)?;
-        self.commit_operator_change(&author, id, Command::SetTenant(Box::new(set))).await?;
-        Ok(Response::new(v1::SetTenantReply {}))
+        let exceeding = self.change_limits(&author, id, Command::SetTenant(Box::new(set))).await?;
+        Ok(Response::new(v1::SetTenantReply { exceeding }))
     }
 
     async fn remove_tenant(
@@ -88,8 +88,8 @@ impl v1::tenants_server::Tenants for Api {
         let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
         let set = set_policy(request, self.replica.level())?;
-        self.commit_operator_change(&author, id, Command::SetPolicy(Box::new(set))).await?;
-        Ok(Response::new(v1::SetPolicyReply {}))
+        let exceeding = self.change_limits(&author, id, Command::SetPolicy(Box::new(set))).await?;
+        Ok(Response::new(v1::SetPolicyReply { exceeding }))
     }
 
     async fn get_policy(&self, request: Request<v1::GetPolicyRequest>) -> Result<Response<v1::Policy>, Status> {
@@ -155,8 +155,8 @@ impl v1::tenants_server::Tenants for Api {
         let requested = request.partition.unwrap_or_default();
         let name = requested.name.clone();
         let partition = if request.remove { None } else { Some(partition(&requested)?) };
-        self.commit_operator_change(&author, id, Command::SetPartition { name, partition }).await?;
-        Ok(Response::new(v1::SetPartitionReply {}))
+        let exceeding = self.change_limits(&author, id, Command::SetPartition { name, partition }).await?;
+        Ok(Response::new(v1::SetPartitionReply { exceeding }))
     }
 
     async fn list_partitions(
@@ -188,6 +188,20 @@ impl v1::tenants_server::Tenants for Api {
 
     async fn apply_site(&self, request: Request<v1::ApplySiteRequest>) -> Result<Response<v1::ApplySiteReply>, Status> {
         site::apply(self, request).await.map(Response::new)
+    }
+}
+
+impl Api {
+    /// Commits a change that can lower a maximum, and returns the waiting jobs that now exceed one.
+    async fn change_limits(
+        &self,
+        author: &Author,
+        id: RequestId,
+        change: Command,
+    ) -> Result<Vec<v1::ExceedingJobs>, Status> {
+        let before = self.state_now();
+        self.commit_operator_change(author, id, change).await?;
+        Ok(exceeding_jobs::after_change(before, self.state_now()).await)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Commands that configure scheduling: tenants, priorities, licenses, partitions and reservations.
 
+mod exceeding_jobs;
 mod idle_policy;
 pub mod license;
 pub mod partition;

@@ -7,6 +7,7 @@ use proto::error::{DetailedError, detailed};
 use proto::v1;
 use serde_json::json;
 
+use super::exceeding_jobs;
 use super::site::warnings::with_warnings;
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::require_level_of;
@@ -107,7 +108,9 @@ fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(),
         require_level_of(&client, &partition).await?;
         let partition = Some(partition);
         let request = v1::SetPartitionRequest { request_id: proto::request_id(), partition, remove };
-        with_warnings(&client, async { detailed(client.set_partition(request)).await.map_err(refused) }).await?;
+        let reply =
+            with_warnings(&client, async { detailed(client.set_partition(request)).await.map_err(refused) }).await?;
+        exceeding_jobs::warn(&reply.exceeding);
         Ok(())
     })
 }

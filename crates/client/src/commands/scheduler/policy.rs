@@ -7,6 +7,7 @@ use proto::error::detailed;
 use proto::v1;
 use vocabulary::text::memory;
 
+use super::exceeding_jobs;
 use super::idle_policy::{self, IdleArgs};
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::require_level_of;
@@ -123,10 +124,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Show => show(&global),
         Verb::Set(set) => {
             let (request, client) = (request(*set)?, client(&global)?);
-            runtime()?.block_on(async {
+            let reply = runtime()?.block_on(async {
                 require_level_of(&client, &request).await?;
                 detailed(client.set_policy(request)).await.map_err(by_options)
             })?;
+            exceeding_jobs::warn(&reply.exceeding);
             eprintln!("The policy is changed.");
             show(&global)
         }

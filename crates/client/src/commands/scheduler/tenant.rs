@@ -9,6 +9,7 @@ use proto::v1;
 use serde_json::json;
 use vocabulary::text::memory;
 
+use super::exceeding_jobs;
 use super::idle_policy::{self, IdleArgs};
 use super::site::warnings::with_warnings;
 use crate::connect::calls::read_mode;
@@ -175,7 +176,9 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     let has_people = lists.iter().any(|list| list.is_some()) || request.direct_members.is_some();
     let whose = runtime()?.block_on(async {
         require_level_of(&client, &request).await?;
-        with_warnings(&client, async { detailed(client.set_tenant(request)).await.map_err(by_options) }).await?;
+        let reply =
+            with_warnings(&client, async { detailed(client.set_tenant(request)).await.map_err(by_options) }).await?;
+        exceeding_jobs::warn(&reply.exceeding);
         if !has_people {
             return Ok::<_, Failure>(None);
         }

@@ -22,6 +22,7 @@ use proto::v1;
 use vocabulary::Cause;
 use vocabulary::site::TENANTS;
 
+use super::exceeding_jobs;
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::describe;
@@ -111,6 +112,7 @@ fn apply(args: &FileArgs, dry_run: bool, global: &Global) -> Outcome {
     let changes = diff::changes(&before, &after);
     diff::print(&changes, global.output);
     warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+    exceeding_jobs::warn(&reply.exceeding);
     let count = counted(changes.len() as u32, "object");
     let summary = match (changes.is_empty(), dry_run) {
         (true, _) => "No changes.".to_owned(),

@@ -1,0 +1,17 @@
+//! Warns of the waiting jobs that a change of settings leaves above a maximum.
+
+use proto::v1;
+
+pub(super) fn warn(groups: &[v1::ExceedingJobs]) {
+    for v1::ExceedingJobs { setting, count, job_ids, command } in groups {
+        let maximum = if setting == "limit-gpus" { "a limit on GPUs" } else { setting.as_str() };
+        let (jobs, which) = match count {
+            1 => ("1 waiting job exceeds".to_owned(), "it".to_owned()),
+            _ if *count > job_ids.len() as u64 => {
+                (format!("{count} waiting jobs exceed"), format!("the first {}", job_ids.len()))
+            }
+            _ => (format!("{count} waiting jobs exceed"), "them".to_owned()),
+        };
+        eprintln!("WARNING: {jobs} {maximum}. To change {which}: {command}");
+    }
+}
