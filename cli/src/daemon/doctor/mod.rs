@@ -157,6 +157,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         ("clock", system::clock(&host, cluster.clock_skew_ms)),
         ("replicas", cluster.replicas),
         ("nodes", cluster.nodes),
+        ("max-priority", cluster.max_priority),
     ];
     let os = host.read("etc/os-release");
     let report = json!({
