@@ -19,7 +19,7 @@ const GPU_TYPE: &str = "h100";
 const MAX_CYCLES: usize = 100;
 
 /// Computing these anew for each plan would take nearly all of the checker's time.
-static BANDWIDTHS: LazyLock<BandwidthCache> = LazyLock::new(BandwidthCache::default);
+pub static BANDWIDTHS: LazyLock<BandwidthCache> = LazyLock::new(BandwidthCache::default);
 
 /// What followed one submission, until nothing changed any more.
 pub struct Episode {
