@@ -239,6 +239,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 210, of: "JobExtras", name: "node_losses", level: 6 },
     Field { number: 211, of: "Policy", name: "direct_members", level: 6 },
     Field { number: 212, of: "SetTenant", name: "direct_members", level: 6 },
+    Field { number: 213, of: "Consumption", name: "system_cpu_ms", level: 6 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

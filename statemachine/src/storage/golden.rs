@@ -190,6 +190,7 @@ fn record_encodings_match_the_golden_file() {
     golden.record("lease.oom_killed", &versioned(killed));
     let measured = Lease { consumed: Consumption { run_ms: 70_000, ..consumed }, ..lease(LeasePhase::Running) };
     golden.record("lease.run_ms", &versioned(measured));
+    golden.record("consumption.system_cpu_ms", &Consumption { system_cpu_ms: 20_000, ..consumed });
     let fetch = ImagePull { nodes: [NodeId(4), NodeId(300)].into(), over_ms: 70_000 };
     golden.record("lease.fetch", &versioned(Lease { fetch, ..lease(LeasePhase::Prepare) }));
     let mut starved = task(Phase::Ended { outcome: TaskOutcome::Failed });

@@ -123,6 +123,7 @@ pub fn some_consumption(fate: u8) -> Consumption {
                 run_ms: u64::from(fate % 4) * 500,
                 gpu_overrun_mib: 0,
                 left_files: false,
+                system_cpu_ms: 0,
                 evidence: [Finding::Gpu, Finding::Network, Finding::DiskFull]
                     .get(usize::from(fate % 7))
                     .map(|&finding| Evidence { finding, rank: u32::from(fate % 2) }),

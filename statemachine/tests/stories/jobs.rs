@@ -169,6 +169,7 @@ fn an_oom_killed_job_is_retried_only_after_a_checkpoint_or_on_request() {
                 gpu_overrun_mib: 0,
                 evidence: None,
                 left_files: false,
+                system_cpu_ms: 1_000,
             };
             let (epoch, what) = (world.epoch(node), ended(rank, 1, 1));
             let _ = world.report_item(node, epoch, ReportItem { token, what, began_ms: 0, consumed });
@@ -179,6 +180,7 @@ fn an_oom_killed_job_is_retried_only_after_a_checkpoint_or_on_request() {
     let attempt = &task.attempts[0];
     assert_eq!(attempt.text, "rank 1 used 4096 MiB of memory, and --mem allows 4096 MiB");
     assert_eq!((attempt.consumed.cpu_ms, attempt.cause()), (10_000, Some(EndCause::OutOfMemory)));
+    assert_eq!(attempt.consumed.system_cpu_ms, 2_000);
     assert_eq!(attempt.consumed.oom_killed, Some(1), "of any machine");
     assert_eq!((attempt.consumed.gpus.busy_pct(), attempt.consumed.gpus.peak_mib), (Some(25), 900));
     assert_eq!((shown.as_str(), task.used.retries), ("FAILED", 0), "another attempt would need as much");

@@ -112,6 +112,9 @@ pub struct Consumption {
     /// It wrote files in its own directory that the next attempt does not get.
     #[serde(with = "Extension::<189>")]
     pub left_files: bool,
+    /// The part of `cpu_ms` that was spent in the kernel.
+    #[serde(with = "Extension::<213>")]
+    pub system_cpu_ms: u64,
 }
 
 /// An infrastructure fault that coincided with an attempt's failure.
@@ -168,6 +171,7 @@ impl Consumption {
     pub(crate) fn add(&mut self, more: Self) {
         self.peak_mib = self.peak_mib.max(more.peak_mib);
         self.cpu_ms = self.cpu_ms.saturating_add(more.cpu_ms);
+        self.system_cpu_ms = self.system_cpu_ms.saturating_add(more.system_cpu_ms);
         self.starved = self.starved.or(more.starved);
         self.oom_killed = self.oom_killed.or(more.oom_killed);
         self.run_ms = self.run_ms.max(more.run_ms);
