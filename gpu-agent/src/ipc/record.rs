@@ -329,6 +329,9 @@ pub struct ResourceUsage {
     /// The most memory at a time; 0 = not known.
     pub peak_mib: u64,
     pub cpu_ms: u64,
+    /// The part of `cpu_ms` that was spent in the kernel.
+    #[serde(default)]
+    pub system_cpu_ms: u64,
     /// From its command's start to its end.
     #[serde(default)]
     pub run_ms: u64,

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use job_runtime::atomic_file::{self, Durability};
-use job_runtime::steps::task_log::TaskExit;
+use job_runtime::steps::task_log::{StepSize, TaskExit, TaskUsage};
 use serde::{Deserialize, Serialize};
 
 pub const STEPS: &str = "srun-steps";
@@ -21,6 +21,34 @@ pub struct StepRecord {
     pub ended_ms: u64,
     /// The worst exit so far: the highest signal, or else the highest code.
     pub exit: TaskExit,
+    #[serde(default)]
+    pub size: StepSize,
+    #[serde(default)]
+    pub usage: StepUsage,
+}
+
+/// What the step's tasks on this node used, as far as they have ended and were measured.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct StepUsage {
+    pub tasks: u32,
+    pub user_cpu_ms: u64,
+    pub system_cpu_ms: u64,
+    /// The sum of the tasks' peaks.
+    pub total_mem_mib: u64,
+    pub max_mem_mib: u64,
+    pub max_mem_task: u32,
+}
+
+impl StepUsage {
+    pub fn add(&mut self, task: u32, usage: TaskUsage) {
+        self.tasks = self.tasks.saturating_add(1);
+        self.user_cpu_ms = self.user_cpu_ms.saturating_add(usage.user_cpu_ms);
+        self.system_cpu_ms = self.system_cpu_ms.saturating_add(usage.system_cpu_ms);
+        self.total_mem_mib = self.total_mem_mib.saturating_add(usage.peak_mem_mib);
+        if usage.peak_mem_mib > self.max_mem_mib {
+            (self.max_mem_mib, self.max_mem_task) = (usage.peak_mem_mib, task);
+        }
+    }
 }
 
 impl StepRecord {

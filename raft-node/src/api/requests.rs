@@ -324,6 +324,7 @@ fn consumed(reported: Option<v1::Consumption>, present: ArrivalContext) -> Consu
         run_ms: if present.level < 3 { 0 } else { reported.run_ms },
         evidence: evidence(&reported).filter(|_| present.level >= 4),
         left_files: reported.left_files && present.level >= 5,
+        system_cpu_ms: if present.level < 6 { 0 } else { reported.system_cpu_ms },
     }
 }
 

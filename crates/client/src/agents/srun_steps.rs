@@ -31,9 +31,35 @@ pub struct SrunStep {
     pub ended_unix_ms: Option<i64>,
     /// The worst exit of its tasks.
     pub exit: v1::Exit,
+    /// What its tasks may use on all nodes. `cores` is 0 if neither was recorded.
+    pub cores: u32,
+    pub gpus: u32,
+    /// 0 = none.
+    pub limit_ms: u64,
+    /// Of the tasks that were measured so far; see [`Self::complete_usage`].
+    pub usage: v1::SrunStepUsage,
+    /// The node of `usage.max_mem_task`.
+    pub max_mem_node: String,
 }
 
 impl SrunStep {
+    /// `None` unless all tasks have ended and were measured.
+    pub fn complete_usage(&self) -> Option<&v1::SrunStepUsage> {
+        (self.tasks > 0 && self.usage.tasks == self.tasks).then_some(&self.usage)
+    }
+
+    fn add_usage(&mut self, node: &str, more: v1::SrunStepUsage) {
+        let usage = &mut self.usage;
+        usage.tasks = usage.tasks.saturating_add(more.tasks);
+        usage.user_cpu_ms = usage.user_cpu_ms.saturating_add(more.user_cpu_ms);
+        usage.system_cpu_ms = usage.system_cpu_ms.saturating_add(more.system_cpu_ms);
+        usage.total_mem_mib = usage.total_mem_mib.saturating_add(more.total_mem_mib);
+        if more.max_mem_mib > usage.max_mem_mib {
+            (usage.max_mem_mib, usage.max_mem_task) = (more.max_mem_mib, more.max_mem_task);
+            node.clone_into(&mut self.max_mem_node);
+        }
+    }
+
     /// As Slurm names it: a step that a signal has ended counts as cancelled.
     pub fn state(&self) -> &'static str {
         match self.exit {
@@ -87,6 +113,16 @@ pub struct SrunSteps {
     pub steps: Vec<SrunStep>,
     /// The nodes that did not respond. Their parts of the steps are missing.
     pub silent_nodes: Vec<String>,
+    /// Every node has returned its records, so the attempt had no other steps.
+    pub is_complete: bool,
+}
+
+/// Why a node's records are missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Missing {
+    Silent,
+    /// The node has removed the attempt, or refuses the caller.
+    Unavailable,
 }
 
 impl SrunSteps {
@@ -101,36 +137,58 @@ impl SrunSteps {
         let is_slurm =
             job.spec.as_ref().and_then(|spec| spec.body.as_ref()?.attached.as_ref()).is_some_and(|it| it.slurm);
         if nodes.is_empty() || !is_slurm && ranks(job) > 1 {
-            return Self::default();
+            return Self { is_complete: true, ..Self::default() };
         }
         let permit = timeout_at(until, own_permit(&follower.client, job)).await.ok().flatten();
         let ranks_per_node = (ranks(job) / nodes.len() as u32).max(1);
         let ask = async |index: u32| {
             let records = node_records(follower, job, index * ranks_per_node, permit.clone());
-            timeout_at(until, records).await.ok().flatten()
+            timeout_at(until, records).await.unwrap_or(Err(Missing::Silent))
         };
         let replies: Vec<_> =
             stream::iter(0..nodes.len() as u32).map(ask).buffered(MAX_CONCURRENT_NODES).collect().await;
         Self::merge(nodes.into_iter().zip(replies))
     }
 
-    fn merge<'a>(replies: impl Iterator<Item = (&'a String, Option<Vec<v1::SrunStep>>)>) -> Self {
-        let (mut steps, mut silent_nodes) = (BTreeMap::<u32, SrunStep>::new(), Vec::new());
+    fn merge<'a>(replies: impl Iterator<Item = (&'a String, Result<Vec<v1::SrunStep>, Missing>)>) -> Self {
+        let (mut steps, mut silent_nodes, mut is_complete) = (BTreeMap::<u32, SrunStep>::new(), Vec::new(), true);
         for (node, records) in replies {
-            silent_nodes.extend(records.is_none().then(|| node.clone()));
-            for v1::SrunStep { number, name, tasks, started_unix_ms, ended_unix_ms, exit } in
-                records.into_iter().flatten()
-            {
+            is_complete &= records.is_ok();
+            silent_nodes.extend(matches!(records, Err(Missing::Silent)).then(|| node.clone()));
+            for record in records.into_iter().flatten() {
+                let v1::SrunStep {
+                    number,
+                    name,
+                    tasks,
+                    started_unix_ms,
+                    ended_unix_ms,
+                    exit,
+                    cores,
+                    gpus,
+                    limit_ms,
+                    usage,
+                } = record;
                 let ended_unix_ms = (ended_unix_ms != 0).then_some(ended_unix_ms);
-                let first = || SrunStep { number, name, tasks, started_unix_ms, ended_unix_ms, ..Default::default() };
+                let first = || SrunStep {
+                    number,
+                    name,
+                    tasks,
+                    started_unix_ms,
+                    ended_unix_ms,
+                    cores,
+                    gpus,
+                    limit_ms,
+                    ..Default::default()
+                };
                 let step = steps.entry(number).or_insert_with(first);
+                step.add_usage(node, usage.unwrap_or_default());
                 step.nodes.push(node.clone());
                 step.started_unix_ms = step.started_unix_ms.min(started_unix_ms);
                 step.ended_unix_ms = step.ended_unix_ms.zip(ended_unix_ms).map(|(a, b)| a.max(b));
                 step.exit = std::cmp::max_by_key(step.exit, exit.unwrap_or_default(), |exit| (exit.signal, exit.code));
             }
         }
-        Self { steps: steps.into_values().collect(), silent_nodes }
+        Self { steps: steps.into_values().collect(), silent_nodes, is_complete }
     }
 
     /// The lines of `ares show`, each behind its head.
@@ -147,21 +205,22 @@ impl SrunSteps {
     }
 }
 
-/// `None` if the node did not respond. One that has removed the attempt, or that refuses the caller, has no records.
 async fn node_records(
     follower: &Follower,
     job: &v1::Job,
     rank: u32,
     permit: Option<v1::Permit>,
-) -> Option<Vec<v1::SrunStep>> {
-    let source = source(follower, job, OutputSelector { rank, ..Default::default() }).await.ok()??;
-    let transport = follower.client.transport_to_agent(&source.address).ok()?;
+) -> Result<Vec<v1::SrunStep>, Missing> {
+    let source = source(follower, job, OutputSelector { rank, ..Default::default() }).await;
+    let source = source.ok().flatten().ok_or(Missing::Silent)?;
+    let transport = follower.client.transport_to_agent(&source.address).map_err(|_| Missing::Silent)?;
     let request = v1::MeasureRequest { token: source.token, permit, steps: true, ..Default::default() };
     match AgentLogsClient::new(transport).measure(request).await {
-        Ok(reply) => Some(reply.into_inner().steps),
-        Err(status) => {
-            matches!(status.code(), Code::NotFound | Code::PermissionDenied | Code::Unimplemented).then(Vec::new)
-        }
+        Ok(reply) => Ok(reply.into_inner().steps),
+        Err(status) => Err(match status.code() {
+            Code::NotFound | Code::PermissionDenied | Code::Unimplemented => Missing::Unavailable,
+            _ => Missing::Silent,
+        }),
     }
 }
 
@@ -171,28 +230,40 @@ mod tests {
 
     fn record(number: u32, started_unix_ms: i64, ended_unix_ms: i64, code: i32) -> v1::SrunStep {
         let exit = Some(v1::Exit { code, signal: 0 });
-        v1::SrunStep { number, name: "train".into(), tasks: 2, started_unix_ms, ended_unix_ms, exit }
+        let usage = (ended_unix_ms > 0).then(|| v1::SrunStepUsage { tasks: 1, user_cpu_ms: 7, ..Default::default() });
+        v1::SrunStep {
+            number,
+            name: "train".into(),
+            tasks: 2,
+            started_unix_ms,
+            ended_unix_ms,
+            exit,
+            usage,
+            ..Default::default()
+        }
     }
 
     #[test]
     fn a_step_ends_when_it_has_ended_on_every_node() {
         let nodes = ["n1", "n2", "n3"].map(str::to_owned);
         let replies = [
-            Some(vec![record(0, 10, 20, 0), record(1, 30, 40, 0)]),
-            Some(vec![record(0, 5, 25, 3), record(1, 30, 0, 0)]),
-            None,
+            Ok(vec![record(0, 10, 20, 0), record(1, 30, 40, 0)]),
+            Ok(vec![record(0, 5, 25, 3), record(1, 30, 0, 0)]),
+            Err(Missing::Silent),
         ];
-        let SrunSteps { steps, silent_nodes } = SrunSteps::merge(nodes.iter().zip(replies));
+        let SrunSteps { steps, silent_nodes, is_complete } = SrunSteps::merge(nodes.iter().zip(replies));
         let summary = |step: &SrunStep| (step.state(), step.run_ms(100), step.node_list());
         assert_eq!(summary(&steps[0]), ("FAILED", 20, "n[1-2]".to_owned()));
         assert_eq!(summary(&steps[1]), ("RUNNING", 70, "n[1-2]".to_owned()));
-        assert_eq!(silent_nodes, ["n3"]);
+        assert_eq!((silent_nodes, is_complete), (vec!["n3".to_owned()], false));
+        let cpu_ms = |step: &SrunStep| step.complete_usage().map(|usage| usage.user_cpu_ms);
+        assert_eq!((cpu_ms(&steps[0]), cpu_ms(&steps[1])), (Some(14), None));
     }
 
     #[test]
     fn a_truncated_step_list_still_shows_an_old_running_step() {
         let records = (0..30).map(|number| record(number, 1, i64::from(number), 0)).collect();
-        let lines = SrunSteps::merge([(&"n1".to_owned(), Some(records))].into_iter()).lines(17, 100);
+        let lines = SrunSteps::merge([(&"n1".to_owned(), Ok(records))].into_iter()).lines(17, 100);
         let heads: Vec<&str> = lines.iter().map(|(head, _)| head.as_str()).collect();
         assert_eq!((heads.len(), &heads[..2]), (MAX_SHOWN_STEPS + 1, &["Step 0", "Step 21"][..]));
     }

@@ -62,6 +62,33 @@ pub struct Task {
     /// The step was started from outside, with `--jobid`. It is listed, but is no evidence for `ares why`.
     #[serde(default)]
     pub is_visitor: bool,
+    #[serde(default)]
+    pub step_size: StepSize,
+}
+
+/// What the tasks of a step may use on all nodes. All 0 from an srun up to release 0.5.0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepSize {
+    pub cores: u32,
+    pub gpus: u32,
+    /// 0 = no limit.
+    pub limit_ms: u64,
+}
+
+/// What a task used, with all its processes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskUsage {
+    pub user_cpu_ms: u64,
+    pub system_cpu_ms: u64,
+    pub peak_mem_mib: u64,
+}
+
+/// The payload of an exit. Shims up to release 0.5.0 read it as a [`TaskExit`].
+#[derive(Serialize, Deserialize)]
+struct ExitReport {
+    #[serde(flatten)]
+    exit: TaskExit,
+    usage: Option<TaskUsage>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +102,7 @@ pub struct TaskExit {
 pub enum Event<'a> {
     Start(Task),
     Output(&'a [u8]),
-    Exit(TaskExit),
+    Exit(TaskExit, Option<TaskUsage>),
     /// A line for the job's log.
     Notice(&'a [u8]),
     /// From the shim: the process with the ID's PID will report no exit.
@@ -92,7 +119,10 @@ pub fn decode(datagram: &[u8]) -> Option<(SenderId, Event<'_>)> {
     let event = match rest.split_first()? {
         (&START, json) if json.len() <= MAX_TASK_BYTES => Event::Start(serde_json::from_slice(json).ok()?),
         (&OUTPUT, data) => Event::Output(data),
-        (&EXIT, json) => Event::Exit(serde_json::from_slice(json).ok()?),
+        (&EXIT, json) if json.len() <= MAX_TASK_BYTES => {
+            let ExitReport { exit, usage } = serde_json::from_slice(json).ok()?;
+            Event::Exit(exit, usage)
+        }
         (&NOTICE, line) if line.len() <= MAX_TASK_BYTES => Event::Notice(line),
         (&SENDER_KILLED, _) => Event::SenderKilled,
         _ => return None,
@@ -135,8 +165,8 @@ impl Recorder {
         self.send(NOTICE, line.as_bytes());
     }
 
-    pub fn exit(&self, exit: TaskExit) {
-        self.send(EXIT, &serde_json::to_vec(&exit).unwrap_or_default());
+    pub fn exit(&self, exit: TaskExit, usage: Option<TaskUsage>) {
+        self.send(EXIT, &serde_json::to_vec(&ExitReport { exit, usage }).unwrap_or_default());
     }
 
     fn send(&self, tag: u8, payload: &[u8]) {

@@ -146,6 +146,7 @@ struct Task<'a> {
 /// What is the same for all tasks of a step. It takes time in proportion to their number, so it is computed once.
 struct Shared {
     task_count: usize,
+    core_count: u32,
     gpu_count: usize,
     node_list: String,
     tasks_per_node: String,
@@ -221,6 +222,7 @@ impl Step {
         let counts: Vec<u32> = self.parts.iter().map(|part| part.tasks).collect();
         Shared {
             task_count: counts.iter().sum::<u32>() as usize,
+            core_count: self.parts.iter().map(|part| self.node_cores(part)).sum(),
             gpu_count: self.parts.iter().map(|part| self.node_gpus(part).len()).sum(),
             node_list: hostlist(self.parts.iter().map(|part| part.place.name.as_str())),
             tasks_per_node: compress_counts(&counts),
@@ -272,7 +274,10 @@ impl Step {
         let mut files: Vec<_> = [&self.stdout].into_iter().chain(&self.stderr).filter_map(path).collect();
         files.dedup();
         let (name, is_visitor) = (self.name.chars().take(MAX_NAME_CHARS).collect(), self.is_visitor);
-        task_log::Task { step: self.number, task: task.rank, files, name, tasks: shared.task_count as u32, is_visitor }
+        let limit_ms = self.limit.map_or(0, |limit| u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
+        let step_size = task_log::StepSize { cores: shared.core_count, gpus: shared.gpu_count as u32, limit_ms };
+        let tasks = shared.task_count as u32;
+        task_log::Task { step: self.number, task: task.rank, files, name, tasks, is_visitor, step_size }
     }
 
     /// The argument of `ares exec` that makes a node record the task.
@@ -369,6 +374,11 @@ impl Step {
         self.env.iter().filter(|(name, value)| !NodeDefaults::current().provides(name, value)).map(|(name, _)| name)
     }
 
+    /// How many cores the step's tasks may use on a node.
+    fn node_cores(&self, part: &NodeTasks) -> u32 {
+        self.cpus_per_task.map_or(u32::MAX, |each| each.saturating_mul(part.tasks)).min(part.place.cores)
+    }
+
     /// The step's GPUs on a node.
     fn node_gpus<'a>(&self, part: &'a NodeTasks) -> &'a [String] {
         if self.gpus == Gpus::Any { &part.place.gpus } else { &part.gpus }
@@ -397,7 +407,6 @@ impl Step {
         let all = shared.task_count;
         let number = self.number.to_string();
         let beside: Vec<String> = shared.ranks_by_node[task.node].iter().map(u32::to_string).collect();
-        let cores = self.cpus_per_task.map_or(u32::MAX, |each| each.saturating_mul(task.part.tasks));
         let node_rank = self.env.get("NODE_RANK").filter(|_| self.keeps_node_rank).cloned();
         let gpus = self.node_gpus(task.part).len();
         let values = [
@@ -417,7 +426,7 @@ impl Step {
             ("SLURM_NPROCS", all.to_string()),
             ("SLURM_NNODES", self.parts.len().to_string()),
             ("SLURM_TASKS_PER_NODE", shared.tasks_per_node.clone()),
-            ("SLURM_CPUS_ON_NODE", cores.min(task.part.place.cores).to_string()),
+            ("SLURM_CPUS_ON_NODE", self.node_cores(task.part).to_string()),
             ("SLURM_STEP_NODELIST", shared.node_list.clone()),
             ("SLURM_STEP_NUM_NODES", self.parts.len().to_string()),
             ("SLURM_STEP_NUM_TASKS", all.to_string()),

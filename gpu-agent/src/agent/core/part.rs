@@ -424,6 +424,7 @@ impl Part {
             let RankState::Ended(Outcome::Exited { used, .. }) = state else { continue };
             sum.peak_mem_mib = sum.peak_mem_mib.max(used.peak_mib);
             sum.cpu_ms = sum.cpu_ms.saturating_add(used.cpu_ms);
+            sum.system_cpu_ms = sum.system_cpu_ms.saturating_add(used.system_cpu_ms);
             sum.run_ms = sum.run_ms.max(used.run_ms);
             sum.starved_rank = sum.starved_rank.or(used.out_of_memory.then_some(rank));
             sum.oom_killed_rank = sum.oom_killed_rank.or(used.oom_killed.then_some(rank));
@@ -536,8 +537,14 @@ mod tests {
     }
 
     fn exited(code: i32) -> RankState {
-        let used =
-            ResourceUsage { peak_mib: 100, cpu_ms: 30, run_ms: 0, out_of_memory: code == 9, oom_killed: code == 9 };
+        let used = ResourceUsage {
+            peak_mib: 100,
+            cpu_ms: 30,
+            system_cpu_ms: 0,
+            run_ms: 0,
+            out_of_memory: code == 9,
+            oom_killed: code == 9,
+        };
         RankState::Ended(Outcome::Exited { exit: Exit { code, signal: 0 }, cause: Cause::Own, at: 70, used })
     }
 

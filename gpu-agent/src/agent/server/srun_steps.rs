@@ -17,7 +17,7 @@ use super::logs::{NodeService, has_ended, missing};
 use crate::clock::wall_ms;
 use crate::ipc::control_page::{ControlPage, Phase};
 use crate::ipc::record::{self, ExitRecord};
-use crate::ipc::step_record::StepRecord;
+use crate::ipc::step_record::{StepRecord, StepUsage};
 use crate::shim::graceful_stop::on_request::{Order, SIGNAL_FLAG};
 
 /// Only a process that hangs in the kernel makes a delivery take this long.
@@ -77,6 +77,8 @@ impl NodeService {
                 if let Some(ended_ms) = rank_ended_ms.filter(|_| step.ended_ms == 0) {
                     (step.ended_ms, step.exit.code, step.exit.signal) = (ended_ms, 0, Signal::SIGKILL as u32);
                 }
+                let StepUsage { tasks, user_cpu_ms, system_cpu_ms, total_mem_mib, max_mem_mib, max_mem_task } =
+                    step.usage;
                 steps.push(v1::SrunStep {
                     number: step.number,
                     name: step.name,
@@ -84,6 +86,17 @@ impl NodeService {
                     started_unix_ms: skew.correct(step.started_ms),
                     ended_unix_ms: skew.correct(step.ended_ms),
                     exit: Some(v1::Exit { code: step.exit.code, signal: step.exit.signal }),
+                    cores: step.size.cores,
+                    gpus: step.size.gpus,
+                    limit_ms: step.size.limit_ms,
+                    usage: Some(v1::SrunStepUsage {
+                        tasks,
+                        user_cpu_ms,
+                        system_cpu_ms,
+                        total_mem_mib,
+                        max_mem_mib,
+                        max_mem_task,
+                    }),
                 });
             }
         }

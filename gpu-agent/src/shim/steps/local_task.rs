@@ -193,7 +193,7 @@ impl<'a> Task<'a> {
         // The task never saw the write error, and `srun cmd >result` must not succeed on a full disk.
         let code = if code == 0 && signal == 0 && write_error.is_some() { 1 } else { code };
         let exit = TaskExit { code, signal, stopped: running.was_stopped() };
-        task.recorder.iter().for_each(|recorder| recorder.exit(exit));
+        task.recorder.iter().for_each(|recorder| recorder.exit(exit, running.usage()));
         drop(task);
         if let Some(srun) = self.srun.take() {
             reply(srun, &Reply::Ended { exit, write_error });

@@ -8,6 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
+use job_runtime::steps::task_log::TaskUsage;
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::Pid;
@@ -20,6 +21,7 @@ use crate::shim::graceful_stop::{self, Delivery, SignalScope};
 use crate::shim::isolation::containment;
 use crate::shim::process_tree::ProcessTree;
 use crate::shim::reap::{Reaped, reap};
+use crate::shim::usage::task_meter::TaskMeter;
 
 pub const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long leftover processes may keep forwarding output after the command exits.
@@ -94,6 +96,8 @@ pub struct Running<'a> {
     /// Set while a forwarded signal is being delivered.
     delivery: Option<Delivery>,
     stop_signal: Signal,
+    /// Set for a task of srun.
+    meter: Option<TaskMeter>,
     /// The rank's shim has stopped the step.
     pub ends_with_job: bool,
     /// The termination's line for the job's log, until the supervisor takes it.
@@ -112,6 +116,7 @@ impl<'a> Running<'a> {
             termination: None,
             delivery: None,
             stop_signal: Signal::SIGTERM,
+            meter: (kind != Kind::Command).then(TaskMeter::start),
             ends_with_job: false,
             notice: None,
         }
@@ -168,6 +173,9 @@ impl<'a> Running<'a> {
     /// output any more.
     pub fn advance(&mut self, is_drained: bool) -> bool {
         self.delivery.take_if(|delivery| !delivery.advance());
+        if let Some(meter) = self.meter.as_mut().filter(|_| self.exit.is_none()) {
+            meter.sample_if_due();
+        }
         if self.leftovers() == Some(Leftovers::Awaited) && self.since_exit() >= Some(self.grace()) {
             self.begin_termination();
         }
@@ -191,8 +199,13 @@ impl<'a> Running<'a> {
         match &self.termination {
             _ if self.delivery.is_some() || self.exit.is_some() && !self.has_only_background() => POLL_INTERVAL,
             Some(termination) => termination.wait().max(POLL_INTERVAL),
-            None => IDLE_POLL_INTERVAL,
+            None => self.meter.as_ref().filter(|_| self.exit.is_none()).map_or(IDLE_POLL_INTERVAL, TaskMeter::wait),
         }
+    }
+
+    /// What a task of srun used, once its command has exited.
+    pub fn usage(&self) -> Option<TaskUsage> {
+        self.meter.as_ref().map(TaskMeter::total)
     }
 
     pub fn exit(&self) -> Option<Exit> {

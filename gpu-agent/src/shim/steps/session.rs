@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use job_runtime::steps::RECONNECT_TIMEOUT;
-use job_runtime::steps::task_log::{Recorder, TaskExit};
+use job_runtime::steps::task_log::{Recorder, TaskExit, TaskUsage};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use proto::v1::{Exit, FromStep, StepEnd, ToStep};
@@ -110,6 +110,8 @@ pub struct Session {
     pub(super) recorder: Option<Recorder>,
     /// The command was signalled to stop before it ended.
     pub(super) was_stopped: bool,
+    /// What a task of srun used, once it has ended.
+    pub(super) usage: Option<TaskUsage>,
 }
 
 impl Session {
@@ -146,6 +148,7 @@ impl Session {
             log: None,
             recorder: None,
             was_stopped: false,
+            usage: None,
         }
     }
 
@@ -400,7 +403,7 @@ impl Session {
         if let Some(recorder) = self.recorder.take() {
             let Exit { code, signal } = end.exit.unwrap_or(Exit { code: 1, signal: 0 });
             recorder.output(end.failure.as_bytes());
-            recorder.exit(TaskExit { code, signal, stopped: self.was_stopped });
+            recorder.exit(TaskExit { code, signal, stopped: self.was_stopped }, self.usage);
         }
         self.push(FromStep { end: Some(end), ..Default::default() });
         self.flush();

@@ -7,11 +7,11 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
-use job_runtime::steps::task_log::{SenderId, Task, TaskExit, is_same_process};
+use job_runtime::steps::task_log::{SenderId, Task, TaskExit, TaskUsage, is_same_process};
 
 use super::MAX_STEPS;
 use crate::clock::wall_ms;
-use crate::ipc::step_record::{STEPS, StepRecord};
+use crate::ipc::step_record::{STEPS, StepRecord, StepUsage};
 
 /// Per rank. A new step replaces the oldest one that has ended.
 const MAX_RECORDED_STEPS: usize = 4_096;
@@ -20,8 +20,12 @@ const MAX_NAME_CHARS: usize = 128;
 pub struct StepRecords {
     rank_dir: PathBuf,
     steps: BTreeMap<u32, StepRecord>,
-    /// The step of each running task.
-    running: BTreeMap<SenderId, u32>,
+    running: BTreeMap<SenderId, RunningTask>,
+}
+
+struct RunningTask {
+    step: u32,
+    task: u32,
 }
 
 impl StepRecords {
@@ -34,7 +38,7 @@ impl StepRecords {
         if self.running.len() >= MAX_STEPS {
             return Ok(());
         }
-        self.running.insert(sender, task.step);
+        self.running.insert(sender, RunningTask { step: task.step, task: task.task });
         if self.steps.get(&task.step).is_some_and(|step| step.ended_ms == 0) {
             return Ok(());
         }
@@ -46,6 +50,8 @@ impl StepRecords {
             started_ms: wall_ms(),
             ended_ms: 0,
             exit: TaskExit::default(),
+            size: task.step_size,
+            usage: StepUsage::default(),
         });
         // A short task can end before the next one of its step has started.
         step.ended_ms = 0;
@@ -53,12 +59,14 @@ impl StepRecords {
         step.write(&self.rank_dir)
     }
 
-    pub fn task_ended(&mut self, sender: SenderId, exit: TaskExit) -> io::Result<()> {
-        let Some(step) = self.running.remove(&sender).and_then(|number| self.steps.get_mut(&number)) else {
-            return Ok(());
-        };
+    pub fn task_ended(&mut self, sender: SenderId, exit: TaskExit, usage: Option<TaskUsage>) -> io::Result<()> {
+        let Some(ended) = self.running.remove(&sender) else { return Ok(()) };
+        let Some(step) = self.steps.get_mut(&ended.step) else { return Ok(()) };
+        if let Some(usage) = usage {
+            step.usage.add(ended.task, usage);
+        }
         step.exit = std::cmp::max_by_key(step.exit, exit, |exit| (exit.signal, exit.code));
-        if self.running.values().any(|number| *number == step.number) {
+        if self.running.values().any(|running| running.step == step.number) {
             return Ok(());
         }
         step.ended_ms = wall_ms();
@@ -74,7 +82,7 @@ impl StepRecords {
         if self.steps.len() < MAX_RECORDED_STEPS {
             return;
         }
-        let is_idle = |number: &u32| !self.running.values().any(|running| running == number);
+        let is_idle = |number: &u32| !self.running.values().any(|running| running.step == *number);
         let oldest = self.steps.keys().copied().find(is_idle);
         if let Some(step) = oldest.and_then(|number| self.steps.remove(&number)) {
             let _ = fs::remove_file(step.path(&self.rank_dir));
@@ -95,13 +103,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut records = StepRecords::new(dir.path().to_owned());
         let task = Task { step: 5, name: "train".into(), tasks: 4, ..Default::default() };
-        (0..2).for_each(|number| records.task_started(sender(number), &task).unwrap());
-        records.task_ended(sender(0), TaskExit { code: 3, ..Default::default() }).unwrap();
+        (0..2).for_each(|number| records.task_started(sender(number), &Task { task: number, ..task.clone() }).unwrap());
+        let usage = |peak_mem_mib| Some(TaskUsage { user_cpu_ms: 700, system_cpu_ms: 20, peak_mem_mib });
+        records.task_ended(sender(0), TaskExit { code: 3, ..Default::default() }, usage(10)).unwrap();
         assert_eq!(StepRecord::list(dir.path())[0].ended_ms, 0);
-        records.task_ended(sender(1), TaskExit::default()).unwrap();
+        records.task_ended(sender(1), TaskExit::default(), usage(30)).unwrap();
         let step = StepRecord::list(dir.path()).remove(0);
         assert_eq!((step.number, step.name.as_str(), step.tasks, step.exit.code), (5, "train", 4, 3));
         assert!(step.ended_ms >= step.started_ms);
+        let StepUsage { tasks, user_cpu_ms, system_cpu_ms, total_mem_mib, max_mem_mib, max_mem_task } = step.usage;
+        assert_eq!((tasks, user_cpu_ms, system_cpu_ms), (2, 1_400, 40));
+        assert_eq!((total_mem_mib, max_mem_mib, max_mem_task), (40, 30, 1));
     }
 
     #[test]
@@ -111,7 +123,7 @@ mod tests {
         for step in 0..MAX_RECORDED_STEPS as u32 + 2 {
             records.task_started(sender(step), &Task { step, ..Default::default() }).unwrap();
             if step > 0 {
-                records.task_ended(sender(step), TaskExit::default()).unwrap();
+                records.task_ended(sender(step), TaskExit::default(), None).unwrap();
             }
         }
         let mut numbers: Vec<u32> = StepRecord::list(dir.path()).iter().map(|step| step.number).collect();

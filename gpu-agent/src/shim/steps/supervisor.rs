@@ -184,6 +184,7 @@ impl Step {
                 let mut running = Running::new(&spec, kind, starting.pid);
                 relay_until_exit(&mut running, &mut session, &signals, keeps_background);
                 (ends_with_job, session.was_stopped) = (running.ends_with_job, running.was_stopped());
+                session.usage = running.usage();
                 end_of(&running, &starting, &spec)
             }
             Err(Failure { why, .. }) => StepEnd { exit: None, failure: why },

@@ -117,11 +117,11 @@ impl Store {
     fn apply(&mut self, sender: SenderId, event: Event<'_>) -> io::Result<()> {
         let _ = match &event {
             Event::Start(task) => self.steps.task_started(sender, task),
-            Event::Exit(exit) => self.steps.task_ended(sender, *exit),
+            Event::Exit(exit, usage) => self.steps.task_ended(sender, *exit, *usage),
             Event::SenderKilled => {
                 let Some(killed) = self.steps.running_sender_like(&sender) else { return Ok(()) };
-                return self
-                    .apply(killed, Event::Exit(TaskExit { code: 0, signal: Signal::SIGKILL as u32, stopped: false }));
+                let exit = TaskExit { code: 0, signal: Signal::SIGKILL as u32, stopped: false };
+                return self.apply(killed, Event::Exit(exit, None));
             }
             Event::Output(_) | Event::Notice(_) => Ok(()),
         };
@@ -136,7 +136,7 @@ impl Store {
                 activity.note(data);
                 log.take(data);
             }
-            (Event::Exit(exit), Some(entry)) => {
+            (Event::Exit(exit, _), Some(entry)) => {
                 entry.log.take().into_iter().for_each(Log::close);
                 entry.activity = StreamActivity::default();
                 (entry.record.exit, entry.record.ended_ms) = (Some(exit), wall_ms());
@@ -185,9 +185,9 @@ mod tests {
         for length in 0..40 {
             UnixDatagram::unbound().unwrap().send_to(&vec![length % 4; length.into()], dir.join(SOCKET)).unwrap();
         }
-        (1..300).for_each(|step| start(step).exit(TaskExit::default()));
+        (1..300).for_each(|step| start(step).exit(TaskExit::default(), None));
         running.output(&[b'x'; 70_000]);
-        running.exit(TaskExit { code: 3, ..Default::default() });
+        running.exit(TaskExit { code: 3, ..Default::default() }, None);
         logs.finish(Duration::from_secs(60));
 
         assert_eq!(TaskRecord::list(dir).len(), MAX_RECORDED_TASKS);

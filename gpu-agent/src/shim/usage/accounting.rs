@@ -18,11 +18,11 @@ use crate::sys::processes::descendants;
 const MAX_FILL_BYTES_PER_MS: u64 = 4 << 20;
 /// Bounds of the sampling interval.
 const MIN_SAMPLE_INTERVAL_MS: u64 = 100;
-const MAX_SAMPLE_INTERVAL_MS: u64 = 10_000;
+pub(super) const MAX_SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// Delay before the first cgroup sample. Later intervals are half the rank's age, so short ranks are measured too.
-const FIRST_SAMPLE_DELAY_MS: u64 = 250;
+pub(super) const FIRST_SAMPLE_DELAY_MS: u64 = 250;
 /// Sampling takes at most 1/N of the time, since the kernel walks all memory of large processes.
-const DUTY_CYCLE_DIVISOR: u64 = 20;
+pub(super) const DUTY_CYCLE_DIVISOR: u64 = 20;
 /// cgroup v1 reports peak usage, but not whether the limit was hit.
 const LIMIT_MARGIN_BYTES: u64 = 1 << 20;
 
@@ -112,12 +112,7 @@ impl UsageTracker {
 
     /// What the rank used, now that its processes have ended. Its group must still be there.
     pub fn total(&mut self) -> ResourceUsage {
-        let (mut cpu_ms, mut largest) = (0, 0);
-        if let Ok(ended) = getrusage(UsageWho::RUSAGE_CHILDREN) {
-            let time = ended.user_time() + ended.system_time();
-            cpu_ms = u64::try_from(time.num_milliseconds()).unwrap_or(0);
-            largest = ended.max_rss().unsigned_abs() << 10;
-        }
+        let ReapedUsage { user_cpu_ms, system_cpu_ms, largest } = ReapedUsage::now();
         // Sampling may have missed the largest process. Its RSS includes mapped files, so cap it at the cgroup's peak.
         let most = self.group.as_ref().and_then(peak_bytes).unwrap_or(u64::MAX);
         // Sampling is expensive, so skip it unless it can change the result.
@@ -126,7 +121,34 @@ impl UsageTracker {
         }
         let peak = self.peak.max(largest).min(most).max(if self.is_over { self.limit } else { 0 });
         let oom_killed = self.is_over || self.oom_kills().is_some_and(|killed| killed > 0);
-        ResourceUsage { peak_mib: peak.div_ceil(1 << 20), cpu_ms, run_ms: 0, out_of_memory: self.is_over, oom_killed }
+        ResourceUsage {
+            peak_mib: peak.div_ceil(1 << 20),
+            cpu_ms: user_cpu_ms + system_cpu_ms,
+            system_cpu_ms,
+            run_ms: 0,
+            out_of_memory: self.is_over,
+            oom_killed,
+        }
+    }
+}
+
+/// What the descendants of this process used, as far as they have been reaped.
+#[derive(Default)]
+pub(super) struct ReapedUsage {
+    pub user_cpu_ms: u64,
+    pub system_cpu_ms: u64,
+    /// The peak RSS of the largest one, in bytes.
+    pub largest: u64,
+}
+
+impl ReapedUsage {
+    pub fn now() -> Self {
+        let Ok(usage) = getrusage(UsageWho::RUSAGE_CHILDREN) else { return Self::default() };
+        Self {
+            user_cpu_ms: usage.user_time().num_milliseconds().unsigned_abs(),
+            system_cpu_ms: usage.system_time().num_milliseconds().unsigned_abs(),
+            largest: usage.max_rss().unsigned_abs() << 10,
+        }
     }
 }
 

@@ -260,6 +260,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAtt
         evidence: None,
         run_ms: 0,
         left_files: false,
+        system_cpu_ms: 0,
     };
     // An unknown verdict from a later release still ends the attempt.
     let verdict = VERDICTS.into_iter().find(|kind| kind.name() == attempt.verdict).unwrap_or(VerdictKind::Lost);

@@ -12,6 +12,7 @@ use scheduling::topology::describe::{gbps, network_mbps, predict};
 use statemachine::auth::rbac::abbreviate_names;
 use statemachine::jobs::view::{ShownState, remote_node_name};
 use statemachine::record::*;
+use statemachine::tenants::quota::Resource;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, UserId};
 
 use crate::api::{enum_names, spec};
@@ -59,8 +60,10 @@ pub fn live_with(
         let reason = reasons.reason_for(front);
         shown.reason = reason.as_ref().map(|reason| reason.to_string()).unwrap_or_default();
         shown.reason_code = reason.as_ref().map(|reason| reason.code().to_owned()).unwrap_or_default();
-        if let Some(Reason::LostNodes { nodes, .. }) = reason.as_deref() {
-            shown.lost_nodes.clone_from(nodes);
+        match reason.as_deref() {
+            Some(Reason::LostNodes { nodes, .. }) => shown.lost_nodes.clone_from(nodes),
+            Some(Reason::Quota { hit, .. }) => shown.set_quota_limit(quota_limit(hit.what)),
+            _ => {}
         }
         shown.latest_start_unix_ms = start_unix_ms(state, reasons.start_of(front));
     }
@@ -84,6 +87,16 @@ pub fn live_with(
         shown.parts = remote_parts((id, &job.value), &loan.cluster, live);
     }
     Some(shown)
+}
+
+fn quota_limit(resource: Resource) -> v1::QuotaLimit {
+    match resource {
+        Resource::Gpus | Resource::GpusOf(_) => v1::QuotaLimit::Gpus,
+        Resource::Cores => v1::QuotaLimit::Cores,
+        Resource::MemMib => v1::QuotaLimit::Memory,
+        Resource::UserGpus(_) => v1::QuotaLimit::GpusPerUser,
+        Resource::UserJobs(_) => v1::QuotaLimit::JobsPerUser,
+    }
 }
 
 fn remote_parts((id, job): (JobId, &Job), cluster: &str, live: &RemoteAttempt) -> Vec<v1::PlacedPart> {
@@ -340,6 +353,7 @@ fn attempt(state: &State, row: &AttemptRow) -> v1::Attempt {
         mem_mib: row.cores_and_mem_mib.1,
         peak_mem_mib: row.consumed.peak_mib,
         cpu_ms: row.consumed.cpu_ms,
+        system_cpu_ms: row.consumed.system_cpu_ms,
         cause: row.cause().map(|cause| cause.name().to_owned()).unwrap_or_default(),
         gpu_busy_pct: row.consumed.gpus.busy_pct(),
         peak_gpu_mem_mib: row.consumed.gpus.peak_mib,
