@@ -38,7 +38,7 @@ fn steps_are_listed_while_they_run_and_afterwards() {
     let rows = site.out(&["sacct", "-nP", "-j", &job, "-o", "JobID,JobName,State,ExitCode,NNodes,NTasks"]);
     let expected = [
         "JOB|job.sh|COMPLETED|0:0|2|",
-        "JOB.batch|batch|COMPLETED|0:0|2|1",
+        "JOB.batch|batch|COMPLETED|0:0|2|2",
         "JOB.0|true|COMPLETED|0:0|2|2",
         "JOB.1|broken|FAILED|3:0|1|1",
         "JOB.2|long|CANCELLED|0:9|2|2",

@@ -202,7 +202,7 @@ fn rows_of(accounts: &Accounts) -> Vec<Row> {
         jobs_per_user: accounts.lowest(&tenant.name, |above| above.limit_jobs_per_user),
         ..Row::default()
     };
-    accounts.0.iter().map(row).collect()
+    accounts.tenants.iter().map(row).collect()
 }
 
 /// `cpu=512,gres/gpu=32,gres/gpu:h100=16,mem=4096M`.

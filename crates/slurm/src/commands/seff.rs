@@ -14,6 +14,7 @@ use crate::format::times::full_span;
 use crate::options::getopt::{Line, Program};
 use crate::query::job_view::SlurmJob;
 use crate::query::lookup::{self, SlurmJobRef};
+use crate::query::usage::Usage;
 
 pub static PROGRAM: Program = Program {
     name: "seff",
@@ -40,8 +41,12 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         seen.retain(|seen| seen.tasks.is_empty());
     }
     seen.sort_by_cached_key(|seen| seen.job.id);
-    seen.iter().for_each(|seen| print!("{}{}", efficiency_report(seen), more(&seen.job)));
+    seen.iter().for_each(|seen| print!("{}", report(seen)));
     Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn report(seen: &SlurmJob) -> String {
+    efficiency_report(seen) + &seen.ended_attempt().map(more).unwrap_or_default()
 }
 
 /// `25.00% of 00:04:20`.
@@ -55,13 +60,7 @@ fn size(mib: u64) -> String {
 }
 
 fn efficiency_report(seen: &SlurmJob) -> String {
-    let last = seen.job.attempts.last().cloned().unwrap_or_default();
-    let (nodes, cpus, run_s) = (seen.node_count(), seen.cpus(), seen.run_s());
-    let cpu_s = (last.cpu_ms / 1_000) as i64;
-    let core_s = run_s * i64::from(cpus);
-    let mem_mib = seen.mem_mib();
     let id = if seen.job.array_job_id == 0 { String::new() } else { format!("Array Job ID: {}\n", seen.id()) };
-    let code = seen.exit_code();
     let state = seen.recorded();
     let head =
         format!("Job ID: {}\n{id}Cluster: {CLUSTER}\nUser: {}\nState: {}", seen.job.id, seen.job.user, state.name());
@@ -72,28 +71,43 @@ fn efficiency_report(seen: &SlurmJob) -> String {
             seen.id()
         );
     }
-    if seen.job.attempts.is_empty() {
-        return format!("{head}\nEfficiency not available for jobs that did not run.\n");
-    }
-    let (used, of_all) = match last.peak_mem_mib {
-        0 => ("not measured".to_owned(), format!("not measured, of {}", size(mem_mib))),
-        peak => (size(peak), share(peak as f64, mem_mib as f64, &size(mem_mib))),
-    };
+    let Some(ran) = seen.ran else { return format!("{head}\nEfficiency not available for jobs that did not run.\n") };
+    let (nodes, usage) = (seen.node_count(), Usage::of_job(seen));
     format!(
-        "{head} (exit code {})\nNodes: {nodes}\nCores per node: {}\n\
-         CPU Utilized: {}\nCPU Efficiency: {} core-walltime\nJob Wall-clock time: {}\n\
-         Memory Utilized: {used}\nMemory Efficiency: {of_all}\n",
-        code.split(':').next().unwrap_or_default(),
-        cpus / nodes.max(1),
-        full_span(cpu_s),
-        share(cpu_s as f64, core_s as f64, &full_span(core_s)),
-        full_span(run_s),
+        "{head} (exit code {})\nNodes: {nodes}\nCores per node: {}\n{}Job Wall-clock time: {}\n{}",
+        seen.exit().code,
+        seen.cpus() / nodes,
+        cpu_lines(usage.as_ref(), ran.run_ms * i64::from(seen.cpus())),
+        full_span(seen.run_s()),
+        memory_lines(usage.as_ref(), seen),
     )
 }
 
+fn cpu_lines(usage: Option<&Usage>, core_ms: i64) -> String {
+    let held = format!("{} core-walltime", full_span(core_ms / 1_000));
+    let (used, efficiency) = match usage.map(Usage::cpu_ms) {
+        None => ("not measured".to_owned(), format!("not measured, of {held}")),
+        Some(ms) => (full_span((ms / 1_000).cast_signed()), share(ms as f64, core_ms as f64, &held)),
+    };
+    format!("CPU Utilized: {used}\nCPU Efficiency: {efficiency}\n")
+}
+
+/// Each rank requests the same memory, and it must suffice for the largest. So all count as that one, as in Slurm's seff.
+fn memory_lines(usage: Option<&Usage>, seen: &SlurmJob) -> String {
+    let (mem_mib, nodes) = (seen.mem_mib(), u64::from(seen.node_count()));
+    let per_node = if nodes == 1 { String::new() } else { format!(" ({}/node)", size(mem_mib / nodes)) };
+    let held = size(mem_mib) + &per_node;
+    let Some(usage) = usage else {
+        return format!("Memory Utilized: not measured\nMemory Efficiency: not measured, of {held}\n");
+    };
+    let used_mib = usage.max_mem_mib.saturating_mul(usage.tasks.into());
+    let remark = if usage.tasks == 1 { "" } else { " (estimated maximum)" };
+    let efficiency = share(used_mib as f64, mem_mib as f64, &held);
+    format!("Memory Utilized: {}{remark}\nMemory Efficiency: {efficiency}\n", size(used_mib))
+}
+
 /// Extra lines that Slurm's seff lacks.
-fn more(job: &v1::Job) -> String {
-    let Some(last) = job.attempts.last().filter(|_| job.token == 0) else { return String::new() };
+fn more(last: &v1::Attempt) -> String {
     let busy = last.gpu_busy_pct.map(|busy| format!("GPU Efficiency: {busy}.00% of the time busy\n"));
     let peak = (last.peak_gpu_mem_mib > 0)
         .then(|| format!("GPU Memory Utilized: {} (most on one GPU)\n", size(last.peak_gpu_mem_mib)));
@@ -109,8 +123,7 @@ mod tests {
 
     #[test]
     fn gpu_usage_and_oom_kills_are_reported_if_recorded() {
-        let of = |attempt| more(&v1::Job { attempts: vec![attempt], ..Default::default() });
-        assert_eq!(of(v1::Attempt::default()), "");
+        assert_eq!(more(&v1::Attempt::default()), "");
         let seen = v1::Attempt {
             gpu_busy_pct: Some(40),
             peak_gpu_mem_mib: 2_048,
@@ -119,7 +132,7 @@ mod tests {
         };
         let expected = "GPU Efficiency: 40.00% of the time busy\nGPU Memory Utilized: 2.00 GB (most on one GPU)\n\
                     WARNING: a process of rank 1 was killed for lack of memory.\n";
-        assert_eq!(of(seen), expected);
+        assert_eq!(more(&seen), expected);
     }
 
     #[test]

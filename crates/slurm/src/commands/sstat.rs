@@ -6,6 +6,7 @@ use client::agents::source::{agent_timeout, readable};
 use client::agents::usage::measure;
 use client::connect::{client, runtime};
 use client::global::Global;
+use job_runtime::slurm_env::hostlist;
 use proto::v1;
 
 use super::common::{COMMON, print_all};
@@ -44,13 +45,13 @@ pub static PROGRAM: Program = Program {
     runs_a_command: false,
 };
 
-struct Row {
-    id: String,
-    nodes: String,
-    unit: Unit,
-    /// At least one rank, each with its node's name.
-    ranks: Vec<(String, v1::MeasuredRank)>,
-    gpus: Vec<v1::MeasuredGpu>,
+#[derive(Default)]
+pub(super) struct Row {
+    pub id: String,
+    pub unit: Unit,
+    /// At least one rank, each with its node's name. Nodes that did not respond have none.
+    pub ranks: Vec<(String, v1::MeasuredRank)>,
+    pub gpus: Vec<v1::MeasuredGpu>,
 }
 
 /// Aggregates the values of all ranks or GPUs.
@@ -74,15 +75,26 @@ impl Row {
         self.ranks.iter().rev().max_by_key(|(_, rank)| rank.peak_mem_mib)
     }
 
-    fn tres(&self, fold: Fold) -> String {
+    fn node_list(&self) -> String {
+        let mut nodes: Vec<&str> = self.ranks.iter().map(|(node, _)| node.as_str()).collect();
+        nodes.dedup();
+        hostlist(nodes)
+    }
+
+    fn tres(&self, fold: Fold) -> Tres {
         let busy = fold(self.gpus.iter().filter_map(|gpu| gpu.busy_pct.map(u64::from)).collect());
-        let used = Tres {
+        Tres {
             cpu_ms: Some(self.of_ranks(fold, |rank| rank.cpu_ms)),
             mem_mib: self.of_ranks(fold, |rank| rank.mem_mib),
             gpu_mem_mib: fold(self.gpus.iter().map(|gpu| gpu.mem_mib).collect()).unwrap_or(0),
             gpu_busy_pct: busy.and_then(|busy| u32::try_from(busy).ok()),
-        };
-        used.render(self.unit)
+        }
+    }
+
+    /// As in Slurm, the maximum of memory is over time too.
+    fn peak_tres(&self) -> Tres {
+        let gpu_mem_mib = self.gpus.iter().map(|gpu| gpu.peak_mem_mib).max().unwrap_or(0);
+        Tres { mem_mib: self.of_ranks(MAXIMUM, |rank| rank.peak_mem_mib), gpu_mem_mib, ..self.tres(MAXIMUM) }
     }
 }
 
@@ -90,7 +102,7 @@ fn nothing(_: &Row) -> String {
     String::new()
 }
 
-const COLUMNS: &[Column<Row>] = &[
+pub(super) const COLUMNS: &[Column<Row>] = &[
     column("AveCPU", 10, |row| row.cpu(MEAN)),
     column("AveCPUFreq", 10, nothing),
     column("AveDiskRead", 12, nothing),
@@ -107,12 +119,12 @@ const COLUMNS: &[Column<Row>] = &[
     column("MaxRSSTask", 10, |row| row.largest().map(|(_, rank)| rank.rank.to_string()).unwrap_or_default()),
     column("MaxVMSize", 10, nothing),
     column("MinCPU", 10, |row| row.cpu(MINIMUM)),
-    column("Nodelist", 20, |row| row.nodes.clone()),
+    column("Nodelist", 20, Row::node_list),
     column("NTasks", 8, |row| row.ranks.len().to_string()),
-    column("TRESUsageInAve", 14, |row| row.tres(MEAN)),
-    column("TRESUsageInMax", 14, |row| row.tres(MAXIMUM)),
-    column("TRESUsageInMin", 14, |row| row.tres(MINIMUM)),
-    column("TRESUsageInTot", 14, |row| row.tres(TOTAL)),
+    column("TRESUsageInAve", 14, |row| row.tres(MEAN).render(row.unit)),
+    column("TRESUsageInMax", 14, |row| row.peak_tres().render(row.unit)),
+    column("TRESUsageInMin", 14, |row| row.tres(MINIMUM).render(row.unit)),
+    column("TRESUsageInTot", 14, |row| row.tres(TOTAL).render(row.unit)),
 ];
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
@@ -132,7 +144,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     runtime()?.block_on(async {
         for seen in lookup::named(&client, &jobs, false).await?.iter().filter(|seen| seen.job.token != 0) {
             let job = readable(&client, seen.job.id).await?;
-            let mut row = Row { id: seen.id(), nodes: seen.node_list(), unit, ranks: Vec::new(), gpus: Vec::new() };
+            let mut row = Row { id: seen.id(), unit, ..Row::default() };
             for node in measure(&client, &job, agent_timeout(&client)).await {
                 match node.response {
                     Ok(measured) => {

@@ -10,7 +10,7 @@ use crate::options::getopt::Line;
 pub struct Column<T: 'static> {
     pub name: &'static str,
     width: i32,
-    of: fn(&T) -> String,
+    pub of: fn(&T) -> String,
 }
 
 pub const fn column<T: 'static>(name: &'static str, width: i32, of: fn(&T) -> String) -> Column<T> {

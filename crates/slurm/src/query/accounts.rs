@@ -6,28 +6,33 @@ use proto::{Client, v1};
 
 use super::job_view::DEFAULT;
 
-/// All tenants, parents before their children.
-pub struct Accounts(pub Vec<v1::Tenant>);
+pub struct Accounts {
+    /// Parents before their children.
+    pub tenants: Vec<v1::Tenant>,
+    /// Of their past usage.
+    pub half_life_ms: u64,
+}
 
 impl Accounts {
     pub async fn load(client: &Client) -> Result<Self, proto::Error> {
-        Ok(Self(client.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }).await?.tenants))
+        let reply = client.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }).await?;
+        Ok(Self { tenants: reply.tenants, half_life_ms: reply.half_life_ms })
     }
 
     /// The tenant and those above it, lowest first.
     pub fn chain<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a v1::Tenant> + use<'a> {
-        let find = |name: &str| self.0.iter().find(|tenant| tenant.name == name);
+        let find = |name: &str| self.tenants.iter().find(|tenant| tenant.name == name);
         std::iter::successors(find(name), move |tenant| find(&tenant.parent))
     }
 
     pub fn default_of(&self, user: &str) -> &str {
-        let own = self.0.iter().find(|tenant| tenant.default_for.iter().any(|name| name == user));
+        let own = self.tenants.iter().find(|tenant| tenant.default_for.iter().any(|name| name == user));
         own.map_or(DEFAULT, |tenant| &tenant.name)
     }
 
     /// The caller's default account; `None` if no user has one of their own.
     pub async fn default_of_caller(&self, client: &Client) -> Result<Option<&str>, proto::Error> {
-        if self.0.iter().all(|tenant| tenant.default_for.is_empty()) {
+        if self.tenants.iter().all(|tenant| tenant.default_for.is_empty()) {
             return Ok(None);
         }
         Ok(Some(self.default_of(&shown_user(client).await?)))
@@ -44,8 +49,8 @@ impl Accounts {
 
     /// The users that any account names, sorted.
     pub fn named_users(&self) -> Vec<String> {
-        let lists = self.0.iter().flat_map(|tenant| [&tenant.owners, &tenant.members, &tenant.default_for]);
-        let direct = self.0.iter().filter_map(|tenant| Some(&tenant.direct_members.as_ref()?.names));
+        let lists = self.tenants.iter().flat_map(|tenant| [&tenant.owners, &tenant.members, &tenant.default_for]);
+        let direct = self.tenants.iter().filter_map(|tenant| Some(&tenant.direct_members.as_ref()?.names));
         let users: std::collections::BTreeSet<&String> = lists.chain(direct).flatten().collect();
         users.into_iter().cloned().collect()
     }

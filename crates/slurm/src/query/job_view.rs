@@ -14,6 +14,7 @@ use proto::gpu_share::MILLI_PER_GPU;
 use proto::v1;
 
 use super::labels;
+use super::resources::Resources;
 use super::states::{State, reason};
 use crate::error::SlurmError;
 use crate::options::getopt::Line;
@@ -23,6 +24,10 @@ pub const NORMAL: &str = "normal";
 pub const DEFAULT: &str = "default";
 /// The placeholder for a missing value.
 pub const NULL: &str = "(null)";
+/// The ID of a user or group that this host does not know. 0 would be root.
+pub const NOBODY: u32 = 65_534;
+/// Slurm's index where there is no single task of an array.
+const NO_INDEX: u32 = u32::MAX - 1;
 /// Default memory per process in a job without GPUs.
 const DEFAULT_MEM_MIB: u64 = 1_024;
 
@@ -51,6 +56,10 @@ pub struct SlurmJob {
     pub had: Option<(u32, u64)>,
     /// The same for each attempt that is over.
     pub attempts_had: Vec<Option<(u32, u64)>>,
+    /// For an earlier attempt's row, the end of the attempt before it; 0 = none.
+    pub previous_end_ms: i64,
+    /// The highest exit of its srun steps, if their records were read.
+    pub highest_step_exit: Option<v1::Exit>,
 }
 
 /// In which unit sizes are shown.
@@ -147,7 +156,7 @@ impl SlurmJob {
         match self.state() {
             _ if has_failed_parent => "Dependency",
             State::Pending if !self.job.lost_nodes.is_empty() => "JobHoldMaxRequeue",
-            state => reason(state, &self.job.reason_code),
+            state => reason(state, &self.job),
         }
     }
 
@@ -192,28 +201,45 @@ impl SlurmJob {
         task
     }
 
-    /// A row for each earlier attempt.
-    pub fn earlier(&self) -> Vec<Self> {
-        let attempts = &self.job.attempts;
+    /// Converts a time of the cluster's clock.
+    fn unix_ms(&self, clock_ms: u64) -> Option<i64> {
+        let Some(ran) = self.ran else { return self.clock.map(|clock| clock.unix_ms_of(clock_ms)) };
         // `ran` is about the newest attempt, and relates the cluster's clock to wall time.
         let newest_ms = if self.job.token == 0 {
-            attempts.last().map_or(0, |it| it.started_clock_ms)
+            self.job.attempts.last().map_or(0, |it| it.started_clock_ms)
         } else {
             self.job.started_clock_ms
         };
-        let unix_ms = |clock_ms: u64| match self.ran {
-            Some(ran) => Some(ran.started_unix_ms.saturating_add_unsigned(clock_ms).saturating_sub_unsigned(newest_ms)),
-            None => self.clock.map(|clock| clock.unix_ms_of(clock_ms)),
-        };
+        Some(ran.started_unix_ms.saturating_add_unsigned(clock_ms).saturating_sub_unsigned(newest_ms))
+    }
+
+    /// The attempt that the row is about, once it has ended. Those of a job that goes on are earlier ones.
+    pub fn ended_attempt(&self) -> Option<&v1::Attempt> {
+        self.job.attempts.last().filter(|_| self.job.result.is_some())
+    }
+
+    /// The end of the last of these attempts; 0 = none.
+    fn end_of(&self, attempts: &[v1::Attempt]) -> i64 {
+        attempts.last().and_then(|last| self.unix_ms(last.ended_clock_ms)).unwrap_or(0)
+    }
+
+    fn earlier_attempts(&self) -> &[v1::Attempt] {
+        let own = usize::from(self.ended_attempt().is_some());
+        &self.job.attempts[..self.job.attempts.len() - own]
+    }
+
+    /// A row for each earlier attempt.
+    pub fn earlier(&self) -> Vec<Self> {
+        let attempts = self.earlier_attempts();
         let row = |(at, attempt): (usize, &v1::Attempt)| {
             let run_ms = view::run_ms(attempt);
-            let started = unix_ms(attempt.started_clock_ms).filter(|_| attempt.started_clock_ms > 0);
+            let started = self.unix_ms(attempt.started_clock_ms).filter(|_| attempt.started_clock_ms > 0);
             let job = v1::Job {
                 attempt: attempt.attempt,
                 attempts: vec![attempt.clone()],
                 parts: Vec::new(),
                 result: Some(v1::Result::default()),
-                ended_unix_ms: unix_ms(attempt.ended_clock_ms).unwrap_or(0),
+                ended_unix_ms: self.unix_ms(attempt.ended_clock_ms).unwrap_or(0),
                 ..self.job.clone()
             };
             let was = match attempt.verdict.as_str() {
@@ -223,10 +249,10 @@ impl SlurmJob {
             };
             let ran = started.map(|started_unix_ms| Ran { started_unix_ms, run_ms });
             let gpus = view::granted_milli(&job).map_or(self.gpus, |milli| milli.div_ceil(MILLI_PER_GPU));
-            Self { job, gpus, ran, was: Some(was), had: self.attempts_had.get(at).copied().flatten(), ..self.clone() }
+            let (had, previous_end_ms) = (self.attempts_had.get(at).copied().flatten(), self.end_of(&attempts[..at]));
+            Self { job, gpus, ran, was: Some(was), had, previous_end_ms, ..self.clone() }
         };
-        let own = usize::from(self.job.result.is_some());
-        attempts.iter().take(attempts.len().saturating_sub(own)).enumerate().map(row).collect()
+        attempts.iter().enumerate().map(row).collect()
     }
 
     /// Whether it had the state during this interval, in Unix ms. A final state counts at the job's end.
@@ -317,8 +343,7 @@ impl SlurmJob {
 
     /// The nodes of the attempt that runs, or ran last.
     pub fn nodes(&self) -> Vec<&str> {
-        let last = self.job.attempts.last().filter(|_| self.job.result.is_some());
-        match last {
+        match self.ended_attempt() {
             Some(last) if self.job.parts.is_empty() => last.nodes.iter().map(String::as_str).collect(),
             _ => self.job.parts.iter().map(|part| part.node.as_str()).collect(),
         }
@@ -377,9 +402,14 @@ impl SlurmJob {
         self.shape.ranks_per_node.max(1)
     }
 
-    /// Memory on each node; 0 = not known before the job starts.
+    /// On all nodes. A job from sbatch has one rank on each.
+    pub fn rank_count(&self) -> u32 {
+        self.ranks() * self.node_count()
+    }
+
+    /// The least memory on one of its nodes; 0 = not known before the job starts.
     pub fn node_mem_mib(&self) -> u64 {
-        let has = self.job.parts.first().map_or(0, |part| part.mem_mib);
+        let has = self.job.parts.iter().map(|part| part.mem_mib).min().unwrap_or(0);
         let each = if self.gpus == 0 && self.shape.mem_mib_per_rank == 0 && !self.shape.whole_nodes {
             DEFAULT_MEM_MIB
         } else {
@@ -395,7 +425,12 @@ impl SlurmJob {
     /// The number of tasks that the job was submitted with.
     pub fn ntasks(&self) -> u32 {
         let labelled = self.spec.labels.get(labels::TASKS).and_then(|tasks| tasks.parse().ok());
-        labelled.unwrap_or_else(|| self.ranks() * self.node_count())
+        labelled.unwrap_or_else(|| self.rank_count())
+    }
+
+    /// The most tasks on one node.
+    pub fn tasks_per_node(&self) -> u32 {
+        self.ntasks().div_ceil(self.node_count())
     }
 
     pub fn cpus_of_task(&self) -> u32 {
@@ -409,14 +444,17 @@ impl SlurmJob {
         if has > 0 { has } else { self.node_mem_mib() * u64::from(self.node_count()) }
     }
 
-    /// `cpu=8,mem=64G,node=1,billing=8,gres/gpu=2`.
     pub fn tres(&self) -> String {
-        let mem_mib = self.mem_mib();
-        let mem = if mem_mib == 0 { String::new() } else { format!(",mem={}", self.unit.size(mem_mib)) };
-        let (gres, count) = self.gres();
-        let gpus = if count == 0 { String::new() } else { format!(",gres/{gres}={count}") };
-        let cpus = self.cpus();
-        format!("cpu={cpus}{mem},node={},billing={cpus}{gpus}", self.node_count())
+        Resources::of_job(self).render(self.unit)
+    }
+
+    pub fn requested_tres(&self) -> String {
+        Resources::requested(self).render(self.unit)
+    }
+
+    /// Empty unless the job has or had nodes.
+    pub fn allocated_tres(&self) -> String {
+        Resources::allocated(self).map(|resources| resources.render(self.unit)).unwrap_or_default()
     }
 
     /// Its GPUs, or its share of one in shards, rounded up.
@@ -428,11 +466,31 @@ impl SlurmJob {
         ("shard", (milli * SiteSettings::shards_per_gpu().unwrap_or(1)).div_ceil(MILLI_PER_GPU).max(1))
     }
 
-    /// `gres/gpu:2`; empty without GPUs.
+    /// `gres/gpu:2`; empty without GPUs, and until the cluster has chosen how many nodes they are on.
     pub fn gres_of_node(&self) -> String {
         let (gres, count) = self.gres();
+        let is_undecided = self.shape.nodes == 0 && self.nodes().is_empty() && count > 1;
         let gpus = count / self.node_count().max(1);
-        if gpus == 0 { String::new() } else { format!("gres/{gres}:{gpus}") }
+        if gpus == 0 || is_undecided { String::new() } else { format!("gres/{gres}:{gpus}") }
+    }
+
+    /// The same for a job that requested a total of GPUs, on any number of nodes.
+    pub fn gres_of_job(&self) -> String {
+        let Resources { gres, gres_count, .. } = Resources::requested(self);
+        if gres_count == 0 || self.shape.nodes > 0 { String::new() } else { format!("gres/{gres}:{gres_count}") }
+    }
+
+    /// 1 if the job asked for nodes under one switch, else 0.
+    pub fn switches(&self) -> u8 {
+        self.shape.topology.starts_with("switch").into()
+    }
+
+    /// How often the job went back to the queue.
+    pub fn restarts(&self) -> u32 {
+        match self.job.attempts.last() {
+            Some(last) if self.state() == State::Pending => last.attempt,
+            _ => self.job.attempt.saturating_sub(1),
+        }
     }
 
     pub fn run_s(&self) -> i64 {
@@ -451,8 +509,20 @@ impl SlurmJob {
         if self.started_ms() > 0 { self.started_ms() } else { self.job.latest_start_unix_ms.max(begin_ms) }
     }
 
+    /// Since when the attempt could have started. 0 = unknown: the job is held, or waited for others until a time that is
+    /// not recorded.
     pub fn eligible_ms(&self) -> i64 {
-        self.job.submitted_unix_ms.max(self.spec.begin_unix_ms)
+        let requeued_ms = self.previous_end_ms.max(self.end_of(self.earlier_attempts()));
+        if self.is_held() || requeued_ms == 0 && !self.spec.after.is_empty() {
+            return 0;
+        }
+        self.job.submitted_unix_ms.max(self.spec.begin_unix_ms).max(requeued_ms)
+    }
+
+    /// The seconds from `since_ms` until the job started, or else ended, or else now.
+    pub fn waited_s(&self, since_ms: i64) -> i64 {
+        let until_ms = [self.started_ms(), self.ended_ms()].into_iter().find(|ms| *ms > 0).unwrap_or(self.now_ms);
+        (until_ms - since_ms).max(0) / 1_000
     }
 
     /// The end that accounting reports. A cancelled job has one, which advances during its grace period.
@@ -480,10 +550,13 @@ impl SlurmJob {
         }
     }
 
-    /// `3:0`, or `0:9` for a signal.
     pub fn exit_code(&self) -> String {
-        let v1::Exit { code, signal } = self.exit();
-        format!("{code}:{signal}")
+        exit_code(self.exit())
+    }
+
+    /// The highest exit of its srun steps; `None` = not known.
+    pub fn derived_exit(&self) -> Option<v1::Exit> {
+        if self.started_ms() == 0 { Some(v1::Exit::default()) } else { self.highest_step_exit }
     }
 
     /// The exit that Slurm would report.
@@ -517,6 +590,7 @@ impl SlurmJob {
             Some(match letter {
                 'j' | 'J' => self.job.id.to_string(),
                 'A' => self.base_id().to_string(),
+                'a' if self.job.array_job_id == 0 && !self.tasks.is_empty() => NO_INDEX.to_string(),
                 'a' => self.job.array_index.to_string(),
                 'N' => self.nodes().first().copied().unwrap_or_default().to_owned(),
                 'n' | 't' => "0".to_owned(),
@@ -537,6 +611,11 @@ impl SlurmJob {
     pub fn licenses(&self) -> String {
         numbered(&self.spec.devices).join(",")
     }
+}
+
+/// `3:0`, or `0:9` for a signal.
+pub fn exit_code(v1::Exit { code, signal }: v1::Exit) -> String {
+    format!("{code}:{signal}")
 }
 
 /// `gpu:2(IDX:0,3)`, or with a type `gpu:h100:2(IDX:0,3)`. Empty without GPUs.
@@ -630,6 +709,9 @@ mod tests {
         let summary = |seen: &SlurmJob| (seen.recorded().name(), seen.started_ms(), seen.run_s(), seen.ended_ms());
         let earlier: Vec<_> = runs.earlier().iter().map(summary).collect();
         assert_eq!(earlier, [("NODE_FAIL", 101_000, 2, 103_000), ("REQUEUED", 105_000, 4, 109_000)]);
+        let waits = |seen: &SlurmJob| seen.waited_s(seen.eligible_ms());
+        assert_eq!((waits(&runs.earlier()[1]), waits(&runs)), (2, 1), "since the attempt before");
+        assert_eq!(runs.ended_attempt(), None, "an earlier attempt's usage is not that of the running one");
         runs.truncate(120_000, 150_000);
         assert_eq!(summary(&runs), ("RUNNING", 120_000, 30, 150_000));
 

@@ -6,5 +6,8 @@ pub mod job_view;
 pub mod labels;
 pub mod lookup;
 pub mod nodes;
+pub mod resources;
 pub mod states;
 pub mod steps;
+pub mod usage;
+pub mod user_usage;

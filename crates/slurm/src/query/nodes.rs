@@ -124,6 +124,23 @@ pub fn gres(node: &v1::Node, used: bool) -> String {
     if resources.is_empty() { super::job_view::NULL.to_owned() } else { resources.join(",") }
 }
 
+/// Ares places cores by NUMA domain, so each counts as a socket, as under Slurm's `numa_node_as_socket`.
+pub fn sockets(node: &v1::Node) -> u32 {
+    node.cores_by_numa.iter().filter(|cores| **cores > 0).count().max(1) as u32
+}
+
+pub fn cores_per_socket(node: &v1::Node) -> u32 {
+    node.cores / sockets(node)
+}
+
+/// The host and port of the node's agent.
+pub fn address(node: &v1::Node) -> (&str, u16) {
+    match node.address.rsplit_once(':') {
+        Some((host, port)) => (host.trim_matches(['[', ']']), port.parse().unwrap_or(0)),
+        None => (&node.name, 0),
+    }
+}
+
 pub fn used_cores(node: &v1::Node) -> u32 {
     node.cores.saturating_sub(node.cores_free)
 }

@@ -56,25 +56,36 @@ const OTHERS: [(&str, &str); 13] = [
     ("STAGE_OUT", "SO"),
     ("STOPPED", "ST"),
 ];
-/// Slurm's pending reason for each Ares code. Other codes map to `Resources`.
-const REASONS: [(&str, &str); 17] = [
-    ("HELD", "JobHeldUser"),
-    ("DEPENDENCY", "Dependency"),
-    ("BEGIN_TIME", "BeginTime"),
-    ("BACKOFF", "BeginTime"),
-    ("ARRAY_LIMIT", "JobArrayTaskLimit"),
-    ("RESERVED", "Priority"),
-    ("PREEMPTING", "Priority"),
-    ("SOON", "Priority"),
-    ("NODES_OUT", "ReqNodeNotAvail"),
-    ("LICENSES_BUSY", "Licenses"),
-    ("QUOTA", "AssocGrpGRES"),
-    ("BUDGET", "AssocGrpGRESMinutes"),
-    ("MAINTENANCE", "ReqNodeNotAvail"),
-    ("SET_ASIDE", "Reservation"),
-    ("RESERVATION_AHEAD", "Reservation"),
-    ("RESERVATION_GONE", "Reservation"),
-    ("ACCOUNT", "BadConstraints"),
+/// Slurm's pending reasons, each with the codes of Ares that it stands for. QUOTA and [`INFEASIBLE`] are apart.
+const REASONS: [(&str, &[&str]); 14] = [
+    (
+        "Resources",
+        &[
+            "GPUS_BUSY",
+            "DEVICES_BUSY",
+            "CORES_BUSY",
+            "MEM_BUSY",
+            "LEASES_FULL",
+            "BANDWIDTH",
+            "TOPOLOGY",
+            "PREEMPTING",
+            "ELSEWHERE",
+            "LENT",
+        ],
+    ),
+    ("JobHeldUser", &["HELD"]),
+    ("Dependency", &["DEPENDENCY"]),
+    ("BeginTime", &["BEGIN_TIME", "BACKOFF"]),
+    ("JobArrayTaskLimit", &["ARRAY_LIMIT"]),
+    ("Priority", &["RESERVED", "SOON"]),
+    ("ReqNodeNotAvail", &["NODES_OUT", "MAINTENANCE"]),
+    ("Licenses", &["LICENSES_BUSY"]),
+    ("AssocGrpGRESMinutes", &["BUDGET"]),
+    ("Reservation", &["SET_ASIDE", "RESERVATION_AHEAD"]),
+    ("ReservationDeleted", &["RESERVATION_GONE"]),
+    ("BadConstraints", &["ACCOUNT", "LACKING"]),
+    ("Prolog", &["PULLING"]),
+    ("None", &[""]),
 ];
 /// Those of jobs that no node could run.
 pub const INFEASIBLE: [&str; 5] = ["NO_NODES", "NO_SUCH_GPU_TYPE", "NEVER", "CONSTRAINT", "NO_CONTAINERS"];
@@ -149,14 +160,26 @@ pub fn read(names: &[String]) -> Result<Option<Vec<State>>, SlurmError> {
     Ok(Some(states))
 }
 
-/// Why a job in this state waits, by the code of Ares, or what ended it.
-pub fn reason(state: State, code: &str) -> &'static str {
-    match state {
-        State::Pending => match code {
-            "" => "None",
-            code if INFEASIBLE.contains(&code) => "BadConstraints",
-            code => REASONS.iter().find(|(ours, _)| *ours == code).map_or("Resources", |(_, theirs)| theirs),
+/// A code that a later release may have added counts as `Resources`.
+fn pending_reason(code: &str, limit: v1::QuotaLimit) -> &'static str {
+    match code {
+        "QUOTA" => match limit {
+            v1::QuotaLimit::Unspecified => "AssociationResourceLimit",
+            v1::QuotaLimit::Gpus => "AssocGrpGRES",
+            v1::QuotaLimit::Cores => "AssocGrpCpuLimit",
+            v1::QuotaLimit::Memory => "AssocGrpMemLimit",
+            v1::QuotaLimit::GpusPerUser => "QOSMaxGRESPerUser",
+            v1::QuotaLimit::JobsPerUser => "AssocMaxJobsLimit",
         },
+        code if INFEASIBLE.contains(&code) => "BadConstraints",
+        code => REASONS.iter().find(|(_, codes)| codes.contains(&code)).map_or("Resources", |(theirs, _)| theirs),
+    }
+}
+
+/// Why a job in this state waits, or what ended it.
+pub fn reason(state: State, job: &v1::Job) -> &'static str {
+    match state {
+        State::Pending => pending_reason(&job.reason_code, job.quota_limit()),
         State::Failed => "NonZeroExitCode",
         State::Timeout => "TimeLimit",
         State::OutOfMemory => "OutOfMemory",
@@ -213,10 +236,13 @@ mod tests {
 
     #[test]
     fn pending_codes_map_to_slurm_reasons() {
-        let reasons = ["GPUS_BUSY", "HELD", "NEVER", ""].map(|code| reason(State::Pending, code));
+        let reasons = ["GPUS_BUSY", "HELD", "NEVER", ""].map(|code| pending_reason(code, v1::QuotaLimit::Unspecified));
         assert_eq!(reasons, ["Resources", "JobHeldUser", "BadConstraints", "None"]);
-        let known = |code: &str| vocabulary::pending::CODES.iter().any(|(ours, ..)| *ours == code);
-        let ours = REASONS.iter().map(|(code, _)| *code).chain(INFEASIBLE);
-        assert_eq!(ours.filter(|code| !known(code)).collect::<Vec<_>>(), [""; 0]);
+        let mut mapped: Vec<&str> = REASONS.iter().flat_map(|(_, codes)| *codes).copied().chain(INFEASIBLE).collect();
+        mapped.push("QUOTA");
+        let mut known: Vec<&str> = vocabulary::pending::CODES.iter().map(|(code, ..)| *code).chain([""]).collect();
+        mapped.sort_unstable();
+        known.sort_unstable();
+        assert_eq!(mapped, known);
     }
 }

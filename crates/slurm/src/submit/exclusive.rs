@@ -141,7 +141,7 @@ mod tests {
             (v1::Tenant { may_borrow: false, ..lab() }, 0),
             (lab(), u32::MAX),
         ] {
-            assert_eq!(gpu_limit(&Accounts(vec![tenant]), "lab", &node), wanted);
+            assert_eq!(gpu_limit(&Accounts { tenants: vec![tenant], half_life_ms: 0 }, "lab", &node), wanted);
         }
     }
 }

@@ -1,5 +1,4 @@
-//! The columns of `sacct`. A job that ran has a second row for its batch script, which has what it used, and
-//! one for each srun step.
+//! The columns of `sacct`. A job that ran has a row for each srun step, and a `batch` row that stands for its ranks.
 
 use client::agents::srun_steps::SrunStep;
 use job_runtime::slurm_env::CLUSTER;
@@ -8,19 +7,22 @@ use proto::v1;
 use crate::format::table::{Column, column};
 use crate::format::times::{cpu_time, full_span, moment};
 use crate::format::tres::Tres;
-use crate::query::job_view::SlurmJob;
+use crate::query::job_view::{SlurmJob, exit_code};
 use crate::query::lookup::SlurmJobRef;
-use crate::query::states::State;
+use crate::query::resources::Resources;
+use crate::query::usage::Usage;
 
 const BATCH: &str = "batch";
 const UNKNOWN: &str = "Unknown";
 /// The columns that need the body of a job.
-pub const OF_BODY: [&str; 5] = ["Container", "StdErr", "StdOut", "SubmitLine", "WorkDir"];
+pub const OF_BODY: [&str; 4] = ["Container", "StdErr", "StdOut", "WorkDir"];
 
 /// A job, its batch script or one of its steps.
 pub struct Row {
     seen: SlurmJob,
     part: Part,
+    /// `None` = not measured.
+    pub usage: Option<Usage>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -40,11 +42,20 @@ impl Row {
             .map(|named| named.step.as_deref())
             .collect();
         let is_selected = |step: Option<&str>| steps.is_empty() || steps.contains(&None) || steps.contains(&step);
-        let has_run = seen.started_ms() > 0;
-        let mut parts: Vec<Part> = is_selected(None).then_some(Part::Job).into_iter().collect();
-        parts.extend((!alone && has_run && is_selected(Some(BATCH))).then_some(Part::Batch));
-        parts.extend(srun_steps.into_iter().filter(|step| is_selected(Some(&step.number.to_string()))).map(Part::Step));
-        parts.into_iter().map(|part| Self { seen: seen.clone(), part }).collect()
+        let of_job = Usage::of_job(&seen);
+        let row = |part, usage| Self { seen: seen.clone(), part, usage };
+        let mut rows = Vec::from_iter(is_selected(None).then(|| row(Part::Job, of_job.clone())));
+        if alone || seen.started_ms() == 0 {
+            return rows;
+        }
+        if is_selected(Some(BATCH)) {
+            rows.push(row(Part::Batch, of_job.clone().map(|usage| usage.without_cpu_of(&srun_steps))));
+        }
+        for step in srun_steps.into_iter().filter(|step| is_selected(Some(&step.number.to_string()))) {
+            let usage = Usage::of_step(&step, of_job.as_ref());
+            rows.push(row(Part::Step(step), usage));
+        }
+        rows
     }
 
     pub fn srun_step(&self) -> Option<&SrunStep> {
@@ -56,10 +67,22 @@ impl Row {
         if self.part == Part::Job { value(&self.seen) } else { String::new() }
     }
 
-    /// A value shown only in the batch step's row.
-    fn of_batch(&self, value: impl FnOnce(&v1::Attempt) -> String) -> String {
-        let last = self.seen.job.attempts.last().filter(|_| self.part == Part::Batch);
-        last.map(value).unwrap_or_default()
+    /// A statistic over tasks, which the job's own row does not show.
+    fn of_tasks(&self, value: impl FnOnce(&Usage) -> Option<String>) -> String {
+        self.usage.as_ref().filter(|_| self.part != Part::Job).and_then(value).unwrap_or_default()
+    }
+
+    fn tres_used(&self, statistic: fn(&Usage) -> Tres) -> String {
+        self.of_tasks(|usage| Some(statistic(usage).render(self.seen.unit)))
+    }
+
+    fn memory(&self, statistic: fn(&Usage) -> Tres) -> String {
+        self.of_tasks(|usage| Some(statistic(usage).mem_mib).filter(|mib| *mib > 0).map(|mib| self.seen.unit.used(mib)))
+    }
+
+    /// Without a measurement it is `00:00:00`, as in Slurm: programs parse a duration.
+    fn cpu_time(&self, ms: fn(&Usage) -> u64) -> String {
+        self.usage.as_ref().map_or_else(|| full_span(0), |usage| cpu_time(ms(usage)))
     }
 
     /// `None` in the job's own row.
@@ -94,11 +117,6 @@ impl Row {
         self.srun_step().map_or_else(|| self.seen.exit(), |step| step.exit)
     }
 
-    fn exit_code(&self) -> String {
-        let v1::Exit { code, signal } = self.exit();
-        format!("{code}:{signal}")
-    }
-
     pub fn started_ms(&self) -> i64 {
         self.srun_step().map_or_else(|| self.seen.started_ms(), |step| step.started_unix_ms)
     }
@@ -111,35 +129,34 @@ impl Row {
         self.srun_step().map_or_else(|| self.seen.run_s(), |step| step.run_ms(self.seen.now_ms) / 1_000)
     }
 
-    fn task_count(&self) -> String {
-        self.srun_step().map_or_else(|| self.of_batch(|_| "1".to_owned()), |step| step.tasks.to_string())
+    /// A step is submitted, and eligible, when it starts.
+    fn queued(&self, of_job: fn(&SlurmJob) -> i64) -> String {
+        moment(if self.part == Part::Job { of_job(&self.seen) } else { self.started_ms() }, UNKNOWN)
+    }
+
+    pub fn task_count(&self) -> u32 {
+        self.srun_step().map_or_else(|| self.seen.rank_count(), |step| step.tasks)
+    }
+
+    fn node_count(&self) -> u32 {
+        self.srun_step().map_or_else(|| self.seen.node_count(), |step| step.nodes.len() as u32)
+    }
+
+    pub fn allocated(&self) -> Option<Resources> {
+        self.srun_step().map_or_else(|| Resources::allocated(&self.seen), |step| Resources::of_step(&self.seen, step))
     }
 
     fn cpus(&self) -> u32 {
-        if self.seen.recorded() == State::Pending { 0 } else { self.seen.cpus() }
+        self.allocated().map_or(0, |resources| resources.cpus)
+    }
+
+    fn requested_cpus(&self) -> u32 {
+        if self.part == Part::Job { Resources::requested(&self.seen).cpus } else { self.cpus() }
     }
 }
 
 fn nothing(_: &Row) -> String {
     String::new()
-}
-
-/// The batch script's row has the CPU time of the steps too.
-fn cpu_ms(row: &Row) -> u64 {
-    row.seen.job.attempts.last().filter(|_| row.srun_step().is_none()).map_or(0, |last| last.cpu_ms)
-}
-
-fn max_rss(row: &Row) -> String {
-    row.of_batch(|last| if last.peak_mem_mib == 0 { String::new() } else { row.seen.unit.used(last.peak_mem_mib) })
-}
-
-/// What the batch script used, which is one task. Of its GPUs: their mean load, and the most memory on one.
-fn tres_used(row: &Row) -> String {
-    row.of_batch(|last| {
-        let cpu_ms = (last.peak_mem_mib > 0).then_some(last.cpu_ms);
-        let (gpu_mem_mib, gpu_busy_pct) = (last.peak_gpu_mem_mib, last.gpu_busy_pct);
-        Tres { cpu_ms, mem_mib: last.peak_mem_mib, gpu_mem_mib, gpu_busy_pct }.render(row.seen.unit)
-    })
 }
 
 fn nodes(row: &Row) -> String {
@@ -152,12 +169,15 @@ fn limit(row: &Row) -> String {
 }
 
 fn limit_minutes(row: &Row) -> String {
-    row.own(|seen| if seen.limit_s() == 0 { "UNLIMITED".to_owned() } else { (seen.limit_s() / 60).to_string() })
+    row.own(
+        |seen| {
+            if seen.limit_s() == 0 { "UNLIMITED".to_owned() } else { seen.spec.limit_ms.div_ceil(60_000).to_string() }
+        },
+    )
 }
 
-fn waited(row: &Row) -> String {
-    let until = if row.seen.started_ms() > 0 { row.seen.started_ms() } else { row.seen.now_ms };
-    row.own(|seen| full_span((until - seen.job.submitted_unix_ms) / 1_000))
+fn planned(seen: &SlurmJob) -> String {
+    full_span(if seen.eligible_ms() == 0 { 0 } else { seen.waited_s(seen.eligible_ms()) })
 }
 
 pub const COLUMNS: &[Column<Row>] = &[
@@ -165,14 +185,14 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("AdminComment", 15, nothing),
     column("AllocCPUS", 10, |row| row.cpus().to_string()),
     column("AllocNodes", 10, |row| row.srun_step().map_or(row.seen.nodes().len(), |step| step.nodes.len()).to_string()),
-    column("AllocTRES", 10, |row| if row.cpus() == 0 { String::new() } else { row.seen.tres() }),
+    column("AllocTRES", 10, |row| row.allocated().map(|resources| resources.render(row.seen.unit)).unwrap_or_default()),
     column("AssocID", 7, nothing),
-    column("AveCPU", 10, |row| row.of_batch(|last| full_span(i64::try_from(last.cpu_ms / 1_000).unwrap_or(i64::MAX)))),
+    column("AveCPU", 10, |row| row.of_tasks(|usage| Some(full_span((usage.mean().cpu_ms? / 1_000).cast_signed())))),
     column("AveCPUFreq", 10, nothing),
     column("AveDiskRead", 14, nothing),
     column("AveDiskWrite", 14, nothing),
     column("AvePages", 10, nothing),
-    column("AveRSS", 10, max_rss),
+    column("AveRSS", 10, |row| row.memory(Usage::mean)),
     column("AveVMSize", 10, nothing),
     column("BlockID", 16, nothing),
     column("Cluster", 10, |_| CLUSTER.to_owned()),
@@ -184,12 +204,12 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("CPUTime", 10, |row| full_span(row.run_s() * i64::from(row.cpus()))),
     column("CPUTimeRAW", 10, |row| (row.run_s() * i64::from(row.cpus())).to_string()),
     column("DBIndex", -21, |row| row.seen.job.id.to_string()),
-    column("DerivedExitCode", 15, |row| row.own(SlurmJob::exit_code)),
+    column("DerivedExitCode", 15, |row| row.own(|seen| seen.derived_exit().map(exit_code).unwrap_or_default())),
     column("Elapsed", 10, |row| full_span(row.run_s())),
     column("ElapsedRaw", 10, |row| row.run_s().to_string()),
-    column("Eligible", 19, |row| moment(row.seen.eligible_ms(), UNKNOWN)),
+    column("Eligible", 19, |row| row.queued(SlurmJob::eligible_ms)),
     column("End", 19, |row| moment(row.ended_ms(), UNKNOWN)),
-    column("ExitCode", 8, Row::exit_code),
+    column("ExitCode", 8, |row| exit_code(row.exit())),
     column("Extra", 14, nothing),
     column("FailedNode", 8, nothing),
     column("Flags", 19, nothing),
@@ -209,9 +229,9 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("MaxPages", 8, nothing),
     column("MaxPagesNode", 12, nothing),
     column("MaxPagesTask", 14, nothing),
-    column("MaxRSS", 10, max_rss),
-    column("MaxRSSNode", 10, nothing),
-    column("MaxRSSTask", 10, nothing),
+    column("MaxRSS", 10, |row| row.memory(Usage::max)),
+    column("MaxRSSNode", 10, |row| row.of_tasks(|usage| usage.max_mem_node.clone())),
+    column("MaxRSSTask", 10, |row| row.of_tasks(|usage| Some(usage.max_mem_task?.to_string()))),
     column("MaxVMSize", 10, nothing),
     column("MaxVMSizeNode", 14, nothing),
     column("MaxVMSizeTask", 14, nothing),
@@ -220,13 +240,11 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("MinCPUNode", 10, nothing),
     column("MinCPUTask", 10, nothing),
     column("NCPUS", 10, |row| row.cpus().to_string()),
-    column("NNodes", 8, |row| {
-        row.srun_step().map_or(row.seen.node_count(), |step| step.nodes.len() as u32).to_string()
-    }),
+    column("NNodes", 8, |row| row.node_count().to_string()),
     column("NodeList", 15, nodes),
-    column("NTasks", 8, Row::task_count),
+    column("NTasks", 8, |row| if row.part == Part::Job { String::new() } else { row.task_count().to_string() }),
     column("Partition", 10, |row| row.own(SlurmJob::partition)),
-    column("Planned", 10, waited),
+    column("Planned", 10, |row| row.own(planned)),
     column("PlannedCPU", 10, nothing),
     column("PlannedCPURAW", 13, nothing),
     column("Priority", 10, |row| row.own(|seen| seen.spec.priority.to_string())),
@@ -238,34 +256,34 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("ReqCPUFreqGov", 13, nothing),
     column("ReqCPUFreqMax", 13, nothing),
     column("ReqCPUFreqMin", 13, nothing),
-    column("ReqCPUS", 8, |row| row.seen.cpus().to_string()),
+    column("ReqCPUS", 8, |row| row.requested_cpus().to_string()),
     column("ReqMem", 10, |row| row.own(|seen| seen.unit.size(seen.mem_mib()))),
-    column("ReqNodes", 8, |row| row.seen.node_count().to_string()),
-    column("ReqTRES", 10, |row| row.own(SlurmJob::tres)),
+    column("ReqNodes", 8, |row| row.node_count().to_string()),
+    column("ReqTRES", 10, |row| row.own(SlurmJob::requested_tres)),
     column("Reservation", 20, |row| row.own(|seen| seen.spec.reservation.clone())),
     column("ReservationId", 8, nothing),
-    column("Restarts", 8, |row| row.own(|seen| seen.job.attempt.saturating_sub(1).to_string())),
+    column("Restarts", 8, |row| row.own(|seen| seen.restarts().to_string())),
     column("Start", 19, |row| moment(row.started_ms(), UNKNOWN)),
     column("State", 10, Row::state),
     column("StdErr", 20, |row| row.own(|seen| seen.output(true))),
     column("StdIn", 20, |row| row.own(|_| "/dev/null".to_owned())),
     column("StdOut", 20, |row| row.own(|seen| seen.output(false))),
-    column("Submit", 19, |row| moment(row.seen.job.submitted_unix_ms, UNKNOWN)),
-    column("SubmitLine", 20, |row| row.own(SlurmJob::command)),
+    column("Submit", 19, |row| row.queued(|seen| seen.job.submitted_unix_ms)),
+    column("SubmitLine", 20, nothing),
     column("Suspended", 10, |_| full_span(0)),
     column("SystemComment", 15, nothing),
-    column("SystemCPU", 10, |_| cpu_time(0)),
+    column("SystemCPU", 10, |row| row.cpu_time(|usage| usage.system_cpu_ms)),
     column("Timelimit", 10, limit),
     column("TimelimitRaw", 10, limit_minutes),
-    column("TotalCPU", 10, |row| cpu_time(cpu_ms(row))),
-    column("TRESUsageInAve", 14, tres_used),
-    column("TRESUsageInMax", 14, tres_used),
+    column("TotalCPU", 10, |row| row.cpu_time(Usage::cpu_ms)),
+    column("TRESUsageInAve", 14, |row| row.tres_used(Usage::mean)),
+    column("TRESUsageInMax", 14, |row| row.tres_used(Usage::max)),
     column("TRESUsageInMaxNode", 18, nothing),
     column("TRESUsageInMaxTask", 18, nothing),
     column("TRESUsageInMin", 14, nothing),
     column("TRESUsageInMinNode", 18, nothing),
     column("TRESUsageInMinTask", 18, nothing),
-    column("TRESUsageInTot", 14, nothing),
+    column("TRESUsageInTot", 14, |row| row.tres_used(Usage::total)),
     column("TRESUsageOutAve", 15, nothing),
     column("TRESUsageOutMax", 15, nothing),
     column("TRESUsageOutMaxNode", 19, nothing),
@@ -276,7 +294,7 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("TRESUsageOutTot", 15, nothing),
     column("UID", 6, |row| row.seen.local_user().map(|user| user.uid.to_string()).unwrap_or_default()),
     column("User", 9, |row| row.own(|seen| seen.job.user.clone())),
-    column("UserCPU", 10, |row| cpu_time(cpu_ms(row))),
+    column("UserCPU", 10, |row| row.cpu_time(|usage| usage.user_cpu_ms)),
     column("WCKey", 10, nothing),
     column("WCKeyID", 10, nothing),
     column("WorkDir", 20, |row| row.own(SlurmJob::work_dir)),

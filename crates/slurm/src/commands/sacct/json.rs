@@ -8,15 +8,17 @@ use serde_json::{Value, json};
 use super::fields::Row;
 use crate::format::json::{Record, empty_list, limit, number, optional, seconds, unset};
 use crate::query::job_view::{SlurmJob, or};
+use crate::query::resources::Resources;
+use crate::query::usage::Usage;
 
 /// `rows`: those of the job's steps, and its own, which is skipped.
 pub fn job(seen: &SlurmJob, rows: &[Row]) -> Record {
-    let has_nodes = !seen.nodes().is_empty();
-    let cpu_ms = seen.job.attempts.last().map_or(0, |last| last.cpu_ms);
+    let requested = Resources::requested(seen);
+    let unknown_exit = || json!({ "status": "PENDING", "return_code": 0 });
     let mut record = Record::default();
     record
         .fill("block comment/administrator comment/system extra failed_node mcs/label script used_gres", "")
-        .fill("association/partition wckey/wckey", "")
+        .fill("association/partition submit_line wckey/wckey", "")
         .fill("flags wckey/flags", empty_list())
         .fill("het/job_id reservation/id", 0)
         .fill("het/job_offset required/memory_per_cpu", unset())
@@ -37,26 +39,26 @@ pub fn job(seen: &SlurmJob, rows: &[Row]) -> Record {
         .set("state/current", seen.recorded().name())
         .set("state/reason", seen.reason())
         .set("hold", seen.is_held())
-        .fill("exit_code derived_exit_code", exit_code(seen.exit()))
+        .set("exit_code", exit_code(seen.exit()))
+        .set("derived_exit_code", seen.derived_exit().map_or_else(unknown_exit, exit_code))
         .set("kill_request_user", seen.job.result.as_ref().map_or("", |result| result.cancelled_by.as_str()))
         .set("nodes", or(&seen.node_list(), "None assigned"))
         .set("allocation_nodes", seen.nodes().len())
         .set("constraints", seen.shape.constraint.as_str())
         .set("licenses", seen.licenses())
         .set("reservation/name", seen.spec.reservation.as_str())
-        .set("required/CPUs", seen.cpus())
+        .set("required/CPUs", requested.cpus)
         .set("required/memory", seen.node_mem_mib())
         .set("required/memory_per_node", number(seen.node_mem_mib()))
-        .set("tres/requested", resources(seen))
-        .set("tres/allocated", if has_nodes { resources(seen) } else { Vec::new() })
+        .set("tres/requested", resources(requested))
+        .set("tres/allocated", Resources::allocated(seen).map(resources).unwrap_or_default())
         .set("container", seen.spec.image.as_str())
-        .set("submit_line", seen.command())
         .set("working_directory", seen.work_dir())
         .set("time/submission", seconds(seen.job.submitted_unix_ms))
         .set("time/eligible", seconds(seen.eligible_ms()))
         .set("time/limit", limit(seen.spec.limit_ms))
         .set("steps", rows.iter().filter_map(|row| step(seen, row)).collect::<Vec<_>>());
-    add_times(&mut record, [seen.started_ms(), seen.recorded_end_ms()], seen.run_s(), cpu_ms);
+    add_times(&mut record, [seen.started_ms(), seen.recorded_end_ms()], seen.run_s(), Usage::of_job(seen).as_ref());
     record
 }
 
@@ -67,13 +69,14 @@ fn step(seen: &SlurmJob, row: &Row) -> Option<Record> {
         Some(step) => step.nodes.iter().map(String::as_str).collect(),
         None => seen.nodes(),
     };
-    // Usage is measured for the job as a whole, and shown for its batch script.
-    let usage = seen.job.attempts.last().filter(|_| srun_step.is_none());
-    let peak = usage.filter(|usage| usage.peak_mem_mib > 0).map(|usage| tres("mem", "", 2, usage.peak_mem_mib << 20));
-    let on_first_node = |mut tres: Value| {
-        (tres["node"], tres["task"]) = (nodes.first().copied().unwrap_or_default().into(), 0.into());
-        tres
-    };
+    let usage = row.usage.as_ref();
+    let memory = |mib: u64| (mib > 0).then(|| tres("mem", "", 2, mib.saturating_mul(1 << 20)));
+    let highest = usage.and_then(|usage| {
+        let mut tres = memory(usage.max_mem_mib)?;
+        tres["node"] = usage.max_mem_node.clone().unwrap_or_default().into();
+        tres["task"] = usage.max_mem_task.unwrap_or(0).into();
+        Some(tres)
+    });
     let mut record = Record::default();
     record
         .fill("kill_request_user pid task/distribution", "")
@@ -88,23 +91,27 @@ fn step(seen: &SlurmJob, row: &Row) -> Option<Record> {
         .set("nodes/count", nodes.len())
         .set("nodes/range", hostlist(nodes.iter().copied()))
         .set("nodes/list", nodes.clone())
-        .set("tasks/count", srun_step.map_or(1, |step| step.tasks))
-        .set("tres/allocated", resources(seen))
+        .set("tasks/count", row.task_count())
+        .set("tres/allocated", row.allocated().map(resources).unwrap_or_default())
         // The schema calls the values of TRESUsageIn "requested".
-        .set("tres/requested/max", Vec::from_iter(peak.clone().map(on_first_node)))
-        .fill("tres/requested/average tres/requested/total", Vec::from_iter(peak));
-    add_times(&mut record, [row.started_ms(), row.ended_ms()], row.run_s(), usage.map_or(0, |usage| usage.cpu_ms));
+        .set("tres/requested/max", Vec::from_iter(highest))
+        .set("tres/requested/average", Vec::from_iter(usage.and_then(|usage| memory(usage.mean().mem_mib))))
+        .set("tres/requested/total", Vec::from_iter(usage.and_then(|usage| memory(usage.total().mem_mib))));
+    add_times(&mut record, [row.started_ms(), row.ended_ms()], row.run_s(), usage);
     Some(record)
 }
 
-fn add_times(record: &mut Record, [started_ms, ended_ms]: [i64; 2], run_s: i64, cpu_ms: u64) {
+fn add_times(record: &mut Record, [started_ms, ended_ms]: [i64; 2], run_s: i64, usage: Option<&Usage>) {
     record
         .set("time/start", seconds(started_ms))
         .set("time/end", seconds(ended_ms))
         .set("time/elapsed", run_s)
-        .fill("time/suspended time/system/seconds time/system/microseconds", 0)
-        .fill("time/total/seconds time/user/seconds", cpu_ms / 1_000)
-        .fill("time/total/microseconds time/user/microseconds", cpu_ms % 1_000 * 1_000);
+        .set("time/suspended", 0);
+    let cpu_ms = usage.map_or([0; 3], |usage| [usage.cpu_ms(), usage.user_cpu_ms, usage.system_cpu_ms]);
+    for (kind, ms) in ["total", "user", "system"].into_iter().zip(cpu_ms) {
+        record.set(&format!("time/{kind}/seconds"), ms / 1_000);
+        record.set(&format!("time/{kind}/microseconds"), ms % 1_000 * 1_000);
+    }
 }
 
 fn exit_code(exit: v1::Exit) -> Value {
@@ -119,14 +126,13 @@ fn exit_code(exit: v1::Exit) -> Value {
 }
 
 /// The IDs are fixed in Slurm, up to the first generic resource.
-fn resources(seen: &SlurmJob) -> Vec<Value> {
-    let (gres, count) = seen.gres();
+fn resources(Resources { cpus, mem_mib, nodes, gres, gres_count }: Resources) -> Vec<Value> {
     let all = [
-        ("cpu", "", 1, seen.cpus().into()),
-        ("mem", "", 2, seen.mem_mib()),
-        ("node", "", 4, seen.node_count().into()),
-        ("billing", "", 5, seen.cpus().into()),
-        ("gres", gres, if gres == "gpu" { 1_001 } else { 1_002 }, count.into()),
+        ("cpu", "", 1, cpus.into()),
+        ("mem", "", 2, mem_mib),
+        ("node", "", 4, nodes.into()),
+        ("billing", "", 5, cpus.into()),
+        ("gres", gres, if gres == "gpu" { 1_001 } else { 1_002 }, gres_count.into()),
     ];
     all.into_iter()
         .filter(|(.., count)| *count > 0)

@@ -1,7 +1,7 @@
 //! `sacct`: jobs in a time range, including finished ones.
 
-mod fields;
-mod json;
+pub mod fields;
+pub mod json;
 
 use std::process::ExitCode;
 
@@ -22,15 +22,13 @@ use crate::query::filters::{Filter, is_on, nodes, passes, users};
 use crate::query::job_view::{SlurmJob, Unit};
 use crate::query::lookup::{self, SlurmJobQuery, SlurmJobRef};
 use crate::query::states::{self, State};
-use crate::query::steps::{self, may_have_steps};
+use crate::query::steps;
 use fields::{COLUMNS, OF_BODY, Row};
 
 const NORMAL: &str = "jobid,jobname,partition,account,alloccpus,state,exitcode";
 const BRIEF: &str = "jobid,state,exitcode";
 const LONG: &str =
     "jobid,jobidraw,jobname,partition,maxrss,ntasks,alloccpus,elapsed,state,exitcode,totalcpu,reqmem,alloctres";
-/// Steps are read from the nodes, so a longer listing has none.
-const MAX_JOBS_WITH_STEPS: usize = 100;
 const NO_CHOICE: &str = "print the column with --format and filter on that instead";
 const HERE: &str = "job records are stored only in the cluster itself";
 
@@ -115,9 +113,10 @@ struct SacctQuery {
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if line.has("helpformat") {
-        let names =
-            COLUMNS.chunks(4).map(|row| row.iter().map(|column| format!("{:<19}", column.name)).collect::<String>());
-        names.for_each(|row| println!("{}", row.trim_end()));
+        for columns in COLUMNS.chunks(4) {
+            let names: Vec<String> = columns.iter().map(|column| format!("{:<19}", column.name)).collect();
+            println!("{}", names.join(" ").trim_end());
+        }
         return Ok(ExitCode::SUCCESS);
     }
     if !line.operands.is_empty() {
@@ -159,12 +158,12 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     })?;
     // The oldest first, and in an array the tasks that have not started last.
     seen.sort_by_cached_key(|seen| (seen.base_id(), !seen.tasks.is_empty(), seen.job.id));
-    let seen: Vec<SlurmJob> =
+    let mut seen: Vec<SlurmJob> =
         seen.into_iter().flat_map(|seen| apart(seen, &line)).filter(|seen| chosen.has(seen)).collect();
-    let with_steps =
-        !line.has("allocations") && seen.iter().filter(|seen| may_have_steps(seen)).count() <= MAX_JOBS_WITH_STEPS;
+    let needs_steps = !line.has("allocations") || is_json || table.has_any(&["DerivedExitCode"]);
     let follower = Follower::new(&client, global);
-    let steps = if with_steps { runtime.block_on(steps::of_each(&follower, &seen, PROGRAM.name)) } else { Vec::new() };
+    let steps =
+        if needs_steps { runtime.block_on(steps::read(&follower, &mut seen, PROGRAM.name)) } else { Vec::new() };
     let (mut steps, mut rows, mut elements) = (steps.into_iter(), Vec::<Row>::new(), Vec::new());
     for mut seen in seen {
         seen.unit = unit;

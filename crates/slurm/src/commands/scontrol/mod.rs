@@ -1,6 +1,6 @@
 //! `scontrol`: shows jobs, nodes and partitions, and controls jobs.
 
-mod show;
+pub mod show;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;

@@ -8,11 +8,16 @@ use proto::v1;
 
 use crate::commands::common::VERSION;
 use crate::format::times::{full_span, moment};
-use crate::query::job_view::{NULL, SlurmJob, gres_of_part, or};
+use crate::query::job_view::{NOBODY, NULL, SlurmJob, gres_of_part, or};
 use crate::query::lookup::MIN_JOB_AGE_MS;
-use crate::query::nodes::{State as NodeState, configured_tres, gres, used_cores, used_mem_mib, used_tres};
-use crate::query::states::State;
+use crate::query::nodes::{
+    State as NodeState, address, configured_tres, cores_per_socket, gres, sockets, used_cores, used_mem_mib, used_tres,
+};
+use crate::query::resources::Resources;
 use crate::query::steps::JobStep;
+
+/// The most tasks in an array.
+const MAX_ARRAY_SIZE: u32 = 10_000_000;
 
 /// Lines of words.
 pub type Record = Vec<Vec<(&'static str, String)>>;
@@ -39,9 +44,9 @@ pub fn step(seen: &JobStep) -> Record {
     vec![
         vec![
             ("StepId", seen.id()),
-            ("UserId", account.map_or(0, |user| user.uid.as_raw()).to_string()),
+            ("UserId", account.map_or(NOBODY, |user| user.uid.as_raw()).to_string()),
             ("StartTime", moment(step.started_unix_ms, "Unknown")),
-            ("TimeLimit", limit(0)),
+            ("TimeLimit", limit(seen.limit_s())),
         ],
         vec![("State", step.state().to_owned()), ("Partition", job.partition()), ("NodeList", step.node_list())],
         vec![("Nodes", step.nodes.len().to_string()), ("Tasks", step.tasks.to_string()), ("Name", step.name.clone())],
@@ -50,7 +55,7 @@ pub fn step(seen: &JobStep) -> Record {
 
 pub fn job(seen: &SlurmJob, details: bool) -> Record {
     let account = seen.local_user();
-    let (uid, gid) = account.map_or((0, 0), |user| (user.uid.as_raw(), user.gid.as_raw()));
+    let (uid, gid) = account.map_or((NOBODY, NOBODY), |user| (user.uid.as_raw(), user.gid.as_raw()));
     let state = seen.state();
     let time = |unix_ms: i64| moment(unix_ms, "Unknown");
     let nodes = seen.nodes();
@@ -74,7 +79,7 @@ pub fn job(seen: &SlurmJob, details: bool) -> Record {
         ],
         vec![
             ("Requeue", u8::from(!seen.spec.no_requeue).to_string()),
-            ("Restarts", seen.job.attempt.saturating_sub(1).to_string()),
+            ("Restarts", seen.restarts().to_string()),
             ("BatchFlag", "1".to_owned()),
             ("Reboot", "0".to_owned()),
             ("ExitCode", seen.exit_code()),
@@ -98,10 +103,10 @@ pub fn job(seen: &SlurmJob, details: bool) -> Record {
             ("NumTasks", seen.ntasks().to_string()),
             ("CPUs/Task", seen.cpus_of_task().to_string()),
         ],
-        vec![("ReqTRES", seen.tres())],
-        vec![("AllocTRES", if state == State::Pending { NULL.to_owned() } else { seen.tres() })],
+        vec![("ReqTRES", seen.requested_tres())],
+        vec![("AllocTRES", or(&seen.allocated_tres(), NULL))],
         vec![
-            ("MinCPUsNode", (seen.cpus() / seen.node_count().max(1)).to_string()),
+            ("MinCPUsNode", Resources::requested(seen).cpus_per_node().to_string()),
             ("MinMemoryNode", seen.unit.size(seen.node_mem_mib())),
             ("MinTmpDiskNode", "0".to_owned()),
         ],
@@ -123,9 +128,8 @@ pub fn job(seen: &SlurmJob, details: bool) -> Record {
     if let Some(first) = nodes.first() {
         record.insert(11, vec![("BatchHost", (*first).to_owned())]);
     }
-    if seen.gpus > 0 {
-        record.push(vec![("TresPerNode", seen.gres_of_node())]);
-    }
+    let gres = [("TresPerJob", seen.gres_of_job()), ("TresPerNode", seen.gres_of_node())];
+    record.extend(gres.into_iter().filter(|(_, value)| !value.is_empty()).map(|word| vec![word]));
     if details {
         let part = |part: &v1::PlacedPart| {
             vec![("Nodes", part.node.clone()), ("Mem", part.mem_mib.to_string()), ("GRES", gres_of_part(part, None))]
@@ -146,7 +150,7 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
         state => state.name().to_ascii_uppercase(),
     };
     let mut record = vec![
-        vec![("NodeName", node.name.clone()), ("CoresPerSocket", node.cores.to_string())],
+        vec![("NodeName", node.name.clone()), ("CoresPerSocket", cores_per_socket(node).to_string())],
         vec![
             ("CPUAlloc", cpus.to_string()),
             ("CPUEfctv", node.cores.to_string()),
@@ -156,12 +160,16 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
         vec![("AvailableFeatures", or(&labelled(&node.labels).join(","), NULL))],
         vec![("ActiveFeatures", or(&labelled(&node.labels).join(","), NULL))],
         vec![("Gres", gres(node, false))],
-        vec![("NodeAddr", node.name.clone()), ("NodeHostName", node.name.clone()), ("Version", node.version.clone())],
+        vec![
+            ("NodeAddr", address(node).0.to_owned()),
+            ("NodeHostName", node.name.clone()),
+            ("Version", node.version.clone()),
+        ],
         vec![
             ("RealMemory", node.mem_mib.to_string()),
             ("AllocMem", mem_mib.to_string()),
             ("FreeMem", node.mem_free_mib.to_string()),
-            ("Sockets", "1".to_owned()),
+            ("Sockets", sockets(node).to_string()),
             ("Boards", "1".to_owned()),
         ],
         vec![
@@ -200,7 +208,7 @@ pub fn partition(partition: &v1::Partition, nodes: &[v1::Node]) -> Record {
             ("MinNodes", "0".to_owned()),
         ],
         vec![("Nodes", hostlist(own.iter().map(|node| node.name.as_str())))],
-        vec![("OverSubscribe", yes(false)), ("PreemptMode", "OFF".to_owned())],
+        vec![("OverSubscribe", yes(false)), ("PreemptMode", "REQUEUE".to_owned())],
         vec![("State", "UP".to_owned()), ("TotalCPUs", cpus.to_string()), ("TotalNodes", own.len().to_string())],
         vec![("TRES", configured_tres(own.iter().copied()))],
     ]
@@ -211,7 +219,7 @@ pub fn config() -> String {
     let rows = [
         ("ClusterName", CLUSTER.to_owned()),
         ("DependencyParameters", "kill_invalid_depend".to_owned()),
-        ("MaxArraySize", "1001".to_owned()),
+        ("MaxArraySize", MAX_ARRAY_SIZE.to_string()),
         ("MinJobAge", format!("{} sec", MIN_JOB_AGE_MS / 1_000)),
         ("OverTimeLimit", "0 min".to_owned()),
         ("SLURM_VERSION", VERSION.trim_start_matches("slurm ").to_owned()),
@@ -239,7 +247,7 @@ mod tests {
 
     #[test]
     fn show_prints_slurms_keys_for_the_config_nodes_and_partitions() {
-        assert!(config().contains("MinJobAge               = 300 sec\n") && config().contains("= 1001\n"));
+        assert!(config().contains("MinJobAge               = 300 sec\n") && config().contains("= 10000000\n"));
         let gpu = |token| v1::Gpu { r#type: "h100".into(), token, ..Default::default() };
         let node = v1::Node {
             name: "n01".into(),

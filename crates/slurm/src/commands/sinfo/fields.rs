@@ -7,12 +7,13 @@ use proto::v1;
 use crate::format::columns::{Field, field};
 use crate::format::times::short_span;
 use crate::query::job_view::{NULL, or};
-use crate::query::nodes::{State, gres, reservation, used_cores, used_mem_mib};
+use crate::query::nodes::{State, address, cores_per_socket, gres, reservation, sockets, used_cores, used_mem_mib};
 
 /// Columns that count or list the nodes of a row.
 pub const COUNTS: [&str; 7] = ["AllocNodes", "Cluster", "CPUsState", "NodeAI", "NodeAIOT", "NodeList", "Nodes"];
 /// Columns that show the least value where nodes differ.
-pub const RANGES: [&str; 8] = ["AllocMem", "Cores", "CPUs", "Disk", "FreeMem", "Memory", "SocketCoreThread", "Weight"];
+pub const RANGES: &[&str] =
+    &["AllocMem", "Cores", "CPUs", "Disk", "FreeMem", "Memory", "SocketCoreThread", "Sockets", "Weight"];
 
 /// Nodes of one row. A partition without nodes has a row, too.
 #[derive(Clone, Debug, Default)]
@@ -91,6 +92,14 @@ fn one(_: &Group) -> String {
     "1".to_owned()
 }
 
+fn socket_count(group: &Group) -> String {
+    group.least(|node| sockets(node).into())
+}
+
+fn cores(group: &Group) -> String {
+    group.least(|node| cores_per_socket(node).into())
+}
+
 fn time(group: &Group) -> String {
     limit(group.partition.max_limit_ms)
 }
@@ -105,7 +114,7 @@ pub const FIELDS: &[Field<Group>] = &[
     field("Available", 'a', "AVAIL", |_| "up".to_owned()),
     field("Cluster", 'V', "CLUSTER", |_| CLUSTER.to_owned()),
     field("Comment", ' ', "COMMENT", null),
-    field("Cores", 'Y', "CORES", |group| group.least(|node| node.cores.into())),
+    field("Cores", 'Y', "CORES", cores),
     field("CPUs", 'c', "CPUS", |group| group.least(|node| node.cores.into())),
     field("CPUsLoad", 'O', "CPU_LOAD", |_| "N/A".to_owned()),
     field("CPUsState", 'C', "CPUS(A/I/O/T)", |group| joined(&group.cpu_counts())),
@@ -120,7 +129,7 @@ pub const FIELDS: &[Field<Group>] = &[
     field("Groups", 'g', "GROUPS", |_| "all".to_owned()),
     field("MaxCPUsPerNode", 'B', "MAX_CPUS_PER_NODE", |_| "UNLIMITED".to_owned()),
     field("Memory", 'm', "MEMORY", |group| group.least(|node| node.mem_mib)),
-    field("NodeAddr", 'o', "NODE_ADDR", |group| group.first(|node| node.name.clone())),
+    field("NodeAddr", 'o', "NODE_ADDR", |group| group.first(|node| address(node).0.to_owned())),
     field("NodeAI", 'A', "NODES(A/I)", |group| joined(&group.node_counts()[..2])),
     field("NodeAIOT", 'F', "NODES(A/I/O/T)", |group| joined(&group.node_counts())),
     field("NodeHost", 'n', "HOSTNAMES", |group| group.first(|node| node.name.clone())),
@@ -129,16 +138,16 @@ pub const FIELDS: &[Field<Group>] = &[
     field("OverSubscribe", 'h', "OVERSUBSCRIBE", |_| "NO".to_owned()),
     field("Partition", 'P', "PARTITION", partition),
     field("PartitionName", 'R', "PARTITION", |group| group.partition.name.clone()),
-    field("Port", ' ', "PORT", |_| "0".to_owned()),
-    field("PreemptMode", 'M', "PREEMPT_MODE", |_| "OFF".to_owned()),
+    field("Port", ' ', "PORT", |group| group.nodes.first().map_or(0, |node| address(node).1).to_string()),
+    field("PreemptMode", 'M', "PREEMPT_MODE", |_| "REQUEUE".to_owned()),
     field("PriorityJobFactor", 'I', "PRIO_JOB_FACTOR", one),
     field("PriorityTier", 'p', "PRIO_TIER", one),
     field("Reason", 'E', "REASON", reason),
     field("Reservation", 'i', "RESERVATION", |group| group.first(reservation)),
     field("Root", 'r', "ROOT", |_| "no".to_owned()),
     field("Size", 's', "JOB_SIZE", |_| "1-infinite".to_owned()),
-    field("Sockets", 'X', "SOCKETS", one),
-    field("SocketCoreThread", 'z', "S:C:T", |group| format!("1:{}:1", group.least(|node| node.cores.into()))),
+    field("Sockets", 'X', "SOCKETS", socket_count),
+    field("SocketCoreThread", 'z', "S:C:T", |group| format!("{}:{}:1", socket_count(group), cores(group))),
     field("StateCompact", 't', "STATE", |group| group.first(|node| State::from_node(node).short().to_owned())),
     field("StateComplete", ' ', "STATECOMPLETE", |group| group.first(|node| State::from_node(node).name().to_owned())),
     field("StateLong", 'T', "STATE", |group| group.first(|node| State::from_node(node).name().to_owned())),

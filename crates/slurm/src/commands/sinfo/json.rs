@@ -9,11 +9,13 @@ use serde_json::json;
 use super::fields::Group;
 use crate::format::json::{Record, empty_list, infinite, limit, number, unset};
 use crate::query::job_view::NULL;
-use crate::query::nodes::{self, State, configured_tres, used_cores, used_mem_mib, used_tres};
+use crate::query::nodes::{
+    self, State, address, configured_tres, cores_per_socket, sockets, used_cores, used_mem_mib, used_tres,
+};
 
 /// The columns in which the nodes of one row agree, so that its first node stands for all.
 pub const SHARED_COLUMNS: &str =
-    "Partition,StateLong,Reason,Reservation,Features,Gres,GresUsed,CPUs,Memory,AllocMem,FreeMem";
+    "Partition,StateLong,Reason,Reservation,Features,Gres,GresUsed,CPUs,Sockets,Memory,AllocMem,FreeMem";
 
 /// `all`: the nodes of the cluster.
 pub fn group(group: &Group, all: &[v1::Node]) -> Record {
@@ -28,14 +30,17 @@ pub fn group(group: &Group, all: &[v1::Node]) -> Record {
     record
         .fill("comment extra reason/user", "")
         .fill("port reason/time disk/minimum disk/maximum cpus/load/minimum cpus/load/maximum", 0)
-        .fill("sockets/minimum sockets/maximum threads/minimum threads/maximum weight/minimum weight/maximum", 1)
+        .fill("threads/minimum threads/maximum weight/minimum weight/maximum", 1)
         .set("cluster", CLUSTER)
         .set("partition", partition(&group.partition, all))
-        .fill("nodes/nodes nodes/hostnames nodes/addresses", names)
+        .fill("nodes/nodes nodes/hostnames", names)
+        .set("nodes/addresses", group.nodes.iter().map(|node| address(node).0).collect::<Vec<_>>())
         .set("node/state", if group.nodes.is_empty() { vec!["UNKNOWN"] } else { states(&first) })
         .set("reason/description", first.reason.as_str())
         .set("reservation", nodes::reservation(&first))
-        .fill("cpus/minimum cpus/maximum cores/minimum cores/maximum", first.cores)
+        .fill("cpus/minimum cpus/maximum", first.cores)
+        .fill("sockets/minimum sockets/maximum", sockets(&first))
+        .fill("cores/minimum cores/maximum", cores_per_socket(&first))
         .set("cpus/per_node/max", infinite())
         .fill("memory/minimum memory/maximum", first.mem_mib)
         .fill("memory/free/minimum memory/free/maximum", number(first.mem_free_mib))
@@ -52,13 +57,15 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
     record
         .fill("architecture burstbuffer_network_address comment extra gres_drained mcs_label operating_system", "")
         .fill("owner reason_set_by_user specialized_cpus", "")
-        .fill("boot_time cpu_binding last_busy port reason_changed_at slurmd_start_time specialized_cores", 0)
+        .fill("boot_time cpu_binding last_busy reason_changed_at slurmd_start_time specialized_cores", 0)
         .fill("specialized_memory temporary_disk", 0)
-        .fill("boards sockets threads weight", 1)
+        .fill("boards threads weight", 1)
         .fill("cpu_load resume_after", unset())
         .fill("energy external_sensors power", json!({}))
         .set("next_state_after_reboot", empty_list())
-        .fill("name hostname address", node.name.as_str())
+        .fill("name hostname", node.name.as_str())
+        .set("address", address(node).0)
+        .set("port", address(node).1)
         .set("cluster_name", CLUSTER)
         .set("version", node.version.as_str())
         .set("partitions", own.map(|partition| partition.name.as_str()).collect::<Vec<_>>())
@@ -66,7 +73,9 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
         .set("reason", node.reason.as_str())
         .set("reservation", nodes::reservation(node))
         .fill("features active_features", labelled(&node.labels))
-        .fill("cores cpus effective_cpus", node.cores)
+        .fill("cpus effective_cpus", node.cores)
+        .set("sockets", sockets(node))
+        .set("cores", cores_per_socket(node))
         .set("alloc_cpus", used_cores(node))
         .set("alloc_idle_cpus", node.cores_free)
         .set("real_memory", node.mem_mib)

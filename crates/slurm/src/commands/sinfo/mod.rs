@@ -1,6 +1,6 @@
 //! `sinfo`: partitions and nodes.
 
-mod fields;
+pub mod fields;
 pub mod json;
 
 use std::collections::{HashMap, HashSet};

@@ -4,7 +4,8 @@ use job_runtime::slurm_env::{CLUSTER, hostlist};
 
 use crate::format::columns::{Field, field};
 use crate::format::times::{moment, short_span};
-use crate::query::job_view::{NULL, SlurmJob, or};
+use crate::query::job_view::{NULL, SlurmJob, exit_code, or};
+use crate::query::resources::Resources;
 use crate::query::states::State;
 
 const NONE: &str = "N/A";
@@ -44,18 +45,13 @@ fn left(seen: &SlurmJob) -> String {
     if seen.limit_s() == 0 { "UNLIMITED".to_owned() } else { short_span(seen.limit_s() - seen.run_s()) }
 }
 
-fn waited(seen: &SlurmJob) -> String {
-    let until = if seen.started_ms() > 0 { seen.started_ms() } else { seen.now_ms };
-    ((until - seen.job.submitted_unix_ms).max(0) / 1_000).to_string()
-}
-
-fn tasks_of_node(seen: &SlurmJob) -> String {
-    (seen.ntasks() / seen.node_count().max(1)).to_string()
+fn oversubscribe(seen: &SlurmJob) -> String {
+    if seen.shape.whole_nodes { "NO" } else { "OK" }.to_owned()
 }
 
 pub const FIELDS: &[Field<SlurmJob>] = &[
     field("Account", 'a', "ACCOUNT", SlurmJob::account),
-    field("AccrueTime", ' ', "ACCRUE_TIME", |seen| moment(seen.job.submitted_unix_ms, NONE)),
+    field("AccrueTime", ' ', "ACCRUE_TIME", |seen| moment(seen.eligible_ms(), NONE)),
     field("admin_comment", ' ', "ADMIN_COMMENT", null),
     field("AllocNodes", ' ', "ALLOC_NODES", none),
     field("AllocSID", ' ', "ALLOC_SID", zero),
@@ -81,7 +77,7 @@ pub const FIELDS: &[Field<SlurmJob>] = &[
     field("Deadline", ' ', "DEADLINE", |seen| moment(seen.spec.deadline_unix_ms, NONE)),
     field("DelayBoot", ' ', "DELAY_BOOT", |_| "0:00".to_owned()),
     field("Dependency", 'E', "DEPENDENCY", |seen| or(&seen.dependency(), NULL)),
-    field("DerivedEC", ' ', "DERIVED_EC", SlurmJob::exit_code),
+    field("DerivedEC", ' ', "DERIVED_EC", |seen| seen.derived_exit().map_or_else(|| none(seen), exit_code)),
     field("EligibleTime", ' ', "ELIGIBLE_TIME", |seen| moment(seen.eligible_ms(), NONE)),
     field("EndTime", 'e', "END_TIME", |seen| moment(seen.ends_ms(), NONE)),
     field("exit_code", ' ', "EXIT_CODE", SlurmJob::exit_code),
@@ -100,7 +96,7 @@ pub const FIELDS: &[Field<SlurmJob>] = &[
     field("MaxNodes", ' ', "MAX_NODES", |seen| seen.node_count().to_string()),
     field("mem-per-tres", ' ', "MEM_PER_TRES", none),
     field("MCSLabel", ' ', "MCSLABEL", none),
-    field("MinCpus", 'c', "MIN_CPUS", |seen| (seen.cpus() / seen.node_count().max(1)).to_string()),
+    field("MinCpus", 'c', "MIN_CPUS", |seen| Resources::requested(seen).cpus_per_node().to_string()),
     field("MinMemory", 'm', "MIN_MEMORY", |seen| seen.unit.size(seen.node_mem_mib())),
     field("MinTime", ' ', "TIME_MIN", |_| "0:00".to_owned()),
     field("MinTmpDisk", 'd', "MIN_TMP_DISK", zero),
@@ -109,16 +105,16 @@ pub const FIELDS: &[Field<SlurmJob>] = &[
     field("Nice", 'y', "NICE", |seen| seen.spec.nice.to_string()),
     field("NodeList", 'N', "NODELIST", SlurmJob::node_list).whole(),
     field("NTPerCore", ' ', "NTASKS_PER_CORE", none),
-    field("NTPerNode", ' ', "NTASKS_PER_NODE", tasks_of_node),
+    field("NTPerNode", ' ', "NTASKS_PER_NODE", |seen| seen.tasks_per_node().to_string()),
     field("NTPerSocket", ' ', "NTASKS_PER_SOCKET", none),
     field("NTPerBoard", ' ', "NTASKS_PER_BOARD", none),
     field("NumCPUs", 'C', "CPUS", |seen| seen.cpus().to_string()),
     field("NumNodes", 'D', "NODES", |seen| seen.node_count().to_string()),
     field("NumTasks", ' ', "TASKS", |seen| seen.ntasks().to_string()),
     field("Origin", ' ', "ORIGIN", |_| "NA".to_owned()),
-    field("OverSubscribe", 'h', "OVER_SUBSCRIBE", |_| "OK".to_owned()),
+    field("OverSubscribe", 'h', "OVER_SUBSCRIBE", oversubscribe),
     field("Partition", 'P', "PARTITION", SlurmJob::partition),
-    field("PendingTime", ' ', "PENDING_TIME", waited),
+    field("PendingTime", ' ', "PENDING_TIME", |seen| seen.waited_s(seen.job.submitted_unix_ms).to_string()),
     field("PreemptTime", ' ', "PREEMPT_TIME", none),
     field("Priority", 'p', "PRIORITY", |seen| seen.spec.priority.to_string()),
     field("PriorityLong", 'Q', "PRIORITY", |seen| seen.spec.priority.to_string()),
@@ -129,14 +125,14 @@ pub const FIELDS: &[Field<SlurmJob>] = &[
     field("Reboot", ' ', "REBOOT", zero),
     field("ReqNodes", 'n', "REQ_NODES", |seen| hostlist(seen.shape.nodelist.iter().map(String::as_str))),
     field("ExcNodes", 'x', "EXC_NODES", |seen| hostlist(seen.shape.exclude.iter().map(String::as_str))),
-    field("ReqSwitch", ' ', "REQ_SWITCH", zero),
-    field("Requeue", ' ', "REQUEUE", |_| "1".to_owned()),
+    field("ReqSwitch", ' ', "REQ_SWITCH", |seen| seen.switches().to_string()),
+    field("Requeue", ' ', "REQUEUE", |seen| u8::from(!seen.spec.no_requeue).to_string()),
     field("Reservation", 'v', "RESERVATION", |seen| or(&seen.spec.reservation, NULL)),
     field("ResizeTime", ' ', "RESIZE_TIME", none),
-    field("RestartCnt", ' ', "RESTART_COUNT", |seen| seen.job.attempt.saturating_sub(1).to_string()),
+    field("RestartCnt", ' ', "RESTART_COUNT", |seen| seen.restarts().to_string()),
     field("SchedNodes", 'Y', "SCHEDNODES", null),
     field("SCT", 'z', "S:C:T", |_| "*:*:*".to_owned()),
-    field("Shared", ' ', "OVER_SUBSCRIBE", |_| "OK".to_owned()),
+    field("Shared", ' ', "OVER_SUBSCRIBE", oversubscribe),
     field("Sockets", 'H', "SOCKETS_PER_NODE", |_| "*".to_owned()),
     field("SPerBoard", ' ', "SOCKETS_PER_BOARD", zero),
     field("StartTime", 'S', "START_TIME", |seen| moment(seen.starts_ms(), NONE)),
@@ -155,7 +151,7 @@ pub const FIELDS: &[Field<SlurmJob>] = &[
     field("tres-alloc", ' ', "TRES_ALLOC", SlurmJob::tres),
     field("tres-bind", ' ', "TRES_BIND", none),
     field("tres-freq", ' ', "TRES_FREQ", none),
-    field("tres-per-job", ' ', "TRES_PER_JOB", none),
+    field("tres-per-job", ' ', "TRES_PER_JOB", |seen| or(&seen.gres_of_job(), NONE)),
     field("tres-per-node", ' ', "TRES_PER_NODE", |seen| or(&seen.gres_of_node(), NONE)),
     field("tres-per-socket", ' ', "TRES_PER_SOCKET", none),
     field("tres-per-task", ' ', "TRES_PER_TASK", none),

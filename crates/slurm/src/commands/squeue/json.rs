@@ -4,25 +4,24 @@ use job_runtime::slurm_env::{CLUSTER, hostlist};
 use proto::v1;
 use serde_json::{Value, json};
 
-use crate::format::json::{Record, empty_list, infinite, limit, number, optional, seconds, unset};
-use crate::query::job_view::{SlurmJob, gres_of_part};
+use crate::format::json::{Record, empty_list, limit, number, optional, seconds, unset};
+use crate::query::job_view::{NOBODY, SlurmJob, gres_of_part};
 use crate::query::nodes::GpuTypes;
+use crate::query::resources::Resources;
 use crate::query::states::State;
 use crate::query::steps::JobStep;
 
-/// The ID of a user who has no account on this host. 0 would be root.
-const NOBODY: u32 = 65_534;
 const EMPTY_TEXTS: &str = "admin_comment allocating_node batch_features burst_buffer burst_buffer_state \
     cluster_features container_id cpus_per_tres cron extra failed_node federation_origin federation_siblings_active \
     federation_siblings_viable het_job_id_set mcs_label memory_per_tres network prefer scheduled_nodes selinux_context \
-    system_comment tres_bind tres_freq tres_per_job tres_per_socket tres_per_task wckey";
-const ZEROS: &str = "association_id core_spec last_sched_evaluation maximum_switch_wait_time minimum_switches \
+    system_comment tres_bind tres_freq tres_per_socket tres_per_task wckey";
+const ZEROS: &str = "association_id core_spec last_sched_evaluation maximum_switch_wait_time \
     pre_sus_time preempt_time preemptable_time resize_time sockets_per_board suspend_time thread_spec";
 const UNSET_NUMBERS: &str = "cores_per_socket cpu_frequency_governor cpu_frequency_maximum cpu_frequency_minimum \
     memory_per_cpu sockets_per_node tasks_per_board tasks_per_core tasks_per_socket tasks_per_tres threads_per_core";
 const ZERO_NUMBERS: &str = "delay_boot het_job_id het_job_offset max_cpus max_nodes minimum_tmp_disk_per_node \
     time_minimum";
-const EMPTY_LISTS: &str = "exclusive flags job_size_str power/flags profile shared show_flags";
+const EMPTY_LISTS: &str = "flags job_size_str power/flags profile show_flags";
 
 pub fn job(seen: &SlurmJob, gpu_types: &GpuTypes) -> Record {
     let mut record = Record::default();
@@ -63,8 +62,7 @@ fn add_identity(record: &mut Record, seen: &SlurmJob) {
 fn add_progress(record: &mut Record, seen: &SlurmJob) {
     // Programs that validate the state do not know CONFIGURING, which in Slurm means that nodes are booting.
     let state = if seen.state() == State::Configuring { State::Running } else { seen.state() };
-    let v1::Exit { code, signal } = seen.exit();
-    let wait_status = (i64::from(code) << 8) | i64::from(signal);
+    let wait_status = |v1::Exit { code, signal }| (i64::from(code) << 8) | i64::from(signal);
     record
         .set("job_state", state.name())
         .set("state_reason", seen.reason())
@@ -74,8 +72,9 @@ fn add_progress(record: &mut Record, seen: &SlurmJob) {
         .set("priority", number(seen.spec.priority))
         .set("nice", seen.spec.nice)
         .set("requeue", !seen.spec.no_requeue)
-        .set("restart_cnt", seen.job.attempt.saturating_sub(1))
-        .fill("exit_code derived_exit_code", number(wait_status))
+        .set("restart_cnt", seen.restarts())
+        .set("exit_code", number(wait_status(seen.exit())))
+        .set("derived_exit_code", optional(seen.derived_exit().map(wait_status)))
         .set("submit_time", seconds(seen.job.submitted_unix_ms))
         .fill("accrue_time eligible_time", seconds(seen.eligible_ms()))
         .set("start_time", seconds(seen.starts_ms()))
@@ -99,14 +98,18 @@ fn add_resources(record: &mut Record, seen: &SlurmJob, gpu_types: &GpuTypes) {
         .set("node_count", number(nodes))
         .set("cpus", number(seen.cpus()))
         .set("billable_tres", number(f64::from(seen.cpus())))
-        .set("minimum_cpus_per_node", number(seen.cpus() / nodes))
+        .set("minimum_cpus_per_node", number(Resources::requested(seen).cpus_per_node()))
         .set("tasks", number(seen.ntasks()))
-        .set("tasks_per_node", number(seen.ntasks() / nodes))
+        .set("tasks_per_node", number(seen.tasks_per_node()))
         .set("cpus_per_task", number(seen.cpus_of_task()))
         .set("memory_per_node", optional(Some(seen.node_mem_mib()).filter(|mib| *mib > 0)))
         .set("tres_per_node", seen.gres_of_node())
-        .set("tres_req_str", seen.tres())
-        .set("tres_alloc_str", if seen.nodes().is_empty() { String::new() } else { seen.tres() })
+        .set("tres_per_job", seen.gres_of_job())
+        .set("tres_req_str", seen.requested_tres())
+        .set("tres_alloc_str", seen.allocated_tres())
+        .set("minimum_switches", seen.switches())
+        .set("exclusive", Vec::from_iter(seen.shape.whole_nodes.then_some("true")))
+        .set("shared", Vec::from_iter(seen.shape.whole_nodes.then_some("none")))
         .set("gres_detail", with_gpus.map(gres).collect::<Vec<_>>())
         .set("job_resources", allocation(seen));
 }
@@ -120,7 +123,7 @@ fn allocation(seen: &SlurmJob) -> Value {
             "nodename": part.node,
             "cpus_used": part.cores,
             "memory_allocated": part.mem_mib,
-            "memory_used": part.mem_mib,
+            "memory_used": 0,
             "sockets": {},
         })
     };
@@ -155,7 +158,8 @@ pub fn step(seen: &JobStep) -> Record {
         .fill("tres/allocation tres/binding tres/frequency tres/per/cpu tres/per/memory", "")
         .fill("tres/per/node tres/per/socket tres/per/step tres/per/task", "")
         .fill("cpu/frequency/governor cpu/frequency/max cpu/frequency/min", unset())
-        .fill("number_cpus srun/pid", 0)
+        .set("srun/pid", 0)
+        .set("number_cpus", step.cores)
         .set("id", json!({ "job_id": job.job.id, "step_id": step.number.to_string() }))
         .set("array/job_id", job.array_id().unwrap_or(0))
         .set("array/task_id", job.task_index().unwrap_or(0))
@@ -165,7 +169,7 @@ pub fn step(seen: &JobStep) -> Record {
         .set("number_tasks", step.tasks)
         .set("partition", job.partition())
         .set("state", step.state())
-        .set("time/limit", infinite())
+        .set("time/limit", limit(step.limit_ms))
         .set("time/running", seen.run_s())
         .set("time/start", seconds(step.started_unix_ms))
         .set("user", job.job.user.as_str());

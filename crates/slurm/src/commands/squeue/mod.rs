@@ -2,7 +2,7 @@
 
 pub mod field_values;
 pub mod json;
-mod step_fields;
+pub mod step_fields;
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -140,12 +140,12 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if !wanted.nodes.is_empty() {
         runtime.block_on(wanted.check_nodes(&client))?;
     }
+    let follower = Follower::new(&client, global);
     if line.has("steps") {
-        let follower = Follower::new(&client, global);
         let pieces = pieces(&line, step_fields::DEFAULT_FORMAT, step_fields::FIELDS)?;
         return print_each_time(&line, || runtime.block_on(wanted.list_steps(&follower, &pieces)));
     }
-    print_each_time(&line, || runtime.block_on(wanted.list(&client)))
+    print_each_time(&line, || runtime.block_on(wanted.list(&follower)))
 }
 
 fn load(error: impl Into<SlurmError>) -> SlurmError {
@@ -209,7 +209,8 @@ impl SqueueQuery {
     }
 
     /// The lines to print.
-    async fn list(&self, client: &Client) -> Result<Vec<String>, SlurmError> {
+    async fn list(&self, follower: &Follower) -> Result<Vec<String>, SlurmError> {
+        let client = &follower.client;
         let since_ms = jiff::Timestamp::now().as_millisecond() - MIN_JOB_AGE_MS;
         let with_ended = self.states.as_ref().is_none_or(|states| states.iter().any(|state| state.has_ended()));
         let is_recent = |ended_ms: i64| ended_ms == 0 || ended_ms >= since_ms;
@@ -219,7 +220,10 @@ impl SqueueQuery {
             let rows = lookup::each(client, &sought, rows).await.map_err(load)?;
             return Ok(self.lines(rows.into_iter().flatten().collect()));
         }
-        let seen = lookup::named(client, &self.jobs, with_ended).await.map_err(load)?;
+        let mut seen = lookup::named(client, &self.jobs, with_ended).await.map_err(load)?;
+        if self.pieces.iter().any(|piece| matches!(piece, Piece::Column { field, .. } if field.name == "DerivedEC")) {
+            steps::read(follower, &mut seen, PROGRAM.name).await;
+        }
         if let ([one], false) = (self.jobs.as_slice(), seen.iter().any(|seen| is_recent(seen.ended_ms()))) {
             let job = lookup::job(client, one.id).await.map_err(load)?;
             if job.is_none_or(|job| !is_recent(job.ended_unix_ms)) {

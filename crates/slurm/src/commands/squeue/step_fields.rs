@@ -19,8 +19,9 @@ pub const FIELDS: &[Field<JobStep>] = &[
     field("StepId", 'i', "STEPID", JobStep::id),
     field("StepName", 'j', "NAME", |it| it.step.name.clone()),
     field("StepState", ' ', "STATE", |it| it.step.state().to_owned()),
-    // The nodes do not know srun's --time.
-    field("TimeLimit", 'l', "TIME_LIMIT", |_| "UNLIMITED".to_owned()),
+    field("TimeLimit", 'l', "TIME_LIMIT", |it| {
+        if it.limit_s() == 0 { "UNLIMITED".to_owned() } else { short_span(it.limit_s()) }
+    }),
     field("TimeUsed", 'M', "TIME", |it: &JobStep| short_span(it.run_s())).whole(),
     field("UserName", 'u', "USER", |it| it.job.job.user.clone()),
 ];
