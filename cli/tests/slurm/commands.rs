@@ -2,6 +2,7 @@
 
 mod access_rules;
 mod everyday_options;
+mod field_values;
 mod json;
 mod migration;
 

@@ -1,6 +1,8 @@
 //! The Slurm commands. `ares` acts as one when it is called through a link of that name.
 
 mod common;
+#[cfg(test)]
+mod field_tests;
 mod links;
 #[cfg(test)]
 mod manual_tests;
