@@ -8,6 +8,15 @@ pub fn gpus(milli: u64) -> String {
     format!("{}.{:03}", milli / 1_000, milli % 1_000).trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
+/// `0-9,12`.
+pub fn indexes(ranges: &[(u32, u32)]) -> String {
+    let of = |(first, last): &(u32, u32)| match first == last {
+        true => first.to_string(),
+        false => format!("{first}-{last}"),
+    };
+    ranges.iter().map(of).collect::<Vec<_>>().join(",")
+}
+
 const DAY_MS: i64 = 86_400_000;
 
 /// Year, month and day in UTC.

@@ -134,6 +134,9 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             }
             Command::SubmitJob(Box::new(submit))
         }
+        Op::Cancel { pick: nth } | Op::Steer { pick: nth, .. } if nth % 7 == 6 && state.meta.level >= 6 => {
+            some_control(state, pick(&jobs, *nth / 2)?, *nth / 7)
+        }
         Op::Cancel { pick: nth } if nth % 3 == 0 => Command::Kill { job: pick(&jobs, *nth)?, ranges: Vec::new() },
         Op::Cancel { pick: nth } => Command::Cancel { job: pick(&jobs, *nth)? },
         Op::Steer { pick: nth, how } => {

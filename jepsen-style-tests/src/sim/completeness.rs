@@ -35,6 +35,7 @@ mod tests {
             "there is no TLS or authentication",
         ),
         ("Note Traced Txn", "no job or node depends on them"),
+        ("ControlJob", "it runs the code of Cancel, Hold and the like, and adds a note that no placement depends on"),
         ("ApplySite", "it runs the code of SetTenant, SetPolicy and the like, in one step"),
     ];
 

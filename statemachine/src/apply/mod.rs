@@ -44,7 +44,7 @@ use crate::storage::codec::{self, CodecError, DecodedEntry};
 use auth::{invitation, revoke_machine, roles_and_tokens};
 use cluster::{feature_level, history_retention, license, policy, site, tenant, trace_cursor};
 use federation::partners;
-use jobs::{cancel, cancel_tasks, dependencies, hold, hold_tasks, kill, update};
+use jobs::{cancel, cancel_tasks, control, dependencies, hold, hold_tasks, kill, update};
 use kv::{compact, lock, session, txn};
 use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, preempt, report, stall, timeout};
 use nodes::{drain, fencing, gpu_drain, gpu_health, partition, reachability, register, remove, reservation};
@@ -212,6 +212,7 @@ impl State {
             Command::Hold { job } => hold::hold(self, ctx, job),
             Command::Release { job } => hold::release(self, ctx, job),
             Command::Requeue { job } => hold::requeue(self, ctx, job),
+            Command::ControlJob(action) => control::apply(self, ctx, &action),
             Command::SetTenant(set) => tenant::set(self, &set),
             Command::RemoveTenant { name } => tenant::remove(self, &name),
             Command::SetPriority(set) => tenant::set_priority(self, &set),

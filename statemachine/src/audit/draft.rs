@@ -5,11 +5,11 @@ use super::values::{Kind, Values};
 use crate::apply::RELEASED;
 use crate::apply::nodes::rename;
 use crate::auth::rbac::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY};
-use crate::command::{Command, NewOrder, NodeOut, ShutOut, UpdateJob};
+use crate::command::{Command, ControlJob, NewOrder, NodeOut, ShutOut, UpdateJob};
 use crate::id::JobId;
 use crate::record::{Partition, ServiceSettings};
 use crate::state::State;
-use crate::text::span;
+use crate::text::{indexes, span};
 
 /// An audit record that is started before its command and completed if the command is accepted.
 pub struct Draft {
@@ -106,6 +106,9 @@ impl Draft {
             Command::Hold { job } => (job_of_other(state, actor, *job)?, "held".to_owned()),
             Command::Release { job } => (job_of_other(state, actor, *job)?, "released".to_owned()),
             Command::Requeue { job } => (job_of_other(state, actor, *job)?, "sent back to the queue".to_owned()),
+            Command::ControlJob(control) => (job_of_other(state, actor, control.job)?, controlled(control)),
+            // A push affects other users, even if the job is the operator's own.
+            Command::UpdateJob(update) if update.top.is_some() => (job_of(state, update.job)?.0, updated(state, update)?),
             Command::UpdateJob(update) => (job_of_other(state, actor, update.job)?, updated(state, update)?),
 
             Command::DeployService(deploy) => (format!("service {}", deploy.name), deployed(&deploy.settings)),
@@ -196,15 +199,6 @@ fn deployed(ServiceSettings { min_instances, max_instances, allowed_tenant, .. }
     format!("deployed with {min_instances}..{max_instances} instances{access}")
 }
 
-/// `0-9,12`.
-fn indexes(ranges: &[(u32, u32)]) -> String {
-    let of = |(first, last): &(u32, u32)| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    };
-    ranges.iter().map(of).collect::<Vec<_>>().join(",")
-}
-
 /// The old and the new time limit, and what else was changed.
 fn updated(state: &State, update: &UpdateJob) -> Option<String> {
     let limit = |ms| if ms == 0 { "none".to_owned() } else { span(ms) };
@@ -217,10 +211,19 @@ fn updated(state: &State, update: &UpdateJob) -> Option<String> {
         nice.map(|nice| format!("nice {} -> {nice}", before.nice())),
         update.array_limit.zip(before.array()).map(|(most, array)| format!("array limit {} -> {most}", array.throttle)),
         update.name.as_ref().map(|name| format!("name {:?} -> {:?}", before.name, crate::text::clip(name))),
+        update
+            .top
+            .map(|top| if top { "put at the top of the queue" } else { "taken from the top of the queue" }.into()),
         update.needs.as_ref().map(|needs| needs.audit_text()).filter(|text| !text.is_empty()),
     ];
     let descriptions: Vec<String> = changes.into_iter().flatten().collect();
     (!descriptions.is_empty()).then(|| descriptions.join(", "))
+}
+
+fn controlled(ControlJob { job: _, ranges, action, reason }: &ControlJob) -> String {
+    let tasks = if ranges.is_empty() { String::new() } else { format!("tasks {} ", indexes(ranges)) };
+    let reason = if reason.is_empty() { String::new() } else { format!(" (\"{reason}\")") };
+    format!("{tasks}{}{reason}", action.past_tense())
 }
 
 fn service(out: Option<&NodeOut>) -> String {
@@ -247,7 +250,13 @@ fn holder(user: &str) -> &str {
 
 /// The job as a subject; `None` if it is the actor's own.
 fn job_of_other(state: &State, actor: &str, id: JobId) -> Option<String> {
+    let (subject, owner) = job_of(state, id)?;
+    (owner != actor && !actor.is_empty()).then_some(subject)
+}
+
+/// The job as a subject, and its user.
+fn job_of(state: &State, id: JobId) -> Option<(String, &str)> {
     let array = || state.jobs.get(&state.unstarted_task(id)?.0);
     let owner = state.user_name(state.jobs.get(&id).or_else(array)?.value.user);
-    (owner != actor && !actor.is_empty()).then(|| format!("job {id} of {owner}"))
+    Some((format!("job {id} of {owner}"), owner))
 }

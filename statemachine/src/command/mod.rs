@@ -301,6 +301,40 @@ pub enum Command {
     RollbackService {
         name: String,
     },
+    ControlJob(Box<ControlJob>),
+}
+
+/// Cancels, holds or requeues a job, and records who did so and why.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ControlJob {
+    pub job: JobId,
+    /// Inclusive ranges of array indexes; empty = the whole job.
+    pub ranges: Vec<(u32, u32)>,
+    pub action: JobAction,
+    /// May be empty only for an operator's hold.
+    pub reason: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobAction {
+    Cancel,
+    Kill,
+    Hold,
+    /// A hold that only an operator can release.
+    OperatorHold,
+    Requeue,
+}
+
+impl JobAction {
+    pub fn past_tense(self) -> &'static str {
+        match self {
+            JobAction::Cancel => "cancelled",
+            JobAction::Kill => "killed",
+            JobAction::Hold => "held",
+            JobAction::OperatorHold => "held until an operator releases it",
+            JobAction::Requeue => "sent back to the queue",
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -319,6 +353,7 @@ impl Command {
     /// The feature level that introduced this variant. For its fields see `encoding::extension`.
     pub fn level(&self) -> u16 {
         match self {
+            Command::ControlJob(_) => 6,
             Command::HoldRestore | Command::ConfirmRestore => 5,
             Command::SubmitJob(submit) if submit.spec.is_client() => 4,
             Command::UpdateJob(update) if update.needs.as_ref().is_some_and(|needs| needs.names_server()) => 4,
@@ -450,6 +485,9 @@ pub struct UpdateJob {
     pub needs: Option<Box<RequirementsUpdate>>,
     #[serde(with = "Extension::<112>")]
     pub name: Option<String>,
+    /// Puts the job at the top of the queue, or takes that back.
+    #[serde(with = "Extension::<216>")]
+    pub top: Option<bool>,
 }
 
 /// Changes a job's queue position; absent fields keep their values.

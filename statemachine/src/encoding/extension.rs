@@ -240,6 +240,9 @@ pub const FIELDS: &[Field] = &[
     Field { number: 211, of: "Policy", name: "direct_members", level: 6 },
     Field { number: 212, of: "SetTenant", name: "direct_members", level: 6 },
     Field { number: 213, of: "Consumption", name: "system_cpu_ms", level: 6 },
+    Field { number: 214, of: "JobExtras", name: "notes", level: 6 },
+    Field { number: 215, of: "JobExtras", name: "push", level: 6 },
+    Field { number: 216, of: "UpdateJob", name: "top", level: 6 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -11,6 +11,7 @@ mod inputs;
 pub(crate) mod lease;
 pub mod mail;
 pub mod node_exclusion;
+mod notes;
 pub mod preemption;
 mod priority_cap;
 mod repeated_faults;

@@ -31,6 +31,7 @@ pub use jobs::attachments::*;
 pub use jobs::history::*;
 pub use jobs::job::*;
 pub use jobs::lease::*;
+pub use jobs::note::*;
 pub use jobs::outcome::*;
 pub use jobs::server::*;
 pub use jobs::task::*;

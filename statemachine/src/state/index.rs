@@ -8,7 +8,8 @@ use crate::id::*;
 use crate::jobs::view::{TaskView, task_view};
 use crate::record::*;
 use crate::state::{
-    Awaited, Calendar, CalendarKind, Index, QueueKey, SchedulingClass, SpilloverKey, State, Timer, TimerKind, Waiter,
+    Awaited, Calendar, CalendarKind, Index, PushedKey, QueueKey, SchedulingClass, SpilloverKey, State, Timer,
+    TimerKind, Waiter,
 };
 
 /// A job's entries in the indexes.
@@ -17,6 +18,7 @@ struct IndexEntries {
     /// Set until the job has ended.
     owner: Option<(TenantId, UserId)>,
     queue: Option<Waiter>,
+    pushed: Option<PushedKey>,
     waiting: Option<TaskKey>,
     timer: Option<Timer>,
     begin: Option<Calendar>,
@@ -29,8 +31,9 @@ struct IndexEntries {
     bound: Option<JobId>,
 }
 
-/// The last fields are the TTL, whether it has an idle warning, and whether it was killed.
-type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64, bool, bool, Option<GraceCap>);
+/// The last fields are the TTL, whether it has an idle warning, whether it was killed, the cap on its grace period, and
+/// how many holds have a note, which its nodes write to the log.
+type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64, bool, bool, Option<GraceCap>, usize);
 
 /// What the keyspace shows of a job, and what else a change must be compared by.
 #[derive(PartialEq, Eq)]
@@ -164,6 +167,7 @@ impl State {
                     lease.idle_warning.is_some(),
                     lease.killed,
                     lease.grace_cap,
+                    job.stored_notes().iter().filter(|note| note.kind.is_hold()).count(),
                 )
             }),
             _ => None,
@@ -390,7 +394,9 @@ fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::setting
             standing.waiting = Some(task_key);
         }
         Phase::Pending => {
-            standing.queue = Some(Waiter { kin: SchedulingClass::new(job, task), seq: job.seq, job: id });
+            let waiter = Waiter { kin: SchedulingClass::new(job, task), seq: job.seq, job: id };
+            standing.pushed = job.push().map(|push| (job.tenant, std::cmp::Reverse(push.serial), waiter.key()));
+            standing.queue = Some(waiter);
         }
         Phase::Retrying { not_before_ms } => {
             standing.timer = Some(Timer { due_ms: *not_before_ms, what: TimerKind::Retry(task_key) });
@@ -454,6 +460,10 @@ impl Index {
         if let Some(waiter) = old.queue {
             self.dequeue(&waiter);
         }
+        if let Some(key) = old.pushed {
+            self.pushed.remove(&key);
+        }
+        self.pushed.extend(new.pushed);
         if let Some(task) = old.waiting {
             self.waiting.remove(&task);
         }

@@ -94,6 +94,8 @@ pub struct Index {
     pub queue: OrdMap<QueueKey, ()>,
     /// The same tasks, grouped by scheduling class.
     pub kins: SchedulingClasses,
+    /// Those of them that an operator has put at the top.
+    pub pushed: OrdSet<PushedKey>,
     /// PENDING tasks whose job is on hold.
     pub waiting: OrdSet<TaskKey>,
     pub timers: OrdSet<Timer>,
@@ -174,6 +176,9 @@ pub struct Index {
     /// The size of each job's newest managed checkpoint, by user.
     pub checkpoint_bytes: OrdMap<(String, JobId), u64>,
 }
+
+/// Sorts by tenant, then with the latest push first.
+pub type PushedKey = (TenantId, std::cmp::Reverse<u64>, QueueKey);
 
 /// Sorts by priority descending, then submission.
 pub type SpilloverKey = (std::cmp::Reverse<i32>, u64, JobId);

@@ -156,6 +156,12 @@ fn record_encodings_match_the_golden_file() {
     golden.record("job.gpu_faults", &versioned(Job { rare: Some(extras.into()), ..job() }));
     let node_losses = vec![NodeLoss { job: JobId(300), node: NodeId(4), at_ms: 70_000 }];
     golden.record("job_extras.node_losses", &JobExtras { node_losses, ..JobExtras::default() });
+    let note = |kind| JobNote { kind, by: "oscar".into(), reason: "fills the disk".into(), tasks: vec![(7, 300)] };
+    let kinds = [NoteKind::Hold, NoteKind::OperatorHold, NoteKind::Cancel, NoteKind::Requeue { attempt: 300 }];
+    golden.record("job_extras.notes", &JobExtras { notes: kinds.map(note).into(), ..JobExtras::default() });
+    let push = Some(Box::new(Push { by: "oscar".into(), serial: 300 }));
+    golden.record("job_extras.push", &JobExtras { push, ..JobExtras::default() });
+    golden.record("update_job.top", &crate::command::UpdateJob { top: Some(true), ..Default::default() });
     let mut sized = job();
     sized.spec.shape.node_selector.get_or_insert_default().gpu_memory.min_mib = 71_680;
     sized.spec.shape.set_gpu_types(&[(GpuTypeId(1), Some(80)), (GpuTypeId(300), None)]);

@@ -66,6 +66,25 @@ pub fn some_held(array: JobId, nth: u8, held: bool) -> Command {
     }
 }
 
+/// A push, or an action with a reason, on a job or on some tasks of its array.
+pub fn some_control(state: &State, job: JobId, nth: u8) -> Command {
+    let action = match nth % 9 {
+        0 => JobAction::Cancel,
+        1 => JobAction::Kill,
+        2 | 3 => JobAction::Hold,
+        4 => JobAction::OperatorHold,
+        5 => JobAction::Requeue,
+        other => return Command::UpdateJob(UpdateJob { job, top: Some(other < 8), ..UpdateJob::default() }),
+    };
+    let (job, ranges) = match nth % 2 {
+        0 => (state.body_id(job), vec![(0, 0), (5, 5 + u32::from(nth % 7))]),
+        _ => (job, Vec::new()),
+    };
+    let is_array = state.jobs.get(&job).is_some_and(|job| job.value.array().is_some());
+    let ranges = if is_array { ranges } else { Vec::new() };
+    Command::ControlJob(Box::new(ControlJob { job, ranges, action, reason: format!("reason {}", nth / 9) }))
+}
+
 pub fn twist_plan(places: &mut [TaskPlacement], twist: u8) {
     let Some(place) = places.first_mut() else { return };
     let Some(part) = place.parts.first_mut() else { return };

@@ -6,6 +6,7 @@ mod audit;
 mod bulk_operations;
 mod cancel_tasks;
 mod charges;
+mod control;
 mod deduplication;
 mod devices;
 mod fault_attribution;

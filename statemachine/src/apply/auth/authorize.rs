@@ -2,7 +2,7 @@
 //! role, so the leader checks such a caller's commands against that role before it proposes them.
 
 use crate::apply::cluster::tenant;
-use crate::apply::jobs::{ownership, submit, update};
+use crate::apply::jobs::{hold, ownership, push, submit, update};
 use crate::apply::services;
 use crate::command::context::Ctx;
 use crate::command::{Cmd, Command, Rejection};
@@ -54,6 +54,9 @@ impl State {
             Command::RemoveService { name } | Command::RevokeServiceToken { service: name, .. } => {
                 services::managed(self, name, &cmd.actor, Role::User).map(drop)
             }
+            Command::Release { job } => hold::check_user_may_release(self, *job, &[]),
+            Command::HoldTasks { array, ranges, held: false } => hold::check_user_may_release(self, *array, ranges),
+            Command::UpdateJob(change) if change.top.is_some() => Err(push::needs_operator()),
             Command::UpdateJob(change) => {
                 let Some(limit_ms) = &mut change.limit_ms else { return Ok(()) };
                 let job = ownership::live_job(self, &Ctx::new(self, 0, &cmd.actor, None), change.job)?;

@@ -58,8 +58,15 @@ pub(crate) fn sweep(state: &mut State, salt: u64, steps: u32) -> u32 {
         let of_some = || array.array()?.1.cancelled_by.last().copied();
         let stop = array.stop().unwrap_or_else(|| Stop { by: of_some().unwrap_or(array.user), rev: ctx.rev });
         let by = state.user_name(stop.by).to_owned();
+        let notes = state.jobs.get(&id).map(|task| array.cancel_notes_of(&task.value)).unwrap_or_default();
         state.change_job(&mut ctx, id, |state, ctx| {
-            state.jobs.update(&id, |job| job.value.rare.get_or_insert_default().stop.get_or_insert(stop).rev);
+            state.jobs.update(&id, |job| {
+                let rare = job.value.rare.get_or_insert_default();
+                if rare.stop.is_none() {
+                    rare.stop = Some(stop);
+                    rare.notes.extend(notes);
+                }
+            });
             stop_task(state, ctx, id, &by);
         });
     }

@@ -3,10 +3,10 @@
 //!
 //! To release some tasks of a held array turns its hold into one of all its other tasks that have not begun.
 //!
-//! Refuses INVALID_SPEC, NOT_FOUND, ALREADY_ENDED (all named tasks ended before they began), NOT_OWNER, and LIMIT for
-//! too many ranges. Tasks that are in the wanted state already are accepted.
+//! Refuses INVALID_SPEC, NOT_FOUND, ALREADY_ENDED (all named tasks ended before they began), NOT_OWNER, ROLE_NEEDED
+//! for the release of an operator's hold, and LIMIT for too many ranges. Tasks that are in the wanted state already are accepted.
 
-use super::{cancel_tasks, ownership};
+use super::{cancel_tasks, hold, ownership};
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::*;
@@ -30,6 +30,9 @@ pub(crate) fn apply(
         let has_jobs = !without(&without(&named, &left), &before.cancelled).is_empty();
         return if has_jobs { DONE } else { Err(cancel_tasks::ended(state, id, array, &named)) };
     }
+    if !held {
+        hold::check_release(state, ctx, id, ranges)?;
+    }
     let (mut progress, is_split) = (before.clone(), job.holds.user && !held);
     if is_split {
         progress.hold(&without(&left, &tasks));
@@ -46,7 +49,11 @@ pub(crate) fn apply(
     state.change_job(ctx, id, |state, _| {
         state.jobs.update(&id, |job| {
             job.value.holds.user &= !is_split;
-            job.value.progress_mut().map(|known| *known = progress)
+            if is_split {
+                job.value.narrow_holds_to(&left);
+            }
+            job.value.progress_mut().into_iter().for_each(|known| known.clone_from(&progress));
+            job.value.drop_ended_holds();
         });
     });
     DONE

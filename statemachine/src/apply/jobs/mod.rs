@@ -3,11 +3,13 @@
 pub(super) mod array_dependencies;
 pub(super) mod cancel;
 pub(super) mod cancel_tasks;
+pub(super) mod control;
 pub(super) mod dependencies;
 pub(super) mod hold;
 pub(super) mod hold_tasks;
 pub(super) mod kill;
 pub(super) mod ownership;
+pub(super) mod push;
 pub(super) mod ready_dependencies;
 pub(super) mod submit;
 pub(super) mod update;

@@ -11,7 +11,7 @@
 
 use vocabulary::Cause;
 
-use super::{ownership, submit, update_requirements};
+use super::{ownership, push, submit, update_requirements};
 use crate::apply::calendar;
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, NewOrder, Rejection, Reply, UpdateJob};
@@ -22,6 +22,12 @@ use crate::spec::{JobOptions, MAX_NICE};
 use crate::state::State;
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Result<Reply, Rejection> {
+    let Some(top) = update.top else { return change_spec(state, ctx, update) };
+    push::check(state, ctx.actor)?;
+    change_spec(state, ctx, update).inspect(|_| push::apply(state, ctx, update.job, top))
+}
+
+fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Result<Reply, Rejection> {
     let id = update.job;
     let job = ownership::live_job(state, ctx, id)?;
     if let Some(Loan { cluster, .. }) = job.loan() {

@@ -118,7 +118,8 @@ fn count_attempt(state: &mut State, ctx: &mut Ctx<'_>, part: &PastPart) {
     ctx.emit(Change::JobFenced { task: key, token: part.token });
     // The old cluster had ended these holds. Other nodes of the gang may run it still, even if it was released here.
     state.jobs.update(&part.job, |job| {
-        job.value.holds = Holds { user: false, launch: false, restore: true, ..job.value.holds }
+        job.value.holds = Holds { user: false, launch: false, restore: true, ..job.value.holds };
+        job.value.drop_ended_holds();
     });
     state.set_recovered(part.job, Some(Recovered::Parts(Default::default())));
 }

@@ -3,6 +3,7 @@
 use planted::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
+use super::note::{JobNote, Push};
 use super::outcome::TaskOutcome;
 use crate::encoding::extension::Extension;
 use crate::id::*;
@@ -63,6 +64,11 @@ pub struct JobExtras {
     /// The nodes that have lately failed under this job, oldest first. For an array, those of the task that got it held.
     #[serde(with = "Extension::<210>")]
     pub node_losses: Vec<NodeLoss>,
+    /// Oldest first. Read them through [`Job::notes`].
+    #[serde(with = "Extension::<214>")]
+    pub notes: Vec<JobNote>,
+    #[serde(with = "Extension::<215>")]
+    pub push: Option<Box<Push>>,
 }
 
 /// A node that failed by itself while it ran a job.
@@ -82,6 +88,11 @@ impl Job {
 
     pub fn recovered(&self) -> Option<&Recovered> {
         self.rare.as_ref()?.recovered.as_deref()
+    }
+
+    /// Set if an operator has put the job at the top of the queue.
+    pub fn push(&self) -> Option<&Push> {
+        self.rare.as_ref()?.push.as_deref()
     }
 
     /// The accepted cancel, if any.

@@ -5,6 +5,7 @@ pub(super) mod attachments;
 pub(super) mod history;
 pub(super) mod job;
 pub(super) mod lease;
+pub(super) mod note;
 pub(super) mod outcome;
 pub(crate) mod runtime_history;
 pub(super) mod server;

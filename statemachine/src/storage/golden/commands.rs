@@ -81,6 +81,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::ConfirmRestore => "confirm_restore",
         Command::PlaceCopies { .. } => "place_copies",
         Command::RollbackService { .. } => "rollback_service",
+        Command::ControlJob(_) => "control_job",
     }
 }
 
@@ -329,6 +330,12 @@ pub(super) fn commands() -> Vec<Command> {
         Command::RollbackService { name: "qwen".into() },
         super::services::deploy_and_start(),
         super::services::scale_at_level_5(),
+        Command::ControlJob(Box::new(crate::command::ControlJob {
+            job: JobId(300),
+            ranges: vec![(0, 9)],
+            action: crate::command::JobAction::OperatorHold,
+            reason: "fills the disk".into(),
+        })),
     ]
 }
 
