@@ -313,12 +313,12 @@ impl<'a> Cycle<'a> {
     }
 }
 
-/// Whether to reserve nodes for a start: normally only if it is less than a day away. An aged job also gets a later
-/// start, or one behind jobs without a time limit that have run for less than a day. Older ones are unlikely to end
+/// Whether to reserve nodes for a start: normally only if it is less than a day away. An aged or pushed job also
+/// gets a later start, or one behind jobs without a time limit that have run for less than a day. Older ones are unlikely to end
 /// soon.
 pub(crate) fn should_reserve(state: &State, job: &Job, start: &FutureStart) -> bool {
     let aged_after_ms = state.meta.settings.planning.aged_after_ms;
-    if aged_after_ms == 0 || state.in_line_ms(job) < aged_after_ms {
+    if job.push().is_none() && (aged_after_ms == 0 || state.in_line_ms(job) < aged_after_ms) {
         return is_near(state, start.at_ms);
     }
     let is_old = |token: &Token| state.leases.get(token).is_some_and(|lease| runs_indefinitely(state, &lease.value));

@@ -150,7 +150,7 @@ struct ArrayRemainder<'a> {
 
 /// Whether all tasks of an array start before a later task. Otherwise they alternate.
 pub(crate) fn is_wholly_before(state: &State, (array, of_array): (JobId, &Job), (task, job): (TaskKey, &Job)) -> bool {
-    if state.meta.settings.planning.order == OrderBy::Fifo {
+    if state.meta.settings.planning.order == OrderBy::Fifo || of_array.push().is_some() {
         return true;
     }
     of_array.tenant == job.tenant

@@ -12,9 +12,13 @@
 //! An aged task goes before all younger ones of its tenant (under `fifo`: of the cluster), the oldest first, whatever
 //! the priorities.
 //!
+//! A task that an operator has pushed goes before all others of its tenant, and before those of other tenants unless
+//! they are within a guarantee. Of two pushes, the later goes first.
+//!
 //! A share is the dominant share of current usage plus that of the average usage over the half-life. It changes with
 //! every placement.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -53,7 +57,7 @@ pub struct Order<'a> {
     passed: Position,
     /// The tasks of each tenant by priority and ratio.
     queues: BTreeMap<TenantId, TenantQueue<'a>>,
-    /// Each tenant's unvisited aged tasks, oldest first.
+    /// Each tenant's unvisited pushed tasks, and then its aged ones, oldest first.
     aged: BTreeMap<TenantId, VecDeque<QueueKey>>,
     /// Each tenant's first tasks within a guarantee, in order, computed on demand. Usage only grows, so a task that no
     /// longer fits is dropped.
@@ -99,6 +103,8 @@ enum TreeNode {
 enum Guarantee {
     /// The task is within a guarantee.
     Within,
+    /// An operator has pushed the task. It stays behind guaranteed tasks, which would reclaim its GPUs at once.
+    Pushed(Reverse<u64>),
     /// The task exceeds the guarantees, but stays ahead of a smaller one that does not.
     Before,
     Beyond,
@@ -156,7 +162,7 @@ impl<'a> Order<'a> {
         let below = sums_below(state);
         for tenant in waiting_tenants(state) {
             order.insert_tenant(tenant, &below);
-            let aged = aged_tasks(state, tenant, could_run).into_iter();
+            let aged = pushed_tasks(state, tenant).chain(aged_tasks(state, tenant, could_run));
             let aged = aged.filter(|key| !order.passed.early.contains(key)).collect();
             order.aged.insert(tenant, aged);
             let passed = order.passed.passed.get(&tenant).cloned();
@@ -190,6 +196,9 @@ impl<'a> Order<'a> {
         let goes_on = job.array().is_some() && self.state.task_to_start(id, coming.all()).is_some();
         if let Some(line) = self.queues.get_mut(&key.tenant) {
             line.start((id, job), goes_on);
+        }
+        if let Some(aged) = self.aged.get_mut(&key.tenant).filter(|_| goes_on && job.push().is_some()) {
+            aged.push_front(QueueKey { task: TaskKey::only(id), ..key });
         }
         let was_within = self.is_within(key.tenant, Some(&job.spec.shape));
         let Some(within) = self.within.get_mut(&key.tenant) else { return };
@@ -242,12 +251,26 @@ impl<'a> Order<'a> {
     /// Re-ranks a tenant's own tasks and every tree node above them.
     fn rank(&mut self, tenant: TenantId) {
         let first = self.next_of(tenant);
-        self.set_first_task(TreeNode::Own(tenant), TreeNode::Tenant(tenant), first.map(|key| (Guarantee::Beyond, key)));
+        self.set_first_task(
+            TreeNode::Own(tenant),
+            TreeNode::Tenant(tenant),
+            first.map(|key| (self.own_rank(key), key)),
+        );
         let state = self.state;
         for (id, account) in state.tenant_chain(tenant) {
             let first = self.first_below(id, account);
             self.set_first_task(TreeNode::Tenant(id), account.parent.map_or(TreeNode::Root, TreeNode::Tenant), first);
         }
+    }
+
+    /// How a task ranks before any guarantee is considered.
+    fn own_rank(&self, key: QueueKey) -> Guarantee {
+        // This runs for every task, so it avoids the look-up while nothing is pushed.
+        if self.state.index.pushed.is_empty() {
+            return Guarantee::Beyond;
+        }
+        let push = self.state.jobs.get(&key.task.job).and_then(|job| job.value.push());
+        push.map_or(Guarantee::Beyond, |push| Guarantee::Pushed(Reverse(push.serial)))
     }
 
     /// The first task below a tenant: that of the first child, or of the first one within the tenant's guarantee.
@@ -272,13 +295,16 @@ impl<'a> Order<'a> {
         let mut others = below.iter().rev().skip(1).take(MAX_CHILDREN_SCANNED).filter_map(of);
         let Some(within) = others.find(|(guarantee, _)| *guarantee == Guarantee::Within) else { return Some(first) };
         let stays = self.carryover.planned.contains(&first.1.task.job);
-        Some(if stays { (Guarantee::Before, first.1) } else { within })
+        Some(if stays { (first.0.min(Guarantee::Before), first.1) } else { within })
     }
 
     /// Sets a tree node's first task, and its rank among the children of `above`.
     fn set_first_task(&mut self, place: TreeNode, above: TreeNode, first: Option<(Guarantee, QueueKey)>) {
         let order = self.state.meta.settings.planning.order;
         let aged = order == OrderBy::Fifo && first.is_some_and(|(_, key)| self.first_aged(key.tenant) == Some(key));
+        // `fifo` ignores guarantees.
+        let first =
+            first.map(|(guarantee, key)| (if order == OrderBy::Fifo { self.own_rank(key) } else { guarantee }, key));
         let Some(standing) = self.tree.get_mut(&place) else { return };
         let ranked = first.map(|(guarantee, key)| {
             let rank = match order {
@@ -290,7 +316,7 @@ impl<'a> Order<'a> {
                 },
                 OrderBy::Fifo => {
                     let share = urgency(self.state, key, aged);
-                    Rank { guarantee: Guarantee::Beyond, can_wait: true, share, seq: key.seq }
+                    Rank { guarantee, can_wait: true, share, seq: key.seq }
                 }
             };
             (rank, key)
@@ -437,7 +463,13 @@ const MAX_AGED_TASKS: usize = 64;
 const MAX_AGED_SCANNED: usize = 4_096;
 const MAX_AGED_PRIORITIES: usize = 64;
 
-/// The tenant's aged tasks, the oldest first, without those that no node could run.
+/// The tenant's pushed tasks, the latest push first.
+fn pushed_tasks(state: &State, tenant: TenantId) -> impl Iterator<Item = QueueKey> + '_ {
+    let from_first = state.index.pushed.range((tenant, Reverse(u64::MAX), QueueKey::first_of(tenant))..);
+    from_first.take_while(move |(of, ..)| *of == tenant).map(|(.., key)| *key)
+}
+
+/// The tenant's aged tasks, the oldest first, without pushed ones and those that no node could run.
 fn aged_tasks<'a>(state: &'a State, tenant: TenantId, could_run: &mut dyn FnMut(&'a JobSpec) -> bool) -> Vec<QueueKey> {
     if state.meta.settings.planning.aged_after_ms == 0 {
         return Vec::new();
@@ -451,7 +483,9 @@ fn aged_tasks<'a>(state: &'a State, tenant: TenantId, could_run: &mut dyn FnMut(
         let first = QueueKey { seq: 0, task: TaskKey { job: JobId(0), index: 0 }, ..*last };
         let equal = state.index.queue.range(first..=*last).map(|(key, ())| *key);
         let old = equal.take_while(|key| is_old(state, key.task)).take(MAX_AGED_SCANNED);
-        let mut runs = |key: &QueueKey| state.jobs.get(&key.task.job).is_some_and(|job| could_run(&job.value.spec));
+        let mut runs = |key: &QueueKey| {
+            state.jobs.get(&key.task.job).is_some_and(|job| job.value.push().is_none() && could_run(&job.value.spec))
+        };
         aged.extend(old.filter(|key| is_aged(state, key.task) && runs(key)).take(MAX_AGED_TASKS));
         below = Bound::Excluded(first);
     }
@@ -475,8 +509,11 @@ pub fn is_waiting(state: &State, task: TaskKey) -> bool {
     waiting_task(state, task).is_some()
 }
 
-/// Whether the task has been eligible for long enough to go before younger ones.
+/// Whether the task has been eligible for long enough to go before younger ones. A push has the same effect.
 pub fn is_aged(state: &State, task: TaskKey) -> bool {
+    if !state.index.pushed.is_empty() && state.jobs.get(&task.job).is_some_and(|job| job.value.push().is_some()) {
+        return true;
+    }
     let aged_after_ms = state.meta.settings.planning.aged_after_ms;
     let begin_ms = state.jobs.get(&task.job).map_or(0, |job| job.value.spec.begin_wall_ms());
     let is_running_array = state.jobs.get(&task.job).is_some_and(|job| tenant_queue::is_running_array(&job.value));

@@ -186,7 +186,7 @@ impl SettledPlan {
 
     /// Whether the last cycle shows that this job can't start.
     fn knows(&self, job: &Job) -> bool {
-        if !job.spec.reservation().is_empty() {
+        if !job.spec.reservation().is_empty() || job.push().is_some() {
             return false;
         }
         let shape = &job.spec.shape;

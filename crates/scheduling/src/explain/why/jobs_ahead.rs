@@ -108,6 +108,7 @@ impl<'a> JobsAhead<'a> {
         let rival = state.tenant_chain(job.tenant).take_while(|(id, _)| !of_first.contains(id)).last();
         let why = match rival {
             _ if is_within(state, first) && !is_within(state, job) => "it uses less than it is guaranteed",
+            _ if first.push().is_some() => "an operator put its job at the top of the queue",
             _ if carryover.is_promised(id) => "idle GPUs are already reserved for its job",
             Some((_, rival)) if uses_less_now(state, tenant, rival) => {
                 "its current usage is lower relative to its weight, which counts more than past usage"
@@ -147,6 +148,7 @@ impl<'a> JobsAhead<'a> {
         let (id, first) = self.all().find(|(_, first)| first.tenant == job.tenant && first.seq > job.seq)?;
         let (_, _, is_late) = standing(state, task.job, job);
         let why = match () {
+            () if first.push().is_some() => "an operator put it at the top of the queue",
             () if first.spec.priority > job.spec.priority => "its priority is higher",
             () if first.spec.nice() < job.spec.nice() => "its --nice is lower",
             () if is_late || state.meta.settings.planning.order == OrderBy::Fifo => return None,

@@ -12,6 +12,7 @@ mod model;
 mod play;
 mod priority_cap;
 mod properties;
+mod push;
 mod scenario;
 mod subtree_limits;
 
