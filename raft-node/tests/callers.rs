@@ -12,6 +12,7 @@ use proto::v1::cluster_client::ClusterClient;
 use proto::v1::jobs_client::JobsClient;
 use proto::v1::keyspace_client::KeyspaceClient;
 use proto::v1::people_client::PeopleClient;
+use proto::v1::permit_steps_request::Purpose;
 use proto::{Failure, Rpc, reason, v1, wire};
 use raft_node::data_dir::identity::{ClusterId, DataDir, Identity, Stage};
 use raft_node::server::{self, Mode, Options, Running};
@@ -263,7 +264,9 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
         let ends = "its output requires alice or an operator";
         assert!(message.contains("is alice's") && message.contains(you) && message.ends_with(ends), "{message}");
     }
-    let permit = async |client: &proto::Client| client.permit_steps(v1::PermitStepsRequest { job_id }).await;
+    let permit = async |client: &proto::Client| {
+        client.permit_steps(v1::PermitStepsRequest { job_id, ..Default::default() }).await
+    };
     let adam = client("adam", Role::Admin).await;
     for client in [&alice, &adam] {
         assert!(permit(client).await.expect("permitted").permit.is_some_and(|permit| permit.opens_steps()));
@@ -271,6 +274,15 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
     for client in [&bob, &oscar] {
         let refused = permit(client).await.expect_err("steps can do all that alice can").to_string();
         assert!(refused.ends_with("only alice or an admin can run commands in it"), "{refused}");
+    }
+    for (purpose, signals) in [(Purpose::List, false), (Purpose::Signal, true)] {
+        let request = v1::PermitStepsRequest { job_id, purpose: purpose.into() };
+        let permit = oscar.permit_steps(request).await.expect("an operator").permit.expect("a permit");
+        let terms = <v1::PermitTerms as proto::Message>::decode(&permit.terms[..]).expect("its terms");
+        assert_eq!((terms.steps, terms.signals), (false, signals));
+        for client in [&bob, &victor] {
+            assert_eq!(client.permit_steps(request).await.expect_err("it is alice's").reason(), reason::NOT_OWNER.name);
+        }
     }
     let read = watch(&alice, true).await.expect("permitted").expect("a permit");
     assert!(!read.opens_steps(), "one for the output alone");
@@ -280,7 +292,8 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
     assert_eq!(opened(), [format!("oscar: job {job_id} of alice")], "once an hour, and nothing of alice herself");
     let body = Command::SetPerson { name: "oscar".into(), role: Role::User };
     running.replica.propose(Cmd { request: None, actor: "root".into(), body }).await.expect("it leads");
-    let cancel = v1::CancelJobRequest { request_id: proto::request_id(), job_id, user: String::new() };
+    let cancel =
+        v1::CancelJobRequest { request_id: proto::request_id(), job_id, user: String::new(), ..Default::default() };
     alice.cancel_job(cancel).await.expect("it is hers");
     let refused = open.message().await.expect_err("oscar is no operator any more");
     assert_eq!(Failure::from(refused).reason, reason::NOT_OWNER.name);
@@ -563,7 +576,12 @@ async fn no_client_response_contains_environment_values() {
     let job_id = jobs.submit_job(submit).await.expect("accepted").into_inner().job_id;
     for ended in [false, true] {
         if ended {
-            let cancel = v1::CancelJobRequest { request_id: proto::request_id(), user: "u".into(), job_id };
+            let cancel = v1::CancelJobRequest {
+                request_id: proto::request_id(),
+                user: "u".into(),
+                job_id,
+                ..Default::default()
+            };
             jobs.cancel_job(cancel).await.expect("cancelled");
         }
         let job_responses = responses_about(job_id, &at, &Bearer::default()).await;

@@ -43,7 +43,8 @@ async fn with_history(size: usize, snapshot_entries: u64) -> Group {
         let submit = v1::SubmitJobRequest::new(job, "u");
         let job_id =
             retrying(|| api.submit_job(Request::new(submit.clone()))).await.expect("accepted").into_inner().job_id;
-        let cancel = v1::CancelJobRequest { request_id: proto::request_id(), user: "u".into(), job_id };
+        let cancel =
+            v1::CancelJobRequest { request_id: proto::request_id(), user: "u".into(), job_id, ..Default::default() };
         retrying(|| api.cancel_job(Request::new(cancel.clone()))).await.expect("accepted");
     }
     drop(api);
@@ -369,7 +370,7 @@ async fn array_history_includes_tasks_cancelled_before_they_started() {
     let submitted = api(&group, 0).submit_job(Request::new(submit)).await;
     let array_job_id = submitted.expect("accepted").into_inner().job_id;
     let (request_id, user) = (proto::request_id(), "u".to_owned());
-    let cancel = v1::CancelTasksRequest { request_id, array_job_id, ranges: ranges(2, 9), user };
+    let cancel = v1::CancelTasksRequest { request_id, array_job_id, ranges: ranges(2, 9), user, ..Default::default() };
     api(&group, 0).cancel_tasks(Request::new(cancel)).await.expect("accepted");
     run_tasks(group.replica(0), JobId(array_job_id), 2).await;
     let get = v1::GetJobRequest { job_id: array_job_id + 6, read: STALE };

@@ -122,7 +122,12 @@ async fn a_job_filter_returns_only_matching_jobs() {
         submit("bob", "train", 0).await;
         ann.push(submit("ann", &format!("train-{number}"), number % 2).await);
     }
-    let cancel = v1::CancelJobRequest { request_id: proto::request_id(), user: "ann".into(), job_id: ann[1] };
+    let cancel = v1::CancelJobRequest {
+        request_id: proto::request_id(),
+        user: "ann".into(),
+        job_id: ann[1],
+        ..Default::default()
+    };
     api.cancel_job(Request::new(cancel)).await.expect("accepted");
     let filter = v1::JobFilter { users: vec!["ann".into()], names: vec!["train-*".into()], ..Default::default() };
     let list = |filter: &v1::JobFilter| v1::ListJobsRequest { filter: Some(filter.clone()), ..Default::default() };

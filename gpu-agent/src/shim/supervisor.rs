@@ -252,7 +252,7 @@ impl Shim {
         while let Ok(Some(info)) = self.signals.read_signal() {
             self.deadline.extend(deadline_signal::deadline(&info).unwrap_or(0));
             let signal = info.ssi_signo as i32;
-            if signal == Signal::SIGUSR1 as i32 && self.takes_steps() && self.control.stop().is_none() {
+            if signal == Signal::SIGUSR1 as i32 && self.rank.is_some() && self.starting.is_none() {
                 self.print_new_notice();
             }
             let is_wake = signal == Signal::SIGCHLD as i32 || signal == Signal::SIGUSR1 as i32;

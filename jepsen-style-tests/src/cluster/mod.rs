@@ -488,7 +488,12 @@ impl Cluster {
     }
 
     pub async fn cancel(&self, id: u64) {
-        let cancel = v1::CancelJobRequest { request_id: proto::request_id(), job_id: id, user: USER.into() };
+        let cancel = v1::CancelJobRequest {
+            request_id: proto::request_id(),
+            job_id: id,
+            user: USER.into(),
+            ..Default::default()
+        };
         self.client().cancel_job(cancel).await.expect("the cancel is accepted");
     }
 

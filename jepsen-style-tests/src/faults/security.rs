@@ -90,8 +90,14 @@ struct Settled {
 /// Holds a job that is held already.
 async fn hold(client: &Client, job_id: u64) -> Call {
     let began = Instant::now();
-    let held =
-        client.hold_job(v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: OLGA.into() }).await;
+    let held = client
+        .hold_job(v1::SteerJobRequest {
+            request_id: proto::request_id(),
+            job_id,
+            user: OLGA.into(),
+            ..Default::default()
+        })
+        .await;
     let unknown = matches!(held, Err(proto::Error::Unknown(_)));
     let refusal =
         held.err().map(|error| if error.reason().is_empty() { stringify(error) } else { stringify(error.reason()) });

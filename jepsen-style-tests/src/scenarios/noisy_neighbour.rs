@@ -103,7 +103,7 @@ async fn scenario(verdict: &mut Verdict) -> Result<()> {
     cluster.try_until("the node registers", WAIT_TIMEOUT, async |cluster| cluster.node(NODE).await.is_some()).await?;
     let job_id = submit(&noisy, "yes | head -c 8000000; sleep 3600").await?;
     let token = cluster.job_running(job_id).await.token;
-    let permit = noisy.permit_steps(v1::PermitStepsRequest { job_id }).await?.permit;
+    let permit = noisy.permit_steps(v1::PermitStepsRequest { job_id, ..Default::default() }).await?.permit;
     let leadership = cluster.wait_for_leader().await;
     let (leader, agent) = (cluster.addresses[leadership.0].clone(), cluster.node(NODE).await.ok_or("no node")?.address);
     let put = etcdserverpb::PutRequest { key: KEY.into(), value: vec![b'x'; 1 << 20].into(), ..Default::default() };

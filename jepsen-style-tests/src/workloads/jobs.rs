@@ -227,7 +227,12 @@ impl Submitter {
     async fn cancel(&self, job: u64) -> bool {
         let key = format!("/jobs/{job}");
         self.history.add(self.process, "invoke", "cancel", &key, json!(null));
-        let cancel = v1::CancelJobRequest { request_id: proto::request_id(), job_id: job, user: USER.into() };
+        let cancel = v1::CancelJobRequest {
+            request_id: proto::request_id(),
+            job_id: job,
+            user: USER.into(),
+            ..Default::default()
+        };
         match self.client.cancel_job(cancel).await {
             Ok(_) => self.history.add(self.process, "ok", "cancel", &key, json!(null)),
             // The job ended before the cancel.

@@ -81,7 +81,8 @@ async fn submit(client: &Client, dir: &Path, content: &[u8]) -> io::Result<Optio
 
 async fn all_succeed(client: &Client, acks: &[Ack]) -> Result<(), String> {
     for &Ack { job_id, .. } in acks {
-        let release = v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: USER.into() };
+        let release =
+            v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: USER.into(), ..Default::default() };
         client.release_job(release).await.map_err(|error| format!("job {job_id}: {error}"))?;
     }
     for &Ack { job_id, .. } in acks {

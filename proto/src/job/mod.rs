@@ -4,6 +4,7 @@ pub mod filter;
 pub mod gpu_share;
 pub mod image;
 pub mod lease;
+mod note;
 pub mod restore;
 pub mod sought;
 pub mod trace;

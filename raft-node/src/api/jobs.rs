@@ -3,12 +3,14 @@
 
 pub mod attachments;
 mod checkpoints;
+mod control;
 pub(super) mod explain;
 pub(super) mod feasibility;
 pub(super) mod filter;
 pub(super) mod history;
 mod kill;
 mod lease_extension;
+mod notes;
 mod pagination;
 pub(super) mod planned_starts;
 pub(super) mod resource_update;
@@ -25,7 +27,7 @@ use proto::{error, reason, v1};
 use scheduling::Forecast;
 use scheduling::explain::Explainer;
 use scheduling::plan::Cache;
-use statemachine::command::{Command, NewOrder, UpdateJob};
+use statemachine::command::{Command, JobAction, NewOrder, UpdateJob};
 use statemachine::record::{HistoryRow, Phase};
 use statemachine::storage::{StateImage, StorageError};
 use statemachine::{Cmd, JobId, RequestId, State, TaskKey};
@@ -86,10 +88,9 @@ impl v1::jobs_server::Jobs for Api {
     }
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> Result<Response<v1::CancelJobReply>, Status> {
-        let (person, request) = requests::split_caller(request);
-        let v1::CancelJobRequest { request_id, job_id, user } = request;
-        let (id, user) = self.owner(person, &request_id, JobId(job_id), &user)?;
-        self.commit(Some(id), user, Command::Cancel { job: JobId(job_id) }).await?;
+        let (person, v1::CancelJobRequest { request_id, job_id, user, reason }) = requests::split_caller(request);
+        let command = control::command(JobId(job_id), None, JobAction::Cancel, reason);
+        self.control(person, (&request_id, &user), JobId(job_id), command).await?;
         Ok(Response::new(v1::CancelJobReply {}))
     }
 
@@ -98,49 +99,67 @@ impl v1::jobs_server::Jobs for Api {
         request: Request<v1::CancelTasksRequest>,
     ) -> Result<Response<v1::CancelTasksReply>, Status> {
         let (person, request) = requests::split_caller(request);
-        let v1::CancelTasksRequest { request_id, array_job_id, ranges, user } = request;
-        let (id, user) = self.owner(person, &request_id, JobId(array_job_id), &user)?;
-        let ranges = ranges.iter().map(|range| (range.first, range.last)).collect();
-        self.commit(Some(id), user, Command::CancelTasks { array: JobId(array_job_id), ranges }).await?;
+        let v1::CancelTasksRequest { request_id, array_job_id, ranges, user, reason } = request;
+        let command = control::command(JobId(array_job_id), Some(control::ranges(&ranges)), JobAction::Cancel, reason);
+        self.control(person, (&request_id, &user), JobId(array_job_id), command).await?;
         Ok(Response::new(v1::CancelTasksReply {}))
     }
 
     async fn kill_job(&self, request: Request<v1::KillJobRequest>) -> Result<Response<v1::KillJobReply>, Status> {
-        let (person, v1::KillJobRequest { request_id, job_id, user, ranges }) = requests::split_caller(request);
-        let job = JobId(job_id);
-        let (id, user) = self.owner(person, &request_id, job, &user)?;
-        let ranges: Vec<_> = ranges.iter().map(|range| (range.first, range.last)).collect();
-        let before = self.replica.state();
-        self.commit(Some(id), user, Command::Kill { job, ranges: ranges.clone() }).await?;
+        let (person, v1::KillJobRequest { request_id, job_id, user, ranges, reason }) = requests::split_caller(request);
+        let (job, ranges, before) = (JobId(job_id), control::ranges(&ranges), self.replica.state());
+        let command = control::command(job, (!ranges.is_empty()).then(|| ranges.clone()), JobAction::Kill, reason);
+        self.control(person, (&request_id, &user), job, command).await?;
         Ok(Response::new(v1::KillJobReply { warning: kill::warning(&before, job, &ranges).unwrap_or_default() }))
     }
 
     async fn hold_job(&self, request: Request<v1::SteerJobRequest>) -> Result<Response<v1::SteerJobReply>, Status> {
-        self.steer(request, |job| Command::Hold { job }).await
+        let (person, request) = requests::split_caller(request);
+        let v1::SteerJobRequest { request_id, job_id, user, reason, as_operator } = request;
+        let action = control::hold_action(person.as_ref(), &reason, as_operator);
+        let command = control::command(JobId(job_id), None, action, reason);
+        self.control(person, (&request_id, &user), JobId(job_id), command).await?;
+        Ok(Response::new(v1::SteerJobReply {}))
     }
 
     async fn release_job(&self, request: Request<v1::SteerJobRequest>) -> Result<Response<v1::SteerJobReply>, Status> {
-        self.steer(request, |job| Command::Release { job }).await
+        let (person, request) = requests::split_caller(request);
+        let job = JobId(request.job_id);
+        self.control(person, (&request.request_id, &request.user), job, Command::Release { job }).await?;
+        Ok(Response::new(v1::SteerJobReply {}))
     }
 
     async fn hold_tasks(&self, request: Request<v1::SteerTasksRequest>) -> Result<Response<v1::SteerJobReply>, Status> {
-        self.steer_tasks(request, true).await
+        let (person, request) = requests::split_caller(request);
+        let v1::SteerTasksRequest { request_id, array_job_id, ranges, user, reason, as_operator } = request;
+        let action = control::hold_action(person.as_ref(), &reason, as_operator);
+        let command = control::command(JobId(array_job_id), Some(control::ranges(&ranges)), action, reason);
+        self.control(person, (&request_id, &user), JobId(array_job_id), command).await?;
+        Ok(Response::new(v1::SteerJobReply {}))
     }
 
     async fn release_tasks(
         &self,
         request: Request<v1::SteerTasksRequest>,
     ) -> Result<Response<v1::SteerJobReply>, Status> {
-        self.steer_tasks(request, false).await
+        let (person, request) = requests::split_caller(request);
+        let array = JobId(request.array_job_id);
+        let command = Command::HoldTasks { array, ranges: control::ranges(&request.ranges), held: false };
+        self.control(person, (&request.request_id, &request.user), array, command).await?;
+        Ok(Response::new(v1::SteerJobReply {}))
     }
 
     async fn requeue_job(&self, request: Request<v1::SteerJobRequest>) -> Result<Response<v1::SteerJobReply>, Status> {
+        let (person, request) = requests::split_caller(request);
+        let job = JobId(request.job_id);
         // Only the leader's state is current.
         self.context()?;
-        if self.replica.with_state(|state| state.may_have_unadopted_attempt(JobId(request.get_ref().job_id))) {
+        if self.replica.with_state(|state| state.may_have_unadopted_attempt(job)) {
             return Err(crate::backup::adoption_pending());
         }
-        self.steer(request, |job| Command::Requeue { job }).await
+        let command = control::command(job, None, JobAction::Requeue, request.reason);
+        self.control(person, (&request.request_id, &request.user), job, command).await?;
+        Ok(Response::new(v1::SteerJobReply {}))
     }
 
     async fn update_job(&self, request: Request<v1::UpdateJobRequest>) -> Result<Response<v1::UpdateJobReply>, Status> {
@@ -156,6 +175,7 @@ impl v1::jobs_server::Jobs for Api {
             array_limit,
             name,
             needs,
+            top,
         } = request;
         let needs = needs.map(resource_update::read).transpose()?;
         let has_needs = needs.is_some();
@@ -168,7 +188,7 @@ impl v1::jobs_server::Jobs for Api {
             self.replica.with_state(|state| resource_update::check_update(state, JobId(job_id), needs))?;
         }
         let order = NewOrder { priority, class: priority_class, nice };
-        let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs, name };
+        let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs, name, top };
         let cmd = Cmd { request: Some(id), actor: user, body: Command::UpdateJob(update) };
         self.committed(self.replica.propose(self.restricted(person.as_ref(), cmd)?).await)?;
         let changed = has_needs
@@ -196,18 +216,20 @@ impl v1::jobs_server::Jobs for Api {
         let (person, request) = requests::split_caller(request);
         let state = self.read(request.read).await?;
         let id = JobId(request.job_id);
+        let notes = notes::of(&state, person.as_ref(), id);
         if state.is_held_unstarted(id) {
-            return Ok(Response::new(explain::of_held_task(&state, id)));
+            return Ok(Response::new(notes::add_to_why(explain::of_held_task(&state, id), &notes)));
         }
         // Any other unstarted task waits for the same reason as its array.
         let array = state.unstarted_task(id).filter(|_| !state.is_cancelled_unstarted(id)).map(|(array, _)| array);
         let waits = array.unwrap_or(id);
         if state.jobs.get(&waits).is_some_and(|job| job.value.ended.is_none()) {
-            return self.why(state, person, waits).await.map(Response::new);
+            return Ok(Response::new(notes::add_to_why(self.why(state, person, waits).await?, &notes)));
         }
         let job = self.job(&state, person.as_ref(), id, ESTIMATE_TTL).await?;
         let (revision, now_unix_ms) = (state.meta.rev.0, state.meta.wall_ms);
-        Ok(Response::new(v1::Why { job_id: job.id, state: job.state, revision, now_unix_ms, ..Default::default() }))
+        let why = v1::Why { job_id: job.id, state: job.state, revision, now_unix_ms, ..Default::default() };
+        Ok(Response::new(notes::add_to_why(why, &job.notes)))
     }
 
     async fn preview_job(&self, request: Request<v1::SubmitJobRequest>) -> Result<Response<v1::Why>, Status> {
@@ -280,7 +302,7 @@ impl v1::jobs_server::Jobs for Api {
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let job = self.job(&state, person.as_ref(), JobId(request.job_id), ESTIMATE_TTL).await?;
         let permit = match &person {
-            Some(person) => self.permit_for_steps(&state, person, &job)?,
+            Some(person) => self.permit_for_steps(&state, person, &job, request.purpose()).await?,
             None => None,
         };
         Ok(Response::new(v1::PermitStepsReply { permit }))
@@ -344,31 +366,6 @@ impl Api {
         let id = requests::request_id(request_id)?;
         self.check_owner(person.as_ref(), job)?;
         Ok((id, requests::user(person.as_ref(), stated_user)?))
-    }
-
-    async fn steer(
-        &self,
-        request: Request<v1::SteerJobRequest>,
-        command: impl FnOnce(JobId) -> Command,
-    ) -> Result<Response<v1::SteerJobReply>, Status> {
-        let (person, request) = requests::split_caller(request);
-        let v1::SteerJobRequest { request_id, job_id, user } = request;
-        let (id, user) = self.owner(person, &request_id, JobId(job_id), &user)?;
-        self.commit(Some(id), user, command(JobId(job_id))).await?;
-        Ok(Response::new(v1::SteerJobReply {}))
-    }
-
-    async fn steer_tasks(
-        &self,
-        request: Request<v1::SteerTasksRequest>,
-        held: bool,
-    ) -> Result<Response<v1::SteerJobReply>, Status> {
-        let (person, request) = requests::split_caller(request);
-        let v1::SteerTasksRequest { request_id, array_job_id, ranges, user } = request;
-        let (id, user) = self.owner(person, &request_id, JobId(array_job_id), &user)?;
-        let ranges = ranges.iter().map(|range| (range.first, range.last)).collect();
-        self.commit(Some(id), user, Command::HoldTasks { array: JobId(array_job_id), ranges, held }).await?;
-        Ok(Response::new(v1::SteerJobReply {}))
     }
 
     /// The job from memory, or from history, as `reader` may see it. For a waiting job the outlook is at most `age` old,

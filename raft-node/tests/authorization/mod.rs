@@ -83,7 +83,9 @@ impl<'a> Caller<'a> {
         // Requests that begin with the same fields share an arm.
         match rpc {
             JobsCancelJob | JobsKillJob | JobsHoldJob | JobsReleaseJob | JobsRequeueJob | JobsUpdateJob
-            | JobsResubmitJob => self.send(rpc, v1::SteerJobRequest { request_id, job_id, user }).await,
+            | JobsResubmitJob => {
+                self.send(rpc, v1::SteerJobRequest { request_id, job_id, user, ..Default::default() }).await
+            }
             JobsCancelTasks | JobsHoldTasks | JobsReleaseTasks => {
                 self.send(rpc, v1::SteerJobRequest { request_id, job_id, ..Default::default() }).await
             }

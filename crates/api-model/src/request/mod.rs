@@ -4,6 +4,7 @@
 //! A new field goes into `job.rs` (definition, request to gRPC), `spec.rs` (gRPC to flags) and `levels.rs`. They
 //! destructure exhaustively, so the build fails until the field is in each.
 
+mod control;
 pub mod defaults;
 mod gpus;
 mod input;
@@ -21,6 +22,7 @@ mod spec;
 mod tests;
 mod values;
 
+pub use control::ControlRequest;
 pub use gpus::{GpuCount, Gpus};
 pub use input::Input;
 pub use job::JobRequest;

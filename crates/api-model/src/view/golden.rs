@@ -121,6 +121,15 @@ fn job() -> v1::Job {
         stale_copies: Vec::new(),
         lost_nodes: Vec::new(),
         quota_limit: 0,
+        notes: vec![v1::JobNote {
+            action: "HOLD".into(),
+            user: "oscar".into(),
+            reason: "fills the disk".into(),
+            needs_operator: true,
+            indexes: vec![v1::IndexRange { first: 5, last: 9 }],
+            text: "tasks 5-9 held by operator oscar: fills the disk".into(),
+        }],
+        top_by: "oscar".into(),
         checkpoint_warnings: vec!["c/8 was not saved".into()],
         made_room: 1,
         array_job_id: 0,
@@ -181,6 +190,7 @@ fn job_json_matches_the_golden_file() {
 #[test]
 fn node_json_matches_the_golden_file() {
     let machine = v1::Node {
+        drain_reason: None,
         id: 4,
         name: "n1".into(),
         former_names: vec!["n0".into()],

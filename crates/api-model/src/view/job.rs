@@ -10,6 +10,7 @@ use super::array::Array;
 use super::attempt::{Attempt, Checkpoint, CheckpointSnapshot, JobResult, JobServer, Part};
 use super::federation::{Loan, price};
 use super::format::{Timestamp, gpu_share, non_empty, non_zero, token};
+use super::note::JobNote;
 use super::run_time::{Ran, gpu_ms};
 
 pub const JOB_STATES: [&str; 11] = [
@@ -58,6 +59,10 @@ pub struct Job {
     pub reason: Option<String>,
     /// The reason as a stable code.
     pub reason_code: Option<String>,
+    /// Its holds, cancels and latest requeue that have a reason, and operators' holds; oldest first.
+    pub notes: Vec<JobNote>,
+    /// The operator who put it at the top of the queue.
+    pub top_by: Option<String>,
     /// The warning that its GPUs are idle.
     pub idle_warning: Option<String>,
     /// A waiting job's latest start, assuming that other jobs keep to their time limits; null if unknown.
@@ -344,6 +349,8 @@ impl Job {
             ending: non_empty(&job.ending),
             reason: non_empty(&job.reason),
             reason_code: non_empty(&job.reason_code),
+            notes: job.notes.iter().map(JobNote::new).collect(),
+            top_by: non_empty(&job.top_by),
             idle_warning: non_empty(&job.idle_warning),
             latest_start: Timestamp::optional(job.latest_start_unix_ms),
             attempt: job.attempt,

@@ -14,6 +14,7 @@ mod golden;
 mod job;
 mod keys;
 mod node;
+mod note;
 mod report;
 mod run_time;
 mod service;

@@ -42,6 +42,10 @@ pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: 
     let mut new_shares = Vec::new();
     for lease in desired {
         let token = lease.token;
+        // Before a stop, whose reason it may be.
+        if actual.get(&token).is_some_and(|part| has_new_notice(lease, part)) {
+            steps.push(Step::Notice { token, text: lease.notice.clone() });
+        }
         match actual.get(&token) {
             Some(part) if lease.kill => stop(&mut steps, token, part, (SIGKILL, 0)),
             Some(part) if !lease.stop.is_empty() => {
@@ -58,9 +62,6 @@ pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: 
                 if is_there && part.limit_ms != Some(lease.limit_ms) {
                     steps.push(Step::Limit { token, limit_ms: lease.limit_ms });
                 }
-                if is_there && part.notice != lease.notice {
-                    steps.push(Step::Notice { token, text: lease.notice.clone() });
-                }
                 if lease.go && !part.open && part.ranks.contains(&RankState::Waiting) {
                     steps.push(Step::Open { token });
                 }
@@ -75,6 +76,12 @@ pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: 
         }
     }
     steps
+}
+
+fn has_new_notice(lease: &DesiredLease, part: &Part) -> bool {
+    let is_there = !part.is_preparing() && part.is_alive() && !part.ranks.contains(&RankState::Launching);
+    // A stopping attempt needs no withdrawal of an earlier notice.
+    is_there && part.notice != lease.notice && (lease.stop.is_empty() || !lease.notice.is_empty())
 }
 
 /// Whether no barrier holds the ranks up.

@@ -76,6 +76,12 @@ impl Authorizer {
         Err(error::refusal(reason::NOT_OWNER, what))
     }
 
+    /// Whether the permit lets an operator or a tenant's owner list the attempt's steps or, with `is_signal`, signal them.
+    pub fn is_manager(&self, token: u64, permit: Option<&v1::Permit>, is_signal: bool) -> bool {
+        let covers = |terms: &v1::PermitTerms| terms.managed_tokens.contains(&token) && (terms.signals || !is_signal);
+        self.tls.as_ref().zip(permit).is_some_and(|(tls, permit)| self.check_permit(tls, permit, covers).is_ok())
+    }
+
     /// Requires a permit for exactly this tree.
     pub fn authorize_tree(&self, tree: &v1::Tree, permit: Option<&v1::Permit>) -> Result<(), Status> {
         let Some(tls) = &self.tls else { return Ok(()) };
@@ -144,6 +150,22 @@ mod tests {
             let terms = v1::PermitTerms { grant: Some(grant), ..Default::default() };
             let permit = v1::Permit::sign(&terms, &replica).unwrap();
             assert_eq!(check_input(Some(&permit)).is_ok(), may_send, "{role} {tenant}");
+        }
+    }
+
+    #[test]
+    fn a_managers_permit_opens_neither_output_nor_commands() {
+        let authority = Authority::generate().unwrap();
+        let readers = Authorizer { tls: Tls::for_client(authority.ca()).ok(), time: ClusterTime::default() };
+        readers.time.update(NOW);
+        for signals in [false, true] {
+            let terms = v1::PermitTerms { managed_tokens: vec![7], signals, given_unix_ms: NOW, ..Default::default() };
+            let permit = v1::Permit::sign(&terms, &authority.issue(Role::Replica).unwrap()).unwrap();
+            let allowed =
+                [(7, false), (7, true), (8, false)].map(|(token, it)| readers.is_manager(token, Some(&permit), it));
+            assert_eq!(allowed, [true, signals, false]);
+            assert_eq!(refusal(&readers, 7, Some(&permit), None), reason::NOT_OWNER.name);
+            assert!(readers.check_steps(Some(&permit)).is_err());
         }
     }
 

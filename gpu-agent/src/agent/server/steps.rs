@@ -74,8 +74,10 @@ impl AgentSteps for NodeService {
         let caller = request.extensions().get::<PeerInfo>().cloned();
         let mut inbound = request.into_inner();
         let call = inbound.message().await?.and_then(|first| first.call).unwrap_or_default();
-        self.check_reader(call.token, call.permit.as_ref(), caller.as_ref())?;
-        self.readers.check_steps(call.permit.as_ref())?;
+        if !(call.signal.is_some() && self.readers.is_manager(call.token, call.permit.as_ref(), true)) {
+            self.check_reader(call.token, call.permit.as_ref(), caller.as_ref())?;
+            self.readers.check_steps(call.permit.as_ref())?;
+        }
         if let Some(request) = call.signal {
             let signalled = self.send_signal(call.token, request).await?;
             return Ok(single_reply(FromStep { signalled, ..Default::default() }));

@@ -518,6 +518,10 @@ impl Api {
             version: node.version.clone(),
             state: word.to_owned(),
             reason,
+            drain_reason: Some(match &node.admin {
+                NodeAdmin::Out { reason, back_ms: 0, .. } if !is_unfit(reason) => reason.clone(),
+                _ => String::new(),
+            }),
             simulated: node.simulated,
             cores: sum(&node.cores_by_numa),
             cores_free: sum(&alloc.cores_free),

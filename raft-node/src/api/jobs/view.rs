@@ -15,6 +15,7 @@ use statemachine::record::*;
 use statemachine::tenants::quota::Resource;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, UserId};
 
+use super::notes;
 use crate::api::{enum_names, spec};
 use crate::auth::authenticate::Person;
 use crate::leader::agents::desired_set::gpu_uuids;
@@ -41,6 +42,21 @@ pub fn live(
 
 /// Like [`live`], but the caller chooses whether to include the body.
 pub fn live_with(
+    state: &State,
+    reader: Option<&Person>,
+    job: (JobId, Option<&Body>),
+    reasons: &mut Explainer<'_>,
+    tables: &BandwidthCache,
+) -> Option<v1::Job> {
+    in_memory(state, reader, job, reasons, tables).map(with_holds_in_reason)
+}
+
+fn with_holds_in_reason(mut job: v1::Job) -> v1::Job {
+    notes::extend_reason(&mut job.reason, &job.reason_code, &job.notes);
+    job
+}
+
+fn in_memory(
     state: &State,
     reader: Option<&Person>,
     (id, body): (JobId, Option<&Body>),
@@ -147,13 +163,14 @@ pub fn unstarted_task(
     let of = &state.jobs.get(&array)?.value;
     let number = of.array().and_then(|(tasks, _)| tasks.nth_of(index));
     let result = number.and_then(|number| unstarted_result(state, of, number));
-    let mut task = set_aside(live(state, reader, array, reasons, tables)?, id, index, result);
+    let mut task = set_aside(in_memory(state, reader, (array, state.body(array)), reasons, tables)?, id, index, result);
+    task.notes = notes::of(state, reader, id);
     if state.is_held_unstarted(id) {
         let reason = Reason::held_by_user();
         (task.reason, task.reason_code, task.latest_start_unix_ms) = (reason.to_string(), reason.code().to_owned(), 0);
         task.spec.iter_mut().for_each(|spec| spec.hold = true);
     }
-    Some(task)
+    Some(with_holds_in_reason(task))
 }
 
 /// Like [`unstarted_task`], for an array that is only in history.
@@ -161,7 +178,9 @@ pub fn archived_unstarted_task(state: &State, reader: Option<&Person>, id: JobId
     let (array, _) = row.job.value.array()?;
     let number = u32::try_from(id.0.checked_sub(row.id.nth_task(0).0)?).ok()?;
     let (index, result) = (array.index_of(number)?, unstarted_result(state, &row.job.value, number)?);
-    Some(set_aside(archived(state, reader, row, &row.body), id, index, Some(result)))
+    let task = set_aside(archived(state, reader, row, &row.body), id, index, Some(result));
+    let notes = notes::shown(&row.job.value, row.job.value.notes_of_unstarted(number), !task.details_for.is_empty());
+    Some(v1::Job { notes, ..task })
 }
 
 /// The result of an array task that never became a job; `None` while it may still start.
@@ -262,6 +281,8 @@ fn shown(
         made_room: task.map(|task| u32::from(task.displaced) + u32::from(task.had.given)).unwrap_or_default(),
         request_id: record.request.map(|id| id.to_string()).unwrap_or_default(),
         service: record.service().unwrap_or_default().to_owned(),
+        notes: notes::shown(record, state.notes_of(record), seen.is_partial),
+        top_by: record.push().map(|push| push.by.clone()).unwrap_or_default(),
         again_of: record.spec.again_of().0,
         lent: record.loan().map(|loan| v1::Lent {
             cluster: loan.cluster.clone(),

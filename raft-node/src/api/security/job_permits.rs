@@ -6,6 +6,7 @@ use std::future::ready;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use proto::v1::permit_steps_request::Purpose;
 use proto::{error, reason, v1};
 use statemachine::record::Role;
 use statemachine::{JobId, NodeId, State, TenantId, UserId};
@@ -74,47 +75,55 @@ impl Api {
     pub(crate) async fn with_permit(&self, reader: Option<&Person>, job: v1::Job) -> Result<v1::Job, Status> {
         let Some(person) = reader else { return Ok(job) };
         self.check_reader(reader, JobId(job.id)).await?;
-        let grant = if person.name == job.user {
-            person.grant(Role::User)
-        } else if person.role >= Role::Operator {
-            person.grant(Role::Operator)
-        } else {
-            let tenant = job.spec.as_ref().map(|spec| spec.tenant.clone()).unwrap_or_default();
-            v1::Grant { tenant, ..person.grant(Role::User) }
-        };
-        Ok(v1::Job { permit: self.permit(&job, false, grant)?, ..job })
+        Ok(v1::Job { permit: self.permit(&job, false, reader_grant(person, &job))?, ..job })
     }
 
-    /// A permit to run steps in the job. Steps have all the access of the job's user, so operators and tenant owners
-    /// get none. Admins do, since they could create a token for that user anyway.
-    pub(crate) fn permit_for_steps(
+    /// A permit for the job's steps. Steps have all the access of the job's user, so operators and tenant owners may
+    /// only list and signal them. Admins may also run them, since they could create a token for that user anyway.
+    pub(crate) async fn permit_for_steps(
         &self,
         state: &State,
         person: &Person,
         job: &v1::Job,
+        purpose: Purpose,
     ) -> Result<Option<v1::Permit>, Status> {
         let (id, user) = (job.id, job.user.as_str());
         let role = person.role.min(state.role_of(&person.name));
         let is_own = person.name == user && person.covers(JobId(id));
-        if role < Role::User || !is_own && role < Role::Admin {
+        let audit = |what: &str| self.record(person.name.as_str(), format!("job {id} of {user}"), what);
+        if is_own && role >= Role::User {
+            return self.permit(job, true, person.grant(Role::User));
+        }
+        // Agents up to release 0.5.0 accept only this permit for a signal.
+        if role >= Role::Admin && purpose != Purpose::List {
+            audit("commands could be run in it");
+            return self.permit(job, true, person.grant(Role::Admin));
+        }
+        if purpose == Purpose::Run {
             let what =
                 format!("job {id} is {user}'s, and you are {person}: only {user} or an admin can run commands in it");
             return Err(error::refusal(reason::NOT_OWNER, what));
         }
-        if !is_own {
-            self.record(person.name.as_str(), format!("job {id} of {user}"), "commands could be run in it");
+        if role < Role::Operator
+            && let Some(ownership) = self.read_with_repair(|| ready(self.ownership(state, JobId(id)))).await?
+        {
+            check_rights(state, &Person { role, ..person.clone() }, JobId(id), ownership, "access to its steps")?;
         }
-        self.permit(job, true, person.grant(if is_own { Role::User } else { Role::Admin }))
+        let signals = purpose == Purpose::Signal;
+        if signals {
+            audit("its processes could be signalled");
+        }
+        let grant = Some(reader_grant(person, job));
+        self.sign(v1::PermitTerms { managed_tokens: tokens_of(job), signals, grant, ..Default::default() })
     }
 
     /// Signs a permit for the job's attempts; `None` in an open cluster.
     fn permit(&self, job: &v1::Job, steps: bool, mut grant: v1::Grant) -> Result<Option<v1::Permit>, Status> {
-        let tokens = job.attempts.iter().map(|attempt| attempt.token).chain([job.token]).filter(|token| *token != 0);
         // A job's own steps end with its attempt, and must last through the grace period.
         if grant.attempt == job.token {
             grant.attempt = 0;
         }
-        self.permit_of(tokens.collect(), steps, Some(grant))
+        self.permit_of(tokens_of(job), steps, Some(grant))
     }
 
     /// Refuses what an agent would refuse, for a call that this replica relays.
@@ -178,5 +187,21 @@ impl Api {
         }
         let row = self.image()?.history(state, id)?;
         Ok(row.map(|row| (row.job.value.user, row.job.value.tenant)))
+    }
+}
+
+fn tokens_of(job: &v1::Job) -> Vec<u64> {
+    job.attempts.iter().map(|attempt| attempt.token).chain([job.token]).filter(|token| *token != 0).collect()
+}
+
+/// The right by which a person has access to a job. Agents end that access when it is revoked.
+fn reader_grant(person: &Person, job: &v1::Job) -> v1::Grant {
+    if person.name == job.user {
+        person.grant(Role::User)
+    } else if person.role >= Role::Operator {
+        person.grant(Role::Operator)
+    } else {
+        let tenant = job.spec.as_ref().map(|spec| spec.tenant.clone()).unwrap_or_default();
+        v1::Grant { tenant, ..person.grant(Role::User) }
     }
 }

@@ -59,6 +59,8 @@ pub(super) fn desired_lease(
     let kill = lease.killed && !stop.is_empty();
     let version = state.version_restore(lease.task.job, token);
     let fallback = version.map(|restore| restore.notice.clone());
+    let noted = state.notice_from_notes(lease).filter(|_| at == 0);
+    let notice = if stop.is_empty() { lease.idle_notice().or(noted).or(fallback.filter(|_| at == 0)) } else { noted };
     // Versions of a persistent directory outlive a checkpoint that the job has recorded elsewhere since.
     let recorded = restore_from(state, lease);
     let is_superseded = !recorded.is_empty() && state.persists(lease.task.job);
@@ -101,7 +103,7 @@ pub(super) fn desired_lease(
         restores_directory: version.is_some() && managed.is_none(),
         start_notice: if at == 0 { start_notice(state, lease, token) } else { String::new() },
         devices: part.devices.iter().map(|(of, bits)| (of.to_owned(), bits)).collect(),
-        notice: lease.idle_notice().or(fallback.filter(|_| at == 0)).unwrap_or_default(),
+        notice: notice.unwrap_or_default(),
         master_waits: master_waits(state, lease),
         peers: peers(state, lease),
         server_port: lease.server.as_ref().map_or(0, |server| server.port.into()),

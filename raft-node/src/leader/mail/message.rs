@@ -1,9 +1,10 @@
 //! The text of a mail.
 
+use statemachine::command::{ControlJob, JobAction};
 use statemachine::jobs::mail::DueMail;
 use statemachine::jobs::view::ShownState;
-use statemachine::record::{EndCause, Exit, Job, TaskOutcome, TaskResult};
-use statemachine::text::{span, utc};
+use statemachine::record::{EndCause, Exit, Job, NoteKind, TaskOutcome, TaskResult};
+use statemachine::text::{indexes, span, utc};
 use statemachine::{JobId, State, TaskKey};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +26,28 @@ impl MailMessage {
         })
     }
 
+    /// `None` for the user's own action, and for a cancel, whose reason is in the mail about the job's end.
+    pub(super) fn control(state: &State, actor: &str, control: &ControlJob) -> Option<Self> {
+        let ControlJob { job: id, ranges, action, reason } = control;
+        let job = &state.jobs.get(id)?.value;
+        if matches!(action, JobAction::Cancel | JobAction::Kill) || state.user_name(job.user) == actor {
+            return None;
+        }
+        let lines = [
+            ("Job", Some(id.to_string())),
+            ("Tasks", (!ranges.is_empty()).then(|| indexes(ranges))),
+            ("By", Some(actor.to_owned())),
+            ("Reason", (!reason.is_empty()).then(|| reason.clone())),
+            ("More", Some(format!("ares why {id}"))),
+        ];
+        Some(Self {
+            job: *id,
+            to: state.mail_recipients(*id)?.to_owned(),
+            subject: in_one_line(&format!("Ares job {id} ({}) was {}", job.spec.name, action.past_tense())),
+            body: lines.into_iter().filter_map(line).collect(),
+        })
+    }
+
     /// Composes the mail for an event that happened at `wall_ms`.
     pub(super) fn compose(state: &State, due: &DueMail<'_>, wall_ms: i64) -> Self {
         let DueMail { id, job, to, result } = *due;
@@ -43,12 +66,12 @@ impl MailMessage {
             (if result.is_some() { "Ended" } else { "Began" }, Some(utc(wall_ms))),
             ("State", result.map(|result| name(result.outcome).to_owned())),
             ("Cause", result.and_then(cause)),
+            ("Reason", result.and_then(|_| cancel_reasons(job))),
             ("Tasks", tasks),
             ("Attempts", task.map(|task| task.attempt.to_string())),
             ("Run time", task.map(|task| span(task.had.run_ms))),
             ("More", Some(format!("ares show {id}"))),
         ];
-        let line = |(label, value): (&str, Option<String>)| Some(format!("{label:<10}{}\n", in_one_line(&value?)));
         Self {
             job: id,
             to: to.to_owned(),
@@ -56,6 +79,17 @@ impl MailMessage {
             body: lines.into_iter().filter_map(line).collect(),
         }
     }
+}
+
+fn line((label, value): (&str, Option<String>)) -> Option<String> {
+    Some(format!("{label:<10}{}\n", in_one_line(&value?)))
+}
+
+fn cancel_reasons(job: &Job) -> Option<String> {
+    let cancels = job.notes().into_iter().filter(|note| note.kind == NoteKind::Cancel);
+    let described =
+        cancels.map(|note| format!("{}{}", if note.tasks.is_empty() { "" } else { "some tasks " }, note.describe()));
+    Some(described.collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())
 }
 
 /// For an array: how its tasks ended.
