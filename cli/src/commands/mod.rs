@@ -82,7 +82,7 @@ pub enum Command {
     /// Prevent jobs from starting until they are released
     Hold(control::Args),
     /// Allow held jobs to start
-    Release(control::Args),
+    Release(control::ReleaseArgs),
     /// Stop running jobs and return them to their place in the queue
     Requeue(control::Args),
     /// Submit finished jobs, or an array's failed tasks, again as new jobs
@@ -277,7 +277,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Fetch(args) => fetch::run(args, global),
         Command::Cancel(args) => cancel::run(args, global),
         Command::Hold(args) => control::run(args, control::Verb::Hold, global),
-        Command::Release(args) => control::run(args, control::Verb::Release, global),
+        Command::Release(args) => control::release(args, global),
         Command::Requeue(args) => control::run(args, control::Verb::Requeue, global),
         Command::Resubmit(args) => resubmit::run(args, global),
         Command::Update(args) => update::run(args, global),

@@ -350,8 +350,12 @@ impl Dev {
                     return Ok::<_, proto::Error>(());
                 }
                 for job in jobs.into_iter().filter(|job| job.ending.is_empty()) {
-                    let request =
-                        v1::CancelJobRequest { request_id: proto::request_id(), job_id: job.id, user: job.user };
+                    let request = v1::CancelJobRequest {
+                        request_id: proto::request_id(),
+                        job_id: job.id,
+                        user: job.user,
+                        ..Default::default()
+                    };
                     match self.client.cancel_job(request).await {
                         Err(error) if error.reason() != proto::reason::ALREADY_ENDED.name => return Err(error),
                         _ => {}

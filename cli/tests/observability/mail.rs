@@ -38,12 +38,13 @@ fn the_leader_sends_each_mail_once_through_the_mail_program() {
     cluster.until("three mails are sent", |_| sent().len() >= 3);
     // Mails are sent in the order of their events.
     let last = cluster.submit(&["--mail-type", "END", "--hold", "--name", "last"], "true");
-    cluster.ares(&["cancel", &last]).ok();
+    cluster.ares(&["cancel", &last, "--reason", "~wrong data"]).ok();
     cluster.until("the last mail is sent", |_| sent().iter().any(|mail| mail.contains("(last) ended: CANCELLED")));
     let mails = sent();
     for (subject, to, text) in [
         (format!("job {failing} ({name}) began"), "ada@example.org", "Began"),
         (format!("job {failing} ({name}) ended: FAILED"), "ada@example.org", "exit code 3\nAttempts  2"),
+        (format!("job {last} (last) ended: CANCELLED"), USER, "~wrong data"),
         (format!("array {} (sweep.sh) ended: SUCCEEDED", batch.out.trim()), USER, "3 SUCCEEDED"),
     ] {
         let head = format!("3|-s|Ares {subject}|{to}|unset\n");

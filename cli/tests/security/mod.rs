@@ -5,4 +5,5 @@ mod audit;
 pub mod authentication;
 mod clock_skew;
 mod key_rotation;
+mod operators;
 pub mod ports;

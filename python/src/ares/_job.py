@@ -17,7 +17,7 @@ from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from . import _calls, _options
-from ._errors import JobFailed, Refused, TooLarge, warn_if_hopeless
+from ._errors import AresError, JobFailed, Refused, TooLarge, warn_if_hopeless
 from ._options import Changes
 from ._runner import RESULT
 from ._transport import AGENT_ANSWERS_S, ANSWERS_S, Messages, Request, Transport
@@ -171,49 +171,49 @@ class Job:
         """The task of this array that has the index."""
         return Job(self._transport, self._get(f"/tasks/{index}")["id"])
 
-    def cancel(self) -> bool:
-        """Ends the job. False if it had ended before."""
+    def cancel(self, *, reason: str | None = None) -> bool:
+        """Ends the job. False if it had ended before. Its user sees the `reason`."""
         try:
-            self._steer("cancel")
+            self._steer("cancel", self._reason(reason) or None)
         except Refused as refusal:
             if refusal.reason != "ALREADY_ENDED":
                 raise
             return False
         return True
 
-    def cancel_tasks(self, first: int, last: int | None = None) -> None:
+    def cancel_tasks(self, first: int, last: int | None = None, *, reason: str | None = None) -> None:
         """Ends the tasks of this array from index `first` to `last`, started or not."""
-        self._steer("cancel-tasks", {"indexes": [[first, first if last is None else last]]})
+        self._steer("cancel-tasks", {"indexes": [[first, first if last is None else last]], **self._reason(reason)})
 
-    def kill(self) -> bool:
+    def kill(self, *, reason: str | None = None) -> bool:
         """Cancels the job and sends SIGKILL at once, even during its grace period. False if it had already ended."""
         try:
-            self._kill("kill")
+            self._kill("kill", self._reason(reason) or None)
         except Refused as refusal:
             if refusal.reason != "ALREADY_ENDED":
                 raise
             return False
         return True
 
-    def kill_tasks(self, first: int, last: int | None = None) -> None:
+    def kill_tasks(self, first: int, last: int | None = None, *, reason: str | None = None) -> None:
         """Like `cancel_tasks`, without a grace period."""
-        self._kill("kill-tasks", {"indexes": [[first, first if last is None else last]]})
+        self._kill("kill-tasks", {"indexes": [[first, first if last is None else last]], **self._reason(reason)})
 
     def _kill(self, operation: str, body: object = None) -> None:
         if warning := self._transport.json(Request("POST", f"{self._path}/{operation}", body=body))["warning"]:
             warnings.warn(warning, stacklevel=3)
 
-    def hold(self) -> None:
-        """Keeps it from starting."""
-        self._steer("hold")
+    def hold(self, *, reason: str | None = None) -> None:
+        """Keeps it from starting. If an operator gives a `reason`, only an operator can release it."""
+        self._steer("hold", self._reason(reason) or None)
 
     def release(self) -> None:
         """Ends a hold."""
         self._steer("release")
 
-    def requeue(self) -> None:
+    def requeue(self, *, reason: str | None = None) -> None:
         """Ends its attempt, and puts it back into the queue."""
-        self._steer("requeue")
+        self._steer("requeue", self._reason(reason) or None)
 
     def update(self, **changes: Unpack[Changes]) -> None:
         """Changes its time limit or priority, or while it waits what it needs: `update(time_limit="4h", gpus=4)`."""
@@ -247,6 +247,14 @@ class Job:
                 return []
         answer = self._transport.json(Request("POST", f"{self._path}/resubmit", body=body, key=key))
         return [Job(self._transport, id) for id in answer["submitted"]]
+
+    def _reason(self, reason: str | None) -> dict[str, str]:
+        if reason is None:
+            return {}
+        # A replica of an earlier release would ignore the body. It shows no notes either.
+        if "notes" not in self._get():
+            raise AresError("reason needs feature level 6, and this replica is older: omit it")
+        return {"reason": reason}
 
     def _steer(self, how: str, body: object = None) -> None:
         self._transport.json(Request("POST", f"{self._path}/{how}", body=body))

@@ -63,7 +63,7 @@ class Options(Fields, total=False):
 class Changes(TypedDict, total=False):
     """What `Job.update` can change, written as in `Options`.
 
-    A job that runs takes only the first six. `labels` are set beside the others, and an empty value removes one.
+    A job that runs takes only the first seven. `labels` are set beside the others, and an empty value removes one.
     `after` replaces all jobs that it waits for.
     """
 
@@ -72,6 +72,7 @@ class Changes(TypedDict, total=False):
     priority: int
     priority_class: str
     nice: int
+    top: bool
     array_limit: int
     gpus: int
     most_gpus: int

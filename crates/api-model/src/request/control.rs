@@ -3,13 +3,7 @@
 
 use proto::v1;
 
-use super::LevelRequirement;
-
-/// A request with fields that older replicas would drop silently.
-pub trait ControlRequest {
-    /// Those of its fields that are set and need more than feature level 1.
-    fn level_requirements(&self) -> Vec<LevelRequirement>;
-}
+use super::{LevelRequirement, NeedsLevel};
 
 fn requirements(reason: &str, as_operator: bool) -> Vec<LevelRequirement> {
     let reason = (!reason.is_empty()).then_some(LevelRequirement { level: 6, flag: "--reason", key: "reason" });
@@ -17,35 +11,35 @@ fn requirements(reason: &str, as_operator: bool) -> Vec<LevelRequirement> {
     reason.into_iter().chain(hold).collect()
 }
 
-impl ControlRequest for v1::CancelJobRequest {
+impl NeedsLevel for v1::CancelJobRequest {
     fn level_requirements(&self) -> Vec<LevelRequirement> {
         let Self { request_id: _, job_id: _, user: _, reason } = self;
         requirements(reason, false)
     }
 }
 
-impl ControlRequest for v1::CancelTasksRequest {
+impl NeedsLevel for v1::CancelTasksRequest {
     fn level_requirements(&self) -> Vec<LevelRequirement> {
         let Self { request_id: _, array_job_id: _, ranges: _, user: _, reason } = self;
         requirements(reason, false)
     }
 }
 
-impl ControlRequest for v1::KillJobRequest {
+impl NeedsLevel for v1::KillJobRequest {
     fn level_requirements(&self) -> Vec<LevelRequirement> {
         let Self { request_id: _, job_id: _, user: _, ranges: _, reason } = self;
         requirements(reason, false)
     }
 }
 
-impl ControlRequest for v1::SteerJobRequest {
+impl NeedsLevel for v1::SteerJobRequest {
     fn level_requirements(&self) -> Vec<LevelRequirement> {
         let Self { request_id: _, job_id: _, user: _, reason, as_operator } = self;
         requirements(reason, *as_operator)
     }
 }
 
-impl ControlRequest for v1::SteerTasksRequest {
+impl NeedsLevel for v1::SteerTasksRequest {
     fn level_requirements(&self) -> Vec<LevelRequirement> {
         let Self { request_id: _, array_job_id: _, ranges: _, user: _, reason, as_operator } = self;
         requirements(reason, *as_operator)

@@ -22,7 +22,6 @@ mod spec;
 mod tests;
 mod values;
 
-pub use control::ControlRequest;
 pub use gpus::{GpuCount, Gpus};
 pub use input::Input;
 pub use job::JobRequest;

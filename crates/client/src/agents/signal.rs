@@ -28,6 +28,10 @@ pub async fn send(
             format!("the agent of node {node} is too old to send signals for this client"),
         )
         .advise("upgrade that agent and the replicas, or use the client of their release")),
+        Err(status) if status.code() == Code::PermissionDenied => {
+            Err(Failure::new(FAILURE, format!("node {node}: {}", status.message()))
+                .advise("agents up to release 0.5.0 take signals only from the job's user and from admins"))
+        }
         Err(status) => Err(Failure::new(FAILURE, format!("node {node}: {}", status.message()))),
     }
 }

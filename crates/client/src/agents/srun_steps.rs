@@ -7,12 +7,15 @@ use futures::{StreamExt, stream};
 use job_runtime::slurm_env::hostlist;
 use proto::v1;
 use proto::v1::agent_logs_client::AgentLogsClient;
+use proto::v1::permit_steps_request::Purpose;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
 use super::output_location::own_permit;
 use super::source::{OutputSelector, ranks, source};
+use super::steps::permit_for;
+use crate::connect::feature_level::level;
 use crate::connect::follow::Follower;
 use crate::output::humanize::{signal_name, span};
 
@@ -126,7 +129,7 @@ enum Missing {
 }
 
 impl SrunSteps {
-    /// Asks the job's nodes, within `timeout`. In a secure cluster, only the job's user gets any.
+    /// Asks the job's nodes, within `timeout`. In a secure cluster, only those who may manage the job get any.
     pub async fn of(follower: &Follower, job: &v1::Job, timeout: Duration) -> Self {
         let until = Instant::now() + timeout;
         let nodes: Vec<&String> = match job.attempts.last() {
@@ -139,7 +142,7 @@ impl SrunSteps {
         if nodes.is_empty() || !is_slurm && ranks(job) > 1 {
             return Self { is_complete: true, ..Self::default() };
         }
-        let permit = timeout_at(until, own_permit(&follower.client, job)).await.ok().flatten();
+        let permit = timeout_at(until, listing_permit(follower, job)).await.ok().flatten();
         let ranks_per_node = (ranks(job) / nodes.len() as u32).max(1);
         let ask = async |index: u32| {
             let records = node_records(follower, job, index * ranks_per_node, permit.clone());
@@ -202,6 +205,19 @@ impl SrunSteps {
         let hidden = self.steps.len() - shown.len();
         lines.extend((hidden > 0).then(|| ("  and".to_owned(), format!("{hidden} more: sacct -j {job_id} lists all"))));
         lines
+    }
+}
+
+async fn listing_permit(follower: &Follower, job: &v1::Job) -> Option<v1::Permit> {
+    /// Older replicas would audit the request as one to run commands.
+    const LIST_LEVEL: u32 = 6;
+    let client = &follower.client;
+    if !client.is_encrypted() || !job.details_for.is_empty() {
+        return None;
+    }
+    match own_permit(client, job).await {
+        None if level(client).await.ok()? >= LIST_LEVEL => permit_for(follower, job.id, Purpose::List).await.ok()?,
+        own => own,
     }
 }
 

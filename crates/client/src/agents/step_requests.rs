@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use proto::v1::agent_steps_client::AgentStepsClient;
+use proto::v1::permit_steps_request::Purpose;
 use proto::v1::{self, FromStep, StepCall, ToStep};
 use tonic::{Code, Status};
 
 use super::source::agent_timeout;
-use super::steps::permit;
+use super::steps::permit_for;
 use crate::connect::follow::Follower;
 use crate::exit::Failure;
 
@@ -23,7 +24,9 @@ pub(super) async fn ask(
     part: &v1::PlacedPart,
     call: StepCall,
 ) -> Result<Result<FromStep, Status>, Failure> {
-    let call = StepCall { token: job.token, rank: part.first_rank, permit: permit(follower, job.id).await?, ..call };
+    let permit =
+        permit_for(follower, job.id, if call.signal.is_some() { Purpose::Signal } else { Purpose::Run }).await?;
+    let call = StepCall { token: job.token, rank: part.first_rank, permit, ..call };
     let began = Instant::now();
     loop {
         let reply = tokio::time::timeout(REPLY_TIMEOUT, ask_once(follower, &part.address, call.clone())).await;

@@ -11,6 +11,7 @@ use job_runtime::steps::{DURABLE_ID, LINE_BUFFERED, RECONNECT_TIMEOUT, STANDS_IN
 use nix::sys::signal::Signal;
 use proto::Client;
 use proto::v1::agent_steps_client::AgentStepsClient;
+use proto::v1::permit_steps_request::Purpose;
 use proto::v1::step_call::What;
 use proto::v1::{self, FromStep, StepCall, StepEnd, ToStep};
 use tokio::sync::mpsc;
@@ -219,10 +220,20 @@ pub async fn run_session(
 
 /// `None` in an open cluster.
 pub async fn permit(follower: &Follower, job_id: u64) -> Result<Option<v1::Permit>, Failure> {
+    permit_for(follower, job_id, Purpose::Run).await
+}
+
+/// Like [`permit`], for a purpose that may need fewer rights.
+pub(super) async fn permit_for(
+    follower: &Follower,
+    job_id: u64,
+    purpose: Purpose,
+) -> Result<Option<v1::Permit>, Failure> {
     if !follower.client.is_encrypted() {
         return Ok(None);
     }
-    let ask = async |client: Client| client.permit_steps(v1::PermitStepsRequest { job_id }).await;
+    let ask =
+        async |client: Client| client.permit_steps(v1::PermitStepsRequest { job_id, purpose: purpose.into() }).await;
     Ok(follower.call(job_id, ask).await.map_err(|error| known(error, job_id))?.permit)
 }
 

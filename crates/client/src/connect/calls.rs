@@ -42,7 +42,7 @@ pub fn no_node(name: &str) -> Failure {
 
 /// A job that has ended by itself in the meantime is no error.
 pub async fn cancel(client: &Client, job_id: u64, user: String) -> Result<(), Failure> {
-    let request = v1::CancelJobRequest { request_id: proto::request_id(), job_id, user };
+    let request = v1::CancelJobRequest { request_id: proto::request_id(), job_id, user, ..Default::default() };
     match client.cancel_job(request).await {
         Ok(_) => Ok(()),
         Err(error) if error.reason() == proto::reason::ALREADY_ENDED.name => Ok(()),
@@ -54,8 +54,15 @@ pub async fn cancel(client: &Client, job_id: u64, user: String) -> Result<(), Fa
 pub const KILL_LEVEL: u32 = 4;
 
 /// Cancels a job, or the array tasks in `ranges`, without a grace period. Prints a warning if some processes keep theirs.
-pub async fn kill(client: &Client, job_id: u64, ranges: Vec<v1::IndexRange>, user: String) -> Result<(), Error> {
-    let reply = client.kill_job(v1::KillJobRequest { request_id: proto::request_id(), job_id, user, ranges }).await?;
+pub async fn kill(
+    client: &Client,
+    job_id: u64,
+    ranges: Vec<v1::IndexRange>,
+    user: String,
+    reason: String,
+) -> Result<(), Error> {
+    let reply =
+        client.kill_job(v1::KillJobRequest { request_id: proto::request_id(), job_id, user, ranges, reason }).await?;
     if !reply.warning.is_empty() {
         eprintln!("ares: warning: {}", reply.warning);
     }

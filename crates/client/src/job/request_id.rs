@@ -48,7 +48,10 @@ impl RequestId {
 async fn belongs_to(client: &Client, id: Uuid, user: &str) -> Result<bool, Failure> {
     // Job 0 does not exist, so this call changes nothing; a known id is refused with another reason.
     let request_id = id.as_bytes().to_vec().into();
-    match client.cancel_job(v1::CancelJobRequest { request_id, job_id: 0, user: user.to_owned() }).await {
+    match client
+        .cancel_job(v1::CancelJobRequest { request_id, job_id: 0, user: user.to_owned(), ..Default::default() })
+        .await
+    {
         Err(error) if error.reason() == proto::reason::REQUEST_MISMATCH.name => {}
         Err(error @ (Error::Unreachable(_) | Error::Unknown(_))) => return Err(error.into()),
         _ => return Ok(false),

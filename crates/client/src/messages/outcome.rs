@@ -14,6 +14,9 @@ pub fn report_job_end(job: &v1::Job) {
     let Some((end, more)) = ending(job) else { return };
     let what = if job.array.is_some() { "Array" } else { "Job" };
     eprintln!("{what} {} {end}.", job.id);
+    for note in job.notes.iter().filter(|note| note.action == v1::JobNote::CANCEL) {
+        eprintln!("Note: {}", crate::output::visible(&note.text));
+    }
     more.iter().for_each(|line| eprintln!("{line}"));
 }
 

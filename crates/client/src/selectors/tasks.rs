@@ -7,7 +7,7 @@ use proto::{Client, reason, v1};
 use super::job::{JobRef, array_of};
 use crate::array::{MAX_RANGES, all_indexes, all_without, indexes, intersection, join, nth_of, unstarted};
 use crate::connect::calls::{kill, known, read_mode, tasks_that_ended};
-use crate::connect::feature_level::{GatedOption, level, needs_level};
+use crate::connect::feature_level::{GatedOption, level, needs_level, require_level_of};
 use crate::connect::user;
 use crate::exit::{CONFLICT, Failure, NOT_FOUND};
 
@@ -43,6 +43,26 @@ impl TaskAction {
             TaskAction::Release => "release",
             TaskAction::Requeue => "requeue",
         }
+    }
+}
+
+/// What a cancel, hold or requeue carries besides its jobs.
+#[derive(Clone, Debug, Default)]
+pub struct Motive {
+    pub reason: String,
+    /// If the caller is an operator, only an operator can release the hold.
+    pub as_operator: bool,
+}
+
+impl Motive {
+    pub fn request(&self, job_id: u64) -> v1::SteerJobRequest {
+        let Self { reason, as_operator } = self.clone();
+        v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: user(), reason, as_operator }
+    }
+
+    /// Refuses a motive that the cluster would drop.
+    pub async fn check_level(&self, client: &Client) -> Result<(), Failure> {
+        require_level_of(client, &self.request(0)).await
     }
 }
 
@@ -129,7 +149,12 @@ impl Tasks {
 
     /// Holds or releases those that have not started; a requeue leaves them in their places. Returns them, if there are any,
     /// and the jobs that the caller has to change.
-    pub async fn steer(&self, client: &Client, how: TaskAction) -> Result<(Option<Self>, Vec<JobRef>), Failure> {
+    pub async fn steer(
+        &self,
+        client: &Client,
+        how: TaskAction,
+        motive: &Motive,
+    ) -> Result<(Option<Self>, Vec<JobRef>), Failure> {
         let (named, mut job) = (self.of_array(client).await?, self.whole(client).await?);
         let left = unstarted(&job);
         let waiting = intersection(&named, &left);
@@ -149,7 +174,8 @@ impl Tasks {
             );
         }
         let (request_id, array_job_id) = (proto::request_id(), self.array.number());
-        let request = v1::SteerTasksRequest { request_id, array_job_id, ranges, user: user() };
+        let Motive { reason, as_operator } = motive.clone();
+        let request = v1::SteerTasksRequest { request_id, array_job_id, ranges, user: user(), reason, as_operator };
         match how {
             TaskAction::Hold => {
                 client.hold_tasks(request).await?;
@@ -165,12 +191,12 @@ impl Tasks {
         Ok((Some(Self { array: self.array, ranges: waiting }), self.tasks(&all_without(&begun, &ended))))
     }
 
-    pub async fn cancel(&self, client: &Client) -> Result<(), Failure> {
+    pub async fn cancel(&self, client: &Client, why: &str) -> Result<(), Failure> {
         let array = array_of(client, self.array.number(), self).await?;
         let named = self.named(&array)?;
         let by_ranges = needs_level(client, UNSTARTED).await;
         if by_ranges.is_ok() && self.ranges.len() <= MAX_RANGES {
-            return self.cancel_ranges(client, self.ranges.clone()).await;
+            return self.cancel_ranges(client, self.ranges.clone(), why).await;
         }
         let request = v1::GetJobRequest { job_id: self.array.number(), read: read_mode(false) };
         let job = client.get_job(request).await?;
@@ -183,22 +209,22 @@ impl Tasks {
             let gaps = self.gaps(&waiting, &job.cancelled_indexes)?;
             is_done = gaps != job.cancelled_indexes;
             if is_done {
-                self.cancel_ranges(client, gaps).await?;
+                self.cancel_ranges(client, gaps, why).await?;
             }
         }
-        match self.cancel_begun(client, &array.ranges, &begun).await {
+        match self.cancel_begun(client, &array.ranges, &begun, why).await {
             Err(failure) if is_done && failure.reason == reason::ALREADY_ENDED.name => Ok(()),
             done => done,
         }
     }
 
     /// Fails with ALREADY_ENDED only if all of the tasks have ended.
-    pub async fn kill(&self, client: &Client) -> Result<(), Failure> {
+    pub async fn kill(&self, client: &Client, why: &str) -> Result<(), Failure> {
         let named = self.named(&array_of(client, self.array.number(), self).await?)?;
         let ranges = if self.ranges.len() <= MAX_RANGES { &self.ranges } else { &named };
         let (mut killed, mut ended) = (false, None);
         for batch in ranges.chunks(MAX_RANGES) {
-            match kill(client, self.array.number(), batch.to_vec(), user()).await {
+            match kill(client, self.array.number(), batch.to_vec(), user(), why.to_owned()).await {
                 Ok(()) => killed = true,
                 Err(error) if error.reason() == reason::ALREADY_ENDED.name => ended = Some(error),
                 Err(error) => return Err(error.into()),
@@ -231,9 +257,15 @@ impl Tasks {
     }
 
     /// At most 64 ranges, of which each must name a task.
-    async fn cancel_ranges(&self, client: &Client, ranges: Vec<v1::IndexRange>) -> Result<(), Failure> {
+    async fn cancel_ranges(&self, client: &Client, ranges: Vec<v1::IndexRange>, why: &str) -> Result<(), Failure> {
         let request_id = proto::request_id();
-        let request = v1::CancelTasksRequest { request_id, array_job_id: self.array.number(), ranges, user: user() };
+        let request = v1::CancelTasksRequest {
+            request_id,
+            array_job_id: self.array.number(),
+            ranges,
+            user: user(),
+            reason: why.to_owned(),
+        };
         client.cancel_tasks(request).await.map(drop).map_err(|error| {
             let has_ended = error.reason() == reason::ALREADY_ENDED.name;
             let failure = Failure::from(error);
@@ -248,10 +280,12 @@ impl Tasks {
         client: &Client,
         all: &[v1::IndexRange],
         named: &[v1::IndexRange],
+        why: &str,
     ) -> Result<(), Failure> {
         let (mut cancelled, mut ended) = (false, None);
         for job_id in self.ids_of(all, named) {
-            let request = v1::CancelJobRequest { request_id: proto::request_id(), job_id, user: user() };
+            let request =
+                v1::CancelJobRequest { request_id: proto::request_id(), job_id, user: user(), reason: why.to_owned() };
             match client.cancel_job(request).await {
                 Ok(_) => cancelled = true,
                 Err(error) if error.reason() == reason::ALREADY_ENDED.name => ended = Some(error),

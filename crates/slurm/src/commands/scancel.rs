@@ -304,14 +304,16 @@ async fn choose(client: &Client, line: &Line, named: &[SlurmJobRef]) -> Result<V
 /// Tolerates finished and unknown jobs, which clients also cancel. As in Slurm, only `--verbose` reports them.
 async fn end(client: &Client, (job_id, ranges): Target, kills: bool, is_verbose: bool) -> Result<(), SlurmError> {
     let ended = match ranges.is_empty() {
-        _ if kills => kill(client, job_id, ranges, user()).await.map_err(Failure::from),
+        _ if kills => kill(client, job_id, ranges, user(), String::new()).await.map_err(Failure::from),
         true => {
-            let request = v1::CancelJobRequest { request_id: proto::request_id(), job_id, user: user() };
+            let request =
+                v1::CancelJobRequest { request_id: proto::request_id(), job_id, user: user(), ..Default::default() };
             client.cancel_job(request).await.map(drop).map_err(Failure::from)
         }
         false => {
             let request_id = proto::request_id();
-            let request = v1::CancelTasksRequest { request_id, array_job_id: job_id, ranges, user: user() };
+            let request =
+                v1::CancelTasksRequest { request_id, array_job_id: job_id, ranges, user: user(), ..Default::default() };
             client.cancel_tasks(request).await.map(drop).map_err(Failure::from)
         }
     };

@@ -156,6 +156,11 @@ impl SlurmJob {
         match self.state() {
             _ if has_failed_parent => "Dependency",
             State::Pending if !self.job.lost_nodes.is_empty() => "JobHoldMaxRequeue",
+            State::Pending
+                if self.job.reason_code == "HELD" && self.job.notes.iter().any(|note| note.needs_operator) =>
+            {
+                "JobHeldAdmin"
+            }
             state => reason(state, &self.job),
         }
     }

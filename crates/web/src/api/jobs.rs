@@ -262,10 +262,11 @@ pub(crate) enum JobAction {
 
 impl JobAction {
     pub(crate) async fn apply(self, rpc: &RpcClient, request: v1::SteerJobRequest) -> Result<(), Problem> {
+        rpc.require_level_of(&request).await?;
         match self {
             Self::Cancel => {
-                let v1::SteerJobRequest { request_id, job_id, user } = request;
-                let request = v1::CancelJobRequest { request_id, job_id, user };
+                let v1::SteerJobRequest { request_id, job_id, user, reason, as_operator: _ } = request;
+                let request = v1::CancelJobRequest { request_id, job_id, user, reason };
                 rpc.change(call!(jobs, cancel_job, request)).await.map(drop)
             }
             Self::Hold => rpc.change(call!(jobs, hold_job, request)).await.map(drop),
@@ -275,11 +276,22 @@ impl JobAction {
     }
 }
 
+/// The body is optional.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ActionReason {
+    /// One line for the job's user. If an operator holds a job with a reason, only an operator can release it.
+    #[schemars(length(min = 1, max = 256))]
+    pub(super) reason: Option<String>,
+}
+
 pub(super) async fn act(
     cx: Context,
     Params(JobPath { id }): Params<JobPath>,
     action: JobAction,
+    ActionReason { reason }: ActionReason,
 ) -> Result<NoContent, Problem> {
-    let request = v1::SteerJobRequest { request_id: cx.request_id()?, job_id: id, user: cx.user };
+    let (request_id, reason) = (cx.request_id()?, reason.unwrap_or_default());
+    let request = v1::SteerJobRequest { request_id, job_id: id, user: cx.user, reason, as_operator: false };
     action.apply(&cx.rpc, request).await.map(|()| NoContent)
 }

@@ -4,6 +4,7 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::jobs::ActionReason;
 use super::params::JobPath;
 use super::tasks::SomeTasks;
 use crate::extract::{Context, JsonBody, Params};
@@ -18,8 +19,12 @@ pub(super) struct Killed {
     warning: Option<String>,
 }
 
-pub(super) async fn job(cx: Context, Params(JobPath { id }): Params<JobPath>) -> Result<Json<Killed>, Problem> {
-    kill(cx, id, Vec::new()).await
+pub(super) async fn job(
+    cx: Context,
+    Params(JobPath { id }): Params<JobPath>,
+    JsonBody(ActionReason { reason }, _): JsonBody<ActionReason>,
+) -> Result<Json<Killed>, Problem> {
+    kill(cx, id, Vec::new(), reason).await
 }
 
 pub(super) async fn tasks(
@@ -27,12 +32,24 @@ pub(super) async fn tasks(
     Params(JobPath { id }): Params<JobPath>,
     JsonBody(tasks, _): JsonBody<SomeTasks>,
 ) -> Result<Json<Killed>, Problem> {
-    kill(cx, id, tasks.into_ranges()?).await
+    kill(cx, id, tasks.ranges()?, tasks.reason).await
 }
 
-async fn kill(cx: Context, job_id: u64, ranges: Vec<v1::IndexRange>) -> Result<Json<Killed>, Problem> {
+async fn kill(
+    cx: Context,
+    job_id: u64,
+    ranges: Vec<v1::IndexRange>,
+    reason: Option<String>,
+) -> Result<Json<Killed>, Problem> {
     cx.rpc.require_level(4, &["kill"]).await?;
-    let request = v1::KillJobRequest { request_id: cx.request_id()?, job_id, user: cx.user.clone(), ranges };
+    let request = v1::KillJobRequest {
+        request_id: cx.request_id()?,
+        job_id,
+        user: cx.user.clone(),
+        ranges,
+        reason: reason.unwrap_or_default(),
+    };
+    cx.rpc.require_level_of(&request).await?;
     let v1::KillJobReply { warning } = cx.rpc.change(call!(jobs, kill_job, request)).await?;
     Ok(Json(Killed { warning: (!warning.is_empty()).then_some(warning) }))
 }

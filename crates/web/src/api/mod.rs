@@ -32,8 +32,9 @@ use api_model::view;
 use axum::http::Method;
 use serde_json::json;
 
+use crate::extract::JsonBody;
 use crate::openapi::Operation;
-use jobs::JobAction;
+use jobs::{ActionReason, JobAction};
 
 pub(crate) fn operations() -> Vec<Operation> {
     [job_operations(), output_operations(), service_operations(), admin_operations(), monitoring_operations()]
@@ -43,7 +44,9 @@ pub(crate) fn operations() -> Vec<Operation> {
 }
 
 fn job_operations() -> Vec<Operation> {
-    let act = |action| move |cx, params| jobs::act(cx, params, action);
+    let act =
+        |action| move |cx, params, JsonBody(reason, _): JsonBody<ActionReason>| jobs::act(cx, params, action, reason);
+    let release = |cx, params| jobs::act(cx, params, JobAction::Release, ActionReason::default());
     vec![
         Operation::new(Method::GET, "/v1/jobs", "listJobs", jobs::list)
             .summary("List jobs. A filtered page may be shorter than limit")
@@ -64,16 +67,19 @@ fn job_operations() -> Vec<Operation> {
             .summary("Explain why a job is pending or failed, or what its ranks are doing"),
         Operation::new(Method::POST, "/v1/jobs/{id}/cancel", "cancelJob", act(JobAction::Cancel))
             .summary("Cancel a job")
-            .idempotent(),
+            .idempotent()
+            .optional_body(),
         Operation::new(Method::POST, "/v1/jobs/{id}/hold", "holdJob", act(JobAction::Hold))
             .summary("Hold a job so that it does not start")
-            .idempotent(),
-        Operation::new(Method::POST, "/v1/jobs/{id}/release", "releaseJob", act(JobAction::Release))
+            .idempotent()
+            .optional_body(),
+        Operation::new(Method::POST, "/v1/jobs/{id}/release", "releaseJob", release)
             .summary("Release a held job")
             .idempotent(),
         Operation::new(Method::POST, "/v1/jobs/{id}/requeue", "requeueJob", act(JobAction::Requeue))
             .summary("Requeue a job")
-            .idempotent(),
+            .idempotent()
+            .optional_body(),
         Operation::new(Method::POST, "/v1/jobs/{id}/update", "updateJob", update::update)
             .summary("Update a job's time limit or priority, or a waiting job's resources")
             .idempotent(),
@@ -92,7 +98,8 @@ fn job_operations() -> Vec<Operation> {
             .idempotent(),
         Operation::new(Method::POST, "/v1/jobs/{id}/kill", "killJob", kill::job)
             .summary("Cancel a job and send SIGKILL at once, even during its grace period")
-            .idempotent(),
+            .idempotent()
+            .optional_body(),
         Operation::new(Method::POST, "/v1/jobs/{id}/kill-tasks", "killTasks", kill::tasks)
             .summary("Cancel array tasks and send SIGKILL at once")
             .idempotent(),

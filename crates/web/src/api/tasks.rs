@@ -122,17 +122,20 @@ pub(super) struct SomeTasks {
     /// Inclusive index ranges, such as `[[3, 3], [50, 99]]`.
     #[schemars(length(min = 1, max = 64))]
     indexes: Vec<[u32; 2]>,
+    /// One line for the job's user.
+    #[schemars(length(min = 1, max = 256))]
+    pub(super) reason: Option<String>,
 }
 
 impl SomeTasks {
-    pub(super) fn into_ranges(self) -> Result<Vec<v1::IndexRange>, Problem> {
+    pub(super) fn ranges(&self) -> Result<Vec<v1::IndexRange>, Problem> {
         if let Some([first, last]) = self.indexes.iter().find(|[first, last]| first > last) {
             return Err(Problem::invalid_field(
                 "indexes",
                 format!("[{first}, {last}]; the first index must not exceed the last"),
             ));
         }
-        Ok(self.indexes.into_iter().map(|[first, last]| v1::IndexRange { first, last }).collect())
+        Ok(self.indexes.iter().map(|&[first, last]| v1::IndexRange { first, last }).collect())
     }
 }
 
@@ -141,10 +144,12 @@ pub(super) async fn cancel(
     Params(JobPath { id }): Params<JobPath>,
     JsonBody(tasks, _): JsonBody<SomeTasks>,
 ) -> Result<NoContent, Problem> {
-    let ranges = tasks.into_ranges()?;
+    let ranges = tasks.ranges()?;
     cx.rpc.require_level_2(&["cancel-tasks"]).await?;
     let (request_id, user) = (cx.request_id()?, cx.user.clone());
-    let request = v1::CancelTasksRequest { request_id, array_job_id: id, ranges, user };
+    let request =
+        v1::CancelTasksRequest { request_id, array_job_id: id, ranges, user, reason: tasks.reason.unwrap_or_default() };
+    cx.rpc.require_level_of(&request).await?;
     cx.rpc.change(call!(jobs, cancel_tasks, request)).await?;
     Ok(NoContent)
 }

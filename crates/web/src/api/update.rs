@@ -28,6 +28,8 @@ pub(super) struct Update {
     priority_class: Option<String>,
     #[schemars(range(min = -10_000, max = 10_000))]
     nice: Option<i32>,
+    /// For operators: true puts the job ahead of all but guaranteed ones, and false takes that back.
+    top: Option<bool>,
     /// 0 means no limit. Lowering it does not stop running tasks.
     array_limit: Option<u32>,
     /// Total GPUs, placed on as few nodes as possible.
@@ -82,6 +84,7 @@ impl Update {
             priority: self.priority,
             priority_class: self.priority_class,
             nice: self.nice,
+            top: self.top,
             array_limit: self.array_limit,
             needs: (needs != v1::NewNeeds::default()).then_some(needs),
             ..Default::default()
@@ -113,6 +116,7 @@ pub(super) async fn update(
 ) -> Result<Json<Updated>, Problem> {
     let changes = update.into_request()?;
     cx.rpc.require_level_2(&["update"]).await?;
+    cx.rpc.require_level(6, changes.top.map(|_| "top").as_slice()).await?;
     let request = v1::UpdateJobRequest { request_id: cx.request_id()?, job_id: id, user: cx.user.clone(), ..changes };
     let reply = cx.rpc.change(call!(jobs, update_job, request)).await.map_err(|problem| as_sent(problem, &raw.json))?;
     Ok(Json(Updated { id, hopeless: non_empty(&reply.hopeless), warning: non_empty(&reply.warning) }))

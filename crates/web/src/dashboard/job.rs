@@ -41,7 +41,11 @@ pub(super) fn parse_action(verb: &str) -> Option<JobAction> {
 
 pub(super) async fn act(visit: &PageRequest<'_>, id: u64, how: JobAction) -> Result<Response<Body>, Problem> {
     let user = acting_user(visit)?;
-    how.apply(&visit.rpc, v1::SteerJobRequest { request_id: proto::request_id(), job_id: id, user }).await?;
+    how.apply(
+        &visit.rpc,
+        v1::SteerJobRequest { request_id: proto::request_id(), job_id: id, user, ..Default::default() },
+    )
+    .await?;
     Ok(layout::see_other(&query::of_job(id)))
 }
 
@@ -152,6 +156,9 @@ pub(super) async fn view(visit: &PageRequest<'_>, job_id: u64) -> Result<View, P
         p.lead id="verdict" { (verdict(&job, why.as_ref(), ran, is_diagnosed)) }
         @if let Some(warning) = view::stall_warning(&job, status.now_unix_ms) { p.alarm { (format::sentence(&warning)) } }
         @if !job.idle_warning.is_empty() { p.alarm { (format::sentence(&job.idle_warning)) } }
+        @for note in job.notes.iter().filter(|note| why.is_none() && !job.reason.contains(&note.text)) {
+            p { bdi { (format::sentence(&note.text)) } }
+        }
         @if let Some(server) = &job.server { p { "Its server is " (server.status) "." } }
         @if let Some(why) = &why { (reasons(why)) }
         (tasks)

@@ -38,7 +38,12 @@ pub(super) fn remove(global: &Global, name: &str) -> Outcome {
         let tokens = revoke_tokens(client, name).await?;
         let services = remove_services(client, name).await?;
         let cancel = |job_id| async move {
-            let request = v1::CancelJobRequest { request_id: proto::request_id(), job_id, user: String::new() };
+            let request = v1::CancelJobRequest {
+                request_id: proto::request_id(),
+                job_id,
+                user: String::new(),
+                ..Default::default()
+            };
             client.cancel_job(request).await.map(|_| job_id).map_err(Failure::from)
         };
         let (mut jobs, code) = bulk::change(active_jobs(client, name).await?, cancel).await;

@@ -24,15 +24,23 @@ pub struct Args {
     /// jobs and kills them at once, even during their grace period
     #[arg(long, value_name = "SIGNAL")]
     signal: Option<String>,
+    /// Why, for the job's user: shown by `ares why` and `ares show`, in its log and in its mail
+    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    reason: Option<String>,
     #[command(flatten)]
     jobs: Jobs,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
-    let Some(text) = &args.signal else { return control::run(control::Args { jobs: args.jobs }, Verb::Cancel, global) };
+    let Some(text) = &args.signal else {
+        return control::run(control::Args { jobs: args.jobs, reason: args.reason }, Verb::Cancel, global);
+    };
     let signal = signal_number(text).and_then(|number| Some((number, signal_name(number)?)));
     if matches!(signal, Some((_, "KILL"))) {
-        return control::run(control::Args { jobs: args.jobs }, Verb::Kill, global);
+        return control::run(control::Args { jobs: args.jobs, reason: args.reason }, Verb::Kill, global);
+    }
+    if args.reason.is_some() {
+        return Err(Failure::usage(format!("--reason explains a cancel, but --signal {text} only sends a signal")));
     }
     let signal = signal.filter(|(_, name)| *name != "STOP").ok_or_else(|| {
         Failure::usage(format!("--signal {text:?} is not a signal that a process can catch"))

@@ -7,20 +7,35 @@ use std::process::ExitCode;
 use proto::{Client, v1};
 use vocabulary::compat;
 
+use super::holds::Review;
 use crate::array;
 use crate::connect::calls::{KILL_LEVEL, kill, known};
 use crate::connect::feature_level::needs_level;
-use crate::connect::{client, runtime, user};
+use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};
 use crate::global::Global;
 use crate::output::humanize::{counted, to_come};
 use crate::output::{self, Format};
-use crate::selectors::{JobRef, Jobs, Target, TaskAction, Tasks, UNSTARTED, bulk};
+use crate::selectors::{JobRef, Jobs, Motive, Target, TaskAction, Tasks, UNSTARTED, bulk};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
     pub(super) jobs: Jobs,
+    /// Why, for the job's user: shown by `ares why` and `ares show`, in its log and in its mail. If an operator holds a
+    /// job with a reason, only an operator can release it
+    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub(super) reason: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct ReleaseArgs {
+    #[command(flatten)]
+    jobs: Jobs,
+}
+
+pub fn release(ReleaseArgs { jobs }: ReleaseArgs, global: Global) -> Outcome {
+    run(Args { jobs, reason: None }, Verb::Release, global)
 }
 
 /// Shown below the help of `ares cancel`.
@@ -138,6 +153,9 @@ impl Verb {
                 _ => format!("ares resubmit {job} runs it again"),
             });
         }
+        if failure.reason == proto::reason::ROLE_NEEDED.name && self == Verb::Release {
+            return failure.advise(format!("see ares why {job} for the reason"));
+        }
         if failure.reason == proto::reason::NOT_OWNER.name {
             return Failure { message: failure.message.replacen("the job", &format!("job {job}"), 1), ..failure };
         }
@@ -165,25 +183,38 @@ pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
     let client = client(&global)?;
     runtime()?.block_on(async {
         needs_level(&client, &[(verb == Verb::Kill, "--signal KILL", KILL_LEVEL)]).await?;
+        let motive = &Motive { reason: args.reason.clone().unwrap_or_default(), as_operator: false };
+        motive.check_level(&client).await?;
         let found = args.jobs.find(&client, false).await?;
         found.refuse_home_array(&global)?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
             eprintln!("{}", args.jobs.none_found());
         }
-        let (done, code) = match found.summary() {
+        let summary = found.summary();
+        let Review { targets, reasons, kept } = match verb {
+            Verb::Release => Review::of(&client, found.targets, summary.is_some()).await?,
+            _ => Review { targets: found.targets, ..Review::default() },
+        };
+        let is_all_kept = targets.is_empty() && !kept.is_empty();
+        let (done, code) = match summary {
             Some(jobs) => {
                 eprintln!("{} {jobs}.", verb.begin());
-                let (all, code) = bulk::change(found.targets, |target| change(&client, verb, target)).await;
+                let (all, code) = bulk::change(targets, |target| change(&client, verb, motive, target)).await;
                 eprintln!("{}", verb.result_message(all.len()));
                 (ChangedJobs::of(all), code)
             }
             None => {
-                let mut work = Work { client: &client, verb, done: ChangedJobs::default(), code: ExitCode::SUCCESS };
-                work.each(found.targets).await;
+                let mut work =
+                    Work { client: &client, verb, motive, done: ChangedJobs::default(), code: ExitCode::SUCCESS };
+                work.each(targets).await;
                 (work.done, work.code)
             }
         };
+        if !done.jobs.is_empty() || !done.tasks.is_empty() {
+            reasons.iter().for_each(|reason| eprintln!("The reason for the hold was \"{reason}\"."));
+        }
+        kept.iter().for_each(|sentence| eprintln!("{sentence}"));
         match global.output {
             Format::Json | Format::Jsonl => {
                 let mut document = serde_json::json!({ verb.done(): done.jobs });
@@ -198,33 +229,40 @@ pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
             }
             Format::Table => {}
         }
-        Ok(code)
+        Ok(if is_all_kept { ExitCode::from(crate::exit::CONFLICT) } else { code })
     })
 }
 
 /// Changes one target of a bulk operation.
-async fn change(client: &Client, verb: Verb, target: Target) -> Result<ChangedJobs, Failure> {
+async fn change(client: &Client, verb: Verb, motive: &Motive, target: Target) -> Result<ChangedJobs, Failure> {
     let mut done = ChangedJobs::default();
     let jobs = match target {
         Target::Job(job) => vec![job],
         Target::Tasks(some) => {
-            let (changed, jobs) = change_tasks(client, verb, some).await?;
+            let (changed, jobs) = change_tasks(client, verb, motive, some).await?;
             done.tasks.extend(changed.as_ref().map(Tasks::to_string));
             jobs
         }
     };
     for job in jobs {
-        done.jobs.push(steer(client, verb, job, true).await?.0);
+        done.jobs.push(steer(client, verb, motive, job, true).await?.0);
     }
     Ok(done)
 }
 
 /// Returns the tasks that were changed by their ranges, and the jobs that are still to change.
-async fn change_tasks(client: &Client, verb: Verb, some: Tasks) -> Result<(Option<Tasks>, Vec<JobRef>), Failure> {
+async fn change_tasks(
+    client: &Client,
+    verb: Verb,
+    motive: &Motive,
+    some: Tasks,
+) -> Result<(Option<Tasks>, Vec<JobRef>), Failure> {
     match verb.steer() {
-        Some(how) => some.steer(client, how).await,
-        None if verb == Verb::Kill => some.kill(client).await.map(|()| (Some(some.clone()), Vec::new())),
-        None => some.cancel(client).await.map(|()| (Some(some.clone()), Vec::new())),
+        Some(how) => some.steer(client, how, motive).await,
+        None if verb == Verb::Kill => {
+            some.kill(client, &motive.reason).await.map(|()| (Some(some.clone()), Vec::new()))
+        }
+        None => some.cancel(client, &motive.reason).await.map(|()| (Some(some.clone()), Vec::new())),
     }
 }
 
@@ -232,6 +270,7 @@ async fn change_tasks(client: &Client, verb: Verb, some: Tasks) -> Result<(Optio
 struct Work<'a> {
     client: &'a Client,
     verb: Verb,
+    motive: &'a Motive,
     done: ChangedJobs,
     code: ExitCode,
 }
@@ -256,7 +295,7 @@ impl Work<'_> {
 
     /// Returns the jobs that are still to change.
     async fn tasks(&mut self, some: Tasks) -> Vec<JobRef> {
-        let (changed, jobs) = change_tasks(self.client, self.verb, some).await.unwrap_or_else(|failure| {
+        let (changed, jobs) = change_tasks(self.client, self.verb, self.motive, some).await.unwrap_or_else(|failure| {
             self.report(failure);
             (None, Vec::new())
         });
@@ -269,7 +308,7 @@ impl Work<'_> {
 
     /// `repeats` counts, per array, the refusals of unstarted tasks after the first, which alone is reported.
     async fn job(&mut self, job: JobRef, repeats: &mut BTreeMap<u64, u32>) {
-        match steer(self.client, self.verb, job, false).await {
+        match steer(self.client, self.verb, self.motive, job, false).await {
             Ok((job_id, waits)) => {
                 self.verb.tell(&name(self.client, job).await, waits);
                 self.done.jobs.push(job_id);
@@ -347,19 +386,25 @@ fn still_waits(job: JobRef, before: &v1::Job, after: &v1::Job) -> Option<String>
 }
 
 /// Returns the job's id, and for a release what [`still_waits`] tells.
-async fn steer(client: &Client, verb: Verb, job: JobRef, is_bulk: bool) -> Result<(u64, Option<String>), Failure> {
+async fn steer(
+    client: &Client,
+    verb: Verb,
+    motive: &Motive,
+    job: JobRef,
+    is_bulk: bool,
+) -> Result<(u64, Option<String>), Failure> {
     let job_id = job.resolve(client).await?;
-    let (request_id, user) = (proto::request_id(), user());
     let look = async || client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.unwrap_or_default();
     let before = if verb == Verb::Release { look().await } else { v1::Job::default() };
     if is_bulk && lacks_checkpoint(&before) {
         let failure = Failure::new(crate::exit::CONFLICT, format!("job {job} has no reachable copy of its checkpoint"));
         return Err(failure.advise(format!("see ares why {job}, and release it by its ID")));
     }
-    let steer = v1::SteerJobRequest { request_id: request_id.clone(), job_id, user: user.clone() };
+    let steer = motive.request(job_id);
+    let v1::SteerJobRequest { request_id, user, reason, .. } = steer.clone();
     let done = match verb {
-        Verb::Cancel => client.cancel_job(v1::CancelJobRequest { request_id, job_id, user }).await.map(drop),
-        Verb::Kill => kill(client, job_id, Vec::new(), user).await,
+        Verb::Cancel => client.cancel_job(v1::CancelJobRequest { request_id, job_id, user, reason }).await.map(drop),
+        Verb::Kill => kill(client, job_id, Vec::new(), user, reason).await,
         Verb::Hold => client.hold_job(steer).await.map(drop),
         Verb::Release => client.release_job(steer).await.map(drop),
         Verb::Requeue => client.requeue_job(steer).await.map(drop),

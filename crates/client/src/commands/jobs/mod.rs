@@ -6,6 +6,7 @@ pub mod control;
 pub mod exec;
 pub mod fetch;
 pub mod forward;
+mod holds;
 pub mod init;
 pub mod logs;
 pub mod resubmit;

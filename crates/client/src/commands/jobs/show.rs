@@ -196,6 +196,10 @@ fn print_state(job: &v1::Job, name: &str) {
         line("Held", &array::all_indexes(&job.held_indexes));
     }
     line("Reason", &reason(job, jiff::Timestamp::now().as_millisecond()));
+    job.notes.iter().filter(|note| !job.reason.contains(&note.text)).for_each(|note| line("Note", &note.text));
+    if !job.top_by.is_empty() {
+        line("Top", &format!("{} put it at the top of the queue", job.top_by));
+    }
     line("Guest", &if job.home.is_empty() { String::new() } else { format!("job {} of a partner", job.home) });
     if let Some(v1::Lent { cluster, job_id, since_unix_ms, .. }) = &job.lent {
         let there = if *job_id == 0 { String::new() } else { format!(", as its job {job_id}") };

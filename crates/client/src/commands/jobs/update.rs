@@ -23,11 +23,12 @@ use crate::selectors::{JobRef, Jobs, Target, bulk, instead};
 use crate::values::with_unit_ms;
 
 /// The options of which one must be given.
-const CHANGES: [&str; 14] = [
+const CHANGES: [&str; 15] = [
     "time_limit",
     "priority",
     "priority_class",
     "nice",
+    "top",
     "array_limit",
     "gpus",
     "gpus_per_node",
@@ -79,6 +80,10 @@ struct Changes {
     /// Order among jobs of equal priority, from -10000 to 10000; lower values are scheduled first
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     nice: Option<i32>,
+    /// For operators: put the job ahead of all tenants' jobs, except those within a guarantee. It preempts nothing.
+    /// --top=false takes that back
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    top: Option<bool>,
     /// Maximum number of array tasks running at once (like % in --array), or `none`; lowering it does not stop running
     /// tasks
     #[arg(long, value_name = "N", value_parser = array_limit)]
@@ -140,7 +145,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     runtime()?.block_on(async {
         let found = args.jobs.find(&client, false).await?;
         found.refuse_home_array(&global)?;
-        needs_level(&client, &[(true, "ares update", 2)]).await?;
+        needs_level(&client, &[(true, "ares update", 2), (args.to.top.is_some(), "--top", 6)]).await?;
         let to = NewValues { limit, changes: &args.to, needs: &args.needs, new: args.needs.read(&client).await? };
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
@@ -215,7 +220,7 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
     };
     let limit_ms = to.limit.map(|limit| limit.of(job, present_ms)).transpose()?;
     let (request_id, user) = (proto::request_id(), user());
-    let Changes { time_limit: _, priority, priority_class, nice, array_limit } = to.changes;
+    let Changes { time_limit: _, priority, priority_class, nice, top, array_limit } = to.changes;
     let (priority, priority_class, nice, array_limit) = (*priority, priority_class.clone(), *nice, *array_limit);
     let needs = to.new.clone();
     let mut request = v1::UpdateJobRequest {
@@ -229,6 +234,7 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
         array_limit,
         needs,
         name: None,
+        top: *top,
     };
     to.needs.bound(client, &mut request).await?;
     let reply = detailed(client.update_job(request)).await.map_err(|error| refusal(job, job_id, error))?;
@@ -249,6 +255,11 @@ async fn tell(client: &Client, job: JobRef, to: &NewValues<'_>) {
     if to.limit.is_some() || !to.needs.partition.is_empty() {
         let ran = run_time::attempt_times(client, &now).await.filter(|_| now.token != 0);
         eprintln!("{}", time_limit_message(job, &now, ran.map(|ran| ran.run_ms)));
+    }
+    match to.changes.top {
+        Some(true) => eprintln!("Job {job} is at the top of the queue now, behind only jobs within a guarantee."),
+        Some(false) => eprintln!("Job {job} has its usual place in the queue now."),
+        None => {}
     }
     if let Some(most) = to.changes.array_limit {
         eprintln!("{}", at_a_time(job, most, now.array.map_or(0, |progress| progress.open)));

@@ -18,7 +18,7 @@ pub enum Verb {
         /// GPU as NODE:INDEX (such as n01:3), UUID or UUID prefix (see `ares node health NODE`)
         gpu: String,
         /// Reason to show to users
-        #[arg(long, default_value = "taken out by an operator", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        #[arg(long, default_value = super::drain_reasons::DEFAULT_REASON, value_parser = clap::builder::NonEmptyStringValueParser::new())]
         reason: String,
     },
     /// Return a GPU to service after a quarantine or fault
@@ -39,7 +39,7 @@ pub fn run(verb: Verb, global: Global) -> Outcome {
 fn change(word: &str, out_reason: String, global: &Global) -> Outcome {
     let client = client(global)?;
     let is_out = !out_reason.is_empty();
-    let (name, state) = runtime()?.block_on(async {
+    let (name, before, state) = runtime()?.block_on(async {
         needs_level(&client, &[(true, "ares gpu", 2)]).await?;
         let nodes = client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
         let (node, gpu) = find(&nodes, word)?;
@@ -48,12 +48,19 @@ fn change(word: &str, out_reason: String, global: &Global) -> Outcome {
         client.set_gpu_admin(admin).await?;
         let after = client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes;
         let state = find(&after, &gpu.uuid).map(|(_, gpu)| gpu.clone()).unwrap_or_default();
-        Ok::<_, Failure>((named(node, gpu), state))
+        Ok::<_, Failure>((named(node, gpu), gpu.clone(), state))
     })?;
     match (is_out, state.health.as_str()) {
         (true, _) => eprintln!("GPU {name} accepts no new jobs. Return it to service with ares gpu release {name}."),
         (false, "OK" | "") => eprintln!("GPU {name} is back in service."),
         (false, health) => eprintln!("GPU {name} is still out of service: {health}: {}", state.reason),
+    }
+    if before.health != "OK" && before.reason != state.reason {
+        eprintln!(
+            "It was {} for \"{}\".",
+            before.health,
+            output::visible(before.reason.split("; ares gpu").next().unwrap_or_default())
+        );
     }
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "gpu": name })),

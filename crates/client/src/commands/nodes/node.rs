@@ -11,6 +11,7 @@ use vocabulary::compat::{self, HOST_IS_ALIVE};
 use vocabulary::text::gpu_repair_advice;
 use vocabulary::text::memory_available;
 
+use super::drain_reasons::{self, DEFAULT_REASON};
 use crate::connect::calls::{named, no_node, read_mode};
 use crate::connect::feature_level::needs_level;
 use crate::connect::refusal::by_options;
@@ -192,14 +193,14 @@ enum Verb {
         /// Requeue jobs still running on the node after this long, such as 30m; 0 requeues them immediately
         #[arg(long, alias = "deadline", value_name = "TIME")]
         evict_after: Option<String>,
-        /// Reason to show to users
-        #[arg(long, default_value = "taken out by an operator", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        /// Reason to show to users. In a range, nodes that already have a reason keep it
+        #[arg(long, default_value = DEFAULT_REASON, value_parser = clap::builder::NonEmptyStringValueParser::new())]
         reason: String,
     },
     /// Return a drained node to service
     #[command(visible_alias = "ready")]
     Resume {
-        /// Nodes, such as n01 or gpu[01-04]
+        /// Nodes, such as n01 or gpu[01-04]. In a range, those with another reason than most stay out of service
         node: String,
         /// Also release GPUs that are draining or quarantined after a fault; use this if they were repaired, reset or
         /// found healthy without a reboot
@@ -324,10 +325,10 @@ impl Verb {
         }
     }
 
-    async fn apply(&self, client: &Client, node: String) -> Result<NodeChange, Failure> {
+    async fn apply(&self, client: &Client, node: String, is_list: bool) -> Result<NodeChange, Failure> {
         match self {
             Verb::Drain { evict_after, reason, .. } => {
-                drain(client, node, evict_after.as_deref(), reason.clone()).await
+                drain(client, node, evict_after.as_deref(), reason, is_list).await
             }
             Verb::Resume { gpus, .. } => resume(client, node, *gpus).await,
             Verb::Remove { shut_out: revoke_access, .. } => remove(client, node, *revoke_access).await,
@@ -339,17 +340,22 @@ impl Verb {
 
 fn change(verb: Verb, global: &Global) -> Outcome {
     let (client, runtime) = (client(global)?, runtime()?);
-    let (nodes, is_list) = verb.nodes()?;
+    let (mut nodes, is_list) = verb.nodes()?;
+    let mut left_out = Vec::new();
     if is_list {
         // A mistake in a range must change no node.
         let known = runtime.block_on(client.list_nodes(named(&nodes)))?.nodes;
         if let Some(name) = nodes.iter().find(|name| known.iter().all(|node| node.name != **name)) {
             return Err(no_node(name));
         }
+        if matches!(verb, Verb::Resume { .. }) {
+            left_out = drain_reasons::leave_out(&mut nodes, &known);
+        }
     }
+    let code = if nodes.is_empty() { ExitCode::from(crate::exit::CONFLICT) } else { ExitCode::SUCCESS };
     let mut changed = Vec::new();
     for node in nodes {
-        let NodeChange { node, what, also } = runtime.block_on(verb.apply(&client, node))?;
+        let NodeChange { node, what, also } = runtime.block_on(verb.apply(&client, node, is_list))?;
         eprintln!("Node {node} {what}.");
         also.iter().for_each(|text| eprintln!("{text}"));
         let json = serde_json::json!({ "node": node });
@@ -363,24 +369,35 @@ fn change(verb: Verb, global: &Global) -> Outcome {
     if is_list && global.output == Format::Json {
         output::json(&changed.into());
     }
-    Ok(ExitCode::SUCCESS)
+    left_out.iter().for_each(|sentence| eprintln!("{sentence}"));
+    Ok(code)
 }
 
 async fn drain(
     client: &Client,
     node: String,
     evict_after: Option<&str>,
-    reason: String,
+    reason: &str,
+    is_list: bool,
 ) -> Result<NodeChange, Failure> {
     let evict_in_ms = evict_after.map(|text| duration_or_none_ms("--evict-after", text)).transpose()?;
-    let dropped = match evict_in_ms {
-        None => found(client, &node).await.and_then(|before| before.evict_in_ms),
-        Some(_) => None,
+    // A failure must not pass for a node without a reason.
+    let listed = client.list_nodes(named([&node])).await?.nodes;
+    let before = listed.into_iter().find(|known| known.name == node).unwrap_or_default();
+    let stated = drain_reasons::stated(&before);
+    let keeps_reason = !stated.is_empty() && stated != reason && (is_list || reason == DEFAULT_REASON);
+    let about_reason = match keeps_reason {
+        true => Some(format!("It keeps its reason \"{}\".", output::visible(stated))),
+        false => drain_reasons::former(&before).filter(|_| stated != reason),
     };
+    if keeps_reason && is_list && evict_in_ms.is_none() {
+        return Ok(NodeChange { node, what: "is already out of service".to_owned(), also: about_reason });
+    }
+    let dropped = before.evict_in_ms.filter(|_| evict_in_ms.is_none());
     let admin = v1::SetNodeAdminRequest {
         request_id: proto::request_id(),
         node: node.clone(),
-        out_reason: reason,
+        out_reason: if keeps_reason { stated } else { reason }.to_owned(),
         evict_in_ms,
         ..Default::default()
     };
@@ -395,19 +412,28 @@ async fn drain(
             format!("accepts no new jobs; jobs still running at {} will be requeued", coming(in_ms))
         }
     };
-    let also = Some(format!(
+    let next = format!(
         "ares nodes {node} shows the jobs and files that are left. ares node resume {node} returns it to service."
-    ));
-    Ok(NodeChange { node, what, also })
+    );
+    Ok(NodeChange { node, what, also: lines(about_reason.into_iter().chain([next])) })
 }
 
 async fn resume(client: &Client, node: String, release_gpus: bool) -> Result<NodeChange, Failure> {
     let request_id = proto::request_id();
     let admin = v1::SetNodeAdminRequest { request_id, node: node.clone(), release_gpus, ..Default::default() };
+    let before = found(client, &node).await.unwrap_or_default();
     client.set_node_admin(admin).await?;
-    let also = found(client, &node).await.as_ref().and_then(still_out);
-    let what = if also.is_some() { "is resumed" } else { "accepts jobs again" }.to_owned();
-    Ok(NodeChange { node, what, also })
+    let after = found(client, &node).await;
+    let obstacle = after.as_ref().and_then(still_out);
+    let what = if obstacle.is_some() { "is resumed" } else { "accepts jobs again" }.to_owned();
+    let remaining = sickness(after.as_ref().unwrap_or(&before));
+    let released = sickness(&before).into_iter().filter(|fault| release_gpus && !remaining.contains(fault));
+    let cleared = drain_reasons::former(&before).into_iter().chain(released.map(|fault| format!("It had {fault}.")));
+    Ok(NodeChange { node, what, also: lines(cleared.chain(obstacle)) })
+}
+
+fn lines(sentences: impl Iterator<Item = String>) -> Option<String> {
+    Some(sentences.collect::<Vec<_>>().join("\n")).filter(|text| !text.is_empty())
 }
 
 async fn remove(client: &Client, node: String, revoke_access: bool) -> Result<NodeChange, Failure> {

@@ -13,7 +13,7 @@ use client::exit::Failure;
 use client::global::Global;
 use client::partitions;
 use client::requirements::Needs;
-use client::selectors::{JobSelector, ResolvedJobs, Target, TaskAction};
+use client::selectors::{JobSelector, Motive, ResolvedJobs, Target, TaskAction};
 use job_runtime::slurm_env::hostlist;
 use proto::error::detailed;
 use proto::{Client, v1};
@@ -52,7 +52,7 @@ pub static PROGRAM: Program = Program {
     name: "scontrol",
     operands: " COMMAND",
     about: "\
-show job|step|node|partition [NAME], show config, show hostnames|hostlist [LIST], requeue|requeuehold|hold|release JOB,
+show job|step|node|partition [NAME], show config, show hostnames|hostlist [LIST], requeue|requeuehold|hold|uhold|release|top JOB,
 update JobId=JOB JobName=NAME|Comment=TEXT|TimeLimit=TIME|Priority=N|Nice=N|QOS=NAME|ArrayTaskThrottle=N,
 and of a job that waits Gres=gpu:N|NumCPUs=N|MinCPUsNode=N|MinMemoryNode=MB|Partition=NAME|Features=EXPR|Dependency=LIST,
 write batch_script JOB [FILE], ping and version.",
@@ -79,12 +79,14 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
             println!("Slurmctld(primary) at {} is UP", status.leader_addr);
         }
         "show" => show_something(&line, rest, global)?,
-        "hold" | "uhold" => steer(TaskAction::Hold, rest, global)?,
-        "release" => steer(TaskAction::Release, rest, global)?,
-        "requeue" => steer(TaskAction::Requeue, rest, global)?,
+        "hold" => steer(TaskAction::Hold, true, rest, global)?,
+        "uhold" => steer(TaskAction::Hold, false, rest, global)?,
+        "release" => steer(TaskAction::Release, false, rest, global)?,
+        "requeue" => steer(TaskAction::Requeue, false, rest, global)?,
+        "top" => top(rest, global)?,
         // Held first, or it could start again in between.
         "requeuehold" => {
-            [TaskAction::Hold, TaskAction::Requeue].into_iter().try_for_each(|how| steer(how, rest, global))?
+            [TaskAction::Hold, TaskAction::Requeue].into_iter().try_for_each(|how| steer(how, false, rest, global))?
         }
         "update" => update(rest, global)?,
         "write" if rest.first().is_some_and(|what| "batch_script".starts_with(*what)) => {
@@ -221,7 +223,12 @@ async fn running_steps(follower: &Follower, names: &str) -> Result<Vec<JobStep>,
 
 /// Resolves `17,18_5,19_[1-3]` to job IDs. `how` is applied directly to ranges of unstarted tasks, which then yield no
 /// IDs; it is `None` for an update.
-async fn ids(client: &Client, global: &Global, list: &str, how: Option<TaskAction>) -> Result<Vec<u64>, SlurmError> {
+async fn ids(
+    client: &Client,
+    global: &Global,
+    list: &str,
+    how: Option<(TaskAction, &Motive)>,
+) -> Result<Vec<u64>, SlurmError> {
     let wrong = |word: &str| SlurmError::new(format!("Invalid job id specified: {word}"));
     let (all, mut ids) = (SlurmJobRef::read_all(list).map_err(|word| wrong(&word))?, Vec::new());
     if all.is_empty() {
@@ -234,7 +241,7 @@ async fn ids(client: &Client, global: &Global, list: &str, how: Option<TaskActio
         for target in ResolvedJobs::named(client, &[named], false).await?.targets {
             let jobs = match (target, how) {
                 (Target::Job(job), _) => vec![job],
-                (Target::Tasks(some), Some(how)) => some.steer(client, how).await?.1,
+                (Target::Tasks(some), Some((how, motive))) => some.steer(client, how, motive).await?.1,
                 (Target::Tasks(some), None) => some.jobs(client, "update").await?,
             };
             for job in jobs {
@@ -245,11 +252,45 @@ async fn ids(client: &Client, global: &Global, list: &str, how: Option<TaskActio
     Ok(ids)
 }
 
-fn steer(how: TaskAction, words: &[&str], global: &Global) -> Result<(), SlurmError> {
+/// As in Slurm, the first job of the list ends up first.
+fn top(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let client = client(global)?;
     runtime()?.block_on(async {
-        for job_id in ids(&client, global, &words.join(","), Some(how)).await? {
-            let request = v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: user() };
+        needs_level(&client, &[(true, "scontrol top", 6)]).await?;
+        for job_id in ids(&client, global, &words.join(","), None).await?.into_iter().rev() {
+            let (request_id, top) = (proto::request_id(), Some(true));
+            let request = v1::UpdateJobRequest { request_id, job_id, user: user(), top, ..Default::default() };
+            let pushed = client.update_job(request).await;
+            pushed.map_err(|error| SlurmError::from(error).with_context(&format!("job {job_id}")))?;
+        }
+        Ok(())
+    })
+}
+
+/// Whether the cluster can keep users from releasing this caller's holds. Warns an operator if it is too old for that.
+async fn can_hold_as_operator(client: &Client) -> Result<bool, SlurmError> {
+    if !client.is_encrypted() {
+        return Ok(false);
+    }
+    let Err(too_old) = (Motive { as_operator: true, ..Motive::default() }).check_level(client).await else {
+        return Ok(true);
+    };
+    if too_old.code != client::exit::CONFLICT {
+        return Err(too_old.into());
+    }
+    let people = client.list_people(v1::ListPeopleRequest { read: v1::ReadMode::Stale.into() }).await;
+    if people.ok().and_then(|people| people.you).is_some_and(|you| ["operator", "admin"].contains(&you.role.as_str())) {
+        eprintln!("scontrol: warning: the job's user can release this hold: {}", too_old.message);
+    }
+    Ok(false)
+}
+
+fn steer(how: TaskAction, as_operator: bool, words: &[&str], global: &Global) -> Result<(), SlurmError> {
+    let client = client(global)?;
+    runtime()?.block_on(async {
+        let motive = Motive { as_operator: as_operator && can_hold_as_operator(&client).await?, ..Motive::default() };
+        for job_id in ids(&client, global, &words.join(","), Some((how, &motive))).await? {
+            let request = motive.request(job_id);
             let steered = match how {
                 TaskAction::Requeue => client.requeue_job(request).await,
                 TaskAction::Release => client.release_job(request).await,

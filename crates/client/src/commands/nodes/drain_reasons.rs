@@ -1,0 +1,47 @@
+//! Keeps `ares node drain` and `resume` from losing the reason for which a node was out before.
+
+use job_runtime::slurm_env::hostlist;
+use proto::v1;
+use vocabulary::compat;
+
+use crate::output::visible;
+use crate::selectors::reasons;
+
+/// The reason of a drain without `--reason`.
+pub(super) const DEFAULT_REASON: &str = "taken out by an operator";
+
+/// The reason that somebody gave for draining the node; empty if there is none.
+pub(super) fn stated(node: &v1::Node) -> &str {
+    let reason = match &node.drain_reason {
+        Some(reason) => reason,
+        // An older replica only reports it followed by its remarks.
+        None if node.state == "OUT" && !compat::explains_recovery(&node.reason) => {
+            node.reason.split("; ").next().unwrap_or_default()
+        }
+        None => "",
+    };
+    if reason == DEFAULT_REASON { "" } else { reason }
+}
+
+/// Says which reason a command has replaced or cleared, if any.
+pub(super) fn former(before: &v1::Node) -> Option<String> {
+    let is_lost = before.state == "OUT" && !before.reason.starts_with(DEFAULT_REASON);
+    let reason = Some(stated(before)).filter(|reason| !reason.is_empty()).unwrap_or(&before.reason);
+    is_lost.then(|| format!("It was out of service for \"{}\".", visible(reason)))
+}
+
+/// Removes the nodes that are out for another reason than the rest of a range, and returns a sentence for each reason.
+pub(super) fn leave_out(names: &mut Vec<String>, known: &[v1::Node]) -> Vec<String> {
+    let selected = known.iter().filter(|node| names.contains(&node.name));
+    let kept = reasons::to_keep(selected.map(|node| (node.name.as_str(), stated(node).to_owned())));
+    let mut sentences = Vec::new();
+    for (reason, group) in kept {
+        names.retain(|name| !group.contains(&name.as_str()));
+        let list = hostlist(group.into_iter());
+        sentences.push(format!(
+            "Left out of service for \"{}\": {list}. To end that too, run ares node resume '{list}'",
+            visible(&reason)
+        ));
+    }
+    sentences
+}
