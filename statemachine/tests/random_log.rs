@@ -364,6 +364,11 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 ..CreateReservation::default()
             }))
         }
+        Op::Update { pick: nth, how, value } => some_options(state, pick(&jobs, *nth)?, *how, *value),
+        Op::SetReservation { pick: nth, how, value } => {
+            let names: Vec<&String> = state.index.reservation_by_name.keys().collect();
+            some_reservation_change(state, pick(&names, *nth)?, *how, *value)
+        }
         Op::Person { name, role, what } => some_person(*name, *role, *what),
         Op::License { count } => Command::SetLicense { name: "solver".into(), count: (*count).into() },
         Op::Partition { name, remove } => {
@@ -590,6 +595,7 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
     let (mut together, mut chosen, mut torn, mut grown, mut cancelled, mut held) = (0, 0, 0, 0, 0, 0);
     let (mut forgotten, mut acts, mut shared) = ([0; 3], 0, 0);
     let (mut reclaimed, mut failed_instances) = (0, 0);
+    let (mut moved, mut resized) = (0, 0);
     let mut missing: Vec<String> = Vec::new();
     // Some of these come once in a few hundred logs, and each new kind of operation changes all that are drawn.
     for played in 0..4_000 {
@@ -622,6 +628,14 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
                 held += usize::from(matches!((&cmd.body, &outcome), (Command::HoldTasks { .. }, Outcome::Done(_))));
                 cancelled +=
                     usize::from(matches!((&cmd.body, &outcome), (Command::CancelTasks { .. }, Outcome::Done(_))));
+                match (&cmd.body, &outcome) {
+                    (Command::UpdateJob(update), Outcome::Done(_)) => {
+                        let moves = |it: &NewOption| matches!(it, NewOption::Tenant(name) if name != "default");
+                        moved += usize::from(update.options.iter().any(moves));
+                    }
+                    (Command::SetReservation(set), Outcome::Done(_)) => resized += usize::from(set.nodes.is_some()),
+                    _ => {}
+                }
                 if let (Command::Plan(plan), Outcome::Done(Reply::Plan(all))) = (&cmd.body, &outcome) {
                     let granted = plan.places.iter().zip(all).filter(|(_, answer)| answer.is_ok());
                     let spec =
@@ -671,6 +685,8 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
             ("a hold of some tasks of an array", held),
             ("an idle reclaim", reclaimed),
             ("a failed instance of a service", failed_instances),
+            ("a job moved to a tenant", moved),
+            ("a resized reservation", resized),
             ("room made", preempted),
             ("two leases on one GPU", shared),
             ("four checkpoints", checkpoints / 4),

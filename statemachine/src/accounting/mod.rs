@@ -29,7 +29,7 @@ impl State {
         self.meta.level >= 2
     }
 
-    fn name_of_tenant(&self, id: TenantId) -> &str {
+    pub(crate) fn name_of_tenant(&self, id: TenantId) -> &str {
         self.tenants.get(&id).map_or("", |tenant| tenant.name.as_str())
     }
 

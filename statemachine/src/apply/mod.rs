@@ -230,6 +230,7 @@ impl State {
             Command::ReconcileCheckpoints { jobs } => checkpoints::reconcile(self, ctx, &jobs),
             Command::PlaceCopies { placements } => checkpoints::place(self, ctx, &placements),
             Command::CreateReservation(create) => reservation::create(self, ctx, &create),
+            Command::SetReservation(set) => reservation::set(self, ctx, &set),
             Command::EndReservation { name } => reservation::end(self, &name),
             Command::RemoveNode { node } => remove::apply(self, ctx, node),
             Command::UpdateJob(update) => update::apply(self, ctx, &update),

@@ -39,6 +39,7 @@ impl Draft {
             Command::SetPriority(priority) => return set(Kind::Priority, &priority.name),
             Command::RemovePriority { name } => return set(Kind::Priority, name),
             Command::CreateReservation(create) => return set(Kind::Reservation, &create.name),
+            Command::SetReservation(change) => return set(Kind::Reservation, &change.name),
             Command::EndReservation { name } => return set(Kind::Reservation, name),
 
             Command::RegisterNode(new) => {
@@ -216,7 +217,8 @@ fn updated(state: &State, update: &UpdateJob) -> Option<String> {
             .map(|top| if top { "put at the top of the queue" } else { "taken from the top of the queue" }.into()),
         update.needs.as_ref().map(|needs| needs.audit_text()).filter(|text| !text.is_empty()),
     ];
-    let descriptions: Vec<String> = changes.into_iter().flatten().collect();
+    let options = update.options.iter().map(|option| option.audit_text());
+    let descriptions: Vec<String> = changes.into_iter().flatten().chain(options).collect();
     (!descriptions.is_empty()).then(|| descriptions.join(", "))
 }
 

@@ -5,6 +5,7 @@
 //! sees facts.
 
 pub(crate) mod context;
+mod options;
 mod requirements;
 mod service;
 mod site;
@@ -28,6 +29,7 @@ use txn::{Txn, TxnReply};
 
 pub use crate::record::jobs::submission::{SubmitJob, default_retry};
 pub use crate::record::{PlacementPart, RankExit};
+pub use options::{NewOption, SetReservation};
 pub use requirements::{NewGpus, RequirementsUpdate};
 pub use service::{DeployService, ScaleAction};
 pub use site::{ApplySite, Site};
@@ -302,6 +304,7 @@ pub enum Command {
         name: String,
     },
     ControlJob(Box<ControlJob>),
+    SetReservation(Box<SetReservation>),
 }
 
 /// Cancels, holds or requeues a job, and records who did so and why.
@@ -353,7 +356,7 @@ impl Command {
     /// The feature level that introduced this variant. For its fields see `encoding::extension`.
     pub fn level(&self) -> u16 {
         match self {
-            Command::ControlJob(_) => 6,
+            Command::ControlJob(_) | Command::SetReservation(_) => 6,
             Command::HoldRestore | Command::ConfirmRestore => 5,
             Command::SubmitJob(submit) if submit.spec.is_client() => 4,
             Command::UpdateJob(update) if update.needs.as_ref().is_some_and(|needs| needs.names_server()) => 4,
@@ -488,6 +491,8 @@ pub struct UpdateJob {
     /// Puts the job at the top of the queue, or takes that back.
     #[serde(with = "Extension::<216>")]
     pub top: Option<bool>,
+    #[serde(with = "Extension::<217>")]
+    pub options: Vec<NewOption>,
 }
 
 /// Changes a job's queue position; absent fields keep their values.

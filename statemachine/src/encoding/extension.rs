@@ -243,6 +243,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 214, of: "JobExtras", name: "notes", level: 6 },
     Field { number: 215, of: "JobExtras", name: "push", level: 6 },
     Field { number: 216, of: "UpdateJob", name: "top", level: 6 },
+    Field { number: 217, of: "UpdateJob", name: "options", level: 6 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -83,6 +83,17 @@ impl State {
         }
     }
 
+    /// Brings the record of the start mail in line with new mail types. A start in the past sends none.
+    pub(crate) fn settle_begin_mail(&mut self, id: JobId) {
+        let started = self.tasks.get(&TaskKey::only(id)).and_then(|task| task.value.fence.as_ref()).map(|it| it.value);
+        let has_tasks = |job: &Job| job.array().is_some_and(|(_, progress)| progress.has_begun());
+        let (wants_begin, newest) = (self.wants_begin(id), self.meta.token);
+        self.jobs.update(&id, |job| {
+            let token = mailed_begin(&job.value).or(started).or(has_tasks(&job.value).then_some(newest));
+            job.value.rare.get_or_insert_default().mailed_begin = token.filter(|_| wants_begin);
+        });
+    }
+
     /// The mail about an event, while its job is in memory.
     pub fn mail_about<'a>(&'a self, change: &'a Change) -> Option<DueMail<'a>> {
         let (id, begin, result) = match change {

@@ -1,5 +1,5 @@
 //! The rules of reservations: which machines a job may use at what time. `apply` enforces them and the planner follows
-//! them; `apply::nodes::reservation` creates and ends reservations.
+//! them; `apply::nodes::reservation` creates, changes and ends reservations.
 //!
 //! A reservation has a window of wall time. Jobs that name it start on its machines once the window has begun. Until
 //! the window ends, any other job starts there only if its time limit and grace, counted from the grant, end before the

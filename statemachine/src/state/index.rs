@@ -75,7 +75,7 @@ impl State {
         let waits = |shown: &Option<VisibleState>| shown.as_ref().is_some_and(|shown| shown.standing.queue.is_some());
         let begun = |shown: &Option<VisibleState>| shown.as_ref().map_or(0, |shown| shown.begun);
         let place = |shown: &Option<VisibleState>| Some(shown.as_ref()?.standing.queue?.key());
-        // With another priority it has another key, which begins with this revision.
+        // With another priority or tenant it has another key, which begins with this revision.
         let is_moved = place(&before).zip(place(&after)).is_some_and(|(old, new)| old != new);
         let enters = !waits(&before) || is_moved;
         if enters && after.as_ref().is_some_and(|shown| shown.standing.queue.is_some() && shown.array) {
@@ -190,11 +190,10 @@ impl State {
 
     fn tell_queue(&self, ctx: &mut Ctx<'_>, before: Option<&VisibleState>, after: &VisibleState) {
         let old = before.and_then(|shown| shown.standing.queue);
+        let updatable = |kin: SchedulingClass| (kin.limit_ms, kin.nice, kin.begin_wall_ms);
         let stays = match (old, after.standing.queue) {
-            // A new time limit or `nice` changes the job's class, but not its key.
-            (Some(old), Some(new)) if (old.kin.limit_ms, old.kin.nice) != (new.kin.limit_ms, new.kin.nice) => {
-                old.key() == new.key()
-            }
+            // A new time limit, `nice` or begin time changes the job's class, but not its key.
+            (Some(old), Some(new)) if updatable(old.kin) != updatable(new.kin) => old.key() == new.key(),
             (old, new) => old == new,
         };
         if stays {

@@ -563,6 +563,8 @@ fn log_entry_encodings_match_the_golden_file() {
     golden.bytes("set_tenant.budget", &codec::encode_entry(&budget));
     let rename = Entry { level: 3, clock_ms: 1, wall_ms: 2, salt: 3, cmds: updates::rename() };
     golden.bytes("update_job.name", &codec::encode_entry(&rename));
+    let options = Entry { level: 6, clock_ms: 1, wall_ms: 2, salt: 3, cmds: updates::options() };
+    golden.bytes("update_job.options", &codec::encode_entry(&options));
     golden.bytes("empty", &codec::encode_entry(&Entry { level: 1, clock_ms: 0, wall_ms: 0, salt: 0, cmds: vec![] }));
     golden.check();
 }

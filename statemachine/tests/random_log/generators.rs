@@ -337,3 +337,38 @@ pub fn some_needs(jobs: &[JobId], job: JobId, how: u8) -> Command {
     };
     Command::UpdateJob(UpdateJob { job, needs: Some(Box::new(needs)), ..UpdateJob::default() })
 }
+
+/// Other options of a job: one or two, of those that indexes, counters or claims depend on.
+pub fn some_options(state: &State, job: JobId, how: u8, value: u8) -> Command {
+    let soon_ms = state.meta.wall_ms + (i64::from(value) - 64) * 1_000;
+    let node = || state.index.node_by_name.keys().skip(usize::from(value % 4)).take(1).cloned().collect();
+    let option = |nth: u8| match nth % 13 {
+        0..=2 => NewOption::Tenant(tenant_name(value).into()),
+        3 | 4 => NewOption::BeginWallMs(soon_ms),
+        5 => NewOption::DeadlineWallMs(soon_ms),
+        6 => NewOption::Nodes(u16::from(value % 3)),
+        7 => NewOption::Reservation(if value < 64 { String::new() } else { window_name(value).into() }),
+        8 => [NewOption::Exclude, NewOption::Nodelist][usize::from(value / 128)](node()),
+        9 => NewOption::Devices(some_devices(state, value)),
+        10 => NewOption::MailTypes(MailType::ALL.into_iter().skip(usize::from(value % 2)).collect()),
+        11 => NewOption::MailUser("a".repeat(value.into())),
+        _ => NewOption::Retries(u16::from(value % 3)),
+    };
+    let options = [how, how / 13].into_iter().take(1 + usize::from(value % 2)).map(option).collect();
+    Command::UpdateJob(UpdateJob { job, options, ..UpdateJob::default() })
+}
+
+/// Changes the fields of a reservation that the bits of `how` select.
+pub fn some_reservation_change(state: &State, name: &str, how: u8, value: u8) -> Command {
+    let has = |bit: u8| how & (1 << bit) != 0;
+    Command::SetReservation(Box::new(SetReservation {
+        name: name.to_owned(),
+        maintenance: (has(0) && has(1)).then_some(value < 128),
+        users: (has(0) && !has(1)).then(|| vec!["ada".into()]),
+        nodes: has(2).then(|| NodeSelection { count: u32::from(value % 4), ..NodeSelection::default() }),
+        start_wall_ms: (has(3) && has(4)).then(|| state.meta.wall_ms + (i64::from(value) - 64) * 1_000),
+        duration_ms: has(5).then_some(u64::from(value) * 2_000),
+        requeue: has(6).then_some(has(7)),
+        ..SetReservation::default()
+    }))
+}

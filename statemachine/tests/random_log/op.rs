@@ -129,6 +129,17 @@ pub enum Op {
         from_ms: u32,
         what: u8,
     },
+    /// Gives a job other options.
+    Update {
+        pick: u8,
+        how: u8,
+        value: u8,
+    },
+    SetReservation {
+        pick: u8,
+        how: u8,
+        value: u8,
+    },
     /// A role of a person, or one of its tokens.
     Person {
         name: u8,
@@ -213,6 +224,8 @@ pub fn ops() -> impl Strategy<Value = Vec<Op>> {
         1 => (any::<u8>(), any::<u8>()).prop_map(|(pick, twist)| Op::Checkpoint { pick, twist }),
         8 => (0..3u8, 1..8u8, 0..100_000u32, any::<u8>())
             .prop_map(|(name, nodes, from_ms, what)| Op::Reserve { name, nodes, from_ms, what }),
+        6 => any::<[u8; 3]>().prop_map(|[pick, how, value]| Op::Update { pick, how, value }),
+        3 => any::<[u8; 3]>().prop_map(|[pick, how, value]| Op::SetReservation { pick, how, value }),
         2 => (0..4u8, 0..5u8, 0..5u8).prop_map(|(name, role, what)| Op::Person { name, role, what }),
         2 => (0..4u8).prop_map(|count| Op::License { count }),
         1 => (0..3u8, any::<bool>()).prop_map(|(name, remove)| Op::Partition { name, remove }),

@@ -40,6 +40,7 @@ mod start_dependencies;
 mod tenants;
 mod time_slicing;
 mod timing;
+mod update_options;
 mod update_requirements;
 mod uploads;
 mod user_keys;

@@ -271,3 +271,93 @@ fn a_renamed_node_keeps_its_reservations() {
     assert_eq!(world.place(job, &[renamed]).map_err(|no| no.code), Err(Code::Reserved));
     assert_eq!(world.state.reservation("fans").unwrap().1.nodes, [renamed].into());
 }
+
+fn set(world: &mut World, set: SetReservation) -> Option<Code> {
+    World::code(&world.run(Command::SetReservation(Box::new(SetReservation { name: "paper".into(), ..set }))))
+}
+
+fn paper(world: &World) -> Reservation {
+    world.state.reservation("paper").expect("it has not ended").1.clone()
+}
+
+#[test]
+fn an_extended_reservation_keeps_other_jobs_out_until_its_new_end() {
+    let mut world = World::new();
+    let (node, _) = world.register(new_node("n1", 1, 4));
+    create(&mut world, reservation("paper", &["n1"], 0)).unwrap();
+    create(&mut world, maintenance("fans", &["n1"], 60)).unwrap();
+    let (other, before) = (world.submit(limited(1)), paper(&world));
+    let lasting = |minutes| SetReservation { duration_ms: Some(minutes * MIN), ..SetReservation::default() };
+    world.wait(5 * MIN);
+    for (change, refusal) in [
+        (lasting(61), Code::Conflict),
+        (lasting(4), Code::InvalidSpec),
+        (SetReservation { start_wall_ms: Some(WALL0 + 6 * MIN as i64), ..lasting(20) }, Code::Conflict),
+        (SetReservation { tenants: Some(vec!["nobody".into()]), ..lasting(20) }, Code::TenantUnknown),
+        (SetReservation { nodes: Some(machines(&["n9"])), ..lasting(20) }, Code::NotFound),
+    ] {
+        assert_eq!((set(&mut world, change), paper(&world)), (Some(refusal), before.clone()));
+    }
+    assert_eq!(set(&mut world, lasting(20)), None);
+    world.wait(10 * MIN);
+    assert_eq!(code(world.place(other, &[node])), Some(Code::Reserved));
+    world.wait(5 * MIN);
+    world.place(other, &[node]).expect("the reservation has ended");
+    assert_eq!(set(&mut world, lasting(30)), Some(Code::ReservationUnknown));
+}
+
+#[test]
+fn a_resized_reservation_keeps_its_nodes_and_requeues_jobs_on_new_ones() {
+    let mut world = World::new();
+    let [n1, n2, n3] = [1, 2, 3].map(|seed| world.register(new_node(&format!("n{seed}"), seed, 4)).0);
+    create(&mut world, CreateReservation { requeue: true, ..reservation("paper", &["n3"], 0) }).unwrap();
+    let (own, other) = (world.submit(inside("paper")), world.submit(one_gpu()));
+    let (own, other) = (world.place(own, &[n3]).unwrap(), world.place(other, &[n1]).unwrap());
+    let is_preempted =
+        |world: &World, token| world.state.leases.get(&token).is_none_or(|it| it.value.verdict.is_some());
+    for (count, nodes, preempts) in [(2, vec![n2, n3], false), (3, vec![n1, n2, n3], true), (1, vec![n3], true)] {
+        let chosen = Some(NodeSelection { count, ..NodeSelection::default() });
+        assert_eq!(set(&mut world, SetReservation { nodes: chosen, ..SetReservation::default() }), None);
+        assert_eq!(Vec::from_iter(paper(&world).nodes), nodes);
+        assert_eq!((is_preempted(&world, own), is_preempted(&world, other)), (false, preempts));
+    }
+    let closed = SetReservation { maintenance: Some(true), ..SetReservation::default() };
+    assert_eq!(set(&mut world, closed), Some(Code::Conflict), "it has a job");
+}
+
+#[test]
+fn a_changed_reservation_equals_one_created_with_those_values() {
+    let world = || {
+        let mut world = World::new();
+        world.register(new_node("n1", 1, 4));
+        world.register(new_node("n2", 2, 4));
+        world
+    };
+    let wanted = CreateReservation {
+        tenants: vec!["default".into()],
+        users: vec!["bob".into()],
+        duration_ms: 7 * MIN,
+        requeue: true,
+        reason: "deadline".into(),
+        ..reservation("paper", &["n2"], 30)
+    };
+    let (mut created, mut changed) = (world(), world());
+    create(&mut created, wanted.clone()).unwrap();
+    create(&mut changed, maintenance("paper", &["n1"], 60)).unwrap();
+    let CreateReservation { name, maintenance, tenants, users, nodes, start_wall_ms, duration_ms, requeue, reason } =
+        wanted;
+    let all = SetReservation {
+        name,
+        maintenance: Some(maintenance),
+        tenants: Some(tenants),
+        users: Some(users),
+        nodes: Some(nodes),
+        start_wall_ms: Some(start_wall_ms),
+        duration_ms: Some(duration_ms),
+        requeue: Some(requeue),
+        reason: Some(reason),
+    };
+    for change in [all, SetReservation::default()] {
+        assert_eq!((set(&mut changed, change), paper(&changed)), (None, paper(&created)));
+    }
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use proto::retry::{Action, Event as Tried, Retry};
 use statemachine::command::{
-    Code, CreateReservation, NodeSelection, Outcome, Reply, RequirementsUpdate, SubmitJob, UpdateJob,
+    Code, CreateReservation, NodeSelection, Outcome, Reply, RequirementsUpdate, SetReservation, SubmitJob, UpdateJob,
 };
 use statemachine::record::StoredReply;
 use statemachine::spec::{After, AfterKind};
@@ -219,8 +219,17 @@ impl World {
         }
         let mut deletions = Rng::new(self.setup.seed, 97);
         let deletes_early = deletions.chance(100);
+        let mut changes = Rng::new(self.setup.seed, 108);
+        let changes_windows = changes.chance(200);
         for nth in 0..WINDOWS {
             let at_ms = rng.range(300, until);
+            if changes_windows {
+                let CreateReservation { name, nodes, duration_ms, .. } = self.draw_window(&mut changes, nth, at_ms);
+                let (nodes, duration_ms) = (changes.chance(500).then_some(nodes), Some(duration_ms));
+                let set = Box::new(SetReservation { name, nodes, duration_ms, ..SetReservation::default() });
+                let change = UserAction::Operate(Box::new(Command::SetReservation(set)));
+                self.at_ms(at_ms + changes.range(200, 3_000), change);
+            }
             if deletes_early {
                 let delete = Command::EndReservation { name: window_name(nth) };
                 self.at_ms(at_ms + deletions.range(500, 5_000), UserAction::Operate(Box::new(delete)));

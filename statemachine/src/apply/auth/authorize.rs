@@ -5,7 +5,7 @@ use crate::apply::cluster::tenant;
 use crate::apply::jobs::{hold, ownership, push, submit, update};
 use crate::apply::services;
 use crate::command::context::Ctx;
-use crate::command::{Cmd, Command, Rejection};
+use crate::command::{Cmd, Command, NewOption, Rejection};
 use crate::record::Role;
 use crate::state::State;
 
@@ -58,7 +58,14 @@ impl State {
             Command::HoldTasks { array, ranges, held: false } => hold::check_user_may_release(self, *array, ranges),
             Command::UpdateJob(change) if change.top.is_some() => Err(push::needs_operator()),
             Command::UpdateJob(change) => {
-                let Some(limit_ms) = &mut change.limit_ms else { return Ok(()) };
+                for option in &change.options {
+                    if let NewOption::Tenant(name) = option {
+                        tenant::check_member_as_user(self, &cmd.actor, tenant::find(self, name)?)?;
+                    }
+                }
+                // Only a waiting job takes options, and there `apply` limits the time of operators too.
+                let has_options = !change.options.is_empty();
+                let Some(limit_ms) = change.limit_ms.as_mut().filter(|_| !has_options) else { return Ok(()) };
                 let job = ownership::live_job(self, &Ctx::new(self, 0, &cmd.actor, None), change.job)?;
                 // From an operator 0 means no limit; from a user, the tenant's default.
                 *limit_ms = submit::time_limit(self, *limit_ms, &job.spec, job.tenant)?;

@@ -13,4 +13,5 @@ pub(super) mod push;
 pub(super) mod ready_dependencies;
 pub(super) mod submit;
 pub(super) mod update;
+mod update_options;
 mod update_requirements;

@@ -60,7 +60,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     check_submission_fields(state, &submit)?;
     state.gpu_types_left(submit.gpu_types.iter().map(String::as_str), interning::GPU_TYPES_RESERVED_FOR_NODES)?;
     check_room(state, &submit)?;
-    check_pending(state, ctx.actor, tenant)?;
+    check_pending(state, ctx.actor, tenant, None)?;
     let is_operator = state.is_at_least(Role::Operator, ctx.actor);
     let mut spec = complete_spec(state, is_operator, submit.spec, &submit.priority_class, tenant)?;
     reservation::check_submission(state, ctx.actor, tenant, &spec)?;
@@ -190,16 +190,23 @@ fn find_queue(state: &State, name: &str) -> Result<QueueId, Rejection> {
     })
 }
 
-/// Limits the waiting jobs of the tenant and of those above it, and of each of their users.
-fn check_pending(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
+/// Limits the waiting jobs of the tenant and of those above it, and of each of their users. For a job that moves,
+/// `former` is its tenant: the subtrees that contain it count the job already.
+pub(super) fn check_pending(
+    state: &State,
+    user: &str,
+    tenant: TenantId,
+    former: Option<TenantId>,
+) -> Result<(), Rejection> {
     let covers_subtrees = state.meta.level >= 6;
     for (id, above) in state.tenant_chain(tenant).take_while(|(id, _)| covers_subtrees || *id == tenant) {
         let counted = || if covers_subtrees { state.subtree(id) } else { vec![id] };
-        if above.policy.max_pending > 0 {
+        let is_counted = former.is_some_and(|former| state.is_within(former, id));
+        if above.policy.max_pending > 0 && !is_counted {
             check_pending_in(state, above, &counted())?;
         }
         match above.policy.max_pending_per_user {
-            Some(0) => {}
+            Some(limit) if limit == 0 || is_counted => {}
             Some(_) => check_pending_of(state, user, above, &counted())?,
             // The built-in limit guards the table of jobs, and counts only the tenant's own.
             None if id == tenant => check_pending_of(state, user, above, &[id])?,

@@ -1,6 +1,7 @@
 //! UpdateJob: changes the name, time limit or queue position of an unfinished job, and notifies the nodes of a running
 //! attempt. For an array this applies to tasks that start later. An array's limit on open tasks can also change;
-//! lowering it ends none of them. `update_requirements` changes the resources that a waiting job requests.
+//! lowering it ends none of them. `update_requirements` changes the resources that a waiting job requests,
+//! and `update_options` its other options.
 //!
 //! Planned starts depend on the time limits of running jobs. In a secure cluster, therefore, only an operator can
 //! extend a running job, and may exceed the tenant's maximum.
@@ -11,7 +12,7 @@
 
 use vocabulary::Cause;
 
-use super::{ownership, push, submit, update_requirements};
+use super::{ownership, push, submit, update_options, update_requirements};
 use crate::apply::calendar;
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, NewOrder, Rejection, Reply, UpdateJob};
@@ -36,16 +37,21 @@ fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Resu
         return Err(Rejection::new(Code::Conflict, detail));
     }
     let token = state.lease_of(id);
+    let (former, before) = (job, job.spec.clone());
+    if !update.options.is_empty() {
+        update_requirements::check_waiting(state, id, job)?;
+    }
+    let draft = update_options::draft(state, ctx.actor, former, update)?;
+    let job = draft.as_ref().map_or(former, |draft| &draft.job);
     let mut spec = job.spec.clone();
     if let Some(limit_ms) = update.limit_ms {
         let lease = token.and_then(|token| state.leases.get(&token));
         let is_operator = state.is_at_least(Role::Operator, ctx.actor);
         spec.limit_ms = another_limit(state, is_operator, (id, job), lease.map(|lease| &lease.value), limit_ms)?;
     }
-    let judged =
-        update.needs.as_ref().map(|new| update_requirements::validate(state, (id, job), new, &mut spec)).transpose()?;
-    let judged = judged.unwrap_or_default();
-    reorder(state, state.is_at_least(Role::Operator, ctx.actor), job.tenant, &update.order, &mut spec)?;
+    let judged = update_requirements::validate(state, job, update, &mut spec)?;
+    let order = draft.as_ref().map_or_else(|| update.order.clone(), |draft| draft.order(state, former, &update.order));
+    reorder(state, state.is_at_least(Role::Operator, ctx.actor), job.tenant, &order, &mut spec)?;
     if let Some(name) = &update.name {
         submit::check_name(state, name)?;
         spec.name = name.as_str().into();
@@ -59,9 +65,11 @@ fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Resu
         };
         array.throttle = most;
     }
-    let before = job.spec.clone();
+    if let Some(draft) = &draft {
+        draft.check(state, &update.options, &mut spec, judged.gpu_types.as_deref().unwrap_or_default())?;
+    }
     judged.complete(state, &mut spec);
-    if spec == before {
+    if spec == before && draft.as_ref().is_none_or(|draft| draft.changes_only_spec(state, id)) {
         return DONE;
     }
     let wall_ms = state.meta.wall_ms;
@@ -70,7 +78,7 @@ fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Resu
         // The job's claim was made for its previous shape, and admitted for its previous cost.
         let has_budget = state.jobs.get(&id).is_some_and(|job| state.budgeted_chain(job.value.tenant).next().is_some());
         let costs_more = state.meta.level >= 4 && has_budget && spec.limit_ms > before.limit_ms;
-        if costs_more || spec.shape != before.shape || spec.doublings() != before.doublings() {
+        if costs_more || draft.is_some() || spec.shape != before.shape || spec.doublings() != before.doublings() {
             state.drop_claims_of(id);
         }
         state.jobs.update(&id, |job| {
@@ -88,6 +96,9 @@ fn change_spec(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Resu
                 progress.surplus = progress.open.saturating_sub(most_open);
             }
         });
+        if let Some(draft) = draft {
+            draft.store(state, id);
+        }
         // Marks the lease as changed: planners look only at changed leases, and this one's end has moved.
         token.and_then(|token| state.leases.update(&token, |_| ()));
         ctx.emit(Change::JobSubmitted { job: id });

@@ -8,9 +8,9 @@
 use vocabulary::Cause;
 
 use super::dependencies::{self, Parents};
-use super::{ready_dependencies, submit};
+use super::{ready_dependencies, submit, update_options};
 use crate::apply::nodes::reservation;
-use crate::command::{Code, NewGpus, Rejection, RequirementsUpdate};
+use crate::command::{Code, NewGpus, Rejection, RequirementsUpdate, UpdateJob};
 use crate::id::*;
 use crate::record::*;
 use crate::state::State;
@@ -19,28 +19,38 @@ use crate::state::State;
 #[derive(Default)]
 pub(super) struct ValidatedUpdate {
     /// Set if the shape is to change.
-    gpu_types: Option<Vec<String>>,
+    pub gpu_types: Option<Vec<String>>,
     /// Set if the parents change.
     parents: Option<Parents>,
+}
+
+/// Refuses a job that runs, and an array of which no task is left to start.
+pub(super) fn check_waiting(state: &State, id: JobId, job: &Job) -> Result<(), Rejection> {
+    if state.tasks.get(&TaskKey::only(id)).is_some_and(|task| matches!(task.value.phase, Phase::Leased { .. })) {
+        let detail = format!("job {id} is running: its resources can change only while it waits");
+        return Err(Rejection::new(Code::Conflict, detail).with_cause(Cause::JobRunning));
+    }
+    if job.array().is_some_and(|(array, progress)| progress.left(array) == 0) {
+        return Err(Rejection::new(Code::Conflict, format!("all tasks of array {id} have started")));
+    }
+    Ok(())
 }
 
 /// Writes the needs into `spec`, a copy of the job's, and checks it.
 pub(super) fn validate(
     state: &State,
-    (id, job): (JobId, &Job),
-    needs: &RequirementsUpdate,
+    job: &Job,
+    update: &UpdateJob,
     spec: &mut JobSpec,
 ) -> Result<ValidatedUpdate, Rejection> {
-    let conflict = |detail: String| Err(Rejection::new(Code::Conflict, detail));
-    let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
+    let (id, has_options, unchanged) = (update.job, !update.options.is_empty(), RequirementsUpdate::default());
+    let Some(needs) = update.needs.as_deref().or(has_options.then_some(&unchanged)) else {
+        return Ok(ValidatedUpdate::default());
+    };
     let only_labels = state.meta.level >= 3
         && *needs == (RequirementsUpdate { labels: needs.labels.clone(), ..RequirementsUpdate::default() });
-    if !only_labels && matches!(task.map(|task| &task.phase), Some(Phase::Leased { .. })) {
-        let detail = format!("job {id} is running: its resources can change only while it waits");
-        return Err(Rejection::new(Code::Conflict, detail).with_cause(Cause::JobRunning));
-    }
-    if !only_labels && job.array().is_some_and(|(array, progress)| progress.left(array) == 0) {
-        return conflict(format!("all tasks of array {id} have started"));
+    if !only_labels {
+        check_waiting(state, id, job)?;
     }
     for (key, value) in &needs.labels {
         match value.is_empty() {
@@ -59,22 +69,18 @@ pub(super) fn validate(
     }
     submit::check_options(state, spec)?;
     let mut judged = ValidatedUpdate::default();
-    if *needs
-        != (RequirementsUpdate {
-            labels: needs.labels.clone(),
-            after: needs.after.clone(),
-            ..RequirementsUpdate::default()
-        })
-    {
+    let shapeless =
+        RequirementsUpdate { labels: needs.labels.clone(), after: needs.after.clone(), ..unchanged.clone() };
+    if has_options || *needs != shapeless {
         let gpu_types = reshape(state, id, needs, spec)?;
         submit::check_needs(state, spec, &gpu_types)?;
         reservation::check_submission(state, state.user_name(job.user), job.tenant, spec)?;
         judged.gpu_types = Some(gpu_types);
     }
     if spec.after() != job.spec.after() {
-        let has_tasks = job.array().is_some_and(|(_, progress)| progress.has_begun());
-        if has_tasks || job.element().is_some() || task.is_some_and(|task| task.attempt > 0) {
-            return conflict(format!("job {id} has begun: its dependencies can change only before its first start"));
+        if update_options::has_begun(job, state.tasks.get(&TaskKey::only(id)).map(|task| &task.value)) {
+            let detail = format!("job {id} has begun: its dependencies can change only before its first start");
+            return Err(Rejection::new(Code::Conflict, detail));
         }
         judged.parents = Some(dependencies::check_updated_parents(state, id, spec)?);
         ready_dependencies::reset_selector(spec, state.body(id).is_some_and(|body| !body.ready.is_empty()));

@@ -1,4 +1,4 @@
-//! CreateReservation and EndReservation, and what happens when a reservation's window begins and ends.
+//! CreateReservation, SetReservation and EndReservation, and what happens when a reservation's window begins and ends.
 //!
 //! Refuse INVALID_SPEC with all wrong fields at once, CONFLICT (a name that exists; a machine that is set aside in that
 //! time), NOT_FOUND (a machine), TENANT_UNKNOWN, NO_FIT (too few machines match), LIMIT, RESERVATION_UNKNOWN. They
@@ -11,7 +11,7 @@ use vocabulary::Cause;
 use crate::apply::cluster::tenant;
 use crate::apply::interning;
 use crate::command::context::{Ctx, DONE};
-use crate::command::{Code, CreateReservation, NodeSelection, Rejection, Reply};
+use crate::command::{Code, CreateReservation, NodeSelection, Rejection, Reply, SetReservation};
 use crate::id::*;
 use crate::jobs::lease::Ruling;
 use crate::record::*;
@@ -59,14 +59,85 @@ pub(crate) fn create(state: &mut State, ctx: &mut Ctx<'_>, create: &CreateReserv
     }
     let id = ReservationId(state.meta.next_reservation);
     state.meta.next_reservation = id.0.saturating_add(1);
+    store(state, ctx, id, window);
+    DONE
+}
+
+/// Replaces the reservation in one step, so that no other job can take a node that stays in it. Jobs that it has
+/// admitted stay admitted.
+pub(crate) fn set(state: &mut State, ctx: &mut Ctx<'_>, set: &SetReservation) -> Result<Reply, Rejection> {
+    let SetReservation { name, maintenance, tenants, users, nodes, start_wall_ms, duration_ms, requeue, reason } = set;
+    let (id, former) = state.reservation(name).map(|(id, window)| (id, window.clone())).ok_or_else(|| unknown(name))?;
+    let now_ms = state.meta.wall_ms;
+    let conflict = |why: &str| Err(Rejection::new(Code::Conflict, format!("reservation {name:?} {why}")));
+    let start_wall_ms = match *start_wall_ms {
+        Some(0) if former.begun.is_none() => now_ms,
+        None | Some(0) => former.start_wall_ms,
+        Some(ms) if former.begun.is_none() || ms == former.start_wall_ms => ms,
+        Some(_) => return conflict("has begun, so its start cannot change"),
+    };
+    let whole = CreateReservation {
+        name: name.clone(),
+        maintenance: maintenance.unwrap_or(former.is_maintenance()),
+        tenants: tenants.clone().unwrap_or_default(),
+        users: users.clone().unwrap_or_default(),
+        nodes: nodes.clone().unwrap_or_default(),
+        start_wall_ms,
+        duration_ms: duration_ms.unwrap_or(former.end_wall_ms.abs_diff(former.start_wall_ms)),
+        requeue: requeue.unwrap_or(former.requeue),
+        reason: reason.as_deref().map_or_else(|| former.reason.clone(), clip),
+    };
+    check_fields(state, &whole)?;
+    let is_own = |job: &Job| job.ended.is_none() && job.spec.reservation() == name;
+    if whole.maintenance && !former.is_maintenance() && state.jobs.iter().any(|(_, job)| is_own(&job.value)) {
+        return conflict("has jobs, so it cannot become a maintenance");
+    }
+    let new_tenants: Vec<TenantId> =
+        whole.tenants.iter().map(|name| tenant::find(state, name)).collect::<Result<_, _>>()?;
+    let mut window = Reservation {
+        start_wall_ms,
+        end_wall_ms: start_wall_ms.saturating_add_unsigned(whole.duration_ms),
+        requeue: whole.requeue,
+        reason: whole.reason,
+        ..former.clone()
+    };
+    if let Some(nodes) = nodes {
+        window.nodes = choose(state, nodes, &window)?;
+    }
+    check_apart(state, &window)?;
+
+    let (old_tenants, old_users) = match former.whom.clone() {
+        ReservationPurpose::Maintenance => Default::default(),
+        ReservationPurpose::Jobs { tenants, users } => (tenants, users),
+    };
+    let new_users = whole.users.iter().map(|name| state.intern_user(name)).collect();
+    window.whom = match whole.maintenance {
+        true => ReservationPurpose::Maintenance,
+        false => ReservationPurpose::Jobs {
+            tenants: if tenants.is_some() { new_tenants } else { old_tenants },
+            users: if users.is_some() { new_users } else { old_users },
+        },
+    };
+    let has_left = |claim: &Claim| claim.parts.iter().any(|part| !window.nodes.contains(&part.node));
+    let is_own = |task: &TaskKey| state.jobs.get(&task.job).is_some_and(|job| is_own(&job.value));
+    let outside = state.claims.iter().filter(|(task, claim)| has_left(claim) && is_own(task));
+    let outside: Vec<TaskKey> = outside.map(|(task, _)| *task).collect();
+    state.give_up_claims(outside);
+    state.index.leave_reservation(id, &former);
+    store(state, ctx, id, window);
+    DONE
+}
+
+/// A window that has begun begins again, for the nodes that are new in it.
+fn store(state: &mut State, ctx: &mut Ctx<'_>, id: ReservationId, window: Reservation) {
+    let is_due = window.begun.is_some() || window.start_wall_ms <= state.meta.wall_ms;
     state.index.enter_reservation(id, &window);
     state.reservations.insert(id, window);
-    if start_wall_ms <= state.meta.wall_ms {
+    if is_due {
         begin(state, ctx, id);
     }
     drop_claims(state, id);
     state.meta.policy = state.meta.policy.saturating_add(1);
-    DONE
 }
 
 pub(crate) fn end(state: &mut State, name: &str) -> Result<Reply, Rejection> {
@@ -168,7 +239,8 @@ fn check_fields(state: &State, create: &CreateReservation) -> Result<(), Rejecti
     if wrong.is_empty() { Ok(()) } else { Err(Rejection::new(Code::InvalidSpec, wrong.join("; "))) }
 }
 
-/// Chooses among the nodes that the cluster has: a node that joins later is not in the reservation.
+/// Chooses among the nodes that the cluster has: a node that joins later is not in the reservation. For a
+/// count, the nodes that the window already has come first, and among them those that run its jobs.
 fn choose(state: &State, nodes: &NodeSelection, window: &Reservation) -> Result<BTreeSet<NodeId>, Rejection> {
     if !nodes.names.is_empty() {
         let of_name = |name: &String| {
@@ -192,9 +264,13 @@ fn choose(state: &State, nodes: &NodeSelection, window: &Reservation) -> Result<
     if wanted > 0 {
         let clashes = |id: &NodeId| {
             let of_one = Reservation { nodes: [*id].into(), ..window.clone() };
-            state.reserved_on(*id).any(|(_, other)| other.overlaps(&of_one))
+            state.reserved_on(*id).any(|(_, other)| other.name != window.name && other.overlaps(&of_one))
         };
-        matching.sort_by_cached_key(|id| (clashes(id), leases_in_the_way(state, *id, window), *id));
+        let is_in_use = |id: &NodeId| specs_on(state, *id).any(|spec| spec.reservation() == window.name);
+        matching.sort_by_cached_key(|id| {
+            let is_own = window.nodes.contains(id);
+            (clashes(id), !is_own, !(is_own && is_in_use(id)), leases_in_the_way(state, *id, window), *id)
+        });
         matching.truncate(wanted);
     }
     Ok(matching.into_iter().collect())
@@ -202,18 +278,19 @@ fn choose(state: &State, nodes: &NodeSelection, window: &Reservation) -> Result<
 
 /// Leases on the node that may run into the window.
 fn leases_in_the_way(state: &State, id: NodeId, window: &Reservation) -> usize {
+    specs_on(state, id).filter(|spec| window.is_reached_by(spec.length_ms(), state.meta.wall_ms)).count()
+}
+
+/// The job of each lease on the node.
+fn specs_on(state: &State, id: NodeId) -> impl Iterator<Item = &JobSpec> {
     let leases = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
-    let in_the_way = |token: &&Token| {
-        let lease = state.leases.get(token);
-        let spec = lease.and_then(|lease| state.jobs.get(&lease.value.task.job)).map(|job| &job.value.spec);
-        spec.is_some_and(|spec| window.is_reached_by(spec.length_ms(), state.meta.wall_ms))
-    };
-    leases.iter().filter(in_the_way).count()
+    leases.iter().filter_map(|token| Some(&state.jobs.get(&state.leases.get(token)?.value.task.job)?.value.spec))
 }
 
 fn check_apart(state: &State, window: &Reservation) -> Result<(), Rejection> {
     let clash = window.nodes.iter().find_map(|node| {
-        let other = state.reserved_on(*node).map(|(_, other)| other).find(|other| other.overlaps(window))?;
+        let mut others = state.reserved_on(*node).map(|(_, other)| other).filter(|other| other.name != window.name);
+        let other = others.find(|other| other.overlaps(window))?;
         Some((*node, other))
     });
     let Some((node, other)) = clash else { return Ok(()) };

@@ -12,7 +12,7 @@ pub struct Reservation {
     /// A slug, unique among reservations that have not ended.
     pub name: String,
     pub whom: ReservationPurpose,
-    /// Fixed when the reservation is made; never empty.
+    /// Chosen when the reservation is made or changed; never empty.
     pub nodes: BTreeSet<NodeId>,
     pub start_wall_ms: i64,
     /// The reservation is removed at this time.
@@ -21,8 +21,8 @@ pub struct Reservation {
     pub requeue: bool,
     /// For users; may be empty.
     pub reason: String,
-    /// The last token minted before the reservation began; absent = it has not begun. A wall clock that is set back
-    /// does not undo the beginning.
+    /// The last token minted before the reservation began or, after that, changed; absent = it has not begun. A wall
+    /// clock that is set back does not undo the beginning.
     pub begun: Option<Token>,
 }
 

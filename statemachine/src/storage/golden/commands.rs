@@ -43,6 +43,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::ReclaimIdle(_) => "reclaim_idle",
         Command::Checkpoint { .. } => "checkpoint",
         Command::CreateReservation(_) => "create_reservation",
+        Command::SetReservation(_) => "set_reservation",
         Command::EndReservation { .. } => "end_reservation",
         Command::RemoveNode { .. } => "remove_node",
         Command::UpdateJob(_) => "update_job",
@@ -336,6 +337,7 @@ pub(super) fn commands() -> Vec<Command> {
             action: crate::command::JobAction::OperatorHold,
             reason: "fills the disk".into(),
         })),
+        super::updates::set_reservation(),
     ]
 }
 

@@ -1,7 +1,7 @@
 //! Samples of jobs that were changed or run again, and of an hour of history.
 
 use super::*;
-use crate::command::{NewGpus, RequirementsUpdate};
+use crate::command::{NewGpus, NewOption, NodeSelection, RequirementsUpdate, SetReservation};
 use crate::record::{Attachments, Mail, MailType};
 use crate::spec::{After, AfterKind};
 
@@ -58,6 +58,54 @@ pub(super) fn needs() -> Vec<Cmd> {
     let update = |needs| UpdateJob { job: JobId(1), needs: Some(Box::new(needs)), ..UpdateJob::default() };
     let both = [all, RequirementsUpdate { gpus: Some(NewGpus::OnEach(5)), ..RequirementsUpdate::default() }];
     both.map(|needs| Cmd { request: None, actor: "ann".into(), body: Command::UpdateJob(update(needs)) }).into()
+}
+
+/// Every option that a waiting job accepts.
+pub(super) fn options() -> Vec<Cmd> {
+    use NewOption::*;
+    let options = vec![
+        Nodes(300),
+        Once,
+        Nodelist(["n1".to_owned()].into()),
+        Exclude(["n2".to_owned()].into()),
+        Topology("rack:require".parse().ok()),
+        MixTypes(true),
+        MinGpuMemMib(70_000),
+        MinBandwidthMbps(70_001),
+        Devices([("fpga".to_owned(), 2)].into()),
+        Tenant("lab".into()),
+        Reservation("spring".into()),
+        BeginWallMs(1_800_000_000_000),
+        DeadlineWallMs(1_800_000_600_000),
+        KillGraceMs(70_002),
+        CheckpointSignal(10),
+        StallTimeoutMs(70_003),
+        StallStartupMs(70_004),
+        NoRequeue(true),
+        Retries(301),
+        RetryInitialMs(70_005),
+        RetryMultMilli(70_006),
+        RetryMaxMs(70_007),
+        RetryOnExit(vec![1, 137]),
+        MailTypes(MailType::ALL.into()),
+        MailUser("ann@example.org".into()),
+    ];
+    let body = Command::UpdateJob(UpdateJob { job: JobId(1), options, ..UpdateJob::default() });
+    vec![Cmd { request: None, actor: "ann".into(), body }]
+}
+
+pub(super) fn set_reservation() -> Command {
+    Command::SetReservation(Box::new(SetReservation {
+        name: "spring".into(),
+        maintenance: Some(false),
+        tenants: Some(vec!["a".into()]),
+        users: Some(vec!["u".into()]),
+        nodes: Some(NodeSelection { count: 2, ..NodeSelection::default() }),
+        start_wall_ms: Some(1_800_000_000_000),
+        duration_ms: Some(3_600_000),
+        requeue: Some(true),
+        reason: Some("fans".into()),
+    }))
 }
 
 /// The submission with mail of each type.
