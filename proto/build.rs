@@ -70,6 +70,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let generated = tonic_prost_build::configure().bytes(".ares.v1").bytes(".etcdserverpb").bytes(".mvccpb");
     // A call moves its request dozens of times, and a job has over a kilobyte.
     let generated = generated.boxed(".ares.v1.SubmitJobRequest.job").boxed(".ares.v1.ResubmitJobRequest.job");
+    let generated = generated.boxed(".ares.v1.UpdateJobRequest.options");
     generated.codec_path("crate::codec::Codec").compile_fds(descriptors)?;
     for package in ["ares.v1", "etcdserverpb"] {
         let path = Path::new(&out).join(format!("{package}.rs"));

@@ -190,6 +190,7 @@ impl Rpc {
             | Rpc::TenantsGetSite
             | Rpc::TenantsApplySite
             | Rpc::ReservationsCreateReservation
+            | Rpc::ReservationsSetReservation
             | Rpc::ReservationsDeleteReservation => (Operator, Nothing),
 
             Rpc::ClusterRemoveReplica | Rpc::PeopleSetPerson => (Admin, Nothing),

@@ -151,6 +151,7 @@ calls! {
     Leader unary remove_priority(v1::RemovePriorityRequest) -> v1::RemovePriorityReply = TenantsRemovePriority;
     AnyReplica unary list_priorities(v1::ListPrioritiesRequest) -> v1::ListPrioritiesReply = TenantsListPriorities;
     Leader unary create_reservation(v1::CreateReservationRequest) -> v1::CreateReservationReply = ReservationsCreateReservation;
+    Leader unary set_reservation(v1::SetReservationRequest) -> v1::SetReservationReply = ReservationsSetReservation;
     Leader unary delete_reservation(v1::DeleteReservationRequest) -> v1::DeleteReservationReply = ReservationsDeleteReservation;
     AnyReplica unary list_reservations(v1::ListReservationsRequest) -> v1::ListReservationsReply = ReservationsListReservations;
     AnyReplica unary get_usage(v1::GetUsageRequest) -> v1::UsageReport = ReportsGetUsage;

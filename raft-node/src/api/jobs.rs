@@ -16,7 +16,9 @@ pub(super) mod planned_starts;
 pub(super) mod resource_update;
 mod resubmit;
 pub(super) mod site_defaults;
+mod slurm_tasks;
 mod submissions;
+mod update;
 pub(super) mod view;
 
 use std::future::ready;
@@ -27,7 +29,7 @@ use proto::{error, reason, v1};
 use scheduling::Forecast;
 use scheduling::explain::Explainer;
 use scheduling::plan::Cache;
-use statemachine::command::{Command, JobAction, NewOrder, UpdateJob};
+use statemachine::command::{Command, JobAction};
 use statemachine::record::{HistoryRow, Phase};
 use statemachine::storage::{StateImage, StorageError};
 use statemachine::{Cmd, JobId, RequestId, State, TaskKey};
@@ -36,7 +38,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::security::users::ResponseStream;
-use super::{Api, requests, spec};
+use super::{Api, requests};
 use crate::auth::authenticate::Person;
 use crate::auth::rbac::explain_rejection;
 use crate::raft::state::submitted_jobs::SubmittedJob;
@@ -164,31 +166,11 @@ impl v1::jobs_server::Jobs for Api {
 
     async fn update_job(&self, request: Request<v1::UpdateJobRequest>) -> Result<Response<v1::UpdateJobReply>, Status> {
         let (person, request) = requests::split_caller(request);
-        let v1::UpdateJobRequest {
-            request_id,
-            job_id,
-            user,
-            limit_ms,
-            priority,
-            priority_class,
-            nice,
-            array_limit,
-            name,
-            needs,
-            top,
-        } = request;
-        let needs = needs.map(resource_update::read).transpose()?;
-        let has_needs = needs.is_some();
-        let warning = self.nice_warning(person.as_ref(), nice.unwrap_or(0));
-        let nice = spec::new_nice(nice)?;
-        let (id, user) = self.owner(person.clone(), &request_id, JobId(job_id), &user)?;
-        if let Some(needs) = needs.as_deref().filter(|needs| needs.gpus.is_some() || needs.ranks_per_node.is_some()) {
-            // Require the leader, since a follower may not know the job yet.
-            self.context()?;
-            self.replica.with_state(|state| resource_update::check_update(state, JobId(job_id), needs))?;
-        }
-        let order = NewOrder { priority, class: priority_class, nice };
-        let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs, name, top };
+        let job_id = request.job_id;
+        let (id, user) = self.owner(person.clone(), &request.request_id, JobId(job_id), &request.user)?;
+        let warning = self.nice_warning(person.as_ref(), request.nice.unwrap_or(0));
+        let update = self.job_update(request)?;
+        let has_needs = update.needs.is_some() || !update.options.is_empty();
         let cmd = Cmd { request: Some(id), actor: user, body: Command::UpdateJob(update) };
         self.committed(self.replica.propose(self.restricted(person.as_ref(), cmd)?).await)?;
         let changed = has_needs

@@ -64,7 +64,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | ClusterSetGpuAdmin | TenantsSetTenant | TenantsRemoveTenant | TenantsSetPriority | TenantsRemovePriority
         | TenantsGetSite | TenantsApplySite
         | TenantsSetPolicy | TenantsSetLicense | TenantsSetPartition | ReservationsCreateReservation
-        | ReservationsDeleteReservation | AuditMarkState | AuditVerifyState
+        | ReservationsSetReservation | ReservationsDeleteReservation | AuditMarkState | AuditVerifyState
         | ClusterConfirmRestore | ClusterExtendLeases | ClusterTestFencing | AuditListRecords => Access::AtLeast(Operator),
 
         // Below that, only a local account manages its own tokens.

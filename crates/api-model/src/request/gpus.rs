@@ -6,7 +6,7 @@ use std::str::FromStr;
 use proto::gpu_share::MILLI_PER_GPU;
 
 /// How many GPUs a job wants or, only for `ares dev`, which machine to simulate.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Gpus {
     Count(GpuCount),
     /// This many GPUs of one of these types, the first that has them.

@@ -3,7 +3,7 @@
 
 use proto::{Message, v1};
 
-use super::Dependency;
+use super::{Dependency, update};
 
 /// A field that replicas below a feature level would drop silently, so that clients must refuse it there.
 #[derive(Clone, Copy, Debug)]
@@ -200,5 +200,46 @@ impl NeedsLevel for v1::Site {
         all.extend(priorities.iter().flat_map(NeedsLevel::level_requirements));
         all.extend(partitions.iter().flat_map(NeedsLevel::level_requirements));
         all
+    }
+}
+
+impl NeedsLevel for v1::UpdateJobRequest {
+    #[rustfmt::skip]
+    fn level_requirements(&self) -> Vec<LevelRequirement> {
+        let Self {
+            needs, name, option_names, tasks, top,
+            // As old as the request.
+            request_id: _, job_id: _, user: _, limit_ms: _, priority: _, priority_class: _, nice: _, array_limit: _,
+            // It applies only with option_names.
+            options: _,
+        } = self;
+        let v1::NewNeeds {
+            parents,
+            // As old as the request.
+            gpus: _, most_gpus: _, gpus_per_node: _, ranks_per_node: _, gpu_types: _, cores_per_rank: _,
+            mem_mib_per_rank: _, constraint: _, labels: _,
+        } = needs.clone().unwrap_or_default();
+        let names_server = parents.unwrap_or_default().after.iter().any(|after| after.kind == Dependency::READY);
+        let mut rows = vec![
+            (2, "ares update", "update", true),
+            (3, "--set-name", "name", name.is_some()),
+            (4, "--after ready:ID", "after", names_server),
+            (6, "--top", "top", top.is_some()),
+            (6, "NumTasks", "tasks", tasks.is_some()),
+        ];
+        rows.extend(option_names.iter().filter_map(|name| update::option(name)).map(|it| (6, it.flag, it.key, true)));
+        of_set_fields(&rows)
+    }
+}
+
+impl NeedsLevel for v1::SetReservationRequest {
+    #[rustfmt::skip]
+    fn level_requirements(&self) -> Vec<LevelRequirement> {
+        let Self {
+            // As old as the request.
+            request_id: _, name: _, maintenance: _, tenants: _, users: _, nodes: _, start_unix_ms: _, duration_ms: _,
+            requeue: _, reason: _,
+        } = self;
+        of_set_fields(&[(6, "ares reservation set", "changing a reservation", true)])
     }
 }

@@ -20,6 +20,7 @@ pub mod site_defaults;
 mod spec;
 #[cfg(test)]
 mod tests;
+pub mod update;
 mod values;
 
 pub use gpus::{GpuCount, Gpus};

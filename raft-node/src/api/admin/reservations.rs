@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use proto::v1;
-use statemachine::command::{Command, CreateReservation, NodeSelection};
+use statemachine::command::{Command, CreateReservation, NodeSelection, SetReservation};
 use statemachine::record::{Reservation, ReservationPurpose};
 use statemachine::{State, Token};
 use tonic::{Request, Response, Status};
@@ -41,6 +41,35 @@ impl v1::reservations_server::Reservations for Api {
         let state = self.replica.state();
         let reservation = state.reservation(&name).map(|(_, window)| shown(&state, window));
         Ok(Response::new(v1::CreateReservationReply { reservation }))
+    }
+
+    async fn set_reservation(
+        &self,
+        request: Request<v1::SetReservationRequest>,
+    ) -> Result<Response<v1::SetReservationReply>, Status> {
+        let (author, request) = (Author::from_request(&request), request.into_inner());
+        let id = request_id(&request.request_id)?;
+        let select = |v1::ReservationNodes { names, gpu_type, labels, count }| NodeSelection {
+            names,
+            gpu_type,
+            labels: labels.into_iter().collect(),
+            count,
+        };
+        let set = SetReservation {
+            name: request.name.clone(),
+            maintenance: request.maintenance,
+            tenants: request.tenants.map(|tenants| tenants.names),
+            users: request.users.map(|users| users.names),
+            nodes: request.nodes.map(select),
+            start_wall_ms: request.start_unix_ms,
+            duration_ms: request.duration_ms,
+            requeue: request.requeue,
+            reason: request.reason,
+        };
+        self.commit_operator_change(&author, id, Command::SetReservation(Box::new(set))).await?;
+        let state = self.replica.state();
+        let reservation = state.reservation(&request.name).map(|(_, window)| shown(&state, window));
+        Ok(Response::new(v1::SetReservationReply { reservation }))
     }
 
     async fn delete_reservation(

@@ -10,6 +10,7 @@ use statemachine::spec::{HostResources, JobSpec};
 use statemachine::{JobId, State};
 use tonic::Status;
 
+use super::slurm_tasks;
 use crate::api::requests::FieldErrors;
 use crate::api::spec::{self, MAX_RANK_CORES, MAX_RANK_GPUS};
 
@@ -67,10 +68,20 @@ impl Layout {
         let shape = &spec.shape;
         Self { nodes: shape.nodes, ranks_per_node: shape.ranks_per_node, gpus_per_node: shape.gpus_per_node() }
     }
+
+    /// The layout on `nodes` after an update.
+    pub(super) fn updated(self, nodes: u16, needs: &RequirementsUpdate, body: &Body) -> Self {
+        let (nodes, gpus_per_node) = match needs.gpus {
+            None => (nodes, self.gpus_per_node),
+            Some(NewGpus::InAll { count, .. }) => (u16::from(is_for_one_node(body)), u32::from(count)),
+            Some(NewGpus::OnEach(count)) => (nodes, u32::from(count)),
+        };
+        Self { nodes, ranks_per_node: needs.ranks_per_node.unwrap_or(self.ranks_per_node), gpus_per_node }
+    }
 }
 
 /// Whether a Slurm command submitted the job. Its one process starts the tasks, whose number is in its variables.
-fn is_batch(body: &Body) -> bool {
+pub(super) fn is_batch(body: &Body) -> bool {
     body.attached.as_ref().is_some_and(|attached| attached.slurm)
         && body.no_rank_variables
         && body.env.contains_key("SLURM_SUBMIT_HOST")
@@ -79,19 +90,6 @@ fn is_batch(body: &Body) -> bool {
 /// Whether the job is a batch script that would run on each node if it had several.
 pub(super) fn is_for_one_node(body: &Body) -> bool {
     is_batch(body) && body.attached.as_ref().is_some_and(|attached| !attached.once)
-}
-
-/// Applies `check_resize` to an update.
-pub(super) fn check_update(state: &State, id: JobId, needs: &RequirementsUpdate) -> Result<(), Status> {
-    let (Some(job), Some(body)) = (state.jobs.get(&id), state.body(id)) else { return Ok(()) };
-    let old = Layout::of(&job.value.spec);
-    let (nodes, gpus_per_node) = match needs.gpus {
-        None => (old.nodes, old.gpus_per_node),
-        Some(NewGpus::InAll { count, .. }) => (u16::from(is_for_one_node(body)), u32::from(count)),
-        Some(NewGpus::OnEach(count)) => (old.nodes, u32::from(count)),
-    };
-    let ranks_per_node = needs.ranks_per_node.unwrap_or(old.ranks_per_node);
-    check_resize(id, body, old, Layout { nodes, ranks_per_node, gpus_per_node })
 }
 
 /// Refuses a layout in which a batch script would run several times, or its tasks would not get GPUs of their own.
@@ -127,16 +125,35 @@ pub(crate) fn variables(state: &State, job: &Job, body: &Body) -> HashMap<String
     if is_changed && body.attached.as_ref().is_some_and(|attached| attached.slurm) {
         let types: Vec<&str> = job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id)).collect();
         renew(&mut env, &job.spec, &types);
+        if is_batch(body) {
+            renew_names(&mut env, state, job);
+        }
     }
     env
 }
 
+/// Refreshes the variables that name a batch job's account, QOS, reservation and licenses.
+fn renew_names(env: &mut HashMap<String, String>, state: &State, job: &Job) {
+    let class = job.spec.terms.as_ref().map(|terms| terms.class.as_str()).filter(|class| !class.is_empty());
+    let licenses = job.spec.licenses().into_iter().flatten().map(|(name, count)| format!("{name}:{count}"));
+    for (name, value) in [
+        ("SLURM_JOB_ACCOUNT", state.tenants.get(&job.tenant).map(|tenant| tenant.name.clone()).unwrap_or_default()),
+        ("SLURM_JOB_QOS", class.unwrap_or("normal").to_owned()),
+        ("SLURM_JOB_RESERVATION", job.spec.reservation().to_owned()),
+        ("SLURM_JOB_LICENSES", licenses.collect::<Vec<_>>().join(",")),
+    ] {
+        match value.is_empty() {
+            true => env.remove(name),
+            false => env.insert(name.to_owned(), value),
+        };
+    }
+}
+
 pub(super) fn renew(env: &mut HashMap<String, String>, spec: &JobSpec, types: &[&str]) {
     let shape = &spec.shape;
-    let number = |name: &str| env.get(name).and_then(|value| value.parse::<u64>().ok());
+    slurm_tasks::renew(env, spec);
     let (nodes, ranks) = (u64::from(shape.nodes.max(1)), u64::from(shape.ranks_per_node));
-    let tasks = number("SLURM_NTASKS_PER_NODE").or(number("SLURM_NTASKS").map(|all| all.div_ceil(nodes)));
-    let tasks = tasks.unwrap_or(1).max(1);
+    let tasks = u64::from(slurm_tasks::tasks_per_node(env, shape.nodes));
     let (cores, mem) = (u64::from(shape.cores_per_rank) * ranks, shape.mem_mib_per_rank.saturating_mul(ranks));
     let gpus = u64::from(shape.gpus_per_node());
     let amounts = [
