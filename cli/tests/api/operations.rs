@@ -115,7 +115,16 @@ fn admin_changes_over_http_are_visible_in_the_cli() {
     sent(&cluster, "PUT /v1/priorities/high", &json!({ "value": 9, "tenants": ["lab"] }), 201);
     let window = json!({ "nodes": ["gpus"], "duration_ms": 3_600_000, "maintenance": true });
     assert_eq!(sent(&cluster, "PUT /v1/reservations/care", &window, 201)["nodes"], json!(["gpus"]));
-    sent(&cluster, "PUT /v1/reservations/care", &window, 409);
+    let longer = sent(&cluster, "PUT /v1/reservations/care", &json!({ "duration_ms": 7_200_000 }), 200);
+    assert_eq!((&longer["duration_ms"], &longer["maintenance"]), (&json!(7_200_000), &json!(true)));
+    sent(&cluster, "PUT /v1/reservations/overlapping", &window, 409);
+    let held = sent(&cluster, "POST /v1/jobs", &json!({ "command": ["true"], "hold": true }), 201)["id"].to_string();
+    let options = json!({ "name": "moved", "tenant": "lab", "retries": 7, "exclude": ["gpus"] });
+    sent(&cluster, &format!("POST /v1/jobs/{held}/update"), &options, 200);
+    let job = get(&cluster, &format!("/v1/jobs/{held}"));
+    options.as_object().expect("an object").iter().for_each(|(key, value)| assert_eq!(&job[key], value, "{key}"));
+    sent(&cluster, &format!("POST /v1/jobs/{held}/update"), &json!({ "command": ["false"] }), 400);
+    cluster.ares(&["cancel", &held]).ok();
     let policy = sent(&cluster, "PUT /v1/policy", &json!({ "order": "fifo", "max_priority": 5 }), 200);
     assert_eq!((&policy["order"], &policy), (&json!("fifo"), &cluster.json(&["policy", "show"])));
     assert_eq!(get(&cluster, "/v1/priorities")["priorities"], cluster.json(&["priority", "list"]));

@@ -1,4 +1,6 @@
-//! Other GPUs, memory, partitions and parents for jobs that wait.
+//! Other GPUs, memory, partitions, parents and options for jobs that wait.
+
+use api_model::request::update::{Field, OPTIONS, UpdateOption};
 
 use crate::slurm::commands::{Site, read};
 
@@ -6,6 +8,8 @@ use crate::slurm::commands::{Site, read};
 fn update_changes_the_resources_and_dependencies_of_a_pending_job() {
     let site = Site::new();
     gpus_and_parents(&site);
+    options_of_a_submission(&site);
+    nodes_and_tasks_of_a_batch_script(&site);
     a_batch_script(&site);
     let expected = ["No mail will be sent", "ares server --mail-program"];
     site.cluster.ares(&["submit", "--hold", "--mail-type", "END", "--", "true"]).ok().says(&expected);
@@ -29,6 +33,69 @@ fn gpus_and_parents(site: &Site) {
     cluster.until_state(&job, "SUCCEEDED");
     assert_eq!(cluster.ares(&["logs", &job]).ok().out.trim(), "5");
     cluster.ares(&["cancel", &first]).ok();
+}
+
+/// An updated job shows what a job shows that was submitted with the same flags.
+fn options_of_a_submission(site: &Site) {
+    let cluster = &site.cluster;
+    cluster.ares(&["tenant", "create", "lab"]).ok();
+    cluster.ares(&["license", "set", "solver", "2"]).ok();
+    cluster.ares(&["reservation", "create", "paper", "--all", "--start", "now+30d", "--duration", "90d"]).ok();
+    let soon = (jiff::Timestamp::now() + jiff::SignedDuration::from_hours(24 * 40)).to_string();
+    let flag = |option: &UpdateOption| {
+        let value = match option.field {
+            Field::Nodes => "1",
+            Field::Nodelist => "gpus",
+            Field::Exclude => "",
+            Field::Topology => "rack:prefer",
+            Field::MixTypes | Field::NoRequeue => return option.flag.to_owned(),
+            Field::MinGpuMem => "10G",
+            Field::MinBandwidth => "10GB/s",
+            Field::Devices => "solver:2",
+            Field::Tenant => "lab",
+            Field::Reservation => "paper",
+            Field::Begin => &soon,
+            Field::Deadline => "2099-01-01T00:00",
+            Field::KillGrace | Field::RetryInitial => "7s",
+            Field::StallTimeout | Field::StallStartup | Field::RetryMax => "9m",
+            Field::CheckpointSignal => "USR1",
+            Field::Retries | Field::RetryMultiplier | Field::RetryOn => "5",
+            Field::MailType => "FAIL",
+            Field::MailUser => "ada@example.org",
+        };
+        format!("{}={value}", option.flag)
+    };
+    let held = ["--hold", "--gpus-per-node=2", "--name=same"];
+    let flags: Vec<String> = OPTIONS.iter().map(flag).collect();
+    let of_submit: Vec<String> = flags.iter().map(|flag| flag.replace("--set-", "--")).collect();
+    let wanted =
+        cluster.submit(&held.into_iter().chain(of_submit.iter().map(String::as_str)).collect::<Vec<_>>(), "true");
+    let job = cluster.submit(&[&held[..2], &["--nodes=2", "--exclude=gpus"]].concat(), "true");
+    cluster.ares(&["update", &job, "--tenant", "lab"]).refused(2, &["--set-tenant"]);
+    cluster.ares(&["update", &job, "--set-tenant", "nobody"]).says(&["nobody"]);
+    let update = ["update", &job, "--set-name=same"].into_iter().chain(flags.iter().map(String::as_str));
+    cluster.ares(&update.collect::<Vec<_>>()).ok();
+    let [mut wanted_json, mut json] = [&wanted, &job].map(|id| cluster.json(&["show", id]));
+    for own in ["id", "submitted", "request_id", "create_revision", "mod_revision", "revision"] {
+        (wanted_json[own], json[own]) = Default::default();
+    }
+    assert_eq!(json, wanted_json);
+    cluster.ares(&["cancel", &job, &wanted]).ok();
+    cluster.ares(&["reservation", "set", "paper", "--duration", "+1d", "--users", "ada"]).ok();
+    let paper = cluster.json(&["reservation", "show", "paper"]);
+    assert_eq!((&paper["duration_ms"], &paper["users"][0]), (&(91 * 86_400_000_u64).into(), &"ada".into()));
+    cluster.ares(&["reservation", "delete", "paper"]).ok();
+}
+
+fn nodes_and_tasks_of_a_batch_script(site: &Site) {
+    let echo = "echo $SLURM_JOB_NUM_NODES $SLURM_NTASKS $SLURM_GPUS_ON_NODE $SLURM_JOB_ACCOUNT; srun echo task";
+    site.script("tasks.sh", &format!("#SBATCH --begin=now+30days -N3 -n3 --gpus-per-task=1 -o tasks\n{echo}"));
+    let job = site.batch(&["tasks.sh"]);
+    let named = format!("JobId={job}");
+    site.run(&["scontrol", "update", &named, "NumTasks=2"]).code(1);
+    site.out(&["scontrol", "update", &named, "NumNodes=1", "NumTasks=2", "Account=LAB", "StartTime=now"]);
+    site.cluster.until_state(&job, "SUCCEEDED");
+    assert_eq!(read(&site.here, "tasks"), "1 2 2 lab\ntask\ntask\n");
 }
 
 fn a_batch_script(site: &Site) {

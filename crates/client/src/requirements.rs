@@ -10,9 +10,9 @@ use crate::partitions;
 use crate::values::size_mib;
 
 /// The group of these options in the help.
-const WAITING: &str = "Pending jobs only";
+pub(crate) const WAITING: &str = "Pending jobs only";
 
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, clap::Args)]
 pub struct Needs {
     /// Total number of GPUs, on as few nodes as possible: a count (8), a range (8..32), or a type and count (h100:8)
     #[arg(long, value_name = "N", conflicts_with = "gpus_per_node", help_heading = WAITING)]

@@ -68,7 +68,7 @@ pub const CODES: &[(&str, &str, &str)] = &[
     (
         "RESERVATION_GONE",
         "its reservation has ended or was deleted",
-        "cancel it and submit it without --reservation, or ask an operator to recreate the reservation",
+        "run ares update JOB --reservation '', or ask an operator to recreate the reservation",
     ),
     (
         "PREEMPTING",

@@ -216,7 +216,7 @@ class Job:
         self._steer("requeue", self._reason(reason) or None)
 
     def update(self, **changes: Unpack[Changes]) -> None:
-        """Changes its time limit or priority, or while it waits what it needs: `update(time_limit="4h", gpus=4)`."""
+        """Changes its time limit or priority, or while it waits its options: `update(gpus=4, tenant="lab")`."""
         warn_if_hopeless(self._transport.json(Request("POST", f"{self._path}/update", body=_options.fields(changes))))
 
     def resubmit(

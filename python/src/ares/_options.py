@@ -63,7 +63,7 @@ class Options(Fields, total=False):
 class Changes(TypedDict, total=False):
     """What `Job.update` can change, written as in `Options`.
 
-    A job that runs takes only the first seven. `labels` are set beside the others, and an empty value removes one.
+    A job that runs takes only the first nine. `labels` are set beside the others, and an empty value removes one.
     `after` replaces all jobs that it waits for.
     """
 
@@ -74,6 +74,8 @@ class Changes(TypedDict, total=False):
     nice: int
     top: bool
     array_limit: int
+    name: str
+    labels: Mapping[str, str]
     gpus: int
     most_gpus: int
     gpus_per_node: int
@@ -84,8 +86,30 @@ class Changes(TypedDict, total=False):
     mem: str
     mem_mib_per_rank: int
     constraint: str
-    labels: Mapping[str, str]
     after: Sequence[Parent]
+    nodes: int
+    nodelist: Sequence[str]
+    exclude: Sequence[str]
+    topology: str
+    mix_types: bool
+    min_gpu_mem_mib: int
+    min_bandwidth_mbps: int
+    devices: Mapping[str, int]
+    tenant: str
+    reservation: str
+    begin: str | datetime
+    deadline: str | datetime
+    kill_grace_ms: int
+    checkpoint_signal: int
+    stall_timeout_ms: int
+    stall_startup_ms: int
+    no_requeue: bool
+    retries: int
+    retry_initial_ms: int
+    retry_max_ms: int
+    retry_on: Sequence[int]
+    mail_types: Sequence[str]
+    mail_user: str
 
 
 def moment(time: str | datetime | timedelta | None) -> str | None:

@@ -38,7 +38,6 @@ pub fn describe(failure: &Failure) -> String {
 pub fn hint(cause: &Cause) -> Option<String> {
     let hint: &str = match cause {
         Cause::AlreadyExists { kind, name } => &match kind.as_str() {
-            "reservation" => format!("choose another name, or run ares reservation delete {name} first"),
             "priority" => format!("change it with ares priority set {name} --value N"),
             _ => format!("change it with ares {kind} set {name}"),
         },
@@ -164,7 +163,7 @@ mod tests {
         let (_, advice) = message_and_advice(reason::CONFLICT, "tenant \"vision\" exists already");
         expect!["change it with ares tenant set vision"].assert_eq(&advice);
         let (_, advice) = message_and_advice(reason::CONFLICT, "reservation \"spring\" exists already");
-        expect!["choose another name, or run ares reservation delete spring first"].assert_eq(&advice);
+        expect!["change it with ares reservation set spring"].assert_eq(&advice);
     }
 
     #[test]

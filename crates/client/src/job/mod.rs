@@ -2,6 +2,7 @@
 //! files, directory and environment, and explains refusals.
 
 mod args;
+pub mod changes;
 mod container;
 pub mod default_name;
 pub mod dependencies;

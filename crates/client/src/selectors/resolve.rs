@@ -131,6 +131,11 @@ impl Jobs {
         }
     }
 
+    /// Whether jobs are listed, and must also pass a filter.
+    pub fn filters_listed_jobs(&self) -> bool {
+        !self.words.is_empty() && !self.by.is_empty()
+    }
+
     /// What to say if there are no such jobs.
     pub fn none_found(&self) -> &'static str {
         match self.me || self.by.is_empty() || self.by.names_users() {

@@ -118,7 +118,7 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
 }
 
 /// Slurm ignores the case of accounts and QOS, and lists them in lower case. An exact match wins.
-async fn match_case(client: &Client, line: &mut Line) -> Result<(), SlurmError> {
+pub async fn match_case(client: &Client, line: &mut Line) -> Result<(), SlurmError> {
     for option in ["account", "qos"] {
         let Some(name) = line.value(option).filter(|name| name.contains(char::is_uppercase)) else { continue };
         let read = read_mode(true);
@@ -268,7 +268,7 @@ pub fn refused(error: DetailedError) -> SlurmError {
     in_theirs(submission::explain_refusal(error))
 }
 
-fn in_theirs(failure: Failure) -> SlurmError {
+pub fn in_theirs(failure: Failure) -> SlurmError {
     Failure { message: in_their_words(&failure.message), advice: in_their_words(&failure.advice), ..failure }.into()
 }
 
@@ -365,7 +365,7 @@ fn exported(value: &str) -> Vec<String> {
 }
 
 /// Converts a time to the format of Ares's `--begin`.
-fn point(text: &str) -> Result<String, SlurmError> {
+pub fn point(text: &str) -> Result<String, SlurmError> {
     let at = times::read(text, false).ok_or_else(|| SlurmError::new(format!("Invalid time specification {text}")))?;
     let now = jiff::Timestamp::now();
     Ok(match text.starts_with("now") {

@@ -81,7 +81,7 @@ fn job_operations() -> Vec<Operation> {
             .idempotent()
             .optional_body(),
         Operation::new(Method::POST, "/v1/jobs/{id}/update", "updateJob", update::update)
-            .summary("Update a job's time limit or priority, or a waiting job's resources")
+            .summary("Update a job's time limit or priority, or a waiting job's options")
             .idempotent(),
         Operation::new(Method::POST, "/v1/jobs/{id}/resubmit", "resubmitJob", resubmit::resubmit)
             .summary("Resubmit one of your finished jobs, or array tasks, as new jobs")
@@ -202,7 +202,7 @@ fn admin_operations() -> Vec<Operation> {
         Operation::new(Method::GET, "/v1/reservations/{name}", "showReservation", resource::show::<view::Reservation>)
             .summary("Get a reservation"),
         Operation::new(Method::PUT, "/v1/reservations/{name}", "putReservation", resource::put::<view::Reservation>)
-            .summary("Reserve nodes. To change a reservation, delete it first")
+            .summary("Reserve nodes, or update the given fields of a reservation")
             .idempotent(),
         Operation::new(Method::DELETE, "/v1/reservations/{name}", "deleteReservation", reservations::delete)
             .summary("Delete a reservation; its jobs keep running")

@@ -14,26 +14,25 @@ use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::{RpcClient, call};
 
-/// List the nodes in nodes, or select them with gpu_type, labels and count.
+/// List the nodes in nodes, or select them with gpu_type, labels and count. An existing reservation keeps the
+/// fields that are omitted.
 #[derive(Clone, Deserialize, JsonSchema)]
 #[schemars(transform = accept_fields_of::<view::Reservation>)]
 pub(super) struct NewReservation {
     /// Defaults to now.
     #[schemars(extend("format" = "date-time"))]
     start: Option<String>,
+    /// Counts from the start. Required for a new reservation.
     #[schemars(range(min = 1, max = 31_622_400_000_u64))]
-    duration_ms: u64,
+    duration_ms: Option<u64>,
     /// If given, it must equal start plus duration_ms.
     #[schemars(extend("format" = "date-time"))]
     end: Option<String>,
     /// No job may use the nodes.
-    #[serde(default)]
-    maintenance: bool,
+    maintenance: Option<bool>,
     /// Together with users, who may use the reservation. Defaults to everyone.
-    #[serde(default)]
-    tenants: Vec<String>,
-    #[serde(default)]
-    users: Vec<String>,
+    tenants: Option<Vec<String>>,
+    users: Option<Vec<String>>,
     #[serde(default)]
     nodes: Vec<String>,
     #[serde(default)]
@@ -41,11 +40,9 @@ pub(super) struct NewReservation {
     #[serde(default)]
     labels: HashMap<String, String>,
     /// 0 selects all matching nodes.
-    #[serde(default)]
-    count: u32,
+    count: Option<u32>,
     /// Requeue jobs still running on the nodes when the reservation starts.
-    #[serde(default)]
-    requeue: bool,
+    requeue: Option<bool>,
     #[serde(default)]
     reason: Nullable<String>,
 }
@@ -68,39 +65,69 @@ impl Resource for view::Reservation {
     async fn set(cx: &Context, name: String, change: NewReservation, create: bool) -> Result<(), Problem> {
         let [start_ms, end_ms] =
             [change.start, change.end].map(|time| time?.parse().ok().map(jiff::Timestamp::as_millisecond));
-        let duration_ms = change.duration_ms;
-        if end_ms.is_some() && end_ms != start_ms.map(|ms| ms.saturating_add_unsigned(duration_ms)) {
+        let sum_ms = start_ms.zip(change.duration_ms).map(|(start_ms, ms)| start_ms.saturating_add_unsigned(ms));
+        if end_ms.is_some() && end_ms != sum_ms {
             return Err(Problem::invalid_field("end", "must equal start plus duration_ms".to_owned()));
         }
-        let request = v1::CreateReservationRequest {
+        let (names, gpu_type, labels) = (change.nodes, change.gpu_type, change.labels);
+        let nodes = v1::ReservationNodes { names, gpu_type, labels, count: change.count.unwrap_or(0) };
+        let request = v1::SetReservationRequest {
             request_id: cx.request_id()?,
             name,
             maintenance: change.maintenance,
-            tenants: change.tenants,
-            users: change.users,
-            nodes: change.nodes,
-            gpu_type: change.gpu_type,
-            labels: change.labels,
-            count: change.count,
-            start_unix_ms: start_ms.unwrap_or(0),
-            duration_ms,
+            tenants: change.tenants.map(|names| v1::Names { names }),
+            users: change.users.map(|names| v1::Names { names }),
+            nodes: (change.count.is_some() || nodes != v1::ReservationNodes::default()).then_some(nodes),
+            start_unix_ms: start_ms,
+            duration_ms: change.duration_ms,
             requeue: change.requeue,
-            reason: change.reason.null_as_empty().unwrap_or_default(),
+            reason: change.reason.null_as_empty(),
         };
-        if !create {
-            let all =
-                cx.rpc.read(call!(reservations, list_reservations, v1::ListReservationsRequest::default())).await?;
-            if all.reservations.iter().any(|existing| is_described_by(existing, &request)) {
-                return Ok(());
-            }
-        }
-        cx.rpc.require_level_of(&request).await?;
-        let made = cx.rpc.change(call!(reservations, create_reservation, request)).await;
-        made.map(drop).map_err(|problem| {
+        let done = if create { create_new(cx, request).await } else { change_existing(cx, request).await };
+        done.map_err(|problem| {
             let detail =
                 problem.detail.replace("start_wall_ms is", "start (in ms) is").replace("machines names", "nodes names");
             Problem { detail, ..problem }
         })
+    }
+}
+
+async fn create_new(cx: &Context, given: v1::SetReservationRequest) -> Result<(), Problem> {
+    if given.duration_ms.is_none() {
+        return Err(Problem::invalid_field("duration_ms", "required for a new reservation"));
+    }
+    let request = with_defaults(given);
+    cx.rpc.require_level_of(&request).await?;
+    cx.rpc.change(call!(reservations, create_reservation, request)).await.map(drop)
+}
+
+async fn change_existing(cx: &Context, request: v1::SetReservationRequest) -> Result<(), Problem> {
+    // Sending back what GET returned works at every feature level.
+    let all = cx.rpc.read(call!(reservations, list_reservations, v1::ListReservationsRequest::default())).await?;
+    let whole = with_defaults(request.clone());
+    if all.reservations.iter().any(|existing| is_described_by(existing, &whole)) {
+        return Ok(());
+    }
+    cx.rpc.require_level_of(&request).await?;
+    cx.rpc.change(call!(reservations, set_reservation, request)).await.map(drop)
+}
+
+fn with_defaults(given: v1::SetReservationRequest) -> v1::CreateReservationRequest {
+    let v1::ReservationNodes { names, gpu_type, labels, count } = given.nodes.unwrap_or_default();
+    v1::CreateReservationRequest {
+        request_id: given.request_id,
+        name: given.name,
+        maintenance: given.maintenance.unwrap_or_default(),
+        tenants: given.tenants.unwrap_or_default().names,
+        users: given.users.unwrap_or_default().names,
+        nodes: names,
+        gpu_type,
+        labels,
+        count,
+        start_unix_ms: given.start_unix_ms.unwrap_or_default(),
+        duration_ms: given.duration_ms.unwrap_or_default(),
+        requeue: given.requeue.unwrap_or_default(),
+        reason: given.reason.unwrap_or_default(),
     }
 }
 

@@ -2,11 +2,13 @@
 
 use std::collections::HashMap;
 
-use api_model::request::Dependency;
+use api_model::request::update::OPTIONS;
+use api_model::request::{Dependency, JobRequest};
 use api_model::view::non_empty;
 use proto::v1;
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema};
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use super::params::{JobPath, MAX_DURATION_MS};
 use super::submission::as_sent;
@@ -16,10 +18,13 @@ use crate::response::Json;
 use crate::rpc::call;
 
 /// Omitted fields are unchanged. A running job accepts only limit_ms, priority, priority_class, nice, array_limit and,
-/// from feature level 3, labels.
+/// from feature level 3, name and labels.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
+#[schemars(transform = add_submission_fields)]
 pub(super) struct Update {
+    #[schemars(length(min = 1, max = 128))]
+    name: Option<String>,
     /// Measured from the start of each attempt; 0 selects the default.
     #[schemars(range(max = MAX_DURATION_MS))]
     limit_ms: Option<u64>,
@@ -55,9 +60,22 @@ pub(super) struct Update {
     after: Option<Vec<Dependency>>,
 }
 
+/// Adds the fields that an update shares with a submission. Validation refuses all others.
+fn add_submission_fields(update: &mut Schema) {
+    let submission = schemars::schema_for!(JobRequest).to_value();
+    let update = update.ensure_object();
+    update.insert("additionalProperties".to_owned(), false.into());
+    let Some(fields) = update.get_mut("properties").and_then(Value::as_object_mut) else { return };
+    fields.extend(shared_fields(&submission["properties"]));
+}
+
+fn shared_fields(object: &Value) -> Map<String, Value> {
+    OPTIONS.iter().filter_map(|option| Some((option.key.to_owned(), object.get(option.key)?.clone()))).collect()
+}
+
 impl Update {
-    /// The changes, without the job and its user.
-    fn into_request(self) -> Result<v1::UpdateJobRequest, Problem> {
+    /// The changes, without the job and its user. `body` has the fields of a submission.
+    fn into_request(self, body: &Value) -> Result<v1::UpdateJobRequest, Problem> {
         if let (Some(priority), Some(_)) = (self.priority, &self.priority_class) {
             return Err(Problem::invalid_field(
                 "priority",
@@ -79,7 +97,14 @@ impl Update {
             labels: self.labels,
             parents: self.after.map(|after| v1::Parents { after: after.iter().map(v1::After::from).collect() }),
         };
+        let given = OPTIONS.iter().filter(|option| body.get(option.key).is_some());
+        let option_names: Vec<String> = given.map(|option| option.name.to_owned()).collect();
+        let options = JobRequest::deserialize(Value::Object(shared_fields(body)))
+            .map_err(|error| Problem::invalid_field("body", error.to_string()))?;
         let request = v1::UpdateJobRequest {
+            options: (!option_names.is_empty()).then(|| Box::new(options.into_spec())),
+            option_names,
+            name: self.name,
             limit_ms: self.limit_ms,
             priority: self.priority,
             priority_class: self.priority_class,
@@ -114,9 +139,8 @@ pub(super) async fn update(
     Params(JobPath { id }): Params<JobPath>,
     JsonBody(update, raw): JsonBody<Update>,
 ) -> Result<Json<Updated>, Problem> {
-    let changes = update.into_request()?;
-    cx.rpc.require_level_2(&["update"]).await?;
-    cx.rpc.require_level(6, changes.top.map(|_| "top").as_slice()).await?;
+    let changes = update.into_request(&raw.json)?;
+    cx.rpc.require_level_of(&changes).await?;
     let request = v1::UpdateJobRequest { request_id: cx.request_id()?, job_id: id, user: cx.user.clone(), ..changes };
     let reply = cx.rpc.change(call!(jobs, update_job, request)).await.map_err(|problem| as_sent(problem, &raw.json))?;
     Ok(Json(Updated { id, hopeless: non_empty(&reply.hopeless), warning: non_empty(&reply.warning) }))
@@ -131,7 +155,9 @@ mod tests {
     fn update_fields_match_the_openapi_document() {
         let fields = DOCUMENT["components"]["schemas"]["Update"]["properties"].as_object().expect("properties");
         let shown = format!("{:?}", Update::default());
-        assert!(fields.keys().all(|name| shown.contains(&format!(" {name}: "))), "{shown}");
-        assert_eq!(shown.matches(": ").count(), fields.len(), "{shown}");
+        let (shared, own): (Vec<_>, Vec<_>) = fields.keys().partition(|name| OPTIONS.iter().any(|it| it.key == *name));
+        assert!(own.iter().all(|name| shown.contains(&format!(" {name}: "))), "{shown}");
+        assert_eq!(shown.matches(": ").count(), own.len(), "{shown}");
+        assert_eq!(shared.len(), OPTIONS.iter().filter(|option| !option.key.is_empty()).count());
     }
 }

@@ -3,16 +3,18 @@
 
 use std::process::ExitCode;
 
+use api_model::request::update::Field;
 use proto::error::{DetailedError, detailed};
 use proto::{Client, v1};
 use serde_json::json;
 use vocabulary::Cause;
 
 use crate::connect::calls::{known, read_mode};
-use crate::connect::feature_level::needs_level;
+use crate::connect::feature_level::require_level_of;
 use crate::connect::{client, run_time, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::global::Global;
+use crate::job::changes::NewOptions;
 use crate::job::submission::explain_refusal;
 use crate::messages::accepted::print_warning;
 use crate::messages::resources::{describe_shape, each_rank};
@@ -20,38 +22,24 @@ use crate::output::humanize::{counted, limited, span, spelled};
 use crate::output::{self, Format};
 use crate::requirements::Needs;
 use crate::selectors::{JobRef, Jobs, Target, bulk, instead};
-use crate::values::with_unit_ms;
-
-/// The options of which one must be given.
-const CHANGES: [&str; 15] = [
-    "time_limit",
-    "priority",
-    "priority_class",
-    "nice",
-    "top",
-    "array_limit",
-    "gpus",
-    "gpus_per_node",
-    "ranks_per_node",
-    "gpu_type",
-    "cores",
-    "mem",
-    "partition",
-    "constraint",
-    "after",
-];
+use crate::values::{pairs, with_unit_ms};
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("state", |state| state.short(None)))]
-#[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(CHANGES))]
 #[command(after_help = "\
 In a secure cluster, only operators can extend a running job's time limit,
 because other jobs are planned around it.
+
+--name, --label, --tenant and --nodelist select jobs. To change these, use
+--set-name, --set-label, --set-tenant and --set-nodelist. An empty value, as in
+--exclude '', clears a list, a time or a reservation.
 
 EXAMPLES:
   ares update 17 --time-limit 4h
   ares update 17 --time-limit +30m         # add half an hour
   ares update 17 --gpus 4 --mem 64G        # the job keeps its place in the queue
+  ares update 17 --nodes 2 --begin now     # start it now, on two nodes
+  ares update 17 --set-tenant vision       # charge it to another tenant
   ares update 17 --after none              # remove its dependencies
   ares update 17 --array-limit 8           # run at most 8 tasks at once
   ares update --name 'eval*' --priority 5  # update your jobs with matching names")]
@@ -62,9 +50,13 @@ pub struct Args {
     to: Changes,
     #[command(flatten)]
     needs: Needs,
+    #[command(flatten)]
+    options: NewOptions,
 }
 
-#[derive(Debug, clap::Args)]
+const SELECTORS: &str = "--name, --label, --tenant and --nodelist select jobs; --set-tenant and the like change them";
+
+#[derive(Debug, Default, PartialEq, clap::Args)]
 struct Changes {
     /// Maximum run time per attempt, measured from its start, such as 90s, 30m or 4h, or `none`; +30m extends the
     /// current limit. For an array, applies to tasks that have not started. Agents of release 0.1.0 still stop a
@@ -88,6 +80,12 @@ struct Changes {
     /// tasks
     #[arg(long, value_name = "N", value_parser = array_limit)]
     array_limit: Option<u32>,
+    /// Rename the job
+    #[arg(long, value_name = "NAME")]
+    set_name: Option<String>,
+    /// Add or change a label; an empty value removes it
+    #[arg(long, value_name = "NAME=VALUE")]
+    set_label: Vec<String>,
 }
 
 /// 0 = none.
@@ -135,21 +133,28 @@ struct NewValues<'a> {
     limit: Option<Limit>,
     changes: &'a Changes,
     needs: &'a Needs,
-    /// `needs` in wire form.
-    new: Option<v1::NewNeeds>,
+    options: &'a NewOptions,
+    /// What is the same for all jobs, in wire form.
+    request: v1::UpdateJobRequest,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
+    if args.to == Changes::default() && args.needs == Needs::default() && args.options.0.is_empty() {
+        return Err(Failure::usage("no change is given, such as --time-limit or --gpus").advise(SELECTORS));
+    }
     let limit = args.to.time_limit.as_deref().map(Limit::parse).transpose()?;
     let client = client(&global)?;
     runtime()?.block_on(async {
         let found = args.jobs.find(&client, false).await?;
         found.refuse_home_array(&global)?;
-        needs_level(&client, &[(true, "ares update", 2), (args.to.top.is_some(), "--top", 6)]).await?;
-        let to = NewValues { limit, changes: &args.to, needs: &args.needs, new: args.needs.read(&client).await? };
+        let request = common_request(&client, &args).await?;
+        let to = NewValues { limit, changes: &args.to, needs: &args.needs, options: &args.options, request };
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
             eprintln!("{}", args.jobs.none_found());
+            if args.jobs.filters_listed_jobs() {
+                eprintln!("{SELECTORS}.");
+            }
         }
         let (done, code) = match found.summary() {
             Some(jobs) => {
@@ -167,6 +172,30 @@ pub fn run(args: Args, global: Global) -> Outcome {
         }
         Ok(code)
     })
+}
+
+/// The request without its job and its time limit, if the cluster's feature level allows it.
+async fn common_request(client: &Client, args: &Args) -> Result<v1::UpdateJobRequest, Failure> {
+    let Changes { time_limit: _, priority, priority_class, nice, top, array_limit, set_name, set_label } = &args.to;
+    let mut request = v1::UpdateJobRequest {
+        user: user(),
+        priority: *priority,
+        priority_class: priority_class.clone(),
+        nice: *nice,
+        top: *top,
+        array_limit: *array_limit,
+        name: set_name.clone(),
+        needs: args.needs.read(client).await?,
+        ..Default::default()
+    };
+    if !set_label.is_empty() {
+        request.needs.get_or_insert_default().labels = pairs("--set-label", set_label, |name| {
+            Err(Failure::usage(format!("--set-label {name:?} has no value; use NAME=VALUE")))
+        })?;
+    }
+    args.options.add_to(client, &mut request).await?;
+    require_level_of(client, &request).await?;
+    Ok(request)
 }
 
 /// Jobs that the user named one by one: each has its own message.
@@ -219,23 +248,7 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
         _ => 0,
     };
     let limit_ms = to.limit.map(|limit| limit.of(job, present_ms)).transpose()?;
-    let (request_id, user) = (proto::request_id(), user());
-    let Changes { time_limit: _, priority, priority_class, nice, top, array_limit } = to.changes;
-    let (priority, priority_class, nice, array_limit) = (*priority, priority_class.clone(), *nice, *array_limit);
-    let needs = to.new.clone();
-    let mut request = v1::UpdateJobRequest {
-        request_id,
-        job_id,
-        user,
-        limit_ms,
-        priority,
-        priority_class,
-        nice,
-        array_limit,
-        needs,
-        name: None,
-        top: *top,
-    };
+    let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, limit_ms, ..to.request.clone() };
     to.needs.bound(client, &mut request).await?;
     let reply = detailed(client.update_job(request)).await.map_err(|error| refusal(job, job_id, error))?;
     print_warning("WARNING", &reply.warning);
@@ -249,10 +262,12 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
 async fn tell(client: &Client, job: JobRef, to: &NewValues<'_>) {
     let Ok(job_id) = job.resolve(client).await else { return };
     let Ok(now) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { return };
-    if let Some((new, spec)) = to.new.as_ref().zip(now.spec.as_ref()) {
-        asks(job, spec, new, &to.needs.partition).iter().for_each(|line| eprintln!("{line}"));
+    if let Some(spec) = &now.spec {
+        asks(job, spec, to).iter().for_each(|line| eprintln!("{line}"));
     }
-    if to.limit.is_some() || !to.needs.partition.is_empty() {
+    // Another tenant may bring a default time limit or priority class.
+    let has_moved = to.options.value(Field::Tenant).is_some();
+    if to.limit.is_some() || !to.needs.partition.is_empty() || has_moved {
         let ran = run_time::attempt_times(client, &now).await.filter(|_| now.token != 0);
         eprintln!("{}", time_limit_message(job, &now, ran.map(|ran| ran.run_ms)));
     }
@@ -264,15 +279,23 @@ async fn tell(client: &Client, job: JobRef, to: &NewValues<'_>) {
     if let Some(most) = to.changes.array_limit {
         eprintln!("{}", at_a_time(job, most, now.array.map_or(0, |progress| progress.open)));
     }
-    if to.changes.priority.is_some() || to.changes.priority_class.is_some() || to.changes.nice.is_some() {
+    if to.changes.priority.is_some() || to.changes.priority_class.is_some() || to.changes.nice.is_some() || has_moved {
         eprintln!("{}", place(job, &now.spec.unwrap_or_default()));
     }
 }
 
-/// Describes the requirements that `new` and `partitions` changed.
-fn asks(name: JobRef, spec: &v1::JobSpec, new: &v1::NewNeeds, partitions: &[String]) -> Vec<String> {
+/// Describes the requirements and options that have changed.
+fn asks(name: JobRef, spec: &v1::JobSpec, to: &NewValues<'_>) -> Vec<String> {
+    let (new, partitions) = (to.request.needs.clone().unwrap_or_default(), &to.needs.partition);
     let shape = spec.shape.clone().unwrap_or_default();
-    let is_reshaped = v1::NewNeeds { constraint: None, parents: None, ..new.clone() } != v1::NewNeeds::default();
+    let resources = v1::NewNeeds { constraint: None, parents: None, labels: Default::default(), ..new.clone() };
+    let is_reshaped = resources != v1::NewNeeds::default() || to.options.value(Field::Nodes).is_some();
+    let others = to.options.0.iter().filter(|(option, _)| option.field != Field::Nodes);
+    let others = others.map(|(option, value)| (option.flag, value));
+    let renamed = to.changes.set_name.iter().map(|name| ("--set-name", name));
+    let labelled = to.changes.set_label.iter().map(|label| ("--set-label", label));
+    let described = |(flag, value): (&str, &String)| format!("{} {value:?}", flag[2..].trim_start_matches("set-"));
+    let others: Vec<String> = others.chain(renamed).chain(labelled).map(described).collect();
     let after: Vec<String> = spec.after.iter().map(crate::output::humanize::parent).collect();
     let lines = [
         is_reshaped.then(|| format!("now requests {}; per rank: {}", describe_shape(&shape), each_rank(&shape))),
@@ -285,6 +308,7 @@ fn asks(name: JobRef, spec: &v1::JobSpec, new: &v1::NewNeeds, partitions: &[Stri
             true => "no longer has dependencies".to_owned(),
             false => format!("starts after {} now", after.join(", ")),
         }),
+        (!others.is_empty()).then(|| format!("now has {}", others.join(", "))),
     ];
     let kind = if spec.array.is_some() { "Each pending task of array" } else { "Job" };
     lines.into_iter().flatten().map(|line| format!("{kind} {name} {line}.")).collect()

@@ -34,6 +34,12 @@ EXAMPLES:
   ares submit --reservation demo --nodes 2 --gpus-per-node 8 -- python3 train.py")]
     #[command(alias = "add")]
     Create(Box<Create>),
+    /// Change a reservation in one step, so that no other job takes its nodes meanwhile; omitted options stay unchanged
+    #[command(after_help = "\
+EXAMPLES:
+  ares reservation set demo --duration +2d             # extend it
+  ares reservation set demo --count 4 --gpu-type h100  # keep its nodes, and add more")]
+    Set(Box<Set>),
     /// List current and future reservations by start time
     List,
     /// Show the details of a reservation
@@ -62,6 +68,56 @@ struct Create {
     /// Allow these users to use the reservation, regardless of tenant
     #[arg(long, value_delimiter = ',', value_name = "USER")]
     users: Vec<String>,
+    #[command(flatten)]
+    nodes: Nodes,
+    /// Start time, such as now+1h, 08:30 or 2026-11-25T08:30
+    #[arg(long, default_value = "now", value_name = "TIME")]
+    start: String,
+    /// Duration, such as 90m or 2d
+    #[arg(long, value_name = "TIME")]
+    duration: String,
+    /// Requeue jobs still running on the nodes when the reservation starts [default: let them run]
+    #[arg(long)]
+    requeue: bool,
+    /// Reason to show to users
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+}
+
+#[derive(Debug, clap::Args)]
+struct Set {
+    /// Reservation name
+    reservation: String,
+    /// Reserve the nodes for maintenance, or with false for jobs
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "true|false", hide_possible_values = true)]
+    maintenance: Option<bool>,
+    /// Replace the tenants that may use the reservation; '' clears the list
+    #[arg(long, value_delimiter = ',', value_name = "TENANT")]
+    tenants: Option<Vec<String>>,
+    /// Replace the users who may use the reservation; '' clears the list
+    #[arg(long, value_delimiter = ',', value_name = "USER")]
+    users: Option<Vec<String>>,
+    #[command(flatten)]
+    nodes: Nodes,
+    /// Start time, if the reservation has not begun; it keeps its duration
+    #[arg(long, value_name = "TIME")]
+    start: Option<String>,
+    /// Duration from its start, such as 90m or 2d; +1d extends it
+    #[arg(long, value_name = "TIME")]
+    duration: Option<String>,
+    /// Requeue other jobs on the nodes when the reservation starts, or at once if it has begun
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_name = "true|false", hide_possible_values = true)]
+    requeue: Option<bool>,
+    /// Reason to show to users
+    #[arg(long)]
+    reason: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+struct Nodes {
     /// Reserve these nodes, such as n1,n2 or gpu[01-04]
     #[arg(long, value_delimiter = ',', value_name = "NODE", conflicts_with_all = ["all", "count", "gpu_type", "label"])]
     nodes: Vec<String>,
@@ -77,30 +133,36 @@ struct Create {
     /// Select nodes with these labels
     #[arg(long, short = 'l', value_name = "NAME=VALUE")]
     label: Vec<String>,
-    /// Start time, such as now+1h, 08:30 or 2026-11-25T08:30
-    #[arg(long, default_value = "now", value_name = "TIME")]
-    start: String,
-    /// Duration, such as 90m or 2d
-    #[arg(long, value_name = "TIME")]
-    duration: String,
-    /// Requeue jobs still running on the nodes when the reservation starts [default: let them run]
-    #[arg(long)]
-    requeue: bool,
-    /// Reason to show to users
-    #[arg(long, default_value = "", hide_default_value = true)]
-    reason: String,
+}
+
+impl Nodes {
+    /// `None` if no option is given.
+    fn read(self) -> Result<Option<v1::ReservationNodes>, Failure> {
+        let nodes = v1::ReservationNodes {
+            names: node_names("--nodes", &self.nodes)?,
+            gpu_type: self.gpu_type,
+            labels: pairs("--label", &self.label, |name| {
+                Err(Failure::usage(format!("--label {name:?} has no value; use NAME=VALUE")))
+            })?,
+            count: self.count.unwrap_or(0),
+        };
+        Ok((self.all || nodes != v1::ReservationNodes::default()).then_some(nodes))
+    }
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
         Verb::Create(options) => create(*options, &global),
+        Verb::Set(options) => set(*options, &global),
         Verb::List => list(&global),
         Verb::Show { reservation } => show(&reservation, &global),
         Verb::Delete { reservation } => {
             let request = v1::DeleteReservationRequest { request_id: proto::request_id(), name: reservation.clone() };
             runtime()?.block_on(client(&global)?.delete_reservation(request))?;
             eprintln!("Reservation {reservation} is deleted; its nodes are available to all jobs again.");
-            eprintln!("Pending jobs that name it, if any, cannot start: cancel them, or create it again.");
+            eprintln!(
+                "Pending jobs that name it, if any, cannot start: run ares update JOB --reservation '', or create it again."
+            );
             match global.output {
                 Format::Json | Format::Jsonl => output::json(&json!({ "name": reservation })),
                 Format::Name => println!("{reservation}"),
@@ -114,19 +176,23 @@ pub fn run(args: Args, global: Global) -> Outcome {
 /// How far ahead a window may begin.
 const YEAR_MS: i64 = 366 * 24 * 3_600_000;
 
+/// 0 makes the cluster use its own clock for "now".
+fn start_ms(text: &str) -> Result<i64, Failure> {
+    let start_unix_ms = if text == "now" { 0 } else { unix_ms("--start", text)? };
+    if start_unix_ms > jiff::Timestamp::now().as_millisecond() + YEAR_MS {
+        return Err(Failure::usage(format!("--start {text} is more than a year ahead"))
+            .advise("specify a time within a year from now"));
+    }
+    Ok(start_unix_ms)
+}
+
 fn create(options: Create, global: &Global) -> Outcome {
-    let chosen = options.count.is_some() || !options.gpu_type.is_empty() || !options.label.is_empty();
-    if options.nodes.is_empty() && !options.all && !chosen {
+    let Some(nodes) = options.nodes.read()? else {
         return Err(
             Failure::usage("no nodes were specified").advise("use --nodes, --count, --gpu-type, --label or --all")
         );
-    }
-    // 0 makes the cluster use its own clock for "now".
-    let start_unix_ms = if options.start == "now" { 0 } else { unix_ms("--start", &options.start)? };
-    if start_unix_ms > jiff::Timestamp::now().as_millisecond() + YEAR_MS {
-        return Err(Failure::usage(format!("--start {} is more than a year ahead", options.start))
-            .advise("specify a time within a year from now"));
-    }
+    };
+    let start_unix_ms = start_ms(&options.start)?;
     let duration_ms = duration_ms("--duration", &options.duration)?;
     if start_unix_ms > 0
         && start_unix_ms.saturating_add_unsigned(duration_ms) <= jiff::Timestamp::now().as_millisecond()
@@ -143,18 +209,15 @@ fn create(options: Create, global: &Global) -> Outcome {
         maintenance: options.maintenance,
         tenants: options.tenants,
         users: options.users,
-        nodes: node_names("--nodes", &options.nodes)?,
-        gpu_type: options.gpu_type,
-        labels: pairs("--label", &options.label, |name| {
-            Err(Failure::usage(format!("--label {name:?} has no value; use NAME=VALUE")))
-        })?,
-        count: options.count.unwrap_or(0),
+        nodes: nodes.names,
+        gpu_type: nodes.gpu_type,
+        labels: nodes.labels,
+        count: nodes.count,
         start_unix_ms,
         duration_ms,
         requeue: options.requeue,
         reason: options.reason,
     };
-    let name = request.name.clone();
     let client = client(global)?;
     let reply = runtime()?.block_on(async {
         if request.start_unix_ms > 0 {
@@ -163,7 +226,47 @@ fn create(options: Create, global: &Global) -> Outcome {
         require_level_of(&client, &request).await?;
         detailed(client.create_reservation(request)).await.map_err(by_options)
     })?;
-    let made = reply.reservation.unwrap_or_default();
+    report(reply.reservation.unwrap_or_default(), global)
+}
+
+fn set(options: Set, global: &Global) -> Outcome {
+    let access = |names: Vec<String>| v1::Names { names: names.into_iter().filter(|name| !name.is_empty()).collect() };
+    let duration = options.duration.as_deref();
+    let unchanged = v1::SetReservationRequest { name: options.reservation, ..Default::default() };
+    let mut request = v1::SetReservationRequest {
+        maintenance: options.maintenance,
+        tenants: options.tenants.map(access),
+        users: options.users.map(access),
+        nodes: options.nodes.read()?,
+        start_unix_ms: options.start.as_deref().map(start_ms).transpose()?,
+        duration_ms: duration.map(|text| duration_ms("--duration", text.trim_start_matches('+'))).transpose()?,
+        requeue: options.requeue,
+        reason: options.reason,
+        ..unchanged.clone()
+    };
+    if request == unchanged {
+        return Err(Failure::usage("no change is given").advise("use an option such as --duration, --nodes or --count"));
+    }
+    if duration.is_some_and(|text| text.starts_with('+')) {
+        let now = find(&request.name, global)?;
+        let present_ms = now.end_unix_ms.abs_diff(now.start_unix_ms);
+        request.duration_ms = request.duration_ms.map(|more_ms| present_ms.saturating_add(more_ms));
+    }
+    request.request_id = proto::request_id();
+    let client = client(global)?;
+    let reply = runtime()?.block_on(async {
+        require_level_of(&client, &request).await?;
+        if let Some(start_ms) = request.start_unix_ms.as_mut().filter(|ms| **ms > 0) {
+            *start_ms += ahead_ms(&client, options.start.as_deref().unwrap_or_default()).await?;
+        }
+        detailed(client.set_reservation(request)).await.map_err(by_options)
+    })?;
+    report(reply.reservation.unwrap_or_default(), global)
+}
+
+/// Describes a reservation that was just created or changed.
+fn report(made: v1::Reservation, global: &Global) -> Outcome {
+    let name = &made.name;
     eprintln!(
         "Reservation {name} sets aside {} from {} to {}.",
         nodes_of(&made),
@@ -217,12 +320,15 @@ fn list(global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-fn show(name: &str, global: &Global) -> Outcome {
-    let found = all(global)?.into_iter().find(|window| window.name == name);
-    let window = found.ok_or_else(|| {
+fn find(name: &str, global: &Global) -> Result<v1::Reservation, Failure> {
+    all(global)?.into_iter().find(|window| window.name == name).ok_or_else(|| {
         Failure::new(exit::NOT_FOUND, format!("there is no reservation {name:?}"))
             .advise("ares reservation list shows current and future reservations")
-    })?;
+    })
+}
+
+fn show(name: &str, global: &Global) -> Outcome {
+    let window = find(name, global)?;
     match global.output {
         Format::Json | Format::Jsonl => output::json(&view::to_json(view::Reservation::new(&window))),
         Format::Name => println!("{name}"),

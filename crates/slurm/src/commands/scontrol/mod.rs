@@ -5,12 +5,15 @@ pub mod show;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use api_model::request::NeedsLevel;
+use api_model::request::update::{self as changeable, Field, UpdateOption};
 use client::array::all_indexes;
 use client::connect::feature_level::needs_level;
 use client::connect::follow::Follower;
 use client::connect::{client, refuse_home_array, runtime, user};
 use client::exit::Failure;
 use client::global::Global;
+use client::job::changes::NewOptions;
 use client::partitions;
 use client::requirements::Needs;
 use client::selectors::{JobSelector, Motive, ResolvedJobs, Target, TaskAction};
@@ -31,6 +34,7 @@ use crate::query::job_view::SlurmJob;
 use crate::query::lookup::{self, SlurmJobQuery, SlurmJobRef};
 use crate::query::steps::JobStep;
 use crate::query::{labels, nodes, steps};
+use crate::submit::request;
 use show::Record;
 
 const OPTIONS: &[Opt] = &[
@@ -54,7 +58,9 @@ pub static PROGRAM: Program = Program {
     about: "\
 show job|step|node|partition [NAME], show config, show hostnames|hostlist [LIST], requeue|requeuehold|hold|uhold|release|top JOB,
 update JobId=JOB JobName=NAME|Comment=TEXT|TimeLimit=TIME|Priority=N|Nice=N|QOS=NAME|ArrayTaskThrottle=N,
-and of a job that waits Gres=gpu:N|NumCPUs=N|MinCPUsNode=N|MinMemoryNode=MB|Partition=NAME|Features=EXPR|Dependency=LIST,
+and of a job that waits Gres=gpu:N|NumCPUs=N|MinCPUsNode=N|MinMemoryNode=MB|Partition=NAME|Features=EXPR|Dependency=LIST|
+NumNodes=N|NumTasks=N|StartTime=TIME|Deadline=TIME|Account=NAME|ReservationName=NAME|ReqNodeList=LIST|ExcNodeList=LIST|
+MailType=LIST|MailUser=ADDRESS|Requeue=0|1,
 write batch_script JOB [FILE], ping and version.",
     options: &[OPTIONS, COMMON],
     aliases: &[("cluster", "clusters")],
@@ -324,11 +330,12 @@ async fn is_requeuing(client: &Client, job_id: u64) -> Result<bool, SlurmError> 
 fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let (mut jobs, mut limit, mut wanted) = ("", None, v1::UpdateJobRequest { user: user(), ..Default::default() });
     let (mut needs, mut cpus, mut comment) = (Needs::default(), None, None);
+    let mut options = NewOptions::default();
     let mut words = words.iter().copied();
     while let Some(word) = words.next() {
         // `update job 17` is `update job=17`.
         let (name, value) = word.split_once('=').unwrap_or_else(|| (word, words.next().unwrap_or_default()));
-        let number = || value.parse().map_err(|_| SlurmError::new(format!("Invalid numeric value in {word}")));
+        let number = || value.parse().map_err(|_| invalid_number(word));
         match name.to_ascii_lowercase().as_str() {
             "job" | "jobid" => jobs = value,
             "timelimit" => limit = Some(value.to_owned()),
@@ -348,11 +355,9 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             name @ ("numcpus" | "mincpusnode") => {
                 let count =
                     value.split('-').next().and_then(|least| least.parse::<u32>().ok()).filter(|count| *count > 0);
-                cpus = Some((
-                    count.ok_or_else(|| SlurmError::new(format!("Invalid numeric value in {word}")))?,
-                    name == "numcpus",
-                ));
+                cpus = Some((count.ok_or_else(|| invalid_number(word))?, name == "numcpus"));
             }
+            "numtasks" => wanted.tasks = Some(value.parse().map_err(|_| invalid_number(word))?),
             "minmemorynode" => needs.mem = Some(value.to_owned()),
             "partition" => needs.partition = value.split(',').map(str::to_owned).collect(),
             "features" => needs.constraint = Some(constraint::expand(value, false)?),
@@ -363,15 +368,22 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
                     "update NodeName is not supported: use ares node drain or ares node resume",
                 ));
             }
-            _ => {
-                return Err(SlurmError::new(format!("update {name} is not supported: see scontrol --help")));
-            }
+            _ => options.0.push(shared_option(name, value)?),
         }
     }
     let client = client(global)?;
     runtime()?.block_on(async {
-        needs_level(&client, &[(wanted.name.is_some(), "JobName", 3)]).await?;
         wanted.needs = needs.read(&client).await?;
+        for (_, account) in options.0.iter_mut().filter(|(option, _)| option.field == Field::Tenant) {
+            let mut line = Line::default();
+            line.set("account", &*account);
+            request::match_case(&client, &mut line).await?;
+            line.value("account").unwrap_or_default().clone_into(account);
+        }
+        options.add_to(&client, &mut wanted).await.map_err(request::in_theirs)?;
+        let levels = wanted.level_requirements();
+        needs_level(&client, &levels.iter().map(|it| (true, slurm_name(it.flag), it.level)).collect::<Vec<_>>())
+            .await?;
         let mut refusals: Vec<SlurmError> = Vec::new();
         for job_id in ids(&client, global, jobs, None).await? {
             let mut started = None;
@@ -385,7 +397,8 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
                 }
             }
             if cpus.is_some() || needs.mem.is_some() {
-                let shape = lookup::job(&client, job_id).await?.and_then(|job| job.spec?.shape).unwrap_or_default();
+                let mut shape = lookup::job(&client, job_id).await?.and_then(|job| job.spec?.shape).unwrap_or_default();
+                shape.nodes = options.value(Field::Nodes).and_then(|nodes| nodes.parse().ok()).unwrap_or(shape.nodes);
                 share(request.needs.get_or_insert_default(), cpus, &shape);
             }
             if let Some(comment) = comment {
@@ -394,7 +407,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
             }
             needs.bound(&client, &mut request).await?;
             let v1::UpdateJobReply { hopeless, warning, .. } =
-                detailed(client.update_job(request)).await.map_err(crate::submit::request::refused)?;
+                detailed(client.update_job(request)).await.map_err(request::refused)?;
             client::messages::accepted::print_warning("scontrol", &warning);
             if !hopeless.is_empty() {
                 eprintln!("scontrol: job {job_id} cannot run on the current nodes and will wait: {hopeless}");
@@ -406,6 +419,42 @@ fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
         let what = format!("the time limit of {} started task(s) is unchanged", refusals.len());
         refusals.into_iter().next().map_or(Ok(()), |first| Err(first.with_context(&what)))
     })
+}
+
+fn invalid_number(word: &str) -> SlurmError {
+    SlurmError::new(format!("Invalid numeric value in {word}"))
+}
+
+/// The option of a submission that this name stands for, with its value as `ares submit` takes it.
+fn shared_option(name: &str, value: &str) -> Result<(&'static UpdateOption, String), SlurmError> {
+    let has_name = |option: &&UpdateOption| option.slurm.iter().any(|known| known.eq_ignore_ascii_case(name));
+    let Some(option) = changeable::OPTIONS.iter().find(has_name) else {
+        let instead = match name.to_ascii_lowercase().as_str() {
+            "duration" | "endtime" | "nodes" | "nodecnt" => "see scontrol --help, or ares reservation set",
+            _ => "see scontrol --help",
+        };
+        return Err(SlurmError::new(format!("update {name} is not supported: {instead}")));
+    };
+    let value = match (option.field, value) {
+        // Of a range, the least.
+        (Field::Nodes, _) => value.split('-').next().unwrap_or_default().to_owned(),
+        (Field::Begin | Field::Deadline, "" | "now") => value.to_owned(),
+        (Field::Begin | Field::Deadline, _) => request::point(value)?,
+        (Field::NoRequeue, "0" | "1") => (value == "0").to_string(),
+        (Field::NoRequeue, _) => return Err(invalid_number(&format!("{name}={value}"))),
+        _ => value.to_owned(),
+    };
+    Ok((option, value))
+}
+
+/// The name in `scontrol update` of a flag of `ares update`.
+fn slurm_name(flag: &'static str) -> &'static str {
+    let shared = changeable::OPTIONS.iter().find(|option| option.flag == flag).and_then(|option| option.slurm.first());
+    match flag {
+        "ares update" => "scontrol update",
+        "--set-name" => "JobName",
+        _ => shared.copied().unwrap_or(flag),
+    }
 }
 
 /// The time limits of an array's tasks that have started and not ended, by job ID.
@@ -438,9 +487,9 @@ async fn limit_started_tasks(
             Ok(_) => {}
             Err(failed) if failed.error.reason() == proto::reason::ALREADY_ENDED.name => {}
             Err(failed) if matches!(failed.error, proto::Error::Refused { .. }) => {
-                refusals.push(crate::submit::request::refused(failed));
+                refusals.push(request::refused(failed));
             }
-            Err(failed) => return Err(crate::submit::request::refused(failed)),
+            Err(failed) => return Err(request::refused(failed)),
         }
     }
     Ok(refusals)
