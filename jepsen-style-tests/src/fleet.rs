@@ -316,6 +316,7 @@ impl Agent {
             jobs_with_results: 0,
             activity: self.activity(),
             loads: self.loads(),
+            host_load: None,
         }
     }
 

@@ -46,6 +46,7 @@ use agents::certificates::Certificates;
 use agents::duplicate_agents::DuplicateAgents;
 use agents::gpu_utilization::GpuLoads;
 use agents::health_reports::HealthReports;
+use agents::host_loads::HostLoads;
 use agents::node_warnings::NodeWarnings;
 use agents::preflight_search::NegativeCache;
 use agents::streams::{self, AgentStreams};
@@ -73,6 +74,7 @@ pub struct LeaderContext {
     inventory: Mutex<node_needs::Inventory>,
     pub troubles: HealthReports,
     pub loads: GpuLoads,
+    pub host_loads: HostLoads,
     pub certificates: Certificates,
     /// Held while guest jobs are planned and admitted.
     pub admitting: tokio::sync::Mutex<Cache>,
@@ -109,6 +111,7 @@ impl LeaderContext {
             inventory: Mutex::default(),
             troubles: HealthReports::default(),
             loads: GpuLoads::default(),
+            host_loads: HostLoads::default(),
             certificates: Certificates::default(),
             admitting: Default::default(),
             takeover: Mutex::new(Takeover::new(&state)),

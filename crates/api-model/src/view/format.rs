@@ -57,6 +57,12 @@ pub fn format_gpus(milli: u64) -> String {
     proto::gpu_share::fraction(milli).to_string()
 }
 
+/// `0.25 GPU`, `1 GPU` or `8 GPUs`.
+pub fn counted_gpus(milli: u64) -> String {
+    let is_singular = (1..=u64::from(proto::gpu_share::MILLI_PER_GPU)).contains(&milli);
+    format!("{} GPU{}", format_gpus(milli), if is_singular { "" } else { "s" })
+}
+
 /// `None` for whole GPUs.
 pub(super) fn gpu_share(milli: u32) -> Option<f64> {
     non_zero(milli).map(proto::gpu_share::fraction)

@@ -233,6 +233,8 @@ fn node_json_matches_the_golden_file() {
         remark: "its clock is wrong".into(),
         needs: vec![v1::NodeNeed { kind: "CHECKPOINT".into(), job_id: 17 }],
         jobs_with_results: 3,
+        jobs: vec![v1::NodeJob { job_id: 17, user: "ann".into(), gpu_milli: 250 }],
+        host_load: Some(v1::HostLoad { load_centi: 435, mem_total_mib: 1 << 20, mem_available_mib: 1 << 19 }),
         enforced: HashMap::from([("memory".into(), "cgroup2".into())]),
         devices: HashMap::from([("fpga".into(), v1::DeviceCount { count: 4, free: 1, linked: vec![0b101] })]),
     };

@@ -1,13 +1,13 @@
 //! Nodes, their devices and their interconnect.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use proto::gpu_share::fraction;
+use proto::gpu_share::{MILLI_PER_GPU, fraction};
 use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::format::{non_empty, non_zero, time, token};
+use super::format::{format_gpus, non_empty, non_zero, time, token};
 
 /// A node, as in `ares nodes -o json`.
 #[derive(Serialize, JsonSchema)]
@@ -26,6 +26,7 @@ pub struct Node {
     pub cores_free: u32,
     pub cores_by_numa: Vec<u32>,
     pub mem_mib: u64,
+    /// Memory that no job has reserved.
     pub mem_free_mib: u64,
     pub heard_ms_ago: Option<u64>,
     pub evict_in_ms: Option<u64>,
@@ -38,6 +39,84 @@ pub struct Node {
     pub needs: Vec<NodeNeed>,
     /// Jobs that have left results on a node that is not READY. `ares fetch` cannot read them once it is removed.
     pub jobs_with_results: u32,
+    /// The jobs that hold resources here; null if the replica is too old to list them.
+    pub jobs: Option<Vec<NodeJob>>,
+    /// Null if the node is silent, its agent is too old, or a follower answered a stale read.
+    pub measured: Option<HostLoad>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct NodeJob {
+    pub job: u64,
+    pub user: String,
+    /// Its GPUs on this node.
+    pub gpus: f64,
+}
+
+/// What the kernel reports for the whole machine, including processes outside jobs.
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct HostLoad {
+    /// The 5-minute load average.
+    pub load: f64,
+    pub mem_total_mib: u64,
+    pub mem_available_mib: u64,
+}
+
+impl HostLoad {
+    pub fn new(load: v1::HostLoad) -> Self {
+        let v1::HostLoad { load_centi, mem_total_mib, mem_available_mib } = load;
+        Self { load: f64::from(load_centi) / 100.0, mem_total_mib, mem_available_mib }
+    }
+}
+
+/// A node's jobs; `None` if the replica is too old to list them.
+pub fn node_jobs(node: &v1::Node) -> Option<&[v1::NodeJob]> {
+    (node.leases == 0 || !node.jobs.is_empty()).then_some(&node.jobs)
+}
+
+/// The users of a node's jobs, by name, with the thousandths of GPUs that each holds there.
+pub fn node_users(node: &v1::Node) -> BTreeMap<&str, u64> {
+    let mut users = BTreeMap::new();
+    for job in &node.jobs {
+        *users.entry(job.user.as_str()).or_default() += u64::from(job.gpu_milli);
+    }
+    users
+}
+
+/// The cells of `ares nodes --usage` and of the dashboard's table of nodes. Measurements that are missing are `-`.
+pub struct NodeLoadCells {
+    pub gpus_held: String,
+    pub cores_held: String,
+    pub load: String,
+    pub mem_held: String,
+    pub mem_used: String,
+}
+
+impl NodeLoadCells {
+    pub fn new(node: &v1::Node) -> Self {
+        let held_milli = |gpu: &v1::Gpu| match gpu.shares.as_slice() {
+            [] if gpu.token != 0 => u64::from(MILLI_PER_GPU),
+            shares => shares.iter().map(|share| u64::from(share.milli)).sum(),
+        };
+        let in_gib = |part_mib: u64, all_mib: u64| {
+            format!("{:.1}/{:.0} GiB", part_mib as f64 / 1_024.0, all_mib as f64 / 1_024.0)
+        };
+        let (load, mem_used) = match node.host_load.map(HostLoad::new) {
+            Some(HostLoad { load, mem_total_mib, mem_available_mib }) => {
+                (format!("{load:.2}"), in_gib(mem_total_mib.saturating_sub(mem_available_mib), mem_total_mib))
+            }
+            None => ("-".to_owned(), "-".to_owned()),
+        };
+        Self {
+            gpus_held: format!("{}/{}", format_gpus(node.gpus.iter().map(held_milli).sum()), node.gpus.len()),
+            cores_held: format!("{}/{}", node.cores.saturating_sub(node.cores_free), node.cores),
+            load,
+            mem_held: in_gib(node.mem_mib.saturating_sub(node.mem_free_mib), node.mem_mib),
+            mem_used,
+        }
+    }
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -114,7 +193,15 @@ impl Node {
                 .map(|need| NodeNeed { kind: need.kind.clone(), job: non_zero(need.job_id) })
                 .collect(),
             jobs_with_results: node.jobs_with_results,
+            jobs: node_jobs(node).map(|jobs| jobs.iter().map(NodeJob::new).collect()),
+            measured: node.host_load.map(HostLoad::new),
         }
+    }
+}
+
+impl NodeJob {
+    fn new(job: &v1::NodeJob) -> Self {
+        Self { job: job.job_id, user: job.user.clone(), gpus: fraction(job.gpu_milli) }
     }
 }
 

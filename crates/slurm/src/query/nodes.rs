@@ -145,6 +145,21 @@ pub fn used_cores(node: &v1::Node) -> u32 {
     node.cores.saturating_sub(node.cores_free)
 }
 
+/// The measured load average, in hundredths.
+pub fn cpu_load(node: &v1::Node) -> Option<u64> {
+    node.host_load.map(|load| load.load_centi.into())
+}
+
+/// The measured memory that the kernel could give to processes.
+pub fn free_mem_mib(node: &v1::Node) -> Option<u64> {
+    node.host_load.map(|load| load.mem_available_mib)
+}
+
+/// `4.35`, from hundredths.
+pub fn format_load(centi: u64) -> String {
+    format!("{}.{:02}", centi / 100, centi % 100)
+}
+
 pub fn used_mem_mib(node: &v1::Node) -> u64 {
     node.mem_mib.saturating_sub(node.mem_free_mib)
 }

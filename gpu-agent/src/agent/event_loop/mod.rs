@@ -35,6 +35,7 @@ use super::health::dir_access::DirAccess;
 use super::health::driver_upgrade::DriverMonitor;
 use super::health::gpu_monitor::GpuMonitor;
 use super::health::gpu_shares::Shares;
+use super::health::host_load;
 use super::health::launch_check::LaunchCheck;
 use super::health::other_agents::OtherAgents;
 use super::health::prolog_epilog::PrologEpilog;
@@ -445,6 +446,7 @@ impl Agent {
             jobs_with_results: self.disk.jobs_with_results(),
             activity: self.activity.report(),
             loads: self.conditions.last_loads(&self.facts.gpus),
+            host_load: host_load::read(),
         }
     }
 

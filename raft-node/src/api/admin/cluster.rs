@@ -534,6 +534,8 @@ impl Api {
             heard_ms_ago,
             evict_in_ms: evict_ms.map(|at| at.saturating_sub(state.meta.clock_ms)),
             leases: alloc.leases.len() as u32,
+            jobs: alloc.leases.iter().filter_map(|token| node_job(state, id, *token)).collect(),
+            host_load: self.board.context().filter(|_| !silent).and_then(|context| context.host_loads.get(id)),
             windows: windows(state, id),
             labels: node.labels.clone().into_iter().collect(),
             remark,
@@ -547,6 +549,13 @@ impl Api {
 fn silent_in(context: &LeaderContext, id: NodeId) -> (u64, u64) {
     let heard_ms = context.lease_tracker().heard_ms_ago(id, context.now_ms()).unwrap_or(0);
     (heard_ms / 1_000, HEARTBEAT_TIMEOUT_MS.saturating_sub(heard_ms) / 1_000 + 1)
+}
+
+fn node_job(state: &State, node: NodeId, token: Token) -> Option<v1::NodeJob> {
+    let lease = &state.leases.get(&token)?.value;
+    let user = state.jobs.get(&lease.task.job)?.value.user;
+    let gpu_milli = lease.parts.iter().find(|part| part.node == node)?.gpu_milli();
+    Some(v1::NodeJob { job_id: lease.task.job.0, user: state.user_name(user).to_owned(), gpu_milli })
 }
 
 fn device(node: &Node, alloc: &Alloc, of: &str) -> v1::DeviceCount {

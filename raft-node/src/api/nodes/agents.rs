@@ -336,6 +336,7 @@ async fn read_stream(
         context.remarks.record(from, &message.remark);
         context.inventory().record_results(from, &message);
         context.loads.record(from, &message.loads);
+        context.host_loads.record(from, message.host_load);
         context.certificates.record(from, &message);
         context.stalls().record(from, message.activity, context.now_ms());
         context.receive(ReceivedHeartbeat {

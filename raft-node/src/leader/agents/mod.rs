@@ -7,6 +7,7 @@ pub mod desired_set;
 pub mod duplicate_agents;
 pub mod gpu_utilization;
 pub(super) mod health_reports;
+pub(super) mod host_loads;
 pub(super) mod node_warnings;
 pub(super) mod preflight_search;
 pub(super) mod streams;

@@ -5,3 +5,4 @@ pub mod gpu;
 mod health;
 pub mod node;
 pub mod topology;
+mod usage;

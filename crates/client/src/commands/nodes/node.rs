@@ -27,6 +27,9 @@ pub struct ListArgs {
     /// Show only these nodes, such as n1 or gpu[01-04]
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
+    /// Show each node's users and jobs, and its measured load and memory beside what the jobs hold
+    #[arg(long)]
+    usage: bool,
     /// Read from the contacted replica without checking with the leader; results may be out of date
     #[arg(long)]
     stale: bool,
@@ -44,6 +47,10 @@ pub fn list(mut args: ListArgs, global: Global) -> Outcome {
         return Err(if is_verb { no_node(name).advise(meant) } else { no_node(name) });
     }
     let is_meant = |node: &&v1::Node| args.nodes.is_empty() || args.nodes.contains(&node.name);
+    if args.usage && global.output == Format::Table {
+        super::usage::print(reply.nodes.iter().filter(is_meant));
+        return Ok(ExitCode::SUCCESS);
+    }
     let heads = ["NODE", "STATE", "GPUS FREE", "TYPE", "CORES FREE", "MEM FREE", "CONTAINMENT", "REASON"];
     output::rows(
         global.output,

@@ -11,7 +11,8 @@ use crate::format::times::{full_span, moment};
 use crate::query::job_view::{NOBODY, NULL, SlurmJob, gres_of_part, or};
 use crate::query::lookup::MIN_JOB_AGE_MS;
 use crate::query::nodes::{
-    State as NodeState, address, configured_tres, cores_per_socket, gres, sockets, used_cores, used_mem_mib, used_tres,
+    State as NodeState, address, configured_tres, cores_per_socket, cpu_load, format_load, free_mem_mib, gres, sockets,
+    used_cores, used_mem_mib, used_tres,
 };
 use crate::query::resources::Resources;
 use crate::query::steps::JobStep;
@@ -155,7 +156,7 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
             ("CPUAlloc", cpus.to_string()),
             ("CPUEfctv", node.cores.to_string()),
             ("CPUTot", node.cores.to_string()),
-            ("CPULoad", "N/A".to_owned()),
+            ("CPULoad", cpu_load(node).map_or_else(|| "N/A".to_owned(), format_load)),
         ],
         vec![("AvailableFeatures", or(&labelled(&node.labels).join(","), NULL))],
         vec![("ActiveFeatures", or(&labelled(&node.labels).join(","), NULL))],
@@ -168,7 +169,7 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
         vec![
             ("RealMemory", node.mem_mib.to_string()),
             ("AllocMem", mem_mib.to_string()),
-            ("FreeMem", node.mem_free_mib.to_string()),
+            ("FreeMem", free_mem_mib(node).map_or_else(|| "N/A".to_owned(), |mib| mib.to_string())),
             ("Sockets", sockets(node).to_string()),
             ("Boards", "1".to_owned()),
         ],

@@ -7,13 +7,16 @@ use proto::v1;
 use crate::format::columns::{Field, field};
 use crate::format::times::short_span;
 use crate::query::job_view::{NULL, or};
-use crate::query::nodes::{State, address, cores_per_socket, gres, reservation, sockets, used_cores, used_mem_mib};
+use crate::query::nodes::{
+    State, address, cores_per_socket, cpu_load, format_load, free_mem_mib, gres, reservation, sockets, used_cores,
+    used_mem_mib,
+};
 
 /// Columns that count or list the nodes of a row.
 pub const COUNTS: [&str; 7] = ["AllocNodes", "Cluster", "CPUsState", "NodeAI", "NodeAIOT", "NodeList", "Nodes"];
-/// Columns that show the least value where nodes differ.
+/// Columns that show the least value or a range where nodes differ.
 pub const RANGES: &[&str] =
-    &["AllocMem", "Cores", "CPUs", "Disk", "FreeMem", "Memory", "SocketCoreThread", "Sockets", "Weight"];
+    &["AllocMem", "Cores", "CPUs", "CPUsLoad", "Disk", "FreeMem", "Memory", "SocketCoreThread", "Sockets", "Weight"];
 
 /// Nodes of one row. A partition without nodes has a row, too.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +35,21 @@ impl Group {
         let least = self.nodes.iter().map(&of).min().unwrap_or(0);
         let more = if self.nodes.iter().any(|node| of(node) > least) { "+" } else { "" };
         format!("{least}{more}")
+    }
+
+    /// The least and greatest measurement of the nodes that have one.
+    pub fn extremes(&self, of: fn(&v1::Node) -> Option<u64>) -> Option<(u64, u64)> {
+        let measured = || self.nodes.iter().filter_map(of);
+        measured().min().zip(measured().max())
+    }
+
+    /// `0.50`, `0.50-4.35` if the nodes differ, or `N/A`.
+    fn measured(&self, of: fn(&v1::Node) -> Option<u64>, format: fn(u64) -> String) -> String {
+        match self.extremes(of) {
+            None => "N/A".to_owned(),
+            Some((least, most)) if least == most => format(least),
+            Some((least, most)) => format!("{}-{}", format(least), format(most)),
+        }
     }
 
     fn list(&self) -> String {
@@ -116,14 +134,14 @@ pub const FIELDS: &[Field<Group>] = &[
     field("Comment", ' ', "COMMENT", null),
     field("Cores", 'Y', "CORES", cores),
     field("CPUs", 'c', "CPUS", |group| group.least(|node| node.cores.into())),
-    field("CPUsLoad", 'O', "CPU_LOAD", |_| "N/A".to_owned()),
+    field("CPUsLoad", 'O', "CPU_LOAD", |group| group.measured(cpu_load, format_load)),
     field("CPUsState", 'C', "CPUS(A/I/O/T)", |group| joined(&group.cpu_counts())),
     field("DefaultTime", 'L', "DEFAULTTIME", default_time),
     field("Disk", 'd', "TMP_DISK", |_| "0".to_owned()),
     field("Extra", ' ', "EXTRA", null),
     field("Features", 'f', "AVAIL_FEATURES", labels),
     field("features_act", 'b', "ACTIVE_FEATURES", labels),
-    field("FreeMem", 'e', "FREE_MEM", |group| group.least(|node| node.mem_free_mib)),
+    field("FreeMem", 'e', "FREE_MEM", |group| group.measured(free_mem_mib, |mib| mib.to_string())),
     field("Gres", 'G', "GRES", |group| group.first(|node| gres(node, false))),
     field("GresUsed", ' ', "GRES_USED", |group| group.first(|node| gres(node, true))),
     field("Groups", 'g', "GROUPS", |_| "all".to_owned()),

@@ -15,12 +15,14 @@ use crate::query::nodes::{
 
 /// The columns in which the nodes of one row agree, so that its first node stands for all.
 pub const SHARED_COLUMNS: &str =
-    "Partition,StateLong,Reason,Reservation,Features,Gres,GresUsed,CPUs,Sockets,Memory,AllocMem,FreeMem";
+    "Partition,StateLong,Reason,Reservation,Features,Gres,GresUsed,CPUs,Sockets,Memory,AllocMem";
 
 /// `all`: the nodes of the cluster.
 pub fn group(group: &Group, all: &[v1::Node]) -> Record {
     let first = group.nodes.first().cloned().unwrap_or_default();
     let names: Vec<&str> = group.nodes.iter().map(|node| node.name.as_str()).collect();
+    let (least_load, most_load) = group.extremes(nodes::cpu_load).unwrap_or_default();
+    let free_mib = group.extremes(nodes::free_mem_mib);
     let mut record = Record::default();
     for (kind, counts) in [("nodes", group.node_counts()), ("cpus", group.cpu_counts())] {
         for (state, count) in ["allocated", "idle", "other", "total"].into_iter().zip(counts) {
@@ -29,7 +31,7 @@ pub fn group(group: &Group, all: &[v1::Node]) -> Record {
     }
     record
         .fill("comment extra reason/user", "")
-        .fill("port reason/time disk/minimum disk/maximum cpus/load/minimum cpus/load/maximum", 0)
+        .fill("port reason/time disk/minimum disk/maximum", 0)
         .fill("threads/minimum threads/maximum weight/minimum weight/maximum", 1)
         .set("cluster", CLUSTER)
         .set("partition", partition(&group.partition, all))
@@ -43,7 +45,10 @@ pub fn group(group: &Group, all: &[v1::Node]) -> Record {
         .fill("cores/minimum cores/maximum", cores_per_socket(&first))
         .set("cpus/per_node/max", infinite())
         .fill("memory/minimum memory/maximum", first.mem_mib)
-        .fill("memory/free/minimum memory/free/maximum", number(first.mem_free_mib))
+        .set("cpus/load/minimum", least_load)
+        .set("cpus/load/maximum", most_load)
+        .set("memory/free/minimum", free_mib.map_or_else(unset, |(least, _)| number(least)))
+        .set("memory/free/maximum", free_mib.map_or_else(unset, |(_, most)| number(most)))
         .set("memory/allocated", used_mem_mib(&first))
         .fill("features/total features/active", labelled(&first.labels).join(","))
         .set("gres/total", gres(&first, false))
@@ -60,7 +65,7 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
         .fill("boot_time cpu_binding last_busy reason_changed_at slurmd_start_time specialized_cores", 0)
         .fill("specialized_memory temporary_disk", 0)
         .fill("boards threads weight", 1)
-        .fill("cpu_load resume_after", unset())
+        .set("resume_after", unset())
         .fill("energy external_sensors power", json!({}))
         .set("next_state_after_reboot", empty_list())
         .fill("name hostname", node.name.as_str())
@@ -80,7 +85,8 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
         .set("alloc_idle_cpus", node.cores_free)
         .set("real_memory", node.mem_mib)
         .set("alloc_memory", used_mem_mib(node))
-        .set("free_mem", number(node.mem_free_mib))
+        .set("cpu_load", nodes::cpu_load(node).map_or_else(unset, number))
+        .set("free_mem", nodes::free_mem_mib(node).map_or_else(unset, number))
         .set("gres", gres(node, false))
         .set("gres_used", gres(node, true))
         .set("tres", configured_tres([node]))
