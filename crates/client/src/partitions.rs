@@ -6,9 +6,9 @@ use crate::connect::calls::read_mode;
 use crate::exit::Failure;
 
 /// The label of a job that names its partition.
-pub const LABEL: &str = "partition";
+pub const LABEL: &str = proto::filter::PARTITION_LABEL;
 /// The partition of a site that has set none, or only restricted ones.
-pub const MAIN: &str = "main";
+pub const MAIN: &str = proto::filter::MAIN_PARTITION;
 
 /// `with_nodes`: with the names of their nodes.
 pub async fn all(client: &Client, with_nodes: bool) -> Result<Vec<v1::Partition>, Error> {

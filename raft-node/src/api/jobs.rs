@@ -244,7 +244,10 @@ impl v1::jobs_server::Jobs for Api {
             },
         };
         let age = if request.page.is_empty() { Duration::ZERO } else { ESTIMATE_TTL };
-        let outlook = if from.has_starts() { self.outlook(&state, age).await? } else { Arc::default() };
+        let may_list_waiting =
+            !list.excludes_waiting() || pagination::running_without_lease(&state, JobId(0)).next().is_some();
+        let outlook =
+            if from.has_starts() && may_list_waiting { self.outlook(&state, age).await? } else { Arc::default() };
         let page = || ready(self.page(&list, from, limit, &outlook));
         let (jobs, at) = self.read_with_repair(page).await?;
         Ok(Response::new(v1::ListJobsReply {

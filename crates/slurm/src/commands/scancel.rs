@@ -273,17 +273,22 @@ async fn choose(client: &Client, line: &Line, named: &[SlurmJobRef]) -> Result<V
     if line.has("me") {
         users.push(shown_user(client).await?);
     }
+    let (nodes, states) = (nodes(line)?, states::read(&line.list("state"))?.unwrap_or_default());
+    let query = SlurmJobQuery {
+        users: users.clone(),
+        names: line.list("name"),
+        accounts: line.list("account"),
+        partitions: line.list("partition"),
+        qos: line.list("qos"),
+        reservations: line.list("reservation"),
+        nodes: nodes.clone(),
+        states: states.clone(),
+        ..SlurmJobQuery::default()
+    };
     let mut seen = match named.is_empty() {
-        true => {
-            lookup::all(
-                client,
-                &SlurmJobQuery { users: users.clone(), names: line.list("name"), ..SlurmJobQuery::default() },
-            )
-            .await?
-        }
+        true => lookup::all(client, &query).await?,
         false => lookup::named(client, named, false).await?,
     };
-    let (nodes, states) = (nodes(line)?, states::read(&line.list("state"))?.unwrap_or_default());
     let filters: [Filter; 6] = [
         (users, |seen| seen.job.user.clone()),
         (line.list("account"), SlurmJob::account),

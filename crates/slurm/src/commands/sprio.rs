@@ -50,9 +50,15 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let jobs = line.list("jobs").join(",");
     let jobs = SlurmJobRef::read_all(&jobs).map_err(|text| SlurmError::new(format!("Invalid job id: {text}")))?;
     let client = client(global)?;
+    let query = SlurmJobQuery {
+        users: users(&line),
+        partitions: line.list("partition"),
+        states: vec![State::Pending],
+        ..SlurmJobQuery::default()
+    };
     let seen = runtime()?.block_on(async {
         match jobs.is_empty() {
-            true => lookup::all(&client, &SlurmJobQuery { users: users(&line), ..SlurmJobQuery::default() }).await,
+            true => lookup::all(&client, &query).await,
             false => lookup::named(&client, &jobs, false).await,
         }
     })?;

@@ -11,8 +11,9 @@ use client::connect::run_time::Clock;
 use client::selectors::{BULK_PAGE_SIZE, JobQuery};
 use proto::{Client, reason, v1};
 
-use super::job_view::SlurmJob;
+use super::job_view::{NORMAL, SlurmJob};
 use super::nodes;
+use super::states::{self, State};
 use crate::error::SlurmError;
 
 /// How long squeue lists an ended job: `MinJobAge` of `scontrol show config`.
@@ -72,20 +73,42 @@ pub struct SlurmJobQuery {
     pub ended_since_ms: Option<i64>,
     /// Empty = any.
     pub users: Vec<String>,
+    pub except_users: Vec<String>,
     pub names: Vec<String>,
+    pub accounts: Vec<String>,
+    pub partitions: Vec<String>,
+    pub qos: Vec<String>,
+    pub reservations: Vec<String>,
+    pub licenses: Vec<String>,
+    pub nodes: Vec<String>,
+    pub states: Vec<State>,
     /// With their commands, directories and files, which make a list several times as long.
     pub with_bodies: bool,
 }
 
 impl SlurmJobQuery {
     fn request(&self) -> v1::ListJobsRequest {
-        let (users, names) = (self.users.clone(), self.names.clone());
-        let since_unix_ms = self.ended_since_ms.unwrap_or(0);
+        let mut priority_classes = self.qos.clone();
+        priority_classes.extend(self.qos.iter().any(|qos| qos == NORMAL).then(String::new));
+        let filter = v1::JobFilter {
+            since_unix_ms: self.ended_since_ms.unwrap_or(0),
+            users: self.users.clone(),
+            except_users: self.except_users.clone(),
+            names: self.names.clone(),
+            tenants: self.accounts.clone(),
+            partitions: self.partitions.clone(),
+            priority_classes,
+            reservations: self.reservations.clone(),
+            devices: self.licenses.clone(),
+            nodes: self.nodes.clone(),
+            states: states::to_ares(&self.states),
+            ..Default::default()
+        };
         v1::ListJobsRequest {
             read: read_mode(false),
             ended: self.ended_since_ms.is_some(),
             limit: FIRST_PAGE_SIZE,
-            filter: Some(v1::JobFilter { users, names, since_unix_ms, ..Default::default() }),
+            filter: Some(filter),
             brief: !self.with_bodies,
             ..Default::default()
         }

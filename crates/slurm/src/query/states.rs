@@ -1,5 +1,7 @@
 //! The states of jobs, and the reasons why they wait, by Slurm's names.
 
+use std::collections::BTreeSet;
+
 use proto::v1;
 
 use crate::error::SlurmError;
@@ -160,6 +162,25 @@ pub fn read(names: &[String]) -> Result<Option<Vec<State>>, SlurmError> {
     Ok(Some(states))
 }
 
+/// The states in which a replica may show the jobs that have these, in `squeue` or in the accounting. Empty = any.
+pub fn to_ares(states: &[State]) -> Vec<String> {
+    let mut names = BTreeSet::new();
+    for state in states {
+        names.extend(match state {
+            State::Pending => ["PENDING", "RETRYING", "PREEMPTED", "LOST"].as_slice(),
+            State::Configuring | State::Running => &["STARTING", "RUNNING"],
+            State::Completing => &["STARTING", "RUNNING", "PREEMPTED", "LOST"],
+            State::Completed => &["SUCCEEDED"],
+            State::Timeout => &["TIMED_OUT"],
+            State::Deadline => &["CANCELLED", "SKIPPED"],
+            State::Failed | State::NodeFail | State::OutOfMemory | State::Preempted => &["FAILED"],
+            // An array in any state may have cancelled tasks, and any job an earlier attempt.
+            State::Cancelled | State::Requeued => return Vec::new(),
+        });
+    }
+    names.into_iter().map(|name: &&str| (*name).to_owned()).collect()
+}
+
 /// A code that a later release may have added counts as `Resources`.
 fn pending_reason(code: &str, limit: v1::QuotaLimit) -> &'static str {
     match code {
@@ -212,7 +233,7 @@ mod tests {
             (job("RUNNING", ""), "RUNNING", "RUNNING"),
             (job("RUNNING", "CANCELLED"), "COMPLETING", "CANCELLED"),
             (job("RUNNING", "FAILED"), "COMPLETING", "RUNNING"),
-            (job("RUNNING", "PREEMPTED"), "COMPLETING", "PENDING"),
+            (job("PREEMPTED", "PREEMPTED"), "COMPLETING", "PENDING"),
             (ended("SUCCEEDED", "", "SUCCEEDED"), "COMPLETED", "COMPLETED"),
             (ended("CANCELLED", "", "CANCELLED"), "CANCELLED", "CANCELLED"),
             (ended("CANCELLED", "DEADLINE", ""), "DEADLINE", "DEADLINE"),
@@ -223,6 +244,10 @@ mod tests {
             (ended("TIMED_OUT", "", "TIMED_OUT"), "TIMEOUT", "TIMEOUT"),
         ] {
             assert_eq!((State::from_job(&job).name(), State::recorded(&job).name()), (live, recorded), "{job:?}");
+            for state in [State::from_job(&job), State::recorded(&job)] {
+                let requested = to_ares(&[state]);
+                assert!(requested.is_empty() || requested.contains(&job.state), "{state:?} misses {job:?}");
+            }
         }
     }
 

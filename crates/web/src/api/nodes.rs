@@ -18,11 +18,6 @@ const DEFAULT_PAGE_SIZE: u32 = 500;
 /// The default of `ares node drain`.
 const DEFAULT_DRAIN_REASON: &str = "taken out by an operator";
 
-async fn fetch_page(cx: &Context, limit: u32, page: String) -> Result<v1::ListNodesReply, Problem> {
-    let request = v1::ListNodesRequest { limit, page, ..Default::default() };
-    cx.rpc.read(call!(cluster, list_nodes, request)).await
-}
-
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct ListParams {
@@ -45,7 +40,8 @@ pub(super) async fn list(
     cx: Context,
     Params(ListParams { limit, page }): Params<ListParams>,
 ) -> Result<Json<Nodes>, Problem> {
-    let reply = fetch_page(&cx, limit.unwrap_or(DEFAULT_PAGE_SIZE), page).await?;
+    let request = v1::ListNodesRequest { limit: limit.unwrap_or(DEFAULT_PAGE_SIZE), page, ..Default::default() };
+    let reply = cx.rpc.read(call!(cluster, list_nodes, request)).await?;
     let nodes = reply.nodes.iter().map(view::Node::new).collect();
     Ok(Json(Nodes { nodes, next_page: non_empty(&reply.next_page), revision: reply.revision }))
 }
@@ -59,19 +55,11 @@ pub(super) async fn show(
     cx: Context,
     Params(NodePath { name }): Params<NodePath>,
 ) -> Result<Json<view::Node>, Problem> {
-    let mut page = String::new();
-    loop {
-        let reply = fetch_page(&cx, DEFAULT_PAGE_SIZE, page).await?;
-        if let Some(node) = reply.nodes.iter().find(|node| node.name == name) {
-            return Ok(Json(view::Node::new(node)));
-        }
-        page = reply.next_page;
-        if page.is_empty() {
-            return Err(
-                Problem::not_found(format!("no node is named {name:?}")).with_advice("GET /v1/nodes lists them")
-            );
-        }
-    }
+    let request = v1::ListNodesRequest { names: vec![name.clone()], ..Default::default() };
+    let reply = cx.rpc.read(call!(cluster, list_nodes, request)).await?;
+    let missing = || Problem::not_found(format!("no node is named {name:?}")).with_advice("GET /v1/nodes lists them");
+    let node = reply.nodes.iter().find(|node| node.name == name).ok_or_else(missing)?;
+    Ok(Json(view::Node::new(node)))
 }
 
 /// The reason, and what happens to running jobs. The body is optional.

@@ -3,7 +3,7 @@
 use proto::filter::Facts;
 use proto::v1;
 use statemachine::jobs::view::{JobView, ShownState};
-use statemachine::record::{HistoryRow, Job, Task, TaskOutcome};
+use statemachine::record::{HistoryRow, Job, JobSpec, Task, TaskOutcome};
 use statemachine::storage::Window;
 use statemachine::{JobId, State, TaskKey};
 
@@ -34,6 +34,13 @@ impl ListQuery<'_> {
         !self.filter.states.is_empty() && self.filter.states.iter().all(has_ended)
     }
 
+    /// Whether the filter's states rule out every job that is shown as waiting.
+    pub fn excludes_waiting(&self) -> bool {
+        let is_waiting =
+            |state: &String| [ShownState::Pending, ShownState::Retrying].iter().any(|it| it.name() == state);
+        !self.filter.states.is_empty() && !self.filter.states.iter().any(is_waiting)
+    }
+
     /// The filter's range of end times.
     pub fn window(&self) -> Window {
         Window { since_ms: self.filter.since_unix_ms, until_ms: self.filter.until_unix_ms }
@@ -55,25 +62,36 @@ impl ListQuery<'_> {
     fn fits(&self, job: &Job, task: Option<&Task>, view: &JobView) -> bool {
         let state = view.ended.as_ref().map_or(view.task.state, |end| ShownState::from(end.outcome));
         // A label that is hidden from the reader can't be guessed by a search either.
-        let seen = (!self.filter.labels.is_empty())
+        let seen = (!self.filter.labels.is_empty() || !self.filter.partitions.is_empty())
             .then(|| self.state.redacted(self.reader.map(Person::reader), job, None, None));
         let labels = seen.iter().flat_map(|seen| &seen.job.spec.labels);
         // Only an ended job matches all its attempts: `ares cancel --node` must spare a job that has moved away.
         let ended = task.filter(|_| view.ended.is_some() && !self.filter.nodes.is_empty());
         let attempts = ended.into_iter().flat_map(|task| &task.attempts);
         let ran_on: Vec<String> = attempts.flat_map(|row| self.state.machines_of(row)).collect();
-        self.filter.has(&Facts {
-            id: view.job.0,
-            array: job.element().map_or(0, |element| element.array.0),
-            user: &view.user,
-            tenant: &view.tenant,
-            name: &view.name,
-            state: state.name(),
-            has_rest: job.array().is_some_and(|(array, progress)| progress.left(array) > 0),
-            nodes: view.nodes.iter().chain(&ran_on).map(String::as_str).collect(),
-            ended_unix_ms: view.ended.as_ref().map_or(0, |end| end.wall_ms),
-            labels: labels.map(|(key, value)| (key.as_str(), value.as_str())).collect(),
-        })
+        self.has_options(&job.spec)
+            && self.filter.has(&Facts {
+                id: view.job.0,
+                array: job.element().map_or(0, |element| element.array.0),
+                user: &view.user,
+                tenant: &view.tenant,
+                name: &view.name,
+                state: state.name(),
+                has_rest: job.array().is_some_and(|(array, progress)| progress.left(array) > 0),
+                nodes: view.nodes.iter().chain(&ran_on).map(String::as_str).collect(),
+                ended_unix_ms: view.ended.as_ref().map_or(0, |end| end.wall_ms),
+                labels: labels.map(|(key, value)| (key.as_str(), value.as_str())).collect(),
+            })
+    }
+
+    /// The parts of the filter that `Facts` does not cover.
+    fn has_options(&self, spec: &JobSpec) -> bool {
+        let v1::JobFilter { priority_classes, reservations, devices, .. } = &self.filter;
+        let is_among = |wanted: &[String], own: &str| wanted.is_empty() || wanted.iter().any(|name| name == own);
+        let mut own_devices = spec.shape.devices().into_iter().chain(spec.licenses()).flat_map(|counts| counts.keys());
+        is_among(priority_classes, spec.terms.as_ref().map_or("", |terms| &terms.class))
+            && is_among(reservations, spec.reservation())
+            && (devices.is_empty() || own_devices.any(|name| devices.contains(name)))
     }
 
     /// Up to `limit` jobs in memory with IDs below `below`, descending, including array tasks.

@@ -11,7 +11,7 @@ use proto::{error, v1};
 use scheduling::Forecast;
 use scheduling::explain::Explainer;
 use scheduling::plan::Cache;
-use statemachine::record::{Body, Phase};
+use statemachine::record::{Body, Job, Phase};
 use statemachine::state::TimerKind;
 use statemachine::storage::HistoryKey;
 use statemachine::{JobId, State, TaskKey, Token};
@@ -145,6 +145,8 @@ impl Api {
                 let first = Cursor::Queued { last: JobId(0), listed: 0 };
                 tokens[..scanned].last().filter(|_| goes_on).map_or(first, |last| Cursor::Leased(*last))
             }
+            // Ordering the queue is the largest cost of a list. The next section has those of its jobs that can match.
+            Cursor::Queued { .. } if list.excludes_waiting() => Cursor::Waiting(JobId(0)),
             Cursor::Queued { last, listed } => {
                 let ids = queue.behind(last, listed, scan_limit);
                 let scanned = live(&ids);
@@ -152,7 +154,10 @@ impl Api {
                 last_of(&ids, scanned).map_or(Cursor::Waiting(JobId(0)), next)
             }
             Cursor::Waiting(after) => {
-                let ids = waiting(state, after, scan_limit);
+                let ids = match list.excludes_waiting() {
+                    true => running_without_lease(state, after).take(scan_limit).collect(),
+                    false => waiting(state, after, scan_limit),
+                };
                 let scanned = live(&ids);
                 last_of(&ids, scanned).map_or(Cursor::Ended(JobId(u64::MAX)), Cursor::Waiting)
             }
@@ -297,6 +302,16 @@ fn waiting(state: &State, after: JobId, scan_limit: usize) -> Vec<JobId> {
     let ids: BTreeSet<JobId> =
         held.into_iter().chain(retrying).filter(|id| *id > after && is_waiting(state, *id)).collect();
     ids.into_iter().take(scan_limit).collect()
+}
+
+/// The jobs that are shown as running while they stay in the queue or on hold, by ID: arrays and lent jobs.
+pub(super) fn running_without_lease(state: &State, after: JobId) -> impl Iterator<Item = JobId> {
+    let is_running = |job: &Job| match job.array() {
+        Some((_, progress)) => progress.open > 0,
+        None => job.loan().is_some_and(|loan| loan.live.is_some()),
+    };
+    let jobs = state.jobs.range((Bound::Excluded(after), Bound::Unbounded));
+    jobs.filter(move |(_, job)| job.value.ended.is_none() && is_running(&job.value)).map(|(id, _)| *id)
 }
 
 fn is_waiting(state: &State, id: JobId) -> bool {

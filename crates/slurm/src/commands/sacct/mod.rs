@@ -145,12 +145,22 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         if is_own {
             chosen.filters[0].0 = vec![shown_user(&client).await?];
         }
-        let sought = SlurmJobQuery {
+        let [users, accounts, names, partitions, qos] = chosen.filters.clone().map(|(wanted, _)| wanted);
+        let mut sought = SlurmJobQuery {
             ended_since_ms: Some(chosen.from_ms),
-            users: chosen.filters[0].0.clone(),
-            names: line.list("name"),
+            users,
+            accounts,
+            names,
+            partitions,
+            qos,
             with_bodies: is_json || table.has_any(&OF_BODY),
+            ..SlurmJobQuery::default()
         };
+        // A replica matches a job's present state and nodes, and a task's raw ID depends on its array being listed.
+        if !(chosen.is_historical || line.has("duplicates") || is_json || table.has_any(&["JobIDRaw"])) {
+            sought.states = chosen.states.clone().unwrap_or_default();
+            sought.nodes.clone_from(&chosen.nodes);
+        }
         match chosen.jobs.is_empty() {
             true => lookup::all(&client, &sought).await,
             false => lookup::named(&client, &chosen.jobs, true).await,

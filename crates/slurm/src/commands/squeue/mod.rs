@@ -8,6 +8,7 @@ use std::cmp::Ordering;
 use std::collections::HashSet;
 use std::process::ExitCode;
 
+use client::connect::calls::named;
 use client::connect::follow::Follower;
 use client::connect::{client, runtime, shown_user};
 use client::global::Global;
@@ -23,7 +24,7 @@ use crate::options::getopt::{Line, Opt, Program, opt};
 use crate::query::filters::{Filter, is_on, nodes, passes, users};
 use crate::query::job_view::{SlurmJob, Unit};
 use crate::query::lookup::{self, MIN_JOB_AGE_MS, SlurmJobQuery, SlurmJobRef};
-use crate::query::nodes::{GpuTypes, all as all_nodes, gpu_types};
+use crate::query::nodes::{GpuTypes, gpu_types};
 use crate::query::states::{self, State};
 use crate::query::steps::{self, JobStep};
 use field_values::{FIELDS, OF_BODY};
@@ -111,7 +112,6 @@ struct SqueueQuery {
     pieces: Vec<Piece<SlurmJob>>,
     /// Sort fields by letter, and whether each is reversed.
     sort: Vec<(char, bool)>,
-    names: Vec<String>,
     unit: Unit,
     with_heads: bool,
     /// A line for each task of an array.
@@ -188,7 +188,6 @@ impl SqueueQuery {
             nodes: nodes(line)?,
             pieces: if line.has("steps") { Vec::new() } else { pieces(line, job_format(line), FIELDS)? },
             sort: order(line.value("sort").unwrap_or(if line.has("start") { "S" } else { "P,t,-p" })),
-            names: line.list("name"),
             unit: Unit::from_options(line)?,
             with_heads: !line.has("noheader"),
             is_apart: line.has("array") || line.has("array-unique"),
@@ -199,7 +198,7 @@ impl SqueueQuery {
 
     /// A mistyped node must not look like an idle one.
     async fn check_nodes(&self, client: &Client) -> Result<(), SlurmError> {
-        let known = all_nodes(client).await.map_err(load)?;
+        let known = client.list_nodes(named(&self.nodes)).await.map_err(load)?.nodes;
         let known: HashSet<&String> =
             known.iter().flat_map(|node| node.former_names.iter().chain([&node.name])).collect();
         match self.nodes.iter().any(|name| known.contains(name)) {
@@ -256,8 +255,25 @@ impl SqueueQuery {
         });
         let sorted = FIELDS.iter().filter(|field| self.sort.iter().any(|(letter, _)| field.letter == Some(*letter)));
         let with_bodies = self.is_json || shown.chain(sorted).any(|field| OF_BODY.contains(&field.name));
-        let users = if self.is_of_others { Vec::new() } else { self.users.clone() };
-        SlurmJobQuery { ended_since_ms, users, names: self.names.clone(), with_bodies }
+        let users = self.users.clone();
+        let (users, except_users) = if self.is_of_others { (Vec::new(), users) } else { (users, Vec::new()) };
+        let [accounts, names, partitions, qos, reservations, licenses] = self.filters.clone().map(|(wanted, _)| wanted);
+        // A replica lists faster without a filter, and the default states are those of all unfinished jobs.
+        let states = self.states.clone().filter(|wanted| *wanted != states::LIVE).unwrap_or_default();
+        SlurmJobQuery {
+            ended_since_ms,
+            users,
+            except_users,
+            names,
+            accounts,
+            partitions,
+            qos,
+            reservations,
+            licenses,
+            nodes: self.nodes.clone(),
+            states,
+            with_bodies,
+        }
     }
 
     /// The rows in their order, below the heads.
