@@ -74,6 +74,7 @@ impl Rpc {
             Rpc::JobsGetJob
             | Rpc::JobsListJobs
             | Rpc::JobsListTasks
+            | Rpc::JobsSummarizeQueue
             | Rpc::JobsWatchJob
             | Rpc::JobsWhyJob
             | Rpc::OverviewsGetOverview

@@ -17,7 +17,7 @@ const COMMON: &[(&str, &str)] = &[
     ("dev", "gpus dir time-limit env each-line retries"),
     ("service deploy", "ready instances gpus gpu-type mem image env upload idle-after"),
     ("update", "time-limit priority gpus mem after array-limit me"),
-    ("queue", "me user state name node all since long watch"),
+    ("queue", "me user state name by all since long watch"),
     ("history", "me user state name since until by limit"),
     ("tenant create", "parent weight guarantee limit-gpus budget max-limit owners members"),
     ("tenant set", "parent weight guarantee limit-gpus budget max-limit owners members"),

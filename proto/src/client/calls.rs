@@ -112,6 +112,7 @@ calls! {
     AnyReplica unary why_job(v1::WhyJobRequest) -> v1::Why = JobsWhyJob;
     AnyReplica unary preview_job(v1::SubmitJobRequest) -> v1::Why = JobsPreviewJob;
     AnyReplica unary list_jobs(v1::ListJobsRequest) -> v1::ListJobsReply = JobsListJobs;
+    AnyReplica unary summarize_queue(v1::SummarizeQueueRequest) -> v1::QueueSummary = JobsSummarizeQueue;
     AnyReplica unary list_tasks(v1::ListTasksRequest) -> v1::ListTasksReply = JobsListTasks;
     AnyReplica streaming watch_job(v1::WatchJobRequest) -> Streaming<v1::Job> = JobsWatchJob;
     AnyReplica unary permit_steps(v1::PermitStepsRequest) -> v1::PermitStepsReply = JobsPermitSteps;

@@ -18,6 +18,7 @@ mod resubmit;
 pub(super) mod site_defaults;
 mod slurm_tasks;
 mod submissions;
+mod summary;
 mod update;
 pub(super) mod view;
 
@@ -256,6 +257,14 @@ impl v1::jobs_server::Jobs for Api {
             revision: state.meta.rev.0,
             live: state.tenants.iter().map(|(_, tenant)| tenant.live_jobs).sum(),
         }))
+    }
+
+    async fn summarize_queue(
+        &self,
+        request: Request<v1::SummarizeQueueRequest>,
+    ) -> Result<Response<v1::QueueSummary>, Status> {
+        let (person, request) = requests::split_caller(request);
+        self.queue_summary(person, request).await.map(Response::new)
     }
 
     async fn list_tasks(&self, request: Request<v1::ListTasksRequest>) -> Result<Response<v1::ListTasksReply>, Status> {

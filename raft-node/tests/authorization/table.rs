@@ -39,7 +39,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | MetricsScrape | OverviewsGetOverview | ClusterListNodes | ClusterListUnheard | TenantsListTenants
         | TenantsListPriorities | TenantsGetPolicy | TenantsListLicenses | TenantsListPartitions
         | ReservationsListReservations | ReportsGetUsage | ReportsGetIdle | ReportsGetService | ReportsGetEfficiency
-        | PeopleListPeople
+        | JobsSummarizeQueue | PeopleListPeople
         | PeopleListTokens | ClustersListClusters | ClustersFindGuest | ClustersAskElsewhere | ClustersListJobsElsewhere
         | EtcdKVRange | EtcdWatchWatch | EtcdLeaseLeaseTimeToLive => Access::AtLeast(Viewer),
 
@@ -97,7 +97,7 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         ("get", ["jobs", _, "logs" | "usage" | "files" | "table", ..]) => (owner, ""),
         ("get", ["jobs"] | ["jobs", _] | ["jobs", _, "why" | "tasks", ..])
         | ("get", ["nodes" | "tenants" | "priorities" | "reservations" | "services" | "report" | "metrics", ..])
-        | ("get", ["policy" | "keys" | "events"]) => (Access::AtLeast(Viewer), ""),
+        | ("get", ["policy" | "keys" | "events" | "queue"]) => (Access::AtLeast(Viewer), ""),
         ("post", ["jobs" | "preview"]) => (Access::AtLeast(User), r#"{"command": ["true"], "gpus": 1}"#),
         ("post", ["jobs", _, "cancel" | "kill" | "hold" | "release" | "requeue"]) => (owner, ""),
         ("post", ["jobs", _, "update"]) => (owner, r#"{"nice": 1}"#),

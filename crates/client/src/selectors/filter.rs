@@ -142,6 +142,11 @@ impl JobQuery {
         self.filter == v1::JobFilter::default()
     }
 
+    /// Whether tasks are selected by their indexes, which only the client can check.
+    pub fn names_tasks(&self) -> bool {
+        self.words.iter().any(|word| word.indexes().is_some())
+    }
+
     /// The hint for an empty list when `-n 3` was probably meant as a count.
     pub fn count_as_name(&self) -> Option<String> {
         let count = self.filter.names.iter().find_map(|name| name.parse::<u32>().ok().filter(|count| *count > 0))?;

@@ -15,6 +15,7 @@ mod nodes;
 mod params;
 mod policy;
 mod priorities;
+mod queue;
 mod reports;
 mod reservations;
 mod resource;
@@ -51,6 +52,8 @@ fn job_operations() -> Vec<Operation> {
         Operation::new(Method::GET, "/v1/jobs", "listJobs", jobs::list)
             .summary("List jobs. A filtered page may be shorter than limit")
             .with_user(),
+        Operation::new(Method::GET, "/v1/queue", "summarizeQueue", queue::summary)
+            .summary("Total the running and waiting jobs by user, tenant, partition or GPU type, like ares queue --by"),
         Operation::new(Method::POST, "/v1/jobs", "submitJob", jobs::submit)
             .summary("Submit a job")
             .idempotent()

@@ -65,6 +65,7 @@ pub(super) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Probl
                     (counted(nodes.len() as u64, "node")) " with " (counted(gpus.all(), "GPU")) ". "
                     @if chosen.is_some() { a href="/map" { "All nodes" } }
                     @else if !in_detail { "Choose a rack to see its GPUs." }
+                    " " a href="/machines" { "Users and load by node" }
                 }
             }
             @if in_detail {

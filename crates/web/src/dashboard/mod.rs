@@ -15,9 +15,11 @@ pub(crate) mod login;
 mod map;
 mod my_jobs;
 mod node;
+mod nodes;
 mod overview;
 pub(crate) mod query;
 mod queue;
+mod queue_summary;
 mod request;
 mod results;
 mod services;
@@ -56,6 +58,7 @@ pub(crate) enum Route {
     Task(u64, u32),
     /// Text that is not a valid job ID.
     NoJob(String),
+    Machines,
     Machine(String),
     Services,
     Service(String),
@@ -80,6 +83,7 @@ impl Route {
                 ["map"] => Route::Map,
                 ["queue"] => Route::Queue,
                 ["jobs", typed] => Self::of_job(&percent_decode(typed)),
+                ["machines"] | ["machines", ""] => Route::Machines,
                 ["machines", name] => Route::Machine(percent_decode(name)),
                 ["services"] | ["services", ""] => Route::Services,
                 ["services", name] => Route::Service(percent_decode(name)),
@@ -158,6 +162,13 @@ async fn answer(
             let shared = cache.shared(visit).await?;
             let make = cache.in_turn(visit, node::view(visit, &shared.overview, &name));
             shared.page_of_calls(visit.parts.uri.path(), make).await?
+        }
+        Route::Machines => {
+            let shared = cache.shared(visit).await?;
+            shared.page_of_calls(visit.address(), cache.in_turn(visit, nodes::view(visit, &shared.overview))).await?
+        }
+        Route::Queue if !visit.query.get("by").is_empty() => {
+            own(cache.in_turn(visit, queue_summary::view(visit)).await?)
         }
         Route::Queue => own(cache.in_turn(visit, queue::chosen(visit)).await?),
         Route::Job(id) => own(cache.in_turn(visit, job::view(visit, id)).await?),

@@ -24,7 +24,7 @@ pub(super) async fn view(visit: &PageRequest<'_>, overview: &v1::Overview, name:
     let machine = overview.machines.iter().find(|machine| machine.name == name).ok_or_else(missing)?;
     // Node listings are paginated by ID.
     let page = machine.id.checked_sub(1).map(|before| before.to_string()).unwrap_or_default();
-    let request = &v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), limit: 1, page, names: Vec::new() };
+    let request = &v1::ListNodesRequest { read: super::nodes::read_mode(overview), limit: 1, page, names: Vec::new() };
     let reply = visit.rpc.read(|rpc: RpcClient| async move { rpc.cluster().list_nodes(request.clone()).await }).await?;
     let node = reply.nodes.iter().find(|node| node.id == machine.id).ok_or_else(missing)?;
     let links = node.links.as_ref().filter(|links| (2..=MAX_DRAWN_GPUS).contains(&(links.gpus as usize)));
@@ -52,14 +52,20 @@ fn described(node: &v1::Node) -> Markup {
         html! { (texts.join(", ")) }
     };
     let device = |(of, its): (&String, &v1::DeviceCount)| format!("{of}: {} of {} free", its.free, its.count);
+    let cells = api_model::view::NodeLoadCells::new(node);
     facts([
         (
             "Jobs",
             html! { a href=(query::address("/queue", [("node", &*node.name)])) { (counted(node.leases.into(), "job")) } },
         ),
+        ("Users", super::nodes::users(node)),
         ("Still has", html! { (api_model::view::describe_needs(node).unwrap_or_default()) }),
         ("Cores", html! { (node.cores_free) " of " (node.cores) " free" }),
         ("Memory", html! { (memory(node.mem_free_mib)) " of " (memory(node.mem_mib)) " free" }),
+        (
+            "Measured",
+            html! { @if node.host_load.is_some() { "load " (cells.load) ", " (cells.mem_used) " of memory used" } },
+        ),
         ("Devices", sorted(node.devices.iter().map(device).collect())),
         ("Labels", sorted(node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect())),
         (

@@ -55,29 +55,36 @@ pub(super) fn mine(visit: &PageRequest<'_>) -> Response<Body> {
     })
 }
 
-pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
-    let query = &visit.query;
+/// The filter that the form's fields stand for.
+pub(super) fn filter(query: &Query) -> v1::JobFilter {
     let named = |field| Some(query.get(field).trim().to_owned()).into_iter().filter(|it| !it.is_empty()).collect();
-    let filter = v1::JobFilter {
+    v1::JobFilter {
         users: named("user"),
         tenants: named("tenant"),
         names: named("name"),
         nodes: named("node"),
         states: named("state"),
         ..Default::default()
-    };
-    let with_ended = !query.get("all").is_empty();
-    let ended = with_ended || OUTCOMES.contains(&query.get("state"));
+    }
+}
+
+/// The `ares queue` command with the same options as the page.
+pub(super) fn command(query: &Query) -> String {
+    let mut words = vec!["ares".to_owned(), "queue".to_owned()];
+    let fields = FILTER_FIELDS.map(|(field, _)| field).into_iter().chain(["state", "by"]);
+    for field in fields.filter(|field| !query.get(field).is_empty()) {
+        words.extend([format!("--{field}"), query.get(field).to_owned()]);
+    }
+    words.extend((!query.get("all").is_empty() && query.get("by").is_empty()).then(|| "--all".to_owned()));
+    format::command(words.iter().map(String::as_str))
+}
+
+pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
+    let query = &visit.query;
+    let ended = !query.get("all").is_empty() || OUTCOMES.contains(&query.get("state"));
     // The filter also matches a running array, whose row stands for tasks that are waiting.
     let is_shown = |job: &v1::Job| query.get("state") != "RUNNING" || view::listed_state(job) == job.state;
-    let reply = list(visit, filter, ended, query.get("page"), PAGE_SIZE, is_shown).await?;
-    let mut command = vec!["ares".to_owned(), "queue".to_owned()];
-    for field in
-        FILTER_FIELDS.map(|(field, _)| field).into_iter().chain(["state"]).filter(|it| !query.get(it).is_empty())
-    {
-        command.extend([format!("--{field}"), query.get(field).to_owned()]);
-    }
-    command.extend(with_ended.then(|| "--all".to_owned()));
+    let reply = list(visit, filter(query), ended, query.get("page"), PAGE_SIZE, is_shown).await?;
     let status = |rpc: RpcClient| async move { rpc.cluster().status(v1::StatusRequest {}).await };
     let status = visit.rpc.read(status).await?;
     let now = format::now();
@@ -91,8 +98,7 @@ pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
             (further(query, &reply.next_page))
         }
     };
-    let command = format::command(command.iter().map(String::as_str));
-    Ok(View { title: "Queue".into(), tab: Tab::Queue, command, unix_ms: now, main })
+    Ok(View { title: "Queue".into(), tab: Tab::Queue, command: command(query), unix_ms: now, main })
 }
 
 /// Up to `count` of the jobs that match `filter` and `is_shown`, starting at `page`.
@@ -124,7 +130,9 @@ fn further(query: &Query, page: &str) -> Markup {
     html! { @if !page.is_empty() { p { a href=(query.with("/queue", "page", page)) { "Next page" } } } }
 }
 
-fn head(query: &Query) -> Markup {
+pub(super) fn head(query: &Query) -> Markup {
+    let by = query.get("by");
+    let outcomes = if by.is_empty() { OUTCOMES.as_slice() } else { &[] };
     html! {
         div.head {
             h1 { "Queue" }
@@ -132,6 +140,7 @@ fn head(query: &Query) -> Markup {
                 a href="/queue" aria-current=[query.is_empty().then_some("true")] { "All" }
                 a href="/queue?mine=true" { "Mine" }
                 a href="/queue?state=FAILED" aria-current=[(query.get("state") == "FAILED").then_some("true")] { "Failed" }
+                a href="/queue?by=user" aria-current=[(!by.is_empty()).then_some("true")] { "Totals" }
             }
         }
         form.fields action="/queue" {
@@ -140,12 +149,16 @@ fn head(query: &Query) -> Markup {
                 "State"
                 select name="state" {
                     option value="" { "any" }
-                    @for state in LIVE_STATES.into_iter().chain(OUTCOMES) {
+                    @for state in LIVE_STATES.into_iter().chain(outcomes.iter().copied()) {
                         option value=(state) selected[query.get("state") == state] { (state.to_lowercase().replace('_', " ")) }
                     }
                 }
             }
-            label.check { input type="checkbox" name="all" value="true" checked[!query.get("all").is_empty()]; "Include finished" }
+            @if by.is_empty() {
+                label.check { input type="checkbox" name="all" value="true" checked[!query.get("all").is_empty()]; "Include finished" }
+            } @else {
+                input type="hidden" name="by" value=(by);
+            }
             button { "Show" }
         }
     }

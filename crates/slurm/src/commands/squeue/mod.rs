@@ -233,8 +233,11 @@ impl SqueueQuery {
     }
 
     async fn list_steps(&self, follower: &Follower, pieces: &[Piece<JobStep>]) -> Result<Vec<String>, SlurmError> {
+        // A task's raw ID depends on its array being listed, which is on no node.
+        let states = vec![State::Running, State::Completing];
+        let query = SlurmJobQuery { states, nodes: Vec::new(), ..self.sought(None) };
         let jobs = match self.jobs.is_empty() {
-            true => lookup::all(&follower.client, &self.sought(None)).await,
+            true => lookup::all(&follower.client, &query).await,
             false => lookup::named(&follower.client, &self.jobs, false).await,
         };
         let jobs = jobs.map_err(load)?.into_iter().filter(|seen| self.has(seen)).collect();

@@ -2,6 +2,7 @@
 
 mod clusters;
 mod live;
+mod summary;
 
 use std::process::ExitCode;
 
@@ -19,8 +20,8 @@ use crate::global::Global;
 use crate::messages::outcome::place_and_cause;
 use crate::messages::partners::SilentNodes;
 use crate::messages::pending_reason::reason;
-use crate::messages::unreachable_nodes;
 use crate::messages::usage::{Sum, hours};
+use crate::messages::{status_line, unreachable_nodes};
 use crate::output::humanize::{counted, minute};
 use crate::output::progress::Screen;
 use crate::output::{self, Format, Row};
@@ -36,11 +37,16 @@ See `ares why JOB` for details. RAN is the run time of the latest attempt.
 
 EXAMPLES:
   ares queue --me                # list your pending and running jobs
+  ares queue --by user           # who holds GPUs, and who waits
   ares queue -w -u ann           # watch ann's jobs until you press Ctrl-C
   ares queue --me --since 7d -l  # include the last week's jobs (see also: ares history)")]
 pub struct Args {
     #[command(flatten)]
     jobs: Selection,
+    /// Show totals by `user`, `tenant`, `partition` or `gpu-type`, instead of individual jobs
+    #[arg(long, value_name = "WHAT", value_parser = view::QUEUE_GROUPINGS, hide_possible_values = true)]
+    #[arg(conflicts_with_all = ["all", "since", "long", "limit", "clusters"])]
+    by: Option<String>,
     /// Include finished jobs, newest first
     #[arg(long, short = 'a')]
     all: bool,
@@ -98,10 +104,16 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         if args.clusters {
             return clusters::show(&client, &list).await;
         }
+        let open_screen = || (is_live && global.output == Format::Table).then(Screen::open).flatten();
+        if let Some(by) = &args.by {
+            return summary::show(&client, &list, by, open_screen).await;
+        }
         let shown = list.ask(&client).await?;
-        let screen = (is_live && list.format == Format::Table).then(Screen::open).flatten();
-        if let Some(screen) = screen {
-            return live::show(&client, list, shown, screen).await;
+        if let Some(screen) = open_screen() {
+            // Stale reads keep refreshes off the leader.
+            let list = QueueQuery { stale: true, ..list };
+            let refresh = async |client: &Client| Ok(list.ask(client).await?.screen_lines(&list));
+            return live::show(&client, screen, shown.screen_lines(&list), refresh).await;
         }
         output::rows(list.format, list.heads(), shown.rows(&list));
         shown.remarks(&list).iter().for_each(|remark| eprintln!("{remark}"));
@@ -215,6 +227,19 @@ impl QueueListing {
         let shows_waiting =
             list.format != Format::Table || states.is_empty() || states.iter().any(|state| state == PENDING);
         self.jobs.iter().filter(|job| shows_waiting || !is_of_waiting_tasks(job)).map(one).collect()
+    }
+
+    /// What `--watch` shows.
+    fn screen_lines(&self, list: &QueueQuery) -> Vec<String> {
+        /// Most arrays whose progress stands above the list.
+        const MAX_ARRAYS: usize = 3;
+        let now = Timestamp::now().as_millisecond();
+        let arrays = self.jobs.iter().filter(|job| job.array.is_some() && job.result.is_none()).take(MAX_ARRAYS);
+        let mut lines: Vec<String> = arrays.map(|array| status_line::line(array, now)).collect();
+        lines.extend(self.remarks(list));
+        lines.push(String::new());
+        lines.extend(output::lines(list.heads(), self.rows(list).into_iter().map(|row| row.cells)));
+        lines
     }
 
     fn remarks(&self, list: &QueueQuery) -> Vec<String> {
