@@ -10,6 +10,7 @@ fn bulk_commands_act_on_many_jobs_at_once() {
     held_beside_others(&cluster);
     run_again(&cluster);
     another_place(&cluster);
+    a_filtered_wait_counts_earlier_failures(&cluster);
     waited_for(&cluster);
     what_has_ended(&cluster);
     from_checkpoints(&cluster);
@@ -192,12 +193,53 @@ fn another_place(cluster: &Cluster) {
     cluster.ares(&["cancel", "--me"]).ok();
 }
 
+/// Each filter must report a job that failed before the wait, with and without an unfinished job beside it.
+fn a_filtered_wait_counts_earlier_failures(cluster: &Cluster) {
+    let as_bea = |args: &[&str]| {
+        let mut command = cluster.command(args);
+        command.env("USER", "bea");
+        run(command)
+    };
+    let submit = |options: &[&str], script: &str| {
+        let common = ["submit", "--name", "trial", "--label", "trial=1", "--retries", "0", "--gpus", "1"];
+        as_bea(&[&common, options, &["--", "sh", "-c", script]].concat()).ok().out.trim_end().to_owned()
+    };
+    let repaired = cluster.path("repaired");
+    let failed = submit(&[], &format!("[ -e '{}' ] || exit 3", repaired.display()));
+    cluster.until_state(&failed, "FAILED");
+    let filters: [&[&str]; 8] = [
+        &["--me"],
+        &["--me", &failed],
+        &["--user", "bea"],
+        &["--name", "tri*"],
+        &["--label", "trial"],
+        &["--tenant", "default"],
+        &["--node", "gpus"],
+        &["--state", "failed"],
+    ];
+    for filter in filters {
+        assert_eq!(as_bea(&[&["wait"], filter].concat()).code, 3, "{filter:?}");
+    }
+    as_bea(&["wait", "--name", "other"]).ok();
+    let later = submit(&[], "sleep 1");
+    let waited = as_bea(&["wait", "--name", "trial", "-o", "json"]).code(3).json();
+    assert_eq!(waited[0]["id"].to_string(), failed);
+    as_bea(&["wait", "--me", &later]).ok();
+
+    std::fs::write(&repaired, "").expect("a file");
+    as_bea(&["resubmit", &failed]).ok();
+    as_bea(&["wait", "--name", "trial"]).ok();
+
+    // Once all its tasks have started, an array is listed only through those that still run.
+    let array = submit(&["--array", "0-1"], "[ $ARES_TASK_INDEX = 0 ] && exit 4; sleep 2");
+    cluster.until("a task has failed", |cluster| cluster.job(&array).array.is_some_and(|tasks| tasks.failed == 1));
+    assert_ne!(as_bea(&["wait", "--name", "trial"]).code, 0);
+}
+
 fn waited_for(cluster: &Cluster) {
     let (good, bad) = (cluster.submit(&[], "true"), cluster.submit(&["--retries", "0", "--label", "run=b"], "exit 3"));
     let expected = [format!("Waiting for 2 jobs of {USER}: {good}-{bad}."), format!("Job {bad} FAILED")];
     cluster.ares(&["wait", &format!("{good}-{bad}")]).code(3).says(&[&expected[0], &expected[1]]);
-    cluster.ares(&["wait", "--me"]).ok().says(&["No pending or running jobs match."]);
-    cluster.ares(&["wait", "--label", "run=b"]).ok().says(&[&format!("do not affect the exit code: {bad}.")]);
     let [kept, cancelled] = ["run=c", "run=d"].map(|label| cluster.submit(&["--hold", "--label", label], "true"));
     cluster.ares(&["cancel", "--label", "run=d"]).ok();
     let listed = |options: &[&str]| cluster.ares(&[options, &["-o", "name"]].concat()).ok().out.trim().to_owned();

@@ -1,6 +1,7 @@
 //! Which jobs a command is about: one by its id, some tasks of an array, a span of ids, or all that have something in common.
 
 pub(crate) mod bulk;
+mod failures;
 mod filter;
 mod job;
 mod job_states;

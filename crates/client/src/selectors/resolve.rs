@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::filter::PENDING;
 use proto::{Client, v1};
 
-use super::filter::{self, Common, JobQuery};
+use super::failures;
+use super::filter::{self, Common};
 use super::job::JobRef;
 use super::pagination::each_page;
 use super::syntax::JobSelector;
@@ -50,6 +51,8 @@ pub struct ResolvedJobs {
     users: BTreeMap<String, u32>,
     /// The users of jobs that were left out, as they are not the caller's.
     others: BTreeMap<String, u32>,
+    /// When the oldest of the `chosen` jobs was submitted.
+    first_submitted_unix_ms: Option<i64>,
 }
 
 impl ResolvedJobs {
@@ -106,6 +109,8 @@ impl ResolvedJobs {
     }
 
     fn choose(&mut self, mut jobs: Vec<(v1::Job, Target)>) {
+        let submitted = jobs.iter().map(|(job, _)| job.submitted_unix_ms);
+        self.first_submitted_unix_ms = submitted.chain(self.first_submitted_unix_ms).min();
         // Pending jobs go first, so that none starts on resources freed by an earlier cancellation.
         jobs.sort_by_key(|(job, _)| job.token != 0);
         for (job, target) in jobs {
@@ -144,26 +149,18 @@ impl Jobs {
         }
     }
 
-    /// The IDs of the jobs that match the options, but have failed since this time and so are not selected.
-    pub async fn failed_since(&self, client: &Client, since_unix_ms: i64) -> Result<Vec<u64>, Failure> {
+    /// The jobs that match the options, but have failed already and so are not among the unfinished jobs in `found`.
+    pub async fn already_failed(&self, client: &Client, found: &ResolvedJobs) -> Result<Vec<u64>, Failure> {
         if !self.me && self.by.is_empty() {
             return Ok(Vec::new());
         }
-        let (filter, _) = self.filter(client).await?;
-        if !filter.states.is_empty() {
-            return Ok(Vec::new());
-        }
-        let states = ["FAILED", "TIMED_OUT", "SKIPPED"].map(str::to_owned).into();
-        let query = JobQuery::from(v1::JobFilter { states, since_unix_ms, whole: true, ..filter });
-        let filter = Some(query.filter.clone());
-        let request = v1::ListJobsRequest { ended: true, brief: true, filter, ..Default::default() };
-        let mut failed = BTreeSet::new();
-        each_page(client, request, |page| {
-            failed.extend(page.iter().filter(|job| query.has(job)).map(|job| job.id));
-            !query.ends_with(page.last())
-        })
-        .await?;
-        Ok(failed.into_iter().collect())
+        let (filter, words) = self.filter(client).await?;
+        let whole_job = |target: &Target| match target {
+            Target::Job(job) => Some(job.number()),
+            Target::Tasks(_) => None,
+        };
+        let awaited = found.targets.iter().filter_map(whole_job).collect();
+        failures::find(client, filter, &words, &awaited, found.first_submitted_unix_ms).await
     }
 
     /// The filter that the options stand for, and the listed jobs with their names resolved.

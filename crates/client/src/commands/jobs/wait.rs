@@ -27,8 +27,8 @@ use crate::values::duration_ms;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Returns the exit code of the first listed job that did not succeed. On a
-terminal, shows progress while waiting. Filters select only unfinished jobs, so
-scripts should list IDs or a range.
+terminal, shows progress while waiting. A filter also selects recent jobs that
+have already failed, unless they were rerun with `ares resubmit`.
 
 EXAMPLES:
   ares wait 17 && ares fetch 17 model.pt  # download a file once job 17 succeeds
@@ -53,8 +53,15 @@ pub fn run(args: Args, global: Global) -> Outcome {
         if found.targets.is_empty() {
             eprintln!("{}", args.jobs.none_found());
         }
-        warn_of_missed_failures(&args.jobs, &follower.client).await;
-        let mut jobs = Vec::new();
+        let failed = args.jobs.already_failed(&follower.client, &found).await?;
+        if !failed.is_empty() {
+            let ids: Vec<String> = failed.iter().map(u64::to_string).collect();
+            eprintln!(
+                "Matching jobs have already failed: {}. If they are from an earlier run, wait for IDs or a range instead.",
+                spans(&ids)
+            );
+        }
+        let mut jobs: Vec<JobRef> = failed.into_iter().map(JobRef::from_id).collect();
         for target in found.targets {
             match target {
                 Target::Job(job) => jobs.push(job),
@@ -75,22 +82,6 @@ pub fn run(args: Args, global: Global) -> Outcome {
             }
         }
     })
-}
-
-/// A filter misses a job that failed just before the wait. That job can't set the exit code, because names are reused: it
-/// may belong to an earlier run.
-async fn warn_of_missed_failures(jobs: &Jobs, client: &Client) {
-    const HOUR_MS: i64 = 3_600_000;
-    let since_ms = Timestamp::now().as_millisecond() - HOUR_MS;
-    let failed = jobs.failed_since(client, since_ms).await.unwrap_or_default();
-    if !failed.is_empty() {
-        let ids: Vec<String> = failed.iter().map(u64::to_string).collect();
-        eprintln!(
-            "Matching jobs that failed in the last hour do not affect the exit code: {}. To include them, list their \
-             IDs or a range, without a filter.",
-            spans(&ids)
-        );
-    }
 }
 
 /// The seconds of a `--timeout` on the command line. One from the environment is meant for calls.
