@@ -296,6 +296,8 @@ impl State {
     ) -> Option<EndCause> {
         let preempted = verdict.kind == VerdictKind::Preempted;
         let loss = if preempted { self.loss(lease) } else { Loss::default() };
+        // A job can resume from its persistent directory without any recorded checkpoint.
+        let is_loss_known = preempted && !(self.meta.level >= 6 && self.persists(lease.task.job));
         let job = self.jobs.get(&lease.task.job);
         let is_exact = job.is_none_or(|job| job.value.spec.shape.host == HostResources::Exact);
         let mut row = AttemptRow {
@@ -307,7 +309,7 @@ impl State {
             granted_ms: lease.taken_ms(),
             started_ms: lease.began_ms(),
             ended_ms: self.ended_ms(lease),
-            text: if preempted { loss.append_to(&verdict.text, self.meta.level) } else { verdict.text.clone() },
+            text: if is_loss_known { loss.append_to(&verdict.text, self.meta.level) } else { verdict.text.clone() },
             preemptor: verdict.preemptor.filter(|_| preempted),
             lost_gpu_ms: loss.gpu_ms,
             consumed: Consumption { evidence, ..lease.consumed },

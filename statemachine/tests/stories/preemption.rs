@@ -41,6 +41,21 @@ fn drain(world: &mut World, node: NodeId, token: Token) {
 }
 
 #[test]
+fn a_preempted_job_with_a_persistent_directory_is_not_told_that_it_lost_work() {
+    let (mut world, _) = site();
+    let (node, _) = world.register(RegisterNode { version: "0.6.0".into(), ..new_node("n2", 2, 4) });
+    let mut persistent = job_in_class("low", 4);
+    persistent.body.persist = ".".into();
+    let (victim, token) = start(&mut world, node, persistent);
+    let urgent = world.submit(job_in_class("high", 2));
+    world.wait(9_500);
+    assert!(matches!(world.preempt(urgent, &[token], &[node]), Outcome::Done(_)));
+    drain(&mut world, node, token);
+    let row = world.task(victim).attempts.back().unwrap();
+    assert_eq!(row.text, format!("made room for job {urgent}, of priority 100 over 0"));
+}
+
+#[test]
 fn preemption_reserves_the_freed_gpus_for_the_preempting_job() {
     let (mut world, node) = site();
     let (victim, token) = start(&mut world, node, job_in_class("low", 4));
