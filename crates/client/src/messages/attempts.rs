@@ -55,11 +55,16 @@ pub fn starts_again(job: &v1::Job, over: &v1::Attempt) -> Option<String> {
     };
     let from = match &job.checkpoint {
         Some(checkpoint) => format!("starts again, with {} in ARES_RESTORE_FROM", checkpoint.path),
+        None if persists(job) => "starts again with its persistent directory".to_owned(),
         None if has_own_directory(job) => "starts again in a new directory, without this attempt's files".to_owned(),
         // The program may resume from what it saved in its directory.
         None => "starts again".to_owned(),
     };
     Some(format!("Attempt {} ended{why}; the job {from}.", over.attempt))
+}
+
+fn persists(job: &v1::Job) -> bool {
+    job.spec.as_ref().and_then(|spec| spec.body.as_ref()).is_some_and(|body| !body.persist.is_empty())
 }
 
 /// Whether each attempt is known to start in a new directory on its node.

@@ -207,6 +207,8 @@ fn one_of(state: &State, users: &[UserId]) -> String {
 }
 
 fn set_aside(array: v1::Job, id: JobId, index: u32, result: Option<v1::Result>) -> v1::Job {
+    // An array's start estimate is for its next task.
+    let is_next = array.array.is_some_and(|progress| progress.next_index == index);
     let mut task = v1::Job { id: id.0, array_job_id: array.id, array_index: index, array: None, ..array };
     (task.cancelled_indexes, task.held_indexes, task.unstarted_indexes) = Default::default();
     if let Some(spec) = &mut task.spec {
@@ -214,6 +216,9 @@ fn set_aside(array: v1::Job, id: JobId, index: u32, result: Option<v1::Result>) 
         let attached = spec.body.as_ref().and_then(|body| body.attached.as_ref());
         let item = attached.and_then(|attached| attached.items.split('\n').nth(index as usize));
         task.item = item.unwrap_or_default().to_owned();
+    }
+    if !is_next {
+        task.latest_start_unix_ms = 0;
     }
     task.result = result;
     task.state = task.result.as_ref().map_or("PENDING", |result| &result.outcome).to_owned();

@@ -181,6 +181,9 @@ fn print(job: &v1::Job, ran: Option<Ran>, uses: &[NodeUsage]) {
     print_wishes(job, spec);
     print_course(job, ran);
     usage::lines(uses).iter().for_each(|(name, value)| line(name, value));
+    if is_gpu_share(job) && uses.iter().any(|node| node.response.as_ref().is_ok_and(|it| !it.gpus.is_empty())) {
+        line("  note", "the busy time is that of the whole GPU, which other jobs may share");
+    }
     print_attempts(job);
 }
 
@@ -209,7 +212,11 @@ fn print_state(job: &v1::Job, name: &str) {
     }
     line("Server", job.server.as_ref().map_or("", |server| &server.status));
     line("Idle", &job.idle_warning);
-    line("Starts by", &moment(job.latest_start_unix_ms));
+    let start = moment(job.latest_start_unix_ms);
+    line(
+        "Starts by",
+        &if job.array.is_some() && !start.is_empty() { format!("{start} (its next task)") } else { start },
+    );
 }
 
 /// Prints the job's request.
@@ -271,17 +278,18 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     line("Each rank", &each_rank(&shape));
     let limit = if limit_ms > 0 { output::age(limit_ms as i64) } else { "none".to_owned() };
     line("Limit", &limit);
-    line("Requeue", if no_requeue { "only on request" } else { "" });
     if let Some((signal, before_ms)) = body.warning.and_then(|it| Some((signal_name(it.signal)?, it.before_ms))) {
         let target = if body.batch_signal { ", to the first process only" } else { "" };
         line("  before it", &format!("{signal}, {}{target}", span(i64::try_from(before_ms).unwrap_or(i64::MAX))));
     }
+    line("Requeue", if no_requeue { "only on request" } else { "" });
     line("Grace", &format!("{} from SIGTERM to SIGKILL", span(kill_grace_ms as i64)));
     line("  scope", &body.signal_scope);
     if let Some(signal) = signal_name(checkpoint_signal) {
         line("Signal", &format!("{signal} is sent before a requeue, so that the job can save its work"));
     }
-    line("Retries", &format!("{}, {} used", retry.map_or(0, |retry| retry.max), job.retries_used));
+    let used = if job.array.is_some() { " for each task".to_owned() } else { format!(", {} used", job.retries_used) };
+    line("Retries", &format!("{}{used}", retry.map_or(0, |retry| retry.max)));
     let stall = [("timeout", stall_timeout_ms), ("startup allowance", stall_startup_ms)];
     let stall = stall.iter().filter(|(_, ms)| *ms > 0).map(|(name, ms)| format!("{name} {}", view::spelled(*ms)));
     let stated = [("pattern", &body.stall_pattern), ("file", &body.stall_file)];
@@ -369,7 +377,10 @@ fn print_course(job: &v1::Job, ran: Option<Ran>) {
         line("Started", &moment(ran.started_unix_ms));
         line("Ran", &run_time(job, ran));
     }
-    line("Ended", &moment(job.ended_unix_ms));
+    // A task that never became a job has only its array's end.
+    if job.result.as_ref().is_some_and(|result| result.unix_ms > 0) {
+        line("Ended", &moment(job.ended_unix_ms));
+    }
     if job.token != 0 {
         line("Attempt", &job.attempt.to_string());
         line("  token", &job.token.to_string());
@@ -389,7 +400,9 @@ fn print_course(job: &v1::Job, ran: Option<Ran>) {
 fn print_attempts(job: &v1::Job) {
     if let Some(checkpoint) = &job.checkpoint {
         let step = if checkpoint.step == 0 { String::new() } else { format!(", step {}", checkpoint.step) };
-        line("Checkpoint", &format!("{} by attempt {}{step}", checkpoint.path, checkpoint.attempt));
+        // A partner's job may bring a checkpoint from its home.
+        let by = if checkpoint.attempt == 0 { String::new() } else { format!(" by attempt {}", checkpoint.attempt) };
+        line("Checkpoint", &format!("{}{by}{step}", checkpoint.path));
     }
     for version in &job.checkpoint_snapshots {
         let details = view::describe_checkpoint(version, jiff::Timestamp::now().as_millisecond());
@@ -397,16 +410,15 @@ fn print_attempts(job: &v1::Job) {
     }
     job.checkpoint_warnings.iter().for_each(|warning| line("Warning", warning));
     if job.made_room > 0 {
-        line("Preempted", &format!("{} {}", job.made_room, if job.made_room == 1 { "time" } else { "times" }));
+        line("Preempted", &format!("{} for other jobs", counted(job.made_room, "time")));
     }
-    let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
-    let limit_mib = shape.map_or(0, |shape| shape.mem_mib_per_rank);
     for attempt in &job.attempts {
         line("Tried", &tried(attempt));
         if attempt.cores > 0 {
-            line("  granted", &format!("{}, {}", counted(attempt.cores, "core"), memory(attempt.mem_mib)));
+            let scope = if attempt.nodes.len() > 1 { " on all nodes together" } else { "" };
+            line("  granted", &format!("{}, {}{scope}", counted(attempt.cores, "core"), memory(attempt.mem_mib)));
         }
-        line("  used", &used(attempt, limit_mib));
+        line("  used", &used(job, attempt));
         line("  warning", &out_of_memory::killed(attempt).unwrap_or_default());
     }
     if let Some(result) = &job.result {
@@ -456,19 +468,37 @@ fn line(name: &str, value: &str) {
     }
 }
 
-/// `at most 612 MiB of memory in a rank, 90 s of CPU time; GPUs busy 87 % of the time, at most 39 GiB of memory on a GPU`;
-/// empty if its nodes did not tell. `limit_mib`: the memory that a rank may have; 0 = any.
-fn used(attempt: &v1::Attempt, limit_mib: u64) -> String {
-    let cpu = span(i64::try_from(attempt.cpu_ms).unwrap_or(i64::MAX));
-    let memory = |mib: u64, of: &str| (mib > 0).then(|| format!("at most {} of memory {of}", memory(mib)));
-    let is_all = limit_mib > 0 && attempt.peak_mem_mib >= limit_mib;
-    let of_ranks =
-        memory(attempt.peak_mem_mib, if is_all { "in a rank, which is the --mem limit" } else { "in a rank" });
-    let of_ranks = of_ranks.map(|memory| format!("{memory}, {cpu} of CPU time"));
-    let busy = attempt.gpu_busy_pct.map(|busy| format!("GPUs busy {busy} % of the time"));
-    let of_gpus: Vec<String> = busy.into_iter().chain(memory(attempt.peak_gpu_mem_mib, "on a GPU")).collect();
-    let of_gpus = Some(of_gpus.join(", ")).filter(|detail| !detail.is_empty());
-    of_ranks.into_iter().chain(of_gpus).collect::<Vec<_>>().join("; ")
+fn is_gpu_share(job: &v1::Job) -> bool {
+    job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).is_some_and(v1::Shape::is_gpu_share)
+}
+
+/// `at most 612 MiB of memory in a rank, 90 s of CPU time in all; GPUs busy 87 % of the time, at most 39 GiB of memory on a
+/// GPU`. It has only what was measured of the whole attempt, and of nothing else.
+fn used(job: &v1::Job, attempt: &v1::Attempt) -> String {
+    // A lost node reports nothing, so the figures would be those of the other nodes.
+    if attempt.verdict == "LOST" && attempt.nodes.len() > 1 {
+        return String::new();
+    }
+    let mut clauses = Vec::new();
+    if attempt.peak_mem_mib > 0 {
+        // --mem can change between attempts, so it is known only for the one that ended the job.
+        let is_final = job.result.as_ref().is_some_and(|result| result.token == attempt.token);
+        let limit_mib = job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).map_or(0, |it| it.mem_mib_per_rank);
+        let is_at_limit = is_final && limit_mib > 0 && attempt.peak_mem_mib >= limit_mib;
+        let remark = if is_at_limit { ", which is the --mem limit" } else { "" };
+        let (peak, cpu) = (memory(attempt.peak_mem_mib), span(i64::try_from(attempt.cpu_ms).unwrap_or(i64::MAX)));
+        clauses.push(format!("at most {peak} of memory in a rank{remark}, {cpu} of CPU time in all"));
+    }
+    let mut of_gpus = Vec::new();
+    if let Some(busy) = attempt.gpu_busy_pct {
+        let whose = if is_gpu_share(job) { "the whole shared GPU" } else { "GPUs" };
+        of_gpus.push(format!("{whose} busy {busy} % of the time"));
+    }
+    if attempt.peak_gpu_mem_mib > 0 {
+        of_gpus.push(format!("at most {} of memory on a GPU", memory(attempt.peak_gpu_mem_mib)));
+    }
+    clauses.extend((!of_gpus.is_empty()).then(|| of_gpus.join(", ")));
+    clauses.join("; ")
 }
 
 fn tried(attempt: &v1::Attempt) -> String {
@@ -479,4 +509,24 @@ fn tried(attempt: &v1::Attempt) -> String {
     };
     let text = if attempt.text.is_empty() { String::new() } else { format!(": {}", attempt.text) };
     format!("attempt {} on {}: {}{exit}{text}", attempt.attempt, attempt.nodes.join(", "), attempt.verdict)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attempts_usage_names_its_scope_or_is_left_out() {
+        let job = |gpu_share_milli, token| {
+            let shape = Some(v1::Shape { mem_mib_per_rank: 512, gpu_share_milli, ..Default::default() });
+            let spec = Some(v1::JobSpec { shape, ..Default::default() });
+            v1::Job { spec, result: Some(v1::Result { token, ..Default::default() }), ..Default::default() }
+        };
+        let attempt = v1::Attempt { token: 1, peak_mem_mib: 512, gpu_busy_pct: Some(80), ..Default::default() };
+        assert!(used(&job(0, 1), &attempt).contains("--mem limit"));
+        assert!(!used(&job(0, 2), &attempt).contains("--mem limit"), "the limit may have been another");
+        assert!(used(&job(250, 1), &attempt).contains("whole shared GPU busy 80 %"));
+        let lost = v1::Attempt { verdict: "LOST".into(), nodes: vec!["n1".into(), "n2".into()], ..attempt };
+        assert_eq!(used(&job(0, 1), &lost), "");
+    }
 }
