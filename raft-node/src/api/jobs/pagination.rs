@@ -307,7 +307,7 @@ fn waiting(state: &State, after: JobId, scan_limit: usize) -> Vec<JobId> {
 /// The jobs that are shown as running while they stay in the queue or on hold, by ID: arrays and lent jobs.
 pub(super) fn running_without_lease(state: &State, after: JobId) -> impl Iterator<Item = JobId> {
     let is_running = |job: &Job| match job.array() {
-        Some((_, progress)) => progress.open > 0,
+        Some((array, progress)) => progress.open > 0 && progress.left(array) > 0,
         None => job.loan().is_some_and(|loan| loan.live.is_some()),
     };
     let jobs = state.jobs.range((Bound::Excluded(after), Bound::Unbounded));
