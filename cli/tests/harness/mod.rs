@@ -277,7 +277,7 @@ impl Cluster {
         (job, || drop(gate))
     }
 
-    fn observe<T>(&self, read: impl FnOnce(Observer<'_>) -> T) -> T {
+    pub fn observe<T>(&self, read: impl FnOnce(Observer<'_>) -> T) -> T {
         let user = if self.ca.is_empty() { USER.to_owned() } else { account() };
         read(Observer { servers: &self.servers, user: &user })
     }

@@ -2,5 +2,6 @@
 
 mod mail;
 mod monitoring;
+mod overview;
 pub mod reports;
 mod usage;

@@ -23,6 +23,14 @@ impl Observer<'_> {
             .unwrap_or_else(|error| panic!("cannot read job {job_id}: {error}"))
     }
 
+    /// The first page of unfinished jobs, as the replica filtered them.
+    pub fn jobs(&self, filter: v1::JobFilter) -> Vec<v1::Job> {
+        let request = v1::ListJobsRequest { filter: Some(filter), ..Default::default() };
+        block_on(async || self.client(self.servers, TIMEOUT).list_jobs(request).await)
+            .unwrap_or_else(|error| panic!("cannot list the jobs: {error}"))
+            .jobs
+    }
+
     pub fn nodes(&self) -> Vec<v1::Node> {
         block_on(async || self.client(self.servers, TIMEOUT).list_nodes(v1::ListNodesRequest::default()).await)
             .unwrap_or_else(|error| panic!("cannot list the nodes: {error}"))
