@@ -27,7 +27,7 @@ pub(crate) const HOST_OUT_OF_MEMORY: Cause = Cause {
 
 pub const PEER_LOST: Cause = Cause {
     code: "PEER_LOST",
-    advice: "no rank reported an error of its own: check the network between the nodes",
+    advice: "no rank reported an error of its own: check the network and the firewalls between the nodes",
     is_secondary: true,
     patterns: &[
         &["Connection closed by peer"],
@@ -94,6 +94,26 @@ const CAUSES: &[Cause] = &[
         ],
     },
     HOST_OUT_OF_MEMORY,
+    // These two are not secondary: the peer that could not be reached has done nothing wrong.
+    Cause {
+        code: "PEER_UNREACHABLE",
+        advice: "a firewall may be in the way: nodes must accept all TCP ports from each other, which sudo ares doctor \
+                 checks",
+        is_secondary: false,
+        patterns: &[
+            &["gloo", "No route to host"],
+            &["gloo", "connect", "Connection timed out"],
+            &["gloo", "timed out connecting"],
+            &["socket", "onnect", "No route to host"],
+            &["socket", "onnect", "Connection timed out", "NCCL"],
+        ],
+    },
+    Cause {
+        code: "PEER_ON_LOOPBACK",
+        advice: "a node's name resolves to loopback in its /etc/hosts: set GLOO_SOCKET_IFNAME to its network interface",
+        is_secondary: false,
+        patterns: &[&["gloo", "Connection refused", "[127.0.1.1]"]],
+    },
     Cause {
         code: "NCCL_TIMEOUT",
         advice: "check that all ranks run the same collectives; NCCL_DEBUG=INFO logs network errors",
@@ -102,7 +122,7 @@ const CAUSES: &[Cause] = &[
     },
     Cause {
         code: "COLLECTIVE_TIMEOUT",
-        advice: "check that all ranks start, and that they run the same collectives",
+        advice: "check that all ranks start, that they run the same collectives, and that no firewall separates them",
         is_secondary: true,
         patterns: &[
             &["Timed out waiting", "operation to complete"],

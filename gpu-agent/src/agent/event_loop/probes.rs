@@ -64,7 +64,7 @@ impl Agent {
             let finding = match probe {
                 Probe::Peer { host, port } => {
                     let reached = rendezvous::connect_to_master(&environment::join(&host, port), false).await;
-                    reached.map_or(Finding::Network, |()| Finding::Unspecified)
+                    reached.map_or(Finding::Network, |_| Finding::Unspecified)
                 }
                 Probe::Node => {
                     let check = move || is_disk_full(attempts.root(), &attempts.work(token));

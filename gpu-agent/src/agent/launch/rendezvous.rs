@@ -1,12 +1,18 @@
 //! Checks that each node of a gang can reach rank 0's node. Once the barrier opens, each connects to the port that rank
 //! 0's agent still holds. Without this check a firewall would show only as a hung job.
+//!
+//! NCCL and gloo also listen on ports that the kernel chooses. So rank 0's agent opens such a port too, and sends its
+//! number on each connection. A node that cannot reach it only warns, since some jobs need no port but MASTER_PORT.
 
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use proto::names;
-use tokio::net::TcpListener;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 
 /// How long a node tries to reach that of rank 0.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -14,6 +20,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long rank 0's agent waits for its peers before releasing the port. Older agents never connect.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long it waits for a peer to close its connection.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long operators see a warning about an unreachable node.
 const WARNING_TTL: Duration = Duration::from_secs(600);
 
@@ -22,7 +30,8 @@ pub async fn accept_peers(port: std::net::TcpListener, others: u32) {
     let all = async {
         port.set_nonblocking(true)?;
         let port = TcpListener::from_std(port)?;
-        let mut left = others;
+        let other_port = listen_for_probes(port.local_addr()?).await.ok();
+        let (mut left, mut visits) = (others, JoinSet::new());
         while left > 0 {
             // Keep listening after an error, or the remaining peers would be refused.
             let Ok((visitor, _)) = port.accept().await else {
@@ -31,8 +40,11 @@ pub async fn accept_peers(port: std::net::TcpListener, others: u32) {
             };
             // Reset the connection: TIME_WAIT would keep rank 0 from binding the port for a minute.
             visitor.set_zero_linger()?;
+            visits.spawn(send_port(visitor, other_port));
             left -= 1;
         }
+        // An open connection would keep rank 0 from binding the port, too.
+        visits.join_all().await;
         Ok::<_, io::Error>(())
     };
     match tokio::time::timeout(ACCEPT_TIMEOUT, all).await {
@@ -44,28 +56,62 @@ pub async fn accept_peers(port: std::net::TcpListener, others: u32) {
     }
 }
 
+/// Opens a port of the kernel's choice beside `master`, for as long as a peer may try it. The kernel completes their
+/// connections by itself.
+async fn listen_for_probes(master: SocketAddr) -> io::Result<u16> {
+    let listener = TcpListener::bind((master.ip(), 0)).await?;
+    let port = listener.local_addr()?.port();
+    tokio::spawn(async move {
+        let accept_all = async { while listener.accept().await.is_ok() {} };
+        let _ = tokio::time::timeout(ACCEPT_TIMEOUT + CONNECT_TIMEOUT * 2, accept_all).await;
+    });
+    Ok(port)
+}
+
+/// Waits for the peer to close the connection, since a reset could overtake the number. An older agent closes at once.
+async fn send_port(mut peer: TcpStream, port: Option<u16>) {
+    if let Some(port) = port
+        && peer.write_u16(port).await.is_ok()
+    {
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, peer.read_u8()).await;
+    }
+}
+
+/// Tries the port whose number rank 0's agent sends on `connection`. An older agent sends none. The error is as that of
+/// [`connect_to_master`].
+pub async fn probe_other_port(mut connection: TcpStream) -> Result<(), String> {
+    let Ok(Ok(port)) = tokio::time::timeout(ACCEPT_TIMEOUT, connection.read_u16()).await else { return Ok(()) };
+    let Ok(master) = connection.peer_addr() else { return Ok(()) };
+    drop(connection);
+    let address = SocketAddr::new(master.ip(), port).to_string();
+    let reached = connect_to_master(&address, true).await;
+    reached.map(drop).map_err(|why| format!("{why}, although MASTER_PORT is open. NCCL and gloo need all TCP ports"))
+}
+
 /// Connects to rank 0's `host:port`, with retries until the timeout. `waits`: its agent holds the port for this check.
-/// The error is a phrase that follows the node's name.
-pub async fn connect_to_master(master: &str, waits: bool) -> Result<(), String> {
+/// Returns the connection, if one was made. The error is a phrase that follows the node's name.
+pub async fn connect_to_master(master: &str, waits: bool) -> Result<Option<TcpStream>, String> {
     let mut failure = None;
     let met = async {
-        while let Err(error) = names::connect(master).await {
-            if has_answered(&error, waits) {
-                break;
+        loop {
+            match names::connect(master).await {
+                Ok(connection) => return Some(connection),
+                Err(error) if has_answered(&error, waits) => return None,
+                Err(error) => failure = Some(error),
             }
-            failure = Some(error);
             tokio::time::sleep(RETRY_DELAY).await;
         }
     };
-    let is_over = tokio::time::timeout(CONNECT_TIMEOUT, met).await.is_err();
-    match failure.filter(|_| is_over) {
+    if let Ok(connection) = tokio::time::timeout(CONNECT_TIMEOUT, met).await {
+        return Ok(connection);
+    }
+    match failure {
         Some(error) if keeps_apart(&error) => Err(format!("at {master}: {error}")),
         Some(error) => {
             tracing::warn!(%error, "cannot verify that {master} is reachable; starting the ranks anyway");
-            Ok(())
+            Ok(None)
         }
-        None if is_over => Err(format!("at {master}: no answer within {} s", CONNECT_TIMEOUT.as_secs())),
-        None => Ok(()),
+        None => Err(format!("at {master}: no answer within {} s", CONNECT_TIMEOUT.as_secs())),
     }
 }
 
@@ -118,7 +164,8 @@ mod tests {
         let master = address.to_string();
         let (began, receiving) = (Instant::now(), tokio::spawn(accept_peers(listener, 2)));
         for _ in 0..2 {
-            connect_to_master(&master, true).await.unwrap();
+            let connection = connect_to_master(&master, true).await.unwrap().unwrap();
+            assert_eq!(probe_other_port(connection).await, Ok(()));
         }
         receiving.await.unwrap();
         assert!(began.elapsed() < ACCEPT_TIMEOUT, "nothing else is waited for");
@@ -126,7 +173,7 @@ mod tests {
         let socket =
             rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::STREAM, None).unwrap();
         wait_until("the port is free", || rustix::net::bind(&socket, &address).is_ok());
-        assert_eq!(connect_to_master(&master, false).await, Ok(()), "the machine answers");
+        assert!(connect_to_master(&master, false).await.is_ok(), "the machine answers");
         assert!(connect_to_master(&master, true).await.unwrap_err().starts_with(&format!("at {master}: ")));
     }
 
@@ -141,7 +188,7 @@ mod tests {
             tokio::net::TcpStream::from_std(visitor).unwrap().set_zero_linger().unwrap();
         };
         let (reached, ()) = tokio::join!(biased; connect_to_master(&master, true), end);
-        assert_eq!(reached, Ok(()));
+        assert_eq!(reached.err(), None);
     }
 
     #[tokio::test]
@@ -155,7 +202,22 @@ mod tests {
             accept_peers(socket.listen(1).unwrap().into_std().unwrap(), 1).await;
         };
         let (reached, ()) = tokio::join!(connect_to_master(&master, true), open);
-        assert_eq!(reached, Ok(()));
+        assert_eq!(reached.err(), None);
+    }
+
+    #[tokio::test]
+    async fn a_blocked_port_beside_master_port_is_reported() {
+        // A bound socket that does not listen refuses connections, as a firewall may.
+        let blocked = tokio::net::TcpSocket::new_v4().unwrap();
+        blocked.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let blocked_port = blocked.local_addr().unwrap().port();
+        let master = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for (sent, is_reported) in [(Some(blocked_port), true), (None, false)] {
+            let connection = TcpStream::connect(master.local_addr().unwrap()).await.unwrap();
+            let (peer, _) = master.accept().await.unwrap();
+            let (probed, ()) = tokio::join!(probe_other_port(connection), send_port(peer, sent));
+            assert_eq!(probed.is_err_and(|why| why.contains(&format!(":{blocked_port}:"))), is_reported);
+        }
     }
 
     #[test]
