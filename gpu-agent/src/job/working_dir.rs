@@ -14,6 +14,8 @@ use crate::ipc::record::Spec;
 
 /// Directories to put before PATH: the client found them in the environment that was active at submission.
 const PREPEND: &str = "ARES_PATH_PREPEND";
+/// Directories to put after PATH, relative to HOME: the client found them in the user's PATH below their home.
+const IN_HOME: &str = "ARES_PATH_IN_HOME";
 /// Variables that name an activated environment.
 const ACTIVATED: [&str; 3] = ["VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV"];
 /// How messages name the user of a job that runs under the agent's account.
@@ -73,6 +75,7 @@ pub fn activate(env: &mut BTreeMap<String, String>, node: &str) -> Option<String
 
 /// Like [`activate`], but returns only the name of the missing environment.
 pub fn settle(env: &mut BTreeMap<String, String>) -> Option<String> {
+    append_home_directories(env);
     let wanted = env.remove(PREPEND)?;
     let here: Vec<&str> = wanted.split(':').filter(|dir| dir.starts_with('/') && Path::new(dir).is_dir()).collect();
     if here.is_empty() {
@@ -84,9 +87,28 @@ pub fn settle(env: &mut BTreeMap<String, String>) -> Option<String> {
     None
 }
 
+/// They come last, so that they shadow no program of the node.
+fn append_home_directories(env: &mut BTreeMap<String, String>) {
+    let Some((dirs, home)) = env.remove(IN_HOME).zip(env.get("HOME").cloned()) else { return };
+    let path = env.entry("PATH".to_owned()).or_default();
+    for dir in dirs.split(':').map(|dir| Path::new(&home).join(dir).display().to_string()) {
+        if !path.split(':').any(|known| known == dir) {
+            *path = if path.is_empty() { dir } else { format!("{path}:{dir}") };
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_users_own_directories_follow_path_below_the_home_on_this_node() {
+        let pairs = [("PATH", "/bin:/nfs/ann/bin"), ("HOME", "/nfs/ann"), (IN_HOME, ".local/bin:bin")];
+        let mut env: BTreeMap<String, String> = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        assert_eq!(activate(&mut env, "gpu1"), None);
+        assert_eq!((env["PATH"].as_str(), env.get(IN_HOME)), ("/bin:/nfs/ann/bin:/nfs/ann/.local/bin", None));
+    }
 
     #[test]
     fn a_virtual_environment_is_prepended_to_path_only_if_it_exists() {

@@ -78,7 +78,11 @@ impl PreflightRequest {
     }
 
     fn look(&self) -> io::Result<PreflightResult> {
-        let body = v1::JobBody::decode(&*self.body).map_err(io::Error::other)?;
+        let mut body = v1::JobBody::decode(&*self.body).map_err(io::Error::other)?;
+        // The job's PATH may have directories below the home.
+        if let Some(home) = self.user.as_ref().map(|user| user.home.clone()).or_else(std::env::home_dir) {
+            body.env.entry("HOME".to_owned()).or_insert_with(|| home.display().to_string());
+        }
         let whose = (self.user.as_ref().map_or(working_dir::UNNAMED_USER, |user| &user.name), &*self.node);
         if let Some(closed) = first_inaccessible_dir(&self.attempts) {
             let why = format!(

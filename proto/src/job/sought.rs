@@ -3,7 +3,8 @@
 use crate::v1;
 
 /// Where the program is searched for.
-const SEARCH: [&str; 5] = ["PATH", "ARES_PATH_PREPEND", "VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV"];
+const SEARCH: [&str; 7] =
+    ["PATH", "HOME", "ARES_PATH_PREPEND", "ARES_PATH_IN_HOME", "VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV"];
 
 /// The job's user, directories and program, without arguments and other variables, which may be secret.
 pub fn sought(body: &v1::JobBody) -> v1::JobBody {

@@ -272,9 +272,12 @@ impl JobArgs {
 
     fn environment(&self, cwd: &str) -> Result<Vec<Input<(String, String)>>, Failure> {
         let project = self.context.project.as_ref().map_or("", |project| &project.export);
-        // A container or an upload has no use for an environment that was activated on this machine.
-        let is_portable = self.has_image() || self.upload_dir().is_some();
-        let mut env = environment::exported(self.request.export.as_deref(), project, is_portable)?;
+        let origin = match self.upload_dir() {
+            _ if self.has_image() => environment::Origin::Image,
+            Some(_) => environment::Origin::Upload,
+            None => environment::Origin::Node,
+        };
+        let mut env = environment::exported(self.request.export.as_deref(), project, origin)?;
         env.extend(self.file_env.clone());
         env.extend(environment::parse_env_flags(&texts(&self.request.env))?);
         if let Some(script) = &self.context.script_path {

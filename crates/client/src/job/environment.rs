@@ -13,6 +13,8 @@ use crate::values::pairs;
 
 /// Directories that the agent puts before PATH, if the node has them.
 const PATH_PREPEND: &str = "ARES_PATH_PREPEND";
+/// Directories that the agent puts after PATH, relative to the home of the job's account there.
+pub const PATH_IN_HOME: &str = "ARES_PATH_IN_HOME";
 /// Variables that hold the root of an activated environment.
 pub const VIRTUAL_ENV_ROOTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 /// The environment's name, set together with CONDA_PREFIX.
@@ -76,12 +78,22 @@ impl Export {
 
 /// Whether a variable comes along with an activated environment.
 pub fn is_activated(name: &str) -> bool {
-    VIRTUAL_ENV_ROOTS.contains(&name) || [PATH_PREPEND, CONDA_NAME].contains(&name)
+    VIRTUAL_ENV_ROOTS.contains(&name) || [PATH_PREPEND, PATH_IN_HOME, CONDA_NAME].contains(&name)
 }
 
-/// The variables that a job gets by `--export`, else by the user's settings unless it `is_isolated` from this machine's
-/// files. The project's list is added, except after `--export none`.
-pub fn exported(option: Option<&str>, project: &str, is_isolated: bool) -> Result<HashMap<String, String>, Failure> {
+/// Where a job finds its programs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// On the node, which may share this machine's files.
+    Node,
+    /// On the node, with uploaded code. An editable install in an activated environment would import the original.
+    Upload,
+    Image,
+}
+
+/// The variables that a job gets by `--export`, else by the user's settings. The project's list is added, except after
+/// `--export none`.
+pub fn exported(option: Option<&str>, project: &str, origin: Origin) -> Result<HashMap<String, String>, Failure> {
     let own =
         std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let own = own.collect();
@@ -94,10 +106,36 @@ pub fn exported(option: Option<&str>, project: &str, is_isolated: bool) -> Resul
             }
             list.to_owned()
         }
-        None if is_isolated || !Export::parse(project)?.activated => "none".to_owned(),
+        None if !Export::parse(project)?.activated => "none".to_owned(),
         None => settings::chosen(Key::Export)?.unwrap_or_default(),
     };
-    Export::parse(&format!("{list},{project}"))?.select(&own, false)
+    let mut export = Export::parse(&format!("{list},{project}"))?;
+    let gets_own_tools = export.activated && origin != Origin::Image;
+    if option.is_none() && origin != Origin::Node {
+        // A saved `all` would bring this machine's PATH and activated environment along.
+        export = Export { all: Export::parse(project)?.all, activated: false, names: export.names };
+    }
+    let mut env = export.select(&own, false)?;
+    if gets_own_tools && !env.contains_key("PATH") {
+        env.extend(path_in_home(&own).map(|dirs| (PATH_IN_HOME.to_owned(), dirs)));
+    }
+    Ok(env)
+}
+
+/// The entries of PATH below the user's home, such as `.local/bin`, except those of an activated environment. They are
+/// relative, since the home on a node may have another path than on a laptop.
+fn path_in_home(own: &BTreeMap<String, String>) -> Option<String> {
+    let home = own.get("HOME").filter(|home| home.len() > 1)?;
+    let roots: Vec<&String> = VIRTUAL_ENV_ROOTS.iter().filter_map(|name| own.get(*name)).collect();
+    let mut dirs = Vec::new();
+    for dir in own.get("PATH")?.split(':').map(Path::new) {
+        let is_activated = roots.iter().any(|root| root.len() > 1 && dir.starts_with(root));
+        let relative = dir.strip_prefix(home).ok().and_then(Path::to_str).filter(|relative| !relative.is_empty());
+        if let Some(relative) = relative.filter(|relative| !is_activated && !dirs.contains(relative)) {
+            dirs.push(relative);
+        }
+    }
+    (!dirs.is_empty()).then(|| dirs.join(":"))
 }
 
 /// Libraries read these variables, so no check of the job's scripts finds them missing.
@@ -176,6 +214,14 @@ mod tests {
         assert_eq!(exported("", &conda)["CONDA_DEFAULT_ENV"], "t");
         assert_eq!(exported("", &conda)["ARES_PATH_PREPEND"], "/c/envs/t/bin");
         assert_eq!(exported("", &own(&[("VIRTUAL_ENV", "/w/venv"), ("PATH", "/usr/bin")])), own(&[]), "left again");
+    }
+
+    #[test]
+    fn the_path_entries_in_the_home_travel_without_the_activated_environment() {
+        let path = "/h/ann/p/.venv/bin:/h/ann/.local/bin:/usr/bin:/h/anna/bin:/h/ann:/h/ann/bin:/h/ann/.local/bin";
+        let laptop = own(&[("HOME", "/h/ann"), ("VIRTUAL_ENV", "/h/ann/p/.venv"), ("PATH", path)]);
+        assert_eq!(path_in_home(&laptop).as_deref(), Some(".local/bin:bin"));
+        assert_eq!(path_in_home(&own(&[("HOME", "/"), ("PATH", "/usr/bin")])), None);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The checks and notices for a job that runs without its user: those of `ares submit` and `ares service deploy`.
 
-use proto::{Client, v1};
+use proto::v1;
 
 use super::{JobArgs, directory, mail, sweep};
 use crate::array;
@@ -55,12 +55,12 @@ impl Accepted<'_> {
         }
     }
 
-    pub async fn print_warnings(&self, client: &Client) {
+    pub fn print_warnings(&self) {
         self.job.mail_warning().iter().for_each(|unsent| eprintln!("{unsent}"));
         mail::unsent_warning(self.sends_mail, self.spec).iter().for_each(|warning| eprintln!("{warning}"));
         if is_waiting() {
             eprintln!("Piped input is not forwarded to {}; use ares run for that.", self.name);
         }
-        lint::local_program_hint(client, self.spec).await.iter().for_each(|hint| eprintln!("{hint}"));
+        lint::local_program_hint(self.spec).iter().for_each(|hint| eprintln!("{hint}"));
     }
 }

@@ -12,11 +12,10 @@ mod slurm_usage;
 mod sweep_items;
 mod unexpanded_variables;
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use job_runtime::variables::NODE_VARIABLES;
-use proto::{Client, v1};
+use proto::v1;
 
 use crate::exit::Failure;
 use crate::job::directory;
@@ -90,20 +89,9 @@ fn in_an_image(body: &v1::Body, options: &[String]) -> Vec<String> {
     }
 }
 
-/// The hint about a program that the machines may not find, unless one of them is this machine.
-pub async fn local_program_hint(client: &Client, spec: &v1::JobSpec) -> Option<String> {
-    /// Larger clusters have separate login nodes.
-    const MAX_SMALL_CLUSTER_NODES: u32 = 64;
-    let hint = command::local_program_hint(of_machines(spec)?, &std::env::var_os("PATH").unwrap_or_default())?;
-    let request =
-        v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), limit: MAX_SMALL_CLUSTER_NODES, ..Default::default() };
-    for node in client.list_nodes(request).await.unwrap_or_default().nodes {
-        // A name is not looked up: that may take long.
-        if node.address.parse::<SocketAddr>().is_ok() && !proto::names::is_elsewhere(&node.address).await {
-            return None;
-        }
-    }
-    Some(hint)
+/// The hint about a program that the nodes may not find.
+pub fn local_program_hint(spec: &v1::JobSpec) -> Option<String> {
+    command::local_program_hint(of_machines(spec)?, &std::env::var_os("PATH").unwrap_or_default())
 }
 
 /// The directory in which a job's script is looked for: that of `--chdir`, if it is here, else the current one.

@@ -138,7 +138,7 @@ pub async fn submit_and_stream(
         eprintln!("Piped input is not forwarded to job {job_id}: {why}.");
     }
     if !quiet {
-        lint::local_program_hint(client, &spec).await.iter().for_each(|hint| eprintln!("{hint}"));
+        lint::local_program_hint(&spec).iter().for_each(|hint| eprintln!("{hint}"));
     }
     let follower = Follower::new(client, global).answered();
     forwards.describe(job_id).filter(|_| !quiet).for_each(|line| eprintln!("{line}"));

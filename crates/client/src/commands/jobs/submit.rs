@@ -187,7 +187,7 @@ impl Submission<'_> {
         let warning = infeasible_warning(reply, &self.spec, &format!("ares cancel {job_id}"));
         warning.iter().for_each(|warning| eprintln!("{warning}"));
         print_warning("WARNING", &reply.warning);
-        accepted.print_warnings(self.client).await;
+        accepted.print_warnings();
         Ok(ExitCode::SUCCESS)
     }
 

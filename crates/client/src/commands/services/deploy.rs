@@ -51,7 +51,7 @@ pub(super) async fn run(follower: &Follower, args: DeployArgs, format: Format) -
         accepted.print_summary(true, true);
     }
     print_warning("WARNING", &reply.warning);
-    accepted.print_warnings(client).await;
+    accepted.print_warnings();
     if !reply.infeasible.is_empty() {
         let message = format!("no instance can start: {}", plain(&reply.infeasible));
         if wait {
