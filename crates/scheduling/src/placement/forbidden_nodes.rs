@@ -23,12 +23,27 @@ pub(crate) fn without_forbidden(
     job: &Job,
     shape: &Shape,
 ) -> Option<Result<Shape, Reason>> {
+    // The planner places a gang on one type where it can, so prefer the nodes on which that is allowed.
+    match without_forbidden_for(nodes, cache, job, shape, shape.nodes)? {
+        // With mixed types, only a node's own part is certain.
+        Err(_) if shape.mix_types => without_forbidden_for(nodes, cache, job, shape, 1),
+        narrowed => Some(narrowed),
+    }
+}
+
+/// Judges each node as if the job took `alike` nodes of its kind.
+fn without_forbidden_for(
+    nodes: &PlanNodes<'_>,
+    cache: &mut Cache,
+    job: &Job,
+    shape: &Shape,
+    alike: u16,
+) -> Option<Result<Shape, Reason>> {
     let (state, mut budgets) = (nodes.state, Budgets::default());
     if !is_bounded(state, job.tenant) && shape.gpu_share().is_none() {
         return None;
     }
-    // With mixed types, only a node's own part is certain.
-    let part = Shape { nodes: if shape.mix_types { 1 } else { shape.nodes }, ..shape.clone() };
+    let part = Shape { nodes: alike, ..shape.clone() };
     let (mut limits, mut narrowed) = (BTreeMap::new(), shape.clone());
     for (_, node) in state.nodes.iter().filter(|(id, node)| nodes.is_open(**id) && shape.allows(&node.value)) {
         let is_over =

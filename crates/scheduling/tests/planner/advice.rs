@@ -324,6 +324,19 @@ fn a_job_for_any_type_avoids_the_type_that_its_tenant_may_not_use() {
 }
 
 #[test]
+fn a_gang_that_may_mix_types_avoids_a_type_whose_limit_covers_only_one_of_its_nodes() {
+    for (v100, h100) in [(Some(4), None), (None, Some(4))] {
+        let scenario = Scenario {
+            nodes: [false, false, true, true].map(|is_h100| NodeSetup { is_h100, ..NodeSetup::default() }).into(),
+            quotas: [Quota { v100, h100, ..Quota::default() }, Quota::default()],
+            request: Request { tenant: "a".into(), nodes: 2, gpus: 4, mix_types: true, ..Request::default() },
+            ..Scenario::default()
+        };
+        assert!(ever_starts(&scenario, false), "{scenario:?}");
+    }
+}
+
+#[test]
 fn a_pending_reason_does_not_reuse_another_jobs_node_layout() {
     let open = |gpus| Request { tenant: "a".into(), gpus, ..Request::default() };
     let scenario = Scenario {
