@@ -29,6 +29,8 @@ pub struct SiteSettings {
     pub kill_grace: Option<String>,
     /// The unit of `--gres=shard:N`.
     pub shards_per_gpu: Option<u32>,
+    /// `salloc` without a command opens its shell on the first node.
+    pub interactive_step: bool,
     /// Variables for all jobs.
     pub env: BTreeMap<String, String>,
     /// The file's text.

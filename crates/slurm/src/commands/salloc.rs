@@ -1,6 +1,5 @@
 //! `salloc`: allocates nodes for a local command, such as a shell in which srun starts steps.
 
-use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::process::{Command, ExitCode, ExitStatus};
 
@@ -10,9 +9,9 @@ use client::connect::{client, runtime, user};
 use client::global::Global;
 use client::output::humanize::signal_number;
 use client::process::signals::Signals;
+use client::submit::slurm_site::SiteSettings;
 use futures::FutureExt;
-use job_runtime::huge_pages;
-use job_runtime::slurm_env::variables;
+use job_runtime::{huge_pages, own_binary};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use proto::error::detailed;
@@ -27,6 +26,7 @@ use crate::options::input_variables;
 use crate::options::submit_options::{ALIASES, SHARED};
 use crate::steps::allocation::{granted, until};
 use crate::steps::inheritance::site_variables;
+use crate::steps::job_variables;
 use crate::steps::locks::STEPS_DIR;
 use crate::submit::request::{self, described, refused};
 
@@ -37,7 +37,7 @@ const OPTIONS: &[Opt] = &[
     opt("no-bell", '\0', Nothing, Idle),
     opt("no-shell", '\0', Nothing, Yes),
     opt("wait-all-nodes", '\0', Value, Idle),
-    opt("x11", '\0', Perhaps, No("use ssh -X for X11 forwarding")),
+    opt("x11", '\0', Perhaps, No("there is no X11 forwarding; reach a notebook or a VNC server with ares forward")),
 ];
 
 pub static PROGRAM: Program = Program {
@@ -50,17 +50,13 @@ pub static PROGRAM: Program = Program {
     runs_a_command: true,
 };
 
-/// Variables for the job's own processes. The local command does not get them.
-const OF_PROCESS: [&str; 5] =
-    ["SLURMD_NODENAME", "SLURM_NODEID", "SLURM_PROCID", "SLURM_LOCALID", "SLURM_CPUS_ON_NODE"];
-
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if !crate::container::suits_agent(&line) {
         return Err(SlurmError::new("this container needs a step: pass its options to srun inside the allocation"));
     }
     let client = client(global)?;
-    let shell = || vec![std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned())];
-    let command = if line.operands.is_empty() { shell() } else { line.operands.clone() };
+    let is_shell_on_node = line.operands.is_empty() && SiteSettings::load()?.interactive_step;
+    let command = local_command(&line.operands, is_shell_on_node);
     let report = |event: String| {
         if !line.has("quiet") {
             eprintln!("salloc: {event}");
@@ -94,7 +90,10 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         if line.has("no-shell") {
             return Ok(ExitCode::SUCCESS);
         }
-        let mut local = tokio::process::Command::from(with_environment(&command, &granted, &spec));
+        if line.operands.is_empty() && !is_shell_on_node {
+            report("This shell is outside the allocation. For one on its first node, run: srun --pty $SHELL".into());
+        }
+        let mut local = tokio::process::Command::from(with_environment(command, &granted, &spec));
         if let Some(dir) = line.value("chdir") {
             local.current_dir(dir);
         }
@@ -143,29 +142,31 @@ fn code_of(ended: ExitStatus) -> u8 {
     }
 }
 
-/// The command with the variables of the job.
-fn with_environment(command: &[String], job: &v1::Job, spec: &v1::JobSpec) -> Command {
-    let peer = |part: &v1::PlacedPart| v1::JobMachine { node: part.node.clone(), cores: part.cores };
-    let lease = v1::DesiredLease {
-        job_id: job.id,
-        job_name: spec.name.clone(),
-        nodes: job.parts.len() as u32,
-        peers: job.parts.iter().map(peer).collect(),
-        ..Default::default()
+/// What salloc runs on its own host: the user's command, or else their shell, or the srun that opens it on a node.
+fn local_command(operands: &[String], is_shell_on_node: bool) -> Command {
+    let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
+    let mut command = match operands.first() {
+        None if is_shell_on_node => own_binary::command(),
+        program => huge_pages::command(program.unwrap_or(&shell)),
     };
-    let body = spec.body.clone().unwrap_or_default();
-    let submitted = body.env.iter().filter(|(name, _)| name.starts_with("SLURM_"));
-    let mut env: BTreeMap<String, String> = submitted.map(|(name, value)| (name.clone(), value.clone())).collect();
-    let body = v1::JobBody { env: body.env, user: job.user.clone(), no_rank_variables: true, ..Default::default() };
-    let of_job = variables("", &lease, &body, 0).into_iter().filter(|(name, _)| !OF_PROCESS.contains(name));
-    env.extend(of_job.map(|(name, value)| (name.to_owned(), value)));
-    let mut command_of = huge_pages::command(&command[0]);
-    command_of.args(&command[1..]).envs(env).envs(site_variables(job, spec));
-    command_of
+    if is_shell_on_node {
+        // An srun in that shell must still see the job's task and node counts.
+        command.args(["srun", "--preserve-env", "--pty", "--job-name=interactive", &shell]);
+    }
+    command.args(operands.iter().skip(1));
+    command
+}
+
+/// The command with the variables of the job.
+fn with_environment(mut command: Command, job: &v1::Job, spec: &v1::JobSpec) -> Command {
+    command.envs(job_variables::of_job(job, spec)).envs(site_variables(job, spec));
+    command
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     #[test]
@@ -174,7 +175,7 @@ mod tests {
         let job = v1::Job { id: 17, parts: vec![part("n1"), part("n2")], ..Default::default() };
         let env = [("SLURM_NTASKS".to_owned(), "4".to_owned()), ("LR".to_owned(), "1".to_owned())].into();
         let spec = v1::JobSpec { body: Some(v1::Body { env, ..Default::default() }), ..Default::default() };
-        let command = with_environment(&["true".to_owned()], &job, &spec);
+        let command = with_environment(Command::new("true"), &job, &spec);
         let set: BTreeMap<_, _> =
             command.get_envs().filter_map(|(name, value)| Some((name.to_str()?, value?.to_str()?))).collect();
         assert_eq!(

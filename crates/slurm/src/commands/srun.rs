@@ -41,6 +41,7 @@ use crate::steps::distribution::Distribution;
 use crate::steps::environment::task_environment;
 use crate::steps::gpu_binding::GpuBinding;
 use crate::steps::inheritance::{inherit, site_variables};
+use crate::steps::job_variables;
 use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
 use crate::steps::locks::{LockDir, STEPS_DIR};
 use crate::steps::signal::forward_to_tasks;
@@ -103,7 +104,7 @@ const OPTIONS: &[Opt] = &[
     opt("wait", 'W', Value, Yes),
     opt("wait-for-children", '\0', Nothing, No("a task ends when its main process exits; end the script with wait")),
     opt("whole", '\0', Nothing, Idle),
-    opt("x11", '\0', Perhaps, No("use ssh -X for X11 forwarding")),
+    opt("x11", '\0', Perhaps, No("there is no X11 forwarding; reach a notebook or a VNC server with ares forward")),
 ];
 
 pub static PROGRAM: Program = Program {
@@ -219,6 +220,12 @@ fn in_job(line: &Line, job_id: u64, global: &Global) -> Result<ExitCode, SlurmEr
             // The tasks run as the job's user, who could read the caller's secrets.
             eprintln!("srun: job {job_id} is {}'s, so your variables are not exported", job.user);
             step.env.retain(|name, _| std::env::var_os(name).is_none());
+        }
+        if is_inside && line.has("jobid") {
+            // The caller may have cleared them. From outside the job, the tasks get them from its agents.
+            for (name, value) in job.spec.iter().flat_map(|spec| job_variables::of_job(job, spec)) {
+                step.env.entry(name).or_insert(value);
+            }
         }
         inherit(&mut step, line, job, own_node.as_deref())?;
     }

@@ -122,7 +122,12 @@ pub const SHARED: &[Opt] = &[
     opt("threads-per-core", '\0', Value, Idle),
     opt("time", 't', Value, Yes),
     opt("time-min", '\0', Value, Idle),
-    opt("tmp", '\0', Value, But("disk space is neither checked nor reserved")),
+    opt(
+        "tmp",
+        '\0',
+        Value,
+        Warns("disk space is neither checked nor reserved; choose nodes with large disks by --constraint"),
+    ),
     opt("tres-bind", '\0', Value, But("only gres/gpu")),
     opt("tres-per-task", '\0', Value, But("only cpu and gres/gpu")),
     opt("use-min-nodes", '\0', Nothing, Yes),

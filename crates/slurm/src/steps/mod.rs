@@ -5,6 +5,7 @@ pub mod distribution;
 pub mod environment;
 pub mod gpu_binding;
 pub mod inheritance;
+pub mod job_variables;
 pub mod layout;
 pub mod locks;
 pub mod signal;

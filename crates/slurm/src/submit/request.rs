@@ -110,11 +110,20 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
     after_namesakes(client, &mut words).await?;
     words.extend(labels::options(line.value("comment"), size.tasks));
     // Where the cluster chooses the number of nodes, there may be several.
-    words.extend((!words.iter().any(|word| word == "--nodes=1")).then(|| "--once".to_owned()));
+    if !words.iter().any(|word| word == "--nodes=1") {
+        words.push("--once".to_owned());
+        words.extend(mixes_gpu_types(&words).then(|| "--mix-types".to_owned()));
+    }
     within(&mut words, &chosen, accounts.max_limit_ms(&account))?;
     warn_in_time(&mut words)?;
     words.extend(variables(line, size.tasks, &words).into_iter().map(|(name, value)| format!("--env={name}={value}")));
     Ok(words)
+}
+
+/// In Slurm, a request for GPUs without a type takes any on each node. The planner still prefers one type.
+fn mixes_gpu_types(words: &[String]) -> bool {
+    let has = |option: &str| words.iter().any(|word| word.starts_with(option));
+    has("--gpus") && !has("--gpu-type=")
 }
 
 /// Slurm ignores the case of accounts and QOS, and lists them in lower case. An exact match wins.

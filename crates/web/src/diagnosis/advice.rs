@@ -4,6 +4,12 @@ use diagnosis::{Cause, MISSING_MODULE};
 use proto::v1;
 
 pub(super) fn for_cause(job: &v1::Job, cause: &'static Cause) -> &'static str {
+    let body = job.spec.as_ref().and_then(|spec| spec.body.as_ref());
+    let is_slurm = body.and_then(|body| body.attached.as_ref()).is_some_and(|attached| attached.slurm);
+    if is_slurm && cause.code == "CUDA_OUT_OF_MEMORY" {
+        // The usual advice names an option that sbatch lacks.
+        return "reduce the batch size, or request a GPU type with more memory";
+    }
     let spec = job.spec.as_ref().filter(|_| *cause == MISSING_MODULE);
     spec.and_then(for_missing_module).unwrap_or(cause.advice)
 }
