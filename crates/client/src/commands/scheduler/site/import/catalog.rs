@@ -31,6 +31,7 @@ const DRAIN: &str = "A node takes jobs as soon as its agent joins. Use `ares nod
 pub(super) const DEFAULT_MEMORY_NOTE: &str = "A job that requests no memory reserves its GPUs' share of the node's, or \
     down to half on a busy node. Without GPUs it reserves 1 GiB per process. For a fixed amount per job, set mem in \
     [defaults].";
+pub(super) const NO_X11: &str = "There is no X11 forwarding. Reach a notebook or a VNC server with `ares forward`.";
 pub(super) const CONFINED_NOTE: &str =
     "An agent that runs as root confines every job to its cores and GPUs, and kills one that exceeds its --mem.";
 
@@ -147,7 +148,7 @@ const CLUSTER: &[Rule] = &[
     ),
     lost("PrivateData", OFF, "All users see the queue and usage. A secure cluster hides commands and output."),
     lost("MCSPlugin", OFF, "To keep groups on separate nodes, give each a partition with tenants."),
-    lost("JobContainerType NamespaceType", OFF, "Jobs share /tmp. For a private one, run them in a container."),
+    lost("JobContainerType NamespaceType", OFF, "For a private /tmp and /dev/shm, set private-tmp in agent.toml."),
     lost("SwitchType BurstBufferType", OFF, "There is no such plugin. Set a node's variables with env in agent.toml."),
     lost("CheckpointType", OFF, "Jobs save their own checkpoints: see checkpoint-signal in [defaults]."),
     lost("JobRequeue", &["1"], "Preempted jobs, and those that lose a node, restart. Set SBATCH_NO_REQUEUE=1."),
@@ -164,7 +165,8 @@ const CLUSTER: &[Rule] = &[
     lost("TrackWCKey", OFF, "There are no WCKeys. Use subtenants, or the labels of jobs."),
     lost("FederationParameters", &[], "Clusters lend each other jobs with `ares clusters`."),
     lost("ScronParameters", &[], "There is no scrontab. Call sbatch from cron."),
-    lost("SallocDefaultCommand X11Parameters", &[], "Use `srun --pty bash` for a shell, and `ssh -X` for X11."),
+    lost("SallocDefaultCommand", &[], "Set interactive-step in /etc/ares/slurm.toml for a shell on the first node."),
+    lost("X11Parameters", &[], NO_X11),
 ];
 
 /// Set for the cluster, or for a partition.

@@ -45,6 +45,24 @@ impl<'a> Cluster<'a> {
         self.get("taskplugin").filter(|setting| setting.value.to_ascii_lowercase().contains("cgroup"))
     }
 
+    /// Whether a bare `salloc` opens its shell on a node.
+    pub fn translate_interactive_step(&self) -> bool {
+        let has_step =
+            |setting: &&Setting| setting.items().any(|item| item.eq_ignore_ascii_case("use_interactive_step"));
+        // Before Slurm 20.11, sites named the srun themselves.
+        let has_srun = |setting: &&Setting| setting.value.contains("srun") && setting.value.contains("--pty");
+        let setting =
+            self.get("launchparameters").filter(has_step).or(self.get("sallocdefaultcommand").filter(has_srun));
+        setting.inspect(|setting| setting.translated("interactive-step in slurm.toml")).is_some()
+    }
+
+    /// Whether each job has its own /tmp and /dev/shm.
+    pub fn translate_private_tmp(&self) -> bool {
+        let mut plugins = ["jobcontainertype", "namespacetype"].into_iter().filter_map(|id| self.get(id));
+        let setting = plugins.find(|setting| setting.is(&["job_container/tmpfs", "namespace/tmpfs"]));
+        setting.inspect(|setting| setting.translated("private-tmp in agent.toml")).is_some()
+    }
+
     /// Reports the default cores of a job, and how jobs are confined.
     pub fn report_job_resources(&self, records: &[Record]) {
         let default_cores = records.iter().filter(|record| record.kind != Kind::Implied);
@@ -54,6 +72,11 @@ impl<'a> Cluster<'a> {
         let cgroup: Vec<&Record> = of_kind(records, Kind::Cgroup).collect();
         if let Some(plugin) = self.cgroup_plugin().filter(|_| cgroup.is_empty()) {
             plugin.lost("The limits that this plugin enforces are in cgroup.conf. Copy that beside slurm.conf.");
+        }
+        if let Some(flags) =
+            self.get("prologflags").filter(|it| it.items().any(|flag| flag.eq_ignore_ascii_case("x11")))
+        {
+            flags.lost(catalog::NO_X11);
         }
         let has_default_memory = self.get("defmempernode").is_some_and(|setting| !setting.is(&["0"]));
         for id in ["constraincores", "constraindevices", "constrainramspace"] {

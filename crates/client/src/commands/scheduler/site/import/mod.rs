@@ -64,6 +64,10 @@ pub(super) struct Args {
 struct Import {
     objects: Vec<export::Object>,
     nodes: Nodes,
+    /// For agent.toml on all nodes.
+    private_tmp: bool,
+    /// For slurm.toml on the login nodes.
+    interactive_step: bool,
 }
 
 pub(super) fn run(args: &Args, format: Format) -> Outcome {
@@ -116,8 +120,9 @@ fn translate(records: &[Record]) -> Result<Import, Failure> {
     partitions::translate(records, &accounts, &qos, &mut nodes, &mut site)?;
     nodes.add_features_and_devices(records)?;
     cluster.report_job_resources(records);
+    let (private_tmp, interactive_step) = (cluster.translate_private_tmp(), cluster.translate_interactive_step());
     records.iter().for_each(catalog::judge_remaining);
-    Ok(Import { objects: objects(&site), nodes })
+    Ok(Import { objects: objects(&site), nodes, private_tmp, interactive_step })
 }
 
 /// In file order.

@@ -169,6 +169,15 @@ fn defaults_of_slurm_that_do_not_carry_over_are_reported() {
 }
 
 #[test]
+fn the_interactive_step_and_private_directories_become_settings_of_the_hosts() {
+    let conf = "LaunchParameters=mem_sort,use_interactive_step JobContainerType=job_container/tmpfs PrologFlags=X11";
+    let (text, output) = import(&[("slurm.conf", conf)]).unwrap();
+    assert_eq!(json!([output["agent"]["private-tmp"], output["slurm"]["interactive-step"]]), json!([true, true]));
+    assert!(text.contains("private-tmp = true") && text.contains("interactive-step = true"), "{text}");
+    assert_eq!(lost(&output), ["PrologFlags=X11"]);
+}
+
+#[test]
 fn a_partition_of_all_nodes_gets_a_constraint_if_another_is_restricted() {
     let conf = "NodeName=n[1-2]\nPartitionName=all Nodes=ALL\nPartitionName=own Nodes=n1";
     for (access, constraint) in [("", Value::Null), (" AllowAccounts=a", json!("partition-all"))] {
