@@ -252,6 +252,8 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
         env: crate::api::jobs::resource_update::variables(state, job, body),
         cwd: body.cwd.clone(),
         user: crate::api::jobs::view::user_name(state, job.user),
+        tenant: state.tenants.get(&job.tenant).map(|tenant| tenant.name.clone()).unwrap_or_default(),
+        labels: job.spec.labels.clone().into_iter().collect(),
         cwd_inode: body.cwd_inode,
         input: body.input,
         gpu_indexes: body.gpu_indexes,
