@@ -13,6 +13,7 @@ use client::values::{duration_ms, size_mib};
 use gpu_agent::agent::ContainmentChoice;
 use gpu_agent::agent::cluster::enrollment;
 use gpu_agent::agent::containers::{RuntimeChoice, RuntimeKind};
+use gpu_agent::agent::health::gpu_users::IgnoredProcesses;
 use gpu_agent::agent::health::site_checks;
 use gpu_agent::agent::node::custom_devices::{DeviceDeclaration, check_links};
 use gpu_agent::agent::node::privileges;
@@ -88,6 +89,13 @@ pub struct Args {
     /// process without GPUs
     #[arg(long)]
     limit_memory: bool,
+    /// Give each attempt its own /tmp and /dev/shm, which end with it; needs PID namespaces
+    #[arg(long)]
+    private_tmp: bool,
+    /// Processes outside Ares that may use a GPU beside jobs, by the start of their names, or `none` [default: those
+    /// with at most 1GiB of GPU memory that run under a system account or on a GPU with a desktop]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    ignore_gpu_processes: Vec<String>,
     /// How long to keep a finished attempt's output and directory, at least 1d. If disk space runs low, the oldest are
     /// deleted early, but never within a day of the job's end
     #[arg(long, default_value = "30d", value_name = "TIME")]
@@ -101,7 +109,8 @@ pub struct Args {
     /// `ares node confirm-dead` [default: the first kind that this host permits]
     #[arg(long, value_name = "KIND", value_parser = ["pidns", "cgroup", "weak"])]
     containment: Option<String>,
-    /// Directory of site checks; programs in its before.d and after.d run before and after each job
+    /// Directory of site checks; programs in its before.d and after.d run before and after each job, and before.d
+    /// also once a minute on an idle node
     #[arg(long, value_name = "DIR", default_value = site_checks::DIR)]
     check_dir: PathBuf,
     /// Container runtime for jobs with --image; auto tries podman, then docker, then apptainer; steps allows only
@@ -296,6 +305,11 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
         run_as: args.run_as,
         allow_root_jobs: args.allow_root_jobs,
         limit_memory: args.limit_memory,
+        private_tmp: args.private_tmp,
+        ignored_gpu_processes: match args.ignore_gpu_processes.as_slice() {
+            [] => IgnoredProcesses::Small,
+            names => IgnoredProcesses::Named(names.iter().filter(|name| *name != "none").cloned().collect()),
+        },
         insecure: args.insecure,
         keep_output,
         output_limit: output_limit.map(|mib| mib << 20),

@@ -36,6 +36,7 @@ use trust::Ca;
 use crate::ipc::record::Containment;
 use cluster::identity;
 use containers::{EngineStatus, RuntimeChoice};
+use health::gpu_users::IgnoredProcesses;
 use health::{gpu_monitor, prolog_epilog, site_checks};
 use launch::{ports, shims};
 use node::custom_devices::DeviceDeclaration;
@@ -112,6 +113,9 @@ pub struct Options {
     pub look_every: Duration,
     /// How long the driver has to free the memory of a job that ended.
     pub frees_within: Duration,
+    pub ignored_gpu_processes: IgnoredProcesses,
+    /// Each attempt gets its own /tmp and /dev/shm.
+    pub private_tmp: bool,
     /// Devices beside the GPUs.
     pub devices: Vec<DeviceDeclaration>,
     /// The container runtimes that jobs may use.
@@ -160,6 +164,8 @@ impl Options {
             checks: site_checks::DIR.into(),
             look_every: gpu_monitor::POLL_INTERVAL,
             frees_within: prolog_epilog::DEFAULT_GPU_RELEASE_TIMEOUT,
+            ignored_gpu_processes: IgnoredProcesses::default(),
+            private_tmp: false,
             devices: Vec::new(),
             containers: RuntimeChoice::None,
             step_containers: true,

@@ -265,7 +265,7 @@ impl GpuBackend for AmdBackend {
             let mib = |path: &Path| number_in(&path.join(format!("vram_{}", gpu.id))).div_ceil(1 << 20);
             let used = processes.iter().map(|(pid, path)| (*pid as u32, mib(path))).filter(|(_, mib)| *mib > 0);
             let (pids, process_mib) = used.map(|(pid, mib)| (pid, (pid, mib))).unzip();
-            Occupancy { gpu_uuid: gpu.uuid, used_mib: None, pids, process_mib }
+            Occupancy { gpu_uuid: gpu.uuid, used_mib: None, pids, process_mib, has_desktop: false }
         };
         Ok(self.found().into_iter().map(on).collect())
     }

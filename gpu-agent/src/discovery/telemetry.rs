@@ -83,6 +83,8 @@ pub struct Occupancy {
     pub pids: Vec<u32>,
     /// Memory by PID, for the compute and graphics processes whose usage the driver reports.
     pub process_mib: BTreeMap<u32, u64>,
+    /// The GPU drives a display, or has graphics processes.
+    pub has_desktop: bool,
 }
 
 /// Reads the condition of a whole GPU. `load`: of the slice, if it is about one.
@@ -160,7 +162,8 @@ pub(super) fn is_numa_node(board: &Device<'_>) -> bool {
 /// Reads what is on a GPU or a slice. `board`: the whole GPU.
 pub(super) fn occupancy(gpu_uuid: String, device: &Device<'_>, board: &Device<'_>) -> Occupancy {
     let graphics = device.running_graphics_processes().unwrap_or_default();
-    let is_shared = !graphics.is_empty() || board.is_display_active().unwrap_or(false) || is_numa_node(board);
+    let has_desktop = !graphics.is_empty() || board.is_display_active().unwrap_or(false);
+    let is_shared = has_desktop || is_numa_node(board);
     let used_mib = device.memory_info().ok().filter(|_| !is_shared).map(|memory| memory.used >> 20);
     let is_desktop = |process: &ProcessInfo| {
         let is_large = matches!(process.used_gpu_memory, UsedGpuMemory::Used(bytes) if bytes > MAX_DESKTOP_BYTES);
@@ -174,5 +177,5 @@ pub(super) fn occupancy(gpu_uuid: String, device: &Device<'_>, board: &Device<'_
         UsedGpuMemory::Unavailable => None,
     };
     let process_mib = graphics.iter().chain(&compute).filter_map(memory).collect();
-    Occupancy { gpu_uuid, used_mib, pids, process_mib }
+    Occupancy { gpu_uuid, used_mib, pids, process_mib, has_desktop }
 }

@@ -111,6 +111,9 @@ pub struct Spec {
     /// The container that the rank runs in.
     #[serde(default)]
     pub inside: Option<ContainerSpec>,
+    /// The attempt has its own /tmp and /dev/shm.
+    #[serde(default)]
+    pub private_tmp: bool,
     /// The rank has a terminal, to which callers come through the agent.
     #[serde(default)]
     pub terminal: bool,
@@ -689,6 +692,7 @@ mod tests {
                 mounts: vec![Mount::bind("/s", "/t", true)],
                 workdir: PathBuf::new(),
             }),
+            private_tmp: true,
             terminal: true,
             warning: Warning { signal: 12, before_ms: 9 },
             checkpoint_signal: 10,

@@ -10,7 +10,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::Timespec;
 
 use super::isolation::enter_container::Container;
-use super::isolation::{cgroup_limits, containment, keyring, pid_range};
+use super::isolation::{cgroup_limits, containment, keyring, pid_range, private_tmp};
 use super::supervisor::Shim;
 use crate::clock::wall_ms;
 use crate::ipc::record::{self, ExitRecord, Outcome, Pid, Spec};
@@ -99,7 +99,11 @@ pub(super) fn supervise(rank: RankLaunch, ready_writer: OwnedFd, proc: &Path) ->
     let prepared = Pid::current(proc).and_then(|me| {
         me.write(&dir, &cgroup_limits::paths(&spec.limits, &spec.cpus))?;
         containment::init_supervisor(&spec.containment)?;
-        let pids = containment::is_init(getpid()).then(|| pid_range::assign(me.number));
+        let is_init = containment::is_init(getpid());
+        if is_init {
+            private_tmp::attach(&spec)?;
+        }
+        let pids = is_init.then(|| pid_range::assign(me.number));
         keyring::start_session()?;
         Ok((Shim::new(&dir, spec, (input, container), ready_writer)?, pids))
     });

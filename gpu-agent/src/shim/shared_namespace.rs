@@ -17,7 +17,7 @@ use nix::unistd::{ForkResult, fork, setsid};
 
 use super::bootstrap::{RankLaunch, node_fault, record as write_record, supervise, take_stdout, wait_until_ready};
 use super::isolation::enter_container::Container;
-use super::isolation::{containment, pid_range};
+use super::isolation::{containment, pid_range, private_tmp};
 use crate::ipc::record::{self, Spec};
 
 /// Argument before `LOCK DIR` of each rank; LOCK is a descriptor's number.
@@ -78,7 +78,9 @@ fn init(orders: Vec<RankLaunch>, ready_writer: OwnedFd) -> io::Result<()> {
     let prepared = record::Pid::current(Path::new("/proc")).and_then(|me| {
         me.write_as(first.dir.parent().unwrap_or(&first.dir), record::INIT)?;
         containment::init_supervisor(&first.spec.containment)?;
-        Ok(pid_range::assign(me.number))
+        let pids = pid_range::assign(me.number);
+        private_tmp::attach(&first.spec)?;
+        Ok(pids)
     });
     let _pids = match prepared {
         Ok(pids) => pids,

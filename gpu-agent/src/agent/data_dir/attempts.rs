@@ -29,6 +29,7 @@ use super::results::SYNCED;
 use super::retention::{EndedAttempt, RemovalReason};
 use crate::agent::core::inspection::Inspection;
 use crate::agent::core::part::RankState;
+use crate::agent::health::site_checks::JobDetails;
 use crate::agent::server::port_cache::PortCache;
 use crate::agent::workers::Workers;
 use crate::ipc::record::{self, Containment, ExitRecord, PackedExits, User, is_damaged, is_gone};
@@ -84,6 +85,11 @@ pub struct AttemptRecord {
     /// The job's owner; empty if an older release started the attempt.
     #[serde(default)]
     pub user: String,
+    /// For the site's checks after the attempt, like the next. Releases up to 0.5.0 recorded neither.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub tenant: String,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// The PID namespace of the agent that began the attempt; empty as `user`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub pid_namespace: String,
@@ -419,6 +425,10 @@ impl Attempts {
 }
 
 impl AttemptRecord {
+    pub fn job_details(self) -> JobDetails {
+        JobDetails { user: self.user, tenant: self.tenant, labels: self.labels }
+    }
+
     /// Its MASTER_PORT and PORT; 0 = none.
     pub fn ports(&self) -> [u32; 2] {
         [self.port, self.server.as_ref().map_or(0, |server| server.port.into())]
@@ -436,6 +446,8 @@ impl AttemptRecord {
             containment,
             grant: None,
             user: String::new(),
+            tenant: String::new(),
+            labels: BTreeMap::new(),
             pid_namespace: String::new(),
             credentials: None,
             syncs_results: true,

@@ -40,7 +40,7 @@ impl Agent {
         let mut leases = Vec::new();
         for launch in launches {
             let (lease, body) = (&launch.lease, &launch.body);
-            let waits = self.turnover.begins(lease, &body.user);
+            let waits = self.turnover.begins(lease, body.into());
             leases.extend((!waits).then(|| lease.clone()));
             let at = (self.core.node_id(), lease.token);
             let (turnover, sender) = (self.turnover.clone(), self.senders.held_up.clone());
@@ -50,7 +50,7 @@ impl Agent {
                 let refusal = match lacks {
                     Some(lack) => Some(Refusal::Lacks(lack)),
                     None if waits => {
-                        let admitted = turnover.run_prolog(&launch.lease, &launch.body.user).await;
+                        let admitted = turnover.run_prolog(&launch.lease, (&launch.body).into()).await;
                         admitted.err().map(Refusal::Unready)
                     }
                     None => None,
@@ -98,12 +98,20 @@ impl Agent {
                     rendezvous::accept_peers(port, nodes.saturating_sub(1)).await;
                 }
             } else {
-                let reached = rendezvous::connect_to_master(&address, waits).await;
-                unreached.note(reached.clone().err());
-                if let Err(why) = reached {
-                    tracing::warn!(token, "the machine of rank 0 can't be reached {why}");
-                    let _ = events.send(Event::Apart { token, why });
-                    return;
+                match rendezvous::connect_to_master(&address, waits).await {
+                    // The ranks do not wait for this probe, which takes seconds if a firewall drops it.
+                    Ok(Some(connection)) if waits => {
+                        tokio::spawn(
+                            async move { unreached.note(rendezvous::probe_other_port(connection).await.err()) },
+                        );
+                    }
+                    Ok(_) => unreached.note(None),
+                    Err(why) => {
+                        tracing::warn!(token, "the machine of rank 0 can't be reached {why}");
+                        unreached.note(Some(why.clone()));
+                        let _ = events.send(Event::Apart { token, why });
+                        return;
+                    }
                 }
             }
             shims.open(token, &variables);

@@ -352,6 +352,7 @@ impl Agent {
             containment,
             containers: containers::dir_of(&self.identity.dir),
             step_containers: options.step_containers,
+            private_tmp: options.private_tmp,
             defaults: options.defaults.clone(),
             enforced,
             numa_of_gpu,
@@ -587,6 +588,7 @@ impl NodeSetup {
         let base = base_v2(&of_groups);
         let containment = privileges::containment(options, base.as_deref(), &of_groups)?;
         say_containment(&containment);
+        privileges::check_private_tmp(options, &containment)?;
         let mut enforced = CgroupSupport::probe(&of_groups, base, &hardware, !devices.facts().is_empty());
         enforced.limits_shares = options.limit_memory;
         Ok(Self { name, hardware, devices, backend, accounts, no_jobs, containment, enforced })

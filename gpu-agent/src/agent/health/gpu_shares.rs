@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
-use super::gpu_users;
 use super::process_owners::ProcessOwners;
 use super::prolog_epilog::PrologEpilog;
 use crate::agent::core::Event;
@@ -71,8 +70,9 @@ impl ShareMonitor {
             }
             let foreign: Vec<u32> = gpu.pids.iter().copied().filter(|pid| owner(*pid).is_none()).collect();
             seen.extend(foreign.iter().map(|pid| (*pid, streaks.get(pid).unwrap_or(&0).saturating_add(1))));
-            let lasting = foreign.into_iter().filter(|pid| seen[pid] >= FOREIGN_SAMPLES).find_map(gpu_users::describe);
-            self.turnover.set_outside_use(&gpu.gpu_uuid, lasting);
+            let mut lasting = foreign.into_iter().filter(|pid| seen[pid] >= FOREIGN_SAMPLES);
+            let process = lasting.find_map(|pid| self.turnover.ignored.describe(pid, gpu));
+            self.turnover.set_outside_use(&gpu.gpu_uuid, process);
         }
         seen
     }

@@ -8,7 +8,7 @@ pub mod gpu_monitor;
 pub mod gpu_rescan;
 pub mod gpu_reset;
 pub(super) mod gpu_shares;
-mod gpu_users;
+pub mod gpu_users;
 pub(super) mod host_load;
 pub(super) mod launch_check;
 pub mod other_agents;

@@ -18,8 +18,8 @@ use tokio::sync::Notify;
 
 use super::facts::{DIRTY, IN_USE};
 use super::failure_streak::FailureStreak;
-use super::gpu_users;
-use super::site_checks::{self, CheckContext, CheckPhase, Failure, SiteChecks};
+use super::gpu_users::IgnoredProcesses;
+use super::site_checks::{self, CheckContext, CheckPhase, Failure, JobDetails, SiteChecks};
 use crate::agent::Options;
 use crate::agent::data_dir::attempts::Attempts;
 use crate::discovery::telemetry::Occupancy;
@@ -34,6 +34,10 @@ const MARGIN_MIB: u64 = 512;
 const GPU_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often dirty GPUs and a failed site check are checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the checks before a job run on a node without jobs.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Stands for that run among the attempts' tokens, which are never 0.
+const IDLE_CHECK: u64 = 0;
 /// Ended attempts to remember.
 const MAX_ENDED_ATTEMPTS: usize = 1_000;
 const CHECKING: &str = "checking";
@@ -59,8 +63,8 @@ struct Work {
 struct State {
     /// By token.
     under_way: BTreeMap<u64, Work>,
-    /// Users of the attempts that this agent started.
-    users: BTreeMap<u64, String>,
+    /// The attempts that this agent started.
+    jobs: BTreeMap<u64, JobDetails>,
     ended: BTreeSet<u64>,
     streak: FailureStreak,
     /// Whether the GPUs' baseline memory use has been sampled.
@@ -90,6 +94,7 @@ pub struct PrologEpilog {
     shim: Arc<[OsString]>,
     /// Whether processes outside Ares may use the GPUs.
     is_shared: bool,
+    pub(super) ignored: IgnoredProcesses,
     grace: Duration,
     changed: Arc<Notify>,
 }
@@ -116,15 +121,16 @@ impl PrologEpilog {
             shim: options.shim.as_slice().into(),
             // Under `ares dev` the GPUs belong to a personal machine.
             is_shared: options.awake,
+            ignored: options.ignored_gpu_processes.clone(),
             grace: options.frees_within,
         }
     }
 
     /// Notes an attempt that is about to start, and returns whether it has to be [admitted](Self::run_prolog) first.
-    pub fn begins(&self, lease: &DesiredLease, user: &str) -> bool {
+    pub fn begins(&self, lease: &DesiredLease, job: JobDetails) -> bool {
         let (token, gpus) = (lease.token, &lease.gpu_uuids);
         let mut state = self.lock();
-        state.users.insert(token, user.to_owned());
+        state.jobs.insert(token, job);
         // A process may have taken a real GPU since the last poll.
         let needs_sample = !gpus.is_empty() && !self.is_shared && !self.backend.is_simulated();
         let waits = needs_sample
@@ -146,13 +152,13 @@ impl PrologEpilog {
     pub fn forget(&self, tokens: &[u64]) {
         let mut state = self.lock();
         for token in tokens {
-            state.users.remove(token);
+            state.jobs.remove(token);
             state.leased.remove(token);
         }
     }
 
     /// Waits until the node is ready for the attempt. An error says why it can't take it.
-    pub async fn run_prolog(&self, lease: &DesiredLease, user: &str) -> Result<(), String> {
+    pub async fn run_prolog(&self, lease: &DesiredLease, job: JobDetails) -> Result<(), String> {
         let gpus = loop {
             while self.lock().must_wait(lease) {
                 tokio::time::sleep(GPU_POLL_INTERVAL / 10).await;
@@ -165,14 +171,14 @@ impl PrologEpilog {
             }
         };
         let _under_way = WorkGuard(self, lease.token);
-        let about = CheckContext { job_id: lease.job_id, user: user.to_owned(), gpus, input: None };
+        let about = CheckContext { job_id: lease.job_id, job, gpus, input: None };
         self.check(CheckPhase::Before, about).await
     }
 
     /// Starts an attempt's epilog. Call it before the next attempt can start. `idle` lists the unused GPUs.
     pub fn start_epilog(&self, mut over: FinishedAttempt, idle: impl FnOnce() -> Vec<String>, lane: &Handle) {
         let mut state = self.lock();
-        let user = state.users.remove(&over.token);
+        let job = state.jobs.remove(&over.token);
         state.leased.remove(&over.token);
         // A shared GPU is checked after its last job.
         over.gpus.retain(|gpu| !state.is_leased(gpu));
@@ -187,7 +193,7 @@ impl PrologEpilog {
                 state.streak.succeeded();
                 false
             }
-            Some(false) => user.as_ref().is_some_and(|user| state.streak.failed(user)),
+            Some(false) => job.as_ref().is_some_and(|job| state.streak.failed(&job.user)),
             None => false,
         };
         let is_cleaned = state.has_stock && !self.is_shared && !over.gpus.is_empty();
@@ -207,10 +213,10 @@ impl PrologEpilog {
             }
             if turnover.checks.has_programs(CheckPhase::After) {
                 // An agent before this one may have started the attempt.
-                let kept = || turnover.attempts.read_record(over.token).map(|kept| kept.user).unwrap_or_default();
-                let user = user.unwrap_or_else(kept);
+                let kept = || turnover.attempts.read_record(over.token).map(|kept| kept.job_details());
+                let job = job.unwrap_or_else(|| kept().unwrap_or_default());
                 turnover
-                    .check_after(over.token, CheckContext { job_id: over.job_id, user, gpus: over.gpus, input: None })
+                    .check_after(over.token, CheckContext { job_id: over.job_id, job, gpus: over.gpus, input: None })
                     .await;
             }
             if let Some(idle) = idle {
@@ -300,10 +306,10 @@ impl PrologEpilog {
 
     /// What is on these GPUs, each with one of its processes. Empty if the driver does not respond.
     async fn sample(&self, gpus: Vec<String>) -> Vec<(Option<String>, Occupancy)> {
-        let backend = self.backend.clone();
+        let (backend, ignored) = (self.backend.clone(), self.ignored.clone());
         let read = move || {
             let wanted = backend.occupancy().unwrap_or_default().into_iter().filter(|on| gpus.contains(&on.gpu_uuid));
-            wanted.map(|on| (on.pids.iter().copied().find_map(gpu_users::describe), on)).collect()
+            wanted.map(|mut on| (ignored.first_user(&mut on), on)).collect()
         };
         tokio::task::spawn_blocking(read).await.unwrap_or_default()
     }
@@ -336,13 +342,11 @@ impl PrologEpilog {
     }
 
     /// Notes the memory in use before the first job.
-    async fn take_stock(&self) {
-        let backend = self.backend.clone();
-        let all = tokio::task::spawn_blocking(move || backend.occupancy()).await;
+    async fn take_stock(&self, gpus: &[String]) {
+        let all = self.sample(gpus.to_vec()).await;
         let mut state = self.lock();
         state.has_stock = true;
-        let Ok(Ok(all)) = all else { return };
-        for on in all {
+        for (_, on) in all {
             state.judge(&on, None);
         }
     }
@@ -367,9 +371,10 @@ impl PrologEpilog {
         let _ = self.check(CheckPhase::Before, CheckContext::default()).await;
     }
 
-    /// Rechecks these GPUs and failed site checks for the life of the agent.
+    /// Rechecks these GPUs, failed site checks and an idle node for the life of the agent.
     pub async fn watch(self, gpus: Vec<String>) {
-        self.take_stock().await;
+        self.take_stock(&gpus).await;
+        let mut last_idle_check = Instant::now();
         loop {
             self.find_outside_use(&gpus).await;
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -389,7 +394,26 @@ impl PrologEpilog {
             if known.is_some() || !dirty.is_empty() {
                 self.changed.notify_one();
             }
+            if last_idle_check.elapsed() >= IDLE_CHECK_INTERVAL {
+                self.check_if_idle().await;
+                last_idle_check = Instant::now();
+            }
         }
+    }
+
+    /// Runs the checks before a job on a node that has none, so that a broken one leaves service before a job finds it
+    /// so. A job that arrives meanwhile waits, since a check may clean up after jobs.
+    async fn check_if_idle(&self) {
+        {
+            let mut state = self.lock();
+            let is_idle = state.jobs.is_empty() && state.leased.is_empty() && state.under_way.is_empty();
+            if !is_idle || state.failure.is_some() || !self.checks.has_programs(CheckPhase::Before) {
+                return;
+            }
+            state.under_way.insert(IDLE_CHECK, Work { job_id: 0, gpus: None });
+        }
+        let _under_way = WorkGuard(self, IDLE_CHECK);
+        let _ = self.check(CheckPhase::Before, CheckContext::default()).await;
     }
 
     /// Records the result of rerunning a failed check, unless another has failed since.
@@ -455,7 +479,7 @@ impl State {
         let mut gpus = lease.gpu_uuids.clone();
         gpus.retain(|gpu| lease.gpu_share_milli == 0 || !self.is_leased(gpu));
         // It may have been cancelled and forgotten meanwhile.
-        if self.users.contains_key(&lease.token) {
+        if self.jobs.contains_key(&lease.token) {
             self.leased.insert(lease.token, lease.gpu_uuids.clone());
         }
         self.under_way.insert(lease.token, Work { job_id: lease.job_id, gpus: Some(gpus.clone()) });
@@ -537,6 +561,10 @@ mod tests {
         }
     }
 
+    fn job_of(user: &str) -> JobDetails {
+        JobDetails { user: user.to_owned(), ..Default::default() }
+    }
+
     fn without_gpus(token: u64) -> DesiredLease {
         DesiredLease { token, job_id: token, ..Default::default() }
     }
@@ -547,52 +575,52 @@ mod tests {
         let (go, cleaned) = (site.dir.path().join("go"), site.dir.path().join("cleaned"));
         site.check("after.d/scratch", &format!("until [ -e {go:?} ]; do sleep 0.01; done; touch {cleaned:?}"));
         site.ends(1, 0, None);
-        assert!(!site.turnover.begins(&site.lease(2, 1), "ann"), "another job starts at once");
+        assert!(!site.turnover.begins(&site.lease(2, 1), job_of("ann")), "another job starts at once");
         let restart = DesiredLease { job_id: 1, ..site.lease(3, 2) };
-        assert!(site.turnover.begins(&restart, "ann"));
+        assert!(site.turnover.begins(&restart, job_of("ann")));
         std::fs::write(go, "").unwrap();
-        assert_eq!(site.turnover.run_prolog(&restart, "ann").await, Ok(()));
+        assert_eq!(site.turnover.run_prolog(&restart, job_of("ann")).await, Ok(()));
         assert!(cleaned.exists());
     }
 
     #[tokio::test]
     async fn a_gpu_with_leftover_memory_takes_no_job_until_it_is_freed() {
         let site = Site::new();
-        site.turnover.take_stock().await;
+        site.turnover.take_stock(&site.gpus).await;
         let turnover = &site.turnover;
-        assert!(!turnover.begins(&site.lease(1, 3), "ann"), "nothing holds the first one up");
+        assert!(!turnover.begins(&site.lease(1, 3), job_of("ann")), "nothing holds the first one up");
         site.sim.act(&Verb::Dirty { gpu: 3, mib: 900, pid: None }).unwrap();
         site.ends(1, 3, Some(true));
-        assert!(turnover.begins(&site.lease(2, 3), "ann"), "the driver may free it yet");
-        assert!(!turnover.begins(&site.lease(3, 4), "ann"), "other GPUs go on");
+        assert!(turnover.begins(&site.lease(2, 3), job_of("ann")), "the driver may free it yet");
+        assert!(!turnover.begins(&site.lease(3, 4), job_of("ann")), "other GPUs go on");
         site.sim.act(&Verb::Reset { gpu: 3 }).unwrap();
-        assert_eq!(turnover.run_prolog(&site.lease(2, 3), "ann").await, Ok(()));
+        assert_eq!(turnover.run_prolog(&site.lease(2, 3), job_of("ann")).await, Ok(()));
 
         site.sim.act(&Verb::Dirty { gpu: 3, mib: 900, pid: None }).unwrap();
         site.ends(2, 3, Some(true));
-        let refused = turnover.run_prolog(&site.lease(4, 3), "ann").await;
+        let refused = turnover.run_prolog(&site.lease(4, 3), job_of("ann")).await;
         assert!(refused.is_err_and(|why| why.starts_with(DIRTY) && why.contains("900 MiB")));
         assert!(
             turnover.unavailable_reason(&site.gpus[3]).is_some()
                 && turnover.unavailable_reason(&site.gpus[4]).is_none()
         );
-        assert_eq!(turnover.run_prolog(&site.lease(5, 4), "ann").await, Ok(()));
+        assert_eq!(turnover.run_prolog(&site.lease(5, 4), job_of("ann")).await, Ok(()));
     }
 
     #[tokio::test]
     async fn a_foreign_process_makes_a_gpu_unavailable_only_if_no_job_holds_the_gpu() {
         let site = Site::new();
-        site.turnover.begins(&site.lease(1, 0), "ann");
+        site.turnover.begins(&site.lease(1, 0), job_of("ann"));
         site.turnover.adopt(2, &site.gpus[1..2]);
         for gpu in 0..3 {
             site.sim.act(&Verb::Dirty { gpu, mib: 900, pid: Some(std::process::id()) }).unwrap();
         }
-        let refusal = site.turnover.run_prolog(&site.lease(3, 2), "ann").await.unwrap_err();
+        let refusal = site.turnover.run_prolog(&site.lease(3, 2), job_of("ann")).await.unwrap_err();
         assert!(refusal.starts_with(IN_USE) && refusal.contains(" of user "), "{refusal}");
         site.turnover.find_outside_use(&site.gpus).await;
         assert_eq!([0, 1, 2].map(|gpu| site.turnover.unavailable_reason(&site.gpus[gpu])), [None, None, Some(refusal)]);
         site.sim.act(&Verb::Reset { gpu: 2 }).unwrap();
-        assert_eq!(site.turnover.run_prolog(&site.lease(4, 2), "ann").await, Ok(()));
+        assert_eq!(site.turnover.run_prolog(&site.lease(4, 2), job_of("ann")).await, Ok(()));
     }
 
     #[test]
@@ -608,16 +636,14 @@ mod tests {
         assert_eq!(left(Some(400), None), "");
         assert!(left(Some(3), Some("12 (sh)")).contains("process 12 (sh)"));
         assert_eq!(left(None, None), "", "a display is on it");
-        assert!(gpu_users::describe(std::process::id()).is_some_and(|description| description.contains(" (")));
-        assert_eq!(gpu_users::describe(u32::MAX), Some(u32::MAX.to_string()), "of another PID namespace");
     }
 
     #[tokio::test]
     async fn a_failed_site_check_blocks_the_node_or_faults_its_gpus() {
         let site = Site::new();
         site.check("before.d/fans", "echo 'two fans stand still'; exit 1");
-        assert!(site.turnover.begins(&without_gpus(1), "ann"));
-        let refused = site.turnover.run_prolog(&site.lease(1, 0), "ann").await;
+        assert!(site.turnover.begins(&without_gpus(1), job_of("ann")));
+        let refused = site.turnover.run_prolog(&site.lease(1, 0), job_of("ann")).await;
         assert_eq!(refused, Err("fans (before.d): two fans stand still".to_owned()));
         assert!(site.turnover.refusal().is_some_and(|why| why.contains("two fans") && why.contains("by itself")));
         assert!(site.turnover.take_faults().is_empty());
@@ -629,19 +655,32 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn only_an_idle_node_is_checked_without_a_job() {
+        let site = Site::new();
+        site.turnover.adopt(1, &[]);
+        site.check("before.d/data", "echo '/data is not mounted'; exit 1");
+        site.turnover.check_if_idle().await;
+        assert_eq!(site.turnover.refusal(), None);
+        site.turnover.forget(&[1]);
+        site.turnover.check_if_idle().await;
+        assert!(site.turnover.refusal().is_some_and(|why| why.contains("/data is not mounted")));
+        assert!(!site.turnover.lock().must_wait(&without_gpus(2)));
+    }
+
+    #[tokio::test]
     async fn failures_of_three_users_in_a_row_trigger_a_gpu_test() {
         let site = Site::new();
         site.sim.act(&Verb::Weak { gpu: 5 }).unwrap();
         for (token, user) in (1..).zip(["ann", "ann", "bob"]) {
-            site.turnover.begins(&without_gpus(token), user);
+            site.turnover.begins(&without_gpus(token), job_of(user));
             site.ends(token, 0, Some(false));
         }
         site.settled().await;
         assert!(site.turnover.take_faults().is_empty(), "two users may be wrong");
-        site.turnover.begins(&without_gpus(4), "eve");
+        site.turnover.begins(&without_gpus(4), job_of("eve"));
         site.ends(4, 0, Some(false));
-        assert!(site.turnover.begins(&without_gpus(5), "ann"), "even a job without GPUs waits");
-        assert_eq!(site.turnover.run_prolog(&site.lease(5, 1), "ann").await, Ok(()));
+        assert!(site.turnover.begins(&without_gpus(5), job_of("ann")), "even a job without GPUs waits");
+        assert_eq!(site.turnover.run_prolog(&site.lease(5, 1), job_of("ann")).await, Ok(()));
         let faults = site.turnover.take_faults();
         assert!(faults.len() == 1 && faults[0].0 == site.gpus[5], "{faults:?}");
     }

@@ -9,6 +9,7 @@
 //!
 //! The last line that a program prints is the reason.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read};
 use std::os::fd::AsFd;
@@ -21,6 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use job_runtime::huge_pages;
+use proto::v1::JobBody;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -52,11 +54,25 @@ impl CheckPhase {
     }
 }
 
-/// The job around which a check runs; a check that is run again has none.
+/// What checks learn about a job, besides its ID and GPUs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JobDetails {
+    pub user: String,
+    pub tenant: String,
+    pub labels: BTreeMap<String, String>,
+}
+
+impl From<&JobBody> for JobDetails {
+    fn from(body: &JobBody) -> Self {
+        Self { user: body.user.clone(), tenant: body.tenant.clone(), labels: body.labels.clone().into_iter().collect() }
+    }
+}
+
+/// The job around which a check runs. A check that is run again, or on an idle node, has none.
 #[derive(Clone, Debug, Default)]
 pub struct CheckContext {
     pub job_id: u64,
-    pub user: String,
+    pub job: JobDetails,
     pub gpus: Vec<String>,
     /// An empty file as the programs' input.
     pub input: Option<Arc<fs::File>>,
@@ -171,7 +187,10 @@ impl SiteChecks {
         // The agent's own environment may hold the cluster's join token.
         command.env_clear().env("PATH", PATH).env("ARES_CHECK", when.word()).env("ARES_NODE", &self.node);
         if about.job_id > 0 {
-            command.env("ARES_JOB_ID", about.job_id.to_string()).env("ARES_JOB_USER", &about.user);
+            command.env("ARES_JOB_ID", about.job_id.to_string()).env("ARES_JOB_USER", &about.job.user);
+            // JSON escapes what a variable cannot hold, and keeps the user's labels out of the variables' names.
+            command.env("ARES_JOB_TENANT", &about.job.tenant);
+            command.env("ARES_JOB_LABELS", serde_json::to_string(&about.job.labels)?);
             command.env("CUDA_VISIBLE_DEVICES", about.gpus.join(","));
         }
         let mut child = loop {
@@ -247,7 +266,7 @@ mod tests {
     fn about(gpus: &[&str]) -> CheckContext {
         CheckContext {
             job_id: 7,
-            user: "ann".into(),
+            job: JobDetails { user: "ann".into(), tenant: "lab".into(), labels: [("a".into(), "\0".into())].into() },
             gpus: gpus.iter().map(|gpu| (*gpu).to_owned()).collect(),
             input: None,
         }
@@ -260,7 +279,8 @@ mod tests {
         assert!(!none.has_programs(CheckPhase::Before) && none.run(CheckPhase::Before, &about(&[])).is_ok());
         let log = dir.path().join("log");
         let say = format!(
-            "echo $ARES_CHECK $ARES_NODE $ARES_JOB_ID $ARES_JOB_USER $CUDA_VISIBLE_DEVICES >> {}",
+            "printf '%s ' $ARES_CHECK $ARES_NODE $ARES_JOB_ID $ARES_JOB_USER $ARES_JOB_TENANT $ARES_JOB_LABELS \
+             $CUDA_VISIBLE_DEVICES >> {}",
             log.display()
         );
         write(dir.path(), "before.d/10-first", 0o755, &say);
@@ -272,7 +292,7 @@ mod tests {
         assert!(checks.has_programs(CheckPhase::Before) && !checks.has_programs(CheckPhase::After));
         let failure = checks.run(CheckPhase::Before, &about(&["GPU-a", "GPU-b"])).unwrap_err();
         assert_eq!((failure.why.as_str(), failure.is_of_gpus), ("20-ib (before.d): port 3 is down", false));
-        assert_eq!(fs::read_to_string(&log).unwrap(), "before n1 7 ann GPU-a,GPU-b\n");
+        assert_eq!(fs::read_to_string(&log).unwrap(), r#"before n1 7 ann lab {"a":"\u0000"} GPU-a,GPU-b "#);
 
         assert!(checks.rerun(&failure).is_err());
         write(dir.path(), "before.d/20-ib", 0o755, "exit 0");

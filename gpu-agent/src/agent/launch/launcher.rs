@@ -19,6 +19,7 @@ use trust::{Ca, Holder, Key, Pass};
 
 use super::accounts::{ACCOUNT, Accounts, Refusal as NoAccount, own_variable};
 use super::cpu_affinity::CpuAllocator;
+use super::gloo_interface;
 use super::ports::Ports;
 use super::spawn::{Fault, Prepared, spawn};
 use super::start_monitor::{SpawnedAttempt, StartMonitor, failure, in_background};
@@ -108,6 +109,7 @@ pub struct Setup {
     /// The agent's directory for containers.
     pub containers: PathBuf,
     pub step_containers: bool,
+    pub private_tmp: bool,
     pub defaults: NodeDefaults,
     pub enforced: CgroupSupport,
     /// NUMA domain of each GPU, by UUID.
@@ -358,6 +360,8 @@ impl Launcher {
         kept.server = server;
         kept.grant = Some(Grant::from_lease(lease));
         kept.user.clone_from(&launch.body.user);
+        kept.tenant.clone_from(&launch.body.tenant);
+        kept.labels = launch.body.labels.clone().into_iter().collect();
         kept.pid_namespace = foreign_namespace::pid_namespace();
         kept.cpus = cpus.iter().flatten().copied().collect();
         let under_way = self.files.begin("making an attempt's directory", &self.attempts.dir(token));
@@ -382,9 +386,10 @@ impl Launcher {
         let pass = self.pass(token, user)?;
         let of_disk = || DiskSpace::at(&self.attempts.dir(token)).map_or(0, |space| space.share(lease.ranks));
         let output_limit = self.setup.output_limit.unwrap_or_else(of_disk);
+        let defaults = self.defaults(lease);
         let orders = (0..lease.ranks).map(|local| {
             let limits = (output_limit, grace_ms);
-            self.order((launch, user), local, (port, pass.as_str()), limits, cpus[local as usize].clone())
+            self.order((launch, user, &defaults), local, (port, pass.as_str()), limits, cpus[local as usize].clone())
         });
         let orders: Vec<Result<Prepared, Fault>> = orders.collect();
         drop(under_way);
@@ -396,6 +401,17 @@ impl Launcher {
         let attempt = SpawnedAttempt { token, port, first_rank: lease.first_rank };
         self.arrivals.await_shims(attempt, spawn(&self.setup.forker, orders, input, &lease.gpu_uuids));
         Ok(())
+    }
+
+    /// The node's defaults for this attempt. Gloo's interface is one of them, so that srun does not export it to other
+    /// nodes, and the job's own value wins.
+    fn defaults(&self, lease: &v1::DesiredLease) -> NodeDefaults {
+        let mut defaults = self.setup.defaults.clone();
+        if lease.nodes > 1 && !defaults.env.contains_key(gloo_interface::VARIABLE) {
+            let interface = gloo_interface::choose(&self.setup.host);
+            defaults.env.extend(interface.map(|name| (gloo_interface::VARIABLE.to_owned(), name)));
+        }
+        defaults
     }
 
     /// Makes the pass with which the attempt's processes call a secure cluster as their user, and returns its file. Empty:
@@ -451,7 +467,7 @@ impl Launcher {
     /// Creates a rank's directory and its shim's spec.
     fn order(
         &self,
-        (launch, user): (&Launch, Option<&User>),
+        (launch, user, defaults): (&Launch, Option<&User>, &NodeDefaults),
         local: u32,
         (port, pass): (u32, &str),
         (output_limit, grace_ms): (u64, u64),
@@ -474,7 +490,7 @@ impl Launcher {
         limits.devices.extend(setup.devices.denied_files(lease));
         let machine = environment::PartContext {
             step_containers: self.setup.step_containers,
-            defaults: &setup.defaults,
+            defaults,
             name: &setup.node_name,
             host: &setup.host,
             user,
@@ -521,6 +537,7 @@ impl Launcher {
             has_amd_gpus: !setup.rocr.is_empty(),
             needs_kfd: !setup.rocr.is_empty() && !lease.gpu_uuids.is_empty(),
             inside: launch.root.as_ref().map(|root| self.inside(token, root, body)),
+            private_tmp: setup.private_tmp,
             terminal: attachments::has_terminal(body, rank),
             warning: Warning { signal: u8::try_from(signal).unwrap_or(0), before_ms },
             checkpoint_signal: u8::try_from(launch.lease.checkpoint_signal).unwrap_or(0),

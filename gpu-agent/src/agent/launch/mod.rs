@@ -3,6 +3,7 @@
 pub mod accounts;
 pub mod control_writer;
 pub mod cpu_affinity;
+pub mod gloo_interface;
 pub(super) mod launcher;
 pub mod ports;
 mod preflight_client;

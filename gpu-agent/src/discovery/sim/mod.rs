@@ -328,8 +328,8 @@ impl GpuBackend for SimBackend {
     fn occupancy(&self) -> Result<Vec<Occupancy>, BackendError> {
         self.answers("processes")?;
         let on = |slot: usize| {
-            let Occupancy { used_mib, pids, process_mib, .. } = self.sick(slot).occupancy;
-            Occupancy { gpu_uuid: self.gpus[slot].uuid.clone(), used_mib: used_mib.or(Some(0)), pids, process_mib }
+            let injected = self.sick(slot).occupancy;
+            Occupancy { gpu_uuid: self.gpus[slot].uuid.clone(), used_mib: injected.used_mib.or(Some(0)), ..injected }
         };
         Ok(self.present().into_iter().map(on).collect())
     }

@@ -9,5 +9,6 @@ pub(super) mod effective_user;
 pub mod enter_container;
 pub(crate) mod keyring;
 pub mod pid_range;
+pub mod private_tmp;
 pub(super) mod process_marker;
 pub mod remains;
