@@ -30,6 +30,7 @@ pub(super) struct Report {
     pub replicas: Finding,
     pub nodes: Finding,
     pub max_priority: Finding,
+    pub node_addresses: Vec<String>,
     pub clock_skew_ms: Option<u64>,
 }
 
@@ -41,6 +42,7 @@ pub(super) async fn probe(global: &Global, agent_dir: Option<&Path>) -> Report {
         replicas: Finding::failed(failure.message, if knows_cluster { REPLICA_FIX } else { SETUP_FIX }),
         nodes: Finding::skipped("no replica responded"),
         max_priority: Finding::skipped("no replica responded"),
+        node_addresses: Vec::new(),
         clock_skew_ms: None,
     })
 }
@@ -64,13 +66,19 @@ async fn try_probe(mut global: Global, agent_dir: Option<&Path>) -> Result<Repor
         Err(proto::Error::Refused { .. }) => None,
         Err(error) => return Err(error.into()),
     };
-    let nodes = match node_addresses(&global).await {
-        Ok(addresses) => connect_all(addresses, NODE_FIX).await,
-        Err(failure) => Finding::skipped(format!("cannot list them: {}", failure.message)),
+    let (nodes, node_addresses) = match node_addresses(&global).await {
+        Ok(addresses) => (connect_all(addresses.clone(), NODE_FIX).await, addresses),
+        Err(failure) => (Finding::skipped(format!("cannot list them: {}", failure.message)), Vec::new()),
     };
     let max_priority =
         max_priority(&global).await.unwrap_or_else(|_| Finding::skipped("needs a login to a secure cluster"));
-    Ok(Report { replicas: connect_all(replicas, REPLICA_FIX).await, nodes, max_priority, clock_skew_ms })
+    Ok(Report {
+        replicas: connect_all(replicas, REPLICA_FIX).await,
+        nodes,
+        node_addresses,
+        max_priority,
+        clock_skew_ms,
+    })
 }
 
 /// Fails in an open cluster, which has no users to list, and where anyone can remove the cap.

@@ -4,6 +4,7 @@ mod bundle;
 mod cluster;
 mod gpus;
 mod job_account;
+mod network;
 mod redact;
 mod system;
 #[cfg(test)]
@@ -139,6 +140,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
     };
     let engine = dir.as_deref().map(|dir| EngineStatus::load(&containers::dir_of(dir))).unwrap_or_default();
     let (inventory, cluster) = (gpus::inventory(), runtime()?.block_on(cluster::probe(&global, dir.as_deref())));
+    let peers = if dir.is_some() { cluster.node_addresses.as_slice() } else { &[] };
+    let (host_name, firewall) = runtime()?.block_on(network::check(peers));
     let findings = [
         ("driver", gpus::driver(&host, &inventory)),
         ("fabric-manager", gpus::fabric_manager(&host, &inventory)),
@@ -158,6 +161,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
         ("replicas", cluster.replicas),
         ("nodes", cluster.nodes),
         ("max-priority", cluster.max_priority),
+        ("host-name", host_name),
+        ("firewall", firewall),
     ];
     let os = host.read("etc/os-release");
     let report = json!({

@@ -82,3 +82,10 @@ fn exclusive_gpus_and_missing_mounts_are_reported() {
     assert_fix(mounts("/absent:/etc/nccl.conf"), "/absent");
     assert_eq!(mounts("/etc/passwd:/etc/nccl.conf:ro").status, Status::Ok);
 }
+
+#[test]
+fn a_host_name_that_other_nodes_cannot_use_is_reported() {
+    assert_fix(network::own_name("g1", Some([127, 0, 1, 1].into())), "/etc/hosts");
+    assert_fix(network::own_name("g1", None), "/etc/hosts");
+    assert_eq!(network::own_name("g1", Some([10, 0, 0, 1].into())).status, Status::Ok);
+}
