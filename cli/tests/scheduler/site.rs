@@ -228,6 +228,11 @@ fn a_setting_that_cannot_work_warns_alike_in_its_command_and_in_a_file() {
             "tenants.a = { members = 'nobody', default-for = 'daemon' }",
             "+daemon",
         ),
+        (
+            "tenant create a --direct-members nobody --default-for daemon",
+            "tenants.a = { direct-members = 'nobody', default-for = 'daemon' }",
+            "--direct-members +daemon",
+        ),
         ("priority create c --value 5 --preempts", "priorities.c = { value = 5, preempts = true }", "preemptible"),
     ] {
         site(&cluster, &["apply", "--prune"], base).ok();
@@ -246,7 +251,7 @@ fn no_list_of_users_takes_a_group_or_keeps_a_removed_user() {
     let cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     cluster.ares(&["tenant", "create", "a"]).ok();
     cluster.ares(&["tenant", "create", "b", "--members", "leaver,nobody"]).ok();
-    for list in ["owners", "members", "default-for"] {
+    for list in ["owners", "members", "direct-members", "default-for"] {
         let option = format!("--{list}");
         cluster.ares(&["tenant", "set", "a", &option, "+@vision"]).refused(2, &["getent"]);
         site(&cluster, &["apply"], &format!("tenants.a.{list} = ['@vision']")).code(2).says(&["getent"]);
@@ -256,7 +261,7 @@ fn no_list_of_users_takes_a_group_or_keeps_a_removed_user() {
 
     assert_eq!(cluster.json(&["user", "remove", "leaver"])["left_tenants"], json!(["a", "b"]));
     let tenants = cluster.json(&["site", "export"])["tenants"].take();
-    assert_eq!(tenants["a"], json!({ "members": ["root"], "weight": 1 }));
+    assert_eq!(tenants["a"], json!({ "members": ["root"], "direct-members": [], "weight": 1 }));
     assert_eq!(tenants["b"]["members"], json!(["nobody"]));
 }
 

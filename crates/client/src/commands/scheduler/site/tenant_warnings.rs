@@ -19,7 +19,9 @@ pub(super) fn collect(site: &v1::Site, nodes: &[v1::Node]) -> Vec<String> {
             warnings.push(format!("Tenant {} has no guarantee and may not borrow, so it gets no GPU.", tenant.name));
         }
         // Only a secure cluster has roles.
-        if site.roles.is_empty() && !(names(&tenant.owners).is_empty() && names(&tenant.members).is_empty()) {
+        let has_direct_members = tenant.direct_members.as_ref().is_some_and(|users| users.list.is_some());
+        let has_lists = has_direct_members || !names(&tenant.owners).is_empty() || !names(&tenant.members).is_empty();
+        if site.roles.is_empty() && has_lists {
             let name = &tenant.name;
             warnings
                 .push(format!("The owners and members of tenant {name} have no effect: the cluster is not secure."));
@@ -116,6 +118,15 @@ fn refused_users(tenant: &Tenant, chain: &[&Tenant], site: &v1::Site) -> Vec<Str
     let expected: BTreeSet<&String> =
         names(&tenant.members).iter().chain(names(&tenant.default_for)).filter(|user| !is_exempt(user)).collect();
     let mut warnings = Vec::new();
+    if let Some(direct) = tenant.direct_members.as_ref().and_then(|users| users.list.as_ref()) {
+        for user in names(&tenant.default_for).iter().filter(|user| !is_exempt(user) && !direct.names.contains(user)) {
+            let name = &tenant.name;
+            warnings.push(format!(
+                "{user} cannot submit to their default tenant {name}: choose a subtenant as their default, or run \
+                 ares tenant set {name} --direct-members +{user}."
+            ));
+        }
+    }
     for above in chain.iter().filter(|above| !names(&above.members).is_empty()) {
         for user in expected.iter().filter(|user| !names(&above.members).contains(user)) {
             let (name, closed) = (&tenant.name, &above.name);

@@ -82,9 +82,10 @@ fn members(accounts: &Accounts, cluster: &Cluster, site: &mut Value) {
             lost(&format!("A tenant has at most {MAX_MEMBERS} members, so anyone can submit to it. Split it."));
             continue;
         }
-        let direct: BTreeSet<&str> = account.users.iter().map(|user| user.name()).collect();
-        if !members.is_subset(&direct) {
-            lost("Members of its subtenants can also submit to the tenant itself, where only its own limits apply.");
+        // In Slurm, the user of a subaccount cannot submit to its parent, where the subaccount's limits do not apply.
+        if accounts.list.iter().any(|other| other.parent == Some(index)) {
+            let direct = account.users.iter().map(|user| user.name()).filter(|name| members.contains(name));
+            site[TENANTS][&account.tenant]["direct-members"] = json!(BTreeSet::from_iter(direct));
         }
         // An empty list would admit everyone.
         if members.is_empty() {
