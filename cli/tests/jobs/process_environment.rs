@@ -306,3 +306,34 @@ fn cancel_with_sigkill_skips_or_ends_the_grace_period() {
         cluster.until_state(&job, "CANCELLED");
     }
 }
+
+#[test]
+fn a_job_finds_a_program_below_the_home_that_the_user_has_on_the_node() {
+    let mut cluster = Cluster::start();
+    for home in ["laptop", "node"] {
+        let tool = cluster.path(home).join(".local/bin/own-tool");
+        fs::create_dir_all(tool.parent().unwrap()).unwrap();
+        fs::write(&tool, format!("#!/bin/sh\necho {home}\n")).unwrap();
+        fs::set_permissions(&tool, Permissions::from_mode(0o755)).unwrap();
+    }
+    let script = format!("HOME={:?} exec \"$@\"", cluster.path("node"));
+    start_agent(&mut cluster, &script, &["--containers", "off"]);
+    let laptop = cluster.path("laptop");
+    let run_tool = |options: &[&str]| {
+        let mut command = cluster.command(&[&["run"], options, &["--", "own-tool"]].concat());
+        command.env("HOME", &laptop).env("PATH", format!("{}/.local/bin:/usr/bin:/bin", laptop.display()));
+        command.current_dir(laptop.join(".local"));
+        run(command)
+    };
+    assert_eq!(run_tool(&[]).ok().out, "node\n");
+    assert_eq!(run_tool(&["--upload"]).ok().out, "node\n");
+    run_tool(&["--export", "none"]).code(127).says(&["--export PATH"]);
+}
+
+#[test]
+fn an_agent_refuses_private_directories_where_they_cannot_work() {
+    let cluster = Cluster::start();
+    let mut agent = cluster.command(&["agent", "--private-tmp", "--containment", "weak", "--allow-root-jobs", "--dir"]);
+    agent.arg(cluster.path("n1")).args(["--join-token", &cluster.token]);
+    assert!(run(agent).err.contains("--private-tmp needs"));
+}

@@ -303,3 +303,18 @@ fn steered_tasks(site: &Site) {
     site.cluster.ares(&["wait", &array]).code(130);
     assert!(site.recorded(&array, "jobid,state").contains(&format!("{}|CANCELLED", of("[0,3-5]"))));
 }
+
+#[test]
+fn a_job_without_a_gpu_type_can_run_on_nodes_of_two_types() {
+    let mut cluster = Cluster::start();
+    cluster.agent("new", &["--gpus", "sim:hgx-h100"]);
+    cluster.agent("old", &["--gpus", "sim:dgx1-v100"]);
+    cluster.until_ready(2);
+    let site = Site::on(cluster);
+    for gpus in ["--gres=gpu:1", "--gpus=16"] {
+        site.batch(&["--wait", "-N2", gpus, "-o", "out", "--wrap=echo $SLURM_JOB_NODELIST"]);
+        assert_eq!(read(&site.here, "out"), "new,old\n", "{gpus}");
+    }
+    let typed = site.batch(&["--hold", "-N2", "--gres=gpu:h100:1", "--wrap=true"]);
+    assert_eq!(site.cluster.json(&["show", &typed])["mix_types"], false);
+}

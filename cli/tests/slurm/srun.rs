@@ -298,6 +298,16 @@ fn allocation(site: &Site) {
         .expect("set");
     command.env("SHELL", site.here.join("shell"));
     assert_eq!(run(command).ok().out, "interactive\n", "by this name Lightning knows that it is on its own");
+
+    site.script("shell", "echo ${ARES_NODE:-login} $SLURM_JOB_NAME $SLURM_NTASKS");
+    for (settings, host) in [("", "login"), ("interactive-step = true", "cores")] {
+        std::fs::write(site.here.join("salloc.toml"), settings).expect("a file");
+        let mut command = site.command(&["salloc", "-n2", "-w", "cores"]);
+        command.env("SHELL", site.here.join("shell")).env("ARES_SLURM_CONFIG", "salloc.toml");
+        let ran = run(command).ok();
+        assert_eq!(ran.out.trim_end(), format!("{host} interactive 2"));
+        assert_eq!(ran.err.contains("srun --pty"), host == "login", "{}", ran.err);
+    }
 }
 
 fn within_other_jobs(site: &Site) {

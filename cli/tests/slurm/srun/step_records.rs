@@ -61,4 +61,11 @@ fn srun_with_a_job_id_can_use_all_job_nodes_from_a_one_node_step() {
     );
     site.batch(&["--wait", "-N2", "-o", "out", "--wrap=srun -N1 -n1 sh driver.sh"]);
     assert_eq!(sorted(&read(&site.here, "out")), ["cores", "gpus"]);
+
+    // SkyPilot clears the variables, and needs those of the job in each task.
+    let show = "srun --jobid=$ARES_JOB_ID -N2 -n2 sh -c 'echo $SLURM_JOB_NODELIST $SLURM_JOB_NAME $SLURM_JOB_ACCOUNT'";
+    site.script("cleared.sh", &format!("{show}\nunset $(env | grep -o '^SLURM[A-Z_]*')\n{show}"));
+    site.batch(&["--wait", "-N2", "-J", "sky", "-o", "cleared", "cleared.sh"]);
+    let lines = read(&site.here, "cleared");
+    assert_eq!(lines.lines().collect::<Vec<_>>(), ["cores,gpus sky default"; 4]);
 }
