@@ -24,10 +24,13 @@ SHARED, TOOLS, LAPTOPS, DISK = (ROOT / name for name in ("shared", "tools", "lap
 DISK_MIB = 256
 NODES = ("n1", "n2", "n3")
 NODE_GPUS = 8
+# The network of the manual's firewall rules. Replicas and users are at HEAD, and each node has its own namespace.
+NETWORK = "10.0.0"
+HEAD = f"{NETWORK}.254"
 USERS = ("ann", "bob", "carol", "dave", "erin", "olga")
 FIRST_UID = 52001
 TIMEOUT = 180
-ENV = {"PATH": f"/run/bin:{TOOLS}/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "TZ": "UTC"}
+ENV = {"PATH": f"/run/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "TZ": "UTC"}
 SITE = """
 [tenants.vision]
 members = ["ann", "erin"]
@@ -74,6 +77,11 @@ def equal(actual: object, expected: object, what: str) -> None:
 
 def contains(text: str, part: str) -> None:
     require(part in text, f"{part!r} is not in {text!r}")
+
+
+def manual_block(page: str, tag: str) -> str:
+    """The commands of a page's code block that begins with ```sh TAG."""
+    return (REPO / "docs" / page).read_text().split(f"```sh {tag}\n")[1].split("```")[0]
 
 
 def eventually(what: str, probe: Callable[[], T | None]) -> T:
@@ -202,7 +210,8 @@ class Lab:
 
     def start(self) -> None:
         self.add_accounts()
-        servers = ",".join(f"127.0.0.1:{port}" for port in self.replicas.values())
+        self.root.run(f"ip link add switch type bridge; ip address add {HEAD}/24 dev switch; ip link set switch up")
+        servers = ",".join(f"{HEAD}:{port}" for port in self.replicas.values())
         self.root = self.root.with_env(ARES_SERVER=servers)
         self.start_replica("r1", "--bootstrap --secure")
         eventually("the first replica serves", (ROOT / "r1/env").exists)
@@ -216,6 +225,7 @@ class Lab:
         for user in USERS:
             token = self.root.run(f"ares token create --user {user} --expires 1d")
             env = {**self.root.env, "HOME": str(SHARED / user), "USER": user, "ARES_TOKEN": token}
+            env["PATH"] = f"{SHARED / user}/.local/bin:{env['PATH']}"
             self.users[user] = Shell(user, SHARED / user, env)
         for node in NODES:
             self.join_node(node)
@@ -228,7 +238,7 @@ class Lab:
     def https(self, port: int, method: str, path: str, token: str, body: object = None) -> http.client.HTTPResponse:
         """One request, without retries."""
         trust = ssl.create_default_context(cafile=self.ca)
-        connection = http.client.HTTPSConnection("127.0.0.1", port, context=trust, timeout=TIMEOUT)
+        connection = http.client.HTTPSConnection(HEAD, port, context=trust, timeout=TIMEOUT)
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json", "Connection": "close"}
         connection.request(method, path, None if body is None else json.dumps(body), headers)
         return connection.getresponse()
@@ -250,6 +260,8 @@ class Lab:
         self.root.run(f"mkdir -p {DISK} {SHARED} logs; mkdir -m 777 {SHARED}/gpus")
         for user in USERS:
             self.root.run(f"install -d -o {user} -g {user} {SHARED / user} {LAPTOPS / user}")
+            # As after `pip install --user`, no directory on the nodes' own PATH has the users' tools.
+            self.root.run(f"install -d -o {user} {SHARED / user}/.local; ln -s {TOOLS}/bin {SHARED / user}/.local/bin")
 
     def spawn(self, name: str, command: str) -> None:
         with (ROOT / f"logs/{name}.log").open("a") as log:
@@ -265,7 +277,7 @@ class Lab:
 
     def replica_options(self, name: str) -> str:
         port = self.replicas[name]
-        listen = f"--listen 127.0.0.1:{port} --peer-listen 127.0.0.1:{port + 1} --service-listen 127.0.0.1:{port + 2}"
+        listen = f"--listen {HEAD}:{port} --peer-listen {HEAD}:{port + 1} --service-listen {HEAD}:{port + 2}"
         return f"{listen} --election-timeout 2s"
 
     def start_replica(self, name: str, options: str = "") -> None:
@@ -275,7 +287,7 @@ class Lab:
         """What `ares invite` tells an operator to run on the new host."""
         name = next(name for name in self.replicas if name in self.processes)
         invitation = self.root.json(f"invite --dir {name} {options}")["invitation"]
-        return f"ares join 127.0.0.1:{self.replicas[name]} {invitation}"
+        return f"ares join {HEAD}:{self.replicas[name]} {invitation}"
 
     def join_replica(self, name: str) -> None:
         self.spawn(name, f"{self.join_command('--replica')} --dir {ROOT / name} -- {self.replica_options(name)}")
@@ -285,13 +297,28 @@ class Lab:
 
     def on(self, node: str) -> str:
         """The prefix that runs a command on this node."""
-        return f"nsenter --target {self.hosts[node]} --mount"
+        return f"nsenter --target {self.hosts[node]} --mount --net --uts"
 
     def add_host(self, node: str) -> None:
         mounts = f"mount -t tmpfs -o size={DISK_MIB}m,mode=755 none {DISK}; mount -r -t tmpfs none {LAPTOPS}"
-        host = self.root.start(f"exec unshare --mount sh -ec '{mounts}; exec sleep infinity'")
+        host = self.root.start(f"exec unshare --mount --net --uts sh -ec '{mounts}; exec sleep infinity'")
         eventually(f"{node} has its disk", lambda: Path(f"/proc/{host.pid}/comm").read_text() == "sleep\n")
         self.hosts[node] = host.pid
+        self.connect_host(node)
+
+    def connect_host(self, node: str) -> None:
+        """Gives the node an address, the hosts file of Ubuntu's installer, and a firewall as the manual opens it."""
+        link = f"ip link add {node} type veth peer name eth0 netns {self.hosts[node]}"
+        self.root.run(f"{link}; ip link set {node} master switch up")
+        names = "".join(f"{NETWORK}.{other[1:]} {other}\\n" for other in NODES if other != node)
+        script = f"""ip link set lo up; ip address add {NETWORK}.{node[1:]}/24 dev eth0; ip link set eth0 up
+            hostname {node}; printf '127.0.0.1 localhost\\n127.0.1.1 {node}\\n{names}' >/run/hosts-{node}
+            mount --bind /run/hosts-{node} /etc/hosts
+            """
+        if shutil.which("ufw", path=ENV["PATH"]):
+            script += f"cp -a /etc/ufw /run/ufw-{node}; mount --bind /run/ufw-{node} /etc/ufw; ufw --force enable\n"
+            script += manual_block("admin/security.md", "ufw").replace("sudo ", "")
+        self.root.run(f"{self.on(node)} bash -ec {shlex.quote(script)}")
 
     def agent_options(self, node: str) -> str:
         return f"--name {node} --gpus sim:dgx1-v100 --containers off"

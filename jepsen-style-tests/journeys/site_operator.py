@@ -8,7 +8,23 @@ import shutil
 import time
 from typing import Any
 
-from lab import DISK, DISK_MIB, NODE_GPUS, NODES, ROOT, SITE, TIMEOUT, Journey, Lab, Shell, contains, equal, eventually
+from lab import (
+    DISK,
+    DISK_MIB,
+    HEAD,
+    NODE_GPUS,
+    NODES,
+    ROOT,
+    SITE,
+    TIMEOUT,
+    Journey,
+    Lab,
+    Shell,
+    Skipped,
+    contains,
+    equal,
+    eventually,
+)
 from researcher import PAUSE, fetch_model, model
 from testbed import require
 
@@ -299,6 +315,53 @@ def drain_with_deadline(lab: Lab) -> None:
 
 
 @JOURNEY.step
+def firewall_between_nodes(lab: Lab) -> None:
+    if not shutil.which("ufw", path=lab.root.env["PATH"]):
+        raise Skipped("ufw")
+    token = lab.users["olga"].env["ARES_TOKEN"]
+
+    def doctor() -> list[str]:
+        done = lab.root.with_env(ARES_TOKEN=token).attempt(f"{lab.on('n2')} ares doctor -o json --dir {DISK}/n2")
+        checks = json.loads(done.stdout)["checks"]
+        return [checks[name]["status"] for name in ("host-name", "firewall")]
+
+    equal(doctor(), ["warning", "ok"], "the checks with Ubuntu's hosts file and the manual's rules")
+    # MASTER_PORT stays open, and so do the ports that replicas use.
+    rule = "deny proto tcp from 10.0.0.2 to any port 32768:60999"
+    lab.root.run(f"{lab.on('n1')} ufw insert 1 {rule}")
+    try:
+        equal(doctor(), ["warning", "warning"], "the checks behind the firewall")
+        interfaces = lab.users["ann"].run("ares run --nodes 2 --nodelist n1,n2 -- printenv GLOO_SOCKET_IFNAME")
+        equal(interfaces.count("eth0"), 2, "the ranks that were told gloo's interface")
+        eventually("n2 warns", lambda: "all TCP ports" in json.dumps(lab.nodes()["n2"]))
+    finally:
+        lab.root.run(f"{lab.on('n1')} ufw delete {rule}")
+
+
+@JOURNEY.step
+def private_tmp(lab: Lab) -> None:
+    ann, bob = lab.users["ann"], lab.users["bob"]
+    lab.stop("n1")
+    lab.start_agent("n1", "--private-tmp")
+    try:
+        write = "touch /tmp/mine$LOCAL_RANK /dev/shm/mine$LOCAL_RANK; echo written $LOCAL_RANK; exec sleep 600"
+        job = ann.submit(f"--nodelist n1 --nodes 1 --ranks-per-node 2 -- sh -c {shlex.quote(write)}")
+        for rank in (0, 1):
+            ann.await_output(job, f"written {rank}")
+        listing = "find /tmp /dev/shm -name 'mine*'"
+        files = sorted(f"{folder}/mine{rank}" for folder in ("/dev/shm", "/tmp") for rank in (0, 1))
+        equal(sorted(ann.run(f"ares exec {job} -- {listing}").split()), files, "the files that a step sees")
+        for user in (ann, bob):
+            equal(user.run(f"ares run --nodelist n1 -- {listing}"), "", "the files that another job sees")
+        ann.run(f"ares cancel {job}")
+        on_node = f"{lab.on('n1')} find /tmp /dev/shm {DISK} -name 'mine*'"
+        eventually("the files are deleted", lambda: not lab.root.attempt(on_node).stdout)
+    finally:
+        lab.stop("n1")
+        lab.start_agent("n1")
+
+
+@JOURNEY.step
 def add_and_retire_node(lab: Lab) -> None:
     ann, olga = lab.users["ann"].project("retire"), lab.users["olga"]
     lab.join_node("n4")
@@ -390,7 +453,7 @@ def restore(lab: Lab) -> None:
         shutil.rmtree(ROOT / name)
 
     port = lab.replicas["r1"]
-    addresses = f"--listen 127.0.0.1:{port} --peer-listen 127.0.0.1:{port + 1}"
+    addresses = f"--listen {HEAD}:{port} --peer-listen {HEAD}:{port + 1}"
     lab.root.run(f"ares backup restore {backup} --dir r1 --hold {addresses}")
     lab.start_replica("r1")
     eventually("every node has reported", lambda: lab.root.attempt("ares backup confirm").returncode == 0)
