@@ -55,6 +55,7 @@ interfaces journeys         cluster 1800  jepsen-style-tests/journeys/main.py
 interfaces python           cluster  900  check_python
 interfaces http-fuzz        cluster 1800  crates/web/fuzz
 interfaces slurm-programs   cluster 1800  packaging/try-slurm
+interfaces skypilot         cluster 2400  as_root try_skypilot
 interfaces browser          cluster 1800  crates/web/browser/try
 interfaces examples         cluster 3600  examples/try
 interfaces frameworks       cluster 3600  as_root jepsen-style-tests/frameworks/guide.py
@@ -333,6 +334,11 @@ count_instructions() {
 
 try_cargo_install() {
   CARGO_TARGET_DIR=$TARGET packaging/try --cargo-install
+}
+
+try_skypilot() {
+  install_packages openssh-server rsync
+  jepsen-style-tests/frameworks/skypilot "$TARGET/skypilot"
 }
 
 try_vm() {
