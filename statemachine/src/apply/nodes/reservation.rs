@@ -227,6 +227,9 @@ fn check_fields(state: &State, create: &CreateReservation) -> Result<(), Rejecti
     if let Some(user) = create.users.iter().find(fits) {
         wrong.push(format!("a user's name has {} bytes, must have 1 to {MAX_USER_BYTES}", user.len()));
     }
+    let mut groups =
+        create.users.iter().map(|user| crate::apply::auth::roles_and_tokens::check_not_group(state, "users", user));
+    wrong.extend(groups.find_map(Result::err).map(|rejection| rejection.detail));
     let nodes = &create.nodes;
     let matches = !nodes.gpu_type.is_empty() || !nodes.labels.is_empty() || nodes.count > 0;
     if !nodes.names.is_empty() && matches {
