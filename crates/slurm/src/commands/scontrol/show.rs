@@ -223,6 +223,9 @@ pub fn config() -> String {
         ("MaxArraySize", MAX_ARRAY_SIZE.to_string()),
         ("MinJobAge", format!("{} sec", MIN_JOB_AGE_MS / 1_000)),
         ("OverTimeLimit", "0 min".to_owned()),
+        // As with that plugin, a step's processes end with it. SkyPilot then keeps its steps alive.
+        ("ProctrackType", "proctrack/cgroup".to_owned()),
+        ("SelectTypeParameters", "CR_CPU_MEMORY".to_owned()),
         ("SLURM_VERSION", VERSION.trim_start_matches("slurm ").to_owned()),
     ];
     let lines: String = rows.iter().map(|(name, value)| format!("{name:<24}= {value}\n")).collect();
