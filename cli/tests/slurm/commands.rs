@@ -317,4 +317,11 @@ fn a_job_without_a_gpu_type_can_run_on_nodes_of_two_types() {
     }
     let typed = site.batch(&["--hold", "-N2", "--gres=gpu:h100:1", "--wrap=true"]);
     assert_eq!(site.cluster.json(&["show", &typed])["mix_types"], false);
+
+    // The advice for a job of sbatch is a command that works.
+    let absent = site.batch(&["-N1", "--gres=gpu:a100:1", "--wrap=true"]);
+    let why = site.cluster.ares(&["why", &absent]).ok().out;
+    let advice = why.split("ares update").nth(1).and_then(|rest| rest.split(':').next()).expect(&why);
+    site.cluster.ares(&Vec::from_iter(["update"].into_iter().chain(advice.split_whitespace()))).ok();
+    site.cluster.until_state(&absent, "SUCCEEDED");
 }

@@ -40,7 +40,7 @@ pub const CODES: &[(&str, &str, &str)] = &[
     ),
     ("GPUS_BUSY", "too few nodes have enough free GPUs", "wait, or request fewer"),
     ("DEVICES_BUSY", "nodes with enough free GPUs lack the devices requested with --device", "wait, or request fewer"),
-    ("CORES_BUSY", "nodes with enough free GPUs have too few free cores", "wait, or request fewer --cores"),
+    ("CORES_BUSY", "nodes with enough free GPUs have too few free cores", "wait, or request fewer cores"),
     ("MEM_BUSY", "nodes with enough free GPUs and cores have too little free memory", "wait, or request less --mem"),
     ("LEASES_FULL", "the nodes with free resources have reached their lease limit", "wait"),
     ("BANDWIDTH", "the links between the free GPUs are too slow", "wait, or request a lower --min-bandwidth"),
@@ -90,7 +90,7 @@ pub const CODES: &[(&str, &str, &str)] = &[
     (
         "BUDGET",
         "its GPUs for its whole time limit exceed what is left of a tenant's monthly budget",
-        "shorten the --time-limit, wait for next month, or ask an operator to raise the budget",
+        "shorten the time limit, wait for next month, or ask an operator to raise the budget",
     ),
     (
         "LICENSES_BUSY",

@@ -389,7 +389,7 @@ impl Reason {
                 return "set a time limit: ares update JOB --time-limit TIME";
             }
             Reason::Budget(shortfall) if shortfall.is_permanent() => {
-                return "shorten the --time-limit, request fewer GPUs, or ask an operator to raise the budget";
+                return "shorten the time limit, request fewer GPUs, or ask an operator to raise the budget";
             }
             Reason::Reserved { may_end: true, .. } => return "wait",
             Reason::Constraint { gone, .. } if !gone.is_empty() => {
@@ -404,7 +404,7 @@ impl Reason {
                 return "wait for an idle node, or submit it without --exclusive";
             }
             Reason::CoresBusy { needs, .. } if needs.gpus == 0 => {
-                return "wait, or request fewer --cores; by default, a GPU job holds all cores local to its GPUs";
+                return "wait, or request fewer cores; by default, a GPU job holds all cores local to its GPUs";
             }
             Reason::MemBusy { needs, .. } if needs.gpus == 0 => {
                 return "wait, or request less --mem; by default, a GPU job holds memory in proportion to its GPUs";

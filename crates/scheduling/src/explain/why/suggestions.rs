@@ -114,7 +114,7 @@ pub(crate) fn suggest(
             && job.is_none_or(|job| infeasibility(&alternative.state, cache, &job.value).is_none())
         {
             best.push((alternative.kind, start));
-            found.push(Suggestion { ask: alternative.ask, start });
+            found.push(Suggestion { ask: as_typed(state, task, alternative.ask), start });
         }
         if steps >= MAX_TOTAL_STEPS
             || found.iter().filter(|change| change.start == Start::Now).count() >= MAX_SUGGESTIONS
@@ -126,6 +126,15 @@ pub(crate) fn suggest(
     found.sort_compact(|change| change.start);
     found.truncate(MAX_SUGGESTIONS);
     found
+}
+
+/// sbatch rejects the options of `ares submit`, so its jobs get the command that takes them.
+fn as_typed(state: &State, task: TaskKey, ask: String) -> String {
+    let is_slurm = state.body(task.job).and_then(|body| body.attached.as_ref()).is_some_and(|attached| attached.slurm);
+    if !is_slurm || !ask.starts_with("--") {
+        return ask;
+    }
+    format!("ares update {} {}", task.job, ask.replacen("--tenant ", "--set-tenant ", 1))
 }
 
 /// A future start counts as sooner only if it gains at least the user's reaction time.
