@@ -194,6 +194,7 @@ fn measured() -> Sample {
         (attempt.cpu_ms, attempt.system_cpu_ms, attempt.peak_mem_mib) = (90_500, 10_100, 900);
         (attempt.gpu_busy_pct, attempt.peak_gpu_mem_mib) = (Some(40), 2_048);
     }
+    sample.node.host_load = Some(v1::HostLoad { load_centi: 435, mem_total_mib: 65_536, mem_available_mib: 50_000 });
     sample.step.max_mem_node = "n2".into();
     sample.step.usage = v1::SrunStepUsage {
         tasks: 4,
