@@ -41,7 +41,7 @@ impl<'a> Caller<'a> {
     }
 
     fn submit(&self, options: &[&str]) -> String {
-        self.ares(&[&["submit", "--begin", "+1h"], options, &["--", "true"]].concat()).ok().out.trim_end().to_owned()
+        self.ares(&[&["submit", "--begin", "now+1h"], options, &["--", "true"]].concat()).ok().out.trim_end().to_owned()
     }
 
     fn post(&self, job: &str, operation: &str, body: &Value, status: u16) {
