@@ -327,7 +327,7 @@ fn a_job_finds_a_program_below_the_home_that_the_user_has_on_the_node() {
     };
     assert_eq!(run_tool(&[]).ok().out, "node\n");
     assert_eq!(run_tool(&["--upload"]).ok().out, "node\n");
-    run_tool(&["--export", "none"]).code(127).says(&["--export PATH"]);
+    run_tool(&["--export", "none"]).code(1).says(&["--export PATH"]);
 }
 
 #[test]

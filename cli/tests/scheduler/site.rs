@@ -257,7 +257,7 @@ fn no_list_of_users_takes_a_group_or_keeps_a_removed_user() {
         site(&cluster, &["apply"], &format!("tenants.a.{list} = ['@vision']")).code(2).says(&["getent"]);
         cluster.ares(&["tenant", "set", "a", &option, "leaver"]).ok();
     }
-    let reservation = ["reservation", "create", "r", "--duration", "1h", "--users", "@vision"];
+    let reservation = ["reservation", "create", "r", "--all", "--duration", "1h", "--users", "@vision"];
     cluster.ares(&reservation).refused(2, &["getent"]);
     cluster.ares(&["user", "set", "@vision", "operator"]).refused(2, &["getent"]);
 
