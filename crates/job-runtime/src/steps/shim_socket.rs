@@ -46,6 +46,9 @@ pub struct TaskRequest {
     pub argv: Vec<String>,
     /// The task's whole environment.
     pub env: BTreeMap<String, String>,
+    /// The shim adds the job's Slurm variables that `env` lacks.
+    #[serde(default)]
+    pub adds_job_variables: bool,
     pub dir: OsString,
     pub process: ProcessState,
     /// The task's number for each attached descriptor after the three standard streams. The remaining descriptors are

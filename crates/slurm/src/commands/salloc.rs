@@ -1,6 +1,7 @@
 //! `salloc`: allocates nodes for a local command, such as a shell in which srun starts steps.
 
 use std::io::IsTerminal;
+use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode, ExitStatus};
 
 use client::connect::calls::cancel;
@@ -151,7 +152,7 @@ fn local_command(operands: &[String], is_shell_on_node: bool) -> Command {
     };
     if is_shell_on_node {
         // An srun in that shell must still see the job's task and node counts.
-        command.args(["srun", "--preserve-env", "--pty", "--job-name=interactive", &shell]);
+        command.arg0("srun").args(["--preserve-env", "--pty", "--job-name=interactive", &shell]);
     }
     command.args(operands.iter().skip(1));
     command

@@ -41,7 +41,6 @@ use crate::steps::distribution::Distribution;
 use crate::steps::environment::task_environment;
 use crate::steps::gpu_binding::GpuBinding;
 use crate::steps::inheritance::{inherit, site_variables};
-use crate::steps::job_variables;
 use crate::steps::layout::{AllocatedNode, Gpus, LayoutRequest};
 use crate::steps::locks::{LockDir, STEPS_DIR};
 use crate::steps::signal::forward_to_tasks;
@@ -221,12 +220,6 @@ fn in_job(line: &Line, job_id: u64, global: &Global) -> Result<ExitCode, SlurmEr
             eprintln!("srun: job {job_id} is {}'s, so your variables are not exported", job.user);
             step.env.retain(|name, _| std::env::var_os(name).is_none());
         }
-        if is_inside && line.has("jobid") {
-            // The caller may have cleared them. From outside the job, the tasks get them from its agents.
-            for (name, value) in job.spec.iter().flat_map(|spec| job_variables::of_job(job, spec)) {
-                step.env.entry(name).or_insert(value);
-            }
-        }
         inherit(&mut step, line, job, own_node.as_deref())?;
     }
     forward_to_tasks(&step, global)?;
@@ -375,6 +368,7 @@ fn step(
         labelled: line.has("label"),
         is_shell: false,
         is_visitor: false,
+        names_job: line.has("jobid"),
         is_recorded: true,
         ends_together: line.value("kill-on-bad-exit").is_some_and(|value| value != "0"),
         exit_wait: line.number("wait")?.filter(|wait| *wait > 0).map(|wait| Duration::from_secs(wait.into())),

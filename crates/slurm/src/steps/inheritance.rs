@@ -37,7 +37,10 @@ pub fn inherit(step: &mut Step, line: &Line, job: &v1::Job, own_node: Option<&st
         let site = SiteSettings::load()?;
         let added = step.env.get(SITE_VARIABLES).map_or("", String::as_str);
         let is_from_site = |name: &str| site.env.contains_key(name) || added.split(',').any(|it| it == name);
-        let is_from_job = |name: &str| own_node.is_none() && (name.starts_with("SLURM") || is_from_site(name));
+        let is_from_job = |name: &str| match name.starts_with("SLURM") {
+            true => own_node.is_none() || step.names_job,
+            false => own_node.is_none() && is_from_site(name),
+        };
         let is_unset = |name: &&str| travels(name) && !step.env.contains_key(*name) && !is_from_job(name);
         let initial = body.env.keys().chain(NodeDefaults::current().env.keys());
         let unset: Vec<&str> = initial.map(String::as_str).filter(is_unset).collect();

@@ -1,4 +1,4 @@
-//! The Slurm variables of a running job, for processes that did not get them from its agent.
+//! The Slurm variables of a running job, for the command that salloc runs outside it.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,12 @@ use proto::v1;
 const OF_PROCESS: [&str; 5] =
     ["SLURMD_NODENAME", "SLURM_NODEID", "SLURM_PROCID", "SLURM_LOCALID", "SLURM_CPUS_ON_NODE"];
 
-/// Those that hold for the whole job. `spec` is the job's, with its environment.
+/// Those that hold for the whole job. `spec` is the submitted one, since the cluster returns no values of variables.
 pub fn of_job(job: &v1::Job, spec: &v1::JobSpec) -> BTreeMap<String, String> {
     let peer = |part: &v1::PlacedPart| v1::JobMachine { node: part.node.clone(), cores: part.cores };
     let lease = v1::DesiredLease {
         job_id: job.id,
         job_name: spec.name.clone(),
-        attempt: job.attempt,
-        array_job_id: job.array_job_id,
-        task_index: job.array_index,
         nodes: job.parts.len() as u32,
         peers: job.parts.iter().map(peer).collect(),
         ..Default::default()

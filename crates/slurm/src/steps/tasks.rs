@@ -125,6 +125,8 @@ pub struct Step {
     pub buffers_lines: bool,
     /// It was started from outside with `--jobid`, so its tasks do not appear in `ares why`.
     pub is_visitor: bool,
+    /// srun has `--jobid`. Its caller may have cleared the job's variables, and the tasks get them all the same.
+    pub names_job: bool,
     /// False if its number may be that of another step.
     pub is_recorded: bool,
     /// One task that fails ends the others.
@@ -304,6 +306,7 @@ impl Step {
         let request = TaskRequest {
             argv: self.argv(task).into_iter().cloned().collect(),
             env: self.local_environment(task, shared),
+            adds_job_variables: self.names_job,
             dir: self.dir.clone().into(),
             process: self.process.clone(),
             descriptors,
@@ -612,6 +615,7 @@ mod tests {
             buffers_lines: false,
             is_shell: false,
             is_visitor: false,
+            names_job: false,
             is_recorded: false,
             ends_together: false,
             exit_wait: None,

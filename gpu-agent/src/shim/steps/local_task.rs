@@ -130,7 +130,7 @@ impl<'a> Task<'a> {
         let [stdout, stderr] = relay.connect(File::from(stdout), File::from(stderr))?;
         let numbers = (0..).take(STANDARD_STREAMS).chain(request.descriptors.iter().copied());
         let inherited = numbers.zip([stdin, stdout, stderr].into_iter().chain(others)).collect();
-        let command = fork_task(request, inherited, &spec.node)?;
+        let command = fork_task(request, inherited, spec)?;
         let relay = relay.start()?;
         reply(srun, &Reply::Started);
         let unreported = Some(Unreported { recorder, _locks: locks });
@@ -203,17 +203,19 @@ impl<'a> Task<'a> {
 
 /// Forks the task into a session of its own. `inherited`: its descriptors, each with its number there. A command that
 /// cannot be executed says so on its standard error, and exits with 1.
-fn fork_task(request: &TaskRequest, inherited: Vec<(RawFd, OwnedFd)>, node: &str) -> io::Result<Pid> {
+fn fork_task(request: &TaskRequest, inherited: Vec<(RawFd, OwnedFd)>, spec: &Spec) -> io::Result<Pid> {
     // SAFETY: this process has one thread.
     if let ForkResult::Parent { child } = unsafe { fork() }? {
         return Ok(child);
     }
     let error = prepare_task(request, inherited).err().unwrap_or_else(|| {
         let mut command = Command::new(&request.argv[0]);
-        command.args(&request.argv[1..]).env_clear().envs(&request.env);
+        let of_job = spec.env.iter().filter(|(name, _)| request.adds_job_variables && name.starts_with("SLURM"));
+        command.args(&request.argv[1..]).env_clear().envs(of_job.cloned()).envs(&request.env);
         let error = command.env("SLURM_TASK_PID", std::process::id().to_string()).exec();
         io::Error::other(format!("cannot execute {:?}: {error}", request.argv[0]))
     });
+    let node = &spec.node;
     let _ = rustix::io::write(rustix::stdio::stderr(), format!("srun: error: {node}: {error}\n").as_bytes());
     // SAFETY: ends the process without running the supervisor's destructors.
     unsafe { libc::_exit(1) }
