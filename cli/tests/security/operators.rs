@@ -140,7 +140,9 @@ fn a_filter_leaves_other_reasons_alone(oscar: &Caller, bob: &Caller) {
     let jobs = [(); 3].map(|()| bob.submit(&[]));
     oscar.ares(&["hold", &jobs[1], "--reason", "crashes nodes"]).ok();
     oscar.ares(&["hold", "--user", "bob", "--reason", "storage repair"]).ok();
-    oscar.ares(&["release", "--user", "bob"]).ok().says(&["crashes nodes"]);
+    for _ in 0..2 {
+        oscar.ares(&["release", "--user", "bob"]).ok().says(&["crashes nodes"]);
+    }
     assert_eq!(jobs.each_ref().map(|job| bob.json(&["show", job])["reason_code"] == "HELD"), [false, true, false]);
     oscar.ares(&["release", &jobs[1]]).ok().says(&["crashes nodes"]);
 }
@@ -155,6 +157,7 @@ fn only_an_operator_pushes(oscar: &Caller, alice: &Caller) {
 
     oscar.ares(&["update", "--top", &job]).ok();
     assert_eq!(top_by(&job), "oscar");
+    alice.ares(&["why", &job]).ok().shows(&["oscar"]);
     oscar.post(&job, "update", &json!({ "top": false }), 200);
     assert_eq!(top_by(&job), Value::Null);
     oscar.program("scontrol", &["top", &job]).ok();

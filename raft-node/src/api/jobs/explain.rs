@@ -131,6 +131,7 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
         has_partners: !state.partners.is_empty() || !state.index.leavers.is_empty(),
         assumes: exclusions(state, reader, job, why.is_some())
             .into_iter()
+            .chain(push_note(state, job).filter(|_| why.is_some()))
             .chain(idle_warning(state, job))
             .chain(server_notes(state, job))
             .collect(),
@@ -157,6 +158,11 @@ fn server_notes(state: &State, id: JobId) -> Vec<String> {
         Some(format!("it can run only on {node}, because job {server} listens on loopback instead of 0.0.0.0"))
     });
     own.into_iter().chain(confining).collect()
+}
+
+fn push_note(state: &State, id: JobId) -> Option<String> {
+    let push = state.jobs.get(&id)?.value.push()?;
+    Some(format!("{} put it at the top of the queue, which preempts no job and lifts no limit", push.by))
 }
 
 fn idle_warning(state: &State, id: JobId) -> Option<String> {

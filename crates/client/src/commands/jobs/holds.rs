@@ -11,7 +11,7 @@ use crate::selectors::{Target, each_page, reasons};
 const NOTES_LEVEL: u32 = 6;
 const MAX_CONCURRENT: usize = 64;
 
-/// The holds with a note that releasing a target would end, in words; `None` if it is not held, or unknown.
+/// The reasons of the holds that releasing a target would end; `None` if they cannot be read.
 async fn holds_of(client: &Client, target: &Target) -> Option<Vec<String>> {
     let (job_id, ranges) = match target {
         Target::Job(job) => (job.resolve(client).await.ok()?, None),
@@ -39,8 +39,7 @@ async fn holds_of(client: &Client, target: &Target) -> Option<Vec<String>> {
         notes.into_iter().filter(|note| note.is_hold() && !note.reason.is_empty()).map(|note| note.reason).collect();
     reasons.sort_unstable();
     reasons.dedup();
-    let is_held = job.spec.is_some_and(|spec| spec.hold) || !job.held_indexes.is_empty();
-    (is_held || !reasons.is_empty()).then_some(reasons)
+    Some(reasons)
 }
 
 /// What a release is about to do.
@@ -62,18 +61,19 @@ impl Review {
         }
         let found: Vec<_> =
             stream::iter(&targets).map(|target| holds_of(client, target)).buffered(MAX_CONCURRENT).collect().await;
-        let mut held: Vec<(Target, String)> = Vec::new();
+        let mut selected: Vec<(Target, String)> = Vec::new();
         for (target, reasons) in targets.iter().zip(found) {
-            held.extend(reasons.map(|reasons| (target.clone(), visible(&reasons.join("; ")))));
+            selected.extend(reasons.map(|reasons| (target.clone(), visible(&reasons.join("; ")))));
         }
         let mut kept = Vec::new();
-        for (reason, group) in if is_bulk { reasons::to_keep(held.clone()) } else { Default::default() } {
+        for (reason, group) in if is_bulk { reasons::to_keep(selected.clone()) } else { Default::default() } {
             targets.retain(|target| !group.contains(target));
-            held.retain(|(_, other)| *other != reason);
+            selected.retain(|(_, other)| *other != reason);
             let names = group.iter().map(name).collect::<Vec<_>>().join(" ");
             kept.push(format!("Left on hold for \"{reason}\": {names}. To end that too, run ares release {names}"));
         }
-        let mut reasons: Vec<String> = held.into_iter().map(|(_, reason)| reason).filter(|it| !it.is_empty()).collect();
+        let mut reasons: Vec<String> =
+            selected.into_iter().map(|(_, reason)| reason).filter(|it| !it.is_empty()).collect();
         reasons.sort_unstable();
         reasons.dedup();
         Ok(Self { targets, reasons, kept })

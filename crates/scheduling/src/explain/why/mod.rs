@@ -148,9 +148,7 @@ pub fn why_after(
     if forecast.start.is_some() && ends_with_time && !is_outranked {
         assumes.push(earlier.assumptions(kept.is_none()));
     }
-    if let Some(push) = job.push() {
-        assumes.push(format!("{} put it at the top of the queue, which preempts no job and lifts no limit", push.by));
-    } else if is_aged(state, task) && latest != Start::Now {
+    if job.push().is_none() && is_aged(state, task) && latest != Start::Now {
         let days = state.meta.settings.planning.aged_after_ms / DAY_MS;
         assumes.push(format!("it has waited for {days} days or more: within its tenant, only older jobs go first"));
     }
