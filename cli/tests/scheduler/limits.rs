@@ -106,6 +106,10 @@ fn no_command_lets_a_user_jump_the_queue_or_enter_a_closed_parent() {
         ann(line).says(&["not a direct member"]);
     }
     ann("ares submit --hold --tenant=team -- true").ok();
+    cluster.ares(&["tenant", "set", "lab", "--default-for=bob"]).ok().says(&["--direct-members +bob"]);
+    cluster.ares(&["tenant", "set", "lab", "--direct-members=+bob"]).ok();
+    cluster.ares(&["user", "remove", "bob"]).ok();
+    assert_eq!(cluster.json(&["tenant", "show", "lab"])["direct_members"], json!([]));
     cluster.ares(&["tenant", "set", "lab", "--direct-members=*"]).ok();
     ann("ares submit --hold --tenant=lab -- true").ok();
 }
