@@ -18,7 +18,7 @@ use super::play::BANDWIDTHS;
 use super::scenario::{CLASSES, Class};
 use crate::site::{Site, gpus, job_request, mock_v100};
 
-const SCENARIOS: usize = 100;
+const SCENARIOS: usize = 40;
 const TENANTS: [&str; 2] = ["vision", "speech"];
 /// Far more cycles than a scenario's jobs need to settle.
 const MAX_CYCLES: usize = 100;

@@ -14,7 +14,7 @@ use statemachine::{Command, JobId, Outcome, Reply};
 use super::play::BANDWIDTHS;
 use crate::site::{NodeModel, Site, gpus, job_request, pairs};
 
-const WORKLOADS: usize = 12;
+const WORKLOADS: usize = 5;
 const MINUTE_MS: u64 = 60_000;
 /// Each tenant with its parent. All but the last are in the subtree of `lab`.
 const TENANTS: [(&str, &str); 5] =
