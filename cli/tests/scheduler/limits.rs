@@ -101,6 +101,8 @@ fn no_command_lets_a_user_jump_the_queue_or_enter_a_closed_parent() {
         "ares run --tenant=lab -- true",
         "ares service deploy chat --tenant=lab --ready=/ -- true",
         "sbatch --account=lab --wrap=true",
+        &format!("ares update {job} --set-tenant=lab"),
+        &format!("scontrol update JobId={job} Account=lab"),
         &resubmit,
     ] {
         ann(line).says(&["not a direct member"]);
