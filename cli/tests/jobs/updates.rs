@@ -46,7 +46,7 @@ fn options_of_a_submission(site: &Site) {
         let value = match option.field {
             Field::Nodes => "1",
             Field::Nodelist => "gpus",
-            Field::Exclude => "",
+            Field::Exclude => "cores",
             Field::Topology => "rack:prefer",
             Field::MixTypes | Field::NoRequeue => return option.flag.to_owned(),
             Field::MinGpuMem => "10G",
@@ -68,15 +68,16 @@ fn options_of_a_submission(site: &Site) {
     let held = ["--hold", "--gpus-per-node=2", "--name=same"];
     let flags: Vec<String> = OPTIONS.iter().map(flag).collect();
     let of_submit: Vec<String> = flags.iter().map(|flag| flag.replace("--set-", "--")).collect();
-    let wanted =
-        cluster.submit(&held.into_iter().chain(of_submit.iter().map(String::as_str)).collect::<Vec<_>>(), "true");
+    let submit = ["submit"].into_iter().chain(held).chain(of_submit.iter().map(String::as_str));
+    let wanted = cluster.ares(&submit.chain(["--", "sh", "-c", "true"]).collect::<Vec<_>>()).ok().out.trim().to_owned();
     let job = cluster.submit(&[&held[..2], &["--nodes=2", "--exclude=gpus"]].concat(), "true");
     cluster.ares(&["update", &job, "--tenant", "lab"]).refused(2, &["--set-tenant"]);
-    cluster.ares(&["update", &job, "--set-tenant", "nobody"]).says(&["nobody"]);
+    cluster.ares(&["update", &job, "--exclude", "no-such"]).refused(3, &["no-such"]);
+    cluster.ares(&["update", &job, "--nodes", ""]).code(2);
     let update = ["update", &job, "--set-name=same"].into_iter().chain(flags.iter().map(String::as_str));
     cluster.ares(&update.collect::<Vec<_>>()).ok();
     let [mut wanted_json, mut json] = [&wanted, &job].map(|id| cluster.json(&["show", id]));
-    for own in ["id", "submitted", "request_id", "create_revision", "mod_revision", "revision"] {
+    for own in ["id", "submitted", "request_id", "create_revision", "mod_revision"] {
         (wanted_json[own], json[own]) = Default::default();
     }
     assert_eq!(json, wanted_json);

@@ -44,7 +44,9 @@ impl NewOptions {
     fn parse(&self) -> Result<v1::JobSpec, Failure> {
         let flags = submit_flags();
         let mut words = vec!["--export=none".to_owned()];
-        for (option, value) in self.0.iter().filter(|(_, value)| !value.is_empty()) {
+        // An unset shell variable must not shrink the job to one node.
+        for (option, value) in self.0.iter().filter(|(option, value)| !value.is_empty() || option.field == Field::Nodes)
+        {
             let flag = submit_flag(&flags, option);
             let name = flag.get_long().unwrap_or_default();
             match flag.get_action().takes_values() {

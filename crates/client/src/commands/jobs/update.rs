@@ -250,7 +250,11 @@ async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64,
     let limit_ms = to.limit.map(|limit| limit.of(job, present_ms)).transpose()?;
     let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, limit_ms, ..to.request.clone() };
     to.needs.bound(client, &mut request).await?;
-    let reply = detailed(client.update_job(request)).await.map_err(|error| refusal(job, job_id, error))?;
+    let reply = detailed(client.update_job(request)).await.map_err(|error| {
+        // With options, a node or a device may be what was not found.
+        let is_ambiguous = !to.options.0.is_empty() && error.error.reason() == proto::reason::NOT_FOUND.name;
+        if is_ambiguous { explain_refusal(error) } else { refusal(job, job_id, error) }
+    })?;
     print_warning("WARNING", &reply.warning);
     if !reply.hopeless.is_empty() {
         eprintln!("WARNING: job {job} cannot run now: {}. It waits until that changes.", reply.hopeless);
