@@ -39,7 +39,7 @@ impl Draft {
             Command::SetPriority(priority) => return set(Kind::Priority, &priority.name),
             Command::RemovePriority { name } => return set(Kind::Priority, name),
             Command::CreateReservation(create) => return set(Kind::Reservation, &create.name),
-            Command::SetReservation(change) => return set(Kind::Reservation, &change.name),
+            Command::SetReservation(change) => return set(Kind::ChangedReservation, &change.name),
             Command::EndReservation { name } => return set(Kind::Reservation, name),
 
             Command::RegisterNode(new) => {

@@ -18,6 +18,8 @@ pub(super) enum Kind {
     Tenant,
     Priority,
     Reservation,
+    /// With the names of its nodes, since a change may keep their number.
+    ChangedReservation,
 }
 
 impl Kind {
@@ -26,7 +28,7 @@ impl Kind {
             Kind::Policy => "policy".to_owned(),
             Kind::Tenant => format!("tenant {name}"),
             Kind::Priority => format!("priority {name}"),
-            Kind::Reservation => format!("reservation {name}"),
+            Kind::Reservation | Kind::ChangedReservation => format!("reservation {name}"),
         }
     }
 
@@ -42,6 +44,10 @@ impl Kind {
             }
             Kind::Priority => state.priorities.get(&name.to_owned()).map(|found| priority(state, found)),
             Kind::Reservation => state.reservation(name).map(|(_, found)| reservation(state, found)),
+            Kind::ChangedReservation => state.reservation(name).map(|(_, found)| {
+                let names: Vec<&str> = found.nodes.iter().map(|id| state.node_name(*id)).collect();
+                [reservation(state, found), vec![("nodes", crate::text::clip(&names.join(",")))]].concat()
+            }),
         }
     }
 
@@ -53,7 +59,9 @@ impl Kind {
             Kind::Priority => {
                 priority(state, &Priority { value: 0, tenants: Vec::new(), preempts: false, preemptible: false })
             }
-            Kind::Reservation => ["tenants", "users", "reason"].map(|name| (name, or_none(None::<&str>))).into(),
+            Kind::Reservation | Kind::ChangedReservation => {
+                ["tenants", "users", "reason"].map(|name| (name, or_none(None::<&str>))).into()
+            }
         }
     }
 

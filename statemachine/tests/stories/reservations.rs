@@ -321,6 +321,9 @@ fn a_resized_reservation_keeps_its_nodes_and_requeues_jobs_on_new_ones() {
         assert_eq!(Vec::from_iter(paper(&world).nodes), nodes);
         assert_eq!((is_preempted(&world, own), is_preempted(&world, other)), (false, preempts));
     }
+    let audited = world.state.last_audit_number();
+    assert_eq!(set(&mut world, SetReservation { nodes: Some(machines(&["n2"])), ..SetReservation::default() }), None);
+    assert_eq!(world.state.last_audit_number(), audited + 1, "another node, but as many");
     let closed = SetReservation { maintenance: Some(true), ..SetReservation::default() };
     assert_eq!(set(&mut world, closed), Some(Code::Conflict), "it has a job");
 }
