@@ -140,7 +140,7 @@ struct NewValues<'a> {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     if args.to == Changes::default() && args.needs == Needs::default() && args.options.0.is_empty() {
-        return Err(Failure::usage("no change is given, such as --time-limit or --gpus").advise(SELECTORS));
+        return Err(Failure::usage("no change is given, such as --time-limit, --priority or --gpus").advise(SELECTORS));
     }
     let limit = args.to.time_limit.as_deref().map(Limit::parse).transpose()?;
     let client = client(&global)?;
