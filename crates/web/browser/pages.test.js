@@ -214,7 +214,7 @@ print(json.dumps({"loss": loss, "steps": 200}))`;
       overview: "/", map: "/map", users: "/map?by=user", queue: "/queue", ended: "/queue?user=ann&all=true", runs: `/jobs/${runs}`,
       waits: `/jobs/${waits}`, failed: `/jobs/${failed}`, machine: "/machines/dgx", sick: "/machines/gpu-00005", usage: "/usage",
       services: "/services", service: "/services/chat", cluster: "/cluster", login: "/login", missing: "/jobs/9999",
-      sweep: `/jobs/${sweep}?sort=loss`, task: `/jobs/${sweep}_3`,
+      sweep: `/jobs/${sweep}?sort=loss`, task: `/jobs/${sweep}_3`, totals: "/queue?by=user", nodes: "/machines",
     };
     for (const [name, path] of Object.entries(pages)) await judge(page, at + path, name);
   });

@@ -101,7 +101,8 @@ impl NodeLoadCells {
             shares => shares.iter().map(|share| u64::from(share.milli)).sum(),
         };
         let in_gib = |part_mib: u64, all_mib: u64| {
-            format!("{:.1}/{:.0} GiB", part_mib as f64 / 1_024.0, all_mib as f64 / 1_024.0)
+            let decimals = usize::from(all_mib < 100 * 1_024);
+            format!("{:.decimals$}/{:.decimals$} GiB", part_mib as f64 / 1_024.0, all_mib as f64 / 1_024.0)
         };
         let (load, mem_used) = match node.host_load.map(HostLoad::new) {
             Some(HostLoad { load, mem_total_mib, mem_available_mib }) => {

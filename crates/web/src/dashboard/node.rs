@@ -61,7 +61,7 @@ fn described(node: &v1::Node) -> Markup {
         ("Users", super::nodes::users(node)),
         ("Still has", html! { (api_model::view::describe_needs(node).unwrap_or_default()) }),
         ("Cores", html! { (node.cores_free) " of " (node.cores) " free" }),
-        ("Memory", html! { (memory(node.mem_free_mib)) " of " (memory(node.mem_mib)) " free" }),
+        ("Memory", html! { (memory(node.mem_free_mib)) " of " (memory(node.mem_mib)) " not held by jobs" }),
         (
             "Measured",
             html! { @if node.host_load.is_some() { "load " (cells.load) ", " (cells.mem_used) " of memory used" } },

@@ -61,7 +61,7 @@ pub(super) fn users(node: &v1::Node) -> Markup {
         @for (nth, (user, gpu_milli)) in view::node_users(node).into_iter().enumerate() {
             @if nth > 0 { ", " }
             (format::user(user))
-            @if gpu_milli > 0 { " " span.soft { "(" (view::counted_gpus(gpu_milli)) ")" } }
+            @if gpu_milli > 0 { span.soft.unbroken { " (" (view::counted_gpus(gpu_milli)) ")" } }
         }
     }
 }
