@@ -103,7 +103,7 @@ const CAUSES: &[Cause] = &[
         patterns: &[
             &["gloo", "No route to host"],
             &["gloo", "connect", "Connection timed out"],
-            &["gloo", "timed out connecting"],
+            &["gloo", "Connect timeout"],
             &["socket", "onnect", "No route to host"],
             &["socket", "onnect", "Connection timed out", "NCCL"],
         ],
@@ -160,4 +160,22 @@ pub(crate) fn recognize_raised(line: &str, statement: &str) -> Option<&'static C
     let is_doubtful =
         *cause == DISK_FULL && NOT_ON_DISK.iter().any(|call| line.contains(call) || statement.contains(call));
     (!is_doubtful).then_some(cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_that_was_never_made_differs_from_one_that_was_lost() {
+        let gloo = "RuntimeError: Gloo connectFullMesh failed with [third_party/gloo/gloo/transport/tcp/pair.cc:152]";
+        for (error, code) in [
+            ("timed out connecting: SO_ERROR: No route to host, remote=[10.0.0.1]:17283$0", "PEER_UNREACHABLE"),
+            ("Connect timeout [none]", "PEER_UNREACHABLE"),
+            ("timed out connecting: SO_ERROR: Connection refused, remote=[127.0.1.1]:4321$0", "PEER_ON_LOOPBACK"),
+            ("timed out connecting: SO_ERROR: Connection refused, remote=[10.0.0.1]:4321$0", "PEER_LOST"),
+        ] {
+            assert_eq!(recognize(&format!("{gloo} {error}")).map(|cause| cause.code), Some(code), "{error}");
+        }
+    }
 }
