@@ -52,8 +52,7 @@ fn the_listings_show_what_a_job_and_its_steps_used() {
     accounting(&site, &job);
     efficiency(&site, &job);
     limits(&site);
-    site.cluster.ares(&["cancel", &neighbours]).ok();
-    site.cluster.until_state(&neighbours, "CANCELLED");
+    cancel_neighbours_job(&site, &neighbours);
     shares(&site, [(USER, &job), (NEIGHBOUR, &neighbours)]);
 }
 
@@ -62,6 +61,13 @@ fn neighbours_job(site: &Site) -> String {
     let mut command = site.command(&[&["sbatch", "--parsable"], &size[..], &["--wrap=sleep 600"]].concat());
     command.env("USER", NEIGHBOUR);
     run(command).ok().out.trim().to_owned()
+}
+
+fn cancel_neighbours_job(site: &Site, job: &str) {
+    let mut command = site.command(&["scancel", job]);
+    command.env("USER", NEIGHBOUR);
+    run(command).ok();
+    site.cluster.until_state(job, "CANCELLED");
 }
 
 fn while_it_runs(site: &Site, job: &str) {
@@ -146,8 +152,7 @@ fn limits(site: &Site) {
         set(std::mem::replace(&mut previous, option), "none");
         site.cluster.until(expected, |_| reason() == expected);
     }
-    site.cluster.ares(&["cancel", &waiting]).ok();
-    site.cluster.until_state(&waiting, "CANCELLED");
+    cancel_neighbours_job(site, &waiting);
     assert_eq!(site.recorded(&waiting, "AllocCPUS,AllocTRES,ReqCPUS"), "0||2", "it never ran");
 }
 
