@@ -250,13 +250,13 @@ impl Printed {
         let (nodes, partitions) = (std::slice::from_ref(&node), std::slice::from_ref(&partition));
         self.add_record("scontrol show node", show::node(&node, partitions));
         self.add_json("scontrol --json show node", "", sinfo::json::node(&node, partitions).into());
-        self.add_record("scontrol show partition", show::partition(&partition, nodes));
-        self.add_json("scontrol --json show partition", "", sinfo::json::partition(&partition, nodes).into());
         // Counts of nodes differ only if some are out of service.
         let out = v1::Node { name: "n2".into(), state: "OUT".into(), leases: 0, ..node.clone() };
         let idle = v1::Node { name: "n3".into(), leases: 0, ..node.clone() };
         let members =
             if node.name.is_empty() { vec![node.clone()] } else { vec![node.clone(), out.clone(), out, idle] };
+        self.add_record("scontrol show partition", show::partition(&partition, &members));
+        self.add_json("scontrol --json show partition", "", sinfo::json::partition(&partition, &members).into());
         let group = sinfo::fields::Group { partition: partition.clone(), nodes: members };
         self.add_fields("sinfo", sinfo::fields::FIELDS, &group);
         let mut row = Value::from(sinfo::json::group(&group, nodes));
