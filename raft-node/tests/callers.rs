@@ -280,8 +280,8 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
         let permit = oscar.permit_steps(request).await.expect("an operator").permit.expect("a permit");
         let terms = <v1::PermitTerms as proto::Message>::decode(&permit.terms[..]).expect("its terms");
         assert_eq!((terms.steps, terms.signals), (false, signals));
-        for client in [&bob, &victor] {
-            assert_eq!(client.permit_steps(request).await.expect_err("it is alice's").reason(), reason::NOT_OWNER.name);
+        for (client, refusal) in [(&bob, reason::NOT_OWNER), (&victor, reason::ROLE_NEEDED)] {
+            assert_eq!(client.permit_steps(request).await.expect_err("it is alice's").reason(), refusal.name);
         }
     }
     let read = watch(&alice, true).await.expect("permitted").expect("a permit");
