@@ -89,7 +89,8 @@ impl<'a> Caller<'a> {
             JobsCancelTasks | JobsHoldTasks | JobsReleaseTasks => {
                 self.send(rpc, v1::SteerJobRequest { request_id, job_id, ..Default::default() }).await
             }
-            JobsWatchJob | JobsPermitSteps => self.send(rpc, v1::WatchJobRequest { job_id, output: true }).await,
+            JobsWatchJob => self.send(rpc, v1::WatchJobRequest { job_id, output: true }).await,
+            JobsPermitSteps => self.send(rpc, v1::PermitStepsRequest { job_id, ..Default::default() }).await,
             JobsRecordCheckpoint => {
                 self.send(rpc, v1::RecordCheckpointRequest { request_id, token, path: name, step: 1 }).await
             }
