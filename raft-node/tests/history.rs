@@ -336,6 +336,7 @@ async fn run_tasks(replica: &Replica, array: JobId, tasks: u32) {
         devices: Default::default(),
         linked: Default::default(),
         began_ms: Default::default(),
+        driver: String::new(),
     };
     let Reply::Registered { node, epoch } = propose(replica, Command::RegisterNode(Box::new(register))).await else {
         panic!("a registration");

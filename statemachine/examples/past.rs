@@ -142,6 +142,7 @@ fn machine() -> RegisterNode {
         devices: Default::default(),
         linked: Default::default(),
         began_ms: Default::default(),
+        driver: String::new(),
     }
 }
 

@@ -96,6 +96,7 @@ impl SimNode {
             devices: Default::default(),
             linked: Default::default(),
             began_ms: Default::default(),
+            driver: String::new(),
         }
     }
 }

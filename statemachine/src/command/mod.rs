@@ -238,7 +238,7 @@ pub enum Command {
     },
     /// Preempts attempts whose idle warning is overdue, and holds their jobs.
     ReclaimIdle(Preempt),
-    /// Nodes that stopped or resumed sending heartbeats, for the efficiency report.
+    /// Nodes that stopped or resumed sending heartbeats. Naming a node again during its outage confirms that outage.
     RecordReachability {
         unreachable: Vec<NodeId>,
         reachable: Vec<NodeId>,
@@ -651,6 +651,9 @@ pub struct RegisterNode {
     /// Real time at which parts started that are running or finished, where the agent knows it.
     #[serde(with = "Extension::<102>")]
     pub began_ms: BTreeMap<Token, u64>,
+    /// The version of the GPU driver; empty = not known.
+    #[serde(with = "Extension::<221>")]
+    pub driver: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

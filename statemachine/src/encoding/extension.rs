@@ -244,6 +244,11 @@ pub const FIELDS: &[Field] = &[
     Field { number: 215, of: "JobExtras", name: "push", level: 6 },
     Field { number: 216, of: "UpdateJob", name: "top", level: 6 },
     Field { number: 217, of: "UpdateJob", name: "options", level: 6 },
+    Field { number: 218, of: "Node", name: "driver", level: 6 },
+    Field { number: 219, of: "Node", name: "missing_gpus", level: 6 },
+    Field { number: 220, of: "Node", name: "history", level: 6 },
+    Field { number: 221, of: "RegisterNode", name: "driver", level: 6 },
+    Field { number: 222, of: "Meta", name: "node_audit", level: 6 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

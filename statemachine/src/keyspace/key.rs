@@ -161,6 +161,14 @@ impl GpuUuid {
     }
 }
 
+impl GpuUuid {
+    /// As NVML writes it: `GPU-...`, or `MIG-...` for a slice.
+    pub fn name(self, is_slice: bool) -> String {
+        let name = self.to_string();
+        if is_slice { name.replacen("GPU", "MIG", 1) } else { name }
+    }
+}
+
 impl fmt::Display for GpuUuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("GPU")?;

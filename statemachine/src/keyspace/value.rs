@@ -189,17 +189,11 @@ pub(super) fn state(id: JobId, view: &TaskView) -> String {
     }))
 }
 
-/// The GPU's name as the driver and the API have it.
-fn gpu_name(gpu: &Gpu) -> String {
-    let name = gpu.uuid.to_string();
-    if gpu.gpu_type.is_slice() { name.replacen("GPU", "MIG", 1) } else { name }
-}
-
 pub(super) fn lease(state: &State, name: Token, view: &LeaseView) -> String {
     let parts = view.parts.iter().map(|part| {
         let known = state.nodes.get(&part.node).map(|node| node.value.gpus.as_slice()).unwrap_or_default();
         let name =
-            |uuid: &GpuUuid| known.iter().find(|gpu| gpu.uuid == *uuid).map_or_else(|| uuid.to_string(), gpu_name);
+            |uuid: &GpuUuid| known.iter().find(|gpu| gpu.uuid == *uuid).map_or_else(|| uuid.to_string(), Gpu::name);
         let mut value = json!({
             "node": state.node_name(part.node),
             "first_rank": part.first_rank,
@@ -269,7 +263,7 @@ pub(super) fn node(state: &State, id: NodeId, node: &Node) -> String {
     let gpus = node.gpus.iter().enumerate().map(|(slot, gpu)| {
         json!({
             "slot": slot,
-            "uuid": gpu_name(gpu),
+            "uuid": gpu.name(),
             "type": state.gpu_type_name(gpu.gpu_type),
             "mem_mib": gpu.mem_mib,
             "numa": gpu.numa,

@@ -395,6 +395,9 @@ mod tests {
             probation: Default::default(),
             fence_status: Default::default(),
             last_outage: None,
+            driver: String::new(),
+            missing_gpus: Vec::new(),
+            history: Default::default(),
             devices: [("fpga".to_owned(), 0b1101), ("tpu".to_owned(), 1)].into_iter().collect(),
             linked: Default::default(),
         }

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{CapacityMeter, Federation, Invitation, LeaseExtensions, License, Partition, Reconciliation, RestoreHold};
+use super::{
+    CapacityMeter, Federation, Invitation, LeaseExtensions, License, NodeAuditBudget, Partition, Reconciliation,
+    RestoreHold,
+};
 use crate::encoding::extension::Extension;
 use crate::id::*;
 use crate::settings::{DEFAULT_LEASE_TTL_MS, LEVEL_1_LEASE_TTL_MS, Settings, UNLIMITED_LEASE_TTL_MS};
@@ -100,6 +103,8 @@ pub struct Meta {
     pub restore_token: Token,
     #[serde(with = "Extension::<181>")]
     pub restore_hold: RestoreHold,
+    #[serde(with = "Extension::<222>")]
+    pub node_audit: NodeAuditBudget,
 }
 
 impl Meta {

@@ -39,6 +39,7 @@ pub use loan::*;
 pub use meta::*;
 pub use nodes::device::*;
 pub use nodes::gpu_share::*;
+pub use nodes::history::*;
 pub use nodes::node::*;
 pub use nodes::partition::*;
 pub use nodes::reservation::*;

@@ -229,6 +229,26 @@ fn record_encodings_match_the_golden_file() {
     golden.record("node.enforced", &versioned(Node { enforced, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
     let withheld = [(GpuUuid([0xcd; 16]), "fans".into())].into();
     golden.record("node.withheld", &versioned(Node { withheld, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
+    let unrecorded = UnrecordedChanges {
+        since_wall_ms: -300,
+        count: 301,
+        examples: [("rebooted".into(), 302)].into(),
+        jobs: [JobId(303)].into(),
+    };
+    let history = NodeHistory {
+        service: Some(Stamp { wall_ms: 70_000, author: "ann".into() }),
+        is_silent: true,
+        contact_wall_ms: 70_001,
+        charged_until_hour: 304,
+        unrecorded: Some(unrecorded.into()),
+    };
+    let missing =
+        MissingGpu { uuid: GpuUuid([0xce; 16]), gpu_type: "h100".into(), is_slice: true, since_wall_ms: 70_002 };
+    let (driver, missing_gpus) = ("570.1".into(), vec![missing]);
+    let changed = Node { history, driver, missing_gpus, ..node(NodeAdmin::Ready, KillStrength::Weak) };
+    golden.record("node.history", &versioned(changed));
+    let node_audit = NodeAuditBudget { charged_until_ms: 70_000, summaries_due_ms: Some(300) };
+    golden.record("meta.node_audit", &Meta { level: 6, node_audit, ..meta() });
     golden.record("removed_machine", &RemovedMachine { name: "n1".into(), is_replica: true });
     golden.record("alloc", &alloc());
     golden.record("class", &class());
@@ -559,6 +579,13 @@ fn log_entry_encodings_match_the_golden_file() {
         assert_eq!(codec::decode_entry(&bytes).as_ref(), Ok(&entry));
         golden.bytes(sample, &bytes);
     }
+    let with_driver = commands().into_iter().filter_map(|mut body| {
+        let Command::RegisterNode(register) = &mut body else { return None };
+        register.driver = "570.1".into();
+        Some(Cmd { request: None, actor: "agent n".into(), body })
+    });
+    let with_driver = Entry { level: 6, clock_ms: 1, wall_ms: 2, salt: 3, cmds: with_driver.collect() };
+    golden.bytes("register_node.driver", &codec::encode_entry(&with_driver));
     let budget = Entry { level: 3, clock_ms: 1, wall_ms: 2, salt: 3, cmds: accounting::budget_commands() };
     golden.bytes("set_tenant.budget", &codec::encode_entry(&budget));
     let rename = Entry { level: 3, clock_ms: 1, wall_ms: 2, salt: 3, cmds: updates::rename() };

@@ -21,7 +21,7 @@ const NOT_EXPORTED: [(&str, &str); 7] = [
          wall_ms rev compacted_rev next_job next_node next_class next_user next_gpu_type next_session
          next_tenant next_reservation policy token level members request_horizon_wall_ms retiring
          restored_ms wall_ahead_ms leaps paused_ms resumes traced_rev reconciliation
-         partners_without_history next_upload capacity lease_extensions restore_token restore_hold",
+         partners_without_history next_upload capacity lease_extensions restore_token restore_hold node_audit",
         "the cluster maintains them",
     ),
     (

@@ -280,6 +280,7 @@ pub fn new_node(name: &str, seed: u8, gpus: u8) -> RegisterNode {
         devices: Default::default(),
         linked: Default::default(),
         began_ms: Default::default(),
+        driver: String::new(),
     }
 }
 

@@ -172,6 +172,7 @@ impl Site {
             devices: Default::default(),
             linked: Default::default(),
             began_ms: Default::default(),
+            driver: String::new(),
         }
     }
 

@@ -382,5 +382,6 @@ fn registration(index: usize, machine: &Capacity) -> RegisterNode {
         devices: Default::default(),
         linked: Default::default(),
         began_ms: Default::default(),
+        driver: String::new(),
     }
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod device;
 pub(super) mod gpu_share;
+pub(super) mod history;
 pub(super) mod node;
 pub(super) mod partition;
 pub(super) mod reservation;

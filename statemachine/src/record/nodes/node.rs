@@ -7,7 +7,7 @@ pub use vocabulary::compat::ACCESS_REVOKED;
 
 use crate::encoding::extension::Extension;
 use crate::id::*;
-use crate::record::{DeviceLinks, Devices, GpuShare};
+use crate::record::{DeviceLinks, Devices, GpuShare, MissingGpu, NodeHistory};
 
 /// What registration and health reports change about a node. Grants rewrite `Alloc` only, which is smaller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +60,14 @@ pub struct Node {
     pub fence_status: FenceStatus,
     #[serde(with = "Extension::<159>")]
     pub last_outage: Option<Outage>,
+    /// The last version of the GPU driver that the agent reported; empty = none.
+    #[serde(with = "Extension::<218>")]
+    pub driver: String,
+    /// Oldest first.
+    #[serde(with = "Extension::<219>")]
+    pub missing_gpus: Vec<MissingGpu>,
+    #[serde(with = "Extension::<220>")]
+    pub history: NodeHistory,
 }
 
 /// A period without heartbeats, in cluster time.
@@ -129,6 +137,17 @@ pub enum KillStrength {
     Weak,
 }
 
+impl KillStrength {
+    /// As in the CONTAINMENT column of `ares nodes`. `apply` stores these names.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::PidNamespace => "pidns",
+            Self::Cgroup => "cgroup",
+            Self::Weak => "weak",
+        }
+    }
+}
+
 impl Node {
     /// Epochs between two restores from a backup.
     const EPOCHS_PER_GENERATION: u64 = 1 << 32;
@@ -170,6 +189,14 @@ pub enum NodeAdmin {
 }
 
 impl NodeAdmin {
+    /// Why the node is out of service, if it is.
+    pub fn reason(&self) -> Option<&str> {
+        match self {
+            NodeAdmin::Ready => None,
+            NodeAdmin::Out { reason, .. } => Some(reason),
+        }
+    }
+
     /// Whether the machine's certificate is revoked, so that resuming the node is not enough to bring it back.
     pub fn is_revoked(&self) -> bool {
         matches!(self, NodeAdmin::Out { reason, .. } if reason == ACCESS_REVOKED)
@@ -189,6 +216,19 @@ pub struct Gpu {
 }
 
 impl Gpu {
+    /// Reasons of GPUs that are gone without a fault.
+    pub(crate) const VANISHED: &str = "its UUID vanished";
+    pub(crate) const MOVED: &str = "registered by node ";
+
+    pub fn name(&self) -> String {
+        self.uuid.name(self.gpu_type.is_slice())
+    }
+
+    /// The node no longer registers the GPU, and only its slot is left.
+    pub fn has_left(&self) -> bool {
+        !self.is_present() && (self.reason == Self::VANISHED || self.reason.starts_with(Self::MOVED))
+    }
+
     /// The GPU is in the node, whatever its health.
     pub fn is_present(&self) -> bool {
         self.health != GpuHealth::Gone

@@ -176,6 +176,7 @@ pub(super) fn commands() -> Vec<Command> {
             devices: Devices::default(),
             linked: DeviceLinks::default(),
             began_ms: Default::default(),
+            driver: String::new(),
         })),
         Command::GpuHealth(GpuHealthChange {
             node: NodeId(1),

@@ -292,6 +292,9 @@ pub(super) fn node(admin: NodeAdmin, kill: KillStrength) -> Node {
         probation: Default::default(),
         fence_status: Default::default(),
         last_outage: None,
+        driver: String::new(),
+        missing_gpus: Vec::new(),
+        history: Default::default(),
         devices: Devices::default(),
         linked: DeviceLinks::default(),
     }
