@@ -6,6 +6,7 @@ mod accounting;
 mod budgets;
 mod generators;
 mod idle;
+mod node_history;
 mod op;
 mod replies;
 mod services;
@@ -431,7 +432,9 @@ fn play(ops: &[Op]) -> (World, Vec<List>) {
             }
             Op::Cut => {
                 let cmds: Vec<Cmd> = std::mem::take(&mut cmds);
+                let before = world.state.clone();
                 let outcomes = world.entry(cmds.clone());
+                node_history::check(&before, &world.state);
                 assert_eq!(cmds.len(), outcomes.len());
                 reply_log.hear(&cmds, &outcomes);
                 reply_log.compare(&world.state);

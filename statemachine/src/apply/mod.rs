@@ -33,6 +33,7 @@ pub use nodes::remove::REMOVED;
 use planted::{Bug, planted};
 
 use crate::audit::Draft;
+use crate::audit::node_records::{self, NodeRecords, NodesBefore};
 use crate::command::context::{Ctx, unknown_node};
 use crate::command::*;
 use crate::event::Change;
@@ -115,11 +116,16 @@ impl State {
         dependencies::follow_clock(self, entry.salt, before_wall_ms);
         // Deadlines that have passed since a backup must wait for the restore's holds: their jobs may have run in time.
         let is_restore = matches!(entry.cmds.first(), Some(Cmd { body: Command::Restore { .. }, .. }));
+        let mut records = NodeRecords::default();
         if !is_restore || self.meta.level < 4 {
+            node_records::write_summaries(self);
+            let nodes_before = NodesBefore::timers(self);
             timers::fire_timers(self, entry.salt);
+            records.collect(self, nodes_before, "");
         }
-        let outcomes =
-            entry.cmds.into_iter().zip(digests).map(|(cmd, digest)| self.run(cmd, digest, entry.salt)).collect();
+        let commands = entry.cmds.into_iter().zip(digests);
+        let outcomes = commands.map(|(cmd, digest)| self.run(cmd, digest, entry.salt, &mut records)).collect();
+        records.write(self);
         timers::run_chores(self, entry.salt);
         interning::forget_unused(self, before_ms);
         uploads::expire(self, before_ms);
@@ -159,13 +165,14 @@ impl State {
         self.index.calendar.get_min().map(|rule| rule.due_wall_ms)
     }
 
-    fn run(&mut self, cmd: Cmd, digest: Option<u128>, salt: u64) -> Outcome {
+    fn run(&mut self, cmd: Cmd, digest: Option<u128>, salt: u64, records: &mut NodeRecords) -> Outcome {
         let digest = match deduplication::admit(self, &cmd, digest) {
             deduplication::Admitted::Fresh(digest) => digest,
             deduplication::Admitted::Known(reply) => return Outcome::Replayed(reply),
             deduplication::Admitted::Refused(rejection) => return Outcome::Rejected(rejection),
         };
         let draft = if self.meta.level >= 2 { Draft::begin(self, &cmd.actor, &cmd.body) } else { None };
+        let nodes_before = NodesBefore::command(self, &cmd.body, draft.is_some());
         let mut ctx = Ctx::new(self, salt, &cmd.actor, cmd.request);
         match self.dispatch(&mut ctx, cmd.body) {
             Ok(reply) => {
@@ -174,8 +181,10 @@ impl State {
                 }
                 self.finish(ctx);
                 if let Some((subject, change)) = draft.and_then(|draft| draft.describe(self)) {
+                    records.write(self);
                     self.append_audit_entry(&cmd.actor, &subject, &change);
                 }
+                records.collect(self, nodes_before, &cmd.actor);
                 Outcome::Done(reply)
             }
             Err(rejection) => {

@@ -20,7 +20,7 @@ pub(super) fn next_due_ms(state: &State) -> Option<u64> {
         index.ripe.is_empty() && index.sweeping.is_empty() && index.pacing.is_empty() && index.stale_clients.is_empty();
     let idle = state.meta.retiring.is_empty() && queues_empty;
     let chore = if idle { deduplication::next_due_ms(state) } else { Some(state.meta.clock_ms) };
-    [timer, chore, restore::next_due_ms(state)].into_iter().flatten().min()
+    [timer, chore, restore::next_due_ms(state), state.meta.node_audit.summaries_due_ms].into_iter().flatten().min()
 }
 
 /// Fires the timers due by the state's clock, oldest first. All changes of one entry's timers share a revision.

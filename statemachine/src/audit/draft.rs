@@ -1,5 +1,5 @@
 //! The audit record of each command. Submissions have none, since a job records its user, and neither do automatic
-//! actions of the leader and nodes.
+//! actions of the leader and nodes. `node_records` covers what those do to a node.
 
 use super::values::{Kind, Values};
 use crate::apply::RELEASED;
@@ -62,9 +62,11 @@ impl Draft {
                 // A GPU that is currently missing has no slot.
                 let slot = known.value.gpus.iter().position(|it| it.uuid == *gpu);
                 let slot = slot.map_or_else(String::new, |slot| format!(" {slot}"));
-                let change = match out {
-                    Some(reason) => format!("GPU{slot} out of service (\"{reason}\")"),
-                    None => format!("GPU{slot} is sound again"),
+                let missing = known.value.missing_gpus.iter().find(|it| it.uuid == *gpu);
+                let change = match (out, missing) {
+                    (Some(reason), _) => format!("GPU{slot} out of service (\"{reason}\")"),
+                    (None, Some(missing)) => format!("the loss of {} is accepted", missing.name()),
+                    (None, None) => format!("GPU{slot} is sound again"),
                 };
                 (node(*id), change)
             }
@@ -187,7 +189,7 @@ impl Draft {
 }
 
 /// Agents call themselves `node 4` or `agent n1`. Names of people have no blanks.
-fn is_machine(actor: &str) -> bool {
+pub(super) fn is_machine(actor: &str) -> bool {
     actor.contains(' ')
 }
 

@@ -13,7 +13,7 @@ use crate::state::State;
 pub(super) const SILENCE_TIMEOUT_MS: u64 = 300_000;
 
 impl Node {
-    fn current_outage(&self) -> Option<Outage> {
+    pub fn current_outage(&self) -> Option<Outage> {
         self.last_outage.filter(|outage| outage.until_ms.is_none())
     }
 

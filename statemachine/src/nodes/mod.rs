@@ -11,3 +11,4 @@ pub(crate) mod prerequisites;
 mod probation;
 pub mod reservation;
 pub mod selector;
+pub mod status;

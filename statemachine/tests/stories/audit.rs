@@ -80,6 +80,7 @@ fn node_joins_and_removals_are_recorded_but_not_restarts() {
     let wanted = [
         "ada: node n1: joined from n1:7401 with 4 GPUs",
         "oscar: node n1: out of service (\"fans\")",
+        "agent: node n1: out of service (\"DISK_FULL\")",
         "oscar: node n1: removed",
     ];
     assert_eq!(audit_lines(&world, 0), wanted);

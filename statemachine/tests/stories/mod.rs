@@ -24,6 +24,7 @@ mod loans;
 mod machine_keys;
 mod mail;
 mod name_expiry;
+mod node_history;
 mod node_selection;
 mod nodes;
 mod partners;

@@ -1,5 +1,5 @@
 //! GpuAdmin: drains one GPU, with a reason, or returns it to service as healthy. Running jobs continue. While the GPU
-//! is drained, its node's health reports are ignored unless it vanishes.
+//! is drained, its node's health reports are ignored unless it vanishes. Releasing a missing GPU accepts its loss.
 //!
 //! Refuses NOT_FOUND (node, GPU). Emits the node.
 
@@ -23,7 +23,8 @@ pub(crate) fn apply(
 ) -> Result<Reply, Rejection> {
     let node = &state.nodes.get(&id).ok_or_else(|| unknown_node(id))?.value;
     let is_there = node.gpus.iter().any(|gpu| gpu.uuid == uuid);
-    if !is_there && (out.is_some() || !node.withheld.contains_key(&uuid)) {
+    let is_remembered = node.withheld.contains_key(&uuid) || node.missing_gpus.iter().any(|gpu| gpu.uuid == uuid);
+    if !is_there && (out.is_some() || !is_remembered) {
         return Err(Rejection::new(Code::NotFound, format!("node {} has no such GPU", node.name)));
     }
     state.nodes.update(&id, |node| match out {
@@ -46,6 +47,7 @@ impl Node {
     }
 
     fn take_back(&mut self, uuid: GpuUuid, level: u16) {
+        self.missing_gpus.retain(|gpu| gpu.uuid != uuid);
         let was_withheld = self.withheld.remove(&uuid).is_some();
         let is_it = |gpu: &&mut Gpu| gpu.uuid == uuid && gpu.is_present() && (was_withheld || gpu.is_faulty_at(level));
         for gpu in self.gpus.iter_mut().filter(is_it) {

@@ -4,6 +4,7 @@ pub(super) mod drain;
 pub(super) mod fencing;
 pub(super) mod gpu_drain;
 pub(super) mod gpu_health;
+mod missing_gpus;
 pub(super) mod partition;
 pub(super) mod reachability;
 pub(super) mod register;

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::gpu_health::RELEASED;
 use super::remove::{REMOVED, forget_class};
-use super::rename;
+use super::{missing_gpus, rename};
 use crate::apply::interning::is_slug;
 use crate::apply::leases::report;
 use crate::apply::restore;
@@ -48,9 +48,6 @@ const MAX_DEVICE_TYPES: usize = 16;
 /// Bounds on a node's report of how it enforces limits: the number of resources, and bytes per string.
 const MAX_ENFORCED_RESOURCES: usize = 8;
 const MAX_ENFORCED_BYTES: usize = 32;
-/// Reasons of GPUs that are gone without a fault.
-const VANISHED: &str = "its UUID vanished";
-const MOVED: &str = "registered by node ";
 
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNode) -> Result<Reply, Rejection> {
     check_fields(register)?;
@@ -96,7 +93,12 @@ fn check_fields(register: &RegisterNode) -> Result<(), Rejection> {
             "name has {len} bytes, must have 1 to {MAX_NODE_NAME_BYTES}, without '/' and control characters"
         ));
     }
-    let texts = [("address", &register.address), ("host", &register.host), ("version", &register.version)];
+    let texts = [
+        ("address", &register.address),
+        ("host", &register.host),
+        ("version", &register.version),
+        ("driver", &register.driver),
+    ];
     if let Some((field, text)) = texts.into_iter().find(|(_, text)| text.len() > MAX_ADDRESS_BYTES) {
         return wrong(format!("{field} has {} bytes, the limit is {MAX_ADDRESS_BYTES}", text.len()));
     }
@@ -258,13 +260,12 @@ fn renames_a_lease(state: &State, id: NodeId, register: &RegisterNode) -> bool {
 /// of earlier faults.
 fn kept(state: &State, gpu: &Gpu, facts: &GpuFacts) -> Option<Gpu> {
     let is_known = state.meta.level >= 2;
-    let moved = gpu.reason == VANISHED || gpu.reason.starts_with(MOVED);
     match gpu.health {
         GpuHealth::Quarantined => Some(gpu.clone()),
         // An error of the GPU itself. For other causes, such as a full disk, the agent's report counts.
         GpuHealth::DrainWhenIdle if is_known && gpu.is_faulty_at(state.meta.level) => Some(gpu.clone()),
         // The GPU fell off the bus and answers again: it stays out of use until the node boots.
-        GpuHealth::Gone if is_known && !moved => Some(Gpu { health: GpuHealth::Quarantined, ..gpu.clone() }),
+        GpuHealth::Gone if is_known && !gpu.has_left() => Some(Gpu { health: GpuHealth::Quarantined, ..gpu.clone() }),
         // An operator returned the GPU to service despite a fault that the agent still reports.
         GpuHealth::Ok if is_known && gpu.reason == RELEASED && facts.health != GpuHealth::Ok => Some(gpu.clone()),
         _ => None,
@@ -361,7 +362,7 @@ impl Slots {
         let records = self.gpus.into_iter().map(|gpu| match gpu {
             SlotGpu::Gone(gpu) => Gpu {
                 health: GpuHealth::Gone,
-                reason: VANISHED.into(),
+                reason: Gpu::VANISHED.into(),
                 numa: if usize::from(gpu.numa) < domains { gpu.numa } else { 0 },
                 ..gpu
             },
@@ -389,7 +390,7 @@ fn take_gpus_over(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNode,
         state.nodes.update(&other, |node| {
             if let Some(gpu) = node.value.gpus.get_mut(slot) {
                 gpu.health = GpuHealth::Gone;
-                gpu.reason = format!("{MOVED}{}", register.name);
+                gpu.reason = format!("{}{}", Gpu::MOVED, register.name);
             }
         });
         state.index.gpus.remove(&gpu.uuid);
@@ -438,6 +439,9 @@ fn write_node(
     let booted = old.as_ref().is_some_and(|old| old.value.boot_id != register.boot_id);
     let gpus = slots.records(state, register.cores_by_numa.len());
     let fence_status = old.as_ref().map(|old| old.value.fence_status).unwrap_or_default();
+    let missing_gpus = old.as_ref().map(|old| missing_gpus::after_registration(state, &old.value, register, &gpus));
+    // A driver that hangs, or an older agent, reports no version.
+    let known_driver = old.as_ref().map(|old| &old.value.driver).filter(|_| register.driver.is_empty());
     let mut node = Node {
         name: register.name.clone(),
         address: register.address.clone(),
@@ -464,6 +468,9 @@ fn write_node(
         linked: register.linked.clone(),
         last_outage: old.as_ref().and_then(|old| old.value.last_outage),
         probation: old.as_ref().map(|old| old.value.probation).unwrap_or_default(),
+        driver: known_driver.unwrap_or(&register.driver).clone(),
+        missing_gpus: missing_gpus.unwrap_or_default(),
+        history: old.as_ref().map(|old| old.value.history.clone()).unwrap_or_default(),
         fence_status: if booted { fence_status.after_reboot() } else { fence_status },
     };
     node.withhold();

@@ -1,11 +1,11 @@
-//! State that follows a renamed node, from feature level 2 on: its drain, reservations, drained GPUs and, until it
-//! reboots, GPU faults. This is part of registration, so that no job is placed in between.
+//! State that follows a renamed node, from feature level 2 on: its drain, reservations, drained and missing GPUs and,
+//! until it reboots, GPU faults. This is part of registration, so that no job is placed in between.
 
 use crate::apply::restore;
 use crate::command::RegisterNode;
 use crate::id::NodeId;
 use crate::nodes::fit::{RENAMED, is_unfit};
-use crate::record::{Node, NodeAdmin};
+use crate::record::{MissingGpu, Node, NodeAdmin};
 use crate::state::State;
 
 /// The previous record of a node that registers under a new name. `known` is the node that has the new name.
@@ -23,6 +23,7 @@ pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
     // The agent reports problems that it detects itself again, so those are not carried over.
     if matches!(&admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason)) && !admin.is_revoked() {
         state.set_admin(id, admin);
+        state.nodes.update(&id, |node| node.value.history.service.clone_from(&former.history.service));
     }
     if let Some(old) = state.index.node_by_name.get(&former.name).copied() {
         take_reservations(state, old, id);
@@ -30,6 +31,8 @@ pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
     state.nodes.update(&id, |node| {
         let node = &mut node.value;
         node.withheld.clear();
+        let is_absent = |missing: &&MissingGpu| node.gpus.iter().all(|gpu| gpu.uuid != missing.uuid);
+        node.missing_gpus = former.missing_gpus.iter().filter(is_absent).cloned().collect();
         for (slot, gpu) in node.gpus.iter_mut().enumerate().filter(|(_, gpu)| gpu.is_present()) {
             // The UUIDs of simulated GPUs follow the machine's name.
             let by_slot = former.gpus.get(slot).filter(|_| former.simulated);
