@@ -102,12 +102,12 @@ tests:
       - eval_time: 10m
         alertname: AresMachinesSilent
         exp_alerts:
-          - exp_labels: { severity: warning, job: ares, instance: r1, state: silent }
+          - exp_labels: { severity: warning, job: ares, state: silent }
             exp_annotations: { summary: "Machines whose agents are silent: 2." }
       - eval_time: 15m
         alertname: AresGpusSick
         exp_alerts:
-          - exp_labels: { severity: warning, job: ares, instance: r1, type: h100, state: sick }
+          - exp_labels: { severity: warning, job: ares, type: h100, state: sick }
             exp_annotations: { summary: "GPUs of type h100 that take no jobs since they are sick: 3." }
       - eval_time: 10m
         alertname: AresJobsNotStarted
@@ -233,6 +233,49 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: ares }
             exp_annotations: { summary: "Nodes that are out of service: 1." }
+  - name: a few nodes are named, and many are counted
+    interval: 1m
+    input_series:
+      - series: ares_nodes{job="ares", instance="r1", state="silent"}
+        values: 1x39 5000x20
+      - series: ares_nodes{job="ares", instance="r1", state="out"}
+        values: 1x60
+      - series: ares_node_unavailable{job="ares", instance="r1", node="n1", state="silent"}
+        values: 1x60
+      - series: ares_node_unavailable{job="ares", instance="r1", node="n2", state="out"}
+        values: 1x60
+      - series: ares_gpus{job="ares", instance="r1", type="h100", state="sick"}
+        values: 2x60
+      - series: ares_node_unhealthy_gpus{job="ares", instance="r1", node="n3", type="h100", state="sick"}
+        values: 2x60
+      - series: ares_node_unhealthy_gpus{job="ares", instance="r1", node="n4", type="h100", state="missing"}
+        values: 1x60
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: AresMachinesSilent
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ares, state: silent, node: n1 }
+            exp_annotations: { summary: Node n1 does not respond. }
+      - eval_time: 50m
+        alertname: AresMachinesSilent
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ares, state: silent }
+            exp_annotations: { summary: "Machines whose agents are silent: 5000." }
+      - eval_time: 35m
+        alertname: AresNodesOut
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ares, node: n2 }
+            exp_annotations: { summary: Node n2 is out of service. }
+      - eval_time: 35m
+        alertname: AresGpusSick
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ares, state: sick, type: h100, node: n3 }
+            exp_annotations: { summary: "GPUs of type h100 on node n3 that take no jobs since they are sick: 2." }
+      - eval_time: 35m
+        alertname: AresGpusMissing
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ares, node: n4 }
+            exp_annotations: { summary: "GPUs that are missing from node n4: 1." }
   # The test's clock starts at 0, so earlier times are negative.
   - name: r1 took a backup 35.5 hours ago and goes down, and r2's is much older
     interval: 1m

@@ -34,19 +34,28 @@ groups:
         annotations:
           summary: The disk of the replica at {{ $labels.instance }} is nearly full.
       - alert: AresMachinesSilent
-        expr: ares_nodes{state="silent"} > 0
+        # One alert per node, or a single one for more than 20. The same holds for the other alerts on nodes and GPUs.
+        expr: >-
+          max by (job, state, node) (ares_node_unavailable{state="silent"})
+          and on (job) ares_nodes{state="silent"} <= 20
+          or on (job) max by (job, state) (ares_nodes{state="silent"}) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "Machines whose agents are silent: {{ $value }}."
+          summary: >-
+            {{ with $labels.node }}Node {{ . }} does not respond.{{ else }}Machines whose agents are silent: {{ $value }}.{{ end }}
       - alert: AresNodesOut
-        expr: max by (job) (ares_nodes{state="out"}) > 0
+        expr: >-
+          max by (job, node) (ares_node_unavailable{state="out"})
+          and on (job) ares_nodes{state="out"} <= 20
+          or on (job) max by (job) (ares_nodes{state="out"}) > 0
         for: 30m
         labels:
           severity: warning
         annotations:
-          summary: "Nodes that are out of service: {{ $value }}."
+          summary: >-
+            {{ with $labels.node }}Node {{ . }} is out of service.{{ else }}Nodes that are out of service: {{ $value }}.{{ end }}
       - alert: AresNodeDiskFault
         expr: max by (job, node, reason) (ares_node_disk_fault) > 0
         for: 5m
@@ -63,12 +72,27 @@ groups:
         annotations:
           summary: No backup has been saved and verified for 36 hours.
       - alert: AresGpusSick
-        expr: ares_gpus{state="sick"} > 0
+        expr: >-
+          max by (job, state, type, node) (ares_node_unhealthy_gpus{state="sick"})
+          and on (job) count by (job) (ares_node_unhealthy_gpus{state="sick"}) <= 20
+          or on (job) max by (job, state, type) (ares_gpus{state="sick"}) > 0
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "GPUs of type {{ $labels.type }} that take no jobs since they are sick: {{ $value }}."
+          summary: >-
+            GPUs of type {{ $labels.type }}{{ with $labels.node }} on node {{ . }}{{ end }} that take no jobs since they
+            are sick: {{ $value }}.
+      - alert: AresGpusMissing
+        expr: >-
+          sum by (job, node) (max by (job, type, node) (ares_node_unhealthy_gpus{state="missing"}))
+          and on (job) count by (job) (ares_node_unhealthy_gpus{state="missing"}) <= 20
+          or on (job) sum by (job) (max by (job, type, node) (ares_node_unhealthy_gpus{state="missing"}))
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "GPUs that are missing{{ with $labels.node }} from node {{ . }}{{ end }}: {{ $value }}."
       - alert: AresJobsNotStarted
         expr: ares_pending_jobs{reason="SOON"} > 0 unless on (job, instance) rate(ares_plan_seconds_count[5m]) > 0
         for: 5m

@@ -93,10 +93,11 @@ pub struct Args {
     /// ADDRESS; set it on every replica [default: none]
     #[arg(long, value_name = "PROGRAM")]
     mail_program: Option<PathBuf>,
-    /// File with the URL of a Slack-compatible webhook that receives notices about jobs; set it on every replica
+    /// File with the URL of a Slack-compatible webhook that receives notices about jobs and nodes; set it on every
+    /// replica
     #[arg(long, value_name = "FILE")]
     webhook_url_file: Option<PathBuf>,
-    /// Notices to post, comma-separated: ended, failed, stalled, idle [default: all]
+    /// Notices to post, comma-separated: ended, failed, stalled, idle, node [default: all]
     #[arg(long, value_name = "KIND", value_delimiter = ',', requires = "webhook_url_file")]
     webhook_notices: Vec<NoticeKind>,
     /// Program that powers off an unresponsive node, so that its jobs can restart elsewhere immediately. Run as PROGRAM

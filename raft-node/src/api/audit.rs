@@ -86,10 +86,14 @@ impl v1::audit_server::Audit for Api {
 
 /// One page of the audit log.
 fn records(state: &State, wanted: &v1::ListRecordsRequest) -> v1::ListRecordsReply {
-    let v1::ListRecordsRequest { read: _, after, since_unix_ms, user } = wanted;
+    let v1::ListRecordsRequest { read: _, after, since_unix_ms, user, node, newest } = wanted;
     let since = if *since_unix_ms > 0 { utc(*since_unix_ms) } else { String::new() };
     let (mut reply, mut bytes) = (v1::ListRecordsReply::default(), 0);
-    for (act, line) in state.audit_entries(*after, &since).filter(|(act, _)| user.is_empty() || act.user == *user) {
+    let matching = |after: u64| {
+        state.node_audit_entries(after, &since, node).filter(|(entry, _)| user.is_empty() || entry.user == *user)
+    };
+    let too_old = if *newest == 0 { None } else { matching(*after).nth_back(*newest as usize) };
+    for (act, line) in matching(too_old.map_or(*after, |(entry, _)| entry.number)) {
         reply.records.push(line.to_owned());
         bytes += line.len();
         if bytes >= MAX_REPLY_BYTES {

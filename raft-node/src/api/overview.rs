@@ -10,7 +10,8 @@ use proto::v1::{self, GpuState};
 use scheduling::Forecast;
 use scheduling::explain::Explainer;
 use scheduling::plan::Cache;
-use statemachine::record::{GpuHealth, MILLI_PER_GPU, Node, NodeAdmin, PartState, Role};
+use statemachine::nodes::status::NodeStatus;
+use statemachine::record::{GpuHealth, MILLI_PER_GPU, Node, PartState, Role};
 use statemachine::state::TimerKind;
 use statemachine::{NodeId, State, UserId};
 use tokio::sync::Mutex;
@@ -22,6 +23,7 @@ use super::admin::cluster::hidden_nodes;
 use super::jobs::filter::ListQuery;
 use super::jobs::view;
 use super::nodes::idle_gpus;
+use super::nodes::status::{describe_missing_gpus, out_reason};
 use crate::auth::authenticate::{AuthMethod, Person};
 
 /// An overview is reused for `CACHE_TTL_FACTOR` times as long as it took, within these bounds.
@@ -171,11 +173,12 @@ pub(super) fn point(state: &State) -> v1::TrendPoint {
 pub(super) fn gpu_states(state: &State, id: NodeId, node: &Node, is_silent: bool) -> impl Iterator<Item = GpuState> {
     let free = state.allocs.get(&id).map_or(u128::MAX, |alloc| alloc.free_gpus);
     let is_set_aside = state.reserved_on(id).any(|(_, window)| window.begun.is_some());
+    let status = node.status(is_silent);
     node.gpus.iter().enumerate().map(move |(slot, gpu)| match gpu.health {
         GpuHealth::Gone => GpuState::Gone,
         _ if free >> slot & 1 == 0 => GpuState::Held,
-        _ if is_silent => GpuState::Silent,
-        _ if node.admin != NodeAdmin::Ready => GpuState::Out,
+        _ if status == NodeStatus::Silent => GpuState::Silent,
+        _ if status == NodeStatus::Out => GpuState::Out,
         GpuHealth::Ok if is_set_aside => GpuState::SetAside,
         GpuHealth::Ok => GpuState::Free,
         _ => GpuState::Sick,
@@ -193,10 +196,8 @@ fn machines(state: &State, silent_nodes: &BTreeSet<NodeId>) -> (Vec<v1::MachineG
 }
 
 fn machine(state: &State, id: NodeId, node: &Node, silent: bool) -> v1::MachineGlance {
-    let out = match &node.admin {
-        NodeAdmin::Out { reason, .. } => Some(reason.clone()),
-        NodeAdmin::Ready => None,
-    };
+    let status = node.status(silent);
+    let of_node = out_reason(node, silent).into_iter().chain(describe_missing_gpus(state, node));
     let unsound = node.gpus.iter().enumerate().filter(|(_, gpu)| gpu.health != GpuHealth::Ok).map(|(slot, gpu)| {
         let why = if gpu.reason.is_empty() { String::new() } else { format!(": {}", gpu.reason) };
         format!("GPU {slot} is {}{why}", gpu.health.name())
@@ -210,9 +211,9 @@ fn machine(state: &State, id: NodeId, node: &Node, silent: bool) -> v1::MachineG
         gpu_types: typed.map(|gpu| state.gpu_type_name(gpu.gpu_type).to_owned()).collect(),
         name: node.name.clone(),
         rack: node.labels.get("rack").cloned().unwrap_or_default(),
-        silent,
-        out: out.is_some(),
-        trouble: out.into_iter().chain(unsound.into_iter().take(1)).chain(more).collect::<Vec<_>>().join("; "),
+        silent: status == NodeStatus::Silent,
+        out: status == NodeStatus::Out,
+        trouble: of_node.chain(unsound.into_iter().take(1)).chain(more).collect::<Vec<_>>().join("; "),
         gpus: gpu_states(state, id, node, silent).map(i32::from).collect(),
         leases: state.allocs.get(&id).map_or(0, |alloc| alloc.leases.len() as u32),
         ..Default::default()

@@ -169,6 +169,7 @@ pub fn register(request: v1::RegisterRequest, present: ArrivalContext) -> Result
         devices: devices(machine.devices, present),
         linked: linked(machine.linked_devices, present),
         began_ms,
+        driver: if present.level < 6 { String::new() } else { machine.driver },
     })
 }
 

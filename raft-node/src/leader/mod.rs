@@ -282,7 +282,8 @@ async fn serve(
     let context = Arc::new(LeaderContext::new(leadership, replica.clone(), board.webhook.clone()));
     let mut loops = JoinSet::new();
     if board.mailer.is_some() || board.webhook.is_some() {
-        loops.spawn(notices::run(context.clone(), board.mailer.clone(), replica.with_state(|state| state.meta.rev)));
+        let (revision, audited) = replica.with_state(|state| (state.meta.rev, state.last_audit_number()));
+        loops.spawn(notices::run(context.clone(), board.mailer.clone(), revision, audited));
     }
     if let Some(fencing) = board.fencing.clone() {
         loops.spawn(fencing::run(context.clone(), fencing));

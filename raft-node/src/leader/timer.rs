@@ -9,6 +9,7 @@ use statemachine::{Cmd, Command, NodeId, Revision, State};
 
 use super::LeaderContext;
 use super::liveness::lease_expiry::LeaseTracker;
+use super::liveness::outages::OutageMonitor;
 
 /// How often a round begins.
 pub const ROUND_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,11 +22,12 @@ const REACHABILITY_ROUNDS: u64 = 10;
 /// Nodes per command, so that it fits into a log entry.
 const MAX_REACHABILITY_CHANGES: usize = 4_096;
 /// The actor that the log shows for the leader's own commands.
-pub const ACTOR: &str = "ares";
+pub const ACTOR: &str = statemachine::nodes::status::CLUSTER_AUTHOR;
 
 pub(super) async fn run(context: Arc<LeaderContext>) {
     let mut ticker = tokio::time::interval(ROUND_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut outages = OutageMonitor::default();
     for round in 0u64.. {
         ticker.tick().await;
         let state = context.replica.state();
@@ -33,9 +35,14 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
         let mut commands = due(&state, &mut context.lease_tracker(), round, now_ms, cluster_now_ms);
         let wall_ms = context.replica.wall_ms(&context.leadership);
         commands.extend(calendar_due(&state, wall_ms).filter(|tick| !commands.contains(tick)));
+        if round.is_multiple_of(REACHABILITY_ROUNDS) {
+            outages.note_round(now_ms, context.replica.metrics().quorum_silent_ms.unwrap_or_default());
+        }
         // The first such round comes after the heartbeat timeout, so a new leader knows which nodes are silent.
         if round >= HOUSEKEEPING_ROUNDS && round.is_multiple_of(REACHABILITY_ROUNDS) {
-            commands.extend(reachability_changes(&state, &context.silent_nodes(&state)));
+            let silent = context.silent_nodes(&state);
+            commands.extend(reachability_changes(&state, &silent));
+            commands.extend(outages.confirmations(&state, &context.lease_tracker(), &silent, now_ms, cluster_now_ms));
         }
         // Expired parts leave the desired sets before their GPUs can be granted again. Otherwise an acknowledgement
         // could overtake the new set, and let the agent start one of them.

@@ -98,6 +98,7 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         ("get", ["jobs"] | ["jobs", _] | ["jobs", _, "why" | "tasks", ..])
         | ("get", ["nodes" | "tenants" | "priorities" | "reservations" | "services" | "report" | "metrics", ..])
         | ("get", ["policy" | "keys" | "events" | "queue"]) => (Access::AtLeast(Viewer), ""),
+        ("get", ["audit"]) => (operator, ""),
         ("post", ["jobs" | "preview"]) => (Access::AtLeast(User), r#"{"command": ["true"], "gpus": 1}"#),
         ("post", ["jobs", _, "cancel" | "kill" | "hold" | "release" | "requeue"]) => (owner, ""),
         ("post", ["jobs", _, "update"]) => (owner, r#"{"nice": 1}"#),

@@ -12,6 +12,7 @@ use raft_node::leader::agents::affected_nodes::{Affected, AffectedNodes};
 use raft_node::leader::agents::desired_delta::DesiredDelta;
 use raft_node::leader::liveness::heartbeats;
 use raft_node::leader::liveness::lease_expiry::LeaseTracker;
+use raft_node::leader::liveness::outages::OutageMonitor;
 use raft_node::leader::node_needs::Inventory;
 use raft_node::leader::stalls::StallDetector;
 use raft_node::leader::{checkpoints, fencing, of_silence, timer};
@@ -63,6 +64,7 @@ pub struct Leadership {
     opened_wall_ms: i64,
     clock_at_start_ms: u64,
     pub lease_tracker: LeaseTracker,
+    outages: OutageMonitor,
     pub fencing: fencing::policy::Policy,
     /// The TTL of an extension that is announced, and when it takes effect.
     pub extension: Option<(u64, u64)>,
@@ -119,6 +121,7 @@ impl World {
             opened_wall_ms,
             clock_at_start_ms: replica.state.meta.clock_ms,
             lease_tracker: LeaseTracker::new(&replica.state, 0),
+            outages: OutageMonitor::default(),
             fencing: Default::default(),
             extension: None,
             stalls: StallDetector::default(),
@@ -649,9 +652,12 @@ impl World {
         leadership.round += 1;
         let round = leadership.round;
         commands.extend(timer::calendar_due(&replica.state, replica.clock.wall_ms(now)));
+        leadership.outages.note_round(now_ms, 0);
         if round >= 100 && round.is_multiple_of(10) {
             let silent = leadership.lease_tracker.silent_nodes(&replica.state, now_ms);
             commands.extend(timer::reachability_changes(&replica.state, &silent));
+            let tracker = &leadership.lease_tracker;
+            commands.extend(leadership.outages.confirmations(&replica.state, tracker, &silent, now_ms, cluster_ms));
         }
         if round.is_multiple_of(10) && !replica.state.checkpoints.is_empty() {
             let due = |state: State| [state.checkpoints_due(), checkpoints::placement::all_due(&state)];

@@ -7,15 +7,16 @@ use proto::{error, reason, v1};
 use statemachine::auth::machine_keys::ShutOut;
 use statemachine::command::{Command, GpuHealthChange, NodeOut};
 use statemachine::nodes::fit::is_unfit;
+use statemachine::nodes::status::NodeStatus;
 use statemachine::record::{Alloc, Gpu, GpuHealth, Node, NodeAdmin, Versioned};
 use statemachine::{Cmd, LEVEL, MachineKey, NodeId, RELEASED, REMOVED, State, Token};
 use tonic::{Request, Response, Status};
 use vocabulary::Cause;
-use vocabulary::compat::AGENT_SILENT;
 
 use super::change_log::Author;
 use crate::api::jobs::planned_starts;
 use crate::api::nodes::health;
+use crate::api::nodes::status::{describe_missing_gpus, out_reason, view_missing_gpu};
 use crate::api::{Api, enum_names, errors, requests};
 use crate::feature_level::LevelError;
 use crate::leader::agents::duplicate_agents::{is_renamed, renamed_to};
@@ -491,18 +492,22 @@ impl Api {
             context.as_ref().and_then(|context| context.lease_tracker().heard_ms_ago(id, context.now_ms()));
         let remark = context.as_ref().filter(|_| !silent).map(|context| context.remarks.get(id)).unwrap_or_default();
         let conflict = context.map(|context| context.rivals.conflict_message(node)).unwrap_or_default();
-        let (word, reason, evict_ms) = match &node.admin {
-            NodeAdmin::Out { reason, evict_ms, .. } if silent => {
-                ("OUT", format!("{reason}; {AGENT_SILENT}"), *evict_ms)
-            }
-            NodeAdmin::Out { reason, evict_ms, .. } => ("OUT", reason.clone(), *evict_ms),
-            NodeAdmin::Ready if silent => ("SILENT", silence(&conflict), None),
-            NodeAdmin::Ready => ("READY", conflict, None),
+        let status = node.status(silent);
+        let (since_unix_ms, changed_by) = node.status_since(status).unwrap_or_default();
+        let reason = match status {
+            NodeStatus::Out => out_reason(node, silent).unwrap_or_default(),
+            NodeStatus::Silent => silence(&conflict),
+            NodeStatus::Ready => conflict,
         };
-        let parts = [reason, remark.clone()].into_iter().chain(fencing::advice::for_node(state, id, suspended));
+        let evict_ms = if let NodeAdmin::Out { evict_ms, .. } = node.admin { evict_ms } else { None };
+        let parts = [reason, remark.clone()].into_iter().chain(describe_missing_gpus(state, node));
+        let parts = parts.chain(fencing::advice::for_node(state, id, suspended));
         let reason = parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
-        let (needs, jobs_with_results) =
-            if word == "READY" { (Vec::new(), 0) } else { (survey.needs(id), survey.jobs_with_results(id)) };
+        let (needs, jobs_with_results) = if status == NodeStatus::Ready {
+            (Vec::new(), 0)
+        } else {
+            (survey.needs(id), survey.jobs_with_results(id))
+        };
         let view_need = |need: &Need| v1::NodeNeed { kind: need.kind.name().to_owned(), job_id: need.job.0 };
         let none = Alloc::default();
         let alloc = state.allocs.get(&id).unwrap_or(&none);
@@ -516,7 +521,11 @@ impl Api {
             address: node.address.clone(),
             epoch: node.epoch,
             version: node.version.clone(),
-            state: word.to_owned(),
+            state: status.name().to_owned(),
+            since_unix_ms,
+            changed_by: changed_by.to_owned(),
+            missing_gpus: state.missing_gpus(node).map(view_missing_gpu).collect(),
+            driver: node.driver.clone(),
             reason,
             drain_reason: Some(match &node.admin {
                 NodeAdmin::Out { reason, back_ms: 0, .. } if !is_unfit(reason) => reason.clone(),

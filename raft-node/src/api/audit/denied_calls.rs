@@ -125,6 +125,10 @@ impl CallerInfo {
         if reason == reason::LOGIN_NEEDED.name && !headers.contains_key(BEARER) {
             return;
         }
+        // Nor is this: pages ask for audit records at each refresh, and leave them out for readers without the role.
+        if reason == reason::ROLE_NEEDED.name && Rpc::at(self.uri.path()) == Some(Rpc::AuditListRecords) {
+            return;
+        }
         let mut person = None;
         if api.replica.is_secure() {
             let credentials = PresentedCredentials::from_request(self.peer.as_ref(), &headers);

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use proto::v1::GpuState;
 use scheduling::explain::held;
 use scheduling::{Cache, Forecast};
-use statemachine::record::NodeAdmin;
+use statemachine::nodes::status::NodeStatus;
+use statemachine::record::{Gpu, Node};
 use statemachine::state::TimerKind;
 use statemachine::{GpuTypeId, NodeId, State};
 
@@ -25,8 +26,8 @@ type Counts<K> = BTreeMap<K, u64>;
 
 pub(super) fn write_metrics(page: &mut Page, state: &State, cache: &mut Cache, silent_nodes: &BTreeSet<NodeId>) {
     use Kind::Gauge;
-    let (nodes, gpus) = machines(state, silent_nodes);
-    let word = |(word, count): (&str, u64)| ([word.to_owned()], count as f64);
+    let NodeCounts { nodes, gpus, unavailable_nodes, unhealthy_gpus } = count_nodes(state, silent_nodes);
+    let word = |(word, count): (&str, u64)| ([word.to_ascii_lowercase()], count as f64);
     page.labeled(
         Gauge,
         "ares_nodes",
@@ -34,6 +35,11 @@ pub(super) fn write_metrics(page: &mut Page, state: &State, cache: &mut Cache, s
         ["state"],
         nodes.into_iter().map(word),
     );
+    let help = "1 for each node that is out of service or unresponsive.";
+    page.labeled(Gauge, "ares_node_unavailable", help, ["node", "state"], unavailable_nodes);
+    let help = "Unhealthy and missing GPUs of each node that has some.";
+    let unhealthy_gpus = unhealthy_gpus.into_iter().map(|(labels, count)| (labels, count as f64));
+    page.labeled(Gauge, "ares_node_unhealthy_gpus", help, ["node", "type", "state"], unhealthy_gpus);
     let help = "1 for each node that takes no jobs because of its agent's disk.";
     page.labeled(Gauge, "ares_node_disk_fault", help, ["node", "reason"], disk_faults(state));
     let gpus = gpus
@@ -67,39 +73,68 @@ pub(super) fn tell_reasons(page: &mut Page, state: &State, outlook: &Forecast) {
     page.labeled(Kind::Gauge, "ares_pending_jobs", help, ["reason"], counts);
 }
 
-/// Nodes by state, and their GPUs by type and state.
-fn machines(
-    state: &State,
-    silent_nodes: &BTreeSet<NodeId>,
-) -> (Counts<&'static str>, Counts<(GpuTypeId, &'static str)>) {
+#[derive(Default)]
+struct NodeCounts {
+    /// By status.
+    nodes: Counts<&'static str>,
+    /// By type and state.
+    gpus: Counts<(GpuTypeId, &'static str)>,
+    /// Name and status.
+    unavailable_nodes: Vec<([String; 2], f64)>,
+    /// By node, type and state.
+    unhealthy_gpus: Counts<[String; 3]>,
+}
+
+fn count_nodes(state: &State, silent_nodes: &BTreeSet<NodeId>) -> NodeCounts {
     // Export the usual series even at 0.
-    let mut nodes = BTreeMap::from(["ready", "out", "silent"].map(|word| (word, 0)));
-    let (mut gpus, hidden): (Counts<_>, _) = (BTreeMap::new(), hidden_nodes(state, silent_nodes));
+    let mut counts =
+        NodeCounts { nodes: NodeStatus::ALL.map(|status| (status.name(), 0)).into(), ..Default::default() };
+    let hidden = hidden_nodes(state, silent_nodes);
     for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
-        let (node, is_silent) = (&node.value, silent_nodes.contains(id));
-        let word = match &node.admin {
-            _ if is_silent => "silent",
-            NodeAdmin::Out { .. } => "out",
-            NodeAdmin::Ready => "ready",
-        };
-        *nodes.entry(word).or_default() += 1;
-        for (gpu, its) in node.gpus.iter().zip(gpu_states(state, *id, node, is_silent)) {
-            *gpus.entry((gpu.gpu_type, its)).or_default() += 1;
-        }
+        counts.add(state, *id, &node.value, silent_nodes.contains(id));
     }
-    let mut gpus: Counts<_> =
-        gpus.into_iter().filter_map(|((of, its), count)| Some(((of, word(its)?), count))).collect();
-    let types: BTreeSet<GpuTypeId> = gpus.keys().map(|(of, _)| *of).collect();
+    let types: BTreeSet<GpuTypeId> = counts.gpus.keys().map(|(of, _)| *of).collect();
     for key in types.into_iter().flat_map(|of| [(of, "held"), (of, "free")]) {
-        gpus.entry(key).or_default();
+        counts.gpus.entry(key).or_default();
     }
-    (nodes, gpus)
+    counts
+}
+
+impl NodeCounts {
+    fn add(&mut self, state: &State, id: NodeId, node: &Node, is_silent: bool) {
+        let status = node.status(is_silent);
+        *self.nodes.entry(status.name()).or_default() += 1;
+        if status != NodeStatus::Ready {
+            self.unavailable_nodes.push(([node.name.clone(), status.name().to_ascii_lowercase()], 1.0));
+        }
+        let mut count_unhealthy = |gpu_type: &str, word: &str| {
+            *self.unhealthy_gpus.entry([node.name.as_str(), gpu_type, word].map(str::to_owned)).or_default() += 1;
+        };
+        for (gpu, gpu_state) in node.gpus.iter().zip(gpu_states(state, id, node, is_silent)) {
+            if let Some(word) = word(gpu_state) {
+                *self.gpus.entry((gpu.gpu_type, word)).or_default() += 1;
+            }
+            if let Some(word) = unhealthy_word(gpu, gpu_state) {
+                count_unhealthy(state.gpu_type_name(gpu.gpu_type), word);
+            }
+        }
+        state.missing_gpus(node).for_each(|gpu| count_unhealthy(&gpu.gpu_type, "missing"));
+    }
+}
+
+/// A GPU that the driver has lost keeps its slot, and is missing too.
+fn unhealthy_word(gpu: &Gpu, state: GpuState) -> Option<&'static str> {
+    match state {
+        GpuState::Sick => Some("sick"),
+        GpuState::Gone if !gpu.has_left() => Some("missing"),
+        _ => None,
+    }
 }
 
 fn disk_faults(state: &State) -> Vec<([String; 2], f64)> {
     let mut series = Vec::new();
     for (_, node) in state.nodes.iter() {
-        if let NodeAdmin::Out { reason, .. } = &node.value.admin
+        if let Some(reason) = node.value.admin.reason()
             && let Some(fault) = DISK_FAULTS.into_iter().find(|fault| reason.starts_with(fault))
         {
             series.push(([node.value.name.clone(), fault.to_owned()], 1.0));

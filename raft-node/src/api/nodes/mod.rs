@@ -8,3 +8,4 @@ mod job_xids;
 pub(super) mod leader_view;
 mod reconcile;
 mod relay;
+pub(crate) mod status;

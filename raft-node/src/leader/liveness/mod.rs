@@ -4,6 +4,7 @@ mod failure_detector;
 pub mod heartbeats;
 pub mod lease_expiry;
 pub mod loan_expiry;
+pub mod outages;
 pub(super) mod takeover;
 
 /// Bound on the difference of clock rates, in percent of the TTL.

@@ -48,9 +48,18 @@ impl Digest {
 /// A user's text as a code span that cannot become a mention, link or markup. Chat servers link even bare host names, so
 /// dots are replaced by a lookalike.
 pub(super) fn quoted(text: &str) -> String {
+    code_span(text, " -+=,")
+}
+
+/// Like [`quoted`], with the punctuation of audit records. A link or a mention would also need `<`, `[`, `/`, `@` or a dot.
+pub(super) fn quoted_clause(text: &str) -> String {
+    code_span(text, " -+=,:;()\">")
+}
+
+fn code_span(text: &str, punctuation: &str) -> String {
     let inert = |c: char| match c {
         '.' => '\u{2024}',
-        c if c.is_alphanumeric() || " -+=,".contains(c) => c,
+        c if c.is_alphanumeric() || punctuation.contains(c) => c,
         _ => '_',
     };
     format!("`{}`", text.chars().map(inert).collect::<String>())

@@ -1,4 +1,4 @@
-//! Notices about jobs: mail for their users, and a webhook for the operator.
+//! Notices about jobs and nodes: mail for the jobs' users, and a webhook for the operator.
 //!
 //! A leader reports only the events of its own term, and the state has no record of deliveries. So a notice may be lost
 //! when the leader changes.
@@ -6,10 +6,13 @@
 mod digest;
 mod webhook;
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use statemachine::audit::AuditEntry;
+use statemachine::auth::rbac::abbreviate_names;
 use statemachine::event::Change;
 use statemachine::record::{MailType, TaskResult};
 use statemachine::{JobId, Revision, State};
@@ -22,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NoticeKind {
+    /// An audit record about a node.
+    Node,
     Stalled,
     Idle,
     Failed,
@@ -30,10 +35,11 @@ pub enum NoticeKind {
 }
 
 impl NoticeKind {
-    const ALL: [Self; 4] = [Self::Stalled, Self::Idle, Self::Failed, Self::Ended];
+    const ALL: [Self; 5] = [Self::Node, Self::Stalled, Self::Idle, Self::Failed, Self::Ended];
 
     pub fn name(self) -> &'static str {
         match self {
+            Self::Node => "node",
             Self::Stalled => "stalled",
             Self::Idle => "idle",
             Self::Failed => "failed",
@@ -46,7 +52,7 @@ impl FromStr for NoticeKind {
     type Err = &'static str;
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name).ok_or("expected ended, failed, stalled or idle")
+        Self::ALL.into_iter().find(|kind| kind.name() == name).ok_or("expected ended, failed, stalled, idle or node")
     }
 }
 
@@ -81,8 +87,29 @@ impl LeaderContext {
     }
 }
 
-/// `seen`: the revision at which the term began.
-pub(super) async fn run(context: Arc<LeaderContext>, mailer: Option<Mailer>, mut seen: Revision) {
+/// `None` if the record is not about nodes.
+fn node_notice(entry: &AuditEntry) -> Option<String> {
+    let names: Vec<String> = entry.node_names().map(digest::quoted).collect();
+    let kind = match names.len() {
+        0 => return None,
+        1 => "Node",
+        _ => "Nodes",
+    };
+    let names = abbreviate_names(names.iter().map(String::as_str));
+    let mut line = format!("{kind} {names}: {}", digest::quoted_clause(&entry.change));
+    if entry.nodes.is_empty() {
+        line += &format!(" by {}", digest::quoted(&entry.user));
+    }
+    let jobs: BTreeSet<&u64> = entry.nodes.values().flatten().collect();
+    if !jobs.is_empty() {
+        let jobs: Vec<String> = jobs.iter().map(ToString::to_string).collect();
+        line += &format!("; jobs hit: {}", abbreviate_names(jobs.iter().map(String::as_str)));
+    }
+    Some(line)
+}
+
+/// `seen` and `audited`: the revision and the number of the last audit record when the term began.
+pub(super) async fn run(context: Arc<LeaderContext>, mailer: Option<Mailer>, mut seen: Revision, mut audited: u64) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let state = context.replica.state();
@@ -103,5 +130,33 @@ pub(super) async fn run(context: Arc<LeaderContext>, mailer: Option<Mailer>, mut
             }
         }
         seen = state.meta.rev;
+        if let Some(webhook) = context.webhook.as_ref().filter(|_| audited < state.last_audit_number()) {
+            let notices = state.audit_entries(audited, "").filter_map(|(entry, _)| node_notice(&entry));
+            notices.for_each(|line| webhook.queue(NoticeKind::Node, None, line));
+            audited = state.last_audit_number();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_notice_names_nodes_and_jobs_and_keeps_a_reason_inert() {
+        let notice = |subject: &str, nodes: serde_json::Value| {
+            let change = "out (\"`<!here> @all http://x.org\")";
+            let line = serde_json::json!({
+                "number": 1, "time": "", "user": "ann", "subject": subject, "change": change, "nodes": nodes, "before": "",
+            });
+            node_notice(&AuditEntry::read(&line.to_string()).expect("a record"))
+        };
+        let change = "`out (\"___here> _all http:__x\u{2024}org\")`";
+        assert_eq!(notice("tenant n1", serde_json::json!({})), None);
+        assert_eq!(notice("node n1", serde_json::json!({})), Some(format!("Node `n1`: {change} by `ann`")));
+        assert_eq!(
+            notice("nodes n1, n2", serde_json::json!({ "n1": [7], "n2": [7, 9] })),
+            Some(format!("Nodes `n1`, `n2`: {change}; jobs hit: 7, 9"))
+        );
     }
 }
