@@ -40,6 +40,7 @@ impl Agent {
         let mut leases = Vec::new();
         for launch in launches {
             let (lease, body) = (&launch.lease, &launch.body);
+            self.attempt_log.start(&self.core, lease.token, &body.user);
             let waits = self.turnover.begins(lease, body.into());
             leases.extend((!waits).then(|| lease.clone()));
             let at = (self.core.node_id(), lease.token);

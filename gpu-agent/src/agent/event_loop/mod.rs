@@ -2,6 +2,7 @@
 //! loop never waits for a file.
 
 mod attempt_lifecycle;
+mod attempt_log;
 mod node_health;
 mod probes;
 mod registration;
@@ -162,6 +163,7 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Exi
                 return Ok(left);
             }
         }
+        agent.attempt_log.log_ends(&agent.core);
         agent.follow_address();
         agent.report_health();
     }
@@ -223,6 +225,7 @@ struct Agent {
     max_token: u64,
     shims: Shims,
     attempts: Attempts,
+    attempt_log: attempt_log::AttemptLog,
     activity: ActivityMonitor,
     checkpoints: CheckpointRelay,
     history: History,
@@ -401,6 +404,7 @@ impl Agent {
             }
             Action::Fetch(job_ids) => self.fetch(job_ids),
             Action::Contain { token, body, restores } => {
+                self.attempt_log.start(&self.core, token, &body.user);
                 self.uploads.prepare(token, self.core.node_id(), *body, restores, self.containers.clone())
             }
             Action::Launch { set, launches } => self.launch(set, launches),

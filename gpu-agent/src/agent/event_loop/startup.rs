@@ -126,6 +126,10 @@ impl Agent {
         agent.access.check().await;
         agent.label(agent.containers.advertised());
         agent.resume_epilogs(&work.attempts);
+        for token in agent.core.unsettled(0).into_keys() {
+            let user = work.attempts.read_record(token).map(|record| record.user).unwrap_or_default();
+            agent.attempt_log.adopt(token, user);
+        }
         agent.uploads.finish(work.settled.clone());
         agent.start_threads(work)?;
         tokio::spawn(systemd_settings::warn_about_settings(cpu_seconds));
@@ -226,6 +230,7 @@ impl Agent {
         let agent = Self {
             fence_new: found == FenceStatus::Damaged,
             weakly_held,
+            attempt_log: Default::default(),
             core,
             client,
             max_token,
@@ -616,6 +621,7 @@ impl NodeSetup {
             enforced: self.enforced.mechanisms().collect(),
             devices: self.devices.facts(),
             linked_devices: self.devices.linked(),
+            driver: hardware.survey.inventory.driver.clone().unwrap_or_default(),
         }
     }
 
