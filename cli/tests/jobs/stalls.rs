@@ -76,7 +76,8 @@ fn only_the_stalled_job_is_stopped_and_the_webhook_reports_it() {
     let subject = format!("Job {hung} `__here_ _all x\u{2024}org` of `tester`");
     assert!(notices.contains(&format!("{subject} stalled: ")), "{notices}");
     assert!(notices.contains(&format!("Array {array} `sweep` of `tester` failed: FAILED (3 FAILED)")), "{notices}");
-    assert_eq!(notices.lines().count(), 3, "{notices}");
+    assert!(notices.starts_with("Node `gpus`: `joined from "), "{notices}");
+    assert_eq!(notices.lines().filter(|line| !line.starts_with("Node ")).count(), 3, "{notices}");
     assert_eq!(cluster.json(&["show", &hung])["attempts"][0]["cause"], "STALLED");
     cluster.ares(&["logs", &hung, "--attempt", "1"]).ok().shows(&[&format!("stack of python3 in job {hung}")]);
     for job in healthy {

@@ -1,6 +1,7 @@
 //! Agents, their GPUs and their health.
 
 pub mod health;
+mod history;
 mod leases;
 mod nvml;
 mod prerequisites;

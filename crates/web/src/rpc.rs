@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use proto::client::{CLUSTER, MAX_MESSAGE, PASS_ON, USER, classify};
 use proto::retry::{Action, Event, Retry};
+use proto::v1::audit_client::AuditClient;
 use proto::v1::cluster_client::ClusterClient;
 use proto::v1::jobs_client::JobsClient;
 use proto::v1::keyspace_client::KeyspaceClient;
@@ -70,6 +71,10 @@ impl RpcClient {
                 Some((name, value))
             });
         Self { services, met, headers: credentials.collect(), forwards_reads: false }
+    }
+
+    pub(crate) fn audit(self) -> AuditClient<Self> {
+        AuditClient::new(self).max_decoding_message_size(MAX_MESSAGE)
     }
 
     pub(crate) fn jobs(self) -> JobsClient<Self> {

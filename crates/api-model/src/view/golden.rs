@@ -235,6 +235,14 @@ fn node_json_matches_the_golden_file() {
         jobs_with_results: 3,
         jobs: vec![v1::NodeJob { job_id: 17, user: "ann".into(), gpu_milli: 250 }],
         host_load: Some(v1::HostLoad { load_centi: 435, mem_total_mib: 1 << 20, mem_available_mib: 1 << 19 }),
+        since_unix_ms: 1_800_000_000_000,
+        changed_by: "ann".into(),
+        driver: "570.86".into(),
+        missing_gpus: vec![v1::MissingGpu {
+            uuid: "GPU-00000000-0000-0000-0000-000000000002".into(),
+            r#type: "h100".into(),
+            since_unix_ms: 1_800_000_000_000,
+        }],
         enforced: HashMap::from([("memory".into(), "cgroup2".into())]),
         devices: HashMap::from([("fpga".into(), v1::DeviceCount { count: 4, free: 1, linked: vec![0b101] })]),
     };

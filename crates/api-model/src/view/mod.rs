@@ -5,6 +5,7 @@
 
 mod array;
 mod attempt;
+mod audit;
 mod cluster;
 mod diagnosis;
 mod federation;
@@ -26,6 +27,7 @@ mod why;
 
 pub use array::*;
 pub use attempt::*;
+pub use audit::*;
 pub use cluster::*;
 pub use diagnosis::*;
 pub use federation::*;

@@ -7,7 +7,7 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::format::{format_gpus, non_empty, non_zero, time, token};
+use super::format::{Timestamp, format_gpus, non_empty, non_zero, time, token};
 
 /// A node, as in `ares nodes -o json`.
 #[derive(Serialize, JsonSchema)]
@@ -16,6 +16,14 @@ pub struct Node {
     pub name: String,
     pub state: String,
     pub reason: Option<String>,
+    /// When it got its state.
+    pub since: Option<Timestamp>,
+    /// Who gave it that state: a user, `agent` for its agent, or `ares` for the cluster itself.
+    pub changed_by: Option<String>,
+    /// The version of its GPU driver.
+    pub driver: Option<String>,
+    /// GPUs that it no longer has, until they return, are replaced, or an operator accepts their loss.
+    pub missing_gpus: Vec<MissingGpu>,
     pub address: String,
     pub epoch: u64,
     pub version: String,
@@ -128,6 +136,20 @@ pub struct NodeNeed {
     pub job: Option<u64>,
 }
 
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct MissingGpu {
+    pub uuid: String,
+    pub r#type: String,
+    pub since: Timestamp,
+}
+
+impl MissingGpu {
+    fn new(gpu: &v1::MissingGpu) -> Self {
+        Self { uuid: gpu.uuid.clone(), r#type: gpu.r#type.clone(), since: Timestamp::new(gpu.since_unix_ms) }
+    }
+}
+
 /// What a node is needed for, apart from its own leases: "the only copy of the checkpoint of jobs 7, 9".
 pub fn describe_needs(node: &v1::Node) -> Option<String> {
     const MAX_LISTED_JOBS: usize = 5;
@@ -170,6 +192,10 @@ impl Node {
             name: node.name.clone(),
             state: node.state.clone(),
             reason: non_empty(&node.reason),
+            since: Timestamp::optional(node.since_unix_ms),
+            changed_by: non_empty(&node.changed_by),
+            driver: non_empty(&node.driver),
+            missing_gpus: node.missing_gpus.iter().map(MissingGpu::new).collect(),
             address: node.address.clone(),
             epoch: node.epoch,
             version: node.version.clone(),

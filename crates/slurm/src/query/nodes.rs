@@ -83,6 +83,11 @@ impl State {
     }
 }
 
+/// When a node that takes no jobs got its reason, in Unix ms, and from whom; `None` if that is not recorded.
+pub fn reason_stamp(node: &v1::Node) -> Option<(i64, &str)> {
+    (node.state != "READY" && node.since_unix_ms != 0).then_some((node.since_unix_ms, node.changed_by.as_str()))
+}
+
 /// All nodes, by name.
 pub async fn all(client: &Client) -> Result<Vec<v1::Node>, Error> {
     const PAGE_SIZE: u32 = 500;

@@ -4,6 +4,7 @@
 //! OpenAPI document.
 
 pub(crate) mod agent;
+mod audit;
 mod events;
 pub(crate) mod files;
 mod job_ids;
@@ -181,6 +182,8 @@ fn admin_operations() -> Vec<Operation> {
             .summary("Resume scheduling jobs on a node")
             .idempotent()
             .optional_body(),
+        Operation::new(Method::GET, "/v1/audit", "listAuditRecords", audit::list)
+            .summary("List audit records, oldest first, such as a node's history"),
         Operation::new(Method::GET, "/v1/tenants", "listTenants", tenants::list).summary("List tenants, parents first"),
         Operation::new(Method::GET, "/v1/tenants/{name}", "showTenant", resource::show::<view::Tenant>)
             .summary("Get a tenant"),

@@ -2,20 +2,15 @@
 
 use maud::{Markup, html};
 use proto::v1;
-use proto::v1::audit_client::AuditClient;
 use proto::v1::tenants_client::TenantsClient;
-use serde_json::Value;
 
 use super::layout::{Tab, View, facts, table};
 use super::request::PageRequest;
 use super::summary::counted;
-use super::{format, login};
+use super::{audit, format, login};
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
 use crate::theme::grouped;
-
-/// Audit records shown on the page.
-const MAX_AUDIT_RECORDS: u64 = 20;
 
 pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let read = v1::ReadMode::Stale.into();
@@ -24,13 +19,7 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
     visit.rpc.read(check).await?;
     let ask = |rpc: RpcClient| async move { rpc.cluster().status(v1::StatusRequest {}).await };
     let status = visit.rpc.read(ask).await?;
-    let request = &v1::ListRecordsRequest {
-        read,
-        after: status.audit_number.saturating_sub(MAX_AUDIT_RECORDS),
-        ..Default::default()
-    };
-    let list = |rpc| async move { AuditClient::new(rpc).list_records(request.clone()).await };
-    let records = visit.rpc.read(list).await;
+    let records = audit::card(visit, "Recent audit records", None).await;
     let voters = status.members.iter().filter(|member| member.voter).count() as u64;
     let main = html! {
         h1 { "Cluster" }
@@ -43,14 +32,7 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
             section.card { h2 { "Replicas" } (members(&status)) }
             section.card { h2 { "This replica" } (described(visit, &status)) }
         }
-        section.card {
-            div.head { h2 { "Recent audit records" } code { "ares audit" } }
-            @match &records {
-                Ok(reply) if reply.records.is_empty() => p.soft { "The audit log is empty." },
-                Ok(reply) => (audit(&reply.records)),
-                Err(problem) => p.soft { (format::sentence(&problem.detail)) },
-            }
-        }
+        (records)
     };
     let command = "ares cluster status".to_owned();
     Ok(View { title: "Cluster".into(), tab: Tab::Cluster, command, unix_ms: status.now_unix_ms, main })
@@ -99,20 +81,4 @@ fn described(visit: &PageRequest<'_>, status: &v1::StatusReply) -> Markup {
             },
         ),
     ])
-}
-
-fn audit(records: &[String]) -> Markup {
-    let records = records.iter().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let rows = html! {
-        @for record in records {
-            @let text = |key: &str| record[key].as_str().unwrap_or_default();
-            tr {
-                td { (format::moment(text("time").parse::<jiff::Timestamp>().map_or(0, |at| at.as_millisecond()), true)) }
-                td { (text("user")) }
-                td { (text("subject")) }
-                td.text { (text("change")) }
-            }
-        }
-    };
-    table("Audit log", &["Time", "User", "Subject", "Change"], rows)
 }

@@ -3,6 +3,7 @@
 
 mod assets;
 mod attention;
+mod audit;
 pub(crate) mod cache;
 mod cluster;
 mod diagnosis;
@@ -160,8 +161,7 @@ async fn answer(
         }
         Route::Machine(name) => {
             let shared = cache.shared(visit).await?;
-            let make = cache.in_turn(visit, node::view(visit, &shared.overview, &name));
-            shared.page_of_calls(visit.parts.uri.path(), make).await?
+            own(cache.in_turn(visit, node::view(visit, &shared.overview, &name)).await?)
         }
         Route::Machines => {
             let shared = cache.shared(visit).await?;

@@ -1,4 +1,4 @@
-//! One node: its GPUs with what holds them, and the links between them.
+//! One node: its GPUs with what holds them, the links between them, and its history.
 
 use std::f64::consts::TAU;
 
@@ -9,7 +9,7 @@ use super::format::{self, memory};
 use super::layout::{Tab, View, beneath, facts, table};
 use super::request::PageRequest;
 use super::summary::{self, Mark, counted};
-use super::{map, query};
+use super::{audit, map, query};
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
 
@@ -29,6 +29,7 @@ pub(super) async fn view(visit: &PageRequest<'_>, overview: &v1::Overview, name:
     let node = reply.nodes.iter().find(|node| node.id == machine.id).ok_or_else(missing)?;
     let links = node.links.as_ref().filter(|links| (2..=MAX_DRAWN_GPUS).contains(&(links.gpus as usize)));
     let trouble = if node.reason.is_empty() { summary::trouble(machine) } else { node.reason.clone() };
+    let history = audit::card(visit, "History", Some(name)).await;
     let main = html! {
         div.head {
             h1 { span.soft { "Node" } " " bdi { (name) } " " (format::badge(&node.state)) }
@@ -39,7 +40,10 @@ pub(super) async fn view(visit: &PageRequest<'_>, overview: &v1::Overview, name:
             section.card { h2 { "Details" } (described(node)) }
             @if let Some(links) = links { section.card { h2 { "GPU links" } (linked(machine, links)) } }
         }
-        @if !node.gpus.is_empty() { section.card { h2 { "GPUs" } (gpus(overview, machine, node)) } }
+        @if !node.gpus.is_empty() || !node.missing_gpus.is_empty() {
+            section.card { h2 { "GPUs" } (gpus(overview, machine, node)) }
+        }
+        (history)
     };
     let command =
         format!("{}; {}", format::command(["ares", "nodes", name]), format::command(["ares", "topology", name]));
@@ -54,6 +58,13 @@ fn described(node: &v1::Node) -> Markup {
     let device = |(of, its): (&String, &v1::DeviceCount)| format!("{of}: {} of {} free", its.free, its.count);
     let cells = api_model::view::NodeLoadCells::new(node);
     facts([
+        (
+            "State",
+            html! { @if node.since_unix_ms != 0 {
+                (node.state.to_lowercase()) " since " (format::moment(node.since_unix_ms, false))
+                @if node.state == "OUT" { ", by " bdi { (node.changed_by) } }
+            } },
+        ),
         (
             "Jobs",
             html! { a href=(query::address("/queue", [("node", &*node.name)])) { (counted(node.leases.into(), "job")) } },
@@ -75,6 +86,7 @@ fn described(node: &v1::Node) -> Markup {
             } },
         ),
         ("Agent", html! { (node.version) " at " (node.address) @if node.simulated { ", with simulated GPUs" } }),
+        ("GPU driver", html! { (node.driver) }),
     ])
 }
 
@@ -92,6 +104,19 @@ fn gpus(overview: &v1::Overview, machine: &v1::MachineGlance, node: &v1::Node) -
                 td.n { (memory(gpu.mem_mib)) }
                 td.text { (map::holder_links(&map::holders(overview, machine, slot))) }
                 td.text { (format::badge(&gpu.health)) " " (gpu.reason) }
+            }
+        }
+        @for gpu in &node.missing_gpus {
+            tr {
+                th scope="row" title=(gpu.uuid) { "-" }
+                td { (map::cell(Mark::Gone)) " " (Mark::Gone.word()) }
+                td { (gpu.r#type) }
+                td {}
+                td {}
+                td.text {
+                    "Since " (format::moment(gpu.since_unix_ms, false)) ". If it is gone for good, run "
+                    code { (format::command(["ares", "gpu", "release", &gpu.uuid])) }
+                }
             }
         }
     };

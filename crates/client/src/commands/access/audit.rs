@@ -6,17 +6,21 @@ use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use api_model::view::{self, AuditRecord};
 use jiff::Timestamp;
 use proto::{Client, v1};
 use serde_json::{Value, json};
 
-use crate::connect::calls::read_mode;
+use crate::connect::calls::{named, no_node, read_mode};
 use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
 use crate::global::Global;
 use crate::output::humanize::moment;
 use crate::output::{self, Format, Row};
-use crate::values::since_ms;
+use crate::values::{since_ms, single_node};
+
+/// Jobs that a row of the table lists.
+const MAX_LISTED_JOBS: usize = 10;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -25,6 +29,7 @@ outside the cluster reveals tampering, even by admins. The replicas' logs
 contain the same records and can also serve as the copy.
 
 EXAMPLES:
+  ares audit --node n07 --since 30d               # what happened to a node
   ares audit --since 400d -o jsonl > audit.jsonl  # save a copy
   ares audit --verify audit.jsonl                 # verify it later")]
 pub struct Args {
@@ -34,8 +39,11 @@ pub struct Args {
     /// Show only this user's actions
     #[arg(long, short = 'u', value_name = "USER")]
     user: Option<String>,
+    /// Show only this node's history: outages, reboots, drains, GPU faults, and new hardware or software
+    #[arg(long, value_name = "NODE", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    node: Option<String>,
     /// Check that a saved copy of the log is intact and matches the cluster's
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["since", "user"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["since", "user", "node"])]
     verify: Option<PathBuf>,
 }
 
@@ -47,29 +55,54 @@ pub fn run(args: Args, global: Global) -> Outcome {
 }
 
 fn list(args: &Args, global: &Global) -> Outcome {
+    let node = args.node.as_deref();
+    node.map(single_node).transpose()?;
     let wanted = v1::ListRecordsRequest {
         read: read_mode(false),
         after: 0,
         since_unix_ms: since_ms(&args.since, Timestamp::now().as_millisecond())?,
         user: args.user.clone().unwrap_or_default(),
+        node: args.node.clone().unwrap_or_default(),
+        newest: 0,
     };
-    let lines = runtime()?.block_on(fetch(&client(global)?, wanted, u64::MAX))?;
+    let (client, runtime) = (client(global)?, runtime()?);
+    let lines = runtime.block_on(fetch(&client, wanted, u64::MAX))?;
+    let parsed = lines.iter().filter_map(|line| Some((AuditRecord::parse(line)?, line)));
+    // Replicas up to 0.5.0 do not filter by node.
+    let records: Vec<_> = parsed.filter(|(record, _)| node.is_none_or(|node| record.is_about_node(node))).collect();
+    // A removed node keeps its history, so only a name without records can be a mistake.
+    if let Some(name) = args.node.as_ref().filter(|_| records.is_empty()) {
+        let nodes = runtime.block_on(client.list_nodes(named([name])))?.nodes;
+        if nodes.iter().all(|node| node.name != *name) {
+            return Err(no_node(name).advise("ares nodes lists them; for a removed one, try an earlier --since"));
+        }
+    }
     if global.output == Format::Jsonl {
         // Verbatim, since the next record holds this line's hash.
-        lines.iter().for_each(|line| println!("{line}"));
+        records.iter().for_each(|(_, line)| println!("{line}"));
         return Ok(ExitCode::SUCCESS);
     }
-    let rows = lines.iter().filter_map(|line| row(serde_json::from_str(line).ok()?));
+    let rows = records.into_iter().map(|(record, _)| row(record, node));
     output::rows(global.output, &["NUMBER", "TIME", "USER", "SUBJECT", "CHANGE"], rows.collect());
     Ok(ExitCode::SUCCESS)
 }
 
-fn row(record: Value) -> Option<Row> {
-    let number = record["number"].as_u64()?.to_string();
-    let text = |key: &str| record[key].as_str().unwrap_or_default().to_owned();
-    let at = text("time").parse::<Timestamp>().map_or_else(|_| text("time"), |at| moment(at.as_millisecond()));
-    let cells = vec![number.clone(), at, text("user"), text("subject"), text("change")];
-    Some(Row { name: number, cells, json: record })
+/// With `node`, a record about many nodes shows only that one's part.
+fn row(record: AuditRecord, node: Option<&str>) -> Row {
+    let subject = match (node, record.nodes.len()) {
+        (Some(node), count @ 2..) => format!("node {node} and {} more", count - 1),
+        _ => record.subject.clone(),
+    };
+    let jobs = record.jobs(node);
+    let listed: Vec<String> = jobs.iter().take(MAX_LISTED_JOBS).map(u64::to_string).collect();
+    let change = match (listed.join(", "), jobs.len() - listed.len()) {
+        _ if jobs.is_empty() => record.change.clone(),
+        (listed, 0) => format!("{}; jobs hit: {listed}", record.change),
+        (listed, more) => format!("{}; jobs hit: {listed} and {more} more", record.change),
+    };
+    let number = record.number.to_string();
+    let cells = vec![number.clone(), moment(record.unix_ms()), record.user.clone(), subject, change];
+    Row { name: number, cells, json: view::to_json(record) }
 }
 
 /// The cluster's records, at least up to the one with the number `last`.

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use proto::v1;
+use proto::{Client, v1};
 use serde_json::json;
 
 use crate::connect::feature_level::needs_level;
@@ -21,9 +21,9 @@ pub enum Verb {
         #[arg(long, default_value = super::drain_reasons::DEFAULT_REASON, value_parser = clap::builder::NonEmptyStringValueParser::new())]
         reason: String,
     },
-    /// Return a GPU to service after a quarantine or fault
+    /// Return a GPU to service after a quarantine or fault, or accept that a missing GPU is gone for good
     Release {
-        /// GPU as NODE:INDEX (such as n01:3), UUID or UUID prefix
+        /// GPU as NODE:INDEX (such as n01:3), UUID or UUID prefix; a missing GPU has no index
         gpu: String,
     },
 }
@@ -38,36 +38,74 @@ pub fn run(verb: Verb, global: Global) -> Outcome {
 /// Quarantines a GPU, or releases it if the reason is empty.
 fn change(word: &str, out_reason: String, global: &Global) -> Outcome {
     let client = client(global)?;
-    let is_out = !out_reason.is_empty();
-    let (name, before, state) = runtime()?.block_on(async {
+    let name = runtime()?.block_on(async {
         needs_level(&client, &[(true, "ares gpu", 2)]).await?;
         let nodes = client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
-        let (node, gpu) = find(&nodes, word)?;
-        let (request_id, gpu_uuid) = (proto::request_id(), gpu.uuid.clone());
-        let admin = v1::SetGpuAdminRequest { request_id, node: node.name.clone(), gpu_uuid, out_reason };
-        client.set_gpu_admin(admin).await?;
-        let after = client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes;
-        let state = find(&after, &gpu.uuid).map(|(_, gpu)| gpu.clone()).unwrap_or_default();
-        Ok::<_, Failure>((named(node, gpu), gpu.clone(), state))
+        match find_missing(&nodes, word)? {
+            Some((node, gpu)) if out_reason.is_empty() => accept_loss(&client, node, gpu).await,
+            _ => change_service(&client, find(&nodes, word)?, out_reason).await,
+        }
     })?;
-    match (is_out, state.health.as_str()) {
-        (true, _) => eprintln!("GPU {name} accepts no new jobs. Return it to service with ares gpu release {name}."),
-        (false, "OK" | "") => eprintln!("GPU {name} is back in service."),
-        (false, health) => eprintln!("GPU {name} is still out of service: {health}: {}", state.reason),
-    }
-    if before.health != "OK" && before.reason != state.reason {
-        eprintln!(
-            "It was {} for \"{}\".",
-            before.health,
-            output::visible(before.reason.split("; ares gpu").next().unwrap_or_default())
-        );
-    }
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "gpu": name })),
         Format::Name => println!("{name}"),
         Format::Table => {}
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn set_admin(client: &Client, node: &v1::Node, uuid: &str, out_reason: String) -> Result<(), Failure> {
+    let (request_id, gpu_uuid) = (proto::request_id(), uuid.to_owned());
+    client.set_gpu_admin(v1::SetGpuAdminRequest { request_id, node: node.name.clone(), gpu_uuid, out_reason }).await?;
+    Ok(())
+}
+
+/// Returns the GPU's name, as does the next function.
+async fn change_service(
+    client: &Client,
+    (node, gpu): (&v1::Node, &v1::Gpu),
+    out_reason: String,
+) -> Result<String, Failure> {
+    let (name, is_out) = (named(node, gpu), !out_reason.is_empty());
+    set_admin(client, node, &gpu.uuid, out_reason).await?;
+    let after = client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes;
+    let state = find(&after, &gpu.uuid).map(|(_, gpu)| gpu.clone()).unwrap_or_default();
+    match (is_out, state.health.as_str()) {
+        (true, _) => eprintln!("GPU {name} accepts no new jobs. Return it to service with ares gpu release {name}."),
+        (false, "OK" | "") => eprintln!("GPU {name} is back in service."),
+        (false, health) => eprintln!("GPU {name} is still out of service: {health}: {}", state.reason),
+    }
+    if gpu.health != "OK" && gpu.reason != state.reason {
+        let reason = output::visible(gpu.reason.split("; ares gpu").next().unwrap_or_default());
+        eprintln!("It was {} for \"{reason}\".", gpu.health);
+    }
+    Ok(name)
+}
+
+async fn accept_loss(client: &Client, node: &v1::Node, gpu: &v1::MissingGpu) -> Result<String, Failure> {
+    set_admin(client, node, &gpu.uuid, String::new()).await?;
+    eprintln!("{} is no longer listed as missing from {}.", gpu.uuid, node.name);
+    Ok(gpu.uuid.clone())
+}
+
+pub fn how_to_accept(gpu: &v1::MissingGpu) -> String {
+    format!("if it is gone for good, run ares gpu release {}", gpu.uuid)
+}
+
+fn is_uuid_prefix(word: &str, uuid: &str) -> bool {
+    (word.starts_with("GPU-") || word.starts_with("MIG-")) && uuid.starts_with(word)
+}
+
+/// The missing GPU that a UUID prefix names. The prefix must fit no other GPU, missing or not.
+fn find_missing<'a>(nodes: &'a [v1::Node], word: &str) -> Result<Option<(&'a v1::Node, &'a v1::MissingGpu)>, Failure> {
+    let missing = || nodes.iter().flat_map(|node| node.missing_gpus.iter().map(move |gpu| (node, gpu)));
+    let Some((node, gpu)) = missing().find(|(_, gpu)| is_uuid_prefix(word, &gpu.uuid)) else { return Ok(None) };
+    let present = nodes.iter().flat_map(|node| &node.gpus).map(|gpu| &gpu.uuid);
+    let mut uuids = missing().map(|(_, gpu)| &gpu.uuid).chain(present);
+    if uuids.any(|uuid| *uuid != gpu.uuid && is_uuid_prefix(word, uuid)) {
+        return Err(Failure::usage(format!("{word:?} matches several GPUs")).advise("specify the whole UUID"));
+    }
+    Ok(Some((node, gpu)))
 }
 
 /// `n01:3`
@@ -77,8 +115,7 @@ pub fn named(node: &v1::Node, gpu: &v1::Gpu) -> String {
 
 /// The GPU that `NODE:SLOT` or a UUID prefix names.
 pub fn find<'a>(nodes: &'a [v1::Node], word: &str) -> Result<(&'a v1::Node, &'a v1::Gpu), Failure> {
-    let is_uuid = word.starts_with("GPU-") || word.starts_with("MIG-");
-    let is_meant = |node: &v1::Node, gpu: &v1::Gpu| named(node, gpu) == word || is_uuid && gpu.uuid.starts_with(word);
+    let is_meant = |node: &v1::Node, gpu: &v1::Gpu| named(node, gpu) == word || is_uuid_prefix(word, &gpu.uuid);
     let all = nodes.iter().flat_map(|node| node.gpus.iter().map(move |gpu| (node, gpu)));
     let found: Vec<(&v1::Node, &v1::Gpu)> = all.filter(|(node, gpu)| is_meant(node, gpu)).collect();
     match found[..] {

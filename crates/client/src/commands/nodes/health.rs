@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use proto::v1;
 use serde_json::json;
 
-use super::gpu::named;
+use super::gpu::{how_to_accept, named};
 use crate::connect::calls::no_node;
 use crate::connect::{client, runtime};
 use crate::exit::Outcome;
 use crate::global::Global;
-use crate::output::humanize::counted;
+use crate::output::humanize::{counted, minute};
 use crate::output::{self, Row};
 
 #[derive(Debug, clap::Args)]
@@ -29,6 +29,7 @@ pub fn run(args: &Args, global: &Global) -> Outcome {
             for name in crate::values::node_names("NODE", std::slice::from_ref(list))? {
                 let node = nodes.iter().find(|node| node.name == name).ok_or_else(|| no_node(&name))?;
                 rows.extend(std::iter::once(of_node(node)).chain(node.gpus.iter().map(|gpu| of_gpu(node, gpu))));
+                rows.extend(missing_gpus(node));
             }
             rows
         }
@@ -46,7 +47,7 @@ pub fn run(args: &Args, global: &Global) -> Outcome {
 fn unwell(node: &v1::Node) -> Vec<Row> {
     let machine = (node.state != "READY" || !node.reason.is_empty()).then(|| of_node(node));
     let gpus = node.gpus.iter().filter(|gpu| gpu.health != "OK").map(|gpu| of_gpu(node, gpu));
-    machine.into_iter().chain(gpus).collect()
+    machine.into_iter().chain(gpus).chain(missing_gpus(node)).collect()
 }
 
 fn of_node(node: &v1::Node) -> Row {
@@ -70,6 +71,24 @@ fn of_gpu(node: &v1::Node, gpu: &v1::Gpu) -> Row {
             "reason": gpu.reason,
         }),
     }
+}
+
+fn missing_gpus(node: &v1::Node) -> impl Iterator<Item = Row> {
+    node.missing_gpus.iter().map(|gpu| {
+        let reason = format!("{} since {}; {}", gpu.r#type, minute(gpu.since_unix_ms), how_to_accept(gpu));
+        Row {
+            name: gpu.uuid.clone(),
+            cells: [node.name.as_str(), "-", "MISSING", "-", &reason].map(str::to_owned).to_vec(),
+            json: json!({
+                "node": node.name,
+                "gpu": null,
+                "uuid": gpu.uuid,
+                "health": "MISSING",
+                "job": null,
+                "reason": reason,
+            }),
+        }
+    })
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::connect::refusal::by_options;
 use crate::connect::{allow_slow_response, client, runtime};
 use crate::exit::{Failure, Outcome, sentence};
 use crate::global::Global;
-use crate::output::humanize::{counted, to_come};
+use crate::output::humanize::{counted, minute, to_come};
 use crate::output::{self, Format, Row};
 use crate::values::{duration_or_none_ms, node_names, single_node};
 
@@ -85,15 +85,17 @@ fn row(node: &v1::Node, format: Format) -> Row {
     };
     let needs = view::describe_needs(node).map(|needs| format!("still has {needs}"));
     let reason = std::iter::once(node.reason.clone()).filter(|reason| !reason.is_empty());
-    let reason = reason.chain(draining(node)).chain(needs).chain(left_behind(node)).chain(way_back(node));
-    let reason = reason.chain(sickness(node)).chain(remedy(node)).chain(open_devices(node)).chain(devices(node));
+    let reason =
+        reason.chain(since(node)).chain(draining(node)).chain(needs).chain(left_behind(node)).chain(way_back(node));
+    let reason = reason.chain(sickness(node)).chain(remedy(node)).chain(missing_remedy(node));
+    let reason = reason.chain(open_devices(node)).chain(devices(node));
     let reason = reason.chain(node.windows.iter().map(window));
     Row {
         name: node.name.clone(),
         cells: vec![
             node.name.clone(),
             node.state.clone(),
-            format!("{free}/{}{}", node.gpus.len(), free_shares(node)),
+            format!("{free}/{}{}", expected_gpus(node), free_shares(node)),
             kind,
             format!("{}/{}", node.cores_free, node.cores),
             format!(
@@ -110,6 +112,30 @@ fn row(node: &v1::Node, format: Format) -> Row {
         } else {
             Default::default()
         },
+    }
+}
+
+/// When a node stopped taking jobs, and who took it out of service.
+fn since(node: &v1::Node) -> Option<String> {
+    let time = Some(node.since_unix_ms).filter(|unix_ms| *unix_ms != 0).map(minute)?;
+    match node.state.as_str() {
+        "READY" => None,
+        "OUT" => Some(format!("since {time}, by {}", node.changed_by)),
+        _ => Some(format!("since {time}")),
+    }
+}
+
+/// The node's GPUs, including missing ones. One of those may still have a slot.
+fn expected_gpus(node: &v1::Node) -> usize {
+    let has_no_slot = |missing: &&v1::MissingGpu| node.gpus.iter().all(|gpu| gpu.uuid != missing.uuid);
+    node.gpus.len() + node.missing_gpus.iter().filter(has_no_slot).count()
+}
+
+fn missing_remedy(node: &v1::Node) -> Option<String> {
+    match node.missing_gpus.as_slice() {
+        [] => None,
+        [gpu] => Some(super::gpu::how_to_accept(gpu)),
+        _ => Some(format!("ares node health {} lists them", node.name)),
     }
 }
 

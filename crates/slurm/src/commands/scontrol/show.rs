@@ -11,8 +11,8 @@ use crate::format::times::{full_span, moment};
 use crate::query::job_view::{NOBODY, NULL, SlurmJob, gres_of_part, or};
 use crate::query::lookup::MIN_JOB_AGE_MS;
 use crate::query::nodes::{
-    State as NodeState, address, configured_tres, cores_per_socket, cpu_load, format_load, free_mem_mib, gres, sockets,
-    used_cores, used_mem_mib, used_tres,
+    State as NodeState, address, configured_tres, cores_per_socket, cpu_load, format_load, free_mem_mib, gres,
+    reason_stamp, sockets, used_cores, used_mem_mib, used_tres,
 };
 use crate::query::resources::Resources;
 use crate::query::steps::JobStep;
@@ -184,7 +184,8 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
         vec![("AllocTRES", used_tres(node))],
     ];
     if !node.reason.is_empty() {
-        record.push(vec![("Reason", node.reason.clone())]);
+        let stamp = reason_stamp(node).map(|(unix_ms, user)| format!(" [{user}@{}]", moment(unix_ms, "")));
+        record.push(vec![("Reason", format!("{}{}", node.reason, stamp.unwrap_or_default()))]);
     }
     record
 }

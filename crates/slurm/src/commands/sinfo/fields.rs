@@ -5,13 +5,14 @@ use job_runtime::slurm_env::{CLUSTER, hostlist};
 use proto::v1;
 
 use crate::format::columns::{Field, field};
-use crate::format::times::short_span;
+use crate::format::times::{moment, short_span};
 use crate::query::job_view::{NULL, or};
 use crate::query::nodes::{
-    State, address, cores_per_socket, cpu_load, format_load, free_mem_mib, gres, reservation, sockets, used_cores,
-    used_mem_mib,
+    State, address, cores_per_socket, cpu_load, format_load, free_mem_mib, gres, reason_stamp, reservation, sockets,
+    used_cores, used_mem_mib,
 };
 
+const UNKNOWN: &str = "Unknown";
 /// Columns that count or list the nodes of a row.
 pub const COUNTS: [&str; 7] = ["AllocNodes", "Cluster", "CPUsState", "NodeAI", "NodeAIOT", "NodeList", "Nodes"];
 /// Columns that show the least value or a range where nodes differ.
@@ -102,8 +103,21 @@ fn null(_: &Group) -> String {
     NULL.to_owned()
 }
 
-fn unknown(_: &Group) -> String {
-    "Unknown".to_owned()
+fn reason_time(group: &Group) -> String {
+    moment(group.nodes.first().and_then(reason_stamp).map_or(0, |(unix_ms, _)| unix_ms), UNKNOWN)
+}
+
+fn reason_user(group: &Group) -> String {
+    group.nodes.first().and_then(reason_stamp).map_or(UNKNOWN, |(_, user)| user).to_owned()
+}
+
+/// `root(0)`, if the user has an account here.
+fn reason_user_with_id(group: &Group) -> String {
+    let name = reason_user(group);
+    match nix::unistd::User::from_name(&name) {
+        Ok(Some(user)) => format!("{name}({})", user.uid),
+        _ => name,
+    }
 }
 
 fn one(_: &Group) -> String {
@@ -171,9 +185,9 @@ pub const FIELDS: &[Field<Group>] = &[
     field("StateLong", 'T', "STATE", |group| group.first(|node| State::from_node(node).name().to_owned())),
     field("Threads", 'Z', "THREADS", one),
     field("Time", 'l', "TIMELIMIT", time),
-    field("TimeStamp", 'H', "TIMESTAMP", unknown),
-    field("User", 'u', "USER", unknown),
-    field("UserLong", 'U', "USER", unknown),
+    field("TimeStamp", 'H', "TIMESTAMP", reason_time),
+    field("User", 'u', "USER", reason_user),
+    field("UserLong", 'U', "USER", reason_user_with_id),
     field("Version", 'v', "VERSION", |group| group.first(|node| node.version.clone())),
     field("Weight", 'w', "WEIGHT", one),
 ];

@@ -15,11 +15,12 @@ use crate::query::nodes::{
 
 /// The columns in which the nodes of one row agree, so that its first node stands for all.
 pub const SHARED_COLUMNS: &str =
-    "Partition,StateLong,Reason,Reservation,Features,Gres,GresUsed,CPUs,Sockets,Memory,AllocMem";
+    "Partition,StateLong,Reason,TimeStamp,User,Reservation,Features,Gres,GresUsed,CPUs,Sockets,Memory,AllocMem";
 
 /// `all`: the nodes of the cluster.
 pub fn group(group: &Group, all: &[v1::Node]) -> Record {
     let first = group.nodes.first().cloned().unwrap_or_default();
+    let (reason_ms, reason_user) = nodes::reason_stamp(&first).unwrap_or_default();
     let names: Vec<&str> = group.nodes.iter().map(|node| node.name.as_str()).collect();
     let (least_load, most_load) = group.extremes(nodes::cpu_load).unwrap_or_default();
     let free_mib = group.extremes(nodes::free_mem_mib);
@@ -30,8 +31,8 @@ pub fn group(group: &Group, all: &[v1::Node]) -> Record {
         }
     }
     record
-        .fill("comment extra reason/user", "")
-        .fill("port reason/time disk/minimum disk/maximum", 0)
+        .fill("comment extra", "")
+        .fill("port disk/minimum disk/maximum", 0)
         .fill("threads/minimum threads/maximum weight/minimum weight/maximum", 1)
         .set("cluster", CLUSTER)
         .set("partition", partition(&group.partition, all))
@@ -39,6 +40,8 @@ pub fn group(group: &Group, all: &[v1::Node]) -> Record {
         .set("nodes/addresses", group.nodes.iter().map(|node| address(node).0).collect::<Vec<_>>())
         .set("node/state", if group.nodes.is_empty() { vec!["UNKNOWN"] } else { states(&first) })
         .set("reason/description", first.reason.as_str())
+        .set("reason/time", reason_ms / 1_000)
+        .set("reason/user", reason_user)
         .set("reservation", nodes::reservation(&first))
         .fill("cpus/minimum cpus/maximum", first.cores)
         .fill("sockets/minimum sockets/maximum", sockets(&first))
@@ -58,11 +61,12 @@ pub fn group(group: &Group, all: &[v1::Node]) -> Record {
 
 pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
     let own = partitions.iter().filter(|partition| has(partition, &node.name));
+    let (reason_ms, reason_user) = nodes::reason_stamp(node).unwrap_or_default();
     let mut record = Record::default();
     record
         .fill("architecture burstbuffer_network_address comment extra gres_drained mcs_label operating_system", "")
-        .fill("owner reason_set_by_user specialized_cpus", "")
-        .fill("boot_time cpu_binding last_busy reason_changed_at slurmd_start_time specialized_cores", 0)
+        .fill("owner specialized_cpus", "")
+        .fill("boot_time cpu_binding last_busy slurmd_start_time specialized_cores", 0)
         .fill("specialized_memory temporary_disk", 0)
         .fill("boards threads weight", 1)
         .set("resume_after", unset())
@@ -76,6 +80,8 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
         .set("partitions", own.map(|partition| partition.name.as_str()).collect::<Vec<_>>())
         .set("state", states(node))
         .set("reason", node.reason.as_str())
+        .set("reason_changed_at", reason_ms / 1_000)
+        .set("reason_set_by_user", reason_user)
         .set("reservation", nodes::reservation(node))
         .fill("features active_features", labelled(&node.labels))
         .fill("cpus effective_cpus", node.cores)
