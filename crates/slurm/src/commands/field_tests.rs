@@ -132,6 +132,8 @@ fn node() -> v1::Node {
         version: "0.6.0".into(),
         state: "READY".into(),
         reason: "a fan is slow".into(),
+        since_unix_ms: 1_800_000_000_000,
+        changed_by: "olga".into(),
         cores: 64,
         cores_free: 48,
         cores_by_numa: vec![32, 32],
@@ -220,6 +222,10 @@ impl Printed {
         let Sample { jobs, step, node, partition, shares, live_usage } = sample;
         let mut printed = Self::default();
         jobs.iter().for_each(|seen| printed.add_job(seen, &step));
+        // Only a node that takes no jobs shows who gave it its reason.
+        if !node.name.is_empty() {
+            printed.add_node(v1::Node { state: "OUT".into(), ..node.clone() }, partition.clone());
+        }
         printed.add_node(node, partition);
         shares.iter().for_each(|row| printed.add_columns("sshare", &sshare::COLUMNS, row));
         printed.add_columns("sstat", sstat::COLUMNS, &live_usage);
