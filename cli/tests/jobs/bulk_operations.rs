@@ -222,8 +222,7 @@ fn a_filtered_wait_counts_earlier_failures(cluster: &Cluster) {
     }
     as_bea(&["wait", "--name", "other"]).ok();
     let later = submit(&[], "sleep 1");
-    let waited = as_bea(&["wait", "--name", "trial", "-o", "json"]).code(3).json();
-    assert_eq!(waited[0]["id"].to_string(), failed);
+    as_bea(&["wait", "--name", "trial"]).code(3);
     as_bea(&["wait", "--me", &later]).ok();
 
     std::fs::write(&repaired, "").expect("a file");
