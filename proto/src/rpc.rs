@@ -150,6 +150,7 @@ impl Rpc {
             Rpc::JobsCancelJob
             | Rpc::JobsCancelTasks
             | Rpc::JobsKillJob
+            | Rpc::JobsRemoveFiles
             | Rpc::JobsHoldJob
             | Rpc::JobsReleaseJob
             | Rpc::JobsHoldTasks

@@ -11,6 +11,7 @@ pub mod grace;
 pub mod hostlist;
 pub mod log_event;
 pub mod pending;
+pub mod removal;
 pub mod site;
 pub mod text;
 

@@ -102,6 +102,7 @@ calls! {
     Leader unary release_tasks(v1::SteerTasksRequest) -> v1::SteerJobReply = JobsReleaseTasks;
     Leader unary cancel_tasks(v1::CancelTasksRequest) -> v1::CancelTasksReply = JobsCancelTasks;
     Leader unary kill_job(v1::KillJobRequest) -> v1::KillJobReply = JobsKillJob;
+    Leader unary remove_files(v1::RemoveFilesRequest) -> v1::RemoveFilesReply = JobsRemoveFiles;
     Leader unary hold_job(v1::SteerJobRequest) -> v1::SteerJobReply = JobsHoldJob;
     Leader unary release_job(v1::SteerJobRequest) -> v1::SteerJobReply = JobsReleaseJob;
     Leader unary requeue_job(v1::SteerJobRequest) -> v1::SteerJobReply = JobsRequeueJob;

@@ -6,6 +6,7 @@
 
 pub(crate) mod context;
 mod options;
+mod removal;
 mod requirements;
 mod service;
 mod site;
@@ -30,6 +31,7 @@ use txn::{Txn, TxnReply};
 pub use crate::record::jobs::submission::{SubmitJob, default_retry};
 pub use crate::record::{PlacementPart, RankExit};
 pub use options::{NewOption, SetReservation};
+pub use removal::RemoveFiles;
 pub use requirements::{NewGpus, RequirementsUpdate};
 pub use service::{DeployService, ScaleAction};
 pub use site::{ApplySite, Site};
@@ -305,6 +307,8 @@ pub enum Command {
     },
     ControlJob(Box<ControlJob>),
     SetReservation(Box<SetReservation>),
+    /// Deletes files of a job, or of tasks of an array, on all nodes.
+    RemoveFiles(Box<RemoveFiles>),
 }
 
 /// Cancels, holds or requeues a job, and records who did so and why.
@@ -356,7 +360,7 @@ impl Command {
     /// The feature level that introduced this variant. For its fields see `encoding::extension`.
     pub fn level(&self) -> u16 {
         match self {
-            Command::ControlJob(_) | Command::SetReservation(_) => 6,
+            Command::ControlJob(_) | Command::SetReservation(_) | Command::RemoveFiles(_) => 6,
             Command::HoldRestore | Command::ConfirmRestore => 5,
             Command::SubmitJob(submit) if submit.spec.is_client() => 4,
             Command::UpdateJob(update) if update.needs.as_ref().is_some_and(|needs| needs.names_server()) => 4,

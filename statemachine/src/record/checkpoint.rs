@@ -26,7 +26,7 @@ pub struct CheckpointSet {
     pub restore: Option<VersionRestore>,
     /// Why the newest version was dropped; empty = it was not.
     pub warning: String,
-    /// Cluster time at which the job was found to have ended.
+    /// Cluster time at which the job was found to have ended or, from level 6 on, to be a pinned input.
     pub ended_ms: Option<u64>,
     /// The sequence number of each node's newest merged report.
     pub reports: BTreeMap<NodeId, u64>,
@@ -87,6 +87,9 @@ pub struct Snapshot {
     /// Set if it has the job's persistent directory.
     #[serde(with = "Extension::<185>")]
     pub persist: Option<PersistTrigger>,
+    /// The paths that `ares rm` has removed since. Its copies still have them, and whoever reads one omits them.
+    #[serde(with = "Extension::<223>")]
+    pub removed: BTreeSet<String>,
 }
 
 /// Why a persistent directory was captured.

@@ -40,6 +40,11 @@ pub struct Service {
 }
 
 impl Service {
+    /// The newest generation's, and the previous one's.
+    pub fn templates(&self) -> impl Iterator<Item = &SubmitJob> {
+        std::iter::once(&*self.template).chain(self.previous.iter().map(|previous| &*previous.template))
+    }
+
     /// The failure whose backoff keeps new instances from starting.
     pub fn backoff(&self) -> Option<&ServiceFailure> {
         self.failure.as_ref().filter(|failure| failure.retry_ms.is_some())

@@ -54,6 +54,18 @@ const MAX_FILES: u64 = 100_000;
 const QUOTA_BYTES: u64 = 4 << 30;
 const KEEP_MS: u64 = 7 * 24 * 3_600_000;
 
+/// The default from level 6 on: as long as the agents keep a job's files.
+const LONGER_KEEP_MS: u64 = 30 * 24 * 3_600_000;
+
+impl UploadLimits {
+    /// Moves the retention to the default of level 6, unless the site has set another.
+    pub(crate) fn raise(&mut self) {
+        if self.keep_ms == KEEP_MS {
+            self.keep_ms = LONGER_KEEP_MS;
+        }
+    }
+}
+
 impl Default for UploadLimits {
     fn default() -> Self {
         Self { max_mib: MAX_BYTES >> 20, max_files: MAX_FILES, quota_mib: QUOTA_BYTES >> 20, keep_ms: KEEP_MS }

@@ -151,4 +151,5 @@ tables! {
     NodeCapacity node_capacity;
     Checkpoints checkpoints;
     Service services;
+    Removal removals;
 }

@@ -2,8 +2,8 @@
 
 use super::Golden;
 use crate::checkpoints::{CopyPlacement, JobReport, ShardReport};
-use crate::command::{Command, SetPolicy};
-use crate::id::{JobId, NodeId, Token};
+use crate::command::{Command, RemoveFiles, SetPolicy};
+use crate::id::{JobId, NodeId, TenantId, Token};
 use crate::record::nodes::selector::Selector;
 use crate::record::*;
 use crate::settings::Planning;
@@ -43,7 +43,15 @@ pub(super) fn place() -> Command {
     }
 }
 
+pub(super) fn remove_files() -> Command {
+    let (jobs, paths) = (vec![(JobId(301), JobId(302))], vec!["out/c".into()]);
+    let remove = RemoveFiles { subject: JobId(300), jobs, paths, owner: "bob".into(), tenant: TenantId(4) };
+    Command::RemoveFiles(remove.into())
+}
+
 pub(super) fn records(golden: &mut Golden) {
+    let (jobs, paths) = (vec![(JobId(301), JobId(302))], vec!["out/c".into()]);
+    golden.record("removal", &Removal { subject: JobId(300), jobs, paths, by: "ann".into(), wall_ms: 5, clock_ms: 6 });
     let shard = |content| Shard {
         content,
         holders: [NodeId(1)].into(),
@@ -66,7 +74,9 @@ pub(super) fn records(golden: &mut Golden) {
         is_recovered: true,
         shards,
         persist: None,
+        removed: Default::default(),
     };
+    golden.record("snapshot.removed", &CheckpointVersion { removed: ["out/c".into()].into(), ..version.clone() });
     for trigger in [PersistTrigger::Request, PersistTrigger::Interval, PersistTrigger::Exit] {
         golden.record(
             &format!("snapshot.persist.{trigger:?}"),

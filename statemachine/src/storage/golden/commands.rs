@@ -83,6 +83,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::PlaceCopies { .. } => "place_copies",
         Command::RollbackService { .. } => "rollback_service",
         Command::ControlJob(_) => "control_job",
+        Command::RemoveFiles(_) => "remove_files",
     }
 }
 
@@ -339,6 +340,7 @@ pub(super) fn commands() -> Vec<Command> {
             reason: "fills the disk".into(),
         })),
         super::updates::set_reservation(),
+        super::checkpoints::remove_files(),
     ]
 }
 
