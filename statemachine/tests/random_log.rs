@@ -8,6 +8,7 @@ mod generators;
 mod idle;
 mod node_history;
 mod op;
+mod removals;
 mod replies;
 mod services;
 
@@ -343,6 +344,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
         }
         Op::Idle { what, pick } => idle::command(world, *what, *pick)?,
         Op::Service { what, pick } => services::command(state, *what, *pick),
+        Op::RemoveFiles { what, pick } => removals::command(state, *what, *pick)?,
         Op::Checkpoint { pick: nth, twist } => {
             let token = if *twist == 0 { Token(u64::from(*nth)) } else { pick(&tokens, *nth)? };
             Command::Checkpoint { token, path: "c".repeat(usize::from(*twist) * 5), step: 1 }

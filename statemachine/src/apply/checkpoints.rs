@@ -65,12 +65,12 @@ fn record_progress(state: &mut State, job: JobId, version: &CheckpointVersion) {
     state.tasks.update(&TaskKey::only(job), |task| task.value.checkpoint = Some(checkpoint.into()));
 }
 
-/// Discards the checkpoints of the user's oldest ended jobs until the job's new one fits the quota.
+/// Discards the checkpoints of the user's oldest ended jobs until the job's new one fits the quota. Pinned inputs stay.
 fn evict_ended(state: &mut State, ctx: &mut Ctx<'_>, user: &str, job: JobId, bytes: u64) {
     let others: Vec<(JobId, u64)> = state.checkpoint_usage(user).filter(|(other, _)| *other != job).collect();
     let mut total = others.iter().map(|(_, bytes)| *bytes).fold(bytes, u64::saturating_add);
     for (other, bytes) in others {
-        if total > state.meta.settings.planning.checkpoints.quota_bytes() && !state.may_still_run(other) {
+        if total > state.meta.settings.planning.checkpoints.quota_bytes() && !state.needs_versions(other) {
             state.discard_versions(ctx, other, "the checkpoint was deleted to stay within the user's quota");
             total = total.saturating_sub(bytes);
         }

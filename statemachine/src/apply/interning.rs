@@ -126,13 +126,17 @@ impl State {
     }
 
     /// Raises the cluster's level to that of an entry. At level 2, the limits rise and the last uses of names begin to
-    /// be kept. At level 5, the limits of checkpoints rise, and services begin to record that they have worked.
+    /// be kept. At level 5, the limits of checkpoints rise, and services begin to record that they have worked. At level 6,
+    /// uploads are kept for longer.
     pub(super) fn raise_level(&mut self, level: u16) {
         let before = self.meta.level;
         self.meta.level = before.max(level);
         if before < 5 && level >= 5 {
             self.meta.settings.planning.checkpoints.raise();
             self.mark_working_services();
+        }
+        if before < 6 && level >= 6 {
+            self.meta.settings.planning.uploads.raise();
         }
         if before >= 2 || level < 2 {
             return;

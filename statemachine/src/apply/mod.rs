@@ -45,7 +45,7 @@ use crate::storage::codec::{self, CodecError, DecodedEntry};
 use auth::{invitation, revoke_machine, roles_and_tokens};
 use cluster::{feature_level, history_retention, license, policy, site, tenant, trace_cursor};
 use federation::partners;
-use jobs::{cancel, cancel_tasks, control, dependencies, hold, hold_tasks, kill, update};
+use jobs::{cancel, cancel_tasks, control, dependencies, hold, hold_tasks, kill, remove_files, update};
 use kv::{compact, lock, session, txn};
 use leases::{checkpoint, confirm_dead, expire, extend, grant, idle, preempt, report, stall, timeout};
 use nodes::{drain, fencing, gpu_drain, gpu_health, partition, reachability, register, remove, reservation};
@@ -129,6 +129,7 @@ impl State {
         timers::run_chores(self, entry.salt);
         interning::forget_unused(self, before_ms);
         uploads::expire(self, before_ms);
+        remove_files::expire(self, before_ms);
         self.update_capacity(&capacity_inputs);
         // The check would stop the replicas at this planted bug, before a client could see it.
         #[cfg(debug_assertions)]
@@ -247,6 +248,7 @@ impl State {
             Command::Accept(accept) => invitation::accept(self, &accept),
             Command::CancelTasks { array, ranges } => cancel_tasks::apply(self, ctx, array, &ranges),
             Command::Kill { job, ranges } => kill::apply(self, ctx, job, &ranges),
+            Command::RemoveFiles(remove) => remove_files::apply(self, ctx, *remove),
             Command::HoldTasks { array, ranges, held } => hold_tasks::apply(self, ctx, array, &ranges, held),
             Command::SetPerson { name, role } => roles_and_tokens::set(self, ctx, &name, role),
             Command::CreateToken(create) => roles_and_tokens::create_token(self, ctx, &create),

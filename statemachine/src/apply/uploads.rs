@@ -108,8 +108,9 @@ pub(super) fn count_service_pin(state: &mut State, service: &Service, change: i6
 }
 
 fn service_keys(service: &Service) -> impl Iterator<Item = String> {
-    let templates = std::iter::once(&service.template).chain(service.previous.as_ref().map(|it| &it.template));
-    templates.filter_map(|template| Some(StoredUpload::key(&service.owner, &template.body.upload.as_ref()?.digest)))
+    service
+        .templates()
+        .filter_map(|template| Some(StoredUpload::key(&service.owner, &template.body.upload.as_ref()?.digest)))
 }
 
 /// Runs once per hour of cluster time. `before_ms` is the clock at the previous entry.

@@ -1,15 +1,17 @@
 //! The audit record of each command. Submissions have none, since a job records its user, and neither do automatic
 //! actions of the leader and nodes. `node_records` covers what those do to a node.
 
+use vocabulary::removal::is_everything;
+
 use super::values::{Kind, Values};
 use crate::apply::RELEASED;
 use crate::apply::nodes::rename;
 use crate::auth::rbac::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY};
-use crate::command::{Command, ControlJob, NewOrder, NodeOut, ShutOut, UpdateJob};
+use crate::command::{Command, ControlJob, NewOrder, NodeOut, RemoveFiles, ShutOut, UpdateJob};
 use crate::id::JobId;
 use crate::record::{Partition, ServiceSettings};
 use crate::state::State;
-use crate::text::{indexes, span};
+use crate::text::{clip, indexes, span};
 
 /// An audit record that is started before its command and completed if the command is accepted.
 pub struct Draft {
@@ -106,6 +108,8 @@ impl Draft {
                 let what = if *held { "held" } else { "released" };
                 (job_of_other(state, actor, *array)?, format!("tasks {} {what}", indexes(ranges)))
             }
+            Command::RemoveFiles(remove) if remove.owner == actor => return None,
+            Command::RemoveFiles(remove) => (format!("job {} of {}", remove.subject, remove.owner), removed(remove)),
             Command::Hold { job } => (job_of_other(state, actor, *job)?, "held".to_owned()),
             Command::Release { job } => (job_of_other(state, actor, *job)?, "released".to_owned()),
             Command::Requeue { job } => (job_of_other(state, actor, *job)?, "sent back to the queue".to_owned()),
@@ -202,6 +206,13 @@ fn deployed(ServiceSettings { min_instances, max_instances, allowed_tenant, .. }
     format!("deployed with {min_instances}..{max_instances} instances{access}")
 }
 
+fn removed(RemoveFiles { subject, jobs, paths, .. }: &RemoveFiles) -> String {
+    let files = if is_everything(paths) { "all files".to_owned() } else { clip(&paths.join(", ")) };
+    let ranges: Vec<String> = jobs.iter().map(|(first, last)| format!("{first}-{last}")).collect();
+    let is_whole = jobs.iter().any(|(first, _)| first == subject);
+    if is_whole { format!("{files} removed") } else { format!("{files} removed from jobs {}", clip(&ranges.join(","))) }
+}
+
 /// The old and the new time limit, and what else was changed.
 fn updated(state: &State, update: &UpdateJob) -> Option<String> {
     let limit = |ms| if ms == 0 { "none".to_owned() } else { span(ms) };
@@ -213,7 +224,7 @@ fn updated(state: &State, update: &UpdateJob) -> Option<String> {
         class.as_ref().map(|class| format!("priority class \"{class}\"")),
         nice.map(|nice| format!("nice {} -> {nice}", before.nice())),
         update.array_limit.zip(before.array()).map(|(most, array)| format!("array limit {} -> {most}", array.throttle)),
-        update.name.as_ref().map(|name| format!("name {:?} -> {:?}", before.name, crate::text::clip(name))),
+        update.name.as_ref().map(|name| format!("name {:?} -> {:?}", before.name, clip(name))),
         update
             .top
             .map(|top| if top { "put at the top of the queue" } else { "taken from the top of the queue" }.into()),

@@ -80,6 +80,12 @@ impl State {
         self.index.checkpoint_bytes.range(jobs).map(|((_, job), bytes)| (*job, *bytes))
     }
 
+    /// Whether the job's versions may not be deleted to meet its user's quota.
+    pub(crate) fn needs_versions(&self, job: JobId) -> bool {
+        let has_results = || self.checkpoints.get(&job).is_some_and(|set| !set.persist.is_empty());
+        self.may_still_run(job) || self.meta.level >= 6 && self.is_pinned_input(job) && has_results()
+    }
+
     /// Whether the job has not ended. It may be a task that has no record yet.
     pub fn may_still_run(&self, id: JobId) -> bool {
         match self.jobs.get(&id) {
@@ -123,7 +129,7 @@ impl State {
 }
 
 impl CheckpointSet {
-    fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.watermark = self.versions.drain(..).map(|version| version.id).fold(self.watermark, Ord::max);
         (self.discarded, self.restore) = (self.watermark, None);
         self.uncopied.clear();

@@ -6,7 +6,7 @@ use crate::command::Command;
 use crate::id::{JobId, NodeId};
 use crate::nodes::network_domain::Level;
 use crate::record::{CheckpointSet, CheckpointVersion, NodeAdmin, Shard, ShardContent, TaskOutcome, VersionId};
-use crate::state::State;
+use crate::state::{HOUR_MS, State};
 
 /// How long the checkpoints of an unsuccessful job are kept for a resubmission.
 const KEEP_MS: u64 = 7 * 24 * 3_600_000;
@@ -40,6 +40,11 @@ impl State {
         }
         if !self.may_still_run(job) {
             let ended_ms = *set.ended_ms.get_or_insert(self.meta.clock_ms);
+            // A data set that is read again and again must not expire between two readers.
+            if self.meta.clock_ms.saturating_sub(ended_ms) >= HOUR_MS && self.needs_versions(job) {
+                set.ended_ms = Some(self.meta.clock_ms);
+            }
+            let ended_ms = set.ended_ms.unwrap_or(ended_ms);
             if self.has_outlived_job(job, &set, self.meta.clock_ms.saturating_sub(ended_ms)) {
                 set.clear();
             }

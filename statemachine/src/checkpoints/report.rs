@@ -168,6 +168,7 @@ impl State {
                 is_recovered,
                 shards,
                 persist,
+                removed: Default::default(),
             },
         );
     }
@@ -243,7 +244,7 @@ impl State {
 
     fn limit_error(&self, user: &str, job: JobId, version: &CheckpointVersion) -> Option<String> {
         let limits = self.meta.settings.planning.checkpoints;
-        let others = self.checkpoint_usage(user).filter(|(other, _)| *other != job && self.may_still_run(*other));
+        let others = self.checkpoint_usage(user).filter(|(other, _)| *other != job && self.needs_versions(*other));
         if version.nonempty_shards().next().is_none() {
             Some("no node has that path".to_owned())
         } else if version.bytes() > limits.max_bytes() {

@@ -1,24 +1,82 @@
-//! `--input`: a job waits for the jobs whose results it reads, and keeps those results from cleanup.
+//! `--input`: a job waits for the jobs whose results it reads. Its inputs, and those of a service, are *pinned*: no
+//! cleanup deletes them.
 
 use crate::id::JobId;
+use crate::record::Service;
 use crate::spec::{After, AfterKind, JobInput, JobSpec};
-use crate::state::State;
+use crate::state::{Index, State};
+
+impl AfterKind {
+    /// Whether it lets a job read the files of one that did not succeed.
+    pub fn accepts_failure(self) -> bool {
+        matches!(self, AfterKind::Any | AfterKind::NotOk)
+    }
+}
 
 impl JobSpec {
-    /// Adds the dependencies that the inputs imply.
-    pub fn await_inputs(&mut self, inputs: &[JobInput]) {
-        for parent in inputs.iter().map(|input| After { kind: AfterKind::Ok, job: input.awaited() }) {
+    /// Adds the dependencies that the inputs imply. A source must succeed, unless a dependency on it or on its array
+    /// says otherwise: a fast failure would otherwise feed partial files to a pipeline.
+    pub fn await_inputs(&mut self, inputs: &[JobInput], level: u16) {
+        for input in inputs {
+            let may_fail = |job| level >= 6 && self.after().iter().any(|it| it.job == job && it.kind.accepts_failure());
+            if may_fail(input.awaited()) {
+                continue;
+            }
+            let kind = if input.task.is_some_and(|task| may_fail(task.array)) { AfterKind::Any } else { AfterKind::Ok };
+            let parent = After { kind, job: input.awaited() };
             if !self.after().contains(&parent) {
                 self.terms.get_or_insert_default().after.push(parent);
             }
         }
     }
+
+    /// Its dependencies that allow the source of one of these inputs to fail.
+    pub fn failures_accepted<'a>(&'a self, inputs: &'a [JobInput]) -> impl Iterator<Item = After> + 'a {
+        let is_awaited = move |after: &After| inputs.iter().any(|input| input.awaited() == after.job);
+        self.after().iter().copied().filter(move |after| after.kind.accepts_failure() && is_awaited(after))
+    }
+}
+
+impl Service {
+    /// Those of the previous generation too, since a fallback or a rollback starts that.
+    pub fn inputs(&self) -> impl Iterator<Item = &JobInput> {
+        self.templates().flat_map(|template| &template.body.inputs)
+    }
+}
+
+impl Index {
+    pub(crate) fn add_service_inputs(&mut self, name: &str, service: &Service) {
+        self.service_inputs.extend(service.inputs().map(|input| (input.job, name.to_owned())));
+    }
+
+    pub(crate) fn remove_service_inputs(&mut self, name: &str, service: &Service) {
+        for input in service.inputs() {
+            self.service_inputs.remove(&(input.job, name.to_owned()));
+        }
+    }
 }
 
 impl State {
-    /// Whether an unfinished job or array names a result of this job.
+    /// Whether a service, or an unfinished job or array, names a result of this job.
     pub fn is_pinned_input(&self, source: JobId) -> bool {
-        let mut readers = self.index.inputs.range((source, JobId(0))..=(source, JobId(u64::MAX)));
-        readers.any(|(_, reader)| self.jobs.get(reader).is_some_and(|job| job.value.ended.is_none()))
+        self.first_reader(source, source).is_some()
+    }
+
+    /// A pinned job in this range of IDs, and who reads it: `service chat` or `job 18`.
+    pub(crate) fn first_reader(&self, first: JobId, last: JobId) -> Option<(JobId, String)> {
+        let of_service = self.index.service_inputs.range((first, String::new())..).next();
+        if let Some((source, name)) = of_service.filter(|(source, _)| *source <= last) {
+            return Some((*source, format!("service {name}")));
+        }
+        let mut readers = self.index.inputs.range((first, JobId(0))..=(last, JobId(u64::MAX)));
+        let unfinished = readers.find(|(_, reader)| self.jobs.get(reader).is_some_and(|job| job.value.ended.is_none()));
+        unfinished.map(|(source, reader)| (*source, format!("job {reader}")))
+    }
+
+    /// Whether this bucket of the history has the record of a pinned job, which each start of its reader needs.
+    pub fn has_pinned_input(&self, bucket: u32) -> bool {
+        let of_jobs = self.index.inputs.iter().map(|(source, _)| *source);
+        let mut sources = of_jobs.chain(self.index.service_inputs.iter().map(|(source, _)| *source));
+        sources.any(|source| self.ended_job(source).is_some_and(|(_, of)| of == bucket) && self.is_pinned_input(source))
     }
 }

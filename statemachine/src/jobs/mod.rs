@@ -14,6 +14,7 @@ pub mod node_exclusion;
 mod notes;
 pub mod preemption;
 mod priority_cap;
+mod removal;
 mod repeated_faults;
 pub(crate) mod retry;
 pub mod runtime_estimate;

@@ -258,6 +258,10 @@ impl Node {
         self.has_agent_before_0_4() || self.version == "0.4.0"
     }
 
+    pub fn has_agent_before_0_6(&self) -> bool {
+        self.has_agent_before_0_5() || self.version == "0.5.0"
+    }
+
     /// Whether the node has a working container runtime.
     pub fn runs_containers(&self) -> bool {
         self.labels.contains_key(CONTAINERS)

@@ -295,6 +295,8 @@ impl State {
             }
         }
         self.checkpoints.iter().for_each(|(job, set)| index.add_checkpoints(*job, set));
+        self.services.iter().for_each(|(name, service)| index.add_service_inputs(name, service));
+        index.removals.extend(self.removals.iter().map(|(token, removal)| (removal.subject, *token)));
         index.access.extend(self.access.iter().map(|(name, token)| (token.secret, name.clone())));
         let removed_replicas = self.removed_machines.iter().filter(|(_, machine)| machine.is_replica);
         index.removed_replicas.extend(removed_replicas.map(|(key, _)| *key));

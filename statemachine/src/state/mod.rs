@@ -76,6 +76,8 @@ pub struct State {
     /// Managed checkpoints, which may outlive their job's record. Change it through `store_checkpoints`.
     pub checkpoints: Table<JobId, CheckpointSet>,
     pub services: Table<String, Service>,
+    /// Orders to delete files, by their own token. They are kept as long as the history.
+    pub removals: Table<Token, Removal>,
     /// Last token granted for each GPU, for `/fencing/gpu/`.
     pub gpu_tokens: Table<GpuUuid, Versioned<Token>>,
     pub index: Index,
@@ -157,6 +159,10 @@ pub struct Index {
     pub paced: OrdSet<(JobId, JobId)>,
     /// The job that an input names, and the job or array in memory that has this input.
     pub inputs: OrdSet<(JobId, JobId)>,
+    /// The job that an input names, and the service that has this input.
+    pub service_inputs: OrdSet<(JobId, String)>,
+    /// Removals by the job or array that they name.
+    pub removals: OrdSet<(JobId, Token)>,
     /// Children in `paced` that a chore has to check.
     pub pacing: OrdSet<JobId>,
     /// Clients' own keys that end with a session.

@@ -33,6 +33,7 @@ mod prerequisites;
 mod rbac;
 mod readiness;
 mod reconcile;
+mod removals;
 mod reservations;
 mod restore;
 mod services;

@@ -9,7 +9,6 @@ use crate::accounting::WHOLE_PPM;
 use crate::apply::auth::roles_and_tokens;
 use crate::apply::interning;
 use crate::auth::rbac::abbreviate_names;
-use crate::command::SubmitJob;
 use crate::command::context::DONE;
 use crate::command::{Code, Rejection, Reply, SetPriority, SetTenant};
 use crate::id::*;
@@ -114,7 +113,7 @@ pub(crate) fn remove(state: &mut State, name: &str) -> Result<Reply, Rejection> 
         let detail = format!("tenant {name:?} has {jobs} jobs that have not ended and {children} tenants below it");
         return Err(Rejection::new(Code::NotEmpty, detail));
     }
-    let uses_tenant = |service: &Service| templates(service).any(|template| template.tenant == name);
+    let uses_tenant = |service: &Service| service.templates().any(|template| template.tenant == name);
     if let Some((service, _)) = state.services.iter().find(|(_, service)| uses_tenant(service)) {
         return Err(Rejection::new(Code::NotEmpty, format!("tenant {name:?} has the service {service}")));
     }
@@ -171,13 +170,8 @@ pub(crate) fn remove_priority(state: &mut State, name: &str) -> Result<Reply, Re
     DONE
 }
 
-/// The jobs that a service may start: that of its newest generation, and that of the one to which it can return.
-fn templates(service: &Service) -> impl Iterator<Item = &SubmitJob> {
-    std::iter::once(&*service.template).chain(service.previous.iter().map(|previous| &*previous.template))
-}
-
 pub(crate) fn check_unused_by_services(state: &State, class: &str) -> Result<(), Rejection> {
-    let uses_class = |service: &Service| templates(service).any(|template| template.priority_class == class);
+    let uses_class = |service: &Service| service.templates().any(|template| template.priority_class == class);
     match state.services.iter().find(|(_, service)| !class.is_empty() && uses_class(service)) {
         Some((service, _)) => Err(conflict(format!("priority {class:?} is used by service {service}"))),
         None => Ok(()),

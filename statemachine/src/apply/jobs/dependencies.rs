@@ -99,6 +99,11 @@ pub(super) fn check_updated_parents(state: &State, id: JobId, spec: &JobSpec) ->
     Ok(parents)
 }
 
+/// A parent that has not ended as required.
+pub(crate) fn first_unmet(state: &State, spec: &JobSpec) -> Option<JobId> {
+    spec.after().iter().find(|after| parent_status(state, after) != Some(ParentStatus::Met)).map(|after| after.job)
+}
+
 /// `None` for an unknown job, or one whose history was dropped.
 fn parent_status(state: &State, after: &After) -> Option<ParentStatus> {
     if !state.has_reached(Awaited::by(after)) {

@@ -11,6 +11,7 @@ pub(super) mod kill;
 pub(super) mod ownership;
 pub(super) mod push;
 pub(super) mod ready_dependencies;
+pub(super) mod remove_files;
 pub(super) mod submit;
 pub(super) mod update;
 mod update_options;

@@ -64,7 +64,7 @@ pub(super) fn validate(
     if let Some(after) = &needs.after {
         spec.terms.get_or_insert_default().after.clone_from(after);
         if let Some(body) = state.bodies.get(&id) {
-            spec.await_inputs(&body.inputs);
+            spec.await_inputs(&body.inputs, state.meta.level);
         }
     }
     submit::check_options(state, spec)?;

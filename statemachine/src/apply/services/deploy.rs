@@ -2,17 +2,18 @@
 //! one. Only the owner may, since the template runs in their name. RemoveService cancels the instances, and deletes the
 //! record with its tokens.
 //!
-//! Refuses NOT_FOUND, NOT_OWNER, INVALID_SPEC, LIMIT, CONFLICT (nothing to roll back to), and whatever a submission of the
+//! Refuses NOT_FOUND, NOT_OWNER, INVALID_SPEC, LIMIT, CONFLICT (nothing to roll back to, or an input is not ready), and whatever a submission of the
 //! template would be refused for.
 
 use super::{managed, owned, scale};
 use crate::apply::cluster::tenant;
+use crate::apply::jobs::dependencies;
 use crate::apply::uploads;
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, DeployService, Rejection, Reply, SubmitJob};
 use crate::record::{PreviousGeneration, Role, Service, ServiceSettings};
 use crate::services::MAX_INSTANCES;
-use crate::spec::MAX_LIMIT_MS;
+use crate::spec::{After, AfterKind, JobInput, MAX_LIMIT_MS};
 use crate::state::State;
 
 const MAX_SERVICES: usize = 1_000;
@@ -23,7 +24,7 @@ const MIN_IDLE_MS: u64 = 1_000;
 
 pub(crate) fn apply(state: &mut State, ctx: &Ctx<'_>, deploy: DeployService) -> Result<Reply, Rejection> {
     let DeployService { name, template, settings, starts_now } = deploy;
-    check_fields(&name, &template, &settings)?;
+    check_fields(&name, &template, &settings, state.meta.level)?;
     let existing = if state.services.contains(&name) {
         Some(owned(state, &name, ctx.actor)?)
     } else {
@@ -87,7 +88,19 @@ pub(crate) fn roll_back(state: &mut State, ctx: &Ctx<'_>, name: String) -> Resul
 /// A dry run, so that validation cannot drift from that of jobs.
 fn check_template(state: &State, ctx: &Ctx<'_>, template: &SubmitJob) -> Result<(), Rejection> {
     let mut ctx = Ctx::new(state, ctx.salt, ctx.actor, None);
-    uploads::submit_and_pin(&mut state.clone(), &mut ctx, Box::new(template.clone())).map(drop)
+    uploads::submit_and_pin(&mut state.clone(), &mut ctx, Box::new(template.clone()))?;
+    // Otherwise each instance might be skipped as soon as it is submitted.
+    match dependencies::first_unmet(state, &template.spec) {
+        None => Ok(()),
+        Some(source) if state.may_still_run(source) => {
+            Err(Rejection::new(Code::Conflict, format!("the input's job {source} has not ended: wait for it first")))
+        }
+        Some(source) => {
+            let detail =
+                format!("the input's job {source} did not end as required; --after afterany:{source} accepts any end");
+            Err(Rejection::new(Code::Conflict, detail))
+        }
+    }
 }
 
 fn next_generation(state: &State, service: &Service, template: Box<SubmitJob>, settings: ServiceSettings) -> Service {
@@ -114,7 +127,9 @@ fn next_generation(state: &State, service: &Service, template: Box<SubmitJob>, s
 fn store(state: &mut State, name: String, service: Service) {
     if let Some(replaced) = state.services.get_arc(&name) {
         uploads::count_service_pin(state, &replaced, -1);
+        state.index.remove_service_inputs(&name, &replaced);
     }
+    state.index.add_service_inputs(&name, &service);
     uploads::count_service_pin(state, &service, 1);
     state.services.insert(name, service);
 }
@@ -123,6 +138,7 @@ pub(crate) fn remove(state: &mut State, ctx: &mut Ctx<'_>, name: &str) -> Result
     let service = managed(state, name, ctx.actor, Role::Admin)?.clone();
     state.services.remove(&name.to_owned());
     uploads::count_service_pin(state, &service, -1);
+    state.index.remove_service_inputs(name, &service);
     let by = format!("{}, who removed service {name}", ctx.actor);
     service.instances.keys().for_each(|job| scale::stop(state, ctx, *job, &by));
     DONE
@@ -147,7 +163,7 @@ fn is_valid_name(name: &str) -> bool {
         && name.split('_').next() != Some("last")
 }
 
-fn check_fields(name: &str, template: &SubmitJob, settings: &ServiceSettings) -> Result<(), Rejection> {
+fn check_fields(name: &str, template: &SubmitJob, settings: &ServiceSettings, level: u16) -> Result<(), Rejection> {
     let (SubmitJob { spec, body, .. }, mut errors) = (template, Vec::new());
     if !is_valid_name(name) {
         errors.push(format!(
@@ -167,9 +183,15 @@ fn check_fields(name: &str, template: &SubmitJob, settings: &ServiceSettings) ->
     for (field, value, min, max) in ranges.into_iter().filter(|(_, value, min, max)| !(min..=max).contains(&value)) {
         errors.push(format!("{field} is {value}, must be {min} to {max}"));
     }
+    let is_of_input = |after: &After| {
+        let names_source = |input: &JobInput| input.awaited() == after.job;
+        level >= 6
+            && (after.kind == AfterKind::Ok || after.kind.accepts_failure())
+            && body.inputs.iter().any(names_source)
+    };
     let unsupported = [
         (spec.array().is_some(), "be an array"),
-        (!spec.after().is_empty(), "have dependencies"),
+        (!spec.after().iter().all(is_of_input), "have dependencies"),
         (template.hold, "start on hold"),
         (spec.begin_wall_ms() != 0 || spec.deadline_wall_ms() != 0, "have a begin time or a deadline"),
         (spec.federation_policy().is_some(), "run in other clusters"),

@@ -84,6 +84,9 @@ impl State {
             if next.meta.level >= 5 {
                 defaults.checkpoints.raise();
             }
+            if next.meta.level >= 6 {
+                defaults.uploads.raise();
+            }
             let set = export::complete_policy(&next, set, defaults);
             policy::set(&mut next, &set).map_err(at(POLICY, ""))?;
         }
