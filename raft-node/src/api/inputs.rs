@@ -6,10 +6,11 @@ use std::path::{Component, Path};
 
 use proto::{error, reason, v1};
 use statemachine::command::SubmitJob;
-use statemachine::record::{Array, AttemptRow, Body, Job, Role, TaskOutcome};
+use statemachine::record::{Array, AttemptRow, Body, Job, Role, Task};
 use statemachine::spec::{InputTask, JobInput};
 use statemachine::{JobId, NodeId, State, TaskKey};
 use tonic::{Request, Response, Status};
+use vocabulary::removal::{is_everything, is_removed, normalized};
 
 use super::Api;
 use super::jobs::history::HistoryReadError;
@@ -17,7 +18,7 @@ use super::requests::FieldErrors;
 use crate::auth::authenticate::Person;
 use crate::auth::node_certificates::CallingMachine;
 use crate::leader::checkpoints::inputs::tree_name;
-use crate::leader::checkpoints::persist::{stale_input_error, version_with_input};
+use crate::leader::checkpoints::persist::{last_run, stale_input_error, version_with_input};
 use crate::leader::checkpoints::sync::readable_shards;
 
 const FIELD: &str = "inputs";
@@ -43,12 +44,16 @@ impl v1::inputs_server::Inputs for Api {
         let Some(reader) = state.jobs.get(&id).filter(|job| is_needed && job.value.origin().is_none()) else {
             return Err(error::refusal(reason::NOT_FOUND, format!("the caller runs no job {id} with this input")));
         };
-        let (job, attempt) = self.read_with_repair(|| ready(self.succeeded(&state, JobId(input.job_id)))).await?;
+        let (job, attempt) = self.read_with_repair(|| ready(self.results(&state, JobId(input.job_id)))).await?;
         let user = state.user_name(reader.value.user);
         let role = state.role_of(user);
         let is_owner = role >= Role::User && state.owners_of_job(job.user, job.tenant).any(|owner| owner == user);
         if self.replica.is_secure() && !is_owner && role < Role::Operator {
             return Err(error::refusal(reason::NOT_OWNER, format!("{user} may no longer read that job's files")));
+        }
+        let mut removed_paths = Vec::from_iter(state.removed_paths(JobId(input.job_id), &job, attempt.token));
+        if is_everything(&removed_paths) {
+            return Err(error::refusal(reason::NOT_FOUND, "that job's files were removed"));
         }
         let Some(holder) = attempt.nodes.get(shard as usize) else {
             return Err(error::refusal(reason::NOT_FOUND, "that job did not run in this cluster"));
@@ -71,6 +76,7 @@ impl v1::inputs_server::Inputs for Api {
             .and_then(|body| body.inputs.iter().find(|it| (it.job.0, &it.path) == (input.job_id, &input.path)));
         let version = named.and_then(|named| version_with_input(&state, named, attempt.token));
         let version = version.filter(|_| state.nodes.get(&node).is_some_and(|it| !it.value.has_agent_before_0_5()));
+        removed_paths.extend(version.iter().flat_map(|(_, version)| version.removed.iter().cloned()));
         let source_of = |tree, holder| self.tree_source(&state, tree, holder, node).ok();
         let persisted =
             version.map(|(set, it)| readable_shards(&state, node, (JobId(input.job_id), set, it), &source_of));
@@ -85,7 +91,7 @@ impl v1::inputs_server::Inputs for Api {
             Ok(source) => Some(source),
         };
         let (shards, persisted) = (attempt.nodes.len() as u32, persisted.unwrap_or_default());
-        Ok(Response::new(v1::LocateInputReply { source, shards, copies, persisted }))
+        Ok(Response::new(v1::LocateInputReply { source, shards, copies, persisted, removed_paths }))
     }
 
     async fn list_pinned(&self, request: Request<v1::PinnedJobs>) -> Result<Response<v1::PinnedJobs>, Status> {
@@ -98,7 +104,8 @@ impl v1::inputs_server::Inputs for Api {
 impl Api {
     /// Refuses inputs that the submitter could not fetch, and jobs that cannot have results.
     pub(super) async fn check_inputs(&self, person: Option<&Person>, inputs: &[JobInput]) -> Result<(), Status> {
-        for id in inputs.iter().map(|input| input.job) {
+        for JobInput { job: id, path, .. } in inputs {
+            let id = *id;
             let state = self.replica.state();
             let array = state.unstarted_task(id).map(|(array, _)| array);
             let (job, body) = self.read_with_repair(|| ready(self.records(&state, array.unwrap_or(id)))).await?;
@@ -111,6 +118,11 @@ impl Api {
                 );
             } else if !body.cwd.is_empty() && body.cwd_inode == 0 {
                 fields.refuse(FIELD, format!("job {id} runs in {:?}; read its files there", body.cwd));
+            } else if state.removals_of(id, &job).next().is_some()
+                && let Ok((_, attempt)) = self.results(&state, id)
+                && is_removed(&Vec::from_iter(state.removed_paths(id, &job, attempt.token)), normalized(path))
+            {
+                fields.refuse(FIELD, format!("{path} of job {id} was removed"));
             }
             fields.done(())?;
         }
@@ -147,7 +159,7 @@ impl Api {
                 submit.spec.terms.get_or_insert_default().after.retain(|parent| parent.job != old);
             }
         }
-        submit.spec.await_inputs(&submit.body.inputs);
+        submit.spec.await_inputs(&submit.body.inputs, state.meta.level);
         Ok(())
     }
 
@@ -160,17 +172,21 @@ impl Api {
         Ok(task.map_or((id, None), |(array, index)| (array, Some(index))))
     }
 
-    /// A job with the attempt in which it succeeded, from memory or history.
-    fn succeeded(&self, state: &State, id: JobId) -> Result<(Job, AttemptRow), HistoryReadError> {
+    /// An ended job with the attempt that left its results, from memory or history.
+    fn results(&self, state: &State, id: JobId) -> Result<(Job, AttemptRow), HistoryReadError> {
         let (job, _) = self.records(state, id)?;
-        let attempt = match state.tasks.get(&TaskKey::only(id)) {
-            Some(task) => task.value.attempts.back().cloned(),
-            None => self.image()?.history(state, id)?.and_then(|row| row.task.as_ref()?.value.attempts.back().cloned()),
-        };
-        match attempt.filter(|_| job.ended.as_ref().is_some_and(|end| end.outcome == TaskOutcome::Succeeded)) {
+        match self.task_record(state, id)?.and_then(|task| last_run(&job, &task).cloned()) {
             Some(attempt) => Ok((job, attempt)),
-            None => Err(error::refusal(reason::NOT_FOUND, format!("job {id} has no successful attempt")).into()),
+            None => Err(error::refusal(reason::NOT_FOUND, format!("job {id} never ran, and left no files")).into()),
         }
+    }
+
+    /// The record of a job's attempts, from memory or history.
+    pub(super) fn task_record(&self, state: &State, id: JobId) -> Result<Option<Task>, HistoryReadError> {
+        Ok(match state.tasks.get(&TaskKey::only(id)) {
+            Some(task) => Some(task.value.clone()),
+            None => self.image()?.history(state, id)?.and_then(|row| Some(row.task.as_ref()?.value.clone())),
+        })
     }
 }
 

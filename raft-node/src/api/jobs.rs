@@ -13,6 +13,7 @@ mod lease_extension;
 mod notes;
 mod pagination;
 pub(super) mod planned_starts;
+mod remove_files;
 pub(super) mod resource_update;
 mod resubmit;
 pub(super) mod site_defaults;
@@ -114,6 +115,14 @@ impl v1::jobs_server::Jobs for Api {
         let command = control::command(job, (!ranges.is_empty()).then(|| ranges.clone()), JobAction::Kill, reason);
         self.control(person, (&request_id, &user), job, command).await?;
         Ok(Response::new(v1::KillJobReply { warning: kill::warning(&before, job, &ranges).unwrap_or_default() }))
+    }
+
+    async fn remove_files(
+        &self,
+        request: Request<v1::RemoveFilesRequest>,
+    ) -> Result<Response<v1::RemoveFilesReply>, Status> {
+        let (person, request) = requests::split_caller(request);
+        self.remove_job_files(person.as_ref(), request).await.map(Response::new)
     }
 
     async fn hold_job(&self, request: Request<v1::SteerJobRequest>) -> Result<Response<v1::SteerJobReply>, Status> {

@@ -164,7 +164,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     let upload = upload.map(|upload| uploads::from_proto(upload, &cwd, level, &mut fields));
     let inputs = inputs::from_proto(inputs, &cwd, &mut fields);
     if !inputs.is_empty() {
-        spec.await_inputs(&inputs);
+        spec.await_inputs(&inputs, level);
         let nodes = spec.shape.node_selector.get_or_insert_default();
         nodes.inputs = true;
         nodes.task_inputs = inputs.iter().any(|input| input.task.is_some());

@@ -92,7 +92,8 @@ pub fn reachability_changes(state: &State, silent: &BTreeSet<NodeId>) -> Option<
     (!unreachable.is_empty() || !reachable.is_empty()).then_some(Command::RecordReachability { unreachable, reachable })
 }
 
-/// Compacts events that left the event ring, and drops the oldest hour of history once it is past its retention.
+/// Compacts events that left the event ring, and drops the oldest hour of history once it is past its retention and
+/// has no pinned input.
 fn housekeeping(state: &State) -> Vec<Command> {
     let ring = u64::from(state.meta.settings.event_ring);
     let floor = state.meta.rev.0.saturating_sub(ring);
@@ -102,7 +103,8 @@ fn housekeeping(state: &State) -> Vec<Command> {
     }
     const HOUR_MS: u64 = 3_600_000;
     let oldest_kept = state.meta.clock_ms.saturating_sub(state.meta.settings.history_keep_ms) / HOUR_MS;
-    if let Some((bucket, _)) = state.buckets.iter().next().filter(|(bucket, _)| u64::from(**bucket) < oldest_kept) {
+    let is_due = |bucket: u32| u64::from(bucket) < oldest_kept && !state.has_pinned_input(bucket);
+    if let Some((bucket, _)) = state.buckets.iter().next().filter(|(bucket, _)| is_due(**bucket)) {
         commands.push(Command::Retain { bucket: *bucket });
     }
     commands

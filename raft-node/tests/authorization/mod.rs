@@ -91,6 +91,10 @@ impl<'a> Caller<'a> {
             }
             JobsWatchJob => self.send(rpc, v1::WatchJobRequest { job_id, output: true }).await,
             JobsPermitSteps => self.send(rpc, v1::PermitStepsRequest { job_id, ..Default::default() }).await,
+            JobsRemoveFiles => {
+                let (job_id, paths) = (self.site.ended_job().await, vec![".".to_owned()]);
+                self.send(rpc, v1::RemoveFilesRequest { request_id, job_id, paths, ..Default::default() }).await
+            }
             JobsRecordCheckpoint => {
                 self.send(rpc, v1::RecordCheckpointRequest { request_id, token, path: name, step: 1 }).await
             }

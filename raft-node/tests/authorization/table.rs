@@ -49,7 +49,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         // WatchJob: with a permit for the output.
         JobsCancelJob | JobsCancelTasks | JobsHoldJob | JobsReleaseJob | JobsHoldTasks | JobsReleaseTasks
         | JobsRequeueJob | JobsUpdateJob | JobsWatchJob | LocksKeepAlive | LocksEndSession | LocksAcquire | LocksRelease
-        | JobsKillJob | EtcdLeaseLeaseRevoke | EtcdLeaseLeaseKeepAlive => Access::OwnerOr(Operator),
+        | JobsKillJob | JobsRemoveFiles | EtcdLeaseLeaseRevoke | EtcdLeaseLeaseKeepAlive => Access::OwnerOr(Operator),
         JobsPermitSteps => Access::OwnerOr(Admin),
         JobsResubmitJob => Access::OwnerOnly,
         JobsRecordCheckpoint => Access::Attempt,
@@ -101,6 +101,7 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         ("get", ["audit"]) => (operator, ""),
         ("post", ["jobs" | "preview"]) => (Access::AtLeast(User), r#"{"command": ["true"], "gpus": 1}"#),
         ("post", ["jobs", _, "cancel" | "kill" | "hold" | "release" | "requeue"]) => (owner, ""),
+        ("delete", ["jobs", _, "files", ..]) => (owner, ""),
         ("post", ["jobs", _, "update"]) => (owner, r#"{"nice": 1}"#),
         ("post", ["jobs", _, "cancel-tasks" | "kill-tasks"]) => (owner, r#"{"indexes": [[0, 0]]}"#),
         ("post", ["jobs", _, "resubmit"]) => (Access::OwnerOnly, "{}"),

@@ -169,6 +169,18 @@ fn submission(
     if !wanted.after.iter().any(is_server) {
         wanted.after.extend(servers);
     }
+    // Without these, the inputs would demand a success that never comes.
+    let inputs = wanted.body.iter().flat_map(|body| &body.inputs);
+    let awaited: Vec<u64> = inputs.map(|input| input.task.map_or(input.job_id, |task| task.awaited_job_id)).collect();
+    for after in job.spec.failures_accepted(&body.inputs).filter(|after| awaited.contains(&after.job.0)) {
+        if wanted.after.iter().all(|other| other.job_id != after.job.0) {
+            wanted.after.push(v1::After {
+                kind: after.kind.name().to_owned(),
+                job_id: after.job.0,
+                ..Default::default()
+            });
+        }
+    }
     if !wanted.priority_class.is_empty() {
         wanted.priority = 0;
     }

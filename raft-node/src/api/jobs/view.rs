@@ -283,6 +283,11 @@ fn shown(
         checkpoint_warnings: warnings,
         persisted_copies: copies.current,
         stale_copies: copies.stale,
+        removals: state
+            .removals_of(id, record)
+            .filter(|_| !seen.is_partial)
+            .map(checkpoints::removals::shown)
+            .collect(),
         made_room: task.map(|task| u32::from(task.displaced) + u32::from(task.had.given)).unwrap_or_default(),
         request_id: record.request.map(|id| id.to_string()).unwrap_or_default(),
         service: record.service().unwrap_or_default().to_owned(),

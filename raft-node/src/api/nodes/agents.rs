@@ -331,7 +331,7 @@ async fn read_stream(
             link.allow_changes(message.takes_changes);
             context.links.connect(from, link.clone());
             context.offer(&BTreeSet::from([from]));
-            if context.replica.with_state(|state| state.checkpoints_on(from).next().is_some()) {
+            if context.replica.with_state(|state| crate::leader::checkpoints::concerns(state, from)) {
                 link.send(crate::leader::checkpoints::NOTIFICATION);
             }
         }

@@ -33,6 +33,11 @@ impl Api {
         if !self.replica.state().nodes.iter().any(|(_, node)| node.value.address == address) {
             return Err(Status::unavailable("no node of this cluster has that address"));
         }
+        self.anonymous_transport(address)
+    }
+
+    /// A new connection to an agent, on which only a permit grants access.
+    pub(in crate::api) fn anonymous_transport(&self, address: &str) -> Result<Transport, Status> {
         let tls = self.replica.tls().filter(|_| self.replica.is_secure()).map(|own| Tls::for_client(own.ca()));
         let tls = tls.transpose().map_err(|error| Status::internal(error.to_string()))?;
         Identity::new(&self.cluster, "")

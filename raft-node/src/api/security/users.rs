@@ -60,7 +60,7 @@ fn shown(state: &State, name: &str, token: &AccessToken) -> v1::AccessToken {
 }
 
 /// Rejects a user who owns neither the job nor its tenant, or is only a viewer. `what` names the request in the error.
-pub(super) fn check_rights(
+pub(in crate::api) fn check_rights(
     state: &State,
     person: &Person,
     job: JobId,

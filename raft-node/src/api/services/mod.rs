@@ -54,9 +54,9 @@ impl v1::services_server::Services for Api {
         };
         let template = self.new_job(&requests::user(person, &user)?, job.unwrap_or_default())?;
         // The state machine would name only the dependency that an input implies.
-        if !template.body.inputs.is_empty() {
-            let what = "a service cannot have --input: ares fetch the files to shared storage, or into its --upload";
-            return Err(error::refusal(reason::INVALID_SPEC, what));
+        if !template.body.inputs.is_empty() && self.replica.level() < 6 {
+            let what = "a service with --input needs feature level 6: see ares cluster level";
+            return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
         }
         let warning = self.nice_warning(person, template.spec.nice().into());
         let deploy = DeployService { name: name.clone(), template, settings, starts_now };

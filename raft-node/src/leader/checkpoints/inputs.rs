@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::{self, SnapshotPhase};
 use statemachine::checkpoints::COPIES;
-use statemachine::record::{AttemptRow, Job, Task, TaskOutcome};
+use statemachine::record::{AttemptRow, Job, Task};
 use statemachine::spec::JobInput;
 use statemachine::storage::StateImage;
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 use vocabulary::checkpoint::INPUT_PREFIX;
 
-use super::persist::version_with_input;
+use super::persist::{last_run, version_with_input};
 use super::placement::{is_in_service, spread};
 
 /// How long a node that failed to store an input is passed over. A try may have filled its disk.
@@ -70,21 +70,23 @@ pub fn tree_name(token: Token, path: &str) -> String {
     format!("{INPUT_PREFIX}{token}-{:032x}", xxhash_rust::xxh3::xxh3_128(path.as_bytes()))
 }
 
-/// The inputs of unfinished jobs and arrays, with their readers.
+/// The inputs of unfinished jobs and arrays, with their readers, and then those of services. A service may have no job,
+/// so the input's own job stands for it.
 fn inputs_in_use(state: &State) -> impl Iterator<Item = (JobId, &JobInput)> {
     let unfinished = state.index.inputs.iter().filter(|(_, reader)| state.may_still_run(*reader));
-    unfinished.flat_map(|&(source, reader)| {
+    let of_jobs = unfinished.flat_map(|&(source, reader)| {
         let inputs = state.body(reader).into_iter().flat_map(|body| &body.inputs);
         inputs.filter(move |input| input.job == source).map(move |input| (reader, input))
-    })
+    });
+    let of_services = state.services.iter().flat_map(|(_, service)| service.inputs());
+    of_jobs.chain(of_services.map(|input| (input.job, input)))
 }
 
 /// Reads the history if the job is no longer in memory. `None` if that fails, or the job has not ended.
 pub fn find_origin(state: &State, image: Option<&StateImage>, id: JobId) -> Option<Option<Origin>> {
     let origin = |job: &Job, task: Option<&Task>| {
-        let has_succeeded = job.ended.as_ref()?.outcome == TaskOutcome::Succeeded;
-        let AttemptRow { token, nodes, .. } = task?.attempts.back()?;
-        (has_succeeded && !nodes.is_empty()).then(|| Origin { token: *token, nodes: nodes.to_vec() })
+        let AttemptRow { token, nodes, .. } = last_run(job, task?)?;
+        (!nodes.is_empty()).then(|| Origin { token: *token, nodes: nodes.to_vec() })
     };
     if state.may_still_run(id) {
         return None;
@@ -172,7 +174,9 @@ impl InputCopies {
     fn next_target(&self, state: &State, read: Read<'_>) -> Option<NodeId> {
         let (name, origin) = (read.name(), &read.origin.nodes);
         let is_origin_leaving = !origin.iter().all(|node| is_in_service(state, *node));
-        let is_wanted = is_origin_leaving || has_checkpoint(state, read.reader);
+        // Only a job's placement says which nodes may store its input.
+        let is_of_service = read.reader == read.input.job;
+        let is_wanted = !is_of_service && (is_origin_leaving || has_checkpoint(state, read.reader));
         let serves = |node: NodeId| state.serves_checkpoints(node);
         let has_source = origin.iter().copied().all(serves) || self.holders(&name).any(serves);
         if !is_wanted || !has_source || self.is_durable(state, read) {

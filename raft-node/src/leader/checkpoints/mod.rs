@@ -4,6 +4,7 @@ pub mod inputs;
 mod obsolete;
 pub mod persist;
 pub mod placement;
+pub mod removals;
 pub mod sync;
 pub mod view;
 
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 use proto::v1;
 use statemachine::collections::table::Table;
 use statemachine::record::CheckpointSet;
-use statemachine::{Cmd, JobId, NodeId};
+use statemachine::{Cmd, JobId, NodeId, State};
 
 use super::LeaderContext;
 use super::timer::ACTOR;
@@ -25,11 +26,18 @@ const PAUSE_FACTOR: u32 = 10;
 const COALESCE_INTERVAL: Duration = Duration::from_millis(10);
 /// A slow agent's stream drops notifications.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// A removal is announced to all nodes, because only they know where its files are. That is too costly to repeat for ever.
+const REMOVAL_REPEATS: u32 = 3;
 
 pub const NOTIFICATION: v1::leader_message::What =
     v1::leader_message::What::CheckpointsChanged(v1::CheckpointsChanged {});
 
 type Sets = Table<JobId, CheckpointSet>;
+
+/// Whether an agent that has just connected must sync.
+pub fn concerns(state: &State, node: NodeId) -> bool {
+    state.checkpoints_on(node).next().is_some() || !state.removals.is_empty()
+}
 
 /// The nodes to notify.
 pub fn affected_nodes(before: &Sets, after: &Sets) -> BTreeSet<NodeId> {
@@ -44,12 +52,24 @@ pub fn affected_nodes(before: &Sets, after: &Sets) -> BTreeSet<NodeId> {
 pub(super) async fn notify_agents(context: Arc<LeaderContext>) {
     let (mut applied, mut seen) = (context.replica.applied(), Sets::default());
     let mut repeat = tokio::time::interval(REPEAT_INTERVAL);
+    // Each agent is notified when it connects, so the removals of earlier terms need no announcement.
+    let (mut seen_removal, mut repeats) = (context.replica.with_state(State::last_removal), 0);
     loop {
-        tokio::select! {
-            changed = applied.changed() => if changed.is_err() { return },
-            _ = repeat.tick() => seen = Sets::default(),
+        let is_repeat = tokio::select! {
+            changed = applied.changed() => if changed.is_err() { return } else { false },
+            _ = repeat.tick() => true,
+        };
+        if is_repeat {
+            seen = Sets::default();
         }
-        let sets = context.replica.with_state(|state| state.checkpoints.clone());
+        let (sets, last_removal) =
+            context.replica.with_state(|state| (state.checkpoints.clone(), state.last_removal()));
+        if last_removal > seen_removal || is_repeat && repeats > 0 {
+            repeats = if last_removal > seen_removal { REMOVAL_REPEATS } else { repeats - 1 };
+            seen_removal = last_removal;
+            let nodes = context.replica.with_state(|state| state.nodes.clone());
+            nodes.iter().for_each(|(node, _)| context.links.send(*node, NOTIFICATION));
+        }
         affected_nodes(&seen, &sets).into_iter().for_each(|node| context.links.send(node, NOTIFICATION));
         seen = sets;
         tokio::time::sleep(COALESCE_INTERVAL).await;

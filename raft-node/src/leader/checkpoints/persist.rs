@@ -4,7 +4,8 @@ use std::path::Path;
 
 use proto::v1;
 use statemachine::record::{
-    AttemptRow, CheckpointSet, CheckpointVersion, PersistTrigger, ShardContent, VerdictKind, VersionId,
+    AttemptRow, CheckpointSet, CheckpointVersion, Job, PersistTrigger, ShardContent, Task, TaskOutcome, VerdictKind,
+    VersionId,
 };
 use statemachine::spec::JobInput;
 use statemachine::text::utc;
@@ -109,6 +110,12 @@ pub fn copies_to_fetch(state: &State, job: JobId, set: &CheckpointSet, attempts:
     } else {
         CopiesToFetch { current: Vec::new(), stale: copies }
     }
+}
+
+/// The attempt whose files are the results of this ended job.
+pub fn last_run<'a>(job: &Job, task: &'a Task) -> Option<&'a AttemptRow> {
+    let has_succeeded = job.ended.as_ref()?.outcome == TaskOutcome::Succeeded;
+    task.attempts.iter().rfind(|attempt| has_succeeded || may_have_written(attempt))
 }
 
 /// A short attempt may end, and a lost one may have run, without a report of its start.

@@ -25,6 +25,7 @@ use vocabulary::checkpoint::{is_checkpoint_path, tree_name};
 use super::obsolete::{is_obsolete, is_superseded};
 use super::persist::{awaits_capture, finished_jobs, trigger_of, trigger_to_proto};
 use super::placement::stalled_shard;
+use super::removals;
 use super::view::replication_warning;
 use crate::leader::node_needs::{Inventory, needs};
 
@@ -216,6 +217,7 @@ pub fn reply(
         captured_directories: directories.captured,
         finished_jobs: finished_jobs(state, node),
         allows_holes: state.meta.level >= 6,
+        removals: request.last_removal.map(|last| removals::after(state, Token(last))).unwrap_or_default(),
         // `InputCopies::complete_reply` fills these in.
         input_assignments: Vec::new(),
         surplus_inputs: Vec::new(),
@@ -294,7 +296,8 @@ fn pending_restores(
         let Some(lease) = state.leases.get(&token) else { continue };
         if lease.value.parts.iter().any(|part| part.node == node && part.state == PartState::Held) {
             let shards = readable_shards(state, node, (job, set, version), source);
-            restores.push(v1::SnapshotRestore { token: token.0, shards });
+            let removed_paths = version.removed.iter().cloned().collect();
+            restores.push(v1::SnapshotRestore { token: token.0, shards, removed_paths });
         }
     }
     restores

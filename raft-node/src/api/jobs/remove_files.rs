@@ -1,0 +1,195 @@
+//! Serves `RemoveFiles`: checks what `apply` cannot see, which is the history and the nodes' disks.
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::time::Duration;
+
+use futures::future::join_all;
+use proto::v1::agent_files_client::AgentFilesClient;
+use proto::{error, reason, v1};
+use statemachine::auth::rbac::abbreviate_names;
+use statemachine::command::{Command, RemoveFiles};
+use statemachine::record::{Job, Role};
+use statemachine::{JobId, NodeId, State, Token};
+use tonic::{Code, Status};
+use vocabulary::removal::{is_everything, normalized};
+
+use super::history::HistoryReadError;
+use crate::api::security::users::check_rights;
+use crate::api::{Api, errors, requests};
+use crate::auth::authenticate::Person;
+use crate::auth::rbac::explain_rejection;
+
+/// The tasks whose attempts are looked up, and the directories that are searched for a path. A larger removal is
+/// recorded without that check.
+const MAX_PLACES: usize = 64;
+/// For the search of all paths, well within a client's timeout.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// An attempt's work directory on a node, or a stored shard there.
+struct Place {
+    node: NodeId,
+    token: Token,
+    shard: Option<v1::ShardId>,
+}
+
+/// Where the files are.
+#[derive(Default)]
+struct Places {
+    known: Vec<Place>,
+    /// There are more than were looked up.
+    has_more: bool,
+    /// An attempt ran in a partner cluster.
+    has_remote: bool,
+}
+
+impl Api {
+    pub(super) async fn remove_job_files(
+        &self,
+        person: Option<&Person>,
+        request: v1::RemoveFilesRequest,
+    ) -> Result<v1::RemoveFilesReply, Status> {
+        let (id, user) = (requests::request_id(&request.request_id)?, requests::user(person, &request.user)?);
+        self.context()?;
+        let (state, subject) = (self.read(v1::ReadMode::Linearizable as i32).await?, JobId(request.job_id));
+        let record = state.unstarted_task(subject).map_or(subject, |(array, _)| array);
+        let (job, body) = self.read_with_repair(|| ready(self.records(&state, record))).await?;
+        if let Some(person) = person.filter(|person| person.role < Role::Operator) {
+            check_rights(&state, person, subject, (job.user, job.tenant), "removing its files")?;
+        }
+        if !body.cwd.is_empty() && body.cwd_inode == 0 {
+            let what = format!("job {subject} has no directory of its own; Ares deletes nothing in {:?}", body.cwd);
+            return Err(error::refusal(reason::CONFLICT, what));
+        }
+        let remove = RemoveFiles {
+            subject,
+            jobs: selected_jobs(subject, Some(&job).filter(|_| record == subject), &request.ranges)?,
+            paths: request.paths.iter().map(|path| normalized(path)).collect(),
+            owner: state.user_name(job.user).to_owned(),
+            tenant: job.tenant,
+        };
+        // A repeated request gets its stored response, although its paths are gone by now.
+        let is_repeated = state.requests.contains(&id);
+        if !is_repeated {
+            state.check_removal(&user, &remove).map_err(|no| explain_rejection(errors::rejected(&no), person))?;
+        }
+        let places = self.read_with_repair(|| ready(self.places(&state, &remove))).await?;
+        if !is_repeated && !is_everything(&remove.paths) && state.meta.level >= 6 {
+            check_agents(&state)?;
+            self.check_paths(&state, &remove, &places).await?;
+        }
+        let mut warnings = warnings(&state, &places);
+        if !body.cwd.is_empty() {
+            warnings.push(format!("Ares deletes nothing in {:?}, where the job may have run", body.cwd));
+        }
+        let committed = self.commit(Some(id), user, Command::RemoveFiles(remove.into())).await;
+        committed.map_err(|refusal| explain_rejection(refusal, person))?;
+        Ok(v1::RemoveFilesReply { warnings })
+    }
+
+    fn places(&self, state: &State, remove: &RemoveFiles) -> Result<Places, HistoryReadError> {
+        let mut places = Places::default();
+        let mut jobs = remove.jobs.iter().flat_map(|(first, last)| (first.0..=last.0).map(JobId));
+        for job in jobs.by_ref().take(MAX_PLACES) {
+            for attempt in self.task_record(state, job)?.iter().flat_map(|task| &task.attempts) {
+                places.has_remote |= attempt.nodes.is_empty();
+                let directory = |node: &NodeId| Place { node: *node, token: attempt.token, shard: None };
+                places.known.extend(attempt.nodes.iter().map(directory));
+            }
+            for version in state.checkpoints.get(&job).into_iter().flat_map(|set| &set.versions) {
+                let token = version.id.token;
+                for (index, shard) in (0..).zip(&version.shards) {
+                    let id = Some(v1::ShardId { token: token.0, sequence: version.id.sequence, index });
+                    places.known.extend(shard.holders.iter().map(|node| Place { node: *node, token, shard: id }));
+                    // A resubmission has no attempt of its own there.
+                    let capturing = shard.target.filter(|_| version.is_pending_exit());
+                    places.known.extend(capturing.map(|node| Place { node, token, shard: None }));
+                }
+            }
+        }
+        places.has_more = jobs.next().is_some();
+        places.known.retain(|place| state.nodes.contains(&place.node));
+        Ok(places)
+    }
+
+    /// Refuses a misspelt path. One that a node might have, for all that is known, passes.
+    async fn check_paths(&self, state: &State, remove: &RemoveFiles, places: &Places) -> Result<(), Status> {
+        if places.has_more || places.known.len() > MAX_PLACES {
+            return Ok(());
+        }
+        let first_missing = async {
+            for path in &remove.paths {
+                let answers = join_all(places.known.iter().map(|place| self.look_for(state, place, path))).await;
+                if answers.iter().all(|answer| answer.as_ref().is_err_and(|status| status.code() == Code::NotFound)) {
+                    return Some(path);
+                }
+            }
+            None
+        };
+        let Ok(Some(path)) = tokio::time::timeout(SEARCH_TIMEOUT, first_missing).await else { return Ok(()) };
+        let what = format!("job {} has no {path:?}; patterns are not expanded, nor links followed", remove.subject);
+        Err(error::refusal(reason::NOT_FOUND, what))
+    }
+
+    async fn look_for(&self, state: &State, place: &Place, path: &str) -> Result<(), Status> {
+        let node = state.nodes.get(&place.node).filter(|_| state.serves_checkpoints(place.node));
+        let node = node.ok_or_else(|| Status::unavailable("the node is unreachable"))?;
+        let request = v1::FetchFilesRequest {
+            token: place.token.0,
+            path: path.to_owned().into(),
+            permit: self.permit_of(vec![place.token.0], false, None)?,
+            shard: place.shard,
+            list: true,
+            only_checks_path: true,
+            ..Default::default()
+        };
+        let mut agent = AgentFilesClient::new(self.anonymous_transport(&node.value.address)?);
+        agent.fetch_files(request).await?.into_inner().message().await.map(drop)
+    }
+}
+
+/// The IDs of the job with all its tasks, or of the tasks with these indexes. `job` is `None` for an unstarted task.
+fn selected_jobs(id: JobId, job: Option<&Job>, indexes: &[v1::IndexRange]) -> Result<Vec<(JobId, JobId)>, Status> {
+    let array = job.and_then(|job| job.array()).map(|(array, _)| array);
+    if indexes.is_empty() {
+        return Ok(vec![(id, JobId(id.0 + array.map_or(0, |array| u64::from(array.tasks()))))]);
+    }
+    let Some(array) = array else { return Err(error::refusal(reason::CONFLICT, format!("job {id} is not an array"))) };
+    let ids = |range: &v1::IndexRange| {
+        let ends = array.nth_of(range.first).zip(array.nth_of(range.last)).filter(|(first, last)| first <= last);
+        let unknown = || format!("array {id} has no tasks {}-{}", range.first, range.last);
+        let (first, last) = ends.ok_or_else(|| error::refusal(reason::NOT_FOUND, unknown()))?;
+        Ok((id.nth_task(first), id.nth_task(last)))
+    };
+    indexes.iter().map(ids).collect()
+}
+
+/// An older agent would restore a removed path, and the job may start on any node.
+fn check_agents(state: &State) -> Result<(), Status> {
+    let old =
+        state.nodes.iter().filter(|(_, node)| node.value.has_agent_before_0_6() && !node.value.admin.is_revoked());
+    let names = abbreviate_names(old.map(|(_, node)| node.value.name.as_str()));
+    if names.is_empty() {
+        return Ok(());
+    }
+    let what = format!("removing a path needs agents of 0.6.0 or later on all nodes: upgrade or remove {names}");
+    Err(error::refusal(reason::CONFLICT, what))
+}
+
+fn warnings(state: &State, places: &Places) -> Vec<String> {
+    let nodes: BTreeSet<NodeId> = places.known.iter().map(|place| place.node).collect();
+    let is_old = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.value.has_agent_before_0_6());
+    let (old, others): (Vec<NodeId>, Vec<NodeId>) = nodes.into_iter().partition(is_old);
+    let silent: Vec<NodeId> = others.into_iter().filter(|id| !state.serves_checkpoints(*id)).collect();
+    let mut warnings = Vec::new();
+    for (nodes, when) in [(silent, "are reachable again"), (old, "have an agent of 0.6.0 or later")] {
+        let names = abbreviate_names(nodes.iter().map(|id| state.node_name(*id)));
+        if !names.is_empty() {
+            warnings.push(format!("these nodes delete their files only once they {when}: {names}"));
+        }
+    }
+    if places.has_remote {
+        warnings.push("files in a partner cluster stay there until they expire".to_owned());
+    }
+    warnings
+}
