@@ -13,13 +13,14 @@ use proto::Message;
 use proto::v1::{FilePiece, LeftFile};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use vocabulary::removal::is_removed;
 
 use super::disposable::Disposable;
 use super::file_map::FileMap;
 use super::manifest::Manifest;
 use super::transfer::{INDEX_FILE, is_reserved};
 use super::work_dir::{Entry, PERMISSIONS, WorkDir};
-use super::{Channel, Class, Operation};
+use super::{Channel, Class, Operation, remove};
 use crate::sys::dir_tree;
 
 /// Largest piece of a file in one message.
@@ -37,8 +38,10 @@ pub struct Fetch {
     /// Relative to `work`.
     pub path: OsString,
     pub list: bool,
-    /// As in `FetchFilesRequest`.
+    /// These three are as in `FetchFilesRequest`.
     pub accepts_holes: bool,
+    pub removed_paths: Vec<String>,
+    pub only_checks_path: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -59,8 +62,12 @@ impl Operation for Fetch {
     }
 
     fn run(self, (root, manifest): Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
+        let path = PathBuf::from(self.path);
+        if self.only_checks_path {
+            return Ok(remove::find(&root, &path)?.map(drop).ok_or_else(|| not_found(&path)));
+        }
         let below = WorkDir::results(root, manifest);
-        Ok(send(&below, self.path.into(), self.list, self.accepts_holes, &mut |piece| {
+        Ok(send(&below, (path, &self.removed_paths), self.list, self.accepts_holes, &mut |piece| {
             channel.send(&piece.encode_to_vec())
         }))
     }
@@ -74,7 +81,7 @@ pub fn not_found(path: &Path) -> FetchError {
 /// the others from being sent, and make the result an error.
 fn send(
     below: &WorkDir,
-    requested: PathBuf,
+    (requested, removed): (PathBuf, &[String]),
     list: bool,
     accepts_holes: bool,
     pieces: Pieces<'_>,
@@ -85,7 +92,9 @@ fn send(
     // The files of `srun` are no results, so they are sent only if the request names them.
     let names_reserved = requested.ancestors().any(is_reserved);
     let is_hidden = |path: &Path| path == Path::new(INDEX_FILE) || !names_reserved && path.ancestors().any(is_reserved);
-    for (path, depth, entry) in below.walk(&requested).filter(|(path, ..)| !is_hidden(path)) {
+    for (path, depth, entry) in
+        below.walk(&requested).filter(|(path, ..)| !is_hidden(path) && !is_removed(removed, path))
+    {
         modes.truncate(depth);
         let is_requested = depth == 0;
         let invalid = |what: &str| FetchError::Invalid(format!("{} {what}", path.display()));
@@ -238,7 +247,7 @@ mod tests {
                 sent += piece.data.len() as u64;
                 Ok(())
             };
-            send(&below, PathBuf::new(), false, accepts_holes, &mut collect).unwrap();
+            send(&below, (PathBuf::new(), &[]), false, accepts_holes, &mut collect).unwrap();
             assert!(content == std::fs::read(work.path().join("sparse")).unwrap());
             assert_eq!(sent < LENGTH, accepts_holes);
         }
@@ -252,7 +261,7 @@ mod tests {
             left_out.extend(Some(piece.left_out).filter(|link| !link.is_empty()));
             Ok(())
         };
-        send(below, PathBuf::new(), true, false, &mut collect).unwrap();
+        send(below, (PathBuf::new(), &[]), true, false, &mut collect).unwrap();
         files.sort_unstable();
         left_out.sort_unstable();
         (files, left_out)

@@ -11,6 +11,7 @@ mod file_map;
 pub mod manifest;
 pub mod progress;
 pub mod read;
+pub mod remove;
 pub mod seal;
 pub mod sockets;
 pub mod step_images;
@@ -78,6 +79,7 @@ pub fn main(name: &str) -> io::Result<()> {
         fetch::Fetch::NAME => serve::<fetch::Fetch>(),
         progress::Scan::NAME => serve::<progress::Scan>(),
         read::ReadFile::NAME => serve::<read::ReadFile>(),
+        remove::RemovePaths::NAME => serve::<remove::RemovePaths>(),
         seal::Seal::NAME => serve::<seal::Seal>(),
         sockets::CreateSockets::NAME => serve::<sockets::CreateSockets>(),
         sockets::ListSockets::NAME => serve::<sockets::ListSockets>(),

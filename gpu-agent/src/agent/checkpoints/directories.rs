@@ -68,6 +68,11 @@ impl Directories {
         Ok(list)
     }
 
+    /// Whether the leader has yet to say that the directory need not be captured.
+    pub fn awaits_capture(&self, token: u64, job_id: u64) -> bool {
+        self.attempts.path_to_capture(token).is_some() && self.list(token, job_id).exists()
+    }
+
     /// Sets space aside, so that a job that fills the disk can still be captured. Call this after [`Self::track`].
     pub fn reserve_space(&self) -> io::Result<()> {
         if self.spare_bytes() < RESERVE_BYTES {

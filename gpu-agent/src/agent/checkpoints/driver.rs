@@ -14,6 +14,7 @@ use vocabulary::checkpoint::is_checkpoint_path;
 
 use super::core::{Action, Core, Key, OperationError, SEAL_RETRY_INTERVAL_MS, is_open, key_of};
 use super::input_copies::{InputAction, InputCopies};
+use super::removals::Removals;
 use super::store::{RETRY_DELAY, Store};
 use super::surplus::Conditions;
 use crate::agent::data_dir::attempts::Attempts;
@@ -43,6 +44,8 @@ pub(super) enum Event {
         name: String,
         is_stored: bool,
     },
+    /// A batch of removals has ended, and these have to be tried again.
+    Removed(Vec<v1::FileRemoval>),
 }
 
 pub(super) struct Summary {
@@ -68,6 +71,7 @@ impl Summary {
 pub(super) struct Driver {
     core: Core,
     inputs: InputCopies,
+    removals: Removals,
     store: Store,
     attempts: Attempts,
     client: Client,
@@ -103,6 +107,7 @@ impl Driver {
         Self {
             core,
             inputs,
+            removals: Removals::default(),
             store,
             attempts,
             client,
@@ -144,6 +149,7 @@ impl Driver {
                 self.in_flight.take().into_iter().flatten().for_each(|waiter| drop(waiter.send(result.clone())));
             }
             self.start_sync();
+            self.start_removals();
             while self.tasks.try_join_next().is_some() {}
         }
     }
@@ -175,6 +181,7 @@ impl Driver {
                 self.inputs.finish(name, is_stored);
                 self.core.request_sync();
             }
+            Event::Removed(postponed) => self.removals.finish_batch(postponed),
             Event::Synced(request, result) => {
                 match &result {
                     Ok(reply) => {
@@ -189,6 +196,7 @@ impl Driver {
                         for action in self.inputs.end_sync(&sent, reply, conditions, needed_bytes) {
                             self.act_on_input(action);
                         }
+                        self.receive_removals(reply);
                         if conditions.spare_bytes <= needed_bytes {
                             self.free_space(needed_bytes);
                         }
@@ -321,12 +329,30 @@ impl Driver {
                     let _ = events.send(Event::InputPulled { name: assignment.name, is_stored: result.is_ok() });
                 });
             }
-            InputAction::Delete(name) => {
-                if let Err(error) = block_in_place(|| self.store.trees.remove(&name)) {
-                    tracing::warn!(name, %error, "failed to delete a copy of an input");
-                }
-            }
+            InputAction::Delete(name) => block_in_place(|| self.store.delete_named(&name)),
         }
+    }
+
+    fn receive_removals(&mut self, reply: &v1::SyncCheckpointsReply) {
+        if !self.removals.receive(reply) {
+            return;
+        }
+        self.core.request_sync();
+        for action in block_in_place(|| self.inputs.remove(|name| self.store.is_removed_input(name, &reply.removals))) {
+            self.act_on_input(action);
+        }
+    }
+
+    fn start_removals(&mut self) {
+        let Some(batch) = self.removals.start_batch() else { return };
+        let (remover, events) = (self.store.remover.clone(), self.events.clone());
+        self.tasks.spawn(async move {
+            let postponed = remover.run(batch).await;
+            if !postponed.is_empty() {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            let _ = events.send(Event::Removed(postponed));
+        });
     }
 
     fn start_sync(&mut self) {
@@ -335,6 +361,7 @@ impl Driver {
             node: self.node.clone(),
             machine_id: self.machine_id.clone(),
             inputs: Some(self.inputs.report()),
+            last_removal: Some(self.removals.last()),
             ..report
         };
         let (client, events, is_retry) = (self.client.clone(), self.events.clone(), self.offline_since.is_some());

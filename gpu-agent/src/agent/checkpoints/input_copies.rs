@@ -76,6 +76,11 @@ impl InputCopies {
         actions
     }
 
+    /// Gives up the copies for which `is_removed` holds.
+    pub fn remove(&mut self, is_removed: impl Fn(&str) -> bool) -> Vec<InputAction> {
+        self.stored.extract_if(.., |name, _| is_removed(name)).map(|(name, _)| InputAction::Delete(name)).collect()
+    }
+
     /// A sync is due afterwards.
     pub fn finish(&mut self, name: String, is_stored: bool) {
         self.pulling.remove(&name);

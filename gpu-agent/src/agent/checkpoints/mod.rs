@@ -1,11 +1,13 @@
 //! Managed checkpoints: captures the versions that jobs request, keeps the copies that the leader assigns, and restores
-//! them. [`core`] decides, `driver` runs its loop, and `store` has the files. The same loop keeps `input_copies`.
+//! them. [`core`] decides, `driver` runs its loop, and `store` has the files. The same loop keeps `input_copies`, and takes the orders of `ares rm` (`removals`).
 //! For a job with `--persist`, `watcher` requests the versions.
 
 pub mod core;
 mod directories;
 mod driver;
 pub mod input_copies;
+pub mod removals;
+mod remover;
 mod store;
 pub mod surplus;
 mod watcher;
@@ -32,7 +34,6 @@ use driver::{Driver, Event, Summary, SyncResult};
 use input_copies::InputCopies;
 use store::{MAX_TRIES, RETRY_DELAY, Store, name_of};
 pub(super) use store::{summary_of, try_sources};
-use watcher::Watchers;
 
 /// How long a registration or a shutdown waits for the report of the node's copies.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,7 +59,7 @@ impl Checkpoints {
         runtime: &Handle,
     ) -> io::Result<Self> {
         let directories = Directories::new(data_dir, attempts.clone());
-        let store = Store::new(data_dir, boot, trees, directories, Watchers::new(attempts.clone()));
+        let store = Store::new(data_dir, boot, trees, directories, &attempts);
         let mut core = Core::new(store.load()?, UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
         core.expiry.keep_ms = u64::try_from(keep_output.as_millis()).unwrap_or(u64::MAX);
         store.directories.load().into_iter().for_each(|directory| core.track(directory));
@@ -116,6 +117,11 @@ impl Checkpoints {
     /// Whether there are copies that the next sync deletes if the disk is low.
     pub fn has_surplus(&self) -> bool {
         self.summary.borrow().has_surplus
+    }
+
+    /// The attempts in whose work directories `ares rm` has deleted files since the last call.
+    pub fn take_removed(&self) -> Vec<u64> {
+        self.store.remover.take_changed()
     }
 
     /// Whether one of these attempts has saved a version that the cluster may not know.
@@ -177,7 +183,9 @@ impl Checkpoints {
                 (restored, tries) = (restored + 1, 1);
             }
             if restored >= restore.shards.len() {
-                trees.merge(owner, merged.ok_or_else(unlisted)?, into, Strategy::Restore(manifest.into())).await?;
+                let merged = merged.ok_or_else(unlisted)?;
+                trees.omit(owner, &merged, &restore.removed_paths).await?;
+                trees.merge(owner, merged, into, Strategy::Restore(manifest.into())).await?;
                 let first = restore.shards.iter().filter_map(|it| it.shard.as_ref().map(key_of)).find(|key| key.2 == 0);
                 // Another node's shard may have replaced a file of that tree, and kept its size and time.
                 let first = first.filter(|_| restore.shards.len() == 1);

@@ -16,7 +16,10 @@ use vocabulary::checkpoint::{INPUT_PREFIX, SEQUENCE_AFTER_EXIT, TREE_PREFIX, siz
 
 use super::core::{Key, Operation, OperationError, key_of};
 use super::directories::Directories;
+use super::removals::voids_input;
+use super::remover::Remover;
 use super::watcher::Watchers;
+use crate::agent::data_dir::attempts::Attempts;
 use crate::agent::trees::{CaptureOrder, Summary, Temporary, TreeError, Trees};
 use crate::agent::uploads::inputs::Inputs;
 use crate::agent::workers::Owner;
@@ -43,6 +46,7 @@ pub(super) struct Store {
     pub trees: Trees,
     pub directories: Directories,
     pub watchers: Watchers,
+    pub remover: Remover,
     /// The job of each tree that has a catalog.
     persisted: Arc<Mutex<BTreeMap<Key, u64>>>,
 }
@@ -77,9 +81,11 @@ fn earlier_exit_copies(persisted: &BTreeMap<Key, u64>, job_id: u64, token: u64) 
 }
 
 impl Store {
-    pub fn new(data_dir: &Path, boot: &str, trees: Trees, directories: Directories, watchers: Watchers) -> Self {
+    pub fn new(data_dir: &Path, boot: &str, trees: Trees, directories: Directories, attempts: &Attempts) -> Self {
+        let (watchers, remover) =
+            (Watchers::new(attempts.clone()), Remover::new(attempts.clone(), directories.clone()));
         let (dir, persisted) = (data_dir.join("checkpoints"), Arc::default());
-        Self { dir, boot: boot.to_owned(), trees, directories, watchers, persisted }
+        Self { dir, boot: boot.to_owned(), trees, directories, watchers, remover, persisted }
     }
 
     fn persisted(&self) -> MutexGuard<'_, BTreeMap<Key, u64>> {
@@ -187,7 +193,7 @@ impl Store {
         Ok(copies)
     }
 
-    /// A copy of an input gets its name once it is synced, so it needs no descriptor.
+    /// A copy of an input gets its name once it is synced. Its descriptor only names the job that it came from.
     pub fn load_inputs(&self) -> io::Result<Vec<String>> {
         Ok(self.trees.names()?.into_iter().filter(|name| name.starts_with(INPUT_PREFIX)).collect())
     }
@@ -203,7 +209,23 @@ impl Store {
             node_id: *node_id,
             purpose: Purpose::InputCopy,
         };
-        self.trees.store(inputs.gather(&input.clone().unwrap_or_default()).await?, name).await
+        let input = input.clone().unwrap_or_default();
+        self.trees.store(inputs.gather(&input).await?, name).await?;
+        let describe = || {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+            atomic_file::write_private(&self.dir.join(name), input.job_id.to_string().as_bytes(), Durability::Full)
+        };
+        if let Err(error) = block_in_place(describe) {
+            tracing::warn!(name, %error, "failed to record the job of an input's copy");
+        }
+        Ok(())
+    }
+
+    /// Whether one of the orders has made this copy of an input useless. A copy of unknown origin stays.
+    pub fn is_removed_input(&self, name: &str, removals: &[v1::FileRemoval]) -> bool {
+        let token = name.strip_prefix(INPUT_PREFIX).and_then(|rest| rest.split('-').next()?.parse().ok());
+        let job_id = fs::read_to_string(self.dir.join(name)).ok().and_then(|text| text.parse().ok());
+        job_id.zip(token).is_some_and(|(job_id, token)| removals.iter().any(|it| voids_input(it, job_id, token)))
     }
 
     /// Of the sealed and of the unsealed copy.
@@ -228,10 +250,10 @@ impl Store {
         self.delete_named(&name_of(key));
     }
 
-    fn delete_named(&self, name: &str) {
+    pub fn delete_named(&self, name: &str) {
         let results = self.descriptors(name).map(fs::remove_file).into_iter().chain([self.trees.remove(name)]);
         if let Some(error) = results.filter_map(Result::err).find(|error| !is_gone(error)) {
-            tracing::warn!(name, %error, "failed to delete a checkpoint");
+            tracing::warn!(name, %error, "failed to delete a stored copy");
         }
     }
 

@@ -288,6 +288,11 @@ impl DiskGc {
             self.next_sweep = Instant::now() + TRASH_SWEEP_INTERVAL;
         }
         self.deletions.retain(|(task, _)| !task.is_finished());
+        for token in checkpoints.take_removed() {
+            self.work_usage.remove(&token);
+            self.old.entry(token).and_modify(|old| old.bytes = None);
+            self.count_results(token);
+        }
         if steady_ms >= keep_ms.min(DAY_MS)
             && let is_short = self.space().is_some_and(|space| space.to_free().is_some())
             && let Some(running) = self.protected(pins, is_short, now, keep_ms)

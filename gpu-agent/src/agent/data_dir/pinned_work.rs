@@ -6,7 +6,7 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use job_runtime::atomic_file::{self, Durability};
@@ -27,6 +27,19 @@ impl Attempts {
         let target = fs::read_link(self.dir(token).join(WORK)).ok()?;
         let job: u64 = target.strip_prefix(Path::new("..").join(DIR)).ok()?.parent()?.to_str()?.parse().ok()?;
         Some(self.pinned_path(job))
+    }
+
+    /// The attempt's work directory and its inode. `None` if its link leads to that of a later attempt.
+    pub fn own_work(&self, token: u64) -> io::Result<Option<(PathBuf, u64)>> {
+        let pinned = self.pinned_work(token);
+        let work = pinned.clone().unwrap_or_else(|| self.dir(token).join(WORK));
+        // First, because a later attempt writes its name before it moves its directory here.
+        let inode = fs::symlink_metadata(&work)?.ino();
+        if pinned.is_some() && fs::read_to_string(work.with_file_name(OWNER_FILE))? != token.to_string() {
+            let has_moved = self.pinned_work(token).is_none();
+            return if has_moved { self.own_work(token) } else { Ok(None) };
+        }
+        Ok(Some((work, inode)))
     }
 
     pub fn pinned_path(&self, job: u64) -> PathBuf {

@@ -15,6 +15,7 @@ use tokio::task::block_in_place;
 use tonic::{Request, Response, Status};
 use trust::{PeerInfo, Role, Via};
 use vocabulary::checkpoint::tree_name;
+use vocabulary::removal::{is_everything, is_removed};
 
 use super::logs::{NodeService, missing};
 use crate::agent::data_dir::attempts::Attempts;
@@ -64,19 +65,30 @@ fn prepare(attempts: &Attempts, request: &FetchFilesRequest) -> Result<Option<(O
     // The job may have printed an absolute path.
     let path = path.strip_prefix(&work).unwrap_or(path);
     let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
-    let (list, accepts_holes) = (request.list, request.accepts_holes);
+    if is_removed(&request.removed_paths, &path) {
+        let what = if is_everything(&request.removed_paths) { "the job's files were" } else { "that path was" };
+        return Err(error::refusal(reason::NOT_FOUND, format!("{what} removed with ares rm")));
+    }
+    let fetch = |work, manifest| Fetch {
+        work,
+        manifest,
+        path: path.clone().into(),
+        list: request.list,
+        accepts_holes: request.accepts_holes,
+        removed_paths: request.removed_paths.clone(),
+        only_checks_path: request.only_checks_path,
+    };
     if let Some(shard) = request.shard {
         // The permit is for the attempt, so the shard must be one of its own.
         let tree = stored_dir(attempts, &tree_name(token, shard.sequence, shard.index)).unwrap_or_default();
         let gone = |_| error::refusal(reason::NOT_FOUND, "its copy of the persistent directory has been deleted");
-        let (owner, manifest) = (Owner::of_dir(&tree).map_err(gone)?, PathBuf::new());
-        return Ok(Some((owner, Fetch { work: tree, manifest, path: path.into(), list, accepts_holes })));
+        return Ok(Some((Owner::of_dir(&tree).map_err(gone)?, fetch(tree, PathBuf::new()))));
     }
     match attempts.has_files(token) {
         Ok(true) => {
             let manifest = attempts.dir(token).join(manifest::FILE);
             let owner = attempts.owner(token).map_err(failed)?;
-            Ok(Some((owner, Fetch { work, manifest, path: path.into(), list, accepts_holes })))
+            Ok(Some((owner, fetch(work, manifest))))
         }
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(error)),
         Err(_) if !attempts.is_packed(token) => {

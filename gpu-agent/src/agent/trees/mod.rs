@@ -32,9 +32,12 @@ use super::workers::Owner;
 use crate::ipc::record::{Failure, is_gone};
 use crate::sys::credentials::Credentials;
 use crate::worker::manifest;
+use crate::worker::remove::RemovePaths;
 use crate::worker::seal::Seal;
 pub use crate::worker::transfer::Summary;
-use crate::worker::transfer::{Checksum, Digest, Merge, Purpose, Receive, SaveVersion, Source, Strategy, Wanted};
+use crate::worker::transfer::{
+    Checksum, Digest, INDEX_FILE, Merge, Purpose, Receive, SaveVersion, Source, Strategy, Wanted,
+};
 pub use error::TreeError;
 pub use persisted::CaptureOrder;
 
@@ -236,6 +239,16 @@ impl Trees {
     ) -> Result<(), TreeError> {
         let merge = Merge { from: tree.dir.clone(), into: into.to_owned(), strategy };
         Ok(self.attempts().workers().run(owner, merge).await?)
+    }
+
+    /// Takes the paths that `ares rm` has removed out of an unpacked tree. Its index stays.
+    pub async fn omit(&self, owner: &Owner, tree: &Temporary, removed: &[String]) -> Result<(), TreeError> {
+        let paths: Vec<String> = removed.iter().filter(|path| *path != INDEX_FILE).cloned().collect();
+        if paths.is_empty() {
+            return Ok(());
+        }
+        let remove = RemovePaths { dir: tree.dir.clone(), paths, inode: None };
+        self.attempts().workers().run(owner, remove).await.map_err(TreeError::local)
     }
 
     /// Copies a tree and verifies it against `expected`, or else against the sender's digest.

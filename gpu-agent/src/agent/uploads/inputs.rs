@@ -61,9 +61,17 @@ impl Inputs<'_> {
 
     /// A directory is the union of what the source's nodes have there. The lowest rank that wrote a file wins.
     pub async fn gather(&self, input: &v1::JobInput) -> Result<Temporary, TreeError> {
+        let mut removed = Vec::new();
+        let tree = self.pull_all(input, &mut removed).await?;
+        self.trees.omit(self.owner, &tree, &removed).await?;
+        Ok(tree)
+    }
+
+    /// Sets `removed` to the paths that `ares rm` has removed, and that the sources may still have.
+    async fn pull_all(&self, input: &v1::JobInput, removed: &mut Vec<String>) -> Result<Temporary, TreeError> {
         let mut pulled: Vec<Temporary> = Vec::new();
         for shard in 0..u32::MAX {
-            let (tree, count) = match self.pull(input, shard).await? {
+            let (tree, count) = match self.pull(input, shard, removed).await? {
                 Pulled::Whole(tree) => return Ok(tree),
                 Pulled::Shard { tree, count } => (tree, count),
             };
@@ -80,12 +88,14 @@ impl Inputs<'_> {
     }
 
     /// Prefers the original, because nothing but its holder vouches for a stored copy.
-    async fn pull(&self, input: &v1::JobInput, shard: u32) -> Result<Pulled, TreeError> {
+    async fn pull(&self, input: &v1::JobInput, shard: u32, removed: &mut Vec<String>) -> Result<Pulled, TreeError> {
         let request =
             v1::LocateInputRequest { job_id: self.job_id, node_id: self.node_id, input: Some(input.clone()), shard };
         let mut retries = 0;
         loop {
-            let v1::LocateInputReply { source, shards: count, copies, persisted } = self.locate(&request).await?;
+            let v1::LocateInputReply { source, shards: count, copies, persisted, removed_paths } =
+                self.locate(&request).await?;
+            *removed = removed_paths;
             let pulled = match &source {
                 Some(source) => self.trees.pull(self.owner, source, None, self.purpose).await,
                 None => Err(TreeError::Unreachable("its node was removed, and no copy is reachable".to_owned())),

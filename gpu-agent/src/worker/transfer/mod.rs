@@ -23,7 +23,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::sys::disk_space::{DiskSpace, Shortage};
-pub(super) use index::FILE as INDEX_FILE;
+pub(crate) use index::FILE as INDEX_FILE;
 pub use merge::{Merge, Strategy};
 pub use pack::{Checksum, Holes, Pack, Packed};
 pub use persist::{
