@@ -443,9 +443,7 @@ fn verb(theirs: &str) -> Option<&'static str> {
         "info" => "show JOB, or ares nodes",
         "dashboard" | "ui" | "web" | "sview" => "open",
         "stats" => "share, or ares show JOB",
-        "scancel" | "qdel" | "bkill" | "kill" | "delete" | "del" | "rm" | "remove" | "stop" | "abort" | "down" => {
-            "cancel JOB"
-        }
+        "scancel" | "qdel" | "bkill" | "kill" | "delete" | "del" | "remove" | "stop" | "abort" | "down" => "cancel JOB",
         "sreport" | "cost-report" => "report usage",
         "check" | "sdiag" => "cluster status",
         "api" => "login, or ares config server HOST:PORT",

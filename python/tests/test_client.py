@@ -120,6 +120,13 @@ def test_a_sweep_yields_its_best_task_and_its_files(cluster: Cluster, tmp_path: 
         sweep.tasks(sort="los")
     assert [(it["index"], it["path"]) for it in sweep.files()] == [(index, "model") for index in range(3)]
     assert (sweep.fetch("model", tmp_path / "all") / "2" / "model").read_text() == "2\n"
+    with pytest.raises(ValueError, match="relative path"):
+        sweep.remove_files("model", "")
+    sweep.task(0).remove_files("model")
+    assert [it["index"] for it in sweep.files()] == [1, 2]
+    sweep.remove_files()
+    with pytest.raises(Refused, match="removed"):
+        sweep.task(1).files()
 
 
 def test_the_files_of_a_huge_array_are_refused(cluster: Cluster, tmp_path: Path) -> None:

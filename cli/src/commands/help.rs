@@ -16,8 +16,8 @@ pub const WIDTH: usize = 100;
 const GROUPS: [(&str, &str); 6] = [
     (
         "Job",
-        "init submit run wait logs show why exec attach forward ssh ssh-config fetch cancel hold release requeue \
-         resubmit update service",
+        "init submit run wait logs show why exec attach forward ssh ssh-config fetch rm cancel hold release \
+         requeue resubmit update service",
     ),
     ("Cluster status", "queue top open nodes topology history share report"),
     ("Scripting", "checkpoint fence lock get watch"),
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn examples_in_the_help_of_job_commands_parse() {
         let command = Cli::command();
-        let names = "submit run dev wait logs fetch cancel resubmit update queue history";
+        let names = "submit run dev wait logs fetch rm cancel resubmit update queue history";
         for name in names.split(' ') {
             let help = command.find_subcommand(name).and_then(|found| found.get_after_help()).map(ToString::to_string);
             let help = help.unwrap_or_else(|| panic!("{name} has no examples"));

@@ -17,7 +17,7 @@ use client::commands::coordination::{checkpoint, fence, get, lock, watch};
 use client::commands::diagnostics::{bench, verify};
 use client::commands::federation;
 use client::commands::jobs::{
-    attach, cancel, control, exec, fetch, forward, init, logs, resubmit, run, show, ssh, submit, update, wait, why,
+    attach, cancel, control, exec, fetch, forward, init, logs, resubmit, rm, run, show, ssh, submit, update, wait, why,
 };
 use client::commands::nodes::{node, topology};
 use client::commands::scheduler::{license, partition, policy, priority, reservation, site, tenant};
@@ -76,6 +76,9 @@ pub enum Command {
     /// List or download the results of a job or an array
     #[command(after_help = fetch::AFTER_HELP)]
     Fetch(fetch::Args),
+    /// Delete the files of a job or an array on all nodes
+    #[command(after_help = rm::AFTER_HELP)]
+    Rm(rm::Args),
     /// Cancel jobs
     #[command(after_help = control::AFTER_HELP)]
     Cancel(cancel::Args),
@@ -275,6 +278,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::SshConfig(args) => ssh::config::run(args, global),
         Command::SshProxy(args) => ssh::proxy::run(args, global),
         Command::Fetch(args) => fetch::run(args, global),
+        Command::Rm(args) => rm::run(args, global),
         Command::Cancel(args) => cancel::run(args, global),
         Command::Hold(args) => control::run(args, control::Verb::Hold, global),
         Command::Release(args) => control::release(args, global),

@@ -11,6 +11,7 @@ mod persist;
 pub mod process_environment;
 mod project;
 mod readiness;
+mod removal;
 mod results;
 mod scripts;
 mod services;

@@ -379,6 +379,19 @@ class Job:
         if error := self._transport.read(request, take):
             raise error
 
+    def remove_files(self, *paths: str) -> None:
+        """Deletes these files or directories of the job on all nodes. Without a path, deletes all of its files.
+
+        For an array, deletes those of all its tasks. The job must have ended or be held, and must not be an input.
+        """
+        for path in paths:
+            # A URL cannot express these, and must not turn into that of all files.
+            if not path or path.startswith("/") or ".." in path.split("/"):
+                raise ValueError(f"{path!r} is not a relative path in the job's own directory")
+        for suffix in [f"/{quote(path, safe='')}" for path in paths] or [""]:
+            for warning in self._transport.json(Request("DELETE", f"{self._path}/files{suffix}"))["warnings"]:
+                warnings.warn(warning, stacklevel=2)
+
 
 def _file_query(rank: int, attempt: int | None, allow_stale: bool) -> dict[str, Any]:
     # Replicas up to release 0.5.0 do not know `allow_stale`, so it is sent only if it is set.

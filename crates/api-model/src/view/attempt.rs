@@ -214,6 +214,32 @@ pub fn describe_checkpoint(version: &v1::CheckpointSnapshot, now_unix_ms: i64) -
     format!("{}, saved {age} ago, {copies}{nodes}", vocabulary::text::memory(version.bytes.div_ceil(1 << 20)))
 }
 
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub struct Removal {
+    /// Relative to the job's directory. A dot stands for all of it.
+    pub paths: Vec<String>,
+    pub user: String,
+    pub time: Timestamp,
+}
+
+impl Removal {
+    pub fn new(removal: &v1::FileRemoval) -> Self {
+        Self { paths: removal.paths.clone(), user: removal.user.clone(), time: Timestamp::new(removal.unix_ms) }
+    }
+}
+
+/// The paths that `ares rm` has removed from the files of the attempt with this token.
+pub fn removed_paths(job: &v1::Job, token: u64) -> Vec<String> {
+    job.removals.iter().filter(|removal| removal.token > token).flat_map(|removal| removal.paths.clone()).collect()
+}
+
+/// `all files, by ann`, or `out/a out/b, by ann`.
+pub fn describe_removal(removal: &v1::FileRemoval) -> String {
+    let is_everything = vocabulary::removal::is_everything(&removal.paths);
+    format!("{}, by {}", if is_everything { "all files".to_owned() } else { removal.paths.join(" ") }, removal.user)
+}
+
 /// The GPUs of a part in prose: `1 GPU (#0)`, `0.25 GPU (#1)`, `2 GPUs (#0, #3)`. `None` if it has none.
 pub fn placed_gpus(part: &v1::PlacedPart) -> Option<String> {
     let slots: Vec<String> = part.gpu_slots.iter().map(|slot| format!("#{slot}")).collect();

@@ -130,6 +130,12 @@ fn job() -> v1::Job {
             text: "tasks 5-9 held by operator oscar: fills the disk".into(),
         }],
         top_by: "oscar".into(),
+        removals: vec![v1::FileRemoval {
+            paths: vec!["c/6".into()],
+            user: "ann".into(),
+            unix_ms: 1_800_000_060_000,
+            ..Default::default()
+        }],
         checkpoint_warnings: vec!["c/8 was not saved".into()],
         made_room: 1,
         array_job_id: 0,

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::array::Array;
-use super::attempt::{Attempt, Checkpoint, CheckpointSnapshot, JobResult, JobServer, Part};
+use super::attempt::{Attempt, Checkpoint, CheckpointSnapshot, JobResult, JobServer, Part, Removal};
 use super::federation::{Loan, price};
 use super::format::{Timestamp, gpu_share, non_empty, non_zero, token};
 use super::note::JobNote;
@@ -83,6 +83,8 @@ pub struct Job {
     pub checkpoint_snapshots: Vec<CheckpointSnapshot>,
     /// Failed saves, missing copies and fallbacks to an older checkpoint.
     pub checkpoint_warnings: Vec<String>,
+    /// The removals of its files.
+    pub removals: Vec<Removal>,
     /// Time limit per attempt; 0 means no limit.
     pub limit_ms: u64,
     /// How long an attempt keeps running without reaching the replicas.
@@ -361,6 +363,7 @@ impl Job {
             checkpoint: job.checkpoint.as_ref().map(Checkpoint::new),
             checkpoint_snapshots: job.checkpoint_snapshots.iter().map(CheckpointSnapshot::new).collect(),
             checkpoint_warnings: job.checkpoint_warnings.clone(),
+            removals: job.removals.iter().map(Removal::new).collect(),
             limit_ms,
             lease_ttl_ms,
             kill_grace_ms,

@@ -46,7 +46,8 @@ pub async fn source_of_files(
         remark.push_str(" It lacks what the job wrote afterwards.");
     }
     let token = shard.unwrap_or_default().token;
-    Ok(Some((Source { job_id: job.id, token, node, address, permit: job.permit.clone(), shard }, Some(remark))))
+    let (permit, removed_paths) = (job.permit.clone(), api_model::view::removed_paths(job, token));
+    Ok(Some((Source { job_id: job.id, token, node, address, permit, shard, removed_paths }, Some(remark))))
 }
 
 fn remark_on_copy(node: &str, attempt: u32, saved_unix_ms: i64) -> String {
@@ -104,6 +105,8 @@ pub async fn open(
         permit: source.permit.clone(),
         shard: source.shard,
         accepts_holes: true,
+        removed_paths: source.removed_paths.clone(),
+        only_checks_path: false,
     };
     let mut files = AgentFilesClient::new(transport).max_decoding_message_size(proto::client::MAX_MESSAGE);
     let mut answer = files.fetch_files(request.clone()).await;

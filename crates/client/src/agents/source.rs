@@ -53,6 +53,8 @@ pub struct Source {
     pub permit: Option<v1::Permit>,
     /// Set if the agent has only a copy of the attempt's persistent directory.
     pub shard: Option<v1::ShardId>,
+    /// The agent may still have these, and must not send them.
+    pub removed_paths: Vec<String>,
 }
 
 /// The job as it is now, with a permit for its output.
@@ -106,6 +108,7 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: OutputSelector) -
         address,
         permit: job.permit.clone(),
         shard: None,
+        removed_paths: api_model::view::removed_paths(job, token),
     };
     let live = which.attempt.is_none_or(|attempt| attempt == job.attempt) && job.token != 0;
     if live

@@ -95,7 +95,10 @@ pub fn why_ended(job: &v1::Job, result: &v1::Result) -> Option<String> {
             if after.is_some_and(|after| after.kind == "afterok")
                 && inputs.any(|input| awaited_job(input) == result.parent_id)
             {
-                return Some(format!("job {} did not succeed, which --input requires", result.parent_id));
+                return Some(format!(
+                    "job {0} did not succeed, which --input requires without --after afterany:{0}",
+                    result.parent_id
+                ));
             }
             let kind = after.map(|after| after.kind.as_str()).or(is_skipped_alone(job).then_some("aftercorr"));
             let wish = kind.map_or_else(|| "it".to_owned(), |kind| format!("--after {kind}"));

@@ -14,6 +14,8 @@ pub struct Sum {
     pub gpu_ms: i64,
     /// The sum is a lower bound, since some jobs' usage is unknown.
     pub is_least: bool,
+    /// Of the files that count towards the quota.
+    pub files_bytes: u64,
 }
 
 impl Sum {

@@ -35,6 +35,8 @@ pub(crate) struct RankAgent {
     /// The attempt is not over.
     pub(crate) is_live: bool,
     pub(crate) permit: Option<v1::Permit>,
+    /// The agent may still have these, and must not send them.
+    pub(crate) removed_paths: Vec<String>,
 }
 
 /// The job as it is now with a permit for its output, and its later changes.
@@ -120,6 +122,7 @@ impl RankAgent {
                     is_live,
                     permit: job.permit.clone(),
                     shard: None,
+                    removed_paths: api_model::view::removed_paths(job, token),
                 });
             }
         }
@@ -143,7 +146,8 @@ impl RankAgent {
         })?;
         let Some(copy) = copy else { return Ok(own) };
         let (token, node) = (copy.shard.unwrap_or_default().token, copy.node.clone());
-        Ok(Self { attempt: copy.attempt, token, agent: node.clone(), node, shard: copy.shard, ..own })
+        let removed_paths = api_model::view::removed_paths(job, token);
+        Ok(Self { attempt: copy.attempt, token, agent: node.clone(), node, shard: copy.shard, removed_paths, ..own })
     }
 
     pub(crate) fn agent(&self, host: &dyn Host) -> Result<Transport, Problem> {

@@ -60,8 +60,15 @@ pub(crate) async fn request(
     list: bool,
 ) -> Result<Streaming<v1::FilePiece>, Problem> {
     let (path, permit) = (path.to_owned().into(), source.permit.clone());
-    let request =
-        v1::FetchFilesRequest { token: source.token, path, list, permit, shard: source.shard, accepts_holes: false };
+    let request = v1::FetchFilesRequest {
+        token: source.token,
+        path,
+        list,
+        permit,
+        shard: source.shard,
+        removed_paths: source.removed_paths.clone(),
+        ..Default::default()
+    };
     let mut agent = AgentFilesClient::new(source.agent(host)?);
     Ok(source.call(agent.fetch_files(request)).await?.into_inner())
 }

@@ -17,6 +17,7 @@ mod params;
 mod policy;
 mod priorities;
 mod queue;
+pub(crate) mod remove_files;
 mod reports;
 mod reservations;
 mod resource;
@@ -139,6 +140,12 @@ fn output_operations() -> Vec<Operation> {
             .status(200, "The file's contents")
             .response_header("Ares-Attempt", "The attempt")
             .produces("application/octet-stream"),
+        Operation::new(Method::DELETE, "/v1/jobs/{id}/files", "removeFiles", remove_files::all)
+            .summary("Delete all files of a job or an array, on all nodes")
+            .idempotent(),
+        Operation::new(Method::DELETE, "/v1/jobs/{id}/files/{*path}", "removeFile", remove_files::one)
+            .summary("Delete a file or directory of a job, or of each task of an array, on all nodes")
+            .idempotent(),
     ]
 }
 

@@ -5,6 +5,7 @@ use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use maud::{Markup, html};
 use proto::v1;
+use vocabulary::removal::{EVERYTHING, is_everything};
 
 use super::format::{self, moment, span};
 use super::layout::{self, Tab, View, facts, table};
@@ -59,6 +60,13 @@ pub(super) async fn resubmit(visit: &PageRequest<'_>, id: u64) -> Result<Respons
     let request_id = proto::named::id_of(&user, &name).as_bytes().to_vec().into();
     let submitted = options.submit(&visit.rpc, id, &user, request_id, &serde_json::Value::Null).await?;
     Ok(layout::see_other(&query::of_job(submitted.first().map_or(id, |new| new.job_id))))
+}
+
+pub(super) async fn remove_files(visit: &PageRequest<'_>, job_id: u64) -> Result<Response<Body>, Problem> {
+    let (user, paths) = (acting_user(visit)?, vec![EVERYTHING.to_owned()]);
+    let request = v1::RemoveFilesRequest { request_id: proto::request_id(), job_id, user, ranges: Vec::new(), paths };
+    crate::api::remove_files::send(&visit.rpc, request).await?;
+    Ok(layout::see_other(&query::of_job(job_id)))
 }
 
 fn acting_user(visit: &PageRequest<'_>) -> Result<String, Problem> {
@@ -251,7 +259,7 @@ fn actions(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
     };
     // Actions that end or start an attempt need confirmation.
     let with_confirmation = |verb: &str, text: &str| {
-        let of = if text.ends_with("tasks") { " of" } else { "" };
+        let of = if text.ends_with("tasks") || text.ends_with("files") { " of" } else { "" };
         html! { details.confirm { summary.button { (text) "…" } (form(verb, &format!("{text}{of} job {}", label(job)))) } }
     };
     let has_failed_tasks = job.array.is_some_and(|tasks| tasks.failed + tasks.timed_out + tasks.skipped > 0);
@@ -260,13 +268,20 @@ fn actions(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
     let may_resubmit = visit.user().is_some_and(|user| user == job.user)
         && job.service.is_empty()
         && body.is_some_and(|body| !body.input && !body.terminal);
+    let last_token = job.attempts.last().map_or(0, |attempt| attempt.token);
+    let may_remove_files = job.details_for.is_empty()
+        && body.is_some_and(|body| body.cwd.is_empty())
+        && !is_everything(&view::removed_paths(job, last_token));
     html! {
         @if job.result.is_some() {
-            @if may_resubmit {
+            @if may_resubmit || may_remove_files {
                 div.actions {
-                    @if has_failed_tasks { (with_confirmation("resubmit?failed=true", "Resubmit failed tasks")) }
-                    (with_confirmation("resubmit", "Resubmit"))
-                    @if body.is_some_and(|body| body.upload.is_some()) { span.soft { "It runs the files that were uploaded then." } }
+                    @if may_resubmit {
+                        @if has_failed_tasks { (with_confirmation("resubmit?failed=true", "Resubmit failed tasks")) }
+                        (with_confirmation("resubmit", "Resubmit"))
+                        @if body.is_some_and(|body| body.upload.is_some()) { span.soft { "It runs the files that were uploaded then." } }
+                    }
+                    @if may_remove_files { (with_confirmation("remove-files", "Delete all files")) }
                 }
             }
         } @else if job.details_for.is_empty() {
@@ -340,6 +355,7 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
         ("GPU hours", html! { @if let Some(hours) = gpu_hours { (format!("{hours:.1}")) } }),
         ("Time limit", html! { @if spec.limit_ms > 0 { (span(spec.limit_ms as i64)) } @else { "none" } }),
         ("Priority", html! { (spec.priority) @if !spec.priority_class.is_empty() { " (" (spec.priority_class) ")" } }),
+        ("Removed", html! { @for removal in &job.removals { div { bdi { (view::describe_removal(removal)) } } } }),
         ("Labels", code(&labels.join(" "))),
         (
             "Array",

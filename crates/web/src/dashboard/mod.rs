@@ -73,6 +73,7 @@ pub(crate) enum Route {
     SignOut,
     JobAction(u64, JobAction),
     Resubmit(u64),
+    RemoveFiles(u64),
 }
 
 impl Route {
@@ -98,6 +99,7 @@ impl Route {
             (&Method::POST, ["login"]) => Route::SignIn,
             (&Method::POST, ["logout"]) => Route::SignOut,
             (&Method::POST, ["jobs", id, "resubmit"]) => Route::Resubmit(id.parse().ok()?),
+            (&Method::POST, ["jobs", id, "remove-files"]) => Route::RemoveFiles(id.parse().ok()?),
             (&Method::POST, ["jobs", id, verb]) => Route::JobAction(id.parse().ok()?, job::parse_action(verb)?),
             _ => return None,
         })
@@ -145,6 +147,7 @@ async fn answer(
         Route::SignIn => return login::sign_in(visit, body).await,
         Route::SignOut => return Ok(login::sign_out(visit)),
         Route::JobAction(id, how) => return job::act(visit, id, how).await,
+        Route::RemoveFiles(id) => return job::remove_files(visit, id).await,
         Route::Resubmit(id) => return job::resubmit(visit, id).await,
         Route::Find => return Ok(layout::see_other(&found(visit.query.get("q").trim()))),
         Route::Queue if !visit.query.get("mine").is_empty() => return Ok(queue::mine(visit)),

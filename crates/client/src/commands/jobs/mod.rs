@@ -10,6 +10,7 @@ mod holds;
 pub mod init;
 pub mod logs;
 pub mod resubmit;
+pub mod rm;
 pub mod run;
 pub mod show;
 pub mod ssh;

@@ -408,6 +408,10 @@ fn print_attempts(job: &v1::Job) {
         let details = view::describe_checkpoint(version, jiff::Timestamp::now().as_millisecond());
         line("Snapshot", &format!("{}: {details}", version.path));
     }
+    for removal in &job.removals {
+        let moment = crate::output::humanize::moment(removal.unix_ms);
+        line("Removed", &format!("{} at {moment}", view::describe_removal(removal)));
+    }
     job.checkpoint_warnings.iter().for_each(|warning| line("Warning", warning));
     if job.made_room > 0 {
         line("Preempted", &format!("{} for other jobs", counted(job.made_room, "time")));

@@ -316,7 +316,15 @@ mod tests {
             let files = knows_files.then(|| AgentFilesServer::new(Agent));
             let server = tonic::transport::Server::builder().add_optional_service(files);
             tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-            Source { job_id: 17, token: 7, node: "gpu1".into(), address, permit: None, shard: None }
+            Source {
+                job_id: 17,
+                token: 7,
+                node: "gpu1".into(),
+                address,
+                permit: None,
+                shard: None,
+                removed_paths: Vec::new(),
+            }
         };
         let (source, older) = (serve(true).await, serve(false).await);
         let client = Client::new(vec!["127.0.0.1:1".to_owned()], Identity::default());

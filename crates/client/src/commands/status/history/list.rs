@@ -7,8 +7,9 @@ use jiff::Timestamp;
 use proto::v1;
 use serde::Serialize;
 use serde_json::json;
+use vocabulary::text::memory;
 
-use super::record::{HEADS, Record, cells};
+use super::record::{HEADS, Record, cells, size};
 use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
@@ -107,10 +108,22 @@ pub fn run(wanted: &HistoryQuery, global: &Global) -> Outcome {
         };
         drop(progress);
         let hint = chosen.count_as_name().filter(|_| listed.all.jobs == 0);
+        let files_bytes = listed.all.files_bytes;
         listed.finish(more)?;
+        if global.requested_format == RequestedFormat::Table && files_bytes > 0 {
+            eprintln!("{}", describe_files(&client, files_bytes).await);
+        }
         hint.iter().for_each(|hint| eprintln!("{hint}"));
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// The total of the listed jobs' files, and the quota if the cluster tells it.
+async fn describe_files(client: &proto::Client, bytes: u64) -> String {
+    let policy = client.get_policy(v1::GetPolicyRequest::default()).await.ok();
+    let quota = policy.and_then(|policy| policy.checkpoint_quota_mib);
+    let quota = quota.map(|mib| format!("; the quota is {} per user", memory(mib))).unwrap_or_default();
+    format!("Files: {}{quota}. Delete a job's with ares rm JOB.", memory(bytes.div_ceil(1 << 20)))
 }
 
 fn only_ended(chosen: &mut JobQuery) -> Result<(), Failure> {
@@ -144,9 +157,10 @@ impl ListPrinter {
         let records: Vec<Record> = jobs.iter().map(Record::from_job).collect();
         let is_first = self.all.jobs == 0;
         for record in &records {
-            self.all.add(record.used());
-            if let Some(by) = self.by {
-                self.sums.entry(by.of(record).to_owned()).or_default().add(record.used());
+            let group = self.by.map(|by| self.sums.entry(by.of(record).to_owned()).or_default());
+            for sum in group.into_iter().chain([&mut self.all]) {
+                sum.add(record.used());
+                sum.files_bytes = sum.files_bytes.saturating_add(record.files_bytes.unwrap_or(0));
             }
         }
         if self.by.is_some() || records.is_empty() {
@@ -197,19 +211,19 @@ fn print_sums(requested_format: RequestedFormat, by: GroupBy, sums: BTreeMap<Str
     let mut sums: Vec<(String, Sum)> = sums.into_iter().collect();
     sums.sort_by_key(|(_, sum)| std::cmp::Reverse(sum.gpu_ms));
     let Some(format) = requested_format.format() else {
-        let heads = (by.key(), "jobs", "gpu_ms");
-        let lines = sums.iter().map(|(name, sum)| (name, sum.jobs, sum.gpu_ms));
+        let heads = (by.key(), "jobs", "gpu_ms", "files_bytes");
+        let lines = sums.iter().map(|(name, sum)| (name, sum.jobs, sum.gpu_ms, sum.files_bytes));
         output::raw(&spreadsheet(&[heads], false)?);
         output::raw(&spreadsheet(&lines.collect::<Vec<_>>(), false)?);
         return Ok(());
     };
     let row = |(name, sum): (String, Sum)| Row {
-        cells: vec![name.clone(), sum.jobs.to_string(), hours(Some(sum.gpu_ms))],
-        json: json!({ by.key(): name, "jobs": sum.jobs, "gpu_ms": sum.gpu_ms }),
+        cells: vec![name.clone(), sum.jobs.to_string(), hours(Some(sum.gpu_ms)), size(sum.files_bytes)],
+        json: json!({ by.key(): name, "jobs": sum.jobs, "gpu_ms": sum.gpu_ms, "files_bytes": sum.files_bytes }),
         name,
     };
     let head = by.key().to_ascii_uppercase();
-    output::rows(format, &[&head, "JOBS", "GPU HOURS"], sums.into_iter().map(row).collect());
+    output::rows(format, &[&head, "JOBS", "GPU HOURS", "FILES"], sums.into_iter().map(row).collect());
     Ok(())
 }
 

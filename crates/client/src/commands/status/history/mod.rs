@@ -16,6 +16,7 @@ for a permanent record, save this command's output every month.
 
 EXAMPLES:
   ares history --me --since 7d                                  # your jobs of the last week
+  ares history --me --by name                                   # which jobs hold your files
   ares history --since 1d --state failed --name 'eval*'
   ares history --since 2026-11-01 --until 2026-12-01 --by user  # monthly totals per user
   ares history --since 2026-11-01 --until 2026-12-01 -o csv     # export for a spreadsheet")]

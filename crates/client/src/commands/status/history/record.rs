@@ -40,6 +40,8 @@ pub struct Record {
     peak_mem_mib: Option<u64>,
     cpu_ms: Option<u64>,
     oom_killed_rank: Option<u32>,
+    /// What counts towards the quota: its persistent directory or managed checkpoint.
+    pub files_bytes: Option<u64>,
     #[serde(skip)]
     is_array: bool,
 }
@@ -76,6 +78,7 @@ impl Record {
             peak_mem_mib: measured(|last| last.peak_mem_mib),
             cpu_ms: last.filter(|last| last.peak_mem_mib > 0).map(|last| last.cpu_ms),
             oom_killed_rank: last.and_then(|last| last.oom_killed_rank),
+            files_bytes: job.checkpoint_snapshots.first().map(|newest| newest.bytes),
             is_array,
         }
     }
@@ -92,7 +95,7 @@ impl Record {
     }
 }
 
-pub const HEADS: [&str; 13] = [
+pub const HEADS: [&str; 14] = [
     "JOB",
     "NAME",
     "USER",
@@ -105,8 +108,14 @@ pub const HEADS: [&str; 13] = [
     "GPU HOURS",
     "BUSY",
     "GPU MEM",
+    "FILES",
     "NODES / REASON",
 ];
+
+/// One word, so that the table's columns can be split at spaces.
+pub fn size(bytes: u64) -> String {
+    if bytes == 0 { "-".to_owned() } else { vocabulary::text::memory(bytes.div_ceil(1 << 20)).replace(' ', "") }
+}
 
 pub fn cells(job: &v1::Job, record: &Record) -> Vec<String> {
     let ran = Ran::of_ended(job);
@@ -124,6 +133,7 @@ pub fn cells(job: &v1::Job, record: &Record) -> Vec<String> {
         if record.is_array { "-".to_owned() } else { hours(record.gpu_ms) },
         or_none(record.gpu_busy_pct.map(|busy| format!("{busy}%"))),
         or_none(record.peak_gpu_mem_mib.map(|mib| format!("{:.1}GiB", mib as f64 / 1_024.0))),
+        size(record.files_bytes.unwrap_or(0)),
         job.result.as_ref().map(|result| place_and_cause(job, result)).unwrap_or_default(),
     ]
 }
