@@ -9,7 +9,8 @@ pub const COVERED_COMMANDS: &str = "
     RegisterNode Report GpuHealth History ConfirmDead NodeAdmin GpuAdmin RemoveNode ShutOut ExtendLeases Restore
     SetTenant RemoveTenant SetPriority RemovePriority SetPolicy SetLicense CreateReservation EndReservation SetPerson
     SetPartition OpenSession EndSession Acquire Unlock ReportCheckpoints ReconcileCheckpoints PlaceCopies
-    DeployService RollbackService ScaleService RemoveService Member SetReservation HoldRestore ConfirmRestore";
+    DeployService RollbackService ScaleService RemoveService Member SetReservation HoldRestore ConfirmRestore
+    RemoveFiles";
 
 /// The name of its variant.
 pub fn condition_of(command: &Command) -> String {

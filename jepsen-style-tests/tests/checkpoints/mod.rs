@@ -6,6 +6,7 @@ mod needs;
 mod outages;
 mod persist;
 mod placement;
+mod removal;
 #[path = "../../../statemachine/tests/world/mod.rs"]
 mod world;
 

@@ -2,7 +2,8 @@
 
 use raft_node::leader::node_needs::Kind;
 use statemachine::Command;
-use statemachine::command::{PartReport, RegisterNode};
+use statemachine::command::{PartReport, RegisterNode, SetPolicy};
+use statemachine::spec::JobInput;
 
 use super::model::{Site, node};
 use super::world;
@@ -86,4 +87,42 @@ fn a_finished_jobs_copies_expire_with_its_results() {
         site.agents.iter().map(|agent| agent.disk.len()).sum::<usize>()
     };
     assert_eq!([copies_after(29), copies_after(2)], [2, 0]);
+}
+
+#[test]
+fn the_copies_of_an_input_expire_only_long_after_its_last_reader() {
+    let mut site = persisting(2);
+    site.agents.iter_mut().for_each(|agent| agent.core.expiry.keep_ms = 30 * DAY_MS);
+    finish(&mut site);
+    let mut reader = world::one_gpu();
+    reader.body.inputs = vec![JobInput { job: site.job, path: "out".into(), task: None }];
+    let reader = site.world.submit(reader);
+    let copies_after = |site: &mut Site, days: u64| {
+        site.world.wait(days * DAY_MS);
+        (0..3).for_each(|_| site.sync_all());
+        site.copies_on_disks()
+    };
+    assert_eq!(copies_after(&mut site, 40), 2);
+    site.run(Command::Cancel { job: reader });
+    assert_eq!([copies_after(&mut site, 29), copies_after(&mut site, 2)], [2, 0]);
+}
+
+#[test]
+fn the_quota_evicts_a_finished_jobs_copies_unless_they_are_an_input() {
+    for is_input in [false, true] {
+        let mut site = persisting(2);
+        site.run(Command::SetPolicy(SetPolicy { checkpoint_quota_mib: Some(1), ..SetPolicy::default() }.into()));
+        finish(&mut site);
+        let source = site.job;
+        let mut next = world::one_gpu();
+        next.body.persist = "out".into();
+        next.body.inputs.extend(is_input.then(|| JobInput { job: source, path: "out".into(), task: None }));
+        site.job = site.world.submit(next);
+        site.start(&[0]).unwrap();
+        site.save();
+        site.settle();
+        // Each version fills the quota.
+        let has_version = |job| site.world.state.checkpoints.get(&job).is_some_and(|set| set.saved().next().is_some());
+        assert_eq!([source, site.job].map(has_version), [is_input, !is_input]);
+    }
 }

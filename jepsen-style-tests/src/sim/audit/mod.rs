@@ -172,6 +172,7 @@ impl World {
             }
             Command::Stall { token, change: StallChange::End { .. } } => self.note_stall(state, *token),
             Command::Release { job } => self.note_release(state, *job),
+            Command::RemoveFiles(remove) => self.note_removal(state, remove),
             Command::Preempt(preempt) => self.note_preemption(state, preempt, false),
             Command::ReclaimIdle(preempt) => self.note_preemption(state, preempt, true),
             Command::SetTenant(_)

@@ -26,6 +26,8 @@ pub struct VersionLedger {
     jobs: BTreeMap<u64, JobLedger>,
     /// Jobs to check at the next entry.
     changed: BTreeSet<u64>,
+    /// By job, the newest token at the time of its last accepted removal.
+    pub removed: BTreeMap<u64, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -96,6 +98,13 @@ impl VersionLedger {
         let ledger = self.jobs.entry(job).or_default();
         ledger.saved = ledger.saved.max(Some((token, u64::MAX)));
         ledger.acknowledged = ledger.acknowledged.max(Some((token, u64::MAX)));
+    }
+
+    /// The job's user has removed all that it has saved so far.
+    pub fn forget(&mut self, job: u64) {
+        if let Some(ledger) = self.jobs.get_mut(&job) {
+            (ledger.is_abandoned, ledger.saved, ledger.acknowledged) = (true, None, None);
+        }
     }
 
     pub fn abandon(&mut self, job: JobId) {

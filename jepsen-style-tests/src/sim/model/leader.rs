@@ -77,6 +77,7 @@ pub struct Leadership {
     touched: AffectedNodes,
     /// As they were when the agents were last notified.
     checkpoints: Table<JobId, CheckpointSet>,
+    last_removal: statemachine::Token,
     pub inventory: Inventory,
     links_due: bool,
     beats: Vec<Beat>,
@@ -131,6 +132,7 @@ impl World {
             links: BTreeMap::new(),
             touched: AffectedNodes::new(&replica.state),
             checkpoints: Table::default(),
+            last_removal: statemachine::Token(0),
             inventory: Inventory::default(),
             links_due: false,
             beats: Vec::new(),
@@ -504,7 +506,7 @@ impl World {
         let leadership = leadership.id;
         if first {
             self.offer(at, Some(&BTreeSet::from([NodeId(node)])));
-            if self.replicas[at].state.checkpoints_on(NodeId(node)).next().is_some() {
+            if checkpoints::concerns(&self.replicas[at].state, NodeId(node)) {
                 self.say(at, id, checkpoints::NOTIFICATION);
             }
         }
@@ -621,7 +623,11 @@ impl World {
         };
         leadership.links_due = false;
         let before = std::mem::replace(&mut leadership.checkpoints, replica.state.checkpoints.clone());
-        let holders = checkpoints::affected_nodes(&before, &leadership.checkpoints);
+        let mut holders = checkpoints::affected_nodes(&before, &leadership.checkpoints);
+        let last_removal = replica.state.last_removal();
+        if std::mem::replace(&mut leadership.last_removal, last_removal) < last_removal {
+            holders.extend(leadership.links.keys().map(|node| NodeId(*node)));
+        }
         let streams: Vec<u64> = holders.iter().filter_map(|node| leadership.links.get(&node.0).copied()).collect();
         match leadership.touched.follow(&replica.state) {
             Some(nodes) => self.offer_changes(at, |node| nodes.get(&node)),

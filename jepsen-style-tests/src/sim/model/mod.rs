@@ -11,6 +11,7 @@ mod operator;
 pub mod options;
 pub mod planner;
 pub mod raft;
+pub mod removals;
 pub mod results;
 pub mod security;
 pub mod servers;

@@ -110,7 +110,7 @@ fn add_feature(feature: Feature, rng: &mut Rng, (job, script): (&mut SubmitJob, 
         Feature::Dependencies => {
             let kind = rng.pick(&[AfterKind::Ok, AfterKind::Any, AfterKind::NotOk]);
             options(spec).after = vec![After { kind, job: JobId(rng.below(n as u64)) }];
-            if kind == AfterKind::Ok && n.is_multiple_of(2) {
+            if n.is_multiple_of(2) {
                 body.inputs = vec![JobInput { job: JobId(0), path: "out".to_owned(), task: None }];
                 spec.shape.node_selector.get_or_insert_default().inputs = true;
             }

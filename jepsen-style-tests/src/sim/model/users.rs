@@ -37,6 +37,8 @@ pub enum UserAction {
     /// Changes the time limit. For an array, may also change its task limit or cancel some tasks.
     Update(usize),
     Read(usize),
+    /// Removes all files of the job, which is refused while they are in use.
+    RemoveFiles(usize),
     Operate(Box<Command>),
     /// A command from someone other than the jobs' owner, sent once.
     As(&'static str, Box<Command>),
@@ -53,6 +55,7 @@ impl UserAction {
             | UserAction::Again(n)
             | UserAction::OtherBody(n)
             | UserAction::Cancel(n)
+            | UserAction::RemoveFiles(n)
             | UserAction::Requeue(n) => *n as u64,
             UserAction::Hold(n) | UserAction::Release(n) | UserAction::Update(n) | UserAction::Read(n) => *n as u64,
             UserAction::OpenSession(n) | UserAction::Acquire(n) | UserAction::KeepAlive(n) | UserAction::Unlock(n) => {
@@ -299,6 +302,12 @@ impl World {
         if rng.chance(60) || is_array && n % 4 != 1 {
             self.at_ms(soon, UserAction::Update(n));
         }
+        if self.removes_files(n) {
+            // The first falls into a hold, if there is one.
+            for delay_ms in [400, 20_000] {
+                self.at_ms(soon + delay_ms, UserAction::RemoveFiles(n));
+            }
+        }
     }
 
     pub fn at_ms(&mut self, ms: u64, wish: UserAction) {
@@ -405,6 +414,12 @@ impl World {
                 let Some(job) = self.users.jobs[*n].job else { return };
                 let owner = Owner::User { wish, floor: self.users.acknowledged };
                 return self.call(owner, Rpc::Read { job }, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
+            }
+            UserAction::RemoveFiles(n) => {
+                let job = &self.users.jobs[*n];
+                let Some(id) = job.job else { return };
+                let command = super::removals::command(id, job.user, &job.command);
+                (self.fresh_request(), command)
             }
             UserAction::Operate(command) | UserAction::As(_, command) => (self.fresh_request(), (**command).clone()),
             UserAction::OpenSession(n) => {

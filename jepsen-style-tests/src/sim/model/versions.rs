@@ -8,6 +8,7 @@ use gpu_agent::agent::checkpoints::core::{
     Action, Core, Key, Operation, OperationError, SEAL_RETRY_INTERVAL_MS, directory_after_capture, is_open, key_of,
 };
 use gpu_agent::agent::checkpoints::input_copies::InputCopies;
+use gpu_agent::agent::checkpoints::removals::Removals;
 use gpu_agent::agent::checkpoints::surplus::Conditions;
 use gpu_agent::agent::core::Event as AgentEvent;
 use gpu_agent::agent::core::part::Container;
@@ -65,6 +66,7 @@ impl VersionDisk {
 pub struct VersionDriver {
     core: Core,
     inputs: InputCopies,
+    removals: Removals,
     /// The periodic requests that have no response yet.
     periodic: BTreeMap<Key, v1::Shard>,
     /// Waiting for the next sync.
@@ -251,6 +253,10 @@ impl World {
         }
         self.step_versions(agent);
         self.start_sync(agent);
+        if let Some(batch) = self.driver(agent).and_then(|driver| driver.removals.start_batch()) {
+            let postponed = self.remove_results(agent, batch);
+            self.driver(agent).into_iter().for_each(|driver| driver.removals.finish_batch(postponed.clone()));
+        }
     }
 
     fn step_versions(&mut self, agent: usize) {
@@ -363,13 +369,13 @@ impl World {
         let Some(report) = driver.core.begin_sync() else { return };
         (driver.in_flight, driver.synced_us) = (Some(std::mem::take(&mut driver.waiters)), now);
         driver.offline_since_us.get_or_insert(now);
-        let inputs = Some(driver.inputs.report());
+        let (inputs, last_removal) = (Some(driver.inputs.report()), Some(driver.removals.last()));
         let jobs = report.copies.iter().map(|it| it.job_id).chain(report.directories.iter().map(|it| it.job_id));
         let durable = jobs.filter_map(|job| Some((job, self.audit.versions.durable(job)?))).collect();
         if let Some(driver) = self.driver(agent) {
             driver.durable_at_sync = durable;
         }
-        let request = Box::new(v1::SyncCheckpointsRequest { node, inputs, ..report });
+        let request = Box::new(v1::SyncCheckpointsRequest { node, inputs, last_removal, ..report });
         self.send_call(agent, Rpc::SyncVersions(request, self.secure.key_of(agent)));
     }
 
@@ -386,6 +392,9 @@ impl World {
                 let (durable, running) = (std::mem::take(&mut driver.durable_at_sync), driver.running.clone());
                 let (inputs, needed_bytes) = (sent.inputs.clone().unwrap_or_default(), driver.core.needed_bytes());
                 let actions = is_answered.then(|| driver.inputs.end_sync(&inputs, reply, conditions, needed_bytes));
+                if is_answered && driver.removals.receive(reply) {
+                    driver.core.request_sync();
+                }
                 actions.into_iter().flatten().for_each(|action| self.act_on_input(agent, action));
                 self.step_versions(agent);
                 if is_answered {
