@@ -170,7 +170,8 @@ fn a_succeeded_job_that_is_resubmitted_with_other_work_starts_over() {
         let again = cluster.ares(&[&["resubmit", job.as_str()][..], changes].concat()).ok().out;
         until_output(&cluster, again.trim(), wanted);
     }
-    cluster.ares(&["service", "deploy", "web", "--ready=/", &input, "--", "true"]).code(2).says(&["--input"]);
+    cluster.ares(&["service", "deploy", "web", "--ready=/", &input, "--", "true"]).ok();
+    cluster.ares(&["rm", &job]).refused(5, &["service web"]);
 }
 
 #[test]

@@ -44,7 +44,8 @@ fn a_job_is_removed_from_every_disk_even_of_a_node_that_was_away() {
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("precious"), "").unwrap();
     let script = format!("mkdir out; echo 1 >out/weights; ln -s {} out/link; echo printed", outside.display());
-    let [job, neighbour] = [script.as_str(), "mkdir out; echo 2 >out/other"].map(|it| cluster.submit(&["--persist=out"], it));
+    let [job, neighbour] =
+        [script.as_str(), "mkdir out; echo 2 >out/other"].map(|it| cluster.submit(&["--persist=out"], it));
     for job in [&job, &neighbour] {
         cluster.until_state(job, "SUCCEEDED");
         until_two_copies(&cluster, job);

@@ -5,7 +5,7 @@ use statemachine::command::*;
 use statemachine::record::*;
 
 const HOUR: u64 = 3_600_000;
-const WEEK: u64 = 7 * 24 * HOUR;
+const MONTH: u64 = 30 * 24 * HOUR;
 
 fn reserve(world: &mut World, digest: &str, mib: u64) -> Option<Code> {
     World::code(&world.run_as("ann", None, Command::ReserveUpload { digest: digest.into(), size: mib << 20 }))
@@ -27,7 +27,7 @@ fn kept(world: &World) -> Vec<&str> {
 }
 
 #[test]
-fn an_upload_expires_a_week_after_its_job_ends() {
+fn an_upload_expires_30_days_after_its_job_ends() {
     let mut world = World::new();
     assert_eq!(reserve(&mut world, "a", 1), None);
     assert_eq!(submit(&mut world, "ann", "a"), Some(Code::NotFound), "not durable yet");
@@ -35,14 +35,14 @@ fn an_upload_expires_a_week_after_its_job_ends() {
     assert_eq!(submit(&mut world, "bob", "a"), Some(Code::NotFound), "not his");
     let job = statemachine::JobId(world.state.meta.next_job);
     assert_eq!(submit(&mut world, "ann", "a"), None);
-    world.wait(2 * WEEK);
+    world.wait(2 * MONTH);
     let mut broken = world.state.clone();
     broken.uploads = Default::default();
     assert_eq!(broken.check().unwrap_err().invariant, "uploads_pinned");
 
     world.run_as("ann", None, Command::Cancel { job });
     world.wait(HOUR);
-    world.wait(WEEK - 2 * HOUR);
+    world.wait(MONTH - 2 * HOUR);
     assert_eq!(kept(&world), ["a"]);
     world.wait(3 * HOUR);
     assert_eq!(submit(&mut world, "ann", "a"), Some(Code::NotFound));
