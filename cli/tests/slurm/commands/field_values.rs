@@ -75,7 +75,9 @@ fn while_it_runs(site: &Site, job: &str) {
     assert_eq!(queue, "2|4|500M|0|0:0|");
     let running_step = || site.out(&["squeue", "-h", "-s", "-j", job, "-o", "%i %N %l"]);
     site.cluster.until("the second step is listed", |_| running_step() == format!("{job}.1 n2 5:00"));
-    assert_eq!(site.out(&["sstat", "-nP", "-j", job, "-o", "NTasks,Nodelist"]), "2|n[1-2]");
+    // Either node may be the job's first.
+    let live = site.out(&["sstat", "-nP", "-j", job, "-o", "NTasks,Nodelist"]);
+    assert!(["2|n[1-2]", "2|n[2,1]"].contains(&live.as_str()), "{live}");
     let domains = &site.cluster.nodes()[0].cores_by_numa;
     assert_eq!(site.out(&["sinfo", "-h", "-o", "%z"]), format!("2:{}:1", domains[0]));
 }
