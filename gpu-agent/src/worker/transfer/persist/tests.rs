@@ -660,9 +660,11 @@ fn a_database_that_always_changes_allows_periodic_versions() {
     while_writing(commit, || {
         assert_eq!(node.probe(None, Tolerance::Appends), Activity::Busy, "it is no log, although it grows");
         assert!(matches!(node.probe(None, Tolerance::SmallFiles), Activity::Quiet(_)));
-        let moment = Moment::Quiet { tolerance: Tolerance::SmallFiles, survey: Some(node.survey()) };
-        checksum(node.capture(moment, &[]).unwrap().unwrap().path(), true).unwrap();
     });
+    // It may change after the survey. A change during the copy itself would tear it, and makes the capture fail.
+    let moment = Moment::Quiet { tolerance: Tolerance::SmallFiles, survey: Some(node.survey()) };
+    commit(10_000);
+    checksum(node.capture(moment, &[]).unwrap().unwrap().path(), true).unwrap();
 }
 
 #[test]
