@@ -152,7 +152,10 @@ fn local_command(operands: &[String], is_shell_on_node: bool) -> Command {
     };
     if is_shell_on_node {
         // An srun in that shell must still see the job's task and node counts.
-        command.arg0("srun").args(["--preserve-env", "--pty", "--job-name=interactive", &shell]);
+        command.arg0("srun").args(["--preserve-env", "--job-name=interactive"]);
+        // Commands may also be piped in. Only one task may read them.
+        let input: &[&str] = if std::io::stdin().is_terminal() { &["--pty"] } else { &["--nodes=1", "--ntasks=1"] };
+        command.args(input).arg(&shell);
     }
     command.args(operands.iter().skip(1));
     command
