@@ -565,7 +565,7 @@ mod tests {
             ("update TimeLimit=+30 JobId=5", "ares update 5 --time-limit 4h"),
             ("scontrol show job 17", "ares show 17, or ares node?"),
             ("scontrol update job=17 TimeLimit=240", "ares update 17 --time-limit 4h?"),
-            ("update 280 --retries 4", "The job is unchanged. See ares update --help for what can be changed"),
+            ("update 280 --image ubuntu", "The job is unchanged. See ares update --help for what can be changed"),
             ("update 313 --time 1m", "there is no option --time Did you mean --time-limit (-t)?"),
             ("update 313 --limit=+1h", "Did you mean --time-limit (-t)?"),
             ("modify 280", "Did you mean ares update 280 --time-limit 4h?"),

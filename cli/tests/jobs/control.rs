@@ -183,7 +183,7 @@ fn another_limit(cluster: &Cluster) {
     cluster
         .ares(&["update", &job, "-t", "100000000000000000000"])
         .refused(2, &["--time-limit", "longer than ten years"]);
-    cluster.ares(&["update", &job, "--retries", "2"]).refused(2, &["for what can be changed"]);
+    cluster.ares(&["update", &job, "--image", "ubuntu"]).refused(2, &["for what can be changed"]);
     let passed =
         ["--time-limit is 1 ms, the job has run for ", "The limit counts from the start of the attempt; use -t +30m"];
     cluster.ares(&["update", &job, "-t", "1ms"]).refused(5, &passed);

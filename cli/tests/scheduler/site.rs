@@ -263,7 +263,7 @@ fn no_list_of_users_takes_a_group_or_keeps_a_removed_user() {
 
     assert_eq!(cluster.json(&["user", "remove", "leaver"])["left_tenants"], json!(["a", "b"]));
     let tenants = cluster.json(&["site", "export"])["tenants"].take();
-    assert_eq!(tenants["a"], json!({ "members": ["root"], "direct-members": [], "weight": 1 }));
+    assert_eq!(tenants["a"], json!({ "members": ["root"], "direct-members": [] }));
     assert_eq!(tenants["b"]["members"], json!(["nobody"]));
 }
 

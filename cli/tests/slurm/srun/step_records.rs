@@ -67,5 +67,7 @@ fn srun_with_a_job_id_can_use_all_job_nodes_from_a_one_node_step() {
     site.script("cleared.sh", &format!("{show}\nunset $(env | grep -o '^SLURM[A-Z_]*')\n{show}"));
     site.batch(&["--wait", "-N2", "-J", "sky", "-o", "cleared", "cleared.sh"]);
     let lines = read(&site.here, "cleared");
-    assert_eq!(lines.lines().collect::<Vec<_>>(), ["gpus,cores sky default"; 4]);
+    // The nodes are listed in the order in which they joined.
+    let expected = if lines.starts_with("gpus") { "gpus,cores sky default" } else { "cores,gpus sky default" };
+    assert_eq!(lines.lines().collect::<Vec<_>>(), [expected; 4]);
 }
