@@ -72,7 +72,7 @@ fn fields_that_the_cluster_refuses(cluster: &Cluster) {
 
 fn too_large_a_request(cluster: &Cluster) {
     let part = "x".repeat(100_000);
-    let three = ["submit", "--", "true", &part, &part, &part];
+    let three = ["submit", "--export=none", "--", "true", &part, &part, &part];
     cluster.ares(&three).refused(2, &["300018 bytes, the limit is 262144"]);
     let ten = [&["submit", "--", "true"] as &[&str], &[part.as_str(); 10]].concat();
     cluster.ares(&ten).refused(2, &["TOO_LARGE", "the limit is", "Reduce the request"]);

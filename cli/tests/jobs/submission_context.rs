@@ -120,6 +120,12 @@ fn request_ids(cluster: &Cluster) {
     let first = submit("ann", "nightly");
     assert_ne!(submit("bob", "nightly"), first);
     assert_eq!(submit("ann", "nightly"), first);
+    for path in ["/usr/bin", "/home/ann/.local/bin:/usr/bin"] {
+        let (args, shell) =
+            (["submit", "--request-id", "nightly", "--", "true"], [("HOME", "/home/ann"), ("PATH", path)]);
+        let env = [&[("USER", "ann")], &shell[..]].concat();
+        assert_eq!(in_dir(cluster, &cluster.path("."), &args, &env).ok().out, first, "repeated from another shell");
+    }
 
     let digest: [u8; 16] = Sha256::digest(b"weekly")[..16].try_into().expect("16 bytes");
     let id = uuid::Uuid::new_v8(digest).to_string();

@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
+use proto::PATH_IN_HOME;
 use rustix::fs::OFlags;
 use rustix::process::fchdir;
 
@@ -14,8 +15,6 @@ use crate::ipc::record::Spec;
 
 /// Directories to put before PATH: the client found them in the environment that was active at submission.
 const PREPEND: &str = "ARES_PATH_PREPEND";
-/// Directories to put after PATH, relative to HOME: the client found them in the user's PATH below their home.
-const IN_HOME: &str = "ARES_PATH_IN_HOME";
 /// Variables that name an activated environment.
 const ACTIVATED: [&str; 3] = ["VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV"];
 /// How messages name the user of a job that runs under the agent's account.
@@ -89,7 +88,7 @@ pub fn settle(env: &mut BTreeMap<String, String>) -> Option<String> {
 
 /// They come last, so that they shadow no program of the node.
 fn append_home_directories(env: &mut BTreeMap<String, String>) {
-    let Some((dirs, home)) = env.remove(IN_HOME).zip(env.get("HOME").cloned()) else { return };
+    let Some((dirs, home)) = env.remove(PATH_IN_HOME).zip(env.get("HOME").cloned()) else { return };
     let path = env.entry("PATH".to_owned()).or_default();
     for dir in dirs.split(':').map(|dir| Path::new(&home).join(dir).display().to_string()) {
         if !path.split(':').any(|known| known == dir) {
@@ -104,10 +103,10 @@ mod tests {
 
     #[test]
     fn the_users_own_directories_follow_path_below_the_home_on_this_node() {
-        let pairs = [("PATH", "/bin:/nfs/ann/bin"), ("HOME", "/nfs/ann"), (IN_HOME, ".local/bin:bin")];
+        let pairs = [("PATH", "/bin:/nfs/ann/bin"), ("HOME", "/nfs/ann"), (PATH_IN_HOME, ".local/bin:bin")];
         let mut env: BTreeMap<String, String> = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         assert_eq!(activate(&mut env, "gpu1"), None);
-        assert_eq!((env["PATH"].as_str(), env.get(IN_HOME)), ("/bin:/nfs/ann/bin:/nfs/ann/.local/bin", None));
+        assert_eq!((env["PATH"].as_str(), env.get(PATH_IN_HOME)), ("/bin:/nfs/ann/bin:/nfs/ann/.local/bin", None));
     }
 
     #[test]

@@ -2,9 +2,13 @@
 
 use crate::v1;
 
+/// The variable with the entries of the submitter's PATH below their home, relative to it. The agent appends them to the
+/// job's PATH.
+pub const PATH_IN_HOME: &str = "ARES_PATH_IN_HOME";
+
 /// Where the program is searched for.
 const SEARCH: [&str; 7] =
-    ["PATH", "HOME", "ARES_PATH_PREPEND", "ARES_PATH_IN_HOME", "VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV"];
+    ["PATH", "HOME", "ARES_PATH_PREPEND", PATH_IN_HOME, "VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV"];
 
 /// The job's user, directories and program, without arguments and other variables, which may be secret.
 pub fn sought(body: &v1::JobBody) -> v1::JobBody {

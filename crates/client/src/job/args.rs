@@ -280,6 +280,10 @@ impl JobArgs {
         let mut env = environment::exported(self.request.export.as_deref(), project, origin)?;
         env.extend(self.file_env.clone());
         env.extend(environment::parse_env_flags(&texts(&self.request.env))?);
+        if env.contains_key("PATH") {
+            // A PATH that the user chose stays as it is.
+            env.remove(proto::PATH_IN_HOME);
+        }
         if let Some(script) = &self.context.script_path {
             let starts_here = directory::current().is_ok_and(|here| here.as_os_str() == cwd);
             if let Some(entry) =

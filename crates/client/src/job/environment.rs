@@ -5,6 +5,7 @@ use std::path::Path;
 
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::variables::is_job_default;
+use proto::PATH_IN_HOME;
 use proto::filter::is_like;
 
 use crate::exit::Failure;
@@ -13,8 +14,6 @@ use crate::values::pairs;
 
 /// Directories that the agent puts before PATH, if the node has them.
 const PATH_PREPEND: &str = "ARES_PATH_PREPEND";
-/// Directories that the agent puts after PATH, relative to the home of the job's account there.
-pub const PATH_IN_HOME: &str = "ARES_PATH_IN_HOME";
 /// Variables that hold the root of an activated environment.
 pub const VIRTUAL_ENV_ROOTS: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 /// The environment's name, set together with CONDA_PREFIX.
@@ -116,7 +115,7 @@ pub fn exported(option: Option<&str>, project: &str, origin: Origin) -> Result<H
         export = Export { all: Export::parse(project)?.all, activated: false, names: export.names };
     }
     let mut env = export.select(&own, false)?;
-    if gets_own_tools && !env.contains_key("PATH") {
+    if gets_own_tools {
         env.extend(path_in_home(&own).map(|dirs| (PATH_IN_HOME.to_owned(), dirs)));
     }
     Ok(env)

@@ -318,8 +318,7 @@ pub fn local_program_hint(body: &v1::Body, path: &OsStr) -> Option<String> {
     let dir = found.parent()?;
     let comes_along = ["PATH", "ARES_PATH_PREPEND"].iter().filter_map(|name| body.env.get(*name));
     let is_sent = |relative: &str| std::env::home_dir().is_some_and(|home| home.join(relative) == dir);
-    let is_in_home =
-        body.env.get(crate::job::environment::PATH_IN_HOME).is_some_and(|dirs| dirs.split(':').any(is_sent));
+    let is_in_home = body.env.get(proto::PATH_IN_HOME).is_some_and(|dirs| dirs.split(':').any(is_sent));
     let is_known = is_in_home
         || USUAL.iter().any(|usual| dir == Path::new(usual))
         || comes_along.flat_map(std::env::split_paths).any(|path| path == dir);

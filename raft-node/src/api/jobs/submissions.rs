@@ -3,7 +3,7 @@
 use std::future::ready;
 use std::time::Duration;
 
-use proto::{Failure, error, reason, umask, v1};
+use proto::{Failure, PATH_IN_HOME, error, reason, umask, v1};
 use statemachine::command::{Command, SubmitJob};
 use statemachine::record::{Body, Role, StoredReply};
 use statemachine::{Cmd, RequestId};
@@ -41,7 +41,7 @@ impl Api {
         let warning = self.nice_warning(person, requested_nice(&request));
         let reply = match self.submit(person, submission).await {
             Err(refusal) if Failure::from(refusal.clone()).reason == reason::REQUEST_MISMATCH.name => {
-                let repeated = self.with_original_umask(request).await.ok_or(refusal)?;
+                let repeated = self.with_original_shell(request).await.ok_or(refusal)?;
                 self.submit(person, self.submission(person, repeated)?).await
             }
             answer => answer,
@@ -58,20 +58,21 @@ impl Api {
         format!("nice {nice} counts as 0, because this cluster sets max-priority")
     }
 
-    /// The submission with the umask of the job that has its request id, if that differs. The umask does not identify a
-    /// request: it may be repeated from another shell, or by a client that sends none.
-    async fn with_original_umask(&self, mut request: v1::SubmitJobRequest) -> Option<v1::SubmitJobRequest> {
+    /// The submission with the umask and PATH entries of the job that has its request id, if they differ. Clients add
+    /// these unasked, so they do not identify a request: it may be repeated from another shell, or by another release.
+    async fn with_original_shell(&self, mut request: v1::SubmitJobRequest) -> Option<v1::SubmitJobRequest> {
         let request_id = requests::request_id(&request.request_id).ok()?;
         let state = self.state_now();
         let StoredReply::Job(id) = state.requests.get(&request_id)?.reply else { return None };
         let (_, mut body) = self.read_with_repair(|| ready(self.records(&state, id))).await.ok()?;
         let env = &mut request.job.as_mut()?.body.as_mut()?.env;
-        let original = body.env.remove_entry(umask::VARIABLE);
-        if env.remove_entry(umask::VARIABLE) == original {
-            return None;
+        let mut differs = false;
+        for name in [umask::VARIABLE, PATH_IN_HOME] {
+            let original = body.env.remove_entry(name);
+            differs |= env.remove_entry(name) != original;
+            env.extend(original);
         }
-        env.extend(original);
-        Some(request)
+        differs.then_some(request)
     }
 
     pub(super) async fn submit(&self, person: Option<&Person>, submission: Cmd) -> Result<v1::SubmitJobReply, Status> {

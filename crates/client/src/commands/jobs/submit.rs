@@ -103,7 +103,8 @@ impl Submission<'_> {
     }
 
     /// The answer to the first submission of this name, if the same options made another description then: at another time,
-    /// with or without a umask (which replicas up to 0.2.0 compare), or with the defaults of release 0.1.0.
+    /// with or without a umask (which replicas up to 0.2.0 compare), without PATH entries (which replicas up to 0.5.0
+    /// compare), or with the defaults of release 0.1.0.
     async fn repeated(&self) -> Result<Option<v1::SubmitJobReply>, Failure> {
         let first = request_id::submitted_spec(self.client, &self.request_id).await;
         let then =
@@ -113,7 +114,14 @@ impl Submission<'_> {
         // A submission without a name has it with any replica, and is repeated by its printed id.
         let mut with_umask = without_umask.clone();
         proto::umask::export(&mut with_umask.body.get_or_insert_default().env);
-        for spec in then.into_iter().chain([without_umask, with_umask, self.job.legacy_spec(RETRIES)?]) {
+        let mut specs = Vec::from_iter(then.into_iter().chain([without_umask, with_umask]));
+        for mut spec in specs.clone() {
+            if spec.body.get_or_insert_default().env.remove(proto::PATH_IN_HOME).is_some() {
+                specs.push(spec);
+            }
+        }
+        specs.push(self.job.legacy_spec(RETRIES)?);
+        for spec in specs {
             if let Ok(reply) =
                 self.client.submit_job(v1::SubmitJobRequest { job: Some(Box::new(spec)), ..self.request() }).await
             {
