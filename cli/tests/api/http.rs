@@ -191,7 +191,8 @@ fn a_sweep_can_be_read_filtered_and_resubmitted_over_http() {
 
     // Each 64 ranges of tasks take an array.
     let wide = id(json!({ "command": ["true"], "array": [[0, 199]], "hold": true }));
-    ask(&cluster, &format!("POST /v1/jobs/{wide}/cancel"), "", 204);
+    // Releases up to 0.5.0 ignored the body of these requests.
+    ask(&cluster, &format!("POST /v1/jobs/{wide}/cancel"), "by=a+script", 204);
     let even: Vec<_> = (0..100).map(|n| (2 * n, 2 * n)).collect();
     let body = json!({ "indexes": even, "after": [{ "kind": "afterok", "job": other }] });
     let new = post(&cluster, &format!("/v1/jobs/{wide}/resubmit"), body, 201);

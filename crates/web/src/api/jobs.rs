@@ -278,7 +278,7 @@ impl JobAction {
 
 /// The body is optional.
 #[derive(Default, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 pub(super) struct ActionReason {
     /// One line for the job's user. If an operator holds a job with a reason, only an operator can release it.
     #[schemars(length(min = 1, max = 256))]

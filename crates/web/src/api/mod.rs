@@ -73,18 +73,18 @@ fn job_operations() -> Vec<Operation> {
         Operation::new(Method::POST, "/v1/jobs/{id}/cancel", "cancelJob", act(JobAction::Cancel))
             .summary("Cancel a job")
             .idempotent()
-            .optional_body(),
+            .optional_field("reason"),
         Operation::new(Method::POST, "/v1/jobs/{id}/hold", "holdJob", act(JobAction::Hold))
             .summary("Hold a job so that it does not start")
             .idempotent()
-            .optional_body(),
+            .optional_field("reason"),
         Operation::new(Method::POST, "/v1/jobs/{id}/release", "releaseJob", release)
             .summary("Release a held job")
             .idempotent(),
         Operation::new(Method::POST, "/v1/jobs/{id}/requeue", "requeueJob", act(JobAction::Requeue))
             .summary("Requeue a job")
             .idempotent()
-            .optional_body(),
+            .optional_field("reason"),
         Operation::new(Method::POST, "/v1/jobs/{id}/update", "updateJob", update::update)
             .summary("Update a job's time limit or priority, or a waiting job's options")
             .idempotent(),
@@ -104,7 +104,7 @@ fn job_operations() -> Vec<Operation> {
         Operation::new(Method::POST, "/v1/jobs/{id}/kill", "killJob", kill::job)
             .summary("Cancel a job and send SIGKILL at once, even during its grace period")
             .idempotent()
-            .optional_body(),
+            .optional_field("reason"),
         Operation::new(Method::POST, "/v1/jobs/{id}/kill-tasks", "killTasks", kill::tasks)
             .summary("Cancel array tasks and send SIGKILL at once")
             .idempotent(),

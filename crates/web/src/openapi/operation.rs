@@ -72,6 +72,12 @@ impl Operation {
         self
     }
 
+    /// For an operation that once ignored its body: reads only this field of it, if it has one.
+    pub(crate) fn optional_field(mut self, name: &'static str) -> Self {
+        self.rules.only_field = Some(name);
+        self.optional_body()
+    }
+
     pub(crate) fn status(mut self, status: u16, description: &str) -> Self {
         self.spec["responses"][status.to_string()]["description"] = description.into();
         self

@@ -34,6 +34,8 @@ pub(crate) struct Rules {
     pub(crate) parameters: Vec<Value>,
     pub(crate) body: Option<Value>,
     pub(crate) is_body_optional: bool,
+    /// The one field that is read from a JSON body. All else is ignored, as in the releases that read no body here.
+    pub(crate) only_field: Option<&'static str>,
     /// The handler reads the body as a stream of bytes.
     pub(crate) is_body_binary: bool,
 }
@@ -137,7 +139,9 @@ async fn body(rules: &Rules, headers: &HeaderMap, body: Body) -> Result<Option<R
     if rules.is_body_optional && body.is_end_stream() {
         return Ok(Some(RawBody { json: Map::new().into(), text: "{}".to_owned() }));
     }
-    check_content_type(headers)?;
+    if rules.only_field.is_none() {
+        check_content_type(headers)?;
+    }
     let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     if let Some(length) = length.filter(|length| *length > MAX_BODY_BYTES as u64) {
         return Err(too_large(&format!("{length} bytes")));
@@ -151,7 +155,11 @@ async fn body(rules: &Rules, headers: &HeaderMap, body: Body) -> Result<Option<R
         true => too_large(&format!("more than {MAX_BODY_BYTES} bytes")),
         false => unreadable_body(error),
     })?;
-    let bytes = read.to_bytes();
+    let mut bytes = read.to_bytes();
+    if let Some(name) = rules.only_field {
+        let field = parsed(&bytes).ok().and_then(|(value, _)| Some((name.to_owned(), value.get(name)?.clone())));
+        bytes = Value::Object(Map::from_iter(field)).to_string().into();
+    }
     let (mut value, text) = parsed(&bytes).map_err(|what| Problem::invalid_field("body", what))?;
     schema::make_integers(&mut value, schema);
     let mut errors = Vec::new();
