@@ -67,6 +67,9 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     let direct_members = match &set.direct_members {
         None => present.direct_members.clone(),
         Some(names) => {
+            if names.iter().flatten().any(|name| name.trim_start_matches('+') == "*") {
+                return Err(invalid("direct_members: * allows all members, and can't be listed with names".into()));
+            }
             let present = present.direct_members.as_deref().unwrap_or_default();
             listed(state, "direct_members", present, names.as_deref(), MAX_MEMBERS)?
         }
