@@ -46,7 +46,7 @@ mod tests {
              Body.auto_rank_variables Body.signal_scope Body.batch_signal Warning.signal Warning.before_ms
              Attachments.script Attachments.items Attachments.json_items Attachments.stdout Attachments.stderr
              Attachments.appends Attachments.known_as Upload.directory Body.progress Selector.stated_progress
-             JobInput.task Selector.task_inputs",
+             JobInput.task Selector.task_inputs Body.mounts_work",
             "they act on real processes and their output",
         ),
         (

@@ -250,6 +250,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 221, of: "RegisterNode", name: "driver", level: 6 },
     Field { number: 222, of: "Meta", name: "node_audit", level: 6 },
     Field { number: 223, of: "Snapshot", name: "removed", level: 6 },
+    Field { number: 224, of: "Body", name: "mounts_work", level: 6 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

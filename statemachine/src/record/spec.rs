@@ -378,6 +378,10 @@ pub struct Body {
     /// The directory that each attempt finds as the last one left it, relative to where the job starts; empty = none.
     #[serde(with = "Extension::<183>")]
     pub persist: String,
+    /// The job sees its work directory at one path on all nodes. Decided at submission, so that an upgrade changes the
+    /// path of no existing job.
+    #[serde(with = "Extension::<224>")]
+    pub mounts_work: bool,
 }
 
 /// A result of another job, which each attempt gets at the same relative path.

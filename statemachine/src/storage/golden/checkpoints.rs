@@ -86,6 +86,7 @@ pub(super) fn records(golden: &mut Golden) {
     let shards = vec![ShardReport { persist: Some(PersistTrigger::Exit), ..ShardReport::default() }];
     golden.record("job_report.persist", &JobReport { shards, has_expired: true, ..JobReport::default() });
     golden.record("body.persist", &Body { persist: "out".into(), ..Body::default() });
+    golden.record("body.mounts_work", &Body { mounts_work: true, ..Body::default() });
     golden.record("selector.persist", &Selector { persist: true, ..Selector::default() });
     golden.record("consumption.left_files", &Consumption { left_files: true, ..Consumption::default() });
     golden.record("checkpoint_set.persist", &CheckpointSet { persist: "out".into(), ..CheckpointSet::default() });
