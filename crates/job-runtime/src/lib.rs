@@ -22,3 +22,4 @@ pub mod steps;
 pub mod sweep_item;
 pub mod user_namespaces;
 pub mod variables;
+pub mod work_mount;

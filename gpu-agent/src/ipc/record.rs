@@ -85,9 +85,12 @@ pub struct Spec {
     /// or fail.
     #[serde(default)]
     pub cwd_inode: u64,
-    /// The attempt's own directory.
+    /// The attempt's own directory, as the rank sees it.
     #[serde(default)]
     pub own_dir: PathBuf,
+    /// The node's path of that directory, if the shim is to mount it at `job_runtime::work_mount::PATH`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mounted_work: Option<PathBuf>,
     /// This machine's name.
     #[serde(default)]
     pub node: String,
@@ -673,6 +676,7 @@ mod tests {
             output_limit: 0,
             cwd_inode: 0,
             own_dir: PathBuf::new(),
+            mounted_work: Some("/w".into()),
             node: String::new(),
             tells: false,
             start_notice: String::new(),

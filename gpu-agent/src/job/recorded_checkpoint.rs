@@ -25,7 +25,7 @@ impl RecordedCheckpoint {
         if !path.is_absolute() || path.starts_with(&spec.own_dir) {
             return None;
         }
-        let record = spec.own_dir.with_file_name(MISSING_CHECKPOINT);
+        let record = spec.mounted_work.as_ref().unwrap_or(&spec.own_dir).with_file_name(MISSING_CHECKPOINT);
         Some(Self { path, record: File::options().create(true).append(true).mode(0o600).open(record).ok() })
     }
 

@@ -98,7 +98,7 @@ pub(super) fn supervise(rank: RankLaunch, ready_writer: OwnedFd, proc: &Path) ->
     let RankLaunch { dir, lock: _lock, spec, input, container } = rank;
     let prepared = Pid::current(proc).and_then(|me| {
         me.write(&dir, &cgroup_limits::paths(&spec.limits, &spec.cpus))?;
-        containment::init_supervisor(&spec.containment)?;
+        containment::init_supervisor(&spec.containment, spec.mounted_work.as_deref())?;
         let is_init = containment::is_init(getpid());
         if is_init {
             private_tmp::attach(&spec)?;

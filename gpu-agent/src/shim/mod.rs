@@ -120,7 +120,7 @@ fn probe(kind: &str, holder: Option<&OsString>) -> io::Result<()> {
             other => Err(io::Error::other(format!("{kind}: {other:?}"))),
         },
         ForkResult::Child => {
-            let tried = containment::init_supervisor(&containment)
+            let tried = containment::init_supervisor(&containment, None)
                 .and_then(|()| container.map_or(Ok(()), |container| container.probe()));
             std::process::exit(tried.map_or_else(|error| error.raw_os_error().unwrap_or(1), |()| 0))
         }

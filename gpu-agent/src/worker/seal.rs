@@ -70,7 +70,7 @@ fn prune(work: &WorkDir, dir: &Path) -> io::Result<()> {
     for (path, _, entry) in work.walk(Path::new("")) {
         // Resolving a link to elsewhere could hang on a network file system.
         if let Ok(Entry::Link(target)) = entry
-            && let inside = target.strip_prefix(&root).unwrap_or(&path)
+            && let inside = job_runtime::work_mount::relative(&target, &root).unwrap_or(&path)
             && let Ok(Some(meta)) = work.follow(inside)
             && let Ok(file) = root.join(inside).canonicalize()
             && file.strip_prefix(&root).is_ok_and(|file| manifest.is_unchanged(file, &meta))

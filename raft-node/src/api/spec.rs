@@ -207,6 +207,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             upload,
             inputs,
             ready,
+            mounts_work: level >= 6 && !persist.is_empty(),
             persist,
         },
         hold,

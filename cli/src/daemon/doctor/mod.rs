@@ -142,6 +142,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let (inventory, cluster) = (gpus::inventory(), runtime()?.block_on(cluster::probe(&global, dir.as_deref())));
     let peers = if dir.is_some() { cluster.node_addresses.as_slice() } else { &[] };
     let (host_name, firewall) = runtime()?.block_on(network::check(peers));
+    let (namespaces, is_root) = (system::probe_namespaces(), rustix::process::geteuid().is_root());
     let findings = [
         ("driver", gpus::driver(&host, &inventory)),
         ("fabric-manager", gpus::fabric_manager(&host, &inventory)),
@@ -149,7 +150,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
         ("persistence-mode", gpus::persistence_mode(&host)),
         ("compute-mode", gpus::compute_mode(&host)),
         ("cgroups", system::cgroups(&host)),
-        ("namespaces", system::namespaces(&host, system::probe_namespaces())),
+        ("namespaces", system::namespaces(&host, namespaces.clone())),
+        ("persistent-path", system::persistent_path(&host, namespaces.is_ok(), is_root)),
         ("remove-ipc", system::remove_ipc(&host)),
         ("service", system::service(&host)),
         ("limits", system::limits(&host)),

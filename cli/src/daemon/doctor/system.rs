@@ -35,6 +35,25 @@ pub(super) fn probe_namespaces() -> Result<(), String> {
     privileges::probe(&[SELF_EXE.into(), "shim".into()], kind, None)
 }
 
+/// An agent that runs as root creates the mount point itself.
+pub(super) fn persistent_path(host: &Host, has_namespaces: bool, is_root: bool) -> Finding {
+    const PATH: &str = job_runtime::work_mount::PATH;
+    let harm = "the path of a --persist directory changes when its job is resubmitted";
+    if !has_namespaces {
+        Finding::warning(format!("without namespaces, {harm}"), "apply the fix of the namespaces check")
+    } else if is_root || host.root.join(PATH.trim_start_matches('/')).is_dir() {
+        Finding::ok(format!("jobs with --persist run in {PATH}"))
+    } else {
+        Finding::warning(
+            format!("{PATH} is missing, so with an agent that is not root, {harm}"),
+            format!(
+                "echo 'd {PATH} 0755' | sudo tee /etc/tmpfiles.d/ares.conf && sudo systemd-tmpfiles --create ares.conf, \
+                 then restart the agent"
+            ),
+        )
+    }
+}
+
 pub(super) fn namespaces(host: &Host, probe: Result<(), String>) -> Finding {
     let Err(why) = probe else { return Finding::ok("PID namespaces work") };
     let fix = match host.read("proc/sys/user/max_pid_namespaces").as_str() {

@@ -55,7 +55,9 @@ pub fn current() -> Result<PathBuf, Failure> {
     let real = std::env::current_dir()
         .map_err(|error| Failure::new(FAILURE, format!("cannot determine the current directory: {error}")))?;
     let shell = std::env::var_os("PWD").map(PathBuf::from).filter(|path| path.is_absolute());
-    Ok(shell.filter(|path| path.canonicalize().is_ok_and(|path| path == real)).unwrap_or(real))
+    let here = shell.filter(|path| path.canonicalize().is_ok_and(|path| path == real)).unwrap_or(real);
+    // A job that is submitted from another job has its own mounts.
+    Ok(job_runtime::work_mount::on_node(here))
 }
 
 /// Whether the command names a file or directory that exists here: `python3 train.py`, `./job.sh`, `--config=a.yaml`,

@@ -154,11 +154,12 @@ impl Checkpoints {
     /// wins a name conflict.
     pub async fn restore(
         &self,
-        (token, job_id): (u64, u64),
+        (token, body): (u64, &v1::JobBody),
         owner: &Owner,
         into: &Path,
         manifest: &Path,
     ) -> Result<(), TreeError> {
+        let (job_id, root) = (body.job_id, self.attempts.persistent_root(body));
         let _ = block_in_place(|| self.store.directories.track(token, job_id));
         let _ = self.events.send(Event::Track(v1::CheckpointDirectory { token, job_id, ..Default::default() }));
         let (trees, unlisted) = (&self.store.trees, || TreeError::Failed("the cluster no longer lists it".to_owned()));
@@ -170,7 +171,7 @@ impl Checkpoints {
             for assignment in restore.shards.iter().rev().skip(restored) {
                 let key = assignment.shard.as_ref().map(key_of).unwrap_or_default();
                 let suspect = || drop(self.events.send(Event::Suspect(key)));
-                let pulled = self.store.unpack(owner, assignment, &self.attempts.pinned_path(job_id), &suspect).await;
+                let pulled = self.store.unpack(owner, assignment, &root, &suspect).await;
                 if matches!(pulled, Err(TreeError::DiskFull)) {
                     self.store.prune_duplicates(job_id, token).await;
                 }

@@ -101,6 +101,9 @@ pub struct AttemptRecord {
     pub syncs_results: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server: Option<ServerRecord>,
+    /// The job sees its work directory at `job_runtime::work_mount::PATH`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub mounts_work: bool,
 }
 
 /// Where to probe a job with `--ready`. Only rank 0's node has it.
@@ -117,13 +120,21 @@ pub struct Attempts {
     ports: PortCache,
     /// The ID of the current boot.
     boot: Arc<str>,
+    /// Why work directories cannot be mounted on this node.
+    pub(super) mount_problem: Option<Arc<str>>,
 }
 
 impl Attempts {
     pub fn open(dir: &Path) -> io::Result<Self> {
         let root = dir.join(ATTEMPTS);
         make_dir(&root, 0o711)?;
-        Ok(Self { root, workers: Workers::default(), ports: PortCache::default(), boot: Arc::default() })
+        Ok(Self {
+            root,
+            workers: Workers::default(),
+            ports: PortCache::default(),
+            boot: Arc::default(),
+            mount_problem: None,
+        })
     }
 
     pub fn ports(&self) -> &PortCache {
@@ -452,6 +463,7 @@ impl AttemptRecord {
             credentials: None,
             syncs_results: true,
             server: None,
+            mounts_work: false,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Gives the work directory of a job with `--persist` the same path in every attempt. Frameworks store absolute paths
-//! and resolve links, so the directory itself must be there.
+//! and resolve links, so the directory itself must be there. The job uses this path if it was submitted below feature
+//! level 6, or if the node cannot mount the directory at [`work_mount::PATH`].
 //!
 //! It is `attempts/persist/JOB/work`, and the attempt's `work` is a link to it. The file `attempt` beside it names that
 //! attempt. When the job's next attempt starts on this node, the directory moves to where the link was.
@@ -10,6 +11,8 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use job_runtime::atomic_file::{self, Durability};
+use job_runtime::work_mount;
+use proto::v1::JobBody;
 
 use super::attempts::{Attempts, WORK, make_dir};
 use crate::agent::workers::Owner;
@@ -42,7 +45,37 @@ impl Attempts {
         Ok(Some((work, inode)))
     }
 
-    pub fn pinned_path(&self, job: u64) -> PathBuf {
+    pub fn with_mount_problem(mut self, problem: Option<&str>) -> Self {
+        self.mount_problem = problem.map(Into::into);
+        self
+    }
+
+    /// Whether the job's next attempt gets its work directory at [`work_mount::PATH`].
+    pub fn mounts_work(&self, body: &JobBody) -> bool {
+        body.mounts_work && self.mount_problem.is_none()
+    }
+
+    /// Where the next attempt of a job with `--persist` will see its work directory.
+    pub fn persistent_root(&self, body: &JobBody) -> PathBuf {
+        if self.mounts_work(body) { work_mount::PATH.into() } else { self.pinned_path(body.job_id) }
+    }
+
+    /// Where an attempt that has started sees its work directory.
+    pub fn work_as_seen(&self, token: u64) -> io::Result<PathBuf> {
+        Ok(if self.read_record(token)?.mounts_work { work_mount::PATH.into() } else { self.work(token) })
+    }
+
+    /// Tells a job that resumes here that its absolute paths may have changed.
+    pub fn path_notice(&self, body: &JobBody, node: &str) -> Option<String> {
+        let problem = self.mount_problem.as_ref().filter(|_| body.mounts_work)?;
+        Some(format!(
+            "the job runs in {} instead of {}, so absolute paths in its checkpoints may be wrong (on {node}, {problem})",
+            self.pinned_path(body.job_id).display(),
+            work_mount::PATH
+        ))
+    }
+
+    fn pinned_path(&self, job: u64) -> PathBuf {
         self.job_dir(job).join(WORK)
     }
 

@@ -147,6 +147,11 @@ impl Agent {
         machine: NodeSetup,
     ) -> Result<(Self, WorkerResources), Error> {
         let DataDir { identity, joined, admission, boot, mut fence, found, attempts } = directory;
+        let mount_problem = crate::shim::isolation::work_mount::prepare(&machine.containment).err();
+        if let Some(problem) = &mount_problem {
+            tracing::info!("{problem}, so the path of a persistent directory changes when its job is resubmitted");
+        }
+        let attempts = attempts.with_mount_problem(mount_problem.as_deref());
         let renewal = CertRenewal::new(&options)?;
         let (tls, key) = admission.map(|admission| (admission.tls, admission.key)).unzip();
         let cluster = Arc::new(Mutex::new(joined.cluster.clone()));

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use job_runtime::mount::Mount;
 use job_runtime::node_defaults::NodeDefaults;
+use job_runtime::work_mount;
 use proto::{Client, Members, v1};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
@@ -358,6 +359,7 @@ impl Launcher {
             AttemptRecord::new(lease, grace_ms, launch.open, &self.setup.boot, self.setup.containment.clone());
         kept.port = port;
         kept.server = server;
+        kept.mounts_work = self.attempts.mounts_work(&launch.body);
         kept.grant = Some(Grant::from_lease(lease));
         kept.user.clone_from(&launch.body.user);
         kept.tenant.clone_from(&launch.body.tenant);
@@ -476,10 +478,11 @@ impl Launcher {
         let (lease, body, setup) = (&launch.lease, &launch.body, &self.setup);
         let token = lease.token;
         let rank = lease.first_rank + local;
+        let mounted_work = self.attempts.mounts_work(body).then(|| self.attempts.work(token));
+        let work = if mounted_work.is_some() { work_mount::PATH.into() } else { self.attempts.work(token) };
         // A uid without an account has no home.
-        let inherited = |name: &str| {
-            own_variable(name).or_else(|| (name == "HOME").then(|| self.attempts.work(token).display().to_string()))
-        };
+        let inherited =
+            |name: &str| own_variable(name).or_else(|| (name == "HOME").then(|| work.display().to_string()));
         let attempt_dir = self.attempts.dir(token).display().to_string();
         let containment = setup.containment.for_rank(token, rank);
         let all = setup.gpus.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
@@ -498,7 +501,7 @@ impl Launcher {
             cluster: &setup.cluster,
             ca: &setup.ca.map(|ca| ca.to_string()).unwrap_or_default(),
             attempt_dir: &attempt_dir,
-            work_dir: &self.attempts.work(token),
+            work_dir: &work,
             program_dir: &ares_on_path::bin_dir(self.attempts.root()),
             pass,
             gpus: &gpus,
@@ -509,8 +512,7 @@ impl Launcher {
         };
         let known_port = if launch.open { port } else { 0 };
         // A subdirectory of an upload is a user's path, which must be entered with the user's rights.
-        let cwd = uploads::subdirectory(body)
-            .map_or_else(|| PathBuf::from(&body.cwd), |dir| self.attempts.work(token).join(dir));
+        let cwd = uploads::subdirectory(body).map_or_else(|| PathBuf::from(&body.cwd), |dir| work.join(dir));
         let own_cwd = cwd.as_os_str().is_empty();
         let v1::Warning { signal, before_ms } =
             body.warning.filter(|_| rank == 0 || !body.batch_signal).unwrap_or_default();
@@ -518,7 +520,7 @@ impl Launcher {
         let spec = Spec {
             argv: attachments::command(body, script.as_deref(), rank),
             env: environment::for_rank(&machine, lease, body, local, known_port),
-            cwd: if own_cwd { self.attempts.work(token) } else { cwd },
+            cwd: if own_cwd { work.clone() } else { cwd },
             own_cwd,
             user: user.cloned(),
             cpus,
@@ -528,10 +530,11 @@ impl Launcher {
             files: descriptors::original_limit(),
             output_limit,
             cwd_inode: if body.cwd.is_empty() { 0 } else { body.cwd_inode },
-            own_dir: self.attempts.work(token),
+            own_dir: work.clone(),
+            mounted_work,
             node: setup.node_name.clone(),
             tells: local == 0,
-            start_notice: if local == 0 { lease.start_notice.clone() } else { String::new() },
+            start_notice: if local == 0 { self.start_notice(launch) } else { String::new() },
             input: body.input && rank == 0,
             limits,
             has_amd_gpus: !setup.rocr.is_empty(),
@@ -559,13 +562,20 @@ impl Launcher {
         Ok(Prepared { dir, lock, spec })
     }
 
+    fn start_notice(&self, Launch { lease, body, .. }: &Launch) -> String {
+        let of_path = self.attempts.path_notice(body, &self.setup.node_name).filter(|_| lease.restores_snapshot);
+        lease.start_notice.lines().chain(of_path.as_deref()).collect::<Vec<_>>().join("\n")
+    }
+
     fn inside(&self, token: u64, root: &ContainerRoot, body: &v1::JobBody) -> ContainerSpec {
+        let mut always = vec![self.attempts.root().to_owned(), DEVICES.into()];
+        always.extend(self.attempts.mounts_work(body).then(|| work_mount::PATH.into()));
         let mount = |mount: &v1::Mount| Mount::bind(&mount.source, &mount.target, mount.read_only);
         ContainerSpec {
             holder: root.holder,
             lock: lock_in(&self.setup.containers, token),
             image: body.image.clone(),
-            always: vec![self.attempts.root().to_owned(), DEVICES.into()],
+            always,
             node_mounts: self.setup.defaults.mounts.clone(),
             mounts: body.mounts.iter().map(mount).collect(),
             workdir: body.workdir.clone().into(),

@@ -63,7 +63,7 @@ fn prepare(attempts: &Attempts, request: &FetchFilesRequest) -> Result<Option<(O
     let failed = |error: io::Error| Status::internal(format!("{}: {error}", work.display()));
     let path = Path::new(OsStr::from_bytes(&request.path));
     // The job may have printed an absolute path.
-    let path = path.strip_prefix(&work).unwrap_or(path);
+    let path = job_runtime::work_mount::relative(path, &work).unwrap_or(path);
     let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
     if is_removed(&request.removed_paths, &path) {
         let what = if is_everything(&request.removed_paths) { "the job's files were" } else { "that path was" };

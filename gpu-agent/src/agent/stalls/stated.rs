@@ -29,6 +29,9 @@ pub struct ProgressRule {
     file: Option<PathBuf>,
     start_dir: PathBuf,
     in_container: bool,
+    /// As in [`Spec`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    mounted_work: Option<PathBuf>,
 }
 
 impl ProgressRule {
@@ -38,7 +41,8 @@ impl ProgressRule {
         }
         let workdir = spec.inside.as_ref().map(|inside| &inside.workdir).filter(|dir| dir.is_absolute());
         let start_dir = workdir.unwrap_or(&spec.cwd).clone();
-        let rule = Self { pattern: spec.stall_pattern.clone(), file, start_dir, in_container: spec.inside.is_some() };
+        let (pattern, mounted_work) = (spec.stall_pattern.clone(), spec.mounted_work.clone());
+        let rule = Self { pattern, file, start_dir, in_container: spec.inside.is_some(), mounted_work };
         atomic_file::write_private(&rank_dir.join(RULE), &serde_json::to_vec(&rule)?, Durability::Unsynced)
     }
 
@@ -77,7 +81,10 @@ impl FileWatch {
         self.pattern.clone_from(&rule.pattern);
         let main = Path::new(PROC).join(main_pid.to_string());
         let root = if rule.in_container { main.join("root") } else { "/".into() };
-        let on_host = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
+        let on_host = |path: &Path| match (&rule.mounted_work, path.strip_prefix(job_runtime::work_mount::PATH)) {
+            (Some(work), Ok(rest)) => work.join(rest),
+            _ => root.join(path.strip_prefix("/").unwrap_or(path)),
+        };
         let mut watch = |path: PathBuf, descriptor| {
             if self.files.len() < MAX_PATHS {
                 self.files.entry(path.clone()).or_insert(WatchedFile { path, descriptor, last: None });

@@ -43,6 +43,8 @@ impl Trees {
         let owner = block_in_place(|| self.attempts().owner(token)).map_err(TreeError::local)?;
         let tree = block_in_place(|| self.temporary(&owner)).map_err(TreeError::local)?;
         let (source, alias) = block_in_place(|| self.recorded(token, &shard.path));
+        // With a damaged record, links to the mount point are made relative when they are restored.
+        let seen_root = block_in_place(|| self.attempts().work_as_seen(token)).unwrap_or_else(|_| source.root.clone());
         let (is_background, is_first_node) = (matches!(moment, Moment::Quiet { .. }), index == 0);
         // A job that has exited with 0 is not in the middle of a save.
         let is_final =
@@ -54,6 +56,7 @@ impl Trees {
             alias,
             baseline,
             directory,
+            seen_root,
             moment,
             token,
             is_first_node,

@@ -200,7 +200,7 @@ impl Uploads {
             inputs.stage(input, &tree, manifest).await?;
         }
         if restores {
-            let restored = self.checkpoints.restore((token, body.job_id), &owner, &tree, manifest).await;
+            let restored = self.checkpoints.restore((token, body), &owner, &tree, manifest).await;
             restored.map_err(restore_failure)?;
         }
         Ok(())

@@ -12,3 +12,4 @@ pub mod pid_range;
 pub mod private_tmp;
 pub(super) mod process_marker;
 pub mod remains;
+pub mod work_mount;

@@ -151,7 +151,7 @@ impl Selector<'_> {
     /// Returns the paths that the job named, and their prefix if it named only that.
     fn add_named(&mut self) -> io::Result<(Vec<PathBuf>, Option<PathBuf>)> {
         let Scope { source: Source { root, path, .. }, alias, .. } = *self.scope;
-        if let Some(alias) = alias.and_then(|alias| alias.strip_prefix(root).ok()) {
+        if let Some(alias) = alias.and_then(|alias| job_runtime::work_mount::relative(alias, root)) {
             self.follow(alias, Staged::Copy, &mut 0)?;
         }
         match self.follow(path, Staged::Copy, &mut 0)? {

@@ -69,7 +69,7 @@ impl Source {
     /// An absolute link into the work directory becomes relative, since the next attempt has another one.
     pub(super) fn portable_target(&self, link: &Path, target: PathBuf) -> PathBuf {
         let to_root: PathBuf = std::iter::once(".").chain(link.iter().skip(1).map(|_| "..")).collect();
-        target.strip_prefix(&self.root).map(|rest| to_root.join(rest)).unwrap_or(target)
+        job_runtime::work_mount::relative(&target, &self.root).map(|rest| to_root.join(rest)).unwrap_or(target)
     }
 }
 

@@ -273,6 +273,7 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
         attached: attachments::of_job(job, body),
         inputs: crate::api::inputs::to_proto(body),
         persist: body.persistent_path(),
+        mounts_work: body.mounts_work,
         upload: crate::api::uploads::for_agent(state, job, body),
         name: job.spec.name.to_string(),
     })

@@ -74,7 +74,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let own = std::env::var_os(ATTEMPT_DIR).map(PathBuf::from);
     let real = resolve(Path::new(&path));
     // The work directory of a job with --persist lies outside the attempt's, which has a link to it.
-    let within = own.as_ref().and_then(|own| real.strip_prefix(resolve(&own.join("work"))).ok());
+    let within = own.as_ref().and_then(|own| job_runtime::work_mount::relative(&real, &resolve(&own.join("work"))));
     let is_own = !no_copy && (within.is_some() || own.as_ref().is_some_and(|own| real.starts_with(resolve(own))));
     // By the next attempt a link may point to an unfinished save, or be gone. A checkpoint version keeps the link itself.
     let is_linked = !is_own && has_own_link(Path::new(&path));

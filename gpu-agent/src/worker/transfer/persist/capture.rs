@@ -60,6 +60,8 @@ pub struct Capture {
     /// A file that remembers the state of that checkpoint; see `Recorded`. `None` = any state will do.
     pub baseline: Option<PathBuf>,
     pub directory: PathBuf,
+    /// The path at which the job sees the root of `source`.
+    pub seen_root: PathBuf,
     pub moment: Moment,
     /// Of the attempt. Inode numbers mean nothing beyond it.
     pub token: u64,
@@ -167,7 +169,7 @@ impl Capture {
             writer.add_base(root, path.file_name() == restored_tree.as_deref());
         }
         writer.write(&mut listing)?;
-        let catalog = Catalog { origin, root: as_bytes(&self.source.root), entries: listing.entries };
+        let catalog = Catalog { origin, root: as_bytes(&self.seen_root), entries: listing.entries };
         if catalog.encoded_len() as u64 > catalog::MAX_BYTES {
             return Err(io::Error::other("the list of its files and their holes is too long"));
         }
@@ -212,6 +214,14 @@ impl Capture {
         if changes.are_within(self.moment.tolerance()) { Ok(changes) } else { Err(keeps_changing("its files")) }
     }
 
+    /// A catalog knows one root, so a link through the node's own path of the directory is stored with the job's path.
+    fn as_seen(&self, target: PathBuf) -> PathBuf {
+        match target.strip_prefix(&self.source.root) {
+            Ok(rest) if self.seen_root != self.source.root => self.seen_root.join(rest),
+            _ => target,
+        }
+    }
+
     /// Of the file's first `length` bytes.
     pub(super) fn map_of(&self, file: &File, length: u64) -> FileMap {
         if self.allows_holes { FileMap::find(file, length) } else { FileMap::dense(length) }
@@ -251,7 +261,9 @@ impl Sink for Listing<'_> {
         let new = |kind| catalog::entry(path, kind, Record::new(state, meta));
         let entry = match kind {
             Kind::Directory => new(CatalogKind::Directory),
-            Kind::Link(target) => CatalogEntry { target: as_bytes(&target), ..new(CatalogKind::Link) },
+            Kind::Link(target) => {
+                CatalogEntry { target: as_bytes(&self.request.as_seen(target)), ..new(CatalogKind::Link) }
+            }
             Kind::File => {
                 let mut entry = CatalogEntry { size: meta.len(), ..new(CatalogKind::File) };
                 // The size limit is checked before anything is copied.

@@ -116,6 +116,7 @@ impl Node {
             alias: None,
             baseline: None,
             directory: "out".into(),
+            seen_root: self.work(),
             moment,
             token: self.token,
             is_first_node: self.is_first,
