@@ -17,8 +17,8 @@ use vocabulary::removal::is_removed;
 
 use super::disposable::Disposable;
 use super::file_map::FileMap;
-use super::manifest::Manifest;
-use super::transfer::{INDEX_FILE, is_reserved};
+use super::manifest::{Manifest, SEALED_FILE};
+use super::transfer::{INDEX_FILE, is_reserved, unchanged_files};
 use super::work_dir::{Entry, PERMISSIONS, WorkDir};
 use super::{Channel, Class, Operation, remove};
 use crate::sys::dir_tree;
@@ -34,6 +34,7 @@ type Pieces<'a> = &'a mut dyn FnMut(FilePiece) -> io::Result<()>;
 #[derive(Serialize, Deserialize)]
 pub struct Fetch {
     pub work: PathBuf,
+    /// Empty if `work` is a stored shard.
     pub manifest: PathBuf,
     /// Relative to `work`.
     pub path: OsString,
@@ -42,6 +43,12 @@ pub struct Fetch {
     pub accepts_holes: bool,
     pub removed_paths: Vec<String>,
     pub only_checks_path: bool,
+}
+
+impl Fetch {
+    fn is_shard(&self) -> bool {
+        self.manifest.as_os_str().is_empty()
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -58,16 +65,20 @@ impl Operation for Fetch {
     type Output = Result<(), FetchError>;
 
     fn open(&self) -> io::Result<Self::Handles> {
-        Ok((dir_tree::open_dir(&self.work)?, Manifest::open(&self.manifest).ok()))
+        let open = |path: &Path| Manifest::open(path).or_else(|_| Manifest::open(&path.with_file_name(SEALED_FILE)));
+        let manifest = (!self.is_shard()).then(|| open(&self.manifest).ok()).flatten();
+        Ok((dir_tree::open_dir(&self.work)?, manifest))
     }
 
     fn run(self, (root, manifest): Self::Handles, channel: &mut Channel) -> io::Result<Self::Output> {
-        let path = PathBuf::from(self.path);
+        let path = PathBuf::from(&self.path);
         if self.only_checks_path {
             return Ok(remove::find(&root, &path)?.map(drop).ok_or_else(|| not_found(&path)));
         }
         let below = WorkDir::results(root, manifest);
-        Ok(send(&below, (path, &self.removed_paths), self.list, self.accepts_holes, &mut |piece| {
+        let unchanged = if self.list && self.is_shard() { unchanged_files(&below) } else { Default::default() };
+        Ok(send(&below, (path, &self.removed_paths), self.list, self.accepts_holes, &mut |mut piece| {
+            piece.file.iter_mut().for_each(|file| file.restored |= unchanged.contains(&file.path));
             channel.send(&piece.encode_to_vec())
         }))
     }
@@ -104,7 +115,10 @@ fn send(
                 modes.push(mode);
                 continue;
             }
-            Ok((Entry::File(meta), file)) => send_file(header(&path, &meta, &modes), file, accepts_holes, pieces),
+            Ok((Entry::File(meta), file)) => {
+                let restored = list && below.manifest().is_some_and(|manifest| manifest.is_restored(&path, &meta));
+                send_file(LeftFile { restored, ..header(&path, &meta, &modes) }, file, accepts_holes, pieces)
+            }
             Ok(_) if is_requested => return Err(invalid("is not a regular file")),
             Ok((Entry::Link(_), _)) => pieces(FilePiece { left_out: name(), ..Default::default() }),
             Ok((Entry::Disposable(Disposable::Skip), _)) => {
@@ -159,6 +173,7 @@ fn header(path: &Path, meta: &Metadata, directory_modes: &[u32]) -> LeftFile {
         mode: Some(meta.mode() & PERMISSIONS),
         directory_modes: directory_modes.to_vec(),
         unsynced: false,
+        restored: false,
     }
 }
 

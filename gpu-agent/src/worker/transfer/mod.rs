@@ -26,6 +26,7 @@ use crate::sys::disk_space::{DiskSpace, Shortage};
 pub(crate) use index::FILE as INDEX_FILE;
 pub use merge::{Merge, Strategy};
 pub use pack::{Checksum, Holes, Pack, Packed};
+pub(super) use persist::unchanged_files;
 pub use persist::{
     Activity, Assemble, Assembly, BackgroundCapture, Capture, CatalogChecksum, FindMissing, Layout, Moment, Probe,
     Tolerance, Wanted,

@@ -78,6 +78,12 @@ pub(super) fn read(tree: &WorkDir) -> io::Result<(Catalog, Digest)> {
     Ok((catalog, digest))
 }
 
+/// The paths in a stored shard that its attempt did not write.
+pub fn unchanged_files(tree: &WorkDir) -> HashSet<Bytes> {
+    let entries = read(tree).map(|(catalog, _)| catalog.entries).unwrap_or_default();
+    entries.into_iter().filter(|entry| entry.state == State::Unchanged as u32).map(|entry| entry.path).collect()
+}
+
 /// Whether creating the entries in order writes only within the target: each is a new name in an earlier directory.
 pub(super) fn is_tree(catalog: &Catalog) -> bool {
     let mut directories = HashSet::from([Path::new("")]);

@@ -24,5 +24,5 @@ mod writer;
 pub(super) use assembly::for_each_wanted;
 pub use assembly::{Assemble, Assembly, FindMissing, Layout, Wanted};
 pub use capture::{BackgroundCapture, Capture, Moment};
-pub use catalog::CatalogChecksum;
+pub use catalog::{CatalogChecksum, unchanged_files};
 pub use survey::{Activity, Probe, Tolerance};
