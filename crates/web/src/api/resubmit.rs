@@ -41,6 +41,8 @@ pub(crate) struct Resubmission {
     after: Vec<Dependency>,
     /// Ignore checkpoints. Otherwise unsuccessful jobs get their latest checkpoint in ARES_RESTORE_FROM.
     afresh: bool,
+    /// Refuse the request if there is no checkpoint or persistent directory to resume from.
+    resume: bool,
 }
 
 impl Resubmission {
@@ -58,6 +60,7 @@ impl Resubmission {
         sent: &serde_json::Value,
     ) -> Result<Vec<v1::SubmitJobReply>, Problem> {
         rpc.require_level_2(&["resubmit"]).await?;
+        rpc.require_level(6, self.resume.then_some("resume").as_slice()).await?;
         let (job_id, parts) = self.parts(rpc, &jobs::fetch(rpc, id).await?).await?;
         let mut submitted: Vec<v1::SubmitJobReply> = Vec::new();
         for (nth, ranges) in parts.into_iter().enumerate() {
@@ -72,6 +75,7 @@ impl Resubmission {
                 mem_mib_per_rank: self.mem_mib_per_rank,
                 after: self.after.iter().map(v1::After::from).collect(),
                 afresh: self.afresh,
+                resume: self.resume,
                 job: None,
             };
             let reply = rpc.change(call!(jobs, resubmit_job, request)).await.map_err(|problem| {

@@ -22,19 +22,29 @@ use crate::leader::checkpoints::view::displayed_path;
 /// Most ranges of indexes in a reply.
 const MAX_RANGES: usize = 100_000;
 
+pub(super) struct Resubmission {
+    pub submit: SubmitJob,
+    /// What the new job resumes from.
+    pub checkpoints: Checkpoints,
+    pub changes_work: bool,
+}
+
 impl Api {
-    /// Builds the submission that repeats one of this user's jobs, with the checkpoints to resume from.
+    /// Builds the submission that repeats one of this user's jobs.
     pub(super) async fn resubmission(
         &self,
         request: &v1::ResubmitJobRequest,
         user: &str,
-    ) -> Result<(SubmitJob, Checkpoints), Status> {
+    ) -> Result<Resubmission, Status> {
         // Require the leader, since a follower may not know the job yet.
         self.context()?;
         let level = self.replica.level();
         if level < 2 {
             let what = format!("resubmit needs feature level 2, the cluster uses {level}");
             return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
+        }
+        if request.resume && request.afresh {
+            return Err(error::invalid_fields(&[("resume".to_owned(), "cannot be combined with afresh".to_owned())]));
         }
         let (state, id) = (self.state_now(), JobId(request.job_id));
         let (job, mut body) = self.read_with_repair(|| ready(self.records(&state, id))).await?;
@@ -59,15 +69,16 @@ impl Api {
         self.redirect_inputs(&state, &mut submit, &request.after).await?;
         let new_body = request.job.as_ref().and_then(|job| job.body.as_ref());
         let names_checkpoint = new_body.is_some_and(|body| body.env.contains_key("ARES_RESTORE_FROM"));
+        let changes_work = new_body.is_some_and(|given| is_other_work(&old_body, &submit.body, given));
         if request.afresh || names_checkpoint {
-            return Ok((submit, Checkpoints::new()));
+            return Ok(Resubmission { submit, checkpoints: Checkpoints::new(), changes_work });
         }
         let indexes = submit.spec.array().map(|array| array.ranges.clone()).unwrap_or_default();
         let is_rerun = |index: &u32| submit.spec.array().is_none_or(|array| array.nth_of(*index).is_some());
         let mut sets: Vec<_> =
             state.resumable_checkpoints(submit.spec.again_of()).filter(|set| is_rerun(&set.task.1)).collect();
         // Other work would find the finished run in a persistent directory, and pass its result off as its own.
-        if new_body.is_some_and(|given| is_other_work(&old_body, &submit.body, given)) {
+        if changes_work && !request.resume {
             let finished = sets.iter().filter(|set| has_succeeded(&state, (id, &job), set.task.1)).count();
             if finished == sets.len() {
                 sets.clear();
@@ -75,7 +86,7 @@ impl Api {
                 // The state machine passes on the directories of all tasks or of none.
                 let what = format!(
                     "tasks of array {id} that succeeded would resume as finished and ignore the changes: \
-                     add --afresh to start all over, or --failed to resume the others"
+                     add --afresh to start all over, --resume to resume all, or --failed to resume the others"
                 );
                 return Err(error::refusal(reason::CONFLICT, what));
             }
@@ -97,7 +108,11 @@ impl Api {
             submit.spec.shape.node_selector.get_or_insert_default().persist |= has_directory;
             found.extend(managed);
         }
-        Ok((submit, found))
+        if request.resume && found.is_empty() {
+            let what = format!("job {id} has no checkpoint or persistent directory to resume from: omit --resume");
+            return Err(error::refusal(reason::CONFLICT, what));
+        }
+        Ok(Resubmission { submit, checkpoints: found, changes_work })
     }
 
     /// A job with its command and variables, from memory or history.
