@@ -129,6 +129,20 @@ def test_a_sweep_yields_its_best_task_and_its_files(cluster: Cluster, tmp_path: 
         sweep.task(1).files()
 
 
+def test_a_sweep_is_read_with_the_reruns_of_its_failed_tasks(cluster: Cluster, tmp_path: Path) -> None:
+    script = f'[ $ARES_TASK_INDEX = 4 ] || [ -e {tmp_path}/fixed ] || exit 1; echo "{{\'i\': $ARES_TASK_INDEX}}" | tee m'
+    sweep = cluster.submit(["sh", "-c", script], array=range(4, 6), retries=0)
+    assert sweep.wait(SOON)["result"]["outcome"] == "FAILED"
+    with pytest.raises(Refused, match="resume"):
+        sweep.resubmit(failed=True, resume=True)
+    (tmp_path / "fixed").touch()
+    (again,) = sweep.resubmit(failed=True)
+    again.wait(SOON)
+    assert [row["id"] for row in sweep.tasks(sort="-i")] == [again.task(5).id, sweep.task(4).id]
+    assert [(it["index"], it["path"]) for it in sweep.files()] == [(4, "m"), (5, "m")]
+    assert (sweep.fetch("m", tmp_path / "all") / "5" / "m").read_text() == "{'i': 5}\n"
+
+
 def test_the_files_of_a_huge_array_are_refused(cluster: Cluster, tmp_path: Path) -> None:
     array = cluster.submit(["true"], hold=True, array=range(10_000_000))
     with pytest.raises(TooLarge):

@@ -5,7 +5,8 @@ use std::os::unix::fs::MetadataExt;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, account};
+use crate::api::http::{ask, get};
+use crate::harness::{Cluster, account, skipped};
 
 fn cluster_of(nodes: &[&str]) -> Cluster {
     let mut cluster = Cluster::start();
@@ -71,6 +72,91 @@ fn a_save_during_the_grace_period_of_a_gang_reaches_all_nodes() {
     for rank in ["0", "1"] {
         cluster.ares(&["logs", &job, "--rank", rank]).ok().shows(&["has 0 1"]);
     }
+}
+
+/// The agents' directories differ. The job links to its files by both names of its directory.
+#[test]
+fn a_persistent_directory_has_one_path_on_every_node_and_in_every_resubmission() {
+    const SCRIPT: &str = r#"set -e; mkdir -p out; pwd -P >>out/paths
+        [ -e out/link ] || ln -s "$PWD/out/paths" out/link
+        [ -e out/other ] || ln -s "$(realpath "$ARES_ATTEMPT_DIR/work")/out/paths" out/other
+        cmp out/link out/other; ares checkpoint done --wait "$PWD/out"; echo in $(cat "$ARES_RESTORE_FROM/paths") end"#;
+    let cluster = cluster_of(&["n1", "n2"]);
+    let job = cluster
+        .submit(&["--persist=out", "--nodelist=n1,n2", "--retries=0"], &SCRIPT.replace("$ARES_RESTORE_FROM", "out"));
+    cluster.until_state(&job, "SUCCEEDED");
+    if !cluster.ares(&["logs", &job]).ok().out.contains("in /run/ares/work end") {
+        let nodes = cluster.json(&["nodes"]).to_string();
+        assert!(!rustix::process::geteuid().is_root() || !nodes.contains("pidns"), "{nodes}");
+        return skipped("one path for a persistent directory: needs root and namespaces");
+    }
+    let other = if cluster.job(&job).attempts[0].nodes[0] == "n1" { "n2" } else { "n1" };
+    let check = r#"[ "$ARES_RESTORE_FROM" = /run/ares/work/out ] && [ $(readlink out/link) = $PWD/out/paths ] && "#;
+    let script = format!("{check}{{ {SCRIPT}; }}");
+    let again = cluster.ares(&["resubmit", &job, "--resume", "--nodelist", other, "--", "sh", "-c", &script]).ok().out;
+    cluster.until_state(again.trim(), "SUCCEEDED");
+    cluster.ares(&["logs", again.trim()]).ok().shows(&["in /run/ares/work /run/ares/work end"]);
+
+    cluster.ares(&["fetch", again.trim(), "/run/ares/work/out/paths"]).ok();
+    let reader =
+        cluster.submit(&["--retries=0", "--input", &format!("{}:out", again.trim())], "cmp out/link out/other");
+    cluster.until_state(&reader, "SUCCEEDED");
+}
+
+#[test]
+fn a_node_without_namespaces_says_that_a_resumed_job_has_another_path() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &["--containment", "weak"]);
+    cluster.until_ready(1);
+    let script = "pwd -P >>paths; [ $ARES_ATTEMPT = 2 ] && [ $(uniq paths) = $(realpath $ARES_ATTEMPT_DIR/work) ]";
+    let job = cluster.submit(&["--persist=.", "--retries=1", "--retry-initial=1ms"], script);
+    cluster.until_state(&job, "SUCCEEDED");
+    cluster.ares(&["logs", &job]).ok().shows(&["instead of /run/ares/work"]);
+}
+
+/// In the second attempt, both nodes start with all files of the first.
+#[test]
+fn fetch_reads_the_latest_version_of_each_file_from_all_nodes_of_a_gang() {
+    const SCRIPT: &str = r#"set -e; mkdir -p out/$NODE_RANK; echo $ARES_ATTEMPT-$NODE_RANK | tee out/both >out/$NODE_RANK/shard
+        case $ARES_ATTEMPT-$NODE_RANK in
+        1-0) echo kept >out/kept; echo old >out/old; until [ -e "$MARK" ]; do sleep 0.1; done; exit 1 ;;
+        1-1) : >"$MARK"; exec sleep 600 ;;
+        2-0) rm out/old ;;
+        esac"#;
+    let mut cluster = cluster_of(&["n1", "n2"]);
+    let mark = format!("--env=MARK={}", cluster.path("ready").display());
+    let job = cluster.submit(&["--persist=out", "--nodes=2", "--retries=1", "--retry-initial=1ms", &mark], SCRIPT);
+    cluster.until_state(&job, "SUCCEEDED");
+    until_copies(&cluster, &job, 2);
+    let expected = [("out/0/shard", "2-0\n"), ("out/1/shard", "2-1\n"), ("out/both", "2-0\n"), ("out/kept", "kept\n")];
+    let check = |cluster: &Cluster, to: &str| {
+        assert_eq!(listed(cluster, &["fetch", &job]), expected.map(|(path, _)| path));
+        cluster.ares(&["fetch", &job, "out", "--to", to]).ok();
+        for (path, content) in expected {
+            assert_eq!(fs::read_to_string(cluster.path(to).join(path)).unwrap(), content, "{path}");
+        }
+    };
+    check(&cluster, "live");
+    assert_eq!(listed(&cluster, &["fetch", &job, "out/*/shard", "--to=shards"]), ["shards/0/shard", "shards/1/shard"]);
+    cluster.ares(&["fetch", &job, "out/old"]).code(3);
+    cluster.ares(&["fetch", &job, "out/old", "--rank=1"]).ok();
+
+    let files = format!("/v1/jobs/{job}/files");
+    let page = get(&cluster, &format!("{files}?limit=2&page=1"));
+    assert_eq!(
+        [&page["files"][0]["path"], &page["files"][1]["path"], &page["next_page"]],
+        ["out/1/shard", "out/both", "3"]
+    );
+    for (path, content) in expected {
+        assert_eq!(ask(&cluster, &format!("GET {files}/{path}"), "", 200), content);
+    }
+    assert_eq!(ask(&cluster, &format!("GET {files}/out/1/shard?rank=0"), "", 200), "1-1\n");
+    ask(&cluster, &format!("GET {files}/out/old"), "", 404);
+
+    // The other node has a copy of the first node's shard.
+    let first = cluster.job(&job).attempts[1].nodes[0].clone();
+    destroy(&mut cluster, &first);
+    check(&cluster, "copied");
 }
 
 /// A log grows all the time on both nodes.
@@ -160,7 +246,8 @@ fn a_succeeded_job_that_is_resubmitted_with_other_work_starts_over() {
     cluster.until_state(&job, "SUCCEEDED");
     until_copies(&cluster, &job, 1);
     let input = format!("--input={job}:out");
-    let cases: [(&[&str], &str); 4] = [
+    let cases: [(&[&str], &str); 5] = [
+        (&["--env=SEED=2", "--resume"], "seeds 1 2 end"),
         (&["--nice=1"], "seeds 1 1 end"),
         (&["--env=SEED=2"], "seeds 2 end"),
         (&["--", "sh", "-c", "test -e out/model || echo no model"], "no model"),
@@ -172,6 +259,37 @@ fn a_succeeded_job_that_is_resubmitted_with_other_work_starts_over() {
     }
     cluster.ares(&["service", "deploy", "web", "--ready=/", &input, "--", "true"]).ok();
     cluster.ares(&["rm", &job]).refused(5, &["service web"]);
+}
+
+#[test]
+fn changed_work_gets_a_warning_unless_it_says_whether_to_resume() {
+    let cluster = cluster_of(&["n1"]);
+    let job =
+        cluster.submit(&["--persist=.", "--env=LR=1"], "echo $LR >>rates; echo rates $(cat rates) end; sleep 600");
+    until_output(&cluster, &job, "rates 1 end");
+    cluster.ares(&["cancel", &job]).ok();
+    cluster.until_state(&job, "CANCELLED");
+    until_copies(&cluster, &job, 1);
+    let cases: [(&[&str], &str, bool); 4] = [
+        (&["--nice=1"], "rates 1 1 end", false),
+        (&["--env=LR=2"], "rates 1 2 end", true),
+        (&["--env=LR=2", "--resume"], "rates 1 2 end", false),
+        (&["--env=LR=2", "--afresh"], "rates 2 end", false),
+    ];
+    for (changes, wanted, warns) in cases {
+        let again = cluster.ares(&[&["resubmit", job.as_str()][..], changes].concat()).ok();
+        assert_eq!(again.err.contains("--resume"), warns, "{again:?}");
+        until_output(&cluster, again.out.trim(), wanted);
+        cluster.ares(&["cancel", again.out.trim()]).ok();
+    }
+    cluster.ares(&["resubmit", &job, "--resume", "--afresh"]).code(2);
+
+    let without_files = cluster.submit(&["--persist=."], "true");
+    cluster.until_state(&without_files, "SUCCEEDED");
+    cluster.until("nothing is left to resume", |cluster| {
+        cluster.command(&["resubmit", &without_files, "--resume"]).output().unwrap().status.code() == Some(5)
+    });
+    ask(&cluster, &format!("POST /v1/jobs/{without_files}/resubmit"), r#"{"resume": true}"#, 409);
 }
 
 #[test]

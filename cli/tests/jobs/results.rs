@@ -34,7 +34,7 @@ fn inputs_are_copied_across_nodes_only_for_authorized_users() {
         let log = cluster.ares(&["logs", job, "-r", rank]).ok().out;
         assert_eq!(log, "./model ./out/both ./out/shard0 ./out/shard1 0 0 0 1\n");
     }
-    cluster.ares(&["fetch", &source]).ok().says(&["--rank 1"]);
+    assert_eq!(cluster.json(&["fetch", &source]).as_array().unwrap().len(), 5);
     let results = cluster.json(&["fetch", &reader]);
     assert_eq!(results.as_array().unwrap().iter().map(|file| &file["path"]).collect::<Vec<_>>(), ["model"]);
     cluster.ares(&["wait", &single]).ok();

@@ -4,6 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
+use crate::api::http::{ask, get};
 use crate::harness::{Cluster, account, run};
 
 /// Task 1 has the lowest loss. Task 3 fails until the file `fixed` exists.
@@ -61,6 +62,8 @@ fn sweep_tasks_can_be_sorted_by_result_to_fetch_the_best_ones_files() {
     cluster.ares(&["fetch", "tune", "out/*.json", "--to", "all"]).code(3).says(&[&format!("{array}_3")]);
     let copy = |path: &str| fs::read_to_string(cluster.path(path)).ok();
     assert_eq!(["all/0/a.json", "all/2/b.json", "all/2/log"].map(copy), [Some("3\n".into()), Some("2\n".into()), None]);
+    cluster.ares(&["fetch", "tune_0-1", "out/a.json", "--to", "all"]).ok();
+    fs::write(cluster.path("all/0/a.json"), "4\n").unwrap();
     cluster.ares(&["fetch", "tune_0-1", "out/a.json", "--to", "all"]).code(5);
     let copies = cluster.json(&["fetch", "tune_0-1", "out/a.json", "--to", "all", "--force"]);
     assert_eq!(column(&copies, "path"), json!(["all/0/a.json", "all/1/a.json"]));
@@ -87,6 +90,57 @@ fn sweep_tasks_can_be_sorted_by_result_to_fetch_the_best_ones_files() {
     ["n1", "n2"].iter().for_each(|node| cluster.kill_agent(node));
     let partial = cluster.ares(&["show", &array, "--tasks", "-o", "json"]).code(6);
     assert!(serde_json::from_str::<Value>(&partial.out).unwrap()[0]["unavailable"].is_string(), "{partial:?}");
+}
+
+/// Tasks 1 and 2 fail, and task 2 fails once more. Each prints a dict, and then a closing message.
+#[test]
+fn every_reader_of_a_sweep_gets_the_reruns_of_its_failed_tasks() {
+    const SCRIPT: &str = r#"echo $ARES_TASK_INDEX-$ROUND >model; [ $ARES_TASK_INDEX -le $ROUND ] || exit 1
+        echo "{'loss': $((9 - ARES_TASK_INDEX))}"; echo finished >&2"#;
+    const READ: &str = "echo $(cat */model)";
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    cluster.until_ready(1);
+    let first = cluster.submit(&["--name=tune", "--array=0-2", "--retries=0", "--env=ROUND=0"], SCRIPT);
+    let skipped = cluster.submit(&["--input=tune:model"], READ);
+    let rerun = |args: &[&str]| cluster.ares(&[&["resubmit"][..], args].concat()).ok().out.trim().to_owned();
+    cluster.ares(&["wait", &first]).code(1);
+    let second = rerun(&["--failed", "tune", "--env=ROUND=1"]);
+    cluster.ares(&["wait", &second]).code(1);
+    let third = rerun(&["--failed", "tune", "--env=ROUND=2", "--hold"]);
+    let waiting = cluster.submit(&["--input=tune:model"], READ);
+    let states = column(&cluster.json(&["show", &first, "--tasks"]), "state");
+    assert_eq!(states, json!(["SUCCEEDED", "SUCCEEDED", "PENDING"]));
+    cluster.ares(&["release", &third]).ok();
+    cluster.ares(&["wait", "tune"]).ok();
+
+    let best_first = json!([format!("{third}_2"), format!("{second}_1"), format!("{first}_0")]);
+    let sorted = |sweep: &str| column(&cluster.json(&["show", sweep, "--tasks", "--sort=loss"]), "task");
+    assert_eq!([sorted("tune"), sorted(&first)], [best_first.clone(), best_first.clone()]);
+    assert_eq!(sorted(&second), json!(best_first.as_array().unwrap()[..2]));
+    assert_eq!(column(&get(&cluster, &format!("/v1/jobs/{first}/table?sort=loss"))["tasks"], "task"), best_first);
+    assert_eq!(column(&get(&cluster, &format!("/v1/jobs/{first}/reruns"))["reruns"], "index"), json!([1, 2]));
+
+    let fetched = |job: &str, path: &str| {
+        cluster.ares(&["fetch", job, "model", "--to", job]).ok();
+        fs::read_to_string(cluster.path(job).join(path)).unwrap()
+    };
+    assert_eq!(["0/model", "1/model", "2/model"].map(|path| fetched("tune", path)), ["0-0\n", "1-1\n", "2-2\n"]);
+    let tasks = ["tune_0".to_owned(), "tune_2".to_owned(), format!("{first}_2")];
+    assert_eq!(tasks.map(|task| fetched(&task, "model")), ["0-0\n", "2-2\n", "2-0\n"]);
+
+    cluster.until_state(&skipped, "SKIPPED");
+    let body =
+        json!({"command": ["sh", "-c", READ], "inputs": [{"job": first.parse::<u64>().unwrap(), "path": "model"}]});
+    let over_http: Value = serde_json::from_str(&ask(&cluster, "POST /v1/jobs", &body.to_string(), 201)).unwrap();
+    for reader in [waiting, rerun(&[&skipped]), over_http["id"].to_string()] {
+        cluster.until_state(&reader, "SUCCEEDED");
+        assert_eq!(cluster.ares(&["logs", &reader]).ok().out, "0-0 1-1 2-2\n");
+    }
+
+    // An array that repeats a success is a new experiment.
+    let longer = rerun(&[&format!("{third}_2")]);
+    assert_eq!([sorted("tune"), sorted(&first)], [json!([format!("{longer}_2")]), best_first]);
 }
 
 #[test]

@@ -5,7 +5,15 @@ use proto::v1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Task {
     pub id: u64,
+    pub array: u64,
     pub index: u32,
+}
+
+impl Task {
+    /// As commands take it, such as `17_5`.
+    pub fn label(self) -> String {
+        format!("{}_{}", self.array, self.index)
+    }
 }
 
 /// All indexes of an array; none for another job.
@@ -16,7 +24,7 @@ pub fn ranges(array: &v1::Job) -> &[v1::IndexRange] {
 /// The tasks of `array` that have one of these indexes, in order.
 pub fn selected<'a>(array: &'a v1::Job, indexes: &'a [v1::IndexRange]) -> impl Iterator<Item = Task> + 'a {
     let all = ranges(array).iter().flat_map(|range| range.first..=range.last);
-    let all = all.zip(array.id + 1..).map(|(index, id)| Task { id, index });
+    let all = all.zip(array.id + 1..).map(|(index, id)| Task { id, array: array.id, index });
     all.filter(|task| nth_of(indexes, task.index).is_some())
 }
 

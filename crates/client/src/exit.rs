@@ -44,7 +44,7 @@ pub fn reports_json() -> bool {
 }
 
 /// Why a command failed, in words for the user.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Failure {
     pub code: u8,
     /// The stable name of the reason, if the server sent one.

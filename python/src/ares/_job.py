@@ -113,7 +113,9 @@ class Job:
         """
         job = self.wait(timeout)
         if "tasks" in (job["array"] or {}):
-            tasks = (Job(self._transport, self.id + 1 + nth) for nth in range(job["array"]["tasks"]))
+            own = (Job(self._transport, self.id + 1 + nth) for nth in range(job["array"]["tasks"]))
+            reruns = self._reruns(job["array"])
+            tasks = (reruns.get(task.id, task) for task in own)
             return [value for task in tasks for value in task.results()]
         left = self._left(job["result"]["outcome"], None)
         if isinstance(left, Exception):
@@ -125,7 +127,7 @@ class Job:
         if outcome in ("SUCCEEDED", "FAILED"):
             with tempfile.SpooledTemporaryFile(IN_MEMORY) as file:
                 try:
-                    self.copy(RESULT, file)
+                    self.copy(RESULT, file, rank=0)
                 except Refused as refusal:
                     if refusal.status != 404:
                         raise
@@ -157,8 +159,10 @@ class Job:
     def tasks(self, sort: str | None = None) -> list[dict[str, Any]]:
         """The rows of `ares show ARRAY --tasks -o json`: `index`, `state`, `parameters`, `values` and more.
 
-        `values` are those of the task's last line of output. `sort` names a column, such as "loss", or "-accuracy"
-        for the highest first. Warns if the output of a task cannot be read, since the first row may not be the best.
+        `values` are the last ones in the task's output. `sort` names a column, such as "loss", or "-accuracy" for the
+        highest first. Warns if the output of a task cannot be read, since the first row may not be the best.
+
+        A task that did not succeed is replaced by its rerun, so get a row's job with `cluster.job(row["id"])`.
         """
         request = Request("GET", f"{self._path}/table", {"sort": sort}, answers_s=TABLE_ANSWERS_S)
         rows: list[dict[str, Any]] = self._transport.json(request)["tasks"]
@@ -168,7 +172,7 @@ class Job:
         return rows
 
     def task(self, index: int) -> Job:
-        """The task of this array that has the index."""
+        """The task of this array that has the index, even if it was rerun."""
         return Job(self._transport, self._get(f"/tasks/{index}")["id"])
 
     def cancel(self, *, reason: str | None = None) -> bool:
@@ -229,18 +233,22 @@ class Job:
         mem: str | None = None,
         after: Iterable[_options.Parent] = (),
         afresh: bool = False,
+        resume: bool = False,
         key: str | None = None,
     ) -> list[Job]:
         """Runs it again as a new job; of an array the tasks that have ended, or those of them in `indexes`.
 
         `failed` and `cancelled` choose what ended so. Returns the new jobs: none if nothing is chosen, and an array
         for each 64 ranges of indexes. What did not succeed goes on from its newest checkpoint, unless `afresh` is set.
+        With `resume`, it is refused if there is nothing to go on from.
         """
         body = _options.fields(
             {"failed": failed, "cancelled": cancelled, "time_limit": time_limit, "mem": mem, "after": list(after)}
         )
         if afresh:
             body["afresh"] = True
+        if resume:
+            body["resume"] = True
         if indexes is not None:
             body["indexes"] = [(index, index) for index in indexes]
             if not body["indexes"]:
@@ -284,10 +292,13 @@ class Job:
                 begun = []
             begun += [rest] if rest else []
 
-    def files(self, *, rank: int = 0, attempt: int | None = None, allow_stale: bool = False) -> list[dict[str, Any]]:
+    def files(
+        self, *, rank: int | None = None, attempt: int | None = None, allow_stale: bool = False
+    ) -> list[dict[str, Any]]:
         """The files that it left in its fresh directory, each with `path`, `size` and `modified`.
 
-        For an array, those of all its tasks, each with the task's `index`.
+        For an array, those of all its tasks or their reruns, each with the task's `index`. Without `rank`, those of all
+        its nodes: the lowest rank that wrote a file wins.
 
         If the final files of a job with `persist` are unreachable, `allow_stale` reads a copy from before its end.
         """
@@ -305,7 +316,7 @@ class Job:
         path: str,
         to: str | os.PathLike[str] = ".",
         *,
-        rank: int = 0,
+        rank: int | None = None,
         attempt: int | None = None,
         allow_stale: bool = False,
     ) -> Path:
@@ -331,17 +342,37 @@ class Job:
         return Path(to)
 
     def _array_tasks(self) -> dict[int, Job] | None:
-        """An array's tasks by index. None for another job, and with replicas up to release 0.4.0."""
+        """An array's tasks, or their reruns, by index. None for another job, and with replicas up to release 0.4.0."""
         array = self.show()["array"] or {}
         if "indexes" not in array:
             return None
         if sum(last - first + 1 for first, last in array["indexes"]) > MAX_VISITED_TASKS:
             raise TooLarge(f"array {self.id} has more than {MAX_VISITED_TASKS} tasks: use task(index) for each one")
         indexes = (index for first, last in array["indexes"] for index in range(first, last + 1))
-        return {index: Job(self._transport, self.id + 1 + nth) for nth, index in enumerate(indexes)}
+        reruns = self._reruns(array)
+        return {index: reruns.get(id) or Job(self._transport, id) for id, index in enumerate(indexes, self.id + 1)}
+
+    def _reruns(self, array: dict[str, Any]) -> dict[int, Job]:
+        """By a task's ID, the rerun that replaces it. `array` is that key of `show()`."""
+        if not any(array[outcome] for outcome in ("failed", "timed_out", "cancelled", "skipped")):
+            return {}
+        try:
+            reruns = self._get("/reruns")["reruns"]
+        except Refused as refusal:
+            # Replicas up to release 0.5.0 lack this operation, and read an array without its reruns everywhere.
+            if refusal.status != 404:
+                raise
+            return {}
+        first_id, jobs = self.id + 1, {}
+        for first, last in array["indexes"]:
+            for rerun in reruns:
+                if first <= rerun["index"] <= last:
+                    jobs[first_id + rerun["index"] - first] = Job(self._transport, rerun["id"])
+            first_id += last - first + 1
+        return jobs
 
     def _fetch_file(
-        self, path: str, to: str | os.PathLike[str], rank: int, attempt: int | None, allow_stale: bool
+        self, path: str, to: str | os.PathLike[str], rank: int | None, attempt: int | None, allow_stale: bool
     ) -> Path:
         is_directory = os.path.isdir(to) or os.fspath(to).endswith(os.sep)
         target = Path(to, PurePosixPath(path).name) if is_directory else Path(to)
@@ -356,7 +387,13 @@ class Job:
         return target
 
     def copy(
-        self, path: str, into: IO[bytes], *, rank: int = 0, attempt: int | None = None, allow_stale: bool = False
+        self,
+        path: str,
+        into: IO[bytes],
+        *,
+        rank: int | None = None,
+        attempt: int | None = None,
+        allow_stale: bool = False,
     ) -> None:
         """Writes one of these files into an open file that can seek, such as an `io.BytesIO`."""
         start = into.tell()
@@ -393,6 +430,6 @@ class Job:
                 warnings.warn(warning, stacklevel=2)
 
 
-def _file_query(rank: int, attempt: int | None, allow_stale: bool) -> dict[str, Any]:
+def _file_query(rank: int | None, attempt: int | None, allow_stale: bool) -> dict[str, Any]:
     # Replicas up to release 0.5.0 do not know `allow_stale`, so it is sent only if it is set.
     return {"rank": rank, "attempt": attempt, "allow_stale": allow_stale or None}

@@ -1,21 +1,35 @@
 //! Results of other jobs as inputs. An array stands for its tasks, which the cluster takes one by one.
 
+use std::collections::BTreeMap;
+
 use proto::v1;
 
-use crate::tasks::{self, Task};
+use crate::sweep::Sweep;
+use crate::tasks::Task;
 
 /// The most tasks that a job can have as inputs. A task counts once for every path.
 pub const MAX_TASKS: usize = 2_000;
 
-/// One input for each of these tasks of `array`. The reader waits for the array if they are all of its tasks, and else
-/// for each of them.
-pub fn of_tasks(array: &v1::Job, selected: &[v1::IndexRange], path: &str) -> Vec<v1::JobInput> {
-    let tasks: Vec<Task> = tasks::selected(array, selected).collect();
-    let is_whole = array.array.is_some_and(|progress| progress.tasks as usize == tasks.len());
-    let input = |Task { id, index }| {
-        let task =
-            v1::InputTask { array_job_id: array.id, index, awaited_job_id: if is_whole { array.id } else { id } };
-        v1::JobInput { job_id: id, path: path.to_owned(), task: Some(task) }
+/// One input for each of these tasks of the sweep.
+///
+/// A job has few dependencies. So the reader waits for an array if it reads all of its tasks, and tasks that have already
+/// succeeded share one dependency.
+pub fn of_tasks(sweep: &Sweep, selected: &[v1::IndexRange], path: &str) -> Vec<v1::JobInput> {
+    let tasks: Vec<Task> = sweep.tasks(selected).collect();
+    let mut counts = BTreeMap::<u64, usize>::new();
+    tasks.iter().for_each(|task| *counts.entry(task.array).or_default() += 1);
+    let mut first_success = None;
+    let input = |task: Task| {
+        let is_whole = counts[&task.array] == sweep.array_size(task);
+        let awaited_job_id = if sweep.has_succeeded(task) && !(is_whole && counts.len() == 1) {
+            *first_success.get_or_insert(task.id)
+        } else if is_whole {
+            task.array
+        } else {
+            task.id
+        };
+        let position = v1::InputTask { array_job_id: task.array, index: task.index, awaited_job_id };
+        v1::JobInput { job_id: task.id, path: path.to_owned(), task: Some(position) }
     };
     tasks.into_iter().map(input).collect()
 }
@@ -50,18 +64,25 @@ fn indexes(inputs: &[v1::JobInput]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sweep::tests::Arrays;
+
+    const ALL: [v1::IndexRange; 1] = [v1::IndexRange { first: 0, last: u32::MAX }];
+
+    #[test]
+    fn a_reader_waits_for_the_reruns_of_failed_tasks_and_never_for_their_array() {
+        let sweep = Arrays(&[(10, 0, "sfsffr"), (20, 10, "-s-f"), (30, 10, "---rr")]).sweep(10);
+        let inputs = of_tasks(&sweep, &ALL, "out");
+        assert_eq!(inputs.iter().map(|input| input.job_id).collect::<Vec<_>>(), [11, 21, 13, 31, 32, 16]);
+        assert_eq!(inputs.iter().map(awaited_job).collect::<Vec<_>>(), [11, 11, 11, 30, 30, 16]);
+    }
 
     #[test]
     fn an_array_expands_to_its_tasks_and_is_formatted_as_one_input() {
-        let ranges = [(3, 5), (9, 9)].map(|(first, last)| v1::IndexRange { first, last }).to_vec();
-        let spec = v1::JobSpec { array: Some(v1::Array { ranges: ranges.clone(), throttle: 0 }), ..Default::default() };
-        let progress = v1::ArrayProgress { tasks: 4, ..Default::default() };
-        let array = v1::Job { id: 17, spec: Some(spec), array: Some(progress), ..Default::default() };
-
-        let mut all = of_tasks(&array, &ranges, "out");
+        let sweep = Arrays(&[(17, 0, "---srr---r")]).sweep(17);
+        let mut all = of_tasks(&sweep, &ALL, "out");
         assert_eq!(all.iter().map(|input| input.job_id).collect::<Vec<_>>(), [18, 19, 20, 21]);
         assert!(all.iter().all(|input| awaited_job(input) == 17));
-        let some = of_tasks(&array, &[v1::IndexRange { first: 5, last: 20 }], "log");
+        let some = of_tasks(&sweep, &[v1::IndexRange { first: 5, last: 20 }], "log");
         assert_eq!(some.iter().map(awaited_job).collect::<Vec<_>>(), [20, 21]);
 
         all.extend(some);

@@ -9,7 +9,7 @@ use serde_json::Value;
 /// An array's task with its parameters and the end of its output, as `ares show ARRAY --tasks -o json` prints it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, JsonSchema)]
 pub struct TaskRow {
-    /// The name that commands take, such as 17_5.
+    /// The name that commands take, such as 17_5. For a task that was rerun, it names the rerun.
     pub task: String,
     /// The task's job ID.
     pub id: u64,
@@ -23,7 +23,7 @@ pub struct TaskRow {
     pub parameters: BTreeMap<String, Value>,
     /// The last line that rank 0 of its latest attempt has written.
     pub last_line: Option<String>,
-    /// The last line by name, if it is a JSON object or consists of name=value pairs.
+    /// The values in the last line that is a JSON object, a Python dict, or name=value pairs.
     pub values: BTreeMap<String, Value>,
     /// Why its output could not be read.
     pub unavailable: Option<String>,

@@ -81,7 +81,7 @@ async fn stand_in(client: &Client, job: &v1::Job, which: OutputSelector, own: &S
 }
 
 /// Asks for the start of a listing. The error is an exit code.
-async fn probe(client: &Client, source: &Source) -> Result<(), u8> {
+pub async fn probe(client: &Client, source: &Source) -> Result<(), u8> {
     let first_piece = async {
         let mut pieces = open(client, source, Path::new(""), true).await.map_err(|failure| failure.code)?;
         pieces.message().await.map(drop).map_err(|status| refused(source, status).code)

@@ -111,10 +111,14 @@ impl JobArgs {
         self.request.items.as_ref().and_then(sweep::format_warning)
     }
 
-    /// The warning about well-known variables that the job lacks, unless the user chose what to export.
-    pub fn export_warning(&self, spec: &v1::JobSpec) -> Option<String> {
+    /// The warnings about a Python environment and well-known variables that the job lacks, unless the user chose that.
+    pub fn export_warnings(&self, spec: &v1::JobSpec) -> Vec<String> {
+        let Some(body) = &spec.body else { return Vec::new() };
+        let drops_environment = self.upload_dir().is_some() && !self.has_image() && self.request.export.is_none();
+        let dropped = drops_environment.then(|| environment::dropped_environment_warning(body));
         let is_chosen = self.context.project.is_some() || self.request.no_project || self.request.export.is_some();
-        environment::unexported_warning(&spec.body.as_ref().filter(|_| !is_chosen)?.env)
+        let unexported = (!is_chosen).then(|| environment::unexported_warning(&body.env));
+        [dropped, unexported].into_iter().flatten().flatten().collect()
     }
 
     /// The warning about mail types that have no effect.

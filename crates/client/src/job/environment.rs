@@ -93,9 +93,7 @@ pub enum Origin {
 /// The variables that a job gets by `--export`, else by the user's settings. The project's list is added, except after
 /// `--export none`.
 pub fn exported(option: Option<&str>, project: &str, origin: Origin) -> Result<HashMap<String, String>, Failure> {
-    let own =
-        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let own = own.collect();
+    let own = own_variables();
     let list = match option {
         Some(list) => {
             let export = Export::parse(list)?;
@@ -135,6 +133,25 @@ fn path_in_home(own: &BTreeMap<String, String>) -> Option<String> {
         }
     }
     (!dirs.is_empty()).then(|| dirs.join(":"))
+}
+
+fn own_variables() -> BTreeMap<String, String> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
+}
+
+/// For a job with an upload, if a Python environment is active here and the job would find another `python3`.
+pub(super) fn dropped_environment_warning(body: &proto::v1::Body) -> Option<String> {
+    let active = activated(&own_variables());
+    let name = VIRTUAL_ENV_ROOTS.into_iter().find(|name| active.contains_key(*name))?;
+    let chooses_python = body.argv.first().is_some_and(|program| program == "uv" || program.starts_with('/'));
+    (!chooses_python && !body.env.contains_key(name) && !body.env.contains_key("PATH")).then(|| {
+        format!(
+            "An upload does not use your active Python environment. Start the command with uv run or, if the nodes \
+             see the environment, add --export {name}."
+        )
+    })
 }
 
 /// Libraries read these variables, so no check of the job's scripts finds them missing.

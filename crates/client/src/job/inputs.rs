@@ -7,12 +7,10 @@ use api_model::request::{Input, JobInput, job_inputs};
 use api_model::tasks;
 use proto::{Client, v1};
 
-use crate::array::nth_of;
-use crate::connect::calls::{known, read_mode, tasks_that_ended};
+use crate::connect::calls::{known, read_mode};
 use crate::exit::Failure;
-use crate::messages::failed_tasks;
 use crate::output::visible;
-use crate::selectors::{JobSelector, Tasks};
+use crate::selectors::{JobSelector, Tasks, read_sweep};
 
 /// Each is a dependency, of which a job may have this many.
 const MAX_AWAITED_TASKS: usize = 64;
@@ -42,13 +40,10 @@ pub async fn resolve_ids(client: &Client, given: &[Input<JobInput>], spec: &mut 
     let mut resolved = Vec::new();
     for given in given {
         let (word, path) = split(given.text())?;
-        let (job_id, indexes) = word.resolve_one(client).await?;
+        let (job_id, indexes) = word.resolve_to_read(client).await?;
         let request = v1::GetJobRequest { job_id, read: read_mode(false) };
         let source = client.get_job(request).await.map_err(|error| known(error, job_id))?;
         directory_warning(&source).iter().for_each(|warning| eprintln!("Warning: {warning}."));
-        if source.array.is_some() {
-            failed_tasks::warn_if_split(client, &source).await;
-        }
         let inputs = match source.array {
             Some(_) => of_tasks(client, &source, indexes.as_deref().unwrap_or(tasks::ranges(&source)), path).await?,
             None => vec![v1::JobInput { job_id, path: path.to_owned(), task: None }],
@@ -72,18 +67,7 @@ async fn of_tasks(
         return Err(Failure::usage(what)
             .advise(format!("split them among several jobs, or download them with ares fetch {id}")));
     }
-    let mut inputs = job_inputs::of_tasks(array, indexes, path);
-    if inputs.iter().all(|input| job_inputs::awaited_job(input) == id) {
-        return Ok(inputs);
-    }
-    // A job has few dependencies, so the tasks that have already succeeded share one.
-    let succeeded = tasks_that_ended(client, id, &["SUCCEEDED"]).await?;
-    let mut first = None;
-    for task in inputs.iter_mut().filter_map(|input| input.task.as_mut()) {
-        if nth_of(&succeeded, task.index).is_some() {
-            task.awaited_job_id = *first.get_or_insert(task.awaited_job_id);
-        }
-    }
+    let inputs = job_inputs::of_tasks(&read_sweep(client, array.clone()).await?, indexes, path);
     if inputs.iter().map(job_inputs::awaited_job).collect::<BTreeSet<_>>().len() > MAX_AWAITED_TASKS {
         return Err(Failure::usage(format!("--input can wait for at most {MAX_AWAITED_TASKS} single tasks"))
             .advise(format!("name the whole array, as {id}:{path}, or submit once the tasks have succeeded")));

@@ -29,7 +29,7 @@ pub(crate) fn check(spec: &v1::JobSpec) -> Result<(), Failure> {
 
 /// Call it once the spec is adjusted to the cluster.
 pub(crate) fn before_sending(job: &JobArgs, spec: &v1::JobSpec) {
-    job.sweep_warning().into_iter().chain(job.export_warning(spec)).for_each(|warning| eprintln!("{warning}"));
+    job.sweep_warning().into_iter().chain(job.export_warnings(spec)).for_each(|warning| eprintln!("{warning}"));
 }
 
 /// A job that the cluster has accepted.

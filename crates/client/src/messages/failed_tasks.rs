@@ -1,6 +1,6 @@
 //! The tasks of an array that did not succeed, and the commands that run them again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use proto::Client;
 use proto::v1::{self, IndexRange};
@@ -9,7 +9,8 @@ use super::attempts::could_not_start;
 use super::out_of_memory;
 use crate::array::{MAX_RANGES, all_indexes, indexes, join, without};
 use crate::connect::calls::{read_mode, tasks_that_ended};
-use crate::selectors::{JobRef, PAGE_SIZE, each_page};
+use crate::exit::Failure;
+use crate::selectors::{JobRef, PAGE_SIZE, each_page, reruns};
 use crate::values::spelled_mib;
 
 /// How tasks ended that did not succeed. Users cancel what they don't want, so those tasks have a command of their own.
@@ -111,33 +112,14 @@ pub async fn first_unstarted(client: &Client, job: &v1::Job) -> Option<String> {
     unstarted(client, job.id, failed.first()?.first).await
 }
 
-/// `218 (SUCCEEDED), 240 (RUNNING)`: the jobs that run an array's tasks again, as far as a short search finds them.
-pub async fn later(client: &Client, job: &v1::Job) -> Option<String> {
-    /// Most requests, and most jobs that are named.
-    const MAX_PAGES: usize = 10;
+/// `218 (SUCCEEDED), 240 (RUNNING)`: the newest arrays that run this one's tasks again.
+pub async fn later(client: &Client, job: &v1::Job) -> Result<Option<String>, Failure> {
     const MAX_LISTED_JOBS: usize = 5;
-    job.array.filter(|tasks| tasks.failed + tasks.timed_out + tasks.skipped + tasks.cancelled > 0)?;
-    let filter = v1::JobFilter {
-        users: vec![job.user.clone()],
-        names: job.spec.iter().map(|spec| spec.name.clone()).filter(|name| !name.is_empty()).collect(),
-        since_unix_ms: job.submitted_unix_ms,
-        whole: true,
-        ..Default::default()
-    };
-    let request =
-        v1::ListJobsRequest { ended: true, brief: true, limit: PAGE_SIZE, filter: Some(filter), ..Default::default() };
-    let (mut found, mut pages) = (BTreeMap::new(), 0);
-    let take = |page: Vec<v1::Job>| {
-        found.extend(page.into_iter().filter(|new| new.again_of == job.id).map(|new| (new.id, new.state)));
-        pages += 1;
-        pages < MAX_PAGES
-    };
-    // Without an answer none is named.
-    let _ = each_page(client, request, take).await;
+    let found = reruns(client, job).await?;
     let older = found.len().saturating_sub(MAX_LISTED_JOBS);
-    let named: Vec<String> = found.iter().skip(older).map(|(id, state)| format!("{id} ({state})")).collect();
+    let named: Vec<String> = found.iter().skip(older).map(|job| format!("{} ({})", job.id, job.state)).collect();
     let more = if older > 0 { format!(" and {older} earlier") } else { String::new() };
-    (!named.is_empty()).then(|| format!("{}{more}", named.join(", ")))
+    Ok((!named.is_empty()).then(|| format!("{}{more}", named.join(", "))))
 }
 
 /// Which of the `failed` tasks ran out of memory.
@@ -197,20 +179,6 @@ fn of_failed(
 fn line(tasks: &[IndexRange], with: &str) -> String {
     let are_many = tasks.iter().any(|range| range.first < range.last) || tasks.len() > 1;
     format!("task{} {}: ares resubmit {with}", if are_many { "s" } else { "" }, indexes(tasks))
-}
-
-/// A rerun of some tasks is an array of its own with the same name, so neither has the whole sweep.
-pub async fn warn_if_split(client: &Client, array: &v1::Job) {
-    if array.again_of != 0 {
-        let tasks = crate::array::indexes(api_model::tasks::ranges(array));
-        eprintln!(
-            "Warning: array {} reruns tasks {tasks} of array {}; any others are there.",
-            array.id, array.again_of
-        );
-    }
-    if let Some(later) = later(client, array).await {
-        eprintln!("Warning: tasks of array {} were run again, as {later}.", array.id);
-    }
 }
 
 #[cfg(test)]

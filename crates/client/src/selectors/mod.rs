@@ -11,6 +11,7 @@ mod pagination;
 pub(crate) mod reasons;
 mod resolve;
 mod service;
+mod sweep;
 mod syntax;
 mod tasks;
 
@@ -20,5 +21,6 @@ pub use job_states::{ended, states};
 pub use pagination::{BULK_PAGE_SIZE, PAGE_SIZE, each_page};
 pub use resolve::{Jobs, ResolvedJobs, Target, none_named, spans};
 pub use service::{JobOrService, ServiceName};
+pub use sweep::{read_sweep, reruns};
 pub use syntax::JobSelector;
 pub use tasks::{Motive, TaskAction, Tasks, UNSTARTED, instead};

@@ -1,12 +1,11 @@
 //! The files that an attempt left in its directory, relayed from its agent.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use api_model::gang_files::{FileUnion, first_ranks, path_of};
 use api_model::view;
-use axum::http::HeaderValue;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_SECURITY_POLICY};
+use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use futures::stream;
 use proto::v1;
@@ -22,6 +21,9 @@ use crate::problem::Problem;
 use crate::response::{self, Json};
 use crate::state::Host;
 
+/// The most files of a gang that a replica merges for one request.
+const MAX_MERGED_FILES: usize = 250_000;
+
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct FileParams {
@@ -30,8 +32,8 @@ pub(super) struct FileParams {
     /// The path from the file listing. Slashes need no escaping.
     #[schemars(length(min = 1, max = 4_096))]
     path: String,
-    /// The rank. Defaults to 0.
-    rank: u32,
+    /// Only the node of this rank. Defaults to all nodes, of which the lowest rank that wrote a file wins.
+    rank: Option<u32>,
     /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
     attempt: Option<u32>,
@@ -39,7 +41,8 @@ pub(super) struct FileParams {
     allow_stale: bool,
 }
 
-async fn open(cx: &Context, params: &FileParams, list: bool) -> Result<(RankAgent, Streaming<v1::FilePiece>), Problem> {
+/// The agents that a request reads, in the order of their ranks. One that cannot be found matters only if it is needed.
+async fn sources(cx: &Context, params: &FileParams) -> Result<(RankAgent, Vec<Result<RankAgent, Problem>>), Problem> {
     if params.path.contains('\0') {
         return Err(Problem::invalid_field(
             "path",
@@ -47,9 +50,60 @@ async fn open(cx: &Context, params: &FileParams, list: bool) -> Result<(RankAgen
         ));
     }
     let (job, _) = agent::watch_with_permit(&cx.rpc, params.id).await?;
-    let source = RankAgent::find_files(&job, params.attempt, params.rank, params.allow_stale)?;
-    let pieces = request(&*cx.state.host, &source, &params.path, list).await?;
-    Ok((source, pieces))
+    let find = |rank| RankAgent::find_files(&job, params.attempt, rank, params.allow_stale);
+    let others = if params.rank.is_none() { first_ranks(&job, params.attempt).split_off(1) } else { Vec::new() };
+    Ok((find(params.rank.unwrap_or(0))?, others.into_iter().map(find).collect()))
+}
+
+/// The files below `path` on a gang's nodes, and the agents that were asked. A node that cannot be read is an error.
+async fn merge(
+    host: &dyn Host,
+    (first, others): (RankAgent, Vec<Result<RankAgent, Problem>>),
+    path: &str,
+) -> Result<(FileUnion, Vec<RankAgent>), Problem> {
+    let (mut union, mut sources) = (FileUnion::default(), vec![first]);
+    let missing = add_node(host, &sources[0], path, (&mut union, 0)).await?;
+    for other in others {
+        if union.is_settled(Path::new(path)) {
+            break;
+        }
+        let advise = |problem: Problem| problem.with_advice("rank=0 reads only the job's first node");
+        let source = other?;
+        add_node(host, &source, path, (&mut union, sources.len())).await.map_err(advise)?;
+        sources.push(source);
+    }
+    match missing {
+        Some(problem) if union.files().len() == 0 => Err(problem),
+        _ => Ok((union, sources)),
+    }
+}
+
+/// Returns the node's refusal if it has the attempt's directory, but not the path.
+async fn add_node(
+    host: &dyn Host,
+    source: &RankAgent,
+    path: &str,
+    (union, node): (&mut FileUnion, usize),
+) -> Result<Option<Problem>, Problem> {
+    let listed = async {
+        let mut pieces = request(host, source, path, true).await?;
+        while let Some(piece) = source.call(pieces.message()).await? {
+            piece.file.into_iter().for_each(|file| union.add(node, file));
+            if union.files().len() > MAX_MERGED_FILES {
+                let what =
+                    format!("the job's nodes have more than {MAX_MERGED_FILES} files there: name a path or a rank");
+                return Err(Problem::from(proto::error::refusal(proto::reason::TOO_LARGE, what)));
+            }
+        }
+        Ok(())
+    };
+    match listed.await {
+        Err(missing) if missing.status == StatusCode::NOT_FOUND => {
+            source.call(request(host, source, "", true).await?.message()).await?;
+            Ok(Some(missing))
+        }
+        listed => listed.map(|()| None),
+    }
 }
 
 /// The files below `path`, or with `list` only their names.
@@ -78,8 +132,8 @@ pub(crate) async fn request(
 pub(super) struct ListParams {
     #[schemars(range(max = MAX_JOB_ID))]
     id: u64,
-    /// The rank. Defaults to 0.
-    rank: u32,
+    /// Only the node of this rank. Defaults to all nodes, of which the lowest rank that wrote a file wins.
+    rank: Option<u32>,
     /// Defaults to the latest attempt.
     #[schemars(range(min = 1))]
     attempt: Option<u32>,
@@ -96,10 +150,11 @@ pub(super) struct ListParams {
     page: String,
 }
 
-/// An attempt's files on one node.
+/// An attempt's files.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Files {
     attempt: u32,
+    /// The first node that was read.
     node: String,
     files: Vec<File>,
     next_page: Option<String>,
@@ -113,6 +168,20 @@ pub(super) struct File {
     size: u64,
     modified: Option<view::Timestamp>,
     executable: bool,
+    /// The node that it is read from.
+    node: String,
+}
+
+impl File {
+    fn new(file: &v1::LeftFile, source: &RankAgent) -> Self {
+        Self {
+            path: String::from_utf8_lossy(&file.path).into_owned(),
+            size: file.size,
+            modified: view::Timestamp::optional(file.modified_unix_ms.try_into().unwrap_or(0)),
+            executable: file.executable,
+            node: source.node.clone(),
+        }
+    }
 }
 
 pub(super) async fn list(cx: Context, Params(params): Params<ListParams>) -> Result<Json<Files>, Problem> {
@@ -120,35 +189,42 @@ pub(super) async fn list(cx: Context, Params(params): Params<ListParams>) -> Res
     let _permit = cx.state.stream_permit()?;
     let wrong = |_| Problem::invalid_field("page", format!("{page:?}; expected the next_page value of a response"));
     let before: usize = if page.is_empty() { 0 } else { page.parse().map_err(wrong)? };
-    let (source, mut pieces) = open(&cx, &FileParams { id, path, rank, attempt, allow_stale }, true).await?;
-    let (mut files, mut seen, mut next_page) = (Vec::new(), 0, None);
-    while let Some(piece) = source.call(pieces.message()).await? {
-        let Some(file) = piece.file else { continue };
-        if files.len() == limit.unwrap_or(MAX_PAGE_SIZE) as usize {
-            next_page = Some(seen.to_string());
-            break;
+    let (host, limit) = (&*cx.state.host, limit.unwrap_or(MAX_PAGE_SIZE) as usize);
+    let params = FileParams { id, path, rank, attempt, allow_stale };
+    let (first, others) = sources(&cx, &params).await?;
+    let (attempt, node) = (first.attempt, first.node.clone());
+    // One more than the page has, if there are that many.
+    let mut files = Vec::new();
+    if others.is_empty() {
+        let (mut pieces, mut seen) = (request(host, &first, &params.path, true).await?, 0);
+        while files.len() <= limit
+            && let Some(piece) = first.call(pieces.message()).await?
+        {
+            let Some(file) = piece.file else { continue };
+            seen += 1;
+            files.extend((seen > before).then(|| File::new(&file, &first)));
         }
-        seen += 1;
-        if seen > before {
-            files.push(File {
-                path: String::from_utf8_lossy(&file.path).into_owned(),
-                size: file.size,
-                modified: view::Timestamp::optional(file.modified_unix_ms.try_into().unwrap_or(0)),
-                executable: file.executable,
-            });
-        }
+    } else {
+        let (union, sources) = merge(host, (first, others), &params.path).await?;
+        files.extend(union.files().skip(before).take(limit + 1).map(|it| File::new(&it.file, &sources[it.node])));
     }
-    Ok(Json(Files { attempt: source.attempt, node: source.node, files, next_page }))
+    let next_page = (files.len() > limit).then(|| (before + limit).to_string());
+    files.truncate(limit);
+    Ok(Json(Files { attempt, node, files, next_page }))
 }
 
 pub(super) async fn fetch(cx: Context, Params(params): Params<FileParams>) -> Result<Response, Problem> {
     let permit = cx.state.stream_permit()?;
-    let (source, mut pieces) = open(&cx, &params, false).await?;
+    let (host, named) = (&*cx.state.host, Path::new(&params.path));
+    let (mut source, others) = sources(&cx, &params).await?;
+    if !others.is_empty() {
+        let (union, mut sources) = merge(host, (source, others), &params.path).await?;
+        // The node of any file will tell that the path is a directory.
+        source = sources.swap_remove(union.files().next().map_or(0, |file| file.node));
+    }
+    let mut pieces = request(host, &source, &params.path, false).await?;
     // Of a directory the agent sends the files below it.
-    let is_named = |file: &v1::LeftFile| {
-        let (named, sent) = (Path::new(&params.path), Path::new(OsStr::from_bytes(&file.path)));
-        named.ends_with(sent)
-    };
+    let is_named = |file: &v1::LeftFile| named.ends_with(path_of(file));
     let first = source.call(pieces.message()).await?;
     let Some(file) = first.and_then(|piece| piece.file).filter(is_named) else {
         let what = format!("{:?} is a directory; /v1/jobs/{}/files lists the files", params.path, params.id);

@@ -98,6 +98,8 @@ fn job_operations() -> Vec<Operation> {
         Operation::new(Method::GET, "/v1/jobs/{id}/tasks/{index}", "showTask", tasks::show)
             .summary("Get an array task by index")
             .description("Each task is a job: task n of array A, counting from 0, has the ID A + 1 + n."),
+        Operation::new(Method::GET, "/v1/jobs/{id}/reruns", "taskReruns", tasks::reruns)
+            .summary("List the reruns that replace an array's unsuccessful tasks in its table and as an input"),
         Operation::new(Method::POST, "/v1/jobs/{id}/cancel-tasks", "cancelTasks", tasks::cancel)
             .summary("Cancel array tasks, whether or not they have started")
             .idempotent(),

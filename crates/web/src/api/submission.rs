@@ -20,7 +20,7 @@ pub(crate) async fn job_spec(
     let validation = validate(&request);
     let mut spec = request.into_spec();
     if let Some(body) = spec.body.as_mut() {
-        body.inputs = expand_arrays(rpc, std::mem::take(&mut body.inputs)).await;
+        body.inputs = expand_arrays(rpc, std::mem::take(&mut body.inputs)).await?;
     }
     if !spec.level_requirements().is_empty() {
         let level = rpc.status().await?.level.max(1);
@@ -31,16 +31,19 @@ pub(crate) async fn job_spec(
 }
 
 /// Replaces each array by its tasks. The submission itself reports a job that cannot be read.
-async fn expand_arrays(rpc: &RpcClient, inputs: Vec<v1::JobInput>) -> Vec<v1::JobInput> {
+async fn expand_arrays(rpc: &RpcClient, inputs: Vec<v1::JobInput>) -> Result<Vec<v1::JobInput>, Problem> {
     let mut expanded = Vec::new();
     for input in inputs {
         let source = super::jobs::fetch(rpc, input.job_id).await.ok();
         match source.filter(|job| job.array.is_some_and(|it| it.tasks as usize <= job_inputs::MAX_TASKS)) {
-            Some(array) => expanded.extend(job_inputs::of_tasks(&array, api_model::tasks::ranges(&array), &input.path)),
+            Some(array) => {
+                let sweep = api_model::sweep::Sweep::read(rpc, array).await?;
+                expanded.extend(job_inputs::of_tasks(&sweep, api_model::tasks::ranges(sweep.array()), &input.path));
+            }
             None => expanded.push(input),
         }
     }
-    expanded
+    Ok(expanded)
 }
 
 /// Reads the items from the text, since the validated `Value` has rounded long integers.

@@ -1,8 +1,10 @@
 //! The tasks of an array, by index.
 
+use api_model::sweep::{JobReader, Sweep};
 use api_model::view;
+use axum::http::StatusCode;
 use axum::response::NoContent;
-use proto::v1;
+use proto::{error, reason, v1};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +58,59 @@ pub(crate) async fn fetch_ended(
 ) -> Result<v1::ListTasksReply, Problem> {
     let request = v1::ListTasksRequest { array_job_id: id, outcomes, ..Default::default() };
     rpc.read(call!(jobs, list_tasks, request)).await
+}
+
+impl JobReader for RpcClient {
+    type Error = Problem;
+
+    async fn job(&self, id: u64) -> Result<Option<v1::Job>, Problem> {
+        match jobs::fetch(self, id).await {
+            Err(problem) if problem.status == StatusCode::NOT_FOUND => Ok(None),
+            job => job.map(Some),
+        }
+    }
+
+    async fn page(&self, request: v1::ListJobsRequest) -> Result<v1::ListJobsReply, Problem> {
+        self.read(call!(jobs, list_jobs, request)).await
+    }
+
+    async fn ended(&self, array: u64, outcomes: &[&str]) -> Result<Vec<v1::IndexRange>, Problem> {
+        Ok(fetch_ended(self, array, outcomes.iter().map(|outcome| (*outcome).to_owned()).collect()).await?.ranges)
+    }
+}
+
+/// The most reruns in a response.
+const MAX_RERUNS: usize = 100_000;
+
+/// The tasks that stand for unsuccessful ones when an array is read.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Reruns {
+    reruns: Vec<Rerun>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(inline)]
+pub(super) struct Rerun {
+    index: u32,
+    /// The rerun's job ID.
+    id: u64,
+    /// The array that the rerun belongs to.
+    array: u64,
+}
+
+pub(super) async fn reruns(cx: Context, Params(JobPath { id }): Params<JobPath>) -> Result<Json<Reruns>, Problem> {
+    let array = jobs::fetch(&cx.rpc, id).await?;
+    if array.array.is_none() {
+        return Err(Problem::missing("id", format!("{id}; that job is not an array")));
+    }
+    let sweep = Sweep::read(&cx.rpc, array).await?;
+    let tasks = sweep.replacements().take(MAX_RERUNS + 1);
+    let reruns: Vec<Rerun> = tasks.map(|task| Rerun { index: task.index, id: task.id, array: task.array }).collect();
+    if reruns.len() > MAX_RERUNS {
+        let what = format!("more than {MAX_RERUNS} tasks of array {id} were rerun");
+        return Err(error::refusal(reason::TOO_LARGE, what).into());
+    }
+    Ok(Json(Reruns { reruns }))
 }
 
 #[derive(Default, Deserialize, JsonSchema)]

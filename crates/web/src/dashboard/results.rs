@@ -48,6 +48,7 @@ async fn list(visit: &PageRequest<'_>, job_id: u64, attempt: u32, rank: u32) -> 
 
 fn render(job: &v1::Job, attempt: u32, rank: u32, listing: &Result<Vec<v1::LeftFile>, String>) -> Markup {
     let directory = job.spec.as_ref().and_then(|spec| spec.body.as_ref()).map_or("", |body| &body.cwd);
+    let names_rank = rank > 0 || api_model::gang_files::first_ranks(job, Some(attempt)).len() > 1;
     let row = |file: &v1::LeftFile| {
         let path = String::from_utf8_lossy(&file.path);
         html! {
@@ -61,10 +62,10 @@ fn render(job: &v1::Job, attempt: u32, rank: u32, listing: &Result<Vec<v1::LeftF
     html! {
         section.card {
             div.head {
-                h2 { "Results " span.soft { "attempt " (attempt) @if rank > 0 { ", rank " (rank) } } }
+                h2 { "Results " span.soft { "attempt " (attempt) @if names_rank { ", rank " (rank) } } }
                 code {
                     "ares fetch " (job::label(job))
-                    @if attempt != job.attempt { " --attempt " (attempt) } @if rank > 0 { " --rank " (rank) }
+                    @if attempt != job.attempt { " --attempt " (attempt) } @if names_rank { " --rank " (rank) }
                 }
             }
             @match listing {

@@ -44,9 +44,6 @@ pub(super) async fn card(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
     };
     let card = html! {
         section.card { div.head { h2 { "Tasks" } code { "ares show " (job.id) " --tasks" } }
-            @if job.again_of != 0 {
-                p.soft { "These tasks rerun some of " a href=(query::of_job(job.again_of)) { "array " (job.again_of) } "." }
-            }
             (content)
         }
     };
@@ -71,7 +68,7 @@ fn render(array: u64, mut rows: Vec<TaskRow>, query: &Query) -> Markup {
                 thead { tr { @for column in &columns { (heading(array, column, numeric.contains(&column), order.as_ref(), query)) } } }
                 tbody {
                     @for row in rows.iter().take(MAX_LISTED_TASKS) {
-                        tr { @for column in &columns { (cell(array, column, numeric.contains(&column), row)) } }
+                        tr { @for column in &columns { (cell(column, numeric.contains(&column), row)) } }
                     }
                 }
             }
@@ -103,11 +100,11 @@ fn heading(array: u64, column: &Column, is_numeric: bool, order: Option<&Order>,
     }
 }
 
-fn cell(array: u64, column: &Column, is_numeric: bool, row: &TaskRow) -> Markup {
+fn cell(column: &Column, is_numeric: bool, row: &TaskRow) -> Markup {
     let text: String = column.rounded_text(row).iter().flat_map(|text| text.chars()).take(MAX_CELL_CHARS).collect();
     html! {
         @match column.field {
-            Field::Task => th scope="row" { a href=(query::of_task(array, row.index)) { (text) } },
+            Field::Task => th scope="row" { a href={ "/jobs/" (row.task) } { (text) } },
             Field::State => td { (format::badge(&row.state)) },
             Field::Time => td.n { @if let Some(ms) = row.run_ms { (format::span(ms)) } },
             Field::LastLine => td.text {

@@ -1,14 +1,16 @@
 //! The table of an array's tasks, for `ares show --tasks`, the HTTP API and the dashboard.
 //!
-//! `read` fetches each task's last line from its agent with the caller's permit for the logs, and stores nothing.
+//! `read` fetches the end of each task's output from its agent with the caller's permit for the logs, and stores nothing.
 //! `values` finds the named values in items and lines, and `columns` arranges and sorts them.
 
 mod columns;
+mod python;
 mod read;
 mod values;
 
 use std::time::Duration;
 
+use api_model::sweep::Sweep;
 use api_model::tasks;
 use api_model::view::{Clock, TaskRow};
 use proto::{error, reason, v1};
@@ -58,5 +60,6 @@ pub(crate) async fn for_caller(rpc: &RpcClient, host: &dyn Host, array: &v1::Job
         Ok(job)
     };
     let clock = Clock::of(&rpc.status().await?);
-    read(array, tasks::ranges(array), clock, fetch, &|node: &str| host.agent(node), |_, _| {}).await
+    let sweep = Sweep::read(rpc, array.clone()).await?;
+    read(&sweep, tasks::ranges(array), clock, fetch, &|node: &str| host.agent(node), |_, _| {}).await
 }

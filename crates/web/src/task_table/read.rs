@@ -1,10 +1,11 @@
-//! Fetches the tasks of an array, and the last line of each from its agent.
+//! Fetches the tasks of an array, and the end of their output from its agent.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use api_model::tasks::{self, Task};
+use api_model::sweep::Sweep;
+use api_model::tasks::Task;
 use api_model::view::{Clock, Ran, TaskRow};
 use futures::{StreamExt, stream};
 use proto::v1;
@@ -19,7 +20,7 @@ use crate::diagnosis::{Connect, fetch_report};
 const MAX_CONCURRENT_TASKS: usize = 32;
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 const TAIL_BYTES: usize = 16 << 10;
-/// A longer line may have lost its start, so it yields no values.
+/// A line that begins further from the end may have lost its start, so it yields no values.
 const MAX_LINE_BYTES: usize = TAIL_BYTES / 2;
 /// What is kept of such a line.
 const LONG_LINE_CHARS: usize = 200;
@@ -28,30 +29,32 @@ const LONG_LINE_CHARS: usize = 200;
 ///
 /// `fetch` returns a job with a permit for its output. `report` gets the numbers of finished and of all rows.
 pub async fn read<E, F: Future<Output = Result<v1::Job, E>>>(
-    array: &v1::Job,
+    sweep: &Sweep,
     indexes: &[v1::IndexRange],
     clock: Option<Clock>,
     fetch: impl Fn(u64) -> F,
     connect: Connect<'_>,
     mut report: impl FnMut(usize, usize),
 ) -> Result<Vec<TaskRow>, E> {
-    let unstarted = tasks::unstarted(array);
-    let mut rows = pending_rows(array, indexes);
-    let started: Vec<(usize, u64)> = (rows.iter().enumerate())
-        .filter(|(_, row)| tasks::nth_of(&unstarted, row.index).is_none())
-        .map(|(at, row)| (at, row.id))
+    let tasks: Vec<Task> = sweep.tasks(indexes).collect();
+    let mut rows = pending_rows(sweep.array(), &tasks);
+    let started: Vec<(usize, u64)> = tasks
+        .iter()
+        .enumerate()
+        .filter(|(_, task)| !sweep.is_unstarted(**task))
+        .map(|(at, task)| (at, task.id))
         .collect();
     let (agents, fetch) = (&Agents { connect, unreachable: Mutex::default() }, &fetch);
     let mut left = started.len();
     let results = stream::iter(started).map(|(at, id)| async move {
         let job = fetch(id).await?;
-        let line = agents.last_line(&job).await;
-        Ok((at, job, line))
+        let lines = agents.last_lines(&job).await;
+        Ok((at, job, lines))
     });
     let mut results = results.buffer_unordered(MAX_CONCURRENT_TASKS);
     while let Some(result) = results.next().await {
-        let (at, job, line) = result?;
-        complete(&mut rows[at], job, clock, line);
+        let (at, job, lines) = result?;
+        complete(&mut rows[at], job, clock, lines);
         left -= 1;
         report(rows.len() - left, rows.len());
     }
@@ -59,39 +62,57 @@ pub async fn read<E, F: Future<Output = Result<v1::Job, E>>>(
 }
 
 /// What the array itself says about its tasks.
-fn pending_rows(array: &v1::Job, indexes: &[v1::IndexRange]) -> Vec<TaskRow> {
+fn pending_rows(array: &v1::Job, tasks: &[Task]) -> Vec<TaskRow> {
     let attached = array.spec.as_ref().and_then(|spec| spec.body.as_ref()?.attached.as_ref());
     let items: Vec<&str> = attached.iter().flat_map(|attached| attached.items.lines()).collect();
     let is_json = attached.is_some_and(|attached| attached.json_items);
-    let row = |Task { id, index }| {
-        let item = items.get(index as usize).copied();
+    let row = |task: &Task| {
+        let item = items.get(task.index as usize).copied();
         TaskRow {
-            task: format!("{}_{index}", array.id),
-            id,
-            index,
+            task: task.label(),
+            id: task.id,
+            index: task.index,
             state: proto::filter::PENDING.to_owned(),
             item: item.map(str::to_owned),
             parameters: item.map(|item| values::of_item(item, is_json)).unwrap_or_default(),
             ..Default::default()
         }
     };
-    tasks::selected(array, indexes).map(row).collect()
+    tasks.iter().map(row).collect()
 }
 
-fn complete(row: &mut TaskRow, job: v1::Job, clock: Option<Clock>, line: Result<Option<String>, String>) {
+fn complete(row: &mut TaskRow, job: v1::Job, clock: Option<Clock>, lines: Result<Vec<String>, String>) {
     let ran = if job.result.is_some() { Ran::of_ended(&job) } else { clock.and_then(|clock| clock.ran(&job)) };
     row.run_ms = ran.map(|ran| ran.run_ms);
     row.state = job.state;
-    match line {
-        Ok(Some(line)) if line.len() > MAX_LINE_BYTES => {
-            row.last_line = Some(line.chars().take(LONG_LINE_CHARS).chain("...".chars()).collect());
-        }
-        Ok(line) => {
-            row.values = line.as_deref().map(values::of_line).unwrap_or_default();
-            row.last_line = line;
+    match lines {
+        Ok(lines) => {
+            // A failed task ends with its error. An earlier value would hide that, and could rank the task first.
+            let searched = if row.state == "FAILED" { &lines[..lines.len().min(1)] } else { &lines[..] };
+            row.values = last_values(searched);
+            row.last_line = lines.into_iter().next().map(|line| match line.len() > MAX_LINE_BYTES {
+                true => line.chars().take(LONG_LINE_CHARS).chain("...".chars()).collect(),
+                false => line,
+            });
         }
         Err(error) => row.unavailable = Some(error),
     }
+}
+
+/// Those of the newest line that has any. `lines` are the newest first.
+fn last_values(lines: &[String]) -> values::Values {
+    let mut bytes = 0;
+    for line in lines {
+        bytes += line.len();
+        if bytes > MAX_LINE_BYTES {
+            break;
+        }
+        let values = values::of_line(line);
+        if !values.is_empty() {
+            return values;
+        }
+    }
+    values::Values::new()
 }
 
 struct Agents<'a> {
@@ -101,13 +122,13 @@ struct Agents<'a> {
 }
 
 impl Agents<'_> {
-    /// `None` if the job has written nothing.
-    async fn last_line(&self, job: &v1::Job) -> Result<Option<String>, String> {
+    /// The newest first, without empty ones.
+    async fn last_lines(&self, job: &v1::Job) -> Result<Vec<String>, String> {
         let is_starting = job.token != 0 && job.started_clock_ms == 0;
         let never_ran =
             job.token == 0 && job.attempts.last().is_none_or(|last| last.verdict.starts_with("LAUNCH_FAILED"));
         let Some(source) = RankAgent::find(job, None, 0).ok().filter(|_| !is_starting && !never_ran) else {
-            return Ok(None);
+            return Ok(Vec::new());
         };
         if let Some(error) = locked(&self.unreachable).get(&source.node) {
             return Err(error.clone());
@@ -123,8 +144,8 @@ impl Agents<'_> {
         let report = tokio::time::timeout(AGENT_TIMEOUT, fetch_report(agent, request)).await;
         match report.unwrap_or_else(|_| Err(Status::deadline_exceeded("its agent is not responding"))) {
             Ok(report) => {
-                let mut lines = report.lines.iter().rev().map(|line| diagnosis::plain(&line.text).trim().to_owned());
-                Ok(lines.find(|line| !line.is_empty()))
+                let lines = report.lines.iter().rev().map(|line| diagnosis::plain(&line.text).trim().to_owned());
+                Ok(lines.filter(|line| !line.is_empty()).collect())
             }
             Err(status) => {
                 let error = format!("node {}: {}", source.node, status.message());
@@ -134,5 +155,28 @@ impl Agents<'_> {
                 Err(error)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn values_come_from_the_last_line_that_has_some_unless_the_task_failed() {
+        let values = |state: &str, output: &str| {
+            let (mut row, job) = (TaskRow::default(), v1::Job { state: state.into(), ..Default::default() });
+            complete(&mut row, job, None, Ok(output.lines().rev().map(str::to_owned).collect()));
+            json!(row.values)
+        };
+        let output = "loss=2 lr=1\n{'loss': 1}\n{}\nwandb: run finished";
+        assert_eq!(
+            ["SUCCEEDED", "RUNNING"].map(|state| values(state, output)),
+            [json!({"loss": 1}), json!({"loss": 1})]
+        );
+        assert_eq!([values("FAILED", output), values("FAILED", "loss=3")], [json!({}), json!({"loss": 3})]);
+        assert_eq!(values("SUCCEEDED", &format!("oss=1\n{}", "x".repeat(MAX_LINE_BYTES))), json!({}));
     }
 }

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use job_runtime::sweep_item::words;
 use serde_json::{Map, Number, Value};
 
+use super::python;
+
 /// The memory that the values of one item or line may take, apart from the text of its strings. Flattening repeats an
 /// object's name for each of its members, so 8 KiB of text could otherwise take megabytes.
 const MAX_VALUES_BYTES: usize = 64 << 10;
@@ -21,13 +23,19 @@ pub(super) fn of_item(item: &str, is_json: bool) -> Values {
     if is_json { of_object(item) } else { of_arguments(item).filter(fits) }.unwrap_or_default()
 }
 
-/// A JSON object, or pairs such as `loss=0.1 accuracy=0.9`, which commas or semicolons may separate.
+/// A JSON object, a Python dict, or pairs such as `loss=0.1 accuracy=0.9`, which commas or semicolons may separate.
 pub(super) fn of_line(line: &str) -> Values {
-    of_object(line).or_else(|| of_pairs(line).filter(fits)).unwrap_or_default()
+    of_object(line)
+        .or_else(|| flattened(python::dict(line)?))
+        .or_else(|| of_pairs(line).filter(fits))
+        .unwrap_or_default()
 }
 
 fn of_object(text: &str) -> Option<Values> {
-    let object: Map<String, Value> = serde_json::from_str(&quote_non_finite(text)).ok()?;
+    flattened(serde_json::from_str(&quote_non_finite(text)).ok()?)
+}
+
+fn flattened(object: Map<String, Value>) -> Option<Values> {
     if flattened_bytes(0, object.iter()) > MAX_VALUES_BYTES {
         return None;
     }
@@ -159,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_output_line_yields_values_only_if_it_is_json_or_key_value_pairs() {
+    fn an_output_line_yields_values_only_if_it_is_json_a_dict_or_key_value_pairs() {
         for (line, expected) in [
             (
                 r#"{"loss": 1e-3, "eval": {"acc": 0.9}, "tag": "a"}"#,
@@ -171,6 +179,7 @@ mod tests {
             ),
             ("loss=7.29e-07 val/acc@5=0.5 run='a b'", json!({"loss": 7.29e-7, "val/acc@5": 0.5, "run": "a b"})),
             ("a=1, b=-2; c=nan | d=007", json!({"a": 1, "b": -2, "c": "nan", "d": "007"})),
+            ("{'eval': {'loss': 0.5}, 'best': True}", json!({"eval.loss": 0.5, "best": true})),
             ("a=1,b=2 layers=1,2", json!({"a": 1, "b": 2, "layers": "1,2"})),
             ("ValueError: expected dim=3", json!({})),
             ("x==3", json!({})),

@@ -44,7 +44,7 @@ pub fn run(mut args: RunArgs, global: Global) -> Outcome {
     args.job.has_terminal = args.pty;
     let mut spec = args.job.cluster_spec(0)?;
     spec.shape.get_or_insert_default().whole_nodes = args.srun_exclusive;
-    args.job.export_warning(&spec).iter().for_each(|warning| eprintln!("{warning}"));
+    args.job.export_warnings(&spec).iter().for_each(|warning| eprintln!("{warning}"));
     if args.pty {
         terminal::demand()?;
         let body = spec.body.get_or_insert_default();

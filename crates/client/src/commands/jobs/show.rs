@@ -106,7 +106,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
             more.extend(unreachable_nodes::lines(&client, &job).await);
             more.extend(partners::staleness_warning(&client, &job).await.map(|detail| ("Partner", detail)));
             more.extend(failed_tasks::first_unstarted(&client, &job).await.map(|detail| ("Not run", detail)));
-            more.extend(failed_tasks::later(&client, &job).await.map(|later| ("Rerun as", later)));
+            let later = failed_tasks::later(&client, &job).await;
+            let later = later.unwrap_or_else(|failure| Some(format!("unknown: {}", failure.message)));
+            more.extend(later.map(|later| ("Rerun as", later)));
             let is_readable = job.array.is_some() && job.details_for.is_empty();
             more.extend(is_readable.then(|| ("Tasks", format!("ares show {} --tasks compares them", job.id))));
             let tasks = failed_tasks::lines(&client, &job).await;

@@ -1,7 +1,8 @@
-//! `ares show ARRAY --tasks`: each task with its parameters and the values in its last line of output.
+//! `ares show ARRAY --tasks`: each task with its parameters and the last values in its output.
 
 use std::process::ExitCode;
 
+use api_model::sweep::Sweep;
 use api_model::tasks;
 use api_model::view::{self, Clock, TaskRow};
 use proto::{Client, v1};
@@ -12,23 +13,21 @@ use crate::array::{self, indexes, join};
 use crate::connect::calls::{known, read_mode};
 use crate::exit::{Failure, NOT_ALLOWED, Outcome, UNAVAILABLE};
 use crate::global::Global;
-use crate::messages::failed_tasks;
 use crate::output::progress::{Progress, bar};
 use crate::output::{self, RequestedFormat, Row, spreadsheet};
-use crate::selectors::JobSelector;
+use crate::selectors::{JobSelector, read_sweep};
 
 /// Longer cells are cut in a table, but not in CSV and JSON.
 const MAX_CELL_CHARS: usize = 100;
 
 pub(super) async fn print(client: &Client, word: JobSelector, sort: Option<&str>, global: &Global) -> Outcome {
-    let (job_id, selected) = word.resolve_one(client).await?;
+    let (job_id, selected) = word.resolve_to_read(client).await?;
     let request = v1::GetJobRequest { job_id, read: read_mode(false) };
     let array = client.get_job(request).await.map_err(|error| known(error, job_id))?;
     check(&array)?;
-    let selected = selected.as_deref().unwrap_or(tasks::ranges(&array));
-    array::check_task_count(&array, selected)?;
-    failed_tasks::warn_if_split(client, &array).await;
-    let mut rows = read(client, &array, selected).await?;
+    let selected = selected.unwrap_or_else(|| tasks::ranges(&array).to_vec());
+    array::check_task_count(&array, &selected)?;
+    let mut rows = read(client, &read_sweep(client, array).await?, &selected).await?;
     let columns = task_table::columns(&rows);
     let unread = unread(job_id, &rows);
     if let Some(sort) = sort {
@@ -75,18 +74,18 @@ fn check(job: &v1::Job) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn read(client: &Client, array: &v1::Job, indexes: &[v1::IndexRange]) -> Result<Vec<TaskRow>, Failure> {
+async fn read(client: &Client, sweep: &Sweep, indexes: &[v1::IndexRange]) -> Result<Vec<TaskRow>, Failure> {
     let nodes = client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
     let connect = |name: &str| connect_by_name(client, &nodes, name);
     let fetch = |id| async move { readable(client, id).await.map_err(|error| known(error, id)) };
     let mut progress = Progress::new();
     let report = |done: usize, all: usize| progress.now_and_then(|| bar(done as u64, all as u64, "tasks"));
-    task_table::read(array, indexes, Clock::ask(client).await, fetch, &connect, report).await
+    task_table::read(sweep, indexes, Clock::ask(client).await, fetch, &connect, report).await
 }
 
 fn no_column(error: &str) -> Failure {
     Failure::usage(output::visible(&format!("--sort: {error}")))
-        .advise("a value becomes a column if a task's last line is a JSON object, or only pairs such as loss=0.1")
+        .advise("a task's values are those of its last line that is a JSON object, a Python dict, or only pairs such as loss=0.1")
 }
 
 /// The failure of a table that lacks some output, since its first row may not be the best.
@@ -95,7 +94,8 @@ fn unread(array: u64, rows: &[TaskRow]) -> Option<Failure> {
     let unread = rows.iter().filter(|row| row.unavailable.is_some());
     let mut ranges: Vec<_> = unread.map(|row| v1::IndexRange { first: row.index, last: row.index }).collect();
     join(&mut ranges);
-    let what = format!("cannot read the output of {array}_{}: {}", indexes(&ranges), output::visible(first));
+    let what =
+        format!("cannot read the output of tasks {} of array {array}: {}", indexes(&ranges), output::visible(first));
     Some(
         Failure::new(UNAVAILABLE, what)
             .advise("the values of these tasks are missing; check their nodes with ares nodes"),

@@ -1,17 +1,17 @@
 //! Lists and copies the files of one attempt, directly from the agent that has them.
 
 use std::collections::HashMap;
-use std::ffi::OsStr;
-use std::fs::{DirBuilder, Permissions};
-use std::io::{self, Seek, SeekFrom, Write};
-use std::os::unix::ffi::OsStrExt;
+use std::fs::{DirBuilder, File, Metadata, Permissions};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use api_model::gang_files::path_of;
 use proto::{Client, v1};
 use tempfile::NamedTempFile;
 
+use super::nodes::Nodes;
 use super::paths::{Transfer, Wanted};
 use crate::agents::files::{open, refused};
 use crate::agents::source::Source;
@@ -57,14 +57,10 @@ pub(super) async fn list(client: &Client, source: &Source, path: &Path) -> Listi
     listing
 }
 
-pub(super) fn name(file: &v1::LeftFile) -> &Path {
-    Path::new(OsStr::from_bytes(&file.path))
-}
-
 /// Copies what is wanted into `to`.
 pub(super) async fn download(
     client: &Client,
-    source: &Source,
+    nodes: &Nodes,
     wanted: &[Wanted],
     to: &Path,
     force: bool,
@@ -72,15 +68,15 @@ pub(super) async fn download(
 ) -> Result<(), Failure> {
     let mut transfers = Vec::new();
     for wanted in wanted {
-        transfers.extend(expand(client, source, wanted).await?);
+        transfers.extend(expand(client, nodes, wanted).await?);
     }
     let mut seen = std::collections::HashSet::new();
     transfers.retain(|transfer| seen.insert(transfer.clone()));
     if wanted.len() > 1 {
-        check_collisions(client, source, &transfers, to).await?;
+        check_collisions(client, nodes, &transfers, to).await?;
     }
     for transfer in &transfers {
-        if copy(client, source, transfer, to, force, report).await? == 0 {
+        if nodes.copy(client, transfer, (to, force), report).await? == 0 {
             report(Event::Remark(format!("There are no files in {}.", Path::new(".").join(&transfer.path).display())));
         }
     }
@@ -88,15 +84,16 @@ pub(super) async fn download(
 }
 
 /// The agent knows no patterns, so they are matched against its listing.
-pub(super) async fn expand(client: &Client, source: &Source, wanted: &Wanted) -> Result<Vec<Transfer>, Failure> {
+pub(super) async fn expand(client: &Client, nodes: &Nodes, wanted: &Wanted) -> Result<Vec<Transfer>, Failure> {
     let Some(base) = wanted.base() else { return Ok(vec![wanted.literal()]) };
-    let listing = list(client, source, base).await;
+    let listing = nodes.list(client, base).await;
     if let Some(failure) = listing.failure.filter(|failure| failure.code != NOT_FOUND) {
         return Err(failure);
     }
-    let transfers = wanted.select(&listing.files.iter().map(name).collect::<Vec<_>>());
+    let transfers = wanted.select(&listing.files.iter().map(path_of).collect::<Vec<_>>());
     if transfers.is_empty() {
-        let what = format!("node {}: no file matches {}", source.node, wanted.literal().path.display());
+        let place = if nodes.others.is_empty() { format!("node {}: ", nodes.first.node) } else { String::new() };
+        let what = format!("{place}no file matches {}", wanted.literal().path.display());
         return Err(Failure::new(NOT_FOUND, what));
     }
     Ok(transfers)
@@ -123,30 +120,32 @@ fn without(links: &[String]) -> Option<String> {
 }
 
 /// Refuses different files with the same destination. Errors in listing them are left for the copy to report.
-async fn check_collisions(client: &Client, source: &Source, transfers: &[Transfer], to: &Path) -> Result<(), Failure> {
+async fn check_collisions(client: &Client, nodes: &Nodes, transfers: &[Transfer], to: &Path) -> Result<(), Failure> {
     let mut origins = HashMap::<PathBuf, PathBuf>::new();
     for Transfer { path, above } in transfers {
-        let Ok(mut pieces) = open(client, source, path, true).await else { break };
-        while let Ok(Some(piece)) = pieces.message().await {
-            let Some(file) = piece.file else { continue };
-            let name = PathBuf::from(OsStr::from_bytes(&file.path));
+        let Listing { files, failure, .. } = nodes.list(client, path).await;
+        for file in files {
+            let name = path_of(&file).to_owned();
             let target = place(to, above, &name)?;
             if let Some(other) = origins.insert(target.clone(), name.clone()).filter(|other| *other != name) {
                 return Err(Failure::usage(format!("{other:?} and {name:?} would both be copied to {target:?}"))
                     .advise("fetch them separately, each with its own --to DIR"));
             }
         }
+        if failure.is_some_and(|failure| failure.code == UNAVAILABLE) {
+            break;
+        }
     }
     Ok(())
 }
 
-/// Copies a file or directory; returns the number of files.
-async fn copy(
+/// Copies a file or directory, without the files for which `select` returns `None`. Returns the number of files.
+pub(super) async fn copy(
     client: &Client,
     source: &Source,
     Transfer { path, above }: &Transfer,
-    to: &Path,
-    force: bool,
+    (to, force): (&Path, bool),
+    select: &dyn Fn(v1::LeftFile) -> Option<v1::LeftFile>,
     report: &mut dyn FnMut(Event<'_>),
 ) -> Result<usize, Failure> {
     let mut pieces = open(client, source, path, false).await?;
@@ -156,7 +155,7 @@ async fn copy(
         left_out.extend(link(&piece));
         skipped_cache(&piece).into_iter().for_each(|remark| report(Event::Remark(remark)));
         if let Some(file) = piece.file {
-            coming = Some(PartialFile::begin(file, above, to, force)?);
+            coming = select(file).map(|file| PartialFile::begin(file, above, to, force)).transpose()?;
         }
         let Some(file) = &mut coming else { continue };
         file.append(piece.hole_bytes, &piece.data).map_err(|error| unwritten(&file.path, &error))?;
@@ -190,11 +189,11 @@ struct PartialFile {
 
 impl PartialFile {
     fn begin(left: v1::LeftFile, above: &Path, to: &Path, force: bool) -> Result<Self, Failure> {
-        let mut path = place(to, above, Path::new(OsStr::from_bytes(&left.path)))?;
+        let mut path = place(to, above, path_of(&left))?;
         if left.unsynced {
             path.add_extension("unverified");
         }
-        if !force && path.symlink_metadata().is_ok() {
+        if !force && path.symlink_metadata().is_ok_and(|meta| !may_be_copy(&meta, &left)) {
             return Err(exists(&path));
         }
         let dir = path.parent().unwrap_or(to);
@@ -229,9 +228,37 @@ impl PartialFile {
         let named = if force { temporary.persist(&path) } else { temporary.persist_noclobber(&path) };
         match named {
             Ok(_) => Ok(path),
-            Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => Err(exists(&path)),
+            // An array includes the reruns of its tasks, so a script that fetches both gets those files twice.
+            Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => {
+                let is_copy = path.symlink_metadata().is_ok_and(|meta| may_be_copy(&meta, &left));
+                if is_copy && are_equal(error.file.path(), &path).unwrap_or(false) {
+                    Ok(path)
+                } else {
+                    Err(exists(&path))
+                }
+            }
             Err(error) => Err(unwritten(&path, &error.error)),
         }
+    }
+}
+
+/// Whether an existing file has the size and time that a download gives it.
+fn may_be_copy(meta: &Metadata, left: &v1::LeftFile) -> bool {
+    let modified = UNIX_EPOCH + Duration::from_millis(left.modified_unix_ms);
+    meta.is_file() && meta.len() == left.size && meta.modified().is_ok_and(|time| time == modified)
+}
+
+fn are_equal(one: &Path, other: &Path) -> io::Result<bool> {
+    let (mut one, mut other) = (BufReader::with_capacity(1 << 20, File::open(one)?), File::open(other)?);
+    let mut expected = Vec::new();
+    loop {
+        let block = one.fill_buf()?;
+        expected.resize(block.len(), 0);
+        other.read_exact(&mut expected)?;
+        if block.is_empty() || block != expected {
+            return Ok(block.is_empty() && other.read(&mut [0])? == 0);
+        }
+        one.consume(expected.len());
     }
 }
 
@@ -330,7 +357,7 @@ mod tests {
         let client = Client::new(vec!["127.0.0.1:1".to_owned()], Identity::default());
         let to = tempfile::tempdir().unwrap();
         let fetch = async |source: &Source, path: &str| {
-            copy(&client, source, &Wanted::new(Path::new(path)).literal(), to.path(), false, &mut |_| {}).await
+            copy(&client, source, &Wanted::new(Path::new(path)).literal(), (to.path(), false), &Some, &mut |_| {}).await
         };
         assert_eq!(fetch(&source, "out/ckpt").await.unwrap(), 2);
         assert_eq!(fs::read(to.path().join("ckpt/a")).unwrap(), b"more");
@@ -388,6 +415,21 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o755);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left beside it");
+    }
+
+    #[test]
+    fn an_existing_file_is_accepted_only_if_it_is_an_earlier_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let fetch = |content: &str, modified_unix_ms| {
+            let left = v1::LeftFile { path: "loss".into(), size: 3, modified_unix_ms, ..Default::default() };
+            let mut file = PartialFile::begin(left, Path::new(""), dir.path(), false)?;
+            file.append(0, content.as_bytes()).unwrap();
+            file.finish(false)
+        };
+        let codes = [("0.1", 7_000), ("0.1", 7_000), ("0.2", 7_000), ("0.1", 8_000)]
+            .map(|(content, time)| fetch(content, time).err().map(|failure| failure.code));
+        assert_eq!(codes, [None, None, Some(CONFLICT), Some(CONFLICT)]);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]

@@ -1,12 +1,15 @@
 //! `ares fetch`: copies files that a job left in its attempt's own directory.
 
 mod download;
+mod nodes;
 mod paths;
 mod single;
 mod tasks;
 
 use std::path::{Path, PathBuf};
 
+use api_model::gang_files::{first_ranks, path_of};
+use futures::{StreamExt, stream};
 use proto::v1;
 
 use crate::agents::files::source_of_files;
@@ -20,6 +23,7 @@ use crate::global::Global;
 use crate::output::humanize::moment;
 use crate::output::{self, Format, Row};
 use crate::selectors::JobSelector;
+use nodes::{MAX_CONCURRENT_NODES, Nodes};
 use paths::Wanted;
 
 /// Arguments of `ares fetch`.
@@ -38,9 +42,9 @@ pub struct Args {
     /// Overwrite existing files
     #[arg(long, requires = "paths")]
     force: bool,
-    /// Fetch from the node of this rank (process number)
-    #[arg(long, short = 'r', default_value_t = 0, value_name = "N")]
-    rank: u32,
+    /// Fetch only from the node of this rank (process number) [default: all nodes; the lowest rank that wrote a file wins]
+    #[arg(long, short = 'r', value_name = "N")]
+    rank: Option<u32>,
     /// Fetch from this attempt [default: the latest]
     #[arg(long, value_name = "N")]
     attempt: Option<u32>,
@@ -70,6 +74,7 @@ struct Fetch {
     force: bool,
     allows_stale: bool,
     which: OutputSelector,
+    reads_all_nodes: bool,
     format: Format,
 }
 
@@ -80,11 +85,12 @@ pub fn run(args: Args, global: Global) -> Outcome {
         to: args.to.unwrap_or_else(|| PathBuf::from(".")),
         force: args.force,
         allows_stale: args.allow_stale,
-        which: OutputSelector { rank: args.rank, attempt: args.attempt, ..Default::default() },
+        which: OutputSelector { rank: args.rank.unwrap_or(0), attempt: args.attempt, ..Default::default() },
+        reads_all_nodes: args.rank.is_none(),
         format: global.output,
     };
     let outcome: Outcome = runtime()?.block_on(async {
-        let (job_id, selected) = args.job.resolve_one(&fetch.follower.client).await?;
+        let (job_id, selected) = args.job.resolve_to_read(&fetch.follower.client).await?;
         let job = fetch.job(job_id).await?;
         match job.array {
             Some(_) => tasks::run(&fetch, &job, selected.as_deref().unwrap_or(api_model::tasks::ranges(&job))).await,
@@ -105,10 +111,25 @@ impl Fetch {
         readable(&self.follower.client, job_id).await.map_err(|error| known(error, job_id))
     }
 
-    /// With a remark if that is only a copy.
-    async fn source(&self, job: &v1::Job) -> Result<(Source, Option<String>), Failure> {
+    /// With remarks on the nodes that have only a copy.
+    async fn nodes(&self, job: &v1::Job) -> Result<(Nodes, Vec<String>), Failure> {
         check_rank(job, self.which.rank)?;
-        let source = source_of_files(&self.follower, job, self.which, self.allows_stale).await?;
+        let (first, remark) = self.source(job, self.which.rank).await?;
+        let (mut nodes, mut remarks) = (Nodes::single(first), Vec::from_iter(remark));
+        if self.reads_all_nodes {
+            let ranks = first_ranks(job, self.which.attempt).into_iter().skip(1);
+            let mut sources = stream::iter(ranks).map(|rank| self.source(job, rank)).buffered(MAX_CONCURRENT_NODES);
+            while let Some(found) = sources.next().await {
+                remarks.extend(found.as_ref().ok().and_then(|(_, remark)| remark.clone()));
+                nodes.others.push(found.map(|(source, _)| source));
+            }
+        }
+        Ok((nodes, remarks))
+    }
+
+    async fn source(&self, job: &v1::Job, rank: u32) -> Result<(Source, Option<String>), Failure> {
+        let which = OutputSelector { rank, ..self.which };
+        let source = source_of_files(&self.follower, job, which, self.allows_stale).await?;
         source.ok_or_else(|| not_started(&label(job), &job.state))
     }
 
@@ -130,7 +151,7 @@ fn working_directory(job: &v1::Job) -> Option<String> {
 
 /// `directory` is where a download of everything would put the file.
 fn listed(directory: &Path, file: &v1::LeftFile) -> Row {
-    let name = directory.join(download::name(file)).to_string_lossy().into_owned();
+    let name = directory.join(path_of(file)).to_string_lossy().into_owned();
     let modified = i64::try_from(file.modified_unix_ms).unwrap_or(0);
     Row {
         cells: vec![name.clone(), file.size.to_string(), moment(modified)],

@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use proto::v1;
 
 use super::download::{self, Event, Listing};
+use super::nodes::Nodes;
 use super::{Copies, Fetch, listed, working_directory};
-use crate::agents::source::{OutputSelector, Source, ranks, source};
+use crate::agents::source::{OutputSelector, Source, source};
 use crate::array::label;
 use crate::exit::{Failure, NOT_FOUND, Outcome, sentence};
 use crate::output::progress::Progress;
@@ -16,14 +17,10 @@ use crate::output::progress::Progress;
 const MAX_SEARCHED_ATTEMPTS: usize = 5;
 
 pub(super) async fn run(fetch: &Fetch, job: &v1::Job) -> Outcome {
-    let (source, remark) = fetch.source(job).await?;
-    remark.iter().for_each(|remark| eprintln!("{remark}"));
-    let per_node = job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).map_or(1, |it| it.ranks_per_node.max(1));
-    if fetch.which.rank == 0 && ranks(job) > per_node {
-        eprintln!("Job {} has several nodes. This reads only the first; use --rank {per_node} for the next.", job.id);
-    }
+    let (nodes, remarks) = fetch.nodes(job).await?;
+    remarks.iter().for_each(|remark| eprintln!("{remark}"));
     if fetch.wanted.is_empty() {
-        return list(fetch, job, &source).await;
+        return list(fetch, job, &nodes).await;
     }
     let (mut copies, mut progress) = (Copies::new(fetch.format), Progress::new());
     let mut report = |event: Event<'_>| match event {
@@ -32,11 +29,11 @@ pub(super) async fn run(fetch: &Fetch, job: &v1::Job) -> Outcome {
         Event::Remark(remark) => eprintln!("{remark}"),
     };
     let client = &fetch.follower.client;
-    let downloaded = download::download(client, &source, &fetch.wanted, &fetch.to, fetch.force, &mut report).await;
+    let downloaded = download::download(client, &nodes, &fetch.wanted, &fetch.to, fetch.force, &mut report).await;
     copies.finish(downloaded.is_err());
     match downloaded {
         Err(failure @ Failure { code: NOT_FOUND, .. }) if failure.advice.is_empty() => {
-            let advice = elsewhere(fetch, job, &source).await;
+            let advice = elsewhere(fetch, job, &nodes.first).await;
             let has_upload = job.spec.iter().flat_map(|spec| &spec.body).any(|body| body.upload.is_some());
             let note = if has_upload { "; uploaded files are not results unless the job changed them" } else { "" };
             Err(failure.advise(advice.unwrap_or_else(|| format!("ares fetch {} lists its files{note}", label(job)))))
@@ -45,19 +42,16 @@ pub(super) async fn run(fetch: &Fetch, job: &v1::Job) -> Outcome {
     }
 }
 
-async fn list(fetch: &Fetch, job: &v1::Job, source: &Source) -> Outcome {
-    let Listing { files, remarks, mut failure } = download::list(&fetch.follower.client, source, Path::new("")).await;
+async fn list(fetch: &Fetch, job: &v1::Job, nodes: &Nodes) -> Outcome {
+    let Listing { files, remarks, mut failure } = nodes.list(&fetch.follower.client, Path::new("")).await;
     if let Some(failure) = failure.take_if(|_| files.is_empty()) {
         return Err(failure);
     }
     if files.is_empty() {
-        let hint = elsewhere(fetch, job, source).await.map(|hint| format!(" {}.", sentence(&hint))).unwrap_or_default();
-        eprintln!(
-            "Job {} left no files in its own directory on {}.{}",
-            job.id,
-            source.node,
-            crate::output::visible(&hint)
-        );
+        let hint = elsewhere(fetch, job, &nodes.first).await.map(|hint| format!(" {}.", sentence(&hint)));
+        let place = if nodes.others.is_empty() { nodes.first.node.as_str() } else { "any node" };
+        let hint = crate::output::visible(&hint.unwrap_or_default());
+        eprintln!("Job {} left no files in its own directory on {place}.{hint}", job.id);
     }
     // What could be read is listed in spite of a failure.
     fetch.print_listing(files.iter().map(|file| listed(Path::new(""), file)).collect());
@@ -72,7 +66,7 @@ async fn elsewhere(fetch: &Fetch, job: &v1::Job, searched: &Source) -> Option<St
         let which = OutputSelector { attempt: Some(attempt), ..fetch.which };
         let Ok(Some(source)) = source(&fetch.follower, job, which).await else { continue };
         let timeout = crate::agents::output_location::AGENT_TIMEOUT * 3;
-        if tokio::time::timeout(timeout, has_all(fetch, &source)).await == Ok(true) {
+        if tokio::time::timeout(timeout, has_all(fetch, &Nodes::single(source))).await == Ok(true) {
             let what = if fetch.wanted.is_empty() { "files" } else { "it" };
             return Some(format!("attempt {attempt} has {what}: use --attempt {attempt}"));
         }
@@ -81,16 +75,16 @@ async fn elsewhere(fetch: &Fetch, job: &v1::Job, searched: &Source) -> Option<St
 }
 
 /// Whether the attempt has all that is wanted or, for a listing, anything.
-async fn has_all(fetch: &Fetch, source: &Source) -> bool {
+async fn has_all(fetch: &Fetch, nodes: &Nodes) -> bool {
     let client = &fetch.follower.client;
     let mut paths = Vec::new();
     for wanted in &fetch.wanted {
-        let Ok(transfers) = download::expand(client, source, wanted).await else { return false };
+        let Ok(transfers) = download::expand(client, nodes, wanted).await else { return false };
         paths.extend(transfers.into_iter().next().map(|transfer| transfer.path));
     }
     paths.extend(fetch.wanted.is_empty().then(Default::default));
     for path in paths {
-        if download::list(client, source, &path).await.files.is_empty() {
+        if nodes.list(client, &path).await.files.is_empty() {
             return false;
         }
     }

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use api_model::tasks::{self, Task};
+use api_model::tasks::Task;
 use futures::{StreamExt, stream};
 use proto::v1;
 
 use super::download::{self, Event};
 use super::{Copies, Fetch, listed, not_started, visible, working_directory};
-use crate::array::{check_task_count, indexes, join, nth_of, unstarted};
+use crate::array::{check_task_count, indexes, join};
 use crate::exit::{Failure, NOT_FOUND, Outcome, UNAVAILABLE, reports_json, sentence};
-use crate::messages::failed_tasks;
 use crate::output::Row;
 use crate::output::progress::{Progress, bar};
+use crate::selectors::read_sweep;
 
 const MAX_CONCURRENT_TASKS: usize = 16;
 
@@ -30,32 +30,32 @@ struct Fetched {
 /// Every task is tried. The exit code is that of the failure with the highest one.
 pub(super) async fn run(fetch: &Fetch, array: &v1::Job, selected: &[v1::IndexRange]) -> Outcome {
     check_task_count(array, selected)?;
-    failed_tasks::warn_if_split(&fetch.follower.client, array).await;
-    let all: Vec<Task> = tasks::selected(array, selected).collect();
-    let (unstarted, unreachable) = (&unstarted(array), &RefCell::default());
-    let results = stream::iter(&all).map(|task| async move {
+    let sweep = &read_sweep(&fetch.follower.client, array.clone()).await?;
+    let all: Vec<Task> = sweep.tasks(selected).collect();
+    let unreachable = &RefCell::default();
+    let results = stream::iter(&all).map(|&task| async move {
         let mut fetched = Fetched::default();
-        let result = match nth_of(unstarted, task.index) {
-            Some(_) => Err(not_started(&format!("{}_{}", array.id, task.index), "PENDING")),
-            None => fetch_task(fetch, *task, unreachable, &mut fetched).await,
+        let result = match sweep.is_unstarted(task) {
+            true => Err(not_started(&task.label(), "PENDING")),
+            false => fetch_task(fetch, task, unreachable, &mut fetched).await,
         };
-        (task.index, fetched, result)
+        (task, fetched, result)
     });
     let mut results = results.buffer_unordered(MAX_CONCURRENT_TASKS);
     let (mut done, mut progress) = (BTreeMap::new(), Progress::new());
-    while let Some((index, fetched, result)) = results.next().await {
-        done.insert(index, (fetched, result));
+    while let Some((task, fetched, result)) = results.next().await {
+        done.insert(task.index, (task, fetched, result));
         progress.now_and_then(|| bar(done.len() as u64, all.len() as u64, "tasks"));
     }
     drop(progress);
 
     let (mut listing, mut copies, mut remarks) = (Vec::new(), Copies::new(fetch.format), BTreeSet::new());
     let mut failures = Failures::default();
-    for (index, (fetched, result)) in done {
+    for (task, fetched, result) in done.into_values() {
         listing.extend(fetched.listing);
         fetched.copies.iter().for_each(|(path, bytes)| copies.add(path, *bytes));
         remarks.extend(fetched.remarks);
-        result.err().into_iter().for_each(|failure| failures.add(index, failure));
+        result.err().into_iter().for_each(|failure| failures.add(task, failure));
     }
     if fetch.wanted.is_empty() {
         let hint = working_directory(array).filter(|_| listing.is_empty());
@@ -76,13 +76,13 @@ async fn fetch_task(
     fetched: &mut Fetched,
 ) -> Result<(), Failure> {
     let (client, directory) = (&fetch.follower.client, PathBuf::from(task.index.to_string()));
-    let (source, remark) = fetch.source(&fetch.job(task.id).await?).await?;
-    fetched.remarks.extend(remark.map(|remark| format!("Task {}: {remark}", task.index)));
-    if unreachable.borrow().contains(&source.node) {
-        return Err(Failure::new(UNAVAILABLE, format!("node {} is not responding", source.node)));
+    let (nodes, remarks) = fetch.nodes(&fetch.job(task.id).await?).await?;
+    fetched.remarks.extend(remarks.iter().map(|remark| format!("Task {}: {remark}", task.index)));
+    if unreachable.borrow().contains(&nodes.first.node) {
+        return Err(Failure::new(UNAVAILABLE, format!("node {} is not responding", nodes.first.node)));
     }
     let result = if fetch.wanted.is_empty() {
-        let listing = download::list(client, &source, "".as_ref()).await;
+        let listing = nodes.list(client, "".as_ref()).await;
         fetched.listing = listing.files.iter().map(|file| listed(&directory, file)).collect();
         fetched.remarks.extend(listing.remarks);
         listing.failure.map_or(Ok(()), Err)
@@ -92,34 +92,35 @@ async fn fetch_task(
             Event::Copied { path, bytes } => fetched.copies.push((path, bytes)),
             Event::Remark(remark) => fetched.remarks.push(remark),
         };
-        download::download(client, &source, &fetch.wanted, &fetch.to.join(directory), fetch.force, &mut report).await
+        download::download(client, &nodes, &fetch.wanted, &fetch.to.join(directory), fetch.force, &mut report).await
     };
-    if result.as_ref().is_err_and(|failure| failure.code == UNAVAILABLE) {
-        unreachable.borrow_mut().insert(source.node);
+    // In a gang, another node may be the one that failed.
+    if nodes.others.is_empty() && result.as_ref().is_err_and(|failure| failure.code == UNAVAILABLE) {
+        unreachable.borrow_mut().insert(nodes.first.node);
     }
     result
 }
 
-/// By exit code: the first failure, and the tasks that failed in this way.
+/// By exit code: the first failure with its task, and all tasks that failed in this way.
 #[derive(Default)]
-struct Failures(BTreeMap<u8, (Failure, Vec<v1::IndexRange>)>);
+struct Failures(BTreeMap<u8, (Failure, Task, Vec<v1::IndexRange>)>);
 
 impl Failures {
     /// Call it in the order of the indexes.
-    fn add(&mut self, index: u32, failure: Failure) {
-        let (_, tasks) = self.0.entry(failure.code).or_insert((failure, Vec::new()));
-        tasks.push(v1::IndexRange { first: index, last: index });
+    fn add(&mut self, task: Task, failure: Failure) {
+        let (.., tasks) = self.0.entry(failure.code).or_insert((failure, task, Vec::new()));
+        tasks.push(v1::IndexRange { first: task.index, last: task.index });
     }
 
     fn report(self, array: &v1::Job, all: usize) -> ExitCode {
         let (id, mut failures) = (array.id, Vec::new());
-        for (mut failure, mut tasks) in self.0.into_values() {
-            let (count, first) = (tasks.len(), tasks[0].first);
+        for (mut failure, first, mut tasks) in self.0.into_values() {
+            let (count, first) = (tasks.len(), first.label());
             join(&mut tasks);
             let which = if count == 1 { String::new() } else { format!(" ({id}_{}). The first is", indexes(&tasks)) };
             let separator = if count == 1 { "," } else { "" };
             failure.message =
-                format!("cannot fetch from {count} of {all} tasks{which}{separator} {id}_{first}: {}", failure.message);
+                format!("cannot fetch from {count} of {all} tasks{which}{separator} {first}: {}", failure.message);
             if failure.code == NOT_FOUND && failure.advice.is_empty() {
                 let see_table =
                     || format!("ares show {id} --tasks lists their states, and ares fetch {id} their files");

@@ -31,11 +31,12 @@ use overrides::Overrides;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. A job that did not succeed resumes from its latest checkpoint. Only dependencies between jobs that are resubmitted together are kept.
+The job options of ares submit override those of the old job, and a command after -- replaces its command. Everything else is kept, including its variables. The new job continues from the old one's checkpoint or persistent directory. If you change what it computes, add --resume or --afresh. Only dependencies between jobs that are resubmitted together are kept.
 
 EXAMPLES:
   ares resubmit 16 --time-limit 8h       # resume job 16 with more time
   ares resubmit 16 --gpus 8 -e BS=4      # with more GPUs and one variable changed
+  ares resubmit 16 --resume -e EPOCHS=20 # train a finished job for longer
   ares resubmit --failed 17              # rerun the failed tasks of array 17
   ares resubmit --failed 17 --mem 64GiB  # the same, with more memory per process
   ares resubmit 17_3 17_8-9              # rerun tasks 3, 8 and 9 of array 17
@@ -60,6 +61,9 @@ pub struct Args {
     /// Start from scratch, ignoring the original job's checkpoint
     #[arg(long)]
     afresh: bool,
+    /// Continue from the original job's checkpoint even if you change what it computes; fails if there is none
+    #[arg(long, conflicts_with = "afresh")]
+    resume: bool,
     /// Submit nothing: show when and where each job would start
     #[arg(long)]
     dry_run: bool,
@@ -98,6 +102,7 @@ struct Changes<'a> {
     limit_ms: Option<u64>,
     mem_mib_per_rank: Option<u64>,
     afresh: bool,
+    resume: bool,
 }
 
 impl Changes<'_> {
@@ -127,8 +132,14 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         text => with_unit_ms("--time-limit", text),
     });
     let mem_mib_per_rank = args.mem.as_deref().map(|text| size_mib("--mem", text)).transpose()?;
-    let changes =
-        Changes { overrides, request_id, limit_ms: limit_ms.transpose()?, mem_mib_per_rank, afresh: args.afresh };
+    let changes = Changes {
+        overrides,
+        request_id,
+        limit_ms: limit_ms.transpose()?,
+        mem_mib_per_rank,
+        afresh: args.afresh,
+        resume: args.resume,
+    };
     let flags = [(args.failed, FailureKind::Failed), (args.cancelled, FailureKind::Cancelled)];
     let outcomes: Vec<&str> =
         flags.into_iter().filter(|(is_set, _)| *is_set).flat_map(|(_, ended)| ended.outcomes()).copied().collect();
@@ -138,7 +149,11 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         found.refuse_home_array(&global)?;
         needs_level(
             &client,
-            &[(true, "ares resubmit", 2), (!overrides.is_empty(), "changing job options on resubmit", 3)],
+            &[
+                (true, "ares resubmit", 2),
+                (!overrides.is_empty(), "changing job options on resubmit", 3),
+                (args.resume, "--resume", 6),
+            ],
         )
         .await?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
@@ -250,7 +265,7 @@ async fn old(
         if found.result.is_none() {
             eprintln!("Array {job} is still running: tasks that end later are not included.");
         }
-        if let Some(later) = later(client, &found).await {
+        if let Some(later) = later(client, &found).await? {
             eprintln!("Tasks of array {job} were already resubmitted as {later}.");
         }
         let old = unless_empty(job_id, tasks_that_ended(client, job_id, &or_all(outcomes)).await?);
@@ -354,8 +369,10 @@ async fn submit(
     changes: Changes<'_>,
     format: Format,
 ) -> Result<Vec<ResubmittedJob>, Failure> {
-    let (job_id, Changes { limit_ms, mem_mib_per_rank, afresh, overrides, request_id }) = (old.id, changes);
-    let job = if overrides.is_empty() { None } else { Some(Box::new(changes.spec(client, job_id, false).await?)) };
+    let (job_id, Changes { limit_ms, mem_mib_per_rank, afresh, resume, overrides, request_id }) = (old.id, changes);
+    let original = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await?;
+    let is_changed = !overrides.is_empty() || after.is_empty() && was_skipped_by_tasks(&original);
+    let job = if is_changed { Some(Box::new(changes.spec(client, job_id, false).await?)) } else { None };
     let mut parts: Vec<&[v1::IndexRange]> = old.tasks.chunks(MAX_RANGES).collect();
     if parts.is_empty() {
         parts.push(&[]);
@@ -379,6 +396,7 @@ async fn submit(
             mem_mib_per_rank,
             after: after.to_vec(),
             afresh,
+            resume,
             job: job.clone(),
         };
         let _words = InterruptMessage::install(&format!(
@@ -387,7 +405,7 @@ async fn submit(
         let reply = detailed(client.resubmit_job(request)).await.map_err(explain_refusal)?;
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
-        goes_on(&reply, !ranges.is_empty()).iter().for_each(|message| eprintln!("{message}"));
+        goes_on(&reply, !ranges.is_empty(), resume).iter().for_each(|message| eprintln!("{message}"));
         print_warning("WARNING", &reply.warning);
         resumes |= !reply.checkpoints.is_empty();
         if let Some(spec) = &job {
@@ -402,21 +420,25 @@ async fn submit(
         }
         new.push(ResubmittedJob { of: job_id, id: reply.job_id, tasks: ranges.to_vec() });
     }
-    let original = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await.unwrap_or_default();
     let body = original.spec.and_then(|spec| spec.body).unwrap_or_default();
     let has_succeeded = original.result.is_some_and(|result| result.outcome == "SUCCEEDED");
     let starts_over = job.is_some() && has_succeeded && !body.persist.is_empty() && !resumes;
     if starts_over && !afresh && !overrides.has("input") {
-        let more = match original.array {
-            Some(_) => String::new(),
-            None => format!("; --input {job_id}:{} continues from its files", output::visible(&body.persist)),
-        };
-        eprintln!("It starts from the beginning, since job {job_id} had finished its work{more}.");
+        eprintln!(
+            "Warning: it starts from the beginning, since job {job_id} had finished its work. Use --resume to continue \
+             from its files, or --afresh to say that you mean this."
+        );
     }
     if !overrides.has("upload") && body.upload.is_some() {
         eprintln!("It reuses the old snapshot of your files; --upload takes a new one.");
     }
     Ok(new)
+}
+
+/// Whether the job was skipped, and reads tasks of an array. Its inputs are then looked up again, to find their reruns.
+fn was_skipped_by_tasks(job: &v1::Job) -> bool {
+    let mut inputs = job.spec.iter().flat_map(|spec| &spec.body).flat_map(|body| &body.inputs);
+    job.state == "SKIPPED" && inputs.any(|input| input.task.is_some())
 }
 
 fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
@@ -428,7 +450,7 @@ fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
 }
 
 /// The message about checkpoints that the new job inherits.
-fn goes_on(reply: &v1::SubmitJobReply, is_array: bool) -> Option<String> {
+fn goes_on(reply: &v1::SubmitJobReply, is_array: bool, is_requested: bool) -> Option<String> {
     let (index, path) = reply.checkpoints.iter().min()?;
     // The path is `.` if the job persists its whole directory.
     let path = if path == "." { "its whole directory".to_owned() } else { output::visible(path) };
@@ -437,7 +459,16 @@ fn goes_on(reply: &v1::SubmitJobReply, is_array: bool) -> Option<String> {
         1 => format!("Task {index} resumes from its checkpoint ({path})"),
         count => format!("{count} tasks resume from their checkpoints, such as task {index} ({path})"),
     };
-    Some(format!("{what}; --afresh starts from the beginning."))
+    Some(match (is_requested, reply.changes_work) {
+        (true, _) => format!("{what}."),
+        (false, false) => format!("{what}; --afresh starts from the beginning."),
+        (false, true) => format!(
+            "{what}.\nWarning: you changed what the job computes, but saved settings, such as a learning rate, may \
+             override that. Use --afresh to start from the beginning (after ares cancel {}), or --resume to say that \
+             you mean this.",
+            reply.job_id
+        ),
+    })
 }
 
 #[cfg(test)]
