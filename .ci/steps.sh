@@ -51,7 +51,7 @@ interfaces digits           cluster  900  env -C examples/digits python3 -m unit
 interfaces tour             cluster  400  cluster-scripts/tour
 interfaces tour-operations  cluster  800  cluster-scripts/tour docs/admin/operations.md
 interfaces tour-federation  cluster  400  cluster-scripts/tour docs/admin/federation.md
-interfaces journeys         cluster 1800  jepsen-style-tests/journeys/main.py
+interfaces journeys         cluster 3000  try_journeys
 interfaces python           cluster  900  check_python
 interfaces http-fuzz        cluster 1800  crates/web/fuzz
 interfaces slurm-programs   cluster 1800  packaging/try-slurm
@@ -268,6 +268,13 @@ try_training() {
     export ARES_TRAINING_ENV=$TARGET/training
   fi
   jepsen-style-tests/run training --fence-after 30
+}
+
+try_journeys() {
+  if [[ -z ${ARES_TRAINING_ENV:-} ]] && install_torch "$TARGET/training"; then
+    export ARES_TRAINING_ENV=$TARGET/training
+  fi
+  jepsen-style-tests/journeys/main.py
 }
 
 try_disk_loss() {

@@ -66,9 +66,9 @@ install_packages() (
 # Usage: install_torch DIR. Installs torch and its launchers. conda-forge has a build without CUDA's libraries.
 install_torch() {
   local -a packages=(python=3.12 pytorch-cpu=2.13 accelerate=1.13 uv=0.12 'libblas=*=*openblas')
-  [[ -e $1/installed && $(<"$1/installed") == "${packages[*]} deepspeed" ]] && return
+  [[ -e $1/installed && $(<"$1/installed") == "${packages[*]} deepspeed lightning" ]] && return
   rm -rf -- "$1"
   timeout 900 micromamba create --quiet --yes --no-pyc --prefix "$1" --channel conda-forge "${packages[@]}" &&
-    DS_BUILD_OPS=0 "$1/bin/python3" -m pip install --quiet --no-compile deepspeed &&
-    "$1/bin/python3" -c 'import accelerate, torch' && echo "${packages[*]} deepspeed" >"$1/installed"
+    DS_BUILD_OPS=0 "$1/bin/python3" -m pip install --quiet --no-compile deepspeed lightning &&
+    "$1/bin/python3" -c 'import accelerate, torch' && echo "${packages[*]} deepspeed lightning" >"$1/installed"
 }

@@ -15,9 +15,10 @@ BATCH_SIZE = 32
 
 
 class Line(lightning.LightningModule):
-    def __init__(self, step_seconds: float) -> None:
+    def __init__(self, lr: float, step_seconds: float) -> None:
         super().__init__()
         self.layer = torch.nn.Linear(1, 1)
+        self.lr = lr
         self.step_seconds = step_seconds
 
     def loss(self, x: torch.Tensor) -> torch.Tensor:
@@ -33,12 +34,14 @@ class Line(lightning.LightningModule):
         self.print(f"step {self.global_step}: loss {loss:.2g}", flush=True)
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
-        return torch.optim.SGD(self.parameters(), lr=0.005, momentum=0.8)
+        return torch.optim.SGD(self.parameters(), lr=self.lr, momentum=0.8)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--output-dir", default="out")
+    parser.add_argument("--lr", type=float, default=0.005)
+    parser.add_argument("--epochs", type=int, default=EPOCHS)
     parser.add_argument("--devices", type=int, default=1, help="on each node")
     parser.add_argument("--nodes", type=int, default=1)
     parser.add_argument("--step-seconds", type=float, default=0.1, help="leaves you time to interrupt the training")
@@ -49,19 +52,20 @@ def main() -> None:
     trainer = lightning.Trainer(
         num_nodes=options.nodes,
         devices=options.devices,
-        max_epochs=EPOCHS,
+        max_epochs=options.epochs,
         callbacks=[checkpoints],
         num_sanity_val_steps=0,
         enable_progress_bar=False,
         logger=False,
     )
-    model = Line(options.step_seconds)
+    model = Line(options.lr, options.step_seconds)
     samples = torch.randn(STEPS_PER_EPOCH * BATCH_SIZE * trainer.world_size, 1)
     training, validation = (DataLoader(data, batch_size=BATCH_SIZE) for data in (samples, torch.randn(BATCH_SIZE, 1)))
     trainer.fit(model, training, validation, ckpt_path="last")
 
     if trainer.is_global_zero:
         torch.save(model.state_dict(), os.path.join(options.output_dir, "model.pt"))
+        print(trainer.callback_metrics)
         print(f"slope {model.layer.weight.item():.2f}, best model {os.path.basename(checkpoints.best_model_path)}")
 
 

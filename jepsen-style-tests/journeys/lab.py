@@ -21,6 +21,8 @@ REPO = HERE.parents[1]
 ROOT = Path("/run/lab")
 # All hosts see SHARED and TOOLS. The nodes cannot see LAPTOPS, and each has its own DISK.
 SHARED, TOOLS, LAPTOPS, DISK = (ROOT / name for name in ("shared", "tools", "laptops", "disk"))
+# Where all hosts see ARES_TRAINING_ENV, if that is set.
+ENVIRONMENT = Path("/run/training")
 DISK_MIB = 256
 NODES = ("n1", "n2", "n3")
 NODE_GPUS = 8

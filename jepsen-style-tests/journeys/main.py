@@ -2,6 +2,7 @@
 """Does the everyday tasks of a researcher, a service owner and an operator on one busy cluster.
 
 Runs ARES_BIN, or else the debug build. Needs root, iproute2 and /usr/bin/python3; some steps also need PyPI.
+The journey with Lightning needs a conda environment that has it, in ARES_TRAINING_ENV.
 """
 
 import argparse
@@ -19,14 +20,20 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "training"))
 
+import lightning_user
 import researcher
 import service_owner
 import site_operator
-from lab import HERE, REPO, ROOT, TOOLS, Lab, Skipped, equal
+from lab import ENVIRONMENT, HERE, REPO, ROOT, TOOLS, Lab, Skipped, equal
 from testbed import Failure, require
 
 # The operator comes last, because she ends by restoring the cluster from a backup.
-JOURNEYS = {"researcher": researcher.JOURNEY, "service": service_owner.JOURNEY, "operator": site_operator.JOURNEY}
+JOURNEYS = {
+    "researcher": researcher.JOURNEY,
+    "lightning": lightning_user.JOURNEY,
+    "service": service_owner.JOURNEY,
+    "operator": site_operator.JOURNEY,
+}
 STEPS = {f"{journey}/{name}": step for journey, it in JOURNEYS.items() for name, step in it.steps.items()}
 PACKAGES = ("cloudpickle>=3,<4", "uv>=0.9,<1")
 UNSHARE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc")
@@ -85,13 +92,15 @@ def enter(work: Path, binary: Path) -> None:
     """Makes the binary and `work` readable for every account. Simulated nodes must leave the host's cgroups alone."""
     script = f"""mount -t tmpfs -o mode=755 none /run; mkdir /run/bin {ROOT}; mount --bind "$1" {ROOT}
         install "$2" /run/bin/ares; mount -r -t tmpfs none /sys/fs/cgroup; mkdir "$1/tmp"; chmod 1777 "$1/tmp"
+        [ -z "$3" ] || {{ mkdir {ENVIRONMENT}; mount --bind -r "$3" {ENVIRONMENT}; }}
         mount --bind "$1/tmp" /tmp; ip link set lo up"""
-    subprocess.run(["sh", "-ec", script, "sh", work, binary], check=True)
+    subprocess.run(["sh", "-ec", script, "sh", work, binary, os.environ.get("ARES_TRAINING_ENV", "")], check=True)
 
 
 def install_tools(tools: Path) -> None:
     shutil.copytree(HERE / "programs", tools / "programs")
     shutil.copytree(REPO / "examples/digits", tools / "digits")
+    shutil.copytree(REPO / "examples/lightning", tools / "lightning-example")
     shutil.copytree(REPO / "python/src/ares", tools / "ares")
     # Without PyPI, the steps that need these are skipped.
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--retries=2"]
