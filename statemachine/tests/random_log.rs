@@ -11,6 +11,7 @@ mod op;
 mod removals;
 mod replies;
 mod services;
+mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -308,7 +309,8 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 max_pending: Some(u64::from(limit / 4 % 8)),
                 default_limit_ms: Some(u64::from(limit / 32) * 10_000),
                 owners: (limit % 3 == 0).then(|| vec!["bob".into()]),
-                members: (limit % 3 == 1).then(|| vec!["ada".into(), "bob".into()]),
+                members: (limit % 3 == 1).then(|| vec!["ada".into(), "bob".into(), sharing::TEAMMATE.into()]),
+                members_read: (limit % 3 != 0).then_some(limit % 7 != 0),
                 direct_members: (limit % 4 < 2).then(|| (limit % 4 == 1).then(|| vec!["ada".into()])),
                 start_within_ms: (limit % 3 == 2).then(|| u64::from(limit % 2) * 60_000),
                 ..SetTenant::default()
@@ -531,6 +533,17 @@ proptest! {
             let listed: BTreeMap<String, (Bytes, Revision)> =
                 last.iter().map(|(key, kv)| (key.clone(), (kv.value.clone(), kv.mod_rev))).collect();
             prop_assert_eq!(watched, listed);
+        }
+    }
+
+    #[test]
+    fn a_teammate_reads_exactly_the_jobs_that_were_submitted_under_sharing(ops in ops()) {
+        let share = Op::Tenant { name: 0, parent: 3, limit: 250, remove: false };
+        let ops: Vec<Op> = std::iter::once(share).chain(ops).flat_map(|op| [op, Op::Cut]).collect();
+        let (mut state, mut model) = (State::new([7; 16], settings()), sharing::Model::default());
+        for entry in play(&ops).0.log {
+            replay(&[entry], &mut state);
+            model.check(&state);
         }
     }
 

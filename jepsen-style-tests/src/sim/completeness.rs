@@ -64,7 +64,10 @@ mod tests {
              SetTenant.start_within_ms SetTenant.start_share_ppm",
             "no decision depends on them",
         ),
-        ("SetTenant.owners SetTenant.members SetTenant.direct_members", "there is no authentication"),
+        (
+            "SetTenant.owners SetTenant.members SetTenant.direct_members SetTenant.members_read",
+            "there is no authentication",
+        ),
         ("SubmitJob.request_digest", "the API sets it when it adds job defaults"),
         ("JobOptions.abroad", "the federation tier covers it"),
     ];

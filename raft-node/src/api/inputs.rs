@@ -5,8 +5,9 @@ use std::future::ready;
 use std::path::{Component, Path};
 
 use proto::{error, reason, v1};
+use statemachine::auth::redaction::Reader;
 use statemachine::command::SubmitJob;
-use statemachine::record::{Array, AttemptRow, Body, Job, Role, Task};
+use statemachine::record::{Array, AttemptRow, Body, Job, Task};
 use statemachine::spec::{InputTask, JobInput};
 use statemachine::{JobId, NodeId, State, TaskKey};
 use tonic::{Request, Response, Status};
@@ -46,9 +47,9 @@ impl v1::inputs_server::Inputs for Api {
         };
         let (job, attempt) = self.read_with_repair(|| ready(self.results(&state, JobId(input.job_id)))).await?;
         let user = state.user_name(reader.value.user);
-        let role = state.role_of(user);
-        let is_owner = role >= Role::User && state.owners_of_job(job.user, job.tenant).any(|owner| owner == user);
-        if self.replica.is_secure() && !is_owner && role < Role::Operator {
+        let as_reader = Reader { name: user, role: state.role_of(user) };
+        let right = state.read_right(as_reader, job.tenant, Some((JobId(input.job_id), job.user)));
+        if self.replica.is_secure() && right.is_none() {
             return Err(error::refusal(reason::NOT_OWNER, format!("{user} may no longer read that job's files")));
         }
         let mut removed_paths = Vec::from_iter(state.removed_paths(JobId(input.job_id), &job, attempt.token));

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use proto::v1::Grant;
+use statemachine::auth::redaction::Reader;
 use statemachine::record::Role;
 use statemachine::{State, Token};
 
@@ -27,9 +28,10 @@ pub(crate) fn is_revoked(grant: &Grant, state: &State, now_ms: u64) -> bool {
     // A restored cluster may not have adopted the attempt yet.
     let has_attempt = grant.attempt == 0 || state.leases.contains(&Token(grant.attempt)) || state.wants_history();
     let tenant = state.index.tenant_by_name.get(&grant.tenant);
-    let owns_tenant =
-        grant.tenant.is_empty() || tenant.is_some_and(|id| state.owners_of(*id).any(|owner| owner == grant.user));
-    !(has_role && has_credential && has_attempt && owns_tenant)
+    let reader = Reader { name: &grant.user, role: Role::User };
+    let reads_tenant =
+        grant.tenant.is_empty() || tenant.is_some_and(|id| state.read_right(reader, *id, None).is_some());
+    !(has_role && has_credential && has_attempt && reads_tenant)
 }
 
 #[cfg(test)]

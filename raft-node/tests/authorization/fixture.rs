@@ -1,11 +1,12 @@
 //! A secure cluster in which two admins, alice and bob, each have a running job, a node and every kind of credential.
+//! Their tenant shares its jobs between alice and a teammate, who is an ordinary user. It does not list bob.
 
 use proto::client::JOIN_TOKEN;
 use proto::v1;
 use proto::v1::agents_client::AgentsClient;
 use raft_node::server::Running;
 use statemachine::auth::rbac::{ACCOUNTS, CreateToken};
-use statemachine::command::{DeployService, PlacementPart, Plan, TaskPlacement};
+use statemachine::command::{DeployService, PlacementPart, Plan, SetTenant, TaskPlacement};
 use statemachine::record::{Role, StoredReply};
 use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply, TaskKey};
 use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Ca, Holder, Key, Pass, Tls};
@@ -14,6 +15,7 @@ use crate::callers::{certificate, encrypted, founded, registration, run};
 use crate::world;
 
 pub const HOUR_MS: u64 = 3_600_000;
+pub const TEAMMATE: &str = "tess";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -52,8 +54,14 @@ impl Site {
         let running = founded(&dir.path().join("replica")).await;
         let ca = running.replica.tls().unwrap().ca();
         let mut site = Self { running, credentials: Vec::new(), job_id: 0, token: 0, node_id: 0, ca, _dir: dir };
+        let (members, members_read) = (Some(vec!["alice".into(), TEAMMATE.into()]), Some(true));
+        let sharing = SetTenant { name: "default".into(), members, members_read, ..Default::default() };
+        run(&site.running, Command::SetTenant(sharing.into())).await;
         for name in ["bob", "alice"] {
             site.add_person(name).await;
+        }
+        for role in [Role::Viewer, Role::User] {
+            site.add_token(TEAMMATE, role).await;
         }
         site.add_token("mallory", Role::User).await;
         run(&site.running, Command::SetPerson { name: "mallory".into(), role: Role::None }).await;

@@ -20,7 +20,7 @@ use tonic_prost::ProstCodec;
 
 use self::table::Access;
 use crate::callers::{encrypted_to, run};
-use fixture::{Credential, HOUR_MS, Kind, Site};
+use fixture::{Credential, HOUR_MS, Kind, Site, TEAMMATE};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// EPOCH_STALE is the refusal for another machine's node.
@@ -35,6 +35,7 @@ fn allows(access: Access, Credential { kind, name, role, .. }: &Credential) -> b
         Access::Public => true,
         Access::AtLeast(needed) => *role >= needed,
         Access::OwnerOr(needed) => is_owner || *role >= needed,
+        Access::Readers => is_owner || *name == TEAMMATE && *role >= Role::User || *role >= Role::Operator,
         Access::OwnerOnly => is_owner,
         Access::OwnerOutsideJobs => is_owner && *kind != Kind::JobPass,
         Access::Attempt => is_owner || is_own_agent || *role >= Role::Admin,
@@ -214,6 +215,31 @@ async fn a_user_credential_of_an_admin_has_no_operator_privileges() {
             assert_eq!(reason(caller.call(Rpc::JobsResubmitJob).await), submission);
             assert_eq!(reason(caller.call(Rpc::ServicesDeployService).await), submission);
         }
+    }
+    site.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_teammates_permit_is_for_reading_and_ends_with_the_membership() {
+    let site = Site::start().await;
+    let teammate = site.credentials.iter().find(|it| (it.name, it.role) == (TEAMMATE, Role::User)).unwrap();
+    let mut request = Request::new(v1::WatchJobRequest { job_id: site.job_id, output: true });
+    let (key, value) = teammate.header.as_ref().unwrap();
+    request.metadata_mut().insert(*key, value.parse().unwrap());
+    let mut jobs = v1::jobs_client::JobsClient::new(encrypted_to(&site.running.api_addr, teammate.tls.clone()));
+    let job = jobs.watch_job(request).await.unwrap().into_inner().message().await.unwrap().unwrap();
+    let terms: v1::PermitTerms = prost::Message::decode(job.permit.unwrap().terms).unwrap();
+    let grant = terms.grant.unwrap();
+    // Agents take input only with a grant that has no tenant.
+    assert_eq!((job.is_shared, terms.steps, grant.tenant.as_str()), (true, false, "default"));
+
+    let agent = site.credentials.iter().find(|it| it.kind == Kind::Agent).unwrap();
+    let mut agents = v1::agents_client::AgentsClient::new(encrypted_to(&site.running.api_addr, agent.tls.clone()));
+    for (members, is_revoked) in [("+carol", false), ("-tess", true)] {
+        let set = SetTenant { name: "default".into(), members: Some(vec![members.into()]), ..Default::default() };
+        run(&site.running, Command::SetTenant(set.into())).await;
+        let reply = agents.check_grants(v1::CheckGrantsRequest { grants: vec![grant.clone()] }).await.unwrap();
+        assert_eq!(reply.into_inner().revoked, [is_revoked]);
     }
     site.running.stop().await;
 }

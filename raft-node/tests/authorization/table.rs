@@ -11,6 +11,8 @@ pub enum Access {
     AtLeast(Role),
     /// The object's owner as a user, or anyone with this role.
     OwnerOr(Role),
+    /// The owner and their teammates as users, and operators.
+    Readers,
     OwnerOnly,
     /// The owner, but not with a job's pass.
     OwnerOutsideJobs,
@@ -46,9 +48,10 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         JobsSubmitJob | JobsSubmitJobs | JobsPreviewJob | LocksOpenSession | EtcdKVPut | EtcdKVDeleteRange | EtcdKVTxn
         | EtcdLeaseLeaseGrant | UploadsPut => Access::AtLeast(User),
 
-        // WatchJob: with a permit for the output.
+        // With a permit for the output.
+        JobsWatchJob => Access::Readers,
         JobsCancelJob | JobsCancelTasks | JobsHoldJob | JobsReleaseJob | JobsHoldTasks | JobsReleaseTasks
-        | JobsRequeueJob | JobsUpdateJob | JobsWatchJob | LocksKeepAlive | LocksEndSession | LocksAcquire | LocksRelease
+        | JobsRequeueJob | JobsUpdateJob | LocksKeepAlive | LocksEndSession | LocksAcquire | LocksRelease
         | JobsKillJob | JobsRemoveFiles | EtcdLeaseLeaseRevoke | EtcdLeaseLeaseKeepAlive => Access::OwnerOr(Operator),
         JobsPermitSteps => Access::OwnerOr(Admin),
         JobsResubmitJob => Access::OwnerOnly,
@@ -94,7 +97,7 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
     let steps: Vec<&str> = path.trim_start_matches("/v1").split('/').skip(1).collect();
     match (method, steps.as_slice()) {
         ("get", ["version" | "docs" | "livez" | "readyz" | "openapi.json" | "cluster"]) => (Access::Public, ""),
-        ("get", ["jobs", _, "logs" | "usage" | "files" | "table", ..]) => (owner, ""),
+        ("get", ["jobs", _, "logs" | "usage" | "files" | "table", ..]) => (Access::Readers, ""),
         ("get", ["jobs"] | ["jobs", _] | ["jobs", _, "why" | "tasks" | "reruns", ..])
         | ("get", ["nodes" | "tenants" | "priorities" | "reservations" | "services" | "report" | "metrics", ..])
         | ("get", ["policy" | "keys" | "events" | "queue"]) => (Access::AtLeast(Viewer), ""),

@@ -186,6 +186,7 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
         limit_gpus_per_user,
         limit_jobs_per_user,
         direct_members,
+        first_shared_job,
     } = &tenant.policy;
     let parent = tenant.parent.and_then(|id| state.tenants.get(&id));
     let mut values = vec![
@@ -218,6 +219,7 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
     }
     if state.meta.level >= 6 {
         values.push(("direct-members", direct_members.as_ref().map_or("*".to_owned(), |names| text(&names.join(",")))));
+        values.push(("members-read", first_shared_job.is_some().to_string()));
     }
     values
 }

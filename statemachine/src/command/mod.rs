@@ -579,6 +579,9 @@ pub struct SetTenant {
     /// Replaced or edited like `owners`. An empty list admits nobody; the inner `None` admits all members.
     #[serde(with = "Extension::<212>")]
     pub direct_members: Option<Option<Vec<String>>>,
+    /// Whether its members may read each other's jobs from now on.
+    #[serde(with = "Extension::<226>")]
+    pub members_read: Option<bool>,
 }
 
 /// Creates or replaces a named priority.

@@ -251,6 +251,8 @@ pub const FIELDS: &[Field] = &[
     Field { number: 222, of: "Meta", name: "node_audit", level: 6 },
     Field { number: 223, of: "Snapshot", name: "removed", level: 6 },
     Field { number: 224, of: "Body", name: "mounts_work", level: 6 },
+    Field { number: 225, of: "Policy", name: "first_shared_job", level: 6 },
+    Field { number: 226, of: "SetTenant", name: "members_read", level: 6 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

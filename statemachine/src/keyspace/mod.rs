@@ -284,8 +284,8 @@ impl<'a> Keyspace<'a> {
             JobRecords::Live { .. } => None,
         };
         let body = array.as_ref().unwrap_or(found).body()?;
-        let seen = self.state.redacted(self.reader, &found.job().value, Some(body), None);
-        Some(value::job(self.state, id, &seen.job, seen.body))
+        let seen = self.state.redacted(self.reader, (id, &found.job().value), Some(body), None);
+        Some(value::job(self.state, id, &seen.job, seen.body.as_deref()))
     }
 
     fn queued(&self, tenant: &str, priority: i32, seq: u64, id: JobId) -> Option<(String, KeyRevisions)> {

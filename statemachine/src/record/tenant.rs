@@ -82,6 +82,9 @@ pub struct Policy {
     /// The only members who may submit to this tenant itself, where its descendants' limits don't apply; absent = all.
     #[serde(with = "Extension::<211>")]
     pub direct_members: Option<Vec<String>>,
+    /// Set while its members may read each other's jobs. Earlier jobs stay private, since their output may hold secrets.
+    #[serde(with = "Extension::<225>")]
+    pub first_shared_job: Option<crate::id::JobId>,
 }
 
 impl Default for Policy {
@@ -105,6 +108,7 @@ impl Default for Policy {
             limit_gpus_per_user: None,
             limit_jobs_per_user: None,
             direct_members: None,
+            first_shared_job: None,
         }
     }
 }

@@ -263,6 +263,31 @@ fn tenant_members_and_owners_can_be_added_and_removed_individually() {
 }
 
 #[test]
+fn a_site_file_keeps_the_shared_jobs_until_it_turns_sharing_off() {
+    let mut world = with_teams();
+    assert_eq!(World::code(&world.run(closed("vision", &["ada", "bob"]))), None);
+    let apply = |world: &mut World, members_read: Option<bool>, weight: u32| {
+        let mut site = world.state.site();
+        let vision = site.tenants.iter_mut().find(|tenant| tenant.name == "vision").unwrap();
+        (vision.members_read, vision.weight) = (members_read, Some(weight));
+        let change = statemachine::command::ApplySite { site, prune: false, may_change_roles: true };
+        assert_eq!(World::code(&world.run(Command::ApplySite(Box::new(change)))), None);
+    };
+    let bob_reads = |world: &World, id: statemachine::JobId| {
+        let (bob, job) = (Reader { name: "bob", role: Role::User }, &world.state.jobs.get(&id).unwrap().value);
+        !world.state.redacted(Some(bob), (id, job), None, None).is_partial
+    };
+    let earlier = world.submit(job_of("vision"));
+    apply(&mut world, Some(true), 2);
+    let [shared, of_subtenant] = ["vision", "robots"].map(|tenant| world.submit(job_of(tenant)));
+    apply(&mut world, Some(true), 3);
+    assert_eq!([earlier, shared, of_subtenant].map(|id| bob_reads(&world, id)), [false, true, false]);
+    apply(&mut world, None, 3);
+    apply(&mut world, Some(true), 3);
+    assert!(!bob_reads(&world, shared));
+}
+
+#[test]
 fn unrelated_users_cannot_see_a_jobs_command_or_error_text() {
     let mut world = with_teams();
     assert_eq!(World::code(&world.run(owned("vision", &["olga"]))), None);
@@ -284,7 +309,7 @@ fn unrelated_users_cannot_see_a_jobs_command_or_error_text() {
     let state = &world.state;
     let record = &state.jobs.get(&id).expect("in memory").value;
     let visible_texts = |reader: Option<Reader<'_>>| {
-        let seen = state.redacted(reader, record, state.body(id), Some(world.task(id)));
+        let seen = state.redacted(reader, (id, record), state.body(id), Some(world.task(id)));
         let key = Keyspace::new(state).seen_by(reader).get(&format!("/jobs/{id}")).expect("its key");
         let key = keyspace::text(key.value);
         assert!(key.contains("\"user\":\"ada\"") && key.contains("\"tenant\":\"robots\""), "{key}");

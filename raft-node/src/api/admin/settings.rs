@@ -88,6 +88,7 @@ pub(super) fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Sta
         default_for: request.default_for.map(|users| users.names),
         limit_gpus_per_user,
         limit_jobs_per_user,
+        members_read: request.members_read,
         direct_members: request.direct_members.map(|users| users.list.map(|list| list.names)),
     })
 }

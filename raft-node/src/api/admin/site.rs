@@ -164,6 +164,7 @@ fn tenant_to_proto(set: SetTenant) -> v1::SetTenantRequest {
         default_for: set.default_for.map(|names| v1::Names { names }),
         limit_gpus_per_user: set.limit_gpus_per_user.map(bound),
         limit_jobs_per_user: set.limit_jobs_per_user.map(bound),
+        members_read: set.members_read,
         direct_members: set
             .direct_members
             .map(|list| v1::OptionalNames { list: list.map(|names| v1::Names { names }) }),

@@ -262,6 +262,7 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share, balance: Optio
         default_priority_class: policy.default_class.clone(),
         owners: policy.owners.clone(),
         members: policy.members.clone(),
+        members_read: policy.first_shared_job.is_some(),
         direct_members: policy.direct_members.clone().map(|names| v1::Names { names }),
         default_for: policy.default_for.clone(),
         limit_gpus_per_user: policy.limit_gpus_per_user,

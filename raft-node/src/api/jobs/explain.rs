@@ -172,7 +172,7 @@ fn idle_warning(state: &State, id: JobId) -> Option<String> {
 
 /// The nodes that the job avoids because it or its array failed there, if the reader may know how attempts ended.
 fn exclusions(state: &State, reader: Option<&Person>, id: JobId, waits: bool) -> Vec<String> {
-    let is_visible = |job: &&Job| !state.redacted(reader.map(Person::reader), job, None, None).is_partial;
+    let is_visible = |job: &&Job| !state.redacted(reader.map(Person::reader), (id, job), None, None).is_partial;
     let job = state.jobs.get(&id).map(|job| &job.value).filter(is_visible);
     let Some(job) = job.filter(|job| waits || job.array().is_some()) else { return Vec::new() };
     let of_array = state.excluded_by_array(job).map(|(node, suspect)| {
@@ -232,8 +232,8 @@ fn beside_held(state: &State, id: JobId) -> Option<String> {
 fn pulls(state: &State, reader: Option<&Person>, id: JobId) -> Option<String> {
     let job = &state.jobs.get(&id)?.value;
     let Phase::Leased { token } = state.tasks.get(&TaskKey::only(id))?.value.phase else { return None };
-    let body = state.redacted(reader.map(Person::reader), job, state.body(id), None).body;
-    view::pulling(state, &state.leases.get(&token)?.value, body.map_or("", |body| &body.container.image))
+    let body = state.redacted(reader.map(Person::reader), (id, job), state.body(id), None).body;
+    view::pulling(state, &state.leases.get(&token)?.value, body.as_deref().map_or("", |body| &body.container.image))
 }
 
 fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1::Why {
@@ -295,7 +295,7 @@ fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) ->
 /// The last attempt of a job that waits again, if the reader may know how it ended.
 fn last_attempt(state: &State, reader: Option<&Person>, id: JobId) -> Option<AttemptRow> {
     let (job, task) = (state.jobs.get(&id)?, state.tasks.get(&state.front_task(id))?);
-    let seen = state.redacted(reader.map(Person::reader), &job.value, None, Some(&task.value));
+    let seen = state.redacted(reader.map(Person::reader), (id, &job.value), None, Some(&task.value));
     seen.task.as_ref()?.attempts.back().filter(|_| !seen.is_partial).cloned()
 }
 

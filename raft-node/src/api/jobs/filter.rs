@@ -63,7 +63,7 @@ impl ListQuery<'_> {
         let state = view.ended.as_ref().map_or(view.task.state, |end| ShownState::from(end.outcome));
         // A label that is hidden from the reader can't be guessed by a search either.
         let seen = (!self.filter.labels.is_empty() || !self.filter.partitions.is_empty())
-            .then(|| self.state.redacted(self.reader.map(Person::reader), job, None, None));
+            .then(|| self.state.redacted(self.reader.map(Person::reader), (view.job, job), None, None));
         let labels = seen.iter().flat_map(|seen| &seen.job.spec.labels);
         // Only an ended job matches all its attempts: `ares cancel --node` must spare a job that has moved away.
         let ended = task.filter(|_| view.ended.is_some() && !self.filter.nodes.is_empty());

@@ -248,7 +248,7 @@ fn shown(
     body: Option<&Body>,
     task: Option<&Task>,
 ) -> v1::Job {
-    let seen = state.redacted(reader.map(|person| person.reader_of(id)), &job.value, body, task);
+    let seen = state.redacted(reader.map(|person| person.reader_of(id)), (id, &job.value), body, task);
     let (record, task) = (&*seen.job, seen.task.as_deref());
     let mod_revision =
         state.tasks.get(&TaskKey::only(id)).map(|task| task.mod_rev).unwrap_or_default().max(job.mod_rev);
@@ -256,7 +256,7 @@ fn shown(
         let of = |(array, progress): (&Array, &Progress)| spec::ranges(&array.indexes_of(&numbers(array, progress)));
         record.array().map(of).unwrap_or_default()
     };
-    let item = record.element().and_then(|element| seen.body?.attached.as_ref()?.item(element.index));
+    let item = record.element().and_then(|element| seen.body.as_deref()?.attached.as_ref()?.item(element.index));
     let managed = state.checkpoints.get(&id).filter(|_| !seen.is_partial);
     let mut warnings = managed.map(|set| checkpoints::view::warnings(state, id, set)).unwrap_or_default();
     let restarted = task.filter(|task| task.attempt > 1 && !seen.is_partial);
@@ -267,7 +267,7 @@ fn shown(
     v1::Job {
         id: id.0,
         item: item.unwrap_or_default().to_owned(),
-        spec: Some(spec::shown(state, record, seen.body)),
+        spec: Some(spec::shown(state, record, seen.body.as_deref())),
         user: user_name(state, record.user),
         result: result(state, record, task),
         attempts: task.map(|task| task.attempts.iter().map(|row| attempt(state, row)).collect()).unwrap_or_default(),
@@ -311,6 +311,7 @@ fn shown(
             true => Vec::new(),
             false => progress.unstarted(array),
         }),
+        is_shared: seen.is_shared,
         details_for: if seen.is_partial {
             abbreviate_names(state.owners_of_job(record.user, record.tenant))
         } else {

@@ -12,7 +12,7 @@ use statemachine::record::Role;
 use statemachine::{JobId, NodeId, State, TenantId, UserId};
 use tonic::Status;
 
-use super::users::check_rights;
+use super::users::not_owner;
 use crate::api::Api;
 use crate::api::jobs::history::HistoryReadError;
 use crate::auth::authenticate::Person;
@@ -59,16 +59,15 @@ impl Api {
     pub(crate) async fn check_reader(&self, reader: Option<&Person>, job: JobId) -> Result<(), Status> {
         let Some(reader) = reader else { return Ok(()) };
         let state = self.replica.state();
-        // A long watch may have outlived the role that it began with.
-        let role = reader.role.min(state.role_of(&reader.name));
-        if role >= Role::Operator {
+        let Some((user, tenant)) = self.read_with_repair(|| ready(self.ownership(&state, job))).await? else {
+            return Ok(());
+        };
+        if state.read_right(reader.reader_of(job), tenant, Some((job, user))).is_some() {
             return Ok(());
         }
-        let reader = Person { role, ..reader.clone() };
-        match self.read_with_repair(|| ready(self.ownership(&state, job))).await? {
-            Some(ownership) => check_rights(&state, &reader, job, ownership, "its output"),
-            None => Ok(()),
-        }
+        // A long watch may have outlived the role that it began with.
+        let reader = Person { role: reader.role.min(state.role_of(&reader.name)), ..reader.clone() };
+        Err(not_owner(&state, &reader, job, (user, tenant), "its output"))
     }
 
     /// The job with a permit for the output of its attempts, if there is a reader.

@@ -67,16 +67,25 @@ pub(in crate::api) fn check_rights(
     (user, tenant): (UserId, TenantId),
     what: &str,
 ) -> Result<(), Status> {
-    let able = || state.owners_of_job(user, tenant);
-    let is_viewer = person.role < Role::User;
-    if !is_viewer && person.covers(job) && able().any(|name| name == person.name) {
+    let is_owner = state.owners_of_job(user, tenant).any(|name| name == person.name);
+    if is_owner && person.role >= Role::User && person.covers(job) {
         return Ok(());
     }
-    let viewer = if is_viewer { ", with a viewer's rights alone" } else { "" };
-    let (owner, authorized) = (state.user_name(user), abbreviate_names(able()));
+    Err(not_owner(state, person, job, (user, tenant), what))
+}
+
+pub(super) fn not_owner(
+    state: &State,
+    person: &Person,
+    job: JobId,
+    (user, tenant): (UserId, TenantId),
+    what: &str,
+) -> Status {
+    let viewer = if person.role < Role::User { ", with a viewer's rights alone" } else { "" };
+    let (owner, authorized) = (state.user_name(user), abbreviate_names(state.owners_of_job(user, tenant)));
     let text =
         format!("job {job} is {owner}'s, and you are {person}{viewer}: {what} requires {authorized} or an operator");
-    Err(error::refusal(reason::NOT_OWNER, text))
+    error::refusal(reason::NOT_OWNER, text)
 }
 
 /// A stream of answers.

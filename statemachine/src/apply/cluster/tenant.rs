@@ -456,5 +456,9 @@ fn changed(
     }
     policy.owners = owners.unwrap_or(policy.owners);
     policy.members = members.unwrap_or(policy.members);
+    if let Some(is_on) = set.members_read {
+        policy.first_shared_job =
+            is_on.then(|| policy.first_shared_job.unwrap_or(crate::id::JobId(state.meta.next_job)));
+    }
     policy
 }

@@ -25,6 +25,9 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("policy.direct_members", &Policy { direct_members: Some(vec!["ann".into()]), ..Policy::default() });
     let changes = [None, Some(Vec::new())].map(|list| SetTenant { direct_members: Some(list), ..SetTenant::default() });
     golden.record("set_tenant.direct_members", &changes);
+    golden
+        .record("policy.first_shared_job", &Policy { first_shared_job: Some(crate::JobId(300)), ..Policy::default() });
+    golden.record("set_tenant.members_read", &SetTenant { members_read: Some(true), ..SetTenant::default() });
     golden.record("partition.tenants", &Partition { tenants: vec!["vision".into()], ..Partition::default() });
     golden.record("selector.partitions", &Selector { partitions: partition_access(), ..Selector::default() });
 }

@@ -113,6 +113,7 @@ fn tenant(state: &State, tenant: &Tenant) -> SetTenant {
         limit_gpus_per_user,
         limit_jobs_per_user,
         direct_members,
+        first_shared_job,
     } = tenant.policy.clone();
     let by_name = |counts: BTreeMap<GpuTypeId, u32>| -> BTreeMap<String, u32> {
         counts.into_iter().map(|(id, count)| (state.gpu_type_name(id).to_owned(), count)).collect()
@@ -144,6 +145,7 @@ fn tenant(state: &State, tenant: &Tenant) -> SetTenant {
         limit_gpus_per_user: limit_gpus_per_user.map(Some),
         limit_jobs_per_user: limit_jobs_per_user.map(Some),
         direct_members: direct_members.map(Some),
+        members_read: first_shared_job.map(|_| true),
     }
 }
 

@@ -183,7 +183,12 @@ fn set_priority(state: &mut State, class: &SetPriority) -> Result<Reply, Rejecti
 fn replace_tenant(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection> {
     let id = tenant::find(state, &set.name)?;
     let mut previous = Default::default();
-    state.tenants.update(&id, |tenant| previous = std::mem::take(&mut tenant.policy));
+    state.tenants.update(&id, |tenant| {
+        // A file does not say since when jobs are shared.
+        let first_shared_job = tenant.policy.first_shared_job.filter(|_| set.members_read == Some(true));
+        previous = std::mem::take(&mut tenant.policy);
+        tenant.policy.first_shared_job = first_shared_job;
+    });
     let result = tenant::set(state, &SetTenant { create: false, ..set.clone() });
     if result.is_err() {
         state.tenants.update(&id, |tenant| tenant.policy = previous);
