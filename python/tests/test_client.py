@@ -143,6 +143,12 @@ def test_a_sweep_is_read_with_the_reruns_of_its_failed_tasks(cluster: Cluster, t
     assert (sweep.fetch("m", tmp_path / "all") / "5" / "m").read_text() == "{'i': 5}\n"
 
 
+def test_a_tenant_can_share_its_members_jobs(cluster: Cluster) -> None:
+    assert cluster.request("PUT", "/v1/tenants/team", {"members": ["ann", "bob"]})["members_read"] is False
+    assert cluster.request("PUT", "/v1/tenants/team", {"members_read": True})["members_read"] is True
+    cluster.request("DELETE", "/v1/tenants/team")
+
+
 def test_the_files_of_a_huge_array_are_refused(cluster: Cluster, tmp_path: Path) -> None:
     array = cluster.submit(["true"], hold=True, array=range(10_000_000))
     with pytest.raises(TooLarge):

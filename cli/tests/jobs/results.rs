@@ -69,6 +69,66 @@ fn inputs_are_copied_across_nodes_only_for_authorized_users() {
 }
 
 #[test]
+fn listed_members_read_each_others_jobs_but_not_their_variables_and_change_nothing() {
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    cluster.agent("n1", &["--run-as", &account()]);
+    cluster.until_ready(1);
+    let token = |user: &str| cluster.ares(&["token", "create", "--user", user, "--expires=1h"]).ok().out;
+    let [ann, bob, eve] = ["ann", "bob", "eve"].map(token);
+    let by = |token: &str, args: &[&str]| {
+        let mut command = cluster.command(args);
+        command.env("ARES_TOKEN", token.trim());
+        run(command)
+    };
+    let submit = |token: &str, option: &str, script: &str| {
+        by(token, &["submit", "--tenant=lab", "--retries=0", option, "--", "sh", "-c", script])
+            .ok()
+            .out
+            .trim()
+            .to_owned()
+    };
+    cluster.ares(&["tenant", "create", "lab", "--members=ann,bob"]).ok();
+    let earlier = submit(&ann, "--hold", "true");
+    cluster.ares(&["tenant", "set", "lab", "--members-read"]).ok();
+    let job = submit(&ann, "--env=HUSH=1", "echo weights | tee model");
+    let reader = submit(&bob, &format!("--input={job}:model"), "grep -x weights model");
+    cluster.until_state(&reader, "SUCCEEDED");
+
+    assert_eq!(by(&bob, &["logs", &job]).ok().out, "weights\n");
+    by(&bob, &["fetch", &job, "model"]).ok();
+    for args in [&["show", &job, "-o", "json"][..], &["get", &format!("/jobs/{job}")]] {
+        let [own, shared] = [&ann, &bob].map(|token| by(token, args).ok().out);
+        assert!(own.contains("HUSH") && !shared.contains("HUSH") && shared.contains("tee model"), "{shared}");
+    }
+    let held = submit(&ann, "--hold", "true");
+    for (token, args) in
+        [(&eve, ["logs", &job]), (&bob, ["logs", &earlier]), (&bob, ["resubmit", &job]), (&bob, ["cancel", &held])]
+    {
+        by(token, &args).code(4);
+    }
+
+    let late = submit(&bob, "--hold", "true");
+    let blocked = by(
+        &bob,
+        &[
+            "submit",
+            "--tenant=lab",
+            "--retries=0",
+            &format!("--after=afterany:{late}"),
+            &format!("--input={job}:model"),
+            "--",
+            "true",
+        ],
+    )
+    .ok()
+    .out;
+    cluster.ares(&["tenant", "set", "lab", "--members-read", "false"]).ok();
+    by(&bob, &["fetch", &job]).code(4);
+    by(&bob, &["release", &late]).ok();
+    cluster.until_state(blocked.trim(), "FAILED");
+}
+
+#[test]
 fn an_input_from_a_restarted_gang_contains_the_latest_version_of_each_file() {
     const SCRIPT: &str = "set -e
         case $ARES_ATTEMPT-$NODE_RANK in

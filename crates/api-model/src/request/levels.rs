@@ -110,13 +110,14 @@ impl NeedsLevel for v1::SetTenantRequest {
     #[rustfmt::skip]
     fn level_requirements(&self) -> Vec<LevelRequirement> {
         let Self {
-            direct_members, default_for, limit_gpus_per_user, limit_jobs_per_user, idle, budget_gpu_ms,
+            members_read, direct_members, default_for, limit_gpus_per_user, limit_jobs_per_user, idle, budget_gpu_ms,
             max_pending_per_user, default_priority_class, owners, members, start_within_ms, start_share_ppm,
             // Level 1.
             request_id: _, name: _, create: _, parent: _, weight: _, guaranteed: _, limit_by_type: _, limit_gpus: _,
             limit_cores: _, limit_mem_mib: _, may_borrow: _, default_limit_ms: _, max_pending: _, max_limit_ms: _,
         } = self;
         of_set_fields(&[
+            (6, "--members-read", "members_read", members_read.is_some()),
             (6, "--direct-members", "direct_members", direct_members.is_some()),
             (5, "--default-for", "default_for", default_for.is_some()),
             (5, "--limit-gpus-per-user", "limit_gpus_per_user", limit_gpus_per_user.is_some()),

@@ -32,6 +32,8 @@ pub struct Tenant {
     pub members: Vec<String>,
     /// The only members who may submit to the tenant itself; null means all.
     pub direct_members: Option<Vec<String>>,
+    /// Whether its listed members may read each other's jobs, output and files.
+    pub members_read: bool,
     /// Users whose jobs belong to it if they name no tenant.
     pub default_for: Vec<String>,
     pub limit_gpus_per_user: Option<u32>,
@@ -73,6 +75,7 @@ impl Tenant {
             default_priority_class: non_empty(&tenant.default_priority_class),
             owners: tenant.owners.clone(),
             members: tenant.members.clone(),
+            members_read: tenant.members_read,
             direct_members: tenant.direct_members.as_ref().map(|list| list.names.clone()),
             default_for: tenant.default_for.clone(),
             limit_gpus_per_user: tenant.limit_gpus_per_user,

@@ -58,6 +58,8 @@ pub(super) struct TenantChange {
     members: Option<Vec<String>>,
     /// The only members who may submit to the tenant itself, beside its owners; empty allows nobody, null all members.
     direct_members: Nullable<Vec<String>>,
+    /// Lets its listed members read each other's jobs, output and files, for jobs submitted from then on.
+    members_read: Option<bool>,
     /// Users whose jobs belong to it if they name no tenant.
     default_for: Option<Vec<String>>,
     /// Maximum GPUs of each user, including subtenants; null means none.
@@ -77,6 +79,7 @@ pub(super) struct TenantChange {
 fn drop_empty_fields(request: &mut v1::SetTenantRequest, level: u32) {
     if level < 6 {
         request.direct_members.take_if(|users| users.list.is_none());
+        request.members_read.take_if(|is_on| !*is_on);
     }
     if level < 5 {
         request.default_for.take_if(|users| users.names.is_empty());
@@ -122,6 +125,7 @@ impl Resource for view::Tenant {
             default_priority_class: change.default_priority_class.null_as_empty(),
             owners: change.owners.map(|names| v1::Names { names }),
             members: change.members.map(|names| v1::Names { names }),
+            members_read: change.members_read,
             direct_members: change
                 .direct_members
                 .0

@@ -284,7 +284,7 @@ fn actions(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
                     @if may_remove_files { (with_confirmation("remove-files", "Delete all files")) }
                 }
             }
-        } @else if job.details_for.is_empty() {
+        } @else if job.details_for.is_empty() && !job.is_shared {
             div.actions {
                 @if job.reason_code != "HELD" { (form("hold", "Hold")) }
                 // A running job does not report whether it is held.

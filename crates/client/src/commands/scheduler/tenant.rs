@@ -125,6 +125,9 @@ pub(super) struct Set {
     /// one, -NAME removes one, "" allows nobody, "*" allows all members [default: *]
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
     direct_members: Option<String>,
+    /// Let the listed members read each other's jobs, output and files, for jobs submitted from now on [default: false]
+    #[arg(long, value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
+    members_read: Option<bool>,
     /// Users whose jobs belong to this tenant if they name none; +NAME adds one, -NAME removes one, "" clears the list
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
     default_for: Option<String>,
@@ -241,6 +244,7 @@ pub(super) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Fa
         default_priority_class: set.default_priority_class,
         owners: set.owners.map(|names| v1::Names { names: listed(&names) }),
         members: set.members.map(|names| v1::Names { names: listed(&names) }),
+        members_read: set.members_read,
         direct_members: set.direct_members.map(|names| v1::OptionalNames {
             list: (names.trim() != ALL_MEMBERS).then(|| v1::Names { names: listed(&names) }),
         }),
@@ -357,6 +361,7 @@ fn show(name: &str, global: &Global) -> Outcome {
                 ("Owners", &people(&tenant.owners, "none")),
                 ("Members", &people(&tenant.members, "all users")),
                 ("Own jobs", &direct),
+                ("Sharing", if tenant.members_read { "members read each other's jobs" } else { "off" }),
                 ("Default of", &people(&tenant.default_for, "no user")),
                 ("Used", &hours(tenant.usage_gpu_ms)),
                 ("Owed", &owed(tenant)),

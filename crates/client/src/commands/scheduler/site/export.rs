@@ -172,6 +172,7 @@ fn tenant_table(tenant: v1::SetTenantRequest) -> (String, Value) {
         limit_gpus_per_user,
         limit_jobs_per_user,
         direct_members,
+        members_read,
     } = tenant;
     let limit = |bound: Option<v1::Bound>| bound.and_then(|bound| bound.value);
     let hours =
@@ -197,6 +198,7 @@ fn tenant_table(tenant: v1::SetTenantRequest) -> (String, Value) {
         ("owners", json!(owners.map(|list| list.names))),
         ("members", json!(members.map(|list| list.names))),
         ("direct-members", json!(direct_members.and_then(|users| users.list).map(|list| list.names))),
+        ("members-read", json!(members_read)),
         ("start-within", json!(start_within_ms.map(spelled))),
         ("start-share", json!(start_share_ppm.map(|ppm| format!("{}%", f64::from(ppm) / 10_000.0)))),
     ];

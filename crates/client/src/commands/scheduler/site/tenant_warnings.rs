@@ -18,6 +18,9 @@ pub(super) fn collect(site: &v1::Site, nodes: &[v1::Node]) -> Vec<String> {
         if tenant.may_borrow == Some(false) && types.iter().all(|slug| tree.guaranteed(tenant, slug) == 0) {
             warnings.push(format!("Tenant {} has no guarantee and may not borrow, so it gets no GPU.", tenant.name));
         }
+        if tenant.members_read == Some(true) && names(&tenant.members).is_empty() {
+            warnings.push(format!("Tenant {} lists no members, so members-read shares nothing.", tenant.name));
+        }
         // Only a secure cluster has roles.
         let has_direct_members = tenant.direct_members.as_ref().is_some_and(|users| users.list.is_some());
         let has_lists = has_direct_members || !names(&tenant.owners).is_empty() || !names(&tenant.members).is_empty();
