@@ -130,7 +130,9 @@ def test_a_sweep_yields_its_best_task_and_its_files(cluster: Cluster, tmp_path: 
 
 
 def test_a_sweep_is_read_with_the_reruns_of_its_failed_tasks(cluster: Cluster, tmp_path: Path) -> None:
-    script = f'[ $ARES_TASK_INDEX = 4 ] || [ -e {tmp_path}/fixed ] || exit 1; echo "{{\'i\': $ARES_TASK_INDEX}}" | tee m'
+    script = (
+        f"[ $ARES_TASK_INDEX = 4 ] || [ -e {tmp_path}/fixed ] || exit 1; echo \"{{'i': $ARES_TASK_INDEX}}\" | tee m"
+    )
     sweep = cluster.submit(["sh", "-c", script], array=range(4, 6), retries=0)
     assert sweep.wait(SOON)["result"]["outcome"] == "FAILED"
     with pytest.raises(Refused, match="resume"):
