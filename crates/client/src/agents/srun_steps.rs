@@ -212,7 +212,7 @@ async fn listing_permit(follower: &Follower, job: &v1::Job) -> Option<v1::Permit
     /// Older replicas would audit the request as one to run commands.
     const LIST_LEVEL: u32 = 6;
     let client = &follower.client;
-    if !client.is_encrypted() || !job.details_for.is_empty() {
+    if !client.is_encrypted() || !job.details_for.is_empty() || job.is_shared {
         return None;
     }
     match own_permit(client, job).await {

@@ -47,7 +47,7 @@ pub(super) fn of(state: &State, reader: Option<&Person>, id: JobId) -> Vec<v1::J
         Some(number) => job.notes_of_unstarted(number),
         None => state.notes_of(job),
     };
-    shown(job, notes, state.redacted(reader.map(|person| person.reader_of(id)), job, None, None).is_partial)
+    shown(job, notes, state.redacted(reader.map(|person| person.reader_of(id)), (id, job), None, None).is_partial)
 }
 
 fn is_why_held(note: &v1::JobNote, code: &str) -> bool {

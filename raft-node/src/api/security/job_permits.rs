@@ -12,7 +12,7 @@ use statemachine::record::Role;
 use statemachine::{JobId, NodeId, State, TenantId, UserId};
 use tonic::Status;
 
-use super::users::not_owner;
+use super::users::{check_rights, not_owner};
 use crate::api::Api;
 use crate::api::jobs::history::HistoryReadError;
 use crate::auth::authenticate::Person;
