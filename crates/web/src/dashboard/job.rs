@@ -270,6 +270,7 @@ fn actions(visit: &PageRequest<'_>, job: &v1::Job) -> Markup {
         && body.is_some_and(|body| !body.input && !body.terminal);
     let last_token = job.attempts.last().map_or(0, |attempt| attempt.token);
     let may_remove_files = job.details_for.is_empty()
+        && !job.is_shared
         && body.is_some_and(|body| body.cwd.is_empty())
         && !is_everything(&view::removed_paths(job, last_token));
     html! {
