@@ -129,6 +129,7 @@ fn set_limits(policy: Policy) -> [(&'static str, bool); 13] {
         weight: _,
         guaranteed: _,
         owners: _,
+        first_shared_job: _,
         promise: _,
         // Defaults, which a subtenant may replace.
         default_limit_ms: _,
