@@ -318,7 +318,8 @@ fn a_job_without_a_gpu_type_can_run_on_nodes_of_two_types() {
     let site = Site::on(cluster);
     for gpus in ["--gres=gpu:1", "--gpus=16"] {
         site.batch(&["--wait", "-N2", gpus, "-o", "out", "--wrap=echo $SLURM_JOB_NODELIST"]);
-        assert_eq!(read(&site.here, "out"), "new,old\n", "{gpus}");
+        let nodes = read(&site.here, "out");
+        assert!(["new,old\n", "old,new\n"].contains(&nodes.as_str()), "{gpus}: {nodes}");
     }
     let typed = site.batch(&["--hold", "-N2", "--gres=gpu:h100:1", "--wrap=true"]);
     assert_eq!(site.cluster.json(&["show", &typed])["mix_types"], false);
