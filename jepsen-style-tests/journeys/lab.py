@@ -32,7 +32,7 @@ HEAD = f"{NETWORK}.254"
 USERS = ("ann", "bob", "carol", "dave", "erin", "olga")
 FIRST_UID = 52001
 TIMEOUT = 180
-ENV = {"PATH": f"/run/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "TZ": "UTC"}
+ENV = {"PATH": "/run/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "TZ": "UTC"}
 SITE = """
 [tenants.vision]
 members = ["ann", "erin"]
