@@ -140,9 +140,8 @@ fn a_filter_leaves_other_reasons_alone(oscar: &Caller, bob: &Caller) {
     let jobs = [(); 3].map(|()| bob.submit(&[]));
     oscar.ares(&["hold", &jobs[1], "--reason", "crashes nodes"]).ok();
     oscar.ares(&["hold", "--user", "bob", "--reason", "storage repair"]).ok();
-    for _ in 0..2 {
-        oscar.ares(&["release", "--user", "bob"]).ok().says(&["crashes nodes"]);
-    }
+    oscar.ares(&["release", "--user", "bob"]).code(5).says(&["crashes nodes", "storage repair"]);
+    oscar.ares(&["release", &jobs[0], &jobs[2]]).ok();
     assert_eq!(jobs.each_ref().map(|job| bob.json(&["show", job])["reason_code"] == "HELD"), [false, true, false]);
     oscar.ares(&["release", &jobs[1]]).ok().says(&["crashes nodes"]);
 }
@@ -190,10 +189,11 @@ fn a_running_jobs_log_has_the_reason_and_a_range_of_nodes_keeps_other_reasons() 
         cluster.ares(&[&["node", "drain", all, "--reason", "driver"], options].concat()).ok().says(&["bad fan"]);
         assert_eq!(reasons(), ["driver", "bad fan", "driver"]);
     }
-    for _ in 0..2 {
-        cluster.ares(&["node", "resume", all]).ok().says(&["bad fan"]);
-        assert_eq!(reasons(), ["", "bad fan", ""]);
-    }
+    cluster.ares(&["node", "resume", all]).code(5).says(&["bad fan", "driver"]);
+    assert_eq!(reasons(), ["driver", "bad fan", "driver"]);
+    cluster.ares(&["node", "resume", "cores,spare"]).ok();
+    cluster.ares(&["node", "resume", all]).ok().says(&["bad fan"]);
+    assert_eq!(reasons(), ["", "bad fan", ""]);
     cluster.ares(&["node", "resume", "gpus"]).ok().says(&["bad fan"]);
     assert_eq!(reasons(), [""; 3]);
 

@@ -70,7 +70,7 @@ impl Review {
             targets.retain(|target| !group.contains(target));
             selected.retain(|(_, other)| *other != reason);
             let names = group.iter().map(name).collect::<Vec<_>>().join(" ");
-            kept.push(format!("Left on hold for \"{reason}\": {names}. To end that too, run ares release {names}"));
+            kept.push(format!("Left on hold for \"{reason}\": {names}. To end that, run ares release {names}"));
         }
         let mut reasons: Vec<String> =
             selected.into_iter().map(|(_, reason)| reason).filter(|it| !it.is_empty()).collect();

@@ -30,7 +30,7 @@ pub(super) fn former(before: &v1::Node) -> Option<String> {
     is_lost.then(|| format!("It was out of service for \"{}\".", visible(reason)))
 }
 
-/// Removes the nodes that are out for another reason than the rest of a range, and returns a sentence for each reason.
+/// Removes the nodes that are out for a reason which the whole range does not share, and returns a sentence for each reason.
 pub(super) fn leave_out(names: &mut Vec<String>, known: &[v1::Node]) -> Vec<String> {
     let selected = known.iter().filter(|node| names.contains(&node.name));
     let kept = reasons::to_keep(selected.map(|node| (node.name.as_str(), stated(node).to_owned())));
@@ -39,7 +39,7 @@ pub(super) fn leave_out(names: &mut Vec<String>, known: &[v1::Node]) -> Vec<Stri
         names.retain(|name| !group.contains(&name.as_str()));
         let list = hostlist(group.into_iter());
         sentences.push(format!(
-            "Left out of service for \"{}\": {list}. To end that too, run ares node resume '{list}'",
+            "Left out of service for \"{}\": {list}. To end that, run ares node resume '{list}'",
             visible(&reason)
         ));
     }
