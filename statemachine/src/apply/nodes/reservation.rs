@@ -88,6 +88,10 @@ pub(crate) fn set(state: &mut State, ctx: &mut Ctx<'_>, set: &SetReservation) ->
         reason: reason.as_deref().map_or_else(|| former.reason.clone(), clip),
     };
     check_fields(state, &whole)?;
+    if let Some(user) = whole.users.iter().find(|user| user.starts_with(['+', '-'])) {
+        let detail = format!("users has {:?}: give the whole list, without + or -", clip(user));
+        return Err(Rejection::new(Code::InvalidSpec, detail));
+    }
     let is_own = |job: &Job| job.ended.is_none() && job.spec.reservation() == name;
     if whole.maintenance && !former.is_maintenance() && state.jobs.iter().any(|(_, job)| is_own(&job.value)) {
         return conflict("has jobs, so it cannot become a maintenance");

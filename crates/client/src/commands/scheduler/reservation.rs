@@ -232,6 +232,11 @@ fn create(options: Create, global: &Global) -> Outcome {
 fn set(options: Set, global: &Global) -> Outcome {
     let access = |names: Vec<String>| v1::Names { names: names.into_iter().filter(|name| !name.is_empty()).collect() };
     let duration = options.duration.as_deref();
+    let has_filter = !options.nodes.gpu_type.is_empty() || !options.nodes.label.is_empty();
+    if has_filter && options.nodes.count.is_none() {
+        // In `create` that means all matching nodes, whose jobs a stored --requeue would stop at once.
+        return Err(Failure::usage("--gpu-type and --label need --count here").advise("or name the nodes with --nodes"));
+    }
     let unchanged = v1::SetReservationRequest { name: options.reservation, ..Default::default() };
     let mut request = v1::SetReservationRequest {
         maintenance: options.maintenance,
