@@ -12,6 +12,8 @@ pub(super) fn warn(groups: &[v1::ExceedingJobs]) {
             }
             _ => (format!("{count} waiting jobs exceed"), "them".to_owned()),
         };
-        eprintln!("WARNING: {jobs} {maximum}. To change {which}: {command}");
+        let advice =
+            if command.starts_with("ares cancel") { "No smaller request fits. To cancel" } else { "To change" };
+        eprintln!("WARNING: {jobs} {maximum}. {advice} {which}: {command}");
     }
 }
