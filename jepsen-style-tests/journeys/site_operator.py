@@ -354,6 +354,11 @@ def private_tmp(lab: Lab) -> None:
         for user in (ann, bob):
             equal(user.run(f"ares run --nodelist n1 -- {listing}"), "", "the files that another job sees")
         ann.run(f"ares cancel {job}")
+        copy = "touch a /tmp/b && cp -r . /tmp/copy && find /tmp/copy -name a -o -name b"
+        equal(ann.run(f"ares run --nodelist n1 -- sh -c '{copy}'").strip(), "/tmp/copy/a", "a copy of the directory")
+        for option in ("--stdout /tmp/log", "--chdir /tmp"):
+            refused = ann.attempt(f"ares run --nodelist n1 --retries 0 {option} -- true")
+            equal(refused.returncode == 0, False, f"whether a job with {option} succeeds")
         on_node = f"{lab.on('n1')} find /tmp /dev/shm {DISK} -name 'mine*'"
         eventually("the files are deleted", lambda: not lab.root.attempt(on_node).stdout)
     finally:

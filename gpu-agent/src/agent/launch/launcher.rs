@@ -47,6 +47,7 @@ use crate::ipc::control_page::ControlPage;
 use crate::ipc::record::{self, ContainerSpec, Containment, Spec, User, Warning};
 use crate::job::{ares_on_path, attachments, environment};
 use crate::shim::isolation::enter_container::DEVICES;
+use crate::shim::isolation::private_tmp;
 use crate::sys::descriptors;
 use crate::sys::disk_space::DiskSpace;
 
@@ -553,6 +554,7 @@ impl Launcher {
             stall_pattern: body.stall_pattern.clone(),
             attached: attachments::for_rank(lease, body, script, &setup.node_name, rank),
         };
+        private_tmp::check_paths(&spec).map_err(|why| Fault { node: false, why })?;
         let owner = user.filter(|_| setup.accounts.isolates_users());
         let (dir, lock) = self.attempts.make_rank(token, rank, owner).map_err(Fault::node("rank's directory"))?;
         ControlPage::create(&dir.join(record::CONTROL), launch.deadline, launch.open)
