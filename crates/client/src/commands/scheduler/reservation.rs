@@ -278,6 +278,7 @@ fn report(made: v1::Reservation, global: &Global) -> Outcome {
         time(made.start_unix_ms),
         time(made.end_unix_ms)
     );
+    eprintln!("It is for {}.", output::visible(&admitted(&made)));
     if !made.begun {
         eprintln!(
             "Other jobs now start on these nodes only if they have a time limit that ends before the reservation."
