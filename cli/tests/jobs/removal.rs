@@ -92,8 +92,15 @@ fn removing_a_half_written_checkpoint_lets_a_resubmission_resume_from_the_one_be
 }
 
 #[test]
-fn tasks_of_an_array_are_removed_one_by_one_or_together() {
+fn a_piped_data_set_and_the_tasks_of_an_array_are_removed() {
     let cluster = cluster_of(&["n1"]);
+    fs::write(cluster.path("piped"), "data").unwrap();
+    let mut run = cluster.command(&["run", "--name=data", "--persist=.", "--", "sh", "-c", "cat >data-set"]);
+    assert!(run.stdin(fs::File::open(cluster.path("piped")).unwrap()).output().unwrap().status.success());
+    assert!(on_disks(&cluster, "data-set") > 0);
+    cluster.ares(&["rm", "data"]).ok();
+    cluster.until("the data set is deleted", |cluster| on_disks(cluster, "data-set") == 0);
+
     let array = cluster.submit(&["--array=0-2"], "echo >result");
     cluster.until_state(&array, "SUCCEEDED");
     cluster.ares(&["rm", &format!("{array}_0-1")]).ok();

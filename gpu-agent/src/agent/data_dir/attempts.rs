@@ -339,8 +339,9 @@ impl Attempts {
         match fs::read_dir(self.dir(token)) {
             Ok(entries) => entries.into_iter().any(|entry| {
                 let Ok(entry) = entry else { return true };
-                let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
-                !is_file && entry.file_name() != WORK && is_lock_held(&entry.path())
+                // Only a directory can be a rank's. A job with piped input also has a socket here.
+                let may_be_rank = entry.file_type().ok().is_none_or(|kind| kind.is_dir());
+                may_be_rank && entry.file_name() != WORK && is_lock_held(&entry.path())
             }),
             Err(error) => !is_gone(&error),
         }
