@@ -7,7 +7,7 @@ use vocabulary::removal::EVERYTHING;
 
 use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime, user};
-use crate::exit::{Failure, NOT_FOUND, Outcome};
+use crate::exit::{CONFLICT, Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
 use crate::output::{self, Format, visible};
 use crate::selectors::JobSelector;
@@ -51,7 +51,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         }
         let (request_id, ranges) = (proto::request_id(), ranges.unwrap_or_default());
         let request = v1::RemoveFilesRequest { request_id, job_id, user: user(), ranges, paths: paths.clone() };
-        let warnings = client.remove_files(request).await?.warnings;
+        let warnings = client.remove_files(request).await.map_err(|error| with_advice(error.into(), job_id))?.warnings;
         match global.output {
             Format::Json | Format::Jsonl => {
                 output::json(&serde_json::json!({ "id": job_id, "paths": paths, "warnings": warnings }));
@@ -62,4 +62,13 @@ pub fn run(args: Args, global: Global) -> Outcome {
         warnings.iter().for_each(|warning| eprintln!("Warning: {}.", visible(warning)));
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// The general advice for these reasons points to the queue, where a finished job is not.
+fn with_advice(failure: Failure, job_id: u64) -> Failure {
+    match failure.code {
+        NOT_FOUND => failure.advise(format!("ares history lists finished jobs, and ares fetch {job_id} a job's files")),
+        CONFLICT => failure.advise("nothing was removed"),
+        _ => failure,
+    }
 }
