@@ -17,6 +17,7 @@ fn remove(site: &mut Site, subject: JobId, path: &str) -> Option<Code> {
 /// Its directory has not been captured yet.
 fn just_ended() -> Site {
     let mut site = persisting_gang(3, &[0]);
+    site.world.report(node(0), site.token, PartReport::Started { port: 1 }).unwrap();
     site.run(Command::Cancel { job: site.job });
     site.world.report(node(0), site.token, PartReport::Released).unwrap();
     site.reconcile();

@@ -16,7 +16,7 @@ const NOT_EXPORTED: [(&str, &str); 7] = [
     (
         "jobs bodies tasks leases allocs classes queues claims runs sessions locks user_keys requests ended
          buckets names last_use removed_machines audit spent waits totals gpu_time node_capacity guests
-         uploads checkpoints
+         uploads checkpoints removals
          gpu_tokens index events event_bytes archived cluster generation applied membership clock_ms
          wall_ms rev compacted_rev next_job next_node next_class next_user next_gpu_type next_session
          next_tenant next_reservation policy token level members request_horizon_wall_ms retiring
