@@ -12,6 +12,7 @@ PYTHON = ENVIRONMENT / "bin/python3"
 RATES = [0.0002, 0.001, 0.0005, 0.0001]
 STEPS_PER_EPOCH = 25
 PADDING_MIB = 8
+NOT_ALLOWED = 4
 # On node n1, tasks 1 and 2 fail after two epochs.
 TRAIN = f"""
 train() {{ {PYTHON} train.py --step-seconds 0 "$@"; }}
@@ -80,8 +81,8 @@ def sweep_to_service(lab: Lab) -> None:
     erin.write("read_model.py", READ_MODEL)
     fetched = json.loads(erin.run(f"ares fetch {model} out >/dev/null; {PYTHON} read_model.py"))
     equal(fetched, {"weight": weight, "step": 9 * STEPS_PER_EPOCH}, "the teammate's copy")
-    equal(bob.error(f"fetch {model} out")["reason"], "NOT_OWNER", "the refusal of a stranger")
-    equal(erin.error(f"rm {model}")["reason"], "NOT_OWNER", "the refusal of a teammate's removal")
+    equal(bob.error(f"fetch {model} out")["exit_code"], NOT_ALLOWED, "the refusal of a stranger")
+    equal(erin.error(f"rm {model}")["exit_code"], NOT_ALLOWED, "the refusal of a teammate's removal")
 
     require(ann.attempt(f"ares rm {model}").returncode, "the model was removed while it was served")
     ann.run("ares service remove line")

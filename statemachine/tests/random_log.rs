@@ -537,17 +537,6 @@ proptest! {
     }
 
     #[test]
-    fn a_teammate_reads_exactly_the_jobs_that_were_submitted_under_sharing(ops in ops()) {
-        let share = Op::Tenant { name: 0, parent: 3, limit: 250, remove: false };
-        let ops: Vec<Op> = std::iter::once(share).chain(ops).flat_map(|op| [op, Op::Cut]).collect();
-        let (mut state, mut model) = (State::new([7; 16], settings()), sharing::Model::default());
-        for entry in play(&ops).0.log {
-            replay(&[entry], &mut state);
-            model.check(&state);
-        }
-    }
-
-    #[test]
     fn paginating_a_range_returns_the_whole_range(ops in ops(), size in 1..5usize) {
         let (world, _) = play(&ops);
         for prefix in ["/", "/jobs/", "/state/1", "/queue/pending/", "/leases/", "/fencing/", "/results/", USER_PREFIX] {
@@ -723,4 +712,20 @@ fn random_logs_cover_the_main_verdicts_states_and_rejections() {
         }
     }
     panic!("no log reached {missing:?}");
+}
+
+proptest! {
+    // Each command is an entry of its own, which makes a case slow.
+    #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_teammate_reads_exactly_the_jobs_that_were_submitted_under_sharing(ops in ops()) {
+        let share = Op::Tenant { name: 0, parent: 3, limit: 250, remove: false };
+        let ops: Vec<Op> = std::iter::once(share).chain(ops).flat_map(|op| [op, Op::Cut]).collect();
+        let (mut state, mut model) = (State::new([7; 16], settings()), sharing::Model::default());
+        for entry in play(&ops).0.log {
+            replay(&[entry], &mut state);
+            model.check(&state);
+        }
+    }
 }

@@ -108,7 +108,8 @@ fn a_node_without_namespaces_says_that_a_resumed_job_has_another_path() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &["--containment", "weak"]);
     cluster.until_ready(1);
-    let script = "pwd -P >>paths; [ $ARES_ATTEMPT = 2 ] && [ $(uniq paths) = $(realpath $ARES_ATTEMPT_DIR/work) ]";
+    let script =
+        r#"pwd -P >>paths; [ $ARES_ATTEMPT = 2 ] && [ "$(uniq paths)" = "$(realpath "$ARES_ATTEMPT_DIR/work")" ]"#;
     let job = cluster.submit(&["--persist=.", "--retries=1", "--retry-initial=1ms"], script);
     cluster.until_state(&job, "SUCCEEDED");
     cluster.ares(&["logs", &job]).ok().shows(&["instead of /run/ares/work"]);

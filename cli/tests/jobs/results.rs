@@ -96,8 +96,8 @@ fn listed_members_read_each_others_jobs_but_not_their_variables_and_change_nothi
 
     assert_eq!(by(&bob, &["logs", &job]).ok().out, "weights\n");
     by(&bob, &["fetch", &job, "model"]).ok();
-    for args in [&["show", &job, "-o", "json"][..], &["get", &format!("/jobs/{job}")]] {
-        let [own, shared] = [&ann, &bob].map(|token| by(token, args).ok().out);
+    for args in [["show", &job], ["get", &format!("/jobs/{job}")]] {
+        let [own, shared] = [&ann, &bob].map(|token| by(token, &args).ok().out);
         assert!(own.contains("HUSH") && !shared.contains("HUSH") && shared.contains("tee model"), "{shared}");
     }
     let held = submit(&ann, "--hold", "true");
