@@ -1,5 +1,5 @@
 //! A secure cluster in which two admins, alice and bob, each have a running job, a node and every kind of credential.
-//! Their tenant shares its jobs between alice and a teammate, who is an ordinary user. It does not list bob.
+//! Their tenant shares its jobs between alice and a teammate, who is an ordinary user. Bob submits to another.
 
 use proto::client::JOIN_TOKEN;
 use proto::v1;
@@ -57,6 +57,9 @@ impl Site {
         let (members, members_read) = (Some(vec!["alice".into(), TEAMMATE.into()]), Some(true));
         let sharing = SetTenant { name: "default".into(), members, members_read, ..Default::default() };
         run(&site.running, Command::SetTenant(sharing.into())).await;
+        let default_for = Some(vec!["bob".into()]);
+        let of_bob = SetTenant { name: "other".into(), create: true, default_for, ..Default::default() };
+        run(&site.running, Command::SetTenant(of_bob.into())).await;
         for name in ["bob", "alice"] {
             site.add_person(name).await;
         }

@@ -1,6 +1,6 @@
 //! A model of `members_read`, which knows only the exported settings and the order of events.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::auth::redaction::Reader;
 use statemachine::record::Role;
@@ -12,28 +12,27 @@ pub const TEAMMATE: &str = "cy";
 #[derive(Default)]
 pub struct Model {
     seen: BTreeSet<JobId>,
-    /// The jobs and arrays whose tenant has had the setting ever since their submission.
-    shared: BTreeSet<JobId>,
+    /// For each tenant with the setting, the jobs and arrays that were older. A later job may also be moved into it.
+    private: BTreeMap<String, BTreeSet<JobId>>,
 }
 
 impl Model {
     /// Call it after each command.
     pub fn check(&mut self, state: &State) {
-        let tenants = state.site().tenants;
+        let mut sharing = state.site().tenants;
+        sharing.retain(|tenant| tenant.members_read == Some(true));
+        self.private.retain(|name, _| sharing.iter().any(|tenant| tenant.name == *name));
+        for tenant in &sharing {
+            self.private.entry(tenant.name.clone()).or_insert_with(|| self.seen.clone());
+        }
         for (&id, job) in state.jobs.iter() {
             let (job, whole) = (&job.value, job.value.element().map_or(id, |element| element.array));
-            let tenant = state.tenants.get(&job.tenant).filter(|tenant| !tenant.removed);
-            let Some(settings) = tenant.and_then(|tenant| tenants.iter().find(|it| it.name == tenant.name)) else {
-                continue;
-            };
-            let is_new = self.seen.insert(whole);
-            if settings.members_read != Some(true) {
-                self.shared.remove(&whole);
-            } else if is_new {
-                self.shared.insert(whole);
-            }
-            let lists = |name: &str| settings.members.iter().flatten().any(|member| member == name);
-            let expected = self.shared.contains(&whole) && lists(TEAMMATE) && lists(state.user_name(job.user));
+            self.seen.insert(whole);
+            let Some(tenant) = state.tenants.get(&job.tenant).filter(|tenant| !tenant.removed) else { continue };
+            let expected = sharing.iter().find(|it| it.name == tenant.name).is_some_and(|settings| {
+                let lists = |name: &str| settings.members.iter().flatten().any(|member| member == name);
+                !self.private[&tenant.name].contains(&whole) && lists(TEAMMATE) && lists(state.user_name(job.user))
+            });
             let view = |name, role| state.redacted(Some(Reader { name, role }), (id, job), state.body(id), None);
             let seen = view(TEAMMATE, Role::User);
             assert_eq!((!seen.is_partial, seen.is_shared), (expected, expected), "job {id}");
