@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::auth::rbac::abbreviate_names;
 use crate::id::*;
+use crate::nodes::fit::is_unfit;
 use crate::record::{Gpu, GpuHealth, Node, NodeAdmin};
 use crate::state::State;
 
@@ -95,7 +96,7 @@ impl NodeDiff {
 
     fn add_service(&mut self, state: &State, id: NodeId, old: &NodeAdmin, new: &NodeAdmin) {
         let is_evicting = |admin: &NodeAdmin| matches!(admin, NodeAdmin::Out { evict_ms: Some(_), .. });
-        if old.reason() != new.reason() {
+        if service_cause(old) != service_cause(new) {
             let out = new.reason().map(|reason| format!("out of service (\"{reason}\")"));
             self.clauses.push(out.unwrap_or_else(|| "back in service".to_owned()));
         } else if is_evicting(old) && !is_evicting(new) && state.jobs_on(id).next().is_some() {
@@ -152,6 +153,12 @@ impl NodeDiff {
         }
         self.clauses.extend(changes.into_iter().map(|(text, slots)| format!("GPU {} {text}", slots.join(", "))));
     }
+}
+
+/// Why a node is out of service. Of an agent's reason only the code counts: its text may change at every check.
+pub(super) fn service_cause(admin: &NodeAdmin) -> Option<&str> {
+    let reason = admin.reason()?;
+    Some(reason.split_once(':').filter(|_| is_unfit(reason)).map_or(reason, |(code, _)| code))
 }
 
 fn installed_gpus(node: &Node) -> BTreeSet<String> {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::draft::is_machine;
-use super::node_diff::{self, NodeDiff};
+use super::node_diff::{self, NodeDiff, service_cause};
 use super::{MAX_LOG_BYTES, RETENTION_MS};
 use crate::apply::FENCING_ACTOR;
 use crate::auth::rbac::abbreviate_names;
@@ -101,7 +101,7 @@ impl NodeRecords {
             let old = nodes.get(&id).map(|node| &node.value);
             let diff = old.filter(|_| !is_described).map(|old| node_diff::compare(state, id, old, new, &jobs));
             // A renamed node brings its stamp along.
-            if old.map_or(new.history.service.is_none(), |old| old.admin.reason() != new.admin.reason()) {
+            if old.map_or(new.history.service.is_none(), |old| service_cause(&old.admin) != service_cause(&new.admin)) {
                 let stamp = Stamp { wall_ms: state.meta.wall_ms, author: clip(author(actor)) };
                 state.nodes.update(&id, |node| node.value.history.service = Some(stamp));
             }

@@ -66,6 +66,8 @@ fn each_event_is_one_record_with_its_author_and_the_jobs_that_it_hit() {
     world.register(RegisterNode { boot_id: [2; 16], ..new_node("n1", 1, 2) });
     respond(&mut world, &[id]);
     world.run_as("node 1", None, drain(id, "CHECK_FAILED: fans", None));
+    // A check that fails with another text is no new event.
+    world.run_as("node 1", None, drain(id, "CHECK_FAILED: fans at 310 rpm", None));
     world.run_as("node 1", None, Command::NodeAdmin { node: id, out: None });
     start_job(&mut world, id);
     world.run_as("oscar", None, drain(id, "new fans", Some(1_000)));
