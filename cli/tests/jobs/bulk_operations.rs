@@ -221,18 +221,26 @@ fn a_filtered_wait_counts_earlier_failures(cluster: &Cluster) {
         assert_eq!(as_bea(&[&["wait"], filter].concat()).code, 3, "{filter:?}");
     }
     as_bea(&["wait", "--name", "other"]).ok();
-    let later = submit(&[], "sleep 1");
+    let later = submit(&["--hold"], "true");
+    let beside = submit(&[], &format!("[ -e '{}' ] || exit 3", repaired.display()));
+    cluster.until_state(&beside, "FAILED");
+    as_bea(&["release", &later]).ok();
     as_bea(&["wait", "--name", "trial"]).code(3);
-    as_bea(&["wait", "--me", &later]).ok();
 
     std::fs::write(&repaired, "").expect("a file");
-    as_bea(&["resubmit", &failed]).ok();
+    as_bea(&["resubmit", &failed, &beside]).ok();
     as_bea(&["wait", "--name", "trial"]).ok();
 
     // Once all its tasks have started, an array is listed only through those that still run.
-    let array = submit(&["--array", "0-1"], "[ $ARES_TASK_INDEX = 0 ] && exit 4; sleep 2");
+    let array = submit(
+        &["--array", "0-1"],
+        &format!("[ $ARES_TASK_INDEX = 0 ] && [ -e '{}' ] && exit 4; sleep 2", repaired.display()),
+    );
     cluster.until("a task has failed", |cluster| cluster.job(&array).array.is_some_and(|tasks| tasks.failed == 1));
     assert_ne!(as_bea(&["wait", "--name", "trial"]).code, 0);
+    std::fs::remove_file(&repaired).expect("a file");
+    as_bea(&["resubmit", "--failed", &array]).ok();
+    as_bea(&["wait", "--name", "trial"]).ok();
 }
 
 fn waited_for(cluster: &Cluster) {

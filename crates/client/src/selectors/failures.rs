@@ -12,8 +12,8 @@ use super::syntax::JobSelector;
 use crate::exit::Failure;
 
 /// A job may fail before a script has submitted the next one. So failures count from this long before the submission of
-/// the oldest unfinished job, or else of the last finished one.
-const LOOKBACK_MS: i64 = 3_600_000;
+/// the oldest unfinished job, or else of the last finished one. A person who submits a corrected job takes longer.
+const LOOKBACK_MS: i64 = 10_000;
 const FAILED: [&str; 3] = ["FAILED", "TIMED_OUT", "SKIPPED"];
 
 struct FailedJob {
@@ -60,16 +60,32 @@ pub(super) async fn find(
     failed.retain(|id, job| !awaited.contains(id) && !covering.contains(&job.array));
     if !failed.is_empty() {
         // A resubmitted job that matches too takes the place of the failed one.
-        each_job(client, v1::JobFilter { since_unix_ms, whole: true, ..filter }, |job| {
+        let mut replace = |job: v1::Job| {
             let rerun_tasks = job.array.map_or(1, |progress| progress.tasks);
             if job.state != "CANCELLED" && failed.get(&job.again_of).is_some_and(|old| old.tasks <= rerun_tasks) {
                 failed.remove(&job.again_of);
             }
             true
-        })
-        .await?;
+        };
+        each_job(client, v1::JobFilter { since_unix_ms, whole: true, ..filter.clone() }, &mut replace).await?;
+        for job_id in unfinished_arrays(client, filter).await? {
+            replace(client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await?);
+        }
     }
     Ok(failed.into_keys().collect())
+}
+
+/// Once all its tasks have started, an array is listed only through those that still run.
+async fn unfinished_arrays(client: &Client, filter: v1::JobFilter) -> Result<BTreeSet<u64>, Failure> {
+    let request = v1::ListJobsRequest { brief: true, filter: Some(filter.clone()), ..Default::default() };
+    let mut arrays = BTreeSet::new();
+    each_page(client, request, |page| {
+        let tasks = page.iter().filter(|job| job.array_job_id != 0 && proto::filter::has(&filter, job));
+        arrays.extend(tasks.map(|task| task.array_job_id));
+        true
+    })
+    .await?;
+    Ok(arrays)
 }
 
 /// No job with this ID or a higher one ended earlier. 0 if the job is unknown.
