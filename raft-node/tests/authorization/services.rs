@@ -66,7 +66,7 @@ async fn a_service_template_is_authorized_and_redacted_like_a_job() {
         (deployment("model", |body| body.argv.clear()), "INVALID_ARGUMENT"),
         (deployment("model", |body| body.ready.clear()), "INVALID_SPEC"),
         (deployment("model", |body| body.upload = Some(upload)), "NOT_FOUND"),
-        (deployment("model", |body| body.inputs.push(input)), "INVALID_SPEC"),
+        (deployment("model", |body| body.inputs.push(input)), "NOT_OWNER"),
         (deployment("last_2", |_| {}), "INVALID_SPEC"),
     ] {
         assert_eq!(reason(bob.deploy_service(request).await), expected);
