@@ -565,7 +565,8 @@ impl Launcher {
     }
 
     fn start_notice(&self, Launch { lease, body, .. }: &Launch) -> String {
-        let of_path = self.attempts.path_notice(body, &self.setup.node_name).filter(|_| lease.restores_snapshot);
+        let resumes = lease.restores_snapshot || lease.restores_directory;
+        let of_path = self.attempts.path_notice(body, &self.setup.node_name).filter(|_| resumes);
         lease.start_notice.lines().chain(of_path.as_deref()).collect::<Vec<_>>().join("\n")
     }
 
