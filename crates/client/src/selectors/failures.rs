@@ -80,7 +80,7 @@ async fn unfinished_arrays(client: &Client, filter: v1::JobFilter) -> Result<BTr
     let request = v1::ListJobsRequest { brief: true, filter: Some(filter.clone()), ..Default::default() };
     let mut arrays = BTreeSet::new();
     each_page(client, request, |page| {
-        let tasks = page.iter().filter(|job| job.array_job_id != 0 && proto::filter::has(&filter, job));
+        let tasks = page.iter().filter(|job| job.array_job_id != 0 && super::filter::has(&filter, job));
         arrays.extend(tasks.map(|task| task.array_job_id));
         true
     })
