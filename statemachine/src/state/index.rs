@@ -33,7 +33,8 @@ struct IndexEntries {
 
 /// The last fields are the TTL, whether it has an idle warning, whether it was killed, the cap on its grace period, and
 /// how many holds have a note, which its nodes write to the log.
-type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64, bool, bool, Option<GraceCap>, usize);
+type ShownLease =
+    (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64, bool, bool, Option<GraceCap>, usize, bool);
 
 /// What the keyspace shows of a job, and what else a change must be compared by.
 #[derive(PartialEq, Eq)]
@@ -168,6 +169,8 @@ impl State {
                     lease.killed,
                     lease.grace_cap,
                     job.stored_notes().iter().filter(|note| note.kind.is_hold()).count(),
+                    // A start that is reported after the verdict changes no phase.
+                    self.meta.level >= 6 && lease.started_ms.is_some(),
                 )
             }),
             _ => None,
