@@ -82,8 +82,9 @@ impl State {
 
     /// Whether the job's versions may not be deleted to meet its user's quota.
     pub(crate) fn needs_versions(&self, job: JobId) -> bool {
-        let has_results = || self.checkpoints.get(&job).is_some_and(|set| !set.persist.is_empty());
-        self.may_still_run(job) || self.meta.level >= 6 && self.is_pinned_input(job) && has_results()
+        let is_read =
+            |set: &CheckpointSet| !set.persist.is_empty() && self.first_reader(job, job, Some(&set.user)).is_some();
+        self.may_still_run(job) || self.meta.level >= 6 && self.checkpoints.get(&job).is_some_and(is_read)
     }
 
     /// Whether the job has not ended. It may be a task that has no record yet.

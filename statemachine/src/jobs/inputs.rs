@@ -2,7 +2,7 @@
 //! cleanup deletes them.
 
 use crate::id::JobId;
-use crate::record::Service;
+use crate::record::{Job, Service};
 use crate::spec::{After, AfterKind, JobInput, JobSpec};
 use crate::state::{Index, State};
 
@@ -59,17 +59,22 @@ impl Index {
 impl State {
     /// Whether a service, or an unfinished job or array, names a result of this job.
     pub fn is_pinned_input(&self, source: JobId) -> bool {
-        self.first_reader(source, source).is_some()
+        self.first_reader(source, source, None).is_some()
     }
 
-    /// A pinned job in this range of IDs, and who reads it: `service chat` or `job 18`.
-    pub(crate) fn first_reader(&self, first: JobId, last: JobId) -> Option<(JobId, String)> {
-        let of_service = self.index.service_inputs.range((first, String::new())..).next();
-        if let Some((source, name)) = of_service.filter(|(source, _)| *source <= last) {
-            return Some((*source, format!("service {name}")));
+    /// A pinned job in this range of IDs, and who reads it: `service chat` or `job 18`. With `user`, only that user's
+    /// readers count: those of others must neither stop a removal nor fill the user's quota.
+    pub(crate) fn first_reader(&self, first: JobId, last: JobId, user: Option<&str>) -> Option<(JobId, String)> {
+        let counts = |owner: &str| user.is_none_or(|user| user == owner);
+        let of_services = self.index.service_inputs.range((first, String::new())..);
+        for (source, name) in of_services.take_while(|(source, _)| *source <= last) {
+            if self.services.get(name).is_some_and(|service| counts(&service.owner)) {
+                return Some((*source, format!("service {name}")));
+            }
         }
+        let is_reading = |job: &Job| job.ended.is_none() && counts(self.user_name(job.user));
         let mut readers = self.index.inputs.range((first, JobId(0))..=(last, JobId(u64::MAX)));
-        let unfinished = readers.find(|(_, reader)| self.jobs.get(reader).is_some_and(|job| job.value.ended.is_none()));
+        let unfinished = readers.find(|(_, reader)| self.jobs.get(reader).is_some_and(|job| is_reading(&job.value)));
         unfinished.map(|(source, reader)| (*source, format!("job {reader}")))
     }
 

@@ -73,7 +73,7 @@ impl State {
                     return in_use(format!("job {id} {reason}"));
                 }
             }
-            if let Some((source, reader)) = self.first_reader(first, last) {
+            if let Some((source, reader)) = self.first_reader(first, last, Some(&remove.owner)) {
                 return in_use(format!("{reader} has files of job {source} as its input"));
             }
         }

@@ -31,8 +31,8 @@ struct IndexEntries {
     bound: Option<JobId>,
 }
 
-/// The last fields are the TTL, whether it has an idle warning, whether it was killed, the cap on its grace period, and
-/// how many holds have a note, which its nodes write to the log.
+/// The last fields are the TTL, whether it has an idle warning, whether it was killed, the cap on its grace period, how
+/// many holds have a note, which its nodes write to the log, and whether it has started.
 type ShownLease =
     (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64, bool, bool, Option<GraceCap>, usize, bool);
 
