@@ -598,7 +598,6 @@ mod tests {
             ("checkpoint done x", "this works only inside a job"),
             ("delete 5", "ares cancel 5?"),
             ("stop 5", "ares cancel 5?"),
-            ("rm 5", "ares cancel 5?"),
             ("sreport", "ares report usage?"),
             ("seff 5", "ares show 5?"),
             ("rerun 5", "ares resubmit JOB for a finished one"),

@@ -74,11 +74,14 @@ impl Api {
             state.check_removal(&user, &remove).map_err(|no| explain_rejection(errors::rejected(&no), person))?;
         }
         let places = self.read_with_repair(|| ready(self.places(&state, &remove))).await?;
+        let mut warnings = warnings(&state, &places);
         if !is_repeated && !is_everything(&remove.paths) && state.meta.level >= 6 {
             check_agents(&state)?;
-            self.check_paths(&state, &remove, &places).await?;
+            if !self.check_paths(&state, &remove, &places).await? {
+                warnings
+                    .push("nobody checked that these paths exist; they are relative to each task's directory".into());
+            }
         }
-        let mut warnings = warnings(&state, &places);
         if !body.cwd.is_empty() {
             warnings.push(format!("Ares deletes nothing in {:?}, where the job may have run", body.cwd));
         }
@@ -112,10 +115,11 @@ impl Api {
         Ok(places)
     }
 
-    /// Refuses a misspelt path. One that a node might have, for all that is known, passes.
-    async fn check_paths(&self, state: &State, remove: &RemoveFiles, places: &Places) -> Result<(), Status> {
+    /// Refuses a misspelt path. One that a node might have, for all that is known, passes. Returns false if the search was
+    /// too large or too slow.
+    async fn check_paths(&self, state: &State, remove: &RemoveFiles, places: &Places) -> Result<bool, Status> {
         if places.has_more || places.known.len() > MAX_PLACES {
-            return Ok(());
+            return Ok(false);
         }
         let first_missing = async {
             for path in &remove.paths {
@@ -126,7 +130,8 @@ impl Api {
             }
             None
         };
-        let Ok(Some(path)) = tokio::time::timeout(SEARCH_TIMEOUT, first_missing).await else { return Ok(()) };
+        let Ok(missing) = tokio::time::timeout(SEARCH_TIMEOUT, first_missing).await else { return Ok(false) };
+        let Some(path) = missing else { return Ok(true) };
         let what = format!("job {} has no {path:?}; patterns are not expanded, nor links followed", remove.subject);
         Err(error::refusal(reason::NOT_FOUND, what))
     }

@@ -18,7 +18,7 @@ pub struct Args {
     /// One job by ID, name or `last`; an array; or some of its tasks (17_0-3)
     #[arg(value_name = "JOB")]
     job: JobSelector,
-    /// Files or directories, as ares fetch lists them [default: all of the job's files]
+    /// Files or directories, relative to the job's or each task's directory [default: all of the job's files]
     #[arg(value_name = "PATH")]
     paths: Vec<String>,
 }
@@ -43,7 +43,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
     runtime()?.block_on(async {
         needs_level(&client, &[(true, "ares rm", 6)]).await?;
+        let is_named = job.name().is_some();
         let (job_id, ranges) = job.resolve_one(&client).await?;
+        if is_named {
+            refuse_rerun(&client, job_id).await?;
+        }
         let subject = if ranges.is_some() { "the selected tasks of array" } else { "job" };
         // An empty list would mean the whole array.
         if ranges.as_ref().is_some_and(Vec::is_empty) {
@@ -62,6 +66,16 @@ pub fn run(args: Args, global: Global) -> Outcome {
         warnings.iter().for_each(|warning| eprintln!("Warning: {}.", visible(warning)));
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Other commands read an array's name as the array with its reruns. Removing only the newest of them would surprise.
+async fn refuse_rerun(client: &proto::Client, job_id: u64) -> Result<(), Failure> {
+    let job = client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await?;
+    if job.array.is_none() || job.again_of == 0 {
+        return Ok(());
+    }
+    let what = format!("this name means array {} and its rerun {job_id}", job.again_of);
+    Err(Failure::usage(what).advise("remove each by its ID"))
 }
 
 /// The general advice for these reasons points to the queue, where a finished job is not.
