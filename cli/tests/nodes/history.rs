@@ -46,13 +46,13 @@ fn an_outage_and_a_missing_gpu_appear_in_the_history_the_listings_and_the_metric
     let node = |cluster: &Cluster| cluster.json(&["nodes"])[0].clone();
     assert!(node(&cluster)["state"] == "SILENT" && node(&cluster)["since"].is_string());
     let has_series = |cluster: &Cluster, series: &str| ask(cluster, "GET /metrics", "", 200).contains(series);
-    assert!(has_series(&cluster, r#"ares_node_unavailable{node="n1",state="silent"} 1"#));
+    cluster.until("the metrics name it", |it| has_series(it, r#"ares_node_unavailable{node="n1",state="silent"} 1"#));
 
     cluster.ares(&["node", "drain", "n1", "--reason", "<b>fans"]).ok();
     assert!(node(&cluster)["state"] == "OUT" && node(&cluster)["changed_by"] == USER);
-    assert!(
-        has_series(&cluster, r#"ares_nodes{state="silent"} 0"#) && has_series(&cluster, r#"ares_nodes{state="out"} 1"#)
-    );
+    for series in [r#"ares_nodes{state="silent"} 0"#, r#"ares_nodes{state="out"} 1"#] {
+        cluster.until(series, |cluster| has_series(cluster, series));
+    }
     cluster.ares(&["node", "resume", "n1"]).ok();
 
     start_agent(&mut cluster, 3);
