@@ -179,8 +179,8 @@ fn scripts(cluster: &Cluster, here: &Path) {
     };
     held(&["python3", "lr.py"]).says(&["lr.py reads LR, which is not exported to the job. Add --export LR."]);
     held(&["sh", "-c", "python3 lr.py"]).says(&["lr.py reads LR, ", "--export PYTHONPATH."]);
-    // The machines are this one, and have the program as well.
-    assert_eq!(held(&["mytool"]).err, "");
+    // A node on this machine has the program, but not the submitter's PATH.
+    held(&["mytool"]).says(&["--export PATH"]);
     submit(&["--", "./jb.sh"]).refused(2, &["there is no ./jb.sh in ", "nothing was submitted"]);
     submit(&["--retries", "0", "--", "python3", "trian.py"]).ok().says(&["There is no trian.py in this directory."]);
 }

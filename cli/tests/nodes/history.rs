@@ -63,7 +63,7 @@ fn an_outage_and_a_missing_gpu_appear_in_the_history_the_listings_and_the_metric
     await_record(&cluster, &format!("missing: {uuid}"));
     cluster.ares(&["nodes"]).ok().shows(&["3/4", &format!("ares gpu release {uuid}")]);
     cluster.ares(&["node", "health"]).ok().shows(&["MISSING", &uuid]);
-    assert!(has_series(&cluster, r#"state="missing"} 1"#));
+    cluster.until("the metrics count the GPU", |cluster| has_series(cluster, r#"state="missing"} 1"#));
     cluster.until("the page has the history", |cluster| {
         let page = ask(cluster, "GET /machines/n1", "", 200);
         [&uuid, "stopped responding", &format!("job {id}"), "&lt;b&gt;fans"].iter().all(|text| page.contains(text))
