@@ -37,7 +37,7 @@ pub(super) fn leave_out(names: &mut Vec<String>, known: &[v1::Node]) -> Vec<Stri
     let mut sentences = Vec::new();
     for (reason, group) in kept {
         names.retain(|name| !group.contains(&name.as_str()));
-        let list = hostlist(group.into_iter());
+        let list = hostlist(group);
         sentences.push(format!(
             "Left out of service for \"{}\": {list}. To end that, run ares node resume '{list}'",
             visible(&reason)
