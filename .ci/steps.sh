@@ -271,6 +271,7 @@ try_training() {
 }
 
 try_journeys() {
+  install_packages ufw || true
   if [[ -z ${ARES_TRAINING_ENV:-} ]] && install_torch "$TARGET/training"; then
     export ARES_TRAINING_ENV=$TARGET/training
   fi
