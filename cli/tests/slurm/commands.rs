@@ -141,11 +141,11 @@ fn srun_runs_steps_within_a_batch_job() {
 fn a_partition_sets_the_default_and_maximum_time_limit_of_its_jobs() {
     let site = Site::new();
     assert_eq!(site.out(&["sinfo", "-h", "-o", "%P %D %t"]), "main* 2 idle");
-    site.out(&["scontrol", "update", "NodeName=gpus", "State=DRAIN", "Reason=fans"]);
+    site.cluster.ares(&["node", "drain", "gpus", "--reason", "fans"]).ok();
     let stamp = site.out(&["sinfo", "-hR", "-o", "%u@%H"]);
     assert!(stamp.contains("@20") && !stamp.contains("Unknown"), "{stamp}");
     assert!(site.out(&["scontrol", "show", "node", "gpus"]).contains(&format!("Reason=fans [{stamp}]")));
-    site.out(&["scontrol", "update", "NodeName=gpus", "State=RESUME"]);
+    site.cluster.ares(&["node", "resume", "gpus"]).ok();
     site.cluster.ares(&["partition", "set", "short", "--default", "--default-limit", "10m", "--max-limit", "1h"]).ok();
     assert_eq!(site.out(&["sinfo", "-h", "-o", "%P %l"]), "short* 1:00:00");
     let job = site.out(&["sbatch", "--parsable", "--hold", "--wrap", "true"]);
