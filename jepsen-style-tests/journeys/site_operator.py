@@ -331,7 +331,7 @@ def firewall_between_nodes(lab: Lab) -> None:
     lab.root.run(f"{lab.on('n1')} ufw insert 1 {rule}")
     try:
         equal(doctor(), ["warning", "warning"], "the checks behind the firewall")
-        interfaces = lab.users["ann"].run("ares run --nodes 2 --nodelist n1,n2 -- printenv GLOO_SOCKET_IFNAME")
+        interfaces = lab.users["ann"].run("ares run --all-ranks -N2 --nodelist n1,n2 -- printenv GLOO_SOCKET_IFNAME")
         equal(interfaces.count("eth0"), 2, "the ranks that were told gloo's interface")
         eventually("n2 warns", lambda: "all TCP ports" in json.dumps(lab.nodes()["n2"]))
     finally:
@@ -346,8 +346,8 @@ def private_tmp(lab: Lab) -> None:
     try:
         write = "touch /tmp/mine$LOCAL_RANK /dev/shm/mine$LOCAL_RANK; echo written $LOCAL_RANK; exec sleep 600"
         job = ann.submit(f"--nodelist n1 --nodes 1 --ranks-per-node 2 -- sh -c {shlex.quote(write)}")
-        for rank in (0, 1):
-            ann.await_output(job, f"written {rank}")
+        logs = f"ares logs --all-ranks {job}"
+        eventually("both ranks have written", lambda: ann.attempt(logs).stdout.count("written") == 2)
         listing = "find /tmp /dev/shm -name 'mine*'"
         files = sorted(f"{folder}/mine{rank}" for folder in ("/dev/shm", "/tmp") for rank in (0, 1))
         equal(sorted(ann.run(f"ares exec {job} -- {listing}").split()), files, "the files that a step sees")
