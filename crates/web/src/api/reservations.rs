@@ -22,9 +22,9 @@ pub(super) struct NewReservation {
     /// Defaults to now.
     #[schemars(extend("format" = "date-time"))]
     start: Option<String>,
-    /// Counts from the start. Required for a new reservation.
+    /// Counts from the start.
     #[schemars(range(min = 1, max = 31_622_400_000_u64))]
-    duration_ms: Option<u64>,
+    duration_ms: u64,
     /// If given, it must equal start plus duration_ms.
     #[schemars(extend("format" = "date-time"))]
     end: Option<String>,
@@ -65,7 +65,7 @@ impl Resource for view::Reservation {
     async fn set(cx: &Context, name: String, change: NewReservation, create: bool) -> Result<(), Problem> {
         let [start_ms, end_ms] =
             [change.start, change.end].map(|time| time?.parse().ok().map(jiff::Timestamp::as_millisecond));
-        let sum_ms = start_ms.zip(change.duration_ms).map(|(start_ms, ms)| start_ms.saturating_add_unsigned(ms));
+        let sum_ms = start_ms.map(|start_ms| start_ms.saturating_add_unsigned(change.duration_ms));
         if end_ms.is_some() && end_ms != sum_ms {
             return Err(Problem::invalid_field("end", "must equal start plus duration_ms".to_owned()));
         }
@@ -79,7 +79,7 @@ impl Resource for view::Reservation {
             users: change.users.map(|names| v1::Names { names }),
             nodes: (change.count.is_some() || nodes != v1::ReservationNodes::default()).then_some(nodes),
             start_unix_ms: start_ms,
-            duration_ms: change.duration_ms,
+            duration_ms: Some(change.duration_ms),
             requeue: change.requeue,
             reason: change.reason.null_as_empty(),
         };
@@ -93,9 +93,6 @@ impl Resource for view::Reservation {
 }
 
 async fn create_new(cx: &Context, given: v1::SetReservationRequest) -> Result<(), Problem> {
-    if given.duration_ms.is_none() {
-        return Err(Problem::invalid_field("duration_ms", "required for a new reservation"));
-    }
     let request = with_defaults(given);
     cx.rpc.require_level_of(&request).await?;
     cx.rpc.change(call!(reservations, create_reservation, request)).await.map(drop)
