@@ -273,6 +273,8 @@ fn a_graphics_process_does_not_block_a_gpu_but_a_compute_process_does() {
     let node = Recording::open("rtx-4000-sff-ada-v13");
     let python = "gpu0/processes/process_info2";
     node.set(format!("{python}/pid"), &std::process::id().to_string());
+    // A small process beside a desktop would be ignored.
+    node.set(format!("{python}/used_memory"), "2000");
     let cluster = start_agent(&node);
     await_nodes(&cluster, &format!("of user {} uses it outside Ares", account()));
     let job = cluster.submit(&["--gpus", "1", "--min-gpu-mem", "19G", "--gpu-type", "rtx4000sffada-20gb"], "true");
