@@ -112,6 +112,10 @@ def check_slurm(cluster: Cluster, fixtures: Path) -> None:
     expect("Slurm output", read_fixture(fixtures / "slurm.txt").splitlines(), output.splitlines())
     for command, body in recorded_output(fixtures / "slurm.jsonl").items():
         program, *args = command.split()
+        if program == "sacct":
+            # The release gave the peak of one rank as the average and the total of several. Neither was measured.
+            for step in (step for job in body["jobs"] for step in job["steps"]):
+                step["tres"]["requested"].update(average=[], total=[])
         expect_keys(command, body, json.loads(cluster.run(*args, "--json", program=program)))
 
 
