@@ -87,7 +87,7 @@ pub struct Snapshot {
     /// Set if it has the job's persistent directory.
     #[serde(with = "Extension::<185>")]
     pub persist: Option<PersistTrigger>,
-    /// The paths that `ares rm` has removed since. Its copies still have them, and whoever reads one omits them.
+    /// The paths that `ares rm` has removed since. Its copies still have them, so readers must skip them.
     #[serde(with = "Extension::<223>")]
     pub removed: BTreeSet<String>,
 }

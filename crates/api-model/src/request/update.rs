@@ -77,7 +77,7 @@ mod tests {
         (
             "command script items each_line from_json env env_file export chdir cwd_inode known_as upload upload_directory
              git_commit input persist stdout stderr open_mode image mount workdir container_env",
-            "whoever manages a job could otherwise run code, or read and write files, as its user",
+            "a manager of the job could otherwise run code, or read and write files, as its user",
         ),
         (
             "once compat gpu_ids rank_variables auto_rank_variables ready signal signal_scope stall_pattern stall_file",

@@ -45,7 +45,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let (entry, responder) = next?;
             let mut reply = self.shared.apply(&entry).inspect_err(|err| self.shared.fail(err.to_string()))?;
             bytes += payload_len(&entry) as u64;
-            // The proposer checks commands against the published level, and whoever raised it may propose at once.
+            // The proposer checks commands against the published level, and the caller that raised it may propose next.
             if self.shared.has_unpublished_level() {
                 self.shared.publish(std::mem::take(&mut bytes));
             }
