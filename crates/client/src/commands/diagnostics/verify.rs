@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use api_model::view;
-use evidence::{Counterexample, Counts, Judgement};
+use history_checker::{Counterexample, Counts, Judgement};
 use proto::v1::audit_client::AuditClient;
 use proto::{Client, Identity, reason, v1};
 use serde_json::json;
@@ -183,11 +183,11 @@ fn row((member, answer): &MemberResponse) -> Row {
     }
 }
 
-/// Checks a file with a model that shares no code with the cluster (crate `evidence`).
+/// Checks a file with a model that shares no code with the cluster (crate `history-checker`).
 fn verify_history(file: &Path, global: &Global) -> Outcome {
     let path = file.display();
     let file = File::open(file).map_err(|error| Failure::new(FAILURE, format!("{path}: {error}")))?;
-    let judged = evidence::judge(BufReader::new(file));
+    let judged = history_checker::judge(BufReader::new(file));
     match judged.map_err(|error| Failure::new(FAILURE, format!("{path}: {error}")))? {
         Judgement::Holds(counts) => {
             print_pass(&counts, global.output);

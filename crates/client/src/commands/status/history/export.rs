@@ -34,8 +34,8 @@ async fn export(client: &proto::Client, file: &Path, from: u64) -> Result<u64, F
     let status = client.status(v1::StatusRequest {}).await?;
     let replacement = Replacement::with_temp(file, file.with_added_extension("unfinished"), DEFAULT_MODE)?;
     let mut out = BufWriter::new(replacement.file());
-    let header = evidence::Header {
-        ares_history: evidence::FORMAT,
+    let header = history_checker::Header {
+        ares_history: history_checker::FORMAT,
         cluster_id: status.cluster_id,
         generation: status.incarnation,
         from,

@@ -1,6 +1,6 @@
 //! Synthetic histories: a valid one, one for each violation, and malformed files.
 
-use evidence::{Counterexample, Counts, Judgement, ParseError, judge};
+use history_checker::{Counterexample, Counts, Judgement, ParseError, judge};
 use serde_json::{Value, json};
 
 /// A history under construction: one revision after the other.
