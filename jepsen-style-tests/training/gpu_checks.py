@@ -1,4 +1,4 @@
-"""The acceptance test's checks of each node's real GPUs, which run as jobs. See docs/reference/launchers.md."""
+"""The acceptance test's checks of each node's real GPUs, which run as jobs. See docs/reference/acceptance-test.md."""
 
 import json
 from collections import Counter
