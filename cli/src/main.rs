@@ -92,7 +92,7 @@ fn main() -> ExitCode {
     job_runtime::own_binary::restore_process_name();
     exit::report_as_json(asks_for_json(&args, std::env::var("ARES_OUTPUT").ok().as_deref()));
     #[cfg(feature = "daemons")]
-    let daemon::service::ExpandedArgs { words, file } = match daemon::service::expand_args(&args) {
+    let daemon::lifecycle::ExpandedArgs { words, file } = match daemon::lifecycle::expand_args(&args) {
         Ok(completed) => completed,
         Err(failure) => return failure.report(),
     };

@@ -24,8 +24,7 @@ use job_runtime::variables::{RANK_VARIABLES, RESERVED_VARIABLES};
 use proto::Secret;
 use trust::AllowedAccounts;
 
-use super::lifecycle::{agent_failure, start_again};
-use super::service::{Reload, Systemd, is_shutting_down, rollback};
+use super::lifecycle::{Reload, Systemd, agent_failure, is_shutting_down, rollback, start_again};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 /// systemd forces a reboot after this long anyway.

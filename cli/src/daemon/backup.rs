@@ -19,9 +19,8 @@ use statemachine::storage::Snapshot;
 
 use super::backup_key;
 use super::backup_rotation::Rotation;
-use super::lifecycle::CA_KEY;
+use super::lifecycle::{CA_KEY, Service};
 use super::new_group::{failure, in_dir, next_steps, print, report, warn_without_hold};
-use super::service::Service;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

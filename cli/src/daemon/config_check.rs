@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use client::exit::{Failure, NOT_FOUND, Outcome};
 
-use super::service::Service;
+use super::lifecycle::Service;
 
 /// Validates the given file, or those of this host's services.
 pub fn run(file: Option<PathBuf>) -> Outcome {

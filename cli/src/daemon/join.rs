@@ -20,8 +20,7 @@ use proto::{Client, Identity, Secret, names, v1};
 use raft_node::server::has_joined;
 use trust::{Invitation, Key, Role, Tls};
 
-use super::lifecycle::{INVITED, admitted, agent_failure, replica_failure, successor};
-use super::service::{ConfigEdit, Service};
+use super::lifecycle::{ConfigEdit, INVITED, Service, admitted, agent_failure, replica_failure, successor};
 use super::{file_advice, gate_files, invitation};
 use crate::Cli;
 

@@ -21,8 +21,7 @@ use trust::{AllowedAccounts, SiteCertificate};
 use web::{PublicUrl, Site};
 
 use super::file_advice;
-use super::lifecycle::{admitted, replica_failure, start_again};
-use super::service::{Reload, Systemd};
+use super::lifecycle::{Reload, Systemd, admitted, replica_failure, start_again};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -8,7 +8,7 @@ use client::exit::{Failure, Outcome};
 use client::global::Global;
 use gpu_agent::agent::shutdown::stop_orphaned_jobs;
 
-use super::service::is_shutting_down;
+use super::lifecycle::is_shutting_down;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -13,7 +13,7 @@ use job_runtime::own_binary;
 use serde_json::Value;
 
 use super::redact::{REDACTED, redact};
-use crate::daemon::service::Service;
+use crate::daemon::lifecycle::Service;
 use crate::daemon::setup::agent_servers;
 
 const UNITS: [&str; 4] = ["ares-replica", "ares-agent", "ares-gate", "ares-backup"];

@@ -27,7 +27,7 @@ use job_runtime::atomic_file::PRIVATE_MODE;
 use serde::Serialize;
 use serde_json::json;
 
-use super::service::Service;
+use super::lifecycle::Service;
 use job_account::Account;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);

@@ -26,8 +26,7 @@ use proto::Secret;
 use serde_json::json;
 use trust::{Invitation, Role};
 
-use super::lifecycle::agent_failure;
-use super::service::{ConfigEdit, Service};
+use super::lifecycle::{ConfigEdit, Service, agent_failure};
 use super::{gate_files, invitation, join};
 use process::{account, ares, capture, enable};
 use replica::{ADDRESS_MANUAL, DEFAULT_PEER_PORT, Replica, port};

@@ -13,8 +13,7 @@ use serde::Deserialize;
 
 use super::process::{account, ares, enable, query};
 use super::{Args, Invited, wait_for};
-use crate::daemon::lifecycle::CA_KEY;
-use crate::daemon::service::{ConfigEdit, Service};
+use crate::daemon::lifecycle::{CA_KEY, ConfigEdit, Service};
 
 /// As in `ares-replica.service`.
 const SERVICE_ACCOUNT: &str = "ares";

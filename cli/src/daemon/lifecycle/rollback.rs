@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use client::exit::Failure;
 
-use crate::daemon::lifecycle::start_again;
+use super::startup::start_again;
 
 /// Passes the previous settings' path to a restarting agent.
 const FORMER: &str = "ARES_FORMER_SETTINGS";

@@ -15,7 +15,7 @@ use raft_node::data_dir::identity::IdentityError;
 use raft_node::replica::StartError;
 use raft_node::server::ServerError;
 
-use super::file_advice;
+use crate::daemon::file_advice;
 
 /// In a replica's directory: the key of a secure cluster's CA.
 pub const CA_KEY: &str = "ca.key";
