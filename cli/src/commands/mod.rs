@@ -14,15 +14,13 @@ mod version;
 
 use client::commands::access::{audit, invite, login, token, users};
 use client::commands::coordination::{checkpoint, fence, get, lock, watch};
-use client::commands::diagnostics::{bench, verify};
-use client::commands::federation;
 use client::commands::jobs::{
     attach, cancel, control, exec, fetch, forward, init, logs, resubmit, rm, run, show, ssh, submit, update, wait, why,
 };
 use client::commands::nodes::{node, topology};
-use client::commands::scheduler::{license, partition, policy, priority, reservation, site, tenant};
-use client::commands::services;
+use client::commands::scheduler::{license, partition, policy, priority, reservation, tenant};
 use client::commands::status::{history, open, queue, report, top};
+use client::commands::{bench, federation, services, site, verify};
 use client::exit::{Failure, Outcome};
 use client::global::Global;
 use client::job::FileContext;

@@ -2,7 +2,7 @@
 
 use proto::v1;
 
-pub(super) fn warn(groups: &[v1::ExceedingJobs]) {
+pub(crate) fn warn(groups: &[v1::ExceedingJobs]) {
     for v1::ExceedingJobs { setting, count, job_ids, command } in groups {
         let maximum = if setting == "limit-gpus" { "a limit on GPUs" } else { setting.as_str() };
         let (jobs, which) = match count {

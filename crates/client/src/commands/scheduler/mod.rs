@@ -1,11 +1,13 @@
 //! Commands that configure scheduling: tenants, priorities, licenses, partitions and reservations.
 
-mod exceeding_jobs;
+pub(super) mod exceeding_jobs;
 mod idle_policy;
 pub mod license;
+pub(super) mod object_key;
 pub mod partition;
 pub mod policy;
 pub mod priority;
 pub mod reservation;
-pub mod site;
 pub mod tenant;
+mod tenant_warnings;
+pub(super) mod warnings;

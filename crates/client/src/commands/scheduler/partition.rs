@@ -8,7 +8,7 @@ use proto::v1;
 use serde_json::json;
 
 use super::exceeding_jobs;
-use super::site::warnings::with_warnings;
+use super::warnings::with_warnings;
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
@@ -45,7 +45,7 @@ enum Verb {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct SetArgs {
+pub(crate) struct SetArgs {
     /// Partition name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     partition: String,
     /// Select the partition's nodes by label, as in `ares submit --constraint` [default: all]
@@ -77,7 +77,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
 }
 
-pub(super) fn request(args: &SetArgs) -> Result<v1::Partition, Failure> {
+pub(crate) fn request(args: &SetArgs) -> Result<v1::Partition, Failure> {
     let limit = |option: &str, text: Option<&str>| text.map_or(Ok(0), |text| duration_or_none_ms(option, text));
     Ok(v1::Partition {
         name: args.partition.clone(),

@@ -39,7 +39,7 @@ enum Verb {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Set {
+pub(crate) struct Set {
     /// Queue order. `fair` orders tenants by guarantee and share, and each tenant's jobs by priority, --nice, then wait
     /// time relative to expected run time. `fifo` orders all jobs by priority, --nice, then submission time
     #[arg(long, value_name = "fair|fifo")]
@@ -135,7 +135,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
 }
 
-pub(super) fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
+pub(crate) fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
     let unless_never = |name, text: Option<&str>| match text {
         None => Ok(None),
         Some("never") => Ok(Some(0)),

@@ -7,7 +7,7 @@ use proto::error::detailed;
 use proto::v1;
 use serde_json::json;
 
-use super::site::warnings::with_warnings;
+use super::warnings::with_warnings;
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
@@ -45,7 +45,7 @@ enum Verb {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Set {
+pub(crate) struct Set {
     /// Priority class name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     priority: String,
     /// Priority value; higher values are scheduled first, and jobs without a priority have 0
@@ -76,7 +76,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
 }
 
-pub(super) fn request(set: Set) -> v1::Priority {
+pub(crate) fn request(set: Set) -> v1::Priority {
     v1::Priority {
         name: set.priority,
         value: set.value,

@@ -11,7 +11,7 @@ use vocabulary::text::memory;
 
 use super::exceeding_jobs;
 use super::idle_policy::{self, IdleArgs};
-use super::site::warnings::with_warnings;
+use super::warnings::with_warnings;
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::by_options;
@@ -59,7 +59,7 @@ enum Verb {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct Set {
+pub(crate) struct Set {
     /// Tenant name, 1 to 64 characters (a-z A-Z 0-9 . _ - @)
     tenant: String,
     /// Parent tenant; "" for a top-level tenant
@@ -207,7 +207,7 @@ fn people(names: &[String], none: &str) -> String {
     if names.is_empty() { none.to_owned() } else { names.join(", ") }
 }
 
-pub(super) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
+pub(crate) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
     let types = |option: &str, text: Option<String>| {
         text.map(|text| Ok::<_, Failure>(v1::TypeCounts { counts: counts(option, &text)? })).transpose()
     };
@@ -255,7 +255,7 @@ pub(super) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Fa
 }
 
 /// `alice,bob`.
-pub(super) fn listed(names: &str) -> Vec<String> {
+pub(crate) fn listed(names: &str) -> Vec<String> {
     names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::*;
 
-const LAB: &str = include_str!("../../../../../../cli/tests/scheduler/lab.toml");
+const LAB: &str = include_str!("../../../../../cli/tests/scheduler/lab.toml");
 
 fn read(text: &str) -> Result<Vec<export::Object>, Failure> {
     let source = Source { name: "site.toml".to_owned(), text: text.to_owned() };

@@ -6,7 +6,7 @@ use proto::v1;
 use serde_json::{Map, Value, json};
 use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, TENANTS};
 
-use super::file;
+use crate::commands::scheduler::object_key;
 use crate::config::{format_key, format_value};
 use crate::submit::directives::ADDED;
 use crate::values::spelled_mib;
@@ -22,7 +22,7 @@ pub(super) struct Object {
 
 impl Object {
     pub fn path(&self) -> String {
-        file::path(self.section, &self.name)
+        object_key::path(self.section, &self.name)
     }
 }
 

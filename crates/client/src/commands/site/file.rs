@@ -6,6 +6,7 @@ use api_model::request::site_defaults::KEYS;
 use clap::{Arg, Args, Command};
 use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, TENANTS};
 
+use crate::commands::scheduler::object_key::DEFAULT_ROLE;
 use crate::commands::scheduler::{partition, policy, priority, tenant};
 use crate::config::{self, Entry, Value};
 use crate::exit::Failure;
@@ -15,8 +16,6 @@ use crate::submit::directives::Directive;
 use crate::submit::job_file::parse::directive;
 
 const SECTIONS: [&str; 7] = [POLICY, DEFAULTS, TENANTS, PRIORITIES, PARTITIONS, LICENSES, ROLES];
-/// The top-level key for the role with the empty name.
-pub(super) const DEFAULT_ROLE: &str = "default-role";
 /// Comma-separated options that the file has as lists, and as tables of counts.
 pub(super) const LIST_KEYS: [&str; 6] =
     ["owners", "members", "direct-members", "default-for", "tenants", "idle-exempt"];
@@ -31,15 +30,6 @@ pub(super) struct Object {
     pub settings: Vec<Directive>,
     /// A license's count or a user's role.
     pub value: String,
-}
-
-/// An object's dotted key, such as `tenants.vision`.
-pub(super) fn path(section: &str, name: &str) -> String {
-    match (section, name) {
-        (ROLES, "") => DEFAULT_ROLE.to_owned(),
-        (_, "") => section.to_owned(),
-        _ => format!("{section}.{}", config::format_key(name)),
-    }
 }
 
 /// The command whose options are the keys of a section's tables.

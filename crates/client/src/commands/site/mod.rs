@@ -10,10 +10,8 @@ mod file;
 mod import;
 mod request;
 mod schema;
-mod tenant_warnings;
 #[cfg(test)]
 mod tests;
-pub(crate) mod warnings;
 
 use std::process::ExitCode;
 
@@ -22,7 +20,7 @@ use proto::v1;
 use vocabulary::Cause;
 use vocabulary::site::TENANTS;
 
-use super::exceeding_jobs;
+use super::scheduler::{exceeding_jobs, object_key, warnings};
 use crate::connect::calls::read_mode;
 use crate::connect::feature_level::require_level_of;
 use crate::connect::refusal::describe;
@@ -139,7 +137,7 @@ fn locate(
     validate: &dyn Fn(&[Object]) -> Option<Failure>,
 ) -> Failure {
     let Some(Cause::InvalidSiteObject { section, name }) = failure.cause.as_deref() else { return failure };
-    let (path, detail) = (file::path(section, name), describe(&failure));
+    let (path, detail) = (object_key::path(section, name), describe(&failure));
     let Some(index) = objects.iter().position(|object| object.section == section && object.name == *name) else {
         return Failure { message: format!("{}: {path}, which the file omits: {detail}", source.name), ..failure };
     };

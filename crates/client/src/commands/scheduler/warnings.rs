@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use proto::{Client, Message, v1};
 use vocabulary::site::{DEFAULTS, PARTITIONS, PRIORITIES};
 
-use super::file::path;
+use super::object_key::path;
 use super::tenant_warnings;
 use crate::commands::access::offboard::NO_ROLE;
 use crate::connect::calls::read_mode;
@@ -21,7 +21,7 @@ use crate::partitions::meets_constraint;
 const SITE_LEVEL: u32 = 4;
 
 /// A failure is only a warning too, because the file may already be applied.
-pub(super) async fn about_file(client: &Client, reply: &v1::ApplySiteReply) -> Vec<String> {
+pub(crate) async fn about_file(client: &Client, reply: &v1::ApplySiteReply) -> Vec<String> {
     let Some((before, after)) = reply.before.as_ref().zip(reply.after.as_ref()) else { return Vec::new() };
     let mut warnings = match client.list_nodes(v1::ListNodesRequest::default()).await {
         Ok(listed) => about_site(after, &listed.nodes),

@@ -4,7 +4,8 @@ use api_model::request::site_defaults::KEYS;
 use serde_json::{Value, json};
 use vocabulary::site::{DEFAULTS, LICENSES, PARTITIONS, POLICY, PRIORITIES, ROLES, TENANTS};
 
-use super::file::{self, COUNT_KEYS, DEFAULT_ROLE, LIST_KEYS};
+use super::file::{self, COUNT_KEYS, LIST_KEYS};
+use crate::commands::scheduler::object_key::DEFAULT_ROLE;
 use crate::submit::job_file::schema::property;
 
 pub(super) fn schema() -> Value {
