@@ -3,14 +3,16 @@
 use api_model::request::site_defaults::explicit_options;
 use api_model::request::{JobRequest, ServiceOptions};
 use api_model::view;
+use axum::http::Method;
 use axum::response::NoContent;
 use proto::{reason, v1};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::jobs::submission::{as_sent, is_request_field, job_spec};
 use super::params::MAX_DURATION_MS;
-use super::submission::{as_sent, is_request_field, job_spec};
 use crate::extract::{Context, JsonBody, Params};
+use crate::openapi::Operation;
 use crate::problem::Problem;
 use crate::response::{Created, Json};
 use crate::rpc::{RpcClient, call};
@@ -166,4 +168,27 @@ pub(super) async fn revoke_token(
     require_level(&cx).await?;
     let request = v1::RevokeServiceTokenRequest { request_id: cx.request_id()?, user: cx.user.clone(), service, name };
     cx.rpc.change(call!(services, revoke_service_token, request)).await.map(|_| NoContent).map_err(with_advice)
+}
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        Operation::new(Method::GET, "/v1/services", "listServices", list).summary("List services by name"),
+        Operation::new(Method::GET, "/v1/services/{name}", "showService", show)
+            .summary("Get a service with its instances"),
+        Operation::new(Method::PUT, "/v1/services/{name}", "deployService", deploy)
+            .summary("Create a service, or roll out its next generation")
+            .idempotent(),
+        Operation::new(Method::POST, "/v1/services/{name}/rollback", "rollBackService", roll_back)
+            .summary("Deploy a service's previous working generation again")
+            .idempotent(),
+        Operation::new(Method::DELETE, "/v1/services/{name}", "removeService", remove)
+            .summary("Delete a service, cancel its instances and revoke its tokens")
+            .idempotent(),
+        Operation::new(Method::POST, "/v1/services/{name}/tokens", "createServiceToken", create_token)
+            .summary("Register a bearer token that can only call this service")
+            .idempotent(),
+        Operation::new(Method::DELETE, "/v1/services/{name}/tokens/{token}", "revokeServiceToken", revoke_token)
+            .summary("Revoke a service's token")
+            .idempotent(),
+    ]
 }

@@ -26,7 +26,7 @@ pub(crate) struct PageCache {
     /// Locked during a call, so that a new overview is fetched once.
     newest: tokio::sync::Mutex<Option<Arc<CachedOverview>>>,
     next_turn: Mutex<Option<Instant>>,
-    pub(super) errors: super::my_jobs::ErrorCache,
+    pub(super) errors: super::overview::my_jobs::ErrorCache,
 }
 
 /// An overview, and the pages that were made of it.

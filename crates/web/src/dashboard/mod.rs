@@ -2,30 +2,20 @@
 //! routes, they make their calls as the requesting user.
 
 mod assets;
-mod attention;
 mod audit;
 pub(crate) mod cache;
 mod cluster;
-mod diagnosis;
-mod efficiency;
 mod format;
-mod gpu_plots;
 mod job;
 pub(crate) mod layout;
 pub(crate) mod login;
-mod map;
-mod my_jobs;
-mod node;
 mod nodes;
 mod overview;
 pub(crate) mod query;
 mod queue;
-mod queue_summary;
 mod request;
-mod results;
 mod services;
 pub mod summary;
-mod sweep;
 mod usage;
 
 use std::sync::Arc;
@@ -36,7 +26,7 @@ use axum::http::request::Parts;
 use axum::http::{Method, Response, StatusCode};
 use maud::html;
 
-use crate::api::jobs::JobAction;
+use crate::api::jobs::job::JobAction;
 use crate::guard;
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
@@ -44,7 +34,10 @@ use crate::state::Host;
 use crate::validation::percent_decode;
 use assets::Asset;
 use layout::{Page, Tab, View};
+use nodes::{map, node};
+use overview::my_jobs;
 use query::Query;
+use queue::queue_summary;
 use request::PageRequest;
 
 pub(crate) use cache::PageCache;

@@ -49,7 +49,7 @@ pub(super) async fn show(visit: &PageRequest<'_>, name: &str) -> Result<View, Pr
     let record = fetch(visit, name).await?.pop().unwrap_or_default();
     let service = view::Service::new(&record);
     let why = match service.waiting_job {
-        Some(job) => crate::api::jobs::explain(&visit.rpc, job).await.ok().filter(|why| !why.reason.is_empty()),
+        Some(job) => crate::api::jobs::job::explain(&visit.rpc, job).await.ok().filter(|why| !why.reason.is_empty()),
         None => None,
     };
     let main = html! {

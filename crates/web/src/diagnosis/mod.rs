@@ -15,8 +15,8 @@ use proto::client::Transport;
 use proto::v1;
 use tokio::sync::Semaphore;
 
-use crate::api::agent::watch_with_permit;
-use crate::api::tasks::fetch_ended;
+use crate::api::jobs::tasks::fetch_ended;
+use crate::api::output::agent::watch_with_permit;
 use crate::rpc::RpcClient;
 use crate::state::Host;
 pub(crate) use collect::fetch_report;

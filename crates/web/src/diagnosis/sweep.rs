@@ -10,7 +10,7 @@ use tokio::time::timeout_at;
 
 use super::collect::Collector;
 use super::{Connect, views};
-use crate::api::tasks::task_offset;
+use crate::api::jobs::tasks::task_offset;
 
 pub const OUTCOMES: [&str; 2] = ["FAILED", "TIMED_OUT"];
 /// Of more failed tasks, an even sample is examined.

@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 pub use columns::{Column, Field, Order, columns};
 pub use read::read;
 
-use crate::api::agent::watch_with_permit;
+use crate::api::output::agent::watch_with_permit;
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
 use crate::state::Host;
@@ -38,7 +38,7 @@ pub(crate) async fn for_caller(rpc: &RpcClient, host: &dyn Host, array: &v1::Job
         return Err(error::refusal(reason::NOT_OWNER, what).into());
     }
     // A viewer's token may see its user's job, but not the output.
-    crate::api::agent::check_output_access(rpc, id).await?;
+    crate::api::output::agent::check_output_access(rpc, id).await?;
     let Some(progress) = array.array else {
         return Err(Problem::missing("id", format!("{id}; that job is not an array")));
     };
@@ -53,7 +53,7 @@ pub(crate) async fn for_caller(rpc: &RpcClient, host: &dyn Host, array: &v1::Job
     let fetch = |id: u64| async move {
         let (job, _) = watch_with_permit(rpc, id).await?;
         // Without a permit, an agent on this host would authorise the call by the replica's account.
-        if host.is_secure() && job.permit.is_none() && !crate::api::agent::attempts(&job).is_empty() {
+        if host.is_secure() && job.permit.is_none() && !crate::api::output::agent::attempts(&job).is_empty() {
             let what = "this replica cannot issue a permit for the job's nodes yet: try another replica";
             return Err(Problem::from(error::refusal(reason::STOPPING, what)));
         }

@@ -13,7 +13,7 @@ use proto::v1::agent_logs_client::AgentLogsClient;
 use tonic::{Code, Status};
 
 use super::values;
-use crate::api::agent::RankAgent;
+use crate::api::output::agent::RankAgent;
 use crate::dashboard::cache::locked;
 use crate::diagnosis::{Connect, fetch_report};
 

@@ -1,0 +1,192 @@
+//! Runs an ended job, or some tasks of an array, again as new jobs.
+
+use api_model::request::Dependency;
+use bytes::Bytes;
+use proto::named::id_of;
+use proto::{error, reason, v1};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::submission::as_sent;
+use super::{job, tasks};
+use crate::api::params::{JobPath, MAX_DURATION_MS};
+use crate::extract::{Context, JsonBody, Params};
+use crate::problem::Problem;
+use crate::response::Created;
+use crate::rpc::{RpcClient, call};
+
+/// Most ranges of indexes in one array.
+const MAX_RANGES: usize = 64;
+
+/// Most arrays that one request makes.
+const MAX_ARRAYS: usize = 100;
+
+/// What to resubmit; by default, everything that has ended. The new jobs keep the same resources and environment.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Resubmission {
+    /// Only jobs that failed, timed out or were skipped.
+    failed: bool,
+    /// Only cancelled jobs. Combine with failed to select both.
+    cancelled: bool,
+    /// Only array tasks in these ranges, such as `[[3, 3], [8, 9]]`.
+    #[schemars(length(min = 1))]
+    indexes: Vec<[u32; 2]>,
+    /// Overrides the original job's value.
+    #[schemars(range(max = MAX_DURATION_MS))]
+    limit_ms: Option<u64>,
+    /// Overrides the original job's value.
+    mem_mib_per_rank: Option<u64>,
+    /// Jobs to wait for. Defaults to none.
+    after: Vec<Dependency>,
+    /// Ignore checkpoints. Otherwise unsuccessful jobs get their latest checkpoint in ARES_RESTORE_FROM.
+    afresh: bool,
+    /// Refuse the request if there is no checkpoint or persistent directory to resume from.
+    resume: bool,
+}
+
+impl Resubmission {
+    pub(crate) fn only_failed() -> Self {
+        Self { failed: true, ..Self::default() }
+    }
+
+    /// `sent` is the request's body, in whose terms a refusal is worded.
+    pub(crate) async fn submit(
+        &self,
+        rpc: &RpcClient,
+        id: u64,
+        user: &str,
+        first_id: Bytes,
+        sent: &serde_json::Value,
+    ) -> Result<Vec<v1::SubmitJobReply>, Problem> {
+        rpc.require_level_2(&["resubmit"]).await?;
+        rpc.require_level(6, self.resume.then_some("resume").as_slice()).await?;
+        let (job_id, parts) = self.parts(rpc, &job::fetch(rpc, id).await?).await?;
+        let mut submitted: Vec<v1::SubmitJobReply> = Vec::new();
+        for (nth, ranges) in parts.into_iter().enumerate() {
+            // Derive the other arrays' request IDs, so that a retry is idempotent.
+            let further = id_of(user, &format!("{}/{nth}", proto::request_text(&first_id)));
+            let request = v1::ResubmitJobRequest {
+                request_id: if nth == 0 { first_id.clone() } else { Bytes::copy_from_slice(further.as_bytes()) },
+                job_id,
+                user: user.to_owned(),
+                ranges,
+                limit_ms: self.limit_ms,
+                mem_mib_per_rank: self.mem_mib_per_rank,
+                after: self.after.iter().map(v1::After::from).collect(),
+                afresh: self.afresh,
+                resume: self.resume,
+                job: None,
+            };
+            let reply = rpc.change(call!(jobs, resubmit_job, request)).await.map_err(|problem| {
+                let mut problem = as_sent(problem, sent);
+                if !submitted.is_empty() {
+                    let ids: Vec<u64> = submitted.iter().map(|reply| reply.job_id).collect();
+                    problem.detail = format!("{}; arrays {ids:?} were already submitted", problem.detail);
+                }
+                problem
+            })?;
+            submitted.push(reply);
+        }
+        Ok(submitted)
+    }
+
+    /// Whether jobs with this outcome are resubmitted.
+    fn selects(&self, outcome: &str) -> bool {
+        match outcome {
+            _ if !self.failed && !self.cancelled => true,
+            "SUCCEEDED" => false,
+            "CANCELLED" => self.cancelled,
+            _ => self.failed,
+        }
+    }
+
+    /// The ID to resubmit, and each new job's indexes.
+    async fn parts(&self, rpc: &RpcClient, job: &v1::Job) -> Result<(u64, Vec<Vec<v1::IndexRange>>), Problem> {
+        if let Some([first, last]) = self.indexes.iter().find(|[first, last]| first > last) {
+            return Err(Problem::invalid_field(
+                "indexes",
+                format!("[{first}, {last}]; the first index must not exceed the last"),
+            ));
+        }
+        if job.array.is_some() {
+            return Ok((job.id, self.tasks(rpc, job.id).await?));
+        }
+        if !self.indexes.is_empty() {
+            return Err(Problem::invalid_field("indexes", format!("job {} is not an array", job.id)));
+        }
+        let Some(result) = &job.result else {
+            let what = format!("job {} has not ended: it is {}", job.id, job.state);
+            return Err(error::refusal(reason::CONFLICT, what).into());
+        };
+        Ok(match job.array_job_id {
+            _ if !self.selects(&result.outcome) => (job.id, Vec::new()),
+            0 => (job.id, vec![Vec::new()]),
+            // A task that never started has no record of its own.
+            array => (array, vec![vec![v1::IndexRange { first: job.array_index, last: job.array_index }]]),
+        })
+    }
+
+    async fn tasks(&self, rpc: &RpcClient, array: u64) -> Result<Vec<Vec<v1::IndexRange>>, Problem> {
+        let outcomes = job::OUTCOMES.into_iter().filter(|outcome| self.selects(outcome)).map(str::to_owned).collect();
+        let ended = tasks::fetch_ended(rpc, array, outcomes).await?;
+        let chosen = if self.indexes.is_empty() {
+            ended.ranges
+        } else {
+            intersect(&ended.ranges, self.indexes.iter().copied().map(Into::into).collect())
+        };
+        if chosen.len() > MAX_RANGES * MAX_ARRAYS || ended.more {
+            let most = MAX_RANGES * MAX_ARRAYS;
+            let what = format!("these tasks span more than {most} ranges: select fewer with indexes");
+            return Err(error::refusal(reason::TOO_LARGE, what).into());
+        }
+        Ok(chosen.chunks(MAX_RANGES).map(<[_]>::to_vec).collect())
+    }
+}
+
+/// Intersects ascending `ranges` with `named`, which may be unordered and overlap.
+fn intersect(ranges: &[v1::IndexRange], mut named: Vec<(u32, u32)>) -> Vec<v1::IndexRange> {
+    named.sort_unstable();
+    named.dedup_by(|next, kept| {
+        let joins = next.0 <= kept.1.saturating_add(1);
+        if joins {
+            kept.1 = kept.1.max(next.1);
+        }
+        joins
+    });
+    let common = |(first, last): (u32, u32)| {
+        let met = ranges[ranges.partition_point(|range| range.last < first)..].iter();
+        met.take_while(move |range| range.first <= last)
+            .map(move |range| v1::IndexRange { first: range.first.max(first), last: range.last.min(last) })
+    };
+    named.into_iter().flat_map(common).collect()
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Resubmitted {
+    /// The new jobs: one array per 64 index ranges.
+    submitted: Vec<u64>,
+}
+
+pub(super) async fn resubmit(
+    cx: Context,
+    Params(JobPath { id }): Params<JobPath>,
+    JsonBody(options, raw): JsonBody<Resubmission>,
+) -> Result<Created<Resubmitted>, Problem> {
+    let submitted = options.submit(&cx.rpc, id, &cx.user, cx.request_id()?, &raw.json).await?;
+    let is_new = submitted.iter().any(|reply| !reply.replayed);
+    let submitted = submitted.iter().map(|reply| reply.job_id).collect();
+    Ok(Created { is_new, location: None, body: Resubmitted { submitted } })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_and_unordered_task_ranges_are_merged() {
+        let ended = [(0, 3), (8, 8), (20, 29)].map(|(first, last)| v1::IndexRange { first, last });
+        let found = intersect(&ended, vec![(25, u32::MAX), (2, 9), (3, 4), (24, 24)]);
+        assert_eq!(found.iter().map(|it| (it.first, it.last)).collect::<Vec<_>>(), [(2, 3), (8, 8), (24, 29)]);
+    }
+}

@@ -1,0 +1,122 @@
+//! The job page's plots of load and memory over time, one per GPU. The agents keep the series.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use futures::future::join_all;
+use maud::{Markup, html};
+use proto::v1;
+use proto::v1::agent_logs_client::AgentLogsClient;
+
+use crate::api::output::agent::{self, RankAgent};
+use crate::dashboard::format::{self, memory, span};
+use crate::dashboard::query;
+use crate::dashboard::request::PageRequest;
+
+/// A larger gang is shown in pages of this many nodes.
+const NODES_PER_PAGE: u32 = 4;
+/// An unreachable agent must not hold up the rest of the page.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The plots for the page of nodes that contains `rank`. `None` if the user may not read the job's output.
+pub(super) async fn card(visit: &PageRequest<'_>, job_id: u64, attempt: u32, rank: u32) -> Option<Markup> {
+    let (job, _) = agent::watch_with_permit(&visit.rpc, job_id).await.ok()?;
+    let per_node = job.spec.as_ref()?.shape.as_ref()?.ranks_per_node.max(1);
+    let find = |rank| RankAgent::find(&job, Some(attempt), rank).ok();
+    find(rank)?;
+    let per_page = per_node * NODES_PER_PAGE;
+    let first = rank - rank % per_page;
+    let nodes: Vec<_> = (0..NODES_PER_PAGE).map_while(|nth| find(first + nth * per_node)).collect();
+    let histories = join_all(nodes.iter().map(|node| fetch(visit, node))).await;
+    let end_ms = histories.iter().flatten().map(duration_ms).max().unwrap_or_default();
+    let link = |rank| query::of_rank(job_id, attempt, rank) + "#gpus";
+    Some(html! {
+        section.card id="gpus" {
+            div.head {
+                h2 { "GPU usage " span.soft { "attempt " (attempt) } }
+                p.legend {
+                    @if end_ms > 0 { span { i.load {} "load" } span { i.memory {} "memory" } "0 to 100 % of the whole GPU" }
+                    @if first > 0 { a href=(link(first - per_page)) { "Previous nodes" } }
+                    @if find(first + per_page).is_some() { a href=(link(first + per_page)) { "Next nodes" } }
+                }
+            }
+            @for (node, history) in nodes.iter().zip(&histories) {
+                h3 { (format::machine(&node.node)) }
+                @match history {
+                    Ok(history) if history.gpus.is_empty() => p.soft { "No GPU samples have been recorded." },
+                    Ok(history) => div.series { @for gpu in &history.gpus { (plot(gpu, history.interval_ms, end_ms)) } },
+                    Err(error) => p.soft { (format::sentence(error)) },
+                }
+            }
+        }
+    })
+}
+
+async fn fetch(visit: &PageRequest<'_>, node: &RankAgent) -> Result<v1::GpuHistory, String> {
+    if proto::abroad::is_abroad(&node.node) {
+        return Err("GPU history is not available from a partner cluster".to_owned());
+    }
+    let mut client = AgentLogsClient::new(node.agent(visit.host).map_err(|problem| problem.detail.clone())?);
+    let request =
+        v1::MeasureRequest { token: node.token, permit: node.permit.clone(), history: true, ..Default::default() };
+    let reply = tokio::time::timeout(AGENT_TIMEOUT, node.call(client.measure(request))).await;
+    let reply = reply.map_err(|_| "the agent did not respond in time")?.map_err(|problem| problem.detail.clone())?;
+    reply.into_inner().history.ok_or_else(|| "the agent is too old to record GPU history".to_owned())
+}
+
+fn duration_ms(history: &v1::GpuHistory) -> u64 {
+    history.interval_ms.saturating_mul(history.gpus.iter().map(|gpu| gpu.points.len() as u64).max().unwrap_or(0))
+}
+
+/// One unit of the x axis is one point. All plots end at `end_ms`, so that they can be compared.
+fn plot(gpu: &v1::GpuSeries, interval_ms: u64, end_ms: u64) -> Markup {
+    let width = end_ms.div_ceil(interval_ms.max(1));
+    let loads: Vec<_> = gpu.points.iter().map(|point| point.busy_pct.map(u64::from)).collect();
+    let mean = loads.iter().flatten().sum::<u64>().checked_div(loads.iter().flatten().count() as u64);
+    let peak_mib = gpu.points.iter().filter_map(|point| point.mem_mib).max().unwrap_or(0);
+    let total_mib = peak_mib.max(gpu.total_mib.into());
+    let used: Vec<_> =
+        gpu.points.iter().map(|point| point.mem_mib?.saturating_mul(100).checked_div(total_mib)).collect();
+    html! {
+        figure {
+            figcaption { b { "GPU #" (gpu.slot) } " rank " (gpu.rank) }
+            svg viewBox={ "0 0 " (width) " 100" } preserveAspectRatio="none" aria-hidden="true" {
+                path.grid d={ "M0 0H" (width) "M0 50H" (width) "M0 100H" (width) } {}
+                path.load d=(steps(&loads, true)) {}
+                path.memory d=(steps(&used, false)) {}
+            }
+            p aria-hidden="true" { span { "start" } span { (span(end_ms as i64)) } }
+            p { "Mean load " b { @if let Some(mean) = mean { (mean) " %" } @else { "not reported" } } }
+            p { "Peak memory " b { (memory(peak_mib)) " of " (memory(total_mib)) } }
+        }
+    }
+}
+
+/// An SVG step line through percentages, or the area under it. Missing values leave gaps.
+fn steps(values: &[Option<u64>], is_area: bool) -> String {
+    let (mut path, mut x) = (String::new(), 0);
+    for segment in values.chunk_by(|one, next| one.is_some() == next.is_some()) {
+        let y = |value: Option<u64>| 100_u64.saturating_sub(value.unwrap_or(0));
+        if segment[0].is_some() {
+            let _ = write!(path, "M{x} {}", if is_area { 100 } else { y(segment[0]) });
+            for run in segment.chunk_by(PartialEq::eq) {
+                let _ = write!(path, "V{}h{}", y(run[0]), run.len());
+            }
+            path += if is_area { "V100z" } else { "" };
+        }
+        x += segment.len();
+    }
+    path
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_samples_leave_a_gap_in_the_gpu_plot() {
+        let values = [Some(90), Some(90), Some(0), None, None, Some(250)];
+        assert_eq!(steps(&values, false), "M0 10V10h2V100h1M5 0V0h1");
+        assert_eq!(steps(&values, true), "M0 100V10h2V100h1V100zM5 100V0h1V100z");
+    }
+}
