@@ -140,6 +140,7 @@ fn every_reader_of_a_sweep_gets_the_reruns_of_its_failed_tasks() {
 
     // An array that repeats a success is a new experiment.
     let longer = rerun(&[&format!("{third}_2")]);
+    cluster.ares(&["wait", &longer]).ok();
     assert_eq!([sorted("tune"), sorted(&first)], [json!([format!("{longer}_2")]), best_first]);
 }
 
