@@ -88,6 +88,7 @@ def of_size(machines, freeze, is_site=False):
         revision = cluster.ares("get", f"/state/{cluster.ares('submit', '--hold', '--', 'true')}")[0]["mod_revision"]
         figures["watch_s"] = seconds_of(cluster, "watch", "/state/", "--prefix", "--from", str(revision), "--count", "1")
         most_kib = max(map(rss_kib, cluster.replicas.values()))
+        figures["follower_mib"] = round(max(rss_kib(cluster.replicas[other]) for other in cluster.replicas if other != at) / 1024)
 
         if freeze:
             cluster.replicas[at].send_signal(signal.SIGSTOP)
@@ -105,9 +106,10 @@ def of_size(machines, freeze, is_site=False):
         time.sleep(max(0, killed + 25 - time.monotonic()))
         figures["replica_mib"] = round(max(most_kib, *map(rss_kib, cluster.replicas.values())) / 1024)
         ended = sum(fleet.all("started")) - sum(fleet.all("running"))
-        say(figure="fleet", machines=machines, site=is_site, waiting=10 * machines, leases_ended=ended, **figures)
+        sigterms = sum(fleet.all("terminated"))
+        say(figure="fleet", machines=machines, site=is_site, waiting=10 * machines, leases_ended=ended, sigterms=sigterms, **figures)
         if ended:
-            sys.exit("leases have ended")
+            sys.exit("jobs were stopped")
         return figures
 
 

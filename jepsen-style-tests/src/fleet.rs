@@ -1,5 +1,6 @@
 //! Many agents in one process. Each has the real agent's core, session and client, so a connection of its own, and starts no
-//! process: a job whose command is `true` ends at once, every other one runs until it is stopped or its lease ends.
+//! process: a job whose command is `true` ends at once, every other one runs until it is stopped or its lease is about
+//! to end. A shim sends SIGTERM a grace period before that end, and a late renewal cannot take the signal back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +49,7 @@ struct AgentStats {
     acknowledged_ms: AtomicU64,
     running: AtomicU64,
     started: AtomicU64,
-    expired: AtomicU64,
+    terminated: AtomicU64,
 }
 
 /// The totals over all agents.
@@ -57,10 +58,10 @@ pub struct FleetStats {
     /// The number of agents with an acknowledged heartbeat, and the age of the oldest of their last acknowledgements.
     pub heard: u64,
     pub longest_silence_ms: u64,
-    /// Counts of attempts: running, ever started, and ended by lease expiry.
+    /// Counts of attempts: running, ever started, and stopped because their lease was not renewed in time.
     pub running: u64,
     pub started: u64,
-    pub expired: u64,
+    pub terminated: u64,
 }
 
 impl Fleet {
@@ -98,7 +99,7 @@ impl Fleet {
             }
             all.running += machine.running.load(Relaxed);
             all.started += machine.started.load(Relaxed);
-            all.expired += machine.expired.load(Relaxed);
+            all.terminated += machine.terminated.load(Relaxed);
         }
         all
     }
@@ -108,8 +109,16 @@ impl Fleet {
 struct Part {
     ranks: u32,
     deadline: u64,
+    grace_ms: u64,
     ends_at_once: bool,
     has_started: bool,
+}
+
+impl Part {
+    /// When its shim would send SIGTERM, unless the lease is renewed.
+    fn sigterm_at(&self) -> u64 {
+        self.deadline.saturating_sub(self.grace_ms)
+    }
 }
 
 struct Agent {
@@ -145,14 +154,14 @@ async fn run(number: usize, client: Client, ca: String, figures: Arc<AgentStats>
     };
     loop {
         let now = boot_ms();
-        let wake = agent.parts.values().map(|part| part.deadline).fold(agent.core.next_wake(now), u64::min);
+        let wake = agent.parts.values().map(Part::sigterm_at).fold(agent.core.next_wake(now), u64::min);
         let event = tokio::select! {
             Some(event) = inbox.recv() => Some(event),
             Some((session, session_event)) = messages.recv() => agent.on_session_event(session, session_event),
             () = tokio::time::sleep(Duration::from_millis(wake.saturating_sub(now))) => Some(Event::Tick),
         };
         let now = boot_ms();
-        agent.expire(now);
+        agent.terminate_overdue(now);
         for action in event.map(|event| agent.core.step(event, now)).unwrap_or_default() {
             if let Action::Leave(why) = &action {
                 eprintln!("{} ends: {why}", name(number));
@@ -254,10 +263,8 @@ impl Agent {
     fn launch(&mut self, Launch { lease, body, deadline, open, .. }: Launch) {
         let token = lease.token;
         self.max_token = self.max_token.max(token);
-        self.parts.insert(
-            token,
-            Part { ranks: lease.ranks, deadline, ends_at_once: body.argv == ["true"], has_started: false },
-        );
+        let (grace_ms, ends_at_once) = (lease.kill_grace_ms.min(lease.ttl_ms / 4), body.argv == ["true"]);
+        self.parts.insert(token, Part { ranks: lease.ranks, deadline, grace_ms, ends_at_once, has_started: false });
         let rank = if open { RankState::Started } else { RankState::Waiting };
         let _ = self.events.send(Event::Launched { token, port: PORT, ranks: vec![rank; lease.ranks as usize] });
         if open {
@@ -285,12 +292,12 @@ impl Agent {
         self.report_ranks(token, part.ranks, &RankState::Ended(outcome));
     }
 
-    fn expire(&mut self, now: u64) {
+    fn terminate_overdue(&mut self, now: u64) {
         let over: Vec<u64> =
-            self.parts.iter().filter(|(_, part)| part.deadline <= now).map(|(token, _)| *token).collect();
+            self.parts.iter().filter(|(_, part)| part.sigterm_at() <= now).map(|(token, _)| *token).collect();
         for token in over {
-            self.figures.expired.fetch_add(1, Relaxed);
-            self.end(token, Exit { code: 0, signal: 9 }, Cause::LeaseEnd);
+            self.figures.terminated.fetch_add(1, Relaxed);
+            self.end(token, Exit { code: 0, signal: 15 }, Cause::LeaseEnd);
         }
     }
 

@@ -42,7 +42,10 @@ fn simulated_agents_keep_their_leases_when_the_leader_is_killed() {
             async |_: &Cluster| u128::from(fleet.census().longest_silence_ms) + 1_000 < killed.elapsed().as_millis();
         cluster.until("the new leader has answered each machine", heard_again).await;
         let census = fleet.census();
-        assert_eq!((census.heard, census.running, census.started, census.expired), (MACHINES, MACHINES, MACHINES, 0));
+        assert_eq!(
+            (census.heard, census.running, census.started, census.terminated),
+            (MACHINES, MACHINES, MACHINES, 0)
+        );
 
         for job in jobs {
             assert_eq!(cluster.job(job.id).await.token, job.token);
