@@ -115,8 +115,15 @@ fn admin_changes_over_http_are_visible_in_the_cli() {
     sent(&cluster, "PUT /v1/priorities/high", &json!({ "value": 9, "tenants": ["lab"] }), 201);
     let window = json!({ "nodes": ["gpus"], "duration_ms": 3_600_000, "maintenance": true });
     assert_eq!(sent(&cluster, "PUT /v1/reservations/care", &window, 201)["nodes"], json!(["gpus"]));
-    let longer = sent(&cluster, "PUT /v1/reservations/care", &json!({ "duration_ms": 7_200_000 }), 200);
+    sent(&cluster, "PUT /v1/reservations/care", &window, 409);
+    let update = "POST /v1/reservations/care/update";
+    let longer = sent(&cluster, update, &json!({ "duration_ms": 7_200_000 }), 200);
     assert_eq!((&longer["duration_ms"], &longer["maintenance"]), (&json!(7_200_000), &json!(true)));
+    let explained = sent(&cluster, update, &json!({ "reason": "a fan" }), 200);
+    assert_eq!((&explained["reason"], &explained["end"]), (&json!("a fan"), &longer["end"]));
+    assert_eq!(sent(&cluster, "PUT /v1/reservations/care", &explained, 200), explained);
+    sent(&cluster, update, &json!({ "duration": "3h" }), 400);
+    sent(&cluster, "POST /v1/reservations/absent/update", &json!({ "requeue": true }), 404);
     sent(&cluster, "PUT /v1/reservations/overlapping", &window, 409);
     let held = sent(&cluster, "POST /v1/jobs", &json!({ "command": ["true"], "hold": true }), 201)["id"].to_string();
     let options = json!({ "name": "moved", "tenant": "lab", "retries": 7, "exclude": ["gpus"] });

@@ -121,6 +121,7 @@ pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
         ("put", ["uploads", _]) => (Access::AtLeast(User), ""),
         ("put", ["priorities", _]) => (operator, r#"{"value": 5}"#),
         ("put", ["reservations", _]) => (operator, r#"{"nodes": ["alice"], "duration_ms": 3600000}"#),
+        ("post", ["reservations", _, "update"]) => (operator, r#"{"duration_ms": 7200000}"#),
         _ => panic!("{method} {path} has no row"),
     }
 }

@@ -51,7 +51,10 @@ pub(super) fn operations() -> Vec<Operation> {
         Operation::new(Method::GET, "/v1/reservations/{name}", "showReservation", resource::show::<view::Reservation>)
             .summary("Get a reservation"),
         Operation::new(Method::PUT, "/v1/reservations/{name}", "putReservation", resource::put::<view::Reservation>)
-            .summary("Reserve nodes, or update the given fields of a reservation")
+            .summary("Reserve nodes. An existing reservation that differs is a conflict")
+            .idempotent(),
+        Operation::new(Method::POST, "/v1/reservations/{name}/update", "updateReservation", reservations::update)
+            .summary("Update the given fields of a reservation, like ares reservation set")
             .idempotent(),
         Operation::new(Method::DELETE, "/v1/reservations/{name}", "deleteReservation", reservations::delete)
             .summary("Delete a reservation; its jobs keep running")

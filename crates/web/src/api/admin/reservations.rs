@@ -1,4 +1,4 @@
-//! Reservations: list, set and delete.
+//! Reservations: list, create, update and delete.
 
 use std::collections::HashMap;
 
@@ -8,31 +8,35 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::resource::{NamePath, Resource, accept_fields_of};
-use crate::extract::{Context, Nullable, Params};
+use super::resource::{NamePath, Resource, accept_fields_of, fetch};
+use crate::extract::{Context, JsonBody, Nullable, Params};
 use crate::problem::Problem;
 use crate::response::Json;
 use crate::rpc::{RpcClient, call};
 
-/// List the nodes in nodes, or select them with gpu_type, labels and count. An existing reservation keeps the
-/// fields that are omitted.
+/// 366 days.
+const MAX_RESERVATION_MS: u64 = 31_622_400_000;
+
+/// List the nodes in nodes, or select them with gpu_type, labels and count.
 #[derive(Clone, Deserialize, JsonSchema)]
 #[schemars(transform = accept_fields_of::<view::Reservation>)]
 pub(super) struct NewReservation {
     /// Defaults to now.
     #[schemars(extend("format" = "date-time"))]
     start: Option<String>,
-    /// Counts from the start.
-    #[schemars(range(min = 1, max = 31_622_400_000_u64))]
+    #[schemars(range(min = 1, max = MAX_RESERVATION_MS))]
     duration_ms: u64,
     /// If given, it must equal start plus duration_ms.
     #[schemars(extend("format" = "date-time"))]
     end: Option<String>,
     /// No job may use the nodes.
-    maintenance: Option<bool>,
+    #[serde(default)]
+    maintenance: bool,
     /// Together with users, who may use the reservation. Defaults to everyone.
-    tenants: Option<Vec<String>>,
-    users: Option<Vec<String>>,
+    #[serde(default)]
+    tenants: Vec<String>,
+    #[serde(default)]
+    users: Vec<String>,
     #[serde(default)]
     nodes: Vec<String>,
     #[serde(default)]
@@ -40,9 +44,11 @@ pub(super) struct NewReservation {
     #[serde(default)]
     labels: HashMap<String, String>,
     /// 0 selects all matching nodes.
-    count: Option<u32>,
+    #[serde(default)]
+    count: u32,
     /// Requeue jobs still running on the nodes when the reservation starts.
-    requeue: Option<bool>,
+    #[serde(default)]
+    requeue: bool,
     #[serde(default)]
     reason: Nullable<String>,
 }
@@ -50,8 +56,8 @@ pub(super) struct NewReservation {
 impl Resource for view::Reservation {
     const SINGULAR: &str = "reservation";
     const PLURAL: &str = "reservations";
-    type Reply = ();
     type Change = NewReservation;
+    type Reply = ();
 
     fn name(&self) -> &str {
         &self.name
@@ -63,69 +69,98 @@ impl Resource for view::Reservation {
     }
 
     async fn set(cx: &Context, name: String, change: NewReservation, create: bool) -> Result<(), Problem> {
-        let [start_ms, end_ms] =
-            [change.start, change.end].map(|time| time?.parse().ok().map(jiff::Timestamp::as_millisecond));
-        let sum_ms = start_ms.map(|start_ms| start_ms.saturating_add_unsigned(change.duration_ms));
-        if end_ms.is_some() && end_ms != sum_ms {
+        let [start_ms, end_ms] = [change.start, change.end].map(unix_ms);
+        let duration_ms = change.duration_ms;
+        if end_ms.is_some() && end_ms != start_ms.map(|ms| ms.saturating_add_unsigned(duration_ms)) {
             return Err(Problem::invalid_field("end", "must equal start plus duration_ms".to_owned()));
         }
-        let (names, gpu_type, labels) = (change.nodes, change.gpu_type, change.labels);
-        let nodes = v1::ReservationNodes { names, gpu_type, labels, count: change.count.unwrap_or(0) };
-        let request = v1::SetReservationRequest {
+        let request = v1::CreateReservationRequest {
             request_id: cx.request_id()?,
             name,
             maintenance: change.maintenance,
-            tenants: change.tenants.map(|names| v1::Names { names }),
-            users: change.users.map(|names| v1::Names { names }),
-            nodes: (change.count.is_some() || nodes != v1::ReservationNodes::default()).then_some(nodes),
-            start_unix_ms: start_ms,
-            duration_ms: Some(change.duration_ms),
+            tenants: change.tenants,
+            users: change.users,
+            nodes: change.nodes,
+            gpu_type: change.gpu_type,
+            labels: change.labels,
+            count: change.count,
+            start_unix_ms: start_ms.unwrap_or(0),
+            duration_ms,
             requeue: change.requeue,
-            reason: change.reason.null_as_empty(),
+            reason: change.reason.null_as_empty().unwrap_or_default(),
         };
-        let done = if create { create_new(cx, request).await } else { change_existing(cx, request).await };
-        done.map_err(|problem| {
-            let detail =
-                problem.detail.replace("start_wall_ms is", "start (in ms) is").replace("machines names", "nodes names");
-            Problem { detail, ..problem }
-        })
+        if !create {
+            let all =
+                cx.rpc.read(call!(reservations, list_reservations, v1::ListReservationsRequest::default())).await?;
+            if all.reservations.iter().any(|existing| is_described_by(existing, &request)) {
+                return Ok(());
+            }
+        }
+        cx.rpc.require_level_of(&request).await?;
+        cx.rpc.change(call!(reservations, create_reservation, request)).await.map(drop).map_err(with_body_keys)
     }
 }
 
-async fn create_new(cx: &Context, given: v1::SetReservationRequest) -> Result<(), Problem> {
-    let request = with_defaults(given);
+/// Omitted fields are unchanged. Any of nodes, gpu_type, labels and count replaces the whole selection of nodes.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ReservationUpdate {
+    /// Only before the reservation has begun.
+    #[schemars(extend("format" = "date-time"))]
+    start: Option<String>,
+    /// Counts from the start.
+    #[schemars(range(min = 1, max = MAX_RESERVATION_MS))]
+    duration_ms: Option<u64>,
+    /// No job may use the nodes.
+    maintenance: Option<bool>,
+    /// Together with users, who may use the reservation. If both are empty, everyone may.
+    tenants: Option<Vec<String>>,
+    users: Option<Vec<String>>,
+    nodes: Vec<String>,
+    gpu_type: String,
+    labels: HashMap<String, String>,
+    /// 0 selects all matching nodes. Those that the reservation has come first.
+    count: Option<u32>,
+    /// Requeue jobs still running on the nodes when the reservation starts.
+    requeue: Option<bool>,
+    reason: Nullable<String>,
+}
+
+pub(super) async fn update(
+    cx: Context,
+    Params(NamePath { name }): Params<NamePath>,
+    JsonBody(change, raw): JsonBody<ReservationUpdate>,
+) -> Result<Json<view::Reservation>, Problem> {
+    let (names, gpu_type, labels) = (change.nodes, change.gpu_type, change.labels);
+    let nodes = v1::ReservationNodes { names, gpu_type, labels, count: change.count.unwrap_or(0) };
+    let selects_nodes = change.count.is_some() || nodes != v1::ReservationNodes::default();
+    let request = v1::SetReservationRequest {
+        request_id: cx.request_id()?,
+        name: name.clone(),
+        maintenance: change.maintenance,
+        tenants: change.tenants.map(|names| v1::Names { names }),
+        users: change.users.map(|names| v1::Names { names }),
+        nodes: selects_nodes.then_some(nodes),
+        start_unix_ms: unix_ms(change.start),
+        duration_ms: change.duration_ms,
+        requeue: change.requeue,
+        reason: change.reason.null_as_empty(),
+    };
     cx.rpc.require_level_of(&request).await?;
-    cx.rpc.change(call!(reservations, create_reservation, request)).await.map(drop)
+    let done = cx.rpc.change(call!(reservations, set_reservation, request)).await;
+    done.map_err(|problem| with_body_keys(problem).with_fields_of(&raw.json))?;
+    fetch(&cx.rpc, &name).await.map(Json)
 }
 
-async fn change_existing(cx: &Context, request: v1::SetReservationRequest) -> Result<(), Problem> {
-    // Sending back what GET returned works at every feature level.
-    let all = cx.rpc.read(call!(reservations, list_reservations, v1::ListReservationsRequest::default())).await?;
-    let whole = with_defaults(request.clone());
-    if all.reservations.iter().any(|existing| is_described_by(existing, &whole)) {
-        return Ok(());
-    }
-    cx.rpc.require_level_of(&request).await?;
-    cx.rpc.change(call!(reservations, set_reservation, request)).await.map(drop)
+fn unix_ms(time: Option<String>) -> Option<i64> {
+    time?.parse().ok().map(jiff::Timestamp::as_millisecond)
 }
 
-fn with_defaults(given: v1::SetReservationRequest) -> v1::CreateReservationRequest {
-    let v1::ReservationNodes { names, gpu_type, labels, count } = given.nodes.unwrap_or_default();
-    v1::CreateReservationRequest {
-        request_id: given.request_id,
-        name: given.name,
-        maintenance: given.maintenance.unwrap_or_default(),
-        tenants: given.tenants.unwrap_or_default().names,
-        users: given.users.unwrap_or_default().names,
-        nodes: names,
-        gpu_type,
-        labels,
-        count,
-        start_unix_ms: given.start_unix_ms.unwrap_or_default(),
-        duration_ms: given.duration_ms.unwrap_or_default(),
-        requeue: given.requeue.unwrap_or_default(),
-        reason: given.reason.unwrap_or_default(),
-    }
+/// Replaces the state machine's names of fields in a refusal.
+fn with_body_keys(problem: Problem) -> Problem {
+    let detail =
+        problem.detail.replace("start_wall_ms is", "start (in ms) is").replace("machines names", "nodes names");
+    Problem { detail, ..problem }
 }
 
 fn is_described_by(existing: &v1::Reservation, request: &v1::CreateReservationRequest) -> bool {

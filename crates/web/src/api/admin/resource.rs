@@ -65,7 +65,7 @@ async fn find<R: Resource>(rpc: &RpcClient, name: &str) -> Result<Option<R>, Pro
     Ok(R::list(rpc).await?.into_iter().find(|resource| resource.name() == name))
 }
 
-async fn fetch<R: Resource>(rpc: &RpcClient, name: &str) -> Result<R, Problem> {
+pub(super) async fn fetch<R: Resource>(rpc: &RpcClient, name: &str) -> Result<R, Problem> {
     let detail = || format!("{}; there is no such {}: /v1/{} lists them", json!(name), R::SINGULAR, R::PLURAL);
     find(rpc, name).await?.ok_or_else(|| Problem::missing("name", detail()))
 }
