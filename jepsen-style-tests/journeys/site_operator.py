@@ -298,6 +298,12 @@ def full_disk(lab: Lab) -> None:
     equal(ann.run(f"ares logs {waiting}"), "n1", "the node of the job that waited")
 
 
+def movable_needs(lab: Lab, node: str) -> list[dict[str, object]]:
+    """Leaves out the results of earlier steps' jobs that named only this node, since no other node may store them."""
+    needs = lab.nodes()[node]["needs"]
+    return [it for it in needs if it["kind"] != "CHECKPOINT" or lab.root.job(it["job"])["nodelist"] != [node]]
+
+
 @JOURNEY.step
 def drain_with_deadline(lab: Lab) -> None:
     ann, olga = lab.users["ann"].project("drain"), lab.users["olga"]
@@ -307,7 +313,7 @@ def drain_with_deadline(lab: Lab) -> None:
     try:
         olga.run(f"ares node drain {node} --evict-after 2s --reason 'new fans'")
         require(node not in ann.await_end(job)["attempts"][1]["nodes"], "attempt 2 ran on the drained node")
-        eventually(f"{node} holds nothing that a job needs", lambda: not lab.nodes()[node]["needs"])
+        eventually(f"{node} holds nothing that could move", lambda: not movable_needs(lab, node))
     finally:
         olga.run(f"ares node resume {node}")
     equal(fetch_model(ann, job), model(first_step=PAUSE), "the model")
