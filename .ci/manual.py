@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Builds the manual as a searchable site, and checks its internal links and the tests that its guarantees name."""
+"""Builds the manual as a searchable site, and checks its links, its guarantees' tests and the architecture's paths."""
 
 import json
 import os
@@ -25,6 +25,21 @@ def guarantee_errors(page: Path) -> list[str]:
         if not source.is_file() or f"fn {name}(" not in source.read_text():
             errors.append(f"guarantee {number}: {link} has no test {name}")
     return [f"{page.relative_to(REPO)}: {error}" for error in errors]
+
+
+def path_errors(page: Path) -> list[str]:
+    """Each source path must exist, in the repository's root or in the last directory that its line names in full."""
+    errors = []
+    for line in page.read_text().splitlines():
+        directory = REPO
+        for path in re.findall(r"`([\w./-]+(?:/|\.rs|\.py))`", line):
+            if (directory / path).exists() and directory != REPO:
+                continue
+            if not (REPO / path).exists():
+                errors.append(f"{page.relative_to(REPO)}: {path} does not exist")
+            elif path.endswith("/"):
+                directory = REPO / path
+    return errors
 
 
 def to_python_markdown(text: str) -> str:
@@ -67,7 +82,8 @@ def succeeds(*command: str | Path) -> bool:
 
 
 def main() -> None:
-    if errors := guarantee_errors(REPO / "docs/internals/guarantees.md"):
+    internals = REPO / "docs/internals"
+    if errors := guarantee_errors(internals / "guarantees.md") + path_errors(internals / "architecture.md"):
         sys.exit("\n".join(errors))
     tools = OUT / "venv/bin"
     has_pip = (tools / "pip").exists() or succeeds(sys.executable, "-m", "venv", tools.parent)
