@@ -5,12 +5,15 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 use trust::socket_owner::Owner;
 use trust::{Accepted, PeerInfo, Via};
+
+use super::handshakes::Handshake;
 
 /// The length of the HTTP/2 preface, for which hyper waits without a timeout. After it, keep-alive pings or the header
 /// timeout of HTTP/1 apply.
@@ -19,13 +22,25 @@ const PREFACE_BYTES: usize = 24;
 pub struct Connection {
     stream: Accepted,
     denied: Option<Owner>,
-    /// Bytes that must arrive before the deadline.
-    missing: usize,
-    deadline: Pin<Box<Sleep>>,
+    /// `None` once it has arrived.
+    preface: Option<Preface>,
     resets_on_drop: bool,
     _permit: OwnedSemaphorePermit,
     /// Its share of the limits on users' connections.
     pub(super) user_permits: Vec<OwnedSemaphorePermit>,
+}
+
+struct Preface {
+    /// Bytes that must arrive before the deadline.
+    missing: usize,
+    deadline: Pin<Box<Sleep>>,
+    handshake: Handshake,
+}
+
+impl Preface {
+    fn is_overdue(&mut self, cx: &mut Context<'_>) -> bool {
+        self.deadline.poll_unpin(cx).is_ready() || self.handshake.poll_unpin(cx).is_ready()
+    }
 }
 
 /// The request extension that [`admit`](super::admit) reads.
@@ -41,13 +56,17 @@ impl Connection {
         stream: Accepted,
         denied: Option<Owner>,
         timeout: Duration,
+        handshake: Handshake,
         permit: OwnedSemaphorePermit,
     ) -> Self {
         Self {
             stream,
             denied,
-            missing: PREFACE_BYTES,
-            deadline: Box::pin(tokio::time::sleep(timeout)),
+            preface: Some(Preface {
+                missing: PREFACE_BYTES,
+                deadline: Box::pin(tokio::time::sleep(timeout)),
+                handshake,
+            }),
             resets_on_drop: false,
             _permit: permit,
             user_permits: Vec::new(),
@@ -85,8 +104,11 @@ impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, into);
-        self.missing = self.missing.saturating_sub(into.filled().len() - before);
-        if read.is_pending() && self.missing > 0 && self.deadline.as_mut().poll(cx).is_ready() {
+        let Some(preface) = &mut self.preface else { return read };
+        preface.missing = preface.missing.saturating_sub(into.filled().len() - before);
+        if preface.missing == 0 {
+            self.preface = None;
+        } else if read.is_pending() && preface.is_overdue(cx) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         read

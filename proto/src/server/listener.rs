@@ -14,6 +14,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use trust::socket_owner::{self, Owner};
 use trust::{Accepted, AllowedAccounts, Tls};
 
+use super::handshakes::{Handshake, Handshakes};
 use super::{Connection, Quota};
 
 /// Limit per remote host or local account in a secure cluster, capped at half of the port's. Machines are exempt.
@@ -21,9 +22,7 @@ const MAX_CONNECTIONS_PER_SOURCE: usize = 16_384;
 /// Account lookups take a blocking thread.
 const MAX_LOOKUPS_PER_SOURCE: usize = 8;
 /// For each of the account lookup, the TLS handshake and the HTTP/2 preface.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same while more than half of the connections are taken.
-const CROWDED_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two log lines about refused connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// After a failed `accept`, as when file descriptors have run out.
@@ -45,7 +44,7 @@ impl Port {
         usize::try_from(self.connections(files)).unwrap_or(usize::MAX)
     }
 
-    /// The connection limit for a process that may open `files` files. Each agent holds one connection.
+    /// The connection limit for a process that may open `files` files. Each agent holds one connection to each replica.
     fn connections(self, files: u64) -> u64 {
         match self {
             Port::Api => files - (files / 2).min(4_096),
@@ -83,10 +82,10 @@ pub fn incoming_up_to(
     let most = max_connections.clamp(1, Semaphore::MAX_PERMITS);
     let (permits, mut logged) = (Arc::new(Semaphore::new(most)), None);
     let acceptor = Arc::new(Acceptor::new(tls, allowed, most));
+    let mut unfinished = Handshakes::new(most.div_ceil(2));
     let handshakes = TcpListenerStream::new(listener).filter_map(back_off).filter_map(move |stream| {
-        let timeout = if permits.available_permits() < most / 2 { CROWDED_TIMEOUT } else { HANDSHAKE_TIMEOUT };
         let permit = permits.clone().try_acquire_owned().inspect_err(|_| log_refusal(&mut logged, &stream, most));
-        future::ready(permit.ok().map(|permit| acceptor.clone().handshake(stream, timeout, permit)))
+        future::ready(permit.ok().map(|permit| acceptor.clone().handshake(stream, unfinished.begin(), permit)))
     });
     handshakes.buffer_unordered(most).filter_map(future::ready).map(Ok).boxed()
 }
@@ -115,11 +114,12 @@ impl Acceptor {
         Self { tls, allowed, per_source, all_users, lookups: Quota::new(MAX_LOOKUPS_PER_SOURCE) }
     }
 
-    /// Finds out which account or machine calls. `None`: the connection ended, or showed another cluster's certificate.
+    /// Finds out which account or machine calls. `None`: the connection ended, was evicted, or showed another cluster's
+    /// certificate.
     async fn handshake(
         self: Arc<Self>,
         stream: TcpStream,
-        timeout: Duration,
+        mut handshake: Handshake,
         permit: OwnedSemaphorePermit,
     ) -> Option<Connection> {
         // tonic does not apply its own setting to connections that are handed to it.
@@ -130,7 +130,7 @@ impl Acceptor {
         let owner = if needs_owner { socket_owner::owner_of(&stream).await } else { Owner::Unknown };
         let denied = (!self.allowed.allows(owner)).then_some(owner);
         let Some(tls) = &self.tls else {
-            return Some(Connection::new(Accepted::plain(stream), denied, timeout, permit));
+            return Some(Connection::new(Accepted::plain(stream), denied, HANDSHAKE_TIMEOUT, handshake, permit));
         };
         let from = stream.peer_addr().ok()?;
         let source = match owner {
@@ -141,17 +141,22 @@ impl Acceptor {
             tracing::debug!(source, "refused a connection: its host or account has too many");
             return None;
         };
-        let is_crowded = share.semaphore().available_permits() < self.per_source.limit() / 2;
-        let timeout = if is_crowded { CROWDED_TIMEOUT } else { timeout };
         let lookup = async {
             let _turn = self.lookups.of(&source).acquire_owned().await;
             owner.account().await
         };
-        // A directory service on another machine may not respond.
-        let account = tokio::time::timeout(timeout, lookup).await.unwrap_or_default();
-        let accepted = tokio::time::timeout(timeout, tls.accept(stream)).await.unwrap_or_else(|late| Err(late.into()));
+        let authenticate = async {
+            // A directory service on another machine may not respond.
+            let account = tokio::time::timeout(HANDSHAKE_TIMEOUT, lookup).await.unwrap_or_default();
+            let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
+            Ok(stream.opened_by(account))
+        };
+        let accepted = tokio::select! {
+            accepted = authenticate => accepted,
+            () = &mut handshake => Err(io::Error::other("too many handshakes are unfinished, and this is the oldest")),
+        };
         let stream = accepted.inspect_err(|error| tracing::debug!(%error, ?from, "a handshake failed")).ok()?;
-        let mut connection = Connection::new(stream.opened_by(account), denied, timeout, permit);
+        let mut connection = Connection::new(stream, denied, HANDSHAKE_TIMEOUT, handshake, permit);
         if !connection.is_machine() {
             connection.user_permits.extend([share, self.all_users.clone().try_acquire_owned().ok()?]);
         }
@@ -210,12 +215,45 @@ mod tests {
             let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
             client.write_all(b"P").await.unwrap();
             let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-            acceptor.clone().handshake(listener.accept().await.unwrap().0, HANDSHAKE_TIMEOUT, permit).await
+            acceptor.clone().handshake(listener.accept().await.unwrap().0, Handshakes::new(1).begin(), permit).await
         };
         let first = connect().await.unwrap();
         assert!(connect().await.is_none());
         drop(first);
         assert!(connect().await.is_some());
+    }
+
+    #[tokio::test]
+    async fn unfinished_handshakes_hold_at_most_half_of_the_connections() {
+        const PREFACE: [u8; 24] = [0; 24];
+        const MAX_UNFINISHED: u8 = 4;
+        let secure = Tls::for_client(trust::Authority::generate().unwrap().ca()).unwrap();
+        for tls in [None, Some(secure)] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let addr = listener.local_addr().unwrap();
+            let mut accepted = incoming_up_to(listener, 2 * usize::from(MAX_UNFINISHED), tls, AllowedAccounts::All);
+            let server = tokio::spawn(async move {
+                while let Some(Ok(connection)) = accepted.next().await {
+                    let (mut from, mut to) = tokio::io::split(connection);
+                    tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
+                }
+            });
+            let echoes = async |client: &mut TcpStream| {
+                client.write_all(&PREFACE).await.is_ok() && client.read_exact(&mut [0; PREFACE.len()]).await.is_ok()
+            };
+            let mut established = TcpStream::connect(addr).await.unwrap();
+            assert!(echoes(&mut established).await);
+            let mut silent = Vec::new();
+            for source in 0..=MAX_UNFINISHED {
+                let socket = tokio::net::TcpSocket::new_v4().unwrap();
+                socket.bind(([127, 0, 0, 2 + source], 0).into()).unwrap();
+                silent.push(socket.connect(addr).await.unwrap());
+            }
+            let closed = tokio::time::timeout(HANDSHAKE_TIMEOUT / 2, silent[0].read(&mut [0])).await;
+            assert!(matches!(closed, Ok(Ok(0) | Err(_))), "the oldest stays open: {closed:?}");
+            assert!(echoes(&mut silent[1]).await && echoes(&mut established).await);
+            server.abort();
+        }
     }
 
     #[tokio::test]
@@ -230,7 +268,8 @@ mod tests {
                 stream.readable().await.unwrap();
             }
             let permit = permits.clone().try_acquire_owned().expect("the previous connection released it");
-            let mut connection = Connection::new(Accepted::plain(stream), None, timeout, permit);
+            let mut connection =
+                Connection::new(Accepted::plain(stream), None, timeout, Handshakes::new(1).begin(), permit);
             let read = tokio::time::timeout(timeout * 4, connection.read_exact(&mut [0; 25])).await;
             let error = read.ok().map(|read| read.unwrap_err().kind());
             assert_eq!(error, (sent < 24).then_some(io::ErrorKind::TimedOut), "{sent} bytes");

@@ -4,6 +4,7 @@
 
 pub mod calls;
 mod connection;
+mod handshakes;
 mod listener;
 mod quota;
 
@@ -17,6 +18,7 @@ use trust::socket_owner::Owner;
 use crate::{error, reason};
 
 pub use connection::{Connection, ConnectionInfo};
+pub(crate) use listener::HANDSHAKE_TIMEOUT;
 pub use listener::{Port, incoming, incoming_up_to, listen};
 pub use quota::Quota;
 
