@@ -206,6 +206,7 @@ impl Rpc {
 
             Rpc::AgentsRegister
             | Rpc::AgentsSession
+            | Rpc::AgentsWatchElections
             | Rpc::AgentsReport
             | Rpc::AgentsReportHistory
             | Rpc::AgentsReportHealth
@@ -257,6 +258,7 @@ impl Rpc {
             | Rpc::JobsPreviewJob
             | Rpc::JobsPermitSteps
             | Rpc::AgentsCheckGrants
+            | Rpc::AgentsWatchElections
             | Rpc::AuditSaveSnapshot
             | Rpc::AuditVerifyState
             | Rpc::AuditListRecords

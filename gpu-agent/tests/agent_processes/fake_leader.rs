@@ -36,6 +36,8 @@ pub struct State {
     pub stalls: bool,
     pub stalled_calls: u64,
     pub sessions: u64,
+    /// The newest stream on which this replica can announce its election.
+    pub standby: Option<mpsc::Sender<Result<v1::Elected, Status>>>,
     /// The next heartbeat ends its stream.
     pub closes_stream: bool,
     /// Messages with heartbeat number 0.
@@ -243,9 +245,7 @@ impl Agents for Leader {
             return Err(Status::unavailable("this leader belongs to another test"));
         }
         let reply = self.take_registration(request.into_inner())?;
-        if reply.node_id != 0 {
-            self.commit().await;
-        }
+        self.commit().await;
         Ok(Response::new(reply))
     }
 
@@ -276,6 +276,17 @@ impl Agents for Leader {
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+
+    type WatchElectionsStream = ReceiverStream<Result<v1::Elected, Status>>;
+
+    async fn watch_elections(
+        &self,
+        _: Request<v1::WatchElectionsRequest>,
+    ) -> Result<Response<Self::WatchElectionsStream>, Status> {
+        let (announce, stream) = mpsc::channel(1);
+        self.state().standby = Some(announce);
+        Ok(Response::new(ReceiverStream::new(stream)))
     }
 
     async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportReply>, Status> {

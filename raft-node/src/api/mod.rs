@@ -33,7 +33,7 @@ use scheduling::topology::bandwidth::BandwidthCache;
 use statemachine::command::Command;
 use statemachine::record::StoredReply;
 use statemachine::{Cmd, NodeId, Outcome, Reply, RequestId, State};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tonic::Status;
 
 use crate::leader::{LeaderContext, LeaderHandle};
@@ -79,6 +79,8 @@ pub struct Api {
     watches: Quota,
     /// Locked while a whole state is verified: this takes a core for seconds, and any client may ask for it.
     judging: Arc<Mutex<()>>,
+    /// Set when the server accepts no more connections.
+    is_stopping: watch::Sender<bool>,
 }
 
 impl Api {
@@ -108,6 +110,7 @@ impl Api {
             scans: Quota::new(keyspace::MAX_SCANS_PER_USER),
             watches: Quota::new(etcd::watches::MAX_WATCHES_PER_USER),
             judging,
+            is_stopping: watch::Sender::new(false),
         }
     }
 }

@@ -120,7 +120,7 @@ pub fn serve(
         user_runtime.spawn(api.clone().abort_revoked_calls());
     }
     let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().send_summaries());
-    let loans = api.clone().run_lending();
+    let (loans, is_stopping) = (api.clone().run_lending(), api.is_stopping.clone());
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());
     let auth = if api.replica.is_secure() { auth.authenticating(api.replica.clone()) } else { auth };
     let shared = Arc::new(api.clone());
@@ -187,6 +187,7 @@ pub fn serve(
             () = partners => {}
             () = loans => {}
         }
+        is_stopping.send_replace(true);
         while servers.join_next().await.is_some() {}
         drop(runtimes);
     });

@@ -209,6 +209,8 @@ impl LeaderContext {
 #[derive(Clone, Default)]
 pub struct LeaderHandle {
     context: Arc<RwLock<Option<Arc<LeaderContext>>>>,
+    /// Changes at the start of each term that this replica leads, once it accepts agents' sessions.
+    pub(crate) elected: watch::Sender<()>,
     /// How long the planner's cycles took, in all terms.
     pub plans: Arc<DurationHistogram>,
     /// `None`: this replica has no mail program.
@@ -289,6 +291,7 @@ async fn serve(
         loops.spawn(fencing::run(context.clone(), fencing));
     }
     board.put(Some(context.clone()));
+    board.elected.send_replace(());
     loops.spawn(heartbeats::run(context.clone()));
     loops.spawn(stalls::run(context.clone()));
     loops.spawn(timer::run(context.clone()));

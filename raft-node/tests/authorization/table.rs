@@ -77,7 +77,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | ClustersWriteOffCluster | UploadsExport => Access::AtLeast(Admin),
 
         AgentsRegister | AgentsSession | AgentsFetchBodies | AgentsCheckGrants | UploadsDownload => Access::Agents,
-        InputsLocate | InputsListPinned => Access::Agents,
+        AgentsWatchElections | InputsLocate | InputsListPinned => Access::Agents,
         AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek | AgentsSyncCheckpoints => Access::OwnAgent,
         ClusterAddReplica | AuditNote => Access::Replicas,
 

@@ -15,6 +15,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::elections::ElectionStream;
 use super::{health, reconcile};
 use crate::api::jobs::attachments;
 use crate::api::requests::{self, ArrivalContext};
@@ -99,6 +100,12 @@ impl v1::agents_server::Agents for Api {
         tokio::spawn(read_stream(context.clone(), machine, request.into_inner(), link, out.clone()));
         tokio::spawn(write_stream(self.clone(), context, machine, end, out));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+
+    type WatchElectionsStream = ElectionStream;
+
+    async fn watch_elections(&self, _: Request<v1::WatchElectionsRequest>) -> Result<Response<ElectionStream>, Status> {
+        Ok(Response::new(self.elections()))
     }
 
     async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportReply>, Status> {
