@@ -7,6 +7,7 @@ mod calls;
 mod identity;
 mod jitter;
 mod overdue;
+mod standby;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -14,6 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prost::bytes::Bytes;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Response, Status};
@@ -25,10 +27,12 @@ pub use attempts::classify;
 use identity::ascii;
 pub use identity::{CA, CALLER, CLUSTER, Identity, JOIN_TOKEN, PASS_ON, PROVEN, RELAY_TO, Transport, USER};
 pub use jitter::Jitter;
+pub use standby::Elections;
 
 use crate::error::Error;
 use crate::members::Members;
 use crate::reason;
+use crate::server::HANDSHAKE_TIMEOUT;
 use crate::v1;
 use crate::wire::Channel;
 
@@ -37,7 +41,7 @@ use crate::wire::Channel;
 pub struct Patience {
     /// One call with all its attempts.
     pub call: Duration,
-    /// One attempt at one replica. A read then asks the next one, but still accepts a late response.
+    /// One attempt at one replica. The call then asks the next one, but still accepts a late response.
     pub attempt: Duration,
 }
 
@@ -82,6 +86,10 @@ struct Shared {
     /// they name.
     keep: Option<Keep>,
     known: Mutex<ClientState>,
+    /// The address of the last replica that announced itself as the leader.
+    elected: watch::Sender<String>,
+    /// Notified when the standby connections no longer match the members or the cached channels.
+    replicas_changed: Notify,
 }
 
 /// Stores the members of the cluster for the next client.
@@ -103,6 +111,8 @@ struct ClientState {
     /// A leader that other replicas name but that this client can't reach, and when that was noticed.
     unreached: Option<(String, Instant)>,
     jitter: Jitter,
+    /// Whether this is an agent's client: see [`Client::keep_standby_connections`].
+    keeps_standby: bool,
     members: Option<Members>,
     /// The ID, in hex, of the cluster that has responded. The client is pinned to it, since job IDs are per cluster.
     answered: Option<String>,
@@ -128,7 +138,8 @@ impl Client {
 
     fn with(servers: Vec<String>, identity: Identity, members: Option<Members>, keep: Option<Keep>) -> Self {
         let known = ClientState { identity, members, ..ClientState::default() };
-        let shared = Shared { servers, keep, known: Mutex::new(known) };
+        let (elected, replicas_changed) = Default::default();
+        let shared = Shared { servers, keep, known: Mutex::new(known), elected, replicas_changed };
         Self {
             shared: Arc::new(shared),
             patience: Patience::default(),
@@ -212,6 +223,7 @@ impl Client {
         if members.replaces(known.members.as_ref()) {
             keep(&members);
             known.members = Some(members);
+            self.shared.replicas_changed.notify_one();
         }
     }
 
@@ -222,6 +234,7 @@ impl Client {
         if tls.revoke_replicas(replicas.iter().filter_map(|key| <[u8; 32]>::try_from(key.as_ref()).ok())) {
             // Reconnect, so that each peer's identity is verified again.
             known.channels.clear();
+            self.shared.replicas_changed.notify_one();
         }
     }
 
@@ -269,8 +282,7 @@ impl Client {
 
     fn attempts(&self, target: Target) -> Attempts<'_> {
         if target == Target::Leader || self.stays {
-            let start = self.known().jitter.first_replica();
-            return Attempts::new(self, self.leader(), start, target == Target::Leader);
+            return Attempts::new(self, self.leader(), 0, target == Target::Leader);
         }
         let start = {
             let mut known = self.known();
@@ -331,9 +343,11 @@ impl Client {
         let channel = match known.channels.get(&to) {
             Some(channel) => channel.clone(),
             None => {
-                // A new leader has thousands of TLS handshakes queued, and abandoning one only adds to them.
-                let timeout = CONNECT_TIMEOUT.max(known.jitter.max);
-                let channel = connect_lazy(addr, timeout, known.identity.tls.clone().map(|tls| (tls, role)))?;
+                let mut channel = connect_lazy(addr, known.identity.tls.clone().map(|tls| (tls, role)))?;
+                if known.keeps_standby && role == Role::Replica {
+                    // A replica may have thousands of agents' handshakes queued, and starting again only adds to them.
+                    channel = channel.with_tls_timeout(HANDSHAKE_TIMEOUT);
+                }
                 known.channels.insert(to, channel.clone());
                 channel
             }
@@ -417,8 +431,8 @@ fn has_met(message: &str) -> bool {
     message.contains("tls connect error")
 }
 
-fn connect_lazy(addr: &str, timeout: Duration, tls: Option<(Tls, Role)>) -> Result<Channel, Error> {
-    Channel::lazy(addr, timeout, tls).map_err(|_| Error::Refused {
+fn connect_lazy(addr: &str, tls: Option<(Tls, Role)>) -> Result<Channel, Error> {
+    Channel::lazy(addr, CONNECT_TIMEOUT, tls).map_err(|_| Error::Refused {
         reason: reason::INVALID_ARGUMENT.name.to_owned(),
         code: Code::InvalidArgument,
         message: format!("{addr:?} is not an address: use host:port"),

@@ -7,7 +7,7 @@ use tonic::{Code, Response, Status};
 use trust::{AccessToken, Role, is_permanent_error};
 
 use super::overdue::Overdue;
-use super::{Client, Transport, has_met, never_connected};
+use super::{Client, Elections, Transport, has_met, never_connected};
 use crate::error::{Error, Failure};
 use crate::names;
 use crate::reason;
@@ -18,12 +18,21 @@ const SILENCE_NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// An attempt without an answer for this long marks its address as silent.
 const SILENCE_THRESHOLD: Duration = Duration::from_millis(500);
 
+/// How the wait for one attempt ended.
+enum Waited<T> {
+    Answer(T),
+    Timeout,
+    /// The replica at this address has announced that it leads now.
+    Elected(String),
+}
+
 /// A call that is not answered yet.
 pub struct Attempts<'a> {
     client: &'a Client,
     to_leader: bool,
     servers: Vec<String>,
     retry: Retry,
+    elections: Elections,
     began: Instant,
     /// When a replica answered last, or the call began.
     heard: Instant,
@@ -48,6 +57,7 @@ impl<'a> Attempts<'a> {
             client,
             to_leader,
             retry: retry(client, servers.clone(), first, start).after_others(client.silent()),
+            elections: client.elections(),
             servers,
             began,
             heard: began,
@@ -73,8 +83,11 @@ impl<'a> Attempts<'a> {
                 Action::GiveUp => return Err(give_up(self.last, self.sent, &self.servers)),
                 Action::Wait { ms } => {
                     let left = self.client.patience.call.saturating_sub(self.began.elapsed());
-                    tokio::time::sleep((Duration::from_millis(ms) + self.client.jitter()).min(left)).await;
-                    self.refresh_servers();
+                    let backoff = (Duration::from_millis(ms) + self.client.jitter()).min(left);
+                    tokio::select! {
+                        () = tokio::time::sleep(backoff) => self.refresh_servers(),
+                        leader = self.elections.next() => self.restart_at(leader),
+                    }
                     Event::Ready
                 }
                 Action::Call { addr, timeout_ms } => {
@@ -82,27 +95,36 @@ impl<'a> Attempts<'a> {
                     let attempt_start = Instant::now();
                     let mut attempt = Box::pin(call(transport));
                     let answer = overdue.race(&addr, attempt.as_mut());
-                    let answer = tokio::time::timeout(Duration::from_millis(timeout_ms), answer);
-                    let failure = match self.wait(&addr, answer).await {
-                        Ok((addr, Ok(response))) => {
+                    let failure = match self.wait(&addr, Duration::from_millis(timeout_ms), answer).await {
+                        Waited::Answer((addr, Ok(response))) => {
                             self.client.note_answer(&addr, response.metadata());
                             self.client.note_success(response.metadata());
                             self.client.note_ca(&addr, response.metadata());
                             self.note_leader(addr);
                             return Ok(response.into_inner());
                         }
-                        Ok((addr, Err(status))) => self.refusal(&addr, status),
-                        Err(_) => {
-                            if !self.to_leader {
-                                overdue.keep(&addr, attempt);
-                            }
+                        Waited::Answer((addr, Err(status))) => self.refusal(&addr, status),
+                        Waited::Timeout => {
+                            overdue.keep(&addr, attempt);
                             self.no_answer(&addr)
+                        }
+                        Waited::Elected(leader) => {
+                            overdue.keep(&addr, attempt);
+                            self.keep(self.no_answer(&addr), true);
+                            self.restart_at(leader);
+                            event = Event::Ready;
+                            continue;
                         }
                     };
                     self.after(&addr, attempt_start, failure).await?
                 }
             };
         }
+    }
+
+    /// The next attempt goes to a leader that has announced itself, whatever the call has tried so far.
+    fn restart_at(&mut self, leader: String) {
+        self.retry = retry(self.client, self.servers.clone(), Some(leader), 0).after_others(self.client.silent());
     }
 
     fn refresh_servers(&mut self) {
@@ -129,17 +151,20 @@ impl<'a> Attempts<'a> {
         self.client.shared.servers.iter().any(|given| given == addr)
     }
 
-    /// Waits for an answer, and reports once that the replicas are silent.
-    async fn wait<T>(&mut self, addr: &str, answer: impl Future<Output = T>) -> T {
+    /// Waits for the answer of `addr`, and reports once that the replicas are silent.
+    async fn wait<T>(&mut self, addr: &str, timeout: Duration, answer: impl Future<Output = T>) -> Waited<T> {
+        let answer = tokio::time::timeout(timeout, answer);
         tokio::pin!(answer);
-        tokio::select! {
-            biased;
-            answer = &mut answer => answer,
-            () = tokio::time::sleep(SILENCE_NOTICE_DELAY.saturating_sub(self.heard.elapsed())), if self.on_silence.is_some() => {
-                if let Some(tell) = self.on_silence.take() {
-                    tell(addr, self.client.patience.call.saturating_sub(self.began.elapsed()));
+        loop {
+            tokio::select! {
+                biased;
+                answer = &mut answer => return answer.map_or(Waited::Timeout, Waited::Answer),
+                leader = self.elections.next() => return Waited::Elected(leader),
+                () = tokio::time::sleep_until(self.heard + SILENCE_NOTICE_DELAY), if self.on_silence.is_some() => {
+                    if let Some(tell) = self.on_silence.take() {
+                        tell(addr, self.client.patience.call.saturating_sub(self.began.elapsed()));
+                    }
                 }
-                answer.await
             }
         }
     }
@@ -236,7 +261,7 @@ impl<'a> Attempts<'a> {
         }
         // A busy leader still leads, and the failure of a read says nothing about the leader.
         if self.to_leader && !matches!(next, Event::Busy { .. }) {
-            self.client.known().leader = None;
+            self.client.known().leader.take_if(|leader| leader == addr);
         }
     }
 

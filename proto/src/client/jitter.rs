@@ -8,8 +8,6 @@ use tokio::time::Instant;
 const RECONNECTS_PER_SECOND: u64 = 2_000;
 /// Below the time after which a new leader considers a node silent.
 const MAX_JITTER_MS: u64 = 5_000;
-/// From this maximum on, there are enough clients to spread them over the replicas as well.
-const SPREAD_THRESHOLD: Duration = Duration::from_millis(500);
 /// A delay takes at most this share of the remaining budget, which leaves time for further retries.
 const BUDGET_DIVISOR: u32 = 3;
 /// The limit stops shrinking at this share of the maximum, since many clients may use up their budgets together.
@@ -30,11 +28,6 @@ impl Jitter {
     /// The maximum that the agents of a cluster use.
     pub fn max_for_nodes(nodes: u32) -> Duration {
         Duration::from_millis((u64::from(nodes) * 1_000 / RECONNECTS_PER_SECOND).min(MAX_JITTER_MS))
-    }
-
-    /// Where the search for the leader starts, modulo the number of replicas.
-    pub(super) fn first_replica(self) -> usize {
-        if self.max >= SPREAD_THRESHOLD { rand::random::<u16>().into() } else { 0 }
     }
 
     pub(super) fn limit(self, now: Instant) -> Duration {

@@ -1,4 +1,4 @@
-//! Keeps a read's attempts open after their timeout. The replica may only be slow, and a retry would be no faster.
+//! Keeps a call's attempts open after their timeout. The replica may only be slow, and a retry would be no faster.
 
 use std::future::poll_fn;
 use std::pin::Pin;

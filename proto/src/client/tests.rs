@@ -231,21 +231,54 @@ async fn a_call_succeeds_although_one_replica_is_frozen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_read_may_use_the_whole_call_deadline() {
-    let client = client(15_000);
-    let read = |seconds: u64, refusal: Option<reason::Reason>| {
-        client.read_call(move |_| async move {
-            tokio::time::sleep(Duration::from_secs(seconds)).await;
-            match refusal {
-                Some(reason) => Err(crate::error::refusal(reason, "no")),
-                None => Ok(Response::new(())),
+async fn a_slow_replica_may_use_the_whole_call_deadline() {
+    for target in [Target::AnyReplica, Target::Leader] {
+        let client = client(15_000);
+        let ask = |seconds: u64, refusal: Option<reason::Reason>| {
+            client.attempts(target).run(move |_| async move {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                match refusal {
+                    Some(reason) => Err(crate::error::refusal(reason, "no")),
+                    None => Ok(Response::new(())),
+                }
+            })
+        };
+        ask(14, None).await.unwrap();
+        assert_eq!(ask(14, Some(reason::NOT_FOUND)).await.unwrap_err().reason(), reason::NOT_FOUND.name);
+        for unanswered in [ask(6, Some(reason::STOPPING)).await, ask(16, None).await] {
+            match target {
+                Target::AnyReplica => assert!(matches!(unanswered, Err(Error::Unreachable(_)))),
+                Target::Leader => assert!(matches!(unanswered, Err(Error::Unknown(_)))),
             }
-        })
-    };
-    read(14, None).await.unwrap();
-    assert_eq!(read(14, Some(reason::NOT_FOUND)).await.unwrap_err().reason(), reason::NOT_FOUND.name);
-    assert!(matches!(read(6, Some(reason::STOPPING)).await, Err(Error::Unreachable(_))));
-    assert!(matches!(read(16, None).await, Err(Error::Unreachable(_))));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_election_redirects_a_call_that_waits_for_an_answer_or_backs_off() {
+    const ELECTED: &str = "127.0.0.1:9";
+    const ELECTION: Duration = Duration::from_secs(1);
+    for first_answer in [None, Some(crate::error::not_leader(None))] {
+        let (client, began) = (client(15_000), Instant::now());
+        client.set_jitter(Jitter::new(Duration::from_secs(u32::MAX.into()), None));
+        client.found_silent(ELECTED);
+        let answer = |number| if number == 0 { first_answer.clone() } else { Some(Status::ok("")) };
+        let elect = async {
+            tokio::time::sleep(ELECTION).await;
+            client.note_election(ELECTED);
+        };
+        let (attempt, ()) = tokio::join!(call(&client, true, answer), elect);
+        assert_eq!((attempt.unwrap(), began.elapsed()), (1, ELECTION));
+        assert_eq!(client.leader().as_deref(), Some(ELECTED));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_an_election_interrupts_has_an_unknown_outcome() {
+    let client = client(1_000);
+    let answer = |number| (number > 0).then(|| crate::error::not_leader(None));
+    let (result, ()) = tokio::join!(biased; call(&client, true, answer), async { client.note_election("127.0.0.1:2") });
+    assert!(matches!(result, Err(Error::Unknown(_))), "{result:?}");
 }
 
 #[test]

@@ -23,15 +23,24 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 /// less than a system call and a packet for each.
 pub(super) struct Socket(pub(super) Box<dyn Stream>);
 
-/// The timeout applies to TCP and to TLS separately.
-pub(super) async fn connect(to: Uri, timeout: Duration, tls: Option<(Tls, Role)>) -> Result<TokioIo<Socket>, BoxError> {
+#[derive(Clone, Copy)]
+pub(super) struct Timeouts {
+    pub tcp: Duration,
+    pub tls: Duration,
+}
+
+pub(super) async fn connect(
+    to: Uri,
+    timeouts: Timeouts,
+    tls: Option<(Tls, Role)>,
+) -> Result<TokioIo<Socket>, BoxError> {
     let mut tcp = HttpConnector::new_with_resolver(Names);
     tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(timeout));
+    tcp.set_connect_timeout(Some(timeouts.tcp));
     tcp.set_happy_eyeballs_timeout(Some(names::NEXT));
     let io = tcp.oneshot(to).await?;
     let stream: Box<dyn Stream> = match tls {
-        Some((tls, role)) => Box::new(encrypt(io, tls, role, timeout).await?.into_inner()),
+        Some((tls, role)) => Box::new(encrypt(io, tls, role, timeouts.tls).await?.into_inner()),
         None => {
             names::worked(io.inner());
             Box::new(io.into_inner())

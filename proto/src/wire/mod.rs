@@ -20,6 +20,7 @@ use tower::{Service, ServiceExt, service_fn};
 use trust::{Role, Tls};
 
 use crate::error::normalize;
+use connector::Timeouts;
 
 pub use connector::encrypt;
 
@@ -42,7 +43,7 @@ pub struct Channel(Arc<Shared>);
 
 struct Shared {
     endpoint: Endpoint,
-    connect_timeout: Duration,
+    timeouts: Timeouts,
     tls: Option<(Tls, Role)>,
     /// Each call in flight holds a reference to its channel.
     channels: Mutex<Vec<Arc<transport::Channel>>>,
@@ -60,8 +61,8 @@ impl Shared {
             }
             channels.remove(at);
         }
-        let (timeout, tls) = (self.connect_timeout, self.tls.clone());
-        let connector = service_fn(move |uri| connector::connect(uri, timeout, tls.clone()));
+        let (timeouts, tls) = (self.timeouts, self.tls.clone());
+        let connector = service_fn(move |uri| connector::connect(uri, timeouts, tls.clone()));
         let channel = Arc::new(self.endpoint.connect_with_connector_lazy(connector));
         channels.push(channel.clone());
         channel
@@ -76,7 +77,15 @@ impl Channel {
             .keep_alive_while_idle(true)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_INTERVAL);
-        Ok(Self(Arc::new(Shared { endpoint, connect_timeout, tls, channels: Mutex::default() })))
+        let timeouts = Timeouts { tcp: connect_timeout, tls: connect_timeout };
+        Ok(Self(Arc::new(Shared { endpoint, timeouts, tls, channels: Mutex::default() })))
+    }
+
+    /// Like [`Self::separate`], with another timeout for the handshake of a peer that has accepted the connection.
+    pub(crate) fn with_tls_timeout(&self, timeout: Duration) -> Self {
+        let (endpoint, tls) = (self.0.endpoint.clone(), self.0.tls.clone());
+        let timeouts = Timeouts { tls: timeout, ..self.0.timeouts };
+        Self(Arc::new(Shared { endpoint, timeouts, tls, channels: Mutex::default() }))
     }
 
     /// A channel to the same peer that shares no connection with this one.
@@ -102,8 +111,8 @@ impl Channel {
     }
 
     fn with_endpoint(&self, endpoint: Endpoint) -> Self {
-        let (connect_timeout, tls) = (self.0.connect_timeout, self.0.tls.clone());
-        Self(Arc::new(Shared { endpoint, connect_timeout, tls, channels: Mutex::default() }))
+        let (timeouts, tls) = (self.0.timeouts, self.0.tls.clone());
+        Self(Arc::new(Shared { endpoint, timeouts, tls, channels: Mutex::default() }))
     }
 }
 

@@ -317,7 +317,13 @@ async fn an_abrupt_tls_close_is_reported_in_plain_words() {
 async fn sockets_do_not_use_vectored_writes() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
-    assert!(!connect(to, TEST_TIMEOUT, None).await.unwrap().inner().is_write_vectored());
+    assert!(
+        !connect(to, Timeouts { tcp: TEST_TIMEOUT, tls: TEST_TIMEOUT }, None)
+            .await
+            .unwrap()
+            .inner()
+            .is_write_vectored()
+    );
 }
 
 /// A blocking wrapper around the client may create a runtime for each call.
