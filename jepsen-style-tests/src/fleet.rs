@@ -1,4 +1,4 @@
-//! Many agents in one process. Each has the real agent's core, session and client, so a connection of its own, and starts no
+//! Many agents in one process. Each has the real agent's core, session and client, so connections of its own, and starts no
 //! process: a job whose command is `true` ends at once, every other one runs until it is stopped or its lease is about
 //! to end. A shim sends SIGTERM a grace period before that end, and a late renewal cannot take the signal back.
 
@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use gpu_agent::agent::cluster::session::{
-    LogThrottle, RPC_TIMEOUTS, Session, SessionEvent, for_registration, for_report,
-};
+use gpu_agent::agent::cluster::session::{LogThrottle, RPC_TIMEOUTS, Session, SessionEvent, for_commit};
 use gpu_agent::agent::core::part::RankState;
 use gpu_agent::agent::core::{Action, AttemptListing, Core, Event, Launch};
 use gpu_agent::clock::boot_ms;
@@ -83,7 +81,10 @@ impl Fleet {
             let (figures, wait) = (figures.clone(), spread.mul_f64(index as f64 / agents as f64));
             tasks.spawn(async move {
                 tokio::time::sleep(wait).await;
-                run(first + index, client, ca, figures).await;
+                tokio::select! {
+                    () = client.keep_standby_connections() => {}
+                    () = run(first + index, client.clone(), ca, figures) => {}
+                }
             });
         }
         Self { machines, _agents: tasks }
@@ -217,7 +218,7 @@ impl Agent {
             Action::Report(items) => {
                 let request = v1::ReportRequest { node_id: self.core.node_id(), epoch: self.core.epoch(), items };
                 self.spawn_rpc(|client| async move {
-                    match for_report(&client).report(request).await {
+                    match for_commit(&client).report(request).await {
                         Ok(reply) => Event::Reported(reply.refusals),
                         Err(error) => Event::ReportFailed { stale_epoch: error.reason() == reason::EPOCH_STALE.name },
                     }
@@ -242,12 +243,12 @@ impl Agent {
         }
     }
 
-    fn register(&self, AttemptListing { running, finished, dead, after_epoch, overtaken }: AttemptListing) {
+    fn register(&self, AttemptListing { running, finished, dead, after_epoch }: AttemptListing) {
         let (machine, max_token) = (Some(facts(self.number)), self.max_token);
         let request =
             v1::RegisterRequest { machine, max_token, running, finished, dead, after_epoch, ..Default::default() };
         self.spawn_rpc(|client| async move {
-            match for_registration(&client, overtaken).register(request).await {
+            match for_commit(&client).register(request).await {
                 Ok(reply) if reply.node_id == 0 => Event::Overtaken { epoch: reply.epoch },
                 Ok(reply) => Event::Registered(reply),
                 Err(_) => Event::RegisterFailed,

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use jepsen_style_tests::cluster::{Cluster, Setup, WAIT_TIMEOUT, block_on};
 use jepsen_style_tests::fleet::Fleet;
-use proto::v1;
+use proto::{Client, v1};
 
 /// Few enough for debug builds on a busy host. `figures site` measures large fleets.
 const MACHINES: u64 = 40;
@@ -53,5 +53,28 @@ fn simulated_agents_keep_their_leases_when_the_leader_is_killed() {
             cluster.job_ended(job.id, WAIT_TIMEOUT).await;
         }
         cluster.until("all parts were stopped", async |_| fleet.census().running == 0).await;
+    });
+}
+
+#[test]
+fn every_replica_announces_its_election_on_a_standby_connection() {
+    block_on(async {
+        let mut cluster = Cluster::start(3).await;
+        let client = Client::new(cluster.addresses.clone(), cluster.agents_identity());
+        let standby = tokio::spawn(client.keep_standby_connections());
+        let (mut unheard, began) = (vec![0, 1, 2], Instant::now());
+        // An election before the stream has opened is not announced, so the replicas take turns until each was heard.
+        for at in [0, 1, 2].into_iter().cycle() {
+            let mut elections = client.elections();
+            cluster.transfer_leadership(at).await.expect("it leads");
+            if let Ok(leader) = tokio::time::timeout(Duration::from_secs(1), elections.next()).await {
+                unheard.retain(|at| cluster.addresses[*at] != leader);
+            }
+            if unheard.is_empty() {
+                break;
+            }
+            assert!(began.elapsed() < 3 * WAIT_TIMEOUT, "replicas {unheard:?} have announced nothing");
+        }
+        standby.abort();
     });
 }

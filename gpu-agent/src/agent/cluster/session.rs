@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
-use proto::client::Patience;
+use proto::client::{Elections, Patience};
 use proto::desired::Mirror;
 use proto::v1::agents_client::AgentsClient;
 use proto::{Client, reason, v1};
@@ -31,18 +31,11 @@ const MAX_TIMEOUT_FACTOR: u32 = 4;
 /// How often the log repeats a problem that lasts.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The client for a report.
-pub fn for_report(client: &Client) -> Client {
+/// The client for a call that waits for a commit: a report or a registration.
+pub fn for_commit(client: &Client) -> Client {
     client
         .with_patience(Patience { call: 2 * RPC_TIMEOUTS.call, ..RPC_TIMEOUTS })
         .doubling_to(MAX_TIMEOUT_FACTOR * RPC_TIMEOUTS.attempt)
-}
-
-/// The client for a registration, with timeouts that grow with `overtaken`: a registration that times out but commits
-/// overtakes its own retry. The first does not count, since it also happens after each agent restart.
-pub fn for_registration(client: &Client, overtaken: u32) -> Client {
-    let times = 2u32.saturating_pow(overtaken.saturating_sub(1)).min(MAX_TIMEOUT_FACTOR);
-    client.with_patience(Patience { call: times * RPC_TIMEOUTS.call, attempt: times * RPC_TIMEOUTS.attempt })
 }
 
 /// Problems that were logged lately: failing calls are repeated several times a second. Clones share the list.
@@ -141,17 +134,19 @@ struct SessionTask {
 
 impl SessionTask {
     async fn run(self, hello: v1::AgentMessage) {
+        let mut elections = self.client.elections();
         let mut next = self.connect(Some(&hello)).await;
         let error = loop {
             match next {
-                Ok(stream) => next = self.receive(stream).await,
+                Ok(stream) => next = self.receive(stream, &mut elections).await,
                 Err(error) => break error,
             }
         };
         if self.throttle.should_log(&error) {
             tracing::info!(%error, "the session with the leader ended");
         }
-        tokio::time::sleep(RECONNECT_DELAY + self.client.jitter()).await;
+        // Once a new leader has announced itself, there is no reason to wait.
+        let _ = tokio::time::timeout(RECONNECT_DELAY + self.client.jitter(), elections.next()).await;
         self.emit(SessionEvent::Closed).await;
     }
 
@@ -196,8 +191,9 @@ impl SessionTask {
         self.connect(None).await
     }
 
-    /// Forwards the leader's messages to the agent. Returns the stream's replacement.
-    async fn receive(&self, Stream { handle, mut inbox }: Stream) -> Result<Stream, String> {
+    /// Forwards the leader's messages to the agent. Returns the stream's replacement, which is opened when the agent doubts
+    /// this leader or another one announces itself. An acknowledgement shows that this one still leads, and cancels that.
+    async fn receive(&self, Stream { handle, mut inbox }: Stream, elections: &mut Elections) -> Result<Stream, String> {
         let (leader, doubted) = (handle.leader.clone(), handle.doubted.clone());
         self.emit(SessionEvent::Opened(handle)).await;
         let mut mirror = Mirror::default();
@@ -207,11 +203,17 @@ impl SessionTask {
                 biased;
                 () = doubted.notified() => {
                     if replacement.is_terminated() {
-                        replacement.set(self.connect_replacement(leader.as_deref()).fuse());
+                        replacement.set(self.connect_replacement(leader.as_deref()).left_future().fuse());
                     }
                     continue;
                 }
                 message = inbox.message() => message,
+                elected = elections.next() => {
+                    if leader.as_ref() != Some(&elected) {
+                        replacement.set(self.connect(None).right_future().fuse());
+                    }
+                    continue;
+                }
                 stream = &mut replacement => return stream,
             };
             let what = match message {

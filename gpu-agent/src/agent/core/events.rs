@@ -16,8 +16,6 @@ pub struct AttemptListing {
     pub dead: Vec<u64>,
     /// Epoch of the newest registration known when this list was made; 0 = none.
     pub after_epoch: u64,
-    /// Registrations that were overtaken since the last one that was accepted.
-    pub overtaken: u32,
 }
 
 /// One attempt to start.

@@ -78,8 +78,6 @@ pub struct Core {
     register_retry: Backoff,
     /// Epoch of the newest registration of this node that the agent knows; 0 = none.
     newest_epoch: u64,
-    /// See [`AttemptListing::overtaken`].
-    overtaken: u32,
     node_id: u32,
     epoch: u64,
     /// The leader knows a newer epoch of this node, or none.
@@ -125,7 +123,6 @@ impl Core {
             registration: Registration::Due,
             register_retry: Backoff::NOW,
             newest_epoch: 0,
-            overtaken: 0,
             node_id: 0,
             epoch: 0,
             is_stale: false,
@@ -358,7 +355,7 @@ impl Core {
             Event::Overtaken { epoch } => {
                 self.registration = Registration::Due;
                 self.is_stale = true;
-                (self.newest_epoch, self.overtaken) = (epoch, self.overtaken.saturating_add(1));
+                self.newest_epoch = epoch;
             }
             Event::RegisterFailed => {
                 self.registration = Registration::Due;
@@ -482,7 +479,7 @@ impl Core {
         self.node_id = reply.node_id;
         self.epoch = reply.epoch;
         self.is_stale = false;
-        (self.newest_epoch, self.overtaken) = (reply.epoch, 0);
+        self.newest_epoch = reply.epoch;
         self.cluster_id = reply.cluster_id;
         self.heartbeat_ms = if reply.heartbeat_ms == 0 { HEARTBEAT_MS } else { reply.heartbeat_ms };
         self.lease_tracker.new_epoch();
@@ -654,8 +651,7 @@ impl Core {
     }
 
     fn listing(&self, now: u64) -> AttemptListing {
-        let mut listing =
-            AttemptListing { after_epoch: self.newest_epoch, overtaken: self.overtaken, ..AttemptListing::default() };
+        let mut listing = AttemptListing { after_epoch: self.newest_epoch, ..AttemptListing::default() };
         listing.running.extend(self.left_alone.running());
         for (token, part) in &self.parts {
             let never = part.ranks.iter().all(|rank| matches!(rank, RankState::Ended(Outcome::NeverStarted)));

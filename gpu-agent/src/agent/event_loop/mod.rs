@@ -25,7 +25,7 @@ use super::cluster::checkpoint_relay::CheckpointRelay;
 use super::cluster::history::History;
 use super::cluster::identity::{Identity, Joined};
 use super::cluster::reports;
-use super::cluster::session::{LogThrottle, Session, SessionEvent, for_report, with_advice};
+use super::cluster::session::{LogThrottle, Session, SessionEvent, for_commit, with_advice};
 use super::containers::Containers;
 use super::core::part::RankState;
 use super::core::{Action, Core, Event};
@@ -456,7 +456,7 @@ impl Agent {
 
     fn report(&self, items: Vec<v1::ReportItem>) {
         let request = v1::ReportRequest { node_id: self.core.node_id(), epoch: self.core.epoch(), items };
-        let (client, events, troubles) = (for_report(&self.client), self.senders.events.clone(), self.troubles.clone());
+        let (client, events, troubles) = (for_commit(&self.client), self.senders.events.clone(), self.troubles.clone());
         let checkpoints = self.checkpoints.clone();
         tokio::spawn(async move {
             let event = match reports::report(&client, &checkpoints, request).await {

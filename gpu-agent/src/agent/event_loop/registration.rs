@@ -7,7 +7,7 @@ use proto::{reason, v1};
 
 use super::Agent;
 use crate::agent::cluster::enrollment;
-use crate::agent::cluster::session::{another_cluster, for_registration, is_final, is_removed, with_advice};
+use crate::agent::cluster::session::{another_cluster, for_commit, is_final, is_removed, with_advice};
 use crate::agent::containers::{LABEL, RuntimeKind};
 use crate::agent::core::{AttemptListing, Event};
 use crate::agent::{Error, ExitReason};
@@ -53,7 +53,7 @@ impl Agent {
             has_history: true,
             looked_up: false,
         };
-        let client = for_registration(&self.client, listing.overtaken);
+        let client = for_commit(&self.client);
         let (events, refusals) = (self.senders.events.clone(), self.senders.refusals.clone());
         let (generation, troubles) = (self.joined.generation, self.troubles.clone());
         let (servers, known) = (self.options.servers.clone(), self.joined.cluster.clone());

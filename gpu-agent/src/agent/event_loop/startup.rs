@@ -429,6 +429,7 @@ impl Agent {
                 self.gpu_signal.clone(),
             )),
             tokio::spawn(self.launch_check.clone().watch(self.options.shim.clone(), containment)),
+            tokio::spawn(self.client.keep_standby_connections()),
             tokio::spawn(self.checkpoints.clone().run(self.client.clone())),
             tokio::spawn(self.server.revocations.clone().run(self.client.clone())),
             lane.spawn(self.turnover.clone().watch(gpus)),
