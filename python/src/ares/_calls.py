@@ -100,7 +100,7 @@ def _paths(upload: str | None) -> list[str]:
     own = [path for path in paths if not path.startswith(installed) and path not in site.getsitepackages()]
     if upload is None:
         return own
-    # Relative paths are within the snapshot.
+    # Relative paths are within the upload.
     root, real = Path(upload).resolve(), [Path(path).resolve() for path in own]
     return [*(str(path.relative_to(root) if path.is_relative_to(root) else path) for path in real), "."]
 

@@ -15,7 +15,7 @@ from ._job import Job, once, pages
 from ._options import Options
 from ._service import Service, service_path
 from ._transport import Messages, Request, Transport
-from ._upload import Snapshot, without_upload
+from ._upload import Upload, without_upload
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -71,7 +71,7 @@ class Cluster:
         project = self._find_project()
         submission = _submission(command, project.export(project.apply(options)))
         if "upload" in submission:
-            submission = Snapshot(self._transport, submission, project.env_files).send(submission)
+            submission = Upload(self._transport, submission, project.env_files).send(submission)
         # Replicas up to 0.2 would refuse a repetition with another umask or none. Their agents ignore it anyway.
         is_old = key is not None and self.request("GET", "/version")["version"].startswith("0.2.")
         try:
@@ -154,7 +154,7 @@ class Cluster:
         project = self._find_project()
         submission = _submission(command, project.export(project.apply(options)))
         if "upload" in submission:
-            submission = Snapshot(self._transport, submission, project.env_files).send(submission)
+            submission = Upload(self._transport, submission, project.env_files).send(submission)
         body["job"] = _umask.added(submission)
         if reason := self.request("PUT", service_path(service), body, key=key)["infeasible"]:
             warnings.warn(f"service {service} can't run now: {reason}", CannotRunWarning, stacklevel=2)

@@ -1,4 +1,4 @@
-"""Warns about what works in the directory but will not in its snapshot, as `ares submit --upload` does."""
+"""Warns about what works in the directory but will not in its upload, as `ares submit --upload` does."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def warn(listing: Listing, start: Path, submission: Mapping[str, Any]) -> None:
     # An Executor has no command, and passes on sys.path.
     own = os.environ.get("PYTHONPATH", "") if "command" in submission and "PYTHONPATH" not in job.env else ""
     if any(map(listing.locate, own.split(":"))):
-        _warn("the job will not get your {}; add it to env to import from the snapshot", ["PYTHONPATH"])
+        _warn("the job will not get your {}; add it to env to import from the upload", ["PYTHONPATH"])
     if listing.repository and job.calls("git", GIT_QUERIES) and "ARES_GIT_COMMIT" not in job.words:
         _warn("the command queries git, but the job has no {}; read the commit from ARES_GIT_COMMIT", [".git"])
 

@@ -24,7 +24,7 @@ from ._job import Job
 from ._options import Options
 from ._runner import CALLS
 from ._transport import AGENT_SILENT, Request, new_key
-from ._upload import Snapshot
+from ._upload import Upload
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -79,7 +79,7 @@ class Executor(concurrent.futures.Executor):
     needed. That machine needs the same minor version of Python, and the modules that the function imports. `python`
     names its interpreter there; by default it is this one where the machine has it, or else `python3.N` of its PATH.
 
-    With `upload="."`, tasks run in a snapshot of that directory as of the first call, and import modules from it.
+    With `upload="."`, tasks run in a copy of that directory as of the first call, and import modules from it.
     A later call warns if one of its files has changed.
 
     A task that raises is not tried again, unless `retries` says so. One whose machine is lost starts anew.
@@ -243,7 +243,7 @@ class Executor(concurrent.futures.Executor):
                 (it.start, _calls.batches(fn, tasks[it.start : it.stop], self._python, room, fields)) for it in gaps
             ]
             self._check_size(max((len(batch.calls) for _, batches in packed for batch in batches), default=0))
-            if packed and "upload" in fields and (changed := self._snapshot.newly_changed_file()):
+            if packed and "upload" in fields and (changed := self._upload.newly_changed_file()):
                 advice = "its tasks still get the files as of its first call. Make a new Executor to use the new ones"
                 warnings.warn(f"{changed} has changed since this Executor uploaded it: {advice}", stacklevel=3)
             for first, batches in packed:
@@ -280,14 +280,14 @@ class Executor(concurrent.futures.Executor):
         return [futures[place] for place in range(len(tasks))]
 
     @functools.cached_property
-    def _snapshot(self) -> Snapshot:
-        return Snapshot(self.cluster._transport, self._fields, self._env_files)
+    def _upload(self) -> Upload:
+        return Upload(self.cluster._transport, self._fields, self._env_files)
 
     def _check_size(self, size: int) -> None:
-        if size and size > self._snapshot.room:
+        if size and size > self._upload.room:
             raise TooLarge(
                 f"the function and its arguments have {size / 2**20:.1f} MiB as a pickle, and an upload "
-                f"has room for {self._snapshot.room / 2**20:.1f} MiB: "
+                f"has room for {self._upload.room / 2**20:.1f} MiB: "
                 "let the function read large data from a file or a server"
             )
 
@@ -297,7 +297,7 @@ class Executor(concurrent.futures.Executor):
         if batch.calls and "image" in job and "directory" in job and "upload" not in job:
             job["mounts"] = [*job.get("mounts", []), {"source": job["directory"], "target": job["directory"]}]
         if batch.calls or "upload" in job:
-            return self._snapshot.send(job, {CALLS: batch.calls} if batch.calls else {})
+            return self._upload.send(job, {CALLS: batch.calls} if batch.calls else {})
         return job
 
     def _take_back(self, submission: Request) -> None:

@@ -1,4 +1,4 @@
-"""Refuses a command that names a file which its snapshot lacks, as `ares submit --upload` does."""
+"""Refuses a command that names a file which its upload lacks, as `ares submit --upload` does."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def _is_output(option: str) -> bool:
 
 
 def advice_if_missing(listing: Listing, path: Path) -> str | None:
-    """What to do if the snapshot lacks a path that exists here."""
+    """What to do if the upload lacks a path that exists here."""
     # An absolute path or link may lead to shared storage.
     if path.is_absolute():
         return None

@@ -32,7 +32,7 @@ class Options(Fields, total=False):
         time_limit="30m"  or "1h30m", seconds, or a timedelta
         env={"A": "b"}    its variables: of yours it gets only those that ares.toml exports
         directory="/d"    where it starts, on its machine; by default in a fresh directory
-        upload="."        runs in a snapshot of this directory, without what .gitignore and .aresignore exclude
+        upload="."        runs in a copy of this directory, without what .gitignore and .aresignore exclude
         persist="out"     every attempt finds this directory as the last one left it; True for all results
         after=[job]       once these have succeeded; or [{"job": job, "kind": "afterany"}]
         ready="/health"   a server on $PORT; its clients have after=[{"job": job, "kind": "ready"}]

@@ -33,7 +33,7 @@ def main(version: str, packed: str | None, directory: str = ".") -> None:
         pickler_source, paths, function, tasks = pickle.load(file)
     if directory != ".":
         os.chdir(directory)
-    # The snapshot goes before an editable installation of the same project.
+    # The upload goes before an editable installation of the same project.
     sys.path[:0] = [os.path.normpath(os.path.join(work, path)) for path in paths if not os.path.isabs(path)]
     sys.path.extend(path for path in paths if os.path.isabs(path) and path not in sys.path)
     pickler, path = _pickler(pickler_source), os.path.join(work, RESULT)

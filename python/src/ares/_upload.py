@@ -1,4 +1,4 @@
-"""Takes a snapshot of a directory, and sends it to the replicas."""
+"""Packs a directory, and sends it to the replicas."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from ._transport import Request, Transport
 
 CHUNK_BYTES = 1_000_000
 CHUNK_TIMEOUT_S = 60.0
-# Their entries follow the code into the snapshot. The agent makes those with the prefix absolute.
+# Their entries follow the code into the upload. The agent makes those with the prefix absolute.
 SEARCH_PATHS = {"PATH", "PYTHONPATH", "LD_LIBRARY_PATH", "LD_PRELOAD", "LIBRARY_PATH", "CPATH", "PKG_CONFIG_PATH"}
 START_DIR_PREFIX = "././"
 # Names and extensions of the files of tools that rebuild what is older than its source.
@@ -36,7 +36,7 @@ TIME_STEP_S = 1000
 CHECK_INTERVAL_S = 1.0
 
 
-class Snapshot:
+class Upload:
     """The directory that a submission's `upload` names, as of now. Without that field it is empty."""
 
     def __init__(self, transport: Transport, submission: Mapping[str, Any], env_files: Sequence[Path]) -> None:

@@ -185,11 +185,11 @@ pub struct Job {
     pub inputs: Vec<JobInput>,
     /// The directory that every attempt finds as the last one left it; `.` = all results.
     pub persist: Option<String>,
-    /// Digest of the snapshot that it runs in.
+    /// Digest of the upload that it runs in.
     pub upload: Option<String>,
-    /// Working directory within the snapshot; null means its root.
+    /// Working directory within the upload; null means its root.
     pub upload_directory: Option<String>,
-    /// The snapshot's commit, ending in -dirty if tracked files had changed.
+    /// The upload's commit, ending in -dirty if tracked files had changed.
     pub git_commit: Option<String>,
     /// Working directory; null means a new directory.
     pub directory: Option<String>,

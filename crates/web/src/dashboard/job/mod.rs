@@ -371,7 +371,7 @@ fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
         ("Tasks", html! { @if let Some(tasks) = &job.array { (progress(tasks)) } }),
         ("Checkpoint", code(job.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.path))),
         (
-            "Snapshots",
+            "Saved files",
             html! {
                 @for version in &job.checkpoint_snapshots {
                     div { (code(&version.path)) " " (view::describe_checkpoint(version, format::now())) }

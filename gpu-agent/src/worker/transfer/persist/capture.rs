@@ -133,7 +133,7 @@ impl Operation for BackgroundCapture {
 }
 
 pub(super) fn keeps_changing(what: &str) -> io::Error {
-    io::Error::other(format!("{what} changed during the snapshot, which is tried again"))
+    io::Error::other(format!("{what} changed during the save, which is tried again"))
 }
 
 impl Capture {
@@ -188,7 +188,7 @@ impl Capture {
         match self.moment {
             Moment::Now => recorded.save(baseline),
             _ if recorded.has_changed(baseline) => Err(io::Error::other(format!(
-                "{:?} has changed since the job recorded it, so the snapshot that has it stays",
+                "{:?} has changed since the job recorded it, so the saved version that has it stays",
                 self.source.path
             ))),
             _ => Ok(()),
