@@ -19,7 +19,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand};
-use clap::{Args, CommandFactory, FromArgMatches, Parser};
+use clap::{Args, FromArgMatches, Parser};
 use client::connect;
 use client::exit::{self, Failure};
 use client::global::Global;
@@ -27,7 +27,7 @@ use client::output::{RequestedFormat, logging};
 use client::process::signals;
 use client::submit::job_file;
 
-use commands::{Command, help, short_help};
+use commands::{Command, help, less_common, short_help};
 
 /// A self-contained, Raft-replicated scheduler for GPU clusters.
 #[derive(Debug, Parser)]
@@ -109,7 +109,7 @@ fn main() -> ExitCode {
                 print!("{text}");
                 return ExitCode::SUCCESS;
             }
-            help::with_groups(Cli::command()).try_get_matches_from(&given.words).err().unwrap_or(error).exit()
+            help::with_groups(less_common::hidden()).try_get_matches_from(&given.words).err().unwrap_or(error).exit()
         }
         // Help and version are not errors; anything else is exit code 2.
         Err(error) => {
@@ -145,6 +145,8 @@ fn main() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
 
     #[test]

@@ -255,7 +255,7 @@ const FIELDS: &str = "use --long for more columns, or ares queue -o json with a 
 /// Advice for options of `squeue` without a counterpart.
 fn listing(theirs: &str) -> Option<&'static str> {
     Some(match theirs {
-        "-i" | "--iterate" | "-f" | "--follow" => "did you mean --watch (-w)?",
+        "-i" | "--iterate" | "-f" | "--follow" => "did you mean --watch?",
         "--start" => "the START column shows the latest expected start; see ares why JOB for details",
         "-S" | "--starttime" | "-E" | "--endtime" => "use --since 7d to include jobs that ended in the last seven days",
         "--format" | "--Format" | "-O" | "--noheader" | "--sort" => FIELDS,
@@ -358,7 +358,7 @@ fn sentence(theirs: &str) -> Option<&'static str> {
             "jobs of a lower --priority-class can be preempted, and then restart; ares priority list shows the classes"
         }
         "--infra" | "--cloud" | "--zone" | "--instance-type" => {
-            "choose nodes with --gpu-type or --constraint, and a partner cluster with --cluster or --region"
+            "choose nodes with --gpu-type or --constraint, and a partner cluster with --cluster"
         }
         "--disk-size" | "--disk-tier" | "--tmp" => "omit it: a job uses its node's disk",
         "--ports" => "use ares forward JOB PORT to reach a job's port, or ares service deploy for a stable URL",
@@ -376,7 +376,7 @@ fn sentence(theirs: &str) -> Option<&'static str> {
 fn missing(theirs: &str) -> Option<&'static str> {
     Some(match theirs {
         "rerun" | "retry" | "restart" => {
-            "use ares requeue JOB to restart a running job, or ares resubmit JOB for a finished one"
+            "use ares resubmit JOB to run a finished job again, or ares requeue JOB to move a running job"
         }
         "launch" | "start" => "use ares run -- COMMAND to watch a job, or ares submit -- COMMAND to queue it",
         "autostop" => "a job releases its GPUs when it ends; limit its run time with --time-limit",
@@ -442,7 +442,7 @@ fn verb(theirs: &str) -> Option<&'static str> {
         "sinfo" | "nodes" | "hosts" | "gpus" | "free" | "show-gpus" => "nodes",
         "info" => "show JOB, or ares nodes",
         "dashboard" | "ui" | "web" | "sview" => "open",
-        "stats" => "share, or ares show JOB",
+        "stats" => "report share, or ares show JOB",
         "scancel" | "qdel" | "bkill" | "kill" | "delete" | "del" | "remove" | "stop" | "abort" | "down" => "cancel JOB",
         "sreport" | "cost-report" => "report usage",
         "check" | "sdiag" => "cluster status",
@@ -457,7 +457,7 @@ fn verb(theirs: &str) -> Option<&'static str> {
         "resume" => "release, or ares node resume",
         "drain" => "node drain",
         "scontrol" => "show JOB, or ares node",
-        "sshare" => "share",
+        "sshare" => "report share",
         "sattach" => "attach JOB",
         "tail" => "logs -f JOB",
         _ => return None,
@@ -537,7 +537,7 @@ mod tests {
             ("show", "check for an empty shell variable or $(...) ares queue --me --all lists yours"),
             ("logs -f", "no job was specified"),
             ("queue -o %i", "Use --long for more columns, or ares queue -o json with"),
-            ("queue -i 5", "Did you mean --watch (-w)?"),
+            ("queue -i 5", "Did you mean --watch?"),
             ("queue --start", "column shows the latest expected start"),
             ("submit --error x -- true", "Did you mean --stderr?"),
             ("sbatch job.sh", "ares submit SCRIPT, or submit -- COMMAND?"),
@@ -572,7 +572,7 @@ mod tests {
             ("sacct -X", "Did you mean ares history --me --since 1d?"),
             ("info 3", "ares show 3, or ares nodes?"),
             ("dashboard", "ares open?"),
-            ("stats", "ares share, or ares show JOB?"),
+            ("stats", "ares report share, or ares show JOB?"),
             ("run --dry-run -- true", "ares submit --dry-run shows when"),
             ("submit --exclusive -- true", "Request all GPUs of a node, such as --gpus 8"),
             ("submit --gpu 2 -- true", "Did you mean --gpus?"),
@@ -600,7 +600,7 @@ mod tests {
             ("stop 5", "ares cancel 5?"),
             ("sreport", "ares report usage?"),
             ("seff 5", "ares show 5?"),
-            ("rerun 5", "ares resubmit JOB for a finished one"),
+            ("rerun 5", "ares resubmit JOB to run a finished job again"),
             ("job list", "ares queue, or ares queue --all?"),
             ("job cat 5 stdout", "ares logs 5?"),
             ("task list 5", "ares queue --all?"),

@@ -92,7 +92,7 @@ reasons! {
     TLS_NEEDED Unavailable "run ares login USER@HOST, where HOST runs a replica; nodes and other programs need the CA from a \
          replica's DIR/env";
     LOGIN_NEEDED Unauthenticated "get a token with ares login USER@HOST, where HOST runs a replica; programs can set ARES_TOKEN";
-    ROLE_NEEDED PermissionDenied "an admin can grant a role with ares user set NAME ROLE; ares user lists the admins";
+    ROLE_NEEDED PermissionDenied "an admin can grant a role with ares people set NAME ROLE; ares people lists the admins";
     MACHINE_REMOVED Unauthenticated "run ares invite on a replica's host (with --replica for a replica), then run the command that it prints \
          here";
     TENANT_DENIED PermissionDenied "choose another --tenant from ares tenant list; operators add members with ares tenant set TENANT \

@@ -20,7 +20,7 @@ pub struct Args {
 enum Verb {
     #[command(flatten)]
     Client(cluster::Verb),
-    /// Save, inspect or restore a backup of the cluster
+    /// Same as `ares backup`
     Snapshot(backup::Args),
     /// Rebuild the cluster from one replica after a majority of replicas is permanently lost
     Recover(recover::Args),

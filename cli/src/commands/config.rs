@@ -14,16 +14,15 @@ use serde_json::json;
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "\
-Environment variables (ARES_START, ARES_EXPORT, ARES_SERVER, ARES_CA) override
-these settings, and command-line options override both. For cluster-wide
-settings, see `ares policy`, `ares tenant` and `ares priority`.
+Environment variables such as ARES_SERVER override these settings, and
+command-line options override both. For the defaults of jobs, see `ares init`.
+For cluster-wide settings, see `ares policy`, `ares tenant` and `ares priority`.
 
 EXAMPLES:
-  ares config                       # show all settings and where they come from
-  ares config start here            # start jobs in the current directory by default
-  ares config export WANDB_PROJECT  # also pass this variable to jobs
-  ares config server \"\"             # unset a setting
-  ares config check                 # validate /etc/ares/server.toml and agent.toml")]
+  ares config                   # show all settings and where they come from
+  ares config server gpu1:7401  # use this cluster
+  ares config server \"\"         # unset a setting
+  ares config check             # validate /etc/ares/server.toml and agent.toml")]
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,

@@ -1,33 +1,32 @@
-//! `ares help`: the topics that belong to no single command, and each command's own help.
+//! `ares help`: the topics that belong to no single command, and each command's complete help.
 
 use std::process::ExitCode;
 
-use clap::CommandFactory;
 use client::exit::{Failure, Outcome};
 use client::submit::job_file::schema::schema;
 
 use super::help_topics::{ENVIRONMENT, EXIT_CODES, SCRIPTING};
-use crate::Cli;
+use super::less_common;
 
 /// The maximum line width of help texts.
 pub const WIDTH: usize = 100;
 
-/// The sections of `ares --help`, and the commands in each.
+/// The sections of `ares help`, and the commands in each.
 const GROUPS: [(&str, &str); 6] = [
     (
         "Job",
         "init submit run wait logs show why exec attach forward ssh ssh-config fetch rm cancel hold release \
          requeue resubmit update service",
     ),
-    ("Cluster status", "queue top open nodes topology history share report"),
-    ("Scripting", "checkpoint fence lock get watch"),
+    ("Cluster status", "queue top open nodes topology history report"),
     (
         "Administration",
         "node gpu site tenant priority license partition reservation policy people token invite audit \
-         cluster backup clusters verify bench",
+         cluster backup clusters verify",
     ),
-    ("Daemon", "setup doctor dev server agent gate join"),
+    ("Daemon", "setup doctor dev server agent gate"),
     ("Other", "login config simulate slurm-links completion version help"),
+    ("Less common", less_common::COMMANDS),
 ];
 
 #[derive(Debug, clap::Args)]
@@ -49,7 +48,7 @@ pub fn run(args: Args) -> Outcome {
 }
 
 fn of_command(path: &[String]) -> Result<clap::builder::StyledStr, Failure> {
-    let mut command = with_groups(Cli::command());
+    let mut command = with_groups(less_common::listed_last());
     command.build();
     for name in path {
         command = command.find_subcommand(name).cloned().ok_or_else(|| {
@@ -64,9 +63,13 @@ fn of_command(path: &[String]) -> Result<clap::builder::StyledStr, Failure> {
 /// Lists the subcommands by group in the help. clap has only one section for them, so each group is rendered separately.
 pub fn with_groups(root: clap::Command) -> clap::Command {
     let sections = GROUPS.map(|(title, names)| {
-        let commands = names.split(' ').filter_map(|name| root.find_subcommand(name)).enumerate();
+        let commands = names.split(' ').filter_map(|name| root.find_subcommand(name));
+        let shown: Vec<&clap::Command> = commands.filter(|command| !command.is_hide_set()).collect();
+        if shown.is_empty() {
+            return String::new();
+        }
         let list = clap::Command::new("ares")
-            .subcommands(commands.map(|(order, command)| command.clone().display_order(order)))
+            .subcommands(shown.into_iter().enumerate().map(|(order, command)| command.clone().display_order(order)))
             .disable_help_subcommand(true)
             .max_term_width(WIDTH)
             .help_template("{subcommands}")
@@ -81,9 +84,10 @@ pub fn with_groups(root: clap::Command) -> clap::Command {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
+    use clap::{CommandFactory, Parser};
 
     use super::*;
+    use crate::Cli;
 
     #[test]
     fn each_visible_command_is_in_one_group() {
@@ -100,6 +104,7 @@ mod tests {
     fn aliases_parse_like_the_released_names() {
         let parse = |line: &str| format!("{:?}", Cli::try_parse_from(line.split(' ')).expect(line).command);
         assert_eq!(parse("ares user list"), parse("ares people list"));
+        assert_eq!(parse("ares report service"), parse("ares report waits"));
         let backup = parse("ares backup inspect dir").replace("Backup", "Snapshot");
         assert!(parse("ares cluster snapshot inspect dir").contains(&backup));
     }

@@ -7,6 +7,7 @@ mod config;
 mod gpu;
 pub mod help;
 mod help_topics;
+pub mod less_common;
 mod man;
 pub mod short_help;
 mod simulate;
@@ -117,9 +118,9 @@ pub enum Command {
     Reservation(reservation::Args),
     /// Show or change the scheduling and preemption policy
     Policy(policy::Args),
-    /// Show each tenant's usage and fair share
-    Share(tenant::ShareArgs),
-    /// Report GPU usage, idle GPUs and wait times
+    /// Same as `ares report share`
+    Share,
+    /// Report GPU usage, fair shares, idle GPUs and wait times
     Report(report::Args),
     /// List nodes
     Nodes(node::ListArgs),
@@ -147,13 +148,13 @@ pub enum Command {
     Checkpoint(checkpoint::Args),
     /// Manage the cluster's replicas (the Raft group)
     Cluster(cluster::Args),
-    /// Save, inspect or restore a backup (same as `ares cluster snapshot`)
+    /// Save, inspect or restore a backup
     Backup(backup::Args),
     /// Manage partner clusters and list their free GPUs
     Clusters(federation::Args),
     /// Print a command that adds one host to a secure cluster
     Invite(invite::Args),
-    /// Add this host to a secure cluster using an invitation
+    /// Like `ares setup` with an invitation, but run the daemon in the foreground
     Join(join::Args),
     /// Log in to a secure cluster over SSH and save the access token
     Login(login::Args),
@@ -162,7 +163,7 @@ pub enum Command {
     /// Manage access tokens for a secure cluster
     Token(token::Args),
     /// Manage the users of a secure cluster and their roles
-    #[command(visible_alias = "user")]
+    #[command(alias = "user")]
     People(users::Args),
     /// Show or change your settings, or validate a service's configuration file
     Config(config::Args),
@@ -297,7 +298,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Partition(args) => partition::run(args, global),
         Command::Reservation(args) => reservation::run(args, global),
         Command::Policy(args) => policy::run(args, global),
-        Command::Share(args) => tenant::share(args, global),
+        Command::Share => report::share::run(&global),
         Command::Report(args) => report::run(args, global),
         Command::Nodes(args) => node::list(args, global),
         Command::Node(args) => node::run(args, global),

@@ -1,22 +1,22 @@
-//! `-h`: a command's common options and an example, on one screen. `--help` and `ares help` have everything.
+//! `-h`: a command's common options and an example, on one screen. `--help` has more, and `ares help` everything.
 
 use std::ffi::OsString;
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command};
 
 use super::help::WIDTH;
-use crate::Cli;
+use super::less_common;
 
 const MAX_EXAMPLES: usize = 2;
 
 /// What to show of the commands whose options and subcommands do not fit. The empty path is `ares` itself.
 const COMMON: &[(&str, &str)] = &[
     ("", "init run submit queue logs show why wait fetch cancel resubmit service nodes open"),
-    ("submit", "gpus nodes gpus-per-node mem time-limit name env upload input each-line retries"),
-    ("run", "gpus nodes gpus-per-node mem time-limit name env upload input pty retries"),
+    ("submit", "gpus nodes gpus-per-node mem time-limit name env upload persist input each-line retries"),
+    ("run", "gpus nodes gpus-per-node mem time-limit name env upload persist input pty retries"),
     ("dev", "gpus dir time-limit env each-line retries"),
     ("service deploy", "ready instances gpus gpu-type mem image env upload idle-after"),
-    ("update", "time-limit priority gpus mem after array-limit me"),
+    ("update", "time-limit nice gpus mem after array-limit me"),
     ("queue", "me user state name by all since long watch"),
     ("history", "me user state name since until by limit"),
     ("tenant create", "parent weight guarantee limit-gpus budget max-limit owners members"),
@@ -84,6 +84,7 @@ ares cluster level 6
 ares cluster secure --dir /var/lib/ares/server
 ares cluster rotate --dir /var/lib/ares/server
 ares cluster extend-leases 2h
+ares backup save ares.backup
 ares cluster snapshot save ares.backup
 ares cluster snapshot rotate /var/backups/ares --keep 14
 ares cluster snapshot inspect ares.backup
@@ -110,7 +111,7 @@ ares version --replica";
 pub fn for_line(words: &[OsString]) -> Option<String> {
     let words: Vec<&str> = words.iter().skip(1).filter_map(|word| word.to_str()).collect();
     let flag = words.iter().position(|word| ["-h", "--help", "--"].contains(word)).filter(|at| words[*at] == "-h")?;
-    let mut root = Cli::command();
+    let mut root = less_common::hidden();
     root.build();
     let mut path = vec![&root];
     for word in &words[..flag] {
@@ -153,7 +154,7 @@ fn render(path: &[&Command]) -> String {
     lines.extend(examples.first().map(|_| "\nExamples:".to_owned()));
     lines.extend(examples.iter().map(|example| format!("  {example}")));
     lines.push(format!(
-        "\n`{typed} --help` has all {}.",
+        "\n`{typed} --help` has more {}.",
         if path.len() == 1 { "commands" } else { "options and details" }
     ));
     lines.join("\n") + "\n"
@@ -206,9 +207,10 @@ fn examples(path: &[&Command], typed: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
+    use clap::{CommandFactory, Parser};
 
     use super::*;
+    use crate::Cli;
 
     const SCREEN_LINES: usize = 24;
 

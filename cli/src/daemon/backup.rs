@@ -1,4 +1,4 @@
-//! `ares cluster snapshot`: copies of the whole cluster. `save`, `rotate` and `confirm` ask a running cluster;
+//! `ares backup`: copies of the whole cluster. `save`, `rotate` and `confirm` ask a running cluster;
 //! `inspect` and `restore` need only files.
 
 use std::path::{Path, PathBuf};
@@ -25,7 +25,6 @@ use super::new_group::{failure, in_dir, next_steps, print, report, warn_without_
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 EXAMPLES:
-  ares backup save ./backup
   ares backup rotate /var/backups/ares --keep 14
   ares backup inspect ./backup
   ares backup restore ./backup --dir ./restored --hold

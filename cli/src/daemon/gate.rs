@@ -51,7 +51,7 @@ pub struct Args {
     /// Socket to listen on; if you change it, users must set ARES_GATE
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     socket: PathBuf,
-    /// Name to register this host under, with `ares join` [default: the hostname]
+    /// Name to register this host under when it joins [default: the hostname]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
 }

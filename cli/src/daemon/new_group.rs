@@ -1,4 +1,4 @@
-//! What `ares cluster snapshot restore` and `ares cluster recover` tell about the new group, or why there is none.
+//! What `ares backup restore` and `ares cluster recover` tell about the new group, or why there is none.
 
 use std::path::Path;
 

@@ -84,11 +84,16 @@ fn every_command_and_topic_has_help() {
     let page = include_str!("../../../docs/reference/cli.md");
     for name in names {
         run(ares(&["help", name])).ok().shows(&[&format!("Usage: ares {name}")]);
-        assert_eq!(flags_in(&run(ares(&["help", name])).out), flags_in(&run(ares(&[name, "--help"])).ok().out));
+        let (all, common) = (run(ares(&["help", name])).out, run(ares(&[name, "--help"])).ok().out);
+        let all = flags_in(&all);
+        assert!(flags_in(&common).iter().all(|flag| all.contains(flag)), "{name}");
         assert!(page.contains(&format!("`{name}")), "docs/reference/cli.md does not tell of {name}");
     }
     assert_eq!(run(ares(&["help", "scripting"])).ok().out, include_str!("../../../docs/guide/scripting.md"));
     assert!(run(ares(&["submit", "-h"])).ok().shows(&["--gpus"]).out.lines().count() <= 24);
+    assert!(!run(ares(&["--help"])).ok().out.contains("\n  lock "));
+    assert!(!flags_in(&run(ares(&["submit", "--once", "--help"])).ok().out).contains(&"--once"));
+    run(ares(&["help", "submit"])).ok().shows(&["--once"]);
     run(ares(&["help", "lock", "run"])).ok().shows(&["Usage: ares lock run"]);
 }
 
@@ -102,7 +107,7 @@ fn every_flag_in_the_environment_help_exists() {
         .map(|word| word.trim_end_matches([',', '.', ':']))
         .collect();
     assert!(flags.len() >= 7, "{flags:?}");
-    let helps = ["submit", "server", "agent"].map(|command| run(ares(&[command, "--help"])).ok().out);
+    let helps = ["submit", "server", "agent"].map(|command| run(ares(&["help", command])).ok().out);
     for flag in flags {
         let named = |help: &String| help.split_whitespace().any(|word| word == flag);
         assert!(helps.iter().any(named), "no command has {flag}");

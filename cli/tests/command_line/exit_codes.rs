@@ -57,7 +57,8 @@ fn limits(cluster: &Cluster) {
     let expected =
         ["FAILED (OUT_OF_MEMORY, attempt 1, ", " MiB of memory, and --mem allows 64 MiB", "such as --mem 128MiB"];
     cluster.ares(&["wait", &greedy]).code(137).says(&expected);
-    cluster.ares(&["show", &greedy]).ok().shows(&["Again      ares submit --mem 128MiB "]);
+    let again = format!("Again      ares resubmit {greedy} --mem 128MiB\n");
+    cluster.ares(&["show", &greedy]).ok().shows(&[&again, "ares submit --mem 128MiB "]);
     let attempt = cluster.json(&["show", &greedy])["attempts"][0].clone();
     assert_eq!(attempt["cause"], "OUT_OF_MEMORY");
     assert!(attempt["peak_mem_mib"].as_u64() >= Some(64), "{attempt}");

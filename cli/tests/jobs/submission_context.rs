@@ -98,7 +98,7 @@ fn environments(cluster: &Cluster) {
     };
     let plain = get(&[]);
     assert!(plain.contains(&format!("VIRTUAL_ENV={venv}\n")) && !plain.contains("SECRET"), "{plain}");
-    let again = ["Again      ares submit ", "  activate the job's environment (VIRTUAL_ENV) first, or use"];
+    let again = ["  afresh   ares submit ", "  activate the job's environment (VIRTUAL_ENV) first, or use"];
     let job = in_dir(cluster, &cluster.path("."), &["submit", "--", "env"], &env).ok().out.trim_end().to_owned();
     cluster.ares(&["wait", &job]).ok();
     cluster.ares(&["show", &job]).ok().shows(&again);

@@ -42,7 +42,7 @@ fn each_attempt_gets_its_own_copy_of_the_upload() {
     let read = |name: &str| fs::read_to_string(cluster.path(name)).unwrap();
     assert_eq!([read("results/src/notes"), read("results/src/made")], ["original\nchanged\n", "kept.bin\nsrc\n"]);
     assert!(!cluster.path("results/src/job.sh").exists());
-    let again = cluster.ares(&["resubmit", &task]).ok().says(&["reuses the old snapshot"]);
+    let again = cluster.ares(&["resubmit", &task]).ok().says(&["reuses the old upload"]);
     cluster.ares(&["wait", again.out.trim()]).ok();
     assert_eq!(read("n1.log").matches("downloaded an upload").count(), 1);
 }

@@ -345,7 +345,7 @@ fn users_have_the_permissions_of_their_role() {
     by(&alice, &cluster, &["queue", "--me", "-o", "name"]).ok().shows(&[&job]);
     by(&bob, &cluster, &["cancel", &job]).refused(4, &["alice's", "you are bob (by the token \"bob\")", "an operator"]);
     by(&bob, &cluster, &["policy", "set", "--order", "fifo"])
-        .refused(4, &["you are bob (by the token \"bob\"), a user", "this requires an operator", "ares user set"]);
+        .refused(4, &["you are bob (by the token \"bob\"), a user", "this requires an operator", "ares people set"]);
     by(&bob, &cluster, &["token", "create", "--expires", "1h"])
         .refused(4, &["only an admin's token can manage tokens"]);
     by(&bob, &cluster, &["invite"]).refused(4, &["you are bob", "this requires an admin"]);

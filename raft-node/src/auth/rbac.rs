@@ -140,7 +140,7 @@ impl Replica {
                 refused => {
                     tracing::warn!(
                         ?refused,
-                        "{name} is not an admin yet: as root, run ares user set {name} admin on this host"
+                        "{name} is not an admin yet: as root, run ares people set {name} admin on this host"
                     );
                     return;
                 }

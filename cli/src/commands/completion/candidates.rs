@@ -70,12 +70,19 @@ impl<'a> CursorContext<'a> {
         self.command.get_arguments().find(has_name)
     }
 
+    fn short(&self, letter: char) -> Option<&'a Arg> {
+        let has_letter = |option: &&Arg| {
+            option.get_short() == Some(letter)
+                || option.get_all_short_aliases().is_some_and(|all| all.contains(&letter))
+        };
+        self.command.get_arguments().find(has_letter)
+    }
+
     /// The option at the end of `-lu`, if its value is the next word and not the rest of this one.
     fn last_short(&self, letters: &str) -> Option<&'a Arg> {
-        let option = |letter: char| self.command.get_arguments().find(|option| option.get_short() == Some(letter));
         let taking = letters
             .char_indices()
-            .find_map(|(at, letter)| Some((at, option(letter).filter(|option| takes_value(option))?)));
+            .find_map(|(at, letter)| Some((at, self.short(letter).filter(|option| takes_value(option))?)));
         taking.filter(|(at, _)| letters[*at..].chars().count() == 1).map(|(_, option)| option)
     }
 
@@ -200,12 +207,10 @@ fn live(command: &Command, argument: &Arg) -> Option<Kind> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     fn at(line: &str) -> Candidates {
-        let mut root = crate::Cli::command();
+        let mut root = crate::commands::less_common::hidden();
         root.build();
         let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let (typed, before) = words.split_last().expect("a word");
@@ -227,7 +232,8 @@ mod tests {
         has("", "submit");
         has("clus", "cluster");
         has("cluster ", "members");
-        has("cluster snapshot ", "save");
+        has("backup ", "rotate");
+        has("lock ", "acquire");
         has("-o json node ", "drain");
         has("submit --g", "--gpus");
         has("agent --containment ", "pidns");
@@ -240,6 +246,9 @@ mod tests {
         has("queue --state ", "running");
         has("queue -t running,p", "running,pending");
         assert!(!words("").iter().any(|word| word == "complete" || word == "man"), "they are hidden");
+        for (line, less_common) in [("", "share"), ("submit --", "--once"), ("backup ", "save"), ("config ", "start")] {
+            assert!(!words(line).iter().any(|word| word == less_common), "{line}");
+        }
         assert_eq!(words("submit --name "), Vec::<String>::new());
     }
 

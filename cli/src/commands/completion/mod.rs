@@ -7,11 +7,10 @@ mod live;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::CommandFactory;
 use client::exit::Outcome;
 use client::global::Global;
 
-use crate::Cli;
+use super::less_common;
 use candidates::Candidates;
 
 #[derive(Debug, clap::Args)]
@@ -59,7 +58,8 @@ pub struct CompleteArgs {
 pub fn complete(args: CompleteArgs, global: &Global) -> Outcome {
     let words: Vec<String> = args.words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let (typed, before) = words.split_last().map_or(("", &words[..]), |(typed, before)| (typed.as_str(), before));
-    let mut command = Cli::command();
+    let is_help = before.first().is_some_and(|word| word == "help");
+    let mut command = if is_help { less_common::listed_last() } else { less_common::hidden() };
     command.build();
     match candidates::next(&command, before, typed) {
         Candidates::Files => println!(":files"),

@@ -150,7 +150,7 @@ pub struct JobRequest {
     #[arg(long, default_value_t = 0, allow_negative_numbers = true, value_name = "N")]
     #[schemars(range(min = -10_000, max = 10_000))]
     pub nice: i32,
-    /// Priority class to use instead of --priority (see `ares priority list`)
+    /// Priority class; higher classes are scheduled first (see `ares priority list`)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME", conflicts_with = "priority")]
     #[schemars(description = "A class from /v1/priorities; replaces priority")]
     pub priority_class: String,
@@ -292,7 +292,7 @@ pub struct JobRequest {
     #[arg(allow_negative_numbers = true)]
     #[schemars(length(max = 255), inner(range(min = 1, max = 255)))]
     pub retry_on: Vec<u32>,
-    /// Set an environment variable; NAME without a value passes on your current value
+    /// Set an environment variable
     #[arg(long, short = 'e', value_name = "NAME=VALUE")]
     #[serde(deserialize_with = "json::input_entries")]
     #[schemars(with = "HashMap<String, String>")]
@@ -310,8 +310,8 @@ pub struct JobRequest {
     #[arg(long, value_name = "slurm", value_parser = ["slurm"], hide_possible_values = true)]
     #[serde(skip)]
     pub compat: Option<String>,
-    /// Working directory, absolute or relative to the current one [default: the current directory if the command refers
-    /// to a path in it, with --pty, or with `ares dev`; otherwise a new directory on the node]
+    /// Working directory, absolute or relative to the current one [default: the current directory after `ares init`;
+    /// otherwise usually a new directory on the node]
     #[arg(long, short = 'D', default_value = "", hide_default_value = true, value_name = "DIR")]
     #[serde(rename = "directory")]
     #[schemars(description = "Absolute working directory, which must exist on the nodes; defaults to a new directory")]
@@ -332,7 +332,7 @@ pub struct JobRequest {
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ADDRESS")]
     #[schemars(description = "Comma-separated addresses; defaults to the user name")]
     pub mail_user: String,
-    /// Run in a snapshot of DIR, without what .gitignore and .aresignore exclude [default DIR: the current directory]
+    /// Run in a copy of DIR, without what .gitignore and .aresignore exclude [default DIR: the current directory]
     #[arg(long, value_name = "DIR", num_args = 0..=1, default_missing_value = ".", help_heading = FILES)]
     #[schemars(length(min = 64, max = 64))]
     #[schemars(description = "Digest of an archive from PUT /v1/uploads/{digest}; each attempt runs in its own copy")]

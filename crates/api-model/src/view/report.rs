@@ -173,7 +173,7 @@ impl IdleJob {
     }
 }
 
-/// As `ares report service -o json` prints it.
+/// As `ares report waits -o json` prints it.
 #[derive(Serialize, JsonSchema)]
 pub struct ServiceReport {
     pub since: Timestamp,

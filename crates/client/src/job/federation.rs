@@ -27,7 +27,7 @@ pub(super) fn resolve(request: &mut JobRequest) -> Result<(), Failure> {
         return Err(Failure::usage(
             "--max-price, --data and --return-after are for jobs that may run in another cluster",
         )
-        .advise("add --anywhere, --cluster NAME or --region REGION"));
+        .advise("add --anywhere or --cluster NAME"));
     }
     Ok(())
 }

@@ -30,7 +30,8 @@ pub fn unused_gpus_hint(spec: &v1::JobSpec) -> Option<String> {
         || programs.windows(2).any(|pair| pair[0].starts_with("python") && pair[1] == "-m");
     let has_launcher = programs.iter().any(|word| LAUNCHERS.contains(word));
     (shape.gpus_per_rank.max(shape.most_gpus_per_rank) > 1 && runs_python && !has_launcher).then(|| {
-        "LOCAL_RANK is set, so frameworks such as Transformers may use only one GPU. Add --rank-variables auto."
+        "LOCAL_RANK is set, so frameworks such as Transformers may use only one GPU. Run ares init, or add \
+         rank-variables = \"auto\" to ares.toml."
             .to_owned()
     })
 }

@@ -1,4 +1,4 @@
-//! The command line that submits a job again, built from the cluster's record of the job.
+//! The command lines that run a job again, built from the cluster's record of the job.
 
 use api_model::request::Flags;
 use proto::v1;
@@ -8,8 +8,17 @@ use super::outcome::is_skipped_alone;
 use crate::job::environment::{VIRTUAL_ENV_ROOTS, is_activated};
 use crate::job::{default_name, flags};
 use crate::output::humanize::quoted;
+use crate::values::spelled_mib;
 
-/// Leaves out the environment, times and dependencies. A job that ran out of memory gets more. `None` for a job that read
+/// Continues from the job's files. A job that ran out of memory gets more.
+pub fn command(job: &v1::Job) -> String {
+    let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
+    let mib = shape.filter(|_| out_of_memory::was_short(job)).map_or(0, out_of_memory::next_mib);
+    let more = if mib > 0 { format!(" --mem {}", spelled_mib(mib)) } else { String::new() };
+    format!("ares resubmit {}{more}", crate::array::label(job))
+}
+
+/// Leaves out the files, the environment, times and dependencies. A job that ran out of memory gets more. `None` for a job that read
 /// input piped to `ares run`, or was typed to.
 /// `site_lease_ms`: the lease of jobs that name none.
 pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {

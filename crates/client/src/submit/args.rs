@@ -117,7 +117,7 @@ Instances are named after the service, and a failed one is replaced, so --name
 and --retries have no effect.
 
 EXAMPLES:
-  ares service deploy qwen --gpus 1 --gpu-ids index --instances 0..4 --ready /health -- \
+  ares service deploy qwen --gpus 1 --instances 0..4 --ready /health -- \
       sh -c 'exec vllm serve MODEL --host 127.0.0.1 --port $PORT'")]
 pub struct DeployArgs {
     /// Service name, which is part of its URL

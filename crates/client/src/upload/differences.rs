@@ -71,7 +71,11 @@ pub fn warnings(listing: &Listing, start: &Path, body: &v1::Body) -> Vec<String>
             job.local_references(),
             "Use relative paths unless the nodes share it",
         ),
-        ("The job will not get your", job.unexported_python_path(), "Add --env PYTHONPATH to import from the snapshot"),
+        (
+            "The job will not get your",
+            job.unexported_python_path(),
+            "Add --export PYTHONPATH to import from the upload",
+        ),
         (
             "The command queries git, but the job has no",
             job.queried_repository(),

@@ -272,7 +272,7 @@ fn why_names_the_jobs_ahead_of_one_that_used_its_time_slice() {
 
 const USES_LESS: &str = "its current usage is lower relative to its weight, which counts more than past usage";
 
-/// `ares share` says that b is owed some GPU time, and a is not.
+/// `ares report share` says that b is owed some GPU time, and a is not.
 #[test]
 fn current_usage_outweighs_an_hour_of_past_usage_in_the_order() {
     let mut site = Site::default();

@@ -120,7 +120,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let word = |at: usize| line.operands.get(at).map(String::as_str).unwrap_or_default();
     let (verb, entity) = (word(0), word(1));
     if !begins(verb, "show") && !begins(verb, "list") {
-        let why = "sacctmgr is read-only; make changes with ares tenant, ares priority and ares user";
+        let why = "sacctmgr is read-only; make changes with ares tenant, ares priority and ares people";
         return Err(SlurmError::new(format!("{verb:?} is not supported: {why}")));
     }
     let words = Words(line.operands.get(2..).unwrap_or_default());

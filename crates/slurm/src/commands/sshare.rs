@@ -33,7 +33,7 @@ const OPTIONS: &[Opt] = &[
 pub static PROGRAM: Program = Program {
     name: "sshare",
     operands: "",
-    about: "Shows each account's share and usage; see ares share for details.",
+    about: "Shows each account's share and usage; see ares report share for details.",
     options: &[OPTIONS, COMMON],
     aliases: &[],
     variables: &[],

@@ -55,7 +55,7 @@ fn check_no_readmission(before: &Site, after: &Site) -> Result<(), Status> {
             let cause = Cause::InvalidSiteObject { section: ROLES.to_owned(), name: name.clone() };
             let detail = format!(
                 "{name} was removed from the cluster. Change the role in the file to \"none\", or readmit them first \
-                 with ares user set {name} {}",
+                 with ares people set {name} {}",
                 role.name()
             );
             return Err(errors::with_cause(reason::CONFLICT, cause, &detail));

@@ -61,7 +61,7 @@ pub fn run(args: Args, mut global: Global) -> Outcome {
         Format::Name => println!("{invitation}"),
         Format::Table => {
             println!("sudo ares join {server} {invitation}");
-            eprintln!("{}", next(role));
+            eprintln!("{} To install it as a service there, replace join with setup.", next(role));
         }
     }
     Ok(ExitCode::SUCCESS)

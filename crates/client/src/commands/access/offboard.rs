@@ -1,4 +1,4 @@
-//! `ares user remove`: takes away a user's role, tokens, services, jobs and places in tenants.
+//! `ares people remove`: takes away a user's role, tokens, services, jobs and places in tenants.
 //! It can be repeated after an interruption.
 
 use std::collections::BTreeSet;

@@ -19,9 +19,9 @@ The roles are none, viewer, user, operator and admin; each includes the
 permissions of those before it. The default subcommand is `list`.
 
 EXAMPLES:
-  ares user set ann operator
-  ares user remove bob              # offboard a user
-  ares user set --newcomers viewer  # set the default role")]
+  ares people set ann operator
+  ares people remove bob              # offboard a user
+  ares people set --newcomers viewer  # set the default role")]
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
@@ -70,7 +70,9 @@ fn set(global: &Global, name: String, role: String) -> Outcome {
     eprintln!("The role of {whose} is {role}.");
     if loses_access && let Ok(jobs @ [_, ..]) = runtime()?.block_on(offboard::active_jobs(&client, &whose)).as_deref() {
         let jobs = counted(jobs.len() as u32, "active job");
-        eprintln!("{whose} still has {jobs}. To cancel all jobs and revoke all tokens, run ares user remove {whose}.");
+        eprintln!(
+            "{whose} still has {jobs}. To cancel all jobs and revoke all tokens, run ares people remove {whose}."
+        );
     }
     if let Some(remark) = unknown_users::remark(&client, named) {
         eprintln!("{remark}");

@@ -42,7 +42,7 @@ pub fn secure(args: Args, finish: bool, global: &Global) -> Outcome {
     match go(&args.dir, &wanted, global)? {
         RenewProgress::Done => eprintln!(
             "The cluster is secure. Remote users must now run ares login NAME@HOST, where HOST runs a replica. \
-             Assign roles there as root with ares user set NAME ROLE, and add nodes with ares invite. Take a new \
+             Assign roles there as root with ares people set NAME ROLE, and add nodes with ares invite. Take a new \
              backup: earlier ones restore an open cluster, which the agents now refuse to join."
         ),
         _ => eprintln!(

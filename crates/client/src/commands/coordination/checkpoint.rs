@@ -25,7 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A PATH inside the job's own directory, as with --upload, is snapshotted on each
+Most jobs need only `ares submit --persist`, and no call of this command.
+
+A PATH inside the job's own directory, as with --upload, is saved on each
 node, copied to a second node, and restored for the next attempt. If that fails,
 the command warns and the previous checkpoint stays; only --wait exits with 1.
 For any other PATH, only the name is recorded, even during an outage.
@@ -51,7 +53,7 @@ enum Verb {
         /// The job's progress counter, such as the training step
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
         step: u64,
-        /// Wait until the cluster has replicated the record and two nodes have the snapshot, however long an outage lasts
+        /// Wait until the cluster has replicated the record and two nodes have the checkpoint, however long an outage lasts
         #[arg(long)]
         wait: bool,
         /// Record only the path, because the job's own directory is on shared storage

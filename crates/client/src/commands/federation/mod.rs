@@ -21,8 +21,8 @@ use invitation::Invitation;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Partner clusters see each other's free GPUs and queues. Once an admin allows it,
-they also run each other's jobs submitted with --anywhere, --cluster or
---region. To manage the replicas of one cluster, see `ares cluster`.
+they also run each other's jobs submitted with --anywhere or --cluster.
+To manage the replicas of one cluster, see `ares cluster`.
 
 EXAMPLES:
   ares clusters invite --name munich         # prints a command to run in berlin (--name berlin)

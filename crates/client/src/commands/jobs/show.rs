@@ -96,7 +96,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
             if job.result.is_some() {
                 let policy = client.get_policy(v1::GetPolicyRequest { read }).await.unwrap_or_default();
                 if let Some(line) = resubmit::line(&job, policy.lease_ms) {
-                    more.push(("Again", line));
+                    more.push(("Again", resubmit::command(&job)));
+                    more.push(("  afresh", line));
                     more.extend(resubmit::without(&job).map(|names| ("  without", names)));
                     more.extend(resubmit::parents(&job).map(|after| ("  without", after)));
                     more.extend(resubmit::whole_nodes(&job).map(|option| ("  without", option)));
@@ -408,7 +409,7 @@ fn print_attempts(job: &v1::Job) {
     }
     for version in &job.checkpoint_snapshots {
         let details = view::describe_checkpoint(version, jiff::Timestamp::now().as_millisecond());
-        line("Snapshot", &format!("{}: {details}", version.path));
+        line("Saved", &format!("{}: {details}", version.path));
     }
     for removal in &job.removals {
         let moment = crate::output::humanize::moment(removal.unix_ms);

@@ -42,7 +42,7 @@ EXAMPLES:
   ares update 17 --set-tenant vision       # charge it to another tenant
   ares update 17 --after none              # remove its dependencies
   ares update 17 --array-limit 8           # run at most 8 tasks at once
-  ares update --name 'eval*' --priority 5  # update your jobs with matching names")]
+  ares update --name 'eval*' --nice 5      # update your jobs with matching names")]
 pub struct Args {
     #[command(flatten)]
     jobs: Jobs,
@@ -66,7 +66,7 @@ struct Changes {
     /// Job priority; higher values are scheduled first
     #[arg(long, short = 'p', allow_negative_numbers = true, value_name = "N")]
     priority: Option<i32>,
-    /// Priority class to use instead of --priority (see `ares priority list`)
+    /// Priority class; higher classes are scheduled first (see `ares priority list`)
     #[arg(long, value_name = "NAME", conflicts_with = "priority")]
     priority_class: Option<String>,
     /// Order among jobs of equal priority, from -10000 to 10000; lower values are scheduled first
@@ -140,7 +140,7 @@ struct NewValues<'a> {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     if args.to == Changes::default() && args.needs == Needs::default() && args.options.0.is_empty() {
-        return Err(Failure::usage("no change is given, such as --time-limit, --priority or --gpus").advise(SELECTORS));
+        return Err(Failure::usage("no change is given, such as --time-limit, --nice or --gpus").advise(SELECTORS));
     }
     let limit = args.to.time_limit.as_deref().map(Limit::parse).transpose()?;
     let client = client(&global)?;

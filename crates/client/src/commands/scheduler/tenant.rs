@@ -1,4 +1,4 @@
-//! `ares tenant` and `ares share`: tenants with their shares and limits, and what each has used and is owed.
+//! `ares tenant`: tenants with their shares and limits.
 
 use std::collections::HashMap;
 use std::process::ExitCode;
@@ -132,7 +132,7 @@ pub(crate) struct Set {
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
     default_for: Option<String>,
     /// Target wait time for the tenant's jobs: one of 10s 30s 1m 2m 5m 10m 15m 30m 1h 2h 4h 8h 12h 1d 2d 3d 7d, or
-    /// `none`. `ares report service` shows whether it is met
+    /// `none`. `ares report waits` shows whether it is met
     #[arg(long, value_name = "TIME")]
     start_within: Option<String>,
     /// Percentage of jobs that should meet the --start-within target [default: 95]
@@ -295,7 +295,7 @@ fn counts(option: &str, text: &str) -> Result<HashMap<String, u32>, Failure> {
         .collect()
 }
 
-fn tenants(global: &Global) -> Result<v1::ListTenantsReply, Failure> {
+pub(crate) fn tenants(global: &Global) -> Result<v1::ListTenantsReply, Failure> {
     Ok(runtime()?.block_on(client(global)?.list_tenants(v1::ListTenantsRequest { read: read_mode(false) }))?)
 }
 
@@ -387,11 +387,11 @@ fn promised(tenant: &v1::Tenant) -> String {
     }
 }
 
-fn age(ms: u64) -> String {
+pub(crate) fn age(ms: u64) -> String {
     output::age(i64::try_from(ms).unwrap_or(i64::MAX))
 }
 
-fn indented(tenant: &v1::Tenant) -> String {
+pub(crate) fn indented(tenant: &v1::Tenant) -> String {
     format!("{}{}", "  ".repeat(tenant.depth as usize), tenant.name)
 }
 
@@ -403,7 +403,7 @@ fn by_type(counts: &HashMap<String, impl std::fmt::Display>) -> String {
     if texts.is_empty() { "-".to_owned() } else { texts.join(", ") }
 }
 
-fn uses(tenant: &v1::Tenant) -> String {
+pub(crate) fn uses(tenant: &v1::Tenant) -> String {
     match (tenant.used_gpus.is_empty(), tenant.used_cores) {
         (true, 0) => "-".to_owned(),
         (true, cores) => format!("{cores} cores"),
@@ -425,46 +425,11 @@ fn limits(tenant: &v1::Tenant) -> String {
     if texts.is_empty() { "-".to_owned() } else { texts.join(", ") }
 }
 
-#[derive(Debug, clap::Args)]
-pub struct ShareArgs {}
-
-/// Each tenant's past usage, which halves once per half-life, and what it is owed.
-pub fn share(_: ShareArgs, global: Global) -> Outcome {
-    let reply = tenants(&global)?;
-    let heads = ["TENANT", "WEIGHT", "FAIR", "USED", "GPU HOURS", "OWED", "USES NOW"];
-    let rows = reply.tenants.iter().map(|tenant| Row {
-        name: tenant.name.clone(),
-        cells: vec![
-            indented(tenant),
-            tenant.weight.to_string(),
-            percent(tenant.fair_ppm),
-            percent(tenant.used_ppm),
-            hours(tenant.usage_gpu_ms),
-            owed(tenant),
-            uses(tenant),
-        ],
-        json: view::to_json(view::Tenant::new(tenant)),
-    });
-    output::rows(global.output, &heads, rows.collect());
-    if global.output == Format::Table {
-        eprintln!(
-            "Usage decays with a half-life of {}; shares are relative to sibling tenants.",
-            age(reply.half_life_ms)
-        );
-        eprintln!("When the next job is chosen, a tenant's current usage counts far more than its past usage.");
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-fn percent(ppm: u32) -> String {
-    format!("{:.1} %", f64::from(ppm) / 10_000.0)
-}
-
-fn hours(gpu_ms: u64) -> String {
+pub(crate) fn hours(gpu_ms: u64) -> String {
     format!("{:.2}", gpu_ms as f64 / 3_600_000.0)
 }
 
-fn owed(tenant: &v1::Tenant) -> String {
+pub(crate) fn owed(tenant: &v1::Tenant) -> String {
     format!("{:+.2}", tenant.owed_gpu_ms as f64 / 3_600_000.0)
 }
 

@@ -74,8 +74,8 @@ pub(super) async fn view(visit: &PageRequest<'_>) -> Result<View, Problem> {
             section.card { (render_report(&daily, |daily| of_days(daily, since_unix_ms, days))) }
             section.card { div.head { h2 { "Held and idle now" } code { "ares report idle" } } (render_report(&idle, of_idle)) }
         }
-        section.card { div.head { h2 { "Waits" } code { "ares report service --since " (since) } } (render_report(&service, of_service)) }
-        section.card { div.head { h2 { "Tenants now" } code { "ares share" } } (of_tenants(&tenants)) }
+        section.card { div.head { h2 { "Waits" } code { "ares report waits --since " (since) } } (render_report(&service, of_service)) }
+        section.card { div.head { h2 { "Tenants now" } code { "ares report share" } } (of_tenants(&tenants)) }
     };
     let command = format!("ares report usage --by {by} --since {since}");
     Ok(View { title: "Usage".into(), tab: Tab::Usage, command, unix_ms: now, main })

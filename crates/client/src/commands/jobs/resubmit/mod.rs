@@ -40,7 +40,7 @@ EXAMPLES:
   ares resubmit --failed 17              # rerun the failed tasks of array 17
   ares resubmit --failed 17 --mem 64GiB  # the same, with more memory per process
   ares resubmit 17_3 17_8-9              # rerun tasks 3, 8 and 9 of array 17
-  ares resubmit --failed $(ares history --me --since 1d -t failed -o name)")]
+  ares resubmit --failed $(ares history --me --since 1d --state failed -o name)")]
 pub struct Args {
     /// Job IDs (17), array tasks (17_5, 17_50-99 or 17_1,5,7-9), a range of your jobs (40-60), `last` for your
     /// latest job, or names of your jobs
@@ -275,7 +275,7 @@ async fn old(
     in_part.extend(Some(found.array_job_id).filter(|array| *array != 0));
     let Some(result) = &found.result else {
         return Err(Failure::new(CONFLICT, format!("job {job} has not ended: it is {}", found.state))
-            .advise(format!("restart it with ares requeue {job}, or start another job with ares submit")));
+            .advise(format!("move it with ares requeue {job}, or start another job with ares submit")));
     };
     let is_meant = outcomes.is_empty() || outcomes.contains(&result.outcome.as_str());
     let ranges = vec![v1::IndexRange { first: found.array_index, last: found.array_index }];
@@ -430,7 +430,7 @@ async fn submit(
         );
     }
     if !overrides.has("upload") && body.upload.is_some() {
-        eprintln!("It reuses the old snapshot of your files; --upload takes a new one.");
+        eprintln!("It reuses the old upload of your files; --upload sends a new one.");
     }
     Ok(new)
 }

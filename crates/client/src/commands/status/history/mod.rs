@@ -12,14 +12,14 @@ use crate::global::Global;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Jobs are selected by the time they finished. The cluster keeps them for 90 days;
-for a permanent record, save this command's output every month.
+for a permanent record, save this command's output every month. For GPU hours,
+see `ares report usage`.
 
 EXAMPLES:
-  ares history --me --since 7d                                  # your jobs of the last week
-  ares history --me --by name                                   # which jobs hold your files
+  ares history --me --since 7d                               # your jobs of the last week
+  ares history --me --by name                                # which jobs hold your files
   ares history --since 1d --state failed --name 'eval*'
-  ares history --since 2026-11-01 --until 2026-12-01 --by user  # monthly totals per user
-  ares history --since 2026-11-01 --until 2026-12-01 -o csv     # export for a spreadsheet")]
+  ares history --since 2026-11-01 --until 2026-12-01 -o csv  # export for a spreadsheet")]
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,

@@ -38,7 +38,7 @@ See `ares why JOB` for details. RAN is the run time of the latest attempt.
 EXAMPLES:
   ares queue --me                # list your pending and running jobs
   ares queue --by user           # who holds GPUs, and who waits
-  ares queue -w -u ann           # watch ann's jobs until you press Ctrl-C
+  ares queue --watch -u ann      # watch ann's jobs until you press Ctrl-C
   ares queue --me --since 7d -l  # include the last week's jobs (see also: ares history)")]
 pub struct Args {
     #[command(flatten)]

@@ -3,8 +3,9 @@
 mod budget;
 mod efficiency;
 mod idle;
-mod service;
+pub mod share;
 mod usage;
+mod waits;
 
 use jiff::Timestamp;
 use proto::days::midnight_ms;
@@ -23,7 +24,8 @@ EXAMPLES:
   ares report usage --since 7d --by day,gpu-type --tenant vision
   ares report efficiency      # where all GPU hours went
   ares report idle --for 30m  # jobs whose GPUs have been idle for 30 minutes
-  ares report service         # wait times compared with their targets")]
+  ares report share           # each tenant's usage and fair share
+  ares report waits           # wait times compared with their targets")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -36,7 +38,10 @@ enum Verb {
     /// List running jobs whose GPUs are idle
     Idle(idle::Args),
     /// Show how long each tenant's jobs waited to start, compared with its target
-    Service(service::Args),
+    #[command(alias = "service")]
+    Waits(waits::Args),
+    /// Show each tenant's usage and fair share
+    Share,
     /// Split all GPU hours into busy, idle, lost, free and out of service
     Efficiency(efficiency::Args),
     /// Show this month's balance of each tenant that has a GPU-hour budget
@@ -47,7 +52,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
         Verb::Usage(args) => usage::run(args, &global),
         Verb::Idle(args) => idle::run(args, &global),
-        Verb::Service(args) => service::run(args, &global),
+        Verb::Waits(args) => waits::run(args, &global),
+        Verb::Share => share::run(&global),
         Verb::Efficiency(args) => efficiency::run(args, &global),
         Verb::Budget => budget::run(&global),
     }

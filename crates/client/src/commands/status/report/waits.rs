@@ -1,4 +1,4 @@
-//! `ares report service`.
+//! `ares report waits`.
 
 use std::process::ExitCode;
 
@@ -55,7 +55,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     };
     let client = client(global)?;
     let report = runtime()?.block_on(async {
-        needs_level(&client, &[(true, "ares report service", 2)]).await?;
+        needs_level(&client, &[(true, "ares report waits", 2)]).await?;
         Ok::<_, Failure>(client.get_service(request).await?)
     })?;
     let rows: Vec<Row> = report.tenants.iter().map(row).collect();
