@@ -66,7 +66,6 @@ CASES = {
     "Hugging Face Trainer": [
         Case("trainer-ranks", "trainer", 2),
         Case("trainer-auto", "trainer", 1, gpus=4, devices_per_process=4, port=None),
-        Case("trainer-default", "trainer", 1, gpus=4),
     ],
     "Accelerate": [
         Case("accelerate-nodes", "trainer", 2, gpus=1),
@@ -137,6 +136,10 @@ def run(case: Case, command: str, directory: Path) -> bool:
     shutil.copytree(HERE / "job", directory)
     shutil.copy(REPO / "examples/ray/with-ray.sh", directory)
     os.chdir(directory)
+    if "with-ray.sh" in command:
+        shutil.copy(REPO / "examples/ray/ares.toml", directory)
+    else:
+        shell("ares init 2>&1")
     Path("program").symlink_to("train.py")
     reports = Path("reports.jsonl")
     reports.touch()

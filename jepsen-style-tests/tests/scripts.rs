@@ -137,11 +137,9 @@ fn the_partition_script_isolates_the_leader_until_links_are_healed() {
 #[test]
 fn up_starts_all_agents_after_an_agent_directory_is_renamed() {
     let scripts = Scripts::up();
-    let (_, servers) = scripts.ares("cluster status -o name");
-    let server = servers.lines().next().expect("an address").to_owned();
     let rights = if rustix::process::geteuid().is_root() { &["--allow-root-jobs"][..] } else { &[] };
     for name in ["m1", "m2"] {
-        let machine = [&*server, "--name", name, "--gpus", "sim:rtx4090x8"];
+        let machine = ["--name", name, "--gpus", "sim:rtx4090x8"];
         scripts.done("join", &[&machine[..], rights].concat());
     }
     let gate = tempfile::NamedTempFile::new().expect("a temporary file");
