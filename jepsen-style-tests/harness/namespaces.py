@@ -1,0 +1,33 @@
+"""Namespaces for a whole script, and for one simulated host."""
+
+import atexit
+import subprocess
+
+from .waiting import require
+
+# A script that runs itself again under this command is init, so all other processes end with it.
+UNSHARE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc")
+
+
+def are_available() -> bool:
+    """They need root and iproute2."""
+    probe = f"{' '.join(UNSHARE)} nsenter sh -c 'ip link add type bridge && ip link add type veth'"
+    return subprocess.run(probe, shell=True, capture_output=True).returncode == 0
+
+
+class Host:
+    """New namespaces of these kinds, such as `--net`. They last until `close`, or until this script ends."""
+
+    def __init__(self, *kinds: str) -> None:
+        command = ["unshare", *kinds, "sh", "-c", "echo; exec cat"]
+        self.holder = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        require(self.holder.stdout and self.holder.stdout.readline(), f"cannot create the namespaces {kinds}")
+        self.pid = self.holder.pid
+        # The prefix that runs a command there.
+        self.enter = ["nsenter", f"--target={self.pid}", *kinds]
+        # This also keeps the holder's pipe open if the caller drops the host.
+        atexit.register(self.close)
+
+    def close(self) -> None:
+        self.holder.kill()
+        self.holder.wait()
