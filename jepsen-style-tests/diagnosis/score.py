@@ -6,70 +6,47 @@ the right process. Run it with a Python that has torch.
 """
 
 import argparse
-import contextlib
-import json
-import os
 import random
 import shlex
-import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from harness import Cluster, find_binary, until
+
 HERE = Path(__file__).resolve().parent
-SCRIPTS = HERE.parents[1] / "cluster-scripts"
 CRASHES = ("exception", "exit", "sigkill", "segfault")
 HANGS = ("sleep", "read", "sigstop", "spin")
 # Nodes, ranks per node, and torchrun workers per rank (0 = no torchrun).
 LAYOUTS = ((1, 3, 0), (2, 2, 0), (1, 1, 3), (2, 1, 2))
 HANG_SILENCE_MS = 12_000
-TIMEOUT_S = 600
 
 
-def run(*command: str | Path) -> str:
-    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=TIMEOUT_S).stdout
+class TwoNodes(Cluster):
+    replica_options = ("--allow-accounts=own",)
+    agent_options = ("--gpus=sim:dgx1-v100", "--allow-accounts=own")
+
+    def start(self) -> None:
+        self.add_replicas("replica")
+        self.add_agents("n1", "n2")
+        self.ares("slurm-links", self.dir)
 
 
-def query(command: str, job: str) -> Any:
-    return json.loads(run("ares", command, job, "-o", "json"))
-
-
-@contextlib.contextmanager
-def cluster() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory() as work:
-        os.environ["ARES_DIR"] = f"{work}/cluster"
-        try:
-            run(SCRIPTS / "up", "--replicas", "1", "--allow-accounts", "own")
-            variables = run("bash", "-c", '. "$ARES_DIR/env" && env -0').split("\0")[:-1]
-            os.environ.update(dict(variable.split("=", 1) for variable in variables))
-            options = ["--gpus", "sim:dgx1-v100", *(["--allow-root-jobs"] if os.geteuid() == 0 else [])]
-            for node in ("n1", "n2"):
-                run(SCRIPTS / "join", os.environ["ARES_SERVER"], "--name", node, *options)
-            run("ares", "slurm-links", work)
-            yield Path(work)
-        finally:
-            run(SCRIPTS / "down", "--purge")
-
-
-def await_diagnosis(job: str, hangs: bool) -> Any:
-    deadline = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline:
-        why = query("why", job)
+def await_diagnosis(cluster: Cluster, job: str, hangs: bool) -> Any:
+    def diagnosis() -> Any:
+        why = cluster.json("why", job)
         found = why.get("diagnosis", {})
         ranks = found.get("tasks") or found.get("ranks", [])
         is_silent = ranks and all(
             "step" in (rank["last_line"] or "") and (rank["silent_ms"] or 0) >= HANG_SILENCE_MS for rank in ranks
         )
-        if why["state"] == "FAILED" or (hangs and is_silent):
-            return why["diagnosis"]
-        time.sleep(2)
-    raise TimeoutError(run("ares", "why", job))
+        return why["diagnosis"] if why["state"] == "FAILED" or (hangs and is_silent) else None
+
+    return until(f"job {job} fails or is silent", diagnosis, interval=2)
 
 
-def trial(seed: int, faults: tuple[str, ...], work: Path, verbose: bool) -> bool:
+def trial(seed: int, faults: tuple[str, ...], cluster: Cluster, verbose: bool) -> bool:
     rng = random.Random(seed)
     fault = faults[seed % len(faults)]
     nodes, ranks, workers = rng.choice(LAYOUTS)
@@ -77,7 +54,7 @@ def trial(seed: int, faults: tuple[str, ...], work: Path, verbose: bool) -> bool
     options = [f"--nodes={nodes}", "--retries=0", "--env=GLOO_SOCKET_IFNAME=lo"]
     to_file = rng.random() < 0.3
     if to_file:
-        options.append(f"--stdout={work}/%j-%n.out")
+        options.append(f"--stdout={cluster.dir}/%j-%n.out")
     launcher = ["-m", "torch.distributed.run", f"--nproc-per-node={workers}"] if workers else []
     if workers and nodes == 1:
         launcher.append("--standalone")
@@ -86,23 +63,23 @@ def trial(seed: int, faults: tuple[str, ...], work: Path, verbose: bool) -> bool
     uses_srun = rng.random() < 0.5 and not (workers and nodes > 1)
     if uses_srun:
         task = f"RANK=$SLURM_PROCID WORLD_SIZE=$SLURM_NTASKS exec {shlex.join(command)}"
-        command = [f"{work}/srun", "--overlap", f"--ntasks={nodes * ranks}", "sh", "-c", task]
+        command = [f"{cluster.dir}/srun", "--overlap", f"--ntasks={nodes * ranks}", "sh", "-c", task]
         options += ["--once", "--compat=slurm", f"--cores={ranks}"]
     else:
         options.append(f"--ranks-per-node={ranks}")
-    job = run("ares", "submit", *options, "--", *command).strip()
+    job = cluster.ares("submit", *options, "--", *command)
 
-    diagnosis = await_diagnosis(job, fault in HANGS)
+    diagnosis = await_diagnosis(cluster, job, fault in HANGS)
     expected = (culprit // workers, culprit) if workers else (culprit, None)
     index = (diagnosis["task"] or {}).get("task") if uses_srun else diagnosis["rank"]
     is_right = (index, diagnosis["worker"]) == expected
     layout = f"{nodes=} {ranks=} {workers=} {to_file=} {uses_srun=}"
     print(f"{'ok' if is_right else 'WRONG'}: {seed=} {fault} in {culprit}, {layout}: {diagnosis['summary']}")
     if verbose or not is_right:
-        print(run("ares", "why", job), run("ares", "logs", job, "--all-ranks", "--timestamps"))
+        print(cluster.ares("why", job), cluster.ares("logs", job, "--all-ranks", "--timestamps"), sep="\n")
     sys.stdout.flush()
     if diagnosis["ranks"]:
-        run("ares", "cancel", job)
+        cluster.ares("cancel", job)
     return is_right
 
 
@@ -114,9 +91,10 @@ def main() -> int:
     parser.add_argument("--verbose", action="store_true", help="also print the output of correctly diagnosed jobs")
     args = parser.parse_args()
     seeds = range(args.seed, args.seed + args.crashes + args.hangs)
-    with cluster() as work:
-        crashes = sum(trial(seed, CRASHES, work, args.verbose) for seed in seeds[: args.crashes])
-        hangs = sum(trial(seed, HANGS, work, args.verbose) for seed in seeds[args.crashes :])
+    with tempfile.TemporaryDirectory() as work, TwoNodes(Path(work), find_binary()) as cluster:
+        crashes = sum(trial(seed, CRASHES, cluster, args.verbose) for seed in seeds[: args.crashes])
+        hangs = sum(trial(seed, HANGS, cluster, args.verbose) for seed in seeds[args.crashes :])
+        cluster.end_jobs()
     print(f"Correct: {crashes} of {args.crashes} crashes, {hangs} of {args.hangs} hangs")
     return 0 if 20 * crashes >= 19 * args.crashes and hangs == args.hangs else 1
 

@@ -19,11 +19,10 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, Literal
 
-import two_nodes
-from two_nodes import query, shell, wait_until
+from harness import REPO, Cluster, find_binary, namespaces
+from two_nodes import TwoNodes
 
 HERE = Path(__file__).resolve().parent
-REPO = HERE.parents[1]
 GUIDE = REPO / "docs/guide/distributed-training.md"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", REPO / "target"))
 NODE_GPUS = 8
@@ -110,11 +109,11 @@ def read_guide() -> dict[Case, str]:
     return commands
 
 
-def occupy_all_but(count: int) -> tuple[str, dict[tuple[str, str], str]]:
+def occupy_all_but(cluster: Cluster, count: int) -> tuple[str, dict[tuple[str, str], str]]:
     """Starts a job on the other GPUs. Returns its ID, and the free GPUs' UUIDs by node and either form of GPU ID."""
-    job = shell(f"ares submit -N 2 --gpus-per-node {NODE_GPUS - count} -- sleep infinity 2>/dev/null")
-    wait_until("the other GPUs are taken", lambda: query(f"show {job}")["state"] == "RUNNING")
-    free = [(node["name"], gpu) for node in query("nodes") for gpu in node["gpus"] if str(gpu["job"]) != job]
+    job = cluster.ares("submit", "--nodes=2", f"--gpus-per-node={NODE_GPUS - count}", "--", "sleep", "infinity")
+    cluster.until("the other GPUs are taken", lambda: cluster.json("show", job)["state"] == "RUNNING")
+    free = [(name, gpu) for name, node in cluster.nodes().items() for gpu in node["gpus"] if str(gpu["job"]) != job]
     return job, {(node, str(gpu[key])): gpu["uuid"] for node, gpu in free for key in ("slot", "uuid")}
 
 
@@ -132,14 +131,14 @@ def verify(case: Case, reports: list[dict[str, Any]], allocated: dict[tuple[str,
             assert report["port"] == (report["job_port"] if case.port == "job" else case.port), "wrong port"
 
 
-def run(case: Case, command: str, directory: Path) -> bool:
+def run(cluster: Cluster, case: Case, command: str, directory: Path) -> bool:
     shutil.copytree(HERE / "job", directory)
     shutil.copy(REPO / "examples/ray/with-ray.sh", directory)
     os.chdir(directory)
     if "with-ray.sh" in command:
         shutil.copy(REPO / "examples/ray/ares.toml", directory)
     else:
-        shell("ares init 2>&1")
+        cluster.ares("init")
     Path("program").symlink_to("train.py")
     reports = Path("reports.jsonl")
     reports.touch()
@@ -152,10 +151,12 @@ def run(case: Case, command: str, directory: Path) -> bool:
         submit = re.sub(r" -- \S+", " -- ./program", submit, count=1)
 
     started = time.monotonic()
-    neighbour, allocated = occupy_all_but(case.gpus)
+    neighbour, allocated = occupy_all_but(cluster, case.gpus)
     script = f'job=$({submit}\n) || exit; ares wait "$job" || {{ ares logs --all-ranks "$job"; exit 1; }}'
-    job = subprocess.run(["bash", "-c", script], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    shell(f"ares cancel {neighbour} 2>&1")
+    job = subprocess.run(
+        ["bash", "-c", script], env=cluster.env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    )
+    cluster.ares("cancel", neighbour)
     try:
         assert job.returncode == 0, "the job did not succeed"
         verify(case, [json.loads(line) for line in reports.read_text().splitlines()], allocated)
@@ -171,17 +172,10 @@ def run_all(commands: dict[Case, str], ares: Path, venv: Path, work: Path) -> bo
     (work / "bin").mkdir()
     (work / "bin/ares").symlink_to(ares)
     path = f"{work}/bin:{venv}/bin:{os.environ['PATH']}"
-    os.environ.clear()
-    os.environ.update(PATH=path, HOME=str(work), VIRTUAL_ENV=str(venv), RAY_AUTH_TOKEN=os.urandom(32).hex())
+    env = {"PATH": path, "HOME": str(work), "VIRTUAL_ENV": str(venv), "RAY_AUTH_TOKEN": os.urandom(32).hex()}
     os.chdir(work)
-    try:
-        two_nodes.start(work)
-    except TimeoutError:
-        print(shell("tail *.log"))
-        raise
-    passed = 0
-    for case, command in commands.items():
-        passed += run(case, command, work / case.name)
+    with TwoNodes(work, work / "bin/ares", env) as cluster:
+        passed = sum(run(cluster, case, command, work / case.name) for case, command in commands.items())
     print(f"{passed} of {len(commands)} commands passed.")
     return passed == len(commands)
 
@@ -198,7 +192,7 @@ def main() -> None:
     parser.add_argument("cases", nargs="*", default=["*"], help="names or patterns, such as 'torchrun-*'")
     parser.add_argument("--list", action="store_true", help="only list the cases and their commands")
     parser.add_argument("--venv", type=Path, help="use this environment instead of installing target/frameworks")
-    parser.add_argument("--ares", type=Path, default=os.environ.get("ARES_BIN", TARGET / "debug/ares"), help="binary")
+    parser.add_argument("--ares", type=Path, default=find_binary(), help="binary")
     parser.add_argument("--work", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     guide = read_guide()
@@ -215,14 +209,14 @@ def main() -> None:
             commands = {case: command for case, command in commands.items() if case.probe != "mpi"}
             print("SKIPPED: the MPI command, which needs mpirun.")
         sys.exit(0 if run_all(commands, args.ares.resolve(strict=True), venv, args.work) else 1)
-    elif subprocess.call([*two_nodes.UNSHARE, "sh", "-c", "ip link add type veth && ip link add type bridge"]):
+    elif not namespaces.are_available():
         print("SKIPPED: the frameworks test, which needs root, ip and network namespaces.")
     elif not args.venv and not install(venv):
         print("SKIPPED: the frameworks test, which needs python3 with venv, and PyPI.")
     else:
         # Ray's socket paths must fit in 107 bytes.
         with tempfile.TemporaryDirectory(dir="/tmp") as work:
-            sys.exit(subprocess.call([*two_nodes.UNSHARE, sys.executable, "-B", *sys.argv, f"--work={work}"]))
+            sys.exit(subprocess.call([*namespaces.UNSHARE, sys.executable, "-B", *sys.argv, f"--work={work}"]))
 
 
 if __name__ == "__main__":

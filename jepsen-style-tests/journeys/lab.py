@@ -1,23 +1,19 @@
 """The busy cluster that all journeys share, and its users. It needs its own mount, network and PID namespaces."""
 
-import contextlib
 import http.client
 import json
-import os
 import shlex
 import shutil
-import signal
 import ssl
-import subprocess
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from testbed import Failure, require, until
+from harness import REPO, Cluster, Failure, accounts, require, until
+from harness.namespaces import Host
 
 HERE = Path(__file__).resolve().parent
-REPO = HERE.parents[1]
 ROOT = Path("/run/lab")
 # All hosts see SHARED and TOOLS. The nodes cannot see LAPTOPS, and each has its own DISK.
 SHARED, TOOLS, LAPTOPS, DISK = (ROOT / name for name in ("shared", "tools", "laptops", "disk"))
@@ -30,7 +26,6 @@ NODE_GPUS = 8
 NETWORK = "10.0.0"
 HEAD = f"{NETWORK}.254"
 USERS = ("ann", "bob", "carol", "dave", "erin", "olga")
-FIRST_UID = 52001
 TIMEOUT = 180
 ENV = {"PATH": "/run/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "TZ": "UTC"}
 SITE = """
@@ -88,52 +83,13 @@ def manual_block(page: str, tag: str) -> str:
 
 def eventually(what: str, probe: Callable[[], T | None]) -> T:
     """Returns the first true value of `probe`."""
-    found: list[T] = []
-
-    def holds() -> bool:
-        if value := probe():
-            found.append(value)
-        return bool(found)
-
-    until(what, holds, interval=0.3, timeout=TIMEOUT)
-    return found[0]
+    return until(what, probe, interval=0.3, timeout=TIMEOUT)
 
 
-@dataclass(frozen=True)
-class Shell:
-    """Runs command lines as one account, in one directory."""
+class Shell(accounts.Shell):
+    """Adds the commands that users repeat."""
 
-    user: str
-    cwd: Path
-    env: dict[str, str]
-
-    def start(self, command: str, **options: Any) -> "subprocess.Popen[str]":
-        options = {"stdin": subprocess.DEVNULL, "user": self.user, "group": self.user, "extra_groups": [], **options}
-        argv = ["bash", "-euo", "pipefail", "-c", command]
-        return subprocess.Popen(argv, cwd=self.cwd, env=self.env, text=True, start_new_session=True, **options)
-
-    def attempt(self, command: str) -> "subprocess.CompletedProcess[str]":
-        process = self.start(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        try:
-            stdout, stderr = process.communicate(timeout=TIMEOUT)
-        except subprocess.TimeoutExpired as error:
-            os.killpg(process.pid, signal.SIGKILL)
-            raise Failure(f"{command}: still runs after {TIMEOUT} s: {error.stdout!r} {error.stderr!r}") from None
-        return subprocess.CompletedProcess(command, process.returncode, stdout, stderr)
-
-    def run(self, command: str, code: int = 0) -> str:
-        done = self.attempt(command)
-        require(done.returncode == code, f"{command}: exit code {done.returncode}\n{done.stdout}{done.stderr}")
-        return done.stdout.strip()
-
-    @contextlib.contextmanager
-    def running(self, command: str, **options: Any) -> Iterator["subprocess.Popen[str]"]:
-        process = self.start(f"exec {command}", **options)
-        try:
-            yield process
-        finally:
-            process.terminate()
-            process.wait(TIMEOUT)
+    timeout = TIMEOUT
 
     def json(self, arguments: str, code: int = 0) -> Any:
         return json.loads(self.run(f"ares -o json {arguments}", code))
@@ -194,17 +150,22 @@ class Shell:
         return replace(self, cwd=path)
 
 
-class Lab:
+class Lab(Cluster):
     """A secure cluster of three replicas and three nodes, whose queue carol and dave keep full."""
 
+    timeout = TIMEOUT
+    own_sessions = True
+    replica_options = ("--election-timeout=2s",)
+    agent_options = ("--gpus=sim:dgx1-v100", "--containers=off")
+
     def __init__(self) -> None:
-        self.processes: dict[str, subprocess.Popen[str]] = {}
-        self.hosts: dict[str, int] = {}
+        super().__init__(ROOT, "/run/bin/ares", {**ENV, "HOME": str(ROOT), "ARES_TIMEOUT": "60"})
+        self.hosts: dict[str, Host] = {}
         # By name, the port for clients. The next two are for peers and services.
         self.replicas = {"r1": 7401, "r2": 7411, "r3": 7421}
         self.users: dict[str, Shell] = {}
         self.background: list[int] = []
-        self.root = Shell("root", ROOT, {**ENV, "HOME": str(ROOT), "ARES_TIMEOUT": "60"})
+        self.root = Shell("root", ROOT, self.env)
 
     @property
     def ca(self) -> Path:
@@ -213,11 +174,11 @@ class Lab:
     def start(self) -> None:
         self.add_accounts()
         self.root.run(f"ip link add switch type bridge; ip address add {HEAD}/24 dev switch; ip link set switch up")
-        servers = ",".join(f"{HEAD}:{port}" for port in self.replicas.values())
-        self.root = self.root.with_env(ARES_SERVER=servers)
-        self.start_replica("r1", "--bootstrap --secure")
-        eventually("the first replica serves", (ROOT / "r1/env").exists)
-        self.root = self.root.with_env(ARES_CA=self.root.run(". r1/env; echo $ARES_CA"))
+        self.start_replica("r1", "--bootstrap", "--secure")
+        self.read_env("r1")
+        # Other hosts join by invitation, and users must not have the token.
+        del self.env["ARES_JOIN_TOKEN"], self.env["ARES_CLUSTER"]
+        self.env["ARES_SERVER"] = ",".join(f"{HEAD}:{port}" for port in self.replicas.values())
         shutil.copyfile(ROOT / "r1/ca.pem", self.ca)
         for name in ("r2", "r3"):
             self.join_replica(name)
@@ -231,8 +192,7 @@ class Lab:
             self.users[user] = Shell(user, SHARED / user, env)
         for node in NODES:
             self.join_node(node)
-        for node in NODES:
-            self.await_node(node)
+        self.await_nodes(*NODES)
         for user, gpus in (("carol", 4), ("dave", 2)):
             options = f"--name background --array 0-99999 --gpus {gpus} --time-limit 10m --retries 0"
             self.background.append(self.users[user].submit(f"{options} -- bash -c {shlex.quote(BACKGROUND_TASK)}"))
@@ -252,65 +212,53 @@ class Lab:
         return text
 
     def add_accounts(self) -> None:
-        # A mount on /etc/passwd alone would vanish when the host replaces that file.
-        self.root.run("cp -a /etc /run/etc")
-        for file, line in (("passwd", "{0}:x:{1}:{1}::{2}/{0}:/bin/bash\n"), ("group", "{0}:x:{1}:\n")):
-            others = [it for it in Path("/etc", file).read_text().splitlines(True) if it.split(":")[0] not in USERS]
-            ours = [line.format(user, uid, SHARED) for uid, user in enumerate(USERS, FIRST_UID)]
-            Path("/run/etc", file).write_text("".join(others + ours))
-        self.root.run("mount --bind /run/etc /etc")
-        self.root.run(f"mkdir -p {DISK} {SHARED} logs; mkdir -m 777 {SHARED}/gpus")
+        accounts.add_accounts(SHARED, *USERS)
+        self.root.run(f"mkdir -p {DISK} {SHARED}; mkdir -m 777 {SHARED}/gpus")
         for user in USERS:
             self.root.run(f"install -d -o {user} -g {user} {SHARED / user} {LAPTOPS / user}")
             # As after `pip install --user`, no directory on the nodes' own PATH has the users' tools.
             self.root.run(f"install -d -o {user} {SHARED / user}/.local; ln -s {TOOLS}/bin {SHARED / user}/.local/bin")
 
-    def spawn(self, name: str, command: str) -> None:
-        with (ROOT / f"logs/{name}.log").open("a") as log:
-            self.processes[name] = self.root.start(f"exec {command}", stdout=log, stderr=log)
+    def data_dir(self, name: str) -> Path:
+        # The nodes' directories differ because the agents share /proc, where they find their shims by path.
+        return (ROOT if name in self.replicas else DISK) / name
 
-    def stop(self, name: str) -> None:
-        self.processes[name].terminate()
-        equal(self.processes.pop(name).wait(TIMEOUT), 0, f"the exit code of {name}")
+    def prefix(self, name: str) -> list[str]:
+        return [] if name in self.replicas else self.hosts[name].enter
 
-    def kill(self, name: str) -> None:
-        self.processes[name].kill()
-        self.processes.pop(name).wait()
+    def listen_options(self, name: str) -> list[str]:
+        kinds = enumerate(("listen", "peer-listen", "service-listen"), self.replicas[name])
+        return [f"--{kind}={HEAD}:{port}" for port, kind in kinds]
 
-    def replica_options(self, name: str) -> str:
-        port = self.replicas[name]
-        listen = f"--listen {HEAD}:{port} --peer-listen {HEAD}:{port + 1} --service-listen {HEAD}:{port + 2}"
-        return f"{listen} --election-timeout 2s"
+    def start_replica(self, name: str, *options: str) -> None:
+        super().start_replica(name, *self.listen_options(name), *options)
 
-    def start_replica(self, name: str, options: str = "") -> None:
-        self.spawn(name, f"ares server --dir {ROOT / name} {self.replica_options(name)} {options}")
-
-    def join_command(self, options: str = "") -> str:
+    def join_command(self, *options: str) -> list[str]:
         """What `ares invite` tells an operator to run on the new host."""
         name = next(name for name in self.replicas if name in self.processes)
-        invitation = self.root.json(f"invite --dir {name} {options}")["invitation"]
-        return f"ares join {HEAD}:{self.replicas[name]} {invitation}"
+        invitation = self.json("invite", f"--dir={self.data_dir(name)}", *options)["invitation"]
+        return [self.binary, "join", f"{HEAD}:{self.replicas[name]}", invitation]
 
     def join_replica(self, name: str) -> None:
-        self.spawn(name, f"{self.join_command('--replica')} --dir {ROOT / name} -- {self.replica_options(name)}")
+        options = [*self.replica_options, *self.listen_options(name)]
+        self.spawn(name, *self.join_command("--replica"), f"--dir={self.data_dir(name)}", "--", *options)
 
     def await_voters(self) -> None:
         eventually("three replicas vote", lambda: self.root.attempt("ares cluster status --check").returncode == 0)
 
     def on(self, node: str) -> str:
         """The prefix that runs a command on this node."""
-        return f"nsenter --target {self.hosts[node]} --mount --net --uts"
+        return shlex.join(self.hosts[node].enter)
 
     def add_host(self, node: str) -> None:
-        mounts = f"mount -t tmpfs -o size={DISK_MIB}m,mode=755 none {DISK}; mount -r -t tmpfs none {LAPTOPS}"
-        host = self.root.start(f"exec unshare --mount --net --uts sh -ec '{mounts}; exec sleep infinity'")
-        eventually(f"{node} has its disk", lambda: Path(f"/proc/{host.pid}/comm").read_text() == "sleep\n")
-        self.hosts[node] = host.pid
+        self.hosts[node] = Host("--mount", "--net", "--uts")
+        self.root.run(f"{self.on(node)} mount -t tmpfs -o size={DISK_MIB}m,mode=755 none {DISK}")
+        self.root.run(f"{self.on(node)} mount -r -t tmpfs none {LAPTOPS}")
         self.connect_host(node)
 
     def connect_host(self, node: str) -> None:
         """Gives the node an address, the hosts file of Ubuntu's installer, and a firewall as the manual opens it."""
-        link = f"ip link add {node} type veth peer name eth0 netns {self.hosts[node]}"
+        link = f"ip link add {node} type veth peer name eth0 netns {self.hosts[node].pid}"
         self.root.run(f"{link}; ip link set {node} master switch up")
         names = "".join(f"{NETWORK}.{other[1:]} {other}\\n" for other in NODES if other != node)
         script = f"""ip link set lo up; ip address add {NETWORK}.{node[1:]}/24 dev eth0; ip link set eth0 up
@@ -322,21 +270,17 @@ class Lab:
             script += manual_block("admin/security.md", "ufw").replace("sudo ", "")
         self.root.run(f"{self.on(node)} bash -ec {shlex.quote(script)}")
 
-    def agent_options(self, node: str) -> str:
-        return f"--name {node} --gpus sim:dgx1-v100 --containers off"
-
     def join_node(self, node: str) -> None:
         self.add_host(node)
-        # The directories' names differ because the agents share /proc, where they find their shims by path.
-        self.spawn(node, f"{self.on(node)} {self.join_command()} --dir {DISK / node} -- {self.agent_options(node)}")
+        options = [f"--dir={self.data_dir(node)}", "--", f"--name={node}", *self.agent_options]
+        self.spawn(node, *self.prefix(node), *self.join_command(), *options)
 
-    def start_agent(self, node: str, options: str = "") -> None:
-        epoch = self.nodes()[node]["epoch"]
-        self.spawn(node, f"{self.on(node)} ares agent --dir {DISK / node} {self.agent_options(node)} {options}")
-        eventually(f"{node} registers again", lambda: self.nodes()[node]["epoch"] > epoch)
-
-    def nodes(self) -> dict[str, Any]:
-        return {node["name"]: node for node in self.root.json("nodes")}
+    def start_agent(self, name: str, *options: str) -> None:
+        """Starts the agent of a node that has joined, and waits until it has registered."""
+        epoch = self.nodes()[name]["epoch"]
+        command = [self.binary, "agent", f"--dir={self.data_dir(name)}", f"--name={name}", *self.agent_options]
+        self.spawn(name, *self.prefix(name), *command, *options)
+        eventually(f"{name} registers again", lambda: self.nodes()[name]["epoch"] > epoch)
 
     def await_node(self, node: str, state: str = "READY") -> None:
         eventually(f"{node} is {state}", lambda: self.nodes().get(node, {}).get("state") == state)

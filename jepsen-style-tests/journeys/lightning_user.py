@@ -3,8 +3,8 @@
 import json
 import shlex
 
+from harness import require
 from lab import DISK, ENVIRONMENT, NODES, TOOLS, Journey, Lab, Shell, Skipped, equal, eventually
-from testbed import require
 
 JOURNEY = Journey()
 PYTHON = ENVIRONMENT / "bin/python3"

@@ -18,14 +18,12 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "training"))
-
 import lightning_user
 import researcher
 import service_owner
 import site_operator
-from lab import ENVIRONMENT, HERE, REPO, ROOT, TOOLS, Lab, Skipped, equal
-from testbed import Failure, require
+from harness import REPO, Failure, find_binary, namespaces, require
+from lab import ENVIRONMENT, HERE, ROOT, TOOLS, Lab, Skipped, equal
 
 # The operator comes last, because she ends by restoring the cluster from a backup.
 JOURNEYS = {
@@ -36,7 +34,6 @@ JOURNEYS = {
 }
 STEPS = {f"{journey}/{name}": step for journey, it in JOURNEYS.items() for name, step in it.steps.items()}
 PACKAGES = ("cloudpickle>=3,<4", "uv>=0.9,<1")
-UNSHARE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc")
 
 
 def report(name: str, action: Callable[[], None]) -> bool:
@@ -121,14 +118,14 @@ def main() -> int:
         return 0
 
     os.umask(0o022)
-    binary = Path(os.environ.get("ARES_BIN", REPO / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/ares"))
+    binary = find_binary()
     if args.inside:
         # This process is init, so all others end with it.
         enter(args.inside, binary)
         return run_steps(names)
     if not binary.is_file():
         parser.error(f"{binary} does not exist: build it, or set ARES_BIN")
-    if os.geteuid() or subprocess.run([*UNSHARE, "ip", "link", "set", "lo", "up"]).returncode:
+    if os.geteuid() or not namespaces.are_available():
         print("SKIPPED: ALL journeys. Their accounts and small disks need root, iproute2 and namespaces")
         return 0
 
@@ -136,7 +133,7 @@ def main() -> int:
     work = Path(tempfile.mkdtemp(prefix="ares-journeys-"))
     # Only the namespace can reach the inner directory, which is open to all.
     install_tools(work / "lab" / TOOLS.name)
-    code = subprocess.run([*UNSHARE, sys.executable, __file__, f"--inside={work}/lab", *names]).returncode
+    code = subprocess.run([*namespaces.UNSHARE, sys.executable, __file__, f"--inside={work}/lab", *names]).returncode
     if code:
         print(f"The daemons' logs and the users' files are in {work}/lab")
     else:

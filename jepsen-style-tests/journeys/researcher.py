@@ -11,8 +11,8 @@ from dataclasses import replace
 from html import unescape
 from typing import Any
 
+from harness import require
 from lab import NODE_GPUS, TIMEOUT, TOOLS, Journey, Lab, Shell, Skipped, contains, equal, eventually
-from testbed import require
 
 JOURNEY = Journey()
 STEPS = 100

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from harness import require
 from lab import SHARED, Journey, Lab, contains, equal, eventually
-from testbed import require
 
 JOURNEY = Journey()
 # Otherwise a cold request may be refused at once, since the background tasks' time limits exceed the hold time.

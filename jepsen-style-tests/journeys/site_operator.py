@@ -8,6 +8,7 @@ import shutil
 import time
 from typing import Any
 
+from harness import require
 from lab import (
     DISK,
     DISK_MIB,
@@ -26,7 +27,6 @@ from lab import (
     eventually,
 )
 from researcher import PAUSE, fetch_model, model
-from testbed import require
 
 JOURNEY = Journey()
 SLURM_CONF = """ClusterName=lab
@@ -144,7 +144,7 @@ def from_slurm(lab: Lab) -> None:
     olga.run("ares site import slurm.conf --accounts accounts.cfg --qos qos.txt >imported.toml")
     for node in imported["nodes"]:
         lab.stop(node["name"])
-        lab.start_agent(node["name"], " ".join(f"--label {label}" for label in node["label"]))
+        lab.start_agent(node["name"], *(f"--label={label}" for label in node["label"]))
     # Bob moves to the imported team.
     olga.run("ares tenant set speech --default-for -bob; ares site apply imported.toml")
     tenants = {it["name"]: it for it in olga.json("tenant list")}
@@ -236,7 +236,7 @@ def wrong_token_or_name(lab: Lab) -> None:
     wrong = token[:-1] + ("1" if token.endswith("0") else "0")
     equal(olga.with_env(ARES_TOKEN=wrong).error("queue")["code"], "LOGIN_NEEDED", "a wrong token")
     before = lab.nodes()["n1"]["epoch"]
-    twin = lab.root.attempt(f"{lab.join_command()} --dir twin -- {lab.agent_options('n1')}")
+    twin = lab.attempt(*lab.join_command(), f"--dir={ROOT}/twin", "--", "--name=n1", *lab.agent_options)
     require(twin.returncode, "a second n1 has joined")
     contains(twin.stderr, "--name")
     equal(lab.nodes()["n1"]["epoch"], before, "the epoch of the real n1")

@@ -5,7 +5,6 @@ Runs ARES_BIN, or else the debug build. Needs the Python packages of `transforme
 """
 
 import argparse
-import os
 import shlex
 import shutil
 import signal
@@ -13,11 +12,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "training"))
-
+from harness import Failure
 from scenarios import NAMES, Scenarios
 from serving_testbed import HERE, ServingTestbed
-from testbed import Failure
 from traffic import MODEL
 
 
@@ -45,24 +42,17 @@ def main() -> None:
     args = parser.parse_args()
     server = stub_server() if args.stub else model_server()
 
-    for name in [name for name in os.environ if name.startswith("ARES_") and name != "ARES_BIN"]:
-        del os.environ[name]
-    os.environ.setdefault(
-        "ARES_BIN", str(HERE.parents[1] / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/ares")
-    )
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     bed = ServingTestbed(Path(tempfile.mkdtemp(prefix="ares-serving-")).resolve())
     scenarios = Scenarios(bed, server)
     try:
-        bed.start()
-        for name in (name for name in NAMES if name in args.scenarios):
-            print(f"{name}: ", end="", flush=True)
-            print(getattr(scenarios, name.replace("-", "_"))(), flush=True)
-        bed.ares("verify")
+        with bed:
+            for name in (name for name in NAMES if name in args.scenarios):
+                print(f"{name}: ", end="", flush=True)
+                print(getattr(scenarios, name.replace("-", "_"))(), flush=True)
+            bed.ares("verify")
     except Failure as failure:
         sys.exit(f"INVALID: {failure}. Logs are in {bed.dir}")
-    finally:
-        bed.stop()
     shutil.rmtree(bed.dir)
     print("VALID")
 

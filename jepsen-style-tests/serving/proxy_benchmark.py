@@ -13,7 +13,6 @@ import shutil
 import signal
 import socket
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -23,10 +22,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "training"))
-
+from harness import require, until
+from harness.processes import resident_kib
 from serving_testbed import NODES, ServingTestbed
-from testbed import require, until
 
 MAX_EXTRA_MS = 2
 MAX_STREAMS_MIB = 100
@@ -44,15 +42,13 @@ Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 class BenchmarkTestbed(ServingTestbed):
     """Uses the default election timeout."""
 
-    def spawn(self, name: str, *args: str) -> None:
-        super().spawn(name, *(arg for arg in args if not arg.startswith("--election-timeout")))
+    replica_options = ()
 
     def term(self) -> int:
         return max(int(replica["term"]) for replica in self.json("cluster", "status"))
 
     def rss_mib(self, *names: str) -> float:
-        pages = sum(int(Path(f"/proc/{self.processes[name].pid}/statm").read_text().split()[1]) for name in names)
-        return pages * resource.getpagesize() / 2**20
+        return sum(resident_kib(self.processes[name].pid) for name in names) / 1024
 
 
 @dataclass
@@ -117,7 +113,7 @@ def start_targets(bed: BenchmarkTestbed, nginx: str, replica: str) -> dict[str, 
     proxy = 'proxy_pass http://instance; proxy_http_version 1.1; proxy_set_header Connection ""; proxy_buffering off;'
     upstream = f"upstream instance {{ server {instance}; keepalive 16; }}"
     config = nginx_config(bed.dir, "proxy", f"{upstream} server {{ listen {address}; location / {{ {proxy} }} }}")
-    bed.processes["nginx"] = subprocess.Popen([nginx, "-p", bed.dir, "-c", config])
+    bed.spawn("nginx", nginx, "-p", bed.dir, "-c", config)
     until("nginx listens", (bed.dir / "proxy.pid").exists, timeout=60)
     urls = {"direct": f"http://{instance}", "nginx": f"http://{address}", "ares": ares.url}
     return {name: Target(url, ares.token) for name, url in urls.items()}
@@ -254,14 +250,8 @@ def main() -> int:
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="ares-proxy-") as directory:
-        bed = BenchmarkTestbed(Path(directory))
-        bed.env = {name: value for name, value in bed.env.items() if not name.startswith("ARES_")}
-        try:
-            bed.start()
-            return 0 if asyncio.run(asyncio.wait_for(measure(bed, nginx, args.seconds), TIMEOUT)) else 1
-        finally:
-            bed.stop()
+    with tempfile.TemporaryDirectory(prefix="ares-proxy-") as directory, BenchmarkTestbed(Path(directory)) as bed:
+        return 0 if asyncio.run(asyncio.wait_for(measure(bed, nginx, args.seconds), TIMEOUT)) else 1
 
 
 if __name__ == "__main__":

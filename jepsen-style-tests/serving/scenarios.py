@@ -6,8 +6,8 @@ import sys
 import time
 from dataclasses import dataclass
 
+from harness import require, until
 from serving_testbed import HERE, NODES, REPLICAS, ServingTestbed
-from testbed import require, until
 from traffic import Caller, join
 from trainer import train
 

@@ -8,8 +8,9 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import openai  # type: ignore[import-not-found, unused-ignore]
+from harness import Failure, require
+from harness.waiting import TIMEOUT
 from serving_testbed import REPLICAS, ServingTestbed
-from testbed import TIMEOUT, Failure, require
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MESSAGES = [{"role": "system", "content": "Chat."}, {"role": "user", "content": "Hi"}]

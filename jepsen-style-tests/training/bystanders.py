@@ -14,8 +14,9 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from harness import Failure, require, until
 from released_testbed import ReleasedTestbed
-from testbed import NODES, Failure, NoEvidence, require, until
+from testbed import NODES, NoEvidence
 
 STEPS = 6
 # Each step needs a node's only GPU, so two run and the others wait. MPI adds step daemons of the agent's version.

@@ -17,9 +17,11 @@ from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
-from network import INTERFACE
+from harness import require, until
+from harness.network import INTERFACE
+from harness.processes import cpu_seconds
 from separate_disks import open_testbed
-from testbed import NODES, Testbed, require, until
+from testbed import NODES, Testbed, has_durable_snapshot
 
 SOURCE, TARGET, UNUSED = NODES
 POLL_INTERVAL = 0.02
@@ -61,7 +63,7 @@ class IdleJob:
         # It keeps the job off the target. --nodelist or a drain would keep the copy from there too.
         self.start(f"--nodelist={TARGET}", "--gpus=8")
         self.job = self.start("--gpus=1", *options)
-        self.work = bed.dir / SOURCE / Path(self.shell("pwd -P")).relative_to(bed.agent_dir(SOURCE))
+        self.work = bed.dir / SOURCE / Path(self.shell("pwd -P")).relative_to(bed.data_dir(SOURCE))
         config = bed.dir / "rsyncd.conf"
         config.write_text(f"[work]\npath = {self.work}\nuid = root\nuse chroot = no\n")
         daemon = 'exec rsync --daemon --no-detach --config="$0" </dev/null'
@@ -148,7 +150,7 @@ class PersistBenchmark(IdleJob):
 
     def traffic(self) -> int:
         """The bytes that the source node has received and sent."""
-        devices = Path(f"/proc/{self.network.holders[SOURCE].pid}/net/dev").read_text()
+        devices = Path(f"/proc/{self.network.hosts[SOURCE].pid}/net/dev").read_text()
         counters = devices.partition(f"{INTERFACE}:")[2].split()
         return int(counters[0]) + int(counters[8])
 
@@ -177,7 +179,7 @@ class PersistBenchmark(IdleJob):
 
         until("the job runs again", runs_again)
         seconds = time.monotonic() - start
-        until("the last snapshot has two copies", lambda: self.bed.has_durable_snapshot(self.job, since))
+        until("the last snapshot has two copies", lambda: has_durable_snapshot(self.bed, self.job, since))
         require(self.shell("echo $ARES_NODE") == SOURCE, "the job has moved")
         require(set(self.shell("ls out").split()) == set(os.listdir(self.mirror)), "the restart has lost files")
         kib = (self.traffic() - traffic) / 1024
@@ -185,8 +187,7 @@ class PersistBenchmark(IdleJob):
 
     def cpu_seconds(self) -> float:
         """Of the source's agent, with the workers that have exited."""
-        fields = Path(f"/proc/{self.bed.processes[SOURCE].pid}/stat").read_text().rpartition(")")[2].split()
-        return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+        return cpu_seconds(self.bed.processes[SOURCE].pid, with_children=True)
 
     def idle(self, files: int, seconds: int) -> None:
         self.shell(f"mkdir many; seq {files} | split -l 1 -a 6 - many/; mv many out")

@@ -15,9 +15,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-import network
-from separate_disks import REPO, open_testbed
-from testbed import NODES, Testbed, require, until
+from harness import REPO, network, require, until
+from separate_disks import open_testbed
+from testbed import NODES, Testbed, has_durable_snapshot
 
 OUTPUT = "out"
 VARIABLES = (f"GLOO_SOCKET_IFNAME={network.INTERFACE}", "OMP_NUM_THREADS=1", "HF_HUB_OFFLINE=1", "PYTHONUNBUFFERED=1")
@@ -104,12 +104,12 @@ class Training:
         since = time.time()
 
         def is_durable() -> bool:
-            return self.is_running() and self.bed.has_durable_snapshot(self.id, since)
+            return self.is_running() and has_durable_snapshot(self.bed, self.id, since)
 
         until("a new snapshot has two copies", is_durable, interval=1)
 
     def finish(self) -> Outcome:
-        self.bed.ares("wait", "--patience=20m", self.id)
+        self.bed.ares("wait", "--patience=20m", self.id, timeout=None)
         self.bed.ares("fetch", self.id, f"{OUTPUT}/{self.framework.weights}", f"--to={self.bed.dir}", "--force")
         digest = hashlib.sha256((self.bed.dir / self.framework.weights).read_bytes()).hexdigest()
         return Outcome(digest, self.progress_reports(), self.files())
@@ -151,7 +151,7 @@ def lose_disk(bed: Testbed, framework: Framework, undisturbed: Outcome) -> str:
 def score(bed: Testbed, framework: Framework, scorer: str, job: str) -> None:
     """It runs on both surviving nodes, so that one of them needs the network."""
     scoring = submit(bed, framework, [f"--input={job}:{OUTPUT}"], scorer, OUTPUT)
-    bed.ares("wait", "--patience=20m", scoring)
+    bed.ares("wait", "--patience=20m", scoring, timeout=None)
     for rank in range(2):
         output = bed.ares("logs", scoring, f"--rank={rank}")
         require("accuracy 1.00" in output, f"rank {rank} of the scoring job printed: {output}")

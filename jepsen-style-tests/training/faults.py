@@ -18,12 +18,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import gpu_checks
-import network
+from harness import Client, Failure, namespaces, require
+from harness.waiting import ABORTED
 from interruptions import COMPLETION, MATRIX, RECOVERY, UPGRADE, Column, Interruption
 from job import Job
 from launchers import LAUNCHERS, LOCAL_IMAGE, Launcher, Workload
 from released_testbed import Release, ReleasedTestbed
-from testbed import ABORTED, Cluster, Failure, NoEvidence, Testbed, require
+from testbed import ExistingCluster, NoEvidence, Testbed
 
 MIN_GRACE = 16
 # The result of a cell. UNTESTED means that the job failed before its interruption, or that the interruption missed it.
@@ -50,13 +51,13 @@ class Table:
         if failure:
             print(f"{result}: {launcher.name}, {interruption.name}: {failure}{where}", flush=True)
 
-    def run(self, cluster: Cluster, workload: Workload, launchers: Sequence[Launcher]) -> None:
+    def run(self, cluster: Client, workload: Workload, launchers: Sequence[Launcher]) -> None:
         """Takes one job per launcher through all columns, since starting is costly. A job that fails is replaced."""
         jobs: dict[Launcher, Job] = {}
         retries = sum(interruption.expected.retries for interruption in self.interruptions)
         try:
             for interruption in self.interruptions:
-                if interruption.needs_network and not network.is_available():
+                if interruption.needs_network and not namespaces.are_available():
                     print(f"SKIPPED: {interruption.name}, which needs root, iproute2 and network namespaces")
                     continue
                 new = [launcher for launcher in launchers if launcher not in jobs]
@@ -156,7 +157,7 @@ def parse_args() -> argparse.Namespace:
 
 def create_workload(args: argparse.Namespace, directory: Path, release: Release | None = None) -> Workload:
     directory.mkdir()
-    cluster = Cluster()
+    cluster = ExistingCluster()
     binary = str(release.binary) if release else cluster.binary
     programs = [directory / "bin", *([args.environment.resolve() / "bin"] if args.environment else [])]
     path = os.pathsep.join([*map(str, programs), os.environ["PATH"]])
@@ -193,9 +194,9 @@ def create_workload(args: argparse.Namespace, directory: Path, release: Release 
 @contextlib.contextmanager
 def open_cluster(
     args: argparse.Namespace, workload: Workload, launchers: Sequence[Launcher], release: Release | None
-) -> Iterator[Cluster]:
+) -> Iterator[Client]:
     if args.existing_cluster:
-        yield Cluster()
+        yield ExistingCluster()
         return
     # Outside the workload's directory, so that containers do not see the agents' files.
     root = workload.dir.parent
@@ -207,7 +208,7 @@ def open_cluster(
         bed.start()
         yield bed
     finally:
-        bed.stop()
+        bed.close()
 
 
 def run_table(args: argparse.Namespace, workload: Workload, table: Table, release: Release | None = None) -> None:
@@ -244,7 +245,7 @@ def run_upgrade(args: argparse.Namespace, root: Path, launchers: Sequence[Launch
 def run(args: argparse.Namespace, root: Path, results: list[str]) -> None:
     if args.existing_cluster:
         # Beside the root, which is deleted after a success.
-        results += gpu_checks.run(Cluster(), args.submit_option, root.with_name(f"{root.name}-gpus"))
+        results += gpu_checks.run(ExistingCluster(), args.submit_option, root.with_name(f"{root.name}-gpus"))
     workload = create_workload(args, root / "jobs")
     launchers = [launcher for launcher in LAUNCHERS if launcher.name in args.launchers]
     with_gpus = dataclasses.replace(workload, gpus=True)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from testbed import Cluster, Failure, require, until
+from harness import Client, Failure, require, until
 
 DOCTOR_CHECKS = ("driver", "fabric-manager", "device-permissions", "persistence-mode", "compute-mode")
 # Its arguments are the `ares` binary and the directory for the results. The self-test decides the exit code.
@@ -26,7 +26,7 @@ LIST_GPUS = 'env -u CUDA_VISIBLE_DEVICES nvidia-smi -L >"$2/visible.txt"'
 class GpuGroup:
     """A node's whole GPUs of one type, or one of its MIG slices."""
 
-    cluster: Cluster
+    cluster: Client
     options: Sequence[str]
     node: dict[str, Any]
     gpu_type: str
@@ -100,7 +100,7 @@ class GpuGroup:
         return results
 
 
-def run(cluster: Cluster, options: Sequence[str], directory: Path) -> list[str]:
+def run(cluster: Client, options: Sequence[str], directory: Path) -> list[str]:
     """Checks all nodes with NVIDIA GPUs in parallel, and keeps what their drivers answered in the directory."""
     groups = []
     for node in cluster.json("nodes"):

@@ -8,16 +8,17 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 from bystanders import CheckpointInTransit, LoadedService, WaitingSteps
+from harness import Client, Failure, require, until
 from job import SIGNAL_DELAY, WARNING_SECONDS, Expected, Job
 from released_testbed import ReleasedTestbed
-from testbed import NODES, Cluster, Failure, NoEvidence, Testbed, require, until
+from testbed import NODES, REPLICA, NoEvidence, Testbed
 
 BRIEF_CUT_SECONDS = 20
 
 
 @dataclass
 class Column:
-    cluster: Cluster
+    cluster: Client
     jobs: list[Job]
     outage_seconds: int
     failures: dict[Job, Failure] = field(default_factory=dict)
@@ -69,8 +70,8 @@ def ride_out(column: Column, seconds: int, repair: Callable[[], None], ranks_con
 
 
 def replica_outage(column: Column) -> None:
-    column.bed.kill_replica()
-    ride_out(column, column.outage_seconds, column.bed.start_replica)
+    column.bed.kill(REPLICA)
+    ride_out(column, column.outage_seconds, lambda: column.bed.start_replica(REPLICA))
 
 
 def absent_agent(column: Column) -> None:
@@ -80,7 +81,7 @@ def absent_agent(column: Column) -> None:
 
     def start_agents() -> None:
         for node in nodes:
-            bed.power_on(node)
+            bed.start_agent(node)
 
     for node in nodes:
         bed.processes[node].terminate()
@@ -159,7 +160,7 @@ def failover(column: Column, node: str) -> Iterator[None]:
         if bed.network:
             bed.network.connect(node)
         column.each(check_blame)
-        bed.power_on(node)
+        bed.start_agent(node)
 
 
 def dead_node(column: Column) -> None:
@@ -186,22 +187,22 @@ def hung_agent(column: Column) -> None:
 def restart_in_outage(column: Column) -> None:
     """Restarts a node that holds the only record of the latest checkpoint."""
     bed, node = column.bed, first_node(column)
-    bed.kill_replica()
+    bed.kill(REPLICA)
     column.each(Job.checkpoint)
     bed.power_off(node)
-    bed.power_on(node)
-    bed.start_replica()
+    bed.start_agent(node)
+    bed.start_replica(REPLICA)
 
 
 def restore(column: Column) -> None:
     """Restores the backup from the job's submission. The attempt must keep running until it is preempted."""
     bed = column.bed
     peer = bed.json("cluster", "members")[0]["peer"]
-    bed.kill_replica()
+    bed.kill(REPLICA)
     bed.data = bed.dir / "restored"
     addresses = (f"--listen={bed.env['ARES_SERVER']}", f"--peer-listen={peer}")
     bed.ares("cluster", "snapshot", "restore", str(bed.dir / "backup"), f"--dir={bed.data}", *addresses)
-    bed.start_replica()
+    bed.start_replica(REPLICA)
     bed.await_nodes(NODES[0], bed.victim)
     column.each(Job.await_replication)
     column.each(lambda job: job.check(Expected()))

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from harness import Client, Failure, require, until
 from launchers import Launcher, Workload
 from model import WORLD_SIZE, undisturbed_digests
-from testbed import NODES, Cluster, Failure, require, until
+from testbed import NODES, Testbed, has_durable_snapshot
 
 TIME_LIMIT = "--time-limit=2h"
 WARNING_SECONDS = 15
@@ -50,7 +51,7 @@ class Expected:
 
 
 class Job:
-    def __init__(self, cluster: Cluster, workload: Workload, launcher: Launcher, retries: int) -> None:
+    def __init__(self, cluster: Client, workload: Workload, launcher: Launcher, retries: int) -> None:
         self.cluster, self.launcher, self.grace = cluster, launcher, workload.grace
         self.dir = Path(tempfile.mkdtemp(prefix=f"{launcher.name}-", dir=workload.dir))
         self.log: list[Event] = []
@@ -72,7 +73,7 @@ class Job:
             f"--signal=USR1@{WARNING_SECONDS}s",
             "--stall-timeout=off",
             TIME_LIMIT,
-            *cluster.job_options(workload.nodes_of(launcher)),
+            *(cluster.job_options(workload.nodes_of(launcher)) if isinstance(cluster, Testbed) else []),
             *workload.prepare(launcher, self.dir),
         )
 
@@ -132,7 +133,7 @@ class Job:
             return
         self.checkpoint()
         save = self.events("written")[-1]
-        until("a snapshot has two copies", lambda: self.cluster.has_durable_snapshot(self.id, save.time), interval=2)
+        until("a snapshot has two copies", lambda: has_durable_snapshot(self.cluster, self.id, save.time), interval=2)
         self.log.append(save._replace(kind="replicated"))
 
     def seconds_lost(self, since: float) -> float:

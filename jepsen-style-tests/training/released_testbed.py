@@ -8,11 +8,12 @@ import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from testbed import Testbed, require, until
+from harness import REPO
+from testbed import REPLICA, Testbed
 
-REPLICAS = ("replica", "replica2", "replica3")
+REPLICAS = (REPLICA, "replica2", "replica3")
 # Its first table lists the releases.
-RELEASE_LIST = Path(__file__).resolve().parents[2] / "docs/reference/compatibility.md"
+RELEASE_LIST = REPO / "docs/reference/compatibility.md"
 
 
 class Release:
@@ -47,15 +48,7 @@ class ReleasedTestbed(Testbed):
     def start(self) -> None:
         self.release.install()
         super().start()
-        first = self.env["ARES_SERVER"]
-        for name in REPLICAS[1:]:
-            listen = (f"--listen={first.rpartition(':')[0]}:0", "--peer-listen=127.0.0.1:0")
-            self.spawn_replica(name, f"--join={first}", *listen)
-        until("all replicas vote", self.all_vote, timeout=60)
-        self.env["ARES_SERVER"] = ",".join(member["api"] for member in self.json("cluster", "members"))
-
-    def spawn_replica(self, name: str, *args: str) -> None:
-        self.spawn(name, self.binary, "server", f"--dir={self.dir / name}", "--insecure", *args)
+        self.add_replicas(*REPLICAS[1:], host=self.host)
 
     def all_vote(self) -> bool:
         roles = sorted(replica["role"] for replica in self.json("cluster", "status"))
@@ -67,21 +60,12 @@ class ReleasedTestbed(Testbed):
     def replace_binary(self) -> None:
         self.release.install(self.successor)
 
-    def stop_daemon(self, name: str) -> None:
-        self.processes[name].terminate()
-        code = self.processes[name].wait()
-        require(code == 0, f"{name} exited with {code}")
-
     def restart_replicas(self) -> None:
-        leader = next(it["address"] for it in self.json("cluster", "status") if it["role"] == "LEADER")
-
-        def leads(name: str) -> bool:
-            return bool(re.search(rf"ARES_SERVER={re.escape(leader)}\b", (self.dir / name / "env").read_text()))
-
-        for name in sorted(REPLICAS, key=leads):
-            self.stop_daemon(name)
-            self.spawn_replica(name)
-            until(f"{name} votes again", self.all_vote, timeout=60)
+        leader = self.leader()
+        for name in sorted(REPLICAS, key=lambda name: name == leader):
+            self.stop(name)
+            self.start_replica(name)
+            self.until(f"{name} votes again", self.all_vote, timeout=60)
 
     def restart_agents(self, nodes: Sequence[str], while_stopped: Callable[[], None] = lambda: None) -> None:
         """Restarts the agents in this order, and then waits until all have registered."""
@@ -91,10 +75,10 @@ class ReleasedTestbed(Testbed):
 
         before = epochs()
         for node in nodes:
-            self.stop_daemon(node)
+            self.stop(node)
             while_stopped()
-            self.power_on(node)
-        until("the agents register", lambda: all(epochs()[node] > before[node] for node in nodes), timeout=60)
+            self.start_agent(node)
+        self.until("the agents register", lambda: all(epochs()[node] > before[node] for node in nodes), timeout=60)
 
     def raise_level(self) -> None:
         self.ares("cluster", "level", str(self.json("version")["known_level"]))

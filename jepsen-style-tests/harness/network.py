@@ -1,19 +1,15 @@
 """A private network: this process has a bridge, and each node has a namespace with a link to it."""
 
 import ctypes
-import shutil
 import subprocess
 from collections.abc import Sequence
+
+from .namespaces import Host
 
 CLONE_NEWNET = 0x40000000
 SUBNET = "192.0.2"
 BRIDGE_ADDRESS = f"{SUBNET}.1"
 INTERFACE = "eth0"
-
-
-def is_available() -> bool:
-    probe = ["unshare", "--net", "sh", "-c", "ip link add type bridge && ip link add type veth"]
-    return all(map(shutil.which, ("unshare", "nsenter"))) and subprocess.run(probe, capture_output=True).returncode == 0
 
 
 def ip(*commands: str, prefix: Sequence[str] = ()) -> None:
@@ -29,22 +25,18 @@ class Network:
         ip("link set lo up", "link add br0 address 02:00:00:00:00:01 type bridge")
         ip(f"address add {BRIDGE_ADDRESS}/24 dev br0", "link set br0 up")
         self.addresses = {node: f"{SUBNET}.{host}" for host, node in enumerate(nodes, 11)}
-        self.holders: dict[str, subprocess.Popen[bytes]] = {}
+        self.hosts = {node: Host("--net") for node in nodes}
         for node in nodes:
             self.add(node)
 
     def add(self, node: str) -> None:
-        command = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
-        holder = self.holders[node] = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        assert holder.stdout
-        holder.stdout.readline()
-        ip(f"link add {node} type veth peer name {INTERFACE} netns {holder.pid}")
+        ip(f"link add {node} type veth peer name {INTERFACE} netns {self.hosts[node].pid}")
         address = f"address add {self.addresses[node]}/24 dev {INTERFACE}"
         ip("link set lo up", address, f"link set {INTERFACE} up", prefix=self.enter(node))
         self.connect(node)
 
     def enter(self, node: str) -> list[str]:
-        return ["nsenter", "--net", f"--target={self.holders[node].pid}"]
+        return self.hosts[node].enter
 
     def connect(self, node: str) -> None:
         ip(f"link set {node} master br0 up")
@@ -53,5 +45,5 @@ class Network:
         ip(f"link set {node} nomaster")
 
     def close(self) -> None:
-        for holder in self.holders.values():
-            holder.communicate()
+        for host in self.hosts.values():
+            host.close()
