@@ -18,18 +18,18 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-import time
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from harness import Cluster, Failure, require
+
 TIMEOUT_SECONDS = 180
-POLL_INTERVAL_SECONDS = 0.2
 HTTP_METHODS = {"get", "put", "post", "delete", "options", "head", "patch", "trace"}
 # Released request patterns, each with a successor that accepts all the same strings.
 WIDER_PATTERNS = [("^[a-z0-9._-]+$", "^[a-zA-Z0-9._@-]+$")]
@@ -44,15 +44,11 @@ IFF_UP = 1
 Check = Callable[[Path, Path, Path], None]
 
 
-class CheckError(Exception):
-    """The new binary does not behave as the release did."""
-
-
 def read_fixture(path: Path) -> str:
     data = path.read_bytes()
     text = (lzma.decompress(data) if path.suffix == ".xz" else data).decode()
     if not text.strip():
-        raise CheckError(f"{path} is empty")
+        raise Failure(f"{path} is empty")
     return text
 
 
@@ -81,7 +77,7 @@ def differences(expected: object, actual: object, path: str) -> Iterator[str]:
 
 def fail_on(problems: Iterable[str]) -> None:
     if message := "\n".join(problems):
-        raise CheckError(message)
+        raise Failure(message)
 
 
 def expect(subject: str, expected: object, actual: object) -> None:
@@ -107,50 +103,29 @@ def key_types(document: object) -> dict[str, set[str]]:
     return dict(types)
 
 
-class Cluster:
+class StoredCluster(Cluster):
     """A stored cluster of one replica, served by the new binary at its stored address."""
 
-    def __init__(
-        self, binary: Path, directory: Path, cleanup: ExitStack, user: str = "root", server_options: Iterable[str] = ()
-    ) -> None:
-        self.binary = binary
-        self.directory = directory
-        self.cleanup = cleanup
-        self.daemons: dict[str, subprocess.Popen[bytes]] = {}
-        self.env = {"PATH": os.defpath, "HOME": str(directory), "USER": user, "ARES_TIMEOUT": str(TIMEOUT_SECONDS)}
-        self.start("server", "server", "--dir", str(directory / "r1/data"), *server_options)
-        self.eventually(self.load_env)
+    timeout = 2 * TIMEOUT_SECONDS
+    # By default, the agent would delete the stored output after 30 days. Ten years is the maximum.
+    agent_options = ("--gpus=sim:hgx-h100", "--containers=off", "--keep-output=3650d")
 
-    def load_env(self) -> None:
-        """Reads the client settings, which a restored replica writes only when it starts."""
-        path = self.directory / "r1/data/env"
-        if not path.exists():
-            raise CheckError(f"{path} is missing")
-        self.env.update(re.findall(r"^export (\w+)=(.*)$", read_fixture(path), re.MULTILINE))
+    def __init__(self, binary: Path, directory: Path, user: str = "root", server_options: Iterable[str] = ()) -> None:
+        env = {"PATH": os.defpath, "HOME": str(directory), "USER": user, "ARES_TIMEOUT": str(TIMEOUT_SECONDS)}
+        super().__init__(directory, binary, env)
+        self.cwd, self.replica_options = directory, tuple(server_options)
 
-    def start(self, name: str, *args: str) -> None:
-        with (self.directory / f"{name}.log").open("wb") as log:
-            daemon = subprocess.Popen([self.binary, *args], env=self.env, stdout=log, stderr=log)
-        self.daemons[name] = self.cleanup.enter_context(daemon)
-        self.cleanup.callback(daemon.kill)
+    def data_dir(self, name: str) -> Path:
+        return self.dir / ("r1/data" if name == "server" else f"agents/{name}/data")
 
-    def run(self, *args: str, program: str = "ares", cwd: str = ".") -> str:
-        """Runs a client command. `program` is argv[0], which selects the Slurm commands."""
-        result = subprocess.run(
-            [program, *args],
-            executable=self.binary,
-            env=self.env,
-            cwd=self.directory / cwd,
-            capture_output=True,
-            encoding="utf-8",
-            timeout=2 * TIMEOUT_SECONDS,
-        )
-        if result.returncode != 0:
-            raise CheckError(f"{program} {' '.join(args)}: exit {result.returncode}: {result.stdout}{result.stderr}")
-        return result.stdout
+    def start(self) -> None:
+        self.start_replica("server")
+        self.read_env("server")
+        self.eventually(lambda: self.ares("nodes", "--timeout", "10"))
 
-    def query(self, *args: str) -> Any:
-        return json.loads(self.run(*args, "-o", "json"))
+    def invoke(self, *args: str, program: str = "ares", cwd: str = ".") -> str:
+        """The exact output of a client command. `program` is argv[0], which selects the Slurm commands."""
+        return self.output(program, *args, executable=self.binary, cwd=self.dir / cwd)
 
     def http_get(self, path: str) -> str:
         with closing(HTTPConnection(self.env["ARES_SERVER"], timeout=TIMEOUT_SECONDS)) as connection:
@@ -161,50 +136,38 @@ class Cluster:
 
     def eventually(self, check: Callable[[], object]) -> None:
         """Retries a check until it passes, the timeout expires or a daemon exits."""
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while True:
-            fail_on(f"{name} exited" for name, daemon in self.daemons.items() if daemon.poll() is not None)
-            try:
+
+        def is_decided() -> bool:
+            if all(process.poll() is None for process in self.processes.values()):
                 check()
-                return
-            except CheckError:
-                if time.monotonic() >= deadline:
-                    raise
-            time.sleep(POLL_INTERVAL_SECONDS)
+            return True
 
-    def wait_for_leader(self) -> None:
-        self.eventually(lambda: self.run("nodes", "--timeout", "10"))
+        self.until("a check passes", is_decided, TIMEOUT_SECONDS, retry=True)
+        self.require_running(*self.processes)
 
-    def start_agent(self, name: str, *more_options: str) -> None:
+    def resume_agent(self, name: str, *options: str) -> None:
         """Starts an agent, in its stored directory if there is one, and waits until it has registered."""
-        data = self.directory / "agents" / name / "data"
         # The lock file records the original inodes. With it, the agent would detect a copy and move the attempts aside.
-        (data / "lock").unlink(missing_ok=True)
-
-        def find_node() -> Any:
-            return next((node for node in self.query("nodes") if node["name"] == name), {"epoch": 0})
-
-        stored_epoch = find_node()["epoch"]
+        (self.data_dir(name) / "lock").unlink(missing_ok=True)
+        stored_epoch = self.nodes().get(name, {}).get("epoch", 0)
 
         def check_registered() -> None:
-            node = find_node()
-            if node["epoch"] <= stored_epoch:
-                raise CheckError(f"{name} has not registered")
-            if node["state"] != "READY":
-                raise CheckError(f"{name} is {node['state']}: {node['reason']}")
+            node = self.nodes().get(name, {"epoch": 0})
+            require(node["epoch"] > stored_epoch, f"{name} has not registered")
+            require(node["state"] == "READY", f"{name} is {node['state']}: {node['reason']}")
 
-        # By default, the agent would delete the stored output after 30 days. Ten years is the maximum.
-        options = f"--name {name} --gpus sim:hgx-h100 --allow-root-jobs --containers off --keep-output 3650d"
-        self.start(name, "agent", "--dir", str(data), *options.split(), *more_options)
+        self.start_agent(name, *options)
         self.eventually(check_registered)
 
 
-def check_keyspace(cluster: Cluster, fixture: Path, rewritten: Iterable[str] = (), skipped: Iterable[str] = ()) -> None:
+def check_keyspace(
+    cluster: StoredCluster, fixture: Path, rewritten: Iterable[str] = (), skipped: Iterable[str] = ()
+) -> None:
     """Compares all recorded keys. Those in `rewritten` may have a newer revision, with the same value."""
     recorded = without({row["key"]: row for row in json_documents(read_fixture(fixture))}, *skipped)
     for key in rewritten:
         del recorded[key]["mod_revision"], recorded[key]["version"]
-    output = cluster.run("get", "/", "--prefix", "--limit", "100000", "-o", "jsonl")
+    output = cluster.invoke("get", "/", "--prefix", "--limit", "100000", "-o", "jsonl")
     expect(fixture.name, recorded, {row["key"]: row for row in json_documents(output)})
 
 
@@ -216,23 +179,23 @@ def recorded_jobs(fixtures: Path) -> dict[str, Any]:
     return {str(job["id"]): job for job in json_documents(read_fixture(fixtures / "jobs.jsonl"))}
 
 
-def check_jobs(cluster: Cluster, fixtures: Path, skipped: Iterable[str] = ()) -> None:
+def check_jobs(cluster: StoredCluster, fixtures: Path, skipped: Iterable[str] = ()) -> None:
     for job_id, job in without(recorded_jobs(fixtures), *skipped).items():
         # Agents supply the first two, and the reason's wording may change. The revision changes with a lease or a hold,
         # and when the job moves to the history.
         ignored = ["output", "usage", "reason", "mod_revision"]
         if job["state"] == "RUNNING":
             ignored += ["run_ms", "gpu_ms", "idle_warning", "server"]
-        expect(f"job {job_id}", without(job, *ignored), cluster.query("show", job_id))
+        expect(f"job {job_id}", without(job, *ignored), cluster.json("show", job_id))
 
 
-def check_audit_log(cluster: Cluster, recorded: list[Any]) -> None:
+def check_audit_log(cluster: StoredCluster, recorded: list[Any]) -> None:
     # The records age out of the default time window.
     command = ("audit", "--since", "2000-01-01")
-    expect("audit log", recorded, cluster.query(*command)[: len(recorded)])
-    export = cluster.directory / "audit.jsonl"
-    export.write_text(cluster.run(*command, "-o", "jsonl"))
-    cluster.run("audit", "--verify", str(export))
+    expect("audit log", recorded, cluster.json(*command)[: len(recorded)])
+    export = cluster.dir / "audit.jsonl"
+    export.write_text(cluster.invoke(*command, "-o", "jsonl"))
+    cluster.invoke("audit", "--verify", str(export))
 
 
 def expect_keys(subject: str, expected: object, actual: object) -> None:
@@ -240,12 +203,12 @@ def expect_keys(subject: str, expected: object, actual: object) -> None:
     current = key_types(actual)
     for key, types in key_types(expected).items():
         if key not in current:
-            raise CheckError(f"{subject}: {key} is missing")
+            raise Failure(f"{subject}: {key} is missing")
         if types and current[key] - types:
-            raise CheckError(f"{subject}: {key} is {sorted(current[key])}, expected {sorted(types)}")
+            raise Failure(f"{subject}: {key} is {sorted(current[key])}, expected {sorted(types)}")
 
 
-def check_http(cluster: Cluster, fixtures: Path, successors: dict[str, str] | None = None) -> None:
+def check_http(cluster: StoredCluster, fixtures: Path, successors: dict[str, str] | None = None) -> None:
     """`successors` maps recorded paths to those to request instead."""
     for response in json_documents(read_fixture(fixtures / "http.jsonl")):
         path, body = response["path"], response["body"]
@@ -256,21 +219,21 @@ def check_http(cluster: Cluster, fixtures: Path, successors: dict[str, str] | No
         expect_keys(f"GET {path}", body, json.loads(cluster.http_get(path)))
 
 
-def check_site_files(cluster: Cluster, fixtures: Path) -> None:
+def check_site_files(cluster: StoredCluster, fixtures: Path) -> None:
     """Both released files must still describe this cluster, and an export must keep every line."""
     for name in ("site.toml", "site-export.toml"):
-        expect(f"changes of {name}", [], cluster.query("site", "diff", str(fixtures / name)))
+        expect(f"changes of {name}", [], cluster.json("site", "diff", str(fixtures / name)))
     recorded = set(read_fixture(fixtures / "site-export.toml").splitlines())
-    expect("lines missing in the export", set(), recorded - set(cluster.run("site", "export").splitlines()))
+    expect("lines missing in the export", set(), recorded - set(cluster.invoke("site", "export").splitlines()))
 
 
 def service_address(work: Path) -> str:
     return urlsplit(read_fixture(work / "r1/data/service-url").strip()).netloc
 
 
-def check_service_token(cluster: Cluster, fixtures: Path, other_service: str) -> None:
+def check_service_token(cluster: StoredCluster, fixtures: Path, other_service: str) -> None:
     """The token of the service `model` admits its holder to that service only."""
-    address = service_address(cluster.directory)
+    address = service_address(cluster.dir)
     token = {"Authorization": f"Bearer {read_fixture(fixtures / 'service-token.txt').strip()}"}
 
     def get(service: str, headers: dict[str, str]) -> tuple[int, str]:
@@ -346,12 +309,12 @@ def openapi_breaks(released: Any, current: Any) -> Iterator[str]:
             yield f"OpenAPI: {at} is {'missing' if new is None else new}, expected {old}"
 
 
-def check_openapi(cluster: Cluster, fixtures: Path) -> None:
+def check_openapi(cluster: StoredCluster, fixtures: Path) -> None:
     released = json.loads(read_fixture(fixtures / "openapi.json.xz"))
     fail_on(openapi_breaks(released, json.loads(cluster.http_get("/openapi.json"))))
 
 
-def check_metrics(cluster: Cluster, fixtures: Path) -> None:
+def check_metrics(cluster: StoredCluster, fixtures: Path) -> None:
     recorded = dict(line.split() for line in read_fixture(fixtures / "metrics.txt").splitlines())
     text = cluster.http_get("/metrics") + cluster.http_get("/metrics/gpus")
     expect("metrics", recorded, dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE)))
@@ -368,11 +331,11 @@ def unpack(archive: Path, destination: Path) -> None:
 
 
 def restore_backup(binary: Path, work: Path) -> None:
-    """Restores the unpacked backup into the directory that `Cluster` serves."""
+    """Restores the unpacked backup into the directory that `StoredCluster` serves."""
     command = [str(binary), "backup", "restore", "copy", "--dir", "r1/data"]
     restore = subprocess.run(command, cwd=work, env={}, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
     if restore.returncode != 0:
-        raise CheckError(f"backup restore: {restore.stderr}")
+        raise Failure(f"backup restore: {restore.stderr}")
 
 
 def prepare_namespaces(work: Path) -> None:
@@ -390,7 +353,7 @@ def run_checks(checks: dict[str, Check], binary: Path, fixtures: Path, work: Pat
         unpack(fixtures / f"{name}.tar.xz", work / name)
         try:
             check(binary, fixtures, work / name)
-        except (CheckError, OSError, subprocess.SubprocessError) as error:
+        except (Failure, OSError, subprocess.SubprocessError) as error:
             status = 1
             print(f"FAILED: {name}: {error}")
             for log in sorted((work / name).rglob("[a-z]*.log")):

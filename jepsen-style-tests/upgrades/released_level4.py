@@ -2,13 +2,12 @@
 """Opens a release's new-in-level4/ fixtures with a new binary and compares its output with the recorded output."""
 
 import sys
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
 from released_common import (
     TENANT_USAGE,
-    Cluster,
+    StoredCluster,
     check_audit_log,
     check_http,
     check_jobs,
@@ -41,7 +40,7 @@ UNSTABLE_KEYS = ("/leases/9", *(f"/state/{job}" for job in (INSTANCE, CHECKPOINT
 CHECKPOINT_CONTENT = "weights of step 7\n"
 
 
-def check_site(cluster: Cluster, fixtures: Path) -> None:
+def check_site(cluster: StoredCluster, fixtures: Path) -> None:
     recorded = {it["path"]: it["body"] for it in json_documents(read_fixture(fixtures / "site.jsonl"))}
     check_audit_log(cluster, recorded.pop("audit"))
     # A pending successor of the instance counts as a live job.
@@ -49,73 +48,69 @@ def check_site(cluster: Cluster, fixtures: Path) -> None:
     for command, body in recorded.items():
         # Tokens expire in cluster time, which stops while the cluster is down, so the printed date moves.
         compare = expect_keys if command.startswith("service") else expect
-        compare(command, body, cluster.query(*command.split()))
+        compare(command, body, cluster.json(*command.split()))
     keys = ("name", "user", "tenant", "allow_tenant", "generation", "min_instances", "max_instances", "recreate", "url")
     services = [{key: service[key] for key in keys} for service in recorded["service list"]]
-    expect("services", services, cluster.query("service", "list"))
-    expect("service tokens", [{"name": "chat"}], cluster.query("service", "token", "list", "model"))
+    expect("services", services, cluster.json("service", "list"))
+    expect("service tokens", [{"name": "chat"}], cluster.json("service", "token", "list", "model"))
 
 
-def check_slurm(cluster: Cluster, fixtures: Path) -> None:
-    output = cluster.run("-h", "-j", "4,11", "-o", "%i %j %T %P %a %l", program="squeue")
-    output += cluster.run("-nPX", "-j", "2,5,6", "-o", "JobID,JobName,State", program="sacct")
+def check_slurm(cluster: StoredCluster, fixtures: Path) -> None:
+    output = cluster.invoke("-h", "-j", "4,11", "-o", "%i %j %T %P %a %l", program="squeue")
+    output += cluster.invoke("-nPX", "-j", "2,5,6", "-o", "JobID,JobName,State", program="sacct")
     expect("Slurm output", read_fixture(fixtures / "slurm.txt").splitlines(), output.splitlines())
 
 
-def check_http_with_instance(cluster: Cluster, fixtures: Path) -> None:
-    job = cluster.query("service", "show", "model")["last_job"]
+def check_http_with_instance(cluster: StoredCluster, fixtures: Path) -> None:
+    job = cluster.json("service", "show", "model")["last_job"]
     check_http(cluster, fixtures, successors={f"/v1/jobs/{INSTANCE}": f"/v1/jobs/{job}"})
 
 
-def check_held_job(cluster: Cluster, job: str, output: str) -> None:
-    cluster.run("release", job)
-    cluster.run("wait", job)
-    expect(f"output of job {job}", output, cluster.run("logs", job))
+def check_held_job(cluster: StoredCluster, job: str, output: str) -> None:
+    cluster.invoke("release", job)
+    cluster.invoke("wait", job)
+    expect(f"output of job {job}", output, cluster.invoke("logs", job))
 
 
 def check_cluster(binary: Path, fixtures: Path, work: Path) -> None:
-    with ExitStack() as cleanup:
-        cluster = Cluster(binary, work, cleanup, server_options=[f"--service-listen={service_address(work)}"])
-        cluster.wait_for_leader()
+    with StoredCluster(binary, work, server_options=[f"--service-listen={service_address(work)}"]) as cluster:
         # Before an agent registers, which changes its node's record.
         check_keyspace(cluster, fixtures / "cluster-keyspace.jsonl.xz", skipped=UNSTABLE_KEYS)
         check_openapi(cluster, fixtures)
         for node in ("n1", "n2"):
-            cluster.start_agent(node)
+            cluster.resume_agent(node)
         cluster.eventually(lambda: check_jobs(cluster, fixtures, skipped=[INSTANCE]))
         check_site_files(cluster, fixtures)
         check_slurm(cluster, fixtures)
         input_output = read_fixture(fixtures / "input-output.txt")
-        expect("stored output", input_output, cluster.run("logs", FINISHED_INPUT))
+        expect("stored output", input_output, cluster.invoke("logs", FINISHED_INPUT))
         print("The level 4 cluster has its jobs, site files and output.")
 
         # The attempts on n3 did not survive the simulated reboot.
-        cluster.start_agent("n3")
+        cluster.resume_agent("n3")
         restarted = {"attempt": 2, "server": {"ready": True}}
-        cluster.eventually(lambda: expect("restarted server", restarted, cluster.query("show", SERVER)))
+        cluster.eventually(lambda: expect("restarted server", restarted, cluster.json("show", SERVER)))
         check_service_token(cluster, fixtures, other_service="asleep")
         for check in (check_site, check_http_with_instance, check_metrics):
             cluster.eventually(partial(check, cluster, fixtures))
-        cluster.run("cluster", "level", str(cluster.query("version")["known_level"]))
+        cluster.invoke("cluster", "level", str(cluster.json("version")["known_level"]))
         check_held_job(cluster, CHECKPOINTED, CHECKPOINT_CONTENT)
         check_held_job(cluster, HELD_INPUT, input_output)
         check_held_job(cluster, HELD_CLIENT, read_fixture(fixtures / "service-output.txt"))
-        cluster.run("verify")
+        cluster.invoke("verify")
     print("Its checkpoint resumes, and its input, --ready client, service token, settings, HTTP keys and metrics work.")
 
 
 def check_backup(binary: Path, fixtures: Path, work: Path) -> None:
     restore_backup(binary, work)
-    with ExitStack() as cleanup:
-        cluster = Cluster(binary, work, cleanup)
-        cluster.wait_for_leader()
-        tokens = cluster.query("service", "token", "list", "model")
+    with StoredCluster(binary, work) as cluster:
+        tokens = cluster.json("service", "token", "list", "model")
         expect("service tokens", [{"name": "chat"}, {"name": "revoked"}], tokens)
         snapshot = {"path": "step-7", "nodes": ["n1", "n2"]}
-        expect("checkpoint", {"checkpoint_snapshots": [snapshot]}, cluster.query("show", CHECKPOINTED))
+        expect("checkpoint", {"checkpoint_snapshots": [snapshot]}, cluster.json("show", CHECKPOINTED))
         # The site file changed this after the backup.
-        expect("licenses", [{"name": "solver", "count": 4}], cluster.query("license", "list"))
-        cluster.run("verify")
+        expect("licenses", [{"name": "solver", "count": 4}], cluster.json("license", "list"))
+        cluster.invoke("verify")
     print("The backup has its service tokens, checkpoint and settings after a restore.")
 
 
