@@ -6,7 +6,6 @@ out: valgrind cannot run them, because they use the vDSO and execute /proc/self/
 """
 
 import argparse
-import json
 import os
 import random
 import re
@@ -14,9 +13,10 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
+
+from harness import Client, Cluster
 
 MAX_RATIO = 1.1
 SUBMISSIONS = 2_000
@@ -25,13 +25,13 @@ TRACE_JOBS = 2_000
 TRACE_GPUS = 128
 TIMEOUT_SECONDS = 600
 
-Environment = dict[str, str]
 
-
-def under_callgrind(profile: Path, *command: str | Path) -> list[str | Path]:
+def under_callgrind(
+    profile: Path,
+) -> list[str]:
     # Valgrind runs one thread at a time. By default, a thread that spins in sled can starve the one that it waits for.
     options = ["--tool=callgrind", "--fair-sched=yes", "--quiet", f"--callgrind-out-file={profile}.%p"]
-    return ["valgrind", *options, *command]
+    return ["valgrind", *options]
 
 
 def read_count(profile: Path) -> int:
@@ -39,20 +39,6 @@ def read_count(profile: Path) -> int:
     if found is None:
         sys.exit(f"{profile} has no total")
     return int(found[1])
-
-
-def run(env: Environment, *command: str | Path) -> str:
-    return subprocess.run(
-        command, env=env, check=True, stdout=subprocess.PIPE, text=True, timeout=TIMEOUT_SECONDS
-    ).stdout
-
-
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit(f"timed out waiting for {what}")
-        time.sleep(0.2)
 
 
 class Counter:
@@ -81,42 +67,29 @@ class Counter:
         return (busy - self.since_last()) // operations
 
 
-@contextmanager
-def daemon(env: Environment, command: list[str | Path]) -> Iterator[int]:
-    process = subprocess.Popen(command, env=env)
-    try:
-        yield process.pid
-    finally:
-        process.terminate()
-        process.wait()
+class Profiled(Cluster):
+    def prefix(self, name: str) -> list[str]:
+        return under_callgrind(self.dir / "profile") if name == "replica" else []
+
+    def start(self) -> None:
+        # Valgrind takes seconds to translate code that runs for the first time.
+        self.env |= {"ARES_TIMEOUT": str(TIMEOUT_SECONDS), "ARES_ELECTION_TIMEOUT": "2s"}
+        self.add_replicas("replica")
+        self.add_agents("agent")
+
+    def run_tasks(self, count: int) -> None:
+        self.ares("wait", self.ares("submit", "--array", f"1-{count}%1", "--", "true"))
+
+    def submit(self, count: int) -> None:
+        limits = ["--clients", "1", "--jobs", str(count), "--seconds", str(TIMEOUT_SECONDS)]
+        self.ares("bench", "submit", "--no-check", *limits)
 
 
 def count_in_cluster(binary: Path, work: Path) -> dict[str, int]:
-    env = {name: value for name, value in os.environ.items() if not name.startswith("ARES_")}
-    # Valgrind takes seconds to translate code that runs for the first time.
-    env |= {"ARES_TIMEOUT": str(TIMEOUT_SECONDS), "ARES_ELECTION_TIMEOUT": "2s"}
-    listen = ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"]
-
-    def run_tasks(count: int) -> None:
-        array = run(env, binary, "submit", "--array", f"1-{count}%1", "--", "true")
-        run(env, binary, "wait", array.strip())
-
-    def submit(count: int) -> None:
-        limits = ["--clients", "1", "--jobs", str(count), "--seconds", str(TIMEOUT_SECONDS)]
-        run(env, binary, "bench", "submit", "--no-check", *limits)
-
-    profile, variables = work / "profile", work / "replica/env"
-    server = under_callgrind(profile, binary, "server", "--bootstrap", *listen)
-    with daemon(env, [*server, "--dir", variables.parent]) as pid:
-        wait_until(variables.exists, "the replica")
-        for line in variables.read_text().splitlines():
-            name, value = line.removeprefix("export ").split("=", 1)
-            env[name] = value
-        with daemon(env, [binary, "agent", "--gpus", "sim:hgx-h100", "--allow-root-jobs", "--dir", work / "agent"]):
-            wait_until(lambda: bool(json.loads(run(env, binary, "nodes", "-o", "json"))), "the agent")
-            counter = Counter(profile, pid)
-            task = counter.per_operation(run_tasks, TASKS)
-            return {"task": task, "submission": counter.per_operation(submit, SUBMISSIONS)}
+    with Profiled(work, binary) as cluster:
+        counter = Counter(work / "profile", cluster.processes["replica"].pid)
+        task = counter.per_operation(cluster.run_tasks, TASKS)
+        return {"task": task, "submission": counter.per_operation(cluster.submit, SUBMISSIONS)}
 
 
 def count_per_cycle(binary: Path, work: Path) -> int:
@@ -131,7 +104,8 @@ def count_per_cycle(binary: Path, work: Path) -> int:
     nodes = [f"node{number},8,H100" for number in range(TRACE_GPUS // 8)]
     (work / "nodes.csv").write_text("\n".join(["name,gpus,gpu_type", *nodes]) + "\n")
     files: list[str | Path] = ["--jobs", work / "jobs.csv", "--nodes", work / "nodes.csv"]
-    run(dict(os.environ), *under_callgrind(work / "simulate", binary, "simulate", *files, "--policy", "default"))
+    client = Client(binary, dict(os.environ))
+    client.run(*under_callgrind(work / "simulate"), binary, "simulate", *files, "--policy", "default")
     return sum(map(read_count, work.glob("simulate.*"))) // (2 * TRACE_JOBS)
 
 

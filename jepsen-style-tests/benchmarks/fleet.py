@@ -21,10 +21,9 @@ class Fleet:
     def add(self, first, agents):
         """Returns the process of the new agents, once all have joined."""
         args = ["--first", str(first), "--agents", str(agents)]
-        process = subprocess.Popen([example("fleet"), *args], env=self.cluster.env, stdout=subprocess.PIPE, text=True)
-        self.cluster.agents.append(process)
+        process = self.cluster.spawn(f"fleet{first}", example("fleet"), *args, stdout=subprocess.PIPE, stderr=None)
         threading.Thread(target=self.read, args=(first, process), daemon=True).start()
-        self.cluster.until(lambda: self.reports[first]["heard"] == agents, "all machines", within=300)
+        self.cluster.until("all machines", lambda: first in self.reports and self.reports[first]["heard"] == agents, timeout=300)
         return process
 
     def read(self, first, process):
@@ -70,14 +69,14 @@ def of_size(machines, freeze, is_site=False):
         for tasks, gpus in [(machines, "7"), (machines // 5, "0.25")] if is_site else [(machines, "8")]:
             cluster.ares(*submit, "--array", f"1-{tasks}", "--gpus", gpus, "--", "sleep", "1d")
             running += tasks
-            cluster.until(lambda: sum(fleet.all("running")) == running, "a job on each machine", within=300)
+            cluster.until("a job on each machine", lambda: sum(fleet.all("running")) == running, timeout=300)
         figures["start_all_s"] = round(time.monotonic() - began, 1)
         load(cluster, "--clients", "8", "--batch", "50", "--seconds", "600", "--jobs", str(10 * machines))
         last = cluster.ares(*blocked)
         # Longer than the idle window and grace period.
         time.sleep(25)
 
-        at = cluster.addresses.index(cluster.leader()["address"])
+        at = cluster.leader()
         before = cpu_s(cluster.replicas[at])
         time.sleep(10)
         figures["leader_cores"] = round((cpu_s(cluster.replicas[at]) - before) / 10, 3)
@@ -85,21 +84,19 @@ def of_size(machines, freeze, is_site=False):
         figures["queue_s"] = seconds_of(cluster, "queue")
         figures["why_s"] = seconds_of(cluster, "why", str(last))
         figures["submit_s"] = seconds_of(cluster, *blocked)
-        revision = cluster.ares("get", f"/state/{cluster.ares('submit', '--hold', '--', 'true')}")[0]["mod_revision"]
+        revision = cluster.json("get", f"/state/{cluster.ares('submit', '--hold', '--', 'true')}")[0]["mod_revision"]
         figures["watch_s"] = seconds_of(cluster, "watch", "/state/", "--prefix", "--from", str(revision), "--count", "1")
         most_kib = max(map(rss_kib, cluster.replicas.values()))
         figures["follower_mib"] = round(max(rss_kib(cluster.replicas[other]) for other in cluster.replicas if other != at) / 1024)
 
         if freeze:
             cluster.replicas[at].send_signal(signal.SIGSTOP)
-            # It is killed with the agents at the end.
-            cluster.agents.append(cluster.replicas[at])
         else:
             cluster.kill(at)
         killed = time.monotonic()
-        del cluster.replicas[at]
+        del cluster.addresses[at]
         # Half a second later no answer of the old leader is under way.
-        cluster.until(lambda: min(fleet.all("oldest_ack")) > killed + 0.5, "all machines again", within=120)
+        cluster.until("all machines again", lambda: min(fleet.all("oldest_ack")) > killed + 0.5, timeout=120)
         figures["heard_again_s"] = round(time.monotonic() - killed, 1)
         time.sleep(max(0, killed + 10 - time.monotonic()))
         figures["submit_p99_s"] = round(load(cluster, "--clients", "4", "--seconds", "3")["p99_ms"] / 1e3, 4)

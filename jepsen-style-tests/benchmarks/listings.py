@@ -15,7 +15,7 @@ def sbatch(cluster, options):
     cluster.link_slurm()
     _, first = cluster.shell(f"sbatch --parsable -o /dev/null -N {AGENTS} --exclusive --wrap 'sleep 100000'")
     try:
-        cluster.until(lambda: cluster.ares("show", first.strip())["state"] == "RUNNING", "a job that has all machines")
+        cluster.until("a job that has all machines", lambda: cluster.json("show", first.strip())["state"] == "RUNNING")
         seconds, ids = cluster.shell(f"seq {jobs} | xargs -P 16 -I{{}} sbatch --parsable -o /dev/null --gres=gpu:1 --wrap=true")
         say(figure="sbatch", jobs=len(set(ids.split())), submitters=16, per_s=round(jobs / seconds, 1))
         say_listing(cluster, "squeue", "squeue -h", 10)
@@ -24,7 +24,7 @@ def sbatch(cluster, options):
     finally:
         # Its processes would outlive their agents.
         cluster.shell("scancel --me")
-        cluster.until(lambda: not cluster.ares("queue"), "an empty queue")
+        cluster.until("an empty queue", lambda: not cluster.json("queue"))
 
 
 def squeue(cluster, options):
@@ -44,11 +44,10 @@ def history(options):
 
 def look_back(cluster, options):
     cluster.link_slurm()
-    cluster.replicas[0].terminate()
-    cluster.replicas[0].wait()
+    cluster.stop("r0")
     subprocess.run([example("past"), cluster.dir / "r0", str(options.jobs or 1_000_000)], check=True)
-    cluster.start(0)
-    cluster.until(cluster.leader, "the replica")
+    cluster.start_replica("r0")
+    cluster.leader()
     for command, rounds in (
         ("$ARES history --since 7d", 5),
         ("$ARES history --since 7d --user user-7 --state failed", 3),
@@ -63,8 +62,8 @@ def look_back(cluster, options):
 
 def restart(cluster):
     waiting = json.loads(cluster.bench("submit", "--batch", "50", "--seconds", "600", "--jobs", "100000", "--no-check").communicate()[0])
-    cluster.kill(0)
+    cluster.kill("r0")
     began = time.monotonic()
-    cluster.start(0)
-    cluster.until(lambda: cluster.ares("submit", "--hold", "--", "true"), "an acknowledgement")
+    cluster.start_replica("r0")
+    cluster.await_acknowledgement("--hold")
     say(figure="history", waiting=waiting["acknowledged"], serves_again_s=round(time.monotonic() - began, 2))

@@ -1,7 +1,7 @@
 """Submissions, starts and memory of a small cluster."""
 import json, subprocess, sys, time
 
-from .cluster import ARES, cpu_s, example, rss_kib, say
+from .cluster import cpu_s, example, rss_kib, say
 
 # Jobs that wait at a time under the load whose jobs also end.
 LIVE = 100_000
@@ -23,7 +23,7 @@ def batch(cluster, options):
 
 
 def cost(cluster, options):
-    leader = cluster.addresses.index(cluster.leader()["address"])
+    leader = list(cluster.replicas).index(cluster.leader())
     for clients in (64, 256):
         before = cluster.cpu_all_s()
         out, _ = cluster.bench("submit", "--clients", str(clients), "--seconds", str(options.seconds), "--no-check").communicate()
@@ -56,15 +56,15 @@ def failover(cluster, options):
     for number in range(options.rounds or 20):
         load = cluster.bench("submit", "--clients", "4", "--seconds", "4", "--no-check")
         time.sleep(1.5)
-        leader = cluster.leader()
-        at = cluster.addresses.index(leader["address"])
+        leader = cluster.leader_status()
+        at = cluster.replica_at(leader["address"])
         cluster.kill(at)
         out, _ = load.communicate()
         report = json.loads(out)
         gaps.append(report["longest_gap_ms"])
         say(figure="failover", round=number, term=leader["term"], replica=leader["replica_id"], gap_ms=gaps[-1], errors=report["errors"])
-        cluster.start(at)
-        cluster.until(lambda: [status["role"] for status in cluster.ares("cluster", "status")].count("FOLLOWER") == 2, "three replicas")
+        cluster.start_replica(at)
+        cluster.until("three replicas", lambda: [status["role"] for status in cluster.json("cluster", "status")].count("FOLLOWER") == 2, retry=True)
     gaps.sort()
     say(figure="failover", rounds=len(gaps), p50_ms=gaps[len(gaps) // 2], max_ms=gaps[-1])
 
@@ -87,29 +87,29 @@ def pending_jobs(cluster, wanted):
 
 
 def say_memory(cluster, jobs, before, more):
-    grown = [rss_kib(cluster.replicas[at]) - before[at] for at in range(3)]
+    grown = [rss_kib(replica) - was for replica, was in zip(cluster.replicas.values(), before)]
     say(figure="memory", jobs=jobs, bytes_per_job=[round(kib * 1024 / more) for kib in grown], of_the_last=more, command_bytes=300)
 
 
 def memory(cluster, options):
     jobs = 0
     for _ in range(3):
-        before = [rss_kib(cluster.replicas[at]) for at in range(3)]
+        before = list(map(rss_kib, cluster.replicas.values()))
         more = pending_jobs(cluster, options.jobs or 150_000)
         jobs += more
         say_memory(cluster, jobs, before, more)
 
 
 def restart(cluster, options):
-    empty = [rss_kib(cluster.replicas[at]) for at in range(3)]
+    empty = list(map(rss_kib, cluster.replicas.values()))
     jobs = pending_jobs(cluster, 100_000)
     say_memory(cluster, jobs, empty, jobs)
-    for at in range(3):
+    for at in cluster.addresses:
         cluster.kill(at)
     began = time.monotonic()
-    for at in range(3):
-        cluster.start(at)
-    cluster.until(lambda: subprocess.run([ARES, "submit", "--", "true"], env=cluster.env, capture_output=True).returncode == 0, "an acknowledgement")
+    for at in cluster.addresses:
+        cluster.start_replica(at)
+    cluster.await_acknowledgement()
     say(figure="restart", jobs=jobs, seconds=round(time.monotonic() - began, 2))
 
 
@@ -119,10 +119,10 @@ def image(cluster, options):
     lag, looks, last, lag_s = [0] * 3, 0, {}, [0.0] * 3
     while load.poll() is None:
         now = time.monotonic()
-        for status in cluster.ares("cluster", "status"):
+        for status in cluster.json("cluster", "status"):
             if status["role"] == "DOWN":
                 continue
-            at = cluster.addresses.index(status["address"])
+            at = list(cluster.addresses.values()).index(status["address"])
             lag[at] = max(lag[at], status["applied_index"] - status["image_index"])
             # How long ago the image was where it is now, at least.
             index, since = last.get(at, (None, now))
@@ -132,7 +132,7 @@ def image(cluster, options):
         time.sleep(0.5)
     out, _ = load.communicate()
     report = json.loads(out)
-    refusals = sum(status["image_refusals"] for status in cluster.ares("cluster", "status"))
+    refusals = sum(status["image_refusals"] for status in cluster.json("cluster", "status"))
     missing = sum(report["missing"].values())
     say(figure="image", seconds=round(report["seconds"], 1), ops_per_s=report["ops_per_s"], acknowledged=report["acknowledged"],
         cancelled=report["cancelled"], errors=report["errors"], first_error=report["first_error"], missing=missing, refusals=refusals,

@@ -1,7 +1,9 @@
 """Short tasks, from the submission of their array to its end."""
 import argparse, pathlib, statistics, subprocess, sys, tempfile, time
 
-from .cluster import ARES, ROOT, Cluster, cpu_s, say
+from harness import REPO
+
+from .cluster import ARES, Cluster, cpu_s, say
 
 CORES = 2
 SIMULATED_CORES = 224
@@ -76,7 +78,7 @@ def hq_per_s(program, count, cpus, command, cluster):
     run = lambda *args: subprocess.run(["timeout", "600", *hq, *args], check=True, **quiet)
     daemons = [subprocess.Popen([*hq, "server", "start", "--host", "127.0.0.1"], **quiet)]
     try:
-        cluster.until(lambda: run("server", "info"), "the server of hq")
+        cluster.until("the server of hq", lambda: cluster.attempt(*hq, "server", "info").returncode == 0)
         daemons.append(subprocess.Popen([*hq, "worker", "start", "--cpus", str(cpus)], **quiet))
         run("worker", "wait", "1")
         began = time.monotonic()
@@ -100,7 +102,7 @@ def array_per_s(cluster: Cluster, count: int, at_once: int | None, command: list
 def map_per_s(python: str, cluster: Cluster, calls: int, chunksize: int) -> float:
     """Calls per second of `Executor.map`, with the package of this checkout, until the last result has arrived."""
     args = [python, "-c", EXECUTOR_MAP, str(calls), str(chunksize), str(CORES)]
-    env = cluster.env | {"PYTHONPATH": str(ROOT / "python/src")}
+    env = cluster.env | {"PYTHONPATH": str(REPO / "python/src")}
     return calls / float(subprocess.check_output(args, env=env, cwd=cluster.dir))
 
 

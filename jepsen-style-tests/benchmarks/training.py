@@ -31,10 +31,10 @@ def tasks(cluster):
 
 
 def restart(cluster):
-    cluster.stop(cluster.replicas.values())
-    for at in cluster.replicas:
-        cluster.start(at)
-    cluster.until(lambda: cluster.ares("submit", "--hold", "--", "true"), "an acknowledgement")
+    cluster.stop(*cluster.addresses)
+    for at in cluster.addresses:
+        cluster.start_replica(at)
+    cluster.await_acknowledgement("--hold")
 
 
 def planning(cluster):
@@ -58,5 +58,5 @@ def training(_options):
                 work(cluster)
                 say(figure="training", work=work.__name__, secure=is_secure)
             # A process that is killed writes no profile.
-            cluster.stop(cluster.agents)
-            cluster.stop(cluster.replicas.values())
+            cluster.stop(*cluster.agent_names)
+            cluster.stop(*cluster.addresses)

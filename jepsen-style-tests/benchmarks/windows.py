@@ -62,7 +62,7 @@ def read_on(readers, goes_on):
 
 def beside_readers(cluster, options):
     """All read at the leader, where it costs most. Two fifths of the pages are those that take turns."""
-    leader = cluster.leader()["address"]
+    leader = cluster.leader_status()["address"]
     runs, waits = (cluster.ares("submit", "--gpus", "24", "--time-limit", "1h", "--", "sh", "-c", "sleep 300") for _ in range(2))
     paths = ["/", "/", "/", "/map", "/queue", "/queue", "/queue?user=bench-1", f"/jobs/{runs}", f"/jobs/{waits}", "/machines/n0"]
     readers = [(Reader(leader, paths[at % len(paths)]), PACE * at / PAGES, PACE) for at in range(PAGES)] + [(Reader(leader, "/metrics"), 0, 1)]
@@ -90,17 +90,16 @@ def beside_readers(cluster, options):
         ratios.append(round(beside / alone, 3))
     say(figure="windows", kept_median=round(statistics.median(ratios), 3), kept=ratios)
     cluster.ares("cancel", str(waits), str(runs))
-    cluster.until(lambda: cluster.leader()["leases"] == 0, "the job that runs has ended")
+    cluster.until("the job that runs has ended", lambda: cluster.leader_status()["leases"] == 0)
 
 
 def of_many_machines(cluster, options):
-    scene = subprocess.Popen([example("scene"), *[str(options.machines or 10_000)] * 2, str(options.jobs or 100_000)], env=cluster.env,
-                             stdout=subprocess.PIPE)
-    cluster.agents.append(scene)
+    sizes = [*[str(options.machines or 10_000)] * 2, str(options.jobs or 100_000)]
+    scene = cluster.spawn("scene", example("scene"), *sizes, stdout=subprocess.PIPE, stderr=None)
     if scene.stdout.readline() != b"ready\n":
         sys.exit("scene has ended")
-    leader = cluster.leader()
-    scraper, process = Reader(leader["address"], "/metrics"), cluster.replicas[cluster.addresses.index(leader["address"])]
+    leader = cluster.leader_status()
+    scraper, process = Reader(leader["address"], "/metrics"), cluster.replicas[cluster.replica_at(leader["address"])]
     first_ms, scrapes, cpus = scraper.ask()[2], [], []
     for _ in range(8):
         # Longer than a replica reuses figures that took 50 ms.
