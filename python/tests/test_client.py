@@ -205,7 +205,7 @@ def test_a_dead_address_is_passed_over_or_named(site: Site) -> None:
 
 
 def test_a_secure_cluster_is_known_by_its_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with clusters.site(tmp_path, 1, "--secure") as site:
+    with clusters.site(tmp_path, 1, secure=True) as site:
         own = site.ares("token", "create", "--name", "notebook", "--expires", "1h")
         monkeypatch.setenv("ARES_SERVER", site.servers[0])
         monkeypatch.setenv("ARES_TOKEN", own)

@@ -67,7 +67,7 @@ def test_an_invalid_deployment_names_the_argument(cluster: Cluster) -> None:
 
 
 def test_a_token_works_until_it_is_revoked(tmp_path: Path) -> None:
-    with clusters.site(tmp_path, 1, "--secure") as site:
+    with clusters.site(tmp_path, 1, secure=True) as site:
         cluster = Cluster(site.servers, token=site.ares("token", "create", "--name", "own", "--expires", "1h"))
         service = cluster.deploy("private", SERVER, ready="/")
         token = service.create_token("colleague", expires="1h")
