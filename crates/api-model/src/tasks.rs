@@ -40,6 +40,29 @@ pub fn nth_of(ranges: &[v1::IndexRange], index: u32) -> Option<u32> {
     None
 }
 
+/// Merges adjacent and overlapping ranges, in ascending order.
+pub fn join(ranges: &mut Vec<v1::IndexRange>) {
+    ranges.dedup_by(|next, range| {
+        let joins = next.first <= range.last.saturating_add(1);
+        if joins {
+            range.last = range.last.max(next.last);
+        }
+        joins
+    });
+}
+
+/// The parts of `ranges` that are also in the ascending `others`, in the order of `ranges`.
+pub fn intersection(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
+    let mut common = Vec::new();
+    for range in ranges {
+        let from = others.partition_point(|other| other.last < range.first);
+        for other in others[from..].iter().take_while(|other| other.first <= range.last) {
+            common.push(v1::IndexRange { first: range.first.max(other.first), last: range.last.min(other.last) });
+        }
+    }
+    common
+}
+
 /// Subtracts the ascending `cancelled` ranges from `range`.
 pub fn without(range: v1::IndexRange, cancelled: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
     let (mut left, mut next) = (Vec::new(), Some(range.first));
@@ -66,4 +89,27 @@ pub fn unstarted(job: &v1::Job) -> Vec<v1::IndexRange> {
         left.extend(without(v1::IndexRange { first, last: range.last }, &job.cancelled_indexes));
     }
     left
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ranges(pairs: &[(u32, u32)]) -> Vec<v1::IndexRange> {
+        pairs.iter().map(|&(first, last)| v1::IndexRange { first, last }).collect()
+    }
+
+    #[test]
+    fn overlapping_ranges_are_merged_and_intersected() {
+        let mut named = ranges(&[(2, 9), (3, 4), (24, 24), (25, u32::MAX)]);
+        join(&mut named);
+        assert_eq!(named, ranges(&[(2, 9), (24, u32::MAX)]));
+        assert_eq!(intersection(&named, &ranges(&[(0, 3), (8, 8), (20, 29)])), ranges(&[(2, 3), (8, 8), (24, 29)]));
+    }
+
+    #[test]
+    fn a_task_index_maps_to_its_offset_in_the_ranges() {
+        let all = ranges(&[(3, 5), (10, 10), (20, 29)]);
+        assert_eq!([3, 5, 10, 21, 6].map(|index| nth_of(&all, index)), [Some(0), Some(2), Some(3), Some(5), None]);
+    }
 }

@@ -1,14 +1,13 @@
 //! Arrays: `--array 0-99%8`, and their tasks as they are shown.
 
 use api_model::tasks;
-pub use api_model::tasks::{nth_of, unstarted, without};
+pub use api_model::tasks::{intersection, join, nth_of, unstarted, without};
 use proto::v1;
+pub use vocabulary::array::MAX_RANGES;
 
 use crate::exit::Failure;
 use crate::output::humanize::counted;
 
-/// Most ranges in one array: the cluster's limit.
-pub const MAX_RANGES: usize = 64;
 /// The limit before adjacent ranges are merged.
 const MAX_EXPANDED_RANGES: usize = 1 << 20;
 /// The most tasks of a command that keeps a row or a result for each in memory.
@@ -94,26 +93,6 @@ fn read_syntax(text: &str, most: usize) -> Result<v1::Array, String> {
     }
     join(&mut ranges);
     Ok(v1::Array { ranges, throttle })
-}
-
-/// Merges adjacent and overlapping ranges, in ascending order.
-pub fn join(ranges: &mut Vec<v1::IndexRange>) {
-    ranges.dedup_by(|next, range| {
-        let joins = next.first <= range.last.saturating_add(1);
-        if joins {
-            range.last = range.last.max(next.last);
-        }
-        joins
-    });
-}
-
-/// What two lists of ranges have in common.
-pub fn intersection(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
-    let cut = |range: &v1::IndexRange, other: &v1::IndexRange| {
-        let cut = v1::IndexRange { first: range.first.max(other.first), last: range.last.min(other.last) };
-        (cut.first <= cut.last).then_some(cut)
-    };
-    ranges.iter().flat_map(|range| others.iter().filter_map(move |other| cut(range, other))).collect()
 }
 
 /// [`without`] for several ranges.

@@ -3,6 +3,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod array;
 mod cause;
 pub mod checkpoint;
 pub mod compat;

@@ -165,7 +165,7 @@ pub struct JobRequest {
     /// Submit a job array with one task per index, passed in ARES_TASK_INDEX: 0-99 (100 tasks), 1,4,7-9, 0-15:4 (every
     /// fourth) or 0-999%50 (50 at a time)
     #[arg(long, value_name = "INDEXES")]
-    #[schemars(length(min = 1, max = 64))]
+    #[schemars(length(min = 1, max = vocabulary::array::MAX_RANGES))]
     #[schemars(description = "Run one task per index in these ranges, such as [[0, 99]]")]
     pub array: Option<Input<Vec<[u32; 2]>>>,
     /// Hold the job until you run `ares release`

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use api_model::tasks::nth_of;
 use api_model::view::{Diagnosis, ErrorGroup, FailedTask, RankError};
 use futures::{StreamExt, stream};
 use proto::v1;
@@ -10,7 +11,6 @@ use tokio::time::timeout_at;
 
 use super::collect::Collector;
 use super::{Connect, views};
-use crate::api::jobs::tasks::task_offset;
 
 pub const OUTCOMES: [&str; 2] = ["FAILED", "TIMED_OUT"];
 /// Of more failed tasks, an even sample is examined.
@@ -45,7 +45,7 @@ fn sample(array: &v1::Job, failed: &[v1::IndexRange]) -> Vec<u64> {
     let count: usize = failed.iter().map(|range| (range.first..=range.last).count()).sum();
     let indexes = failed.iter().flat_map(|range| range.first..=range.last);
     let sample = indexes.step_by(count.div_ceil(MAX_EXAMINED_TASKS).max(1));
-    sample.filter_map(|index| Some(array.id + 1 + task_offset(&all.ranges, index)?)).collect()
+    sample.filter_map(|index| Some(array.id + 1 + u64::from(nth_of(&all.ranges, index)?))).collect()
 }
 
 struct Examined {

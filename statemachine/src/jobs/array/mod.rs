@@ -8,6 +8,8 @@
 pub(crate) mod pending;
 pub(crate) mod ranges;
 
+use vocabulary::array::MAX_RANGES;
+
 use crate::command::context::Ctx;
 use crate::event::Change;
 use crate::id::*;
@@ -18,8 +20,6 @@ use crate::state::State;
 
 /// Maximum number of tasks of one array.
 pub const MAX_TASKS: u64 = 10_000_000;
-/// Maximum number of ranges of one array.
-pub const MAX_RANGES: usize = 64;
 
 impl Progress {
     /// How many more tasks may start now.

@@ -171,7 +171,7 @@ impl Progress {
         if lists.iter().any(|spans| merged(spans.to_vec()) != **spans) {
             return Some("ranges that touch each other");
         }
-        if self.cancelled.len() > crate::jobs::array::MAX_RANGES || self.held_ranges() > MAX_HELD_RANGES {
+        if self.cancelled.len() > vocabulary::array::MAX_RANGES || self.held_ranges() > MAX_HELD_RANGES {
             return Some("too many ranges");
         }
         let all = joined(&self.gaps(), &self.released);

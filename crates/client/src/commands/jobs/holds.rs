@@ -19,7 +19,7 @@ async fn holds_of(client: &Client, target: &Target) -> Option<Vec<String>> {
     };
     let job = client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.ok()?;
     let is_named = |indexes: &[v1::IndexRange]| {
-        indexes.is_empty() || ranges.is_none_or(|ranges| !crate::array::intersection(ranges, indexes).is_empty())
+        indexes.is_empty() || ranges.is_none_or(|ranges| !crate::array::intersection(indexes, ranges).is_empty())
     };
     let mut notes: Vec<v1::JobNote> = job.notes.iter().filter(|note| is_named(&note.indexes)).cloned().collect();
     if job.array.is_some_and(|progress| progress.open > 0) {

@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::job::ActionReason;
-use super::tasks::SomeTasks;
+use super::tasks::{SomeTasks, parse_ranges};
 use crate::api::params::JobPath;
 use crate::extract::{Context, JsonBody, Params};
 use crate::problem::Problem;
@@ -32,7 +32,7 @@ pub(super) async fn tasks(
     Params(JobPath { id }): Params<JobPath>,
     JsonBody(tasks, _): JsonBody<SomeTasks>,
 ) -> Result<Json<Killed>, Problem> {
-    kill(cx, id, tasks.ranges()?, tasks.reason).await
+    kill(cx, id, parse_ranges(&tasks.indexes)?, tasks.reason).await
 }
 
 async fn kill(

@@ -1,11 +1,13 @@
 //! Runs an ended job, or some tasks of an array, again as new jobs.
 
 use api_model::request::Dependency;
+use api_model::tasks::{intersection, join};
 use bytes::Bytes;
 use proto::named::id_of;
 use proto::{error, reason, v1};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use vocabulary::array::MAX_RANGES;
 
 use super::submission::as_sent;
 use super::{job, tasks};
@@ -14,9 +16,6 @@ use crate::extract::{Context, JsonBody, Params};
 use crate::problem::Problem;
 use crate::response::Created;
 use crate::rpc::{RpcClient, call};
-
-/// Most ranges of indexes in one array.
-const MAX_RANGES: usize = 64;
 
 /// Most arrays that one request makes.
 const MAX_ARRAYS: usize = 100;
@@ -103,14 +102,11 @@ impl Resubmission {
 
     /// The ID to resubmit, and each new job's indexes.
     async fn parts(&self, rpc: &RpcClient, job: &v1::Job) -> Result<(u64, Vec<Vec<v1::IndexRange>>), Problem> {
-        if let Some([first, last]) = self.indexes.iter().find(|[first, last]| first > last) {
-            return Err(Problem::invalid_field(
-                "indexes",
-                format!("[{first}, {last}]; the first index must not exceed the last"),
-            ));
-        }
+        let mut named = tasks::parse_ranges(&self.indexes)?;
+        named.sort_unstable_by_key(|range| range.first);
+        join(&mut named);
         if job.array.is_some() {
-            return Ok((job.id, self.tasks(rpc, job.id).await?));
+            return Ok((job.id, self.tasks(rpc, job.id, &named).await?));
         }
         if !self.indexes.is_empty() {
             return Err(Problem::invalid_field("indexes", format!("job {} is not an array", job.id)));
@@ -127,14 +123,16 @@ impl Resubmission {
         })
     }
 
-    async fn tasks(&self, rpc: &RpcClient, array: u64) -> Result<Vec<Vec<v1::IndexRange>>, Problem> {
+    /// `named` is empty for all tasks.
+    async fn tasks(
+        &self,
+        rpc: &RpcClient,
+        array: u64,
+        named: &[v1::IndexRange],
+    ) -> Result<Vec<Vec<v1::IndexRange>>, Problem> {
         let outcomes = job::OUTCOMES.into_iter().filter(|outcome| self.selects(outcome)).map(str::to_owned).collect();
         let ended = tasks::fetch_ended(rpc, array, outcomes).await?;
-        let chosen = if self.indexes.is_empty() {
-            ended.ranges
-        } else {
-            intersect(&ended.ranges, self.indexes.iter().copied().map(Into::into).collect())
-        };
+        let chosen = if named.is_empty() { ended.ranges } else { intersection(named, &ended.ranges) };
         if chosen.len() > MAX_RANGES * MAX_ARRAYS || ended.more {
             let most = MAX_RANGES * MAX_ARRAYS;
             let what = format!("these tasks span more than {most} ranges: select fewer with indexes");
@@ -142,24 +140,6 @@ impl Resubmission {
         }
         Ok(chosen.chunks(MAX_RANGES).map(<[_]>::to_vec).collect())
     }
-}
-
-/// Intersects ascending `ranges` with `named`, which may be unordered and overlap.
-fn intersect(ranges: &[v1::IndexRange], mut named: Vec<(u32, u32)>) -> Vec<v1::IndexRange> {
-    named.sort_unstable();
-    named.dedup_by(|next, kept| {
-        let joins = next.0 <= kept.1.saturating_add(1);
-        if joins {
-            kept.1 = kept.1.max(next.1);
-        }
-        joins
-    });
-    let common = |(first, last): (u32, u32)| {
-        let met = ranges[ranges.partition_point(|range| range.last < first)..].iter();
-        met.take_while(move |range| range.first <= last)
-            .map(move |range| v1::IndexRange { first: range.first.max(first), last: range.last.min(last) })
-    };
-    named.into_iter().flat_map(common).collect()
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -177,16 +157,4 @@ pub(super) async fn resubmit(
     let is_new = submitted.iter().any(|reply| !reply.replayed);
     let submitted = submitted.iter().map(|reply| reply.job_id).collect();
     Ok(Created { is_new, location: None, body: Resubmitted { submitted } })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn overlapping_and_unordered_task_ranges_are_merged() {
-        let ended = [(0, 3), (8, 8), (20, 29)].map(|(first, last)| v1::IndexRange { first, last });
-        let found = intersect(&ended, vec![(25, u32::MAX), (2, 9), (3, 4), (24, 24)]);
-        assert_eq!(found.iter().map(|it| (it.first, it.last)).collect::<Vec<_>>(), [(2, 3), (8, 8), (24, 29)]);
-    }
 }

@@ -1,6 +1,7 @@
 //! The tasks of an array, by index.
 
 use api_model::sweep::{JobReader, Sweep};
+use api_model::tasks::nth_of;
 use api_model::view;
 use axum::http::StatusCode;
 use axum::response::NoContent;
@@ -156,18 +157,11 @@ pub(super) async fn show(
     Params(TaskPath { id, index }): Params<TaskPath>,
 ) -> Result<Json<view::Job>, Problem> {
     let ranges = ranges(&cx.rpc, id).await?;
-    let Some(offset) = task_offset(&ranges, index) else {
+    let Some(offset) = nth_of(&ranges, index) else {
         let valid: Vec<String> = ranges.iter().map(|range| format!("{} to {}", range.first, range.last)).collect();
         return Err(Problem::missing("index", format!("{index}; array {id} has {}", valid.join(", "))));
     };
-    Ok(Json(job::to_view(&cx.rpc, &job::fetch(&cx.rpc, id + 1 + offset).await?).await))
-}
-
-/// How many tasks come before the one with this index.
-pub(crate) fn task_offset(ranges: &[v1::IndexRange], index: u32) -> Option<u64> {
-    let at = ranges.iter().position(|range| (range.first..=range.last).contains(&index))?;
-    let before: u64 = ranges[..at].iter().map(|range| u64::from(range.last - range.first) + 1).sum();
-    Some(before + u64::from(index - ranges[at].first))
+    Ok(Json(job::to_view(&cx.rpc, &job::fetch(&cx.rpc, id + 1 + u64::from(offset)).await?).await))
 }
 
 /// Tasks to cancel.
@@ -176,22 +170,21 @@ pub(crate) fn task_offset(ranges: &[v1::IndexRange], index: u32) -> Option<u64> 
 pub(super) struct SomeTasks {
     /// Inclusive index ranges, such as `[[3, 3], [50, 99]]`.
     #[schemars(length(min = 1, max = 64))]
-    indexes: Vec<[u32; 2]>,
+    pub(super) indexes: Vec<[u32; 2]>,
     /// One line for the job's user.
     #[schemars(length(min = 1, max = 256))]
     pub(super) reason: Option<String>,
 }
 
-impl SomeTasks {
-    pub(super) fn ranges(&self) -> Result<Vec<v1::IndexRange>, Problem> {
-        if let Some([first, last]) = self.indexes.iter().find(|[first, last]| first > last) {
-            return Err(Problem::invalid_field(
-                "indexes",
-                format!("[{first}, {last}]; the first index must not exceed the last"),
-            ));
-        }
-        Ok(self.indexes.iter().map(|&[first, last]| v1::IndexRange { first, last }).collect())
+/// The ranges of a body's field `indexes`.
+pub(super) fn parse_ranges(indexes: &[[u32; 2]]) -> Result<Vec<v1::IndexRange>, Problem> {
+    if let Some([first, last]) = indexes.iter().find(|[first, last]| first > last) {
+        return Err(Problem::invalid_field(
+            "indexes",
+            format!("[{first}, {last}]; the first index must not exceed the last"),
+        ));
     }
+    Ok(indexes.iter().map(|&[first, last]| v1::IndexRange { first, last }).collect())
 }
 
 pub(super) async fn cancel(
@@ -199,7 +192,7 @@ pub(super) async fn cancel(
     Params(JobPath { id }): Params<JobPath>,
     JsonBody(tasks, _): JsonBody<SomeTasks>,
 ) -> Result<NoContent, Problem> {
-    let ranges = tasks.ranges()?;
+    let ranges = parse_ranges(&tasks.indexes)?;
     cx.rpc.require_level_2(&["cancel-tasks"]).await?;
     let (request_id, user) = (cx.request_id()?, cx.user.clone());
     let request =
@@ -207,18 +200,4 @@ pub(super) async fn cancel(
     cx.rpc.require_level_of(&request).await?;
     cx.rpc.change(call!(jobs, cancel_tasks, request)).await?;
     Ok(NoContent)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_task_index_maps_to_its_offset_in_the_ranges() {
-        let ranges = [(3, 5), (10, 10), (20, 29)].map(|(first, last)| v1::IndexRange { first, last });
-        assert_eq!(
-            [3, 5, 10, 21, 6].map(|index| task_offset(&ranges, index)),
-            [Some(0), Some(2), Some(3), Some(5), None]
-        );
-    }
 }

@@ -5,6 +5,7 @@ mod gpu_plots;
 mod results;
 mod sweep;
 
+use api_model::tasks::nth_of;
 use api_model::view::{self, Clock, Ran, run_ms};
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
@@ -20,7 +21,6 @@ use super::request::PageRequest;
 use super::summary::{counted, within};
 use crate::api::jobs::job::{self, JobAction};
 use crate::api::jobs::resubmit::Resubmission;
-use crate::api::jobs::tasks::task_offset;
 use crate::guard;
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
@@ -96,7 +96,7 @@ pub(super) fn name(job: &v1::Job) -> &str {
 pub(super) async fn of_task(visit: &PageRequest<'_>, array: u64, index: u32) -> Result<View, Problem> {
     let indexes = job::fetch(&visit.rpc, array).await?.spec.and_then(|spec| spec.array);
     let indexes = indexes.ok_or_else(|| Problem::not_found(format!("job {array} is not an array")))?;
-    let place = task_offset(&indexes.ranges, index);
+    let place = nth_of(&indexes.ranges, index).map(u64::from);
     let place = place.ok_or_else(|| Problem::not_found(format!("array {array} has no task {index}")))?;
     view(visit, array + 1 + place).await
 }
