@@ -225,14 +225,10 @@ pub fn within(unix_ms: i64, now: i64) -> String {
 
 /// `25 min`, `2 h 5 min`; from two days on, rounded up, `3 d 4 h`.
 pub(super) fn minutes(minutes: u64) -> String {
-    let two = |large: u64, a: &str, small: u64, b: &str| match small {
-        0 => format!("{large} {a}"),
-        _ => format!("{large} {a} {small} {b}"),
-    };
-    match (minutes, minutes.div_ceil(60)) {
-        (..60, _) => format!("{minutes} min"),
-        (..2_880, _) => two(minutes / 60, "h", minutes % 60, "min"),
-        (_, hours) => two(hours / 24, "d", hours % 24, "h"),
+    match minutes {
+        ..60 => format!("{minutes} min"),
+        60..2_880 => vocabulary::text::span(minutes * 60_000),
+        _ => vocabulary::text::span(minutes.div_ceil(60) * 3_600_000),
     }
 }
 
