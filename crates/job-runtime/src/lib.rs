@@ -10,6 +10,7 @@ pub mod file_lock;
 pub mod huge_pages;
 pub mod line_buffer;
 pub mod mount;
+pub mod mountinfo;
 pub mod node_defaults;
 pub mod output_pattern;
 pub mod own_binary;

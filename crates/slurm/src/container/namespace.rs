@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use job_runtime::mount::{Mount, NOFAIL, TMPFS, UMOUNT};
+use job_runtime::mountinfo::{self, MountEntry};
 use job_runtime::node_defaults::NodeDefaults;
 use job_runtime::steps::DEVICES;
 use job_runtime::user_namespaces;
@@ -199,11 +200,9 @@ fn attach(tree: &File, mount: &Mount) -> io::Result<()> {
     }
     let (target, table) = (target.canonicalize()?, fs::read("/proc/self/mountinfo")?);
     restrict(&target, flags)?;
-    for point in String::from_utf8_lossy(&table).lines().filter_map(|line| line.split(' ').nth(4)) {
-        let point = point.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", r"\");
-        let point = Path::new(&point);
+    for MountEntry { point, .. } in mountinfo::parse(&table) {
         if point.starts_with(&target) && point.exists() {
-            match restrict(point, flags) {
+            match restrict(&point, flags) {
                 // Another mount covers it.
                 Err(rustix::io::Errno::INVAL) => {}
                 result => result?,

@@ -6,6 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use job_runtime::mountinfo::{self, MountEntry};
+
 use crate::sys::kernel_text;
 
 /// Removal is retried because a reaped process may still be leaving its cgroup.
@@ -32,11 +34,11 @@ impl ProcessCgroups {
 
     /// Parses the contents of /proc/PID/cgroup and /proc/self/mountinfo.
     fn from_proc_text(groups: &str, mounts: &str) -> Self {
-        let mounts: Vec<Mount> = mounts.lines().filter_map(Mount::parse).collect();
+        let mounts: Vec<MountEntry> = mountinfo::parse(mounts.as_bytes()).collect();
         let mut own = Self::default();
         for (trees, group) in groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')) {
             for tree in trees.split(',') {
-                let Some(dir) = mounts.iter().find_map(|mount| mount.find(tree, group)) else { continue };
+                let Some(dir) = mounts.iter().find_map(|mount| directory(mount, tree, group)) else { continue };
                 match tree {
                     "" => own.v2 = Some(dir),
                     controller => drop(own.v1.insert(controller.to_owned(), dir)),
@@ -51,35 +53,15 @@ impl ProcessCgroups {
     }
 }
 
-struct Mount<'a> {
-    /// The cgroup that is mounted at `point`; in a container, often the container's own.
-    root: &'a str,
-    point: &'a str,
-    is_v2: bool,
-    options: &'a str,
-}
-
-impl<'a> Mount<'a> {
-    /// `36 35 0:31 /docker/1f0c /sys/fs/cgroup/memory ro,nosuid master:11 - cgroup cgroup rw,memory`
-    fn parse(line: &'a str) -> Option<Self> {
-        let (place, kind) = line.split_once(" - ")?;
-        let mut place = place.split(' ').skip(3);
-        let (root, point) = (place.next()?, place.next()?);
-        let mut kind = kind.split(' ');
-        let is_v2 = match kind.next()? {
-            "cgroup2" => true,
-            "cgroup" => false,
-            _ => return None,
-        };
-        Some(Self { root, point, is_v2, options: kind.nth(1).unwrap_or_default() })
-    }
-
-    /// The directory of a group of this hierarchy; `tree`: its controller, or empty for v2.
-    fn find(&self, tree: &str, group: &str) -> Option<PathBuf> {
-        let is_it = self.is_v2 == tree.is_empty() && (self.is_v2 || self.options.split(',').any(|name| name == tree));
-        let below = Path::new(group).strip_prefix(self.root).ok().filter(|_| is_it)?;
-        Some(Path::new(self.point).join(below))
-    }
+/// The directory of a group, if this mount shows it; in a container, a mount's root is often the container's own group.
+/// `tree` is the hierarchy's controller, or empty for v2.
+fn directory(mount: &MountEntry, tree: &str, group: &str) -> Option<PathBuf> {
+    let is_of_tree = match tree {
+        "" => mount.file_system == b"cgroup2",
+        controller => mount.file_system == b"cgroup" && mount.has_file_system_option(controller),
+    };
+    let below = Path::new(group).strip_prefix(&mount.root).ok().filter(|_| is_of_tree)?;
+    Some(mount.point.join(below))
 }
 
 /// Creates a cgroup unless it exists.

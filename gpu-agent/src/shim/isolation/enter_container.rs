@@ -3,16 +3,15 @@
 //! system just before dropping privileges. No guarantee therefore depends on the runtime or its daemon.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use job_runtime::mountinfo;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
@@ -360,37 +359,18 @@ fn mounts() -> io::Result<BTreeMap<PathBuf, MsFlags>> {
 
 /// Parses mount points and the flags that a remount must repeat. For stacked mounts, the last entry wins.
 fn read_mounts(text: &[u8]) -> BTreeMap<PathBuf, MsFlags> {
-    let flag = |option: &[u8]| match option {
-        b"ro" => MsFlags::MS_RDONLY,
-        b"nosuid" => MsFlags::MS_NOSUID,
-        b"nodev" => MsFlags::MS_NODEV,
-        b"noexec" => MsFlags::MS_NOEXEC,
-        _ => MsFlags::empty(),
-    };
-    let read = |line: &[u8]| {
-        let mut words = line.split(|byte| *byte == b' ').skip(4);
-        let (point, options) = (words.next()?, words.next()?);
-        let flags = options.split(|byte| *byte == b',').map(flag).fold(MsFlags::empty(), MsFlags::union);
-        Some((PathBuf::from(OsString::from_vec(unescaped(point))), flags))
-    };
-    text.split(|byte| *byte == b'\n').filter_map(read).collect()
-}
-
-/// The kernel writes blanks and line ends as `\040` and the like.
-fn unescaped(text: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::with_capacity(text.len());
-    let mut rest = text;
-    while let [first, after @ ..] = rest {
-        let (byte, left) = match (first, after) {
-            (b'\\', [a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', left @ ..]) => {
-                ((a - b'0') << 6 | (b - b'0') << 3 | (c - b'0'), left)
-            }
-            _ => (*first, after),
-        };
-        plain.push(byte);
-        rest = left;
+    const FLAGS: [(&str, MsFlags); 4] = [
+        ("ro", MsFlags::MS_RDONLY),
+        ("nosuid", MsFlags::MS_NOSUID),
+        ("nodev", MsFlags::MS_NODEV),
+        ("noexec", MsFlags::MS_NOEXEC),
+    ];
+    let mut mounts = BTreeMap::new();
+    for entry in mountinfo::parse(text) {
+        let flags = FLAGS.into_iter().filter(|(name, _)| entry.has_option(name)).map(|(_, flag)| flag).collect();
+        mounts.insert(entry.point, flags);
     }
-    plain
+    mounts
 }
 
 /// Points HOME to the attempt's directory if it is missing or read-only in the container: programs keep caches there.
@@ -417,7 +397,6 @@ mod tests {
             ("/dev/shm", MsFlags::MS_NOSUID),
         ];
         assert_eq!(read_mounts(text), BTreeMap::from(wanted.map(|(point, flags)| (PathBuf::from(point), flags))));
-        assert_eq!(unescaped(br"a\134b\9\04"), br"a\b\9\04");
     }
 
     #[test]
