@@ -14,6 +14,8 @@ pub mod log_event;
 pub mod pending;
 pub mod removal;
 pub mod site;
+mod state;
 pub mod text;
 
 pub use cause::{Cause, Metadata};
+pub use state::{GpuHealth, JobState, NodeState, Verdict};

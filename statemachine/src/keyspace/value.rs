@@ -318,13 +318,14 @@ impl GpuHealth {
     }
 
     pub fn name(self) -> &'static str {
-        match self {
-            GpuHealth::Ok => "OK",
-            GpuHealth::DrainWhenIdle => "DRAIN_WHEN_IDLE",
-            GpuHealth::Quarantined => "QUARANTINED",
-            GpuHealth::Dirty => "DIRTY",
-            GpuHealth::Unresponsive => "UNRESPONSIVE",
-            GpuHealth::Gone => "GONE",
-        }
+        let shared = match self {
+            GpuHealth::Ok => vocabulary::GpuHealth::Ok,
+            GpuHealth::DrainWhenIdle => vocabulary::GpuHealth::DrainWhenIdle,
+            GpuHealth::Quarantined => vocabulary::GpuHealth::Quarantined,
+            GpuHealth::Dirty => vocabulary::GpuHealth::Dirty,
+            GpuHealth::Unresponsive => vocabulary::GpuHealth::Unresponsive,
+            GpuHealth::Gone => vocabulary::GpuHealth::Gone,
+        };
+        shared.name()
     }
 }

@@ -1,5 +1,7 @@
 //! A node's status as every listing, page and metric shows it.
 
+use vocabulary::NodeState;
+
 use crate::record::{MissingGpu, Node, NodeAdmin};
 use crate::state::State;
 
@@ -17,11 +19,12 @@ impl NodeStatus {
     pub const ALL: [Self; 3] = [Self::Ready, Self::Out, Self::Silent];
 
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Ready => "READY",
-            Self::Out => "OUT",
-            Self::Silent => "SILENT",
-        }
+        let shared = match self {
+            Self::Ready => NodeState::Ready,
+            Self::Out => NodeState::Out,
+            Self::Silent => NodeState::Silent,
+        };
+        shared.name()
     }
 }
 

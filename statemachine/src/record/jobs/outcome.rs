@@ -81,16 +81,17 @@ impl VerdictKind {
     }
 
     pub fn name(self) -> &'static str {
-        match self {
-            VerdictKind::Succeeded => "SUCCEEDED",
-            VerdictKind::Failed => "FAILED",
-            VerdictKind::TimedOut => "TIMED_OUT",
-            VerdictKind::Cancelled => "CANCELLED",
-            VerdictKind::Lost => "LOST",
-            VerdictKind::LaunchJob => "LAUNCH_FAILED",
-            VerdictKind::LaunchNode => "LAUNCH_FAILED_BY_NODE",
-            VerdictKind::GpuFault => "GPU_FAULT",
-            VerdictKind::Preempted => "PREEMPTED",
-        }
+        let shared = match self {
+            VerdictKind::Succeeded => vocabulary::Verdict::Succeeded,
+            VerdictKind::Failed => vocabulary::Verdict::Failed,
+            VerdictKind::TimedOut => vocabulary::Verdict::TimedOut,
+            VerdictKind::Cancelled => vocabulary::Verdict::Cancelled,
+            VerdictKind::Lost => vocabulary::Verdict::Lost,
+            VerdictKind::LaunchJob => vocabulary::Verdict::LaunchFailed,
+            VerdictKind::LaunchNode => vocabulary::Verdict::LaunchFailedByNode,
+            VerdictKind::GpuFault => vocabulary::Verdict::GpuFault,
+            VerdictKind::Preempted => vocabulary::Verdict::Preempted,
+        };
+        shared.name()
     }
 }

@@ -1,6 +1,7 @@
 //! What events hold of tasks and leases: the state as users see it. `view` makes it from the records.
 
 use serde::{Deserialize, Serialize};
+use vocabulary::JobState;
 
 use crate::encoding::extension::Extension;
 use crate::id::*;
@@ -26,19 +27,20 @@ pub enum ShownState {
 
 impl ShownState {
     pub fn name(self) -> &'static str {
-        match self {
-            ShownState::Pending => "PENDING",
-            ShownState::Starting => "STARTING",
-            ShownState::Running => "RUNNING",
-            ShownState::Retrying => "RETRYING",
-            ShownState::Lost => "LOST",
-            ShownState::Preempted => "PREEMPTED",
-            ShownState::Succeeded => "SUCCEEDED",
-            ShownState::Failed => "FAILED",
-            ShownState::TimedOut => "TIMED_OUT",
-            ShownState::Cancelled => "CANCELLED",
-            ShownState::Skipped => "SKIPPED",
-        }
+        let shared = match self {
+            ShownState::Pending => JobState::Pending,
+            ShownState::Starting => JobState::Starting,
+            ShownState::Running => JobState::Running,
+            ShownState::Retrying => JobState::Retrying,
+            ShownState::Lost => JobState::Lost,
+            ShownState::Preempted => JobState::Preempted,
+            ShownState::Succeeded => JobState::Succeeded,
+            ShownState::Failed => JobState::Failed,
+            ShownState::TimedOut => JobState::TimedOut,
+            ShownState::Cancelled => JobState::Cancelled,
+            ShownState::Skipped => JobState::Skipped,
+        };
+        shared.name()
     }
 
     pub fn ended(self) -> bool {
