@@ -19,6 +19,7 @@ use gpu_agent::agent::containers::{EngineStatus, RuntimeChoice};
 use proto::{Client, Identity, v1};
 use raft_node::server::{self, Access, Mode, Options, Running};
 use tokio::task::JoinHandle;
+use vocabulary::{GpuHealth, NodeState};
 
 use super::lifecycle::{agent_code, replica_failure};
 
@@ -236,7 +237,7 @@ impl Dev {
                 return Err(Failure::new(code, format!("the agent did not start: {why}")));
             }
             let nodes = self.client.list_nodes(v1::ListNodesRequest::default()).await;
-            if nodes.is_ok_and(|reply| reply.nodes.iter().any(|node| node.state == "READY")) {
+            if nodes.is_ok_and(|reply| reply.nodes.iter().any(|node| node.state == NodeState::Ready)) {
                 return Ok(());
             }
             if tokio::time::Instant::now() > deadline {
@@ -253,7 +254,11 @@ impl Dev {
     /// hours.
     async fn with_gpus(&self, spec: v1::JobSpec) -> v1::JobSpec {
         let nodes = self.client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes;
-        let free = nodes.iter().flat_map(|node| &node.gpus).filter(|gpu| gpu.token == 0 && gpu.health == "OK").count();
+        let free = nodes
+            .iter()
+            .flat_map(|node| &node.gpus)
+            .filter(|gpu| gpu.token == 0 && gpu.health == GpuHealth::Ok)
+            .count();
         let Some(with) = sharing(&spec, free as u32) else { return spec };
         let why = self.preview(&with).await.unwrap_or_default();
         if why.parts.is_empty() && why.code != "SOON" {

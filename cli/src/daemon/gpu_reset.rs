@@ -16,7 +16,7 @@ use client::global::Global;
 use gpu_agent::agent::health::gpu_reset::{Connection, Greeting};
 use gpu_agent::discovery::BackendError;
 use proto::{Client, v1};
-use vocabulary::compat;
+use vocabulary::{GpuHealth, compat};
 
 use super::gpu_clients::{holders, nvidia_smi, without_persistence};
 
@@ -122,7 +122,7 @@ async fn await_idle(client: &Client, name: &str, is_affected: impl Fn(&v1::Gpu) 
     loop {
         let node = read_node(client, name).await?;
         let affected = || node.gpus.iter().filter(|gpu| is_affected(gpu));
-        if let Some(gpu) = affected().find(|gpu| gpu.health == "OK") {
+        if let Some(gpu) = affected().find(|gpu| gpu.health == GpuHealth::Ok) {
             return Err(Failure::new(FAILURE, format!("GPU {} was released during the drain", named(&node, gpu))));
         }
         let jobs: Vec<u64> = affected().flat_map(v1::Gpu::job_ids).collect();

@@ -12,6 +12,7 @@ use gpu_agent::discovery::machine::Gpu;
 use gpu_agent::discovery::{BackendError, GpuBackend};
 use job_runtime::own_binary::SELF_EXE;
 use serde_json::json;
+use vocabulary::GpuHealth;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -88,7 +89,7 @@ fn judge(backend: &dyn GpuBackend, gpus: &[Gpu]) -> Result<(Vec<Row>, bool), Bac
         let vitals = vitals.unwrap_or_default();
         let (nvlinks, memory_errors) = (vitals.nvlinks.unwrap_or(0), vitals.memory_errors.unwrap_or(0));
         let used_mib = used.iter().find(|on| on.gpu_uuid == gpu.uuid).and_then(|on| on.used_mib);
-        let health = health(&gpu.uuid).unwrap_or_else(|| "OK".to_owned());
+        let health = health(&gpu.uuid).unwrap_or_else(|| GpuHealth::Ok.to_string());
         Row {
             name: gpu.slot.to_string(),
             cells: vec![

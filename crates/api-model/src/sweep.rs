@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 
 use proto::v1::{self, IndexRange};
+use vocabulary::JobState;
 
 use crate::tasks::{self, Task};
 
-const SUCCEEDED: [&str; 1] = ["SUCCEEDED"];
-const UNSUCCESSFUL: [&str; 4] = ["FAILED", "TIMED_OUT", "CANCELLED", "SKIPPED"];
+const SUCCEEDED: [JobState; 1] = [JobState::Succeeded];
+const UNSUCCESSFUL: [JobState; 4] = [JobState::Failed, JobState::TimedOut, JobState::Cancelled, JobState::Skipped];
 
 /// The cluster's calls, through the command line's client or a replica's.
 pub trait JobReader: Sync {
@@ -21,8 +22,11 @@ pub trait JobReader: Sync {
     fn page(&self, request: v1::ListJobsRequest)
     -> impl Future<Output = Result<v1::ListJobsReply, Self::Error>> + Send;
     /// The ascending indexes of the array's tasks that ended in one of these ways.
-    fn ended(&self, array: u64, outcomes: &[&str])
-    -> impl Future<Output = Result<Vec<IndexRange>, Self::Error>> + Send;
+    fn ended(
+        &self,
+        array: u64,
+        outcomes: &[JobState<'_>],
+    ) -> impl Future<Output = Result<Vec<IndexRange>, Self::Error>> + Send;
 }
 
 /// An array, and the state of its tasks.
@@ -123,7 +127,7 @@ pub async fn reruns<R: JobReader>(reader: &R, array: &v1::Job) -> Result<Vec<v1:
         whole: true,
         ..Default::default()
     };
-    let states = SUCCEEDED.into_iter().chain(UNSUCCESSFUL).map(str::to_owned).collect();
+    let states = JobState::names(&JobState::OUTCOMES);
     let ended = v1::JobFilter { states, ..filter.clone() };
     let mut later = BTreeMap::new();
     // First the jobs in memory, and then the ended ones: a job that moves to history in between is in the second list.
@@ -226,7 +230,7 @@ pub(crate) mod tests {
             Ok(v1::ListJobsReply { jobs, next_page, ..Default::default() })
         }
 
-        async fn ended(&self, array: u64, outcomes: &[&str]) -> Result<Vec<IndexRange>, Infallible> {
+        async fn ended(&self, array: u64, outcomes: &[JobState<'_>]) -> Result<Vec<IndexRange>, Infallible> {
             let (.., states) = self.0.iter().find(|(id, ..)| *id == array).unwrap();
             Ok(indexes(states, if outcomes == SUCCEEDED { "s" } else { "f" }))
         }

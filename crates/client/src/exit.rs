@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use proto::error::DetailedError;
 use proto::{Error, reason, v1};
 use trust::{PLAINTEXT, is_permanent_error};
-use vocabulary::Cause;
+use vocabulary::{Cause, JobState, Verdict};
 
 pub const FAILURE: u8 = 1;
 pub const USAGE: u8 = 2;
@@ -274,13 +274,13 @@ impl From<std::io::Error> for Failure {
 /// does not count as the job's own end.
 pub fn of_job(job: &v1::Job) -> u8 {
     let Some(result) = &job.result else { return FAILURE };
-    match (result.outcome.as_str(), &result.exit) {
-        ("SUCCEEDED", _) => 0,
+    match (JobState::parse(&result.outcome), &result.exit) {
+        (JobState::Succeeded, _) => 0,
         (_, Some(exit)) if result.has_exit && exit.signal == 0 && exit.code & 0xff != 0 => (exit.code & 0xff) as u8,
-        ("TIMED_OUT", _) => OUT_OF_TIME,
-        ("CANCELLED", _) => INTERRUPTED,
+        (JobState::TimedOut, _) => OUT_OF_TIME,
+        (JobState::Cancelled, _) => INTERRUPTED,
         (_, Some(exit)) if result.has_exit && exit.signal > 0 => 128u8.saturating_add(exit.signal as u8),
-        _ if job.attempts.last().is_some_and(|attempt| attempt.verdict == "LOST") => LOST,
+        _ if job.attempts.last().is_some_and(|attempt| attempt.verdict == Verdict::Lost) => LOST,
         _ => FAILURE,
     }
 }

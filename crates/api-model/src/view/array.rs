@@ -4,6 +4,7 @@ use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
+use vocabulary::JobState;
 
 use super::format::non_empty;
 
@@ -98,7 +99,11 @@ pub fn index_ranges(ranges: &[v1::IndexRange]) -> Vec<[u32; 2]> {
 }
 
 /// The state to show in a list. A running array's row stands for its waiting tasks, as the others have their own rows.
-pub fn listed_state(job: &v1::Job) -> &str {
+pub fn listed_state(job: &v1::Job) -> JobState<'_> {
     let has_waiting_tasks = job.array.as_ref().is_some_and(|tasks| tasks.left > 0);
-    if has_waiting_tasks && job.state == "RUNNING" && job.ending.is_empty() { "PENDING" } else { &job.state }
+    if has_waiting_tasks && job.state == JobState::Running && job.ending.is_empty() {
+        JobState::Pending
+    } else {
+        JobState::parse(&job.state)
+    }
 }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
+use vocabulary::JobState;
 
 use super::array::Array;
 use super::attempt::{Attempt, Checkpoint, CheckpointSnapshot, JobResult, JobServer, Part, Removal};
@@ -12,20 +13,6 @@ use super::federation::{Loan, price};
 use super::format::{Timestamp, gpu_share, non_empty, non_zero, token};
 use super::note::JobNote;
 use super::run_time::{Ran, gpu_ms};
-
-pub const JOB_STATES: [&str; 11] = [
-    "PENDING",
-    "STARTING",
-    "RUNNING",
-    "RETRYING",
-    "PREEMPTED",
-    "LOST",
-    "SUCCEEDED",
-    "FAILED",
-    "CANCELLED",
-    "TIMED_OUT",
-    "SKIPPED",
-];
 
 /// A job, as in `ares show JOB -o json` but without the location of its output.
 #[derive(Serialize, JsonSchema)]
@@ -51,7 +38,7 @@ pub struct Job {
     /// The priority class; null if the priority is only a number.
     pub priority_class: Option<String>,
     /// SUCCEEDED and the states listed after it are final.
-    #[schemars(extend("enum" = JOB_STATES))]
+    #[schemars(extend("enum" = JobState::names(JobState::ALL)))]
     pub state: String,
     /// The attempt's verdict while its processes are stopping, such as CANCELLED.
     pub ending: Option<String>,

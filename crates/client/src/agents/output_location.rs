@@ -6,6 +6,7 @@ use std::time::Duration;
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
 use serde_json::{Value, json};
+use vocabulary::JobState;
 
 use super::source::find_node;
 use crate::connect::calls::named;
@@ -42,7 +43,7 @@ impl OutputLocation {
 
     /// The hint for a job whose command ended before its work: a script that starts it with `&`, and does not wait.
     pub fn cut_off(&self, job: &v1::Job) -> Option<String> {
-        let succeeded = job.result.as_ref().is_some_and(|result| result.outcome == "SUCCEEDED");
+        let succeeded = job.result.as_ref().is_some_and(|result| result.outcome == JobState::Succeeded);
         let was = if self.left_running.len() == 1 { "was" } else { "were" };
         (succeeded && !self.left_running.is_empty()).then(|| {
             format!(

@@ -8,6 +8,7 @@ use hdrhistogram::Histogram;
 use proto::{Client, Identity, Patience, v1};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
+use vocabulary::JobState;
 
 use crate::connect::calls::cancel;
 use crate::connect::{address, client, known_to, runtime, servers, users_ca};
@@ -447,10 +448,10 @@ fn start(global: &Global, jobs: usize) -> Outcome {
             let request = v1::SubmitJobRequest::new(job, USER);
             let id = client.submit_job(request).await?.job_id;
             let key = format!("/state/{id}");
-            let state = next_state(&mut states, &key, &["PENDING", "STARTING"]).await?;
+            let state = next_state(&mut states, &key, &[JobState::Pending, JobState::Starting]).await?;
             latency_us.saturating_record(began.elapsed().as_micros() as u64);
-            if state == "RUNNING" {
-                next_state(&mut states, &key, &["RUNNING"]).await?;
+            if state == JobState::Running {
+                next_state(&mut states, &key, &[JobState::Running]).await?;
             }
         }
         Ok::<_, Failure>(latency_us)
@@ -468,14 +469,14 @@ fn start(global: &Global, jobs: usize) -> Outcome {
 async fn next_state(
     states: &mut tonic::Streaming<v1::WatchReply>,
     key: &str,
-    before: &[&str],
+    before: &[JobState<'_>],
 ) -> Result<String, Failure> {
     use tokio_stream::StreamExt;
     let start_timeout = Duration::from_secs(30);
     let other = |event: &v1::KeyEvent| {
         let state = serde_json::from_str::<Value>(&event.value).unwrap_or_default();
         let word = state["state"].as_str().unwrap_or_default();
-        (event.key == key && !before.contains(&word)).then(|| word.to_owned())
+        (event.key == key && !before.contains(&JobState::parse(word))).then(|| word.to_owned())
     };
     loop {
         match tokio::time::timeout(start_timeout, states.next()).await {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use proto::{Client, Error, Patience, v1};
+use vocabulary::JobState;
 
 use super::answer_of;
 use crate::exit::{Failure, NOT_FOUND};
@@ -26,8 +27,12 @@ pub fn known(error: Error, job_id: u64) -> Failure {
 }
 
 /// An array's tasks with one of these outcomes, up to the size of one response.
-pub async fn tasks_that_ended(client: &Client, array: u64, outcomes: &[&str]) -> Result<Vec<v1::IndexRange>, Failure> {
-    let outcomes = outcomes.iter().map(|outcome| (*outcome).to_owned()).collect();
+pub async fn tasks_that_ended(
+    client: &Client,
+    array: u64,
+    outcomes: &[JobState<'_>],
+) -> Result<Vec<v1::IndexRange>, Failure> {
+    let outcomes = JobState::names(outcomes);
     let request = v1::ListTasksRequest { array_job_id: array, read: read_mode(false), outcomes };
     Ok(client.list_tasks(request).await.map_err(|error| known(error, array))?.ranges)
 }

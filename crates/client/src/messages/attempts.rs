@@ -2,6 +2,7 @@
 
 use api_model::view;
 use proto::v1;
+use vocabulary::Verdict;
 use vocabulary::text::memory;
 
 use crate::array::label;
@@ -26,7 +27,7 @@ pub fn placement(part: &v1::PlacedPart) -> String {
 
 /// "attempt 10 could not start on gpu1: ...", if the attempt's launch failed.
 pub fn could_not_start(attempt: &v1::Attempt) -> Option<String> {
-    attempt.verdict.starts_with("LAUNCH_FAILED").then(|| {
+    Verdict::parse(&attempt.verdict).is_launch_failure().then(|| {
         let why = match attempt.text.trim_end_matches('.') {
             "" => String::new(),
             text => format!(": {text}"),
@@ -37,7 +38,7 @@ pub fn could_not_start(attempt: &v1::Attempt) -> Option<String> {
 
 /// Why an attempt ended before a retry. `None` for a launch failure, which the pending reason already reports.
 pub fn starts_again(job: &v1::Job, over: &v1::Attempt) -> Option<String> {
-    if over.verdict.starts_with("LAUNCH_FAILED") {
+    if Verdict::parse(&over.verdict).is_launch_failure() {
         return None;
     }
     if over.text.starts_with(vocabulary::compat::RECLAIMED) {
@@ -96,7 +97,8 @@ pub fn failed_otherwise(job: &v1::Job) -> Option<String> {
         0 => job.attempts.split_last().map(|(newest, before)| (Some(newest), before))?,
         _ => (None, job.attempts.as_slice()),
     };
-    let differs = |one: &&v1::Attempt| one.verdict == "FAILED" && newest.is_none_or(|newest| newest.exit != one.exit);
+    let differs =
+        |one: &&v1::Attempt| one.verdict == Verdict::Failed && newest.is_none_or(|newest| newest.exit != one.exit);
     let first = before.iter().find(differs)?;
     let how = match &first.exit {
         Some(exit) if first.has_exit && exit.signal > 0 => format!(" by signal {}", exit.signal),

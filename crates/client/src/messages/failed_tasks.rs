@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use proto::Client;
 use proto::v1::{self, IndexRange};
+use vocabulary::JobState;
 
 use super::attempts::could_not_start;
 use super::out_of_memory;
@@ -40,12 +41,11 @@ impl FailureKind {
         }
     }
 
-    /// As the cluster names them.
-    pub fn outcomes(self) -> &'static [&'static str] {
+    pub fn outcomes(self) -> &'static [JobState<'static>] {
         match self {
-            FailureKind::Failed => &["FAILED", "TIMED_OUT", "SKIPPED"],
-            FailureKind::Short => &["FAILED"],
-            FailureKind::Cancelled => &["CANCELLED"],
+            FailureKind::Failed => &JobState::FAILURES,
+            FailureKind::Short => &[JobState::Failed],
+            FailureKind::Cancelled => &[JobState::Cancelled],
         }
     }
 }
@@ -88,7 +88,7 @@ async fn failed_parents(client: &Client, array: &v1::Job) -> Vec<u64> {
         let Ok(parent) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { continue };
         let has_failed = match parent.array {
             Some(tasks) => tasks.failed + tasks.timed_out + tasks.skipped > 0,
-            None => FailureKind::Failed.outcomes().contains(&parent.state.as_str()),
+            None => FailureKind::Failed.outcomes().contains(&JobState::parse(&parent.state)),
         };
         if has_failed && found.insert(job_id) {
             open.extend(needed(&parent));
@@ -108,7 +108,7 @@ pub async fn unstarted(client: &Client, array: u64, index: u32) -> Option<String
 /// [`unstarted`] for the array's first failed task.
 pub async fn first_unstarted(client: &Client, job: &v1::Job) -> Option<String> {
     job.array.filter(|tasks| tasks.failed > 0)?;
-    let failed = tasks_that_ended(client, job.id, &["FAILED"]).await.ok()?;
+    let failed = tasks_that_ended(client, job.id, &[JobState::Failed]).await.ok()?;
     unstarted(client, job.id, failed.first()?.first).await
 }
 
@@ -128,7 +128,7 @@ async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<I
     const MAX_PAGES: usize = 40;
     let filter = v1::JobFilter {
         ids: vec![v1::IdRange { first: array.id, last: array.id }],
-        states: FailureKind::Short.outcomes().iter().map(|state| (*state).to_owned()).collect(),
+        states: JobState::names(FailureKind::Short.outcomes()),
         since_unix_ms: array.submitted_unix_ms,
         ..Default::default()
     };
@@ -136,7 +136,7 @@ async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<I
         v1::ListJobsRequest { ended: true, brief: true, limit: PAGE_SIZE, filter: Some(filter), ..Default::default() };
     let (mut short, mut seen, mut pages) = (Vec::new(), 0, 0);
     let take = |page: Vec<v1::Job>| {
-        for task in page.iter().filter(|task| task.array_job_id == array.id && task.state == "FAILED") {
+        for task in page.iter().filter(|task| task.array_job_id == array.id && task.state == JobState::Failed) {
             seen += 1;
             let one = IndexRange { first: task.array_index, last: task.array_index };
             short.extend(out_of_memory::was_short(task).then_some(one));

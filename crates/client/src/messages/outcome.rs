@@ -2,7 +2,7 @@
 
 use api_model::request::job_inputs::awaited_job;
 use proto::v1;
-use vocabulary::compat;
+use vocabulary::{JobState, Verdict, compat};
 
 use super::out_of_memory;
 use super::output_files::caveat;
@@ -35,11 +35,12 @@ pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
     }
     let text = job.attempts.last().map(|attempt| attempt.text.as_str()).filter(|text| !text.is_empty());
     let text = text.map(|text| of_script(job, text));
-    let why = text.filter(|_| result.outcome != "SUCCEEDED").map(|text| format!(": {text}")).unwrap_or_default();
+    let why =
+        text.filter(|_| result.outcome != JobState::Succeeded).map(|text| format!(": {text}")).unwrap_or_default();
     let cause = if result.cause.is_empty() { String::new() } else { format!("{}, ", result.cause) };
     let end = format!("{} ({cause}attempt {}{exit}){why}", result.outcome, result.attempt);
     let mut more = Vec::new();
-    if let Some(rank) = failed_rank(job).filter(|_| result.outcome != "SUCCEEDED") {
+    if let Some(rank) = failed_rank(job).filter(|_| result.outcome != JobState::Succeeded) {
         more.push(format!("ares logs {} -r {rank} shows its full output{}.", job.id, caveat(job)));
     }
     more.extend(cut_short(job, result));
@@ -52,7 +53,7 @@ pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
 pub fn more_time(job: &v1::Job) -> Option<String> {
     let spec = job.spec.as_ref().filter(|spec| spec.limit_ms > 0 && job.array.is_none())?;
     spec.body.as_ref().filter(|body| !body.input && !body.terminal && job.details_for.is_empty())?;
-    job.result.as_ref().filter(|result| result.outcome == "TIMED_OUT" && result.cause.is_empty())?;
+    job.result.as_ref().filter(|result| result.outcome == JobState::TimedOut && result.cause.is_empty())?;
     let from = if job.checkpoint.is_some() { ", from its checkpoint" } else { "" };
     let limit = spelled(spec.limit_ms.saturating_mul(2));
     Some(format!("ares resubmit {} --time-limit {limit} runs it again with more time{from}.", label(job)))
@@ -74,7 +75,8 @@ fn of_script(job: &v1::Job, text: &str) -> String {
 pub fn place_and_cause(job: &v1::Job, result: &v1::Result) -> String {
     let last = job.attempts.last();
     let nodes = last.map(|last| last.nodes.join(",")).unwrap_or_default();
-    let text = last.map(|last| last.text.clone()).filter(|text| !text.is_empty() && result.outcome != "SUCCEEDED");
+    let text =
+        last.map(|last| last.text.clone()).filter(|text| !text.is_empty() && result.outcome != JobState::Succeeded);
     let words = [
         Some(nodes).filter(|nodes| !nodes.is_empty()),
         why_ended(job, result).or(text).or_else(|| out_of_memory::killed(last?)),
@@ -85,7 +87,7 @@ pub fn place_and_cause(job: &v1::Job, result: &v1::Result) -> String {
 /// Why a job ended, if its last attempt did not decide that.
 pub fn why_ended(job: &v1::Job, result: &v1::Result) -> Option<String> {
     match result.cause.as_str() {
-        "" if result.outcome == "CANCELLED" => cancelled(job, result),
+        "" if result.outcome == JobState::Cancelled => cancelled(job, result),
         "DEADLINE" => Some("it could no longer meet its deadline".to_owned()),
         "PARENT" => {
             let on_parent = job.spec.iter().flat_map(|spec| &spec.after).filter(|it| it.job_id == result.parent_id);
@@ -122,7 +124,7 @@ fn cancelled(job: &v1::Job, result: &v1::Result) -> Option<String> {
         0 => " before it started".to_owned(),
         attempt => format!(" after attempt {attempt}"),
     };
-    let is_in_verdict = job.attempts.last().is_some_and(|last| last.verdict == "CANCELLED");
+    let is_in_verdict = job.attempts.last().is_some_and(|last| last.verdict == Verdict::Cancelled);
     match result.cancelled_by.as_str() {
         _ if is_in_verdict => None,
         // Only some of its tasks were cancelled.
@@ -136,7 +138,7 @@ fn cancelled(job: &v1::Job, result: &v1::Result) -> Option<String> {
 
 /// The hint for a job that was killed for no reason that Ares knows.
 fn killed(result: &v1::Result) -> Option<String> {
-    let is_open = result.outcome == "FAILED" && result.cause.is_empty();
+    let is_open = result.outcome == JobState::Failed && result.cause.is_empty();
     let exit = result.exit.as_ref().filter(|_| result.has_exit && is_open)?;
     // A shell ends with 128 + N if signal N killed its last command.
     let signal = if exit.signal == 0 { exit.code - 128 } else { exit.signal as i32 };
@@ -158,7 +160,7 @@ fn killed(result: &v1::Result) -> Option<String> {
 fn cut_short(job: &v1::Job, result: &v1::Result) -> Option<String> {
     let was_killed = result.exit.as_ref().is_some_and(|exit| result.has_exit && exit.signal == 9);
     let grace = job.spec.as_ref().map_or(0, |spec| spec.kill_grace_ms);
-    (result.outcome == "TIMED_OUT" && was_killed && grace > 0).then(|| {
+    (result.outcome == JobState::TimedOut && was_killed && grace > 0).then(|| {
         let grace = span(i64::try_from(grace).unwrap_or(i64::MAX));
         format!(
             "It was killed {grace} after SIGTERM, possibly while saving its work. Allow more time with --kill-grace."

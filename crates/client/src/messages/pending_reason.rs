@@ -1,7 +1,7 @@
 //! Why a job waits.
 
 use proto::v1;
-use vocabulary::compat;
+use vocabulary::{Verdict, compat};
 
 use super::attempts::could_not_start;
 use crate::output::humanize::to_come;
@@ -12,7 +12,7 @@ pub fn reason(job: &v1::Job, now: i64) -> String {
     match (job.reason_code.as_str(), job.attempts.last()) {
         ("BEGIN_TIME", _) if begin > now => format!("begins at {}", to_come(begin, now)),
         ("BACKOFF", Some(last)) => match could_not_start(last) {
-            Some(text) if last.verdict == "LAUNCH_FAILED_BY_NODE" && last.nodes.len() > 1 => {
+            Some(text) if last.verdict == Verdict::LaunchFailedByNode && last.nodes.len() > 1 => {
                 format!("{text}. The next attempt avoids one of these nodes if possible")
             }
             Some(text) => format!("{text}. Waiting won't help until that is fixed"),

@@ -1,6 +1,7 @@
 //! Jobs on silent nodes: it is not known whether they still run, which the state RUNNING alone would hide.
 
 use proto::{Client, v1};
+use vocabulary::NodeState;
 
 use super::partners::{SilentNodes, silent_partners};
 use crate::connect::calls::machines_of;
@@ -21,7 +22,7 @@ fn of_partners(jobs: &[v1::Job], partners: &SilentNodes) -> SilentNodes {
 }
 
 fn silent(nodes: &[v1::Node]) -> SilentNodes {
-    let silent = nodes.iter().filter(|node| node.state == "SILENT");
+    let silent = nodes.iter().filter(|node| node.state == NodeState::Silent);
     silent.map(|node| (node.name.clone(), node.heard_ms_ago)).collect()
 }
 

@@ -1,8 +1,8 @@
 //! The answer to why a job waits, when it starts, and what would start it sooner.
 
 use proto::v1;
-use vocabulary::compat;
 use vocabulary::text::memory;
+use vocabulary::{JobState, compat};
 
 use super::attempts::placement;
 use super::pending_reason::plain;
@@ -18,7 +18,7 @@ pub fn lines(why: &v1::Why) -> Vec<String> {
 /// `job` is the subject of the summary, such as `Job 17_3`.
 pub fn lines_about(job: &str, why: &v1::Why) -> Vec<String> {
     let notes = why.assumes.iter().map(|note| row("Note", note));
-    if why.code.is_empty() && matches!(why.state.as_str(), "LOST" | "PREEMPTED") {
+    if why.code.is_empty() && matches!(JobState::parse(&why.state), JobState::Lost | JobState::Preempted) {
         let until = "its next attempt can start once this attempt's processes are confirmed stopped";
         let summary = format!("{job} is {}: {until}. If that takes long, check ares nodes.", why.state);
         return [summary].into_iter().chain(notes).collect();

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::{Client, reason, v1};
+use vocabulary::JobState;
 
 use super::filter::JobQuery;
 use super::job_states::ended;
@@ -14,7 +15,6 @@ use crate::exit::Failure;
 /// A job may fail before a script has submitted the next one. So failures count from this long before the submission of
 /// the oldest unfinished job, or else of the last finished one. A person who submits a corrected job takes longer.
 const LOOKBACK_MS: i64 = 10_000;
-const FAILED: [&str; 3] = ["FAILED", "TIMED_OUT", "SKIPPED"];
 
 struct FailedJob {
     /// The array that it is a task of; 0 = none.
@@ -33,7 +33,8 @@ pub(super) async fn find(
     first_submitted_ms: Option<i64>,
 ) -> Result<Vec<u64>, Failure> {
     let is_selected = |state: &str| filter.states.is_empty() || filter.states.iter().any(|wanted| wanted == state);
-    let states: Vec<String> = FAILED.into_iter().filter(|state| is_selected(state)).map(str::to_owned).collect();
+    let states: Vec<String> =
+        JobState::names(&JobState::FAILURES).into_iter().filter(|state| is_selected(state)).collect();
     if states.is_empty() {
         return Ok(Vec::new());
     }
@@ -62,7 +63,8 @@ pub(super) async fn find(
         // A resubmitted job that matches too takes the place of the failed one.
         let mut replace = |job: v1::Job| {
             let rerun_tasks = job.array.map_or(1, |progress| progress.tasks);
-            if job.state != "CANCELLED" && failed.get(&job.again_of).is_some_and(|old| old.tasks <= rerun_tasks) {
+            if job.state != JobState::Cancelled && failed.get(&job.again_of).is_some_and(|old| old.tasks <= rerun_tasks)
+            {
                 failed.remove(&job.again_of);
             }
             true

@@ -2,10 +2,11 @@
 
 use std::str::FromStr;
 
-use proto::filter::{Facts, PENDING};
+use proto::filter::Facts;
 use proto::{Client, v1};
+use vocabulary::JobState;
 
-use super::job_states::{STATES, ended, states};
+use super::job_states::{ended, named, states};
 use super::syntax::JobSelector;
 use crate::array;
 use crate::connect::shown_user;
@@ -48,7 +49,7 @@ impl Common {
     /// The same as a cluster takes it.
     pub fn filter(&self) -> Result<v1::JobFilter, Failure> {
         let Self { user, state, name, tenant, node, label: labels } = self.clone();
-        let states = state.into_iter().map(|state| state.0.to_owned()).collect();
+        let states = state.into_iter().map(|state| state.0.to_string()).collect();
         let nodes = node_names("--node", &node)?;
         Ok(v1::JobFilter { users: user, tenants: tenant, names: name, states, nodes, labels, ..Default::default() })
     }
@@ -68,9 +69,9 @@ pub struct Selection {
     by: Common,
 }
 
-/// A state of a job, by the name that the cluster gives it.
+/// A value of `--state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct State(&'static str);
+struct State(JobState<'static>);
 
 impl FromStr for State {
     type Err = String;
@@ -80,9 +81,8 @@ impl FromStr for State {
         if word == "ALL" {
             return Err("--all lists jobs in all states".to_owned());
         }
-        let found = STATES.iter().find(|(name, theirs)| *name == word || theirs.contains(&word.as_str()));
-        found
-            .map(|(name, _)| State(name))
+        named(&word)
+            .map(State)
             .ok_or_else(|| format!("{text:?} is not a job state: use {}", states().collect::<Vec<_>>().join(", ")))
     }
 }
@@ -160,7 +160,7 @@ impl JobQuery {
     /// Whether a running array matches only through its pending tasks.
     pub fn takes_rest_of(&self, job: &v1::Job) -> bool {
         let is_selected = |name: &str| self.filter.states.iter().any(|state| state == name);
-        is_selected(PENDING) && !is_selected(&job.state) && !array::unstarted(job).is_empty()
+        is_selected(JobState::Pending.name()) && !is_selected(&job.state) && !array::unstarted(job).is_empty()
     }
 
     /// Whether all later jobs in the listing ended too early to match. Replicas with filter support stop by themselves.

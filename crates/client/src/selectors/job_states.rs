@@ -1,28 +1,29 @@
 //! The job states that `--state` accepts.
 
-use proto::filter::PENDING;
+use vocabulary::JobState;
 
-/// The states, and what Slurm calls them. Those from SUCCEEDED on are of jobs that have ended.
-pub const STATES: [(&str, &[&str]); 11] = [
-    (PENDING, &["PD"]),
-    ("STARTING", &["CF", "CONFIGURING"]),
-    ("RUNNING", &["R"]),
-    ("RETRYING", &[]),
-    ("PREEMPTED", &["PR"]),
-    ("LOST", &["NF", "NODE_FAIL"]),
-    ("SUCCEEDED", &["CD", "COMPLETED"]),
-    ("FAILED", &["F"]),
-    ("CANCELLED", &["CA", "CANCELED"]),
-    ("TIMED_OUT", &["TO", "TIMEOUT"]),
-    ("SKIPPED", &[]),
-];
+/// The state with this upper-case name, in Ares or in Slurm.
+pub fn named(word: &str) -> Option<JobState<'static>> {
+    Some(match word {
+        "PD" => JobState::Pending,
+        "CF" | "CONFIGURING" => JobState::Starting,
+        "R" => JobState::Running,
+        "PR" => JobState::Preempted,
+        "NF" | "NODE_FAIL" => JobState::Lost,
+        "CD" | "COMPLETED" => JobState::Succeeded,
+        "F" => JobState::Failed,
+        "CA" | "CANCELED" => JobState::Cancelled,
+        "TO" | "TIMEOUT" => JobState::TimedOut,
+        _ => *JobState::ALL.iter().find(|state| state.name() == word)?,
+    })
+}
 
-/// The states as people write them.
+/// The states as users write them.
 pub fn states() -> impl Iterator<Item = String> {
-    STATES.iter().map(|(name, _)| name.to_ascii_lowercase())
+    JobState::ALL.iter().map(|state| state.name().to_ascii_lowercase())
 }
 
 /// The states of jobs that have ended.
 pub fn ended() -> Vec<String> {
-    STATES.iter().map(|(name, _)| (*name).to_owned()).skip_while(|name| name != "SUCCEEDED").collect()
+    JobState::names(&JobState::OUTCOMES)
 }

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proto::filter::PENDING;
 use proto::{Client, v1};
+use vocabulary::JobState;
 
 use super::failures;
 use super::filter::{self, Common};
@@ -219,7 +219,7 @@ fn choose_among(jobs: Vec<v1::Job>, states: &[String], words: &[JobSelector]) ->
 fn target(job: &v1::Job, states: &[String], words: &[JobSelector]) -> Option<Target> {
     let array = JobRef::from_id(job.id);
     let is_named = words.is_empty() || words.iter().any(|word| word.indexes().is_none() && word.has(job));
-    if job.array.is_none() || is_named && (states.is_empty() || job.state == PENDING) {
+    if job.array.is_none() || is_named && (states.is_empty() || job.state == JobState::Pending) {
         return Some(Target::Job(array));
     }
     let mut ranges = array::unstarted(job);
@@ -230,7 +230,7 @@ fn target(job: &v1::Job, states: &[String], words: &[JobSelector]) -> Option<Tar
         array::join(&mut named);
         ranges = array::intersection(&named, &ranges);
     }
-    let waits = !ranges.is_empty() && (states.is_empty() || states.iter().any(|state| state == PENDING));
+    let waits = !ranges.is_empty() && (states.is_empty() || states.iter().any(|state| *state == JobState::Pending));
     waits.then_some(Target::Tasks(Tasks { array, ranges }))
 }
 

@@ -2,6 +2,7 @@
 
 use api_model::sweep::{self, JobReader, Sweep};
 use proto::{Client, reason, v1};
+use vocabulary::JobState;
 
 use super::job::JobRef;
 use super::syntax::JobSelector;
@@ -25,7 +26,7 @@ impl JobReader for Reader<'_> {
         Ok(self.0.list_jobs(&request).await?)
     }
 
-    async fn ended(&self, array: u64, outcomes: &[&str]) -> Result<Vec<v1::IndexRange>, Failure> {
+    async fn ended(&self, array: u64, outcomes: &[JobState<'_>]) -> Result<Vec<v1::IndexRange>, Failure> {
         tasks_that_ended(self.0, array, outcomes).await
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use proto::{Client, reason, v1};
+use vocabulary::JobState;
 
 use super::job::{JobRef, array_of};
 use crate::array::{MAX_RANGES, all_indexes, all_without, indexes, intersection, join, nth_of, unstarted};
@@ -185,8 +186,7 @@ impl Tasks {
             TaskAction::Release => drop(client.release_tasks(request).await?),
             TaskAction::Requeue => {}
         }
-        let outcomes = ["SUCCEEDED", "FAILED", "TIMED_OUT", "CANCELLED", "SKIPPED"];
-        let ended = tasks_that_ended(client, array_job_id, &outcomes).await?;
+        let ended = tasks_that_ended(client, array_job_id, &JobState::OUTCOMES).await?;
         let begun = all_without(&all_without(&named, &unstarted(&job)), &job.cancelled_indexes);
         Ok((Some(Self { array: self.array, ranges: waiting }), self.tasks(&all_without(&begun, &ended))))
     }

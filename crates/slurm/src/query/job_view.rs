@@ -12,6 +12,7 @@ use job_runtime::slurm_env::hostlist;
 use nix::unistd::{Group, User};
 use proto::gpu_share::MILLI_PER_GPU;
 use proto::v1;
+use vocabulary::Verdict;
 
 use super::labels;
 use super::resources::Resources;
@@ -247,8 +248,8 @@ impl SlurmJob {
                 ended_unix_ms: self.unix_ms(attempt.ended_clock_ms).unwrap_or(0),
                 ..self.job.clone()
             };
-            let was = match attempt.verdict.as_str() {
-                "LOST" => State::NodeFail,
+            let was = match Verdict::parse(&attempt.verdict) {
+                Verdict::Lost => State::NodeFail,
                 _ if attempt.preemptor_id != 0 => State::Preempted,
                 _ => State::Requeued,
             };

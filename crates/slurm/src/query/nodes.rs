@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use client::connect::calls::read_mode;
 use proto::{Client, Error, v1};
+use vocabulary::NodeState;
 
 /// The state of a node by its short and its full name, in the order of sinfo.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,14 +25,14 @@ impl State {
             |maintenance: bool| node.windows.iter().any(|window| window.begun && window.maintenance == maintenance);
         let gpus_free = node.gpus.iter().filter(|gpu| gpu.token == 0).count();
         let is_full = if node.gpus.is_empty() { node.cores_free == 0 } else { gpus_free == 0 };
-        match node.state.as_str() {
-            "READY" if window(true) => Self::Maintenance,
-            "READY" if node.leases > 0 && is_full => Self::Allocated,
-            "READY" if node.leases > 0 => Self::Mixed,
-            "READY" if window(false) => Self::Reserved,
-            "READY" => Self::Idle,
-            "OUT" if node.leases > 0 => Self::Draining,
-            "OUT" => Self::Drained,
+        match NodeState::parse(&node.state) {
+            NodeState::Ready if window(true) => Self::Maintenance,
+            NodeState::Ready if node.leases > 0 && is_full => Self::Allocated,
+            NodeState::Ready if node.leases > 0 => Self::Mixed,
+            NodeState::Ready if window(false) => Self::Reserved,
+            NodeState::Ready => Self::Idle,
+            NodeState::Out if node.leases > 0 => Self::Draining,
+            NodeState::Out => Self::Drained,
             _ => Self::Down,
         }
     }
@@ -85,7 +86,8 @@ impl State {
 
 /// When a node that takes no jobs got its reason, in Unix ms, and from whom; `None` if that is not recorded.
 pub fn reason_stamp(node: &v1::Node) -> Option<(i64, &str)> {
-    (node.state != "READY" && node.since_unix_ms != 0).then_some((node.since_unix_ms, node.changed_by.as_str()))
+    (node.state != NodeState::Ready && node.since_unix_ms != 0)
+        .then_some((node.since_unix_ms, node.changed_by.as_str()))
 }
 
 /// All nodes, by name.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use proto::v1;
+use vocabulary::{JobState, Verdict};
 
 use crate::error::SlurmError;
 
@@ -95,19 +96,19 @@ pub const INFEASIBLE: [&str; 5] = ["NO_NODES", "NO_SUCH_GPU_TYPE", "NEVER", "CON
 impl State {
     pub fn from_job(job: &v1::Job) -> Self {
         let cause = job.result.as_ref().map_or("", |result| result.cause.as_str());
-        let verdict = job.attempts.last().map_or("", |last| last.verdict.as_str());
-        match job.state.as_str() {
+        let verdict = Verdict::parse(job.attempts.last().map_or("", |last| &last.verdict));
+        match JobState::parse(&job.state) {
             _ if job.result.is_none() && !job.ending.is_empty() => Self::Completing,
-            "PENDING" | "RETRYING" | "PREEMPTED" | "LOST" => Self::Pending,
-            "STARTING" => Self::Configuring,
-            "RUNNING" => Self::Running,
-            "SUCCEEDED" => Self::Completed,
-            "TIMED_OUT" => Self::Timeout,
-            "CANCELLED" | "SKIPPED" if cause == "DEADLINE" => Self::Deadline,
-            "CANCELLED" | "SKIPPED" => Self::Cancelled,
+            state if state.is_waiting() => Self::Pending,
+            JobState::Starting => Self::Configuring,
+            JobState::Running => Self::Running,
+            JobState::Succeeded => Self::Completed,
+            JobState::TimedOut => Self::Timeout,
+            JobState::Cancelled | JobState::Skipped if cause == "DEADLINE" => Self::Deadline,
+            JobState::Cancelled | JobState::Skipped => Self::Cancelled,
             _ if cause == "OUT_OF_MEMORY" || cause == proto::gpu_share::OVERRUN_CAUSE => Self::OutOfMemory,
-            _ if ["LOST", "GPU_FAULT"].contains(&verdict) => Self::NodeFail,
-            _ if verdict == "PREEMPTED" => Self::Preempted,
+            _ if matches!(verdict, Verdict::Lost | Verdict::GpuFault) => Self::NodeFail,
+            _ if verdict == Verdict::Preempted => Self::Preempted,
             _ => Self::Failed,
         }
     }
@@ -116,8 +117,8 @@ impl State {
     /// appears as failed, and a cancelled job is CANCELLED even during its grace period.
     pub fn recorded(job: &v1::Job) -> Self {
         match Self::from_job(job) {
-            Self::Completing if ["PREEMPTED", "LOST"].contains(&job.ending.as_str()) => Self::Pending,
-            Self::Completing if job.ending == "CANCELLED" => Self::Cancelled,
+            Self::Completing if job.ending == Verdict::Preempted || job.ending == Verdict::Lost => Self::Pending,
+            Self::Completing if job.ending == Verdict::Cancelled => Self::Cancelled,
             Self::Configuring | Self::Completing => Self::Running,
             state => state,
         }
@@ -166,19 +167,19 @@ pub fn read(names: &[String]) -> Result<Option<Vec<State>>, SlurmError> {
 pub fn to_ares(states: &[State]) -> Vec<String> {
     let mut names = BTreeSet::new();
     for state in states {
-        names.extend(match state {
-            State::Pending => ["PENDING", "RETRYING", "PREEMPTED", "LOST"].as_slice(),
-            State::Configuring | State::Running => &["STARTING", "RUNNING"],
-            State::Completing => &["STARTING", "RUNNING", "PREEMPTED", "LOST"],
-            State::Completed => &["SUCCEEDED"],
-            State::Timeout => &["TIMED_OUT"],
-            State::Deadline => &["CANCELLED", "SKIPPED"],
-            State::Failed | State::NodeFail | State::OutOfMemory | State::Preempted => &["FAILED"],
+        names.extend(JobState::names(match state {
+            State::Pending => JobState::WAITING.as_slice(),
+            State::Configuring | State::Running => &JobState::STARTED,
+            State::Completing => &[JobState::Starting, JobState::Running, JobState::Preempted, JobState::Lost],
+            State::Completed => &[JobState::Succeeded],
+            State::Timeout => &[JobState::TimedOut],
+            State::Deadline => &[JobState::Cancelled, JobState::Skipped],
+            State::Failed | State::NodeFail | State::OutOfMemory | State::Preempted => &[JobState::Failed],
             // An array in any state may have cancelled tasks, and any job an earlier attempt.
             State::Cancelled | State::Requeued => return Vec::new(),
-        });
+        }));
     }
-    names.into_iter().map(|name: &&str| (*name).to_owned()).collect()
+    names.into_iter().collect()
 }
 
 /// A code that a later release may have added counts as `Resources`.

@@ -1,6 +1,7 @@
 //! What a job or a step used, as its nodes measured it.
 
 use client::agents::srun_steps::SrunStep;
+use vocabulary::Verdict;
 
 use super::job_view::SlurmJob;
 use crate::format::tres::Tres;
@@ -27,7 +28,8 @@ pub struct Usage {
 impl Usage {
     /// `None` until the attempt has ended, and if a lost node may not have reported its part.
     pub fn of_job(seen: &SlurmJob) -> Option<Self> {
-        let attempt = seen.ended_attempt().filter(|attempt| attempt.peak_mem_mib > 0 && attempt.verdict != "LOST")?;
+        let attempt =
+            seen.ended_attempt().filter(|attempt| attempt.peak_mem_mib > 0 && attempt.verdict != Verdict::Lost)?;
         let has_one_rank = seen.rank_count() == 1;
         Some(Self {
             tasks: seen.rank_count(),

@@ -13,6 +13,7 @@ use client::messages::outcome::ending;
 use job_runtime::steps::STANDS_IN;
 use proto::{Client, v1};
 use tokio_stream::StreamExt;
+use vocabulary::JobState;
 
 use crate::error::SlurmError;
 use crate::query::lookup;
@@ -65,7 +66,7 @@ pub fn running_job(job_id: u64, global: &Global) -> Result<v1::Job, SlurmError> 
 
 /// Waits until the job has its nodes. Calls `on_delay` if it does not start promptly.
 pub async fn granted(follower: &Follower, job_id: u64, on_delay: impl FnOnce()) -> Result<v1::Job, SlurmError> {
-    let mut started = std::pin::pin!(until(follower, job_id, |job| job.state == "RUNNING"));
+    let mut started = std::pin::pin!(until(follower, job_id, |job| job.state == JobState::Running));
     let job = match tokio::time::timeout(Duration::from_secs(2), &mut started).await {
         Ok(job) => job?,
         Err(_) => {

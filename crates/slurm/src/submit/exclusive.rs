@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use proto::v1;
+use vocabulary::GpuHealth;
 
 use super::environment::REQUESTED_GPUS;
 use crate::query::accounts::Accounts;
@@ -61,7 +62,9 @@ pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node], gpu_limit: impl
     let Some((cores, all_gpus)) = size.or(sizes.keys().next().copied()) else { return true };
     let total = number("--gpus=");
     let requested = number("--gpus-per-node=").or(total).filter(|count| *count > 0 && common.is_some());
-    let is_healthy = |node: &v1::Node| node.gpus.iter().all(|gpu| matches!(gpu.health.as_str(), "OK" | "DIRTY"));
+    let is_healthy = |node: &v1::Node| {
+        node.gpus.iter().all(|gpu| matches!(GpuHealth::parse(&gpu.health), GpuHealth::Ok | GpuHealth::Dirty))
+    };
     let whole_nodes = able.iter().filter(|node| node.cores == cores && usable(node) >= all_gpus && is_healthy(node));
     let node_count = total.map_or(nodes, |total| total.div_ceil(all_gpus.max(1) as u32));
     // GPUs that the job did not request must not keep it from starting. Its cores already keep other jobs out.

@@ -14,6 +14,7 @@ use futures::future::{join_all, join3};
 use proto::client::Transport;
 use proto::v1;
 use tokio::sync::Semaphore;
+use vocabulary::{JobState, Verdict};
 
 use crate::api::jobs::tasks::fetch_ended;
 use crate::api::output::agent::watch_with_permit;
@@ -36,7 +37,7 @@ fn is_running(job: &v1::Job) -> bool {
 }
 
 fn failed_attempts(job: &v1::Job) -> Vec<&v1::Attempt> {
-    let mut failed: Vec<_> = job.attempts.iter().filter(|past| past.verdict == "FAILED").collect();
+    let mut failed: Vec<_> = job.attempts.iter().filter(|past| past.verdict == Verdict::Failed).collect();
     if failed.len() > MAX_EARLY_ATTEMPTS {
         failed.drain(MAX_EARLY_ATTEMPTS..failed.len() - 1);
     }
@@ -48,7 +49,7 @@ pub fn applies(job: &v1::Job) -> bool {
     if job.array.is_some() {
         return sweep::failed_count(job) > 0;
     }
-    job.state != "SUCCEEDED" && (is_running(job) || !failed_attempts(job).is_empty())
+    job.state != JobState::Succeeded && (is_running(job) || !failed_attempts(job).is_empty())
 }
 
 /// `None` if there is nothing to diagnose, or the caller may not read the job's logs.
@@ -71,7 +72,7 @@ pub(crate) async fn for_caller(rpc: &RpcClient, host: &dyn Host, job_id: u64) ->
     };
     let connect = |node: &str| host.agent(node);
     if job.array.is_some() {
-        let failed = fetch_ended(rpc, job_id, sweep::OUTCOMES.map(str::to_owned).to_vec()).await.ok()?;
+        let failed = fetch_ended(rpc, job_id, &sweep::OUTCOMES).await.ok()?;
         return Some(sweep::diagnose(&job, &failed.ranges, fetch, &connect).await);
     }
     diagnose(&fetch(job_id).await?, &connect).await

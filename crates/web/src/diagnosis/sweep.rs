@@ -8,11 +8,12 @@ use api_model::view::{Diagnosis, ErrorGroup, FailedTask, RankError};
 use futures::{StreamExt, stream};
 use proto::v1;
 use tokio::time::timeout_at;
+use vocabulary::{JobState, Verdict};
 
 use super::collect::Collector;
 use super::{Connect, views};
 
-pub const OUTCOMES: [&str; 2] = ["FAILED", "TIMED_OUT"];
+pub const OUTCOMES: [JobState; 2] = [JobState::Failed, JobState::TimedOut];
 /// Of more failed tasks, an even sample is examined.
 const MAX_EXAMINED_TASKS: usize = 200;
 const MAX_CONCURRENT_TASKS: usize = 16;
@@ -58,7 +59,7 @@ struct Examined {
 async fn examine(collector: &Collector<'_>, job: &v1::Job) -> Option<Examined> {
     let attempt = job.attempts.iter().find(|past| past.verdict == job.state).or(job.attempts.last())?;
     let mut found = None;
-    if attempt.verdict == "FAILED" {
+    if attempt.verdict == Verdict::Failed {
         let evidence = collector.failed(job, attempt, TASK_TAIL_BYTES).await;
         if attempt.has_exit && evidence.iter().all(|rank| rank.unavailable.is_some()) {
             return None;
@@ -66,7 +67,7 @@ async fn examine(collector: &Collector<'_>, job: &v1::Job) -> Option<Examined> {
         found = views::error(job, attempt, &evidence);
     }
     let (error, signature) = found.unwrap_or_else(|| {
-        let message = if job.state == "TIMED_OUT" { "reached the time limit" } else { attempt.text.as_str() };
+        let message = if job.state == JobState::TimedOut { "reached the time limit" } else { attempt.text.as_str() };
         let signature = attempt.nodes.iter().fold(message.to_owned(), |text, node| text.replace(node, ""));
         let (summary, message) = (message.to_owned(), message.to_owned());
         (RankError { attempt: attempt.attempt, summary, message, ..Default::default() }, signature)

@@ -11,6 +11,7 @@ use futures::{StreamExt, stream};
 use proto::v1;
 use proto::v1::agent_logs_client::AgentLogsClient;
 use tonic::{Code, Status};
+use vocabulary::{JobState, Verdict};
 
 use super::values;
 use crate::api::output::agent::RankAgent;
@@ -72,7 +73,7 @@ fn pending_rows(array: &v1::Job, tasks: &[Task]) -> Vec<TaskRow> {
             task: task.label(),
             id: task.id,
             index: task.index,
-            state: proto::filter::PENDING.to_owned(),
+            state: JobState::Pending.to_string(),
             item: item.map(str::to_owned),
             parameters: item.map(|item| values::of_item(item, is_json)).unwrap_or_default(),
             ..Default::default()
@@ -88,7 +89,7 @@ fn complete(row: &mut TaskRow, job: v1::Job, clock: Option<Clock>, lines: Result
     match lines {
         Ok(lines) => {
             // A failed task ends with its error. An earlier value would hide that, and could rank the task first.
-            let searched = if row.state == "FAILED" { &lines[..lines.len().min(1)] } else { &lines[..] };
+            let searched = if row.state == JobState::Failed { &lines[..lines.len().min(1)] } else { &lines[..] };
             row.values = last_values(searched);
             row.last_line = lines.into_iter().next().map(|line| match line.len() > MAX_LINE_BYTES {
                 true => line.chars().take(LONG_LINE_CHARS).chain("...".chars()).collect(),
@@ -126,7 +127,7 @@ impl Agents<'_> {
     async fn last_lines(&self, job: &v1::Job) -> Result<Vec<String>, String> {
         let is_starting = job.token != 0 && job.started_clock_ms == 0;
         let never_ran =
-            job.token == 0 && job.attempts.last().is_none_or(|last| last.verdict.starts_with("LAUNCH_FAILED"));
+            job.token == 0 && job.attempts.last().is_none_or(|last| Verdict::parse(&last.verdict).is_launch_failure());
         let Some(source) = RankAgent::find(job, None, 0).ok().filter(|_| !is_starting && !never_ran) else {
             return Ok(Vec::new());
         };

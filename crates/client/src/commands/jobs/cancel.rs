@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use futures::{StreamExt, stream};
 use proto::{Client, v1};
+use vocabulary::JobState;
 
 use super::control::{self, Verb};
 use crate::agents::signal;
@@ -101,7 +102,7 @@ async fn running(client: &Client, target: Target) -> Result<Vec<v1::Job>, Failur
     } else {
         jobs.push(job);
     }
-    jobs.retain(|job| job.state == "RUNNING");
+    jobs.retain(|job| job.state == JobState::Running);
     if jobs.is_empty() {
         return Err(Failure::new(CONFLICT, format!("cannot signal job {name}: it is not running"))
             .advise(format!("see ares why {job_id} for the reason")));

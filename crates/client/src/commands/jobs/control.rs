@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use proto::{Client, v1};
-use vocabulary::compat;
+use vocabulary::{Verdict, compat};
 
 use super::holds::Review;
 use crate::array;
@@ -362,9 +362,9 @@ fn begins(job: &v1::Job, now: i64) -> Option<String> {
 
 /// The error for requeuing a job whose attempt is already ending with verdict `ending`.
 fn ends_already(job: JobRef, ending: &str, failure: Failure) -> Failure {
-    let (what, then) = match ending {
-        "CANCELLED" => ("is being cancelled", format!("once it has ended, ares resubmit {job} runs it again")),
-        "PREEMPTED" | "LOST" => ("is being requeued", format!("see ares show {job} for its state")),
+    let (what, then) = match Verdict::parse(ending) {
+        Verdict::Cancelled => ("is being cancelled", format!("once it has ended, ares resubmit {job} runs it again")),
+        Verdict::Preempted | Verdict::Lost => ("is being requeued", format!("see ares show {job} for its state")),
         _ => ("is ending", format!("see ares show {job} for details")),
     };
     Failure { message: format!("job {job} {what}"), ..failure }.advise(then)

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use proto::error::detailed;
 use proto::{Client, v1};
+use vocabulary::JobState;
 
 use crate::agents::forward::{Forwards, Location};
 use crate::agents::source::OutputSelector;
@@ -194,9 +195,9 @@ async fn follow(follower: &Follower, job_id: u64, view: View, is_typed: bool) ->
     // A shell ends with the code of its last command.
     let has_exited = |result: &v1::Result| {
         let is_code = result.has_exit && result.exit.as_ref().is_some_and(|exit| exit.signal == 0);
-        is_typed && started && is_code && result.outcome == "FAILED" && result.cause.is_empty()
+        is_typed && started && is_code && result.outcome == JobState::Failed && result.cause.is_empty()
     };
-    if !quiet || job.result.as_ref().is_none_or(|result| result.outcome != "SUCCEEDED" && !has_exited(result)) {
+    if !quiet || job.result.as_ref().is_none_or(|result| result.outcome != JobState::Succeeded && !has_exited(result)) {
         report_job_end(&job);
     } else if let Some(warning) = out_of_memory::warning(&job) {
         eprintln!("{warning}");
@@ -214,7 +215,7 @@ async fn follow(follower: &Follower, job_id: u64, view: View, is_typed: bool) ->
 /// What `ares why` advises for a failed job, if it knows the cause.
 async fn advice(follower: &Follower, job: &v1::Job) -> Option<String> {
     // A lack of memory is reported with the job's end.
-    job.result.as_ref().filter(|result| result.outcome == "FAILED" && result.cause.is_empty())?;
+    job.result.as_ref().filter(|result| result.outcome == JobState::Failed && result.cause.is_empty())?;
     let diagnosis = tokio::time::timeout(ADVICE_TIMEOUT, super::why::diagnose(&follower.client, job));
     let diagnosis = diagnosis.await.ok()?.ok()??;
     diagnosis.last_error.or(diagnosis.first_error)?.advice

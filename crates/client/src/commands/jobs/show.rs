@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use api_model::request::{Flags, format_mount, job_inputs};
 use api_model::view::{self, Ran, run_ms};
 use proto::v1;
+use vocabulary::Verdict;
 use vocabulary::text::memory;
 
 use crate::agents::output_location::{AGENT_TIMEOUT, locate_output};
@@ -483,7 +484,7 @@ fn is_gpu_share(job: &v1::Job) -> bool {
 /// GPU`. It has only what was measured of the whole attempt, and of nothing else.
 fn used(job: &v1::Job, attempt: &v1::Attempt) -> String {
     // A lost node reports nothing, so the figures would be those of the other nodes.
-    if attempt.verdict == "LOST" && attempt.nodes.len() > 1 {
+    if attempt.verdict == Verdict::Lost && attempt.nodes.len() > 1 {
         return String::new();
     }
     let mut clauses = Vec::new();

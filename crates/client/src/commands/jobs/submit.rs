@@ -8,6 +8,7 @@ use api_model::request::defaults::RETRIES;
 use api_model::view;
 use proto::error::{DetailedError, detailed};
 use proto::{Client, v1};
+use vocabulary::JobState;
 
 use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, user};
@@ -178,7 +179,7 @@ impl Submission<'_> {
                     eprintln!("This request id was submitted before; returning the existing job.");
                 }
                 tell(job_id, &job_id.to_string())?;
-                if why.as_ref().is_some_and(|why| why.state == "SKIPPED") {
+                if why.as_ref().is_some_and(|why| why.state == JobState::Skipped) {
                     let request = v1::GetJobRequest { job_id, read: read_mode(false) };
                     self.client.get_job(request).await.iter().for_each(outcome::report_job_end);
                     return Ok(ExitCode::SUCCESS);

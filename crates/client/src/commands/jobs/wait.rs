@@ -7,6 +7,7 @@ use std::time::Duration;
 use api_model::view;
 use jiff::Timestamp;
 use proto::{Client, v1};
+use vocabulary::JobState;
 
 use crate::array::{all_indexes, label};
 use crate::connect::calls::tasks_that_ended;
@@ -104,7 +105,9 @@ async fn remind(seconds: Option<u64>) -> Outcome {
 /// Reports the pending reason if it differs from `last`.
 fn tell_wait(job: &v1::Job, last: &mut String) {
     // A running array's reason refers to its pending tasks.
-    if let Some(waits) = pending_reason::line(job).filter(|_| job.state != "RUNNING" && job.reason_code != *last) {
+    if let Some(waits) =
+        pending_reason::line(job).filter(|_| job.state != JobState::Running && job.reason_code != *last)
+    {
         eprintln!("{waits}");
         last.clone_from(&job.reason_code);
     }
@@ -127,7 +130,7 @@ fn so_far(before: usize, all: usize, job: &v1::Job) -> String {
 
 /// The command that shows what a job wrote before it failed, or the tasks of an array that did; or why these could not start.
 async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
-    const FAILED: [&str; 2] = ["FAILED", "TIMED_OUT"];
+    const FAILED: [JobState; 2] = [JobState::Failed, JobState::TimedOut];
     /// Maximum index ranges in a suggested command.
     const MAX_LISTED_RANGES: usize = 8;
     if let Some(progress) = job.array {
@@ -142,7 +145,7 @@ async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
         let tasks = all_indexes(&tasks[..tasks.len().min(MAX_LISTED_RANGES)]);
         return Some(format!("ares logs -n 20 {}_{tasks} shows the last output of {which}{}.", job.id, caveat(job)));
     }
-    let has_failed = FAILED.contains(&job.result.as_ref()?.outcome.as_str());
+    let has_failed = FAILED.contains(&JobState::parse(&job.result.as_ref()?.outcome));
     // Another rank than the first is named with the job's end.
     (has_failed && could_not_start(job.attempts.last()?).is_none() && failed_rank(job).is_none())
         .then(|| format!("ares logs -n 20 {} shows its last output{}.", label(job), caveat(job)))

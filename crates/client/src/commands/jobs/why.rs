@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use api_model::view;
 use proto::{Client, v1};
+use vocabulary::JobState;
 use web::diagnosis::sweep;
 
 use crate::agents::source::{connect_by_name, readable};
@@ -148,7 +149,9 @@ async fn explain_job(client: &Client, job_id: u64, stale: bool, format: Format) 
     let mut lines = lines_about(&format!("Job {name}"), &why);
     match &found {
         // A waiting job's answer is why it waits.
-        Ok(Some(found)) if why.code.is_empty() && ["FAILED", "RUNNING"].contains(&why.state.as_str()) => {
+        Ok(Some(found))
+            if why.code.is_empty() && matches!(JobState::parse(&why.state), JobState::Failed | JobState::Running) =>
+        {
             lines[0] = output::visible(&format!("Job {name} is {}: {}.", why.state, found.summary));
             lines.extend(diagnosis::errors(&name, found, &found.summary));
         }

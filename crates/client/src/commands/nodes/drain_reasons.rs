@@ -2,7 +2,7 @@
 
 use job_runtime::slurm_env::hostlist;
 use proto::v1;
-use vocabulary::compat;
+use vocabulary::{NodeState, compat};
 
 use crate::output::visible;
 use crate::selectors::reasons;
@@ -15,7 +15,7 @@ pub(super) fn stated(node: &v1::Node) -> &str {
     let reason = match &node.drain_reason {
         Some(reason) => reason,
         // An older replica only reports it followed by its remarks.
-        None if node.state == "OUT" && !compat::explains_recovery(&node.reason) => {
+        None if node.state == NodeState::Out && !compat::explains_recovery(&node.reason) => {
             node.reason.split("; ").next().unwrap_or_default()
         }
         None => "",
@@ -25,7 +25,7 @@ pub(super) fn stated(node: &v1::Node) -> &str {
 
 /// Says which reason a command has replaced or cleared, if any.
 pub(super) fn former(before: &v1::Node) -> Option<String> {
-    let is_lost = before.state == "OUT" && !before.reason.starts_with(DEFAULT_REASON);
+    let is_lost = before.state == NodeState::Out && !before.reason.starts_with(DEFAULT_REASON);
     let reason = Some(stated(before)).filter(|reason| !reason.is_empty()).unwrap_or(&before.reason);
     is_lost.then(|| format!("It was out of service for \"{}\".", visible(reason)))
 }

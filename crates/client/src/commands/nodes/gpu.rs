@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use proto::{Client, v1};
 use serde_json::json;
+use vocabulary::GpuHealth;
 
 use crate::connect::feature_level::needs_level;
 use crate::connect::{client, runtime};
@@ -70,12 +71,12 @@ async fn change_service(
     set_admin(client, node, &gpu.uuid, out_reason).await?;
     let after = client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes;
     let state = find(&after, &gpu.uuid).map(|(_, gpu)| gpu.clone()).unwrap_or_default();
-    match (is_out, state.health.as_str()) {
+    match (is_out, GpuHealth::parse(&state.health)) {
         (true, _) => eprintln!("GPU {name} accepts no new jobs. Return it to service with ares gpu release {name}."),
-        (false, "OK" | "") => eprintln!("GPU {name} is back in service."),
+        (false, GpuHealth::Ok | GpuHealth::Unknown("")) => eprintln!("GPU {name} is back in service."),
         (false, health) => eprintln!("GPU {name} is still out of service: {health}: {}", state.reason),
     }
-    if gpu.health != "OK" && gpu.reason != state.reason {
+    if gpu.health != GpuHealth::Ok && gpu.reason != state.reason {
         let reason = output::visible(gpu.reason.split("; ares gpu").next().unwrap_or_default());
         eprintln!("It was {} for \"{reason}\".", gpu.health);
     }

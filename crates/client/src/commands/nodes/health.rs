@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use proto::v1;
 use serde_json::json;
+use vocabulary::{GpuHealth, NodeState};
 
 use super::gpu::{how_to_accept, named};
 use crate::connect::calls::no_node;
@@ -45,8 +46,8 @@ pub fn run(args: &Args, global: &Global) -> Outcome {
 
 /// Rows for the node and its GPUs that need attention.
 fn unwell(node: &v1::Node) -> Vec<Row> {
-    let machine = (node.state != "READY" || !node.reason.is_empty()).then(|| of_node(node));
-    let gpus = node.gpus.iter().filter(|gpu| gpu.health != "OK").map(|gpu| of_gpu(node, gpu));
+    let machine = (node.state != NodeState::Ready || !node.reason.is_empty()).then(|| of_node(node));
+    let gpus = node.gpus.iter().filter(|gpu| gpu.health != GpuHealth::Ok).map(|gpu| of_gpu(node, gpu));
     machine.into_iter().chain(gpus).chain(missing_gpus(node)).collect()
 }
 

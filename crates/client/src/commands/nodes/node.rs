@@ -6,10 +6,10 @@ use std::time::Duration;
 use api_model::view;
 use proto::error::{DetailedError, detailed};
 use proto::{Client, reason, v1};
-use vocabulary::Cause;
 use vocabulary::compat::{self, HOST_IS_ALIVE};
 use vocabulary::text::gpu_repair_advice;
 use vocabulary::text::memory_available;
+use vocabulary::{Cause, GpuHealth, NodeState};
 
 use super::drain_reasons::{self, DEFAULT_REASON};
 use crate::connect::calls::{named, no_node, read_mode};
@@ -62,7 +62,7 @@ pub fn list(mut args: ListArgs, global: Global) -> Outcome {
 
 /// ` +0.75 shared`: what is left of the GPUs that jobs share.
 fn free_shares(node: &v1::Node) -> String {
-    let shared = node.gpus.iter().filter(|gpu| !gpu.shares.is_empty() && gpu.health == "OK");
+    let shared = node.gpus.iter().filter(|gpu| !gpu.shares.is_empty() && gpu.health == GpuHealth::Ok);
     let held = shared.map(|gpu| gpu.shares.iter().map(|share| share.milli).sum());
     match held.map(|milli| u64::from(proto::gpu_share::MILLI_PER_GPU.saturating_sub(milli))).sum() {
         0 => String::new(),
@@ -71,7 +71,7 @@ fn free_shares(node: &v1::Node) -> String {
 }
 
 fn row(node: &v1::Node, format: Format) -> Row {
-    let free = node.gpus.iter().filter(|gpu| gpu.token == 0 && gpu.health == "OK").count();
+    let free = node.gpus.iter().filter(|gpu| gpu.token == 0 && gpu.health == GpuHealth::Ok).count();
     let mut types: Vec<&str> = Vec::new();
     for gpu in &node.gpus {
         if !types.contains(&gpu.r#type.as_str()) {
@@ -118,9 +118,9 @@ fn row(node: &v1::Node, format: Format) -> Row {
 /// When a node stopped taking jobs, and who took it out of service.
 fn since(node: &v1::Node) -> Option<String> {
     let time = Some(node.since_unix_ms).filter(|unix_ms| *unix_ms != 0).map(minute)?;
-    match node.state.as_str() {
-        "READY" => None,
-        "OUT" => Some(format!("since {time}, by {}", node.changed_by)),
+    match NodeState::parse(&node.state) {
+        NodeState::Ready => None,
+        NodeState::Out => Some(format!("since {time}, by {}", node.changed_by)),
         _ => Some(format!("since {time}")),
     }
 }
@@ -158,7 +158,7 @@ fn devices(node: &v1::Node) -> Option<String> {
 
 /// The remark on a silent node's jobs, which wait for lease expiry or `confirm-dead`.
 fn left_behind(node: &v1::Node) -> Option<String> {
-    let is_silent = node.state == "SILENT" || node.reason.contains(compat::AGENT_SILENT);
+    let is_silent = node.state == NodeState::Silent || node.reason.contains(compat::AGENT_SILENT);
     let jobs = counted(Some(node.leases).filter(|left| *left > 0 && is_silent)?, "job");
     let name = &node.name;
     Some(match node.reason.contains(HOST_IS_ALIVE) {
@@ -171,14 +171,14 @@ fn left_behind(node: &v1::Node) -> Option<String> {
 
 /// How many jobs are left on a node that is out of service, and when they go back to the queue.
 fn draining(node: &v1::Node) -> Option<String> {
-    let left = Some(node.leases).filter(|left| *left > 0 && node.state == "OUT")?;
+    let left = Some(node.leases).filter(|left| *left > 0 && node.state == NodeState::Out)?;
     let then = node.evict_in_ms.map(|in_ms| format!(", to be requeued at {}", coming(in_ms)));
     Some(format!("draining: {} left{}", counted(left, "job"), then.unwrap_or_default()))
 }
 
 /// What brings a node back that is out of service; `None` if it comes back by itself, or its reason says how.
 fn way_back(node: &v1::Node) -> Option<String> {
-    (node.state == "OUT" && !compat::explains_recovery(&node.reason))
+    (node.state == NodeState::Out && !compat::explains_recovery(&node.reason))
         .then(|| format!("ares node resume {} returns it to service", node.name))
 }
 
@@ -282,15 +282,15 @@ fn not_stuck(error: DetailedError, node: &str) -> Failure {
 
 /// Why a resumed node still can't take all jobs, and what to do.
 fn still_out(node: &v1::Node) -> Option<String> {
-    if node.state == "SILENT" {
+    if node.state == NodeState::Silent {
         return Some(
             "Its agent is not responding: no job starts there until it reconnects. Check the agent's log.".to_owned(),
         );
     }
-    if node.state == "OUT" {
+    if node.state == NodeState::Out {
         return Some(format!("It cannot accept jobs yet: {}.", node.reason));
     }
-    let (sick, count) = (sickness(node), node.gpus.iter().filter(|gpu| gpu.health != "OK").count());
+    let (sick, count) = (sickness(node), node.gpus.iter().filter(|gpu| gpu.health != GpuHealth::Ok).count());
     let all =
         if count == node.gpus.len() { "no job that needs a GPU starts there" } else { "the others are available" };
     (count > 0).then(|| {
@@ -302,21 +302,22 @@ fn still_out(node: &v1::Node) -> Option<String> {
 
 /// What brings GPUs back into service; `None` if they come back by themselves.
 fn remedy(node: &v1::Node) -> Option<String> {
-    let has_error =
-        |gpu: &v1::Gpu| gpu.health == "QUARANTINED" || gpu.health == "DRAIN_WHEN_IDLE" && gpu.reason.contains("XID");
+    let has_error = |gpu: &v1::Gpu| {
+        gpu.health == GpuHealth::Quarantined || gpu.health == GpuHealth::DrainWhenIdle && gpu.reason.contains("XID")
+    };
     // An operator took it out, and its reason says how it comes back.
     let is_manual = |gpu: &v1::Gpu| compat::is_manual_quarantine(&gpu.reason);
     if node.gpus.iter().any(|gpu| has_error(gpu) && !is_manual(gpu)) {
         return Some(gpu_repair_advice(&node.name));
     }
-    let is_gone = node.gpus.iter().any(|gpu| gpu.health == "GONE");
+    let is_gone = node.gpus.iter().any(|gpu| gpu.health == GpuHealth::Gone);
     is_gone.then(|| "reboot to recover a lost GPU; if it was removed or repartitioned, restart the agent".to_owned())
 }
 
 /// The faults of the node's GPUs that are out of service; GPUs with the same fault share an entry.
 fn sickness(node: &v1::Node) -> Vec<String> {
     let mut faults: Vec<(&str, &str, Vec<String>)> = Vec::new();
-    for gpu in node.gpus.iter().filter(|gpu| gpu.health != "OK") {
+    for gpu in node.gpus.iter().filter(|gpu| gpu.health != GpuHealth::Ok) {
         match faults.iter_mut().find(|(health, reason, _)| (*health, *reason) == (&*gpu.health, &*gpu.reason)) {
             Some((.., slots)) => slots.push(gpu.slot.to_string()),
             None => faults.push((&gpu.health, &gpu.reason, vec![gpu.slot.to_string()])),

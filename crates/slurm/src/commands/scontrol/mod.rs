@@ -20,6 +20,7 @@ use client::selectors::{JobSelector, Motive, ResolvedJobs, Target, TaskAction};
 use job_runtime::slurm_env::hostlist;
 use proto::error::detailed;
 use proto::{Client, v1};
+use vocabulary::{JobState, Verdict};
 
 use super::common::{COMMON, VERSION, print_all};
 use super::{sinfo, squeue};
@@ -323,7 +324,8 @@ fn steer(how: TaskAction, as_operator: bool, words: &[&str], global: &Global) ->
 
 async fn is_requeuing(client: &Client, job_id: u64) -> Result<bool, SlurmError> {
     let job = lookup::job(client, job_id).await?.unwrap_or_default();
-    Ok((job.ending == "PREEMPTED" || job.state == "PREEMPTED") && job.spec.is_some_and(|spec| !spec.no_requeue))
+    Ok((job.ending == Verdict::Preempted || job.state == JobState::Preempted)
+        && job.spec.is_some_and(|spec| !spec.no_requeue))
 }
 
 /// `JobId=17 TimeLimit=+30`.

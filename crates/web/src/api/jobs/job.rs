@@ -9,6 +9,7 @@ use axum::response::NoContent;
 use proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use vocabulary::JobState;
 
 use super::submission::{as_sent, job_spec};
 use crate::api::job_ids;
@@ -18,8 +19,6 @@ use crate::problem::Problem;
 use crate::response::{Created, Json};
 use crate::rpc::{RpcClient, call};
 
-/// The states of jobs that have ended.
-pub(crate) const OUTCOMES: [&str; 5] = ["SUCCEEDED", "FAILED", "CANCELLED", "TIMED_OUT", "SKIPPED"];
 /// How long a listing scans further pages without a match.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The initial page token for descending ID order.
@@ -54,7 +53,7 @@ pub(super) struct ListParams {
     #[schemars(length(max = 16_384), pattern(JOB_IDS_PATTERN))]
     jobs: Option<String>,
     /// Only jobs in these states, including finished ones. Repeat the parameter or separate states with commas.
-    #[schemars(extend("items" = { "enum": view::JOB_STATES }))]
+    #[schemars(extend("items" = { "enum": JobState::names(JobState::ALL) }))]
     state: Vec<String>,
     /// Only jobs with this label: KEY, or KEY=VALUE with * as a wildcard. Repeat it to require several labels.
     label: Vec<String>,
@@ -84,7 +83,7 @@ impl ListParams {
             users: if self.mine { vec![caller.to_owned()] } else { one(&self.user) },
             tenants: one(&self.tenant),
             names: one(&self.name),
-            states: if is_of_ended { OUTCOMES.map(str::to_owned).to_vec() } else { self.state.clone() },
+            states: if is_of_ended { JobState::names(&JobState::OUTCOMES) } else { self.state.clone() },
             labels: self.label.clone(),
             since_unix_ms: since,
             until_unix_ms: until,
@@ -112,7 +111,7 @@ pub(super) async fn list(cx: Context, Params(params): Params<ListParams>) -> Res
     if page.is_empty() && params.order != "queue" {
         NEWEST_FIRST_PAGE.clone_into(&mut page);
     }
-    let ended = params.ended || filter.states.iter().any(|state| OUTCOMES.contains(&state.as_str()));
+    let ended = params.ended || filter.states.iter().any(|state| JobState::parse(state).has_ended());
     let reply = loop {
         let filter = Some(filter.clone());
         let request = v1::ListJobsRequest { ended, limit: params.limit, page, filter, ..Default::default() };

@@ -7,6 +7,7 @@ use proto::named::id_of;
 use proto::{error, reason, v1};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use vocabulary::JobState;
 use vocabulary::array::MAX_RANGES;
 
 use super::submission::as_sent;
@@ -91,11 +92,11 @@ impl Resubmission {
     }
 
     /// Whether jobs with this outcome are resubmitted.
-    fn selects(&self, outcome: &str) -> bool {
+    fn selects(&self, outcome: JobState) -> bool {
         match outcome {
             _ if !self.failed && !self.cancelled => true,
-            "SUCCEEDED" => false,
-            "CANCELLED" => self.cancelled,
+            JobState::Succeeded => false,
+            JobState::Cancelled => self.cancelled,
             _ => self.failed,
         }
     }
@@ -116,7 +117,7 @@ impl Resubmission {
             return Err(error::refusal(reason::CONFLICT, what).into());
         };
         Ok(match job.array_job_id {
-            _ if !self.selects(&result.outcome) => (job.id, Vec::new()),
+            _ if !self.selects(JobState::parse(&result.outcome)) => (job.id, Vec::new()),
             0 => (job.id, vec![Vec::new()]),
             // A task that never started has no record of its own.
             array => (array, vec![vec![v1::IndexRange { first: job.array_index, last: job.array_index }]]),
@@ -130,8 +131,8 @@ impl Resubmission {
         array: u64,
         named: &[v1::IndexRange],
     ) -> Result<Vec<Vec<v1::IndexRange>>, Problem> {
-        let outcomes = job::OUTCOMES.into_iter().filter(|outcome| self.selects(outcome)).map(str::to_owned).collect();
-        let ended = tasks::fetch_ended(rpc, array, outcomes).await?;
+        let outcomes: Vec<_> = JobState::OUTCOMES.into_iter().filter(|outcome| self.selects(*outcome)).collect();
+        let ended = tasks::fetch_ended(rpc, array, &outcomes).await?;
         let chosen = if named.is_empty() { ended.ranges } else { intersection(named, &ended.ranges) };
         if chosen.len() > MAX_RANGES * MAX_ARRAYS || ended.more {
             let most = MAX_RANGES * MAX_ARRAYS;

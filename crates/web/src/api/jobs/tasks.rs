@@ -8,6 +8,7 @@ use axum::response::NoContent;
 use proto::{error, reason, v1};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use vocabulary::JobState;
 
 use super::job;
 use crate::api::params::{JobPath, MAX_JOB_ID};
@@ -29,7 +30,7 @@ pub(super) struct EndedParams {
     #[schemars(range(max = MAX_JOB_ID))]
     id: u64,
     /// Only tasks with this outcome.
-    #[schemars(extend("enum" = job::OUTCOMES))]
+    #[schemars(extend("enum" = JobState::names(&JobState::OUTCOMES)))]
     outcome: String,
 }
 
@@ -47,7 +48,7 @@ pub(super) async fn ended(
     Params(EndedParams { id, outcome }): Params<EndedParams>,
 ) -> Result<Json<Tasks>, Problem> {
     ranges(&cx.rpc, id).await?;
-    let outcomes = if outcome.is_empty() { job::OUTCOMES.map(str::to_owned).to_vec() } else { vec![outcome] };
+    let outcomes = if outcome.is_empty() { &JobState::OUTCOMES[..] } else { &[JobState::parse(&outcome)] };
     let reply = fetch_ended(&cx.rpc, id, outcomes).await?;
     Ok(Json(Tasks { indexes: view::index_ranges(&reply.ranges), more: reply.more }))
 }
@@ -55,9 +56,9 @@ pub(super) async fn ended(
 pub(crate) async fn fetch_ended(
     rpc: &RpcClient,
     id: u64,
-    outcomes: Vec<String>,
+    outcomes: &[JobState<'_>],
 ) -> Result<v1::ListTasksReply, Problem> {
-    let request = v1::ListTasksRequest { array_job_id: id, outcomes, ..Default::default() };
+    let request = v1::ListTasksRequest { array_job_id: id, outcomes: JobState::names(outcomes), ..Default::default() };
     rpc.read(call!(jobs, list_tasks, request)).await
 }
 
@@ -75,8 +76,8 @@ impl JobReader for RpcClient {
         self.read(call!(jobs, list_jobs, request)).await
     }
 
-    async fn ended(&self, array: u64, outcomes: &[&str]) -> Result<Vec<v1::IndexRange>, Problem> {
-        Ok(fetch_ended(self, array, outcomes.iter().map(|outcome| (*outcome).to_owned()).collect()).await?.ranges)
+    async fn ended(&self, array: u64, outcomes: &[JobState<'_>]) -> Result<Vec<v1::IndexRange>, Problem> {
+        Ok(fetch_ended(self, array, outcomes).await?.ranges)
     }
 }
 

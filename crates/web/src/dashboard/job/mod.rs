@@ -11,6 +11,7 @@ use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use maud::{Markup, html};
 use proto::v1;
+use vocabulary::JobState;
 use vocabulary::removal::{EVERYTHING, is_everything};
 
 use super::format::{self, moment, span};
@@ -106,12 +107,12 @@ async fn failures(visit: &PageRequest<'_>, job: &v1::Job) -> Result<Markup, Prob
     let Some(tasks) = &job.array else { return Ok(html! {}) };
     let mut cards = Vec::new();
     for (outcome, title, count) in
-        [("FAILED", "Failed tasks", tasks.failed), ("TIMED_OUT", "Timed-out tasks", tasks.timed_out)]
+        [(JobState::Failed, "Failed tasks", tasks.failed), (JobState::TimedOut, "Timed-out tasks", tasks.timed_out)]
     {
         if count == 0 {
             continue;
         }
-        let (read, outcomes) = (v1::ReadMode::Stale.into(), vec![outcome.to_owned()]);
+        let (read, outcomes) = (v1::ReadMode::Stale.into(), vec![outcome.to_string()]);
         let request = &v1::ListTasksRequest { array_job_id: job.id, read, outcomes };
         let ended =
             visit.rpc.read(|rpc: RpcClient| async move { rpc.jobs().list_tasks(request.clone()).await }).await?;
@@ -217,9 +218,9 @@ fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>, is_diagnosed:
     let on = format::machines(job.parts.iter().map(|part| &part.node));
     html! {
         @if let Some(result) = &job.result {
-            @if ["CANCELLED", "SKIPPED"].contains(&&*job.state) { "It was " } @else { "It " } (state) (after)
+            @if job.state == JobState::Cancelled || job.state == JobState::Skipped { "It was " } @else { "It " } (state) (after)
             // The first rank to exit may only have lost its peer, so the diagnosis takes precedence.
-            @if !is_diagnosed || job.state != "FAILED" || !result.cause.is_empty() { (cause(job, result)) }
+            @if !is_diagnosed || job.state != JobState::Failed || !result.cause.is_empty() { (cause(job, result)) }
             "."
             @if let Some(tasks) = &job.array { " Of its " (counted(tasks.tasks.into(), "task")) ", " (progress(tasks)) "." }
         } @else if let Some(tasks) = job.array.as_ref().filter(|tasks| tasks.open > 0) {
@@ -231,7 +232,7 @@ fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>, is_diagnosed:
             @else { "Its start time is unknown." }
         } @else if !job.ending.is_empty() {
             "Stopping on " (on) ": " (job.ending.to_lowercase().replace('_', " ")) "."
-        } @else if let Some(ran) = ran.filter(|_| job.state == "RUNNING" && !job.parts.is_empty()) {
+        } @else if let Some(ran) = ran.filter(|_| job.state == JobState::Running && !job.parts.is_empty()) {
             "Running for " (span(ran.run_ms)) " on " (on) "."
         } @else if !job.parts.is_empty() {
             "It is " (state) " on " (on) "."
@@ -249,7 +250,7 @@ fn cause(job: &v1::Job, result: &v1::Result) -> Markup {
         @if result.cause == "PARENT" { ": " (format::job(result.parent_id)) " did not end in the required state" }
         @else if result.cause == "DEADLINE" { ": it could not meet its deadline" }
         @else if !result.cancelled_by.is_empty() { " by " bdi { (result.cancelled_by) } }
-        @else if result.outcome != "SUCCEEDED" && !text.is_empty() { ": " bdi { (text) } }
+        @else if result.outcome != JobState::Succeeded && !text.is_empty() { ": " bdi { (text) } }
     }
 }
 

@@ -4,6 +4,7 @@ use std::f64::consts::TAU;
 
 use maud::{Markup, html};
 use proto::v1;
+use vocabulary::NodeState;
 
 use super::map;
 use crate::dashboard::format::{self, memory};
@@ -63,7 +64,7 @@ fn described(node: &v1::Node) -> Markup {
             "State",
             html! { @if node.since_unix_ms != 0 {
                 (node.state.to_lowercase()) " since " (format::moment(node.since_unix_ms, false))
-                @if node.state == "OUT" { ", by " bdi { (node.changed_by) } }
+                @if node.state == NodeState::Out { ", by " bdi { (node.changed_by) } }
             } },
         ),
         (

@@ -8,8 +8,8 @@ use api_model::view::{self, Clock, Diagnosis};
 use futures::future::join_all;
 use maud::{Markup, html};
 use proto::v1;
+use vocabulary::JobState;
 
-use crate::api::jobs::job::OUTCOMES;
 use crate::dashboard::cache::{PageCache, locked};
 use crate::dashboard::layout::{View, table};
 use crate::dashboard::request::PageRequest;
@@ -67,10 +67,9 @@ pub(crate) async fn view(
     user: &str,
 ) -> Result<View, Problem> {
     let now = format::now();
-    let (running, waiting) = (["STARTING", "RUNNING"], ["PENDING", "RETRYING", "PREEMPTED", "LOST"]);
-    let running = list(visit, user, &running, 0).await?;
-    let mut waiting = list(visit, user, &waiting, 0).await?;
-    let ended = list(visit, user, &OUTCOMES, now - RECENT_MS).await?;
+    let running = list(visit, user, &JobState::STARTED, 0).await?;
+    let mut waiting = list(visit, user, &JobState::WAITING, 0).await?;
+    let ended = list(visit, user, &JobState::OUTCOMES, now - RECENT_MS).await?;
     // An array can be both running and waiting, and any job may change between the calls.
     let is_among = |jobs: &[v1::Job], job: &v1::Job| jobs.iter().any(|other| other.id == job.id);
     waiting.retain(|job| !is_among(&running, job));
@@ -88,10 +87,10 @@ pub(crate) async fn view(
 async fn list(
     visit: &PageRequest<'_>,
     user: &str,
-    states: &[&str],
+    states: &[JobState<'_>],
     since_unix_ms: i64,
 ) -> Result<Vec<v1::Job>, Problem> {
-    let (users, states) = (vec![user.to_owned()], states.iter().map(|state| (*state).to_owned()).collect());
+    let (users, states) = (vec![user.to_owned()], JobState::names(states));
     let filter = v1::JobFilter { users, states, since_unix_ms, whole: true, ..Default::default() };
     // In a filter, * would match other users.
     let is_own = |job: &v1::Job| job.user == user;
@@ -115,7 +114,7 @@ fn card(user: &str, jobs: &[(&v1::Job, Option<String>)], has_more: bool, now: i6
                 td.text {
                     @if let Some(tasks) = &job.array { div { (job::progress(tasks)) } }
                     @if let Some(error) = error { code { (error) } }
-                    @else if job.array.is_none() || view::listed_state(job) == "PENDING" { (queue::place_or_reason(job)) }
+                    @else if job.array.is_none() || view::listed_state(job) == JobState::Pending { (queue::place_or_reason(job)) }
                 }
             }
         }

@@ -7,12 +7,12 @@ use axum::body::Body;
 use axum::http::Response;
 use maud::{Markup, html};
 use proto::v1;
+use vocabulary::JobState;
 
 use super::layout::{self, Tab, View, table};
 use super::query::{self, Query};
 use super::request::PageRequest;
 use super::{format, job, summary};
-use crate::api::jobs::job::OUTCOMES;
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
 use crate::theme::grouped;
@@ -21,8 +21,6 @@ use crate::theme::grouped;
 pub(super) const PAGE_SIZE: usize = 100;
 /// A filtered call returns partial results after a time limit, so a page may need several.
 const MAX_CALLS_PER_PAGE: usize = 8;
-/// Of jobs that have not ended.
-const LIVE_STATES: [&str; 6] = ["PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST"];
 /// The fields of the form, which are the options of `ares queue`.
 const FILTER_FIELDS: [(&str, &str); 4] = [("user", "User"), ("tenant", "Tenant"), ("name", "Name"), ("node", "Node")];
 
@@ -83,9 +81,10 @@ pub(super) fn command(query: &Query) -> String {
 
 pub(super) async fn chosen(visit: &PageRequest<'_>) -> Result<View, Problem> {
     let query = &visit.query;
-    let ended = !query.get("all").is_empty() || OUTCOMES.contains(&query.get("state"));
+    let state = JobState::parse(query.get("state"));
+    let ended = !query.get("all").is_empty() || state.has_ended();
     // The filter also matches a running array, whose row stands for tasks that are waiting.
-    let is_shown = |job: &v1::Job| query.get("state") != "RUNNING" || view::listed_state(job) == job.state;
+    let is_shown = |job: &v1::Job| state != JobState::Running || job.state == view::listed_state(job);
     let reply = list(visit, filter(query), ended, query.get("page"), PAGE_SIZE, is_shown).await?;
     let status = |rpc: RpcClient| async move { rpc.cluster().status(v1::StatusRequest {}).await };
     let status = visit.rpc.read(status).await?;
@@ -134,14 +133,15 @@ fn further(query: &Query, page: &str) -> Markup {
 
 pub(super) fn head(query: &Query) -> Markup {
     let by = query.get("by");
-    let outcomes = if by.is_empty() { OUTCOMES.as_slice() } else { &[] };
+    let chosen = JobState::parse(query.get("state"));
+    let states = JobState::ALL.iter().filter(|state| by.is_empty() || !state.has_ended());
     html! {
         div.head {
             h1 { "Queue" }
             nav.tabs aria-label="Jobs" {
                 a href="/queue" aria-current=[query.is_empty().then_some("true")] { "All" }
                 a href="/queue?mine=true" { "Mine" }
-                a href="/queue?state=FAILED" aria-current=[(query.get("state") == "FAILED").then_some("true")] { "Failed" }
+                a href="/queue?state=FAILED" aria-current=[(chosen == JobState::Failed).then_some("true")] { "Failed" }
                 a href="/queue?by=user" aria-current=[(!by.is_empty()).then_some("true")] { "Totals" }
             }
         }
@@ -151,8 +151,8 @@ pub(super) fn head(query: &Query) -> Markup {
                 "State"
                 select name="state" {
                     option value="" { "any" }
-                    @for state in LIVE_STATES.into_iter().chain(outcomes.iter().copied()) {
-                        option value=(state) selected[query.get("state") == state] { (state.to_lowercase().replace('_', " ")) }
+                    @for state in states {
+                        option value=(state.name()) selected[chosen == *state] { (state.name().to_lowercase().replace('_', " ")) }
                     }
                 }
             }
@@ -177,7 +177,7 @@ pub(super) fn jobs<'a>(label: &str, jobs: impl Iterator<Item = &'a v1::Job>, now
                     }
                 }
                 td { (format::user(&job.user)) }
-                td { (format::badge(if job.stalled_since_unix_ms == 0 { view::listed_state(job) } else { "STALLED" })) }
+                td { (format::badge(if job.stalled_since_unix_ms == 0 { view::listed_state(job).name() } else { "STALLED" })) }
                 td.n data-unit="GPUs" { (summary::gpu_count(job)) }
                 td { (time(job, now, clock)) @if job.result.is_some() { div.soft { "ended " (format::moment(job.ended_unix_ms, false)) } } }
                 td.text { (place_or_reason(job)) }
@@ -204,7 +204,7 @@ pub(super) fn place_or_reason(job: &v1::Job) -> Markup {
         @if !job.reason.is_empty() { (job.reason) }
         @else if let Some(last) = last {
             (format::machines(last.nodes.iter()))
-            @if !last.text.is_empty() && job.state != "SUCCEEDED" { ": " bdi { (last.text) } }
+            @if !last.text.is_empty() && job.state != JobState::Succeeded { ": " bdi { (last.text) } }
         }
         @else { (format::machines(job.parts.iter().map(|part| &part.node))) }
     }

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use api_model::tasks::Task;
 use futures::{StreamExt, stream};
 use proto::v1;
+use vocabulary::JobState;
 
 use super::download::{self, Event};
 use super::{Copies, Fetch, listed, not_started, visible, working_directory};
@@ -36,7 +37,7 @@ pub(super) async fn run(fetch: &Fetch, array: &v1::Job, selected: &[v1::IndexRan
     let results = stream::iter(&all).map(|&task| async move {
         let mut fetched = Fetched::default();
         let result = match sweep.is_unstarted(task) {
-            true => Err(not_started(&task.label(), "PENDING")),
+            true => Err(not_started(&task.label(), JobState::Pending.name())),
             false => fetch_task(fetch, task, unreachable, &mut fetched).await,
         };
         (task, fetched, result)

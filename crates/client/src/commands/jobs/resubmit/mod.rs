@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use proto::error::detailed;
 use proto::{Client, v1};
 use serde_json::json;
+use vocabulary::JobState;
 
 use crate::array::{MAX_RANGES, indexes, intersection, join};
 use crate::connect::calls::{known, read_mode, tasks_that_ended};
@@ -141,7 +142,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
         resume: args.resume,
     };
     let flags = [(args.failed, FailureKind::Failed), (args.cancelled, FailureKind::Cancelled)];
-    let outcomes: Vec<&str> =
+    let outcomes: Vec<JobState> =
         flags.into_iter().filter(|(is_set, _)| *is_set).flat_map(|(_, ended)| ended.outcomes()).copied().collect();
     let client = client(&global)?;
     runtime()?.block_on(async {
@@ -247,7 +248,7 @@ fn add(olds: &mut Vec<OriginalJob>, old: OriginalJob) {
 async fn old(
     client: &Client,
     target: Target,
-    outcomes: &[&str],
+    outcomes: &[JobState<'_>],
     in_part: &mut BTreeSet<u64>,
 ) -> Result<Option<ResolvedSelector>, Failure> {
     let job = match target {
@@ -268,7 +269,7 @@ async fn old(
         if let Some(later) = later(client, &found).await? {
             eprintln!("Tasks of array {job} were already resubmitted as {later}.");
         }
-        let old = unless_empty(job_id, tasks_that_ended(client, job_id, &or_all(outcomes)).await?);
+        let old = unless_empty(job_id, tasks_that_ended(client, job_id, or_all(outcomes)).await?);
         let succeeded = if outcomes.is_empty() { progress.succeeded } else { 0 };
         return Ok(old.map(|old| ResolvedSelector { old, succeeded }));
     }
@@ -277,7 +278,7 @@ async fn old(
         return Err(Failure::new(CONFLICT, format!("job {job} has not ended: it is {}", found.state))
             .advise(format!("move it with ares requeue {job}, or start another job with ares submit")));
     };
-    let is_meant = outcomes.is_empty() || outcomes.contains(&result.outcome.as_str());
+    let is_meant = outcomes.is_empty() || outcomes.contains(&JobState::parse(&result.outcome));
     let ranges = vec![v1::IndexRange { first: found.array_index, last: found.array_index }];
     Ok(match found.array_job_id {
         _ if !is_meant => None,
@@ -289,12 +290,12 @@ async fn old(
 async fn tasks(
     client: &Client,
     named: Tasks,
-    outcomes: &[&str],
+    outcomes: &[JobState<'_>],
     in_part: &mut BTreeSet<u64>,
 ) -> Result<Option<ResolvedSelector>, Failure> {
     let id = named.array.number();
     in_part.insert(id);
-    let ended = tasks_that_ended(client, id, &or_all(outcomes)).await?;
+    let ended = tasks_that_ended(client, id, or_all(outcomes)).await?;
     let found = intersection(&named.of_array(client).await?, &ended);
     if found.is_empty() && outcomes.is_empty() {
         return Err(
@@ -308,11 +309,8 @@ fn unless_empty(id: u64, tasks: Vec<v1::IndexRange>) -> Option<OriginalJob> {
     (!tasks.is_empty()).then_some(OriginalJob { id, tasks })
 }
 
-fn or_all<'a>(outcomes: &[&'a str]) -> Vec<&'a str> {
-    match outcomes {
-        [] => [&["SUCCEEDED"][..], FailureKind::Failed.outcomes(), FailureKind::Cancelled.outcomes()].concat(),
-        some => some.to_vec(),
-    }
+fn or_all<'a>(outcomes: &'a [JobState<'a>]) -> &'a [JobState<'a>] {
+    if outcomes.is_empty() { &JobState::OUTCOMES } else { outcomes }
 }
 
 /// The new jobs that the one for `old` waits for.
@@ -421,7 +419,7 @@ async fn submit(
         new.push(ResubmittedJob { of: job_id, id: reply.job_id, tasks: ranges.to_vec() });
     }
     let body = original.spec.and_then(|spec| spec.body).unwrap_or_default();
-    let has_succeeded = original.result.is_some_and(|result| result.outcome == "SUCCEEDED");
+    let has_succeeded = original.result.is_some_and(|result| result.outcome == JobState::Succeeded);
     let starts_over = job.is_some() && has_succeeded && !body.persist.is_empty() && !resumes;
     if starts_over && !afresh && !overrides.has("input") {
         eprintln!(
@@ -438,7 +436,7 @@ async fn submit(
 /// Whether the job was skipped, and reads tasks of an array. Its inputs are then looked up again, to find their reruns.
 fn was_skipped_by_tasks(job: &v1::Job) -> bool {
     let mut inputs = job.spec.iter().flat_map(|spec| &spec.body).flat_map(|body| &body.inputs);
-    job.state == "SKIPPED" && inputs.any(|input| input.task.is_some())
+    job.state == JobState::Skipped && inputs.any(|input| input.task.is_some())
 }
 
 fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
@@ -498,6 +496,6 @@ mod tests {
             resubmitted_message(99, 17, &[range(3, 3), range(7, 9)]),
             "Array 99 runs tasks 3,7-9 of array 17 again."
         );
-        assert_eq!(or_all(&[]), ["SUCCEEDED", "FAILED", "TIMED_OUT", "SKIPPED", "CANCELLED"]);
+        assert_eq!(or_all(&[]), JobState::OUTCOMES);
     }
 }

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 
 use api_model::view::{self, Ran, gpu_ms};
 use jiff::Timestamp;
-use proto::filter::PENDING;
 use proto::{Client, v1};
+use vocabulary::JobState;
 
 use crate::array;
 use crate::connect::calls::read_mode;
@@ -225,7 +225,7 @@ impl QueueListing {
         let one = |job| Row { name: name(job), ..row(job, self.ran(job), &self.silent, list.long) };
         let states = &list.chosen.filter.states;
         let shows_waiting =
-            list.format != Format::Table || states.is_empty() || states.iter().any(|state| state == PENDING);
+            list.format != Format::Table || states.is_empty() || states.iter().any(|state| *state == JobState::Pending);
         self.jobs.iter().filter(|job| shows_waiting || !is_of_waiting_tasks(job)).map(one).collect()
     }
 
@@ -263,7 +263,7 @@ impl QueueListing {
 
 /// The row of an array that runs stands for its tasks that have not started: the others have their own.
 fn is_of_waiting_tasks(job: &v1::Job) -> bool {
-    job.state == "RUNNING" && job.ending.is_empty() && !array::unstarted(job).is_empty()
+    job.state == JobState::Running && job.ending.is_empty() && !array::unstarted(job).is_empty()
 }
 
 /// The latest start of a waiting job, if it is known.
@@ -305,7 +305,7 @@ fn row(job: &v1::Job, ran: Option<Ran>, silent: &SilentNodes, long: bool) -> Row
     let nodes = unreachable_nodes::marked(job, silent);
     let is_plain = job.ending.is_empty() || job.ending == job.state;
     let state = match is_plain {
-        _ if is_of_waiting_tasks(job) => PENDING.to_owned(),
+        _ if is_of_waiting_tasks(job) => JobState::Pending.to_string(),
         true => job.state.clone(),
         false => format!("{} ({})", job.state, job.ending),
     };

@@ -183,7 +183,7 @@ impl<'a> Frame<'a> {
                 cut(&label(job), MAX_NAME_CHARS),
                 cut(job.spec.as_ref().map_or("", |spec| &spec.name), MAX_NAME_CHARS),
                 cut(&job.user, MAX_NAME_CHARS),
-                view::listed_state(job).to_owned(),
+                view::listed_state(job).to_string(),
                 summary::gpu_count(job),
                 match job.latest_start_unix_ms {
                     0 => (if job.reason_code.is_empty() { "-" } else { "?" }).to_owned(),
