@@ -6,9 +6,11 @@
 use std::ops::Range;
 
 use crate::id::*;
-use crate::keyspace::user_keys::MAX_WATCH_HISTORY_BYTES;
 pub use crate::record::event::{Change, Event, QueuePosition};
 use crate::state::State;
+
+/// Maximum bytes of earlier and present values in the events for watches.
+pub(crate) const MAX_WATCH_HISTORY_BYTES: u64 = 128 << 20;
 
 impl Event {
     fn is_followed_by(&self, next: &Event) -> bool {

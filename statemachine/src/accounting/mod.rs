@@ -19,7 +19,8 @@ use crate::id::TenantId;
 use crate::record::{WAIT_BOUNDS_MS, WaitObjective};
 use crate::state::violation::{Violation, must};
 use crate::state::{HOUR_MS, State};
-use crate::tenants::budget::MAX_BUDGET_GPU_HOURS;
+
+pub const MAX_BUDGET_GPU_HOURS: u64 = 1_000_000_000;
 
 /// All of a tenant's jobs, in parts per million.
 pub const WHOLE_PPM: u32 = 1_000_000;

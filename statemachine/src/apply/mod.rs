@@ -26,8 +26,6 @@ pub use jobs::submit::{
     MAX_GPU_TYPES, MAX_RANKS_PER_NODE, MAX_RETRIES, MAX_SIGNAL, check_submission, check_submission_fields, would_accept,
 };
 pub use leases::checkpoint::{RELAY_ACTOR, check_checkpoint_path};
-pub use leases::expire::FENCING_ACTOR;
-pub use nodes::gpu_health::RELEASED;
 pub use nodes::register::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS, are_valid_labels};
 pub use nodes::remove::REMOVED;
 use planted::{Bug, planted};
@@ -52,6 +50,7 @@ use nodes::{drain, fencing, gpu_drain, gpu_health, partition, reachability, regi
 use restore::reconcile;
 
 pub use crate::encoding::LEVEL;
+pub use crate::nodes::status::{FENCING_ACTOR, RELEASED};
 
 /// The entry needs a newer binary. This replica must stop: if it skipped the entry, its state would differ from the
 /// others'.

@@ -4,11 +4,11 @@
 use vocabulary::removal::is_everything;
 
 use super::values::{Kind, Values};
-use crate::apply::RELEASED;
 use crate::apply::nodes::rename;
 use crate::auth::rbac::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY};
 use crate::command::{Command, ControlJob, NewOrder, NodeOut, RemoveFiles, ShutOut, UpdateJob};
 use crate::id::JobId;
+use crate::nodes::status::RELEASED;
 use crate::record::{Partition, ServiceSettings};
 use crate::state::State;
 use crate::text::{clip, indexes, span};

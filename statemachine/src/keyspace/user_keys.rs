@@ -17,8 +17,6 @@ pub const USER_PREFIX: &str = "/user/";
 pub(crate) const MAX_KEYS: usize = 20_000;
 /// Maximum bytes of all keys and their values.
 pub(crate) const MAX_TOTAL_BYTES: u64 = 128 << 20;
-/// Maximum bytes of earlier and present values in the events for watches.
-pub(crate) const MAX_WATCH_HISTORY_BYTES: u64 = 128 << 20;
 
 impl Compare {
     pub(crate) fn holds(&self, state: &State) -> bool {

@@ -8,9 +8,13 @@ use std::ops::RangeInclusive;
 
 use vocabulary::enforcement::{DEFAULT_MEMORY, NOT_LIMITED};
 
-use super::fit::{self, DEFAULT_MEM_MIB, cores_of};
 use crate::record::{Alloc, GpuHealth, GpuShare, MILLI_PER_GPU, Node, to_milli};
 use crate::spec::{HostResources, Shape};
+
+/// Memory in MiB of a rank that asks for none and uses no GPU.
+pub const DEFAULT_MEM_MIB: u64 = 1_024;
+/// GPUs of one node: the bits of a `u128`.
+pub const MAX_GPUS: usize = 128;
 
 /// All resources of a node. A shape that names no cores or no memory gets a share of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,7 +50,7 @@ pub struct FreeResources {
 impl FreeResources {
     pub fn on(node: &Node, alloc: &Alloc) -> Self {
         let mut gpu_milli = 0;
-        for (slot, gpu) in (0..=u8::MAX).zip(&node.gpus).take(fit::MAX_GPUS) {
+        for (slot, gpu) in (0..=u8::MAX).zip(&node.gpus).take(MAX_GPUS) {
             let rest = || alloc.shared.get(&slot).map_or(0, |rest| rest.milli.into());
             if gpu.health == GpuHealth::Ok {
                 gpu_milli += if alloc.free_gpus & (1 << slot) != 0 { MILLI_PER_GPU } else { rest() };
@@ -165,4 +169,8 @@ pub fn share_on(node: &Node, alloc: &Alloc, shape: &Shape) -> (u32, u64) {
         HostResources::Exact => request_on(node, shape),
         HostResources::UpTo | HostResources::Whole => range_on(node, shape).share_of(FreeResources::on(node, alloc)),
     }
+}
+
+pub fn cores_of(by_numa: &[u16]) -> u32 {
+    by_numa.iter().fold(0u32, |sum, cores| sum.saturating_add(u32::from(*cores)))
 }

@@ -9,15 +9,12 @@ use std::ops::RangeInclusive;
 
 pub use vocabulary::compat::{HOST_IS_ALIVE, RENAMED, is_unfit};
 
-pub use super::capacity::{FreeResources, HostRange, NodeCapacity, range_on, request_on, share_on};
+pub use super::capacity::{
+    DEFAULT_MEM_MIB, FreeResources, HostRange, MAX_GPUS, NodeCapacity, cores_of, range_on, request_on, share_on,
+};
 use crate::id::{GpuTypeId, Token};
 use crate::record::{Alloc, Devices, Gpu, GpuHealth, Node, NodeAdmin, Part, PartState, PlacementPart};
 use crate::spec::{Shape, accepts};
-
-/// Memory in MiB of a rank that asks for none and uses no GPU.
-pub const DEFAULT_MEM_MIB: u64 = 1_024;
-/// GPUs of one node: the bits of a `u128`.
-pub const MAX_GPUS: usize = 128;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoFit {
@@ -293,10 +290,6 @@ fn fit_cores(alloc: &Alloc, range: &RangeInclusive<u32>, by_numa: &[u16]) -> Res
         }
     }
     Ok(())
-}
-
-pub fn cores_of(by_numa: &[u16]) -> u32 {
-    by_numa.iter().fold(0u32, |sum, cores| sum.saturating_add(u32::from(*cores)))
 }
 
 /// What is free on a node, given its parts. Never below zero: a node may register with less than its running

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::violation::{Violation, must};
 use crate::audit::{AuditEntry, hash};
+use crate::event::MAX_WATCH_HISTORY_BYTES;
 use crate::id::*;
 use crate::jobs::runtime_estimate::MAX_USERS;
-use crate::keyspace::user_keys::{self, MAX_KEYS, MAX_TOTAL_BYTES, MAX_WATCH_HISTORY_BYTES};
+use crate::keyspace::user_keys::{self, MAX_KEYS, MAX_TOTAL_BYTES};
 use crate::nodes::fit::MAX_GPUS;
 use crate::nodes::selector::{CLOSED_PARTITION, LACKING, NO_ACCOUNT};
 use crate::record::*;

@@ -13,8 +13,6 @@ use crate::id::TenantId;
 use crate::record::{Job, Lease, MILLI_PER_GPU, Period, gpu_ms};
 use crate::state::{HOUR_MS, State};
 
-pub const MAX_BUDGET_GPU_HOURS: u64 = 1_000_000_000;
-
 /// `12`, `0.25`. Amounts below 0.01 get more decimals, so that they don't read as zero.
 fn hours(gpu_ms: u64) -> String {
     let decimals = if gpu_ms < HOUR_MS / 100 { 4 } else { 2 };

@@ -2,7 +2,7 @@
 //! role, so the leader checks such a caller's commands against that role before it proposes them.
 
 use crate::apply::cluster::tenant;
-use crate::apply::jobs::{hold, ownership, push, submit, update};
+use crate::apply::jobs::{operator_holds, ownership, push, submit, update};
 use crate::apply::services;
 use crate::command::context::Ctx;
 use crate::command::{Cmd, Command, NewOption, Rejection};
@@ -54,8 +54,10 @@ impl State {
             Command::RemoveService { name } | Command::RevokeServiceToken { service: name, .. } => {
                 services::managed(self, name, &cmd.actor, Role::User).map(drop)
             }
-            Command::Release { job } => hold::check_user_may_release(self, *job, &[]),
-            Command::HoldTasks { array, ranges, held: false } => hold::check_user_may_release(self, *array, ranges),
+            Command::Release { job } => operator_holds::check_user_may_release(self, *job, &[]),
+            Command::HoldTasks { array, ranges, held: false } => {
+                operator_holds::check_user_may_release(self, *array, ranges)
+            }
             Command::UpdateJob(change) if change.top.is_some() => Err(push::needs_operator()),
             Command::UpdateJob(change) => {
                 for option in &change.options {

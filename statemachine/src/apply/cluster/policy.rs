@@ -6,7 +6,6 @@ use super::tenant;
 use crate::command::context::DONE;
 use crate::command::{Code, Rejection, Reply, SetPolicy};
 use crate::record::CheckpointLimits;
-use crate::record::IdlePolicyChange;
 use crate::settings::{Planning, UNLIMITED_LEASE_TTL_MS};
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::State;
@@ -30,7 +29,7 @@ const LEASE_TTL_RANGE_MS: std::ops::RangeInclusive<u64> = 120_000..=24 * 3_600_0
 const MAX_URL_BYTES: usize = 512;
 
 pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection> {
-    check_idle(state, set.idle.as_deref())?;
+    tenant::check_idle(state, set.idle.as_deref())?;
     let now = &state.meta.settings.planning;
     let planning = Planning {
         order: set.order.unwrap_or(now.order),
@@ -74,15 +73,6 @@ pub(crate) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
     state.meta.settings.planning = planning;
     state.meta.policy = state.meta.policy.saturating_add(1);
     DONE
-}
-
-pub(super) fn check_idle(state: &State, change: Option<&IdlePolicyChange>) -> Result<(), Rejection> {
-    let Some(IdlePolicyChange { set, .. }) = change else { return Ok(()) };
-    if let Some(class) = set.exempt_classes.iter().flatten().find(|class| !state.priorities.contains(class)) {
-        return Err(tenant::unknown_priority(class));
-    }
-    let errors = set.validation_errors();
-    if errors.is_empty() { Ok(()) } else { Err(Rejection::new(Code::InvalidSpec, errors.join("; "))) }
 }
 
 impl Planning {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::accounting::WHOLE_PPM;
+use crate::accounting::{MAX_BUDGET_GPU_HOURS, WHOLE_PPM};
 use crate::apply::auth::roles_and_tokens;
 use crate::apply::interning;
 use crate::auth::rbac::abbreviate_names;
@@ -15,7 +15,6 @@ use crate::id::*;
 use crate::record::*;
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::{HOUR_MS, State};
-use crate::tenants::budget::MAX_BUDGET_GPU_HOURS;
 use crate::tenants::quota::{MAX_TENANT_DEPTH, Policy, Tenant};
 
 const WEIGHT_RANGE: std::ops::RangeInclusive<u32> = 1..=1_000_000;
@@ -48,7 +47,7 @@ pub(crate) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     }
     state.gpu_types_left(types.into_iter(), 0)?;
     check_place(state, known, parent)?;
-    super::policy::check_idle(state, set.idle.as_deref())?;
+    check_idle(state, set.idle.as_deref())?;
     if let Some(class) = set.default_class.as_deref().filter(|class| !class.is_empty()) {
         check_default(state, class, &set.name, known.or(parent))?;
     }
@@ -461,4 +460,13 @@ fn changed(
             is_on.then(|| policy.first_shared_job.unwrap_or(crate::id::JobId(state.meta.next_job)));
     }
     policy
+}
+
+pub(super) fn check_idle(state: &State, change: Option<&IdlePolicyChange>) -> Result<(), Rejection> {
+    let Some(IdlePolicyChange { set, .. }) = change else { return Ok(()) };
+    if let Some(class) = set.exempt_classes.iter().flatten().find(|class| !state.priorities.contains(class)) {
+        return Err(unknown_priority(class));
+    }
+    let errors = set.validation_errors();
+    if errors.is_empty() { Ok(()) } else { Err(Rejection::new(Code::InvalidSpec, errors.join("; "))) }
 }

@@ -6,7 +6,7 @@
 //! Refuses INVALID_SPEC, NOT_FOUND, ALREADY_ENDED (all named tasks ended before they began), NOT_OWNER, ROLE_NEEDED
 //! for the release of an operator's hold, and LIMIT for too many ranges. Tasks that are in the wanted state already are accepted.
 
-use super::{cancel_tasks, hold, ownership};
+use super::{cancel_tasks, operator_holds, ownership};
 use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::*;
@@ -31,7 +31,7 @@ pub(crate) fn apply(
         return if has_jobs { DONE } else { Err(cancel_tasks::ended(state, id, array, &named)) };
     }
     if !held {
-        hold::check_release(state, ctx, id, ranges)?;
+        operator_holds::check_release(state, ctx, id, ranges)?;
     }
     let (mut progress, is_split) = (before.clone(), job.holds.user && !held);
     if is_split {

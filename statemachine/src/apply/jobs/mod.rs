@@ -8,6 +8,7 @@ pub(super) mod dependencies;
 pub(super) mod hold;
 pub(super) mod hold_tasks;
 pub(super) mod kill;
+pub(super) mod operator_holds;
 pub(super) mod ownership;
 pub(super) mod push;
 pub(super) mod ready_dependencies;

@@ -11,11 +11,9 @@ use crate::command::context::{Ctx, DONE};
 use crate::command::{Code, Rejection, Reply, stale};
 use crate::id::*;
 use crate::jobs::lease::Ruling;
+use crate::nodes::status::FENCING_ACTOR;
 use crate::record::*;
 use crate::state::State;
-
-/// The actor of commands that are proposed after the site's fencing program has run.
-pub const FENCING_ACTOR: &str = "node fencing";
 
 pub(crate) fn apply(
     state: &mut State,

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use super::gpu_health::RELEASED;
 use crate::command::context::{Ctx, DONE, unknown_node};
 use crate::command::{Code, Rejection, Reply};
 use crate::id::*;
 use crate::nodes::fit::MAX_GPUS;
+use crate::nodes::status::RELEASED;
 use crate::record::*;
 use crate::state::State;
 use crate::text::clip;

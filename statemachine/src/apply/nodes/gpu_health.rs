@@ -11,9 +11,6 @@ use crate::record::*;
 use crate::state::State;
 use crate::text::clip;
 
-/// The reason text of a GPU that an operator returned to service.
-pub const RELEASED: &str = "released by an operator";
-
 pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, change: &GpuHealthChange) -> Result<Reply, Rejection> {
     let node = state.node_of_epoch(change.node, change.epoch)?;
     let slot = usize::from(change.slot);

@@ -19,7 +19,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::gpu_health::RELEASED;
 use super::remove::{REMOVED, forget_class};
 use super::{missing_gpus, rename};
 use crate::apply::interning::is_slug;
@@ -30,6 +29,7 @@ use crate::command::*;
 use crate::id::*;
 use crate::jobs::lease::Ruling;
 use crate::nodes::fit::{MAX_GPUS, cores_of};
+use crate::nodes::status::RELEASED;
 use crate::record::*;
 use crate::state::State;
 
