@@ -227,12 +227,6 @@ pub struct Restored {
     pub needs_confirmation: bool,
 }
 
-/// Makes the caller retry until a restored cluster knows whether its job is running.
-pub(crate) fn adoption_pending() -> Status {
-    let message = "the restored cluster does not know yet whether this job is running";
-    proto::error::retry_later(proto::reason::BUSY, message, Duration::from_secs(1))
-}
-
 /// Log index offset per millisecond within the minute, which separates restores that get the same generation.
 const RESTORE_INDEX_GAP: u64 = 1 << 16;
 

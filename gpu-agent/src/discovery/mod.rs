@@ -93,7 +93,7 @@ pub fn open(selection: &Selection, machine: &str, seed: u64) -> Result<OpenBacke
     let model = match selection {
         Selection::Real => {
             let root = Path::new("/");
-            let is_other = !pci::has_vendor(root, nvml::NVIDIA);
+            let is_other = !pci::has_vendor(root, pci::NVIDIA);
             let backend: Arc<dyn GpuBackend> = match amd::AmdBackend::open(root, machine, seed).filter(|_| is_other) {
                 Some(amd) => Arc::new(amd),
                 None => Arc::new(nvml::NvmlBackend::open(root)),

@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 use super::machine::{Nic, PcieClass};
 use super::{hardware_specs, host};
 
+/// NVIDIA's PCI vendor ID.
+pub(super) const NVIDIA: &str = "0x10de";
+
 /// A PCI device and its path to the CPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
@@ -40,7 +43,7 @@ pub fn has_vendor(root: &Path, vendor: &str) -> bool {
 /// Whether the node has an NVSwitch: NVIDIA's "other bridge".
 pub(super) fn has_nvswitch(root: &Path) -> bool {
     entries(&root.join("sys/bus/pci/devices")).iter().any(|device| {
-        read(&device.join("vendor")).as_deref() == Some(super::nvml::NVIDIA)
+        read(&device.join("vendor")).as_deref() == Some(NVIDIA)
             && read(&device.join("class")).is_some_and(|class| class.starts_with("0x0680"))
     })
 }

@@ -1,6 +1,5 @@
 //! Starts a shim: reads the rank's spec, sets up containment, and forks the supervisor.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -14,6 +13,7 @@ use super::isolation::{cgroup_limits, containment, keyring, pid_range, private_t
 use super::supervisor::Shim;
 use crate::clock::wall_ms;
 use crate::ipc::record::{self, ExitRecord, Outcome, Pid, Spec};
+use crate::sys::descriptors::{take_stdin, take_stdout};
 
 /// The longest time that the launching process, and so the agent, waits for the supervisor to become ready.
 const READY_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
@@ -67,21 +67,6 @@ pub(super) fn fork_supervisor(mut rank: RankLaunch, ready_writer: OwnedFd) -> io
 /// hangs before exec.
 pub fn wait_until_ready(ready: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(ready, PollFlags::IN)], Some(&READY_TIMEOUT)).is_ok_and(|closed| closed > 0)
-}
-
-/// The lock arrives as standard input, so it is held without a gap from before this process existed. It moves to
-/// another descriptor, since the rank needs standard input.
-pub(super) fn take_stdin() -> io::Result<OwnedFd> {
-    let lock = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 10)?;
-    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
-    Ok(lock)
-}
-
-/// If the rank reads input, the socket for it arrives as standard output.
-pub(super) fn take_stdout() -> io::Result<OwnedFd> {
-    let pipe = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdout(), 10)?;
-    rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
-    Ok(pipe)
 }
 
 pub(super) fn node_fault(what: &str, error: &io::Error) -> Outcome {

@@ -21,7 +21,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{chdir, ioctl_tiocsctty, umask};
 
 use super::deadline_watchdog::Deadline;
-use super::isolation::confinement::Confinement;
+use super::isolation::confinement::{Confinement, errno};
 use super::isolation::effective_user;
 use super::isolation::enter_container::{self, Container};
 use super::stdio::job_files::{self, Sinks};
@@ -381,10 +381,6 @@ pub fn reset_signal_dispositions() {
         // SAFETY: the kernel only reads the action, which runs no code of this program. It refuses SIGKILL and SIGSTOP.
         unsafe { libc::syscall(libc::SYS_rt_sigaction, number, DEFAULT.as_ptr(), 0usize, size_of::<u64>()) };
     }
-}
-
-pub(super) fn errno(error: rustix::io::Errno) -> Errno {
-    Errno::from_raw(error.raw_os_error())
 }
 
 /// Attributes a failure to the job or the node. `explanation` comes from the child and may be empty: the shim may be

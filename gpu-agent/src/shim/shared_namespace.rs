@@ -15,10 +15,11 @@ use nix::errno::Errno;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, setsid};
 
-use super::bootstrap::{RankLaunch, node_fault, record as write_record, supervise, take_stdout, wait_until_ready};
+use super::bootstrap::{RankLaunch, node_fault, record as write_record, supervise, wait_until_ready};
 use super::isolation::enter_container::Container;
 use super::isolation::{containment, pid_range, private_tmp};
 use crate::ipc::record::{self, Spec};
+use crate::sys::descriptors::take_stdout;
 
 /// Argument before `LOCK DIR` of each rank; LOCK is a descriptor's number.
 pub const SHARED_NAMESPACE_FLAG: &str = "--together";

@@ -18,11 +18,12 @@ use rustix::io::Errno;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendFlags, recvmsg, send};
 use serde::{Deserialize, Serialize};
 
-use super::bootstrap::{self, RankLaunch, node_fault, take_stdin};
+use super::bootstrap::{self, RankLaunch, node_fault};
 use super::isolation::containment;
 use crate::clock;
 use crate::ipc::record::{self, Containment, Spec};
 use crate::preflight::helper::PreflightRequest;
+use crate::sys::descriptors::take_stdin;
 use crate::sys::process_title::Title;
 
 /// Runs the zygote. Its stdin is a packet socket, on which it announces that it is ready.

@@ -2,9 +2,12 @@
 //! connection: both raise their soft limit to the hard one. Ranks get the limit that the agent was started with, since
 //! a program that uses select(2) breaks above 1024.
 //!
-//! Descriptors that a daemon inherits, such as a lock from `flock`, are not passed to its children.
+//! Descriptors that a daemon inherits, such as a lock from `flock`, are not passed to its children. A shim receives
+//! some as its standard streams, and moves them aside.
 
-use std::os::fd::RawFd;
+use std::fs::File;
+use std::io;
+use std::os::fd::{OwnedFd, RawFd};
 use std::sync::OnceLock;
 
 use nix::libc::{F_SETFD, FD_CLOEXEC, fcntl};
@@ -51,4 +54,19 @@ pub fn set(files: u64) {
     if files > 0 {
         let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(files), ..limit });
     }
+}
+
+/// The lock arrives as standard input, so it is held without a gap from before this process existed. It moves to
+/// another descriptor, since the rank needs standard input.
+pub(crate) fn take_stdin() -> io::Result<OwnedFd> {
+    let lock = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 10)?;
+    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
+    Ok(lock)
+}
+
+/// If the rank reads input, the socket for it arrives as standard output.
+pub(crate) fn take_stdout() -> io::Result<OwnedFd> {
+    let pipe = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdout(), 10)?;
+    rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
+    Ok(pipe)
 }

@@ -168,7 +168,7 @@ impl v1::jobs_server::Jobs for Api {
         // Only the leader's state is current.
         self.context()?;
         if self.replica.with_state(|state| state.may_have_unadopted_attempt(job)) {
-            return Err(crate::backup::adoption_pending());
+            return Err(crate::auth::authenticate::adoption_pending());
         }
         let command = control::command(job, None, JobAction::Requeue, request.reason);
         self.control(person, (&request.request_id, &request.user), job, command).await?;

@@ -1,5 +1,7 @@
 //! Checks access tokens, passes and local accounts, to find out who is calling a secure cluster.
 
+use std::time::Duration;
+
 use proto::client::PROVEN;
 use proto::{Secret, error, reason};
 use scheduling::explain::reason::span;
@@ -121,7 +123,7 @@ impl PresentedCredentials {
             if let Ok(Pass { holder: Holder::Attempt(token), .. }) = pass
                 && state.awaits_adoption(Token(*token))
             {
-                return Err(crate::backup::adoption_pending());
+                return Err(adoption_pending());
             }
             let person =
                 pass.as_ref().map_err(|why| (*why).to_owned()).and_then(|pass| authenticate_pass(pass, state, now_ms));
@@ -232,4 +234,10 @@ fn job_of(state: &State, machine: MachineKey, attempt: Token) -> Option<(JobId, 
     let lease = state.leases.get(&attempt).filter(|_| alloc.leases.contains(&attempt))?;
     let job = lease.value.task.job;
     Some((job, state.user_name(state.jobs.get(&job)?.value.user)))
+}
+
+/// Makes the caller retry until a restored cluster knows whether its job is running.
+pub(crate) fn adoption_pending() -> Status {
+    let message = "the restored cluster does not know yet whether this job is running";
+    proto::error::retry_later(proto::reason::BUSY, message, Duration::from_secs(1))
 }

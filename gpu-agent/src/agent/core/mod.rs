@@ -744,7 +744,7 @@ impl Core {
         let (token, body) = (lease.token, self.bodies.get(&lease.job_id)?.clone());
         let known = self.parts.get(&token);
         let restores = lease.restores_snapshot || lease.restores_directory;
-        if known.is_none() && (!body.image.is_empty() || super::uploads::is_staged(&body) || restores) {
+        if known.is_none() && (!body.image.is_empty() || part::is_staged(&body) || restores) {
             self.parts.insert(token, Part::new(lease, RankState::Preparing));
             actions.push(Action::Contain { token, body: Box::new(body), restores });
             return None;

@@ -526,6 +526,11 @@ fn shortened(why: &str) -> String {
     }
 }
 
+/// Whether the job has an upload or inputs, which are copied to the node before it starts.
+pub fn is_staged(body: &v1::JobBody) -> bool {
+    body.upload.is_some() || !body.inputs.is_empty()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

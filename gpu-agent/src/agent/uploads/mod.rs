@@ -25,7 +25,7 @@ use vocabulary::checkpoint::RESTORE_FAILED;
 use super::checkpoints::Checkpoints;
 use super::containers::Containers;
 use super::core::Event;
-use super::core::part::Container;
+use super::core::part::{Container, is_staged};
 use super::data_dir::attempts::Attempts;
 use super::data_dir::trash::Trash;
 use super::trees::{TreeError, Trees};
@@ -69,10 +69,6 @@ pub(super) struct Uploads {
 
 fn staging_dir(attempts: &Attempts, token: u64) -> PathBuf {
     attempts.root().join(format!("{token}.{STAGING_EXTENSION}"))
-}
-
-pub fn is_staged(body: &v1::JobBody) -> bool {
-    body.upload.is_some() || !body.inputs.is_empty()
 }
 
 /// Replaces the attempt's empty work directory with the staged one, if there is one.

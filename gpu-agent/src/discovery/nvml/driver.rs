@@ -12,9 +12,10 @@ use std::time::Duration;
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
 
-use super::{NOT_STARTED, NVIDIA};
+use super::NOT_STARTED;
 use crate::discovery::backend::BackendError;
 use crate::discovery::pci;
+use crate::discovery::pci::NVIDIA;
 use crate::discovery::watchdog::{Pending, Watchdog};
 
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -41,9 +41,6 @@ use slots::{SlotReading, SlotState, Slots};
 /// A driver call that takes longer than this hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// NVIDIA's PCI vendor ID.
-pub(super) const NVIDIA: &str = "0x10de";
-
 const LIBRARY: &str = "libnvidia-ml.so.1";
 
 /// Prefix of the note about a driver that is installed but does not work.

@@ -14,7 +14,6 @@ use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabiliti
 use super::enter_container::Container;
 use super::{cgroup_limits, containment, keyring, process_marker};
 use crate::ipc::record::{Containment, Group, Spec};
-use crate::shim::exec::errno;
 use crate::sys::{core_dumps, descriptors, oom};
 
 /// Makes the calling child of the shim a process of the job, in its container and with no rights beyond its user's.
@@ -127,4 +126,8 @@ fn cpu_set(cpus: &[u32]) -> Option<CpuSet> {
 
 fn groups(spec: &Spec) -> Vec<Gid> {
     spec.user.iter().flat_map(|user| &user.groups).map(|gid| Gid::from_raw(*gid)).collect()
+}
+
+pub(crate) fn errno(error: rustix::io::Errno) -> Errno {
+    Errno::from_raw(error.raw_os_error())
 }

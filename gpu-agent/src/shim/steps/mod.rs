@@ -37,10 +37,10 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, setsid};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::bootstrap::{take_stdin, take_stdout};
 use super::deadline_watchdog::Deadline;
 use super::isolation::enter_container::Container;
 use crate::ipc::record::{Exit, Spec};
+use crate::sys::descriptors::{take_stdin, take_stdout};
 use crate::sys::processes::ProcessTable;
 
 /// The arguments of the two kinds of supervisor, before the rank's directory.

@@ -19,8 +19,8 @@ use rustix::io::Errno;
 use rustix::process::fchdir;
 use serde::{Deserialize, Serialize};
 
-use super::catalog::{self, as_path, corrupt};
-use super::content::{set_metadata, verify};
+use super::catalog::{self, as_path};
+use super::content::{corrupt, set_metadata, verify};
 use super::pool::{Pool, open_bases};
 use crate::sys::dir_tree;
 use crate::worker::file_map::FileMap;

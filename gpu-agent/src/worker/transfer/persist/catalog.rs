@@ -10,10 +10,9 @@ use std::path::{Component, Path, PathBuf};
 use bytes::Bytes;
 use proto::Message;
 use proto::v1::{Catalog, CatalogEntry, CatalogKind};
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::content::verify;
+use super::content::{corrupt, verify};
 use crate::sys::dir_tree;
 use crate::worker::file_map::FileMap;
 use crate::worker::transfer::index::{self, Record, State};
@@ -24,11 +23,6 @@ use crate::worker::{Channel, Class, Operation};
 /// Files, directories and links of a persistent directory on one node. A worker keeps several lists of them in memory.
 pub(super) const MAX_ENTRIES: usize = 250_000;
 pub(super) const MAX_BYTES: u64 = 128 << 20;
-
-/// A catalog or a file does not match its digest.
-pub(super) fn corrupt() -> io::Error {
-    Errno::BADMSG.into()
-}
 
 pub(super) fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use proto::v1::CatalogEntry;
 use rustix::fs::{Timespec, Timestamps, UTIME_OMIT, futimens};
+use rustix::io::Errno;
 
-use super::catalog::corrupt;
 use crate::worker::file_map::FileMap;
 use crate::worker::transfer::{CHUNK_BYTES, Digest, check_space};
 use crate::worker::unpack::copied_mode;
@@ -67,4 +67,9 @@ pub(super) fn set_metadata(file: &File, entry: &CatalogEntry) -> io::Result<()> 
     let last_access = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
     let last_modification = Timespec { tv_sec: entry.modified_s, tv_nsec: entry.modified_ns };
     Ok(futimens(file, &Timestamps { last_access, last_modification })?)
+}
+
+/// A catalog or a file does not match its digest.
+pub(super) fn corrupt() -> io::Error {
+    Errno::BADMSG.into()
 }

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use proto::v1::{Catalog, CatalogEntry, CatalogKind};
 
-use super::catalog::{self, as_path, corrupt};
-use super::content::{set_metadata, stored_map, verify, write_file};
+use super::catalog::{self, as_path};
+use super::content::{corrupt, set_metadata, stored_map, verify, write_file};
 use crate::sys::dir_tree;
 use crate::worker::work_dir::WorkDir;
 

@@ -488,7 +488,7 @@ fn a_corrupt_file_is_detected_locally_and_by_a_receiver() {
         transfer(tree.path(), &[], Layout::Stored).err(),
         transfer(tree.path(), &[tree.path()], unpacked()).err(),
     ];
-    assert_eq!(errors.map(|error| error?.raw_os_error()), [catalog::corrupt().raw_os_error(); 3]);
+    assert_eq!(errors.map(|error| error?.raw_os_error()), [super::content::corrupt().raw_os_error(); 3]);
 }
 
 /// Runs `work` while another thread repeats `write`.
@@ -612,7 +612,7 @@ fn only_the_tail_of_a_file_is_sent_if_the_receiver_has_its_beginning() {
 
     let overwrite = |path: &Path| File::options().write(true).open(path).unwrap().write_all_at(b"other", MIB / 2);
     overwrite(&first_copy.path().join("out/log")).unwrap();
-    assert_eq!(replicate(&tree, |_| ()).unwrap_err().raw_os_error(), catalog::corrupt().raw_os_error());
+    assert_eq!(replicate(&tree, |_| ()).unwrap_err().raw_os_error(), super::content::corrupt().raw_os_error());
 
     overwrite(&log).and_then(|()| append(&log, b"more")).unwrap();
     tree = node.capture(Moment::AfterExit, &[tree.path()]).unwrap().unwrap();
