@@ -26,7 +26,6 @@ use tower::{ServiceExt, service_fn};
 use trust::socket_owner::Owner;
 use trust::{AllowedAccounts, PeerInfo};
 
-use crate::dashboard::cache::locked;
 use crate::dashboard::layout::{self, Page, Tab, View};
 use crate::dashboard::login::{COOKIE_ATTRIBUTES, cookie, is_meant};
 use crate::dashboard::query::{self, Query, address};
@@ -34,7 +33,7 @@ use crate::dashboard::{Route, refusal};
 use crate::guard;
 use crate::router::App;
 use crate::site::Site;
-use crate::state::Host;
+use crate::state::{Host, locked};
 
 /// Where the link leads.
 const LOGIN_PATH: &str = "/enter";

@@ -2,7 +2,7 @@
 //! other pages are rate-limited.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
@@ -10,10 +10,12 @@ use proto::v1::overviews_client::OverviewsClient;
 use proto::{reason, v1};
 use tokio::sync::OnceCell;
 
+use super::error_cache::ErrorCache;
 use super::layout::{Page, View};
 use super::request::PageRequest;
 use crate::problem::Problem;
 use crate::rpc::RpcClient;
+use crate::state::locked;
 
 /// Maximum cached pages per overview.
 const MAX_CACHED_PAGES: usize = 256;
@@ -26,17 +28,13 @@ pub(crate) struct PageCache {
     /// Locked during a call, so that a new overview is fetched once.
     newest: tokio::sync::Mutex<Option<Arc<CachedOverview>>>,
     next_turn: Mutex<Option<Instant>>,
-    pub(super) errors: super::overview::my_jobs::ErrorCache,
+    pub(super) errors: ErrorCache,
 }
 
 /// An overview, and the pages that were made of it.
 pub(super) struct CachedOverview {
     pub overview: v1::Overview,
     pages: Mutex<BTreeMap<String, Arc<OnceCell<Arc<Page>>>>>,
-}
-
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl PageCache {

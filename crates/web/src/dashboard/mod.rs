@@ -5,6 +5,7 @@ mod assets;
 mod audit;
 pub(crate) mod cache;
 mod cluster;
+mod error_cache;
 mod format;
 mod job;
 pub(crate) mod layout;

@@ -16,7 +16,7 @@ use proto::v1;
 use tokio::sync::Semaphore;
 use vocabulary::{JobState, Verdict};
 
-use crate::api::jobs::tasks::fetch_ended;
+use crate::api::jobs::fetch;
 use crate::api::output::agent::watch_with_permit;
 use crate::rpc::RpcClient;
 use crate::state::Host;
@@ -72,7 +72,7 @@ pub(crate) async fn for_caller(rpc: &RpcClient, host: &dyn Host, job_id: u64) ->
     };
     let connect = |node: &str| host.agent(node);
     if job.array.is_some() {
-        let failed = fetch_ended(rpc, job_id, &sweep::OUTCOMES).await.ok()?;
+        let failed = fetch::ended_tasks(rpc, job_id, &sweep::OUTCOMES).await.ok()?;
         return Some(sweep::diagnose(&job, &failed.ranges, fetch, &connect).await);
     }
     diagnose(&fetch(job_id).await?, &connect).await

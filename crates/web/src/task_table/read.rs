@@ -15,8 +15,8 @@ use vocabulary::{JobState, Verdict};
 
 use super::values;
 use crate::api::output::agent::RankAgent;
-use crate::dashboard::cache::locked;
 use crate::diagnosis::{Connect, fetch_report};
+use crate::state::locked;
 
 const MAX_CONCURRENT_TASKS: usize = 32;
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);

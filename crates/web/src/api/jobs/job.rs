@@ -11,6 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use vocabulary::JobState;
 
+use super::fetch;
 use super::submission::{as_sent, job_spec};
 use crate::api::job_ids;
 use crate::api::params::{JOB_IDS_PATTERN, JobPath, MAX_JOB_ID, MAX_PAGE_SIZE, unix_ms};
@@ -159,18 +160,13 @@ pub(super) async fn show(
     Params(ShowParams { id, wait_ms }): Params<ShowParams>,
 ) -> Result<Json<view::Job>, Problem> {
     let job = match wait_ms {
-        0 => fetch(&cx.rpc, id).await?,
+        0 => fetch::job(&cx.rpc, id).await?,
         _ => {
             let _permit = cx.state.stream_permit()?;
             wait_for_end(&cx.rpc, id, Instant::now() + Duration::from_millis(wait_ms)).await?
         }
     };
     Ok(Json(to_view(&cx.rpc, &job).await))
-}
-
-pub(crate) async fn fetch(rpc: &RpcClient, id: u64) -> Result<v1::Job, Problem> {
-    let request = v1::GetJobRequest { job_id: id, ..Default::default() };
-    rpc.read(|rpc| async move { rpc.jobs().get_job(request).await }).await
 }
 
 /// Returns the job when it ends, or its current state at `until`.
@@ -184,12 +180,12 @@ async fn wait_for_end(rpc: &RpcClient, id: u64, until: Instant) -> Result<v1::Jo
                 Ok(Ok(Some(_))) => {}
                 // This replica has lost touch with its group, or stops.
                 Ok(Ok(None) | Err(_)) => break,
-                Err(_) => return fetch(rpc, id).await,
+                Err(_) => return fetch::job(rpc, id).await,
             }
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
-    fetch(rpc, id).await
+    fetch::job(rpc, id).await
 }
 
 pub(super) async fn why(cx: Context, Params(JobPath { id }): Params<JobPath>) -> Result<Json<view::Why>, Problem> {
@@ -220,7 +216,7 @@ pub(super) async fn submit(
         cx.rpc.change(call!(jobs, submit_job, request)).await.map_err(|problem| as_sent(problem, &raw.json))?;
     // A caller that lost the first answer follows its job from this revision, and the job may have ended by now.
     if reply.replayed
-        && let Ok(job) = fetch(&cx.rpc, reply.job_id).await
+        && let Ok(job) = fetch::job(&cx.rpc, reply.job_id).await
     {
         reply.revision = job.create_revision.clamp(1, reply.revision);
     }

@@ -1,5 +1,6 @@
 //! The operations that submit, show and change jobs and array tasks.
 
+pub(crate) mod fetch;
 pub(crate) mod job;
 mod kill;
 mod queue;

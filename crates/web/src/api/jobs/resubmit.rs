@@ -11,7 +11,7 @@ use vocabulary::JobState;
 use vocabulary::array::MAX_RANGES;
 
 use super::submission::as_sent;
-use super::{job, tasks};
+use super::{fetch, tasks};
 use crate::api::params::{JobPath, MAX_DURATION_MS};
 use crate::extract::{Context, JsonBody, Params};
 use crate::problem::Problem;
@@ -61,7 +61,7 @@ impl Resubmission {
     ) -> Result<Vec<v1::SubmitJobReply>, Problem> {
         rpc.require_level_2(&["resubmit"]).await?;
         rpc.require_level(6, self.resume.then_some("resume").as_slice()).await?;
-        let (job_id, parts) = self.parts(rpc, &job::fetch(rpc, id).await?).await?;
+        let (job_id, parts) = self.parts(rpc, &fetch::job(rpc, id).await?).await?;
         let mut submitted: Vec<v1::SubmitJobReply> = Vec::new();
         for (nth, ranges) in parts.into_iter().enumerate() {
             // Derive the other arrays' request IDs, so that a retry is idempotent.
@@ -132,7 +132,7 @@ impl Resubmission {
         named: &[v1::IndexRange],
     ) -> Result<Vec<Vec<v1::IndexRange>>, Problem> {
         let outcomes: Vec<_> = JobState::OUTCOMES.into_iter().filter(|outcome| self.selects(*outcome)).collect();
-        let ended = tasks::fetch_ended(rpc, array, &outcomes).await?;
+        let ended = fetch::ended_tasks(rpc, array, &outcomes).await?;
         let chosen = if named.is_empty() { ended.ranges } else { intersection(named, &ended.ranges) };
         if chosen.len() > MAX_RANGES * MAX_ARRAYS || ended.more {
             let most = MAX_RANGES * MAX_ARRAYS;

@@ -7,6 +7,7 @@ use proto::{reason, v1};
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::fetch;
 use crate::problem::{FieldError, Problem};
 use crate::rpc::{RpcClient, check_level};
 
@@ -34,7 +35,7 @@ pub(crate) async fn job_spec(
 async fn expand_arrays(rpc: &RpcClient, inputs: Vec<v1::JobInput>) -> Result<Vec<v1::JobInput>, Problem> {
     let mut expanded = Vec::new();
     for input in inputs {
-        let source = super::job::fetch(rpc, input.job_id).await.ok();
+        let source = fetch::job(rpc, input.job_id).await.ok();
         match source.filter(|job| job.array.is_some_and(|it| it.tasks as usize <= job_inputs::MAX_TASKS)) {
             Some(array) => {
                 let sweep = api_model::sweep::Sweep::read(rpc, array).await?;

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use vocabulary::JobState;
 
-use super::job;
+use super::{fetch, job};
 use crate::api::params::{JobPath, MAX_JOB_ID};
 use crate::extract::{Context, JsonBody, Params};
 use crate::problem::Problem;
@@ -20,7 +20,7 @@ use crate::task_table::{self, Order};
 
 /// The indexes of an array.
 async fn ranges(rpc: &RpcClient, id: u64) -> Result<Vec<v1::IndexRange>, Problem> {
-    let array = job::fetch(rpc, id).await?.spec.and_then(|spec| spec.array);
+    let array = fetch::job(rpc, id).await?.spec.and_then(|spec| spec.array);
     array.map(|array| array.ranges).ok_or_else(|| Problem::missing("id", format!("{id}; that job is not an array")))
 }
 
@@ -49,24 +49,15 @@ pub(super) async fn ended(
 ) -> Result<Json<Tasks>, Problem> {
     ranges(&cx.rpc, id).await?;
     let outcomes = if outcome.is_empty() { &JobState::OUTCOMES[..] } else { &[JobState::parse(&outcome)] };
-    let reply = fetch_ended(&cx.rpc, id, outcomes).await?;
+    let reply = fetch::ended_tasks(&cx.rpc, id, outcomes).await?;
     Ok(Json(Tasks { indexes: view::index_ranges(&reply.ranges), more: reply.more }))
-}
-
-pub(crate) async fn fetch_ended(
-    rpc: &RpcClient,
-    id: u64,
-    outcomes: &[JobState<'_>],
-) -> Result<v1::ListTasksReply, Problem> {
-    let request = v1::ListTasksRequest { array_job_id: id, outcomes: JobState::names(outcomes), ..Default::default() };
-    rpc.read(call!(jobs, list_tasks, request)).await
 }
 
 impl JobReader for RpcClient {
     type Error = Problem;
 
     async fn job(&self, id: u64) -> Result<Option<v1::Job>, Problem> {
-        match job::fetch(self, id).await {
+        match fetch::job(self, id).await {
             Err(problem) if problem.status == StatusCode::NOT_FOUND => Ok(None),
             job => job.map(Some),
         }
@@ -77,7 +68,7 @@ impl JobReader for RpcClient {
     }
 
     async fn ended(&self, array: u64, outcomes: &[JobState<'_>]) -> Result<Vec<v1::IndexRange>, Problem> {
-        Ok(fetch_ended(self, array, outcomes).await?.ranges)
+        Ok(fetch::ended_tasks(self, array, outcomes).await?.ranges)
     }
 }
 
@@ -101,7 +92,7 @@ pub(super) struct Rerun {
 }
 
 pub(super) async fn reruns(cx: Context, Params(JobPath { id }): Params<JobPath>) -> Result<Json<Reruns>, Problem> {
-    let array = job::fetch(&cx.rpc, id).await?;
+    let array = fetch::job(&cx.rpc, id).await?;
     if array.array.is_none() {
         return Err(Problem::missing("id", format!("{id}; that job is not an array")));
     }
@@ -137,7 +128,7 @@ pub(crate) async fn table(
     Params(TableParams { id, sort }): Params<TableParams>,
 ) -> Result<Json<TaskTable>, Problem> {
     let _permit = cx.state.stream_permit()?;
-    let mut tasks = task_table::for_caller(&cx.rpc, &*cx.state.host, &job::fetch(&cx.rpc, id).await?).await?;
+    let mut tasks = task_table::for_caller(&cx.rpc, &*cx.state.host, &fetch::job(&cx.rpc, id).await?).await?;
     if !sort.is_empty() {
         let order = Order::parse(&sort, &task_table::columns(&tasks));
         order.map_err(|error| Problem::invalid_field("sort", error))?.sort(&mut tasks);
@@ -162,7 +153,7 @@ pub(super) async fn show(
         let valid: Vec<String> = ranges.iter().map(|range| format!("{} to {}", range.first, range.last)).collect();
         return Err(Problem::missing("index", format!("{index}; array {id} has {}", valid.join(", "))));
     };
-    Ok(Json(job::to_view(&cx.rpc, &job::fetch(&cx.rpc, id + 1 + u64::from(offset)).await?).await))
+    Ok(Json(job::to_view(&cx.rpc, &fetch::job(&cx.rpc, id + 1 + u64::from(offset)).await?).await))
 }
 
 /// Tasks to cancel.

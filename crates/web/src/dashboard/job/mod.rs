@@ -20,7 +20,8 @@ use super::nodes::map;
 use super::query;
 use super::request::PageRequest;
 use super::summary::{counted, within};
-use crate::api::jobs::job::{self, JobAction};
+use crate::api::jobs::fetch;
+use crate::api::jobs::job::JobAction;
 use crate::api::jobs::resubmit::Resubmission;
 use crate::guard;
 use crate::problem::Problem;
@@ -95,7 +96,7 @@ pub(super) fn name(job: &v1::Job) -> &str {
 }
 
 pub(super) async fn of_task(visit: &PageRequest<'_>, array: u64, index: u32) -> Result<View, Problem> {
-    let indexes = job::fetch(&visit.rpc, array).await?.spec.and_then(|spec| spec.array);
+    let indexes = fetch::job(&visit.rpc, array).await?.spec.and_then(|spec| spec.array);
     let indexes = indexes.ok_or_else(|| Problem::not_found(format!("job {array} is not an array")))?;
     let place = nth_of(&indexes.ranges, index).map(u64::from);
     let place = place.ok_or_else(|| Problem::not_found(format!("array {array} has no task {index}")))?;

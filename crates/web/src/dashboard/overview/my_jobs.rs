@@ -1,16 +1,12 @@
 //! The home page's list of the viewer's running, waiting and recently ended jobs.
 
-use std::collections::BTreeMap;
-use std::sync::Mutex;
-use std::time::Duration;
-
-use api_model::view::{self, Clock, Diagnosis};
+use api_model::view::{self, Clock};
 use futures::future::join_all;
 use maud::{Markup, html};
 use proto::v1;
 use vocabulary::JobState;
 
-use crate::dashboard::cache::{PageCache, locked};
+use crate::dashboard::cache::PageCache;
 use crate::dashboard::layout::{View, table};
 use crate::dashboard::request::PageRequest;
 use crate::dashboard::{format, job, overview, query, queue};
@@ -19,42 +15,6 @@ use crate::problem::Problem;
 /// Of running jobs, and again of waiting and of ended ones.
 const MAX_LISTED_JOBS: usize = 8;
 const RECENT_MS: i64 = 7 * 86_400_000;
-/// An unreachable node must not hold up the page.
-const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
-/// A refresh looks for the error of a job only this soon after its end, so that missing output is not searched forever.
-const RETRY_WINDOW_MS: i64 = 60_000;
-const MAX_CACHED_ERRORS: usize = 4_096;
-const MAX_ERROR_CHARS: usize = 300;
-
-/// The errors of ended jobs by their IDs, so that a refresh reads no logs. Only a job's owner is shown its entry.
-#[derive(Default)]
-pub(crate) struct ErrorCache(Mutex<BTreeMap<u64, String>>);
-
-impl ErrorCache {
-    async fn get(&self, visit: &PageRequest<'_>, job: &v1::Job, now: i64) -> Option<String> {
-        if job.result.is_none() || !job.details_for.is_empty() || !crate::diagnosis::applies(job) {
-            return None;
-        }
-        let known = locked(&self.0).get(&job.id).cloned();
-        if known.is_some() || visit.is_refresh() && now - job.ended_unix_ms > RETRY_WINDOW_MS {
-            return known;
-        }
-        let diagnosis = crate::diagnosis::for_caller(&visit.rpc, visit.host, job.id);
-        let error = headline(tokio::time::timeout(DIAGNOSIS_TIMEOUT, diagnosis).await.ok()??)?;
-        let mut errors = locked(&self.0);
-        if errors.len() >= MAX_CACHED_ERRORS {
-            errors.pop_first();
-        }
-        errors.insert(job.id, error.clone());
-        Some(error)
-    }
-}
-
-/// A job's first error, or the most frequent one of an array.
-fn headline(diagnosis: Diagnosis) -> Option<String> {
-    let error = diagnosis.first_error.or_else(|| Some(diagnosis.groups.into_iter().next()?.error))?;
-    Some(error.message.chars().take(MAX_ERROR_CHARS).collect())
-}
 
 pub(crate) fn sign_in_hint() -> Markup {
     html! { p.soft id="mine" { a href="/login" { "Sign in" } " to see your own jobs here." } }
