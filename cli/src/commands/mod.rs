@@ -189,6 +189,15 @@ pub enum Command {
 }
 
 impl Command {
+    /// The name that `ares gate` registers its host under; `None` for other commands.
+    #[cfg(feature = "daemons")]
+    pub fn gate_name(&self) -> Option<String> {
+        match self {
+            Command::Gate(args) => Some(args.name()),
+            _ => None,
+        }
+    }
+
     /// One of the commands that scripts and jobs call in loops, with its options and without its help.
     pub fn frequent(name: &str) -> Option<clap::Command> {
         use clap::Args as _;

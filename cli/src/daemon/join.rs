@@ -115,10 +115,7 @@ pub(super) fn enroll_agent(dir: &Path, at: &str, invitation: &Invitation) -> Res
 }
 
 pub(super) fn enroll_gate(dir: &Path, at: &str, invitation: &Invitation, options: &[OsString]) -> Result<(), Failure> {
-    let name = match read("gate", dir, options)?.command {
-        crate::commands::Command::Gate(gate) => gate.name(),
-        _ => String::new(),
-    };
+    let name = read("gate", dir, options)?.command.gate_name().unwrap_or_default();
     let own = gate_files::known_key(dir, invitation.ca)?.map_or_else(|| key(dir), Ok)?;
     runtime()?.block_on(gate_files::admit(dir, at, invitation, name, &own))?;
     admitted(dir);

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use job_runtime::output_pattern::pattern_letters;
@@ -17,7 +18,7 @@ use super::log_stream::{copy, is_live};
 use super::printer::Printer;
 use super::source::{OutputSelector, Source, in_time};
 use crate::connect::follow::Follower;
-use crate::exit::Failure;
+use crate::exit::{Failure, NOT_FOUND};
 use crate::messages::output_files::{count, file_patterns};
 use crate::output::visible;
 
@@ -251,6 +252,11 @@ fn last_lines(file: &File, length: u64, lines: u32) -> io::Result<u64> {
         end = start;
     }
     Ok(0)
+}
+
+/// The exit code if a file with output could not be read.
+pub(crate) fn unread(printed: &PrintedOffsets) -> Option<ExitCode> {
+    printed.lacks_some().then(|| ExitCode::from(NOT_FOUND))
 }
 
 #[cfg(test)]

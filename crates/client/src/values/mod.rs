@@ -32,3 +32,8 @@ pub fn pairs(
     }
     Ok(map)
 }
+
+/// The names in a list such as `alice,bob`.
+pub fn listed(names: &str) -> Vec<String> {
+    names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect()
+}

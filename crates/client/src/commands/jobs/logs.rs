@@ -8,7 +8,7 @@ use proto::v1;
 
 use crate::agents::log_stream::fetch_job;
 use crate::agents::logs::{has_not_started, stream_job};
-use crate::agents::output_files::PrintedOffsets;
+use crate::agents::output_files::{PrintedOffsets, unread};
 use crate::agents::source::{OutputSelector, check_rank, has_writers};
 use crate::agents::step_tasks::TaskSelector;
 use crate::array::{indexes, intersection, join, never_started, nth_of, unstarted, without};
@@ -119,11 +119,6 @@ async fn print(follower: &Follower, word: JobSelector, task: Option<TaskSelector
         );
     }
     Ok(unread(&printed).unwrap_or(ExitCode::SUCCESS))
-}
-
-/// The exit code if a file with output could not be read.
-pub(crate) fn unread(printed: &PrintedOffsets) -> Option<ExitCode> {
-    printed.lacks_some().then(|| ExitCode::from(NOT_FOUND))
 }
 
 /// Prints these tasks of an array: one after the other, or side by side if they are followed. Each is tried; the exit code

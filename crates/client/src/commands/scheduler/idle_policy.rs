@@ -3,9 +3,8 @@
 use api_model::view::spelled;
 use proto::v1;
 
-use super::tenant::listed;
 use crate::exit::Failure;
-use crate::values::with_unit_ms;
+use crate::values::{listed, with_unit_ms};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct IdleArgs {

@@ -20,7 +20,7 @@ use crate::exit::{Failure, NOT_FOUND, Outcome};
 use crate::global::Global;
 use crate::output::humanize::counted;
 use crate::output::{self, Format, Row};
-use crate::values::{self, duration_ms, share_ppm, size_mib};
+use crate::values::{self, duration_ms, listed, share_ppm, size_mib};
 
 /// The value of `--direct-members` that removes the list.
 const ALL_MEMBERS: &str = "*";
@@ -252,11 +252,6 @@ pub(crate) fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Fa
         start_within_ms: limit_ms("--start-within", set.start_within.as_deref())?,
         start_share_ppm: set.start_share.map(|text| share_ppm("--start-share", &text)).transpose()?,
     })
-}
-
-/// `alice,bob`.
-pub(crate) fn listed(names: &str) -> Vec<String> {
-    names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
 /// `none` removes a limit.

@@ -9,9 +9,8 @@ use proto::v1;
 
 use super::status::failed_instance;
 use crate::agents::logs::{has_not_started, stream_job};
-use crate::agents::output_files::PrintedOffsets;
+use crate::agents::output_files::{PrintedOffsets, unread};
 use crate::agents::source::OutputSelector;
-use crate::commands::jobs::logs::unread;
 use crate::connect::follow::Follower;
 use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND, Outcome, USAGE};
 use crate::selectors::{JobRef, ServiceName};
