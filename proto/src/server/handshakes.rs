@@ -1,4 +1,4 @@
-//! Bounds the connections that have not begun HTTP yet.
+//! Bounds the connections that have not begun HTTP yet to half of those that established ones leave free.
 //!
 //! Over the bound, the oldest is closed. Refusing the newest would let a port scanner lock everybody out, and a shorter
 //! timeout would make slow clients start again just when the server is overloaded.
@@ -11,8 +11,8 @@ use std::task::{Context, Poll};
 use futures::FutureExt;
 use futures::channel::oneshot;
 
+#[derive(Default)]
 pub(super) struct Handshakes {
-    limit: usize,
     begun: u64,
     unfinished: Unfinished,
 }
@@ -28,15 +28,12 @@ impl Unfinished {
 }
 
 impl Handshakes {
-    pub fn new(limit: usize) -> Self {
-        Self { limit, begun: 0, unfinished: Unfinished::default() }
-    }
-
-    pub fn begin(&mut self) -> Handshake {
+    /// `free`: how many more connections the port could accept after this one.
+    pub fn begin(&mut self, free: usize) -> Handshake {
         let (keep, evicted) = oneshot::channel();
         self.begun += 1;
         let mut unfinished = self.unfinished.lock();
-        if unfinished.len() >= self.limit {
+        if unfinished.len() > free {
             unfinished.pop_first();
         }
         unfinished.insert(self.begun, keep);

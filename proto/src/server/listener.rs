@@ -82,10 +82,11 @@ pub fn incoming_up_to(
     let most = max_connections.clamp(1, Semaphore::MAX_PERMITS);
     let (permits, mut logged) = (Arc::new(Semaphore::new(most)), None);
     let acceptor = Arc::new(Acceptor::new(tls, allowed, most));
-    let mut unfinished = Handshakes::new(most.div_ceil(2));
+    let mut unfinished = Handshakes::default();
     let handshakes = TcpListenerStream::new(listener).filter_map(back_off).filter_map(move |stream| {
         let permit = permits.clone().try_acquire_owned().inspect_err(|_| log_refusal(&mut logged, &stream, most));
-        future::ready(permit.ok().map(|permit| acceptor.clone().handshake(stream, unfinished.begin(), permit)))
+        let free = permits.available_permits();
+        future::ready(permit.ok().map(|permit| acceptor.clone().handshake(stream, unfinished.begin(free), permit)))
     });
     handshakes.buffer_unordered(most).filter_map(future::ready).map(Ok).boxed()
 }
@@ -215,7 +216,7 @@ mod tests {
             let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
             client.write_all(b"P").await.unwrap();
             let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-            acceptor.clone().handshake(listener.accept().await.unwrap().0, Handshakes::new(1).begin(), permit).await
+            acceptor.clone().handshake(listener.accept().await.unwrap().0, Handshakes::default().begin(0), permit).await
         };
         let first = connect().await.unwrap();
         assert!(connect().await.is_none());
@@ -224,14 +225,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unfinished_handshakes_hold_at_most_half_of_the_connections() {
+    async fn unfinished_handshakes_hold_at_most_half_of_the_free_connections() {
         const PREFACE: [u8; 24] = [0; 24];
-        const MAX_UNFINISHED: u8 = 4;
+        const ESTABLISHED: u8 = 6;
+        const FREE: u8 = 4;
         let secure = Tls::for_client(trust::Authority::generate().unwrap().ca()).unwrap();
         for tls in [None, Some(secure)] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let addr = listener.local_addr().unwrap();
-            let mut accepted = incoming_up_to(listener, 2 * usize::from(MAX_UNFINISHED), tls, AllowedAccounts::All);
+            let mut accepted = incoming_up_to(listener, (ESTABLISHED + FREE).into(), tls, AllowedAccounts::All);
             let server = tokio::spawn(async move {
                 while let Some(Ok(connection)) = accepted.next().await {
                     let (mut from, mut to) = tokio::io::split(connection);
@@ -241,17 +243,19 @@ mod tests {
             let echoes = async |client: &mut TcpStream| {
                 client.write_all(&PREFACE).await.is_ok() && client.read_exact(&mut [0; PREFACE.len()]).await.is_ok()
             };
-            let mut established = TcpStream::connect(addr).await.unwrap();
-            assert!(echoes(&mut established).await);
-            let mut silent = Vec::new();
-            for source in 0..=MAX_UNFINISHED {
+            // Each has an address of its own, since a secure port also limits each source.
+            let mut clients = Vec::new();
+            for number in 0..=ESTABLISHED + FREE / 2 {
                 let socket = tokio::net::TcpSocket::new_v4().unwrap();
-                socket.bind(([127, 0, 0, 2 + source], 0).into()).unwrap();
-                silent.push(socket.connect(addr).await.unwrap());
+                socket.bind(([127, 0, 0, 2 + number], 0).into()).unwrap();
+                let mut client = socket.connect(addr).await.unwrap();
+                assert!(number >= ESTABLISHED || echoes(&mut client).await);
+                clients.push(client);
             }
+            let (established, silent) = clients.split_at_mut(ESTABLISHED.into());
             let closed = tokio::time::timeout(HANDSHAKE_TIMEOUT / 2, silent[0].read(&mut [0])).await;
             assert!(matches!(closed, Ok(Ok(0) | Err(_))), "the oldest stays open: {closed:?}");
-            assert!(echoes(&mut silent[1]).await && echoes(&mut established).await);
+            assert!(echoes(&mut silent[1]).await && echoes(&mut established[0]).await);
             server.abort();
         }
     }
@@ -269,7 +273,7 @@ mod tests {
             }
             let permit = permits.clone().try_acquire_owned().expect("the previous connection released it");
             let mut connection =
-                Connection::new(Accepted::plain(stream), None, timeout, Handshakes::new(1).begin(), permit);
+                Connection::new(Accepted::plain(stream), None, timeout, Handshakes::default().begin(0), permit);
             let read = tokio::time::timeout(timeout * 4, connection.read_exact(&mut [0; 25])).await;
             let error = read.ok().map(|read| read.unwrap_err().kind());
             assert_eq!(error, (sent < 24).then_some(io::ErrorKind::TimedOut), "{sent} bytes");
