@@ -214,6 +214,14 @@ pub fn lease(token: u64) -> v1::DesiredLease {
     }
 }
 
+/// The agent of another test may still dial this port, if its replica had it. Ours have no join token.
+fn check_caller<T>(request: &Request<T>) -> Result<(), Status> {
+    if request.metadata().get(proto::client::JOIN_TOKEN).is_some_and(|token| !token.is_empty()) {
+        return Err(Status::unavailable("this leader belongs to another test"));
+    }
+    Ok(())
+}
+
 type Down = Pin<Box<dyn Stream<Item = Result<v1::LeaderMessage, Status>> + Send>>;
 
 #[tonic::async_trait]
@@ -240,10 +248,7 @@ impl Agents for Leader {
     type SessionStream = Down;
 
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<v1::RegisterReply>, Status> {
-        // The agent of another test may still dial this port, if its replica had it. Ours have no join token.
-        if request.metadata().get(proto::client::JOIN_TOKEN).is_some_and(|token| !token.is_empty()) {
-            return Err(Status::unavailable("this leader belongs to another test"));
-        }
+        check_caller(&request)?;
         let reply = self.take_registration(request.into_inner())?;
         self.commit().await;
         Ok(Response::new(reply))
@@ -282,8 +287,9 @@ impl Agents for Leader {
 
     async fn watch_elections(
         &self,
-        _: Request<v1::WatchElectionsRequest>,
+        request: Request<v1::WatchElectionsRequest>,
     ) -> Result<Response<Self::WatchElectionsStream>, Status> {
+        check_caller(&request)?;
         let (announce, stream) = mpsc::channel(1);
         self.state().standby = Some(announce);
         Ok(Response::new(ReceiverStream::new(stream)))

@@ -6,14 +6,15 @@ use gpu_agent::agent::cluster::session::{LogThrottle, Session, SessionEvent};
 use proto::{Client, Identity, v1};
 use tokio::sync::mpsc;
 
-use crate::fake_leader::{Leader, lease};
+use crate::fake_leader::{CLUSTER, Leader, lease};
 use crate::test_node::TestNode;
 use crate::tests;
 
 tests![
     a_node_registers_with_a_slow_leader,
     a_jobs_exit_reaches_a_slow_leader,
-    a_session_moves_to_a_leader_that_announces_itself
+    a_session_moves_to_a_leader_that_announces_itself,
+    an_agent_stands_by_on_a_replica_that_joins
 ];
 
 const COMMIT_DELAY: Duration = Duration::from_millis(2_200);
@@ -59,6 +60,19 @@ async fn a_session_moves_to_a_leader_that_announces_itself() {
     let announce = new.until("a standby stream", |state| state.standby.clone()).await;
     assert_eq!(new.state().sessions, 0);
     announce.send(Ok(v1::Elected {})).await.expect("the stream is open");
-    assert_eq!(next_stream().await.leader.as_ref(), Some(&new.addr));
+    let second = next_stream().await;
+    assert_eq!(second.leader.as_ref(), Some(&new.addr));
+    // As a follower would that has been relaying the stream.
+    announce.send(Ok(v1::Elected {})).await.expect("the stream is open");
+    assert_eq!(next_stream().await.leader, second.leader);
     standby.abort();
+}
+
+async fn an_agent_stands_by_on_a_replica_that_joins() {
+    let (leader, joined) = (Leader::start().await, Leader::start().await);
+    let mut site = TestNode::new("n1");
+    site.start(&leader.addr);
+    leader.until("a standby stream", |state| state.standby.clone()).await;
+    leader.state().members = format!("{CLUSTER} 1.2 {},{}", leader.addr, joined.addr);
+    joined.until("a standby stream", |state| state.standby.clone()).await;
 }

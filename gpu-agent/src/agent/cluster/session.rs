@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
-use proto::client::{Elections, Patience};
+use proto::client::Patience;
 use proto::desired::Mirror;
 use proto::v1::agents_client::AgentsClient;
 use proto::{Client, reason, v1};
@@ -134,11 +134,10 @@ struct SessionTask {
 
 impl SessionTask {
     async fn run(self, hello: v1::AgentMessage) {
-        let mut elections = self.client.elections();
         let mut next = self.connect(Some(&hello)).await;
         let error = loop {
             match next {
-                Ok(stream) => next = self.receive(stream, &mut elections).await,
+                Ok(stream) => next = self.receive(stream).await,
                 Err(error) => break error,
             }
         };
@@ -146,7 +145,7 @@ impl SessionTask {
             tracing::info!(%error, "the session with the leader ended");
         }
         // Once a new leader has announced itself, there is no reason to wait.
-        let _ = tokio::time::timeout(RECONNECT_DELAY + self.client.jitter(), elections.next()).await;
+        let _ = tokio::time::timeout(RECONNECT_DELAY + self.client.jitter(), self.client.elections().next()).await;
         self.emit(SessionEvent::Closed).await;
     }
 
@@ -193,8 +192,9 @@ impl SessionTask {
 
     /// Forwards the leader's messages to the agent. Returns the stream's replacement, which is opened when the agent doubts
     /// this leader or another one announces itself. An acknowledgement shows that this one still leads, and cancels that.
-    async fn receive(&self, Stream { handle, mut inbox }: Stream, elections: &mut Elections) -> Result<Stream, String> {
+    async fn receive(&self, Stream { handle, mut inbox }: Stream) -> Result<Stream, String> {
         let (leader, doubted) = (handle.leader.clone(), handle.doubted.clone());
+        let mut elections = self.client.elections();
         self.emit(SessionEvent::Opened(handle)).await;
         let mut mirror = Mirror::default();
         let mut replacement = pin!(Fuse::terminated());
@@ -207,13 +207,12 @@ impl SessionTask {
                     }
                     continue;
                 }
-                message = inbox.message() => message,
-                elected = elections.next() => {
-                    if leader.as_ref() != Some(&elected) {
-                        replacement.set(self.connect(None).right_future().fuse());
-                    }
+                // Also if this stream's own replica is elected: it may have been relaying to the previous leader.
+                _ = elections.next() => {
+                    replacement.set(self.connect(None).right_future().fuse());
                     continue;
                 }
+                message = inbox.message() => message,
                 stream = &mut replacement => return stream,
             };
             let what = match message {
