@@ -74,7 +74,7 @@ pub fn warnings(listing: &Listing, start: &Path, body: &v1::Body) -> Vec<String>
         (
             "The job will not get your",
             job.unexported_python_path(),
-            "Add --export PYTHONPATH to import from the upload",
+            "Add --env PYTHONPATH=$PYTHONPATH to import from the upload",
         ),
         (
             "The command queries git, but the job has no",
