@@ -89,7 +89,10 @@ def count_in_cluster(binary: Path, work: Path) -> dict[str, int]:
     with Profiled(work, binary) as cluster:
         counter = Counter(work / "profile", cluster.processes["replica"].pid)
         task = counter.per_operation(cluster.run_tasks, TASKS)
-        return {"task": task, "submission": counter.per_operation(cluster.submit, SUBMISSIONS)}
+        submission = counter.per_operation(cluster.submit, SUBMISSIONS)
+        # If it is killed, valgrind leaves its pipes in /tmp.
+        cluster.stop("agent", "replica")
+    return {"task": task, "submission": submission}
 
 
 def count_per_cycle(binary: Path, work: Path) -> int:

@@ -10,6 +10,9 @@ from .client import Client, without_settings
 from .processes import power_off
 from .waiting import Failure, require, until
 
+# Seconds for the replicas to start and elect a leader.
+LEADER_TIMEOUT = 120
+
 T = TypeVar("T")
 AnyCluster = TypeVar("AnyCluster", bound="Cluster")
 
@@ -120,7 +123,7 @@ class Cluster(Client):
         def all_vote() -> bool:
             return bool(sum(it["voter"] for it in self.json("cluster", "members")) == len(self.addresses))
 
-        self.until("all replicas vote", all_vote, retry=True)
+        self.until("all replicas vote", all_vote, LEADER_TIMEOUT, retry=True)
 
     def leader_status(self) -> Any:
         """Waits for a leader."""
@@ -128,7 +131,7 @@ class Cluster(Client):
         def find() -> Any:
             return next((it for it in self.json("cluster", "status") if it.get("role") == "LEADER"), None)
 
-        return self.until("there is a leader", find, retry=True)
+        return self.until("there is a leader", find, LEADER_TIMEOUT, retry=True)
 
     def replica_at(self, address: str) -> str:
         return next(name for name, its in self.addresses.items() if its == address)
