@@ -597,3 +597,23 @@ async fn a_replicas_files_are_private_to_its_account() {
     assert_eq!(["join-token", "env"].map(|name| mode(&replica.join(name))), [0o600; 2]);
     running.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_submission_warns_of_a_lease_that_is_too_short_for_the_number_of_nodes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let running = cluster(&dir).await;
+    let mut jobs = JobsClient::connect(format!("http://{}", running.api_addr)).await.expect("it listens");
+    let mut is_warned = async |lease_ttl_ms| {
+        let body = v1::Body { argv: vec!["true".into()], ..Default::default() };
+        let job = v1::JobSpec { body: Some(body), lease_ttl_ms, hold: true, ..Default::default() };
+        !jobs.submit_job(v1::SubmitJobRequest::new(job, "u")).await.expect("accepted").into_inner().warning.is_empty()
+    };
+    let numbered = |n: u8| MachineFacts { name: format!("n{n}"), machine_id: vec![n; 16].into(), ..machine() };
+    for n in 1..50 {
+        Agent::of(&running, numbered(n)).await;
+    }
+    assert!(!is_warned(10_000).await);
+    Agent::of(&running, numbered(50)).await;
+    assert_eq!([is_warned(10_000).await, is_warned(11_000).await, is_warned(0).await], [true, false, false]);
+    running.stop().await;
+}

@@ -133,6 +133,7 @@ fn doctor_reports_unreachable_nodes_and_replicas() {
         let report = cluster.ares(&["doctor", "--dir", &dir, "-o", "json"]).out;
         assert!(!report.contains(&cluster.token));
         let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+        assert_eq!(report["checks"]["lease"]["status"], "ok");
         ["replicas", "nodes"].map(|check| report["checks"][check]["status"].clone())
     };
     assert_eq!(statuses(&cluster), ["ok", "ok"]);

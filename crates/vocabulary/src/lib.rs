@@ -10,6 +10,7 @@ pub mod compat;
 pub mod enforcement;
 pub mod grace;
 pub mod hostlist;
+pub mod lease;
 pub mod log_event;
 pub mod pending;
 pub mod removal;

@@ -85,7 +85,7 @@ impl v1::jobs_server::Jobs for Api {
         let id = requests::request_id(&request.request_id)?;
         let user = requests::user(person.as_ref(), &request.user)?;
         let resubmit::Resubmission { submit, checkpoints, changes_work } = self.resubmission(&request, &user).await?;
-        let warning = self.nice_warning(person.as_ref(), submit.spec.nice().into());
+        let warning = self.submission_warning(person.as_ref(), submit.spec.nice().into(), submit.spec.lease_ttl_ms);
         let submission = self.restricted(person.as_ref(), submissions::command(id, user, submit))?;
         let reply = self.submit(person.as_ref(), submission).await?;
         let checkpoints = checkpoints.into_iter().collect();

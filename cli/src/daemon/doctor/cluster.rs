@@ -1,4 +1,4 @@
-//! Checks that this machine reaches the cluster's replicas and nodes, and that users cannot jump the queue.
+//! Checks that this machine reaches the cluster's replicas and nodes, and that the cluster's policy is sound.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,6 +30,7 @@ pub(super) struct Report {
     pub replicas: Finding,
     pub nodes: Finding,
     pub max_priority: Finding,
+    pub lease: Finding,
     pub node_addresses: Vec<String>,
     pub clock_skew_ms: Option<u64>,
 }
@@ -42,6 +43,7 @@ pub(super) async fn probe(global: &Global, agent_dir: Option<&Path>) -> Report {
         replicas: Finding::failed(failure.message, if knows_cluster { REPLICA_FIX } else { SETUP_FIX }),
         nodes: Finding::skipped("no replica responded"),
         max_priority: Finding::skipped("no replica responded"),
+        lease: Finding::skipped("no replica responded"),
         node_addresses: Vec::new(),
         clock_skew_ms: None,
     })
@@ -72,11 +74,16 @@ async fn try_probe(mut global: Global, agent_dir: Option<&Path>) -> Result<Repor
     };
     let max_priority =
         max_priority(&global).await.unwrap_or_else(|_| Finding::skipped("needs a login to a secure cluster"));
+    let lease = match default_lease_ms(&global).await {
+        Ok(lease_ms) => default_lease(lease_ms, node_addresses.len()),
+        Err(failure) => Finding::skipped(format!("cannot read the policy: {}", failure.message)),
+    };
     Ok(Report {
         replicas: connect_all(replicas, REPLICA_FIX).await,
         nodes,
         node_addresses,
         max_priority,
+        lease,
         clock_skew_ms,
     })
 }
@@ -101,6 +108,18 @@ async fn max_priority(global: &Global) -> Result<Finding, Failure> {
             "run ares policy set --max-priority 0",
         ),
     })
+}
+
+async fn default_lease_ms(global: &Global) -> Result<u64, Failure> {
+    Ok(client(global)?.get_policy(v1::GetPolicyRequest::default()).await?.lease_ms)
+}
+
+pub(super) fn default_lease(lease_ms: u64, nodes: usize) -> Finding {
+    match vocabulary::lease::too_short(lease_ms, nodes) {
+        _ if nodes == 0 => Finding::skipped("no nodes are listed"),
+        Some(problem) => Finding::warning(problem, "raise the default with ares policy set --lease"),
+        None => Finding::ok("the default is long enough for the cluster's size"),
+    }
 }
 
 async fn node_addresses(global: &Global) -> Result<Vec<String>, Failure> {

@@ -163,6 +163,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         ("replicas", cluster.replicas),
         ("nodes", cluster.nodes),
         ("max-priority", cluster.max_priority),
+        ("lease", cluster.lease),
         ("host-name", host_name),
         ("firewall", firewall),
     ];

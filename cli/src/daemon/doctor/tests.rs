@@ -92,3 +92,9 @@ fn a_host_name_that_other_nodes_cannot_use_is_reported() {
     assert_fix(network::own_name("g1", None), "/etc/hosts");
     assert_eq!(network::own_name("g1", Some([10, 0, 0, 1].into())).status, Status::Ok);
 }
+
+#[test]
+fn a_default_lease_that_is_too_short_for_the_cluster_is_reported() {
+    assert_fix(cluster::default_lease(120_000, 6_000), "policy set --lease");
+    assert_eq!(cluster::default_lease(120_000, 5_000).status, Status::Ok);
+}

@@ -8,6 +8,7 @@ use statemachine::command::{Command, SubmitJob};
 use statemachine::record::{Body, Role, StoredReply};
 use statemachine::{Cmd, RequestId};
 use tonic::Status;
+use vocabulary::lease;
 
 use super::feasibility::ask_alike;
 use crate::api::{Api, errors, requests};
@@ -38,7 +39,7 @@ impl Api {
         request: v1::SubmitJobRequest,
     ) -> Result<v1::SubmitJobReply, Status> {
         let submission = self.submission(person, request.clone())?;
-        let warning = self.nice_warning(person, requested_nice(&request));
+        let warning = self.request_warning(person, &request);
         let reply = match self.submit(person, submission).await {
             Err(refusal) if Failure::from(refusal.clone()).reason == reason::REQUEST_MISMATCH.name => {
                 let repeated = self.with_original_shell(request).await.ok_or(refusal)?;
@@ -49,8 +50,22 @@ impl Api {
         Ok(v1::SubmitJobReply { warning, ..reply? })
     }
 
+    fn request_warning(&self, person: Option<&Person>, request: &v1::SubmitJobRequest) -> String {
+        let (nice, lease_ms) = request.job.as_ref().map_or((0, 0), |job| (job.nice, job.lease_ttl_ms));
+        self.submission_warning(person, nice, lease_ms)
+    }
+
+    /// The warnings about a job with this nice value and lease, which is 0 for the default; empty if there are none.
+    pub(in crate::api) fn submission_warning(&self, person: Option<&Person>, nice: i32, lease_ms: u64) -> String {
+        let (default_ms, nodes) = self.replica.with_state(|state| (state.meta.lease_ms(), state.nodes.len()));
+        let too_short = lease::too_short(if lease_ms == 0 { default_ms } else { lease_ms }, nodes);
+        let mut warnings = Vec::from_iter(too_short.map(|problem| format!("{problem} (--lease-ttl)")));
+        warnings.extend(Some(self.nice_warning(person, nice)).filter(|warning| !warning.is_empty()));
+        warnings.join("; ")
+    }
+
     /// The warning for a caller whose nice value counts as 0; empty if it counts in full.
-    pub(in crate::api) fn nice_warning(&self, person: Option<&Person>, nice: i32) -> String {
+    pub(super) fn nice_warning(&self, person: Option<&Person>, nice: i32) -> String {
         let is_operator = person.is_some_and(|person| person.role >= Role::Operator);
         if nice >= 0 || !self.replica.with_state(|state| state.ignores_negative_nice(is_operator)) {
             return String::new();
@@ -126,7 +141,7 @@ impl Api {
             return Err(error::invalid_fields(&[("jobs".to_owned(), what)]));
         }
         self.check_takeover()?;
-        let warnings: Vec<String> = requests.iter().map(|it| self.nice_warning(person, requested_nice(it))).collect();
+        let warnings: Vec<String> = requests.iter().map(|it| self.request_warning(person, it)).collect();
         let mut submissions = Vec::with_capacity(requests.len());
         let mut refusals = Vec::with_capacity(requests.len());
         for request in requests {
@@ -187,10 +202,6 @@ impl Api {
             other => Err(Status::internal(format!("unexpected response to a submission: {other:?}"))),
         }
     }
-}
-
-fn requested_nice(request: &v1::SubmitJobRequest) -> i32 {
-    request.job.as_ref().map_or(0, |job| job.nice)
 }
 
 /// Whether retrying the same command may succeed.

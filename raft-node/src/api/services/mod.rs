@@ -58,7 +58,7 @@ impl v1::services_server::Services for Api {
             let what = "a service with --input needs feature level 6: see ares cluster level";
             return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
         }
-        let warning = self.nice_warning(person, template.spec.nice().into());
+        let warning = self.submission_warning(person, template.spec.nice().into(), template.spec.lease_ttl_ms);
         let deploy = DeployService { name: name.clone(), template, settings, starts_now };
         self.commit_as(person, &request_id, &user, Command::DeployService(Box::new(deploy))).await?;
         let state = self.state_now();
