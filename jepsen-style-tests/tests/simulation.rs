@@ -8,7 +8,7 @@ use jepsen_style_tests::sim;
 use jepsen_style_tests::sim::audit::versions::SHORT_OUTAGES;
 use jepsen_style_tests::sim::coverage::{
     BUSY_DRAIN, CLIENT_STARTED, COLD_START, DIRECTORY_RESTORED, GPU_SHARED, GRACE_CUT, KEY_REFUSED, NAME_FREED,
-    NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED, VERSION_RESTORED,
+    NAME_KEPT, PARTIAL_REPORT, ROLE_GAINED, ROLE_LOST, ROTATED, VERSION_RESTORED,
 };
 use jepsen_style_tests::sim::faults::maintenance::ORDERLY;
 use jepsen_style_tests::sim::features::Feature;
@@ -72,6 +72,7 @@ fn planned_maintenance_loses_no_checkpoint() {
         let report = sim::run(&setup, &sim::faults_of(&setup, &ORDERLY.map(str::to_owned)), false);
         assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
         assert!(report.sometimes.0.contains_key(VERSION_RESTORED) && report.took.len() == ORDERLY.len(), "seed {seed}");
+        assert!(report.sometimes.0.contains_key(PARTIAL_REPORT), "seed {seed}");
     }
 }
 

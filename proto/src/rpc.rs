@@ -212,6 +212,7 @@ impl Rpc {
             | Rpc::AgentsReportHealth
             | Rpc::AgentsFetchBodies
             | Rpc::AgentsSyncCheckpoints
+            | Rpc::AgentsSyncJobCheckpoints
             | Rpc::AgentsCheckGrants
             | Rpc::UploadsDownload
             | Rpc::InputsLocate

@@ -1,5 +1,7 @@
 //! The `SLURM_*` variables of a rank, for jobs that request them.
 
+use std::iter::repeat_n;
+
 use proto::v1;
 
 /// The cluster's name in `SLURM_CLUSTER_NAME`, and as `--clusters` takes it.
@@ -68,6 +70,15 @@ pub fn spread(tasks: u32, nodes: u32) -> Vec<u32> {
     (0..nodes).map(|nth| tasks / nodes + u32::from(nth < tasks % nodes)).collect()
 }
 
+/// The short form of a job's nodes, which are in the order of their node ranks.
+pub fn compress_nodes(nodes: &[v1::JobMachine]) -> v1::JobNodes {
+    let run = |same: &[v1::JobMachine]| v1::CoreRun { cores: same[0].cores, nodes: same.len() as u32 };
+    v1::JobNodes {
+        hostlist: hostlist(nodes.iter().map(|node| node.node.as_str())),
+        cores: nodes.chunk_by(|one, next| one.cores == next.cores).map(run).collect(),
+    }
+}
+
 /// The variables of a rank on the machine `name`. What only the submission knows, such as `SLURM_CPUS_PER_TASK`, is in the
 /// job's own environment.
 pub fn variables(name: &str, lease: &v1::DesiredLease, body: &v1::JobBody, local: u32) -> Vec<(&'static str, String)> {
@@ -75,11 +86,13 @@ pub fn variables(name: &str, lease: &v1::DesiredLease, body: &v1::JobBody, local
     // Each rank is what srun calls a task, unless the job is a batch script.
     let are_tasks = !once && !body.no_rank_variables;
     let nodes = lease.nodes.max(1);
-    let names = lease.peers.iter().map(|peer| peer.node.as_str());
-    let node_list = if lease.peers.is_empty() { name.to_owned() } else { hostlist(names) };
+    // Leaders up to 0.5.0 send only `peers`.
+    let job_nodes = lease.job_nodes.clone().unwrap_or_else(|| compress_nodes(&lease.peers));
+    let node_list = if job_nodes.hostlist.is_empty() { name.to_owned() } else { job_nodes.hostlist };
     let own_cores = lease.cores_by_numa.iter().sum::<u32>().max(1);
-    let cores: Vec<u32> = lease.peers.iter().map(|peer| peer.cores.max(1)).collect();
-    let tasks = compress_counts(&tasks(lease, body, are_tasks));
+    let cores: Vec<u32> =
+        job_nodes.cores.iter().flat_map(|run| repeat_n(run.cores.max(1), run.nodes as usize)).collect();
+    let tasks = compress_counts(&tasks(lease, body, &cores, are_tasks));
     let mut variables = vec![
         ("SLURM_CLUSTER_NAME", CLUSTER.to_owned()),
         ("SLURM_JOB_ID", lease.job_id.to_string()),
@@ -139,7 +152,7 @@ pub fn start_variables(lease: &v1::DesiredLease, gpus: &[String], now_ms: u64) -
 }
 
 /// The tasks of each machine: the ranks, or those that the batch script was submitted with.
-fn tasks(lease: &v1::DesiredLease, body: &v1::JobBody, are_ranks: bool) -> Vec<u32> {
+fn tasks(lease: &v1::DesiredLease, body: &v1::JobBody, cores: &[u32], are_ranks: bool) -> Vec<u32> {
     let nodes = lease.nodes.max(1);
     let requested = |name: &str| body.env.get(name).and_then(|value| value.parse::<u32>().ok());
     let per_node = requested("SLURM_NTASKS_PER_NODE").or(requested(TASK_SLOTS));
@@ -147,9 +160,9 @@ fn tasks(lease: &v1::DesiredLease, body: &v1::JobBody, are_ranks: bool) -> Vec<u
     let is_by_cores = body.env.get(TASK_SLOTS).is_some_and(|slots| slots == SLOTS_BY_CORES);
     match each {
         Some(each) => vec![each; nodes as usize],
-        None if is_by_cores && !lease.peers.is_empty() => {
+        None if is_by_cores && !cores.is_empty() => {
             let cores_per_task = requested("SLURM_CPUS_PER_TASK").unwrap_or(1).max(1);
-            lease.peers.iter().map(|peer| (peer.cores / cores_per_task).max(1)).collect()
+            cores.iter().map(|cores| (cores / cores_per_task).max(1)).collect()
         }
         None => spread(requested("SLURM_NTASKS").unwrap_or(nodes), nodes),
     }
@@ -230,6 +243,18 @@ mod tests {
         ] {
             assert_eq!(env[name], wanted, "{name}");
         }
+    }
+
+    #[test]
+    fn both_forms_of_a_jobs_nodes_give_the_same_variables() {
+        let nodes = [("n1", 8), ("n2", 8), ("gpu", 0), ("n3", 4)];
+        let peers = Vec::from(nodes.map(|(node, cores)| v1::JobMachine { node: node.into(), cores }));
+        let short = v1::DesiredLease { nodes: 4, job_nodes: Some(compress_nodes(&peers)), peers: vec![], ..lease() };
+        let long = v1::DesiredLease { nodes: 4, peers, ..lease() };
+        let [short, long] = [short, long].map(|lease| rank_variables(&lease, true, &[(TASK_SLOTS, SLOTS_BY_CORES)]));
+        assert_eq!(short, long);
+        assert_eq!(short["SLURM_JOB_NODELIST"], "n[1-2],gpu,n3");
+        assert_eq!([&short["SLURM_JOB_CPUS_PER_NODE"], &short["SLURM_TASKS_PER_NODE"]], ["8(x2),1,4"; 2]);
     }
 
     #[test]

@@ -342,6 +342,13 @@ impl Agents for Leader {
         Err(Status::unimplemented("like release 0.3.0"))
     }
 
+    async fn sync_job_checkpoints(
+        &self,
+        _: Request<v1::SyncCheckpointsRequest>,
+    ) -> Result<Response<v1::SyncCheckpointsReply>, Status> {
+        Err(Status::unimplemented("like release 0.5.0"))
+    }
+
     async fn seek(&self, _: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {
         Ok(Response::new(v1::SeekReply { elsewhere: self.state().elsewhere, later: false }))
     }

@@ -132,8 +132,10 @@ impl World {
             (node, lease_tracker.answer(&site.state, node, epoch))
         });
         let Some((node, HeartbeatResponse::Extend(tokens))) = answer else { return self.register(at, nth) };
-        let set =
-            desired(&site.state, node, |token| lease_tracker.withholds(&site.state, token, node)).unwrap_or_default();
+        let set = desired(&site.state, node, &mut Default::default(), |token| {
+            lease_tracker.withholds(&site.state, token, node)
+        })
+        .unwrap_or_default();
         let sim_node = &mut site.nodes[nth];
         let is_desired = |token: &Token| set.leases.iter().any(|lease| lease.token == token.0 && lease.stop.is_empty());
         let stopped: Vec<Token> = sim_node.processes.keys().copied().filter(|token| !is_desired(token)).collect();

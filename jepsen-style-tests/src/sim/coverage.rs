@@ -14,6 +14,7 @@ pub const OWNED_NODE_USED: &str = "a job started in a partition that only its te
 pub const USER_LIMIT_REACHED: &str = "a user reached a limit per user";
 pub const PEER_LOST: &str = "a rank lost a peer to a fault";
 pub const RESUMED: &str = "an attempt resumed from a checkpoint";
+pub const PARTIAL_REPORT: &str = "a node reported the checkpoints of only some jobs";
 pub const VERSION_RESTORED: &str = "a node restored a managed checkpoint";
 pub const DIRECTORY_RESTORED: &str = "an attempt found its persistent directory as the last one left it";
 pub const INPUT_MOVED: &str = "a node was retired after an input had moved off it";
@@ -60,6 +61,7 @@ pub const REQUIRED: &[&str] = &[
     PEER_LOST,
     RESUMED,
     VERSION_RESTORED,
+    PARTIAL_REPORT,
     DIRECTORY_RESTORED,
     CLIENT_STARTED,
     COLD_START,

@@ -4,6 +4,7 @@ mod deletion;
 mod model;
 mod needs;
 mod outages;
+mod partial;
 mod persist;
 mod placement;
 mod removal;

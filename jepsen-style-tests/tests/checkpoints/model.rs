@@ -45,6 +45,8 @@ pub struct Site {
     pub durable: u64,
     /// Turns a reply into that of another release.
     pub rewrite_reply: fn(&mut v1::SyncCheckpointsReply),
+    /// The copies in all reports so far, and the assignments in all replies.
+    pub entries_sent: usize,
     restarts: u64,
 }
 
@@ -75,6 +77,7 @@ impl Site {
             step: 0,
             durable: 0,
             rewrite_reply: |_| {},
+            entries_sent: 0,
             restarts: 0,
         };
         assert_eq!(site.start(gang), Some(0));
@@ -93,8 +96,8 @@ impl Site {
     pub fn run(&mut self, command: Command) {
         let before = self.world.state.checkpoints.clone();
         assert_eq!(World::code(&self.world.run(command)), None);
-        for node in affected_nodes(&before, &self.world.state.checkpoints) {
-            self.agents[node.0 as usize - 1].core.request_sync();
+        for (node, jobs) in affected_nodes(&before, &self.world.state.checkpoints) {
+            self.agents[node.0 as usize - 1].core.request_sync_of(&jobs);
         }
     }
 
@@ -181,6 +184,7 @@ impl Site {
             |_, holder: NodeId| Some(v1::TreeSource { node: (holder.0 - 1).to_string(), ..Default::default() });
         let mut reply = sync::reply(&self.world.state, &Default::default(), node(at), &request, source);
         (self.rewrite_reply)(&mut reply);
+        self.entries_sent += request.copies.len() + reply.assignments.len();
         self.agents[at].reply = Some((request, reply));
         true
     }

@@ -110,7 +110,7 @@ impl<'a> Caller<'a> {
             AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek => {
                 self.send(rpc, v1::ReportRequest { node_id, epoch: 1, items: vec![] }).await
             }
-            AgentsSyncCheckpoints => {
+            AgentsSyncCheckpoints | AgentsSyncJobCheckpoints => {
                 self.send(rpc, v1::SyncCheckpointsRequest { node: user, ..Default::default() }).await
             }
             ServicesDeployService => self.send(rpc, services::deployment(&self.site.service().await, |_| {})).await,

@@ -55,6 +55,11 @@ impl State {
         jobs.filter_map(|(_, job)| Some((*job, self.checkpoints.get(job)?)))
     }
 
+    /// The jobs that have a version which this attempt saved.
+    pub fn jobs_with_versions_of(&self, token: Token) -> impl Iterator<Item = JobId> {
+        self.index.checkpoint_attempts.range((token, JobId(0))..=(token, JobId(u64::MAX))).map(|(_, job)| *job)
+    }
+
     /// The number and nodes of the attempt, if it is the job's latest. It may have ended.
     pub fn latest_attempt(&self, job: JobId, token: Token) -> Option<(u32, Vec<NodeId>)> {
         if self.newest_token(job) != token {
@@ -150,6 +155,7 @@ impl CheckpointSet {
 impl Index {
     pub(crate) fn add_checkpoints(&mut self, job: JobId, set: &CheckpointSet) {
         self.checkpoint_nodes.extend(set.nodes().map(|node| (node, job)));
+        self.checkpoint_attempts.extend(set.versions.iter().map(|version| (version.id.token, job)));
         if let Some(newest) = set.saved().next() {
             self.checkpoint_bytes.insert((set.user.clone(), job), newest.bytes());
         }
@@ -158,6 +164,9 @@ impl Index {
     fn remove_checkpoints(&mut self, job: JobId, set: &CheckpointSet) {
         for node in set.nodes() {
             self.checkpoint_nodes.remove(&(node, job));
+        }
+        for version in &set.versions {
+            self.checkpoint_attempts.remove(&(version.id.token, job));
         }
         self.checkpoint_bytes.remove(&(set.user.clone(), job));
     }

@@ -179,6 +179,8 @@ pub struct Index {
     pub bound: OrdSet<JobId>,
     /// The nodes that have, or are to get, a shard of a job's managed checkpoints.
     pub checkpoint_nodes: OrdSet<(NodeId, JobId)>,
+    /// The jobs that have a checkpoint version of each attempt: its own, and those that were resubmitted from it.
+    pub checkpoint_attempts: OrdSet<(Token, JobId)>,
     /// The size of each job's newest managed checkpoint, by user.
     pub checkpoint_bytes: OrdMap<(String, JobId), u64>,
 }

@@ -12,6 +12,9 @@
 //!
 //! At most one sync is in flight. A copy is deleted if the leader calls it obsolete, if it was superseded before the
 //! leader heard of it, or if it is damaged or cannot be sealed. A copy that a reply merely omits is [`surplus`].
+//!
+//! A report covers only the jobs that have changed or still need something, so that its size does not grow with the
+//! node's idle copies. It is a full one unless the previous report was answered by a leader that accepts partial ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,6 +40,10 @@ pub type Key = (u64, u64, u32);
 pub fn key_of(shard: &v1::Shard) -> Key {
     let v1::ShardId { token, sequence, index } = shard.id.unwrap_or_default();
     (token, sequence, index)
+}
+
+fn job_of(assignment: &v1::ShardAssignment) -> u64 {
+    assignment.shard.as_ref().map_or(0, |shard| shard.job_id)
 }
 
 fn id_of((token, sequence, index): Key) -> v1::ShardId {
@@ -154,7 +161,7 @@ pub struct Core {
     /// By token.
     directories: BTreeMap<u64, v1::CheckpointDirectory>,
     requests: BTreeMap<Key, Request>,
-    /// The shards that the leader's last reply wants on this node.
+    /// The shards that the leader wants on this node, by its last reply about each job.
     assignments: BTreeMap<Key, v1::ShardAssignment>,
     running: BTreeMap<Key, Operation>,
     /// Errors that the leader has yet to hear of.
@@ -167,6 +174,10 @@ pub struct Core {
     /// Returned by the next step.
     actions: Vec<Action>,
     needs_sync: bool,
+    /// The jobs that have changed here or in the cluster since the last report; `None` = any may have.
+    changed_jobs: Option<BTreeSet<u64>>,
+    /// The last report has had a reply, which allows a partial one.
+    may_report_partially: bool,
     /// Of the last report.
     sequence: u64,
 }
@@ -257,13 +268,44 @@ impl Core {
         self.requests.iter().any(|(key, request)| key.0 == token && is_awaited(request))
     }
 
+    /// Makes a full report due.
     pub fn request_sync(&mut self) {
+        (self.needs_sync, self.changed_jobs) = (true, None);
+    }
+
+    /// Makes a report due that covers these jobs. As in `CheckpointsChanged`, none means all.
+    pub fn request_sync_of(&mut self, jobs: &[u64]) {
         self.needs_sync = true;
+        match &mut self.changed_jobs {
+            Some(changed) if !jobs.is_empty() => changed.extend(jobs),
+            _ => self.changed_jobs = None,
+        }
     }
 
     /// The shard arrived with the wrong digest.
     pub fn suspect(&mut self, key: Key) {
         self.needs_sync |= self.suspects.insert(key);
+    }
+
+    /// The jobs for the next report; empty = all.
+    fn take_scope(&mut self) -> BTreeSet<u64> {
+        // These are rare, and a failure or suspect does not name its job.
+        let has_incidents = !self.failures.is_empty() || !self.suspects.is_empty() || !self.expiry.jobs().is_empty();
+        let is_partial = std::mem::take(&mut self.may_report_partially) && !has_incidents;
+        let Some(mut jobs) = self.changed_jobs.replace(BTreeSet::new()).filter(|_| is_partial) else {
+            return BTreeSet::new();
+        };
+        jobs.extend(self.requests.values().map(|request| request.shard.job_id));
+        // No notification tells a node that a surplus copy is needed again, or that a pull has got its turn.
+        jobs.extend(self.copies.values().filter(|it| it.standing != Standing::Listed).map(|it| it.shard.job_id));
+        for (key, assignment) in &self.assignments {
+            let (assigned, stored) = (job_of(assignment), self.copies.get(key).map(|copy| copy.shard.job_id));
+            // A resubmitted job may be assigned a copy that is stored under its original.
+            if stored != Some(assigned) {
+                jobs.extend(stored.into_iter().chain([assigned]));
+            }
+        }
+        jobs
     }
 
     /// The next report, if one is due, without the node's identity. If it fails, call [`Self::request_sync`].
@@ -273,12 +315,15 @@ impl Core {
         }
         self.needs_sync = false;
         self.sequence += 1;
+        let scope = self.take_scope();
+        let copies = self.copies.values().filter(|copy| scope.is_empty() || scope.contains(&copy.shard.job_id));
         let failure =
             |(key, message): (&Key, &String)| v1::ShardFailure { id: Some(id_of(*key)), message: message.clone() };
         let open = self.requests.values().filter(|request| is_open(request.response.as_ref()));
         Some(v1::SyncCheckpointsRequest {
             sequence: self.sequence,
-            copies: self.copies.values().map(LocalCopy::report).collect(),
+            copies: copies.map(LocalCopy::report).collect(),
+            only_jobs: scope.iter().copied().collect(),
             answered: open.clone().filter(|it| it.response.is_some()).filter_map(|it| it.shard.id).collect(),
             requests: open.map(|request| request.shard.clone()).collect(),
             failures: self.failures.iter().map(failure).collect(),
@@ -290,22 +335,24 @@ impl Core {
     }
 
     /// Applies the reply to the report `sent`. Returns false if the report was ignored, because the clock has been set
-    /// back. Another one is then due.
+    /// back, or because it was partial. A full one is then due.
     pub fn end_sync(
         &mut self,
         sent: &v1::SyncCheckpointsRequest,
         reply: &v1::SyncCheckpointsReply,
         conditions: Conditions,
     ) -> bool {
-        if reply.sequence > sent.sequence {
-            (self.sequence, self.needs_sync) = (reply.sequence, true);
+        let is_partial = !sent.only_jobs.is_empty();
+        if reply.sequence > sent.sequence || is_partial && !reply.accepts_partial {
+            self.sequence = self.sequence.max(reply.sequence);
+            self.request_sync();
             return false;
         }
+        self.may_report_partially = reply.accepts_partial;
         self.max_bytes = Some(reply.max_bytes);
         self.failures.retain(|key, _| sent.failures.iter().all(|failure| failure.id != Some(id_of(*key))));
         self.suspects.retain(|key| !sent.suspects.contains(&id_of(*key)));
-        let needed = reply.assignments.iter().filter(|assignment| !assignment.is_surplus);
-        self.assignments = needed.filter_map(|it| Some((key_of(it.shard.as_ref()?), it.clone()))).collect();
+        self.replace_assignments(&sent.only_jobs, &reply.assignments);
         for shard in &sent.copies {
             if shard.id.is_some_and(|id| reply.obsolete.contains(&id)) {
                 self.delete(key_of(shard));
@@ -314,7 +361,9 @@ impl Core {
             }
         }
         self.evict_surplus(conditions);
-        self.expiry.update(&reply.finished_jobs, conditions);
+        if !is_partial {
+            self.expiry.update(&reply.finished_jobs, conditions);
+        }
         self.needs_sync |= self.expiry.jobs().iter().any(|job| !sent.expired_jobs.contains(job));
         self.settle_directories(&sent.directories, reply);
         for (shard, status) in sent.requests.iter().zip(&reply.statuses) {
@@ -325,12 +374,26 @@ impl Core {
         true
     }
 
+    /// Replaces the assignments of these jobs, which are sorted; empty = of all.
+    fn replace_assignments(&mut self, jobs: &[u64], assignments: &[v1::ShardAssignment]) {
+        let is_covered = |job: u64| jobs.is_empty() || jobs.binary_search(&job).is_ok();
+        self.assignments.retain(|_, assignment| !is_covered(job_of(assignment)));
+        for assignment in assignments.iter().filter(|assignment| !assignment.is_surplus) {
+            let Some(key) = assignment.shard.as_ref().map(key_of) else { continue };
+            // The leader has not heard of a copy that is stored under another job.
+            self.needs_sync |= self.copies.get(&key).is_some_and(|copy| !is_covered(copy.shard.job_id));
+            self.assignments.insert(key, assignment.clone());
+        }
+    }
+
     /// Applies the leader's reply to a copy that was not called obsolete.
     fn update_standing(&mut self, reported: &v1::Shard, now_ms: u64) {
         let key = key_of(reported);
-        let Some(copy) = self.copies.get_mut(&key) else { return };
         // The digest was withheld, or not known yet.
-        self.needs_sync |= copy.shard.digest != reported.digest;
+        if self.copies.get(&key).is_some_and(|copy| copy.shard.digest != reported.digest) {
+            self.request_sync_of(&[reported.job_id]);
+        }
+        let Some(copy) = self.copies.get_mut(&key) else { return };
         let Some(wanted) = self.assignments.get(&key).and_then(|assignment| assignment.shard.as_ref()) else {
             if !matches!(copy.standing, Standing::Surplus { .. }) {
                 copy.standing = Standing::Surplus { since_ms: now_ms };
@@ -372,7 +435,8 @@ impl Core {
             if reply.captured_directories.contains(&directory.token)
                 && let Some(known) = self.directories.get_mut(&directory.token)
             {
-                (known.awaits_capture, self.needs_sync) = (false, true);
+                known.awaits_capture = false;
+                self.request_sync_of(&[directory.job_id]);
                 self.actions.push(Action::EndCapture(directory.token));
             }
             let action = match directory.token {
@@ -403,7 +467,11 @@ impl Core {
             (operation, Err(error)) => self.handle_error(key, &operation, error),
             (Operation::Capture { .. } | Operation::Pull(_), Ok(shard)) => self.add(shard, Standing::Listed),
             (Operation::Seal(_) | Operation::Verify(_), Ok(shard)) => match self.copies.get_mut(&key) {
-                Some(copy) => (copy.shard, copy.retry, self.needs_sync) = (shard, None, true),
+                Some(copy) => {
+                    let job = shard.job_id;
+                    (copy.shard, copy.retry) = (shard, None);
+                    self.request_sync_of(&[job]);
+                }
                 None => self.delete(key),
             },
         }
@@ -435,7 +503,9 @@ impl Core {
         let mut previous = std::mem::take(&mut self.requests);
         for (shard, response) in open {
             let key = key_of(&shard);
-            self.needs_sync |= !previous.contains_key(&key);
+            if !previous.contains_key(&key) {
+                self.request_sync_of(&[shard.job_id]);
+            }
             let mut request = previous.remove(&key).unwrap_or(Request { shard, response, ..Request::default() });
             if is_open(request.response.as_ref())
                 && let Some(response) = self.advance(key, &mut request, offline_ms)
@@ -450,8 +520,11 @@ impl Core {
             self.requests.insert(key, request);
         }
         for (key, withdrawn) in previous {
-            self.needs_sync |= !self.copies.contains_key(&key);
-            if withdrawn.captured.is_some() && !self.copies.contains_key(&key) {
+            if self.copies.contains_key(&key) {
+                continue;
+            }
+            self.request_sync_of(&[withdrawn.shard.job_id]);
+            if withdrawn.captured.is_some() {
                 self.delete(key);
             }
         }
@@ -510,12 +583,12 @@ impl Core {
         for (key, copy) in &self.copies {
             let may_drop = copy.standing == Standing::Unreported && !self.running.contains_key(key);
             if may_drop && self.is_superseded(*key, copy) {
-                superseded.push(*key);
+                superseded.push((*key, copy.shard.job_id));
             }
         }
-        for key in superseded {
+        for (key, job) in superseded {
             self.delete(key);
-            self.needs_sync = true;
+            self.request_sync_of(&[job]);
         }
     }
 
@@ -589,8 +662,8 @@ impl Core {
         if shard.digest.is_empty() {
             self.actions.push(Action::Persist(shard.clone()));
         }
+        self.request_sync_of(&[shard.job_id]);
         self.copies.insert(key_of(&shard), LocalCopy::new(shard, standing));
-        self.needs_sync = true;
     }
 
     /// The files of a running operation are deleted when it finishes.

@@ -35,7 +35,10 @@ pub(super) enum Event {
         sequence: u64,
         respond: oneshot::Sender<Response>,
     },
+    /// Asks for a full report.
     Sync(Option<Waiter>),
+    /// As in `CheckpointsChanged`.
+    Changed(Vec<u64>),
     Synced(Box<v1::SyncCheckpointsRequest>, SyncResult),
     Finished(Key, Result<v1::Shard, OperationError>),
     Suspect(Key),
@@ -169,6 +172,7 @@ impl Driver {
                 self.waiters.extend(waiter);
                 self.core.request_sync();
             }
+            Event::Changed(jobs) => self.core.request_sync_of(&jobs),
             Event::Finished(key, result) => {
                 if let Err(error) = &result {
                     tracing::warn!(token = key.0, shard = key.2, error = error.message, "failed to store a checkpoint");
@@ -186,12 +190,12 @@ impl Driver {
                 match &result {
                     Ok(reply) => {
                         self.offline_since = None;
-                        self.store.trees.allow_holes(reply.allows_holes);
                         let conditions = block_in_place(|| self.conditions());
                         if !self.core.end_sync(&request, reply, conditions) {
                             self.waiters.extend(self.in_flight.take().into_iter().flatten());
                             return None;
                         }
+                        self.store.trees.allow_holes(reply.allows_holes);
                         let (sent, needed_bytes) = (request.inputs.unwrap_or_default(), self.core.needed_bytes());
                         for action in self.inputs.end_sync(&sent, reply, conditions, needed_bytes) {
                             self.act_on_input(action);
@@ -371,8 +375,12 @@ impl Driver {
             if is_retry {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            let reply = match client.sync_checkpoints(request.clone()).await {
-                // A leader of 0.3.0 or earlier manages no checkpoints.
+            let reply = match request.only_jobs.is_empty() {
+                true => client.sync_checkpoints(request.clone()).await,
+                false => client.sync_job_checkpoints(request.clone()).await,
+            };
+            let reply = match reply {
+                // A leader up to 0.3.0 manages no checkpoints. One up to 0.5.0 takes only full reports.
                 Err(Error::Refused { code: Code::Unimplemented, .. }) => {
                     let statuses = vec![v1::SnapshotStatus::default(); request.requests.len()];
                     Ok(v1::SyncCheckpointsReply { statuses, max_bytes: u64::MAX, ..Default::default() })

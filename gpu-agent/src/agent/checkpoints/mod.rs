@@ -98,14 +98,15 @@ impl Checkpoints {
         let _ = self.events.send(Event::Poll(token));
     }
 
-    pub fn request_sync(&self) {
-        let _ = self.events.send(Event::Sync(None));
+    /// The leader has announced a change to these jobs' checkpoints; empty = to any.
+    pub fn request_sync(&self, jobs: Vec<u64>) {
+        let _ = self.events.send(Event::Changed(jobs));
     }
 
     /// A new leader knows no copies of inputs, so it cannot ask for them.
     pub fn report_inputs(&self) {
         if self.summary.borrow().has_inputs {
-            self.request_sync();
+            let _ = self.events.send(Event::Sync(None));
         }
     }
 
@@ -129,7 +130,7 @@ impl Checkpoints {
         tokens.iter().any(|token| self.summary.borrow().unreported.contains(token))
     }
 
-    /// Returns the reply to a report that is made after this call.
+    /// Returns the reply to a full report that is made after this call.
     pub async fn sync(&self) -> SyncResult {
         let (sender, reply) = oneshot::channel();
         let _ = self.events.send(Event::Sync(Some(sender)));

@@ -358,9 +358,9 @@ impl Agent {
                 Event::Connected
             }
             SessionEvent::Message(v1::LeaderMessage {
-                what: Some(v1::leader_message::What::CheckpointsChanged(_)),
+                what: Some(v1::leader_message::What::CheckpointsChanged(changed)),
             }) => {
-                self.checkpoints.managed.request_sync();
+                self.checkpoints.managed.request_sync(changed.jobs);
                 return None;
             }
             SessionEvent::Message(message) => {

@@ -174,9 +174,9 @@ impl World {
             StreamMessage::Message(conn, _) if process.conn.is_none_or(|(_, own)| own != conn) => {}
             StreamMessage::Message(
                 _,
-                v1::LeaderMessage { what: Some(v1::leader_message::What::CheckpointsChanged(_)) },
+                v1::LeaderMessage { what: Some(v1::leader_message::What::CheckpointsChanged(changed)) },
             ) => {
-                self.version_event(agent, process_epoch, VersionEvent::Sync(None));
+                self.version_event(agent, process_epoch, VersionEvent::Changed(changed.jobs));
             }
             StreamMessage::Message(_, message) => {
                 if let Some(v1::leader_message::What::Ack(ack)) = &message.what {

@@ -10,6 +10,7 @@ use raft_node::api::nodes::health;
 use raft_node::api::requests::{self, ArrivalContext};
 use raft_node::leader::agents::affected_nodes::{Affected, AffectedNodes};
 use raft_node::leader::agents::desired_delta::DesiredDelta;
+use raft_node::leader::agents::desired_set::GangCache;
 use raft_node::leader::liveness::heartbeats;
 use raft_node::leader::liveness::lease_expiry::LeaseTracker;
 use raft_node::leader::liveness::outages::OutageMonitor;
@@ -593,12 +594,13 @@ impl World {
     fn offer_changes<'a>(&mut self, at: usize, affected: impl Fn(NodeId) -> Option<&'a Affected>) {
         let replica = &mut self.replicas[at];
         let Some(leadership) = replica.leadership.as_deref_mut() else { return };
-        let mut news = Vec::new();
+        let (mut news, mut gangs) = (Vec::new(), GangCache::default());
         for (node, id) in &leadership.links {
             let (node, lease_tracker) = (NodeId(*node), &leadership.lease_tracker);
             let Some((affected, conn)) = affected(node).zip(leadership.conns.get_mut(id)) else { continue };
-            conn.offered
-                .follow(&replica.state, node, affected, |token| lease_tracker.withholds(&replica.state, token, node));
+            conn.offered.follow(&replica.state, node, affected, &mut gangs, |token| {
+                lease_tracker.withholds(&replica.state, token, node)
+            });
             if let Some(what) = conn.offered.take(true) {
                 news.push((*id, conn.mirror.whole(what).expect("no change is left out")));
             }
@@ -626,14 +628,15 @@ impl World {
         let mut holders = checkpoints::affected_nodes(&before, &leadership.checkpoints);
         let last_removal = replica.state.last_removal();
         if std::mem::replace(&mut leadership.last_removal, last_removal) < last_removal {
-            holders.extend(leadership.links.keys().map(|node| NodeId(*node)));
+            holders.extend(leadership.links.keys().map(|node| (NodeId(*node), Vec::new())));
         }
-        let streams: Vec<u64> = holders.iter().filter_map(|node| leadership.links.get(&node.0).copied()).collect();
+        let streams: Vec<(u64, Vec<u64>)> =
+            holders.into_iter().filter_map(|(node, jobs)| Some((*leadership.links.get(&node.0)?, jobs))).collect();
         match leadership.touched.follow(&replica.state) {
             Some(nodes) => self.offer_changes(at, |node| nodes.get(&node)),
             None => self.offer(at, None),
         }
-        streams.into_iter().for_each(|stream| self.say(at, stream, checkpoints::NOTIFICATION));
+        streams.into_iter().for_each(|(stream, jobs)| self.say(at, stream, checkpoints::notification(jobs)));
     }
 
     /// The replica no longer leads. A plan is the same whatever the planner's cache holds, so the next leader goes on with this cache.

@@ -21,6 +21,7 @@ use statemachine::NodeId;
 
 use super::leader::{Waiter, cmd_of};
 use super::raft::Replica;
+use crate::sim::coverage::PARTIAL_REPORT;
 use crate::sim::event::{Event, Rpc, RpcResponse};
 use crate::sim::faults::maintenance::Maintenance;
 use crate::sim::features::Feature;
@@ -107,6 +108,8 @@ pub enum AfterSync {
 pub enum VersionEvent {
     Poll,
     Sync(Option<AfterSync>),
+    /// As in `CheckpointsChanged`.
+    Changed(Vec<u64>),
     Finished(Key, Box<Operation>),
     /// The persistent directory of this attempt has changed.
     Periodic(u64),
@@ -151,7 +154,7 @@ impl World {
         let path = format!("step-{step}");
         let shard = v1::Shard { id, job_id, attempt, count, path, step, persist, ..Default::default() };
         disk.versions.requests.insert(token, (shard, None));
-        self.version_after(1_000, agent, VersionEvent::Sync(None));
+        self.version_after(1_000, agent, VersionEvent::Changed(vec![job_id]));
         step < MAX_SAVES
     }
 
@@ -226,6 +229,7 @@ impl World {
                 driver.waiters.extend(waiter);
                 driver.core.request_sync();
             }
+            VersionEvent::Changed(jobs) => driver.core.request_sync_of(&jobs),
             VersionEvent::Periodic(token) => self.request_periodic(agent, token),
             VersionEvent::InputPulled(assignment) => {
                 let is_stored = self.pull_input(agent, &assignment);
@@ -397,6 +401,9 @@ impl World {
                 }
                 actions.into_iter().flatten().for_each(|action| self.act_on_input(agent, action));
                 self.step_versions(agent);
+                if is_answered && !sent.only_jobs.is_empty() {
+                    self.sometimes.hit(PARTIAL_REPORT);
+                }
                 if is_answered {
                     self.audit_disk_use(agent, sent, &durable, &running);
                 }

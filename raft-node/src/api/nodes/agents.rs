@@ -231,6 +231,13 @@ impl v1::agents_server::Agents for Api {
         self.sync_node_checkpoints(request).await.map(Response::new)
     }
 
+    async fn sync_job_checkpoints(
+        &self,
+        request: Request<v1::SyncCheckpointsRequest>,
+    ) -> Result<Response<v1::SyncCheckpointsReply>, Status> {
+        self.sync_node_checkpoints(request).await.map(Response::new)
+    }
+
     async fn seek(&self, request: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {
         let context = self.context()?;
         let machine = CallingMachine::from_request(&request);

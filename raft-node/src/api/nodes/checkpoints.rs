@@ -1,10 +1,11 @@
-//! Serves `Agents.SyncCheckpoints`.
+//! Serves `Agents.SyncCheckpoints` and `Agents.SyncJobCheckpoints`.
 
 use proto::{error, reason, v1};
 use tonic::{Request, Status};
 
 use crate::api::Api;
 use crate::auth::node_certificates::CallingMachine;
+use crate::leader::checkpoints::scope::Scope;
 use crate::leader::checkpoints::{placement, sync};
 
 impl Api {
@@ -26,12 +27,17 @@ impl Api {
             let _ = self.recover_level(node).await;
             state = self.read(v1::ReadMode::Linearizable as i32).await?;
         }
+        // Such a report is not recorded, so it gets no answer even if a later state would allow one.
+        let scope = Scope::of(&request);
+        if scope.is_too_narrow(&state, node, &request) {
+            return Ok(v1::SyncCheckpointsReply::default());
+        }
         for command in sync::commands(&state, node, &request) {
             self.commit(None, format!("node {node}"), command).await?;
         }
         // The leader's loop would do this too, but a job may be waiting for the copy.
         let state = self.state_now();
-        if let Some(command) = placement::due(&state, state.checkpoints_on(node)) {
+        if let Some(command) = placement::due(&state, scope.sets_on(&state, node).into_iter()) {
             self.commit(None, format!("node {node}"), command).await?;
         }
         let state = self.state_now();

@@ -8,7 +8,7 @@ use proto::v1::leader_message::What;
 use statemachine::{NodeId, State, Token};
 
 use super::affected_nodes::Affected;
-use super::desired_set::{desired, desired_lease, has_begun};
+use super::desired_set::{GangCache, desired, desired_lease, has_begun};
 
 #[derive(Clone, Debug, Default)]
 pub struct DesiredDelta {
@@ -24,14 +24,21 @@ pub struct DesiredDelta {
 
 impl DesiredDelta {
     /// Updates the affected leases from `state`. `ending` is as for [`desired`].
-    pub fn follow(&mut self, state: &State, id: NodeId, affected: &Affected, ending: impl Fn(Token) -> bool) {
+    pub fn follow(
+        &mut self,
+        state: &State,
+        id: NodeId,
+        affected: &Affected,
+        gangs: &mut GangCache,
+        ending: impl Fn(Token) -> bool,
+    ) {
         let Some(node) = state.nodes.get(&id).map(|node| &node.value) else { return };
         let is_known = self.head.as_ref().is_some_and(|head| head.epoch == node.epoch);
         let (Affected::Leases(tokens), true) = (affected, is_known) else {
-            return desired(state, id, ending).into_iter().for_each(|set| self.replace(set));
+            return desired(state, id, gangs, ending).into_iter().for_each(|set| self.replace(set));
         };
         for token in tokens {
-            self.put(token.0, desired_lease(state, id, node, *token, ending(*token)));
+            self.put(token.0, desired_lease(state, id, node, *token, gangs, ending(*token)));
             match has_begun(state, id, *token) {
                 true => self.begun.insert(token.0),
                 false => self.begun.remove(&token.0),

@@ -1,5 +1,8 @@
 //! The desired set of a node: every lease that it should run. It is rendered from applied state, whole or lease by lease.
 
+use std::collections::BTreeMap;
+
+use job_runtime::slurm_env::compress_nodes;
 use proto::v1;
 use statemachine::record::{Lease, LeasePhase, Node, Part, PartState, VerdictKind};
 use statemachine::{NodeId, State, Token};
@@ -12,12 +15,28 @@ use crate::leader::checkpoints::persist;
 /// Agents of this release free rank 0's port as soon as the barrier opens.
 const FREES_AT_ONCE: &str = "0.1.0";
 
+/// The node lists of leases, so that each is compressed once for all its nodes. It is valid for one state.
+#[derive(Default)]
+pub struct GangCache(BTreeMap<Token, v1::JobNodes>);
+
+impl GangCache {
+    fn nodes_of(&mut self, state: &State, token: Token, lease: &Lease) -> v1::JobNodes {
+        self.0.entry(token).or_insert_with(|| compress_nodes(&peers(state, lease))).clone()
+    }
+}
+
 /// A node's desired set at the applied index; `None` for an unknown node. `ending` identifies leases whose end was
 /// proposed. Their unstarted parts are omitted, so that they never start.
-pub fn desired(state: &State, id: NodeId, ending: impl Fn(Token) -> bool) -> Option<v1::Desired> {
+pub fn desired(
+    state: &State,
+    id: NodeId,
+    gangs: &mut GangCache,
+    ending: impl Fn(Token) -> bool,
+) -> Option<v1::Desired> {
     let node = &state.nodes.get(&id)?.value;
     let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
-    let leases = tokens.iter().filter_map(|token| desired_lease(state, id, node, *token, ending(*token))).collect();
+    let leases =
+        tokens.iter().filter_map(|token| desired_lease(state, id, node, *token, gangs, ending(*token))).collect();
     Some(v1::Desired {
         cluster_id: proto::hex::encode(&state.meta.cluster),
         incarnation: state.meta.generation,
@@ -41,6 +60,7 @@ pub(super) fn desired_lease(
     id: NodeId,
     node: &Node,
     token: Token,
+    gangs: &mut GangCache,
     ending: bool,
 ) -> Option<v1::DesiredLease> {
     let lease = &state.leases.get(&token)?.value;
@@ -65,6 +85,12 @@ pub(super) fn desired_lease(
     let recorded = restore_from(state, lease);
     let is_superseded = !recorded.is_empty() && state.persists(lease.task.job);
     let managed = version.filter(|restore| !restore.path.is_empty() && !is_superseded);
+    let is_slurm = state.body(lease.task.job).and_then(|body| body.attached.as_ref()).is_some_and(|it| it.slurm);
+    let (job_nodes, peers) = match is_slurm {
+        false => (None, Vec::new()),
+        true if node.has_agent_before_0_6() => (None, peers(state, lease)),
+        true => (Some(gangs.nodes_of(state, token, lease)), Vec::new()),
+    };
     Some(v1::DesiredLease {
         token: token.0,
         job_id: lease.task.job.0,
@@ -105,7 +131,8 @@ pub(super) fn desired_lease(
         devices: part.devices.iter().map(|(of, bits)| (of.to_owned(), bits)).collect(),
         notice: notice.unwrap_or_default(),
         master_waits: master_waits(state, lease),
-        peers: peers(state, lease),
+        job_nodes,
+        peers,
         server_port: lease.server.as_ref().map_or(0, |server| server.port.into()),
         ready_urls: lease.ready_urls.clone(),
     })
@@ -117,17 +144,13 @@ fn start_notice(state: &State, lease: &Lease, token: Token) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// The job's nodes, for jobs whose processes receive that list.
+/// The job's nodes, by their node ranks.
 fn peers(state: &State, lease: &Lease) -> Vec<v1::JobMachine> {
-    let attached = state.body(lease.task.job).and_then(|body| body.attached.as_ref());
     let peer = |part: &Part| v1::JobMachine {
         node: state.node_name(part.node).to_owned(),
         cores: part.cores_by_numa.iter().map(|cores| u32::from(*cores)).sum(),
     };
-    match attached {
-        Some(attached) if attached.slurm => lease.parts.iter().map(peer).collect(),
-        _ => Vec::new(),
-    }
+    lease.parts.iter().map(peer).collect()
 }
 
 /// The newest checkpoint of an earlier attempt.
@@ -167,4 +190,40 @@ fn master_waits(state: &State, lease: &Lease) -> bool {
 /// GPU UUIDs in rank order.
 pub fn gpu_uuids(node: &Node, part: &Part) -> Vec<String> {
     part.gpu_order.iter().filter_map(|slot| node.gpus.get(usize::from(*slot))).map(enum_names::gpu_uuid).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::Message;
+    use statemachine::command::RegisterNode;
+
+    use super::*;
+    use crate::leader::world::{World, job, new_node, on_nodes};
+
+    /// What each node of a Slurm gang is sent, if their agents have this version.
+    fn leases_of_gang(size: u8, version: &str) -> Vec<v1::DesiredLease> {
+        let mut world = World::new();
+        let machine = |n: u8| RegisterNode { version: version.into(), ..new_node(&format!("n{n:03}"), n, 1) };
+        let nodes: Vec<NodeId> = (1..=size).map(|n| world.register(machine(n)).0).collect();
+        let mut gang = job(on_nodes(size.into()).gpus(1));
+        gang.body.attached.get_or_insert_default().slurm = true;
+        let gang = world.submit(gang);
+        world.place(gang, &nodes).unwrap();
+        let mut gangs = GangCache::default();
+        nodes.iter().flat_map(|node| desired(&world.state, *node, &mut gangs, |_| false).unwrap().leases).collect()
+    }
+
+    #[test]
+    fn the_bytes_sent_to_a_slurm_gang_grow_in_proportion_to_its_nodes() {
+        let [small, large] = [10, 100].map(|size| leases_of_gang(size, "0.6.0"));
+        assert_eq!(large[99].job_nodes.as_ref().unwrap().hostlist, "n[001-100]");
+        let [small, large] = [small, large].map(|leases| leases.iter().map(Message::encoded_len).sum::<usize>());
+        assert!(large <= 11 * small, "{small} and {large}");
+    }
+
+    #[test]
+    fn an_agent_of_0_5_0_is_sent_each_name_of_its_slurm_gang() {
+        let lease = leases_of_gang(2, "0.5.0").remove(1);
+        assert_eq!(Vec::from_iter(lease.peers.iter().map(|peer| peer.node.as_str())), ["n001", "n002"]);
+    }
 }

@@ -12,7 +12,9 @@ use tokio::sync::{Notify, mpsc};
 
 use super::affected_nodes::{Affected, AffectedNodes};
 use super::desired_delta::DesiredDelta;
+use super::desired_set::GangCache;
 use crate::leader::LeaderContext;
+use crate::leader::checkpoints::NOTIFICATION;
 use crate::leader::rate_limiter::{self, RateLimiter};
 
 /// Under sustained load, changes within this interval are merged into one message.
@@ -83,10 +85,14 @@ impl AgentStream {
         }
     }
 
-    /// Like [`Self::send`], but leaves room for acknowledgements.
+    /// Sends a notification about checkpoints, but leaves room for acknowledgements. The last ones that fit ask for a
+    /// full report, which stands in for those that are dropped.
     fn notify(&self, message: v1::leader_message::What) {
-        if self.acks.capacity() > MAX_PENDING_ACKS / 2 {
+        let room = self.acks.capacity();
+        if room > MAX_PENDING_ACKS * 3 / 4 {
             self.send(message);
+        } else if room > MAX_PENDING_ACKS / 2 {
+            self.send(NOTIFICATION);
         }
     }
 
@@ -158,10 +164,13 @@ impl LeaderContext {
         let map = self.links.map();
         let lease_tracker = self.lease_tracker();
         let state = self.replica.state();
+        let mut gangs = GangCache::default();
         for (node, affected) in affected {
             if let Some(link) = map.get(node) {
                 link.offer(|offered| {
-                    offered.follow(&state, *node, affected, |token| lease_tracker.withholds(&state, token, *node))
+                    offered.follow(&state, *node, affected, &mut gangs, |token| {
+                        lease_tracker.withholds(&state, token, *node)
+                    })
                 });
             }
         }
@@ -204,6 +213,15 @@ mod tests {
             drop(link);
             assert!(end.next().await.is_none());
         }
+    }
+
+    #[test]
+    fn dropped_notifications_are_preceded_by_one_that_asks_for_a_full_report() {
+        use crate::leader::checkpoints::notification;
+        let (link, mut end) = AgentStream::new();
+        (1..100).for_each(|job| link.notify(notification(vec![job])));
+        let queued = Vec::from_iter(std::iter::from_fn(|| end.acks.try_recv().ok()));
+        assert_eq!((queued.first(), queued.last()), (Some(&notification(vec![1])), Some(&NOTIFICATION)));
     }
 
     #[test]

@@ -5,10 +5,11 @@ mod obsolete;
 pub mod persist;
 pub mod placement;
 pub mod removals;
+pub mod scope;
 pub mod sync;
 pub mod view;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,8 +30,14 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// A removal is announced to all nodes, because only they know where its files are. That is too costly to repeat for ever.
 const REMOVAL_REPEATS: u32 = 3;
 
+/// Asks for a full report.
 pub const NOTIFICATION: v1::leader_message::What =
-    v1::leader_message::What::CheckpointsChanged(v1::CheckpointsChanged {});
+    v1::leader_message::What::CheckpointsChanged(v1::CheckpointsChanged { jobs: Vec::new() });
+
+/// Asks for a report that covers these jobs.
+pub fn notification(jobs: Vec<u64>) -> v1::leader_message::What {
+    v1::leader_message::What::CheckpointsChanged(v1::CheckpointsChanged { jobs })
+}
 
 type Sets = Table<JobId, CheckpointSet>;
 
@@ -39,14 +46,21 @@ pub fn concerns(state: &State, node: NodeId) -> bool {
     state.checkpoints_on(node).next().is_some() || !state.removals.is_empty()
 }
 
-/// The nodes to notify.
-pub fn affected_nodes(before: &Sets, after: &Sets) -> BTreeSet<NodeId> {
+/// The nodes to notify, each with its changed jobs.
+pub fn affected_nodes(before: &Sets, after: &Sets) -> BTreeMap<NodeId, Vec<u64>> {
     // A copy that only one of two jobs needs is reported again and again, so a report alone must not cause the next.
     let is_visible = |[old, new]: &[Option<&CheckpointSet>; 2]| {
         old.map(|set| (&set.versions, &set.restore)) != new.map(|set| (&set.versions, &set.restore))
     };
-    let changed = after.changed_since(before).map(|job| [before.get(job), after.get(job)]).filter(is_visible);
-    changed.flatten().flatten().flat_map(CheckpointSet::nodes).collect()
+    let mut affected = BTreeMap::<NodeId, Vec<u64>>::new();
+    for job in after.changed_since(before) {
+        let sets = [before.get(job), after.get(job)];
+        if is_visible(&sets) {
+            let nodes: BTreeSet<NodeId> = sets.into_iter().flatten().flat_map(CheckpointSet::nodes).collect();
+            nodes.into_iter().for_each(|node| affected.entry(node).or_default().push(job.0));
+        }
+    }
+    affected
 }
 
 pub(super) async fn notify_agents(context: Arc<LeaderContext>) {
@@ -70,7 +84,9 @@ pub(super) async fn notify_agents(context: Arc<LeaderContext>) {
             let nodes = context.replica.with_state(|state| state.nodes.clone());
             nodes.iter().for_each(|(node, _)| context.links.send(*node, NOTIFICATION));
         }
-        affected_nodes(&seen, &sets).into_iter().for_each(|node| context.links.send(node, NOTIFICATION));
+        for (node, jobs) in affected_nodes(&seen, &sets) {
+            context.links.send(node, if is_repeat { NOTIFICATION } else { notification(jobs) });
+        }
         seen = sets;
         tokio::time::sleep(COALESCE_INTERVAL).await;
     }

@@ -7,8 +7,8 @@
 //! 2. It builds the [`reply`] from the resulting state: what the node should capture, pull, keep and delete, and how
 //!    far each request has got.
 //!
-//! Each report lists all of the node's copies, and each reply all of its assignments. So the next sync makes up for a
-//! lost one, also under a new leader.
+//! For the jobs in its [`Scope`], a report lists all of the node's copies, and the reply all of its assignments. A full
+//! report follows a failed sync and a reconnect, and so makes up for whatever was lost, also under a new leader.
 //!
 //! The reply accounts for every reported copy, as assigned, obsolete or surplus, because agents up to 0.4.0 delete a
 //! copy that it omits.
@@ -26,6 +26,7 @@ use super::obsolete::{is_obsolete, is_superseded};
 use super::persist::{awaits_capture, finished_jobs, trigger_of, trigger_to_proto};
 use super::placement::stalled_shard;
 use super::removals;
+use super::scope::Scope;
 use super::view::replication_warning;
 use crate::leader::node_needs::{Inventory, needs};
 
@@ -35,7 +36,7 @@ const MAX_PULLS: usize = 8;
 /// A shard's version, and its index in that version.
 type ShardKey = (VersionId, u32);
 
-fn split(id: Option<v1::ShardId>) -> ShardKey {
+pub(super) fn split(id: Option<v1::ShardId>) -> ShardKey {
     let v1::ShardId { token, sequence, index } = id.unwrap_or_default();
     (VersionId { token: Token(token), sequence }, index)
 }
@@ -59,10 +60,12 @@ pub fn proves_upgrade(state: &State, request: &v1::SyncCheckpointsRequest) -> bo
 /// The commands that record the node's report. Jobs for which it changes nothing are left out, so an idle sync adds
 /// nothing to the log.
 pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsRequest) -> Vec<Command> {
-    if state.meta.level < 4 {
+    let scope = Scope::of(request);
+    if state.meta.level < 4 || scope.is_too_narrow(state, node, request) {
         return Vec::new();
     }
-    let mut reports = job_reports(state, node, request);
+    let mut reports = job_reports(state, node, &scope, request);
+    reports.retain(|report| scope.covers(report.job));
     reports.retain(|report| state.checkpoints_after(node, report).as_ref() != state.checkpoints.get(&report.job));
     reports
         .chunks(MAX_JOBS_PER_COMMAND)
@@ -71,9 +74,9 @@ pub fn commands(state: &State, node: NodeId, request: &v1::SyncCheckpointsReques
 }
 
 /// Divides the node's report by job.
-fn job_reports(state: &State, node: NodeId, request: &v1::SyncCheckpointsRequest) -> Vec<JobReport> {
+fn job_reports(state: &State, node: NodeId, scope: &Scope, request: &v1::SyncCheckpointsRequest) -> Vec<JobReport> {
     let shards = reported_shards(state, request);
-    let jobs = jobs_by_version(state, node, &shards);
+    let jobs = jobs_by_version(state, node, scope, &shards);
     let jobs_of = |version: VersionId| jobs.get(&version).into_iter().flatten();
 
     // An empty report is needed too: it says that the node no longer has the job's copies.
@@ -141,11 +144,12 @@ fn is_recordable(state: &State, shard: &v1::Shard) -> bool {
 fn jobs_by_version(
     state: &State,
     node: NodeId,
+    scope: &Scope,
     shards: &[(&v1::Shard, ShardContent)],
 ) -> BTreeMap<VersionId, BTreeSet<JobId>> {
     let mut jobs = BTreeMap::<VersionId, BTreeSet<JobId>>::new();
     let restored_sets = restoring(state, node).map(|(_, job, set, _)| (job, set));
-    for (job, set) in state.checkpoints_on(node).chain(restored_sets) {
+    for (job, set) in scope.sets_on(state, node).into_iter().chain(restored_sets) {
         for version in &set.versions {
             jobs.entry(version.id).or_default().insert(job);
         }
@@ -191,7 +195,11 @@ pub fn reply(
     request: &v1::SyncCheckpointsRequest,
     source: impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
 ) -> v1::SyncCheckpointsReply {
-    let mut assignments = assigned_shards(state, node, &source);
+    let scope = Scope::of(request);
+    if scope.is_too_narrow(state, node, request) {
+        return v1::SyncCheckpointsReply::default();
+    }
+    let mut assignments = assigned_shards(state, node, &scope, &source);
     // A copy that is not assigned is deleted only if it is known to be obsolete. Otherwise it stays as surplus.
     let mut obsolete = Vec::new();
     for copy in &request.copies {
@@ -205,19 +213,20 @@ pub fn reply(
     let directories = classify_directories(state, &request.directories);
     let statuses = request.requests.iter().map(|request| status(state, request));
     v1::SyncCheckpointsReply {
-        sequence: newest_sequence(state, node, request),
+        sequence: newest_sequence(state, node, &scope, request),
         assignments: assignments.into_values().collect(),
         statuses: statuses.map(|(phase, message)| v1::SnapshotStatus { phase: phase.into(), message }).collect(),
         restores: pending_restores(state, node, &source),
         max_bytes: state.meta.settings.planning.checkpoints.max_bytes(),
-        is_replicating: needs(state, inventory, node).iter().any(|need| need.delays_shutdown),
+        is_replicating: scope.is_partial() || needs(state, inventory, node).iter().any(|need| need.delays_shutdown),
         obsolete,
         superseded_directories: directories.superseded,
         final_directories: directories.of_ended_jobs,
         captured_directories: directories.captured,
-        finished_jobs: finished_jobs(state, node),
+        finished_jobs: if scope.is_partial() { Vec::new() } else { finished_jobs(state, node) },
         allows_holes: state.meta.level >= 6,
         removals: request.last_removal.map(|last| removals::after(state, Token(last))).unwrap_or_default(),
+        accepts_partial: true,
         // `InputCopies::complete_reply` fills these in.
         input_assignments: Vec::new(),
         surplus_inputs: Vec::new(),
@@ -228,9 +237,10 @@ pub fn reply(
 fn assigned_shards(
     state: &State,
     node: NodeId,
+    scope: &Scope,
     source: &impl Fn(v1::Tree, NodeId) -> Option<v1::TreeSource>,
 ) -> BTreeMap<ShardKey, v1::ShardAssignment> {
-    let sets = state.checkpoints_on(node);
+    let sets = scope.sets_on(state, node).into_iter();
     let mut versions: Vec<_> = sets.flat_map(|(job, set)| set.versions.iter().map(move |it| (job, set, it))).collect();
     versions.sort_by_key(|(.., version)| version.wall_ms);
 
@@ -304,10 +314,10 @@ fn pending_restores(
 }
 
 /// The number of the node's newest recorded report. An agent whose numbers are lower continues from it.
-fn newest_sequence(state: &State, node: NodeId, request: &v1::SyncCheckpointsRequest) -> u64 {
+fn newest_sequence(state: &State, node: NodeId, scope: &Scope, request: &v1::SyncCheckpointsRequest) -> u64 {
     let shards = request.copies.iter().chain(&request.requests);
     let reported_sets = shards.filter_map(|shard| state.checkpoints.get(&JobId(shard.job_id)));
-    let recorded_sets = state.checkpoints_on(node).map(|(_, set)| set);
+    let recorded_sets = scope.sets_on(state, node).into_iter().map(|(_, set)| set);
     reported_sets.chain(recorded_sets).filter_map(|set| set.reports.get(&node)).copied().max().unwrap_or(0)
 }
 

@@ -235,7 +235,10 @@ fn an_expired_lease_on_a_node_with_weak_kill_is_not_extended_or_expired_again() 
 fn an_expiring_lease_leaves_the_desired_set_only_if_it_has_not_started() {
     let mut site = Site::new();
     let held = |site: &Site| {
-        let set = desired(&site.world.state, site.node, |token| site.tracker.is_ending(token, site.node)).unwrap();
+        let set = desired(&site.world.state, site.node, &mut Default::default(), |token| {
+            site.tracker.is_ending(token, site.node)
+        })
+        .unwrap();
         set.leases.iter().map(|lease| lease.token).collect::<Vec<_>>()
     };
     assert_eq!(held(&site), vec![site.token.0]);
