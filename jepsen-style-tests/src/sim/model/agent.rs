@@ -502,6 +502,9 @@ impl World {
                 self.launched(agent, process_epoch, &launch, port, ranks);
                 continue;
             };
+            if script.persists {
+                self.pin_directory(agent, lease.token, lease.job_id);
+            }
             for local in 0..lease.ranks {
                 let watch = ShimCore::new(grace_ms, lease.limit_ms);
                 let shim = Shim::new(watch, launch.deadline, launch.open, script);

@@ -158,16 +158,21 @@ impl World {
         step < MAX_SAVES
     }
 
-    /// A rank is starting. If its job persists, the agent keeps the directory for the capture after the exit.
+    /// From its launch, the directory of an attempt that persists awaits the capture after the exit. So a gang's
+    /// version can be completed even if this node's ranks never start.
+    pub(super) fn pin_directory(&mut self, agent: usize, token: u64, job_id: u64) {
+        let directory = v1::CheckpointDirectory { token, job_id, has_saved: false, awaits_capture: true };
+        self.nodes[agent].disk.versions.add_directory(directory);
+        self.driver(agent).into_iter().for_each(|driver| driver.core.track(directory));
+    }
+
+    /// A rank is starting. If its job persists, it writes to the directory from now on.
     pub(super) fn watch_directory(&mut self, agent: usize, (token, local): super::node::Key) {
-        let node = &mut self.nodes[agent];
+        let node = &self.nodes[agent];
         let persists = local == 0 && node.shims.get(&(token, local)).is_some_and(|shim| shim.script.persists);
         let Some(job_id) = node.disk.attempts.get(&token).map(|dir| dir.lease.job_id).filter(|_| persists) else {
             return;
         };
-        let directory = v1::CheckpointDirectory { token, job_id, has_saved: false, awaits_capture: true };
-        node.disk.versions.add_directory(directory);
-        self.driver(agent).into_iter().for_each(|driver| driver.core.track(directory));
         self.audit.versions.note_start(job_id, token);
         self.version_after(PERIODIC_INTERVAL_US, agent, VersionEvent::Periodic(token));
     }
