@@ -344,6 +344,7 @@ fn a_job_waits_for_the_silent_node_that_has_its_last_save() {
         }
         !cluster.job(&job).attempts.is_empty()
     });
+    cluster.until("the retry delay has passed", |cluster| !cluster.ares(&["why", &job]).ok().out.contains("BACKOFF"));
     cluster.ares(&["why", &job]).ok().shows(&[&part.node, "confirm-dead"]);
     cluster.agent(&part.node, &[]);
     until_output(&cluster, &job, "resumes from 900");
