@@ -247,6 +247,11 @@ allowed_accounts() {
   if [[ -e $DIR/accounts ]]; then cat -- "$DIR/accounts"; fi
 }
 
+# "own" admits the account that started the cluster, which need not be the root who adds an agent.
+is_private_to_root() {
+  [[ $EUID -eq 0 && -O $DIR/accounts && $(allowed_accounts) == own ]]
+}
+
 # Sets ACCESS, the options that give a replica or an agent the value $1 of --allow-accounts. Earlier releases can only allow all.
 access_options() {
   ACCESS=()
@@ -365,10 +370,12 @@ start_agent() (
   local home=$AGENTS/$1 name offset epoch state why
   local -A known=()
   offset=$(log_size "$home")
-  local servers='' token='' mock=''
+  local servers='' token='' mock='' root_jobs_if_private=''
   local -a options=()
   # shellcheck disable=SC1091
   source "$home/start"
+  # Checked at each start, so that opening the cluster gives no other account jobs as root.
+  if [[ -n $root_jobs_if_private ]] && is_private_to_root; then options=(--allow-root-jobs "${options[@]}"); fi
   export ARES_SERVER=$servers ARES_CLUSTER='' ARES_JOIN_TOKEN=$token ARES_MOCK_GPU=$mock
   for name in "$1" "$(machine_of "$1")"; do
     read -r epoch _ < <(node_state "$name")
