@@ -242,6 +242,7 @@ fn whole_nodes(site: &Site) {
     assert_eq!(site.recorded(&job, "AllocCPUS"), cores.trim_end());
     unrequested_resources(site, 2 * cores.trim_end().parse::<u32>().expect("a number"));
     site.run(&["seff", &job]).ok().shows(&["State: COMPLETED (exit code 0)", &format!("Cores per node: {cores}")]);
+    site.run(&["seff", &format!("{job}.0")]).code(1).says(&["sacct"]);
 }
 
 /// Beside a one-core job, a plain job gets the other cores. An exclusive one waits, and then gets everything.

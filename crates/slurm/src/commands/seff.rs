@@ -31,6 +31,12 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if named.is_empty() {
         return Err(SlurmError::new("specify a job, for example: seff 17"));
     }
+    // The batch step stands for the job. Any other would get the job's figures under its own name.
+    if named.iter().any(|job| job.step.as_ref().is_some_and(|step| step != "batch")) {
+        return Err(SlurmError::new(
+            "only whole jobs have a report; for steps, use: sacct -j JOB -o JobID,Elapsed,AllocCPUS,TotalCPU,MaxRSS",
+        ));
+    }
     let client = client(global)?;
     let mut seen = runtime()?.block_on(lookup::named(&client, &named, true))?;
     if seen.is_empty() {
