@@ -510,8 +510,8 @@ impl Shim {
         }
         if let Some(output) = self.output.take() {
             output.finish(OUTPUT_DRAIN_TIMEOUT);
-            last_line.iter().for_each(|line| self.note(line));
         }
+        last_line.iter().for_each(|line| self.note(line));
         let is_own = matches!(&outcome, Outcome::Exited { cause: Cause::Own, used, .. } if !used.out_of_memory);
         let left = if is_own { std::mem::take(&mut self.left) } else { Vec::new() };
         let ended = |outcome: &Outcome| ExitRecord { outcome: outcome.clone(), wall_ms: wall_ms(), left: left.clone() };
