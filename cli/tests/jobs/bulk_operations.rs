@@ -182,7 +182,7 @@ fn from_checkpoints(cluster: &Cluster) {
 
 fn another_place(cluster: &Cluster) {
     let (one, other) = (held(cluster, "tune"), held(cluster, "tune"));
-    cluster.ares(&["update", &one]).misused(&["--time-limit", "--priority"]);
+    cluster.ares(&["update", &one]).misused(&["--time-limit", "--nice"]);
     let expected = format!("Job {one} has priority 5, nice 3 now.");
     cluster.ares(&["update", &one, "--priority", "5", "--nice", "3"]).ok().says(&[&expected]);
     let expected = [&format!("Changing 2 jobs of {USER}: {one}-{other}.") as &str, "2 jobs changed."];
