@@ -227,37 +227,43 @@ mod tests {
     #[tokio::test]
     async fn unfinished_handshakes_hold_at_most_half_of_the_free_connections() {
         const PREFACE: [u8; 24] = [0; 24];
-        const ESTABLISHED: u8 = 6;
-        const FREE: u8 = 4;
-        let secure = Tls::for_client(trust::Authority::generate().unwrap().ca()).unwrap();
-        for tls in [None, Some(secure)] {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let addr = listener.local_addr().unwrap();
-            let mut accepted = incoming_up_to(listener, (ESTABLISHED + FREE).into(), tls, AllowedAccounts::All);
-            let server = tokio::spawn(async move {
-                while let Some(Ok(connection)) = accepted.next().await {
-                    let (mut from, mut to) = tokio::io::split(connection);
-                    tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
-                }
-            });
-            let echoes = async |client: &mut TcpStream| {
-                client.write_all(&PREFACE).await.is_ok() && client.read_exact(&mut [0; PREFACE.len()]).await.is_ok()
-            };
-            // Each has an address of its own, since a secure port also limits each source.
-            let mut clients = Vec::new();
-            for number in 0..=ESTABLISHED + FREE / 2 {
-                let socket = tokio::net::TcpSocket::new_v4().unwrap();
-                socket.bind(([127, 0, 0, 2 + number], 0).into()).unwrap();
-                let mut client = socket.connect(addr).await.unwrap();
-                assert!(number >= ESTABLISHED || echoes(&mut client).await);
-                clients.push(client);
+        const ESTABLISHED: usize = 6;
+        const FREE: usize = 4;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let mut accepted = incoming_up_to(listener, ESTABLISHED + FREE, None, AllowedAccounts::All);
+        tokio::spawn(async move {
+            while let Some(Ok(connection)) = accepted.next().await {
+                let (mut from, mut to) = tokio::io::split(connection);
+                tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await });
             }
-            let (established, silent) = clients.split_at_mut(ESTABLISHED.into());
-            let closed = tokio::time::timeout(HANDSHAKE_TIMEOUT / 2, silent[0].read(&mut [0])).await;
-            assert!(matches!(closed, Ok(Ok(0) | Err(_))), "the oldest stays open: {closed:?}");
-            assert!(echoes(&mut silent[1]).await && echoes(&mut established[0]).await);
-            server.abort();
+        });
+        let echoes = async |client: &mut TcpStream| {
+            client.write_all(&PREFACE).await.is_ok() && client.read_exact(&mut [0; PREFACE.len()]).await.is_ok()
+        };
+        let mut clients = Vec::new();
+        for number in 0..=ESTABLISHED + FREE / 2 {
+            let mut client = TcpStream::connect(addr).await.unwrap();
+            assert!(number >= ESTABLISHED || echoes(&mut client).await);
+            clients.push(client);
         }
+        let (established, silent) = clients.split_at_mut(ESTABLISHED);
+        let closed = tokio::time::timeout(HANDSHAKE_TIMEOUT / 2, silent[0].read(&mut [0])).await;
+        assert!(matches!(closed, Ok(Ok(0) | Err(_))), "the oldest stays open: {closed:?}");
+        assert!(echoes(&mut silent[1]).await && echoes(&mut established[0]).await);
+    }
+
+    #[tokio::test]
+    async fn an_evicted_tls_handshake_does_not_wait_for_its_timeout() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let tls = Tls::for_client(trust::Authority::generate().unwrap().ca()).unwrap();
+        let acceptor = Arc::new(Acceptor::new(Some(tls), AllowedAccounts::All, 2));
+        let _silent = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut unfinished = Handshakes::default();
+        let (oldest, _newest) = (unfinished.begin(1), unfinished.begin(0));
+        let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+        let handshake = acceptor.handshake(listener.accept().await.unwrap().0, oldest, permit);
+        assert!(matches!(tokio::time::timeout(HANDSHAKE_TIMEOUT / 2, handshake).await, Ok(None)));
     }
 
     #[tokio::test]
