@@ -60,8 +60,8 @@ pub struct Cycles {
     cooldown_until: Option<Duration>,
     is_quick: bool,
     last: LastCycle,
-    /// Whether the time by which all live nodes have reported to this leader has passed.
-    are_reports_in: bool,
+    /// Whether a start was held shortly before the time by which all live nodes have reported to this leader.
+    was_holding_early: bool,
 }
 
 /// How the last cycle ended.
@@ -87,7 +87,7 @@ impl Cycles {
             cooldown_until: None,
             is_quick: false,
             last: LastCycle::Complete,
-            are_reports_in: false,
+            was_holding_early: false,
         }
     }
 
@@ -97,11 +97,15 @@ impl Cycles {
     }
 
     /// Whether to take over once more, counting the unusable nodes as dead. That is due once, if a start is still held
-    /// for a node that has not reported since the election: the node was probably dead before.
+    /// for a node that has not reported since the election: the node was probably dead before. A node that has
+    /// reported cannot fall silent before the heartbeat timeout, so a hold that begins later keeps its full time.
     pub fn must_take_over_again(&mut self, since_election: Duration) -> bool {
-        let is_due = !self.are_reports_in && since_election >= Duration::from_millis(HEARTBEAT_TIMEOUT_MS);
-        self.are_reports_in |= is_due;
-        is_due && self.limits.carryover.is_holding()
+        let is_holding = self.limits.carryover.is_holding();
+        if since_election < Duration::from_millis(HEARTBEAT_TIMEOUT_MS) {
+            self.was_holding_early = is_holding;
+            return false;
+        }
+        std::mem::take(&mut self.was_holding_early) && is_holding
     }
 
     /// The longest wait for a change.

@@ -115,11 +115,16 @@ fn a_new_leader_takes_over_again_once_if_a_node_of_a_planned_start_has_not_repor
     let nodes = [("n1", 1), ("n2", 2)].map(|(name, seed)| world.register(new_node(name, seed, 2)).0);
     world.submit(job(Shape { nodes: 2, ..gpus(2) }));
     let (state, timeout) = (&world.state, Duration::from_millis(HEARTBEAT_TIMEOUT_MS));
-    for (unusable, is_due) in [(&nodes[..1], true), (&[], false)] {
+    // The nodes that are unusable before the timeout, and after it.
+    let (one, none) = (&nodes[..1], &nodes[..0]);
+    for (early, late, is_due) in [(one, one, true), (none, none, false), (one, none, false), (none, one, false)] {
         let mut cycles = Cycles::new(MAX_FRONT_JOBS);
         cycles.take_over(PreviousPlan::reconstruct(state, &mut Cache::default(), &BTreeSet::new()));
-        let made = plan(state, &mut Cache::default(), &cycles.limits(), &unusable.iter().copied().collect());
-        cycles.planned(&made, made.carryover(state), Cost::from_plan(&made, MS), Duration::ZERO);
-        assert_eq!([timeout - MS, timeout, timeout].map(|at| cycles.must_take_over_again(at)), [false, is_due, false]);
+        let answers = [(early, timeout - MS), (late, timeout), (late, timeout)].map(|(unusable, at)| {
+            let made = plan(state, &mut Cache::default(), &cycles.limits(), &unusable.iter().copied().collect());
+            cycles.planned(&made, made.carryover(state), Cost::from_plan(&made, MS), at);
+            cycles.must_take_over_again(at)
+        });
+        assert_eq!(answers, [false, is_due, false]);
     }
 }
