@@ -57,7 +57,12 @@ LAUNCHERS = (
     Launcher("uv", UV_RUN + " {worker}", ("uv",)),
     Launcher("micromamba", "micromamba run --prefix {prefix} {python} {worker}", ("micromamba",)),
     Launcher("torchrun", TORCHRUN + " {standalone} {worker}", ("torchrun",), spawns_ranks=True),
-    Launcher("uv-torchrun", f"{UV_RUN} {TORCHRUN} {{standalone}} {{worker}}", ("uv", "torchrun"), spawns_ranks=True),
+    Launcher(
+        "uv-torchrun",
+        f"env COMPUTES=1 {UV_RUN} {TORCHRUN} {{standalone}} {{worker}}",
+        ("uv", "torchrun"),
+        spawns_ranks=True,
+    ),
     Launcher(
         "accelerate",
         "sh -c 'accelerate launch --multi_gpu --num_machines $ARES_NODES --machine_rank $NODE_RANK --num_processes 2"

@@ -15,6 +15,7 @@ These variables select variants:
   PERSISTENT_DIR       each rank saves a shard and a log there, and the files above are in TRAINING_DIR
   SPAWN_WORKER         the rank is a child with faulthandler, as with torch's mp.spawn and @record
   CHILD_ENGINE         each step needs a child that exits on SIGTERM, like vLLM's engine
+  COMPUTES             the rank uses enough CPU time for Ares to tell it from a launcher that forwards warnings
 """
 
 import dataclasses
@@ -38,6 +39,7 @@ from typing import TextIO
 from model import WORLD_SIZE, Model, Shard
 
 STEP_INTERVAL = 0.5
+MIN_CPU_SECONDS = 1.2
 MAX_STEPS = 1_000_000
 LOADER_WORKERS = 2
 PEER_TIMEOUT = 600
@@ -254,6 +256,8 @@ def main(backend: str, ares: str) -> None:
         else:
             save_shared(model, ares, not_before)
 
+    while "COMPUTES" in os.environ and time.process_time() < MIN_CPU_SECONDS:
+        model.digest()
     log("resumed", model.step, os.environ["ARES_NODE"])
     for sample in samples:
         requests = (RANK == 0 and take_request(name) for name in ("finish", "save"))
