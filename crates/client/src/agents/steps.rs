@@ -23,7 +23,7 @@ use super::log_stream::copy;
 use super::logs::each_attempt;
 use super::printer::Lines;
 use super::source::{OutputSelector, Source, agent_timeout, check_rank, in_time, is_refusal, source};
-use crate::connect::calls::known;
+use crate::connect::calls::{STATUS_TIMEOUT, known};
 use crate::connect::follow::{Follower, adopted_job};
 use crate::exit::{CONFLICT, FAILURE, Failure, INTERRUPTED, Outcome, UNAVAILABLE};
 use crate::input::stdin::MAX_CHUNK_BYTES;
@@ -114,7 +114,7 @@ pub async fn conclude(follower: &Follower, over: SessionEnd, (job_id, token): (u
 async fn end_of_attempt(follower: &Follower, job_id: u64, token: u64) -> Option<String> {
     let began = Instant::now();
     loop {
-        let job = tokio::time::timeout(LIVENESS_CHECK_DELAY, current(follower, job_id)).await.ok()?.ok()?;
+        let job = tokio::time::timeout(STATUS_TIMEOUT, current(follower, job_id)).await.ok()?.ok()?;
         if job.token != token || began.elapsed() >= LIVENESS_CHECK_DELAY {
             return ended_within(&job, token);
         }
