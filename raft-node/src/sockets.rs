@@ -15,6 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 use tower::util::{MapResponse, ServiceExt};
 use trust::{AllowedAccounts, Role, Tls};
 
+pub use proto::server::listen;
 pub use tokio::net::TcpListener;
 
 /// Data must reach the other machine's kernel within this time. Otherwise the link counts as cut, and the connection is

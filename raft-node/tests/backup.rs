@@ -113,7 +113,7 @@ async fn a_restored_backup_starts_a_new_generation_that_replicas_can_join() {
     replica.shutdown().await;
     drop(replica);
     let replica = start(&dir, &peer).await;
-    let listener = tokio::net::TcpListener::bind(&peer.api_addr).await.expect("its own address");
+    let listener = proto::server::listen(peer.api_addr.parse().expect("an address")).await.expect("its own address");
     let server = tonic::transport::Server::builder().add_service(ClusterServer::new(api(&replica)));
     let serving = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     let mode = Mode::Join { addr: peer.api_addr.clone() };

@@ -27,6 +27,10 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// After a failed `accept`, as when file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
+/// How long to wait for a port that is in use. A listener outlives its closing while a child that was just forked has
+/// not yet called exec, and a killed process holds its ports until the kernel has freed its memory.
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy)]
 pub enum Port {
@@ -54,10 +58,18 @@ impl Port {
     }
 }
 
-/// Binds the port of clients and agents. As many connections may wait there as the kernel allows, since all agents come at once to a
+/// Binds a replica's port. As many connections may wait there as the kernel allows, since all agents come at once to a
 /// new leader. With the library's 128 most would be dropped, and their agents would take the leader for unreachable.
 pub async fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
-    let listener = TcpListener::bind(addr).await?;
+    let began = Instant::now();
+    let listener = loop {
+        match TcpListener::bind(addr).await {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < PORT_RELEASE_TIMEOUT => {
+                tokio::time::sleep(BIND_RETRY_DELAY).await;
+            }
+            bound => break bound?,
+        }
+    };
     rustix::net::listen(&listener, i32::MAX)?;
     Ok(listener)
 }
@@ -188,6 +200,19 @@ mod tests {
     fn connection_limits_reserve_file_descriptors_for_storage() {
         let left = |files| files - Port::Api.connections(files) - Port::Peers.connections(files);
         assert_eq!([64, 1_024, 8_192, 20_000, 524_288].map(left), [16, 256, 2_048, 2_048, 2_048]);
+    }
+
+    #[tokio::test]
+    async fn listening_waits_briefly_for_a_port_in_use() {
+        // On 127.0.0.1, an outgoing connection could take the port once it is released.
+        let holder = std::net::TcpListener::bind("127.0.0.2:0").unwrap();
+        let addr = holder.local_addr().unwrap();
+        assert_eq!(listen(addr).await.unwrap_err().kind(), io::ErrorKind::AddrInUse);
+
+        let mut listening = Box::pin(listen(addr));
+        assert!(futures::poll!(&mut listening).is_pending());
+        drop(holder);
+        assert_eq!(listening.await.unwrap().local_addr().unwrap(), addr);
     }
 
     #[tokio::test]

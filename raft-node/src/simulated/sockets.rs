@@ -18,6 +18,10 @@ use turmoil::net::TcpStream;
 
 pub use turmoil::net::TcpListener;
 
+pub async fn listen(addr: std::net::SocketAddr) -> io::Result<TcpListener> {
+    TcpListener::bind(addr).await
+}
+
 /// The port on which simulated replicas talk.
 pub const PORT: u16 = 7_400;
 

@@ -18,7 +18,7 @@ use crate::raft::transport::peer_discovery;
 use crate::replica::{Parts, Peer, Replica};
 use crate::runtime::RuntimeGuard;
 use crate::server::address_monitor;
-use crate::sockets::TcpListener;
+use crate::sockets::{self, TcpListener};
 
 /// How long a joining replica tries to reach the group.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -141,7 +141,7 @@ async fn listen(options: &mut Options) -> Result<(TcpListener, Peer), StartError
         }
         tracing::warn!(%addr, "traffic between replicas is unencrypted on a non-loopback address");
     }
-    let listener = TcpListener::bind(addr).await.map_err(|err| refused(names::not_bound(addr, err).to_string()))?;
+    let listener = sockets::listen(addr).await.map_err(|err| refused(names::not_bound(addr, err).to_string()))?;
     let bound = listener.local_addr().map_err(|err| refused(err.to_string()))?;
     options.peer_listen = bound.to_string();
     let peer_addr = match &options.peer_advertise {

@@ -205,7 +205,7 @@ impl Group {
 
     pub async fn start(&mut self, n: usize, mode: Mode) -> Result<(), StartError> {
         let replica = Replica::start(self.options(n, mode)).await?;
-        let listener = TcpListener::bind(self.places[n].api_addr).await.expect("the API's port is free");
+        let listener = proto::server::listen(self.places[n].api_addr).await.expect("the API's port is free");
         let service = ClusterServer::new(JoinApi(replica.clone()));
         let api = tokio::spawn(async move {
             let server = tonic::transport::Server::builder();
