@@ -2,11 +2,11 @@
 
 use api_model::tasks;
 pub use api_model::tasks::{intersection, join, nth_of, unstarted, without};
+pub use api_model::view::array_summary as summary;
 use proto::v1;
 pub use vocabulary::array::MAX_RANGES;
 
 use crate::exit::Failure;
-use crate::output::humanize::counted;
 
 /// The limit before adjacent ranges are merged.
 const MAX_EXPANDED_RANGES: usize = 1 << 20;
@@ -149,22 +149,6 @@ pub fn label(job: &v1::Job) -> String {
 /// The indexes of an array that have not started, and are not held one by one.
 pub fn unheld(job: &v1::Job) -> Vec<v1::IndexRange> {
     all_without(&unstarted(job), &job.held_indexes)
-}
-
-/// `100 tasks: 88 not started, 4 under way, 7 succeeded, 1 failed`.
-pub fn summary(progress: &v1::ArrayProgress) -> String {
-    let counts = [
-        (progress.left, "not started"),
-        (progress.open, "under way"),
-        (progress.succeeded, "succeeded"),
-        (progress.failed, "failed"),
-        (progress.timed_out, "timed out"),
-        (progress.cancelled, "cancelled"),
-        (progress.skipped, "skipped"),
-    ];
-    let parts: Vec<String> =
-        counts.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();
-    format!("{}: {}", counted(progress.tasks, "task"), parts.join(", "))
 }
 
 /// The tasks of an array that were cancelled, each by itself or with the array, before they started.

@@ -1,12 +1,12 @@
 //! How a job ended.
 
-use api_model::request::job_inputs::awaited_job;
+use api_model::view::{describe_end, why_ended};
 use proto::v1;
-use vocabulary::{JobState, Verdict, compat};
+use vocabulary::{JobState, compat};
 
 use super::out_of_memory;
 use super::output_files::caveat;
-use crate::array::{label, summary};
+use crate::array::label;
 use crate::output::humanize::{span, spelled};
 
 /// Reports on stderr how the job ended.
@@ -22,23 +22,10 @@ pub fn report_job_end(job: &v1::Job) {
 
 /// How the job ended, in a few words, and further lines for its user; `None` if it has not ended.
 pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
-    let result = job.result.as_ref()?;
-    let exit = match &result.exit {
-        Some(exit) if result.has_exit && exit.signal > 0 => format!(", signal {}", exit.signal),
-        Some(exit) if result.has_exit => format!(", exit code {}", exit.code),
-        _ => String::new(),
-    };
-    let (why, tasks) = (why_ended(job, result), job.array.as_ref().map(summary));
-    if why.is_some() || tasks.is_some() {
-        let details: Vec<String> = [why, tasks].into_iter().flatten().collect();
-        return Some((format!("{}: {}", result.outcome, details.join("; ")), Vec::new()));
+    let (result, end) = (job.result.as_ref()?, describe_end(job)?);
+    if job.array.is_some() || why_ended(job, result).is_some() {
+        return Some((end, Vec::new()));
     }
-    let text = job.attempts.last().map(|attempt| attempt.text.as_str()).filter(|text| !text.is_empty());
-    let text = text.map(|text| of_script(job, text));
-    let why =
-        text.filter(|_| result.outcome != JobState::Succeeded).map(|text| format!(": {text}")).unwrap_or_default();
-    let cause = if result.cause.is_empty() { String::new() } else { format!("{}, ", result.cause) };
-    let end = format!("{} ({cause}attempt {}{exit}){why}", result.outcome, result.attempt);
     let mut more = Vec::new();
     if let Some(rank) = failed_rank(job).filter(|_| result.outcome != JobState::Succeeded) {
         more.push(format!("ares logs {} -r {rank} shows its full output{}.", job.id, caveat(job)));
@@ -59,18 +46,6 @@ pub fn more_time(job: &v1::Job) -> Option<String> {
     Some(format!("ares resubmit {} --time-limit {limit} runs it again with more time{from}.", label(job)))
 }
 
-/// A batch script is rank 0 of its job, and no task of srun.
-fn of_script(job: &v1::Job, text: &str) -> String {
-    let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
-    let is_alone = shape.is_some_and(|shape| shape.nodes == 1 && shape.ranks_per_node <= 1);
-    let body = job.spec.as_ref().and_then(|spec| spec.body.as_ref()).filter(|body| body.no_rank_variables);
-    let attached = body.and_then(|body| body.attached.as_ref());
-    let is_batch = attached.is_some_and(|attached| !attached.script.is_empty() && (attached.once || is_alone));
-    compat::split_rank(text)
-        .filter(|(rank, _)| *rank == 0 && is_batch)
-        .map_or_else(|| text.to_owned(), |(_, rest)| format!("its script {rest}"))
-}
-
 /// Where an ended job ran last, and what went wrong.
 pub fn place_and_cause(job: &v1::Job, result: &v1::Result) -> String {
     let last = job.attempts.last();
@@ -82,58 +57,6 @@ pub fn place_and_cause(job: &v1::Job, result: &v1::Result) -> String {
         why_ended(job, result).or(text).or_else(|| out_of_memory::killed(last?)),
     ];
     words.into_iter().flatten().collect::<Vec<_>>().join(": ")
-}
-
-/// Why a job ended, if its last attempt did not decide that.
-pub fn why_ended(job: &v1::Job, result: &v1::Result) -> Option<String> {
-    match result.cause.as_str() {
-        "" if result.outcome == JobState::Cancelled => cancelled(job, result),
-        "DEADLINE" => Some("it could no longer meet its deadline".to_owned()),
-        "PARENT" => {
-            let on_parent = job.spec.iter().flat_map(|spec| &spec.after).filter(|it| it.job_id == result.parent_id);
-            // Any end satisfies these two, so another dependency on the same job is the cause.
-            let after = on_parent.min_by_key(|after| ["afterany", "after"].contains(&after.kind.as_str()));
-            let mut inputs = job.spec.iter().flat_map(|spec| &spec.body).flat_map(|body| &body.inputs);
-            if after.is_some_and(|after| after.kind == "afterok")
-                && inputs.any(|input| awaited_job(input) == result.parent_id)
-            {
-                return Some(format!(
-                    "job {0} did not succeed, which --input requires without --after afterany:{0}",
-                    result.parent_id
-                ));
-            }
-            let kind = after.map(|after| after.kind.as_str()).or(is_skipped_alone(job).then_some("aftercorr"));
-            let wish = kind.map_or_else(|| "it".to_owned(), |kind| format!("--after {kind}"));
-            Some(format!("job {} did not satisfy the {wish} dependency", result.parent_id))
-        }
-        _ => None,
-    }
-}
-
-/// Whether this task was skipped because of the matching task in another array. A task does not keep its array's
-/// `--after`.
-pub fn is_skipped_alone(job: &v1::Job) -> bool {
-    let has_no_parents = job.spec.as_ref().is_some_and(|spec| spec.after.is_empty());
-    job.array_job_id != 0 && has_no_parents && job.result.as_ref().is_some_and(|result| result.cause == "PARENT")
-}
-
-/// Who cancelled a job that was not running. For a running job, the last verdict has this.
-fn cancelled(job: &v1::Job, result: &v1::Result) -> Option<String> {
-    let when = match result.attempt {
-        _ if job.array.is_some() => String::new(),
-        0 => " before it started".to_owned(),
-        attempt => format!(" after attempt {attempt}"),
-    };
-    let is_in_verdict = job.attempts.last().is_some_and(|last| last.verdict == Verdict::Cancelled);
-    match result.cancelled_by.as_str() {
-        _ if is_in_verdict => None,
-        // Only some of its tasks were cancelled.
-        "" if job.array.is_some() => None,
-        "" => Some(format!("it was cancelled{when}")),
-        // Requests from a guest's home cluster use the guest account.
-        user if user == job.user && !job.home.is_empty() => Some(format!("the loan of {} ended{when}", job.home)),
-        user => Some(format!("{user} cancelled it{when}")),
-    }
 }
 
 /// The hint for a job that was killed for no reason that Ares knows.
@@ -205,18 +128,5 @@ mod tests {
         assert_eq!(of_job(&job("OUT_OF_MEMORY")), 137);
         let (end, more) = ending(&job("")).unwrap_or_default();
         assert!(end.starts_with("FAILED (attempt 1") && more[0].contains("did not send that signal 9"), "{end}");
-    }
-
-    #[test]
-    fn a_skipped_job_names_the_dependency_that_failed() {
-        let why = |inputs: Vec<v1::JobInput>| {
-            let after = ["afterany", "afterok"].map(|kind| v1::After { kind: kind.into(), job_id: 7, delay_ms: 0 });
-            let body = Some(v1::Body { inputs, ..Default::default() });
-            let spec = Some(v1::JobSpec { after: after.to_vec(), body, ..Default::default() });
-            let result = v1::Result { cause: "PARENT".into(), parent_id: 7, ..Default::default() };
-            why_ended(&v1::Job { spec, ..Default::default() }, &result).unwrap_or_default()
-        };
-        assert!(why(Vec::new()).contains("--after afterok"));
-        assert!(why(vec![v1::JobInput { job_id: 7, ..Default::default() }]).contains("--input"));
     }
 }

@@ -4,7 +4,6 @@ use api_model::request::Flags;
 use proto::v1;
 
 use super::out_of_memory;
-use super::outcome::is_skipped_alone;
 use crate::job::environment::{VIRTUAL_ENV_ROOTS, is_activated};
 use crate::job::{default_name, flags};
 use crate::output::humanize::quoted;
@@ -78,7 +77,7 @@ pub fn without(job: &v1::Job) -> Option<String> {
 
 /// The jobs that the job waited for: the line lacks them.
 pub fn parents(job: &v1::Job) -> Option<String> {
-    if is_skipped_alone(job) {
+    if api_model::view::is_skipped_alone(job) {
         return Some("--after aftercorr, which its array had: the new job has no dependencies".to_owned());
     }
     let spec = job.spec.as_ref()?;

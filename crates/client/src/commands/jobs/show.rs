@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use api_model::request::{Flags, format_mount, job_inputs};
-use api_model::view::{self, Ran, run_ms};
+use api_model::view::{self, Ran, run_ms, why_ended};
 use proto::v1;
 use vocabulary::Verdict;
 use vocabulary::text::memory;
@@ -18,7 +18,6 @@ use crate::connect::{client, run_time, runtime};
 use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND, Outcome};
 use crate::global::Global;
 use crate::messages::attempts::placement;
-use crate::messages::outcome::why_ended;
 use crate::messages::pending_reason::reason;
 use crate::messages::resources::{describe_shape, each_rank};
 use crate::messages::{draining, failed_tasks, out_of_memory, partners, resubmit, unreachable_nodes};
