@@ -466,6 +466,8 @@ async fn only_the_leader_exports_cluster_metrics() {
     assert_eq!((sum("ares_nodes"), sum("ares_pending_jobs")), (1.0, 3.0), "{text}");
     assert!(figure(&text, "ares_disk_free_bytes").is_some_and(|free| free > 0.0), "{text}");
     assert_eq!(figure(&others, "ares_raft_is_leader"), Some(0.0));
+    let (open, limit) = (figure(&others, "process_open_fds"), figure(&others, "process_max_fds"));
+    assert!(open > Some(3.0) && open < limit, "{others}");
     assert!(!others.contains("ares_nodes") && !others.contains("ares_pending_jobs"), "{others}");
     follower.stop().await;
     leader.stop().await;

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use proto::v1;
+use rustix::process::{Resource, getrlimit};
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
@@ -118,6 +119,12 @@ impl Api {
             ),
         ] {
             page.scalar(kind, name, help, value as f64);
+        }
+        if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
+            page.scalar(Gauge, "process_open_fds", "Open file descriptors.", open.count() as f64);
+        }
+        if let Some(limit) = getrlimit(Resource::Nofile).current {
+            page.scalar(Gauge, "process_max_fds", "The limit on open file descriptors.", limit as f64);
         }
         page.duration_histogram(
             "ares_plan_seconds",
