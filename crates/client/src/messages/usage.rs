@@ -16,6 +16,9 @@ pub struct Sum {
     pub is_least: bool,
     /// Of the files that count towards the quota.
     pub files_bytes: u64,
+    /// The total wait of the jobs that started, and their number.
+    wait_ms: i64,
+    started: u32,
 }
 
 impl Sum {
@@ -23,6 +26,15 @@ impl Sum {
         self.jobs = self.jobs.saturating_add(1);
         self.gpu_ms = self.gpu_ms.saturating_add(gpu_ms.unwrap_or(0));
         self.is_least |= gpu_ms.is_none();
+    }
+
+    pub fn add_wait(&mut self, wait_ms: i64) {
+        self.wait_ms = self.wait_ms.saturating_add(wait_ms);
+        self.started = self.started.saturating_add(1);
+    }
+
+    pub fn mean_wait_ms(&self) -> Option<i64> {
+        self.wait_ms.checked_div(self.started.into())
     }
 
     /// `more`: there are further jobs, which are not listed.

@@ -34,7 +34,7 @@ pub struct HistoryQuery {
     /// Show jobs that finished before this time
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
-    /// Show job counts and total usage grouped by `user`, `tenant` or `name`, instead of individual jobs
+    /// Show job counts, total usage and mean waits grouped by `user`, `tenant` or `name`, instead of individual jobs
     #[arg(long, value_enum, hide_possible_values = true, value_name = "WHAT")]
     by: Option<GroupBy>,
     /// Maximum number of jobs to show [default: 1000 in a table, otherwise all]
@@ -160,6 +160,7 @@ impl ListPrinter {
             let group = self.by.map(|by| self.sums.entry(by.of(record).to_owned()).or_default());
             for sum in group.into_iter().chain([&mut self.all]) {
                 sum.add(record.used());
+                record.wait_ms.into_iter().for_each(|wait_ms| sum.add_wait(wait_ms));
                 sum.files_bytes = sum.files_bytes.saturating_add(record.files_bytes.unwrap_or(0));
             }
         }
@@ -211,19 +212,31 @@ fn print_sums(requested_format: RequestedFormat, by: GroupBy, sums: BTreeMap<Str
     let mut sums: Vec<(String, Sum)> = sums.into_iter().collect();
     sums.sort_by_key(|(_, sum)| std::cmp::Reverse(sum.gpu_ms));
     let Some(format) = requested_format.format() else {
-        let heads = (by.key(), "jobs", "gpu_ms", "files_bytes");
-        let lines = sums.iter().map(|(name, sum)| (name, sum.jobs, sum.gpu_ms, sum.files_bytes));
+        let heads = (by.key(), "jobs", "gpu_ms", "files_bytes", "mean_wait_ms");
+        let lines = sums.iter().map(|(name, sum)| (name, sum.jobs, sum.gpu_ms, sum.files_bytes, sum.mean_wait_ms()));
         output::raw(&spreadsheet(&[heads], false)?);
         output::raw(&spreadsheet(&lines.collect::<Vec<_>>(), false)?);
         return Ok(());
     };
     let row = |(name, sum): (String, Sum)| Row {
-        cells: vec![name.clone(), sum.jobs.to_string(), hours(Some(sum.gpu_ms)), size(sum.files_bytes)],
-        json: json!({ by.key(): name, "jobs": sum.jobs, "gpu_ms": sum.gpu_ms, "files_bytes": sum.files_bytes }),
+        cells: vec![
+            name.clone(),
+            sum.jobs.to_string(),
+            hours(Some(sum.gpu_ms)),
+            size(sum.files_bytes),
+            sum.mean_wait_ms().map_or("-".to_owned(), output::age),
+        ],
+        json: json!({
+            by.key(): name,
+            "jobs": sum.jobs,
+            "gpu_ms": sum.gpu_ms,
+            "files_bytes": sum.files_bytes,
+            "mean_wait_ms": sum.mean_wait_ms(),
+        }),
         name,
     };
     let head = by.key().to_ascii_uppercase();
-    output::rows(format, &[&head, "JOBS", "GPU HOURS", "FILES"], sums.into_iter().map(row).collect());
+    output::rows(format, &[&head, "JOBS", "GPU HOURS", "FILES", "MEAN WAIT"], sums.into_iter().map(row).collect());
     Ok(())
 }
 
@@ -264,6 +277,24 @@ mod tests {
         listed.add(&[job(3, "a"), job(4, "b"), job(5, "a")]).expect("nothing is printed yet");
         let sums: Vec<(&str, u32)> = listed.sums.iter().map(|(name, sum)| (name.as_str(), sum.jobs)).collect();
         assert_eq!((sums, listed.all.jobs), (vec![("a", 2), ("b", 1)], 3));
+    }
+
+    #[test]
+    fn the_mean_wait_covers_the_first_start_of_jobs_that_started() {
+        let started = |waited_ms: u64, begin_unix_ms| {
+            let attempt = |attempt, granted_clock_ms| v1::Attempt { attempt, granted_clock_ms, ..Default::default() };
+            v1::Job {
+                spec: Some(v1::JobSpec { begin_unix_ms, ..Default::default() }),
+                attempts: vec![attempt(1, waited_ms), attempt(2, 80_000)],
+                submitted_unix_ms: 1_000_000,
+                ended_unix_ms: 1_090_000,
+                ended_clock_ms: 90_000,
+                ..job(3, "a")
+            }
+        };
+        let mut listed = ListPrinter::new(RequestedFormat::Table, Some(GroupBy::User));
+        listed.add(&[started(10_000, 0), started(70_000, 1_040_000), job(5, "never")]).expect("nothing is printed yet");
+        assert_eq!((listed.sums["ann"].jobs, listed.sums["ann"].mean_wait_ms()), (3, Some(20_000)));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! An ended job as a line: for people, programs and spreadsheets.
 
-use api_model::view::{Ran, gpu_ms, gpus, share_of, time};
+use api_model::view::{Clock, Ran, gpu_ms, gpus, share_of, time};
 use proto::v1;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -42,6 +42,9 @@ pub struct Record {
     oom_killed_rank: Option<u32>,
     /// What counts towards the quota: its persistent directory or managed checkpoint.
     pub files_bytes: Option<u64>,
+    /// `None` unless its first start is known.
+    #[serde(skip)]
+    pub wait_ms: Option<i64>,
     #[serde(skip)]
     is_array: bool,
 }
@@ -79,6 +82,7 @@ impl Record {
             cpu_ms: last.filter(|last| last.peak_mem_mib > 0).map(|last| last.cpu_ms),
             oom_killed_rank: last.and_then(|last| last.oom_killed_rank),
             files_bytes: job.checkpoint_snapshots.first().map(|newest| newest.bytes),
+            wait_ms: first_wait_ms(job),
             is_array,
         }
     }
@@ -93,6 +97,13 @@ impl Record {
         document["ran_on"] = self.ran_on.split_whitespace().collect();
         document
     }
+}
+
+/// From the submission, or the begin time, until the job first got its nodes.
+fn first_wait_ms(job: &v1::Job) -> Option<i64> {
+    let first = job.attempts.first().filter(|first| first.attempt == 1)?;
+    let since_ms = job.submitted_unix_ms.max(job.spec.as_ref()?.begin_unix_ms);
+    Some((Clock::at_end(job)?.unix_ms_of(first.granted_clock_ms) - since_ms).max(0))
 }
 
 pub const HEADS: [&str; 14] = [
