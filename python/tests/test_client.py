@@ -41,6 +41,7 @@ def test_a_job_is_submitted_followed_and_fetched(cluster: Cluster, tmp_path: Pat
     job.release()
     assert list(job.logs(follow=True)) == ["one\n", "grün\n", "end"]
     assert job.wait(SOON)["result"]["outcome"] == "SUCCEEDED"
+    assert job.why()["ended"].startswith("SUCCEEDED")
     assert list(job.logs(tail=2)) == ["nd"]
     assert job.usage() == []
     assert [(it["path"], it["size"]) for it in job.files()] == [("d/a b", 2)]

@@ -100,7 +100,7 @@ fn placed_with_reasons(cluster: &Cluster) -> String {
         "40 GB/s predicted; the best pair on this node",
     ]);
     assert!(shown.err.is_empty());
-    shown.shows(&["Started    2", "s so far"]);
+    shown.shows(&["Started    2", "s so far", "Time left  "]);
     let job_json = cluster.json(&["show", &job]);
     assert!(job_json["started"].is_string() && job_json["run_ms"].is_u64(), "{job_json}");
     assert_eq!((&job_json["retries"], &job_json["kill_grace_ms"]), (&3.into(), &30_000.into()), "{job_json}");

@@ -81,7 +81,7 @@ class Job:
         return list(self._get("/usage")["usage"])
 
     def why(self) -> dict[str, Any]:
-        """Why it waits (`reason`), when it starts (`latest`), and what would start it sooner (`changes`)."""
+        """Why it waits (`reason`), when it starts (`latest`), what starts it sooner (`changes`), or how it `ended`."""
         return self._get("/why")
 
     def wait(self, timeout: float | None = None) -> dict[str, Any]:

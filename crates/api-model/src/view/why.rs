@@ -29,6 +29,9 @@ pub struct Why {
     /// Present if the job is running or has a failed attempt or task, and the caller may read its logs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diagnosis: Option<Diagnosis>,
+    /// How the job ended, if it has. A failed launch has no output to diagnose, so this is its only explanation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended: Option<String>,
 }
 
 impl Why {
@@ -48,6 +51,7 @@ impl Why {
             now: Timestamp::optional(why.now_unix_ms),
             revision: why.revision,
             diagnosis: None,
+            ended: None,
         }
     }
 }

@@ -8,6 +8,7 @@ use proto::v1;
 use vocabulary::Verdict;
 use vocabulary::text::memory;
 
+use crate::agents::output_files::unwritable_files;
 use crate::agents::output_location::{AGENT_TIMEOUT, locate_output};
 use crate::agents::srun_steps::{SrunStep, SrunSteps};
 use crate::agents::usage::{self, NodeUsage, measure};
@@ -119,6 +120,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 more.push(("  so far", "the array is still running: tasks that end later are not included".to_owned()));
             }
             more.extend(output.iter().map(|output| ("Output", output.to_string())));
+            more.extend(unwritable_files(&client, &job).await.into_iter().map(|detail| ("Warning", detail)));
             more.extend(output.iter().filter_map(|output| output.cut_off(&job)).map(|detail| ("Killed", detail)));
             more.extend(draining::drain_notice(&client, &job).await.map(|detail| ("Draining", detail)));
         }
@@ -379,6 +381,7 @@ fn print_course(job: &v1::Job, ran: Option<Ran>) {
     if let Some(ran) = ran {
         line("Started", &moment(ran.started_unix_ms));
         line("Ran", &run_time(job, ran));
+        line("Time left", &time_left(job, ran).unwrap_or_default());
     }
     // A task that never became a job has only its array's end.
     if job.result.as_ref().is_some_and(|result| result.unix_ms > 0) {
@@ -455,6 +458,14 @@ fn run_time(job: &v1::Job, ran: Ran) -> String {
     let which = if attempts < job.attempt as usize { "the last" } else { "all" };
     let all = if attempts > 1 { format!("; {which} {attempts} attempts {}", output::age(all)) } else { String::new() };
     format!("{newest}{so_far}{all}")
+}
+
+/// The rest of the running attempt's time limit.
+fn time_left(job: &v1::Job, ran: Ran) -> Option<String> {
+    let limit_ms = i64::try_from(job.spec.as_ref()?.limit_ms).ok().filter(|ms| *ms > 0)?;
+    let end = moment(ran.started_unix_ms.saturating_add(limit_ms));
+    let left = output::age((limit_ms - ran.run_ms).max(0));
+    (job.token != 0 && job.ending.is_empty()).then(|| format!("{left}, until {end}"))
 }
 
 /// `SUCCEEDED by attempt 1`, `SKIPPED: job 3 did not end as --after afterok needs`.

@@ -8,6 +8,7 @@ use proto::{Client, v1};
 use vocabulary::JobState;
 use web::diagnosis::sweep;
 
+use crate::agents::output_files::unwritable_files;
 use crate::agents::source::{connect_by_name, readable};
 use crate::array::label;
 use crate::commands::services::status::{blocking_instance, summary, way_back};
@@ -55,7 +56,6 @@ struct Explanation {
     diagnosis: Option<view::Diagnosis>,
     service: Option<view::Service>,
     checkpoint_warnings: Vec<String>,
-    /// How the job ended. A failed launch has no output to diagnose, so this is its only explanation.
     end: Option<String>,
     lines: Vec<String>,
 }
@@ -73,7 +73,7 @@ pub fn run(Args { job, stale }: Args, global: Global) -> Outcome {
         })?;
     match global.output {
         Format::Json | Format::Jsonl => {
-            let mut json = view::to_json(view::Why { diagnosis, ..view::Why::new(&why) });
+            let mut json = view::to_json(view::Why { diagnosis, ended: end, ..view::Why::new(&why) });
             if why.has_partners {
                 let starts = remote_starts.iter().map(|start| view::RemoteStart::new(start, why.now_unix_ms));
                 json["elsewhere"] = starts.map(view::to_json).collect();
@@ -83,9 +83,6 @@ pub fn run(Args { job, stale }: Args, global: Global) -> Outcome {
             }
             if !checkpoint_warnings.is_empty() {
                 json["checkpoint_warnings"] = checkpoint_warnings.into();
-            }
-            if let Some(end) = end {
-                json["ended"] = end.into();
             }
             output::json(&json)
         }
@@ -142,6 +139,7 @@ async fn explain_job(client: &Client, job_id: u64, stale: bool, format: Format) 
         );
         more.extend(view::stall_warning(&job, why.now_unix_ms).map(|warning| row("Warning", &warning)));
         more.extend(unread_inputs(client, &job).await.iter().map(|message| row("Input", message)));
+        more.extend(unwritable_files(client, &job).await.iter().map(|message| row("Warning", message)));
         more.extend(ended(&job, has_error));
     }
     // For a task that has not started, the response is about its array.
@@ -161,7 +159,7 @@ async fn explain_job(client: &Client, job_id: u64, stale: bool, format: Format) 
     lines.extend(job.checkpoint_warnings.iter().map(|warning| row("Warning", warning)));
     lines.extend(more);
     lines.extend(found.iter().flatten().flat_map(diagnosis::tables));
-    let end = ending(&job).map(|(end, _)| end);
+    let end = view::describe_end(&job);
     let (diagnosis, checkpoint_warnings) = (found.unwrap_or_default(), job.checkpoint_warnings);
     Ok(Explanation { why, remote_starts: estimates.starts, diagnosis, service: None, checkpoint_warnings, end, lines })
 }

@@ -189,7 +189,10 @@ async fn wait_for_end(rpc: &RpcClient, id: u64, until: Instant) -> Result<v1::Jo
 }
 
 pub(super) async fn why(cx: Context, Params(JobPath { id }): Params<JobPath>) -> Result<Json<view::Why>, Problem> {
-    let why = view::Why::new(&explain(&cx.rpc, id).await?);
+    let mut why = view::Why::new(&explain(&cx.rpc, id).await?);
+    if why.code.is_none() {
+        why.ended = fetch::job(&cx.rpc, id).await.ok().as_ref().and_then(view::describe_end);
+    }
     let _permit = cx.state.stream_permit()?;
     Ok(Json(view::Why { diagnosis: crate::diagnosis::for_caller(&cx.rpc, &*cx.state.host, id).await, ..why }))
 }
