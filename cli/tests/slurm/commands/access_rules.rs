@@ -23,6 +23,8 @@ fn a_job_without_an_account_gets_its_users_default_and_its_limits() {
     let format = "format=Account,DefaultAccount,GrpTRES,MaxJobs,MaxTRESPU";
     let associations = site.out(&["sacctmgr", "-nP", "show", "assoc", &format!("user={USER}"), format]);
     assert_eq!(associations, "default|lab|||\nlab|lab|gres/gpu=8|5|gres/gpu=2");
+    let of_user = site.out(&["sacctmgr", "-nPs", "show", "user", USER]);
+    assert_eq!(of_user.lines().filter_map(|row| row.split('|').nth(4)).collect::<Vec<_>>(), ["default", "lab"]);
     assert_eq!(site.out(&["sshare", "-nPU", "-o", "Account,User"]), format!("default|{USER}\nlab|{USER}"));
 }
 

@@ -1,6 +1,7 @@
 //! Options and messages that users of Slurm know from everyday work.
 
 use std::fs;
+use std::process::Stdio;
 
 use super::{Site, read};
 use crate::harness::run;
@@ -12,6 +13,36 @@ fn everyday_options_behave_as_in_slurm() {
     steps(&site);
     cancellations(&site);
     pending_jobs(&site);
+    unwritable_output(&site);
+    requeue_on_exit(&site);
+    waiting_for_a_drained_node(&site);
+}
+
+fn unwritable_output(site: &Site) {
+    let job = site.batch(&["-W", "-o", "/proc/none/out", "--wrap=true"]);
+    for command in ["why", "show"] {
+        site.cluster.ares(&[command, &job]).ok().shows(&["Warning    /proc/none/out "]);
+    }
+    site.run(&["srun", "-o", "/proc/none/step", "true"]).code(1).says(&["/proc/none/step"]);
+}
+
+fn requeue_on_exit(site: &Site) {
+    fs::write(site.here.join("requeue.toml"), "requeue-exit = [75]").expect("a file");
+    for (option, exit_code) in [("--requeue", 3), ("--no-requeue", 75)] {
+        let mut command = site.command(&["sbatch", "-W", option, "--wrap=exit $((SLURM_RESTART_COUNT ? 3 : 75))"]);
+        command.env("ARES_SLURM_CONFIG", "requeue.toml");
+        run(command).code(exit_code);
+    }
+}
+
+fn waiting_for_a_drained_node(site: &Site) {
+    site.cluster.ares(&["node", "drain", "cores"]).ok();
+    let mut command = site.command(&["srun", "-w", "cores", "true"]);
+    command.stdin(Stdio::null()).stderr(fs::File::create(site.here.join("queued")).expect("a file"));
+    let mut srun = command.spawn().expect("it starts");
+    site.until_written("queued", " waits", 1);
+    site.cluster.ares(&["node", "resume", "cores"]).ok();
+    assert!(srun.wait().expect("it ends").success());
 }
 
 fn input_files(site: &Site) {
@@ -55,6 +86,7 @@ fn cancellations(site: &Site) {
     site.run(&["scancel", "-v", &jobs[1]]).ok().says(&["already completing or completed"]);
     site.run(&["scancel", "-v", "--name=absent"]).ok().says(&["No active jobs"]);
     site.run(&["scancel", "0"]).code(1);
+    site.run(&["scontrol", "suspend", &jobs[0]]).code(1).says(&["requeuehold"]);
     site.run(&["sdiag"]).ok().shows(&["Jobs pending:   2\n"]);
 }
 

@@ -1,6 +1,7 @@
 //! A site's settings for sbatch, salloc and srun, which replace its Slurm plugins and prologs.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU8;
 use std::sync::OnceLock;
 use std::{env, fs};
 
@@ -31,6 +32,8 @@ pub struct SiteSettings {
     pub shards_per_gpu: Option<u32>,
     /// `salloc` without a command opens its shell on the first node.
     pub interactive_step: bool,
+    /// Slurm's `RequeueExit`: the exit codes after which a batch job runs again.
+    pub requeue_exit: Vec<NonZeroU8>,
     /// Variables for all jobs.
     pub env: BTreeMap<String, String>,
     /// The file's text.

@@ -168,6 +168,7 @@ async fn rows(
             let rows_per_user = if is_of_users && !is_long { 1 } else { usize::MAX };
             let rows = users.iter().flat_map(|user| associations(&accounts, &wanted, user).take(rows_per_user));
             let default = match is_of_users {
+                true if is_long => "User,DefaultAccount,AdminLevel,Cluster,Account,Partition,Share,MaxJobs,QOS",
                 true => "User,DefaultAccount,AdminLevel",
                 false => "Cluster,Account,User,Share,QOS,GrpTRES,MaxJobs,MaxTRESPU",
             };

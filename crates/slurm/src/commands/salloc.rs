@@ -78,7 +78,10 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         client::job::mail::no_program_warning(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));
         let job_id = reply.job_id;
         let follower = Follower::new(&client, global).answered();
-        let on_delay = || report(format!("Pending job allocation {job_id}"));
+        let on_delay = |reason: Option<String>| {
+            report(format!("Pending job allocation {job_id}"));
+            reason.into_iter().for_each(&report);
+        };
         let granted = tokio::select! {
             granted = granted(&follower, job_id, on_delay) => granted?,
             code = signals.next() => {

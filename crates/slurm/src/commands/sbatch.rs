@@ -14,6 +14,7 @@ use client::output::while_read;
 use client::partitions::MAIN;
 use client::process::interrupt_message::InterruptMessage;
 use client::submit::directives::sbatch_words;
+use client::submit::slurm_site::SiteSettings;
 use proto::error::detailed;
 use proto::{Client, v1};
 
@@ -31,6 +32,9 @@ use crate::query::lookup::{self, SlurmJobRef};
 use crate::query::states::INFEASIBLE;
 use crate::submit::request::{self, described, refused};
 use crate::submit::{batch_input, command_path, environment, login_environment};
+
+/// Slurm has no limit, but a script that always fails must end.
+const MAX_EXIT_REQUEUES: u32 = 20;
 
 const OPTIONS: &[Opt] = &[
     opt("array", 'a', Value, Yes),
@@ -94,7 +98,8 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         let failed = |fault: SlurmError| fault.with_context("Batch job submission failed");
         let (name, mut program) = (name(&script), program(&line, script));
         program.words.extend(environment::batch_options(line.value("export")));
-        let spec = described(&client, &line, &name, program).await.map_err(failed)?;
+        let mut spec = described(&client, &line, &name, program).await.map_err(failed)?;
+        apply_requeue_exit(&mut spec, &SiteSettings::load()?);
         let is_waited_for = line.has("wait");
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
         if line.has("test-only") {
@@ -122,6 +127,15 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         let job = until_ended(&Follower::new(&client, global).answered(), reply.job_id, false).await?;
         Ok(ExitCode::from(exit_code(&client, &job).await))
     })
+}
+
+/// Turns the site's `requeue-exit` into retries.
+fn apply_requeue_exit(spec: &mut v1::JobSpec, site: &SiteSettings) {
+    if !site.requeue_exit.is_empty() && !spec.no_requeue {
+        let retry = spec.retry.get_or_insert_default();
+        retry.max = MAX_EXIT_REQUEUES;
+        retry.on_exit = site.requeue_exit.iter().map(|code| code.get().into()).collect();
+    }
 }
 
 /// The exit code of a job that has ended. That of a failed array is the highest among the tasks that are still known.

@@ -495,10 +495,11 @@ async fn run_within(
     job_id: u64,
 ) -> Result<(u8, bool), SlurmError> {
     let mut was_queued = false;
-    let on_delay = || {
+    let on_delay = |reason: Option<String>| {
         was_queued = !line.has("quiet");
         if was_queued {
             eprintln!("srun: job {job_id} queued and waiting for resources");
+            reason.iter().for_each(|reason| eprintln!("srun: {reason}"));
         }
     };
     let job = granted(follower, job_id, on_delay).await?;

@@ -10,6 +10,7 @@ use client::connect::follow::Follower;
 use client::connect::{client, runtime};
 use client::global::Global;
 use client::messages::outcome::ending;
+use client::messages::pending_reason;
 use job_runtime::steps::STANDS_IN;
 use proto::{Client, v1};
 use tokio_stream::StreamExt;
@@ -64,13 +65,18 @@ pub fn running_job(job_id: u64, global: &Global) -> Result<v1::Job, SlurmError> 
     job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it is not running")))
 }
 
-/// Waits until the job has its nodes. Calls `on_delay` if it does not start promptly.
-pub async fn granted(follower: &Follower, job_id: u64, on_delay: impl FnOnce()) -> Result<v1::Job, SlurmError> {
+/// Waits until the job has its nodes. Calls `on_delay` with the reason, if known, unless it starts promptly.
+pub async fn granted(
+    follower: &Follower,
+    job_id: u64,
+    on_delay: impl FnOnce(Option<String>),
+) -> Result<v1::Job, SlurmError> {
     let mut started = std::pin::pin!(until(follower, job_id, |job| job.state == JobState::Running));
     let job = match tokio::time::timeout(Duration::from_secs(2), &mut started).await {
         Ok(job) => job?,
         Err(_) => {
-            on_delay();
+            let job = lookup::job(&follower.client, job_id).await.ok().flatten();
+            on_delay(job.as_ref().and_then(pending_reason::line));
             started.await?
         }
     };

@@ -477,13 +477,15 @@ impl Step {
     fn file(&self, pattern: &str, task: &Task<'_>, opened: &mut Opened, appends: bool) -> Result<File, SlurmError> {
         let name = self.name(pattern, task)?;
         let path = self.dir.join(&name);
-        path.parent().map_or(Ok(()), create_dir_all)?;
+        let unwritable =
+            |error: io::Error| SlurmError::new(format!("cannot write its output to {}: {error}", path.display()));
+        path.parent().map_or(Ok(()), create_dir_all).map_err(unwritable)?;
         let is_first = opened.outputs.insert(name);
         if !appends && is_first && !(self.keeps_earlier_attempts && LockDir::here()?.note_output(&path)) {
-            File::create(&path)?;
+            File::create(&path).map_err(unwritable)?;
         }
         // All append, so that tasks that share a file don't overwrite each other's lines.
-        Ok(OpenOptions::new().create(true).append(true).open(&path)?)
+        OpenOptions::new().create(true).append(true).open(&path).map_err(unwritable)
     }
 
     fn name(&self, pattern: &str, task: &Task<'_>) -> Result<String, SlurmError> {

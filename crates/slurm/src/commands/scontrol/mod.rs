@@ -99,6 +99,12 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
         "write" if rest.first().is_some_and(|what| "batch_script".starts_with(*what)) => {
             write_script(&rest[1..], global)?;
         }
+        "suspend" | "resume" => {
+            return Err(SlurmError::new(format!(
+                "{command} is not supported: scontrol requeuehold JOB stops a job and frees its GPUs, and after \
+                 scontrol release JOB it starts again, from its own checkpoint if it has one"
+            )));
+        }
         "" => return Err(SlurmError::new("a command is missing: scontrol --help lists them")),
         other => return Err(SlurmError::new(format!("invalid keyword: {other}; see scontrol --help"))),
     }
