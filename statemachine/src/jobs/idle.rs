@@ -145,7 +145,7 @@ impl State {
             let lease = &lease.value;
             lease.parts.iter().for_each(|part| state.recount(part.node));
             if let Some(job) = self.jobs.get(&lease.task.job) {
-                state.index.count_lease(*token, &job.value, false);
+                state.index.count_lease(*token, lease, &job.value, false);
                 state.discharge(job.value.tenant, lease, lease);
             }
         }

@@ -200,7 +200,7 @@ impl State {
         let (verdict, evidence) = self.final_verdict(ctx, lease);
         if let Some(job) = self.jobs.get(&lease.task.job) {
             let tenant = job.value.tenant;
-            self.index.count_lease(token, &job.value, false);
+            self.index.count_lease(token, recorded, &job.value, false);
             self.count_attempt(tenant, lease, recorded, verdict.kind);
             self.discharge(tenant, lease, recorded);
         }

@@ -9,7 +9,7 @@ use crate::jobs::view::{TaskView, task_view};
 use crate::record::*;
 use crate::state::{
     Awaited, Calendar, CalendarKind, Index, PushedKey, QueueKey, SchedulingClass, SpilloverKey, State, Timer,
-    TimerKind, Waiter,
+    TimerKind, UserLoad, Waiter,
 };
 
 /// A job's entries in the indexes.
@@ -339,7 +339,7 @@ impl State {
         }
         for (token, lease) in self.leases.iter() {
             if let Some(job) = self.jobs.get(&lease.value.task.job) {
-                index.count_lease(*token, &job.value, true);
+                index.count_lease(*token, &lease.value, &job.value, true);
             }
         }
         for (id, class) in self.classes.iter() {
@@ -423,8 +423,13 @@ fn count(counts: &mut imbl::OrdMap<(TenantId, UserId), u32>, owner: (TenantId, U
 
 impl Index {
     /// Counts a lease of the job that begins or is closed.
-    pub(crate) fn count_lease(&mut self, token: Token, job: &Job, begins: bool) {
-        count(&mut self.holders, (job.tenant, job.user), begins);
+    pub(crate) fn count_lease(&mut self, token: Token, lease: &Lease, job: &Job, begins: bool) {
+        let (owner, of_lease) = ((job.tenant, job.user), UserLoad::of(&lease.amounts));
+        let load = self.user_loads.entry(owner).or_default();
+        *load = if begins { load.plus(of_lease) } else { load.minus(of_lease) };
+        if load.jobs == 0 {
+            self.user_loads.remove(&owner);
+        }
         if begins {
             self.user_leases.insert((job.user, job.tenant, token));
         } else {

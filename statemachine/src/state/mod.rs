@@ -145,8 +145,7 @@ pub struct Index {
     pub restoring: OrdSet<(u64, JobId)>,
     /// Users with known run times, by the time at which the newest was learned.
     pub learned: OrdSet<(u64, UserId)>,
-    /// Number of leases of a user in a tenant.
-    pub holders: Holders,
+    pub user_loads: UserLoads,
     /// The open leases of each user, by tenant.
     pub user_leases: OrdSet<(UserId, TenantId, Token)>,
     /// How many of each license a lease holds.
@@ -210,8 +209,31 @@ impl Awaited {
     }
 }
 
-/// Number of leases by tenant and user; a user without any has no entry.
-pub type Holders = OrdMap<(TenantId, UserId), u32>;
+/// By tenant and user; a user without a lease has no entry.
+pub type UserLoads = OrdMap<(TenantId, UserId), UserLoad>;
+
+/// What a user runs in a tenant, by which the queue orders its users.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UserLoad {
+    pub jobs: u32,
+    /// At least one for each job.
+    pub gpus: u32,
+}
+
+impl UserLoad {
+    /// One attempt with these amounts.
+    pub fn of(amounts: &Amounts) -> Self {
+        Self { jobs: 1, gpus: u32::try_from(amounts.all_gpus()).unwrap_or(u32::MAX).max(1) }
+    }
+
+    pub fn plus(self, other: Self) -> Self {
+        Self { jobs: self.jobs.saturating_add(other.jobs), gpus: self.gpus.saturating_add(other.gpus) }
+    }
+
+    fn minus(self, other: Self) -> Self {
+        Self { jobs: self.jobs.saturating_sub(other.jobs), gpus: self.gpus.saturating_sub(other.gpus) }
+    }
+}
 
 impl Index {
     pub fn enqueue(&mut self, waiter: Waiter) {

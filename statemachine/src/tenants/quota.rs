@@ -193,8 +193,8 @@ impl Tenant {
 impl State {
     /// Waiting jobs of a user in a tenant: those that have neither ended nor a lease. An array counts as one.
     pub fn pending_of(&self, tenant: TenantId, user: UserId) -> u64 {
-        let count = |jobs: &imbl::OrdMap<_, u32>| u64::from(jobs.get(&(tenant, user)).copied().unwrap_or(0));
-        count(&self.index.live).saturating_sub(count(&self.index.holders))
+        let live = self.index.live.get(&(tenant, user)).copied().unwrap_or(0);
+        live.saturating_sub(self.index.user_loads.get(&(tenant, user)).map_or(0, |load| load.jobs)).into()
     }
 
     /// Limit on the waiting jobs of one user of this tenant; 0 = no limit.

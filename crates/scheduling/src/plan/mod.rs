@@ -137,8 +137,9 @@ impl<'a> Cycle<'a> {
             }
             let coming = self.array_starts(key.task.job);
             if let Some(job) = job.filter(|_| takes.is_some() || coming.claimed > claimed) {
-                order.started(key, job, coming);
-                order.placed(key.tenant, &takes.unwrap_or_default());
+                let takes = takes.unwrap_or_default();
+                order.started(key, job, &takes, coming);
+                order.placed(key.tenant, &takes);
             }
             if self.plan.planned_starts.len() > kept {
                 planned.push(key);

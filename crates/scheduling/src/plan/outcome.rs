@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use statemachine::command::{self, PlacementPart, TaskPlacement};
-use statemachine::state::{Holders, SchedulingClass, Waiter};
+use statemachine::state::{SchedulingClass, UserLoads, Waiter};
 use statemachine::{JobId, State, TaskKey, Token};
 
 use crate::backfill::held_starts::RecordedStart;
@@ -104,9 +104,9 @@ impl Plan {
         let known_starts = known_starts.filter_map(|task| waiter_of(state, task)).collect();
         let mut parts = self.planned_starts.iter().flat_map(|start| &start.parts);
         let on_several = parts.any(|part| part.gpu_order.len() > 1);
-        let holders = if on_several { state.index.holders.clone() } else { Holders::default() };
+        let user_loads = if on_several { state.index.user_loads.clone() } else { UserLoads::default() };
         let starts = self.recorded_starts(state);
-        Arc::new(Carryover { planned, starts, known_starts, protected, idling, holders, endless_last: false })
+        Arc::new(Carryover { planned, starts, known_starts, protected, idling, user_loads, endless_last: false })
     }
 
     /// The planned starts that a later cycle may have to hold. Those of claims and of tasks that are being requeued

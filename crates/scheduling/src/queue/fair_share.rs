@@ -26,7 +26,7 @@ use std::sync::Arc;
 use statemachine::record::{Job, MILLI_PER_GPU, Phase, Task, Tenant};
 use statemachine::settings::OrderBy;
 use statemachine::spec::{JobSpec, Shape};
-use statemachine::state::QueueKey;
+use statemachine::state::{QueueKey, UserLoad};
 use statemachine::tenants::quota::{Amounts, Usage};
 use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 
@@ -191,11 +191,11 @@ impl<'a> Order<'a> {
 
     /// Records that a task of this job starts, or that a task of this array gets a claim. An array with more startable
     /// tasks rejoins the queue. The caller must call `placed` next.
-    pub(crate) fn started(&mut self, key: QueueKey, job: &'a Job, coming: ArrayStarts) {
+    pub(crate) fn started(&mut self, key: QueueKey, job: &'a Job, takes: &Amounts, coming: ArrayStarts) {
         let id = key.task.job;
         let goes_on = job.array().is_some() && self.state.task_to_start(id, coming.all()).is_some();
         if let Some(line) = self.queues.get_mut(&key.tenant) {
-            line.start((id, job), goes_on);
+            line.start((id, job), UserLoad::of(takes), goes_on);
         }
         if let Some(aged) = self.aged.get_mut(&key.tenant).filter(|_| goes_on && job.push().is_some()) {
             aged.push_front(QueueKey { task: TaskKey::only(id), ..key });

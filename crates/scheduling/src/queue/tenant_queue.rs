@@ -2,8 +2,9 @@
 //! ratio. That is the time waited over the likely run time, which is guessed from the user's last jobs. The simulator's
 //! `default` goes by this ratio and by age alone.
 //!
-//! Users with many running jobs rank behind users with few. The next task of a running array ranks behind the single
-//! jobs of users with fewer than four, and alternates with other arrays and users by each user's running count.
+//! *Busy* users, with four or more running jobs, rank behind the others, and among themselves by their GPUs. The next
+//! task of a running array ranks behind the single jobs of users who are not busy, and alternates with other arrays and
+//! users by each user's GPUs.
 //!
 //! While nodes idle for a job with a planned start, no other job of its priority overtakes it: the nodes would
 //! have idled in vain. A job without a time limit overtakes none that has a planned start: it may hold the nodes for
@@ -21,7 +22,7 @@ use std::sync::Arc;
 
 use statemachine::record::{Job, Versioned};
 use statemachine::settings::OrderBy;
-use statemachine::state::{Holders, QueueKey, SchedulingClass, Waiter};
+use statemachine::state::{QueueKey, SchedulingClass, UserLoad, UserLoads, Waiter};
 use statemachine::{JobId, NodeId, State, TaskKey, TenantId, UserId};
 
 use super::quota::has_guarantees;
@@ -30,6 +31,9 @@ use crate::backfill::held_starts::RecordedStart;
 /// Maximum number of classes, and of jobs per class, that `TenantQueue::first_matching` scans.
 const MAX_CLASSES_SCANNED: usize = 16;
 const MAX_JOBS_SCANNED: usize = 32;
+
+/// The running jobs from which a user is busy.
+const BUSY_JOBS: u32 = 4;
 
 /// Resolution of the ratio.
 const RATIO_SCALE: u128 = 1 << 20;
@@ -53,10 +57,10 @@ pub struct Carryover {
     pub(crate) protected: BTreeSet<JobId>,
     /// The first protected job and its nodes. Jobs ahead of it use other nodes if they can.
     pub(crate) idling: Option<(JobId, VecDeque<NodeId>)>,
-    /// Each user's running count, recorded if a start is planned with several GPUs on a node. Otherwise a user whose
+    /// Each user's load, recorded if a start is planned with several GPUs on a node. Otherwise a user whose
     /// jobs all end at once would rank as a light user and take the nodes before the job is protected. One small job blocks
     /// a whole node.
-    pub(crate) holders: Holders,
+    pub(crate) user_loads: UserLoads,
     /// Ranks jobs without a time limit last within their priority, to find the jobs that they may have overtaken.
     pub(crate) endless_last: bool,
 }
@@ -112,10 +116,9 @@ pub struct Rank {
     held: bool,
     /// The job has used its time slice, and ranks behind those that have not.
     late: bool,
-    /// The user's running attempts, bucketed: fewer than 4, fewer than 32, and so on. On published traces finer buckets
-    /// cost more than the ratio gains.
+    /// See `load_bucket`.
     user_load: u32,
-    /// For the next task of a running array, its user's running count plus one; 0 for other jobs.
+    /// For the next task of a running array, its user's GPUs plus one; 0 for other jobs.
     sweep: u32,
     ratio: Reverse<u64>,
     /// Place in the order of submission.
@@ -133,20 +136,20 @@ impl Rank {
         Self { behind: true, nice: 0, held: false, late: false, user_load: 0, sweep: 0, ratio, seq }
     }
 
-    /// Accounts for the user's running attempts, now and at the last cycle. `under_way` means a running array.
-    pub fn beside(self, running: u32, previously_running: u32, under_way: bool) -> Self {
-        let user_load = load_bucket(running.max(previously_running));
+    /// Accounts for the user's load, now and at the last cycle. `under_way` means a running array.
+    fn beside(self, running: UserLoad, previously_running: UserLoad, under_way: bool) -> Self {
+        let user_load = load_bucket(running).max(load_bucket(previously_running));
         match (self.ratio.0, under_way) {
             (u64::MAX, _) => self,
-            (_, true) => Self { user_load, sweep: running.saturating_add(1), ratio: Reverse(0), ..self },
+            (_, true) => Self { user_load, sweep: running.gpus.saturating_add(1), ratio: Reverse(0), ..self },
             (_, false) => Self { user_load, ..self },
         }
     }
 
     /// While an array runs, the single jobs of a heavy user alternate with it as another array would.
-    fn beside_array(self, running: u32) -> Self {
+    fn beside_array(self, running: UserLoad) -> Self {
         match self.user_load > 0 {
-            true => Self { sweep: running.saturating_add(1), ..self },
+            true => Self { sweep: running.gpus.saturating_add(1), ..self },
             false => self,
         }
     }
@@ -178,8 +181,8 @@ pub(crate) struct TenantQueue<'a> {
     heads: BTreeSet<(Rank, usize)>,
     /// The classes that have a head, by user.
     of_users: BTreeSet<(UserId, usize)>,
-    /// Tasks that this walk has started, by user.
-    started: BTreeMap<UserId, u32>,
+    /// The load that this walk has started, by user.
+    started: BTreeMap<UserId, UserLoad>,
     carryover: Arc<Carryover>,
     /// The unvisited jobs of this level that have a planned start.
     known_starts: BTreeSet<Waiter>,
@@ -208,9 +211,9 @@ struct ClassQueue<'a> {
 #[derive(Clone, Copy)]
 struct ClassRank {
     guess_ms: u64,
-    /// The user's running attempts, now and at the last cycle.
-    running: u32,
-    previously_running: u32,
+    /// The user's load, now and at the last cycle.
+    running: UserLoad,
+    previously_running: UserLoad,
 }
 
 /// Looks up jobs by ascending ids: a few steps from the last one cost less than a new look-up.
@@ -324,9 +327,10 @@ impl<'a> TenantQueue<'a> {
     }
 
     /// Records a started task, which demotes the user's other jobs. `goes_on` means an array with more tasks to start.
-    pub fn start(&mut self, job: (JobId, &'a Job), goes_on: bool) {
+    pub fn start(&mut self, job: (JobId, &'a Job), load: UserLoad, goes_on: bool) {
         let (id, job) = job;
-        *self.started.entry(job.user).or_default() += 1;
+        let started = self.started.entry(job.user).or_default();
+        *started = started.plus(load);
         self.classes_of(job.user).into_iter().for_each(|kin| self.rank_again(kin));
         if goes_on {
             let head = Waiter { kin: SchedulingClass::new(job, None), seq: job.seq, job: id };
@@ -362,8 +366,9 @@ impl<'a> TenantQueue<'a> {
     }
 
     fn class_rank(&self, kin: SchedulingClass) -> ClassRank {
-        let running = |holders: &Holders| holders.get(&(kin.tenant, kin.user)).copied().unwrap_or(0);
-        let (running, previously_running) = (running(&self.state.index.holders), running(&self.carryover.holders));
+        let running = |loads: &UserLoads| loads.get(&(kin.tenant, kin.user)).copied().unwrap_or_default();
+        let (running, previously_running) =
+            (running(&self.state.index.user_loads), running(&self.carryover.user_loads));
         ClassRank { guess_ms: self.state.guess_ms(kin.user, kin.limit_ms), running, previously_running }
     }
 
@@ -375,7 +380,7 @@ impl<'a> TenantQueue<'a> {
         ClassRank { guess_ms, running, previously_running }: ClassRank,
         again: bool,
     ) -> Rank {
-        let started = self.started.get(&waiter.kin.user).copied().unwrap_or(0);
+        let started = self.started.get(&waiter.kin.user).copied().unwrap_or_default();
         let behind = waiter.kin.level() == self.passed.level;
         let rank = Rank { behind, ..rank(self.state, waiter, job, guess_ms) };
         let is_array = job.is_some_and(|job| job.array().is_some());
@@ -383,8 +388,8 @@ impl<'a> TenantQueue<'a> {
             OrderBy::Fair if !is_array && self.carryover.is_protected(waiter.job) => rank.protected(),
             OrderBy::Fair => {
                 let under_way = job.is_some_and(is_running_array) || again;
-                let rank = rank.beside(running.saturating_add(started), previously_running, under_way);
-                let rank = if self.has_array { rank.beside_array(running.saturating_add(started)) } else { rank };
+                let rank = rank.beside(running.plus(started), previously_running, under_way);
+                let rank = if self.has_array { rank.beside_array(running.plus(started)) } else { rank };
                 Rank { held: rank.ratio.0 < u64::MAX && self.is_held(waiter), ..rank }
             }
             OrderBy::Fifo => rank,
@@ -528,14 +533,16 @@ pub(crate) fn has_endless_below(state: &State, job: &Job) -> bool {
     below.any(|first| first.kin.limit_ms == 0)
 }
 
-/// Buckets a user's running attempts: fewer than 4, fewer than 32, and so on. Users in one bucket rank equally.
-fn load_bucket(running: u32) -> u32 {
-    (u32::BITS - running.leading_zeros()) / 3
+/// 0 unless the user is busy, and then by GPUs: fewer than 32, fewer than 256, and so on. Users in one bucket rank equally.
+/// On published traces, finer buckets or counting the GPUs of a few large jobs cost more than the ratio gains.
+fn load_bucket(load: UserLoad) -> u32 {
+    if load.jobs < BUSY_JOBS { 0 } else { (u32::BITS - load.gpus.leading_zeros()) / 3 }
 }
 
 /// Whether the first job's user is in a lower load bucket than the second's.
 pub(crate) fn has_lower_user_load(state: &State, first: &Job, second: &Job) -> bool {
-    let step = |job: &Job| load_bucket(state.index.holders.get(&(job.tenant, job.user)).copied().unwrap_or(0));
+    let step =
+        |job: &Job| load_bucket(state.index.user_loads.get(&(job.tenant, job.user)).copied().unwrap_or_default());
     step(first) < step(second)
 }
 

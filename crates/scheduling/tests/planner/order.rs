@@ -291,6 +291,22 @@ fn within_a_tenant_jobs_are_ordered_by_wait_over_estimated_run_time() {
     assert_eq!(order_of(&site), [&[slow, fresh][..], &quick, &[below]].concat(), "fifo learns nothing");
 }
 
+#[test]
+fn users_of_one_tenant_share_by_gpus_whatever_the_size_of_their_jobs() {
+    for are_arrays in [true, false] {
+        let mut site = site(8);
+        for (user, size) in [("large", 8), ("small", 1)] {
+            match are_arrays {
+                true => _ = site.submit_array_by(user, "", gpus(size), 64, 0),
+                false => (0..64).for_each(|_| _ = site.submit_by(user, gpus(size), 0, 0)),
+            }
+        }
+        let started = site.start();
+        let held = started.iter().map(|token| site.state.leases.get(token).unwrap().value.amounts.all_gpus());
+        assert_eq!(held.filter(|gpus| *gpus == 8).sum::<u64>(), 32, "of 64 GPUs; arrays: {are_arrays}");
+    }
+}
+
 #[derive(Clone, Debug)]
 struct Crowd {
     /// Ended jobs: user, limit in minutes, run time in minutes.

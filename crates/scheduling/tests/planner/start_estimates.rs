@@ -106,7 +106,7 @@ fn why_names_the_overtaking_job_and_the_cause() {
     let why = "shorter jobs move up faster";
     assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: {why}")), "{lines:?}");
     let lines = why_with_carryover(&site, short, &carryover).assumes;
-    assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: its user has fewer jobs running")));
+    assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: its user has less running")));
 }
 
 /// Once GPUs idle for a job, another tenant's turn does not take them. A job that has come before has no time limit, so the start is

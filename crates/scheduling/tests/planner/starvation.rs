@@ -85,6 +85,7 @@ fn separate_jobs_and_an_array_get_equal_shares_of_the_cluster() {
     noon.site.submit_array_by("ann", "", gpus(4), 500, LIMIT_MS);
     (0..200).for_each(|_| _ = noon.site.submit_by("vic", gpus(4), 0, LIMIT_MS));
     (0..60).for_each(|_| noon.second_with_preemptions());
-    let running: BTreeMap<_, _> = noon.site.state.index.holders.iter().map(|(user, jobs)| (*user, *jobs)).collect();
+    let running: BTreeMap<_, _> =
+        noon.site.state.index.user_loads.iter().map(|(user, load)| (*user, load.jobs)).collect();
     assert!(running.len() == 2 && running.values().all(|jobs| (5..=7).contains(jobs)), "{running:?}");
 }

@@ -94,7 +94,7 @@ fn grant(
         });
         take_parts(state, token, tenant, &lease);
         if let Some(job) = state.jobs.get(&task.job) {
-            state.index.count_lease(token, &job.value, true);
+            state.index.count_lease(token, &lease, &job.value, true);
         }
         ctx.emit(Change::JobFenced { task, token });
         fence_gpus(state, ctx, token, &lease.parts);

@@ -144,7 +144,7 @@ fn open(state: &mut State, ctx: &Ctx<'_>, token: Token, lease: Lease, is_running
     });
     state.jobs.update(&id, |job| job.value.holds.restore &= !is_running);
     if let Some(job) = state.jobs.get(&id).map(|job| &job.value) {
-        state.index.count_lease(token, job, true);
+        state.index.count_lease(token, &lease, job, true);
         state.charge(job.tenant, &lease);
     }
     state.note_begin(id, token);
