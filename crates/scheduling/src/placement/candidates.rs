@@ -20,6 +20,7 @@ use super::free_resources::{PlanNodes, gpu_request};
 use super::node_filter::AllowedNodes;
 use super::node_groups::{Fleet, Group};
 use super::node_signature::{self, NodeSignature, Vacancy};
+use super::stranding::GpuImpact;
 use crate::plan::cache::Cache;
 use crate::topology::gpu_selection_cache::GpuSelectionCache;
 use crate::topology::network_domains::{Candidate, Domains, FitScore, NO_COMMON_DOMAIN, Path, path_of, rank_order_key};
@@ -435,6 +436,7 @@ fn offers(
         splits_devices,
         is_risky,
         devices_free,
+        gpu_impact: None,
         vacancy,
         loss,
         gpus_free,
@@ -450,7 +452,8 @@ fn offers(
         // Jobs without GPUs go where the fewest GPUs are free: those may need the cores.
         let gpus_free = signature.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
         let loss = signature.kinds.iter().filter_map(|kind| loss(kind, 0)).max();
-        return smallvec![(None, offer_of(loss, gpus_free, Reverse(0)))];
+        let gpu_impact = Some(GpuImpact::of(signature.total, signature.free(), (cores, mem_mib)));
+        return smallvec![(None, FitScore { gpu_impact, ..offer_of(loss, gpus_free, Reverse(0)) })];
     };
     let offer = |kind: &node_signature::GpusOfType| {
         let gpus_free = kind.usable.count_ones();

@@ -12,4 +12,5 @@ pub(crate) mod node_groups;
 pub(crate) mod node_map;
 pub(crate) mod node_signature;
 pub(crate) mod reservations;
+pub(crate) mod stranding;
 pub(crate) mod unrequested;

@@ -141,14 +141,17 @@ impl NodeSignature {
         self.service == ServiceState::In && !self.is_full
     }
 
+    pub fn free(&self) -> FreeResources {
+        let whole: u32 = self.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
+        let gpu_milli = to_milli(whole) + self.shared.iter().map(|(_, rest)| u32::from(rest.milli)).sum::<u32>();
+        FreeResources { cores: self.cores_free, mem_mib: self.mem_free_mib, gpu_milli }
+    }
+
     /// The cores that a part of the shape would get, and by how many percent its cores or memory would fall short of
     /// its full share.
     pub fn share_for(&self, shape: &Shape) -> (u32, u8) {
-        let whole: u32 = self.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
-        let gpu_milli = to_milli(whole) + self.shared.iter().map(|(_, rest)| u32::from(rest.milli)).sum::<u32>();
         let range = self.total.range(shape);
-        let (cores, mem_mib) =
-            range.share_of(FreeResources { cores: self.cores_free, mem_mib: self.mem_free_mib, gpu_milli });
+        let (cores, mem_mib) = range.share_of(self.free());
         let missing =
             |got: u64, most: u64| if got < most { (most - got).saturating_mul(100).div_ceil(most) } else { 0 };
         let percent = missing(cores.into(), (*range.cores.end()).into()).max(missing(mem_mib, *range.mem_mib.end()));

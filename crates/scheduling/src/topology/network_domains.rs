@@ -15,6 +15,7 @@ use statemachine::{NodeId, State};
 
 use crate::placement::fragmentation::Loss;
 use crate::placement::node_signature::Vacancy;
+use crate::placement::stranding::GpuImpact;
 
 /// A node with room, in the order of best fit, then the oldest node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,6 +32,8 @@ pub(crate) struct FitScore {
     /// A large job on a node on probation.
     pub is_risky: bool,
     pub devices_free: u32,
+    /// Set for CPU-only jobs.
+    pub gpu_impact: Option<GpuImpact>,
     /// Set for shares, which fill used nodes first: an empty node always has the least fragmentation.
     pub vacancy: Option<Vacancy>,
     /// Set for single-node jobs while GPUs are shared.

@@ -2,7 +2,7 @@
 //! 1 TiB unless a test says otherwise.
 
 use scheduling::explain::why::why;
-use scheduling::{Cache, Reason};
+use scheduling::{Cache, Limits, Reason, plan};
 use statemachine::command::{RegisterNode, SetTenant, SubmitJob};
 use statemachine::record::{Part, ShareSize};
 use statemachine::spec::{HostResources, Shape};
@@ -90,6 +90,67 @@ fn plain_jobs_use_all_gpus_beside_a_job_that_holds_up_to_half_of_the_node() {
             let used: u16 = amounts.iter().map(|(_, cores, _)| cores).sum();
             assert_eq!(used, 96 - cores, "no core stays idle");
         }
+    }
+}
+
+#[test]
+fn cpu_only_jobs_strand_gpus_only_when_no_other_node_has_room() {
+    for (shape, on_cpu_node) in [(cpu_job(8, GIB), 2), (cpu_job(1, 128 * GIB), 0)] {
+        let mut site = site(2);
+        site.join("cpu", cpu_only());
+        let each = if on_cpu_node > 0 { 6 } else { 4 };
+        let jobs: Vec<JobId> = (0..on_cpu_node + 2 * each).map(|_| run(&mut site, "default", shape.clone())).collect();
+        let used: Vec<String> = jobs.iter().map(|job| nodes(&site, *job).concat()).collect();
+        assert_eq!(used, [vec!["cpu"; on_cpu_node], vec!["n1"; each], vec!["n2"; each]].concat());
+
+        (0..16).for_each(|_| _ = site.submit(gpus(1), 0, &[]));
+        assert_eq!(site.plan().places.len(), 16);
+    }
+}
+
+#[test]
+fn a_cpu_only_job_prefers_a_node_without_gpus_to_one_whose_gpus_are_busy() {
+    let mut site = site(1);
+    site.join("cpu", cpu_only());
+    run(&mut site, "default", Shape { cores_per_rank: 90, mem_mib_per_rank: GIB, ..gpus(8) });
+    let job = run(&mut site, "default", cpu_job(1, GIB));
+    assert_eq!(nodes(&site, job), ["cpu"]);
+}
+
+#[test]
+fn cpu_only_jobs_leave_half_of_a_node_to_gpu_jobs_behind_them_that_can_start() {
+    // The last kind of GPU job cannot start.
+    for (gpu_job, cpu_jobs, gpu_jobs) in [(gpus(1), 6, 8), (gpus(8), 6, 1), (on_nodes(2).gpus(8), 12, 0)] {
+        let mut site = site(1);
+        let other = site.join("n2", hgx("h100"));
+        site.out(other);
+        (0..20).for_each(|_| _ = site.submit(cpu_job(8, GIB), 1, &[]));
+        let behind: Vec<JobId> = (0..8).map(|_| site.submit(gpu_job.clone(), 0, &[])).collect();
+        let started = site.start().len();
+        let with_gpus = behind.iter().filter(|job| !parts(&site, **job).is_empty()).count();
+        assert_eq!((started - with_gpus, with_gpus), (cpu_jobs, gpu_jobs), "{gpu_job:?}");
+    }
+}
+
+#[test]
+fn a_cpu_only_job_keeps_its_planned_start_before_gpu_jobs_unless_it_continues_an_array() {
+    for is_array in [false, true] {
+        let mut site = site(2);
+        let first = run_on(&mut site, "n1", gpus(8));
+        let whole_node = match is_array {
+            true => site.submit_array_nice(cpu_job(96, GIB), 2, HOUR_MS, -1),
+            false => {
+                run_on(&mut site, "n2", cpu_job(96, GIB));
+                site.submit_limited("default", cpu_job(96, GIB), 1, &[], HOUR_MS)
+            }
+        };
+        site.start();
+        let gpu_job = site.submit_limited("default", gpus(8), 0, &[], HOUR_MS);
+        let limits = Limits { carryover: site.plan().carryover(&site.state), ..Limits::default() };
+        site.finish(first);
+        let next = plan(&site.state, &mut Cache::default(), &limits, &site.silent_nodes);
+        let started: Vec<JobId> = next.places.iter().map(|place| place.task.job).collect();
+        assert_eq!(started, [if is_array { gpu_job } else { whole_node }]);
     }
 }
 

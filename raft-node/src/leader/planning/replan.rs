@@ -104,6 +104,8 @@ impl SettledPlan {
         for (task, reason) in &plan.reasons {
             let job = &state.jobs.get(&task.job)?.value;
             match **reason {
+                // The task has room, and yielded it to GPU jobs. The next cycle gives it what they have left.
+                Reason::Soon => return None,
                 // Other jobs of this shape may use the excluded nodes.
                 _ if !state.exclusions(task.job, job).is_empty() => {}
                 // Limits say nothing about the shape, and a shorter job may fit before a window.
