@@ -32,6 +32,15 @@ fn listed(cluster: &Cluster, job: &str) -> Vec<Value> {
     cluster.json(&["fetch", job]).as_array().unwrap().iter().map(|file| file["path"].clone()).collect()
 }
 
+/// What an agent asks before it deletes the directory of the job's first attempt.
+fn is_pinned(cluster: &Cluster, job: &str) -> bool {
+    let job = cluster.job(&cluster.json(&["show", job])["id"].to_string());
+    let request = proto::v1::PinnedJobs { job_ids: vec![job.id], tokens: vec![job.attempts[0].token] };
+    let client = proto::Client::new(cluster.servers.clone(), proto::Identity::new("", &cluster.token).unwrap());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(client.list_pinned(request)).unwrap().job_ids == [job.id]
+}
+
 fn until_two_copies(cluster: &Cluster, job: &str) {
     cluster
         .until("the directory has two copies", |it| it.json(&["show", job])["checkpoint_snapshots"][0]["copies"] == 2);
@@ -70,6 +79,31 @@ fn a_job_is_removed_from_every_disk_even_of_a_node_that_was_away() {
     cluster.ares(&["logs", &job]).ok().shows(&["printed"]);
     cluster.ares(&["fetch", &job]).code(3);
     cluster.ares(&["submit", "--input", &format!("{job}:out"), "--", "true"]).code(2);
+}
+
+#[test]
+fn a_directory_stays_while_a_job_that_was_submitted_from_it_has_not_ended() {
+    let cluster = cluster_of(&["n1"]);
+    let script = "mkdir sub; cd sub; echo true >child.sh; ares submit --hold -- sh child.sh >../child";
+    let hosts = [&[][..], &["--persist=."], &["--array=0-64"]].map(|options| {
+        let host = cluster.submit(options, &format!(r#"[ "${{ARES_TASK_INDEX:-0}}" = 0 ] || exit 0; {script}"#));
+        cluster.until_state(&host, "SUCCEEDED");
+        host
+    });
+    let bystander = cluster.submit(&[], "echo >result");
+    cluster.until_state(&bystander, "SUCCEEDED");
+    cluster.ares(&["rm", &bystander]).ok();
+
+    for (host, first) in hosts.iter().zip([hosts[0].clone(), hosts[1].clone(), format!("{}_0", hosts[2])]) {
+        cluster.ares(&["fetch", &first, "child", "--force", "--to", &cluster.path("").display().to_string()]).ok();
+        let guest = fs::read_to_string(cluster.path("child")).unwrap().trim().to_owned();
+        cluster.ares(&["rm", host]).refused(5, &[&format!("job {guest} ")]);
+        assert!(is_pinned(&cluster, &first));
+        cluster.ares(&["release", &guest]).ok();
+        cluster.until_state(&guest, "SUCCEEDED");
+        assert!(!is_pinned(&cluster, &first));
+        cluster.ares(&["rm", host]).ok();
+    }
 }
 
 #[test]

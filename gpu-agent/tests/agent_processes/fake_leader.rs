@@ -232,7 +232,7 @@ impl Inputs for Leader {
 
     async fn list_pinned(&self, _: Request<v1::PinnedJobs>) -> Result<Response<v1::PinnedJobs>, Status> {
         let job_ids = self.state().pinned.clone().ok_or_else(|| Status::unimplemented("unknown method"))?;
-        Ok(Response::new(v1::PinnedJobs { job_ids }))
+        Ok(Response::new(v1::PinnedJobs { job_ids, tokens: Vec::new() }))
     }
 }
 

@@ -7,9 +7,10 @@ use std::path::{Component, Path};
 use proto::{error, reason, v1};
 use statemachine::auth::redaction::Reader;
 use statemachine::command::SubmitJob;
+use statemachine::jobs::guests::OwnDirectory;
 use statemachine::record::{Array, AttemptRow, Body, Job, Task};
 use statemachine::spec::{InputTask, JobInput};
-use statemachine::{JobId, NodeId, State, TaskKey};
+use statemachine::{JobId, NodeId, State, TaskKey, Token};
 use tonic::{Request, Response, Status};
 use vocabulary::removal::{is_everything, is_removed, normalized};
 
@@ -96,13 +97,22 @@ impl v1::inputs_server::Inputs for Api {
     }
 
     async fn list_pinned(&self, request: Request<v1::PinnedJobs>) -> Result<Response<v1::PinnedJobs>, Status> {
-        let (state, mut jobs) = (self.read(v1::ReadMode::Linearizable as i32).await?, request.into_inner());
-        jobs.job_ids.retain(|id| state.is_pinned_input(JobId(*id)));
-        Ok(Response::new(jobs))
+        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let v1::PinnedJobs { mut job_ids, tokens } = request.into_inner();
+        let mut tokens = tokens.into_iter().map(Token);
+        job_ids.retain(|id| self.has_guest(&state, JobId(*id), tokens.next()) || state.is_pinned_input(JobId(*id)));
+        Ok(Response::new(v1::PinnedJobs { job_ids, tokens: Vec::new() }))
     }
 }
 
 impl Api {
+    /// Only a guest of the job's own user counts, or anybody could keep a disk full. Without the job's record, any does.
+    fn has_guest(&self, state: &State, id: JobId, attempt: Option<Token>) -> bool {
+        let directories = attempt.map(OwnDirectory::OfAttempt).into_iter().chain([OwnDirectory::Persistent(id)]);
+        let mut guests = directories.flat_map(|directory| state.guests(directory, directory));
+        guests.any(|(.., user)| self.records(state, id).ok().is_none_or(|(host, _)| host.user == user))
+    }
+
     /// Refuses inputs that the submitter could not fetch, and jobs that cannot have results.
     pub(super) async fn check_inputs(&self, person: Option<&Person>, inputs: &[JobInput]) -> Result<(), Status> {
         for JobInput { job: id, path, .. } in inputs {

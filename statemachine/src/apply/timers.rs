@@ -83,6 +83,9 @@ fn archive(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
         for input in &body.inputs {
             state.index.inputs.remove(&(input.job, id));
         }
+        if let Some(directory) = body.host_directory() {
+            state.index.guests.remove(&(directory, id));
+        }
         state.jobs.remove(&id);
         let task = state.tasks.remove(&TaskKey::only(id)).map(|task| (*task).clone());
         // Tasks of an array have no body of their own.

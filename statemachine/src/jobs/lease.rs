@@ -21,7 +21,7 @@ use crate::text::clip;
 
 const MAX_AVOIDED_NODES: usize = 8;
 /// Maximum attempts kept per task: enough for a typical number of failures, node losses and preemptions.
-pub(crate) const MAX_ATTEMPT_ROWS: usize = 20;
+pub const MAX_ATTEMPT_ROWS: usize = 20;
 /// The limit on kept attempts at feature level 1.
 const MAX_ATTEMPT_ROWS_LEVEL_1: usize = 4;
 

@@ -6,6 +6,7 @@ pub mod blame;
 mod clock_skew;
 pub mod gang_layout;
 mod grace;
+pub mod guests;
 pub mod idle;
 mod inputs;
 pub(crate) mod lease;
@@ -23,3 +24,5 @@ mod stall;
 mod time_slicing;
 pub(crate) mod transition;
 pub mod view;
+
+pub use lease::MAX_ATTEMPT_ROWS;

@@ -288,6 +288,7 @@ impl State {
         }
         for (id, body) in self.bodies.iter() {
             index.inputs.extend(body.inputs.iter().map(|input| (input.job, *id)));
+            index.guests.extend(body.host_directory().map(|directory| (directory, *id)));
         }
         for (key, name) in self.names.iter() {
             match key {

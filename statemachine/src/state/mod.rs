@@ -14,6 +14,7 @@ use imbl::{OrdMap, OrdSet};
 use crate::collections::ring::Ring;
 use crate::collections::table::Table;
 use crate::id::*;
+use crate::jobs::guests::OwnDirectory;
 use crate::record::event::Event;
 use crate::record::jobs::runtime_history::RuntimeHistory;
 use crate::record::*;
@@ -160,6 +161,8 @@ pub struct Index {
     pub inputs: OrdSet<(JobId, JobId)>,
     /// The job that an input names, and the service that has this input.
     pub service_inputs: OrdSet<(JobId, String)>,
+    /// A job's own directory, and the job or array in memory that runs in it.
+    pub guests: OrdSet<(OwnDirectory, JobId)>,
     /// Removals by the job or array that they name.
     pub removals: OrdSet<(JobId, Token)>,
     /// Children in `paced` that a chore has to check.

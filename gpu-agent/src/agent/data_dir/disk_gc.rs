@@ -358,7 +358,7 @@ impl DiskGc {
     fn protected(&self, pins: &mut Pins, is_short: bool, now: u64, keep_ms: u64) -> Option<BTreeSet<u64>> {
         let mut jobs = self.running()?;
         let due = expired(&self.old, &jobs, now, if is_short { keep_ms.min(DAY_MS) } else { keep_ms });
-        let candidates: Vec<u64> = due.iter().map(|token| self.old[token].job_id).collect();
+        let candidates: Vec<(u64, u64)> = due.iter().map(|token| (self.old[token].job_id, *token)).collect();
         let is_current = pins.refresh(&candidates, &self.trash.runtime);
         jobs.extend(&pins.jobs);
         (is_current || self.disk.shortage().is_some()).then_some(jobs)

@@ -1,4 +1,5 @@
-//! Finds the jobs whose results must stay, because an unfinished job names them with `--input`.
+//! Finds the jobs whose results must stay, because an unfinished job names them with `--input`, or runs in their
+//! directory.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,13 +22,15 @@ impl Pins {
         Self { client, jobs: BTreeSet::new() }
     }
 
-    /// Blocks. False if the leader did not respond.
-    pub fn refresh(&mut self, candidates: &[u64], runtime: &Handle) -> bool {
+    /// `candidates` are jobs, each with the token of an attempt. Blocks. False if the leader did not respond.
+    pub fn refresh(&mut self, candidates: &[(u64, u64)], runtime: &Handle) -> bool {
         let mut pinned = BTreeSet::new();
-        for job_ids in candidates.chunks(JOBS_PER_REQUEST).map(<[u64]>::to_vec) {
+        for chunk in candidates.chunks(JOBS_PER_REQUEST) {
+            let (job_ids, tokens) = chunk.iter().copied().unzip();
             let client = self.client.clone();
-            let call =
-                async move { tokio::time::timeout(TIMEOUT, client.list_pinned(v1::PinnedJobs { job_ids })).await };
+            let call = async move {
+                tokio::time::timeout(TIMEOUT, client.list_pinned(v1::PinnedJobs { job_ids, tokens })).await
+            };
             // In a task, which is cancelled if the runtime shuts down.
             match runtime.block_on(runtime.spawn(call)) {
                 Ok(Ok(Ok(reply))) => pinned.extend(reply.job_ids),

@@ -9,8 +9,10 @@ use proto::v1::agent_files_client::AgentFilesClient;
 use proto::{error, reason, v1};
 use statemachine::auth::rbac::abbreviate_names;
 use statemachine::command::{Command, RemoveFiles};
+use statemachine::jobs::MAX_ATTEMPT_ROWS;
+use statemachine::jobs::guests::OwnDirectory;
 use statemachine::record::{Job, Role};
-use statemachine::{JobId, NodeId, State, Token};
+use statemachine::{JobId, NodeId, State, Token, UserId};
 use tonic::{Code, Status};
 use vocabulary::removal::{is_everything, normalized};
 
@@ -39,6 +41,8 @@ struct Places {
     known: Vec<Place>,
     /// There are more than were looked up.
     has_more: bool,
+    /// A job no longer lists its first attempts.
+    has_unlisted: bool,
     /// An attempt ran in a partner cluster.
     has_remote: bool,
 }
@@ -74,6 +78,9 @@ impl Api {
             state.check_removal(&user, &remove).map_err(|no| explain_rejection(errors::rejected(&no), person))?;
         }
         let places = self.read_with_repair(|| ready(self.places(&state, &remove))).await?;
+        if !is_repeated {
+            check_guests(&state, &remove, job.user, &places)?;
+        }
         let mut warnings = warnings(&state, &places);
         if !is_repeated && !is_everything(&remove.paths) && state.meta.level >= 6 {
             check_agents(&state)?;
@@ -94,7 +101,9 @@ impl Api {
         let mut places = Places::default();
         let mut jobs = remove.jobs.iter().flat_map(|(first, last)| (first.0..=last.0).map(JobId));
         for job in jobs.by_ref().take(MAX_PLACES) {
-            for attempt in self.task_record(state, job)?.iter().flat_map(|task| &task.attempts) {
+            let attempts = self.task_record(state, job)?.map(|task| task.attempts).unwrap_or_default();
+            places.has_unlisted |= attempts.len() >= MAX_ATTEMPT_ROWS;
+            for attempt in &attempts {
                 places.has_remote |= attempt.nodes.is_empty();
                 let directory = |node: &NodeId| Place { node: *node, token: attempt.token, shard: None };
                 places.known.extend(attempt.nodes.iter().map(directory));
@@ -167,6 +176,28 @@ fn selected_jobs(id: JobId, job: Option<&Job>, indexes: &[v1::IndexRange]) -> Re
         Ok((id.nth_task(first), id.nth_task(last)))
     };
     indexes.iter().map(ids).collect()
+}
+
+/// Refuses to delete a directory in which an unfinished job of the owner runs, or may run for all that was looked up.
+fn check_guests(state: &State, remove: &RemoveFiles, owner: UserId, places: &Places) -> Result<(), Status> {
+    let all = state.guests(OwnDirectory::OfAttempt(Token(0)), OwnDirectory::Persistent(JobId(u64::MAX)));
+    // A guest is younger than its host.
+    for (directory, guest, _) in all.filter(|(_, guest, user)| *user == owner && *guest > remove.subject) {
+        let is_removed = match directory {
+            OwnDirectory::Persistent(job) => remove.jobs.iter().any(|(first, last)| (*first..=*last).contains(&job)),
+            OwnDirectory::OfAttempt(token) => places.known.iter().any(|it| it.token == token && it.shard.is_none()),
+        };
+        let is_unknown = matches!(directory, OwnDirectory::OfAttempt(_)) && (places.has_more || places.has_unlisted);
+        if is_removed || is_unknown {
+            let verb = if is_removed { "is" } else { "may be" };
+            let what = format!(
+                "the working directory of job {guest} {verb} among the files of job {}: cancel it, or wait for its end",
+                remove.subject
+            );
+            return Err(error::refusal(reason::CONFLICT, what));
+        }
+    }
+    Ok(())
 }
 
 /// An older agent would restore a removed path, and the job may start on any node.

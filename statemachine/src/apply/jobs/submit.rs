@@ -122,6 +122,7 @@ pub(crate) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     state.change_job(ctx, id, |state, ctx| {
         state.jobs.insert(id, Versioned::new(ctx.rev, job));
         state.index.inputs.extend(body.inputs.iter().map(|input| (input.job, id)));
+        state.index.guests.extend(body.host_directory().map(|directory| (directory, id)));
         state.bodies.insert(id, body);
         state.index.body_bytes = state.index.body_bytes.saturating_add(bytes);
         state.tenants.update(&tenant, |tenant| {

@@ -25,8 +25,8 @@ pub struct Args {
 
 pub const AFTER_HELP: &str = "\
 The job must have ended or be held, and no unfinished job or service may have it
-as an input. Its output and its record stay. A node that is unreachable deletes
-the files when it returns. This cannot be undone.
+as an input or run in its directory. Its output and its record stay. A node that
+is unreachable deletes the files when it returns. This cannot be undone.
 
 EXAMPLES:
   ares history --me                # the sizes of your jobs' files
