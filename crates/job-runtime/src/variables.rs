@@ -6,6 +6,9 @@ pub const ATTEMPT_DIR: &str = "ARES_ATTEMPT_DIR";
 /// Set on a node whose agent runs with `--containers off`.
 pub const CONTAINERS_OFF: &str = "ARES_CONTAINERS_OFF";
 
+/// The directories that end with the attempt, separated by colons. Set on a node whose agent runs with `--private-tmp`.
+pub const PRIVATE_DIRS: &str = "ARES_PRIVATE_DIRS";
+
 /// The port of a job with `--ready`.
 pub const PORT: &str = "PORT";
 

@@ -494,6 +494,7 @@ impl Launcher {
         limits.devices.extend(setup.devices.denied_files(lease));
         let machine = environment::PartContext {
             step_containers: self.setup.step_containers,
+            private_tmp: setup.private_tmp,
             defaults,
             name: &setup.node_name,
             host: &setup.host,

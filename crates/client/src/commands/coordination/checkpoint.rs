@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
 use job_runtime::checkpoint_log::{Checkpoint, CheckpointLog, Response, VersionRequest};
-use job_runtime::variables::ATTEMPT_DIR;
+use job_runtime::variables::{ATTEMPT_DIR, PRIVATE_DIRS};
 use nix::sys::signal::{SigSet, SigmaskHow};
 use proto::{reason, v1};
 use vocabulary::checkpoint::check_path;
@@ -75,6 +75,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let path = whole(path)?;
     let own = std::env::var_os(ATTEMPT_DIR).map(PathBuf::from);
     let real = resolve(Path::new(&path));
+    refuse_private(&real)?;
     // The work directory of a job with --persist lies outside the attempt's, which has a link to it.
     let within = own.as_ref().and_then(|own| job_runtime::work_mount::relative(&real, &resolve(&own.join("work"))));
     let is_own = !no_copy && (within.is_some() || own.as_ref().is_some_and(|own| real.starts_with(resolve(own))));
@@ -131,6 +132,15 @@ pub fn run(args: Args, global: Global) -> Outcome {
         );
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Refuses a path that no later attempt can have, so that it does not replace a checkpoint that one can.
+fn refuse_private(path: &Path) -> Result<(), Failure> {
+    let private = std::env::var(PRIVATE_DIRS).unwrap_or_default();
+    let Some(dir) = private.split_terminator(':').find(|dir| path.starts_with(dir)) else { return Ok(()) };
+    let cause = format!("this node has private-tmp, so {dir} is deleted when the attempt ends");
+    Err(Failure::usage(format!("{} was not recorded: {cause}", path.display()))
+        .advise("save checkpoints in the job's own directory, or on shared storage"))
 }
 
 /// Whether the attempt's latest checkpoint is managed, as far as this node knows.
