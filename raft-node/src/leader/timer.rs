@@ -35,6 +35,9 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
         let mut commands = due(&state, &mut context.lease_tracker(), round, now_ms, cluster_now_ms);
         let wall_ms = context.replica.wall_ms(&context.leadership);
         commands.extend(calendar_due(&state, wall_ms).filter(|tick| !commands.contains(tick)));
+        if round % HOUSEKEEPING_ROUNDS == HOUSEKEEPING_ROUNDS - 1 {
+            commands.extend(retention_due(&context, &state));
+        }
         if round.is_multiple_of(REACHABILITY_ROUNDS) {
             outages.note_round(now_ms, context.replica.metrics().quorum_silent_ms.unwrap_or_default());
         }
@@ -64,7 +67,7 @@ pub fn due(state: &State, tracker: &mut LeaseTracker, round: u64, now_ms: u64, c
         commands.extend(tracker.due(state, now_ms, cluster_now_ms));
     }
     if round % HOUSEKEEPING_ROUNDS == HOUSEKEEPING_ROUNDS - 1 {
-        commands.extend(housekeeping(state));
+        commands.extend(compaction_due(state));
     }
     commands
 }
@@ -92,22 +95,20 @@ pub fn reachability_changes(state: &State, silent: &BTreeSet<NodeId>) -> Option<
     (!unreachable.is_empty() || !reachable.is_empty()).then_some(Command::RecordReachability { unreachable, reachable })
 }
 
-/// Compacts events that left the event ring, and drops the oldest hour of history once it is past its retention and
-/// has no pinned input.
-fn housekeeping(state: &State) -> Vec<Command> {
+/// Compacts events that left the event ring.
+fn compaction_due(state: &State) -> Option<Command> {
     let ring = u64::from(state.meta.settings.event_ring);
     let floor = state.meta.rev.0.saturating_sub(ring);
-    let mut commands = Vec::new();
-    if floor > state.meta.compacted_rev.0 + ring / 4 {
-        commands.push(Command::Compact { rev: Revision(floor) });
-    }
-    const HOUR_MS: u64 = 3_600_000;
-    let oldest_kept = state.meta.clock_ms.saturating_sub(state.meta.settings.history_keep_ms) / HOUR_MS;
-    let is_due = |bucket: u32| u64::from(bucket) < oldest_kept && !state.has_pinned_input(bucket);
-    if let Some((bucket, _)) = state.buckets.iter().next().filter(|(bucket, _)| is_due(**bucket)) {
-        commands.push(Command::Retain { bucket: *bucket });
-    }
-    commands
+    (floor > state.meta.compacted_rev.0 + ring / 4).then_some(Command::Compact { rev: Revision(floor) })
+}
+
+/// Drops an hour of history that is past its retention.
+fn retention_due(context: &LeaderContext, state: &State) -> Option<Command> {
+    let array_or_self = |job| {
+        let row = context.replica.image()?.history(state, job).ok()??;
+        Some(row.body_in().unwrap_or(job))
+    };
+    state.expired_bucket(array_or_self).map(|bucket| Command::Retain { bucket })
 }
 
 /// Proposes all commands at once. A command that fails is due again in a later round.

@@ -1,10 +1,12 @@
 //! `--input`: a job waits for the jobs whose results it reads. Its inputs, and those of a service, are *pinned*: no
 //! cleanup deletes them.
 
+use std::collections::BTreeSet;
+
 use crate::id::JobId;
 use crate::record::{Job, Service};
 use crate::spec::{After, AfterKind, JobInput, JobSpec};
-use crate::state::{Index, State};
+use crate::state::{HOUR_MS, Index, State};
 
 impl AfterKind {
     /// Whether it lets a job read the files of one that did not succeed.
@@ -78,10 +80,34 @@ impl State {
         unfinished.map(|(source, reader)| (*source, format!("job {reader}")))
     }
 
-    /// Whether this bucket of the history has the record of a pinned job, which each start of its reader needs.
-    pub fn has_pinned_input(&self, bucket: u32) -> bool {
-        let of_jobs = self.index.inputs.iter().map(|(source, _)| *source);
-        let mut sources = of_jobs.chain(self.index.service_inputs.iter().map(|(source, _)| *source));
-        sources.any(|source| self.ended_job(source).is_some_and(|(_, of)| of == bucket) && self.is_pinned_input(source))
+    fn pinned_inputs(&self) -> impl Iterator<Item = &JobInput> {
+        let readers: BTreeSet<JobId> = self.index.inputs.iter().map(|(_, reader)| *reader).collect();
+        let unfinished =
+            readers.into_iter().filter(|id| self.jobs.get(id).is_some_and(|job| job.value.ended.is_none()));
+        let of_jobs = unfinished.filter_map(|id| self.bodies.get(&id)).flat_map(|body| &body.inputs);
+        of_jobs.chain(self.services.iter().flat_map(|(_, service)| service.inputs()))
+    }
+
+    /// Whether later history may be dropped before this bucket, because it has the record of a pinned job.
+    pub(crate) fn may_skip_bucket(&self, bucket: u32) -> bool {
+        let is_in_bucket = |input: &JobInput| self.ended_job(input.job).is_some_and(|(_, of)| of == bucket);
+        self.meta.level >= 6 && self.pinned_inputs().any(is_in_bucket)
+    }
+
+    /// The oldest bucket of history that is past its retention and may be dropped. Each start of a reader needs the
+    /// records of its inputs, and of their arrays. `array_or_self` reads an archived job's array; if it fails, all stays.
+    pub fn expired_bucket(&self, array_or_self: impl Fn(JobId) -> Option<JobId>) -> Option<u32> {
+        let oldest_kept = self.meta.clock_ms.saturating_sub(self.meta.settings.history_keep_ms) / HOUR_MS;
+        let is_old = |bucket: &u32| u64::from(*bucket) < oldest_kept;
+        let old_bucket_of = |job| self.ended_job(job).map(|(_, bucket)| bucket).filter(is_old);
+        let mut old = self.buckets.iter().map(|(bucket, _)| *bucket).take_while(is_old).peekable();
+        let oldest = *old.peek()?;
+        let mut needed = BTreeSet::new();
+        for input in self.pinned_inputs() {
+            let Some(bucket) = old_bucket_of(input.job) else { continue };
+            let array = input.task.map(|task| task.array).or_else(|| array_or_self(input.job))?;
+            needed.extend(old_bucket_of(array).into_iter().chain([bucket]));
+        }
+        old.find(|bucket| !needed.contains(bucket)).filter(|bucket| *bucket == oldest || self.may_skip_bucket(oldest))
     }
 }

@@ -145,13 +145,35 @@ fn an_idle_service_pins_the_inputs_of_its_current_and_previous_generation() {
         world.state.services.update(&"llm".to_owned(), |service| service.has_worked = true);
     }
     world.wait(DAY_MS);
-    let bucket = world.state.ended_job(sources[2]).unwrap().1;
-    assert!(world.state.has_pinned_input(bucket));
     assert_eq!(sources.map(|job| remove(&mut world, job)), [None, Some(Code::Conflict), Some(Code::Conflict)]);
     world.state.check().unwrap();
 
     world.run(Command::RemoveService { name: "llm".into() });
-    assert!(!world.state.has_pinned_input(bucket));
     assert_eq!(sources.map(|job| remove(&mut world, job)), [None; 3]);
+    world.state.check().unwrap();
+}
+
+#[test]
+fn a_pinned_input_keeps_only_its_own_history_and_that_of_its_array() {
+    let mut world = site();
+    let jobs = [0; 4].map(|code| {
+        let job = finished(&mut world, code);
+        world.wait(DAY_MS);
+        job
+    });
+    let [source, _, array, _] = jobs;
+    assert_eq!(world.deploy(serving(source, None)), None);
+    world.wait(100 * DAY_MS);
+    let mut kept_after_trim = |command: Command, array: Option<JobId>| {
+        world.run(command);
+        while let Some(bucket) = world.state.expired_bucket(|_| array) {
+            assert_eq!(World::code(&world.run(Command::Retain { bucket })), None);
+        }
+        jobs.map(|job| world.state.ended_job(job).is_some())
+    };
+    // The source's row cannot be read.
+    assert_eq!(kept_after_trim(Command::Tick, None), [true; 4]);
+    assert_eq!(kept_after_trim(Command::Tick, Some(array)), [true, false, true, false]);
+    assert_eq!(kept_after_trim(Command::RemoveService { name: "llm".into() }, Some(array)), [false; 4]);
     world.state.check().unwrap();
 }

@@ -2,7 +2,8 @@
 //! from `ended`.
 //!
 //! Refuses NOT_FOUND, NOT_DUE (the bucket may still get rows, or is not the oldest). Buckets go oldest first because an
-//! array leaves memory after its tasks, and only its row has their body.
+//! array leaves memory after its tasks, and only its row has their body. From level 6, a pinned input holds back only the
+//! buckets that it needs.
 
 use crate::command::context::DONE;
 use crate::command::{Code, Rejection, Reply};
@@ -23,7 +24,7 @@ pub(crate) fn apply(state: &mut State, bucket: u32) -> Result<Reply, Rejection> 
         return Err(Rejection::new(Code::NotDue, format!("bucket is {bucket}, only those below {now} are closed")));
     }
     let oldest = state.buckets.iter().next().map_or(bucket, |(oldest, _)| *oldest);
-    if oldest < bucket && state.meta.level >= 2 {
+    if oldest < bucket && state.meta.level >= 2 && !state.may_skip_bucket(oldest) {
         return Err(Rejection::new(Code::NotDue, format!("bucket is {bucket}, {oldest} is dropped before it")));
     }
     state.buckets.remove(&bucket);
