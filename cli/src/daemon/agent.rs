@@ -1,6 +1,7 @@
 //! `ares agent`: the worker agent of a GPU machine.
 
 use std::collections::BTreeMap;
+use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -10,13 +11,13 @@ use client::exit::{CONFLICT, Failure, Outcome};
 use client::global::Global;
 use client::process::signals::{Signals, outlive_log_rotation};
 use client::values::{duration_ms, size_mib};
-use gpu_agent::agent::ContainmentChoice;
 use gpu_agent::agent::cluster::enrollment;
 use gpu_agent::agent::containers::{RuntimeChoice, RuntimeKind};
 use gpu_agent::agent::health::gpu_users::IgnoredProcesses;
 use gpu_agent::agent::health::site_checks;
 use gpu_agent::agent::node::custom_devices::{DeviceDeclaration, check_links};
 use gpu_agent::agent::node::privileges;
+use gpu_agent::agent::{ContainmentChoice, settings};
 use gpu_agent::{ExitReason, discovery};
 use job_runtime::mount::{Mount, is_valid_target};
 use job_runtime::node_defaults::NodeDefaults;
@@ -213,6 +214,33 @@ impl Args {
         self.image_space.as_deref().map(|size| size_mib("--image-space", size)).transpose()
     }
 
+    /// The options that [`settings`] checks, except the address to listen on.
+    fn checked_options(&self) -> Result<gpu_agent::Options, Failure> {
+        let hold = self.containment.as_deref().map(|kind| match kind {
+            "pidns" => ContainmentChoice::PidNamespace,
+            "cgroup" => ContainmentChoice::Cgroup,
+            _ => ContainmentChoice::Weak,
+        });
+        Ok(gpu_agent::Options {
+            join_token: self.join_token.clone(),
+            ca: daemons_ca()?,
+            insecure: self.insecure,
+            private_tmp: self.private_tmp,
+            hold,
+            ..gpu_agent::Options::new(Vec::new(), self.dir.clone())
+        })
+    }
+
+    fn refused_settings(&self) -> Vec<Failure> {
+        let mut options = match self.checked_options() {
+            Ok(options) => options,
+            Err(failure) => return vec![failure],
+        };
+        let listen = self.listen.as_deref().and_then(|listen| listen.to_socket_addrs().ok()?.next());
+        options.listen = listen.unwrap_or(options.listen);
+        settings::errors(&options).into_iter().map(|error| Failure::usage(error.to_string())).collect()
+    }
+
     /// All option errors that are detectable without starting the agent.
     pub fn validate(&self, global: &Global) -> Vec<Failure> {
         let wrong = |option: &str, error: &dyn std::fmt::Display| match error.to_string() {
@@ -241,7 +269,7 @@ impl Args {
             self.image_space().err(),
             cluster_id(global).err(),
         ];
-        found.into_iter().flatten().chain(servers).collect()
+        found.into_iter().flatten().chain(servers).chain(self.refused_settings()).collect()
     }
 }
 
@@ -269,19 +297,15 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
             .find(|kind| kind.as_str() == word)
             .map_or(RuntimeChoice::None, RuntimeChoice::Only),
     };
-    let hold = args.containment.map(|kind| match kind.as_str() {
-        "pidns" => ContainmentChoice::PidNamespace,
-        "cgroup" => ContainmentChoice::Cgroup,
-        _ => ContainmentChoice::Weak,
-    });
+    let checked = args.checked_options()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let (dir, has_file) = (args.dir.clone(), args.config.is_some());
-    let (ca, admission) = (daemons_ca()?, enrollment::load(&dir).map_err(|error| agent_failure(error, &dir))?);
+    let admission = enrollment::load(&dir).map_err(|error| agent_failure(error, &dir))?;
     let servers = match &admission {
         Some(admission) if global.server.is_empty() => admission.servers.clone(),
         _ => servers(&global)?,
     };
-    let is_secure = ca.is_some() || admission.is_some();
+    let is_secure = checked.ca.is_some() || admission.is_some();
     let listen = args.listen.unwrap_or_else(|| {
         let is_far = is_secure && !servers.iter().all(|server| is_loopback(server));
         if is_far { "0.0.0.0:0" } else { "127.0.0.1:0" }.to_owned()
@@ -297,29 +321,25 @@ fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Fa
         gpus: args.gpus,
         devices: args.devices,
         labels,
-        join_token: args.join_token,
-        ca,
         cluster: cluster_id(&global)?.to_owned(),
         allowed_accounts: args.allow_accounts.with(args.run_as.as_deref()),
         run_as: args.run_as,
         allow_root_jobs: args.allow_root_jobs,
         limit_memory: args.limit_memory,
-        private_tmp: args.private_tmp,
         ignored_gpu_processes: match args.ignore_gpu_processes.as_slice() {
             [] => IgnoredProcesses::Small,
             names => IgnoredProcesses::Named(names.iter().filter(|name| *name != "none").cloned().collect()),
         },
-        insecure: args.insecure,
         keep_output,
         output_limit: output_limit.map(|mib| mib << 20),
-        hold,
         checks: args.check_dir,
         containers,
         step_containers: args.containers != "off",
         defaults: NodeDefaults { env: args.env.into_iter().collect(), mounts: args.mounts },
         keep_images,
         image_space: image_space.map(|mib| mib << 20),
-        ..gpu_agent::Options::new(servers, args.dir)
+        servers,
+        ..checked
     };
     let mut former = None;
     let shutdown = options.shutdown.clone();

@@ -203,4 +203,11 @@ fn config_check_validates_an_agent_config_file() {
         "line 2, column 1: --gpus sim:nope: no such machine model",
     ];
     judge("run-as = \"nobodyy\"\ngpus = \"sim:nope\"\n").misused(&all);
+
+    judge("private-tmp = true\ncontainment = \"weak\"\n").misused(&["line 1, column 1: --private-tmp"]);
+    judge("private-tmp = true\ndir = \"/tmp/ares\"\n").misused(&["line 1, column 1: --private-tmp"]);
+    let exposed = "listen = \"0.0.0.0:0\"\njoin-token = \"of an open cluster\"\n";
+    judge(exposed).misused(&["line 1, column 1: --listen"]);
+    judge(&format!("{exposed}insecure = true\n")).ok();
+    judge("listen = \"0.0.0.0:0\"\n").ok();
 }

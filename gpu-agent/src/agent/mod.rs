@@ -12,6 +12,7 @@ pub mod launch;
 pub mod node;
 mod recovery;
 pub mod server;
+pub mod settings;
 pub mod shutdown;
 mod stalls;
 pub mod trees;

@@ -23,7 +23,7 @@ use crate::agent::cluster::cert_renewal::CertRenewal;
 use crate::agent::cluster::checkpoint_relay::CheckpointRelay;
 use crate::agent::cluster::enrollment::{self, Enrollment};
 use crate::agent::cluster::history::History;
-use crate::agent::cluster::identity::{Identity, Joined, Membership, name_of};
+use crate::agent::cluster::identity::{Identity, Joined, name_of};
 use crate::agent::cluster::session::{LogThrottle, RPC_TIMEOUTS};
 use crate::agent::containers::{self, Containers, RuntimeChoice};
 use crate::agent::core::{Core, Event};
@@ -72,7 +72,7 @@ use crate::agent::stalls::ActivityMonitor;
 use crate::agent::trees::Trees;
 use crate::agent::uploads::Uploads;
 use crate::agent::workers::Workers;
-use crate::agent::{Error, Options};
+use crate::agent::{Error, Options, settings};
 use crate::discovery::{BackendError, GpuBackend};
 use crate::ipc::record::Containment;
 use crate::job::{ares_on_path, environment};
@@ -94,7 +94,7 @@ impl Agent {
         }
         let is_open = options.ca.is_none() && enrollment::load(&options.dir)?.is_none();
         if is_open {
-            check_exposure(&options)?;
+            settings::check_exposure(&options)?;
         }
         shim_binary::use_memory_copy(&mut options.shim);
         if let Err(error) = Alarm::new() {
@@ -475,19 +475,6 @@ struct WorkerResources {
     queue: blocking::Receiver<LauncherRequest>,
 }
 
-/// Refuses to expose job output to the whole network unless the operator has allowed that.
-fn check_exposure(options: &Options) -> Result<(), Error> {
-    if options.listen.ip().is_loopback() {
-        return Ok(());
-    }
-    if !options.insecure {
-        let has_joined = !Membership::at(&options.dir).cluster().is_empty();
-        return Err(Error::Exposed { listen: options.listen, has_joined });
-    }
-    tracing::warn!(listen = %options.listen, "--insecure: every user who reaches this address can read the jobs' output, and run commands in them");
-    Ok(())
-}
-
 /// What the agent's directory holds.
 struct DataDir {
     identity: Identity,
@@ -599,7 +586,7 @@ impl NodeSetup {
         let base = base_v2(&of_groups);
         let containment = privileges::containment(options, base.as_deref(), &of_groups)?;
         say_containment(&containment);
-        privileges::check_private_tmp(options, &containment)?;
+        settings::check_private_tmp(options, matches!(containment, Containment::PidNamespace { .. }))?;
         let mut enforced = CgroupSupport::probe(&of_groups, base, &hardware, !devices.facts().is_empty());
         enforced.limits_shares = options.limit_memory;
         Ok(Self { name, hardware, devices, backend, accounts, no_jobs, containment, enforced })

@@ -15,7 +15,6 @@ use crate::agent::{ContainmentChoice, Error, Options};
 use crate::ipc::record::{Containment, Pid, User};
 use crate::shim::PROBE_FLAG;
 use crate::shim::isolation::containment::may_kill_in;
-use crate::shim::isolation::private_tmp;
 use crate::sys::kernel_text;
 
 /// Why no job may start on this node until its agent is started with other options.
@@ -196,24 +195,6 @@ pub fn probe(shim: &[OsString], kind: &str, holder: Option<Pid>) -> Result<(), S
     let stderr = String::from_utf8_lossy(&output.stderr);
     let last = stderr.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("its supervisor reported no cause");
     Err(last.strip_prefix("ares shim: ").unwrap_or(last).to_owned())
-}
-
-/// Refuses `--private-tmp` where it cannot work, rather than let jobs share what the operator meant to separate.
-pub fn check_private_tmp(options: &Options, containment: &Containment) -> Result<(), Error> {
-    if !options.private_tmp {
-        return Ok(());
-    }
-    if !matches!(containment, Containment::PidNamespace { .. }) {
-        return Err(Error::Rights("--private-tmp needs the containment pidns: see ares doctor".into()));
-    }
-    let dir = options.dir.canonicalize().unwrap_or_else(|_| options.dir.clone());
-    match private_tmp::DIRECTORIES.into_iter().find(|hidden| dir.starts_with(hidden) || options.dir.starts_with(hidden))
-    {
-        Some(hidden) => {
-            Err(Error::Rights(format!("--private-tmp would hide --dir from jobs: choose one outside {hidden}")))
-        }
-        None => Ok(()),
-    }
 }
 
 #[cfg(test)]
